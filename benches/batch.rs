@@ -3,7 +3,7 @@
 use std::hint::black_box;
 
 use bytes::Bytes;
-use sakia_benches::{Per, time};
+use sakia_benches::{Throughput, time};
 use sakia_protocol::batch::{
     BatchBuilder, CheckLimits, Compression, NewRecord, NullKeys, RawBatch, TimestampRule, check_replicated,
 };
@@ -24,11 +24,11 @@ fn main() {
         ("1 MiB, 512 records", batch(512, 2_030, Compression::None)),
         ("16 KiB, 150 records, lz4", batch(150, 100, Compression::Lz4)),
     ] {
-        time(&format!("validate produced batch, {label}"), Per::Bytes(bytes.len()), || {
+        time(&format!("validate produced batch, {label}"), Throughput::Bytes(bytes.len()), || {
             black_box(RawBatch::new(black_box(&bytes)).framed(9).and_then(|batch| batch.check(&limits)))
                 .expect("valid batch");
         });
-        time(&format!("validate replicated batch, {label}"), Per::Bytes(bytes.len()), || {
+        time(&format!("validate replicated batch, {label}"), Throughput::Bytes(bytes.len()), || {
             assert_eq!(black_box(check_replicated(black_box(&bytes)).count()), 1, "one batch");
         });
     }

@@ -6,7 +6,7 @@
 use std::hint::black_box;
 
 use crc_fast::{CrcAlgorithm, checksum};
-use sakia_benches::{Per, time};
+use sakia_benches::{Throughput, time};
 use sha2::{Digest, Sha256};
 
 fn main() {
@@ -17,19 +17,19 @@ fn main() {
             checksum(CrcAlgorithm::Crc32Iscsi, &bytes),
             "both crates must compute the same CRC"
         );
-        let ours = time(&format!("crc32c {label}"), Per::Bytes(len), || {
+        let ours = time(&format!("crc32c {label}"), Throughput::Bytes(len), || {
             black_box(crc32c::crc32c(black_box(&bytes)));
         });
-        let other = time(&format!("crc-fast {label}"), Per::Bytes(len), || {
+        let other = time(&format!("crc-fast {label}"), Throughput::Bytes(len), || {
             black_box(checksum(CrcAlgorithm::Crc32Iscsi, black_box(&bytes)));
         });
-        println!("{:<52} {:>12.2}", format!("crc-fast speedup, {label}"), ours.least / other.least);
+        println!("{:<52} {:>12.2}", format!("crc-fast speedup, {label}"), ours.min / other.min);
     }
     let object = vec![7_u8; 400 << 10];
-    time("SHA-256 for request signing, 400 KiB object", Per::Bytes(object.len()), || {
+    time("SHA-256 for request signing, 400 KiB object", Throughput::Bytes(object.len()), || {
         black_box(Sha256::digest(black_box(&object)));
     });
-    time("crc32c combine, 16 KiB suffix", Per::Step, || {
+    time("crc32c combine, 16 KiB suffix", Throughput::None, || {
         black_box(sakia_protocol::batch::crc::combine(black_box(0x1234_5678), black_box(0x9abc_def0), 16 << 10));
     });
 }

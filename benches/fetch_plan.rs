@@ -4,31 +4,31 @@
 use std::hint::black_box;
 use std::time::Duration;
 
-use sakia_benches::{Per, time};
+use sakia_benches::{Throughput, time};
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{
-    BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionEpoch, PartitionIndex, PartitionKey, Uuid,
+    BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionEpoch, PartitionIndex, TopicIdPartition, Uuid,
 };
 use sakia_remote::ObjectReference;
-use sakia_remote::wal::fetch_tags::{FetchPlace, Wants};
-use sakia_replication::fetch_plan::{LeaderLog, Plan, ReplicaFetch, Situation, check_fetch, plan};
-use sakia_replication::read_ahead::Through;
-use sakia_replication::wal_index::HeldLog;
-use sakia_replication::{AckRule, IndexedSlice, LeaderState, Leadership, ReplyBudget, UploadProgress, WalIndex};
+use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence};
+use sakia_replication::fetch_plan::{FetchPlan, FetchPlanContext, LeaderLog, ReplicaFetch, check_fetch, plan};
+use sakia_replication::read_ahead::ReadAheadLimit;
+use sakia_replication::wal_index::LocalLogRange;
+use sakia_replication::{AckRule, IndexedSlice, LeaderInit, LeaderState, ResponseBudget, UploadProgress, WalIndex};
 
 const PARTITIONS: i32 = 100;
-const ME: BrokerId = BrokerId::new(1);
+const LEADER: BrokerId = BrokerId::new(1);
 const FOLLOWER: BrokerId = BrokerId::new(2);
 const EPOCH: LeaderEpoch = LeaderEpoch::new(1);
-const REGISTERED: BrokerEpoch = BrokerEpoch::new(100);
+const BROKER_EPOCH: BrokerEpoch = BrokerEpoch::new(100);
 const FALLBACK: Duration = Duration::from_secs(1);
 const NOW: Duration = Duration::from_secs(10);
 /// The number of records in each partition. They are divided into slices of `SLICE` records.
-const STORED: i64 = 1000;
+const RECORDS: i64 = 1000;
 const SLICE: i64 = 10;
 
-struct Led {
-    key: PartitionKey,
+struct LeaderPartition {
+    key: TopicIdPartition,
     leader: LeaderState,
     upload: UploadProgress,
 }
@@ -36,14 +36,15 @@ struct Led {
 fn main() {
     let mut epochs = EpochCache::default();
     let _ = epochs.assign(EPOCH, Offset::ZERO);
-    let mut index = WalIndex::new(ME, 64 << 20);
-    let mut partitions: Vec<Led> = (0..PARTITIONS).map(|number| led(number, &mut index, &epochs)).collect();
+    let mut index = WalIndex::new(LEADER, 64 << 20);
+    let mut partitions: Vec<LeaderPartition> =
+        (0..PARTITIONS).map(|number| leader_partition(number, &mut index, &epochs)).collect();
     let mut request = 0;
-    for (label, end) in [("nothing new", STORED), ("one new slice each", STORED - SLICE)] {
-        time(&format!("fetch of 100 partitions, {label}"), Per::Things(partitions.len()), || {
+    for (label, end) in [("nothing new", RECORDS), ("one new slice each", RECORDS - SLICE)] {
+        time(&format!("fetch of 100 partitions, {label}"), Throughput::Items(partitions.len()), || {
             request += 1;
-            let planned = answer(&mut partitions, &index, &epochs, request, Offset::new(end));
-            assert_eq!(planned > 0, end < STORED, "references are returned only when there is new data");
+            let planned = plan_fetch(&mut partitions, &index, &epochs, request, Offset::new(end));
+            assert_eq!(planned > 0, end < RECORDS, "references are returned only when there is new data");
             black_box(planned);
         });
     }
@@ -51,70 +52,76 @@ fn main() {
 
 /// Validates, applies and plans all partitions of one fetch, and returns the number of references. Each call uses a new
 /// session, so that references that were already sent are planned again.
-fn answer(partitions: &mut [Led], index: &WalIndex, epochs: &EpochCache, request: u64, end: Offset) -> usize {
-    let mut budget = ReplyBudget::new(10 << 20);
+fn plan_fetch(
+    partitions: &mut [LeaderPartition],
+    index: &WalIndex,
+    epochs: &EpochCache,
+    request: u64,
+    end: Offset,
+) -> usize {
+    let mut budget = ResponseBudget::new(10 << 20);
     let mut references = 0;
-    for led in partitions {
+    for partition in partitions {
         let fetch = ReplicaFetch {
             broker: FOLLOWER,
-            broker_epoch: Some(REGISTERED),
-            place: FetchPlace { session: request, number: 1 },
+            broker_epoch: Some(BROKER_EPOCH),
+            place: FetchSequence { session: request, number: 1 },
             leader_epoch: Some(EPOCH),
-            end,
-            last_epoch: Some(EPOCH),
+            fetch_offset: end,
+            last_fetched_epoch: Some(EPOCH),
             log_start: Some(Offset::ZERO),
-            wants: Wants::References,
-            bytes_until: None,
+            wants: FetchPreference::References,
+            fallback_until: None,
         };
-        let log = LeaderLog { start: Offset::ZERO, appended: Offset::new(STORED), epochs };
-        let checked = check_fetch(fetch, &led.leader, log).expect("fetch must be consistent with the log");
-        black_box(led.leader.on_follower_fetch(&checked, NOW));
-        let situation = Situation {
-            key: led.key,
-            leader: &led.leader,
-            follower: led.leader.progress(FOLLOWER),
-            upload: Some(&led.upload),
+        let log = LeaderLog { start: Offset::ZERO, log_end_offset: Offset::new(RECORDS), epochs };
+        let checked = check_fetch(fetch, &partition.leader, log).expect("fetch must be consistent with the log");
+        black_box(partition.leader.on_follower_fetch(&checked, NOW));
+        let situation = FetchPlanContext {
+            key: partition.key,
+            leader: &partition.leader,
+            follower: partition.leader.progress(FOLLOWER),
+            upload: Some(&partition.upload),
             index,
             bytes_max: 1 << 20,
-            through: Through::ALL,
+            read_ahead_limit: ReadAheadLimit::ALL,
             fallback_after: FALLBACK,
             now: NOW,
         };
-        if let Plan::References(slices) = plan(&checked, situation, &mut budget) {
+        if let FetchPlan::References(slices) = plan(&checked, situation, &mut budget) {
             references += slices.len();
         }
     }
     references
 }
 
-fn led(number: i32, index: &mut WalIndex, epochs: &EpochCache) -> Led {
-    let key = PartitionKey { topic_id: Uuid::from_bytes([7; 16]), partition: PartitionIndex::new(number) };
-    let leadership = Leadership {
-        me: ME,
-        my_epoch: REGISTERED,
+fn leader_partition(number: i32, index: &mut WalIndex, epochs: &EpochCache) -> LeaderPartition {
+    let key = TopicIdPartition { topic_id: Uuid::from_bytes([7; 16]), partition: PartitionIndex::new(number) };
+    let leadership = LeaderInit {
+        me: LEADER,
+        my_epoch: BROKER_EPOCH,
         leader_epoch: EPOCH,
         epoch_start: Offset::ZERO,
         partition_epoch: PartitionEpoch::new(1),
         generation: 1,
-        replicas: vec![ME, FOLLOWER],
-        isr: vec![ME, FOLLOWER],
-        live: vec![(ME, REGISTERED), (FOLLOWER, REGISTERED)],
+        replicas: vec![LEADER, FOLLOWER],
+        isr: vec![LEADER, FOLLOWER],
+        live: vec![(LEADER, BROKER_EPOCH), (FOLLOWER, BROKER_EPOCH)],
         min_insync: 1,
         lag_max: Duration::from_secs(30),
         high_watermark: Offset::ZERO,
-        stored: Offset::new(STORED),
+        written_offset: Offset::new(RECORDS),
         ack_rule: AckRule::Replicas,
     };
     let mut upload = UploadProgress::new(Offset::ZERO, FALLBACK);
-    upload.lend(Offset::new(STORED), NOW);
+    upload.on_enqueued(Offset::new(RECORDS), NOW);
     index.open(key, 1);
-    let held = HeldLog { local_start: Offset::ZERO, appended: Offset::new(STORED), epochs };
-    for (sequence, base) in (0..STORED).step_by(usize::try_from(SLICE).expect("small")).enumerate() {
+    let held = LocalLogRange { local_start: Offset::ZERO, log_end_offset: Offset::new(RECORDS), epochs };
+    for (sequence, base) in (0..RECORDS).step_by(usize::try_from(SLICE).expect("small")).enumerate() {
         let slice = slice(u64::try_from(sequence).expect("small"), number, base);
         let _ = index.insert(key, 1, slice, held, NOW);
-        upload.published(slice.base, slice.next);
+        upload.on_published(slice.base, slice.next);
     }
-    Led { key, leader: LeaderState::new(leadership, Duration::ZERO), upload }
+    LeaderPartition { key, leader: LeaderState::new(leadership, Duration::ZERO), upload }
 }
 
 /// Returns the slice of one partition in a WAL object that contains one slice per partition.
@@ -123,8 +130,8 @@ fn slice(sequence: u64, number: i32, base: i64) -> IndexedSlice {
     let start = 9_000 + slice * 1_000;
     let object = ObjectReference {
         bucket: 0,
-        broker: ME,
-        broker_epoch: REGISTERED,
+        broker: LEADER,
+        broker_epoch: BROKER_EPOCH,
         sequence,
         object_length: 109_000,
         manifest_length: 8_160,

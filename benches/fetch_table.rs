@@ -6,17 +6,19 @@
 use std::hint::black_box;
 
 use bytes::Bytes;
-use sakia_benches::{Per, time};
+use sakia_benches::{Throughput, time};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::codec::Reader;
 use sakia_protocol::fetch_response::{FetchResponseStart, FetchResponseWriter, FetchedPartition};
 use sakia_protocol::fetch_view::FetchView;
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, encode_request};
-use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta, PartitionIndex, PartitionKey, Uuid};
+use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta, PartitionIndex, TopicIdPartition, Uuid};
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use sakia_protocol::topic_ref::TopicRef;
-use sakia_remote::wal::fetch_tags::{Change, FetchPlace, ReplyMode, RowState, WalRequest, WalResponse, Wants};
-use sakia_replication::fetch_table::{FetchRow, FetchTable};
+use sakia_remote::wal::fetch_tags::{
+    FetchPreference, FetchSequence, FollowerFetchState, PartitionDelta, ResponseMode, WalRequest, WalResponse,
+};
+use sakia_replication::fetch_session::{ReplicaFetchSession, SessionPartition};
 
 const PARTITIONS: i32 = 1000;
 const TOPIC: Uuid = Uuid::from_bytes([7; 16]);
@@ -25,23 +27,23 @@ const VERSION: i16 = 17;
 const GROWTH: OffsetDelta = OffsetDelta::new(3);
 
 fn main() {
-    let per = Per::Things(usize::try_from(PARTITIONS).expect("small"));
+    let per = Throughput::Items(usize::try_from(PARTITIONS).expect("small"));
     let (frame, body_at) = request();
     let mut view = FetchView::new();
     time("fetch of 1000 partitions, full request", per, || {
         view.decode(&frame, body_at, VERSION).expect("valid request");
         black_box(view.partition_count());
-        black_box(answer_rows());
+        black_box(encode_full_response());
     });
     let rows = (0..PARTITIONS).map(|number| {
-        let key = PartitionKey { topic_id: TOPIC, partition: PartitionIndex::new(number) };
-        FetchRow::new(key, Some(LeaderEpoch::new(1)), Offset::ZERO, RowState::default())
+        let key = TopicIdPartition { topic_id: TOPIC, partition: PartitionIndex::new(number) };
+        SessionPartition::new(key, Some(LeaderEpoch::new(1)), Offset::ZERO, FollowerFetchState::default())
     });
-    let mut table = FetchTable::begin(rows.collect(), 1);
+    let mut session = ReplicaFetchSession::begin(rows.collect(), 1);
     let (changes, mut number) = (changes(), 0);
     time("fetch of 1000 partitions, incremental request", per, || {
         number += 1;
-        black_box(answer_changes(&mut table, number, &changes));
+        black_box(handle_incremental_fetch(&mut session, number, &changes));
     });
 }
 
@@ -59,7 +61,7 @@ fn request() -> (Bytes, usize) {
     (frame, body_at)
 }
 
-fn answer_rows() -> Vec<Bytes> {
+fn encode_full_response() -> Vec<Bytes> {
     let mut writer = FetchResponseWriter::new(VERSION, FetchResponseStart::default(), 1).expect("response must encode");
     writer.topic(TopicRef::Id(TOPIC), usize::try_from(PARTITIONS).expect("small")).expect("response must encode");
     for index in 0..PARTITIONS {
@@ -71,18 +73,19 @@ fn answer_rows() -> Vec<Bytes> {
 
 /// Encodes the Sakia-specific tagged field of an incremental fetch.
 fn changes() -> Bytes {
-    let change = |row| Change { row, growth: GROWTH, state: None };
+    let change = |row| PartitionDelta { index: row, offset_delta: GROWTH, state: None };
     let changes = (0..PARTITIONS.unsigned_abs()).map(change).collect();
-    WalRequest { place: FetchPlace::default(), wants: Wants::References, changes }.encode()
+    WalRequest { sequence: FetchSequence::default(), wants: FetchPreference::References, changes }.encode()
 }
 
 /// Applies an incremental fetch and encodes a response in which all reported offsets are committed.
-fn answer_changes(table: &mut FetchTable, number: u64, request: &[u8]) -> Bytes {
+fn handle_incremental_fetch(session: &mut ReplicaFetchSession, number: u64, request: &[u8]) -> Bytes {
     let request = WalRequest::decode(request).expect("valid request");
-    table.take(number, &request.changes).expect("request must continue the session");
-    let ends: Vec<Offset> = table.rows().iter().map(|row| row.end).collect();
-    let news = ends.into_iter().enumerate().filter_map(|(row, end)| table.tell(row, end, Offset::ZERO));
-    let news = news.collect();
+    session.apply_changes(number, &request.changes).expect("request must continue the session");
+    let ends: Vec<Offset> = session.partitions().iter().map(|row| row.end).collect();
+    let updates =
+        ends.into_iter().enumerate().filter_map(|(row, end)| session.watermark_update(row, end, Offset::ZERO));
+    let updates = updates.collect();
     let named = (0..PARTITIONS.unsigned_abs()).collect();
-    WalResponse { mode: ReplyMode::References, objects: Vec::new(), named, news }.encode()
+    WalResponse { mode: ResponseMode::References, objects: Vec::new(), referenced: named, updates }.encode()
 }

@@ -6,70 +6,70 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use sakia_benches::{Per, of, print};
-use sakia_io::{Arena, ShardSpec, Spawner, Threads, fs};
+use sakia_benches::{Throughput, print, summarize};
+use sakia_io::{Arena, ShardSpec, Spawner, ThreadSpawner, fs};
 use sakia_log::segment::FileKind;
-use sakia_log::{Log, LogSettings, Opening};
+use sakia_log::{Log, LogConfig, RecoveryInfo};
 use sakia_protocol::batch::{BatchBuilder, CheckedBatch, Compression, NewRecord};
-use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, PartitionKey, Uuid};
+use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition, Uuid};
 
 const SAMPLES: usize = 41;
 const ARENA_BYTES: usize = 256 << 20;
 
 fn main() {
-    let folder =
+    let dir =
         std::env::var_os("SAKIA_BENCH_DIR").map_or_else(|| PathBuf::from(env!("CARGO_TARGET_TMPDIR")), PathBuf::from);
-    let folder = folder.join(format!("log-{}", std::process::id()));
+    let dir = dir.join(format!("log-{}", std::process::id()));
     let spec = ShardSpec { name: "bench".to_owned(), cpu: None };
-    let main = Box::new(move || -> std::pin::Pin<Box<dyn Future<Output = ()>>> { Box::pin(all(folder)) });
-    Threads.start(spec, main).expect("failed to start an io_uring thread").join();
+    let main = Box::new(move || -> std::pin::Pin<Box<dyn Future<Output = ()>>> { Box::pin(run_all(dir)) });
+    ThreadSpawner.start(spec, main).expect("failed to start an io_uring thread").join();
 }
 
-async fn all(folder: PathBuf) {
-    fs::create_dir_all(&folder).await.expect("failed to create the benchmark directory");
+async fn run_all(dir: PathBuf) {
+    fs::create_dir_all(&dir).await.expect("failed to create the benchmark directory");
     for (label, value_bytes, records) in [("171 B", 100, 1), ("16 KiB", 2_030, 8), ("1 MiB", 2_030, 512)] {
         let batch = batch(value_bytes, records);
         for group in [1, 16] {
-            let log = open(&folder.join(format!("{records}-{group}"))).await;
-            group_of(&log, label, &batch, group).await;
+            let log = open(&dir.join(format!("{records}-{group}"))).await;
+            bench_group(&log, label, &batch, group).await;
             assert!(
-                log.bytes() > 0 && FileKind::Log.path(log.folder(), Offset::ZERO).exists(),
+                log.bytes() > 0 && FileKind::Log.path(log.dir(), Offset::ZERO).exists(),
                 "the segment must exist on disk"
             );
             log.close().await.expect("failed to close the log");
         }
     }
-    fs::remove_dir_all(&folder).await.expect("failed to remove the benchmark directory");
+    fs::remove_dir_all(&dir).await.expect("failed to remove the benchmark directory");
 }
 
 /// Appends `group` batches and writes them all to disk. Prints the time per batch for the append alone and including
 /// the write.
-async fn group_of(log: &Log, label: &str, batch: &CheckedBatch, group: usize) {
-    let (mut appends, mut wholes) = (Vec::new(), Vec::new());
+async fn bench_group(log: &Log, label: &str, batch: &CheckedBatch, group: usize) {
+    let (mut appends, mut totals) = (Vec::new(), Vec::new());
     for _ in 0..SAMPLES {
         let begin = Instant::now();
         for _ in 0..group {
             log.append_as_leader(batch, LeaderEpoch::new(1), 1_000_000).expect("failed to append");
         }
         let appended = begin.elapsed();
-        while log.stored() < log.appended() {
+        while log.written_offset() < log.log_end_offset() {
             log.write_next().await.expect("failed to write");
         }
-        appends.push(each(appended, group));
-        wholes.push(each(begin.elapsed(), group));
+        appends.push(nanos_per_batch(appended, group));
+        totals.push(nanos_per_batch(begin.elapsed(), group));
     }
-    let bytes = Per::Bytes(batch.len());
-    print(&format!("append, {label}, group of {group}"), bytes, of(appends));
-    print(&format!("append and write, {label}, group of {group}"), bytes, of(wholes));
+    let bytes = Throughput::Bytes(batch.len());
+    print(&format!("append, {label}, group of {group}"), bytes, summarize(appends));
+    print(&format!("append and write, {label}, group of {group}"), bytes, summarize(totals));
 }
 
-fn each(all: Duration, group: usize) -> f64 {
-    all.as_secs_f64() * 1e9 / f64::from(u32::try_from(group).expect("group size fits in a u32"))
+fn nanos_per_batch(total: Duration, group: usize) -> f64 {
+    total.as_secs_f64() * 1e9 / f64::from(u32::try_from(group).expect("group size fits in a u32"))
 }
 
-async fn open(folder: &std::path::Path) -> Log {
-    let key = PartitionKey { topic_id: Uuid::from_bytes([7; 16]), partition: PartitionIndex::ZERO };
-    let log = Log::open(folder, "bench", key, LogSettings::default(), Arena::new(ARENA_BYTES), Opening::default());
+async fn open(dir: &std::path::Path) -> Log {
+    let key = TopicIdPartition { topic_id: Uuid::from_bytes([7; 16]), partition: PartitionIndex::ZERO };
+    let log = Log::open(dir, "bench", key, LogConfig::default(), Arena::new(ARENA_BYTES), RecoveryInfo::default());
     let log = log.await.expect("failed to open the log");
     log.begin_epoch(LeaderEpoch::new(1));
     log

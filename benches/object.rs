@@ -4,25 +4,25 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_benches::{Per, time};
-use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, StampedTime, compress, crc, decompress};
+use sakia_benches::{Throughput, time};
+use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource, compress, crc, decompress};
 use sakia_protocol::ids::{
-    BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, PartitionKey, Uuid,
+    BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, TopicIdPartition, Uuid,
 };
 use sakia_remote::key::{KeySpace, StreamId};
-use sakia_remote::wal::frozen::{FrozenObject, Identity};
+use sakia_remote::wal::frozen::{FrozenObject, ObjectIdentity};
 use sakia_remote::wal::object::read_head;
-use sakia_remote::wal::pack::{Offered, PackSettings, Packer, ReadyRange};
+use sakia_remote::wal::pack::{EnqueueResult, Packer, PackerConfig, ReadyRange};
 
 const SLICES: i32 = 100;
 /// The number of consecutive batches of one busy partition that are merged into one slice.
-const NEIGHBOURS: i64 = 32;
+const ADJACENT_RANGES: i64 = 32;
 
 fn main() {
     let ranges: Vec<ReadyRange> = (0..SLICES).map(|number| range(number, 0, 5 << 10)).collect();
     let bytes: usize = ranges.iter().map(|range| range.bytes.len()).sum();
     let space = KeySpace::new("bench", "incarnation");
-    time("pack and freeze, 100 slices of 5 KiB", Per::Things(ranges.len()), || {
+    time("pack and freeze, 100 slices of 5 KiB", Throughput::Items(ranges.len()), || {
         black_box(freeze(&space, &ranges));
     });
     let object = freeze(&space, &ranges);
@@ -31,20 +31,20 @@ fn main() {
         usize::try_from(object.reference().object_length).expect("u32 fits usize") > bytes,
         "the object must include its header and manifest"
     );
-    time("build PUT request, 100 parts", Per::Step, || {
+    time("build PUT request, 100 parts", Throughput::None, || {
         black_box(object.put());
     });
-    let neighbours: Vec<ReadyRange> = (0..NEIGHBOURS).map(|number| range(0, number, 16 << 10)).collect();
-    time("pack and freeze, 32 ranges of 16 KiB, one partition", Per::Things(neighbours.len()), || {
-        black_box(freeze(&space, &neighbours));
+    let adjacent: Vec<ReadyRange> = (0..ADJACENT_RANGES).map(|number| range(0, number, 16 << 10)).collect();
+    time("pack and freeze, 32 ranges of 16 KiB, one partition", Throughput::Items(adjacent.len()), || {
+        black_box(freeze(&space, &adjacent));
     });
-    assert_eq!(freeze(&space, &neighbours).slices().len(), 1, "adjacent ranges must be merged");
+    assert_eq!(freeze(&space, &adjacent).slices().len(), 1, "adjacent ranges must be merged");
     let head = object.head().clone();
     println!("{:<52} {:>12} B", "header and manifest size, 100 slices", head.len());
-    time("validate header and manifest", Per::Step, || {
+    time("validate header and manifest", Throughput::None, || {
         black_box(read_head(black_box(&head))).expect("valid manifest");
     });
-    time("validate manifest and iterate over slices", Per::Things(ranges.len()), || {
+    time("validate manifest and iterate over slices", Throughput::Items(ranges.len()), || {
         let view = read_head(black_box(&head)).expect("valid manifest");
         black_box(view.slices().map(|slice| slice.end - slice.start).sum::<u64>());
     });
@@ -66,31 +66,31 @@ fn compression() {
     let raw = batch.build().bytes().clone();
     for codec in [Compression::Lz4, Compression::Zstd] {
         let stored = compress(codec, &raw);
-        println!("{:<52} {:>12.2}", format!("{}: compression ratio", codec.name()), share(raw.len(), stored.len()));
-        time(&format!("{}: compress a slice", codec.name()), Per::Bytes(raw.len()), || {
+        println!("{:<52} {:>12.2}", format!("{}: compression ratio", codec.name()), ratio(raw.len(), stored.len()));
+        time(&format!("{}: compress a slice", codec.name()), Throughput::Bytes(raw.len()), || {
             black_box(compress(codec, black_box(&raw)));
         });
-        time(&format!("{}: decompress a slice", codec.name()), Per::Bytes(raw.len()), || {
+        time(&format!("{}: decompress a slice", codec.name()), Throughput::Bytes(raw.len()), || {
             black_box(decompress(codec, black_box(&stored), raw.len()).expect("valid compressed data"));
         });
     }
 }
 
-fn share(raw: usize, stored: usize) -> f64 {
+fn ratio(raw: usize, stored: usize) -> f64 {
     let float = |bytes: usize| f64::from(u32::try_from(bytes).expect("size fits in a u32"));
     float(raw) / float(stored)
 }
 
 fn freeze(space: &KeySpace, ranges: &[ReadyRange]) -> FrozenObject {
-    let mut packer = Packer::new(PackSettings::default());
+    let mut packer = Packer::new(PackerConfig::default());
     for range in ranges {
         assert!(
-            matches!(packer.offer(range.clone(), Duration::ZERO), Offered::Taken),
+            matches!(packer.offer(range.clone(), Duration::ZERO), EnqueueResult::Accepted),
             "the packer must accept the range"
         );
     }
     let plan = packer.freeze(Duration::from_secs(1), 1).expect("an object must be ready");
-    let identity = Identity {
+    let identity = ObjectIdentity {
         object_id: Uuid::from_bytes([9; 16]),
         bucket: 0,
         stream: StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(7) },
@@ -108,9 +108,9 @@ fn range(partition: i32, base: i64, value_bytes: usize) -> ReadyRange {
     batch.push(NewRecord { timestamp_ms: 1_000_000, value: Some(&value), ..Default::default() });
     let batch = batch.build();
     let (base, leader_epoch) = (Offset::new(base), LeaderEpoch::new(1));
-    let bytes: Bytes = batch.place(base, leader_epoch, StampedTime::FromRecords).to_bytes();
+    let bytes: Bytes = batch.place(base, leader_epoch, TimestampSource::FromRecords).to_bytes();
     ReadyRange {
-        key: PartitionKey { topic_id: Uuid::from_bytes([7; 16]), partition: PartitionIndex::new(partition) },
+        key: TopicIdPartition { topic_id: Uuid::from_bytes([7; 16]), partition: PartitionIndex::new(partition) },
         leader_epoch,
         generation: 1,
         base,

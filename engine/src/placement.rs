@@ -2,7 +2,7 @@
 //!
 //! A partition belongs to shard `crc32c(topic id ‖ partition index) mod shard count`. The assignment is not persisted.
 
-use sakia_protocol::ids::{BrokerId, PartitionKey};
+use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 
 /// The assignment of partitions and fetchers to shards.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +28,7 @@ impl Placement {
 
     /// Returns the shard that owns a partition.
     #[must_use]
-    pub fn owner(&self, key: &PartitionKey) -> ShardId {
+    pub fn owner(&self, key: &TopicIdPartition) -> ShardId {
         let crc = crc32c::crc32c(key.topic_id.as_bytes());
         let crc = crc32c::crc32c_append(crc, &key.partition.get().to_be_bytes());
         ShardId::new(usize::try_from(crc).expect("u32 fits in usize") % self.shards)

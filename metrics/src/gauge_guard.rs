@@ -3,9 +3,9 @@
 use crate::Gauge;
 
 /// Adds 1 to a gauge for as long as the guard exists.
-pub struct Waits(Gauge);
+pub struct GaugeGuard(Gauge);
 
-impl Waits {
+impl GaugeGuard {
     /// Increments `gauge`. Dropping the guard decrements it.
     #[must_use]
     pub fn new(gauge: &Gauge) -> Self {
@@ -14,7 +14,7 @@ impl Waits {
     }
 }
 
-impl Drop for Waits {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.add(-1);
     }

@@ -25,14 +25,14 @@ pub fn label_value(name: Option<&[u8]>) -> Cow<'_, str> {
         None | Some([]) => Cow::Borrowed(NONE),
         // Truncate first to avoid converting all of a huge ID. The four extra bytes keep the last character intact.
         Some(bytes) => match String::from_utf8_lossy(&bytes[..bytes.len().min(LABEL_BYTES_MAX + 4)]) {
-            Cow::Borrowed(text) => Cow::Borrowed(cut(text)),
-            Cow::Owned(text) => Cow::Owned(cut(&text).to_owned()),
+            Cow::Borrowed(text) => Cow::Borrowed(truncate_label(text)),
+            Cow::Owned(text) => Cow::Owned(truncate_label(&text).to_owned()),
         },
     }
 }
 
 /// Returns the longest prefix of `text` that ends at a character boundary and fits in [`LABEL_BYTES_MAX`].
-pub(crate) fn cut(text: &str) -> &str {
+pub(crate) fn truncate_label(text: &str) -> &str {
     if text.len() <= LABEL_BYTES_MAX {
         return text;
     }
@@ -58,9 +58,9 @@ mod tests {
     #[test]
     fn long_name_is_truncated_at_character_boundary() {
         let long = "\u{1f600}".repeat(10_000);
-        let cut = label_value(Some(long.as_bytes()));
-        assert_eq!(cut.len(), 256);
-        assert!(long.starts_with(&*cut));
+        let truncated = label_value(Some(long.as_bytes()));
+        assert_eq!(truncated.len(), 256);
+        assert!(long.starts_with(&*truncated));
         let odd = format!("a{long}");
         assert_eq!(label_value(Some(odd.as_bytes())).len(), 253);
     }

@@ -14,15 +14,15 @@
 
 mod gauge_guard;
 mod label;
-mod recent;
 mod registry;
 mod series;
 mod summary;
 mod text;
+mod window;
 
-pub use gauge_guard::Waits;
+pub use gauge_guard::GaugeGuard;
 pub use label::{LABEL_BYTES_MAX, NONE, OTHER, label_value};
-pub use registry::{Counters, Described, Description, Gauges, Histograms, Registry, SERIES_MAX, Whole};
+pub use registry::{Aggregation, Counters, Description, FamilyInfo, Gauges, Histograms, Registry, SERIES_MAX};
 pub use series::{Counter, Gauge, Histogram, LATENCY_MICROS, STORE_MICROS, Unit};
-pub use summary::TURNS_KEPT;
-pub use text::{Format, Page};
+pub use summary::WINDOW_TICKS;
+pub use text::{Format, Scrape};

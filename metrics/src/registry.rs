@@ -10,18 +10,18 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::label::{OTHER, cut};
-use crate::recent::Recent;
+use crate::label::{OTHER, truncate_label};
 use crate::series::{Counter, Gauge, Histogram, Unit};
 use crate::summary::Summaries;
-use crate::text::{Format, Page};
+use crate::text::{Format, Scrape};
+use crate::window::SlidingWindow;
 
 /// The default limit on the number of series per family. Beyond it, updates go to the [`OTHER`] series.
 pub const SERIES_MAX: usize = 10_000;
 
 /// Specifies how per-thread gauges are combined into one exported value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Whole {
+pub enum Aggregation {
     /// Exports the sum of the gauges.
     Sum,
     /// Exports the mean of the gauges.
@@ -30,9 +30,9 @@ pub enum Whole {
     Max,
 }
 
-impl Whole {
+impl Aggregation {
     /// Aggregates `values`, or returns `None` if there are none.
-    pub(crate) fn of(self, values: &[i128]) -> Option<i128> {
+    pub(crate) fn apply(self, values: &[i128]) -> Option<i128> {
         let sum: i128 = values.iter().sum();
         match self {
             Self::Sum => (!values.is_empty()).then_some(sum),
@@ -49,7 +49,7 @@ pub struct Description {
     pub(crate) help: &'static str,
     pub(crate) labels: &'static [&'static str],
     pub(crate) unit: Unit,
-    pub(crate) whole: Option<Whole>,
+    pub(crate) aggregation: Option<Aggregation>,
     pub(crate) is_precise: bool,
     series_max: usize,
     kafka: Option<&'static str>,
@@ -64,7 +64,7 @@ impl Description {
             help,
             labels: &[],
             unit: Unit::One,
-            whole: None,
+            aggregation: None,
             is_precise: false,
             series_max: SERIES_MAX,
             kafka: None,
@@ -87,8 +87,8 @@ impl Description {
 
     /// Exports all series of a gauge family as one aggregated value without labels.
     #[must_use]
-    pub const fn whole(mut self, whole: Whole) -> Self {
-        self.whole = Some(whole);
+    pub const fn aggregation(mut self, aggregation: Aggregation) -> Self {
+        self.aggregation = Some(aggregation);
         self
     }
 
@@ -118,35 +118,35 @@ impl Description {
     }
 
     fn check(&self) {
-        assert!(is_name(self.name), "invalid metric name {:?}", self.name);
+        assert!(is_valid_name(self.name), "invalid metric name {:?}", self.name);
         for label in self.labels {
-            let is_taken = ["le", "quantile"].contains(label);
-            assert!(is_name(label) && !label.contains(':') && !is_taken, "invalid label name {label:?}");
+            let is_reserved = ["le", "quantile"].contains(label);
+            assert!(is_valid_name(label) && !label.contains(':') && !is_reserved, "invalid label name {label:?}");
         }
     }
 }
 
-fn is_name(text: &str) -> bool {
+fn is_valid_name(text: &str) -> bool {
     let word = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
     text.chars().all(word) && text.starts_with(|c: char| !c.is_ascii_digit())
 }
 
 /// The label values of a series, shared with scrapes in progress.
-pub(crate) type Values = Arc<[Box<str>]>;
+pub(crate) type LabelValues = Arc<[Box<str>]>;
 
 /// A sorted run of series with the value read from each, and the key after which to resume (`None` at the end of the
 /// family).
-pub(crate) type Portion<R> = (Vec<(Values, R)>, Option<Values>);
+pub(crate) type SeriesChunk<R> = (Vec<(LabelValues, R)>, Option<LabelValues>);
 
-fn key(values: &[&str]) -> Values {
-    values.iter().map(|value| cut(value).into()).collect()
+fn key(values: &[&str]) -> LabelValues {
+    values.iter().map(|value| truncate_label(value).into()).collect()
 }
 
 /// The series of one metric family, keyed by label values.
 pub(crate) struct Family<S> {
     pub(crate) description: Description,
     pub(crate) bounds: &'static [u64],
-    series: Mutex<BTreeMap<Values, S>>,
+    series: Mutex<BTreeMap<LabelValues, S>>,
 }
 
 impl<S: Clone> Family<S> {
@@ -156,7 +156,7 @@ impl<S: Clone> Family<S> {
 
     /// Returns the series for `values`, creating it if necessary. At the series limit, returns the overflow series
     /// instead of creating one.
-    fn find(&self, values: &[&str], new: impl FnOnce() -> S) -> S {
+    fn get_or_create(&self, values: &[&str], new: impl FnOnce() -> S) -> S {
         assert_eq!(
             values.len(),
             self.description.labels.len(),
@@ -175,45 +175,50 @@ impl<S: Clone> Family<S> {
         series.entry(key).or_insert_with(new).clone()
     }
 
-    fn other_key(&self) -> Values {
+    fn other_key(&self) -> LabelValues {
         self.description.labels.iter().map(|_| OTHER.into()).collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Values, S>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<LabelValues, S>> {
         self.series.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Applies `read` to at most `len` series after the key `after`, holding the lock only for that time.
     ///
     /// `read` must not return a handle, because an outstanding handle prevents the series from being retired.
-    pub(crate) fn portion<R>(&self, after: Option<&Values>, len: usize, read: impl Fn(&S) -> R) -> Portion<R> {
+    pub(crate) fn read_chunk<R>(
+        &self,
+        after: Option<&LabelValues>,
+        len: usize,
+        read: impl Fn(&S) -> R,
+    ) -> SeriesChunk<R> {
         let series = self.lock();
-        let rest = series.range::<Values, _>((after.map_or(Unbounded, Excluded), Unbounded));
-        let portion: Vec<_> = rest.take(len).map(|(values, series)| (values.clone(), read(series))).collect();
+        let rest = series.range::<LabelValues, _>((after.map_or(Unbounded, Excluded), Unbounded));
+        let chunk: Vec<_> = rest.take(len).map(|(values, series)| (values.clone(), read(series))).collect();
         drop(series);
-        let last = portion.last().filter(|_| portion.len() == len).map(|(values, _)| values.clone());
-        (portion, last)
+        let last = chunk.last().filter(|_| chunk.len() == len).map(|(values, _)| values.clone());
+        (chunk, last)
     }
 
     /// Removes the series for `values` and calls `merge` to add its data to the overflow series.
     ///
     /// Returns `false` and changes nothing if the series is not the caller's, is the overflow series, or has handles
     /// other than those of the registry and the caller.
-    fn fold(
+    fn retire(
         &self,
         values: &[&str],
-        is_this: impl Fn(&S) -> bool,
-        holders: impl FnOnce() -> usize,
+        is_same_series: impl Fn(&S) -> bool,
+        handle_count: impl FnOnce() -> usize,
         new: impl FnOnce() -> S,
-        absorb: impl FnOnce(&S),
+        merge: impl FnOnce(&S),
     ) -> bool {
         let (key, other) = (key(values), self.other_key());
         let mut series = self.lock();
-        if key == other || !series.get(&key).is_some_and(is_this) || holders() > 2 {
+        if key == other || !series.get(&key).is_some_and(is_same_series) || handle_count() > 2 {
             return false;
         }
         series.remove(&key);
-        absorb(series.entry(other).or_insert_with(new));
+        merge(series.entry(other).or_insert_with(new));
         true
     }
 }
@@ -246,7 +251,7 @@ impl Counters {
     /// Returns the counter for `values`, which must contain one value per label in declaration order.
     #[must_use]
     pub fn with(&self, values: &[&str]) -> Counter {
-        self.0.find(values, Counter::new)
+        self.0.get_or_create(values, Counter::new)
     }
 
     /// Removes the series for `values` and adds its total to the [`OTHER`] series, so that the sum over the family does
@@ -255,11 +260,12 @@ impl Counters {
     /// # Errors
     /// Returns `counter` and changes nothing if another handle to the series exists, because later updates through that
     /// handle would be lost.
-    pub fn fold(&self, values: &[&str], counter: Counter) -> Result<(), Counter> {
+    pub fn retire(&self, values: &[&str], counter: Counter) -> Result<(), Counter> {
         // Handles are counted under the family lock, so none can be created between the check and the removal.
-        let holders = || Arc::strong_count(&counter.0);
-        let is_this = |held: &Counter| Arc::ptr_eq(&held.0, &counter.0);
-        let done = self.0.fold(values, is_this, holders, Counter::new, |other| other.add(counter.value()));
+        let handle_count = || Arc::strong_count(&counter.0);
+        let is_same_series = |registered: &Counter| Arc::ptr_eq(&registered.0, &counter.0);
+        let done =
+            self.0.retire(values, is_same_series, handle_count, Counter::new, |other| other.add(counter.value()));
         if done { Ok(()) } else { Err(counter) }
     }
 }
@@ -268,7 +274,7 @@ impl Gauges {
     /// Returns the gauge for `values`, which must contain one value per label in declaration order.
     #[must_use]
     pub fn with(&self, values: &[&str]) -> Gauge {
-        self.0.find(values, Gauge::new)
+        self.0.get_or_create(values, Gauge::new)
     }
 
     /// Removes the series for `values` from future scrapes, for example when a partition is deleted.
@@ -283,21 +289,22 @@ impl Histograms {
     /// Returns the histogram for `values`, which must contain one value per label in declaration order.
     #[must_use]
     pub fn with(&self, values: &[&str]) -> Histogram {
-        self.0.find(values, || self.empty())
+        self.0.get_or_create(values, || self.empty())
     }
 
     fn empty(&self) -> Histogram {
-        Histogram::new(self.0.bounds, self.0.description.is_precise.then(Recent::new))
+        Histogram::new(self.0.bounds, self.0.description.is_precise.then(SlidingWindow::new))
     }
 
     /// Removes the series for `values` and merges it into the [`OTHER`] series, like [`Counters::retire`].
     ///
     /// # Errors
     /// Returns `histogram` and changes nothing if another handle to the series exists.
-    pub fn fold(&self, values: &[&str], histogram: Histogram) -> Result<(), Histogram> {
-        let holders = || Arc::strong_count(&histogram.0);
-        let is_this = |held: &Histogram| Arc::ptr_eq(&held.0, &histogram.0);
-        let done = self.0.fold(values, is_this, holders, || self.empty(), |other| other.absorb(&histogram));
+    pub fn retire(&self, values: &[&str], histogram: Histogram) -> Result<(), Histogram> {
+        let handle_count = || Arc::strong_count(&histogram.0);
+        let is_same_series = |registered: &Histogram| Arc::ptr_eq(&registered.0, &histogram.0);
+        let done =
+            self.0.retire(values, is_same_series, handle_count, || self.empty(), |other| other.merge(&histogram));
         if done { Ok(()) } else { Err(histogram) }
     }
 }
@@ -312,7 +319,7 @@ pub(crate) enum AnyFamily {
 
 impl AnyFamily {
     /// Returns the metric type for the `# TYPE` line, and the description of the family.
-    pub(crate) fn head(&self) -> (&'static str, &Description) {
+    pub(crate) fn type_and_description(&self) -> (&'static str, &Description) {
         match self {
             Self::Counters(family) => ("counter", &family.0.description),
             // Some of Kafka's gauge names end in `_count`, which the Prometheus linter rejects for the gauge type.
@@ -326,7 +333,7 @@ impl AnyFamily {
 
 /// The metadata of a registered family, used to generate the metrics reference.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Described {
+pub struct FamilyInfo {
     /// The exported metric name.
     pub name: &'static str,
     /// The metric type: `counter`, `gauge`, `histogram`, `summary` or `untyped`.
@@ -347,7 +354,7 @@ pub struct Registry(Arc<Shared>);
 struct Shared {
     families: Mutex<BTreeMap<&'static str, AnyFamily>>,
     /// Callbacks that update metrics from external state before each scrape.
-    sources: Mutex<Vec<Box<dyn Fn() + Send + Sync>>>,
+    scrape_callbacks: Mutex<Vec<Box<dyn Fn() + Send + Sync>>>,
 }
 
 impl Registry {
@@ -386,8 +393,8 @@ impl Registry {
 
     /// Registers a callback that runs before each scrape. Use it for values that are tracked elsewhere and are cheap to
     /// read.
-    pub fn before_scrape(&self, show: impl Fn() + Send + Sync + 'static) {
-        self.0.sources.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(show));
+    pub fn before_scrape(&self, callback: impl Fn() + Send + Sync + 'static) {
+        self.0.scrape_callbacks.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(callback));
     }
 
     /// Registers a summary that exports sliding-window quantiles of the histograms in `of`. [`Registry::tick`] must be
@@ -404,29 +411,31 @@ impl Registry {
     pub fn quantiles(&self, description: Description, bounds: &'static [u64]) -> Histograms {
         let of = Histograms(Family::new(description, bounds));
         match self.register(&description, || AnyFamily::Summaries(Arc::new(Summaries::new(description, &of)))) {
-            AnyFamily::Summaries(family) if family.description == description && family.of.0.bounds == bounds => {
-                family.of.clone()
+            AnyFamily::Summaries(family)
+                if family.description == description && family.histograms.0.bounds == bounds =>
+            {
+                family.histograms.clone()
             }
             _ => panic!("{} is already registered with a different definition", description.name),
         }
     }
 
     /// Advances the sliding window of every summary.
-    pub fn turn(&self) {
+    pub fn tick(&self) {
         for family in self.families() {
             if let AnyFamily::Summaries(summaries) = family {
-                summaries.turn();
+                summaries.tick();
             }
         }
     }
 
     /// Returns the metadata of all families, sorted by name.
     #[must_use]
-    pub fn describe(&self) -> Vec<Described> {
+    pub fn describe(&self) -> Vec<FamilyInfo> {
         let described = |family: &AnyFamily| {
-            let (kind, description) = family.head();
-            let Description { name, help, labels, kafka, whole, .. } = *description;
-            Described { name, kind, labels: if whole.is_some() { &[] } else { labels }, help, kafka }
+            let (kind, description) = family.type_and_description();
+            let Description { name, help, labels, kafka, aggregation, .. } = *description;
+            FamilyInfo { name, kind, labels: if aggregation.is_some() { &[] } else { labels }, help, kafka }
         };
         self.families().iter().map(described).collect()
     }
@@ -438,15 +447,15 @@ impl Registry {
 
     /// Appends all series to `out` in the given format.
     pub fn render_as(&self, format: Format, out: &mut String) {
-        let mut page = self.page(format);
-        while page.write(out) {}
+        let mut scrape = self.scrape(format);
+        while scrape.write(out) {}
     }
 
     /// Starts a scrape that is rendered in chunks, so that the caller can yield to other work between them.
     #[must_use]
-    pub fn page(&self, format: Format) -> Page {
-        self.0.sources.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(|show| show());
-        Page::new(self.families(), format)
+    pub fn scrape(&self, format: Format) -> Scrape {
+        self.0.scrape_callbacks.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(|callback| callback());
+        Scrape::new(self.families(), format)
     }
 
     /// Returns reference-counted clones of the families, so that a slow scrape does not block registration.
@@ -501,8 +510,8 @@ mod tests {
         (0..20).rev().for_each(|number| family.with(&[&name(number)]).set(number));
         let (mut read, mut last) = (Vec::new(), None);
         loop {
-            let (portion, next) = family.0.portion(last.as_ref(), 5, Gauge::value);
-            read.extend(portion.into_iter().map(|(values, value)| (values[0].to_string(), value)));
+            let (chunk, next) = family.0.read_chunk(last.as_ref(), 5, Gauge::value);
+            read.extend(chunk.into_iter().map(|(values, value)| (values[0].to_string(), value)));
             let Some(next) = next else { break };
             // Removing the series at the resume key must not affect the iteration.
             family.remove(&[&next[0]]);
@@ -519,14 +528,14 @@ mod tests {
         let a = family.with(&["a"]);
         a.add(7);
         let again = a.clone();
-        let a = family.fold(&["a"], a).expect_err("a second handle exists");
+        let a = family.retire(&["a"], a).expect_err("a second handle exists");
         drop(again);
-        family.fold(&["a"], a).expect("the last handle");
+        family.retire(&["a"], a).expect("the last handle");
         assert_eq!(family.with(&[OTHER]).value(), 7);
         family.with(&["c"]).increment();
         assert_eq!(family.with(&["c"]).value(), 1);
         let other = family.with(&[OTHER]);
-        assert!(family.fold(&[OTHER], other).is_err(), "the overflow series cannot be retired");
+        assert!(family.retire(&[OTHER], other).is_err(), "the overflow series cannot be retired");
     }
 
     #[test]
@@ -534,7 +543,7 @@ mod tests {
         let family = Registry::new().histograms(Description::new("wait", "Wait.").labels(&["client_id"]), &[1, 2]);
         let a = family.with(&["a"]);
         a.record(2);
-        family.fold(&["a"], a).expect("the only handle");
+        family.retire(&["a"], a).expect("the only handle");
         let other = family.with(&[OTHER]);
         assert_eq!((other.count(), other.sum()), (1, 2));
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use aligned::{A64, Aligned};
 
-use crate::recent::Recent;
+use crate::window::SlidingWindow;
 
 /// The scale of recorded values relative to the exported unit. Values are recorded as integers, while Prometheus
 /// expects base units such as seconds.
@@ -117,14 +117,14 @@ impl Gauge {
 
 /// The number of equal-width sub-buckets per bucket. Quantile estimates need a finer resolution than the exported
 /// buckets. A typical sub-bucket spans a few percent of its values.
-pub(crate) const PARTS: usize = 8;
-const PARTS_U64: u64 = 8;
+pub(crate) const SUB_BUCKETS: usize = 8;
+const SUB_BUCKETS_U64: u64 = 8;
 
 /// A histogram with fixed bucket bounds and a running sum. Clones update the same series.
 #[derive(Clone, Debug)]
-pub struct Histogram(pub(crate) Arc<Cell>);
+pub struct Histogram(pub(crate) Arc<HistogramState>);
 
-pub(crate) type Cell = Aligned<A64, Buckets>;
+pub(crate) type HistogramState = Aligned<A64, Buckets>;
 
 #[derive(Debug)]
 pub(crate) struct Buckets {
@@ -134,7 +134,7 @@ pub(crate) struct Buckets {
     counts: Box<[AtomicU64]>,
     sum: AtomicU64,
     /// The sliding window of recent observations. Only precise series have one.
-    recent: Option<Box<Mutex<Recent>>>,
+    window: Option<Box<Mutex<SlidingWindow>>>,
 }
 
 /// A point-in-time copy of a histogram.
@@ -147,15 +147,15 @@ pub(crate) struct Snapshot {
 impl Snapshot {
     /// Iterates over the cumulative count at each bucket bound, followed by the total count.
     pub(crate) fn buckets(&self) -> impl Iterator<Item = u64> {
-        self.cumulative.iter().skip(PARTS - 1).step_by(PARTS).chain(self.cumulative.last()).copied()
+        self.cumulative.iter().skip(SUB_BUCKETS - 1).step_by(SUB_BUCKETS).chain(self.cumulative.last()).copied()
     }
 }
 
 /// Returns the inclusive upper bound of a sub-bucket.
-pub(crate) fn end_of(bounds: &[u64], part: usize) -> u64 {
-    let from = lower_bound(bounds, part / PARTS);
-    let parts = u64::try_from(part % PARTS + 1).expect("sub-bucket index is small");
-    from + (bounds[part / PARTS] - from) * parts / PARTS_U64
+pub(crate) fn sub_bucket_bound(bounds: &[u64], sub_bucket: usize) -> u64 {
+    let from = lower_bound(bounds, sub_bucket / SUB_BUCKETS);
+    let parts = u64::try_from(sub_bucket % SUB_BUCKETS + 1).expect("sub-bucket index is small");
+    from + (bounds[sub_bucket / SUB_BUCKETS] - from) * parts / SUB_BUCKETS_U64
 }
 
 fn lower_bound(bounds: &[u64], bucket: usize) -> u64 {
@@ -163,31 +163,31 @@ fn lower_bound(bounds: &[u64], bucket: usize) -> u64 {
 }
 
 impl Histogram {
-    pub(crate) fn new(bounds: &'static [u64], recent: Option<Recent>) -> Self {
-        let recent = recent.map(|recent| Box::new(Mutex::new(recent)));
-        let counts = (0..=bounds.len() * PARTS).map(|_| AtomicU64::new(0)).collect();
-        Self(Arc::new(Aligned(Buckets { bounds, counts, sum: AtomicU64::new(0), recent })))
+    pub(crate) fn new(bounds: &'static [u64], window: Option<SlidingWindow>) -> Self {
+        let window = window.map(|window| Box::new(Mutex::new(window)));
+        let counts = (0..=bounds.len() * SUB_BUCKETS).map(|_| AtomicU64::new(0)).collect();
+        Self(Arc::new(Aligned(Buckets { bounds, counts, sum: AtomicU64::new(0), window })))
     }
 
     /// Records one observation.
     pub fn record(&self, value: u64) {
         let bounds = self.0.bounds;
         let bucket = bounds.partition_point(|&bound| bound < value);
-        let part = bounds.get(bucket).map_or(0, |bound| {
+        let sub_bucket = bounds.get(bucket).map_or(0, |bound| {
             let from = lower_bound(bounds, bucket);
-            let part = ((value - from) * PARTS_U64).div_ceil(bound - from).saturating_sub(1);
-            usize::try_from(part).expect("sub-bucket index is small")
+            let sub_bucket = ((value - from) * SUB_BUCKETS_U64).div_ceil(bound - from).saturating_sub(1);
+            usize::try_from(sub_bucket).expect("sub-bucket index is small")
         });
-        self.0.counts[bucket * PARTS + part].fetch_add(1, Ordering::Relaxed);
+        self.0.counts[bucket * SUB_BUCKETS + sub_bucket].fetch_add(1, Ordering::Relaxed);
         self.0.sum.fetch_add(value, Ordering::Relaxed);
-        if let Some((mut recent, highest)) = self.recent().zip(bounds.last()) {
-            recent.record(value.min(*highest));
+        if let Some((mut window, highest)) = self.window().zip(bounds.last()) {
+            window.record(value.min(*highest));
         }
     }
 
     /// Records a duration in microseconds.
-    pub fn record_time(&self, took: Duration) {
-        self.record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+    pub fn record_time(&self, elapsed: Duration) {
+        self.record(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
     }
 
     /// Returns the total number of observations.
@@ -202,8 +202,8 @@ impl Histogram {
         self.0.sum.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn recent(&self) -> Option<MutexGuard<'_, Recent>> {
-        Some(self.0.recent.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
+    pub(crate) fn window(&self) -> Option<MutexGuard<'_, SlidingWindow>> {
+        Some(self.0.window.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     pub(crate) fn snapshot(&self) -> Snapshot {
@@ -216,7 +216,7 @@ impl Histogram {
     }
 
     /// Adds all observations of `other`, which must have the same bounds, to this histogram.
-    pub(crate) fn absorb(&self, other: &Self) {
+    pub(crate) fn merge(&self, other: &Self) {
         assert_eq!(self.0.bounds, other.0.bounds, "histograms must have the same bounds");
         for (mine, theirs) in self.0.counts.iter().zip(&other.0.counts) {
             let count = theirs.load(Ordering::Relaxed);
@@ -226,8 +226,8 @@ impl Histogram {
             }
         }
         self.0.sum.fetch_add(other.sum(), Ordering::Relaxed);
-        if let Some((mut mine, theirs)) = self.recent().zip(other.recent()) {
-            mine.absorb(&theirs);
+        if let Some((mut mine, theirs)) = self.window().zip(other.window()) {
+            mine.merge(&theirs);
         }
     }
 }
@@ -236,7 +236,7 @@ impl Histogram {
 mod tests {
     use super::*;
 
-    fn shown(unit: Unit, value: i128) -> String {
+    fn formatted(unit: Unit, value: i128) -> String {
         let mut out = String::new();
         unit.write(&mut out, value).expect("writing to a String cannot fail");
         out
@@ -244,11 +244,11 @@ mod tests {
 
     #[test]
     fn units_are_written_exactly() {
-        assert_eq!(shown(Unit::One, -3), "-3");
-        assert_eq!(shown(Unit::Millionth, 2_500_000), "2.5");
-        assert_eq!(shown(Unit::Millionth, 50), "0.00005");
-        assert_eq!(shown(Unit::Thousandth, 3_000), "3");
-        assert_eq!(shown(Unit::Billionth, -1), "-0.000000001");
+        assert_eq!(formatted(Unit::One, -3), "-3");
+        assert_eq!(formatted(Unit::Millionth, 2_500_000), "2.5");
+        assert_eq!(formatted(Unit::Millionth, 50), "0.00005");
+        assert_eq!(formatted(Unit::Thousandth, 3_000), "3");
+        assert_eq!(formatted(Unit::Billionth, -1), "-0.000000001");
     }
 
     #[test]
@@ -267,9 +267,9 @@ mod tests {
         for value in 0..=1_000 {
             let histogram = Histogram::new(BOUNDS, None);
             histogram.record(value);
-            let part = histogram.snapshot().cumulative.iter().position(|count| *count == 1).unwrap();
-            assert!(value <= end_of(BOUNDS, part), "{value}");
-            assert!(part == 0 || value > end_of(BOUNDS, part - 1), "{value}");
+            let sub_bucket = histogram.snapshot().cumulative.iter().position(|count| *count == 1).unwrap();
+            assert!(value <= sub_bucket_bound(BOUNDS, sub_bucket), "{value}");
+            assert!(sub_bucket == 0 || value > sub_bucket_bound(BOUNDS, sub_bucket - 1), "{value}");
         }
     }
 }

@@ -10,28 +10,28 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use crate::recent::SAMPLE_TURNS;
-use crate::registry::{Description, Histograms, Portion, Values};
-use crate::series::{Cell, Histogram, PARTS, Snapshot, end_of};
+use crate::registry::{Description, Histograms, LabelValues, SeriesChunk};
+use crate::series::{Histogram, HistogramState, SUB_BUCKETS, Snapshot, sub_bucket_bound};
+use crate::window::SAMPLE_TICKS;
 
 /// The length of the sliding window in ticks. With a tick every 30 seconds, the window covers five minutes.
-pub const TURNS_KEPT: usize = 2 * SAMPLE_TURNS;
+pub const WINDOW_TICKS: usize = 2 * SAMPLE_TICKS;
 
 /// The exported quantiles, each with its label value as Kafka's JMX exporter formats it.
 pub(crate) const QUANTILES: [(&str, f64); 6] =
     [("0.50", 0.5), ("0.75", 0.75), ("0.95", 0.95), ("0.98", 0.98), ("0.99", 0.99), ("0.999", 0.999)];
 
 /// The number of histograms processed per chunk. Each has about 200 counts and one output line per bucket.
-pub(crate) const HISTOGRAMS_AT_ONCE: usize = 50;
+pub(crate) const HISTOGRAMS_PER_CHUNK: usize = 50;
 
 /// The number of precise histograms processed per chunk. Each has about 20 times as many counts as a regular one.
-const PRECISE_AT_ONCE: usize = 10;
+const PRECISE_PER_CHUNK: usize = 10;
 
 /// A snapshot of a histogram together with its identity. The identity is needed because a retired series can be
 /// recreated with the same labels and restart from zero.
-type Note = (Weak<Cell>, Snapshot);
+type Baseline = (Weak<HistogramState>, Snapshot);
 
-fn note(histogram: &Histogram) -> Note {
+fn baseline(histogram: &Histogram) -> Baseline {
     (Arc::downgrade(&histogram.0), histogram.snapshot())
 }
 
@@ -42,83 +42,88 @@ pub(crate) type Summary = (Snapshot, Option<[u64; QUANTILES.len()]>);
 /// A summary family that is derived from a histogram family.
 pub(crate) struct Summaries {
     pub(crate) description: Description,
-    pub(crate) of: Histograms,
-    notes: Mutex<VecDeque<BTreeMap<Values, Note>>>,
+    pub(crate) histograms: Histograms,
+    baselines: Mutex<VecDeque<BTreeMap<LabelValues, Baseline>>>,
 }
 
 impl Summaries {
     pub(crate) fn new(description: Description, of: &Histograms) -> Self {
-        Self { description, of: of.clone(), notes: Mutex::default() }
+        Self { description, histograms: of.clone(), baselines: Mutex::default() }
     }
 
     /// Takes a new baseline of each histogram and drops the oldest if the window is full. Precise series advance their
     /// own window instead.
-    pub(crate) fn turn(&self) {
-        let turn = |histogram: &Histogram| match histogram.recent() {
+    pub(crate) fn tick(&self) {
+        let tick = |histogram: &Histogram| match histogram.window() {
             Some(mut recent) => {
-                recent.turn();
+                recent.tick();
                 None
             }
-            None => Some(note(histogram)),
+            None => Some(baseline(histogram)),
         };
         let (mut now, mut last) = (BTreeMap::new(), None);
         loop {
-            let (portion, next) = self.of.0.portion(last.as_ref(), HISTOGRAMS_AT_ONCE, turn);
-            now.extend(portion.into_iter().filter_map(|(values, note)| Some((values, note?))));
+            let (chunk, next) = self.histograms.0.read_chunk(last.as_ref(), HISTOGRAMS_PER_CHUNK, tick);
+            now.extend(chunk.into_iter().filter_map(|(values, baseline)| Some((values, baseline?))));
             if next.is_none() {
                 break;
             }
             last = next;
         }
-        let mut notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
-        if notes.len() == TURNS_KEPT {
-            notes.pop_front();
+        let mut baselines = self.baselines.lock().unwrap_or_else(PoisonError::into_inner);
+        if baselines.len() == WINDOW_TICKS {
+            baselines.pop_front();
         }
-        notes.push_back(now);
+        baselines.push_back(now);
     }
 
     /// Computes the summaries for the next chunk of series after the key `after`.
-    pub(crate) fn portion(&self, after: Option<&Values>) -> Portion<Summary> {
-        if self.of.0.description.is_precise { self.of_samples(after) } else { self.of_buckets(after) }
+    pub(crate) fn read_chunk(&self, after: Option<&LabelValues>) -> SeriesChunk<Summary> {
+        if self.histograms.0.description.is_precise {
+            self.read_precise_chunk(after)
+        } else {
+            self.read_bucketed_chunk(after)
+        }
     }
 
-    fn of_samples(&self, after: Option<&Values>) -> Portion<Summary> {
-        let copy = |histogram: &Histogram| (histogram.snapshot(), histogram.recent().as_deref().cloned());
-        let (portion, last) = self.of.0.portion(after, PRECISE_AT_ONCE, copy);
-        let shares = QUANTILES.map(|(_, share)| share);
-        let summaries = portion
+    fn read_precise_chunk(&self, after: Option<&LabelValues>) -> SeriesChunk<Summary> {
+        let copy = |histogram: &Histogram| (histogram.snapshot(), histogram.window().as_deref().cloned());
+        let (chunk, last) = self.histograms.0.read_chunk(after, PRECISE_PER_CHUNK, copy);
+        let levels = QUANTILES.map(|(_, level)| level);
+        let summaries = chunk
             .into_iter()
-            .map(|(values, (all, recent))| (values, (all, recent.and_then(|recent| recent.quantiles(shares)))));
+            .map(|(values, (all, recent))| (values, (all, recent.and_then(|recent| recent.quantiles(levels)))));
         (summaries.collect(), last)
     }
 
-    fn of_buckets(&self, after: Option<&Values>) -> Portion<Summary> {
-        let notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
-        let (portion, last) = self.of.0.portion(after, HISTOGRAMS_AT_ONCE, note);
-        let summary = |(values, (cell, now)): (Values, Note)| {
-            let before = notes.front().and_then(|oldest| oldest.get(&values));
-            let recent: Vec<u64> = match before.filter(|(noted, _)| noted.ptr_eq(&cell)) {
+    fn read_bucketed_chunk(&self, after: Option<&LabelValues>) -> SeriesChunk<Summary> {
+        let baselines = self.baselines.lock().unwrap_or_else(PoisonError::into_inner);
+        let (chunk, last) = self.histograms.0.read_chunk(after, HISTOGRAMS_PER_CHUNK, baseline);
+        let summary = |(values, (cell, now)): (LabelValues, Baseline)| {
+            let before = baselines.front().and_then(|oldest| oldest.get(&values));
+            let recent: Vec<u64> = match before.filter(|(baseline_state, _)| baseline_state.ptr_eq(&cell)) {
                 Some((_, before)) => {
                     now.cumulative.iter().zip(&before.cumulative).map(|(now, then)| now - then).collect()
                 }
                 None => now.cumulative.clone(),
             };
             let is_idle = recent.last() == Some(&0);
-            let quantiles = (!is_idle).then(|| QUANTILES.map(|(_, share)| quantile(&recent, self.of.0.bounds, share)));
+            let quantiles =
+                (!is_idle).then(|| QUANTILES.map(|(_, level)| quantile(&recent, self.histograms.0.bounds, level)));
             (values, (now, quantiles))
         };
-        (portion.into_iter().map(summary).collect(), last)
+        (chunk.into_iter().map(summary).collect(), last)
     }
 }
 
 /// Estimates the quantile `level` by linear interpolation within a sub-bucket. The result is capped at the highest
 /// bound. The last element of `cumulative` must be the total count.
-fn quantile(cumulative: &[u64], bounds: &[u64], share: f64) -> u64 {
+fn quantile(cumulative: &[u64], bounds: &[u64], level: f64) -> u64 {
     #[expect(clippy::cast_precision_loss, reason = "the rank is an estimate")]
-    let rank = cumulative.last().map_or(0.0, |all| *all as f64 * share);
+    let rank = cumulative.last().map_or(0.0, |all| *all as f64 * level);
     let (mut from, mut below) = (0, 0);
-    for (part, count) in cumulative.iter().enumerate().take(bounds.len() * PARTS) {
-        let end = end_of(bounds, part);
+    for (part, count) in cumulative.iter().enumerate().take(bounds.len() * SUB_BUCKETS) {
+        let end = sub_bucket_bound(bounds, part);
         #[expect(clippy::cast_precision_loss, reason = "the interpolation is an estimate")]
         let (reached, before, width) = (*count as f64, below as f64, (end - from) as f64);
         if reached >= rank && *count > below {
@@ -148,7 +153,7 @@ mod tests {
         (registry, waits.with(&[]))
     }
 
-    fn shown(registry: &Registry) -> String {
+    fn rendered(registry: &Registry) -> String {
         let mut out = String::new();
         registry.render(&mut out);
         out.split_once("# HELP waitms").unwrap().1.to_owned()
@@ -159,24 +164,24 @@ mod tests {
         let (registry, wait) = recorded();
         (0..100).for_each(|_| wait.record(1500));
         // The estimate is the midpoint of the sub-bucket that ends at 1500.
-        assert!(shown(&registry).contains("waitms{quantile=\"0.50\"} 1.438\n"), "{}", shown(&registry));
-        registry.turn();
+        assert!(rendered(&registry).contains("waitms{quantile=\"0.50\"} 1.438\n"), "{}", rendered(&registry));
+        registry.tick();
         (0..10).for_each(|_| wait.record(500));
-        let text = shown(&registry);
+        let text = rendered(&registry);
         assert!(text.contains("waitms{quantile=\"0.50\"} 0.438\n"), "{text}");
         assert!(text.contains("waitms_count 110\n") && text.contains("waitms_sum 155\n"), "{text}");
-        assert_eq!(shown(&registry), text, "a scrape must not change any state");
+        assert_eq!(rendered(&registry), text, "a scrape must not change any state");
     }
 
     #[test]
     fn empty_window_reports_nan() {
         let (registry, wait) = recorded();
         wait.record(1500);
-        registry.turn();
-        assert!(shown(&registry).contains("waitms{quantile=\"0.99\"} NaN\n"));
+        registry.tick();
+        assert!(rendered(&registry).contains("waitms{quantile=\"0.99\"} NaN\n"));
         wait.record(500);
-        (0..TURNS_KEPT).for_each(|_| registry.turn());
-        assert!(shown(&registry).contains("waitms{quantile=\"0.99\"} NaN\n"));
+        (0..WINDOW_TICKS).for_each(|_| registry.tick());
+        assert!(rendered(&registry).contains("waitms{quantile=\"0.99\"} NaN\n"));
     }
 
     #[test]
@@ -185,9 +190,9 @@ mod tests {
         let phase = Description::new("phasems", "Phase.").labels(&["request"]).unit(Unit::Thousandth);
         registry.quantiles(phase, &[1000, 2000]).with(&["Fetch"]).record(1500);
         registry.quantiles(phase, &[1000, 2000]).with(&["Fetch"]).record(500);
-        let mut page = String::new();
-        registry.render(&mut page);
-        assert!(page.contains("phasems_count{request=\"Fetch\"} 2\n") && !page.contains("_bucket"), "{page}");
+        let mut output = String::new();
+        registry.render(&mut output);
+        assert!(output.contains("phasems_count{request=\"Fetch\"} 2\n") && !output.contains("_bucket"), "{output}");
     }
 
     #[test]
@@ -198,9 +203,9 @@ mod tests {
         // Simulate object store latencies: most are between 60 and 160 ms, with a tail up to 600 ms.
         let all: Vec<u64> = (0..1000_u64).map(|n| 60_000 + n * 100 + n.saturating_sub(950) * 9_000).collect();
         all.iter().for_each(|micros| times.record(*micros));
-        for (share, exact) in [(0.5, all[500]), (0.95, all[950]), (0.99, all[990])] {
-            let told = quantile(&times.snapshot().cumulative, crate::STORE_MICROS, share);
-            assert!(told.abs_diff(exact) * 20 < exact, "{share}: got {told}, expected {exact}");
+        for (level, exact) in [(0.5, all[500]), (0.95, all[950]), (0.99, all[990])] {
+            let estimate = quantile(&times.snapshot().cumulative, crate::STORE_MICROS, level);
+            assert!(estimate.abs_diff(exact) * 20 < exact, "{level}: got {estimate}, expected {exact}");
         }
     }
 
@@ -216,12 +221,16 @@ mod tests {
         });
         waits.with(&["a"]).record(u64::MAX);
         let has = |client: &str, quantile: &str, value: &str| {
-            shown(&registry).contains(&format!("waitms{{client_id=\"{client}\",quantile=\"{quantile}\"}} {value}\n"))
+            rendered(&registry).contains(&format!("waitms{{client_id=\"{client}\",quantile=\"{quantile}\"}} {value}\n"))
         };
-        assert!(has("a", "0.50", "50") && has("a", "0.95", "95") && has("a", "0.999", "250"), "{}", shown(&registry));
-        waits.fold(&["a"], waits.with(&["a"])).expect("the only handle");
+        assert!(
+            has("a", "0.50", "50") && has("a", "0.95", "95") && has("a", "0.999", "250"),
+            "{}",
+            rendered(&registry)
+        );
+        waits.retire(&["a"], waits.with(&["a"])).expect("the only handle");
         assert!(has(crate::OTHER, "0.99", "99"));
-        (0..TURNS_KEPT).for_each(|_| registry.turn());
+        (0..WINDOW_TICKS).for_each(|_| registry.tick());
         assert!(has(crate::OTHER, "0.99", "NaN"));
     }
 
@@ -232,11 +241,11 @@ mod tests {
         registry.summaries(Description::new("waits", "Wait."), &waits);
         let first = waits.with(&["a"]);
         (0..9).for_each(|_| first.record(1));
-        registry.turn();
-        waits.fold(&["a"], first).expect("the only handle");
+        registry.tick();
+        waits.retire(&["a"], first).expect("the only handle");
         waits.with(&["a"]).record(900);
-        let mut page = String::new();
-        registry.render(&mut page);
-        assert!(page.contains("waits{client_id=\"a\",quantile=\"0.50\"} 938\n"), "{page}");
+        let mut output = String::new();
+        registry.render(&mut output);
+        assert!(output.contains("waits{client_id=\"a\",quantile=\"0.50\"} 938\n"), "{output}");
     }
 }

@@ -6,12 +6,12 @@
 use std::fmt::{self, Write};
 use std::vec::IntoIter;
 
-use crate::registry::{AnyFamily, Description, Family, Values, Whole};
+use crate::registry::{Aggregation, AnyFamily, Description, Family, LabelValues};
 use crate::series::{Gauge, Histogram, Snapshot};
-use crate::summary::{HISTOGRAMS_AT_ONCE, QUANTILES, Summaries};
+use crate::summary::{HISTOGRAMS_PER_CHUNK, QUANTILES, Summaries};
 
 /// The number of counters or gauges rendered per chunk.
-const NUMBERS_AT_ONCE: usize = 2_000;
+const NUMBERS_PER_CHUNK: usize = 2_000;
 
 /// The text exposition format of a scrape.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,21 +45,21 @@ impl Format {
 /// A scrape in progress, rendered in chunks that each take well under a millisecond.
 ///
 /// No family is locked while text is being formatted.
-pub struct Page {
+pub struct Scrape {
     format: Format,
     /// The partially rendered family and the key of its last rendered series.
-    begun: Option<(AnyFamily, Option<Values>)>,
+    current: Option<(AnyFamily, Option<LabelValues>)>,
     rest: IntoIter<AnyFamily>,
 }
 
-impl Page {
+impl Scrape {
     pub(crate) fn new(families: Vec<AnyFamily>, format: Format) -> Self {
-        Self { format, begun: None, rest: families.into_iter() }
+        Self { format, current: None, rest: families.into_iter() }
     }
 
     /// Appends the next chunk to `out`. Returns `false` once the scrape is complete.
     pub fn write(&mut self, out: &mut String) -> bool {
-        let next = self.begun.take().or_else(|| Some((self.rest.next()?, None)));
+        let next = self.current.take().or_else(|| Some((self.rest.next()?, None)));
         let Some((family, last)) = next else {
             if self.format == Format::OpenMetrics {
                 out.push_str("# EOF\n");
@@ -68,38 +68,38 @@ impl Page {
         };
         let last = last.as_ref();
         if last.is_none() {
-            let (kind, description) = family.head();
-            write_head(description, kind, self.format, out);
+            let (kind, description) = family.type_and_description();
+            write_family_header(description, kind, self.format, out);
         }
         let last = match &family {
             AnyFamily::Counters(counters) => {
                 write_numbers(&counters.0, last, out, |counter| i128::from(counter.value()))
             }
-            AnyFamily::Gauges(gauges) => match gauges.0.description.whole {
-                Some(whole) => write_whole(&gauges.0, whole, out),
+            AnyFamily::Gauges(gauges) => match gauges.0.description.aggregation {
+                Some(aggregation) => write_aggregate(&gauges.0, aggregation, out),
                 None => write_numbers(&gauges.0, last, out, |gauge| i128::from(gauge.value())),
             },
             AnyFamily::Histograms(histograms) => write_histograms(&histograms.0, last, out),
             AnyFamily::Summaries(summaries) => write_summaries(summaries, last, out),
         };
-        self.begun = last.map(|last| (family, Some(last)));
+        self.current = last.map(|last| (family, Some(last)));
         true
     }
 }
 
 /// Unwraps the result of writing to a `String`, which cannot fail.
-fn done(written: fmt::Result) {
+fn infallible(written: fmt::Result) {
     written.expect("writing to a string does not fail");
 }
 
-fn write_head(description: &Description, kind: &str, format: Format, out: &mut String) {
+fn write_family_header(description: &Description, kind: &str, format: Format, out: &mut String) {
     let name = match format {
         Format::Prometheus => description.name,
         // In OpenMetrics, the family name of a counter omits the `_total` suffix of its samples.
         Format::OpenMetrics if kind == "counter" => description.name.strip_suffix("_total").unwrap_or(description.name),
         Format::OpenMetrics => description.name,
     };
-    done(write!(out, "# HELP {name} "));
+    infallible(write!(out, "# HELP {name} "));
     for c in description.help.chars() {
         match c {
             '"' if format == Format::Prometheus => out.push('"'),
@@ -107,69 +107,69 @@ fn write_head(description: &Description, kind: &str, format: Format, out: &mut S
         }
     }
     let kind = if kind == "untyped" && format == Format::OpenMetrics { "unknown" } else { kind };
-    done(write!(out, "\n# TYPE {name} {kind}\n"));
+    infallible(write!(out, "\n# TYPE {name} {kind}\n"));
 }
 
 /// Writes the next chunk of counters or gauges after the key `after`. Returns the key at which to resume, or `None` at
 /// the end of the family. `write_histograms` and `write_summaries` follow the same convention.
 fn write_numbers<S: Clone>(
     family: &Family<S>,
-    after: Option<&Values>,
+    after: Option<&LabelValues>,
     out: &mut String,
     value: impl Fn(&S) -> i128,
-) -> Option<Values> {
+) -> Option<LabelValues> {
     let description = &family.description;
-    let (portion, last) = family.portion(after, NUMBERS_AT_ONCE, value);
-    for (values, value) in &portion {
+    let (chunk, last) = family.read_chunk(after, NUMBERS_PER_CHUNK, value);
+    for (values, value) in &chunk {
         out.push_str(description.name);
         write_labels(description, values, None, out);
         out.push(' ');
-        done(description.unit.write(out, *value));
+        infallible(description.unit.write(out, *value));
         out.push('\n');
     }
     last
 }
 
 /// Writes the aggregate of all series in the family as a single sample.
-fn write_whole(family: &Family<Gauge>, whole: Whole, out: &mut String) -> Option<Values> {
+fn write_aggregate(family: &Family<Gauge>, aggregation: Aggregation, out: &mut String) -> Option<LabelValues> {
     let description = &family.description;
-    let (series, last) = family.portion(None, usize::MAX, |gauge| i128::from(gauge.value()));
+    let (series, last) = family.read_chunk(None, usize::MAX, |gauge| i128::from(gauge.value()));
     let values: Vec<i128> = series.into_iter().map(|(_, value)| value).collect();
-    if let Some(value) = whole.of(&values) {
+    if let Some(value) = aggregation.apply(&values) {
         out.push_str(description.name);
         out.push(' ');
-        done(description.unit.write(out, value));
+        infallible(description.unit.write(out, value));
         out.push('\n');
     }
     last
 }
 
-fn write_histograms(family: &Family<Histogram>, after: Option<&Values>, out: &mut String) -> Option<Values> {
+fn write_histograms(family: &Family<Histogram>, after: Option<&LabelValues>, out: &mut String) -> Option<LabelValues> {
     let description = &family.description;
     let mut bounds: Vec<String> = family.bounds.iter().map(|&bound| bound_text(description, bound)).collect();
     bounds.push("+Inf".to_owned());
-    let (portion, last) = family.portion(after, HISTOGRAMS_AT_ONCE, Histogram::snapshot);
-    for (values, snapshot) in &portion {
+    let (chunk, last) = family.read_chunk(after, HISTOGRAMS_PER_CHUNK, Histogram::snapshot);
+    for (values, snapshot) in &chunk {
         for (bound, below) in bounds.iter().zip(snapshot.buckets()) {
-            done(write!(out, "{}_bucket", description.name));
+            infallible(write!(out, "{}_bucket", description.name));
             write_labels(description, values, Some(("le", bound)), out);
-            done(writeln!(out, " {below}"));
+            infallible(writeln!(out, " {below}"));
         }
         write_totals(description, values, snapshot, out);
     }
     last
 }
 
-fn write_summaries(family: &Summaries, after: Option<&Values>, out: &mut String) -> Option<Values> {
+fn write_summaries(family: &Summaries, after: Option<&LabelValues>, out: &mut String) -> Option<LabelValues> {
     let description = &family.description;
-    let (portion, last) = family.portion(after);
-    for (values, (all, quantiles)) in &portion {
-        for (place, (name, _)) in QUANTILES.iter().enumerate() {
+    let (chunk, last) = family.read_chunk(after);
+    for (values, (all, quantiles)) in &chunk {
+        for (index, (name, _)) in QUANTILES.iter().enumerate() {
             out.push_str(description.name);
             write_labels(description, values, Some(("quantile", name)), out);
             out.push(' ');
             match quantiles {
-                Some(quantiles) => done(description.unit.write(out, i128::from(quantiles[place]))),
+                Some(quantiles) => infallible(description.unit.write(out, i128::from(quantiles[index]))),
                 None => out.push_str("NaN"),
             }
             out.push('\n');
@@ -180,20 +180,20 @@ fn write_summaries(family: &Summaries, after: Option<&Values>, out: &mut String)
 }
 
 fn write_totals(description: &Description, values: &[Box<str>], all: &Snapshot, out: &mut String) {
-    done(write!(out, "{}_sum", description.name));
+    infallible(write!(out, "{}_sum", description.name));
     write_labels(description, values, None, out);
     out.push(' ');
-    done(description.unit.write(out, i128::from(all.sum)));
-    done(write!(out, "\n{}_count", description.name));
+    infallible(description.unit.write(out, i128::from(all.sum)));
+    infallible(write!(out, "\n{}_count", description.name));
     write_labels(description, values, None, out);
-    done(writeln!(out, " {}", all.cumulative.last().copied().unwrap_or(0)));
+    infallible(writeln!(out, " {}", all.cumulative.last().copied().unwrap_or(0)));
 }
 
 /// Formats a bucket bound as a float, as OpenMetrics requires. Both formats use the same text, so that a series keeps
 /// its identity when the scraper switches formats.
 fn bound_text(description: &Description, bound: u64) -> String {
     let mut text = String::new();
-    done(description.unit.write(&mut text, i128::from(bound)));
+    infallible(description.unit.write(&mut text, i128::from(bound)));
     if !text.contains('.') {
         text.push_str(".0");
     }
@@ -201,10 +201,10 @@ fn bound_text(description: &Description, bound: u64) -> String {
 }
 
 /// Writes the label set of a sample. `extra` is a label that the format defines, such as `le` or `quantile`.
-fn write_labels(description: &Description, values: &[Box<str>], more: Option<(&str, &str)>, out: &mut String) {
+fn write_labels(description: &Description, values: &[Box<str>], extra: Option<(&str, &str)>, out: &mut String) {
     let labels = description.labels.iter().copied().zip(values.iter().map(AsRef::as_ref));
     let mut separator = '{';
-    for (label, value) in labels.chain(more) {
+    for (label, value) in labels.chain(extra) {
         out.push(separator);
         separator = ',';
         out.push_str(label);
@@ -261,18 +261,18 @@ mod tests {
     fn large_family_renders_in_chunks_while_series_are_retired() {
         let registry = Registry::new();
         let family = registry.counters(BYTES);
-        (0..2 * NUMBERS_AT_ONCE).for_each(|number| family.with(&[&format!("{number:05}")]).add(7));
-        let (mut page, mut out, mut lines) = (registry.page(Format::OpenMetrics), String::new(), Vec::new());
-        while page.write(&mut out) {
+        (0..2 * NUMBERS_PER_CHUNK).for_each(|number| family.with(&[&format!("{number:05}")]).add(7));
+        let (mut scrape, mut out, mut lines) = (registry.scrape(Format::OpenMetrics), String::new(), Vec::new());
+        while scrape.write(&mut out) {
             if lines.is_empty() {
                 family
-                    .fold(&["00000"], family.with(&["00000"]))
+                    .retire(&["00000"], family.with(&["00000"]))
                     .expect("a scrape in progress must not hold series handles");
             }
             lines.push(out.lines().count());
         }
         // The family header has two lines, and the retired series adds the overflow series at the end.
-        assert_eq!(lines, [NUMBERS_AT_ONCE + 2, 2 * NUMBERS_AT_ONCE + 2, 2 * NUMBERS_AT_ONCE + 3]);
+        assert_eq!(lines, [NUMBERS_PER_CHUNK + 2, 2 * NUMBERS_PER_CHUNK + 2, 2 * NUMBERS_PER_CHUNK + 3]);
         assert!(out.ends_with("bytes_total{id=\"__other__\"} 7\n# EOF\n"), "{}", &out[out.len() - 100..]);
     }
 
@@ -322,16 +322,16 @@ mod tests {
     #[test]
     fn per_thread_gauges_can_be_aggregated() {
         let registry = Registry::new();
-        for (name, whole) in [("idle", Whole::Mean), ("lag", Whole::Max), ("led", Whole::Sum)] {
-            let family = registry.gauges(Description::new(name, "Of all.").labels(&["shard"]).whole(whole));
+        for (name, aggregation) in [("idle", Aggregation::Mean), ("lag", Aggregation::Max), ("led", Aggregation::Sum)] {
+            let family = registry.gauges(Description::new(name, "Of all.").labels(&["shard"]).aggregation(aggregation));
             family.with(&["0"]).set(5);
             family.with(&["1"]).set(-1);
         }
-        registry.gauges(Description::new("nothing", "Never set.").labels(&["shard"]).whole(Whole::Mean));
+        registry.gauges(Description::new("nothing", "Never set.").labels(&["shard"]).aggregation(Aggregation::Mean));
         let mut out = String::new();
         registry.render(&mut out);
-        let shown: Vec<&str> = out.lines().filter(|line| !line.starts_with('#')).collect();
-        assert_eq!(shown, ["idle 2", "lag 5", "led 4"]);
+        let samples: Vec<&str> = out.lines().filter(|line| !line.starts_with('#')).collect();
+        assert_eq!(samples, ["idle 2", "lag 5", "led 4"]);
         assert!(registry.describe().iter().all(|family| family.labels.is_empty()));
     }
 

@@ -13,17 +13,17 @@ use clap::Args;
 use serde_json::{Map, Value, json};
 
 use crate::cluster::{self, Cluster};
-use crate::failure::Failure;
-use crate::load::{Amount, LOADS, Load, Target, measure};
-use crate::places::{Emptied, Places};
+use crate::error::BenchError;
+use crate::options::{CommonOptions, EmptyDirGuard};
 use crate::results::{self, Sample};
-use crate::side::Side;
-use crate::usage::Meter;
-use crate::{figures, machine, page, table};
+use crate::system::System;
+use crate::usage::UsageMeter;
+use crate::workload::{RunContext, WORKLOADS, Workload, WorkloadSize, measure};
+use crate::{machine, measurement, report, table};
 
 /// Number of paced records in the warm-up round, in addition to the warm-up records that every end-to-end workload
 /// sends.
-const WARM_UP_PACED: u32 = 10;
+const WARM_UP_PACED_RECORDS: u32 = 10;
 
 /// Command-line arguments of `baseline`.
 #[derive(Args)]
@@ -42,52 +42,57 @@ pub(crate) struct BaselineArguments {
     paced_records: u32,
     /// Interval between paced records, in milliseconds
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=10_000))]
-    paced_every: u64,
+    paced_interval: u64,
     /// Systems to compare
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Side::ALL)]
-    sides: Vec<Side>,
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = System::ALL)]
+    systems: Vec<System>,
     #[command(flatten)]
-    places: Places,
+    options: CommonOptions,
 }
 
 /// Runs all rounds and prints one table per workload.
-pub(crate) fn run(arguments: &BaselineArguments) -> Result<(), Failure> {
-    let plan = Plan::of(arguments);
-    let mut run = results::facts();
-    run.insert("load_before".to_owned(), json!(machine::load()));
+pub(crate) fn run(arguments: &BaselineArguments) -> Result<(), BenchError> {
+    let plan = Plan::from_arguments(arguments);
+    let mut run = results::run_metadata();
+    run.insert("load_before".to_owned(), json!(machine::load_average()));
     println!("{}", Value::Object(run.clone()));
     let clusters = Clusters::start(&plan)?;
-    let samples = all_rounds(&plan, &run, &clusters).map_err(|why| clusters.explain(why))?;
-    for load in LOADS {
-        let of_load = samples.iter().filter(|(of, _)| *of == load);
-        let of_load: Vec<Sample> = of_load.map(|(_, sample)| sample.clone()).collect();
-        print!("{}", table::of(&load.title(plan.amount), &of_load));
-        if let Some(judged) = table::into_bucket(load, &of_load) {
-            figures::print(&[judged]);
+    let samples = run_rounds(&plan, &run, &clusters).map_err(|error| clusters.attach_logs(error))?;
+    for workload in WORKLOADS {
+        let workload_samples = samples.iter().filter(|(sampled, _)| *sampled == workload);
+        let workload_samples: Vec<Sample> = workload_samples.map(|(_, sample)| sample.clone()).collect();
+        print!("{}", table::render(&workload.title(plan.size), &workload_samples));
+        if let Some(measurement) = table::object_ack_overhead(workload, &workload_samples) {
+            measurement::print(&[measurement]);
         }
     }
-    let (before, now) = (&run["load_before"], machine::load());
+    let (before, now) = (&run["load_before"], machine::load_average());
     println!("\nmedians of {} round(s); load average was {before} before the run and is {now} now", plan.rounds);
-    plan.results.as_deref().map_or(Ok(()), page::write)
+    plan.results.as_deref().map_or(Ok(()), report::write)
 }
 
-fn all_rounds(plan: &Plan, run: &Map<String, Value>, clusters: &Clusters) -> Result<Vec<(Load, Sample)>, Failure> {
-    let meter = Meter::new()?;
+fn run_rounds(
+    plan: &Plan,
+    run: &Map<String, Value>,
+    clusters: &Clusters,
+) -> Result<Vec<(Workload, Sample)>, BenchError> {
+    let meter = UsageMeter::new()?;
     println!("warming up");
     let mut samples = Vec::new();
     for round in 0..=plan.rounds {
-        let amount = if round == 0 { plan.warm_up() } else { plan.amount };
-        for load in LOADS {
-            for side in &plan.sides {
-                let target = Target { cluster: clusters.of(*side), side: *side, round, libs: &plan.libs };
-                let sample = measure(target, load, amount, meter)
-                    .map_err(|why| Failure::of(format!("round {round} {} {}", load.name(), side.name()), why))?;
+        let size = if round == 0 { plan.warm_up() } else { plan.size };
+        for workload in WORKLOADS {
+            for system in &plan.systems {
+                let target = RunContext { cluster: clusters.get(*system), system: *system, round, libs: &plan.libs };
+                let sample = measure(target, workload, size, meter).map_err(|error| {
+                    BenchError::with_context(format!("round {round} {} {}", workload.name(), system.name()), error)
+                })?;
                 if round == 0 {
                     continue;
                 }
-                println!("round {round} {} {}: {}", load.name(), side.name(), brief(&sample));
-                keep(plan, run, target.cluster, load, &sample)?;
-                samples.push((load, sample));
+                println!("round {round} {} {}: {}", workload.name(), system.name(), summarize(&sample));
+                save_sample(plan, run, target.cluster, workload, &sample)?;
+                samples.push((workload, sample));
             }
         }
     }
@@ -96,8 +101,8 @@ fn all_rounds(plan: &Plan, run: &Map<String, Value>, clusters: &Clusters) -> Res
 
 struct Plan {
     rounds: u32,
-    amount: Amount,
-    sides: Vec<Side>,
+    size: WorkloadSize,
+    systems: Vec<System>,
     sakia: PathBuf,
     libs: PathBuf,
     data: PathBuf,
@@ -106,31 +111,31 @@ struct Plan {
 }
 
 impl Plan {
-    fn of(arguments: &BaselineArguments) -> Self {
-        let places = &arguments.places;
-        let part = if arguments.quick { 3 } else { 1 };
+    fn from_arguments(arguments: &BaselineArguments) -> Self {
+        let options = &arguments.options;
+        let divisor = if arguments.quick { 3 } else { 1 };
         Self {
             rounds: if arguments.quick { 1 } else { arguments.rounds },
-            amount: Amount {
-                records: arguments.records / part,
-                paced_records: arguments.paced_records / part,
-                paced_every: Duration::from_millis(arguments.paced_every),
+            size: WorkloadSize {
+                records: arguments.records / divisor,
+                paced_records: arguments.paced_records / divisor,
+                paced_interval: Duration::from_millis(arguments.paced_interval),
             },
-            sides: arguments.sides.clone(),
-            sakia: places.sakia(),
-            libs: places.libs(),
-            data: places.data(),
-            port_base: places.port_base,
-            results: places.results(),
+            systems: arguments.systems.clone(),
+            sakia: options.sakia(),
+            libs: options.libs(),
+            data: options.data(),
+            port_base: options.port_base,
+            results: options.results_dir(),
         }
     }
 
-    fn warm_up(&self) -> Amount {
-        Amount { records: self.amount.records / 2, paced_records: WARM_UP_PACED, ..self.amount }
+    fn warm_up(&self) -> WorkloadSize {
+        WorkloadSize { records: self.size.records / 2, paced_records: WARM_UP_PACED_RECORDS, ..self.size }
     }
 
-    fn takes_part(&self, side: Side) -> bool {
-        self.sides.contains(&side)
+    fn includes(&self, system: System) -> bool {
+        self.systems.contains(&system)
     }
 }
 
@@ -139,58 +144,64 @@ struct Clusters {
     sakia: Option<Cluster>,
     kafka: Option<Cluster>,
     /// Declared after the clusters, so that it removes their parent directory after they have stopped.
-    _data: Emptied,
+    _data: EmptyDirGuard,
 }
 
 impl Clusters {
-    fn start(plan: &Plan) -> Result<Self, Failure> {
-        cluster::jars(&plan.libs)?;
-        fs::create_dir_all(&plan.data).map_err(|error| Failure::of(plan.data.display(), error))?;
-        let data = Emptied(plan.data.clone());
-        let folder = |name: &str| -> PathBuf { Path::new(&plan.data).join(name) };
+    fn start(plan: &Plan) -> Result<Self, BenchError> {
+        cluster::ensure_kafka_jars(&plan.libs)?;
+        fs::create_dir_all(&plan.data).map_err(|error| BenchError::with_context(plan.data.display(), error))?;
+        let data = EmptyDirGuard(plan.data.clone());
+        let dir = |name: &str| -> PathBuf { Path::new(&plan.data).join(name) };
         let mut sakia = None;
-        if plan.sides.iter().any(|side| *side != Side::Kafka) {
+        if plan.systems.iter().any(|system| *system != System::Kafka) {
             println!("starting Sakia");
-            sakia = Some(Cluster::sakia(&plan.sakia, &folder("sakia"), plan.port_base, &[])?);
+            sakia = Some(Cluster::sakia(&plan.sakia, &dir("sakia"), plan.port_base, &[])?);
         }
         let mut kafka = None;
-        if plan.takes_part(Side::Kafka) {
+        if plan.includes(System::Kafka) {
             println!("starting Apache Kafka");
-            kafka = Some(Cluster::kafka(&plan.libs, &folder("kafka"), plan.port_base + 1000)?);
+            kafka = Some(Cluster::kafka(&plan.libs, &dir("kafka"), plan.port_base + 1000)?);
         }
         Ok(Self { sakia, kafka, _data: data })
     }
 
     /// Saves the logs of all processes and appends their location to the error message.
-    fn explain(&self, why: Failure) -> Failure {
-        let to = machine::target().join(format!("perf-failed-{}", std::process::id()));
-        let mut text = format!("{why}; logs:");
+    fn attach_logs(&self, error: BenchError) -> BenchError {
+        let log_dir = machine::target_dir().join(format!("perf-failed-{}", std::process::id()));
+        let mut text = format!("{error}; logs:");
         for (name, cluster) in [("sakia", &self.sakia), ("kafka", &self.kafka)] {
             let Some(cluster) = cluster else { continue };
-            let folder = to.join(name);
-            match cluster.save_logs(&folder) {
-                Ok(()) => text += &format!(" {}", folder.display()),
-                Err(error) => text += &format!(" {} ({error})", folder.display()),
+            let dir = log_dir.join(name);
+            match cluster.save_logs(&dir) {
+                Ok(()) => text += &format!(" {}", dir.display()),
+                Err(error) => text += &format!(" {} ({error})", dir.display()),
             }
         }
-        Failure::new(text)
+        BenchError::new(text)
     }
 
-    fn of(&self, side: Side) -> &Cluster {
-        let cluster = if side == Side::Kafka { &self.kafka } else { &self.sakia };
+    fn get(&self, system: System) -> &Cluster {
+        let cluster = if system == System::Kafka { &self.kafka } else { &self.sakia };
         cluster.as_ref().expect("a cluster was started for every selected system")
     }
 }
 
-fn keep(plan: &Plan, run: &Map<String, Value>, cluster: &Cluster, load: Load, sample: &Sample) -> Result<(), Failure> {
-    let Some(folder) = &plan.results else { return Ok(()) };
+fn save_sample(
+    plan: &Plan,
+    run: &Map<String, Value>,
+    cluster: &Cluster,
+    workload: Workload,
+    sample: &Sample,
+) -> Result<(), BenchError> {
+    let Some(dir) = &plan.results else { return Ok(()) };
     let mut common = run.clone();
-    common.insert("cluster".to_owned(), cluster.remarks.clone());
-    results::append(folder, load.name(), &common, sample)
+    common.insert("cluster".to_owned(), cluster.description.clone());
+    results::append(dir, workload.name(), &common, sample)
 }
 
-fn brief(sample: &Sample) -> String {
-    let (leader, follower) = sample.broker_seconds();
+fn summarize(sample: &Sample) -> String {
+    let (leader, follower) = sample.broker_cpu_seconds();
     let acknowledged = sample.acknowledged;
     let mut text = format!("ack p50 {:.2} ms, p99 {:.2} ms", acknowledged.p50_ms, acknowledged.p99_ms);
     if let Some(consumed) = sample.consumed {

@@ -10,29 +10,29 @@
 //! wait has a timeout.
 
 mod baseline;
-mod behind;
+mod catch_up;
 mod cluster;
-mod counts;
-mod figures;
-mod load;
+mod cost;
+mod e2e;
 mod machine;
-mod month;
-mod page;
-mod places;
+mod measurement;
+mod metrics;
+mod options;
 mod process;
 mod producer_perf;
+mod report;
 mod results;
-mod side;
 mod steal;
+mod system;
 mod table;
-mod through_bucket;
 mod tier;
 mod usage;
+mod workload;
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use sakia_bench::{end_to_end, failure, wire};
+use sakia_bench::{end_to_end, error, wire};
 
 #[derive(Parser)]
 #[command(name = "sakia-perf", version, about = "Benchmark whole Sakia clusters and compare them with Apache Kafka")]
@@ -46,11 +46,11 @@ enum Command {
     /// Compare the throughput, latency and CPU use of Sakia's replication modes with Apache Kafka
     Baseline(baseline::BaselineArguments),
     /// Measure the latency that the remote WAL adds to the object store's own latency, under steady load
-    E2e(through_bucket::Arguments),
+    E2e(e2e::Arguments),
     /// Estimate the monthly cost per broker under steady load, with and without WAL compression
-    Cost(month::Arguments),
+    Cost(cost::Arguments),
     /// Measure how fast a restarted follower catches up
-    Behind(behind::Arguments),
+    Behind(catch_up::Arguments),
     /// Measure tiered storage read throughput and its effect on the latency of tailing consumers
     Tier(tier::Arguments),
     /// Measure the CPU overhead of tiered storage cost attribution (KIP-1267)
@@ -60,19 +60,19 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let done = match Cli::parse().command {
+    let result = match Cli::parse().command {
         Command::Baseline(arguments) => baseline::run(&arguments),
-        Command::E2e(arguments) => through_bucket::run(&arguments),
-        Command::Cost(arguments) => month::run(&arguments),
-        Command::Behind(arguments) => behind::run(&arguments),
+        Command::E2e(arguments) => e2e::run(&arguments),
+        Command::Cost(arguments) => cost::run(&arguments),
+        Command::Behind(arguments) => catch_up::run(&arguments),
         Command::Tier(arguments) => tier::run(&arguments),
         Command::Attribution(arguments) => tier::attribution::run(&arguments),
-        Command::Table => page::write(&machine::results()),
+        Command::Table => report::write(&machine::results_dir()),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("sakia-perf: {why}");
+        Err(error) => {
+            eprintln!("sakia-perf: {error}");
             ExitCode::FAILURE
         }
     }

@@ -10,19 +10,19 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::failure::Failure;
+use crate::error::BenchError;
 
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of bytes from the end of a process's output that are included in error messages.
 const TAIL_BYTES: usize = 1500;
 
 /// How a process is stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum EndBy {
+pub(crate) enum StopMode {
     /// Sends SIGTERM, then SIGKILL after a timeout. This suits a process that has children of its own or data to keep.
-    Asking,
+    Terminate,
     /// Sends SIGKILL immediately.
-    Killing,
+    Kill,
 }
 
 /// A child process that is stopped when this value is dropped.
@@ -30,21 +30,21 @@ pub(crate) struct Process {
     name: String,
     child: Child,
     output: PathBuf,
-    end_by: EndBy,
+    stop_mode: StopMode,
 }
 
-const ASKED_TO_END_WITHIN: Duration = Duration::from_secs(15);
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Process {
     /// Starts `argv[0]` with the remaining elements as its arguments, and redirects its output to the file `output`.
-    pub(crate) fn start(name: &str, words: &[String], output: &Path, end_by: EndBy) -> Result<Self, Failure> {
-        let failed = |error: io::Error| Failure::of(format!("failed to start {name}"), error);
+    pub(crate) fn start(name: &str, argv: &[String], output: &Path, stop_mode: StopMode) -> Result<Self, BenchError> {
+        let failed = |error: io::Error| BenchError::with_context(format!("failed to start {name}"), error);
         let file = File::create(output).map_err(failed)?;
-        let (program, arguments) = words.split_first().expect("the command is not empty");
-        let mut command = bound_to_us(program, end_by);
+        let (program, arguments) = argv.split_first().expect("the command is not empty");
+        let mut command = command_with_death_signal(program, stop_mode);
         command.args(arguments).stdin(Stdio::null()).stdout(file.try_clone().map_err(failed)?).stderr(file);
         let child = command.spawn().map_err(failed)?;
-        Ok(Self { name: name.to_owned(), child, output: output.to_owned(), end_by })
+        Ok(Self { name: name.to_owned(), child, output: output.to_owned(), stop_mode })
     }
 
     pub(crate) fn id(&self) -> u32 {
@@ -52,7 +52,7 @@ impl Process {
     }
 
     /// Returns everything that the process has printed so far.
-    pub(crate) fn printed(&self) -> String {
+    pub(crate) fn read_output(&self) -> String {
         std::fs::read(&self.output).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
     }
 
@@ -60,34 +60,38 @@ impl Process {
     ///
     /// # Errors
     /// Fails if the process exits or `timeout` expires first.
-    pub(crate) fn wait_for<T>(&mut self, limit: Duration, seen: impl Fn(&str) -> Option<T>) -> Result<T, Failure> {
-        let deadline = Instant::now() + limit;
+    pub(crate) fn wait_for<T>(
+        &mut self,
+        timeout: Duration,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Result<T, BenchError> {
+        let deadline = Instant::now() + timeout;
         loop {
-            if let Some(found) = seen(&self.printed()) {
-                return Ok(found);
+            if let Some(value) = parse(&self.read_output()) {
+                return Ok(value);
             }
-            self.must_run()?;
+            self.check_running()?;
             if Instant::now() > deadline {
-                return Err(self.told("did not become ready in time"));
+                return Err(self.error_with_output("did not become ready in time"));
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
     /// Returns an error if the process has exited.
-    pub(crate) fn must_run(&mut self) -> Result<(), Failure> {
+    pub(crate) fn check_running(&mut self) -> Result<(), BenchError> {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
-            Ok(Some(status)) => Err(self.told(&format!("exited ({status})"))),
-            Err(error) => Err(Failure::of(&self.name, error)),
+            Ok(Some(status)) => Err(self.error_with_output(&format!("exited ({status})"))),
+            Err(error) => Err(BenchError::with_context(&self.name, error)),
         }
     }
 
-    fn told(&self, what: &str) -> Failure {
-        let printed = self.printed();
-        let start = printed.len().saturating_sub(TAIL_BYTES);
-        let tail = printed.get(start..).unwrap_or(&printed);
-        Failure::new(format!("{} {what}; its output ends with:\n{tail}", self.name))
+    fn error_with_output(&self, problem: &str) -> BenchError {
+        let text = self.read_output();
+        let start = text.len().saturating_sub(TAIL_BYTES);
+        let tail = text.get(start..).unwrap_or(&text);
+        BenchError::new(format!("{} {problem}; its output ends with:\n{tail}", self.name))
     }
 }
 
@@ -96,11 +100,11 @@ impl Drop for Process {
         if matches!(self.child.try_wait(), Ok(Some(_))) {
             return;
         }
-        if self.end_by == EndBy::Asking {
+        if self.stop_mode == StopMode::Terminate {
             let _ = Command::new("kill").args(["-TERM", &self.child.id().to_string()]).status();
-            let deadline = Instant::now() + ASKED_TO_END_WITHIN;
+            let deadline = Instant::now() + TERMINATE_TIMEOUT;
             while matches!(self.child.try_wait(), Ok(None)) && Instant::now() < deadline {
-                thread::sleep(LOOK_EVERY);
+                thread::sleep(POLL_INTERVAL);
             }
         }
         // An error here means that the process has just exited by itself.
@@ -111,13 +115,13 @@ impl Drop for Process {
 
 /// Builds a command whose process receives a signal when this program dies. `setpriv` executes the program in place, so
 /// the process ID stays the same.
-fn bound_to_us(program: &str, end_by: EndBy) -> Command {
+fn command_with_death_signal(program: &str, stop_mode: StopMode) -> Command {
     if !Path::new("/usr/bin/setpriv").exists() {
         return Command::new(program);
     }
-    let signal = match end_by {
-        EndBy::Asking => "TERM",
-        EndBy::Killing => "KILL",
+    let signal = match stop_mode {
+        StopMode::Terminate => "TERM",
+        StopMode::Kill => "KILL",
     };
     let mut command = Command::new("/usr/bin/setpriv");
     command.args(["--pdeathsig", signal, "--", program]);
@@ -128,31 +132,31 @@ const CHRT: &str = "/usr/bin/chrt";
 
 /// Returns the command prefix that runs a program at idle scheduling priority, or an empty prefix if `chrt` is not
 /// installed. It is used for programs that would run on a separate machine in production.
-pub(crate) fn yielding() -> &'static [&'static str] {
+pub(crate) fn idle_priority_prefix() -> &'static [&'static str] {
     if Path::new(CHRT).exists() { &[CHRT, "--idle", "0"] } else { &[] }
 }
 
 /// Gives all threads of a running process idle scheduling priority.
-pub(crate) fn let_process_yield(pid: u32) {
-    let_yield(&["--all-tasks"], &pid.to_string());
+pub(crate) fn deprioritize_process(pid: u32) {
+    set_idle_priority(&["--all-tasks"], &pid.to_string());
 }
 
 /// Gives the calling thread idle scheduling priority.
-pub(crate) fn let_thread_yield() {
+pub(crate) fn deprioritize_current_thread() {
     if let Ok(link) = std::fs::read_link("/proc/thread-self")
         && let Some(id) = link.file_name().and_then(|name| name.to_str())
     {
-        let_yield(&[], id);
+        set_idle_priority(&[], id);
     }
 }
 
-fn let_yield(options: &[&str], id: &str) {
+fn set_idle_priority(options: &[&str], id: &str) {
     // Errors are ignored: without `chrt` the results are noisier but still valid.
     let _ = Command::new(CHRT).args(options).args(["--idle", "--pid", "0", id]).status();
 }
 
 /// Flushes all written data to the disks, including their write caches.
-pub(crate) fn sync() -> Result<(), Failure> {
+pub(crate) fn sync() -> Result<(), BenchError> {
     output_of(&["sync".to_owned()], Duration::from_mins(10)).map(drop)
 }
 
@@ -161,15 +165,15 @@ pub(crate) fn sync() -> Result<(), Failure> {
 /// # Errors
 /// Fails if the program cannot be started, exits with an error, or is still running after `timeout`, in which case it
 /// is killed.
-pub(crate) fn output_of(words: &[String], limit: Duration) -> Result<String, Failure> {
-    let (program, arguments) = words.split_first().expect("the command is not empty");
-    let failed = |error: io::Error| Failure::of(program, error);
-    let mut command = bound_to_us(program, EndBy::Killing);
+pub(crate) fn output_of(argv: &[String], timeout: Duration) -> Result<String, BenchError> {
+    let (program, arguments) = argv.split_first().expect("the command is not empty");
+    let failed = |error: io::Error| BenchError::with_context(program, error);
+    let mut command = command_with_death_signal(program, StopMode::Kill);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit());
     let mut child = command.spawn().map_err(failed)?;
     let mut stdout = child.stdout.take().expect("stdout is piped");
     let reader = thread::spawn(move || io::read_to_string(&mut stdout));
-    let deadline = Instant::now() + limit;
+    let deadline = Instant::now() + timeout;
     let status = loop {
         if let Some(status) = child.try_wait().map_err(failed)? {
             break status;
@@ -177,39 +181,39 @@ pub(crate) fn output_of(words: &[String], limit: Duration) -> Result<String, Fai
         if Instant::now() > deadline {
             let _ = child.kill();
             let _ = child.wait();
-            return Err(Failure::new(format!("{program} did not exit within {} s", limit.as_secs())));
+            return Err(BenchError::new(format!("{program} did not exit within {} s", timeout.as_secs())));
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     };
-    let text = reader.join().map_err(|_| Failure::new("a reader thread panicked"))?.map_err(failed)?;
-    if status.success() { Ok(text) } else { Err(Failure::new(format!("{program} failed ({status}): {text}"))) }
+    let text = reader.join().map_err(|_| BenchError::new("a reader thread panicked"))?.map_err(failed)?;
+    if status.success() { Ok(text) } else { Err(BenchError::new(format!("{program} failed ({status}): {text}"))) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn words(text: &str) -> Vec<String> {
+    fn split_args(text: &str) -> Vec<String> {
         text.split(' ').map(str::to_owned).collect()
     }
 
     #[test]
     fn output_of_returns_stdout_and_reports_timeouts_and_failures() {
-        assert_eq!(output_of(&words("echo a b"), Duration::from_secs(10)).unwrap(), "a b\n");
-        assert!(output_of(&words("sleep 1000"), Duration::from_millis(100)).is_err());
-        assert!(output_of(&words("false"), Duration::from_secs(10)).is_err());
+        assert_eq!(output_of(&split_args("echo a b"), Duration::from_secs(10)).unwrap(), "a b\n");
+        assert!(output_of(&split_args("sleep 1000"), Duration::from_millis(100)).is_err());
+        assert!(output_of(&split_args("false"), Duration::from_secs(10)).is_err());
     }
 
     #[test]
     fn dropping_a_process_stops_it() {
         let output = std::env::temp_dir().join(format!("sakia-perf-{}", std::process::id()));
-        for end_by in [EndBy::Asking, EndBy::Killing] {
-            let mut process = Process::start("sleep", &words("sleep 1000"), &output, end_by).unwrap();
-            process.must_run().unwrap();
-            let folder = format!("/proc/{}", process.id());
-            assert!(Path::new(&folder).exists());
+        for stop_mode in [StopMode::Terminate, StopMode::Kill] {
+            let mut process = Process::start("sleep", &split_args("sleep 1000"), &output, stop_mode).unwrap();
+            process.check_running().unwrap();
+            let proc_dir = format!("/proc/{}", process.id());
+            assert!(Path::new(&proc_dir).exists());
             drop(process);
-            assert!(!Path::new(&folder).exists());
+            assert!(!Path::new(&proc_dir).exists());
         }
         std::fs::remove_file(output).unwrap();
     }

@@ -5,25 +5,25 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::failure::Failure;
-use crate::process::{output_of, yielding};
+use crate::error::BenchError;
+use crate::process::{idle_priority_prefix, output_of};
 
 /// Time limit of an unthrottled run. A throttled run gets this much on top of its expected duration.
-const ENDS_WITHIN: Duration = Duration::from_secs(180);
+const RUN_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The producer configs of the KIP-1176 performance test, except for `acks` and `batch.size`, which vary by workload.
 const PROPERTIES: [&str; 4] = ["linger.ms=20", "retries=2", "delivery.timeout.ms=300000", "request.timeout.ms=30000"];
 
 /// The parameters of one run of the tool.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Load<'a> {
+pub(crate) struct ProducerPerfConfig<'a> {
     pub(crate) libs: &'a Path,
     pub(crate) bootstrap: SocketAddr,
     pub(crate) topic: &'a str,
     pub(crate) records: u32,
     /// The rate limit in records per second, or `None` for no limit.
     pub(crate) per_second: Option<u32>,
-    pub(crate) record: Record<'a>,
+    pub(crate) payload: Payload<'a>,
     /// The producer's `acks` config: `1` or `all`.
     pub(crate) acks: &'static str,
     /// The producer's `batch.size` config.
@@ -32,11 +32,11 @@ pub(crate) struct Load<'a> {
 
 /// The source of the record values.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Record<'a> {
+pub(crate) enum Payload<'a> {
     /// Each value consists of this many random letters.
-    Letters(u32),
+    RandomLetters(u32),
     /// Each value is a line of this file.
-    Line(&'a Path),
+    FileLines(&'a Path),
 }
 
 /// The tool's final summary. Latencies are measured from send to acknowledgement and include the time in the producer's
@@ -50,29 +50,29 @@ pub(crate) struct Report {
 }
 
 /// Runs the tool to completion and parses its summary.
-pub(crate) fn run(load: Load<'_>) -> Result<Report, Failure> {
+pub(crate) fn run(config: ProducerPerfConfig<'_>) -> Result<Report, BenchError> {
     // A throttled producer is background load, so it runs at idle priority to avoid distorting the latencies that are
     // measured at the same time.
-    let background = if load.per_second.is_some() { yielding() } else { &[] };
-    let mut words: Vec<String> =
-        background.iter().chain(&["java", "-Xmx512m", "-cp"]).map(|&word| word.to_owned()).collect();
-    words.push(format!("{}/*", load.libs.display()));
-    words.push("org.apache.kafka.tools.ProducerPerformance".to_owned());
-    words.extend(["--topic", load.topic, "--throughput"].map(str::to_owned));
-    words.push(load.per_second.map_or_else(|| "-1".to_owned(), |per_second| per_second.to_string()));
-    words.push("--num-records".to_owned());
-    let (option, record) = match load.record {
-        Record::Letters(count) => ("--record-size", count.to_string()),
-        Record::Line(file) => ("--payload-file", file.display().to_string()),
+    let background = if config.per_second.is_some() { idle_priority_prefix() } else { &[] };
+    let mut argv: Vec<String> =
+        background.iter().chain(&["java", "-Xmx512m", "-cp"]).map(|&arg| arg.to_owned()).collect();
+    argv.push(format!("{}/*", config.libs.display()));
+    argv.push("org.apache.kafka.tools.ProducerPerformance".to_owned());
+    argv.extend(["--topic", config.topic, "--throughput"].map(str::to_owned));
+    argv.push(config.per_second.map_or_else(|| "-1".to_owned(), |per_second| per_second.to_string()));
+    argv.push("--num-records".to_owned());
+    let (option, record) = match config.payload {
+        Payload::RandomLetters(count) => ("--record-size", count.to_string()),
+        Payload::FileLines(file) => ("--payload-file", file.display().to_string()),
     };
-    words.extend([load.records.to_string(), option.to_owned(), record]);
-    words.extend(["--bootstrap-server".to_owned(), load.bootstrap.to_string(), "--command-property".to_owned()]);
-    words.extend([format!("acks={}", load.acks), format!("batch.size={}", load.batch_bytes)]);
-    words.extend(PROPERTIES.map(str::to_owned));
-    let paced = load.per_second.map_or(0, |per_second| u64::from(load.records / per_second.max(1)));
-    let text = output_of(&words, ENDS_WITHIN + Duration::from_secs(paced))?;
-    parse(&text, load.records)
-        .ok_or_else(|| Failure::new(format!("unexpected kafka-producer-perf-test output: {text}")))
+    argv.extend([config.records.to_string(), option.to_owned(), record]);
+    argv.extend(["--bootstrap-server".to_owned(), config.bootstrap.to_string(), "--command-property".to_owned()]);
+    argv.extend([format!("acks={}", config.acks), format!("batch.size={}", config.batch_bytes)]);
+    argv.extend(PROPERTIES.map(str::to_owned));
+    let paced = config.per_second.map_or(0, |per_second| u64::from(config.records / per_second.max(1)));
+    let text = output_of(&argv, RUN_TIMEOUT + Duration::from_secs(paced))?;
+    parse(&text, config.records)
+        .ok_or_else(|| BenchError::new(format!("unexpected kafka-producer-perf-test output: {text}")))
 }
 
 /// Parses the summary line, and returns `None` unless it reports exactly `records` records. The line has this form:
@@ -81,8 +81,8 @@ pub(crate) fn run(load: Load<'_>) -> Result<Report, Failure> {
 fn parse(text: &str, records: u32) -> Option<Report> {
     let last = text.lines().rev().find(|line| line.contains("ms 99th"))?;
     let sent: u32 = last.split(' ').next()?.parse().ok()?;
-    let before = |what: &str| {
-        let (head, _) = last.split_once(what)?;
+    let before = |label: &str| {
+        let (head, _) = last.split_once(label)?;
         head.trim_end().rsplit(' ').next()?.parse::<f64>().ok()
     };
     let report = Report {

@@ -3,28 +3,28 @@
 
 use std::fmt::Write as _;
 
-use crate::figures::{Figure, Target};
-use crate::load::Load;
+use crate::e2e::WINDOW_MS;
+use crate::measurement::{Measurement, Target};
 use crate::results::Sample;
-use crate::side::Side;
-use crate::through_bucket::WINDOW_MS;
+use crate::system::System;
+use crate::workload::Workload;
 
 /// Renders the samples of one workload as a text table with one row per system.
-pub(crate) fn of(title: &str, samples: &[Sample]) -> String {
-    let paced = samples.iter().any(|sample| sample.consumed.is_some());
+pub(crate) fn render(title: &str, samples: &[Sample]) -> String {
+    let is_paced = samples.iter().any(|sample| sample.consumed.is_some());
     let mut out = format!("\n{title}\n");
-    let head = if paced {
+    let header = if is_paced {
         "                      ack p50    p99 ms   end-to-end p50    p99 ms     store PUT p99   ratios to Kafka: ack p99, e2e p50, e2e p99"
     } else {
         "                         MiB/s   p50 ms   p99 ms   CPU s leader  follower   MiB per CPU s   ratios to Kafka: MiB/s, p99, MiB per CPU s"
     };
-    let _ = writeln!(out, "{head}");
-    let kafka = Row::of(samples, Side::Kafka);
-    for side in Side::ALL {
-        let Some(row) = Row::of(samples, side) else { continue };
-        let ratios = kafka.as_ref().map_or_else(|| "–".to_owned(), |kafka| row.ratios(kafka, paced));
-        let line = if paced { row.paced() } else { row.loaded() };
-        let _ = writeln!(out, "{:<20} {line}   {ratios}", side.title());
+    let _ = writeln!(out, "{header}");
+    let kafka = SystemMedians::from_samples(samples, System::Kafka);
+    for system in System::ALL {
+        let Some(row) = SystemMedians::from_samples(samples, system) else { continue };
+        let ratios = kafka.as_ref().map_or_else(|| "–".to_owned(), |kafka| row.ratios(kafka, is_paced));
+        let line = if is_paced { row.format_latency() } else { row.format_throughput() };
+        let _ = writeln!(out, "{:<20} {line}   {ratios}", system.title());
     }
     out
 }
@@ -33,20 +33,20 @@ pub(crate) fn of(title: &str, samples: &[Sample]) -> String {
 /// latency.
 ///
 /// Returns `None` unless the workload is an end-to-end workload with `acks=all` and has samples for that mode.
-pub(crate) fn into_bucket(load: Load, samples: &[Sample]) -> Option<Figure> {
-    let is_confirmed = |sample: &&Sample| sample.side == Side::Confirmed && sample.put_p99_ms > 0.0;
-    let above = samples.iter().filter(is_confirmed).map(|sample| sample.acknowledged.p99_ms - sample.put_p99_ms);
-    let above: Vec<f64> = above.collect();
-    (matches!(load, Load::EndToEnd { acks: -1, .. }) && !above.is_empty()).then(|| Figure {
+pub(crate) fn object_ack_overhead(workload: Workload, samples: &[Sample]) -> Option<Measurement> {
+    let is_object_ack = |sample: &&Sample| sample.system == System::ObjectAck && sample.put_p99_ms > 0.0;
+    let overheads = samples.iter().filter(is_object_ack).map(|sample| sample.acknowledged.p99_ms - sample.put_p99_ms);
+    let overheads: Vec<f64> = overheads.collect();
+    (matches!(workload, Workload::EndToEnd { acks: -1, .. }) && !overheads.is_empty()).then(|| Measurement {
         name: "object ack p99 overhead over store PUT",
-        value: median(above),
+        value: median(overheads),
         unit: "ms",
         target: Target::AtMost(WINDOW_MS + 3.0),
     })
 }
 
 /// The medians of one system over all rounds.
-struct Row {
+struct SystemMedians {
     mib_per_second: f64,
     ack_p50: f64,
     ack_p99: f64,
@@ -58,30 +58,30 @@ struct Row {
     put_p99: f64,
 }
 
-impl Row {
-    fn of(samples: &[Sample], side: Side) -> Option<Self> {
-        let mine: Vec<&Sample> = samples.iter().filter(|sample| sample.side == side).collect();
-        if mine.is_empty() {
+impl SystemMedians {
+    fn from_samples(samples: &[Sample], system: System) -> Option<Self> {
+        let own: Vec<&Sample> = samples.iter().filter(|sample| sample.system == system).collect();
+        if own.is_empty() {
             return None;
         }
-        let middle = |figure: &dyn Fn(&Sample) -> f64| median(mine.iter().map(|sample| figure(sample)).collect());
+        let median_of = |value_of: &dyn Fn(&Sample) -> f64| median(own.iter().map(|sample| value_of(sample)).collect());
         let rate_in_mib = |sample: &Sample| {
             sample.records_per_second.unwrap_or_default() * f64::from(sample.record_bytes) / f64::from(1 << 20)
         };
         Some(Self {
-            mib_per_second: middle(&rate_in_mib),
-            ack_p50: middle(&|sample| sample.acknowledged.p50_ms),
-            ack_p99: middle(&|sample| sample.acknowledged.p99_ms),
-            consumed_p50: middle(&|sample| sample.consumed.map_or(0.0, |consumed| consumed.p50_ms)),
-            consumed_p99: middle(&|sample| sample.consumed.map_or(0.0, |consumed| consumed.p99_ms)),
-            leader_seconds: middle(&|sample| sample.broker_seconds().0),
-            follower_seconds: middle(&|sample| sample.broker_seconds().1),
-            mib_per_cpu_second: middle(&Sample::mib_per_cpu_second),
-            put_p99: middle(&|sample| sample.put_p99_ms),
+            mib_per_second: median_of(&rate_in_mib),
+            ack_p50: median_of(&|sample| sample.acknowledged.p50_ms),
+            ack_p99: median_of(&|sample| sample.acknowledged.p99_ms),
+            consumed_p50: median_of(&|sample| sample.consumed.map_or(0.0, |consumed| consumed.p50_ms)),
+            consumed_p99: median_of(&|sample| sample.consumed.map_or(0.0, |consumed| consumed.p99_ms)),
+            leader_seconds: median_of(&|sample| sample.broker_cpu_seconds().0),
+            follower_seconds: median_of(&|sample| sample.broker_cpu_seconds().1),
+            mib_per_cpu_second: median_of(&Sample::mib_per_cpu_second),
+            put_p99: median_of(&|sample| sample.put_p99_ms),
         })
     }
 
-    fn loaded(&self) -> String {
+    fn format_throughput(&self) -> String {
         format!(
             "{:>9.1} {:>8.1} {:>8.1} {:>14.2} {:>9.2} {:>15.1}",
             self.mib_per_second,
@@ -93,13 +93,13 @@ impl Row {
         )
     }
 
-    fn paced(&self) -> String {
+    fn format_latency(&self) -> String {
         let Self { ack_p50, ack_p99, consumed_p50, consumed_p99, put_p99, .. } = self;
         format!("{ack_p50:>8.2} {ack_p99:>9.2} {consumed_p50:>16.2} {consumed_p99:>9.2} {put_p99:>17.2}")
     }
 
-    fn ratios(&self, kafka: &Self, paced: bool) -> String {
-        let pairs = if paced {
+    fn ratios(&self, kafka: &Self, is_paced: bool) -> String {
+        let pairs = if is_paced {
             [
                 (self.ack_p99, kafka.ack_p99),
                 (self.consumed_p50, kafka.consumed_p50),
@@ -112,7 +112,7 @@ impl Row {
                 (self.mib_per_cpu_second, kafka.mib_per_cpu_second),
             ]
         };
-        pairs.map(|(mine, theirs)| format!("{:>6.2}", mine / theirs)).join(" ")
+        pairs.map(|(own, baseline)| format!("{:>6.2}", own / baseline)).join(" ")
     }
 }
 
@@ -134,16 +134,16 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::counts::Counts;
     use crate::end_to_end::ReadAt;
-    use crate::load::LOADS;
+    use crate::metrics::MetricTotals;
     use crate::results::Quantiles;
     use crate::usage::Usage;
+    use crate::workload::WORKLOADS;
 
-    fn sample(side: Side, round: u32, seconds: f64) -> Sample {
+    fn sample(system: System, round: u32, seconds: f64) -> Sample {
         let used = |user_seconds: f64| Usage { user_seconds, ..Usage::default() };
         Sample {
-            side,
+            system,
             round,
             records: 1 << 10,
             record_bytes: 1 << 10,
@@ -157,35 +157,35 @@ mod tests {
                 ("broker 2".to_owned(), used(seconds * 3.0 / 4.0)),
                 ("bucket".to_owned(), used(77.0)),
             ]),
-            counts: Counts::new(),
+            metrics: MetricTotals::new(),
             put_p99_ms: 0.0,
         }
     }
 
     #[test]
     fn ratios_use_medians_and_count_only_broker_cpu() {
-        let samples: Vec<Sample> = [(Side::Kafka, 2.0), (Side::Bytes, 0.5)]
+        let samples: Vec<Sample> = [(System::Kafka, 2.0), (System::Direct, 0.5)]
             .into_iter()
-            .flat_map(|(side, seconds)| {
-                [(1, 1.0), (2, 9.0), (3, 1.0)].map(|(round, by)| sample(side, round, seconds * by))
+            .flat_map(|(system, seconds)| {
+                [(1, 1.0), (2, 9.0), (3, 1.0)].map(|(round, factor)| sample(system, round, seconds * factor))
             })
             .collect();
-        let text = of("load", &samples);
+        let text = render("load", &samples);
         let row = |title: &str| text.lines().find(|line| line.starts_with(title)).unwrap().to_owned();
         assert!(row("Sakia, direct").ends_with("  1.00   0.25   4.00"), "{text}");
         assert!(row("Apache Kafka").ends_with("  1.00   1.00   1.00"), "{text}");
         assert!(row("Apache Kafka").contains("1.50      0.50"), "{text}");
-        let kept = samples.iter().map(|sample| Sample::from_json(&Value::Object(sample.to_json())).unwrap());
-        assert_eq!(of("load", &kept.collect::<Vec<_>>()), text, "saved samples render the same table");
+        let restored = samples.iter().map(|sample| Sample::from_json(&Value::Object(sample.to_json())).unwrap());
+        assert_eq!(render("load", &restored.collect::<Vec<_>>()), text, "saved samples render the same table");
     }
 
     #[test]
     fn ack_overhead_uses_only_object_ack_samples() {
-        let samples = [(Side::Confirmed, 3.0), (Side::Confirmed, 2.4), (Side::Objects, 9.0)]
-            .map(|(side, seconds)| Sample { put_p99_ms: 12.0, ..sample(side, 1, seconds) });
-        let judged = |acks| into_bucket(Load::EndToEnd { acks, read_at: ReadAt::Leader }, &samples);
-        assert!((judged(-1).unwrap().value - 15.0).abs() < 1e-9);
-        assert!(judged(1).is_none() && into_bucket(LOADS[0], &samples).is_none());
+        let samples = [(System::ObjectAck, 3.0), (System::ObjectAck, 2.4), (System::RemoteWal, 9.0)]
+            .map(|(system, seconds)| Sample { put_p99_ms: 12.0, ..sample(system, 1, seconds) });
+        let overhead = |acks| object_ack_overhead(Workload::EndToEnd { acks, read_at: ReadAt::Leader }, &samples);
+        assert!((overhead(-1).unwrap().value - 15.0).abs() < 1e-9);
+        assert!(overhead(1).is_none() && object_ack_overhead(WORKLOADS[0], &samples).is_none());
     }
 
     #[test]

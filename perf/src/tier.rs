@@ -20,20 +20,20 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use sakia_bench::cold::{self, Amount, Consumer, Place};
+use sakia_bench::cold::{self, Consumer, RemoteLocation, Throughput};
 use serde_json::json;
 
 use crate::cluster::{self, Cluster};
-use crate::end_to_end::{self, Pace, ReadAt};
-use crate::failure::Failure;
-use crate::figures::{self, Figure, Target};
-use crate::places::Places;
-use crate::process::{let_thread_yield, sync};
+use crate::e2e::create_topic_led_by;
+use crate::end_to_end::{self, LatencyConfig, ReadAt};
+use crate::error::BenchError;
+use crate::measurement::{self, Measurement, Target};
+use crate::options::CommonOptions;
+use crate::process::{deprioritize_current_thread, sync};
 use crate::producer_perf;
 use crate::results::{self, Quantiles};
-use crate::steal::{Awake, Steal};
+use crate::steal::{BusyPollGuard, CpuTicks};
 use crate::table::median;
-use crate::through_bucket::topic_at;
 use crate::wire::{Client, Leader};
 
 /// The record size of the KIP-1267 performance test.
@@ -41,16 +41,16 @@ const RECORD_BYTES: u32 = 1_024;
 /// A segment size that gives each topic several segments, and makes each segment take several ranged GETs.
 const SEGMENT_BYTES: u32 = 64 << 20;
 /// The number of ranged GETs that a broker issues ahead of a consumer. It must match the broker's read-ahead depth.
-const GETS_AT_ONCE: usize = 4;
-const LEAVES_WITHIN: Duration = Duration::from_mins(3);
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const GET_CONCURRENCY: usize = 4;
+const TIERING_TIMEOUT: Duration = Duration::from_mins(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Number of cold readers that run next to the tailing consumer. Each waits for [`COLD_FETCH_DELAY`] between fetches of
 /// 1 MiB, so together they read at most 40 MB/s.
 const COLD_READERS: usize = 4;
-const COLD_PAUSE: Duration = Duration::from_millis(100);
+const COLD_FETCH_DELAY: Duration = Duration::from_millis(100);
 const HOT_WARM_UP: usize = 50;
-const HOT_EVERY: Duration = Duration::from_millis(10);
+const HOT_INTERVAL: Duration = Duration::from_millis(10);
 const HOT_BYTES: usize = 1_600;
 
 /// Command-line arguments of `tier` and `attribution`.
@@ -67,98 +67,110 @@ pub(crate) struct Arguments {
     get_latency: u32,
     /// Number of test trials; a control trial runs before and after each one
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(2..=100))]
-    turns: u32,
+    trials: u32,
     /// Duration of each trial in seconds
     #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
     #[command(flatten)]
-    places: Places,
+    options: CommonOptions,
 }
 
 /// A topic whose segments, except for the last one, exist only in tiered storage.
-struct Cold {
+struct ColdTopic {
     name: String,
     /// The local log start offset. Records below it are read from tiered storage.
-    end: i64,
+    local_start_offset: i64,
     /// The part of the object key that identifies the topic in tiered storage.
-    folder: String,
+    key_fragment: String,
 }
 
 /// Runs the scenario, prints the results and saves them.
-pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
-    let places = &arguments.places;
-    cluster::jars(&places.libs())?;
-    let cluster = start(arguments, &places.data(), places.port_base, &[])?;
-    let (leader, topics) = fill(arguments, &cluster)?;
-    let shares = shares(&store(places), leader, &topics)?;
-    cluster.let_bucket_yield();
-    let steal = Steal::now();
-    let (turns, read) = turns(arguments, &mut cluster.client()?, leader, &topics)?;
-    let (moved, spread) = moved(&turns);
-    let figures = [
-        Figure {
+pub(crate) fn run(arguments: &Arguments) -> Result<(), BenchError> {
+    let options = &arguments.options;
+    cluster::ensure_kafka_jars(&options.libs())?;
+    let cluster = start_cluster(arguments, &options.data(), options.port_base, &[])?;
+    let (leader, topics) = create_cold_topics(arguments, &cluster)?;
+    let rates = compare_read_rates(&tiered_location(options), leader, &topics)?;
+    cluster.deprioritize_bucket();
+    let steal = CpuTicks::now();
+    let (trials, read) = run_trials(arguments, &mut cluster.client()?, leader, &topics)?;
+    let (effect, noise) = effect_and_noise(&trials);
+    let measurements = [
+        Measurement {
             name: "consumer rate relative to parallel GETs",
-            value: median(shares.iter().map(|(consumed, got)| consumed.rate_mb() / got.rate_mb()).collect()) * 100.0,
+            value: median(
+                rates.iter().map(|(consumed, downloaded)| consumed.rate_mb() / downloaded.rate_mb()).collect(),
+            ) * 100.0,
             unit: "%",
             target: Target::AtLeast(80.0),
         },
-        Figure {
+        Measurement {
             name: "tailing p99 increase with cold readers",
-            value: (moved - spread) * 100.0,
+            value: (effect - noise) * 100.0,
             unit: "% beyond noise",
             target: Target::AtMost(10.0),
         },
-        Steal::now().since(steal),
+        CpuTicks::now().since(steal),
     ];
     println!(
         "\ntier: {} topics of {} MiB, GET latency at least {} ms",
         arguments.topics, arguments.mib, arguments.get_latency
     );
-    for (consumed, got) in &shares {
+    for (consumed, downloaded) in &rates {
         println!(
-            "consumer {:>7.1} MB/s   {GETS_AT_ONCE} GETs at a time {:>7.1} MB/s",
+            "consumer {:>7.1} MB/s   {GET_CONCURRENCY} GETs at a time {:>7.1} MB/s",
             consumed.rate_mb(),
-            got.rate_mb()
+            downloaded.rate_mb()
         );
     }
-    println!("tailing p99, alternately without and with {COLD_READERS} cold readers: {} ms", in_turn(&turns));
-    println!("cold readers: {read:.1} MB/s; p99 change {:+.1} %, noise {:.1} %", moved * 100.0, spread * 100.0);
-    figures::print(&figures);
-    keep("tier", arguments, &cluster, &figures, &turns)
+    println!("tailing p99, alternately without and with {COLD_READERS} cold readers: {} ms", format_trials(&trials));
+    println!("cold readers: {read:.1} MB/s; p99 change {:+.1} %, noise {:.1} %", effect * 100.0, noise * 100.0);
+    measurement::print(&measurements);
+    save("tier", arguments, &cluster, &measurements, &trials)
 }
 
 /// The tailing topics use direct replication, so that the bucket's GET latency affects only tiered storage reads.
-const HOT: &[(&str, &str)] = &[("remote.wal.storage.enable", "false")];
+const HOT_TOPIC_CONFIGS: &[(&str, &str)] = &[("remote.wal.storage.enable", "false")];
 
 /// Starts a cluster whose bucket delays GETs, and which copies and deletes local segments promptly.
-fn start(arguments: &Arguments, folder: &Path, port_base: u16, more: &[&str]) -> Result<Cluster, Failure> {
+fn start_cluster(
+    arguments: &Arguments,
+    dir: &Path,
+    port_base: u16,
+    extra_args: &[&str],
+) -> Result<Cluster, BenchError> {
     let latency = arguments.get_latency.to_string();
-    let soon = ["remote.log.manager.task.interval.ms=500", "log.retention.check.interval.ms=500"];
-    let words = ["--get-latency", &latency, "--override", soon[0], "--override", soon[1]];
-    Cluster::sakia(&arguments.places.sakia(), folder, port_base, &[&words[..], more].concat())
+    let intervals = ["remote.log.manager.task.interval.ms=500", "log.retention.check.interval.ms=500"];
+    let args = ["--get-latency", &latency, "--override", intervals[0], "--override", intervals[1]];
+    Cluster::sakia(&arguments.options.sakia(), dir, port_base, &[&args[..], extra_args].concat())
 }
 
 /// Creates and fills the cold topics, which all have the same leader.
-fn fill(arguments: &Arguments, cluster: &Cluster) -> Result<(Leader, Vec<Cold>), Failure> {
+fn create_cold_topics(arguments: &Arguments, cluster: &Cluster) -> Result<(Leader, Vec<ColdTopic>), BenchError> {
     let mut client = cluster.client()?;
-    client.create_topic("hot", HOT)?;
-    let leader = client.leader_of("hot")?;
-    let write = |number| write(arguments, cluster, leader, &format!("cold-{number}"));
-    Ok((leader, (0..arguments.topics).map(write).collect::<Result<_, _>>()?))
+    client.create_topic("hot", HOT_TOPIC_CONFIGS)?;
+    let leader = client.wait_for_leader("hot")?;
+    let create = |number| create_cold_topic(arguments, cluster, leader, &format!("cold-{number}"));
+    Ok((leader, (0..arguments.topics).map(create).collect::<Result<_, _>>()?))
 }
 
 /// Returns the tiered storage location of `sakia dev`, which is in the same bucket as the remote WAL.
-fn store(places: &Places) -> Place {
-    let port = places.port_base;
+fn tiered_location(options: &CommonOptions) -> RemoteLocation {
+    let port = options.port_base;
     let key = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-    Place {
+    RemoteLocation {
         url: format!("s3://sakia-wal/dev-tier?endpoint=http://127.0.0.1:{port}&region=us-east-1&path-style=true"),
         variables: vec![key("AWS_ACCESS_KEY_ID", "sakia"), key("AWS_SECRET_ACCESS_KEY", "sakia-secret")],
     }
 }
 
 /// Fills a topic and waits until only its last segment is on local disk.
-fn write(arguments: &Arguments, cluster: &Cluster, leader: Leader, name: &str) -> Result<Cold, Failure> {
+fn create_cold_topic(
+    arguments: &Arguments,
+    cluster: &Cluster,
+    leader: Leader,
+    name: &str,
+) -> Result<ColdTopic, BenchError> {
     let segment = SEGMENT_BYTES.to_string();
     let configs = [
         ("remote.wal.storage.enable", "false"),
@@ -166,118 +178,127 @@ fn write(arguments: &Arguments, cluster: &Cluster, leader: Leader, name: &str) -
         ("local.retention.bytes", "1"),
         ("segment.bytes", &segment),
     ];
-    let name = topic_at(&mut cluster.client()?, leader, name, &configs)?;
+    let name = create_topic_led_by(&mut cluster.client()?, leader, name, &configs)?;
     let records = arguments.mib * ((1 << 20) / RECORD_BYTES);
-    producer_perf::run(producer_perf::Load {
-        libs: &arguments.places.libs(),
+    producer_perf::run(producer_perf::ProducerPerfConfig {
+        libs: &arguments.options.libs(),
         bootstrap: cluster.bootstrap(),
         topic: &name,
         records,
         per_second: None,
-        record: producer_perf::Record::Letters(RECORD_BYTES),
+        payload: producer_perf::Payload::RandomLetters(RECORD_BYTES),
         acks: "all",
         batch_bytes: 256 << 10,
     })?;
-    let mut at_leader = Client::connect(leader.address)?;
-    let deadline = Instant::now() + LEAVES_WITHIN;
+    let mut leader_client = Client::connect(leader.address)?;
+    let deadline = Instant::now() + TIERING_TIMEOUT;
     loop {
-        let end = at_leader.local_start(&name)?;
-        if end >= i64::from(records - SEGMENT_BYTES / RECORD_BYTES) {
-            return Ok(Cold { end, folder: format!("/{}/", at_leader.topic_id(&name)?), name });
+        let local_start_offset = leader_client.local_log_start_offset(&name)?;
+        if local_start_offset >= i64::from(records - SEGMENT_BYTES / RECORD_BYTES) {
+            return Ok(ColdTopic {
+                local_start_offset,
+                key_fragment: format!("/{}/", leader_client.topic_id(&name)?),
+                name,
+            });
         }
         if Instant::now() > deadline {
-            return Err(Failure::new(format!(
-                "timed out waiting for {name} to be tiered; its local log start offset is {end}"
+            return Err(BenchError::new(format!(
+                "timed out waiting for {name} to be tiered; its local log start offset is {local_start_offset}"
             )));
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Reads each topic with a consumer and with plain GETs, and returns both throughputs. The order of the two reads
 /// alternates between topics.
-fn shares(place: &Place, leader: Leader, topics: &[Cold]) -> Result<Vec<(Amount, Amount)>, Failure> {
-    let consume = |topic: &Cold| {
+fn compare_read_rates(
+    location: &RemoteLocation,
+    leader: Leader,
+    topics: &[ColdTopic],
+) -> Result<Vec<(Throughput, Throughput)>, BenchError> {
+    let consume = |topic: &ColdTopic| {
         let stop = &AtomicBool::new(false);
-        let consumer = Consumer { client_id: "alone", leader, pause: Duration::ZERO, stop };
-        cold::consume(consumer, &topic.name, topic.end)
+        let consumer = Consumer { client_id: "alone", leader, fetch_delay: Duration::ZERO, stop };
+        cold::consume(consumer, &topic.name, topic.local_start_offset)
     };
-    let get = |topic: &Cold| cold::get(place, &topic.folder, GETS_AT_ONCE);
-    let both = |(number, topic): (usize, &Cold)| {
+    let get = |topic: &ColdTopic| cold::get(location, &topic.key_fragment, GET_CONCURRENCY);
+    let both = |(number, topic): (usize, &ColdTopic)| {
         if number % 2 == 0 {
             let consumed = consume(topic)?;
             return Ok((consumed, get(topic)?));
         }
-        let got = get(topic)?;
-        Ok((consume(topic)?, got))
+        let downloaded = get(topic)?;
+        Ok((consume(topic)?, downloaded))
     };
     topics.iter().enumerate().map(both).collect()
 }
 
 /// Runs the latency trials, starting with a control trial without cold readers and then alternating. Returns the p99 of
 /// each trial in milliseconds, and the median rate of the cold readers in MB/s.
-fn turns(
+fn run_trials(
     arguments: &Arguments,
     client: &mut Client,
     leader: Leader,
-    topics: &[Cold],
-) -> Result<(Vec<f64>, f64), Failure> {
+    topics: &[ColdTopic],
+) -> Result<(Vec<f64>, f64), BenchError> {
     let records = usize::try_from(arguments.seconds * 100).expect("the record count fits in usize");
-    let pace = Pace {
+    let config = LatencyConfig {
         warm_up: HOT_WARM_UP,
         records,
         record_bytes: HOT_BYTES,
-        every: HOT_EVERY,
+        interval: HOT_INTERVAL,
         acks: 1,
         read_at: ReadAt::Leader,
     };
-    let (mut turns, mut rates) = (Vec::new(), Vec::new());
+    let (mut trials, mut rates) = (Vec::new(), Vec::new());
     // Create all topics and flush the disk first, so that every trial starts from the same conditions.
-    let hot = (0..=arguments.turns * 2).map(|turn| topic_at(client, leader, &format!("hot-{turn}"), HOT));
+    let hot = (0..=arguments.trials * 2)
+        .map(|trial| create_topic_led_by(client, leader, &format!("hot-{trial}"), HOT_TOPIC_CONFIGS));
     let hot = hot.collect::<Result<Vec<_>, _>>()?;
     sync()?;
-    let _awake = Awake::keep();
-    for (turn, topic) in hot.iter().enumerate() {
-        let readers = if turn % 2 == 0 { 0 } else { COLD_READERS };
-        let (latencies, read) = beside(readers, leader, topics, || end_to_end::run(leader, topic, pace))?;
-        turns.push(Quantiles::of(&latencies.consumed).p99_ms);
+    let _busy_poll = BusyPollGuard::start();
+    for (trial, topic) in hot.iter().enumerate() {
+        let readers = if trial % 2 == 0 { 0 } else { COLD_READERS };
+        let (latencies, read) = with_cold_readers(readers, leader, topics, || end_to_end::run(leader, topic, config))?;
+        trials.push(Quantiles::from_latencies(&latencies.consumed).p99_ms);
         rates.extend((readers > 0).then_some(read.rate_mb()));
     }
-    Ok((turns, median(rates)))
+    Ok((trials, median(rates)))
 }
 
 /// Runs `action` while `readers` consumers read from tiered storage. Returns its result and the readers' total
 /// throughput.
-fn beside<T>(
+fn with_cold_readers<T>(
     readers: usize,
     leader: Leader,
-    topics: &[Cold],
-    act: impl FnOnce() -> Result<T, Failure>,
-) -> Result<(T, Amount), Failure> {
+    topics: &[ColdTopic],
+    action: impl FnOnce() -> Result<T, BenchError>,
+) -> Result<(T, Throughput), BenchError> {
     let stop = &AtomicBool::new(false);
-    let began = Instant::now();
-    let read_on = |first: usize| {
-        let_thread_yield();
+    let started = Instant::now();
+    let read_until_stopped = |first: usize| {
+        deprioritize_current_thread();
         let client_id = format!("group-{first}");
-        let consumer = Consumer { client_id: &client_id, leader, pause: COLD_PAUSE, stop };
+        let consumer = Consumer { client_id: &client_id, leader, fetch_delay: COLD_FETCH_DELAY, stop };
         let mut bytes = 0;
         for topic in topics.iter().cycle().skip(first) {
             if stop.load(Ordering::Relaxed) {
                 break;
             }
-            bytes += cold::consume(consumer, &topic.name, topic.end)?.bytes;
+            bytes += cold::consume(consumer, &topic.name, topic.local_start_offset)?.bytes;
         }
-        Ok::<_, Failure>(bytes)
+        Ok::<_, BenchError>(bytes)
     };
     thread::scope(|scope| {
-        let readers: Vec<_> = (0..readers).map(|first| scope.spawn(move || read_on(first))).collect();
-        let done = act();
+        let readers: Vec<_> = (0..readers).map(|first| scope.spawn(move || read_until_stopped(first))).collect();
+        let result = action();
         stop.store(true, Ordering::Relaxed);
         let mut bytes = 0;
         for reader in readers {
             bytes += reader.join().expect("a reader thread panicked")?;
         }
-        Ok((done?, Amount { bytes, took: began.elapsed() }))
+        Ok((result?, Throughput { bytes, elapsed: started.elapsed() }))
     })
 }
 
@@ -285,34 +306,34 @@ fn beside<T>(
 ///
 /// Control trials are at the even indexes. The effect is the median test trial minus the median control trial. The
 /// noise is the median difference between consecutive control trials.
-fn moved(turns: &[f64]) -> (f64, f64) {
-    let without: Vec<f64> = turns.iter().copied().step_by(2).collect();
-    let with: Vec<f64> = turns.iter().copied().skip(1).step_by(2).collect();
-    let usual = median(without.clone());
-    let apart = without.windows(2).map(|pair| (pair[0] - pair[1]).abs() / usual).collect();
-    (median(with) / usual - 1.0, median(apart))
+fn effect_and_noise(trials: &[f64]) -> (f64, f64) {
+    let control: Vec<f64> = trials.iter().copied().step_by(2).collect();
+    let test: Vec<f64> = trials.iter().copied().skip(1).step_by(2).collect();
+    let control_median = median(control.clone());
+    let differences = control.windows(2).map(|pair| (pair[0] - pair[1]).abs() / control_median).collect();
+    (median(test) / control_median - 1.0, median(differences))
 }
 
-fn in_turn(turns: &[f64]) -> String {
-    turns.iter().map(|figure| format!("{figure:.2}")).collect::<Vec<_>>().join(" ")
+fn format_trials(trials: &[f64]) -> String {
+    trials.iter().map(|value| format!("{value:.2}")).collect::<Vec<_>>().join(" ")
 }
 
-fn keep(
+fn save(
     scenario: &str,
     arguments: &Arguments,
     cluster: &Cluster,
-    figures: &[Figure],
-    turns: &[f64],
-) -> Result<(), Failure> {
-    let found = json!({
-        "cluster": cluster.remarks,
+    measurements: &[Measurement],
+    trials: &[f64],
+) -> Result<(), BenchError> {
+    let result = json!({
+        "cluster": cluster.description,
         "topics": arguments.topics,
         "mib": arguments.mib,
         "get_latency_ms": arguments.get_latency,
-        "trials": turns,
-        "measurements": figures::to_json(figures),
+        "trials": trials,
+        "measurements": measurement::to_json(measurements),
     });
-    results::keep(&arguments.places, scenario, found)
+    results::save(&arguments.options, scenario, result)
 }
 
 #[cfg(test)]
@@ -321,7 +342,7 @@ mod tests {
 
     #[test]
     fn effect_and_noise_are_relative_to_control_trials() {
-        let (moved, spread) = moved(&[2.0, 3.0, 2.2, 2.6, 2.0, 2.6, 1.8]);
-        assert!((moved - 0.3).abs() < 1e-9 && (spread - 0.1).abs() < 1e-9, "{moved} {spread}");
+        let (effect, noise) = effect_and_noise(&[2.0, 3.0, 2.2, 2.6, 2.0, 2.6, 1.8]);
+        assert!((effect - 0.3).abs() < 1e-9 && (noise - 0.1).abs() < 1e-9, "{effect} {noise}");
     }
 }

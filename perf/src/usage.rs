@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use crate::failure::Failure;
+use crate::error::BenchError;
 
 /// The cumulative CPU time and current memory use of a process or thread.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
@@ -33,27 +33,27 @@ impl Usage {
 
 /// Reads [`Usage`] from `/proc`, converting clock ticks to seconds and pages to MiB.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Meter {
+pub(crate) struct UsageMeter {
     ticks_per_second: f64,
     page_mib: f64,
 }
 
-impl Meter {
-    pub(crate) fn new() -> Result<Self, Failure> {
-        Ok(Self { ticks_per_second: configured("CLK_TCK")?, page_mib: configured("PAGESIZE")? / f64::from(1 << 20) })
+impl UsageMeter {
+    pub(crate) fn new() -> Result<Self, BenchError> {
+        Ok(Self { ticks_per_second: getconf("CLK_TCK")?, page_mib: getconf("PAGESIZE")? / f64::from(1 << 20) })
     }
 
     /// Returns the usage of all threads of the process `pid` together.
-    pub(crate) fn read(self, pid: u32) -> Result<Usage, Failure> {
+    pub(crate) fn read(self, pid: u32) -> Result<Usage, BenchError> {
         let path = format!("/proc/{pid}/stat");
-        let text = fs::read_to_string(&path).map_err(|error| Failure::of(&path, error))?;
-        self.parse(&text).ok_or_else(|| Failure::new(format!("failed to parse {path}: {text}")))
+        let text = fs::read_to_string(&path).map_err(|error| BenchError::with_context(&path, error))?;
+        self.parse(&text).ok_or_else(|| BenchError::new(format!("failed to parse {path}: {text}")))
     }
 
     /// Returns the name and usage of each thread of the process `pid`. Threads that exit during the call are omitted.
-    pub(crate) fn threads(self, pid: u32) -> Result<Vec<(String, Usage)>, Failure> {
-        let folder = format!("/proc/{pid}/task");
-        let tasks = fs::read_dir(&folder).map_err(|error| Failure::of(&folder, error))?;
+    pub(crate) fn threads(self, pid: u32) -> Result<Vec<(String, Usage)>, BenchError> {
+        let dir = format!("/proc/{pid}/task");
+        let tasks = fs::read_dir(&dir).map_err(|error| BenchError::with_context(&dir, error))?;
         let thread = |task: std::io::Result<fs::DirEntry>| {
             let path = task.ok()?.path();
             let name = fs::read_to_string(path.join("comm")).ok()?.trim().to_owned();
@@ -75,10 +75,12 @@ impl Meter {
     }
 }
 
-fn configured(name: &str) -> Result<f64, Failure> {
-    let output = Command::new("getconf").arg(name).output().map_err(|error| Failure::of("getconf", error))?;
+fn getconf(name: &str) -> Result<f64, BenchError> {
+    let output =
+        Command::new("getconf").arg(name).output().map_err(|error| BenchError::with_context("getconf", error))?;
     let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    text.parse().map_err(|error| Failure::of(format!("unexpected output of getconf {name}: {text}"), error))
+    text.parse()
+        .map_err(|error| BenchError::with_context(format!("unexpected output of getconf {name}: {text}"), error))
 }
 
 #[cfg(test)]
@@ -87,7 +89,7 @@ mod tests {
 
     #[test]
     fn parses_stat_with_parentheses_in_command_name() {
-        let meter = Meter { ticks_per_second: 100.0, page_mib: 4096.0 / 1_048_576.0 };
+        let meter = UsageMeter { ticks_per_second: 100.0, page_mib: 4096.0 / 1_048_576.0 };
         let stat =
             "77 (a) b (c)) S 1 77 77 0 -1 4194560 1 2 3 4 150 50 7 8 20 0 9 0 12345 999424 256 18446744073709551615";
         let usage = meter.parse(stat).unwrap();
@@ -97,7 +99,7 @@ mod tests {
 
     #[test]
     fn measures_cpu_time_of_current_process() {
-        let meter = Meter::new().unwrap();
+        let meter = UsageMeter::new().unwrap();
         let before = meter.read(std::process::id()).unwrap();
         let mut sum = 0u64;
         while meter.read(std::process::id()).unwrap().since(before).cpu_seconds() < 0.05 {

@@ -23,7 +23,7 @@ pub const EPOCH_FILE: &str = "leader-epoch-checkpoint";
 
 /// A cache entry for a leader epoch in which at least one record was appended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct EpochStart {
+pub struct EpochEntry {
     pub epoch: LeaderEpoch,
     /// The offset of the epoch's first record.
     pub start: Offset,
@@ -32,7 +32,7 @@ pub struct EpochStart {
 /// The leader epoch checkpoint file is malformed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("malformed leader epoch checkpoint at line {line}")]
-pub struct EpochFileDamage {
+pub struct EpochCheckpointError {
     /// The line number, starting at 1.
     pub line: usize,
 }
@@ -40,7 +40,7 @@ pub struct EpochFileDamage {
 /// The leader epochs of one log, oldest first.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct EpochCache {
-    entries: Vec<EpochStart>,
+    entries: Vec<EpochEntry>,
 }
 
 impl EpochCache {
@@ -48,7 +48,7 @@ impl EpochCache {
     /// checkpoint file needs to be rewritten.
     pub fn assign(&mut self, epoch: LeaderEpoch, start: Offset) -> Changed {
         if let Some(latest) = self.entries.last() {
-            if latest.epoch == epoch || (latest.epoch > epoch && is_planted(Planted::OldResultApplied)) {
+            if latest.epoch == epoch || (latest.epoch > epoch && is_planted(Planted::ApplyStaleFetch)) {
                 return Changed::No;
             }
             assert!(latest.epoch < epoch, "leader epoch must not decrease: {epoch} after {}", latest.epoch);
@@ -59,13 +59,13 @@ impl EpochCache {
         if self.entries.len() == EPOCH_ENTRIES_MAX {
             self.entries.remove(0);
         }
-        self.entries.push(EpochStart { epoch, start });
+        self.entries.push(EpochEntry { epoch, start });
         Changed::Yes
     }
 
     /// Returns the entry for the latest epoch, if any.
     #[must_use]
-    pub fn latest(&self) -> Option<EpochStart> {
+    pub fn latest(&self) -> Option<EpochEntry> {
         self.entries.last().copied()
     }
 
@@ -81,7 +81,7 @@ impl EpochCache {
     /// The latest epoch ends at `log_end`. An epoch older than every entry is returned unchanged, with the start offset
     /// of the first entry. Returns `None` if the cache is empty or `epoch` is newer than every entry.
     #[must_use]
-    pub fn end_of(&self, epoch: LeaderEpoch, log_end: Offset) -> Option<(LeaderEpoch, Offset)> {
+    pub fn end_offset_for(&self, epoch: LeaderEpoch, log_end: Offset) -> Option<(LeaderEpoch, Offset)> {
         let latest = self.entries.last()?;
         if latest.epoch == epoch {
             return Some((epoch, log_end));
@@ -93,14 +93,14 @@ impl EpochCache {
     }
 
     /// Removes the epochs that start at or above `end`.
-    pub fn cut_end(&mut self, end: Offset) {
+    pub fn truncate_from_end(&mut self, end: Offset) {
         while self.entries.last().is_some_and(|last| last.start >= end) {
             self.entries.pop();
         }
     }
 
     /// Removes the epochs that end at or below `start`, and makes the epoch that contains `start` begin there.
-    pub fn cut_start(&mut self, start: Offset) {
+    pub fn truncate_from_start(&mut self, start: Offset) {
         let found = self.entries.partition_point(|entry| entry.start <= start);
         let Some(first) = found.checked_sub(1) else { return };
         self.entries.drain(..first);
@@ -121,7 +121,7 @@ impl EpochCache {
 
     /// Returns the entries, oldest first.
     #[must_use]
-    pub fn entries(&self) -> &[EpochStart] {
+    pub fn entries(&self) -> &[EpochEntry] {
         &self.entries
     }
 
@@ -139,26 +139,27 @@ impl EpochCache {
     ///
     /// # Errors
     /// Returns the first malformed line. The caller then rebuilds the cache from the log.
-    pub fn decode(bytes: &[u8]) -> Result<Self, EpochFileDamage> {
-        let text = std::str::from_utf8(bytes).map_err(|_| EpochFileDamage { line: 1 })?;
+    pub fn decode(bytes: &[u8]) -> Result<Self, EpochCheckpointError> {
+        let text = std::str::from_utf8(bytes).map_err(|_| EpochCheckpointError { line: 1 })?;
         let mut lines = text.lines();
         if lines.next() != Some("0") {
-            return Err(EpochFileDamage { line: 1 });
+            return Err(EpochCheckpointError { line: 1 });
         }
-        let count: usize = lines.next().and_then(|line| line.parse().ok()).ok_or(EpochFileDamage { line: 2 })?;
+        let count: usize = lines.next().and_then(|line| line.parse().ok()).ok_or(EpochCheckpointError { line: 2 })?;
         let mut cache = Self::default();
         for (at, line) in lines.enumerate() {
-            let damage = EpochFileDamage { line: at + 3 };
-            let entry = parse_entry(line).ok_or(damage)?;
-            let rises = cache.entries.last().is_none_or(|last| last.epoch < entry.epoch && last.start < entry.start);
-            if !rises || cache.entries.len() == count {
-                return Err(damage);
+            let parse_error = EpochCheckpointError { line: at + 3 };
+            let entry = parse_entry(line).ok_or(parse_error)?;
+            let is_increasing =
+                cache.entries.last().is_none_or(|last| last.epoch < entry.epoch && last.start < entry.start);
+            if !is_increasing || cache.entries.len() == count {
+                return Err(parse_error);
             }
             cache.entries.push(entry);
         }
         // Require the final newline, or a file truncated inside its last number would parse as a smaller number.
         if cache.entries.len() != count || !text.ends_with('\n') {
-            return Err(EpochFileDamage { line: cache.entries.len() + 3 });
+            return Err(EpochCheckpointError { line: cache.entries.len() + 3 });
         }
         Ok(cache)
     }
@@ -193,9 +194,9 @@ pub enum Changed {
     No,
 }
 
-fn parse_entry(line: &str) -> Option<EpochStart> {
+fn parse_entry(line: &str) -> Option<EpochEntry> {
     let (epoch, start) = line.split_once(' ')?;
-    Some(EpochStart {
+    Some(EpochEntry {
         epoch: LeaderEpoch::from_wire(epoch.parse().ok()?)?,
         start: Offset::from_wire(start.parse().ok()?)?,
     })
@@ -228,18 +229,18 @@ mod tests {
             (7, Some((7, 40))),
             (8, None),
         ];
-        for (asked, answer) in cases {
-            let answer = answer.map(|(number, at)| (epoch(number), offset(at)));
-            assert_eq!(cache().end_of(epoch(asked), end), answer, "epoch {asked}");
+        for (requested, expected) in cases {
+            let expected = expected.map(|(number, at)| (epoch(number), offset(at)));
+            assert_eq!(cache().end_offset_for(epoch(requested), end), expected, "epoch {requested}");
         }
-        assert_eq!(EpochCache::default().end_of(epoch(0), end), None);
+        assert_eq!(EpochCache::default().end_offset_for(epoch(0), end), None);
     }
 
     #[test]
     fn epoch_without_records_is_replaced() {
         let mut cache = cache();
         let _ = cache.assign(epoch(9), offset(30));
-        assert_eq!(cache.latest(), Some(EpochStart { epoch: epoch(9), start: offset(30) }));
+        assert_eq!(cache.latest(), Some(EpochEntry { epoch: epoch(9), start: offset(30) }));
         assert_eq!(cache.len(), 3);
     }
 
@@ -247,13 +248,13 @@ mod tests {
     fn truncation_preserves_epochs_of_remaining_records() {
         for start in 0..45 {
             for end in start..45 {
-                let mut cut = cache();
-                cut.cut_start(offset(start));
-                cut.cut_end(offset(end));
+                let mut truncated = cache();
+                truncated.truncate_from_start(offset(start));
+                truncated.truncate_from_end(offset(end));
                 for at in start.max(10)..end {
-                    assert_eq!(cut.epoch_at(offset(at)), cache().epoch_at(offset(at)), "{start}..{end} at {at}");
+                    assert_eq!(truncated.epoch_at(offset(at)), cache().epoch_at(offset(at)), "{start}..{end} at {at}");
                 }
-                assert!(cut.entries().iter().all(|entry| entry.start < offset(end)));
+                assert!(truncated.entries().iter().all(|entry| entry.start < offset(end)));
             }
         }
     }
@@ -271,10 +272,10 @@ mod tests {
         for len in 0..bytes.len() {
             assert!(EpochCache::decode(&bytes[..len]).is_err(), "truncated at {len}");
         }
-        for damaged in
+        for corrupt in
             [&b"1\n0\n"[..], b"0\n1\n3 x\n", b"0\n2\n3 10\n3 20\n", b"0\n1\n1 1\n2 2\n", b"\xff\xfe", b"0\n-1\n"]
         {
-            assert!(EpochCache::decode(damaged).is_err());
+            assert!(EpochCache::decode(corrupt).is_err());
         }
     }
 }

@@ -124,15 +124,15 @@ pub struct FetchResponseWriter {
     version: i16,
     out: Writer,
     /// The length of the prefix of `out` that `chunks` already covers.
-    cut: usize,
-    pieces: Vec<Piece>,
+    chunked_len: usize,
+    chunks: Vec<ResponseChunk>,
     records_len: usize,
     topics_left: usize,
     partitions_left: usize,
 }
 
 #[derive(Debug)]
-enum Piece {
+enum ResponseChunk {
     /// The bytes of `out` from the end of the previous such chunk up to this position.
     OutUpTo(usize),
     Records(Bytes),
@@ -147,14 +147,14 @@ impl FetchResponseWriter {
     /// # Panics
     /// If `version` is outside [`FETCH_VERSIONS`]. Such a request is rejected when it is decoded.
     pub fn new(version: i16, start: FetchResponseStart, topic_count: usize) -> Result<Self, WireError> {
-        Self::over(BytesMut::with_capacity(256), version, start, topic_count)
+        Self::with_buffer(BytesMut::with_capacity(256), version, start, topic_count)
     }
 
     /// Like [`Self::new`], but reuses the allocation of `buffer`, which must be empty.
     ///
     /// # Errors
     /// [`WireError::TooLarge`] if `topic_count` exceeds 2^31 - 1.
-    pub fn over(
+    pub fn with_buffer(
         buffer: BytesMut,
         version: i16,
         start: FetchResponseStart,
@@ -162,7 +162,7 @@ impl FetchResponseWriter {
     ) -> Result<Self, WireError> {
         assert!(FETCH_VERSIONS.contains(&version), "unsupported fetch version {version}");
         assert!(buffer.is_empty(), "response buffer must be empty");
-        let mut out = Writer::over(buffer);
+        let mut out = Writer::with_buffer(buffer);
         out.set_form(Form::of(version, COMPACT_FROM));
         out.i32(0);
         out.i32(start.correlation_id);
@@ -173,8 +173,8 @@ impl FetchResponseWriter {
             out.i32(start.session_id);
         }
         out.length(Some(topic_count))?;
-        let pieces = Vec::new();
-        Ok(Self { version, out, cut: 0, pieces, records_len: 0, topics_left: topic_count, partitions_left: 0 })
+        let chunks = Vec::new();
+        Ok(Self { version, out, chunked_len: 0, chunks, records_len: 0, topics_left: topic_count, partitions_left: 0 })
     }
 
     /// Starts the next topic, which must be followed by `partition_count` partitions.
@@ -215,9 +215,9 @@ impl FetchResponseWriter {
         let len: usize = records.clone().map(|bytes| bytes.len()).sum();
         self.out.length(Some(len))?;
         if len > 0 {
-            self.pieces.push(Piece::OutUpTo(self.out.len()));
-            self.cut = self.out.len();
-            self.pieces.extend(records.filter(|bytes| !bytes.is_empty()).map(Piece::Records));
+            self.chunks.push(ResponseChunk::OutUpTo(self.out.len()));
+            self.chunked_len = self.out.len();
+            self.chunks.extend(records.filter(|bytes| !bytes.is_empty()).map(ResponseChunk::Records));
             self.records_len += len;
         }
         self.partition_tags(partition)?;
@@ -251,20 +251,20 @@ impl FetchResponseWriter {
         let wire_len = i32::try_from(len).map_err(|_| WireError::TooLarge(len))?;
         let mut buffer = self.out.into_buffer();
         (&mut buffer[..LENGTH_LEN]).put_i32(wire_len);
-        if self.cut < buffer.len() {
-            self.pieces.push(Piece::OutUpTo(buffer.len()));
+        if self.chunked_len < buffer.len() {
+            self.chunks.push(ResponseChunk::OutUpTo(buffer.len()));
         }
         let out = buffer.freeze();
         let mut start = 0;
-        let pieces = self.pieces.into_iter().map(|piece| match piece {
-            Piece::Records(bytes) => bytes,
-            Piece::OutUpTo(end) => {
+        let chunks = self.chunks.into_iter().map(|chunk| match chunk {
+            ResponseChunk::Records(bytes) => bytes,
+            ResponseChunk::OutUpTo(end) => {
                 let bytes = out.slice(start..end);
                 start = end;
                 bytes
             }
         });
-        Ok(pieces.collect())
+        Ok(chunks.collect())
     }
 
     fn partition_fields(&mut self, partition: &FetchedPartition<'_>) -> Result<(), WireError> {

@@ -22,7 +22,7 @@ use bytes::Bytes;
 
 use crate::codec::{Form, Reader, Tagged, WireError};
 use crate::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, Uuid};
-use crate::topic_ref::{Span, TopicEntry, TopicForm, TopicRef, check_partitions, empty, nullable_span};
+use crate::topic_ref::{Span, TopicEntry, TopicForm, TopicRef, check_partitions, clear_and_shrink, nullable_span};
 
 /// The Fetch versions that the view can decode.
 pub const FETCH_VERSIONS: RangeInclusive<i16> = 4..=18;
@@ -139,7 +139,7 @@ impl FetchView {
     /// - Another [`WireError`] if a field is malformed.
     pub fn decode(&mut self, frame: &Bytes, body_at: usize, version: i16) -> Result<(), WireError> {
         self.clear();
-        let result = self.fill(frame, body_at, version);
+        let result = self.decode_body(frame, body_at, version);
         match result {
             Ok(()) => self.frame = frame.clone(),
             Err(_) => self.clear(),
@@ -158,20 +158,20 @@ impl FetchView {
         self.frame = Bytes::new();
         self.trailing = 0;
         self.fields = Fields { replica_id: -1, replica_epoch: -1, session_epoch: -1, ..Fields::default() };
-        empty(&mut self.topics);
-        empty(&mut self.partitions);
-        empty(&mut self.forgotten_topics);
-        empty(&mut self.forgotten_partitions);
+        clear_and_shrink(&mut self.topics);
+        clear_and_shrink(&mut self.partitions);
+        clear_and_shrink(&mut self.forgotten_topics);
+        clear_and_shrink(&mut self.forgotten_partitions);
     }
 
-    fn fill(&mut self, frame: &Bytes, body_at: usize, version: i16) -> Result<(), WireError> {
+    fn decode_body(&mut self, frame: &Bytes, body_at: usize, version: i16) -> Result<(), WireError> {
         if !FETCH_VERSIONS.contains(&version) {
             return Err(WireError::Version(version));
         }
         let r = &mut Reader::new(frame);
         r.take(body_at)?;
         r.set_form(Form::of(version, COMPACT_FROM));
-        self.fields.read_first(r, version)?;
+        self.fields.read_leading_fields(r, version)?;
         // A topic takes at least two bytes, for the name length and the partition count.
         for _ in 0..r.count(2)? {
             self.topic(r, version)?;
@@ -306,7 +306,7 @@ impl FetchView {
 }
 
 impl Fields {
-    fn read_first(&mut self, r: &mut Reader<'_>, version: i16) -> Result<(), WireError> {
+    fn read_leading_fields(&mut self, r: &mut Reader<'_>, version: i16) -> Result<(), WireError> {
         if version < REPLICA_STATE_FROM {
             self.replica_id = r.i32()?;
         }
@@ -336,7 +336,7 @@ impl Fields {
             PRIVATE_TAG if version >= PRIVATE_FROM => {
                 if let Some(len) = r.nullable_count(1)? {
                     r.take(len)?;
-                    self.private = Some(Span::behind(r, len)?);
+                    self.private = Some(Span::last_read(r, len)?);
                 }
             }
             _ => return Ok(Tagged::Unknown),

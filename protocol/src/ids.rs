@@ -233,14 +233,14 @@ pub type TopicId = Uuid;
 
 /// Identifies a partition by topic ID and partition index. All partition maps use it as their key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct PartitionKey {
+pub struct TopicIdPartition {
     /// The ID of the topic that the partition belongs to.
     pub topic_id: TopicId,
     /// The index of the partition within the topic.
     pub partition: PartitionIndex,
 }
 
-impl fmt::Display for PartitionKey {
+impl fmt::Display for TopicIdPartition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", self.topic_id, self.partition)
     }

@@ -5,7 +5,7 @@ pub const LATEST: i64 = -1;
 /// Requests the log start offset.
 pub const EARLIEST: i64 = -2;
 /// Requests the offset of the first record that has the largest timestamp.
-pub const LARGEST: i64 = -3;
+pub const MAX_TIMESTAMP: i64 = -3;
 /// Requests the local log start offset, which is the first offset on the leader's disk.
 pub const EARLIEST_LOCAL: i64 = -4;
 /// Requests the offset of the last record in tiered storage.

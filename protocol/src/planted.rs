@@ -11,71 +11,71 @@
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Planted {
     /// R1: A follower reports its in-memory log end offset as written.
-    MemoryEndReported,
+    FollowerReportsUnwritten,
     /// R1: A leader treats its in-memory log end offset as written.
-    MemoryEndCounted,
+    LeaderCountsUnwritten,
     /// R1: A leader acknowledges an acks=1 batch before writing it.
-    AnsweredUnstored,
+    AckBeforeWrite,
     /// R2: A broker that leads again after a restart reuses its old leader epoch.
-    EpochReused,
+    ReuseLeaderEpoch,
     /// R3: Every re-registration is treated as following a clean shutdown, even after a power loss.
-    UncleanReturnKept,
+    IgnoreUncleanShutdown,
     /// R4: A duplicate batch is acknowledged before the original is committed.
-    DuplicateAnsweredEarly,
+    AckDuplicateEarly,
     /// R4: Log recovery restores only the last batch of each producer, so a retry of an earlier batch looks like a
     /// sequence gap.
-    WindowForgotten,
+    ForgetProducerBatches,
     /// R4: A batch is accepted although an earlier batch of the same producer was rejected.
-    RefusedOvertaken,
+    OvertakeRejectedBatch,
     /// R5: A released memory chunk is overwritten while it is still leased.
-    ChunkReused,
+    ReuseLeasedChunk,
     /// R5: A range queued for upload extends across a leader epoch boundary, and the packer does not check for that.
-    SliceOverEpochEnd,
+    SliceSpansEpochs,
     /// R7: A follower appends data fetched in an earlier leader epoch, even during truncation or after records of a
     /// later epoch. The log's own epoch check is disabled too.
-    OldResultApplied,
+    ApplyStaleFetch,
     /// R7: A follower appends unrequested slices before the leader has checked its log for divergence.
-    TailUnchecked,
+    SkipDivergenceCheck,
     /// R7: A request that waits for an offset of an earlier leader epoch is completed by progress in a later epoch.
-    OldWaiterAnswered,
+    CompleteStaleWaiter,
     /// R8: Truncation leaves stale references in the WAL index, the leader serves slices of earlier epochs, and
     /// followers accept them. Serving only the current epoch would hide the stale entries.
-    IndexNotCut,
+    SkipIndexTruncation,
     /// R22: A topic that is missing from a stale metadata image is treated as deleted, and its directories are removed.
-    OldImageBelieved,
+    DeleteDirsOnStaleImage,
     /// R22: A topic that is missing from a stale metadata image is treated as deleted, and its WAL objects are removed.
-    UnknownTopicFreed,
+    DeleteWalOnStaleImage,
     /// R22: WAL objects are deleted while they are the only durable copy of acknowledged records.
-    NeededDeleted,
+    DeleteNeededObjects,
     /// R11: The leader does not wait for a replica whose addition to the ISR is pending.
-    PendingMemberIgnored,
+    IgnorePendingIsrMember,
     /// R11: The leader trusts the position that a follower reported before it re-registered, although it may have lost
     /// data since.
-    OldRegistrationBelieved,
+    TrustStaleBrokerEpoch,
     /// R13: A retried PUT lacks the end of the object, because that buffer was released after the first attempt.
-    RetryDiffers,
+    TruncatePutRetry,
     /// R15: A leader transfers leadership before the other replicas have all records that it acknowledged.
-    HandedOverEarly,
+    TransferLeadershipEarly,
     /// R18: The records of an object are acknowledged before all earlier objects are durable.
-    ObjectOvertakes,
+    AckObjectOutOfOrder,
     /// R16: A stream is sealed above its highest object and any in-flight uploads, instead of at the first missing
     /// sequence number.
-    SealedAtTheTop,
+    SealAboveGap,
     /// R16: Sealing ignores garbage collection, and mistakes the first deleted sequence number for the end of the
     /// stream.
-    SealedWhereCollected,
+    SealAtDeletedObject,
     /// R16: A seal is deleted as soon as its stream has ended, although the old writer may still be running.
-    SealDeleted,
+    DeleteSealEarly,
     /// R25: A follower or read replica serves records above the high watermark that it received from the leader.
-    ServedUntold,
+    ServeUncommitted,
     /// R25: A client that reads the bucket directly returns records above the high watermark.
-    UncommittedPassedOn,
+    DirectReadUncommitted,
     /// R17: A new leader keeps local records beyond the end of a WAL epoch that another epoch has superseded.
-    ForeignTailKept,
+    KeepDivergentTail,
     /// R17: A new leader recovers missing records only from the previous WAL epoch, and ignores earlier ones.
-    EarlierRunsForgotten,
+    SkipEarlierWalEpochs,
     /// R19: A switch to object acks takes effect immediately, before the remote WAL holds the existing log.
-    SwitchedUncovered,
+    SwitchAcksBeforeUpload,
 }
 
 #[cfg(feature = "planted")]
@@ -85,13 +85,13 @@ mod switched_on {
     use super::Planted;
 
     thread_local! {
-        static PRESENT: Cell<Option<Planted>> = const { Cell::new(None) };
+        static ENABLED: Cell<Option<Planted>> = const { Cell::new(None) };
     }
 
     /// Returns whether this mutation is enabled on the current thread.
     #[must_use]
-    pub fn is_planted(bug: Planted) -> bool {
-        PRESENT.get() == Some(bug)
+    pub fn is_planted(mutation: Planted) -> bool {
+        ENABLED.get() == Some(mutation)
     }
 
     /// Enables a mutation on the current thread until it is dropped. A simulation runs on a single thread.
@@ -100,15 +100,15 @@ mod switched_on {
     impl Plant {
         /// Enables the mutation. Panics if another one is already enabled.
         #[must_use]
-        pub fn new(bug: Planted) -> Self {
-            assert_eq!(PRESENT.replace(Some(bug)), None, "only one mutation can be enabled at a time");
+        pub fn new(mutation: Planted) -> Self {
+            assert_eq!(ENABLED.replace(Some(mutation)), None, "only one mutation can be enabled at a time");
             Self(())
         }
     }
 
     impl Drop for Plant {
         fn drop(&mut self) {
-            PRESENT.set(None);
+            ENABLED.set(None);
         }
     }
 }

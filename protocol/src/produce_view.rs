@@ -16,7 +16,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 use crate::codec::{Form, Reader, WireError};
-use crate::topic_ref::{Span, TopicEntry, TopicForm, TopicRef, check_partitions, empty, nullable_span};
+use crate::topic_ref::{Span, TopicEntry, TopicForm, TopicRef, check_partitions, clear_and_shrink, nullable_span};
 
 /// The Produce versions that the view can decode.
 pub const PRODUCE_VERSIONS: RangeInclusive<i16> = 3..=13;
@@ -96,7 +96,7 @@ impl ProduceView {
     /// - Another [`WireError`] if a field is malformed.
     pub fn decode(&mut self, frame: &Bytes, body_at: usize, version: i16) -> Result<(), WireError> {
         self.clear();
-        let result = self.fill(frame, body_at, version);
+        let result = self.decode_body(frame, body_at, version);
         match result {
             Ok(()) => self.frame = frame.clone(),
             Err(_) => self.clear(),
@@ -115,11 +115,11 @@ impl ProduceView {
         self.frame = Bytes::new();
         self.trailing = 0;
         self.transactional_id = None;
-        empty(&mut self.topics);
-        empty(&mut self.partitions);
+        clear_and_shrink(&mut self.topics);
+        clear_and_shrink(&mut self.partitions);
     }
 
-    fn fill(&mut self, frame: &Bytes, body_at: usize, version: i16) -> Result<(), WireError> {
+    fn decode_body(&mut self, frame: &Bytes, body_at: usize, version: i16) -> Result<(), WireError> {
         if !PRODUCE_VERSIONS.contains(&version) {
             return Err(WireError::Version(version));
         }
@@ -151,7 +151,7 @@ impl ProduceView {
                 None => None,
                 Some(len) => {
                     r.take(len)?;
-                    Some(Span::behind(r, len)?)
+                    Some(Span::last_read(r, len)?)
                 }
             };
             r.skip_tagged()?;

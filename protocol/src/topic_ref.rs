@@ -34,7 +34,7 @@ pub(crate) struct Span {
 
 impl Span {
     /// Returns the span of the last `len` bytes that `r` consumed.
-    pub(crate) fn behind(r: &Reader<'_>, len: usize) -> Result<Self, WireError> {
+    pub(crate) fn last_read(r: &Reader<'_>, len: usize) -> Result<Self, WireError> {
         let end = u32::try_from(r.position()).map_err(|_| WireError::TooLarge(r.position()))?;
         let len = u32::try_from(len).map_err(|_| WireError::TooLarge(len))?;
         Ok(Self { start: end - len, end })
@@ -59,7 +59,7 @@ impl Span {
 pub(crate) fn nullable_span(r: &mut Reader<'_>) -> Result<Option<Span>, WireError> {
     match r.nullable_str()? {
         None => Ok(None),
-        Some(text) => Span::behind(r, text.len()).map(Some),
+        Some(text) => Span::last_read(r, text.len()).map(Some),
     }
 }
 
@@ -102,12 +102,12 @@ impl TopicEntry {
 pub const PARTITIONS_MAX: usize = 1 << 18;
 
 /// The list capacity that a view retains between requests on a connection.
-const ENTRIES_KEPT: usize = 1024;
+const RETAINED_CAPACITY: usize = 1024;
 
 /// Clears a list and releases any capacity above [`RETAINED_CAPACITY`].
-pub(crate) fn empty<T>(list: &mut Vec<T>) {
+pub(crate) fn clear_and_shrink<T>(list: &mut Vec<T>) {
     list.clear();
-    list.shrink_to(ENTRIES_KEPT);
+    list.shrink_to(RETAINED_CAPACITY);
 }
 
 /// Fails if `count` exceeds [`PARTITIONS_MAX`].

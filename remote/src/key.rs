@@ -50,14 +50,14 @@ impl ObjectKey {
     /// Returns a key that sorts after all WAL objects with `prefix` and before any later key. A listing that continues
     /// after this key skips the prefix.
     #[must_use]
-    pub fn past(prefix: &str) -> Self {
+    pub fn after_prefix(prefix: &str) -> Self {
         Self(Arc::from(format!("{prefix}~")))
     }
 }
 
 /// The location of an object among the cluster's buckets.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ObjectPlace {
+pub struct ObjectLocation {
     /// The index of the bucket (R13).
     pub bucket: u8,
     /// The key of the object in that bucket.
@@ -67,11 +67,11 @@ pub struct ObjectPlace {
 /// The first sequence number of a broker process's sequenced WAL stream, whose objects acknowledge writes (R14 to R18).
 ///
 /// These objects have their own prefix, under which nothing is deleted by age. Their keys are numbered from 0.
-pub const GAPLESS: u64 = 1 << 63;
+pub const SEQUENCED_BASE: u64 = 1 << 63;
 
 /// An upper bound on the number of objects in a sequenced stream. Listed keys at or above it are ignored, because
 /// continuing from them could overflow the sequence number.
-const GAPLESS_OBJECTS_MAX: u64 = GAPLESS / 2;
+const SEQUENCED_OBJECTS_MAX: u64 = SEQUENCED_BASE / 2;
 
 /// Identifies the WAL stream of one broker process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -84,7 +84,7 @@ pub struct StreamId {
 
 /// Normalizes a configured prefix so that it is either empty or ends with one slash.
 #[must_use]
-pub fn root_of(prefix: &str) -> String {
+pub fn normalize_prefix(prefix: &str) -> String {
     let prefix = prefix.trim_matches('/');
     if prefix.is_empty() { String::new() } else { format!("{prefix}/") }
 }
@@ -104,7 +104,7 @@ impl KeySpace {
     pub fn new(prefix: &str, incarnation: &str) -> Self {
         assert!(!incarnation.is_empty(), "the cluster incarnation must not be empty");
         assert!(!incarnation.contains('/'), "the cluster incarnation must not contain a slash");
-        Self { root: Arc::from(format!("{}{incarnation}", root_of(prefix))) }
+        Self { root: Arc::from(format!("{}{incarnation}", normalize_prefix(prefix))) }
     }
 
     /// Returns the key of the label object, which records the index of the bucket within the cluster.
@@ -116,8 +116,8 @@ impl KeySpace {
     /// Returns the key of a WAL object. Sequence numbers from [`SEQUENCED_BASE`] upward belong to the sequenced stream.
     #[must_use]
     pub fn wal_object(&self, stream: StreamId, sequence: u64) -> ObjectKey {
-        let name = match sequence.checked_sub(GAPLESS) {
-            Some(number) => format!("{}{:017}/{:03}", self.gapless_prefix(stream), number / 1000, number % 1000),
+        let name = match sequence.checked_sub(SEQUENCED_BASE) {
+            Some(number) => format!("{}{:017}/{:03}", self.sequenced_prefix(stream), number / 1000, number % 1000),
             None => format!("{}{sequence:020}", self.stream_prefix(stream)),
         };
         ObjectKey(Arc::from(name))
@@ -125,35 +125,35 @@ impl KeySpace {
 
     /// Returns the key prefix of one sequenced stream.
     #[must_use]
-    pub fn gapless_prefix(&self, stream: StreamId) -> String {
-        format!("{}{}/", self.gapless_broker_prefix(stream.broker), stream.broker_epoch)
+    pub fn sequenced_prefix(&self, stream: StreamId) -> String {
+        format!("{}{}/", self.sequenced_broker_prefix(stream.broker), stream.broker_epoch)
     }
 
     /// Returns the key prefix of all sequenced streams of one broker.
     #[must_use]
-    pub fn gapless_broker_prefix(&self, broker: BrokerId) -> String {
-        format!("{}{broker}/", self.gapless_root())
+    pub fn sequenced_broker_prefix(&self, broker: BrokerId) -> String {
+        format!("{}{broker}/", self.sequenced_root())
     }
 
     /// Returns the key prefix of the sequenced streams of all brokers.
     #[must_use]
-    pub fn gapless_root(&self) -> String {
+    pub fn sequenced_root(&self) -> String {
         format!("{}/gapless/", self.root)
     }
 
     /// Returns the sequenced stream that an object, seal or checkpoint belongs to.
     #[must_use]
-    pub fn stream_of_gapless(&self, key: &ObjectKey) -> Option<StreamId> {
+    pub fn parse_sequenced_stream(&self, key: &ObjectKey) -> Option<StreamId> {
         let mut parts = key.as_str().strip_prefix(&*self.root)?.strip_prefix("/gapless/")?.split('/');
         let broker = BrokerId::from_wire(parts.next()?.parse().ok()?)?;
         let stream = StreamId { broker, broker_epoch: BrokerEpoch::from_wire(parts.next()?.parse().ok()?)? };
-        key.as_str().starts_with(&self.gapless_prefix(stream)).then_some(stream)
+        key.as_str().starts_with(&self.sequenced_prefix(stream)).then_some(stream)
     }
 
     /// Returns the key prefix of a sequenced stream's checkpoints. Checkpoints sort after all objects of the stream.
     #[must_use]
     pub fn checkpoint_prefix(&self, stream: StreamId) -> String {
-        format!("{}checkpoint-", self.gapless_prefix(stream))
+        format!("{}checkpoint-", self.sequenced_prefix(stream))
     }
 
     /// Returns the key of the checkpoint that covers the objects numbered below `covers`.
@@ -166,15 +166,15 @@ impl KeySpace {
     #[must_use]
     pub fn parse_checkpoint(&self, stream: StreamId, key: &ObjectKey) -> Option<u64> {
         let covers: u64 = key.as_str().strip_prefix(&self.checkpoint_prefix(stream))?.parse().ok()?;
-        (covers < GAPLESS_OBJECTS_MAX && self.checkpoint(stream, covers) == *key).then_some(covers)
+        (covers < SEQUENCED_OBJECTS_MAX && self.checkpoint(stream, covers) == *key).then_some(covers)
     }
 
     /// Parses the key of an object in a sequenced stream and returns its number relative to [`SEQUENCED_BASE`].
     #[must_use]
-    pub fn parse_gapless(&self, stream: StreamId, key: &ObjectKey) -> Option<u64> {
-        let (thousands, rest) = key.as_str().strip_prefix(&self.gapless_prefix(stream))?.split_once('/')?;
+    pub fn parse_sequenced(&self, stream: StreamId, key: &ObjectKey) -> Option<u64> {
+        let (thousands, rest) = key.as_str().strip_prefix(&self.sequenced_prefix(stream))?.split_once('/')?;
         let number: u64 = format!("{thousands}{rest}").parse().ok()?;
-        (number < GAPLESS_OBJECTS_MAX && self.wal_object(stream, GAPLESS + number) == *key).then_some(number)
+        (number < SEQUENCED_OBJECTS_MAX && self.wal_object(stream, SEQUENCED_BASE + number) == *key).then_some(number)
     }
 
     /// Returns the key prefix of one regular (not sequenced) stream.
@@ -229,35 +229,38 @@ mod tests {
     fn keys_sort_by_sequence_and_round_trip() {
         let space = KeySpace::new("p", "i");
         assert!(space.wal_object(stream(), 9) < space.wal_object(stream(), 10));
-        let last = space.wal_object(stream(), GAPLESS - 1);
+        let last = space.wal_object(stream(), SEQUENCED_BASE - 1);
         assert!(space.wal_object(stream(), 10) < last);
-        assert_eq!(space.parse_wal_object(&last), Some((stream(), GAPLESS - 1)));
+        assert_eq!(space.parse_wal_object(&last), Some((stream(), SEQUENCED_BASE - 1)));
     }
 
     #[test]
     fn sequenced_stream_keys_are_disjoint_from_regular_keys() {
         let space = KeySpace::new("p", "i");
-        let key = space.wal_object(stream(), GAPLESS + 5042);
+        let key = space.wal_object(stream(), SEQUENCED_BASE + 5042);
         assert_eq!(key.as_str(), "p/i/gapless/7/4711/00000000000000005/042");
-        assert_eq!(space.parse_gapless(stream(), &key), Some(5042));
-        assert!(space.wal_object(stream(), GAPLESS + 999) < space.wal_object(stream(), GAPLESS + 1000));
+        assert_eq!(space.parse_sequenced(stream(), &key), Some(5042));
+        assert!(space.wal_object(stream(), SEQUENCED_BASE + 999) < space.wal_object(stream(), SEQUENCED_BASE + 1000));
         assert_eq!(space.parse_wal_object(&key), None);
         let checkpoint = space.checkpoint(stream(), 42);
         assert!(checkpoint > space.wal_object(stream(), u64::MAX));
         assert_eq!(space.parse_checkpoint(stream(), &checkpoint), Some(42));
-        assert_eq!((space.parse_checkpoint(stream(), &key), space.parse_gapless(stream(), &checkpoint)), (None, None));
-        assert_eq!(space.parse_gapless(stream(), &space.wal_object(stream(), 42)), None);
         assert_eq!(
-            space.parse_gapless(stream(), &space.wal_object(stream(), u64::MAX)),
+            (space.parse_checkpoint(stream(), &key), space.parse_sequenced(stream(), &checkpoint)),
+            (None, None)
+        );
+        assert_eq!(space.parse_sequenced(stream(), &space.wal_object(stream(), 42)), None);
+        assert_eq!(
+            space.parse_sequenced(stream(), &space.wal_object(stream(), u64::MAX)),
             None,
             "the number is out of range"
         );
         assert_eq!(space.parse_checkpoint(stream(), &space.checkpoint(stream(), u64::MAX)), None);
-        assert_eq!([&key, &checkpoint].map(|key| space.stream_of_gapless(key)), [Some(stream()); 2]);
-        assert_eq!(space.stream_of_gapless(&space.wal_object(stream(), 42)), None);
-        for strange in ["42", "5/42", "00000000000000005/42", "0000000000000000/5042", "00000000000000005/04/2"] {
-            let strange = ObjectKey::new(&format!("p/i/gapless/7/4711/{strange}"));
-            assert_eq!(space.parse_gapless(stream(), &strange), None, "{strange}");
+        assert_eq!([&key, &checkpoint].map(|key| space.parse_sequenced_stream(key)), [Some(stream()); 2]);
+        assert_eq!(space.parse_sequenced_stream(&space.wal_object(stream(), 42)), None);
+        for malformed in ["42", "5/42", "00000000000000005/42", "0000000000000000/5042", "00000000000000005/04/2"] {
+            let malformed = ObjectKey::new(&format!("p/i/gapless/7/4711/{malformed}"));
+            assert_eq!(space.parse_sequenced(stream(), &malformed), None, "{malformed}");
         }
     }
 

@@ -26,7 +26,7 @@ pub const OBJECT_SLICES_MAX: usize = 16_384;
 pub const OBJECT_LENGTH_MAX: u64 = 1024 * 1024 * 1024;
 
 /// The maximum number of object references in one fetch response. The rest are sent in the next response.
-pub const REPLY_OBJECTS_MAX: usize = 1024;
+pub const RESPONSE_OBJECTS_MAX: usize = 1024;
 
 /// The maximum number of excluded slices per reference. Above it, the leader omits the object and sends the records
 /// directly.
@@ -34,7 +34,7 @@ pub const EXCLUDED_SLICES_MAX: usize = 4096;
 
 /// The maximum number of partitions in a replica fetch session, which equals the limit for one request. A higher
 /// partition index is rejected as malformed.
-pub const ROWS_MAX: u32 = 1 << 18;
+pub const SESSION_PARTITIONS_MAX: u32 = 1 << 18;
 
 /// The maximum number of buckets per cluster, allowing one per zone plus retired ones. A longer list is rejected at
 /// startup, and a reference with a higher index is malformed.
@@ -44,14 +44,14 @@ pub const BUCKETS_MAX: usize = 16;
 pub const DELETE_KEYS_MAX: usize = 1000;
 
 /// The number of concurrent delete requests per call, for stores that delete only one key per request.
-pub const DELETES_AT_ONCE: usize = 16;
+pub const CONCURRENT_DELETES_MAX: usize = 16;
 
 /// The maximum number of keys in one page of a listing, as imposed by S3.
-pub const LIST_NAMES_MAX: usize = 1000;
+pub const LIST_KEYS_MAX: usize = 1000;
 
 /// The number of continuation tokens cached for stores that cannot list from a key (Azure). The oldest token is evicted
 /// first, and a listing that needed it resumes from an earlier one.
-pub const LIST_MARKS_MAX: usize = 256;
+pub const PAGE_TOKENS_MAX: usize = 256;
 
 /// The maximum number of age marks per stream. At the limit, new objects are added to the newest mark, which can delay
 /// deletion but never advances it.
@@ -76,15 +76,15 @@ pub const FILE_CALLS_MAX: usize = 16;
 
 /// The number of directories that the file store remembers as synced. At the limit, the set is cleared and directories
 /// are synced again on their next use.
-pub const FILE_FOLDERS_MAX: usize = 4096;
+pub const SYNCED_DIRS_MAX: usize = 4096;
 
 /// The number of keys (about 10 MB) that a directory walk buffers for later pages, per volume or per S3 Express
 /// directory. Directories are read again to list the keys beyond it.
-pub const WALK_NAMES_MAX: usize = 100_000;
+pub const WALK_KEYS_MAX: usize = 100_000;
 
 const _: () = assert!(UPLOAD_BYTES <= OBJECT_BYTES_MAX, "the upload threshold must not exceed the object size limit");
 const _: () = assert!(OBJECT_BYTES_MAX < QUEUE_BYTES_MAX, "the queue must hold at least one full object");
-const _: () = assert!(LIST_NAMES_MAX <= WALK_NAMES_MAX, "one walk must be able to fill a page");
+const _: () = assert!(LIST_KEYS_MAX <= WALK_KEYS_MAX, "one walk must be able to fill a page");
 const _: () = assert!(FILE_CALLS_MAX <= STORE_IN_FLIGHT_MAX, "file calls must wait in their tasks, not in the queue");
 const _: () = assert!(OBJECT_LENGTH_MAX <= 0xffff_ffff, "lengths in a reference are u32");
 

@@ -68,55 +68,55 @@ pub enum More {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     /// A transient failure that changed nothing, such as a 503, a 429 or expired credentials. Retry with backoff.
-    #[error("transient failure: {why}")]
-    Retry {
+    #[error("transient failure: {reason}")]
+    Transient {
         /// The response status or the underlying error.
-        why: String,
+        reason: String,
     },
     /// No conclusive response arrived, so a PUT may or may not have taken effect. Retry with the same bytes.
-    #[error("outcome unknown: {why}")]
+    #[error("outcome unknown: {reason}")]
     Unknown {
         /// The response status or the underlying error.
-        why: String,
+        reason: String,
         /// Whether the attempt timed out.
-        is_late: bool,
+        timed_out: bool,
     },
     /// Another create-only PUT of the same key is in progress (409). Retry.
     #[error("a concurrent write to the same key is in progress")]
     Conflict,
     /// A create-only PUT found that the key exists (412). Read the object to find out who wrote it.
     #[error("object already exists")]
-    Exists,
+    AlreadyExists,
     /// The object does not exist (404).
     #[error("no such object")]
-    Missing,
+    NotFound,
     /// The requested range extends beyond the end of the object.
-    #[error("requested range ends at {asked}, but the object length is {length:?}")]
+    #[error("requested range ends at {requested}, but the object length is {length:?}")]
     OutOfRange {
         /// The exclusive end of the requested range.
-        asked: u64,
+        requested: u64,
         /// The length of the object, if the store reported it.
         length: Option<u64>,
     },
     /// The response has the wrong length, range or status for the request. Retry once.
-    #[error("invalid response: {why}")]
-    BadReply {
+    #[error("invalid response: {reason}")]
+    InvalidResponse {
         /// A description of the mismatch.
-        why: String,
+        reason: String,
     },
     /// The store rejected the request because of permissions or configuration (400, 403, 501). Report it and retry only
     /// slowly.
-    #[error("request rejected: {why}")]
-    Refused {
+    #[error("request rejected: {reason}")]
+    Rejected {
         /// The status and error code from the store.
-        why: String,
+        reason: String,
     },
 }
 
 impl StoreError {
     /// Returns the error for an attempt that did not complete within `limit`.
     #[must_use]
-    pub fn late(limit: Duration) -> Self {
-        Self::Unknown { why: format!("request timed out after {limit:?}"), is_late: true }
+    pub fn timeout(limit: Duration) -> Self {
+        Self::Unknown { reason: format!("request timed out after {limit:?}"), timed_out: true }
     }
 }

@@ -7,20 +7,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_protocol::batch::{Compression, HEADER_LEN};
 use sakia_protocol::ids::{
-    BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, PartitionKey, Uuid,
+    BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, TopicIdPartition, Uuid,
 };
 
 use crate::key::{KeySpace, StreamId};
-use crate::wal::frozen::{FrozenObject, Identity};
-use crate::wal::pack::{FrozenPlan, PackSettings, Packer, ReadyRange};
+use crate::wal::frozen::{FrozenObject, ObjectIdentity};
+use crate::wal::pack::{FrozenPlan, Packer, PackerConfig, ReadyRange};
 
-pub fn key(topic: u8, partition: i32) -> PartitionKey {
-    PartitionKey { topic_id: Uuid::from_bytes([topic; 16]), partition: PartitionIndex::new(partition) }
+pub fn key(topic: u8, partition: i32) -> TopicIdPartition {
+    TopicIdPartition { topic_id: Uuid::from_bytes([topic; 16]), partition: PartitionIndex::new(partition) }
 }
 
 /// Builds a range with one batch at leader epoch 4 and `body` bytes after the batch header. Its only follower is broker
 /// 2.
-pub fn range(key: PartitionKey, offsets: std::ops::Range<i64>, body: usize) -> ReadyRange {
+pub fn range(key: TopicIdPartition, offsets: std::ops::Range<i64>, body: usize) -> ReadyRange {
     let records = i32::try_from(offsets.end - offsets.start).unwrap();
     let bytes = Bytes::from(batch(offsets.start, records, 4, body));
     ReadyRange {
@@ -53,9 +53,9 @@ pub fn space() -> KeySpace {
     KeySpace::new("prefix", "incarnation")
 }
 
-pub fn identity(sequence: u64) -> Identity {
+pub fn identity(sequence: u64) -> ObjectIdentity {
     let id = u8::try_from(sequence % 256).unwrap();
-    Identity {
+    ObjectIdentity {
         object_id: Uuid::from_bytes([id; 16]),
         bucket: 0,
         stream: stream(),
@@ -66,9 +66,9 @@ pub fn identity(sequence: u64) -> Identity {
 }
 
 pub fn plan(ranges: Vec<ReadyRange>) -> FrozenPlan {
-    let mut packer = Packer::new(PackSettings::default());
+    let mut packer = Packer::new(PackerConfig::default());
     for range in ranges {
-        assert!(matches!(packer.offer(range, Duration::ZERO), crate::wal::pack::Offered::Taken));
+        assert!(matches!(packer.offer(range, Duration::ZERO), crate::wal::pack::EnqueueResult::Accepted));
     }
     packer.freeze(Duration::from_secs(1), 1).expect("due")
 }

@@ -31,16 +31,16 @@ pub enum StorageUrl {
 
 /// The reason why a storage URL is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("remote.wal.storage.url: {why}")]
+#[error("remote.wal.storage.url: {reason}")]
 pub struct UrlError {
-    why: String,
+    reason: String,
 }
 
 impl UrlError {
     /// Returns the error message without the name of the config key.
     #[must_use]
-    pub fn why(&self) -> &str {
-        &self.why
+    pub fn reason(&self) -> &str {
+        &self.reason
     }
 }
 
@@ -56,7 +56,7 @@ impl StorageUrl {
             "gs" => GsUrl::parse(rest).map(Self::Gs),
             "az" => AzUrl::parse(rest).map(Self::Az),
             "file" => FileUrl::parse(rest).map(Self::File),
-            _ => Err(wrong(format!(
+            _ => Err(invalid(format!(
                 "{text:?} must begin with s3://, gs://, az:// or file://, as in s3://bucket/prefix?region=eu-west-1"
             ))),
         }
@@ -96,8 +96,8 @@ impl fmt::Display for StorageUrl {
     }
 }
 
-fn wrong(why: String) -> UrlError {
-    UrlError { why }
+fn invalid(reason: String) -> UrlError {
+    UrlError { reason }
 }
 
 /// Splits the text after the scheme into the bucket, the prefix and the query string.
@@ -109,15 +109,16 @@ fn split(rest: &str) -> Result<(String, String, &str), UrlError> {
 
 /// Validates a bucket, account or container name. `punctuation` lists the characters allowed besides lower-case letters
 /// and digits.
-fn check_name(what: &str, name: &str, marks: &[char]) -> Result<(), UrlError> {
+fn check_name(what: &str, name: &str, punctuation: &[char]) -> Result<(), UrlError> {
     if !(3..=63).contains(&name.len()) {
-        return Err(wrong(format!("{what} name {name:?} must have 3 to 63 characters")));
+        return Err(invalid(format!("{what} name {name:?} must have 3 to 63 characters")));
     }
     let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    if !name.chars().all(|c| plain(c) || marks.contains(&c)) || !name.starts_with(plain) || !name.ends_with(plain) {
-        let marks: String = marks.iter().map(|mark| format!(", '{mark}'")).collect();
-        return Err(wrong(format!(
-            "{what} name {name:?} may contain only lower-case letters, digits{marks}, and must begin and end \
+    if !name.chars().all(|c| plain(c) || punctuation.contains(&c)) || !name.starts_with(plain) || !name.ends_with(plain)
+    {
+        let punctuation: String = punctuation.iter().map(|character| format!(", '{character}'")).collect();
+        return Err(invalid(format!(
+            "{what} name {name:?} may contain only lower-case letters, digits{punctuation}, and must begin and end \
                  with a letter or digit"
         )));
     }
@@ -130,7 +131,7 @@ fn check_endpoint(endpoint: &str) -> Result<String, UrlError> {
         Some(host) if !host.is_empty() && !host.contains(['/', ' ', '?', '#']) => {
             Ok(endpoint.trim_end_matches('/').to_owned())
         }
-        _ => Err(wrong(format!("endpoint {endpoint:?} must be http://host:port or https://host:port"))),
+        _ => Err(invalid(format!("endpoint {endpoint:?} must be http://host:port or https://host:port"))),
     }
 }
 
@@ -141,18 +142,18 @@ impl Parameters {
     fn read(query: &str, known: &[&'static str]) -> Result<Self, UrlError> {
         let mut read = Self(Vec::new());
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            let (name, value) = pair.split_once('=').ok_or_else(|| wrong(format!("{pair:?} has no value")))?;
+            let (name, value) = pair.split_once('=').ok_or_else(|| invalid(format!("{pair:?} has no value")))?;
             let Some(known) = known.iter().find(|known| **known == name) else {
-                return Err(wrong(format!(
+                return Err(invalid(format!(
                     "unknown parameter {name:?}; supported parameters are {}",
                     known.join(", ")
                 )));
             };
             if read.0.iter().any(|(earlier, _)| earlier == known) {
-                return Err(wrong(format!("{name} is specified twice")));
+                return Err(invalid(format!("{name} is specified twice")));
             }
             if value.is_empty() {
-                return Err(wrong(format!("{name} is empty")));
+                return Err(invalid(format!("{name} is empty")));
             }
             read.0.push((known, decode(value)?));
         }
@@ -175,8 +176,8 @@ fn decode(text: &str) -> Result<String, UrlError> {
         let digit = |b: Option<u8>| b.and_then(|b| char::from(b).to_digit(16)).and_then(|d| u8::try_from(d).ok());
         match (digit(rest.next()), digit(rest.next())) {
             (Some(high), Some(low)) => bytes.push(high * 16 + low),
-            _ => return Err(wrong(format!("{text:?} has a '%' without two hexadecimal digits"))),
+            _ => return Err(invalid(format!("{text:?} has a '%' without two hexadecimal digits"))),
         }
     }
-    String::from_utf8(bytes).map_err(|_| wrong(format!("{text:?} is not UTF-8")))
+    String::from_utf8(bytes).map_err(|_| invalid(format!("{text:?} is not UTF-8")))
 }

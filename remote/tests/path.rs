@@ -13,23 +13,23 @@ use bytes::Bytes;
 use sakia_io::sim::Random;
 use sakia_protocol::batch::Compression;
 use sakia_protocol::ids::{
-    BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, PartitionKey, Uuid,
+    BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, TopicIdPartition, Uuid,
 };
 use sakia_remote::FrozenObject;
 use sakia_remote::ReferencedObject;
 use sakia_remote::key::{KeySpace, StreamId};
-use sakia_remote::wal::fetch_tags::{ReplyMode, WalResponse};
-use sakia_remote::wal::frozen::Identity;
+use sakia_remote::wal::fetch_tags::{ResponseMode, WalResponse};
+use sakia_remote::wal::frozen::ObjectIdentity;
 use sakia_remote::wal::get::open_object;
-use sakia_remote::wal::index_set::Rows;
-use sakia_remote::wal::pack::{Offered, PackSettings, Packer, ReadyRange};
+use sakia_remote::wal::index_set::IndexSet;
+use sakia_remote::wal::pack::{EnqueueResult, Packer, PackerConfig, ReadyRange};
 
 const SEEDS: u64 = 200;
 const PARTITIONS: usize = 12;
 const FOLLOWERS: [&[i32]; 4] = [&[2], &[3], &[2, 3], &[]];
 
 struct Partition {
-    key: PartitionKey,
+    key: TopicIdPartition,
     followers: &'static [i32],
     end: i64,
     written: Vec<u8>,
@@ -45,14 +45,14 @@ fn each_follower_gets_every_byte_of_its_partitions_once_and_in_order() {
 
 fn run(seed: u64) {
     let mut random = Random::seeded(seed);
-    let settings = PackSettings {
+    let config = PackerConfig {
         upload_bytes: 2000,
         interval: Duration::from_millis(10),
-        held_max: Duration::from_millis(100),
+        delay_max: Duration::from_millis(100),
         object_bytes_max: 6000,
         queue_bytes_max: 20_000,
     };
-    let mut packer = Packer::new(settings);
+    let mut packer = Packer::new(config);
     let mut partitions: Vec<_> = (0..PARTITIONS).map(partition).collect();
     let mut objects = Vec::new();
     let mut now = Duration::ZERO;
@@ -62,7 +62,7 @@ fn run(seed: u64) {
         let range = next_range(&partitions[partition], &mut random);
         let (next, bytes) = (range.next.get(), range.bytes.clone());
         // A broker would send a rejected range directly to its followers. The test retries its offsets later.
-        if matches!(packer.offer(range, now), Offered::Taken) {
+        if matches!(packer.offer(range, now), EnqueueResult::Accepted) {
             partitions[partition].end = next;
             partitions[partition].written.extend_from_slice(&bytes);
         }
@@ -80,7 +80,7 @@ fn run(seed: u64) {
 
 fn partition(number: usize) -> Partition {
     let topic = u8::try_from(number % 3).unwrap();
-    let key = PartitionKey {
+    let key = TopicIdPartition {
         topic_id: Uuid::from_bytes([topic + 1; 16]),
         partition: PartitionIndex::new(i32::try_from(number).unwrap()),
     };
@@ -128,7 +128,7 @@ fn batch(base: i64, records: i64, random: &mut Random) -> Vec<u8> {
 fn freeze(packer: &mut Packer, now: Duration, slots: usize, objects: &mut Vec<FrozenObject>) {
     let Some(plan) = packer.freeze(now, slots) else { return };
     let sequence = u64::try_from(objects.len()).unwrap();
-    let identity = Identity {
+    let identity = ObjectIdentity {
         object_id: Uuid::from_bytes(u128::from(sequence).to_be_bytes()),
         bucket: 0,
         stream: StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(8) },
@@ -140,14 +140,14 @@ fn freeze(packer: &mut Packer, now: Duration, slots: usize, objects: &mut Vec<Fr
 }
 
 fn check_follower(broker: i32, objects: &[FrozenObject], partitions: &[Partition]) {
-    let mut got: BTreeMap<PartitionKey, (Offset, Vec<u8>)> = BTreeMap::new();
+    let mut got: BTreeMap<TopicIdPartition, (Offset, Vec<u8>)> = BTreeMap::new();
     for object in objects {
         let Some(get_end) = object.get_end(BrokerId::new(broker)) else { continue };
         let named = ReferencedObject { object: object.reference(), get_end, excluded: Vec::new() };
         // Round-trip the reference through a fetch response.
-        let (named_rows, news) = (Rows::default(), Vec::new());
-        let reply = WalResponse { mode: ReplyMode::References, objects: vec![named], named: named_rows, news };
-        let named = WalResponse::decode(&reply.encode()).expect("valid").objects.remove(0);
+        let (referenced, updates) = (IndexSet::default(), Vec::new());
+        let response = WalResponse { mode: ResponseMode::References, objects: vec![named], referenced, updates };
+        let named = WalResponse::decode(&response.encode()).expect("valid").objects.remove(0);
         let stored = Bytes::from(object.put().parts.concat());
         let fetched = stored.slice(..usize::try_from(named.get_end).unwrap());
         for slice in open_object(&named, &fetched).expect("valid") {

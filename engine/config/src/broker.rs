@@ -9,13 +9,13 @@ use sakia_protocol::ids::BrokerId;
 use crate::keys::Effect;
 use crate::values::{invalid, missing};
 use crate::{
-    BROKER, Listener, Setting, SettingsError, TOPIC, TierSettings, TopicSettings, Values, Voter, WalSettings, Warning,
-    tiered, wal,
+    BROKER_KEYS, ConfigError, ConfigKey, ConfigValues, ConfigWarning, Listener, TOPIC_KEYS, TieredStorageConfig,
+    TopicConfig, Voter, WalConfig, tiered, wal,
 };
 
 /// A value of `process.roles`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Role {
+pub enum ProcessRole {
     /// The process stores partitions and serves clients.
     Broker,
     /// The process is a voter in the controller quorum.
@@ -24,15 +24,15 @@ pub enum Role {
 
 /// The configuration of replication between brokers.
 #[derive(Clone, Debug, Default)]
-pub struct ReplicaSettings {
+pub struct ReplicaConfig {
     /// `replica.lag.time.max.ms`.
-    pub lag_max: Duration,
+    pub max_lag: Duration,
     /// `replica.fetch.wait.max.ms`.
-    pub fetch_wait_max: Duration,
+    pub max_fetch_wait: Duration,
     /// `replica.fetch.max.bytes`.
-    pub partition_bytes: usize,
+    pub max_partition_fetch_bytes: usize,
     /// `replica.fetch.response.max.bytes`.
-    pub response_bytes: usize,
+    pub max_response_bytes: usize,
     /// `replica.high.watermark.checkpoint.interval.ms`.
     pub checkpoint_interval: Duration,
     /// Whether `replica.selector.class` directs consumers to a replica in their rack.
@@ -41,7 +41,7 @@ pub struct ReplicaSettings {
 
 /// The configuration of the group coordinator.
 #[derive(Clone, Debug, Default)]
-pub struct GroupSettings {
+pub struct GroupConfig {
     /// `offsets.topic.num.partitions`.
     pub partitions: usize,
     /// `offsets.topic.replication.factor`.
@@ -49,20 +49,20 @@ pub struct GroupSettings {
     /// `offsets.retention.minutes`.
     pub offsets_retention: Duration,
     /// `group.initial.rebalance.delay.ms`.
-    pub initial_delay: Duration,
+    pub initial_rebalance_delay: Duration,
     /// `group.min.session.timeout.ms`.
-    pub session_min: Duration,
+    pub min_session_timeout: Duration,
     /// `group.max.session.timeout.ms`.
-    pub session_max: Duration,
+    pub max_session_timeout: Duration,
     /// `group.max.size`.
-    pub members_max: usize,
+    pub max_group_size: usize,
 }
 
 /// The configuration of a broker or controller process. It does not change while the process runs.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct BrokerConfig {
     /// `process.roles`.
-    pub roles: Vec<Role>,
+    pub roles: Vec<ProcessRole>,
     /// `node.id`.
     pub node_id: BrokerId,
     /// `broker.rack`.
@@ -70,17 +70,17 @@ pub struct Settings {
     /// The entries of `listeners` that serve clients and other brokers.
     pub listeners: Vec<Listener>,
     /// The advertised address of each entry of `listeners`, in the same order.
-    pub advertised: Vec<Listener>,
+    pub advertised_listeners: Vec<Listener>,
     /// The entries of `listeners` that are named in `controller.listener.names`.
     pub controller_listeners: Vec<Listener>,
     /// The members of the controller quorum.
     pub voters: Vec<Voter>,
     /// `log.dirs`.
-    pub folder: PathBuf,
+    pub log_dir: PathBuf,
     /// The host and port of `/metrics` and the status page, or `None` if they are disabled.
-    pub http: Option<(String, u16)>,
+    pub http_address: Option<(String, u16)>,
     /// `metrics.partitions.enable`.
-    pub partition_series: bool,
+    pub partition_metrics_enabled: bool,
     /// The number of shards.
     pub shards: usize,
     /// The CPU of each shard. It is empty if shards are not pinned.
@@ -92,47 +92,47 @@ pub struct Settings {
     /// `memory.wal.index.bytes`, which all shards share.
     pub wal_index_bytes: usize,
     /// `auto.create.topics.enable`.
-    pub auto_create: bool,
+    pub auto_create_topics: bool,
     /// `num.partitions`.
-    pub partitions_default: usize,
+    pub default_partitions: usize,
     /// `default.replication.factor`.
-    pub replication_default: usize,
+    pub default_replication_factor: usize,
     /// `broker.session.timeout.ms`.
     pub session_timeout: Duration,
     /// `leader.imbalance.check.interval.seconds`, or `None` if automatic leader rebalancing is disabled.
-    pub leader_balance_interval: Option<Duration>,
+    pub leader_rebalance_interval: Option<Duration>,
     /// `broker.heartbeat.interval.ms`.
     pub heartbeat_interval: Duration,
     /// `socket.request.max.bytes`.
-    pub request_bytes_max: usize,
+    pub max_request_bytes: usize,
     /// `connections.max.idle.ms`.
-    pub idle_max: Duration,
+    pub connection_idle_timeout: Duration,
     /// `max.connections`.
-    pub connections_max: usize,
+    pub max_connections: usize,
     /// `log.retention.check.interval.ms`.
-    pub retention_check: Duration,
+    pub retention_check_interval: Duration,
     /// The replication config.
-    pub replica: ReplicaSettings,
+    pub replica: ReplicaConfig,
     /// The group coordinator config.
-    pub groups: GroupSettings,
+    pub groups: GroupConfig,
     /// The remote WAL config.
-    pub wal: WalSettings,
+    pub wal: WalConfig,
     /// The tiered storage config.
-    pub tier: TierSettings,
+    pub tiered_storage: TieredStorageConfig,
     /// The config of a topic that has no overrides.
-    pub topic_defaults: TopicSettings,
+    pub topic_defaults: TopicConfig,
     /// The raw values of the keys that were set, directly or through a synonym.
-    pub texts: BTreeMap<String, String>,
+    pub properties: BTreeMap<String, String>,
 }
 
-impl Settings {
+impl BrokerConfig {
     /// Builds the config from the contents of `server.properties`. Also returns a warning for each ignored key.
     ///
     /// # Errors
     /// Returns the first key that is unknown, unsupported, missing or invalid.
-    pub fn from_properties(properties: &BTreeMap<String, String>) -> Result<(Self, Vec<Warning>), SettingsError> {
-        let (values, warnings) = Values::check(properties)?;
-        let config = Self::from_keys(BROKER.iter(), &values)?;
+    pub fn from_properties(properties: &BTreeMap<String, String>) -> Result<(Self, Vec<ConfigWarning>), ConfigError> {
+        let (values, warnings) = ConfigValues::validate(properties)?;
+        let config = Self::from_keys(BROKER_KEYS.iter(), &values)?;
         wal::validate(&config.wal, &values)?;
         tiered::validate(&config)?;
         Ok((config, warnings))
@@ -140,47 +140,47 @@ impl Settings {
 
     /// Returns whether this process has the given role.
     #[must_use]
-    pub fn is(&self, role: Role) -> bool {
+    pub fn has_role(&self, role: ProcessRole) -> bool {
         self.roles.contains(&role)
     }
 
     /// Applies the value or the default of each of `keys`. The fields of all other keys are zero or empty.
     pub(crate) fn from_keys(
-        keys: impl Iterator<Item = &'static Setting>,
-        values: &Values,
-    ) -> Result<Self, SettingsError> {
+        keys: impl Iterator<Item = &'static ConfigKey>,
+        values: &ConfigValues,
+    ) -> Result<Self, ConfigError> {
         let mut config = Self {
             roles: Vec::new(),
             node_id: BrokerId::new(0),
             rack: None,
             listeners: Vec::new(),
-            advertised: Vec::new(),
+            advertised_listeners: Vec::new(),
             controller_listeners: Vec::new(),
             voters: Vec::new(),
-            folder: PathBuf::new(),
-            http: None,
-            partition_series: false,
+            log_dir: PathBuf::new(),
+            http_address: None,
+            partition_metrics_enabled: false,
             shards: 0,
             shard_cpus: Vec::new(),
             combiner_cpu: None,
             tail_bytes: 0,
             wal_index_bytes: 0,
-            auto_create: false,
-            partitions_default: 0,
-            replication_default: 0,
+            auto_create_topics: false,
+            default_partitions: 0,
+            default_replication_factor: 0,
             session_timeout: Duration::ZERO,
-            leader_balance_interval: None,
+            leader_rebalance_interval: None,
             heartbeat_interval: Duration::ZERO,
-            request_bytes_max: 0,
-            idle_max: Duration::ZERO,
-            connections_max: 0,
-            retention_check: Duration::ZERO,
-            replica: ReplicaSettings::default(),
-            groups: GroupSettings::default(),
-            wal: WalSettings::default(),
-            tier: TierSettings::default(),
-            topic_defaults: TopicSettings::default(),
-            texts: values.texts().clone(),
+            max_request_bytes: 0,
+            connection_idle_timeout: Duration::ZERO,
+            max_connections: 0,
+            retention_check_interval: Duration::ZERO,
+            replica: ReplicaConfig::default(),
+            groups: GroupConfig::default(),
+            wal: WalConfig::default(),
+            tiered_storage: TieredStorageConfig::default(),
+            topic_defaults: TopicConfig::default(),
+            properties: values.properties().clone(),
         };
         for key in keys {
             let value = values.get(key.name);
@@ -188,7 +188,7 @@ impl Settings {
                 Effect::Set(set) => set(&mut config, value),
                 Effect::Parse(parse) => parse(&mut config, values)?,
                 Effect::TopicDefault => {
-                    let topic_key = TOPIC.iter().find(|topic_key| topic_key.default == key.name);
+                    let topic_key = TOPIC_KEYS.iter().find(|topic_key| topic_key.default == key.name);
                     config.topic_defaults.apply(topic_key.expect("a topic key names this key as its default"), value);
                 }
                 Effect::ParsedWith(_) | Effect::Synonym { .. } | Effect::Topic { .. } | Effect::Fixed => {}
@@ -198,11 +198,11 @@ impl Settings {
     }
 }
 
-pub(crate) fn parse_roles(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+pub(crate) fn parse_roles(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     const KEY: &str = "process.roles";
     let role = |name| match name {
-        "broker" => Ok(Role::Broker),
-        "controller" => Ok(Role::Controller),
+        "broker" => Ok(ProcessRole::Broker),
+        "controller" => Ok(ProcessRole::Controller),
         other => Err(invalid(KEY, other, "must be `broker` or `controller`")),
     };
     config.roles = values.list(KEY).map(role).collect::<Result<_, _>>()?;
@@ -213,7 +213,7 @@ pub(crate) fn parse_roles(config: &mut Settings, values: &Values) -> Result<(), 
     }
 }
 
-pub(crate) fn parse_node_id(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+pub(crate) fn parse_node_id(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     if !values.is_set("node.id") {
         return Err(missing("node.id", "set it to a number that is unique in the cluster"));
     }
@@ -221,24 +221,24 @@ pub(crate) fn parse_node_id(config: &mut Settings, values: &Values) -> Result<()
     Ok(())
 }
 
-pub(crate) fn parse_log_dir(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+pub(crate) fn parse_log_dir(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     const KEY: &str = "log.dirs";
     let mut dirs = values.list(KEY);
     let dir = dirs.next().ok_or_else(|| missing(KEY, "set it to the log directory, such as `/var/lib/sakia`"))?;
     if dirs.next().is_some() {
         return Err(invalid(KEY, values.text(KEY), "only one log directory is supported"));
     }
-    config.folder = PathBuf::from(dir);
+    config.log_dir = PathBuf::from(dir);
     Ok(())
 }
 
-pub(crate) fn parse_http_address(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+pub(crate) fn parse_http_address(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     let port: u16 = values.get("http.port").integer();
-    config.http = (port != 0).then(|| (values.text("http.host").to_owned(), port));
+    config.http_address = (port != 0).then(|| (values.text("http.host").to_owned(), port));
     Ok(())
 }
 
-pub(crate) fn parse_shard_cpus(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+pub(crate) fn parse_shard_cpus(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     const KEY: &str = "shard.cpus";
     let cpu = |text: &str| text.parse().map_err(|_| invalid(KEY, text, "must be a list of CPU numbers"));
     config.shard_cpus = values.list(KEY).map(cpu).collect::<Result<_, _>>()?;
@@ -248,7 +248,7 @@ pub(crate) fn parse_shard_cpus(config: &mut Settings, values: &Values) -> Result
     Ok(())
 }
 
-pub(crate) fn parse_combiner_cpu(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+pub(crate) fn parse_combiner_cpu(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     let text = values.text("combiner.cpu");
     if !text.is_empty() {
         config.combiner_cpu = Some(text.parse().map_err(|_| invalid("combiner.cpu", text, "must be a CPU number"))?);
@@ -256,14 +256,14 @@ pub(crate) fn parse_combiner_cpu(config: &mut Settings, values: &Values) -> Resu
     Ok(())
 }
 
-pub(crate) fn parse_leader_rebalance(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+pub(crate) fn parse_leader_rebalance(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     let interval = Duration::from_secs(values.get("leader.imbalance.check.interval.seconds").u64());
-    config.leader_balance_interval = values.get("auto.leader.rebalance.enable").is_true().then_some(interval);
+    config.leader_rebalance_interval = values.get("auto.leader.rebalance.enable").is_true().then_some(interval);
     Ok(())
 }
 
 /// Requires two heartbeats per session timeout, so that the session survives one lost heartbeat.
-pub(crate) fn parse_heartbeat_interval(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+pub(crate) fn parse_heartbeat_interval(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     const KEY: &str = "broker.heartbeat.interval.ms";
     config.heartbeat_interval = values.get(KEY).millis();
     if config.heartbeat_interval * 2 > config.session_timeout {
@@ -276,7 +276,7 @@ pub(crate) fn parse_heartbeat_interval(config: &mut Settings, values: &Values) -
 pub(crate) mod tests {
     use super::*;
 
-    pub(crate) fn read(pairs: &[(&str, &str)]) -> Result<Settings, SettingsError> {
+    pub(crate) fn read(pairs: &[(&str, &str)]) -> Result<BrokerConfig, ConfigError> {
         let mut texts: BTreeMap<String, String> = [
             ("node.id", "1"),
             ("log.dirs", "/data"),
@@ -287,27 +287,30 @@ pub(crate) mod tests {
         .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
         .collect();
         texts.extend(pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())));
-        Settings::from_properties(&texts).map(|(settings, _)| settings)
+        BrokerConfig::from_properties(&texts).map(|(settings, _)| settings)
     }
 
     #[test]
     fn wildcard_address_is_never_advertised() {
         assert!(matches!(
             read(&[("listeners", "PLAINTEXT://:9092")]),
-            Err(SettingsError::Missing { name: "advertised.listeners", .. })
+            Err(ConfigError::MissingKey { name: "advertised.listeners", .. })
         ));
         let wild = [("listeners", "PLAINTEXT://:9092"), ("advertised.listeners", "PLAINTEXT://0.0.0.0:9092")];
         assert!(read(&wild).is_err());
         let named = [("listeners", "PLAINTEXT://:9092"), ("advertised.listeners", "PLAINTEXT://b1:19092")];
         let settings = read(&named).expect("the config is valid");
-        assert_eq!(settings.advertised, vec![Listener { name: "PLAINTEXT".into(), host: "b1".into(), port: 19092 }]);
+        assert_eq!(
+            settings.advertised_listeners,
+            vec![Listener { name: "PLAINTEXT".into(), host: "b1".into(), port: 19092 }]
+        );
     }
 
     #[test]
     fn port_zero_cannot_be_advertised_explicitly() {
         assert!(read(&[("advertised.listeners", "PLAINTEXT://b1:0")]).is_err());
         let settings = read(&[("listeners", "PLAINTEXT://127.0.0.1:0")]).expect("the process chooses a port");
-        assert_eq!(settings.advertised, settings.listeners);
+        assert_eq!(settings.advertised_listeners, settings.listeners);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::values::{invalid, missing};
-use crate::{Role, Settings, SettingsError, Values};
+use crate::{BrokerConfig, ConfigError, ConfigValues, ProcessRole};
 
 /// A named network endpoint.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -17,7 +17,7 @@ pub struct Listener {
 }
 
 /// Parses `NAME://host:port`. An IPv6 host is enclosed in brackets.
-fn parse_listener(key: &'static str, text: &str) -> Result<Listener, SettingsError> {
+fn parse_listener(key: &'static str, text: &str) -> Result<Listener, ConfigError> {
     let malformed = || invalid(key, text, "must have the form NAME://host:port");
     let (name, address) = text.split_once("://").ok_or_else(malformed)?;
     let (host, port) = address.rsplit_once(':').ok_or_else(malformed)?;
@@ -30,7 +30,7 @@ fn parse_listener(key: &'static str, text: &str) -> Result<Listener, SettingsErr
 ///
 /// As in Kafka, a listener's protocol comes from `listener.security.protocol.map`, and a listener that is named after a
 /// protocol uses that protocol by default. Map entries for unused listeners are allowed: Kafka's default map has them.
-pub(crate) fn require_plaintext(_: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+pub(crate) fn require_plaintext(_: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     const MAP: &str = "listener.security.protocol.map";
     const INTER_BROKER: &str = "inter.broker.listener.name";
     let is_secured = |protocol: &str| matches!(protocol, "SSL" | "SASL_PLAINTEXT" | "SASL_SSL");
@@ -48,7 +48,7 @@ pub(crate) fn require_plaintext(_: &mut Settings, values: &Values) -> Result<(),
     let in_use = ["listeners", "advertised.listeners", "controller.listener.names"]
         .into_iter()
         .flat_map(|key| values.list(key).map(move |text| (key, text)))
-        .chain(values.texts().get(INTER_BROKER).map(|text| (INTER_BROKER, text.trim())));
+        .chain(values.properties().get(INTER_BROKER).map(|text| (INTER_BROKER, text.trim())));
     for (key, text) in in_use {
         let name = text.split_once("://").map_or(text, |(name, _)| name).to_ascii_uppercase();
         let (key, text, protocol) =
@@ -63,7 +63,7 @@ pub(crate) fn require_plaintext(_: &mut Settings, values: &Values) -> Result<(),
 }
 
 /// Splits `listeners` into client and controller listeners, and requires one for the role of the process.
-pub(crate) fn parse_listeners(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+pub(crate) fn parse_listeners(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     const KEY: &str = "listeners";
     let controller_names: Vec<String> = values.list("controller.listener.names").map(str::to_ascii_uppercase).collect();
     for text in values.list(KEY) {
@@ -76,10 +76,10 @@ pub(crate) fn parse_listeners(config: &mut Settings, values: &Values) -> Result<
             return Err(invalid(KEY, text, "only PLAINTEXT and controller listeners are supported"));
         }
     }
-    if config.is(Role::Broker) && config.listeners.is_empty() {
+    if config.has_role(ProcessRole::Broker) && config.listeners.is_empty() {
         return Err(missing(KEY, "a broker needs a listener, such as `PLAINTEXT://127.0.0.1:9092`"));
     }
-    if config.is(Role::Controller) && config.controller_listeners.is_empty() {
+    if config.has_role(ProcessRole::Controller) && config.controller_listeners.is_empty() {
         return Err(missing(KEY, "a controller needs a listener, such as `CONTROLLER://127.0.0.1:9093`"));
     }
     Ok(())
@@ -89,7 +89,7 @@ pub(crate) fn parse_listeners(config: &mut Settings, values: &Values) -> Result<
 ///
 /// A listener without an entry in `advertised.listeners` advertises the address that it binds. If its port is 0, the
 /// process fills in the actual port at startup.
-pub(crate) fn parse_advertised(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+pub(crate) fn parse_advertised(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     const KEY: &str = "advertised.listeners";
     let mut explicit: Vec<Listener> =
         values.list(KEY).map(|text| parse_listener(KEY, text)).collect::<Result<_, _>>()?;
@@ -101,14 +101,14 @@ pub(crate) fn parse_advertised(config: &mut Settings, values: &Values) -> Result
     }
     for bound in &config.listeners {
         if let Some(index) = explicit.iter().position(|listener| listener.name == bound.name) {
-            config.advertised.push(explicit.swap_remove(index));
+            config.advertised_listeners.push(explicit.swap_remove(index));
         } else if is_wildcard(&bound.host) {
             return Err(missing(
                 KEY,
                 "a listener binds a wildcard address; specify the address that clients should use",
             ));
         } else {
-            config.advertised.push(bound.clone());
+            config.advertised_listeners.push(bound.clone());
         }
     }
     Ok(())

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use crate::unsupported::{UNSUPPORTED_BROKER_KEYS, UNSUPPORTED_TOPIC_KEYS};
-use crate::{BROKER, Kind, TOPIC};
+use crate::{BROKER_KEYS, ConfigType, TOPIC_KEYS};
 
 const HEADER: &str = "\
 # Configuration
@@ -16,14 +16,20 @@ a known one. Kafka keys that Sakia does not implement are listed at the end of e
 
 /// Returns the contents of `docs/CONFIGURATION.md`.
 #[must_use]
-pub fn markdown() -> String {
+pub fn reference_markdown() -> String {
     let mut page = String::from(HEADER);
-    let broker = ("Broker and controller (`server.properties`)", BROKER, &UNSUPPORTED_BROKER_KEYS);
-    for (title, keys, unsupported) in [broker, ("Topic", TOPIC, &UNSUPPORTED_TOPIC_KEYS)] {
+    let broker = ("Broker and controller (`server.properties`)", BROKER_KEYS, &UNSUPPORTED_BROKER_KEYS);
+    for (title, keys, unsupported) in [broker, ("Topic", TOPIC_KEYS, &UNSUPPORTED_TOPIC_KEYS)] {
         let _ = write!(page, "\n## {title}\n\n| Key | Type | Default | Description |\n| --- | --- | --- | --- |\n");
         for key in keys {
             let default = if key.default.is_empty() { "–".to_owned() } else { format!("`{}`", key.default) };
-            let _ = writeln!(page, "| `{}` | {} | {default} | {} |", key.name, describe(key.kind), key.text);
+            let _ = writeln!(
+                page,
+                "| `{}` | {} | {default} | {} |",
+                key.name,
+                describe(key.config_type),
+                key.documentation
+            );
         }
         let _ = write!(page, "\n{}", unsupported.markdown());
     }
@@ -31,19 +37,19 @@ pub fn markdown() -> String {
 }
 
 /// Describes a type and its valid values. Upper bounds that only reflect the size of an integer type are omitted.
-fn describe(kind: Kind) -> String {
+fn describe(kind: ConfigType) -> String {
     let range = |unit: &str, min: i64, max: i64| {
         if max >= i64::from(i32::MAX) { format!("{unit}, at least {min}") } else { format!("{unit}, {min} to {max}") }
     };
     match kind {
-        Kind::Integer { min, max } => range("integer", min, max),
-        Kind::Milliseconds { min, max } => range("ms", min, max),
-        Kind::Bytes { min, max } => range("bytes", min, max),
-        Kind::Dollars => "US dollars".to_owned(),
-        Kind::Boolean => "boolean".to_owned(),
-        Kind::Text => "string".to_owned(),
-        Kind::List => "list".to_owned(),
-        Kind::OneOf(values) => {
+        ConfigType::Integer { min, max } => range("integer", min, max),
+        ConfigType::Milliseconds { min, max } => range("ms", min, max),
+        ConfigType::Bytes { min, max } => range("bytes", min, max),
+        ConfigType::Dollars => "US dollars".to_owned(),
+        ConfigType::Boolean => "boolean".to_owned(),
+        ConfigType::String => "string".to_owned(),
+        ConfigType::List => "list".to_owned(),
+        ConfigType::OneOf(values) => {
             let values = values.iter().filter(|value| !value.is_empty()).map(|value| format!("`{value}`"));
             values.collect::<Vec<_>>().join(" or ")
         }

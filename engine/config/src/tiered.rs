@@ -6,11 +6,11 @@ use sakia_remote::cost::Prices;
 use sakia_remote::url::zones;
 
 use crate::values::{invalid, missing};
-use crate::{Role, Settings, SettingsError, Values};
+use crate::{BrokerConfig, ConfigError, ConfigValues, ProcessRole};
 
 /// The configuration of tiered storage (KIP-405).
 #[derive(Clone, Debug, Default)]
-pub struct TierSettings {
+pub struct TieredStorageConfig {
     /// `remote.log.storage.system.enable`.
     pub enabled: bool,
     /// `remote.log.storage.url`. It is empty if the key is not set.
@@ -18,15 +18,15 @@ pub struct TierSettings {
     /// The timeout of one request to the object store, including its body.
     pub request_timeout: Duration,
     /// How often leaders check for segments to copy and for expired remote segments.
-    pub interval: Duration,
+    pub task_interval: Duration,
     /// The maximum number of segments that the broker copies concurrently.
-    pub copies_max: usize,
+    pub max_concurrent_copies: usize,
     /// The quota for copying segments.
-    pub copy_quota: QuotaSettings,
+    pub copy_quota: QuotaConfig,
     /// The quota for reading remote segments on behalf of clients.
-    pub fetch_quota: QuotaSettings,
+    pub fetch_quota: QuotaConfig,
     /// The maximum time that a fetch request waits for a remote read.
-    pub fetch_wait_max: Duration,
+    pub max_fetch_wait: Duration,
     /// The disk space for cached remote indexes, which all shards share.
     pub index_cache_bytes: u64,
     /// The number of partitions of `__remote_log_metadata`.
@@ -37,16 +37,16 @@ pub struct TierSettings {
     pub metadata_retention: Option<Duration>,
     /// The maximum number of client ID and topic pairs whose cost is tracked separately, or `None` if cost attribution
     /// is disabled.
-    pub clients_max: Option<usize>,
+    pub max_client_sensors: Option<usize>,
     /// The timeout for looking up an offset by timestamp.
-    pub search_max: Duration,
+    pub list_offsets_timeout: Duration,
     /// The prices of the object store.
     pub prices: Prices,
 }
 
 /// A byte rate quota (KIP-956).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct QuotaSettings {
+pub struct QuotaConfig {
     /// The limit for all shards together. It is at least 1.
     pub bytes_per_second: u64,
     /// The period over which the rate is averaged. Unused quota does not carry over beyond it.
@@ -54,13 +54,13 @@ pub struct QuotaSettings {
 }
 
 /// Checks the constraints between tiered storage keys and other keys.
-pub(crate) fn validate(config: &Settings) -> Result<(), SettingsError> {
+pub(crate) fn validate(config: &BrokerConfig) -> Result<(), ConfigError> {
     const KEY: &str = "remote.log.storage.url";
-    let tiered = &config.tier;
+    let tiered = &config.tiered_storage;
     if !tiered.enabled {
         return Ok(());
     }
-    if config.is(Role::Broker) && tiered.url.is_empty() {
+    if config.has_role(ProcessRole::Broker) && tiered.url.is_empty() {
         return Err(missing(KEY, "remote.log.storage.system.enable=true requires an object store"));
     }
     let location = |url: &str| url.split('?').next().unwrap_or_default().trim_end_matches('/').to_owned();
@@ -79,26 +79,27 @@ pub(crate) fn validate(config: &Settings) -> Result<(), SettingsError> {
     Ok(())
 }
 
-pub(crate) fn parse_copy_quota_window(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
-    config.tier.copy_quota.window = quota_window(values, "copy");
+pub(crate) fn parse_copy_quota_window(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
+    config.tiered_storage.copy_quota.window = quota_window(values, "copy");
     Ok(())
 }
 
-pub(crate) fn parse_fetch_quota_window(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
-    config.tier.fetch_quota.window = quota_window(values, "fetch");
+pub(crate) fn parse_fetch_quota_window(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
+    config.tiered_storage.fetch_quota.window = quota_window(values, "fetch");
     Ok(())
 }
 
 /// Returns the total length of all windows of the `copy` or `fetch` quota.
-fn quota_window(values: &Values, quota: &str) -> Duration {
+fn quota_window(values: &ConfigValues, quota: &str) -> Duration {
     let get = |suffix: &str| values.get(&format!("remote.log.manager.{quota}.quota.window.{suffix}")).u64();
     Duration::from_secs(get("num") * get("size.seconds"))
 }
 
-pub(crate) fn parse_cost_attribution(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+pub(crate) fn parse_cost_attribution(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     let names = ["remote.log.metrics.cost.attribution.enabled", "remote.log.metrics.client.id.enabled"];
     let is_enabled = names.iter().any(|name| values.get(name).is_true());
-    config.tier.clients_max = is_enabled.then(|| values.get("remote.log.metrics.max.client.sensors").usize());
+    config.tiered_storage.max_client_sensors =
+        is_enabled.then(|| values.get("remote.log.metrics.max.client.sensors").usize());
     Ok(())
 }
 
@@ -106,7 +107,7 @@ pub(crate) fn parse_cost_attribution(config: &mut Settings, values: &Values) -> 
 mod tests {
     use super::*;
     use crate::broker::tests::read;
-    use crate::topic::Local;
+    use crate::topic::LocalRetention;
 
     #[test]
     fn tiered_storage_requires_a_store() {
@@ -117,7 +118,8 @@ mod tests {
 
     #[test]
     fn either_key_enables_cost_attribution() {
-        let clients_max = |more: &[(&str, &str)]| read(more).expect("the config is valid").tier.clients_max;
+        let clients_max =
+            |more: &[(&str, &str)]| read(more).expect("the config is valid").tiered_storage.max_client_sensors;
         assert_eq!(clients_max(&[]), None);
         for name in ["remote.log.metrics.cost.attribution.enabled", "remote.log.metrics.client.id.enabled"] {
             assert_eq!(clients_max(&[(name, "true")]), Some(1000), "{name}");
@@ -133,9 +135,9 @@ mod tests {
             ("remote.log.price.read.gib", "0.09"),
             ("remote.log.price.kept.gib.month", "0.01"),
         ];
-        let dollars = |prices: &Prices| [prices.puts_1000, prices.gets_1000, prices.read_gib, prices.kept_gib_month];
-        assert_eq!(dollars(&read(&[]).unwrap().tier.prices), [0.005, 0.0004, 0.0, 0.023]);
-        let prices = read(&given).unwrap().tier.prices;
+        let dollars = |prices: &Prices| [prices.puts_1000, prices.gets_1000, prices.read_gib, prices.storage_gib_month];
+        assert_eq!(dollars(&read(&[]).unwrap().tiered_storage.prices), [0.005, 0.0004, 0.0, 0.023]);
+        let prices = read(&given).unwrap().tiered_storage.prices;
         assert_eq!(dollars(&prices), [0.5, 0.25, 0.09, 0.01]);
         assert_eq!(prices.source, "an offer");
         assert!(read(&[("remote.log.price.read.gib", "-1")]).is_err());
@@ -148,18 +150,21 @@ mod tests {
             (defaults.local_retention, defaults.local_retention_bytes)
         };
         let (age, bytes) = ("log.local.retention.ms", "log.local.retention.bytes");
-        assert_eq!(local(&[]), (Local::AsWhole, Local::AsWhole));
-        assert_eq!(local(&[(age, "2000")]), (Local::Own(Some(Duration::from_secs(2))), Local::AsWhole));
-        assert_eq!(local(&[(bytes, "50")]), (Local::AsWhole, Local::Own(Some(50))));
-        assert_eq!(local(&[(bytes, "-1")]), (Local::AsWhole, Local::Own(None)));
+        assert_eq!(local(&[]), (LocalRetention::SameAsTotal, LocalRetention::SameAsTotal));
+        assert_eq!(
+            local(&[(age, "2000")]),
+            (LocalRetention::Limit(Some(Duration::from_secs(2))), LocalRetention::SameAsTotal)
+        );
+        assert_eq!(local(&[(bytes, "50")]), (LocalRetention::SameAsTotal, LocalRetention::Limit(Some(50))));
+        assert_eq!(local(&[(bytes, "-1")]), (LocalRetention::SameAsTotal, LocalRetention::Limit(None)));
         assert!(read(&[(age, "-3")]).is_err() && read(&[(bytes, "-3")]).is_err());
     }
 
     #[test]
     fn remote_list_offsets_always_has_a_timeout() {
         let name = "remote.list.offsets.request.timeout.ms";
-        assert_eq!(read(&[]).unwrap().tier.search_max, Duration::from_secs(30));
-        assert_eq!(read(&[(name, "250")]).unwrap().tier.search_max, Duration::from_millis(250));
+        assert_eq!(read(&[]).unwrap().tiered_storage.list_offsets_timeout, Duration::from_secs(30));
+        assert_eq!(read(&[(name, "250")]).unwrap().tiered_storage.list_offsets_timeout, Duration::from_millis(250));
         assert!(read(&[(name, "0")]).is_err());
     }
 
@@ -171,7 +176,7 @@ mod tests {
             ("listeners", "CONTROLLER://127.0.0.1:9093"),
             ("remote.log.storage.system.enable", "true"),
         ];
-        assert!(read(&controller).expect("the config is valid").topic_defaults.has_tier);
+        assert!(read(&controller).expect("the config is valid").topic_defaults.tiered_storage_available);
     }
 
     #[test]
@@ -179,9 +184,9 @@ mod tests {
         let name = |rest: &str| format!("remote.log.manager.copy.{rest}");
         let (rate, size) = (name("max.bytes.per.second"), name("quota.window.size.seconds"));
         let settings = read(&[(&rate, "1000"), (&size, "2")]).expect("both values are in range");
-        let expected = QuotaSettings { bytes_per_second: 1000, window: Duration::from_secs(22) };
-        assert_eq!(settings.tier.copy_quota, expected);
-        assert_eq!(settings.tier.fetch_quota.window, Duration::from_secs(11));
+        let expected = QuotaConfig { bytes_per_second: 1000, window: Duration::from_secs(22) };
+        assert_eq!(settings.tiered_storage.copy_quota, expected);
+        assert_eq!(settings.tiered_storage.fetch_quota.window, Duration::from_secs(11));
         assert!(read(&[(&rate, "0")]).is_err());
     }
 

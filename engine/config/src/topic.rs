@@ -9,7 +9,7 @@ use sakia_protocol::batch::{Compression, TimestampType};
 use crate::keys::Effect;
 use crate::unsupported::{UNSUPPORTED_TOPIC_KEYS, Verdict};
 use crate::values::{Value, closest_name, invalid, validate_value};
-use crate::{Kind, Setting, SettingsError, TOPIC, find};
+use crate::{ConfigError, ConfigKey, ConfigType, TOPIC_KEYS, find_key};
 
 /// The number of segments per retention period in [`TopicConfig::with_retention`]. Only whole segments are deleted.
 const SEGMENTS_PER_RETENTION: u32 = 6;
@@ -30,20 +30,20 @@ pub enum CleanupPolicy {
 
 /// A limit on the age or size of the data that a tiered topic keeps on local disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Local<T> {
+pub enum LocalRetention<T> {
     /// The topic's total retention limit also applies locally.
     #[default]
-    AsWhole,
+    SameAsTotal,
     /// A separate local limit. `None` means unlimited.
-    Own(Option<T>),
+    Limit(Option<T>),
 }
 
-impl<T> Local<T> {
+impl<T> LocalRetention<T> {
     /// Returns the effective local limit, given the topic's total limit.
-    pub fn or(self, total: Option<T>) -> Option<T> {
+    pub fn resolve(self, total: Option<T>) -> Option<T> {
         match self {
-            Self::AsWhole => total,
-            Self::Own(limit) => limit,
+            Self::SameAsTotal => total,
+            Self::Limit(limit) => limit,
         }
     }
 }
@@ -61,9 +61,9 @@ pub struct RetentionLimits {
 ///
 /// Start from [`BrokerConfig::topic_defaults`]. The `Default` value is zeroed and does not hold the keys' defaults.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct TopicSettings {
+pub struct TopicConfig {
     /// `cleanup.policy`.
-    pub cleanup: CleanupPolicy,
+    pub cleanup_policy: CleanupPolicy,
     /// `retention.ms`. `None` means unlimited.
     pub retention: Option<Duration>,
     /// `retention.bytes`. `None` means unlimited.
@@ -73,13 +73,13 @@ pub struct TopicSettings {
     /// `segment.ms`.
     pub segment_age: Duration,
     /// `max.message.bytes`.
-    pub batch_bytes_max: usize,
+    pub max_batch_bytes: usize,
     /// `min.insync.replicas`.
-    pub min_insync: usize,
+    pub min_insync_replicas: usize,
     /// `flush.messages`.
-    pub flush_records: u64,
+    pub flush_messages: u64,
     /// `flush.ms`.
-    pub flush_age: Duration,
+    pub flush_interval: Duration,
     /// `message.timestamp.type`.
     pub timestamp_type: TimestampType,
     /// `message.timestamp.before.max.ms`.
@@ -87,32 +87,32 @@ pub struct TopicSettings {
     /// `message.timestamp.after.max.ms`.
     pub timestamp_after_max_ms: i64,
     /// `remote.wal.storage.enable`.
-    pub wal: bool,
+    pub remote_wal_enabled: bool,
     /// `remote.wal.ack`.
     pub wal_ack: WalAck,
     /// `remote.wal.compression.type`.
     pub wal_compression: Compression,
     /// `remote.storage.enable`.
-    pub tier: bool,
+    pub remote_storage_enabled: bool,
     /// `remote.log.copy.disable`.
-    pub tier_is_read_only: bool,
+    pub remote_copy_disabled: bool,
     /// `remote.log.delete.on.disable`.
-    pub tier_is_left_empty: bool,
+    pub remote_delete_on_disable: bool,
     /// `local.retention.ms`.
-    pub local_retention: Local<Duration>,
+    pub local_retention: LocalRetention<Duration>,
     /// `local.retention.bytes`.
-    pub local_retention_bytes: Local<u64>,
+    pub local_retention_bytes: LocalRetention<u64>,
     /// The broker's `remote.log.storage.system.enable`.
-    pub has_tier: bool,
+    pub tiered_storage_available: bool,
 }
 
-impl TopicSettings {
+impl TopicConfig {
     /// Returns this config with a topic's overrides applied.
     ///
     /// # Errors
     /// Returns the first key that is unknown, unsupported or invalid. Clients receive `INVALID_CONFIG`.
-    pub fn with(&self, overrides: &BTreeMap<String, String>) -> Result<Self, SettingsError> {
-        let (config, errors) = self.with_committed(overrides);
+    pub fn with_overrides(&self, overrides: &BTreeMap<String, String>) -> Result<Self, ConfigError> {
+        let (config, errors) = self.with_committed_overrides(overrides);
         errors.into_iter().next().map_or(Ok(()), Err)?;
         config.validate_tiering()?;
         Ok(config)
@@ -122,7 +122,7 @@ impl TopicSettings {
     ///
     /// Overrides that this version cannot apply are skipped, and their errors are returned with the config.
     #[must_use]
-    pub fn with_committed(&self, overrides: &BTreeMap<String, String>) -> (Self, Vec<SettingsError>) {
+    pub fn with_committed_overrides(&self, overrides: &BTreeMap<String, String>) -> (Self, Vec<ConfigError>) {
         let mut config = self.clone();
         let errors = overrides.iter().filter_map(|(name, value)| config.set(name, value).err()).collect();
         (config, errors)
@@ -130,14 +130,14 @@ impl TopicSettings {
 
     /// Returns this config with the given retention time and a roll interval that is short enough to enforce it.
     #[must_use]
-    pub fn kept_for(&self, age: Duration) -> Self {
+    pub fn with_retention(&self, age: Duration) -> Self {
         Self { retention: Some(age), segment_age: (age / SEGMENTS_PER_RETENTION).max(MIN_SEGMENT_AGE), ..self.clone() }
     }
 
     /// Returns whether closed segments are copied to tiered storage.
     #[must_use]
-    pub fn copies_to_tier(&self) -> bool {
-        self.tier && !self.tier_is_read_only
+    pub fn is_remote_copy_enabled(&self) -> bool {
+        self.remote_storage_enabled && !self.remote_copy_disabled
     }
 
     /// Returns the retention limits for local segments.
@@ -145,28 +145,31 @@ impl TopicSettings {
     /// `local.retention.*` applies only while segments are copied to tiered storage. Otherwise the local segments are
     /// the only copy, so the total limits apply regardless of this broker's defaults.
     #[must_use]
-    pub fn kept_on_disks(&self) -> RetentionLimits {
-        if self.cleanup == CleanupPolicy::Retain {
+    pub fn local_retention_limits(&self) -> RetentionLimits {
+        if self.cleanup_policy == CleanupPolicy::Retain {
             return RetentionLimits { bytes: None, age: None };
         }
         let Self { retention: age, retention_bytes: bytes, .. } = *self;
-        match self.copies_to_tier() {
-            true => RetentionLimits { bytes: self.local_retention_bytes.or(bytes), age: self.local_retention.or(age) },
+        match self.is_remote_copy_enabled() {
+            true => RetentionLimits {
+                bytes: self.local_retention_bytes.resolve(bytes),
+                age: self.local_retention.resolve(age),
+            },
             false => RetentionLimits { bytes, age },
         }
     }
 
     /// Returns whether the topic has, or may still have, segments in tiered storage.
     #[must_use]
-    pub fn uses_tier(&self) -> bool {
-        self.tier || (self.has_tier && self.tier_is_left_empty)
+    pub fn may_have_remote_segments(&self) -> bool {
+        self.remote_storage_enabled || (self.tiered_storage_available && self.remote_delete_on_disable)
     }
 
     /// Checks that a topic's overrides do not contradict each other.
     ///
     /// # Errors
     /// [`ConfigError::InvalidValue`] if `remote.wal.ack=object` is combined with `remote.wal.storage.enable=false`.
-    pub fn check_together(overrides: &BTreeMap<String, String>) -> Result<(), SettingsError> {
+    pub fn validate_overrides(overrides: &BTreeMap<String, String>) -> Result<(), ConfigError> {
         let is =
             |name: &str, value: &str| overrides.get(name).is_some_and(|set| set.trim().eq_ignore_ascii_case(value));
         if is("remote.wal.ack", WalAck::Object.name()) && is("remote.wal.storage.enable", "false") {
@@ -177,29 +180,29 @@ impl TopicSettings {
 
     /// Formats the value of a key for DescribeConfigs. Returns `None` if the key is not a supported topic key.
     #[must_use]
-    pub fn text(&self, name: &str) -> Option<String> {
-        let key = find(TOPIC, name)?;
-        match (key.effect, key.kind) {
+    pub fn describe(&self, name: &str) -> Option<String> {
+        let key = find_key(TOPIC_KEYS, name)?;
+        match (key.effect, key.config_type) {
             (Effect::Topic { get, .. }, _) => Some(get(self)),
-            (Effect::Fixed, Kind::OneOf([value])) => Some((*value).to_owned()),
+            (Effect::Fixed, ConfigType::OneOf([value])) => Some((*value).to_owned()),
             _ => None,
         }
     }
 
     /// Stores a validated value of a topic key.
-    pub(crate) fn apply(&mut self, key: &Setting, value: Value<'_>) {
+    pub(crate) fn apply(&mut self, key: &ConfigKey, value: Value<'_>) {
         if let Effect::Topic { set, .. } = key.effect {
             set(self, value);
         }
     }
 
     /// Validates and stores one override.
-    fn set(&mut self, name: &str, value: &str) -> Result<(), SettingsError> {
-        let Some(key) = find(TOPIC, name) else {
+    fn set(&mut self, name: &str, value: &str) -> Result<(), ConfigError> {
+        let Some(key) = find_key(TOPIC_KEYS, name) else {
             return match UNSUPPORTED_TOPIC_KEYS.classify(name, value) {
                 Some(Verdict::MatchesBehavior | Verdict::Ignored(_)) => Ok(()),
-                Some(Verdict::Rejected(reason)) => Err(SettingsError::Refused { name: name.to_owned(), reason }),
-                None => Err(SettingsError::Unknown { name: name.to_owned(), nearest: closest_name(TOPIC, name) }),
+                Some(Verdict::Rejected(reason)) => Err(ConfigError::UnsupportedKey { name: name.to_owned(), reason }),
+                None => Err(ConfigError::UnknownKey { name: name.to_owned(), nearest: closest_name(TOPIC_KEYS, name) }),
             };
         };
         self.apply(key, validate_value(key, value)?);
@@ -207,24 +210,25 @@ impl TopicSettings {
     }
 
     /// Checks that tiered storage is available to a tiered topic and that local retention is within total retention.
-    fn validate_tiering(&self) -> Result<(), SettingsError> {
-        if !self.tier {
+    fn validate_tiering(&self) -> Result<(), ConfigError> {
+        if !self.remote_storage_enabled {
             return Ok(());
         }
-        let reject = |name: &str, expected: &str| Err(invalid(name, &self.text(name).unwrap_or_default(), expected));
-        if !self.has_tier {
+        let reject =
+            |name: &str, expected: &str| Err(invalid(name, &self.describe(name).unwrap_or_default(), expected));
+        if !self.tiered_storage_available {
             let expected = "requires remote.log.storage.system.enable=true on brokers and controllers";
             return reject("remote.storage.enable", expected);
         }
-        let local_age = self.local_retention.or(self.retention);
-        let local_bytes = self.local_retention_bytes.or(self.retention_bytes);
+        let local_age = self.local_retention.resolve(self.retention);
+        let local_bytes = self.local_retention_bytes.resolve(self.retention_bytes);
         if exceeds(local_age, self.retention) {
             return reject("local.retention.ms", "must be at most retention.ms, or -2");
         }
         if exceeds(local_bytes, self.retention_bytes) {
             return reject("local.retention.bytes", "must be at most retention.bytes, or -2");
         }
-        if self.tier_is_read_only && (local_age, local_bytes) != (self.retention, self.retention_bytes) {
+        if self.remote_copy_disabled && (local_age, local_bytes) != (self.retention, self.retention_bytes) {
             let expected = "requires local.retention.ms=-2 and local.retention.bytes=-2, because new segments exist \
                             only on local disk";
             return reject("remote.log.copy.disable", expected);
@@ -241,9 +245,9 @@ fn exceeds<T: PartialOrd>(local: Option<T>, total: Option<T>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::broker::Settings;
+    use crate::broker::BrokerConfig;
 
-    fn defaults() -> TopicSettings {
+    fn defaults() -> TopicConfig {
         let texts = [
             ("node.id", "1"),
             ("log.dirs", "/data"),
@@ -251,25 +255,26 @@ mod tests {
             ("listeners", "PLAINTEXT://127.0.0.1:9092"),
         ];
         let texts = texts.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
-        Settings::from_properties(&texts).expect("the config is valid").0.topic_defaults
+        BrokerConfig::from_properties(&texts).expect("the config is valid").0.topic_defaults
     }
 
     #[test]
     fn every_topic_key_can_be_set_to_its_described_value() {
         let defaults = defaults();
-        for key in TOPIC {
-            let text = defaults.text(key.name).expect(key.name);
+        for key in TOPIC_KEYS {
+            let text = defaults.describe(key.name).expect(key.name);
             let configs = BTreeMap::from([(key.name.to_owned(), text)]);
-            assert_eq!(defaults.with(&configs).expect(key.name), defaults, "{}", key.name);
+            assert_eq!(defaults.with_overrides(&configs).expect(key.name), defaults, "{}", key.name);
         }
     }
 
     #[test]
     fn ignored_key_changes_nothing_and_plugin_key_is_rejected() {
-        let with = |name: &str, value: &str| defaults().with(&BTreeMap::from([(name.to_owned(), value.to_owned())]));
+        let with =
+            |name: &str, value: &str| defaults().with_overrides(&BTreeMap::from([(name.to_owned(), value.to_owned())]));
         assert_eq!(with("min.cleanable.dirty.ratio", "0.1"), Ok(defaults()));
         assert!(
-            matches!(with("rsm.config.url", "x"), Err(SettingsError::Unknown { .. })),
+            matches!(with("rsm.config.url", "x"), Err(ConfigError::UnknownKey { .. })),
             "plugin keys are valid only for brokers"
         );
     }
@@ -277,24 +282,24 @@ mod tests {
     #[test]
     fn committed_overrides_apply_despite_unknown_keys_and_conflicting_defaults() {
         let mut defaults = defaults();
-        defaults.local_retention = Local::Own(Some(Duration::from_hours(2)));
+        defaults.local_retention = LocalRetention::Limit(Some(Duration::from_hours(2)));
         let pairs = [("remote.storage.enable", "true"), ("retention.ms", "3600000"), ("of.a.newer.version", "1")];
         let configs = pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let (settings, errors) = defaults.with_committed(&configs);
-        assert!(settings.tier && settings.retention == Some(Duration::from_hours(1)), "{settings:?}");
-        assert!(matches!(&errors[..], [SettingsError::Unknown { name, .. }] if name == "of.a.newer.version"));
-        assert!(defaults.with(&configs).is_err());
+        let (settings, errors) = defaults.with_committed_overrides(&configs);
+        assert!(settings.remote_storage_enabled && settings.retention == Some(Duration::from_hours(1)), "{settings:?}");
+        assert!(matches!(&errors[..], [ConfigError::UnknownKey { name, .. }] if name == "of.a.newer.version"));
+        assert!(defaults.with_overrides(&configs).is_err());
     }
 
     #[test]
     fn tiered_topic_requires_a_store_and_local_retention_within_total_retention() {
         let with = |has_tier, pairs: &[(&str, &str)]| {
             let configs = pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-            TopicSettings { has_tier, ..defaults() }.with(&configs.collect())
+            TopicConfig { tiered_storage_available: has_tier, ..defaults() }.with_overrides(&configs.collect())
         };
         let on = ("remote.storage.enable", "true");
         assert!(with(false, &[on]).is_err());
-        assert!(with(true, &[on]).is_ok_and(|settings| settings.tier));
+        assert!(with(true, &[on]).is_ok_and(|settings| settings.remote_storage_enabled));
         let (day, week) = (("retention.ms", "86400000"), ("local.retention.ms", "604800000"));
         assert!(with(true, &[on, day, week]).is_err());
         assert!(with(true, &[day, week]).is_ok(), "local retention is ignored without tiering");
@@ -302,28 +307,31 @@ mod tests {
         assert!(with(true, &[on, ("retention.bytes", "100"), ("local.retention.bytes", "101")]).is_err());
         let small =
             with(true, &[on, ("local.retention.bytes", "50")]).expect("the local limit is below the total limit");
-        assert_eq!(small.local_retention_bytes.or(small.retention_bytes), Some(50));
-        assert_eq!(small.local_retention.or(small.retention), small.retention);
+        assert_eq!(small.local_retention_bytes.resolve(small.retention_bytes), Some(50));
+        assert_eq!(small.local_retention.resolve(small.retention), small.retention);
         let read_only = ("remote.log.copy.disable", "true");
-        assert!(with(true, &[on, read_only]).is_ok_and(|settings| settings.tier && !settings.copies_to_tier()));
+        assert!(
+            with(true, &[on, read_only])
+                .is_ok_and(|settings| settings.remote_storage_enabled && !settings.is_remote_copy_enabled())
+        );
         assert!(with(true, &[on, read_only, ("local.retention.bytes", "50")]).is_err());
         let left = with(true, &[("remote.log.delete.on.disable", "true")])
             .expect("the key is valid on a topic that was never tiered");
-        assert!(left.uses_tier() && !left.tier);
+        assert!(left.may_have_remote_segments() && !left.remote_storage_enabled);
     }
 
     #[test]
     fn local_retention_applies_only_while_segments_are_copied() {
         let (hour, week) = (Some(Duration::from_hours(1)), Some(Duration::from_hours(7 * 24)));
-        let defaults = TopicSettings {
+        let defaults = TopicConfig {
             retention: week,
-            local_retention: Local::Own(hour),
-            local_retention_bytes: Local::Own(Some(50)),
+            local_retention: LocalRetention::Limit(hour),
+            local_retention_bytes: LocalRetention::Limit(Some(50)),
             ..defaults()
         };
         let retention_of = |pairs: &[(&str, &str)]| {
             let configs = pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-            defaults.with_committed(&configs.collect()).0.kept_on_disks()
+            defaults.with_committed_overrides(&configs.collect()).0.local_retention_limits()
         };
         let (on, read_only) = (("remote.storage.enable", "true"), ("remote.log.copy.disable", "true"));
         let total = RetentionLimits { bytes: None, age: week };
@@ -334,6 +342,6 @@ mod tests {
     #[test]
     fn compaction_is_rejected() {
         let configs = BTreeMap::from([("cleanup.policy".to_owned(), "compact".to_owned())]);
-        assert!(defaults().with(&configs).is_err());
+        assert!(defaults().with_overrides(&configs).is_err());
     }
 }

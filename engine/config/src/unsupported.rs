@@ -541,18 +541,18 @@ pub(crate) static UNSUPPORTED_TOPIC_KEYS: UnsupportedKeys = UnsupportedKeys {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{BROKER, TOPIC, find};
+    use crate::{BROKER_KEYS, TOPIC_KEYS, find_key};
 
     #[test]
     fn every_kafka_key_is_either_supported_or_listed_as_unsupported() {
         let broker = include_str!("../testdata/kafka-4.3.1-broker.txt");
         let topic = include_str!("../testdata/kafka-4.3.1-topic.txt");
         for (names, table, unsupported) in
-            [(broker, BROKER, &UNSUPPORTED_BROKER_KEYS), (topic, TOPIC, &UNSUPPORTED_TOPIC_KEYS)]
+            [(broker, BROKER_KEYS, &UNSUPPORTED_BROKER_KEYS), (topic, TOPIC_KEYS, &UNSUPPORTED_TOPIC_KEYS)]
         {
             assert!(names.lines().count() > 30, "the key list is incomplete");
             for name in names.lines() {
-                let is_supported = find(table, name).is_some();
+                let is_supported = find_key(table, name).is_some();
                 assert!(
                     is_supported != unsupported.classify(name, "").is_some(),
                     "{name} must be either supported or unsupported"

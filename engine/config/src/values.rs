@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use crate::keys::Effect;
 use crate::unsupported::{PLUGIN_KEY_REASON, UNSUPPORTED_BROKER_KEYS, Verdict};
-use crate::{BROKER, Kind, Setting, find};
+use crate::{BROKER_KEYS, ConfigKey, ConfigType, find_key};
 
 /// In Kafka, a plugin reads the `remote.log.metadata.topic.*` keys, so existing config files have them under this
 /// prefix.
@@ -19,32 +19,32 @@ const PLUGIN_PREFIX_KEY_SUFFIX: &str = ".manager.impl.prefix";
 
 /// The reason that a configuration is rejected.
 #[derive(Debug, Error, PartialEq, Eq)]
-pub enum SettingsError {
+pub enum ConfigError {
     /// Neither Sakia nor Kafka has this key. `closest` is a similar supported key, or empty if there is none.
     #[error("unknown config key `{name}`{}", suggestion(nearest))]
-    Unknown { name: String, nearest: &'static str },
+    UnknownKey { name: String, nearest: &'static str },
     /// Sakia does not implement this Kafka key, and ignoring it would be unsafe or misleading.
     #[error("config key `{name}` is not supported: {reason}")]
-    Refused { name: String, reason: &'static str },
+    UnsupportedKey { name: String, reason: &'static str },
     /// The value has the wrong type, is out of range, or conflicts with another key.
     #[error("invalid value `{value}` for config key `{name}`: {expected}")]
-    Value { name: String, value: String, expected: String },
+    InvalidValue { name: String, value: String, expected: String },
     /// A required key is not set.
     #[error("config key `{name}` must be set: {hint}")]
-    Missing { name: &'static str, hint: &'static str },
+    MissingKey { name: &'static str, hint: &'static str },
 }
 
-pub(crate) fn invalid(name: &str, value: &str, expected: &str) -> SettingsError {
-    SettingsError::Value { name: name.to_owned(), value: value.to_owned(), expected: expected.to_owned() }
+pub(crate) fn invalid(name: &str, value: &str, expected: &str) -> ConfigError {
+    ConfigError::InvalidValue { name: name.to_owned(), value: value.to_owned(), expected: expected.to_owned() }
 }
 
-pub(crate) fn missing(name: &'static str, hint: &'static str) -> SettingsError {
-    SettingsError::Missing { name, hint }
+pub(crate) fn missing(name: &'static str, hint: &'static str) -> ConfigError {
+    ConfigError::MissingKey { name, hint }
 }
 
 /// A key that was accepted but has no effect.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Warning {
+pub struct ConfigWarning {
     /// The name of the key.
     pub name: String,
     /// Why the key has no effect.
@@ -52,45 +52,50 @@ pub struct Warning {
 }
 
 /// The properties of a process, after their names, types and ranges have been validated.
-pub struct Values {
+pub struct ConfigValues {
     properties: BTreeMap<String, String>,
 }
 
-impl Values {
+impl ConfigValues {
     /// Validates each property on its own. Also returns a warning for each ignored key.
     ///
     /// # Errors
     /// Returns the first key that is unknown, unsupported or invalid.
-    pub fn check(properties: &BTreeMap<String, String>) -> Result<(Self, Vec<Warning>), SettingsError> {
+    pub fn validate(properties: &BTreeMap<String, String>) -> Result<(Self, Vec<ConfigWarning>), ConfigError> {
         let mut warnings = Vec::new();
         for (name, value) in properties {
-            if let Some(key) = find(BROKER, canonical_name(name)) {
+            if let Some(key) = find_key(BROKER_KEYS, canonical_name(name)) {
                 validate_value(key, value)?;
                 continue;
             }
             match UNSUPPORTED_BROKER_KEYS.classify(name, value) {
                 Some(Verdict::MatchesBehavior) => {}
-                Some(Verdict::Ignored(reason)) => warnings.push(Warning { name: name.clone(), reason }),
+                Some(Verdict::Ignored(reason)) => warnings.push(ConfigWarning { name: name.clone(), reason }),
                 Some(Verdict::Rejected(reason)) => {
-                    return Err(SettingsError::Refused { name: name.clone(), reason });
+                    return Err(ConfigError::UnsupportedKey { name: name.clone(), reason });
                 }
                 None if is_plugin_key(properties, name) => {
-                    warnings.push(Warning { name: name.clone(), reason: PLUGIN_KEY_REASON });
+                    warnings.push(ConfigWarning { name: name.clone(), reason: PLUGIN_KEY_REASON });
                 }
-                None => return Err(SettingsError::Unknown { name: name.clone(), nearest: closest_name(BROKER, name) }),
+                None => {
+                    return Err(ConfigError::UnknownKey {
+                        name: name.clone(),
+                        nearest: closest_name(BROKER_KEYS, name),
+                    });
+                }
             }
         }
         Ok((Self { properties: resolve_synonyms(properties) }, warnings))
     }
 
     /// Returns the keys that were set, directly or through a synonym.
-    pub(crate) fn texts(&self) -> &BTreeMap<String, String> {
+    pub(crate) fn properties(&self) -> &BTreeMap<String, String> {
         &self.properties
     }
 
     /// Returns the value of a key, or its default if it is not set.
     pub(crate) fn get(&self, name: &str) -> Value<'_> {
-        let key = find(BROKER, name).expect("only declared keys are read");
+        let key = find_key(BROKER_KEYS, name).expect("only declared keys are read");
         Value(self.properties.get(name).map_or(key.default, |value| value.trim()))
     }
 
@@ -184,7 +189,7 @@ fn resolve_synonyms(properties: &BTreeMap<String, String>) -> BTreeMap<String, S
     for (name, value) in properties {
         resolved.entry(canonical_name(name).to_owned()).or_insert_with(|| value.clone());
     }
-    for key in BROKER {
+    for key in BROKER_KEYS {
         let (Effect::Synonym { of, scale }, Some(value)) = (key.effect, properties.get(key.name)) else { continue };
         resolved.entry(of.to_owned()).or_insert_with(|| match scale {
             1 => value.clone(),
@@ -196,19 +201,19 @@ fn resolve_synonyms(properties: &BTreeMap<String, String>) -> BTreeMap<String, S
 }
 
 /// Checks a value against the type and range of its key.
-pub(crate) fn validate_value<'a>(key: &Setting, value: &'a str) -> Result<Value<'a>, SettingsError> {
+pub(crate) fn validate_value<'a>(key: &ConfigKey, value: &'a str) -> Result<Value<'a>, ConfigError> {
     let reject = |expected: &str| Err(invalid(key.name, value, expected));
     let value = value.trim();
     let valid = Ok(Value(value));
-    match key.kind {
-        Kind::Text | Kind::List => valid,
-        Kind::Boolean if value.eq_ignore_ascii_case("true") || value.eq_ignore_ascii_case("false") => valid,
-        Kind::Boolean => reject("must be true or false"),
-        Kind::OneOf(allowed) if allowed.contains(&value) => valid,
-        Kind::OneOf(allowed) => reject(&format!("must be one of: {}", allowed.join(", "))),
-        Kind::Dollars if value.parse().is_ok_and(|dollars: f64| dollars.is_finite() && dollars >= 0.0) => valid,
-        Kind::Dollars => reject("must be a non-negative number"),
-        Kind::Integer { min, max } | Kind::Milliseconds { min, max } | Kind::Bytes { min, max } => {
+    match key.config_type {
+        ConfigType::String | ConfigType::List => valid,
+        ConfigType::Boolean if value.eq_ignore_ascii_case("true") || value.eq_ignore_ascii_case("false") => valid,
+        ConfigType::Boolean => reject("must be true or false"),
+        ConfigType::OneOf(allowed) if allowed.contains(&value) => valid,
+        ConfigType::OneOf(allowed) => reject(&format!("must be one of: {}", allowed.join(", "))),
+        ConfigType::Dollars if value.parse().is_ok_and(|dollars: f64| dollars.is_finite() && dollars >= 0.0) => valid,
+        ConfigType::Dollars => reject("must be a non-negative number"),
+        ConfigType::Integer { min, max } | ConfigType::Milliseconds { min, max } | ConfigType::Bytes { min, max } => {
             match value.parse::<i64>() {
                 Ok(number) if (min..=max).contains(&number) => valid,
                 Ok(_) => reject(&format!("must be between {min} and {max}")),
@@ -219,7 +224,7 @@ pub(crate) fn validate_value<'a>(key: &Setting, value: &'a str) -> Result<Value<
 }
 
 /// Returns the key with the smallest edit distance to `name`, or an empty string if none is a plausible correction.
-pub(crate) fn closest_name(keys: &'static [Setting], name: &str) -> &'static str {
+pub(crate) fn closest_name(keys: &'static [ConfigKey], name: &str) -> &'static str {
     let distances = keys.iter().map(|key| (edit_distance(key.name, name), key.name));
     let closest = distances.min().filter(|(distance, _)| *distance <= 2.max(name.chars().count() / 4));
     closest.map_or("", |(_, known)| known)
@@ -252,7 +257,7 @@ fn edit_distance(left: &str, right: &str) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::TOPIC;
+    use crate::TOPIC_KEYS;
 
     fn texts(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect()
@@ -260,35 +265,35 @@ mod tests {
 
     #[test]
     fn unknown_key_is_rejected_with_a_suggestion() {
-        let error = Values::check(&texts(&[("num.partitons", "3")])).err();
-        assert_eq!(error, Some(SettingsError::Unknown { name: "num.partitons".into(), nearest: "num.partitions" }));
-        let error = Values::check(&texts(&[("foo.bar", "3")])).err();
-        assert_eq!(error, Some(SettingsError::Unknown { name: "foo.bar".into(), nearest: "" }));
+        let error = ConfigValues::validate(&texts(&[("num.partitons", "3")])).err();
+        assert_eq!(error, Some(ConfigError::UnknownKey { name: "num.partitons".into(), nearest: "num.partitions" }));
+        let error = ConfigValues::validate(&texts(&[("foo.bar", "3")])).err();
+        assert_eq!(error, Some(ConfigError::UnknownKey { name: "foo.bar".into(), nearest: "" }));
     }
 
     #[test]
     fn value_of_the_wrong_type_or_out_of_range_is_rejected() {
-        assert!(Values::check(&texts(&[("num.partitions", "0")])).is_err());
-        assert!(Values::check(&texts(&[("num.partitions", "three")])).is_err());
-        assert!(Values::check(&texts(&[("auto.create.topics.enable", "yes")])).is_err());
+        assert!(ConfigValues::validate(&texts(&[("num.partitions", "0")])).is_err());
+        assert!(ConfigValues::validate(&texts(&[("num.partitions", "three")])).is_err());
+        assert!(ConfigValues::validate(&texts(&[("auto.create.topics.enable", "yes")])).is_err());
     }
 
     #[test]
     fn ignored_key_warns_and_unsupported_key_gives_a_reason() {
-        let (_, warnings) = Values::check(&texts(&[("num.io.threads", "8")])).expect("the keys are accepted");
+        let (_, warnings) = ConfigValues::validate(&texts(&[("num.io.threads", "8")])).expect("the keys are accepted");
         assert_eq!(warnings.len(), 1);
-        let error = Values::check(&texts(&[("broker.id", "1")])).err().map(|e| e.to_string());
+        let error = ConfigValues::validate(&texts(&[("broker.id", "1")])).err().map(|e| e.to_string());
         assert_eq!(error.as_deref(), Some("config key `broker.id` is not supported: Use `node.id`."));
     }
 
     #[test]
     fn metadata_topic_keys_are_accepted_with_kafkas_plugin_prefix() {
         let kafka = "rlmm.config.remote.log.metadata.topic.num.partitions";
-        let (values, warnings) = Values::check(&texts(&[(kafka, "7")])).expect("the keys are accepted");
+        let (values, warnings) = ConfigValues::validate(&texts(&[(kafka, "7")])).expect("the keys are accepted");
         assert_eq!((values.get("remote.log.metadata.topic.num.partitions").i64(), warnings.len()), (7, 0));
-        assert!(Values::check(&texts(&[(kafka, "0")])).is_err());
+        assert!(ConfigValues::validate(&texts(&[(kafka, "0")])).is_err());
         let (_, warnings) =
-            Values::check(&texts(&[("rlmm.config.num.partitions", "7")])).expect("the keys are accepted");
+            ConfigValues::validate(&texts(&[("rlmm.config.num.partitions", "7")])).expect("the keys are accepted");
         assert_eq!(warnings.len(), 1, "other keys under the prefix are ignored");
     }
 
@@ -296,11 +301,11 @@ mod tests {
     fn keys_under_a_configured_plugin_prefix_are_accepted() {
         let prefix = ("remote.log.wal.storage.manager.impl.prefix", "rwsm.config.");
         let (_, warnings) =
-            Values::check(&texts(&[prefix, ("rwsm.config.bucket", "b")])).expect("the keys are accepted");
+            ConfigValues::validate(&texts(&[prefix, ("rwsm.config.bucket", "b")])).expect("the keys are accepted");
         assert_eq!(warnings.len(), 2);
-        assert!(Values::check(&texts(&[("rwsm.config.bucket", "b")])).is_err());
+        assert!(ConfigValues::validate(&texts(&[("rwsm.config.bucket", "b")])).is_err());
         assert!(
-            Values::check(&texts(&[(prefix.0, " "), ("num.partitons", "3")])).is_err(),
+            ConfigValues::validate(&texts(&[(prefix.0, " "), ("num.partitons", "3")])).is_err(),
             "an empty prefix matches no key"
         );
     }
@@ -308,7 +313,7 @@ mod tests {
     #[test]
     fn finest_time_unit_takes_precedence_as_in_kafka() {
         let retention = |pairs: &[(&str, &str)]| {
-            let (values, warnings) = Values::check(&texts(pairs)).expect("the keys are accepted");
+            let (values, warnings) = ConfigValues::validate(&texts(pairs)).expect("the keys are accepted");
             assert!(warnings.is_empty());
             values.get("log.retention.ms").i64()
         };
@@ -323,17 +328,17 @@ mod tests {
 
     #[test]
     fn defaults_are_valid_and_topic_defaults_name_broker_keys() {
-        for key in BROKER.iter().filter(|s| !s.default.is_empty()) {
+        for key in BROKER_KEYS.iter().filter(|s| !s.default.is_empty()) {
             validate_value(key, key.default).expect(key.name);
         }
-        for key in TOPIC.iter().filter(|s| !s.default.is_empty()) {
-            assert!(find(BROKER, key.default).is_some(), "{}", key.name);
+        for key in TOPIC_KEYS.iter().filter(|s| !s.default.is_empty()) {
+            assert!(find_key(BROKER_KEYS, key.default).is_some(), "{}", key.name);
         }
     }
 
     #[test]
     fn key_names_are_unique() {
-        for table in [BROKER, TOPIC] {
+        for table in [BROKER_KEYS, TOPIC_KEYS] {
             let mut names: Vec<_> = table.iter().map(|s| s.name).collect();
             names.sort_unstable();
             let count = names.len();

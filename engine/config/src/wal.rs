@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use sakia_remote::cost::Prices;
-use sakia_remote::cost::rate_limit::CeilingSettings;
+use sakia_remote::cost::rate_limit::PutRateLimitConfig;
 use sakia_remote::url::zones;
 
 use crate::values::{invalid, missing};
-use crate::{BROKER, Settings, SettingsError, Values};
+use crate::{BROKER_KEYS, BrokerConfig, ConfigError, ConfigValues};
 
 /// The upper bound of `remote.wal.log.manager.combiner.thread.pool.size`.
 ///
@@ -18,7 +18,7 @@ const PRICE_KEY_PREFIX: &str = "remote.wal.price.";
 
 /// The configuration of the remote WAL (KIP-1176).
 #[derive(Clone, Debug, Default)]
-pub struct WalSettings {
+pub struct WalConfig {
     /// `remote.log.wal.storage.system.enable`.
     pub enabled: bool,
     /// `remote.wal.storage.url`, which names one bucket or one per zone. It is empty if the key is not set.
@@ -32,11 +32,11 @@ pub struct WalSettings {
     /// The maximum percentage of GET requests that are hedged.
     pub get_hedge_percent: u64,
     /// How long a WAL object accumulates records before it is uploaded.
-    pub interval: Duration,
+    pub upload_interval: Duration,
     /// The size at which a WAL object is uploaded early.
     pub upload_bytes: usize,
     /// The maximum number of concurrent uploads.
-    pub puts_in_flight: usize,
+    pub max_puts_in_flight: usize,
     /// The maximum number of bytes that wait to be uploaded.
     pub queue_bytes: usize,
     /// How long records may wait for their upload before followers fall back to direct replication.
@@ -44,37 +44,37 @@ pub struct WalSettings {
     /// The age at which WAL objects are deleted.
     pub retention: Duration,
     /// How long this broker retains records as a read replica, or `None` if it is not a read replica.
-    pub copies_kept: Option<Duration>,
+    pub read_replica_retention: Option<Duration>,
     /// Whether topics with one replica may use `remote.wal.ack=object` on a single-zone store.
     pub allow_zonal: bool,
     /// Whether topics may use `remote.wal.ack=object` without tiered storage.
     pub allow_untiered: bool,
     /// `remote.wal.object.move.after.ms`, or `None` if offline partitions are never reassigned.
-    pub object_move_after: Option<Duration>,
+    pub offline_reassignment_delay: Option<Duration>,
     /// The PUT rate limit and the monthly budget.
-    pub ceiling: CeilingSettings,
+    pub put_limit: PutRateLimitConfig,
     /// The prices of the WAL's object store and of cross-zone traffic.
     pub prices: Prices,
 }
 
-impl WalSettings {
+impl WalConfig {
     /// Returns the longest time that an upload may be delayed to save requests (R12).
     #[must_use]
-    pub fn window_max(&self) -> Duration {
+    pub fn max_upload_delay(&self) -> Duration {
         self.fallback_after / 4
     }
 }
 
 /// Reads only the `remote.wal.price.*` keys, for tools that do not have a complete broker config.
 #[must_use]
-pub fn prices(values: &Values) -> Prices {
-    let keys = BROKER.iter().filter(|key| key.name.starts_with(PRICE_KEY_PREFIX));
-    Settings::from_keys(keys, values).expect("price keys need no further validation").wal.prices
+pub fn prices(values: &ConfigValues) -> Prices {
+    let keys = BROKER_KEYS.iter().filter(|key| key.name.starts_with(PRICE_KEY_PREFIX));
+    BrokerConfig::from_keys(keys, values).expect("price keys need no further validation").wal.prices
 }
 
 /// Checks the constraints between remote WAL keys.
-pub(crate) fn validate(wal: &WalSettings, values: &Values) -> Result<(), SettingsError> {
-    if wal.interval > wal.window_max() {
+pub(crate) fn validate(wal: &WalConfig, values: &ConfigValues) -> Result<(), ConfigError> {
+    if wal.upload_interval > wal.max_upload_delay() {
         let name = "remote.wal.log.manager.combiner.task.interval.ms";
         return Err(invalid(name, values.text(name), "must be at most a quarter of remote.wal.fallback.after.ms"));
     }
@@ -84,16 +84,16 @@ pub(crate) fn validate(wal: &WalSettings, values: &Values) -> Result<(), Setting
     Ok(())
 }
 
-pub(crate) fn parse_url(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+pub(crate) fn parse_url(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     const KEY: &str = "remote.wal.storage.url";
     let url = values.text(KEY);
-    let buckets = zones::split(url).map_err(|error| invalid(KEY, url, error.why()))?;
+    let buckets = zones::split(url).map_err(|error| invalid(KEY, url, error.reason()))?;
     config.wal.write_order = zones::write_order(&buckets, config.rack.as_deref());
     config.wal.url = url.to_owned();
     Ok(())
 }
 
-pub(crate) fn parse_read_replica(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+pub(crate) fn parse_read_replica(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     if !values.get("remote.wal.read.replica.enable").is_true() {
         return Ok(());
     }
@@ -103,15 +103,15 @@ pub(crate) fn parse_read_replica(config: &mut Settings, values: &Values) -> Resu
     if config.rack.is_none() {
         return Err(missing("broker.rack", "a read replica serves the consumers in its zone"));
     }
-    config.wal.copies_kept = Some(values.get("remote.wal.read.replica.retention.ms").millis());
+    config.wal.read_replica_retention = Some(values.get("remote.wal.read.replica.retention.ms").millis());
     Ok(())
 }
 
 /// Sets the source of the prices. If only the prices were changed, they are not attributed to the default source.
-pub(crate) fn parse_price_source(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+pub(crate) fn parse_price_source(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     const KEY: &str = "remote.wal.price.source";
     let source = values.text(KEY);
-    let has_custom_prices = values.texts().keys().any(|name| name.starts_with(PRICE_KEY_PREFIX));
+    let has_custom_prices = values.properties().keys().any(|name| name.starts_with(PRICE_KEY_PREFIX));
     config.wal.prices.source = match has_custom_prices && !values.is_set(KEY) {
         true => format!("configured prices, with defaults from {source}").into(),
         false => source.to_owned().into(),
@@ -143,8 +143,8 @@ mod tests {
         assert!(read(&[bucket[0], ("broker.rack", "az3")]).is_err());
         assert!(read(&bucket).is_err());
         let all = [&bucket[..], &[("broker.rack", "az3"), ("remote.wal.read.replica.retention.ms", "5000")]].concat();
-        assert_eq!(read(&all).expect("the config is valid").wal.copies_kept, Some(Duration::from_secs(5)));
-        assert_eq!(read(&all[1..]).expect("the config is valid").wal.copies_kept, None);
+        assert_eq!(read(&all).expect("the config is valid").wal.read_replica_retention, Some(Duration::from_secs(5)));
+        assert_eq!(read(&all[1..]).expect("the config is valid").wal.read_replica_retention, None);
     }
 
     #[test]
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn defaults_are_no_put_limit_and_s3_express_prices() {
         let wal = read(&[]).expect("the config is valid").wal;
-        assert_eq!((wal.ceiling, wal.prices), (CeilingSettings::default(), S3_EXPRESS_ONE_ZONE));
+        assert_eq!((wal.put_limit, wal.prices), (PutRateLimitConfig::default(), S3_EXPRESS_ONE_ZONE));
     }
 
     #[test]
@@ -175,7 +175,7 @@ mod tests {
             ("remote.wal.price.puts.1000", "0.005"),
         ];
         let wal = read(&pairs).expect("the config is valid").wal;
-        assert_eq!(wal.ceiling, CeilingSettings { puts_second_max: Some(20), dollars_month_max: Some(99.5) });
+        assert_eq!(wal.put_limit, PutRateLimitConfig { puts_second_max: Some(20), dollars_month_max: Some(99.5) });
         assert!(wal.prices.source.starts_with("configured prices"), "{}", wal.prices.source);
         assert_eq!(wal.prices, Prices { puts_1000: 0.005, source: wal.prices.source.clone(), ..S3_EXPRESS_ONE_ZONE });
         for value in ["-1", "NaN", "inf", "$5", ""] {

@@ -3,8 +3,8 @@
 //! One entry can change thousands of partitions, for example when a broker is fenced. Such changes are summarized at
 //! info level and listed individually at debug level.
 
-use sakia_metadata::event::{BrokerStandingChanged, PartitionChanged};
-use sakia_metadata::image::{PartitionImage, Standing};
+use sakia_metadata::event::{BrokerStateChanged, PartitionChanged};
+use sakia_metadata::image::{BrokerState, PartitionImage};
 use sakia_metadata::{Event, Image};
 use sakia_protocol::ids::{BrokerId, MetadataIndex};
 use tracing::{debug, info};
@@ -50,7 +50,7 @@ pub(crate) fn log_changes(image: &Image, index: MetadataIndex, events: &[Event])
     let mut partitions = Vec::new();
     for event in events {
         match event {
-            Event::BrokerStandingChanged(changed) => log_broker_state(image, index, changed),
+            Event::BrokerStateChanged(changed) => log_broker_state(image, index, changed),
             Event::PartitionChanged(changed) => {
                 let Some(before) = image.partition(&changed.key) else { continue };
                 let change = PartitionChange::between(before, &changed.partition);
@@ -72,14 +72,14 @@ pub(crate) fn log_changes(image: &Image, index: MetadataIndex, events: &[Event])
     }
 }
 
-fn log_broker_state(image: &Image, index: MetadataIndex, changed: &BrokerStandingChanged) {
+fn log_broker_state(image: &Image, index: MetadataIndex, changed: &BrokerStateChanged) {
     let was_shutting_down =
-        image.brokers.get(&changed.broker).is_some_and(|broker| broker.standing == Standing::ShuttingDown);
-    let message = match changed.standing {
-        Standing::Active => "unfenced broker",
-        Standing::ShuttingDown => "broker began controlled shutdown",
-        Standing::Fenced if was_shutting_down => "fenced broker after its controlled shutdown",
-        Standing::Fenced => "fenced broker",
+        image.brokers.get(&changed.broker).is_some_and(|broker| broker.state == BrokerState::ShuttingDown);
+    let message = match changed.state {
+        BrokerState::Active => "unfenced broker",
+        BrokerState::ShuttingDown => "broker began controlled shutdown",
+        BrokerState::Fenced if was_shutting_down => "fenced broker after its controlled shutdown",
+        BrokerState::Fenced => "fenced broker",
     };
     info!(broker = %changed.broker, broker_epoch = %changed.broker_epoch, %index, "{message}");
 }
@@ -132,8 +132,8 @@ mod tests {
             leader_epoch: LeaderEpoch::ZERO,
             partition_epoch: PartitionEpoch::ZERO,
             recovery: LeaderRecovery::Recovered,
-            emptied: Vec::new(),
-            runs: Vec::new(),
+            wiped_replicas: Vec::new(),
+            wal_epochs: Vec::new(),
             wal_ack: WalAck::Replica,
             log_start: Offset::ZERO,
         }

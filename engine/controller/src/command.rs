@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use sakia_metadata::image::{ConfigResource, Configs, FeatureRange, IsrMember, LeaderRecovery, Listener, WalAck};
 use sakia_metadata::wire::{Cursor, Wire, WireError, malformed, wire_choice, wire_kinds, wire_struct};
 use sakia_protocol::ids::{
-    BrokerEpoch, BrokerId, ControllerEpoch, LeaderEpoch, Offset, PartitionEpoch, PartitionIndex, PartitionKey, TopicId,
-    Uuid,
+    BrokerEpoch, BrokerId, ControllerEpoch, LeaderEpoch, Offset, PartitionEpoch, PartitionIndex, TopicId,
+    TopicIdPartition, Uuid,
 };
 
 const MAGIC: u8 = 1;
@@ -59,7 +59,7 @@ pub enum Command {
     /// Runs leader elections at the request of an administrator.
     ElectLeaders(ElectLeaders),
     /// Transfers partition leaderships at the request of the current leader.
-    HandOver(HandOver),
+    TransferLeadership(TransferLeadership),
     /// Changes dynamic configuration.
     SetConfigs(SetConfigs),
     /// Allocates a block of producer IDs to a broker.
@@ -67,13 +67,13 @@ pub enum Command {
     /// Assigns a broker a partition of `__remote_wal_log_metadata`. Registration also does this.
     AssignMetadataPartition(AssignMetadataPartition),
     /// Opens WAL epochs, which leaders need before they append with object acknowledgement.
-    OpenRun(OpenRun),
+    OpenWalEpoch(OpenWalEpoch),
     /// Permits deletion of the oldest objects in a broker's sequenced WAL stream.
-    StreamFloor(StreamFloor),
+    SetStreamFloor(SetStreamFloor),
     /// Switches partitions between replica and object acknowledgement.
-    SwitchAck(SwitchAck),
+    SwitchAckMode(SwitchAckMode),
     /// Reassigns object-acknowledged partitions that have no live replica.
-    TakeOver(TakeOver),
+    ReassignOfflinePartitions(ReassignOfflinePartitions),
 }
 
 /// Activates a controller and increments the controller epoch.
@@ -108,7 +108,7 @@ pub struct RegisterBroker {
     /// The kernel boot ID, or zero if it is unknown.
     pub boot_id: Uuid,
     /// The IDs of the broker's log directories.
-    pub log_folders: Vec<Uuid>,
+    pub log_dirs: Vec<Uuid>,
     /// The broker's rack, usually its availability zone.
     pub rack: Option<String>,
     /// The broker's advertised listeners.
@@ -197,7 +197,7 @@ pub struct AlterPartition {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IsrChange {
     /// The partition to change.
-    pub key: PartitionKey,
+    pub key: TopicIdPartition,
     /// The sender's leader epoch.
     pub leader_epoch: LeaderEpoch,
     /// The partition epoch on which the change is based.
@@ -212,14 +212,14 @@ pub struct IsrChange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ElectLeaders {
     /// The election type.
-    pub election: Election,
+    pub election: ElectionType,
     /// The partitions that need an election.
-    pub partitions: Vec<PartitionKey>,
+    pub partitions: Vec<TopicIdPartition>,
 }
 
 /// Kafka's election types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Election {
+pub enum ElectionType {
     /// Type 0 elects the first replica if it is in sync. The controller asks the current leader to transfer leadership.
     Preferred,
     /// Type 1 elects any live replica of a leaderless partition, or lets a leader that is blocked in WAL recovery skip
@@ -231,20 +231,20 @@ pub enum Election {
 ///
 /// Each transfer is accepted or rejected independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HandOver {
+pub struct TransferLeadership {
     /// The current leader.
     pub broker: BrokerId,
     /// The leader's broker epoch.
     pub broker_epoch: BrokerEpoch,
     /// One transfer per partition.
-    pub partitions: Vec<HandedOver>,
+    pub partitions: Vec<LeadershipTransfer>,
 }
 
 /// The leadership transfer of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HandedOver {
+pub struct LeadershipTransfer {
     /// The partition to transfer.
-    pub key: PartitionKey,
+    pub key: TopicIdPartition,
     /// The sender's leader epoch.
     pub leader_epoch: LeaderEpoch,
     /// The partition epoch on which the transfer is based.
@@ -311,7 +311,7 @@ pub struct AssignMetadataPartition {
 ///
 /// Each WAL epoch is accepted or rejected independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OpenRun {
+pub struct OpenWalEpoch {
     /// The leader that sends the request.
     pub broker: BrokerId,
     /// The leader's broker epoch, which identifies its WAL stream.
@@ -321,7 +321,7 @@ pub struct OpenRun {
     /// The number of the bucket that stores the stream.
     pub bucket: u8,
     /// One new WAL epoch per partition.
-    pub runs: Vec<NewRun>,
+    pub wal_epochs: Vec<NewWalEpoch>,
 }
 
 /// Permits deletion of the oldest objects in a broker's sequenced WAL stream (R16).
@@ -329,7 +329,7 @@ pub struct OpenRun {
 /// The command is rejected once the broker is fenced. A broker that seals the stream can therefore distinguish deleted
 /// objects from objects that were never written.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StreamFloor {
+pub struct SetStreamFloor {
     /// The broker that writes the stream.
     pub broker: BrokerId,
     /// The broker epoch that identifies the stream.
@@ -340,9 +340,9 @@ pub struct StreamFloor {
 
 /// The WAL epoch to open for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NewRun {
+pub struct NewWalEpoch {
     /// The partition that the WAL epoch belongs to.
-    pub key: PartitionKey,
+    pub key: TopicIdPartition,
     /// The sender's leader epoch.
     pub leader_epoch: LeaderEpoch,
     /// The sequence number of the next object in the stream.
@@ -354,7 +354,7 @@ pub struct NewRun {
     pub log_start: Offset,
     /// Records below this offset are in tiered storage or no longer readable, so WAL epochs that end at or below it are
     /// pruned.
-    pub elsewhere: Offset,
+    pub tiered_end_offset: Offset,
 }
 
 /// Completes a change of `remote.wal.ack` for a leader's partitions (R19).
@@ -362,20 +362,20 @@ pub struct NewRun {
 /// The leader sends this once the new acknowledging side has all acknowledged records. Each switch is accepted or
 /// rejected independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SwitchAck {
+pub struct SwitchAckMode {
     /// The leader that sends the request.
     pub broker: BrokerId,
     /// The leader's broker epoch.
     pub broker_epoch: BrokerEpoch,
     /// One switch per partition.
-    pub switches: Vec<AckSwitch>,
+    pub switches: Vec<AckModeSwitch>,
 }
 
 /// The acknowledgement mode switch of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AckSwitch {
+pub struct AckModeSwitch {
     /// The partition to switch.
-    pub key: PartitionKey,
+    pub key: TopicIdPartition,
     /// The sender's leader epoch.
     pub leader_epoch: LeaderEpoch,
     /// The partition epoch whose ISR has all records below the high watermark.
@@ -390,23 +390,23 @@ pub struct AckSwitch {
 ///
 /// The new leader recovers the log from the object store. Each reassignment is accepted or rejected independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TakeOver {
+pub struct ReassignOfflinePartitions {
     /// One reassignment per partition.
-    pub partitions: Vec<TakenOver>,
+    pub partitions: Vec<OfflineReassignment>,
 }
 
 /// The new replica assignment of one offline partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TakenOver {
+pub struct OfflineReassignment {
     /// The partition to reassign.
-    pub key: PartitionKey,
+    pub key: TopicIdPartition,
     /// The partition epoch on which the reassignment is based.
     pub partition_epoch: PartitionEpoch,
     /// The new replicas. The first one becomes the leader.
     pub replicas: Vec<BrokerId>,
 }
 
-wire_choice!(Election { Preferred = 0, Unclean = 1 });
+wire_choice!(ElectionType { Preferred = 0, Unclean = 1 });
 wire_choice!(ConfigOperation { Set = 0, Delete = 1, Append = 2, Subtract = 3 });
 wire_struct!(ConfigChange { name, operation, value });
 wire_struct!(IsrChange { key, leader_epoch, partition_epoch, isr, recovery });
@@ -417,7 +417,7 @@ wire_struct!(RegisterBroker {
     incarnation,
     previous_broker_epoch,
     boot_id,
-    log_folders,
+    log_dirs,
     rack,
     listeners,
     features
@@ -431,18 +431,18 @@ wire_struct!(DeleteTopic { topic_id });
 wire_struct!(CreatePartitions { topic_id, first, assignments });
 wire_struct!(AlterPartition { broker, broker_epoch, changes });
 wire_struct!(ElectLeaders { election, partitions });
-wire_struct!(HandedOver { key, leader_epoch, partition_epoch, end, to });
-wire_struct!(HandOver { broker, broker_epoch, partitions });
+wire_struct!(LeadershipTransfer { key, leader_epoch, partition_epoch, end, to });
+wire_struct!(TransferLeadership { broker, broker_epoch, partitions });
 wire_struct!(SetConfigs { resource, changes });
 wire_struct!(AllocateProducerIds { broker, broker_epoch });
 wire_struct!(AssignMetadataPartition { broker });
-wire_struct!(NewRun { key, leader_epoch, first_object, start, log_start, elsewhere });
-wire_struct!(AckSwitch { key, leader_epoch, partition_epoch, to, log_start });
-wire_struct!(SwitchAck { broker, broker_epoch, switches });
-wire_struct!(TakenOver { key, partition_epoch, replicas });
-wire_struct!(TakeOver { partitions });
-wire_struct!(StreamFloor { broker, broker_epoch, floor });
-wire_struct!(OpenRun { broker, broker_epoch, incarnation, bucket, runs });
+wire_struct!(NewWalEpoch { key, leader_epoch, first_object, start, log_start, tiered_end_offset });
+wire_struct!(AckModeSwitch { key, leader_epoch, partition_epoch, to, log_start });
+wire_struct!(SwitchAckMode { broker, broker_epoch, switches });
+wire_struct!(OfflineReassignment { key, partition_epoch, replicas });
+wire_struct!(ReassignOfflinePartitions { partitions });
+wire_struct!(SetStreamFloor { broker, broker_epoch, floor });
+wire_struct!(OpenWalEpoch { broker, broker_epoch, incarnation, bucket, wal_epochs });
 
 wire_kinds!(Command, "command", {
     ActivateController = 1 v 1,
@@ -456,15 +456,15 @@ wire_kinds!(Command, "command", {
     CreatePartitions = 9 v 1,
     AlterPartition = 10 v 1,
     ElectLeaders = 11 v 1,
-    HandOver = 12 v 2,
+    TransferLeadership = 12 v 2,
     SetConfigs = 13 v 1,
     AllocateProducerIds = 14 v 1,
     AssignMetadataPartition = 15 v 1,
     BeginIncarnation = 16 v 1,
-    OpenRun = 17 v 2,
-    StreamFloor = 18 v 1,
-    SwitchAck = 19 v 1,
-    TakeOver = 20 v 1,
+    OpenWalEpoch = 17 v 2,
+    SetStreamFloor = 18 v 1,
+    SwitchAckMode = 19 v 1,
+    ReassignOfflinePartitions = 20 v 1,
 });
 
 impl Proposal {

@@ -17,23 +17,23 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{BasicNode, Config, Raft, SnapshotPolicy};
-use sakia_io::{Class, Signal, Task, fs, now, sleep, spawn, timeout, wall_clock_ms};
+use sakia_io::{Signal, Task, TaskPriority, fs, now, sleep, spawn, timeout, wall_clock_ms};
 use sakia_metadata::event::Event;
 use sakia_metadata::image::{BrokerImage, Image};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, ControllerEpoch, MetadataIndex, Uuid};
 
 use crate::command::{ActivateController, Command, FenceBroker, Proposal, RegisterBroker};
 use crate::error::CommandError;
-use crate::folders::FolderBook;
-use crate::limits::FENCES_AT_ONCE;
+use crate::limits::CONCURRENT_FENCES_MAX;
 use crate::network::Network;
-use crate::node_types::{Commits, Committed, ControllerConfig, OpenError, ProposeError, UnderWay};
-use crate::parts::Incoming;
+use crate::node_types::{CommitStats, Committed, ControllerConfig, OpenError, ProposeError, RaftFuture};
 use crate::peers::Peers;
 use crate::raft_types::{ProposalBytes, Quorum, raft_id};
-use crate::sessions::{Heartbeat, HeartbeatAnswer, Sessions, Step, answer, decide_heartbeat};
-use crate::state_machine::{Elections, StateMachine};
+use crate::sessions::{Heartbeat, HeartbeatAction, HeartbeatOutcome, Sessions, decide_heartbeat, heartbeat_outcome};
+use crate::snapshot_transfer::SnapshotAssembler;
+use crate::state_machine::{ElectionStats, StateMachine};
 use crate::store::LogStore;
+use crate::voter_directories::VoterDirectoryStore;
 use crate::voters::Voters;
 use crate::watch;
 
@@ -46,16 +46,16 @@ pub(crate) struct Node {
     pub(crate) raft: Raft<Quorum, StateMachine>,
     pub(crate) voters: Rc<Voters>,
     /// The snapshot that is being received from the leader.
-    pub(crate) incoming: RefCell<Incoming>,
+    pub(crate) incoming: RefCell<SnapshotAssembler>,
     machine: StateMachine,
     /// The controller epoch in which this node is active, if any.
     active: watch::Sender<Option<ControllerEpoch>>,
     pub(crate) sessions: RefCell<Sessions>,
-    commits: Cell<Commits>,
+    commits: Cell<CommitStats>,
     failed: Signal,
     tasks: RefCell<Vec<Task<()>>>,
-    writing: RefCell<Option<Task<()>>>,
-    _lock: fs::FolderLock,
+    writer_task: RefCell<Option<Task<()>>>,
+    _lock: fs::DirLock,
 }
 
 impl Controller {
@@ -65,25 +65,25 @@ impl Controller {
     ///
     /// # Errors
     /// An [`OpenError`] if the node cannot start. No task is running in that case.
-    pub fn open(config: ControllerConfig, peers: Rc<dyn Peers>) -> UnderWay<'static, Result<Self, OpenError>> {
-        Box::pin(Self::begin(config, peers))
+    pub fn open(config: ControllerConfig, peers: Rc<dyn Peers>) -> RaftFuture<'static, Result<Self, OpenError>> {
+        Box::pin(Self::start(config, peers))
     }
 
-    async fn begin(config: ControllerConfig, peers: Rc<dyn Peers>) -> Result<Self, OpenError> {
+    async fn start(config: ControllerConfig, peers: Rc<dyn Peers>) -> Result<Self, OpenError> {
         let dir = config.dir.clone();
         let disk = |source| OpenError::Disk { dir: dir.clone(), source };
-        make_durable_folder(&dir).await.map_err(disk)?;
+        create_dir_durably(&dir).await.map_err(disk)?;
         let lock = fs::lock(&dir).await.map_err(|source| match source.kind() {
             io::ErrorKind::WouldBlock => OpenError::InUse { dir: dir.clone() },
             _ => disk(source),
         })?;
-        let (store, writing) = LogStore::open(&dir, raft_id(config.node_id), config.segment_bytes).await?;
+        let (store, writer_task) = LogStore::open(&dir, raft_id(config.node_id), config.segment_bytes).await?;
         let machine = StateMachine::open(&dir).await.map_err(disk)?;
         if let Some(purged) = store.purged().filter(|purged| machine.applied() < Some(*purged)) {
             return Err(OpenError::SnapshotMissing { purged: purged.index });
         }
-        let folders = FolderBook::open(&dir, config.node_id).await.map_err(disk)?;
-        let voters = Rc::new(Voters::new((config.node_id, &config.voters), peers, machine.clone(), folders));
+        let directories = VoterDirectoryStore::open(&dir, config.node_id).await.map_err(disk)?;
+        let voters = Rc::new(Voters::new((config.node_id, &config.voters), peers, machine.clone(), directories));
         let raft = start_raft(&config, voters.clone(), store, machine.clone()).await?;
         let node = Node {
             sessions: RefCell::new(Sessions::new(config.session_timeout, now().as_duration())),
@@ -96,7 +96,7 @@ impl Controller {
             commits: Cell::default(),
             failed: Signal::new(),
             tasks: RefCell::new(Vec::new()),
-            writing: RefCell::new(Some(writing)),
+            writer_task: RefCell::new(Some(writer_task)),
             _lock: lock,
         };
         let controller = Self(Rc::new(node));
@@ -125,8 +125,8 @@ impl Controller {
         let image = self.image();
         if let Some(other) = image.brokers.get(&broker).filter(|known| known.incarnation != incarnation) {
             let broker_epoch = other.epoch;
-            let may_live = self.0.sessions.borrow().is_alive(broker, broker_epoch, now().as_duration());
-            if may_live && !has_taken_its_folders(&command, other) {
+            let may_be_alive = self.0.sessions.borrow().is_alive(broker, broker_epoch, now().as_duration());
+            if may_be_alive && !has_locked_log_dirs_of(&command, other) {
                 return Err(CommandError::DuplicateRegistration { broker }.into());
             }
             if !other.is_fenced() {
@@ -137,7 +137,7 @@ impl Controller {
         let image = self.image();
         let found = image.brokers.get(&broker).filter(|found| found.incarnation == incarnation);
         let epoch = found.ok_or(CommandError::StaleBrokerEpoch { broker })?.epoch;
-        self.0.sessions.borrow_mut().hear(broker, epoch, MetadataIndex::ZERO, now().as_duration());
+        self.0.sessions.borrow_mut().touch(broker, epoch, MetadataIndex::ZERO, now().as_duration());
         tracing::info!(%broker, %epoch, index = %committed.index, "broker registered");
         Ok(epoch)
     }
@@ -146,22 +146,22 @@ impl Controller {
     ///
     /// # Errors
     /// [`CommandError::StaleBrokerEpoch`] if another process has replaced the sender, or any other [`ProposeError`].
-    pub async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<HeartbeatAnswer, ProposeError> {
+    pub async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<HeartbeatOutcome, ProposeError> {
         self.active_epoch().ok_or_else(|| self.not_active())?;
         let step = {
             let mut sessions = self.0.sessions.borrow_mut();
             decide_heartbeat(&mut sessions, &self.image(), &heartbeat, now().as_duration())?
         };
         match step {
-            Step::Answer(answer) => Ok(answer),
-            Step::Propose(command) => {
+            HeartbeatAction::Respond(response) => Ok(response),
+            HeartbeatAction::Propose(command) => {
                 self.propose(command).await?;
-                Ok(answer(&self.image(), &heartbeat))
+                Ok(heartbeat_outcome(&self.image(), &heartbeat))
             }
-            Step::Stop(command) => {
+            HeartbeatAction::Stop(command) => {
                 self.propose(command).await?;
                 self.0.sessions.borrow_mut().end(heartbeat.broker, heartbeat.broker_epoch);
-                Ok(HeartbeatAnswer { should_shut_down: true, ..answer(&self.image(), &heartbeat) })
+                Ok(HeartbeatOutcome { should_shut_down: true, ..heartbeat_outcome(&self.image(), &heartbeat) })
             }
         }
     }
@@ -181,9 +181,9 @@ impl Controller {
     }
 
     /// Waits up to `max_wait` for an entry after `index` to be applied.
-    pub async fn wait_past(&self, index: MetadataIndex, max_wait: Duration) {
+    pub async fn wait_for_entry_after(&self, index: MetadataIndex, max_wait: Duration) {
         // The caller checks the index again whether or not the wait timed out.
-        let _ = timeout(max_wait, self.0.machine.wait_past(index)).await;
+        let _ = timeout(max_wait, self.0.machine.wait_for_entry_after(index)).await;
     }
 
     /// Returns the last index that is committed and applied on this node.
@@ -202,18 +202,18 @@ impl Controller {
     #[must_use]
     pub fn active_epoch(&self) -> Option<ControllerEpoch> {
         let image_epoch = self.image().controller_epoch;
-        (*self.0.active.borrow()).filter(|epoch| *epoch == image_epoch && self.is_confirmed())
+        (*self.0.active.borrow()).filter(|epoch| *epoch == image_epoch && self.has_quorum_lease())
     }
 
     /// Returns statistics for partition leader elections since this process first became active.
     #[must_use]
-    pub fn elections(&self) -> Elections {
+    pub fn elections(&self) -> ElectionStats {
         self.0.machine.elections()
     }
 
     /// Returns statistics for the commands that this process has committed.
     #[must_use]
-    pub fn commits(&self) -> Commits {
+    pub fn commits(&self) -> CommitStats {
         self.0.commits.get()
     }
 
@@ -248,20 +248,20 @@ impl Controller {
     }
 
     /// Transfers Raft leadership if this node has it, stops Raft and waits for pending log writes.
-    pub fn shutdown(&self) -> UnderWay<'_, ()> {
+    pub fn shutdown(&self) -> RaftFuture<'_, ()> {
         Box::pin(self.stop())
     }
 
     async fn stop(&self) {
         self.0.active.send_replace(None);
-        self.hand_over_leadership().await;
+        self.transfer_raft_leadership().await;
         self.0.tasks.borrow_mut().clear();
         // The only possible error is a failed join, which cannot happen on this runtime.
         let _ = self.0.raft.shutdown().await;
-        let writing = self.0.writing.borrow_mut().take();
-        if let Some(writing) = writing {
+        let writer_task = self.0.writer_task.borrow_mut().take();
+        if let Some(writer_task) = writer_task {
             // An openraft log reader can outlive its task and keep the writer open, so this wait has a timeout.
-            let _ = timeout(self.0.config.propose_timeout, writing).await;
+            let _ = timeout(self.0.config.propose_timeout, writer_task).await;
         }
     }
 
@@ -273,38 +273,42 @@ impl Controller {
         &self,
         controller_epoch: ControllerEpoch,
         command: Command,
-    ) -> UnderWay<'_, Result<Committed, ProposeError>> {
-        Box::pin(self.written(controller_epoch, command))
+    ) -> RaftFuture<'_, Result<Committed, ProposeError>> {
+        Box::pin(self.write_and_wait(controller_epoch, command))
     }
 
-    async fn written(&self, controller_epoch: ControllerEpoch, command: Command) -> Result<Committed, ProposeError> {
+    async fn write_and_wait(
+        &self,
+        controller_epoch: ControllerEpoch,
+        command: Command,
+    ) -> Result<Committed, ProposeError> {
         let proposal = Proposal { controller_epoch, wall_clock_ms: wall_clock_ms(), command };
         let bytes = ProposalBytes(proposal.encode());
-        let begun = now();
+        let started = now();
         let written = timeout(self.0.config.propose_timeout, self.0.raft.client_write(bytes)).await;
         let response = written.map_err(|_| ProposeError::Unknown)?.map_err(|error| match error {
             RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => self.not_active(),
             RaftError::APIError(_) => ProposeError::Unknown,
             RaftError::Fatal(_) => ProposeError::Stopped,
         })?;
-        let Commits { count, took } = self.0.commits.get();
-        self.0.commits.set(Commits { count: count + 1, took: took + (now() - begun) });
+        let CommitStats { count, total_latency: took } = self.0.commits.get();
+        self.0.commits.set(CommitStats { count: count + 1, total_latency: took + (now() - started) });
         let decision = response.data.result.expect("a command has an outcome")?;
         let index = MetadataIndex::new(i64::try_from(response.log_id.index).expect("log indexes stay below 2^63"));
-        Ok(Committed { index, events: decision.events, refused: decision.refused })
+        Ok(Committed { index, events: decision.events, rejected: decision.rejected })
     }
 
     fn start_tasks(&self) {
-        let activation = spawn(Class::Foreground, self.clone().follow_leadership());
-        let fencing = spawn(Class::Foreground, self.clone().fence_expired());
+        let activation = spawn(TaskPriority::Foreground, self.clone().run_activation_loop());
+        let fencing = spawn(TaskPriority::Foreground, self.clone().run_session_expiry_loop());
         self.0.tasks.borrow_mut().extend([activation, fencing]);
         if self.0.config.voters.len() > 1 {
-            self.0.tasks.borrow_mut().push(spawn(Class::Background, self.clone().admit_replaced()));
+            self.0.tasks.borrow_mut().push(spawn(TaskPriority::Background, self.clone().run_admission_loop()));
         }
     }
 
     /// Activates this node when it becomes the Raft leader and deactivates it when it loses leadership.
-    async fn follow_leadership(self) {
+    async fn run_activation_loop(self) {
         let mut metrics = self.0.raft.server_metrics();
         let mut active_term = None;
         loop {
@@ -346,45 +350,45 @@ impl Controller {
         };
         let sessions = Sessions::new(self.0.config.session_timeout, now().as_duration());
         *self.0.sessions.borrow_mut() = sessions;
-        self.0.machine.watch_elections();
+        self.0.machine.start_tracking_elections();
         self.0.active.send_replace(Some(event.controller_epoch));
         tracing::info!(node = %self.0.config.node_id, epoch = %event.controller_epoch, "controller active");
         Ok(())
     }
 
     /// Fences brokers whose sessions have expired, checking ten times per session timeout.
-    async fn fence_expired(self) {
-        let pause = self.0.config.session_timeout / 10;
+    async fn run_session_expiry_loop(self) {
+        let check_interval = self.0.config.session_timeout / 10;
         let mut checked = now();
         // Fencing runs in its own task, because awaiting it here would be mistaken for a pause of this controller.
         let mut fencing: Option<Task<()>> = None;
         loop {
-            sleep(pause).await;
-            let late = (now() - checked).saturating_sub(pause);
+            sleep(check_interval).await;
+            let delay = (now() - checked).saturating_sub(check_interval);
             checked = now();
             let expired = {
                 let (mut sessions, image) = (self.0.sessions.borrow_mut(), self.image());
-                if late > self.0.config.session_timeout / 2 {
-                    sessions.forgive(late);
+                if delay > self.0.config.session_timeout / 2 {
+                    sessions.extend_all(delay);
                 }
                 sessions.retain_registered(&image);
                 sessions.expired(&image, now().as_duration())
             };
             if self.is_active() && !expired.is_empty() && fencing.as_ref().is_none_or(Task::is_finished) {
-                fencing = Some(spawn(Class::Foreground, self.clone().fence(expired)));
+                fencing = Some(spawn(TaskPriority::Foreground, self.clone().fence(expired)));
             }
         }
     }
 
     /// Fences brokers concurrently, so that the voters can sync many of the entries in one write.
     async fn fence(self, expired: Vec<FenceBroker>) {
-        for some in expired.chunks(FENCES_AT_ONCE) {
+        for batch in expired.chunks(CONCURRENT_FENCES_MAX) {
             let propose = |command: &FenceBroker| {
                 tracing::warn!(broker = %command.broker, epoch = %command.broker_epoch, "broker session expired; fencing the broker");
                 let (controller, command) = (self.clone(), command.clone());
-                spawn(Class::Foreground, async move { controller.propose(command).await })
+                spawn(TaskPriority::Foreground, async move { controller.propose(command).await })
             };
-            let proposed: Vec<_> = some.iter().map(propose).collect();
+            let proposed: Vec<_> = batch.iter().map(propose).collect();
             for outcome in proposed {
                 if let Err(error) = outcome.await {
                     tracing::warn!(%error, "failed to fence broker; will retry");
@@ -398,17 +402,17 @@ impl Controller {
 ///
 /// If so, `other` must have exited. If it is still alive because a directory was copied, it is fenced as if its session
 /// had expired.
-fn has_taken_its_folders(command: &RegisterBroker, other: &BrokerImage) -> bool {
+fn has_locked_log_dirs_of(command: &RegisterBroker, other: &BrokerImage) -> bool {
     let same_boot = !other.boot_id.is_zero() && other.boot_id == command.boot_id;
-    let all = other.log_folders.iter().all(|folder| command.log_folders.contains(folder));
-    same_boot && !other.log_folders.is_empty() && all
+    let all = other.log_dirs.iter().all(|log_dir| command.log_dirs.contains(log_dir));
+    same_boot && !other.log_dirs.is_empty() && all
 }
 
 /// Creates the directory and syncs all of its ancestors, so that a power loss cannot remove the whole log.
-async fn make_durable_folder(dir: &Path) -> io::Result<()> {
+async fn create_dir_durably(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir).await?;
-    for above in dir.ancestors().skip(1).filter(|above| !above.as_os_str().is_empty()) {
-        match fs::sync_dir(above).await {
+    for ancestor in dir.ancestors().skip(1).filter(|ancestor| !ancestor.as_os_str().is_empty()) {
+        match fs::sync_dir(ancestor).await {
             Err(error) if error.kind() != io::ErrorKind::PermissionDenied => return Err(error),
             _ => {} // This process did not create a directory that it cannot read.
         }
@@ -437,7 +441,7 @@ async fn start_raft(
     machine: StateMachine,
 ) -> Result<Raft<Quorum, StateMachine>, OpenError> {
     let milliseconds = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let refused = |error: &dyn std::fmt::Display| OpenError::Raft { reason: error.to_string() };
+    let raft_error = |error: &dyn std::fmt::Display| OpenError::Raft { reason: error.to_string() };
     let raft_config = Config {
         cluster_name: "sakia".to_owned(),
         election_timeout_min: milliseconds(config.election_timeout.start),
@@ -454,21 +458,21 @@ async fn start_raft(
         allow_log_reversion: Some(true),
         ..Config::default()
     };
-    let raft_config = Arc::new(raft_config.validate().map_err(|error| refused(&error))?);
+    let raft_config = Arc::new(raft_config.validate().map_err(|error| raft_error(&error))?);
     let id = raft_id(config.node_id);
-    let raft = Raft::new(id, raft_config, Network(voters), store, machine).await.map_err(|error| refused(&error))?;
+    let raft = Raft::new(id, raft_config, Network(voters), store, machine).await.map_err(|error| raft_error(&error))?;
     // Addresses come from the configuration and may change, but the set of voters is fixed.
     let members: BTreeMap<u64, BasicNode> =
         config.voters.iter().map(|voter| (raft_id(*voter), BasicNode::default())).collect();
-    if !raft.is_initialized().await.map_err(|error| refused(&error))? {
-        raft.initialize(members).await.map_err(|error| refused(&error))?;
+    if !raft.is_initialized().await.map_err(|error| raft_error(&error))? {
+        raft.initialize(members).await.map_err(|error| raft_error(&error))?;
         return Ok(raft);
     }
     let known = raft.with_raft_state(|state| state.membership_state.effective().voter_ids().collect::<BTreeSet<u64>>());
-    let known = known.await.map_err(|error| refused(&error))?;
+    let known = known.await.map_err(|error| raft_error(&error))?;
     if known.iter().ne(members.keys()) {
-        let (settings, log) = (members.into_keys().collect(), known.into_iter().collect());
-        return Err(OpenError::Voters { dir: config.dir.clone(), settings, log });
+        let (configured, log) = (members.into_keys().collect(), known.into_iter().collect());
+        return Err(OpenError::Voters { dir: config.dir.clone(), configured, log });
     }
     Ok(raft)
 }

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use sakia_metadata::image::{
-    BrokerImage, Image, IsrMember, LeaderRecovery, PartitionImage, Run, Standing, TopicImage, WalAck,
+    BrokerImage, BrokerState, Image, IsrMember, LeaderRecovery, PartitionImage, TopicImage, WalAck, WalEpoch,
 };
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset};
 use sakia_protocol::planted::{Planted, is_planted};
@@ -23,39 +23,45 @@ const UNCLEAN: &str = "unclean.leader.election.enable";
 #[derive(Clone)]
 pub(crate) struct Brokers<'a> {
     image: &'a BTreeMap<BrokerId, BrokerImage>,
-    changed: Option<(BrokerId, Option<(BrokerEpoch, Standing)>)>,
+    changed: Option<(BrokerId, Option<(BrokerEpoch, BrokerState)>)>,
 }
 
 impl<'a> Brokers<'a> {
-    pub(crate) const fn now(image: &'a Image) -> Self {
+    pub(crate) const fn current(image: &'a Image) -> Self {
         Self { image: &image.brokers, changed: None }
     }
 
-    pub(crate) const fn with(image: &'a Image, broker: BrokerId, epoch: BrokerEpoch, standing: Standing) -> Self {
-        Self { image: &image.brokers, changed: Some((broker, Some((epoch, standing)))) }
+    pub(crate) const fn with(
+        image: &'a Image,
+        broker: BrokerId,
+        epoch: BrokerEpoch,
+        broker_state: BrokerState,
+    ) -> Self {
+        Self { image: &image.brokers, changed: Some((broker, Some((epoch, broker_state)))) }
     }
 
     pub(crate) const fn without(image: &'a Image, broker: BrokerId) -> Self {
         Self { image: &image.brokers, changed: Some((broker, None)) }
     }
 
-    fn look_up(&self, broker: BrokerId) -> Option<(BrokerEpoch, Standing)> {
+    fn get(&self, broker: BrokerId) -> Option<(BrokerEpoch, BrokerState)> {
         match self.changed {
             Some((changed, state)) if changed == broker => state,
-            _ => self.image.get(&broker).map(|found| (found.epoch, found.standing)),
+            _ => self.image.get(&broker).map(|found| (found.epoch, found.state)),
         }
     }
 
     /// Returns whether the process that opened `wal_epoch` is unfenced, in which case it keeps the partition (R15).
-    fn holds(&self, run: &Run) -> bool {
-        let found = self.look_up(run.broker);
-        found.is_some_and(|(epoch, standing)| epoch == run.broker_epoch && standing != Standing::Fenced)
+    fn is_owner_unfenced(&self, wal_epoch: &WalEpoch) -> bool {
+        let found = self.get(wal_epoch.broker);
+        found
+            .is_some_and(|(epoch, broker_state)| epoch == wal_epoch.broker_epoch && broker_state != BrokerState::Fenced)
     }
 
     /// Returns the broker as an ISR member if it is active and can therefore be elected.
     pub(crate) fn candidate(&self, broker: BrokerId) -> Option<IsrMember> {
-        match self.look_up(broker) {
-            Some((broker_epoch, Standing::Active)) => Some(IsrMember { broker, broker_epoch }),
+        match self.get(broker) {
+            Some((broker_epoch, BrokerState::Active)) => Some(IsrMember { broker, broker_epoch }),
             _ => None,
         }
     }
@@ -63,131 +69,135 @@ impl<'a> Brokers<'a> {
 
 /// The topic configuration that affects elections.
 #[derive(Clone, Copy)]
-pub(crate) struct Rules {
+pub(crate) struct ElectionConfig {
     pub(crate) min_insync: usize,
-    pub(crate) unclean: Unclean,
+    pub(crate) unclean: UncleanElection,
 }
 
 /// Whether a replica that may be missing acknowledged records can be elected.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unclean {
-    Refused,
-    Allowed,
+pub(crate) enum UncleanElection {
+    Disabled,
+    Enabled,
 }
 
-impl Rules {
+impl ElectionConfig {
     /// Resolves each value from the topic override, then the dynamic cluster default, then Kafka's default.
     pub(crate) fn of(image: &Image, topic: &TopicImage) -> Self {
         let min_insync = image.topic_config(topic, MIN_INSYNC).and_then(|text| text.trim().parse().ok()).unwrap_or(1);
         let allowed = image.topic_config(topic, UNCLEAN).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"));
-        let unclean = if allowed { Unclean::Allowed } else { Unclean::Refused };
+        let unclean = if allowed { UncleanElection::Enabled } else { UncleanElection::Disabled };
         Self { min_insync, unclean }
     }
 }
 
 /// Returns whether the configuration key affects ELR membership.
-pub(crate) fn decides_eligibility(config: &str) -> bool {
+pub(crate) fn affects_elr(config: &str) -> bool {
     config == MIN_INSYNC
 }
 
 /// The state of a restarted broker's log directories.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Folders {
+pub(crate) enum LogDirsState {
     /// All previous log directories are present.
-    Known,
+    Intact,
     /// At least one log directory was replaced, and its data is lost.
-    New,
+    Replaced,
 }
 
 /// The cause of a partition update.
-pub(crate) enum Happening {
+pub(crate) enum PartitionTrigger {
     /// The set of active brokers changed. `without` is removed from the ISR unless it is the last member.
-    Brokers { without: Option<BrokerId> },
+    BrokersChanged { without: Option<BrokerId> },
     /// A broker restarted and may have lost records. It leaves the ISR and the ELR even as the last member (R3).
-    UncleanReturn { broker: BrokerId, folders: Folders },
+    UncleanRestart { broker: BrokerId, log_dirs: LogDirsState },
     /// A broker restarted cleanly. If it is the last ISR member, it stays in the ISR with its new broker epoch.
-    CleanReturn { member: IsrMember },
+    CleanRestart { member: IsrMember },
     /// The leader proposed this ISR, which has already been validated.
-    Isr { isr: Vec<IsrMember>, recovery: LeaderRecovery },
+    AlterIsr { isr: Vec<IsrMember>, recovery: LeaderRecovery },
     /// Leadership moves to this broker, which the caller has verified to be an active ISR member.
-    Move { to: BrokerId },
+    TransferLeader { to: BrokerId },
     /// The topic's configuration changed.
-    Settings,
+    ConfigChanged,
 }
 
 /// The brokers that take precedence in an election.
 #[derive(Clone, Copy)]
-struct Claims {
+struct LeaderPreference {
     /// The broker to prefer among the ISR members.
-    wanted: Option<BrokerId>,
+    target: Option<BrokerId>,
     /// The broker to prefer when the ISR and the ELR are empty.
     last_known: Option<BrokerId>,
 }
 
 /// Returns the partition's state after `trigger`, or `None` if it does not change.
-pub(crate) fn settle(
+pub(crate) fn next_partition_state(
     before: &PartitionImage,
-    happening: Happening,
+    trigger: PartitionTrigger,
     brokers: &Brokers<'_>,
-    rules: Rules,
+    rules: ElectionConfig,
 ) -> Option<PartitionImage> {
     let mut after = before.clone();
-    let mut wanted = None;
-    let mut gone = None;
+    let mut target = None;
+    let mut unclean_broker = None;
     // Even an unchanged ISR bumps the partition epoch, to invalidate the leader's earlier proposals (R11).
-    let confirms = matches!(happening, Happening::Isr { .. });
-    match happening {
-        Happening::Brokers { without } => {
+    let is_isr_proposal = matches!(trigger, PartitionTrigger::AlterIsr { .. });
+    match trigger {
+        PartitionTrigger::BrokersChanged { without } => {
             after.isr.retain(|member| Some(member.broker) != without);
             if after.isr.is_empty() {
                 after.isr.clone_from(&before.isr);
             }
         }
-        Happening::UncleanReturn { broker, folders } => {
+        PartitionTrigger::UncleanRestart { broker, log_dirs } => {
             after.isr.retain(|member| member.broker != broker);
-            gone = Some(broker);
-            if folders == Folders::New && !after.emptied.contains(&broker) {
-                after.emptied.push(broker);
+            unclean_broker = Some(broker);
+            if log_dirs == LogDirsState::Replaced && !after.wiped_replicas.contains(&broker) {
+                after.wiped_replicas.push(broker);
             }
         }
-        Happening::CleanReturn { member } => {
+        PartitionTrigger::CleanRestart { member } => {
             after.isr.retain(|other| other.broker != member.broker);
             if after.isr.is_empty() && before.in_isr(member.broker) {
                 after.isr.push(member);
             }
         }
-        Happening::Isr { isr, recovery } => {
+        PartitionTrigger::AlterIsr { isr, recovery } => {
             after.isr = isr;
             after.recovery = recovery;
         }
-        Happening::Move { to } => wanted = Some(to),
-        Happening::Settings => {}
+        PartitionTrigger::TransferLeader { to } => target = Some(to),
+        PartitionTrigger::ConfigChanged => {}
     }
-    after.elr = next_elr(before, &after.isr, gone, rules);
-    let last_known = last_known_leader(before, &after, gone);
-    elect(before, &mut after, Claims { wanted, last_known }, brokers, rules);
+    after.elr = next_elr(before, &after.isr, unclean_broker, rules);
+    let last_known = last_known_leader(before, &after, unclean_broker);
+    elect(before, &mut after, LeaderPreference { target, last_known }, brokers, rules);
     after.last_known_leader = last_known.filter(|_| after.leader.is_none());
     let isr = &after.isr;
-    after.emptied.retain(|broker| isr.iter().all(|member| member.broker != *broker));
-    if after == *before && !confirms {
+    after.wiped_replicas.retain(|broker| isr.iter().all(|member| member.broker != *broker));
+    if after == *before && !is_isr_proposal {
         return None;
     }
     if after.leader != before.leader && !returns_in_its_epoch(before, &after) {
         after.leader_epoch = before.leader_epoch.next();
     }
     after.partition_epoch = before.partition_epoch.next();
-    check(&after);
+    check_invariants(&after);
     Some(after)
 }
 
 /// A mistake for tests of the simulator, else never (Rule: R2).
 fn returns_in_its_epoch(before: &PartitionImage, after: &PartitionImage) -> bool {
     let last = before.leader.or(before.last_known_leader);
-    is_planted(Planted::EpochReused) && after.leader.is_none_or(|leader| Some(leader) == last)
+    is_planted(Planted::ReuseLeaderEpoch) && after.leader.is_none_or(|leader| Some(leader) == last)
 }
 
 /// Returns the state of a new partition, in which all active replicas are in sync and the first of them leads.
-pub(crate) fn first_record(replicas: &[BrokerId], wal_ack: WalAck, brokers: &Brokers<'_>) -> Option<PartitionImage> {
+pub(crate) fn initial_partition_state(
+    replicas: &[BrokerId],
+    wal_ack: WalAck,
+    brokers: &Brokers<'_>,
+) -> Option<PartitionImage> {
     let isr: Vec<IsrMember> = replicas.iter().filter_map(|&broker| brokers.candidate(broker)).collect();
     let leader = isr.first()?.broker;
     Some(PartitionImage {
@@ -199,8 +209,8 @@ pub(crate) fn first_record(replicas: &[BrokerId], wal_ack: WalAck, brokers: &Bro
         leader_epoch: sakia_protocol::ids::LeaderEpoch::ZERO,
         partition_epoch: sakia_protocol::ids::PartitionEpoch::ZERO,
         recovery: LeaderRecovery::Recovered,
-        emptied: Vec::new(),
-        runs: Vec::new(),
+        wiped_replicas: Vec::new(),
+        wal_epochs: Vec::new(),
         wal_ack,
         log_start: Offset::ZERO,
     })
@@ -208,30 +218,43 @@ pub(crate) fn first_record(replicas: &[BrokerId], wal_ack: WalAck, brokers: &Bro
 
 /// Computes the ELR. The high watermark does not advance while the ISR is smaller than `min.insync.replicas`, so
 /// replicas that leave the ISR during that time stay eligible.
-fn next_elr(before: &PartitionImage, isr: &[IsrMember], gone: Option<BrokerId>, rules: Rules) -> Vec<BrokerId> {
+fn next_elr(
+    before: &PartitionImage,
+    isr: &[IsrMember],
+    unclean_broker: Option<BrokerId>,
+    rules: ElectionConfig,
+) -> Vec<BrokerId> {
     if isr.len() >= rules.min_insync {
         return Vec::new();
     }
     let in_isr = |broker: &BrokerId| isr.iter().any(|member| member.broker == *broker);
     let replicas = before.replicas.iter().copied();
-    replicas.filter(|broker| before.is_eligible(*broker) && !in_isr(broker) && gone != Some(*broker)).collect()
+    replicas
+        .filter(|broker| before.is_eligible(*broker) && !in_isr(broker) && unclean_broker != Some(*broker))
+        .collect()
 }
 
-fn elect(before: &PartitionImage, after: &mut PartitionImage, claims: Claims, brokers: &Brokers<'_>, rules: Rules) {
-    let Claims { wanted, last_known } = claims;
-    if before.binding_run().is_some_and(|run| brokers.holds(run)) {
+fn elect(
+    before: &PartitionImage,
+    after: &mut PartitionImage,
+    preference: LeaderPreference,
+    brokers: &Brokers<'_>,
+    rules: ElectionConfig,
+) {
+    let LeaderPreference { target, last_known } = preference;
+    if before.unsealed_wal_epoch().is_some_and(|wal_epoch| brokers.is_owner_unfenced(wal_epoch)) {
         return;
     }
     let in_sync = |broker: &BrokerId| after.in_isr(*broker) && brokers.candidate(*broker).is_some();
-    let stays = wanted.or(before.leader).filter(in_sync);
+    let stays = target.or(before.leader).filter(in_sync);
     if let Some(leader) = stays.or_else(|| after.replicas.iter().copied().find(in_sync)) {
         after.leader = Some(leader);
         return;
     }
     let live = |broker: &BrokerId| brokers.candidate(*broker);
     if before.wal_ack == WalAck::Object {
-        let full = after.replicas.iter().filter(|broker| !after.emptied.contains(broker)).find_map(live);
-        let member = full.or_else(|| after.replicas.iter().find_map(live));
+        let intact = after.replicas.iter().filter(|broker| !after.wiped_replicas.contains(broker)).find_map(live);
+        let member = intact.or_else(|| after.replicas.iter().find_map(live));
         after.leader = member.map(|member| member.broker);
         if let Some(member) = member {
             after.isr = vec![member];
@@ -269,22 +292,22 @@ fn unclean_leader(
     after: &PartitionImage,
     last_known: Option<BrokerId>,
     brokers: &Brokers<'_>,
-    rules: Rules,
+    rules: ElectionConfig,
 ) -> Option<IsrMember> {
     let live = |broker: &BrokerId| brokers.candidate(*broker);
-    let holds = |broker: &&BrokerId| !after.emptied.contains(broker);
-    let full = || after.replicas.iter().filter(holds).find_map(live);
+    let is_intact = |broker: &&BrokerId| !after.wiped_replicas.contains(broker);
+    let intact = || after.replicas.iter().filter(is_intact).find_map(live);
     let any = || after.replicas.iter().find_map(live);
-    let nobody_eligible = after.isr.is_empty() && after.elr.is_empty();
-    let chosen = match last_known.filter(|_| nobody_eligible) {
+    let has_no_eligible_replica = after.isr.is_empty() && after.elr.is_empty();
+    let chosen = match last_known.filter(|_| has_no_eligible_replica) {
         None => None,
-        Some(known) if holds(&&known) => live(&known),
-        Some(known) => full().or_else(|| {
-            let is_expected = after.replicas.iter().filter(holds).any(|broker| brokers.look_up(*broker).is_some());
+        Some(known) if is_intact(&&known) => live(&known),
+        Some(known) => intact().or_else(|| {
+            let is_expected = after.replicas.iter().filter(is_intact).any(|broker| brokers.get(*broker).is_some());
             if is_expected { None } else { live(&known).or_else(any) }
         }),
     };
-    chosen.or_else(|| full().or_else(any).filter(|_| rules.unclean == Unclean::Allowed))
+    chosen.or_else(|| intact().or_else(any).filter(|_| rules.unclean == UncleanElection::Enabled))
 }
 
 /// Returns whether the leader of `after` was elected although it may be missing acknowledged records.
@@ -297,13 +320,17 @@ pub(crate) fn is_unclean(before: &PartitionImage, after: &PartitionImage) -> boo
 }
 
 /// Returns the last eligible replica or the last leader, to be recorded if `after` has no leader.
-fn last_known_leader(before: &PartitionImage, after: &PartitionImage, gone: Option<BrokerId>) -> Option<BrokerId> {
+fn last_known_leader(
+    before: &PartitionImage,
+    after: &PartitionImage,
+    unclean_broker: Option<BrokerId>,
+) -> Option<BrokerId> {
     let last_eligible =
-        gone.filter(|&broker| before.is_eligible(broker) && after.isr.is_empty() && after.elr.is_empty());
+        unclean_broker.filter(|&broker| before.is_eligible(broker) && after.isr.is_empty() && after.elr.is_empty());
     last_eligible.or(before.leader).or(before.last_known_leader)
 }
 
-fn check(partition: &PartitionImage) {
+fn check_invariants(partition: &PartitionImage) {
     assert!(partition.leader.is_none_or(|leader| partition.in_isr(leader)), "the leader must be in the ISR");
     assert!(!partition.elr.iter().any(|broker| partition.in_isr(*broker)), "the ISR and the ELR must be disjoint");
     let replicas = &partition.replicas;

@@ -21,7 +21,7 @@ pub const CLUSTER_PARTITIONS_MAX: usize = 200_000;
 /// Each leader that wrote records which are neither deleted nor tiered needs one. At the limit, new WAL epochs are
 /// rejected and the partition accepts no writes until retention or tiering frees one, so that records that exist only
 /// in the WAL stay reachable.
-pub const RUNS_MAX: usize = 1_000;
+pub const WAL_EPOCHS_MAX: usize = 1_000;
 /// The maximum replication factor.
 pub const REPLICAS_MAX: usize = 32;
 /// The maximum number of configuration overrides per resource.
@@ -59,25 +59,25 @@ pub const LOG_JOBS_PER_WRITE_MAX: usize = 256;
 pub const LOG_JOBS_WAITING_MAX: usize = 1_024;
 
 /// The maximum number of concurrent fencing proposals.
-pub const FENCES_AT_ONCE: usize = 64;
+pub const CONCURRENT_FENCES_MAX: usize = 64;
 
 /// The size at which an `AppendEntries` message stops accepting entries.
 pub const PEER_ENTRIES_BYTES_SOFT_MAX: usize = 1 << 20;
 /// The maximum number of snapshot bytes in one message.
-pub const SNAPSHOT_PART_BYTES: usize = 1 << 20;
+pub const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 /// The maximum size of a message between controllers, which allows one entry beyond the soft limit plus framing.
 pub const PEER_MESSAGE_BYTES_MAX: usize = PEER_ENTRIES_BYTES_SOFT_MAX + LOG_RECORD_BYTES_MAX + (1 << 20);
 /// The timeout for a request to another controller, after which the connection is considered broken.
-pub const PEER_ANSWER_MAX: Duration = Duration::from_secs(2);
+pub const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum interval between warnings about the same peer.
-pub const PEER_TROUBLE_PAUSE: Duration = Duration::from_secs(60);
+pub const PEER_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a stopping controller waits for its Raft leadership transfer to complete.
-pub const LEADERSHIP_TRANSFER_MAX: Duration = Duration::from_secs(1);
+pub const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the active controller checks for voters with a replaced directory.
-pub const ADMISSION_LOOK: Duration = Duration::from_secs(1);
+pub const ADMISSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long each attempt to admit a replaced directory waits for the other voters to acknowledge an entry.
-pub const ADMISSION_MAX: Duration = Duration::from_secs(2);
+pub const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
 
-const _: () = assert!(SNAPSHOT_PART_BYTES < PEER_MESSAGE_BYTES_MAX);
+const _: () = assert!(SNAPSHOT_CHUNK_BYTES < PEER_MESSAGE_BYTES_MAX);
 const _: () = assert!(TOPIC_PARTITIONS_MAX <= CLUSTER_PARTITIONS_MAX);
-const _: () = assert!(FENCES_AT_ONCE < LOG_JOBS_PER_WRITE_MAX);
+const _: () = assert!(CONCURRENT_FENCES_MAX < LOG_JOBS_PER_WRITE_MAX);

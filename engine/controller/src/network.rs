@@ -20,51 +20,51 @@ use sakia_protocol::ids::BrokerId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::parts::SnapshotPart;
 use crate::peers::PeerMessage;
 use crate::raft_types::{Quorum, Vote, node_id};
+use crate::snapshot_transfer::SnapshotChunk;
 use crate::voters::Voters;
 
 /// Creates Raft clients for the other voters. Their addresses come from the configuration, not from the log.
 pub(crate) struct Network(pub(crate) Rc<Voters>);
 
 /// A Raft client for one voter.
-pub(crate) struct Line {
+pub(crate) struct RaftClient {
     voters: Rc<Voters>,
     to: BrokerId,
     /// The message type for `append_entries` calls, which separates heartbeats from replication.
-    entries: PeerMessage,
+    append_message: PeerMessage,
 }
 
 impl Network {
-    fn line(&self, target: u64, entries: PeerMessage) -> Line {
-        Line { voters: self.0.clone(), to: node_id(target), entries }
+    fn client(&self, target: u64, append_message: PeerMessage) -> RaftClient {
+        RaftClient { voters: self.0.clone(), to: node_id(target), append_message }
     }
 }
 
 impl RaftNetworkFactory<Quorum> for Network {
-    type Network = Line;
+    type Network = RaftClient;
 
-    async fn new_client(&mut self, target: u64, _node: &BasicNode) -> Line {
-        self.line(target, PeerMessage::AppendEntries)
+    async fn new_client(&mut self, target: u64, _node: &BasicNode) -> RaftClient {
+        self.client(target, PeerMessage::AppendEntries)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, _node: &BasicNode) -> Line {
-        self.line(target, PeerMessage::Heartbeat)
+    async fn new_heartbeat_client(&mut self, target: u64, _node: &BasicNode) -> RaftClient {
+        self.client(target, PeerMessage::Heartbeat)
     }
 }
 
-impl Line {
-    async fn ask<Q: Serialize, A: DeserializeOwned>(
+impl RaftClient {
+    async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         message: PeerMessage,
         request: &Q,
     ) -> Result<A, Unreachable<Quorum>> {
-        self.voters.ask(self.to, message, request).await.map_err(Unreachable::from_string)
+        self.voters.call(self.to, message, request).await.map_err(Unreachable::from_string)
     }
 }
 
-impl RaftNetworkV2<Quorum> for Line {
+impl RaftNetworkV2<Quorum> for RaftClient {
     type SnapshotData = Bytes;
 
     async fn append_entries(
@@ -72,7 +72,7 @@ impl RaftNetworkV2<Quorum> for Line {
         request: AppendEntriesRequest<Quorum>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<Quorum>, RPCError<Quorum>> {
-        Ok(self.ask(self.entries, &request).await?)
+        Ok(self.call(self.append_message, &request).await?)
     }
 
     async fn vote(
@@ -80,7 +80,7 @@ impl RaftNetworkV2<Quorum> for Line {
         request: VoteRequest<Quorum>,
         _option: RPCOption,
     ) -> Result<VoteResponse<Quorum>, RPCError<Quorum>> {
-        Ok(self.ask(PeerMessage::Vote, &request).await?)
+        Ok(self.call(PeerMessage::Vote, &request).await?)
     }
 
     // openraft's default implementation grants every pre-vote without contacting the voter.
@@ -89,7 +89,7 @@ impl RaftNetworkV2<Quorum> for Line {
         request: VoteRequest<Quorum>,
         _option: RPCOption,
     ) -> Result<VoteResponse<Quorum>, RPCError<Quorum>> {
-        Ok(self.ask(PeerMessage::PreVote, &request).await?)
+        Ok(self.call(PeerMessage::PreVote, &request).await?)
     }
 
     async fn full_snapshot(
@@ -102,9 +102,10 @@ impl RaftNetworkV2<Quorum> for Line {
         let sending = async {
             let mut position = 0;
             loop {
-                let part = SnapshotPart::cut(vote, &snapshot.meta, &snapshot.snapshot, position);
-                let installed: Option<SnapshotResponse<Quorum>> = self.ask(PeerMessage::InstallSnapshot, &part).await?;
-                match (installed, part.next()) {
+                let chunk = SnapshotChunk::at(vote, &snapshot.meta, &snapshot.snapshot, position);
+                let installed: Option<SnapshotResponse<Quorum>> =
+                    self.call(PeerMessage::InstallSnapshot, &chunk).await?;
+                match (installed, chunk.next()) {
                     (Some(response), _) => return Ok(response),
                     (None, Some(next)) => position = next,
                     (None, None) => {
@@ -127,6 +128,6 @@ impl RaftNetworkV2<Quorum> for Line {
         request: TransferLeaderRequest<Quorum>,
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<Quorum>, RPCError<Quorum>> {
-        Ok(self.ask(PeerMessage::TransferLeader, &request).await?)
+        Ok(self.call(PeerMessage::TransferLeader, &request).await?)
     }
 }

@@ -18,7 +18,7 @@ use crate::store::OpenLogError;
 ///
 /// Boxing keeps openraft's generic code in this crate. An `async fn` would be compiled again in every crate that awaits
 /// it.
-pub type UnderWay<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
+pub type RaftFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
 /// The configuration of a controller node.
 #[derive(Clone, Debug)]
@@ -98,14 +98,14 @@ pub enum OpenError {
     },
     /// The configured voters differ from those in the log.
     #[error(
-        "controller.quorum.voters lists nodes {settings:?}, but the metadata log in {dir} was created with \
+        "controller.quorum.voters lists nodes {configured:?}, but the metadata log in {dir} was created with \
              voters {log:?}; changing the voters is not supported"
     )]
     Voters {
         /// The metadata directory.
         dir: PathBuf,
         /// The voters in the configuration.
-        settings: Vec<u64>,
+        configured: Vec<u64>,
         /// The voters in the log.
         log: Vec<u64>,
     },
@@ -136,16 +136,16 @@ pub struct Committed {
     /// The events that the command produced.
     pub events: Vec<Event>,
     /// The rejected items of a batch command, each with its index in the batch.
-    pub refused: Vec<(usize, CommandError)>,
+    pub rejected: Vec<(usize, CommandError)>,
 }
 
 /// Statistics for the committed commands that this node proposed.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Commits {
+pub struct CommitStats {
     /// The number of commands.
     pub count: u64,
     /// The total time from proposing the commands to applying them on this node.
-    pub took: Duration,
+    pub total_latency: Duration,
 }
 
 /// The reason why a proposal failed.
@@ -163,7 +163,7 @@ pub enum ProposeError {
     Unknown,
     /// The command was committed but rejected by validation.
     #[error(transparent)]
-    Refused(#[from] CommandError),
+    Rejected(#[from] CommandError),
     /// The metadata log has failed, and the process must exit.
     #[error("the controller has stopped")]
     Stopped,
@@ -176,7 +176,7 @@ impl ProposeError {
         match self {
             Self::NotActive { .. } | Self::Stopped => 41,
             Self::Unknown => 7,
-            Self::Refused(error) => error.code(),
+            Self::Rejected(error) => error.code(),
         }
     }
 }

@@ -35,21 +35,21 @@ pub struct PeerError {
 }
 
 /// The future response to a peer request.
-pub type PeerAnswer = Pin<Box<dyn Future<Output = Result<Bytes, PeerError>>>>;
+pub type PeerResponseFuture = Pin<Box<dyn Future<Output = Result<Bytes, PeerError>>>>;
 
 /// Connections to the other voters.
 pub trait Peers {
     /// Sends a message to a voter and waits up to `limit` for the response.
     ///
     /// Messages of different types must not block each other.
-    fn ask(&self, voter: BrokerId, message: PeerMessage, body: Bytes, limit: Duration) -> PeerAnswer;
+    fn send(&self, voter: BrokerId, message: PeerMessage, body: Bytes, limit: Duration) -> PeerResponseFuture;
 }
 
 /// The transport for a single-voter quorum, which fails every request.
 pub struct NoPeers;
 
 impl Peers for NoPeers {
-    fn ask(&self, voter: BrokerId, _: PeerMessage, _: Bytes, _: Duration) -> PeerAnswer {
+    fn send(&self, voter: BrokerId, _: PeerMessage, _: Bytes, _: Duration) -> PeerResponseFuture {
         Box::pin(async move { Err(PeerError { reason: format!("no connection to controller {voter} is configured") }) })
     }
 }

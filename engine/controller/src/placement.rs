@@ -20,23 +20,23 @@ use crate::error::CommandError;
 ///
 /// # Errors
 /// [`CommandError::InvalidReplicationFactor`] if there are fewer brokers than replicas, or no broker is active.
-pub fn place(image: &Image, wanted: Wanted, seed: u64) -> Result<Vec<Vec<BrokerId>>, CommandError> {
+pub fn place(image: &Image, request: PlacementRequest, seed: u64) -> Result<Vec<Vec<BrokerId>>, CommandError> {
     let active = alternate_racks(image, seed, BrokerImage::is_active);
     let others = alternate_racks(image, seed, |broker| !broker.is_active());
     let live = active.len();
-    if wanted.replication == 0 || live == 0 || wanted.replication > live + others.len() {
+    if request.replication == 0 || live == 0 || request.replication > live + others.len() {
         let known = if live == 0 { 0 } else { live + others.len() };
         return Err(CommandError::InvalidReplicationFactor { known });
     }
     let start = remainder(seed, live);
-    let turns = wanted.first..wanted.first.saturating_add(wanted.count);
+    let indexes = request.first..request.first.saturating_add(request.count);
     let place_one = |number: usize| {
-        let mut chosen = replicas(&active, start, number, wanted.replication.min(live));
-        let missing = others.iter().cycle().skip(number % others.len().max(1)).take(wanted.replication - chosen.len());
+        let mut chosen = replicas(&active, start, number, request.replication.min(live));
+        let missing = others.iter().cycle().skip(number % others.len().max(1)).take(request.replication - chosen.len());
         chosen.extend(missing.map(|(id, _)| *id));
         chosen
     };
-    Ok(turns.map(place_one).collect())
+    Ok(indexes.map(place_one).collect())
 }
 
 /// Derives a placement seed from the topic's random ID.
@@ -48,7 +48,7 @@ pub fn seed(topic_id: &TopicId) -> u64 {
 
 /// The partitions that need replicas.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted {
+pub struct PlacementRequest {
     /// The index of the first new partition.
     pub first: usize,
     /// The number of new partitions.
@@ -58,34 +58,35 @@ pub struct Wanted {
 }
 
 /// A broker and its rack.
-type Place = (BrokerId, String);
+type BrokerRack = (BrokerId, String);
 
 /// Returns the matching brokers interleaved by rack. The seed determines the first broker of each rack.
-fn alternate_racks(image: &Image, seed: u64, is_wanted: impl Fn(&BrokerImage) -> bool) -> Vec<Place> {
+fn alternate_racks(image: &Image, seed: u64, predicate: impl Fn(&BrokerImage) -> bool) -> Vec<BrokerRack> {
     let mut racks: BTreeMap<String, Vec<BrokerId>> = BTreeMap::new();
-    let may_hold = |broker: &BrokerImage| !broker.is_read_replica() && is_wanted(broker);
-    for (&id, broker) in image.brokers.iter().filter(|(_, broker)| may_hold(broker)) {
+    let is_candidate = |broker: &BrokerImage| !broker.is_read_replica() && predicate(broker);
+    for (&id, broker) in image.brokers.iter().filter(|(_, broker)| is_candidate(broker)) {
         racks.entry(broker.rack.clone().unwrap_or_default()).or_default().push(id);
     }
     for brokers in racks.values_mut() {
-        let turn = remainder(seed.rotate_left(32), brokers.len());
-        brokers.rotate_left(turn);
+        let round = remainder(seed.rotate_left(32), brokers.len());
+        brokers.rotate_left(round);
     }
     let longest = racks.values().map(Vec::len).max().unwrap_or(0);
-    let of_turn = |turn: usize| racks.iter().filter_map(move |(rack, ids)| Some((*ids.get(turn)?, rack.clone())));
-    (0..longest).flat_map(of_turn).collect()
+    let brokers_of_round =
+        |round: usize| racks.iter().filter_map(move |(rack, ids)| Some((*ids.get(round)?, rack.clone())));
+    (0..longest).flat_map(brokers_of_round).collect()
 }
 
 /// Chooses the replicas of partition `number`.
 ///
 /// The leader is at position `start + number`. Followers are searched from a position that shifts after each full
 /// rotation, and the least used racks come first.
-fn replicas(order: &[Place], start: usize, number: usize, replication: usize) -> Vec<BrokerId> {
+fn replicas(order: &[BrokerRack], start: usize, number: usize, replication: usize) -> Vec<BrokerId> {
     let live = order.len();
     let leader = (start + number) % live;
     let shift = number / live;
     let followers = (0..live - 1).map(|step| (leader + 1 + (shift + step) % (live - 1)) % live);
-    let mut candidates: Vec<&Place> = followers.filter_map(|place| order.get(place)).collect();
+    let mut candidates: Vec<&BrokerRack> = followers.filter_map(|position| order.get(position)).collect();
     let mut chosen = vec![order.get(leader).expect("the index is reduced modulo the broker count")];
     while chosen.len() < replication {
         let used = |rack: &String| chosen.iter().filter(|(_, other)| other == rack).count();
@@ -106,7 +107,7 @@ mod tests {
 
     use super::*;
     use sakia_metadata::event::BrokerRegistered;
-    use sakia_metadata::image::{FeatureRange, Standing};
+    use sakia_metadata::image::{BrokerState, FeatureRange};
     use sakia_metadata::read_replica::READ_REPLICA_FEATURE;
 
     fn image(racks: &[Option<&str>]) -> Image {
@@ -116,11 +117,11 @@ mod tests {
                 epoch: BrokerEpoch::new(1),
                 incarnation: Uuid::ZERO,
                 boot_id: Uuid::ZERO,
-                log_folders: Vec::new(),
+                log_dirs: Vec::new(),
                 rack: rack.map(str::to_owned),
                 listeners: Vec::new(),
                 features: BTreeMap::new(),
-                standing: if *rack == Some("fenced") { Standing::Fenced } else { Standing::Active },
+                state: if *rack == Some("fenced") { BrokerState::Fenced } else { BrokerState::Active },
             };
             let event = BrokerRegistered { broker: BrokerId::new(number), registration };
             image.apply(MetadataIndex::new(1), &event.into());
@@ -128,8 +129,8 @@ mod tests {
         image
     }
 
-    fn wanted(count: usize, replication: usize) -> Wanted {
-        Wanted { first: 0, count, replication }
+    fn request(count: usize, replication: usize) -> PlacementRequest {
+        PlacementRequest { first: 0, count, replication }
     }
 
     /// Returns the minimum and maximum number of occurrences of any broker.
@@ -145,7 +146,7 @@ mod tests {
     fn leaders_and_followers_are_spread_evenly() {
         let image = image(&[None; 5]);
         for seed in 0..50 {
-            let placed = place(&image, wanted(20, 3), seed).unwrap();
+            let placed = place(&image, request(20, 3), seed).unwrap();
             assert_eq!(spread(placed.iter().map(|replicas| replicas[0])), (4, 4));
             let (least, most) = spread(placed.iter().flatten().copied());
             assert!(least >= 10 && most <= 14, "{least} to {most} of 12");
@@ -157,7 +158,7 @@ mod tests {
         let image = image(&[Some("a"), Some("a"), Some("b"), Some("b"), Some("c")]);
         let rack = |broker: &BrokerId| image.brokers[broker].rack.clone();
         for seed in 0..50 {
-            for replicas in place(&image, wanted(10, 3), seed).unwrap() {
+            for replicas in place(&image, request(10, 3), seed).unwrap() {
                 let racks: std::collections::BTreeSet<_> = replicas.iter().map(rack).collect();
                 assert_eq!(racks.len(), 3, "{replicas:?}");
             }
@@ -167,7 +168,7 @@ mod tests {
     #[test]
     fn no_broker_holds_two_replicas_of_a_partition() {
         let image = image(&[Some("a"), Some("a"), Some("b"), None]);
-        for replicas in place(&image, wanted(30, 4), 7).unwrap() {
+        for replicas in place(&image, request(30, 4), 7).unwrap() {
             assert_eq!(spread(replicas.into_iter()), (1, 1));
         }
     }
@@ -176,14 +177,14 @@ mod tests {
     fn fenced_brokers_come_last_and_lead_nothing() {
         let image = image(&[Some("a"), Some("fenced"), Some("b"), Some("fenced")]);
         let is_fenced = |broker: &BrokerId| [2, 4].contains(&broker.get());
-        let placed = place(&image, wanted(9, 2), 3).unwrap();
+        let placed = place(&image, request(9, 2), 3).unwrap();
         assert!(!placed.iter().flatten().any(is_fenced), "two active brokers are enough");
-        let placed = place(&image, wanted(9, 3), 3).unwrap();
+        let placed = place(&image, request(9, 3), 3).unwrap();
         assert!(placed.iter().all(|replicas| is_fenced(&replicas[2]) && !replicas[..2].iter().any(is_fenced)));
         let (least, most) = spread(placed.iter().map(|replicas| replicas[2]));
         assert!(least == 4 && most == 5, "{least} to {most} of 9");
-        assert_eq!(place(&image, wanted(1, 5), 3), Err(CommandError::InvalidReplicationFactor { known: 4 }));
-        assert!(place(&image, wanted(1, 0), 3).is_err());
+        assert_eq!(place(&image, request(1, 5), 3), Err(CommandError::InvalidReplicationFactor { known: 4 }));
+        assert!(place(&image, request(1, 0), 3).is_err());
     }
 
     #[test]
@@ -191,22 +192,22 @@ mod tests {
         let mut image = image(&[Some("a"), Some("b"), Some("c")]);
         let feature = (READ_REPLICA_FEATURE.to_owned(), FeatureRange { min: 1, max: 1 });
         image.brokers.get_mut(&BrokerId::new(3)).unwrap().features.extend([feature]);
-        let placed = place(&image, wanted(9, 2), 3).unwrap();
+        let placed = place(&image, request(9, 2), 3).unwrap();
         assert!(!placed.iter().flatten().any(|broker| broker.get() == 3));
-        assert_eq!(place(&image, wanted(1, 3), 3), Err(CommandError::InvalidReplicationFactor { known: 2 }));
+        assert_eq!(place(&image, request(1, 3), 3), Err(CommandError::InvalidReplicationFactor { known: 2 }));
     }
 
     #[test]
     fn placement_fails_without_active_broker() {
-        let refused = place(&image(&[Some("fenced"); 2]), wanted(1, 1), 3);
-        assert_eq!(refused, Err(CommandError::InvalidReplicationFactor { known: 0 }));
+        let rejected = place(&image(&[Some("fenced"); 2]), request(1, 1), 3);
+        assert_eq!(rejected, Err(CommandError::InvalidReplicationFactor { known: 0 }));
     }
 
     #[test]
     fn added_partitions_continue_rotation() {
         let image = image(&[None; 4]);
-        let all = place(&image, wanted(9, 2), 11).unwrap();
-        let later = place(&image, Wanted { first: 4, count: 5, replication: 2 }, 11).unwrap();
+        let all = place(&image, request(9, 2), 11).unwrap();
+        let later = place(&image, PlacementRequest { first: 4, count: 5, replication: 2 }, 11).unwrap();
         assert_eq!(all[4..], later);
     }
 }

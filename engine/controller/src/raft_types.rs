@@ -40,8 +40,8 @@ pub(crate) mod byte_string {
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
-        struct Whole;
-        impl Visitor<'_> for Whole {
+        struct BytesVisitor;
+        impl Visitor<'_> for BytesVisitor {
             type Value = Vec<u8>;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a byte string")
@@ -50,7 +50,7 @@ pub(crate) mod byte_string {
                 Ok(bytes)
             }
         }
-        deserializer.deserialize_byte_buf(Whole)
+        deserializer.deserialize_byte_buf(BytesVisitor)
     }
 }
 

@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use openraft::async_runtime as rt;
-use sakia_io::{Class, Moment, Task};
+use sakia_io::{Instant, Task, TaskPriority};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::watch;
@@ -27,12 +27,12 @@ pub struct ShardInstant(Duration);
 const CLOCK_START: Duration = Duration::from_secs(1 << 32);
 
 impl ShardInstant {
-    pub(crate) fn now_here() -> Self {
+    pub(crate) fn current() -> Self {
         <Self as rt::Instant>::now()
     }
 
-    fn moment(self) -> Moment {
-        Moment::from_duration(self.0.saturating_sub(CLOCK_START))
+    fn to_instant(self) -> Instant {
+        Instant::from_duration(self.0.saturating_sub(CLOCK_START))
     }
 }
 
@@ -76,27 +76,27 @@ impl Sub for ShardInstant {
 }
 
 /// A task handle that detaches the task when it is dropped, as openraft expects.
-pub struct Joined<T>(Option<Task<T>>);
+pub struct JoinHandle<T>(Option<Task<T>>);
 
 /// A join error. It is never produced, because a task panic aborts the process.
 #[derive(Debug)]
-pub struct NeverJoined;
+pub struct JoinError;
 
-impl fmt::Display for NeverJoined {
+impl fmt::Display for JoinError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("failed to join task")
     }
 }
 
-impl<T> Future for Joined<T> {
-    type Output = Result<T, NeverJoined>;
+impl<T> Future for JoinHandle<T> {
+    type Output = Result<T, JoinError>;
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let task = self.0.as_mut().expect("the task is only taken on drop");
         Pin::new(task).poll(cx).map(Ok)
     }
 }
 
-impl<T> Drop for Joined<T> {
+impl<T> Drop for JoinHandle<T> {
     fn drop(&mut self) {
         if let Some(task) = self.0.take() {
             task.detach();
@@ -139,20 +139,20 @@ impl rand::TryRng for ShardRandom {
 }
 
 impl rt::AsyncRuntime for ShardRuntime {
-    type JoinError = NeverJoined;
-    type JoinHandle<T: 'static> = Joined<T>;
+    type JoinError = JoinError;
+    type JoinHandle<T: 'static> = JoinHandle<T>;
     type Sleep = sakia_io::Sleep;
     type Instant = ShardInstant;
     type TimeoutError = sakia_io::Elapsed;
     type Timeout<R, T: Future<Output = R>> = Deadline<T>;
     type ThreadLocalRng = ShardRandom;
 
-    fn spawn<T>(future: T) -> Joined<T::Output>
+    fn spawn<T>(future: T) -> JoinHandle<T::Output>
     where
         T: Future + 'static,
         T::Output: 'static,
     {
-        Joined(Some(sakia_io::spawn(Class::Foreground, future)))
+        JoinHandle(Some(sakia_io::spawn(TaskPriority::Foreground, future)))
     }
 
     fn sleep(duration: Duration) -> sakia_io::Sleep {
@@ -160,7 +160,7 @@ impl rt::AsyncRuntime for ShardRuntime {
     }
 
     fn sleep_until(deadline: ShardInstant) -> sakia_io::Sleep {
-        sakia_io::sleep_until(deadline.moment())
+        sakia_io::sleep_until(deadline.to_instant())
     }
 
     fn timeout<R, F: Future<Output = R>>(duration: Duration, future: F) -> Deadline<F> {
@@ -168,10 +168,10 @@ impl rt::AsyncRuntime for ShardRuntime {
     }
 
     fn timeout_at<R, F: Future<Output = R>>(deadline: ShardInstant, future: F) -> Deadline<F> {
-        Deadline { future: Box::pin(future), sleep: Box::pin(sakia_io::sleep_until(deadline.moment())) }
+        Deadline { future: Box::pin(future), sleep: Box::pin(sakia_io::sleep_until(deadline.to_instant())) }
     }
 
-    fn is_panic(_: &NeverJoined) -> bool {
+    fn is_panic(_: &JoinError) -> bool {
         false
     }
 

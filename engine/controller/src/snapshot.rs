@@ -22,10 +22,10 @@ const FORMAT: u16 = 1;
 const PREFIX: &str = "snapshot-";
 
 /// A snapshot's last log ID and the voters at that point.
-pub(crate) type Meta = openraft::type_config::alias::SnapshotMetaOf<crate::raft_types::Quorum>;
+pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<crate::raft_types::Quorum>;
 
 /// Encodes a snapshot file.
-pub(crate) fn encode(meta: &Meta, image: &Image) -> Vec<u8> {
+pub(crate) fn encode(meta: &SnapshotMeta, image: &Image) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     FORMAT.put(&mut out);
     let mut meta_bytes = Vec::new();
@@ -39,7 +39,7 @@ pub(crate) fn encode(meta: &Meta, image: &Image) -> Vec<u8> {
 }
 
 /// Decodes the output of [`encode`].
-pub(crate) fn decode(bytes: &[u8]) -> Result<(Meta, Image), WireError> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<(SnapshotMeta, Image), WireError> {
     let (head, crc) = bytes.split_last_chunk::<4>().ok_or(malformed("snapshot"))?;
     let (found, expected) = (crc32c::crc32c(head), u32::from_be_bytes(*crc));
     if found != expected {
@@ -55,8 +55,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(Meta, Image), WireError> {
 }
 
 /// Returns the file names of the snapshots in `dir`, oldest first.
-async fn names(folder: &Path) -> io::Result<Vec<String>> {
-    let listed = fs::list_dir(folder).await?;
+async fn list_snapshots(dir: &Path) -> io::Result<Vec<String>> {
+    let listed = fs::list_dir(dir).await?;
     Ok(listed.into_iter().map(|entry| entry.name).filter(|name| is_snapshot(name)).collect())
 }
 
@@ -67,22 +67,22 @@ fn is_snapshot(name: &str) -> bool {
 /// Removes temporary snapshot files left by a crash, which later snapshots would not overwrite.
 ///
 /// This must be called before any snapshot is written.
-pub(crate) async fn remove_unfinished(folder: &Path) -> io::Result<()> {
-    let is_unfinished = |name: &String| name.strip_suffix(fs::NEW_ENDING).is_some_and(is_snapshot);
-    for name in fs::list_dir(folder).await?.into_iter().map(|entry| entry.name).filter(is_unfinished) {
-        fs::remove_file(&folder.join(name)).await?;
+pub(crate) async fn remove_unfinished(dir: &Path) -> io::Result<()> {
+    let is_unfinished = |name: &String| name.strip_suffix(fs::TEMP_FILE_SUFFIX).is_some_and(is_snapshot);
+    for name in fs::list_dir(dir).await?.into_iter().map(|entry| entry.name).filter(is_unfinished) {
+        fs::remove_file(&dir.join(name)).await?;
     }
     Ok(())
 }
 
 /// Writes a snapshot that covers the log up to `last`, then removes all but the newest `SNAPSHOTS_KEPT`.
-pub(crate) async fn save(folder: &Path, last: Option<LogId>, bytes: Vec<u8>) -> io::Result<()> {
+pub(crate) async fn save(dir: &Path, last: Option<LogId>, bytes: Vec<u8>) -> io::Result<()> {
     let index = last.map_or(0, |id| id.index);
-    fs::replace_file(&folder.join(format!("{PREFIX}{index:020}")), bytes).await?;
-    let names = names(folder).await?;
-    let surplus = names.len().saturating_sub(SNAPSHOTS_KEPT);
-    for name in names.iter().take(surplus) {
-        match fs::remove_file(&folder.join(name)).await {
+    fs::replace_file(&dir.join(format!("{PREFIX}{index:020}")), bytes).await?;
+    let file_names = list_snapshots(dir).await?;
+    let surplus = file_names.len().saturating_sub(SNAPSHOTS_KEPT);
+    for name in file_names.iter().take(surplus) {
+        match fs::remove_file(&dir.join(name)).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {} // A concurrent save of a snapshot from the leader may have removed the file.
         }
@@ -91,19 +91,19 @@ pub(crate) async fn save(folder: &Path, last: Option<LogId>, bytes: Vec<u8>) -> 
 }
 
 /// A snapshot that was loaded from disk.
-pub(crate) struct Loaded {
-    pub(crate) meta: Meta,
+pub(crate) struct LoadedSnapshot {
+    pub(crate) meta: SnapshotMeta,
     pub(crate) image: Image,
     pub(crate) bytes: Vec<u8>,
 }
 
 /// Loads the newest valid snapshot. Corrupt snapshots are logged and skipped.
-pub(crate) async fn load(folder: &Path) -> io::Result<Option<Loaded>> {
-    for name in names(folder).await?.into_iter().rev() {
-        let path: PathBuf = folder.join(name);
+pub(crate) async fn load(dir: &Path) -> io::Result<Option<LoadedSnapshot>> {
+    for name in list_snapshots(dir).await?.into_iter().rev() {
+        let path: PathBuf = dir.join(name);
         let bytes = fs::read_file(&path).await?;
         match decode(&bytes) {
-            Ok((meta, image)) => return Ok(Some(Loaded { meta, image, bytes })),
+            Ok((meta, image)) => return Ok(Some(LoadedSnapshot { meta, image, bytes })),
             Err(error) => {
                 tracing::error!(%error, path = %path.display(), "failed to decode metadata snapshot; trying the previous one")
             }
@@ -117,7 +117,7 @@ mod tests {
     use std::time::Duration;
 
     use sakia_io::sim::World;
-    use sakia_io::{Class, spawn};
+    use sakia_io::{TaskPriority, spawn};
 
     use super::*;
     use crate::raft_types::Term;
@@ -129,15 +129,15 @@ mod tests {
             let world = World::new(seed);
             let machine = world.machine("one");
             let saving = async {
-                let folder = Path::new("/controller");
-                fs::create_dir_all(folder).await.unwrap();
+                let dir = Path::new("/controller");
+                fs::create_dir_all(dir).await.unwrap();
                 let reaching = |index| Some(LogId { leader_id: Term::new(1), index });
-                let begin = |index| spawn(Class::Foreground, save(folder, reaching(index), vec![7; 100]));
+                let begin = |index| spawn(TaskPriority::Foreground, save(dir, reaching(index), vec![7; 100]));
                 let saves: Vec<_> = (1..=8).map(begin).collect();
                 for save in saves {
                     save.await.expect("every save succeeds");
                 }
-                names(folder).await.unwrap().len()
+                list_snapshots(dir).await.unwrap().len()
             };
             assert_eq!(
                 world.block_on(&machine, Duration::from_secs(1), saving).unwrap(),
@@ -152,13 +152,13 @@ mod tests {
         let world = World::new(1);
         let machine = world.machine("one");
         let opening = async {
-            let folder = Path::new("/controller");
-            fs::create_dir_all(folder).await.unwrap();
+            let dir = Path::new("/controller");
+            fs::create_dir_all(dir).await.unwrap();
             for name in ["snapshot-00000000000000000007.new", "snapshot-of-june.new", "known-voters"] {
-                fs::replace_file(&folder.join(name), vec![7; 100]).await.unwrap();
+                fs::replace_file(&dir.join(name), vec![7; 100]).await.unwrap();
             }
-            StateMachine::open(folder).await.unwrap();
-            fs::list_dir(folder).await.unwrap().into_iter().map(|entry| entry.name).collect::<Vec<_>>()
+            StateMachine::open(dir).await.unwrap();
+            fs::list_dir(dir).await.unwrap().into_iter().map(|entry| entry.name).collect::<Vec<_>>()
         };
         let left = world.block_on(&machine, Duration::from_secs(1), opening).unwrap();
         assert_eq!(left, ["known-voters", "snapshot-of-june.new"]);

@@ -28,63 +28,63 @@ use crate::election::is_unclean;
 use crate::error::CommandError;
 use crate::raft_types::{Entry, LogId, Membership, Outcome, ProposalBytes, Quorum, Term};
 use crate::recent::RecentEvents;
-use crate::snapshot::Meta;
+use crate::snapshot::SnapshotMeta;
 use crate::{snapshot, watch};
 
 /// The state after the last applied entry.
-struct Machine {
+struct AppliedState {
     image: Arc<Image>,
     applied: Option<LogId>,
     membership: Membership,
     recent: RecentEvents,
     /// Election statistics. They are `None` until this node first becomes active, so log replay is not counted.
-    elections: Option<Elections>,
+    elections: Option<ElectionStats>,
 }
 
 /// Statistics for partition leader elections.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Elections {
+pub struct ElectionStats {
     /// The total number of elections.
     pub count: u64,
     /// The number of elections whose leader may be missing acknowledged records.
     pub unclean: u64,
     /// The total time from proposing the elections to applying them.
-    pub took: Duration,
+    pub total_latency: Duration,
 }
 
-impl Elections {
+impl ElectionStats {
     /// Counts the elections in `events`. `image` must be the state before the events.
-    fn add(&mut self, image: &Image, events: &[Event], took: Duration) {
-        let count = events.iter().filter(|event| elects(image, event)).count();
-        let unclean = events.iter().filter(|event| tell_if_unclean(image, event)).count();
+    fn add(&mut self, image: &Image, events: &[Event], total_latency: Duration) {
+        let count = events.iter().filter(|event| is_election(image, event)).count();
+        let unclean = events.iter().filter(|event| log_if_unclean(image, event)).count();
         let number = |count: usize| u32::try_from(count).expect("bounded by the partitions of the cluster");
         self.count += u64::from(number(count));
         self.unclean += u64::from(number(unclean));
-        self.took += took * number(count);
+        self.total_latency += total_latency * number(count);
     }
 }
 
 /// A handle to the state, which Raft updates and the controller reads. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct StateMachine {
-    machine: Rc<RefCell<Machine>>,
+    machine: Rc<RefCell<AppliedState>>,
     applied_index: Rc<watch::Sender<MetadataIndex>>,
-    folder: Rc<Path>,
+    dir: Rc<Path>,
 }
 
 impl StateMachine {
     /// Loads the newest snapshot in `dir`, or starts with an empty image.
-    pub(crate) async fn open(folder: &Path) -> io::Result<Self> {
-        snapshot::remove_unfinished(folder).await?;
-        let (image, applied, membership) = match snapshot::load(folder).await? {
+    pub(crate) async fn open(dir: &Path) -> io::Result<Self> {
+        snapshot::remove_unfinished(dir).await?;
+        let (image, applied, membership) = match snapshot::load(dir).await? {
             Some(loaded) => (loaded.image, loaded.meta.last_log_id, loaded.meta.last_membership),
             None => (Image::default(), None, Membership::default()),
         };
         let index = image.index;
         let recent = RecentEvents::new(index);
-        let machine = Machine { image: Arc::new(image), applied, membership, recent, elections: None };
+        let machine = AppliedState { image: Arc::new(image), applied, membership, recent, elections: None };
         let applied_index = Rc::new(watch::Sender::new(index));
-        Ok(Self { machine: Rc::new(RefCell::new(machine)), applied_index, folder: folder.into() })
+        Ok(Self { machine: Rc::new(RefCell::new(machine)), applied_index, dir: dir.into() })
     }
 
     pub(crate) fn image(&self) -> Arc<Image> {
@@ -96,11 +96,11 @@ impl StateMachine {
     }
 
     /// Starts counting elections and logging changes to brokers, leaders and ISRs.
-    pub(crate) fn watch_elections(&self) {
+    pub(crate) fn start_tracking_elections(&self) {
         self.machine.borrow_mut().elections.get_or_insert_default();
     }
 
-    pub(crate) fn elections(&self) -> Elections {
+    pub(crate) fn elections(&self) -> ElectionStats {
         self.machine.borrow().elections.unwrap_or_default()
     }
 
@@ -109,7 +109,7 @@ impl StateMachine {
     }
 
     /// Waits until an entry after `index` is applied.
-    pub(crate) async fn wait_past(&self, index: MetadataIndex) {
+    pub(crate) async fn wait_for_entry_after(&self, index: MetadataIndex) {
         let mut applied = self.applied_index.subscribe();
         // `self` owns the sender, so the wait cannot fail.
         let _ = applied.wait_for(|applied| *applied > index).await;
@@ -135,7 +135,7 @@ impl StateMachine {
     }
 }
 
-impl Machine {
+impl AppliedState {
     fn apply_proposal(
         &mut self,
         index: MetadataIndex,
@@ -146,8 +146,8 @@ impl Machine {
         match &result {
             Ok(decision) => {
                 if let Some(elections) = &mut self.elections {
-                    let took = u64::try_from(wall_clock_ms() - proposal.wall_clock_ms).unwrap_or(0);
-                    elections.add(&self.image, &decision.events, Duration::from_millis(took));
+                    let total_latency = u64::try_from(wall_clock_ms() - proposal.wall_clock_ms).unwrap_or(0);
+                    elections.add(&self.image, &decision.events, Duration::from_millis(total_latency));
                     log_changes(&self.image, index, &decision.events);
                 }
                 let image = Arc::make_mut(&mut self.image);
@@ -163,14 +163,14 @@ impl Machine {
 }
 
 /// Returns whether the event elects a new partition leader.
-fn elects(image: &Image, event: &Event) -> bool {
+fn is_election(image: &Image, event: &Event) -> bool {
     let Event::PartitionChanged(changed) = event else { return false };
     let leader = changed.partition.leader;
     leader.is_some() && image.partition(&changed.key).is_some_and(|before| before.leader != leader)
 }
 
 /// Logs a warning and returns `true` if the event is an unclean election.
-fn tell_if_unclean(image: &Image, event: &Event) -> bool {
+fn log_if_unclean(image: &Image, event: &Event) -> bool {
     let Event::PartitionChanged(changed) = event else { return false };
     let Some(before) = image.partition(&changed.key).filter(|before| is_unclean(before, &changed.partition)) else {
         return false;
@@ -191,7 +191,7 @@ fn metadata_index(index: u64) -> MetadataIndex {
 
 impl RaftStateMachine<Quorum> for StateMachine {
     type SnapshotData = Bytes;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = SnapshotWriter;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, Membership)> {
         let machine = self.machine.borrow();
@@ -212,18 +212,18 @@ impl RaftStateMachine<Quorum> for StateMachine {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
+    async fn get_snapshot_builder(&mut self) -> SnapshotWriter {
         let machine = self.machine.borrow();
-        let meta = Meta { last_log_id: machine.applied, last_membership: machine.membership.clone() };
-        Builder { meta, image: Arc::clone(&machine.image), folder: self.folder.to_path_buf() }
+        let meta = SnapshotMeta { last_log_id: machine.applied, last_membership: machine.membership.clone() };
+        SnapshotWriter { meta, image: Arc::clone(&machine.image), dir: self.dir.to_path_buf() }
     }
 
-    async fn install_snapshot(&mut self, meta: &Meta, data: Bytes) -> io::Result<()> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Bytes) -> io::Result<()> {
         let (found, image) = snapshot::decode(&data).map_err(io::Error::other)?;
         if found.last_log_id != meta.last_log_id {
             return Err(io::Error::other("the snapshot's last log ID does not match its metadata"));
         }
-        snapshot::save(&self.folder, meta.last_log_id, data.to_vec()).await?;
+        snapshot::save(&self.dir, meta.last_log_id, data.to_vec()).await?;
         let index = image.index;
         {
             let mut machine = self.machine.borrow_mut();
@@ -237,25 +237,25 @@ impl RaftStateMachine<Quorum> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<Term, u64, openraft::BasicNode, Bytes>>> {
-        let loaded = snapshot::load(&self.folder).await?;
+        let loaded = snapshot::load(&self.dir).await?;
         Ok(loaded.map(|loaded| Snapshot { meta: loaded.meta, snapshot: loaded.bytes.into() }))
     }
 }
 
 /// Builds a snapshot from an immutable image.
-pub(crate) struct Builder {
-    meta: Meta,
+pub(crate) struct SnapshotWriter {
+    meta: SnapshotMeta,
     image: Arc<Image>,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
-impl RaftSnapshotBuilder<Quorum> for Builder {
+impl RaftSnapshotBuilder<Quorum> for SnapshotWriter {
     type SnapshotData = Bytes;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot<Term, u64, openraft::BasicNode, Bytes>> {
         let (meta, image) = (self.meta.clone(), Arc::clone(&self.image));
         let bytes = sakia_io::blocking(move || snapshot::encode(&meta, &image)).await;
-        snapshot::save(&self.folder, self.meta.last_log_id, bytes.clone()).await?;
+        snapshot::save(&self.dir, self.meta.last_log_id, bytes.clone()).await?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot: bytes.into() })
     }
 }

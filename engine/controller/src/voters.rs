@@ -13,15 +13,15 @@ use std::io;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use sakia_io::{Moment, now};
+use sakia_io::{Instant, now};
 use sakia_protocol::ids::BrokerId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::folders::{FolderBook, FolderId, Folders};
-use crate::limits::{PEER_ANSWER_MAX, PEER_TROUBLE_PAUSE};
+use crate::limits::{PEER_REQUEST_TIMEOUT, PEER_WARNING_INTERVAL};
 use crate::peers::{PeerMessage, Peers};
 use crate::state_machine::StateMachine;
+use crate::voter_directories::{DirectoryId, VoterDirectories, VoterDirectoryStore};
 
 #[derive(Serialize, Deserialize)]
 struct Envelope<B> {
@@ -30,58 +30,67 @@ struct Envelope<B> {
     /// The cluster ID. It is empty until the first controller becomes active.
     cluster: String,
     voters: Vec<i32>,
-    folder: FolderId,
-    known: Folders,
+    #[serde(rename = "folder")]
+    directory: DirectoryId,
+    known: VoterDirectories,
     body: B,
 }
 
 /// The reason why a peer's message is rejected.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Doubt {
+pub(crate) enum PeerRejection {
     #[error("a message for controller {0} reached controller {1}; check the addresses in controller.quorum.voters")]
-    Address(i32, i32),
+    WrongAddress(i32, i32),
     #[error("controllers have different voters in controller.quorum.voters: {0:?} and {1:?}")]
-    Voters(Vec<i32>, Vec<i32>),
+    VoterMismatch(Vec<i32>, Vec<i32>),
     #[error("controllers belong to different clusters: {0} and {1}")]
-    Cluster(String, String),
+    ClusterMismatch(String, String),
     #[error(
         "controller {0} has lost its metadata log directory; it rejoins the quorum when the active controller \
              admits the new directory, which requires all other controllers to be running"
     )]
-    Folder(i32),
+    DirectoryReplaced(i32),
     #[error("failed to write to the controller's metadata log directory: {0}")]
     Disk(#[from] io::Error),
 }
 
 /// One node's view of the quorum.
 pub(crate) struct Voters {
-    me: BrokerId,
+    local_id: BrokerId,
     /// The sorted IDs of all voters, including this node.
     ids: Vec<i32>,
     peers: Rc<dyn Peers>,
     machine: StateMachine,
-    pub(crate) folders: FolderBook,
+    pub(crate) directories: VoterDirectoryStore,
     /// The time of the last warning about each voter.
-    told: RefCell<BTreeMap<BrokerId, Moment>>,
+    last_warned: RefCell<BTreeMap<BrokerId, Instant>>,
     /// The voters that responded with a directory ID other than their admitted one.
-    replaced: RefCell<BTreeMap<BrokerId, FolderId>>,
+    replaced: RefCell<BTreeMap<BrokerId, DirectoryId>>,
 }
 
 impl Voters {
     pub(crate) fn new(
-        (me, all): (BrokerId, &[BrokerId]),
+        (local_id, all): (BrokerId, &[BrokerId]),
         peers: Rc<dyn Peers>,
         machine: StateMachine,
-        folders: FolderBook,
+        directories: VoterDirectoryStore,
     ) -> Self {
         let mut ids: Vec<i32> = all.iter().map(|voter| voter.get()).collect();
         ids.sort_unstable();
-        Self { me, ids, peers, machine, folders, told: RefCell::default(), replaced: RefCell::default() }
+        Self {
+            local_id,
+            ids,
+            peers,
+            machine,
+            directories,
+            last_warned: RefCell::default(),
+            replaced: RefCell::default(),
+        }
     }
 
     /// Returns all voters except this node.
     pub(crate) fn others(&self) -> impl Iterator<Item = BrokerId> + '_ {
-        self.ids.iter().map(|id| BrokerId::new(*id)).filter(|id| *id != self.me)
+        self.ids.iter().map(|id| BrokerId::new(*id)).filter(|id| *id != self.local_id)
     }
 
     /// Sends a Raft message to a voter and returns its response.
@@ -89,58 +98,58 @@ impl Voters {
     /// # Errors
     /// A description of the transport failure or rejection. Rejections are also logged, because they may need an
     /// operator.
-    pub(crate) async fn ask<Q, A>(&self, voter: BrokerId, message: PeerMessage, body: &Q) -> Result<A, String>
+    pub(crate) async fn call<Q, A>(&self, voter: BrokerId, message: PeerMessage, body: &Q) -> Result<A, String>
     where
         Q: Serialize,
         A: DeserializeOwned,
     {
-        let sent = self.peers.ask(voter, message, self.seal(voter.get(), body), PEER_ANSWER_MAX).await;
-        let answer: Envelope<Result<A, String>> = open(&sent.map_err(|error| error.reason)?)?;
-        if answer.from != voter.get() {
-            let doubt = Doubt::Address(voter.get(), answer.from);
-            return Err(self.tell(voter, doubt.to_string()));
+        let sent = self.peers.send(voter, message, self.encode_envelope(voter.get(), body), PEER_REQUEST_TIMEOUT).await;
+        let response: Envelope<Result<A, String>> = decode_envelope(&sent.map_err(|error| error.reason)?)?;
+        if response.from != voter.get() {
+            let rejection = PeerRejection::WrongAddress(voter.get(), response.from);
+            return Err(self.warn(voter, rejection.to_string()));
         }
-        if let Err(doubt) = self.believe(&answer).await {
-            if matches!(doubt, Doubt::Folder(_)) {
-                self.replaced.borrow_mut().insert(voter, answer.folder);
+        if let Err(rejection) = self.validate(&response).await {
+            if matches!(rejection, PeerRejection::DirectoryReplaced(_)) {
+                self.replaced.borrow_mut().insert(voter, response.directory);
             }
-            return Err(self.tell(voter, doubt.to_string()));
+            return Err(self.warn(voter, rejection.to_string()));
         }
-        answer.body.map_err(|reason| self.tell(voter, reason))
+        response.body.map_err(|reason| self.warn(voter, reason))
     }
 
     /// Validates a voter's message, passes it to `handler` and returns the encoded response.
     ///
     /// # Errors
     /// A description of the problem if the message cannot be decoded.
-    pub(crate) async fn answer<Q, A, F>(&self, message: &[u8], act: impl FnOnce(Q) -> F) -> Result<Bytes, String>
+    pub(crate) async fn handle<Q, A, F>(&self, message: &[u8], handler: impl FnOnce(Q) -> F) -> Result<Bytes, String>
     where
         Q: DeserializeOwned,
         A: Serialize,
         F: Future<Output = Result<A, String>>,
     {
-        let asked: Envelope<Q> = open(message)?;
-        let from = asked.from;
-        let answer = match self.believe(&asked).await {
-            Ok(()) => act(asked.body).await,
-            Err(doubt) => Err(self.tell(BrokerId::from_wire(from).unwrap_or(self.me), doubt.to_string())),
+        let request: Envelope<Q> = decode_envelope(message)?;
+        let from = request.from;
+        let response = match self.validate(&request).await {
+            Ok(()) => handler(request.body).await,
+            Err(rejection) => Err(self.warn(BrokerId::from_wire(from).unwrap_or(self.local_id), rejection.to_string())),
         };
-        Ok(self.seal(from, &answer))
+        Ok(self.encode_envelope(from, &response))
     }
 
     /// Returns the voters that responded with a new directory ID since the last call.
-    pub(crate) fn take_replaced(&self) -> BTreeMap<BrokerId, FolderId> {
+    pub(crate) fn take_replaced(&self) -> BTreeMap<BrokerId, DirectoryId> {
         self.replaced.take()
     }
 
-    fn seal<B: Serialize>(&self, to: i32, body: &B) -> Bytes {
+    fn encode_envelope<B: Serialize>(&self, to: i32, body: &B) -> Bytes {
         let envelope = Envelope {
-            from: self.me.get(),
+            from: self.local_id.get(),
             to,
             cluster: self.machine.image().cluster_id.clone(),
             voters: self.ids.clone(),
-            folder: self.folders.own(),
-            known: self.folders.known(),
+            directory: self.directories.own(),
+            known: self.directories.known(),
             body,
         };
         let mut bytes = Vec::new();
@@ -148,40 +157,40 @@ impl Voters {
         bytes.into()
     }
 
-    async fn believe<B>(&self, envelope: &Envelope<B>) -> Result<(), Doubt> {
-        let Envelope { from, to, cluster, voters, folder, known, .. } = envelope;
-        if *to != self.me.get() {
-            return Err(Doubt::Address(*to, self.me.get()));
+    async fn validate<B>(&self, envelope: &Envelope<B>) -> Result<(), PeerRejection> {
+        let Envelope { from, to, cluster, voters, directory, known, .. } = envelope;
+        if *to != self.local_id.get() {
+            return Err(PeerRejection::WrongAddress(*to, self.local_id.get()));
         }
         if *voters != self.ids {
-            return Err(Doubt::Voters(voters.clone(), self.ids.clone()));
+            return Err(PeerRejection::VoterMismatch(voters.clone(), self.ids.clone()));
         }
         let ours = self.machine.image().cluster_id.clone();
         if !cluster.is_empty() && !ours.is_empty() && *cluster != ours {
-            return Err(Doubt::Cluster(cluster.clone(), ours));
+            return Err(PeerRejection::ClusterMismatch(cluster.clone(), ours));
         }
-        self.folders.learn(known).await?;
-        if self.folders.is_replaced() {
-            return Err(Doubt::Folder(self.me.get()));
+        self.directories.merge(known).await?;
+        if self.directories.is_replaced() {
+            return Err(PeerRejection::DirectoryReplaced(self.local_id.get()));
         }
-        let is_known = BrokerId::from_wire(*from).is_some_and(|from| self.folders.is_known(from, *folder));
-        if is_known { Ok(()) } else { Err(Doubt::Folder(*from)) }
+        let is_known = BrokerId::from_wire(*from).is_some_and(|from| self.directories.is_known(from, *directory));
+        if is_known { Ok(()) } else { Err(PeerRejection::DirectoryReplaced(*from)) }
     }
 
     /// Logs a rate-limited warning about a voter and returns `reason`.
-    fn tell(&self, voter: BrokerId, reason: String) -> String {
+    fn warn(&self, voter: BrokerId, reason: String) -> String {
         // All senders that are not voters share one rate limit.
-        let about = if self.ids.contains(&voter.get()) { voter } else { self.me };
-        let mut told = self.told.borrow_mut();
-        if told.get(&about).is_none_or(|last| now() - *last >= PEER_TROUBLE_PAUSE) {
-            tracing::warn!(controller = %self.me, with = %voter, "message exchange with another controller was rejected: {reason}");
-            told.insert(about, now());
+        let about = if self.ids.contains(&voter.get()) { voter } else { self.local_id };
+        let mut last_warned = self.last_warned.borrow_mut();
+        if last_warned.get(&about).is_none_or(|last| now() - *last >= PEER_WARNING_INTERVAL) {
+            tracing::warn!(controller = %self.local_id, with = %voter, "message exchange with another controller was rejected: {reason}");
+            last_warned.insert(about, now());
         }
         reason
     }
 }
 
-fn open<B: DeserializeOwned>(message: &[u8]) -> Result<Envelope<B>, String> {
+fn decode_envelope<B: DeserializeOwned>(message: &[u8]) -> Result<Envelope<B>, String> {
     ciborium::from_reader(message)
         .map_err(|error| format!("failed to decode a message from another controller: {error}"))
 }

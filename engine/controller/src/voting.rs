@@ -14,14 +14,14 @@ use sakia_io::{sleep, timeout};
 use sakia_protocol::ids::{BrokerId, MetadataIndex};
 
 use crate::controller::Controller;
-use crate::folders::FolderId;
-use crate::limits::{ADMISSION_LOOK, ADMISSION_MAX, LEADERSHIP_TRANSFER_MAX};
-use crate::node_types::{Leadership, UnderWay};
-use crate::parts::{SnapshotPart, Taken};
+use crate::limits::{ADMISSION_CHECK_INTERVAL, ADMISSION_TIMEOUT, LEADERSHIP_TRANSFER_TIMEOUT};
+use crate::node_types::{Leadership, RaftFuture};
 use crate::peers::PeerMessage;
 use crate::raft_types::{LogId, Quorum, node_id, raft_id};
 use crate::runtime::ShardInstant;
+use crate::snapshot_transfer::{ChunkOutcome, SnapshotChunk};
 use crate::state_machine::StateMachine;
+use crate::voter_directories::DirectoryId;
 
 type Node = Raft<Quorum, StateMachine>;
 
@@ -34,35 +34,41 @@ impl Controller {
     ///
     /// # Errors
     /// A description of the problem if the message cannot be decoded.
-    pub fn answer_peer<'a>(&'a self, message: PeerMessage, body: &'a [u8]) -> UnderWay<'a, Result<Bytes, String>> {
-        Box::pin(self.answer_of_raft(message, body))
+    pub fn handle_peer_message<'a>(
+        &'a self,
+        message: PeerMessage,
+        body: &'a [u8],
+    ) -> RaftFuture<'a, Result<Bytes, String>> {
+        Box::pin(self.dispatch_to_raft(message, body))
     }
 
-    async fn answer_of_raft(&self, message: PeerMessage, body: &[u8]) -> Result<Bytes, String> {
+    async fn dispatch_to_raft(&self, message: PeerMessage, body: &[u8]) -> Result<Bytes, String> {
         let (voters, raft) = (&self.0.voters, &self.0.raft);
         match message {
             PeerMessage::AppendEntries | PeerMessage::Heartbeat => {
-                voters.answer(body, async |request| raft.append_entries(request).await.map_err(stopped)).await
+                voters.handle(body, async |request| raft.append_entries(request).await.map_err(stopped)).await
             }
-            PeerMessage::Vote => voters.answer(body, async |request| raft.vote(request).await.map_err(stopped)).await,
+            PeerMessage::Vote => voters.handle(body, async |request| raft.vote(request).await.map_err(stopped)).await,
             PeerMessage::PreVote => {
-                voters.answer(body, async |request| raft.pre_vote(request).await.map_err(stopped)).await
+                voters.handle(body, async |request| raft.pre_vote(request).await.map_err(stopped)).await
             }
-            PeerMessage::InstallSnapshot => voters.answer(body, async |part| self.take_snapshot_part(part).await).await,
+            PeerMessage::InstallSnapshot => {
+                voters.handle(body, async |chunk| self.receive_snapshot_chunk(chunk).await).await
+            }
             PeerMessage::TransferLeader => {
-                voters.answer(body, async |request| raft.handle_transfer_leader(request).await.map_err(stopped)).await
+                voters.handle(body, async |request| raft.handle_transfer_leader(request).await.map_err(stopped)).await
             }
         }
     }
 
     /// Adds a snapshot chunk. After the last chunk, installs the snapshot and returns Raft's response.
-    async fn take_snapshot_part(&self, part: SnapshotPart) -> Result<Option<SnapshotResponse<Quorum>>, String> {
-        let (vote, meta) = (part.vote, part.meta.clone());
-        let taken = self.0.incoming.borrow_mut().take(part);
-        match taken {
-            Taken::More => Ok(None),
-            Taken::Disordered => Err("received a snapshot chunk out of order".to_owned()),
-            Taken::Whole(bytes) => {
+    async fn receive_snapshot_chunk(&self, chunk: SnapshotChunk) -> Result<Option<SnapshotResponse<Quorum>>, String> {
+        let (vote, meta) = (chunk.vote, chunk.meta.clone());
+        let outcome = self.0.incoming.borrow_mut().add(chunk);
+        match outcome {
+            ChunkOutcome::Incomplete => Ok(None),
+            ChunkOutcome::OutOfOrder => Err("received a snapshot chunk out of order".to_owned()),
+            ChunkOutcome::Complete(bytes) => {
                 let snapshot = Snapshot { meta, snapshot: Bytes::from(bytes) };
                 self.0.raft.install_full_snapshot(vote, snapshot).await.map(Some).map_err(stopped)
             }
@@ -72,11 +78,11 @@ impl Controller {
     /// Returns this node's view of the Raft leadership.
     #[must_use]
     pub fn leadership(&self) -> Leadership {
-        let seen = self.0.raft.server_metrics();
-        let seen = seen.borrow_watched();
+        let metrics = self.0.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
         Leadership {
-            leader: seen.current_leader.map(node_id),
-            term: seen.vote.leader_id.term,
+            leader: metrics.current_leader.map(node_id),
+            term: metrics.vote.leader_id.term,
             active: self.active_epoch(),
         }
     }
@@ -85,7 +91,7 @@ impl Controller {
     #[must_use]
     pub fn voters(&self) -> Vec<(BrokerId, Option<MetadataIndex>)> {
         let own = self.0.raft.data_metrics().borrow_watched().last_log;
-        let last = |voter| if voter == self.0.config.node_id { own } else { confirmed_by(&self.0.raft, voter) };
+        let last = |voter| if voter == self.0.config.node_id { own } else { last_replicated(&self.0.raft, voter) };
         let index = |log_id: LogId| MetadataIndex::from_wire(i64::try_from(log_id.index).ok()?);
         self.0.config.voters.iter().map(|voter| (*voter, last(*voter).and_then(index))).collect()
     }
@@ -100,41 +106,42 @@ impl Controller {
     /// Returns whether a majority has acknowledged this leader within the election timeout.
     ///
     /// A partitioned leader cannot commit anything, but it must also stop renewing broker sessions.
-    pub(crate) fn is_confirmed(&self) -> bool {
+    pub(crate) fn has_quorum_lease(&self) -> bool {
         if self.0.config.voters.len() == 1 {
             return true;
         }
-        let seen = self.0.raft.data_metrics();
-        let heard = seen.borrow_watched().last_quorum_acked.map(|moment| *moment);
-        heard.is_some_and(|moment| ShardInstant::now_here() - moment < self.0.config.election_timeout.end)
+        let metrics = self.0.raft.data_metrics();
+        let last_acked = metrics.borrow_watched().last_quorum_acked.map(|instant| *instant);
+        last_acked.is_some_and(|instant| ShardInstant::current() - instant < self.0.config.election_timeout.end)
     }
 
     /// Confirms with a quorum that this node is the leader and has therefore seen every committed entry.
-    pub fn confirm(&self) -> UnderWay<'_, bool> {
+    pub fn verify_leadership(&self) -> RaftFuture<'_, bool> {
         Box::pin(async {
-            let asked = self.0.raft.ensure_linearizable(ReadPolicy::ReadIndex);
-            matches!(timeout(self.0.config.propose_timeout, asked).await, Ok(Ok(_)))
+            let read_index = self.0.raft.ensure_linearizable(ReadPolicy::ReadIndex);
+            matches!(timeout(self.0.config.propose_timeout, read_index).await, Ok(Ok(_)))
         })
     }
 
     /// Transfers Raft leadership to the most up-to-date voter, if this node is the leader.
-    pub(crate) async fn hand_over_leadership(&self) {
-        let mut seen = self.0.raft.server_metrics();
-        if !seen.borrow_and_update().state.is_leader() {
+    pub(crate) async fn transfer_raft_leadership(&self) {
+        let mut metrics = self.0.raft.server_metrics();
+        if !metrics.borrow_and_update().state.is_leader() {
             return;
         }
-        let Some(next) = self.0.voters.others().max_by_key(|voter| (confirmed_by(&self.0.raft, *voter), -voter.get()))
+        let Some(next) =
+            self.0.voters.others().max_by_key(|voter| (last_replicated(&self.0.raft, *voter), -voter.get()))
         else {
             return;
         };
-        let given = async {
+        let transfer = async {
             self.0.raft.trigger().transfer_leader(raft_id(next)).await.ok()?;
-            while seen.borrow_and_update().state.is_leader() {
-                seen.changed().await.ok()?;
+            while metrics.borrow_and_update().state.is_leader() {
+                metrics.changed().await.ok()?;
             }
             Some(())
         };
-        match timeout(LEADERSHIP_TRANSFER_MAX, given).await {
+        match timeout(LEADERSHIP_TRANSFER_TIMEOUT, transfer).await {
             Ok(_) => tracing::info!(node = %self.0.config.node_id, "transferred Raft leadership to another controller"),
             Err(_) => tracing::info!(node = %self.0.config.node_id, "timed out transferring Raft leadership"),
         }
@@ -145,15 +152,15 @@ impl Controller {
     /// Such a voter has forgotten its votes and the entries that it acknowledged. It can count towards a majority again
     /// once every other voter has acknowledged an entry written after the loss. All other voters then have every
     /// committed entry and follow this leader, so nothing depends on the lost directory.
-    pub(crate) async fn admit_replaced(self) {
+    pub(crate) async fn run_admission_loop(self) {
         loop {
-            sleep(ADMISSION_LOOK).await;
+            sleep(ADMISSION_CHECK_INTERVAL).await;
             let replaced = self.0.voters.take_replaced();
-            if replaced.is_empty() || !self.is_active() || !self.all_others_confirm(&replaced).await {
+            if replaced.is_empty() || !self.is_active() || !self.replicate_to_intact_voters(&replaced).await {
                 continue;
             }
-            for (voter, folder) in replaced {
-                match self.0.voters.folders.admit(voter, folder).await {
+            for (voter, directory) in replaced {
+                match self.0.voters.directories.admit(voter, directory).await {
                     Ok(()) => {
                         tracing::warn!(%voter, "admitted a controller with a new metadata log directory to the quorum")
                     }
@@ -164,24 +171,24 @@ impl Controller {
     }
 
     /// Writes a blank entry and returns whether every voter that kept its directory acknowledged it in time.
-    async fn all_others_confirm(&self, replaced: &BTreeMap<BrokerId, FolderId>) -> bool {
+    async fn replicate_to_intact_voters(&self, replaced: &BTreeMap<BrokerId, DirectoryId>) -> bool {
         let raft = &self.0.raft;
         let others: Vec<BrokerId> = self.0.voters.others().filter(|voter| !replaced.contains_key(voter)).collect();
-        let confirmed = async {
+        let replicated = async {
             let written = raft.write_blank().await.ok()?;
-            let mut seen = raft.data_metrics();
-            while others.iter().any(|voter| confirmed_by(raft, *voter) < Some(written.log_id)) {
-                seen.changed().await.ok()?;
+            let mut metrics = raft.data_metrics();
+            while others.iter().any(|voter| last_replicated(raft, *voter) < Some(written.log_id)) {
+                metrics.changed().await.ok()?;
             }
             Some(())
         };
-        matches!(timeout(ADMISSION_MAX, confirmed).await, Ok(Some(())))
+        matches!(timeout(ADMISSION_TIMEOUT, replicated).await, Ok(Some(())))
     }
 }
 
 /// Returns the ID of the last entry that `voter` has acknowledged to this leader.
-fn confirmed_by(raft: &Node, voter: BrokerId) -> Option<LogId> {
-    let seen = raft.data_metrics();
-    let seen = seen.borrow_watched();
-    seen.replication.as_ref().and_then(|rows| rows.get(&raft_id(voter)).copied().flatten())
+fn last_replicated(raft: &Node, voter: BrokerId) -> Option<LogId> {
+    let metrics = raft.data_metrics();
+    let metrics = metrics.borrow_watched();
+    metrics.replication.as_ref().and_then(|progress| progress.get(&raft_id(voter)).copied().flatten())
 }

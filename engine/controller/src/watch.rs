@@ -29,7 +29,7 @@ pub(crate) struct Receiver<T> {
 
 /// The error returned when all senders have been dropped.
 #[derive(Debug)]
-pub(crate) struct Ended;
+pub(crate) struct Closed;
 
 impl<T> Shared<T> {
     fn changed(&self) {
@@ -109,7 +109,7 @@ impl<T> Receiver<T> {
     }
 
     /// Waits for an unseen value and marks it as seen.
-    pub(crate) async fn changed(&mut self) -> Result<(), Ended> {
+    pub(crate) async fn changed(&mut self) -> Result<(), Closed> {
         poll_fn(|cx| {
             let version = self.shared.version.get();
             if version != self.seen {
@@ -117,7 +117,7 @@ impl<T> Receiver<T> {
                 return Poll::Ready(Ok(()));
             }
             if self.shared.senders.get() == 0 {
-                return Poll::Ready(Err(Ended));
+                return Poll::Ready(Err(Closed));
             }
             let mut waiting = self.shared.waiting.borrow_mut();
             match waiting.iter_mut().find(|(number, _)| *number == self.number) {
@@ -130,9 +130,9 @@ impl<T> Receiver<T> {
     }
 
     /// Waits until the value satisfies `predicate`.
-    pub(crate) async fn wait_for(&mut self, fits: impl Fn(&T) -> bool) -> Result<(), Ended> {
+    pub(crate) async fn wait_for(&mut self, predicate: impl Fn(&T) -> bool) -> Result<(), Closed> {
         loop {
-            if fits(&self.borrow_and_update()) {
+            if predicate(&self.borrow_and_update()) {
                 return Ok(());
             }
             self.changed().await?;
@@ -174,7 +174,7 @@ mod tests {
     use std::time::Duration;
 
     use sakia_io::sim::World;
-    use sakia_io::{Class, spawn, yield_now};
+    use sakia_io::{TaskPriority, spawn, yield_now};
 
     use super::*;
 
@@ -188,7 +188,7 @@ mod tests {
             let tasks: Vec<_> = (0..20)
                 .map(|number| {
                     let (mut receiver, order) = (sender.subscribe(), order.clone());
-                    spawn(Class::Foreground, async move {
+                    spawn(TaskPriority::Foreground, async move {
                         receiver.wait_for(|value| *value == 2).await.expect("the sender is alive");
                         order.borrow_mut().push(number);
                     })
@@ -217,7 +217,7 @@ mod tests {
             assert_eq!(sender.send(2), Ok(()));
             receiver.changed().await.expect("a new value");
             assert!(!sender.send_if_modified(|_| false));
-            let waiting = spawn(Class::Foreground, async move { receiver.changed().await.is_err() });
+            let waiting = spawn(TaskPriority::Foreground, async move { receiver.changed().await.is_err() });
             yield_now().await;
             drop(sender);
             waiting.await

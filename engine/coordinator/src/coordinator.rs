@@ -17,35 +17,35 @@ use sakia_protocol::messages::join_group::JoinGroupRequestProtocol;
 use sakia_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse, MemberIdentity, MemberResponse};
 use sakia_protocol::messages::offset_commit::OffsetCommitRequest;
 
-use super::group::{Group, State, release_waiting};
-use super::join::Joining;
+use super::context::{AppendCompletion, GroupContext, PendingAppends};
+use super::group::{Group, State, fail_waiting_requests};
+use super::join::JoinAttempt;
 use super::limits::GROUPS_MAX;
 use super::member::Member;
 use super::offsets;
-use super::records::{GroupRecord, GroupState, RecordError};
+use super::records::{GroupMetadata, GroupRecord, RecordError};
 use super::request::{
-    AppendNumber, Clock, Effects, GroupAnswer, GroupBody, GroupRequest, GroupSettings, Ticket, commit_refused,
-    join_refused,
+    AppendNumber, Clock, Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse, Ticket,
+    commit_error_response, join_error_response,
 };
-use super::turn::{Pending, Then, Turn};
 
 /// The state of all groups that map to one partition.
 #[derive(Debug)]
 pub struct Coordinator {
-    settings: GroupSettings,
+    config: GroupConfig,
     pub(super) groups: BTreeMap<String, Group>,
     /// The next timer of each group. A timer may fire before the group's deadline, but never after it.
-    alarms: BTreeSet<(Duration, String)>,
-    pub(super) pending: Pending,
+    timers: BTreeSet<(Duration, String)>,
+    pub(super) pending: PendingAppends,
     is_loading: bool,
 }
 
 impl Coordinator {
     /// Creates a coordinator in the loading state.
     #[must_use]
-    pub fn new(settings: GroupSettings) -> Self {
-        let (groups, alarms) = (BTreeMap::new(), BTreeSet::new());
-        Self { settings, groups, alarms, pending: Pending::default(), is_loading: true }
+    pub fn new(config: GroupConfig) -> Self {
+        let (groups, timers) = (BTreeMap::new(), BTreeSet::new());
+        Self { config, groups, timers, pending: PendingAppends::default(), is_loading: true }
     }
 
     /// Looks up a group by ID.
@@ -89,9 +89,9 @@ impl Coordinator {
                 }
             }
             Some(GroupRecord::Group { group_id, state }) => {
-                let kept = self.groups.remove(&group_id).map(|group| group.offsets).unwrap_or_default();
-                let mut group = state.map_or_else(|| Group::new(0), restored);
-                group.offsets = kept;
+                let persisted = self.groups.remove(&group_id).map(|group| group.offsets).unwrap_or_default();
+                let mut group = state.map_or_else(|| Group::new(0), restore_group);
+                group.offsets = persisted;
                 self.groups.insert(group_id, group);
             }
         }
@@ -99,65 +99,67 @@ impl Coordinator {
     }
 
     /// Finishes loading and starts accepting requests. Every member gets a full session timeout.
-    pub fn loaded(&mut self, clock: Clock) {
+    pub fn finish_loading(&mut self, clock: Clock) {
         self.is_loading = false;
-        self.groups.retain(|_, group| !group.is_vacant());
+        self.groups.retain(|_, group| !group.is_unused());
         for (group_id, group) in &mut self.groups {
             for member in group.members.values_mut() {
                 member.touch(clock.now);
             }
-            group.alarm = group.next_deadline();
-            self.alarms.extend(group.alarm.map(|alarm| (alarm, group_id.clone())));
+            group.timer = group.next_deadline();
+            self.timers.extend(group.timer.map(|timer| (timer, group_id.clone())));
         }
     }
 
     /// Handles a request. The response is in the effects of this call or of a later one.
     pub fn handle(&mut self, ticket: Ticket, request: GroupRequest, clock: Clock) -> Effects {
         if self.is_loading {
-            return Effects::answer(ticket, request.body.refused(ErrorCode::CoordinatorLoadInProgress));
+            return Effects::respond(ticket, request.body.error_response(ErrorCode::CoordinatorLoadInProgress));
         }
-        if let GroupBody::List { states } = &request.body {
-            return Effects::answer(ticket, self.list(states));
+        if let GroupRequestBody::List { states } = &request.body {
+            return Effects::respond(ticket, self.list(states));
         }
-        let GroupRequest { client_id, client_host, fresh, body } = request;
+        let GroupRequest { client_id, client_host, member_uuid, body } = request;
         let group_id = body.group_id().expect("every request but List names a group").to_owned();
         match body {
-            GroupBody::Join { version, request } => {
-                self.join(Joining { ticket, version, client_id, client_host, request }, fresh, clock)
+            GroupRequestBody::Join { version, request } => {
+                self.join(JoinAttempt { ticket, version, client_id, client_host, request }, member_uuid, clock)
             }
-            GroupBody::Commit(request) => self.commit(ticket, request, clock),
-            GroupBody::FetchOffsets(asked) => {
+            GroupRequestBody::Commit(request) => self.commit(ticket, request, clock),
+            GroupRequestBody::FetchOffsets(request) => {
                 let offsets = self.groups.get(&group_id).map(|group| &group.offsets);
-                Effects::answer(ticket, GroupAnswer::FetchOffsets(offsets::fetch(offsets, &asked)))
+                Effects::respond(ticket, GroupResponse::FetchOffsets(offsets::fetch(offsets, &request)))
             }
-            GroupBody::Describe { version, .. } => Effects::answer(ticket, self.describe(&group_id, version)),
-            body @ (GroupBody::Delete { .. } | GroupBody::DeleteOffsets(_)) => self.delete(ticket, body, clock),
-            body => self.ask_member(ticket, body, clock),
+            GroupRequestBody::Describe { version, .. } => Effects::respond(ticket, self.describe(&group_id, version)),
+            body @ (GroupRequestBody::Delete { .. } | GroupRequestBody::DeleteOffsets(_)) => {
+                self.delete(ticket, body, clock)
+            }
+            body => self.handle_member_request(ticket, body, clock),
         }
     }
 
-    fn join(&mut self, joining: Joining, fresh: Uuid, clock: Clock) -> Effects {
-        let group_id = joining.request.group_id.clone();
-        let session = Duration::from_millis(u64::try_from(joining.request.session_timeout_ms).unwrap_or(0));
-        let allowed = self.settings.session_timeout_min..=self.settings.session_timeout_max;
+    fn join(&mut self, join_request: JoinAttempt, member_uuid: Uuid, clock: Clock) -> Effects {
+        let group_id = join_request.request.group_id.clone();
+        let session = Duration::from_millis(u64::try_from(join_request.request.session_timeout_ms).unwrap_or(0));
+        let allowed = self.config.session_timeout_min..=self.config.session_timeout_max;
         let exists = self.groups.contains_key(&group_id);
-        let refusal = if group_id.is_empty() {
+        let rejection = if group_id.is_empty() {
             Some(ErrorCode::InvalidGroupId)
         } else if !allowed.contains(&session) {
             Some(ErrorCode::InvalidSessionTimeout)
-        } else if !exists && !joining.request.member_id.is_empty() {
+        } else if !exists && !join_request.request.member_id.is_empty() {
             Some(ErrorCode::UnknownMemberId)
         } else if !exists && self.groups.len() >= GROUPS_MAX {
             Some(ErrorCode::CoordinatorNotAvailable)
         } else {
             None
         };
-        if let Some(error) = refusal {
-            let answer = join_refused(joining.version, joining.request.member_id.clone(), error);
-            return Effects::answer(joining.ticket, GroupAnswer::Join(answer));
+        if let Some(error) = rejection {
+            let response = join_error_response(join_request.version, join_request.request.member_id.clone(), error);
+            return Effects::respond(join_request.ticket, GroupResponse::Join(response));
         }
         self.groups.entry(group_id.clone()).or_insert_with(|| Group::new(clock.wall_ms));
-        self.turn(&group_id, fresh, clock, |group, turn| group.join(joining, turn))
+        self.with_group(&group_id, member_uuid, clock, |group, context| group.join(join_request, context))
     }
 
     fn commit(&mut self, ticket: Ticket, request: OffsetCommitRequest, clock: Clock) -> Effects {
@@ -169,70 +171,75 @@ impl Coordinator {
                 (self.groups.len() >= GROUPS_MAX).then_some(ErrorCode::CoordinatorNotAvailable)
             };
             if let Some(error) = error {
-                return Effects::answer(ticket, GroupAnswer::Commit(commit_refused(&request, error)));
+                return Effects::respond(ticket, GroupResponse::Commit(commit_error_response(&request, error)));
             }
             self.groups.insert(group_id.clone(), Group::new(clock.wall_ms));
         }
-        self.turn(&group_id, Uuid::ZERO, clock, |group, turn| group.commit(ticket, request, turn))
+        self.with_group(&group_id, Uuid::ZERO, clock, |group, context| group.commit(ticket, request, context))
     }
 
     /// Handles a request that only members of an existing group may send.
-    fn ask_member(&mut self, ticket: Ticket, body: GroupBody, clock: Clock) -> Effects {
+    fn handle_member_request(&mut self, ticket: Ticket, body: GroupRequestBody, clock: Clock) -> Effects {
         let group_id = body.group_id().expect("every request but List names a group").to_owned();
         if !self.groups.contains_key(&group_id) {
-            return Effects::answer(ticket, unknown_group(&body));
+            return Effects::respond(ticket, unknown_group(&body));
         }
-        self.turn(&group_id, Uuid::ZERO, clock, |group, turn| match body {
-            GroupBody::Sync(request) => group.sync(ticket, request, turn),
-            GroupBody::Heartbeat(request) => {
-                let error_code = group.heartbeat(&request, turn).code();
-                turn.answer(ticket, GroupAnswer::Heartbeat(HeartbeatResponse { error_code, ..Default::default() }));
+        self.with_group(&group_id, Uuid::ZERO, clock, |group, context| match body {
+            GroupRequestBody::Sync(request) => group.sync(ticket, request, context),
+            GroupRequestBody::Heartbeat(request) => {
+                let error_code = group.heartbeat(&request, context).code();
+                context
+                    .respond(ticket, GroupResponse::Heartbeat(HeartbeatResponse { error_code, ..Default::default() }));
             }
-            GroupBody::Leave { version, request } => {
-                let answer = leave(group, version, &request, turn);
-                turn.answer(ticket, GroupAnswer::Leave(answer));
+            GroupRequestBody::Leave { version, request } => {
+                let response = leave(group, version, &request, context);
+                context.respond(ticket, GroupResponse::Leave(response));
             }
-            other => turn.answer(ticket, other.refused(ErrorCode::InvalidRequest)),
+            other => context.respond(ticket, other.error_response(ErrorCode::InvalidRequest)),
         })
     }
 
     /// Completes an append whose records were committed or failed to commit.
-    pub fn append_finished(&mut self, number: AppendNumber, stored: Result<(), ErrorCode>, clock: Clock) -> Effects {
-        let Some((group_id, then)) = self.pending.take(number) else { return Effects::default() };
+    pub fn append_finished(&mut self, number: AppendNumber, result: Result<(), ErrorCode>, clock: Clock) -> Effects {
+        let Some((group_id, completion)) = self.pending.take(number) else { return Effects::default() };
         if !self.groups.contains_key(&group_id) {
             // The group was deleted in the meantime, and its tombstones follow these records in the log.
-            return answer_without_group(then, stored);
+            return complete_without_group(completion, result);
         }
-        self.turn(&group_id, Uuid::ZERO, clock, |group, turn| match then {
-            Then::Assign { generation, assignments } => {
-                group.assigned(generation, assignments, stored.map_err(group_error), turn);
+        self.with_group(&group_id, Uuid::ZERO, clock, |group, context| match completion {
+            AppendCompletion::Assign { generation, assignments } => {
+                group.complete_assignment(generation, assignments, result.map_err(group_error), context);
             }
-            Then::Replace(then) => group.replaced(then, stored.map_err(group_error), turn),
-            Then::Commit(then) => group.committed(then, stored.map_err(commit_error), turn),
-            Then::Answer { ticket, answer, asked } => {
-                let answer = stored.map_or_else(|error| asked.refused(group_error(error)), |()| answer);
-                turn.answer(ticket, answer);
+            AppendCompletion::Replace(completion) => {
+                group.complete_replacement(completion, result.map_err(group_error), context)
             }
-            Then::Nothing => {}
+            AppendCompletion::Commit(completion) => {
+                group.complete_commit(completion, result.map_err(commit_error), context)
+            }
+            AppendCompletion::Respond { ticket, response, request } => {
+                let response = result.map_or_else(|error| request.error_response(group_error(error)), |()| response);
+                context.respond(ticket, response);
+            }
+            AppendCompletion::Nothing => {}
         })
     }
 
     /// Returns the earliest time at which [`Self::on_timer`] must be called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
-        self.alarms.first().map(|(alarm, _)| *alarm)
+        self.timers.first().map(|(timer, _)| *timer)
     }
 
     /// Fires all timers that are due.
-    pub fn on_time(&mut self, clock: Clock) -> Effects {
+    pub fn on_timer(&mut self, clock: Clock) -> Effects {
         let mut effects = Effects::default();
         // Each group runs at most once per call, even if it schedules another timer for the current time.
-        let later = self.alarms.split_off(&(clock.now + Duration::from_nanos(1), String::new()));
-        for (_, group_id) in std::mem::replace(&mut self.alarms, later) {
+        let later = self.timers.split_off(&(clock.now + Duration::from_nanos(1), String::new()));
+        for (_, group_id) in std::mem::replace(&mut self.timers, later) {
             if let Some(group) = self.groups.get_mut(&group_id) {
-                group.alarm = None;
-                let more = self.turn(&group_id, Uuid::ZERO, clock, Group::on_time);
-                effects.answers.extend(more.answers);
+                group.timer = None;
+                let more = self.with_group(&group_id, Uuid::ZERO, clock, Group::on_timer);
+                effects.responses.extend(more.responses);
                 effects.appends.extend(more.appends);
             }
         }
@@ -242,86 +249,86 @@ impl Coordinator {
     /// Shuts down after leadership is lost, and fails all pending requests with `NOT_COORDINATOR`.
     pub fn resign(mut self) -> Effects {
         let mut effects = Effects::default();
-        let thens: Vec<Then> = self.pending.take_all().collect();
-        for then in thens {
-            effects.answers.extend(answer_without_group(then, Err(ErrorCode::NotCoordinator)).answers);
+        let completions: Vec<AppendCompletion> = self.pending.take_all().collect();
+        for completion in completions {
+            effects.responses.extend(complete_without_group(completion, Err(ErrorCode::NotCoordinator)).responses);
         }
-        let mut pending = Pending::default();
+        let mut pending = PendingAppends::default();
         for (group_id, group) in std::mem::take(&mut self.groups) {
             let clock = Clock { now: Duration::ZERO, wall_ms: 0 };
-            let mut turn = new_turn(&self.settings, &mut pending, group_id, Uuid::ZERO, clock);
+            let mut context = new_context(&self.config, &mut pending, group_id, Uuid::ZERO, clock);
             for (member_id, member) in group.members {
                 let waiting = (member.waiting_join, member.waiting_sync);
-                release_waiting(&member_id, waiting, ErrorCode::NotCoordinator, &mut turn);
+                fail_waiting_requests(&member_id, waiting, ErrorCode::NotCoordinator, &mut context);
             }
-            effects.answers.extend(turn.effects.answers);
+            effects.responses.extend(context.effects.responses);
         }
         effects
     }
 
     /// Runs `operation` on an existing group, then reschedules its timer or removes the group if it has no state.
-    pub(super) fn turn(
+    pub(super) fn with_group(
         &mut self,
         group_id: &str,
-        fresh: Uuid,
+        member_uuid: Uuid,
         clock: Clock,
-        act: impl FnOnce(&mut Group, &mut Turn<'_>),
+        operation: impl FnOnce(&mut Group, &mut GroupContext<'_>),
     ) -> Effects {
-        let mut turn = new_turn(&self.settings, &mut self.pending, group_id.to_owned(), fresh, clock);
+        let mut context = new_context(&self.config, &mut self.pending, group_id.to_owned(), member_uuid, clock);
         let group = self.groups.get_mut(group_id).expect("the caller checked that the group exists");
-        act(group, &mut turn);
-        let effects = turn.effects;
-        if group.is_vacant() && !self.pending.concerns(group_id) {
-            self.forget(group_id);
+        operation(group, &mut context);
+        let effects = context.effects;
+        if group.is_unused() && !self.pending.has_group(group_id) {
+            self.remove_group(group_id);
         } else if let Some(deadline) = group.next_deadline()
-            && group.alarm.is_none_or(|alarm| deadline < alarm)
+            && group.timer.is_none_or(|timer| deadline < timer)
         {
-            let earlier = group.alarm.replace(deadline);
-            self.alarms.extend([(deadline, group_id.to_owned())]);
-            earlier.map(|earlier| self.alarms.remove(&(earlier, group_id.to_owned())));
+            let earlier = group.timer.replace(deadline);
+            self.timers.extend([(deadline, group_id.to_owned())]);
+            earlier.map(|earlier| self.timers.remove(&(earlier, group_id.to_owned())));
         }
         effects
     }
 
-    pub(super) fn forget(&mut self, group_id: &str) {
-        if let Some(alarm) = self.groups.remove(group_id).and_then(|group| group.alarm) {
-            self.alarms.remove(&(alarm, group_id.to_owned()));
+    pub(super) fn remove_group(&mut self, group_id: &str) {
+        if let Some(timer) = self.groups.remove(group_id).and_then(|group| group.timer) {
+            self.timers.remove(&(timer, group_id.to_owned()));
         }
     }
 
-    pub(super) fn settings(&self) -> &GroupSettings {
-        &self.settings
+    pub(super) fn config(&self) -> &GroupConfig {
+        &self.config
     }
 }
 
-pub(super) fn new_turn<'a>(
-    settings: &'a GroupSettings,
-    pending: &'a mut Pending,
+pub(super) fn new_context<'a>(
+    config: &'a GroupConfig,
+    pending: &'a mut PendingAppends,
     group_id: String,
-    fresh: Uuid,
+    member_uuid: Uuid,
     clock: Clock,
-) -> Turn<'a> {
-    Turn { clock, settings, fresh, effects: Effects::default(), group_id, pending }
+) -> GroupContext<'a> {
+    GroupContext { clock, config, member_uuid, effects: Effects::default(), group_id, pending }
 }
 
 /// Restores a group from its record. The group is stable if it has members, and empty otherwise.
-fn restored(kept: GroupState) -> Group {
-    let mut group = Group::new(kept.state_since_ms.unwrap_or(0));
-    group.generation = kept.generation;
-    group.protocol_type = Some(kept.protocol_type).filter(|protocol_type| !protocol_type.is_empty());
-    group.leader = kept.leader.filter(|leader| kept.members.iter().any(|member| member.member_id == *leader));
-    group.state = if kept.members.is_empty() { State::Empty } else { State::Stable };
-    for member in kept.members {
-        group.order += 1;
+fn restore_group(persisted: GroupMetadata) -> Group {
+    let mut group = Group::new(persisted.state_since_ms.unwrap_or(0));
+    group.generation = persisted.generation;
+    group.protocol_type = Some(persisted.protocol_type).filter(|protocol_type| !protocol_type.is_empty());
+    group.leader = persisted.leader.filter(|leader| persisted.members.iter().any(|member| member.member_id == *leader));
+    group.state = if persisted.members.is_empty() { State::Empty } else { State::Stable };
+    for member in persisted.members {
+        group.last_member_order += 1;
         if let Some(instance) = &member.instance_id {
             group.static_members.insert(instance.clone(), member.member_id.clone());
         }
-        let protocols = kept
+        let protocols = persisted
             .protocol
             .iter()
             .map(|name| JoinGroupRequestProtocol { name: name.clone(), metadata: member.subscription.clone() });
-        let restored = Member {
-            order: group.order,
+        let restored_member = Member {
+            order: group.last_member_order,
             instance_id: member.instance_id,
             client_id: member.client_id,
             client_host: member.client_host,
@@ -334,53 +341,67 @@ fn restored(kept: GroupState) -> Group {
             waiting_sync: None,
             synced: true,
         };
-        group.members.insert(member.member_id, restored);
+        group.members.insert(member.member_id, restored_member);
     }
-    group.protocol = kept.protocol;
+    group.protocol = persisted.protocol;
     group
 }
 
-fn unknown_group(body: &GroupBody) -> GroupAnswer {
+fn unknown_group(body: &GroupRequestBody) -> GroupResponse {
     match body {
-        GroupBody::Leave { version: 3.., request } => {
-            let members = request.members.iter().map(|who| left(who, ErrorCode::UnknownMemberId));
-            GroupAnswer::Leave(LeaveGroupResponse { members: members.collect(), ..Default::default() })
+        GroupRequestBody::Leave { version: 3.., request } => {
+            let members =
+                request.members.iter().map(|identity| leave_member_response(identity, ErrorCode::UnknownMemberId));
+            GroupResponse::Leave(LeaveGroupResponse { members: members.collect(), ..Default::default() })
         }
-        body => body.refused(ErrorCode::UnknownMemberId),
+        body => body.error_response(ErrorCode::UnknownMemberId),
     }
 }
 
-fn left(who: &MemberIdentity, error: ErrorCode) -> MemberResponse {
+fn leave_member_response(identity: &MemberIdentity, error: ErrorCode) -> MemberResponse {
     MemberResponse {
-        member_id: who.member_id.clone(),
-        group_instance_id: who.group_instance_id.clone(),
+        member_id: identity.member_id.clone(),
+        group_instance_id: identity.group_instance_id.clone(),
         error_code: error.code(),
     }
 }
 
-fn leave(group: &mut Group, version: i16, request: &LeaveGroupRequest, turn: &mut Turn<'_>) -> LeaveGroupResponse {
+fn leave(
+    group: &mut Group,
+    version: i16,
+    request: &LeaveGroupRequest,
+    context: &mut GroupContext<'_>,
+) -> LeaveGroupResponse {
     if version >= 3 {
-        let members = request.members.iter().map(|who| left(who, group.leave(who, turn)));
+        let members =
+            request.members.iter().map(|identity| leave_member_response(identity, group.leave(identity, context)));
         return LeaveGroupResponse { members: members.collect(), ..Default::default() };
     }
-    let who = MemberIdentity { member_id: request.member_id.clone(), ..Default::default() };
-    LeaveGroupResponse { error_code: group.leave(&who, turn).code(), ..Default::default() }
+    let identity = MemberIdentity { member_id: request.member_id.clone(), ..Default::default() };
+    LeaveGroupResponse { error_code: group.leave(&identity, context).code(), ..Default::default() }
 }
 
 /// Builds the response for a finished append whose group no longer exists.
-fn answer_without_group(then: Then, stored: Result<(), ErrorCode>) -> Effects {
-    match (then, stored) {
-        (Then::Assign { .. } | Then::Nothing, _) => Effects::default(),
-        (Then::Replace(then), stored) => {
-            let error = stored.err().map_or(ErrorCode::UnknownMemberId, group_error);
-            Effects::answer(then.ticket, GroupAnswer::Join(join_refused(then.version, then.new_id, error)))
+fn complete_without_group(completion: AppendCompletion, result: Result<(), ErrorCode>) -> Effects {
+    match (completion, result) {
+        (AppendCompletion::Assign { .. } | AppendCompletion::Nothing, _) => Effects::default(),
+        (AppendCompletion::Replace(completion), result) => {
+            let error = result.err().map_or(ErrorCode::UnknownMemberId, group_error);
+            Effects::respond(
+                completion.ticket,
+                GroupResponse::Join(join_error_response(completion.version, completion.new_id, error)),
+            )
         }
-        (Then::Commit(then), Ok(())) => Effects::answer(then.ticket, GroupAnswer::Commit(then.answer)),
-        (Then::Commit(then), Err(error)) => {
-            Effects::answer(then.ticket, GroupAnswer::Commit(then.answer_failed(commit_error(error))))
+        (AppendCompletion::Commit(completion), Ok(())) => {
+            Effects::respond(completion.ticket, GroupResponse::Commit(completion.response))
         }
-        (Then::Answer { ticket, answer, .. }, Ok(())) => Effects::answer(ticket, answer),
-        (Then::Answer { ticket, asked, .. }, Err(error)) => Effects::answer(ticket, asked.refused(group_error(error))),
+        (AppendCompletion::Commit(completion), Err(error)) => {
+            Effects::respond(completion.ticket, GroupResponse::Commit(completion.error_response(commit_error(error))))
+        }
+        (AppendCompletion::Respond { ticket, response, .. }, Ok(())) => Effects::respond(ticket, response),
+        (AppendCompletion::Respond { ticket, request, .. }, Err(error)) => {
+            Effects::respond(ticket, request.error_response(group_error(error)))
+        }
     }
 }
 

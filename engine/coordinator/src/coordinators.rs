@@ -11,20 +11,20 @@ use sakia_protocol::ids::PartitionIndex;
 
 use super::coordinator::Coordinator;
 use super::group::State;
-use super::request::{AppendNumber, Clock, Effects, GroupRequest, GroupSettings, Ticket};
+use super::request::{AppendNumber, Clock, Effects, GroupConfig, GroupRequest, Ticket};
 
 /// A shard's coordinators, by partition.
 #[derive(Debug)]
 pub struct Coordinators {
-    settings: GroupSettings,
-    led: BTreeMap<PartitionIndex, Coordinator>,
+    config: GroupConfig,
+    by_partition: BTreeMap<PartitionIndex, Coordinator>,
 }
 
 impl Coordinators {
     /// Creates an empty set of coordinators.
     #[must_use]
-    pub fn new(settings: GroupSettings) -> Self {
-        Self { settings, led: BTreeMap::new() }
+    pub fn new(config: GroupConfig) -> Self {
+        Self { config, by_partition: BTreeMap::new() }
     }
 
     /// Creates the coordinator for a partition that this shard now leads.
@@ -33,25 +33,25 @@ impl Coordinators {
     ///
     /// # Panics
     /// Panics if the partition's previous coordinator has not resigned.
-    pub fn lead(&mut self, partition: PartitionIndex) -> &mut Coordinator {
-        let before = self.led.insert(partition, Coordinator::new(self.settings.clone()));
+    pub fn on_elected(&mut self, partition: PartitionIndex) -> &mut Coordinator {
+        let before = self.by_partition.insert(partition, Coordinator::new(self.config.clone()));
         assert!(before.is_none(), "partition {partition} of __consumer_offsets already has a coordinator");
-        self.led.get_mut(&partition).expect("it was just inserted")
+        self.by_partition.get_mut(&partition).expect("it was just inserted")
     }
 
     /// Returns the partition's coordinator, if this shard leads the partition.
     pub fn get_mut(&mut self, partition: PartitionIndex) -> Option<&mut Coordinator> {
-        self.led.get_mut(&partition)
+        self.by_partition.get_mut(&partition)
     }
 
     /// Returns the partitions that have a coordinator on this shard.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionIndex> {
-        self.led.keys().copied()
+        self.by_partition.keys().copied()
     }
 
     /// Removes the partition's coordinator and fails its pending requests.
     pub fn resign(&mut self, partition: PartitionIndex) -> Effects {
-        self.led.remove(&partition).map(Coordinator::resign).unwrap_or_default()
+        self.by_partition.remove(&partition).map(Coordinator::resign).unwrap_or_default()
     }
 
     /// Routes a request to the partition's coordinator.
@@ -62,9 +62,9 @@ impl Coordinators {
         request: GroupRequest,
         clock: Clock,
     ) -> Effects {
-        match self.led.get_mut(&partition) {
+        match self.by_partition.get_mut(&partition) {
             Some(coordinator) => coordinator.handle(ticket, request, clock),
-            None => Effects::answer(ticket, request.body.refused(ErrorCode::NotCoordinator)),
+            None => Effects::respond(ticket, request.body.error_response(ErrorCode::NotCoordinator)),
         }
     }
 
@@ -73,17 +73,17 @@ impl Coordinators {
         &mut self,
         partition: PartitionIndex,
         number: AppendNumber,
-        stored: Result<(), ErrorCode>,
+        result: Result<(), ErrorCode>,
         clock: Clock,
     ) -> Effects {
-        let coordinator = self.led.get_mut(&partition);
-        coordinator.map(|coordinator| coordinator.append_finished(number, stored, clock)).unwrap_or_default()
+        let coordinator = self.by_partition.get_mut(&partition);
+        coordinator.map(|coordinator| coordinator.append_finished(number, result, clock)).unwrap_or_default()
     }
 
     /// Returns the number of groups in each state, in the order of [`State::ALL`], and the number of committed offsets.
     #[must_use]
     pub fn count(&self) -> ([usize; 4], usize) {
-        let groups = || self.led.values().flat_map(|coordinator| coordinator.groups.values());
+        let groups = || self.by_partition.values().flat_map(|coordinator| coordinator.groups.values());
         let in_state = State::ALL.map(|state| groups().filter(|group| group.state() == state).count());
         (in_state, groups().map(|group| group.offsets.len()).sum())
     }
@@ -91,19 +91,19 @@ impl Coordinators {
     /// Returns the earliest time at which [`Self::on_timer`] must be called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
-        self.led.values().filter_map(Coordinator::next_deadline).min()
+        self.by_partition.values().filter_map(Coordinator::next_deadline).min()
     }
 
     /// Fires all timers that are due, and returns the effects by partition.
-    pub fn on_time(&mut self, clock: Clock) -> Vec<(PartitionIndex, Effects)> {
-        self.each(|coordinator| coordinator.on_time(clock))
+    pub fn on_timer(&mut self, clock: Clock) -> Vec<(PartitionIndex, Effects)> {
+        self.for_each(|coordinator| coordinator.on_timer(clock))
     }
 
     /// Deletes expired offsets, and returns the effects by partition.
     ///
     /// A coordinator that is still loading has incomplete state, so it is skipped until the next check.
     pub fn expire_offsets(&mut self, clock: Clock) -> Vec<(PartitionIndex, Effects)> {
-        self.each(|coordinator| match coordinator.is_loading() {
+        self.for_each(|coordinator| match coordinator.is_loading() {
             true => Effects::default(),
             false => coordinator.expire_offsets(clock),
         })
@@ -111,15 +111,15 @@ impl Coordinators {
 
     /// Deletes the offsets of a deleted topic. A coordinator that is still loading keeps them until they expire.
     pub fn on_topic_deleted(&mut self, topic: &str, clock: Clock) -> Vec<(PartitionIndex, Effects)> {
-        self.each(|coordinator| match coordinator.is_loading() {
+        self.for_each(|coordinator| match coordinator.is_loading() {
             true => Effects::default(),
             false => coordinator.on_topic_deleted(topic, clock),
         })
     }
 
-    fn each(&mut self, mut act: impl FnMut(&mut Coordinator) -> Effects) -> Vec<(PartitionIndex, Effects)> {
-        let turns = self.led.iter_mut().map(|(partition, coordinator)| (*partition, act(coordinator)));
-        turns.filter(|(_, effects)| !effects.is_empty()).collect()
+    fn for_each(&mut self, mut operation: impl FnMut(&mut Coordinator) -> Effects) -> Vec<(PartitionIndex, Effects)> {
+        let results = self.by_partition.iter_mut().map(|(partition, coordinator)| (*partition, operation(coordinator)));
+        results.filter(|(_, effects)| !effects.is_empty()).collect()
     }
 }
 
@@ -128,13 +128,13 @@ mod tests {
     use sakia_protocol::ids::Offset;
 
     use super::*;
-    use crate::offsets::Committed;
+    use crate::offsets::CommittedOffset;
     use crate::records::GroupRecord;
 
     #[test]
     fn loading_coordinator_deletes_no_offsets() {
         let partition = PartitionIndex::new(0);
-        let committed = Committed {
+        let committed = CommittedOffset {
             offset: Offset::new(9),
             leader_epoch: None,
             metadata: String::new(),
@@ -148,15 +148,15 @@ mod tests {
             committed: Some(committed),
         };
         let late = Clock { now: Duration::ZERO, wall_ms: i64::MAX };
-        let mut coordinators = Coordinators::new(GroupSettings::default());
-        let loading = coordinators.lead(partition);
+        let mut coordinators = Coordinators::new(GroupConfig::default());
+        let loading = coordinators.on_elected(partition);
         loading.replay(&record.key().unwrap(), record.value().unwrap().as_ref()).unwrap();
         assert!(coordinators.expire_offsets(late).is_empty());
         assert!(coordinators.on_topic_deleted("t", late).is_empty());
-        coordinators.get_mut(partition).unwrap().loaded(late);
+        coordinators.get_mut(partition).unwrap().finish_loading(late);
         assert!(coordinators.on_topic_deleted("u", late).is_empty());
-        let forgotten = coordinators.on_topic_deleted("t", late);
-        assert_eq!(forgotten.len(), 1);
-        assert_eq!((forgotten[0].0, forgotten[0].1.appends.len()), (partition, 1), "a tombstone is written");
+        let effects = coordinators.on_topic_deleted("t", late);
+        assert_eq!(effects.len(), 1);
+        assert_eq!((effects[0].0, effects[0].1.appends.len()), (partition, 1), "a tombstone is written");
     }
 }

@@ -21,12 +21,12 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::join_group::JoinGroupResponse;
 use sakia_protocol::messages::sync_group::SyncGroupResponse;
 
-use super::limits::NOBODY_CAME_PAUSE;
+use super::context::{AppendCompletion, GroupContext};
+use super::limits::EMPTY_JOIN_BACKOFF;
 use super::member::{Member, WaitingJoin};
 use super::offsets::Offsets;
-use super::records::{GroupRecord, GroupState, MemberState};
-use super::request::{GroupAnswer, Ticket, join_refused};
-use super::turn::{Then, Turn};
+use super::records::{GroupMetadata, GroupRecord, MemberMetadata};
+use super::request::{GroupResponse, Ticket, join_error_response};
 
 /// The states of a classic group, named as in Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,18 +62,18 @@ pub const DEAD: &str = "Dead";
 
 /// The join phase of a rebalance, in which the group waits for its members to rejoin.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Round {
+pub(super) struct JoinPhase {
     pub(super) deadline: Duration,
     /// Set for the first rebalance of an empty group, which waits for `group.initial.rebalance.delay.ms` and extends
     /// the wait while new members arrive.
-    pub(super) first: Option<FirstRound>,
+    pub(super) initial_delay: Option<InitialDelay>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct FirstRound {
+pub(super) struct InitialDelay {
     /// The time by which the delay can still be extended.
-    pub(super) left: Duration,
-    pub(super) member_came: bool,
+    pub(super) remaining: Duration,
+    pub(super) has_new_member: bool,
 }
 
 /// A classic consumer group.
@@ -87,9 +87,9 @@ pub struct Group {
     pub(super) members: BTreeMap<String, Member>,
     pub(super) static_members: BTreeMap<String, String>,
     /// The member IDs that were issued but have not joined yet, each with its expiry time.
-    pub(super) promised: BTreeMap<String, Duration>,
-    pub(super) order: u64,
-    pub(super) round: Option<Round>,
+    pub(super) pending_members: BTreeMap<String, Duration>,
+    pub(super) last_member_order: u64,
+    pub(super) join_phase: Option<JoinPhase>,
     /// The time by which every member must have sent `SyncGroup`.
     pub(super) sync_deadline: Option<Duration>,
     /// Whether this generation's assignment is being written to the log.
@@ -97,7 +97,7 @@ pub struct Group {
     pub(super) state_since_ms: i64,
     pub(super) offsets: Offsets,
     /// The time of the timer that the coordinator has scheduled for this group.
-    pub(super) alarm: Option<Duration>,
+    pub(super) timer: Option<Duration>,
 }
 
 impl Group {
@@ -110,14 +110,14 @@ impl Group {
             leader: None,
             members: BTreeMap::new(),
             static_members: BTreeMap::new(),
-            promised: BTreeMap::new(),
-            order: 0,
-            round: None,
+            pending_members: BTreeMap::new(),
+            last_member_order: 0,
+            join_phase: None,
             sync_deadline: None,
             is_storing: false,
             state_since_ms: wall_ms,
             offsets: Offsets::default(),
-            alarm: None,
+            timer: None,
         }
     }
 
@@ -140,21 +140,22 @@ impl Group {
     }
 
     /// Returns whether the group has no members, pending members, offsets or past generations, and can be removed.
-    pub(super) fn is_vacant(&self) -> bool {
-        self.state == State::Empty && self.generation == 0 && self.promised.is_empty() && self.offsets.is_empty()
+    pub(super) fn is_unused(&self) -> bool {
+        self.state == State::Empty && self.generation == 0 && self.pending_members.is_empty() && self.offsets.is_empty()
     }
 
-    pub(super) fn set_state(&mut self, state: State, turn: &Turn<'_>) {
+    pub(super) fn set_state(&mut self, state: State, context: &GroupContext<'_>) {
         self.state = state;
-        self.state_since_ms = turn.clock.wall_ms;
+        self.state_since_ms = context.clock.wall_ms;
     }
 
     /// Returns the earliest time at which [`Self::on_timer`] must be called.
     pub(super) fn next_deadline(&self) -> Option<Duration> {
         let members = self.members.values().filter_map(|member| member.deadline);
-        let promised = self.promised.values().copied();
-        let rounds = self.round.map(|round| round.deadline).into_iter().chain(self.sync_deadline);
-        members.chain(promised).chain(rounds).min()
+        let pending_members = self.pending_members.values().copied();
+        let phase_deadlines =
+            self.join_phase.map(|join_phase| join_phase.deadline).into_iter().chain(self.sync_deadline);
+        members.chain(pending_members).chain(phase_deadlines).min()
     }
 
     /// Returns the longest rebalance timeout of any member.
@@ -175,89 +176,98 @@ impl Group {
     }
 
     /// Starts a rebalance unless one is already in its join phase. All members must rejoin.
-    pub(super) fn prepare(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn prepare_rebalance(&mut self, context: &mut GroupContext<'_>) {
         if self.state != State::PreparingRebalance {
-            self.answer_syncs(ErrorCode::RebalanceInProgress, turn);
+            self.fail_syncs(ErrorCode::RebalanceInProgress, context);
             self.is_storing = false;
             self.sync_deadline = None;
-            self.round = Some(self.new_round(turn));
-            self.set_state(State::PreparingRebalance, turn);
+            self.join_phase = Some(self.new_join_phase(context));
+            self.set_state(State::PreparingRebalance, context);
         }
-        self.complete_if_all_joined(turn);
+        self.complete_if_all_joined(context);
     }
 
-    fn new_round(&self, turn: &Turn<'_>) -> Round {
+    fn new_join_phase(&self, context: &GroupContext<'_>) -> JoinPhase {
         let longest = self.rebalance_timeout();
         if self.state != State::Empty {
-            return Round { deadline: turn.now() + longest, first: None };
+            return JoinPhase { deadline: context.now() + longest, initial_delay: None };
         }
-        let delay = turn.settings.initial_rebalance_delay.min(longest);
-        let first = FirstRound { left: longest.saturating_sub(delay), member_came: false };
-        let first = (!delay.is_zero()).then_some(first);
-        Round { deadline: turn.now() + if first.is_some() { delay } else { longest }, first }
+        let delay = context.config.initial_rebalance_delay.min(longest);
+        let initial_delay = InitialDelay { remaining: longest.saturating_sub(delay), has_new_member: false };
+        let initial_delay = (!delay.is_zero()).then_some(initial_delay);
+        JoinPhase { deadline: context.now() + if initial_delay.is_some() { delay } else { longest }, initial_delay }
     }
 
     /// Completes the join phase if all members have rejoined and there are no pending members or initial delay.
-    pub(super) fn complete_if_all_joined(&mut self, turn: &mut Turn<'_>) {
-        let waits_anyway = self.round.is_some_and(|round| round.first.is_some()) && !self.members.is_empty();
+    pub(super) fn complete_if_all_joined(&mut self, context: &mut GroupContext<'_>) {
+        let is_in_initial_delay =
+            self.join_phase.is_some_and(|join_phase| join_phase.initial_delay.is_some()) && !self.members.is_empty();
         let all_joined = self.members.values().all(|member| member.waiting_join.is_some());
-        if self.state == State::PreparingRebalance && !waits_anyway && all_joined && self.promised.is_empty() {
-            self.complete_round(turn);
+        if self.state == State::PreparingRebalance
+            && !is_in_initial_delay
+            && all_joined
+            && self.pending_members.is_empty()
+        {
+            self.complete_join_phase(context);
         }
     }
 
     /// Handles the join phase's timeout by extending the initial delay or completing the phase.
-    pub(super) fn on_round_deadline(&mut self, turn: &mut Turn<'_>) {
-        let Some(round) = self.round.as_mut() else { return };
-        if let Some(first) = round.first.filter(|first| first.member_came && !first.left.is_zero()) {
-            let delay = turn.settings.initial_rebalance_delay.min(first.left);
-            round.deadline = turn.now() + delay;
-            round.first = Some(FirstRound { left: first.left - delay, member_came: false });
+    pub(super) fn on_join_timeout(&mut self, context: &mut GroupContext<'_>) {
+        let Some(join_phase) = self.join_phase.as_mut() else { return };
+        if let Some(initial_delay) = join_phase
+            .initial_delay
+            .filter(|initial_delay| initial_delay.has_new_member && !initial_delay.remaining.is_zero())
+        {
+            let delay = context.config.initial_rebalance_delay.min(initial_delay.remaining);
+            join_phase.deadline = context.now() + delay;
+            join_phase.initial_delay =
+                Some(InitialDelay { remaining: initial_delay.remaining - delay, has_new_member: false });
             return;
         }
-        self.complete_round(turn);
+        self.complete_join_phase(context);
     }
 
-    fn complete_round(&mut self, turn: &mut Turn<'_>) {
+    fn complete_join_phase(&mut self, context: &mut GroupContext<'_>) {
         // Dynamic members that did not rejoin are removed. Static members stay until their session expires.
-        let gone = |member: &Member| member.waiting_join.is_none() && member.instance_id.is_none();
-        self.members.retain(|_, member| !gone(member));
+        let is_absent = |member: &Member| member.waiting_join.is_none() && member.instance_id.is_none();
+        self.members.retain(|_, member| !is_absent(member));
         if self.members.is_empty() {
-            self.become_empty(turn);
+            self.become_empty(context);
             return;
         }
         if !self.elect_leader() {
             // Only static members remain and none has rejoined. Wait again, with a minimum delay to avoid a busy loop.
-            let pause = self.rebalance_timeout().max(NOBODY_CAME_PAUSE);
-            self.round = Some(Round { deadline: turn.now() + pause, first: None });
+            let delay = self.rebalance_timeout().max(EMPTY_JOIN_BACKOFF);
+            self.join_phase = Some(JoinPhase { deadline: context.now() + delay, initial_delay: None });
             return;
         }
-        self.round = None;
+        self.join_phase = None;
         self.generation = self.generation.checked_add(1).unwrap_or(1);
         self.protocol = self.select_protocol();
-        self.set_state(State::CompletingRebalance, turn);
-        self.sync_deadline = Some(turn.now() + self.rebalance_timeout());
-        self.answer_joins(turn);
+        self.set_state(State::CompletingRebalance, context);
+        self.sync_deadline = Some(context.now() + self.rebalance_timeout());
+        self.respond_to_joins(context);
     }
 
-    fn become_empty(&mut self, turn: &mut Turn<'_>) {
-        self.round = None;
+    fn become_empty(&mut self, context: &mut GroupContext<'_>) {
+        self.join_phase = None;
         self.sync_deadline = None;
         self.leader = None;
         self.protocol = None;
         self.static_members.clear();
         self.generation = self.generation.checked_add(1).unwrap_or(1);
-        self.set_state(State::Empty, turn);
-        let record = self.record(&turn.group_id, None);
-        turn.append(vec![record], Then::Nothing);
+        self.set_state(State::Empty, context);
+        let record = self.record(&context.group_id, None);
+        context.append(vec![record], AppendCompletion::Nothing);
     }
 
     /// Keeps the leader if it has rejoined, and otherwise elects the oldest member that has.
     ///
     /// Returns `false` if no member has rejoined.
     fn elect_leader(&mut self) -> bool {
-        let joined = |id: &String| self.members.get(id).is_some_and(|member| member.waiting_join.is_some());
-        if self.leader.as_ref().is_some_and(joined) {
+        let has_joined = |id: &String| self.members.get(id).is_some_and(|member| member.waiting_join.is_some());
+        if self.leader.as_ref().is_some_and(has_joined) {
             return true;
         }
         let waiting = self.members.iter().filter(|(_, member)| member.waiting_join.is_some());
@@ -270,11 +280,11 @@ impl Group {
     /// Each member votes for its most preferred protocol among those that all members support. The leader's preference
     /// breaks ties.
     pub(super) fn select_protocol(&self) -> Option<String> {
-        let is_common = |name: &&String| self.members.values().all(|member| member.speaks(name));
-        let of_one = self.members.values().next()?.protocols.iter().map(|known| &known.name);
-        let common: BTreeSet<&String> = of_one.filter(is_common).collect();
+        let is_common = |name: &&String| self.members.values().all(|member| member.supports(name));
+        let candidates = self.members.values().next()?.protocols.iter().map(|supported| &supported.name);
+        let common: BTreeSet<&String> = candidates.filter(is_common).collect();
         let vote = |member: &Member| {
-            let mut names = member.protocols.iter().map(|known| &known.name);
+            let mut names = member.protocols.iter().map(|supported| &supported.name);
             names.find(|name| common.contains(name)).cloned()
         };
         let mut votes: BTreeMap<String, usize> = BTreeMap::new();
@@ -284,31 +294,32 @@ impl Group {
         let leader = self.leader.as_ref().and_then(|id| self.members.get(id));
         let rank = |name: &String| {
             leader
-                .and_then(|member| member.protocols.iter().position(|known| known.name == *name))
+                .and_then(|member| member.protocols.iter().position(|supported| supported.name == *name))
                 .unwrap_or(usize::MAX)
         };
         let winner = votes.iter().min_by_key(|(name, votes)| (std::cmp::Reverse(**votes), rank(name)));
         winner.map(|(name, _)| name.clone())
     }
 
-    fn answer_joins(&mut self, turn: &mut Turn<'_>) {
+    fn respond_to_joins(&mut self, context: &mut GroupContext<'_>) {
         let ids: Vec<String> = self.members.keys().cloned().collect();
         for id in ids {
             let member = self.members.get_mut(&id).expect("the ID came from the member map");
             member.synced = false;
-            member.touch(turn.now());
+            member.touch(context.now());
             if let Some(waiting) = member.waiting_join.take() {
-                let answer = self.joined(&id, waiting.version);
-                turn.answer(waiting.ticket, GroupAnswer::Join(answer));
+                let response = self.join_response(&id, waiting.version);
+                context.respond(waiting.ticket, GroupResponse::Join(response));
             }
         }
     }
 
     /// Builds the `JoinGroup` response for a member of the current generation. Only the leader gets the member list.
-    pub(super) fn joined(&self, member_id: &str, version: i16) -> JoinGroupResponse {
+    pub(super) fn join_response(&self, member_id: &str, version: i16) -> JoinGroupResponse {
         let protocol = self.protocol.clone().unwrap_or_default();
-        let leads = self.leader.as_deref() == Some(member_id);
-        let members = self.members.iter().filter(|_| leads).map(|(id, member)| member.for_leader(id, &protocol));
+        let is_leader = self.leader.as_deref() == Some(member_id);
+        let members =
+            self.members.iter().filter(|_| is_leader).map(|(id, member)| member.to_join_response_member(id, &protocol));
         JoinGroupResponse {
             generation_id: self.generation,
             protocol_type: self.protocol_type.clone().filter(|_| version >= 7),
@@ -321,20 +332,20 @@ impl Group {
     }
 
     /// Fails all pending `SyncGroup` requests with `error`.
-    pub(super) fn answer_syncs(&mut self, error: ErrorCode, turn: &mut Turn<'_>) {
+    pub(super) fn fail_syncs(&mut self, error: ErrorCode, context: &mut GroupContext<'_>) {
         for member in self.members.values_mut() {
             if let Some(ticket) = member.waiting_sync.take() {
-                member.touch(turn.now());
-                turn.answer(ticket, sync_refused(error));
+                member.touch(context.now());
+                context.respond(ticket, sync_error_response(error));
             }
         }
     }
 
     /// Removes a member and fails its pending requests with `reason`. The caller must then call
     /// [`Self::after_removal`].
-    pub(super) fn remove_member(&mut self, member_id: &str, reason: ErrorCode, turn: &mut Turn<'_>) {
+    pub(super) fn remove_member(&mut self, member_id: &str, reason: ErrorCode, context: &mut GroupContext<'_>) {
         let Some(member) = self.members.remove(member_id) else { return };
-        release_waiting(member_id, (member.waiting_join, member.waiting_sync), reason, turn);
+        fail_waiting_requests(member_id, (member.waiting_join, member.waiting_sync), reason, context);
         if let Some(instance) = &member.instance_id {
             self.static_members.remove(instance);
         }
@@ -344,10 +355,10 @@ impl Group {
     }
 
     /// Starts a rebalance after members were removed, or completes the join phase if they were the last ones missing.
-    pub(super) fn after_removal(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn after_removal(&mut self, context: &mut GroupContext<'_>) {
         match self.state {
-            State::Stable | State::CompletingRebalance => self.prepare(turn),
-            State::PreparingRebalance => self.complete_if_all_joined(turn),
+            State::Stable | State::CompletingRebalance => self.prepare_rebalance(context),
+            State::PreparingRebalance => self.complete_if_all_joined(context),
             State::Empty => {}
         }
     }
@@ -355,7 +366,7 @@ impl Group {
     /// Builds the group's metadata record. If `assignments` is given, it replaces the members' current assignments.
     pub(super) fn record(&self, group_id: &str, assignments: Option<&BTreeMap<String, Bytes>>) -> GroupRecord {
         let protocol = self.protocol.clone().unwrap_or_default();
-        let members = self.members.iter().map(|(id, member)| MemberState {
+        let members = self.members.iter().map(|(id, member)| MemberMetadata {
             member_id: id.clone(),
             instance_id: member.instance_id.clone(),
             client_id: member.client_id.clone(),
@@ -370,7 +381,7 @@ impl Group {
         });
         GroupRecord::Group {
             group_id: group_id.to_owned(),
-            state: Some(GroupState {
+            state: Some(GroupMetadata {
                 protocol_type: self.protocol_type.clone().unwrap_or_default(),
                 generation: self.generation,
                 protocol: self.protocol.clone(),
@@ -383,21 +394,22 @@ impl Group {
 }
 
 /// Builds a `SyncGroup` error response.
-pub(super) fn sync_refused(error: ErrorCode) -> GroupAnswer {
-    GroupAnswer::Sync(SyncGroupResponse { error_code: error.code(), ..Default::default() })
+pub(super) fn sync_error_response(error: ErrorCode) -> GroupResponse {
+    GroupResponse::Sync(SyncGroupResponse { error_code: error.code(), ..Default::default() })
 }
 
 /// Fails a member's pending `JoinGroup` and `SyncGroup` requests with `reason`.
-pub(super) fn release_waiting(
+pub(super) fn fail_waiting_requests(
     member_id: &str,
     (join, sync): (Option<WaitingJoin>, Option<Ticket>),
     reason: ErrorCode,
-    turn: &mut Turn<'_>,
+    context: &mut GroupContext<'_>,
 ) {
     if let Some(join) = join {
-        turn.answer(join.ticket, GroupAnswer::Join(join_refused(join.version, member_id.to_owned(), reason)));
+        context
+            .respond(join.ticket, GroupResponse::Join(join_error_response(join.version, member_id.to_owned(), reason)));
     }
     if let Some(ticket) = sync {
-        turn.answer(ticket, sync_refused(reason));
+        context.respond(ticket, sync_error_response(reason));
     }
 }

@@ -8,6 +8,7 @@
 //! This code performs no I/O. The caller supplies the time and random IDs with each call.
 
 mod admin;
+mod context;
 pub mod coordinator;
 pub mod coordinators;
 pub mod group;
@@ -21,14 +22,15 @@ pub mod records;
 pub mod request;
 mod subscription;
 mod sync;
-mod turn;
 
 #[cfg(test)]
 mod tests;
 
-pub use admin::states_named;
+pub use admin::matching_states;
 pub use coordinator::Coordinator;
 pub use coordinators::Coordinators;
 pub use partition::partition_for;
 pub use records::GroupRecord;
-pub use request::{Append, AppendNumber, Clock, Effects, GroupAnswer, GroupBody, GroupRequest, GroupSettings, Ticket};
+pub use request::{
+    Append, AppendNumber, Clock, Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse, Ticket,
+};

@@ -28,13 +28,13 @@ pub const OFFSETS_PER_GROUP_MAX: usize = 200_000;
 pub const OFFSET_METADATA_BYTES_MAX: usize = 4096;
 
 /// How long a new member may wait for its first generation before its client is assumed to be gone.
-pub const FIRST_JOIN_MAX: Duration = Duration::from_secs(300);
+pub const NEW_MEMBER_JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The maximum number of bytes of a client ID or instance ID that become the prefix of a member ID.
 pub const MEMBER_ID_PREFIX_BYTES_MAX: usize = 255;
 
 /// The interval between checks for expired offsets, which is Kafka's default for `offsets.retention.check.interval.ms`.
-pub const RETENTION_LOOK: Duration = Duration::from_secs(600);
+pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The minimum duration of a join phase that follows one in which no member rejoined.
-pub const NOBODY_CAME_PAUSE: Duration = Duration::from_secs(1);
+pub const EMPTY_JOIN_BACKOFF: Duration = Duration::from_secs(1);

@@ -46,12 +46,12 @@ impl Member {
 
     /// Returns the member's metadata for a protocol, or empty bytes if it does not support that protocol.
     pub(super) fn metadata(&self, protocol: &str) -> Bytes {
-        let found = self.protocols.iter().find(|known| known.name == protocol);
-        found.map(|known| known.metadata.clone()).unwrap_or_default()
+        let found = self.protocols.iter().find(|supported| supported.name == protocol);
+        found.map(|supported| supported.metadata.clone()).unwrap_or_default()
     }
 
-    pub(super) fn speaks(&self, protocol: &str) -> bool {
-        self.protocols.iter().any(|known| known.name == protocol)
+    pub(super) fn supports(&self, protocol: &str) -> bool {
+        self.protocols.iter().any(|supported| supported.name == protocol)
     }
 
     /// Returns the member's subscribed topics for a protocol, or `None` if the metadata is not a consumer subscription.
@@ -60,7 +60,7 @@ impl Member {
     }
 
     /// Builds the member's entry in the leader's `JoinGroup` response.
-    pub(super) fn for_leader(&self, member_id: &str, protocol: &str) -> JoinGroupResponseMember {
+    pub(super) fn to_join_response_member(&self, member_id: &str, protocol: &str) -> JoinGroupResponseMember {
         JoinGroupResponseMember {
             member_id: member_id.to_owned(),
             group_instance_id: self.instance_id.clone(),

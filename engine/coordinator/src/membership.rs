@@ -6,19 +6,19 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::heartbeat::HeartbeatRequest;
 use sakia_protocol::messages::leave_group::MemberIdentity;
 
+use super::context::GroupContext;
 use super::group::{Group, State};
-use super::turn::Turn;
 
 impl Group {
     /// Handles a `Heartbeat` request.
-    pub(super) fn heartbeat(&mut self, request: &HeartbeatRequest, turn: &Turn<'_>) -> ErrorCode {
+    pub(super) fn heartbeat(&mut self, request: &HeartbeatRequest, context: &GroupContext<'_>) -> ErrorCode {
         if let Err(error) = self.check_member(&request.member_id, request.group_instance_id.as_deref()) {
             return error;
         }
         if request.generation_id != self.generation {
             return ErrorCode::IllegalGeneration;
         }
-        self.touch(&request.member_id, turn.now());
+        self.touch(&request.member_id, context.now());
         match self.state {
             State::Empty => ErrorCode::UnknownMemberId,
             State::PreparingRebalance => ErrorCode::RebalanceInProgress,
@@ -37,60 +37,60 @@ impl Group {
     }
 
     /// Removes a member that is identified by its member ID or, if it is static, by its instance ID alone.
-    pub(super) fn leave(&mut self, who: &MemberIdentity, turn: &mut Turn<'_>) -> ErrorCode {
-        let instance_id = who.group_instance_id.as_deref();
+    pub(super) fn leave(&mut self, identity: &MemberIdentity, context: &mut GroupContext<'_>) -> ErrorCode {
+        let instance_id = identity.group_instance_id.as_deref();
         let member_id = match instance_id {
-            Some(instance) if who.member_id.is_empty() => match self.static_members.get(instance) {
+            Some(instance) if identity.member_id.is_empty() => match self.static_members.get(instance) {
                 Some(member_id) => member_id.clone(),
                 None => return ErrorCode::UnknownMemberId,
             },
-            _ => who.member_id.clone(),
+            _ => identity.member_id.clone(),
         };
-        if instance_id.is_none() && self.promised.remove(&member_id).is_some() {
-            self.complete_if_all_joined(turn);
+        if instance_id.is_none() && self.pending_members.remove(&member_id).is_some() {
+            self.complete_if_all_joined(context);
             return ErrorCode::None;
         }
         if let Err(error) = self.check_member(&member_id, instance_id) {
             return error;
         }
-        self.remove_member(&member_id, ErrorCode::UnknownMemberId, turn);
-        self.after_removal(turn);
+        self.remove_member(&member_id, ErrorCode::UnknownMemberId, context);
+        self.after_removal(context);
         ErrorCode::None
     }
 
     /// Removes expired members and pending members, and handles the join and sync timeouts.
-    pub(super) fn on_time(&mut self, turn: &mut Turn<'_>) {
-        let now = turn.now();
-        let promised = self.promised.len();
-        self.promised.retain(|_, until| now < *until);
-        let silent = |deadline: Option<Duration>| deadline.is_some_and(|deadline| deadline <= now);
-        let gone: Vec<String> =
-            self.members.iter().filter(|(_, m)| silent(m.deadline)).map(|(id, _)| id.clone()).collect();
-        for member_id in &gone {
-            self.remove_member(member_id, ErrorCode::UnknownMemberId, turn);
+    pub(super) fn on_timer(&mut self, context: &mut GroupContext<'_>) {
+        let now = context.now();
+        let pending_count = self.pending_members.len();
+        self.pending_members.retain(|_, until| now < *until);
+        let is_expired = |deadline: Option<Duration>| deadline.is_some_and(|deadline| deadline <= now);
+        let expired: Vec<String> =
+            self.members.iter().filter(|(_, m)| is_expired(m.deadline)).map(|(id, _)| id.clone()).collect();
+        for member_id in &expired {
+            self.remove_member(member_id, ErrorCode::UnknownMemberId, context);
         }
-        if !gone.is_empty() {
-            self.after_removal(turn);
-        } else if self.promised.len() < promised {
-            self.complete_if_all_joined(turn);
+        if !expired.is_empty() {
+            self.after_removal(context);
+        } else if self.pending_members.len() < pending_count {
+            self.complete_if_all_joined(context);
         }
-        if self.round.is_some_and(|round| round.deadline <= now) {
-            self.on_round_deadline(turn);
+        if self.join_phase.is_some_and(|join_phase| join_phase.deadline <= now) {
+            self.on_join_timeout(context);
         }
-        if silent(self.sync_deadline) {
-            self.drop_unsynced(turn);
+        if is_expired(self.sync_deadline) {
+            self.remove_unsynced_members(context);
         }
     }
 
     /// Removes the members that never sent `SyncGroup`, because their partitions are not being consumed.
-    fn drop_unsynced(&mut self, turn: &mut Turn<'_>) {
+    fn remove_unsynced_members(&mut self, context: &mut GroupContext<'_>) {
         self.sync_deadline = None;
-        let gone: Vec<String> = self.members.iter().filter(|(_, m)| !m.synced).map(|(id, _)| id.clone()).collect();
-        for member_id in &gone {
-            self.remove_member(member_id, ErrorCode::UnknownMemberId, turn);
+        let expired: Vec<String> = self.members.iter().filter(|(_, m)| !m.synced).map(|(id, _)| id.clone()).collect();
+        for member_id in &expired {
+            self.remove_member(member_id, ErrorCode::UnknownMemberId, context);
         }
-        if !gone.is_empty() {
-            self.after_removal(turn);
+        if !expired.is_empty() {
+            self.after_removal(context);
         }
     }
 }

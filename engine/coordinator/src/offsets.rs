@@ -16,15 +16,15 @@ use sakia_protocol::messages::offset_fetch::{
     OffsetFetchResponseTopics,
 };
 
+use super::context::{AppendCompletion, GroupContext};
 use super::group::{Group, State};
 use super::limits::OFFSETS_PER_GROUP_MAX;
 use super::records::GroupRecord;
-use super::request::{GroupAnswer, Ticket, commit_refused};
-use super::turn::{Then, Turn};
+use super::request::{GroupResponse, Ticket, commit_error_response};
 
 /// A committed offset with its metadata.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Committed {
+pub struct CommittedOffset {
     /// The offset of the next record to consume.
     pub offset: Offset,
     /// The leader epoch of the last consumed record, if the client provided it.
@@ -40,16 +40,16 @@ pub struct Committed {
 /// The committed offsets of one group, by topic and partition.
 #[derive(Clone, Debug, Default)]
 pub struct Offsets {
-    topics: BTreeMap<String, BTreeMap<i32, Committed>>,
+    topics: BTreeMap<String, BTreeMap<i32, CommittedOffset>>,
     count: usize,
 }
 
 /// An offset commit whose records are being written to the log.
 #[derive(Clone, Debug)]
-pub(super) struct Committing {
+pub(super) struct PendingCommit {
     pub(super) ticket: Ticket,
-    pub(super) answer: OffsetCommitResponse,
-    pub(super) commits: Vec<(String, i32, Committed)>,
+    pub(super) response: OffsetCommitResponse,
+    pub(super) commits: Vec<(String, i32, CommittedOffset)>,
 }
 
 impl Offsets {
@@ -67,12 +67,12 @@ impl Offsets {
 
     /// Returns the committed offset of a partition.
     #[must_use]
-    pub fn of(&self, topic: &str, partition: i32) -> Option<&Committed> {
+    pub fn get(&self, topic: &str, partition: i32) -> Option<&CommittedOffset> {
         self.topics.get(topic)?.get(&partition)
     }
 
     /// Applies a committed offset record.
-    pub fn insert(&mut self, topic: String, partition: i32, committed: Committed) {
+    pub fn insert(&mut self, topic: String, partition: i32, committed: CommittedOffset) {
         if self.topics.entry(topic).or_default().insert(partition, committed).is_none() {
             self.count += 1;
         }
@@ -90,14 +90,14 @@ impl Offsets {
     }
 
     /// Returns the topic, partition and value of every committed offset.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, i32, &Committed)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&str, i32, &CommittedOffset)> {
         self.topics.iter().flat_map(|(topic, partitions)| {
             partitions.iter().map(|(partition, committed)| (topic.as_str(), *partition, committed))
         })
     }
 
-    fn has_room_for(&self, topic: &str, partition: i32) -> bool {
-        self.count < OFFSETS_PER_GROUP_MAX || self.of(topic, partition).is_some()
+    fn has_capacity_for(&self, topic: &str, partition: i32) -> bool {
+        self.count < OFFSETS_PER_GROUP_MAX || self.get(topic, partition).is_some()
     }
 }
 
@@ -106,11 +106,11 @@ impl Group {
     /// generation.
     fn check_commit(&self, request: &OffsetCommitRequest) -> Result<(), ErrorCode> {
         let generation = request.generation_id_or_member_epoch;
-        let names_itself = !request.member_id.is_empty() || request.group_instance_id.is_some();
+        let has_member_identity = !request.member_id.is_empty() || request.group_instance_id.is_some();
         if generation < 0 && self.state == State::Empty {
             return Ok(());
         }
-        if generation < 0 && !names_itself {
+        if generation < 0 && !has_member_identity {
             return Err(ErrorCode::UnknownMemberId);
         }
         self.check_member(&request.member_id, request.group_instance_id.as_deref())?;
@@ -125,61 +125,61 @@ impl Group {
     }
 
     /// Handles an `OffsetCommit` request by writing all valid offsets in one append.
-    pub(super) fn commit(&mut self, ticket: Ticket, request: OffsetCommitRequest, turn: &mut Turn<'_>) {
+    pub(super) fn commit(&mut self, ticket: Ticket, request: OffsetCommitRequest, context: &mut GroupContext<'_>) {
         let count: usize = request.topics.iter().map(|topic| topic.partitions.len()).sum();
-        let refusal = (count > OFFSETS_PER_GROUP_MAX).then_some(ErrorCode::InvalidCommitOffsetSize);
-        if let Some(error) = self.check_commit(&request).err().or(refusal) {
-            turn.answer(ticket, GroupAnswer::Commit(commit_refused(&request, error)));
+        let rejection = (count > OFFSETS_PER_GROUP_MAX).then_some(ErrorCode::InvalidCommitOffsetSize);
+        if let Some(error) = self.check_commit(&request).err().or(rejection) {
+            context.respond(ticket, GroupResponse::Commit(commit_error_response(&request, error)));
             return;
         }
-        self.touch(&request.member_id, turn.now());
+        self.touch(&request.member_id, context.now());
         let retention = u64::try_from(request.retention_time_ms).ok().map(Duration::from_millis);
         let mut commits = Vec::new();
         let topics = request.topics.iter().map(|topic| {
-            let partitions = topic.partitions.iter().map(|row| {
-                let judged = self.judge(&topic.name, row, retention, turn);
-                let error = judged.as_ref().err().copied().unwrap_or(ErrorCode::None);
-                commits.extend(judged.map(|committed| (topic.name.clone(), row.partition_index, committed)));
-                OffsetCommitResponsePartition { partition_index: row.partition_index, error_code: error.code() }
+            let partitions = topic.partitions.iter().map(|entry| {
+                let validated = self.validate_offset(&topic.name, entry, retention, context);
+                let error = validated.as_ref().err().copied().unwrap_or(ErrorCode::None);
+                commits.extend(validated.map(|committed| (topic.name.clone(), entry.partition_index, committed)));
+                OffsetCommitResponsePartition { partition_index: entry.partition_index, error_code: error.code() }
             });
             let partitions = partitions.collect();
             OffsetCommitResponseTopic { name: topic.name.clone(), topic_id: topic.topic_id, partitions }
         });
-        let answer = OffsetCommitResponse { topics: topics.collect(), ..Default::default() };
+        let response = OffsetCommitResponse { topics: topics.collect(), ..Default::default() };
         if commits.is_empty() {
-            turn.answer(ticket, GroupAnswer::Commit(answer));
+            context.respond(ticket, GroupResponse::Commit(response));
             return;
         }
         let records = commits.iter().map(|(topic, partition, committed)| GroupRecord::Offset {
-            group_id: turn.group_id.clone(),
+            group_id: context.group_id.clone(),
             topic: topic.clone(),
             partition: *partition,
             committed: Some(committed.clone()),
         });
         let records = records.collect();
-        turn.append(records, Then::Commit(Committing { ticket, answer, commits }));
+        context.append(records, AppendCompletion::Commit(PendingCommit { ticket, response, commits }));
     }
 
-    fn judge(
+    fn validate_offset(
         &self,
         topic: &str,
-        row: &OffsetCommitRequestPartition,
+        entry: &OffsetCommitRequestPartition,
         retention: Option<Duration>,
-        turn: &Turn<'_>,
-    ) -> Result<Committed, ErrorCode> {
-        let metadata = row.committed_metadata.clone().unwrap_or_default();
-        if metadata.len() > turn.settings.offset_metadata_bytes_max {
+        context: &GroupContext<'_>,
+    ) -> Result<CommittedOffset, ErrorCode> {
+        let metadata = entry.committed_metadata.clone().unwrap_or_default();
+        if metadata.len() > context.config.offset_metadata_bytes_max {
             return Err(ErrorCode::OffsetMetadataTooLarge);
         }
-        if !self.offsets.has_room_for(topic, row.partition_index) {
+        if !self.offsets.has_capacity_for(topic, entry.partition_index) {
             return Err(ErrorCode::InvalidCommitOffsetSize);
         }
-        let offset = Offset::from_wire(row.committed_offset).ok_or(ErrorCode::OffsetOutOfRange)?;
-        let committed_ms = turn.clock.wall_ms;
+        let offset = Offset::from_wire(entry.committed_offset).ok_or(ErrorCode::OffsetOutOfRange)?;
+        let committed_ms = context.clock.wall_ms;
         let retention_ms = retention.and_then(|retention| i64::try_from(retention.as_millis()).ok());
-        Ok(Committed {
+        Ok(CommittedOffset {
             offset,
-            leader_epoch: LeaderEpoch::from_wire(row.committed_leader_epoch),
+            leader_epoch: LeaderEpoch::from_wire(entry.committed_leader_epoch),
             metadata,
             committed_ms,
             expires_ms: retention_ms.map(|retention_ms| committed_ms.saturating_add(retention_ms)),
@@ -187,21 +187,26 @@ impl Group {
     }
 
     /// Completes an offset commit after the write of its records succeeded or failed.
-    pub(super) fn committed(&mut self, then: Committing, stored: Result<(), ErrorCode>, turn: &mut Turn<'_>) {
-        let answer = match stored {
+    pub(super) fn complete_commit(
+        &mut self,
+        pending: PendingCommit,
+        result: Result<(), ErrorCode>,
+        context: &mut GroupContext<'_>,
+    ) {
+        let response = match result {
             Ok(()) => {
-                for (topic, partition, committed) in then.commits {
+                for (topic, partition, committed) in pending.commits {
                     self.offsets.insert(topic, partition, committed);
                 }
-                then.answer
+                pending.response
             }
-            Err(error) => then.answer_failed(error),
+            Err(error) => pending.error_response(error),
         };
-        turn.answer(then.ticket, GroupAnswer::Commit(answer));
+        context.respond(pending.ticket, GroupResponse::Commit(response));
     }
 
     /// Returns the topics that the members subscribe to, or `None` if any subscription cannot be decoded.
-    pub(super) fn subscribed(&self) -> Option<BTreeSet<String>> {
+    pub(super) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
         let protocol = self.protocol.as_ref()?;
         let topics: Option<Vec<Vec<String>>> = self.members.values().map(|member| member.topics(protocol)).collect();
         Some(topics?.into_iter().flatten().collect())
@@ -214,12 +219,12 @@ impl Group {
     pub(super) fn expired_offsets(&self, wall_ms: i64, retention: Duration) -> Vec<(String, i32)> {
         let retention_ms = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
         let is_simple = self.protocol_type.is_none();
-        let subscribed = (self.state != State::Empty).then(|| self.subscribed());
+        let subscribed_topics = (self.state != State::Empty).then(|| self.subscribed_topics());
         let expired = self.offsets.iter().filter(|(topic, _, committed)| {
             if let Some(expires_ms) = committed.expires_ms {
                 return self.members.is_empty() && expires_ms <= wall_ms;
             }
-            let since_ms = match &subscribed {
+            let since_ms = match &subscribed_topics {
                 None if is_simple => committed.committed_ms,
                 None => committed.committed_ms.max(self.state_since_ms),
                 Some(Some(topics)) if !topics.contains(*topic) && self.state == State::Stable => committed.committed_ms,
@@ -231,16 +236,16 @@ impl Group {
     }
 }
 
-impl Committing {
+impl PendingCommit {
     /// Builds the response for a failed write. Partitions that already had an error keep it.
-    pub(super) fn answer_failed(&self, error: ErrorCode) -> OffsetCommitResponse {
-        let mut answer = self.answer.clone();
-        for row in answer.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
-            if row.error_code == 0 {
-                row.error_code = error.code();
+    pub(super) fn error_response(&self, error: ErrorCode) -> OffsetCommitResponse {
+        let mut response = self.response.clone();
+        for entry in response.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
+            if entry.error_code == 0 {
+                entry.error_code = error.code();
             }
         }
-        answer
+        response
     }
 }
 
@@ -250,8 +255,8 @@ impl Committing {
 pub(super) fn fetch(offsets: Option<&Offsets>, request: &OffsetFetchRequestGroup) -> OffsetFetchResponseGroup {
     let topics = match &request.topics {
         Some(topics) => {
-            let mut named = BTreeSet::new();
-            topics.iter().map(|topic| fetch_named(offsets, topic, &mut named)).collect()
+            let mut seen = BTreeSet::new();
+            topics.iter().map(|topic| fetch_topic(offsets, topic, &mut seen)).collect()
         }
         None => offsets.map(fetch_all).unwrap_or_default(),
     };
@@ -259,15 +264,15 @@ pub(super) fn fetch(offsets: Option<&Offsets>, request: &OffsetFetchRequestGroup
 }
 
 /// Returns each requested partition once, so that duplicates in a small request cannot produce a huge response.
-fn fetch_named<'a>(
+fn fetch_topic<'a>(
     offsets: Option<&Offsets>,
     topic: &'a OffsetFetchRequestTopics,
-    named: &mut BTreeSet<(&'a str, i32)>,
+    seen: &mut BTreeSet<(&'a str, i32)>,
 ) -> OffsetFetchResponseTopics {
-    let once = topic.partition_indexes.iter().filter(|partition| named.insert((topic.name.as_str(), **partition)));
-    let partitions = once.map(|partition| {
-        let committed = offsets.and_then(|offsets| offsets.of(&topic.name, *partition));
-        committed_row(*partition, committed)
+    let unique = topic.partition_indexes.iter().filter(|partition| seen.insert((topic.name.as_str(), **partition)));
+    let partitions = unique.map(|partition| {
+        let committed = offsets.and_then(|offsets| offsets.get(&topic.name, *partition));
+        partition_response(*partition, committed)
     });
     OffsetFetchResponseTopics { name: topic.name.clone(), topic_id: topic.topic_id, partitions: partitions.collect() }
 }
@@ -275,13 +280,13 @@ fn fetch_named<'a>(
 fn fetch_all(offsets: &Offsets) -> Vec<OffsetFetchResponseTopics> {
     let topics = offsets.topics.iter().map(|(name, partitions)| OffsetFetchResponseTopics {
         name: name.clone(),
-        partitions: partitions.iter().map(|(number, committed)| committed_row(*number, Some(committed))).collect(),
+        partitions: partitions.iter().map(|(number, committed)| partition_response(*number, Some(committed))).collect(),
         ..Default::default()
     });
     topics.collect()
 }
 
-fn committed_row(partition_index: i32, committed: Option<&Committed>) -> OffsetFetchResponsePartitions {
+fn partition_response(partition_index: i32, committed: Option<&CommittedOffset>) -> OffsetFetchResponsePartitions {
     let metadata = committed.map(|committed| committed.metadata.clone());
     OffsetFetchResponsePartitions {
         partition_index,

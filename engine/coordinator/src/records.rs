@@ -23,7 +23,7 @@ use bytes::Bytes;
 use sakia_protocol::codec::{Form, Reader, WireError, Writer};
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 
-use super::offsets::Committed;
+use super::offsets::CommittedOffset;
 
 const OFFSET_KEY_VERSION: i16 = 1;
 const GROUP_KEY_VERSION: i16 = 2;
@@ -35,14 +35,14 @@ const COMPACT_VERSION: i16 = 4;
 #[derive(Clone, PartialEq, Debug)]
 pub enum GroupRecord {
     /// A committed offset, or its tombstone if `committed` is `None`.
-    Offset { group_id: String, topic: String, partition: i32, committed: Option<Committed> },
+    Offset { group_id: String, topic: String, partition: i32, committed: Option<CommittedOffset> },
     /// The metadata of a group, or its tombstone if `state` is `None`.
-    Group { group_id: String, state: Option<GroupState> },
+    Group { group_id: String, state: Option<GroupMetadata> },
 }
 
 /// The persistent metadata of a group.
 #[derive(Clone, PartialEq, Debug)]
-pub struct GroupState {
+pub struct GroupMetadata {
     /// The protocol type, such as `consumer` or `connect`. It is empty for a group that only commits offsets.
     pub protocol_type: String,
     /// The generation ID.
@@ -54,12 +54,12 @@ pub struct GroupState {
     /// The time of the last state change, in milliseconds since the Unix epoch.
     pub state_since_ms: Option<i64>,
     /// The members of the generation.
-    pub members: Vec<MemberState>,
+    pub members: Vec<MemberMetadata>,
 }
 
 /// The persistent metadata of a group member.
 #[derive(Clone, PartialEq, Debug)]
-pub struct MemberState {
+pub struct MemberMetadata {
     /// The member ID that the coordinator issued.
     pub member_id: String,
     /// The `group.instance.id` of a static member.
@@ -86,7 +86,7 @@ pub enum RecordError {
     Version { version: i16 },
     /// The bytes do not match the schema of their version.
     #[error("corrupt __consumer_offsets record: {0}")]
-    Damaged(#[from] WireError),
+    Corrupt(#[from] WireError),
     /// A field is out of range.
     #[error("invalid {field} {value} in __consumer_offsets record")]
     Invalid { field: &'static str, value: i64 },
@@ -149,7 +149,7 @@ impl GroupRecord {
     }
 }
 
-fn write_offset(w: &mut Writer, committed: &Committed) -> Result<(), WireError> {
+fn write_offset(w: &mut Writer, committed: &CommittedOffset) -> Result<(), WireError> {
     let version = if committed.expires_ms.is_some() { EXPIRING_OFFSET_VERSION } else { VALUE_VERSION };
     w.i16(version);
     w.i64(committed.offset.get());
@@ -173,11 +173,11 @@ fn read_version(r: &mut Reader<'_>) -> Result<i16, RecordError> {
     Ok(version)
 }
 
-fn read_offset(value: &Bytes) -> Result<Committed, RecordError> {
+fn read_offset(value: &Bytes) -> Result<CommittedOffset, RecordError> {
     let mut r = Reader::new(value);
     let version = read_version(&mut r)?;
     let offset = r.i64()?;
-    let committed = Committed {
+    let committed = CommittedOffset {
         offset: Offset::from_wire(offset).ok_or(RecordError::Invalid { field: "offset", value: offset })?,
         leader_epoch: if version >= 3 { LeaderEpoch::from_wire(r.i32()?) } else { None },
         metadata: r.string()?,
@@ -189,7 +189,7 @@ fn read_offset(value: &Bytes) -> Result<Committed, RecordError> {
     Ok(committed)
 }
 
-fn write_group(w: &mut Writer, state: &GroupState) -> Result<(), WireError> {
+fn write_group(w: &mut Writer, state: &GroupMetadata) -> Result<(), WireError> {
     w.i16(VALUE_VERSION);
     w.string(&state.protocol_type)?;
     w.i32(state.generation);
@@ -210,7 +210,7 @@ fn write_group(w: &mut Writer, state: &GroupState) -> Result<(), WireError> {
     Ok(())
 }
 
-fn read_group(value: &Bytes) -> Result<GroupState, RecordError> {
+fn read_group(value: &Bytes) -> Result<GroupMetadata, RecordError> {
     let mut r = Reader::new(value);
     let version = read_version(&mut r)?;
     let (protocol_type, generation) = (r.string()?, r.i32()?);
@@ -220,16 +220,16 @@ fn read_group(value: &Bytes) -> Result<GroupState, RecordError> {
     let members = (0..count).map(|_| read_member(&mut r, version)).collect::<Result<Vec<_>, _>>()?;
     r.skip_tagged()?;
     r.end()?;
-    Ok(GroupState { protocol_type, generation, protocol, leader, state_since_ms, members })
+    Ok(GroupMetadata { protocol_type, generation, protocol, leader, state_since_ms, members })
 }
 
-fn read_member(r: &mut Reader<'_>, version: i16) -> Result<MemberState, RecordError> {
+fn read_member(r: &mut Reader<'_>, version: i16) -> Result<MemberMetadata, RecordError> {
     let member_id = r.string()?;
     let instance_id = if version >= 3 { r.nullable_string()? } else { None };
     let (client_id, client_host) = (r.string()?, r.string()?);
     let rebalance_timeout = if version >= 1 { Some(from_millis(r.i32()?, "rebalance timeout")?) } else { None };
     let session_timeout = from_millis(r.i32()?, "session timeout")?;
-    let member = MemberState {
+    let member = MemberMetadata {
         member_id,
         instance_id,
         client_id,

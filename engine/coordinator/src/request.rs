@@ -35,14 +35,14 @@ pub struct GroupRequest {
     /// The client's address in Kafka's format, such as `/10.0.0.1`.
     pub client_host: String,
     /// A random UUID, unique to this request, that becomes part of any new member ID.
-    pub fresh: Uuid,
+    pub member_uuid: Uuid,
     /// The API-specific part of the request.
-    pub body: GroupBody,
+    pub body: GroupRequestBody,
 }
 
 /// The requests that a coordinator handles.
 #[derive(Clone, Debug)]
-pub enum GroupBody {
+pub enum GroupRequestBody {
     /// Joins the group or its next generation.
     Join { version: i16, request: JoinGroupRequest },
     /// Fetches the member's assignment. The leader's request also provides all assignments.
@@ -67,7 +67,7 @@ pub enum GroupBody {
 
 /// The response to a [`GroupRequest`].
 #[derive(Clone, PartialEq, Debug)]
-pub enum GroupAnswer {
+pub enum GroupResponse {
     /// The response to `JoinGroup`.
     Join(JoinGroupResponse),
     /// The response to `SyncGroup`.
@@ -90,7 +90,7 @@ pub enum GroupAnswer {
     DeleteOffsets(OffsetDeleteResponse),
 }
 
-impl GroupBody {
+impl GroupRequestBody {
     /// Returns the request's group ID, or `None` for `List`.
     #[must_use]
     pub fn group_id(&self) -> Option<&str> {
@@ -109,35 +109,35 @@ impl GroupBody {
 
     /// Builds the response that fails this request with `error`.
     #[must_use]
-    pub fn refused(&self, error: ErrorCode) -> GroupAnswer {
+    pub fn error_response(&self, error: ErrorCode) -> GroupResponse {
         let error_code = error.code();
         match self {
             Self::Join { version, request } => {
-                GroupAnswer::Join(join_refused(*version, request.member_id.clone(), error))
+                GroupResponse::Join(join_error_response(*version, request.member_id.clone(), error))
             }
-            Self::Sync(_) => GroupAnswer::Sync(SyncGroupResponse { error_code, ..Default::default() }),
-            Self::Heartbeat(_) => GroupAnswer::Heartbeat(HeartbeatResponse { error_code, ..Default::default() }),
-            Self::Leave { version, request } => GroupAnswer::Leave(leave_refused(*version, request, error)),
-            Self::Commit(request) => GroupAnswer::Commit(commit_refused(request, error)),
-            Self::FetchOffsets(request) => GroupAnswer::FetchOffsets(OffsetFetchResponseGroup {
+            Self::Sync(_) => GroupResponse::Sync(SyncGroupResponse { error_code, ..Default::default() }),
+            Self::Heartbeat(_) => GroupResponse::Heartbeat(HeartbeatResponse { error_code, ..Default::default() }),
+            Self::Leave { version, request } => GroupResponse::Leave(leave_error_response(*version, request, error)),
+            Self::Commit(request) => GroupResponse::Commit(commit_error_response(request, error)),
+            Self::FetchOffsets(request) => GroupResponse::FetchOffsets(OffsetFetchResponseGroup {
                 group_id: request.group_id.clone(),
                 error_code,
                 ..Default::default()
             }),
             Self::Describe { group_id, .. } => {
-                GroupAnswer::Describe(DescribedGroup { error_code, group_id: group_id.clone(), ..Default::default() })
+                GroupResponse::Describe(DescribedGroup { error_code, group_id: group_id.clone(), ..Default::default() })
             }
-            Self::List { .. } => GroupAnswer::List { error, groups: Vec::new() },
-            Self::Delete { .. } => GroupAnswer::Delete(error),
+            Self::List { .. } => GroupResponse::List { error, groups: Vec::new() },
+            Self::Delete { .. } => GroupResponse::Delete(error),
             Self::DeleteOffsets(_) => {
-                GroupAnswer::DeleteOffsets(OffsetDeleteResponse { error_code, ..Default::default() })
+                GroupResponse::DeleteOffsets(OffsetDeleteResponse { error_code, ..Default::default() })
             }
         }
     }
 }
 
 /// Builds a `JoinGroup` error response. The protocol name is not nullable before version 7.
-pub(super) fn join_refused(version: i16, member_id: String, error: ErrorCode) -> JoinGroupResponse {
+pub(super) fn join_error_response(version: i16, member_id: String, error: ErrorCode) -> JoinGroupResponse {
     JoinGroupResponse {
         error_code: error.code(),
         protocol_name: (version < 7).then(String::new),
@@ -146,7 +146,7 @@ pub(super) fn join_refused(version: i16, member_id: String, error: ErrorCode) ->
     }
 }
 
-fn leave_refused(version: i16, request: &LeaveGroupRequest, error: ErrorCode) -> LeaveGroupResponse {
+fn leave_error_response(version: i16, request: &LeaveGroupRequest, error: ErrorCode) -> LeaveGroupResponse {
     let members = request.members.iter().filter(|_| version >= 3).map(|member| MemberResponse {
         member_id: member.member_id.clone(),
         group_instance_id: member.group_instance_id.clone(),
@@ -156,7 +156,7 @@ fn leave_refused(version: i16, request: &LeaveGroupRequest, error: ErrorCode) ->
 }
 
 /// Builds an `OffsetCommit` response that fails every partition with `error`.
-pub(super) fn commit_refused(request: &OffsetCommitRequest, error: ErrorCode) -> OffsetCommitResponse {
+pub(super) fn commit_error_response(request: &OffsetCommitRequest, error: ErrorCode) -> OffsetCommitResponse {
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| OffsetCommitResponsePartition {
             partition_index: partition.partition_index,
@@ -182,7 +182,7 @@ pub struct Clock {
 
 /// The configuration that all of a broker's coordinators share.
 #[derive(Clone, Debug)]
-pub struct GroupSettings {
+pub struct GroupConfig {
     /// How long the first rebalance of an empty group waits for more members (`group.initial.rebalance.delay.ms`).
     pub initial_rebalance_delay: Duration,
     /// The shortest allowed session timeout (`group.min.session.timeout.ms`).
@@ -197,7 +197,7 @@ pub struct GroupSettings {
     pub offsets_retention: Duration,
 }
 
-impl Default for GroupSettings {
+impl Default for GroupConfig {
     fn default() -> Self {
         Self {
             initial_rebalance_delay: Duration::from_secs(3),
@@ -227,7 +227,7 @@ pub struct Append {
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Effects {
     /// The responses to send.
-    pub answers: Vec<(Ticket, GroupAnswer)>,
+    pub responses: Vec<(Ticket, GroupResponse)>,
     /// The records to write.
     pub appends: Vec<Append>,
 }
@@ -235,13 +235,13 @@ pub struct Effects {
 impl Effects {
     /// Returns effects that consist of a single response.
     #[must_use]
-    pub fn answer(ticket: Ticket, answer: GroupAnswer) -> Self {
-        Self { answers: vec![(ticket, answer)], appends: Vec::new() }
+    pub fn respond(ticket: Ticket, response: GroupResponse) -> Self {
+        Self { responses: vec![(ticket, response)], appends: Vec::new() }
     }
 
     /// Returns whether there are no responses and no appends.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.answers.is_empty() && self.appends.is_empty()
+        self.responses.is_empty() && self.appends.is_empty()
     }
 }

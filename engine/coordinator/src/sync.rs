@@ -8,33 +8,33 @@ use bytes::Bytes;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 
-use super::group::{Group, State, sync_refused};
-use super::request::{GroupAnswer, Ticket};
-use super::turn::{Then, Turn};
+use super::context::{AppendCompletion, GroupContext};
+use super::group::{Group, State, sync_error_response};
+use super::request::{GroupResponse, Ticket};
 
 impl Group {
     /// Handles a `SyncGroup` request.
-    pub(super) fn sync(&mut self, ticket: Ticket, request: SyncGroupRequest, turn: &mut Turn<'_>) {
+    pub(super) fn sync(&mut self, ticket: Ticket, request: SyncGroupRequest, context: &mut GroupContext<'_>) {
         if let Err(error) = self.check_sync(&request) {
-            turn.answer(ticket, sync_refused(error));
+            context.respond(ticket, sync_error_response(error));
             return;
         }
         let member = self.members.get_mut(&request.member_id).expect("check_sync verified that the member exists");
         member.synced = true;
         if self.state == State::Stable {
-            member.touch(turn.now());
+            member.touch(context.now());
             let assignment = member.assignment.clone();
-            turn.answer(ticket, self.synced(assignment));
+            context.respond(ticket, self.sync_response(assignment));
         } else {
             member.deadline = None;
             if let Some(earlier) = member.waiting_sync.replace(ticket) {
-                turn.answer(earlier, sync_refused(ErrorCode::RebalanceInProgress));
+                context.respond(earlier, sync_error_response(ErrorCode::RebalanceInProgress));
             }
             if self.leader.as_ref() == Some(&request.member_id) && !self.is_storing {
-                self.store_assignment(request, turn);
+                self.store_assignment(request, context);
             }
         }
-        self.end_syncs_if_all_came();
+        self.clear_sync_deadline_if_all_synced();
     }
 
     fn check_sync(&self, request: &SyncGroupRequest) -> Result<(), ErrorCode> {
@@ -42,7 +42,7 @@ impl Group {
         if request.generation_id != self.generation {
             return Err(ErrorCode::IllegalGeneration);
         }
-        let differs = |asked: &Option<String>, own: &Option<String>| asked.is_some() && asked != own;
+        let differs = |requested: &Option<String>, own: &Option<String>| requested.is_some() && requested != own;
         if differs(&request.protocol_type, &self.protocol_type) || differs(&request.protocol_name, &self.protocol) {
             return Err(ErrorCode::InconsistentGroupProtocol);
         }
@@ -53,50 +53,50 @@ impl Group {
         }
     }
 
-    fn store_assignment(&mut self, request: SyncGroupRequest, turn: &mut Turn<'_>) {
-        let of_members = request.assignments.into_iter().filter(|row| self.members.contains_key(&row.member_id));
+    fn store_assignment(&mut self, request: SyncGroupRequest, context: &mut GroupContext<'_>) {
+        let of_members = request.assignments.into_iter().filter(|entry| self.members.contains_key(&entry.member_id));
         // Copy the assignments, so that they do not keep the whole request buffer in memory.
-        let own = of_members.map(|row| (row.member_id, Bytes::copy_from_slice(&row.assignment)));
+        let own = of_members.map(|entry| (entry.member_id, Bytes::copy_from_slice(&entry.assignment)));
         let assignments: BTreeMap<String, Bytes> = own.collect();
-        let record = self.record(&turn.group_id, Some(&assignments));
-        let then = Then::Assign { generation: self.generation, assignments };
-        turn.append(vec![record], then);
+        let record = self.record(&context.group_id, Some(&assignments));
+        let completion = AppendCompletion::Assign { generation: self.generation, assignments };
+        context.append(vec![record], completion);
         self.is_storing = true;
     }
 
     /// Completes a generation's assignment after its write succeeded or failed.
-    pub(super) fn assigned(
+    pub(super) fn complete_assignment(
         &mut self,
         generation: i32,
         mut assignments: BTreeMap<String, Bytes>,
-        stored: Result<(), ErrorCode>,
-        turn: &mut Turn<'_>,
+        result: Result<(), ErrorCode>,
+        context: &mut GroupContext<'_>,
     ) {
         if self.state != State::CompletingRebalance || self.generation != generation {
             return;
         }
         self.is_storing = false;
-        if let Err(error) = stored {
-            self.answer_syncs(error, turn);
-            self.prepare(turn);
+        if let Err(error) = result {
+            self.fail_syncs(error, context);
+            self.prepare_rebalance(context);
             return;
         }
-        self.set_state(State::Stable, turn);
-        let mut answers = Vec::new();
+        self.set_state(State::Stable, context);
+        let mut responses = Vec::new();
         for (id, member) in &mut self.members {
             member.assignment = assignments.remove(id).unwrap_or_default();
             if let Some(ticket) = member.waiting_sync.take() {
-                member.touch(turn.now());
-                answers.push((ticket, member.assignment.clone()));
+                member.touch(context.now());
+                responses.push((ticket, member.assignment.clone()));
             }
         }
-        for (ticket, assignment) in answers {
-            turn.answer(ticket, self.synced(assignment));
+        for (ticket, assignment) in responses {
+            context.respond(ticket, self.sync_response(assignment));
         }
     }
 
-    fn synced(&self, assignment: Bytes) -> GroupAnswer {
-        GroupAnswer::Sync(SyncGroupResponse {
+    fn sync_response(&self, assignment: Bytes) -> GroupResponse {
+        GroupResponse::Sync(SyncGroupResponse {
             protocol_type: self.protocol_type.clone(),
             protocol_name: self.protocol.clone(),
             assignment,
@@ -104,7 +104,7 @@ impl Group {
         })
     }
 
-    fn end_syncs_if_all_came(&mut self) {
+    fn clear_sync_deadline_if_all_synced(&mut self) {
         if self.members.values().all(|member| member.synced) {
             self.sync_deadline = None;
         }

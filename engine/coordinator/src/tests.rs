@@ -3,9 +3,9 @@
 mod admin;
 mod commits;
 mod joins;
+mod randomized;
 mod records;
 mod static_members;
-mod storm;
 mod syncs;
 
 use std::time::Duration;
@@ -21,7 +21,7 @@ use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAss
 use super::coordinator::Coordinator;
 use super::group::{Group, State};
 use super::records::GroupRecord;
-use super::request::{Append, Clock, Effects, GroupAnswer, GroupBody, GroupRequest, GroupSettings, Ticket};
+use super::request::{Append, Clock, Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse, Ticket};
 
 const GROUP: &str = "g";
 
@@ -48,82 +48,82 @@ fn protocols(names: &[&str]) -> Vec<JoinGroupRequestProtocol> {
 }
 
 /// A coordinator with an in-memory log. Appends commit immediately unless the test pauses them.
-struct Rig {
+struct Harness {
     coordinator: Coordinator,
     now: u64,
     ticket: u64,
     log: Vec<GroupRecord>,
-    held: Option<Vec<Append>>,
-    answers: Vec<(Ticket, GroupAnswer)>,
+    paused: Option<Vec<Append>>,
+    responses: Vec<(Ticket, GroupResponse)>,
 }
 
-impl Rig {
+impl Harness {
     fn new() -> Self {
-        Self::with(GroupSettings { initial_rebalance_delay: Duration::ZERO, ..GroupSettings::default() })
+        Self::with(GroupConfig { initial_rebalance_delay: Duration::ZERO, ..GroupConfig::default() })
     }
 
-    fn with(settings: GroupSettings) -> Self {
-        let mut coordinator = Coordinator::new(settings);
-        coordinator.loaded(Clock { now: Duration::ZERO, wall_ms: 1_000_000 });
-        Self { coordinator, now: 0, ticket: 0, log: Vec::new(), held: None, answers: Vec::new() }
+    fn with(config: GroupConfig) -> Self {
+        let mut coordinator = Coordinator::new(config);
+        coordinator.finish_loading(Clock { now: Duration::ZERO, wall_ms: 1_000_000 });
+        Self { coordinator, now: 0, ticket: 0, log: Vec::new(), paused: None, responses: Vec::new() }
     }
 
     fn clock(&self) -> Clock {
         Clock { now: ms(self.now), wall_ms: 1_000_000 + i64::try_from(self.now).expect("small") }
     }
 
-    fn take(&mut self, effects: Effects) {
-        self.answers.extend(effects.answers);
+    fn process(&mut self, effects: Effects) {
+        self.responses.extend(effects.responses);
         for append in effects.appends {
-            match &mut self.held {
-                Some(held) => held.push(append),
+            match &mut self.paused {
+                Some(paused) => paused.push(append),
                 None => self.finish(append, Ok(())),
             }
         }
     }
 
-    fn finish(&mut self, append: Append, stored: Result<(), ErrorCode>) {
-        if stored.is_ok() {
+    fn finish(&mut self, append: Append, result: Result<(), ErrorCode>) {
+        if result.is_ok() {
             self.log.extend(append.records);
         }
-        let effects = self.coordinator.append_finished(append.number, stored, self.clock());
-        self.take(effects);
+        let effects = self.coordinator.append_finished(append.number, result, self.clock());
+        self.process(effects);
     }
 
     /// Keeps all further appends in flight until [`Self::resume_appends`].
-    fn hold(&mut self) {
-        self.held = Some(Vec::new());
+    fn pause_appends(&mut self) {
+        self.paused = Some(Vec::new());
     }
 
-    fn let_go(&mut self, stored: Result<(), ErrorCode>) {
-        for append in self.held.take().expect("appends are paused") {
-            self.finish(append, stored);
+    fn resume_appends(&mut self, result: Result<(), ErrorCode>) {
+        for append in self.paused.take().expect("appends are paused") {
+            self.finish(append, result);
         }
     }
 
-    fn ask(&mut self, body: GroupBody) -> Ticket {
+    fn send(&mut self, body: GroupRequestBody) -> Ticket {
         self.ticket += 1;
-        let mut fresh = [0; 16];
-        fresh[8..].copy_from_slice(&self.ticket.to_be_bytes());
+        let mut member_uuid = [0; 16];
+        member_uuid[8..].copy_from_slice(&self.ticket.to_be_bytes());
         let ticket = Ticket(self.ticket);
         let (client_id, client_host) = ("client".to_owned(), "/10.0.0.1".to_owned());
-        let request = GroupRequest { client_id, client_host, fresh: Uuid::from_bytes(fresh), body };
+        let request = GroupRequest { client_id, client_host, member_uuid: Uuid::from_bytes(member_uuid), body };
         let effects = self.coordinator.handle(ticket, request, self.clock());
-        self.take(effects);
+        self.process(effects);
         ticket
     }
 
-    fn answer(&mut self, ticket: Ticket) -> Option<GroupAnswer> {
-        let place = self.answers.iter().position(|(answered, _)| *answered == ticket)?;
-        Some(self.answers.remove(place).1)
+    fn take_response(&mut self, ticket: Ticket) -> Option<GroupResponse> {
+        let index = self.responses.iter().position(|(responded, _)| *responded == ticket)?;
+        Some(self.responses.remove(index).1)
     }
 
     /// Advances the clock to `now`, firing each timer at its deadline.
-    fn until(&mut self, now: u64) {
+    fn advance_to(&mut self, now: u64) {
         while let Some(next) = self.coordinator.next_deadline().filter(|next| *next <= ms(now)) {
             self.now = self.now.max(u64::try_from(next.as_millis()).expect("small"));
-            let effects = self.coordinator.on_time(self.clock());
-            self.take(effects);
+            let effects = self.coordinator.on_timer(self.clock());
+            self.process(effects);
         }
         self.now = now;
     }
@@ -137,77 +137,77 @@ impl Rig {
     }
 
     fn join_with(&mut self, version: i16, request: JoinGroupRequest) -> Ticket {
-        self.ask(GroupBody::Join { version, request })
+        self.send(GroupRequestBody::Join { version, request })
     }
 
     /// Joins as a new dynamic member with version 3, which needs no separate request for a member ID.
     fn join_new(&mut self) -> Ticket {
-        self.join_with(3, asking("", None))
+        self.join_with(3, join_request("", None))
     }
 
     fn join(&mut self, member_id: &str) -> Ticket {
-        self.join_with(5, asking(member_id, None))
+        self.join_with(5, join_request(member_id, None))
     }
 
     fn join_static(&mut self, member_id: &str, instance: &str) -> Ticket {
-        self.join_with(9, asking(member_id, Some(instance)))
+        self.join_with(9, join_request(member_id, Some(instance)))
     }
 
-    fn joined(&mut self, ticket: Ticket) -> JoinGroupResponse {
-        match self.answer(ticket) {
-            Some(GroupAnswer::Join(answer)) => answer,
+    fn expect_join(&mut self, ticket: Ticket) -> JoinGroupResponse {
+        match self.take_response(ticket) {
+            Some(GroupResponse::Join(response)) => response,
             other => panic!("expected a JoinGroup response, got {other:?}"),
         }
     }
 
-    fn waits(&self, ticket: Ticket) -> bool {
-        self.answers.iter().all(|(answered, _)| *answered != ticket)
+    fn is_pending(&self, ticket: Ticket) -> bool {
+        self.responses.iter().all(|(responded, _)| *responded != ticket)
     }
 
     fn sync(&mut self, member_id: &str, generation: i32, assignments: &[(&str, &'static str)]) -> Ticket {
-        let row = |(member_id, assignment): &(&str, &'static str)| SyncGroupRequestAssignment {
+        let entry = |(member_id, assignment): &(&str, &'static str)| SyncGroupRequestAssignment {
             member_id: (*member_id).to_owned(),
             assignment: Bytes::from_static(assignment.as_bytes()),
         };
-        self.ask(GroupBody::Sync(SyncGroupRequest {
+        self.send(GroupRequestBody::Sync(SyncGroupRequest {
             group_id: GROUP.to_owned(),
             generation_id: generation,
             member_id: member_id.to_owned(),
-            assignments: assignments.iter().map(row).collect(),
+            assignments: assignments.iter().map(entry).collect(),
             ..Default::default()
         }))
     }
 
-    fn synced(&mut self, ticket: Ticket) -> SyncGroupResponse {
-        match self.answer(ticket) {
-            Some(GroupAnswer::Sync(answer)) => answer,
+    fn expect_sync(&mut self, ticket: Ticket) -> SyncGroupResponse {
+        match self.take_response(ticket) {
+            Some(GroupResponse::Sync(response)) => response,
             other => panic!("expected a SyncGroup response, got {other:?}"),
         }
     }
 
     fn heartbeat(&mut self, member_id: &str, instance: Option<&str>, generation: i32) -> ErrorCode {
-        let ticket = self.ask(GroupBody::Heartbeat(HeartbeatRequest {
+        let ticket = self.send(GroupRequestBody::Heartbeat(HeartbeatRequest {
             group_id: GROUP.to_owned(),
             generation_id: generation,
             member_id: member_id.to_owned(),
             group_instance_id: instance.map(str::to_owned),
         }));
-        match self.answer(ticket) {
-            Some(GroupAnswer::Heartbeat(answer)) => ErrorCode::from_wire(answer.error_code),
+        match self.take_response(ticket) {
+            Some(GroupResponse::Heartbeat(response)) => ErrorCode::from_wire(response.error_code),
             other => panic!("expected a Heartbeat response, got {other:?}"),
         }
     }
 
     fn leave(&mut self, member_id: &str, instance: Option<&str>) -> ErrorCode {
-        let who = MemberIdentity {
+        let identity = MemberIdentity {
             member_id: member_id.to_owned(),
             group_instance_id: instance.map(str::to_owned),
             reason: None,
         };
-        let request = LeaveGroupRequest { group_id: GROUP.to_owned(), members: vec![who], ..Default::default() };
-        let ticket = self.ask(GroupBody::Leave { version: 4, request });
-        match self.answer(ticket) {
-            Some(GroupAnswer::Leave(answer)) => ErrorCode::from_wire(answer.members[0].error_code),
+        let request = LeaveGroupRequest { group_id: GROUP.to_owned(), members: vec![identity], ..Default::default() };
+        let ticket = self.send(GroupRequestBody::Leave { version: 4, request });
+        match self.take_response(ticket) {
+            Some(GroupResponse::Leave(response)) => ErrorCode::from_wire(response.members[0].error_code),
             other => panic!("expected a LeaveGroup response, got {other:?}"),
         }
     }
@@ -215,34 +215,34 @@ impl Rig {
     /// Forms a stable group of two dynamic members in generation 2. Returns the leader's and the follower's IDs.
     fn stable_pair(&mut self) -> (String, String) {
         let first = self.join_new();
-        let first = self.joined(first).member_id;
+        let first = self.expect_join(first).member_id;
         let second = self.join_new();
         let again = self.join(&first);
-        let second = self.joined(second);
-        let leader = self.joined(again).leader;
+        let second = self.expect_join(second);
+        let leader = self.expect_join(again).leader;
         assert_eq!((second.generation_id, &leader), (2, &first));
         let leads = self.sync(&first, 2, &[(&first, "one"), (&second.member_id, "two")]);
         let follows = self.sync(&second.member_id, 2, &[]);
-        assert_eq!(self.synced(leads).assignment, "one");
-        assert_eq!(self.synced(follows).assignment, "two");
+        assert_eq!(self.expect_sync(leads).assignment, "one");
+        assert_eq!(self.expect_sync(follows).assignment, "two");
         assert_eq!(self.state(), (State::Stable, 2));
         (first, second.member_id)
     }
 
     /// Replaces the coordinator with a new one that replays the log.
     fn restart(&mut self) {
-        let settings = GroupSettings { initial_rebalance_delay: Duration::ZERO, ..GroupSettings::default() };
-        let mut coordinator = Coordinator::new(settings);
+        let config = GroupConfig { initial_rebalance_delay: Duration::ZERO, ..GroupConfig::default() };
+        let mut coordinator = Coordinator::new(config);
         for record in &self.log {
             let (key, value) = (record.key().expect("short"), record.value().expect("short"));
             coordinator.replay(&key, value.as_ref()).expect("it was just written");
         }
-        coordinator.loaded(self.clock());
+        coordinator.finish_loading(self.clock());
         self.coordinator = coordinator;
     }
 }
 
-fn asking(member_id: &str, instance: Option<&str>) -> JoinGroupRequest {
+fn join_request(member_id: &str, instance: Option<&str>) -> JoinGroupRequest {
     JoinGroupRequest {
         group_id: GROUP.to_owned(),
         session_timeout_ms: 10_000,
@@ -255,6 +255,6 @@ fn asking(member_id: &str, instance: Option<&str>) -> JoinGroupRequest {
     }
 }
 
-fn error(answer: &JoinGroupResponse) -> ErrorCode {
-    ErrorCode::from_wire(answer.error_code)
+fn error(response: &JoinGroupResponse) -> ErrorCode {
+    ErrorCode::from_wire(response.error_code)
 }

@@ -4,24 +4,24 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use crate::driver::{Op, Outcome};
 use crate::oneshot::oneshot;
-use crate::operation::begin;
+use crate::operation::submit;
 
 /// Runs `call` on the blocking thread pool and returns its result. The simulator runs it inline.
 ///
 /// A panic in `call` propagates to the awaiting task. Dropping the future does not cancel the call. `call` runs outside
 /// any shard, so it must not use this crate's runtime functions.
 pub async fn blocking<R: Send + 'static>(call: impl FnOnce() -> R + Send + 'static) -> R {
-    let (reply, answer) = oneshot();
+    let (sender, receiver) = oneshot();
     let job = move || {
         // The send fails if the caller has dropped the future.
-        let _unwanted = reply.send(catch_unwind(AssertUnwindSafe(call)));
+        let _unwanted = sender.send(catch_unwind(AssertUnwindSafe(call)));
     };
-    match begin(Op::Blocking(Box::new(job))).await {
+    match submit(Op::Blocking(Box::new(job))).await {
         Outcome::Done(Ok(())) => {}
         Outcome::Done(Err(error)) => panic!("failed to run blocking call: {error}"),
         _ => unreachable!("blocking call must complete with Outcome::Done"),
     }
-    match answer.await.expect("blocking call sends its result before its operation completes") {
+    match receiver.await.expect("blocking call sends its result before its operation completes") {
         Ok(result) => result,
         Err(panic) => resume_unwind(panic),
     }

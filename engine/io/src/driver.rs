@@ -22,16 +22,16 @@ use bytes::{Bytes, BytesMut};
 use crate::executor::Core;
 use crate::file::OpenOptions;
 use crate::fs::DirEntry;
+use crate::instant::Instant;
 use crate::memory::{BlockLease, ReadBuffer};
-use crate::moment::Moment;
 
 /// Identifies an in-flight operation within a shard: a slot index (low 32 bits) and the slot's generation (31 bits).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct OpId(u64);
 
 impl OpId {
-    pub(crate) fn new(slot: u32, turn: u32) -> OpId {
-        OpId(u64::from(turn & 0x7fff_ffff) << 32 | u64::from(slot))
+    pub(crate) fn new(slot: u32, generation: u32) -> OpId {
+        OpId(u64::from(generation & 0x7fff_ffff) << 32 | u64::from(slot))
     }
     /// Returns the slot index. Indexes are small and dense, and no two in-flight operations share one.
     pub fn slot(self) -> usize {
@@ -93,12 +93,12 @@ impl fmt::Debug for Handle {
 /// Reserves a file range or a stream for an in-flight write or send, and releases it when dropped.
 ///
 /// Drivers only need to keep the guard alive until the operation completes.
-pub struct InFlight {
+pub struct InFlightGuard {
     pub(crate) ranges: Rc<std::cell::RefCell<Vec<Range<u64>>>>,
     pub(crate) range: Range<u64>,
 }
 
-impl Drop for InFlight {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         let mut ranges = self.ranges.borrow_mut();
         let at = ranges.iter().position(|r| *r == self.range).expect("range was registered when the guard was created");
@@ -119,7 +119,7 @@ pub enum Op {
     Read { file: Handle, buffer: ReadBuffer, position: u64 },
     /// Writes all of `blocks` or fails. A failed or cancelled write may have written any subset of the data. Completes
     /// with `Done`.
-    Write { file: Handle, blocks: BlockLease, position: u64, in_flight: InFlight },
+    Write { file: Handle, blocks: BlockLease, position: u64, in_flight: InFlightGuard },
     /// Makes the data and file size of all previously completed writes durable. Completes with `Done`.
     Sync { file: Handle },
     /// Sets the file length. Completes with `Done`.
@@ -135,7 +135,7 @@ pub enum Op {
     /// Receives into the spare capacity of `buffer`, which must be at least one byte. Completes with `Received`.
     Recv { stream: Handle, buffer: BytesMut },
     /// Sends all parts in order or fails. A failed or cancelled send may have sent any prefix. Completes with `Done`.
-    Send { stream: Handle, parts: Vec<Bytes>, in_flight: InFlight },
+    Send { stream: Handle, parts: Vec<Bytes>, in_flight: InFlightGuard },
     /// Shuts down the write half, so that the peer reads EOF. The read half stays open. Completes with `Done`.
     Shutdown { stream: Handle },
     /// Runs a closure on the blocking pool (inline in the simulator). The closure must not panic. Completes with
@@ -170,7 +170,7 @@ pub enum FsCall {
 }
 
 #[derive(Debug)]
-pub enum FsAnswer {
+pub enum FsResponse {
     Done,
     Content(Vec<u8>),
     Entries(Vec<DirEntry>),
@@ -192,7 +192,7 @@ pub enum Outcome {
     Opened(io::Result<u64>),
     Size(io::Result<u64>),
     Read(io::Result<ReadBuffer>),
-    Fs(io::Result<FsAnswer>),
+    Fs(io::Result<FsResponse>),
     /// The handle number of the new stream and the peer address.
     Accepted(io::Result<(u64, SocketAddr)>),
     Connected(io::Result<(u64, SocketAddr)>),
@@ -210,7 +210,7 @@ pub fn cancelled() -> io::Error {
 pub enum Wait {
     /// Do not block. The simulated driver supports only this variant.
     No,
-    Until(Moment),
+    Until(Instant),
     Forever,
 }
 
@@ -229,13 +229,13 @@ pub trait Driver {
     /// Fails if the socket cannot be created or bound.
     fn listen(&mut self, address: SocketAddr) -> io::Result<(u64, SocketAddr)>;
     /// Returns monotonic time. In production, all shards of a process share one clock.
-    fn now(&self) -> Moment;
+    fn now(&self) -> Instant;
     fn wall_clock_ms(&self) -> i64;
     fn fill_random(&mut self, bytes: &mut [u8]);
     /// Returns a handle that interrupts this driver's `turn` from another thread.
-    fn remote_wake(&self) -> Arc<dyn RemoteWake>;
+    fn unparker(&self) -> Arc<dyn Unpark>;
     /// Wakes another shard, no later than during this driver's next `turn`.
-    fn wake_shard(&mut self, other: &Arc<dyn RemoteWake>) {
+    fn wake_shard(&mut self, other: &Arc<dyn Unpark>) {
         other.wake();
     }
     /// Blocks until no operation holds memory. The executor calls this after it has dropped all tasks.
@@ -246,7 +246,7 @@ pub trait Driver {
 ///
 /// It is called at most once each time the shard parks. The simulator's implementation does nothing, because the
 /// simulator polls `Shard::is_ready` instead.
-pub trait RemoteWake: Send + Sync {
+pub trait Unpark: Send + Sync {
     fn wake(&self);
     /// Returns the descriptor of an io_uring that can be woken with `IORING_OP_MSG_RING` instead.
     fn ring(&self) -> Option<i32> {

@@ -20,13 +20,15 @@ use std::time::Duration;
 
 use async_task::Runnable;
 
-use crate::driver::{Completion, Driver, FsAnswer, Op, OpId, Outcome, RemoteWake, Wait};
-use crate::limits::{FOREGROUND_PER_BACKGROUND, READ_ARENA_BYTES, RUN_CLOCK_EVERY, RUN_TASKS_MAX, RUN_TIME_MAX};
+use crate::driver::{Completion, Driver, FsResponse, Op, OpId, Outcome, Unpark, Wait};
+use crate::instant::Instant;
+use crate::limits::{
+    FOREGROUND_PER_BACKGROUND, READ_ARENA_BYTES, RUN_CLOCK_CHECK_INTERVAL, RUN_TASKS_MAX, RUN_TIME_MAX,
+};
 use crate::memory::Arena;
-use crate::moment::Moment;
 use crate::operation::OpState;
-use crate::slots::Slots;
-use crate::task::Class;
+use crate::slab::Slab;
+use crate::task::TaskPriority;
 
 thread_local! {
     static CURRENT: RefCell<Option<Rc<Core>>> = const { RefCell::new(None) };
@@ -40,11 +42,11 @@ pub(crate) struct Core {
     pub(crate) name: String,
     remote: Arc<Remote>,
     driver: RefCell<Box<dyn Driver>>,
-    pub(crate) operations: RefCell<Slots<OpState>>,
-    ready: RefCell<Ready>,
+    pub(crate) operations: RefCell<Slab<OpState>>,
+    ready: RefCell<RunQueue>,
     /// Tasks suspended in `yield_to_io`. One of them resumes per tick.
-    pub(crate) giving_way: RefCell<VecDeque<Waker>>,
-    timers: RefCell<BTreeMap<(Moment, u64), Waker>>,
+    pub(crate) deferred: RefCell<VecDeque<Waker>>,
+    timers: RefCell<BTreeMap<(Instant, u64), Waker>>,
     next_timer: Cell<u64>,
     /// Total time spent parked in the driver.
     pub(crate) idle: Cell<Duration>,
@@ -61,26 +63,26 @@ pub(crate) struct Core {
 
 /// The part of a shard's executor that is shared with other threads.
 pub(crate) struct Remote {
-    queue: Mutex<VecDeque<(Class, Runnable)>>,
+    queue: Mutex<VecDeque<(TaskPriority, Runnable)>>,
     /// Set after each push to `queue` and cleared before `queue` is drained.
-    filled: AtomicBool,
+    has_tasks: AtomicBool,
     sleeping: AtomicBool,
-    wake: Arc<dyn RemoteWake>,
+    wake: Arc<dyn Unpark>,
 }
 
 #[derive(Default)]
-struct Ready {
+struct RunQueue {
     foreground: VecDeque<Runnable>,
     background: VecDeque<Runnable>,
     /// The number of foreground tasks run since the last background task.
     streak: usize,
 }
 
-impl Ready {
-    fn push(&mut self, class: Class, runnable: Runnable) {
+impl RunQueue {
+    fn push(&mut self, class: TaskPriority, runnable: Runnable) {
         match class {
-            Class::Foreground => self.foreground.push_back(runnable),
-            Class::Background => self.background.push_back(runnable),
+            TaskPriority::Foreground => self.foreground.push_back(runnable),
+            TaskPriority::Background => self.background.push_back(runnable),
         }
     }
 
@@ -101,20 +103,20 @@ impl Ready {
 }
 
 impl Remote {
-    fn locked(&self) -> MutexGuard<'_, VecDeque<(Class, Runnable)>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<(TaskPriority, Runnable)>> {
         // Nothing that can panic runs under this lock, so poisoning is ignored.
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Schedules a task on this shard. It may be called from any thread.
-    pub(crate) fn schedule(self: &Arc<Self>, class: Class, runnable: Runnable) {
+    pub(crate) fn schedule(self: &Arc<Self>, class: TaskPriority, runnable: Runnable) {
         // The thread-local is no longer accessible while a thread is exiting.
         let current = CURRENT.try_with(|current| current.borrow().clone()).ok().flatten();
         match current {
             Some(core) if Arc::ptr_eq(&core.remote, self) => core.ready.borrow_mut().push(class, runnable),
             other => {
-                self.locked().push_back((class, runnable));
-                self.filled.store(true, Ordering::SeqCst);
+                self.lock().push_back((class, runnable));
+                self.has_tasks.store(true, Ordering::SeqCst);
                 if self.sleeping.swap(false, Ordering::SeqCst) {
                     match other {
                         Some(core) => core.wakes.borrow_mut().push(Arc::clone(self)),
@@ -125,8 +127,8 @@ impl Remote {
         }
     }
 
-    fn is_filled(&self) -> bool {
-        self.filled.load(Ordering::SeqCst)
+    fn has_queued_tasks(&self) -> bool {
+        self.has_tasks.load(Ordering::SeqCst)
     }
 }
 
@@ -140,13 +142,13 @@ pub(crate) fn try_current() -> Option<Rc<Core>> {
 }
 
 /// Makes a shard the current one and restores the previous one when dropped.
-pub(crate) struct Entered {
-    before: Option<Rc<Core>>,
+pub(crate) struct EnterGuard {
+    previous: Option<Rc<Core>>,
 }
 
-impl Drop for Entered {
+impl Drop for EnterGuard {
     fn drop(&mut self) {
-        let before = self.before.take();
+        let before = self.previous.take();
         // The replaced `Rc` may be the last owner, so it is dropped after the borrow has ended.
         let _left = CURRENT.try_with(|current| current.replace(before));
     }
@@ -156,18 +158,18 @@ impl Core {
     pub(crate) fn new(name: String, driver: Box<dyn Driver>) -> Rc<Core> {
         let remote = Remote {
             queue: Mutex::new(VecDeque::new()),
-            filled: AtomicBool::new(false),
+            has_tasks: AtomicBool::new(false),
             sleeping: AtomicBool::new(false),
-            wake: driver.remote_wake(),
+            wake: driver.unparker(),
         };
         Rc::new(Core {
             id: NEXT_CORE.fetch_add(1, Ordering::Relaxed),
             name,
             remote: Arc::new(remote),
             driver: RefCell::new(driver),
-            operations: RefCell::new(Slots::new()),
-            ready: RefCell::new(Ready::default()),
-            giving_way: RefCell::default(),
+            operations: RefCell::new(Slab::new()),
+            ready: RefCell::new(RunQueue::default()),
+            deferred: RefCell::default(),
             timers: RefCell::new(BTreeMap::new()),
             next_timer: Cell::new(0),
             idle: Cell::default(),
@@ -188,28 +190,28 @@ impl Core {
         &self.remote
     }
 
-    pub(crate) fn enter(self: &Rc<Self>) -> Entered {
-        Entered { before: CURRENT.with(|current| current.replace(Some(Rc::clone(self)))) }
+    pub(crate) fn enter(self: &Rc<Self>) -> EnterGuard {
+        EnterGuard { previous: CURRENT.with(|current| current.replace(Some(Rc::clone(self)))) }
     }
 
     pub(crate) fn driver<R>(&self, call: impl FnOnce(&mut dyn Driver) -> R) -> R {
         call(&mut **self.driver.borrow_mut())
     }
 
-    pub(crate) fn now(&self) -> Moment {
+    pub(crate) fn now(&self) -> Instant {
         self.driver.borrow().now()
     }
 
     // Event loop.
 
     /// Processes I/O completions and expired timers, blocking as long as `wait` allows.
-    pub(crate) fn take_events(&self, wait: Wait) {
+    pub(crate) fn poll_events(&self, wait: Wait) {
         let mut completions = self.completions.take();
         self.flush();
-        let began = (wait != Wait::No).then(|| self.now());
+        let parked_at = (wait != Wait::No).then(|| self.now());
         self.driver.borrow_mut().turn(wait, &mut completions);
-        if let Some(began) = began {
-            self.idle.set(self.idle.get() + (self.now() - began));
+        if let Some(parked_at) = parked_at {
+            self.idle.set(self.idle.get() + (self.now() - parked_at));
         }
         self.remote.sleeping.store(false, Ordering::SeqCst);
         for completion in completions.drain(..) {
@@ -222,7 +224,7 @@ impl Core {
     /// Runs ready tasks and then resumes one task from `yield_to_io`, so that its I/O is submitted after theirs.
     pub(crate) fn run_tasks(&self) {
         self.run_ready();
-        let next = self.giving_way.borrow_mut().pop_front();
+        let next = self.deferred.borrow_mut().pop_front();
         if let Some(next) = next {
             next.wake();
             self.run_ready();
@@ -231,12 +233,12 @@ impl Core {
 
     /// Runs tasks until none is ready or the task or time budget is exhausted.
     fn run_ready(&self) {
-        self.take_remote();
-        let begun = self.now();
+        self.drain_remote_queue();
+        let started = self.now();
         for count in 1..=RUN_TASKS_MAX {
             let Some(runnable) = self.next_ready() else { break };
             runnable.run();
-            if count % RUN_CLOCK_EVERY == 0 && self.now() - begun >= RUN_TIME_MAX {
+            if count % RUN_CLOCK_CHECK_INTERVAL == 0 && self.now() - started >= RUN_TIME_MAX {
                 break;
             }
         }
@@ -244,12 +246,12 @@ impl Core {
     }
 
     /// Returns how long the next `poll_events` may block, and sets the `sleeping` flag if it may block at all.
-    pub(crate) fn wait_allowed(&self) -> Wait {
+    pub(crate) fn prepare_to_park(&self) -> Wait {
         if self.is_ready() {
             return Wait::No;
         }
         self.remote.sleeping.store(true, Ordering::SeqCst);
-        if self.remote.is_filled() {
+        if self.remote.has_queued_tasks() {
             self.remote.sleeping.store(false, Ordering::SeqCst);
             return Wait::No;
         }
@@ -257,21 +259,21 @@ impl Core {
     }
 
     pub(crate) fn is_ready(&self) -> bool {
-        !self.ready.borrow().is_empty() || self.remote.is_filled() || !self.giving_way.borrow().is_empty()
+        !self.ready.borrow().is_empty() || self.remote.has_queued_tasks() || !self.deferred.borrow().is_empty()
     }
 
     fn next_ready(&self) -> Option<Runnable> {
         let local = self.ready.borrow_mut().pop();
-        if local.is_some() || !self.remote.is_filled() {
+        if local.is_some() || !self.remote.has_queued_tasks() {
             return local;
         }
-        self.take_remote();
+        self.drain_remote_queue();
         self.ready.borrow_mut().pop()
     }
 
-    fn take_remote(&self) {
-        if self.remote.filled.swap(false, Ordering::SeqCst) {
-            let woken = std::mem::take(&mut *self.remote.locked());
+    fn drain_remote_queue(&self) {
+        if self.remote.has_tasks.swap(false, Ordering::SeqCst) {
+            let woken = std::mem::take(&mut *self.remote.lock());
             let mut ready = self.ready.borrow_mut();
             for (class, runnable) in woken {
                 ready.push(class, runnable);
@@ -287,7 +289,7 @@ impl Core {
                 break;
             }
             for number in closing {
-                self.push_unattended(Op::Close { number });
+                self.push_detached(Op::Close { number });
             }
         }
         for other in self.wakes.take() {
@@ -298,7 +300,7 @@ impl Core {
     // I/O operations.
 
     /// Starts an operation whose outcome is discarded.
-    pub(crate) fn push_unattended(&self, op: Op) {
+    pub(crate) fn push_detached(&self, op: Op) {
         let id = self.operations.borrow_mut().insert(OpState::Abandoned);
         self.driver.borrow_mut().push(id, op);
     }
@@ -330,7 +332,7 @@ impl Core {
     /// Discards an unclaimed outcome and closes any handle that it opened.
     pub(crate) fn dispose(&self, outcome: Outcome) {
         match outcome {
-            Outcome::Opened(Ok(number)) | Outcome::Fs(Ok(FsAnswer::Locked(number))) => self.close_later(number),
+            Outcome::Opened(Ok(number)) | Outcome::Fs(Ok(FsResponse::Locked(number))) => self.close_later(number),
             Outcome::Accepted(Ok((number, _))) | Outcome::Connected(Ok((number, _))) => self.close_later(number),
             _ => {}
         }
@@ -346,25 +348,25 @@ impl Core {
 
     // Timers.
 
-    pub(crate) fn next_timer(&self) -> Option<Moment> {
+    pub(crate) fn next_timer(&self) -> Option<Instant> {
         self.timers.borrow().first_key_value().map(|((moment, _), _)| *moment)
     }
 
     /// Registers a timer and returns a sequence number. The deadline and the number together identify the timer.
-    pub(crate) fn add_timer(&self, deadline: Moment, waker: Waker) -> u64 {
+    pub(crate) fn add_timer(&self, deadline: Instant, waker: Waker) -> u64 {
         let number = self.next_timer.get();
         self.next_timer.set(number + 1);
         self.timers.borrow_mut().insert((deadline, number), waker);
         number
     }
 
-    pub(crate) fn renew_timer(&self, deadline: Moment, number: u64, waker: &Waker) {
-        if let Some(known) = self.timers.borrow_mut().get_mut(&(deadline, number)) {
-            known.clone_from(waker);
+    pub(crate) fn update_timer_waker(&self, deadline: Instant, number: u64, waker: &Waker) {
+        if let Some(registered) = self.timers.borrow_mut().get_mut(&(deadline, number)) {
+            registered.clone_from(waker);
         }
     }
 
-    pub(crate) fn remove_timer(&self, deadline: Moment, number: u64) {
+    pub(crate) fn remove_timer(&self, deadline: Instant, number: u64) {
         let removed = self.timers.borrow_mut().remove(&(deadline, number));
         drop(removed);
     }
@@ -394,11 +396,11 @@ impl Core {
         number
     }
 
-    pub(crate) fn enter_task(&self, number: u64, waker: Waker) {
+    pub(crate) fn register_task(&self, number: u64, waker: Waker) {
         self.tasks.borrow_mut().insert(number, waker);
     }
 
-    pub(crate) fn leave_task(&self, number: u64) {
+    pub(crate) fn unregister_task(&self, number: u64) {
         let waker = self.tasks.borrow_mut().remove(&number);
         drop(waker);
     }
@@ -409,7 +411,7 @@ impl Core {
         while !self.tasks.borrow().is_empty() {
             let wakers: Vec<Waker> = self.tasks.borrow().values().cloned().collect();
             wakers.into_iter().for_each(Waker::wake);
-            self.take_remote();
+            self.drain_remote_queue();
             let ready = self.ready.take();
             if ready.is_empty() {
                 // Another thread has marked the remaining tasks as scheduled but has not queued them yet.
@@ -422,6 +424,6 @@ impl Core {
         drop(timers);
         self.flush();
         self.driver.borrow_mut().stop();
-        self.operations.replace(Slots::new());
+        self.operations.replace(Slab::new());
     }
 }

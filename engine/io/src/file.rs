@@ -12,11 +12,11 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use crate::driver::{Handle, InFlight, Op, Outcome};
+use crate::driver::{Handle, InFlightGuard, Op, Outcome};
 use crate::executor::current;
 use crate::limits::READ_BYTES_MAX;
 use crate::memory::{BLOCK, BlockLease, ReadBuffer};
-use crate::operation::begin;
+use crate::operation::submit;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct OpenOptions {
@@ -41,7 +41,7 @@ pub struct File {
 const BLOCK_U64: u64 = 4096;
 const _: () = assert!(BLOCK == 4096);
 
-fn done(outcome: Outcome) -> io::Result<()> {
+fn expect_done(outcome: Outcome) -> io::Result<()> {
     match outcome {
         Outcome::Done(result) => result,
         _ => unreachable!("operation must complete with Outcome::Done"),
@@ -54,7 +54,7 @@ impl File {
     /// # Errors
     /// Returns the OS error, or `IsADirectory` if `path` is a directory.
     pub async fn open(path: &Path, options: OpenOptions) -> io::Result<File> {
-        match begin(Op::Open { path: path.to_owned(), options }).await {
+        match submit(Op::Open { path: path.to_owned(), options }).await {
             Outcome::Opened(number) => {
                 Ok(File { handle: Handle::new(number?, &current()), writes: Rc::new(RefCell::new(Vec::new())) })
             }
@@ -67,7 +67,7 @@ impl File {
     /// # Errors
     /// Returns the OS error if the file's metadata cannot be read.
     pub async fn size(&self) -> io::Result<u64> {
-        match begin(Op::Size { file: self.handle.clone() }).await {
+        match submit(Op::Size { file: self.handle.clone() }).await {
             Outcome::Size(size) => size,
             _ => unreachable!("size query must complete with Outcome::Size"),
         }
@@ -91,15 +91,15 @@ impl File {
         );
         let range = position..position.checked_add(len).expect("file position overflowed u64");
         let in_flight = self.reserve(range);
-        done(begin(Op::Write { file: self.handle.clone(), blocks, position, in_flight }).await)
+        expect_done(submit(Op::Write { file: self.handle.clone(), blocks, position, in_flight }).await)
     }
 
-    fn reserve(&self, range: Range<u64>) -> InFlight {
+    fn reserve(&self, range: Range<u64>) -> InFlightGuard {
         let mut writes = self.writes.borrow_mut();
         let other = writes.iter().find(|other| other.start < range.end && range.start < other.end);
         assert!(other.is_none(), "write of {range:?} overlaps in-flight write of {other:?}");
         writes.push(range.clone());
-        InFlight { ranges: Rc::clone(&self.writes), range }
+        InFlightGuard { ranges: Rc::clone(&self.writes), range }
     }
 
     /// Reads `len` bytes at `position`, or fewer if the file ends first.
@@ -115,7 +115,7 @@ impl File {
         let cover = (skip + len).next_multiple_of(BLOCK);
         let buffer = ReadBuffer::new(&current().read_arena, cover);
         let start = position - position % BLOCK_U64;
-        match begin(Op::Read { file: self.handle.clone(), buffer, position: start }).await {
+        match submit(Op::Read { file: self.handle.clone(), buffer, position: start }).await {
             Outcome::Read(buffer) => {
                 let bytes = buffer?.freeze();
                 let end = bytes.len().min(skip + len);
@@ -131,7 +131,7 @@ impl File {
     /// Returns the OS error. The unsynced data may be lost, so the caller must treat the log directory as failed
     /// instead of retrying (R6).
     pub async fn sync(&self) -> io::Result<()> {
-        done(begin(Op::Sync { file: self.handle.clone() }).await)
+        expect_done(submit(Op::Sync { file: self.handle.clone() }).await)
     }
 
     /// Truncates the file to `len` bytes, or extends it with zeros.
@@ -141,7 +141,7 @@ impl File {
     pub async fn truncate(&self, len: u64) -> io::Result<()> {
         let beyond = self.writes.borrow().iter().find(|write| write.end > len).cloned();
         assert!(beyond.is_none(), "truncation to {len} while a write of {beyond:?} is in flight");
-        done(begin(Op::Truncate { file: self.handle.clone(), len }).await)
+        expect_done(submit(Op::Truncate { file: self.handle.clone(), len }).await)
     }
 
     /// Preallocates disk space up to `len` without changing the file size.
@@ -149,7 +149,7 @@ impl File {
     /// # Errors
     /// Returns the OS error, for example `ENOSPC`.
     pub async fn allocate(&self, len: u64) -> io::Result<()> {
-        done(begin(Op::Allocate { file: self.handle.clone(), len }).await)
+        expect_done(submit(Op::Allocate { file: self.handle.clone(), len }).await)
     }
 
     /// Closes the file now if this is the last clone and no operation is in flight. Otherwise the file is closed when
@@ -159,7 +159,7 @@ impl File {
     /// Returns the OS error of an immediate close.
     pub async fn close(self) -> io::Result<()> {
         match self.handle.into_number() {
-            Some(number) => done(begin(Op::Close { number }).await),
+            Some(number) => expect_done(submit(Op::Close { number }).await),
             None => Ok(()),
         }
     }

@@ -5,13 +5,13 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::driver::{FsAnswer, FsCall, Handle, Op, Outcome};
+use crate::driver::{FsCall, FsResponse, Handle, Op, Outcome};
 use crate::executor::current;
-use crate::operation::begin;
+use crate::operation::submit;
 
 /// The suffix of the temporary file that [`replace_file`] writes. A file with this suffix at startup is left over from
 /// a crash.
-pub const NEW_ENDING: &str = ".new";
+pub const TEMP_FILE_SUFFIX: &str = ".new";
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DirEntry {
@@ -22,20 +22,20 @@ pub struct DirEntry {
 }
 
 /// An exclusive lock on a directory, released when dropped.
-pub struct FolderLock {
+pub struct DirLock {
     _handle: Handle,
 }
 
-async fn call(call: FsCall) -> io::Result<FsAnswer> {
-    match begin(Op::Fs(call)).await {
-        Outcome::Fs(answer) => answer,
+async fn call(call: FsCall) -> io::Result<FsResponse> {
+    match submit(Op::Fs(call)).await {
+        Outcome::Fs(response) => response,
         _ => unreachable!("file system call must complete with Outcome::Fs"),
     }
 }
 
-async fn done(wanted: FsCall) -> io::Result<()> {
-    match call(wanted).await? {
-        FsAnswer::Done => Ok(()),
+async fn call_expecting_done(request: FsCall) -> io::Result<()> {
+    match call(request).await? {
+        FsResponse::Done => Ok(()),
         other => unreachable!("expected Done, got {other:?}"),
     }
 }
@@ -46,7 +46,7 @@ async fn done(wanted: FsCall) -> io::Result<()> {
 /// Returns the OS error, for example `NotFound`.
 pub async fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     match call(FsCall::ReadFile(path.to_owned())).await? {
-        FsAnswer::Content(content) => Ok(content),
+        FsResponse::Content(content) => Ok(content),
         other => unreachable!("expected Content, got {other:?}"),
     }
 }
@@ -56,13 +56,13 @@ pub async fn read_file(path: &Path) -> io::Result<Vec<u8>> {
 /// # Errors
 /// Returns the OS error of the step that failed. The file then has either its old or its new content.
 pub async fn replace_file(path: &Path, content: Vec<u8>) -> io::Result<()> {
-    done(FsCall::ReplaceFile(path.to_owned(), content)).await
+    call_expecting_done(FsCall::ReplaceFile(path.to_owned(), content)).await
 }
 
 /// Returns the path of the temporary file that [`replace_file`] writes.
-pub(crate) fn new_path(path: &Path) -> PathBuf {
+pub(crate) fn temp_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(NEW_ENDING);
+    name.push(TEMP_FILE_SUFFIX);
     PathBuf::from(name)
 }
 
@@ -72,7 +72,7 @@ pub(crate) fn new_path(path: &Path) -> PathBuf {
 /// # Errors
 /// Returns the OS error, as [`std::fs::rename`] does.
 pub async fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    done(FsCall::Rename { from: from.to_owned(), to: to.to_owned() }).await
+    call_expecting_done(FsCall::Rename { from: from.to_owned(), to: to.to_owned() }).await
 }
 
 /// Removes a file.
@@ -80,7 +80,7 @@ pub async fn rename(from: &Path, to: &Path) -> io::Result<()> {
 /// # Errors
 /// Returns the OS error, for example `NotFound`.
 pub async fn remove_file(path: &Path) -> io::Result<()> {
-    done(FsCall::RemoveFile(path.to_owned())).await
+    call_expecting_done(FsCall::RemoveFile(path.to_owned())).await
 }
 
 /// Removes a directory and its contents.
@@ -88,7 +88,7 @@ pub async fn remove_file(path: &Path) -> io::Result<()> {
 /// # Errors
 /// Returns the OS error. Some entries may already have been removed.
 pub async fn remove_dir_all(path: &Path) -> io::Result<()> {
-    done(FsCall::RemoveDirAll(path.to_owned())).await
+    call_expecting_done(FsCall::RemoveDirAll(path.to_owned())).await
 }
 
 /// Creates a directory and any missing parents.
@@ -96,7 +96,7 @@ pub async fn remove_dir_all(path: &Path) -> io::Result<()> {
 /// # Errors
 /// Returns the OS error, as [`std::fs::create_dir_all`] does.
 pub async fn create_dir_all(path: &Path) -> io::Result<()> {
-    done(FsCall::CreateDirAll(path.to_owned())).await
+    call_expecting_done(FsCall::CreateDirAll(path.to_owned())).await
 }
 
 /// Lists a directory, sorted by name.
@@ -105,7 +105,7 @@ pub async fn create_dir_all(path: &Path) -> io::Result<()> {
 /// Returns the OS error, or `InvalidData` if a name is not UTF-8.
 pub async fn list_dir(path: &Path) -> io::Result<Vec<DirEntry>> {
     match call(FsCall::ListDir(path.to_owned())).await? {
-        FsAnswer::Entries(entries) => Ok(entries),
+        FsResponse::Entries(entries) => Ok(entries),
         other => unreachable!("expected Entries, got {other:?}"),
     }
 }
@@ -115,7 +115,7 @@ pub async fn list_dir(path: &Path) -> io::Result<Vec<DirEntry>> {
 /// # Errors
 /// Returns the OS error if the directory cannot be opened or synced.
 pub async fn sync_dir(path: &Path) -> io::Result<()> {
-    done(FsCall::SyncDir(path.to_owned())).await
+    call_expecting_done(FsCall::SyncDir(path.to_owned())).await
 }
 
 /// Returns whether `path` exists.
@@ -124,7 +124,7 @@ pub async fn sync_dir(path: &Path) -> io::Result<()> {
 /// Returns the OS error if existence cannot be determined.
 pub async fn exists(path: &Path) -> io::Result<bool> {
     match call(FsCall::Exists(path.to_owned())).await? {
-        FsAnswer::Exists(exists) => Ok(exists),
+        FsResponse::Exists(exists) => Ok(exists),
         other => unreachable!("expected Exists, got {other:?}"),
     }
 }
@@ -133,9 +133,9 @@ pub async fn exists(path: &Path) -> io::Result<bool> {
 ///
 /// # Errors
 /// Returns `WouldBlock` if the lock is already held, or the OS error if the lock file cannot be opened.
-pub async fn lock(folder: &Path) -> io::Result<FolderLock> {
-    match call(FsCall::Lock(folder.to_owned())).await? {
-        FsAnswer::Locked(number) => Ok(FolderLock { _handle: Handle::new(number, &current()) }),
+pub async fn lock(dir: &Path) -> io::Result<DirLock> {
+    match call(FsCall::Lock(dir.to_owned())).await? {
+        FsResponse::Locked(number) => Ok(DirLock { _handle: Handle::new(number, &current()) }),
         other => unreachable!("expected Locked, got {other:?}"),
     }
 }

@@ -17,11 +17,11 @@ pub mod driver;
 mod executor;
 mod file;
 pub mod fs;
+mod instant;
 pub mod limits;
 pub mod log_rate_limiter;
 mod mailbox;
 mod memory;
-mod moment;
 mod net;
 mod oneshot;
 mod operation;
@@ -30,7 +30,7 @@ mod shard;
 mod signal;
 #[cfg(feature = "sim")]
 pub mod sim;
-mod slots;
+mod slab;
 pub mod sync;
 mod task;
 mod time;
@@ -38,18 +38,18 @@ mod uring;
 
 pub use blocking::blocking;
 pub use file::{File, OpenOptions};
+pub use instant::Instant;
 pub use log_rate_limiter::LogRateLimiter;
 pub use mailbox::{Closed, Receiver, Sender, TrySendError, mailbox};
 pub use memory::{Arena, ArenaFull, BLOCK, BlockLease, ChunkWriter, Lease, ReadBuffer};
-pub use moment::Moment;
 pub use net::{Listener, Stream};
-pub use oneshot::{Answer, Reply, oneshot};
+pub use oneshot::{OneshotReceiver, OneshotSender, oneshot};
 pub use preflight::{PreflightError, open_files_limit, preflight, write_remedy};
-pub use shard::{Progress, Shard, ShardHandle, ShardMain, ShardSpec, Spawner, Threads, with_bulk_threads};
+pub use shard::{Shard, ShardHandle, ShardMain, ShardSpec, ShardStatus, Spawner, ThreadSpawner, with_bulk_threads};
 pub use signal::Signal;
 pub use sync::backoff::Backoff;
-pub use task::{Class, Task, give_way, spawn, yield_now};
+pub use task::{Task, TaskPriority, spawn, yield_now, yield_to_io};
 pub use time::{
-    Elapsed, Sleep, fill_random, half_by_chance, idle_time, in_shard, now, random_bytes, random_u64, shard_name, sleep,
-    sleep_until, timeout, wall_clock_ms,
+    Elapsed, Sleep, fill_random, idle_time, in_shard, now, random_bytes, random_u64, shard_name, sleep, sleep_until,
+    timeout, wall_clock_ms, with_jitter,
 };

@@ -7,13 +7,13 @@ pub const RUN_TASKS_MAX: usize = 128;
 /// The time budget for running tasks between two polls, checked every `RUN_CLOCK_CHECK_INTERVAL` tasks. It bounds how
 /// long busy tasks can delay a timer.
 pub const RUN_TIME_MAX: Duration = Duration::from_micros(500);
-pub const RUN_CLOCK_EVERY: usize = 16;
+pub const RUN_CLOCK_CHECK_INTERVAL: usize = 16;
 /// When both priorities have ready tasks, one background task runs after this many foreground tasks.
 pub const FOREGROUND_PER_BACKGROUND: usize = 8;
 
 /// The scheduler time slice of bulk threads. It is well above the default of 0.7 to 3 ms, so other threads run first.
 /// When all CPUs are busy, a bulk thread waits about this long to be scheduled.
-pub const BULK_SLICE: Duration = Duration::from_millis(10);
+pub const BULK_TIME_SLICE: Duration = Duration::from_millis(10);
 
 /// The size of the io_uring submission queue. When it is full, queued entries are submitted before more are added.
 pub const RING_ENTRIES: u32 = 1024;
@@ -24,7 +24,7 @@ pub const SEND_PARTS_MAX: usize = 1024;
 /// The `listen` backlog. When it is full, the kernel delays new connections.
 pub const LISTEN_BACKLOG: i32 = 1024;
 /// How long to back off from accepting when the process is out of file descriptors. Clients wait in the backlog.
-pub const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The size of the process-wide blocking pool, and of the separate DNS resolver pool. Calls queue when all threads are
 /// busy. Each call belongs to a task, so the number of tasks bounds the queue.

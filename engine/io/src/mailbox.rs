@@ -59,13 +59,13 @@ impl<T> fmt::Debug for Receiver<T> {
 
 /// Whether a send wakes a waiting receiver.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Rouse {
+enum WakeReceiver {
     Yes,
     No,
 }
 
 struct Shared<T> {
-    bound: usize,
+    capacity: usize,
     state: Mutex<State<T>>,
 }
 
@@ -76,29 +76,29 @@ struct State<T> {
     waiting: VecDeque<(u64, Waker)>,
     next_ticket: u64,
     senders_gone: bool,
-    receiver_gone: bool,
+    closed: bool,
 }
 
 /// Creates a mailbox that holds up to `capacity` values.
 ///
 /// # Panics
 /// Panics if `capacity` is zero.
-pub fn mailbox<T: Send + 'static>(bound: usize) -> (Sender<T>, Receiver<T>) {
-    assert!(bound > 0, "mailbox capacity must be greater than zero");
+pub fn mailbox<T: Send + 'static>(capacity: usize) -> (Sender<T>, Receiver<T>) {
+    assert!(capacity > 0, "mailbox capacity must be greater than zero");
     let state = State {
         values: VecDeque::new(),
         receiver: None,
         waiting: VecDeque::new(),
         next_ticket: 0,
         senders_gone: false,
-        receiver_gone: false,
+        closed: false,
     };
-    let shared = Arc::new(Shared { bound, state: Mutex::new(state) });
+    let shared = Arc::new(Shared { capacity, state: Mutex::new(state) });
     (Sender(Arc::new(Direct(Arc::clone(&shared)))), Receiver(shared))
 }
 
 impl<T> Shared<T> {
-    fn locked(&self) -> MutexGuard<'_, State<T>> {
+    fn lock(&self) -> MutexGuard<'_, State<T>> {
         // The only caller code that runs under this lock is the conversion of a mapped sender, and it runs before the
         // state changes, so poisoning is ignored.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -107,18 +107,18 @@ impl<T> Shared<T> {
     /// Wakes the longest-waiting sender if there is spare capacity.
     fn wake_sender(&self) {
         let woken = {
-            let mut state = self.locked();
-            if state.values.len() < self.bound { state.waiting.pop_front() } else { None }
+            let mut state = self.lock();
+            if state.values.len() < self.capacity { state.waiting.pop_front() } else { None }
         };
         if let Some((_, waker)) = woken {
             waker.wake();
         }
     }
 
-    fn put(&self, mut state: MutexGuard<'_, State<T>>, value: T, rouse: Rouse) {
+    fn put(&self, mut state: MutexGuard<'_, State<T>>, value: T, wake: WakeReceiver) {
         state.values.push_back(value);
-        assert!(state.values.len() <= self.bound, "mailbox exceeded its capacity");
-        let receiver = if rouse == Rouse::Yes { state.receiver.take() } else { None };
+        assert!(state.values.len() <= self.capacity, "mailbox exceeded its capacity");
+        let receiver = if wake == WakeReceiver::Yes { state.receiver.take() } else { None };
         drop(state);
         if let Some(receiver) = receiver {
             receiver.wake();
@@ -131,7 +131,7 @@ impl<T> Shared<T> {
 /// Values are passed as closures that are called only if the mailbox accepts the value. This lets [`Mapped`] convert a
 /// value without having to convert it back when the mailbox is full or closed.
 trait Port<T>: Send + Sync {
-    fn try_put(&self, value: &mut dyn FnMut() -> T, rouse: Rouse) -> Result<(), TrySendError<()>>;
+    fn try_put(&self, value: &mut dyn FnMut() -> T, wake: WakeReceiver) -> Result<(), TrySendError<()>>;
 
     /// Polls a waiting send. `ticket` identifies its place in the wait list between polls.
     fn poll_put(
@@ -162,15 +162,15 @@ struct Mapped<T, U> {
 }
 
 impl<T: Send> Port<T> for Direct<T> {
-    fn try_put(&self, value: &mut dyn FnMut() -> T, rouse: Rouse) -> Result<(), TrySendError<()>> {
-        let state = self.0.locked();
-        if state.receiver_gone {
+    fn try_put(&self, value: &mut dyn FnMut() -> T, wake: WakeReceiver) -> Result<(), TrySendError<()>> {
+        let state = self.0.lock();
+        if state.closed {
             return Err(TrySendError::Closed(()));
         }
-        if state.values.len() >= self.0.bound {
+        if state.values.len() >= self.0.capacity {
             return Err(TrySendError::Full(()));
         }
-        self.0.put(state, value(), rouse);
+        self.0.put(state, value(), wake);
         Ok(())
     }
 
@@ -180,8 +180,8 @@ impl<T: Send> Port<T> for Direct<T> {
         ticket: &mut Option<u64>,
         value: &mut dyn FnMut() -> T,
     ) -> Poll<Result<(), Closed<()>>> {
-        let mut state = self.0.locked();
-        if state.receiver_gone {
+        let mut state = self.0.lock();
+        if state.closed {
             *ticket = None;
             return Poll::Ready(Err(Closed(())));
         }
@@ -189,9 +189,9 @@ impl<T: Send> Port<T> for Direct<T> {
         // is waiting.
         let at = ticket.and_then(|ticket| state.waiting.iter().position(|(other, _)| *other == ticket));
         let is_turn = if ticket.is_some() { at.is_none() } else { state.waiting.is_empty() };
-        if is_turn && state.values.len() < self.0.bound {
+        if is_turn && state.values.len() < self.0.capacity {
             *ticket = None;
-            self.0.put(state, value(), Rouse::Yes);
+            self.0.put(state, value(), WakeReceiver::Yes);
             // More than one slot may have been freed, so pass the wakeup on.
             self.0.wake_sender();
             return Poll::Ready(Ok(()));
@@ -216,33 +216,33 @@ impl<T: Send> Port<T> for Direct<T> {
 
 impl<T> PortControl for Direct<T> {
     fn cancel(&self, ticket: u64) {
-        self.0.locked().waiting.retain(|(other, _)| *other != ticket);
+        self.0.lock().waiting.retain(|(other, _)| *other != ticket);
         // This sender may have been woken for a slot that it will not use, so pass the wakeup on.
         self.0.wake_sender();
     }
 
     fn wake_receiver(&self) {
-        let receiver = self.0.locked().receiver.take();
+        let receiver = self.0.lock().receiver.take();
         if let Some(receiver) = receiver {
             receiver.wake();
         }
     }
 
     fn queued(&self) -> usize {
-        self.0.locked().values.len()
+        self.0.lock().values.len()
     }
 }
 
 impl<T> Drop for Direct<T> {
     fn drop(&mut self) {
-        self.0.locked().senders_gone = true;
+        self.0.lock().senders_gone = true;
         self.wake_receiver();
     }
 }
 
 impl<T, U> Port<U> for Mapped<T, U> {
-    fn try_put(&self, value: &mut dyn FnMut() -> U, rouse: Rouse) -> Result<(), TrySendError<()>> {
-        self.inner.0.try_put(&mut || (self.wrap)(value()), rouse)
+    fn try_put(&self, value: &mut dyn FnMut() -> U, wake: WakeReceiver) -> Result<(), TrySendError<()>> {
+        self.inner.0.try_put(&mut || (self.wrap)(value()), wake)
     }
 
     fn poll_put(
@@ -278,7 +278,7 @@ impl<T: Send> Sender<T> {
     /// # Errors
     /// Returns the value if the mailbox is full or the receiver was dropped.
     pub fn try_send(&self, value: T) -> Result<(), TrySendError<T>> {
-        self.try_put(value, Rouse::Yes)
+        self.try_put(value, WakeReceiver::Yes)
     }
 
     /// Enqueues a value without waking the receiver, which sees it after the next wakeup or on its next poll.
@@ -287,21 +287,21 @@ impl<T: Send> Sender<T> {
     ///
     /// # Errors
     /// Returns the value if the mailbox is full or the receiver was dropped.
-    pub fn try_leave(&self, value: T) -> Result<(), TrySendError<T>> {
-        self.try_put(value, Rouse::No)
+    pub fn try_send_without_wake(&self, value: T) -> Result<(), TrySendError<T>> {
+        self.try_put(value, WakeReceiver::No)
     }
 
-    fn try_put(&self, value: T, rouse: Rouse) -> Result<(), TrySendError<T>> {
+    fn try_put(&self, value: T, wake: WakeReceiver) -> Result<(), TrySendError<T>> {
         let mut value = Some(value);
         let mut take = || value.take().expect("a value is either sent or returned");
-        self.0.try_put(&mut take, rouse).map_err(|error| match error {
+        self.0.try_put(&mut take, wake).map_err(|error| match error {
             TrySendError::Full(()) => TrySendError::Full(take()),
             TrySendError::Closed(()) => TrySendError::Closed(take()),
         })
     }
 
     /// Wakes the receiver if it is waiting, so that it sees values from `try_send_without_wake`.
-    pub fn rouse(&self) {
+    pub fn wake_receiver(&self) {
         self.0.control().wake_receiver();
     }
 
@@ -310,7 +310,7 @@ impl<T: Send> Sender<T> {
     /// # Errors
     /// Returns the value if the receiver was dropped.
     pub async fn send(&self, value: T) -> Result<(), Closed<T>> {
-        let mut sending = Sending { port: &*self.0, value: Some(value), ticket: None };
+        let mut sending = PendingSend { port: &*self.0, value: Some(value), ticket: None };
         poll_fn(|cx| sending.poll(cx)).await
     }
 
@@ -331,20 +331,20 @@ impl<T> Clone for Sender<T> {
 }
 
 /// The state of a pending `send`.
-struct Sending<'a, T> {
+struct PendingSend<'a, T> {
     port: &'a dyn Port<T>,
     value: Option<T>,
     ticket: Option<u64>,
 }
 
-impl<T> Sending<'_, T> {
+impl<T> PendingSend<'_, T> {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Closed<T>>> {
         let mut take = || self.value.take().expect("send polled after completion");
         self.port.poll_put(cx, &mut self.ticket, &mut take).map_err(|Closed(())| Closed(take()))
     }
 }
 
-impl<T> Drop for Sending<'_, T> {
+impl<T> Drop for PendingSend<'_, T> {
     fn drop(&mut self) {
         if let Some(ticket) = self.ticket {
             self.port.control().cancel(ticket);
@@ -379,7 +379,7 @@ impl<T: Send> Receiver<T> {
     }
 
     pub fn try_recv(&mut self) -> Option<T> {
-        let value = self.0.locked().values.pop_front();
+        let value = self.0.lock().values.pop_front();
         if value.is_some() {
             self.0.wake_sender();
         }
@@ -387,7 +387,7 @@ impl<T: Send> Receiver<T> {
     }
 
     pub fn len(&self) -> usize {
-        self.0.locked().values.len()
+        self.0.lock().values.len()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -399,7 +399,7 @@ impl<T: Send> Receiver<T> {
         cx: &mut Context<'_>,
         take: impl FnOnce(&mut VecDeque<T>) -> Option<R>,
     ) -> Poll<Option<R>> {
-        let mut state = self.0.locked();
+        let mut state = self.0.lock();
         if let Some(taken) = take(&mut state.values) {
             return Poll::Ready(Some(taken));
         }
@@ -414,8 +414,8 @@ impl<T: Send> Receiver<T> {
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
         let (values, waiting) = {
-            let mut state = self.0.locked();
-            state.receiver_gone = true;
+            let mut state = self.0.lock();
+            state.closed = true;
             state.receiver = None;
             (std::mem::take(&mut state.values), std::mem::take(&mut state.waiting))
         };

@@ -87,12 +87,12 @@ impl Arena {
 
     /// Returns the number of bytes currently allocated.
     pub fn in_use(&self) -> usize {
-        self.0.locked().in_use
+        self.0.lock().in_use
     }
 }
 
 /// Returns how many bytes a chunk of `len` bytes counts against the budget.
-fn rounded(len: usize) -> usize {
+fn allocation_size(len: usize) -> usize {
     if len <= REGION { len.next_power_of_two().max(BLOCK) } else { len.next_multiple_of(REGION) }
 }
 
@@ -101,13 +101,13 @@ fn order_of(len: usize) -> usize {
 }
 
 impl Pool {
-    fn locked(&self) -> MutexGuard<'_, PoolState> {
+    fn lock(&self) -> MutexGuard<'_, PoolState> {
         // A failed assertion under this lock aborts the process, so poisoning is ignored.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn take(&self, len: usize) -> Result<NonNull<u8>, ArenaFull> {
-        let mut state = self.locked();
+    fn allocate(&self, len: usize) -> Result<NonNull<u8>, ArenaFull> {
+        let mut state = self.lock();
         if len > self.budget.saturating_sub(state.in_use) {
             return Err(ArenaFull { budget: self.budget, in_use: state.in_use, requested: len });
         }
@@ -116,9 +116,9 @@ impl Pool {
         Ok(NonNull::new(std::ptr::with_exposed_provenance_mut(address)).expect("mapping address is not null"))
     }
 
-    fn give_back(&self, address: NonNull<u8>, len: usize) {
+    fn release(&self, address: NonNull<u8>, len: usize) {
         let address = address.as_ptr().expose_provenance();
-        let mut state = self.locked();
+        let mut state = self.lock();
         state.in_use -= len;
         if len > REGION { state.unmap(address) } else { state.merge(address, order_of(len)) }
     }
@@ -229,7 +229,7 @@ unsafe impl Sync for Memory {}
 
 impl Memory {
     fn from_pool(pool: &Arc<Pool>, len: usize) -> Result<Memory, ArenaFull> {
-        let address = pool.take(rounded(len))?;
+        let address = pool.allocate(allocation_size(len))?;
         Ok(Memory { address, len, pool: Some(Arc::clone(pool)) })
     }
 
@@ -258,7 +258,7 @@ impl Memory {
 impl Drop for Memory {
     fn drop(&mut self) {
         match &self.pool {
-            Some(pool) => pool.give_back(self.address, rounded(self.len)),
+            Some(pool) => pool.release(self.address, allocation_size(self.len)),
             None if self.len >= MAPPED_BYTES_MIN => unmap(self.address.as_ptr().expose_provenance(), self.len),
             None => {
                 let layout = Layout::from_size_align(self.len, BLOCK).expect("layout was valid at allocation");
@@ -339,7 +339,7 @@ impl ChunkWriter {
         if range.is_empty() {
             return Lease::new();
         }
-        Bytes::from_owner(Filled { chunk: Arc::clone(&self.chunk), range })
+        Bytes::from_owner(LeaseOwner { chunk: Arc::clone(&self.chunk), range })
     }
 
     /// Returns the whole blocks that cover `range`, for a disk write. The last block is padded with zeros, or with
@@ -361,7 +361,7 @@ impl ChunkWriter {
 #[cfg(feature = "planted")]
 impl Drop for ChunkWriter {
     fn drop(&mut self) {
-        if sakia_protocol::planted::is_planted(sakia_protocol::planted::Planted::ChunkReused) && self.is_shared() {
+        if sakia_protocol::planted::is_planted(sakia_protocol::planted::Planted::ReuseLeasedChunk) && self.is_shared() {
             let target = self.chunk.memory.at(&(0..self.filled()));
             // Safety: none, this is the mistake. In bounds; the simulator runs on one thread, so nobody reads meanwhile.
             unsafe { std::ptr::write_bytes(target, 0x5a, self.filled()) };
@@ -370,12 +370,12 @@ impl Drop for ChunkWriter {
 }
 
 /// The owner behind a [`Lease`] of chunk memory.
-struct Filled {
+struct LeaseOwner {
     chunk: Arc<Chunk>,
     range: Range<usize>,
 }
 
-impl AsRef<[u8]> for Filled {
+impl AsRef<[u8]> for LeaseOwner {
     fn as_ref(&self) -> &[u8] {
         debug_assert!(
             self.range.end <= self.chunk.filled.load(Ordering::Acquire),

@@ -10,10 +10,10 @@ use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::driver::{Handle, InFlight, Op, Outcome};
+use crate::driver::{Handle, InFlightGuard, Op, Outcome};
 use crate::executor::current;
-use crate::limits::ACCEPT_PAUSE;
-use crate::operation::{Operation, begin};
+use crate::limits::ACCEPT_BACKOFF;
+use crate::operation::{Operation, submit};
 use crate::time::sleep;
 
 /// A TCP listener that belongs to the current shard.
@@ -54,11 +54,11 @@ impl Listener {
         loop {
             match self.accept_once().await {
                 Ok((number, peer)) => return Ok((Stream::new(number, peer), peer)),
-                Err(error) if is_out_of_files(&error) => {
+                Err(error) if is_resource_exhausted(&error) => {
                     tracing::warn!(address = %self.address, %error, "failed to accept a connection; retrying");
-                    sleep(ACCEPT_PAUSE).await;
+                    sleep(ACCEPT_BACKOFF).await;
                 }
-                Err(error) if is_of_the_connection(&error) => {}
+                Err(error) if is_connection_error(&error) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -67,7 +67,7 @@ impl Listener {
     async fn accept_once(&self) -> io::Result<(u64, SocketAddr)> {
         let outcome = poll_fn(|cx| {
             let mut accepting = self.accepting.borrow_mut();
-            let accept = accepting.get_or_insert_with(|| begin(Op::Accept { listener: self.handle.clone() }));
+            let accept = accepting.get_or_insert_with(|| submit(Op::Accept { listener: self.handle.clone() }));
             let outcome = Pin::new(accept).poll(cx);
             if outcome.is_ready() {
                 *accepting = None;
@@ -82,13 +82,13 @@ impl Listener {
     }
 }
 
-fn is_out_of_files(error: &io::Error) -> bool {
+fn is_resource_exhausted(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOBUFS | libc::ENOMEM))
 }
 
 /// Returns whether the error concerns only one connection, which broke or was rejected by a firewall before it was
 /// accepted.
-fn is_of_the_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     use libc::{EHOSTDOWN, EHOSTUNREACH, ENETDOWN, ENETUNREACH, ENONET, ENOPROTOOPT, EOPNOTSUPP, EPERM, EPROTO};
     let codes = [EHOSTDOWN, EHOSTUNREACH, ENETDOWN, ENETUNREACH, ENONET, ENOPROTOOPT, EOPNOTSUPP, EPERM, EPROTO];
     error.kind() == io::ErrorKind::ConnectionAborted || error.raw_os_error().is_some_and(|code| codes.contains(&code))
@@ -115,7 +115,7 @@ impl Stream {
     /// # Errors
     /// Returns the resolver's error, or the error of the last address tried.
     pub async fn connect(host: &str, port: u16) -> io::Result<Stream> {
-        match begin(Op::Connect { host: host.to_owned(), port }).await {
+        match submit(Op::Connect { host: host.to_owned(), port }).await {
             Outcome::Connected(connected) => connected.map(|(number, peer)| Stream::new(number, peer)),
             _ => unreachable!("connect must complete with Outcome::Connected"),
         }
@@ -131,7 +131,7 @@ impl Stream {
     /// Panics if `buffer` has no spare capacity.
     pub async fn recv(&self, buffer: BytesMut) -> (io::Result<usize>, BytesMut) {
         assert!(buffer.capacity() > buffer.len(), "receive buffer has no spare capacity");
-        match begin(Op::Recv { stream: self.handle.clone(), buffer }).await {
+        match submit(Op::Recv { stream: self.handle.clone(), buffer }).await {
             Outcome::Received(result, buffer) => (result, buffer),
             _ => unreachable!("receive must complete with Outcome::Received"),
         }
@@ -161,8 +161,8 @@ impl Stream {
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, "another send is in flight on this connection"));
         }
         self.sends.borrow_mut().push(0..1);
-        let in_flight = InFlight { ranges: Rc::clone(&self.sends), range: 0..1 };
-        match begin(Op::Send { stream: self.handle.clone(), parts, in_flight }).await {
+        let in_flight = InFlightGuard { ranges: Rc::clone(&self.sends), range: 0..1 };
+        match submit(Op::Send { stream: self.handle.clone(), parts, in_flight }).await {
             Outcome::Done(result) => result,
             _ => unreachable!("send must complete with Outcome::Done"),
         }
@@ -173,7 +173,7 @@ impl Stream {
     /// # Errors
     /// Returns the OS error, for example if the connection was reset.
     pub async fn shutdown(&self) -> io::Result<()> {
-        match begin(Op::Shutdown { stream: self.handle.clone() }).await {
+        match submit(Op::Shutdown { stream: self.handle.clone() }).await {
             Outcome::Done(result) => result,
             _ => unreachable!("shutdown must complete with Outcome::Done"),
         }

@@ -10,49 +10,49 @@ use std::task::{Context, Poll, Waker};
 
 /// The sending half of a oneshot channel.
 #[must_use = "dropping the sender closes the channel without a value"]
-pub struct Reply<T>(Arc<Mutex<State<T>>>);
+pub struct OneshotSender<T>(Arc<Mutex<State<T>>>);
 /// The receiving half of a oneshot channel. It resolves to `None` if the sender is dropped without sending.
 #[must_use = "futures do nothing unless awaited"]
-pub struct Answer<T>(Arc<Mutex<State<T>>>);
+pub struct OneshotReceiver<T>(Arc<Mutex<State<T>>>);
 
 struct State<T> {
     value: Option<T>,
     waker: Option<Waker>,
-    reply_gone: bool,
-    answer_gone: bool,
+    sender_dropped: bool,
+    receiver_dropped: bool,
 }
 
-pub fn oneshot<T: Send>() -> (Reply<T>, Answer<T>) {
-    let state = State { value: None, waker: None, reply_gone: false, answer_gone: false };
+pub fn oneshot<T: Send>() -> (OneshotSender<T>, OneshotReceiver<T>) {
+    let state = State { value: None, waker: None, sender_dropped: false, receiver_dropped: false };
     let state = Arc::new(Mutex::new(state));
-    (Reply(Arc::clone(&state)), Answer(state))
+    (OneshotSender(Arc::clone(&state)), OneshotReceiver(state))
 }
 
-impl<T> fmt::Debug for Reply<T> {
+impl<T> fmt::Debug for OneshotSender<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("OneshotSender")
     }
 }
 
-impl<T> fmt::Debug for Answer<T> {
+impl<T> fmt::Debug for OneshotReceiver<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("OneshotReceiver")
     }
 }
 
-fn locked<T>(state: &Mutex<State<T>>) -> MutexGuard<'_, State<T>> {
+fn lock<T>(state: &Mutex<State<T>>) -> MutexGuard<'_, State<T>> {
     // No caller code runs under this lock, so poisoning is ignored.
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl<T: Send> Reply<T> {
+impl<T: Send> OneshotSender<T> {
     /// Sends the value to the receiver.
     ///
     /// # Errors
     /// Returns the value if the receiver was dropped.
     pub fn send(self, value: T) -> Result<(), T> {
-        let mut state = locked(&self.0);
-        if state.answer_gone {
+        let mut state = lock(&self.0);
+        if state.receiver_dropped {
             return Err(value);
         }
         state.value = Some(value);
@@ -60,16 +60,16 @@ impl<T: Send> Reply<T> {
         Ok(())
     }
 
-    pub fn is_abandoned(&self) -> bool {
-        locked(&self.0).answer_gone
+    pub fn is_closed(&self) -> bool {
+        lock(&self.0).receiver_dropped
     }
 }
 
-impl<T> Drop for Reply<T> {
+impl<T> Drop for OneshotSender<T> {
     fn drop(&mut self) {
         let waker = {
-            let mut state = locked(&self.0);
-            state.reply_gone = true;
+            let mut state = lock(&self.0);
+            state.sender_dropped = true;
             state.waker.take()
         };
         if let Some(waker) = waker {
@@ -78,12 +78,12 @@ impl<T> Drop for Reply<T> {
     }
 }
 
-impl<T: Send> Future for Answer<T> {
+impl<T: Send> Future for OneshotReceiver<T> {
     type Output = Option<T>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
-        let mut state = locked(&self.0);
-        if state.reply_gone {
+        let mut state = lock(&self.0);
+        if state.sender_dropped {
             return Poll::Ready(state.value.take());
         }
         state.waker = Some(cx.waker().clone());
@@ -91,11 +91,11 @@ impl<T: Send> Future for Answer<T> {
     }
 }
 
-impl<T> Drop for Answer<T> {
+impl<T> Drop for OneshotReceiver<T> {
     fn drop(&mut self) {
         let value = {
-            let mut state = locked(&self.0);
-            state.answer_gone = true;
+            let mut state = lock(&self.0);
+            state.receiver_dropped = true;
             state.waker = None;
             state.value.take()
         };

@@ -24,7 +24,7 @@ pub(crate) struct Operation {
 }
 
 /// Submits an operation to the current shard's driver.
-pub(crate) fn begin(op: Op) -> Operation {
+pub(crate) fn submit(op: Op) -> Operation {
     let core = current();
     let id = core.operations.borrow_mut().insert(OpState::Waiting(None));
     core.driver(|driver| driver.push(id, op));
@@ -41,7 +41,7 @@ impl Future for Operation {
             match operations.get_mut(id).expect("slot is occupied until the future takes the outcome") {
                 OpState::Waiting(waker) => {
                     match waker {
-                        Some(known) => known.clone_from(cx.waker()),
+                        Some(registered) => registered.clone_from(cx.waker()),
                         None => *waker = Some(cx.waker().clone()),
                     }
                     return Poll::Pending;

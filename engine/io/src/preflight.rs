@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use crate::driver::Driver;
 use crate::limits::OPEN_FILES_MIN;
 use crate::memory::{Arena, BLOCK};
-use crate::uring::Uring;
+use crate::uring::UringDriver;
 
 /// The first kernel version that supports all of `IORING_SETUP_DEFER_TASKRUN`, `IORING_SETUP_SUBMIT_ALL` and
 /// `IORING_OP_MSG_RING`.
@@ -26,23 +26,23 @@ pub enum PreflightError {
              kernel.io_uring_disabled to 0, and in a container allow io_uring_setup, io_uring_enter and \
              io_uring_register in the seccomp profile"
     )]
-    RingRefused { error: io::Error, disabled: String },
+    IoUringNotPermitted { error: io::Error, disabled: String },
     #[error("io_uring is missing in this kernel ({0}): use a kernel built with CONFIG_IO_URING, 6.1 or newer")]
-    RingMissing(io::Error),
+    IoUringUnsupported(io::Error),
     #[error(
         "failed to allocate io_uring memory ({error}; locked memory limit is {limit}): raise `ulimit -l` \
              (LimitMEMLOCK in systemd) to 8 MiB or more"
     )]
-    TooLittleLockedMemory { error: io::Error, limit: String },
+    MemlockLimitTooLow { error: io::Error, limit: String },
     #[error("failed to set up io_uring: {0}")]
-    RingBroken(io::Error),
+    IoUringSetup(io::Error),
     #[error(
         "the open file limit is {limit}, but the broker needs at least {OPEN_FILES_MIN}: raise `ulimit -n` \
              (LimitNOFILE in systemd); 100000 is recommended"
     )]
-    TooFewFiles { limit: u64 },
+    OpenFileLimitTooLow { limit: u64 },
     #[error("log directory {} cannot be used: {error}{}", dir.display(), log_dir_remedy(error))]
-    FolderUnusable { dir: PathBuf, error: io::Error },
+    LogDirUnusable { dir: PathBuf, error: io::Error },
     #[error(
         "log directory {} is on {file_system}, which does not support direct I/O ({error}): use ext4 or XFS \
              on a local disk",
@@ -55,8 +55,8 @@ impl PreflightError {
     /// Returns whether startup will keep failing until the host or the configuration changes. A full or failing disk
     /// counts as transient, because a retry succeeds once space is freed.
     #[must_use]
-    pub fn is_final(&self) -> bool {
-        let Self::FolderUnusable { error, .. } = self else { return true };
+    pub fn is_permanent(&self) -> bool {
+        let Self::LogDirUnusable { error, .. } = self else { return true };
         !matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT | libc::EIO))
     }
 }
@@ -74,7 +74,7 @@ fn log_dir_remedy(error: &io::Error) -> &'static str {
 }
 
 /// Returns whether the probe write failed because the file system does not support direct I/O.
-fn is_no_direct_io(error: &io::Error) -> bool {
+fn is_direct_io_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP))
 }
 
@@ -82,17 +82,17 @@ fn is_no_direct_io(error: &io::Error) -> bool {
 ///
 /// # Errors
 /// Returns the first check that failed.
-pub fn preflight(data_folders: &[PathBuf]) -> Result<(), PreflightError> {
+pub fn preflight(log_dirs: &[PathBuf]) -> Result<(), PreflightError> {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     if kernel_version(&release).is_some_and(|version| version < KERNEL_MIN) {
         return Err(PreflightError::KernelTooOld { version: release.trim().to_owned() });
     }
-    Uring::new().map(|mut driver| driver.stop()).map_err(ring_error)?;
+    UringDriver::new().map(|mut driver| driver.stop()).map_err(ring_error)?;
     match open_files_limit() {
-        Some(limit) if limit < OPEN_FILES_MIN => return Err(PreflightError::TooFewFiles { limit }),
+        Some(limit) if limit < OPEN_FILES_MIN => return Err(PreflightError::OpenFileLimitTooLow { limit }),
         _ => {}
     }
-    data_folders.iter().try_for_each(|dir| check_folder(dir))
+    log_dirs.iter().try_for_each(|dir| check_log_dir(dir))
 }
 
 /// Returns the process's limit on open file descriptors, or `None` if it is unlimited or unknown.
@@ -153,20 +153,20 @@ fn ring_error(error: io::Error) -> PreflightError {
         Some(libc::EPERM | libc::EACCES) => {
             let disabled = fs::read_to_string("/proc/sys/kernel/io_uring_disabled");
             let disabled = disabled.map_or_else(|_| "unknown".to_owned(), |text| text.trim().to_owned());
-            PreflightError::RingRefused { error, disabled }
+            PreflightError::IoUringNotPermitted { error, disabled }
         }
-        Some(libc::ENOSYS) => PreflightError::RingMissing(error),
+        Some(libc::ENOSYS) => PreflightError::IoUringUnsupported(error),
         Some(libc::ENOMEM) => {
             let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
             let limit = soft_limit(&limits, "Max locked memory").unwrap_or("unknown").to_owned();
-            PreflightError::TooLittleLockedMemory { error, limit }
+            PreflightError::MemlockLimitTooLow { error, limit }
         }
-        _ => PreflightError::RingBroken(error),
+        _ => PreflightError::IoUringSetup(error),
     }
 }
 
-fn check_folder(dir: &Path) -> Result<(), PreflightError> {
-    let unusable = |error| PreflightError::FolderUnusable { dir: dir.to_owned(), error };
+fn check_log_dir(dir: &Path) -> Result<(), PreflightError> {
+    let unusable = |error| PreflightError::LogDirUnusable { dir: dir.to_owned(), error };
     fs::create_dir_all(dir).map_err(unusable)?;
     let probe = dir.join(PROBE);
     // Create the file without `O_DIRECT` first, so that an unwritable directory is not reported as missing direct I/O
@@ -175,7 +175,7 @@ fn check_folder(dir: &Path) -> Result<(), PreflightError> {
     let direct = write_direct(&probe);
     let removed = fs::remove_file(&probe);
     direct.map_err(|error| {
-        if !is_no_direct_io(&error) {
+        if !is_direct_io_unsupported(&error) {
             return unusable(error);
         }
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn only_einval_and_eopnotsupp_mean_no_direct_io() {
-        let none = |code| is_no_direct_io(&io::Error::from_raw_os_error(code));
+        let none = |code| is_direct_io_unsupported(&io::Error::from_raw_os_error(code));
         assert!([libc::EINVAL, libc::EOPNOTSUPP].into_iter().all(none));
         assert!(![libc::ENOSPC, libc::EDQUOT, libc::EIO, libc::EROFS, libc::EACCES].into_iter().any(none));
     }
@@ -266,13 +266,13 @@ mod tests {
     #[test]
     fn full_disk_is_transient_and_includes_remedy() {
         let error = io::Error::from_raw_os_error(libc::ENOSPC);
-        let unusable = PreflightError::FolderUnusable { dir: PathBuf::from("/data"), error };
-        assert!(!unusable.is_final());
+        let unusable = PreflightError::LogDirUnusable { dir: PathBuf::from("/data"), error };
+        assert!(!unusable.is_permanent());
         assert!(unusable.to_string().contains("free space"), "{unusable}");
-        assert!(PreflightError::TooFewFiles { limit: 1 }.is_final());
+        assert!(PreflightError::OpenFileLimitTooLow { limit: 1 }.is_permanent());
         for code in [libc::ENOENT, libc::EPERM, libc::EROFS] {
             let error = io::Error::from_raw_os_error(code);
-            assert!(PreflightError::FolderUnusable { dir: PathBuf::from("/proc/data"), error }.is_final());
+            assert!(PreflightError::LogDirUnusable { dir: PathBuf::from("/proc/data"), error }.is_permanent());
         }
     }
 

@@ -9,9 +9,9 @@ use std::sync::mpsc;
 
 use crate::driver::{Driver, Wait};
 use crate::executor::Core;
-use crate::moment::Moment;
-use crate::task::{Class, Task, spawn};
-use crate::uring::{Uring, pin_to_cpu, schedule_as_bulk};
+use crate::instant::Instant;
+use crate::task::{Task, TaskPriority, spawn};
+use crate::uring::{UringDriver, pin_to_cpu, schedule_as_bulk};
 
 /// Creates a shard's main future on the shard itself. The shard stops when that future completes.
 pub type ShardMain = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>> + Send>;
@@ -54,11 +54,11 @@ impl ShardHandle {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Progress {
+pub enum ShardStatus {
     /// More tasks are ready to run.
     Busy,
     /// The shard is idle until the given timer deadline, an I/O completion or a remote wakeup (see `is_ready`).
-    Idle(Option<Moment>),
+    Idle(Option<Instant>),
     /// The main future has completed.
     Ended,
 }
@@ -75,23 +75,23 @@ impl Shard {
         let core = Core::new(name, driver);
         let main = {
             let _entered = core.enter();
-            spawn(Class::Foreground, main())
+            spawn(TaskPriority::Foreground, main())
         };
         Shard { core, main: Some(main) }
     }
 
     /// Runs one tick without blocking: processes completions, expired timers and wakeups, then runs a bounded number of
     /// tasks. A panic in a task propagates to the caller.
-    pub fn step(&mut self) -> Progress {
+    pub fn step(&mut self) -> ShardStatus {
         let _entered = self.core.enter();
-        self.core.take_events(Wait::No);
+        self.core.poll_events(Wait::No);
         self.core.run_tasks();
         if self.has_ended() {
-            Progress::Ended
+            ShardStatus::Ended
         } else if self.core.is_ready() {
-            Progress::Busy
+            ShardStatus::Busy
         } else {
-            Progress::Idle(self.core.next_timer())
+            ShardStatus::Idle(self.core.next_timer())
         }
     }
 
@@ -100,7 +100,7 @@ impl Shard {
         self.core.is_ready()
     }
 
-    pub fn next_timer(&self) -> Option<Moment> {
+    pub fn next_timer(&self) -> Option<Instant> {
         self.core.next_timer()
     }
 
@@ -117,9 +117,9 @@ impl Shard {
         let _entered = self.core.enter();
         let mut wait = Wait::No;
         while !self.has_ended() {
-            self.core.take_events(wait);
+            self.core.poll_events(wait);
             self.core.run_tasks();
-            wait = if self.has_ended() { Wait::No } else { self.core.wait_allowed() };
+            wait = if self.has_ended() { Wait::No } else { self.core.prepare_to_park() };
         }
     }
 }
@@ -134,27 +134,27 @@ impl Drop for Shard {
 }
 
 /// Runs each shard on its own thread with its own io_uring. A panic in a task aborts the process.
-pub struct Threads;
+pub struct ThreadSpawner;
 
-impl Spawner for Threads {
+impl Spawner for ThreadSpawner {
     /// Returns after the new thread has set up its io_uring.
     fn start(&self, spec: ShardSpec, main: ShardMain) -> io::Result<ShardHandle> {
         let (started, start) = mpsc::channel();
         let thread_name = spec.name.clone();
         let body = move || {
             let _abort = AbortOnPanic;
-            let ready = spec.cpu.map_or(Ok(()), pin_to_cpu).and_then(|()| Uring::new());
+            let ready = spec.cpu.map_or(Ok(()), pin_to_cpu).and_then(|()| UringDriver::new());
             match ready {
                 Ok(driver) => {
-                    let told = started.send(Ok(()));
+                    let notified = started.send(Ok(()));
                     let mut shard = Shard::new(spec.name, Box::new(driver), main);
-                    if told.is_ok() {
+                    if notified.is_ok() {
                         shard.run();
                     }
                 }
                 Err(error) => {
                     // `start` is blocked waiting for this result.
-                    let _told = started.send(Err(error));
+                    let _notified = started.send(Err(error));
                 }
             }
         };

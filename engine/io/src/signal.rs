@@ -19,14 +19,14 @@ impl Signal {
         Signal::default()
     }
 
-    fn locked(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, State> {
         // No caller code runs under this lock, so poisoning is ignored.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn raise(&self) {
         let waiting = {
-            let mut state = self.locked();
+            let mut state = self.lock();
             state.raised = true;
             std::mem::take(&mut state.waiting)
         };
@@ -36,7 +36,7 @@ impl Signal {
     /// Waits until the signal is raised and then clears it. If several tasks are waiting, only one of them returns.
     pub async fn wait(&self) {
         poll_fn(|cx| {
-            let mut state = self.locked();
+            let mut state = self.lock();
             if state.raised {
                 state.raised = false;
                 return Poll::Ready(());
@@ -50,6 +50,6 @@ impl Signal {
     }
 
     pub fn is_raised(&self) -> bool {
-        self.locked().raised
+        self.lock().raised
     }
 }

@@ -14,7 +14,7 @@ use crate::executor::{Core, current};
 
 /// The scheduling priority of a task. Background tasks get a guaranteed share (`limits::FOREGROUND_PER_BACKGROUND`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Class {
+pub enum TaskPriority {
     /// Work on the request path.
     Foreground,
     /// Work that tolerates short delays, such as cleanup, uploads of old data and snapshots.
@@ -60,19 +60,19 @@ struct Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.core.leave_task(self.number);
+        self.core.unregister_task(self.number);
     }
 }
 
 /// Spawns a task on the current shard. The task is not polled until the caller yields.
-pub fn spawn<F>(class: Class, future: F) -> Task<F::Output>
+pub fn spawn<F>(priority: TaskPriority, future: F) -> Task<F::Output>
 where
     F: Future + 'static,
 {
-    start(class, Box::pin(future))
+    start(priority, Box::pin(future))
 }
 
-fn start<T: 'static>(class: Class, future: Pin<Box<dyn Future<Output = T>>>) -> Task<T> {
+fn start<T: 'static>(priority: TaskPriority, future: Pin<Box<dyn Future<Output = T>>>) -> Task<T> {
     let core = current();
     let registration = Registration { number: core.next_task(), core: Rc::clone(&core) };
     let number = registration.number;
@@ -81,27 +81,27 @@ fn start<T: 'static>(class: Class, future: Pin<Box<dyn Future<Output = T>>>) -> 
         future.await
     };
     let remote = Arc::clone(core.remote());
-    let (runnable, task) = async_task::spawn_local(registered, move |runnable| remote.schedule(class, runnable));
-    core.enter_task(number, runnable.waker());
+    let (runnable, task) = async_task::spawn_local(registered, move |runnable| remote.schedule(priority, runnable));
+    core.register_task(number, runnable.waker());
     runnable.schedule();
     Task(task)
 }
 
 /// Yields to the shard's other ready tasks.
 pub async fn yield_now() {
-    pause(Waker::wake_by_ref).await;
+    yield_once(Waker::wake_by_ref).await;
 }
 
 /// Yields until the shard has run its other tasks and submitted their I/O. Call this between the steps of bulk work.
 ///
 /// Only one task that yielded this way resumes per tick, so other tasks wait for at most one step regardless of how
 /// many bulk tasks exist. An otherwise idle shard resumes the task without delay.
-pub async fn give_way() {
-    pause(|waker| current().giving_way.borrow_mut().push_back(waker.clone())).await;
+pub async fn yield_to_io() {
+    yield_once(|waker| current().deferred.borrow_mut().push_back(waker.clone())).await;
 }
 
 /// Returns `Pending` once. `resume` must arrange for the task to be woken.
-async fn pause(resume: impl Fn(&Waker)) {
+async fn yield_once(resume: impl Fn(&Waker)) {
     let mut yielded = false;
     std::future::poll_fn(|cx| {
         if yielded {

@@ -7,10 +7,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use crate::executor::{current, try_current};
-use crate::moment::Moment;
+use crate::instant::Instant;
 
 /// Returns the current monotonic time.
-pub fn now() -> Moment {
+pub fn now() -> Instant {
     current().now()
 }
 
@@ -32,8 +32,8 @@ pub fn random_u64() -> u64 {
 
 /// Returns a random duration between half of `backoff` and `backoff`, so that callers that failed together do not retry
 /// together.
-pub fn half_by_chance(pause: Duration) -> Duration {
-    let half = pause / 2;
+pub fn with_jitter(backoff: Duration) -> Duration {
+    let half = backoff / 2;
     let micros = u64::try_from(half.as_micros()).expect("backoff in microseconds fits in u64").max(1);
     half + Duration::from_micros(random_u64() % micros)
 }
@@ -62,7 +62,7 @@ pub fn shard_name() -> Option<String> {
 /// A future that completes at a deadline. It is `Send`, but must stay on the shard that first polled it.
 #[must_use = "a sleep does nothing unless awaited"]
 pub struct Sleep {
-    deadline: Moment,
+    deadline: Instant,
     timer: Option<Timer>,
 }
 
@@ -75,7 +75,7 @@ pub fn sleep(duration: Duration) -> Sleep {
     sleep_until(now() + duration)
 }
 
-pub fn sleep_until(deadline: Moment) -> Sleep {
+pub fn sleep_until(deadline: Instant) -> Sleep {
     Sleep { deadline, timer: None }
 }
 
@@ -102,7 +102,7 @@ impl Future for Sleep {
         match &self.timer {
             Some(timer) => {
                 assert_eq!(timer.core, core.id(), "Sleep was moved to another shard after its first poll");
-                core.renew_timer(self.deadline, timer.number, cx.waker());
+                core.update_timer_waker(self.deadline, timer.number, cx.waker());
             }
             None => {
                 let number = core.add_timer(self.deadline, cx.waker().clone());

@@ -9,22 +9,22 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use sakia_io::{
-    Arena, BLOCK, Class, File, Listener, OpenOptions, Receiver, Sender, ShardHandle, ShardSpec, Spawner, Stream,
-    Threads, TrySendError, blocking, fs, mailbox, sleep, spawn, yield_now,
+    Arena, BLOCK, File, Listener, OpenOptions, Receiver, Sender, ShardHandle, ShardSpec, Spawner, Stream, TaskPriority,
+    ThreadSpawner, TrySendError, blocking, fs, mailbox, sleep, spawn, yield_now,
 };
 
 const ROUNDS: u32 = 60;
 
 fn start<F: Future<Output = ()> + 'static>(main: impl FnOnce() -> F + Send + 'static) -> ShardHandle {
     let main = move || -> Pin<Box<dyn Future<Output = ()>>> { Box::pin(main()) };
-    Threads.start(ShardSpec { name: "ending".into(), cpu: None }, Box::new(main)).unwrap()
+    ThreadSpawner.start(ShardSpec { name: "ending".into(), cpu: None }, Box::new(main)).unwrap()
 }
 
 fn detach(future: impl Future<Output = ()> + 'static) {
-    spawn(Class::Foreground, future).detach();
+    spawn(TaskPriority::Foreground, future).detach();
 }
 
-async fn connections(large: &Bytes) {
+async fn spawn_network_load(large: &Bytes) {
     let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let port = listener.local_addr().port();
     detach(async move {
@@ -49,11 +49,11 @@ async fn connections(large: &Bytes) {
     }
 }
 
-async fn disk(folder: &Path) {
+async fn spawn_disk_load(dir: &Path) {
     let arena = Arena::new(8 << 20);
     let options = OpenOptions { create: true, direct: true, write: true };
     for number in 0..8 {
-        let (path, arena) = (folder.join(format!("file-{number}")), arena.clone());
+        let (path, arena) = (dir.join(format!("file-{number}")), arena.clone());
         detach(async move {
             let file = File::open(&path, options).await.unwrap();
             let mut writer = arena.chunk(64 * BLOCK).unwrap();
@@ -68,7 +68,7 @@ async fn disk(folder: &Path) {
     }
 }
 
-async fn talk(own: Receiver<u32>, other: Sender<u32>) {
+async fn forward_messages(own: Receiver<u32>, other: Sender<u32>) {
     let mut own = own;
     detach(async move {
         while let Some(value) = own.recv().await {
@@ -78,10 +78,10 @@ async fn talk(own: Receiver<u32>, other: Sender<u32>) {
     });
 }
 
-async fn ending((folder, round, large): (PathBuf, u32, Bytes), own: Receiver<u32>, other: Sender<u32>) {
-    connections(&large).await;
-    disk(&folder).await;
-    talk(own, other).await;
+async fn run_workload((dir, round, large): (PathBuf, u32, Bytes), own: Receiver<u32>, other: Sender<u32>) {
+    spawn_network_load(&large).await;
+    spawn_disk_load(&dir).await;
+    forward_messages(own, other).await;
     for _ in 0..100 {
         detach(sleep(Duration::from_secs(3600)));
         detach(async { blocking(|| ()).await });
@@ -98,9 +98,9 @@ fn open_descriptors() -> usize {
 
 #[test]
 fn shutdown_with_operations_in_flight_leaks_no_descriptors() {
-    let folder = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("endings-{}", std::process::id()));
-    std::fs::create_dir_all(folder.join("a")).unwrap();
-    std::fs::create_dir_all(folder.join("b")).unwrap();
+    let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("endings-{}", std::process::id()));
+    std::fs::create_dir_all(dir.join("a")).unwrap();
+    std::fs::create_dir_all(dir.join("b")).unwrap();
     let large = Bytes::from(vec![1; 32 << 20]);
     let mut descriptors = None;
     for round in 0..ROUNDS {
@@ -113,10 +113,10 @@ fn shutdown_with_operations_in_flight_leaks_no_descriptors() {
                 value += 1;
             }
         });
-        let in_a = (folder.join("a"), round, large.clone());
-        let in_b = (folder.join("b"), round + 3, large.clone());
-        let a = start(move || ending(in_a, of_a, to_b));
-        let b = start(move || ending(in_b, of_b, to_a));
+        let in_a = (dir.join("a"), round, large.clone());
+        let in_b = (dir.join("b"), round + 3, large.clone());
+        let a = start(move || run_workload(in_a, of_a, to_b));
+        let b = start(move || run_workload(in_b, of_b, to_a));
         a.join();
         b.join();
         foreign.join().unwrap();
@@ -124,13 +124,13 @@ fn shutdown_with_operations_in_flight_leaks_no_descriptors() {
             None => descriptors = Some(open_descriptors()),
             Some(before) => {
                 // A resolver thread holds descriptors until its lookup finishes.
-                let patience = Instant::now() + Duration::from_secs(10);
-                while open_descriptors() > before && Instant::now() < patience {
+                let deadline = Instant::now() + Duration::from_secs(10);
+                while open_descriptors() > before && Instant::now() < deadline {
                     std::thread::yield_now();
                 }
                 assert!(open_descriptors() <= before, "round {round}: {} of {before}", open_descriptors());
             }
         }
     }
-    std::fs::remove_dir_all(&folder).unwrap();
+    std::fs::remove_dir_all(&dir).unwrap();
 }

@@ -11,7 +11,9 @@ use std::process::{Command, Output};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use sakia_io::{Arena, Class, Listener, OpenOptions, ShardSpec, Spawner, Threads, mailbox, preflight, spawn, timeout};
+use sakia_io::{
+    Arena, Listener, OpenOptions, ShardSpec, Spawner, TaskPriority, ThreadSpawner, mailbox, preflight, spawn, timeout,
+};
 
 const CASE: &str = "SAKIA_PROCESS_CASE";
 
@@ -33,14 +35,14 @@ fn is_case(test: &str) -> bool {
 
 fn start<F: Future<Output = ()> + 'static>(main: impl FnOnce() -> F + Send + 'static) -> sakia_io::ShardHandle {
     let main = move || -> Pin<Box<dyn Future<Output = ()>>> { Box::pin(main()) };
-    Threads.start(ShardSpec { name: "case".into(), cpu: Some(0) }, Box::new(main)).unwrap()
+    ThreadSpawner.start(ShardSpec { name: "case".into(), cpu: Some(0) }, Box::new(main)).unwrap()
 }
 
 #[test]
 fn task_panic_aborts_process() {
     if is_case("task_panic_aborts_process") {
         start(|| async {
-            spawn(Class::Background, async { panic!("on purpose") }).detach();
+            spawn(TaskPriority::Background, async { panic!("on purpose") }).detach();
             std::future::pending::<()>().await;
         })
         .join();
@@ -63,11 +65,11 @@ fn accept_resumes_when_descriptors_are_available() {
 fn accept_without_descriptors() {
     let (bound, port) = mpsc::channel();
     let (starved, waited) = mpsc::channel();
-    let (go, mut told) = mailbox(1);
+    let (go, mut go_receiver) = mailbox(1);
     let shard = start(move || async move {
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         bound.send(listener.local_addr().port()).unwrap();
-        told.recv().await.unwrap();
+        go_receiver.recv().await.unwrap();
         let accepted = timeout(Duration::from_millis(5), listener.accept()).await;
         assert!(accepted.is_err(), "accept must stay pending while no descriptor is available");
         starved.send(()).unwrap();
@@ -128,12 +130,12 @@ fn preflight_rejects_low_open_file_limit() {
 
 #[test]
 fn preflight_accepts_usable_log_dir() {
-    let folder = std::path::PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("preflight").join("data");
+    let dir = std::path::PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("preflight").join("data");
     if is_case("preflight_accepts_usable_log_dir") {
-        preflight(&[folder]).unwrap();
+        preflight(&[dir]).unwrap();
         return;
     }
     let output = run_case("ulimit -n 8192", "preflight_accepts_usable_log_dir");
     assert_passed(&output);
-    assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 0, "the probe is removed");
+    assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0, "the probe is removed");
 }

@@ -16,7 +16,7 @@ const ENFILE: i32 = 23;
 const EMFILE: i32 = 24;
 
 /// Returns whether the error is a transient shortage of memory or file descriptors rather than a disk failure.
-pub fn is_want(error: &io::Error) -> bool {
+pub fn is_resource_exhausted(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(ENOMEM | ENFILE | EMFILE))
 }
 
@@ -49,65 +49,65 @@ pub enum LogError {
     #[error("no buffer space for the batch: {0}")]
     Busy(String),
     /// The offset is outside the log. Maps to `OFFSET_OUT_OF_RANGE` (1).
-    #[error("offset {asked} is out of range {start}..={end}")]
+    #[error("offset {requested} is out of range {start}..={end}")]
     OutOfRange {
         /// The requested offset.
-        asked: Offset,
+        requested: Offset,
         /// The log start offset.
         start: Offset,
         /// The offset at which the log ends.
         end: Offset,
     },
     /// The record exists only in tiered storage, and the caller must read it from there.
-    #[error("offset {asked} is below the local log start offset {local_start}")]
-    InTier {
+    #[error("offset {requested} is below the local log start offset {local_start}")]
+    InTieredStorage {
         /// The requested offset.
-        asked: Offset,
+        requested: Offset,
         /// The first offset on the local disk.
         local_start: Offset,
     },
     /// Replicated batches do not continue this log. None of them was appended.
     #[error("replicated batches do not continue the log: {0}")]
-    Refused(Refusal),
+    Rejected(ReplicaAppendError),
     /// The log was closed before the call could run.
     #[error("the log is closed")]
     Closed,
     /// Data on disk is corrupt. Other offsets may still be readable.
-    #[error("{file} is corrupt at position {position}: {what}")]
-    Damaged {
+    #[error("{file} is corrupt at position {position}: {reason}")]
+    Corrupt {
         /// The path of the segment file.
         file: PathBuf,
         /// The byte position of the corruption in the file.
         position: u64,
         /// A description of the corruption.
-        what: String,
+        reason: String,
     },
     /// A read from disk failed. Other offsets may still be readable.
-    #[error("failed to read {file}: {what}")]
+    #[error("failed to read {file}: {reason}")]
     Unreadable {
         /// The path that could not be read.
         file: PathBuf,
         /// The operating system's error message.
-        what: String,
+        reason: String,
     },
     /// The log is missing records that it had when the previous process ended. It has not been repaired, because the
     /// controller must first learn that this replica lost data (R3).
-    #[error("log in {folder} has lost data: {what}")]
-    Lost {
+    #[error("log in {dir} has lost data: {reason}")]
+    DataLoss {
         /// The partition directory.
-        folder: PathBuf,
+        dir: PathBuf,
         /// A description of the missing data.
-        what: String,
+        reason: String,
     },
     /// The directory belongs to another topic with the same name, so the log was not opened.
-    #[error("{folder} belongs to topic {found}, not to {wanted}")]
-    OtherTopic {
+    #[error("{dir} belongs to topic {found}, not to {expected}")]
+    TopicIdMismatch {
         /// The partition directory.
-        folder: PathBuf,
+        dir: PathBuf,
         /// The topic id in `partition.metadata`.
         found: TopicId,
         /// The topic id that the caller expected.
-        wanted: TopicId,
+        expected: TopicId,
     },
     /// A write or sync failed, and the log directory is permanently offline. The broker must resign leadership and stop
     /// acknowledging writes (R6).
@@ -120,16 +120,16 @@ impl LogError {
     ///
     /// Nothing has been appended yet, so resource exhaustion can be retried. Corruption affects only this log. Any
     /// other error is a disk failure and takes the log directory offline (R6).
-    pub fn at_opening(folder: &Path, error: &io::Error) -> Self {
-        let what = error.to_string();
+    pub fn from_open_error(dir: &Path, error: &io::Error) -> Self {
+        let reason = error.to_string();
         match (error.raw_os_error(), error.kind()) {
-            _ if is_want(error) => Self::Unreadable { file: folder.to_owned(), what },
+            _ if is_resource_exhausted(error) => Self::Unreadable { file: dir.to_owned(), reason },
             (None, ErrorKind::Other | ErrorKind::InvalidData | ErrorKind::UnexpectedEof) => {
-                Self::Damaged { file: folder.to_owned(), position: 0, what }
+                Self::Corrupt { file: dir.to_owned(), position: 0, reason }
             }
             _ => {
-                let remedy = sakia_io::write_remedy(error, folder);
-                Self::Offline(format!("opening {} failed: {what}{remedy}", folder.display()))
+                let remedy = sakia_io::write_remedy(error, dir);
+                Self::Offline(format!("opening {} failed: {reason}{remedy}", dir.display()))
             }
         }
     }
@@ -137,24 +137,24 @@ impl LogError {
 
 /// The reason that replicated batches were rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum Refusal {
+pub enum ReplicaAppendError {
     /// A batch does not start at the log end offset.
     #[error("batch starts at offset {base}, but the log ends at {end}")]
-    NotAtEnd {
+    UnexpectedOffset {
         /// The base offset of the batch.
         base: Offset,
         /// The offset at which the batch had to start.
         end: Offset,
     },
     /// The data contains an incomplete batch.
-    #[error("incomplete batch after {good} bytes")]
-    NotWhole {
+    #[error("incomplete batch after {valid_bytes} bytes")]
+    IncompleteBatch {
         /// The total size of the complete batches before it.
-        good: usize,
+        valid_bytes: usize,
     },
     /// A batch has no leader epoch, or a lower one than the previous batch.
     #[error("invalid leader epoch {epoch:?} at offset {base}; the latest epoch is {latest:?}")]
-    Epoch {
+    InvalidEpoch {
         /// The base offset of the batch.
         base: Offset,
         /// The leader epoch of the batch.

@@ -21,7 +21,7 @@ pub const OFFSET_ENTRY_BYTES: usize = 8;
 pub const TIME_ENTRY_BYTES: usize = 12;
 
 /// An empty offset index is rebuilt if its segment is larger than this.
-const FEW_BATCHES_BYTES: u32 = 64 * 1024;
+const UNINDEXED_BYTES_MAX: u32 = 64 * 1024;
 
 /// The fields of a batch that are needed to index it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,7 +47,7 @@ pub struct MaxTimestamp {
 
 /// The reason that an index file failed validation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum IndexDamage {
+pub enum IndexError {
     /// The file ends with a partial entry.
     #[error("file length is not a multiple of the entry size")]
     Length,
@@ -59,7 +59,7 @@ pub enum IndexDamage {
     Order,
     /// An entry points past the end of the segment.
     #[error("entry points past the end of the segment")]
-    BehindEnd,
+    PastEnd,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -128,7 +128,7 @@ impl SegmentIndex {
 
     /// Returns the first indexed batch position greater than `position`.
     #[must_use]
-    pub fn position_behind(&self, position: u32) -> Option<u32> {
+    pub fn position_after(&self, position: u32) -> Option<u32> {
         let found = self.offsets.partition_point(|entry| entry.position <= position);
         self.offsets.get(found).map(|entry| entry.position)
     }
@@ -164,7 +164,7 @@ impl SegmentIndex {
     /// Removes all entries at or after `position` and resets the largest timestamp to that of the remaining entries.
     ///
     /// The caller must re-add the batches from `last_entry` on, which span at most one index interval plus one batch.
-    pub fn cut(&mut self, position: u32) {
+    pub fn truncate(&mut self, position: u32) {
         let kept = self.offsets.partition_point(|entry| entry.position < position);
         self.offsets.truncate(kept);
         let last = self.offsets.last().copied();
@@ -182,7 +182,7 @@ impl SegmentIndex {
     }
 
     /// Indexes a batch unless `last_entry` already points to it, as it does for the first batch of a resumed scan.
-    pub fn add_again(&mut self, batch: IndexedBatch) {
+    pub fn add_if_absent(&mut self, batch: IndexedBatch) {
         if self.last_entry().is_some_and(|(_, position)| position == batch.position) {
             self.bytes_since_entry = batch.len;
             return;
@@ -223,18 +223,18 @@ impl SegmentIndex {
     ///
     /// # Errors
     /// Returns the failed check. The caller then rebuilds the indexes from the log.
-    pub fn decode(base: Offset, len: u32, offsets: &[u8], times: &[u8]) -> Result<Self, IndexDamage> {
+    pub fn decode(base: Offset, len: u32, offsets: &[u8], times: &[u8]) -> Result<Self, IndexError> {
         // A power loss can leave a zero-filled file. Accepting it would date the segment to 1970, and retention would
         // delete it.
         if times == [0_u8; TIME_ENTRY_BYTES] {
-            return Err(IndexDamage::Empty);
+            return Err(IndexError::Empty);
         }
         let offsets = decode_offsets(offsets, len)?;
         let times = decode_times(times)?;
         // The indexes are legitimately empty only if the segment has no timestamps or few batches. Rebuild them to be
         // sure.
-        if (times.is_empty() && len > 0) || (offsets.is_empty() && len > FEW_BATCHES_BYTES) {
-            return Err(IndexDamage::Empty);
+        if (times.is_empty() && len > 0) || (offsets.is_empty() && len > UNINDEXED_BYTES_MAX) {
+            return Err(IndexError::Empty);
         }
         let mut index = Self { base, offsets, times, bytes_since_entry: 0, max_timestamp: None };
         index.max_timestamp = index.last_time_entry();
@@ -266,31 +266,32 @@ impl SegmentIndex {
     }
 }
 
-fn decode_offsets(bytes: &[u8], len: u32) -> Result<Vec<OffsetEntry>, IndexDamage> {
+fn decode_offsets(bytes: &[u8], len: u32) -> Result<Vec<OffsetEntry>, IndexError> {
     let (entries, rest) = bytes.as_chunks::<OFFSET_ENTRY_BYTES>();
     if !rest.is_empty() {
-        return Err(IndexDamage::Length);
+        return Err(IndexError::Length);
     }
     let mut decoded: Vec<OffsetEntry> = Vec::with_capacity(entries.len());
     for &[a, b, c, d, e, f, g, h] in entries {
         let entry =
             OffsetEntry { relative: u32::from_be_bytes([a, b, c, d]), position: u32::from_be_bytes([e, f, g, h]) };
-        let rises = decoded.last().is_none_or(|last| last.relative < entry.relative && last.position < entry.position);
-        if !rises || entry.relative > i32::MAX.unsigned_abs() {
-            return Err(IndexDamage::Order);
+        let is_increasing =
+            decoded.last().is_none_or(|last| last.relative < entry.relative && last.position < entry.position);
+        if !is_increasing || entry.relative > i32::MAX.unsigned_abs() {
+            return Err(IndexError::Order);
         }
         if entry.position >= len {
-            return Err(IndexDamage::BehindEnd);
+            return Err(IndexError::PastEnd);
         }
         decoded.push(entry);
     }
     Ok(decoded)
 }
 
-fn decode_times(bytes: &[u8]) -> Result<Vec<TimeEntry>, IndexDamage> {
+fn decode_times(bytes: &[u8]) -> Result<Vec<TimeEntry>, IndexError> {
     let (entries, rest) = bytes.as_chunks::<TIME_ENTRY_BYTES>();
     if !rest.is_empty() {
-        return Err(IndexDamage::Length);
+        return Err(IndexError::Length);
     }
     let mut decoded: Vec<TimeEntry> = Vec::with_capacity(entries.len());
     for &[a, b, c, d, e, f, g, h, i, j, k, l] in entries {
@@ -298,10 +299,10 @@ fn decode_times(bytes: &[u8]) -> Result<Vec<TimeEntry>, IndexDamage> {
             timestamp_ms: i64::from_be_bytes([a, b, c, d, e, f, g, h]),
             relative: u32::from_be_bytes([i, j, k, l]),
         };
-        let rises =
+        let is_increasing =
             decoded.last().is_none_or(|last| last.timestamp_ms <= entry.timestamp_ms && last.relative < entry.relative);
-        if !rises || entry.timestamp_ms < 0 || entry.relative > i32::MAX.unsigned_abs() {
-            return Err(IndexDamage::Order);
+        if !is_increasing || entry.timestamp_ms < 0 || entry.relative > i32::MAX.unsigned_abs() {
+            return Err(IndexError::Order);
         }
         decoded.push(entry);
     }
@@ -378,24 +379,24 @@ mod tests {
         let index = filled(40);
         let (offsets, times) = (index.encode_offsets(), index.encode_times());
         let read = |offsets: &[u8], times: &[u8], len| SegmentIndex::decode(Offset::new(1000), len, offsets, times);
-        assert_eq!(read(&offsets[..9], &times, 60_000), Err(IndexDamage::Length));
-        assert_eq!(read(&offsets, &times[..13], 60_000), Err(IndexDamage::Length));
-        assert_eq!(read(&offsets, &times, 9000), Err(IndexDamage::BehindEnd));
-        assert_eq!(read(&[0; 16], &times, 60_000), Err(IndexDamage::Order));
-        assert_eq!(read(&offsets, &[], 60_000), Err(IndexDamage::Empty));
-        assert_eq!(read(&offsets, &[0; 12], 60_000), Err(IndexDamage::Empty));
-        assert_eq!(read(&[], &times, 1 << 20), Err(IndexDamage::Empty));
-        assert_eq!(read(&offsets, &[0xff; 12], 60_000), Err(IndexDamage::Order));
+        assert_eq!(read(&offsets[..9], &times, 60_000), Err(IndexError::Length));
+        assert_eq!(read(&offsets, &times[..13], 60_000), Err(IndexError::Length));
+        assert_eq!(read(&offsets, &times, 9000), Err(IndexError::PastEnd));
+        assert_eq!(read(&[0; 16], &times, 60_000), Err(IndexError::Order));
+        assert_eq!(read(&offsets, &[], 60_000), Err(IndexError::Empty));
+        assert_eq!(read(&offsets, &[0; 12], 60_000), Err(IndexError::Empty));
+        assert_eq!(read(&[], &times, 1 << 20), Err(IndexError::Empty));
+        assert_eq!(read(&offsets, &[0xff; 12], 60_000), Err(IndexError::Order));
     }
 
     #[test]
     fn truncated_and_rescanned_index_equals_fresh_index() {
         for kept in 0..40_i64 {
             let mut index = filled(40);
-            index.cut(u32::try_from(kept * 1500).unwrap());
+            index.truncate(u32::try_from(kept * 1500).unwrap());
             let from = index.last_entry().map_or(0, |(_, position)| i64::from(position) / 1500);
             for number in from..kept {
-                index.add_again(batch(number));
+                index.add_if_absent(batch(number));
             }
             assert_eq!(index, filled(kept), "{kept}");
         }

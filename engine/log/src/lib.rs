@@ -22,28 +22,28 @@
 //! - After a process crash, the recovered log has every written batch. After a power loss, it has every batch below the
 //!   recovery point. It never contains a batch that was not appended.
 
+mod backfill;
 pub mod checkpoint;
-mod closed;
-mod cut;
+mod closed_segments;
 mod error;
-pub mod folder;
 pub mod index;
 pub mod limits;
-mod older;
+pub mod log_dir;
+mod maintenance;
 pub mod producers;
 mod reader;
 mod recovery;
 pub mod retention;
+mod salvage;
 mod scan;
 mod search;
 pub mod segment;
 pub mod snapshot;
-mod sound;
 mod state;
 mod tail;
 #[cfg(test)]
 mod tests;
-mod upkeep;
+mod truncation;
 mod walk;
 mod writer;
 
@@ -54,35 +54,35 @@ use std::time::Duration;
 
 use sakia_io::{Arena, LogRateLimiter, now, wall_clock_ms};
 use sakia_metrics::Histogram;
-use sakia_protocol::batch::{BatchProducer, CheckedBatch, StampedTime, TimestampType};
-use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionKey};
+use sakia_protocol::batch::{BatchProducer, CheckedBatch, TimestampSource, TimestampType};
+use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 use sakia_protocol::planted::{Planted, is_planted};
 
-pub use closed::ClosedSegment;
-pub use cut::Anew;
-pub use error::is_want;
-pub use error::{AppendError, LogError, Refusal};
+pub use closed_segments::ClosedSegment;
+pub use error::is_resource_exhausted;
+pub use error::{AppendError, LogError, ReplicaAppendError};
 pub use reader::{AtLeastOne, LogRead};
 pub use search::{TimestampQuery, search_batches};
-pub use state::Lent;
+pub use state::LeasedBatches;
 pub use tail::TailFull;
+pub use truncation::LogReset;
 
-use producers::Verdict;
-use retention::RetentionSettings;
-use sakia_io::sync::local_mutex::{Bell, Turn};
-use segment::RollSettings;
-use state::{State, Surroundings};
+use producers::SequenceCheck;
+use retention::RetentionConfig;
+use sakia_io::sync::local_mutex::{BroadcastNotify, LocalMutex};
+use segment::RollConfig;
+use state::{AppendContext, LogState};
 use walk::walk;
 
 /// The configuration of one log. Every value can be changed while the log is open, with `Log::update_config`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct LogSettings {
+pub struct LogConfig {
     /// The segment roll limits, `segment.bytes` and `segment.ms`.
-    pub roll: RollSettings,
+    pub roll: RollConfig,
     /// A non-empty segment is rolled at the first check after it has been open this long, regardless of its timestamps.
-    pub open_max: Option<Duration>,
+    pub segment_open_max: Option<Duration>,
     /// The retention limits, `retention.bytes` and `retention.ms`.
-    pub retention: RetentionSettings,
+    pub retention: RetentionConfig,
     /// The topic's `message.timestamp.type`.
     pub timestamp_type: TimestampType,
     /// `flush.messages`: the log is synced when this many written records are unsynced. `None` disables the limit.
@@ -91,22 +91,22 @@ pub struct LogSettings {
     /// disables the limit.
     pub flush_age: Option<Duration>,
     /// Whether records remain available after their local segments are deleted.
-    pub older: Older,
+    pub deleted_records: DeletedRecords,
     /// Whether local segments are deleted only after they have been copied to tiered storage.
     pub deletes_copied_only: bool,
 }
 
-impl Default for LogSettings {
+impl Default for LogConfig {
     /// Returns Kafka's default topic configuration.
     fn default() -> Self {
         Self {
-            roll: RollSettings { bytes: 1 << 30, age: Duration::from_hours(7 * 24) },
-            open_max: None,
-            retention: RetentionSettings { bytes: None, age: Some(Duration::from_hours(7 * 24)) },
+            roll: RollConfig { bytes: 1 << 30, age: Duration::from_hours(7 * 24) },
+            segment_open_max: None,
+            retention: RetentionConfig { bytes: None, age: Some(Duration::from_hours(7 * 24)) },
             timestamp_type: TimestampType::CreateTime,
             flush_messages: None,
             flush_age: None,
-            older: Older::Gone,
+            deleted_records: DeletedRecords::Gone,
             deletes_copied_only: false,
         }
     }
@@ -114,18 +114,18 @@ impl Default for LogSettings {
 
 /// Where records remain after their segments are deleted from the local disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Older {
+pub enum DeletedRecords {
     /// The records are gone. The log start offset is at or above the first segment's base offset.
     Gone,
     /// The records are in tiered storage. The log start offset may be below the first local segment.
-    InTier,
+    InTieredStorage,
 }
 
 /// The state left by the previous process, which determines how a log is recovered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Opening {
+pub struct RecoveryInfo {
     /// How the previous process ended.
-    pub last_run: LastRun,
+    pub last_shutdown: ShutdownKind,
     /// The partition's entry in `recovery-point-offset-checkpoint`.
     pub recovery_point: Option<Offset>,
     /// The partition's entry in `log-start-offset-checkpoint`.
@@ -137,14 +137,14 @@ pub struct Opening {
     /// page cache, so recovery rewrites it.
     pub has_failed: bool,
     /// Whether the controller assumes that this replica is intact. If so, a log that has lost data fails to open.
-    pub is_counted_on: bool,
+    pub is_assumed_intact: bool,
 }
 
 /// How the previous process that used a log directory ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum LastRun {
+pub enum ShutdownKind {
     /// Every log was closed cleanly.
-    Closed,
+    Clean,
     /// The process died, but the kernel has not rebooted since, so every completed write is intact.
     Killed,
     /// The machine may have lost power. The log ends after its last valid batch.
@@ -154,7 +154,7 @@ pub enum LastRun {
 
 /// The result of a successful leader append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Appended {
+pub struct LogAppendInfo {
     /// The offset of the batch's first record. For a duplicate, this is the offset of the original batch.
     pub base: Offset,
     /// The offset after the batch's last record. The produce response waits until the log is written or replicated up
@@ -163,12 +163,12 @@ pub struct Appended {
     /// The timestamp (ms) assigned to the records, if the topic uses `LogAppendTime`.
     pub log_append_time_ms: Option<i64>,
     /// Whether the batch was appended or detected as a duplicate.
-    pub kind: AppendedAs,
+    pub kind: AppendKind,
 }
 
 /// Distinguishes a newly appended batch from a producer retry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum AppendedAs {
+pub enum AppendKind {
     /// The batch was appended to the log.
     New,
     /// The batch was already in the log, so nothing was appended.
@@ -177,11 +177,11 @@ pub enum AppendedAs {
 
 /// Whether a follower append may contain offset gaps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Continuation {
+pub enum GapPolicy {
     /// Each batch must start at the offset where the previous one ends.
-    Exact,
+    Contiguous,
     /// Gaps left by compaction are allowed. This applies only to batches fetched directly from the leader (R9).
-    OverGaps,
+    AllowGaps,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -196,21 +196,21 @@ enum Health {
 pub struct Log(Rc<Inner>);
 
 struct Inner {
-    folder: PathBuf,
+    dir: PathBuf,
     topic: String,
-    key: PartitionKey,
+    key: TopicIdPartition,
     arena: Arena,
-    settings: Cell<LogSettings>,
-    state: RefCell<State>,
+    config: Cell<LogConfig>,
+    state: RefCell<LogState>,
     health: RefCell<Health>,
     /// Wakes the writer task after an append, after a completed write, and when the log closes.
-    appended: Bell,
+    changed: BroadcastNotify,
     /// Held during a write or truncation, that is, while the end of the log changes on disk.
-    pen: Turn,
+    write_lock: LocalMutex,
     /// Held while syncing, writing state files, or adding and removing segments. Acquire it before `write_lock`.
-    upkeep: Turn,
-    settling: Cell<bool>,
-    damage_told: LogRateLimiter<(Offset, u32)>,
+    maintenance_lock: LocalMutex,
+    is_finalizing: Cell<bool>,
+    corruption_log_limiter: LogRateLimiter<(Offset, u32)>,
     /// The histogram for sync latency, if one has been set.
     sync_micros: OnceCell<Histogram>,
 }
@@ -225,40 +225,40 @@ impl Log {
     /// - [`LogError::DataLoss`] if records are missing that the last shutdown cannot explain. Nothing is modified (R3).
     /// - [`LogError::Corrupt`] if a file cannot have been written by Sakia. Other corruption is repaired.
     pub async fn open(
-        folder: &Path,
+        dir: &Path,
         topic: &str,
-        key: PartitionKey,
-        settings: LogSettings,
+        key: TopicIdPartition,
+        config: LogConfig,
         arena: Arena,
-        how: Opening,
+        recovery_info: RecoveryInfo,
     ) -> Result<Self, LogError> {
-        let state = recovery::recover(folder, topic, key, settings.older, how).await?;
+        let state = recovery::recover(dir, topic, key, config.deleted_records, recovery_info).await?;
         Ok(Self(Rc::new(Inner {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             topic: topic.to_owned(),
             key,
             arena,
-            settings: Cell::new(settings),
+            config: Cell::new(config),
             state: RefCell::new(state),
             health: RefCell::new(Health::Open),
-            appended: Bell::default(),
-            pen: Turn::default(),
-            upkeep: Turn::default(),
-            settling: Cell::new(false),
-            damage_told: reader::corruption_log_limiter(),
+            changed: BroadcastNotify::default(),
+            write_lock: LocalMutex::default(),
+            maintenance_lock: LocalMutex::default(),
+            is_finalizing: Cell::new(false),
+            corruption_log_limiter: reader::corruption_log_limiter(),
             sync_micros: OnceCell::new(),
         })))
     }
 
     /// Sets the histogram that records segment sync latency in microseconds.
-    pub fn time_syncs(&self, micros: Histogram) {
+    pub fn set_sync_histogram(&self, micros: Histogram) {
         // Only the first call takes effect.
         let _ = self.0.sync_micros.set(micros);
     }
 
     /// Returns the topic id and partition index.
     #[must_use]
-    pub fn key(&self) -> PartitionKey {
+    pub fn key(&self) -> TopicIdPartition {
         self.0.key
     }
 
@@ -270,47 +270,47 @@ impl Log {
 
     /// Returns the path of the partition directory.
     #[must_use]
-    pub fn folder(&self) -> &Path {
-        &self.0.folder
+    pub fn dir(&self) -> &Path {
+        &self.0.dir
     }
 
     /// Returns the first offset that clients may read.
     #[must_use]
-    pub fn start(&self) -> Offset {
-        self.0.state.borrow().start
+    pub fn log_start_offset(&self) -> Offset {
+        self.0.state.borrow().log_start_offset
     }
 
     /// Returns the first offset readable from the local disk. It exceeds [`Self::log_start_offset`] if earlier records
     /// exist only in tiered storage.
     #[must_use]
-    pub fn local_start(&self) -> Offset {
-        self.kept_from().max(self.start())
+    pub fn local_log_start_offset(&self) -> Offset {
+        self.first_segment_base_offset().max(self.log_start_offset())
     }
 
     /// Returns the base offset of the first local segment. It can be below [`Self::log_start_offset`] after
     /// DeleteRecords.
     #[must_use]
-    pub fn kept_from(&self) -> Offset {
+    pub fn first_segment_base_offset(&self) -> Offset {
         self.0.state.borrow().segments.front().expect("a log has an active segment").base
     }
 
     /// Returns whether the producer has already appended a record with this base sequence or a later one.
     #[must_use]
-    pub fn is_past(&self, producer: BatchProducer) -> bool {
-        self.0.state.borrow().producers.is_past(producer)
+    pub fn has_sequence(&self, producer: BatchProducer) -> bool {
+        self.0.state.borrow().producers.has_sequence(producer)
     }
 
     /// Returns the offset after the last appended record, including records that are not yet written (R1).
     #[must_use]
-    pub fn appended(&self) -> Offset {
-        self.0.state.borrow().appended
+    pub fn log_end_offset(&self) -> Offset {
+        self.0.state.borrow().log_end_offset
     }
 
     /// Returns the offset after the last record written to disk, though not necessarily synced. Only records below it
     /// may be served or reported (R1).
     #[must_use]
-    pub fn stored(&self) -> Offset {
-        self.0.state.borrow().stored
+    pub fn written_offset(&self) -> Offset {
+        self.0.state.borrow().written_offset
     }
 
     /// Returns the offset below which the log survives a power loss. It is saved in `recovery-point-offset-checkpoint`.
@@ -371,7 +371,7 @@ impl Log {
     #[must_use]
     pub fn epoch_at(&self, offset: Offset) -> Option<LeaderEpoch> {
         let state = self.0.state.borrow();
-        if offset >= state.appended { None } else { state.epochs.epoch_at(offset) }
+        if offset >= state.log_end_offset { None } else { state.epochs.epoch_at(offset) }
     }
 
     /// Calls `read` with the leader epoch cache.
@@ -384,20 +384,20 @@ impl Log {
     /// The end offset is capped at the written offset. An epoch that has begun but has no records yet counts as the
     /// latest.
     #[must_use]
-    pub fn end_of_epoch(&self, epoch: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
+    pub fn end_offset_for_epoch(&self, epoch: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
         let state = self.0.state.borrow();
         let latest = state.epochs.latest();
-        let begun = state.begun_epoch.filter(|begun| latest.is_none_or(|latest| latest.epoch < *begun));
+        let begun = state.leader_epoch.filter(|begun| latest.is_none_or(|latest| latest.epoch < *begun));
         if begun == Some(epoch) {
-            return Some((epoch, state.stored));
+            return Some((epoch, state.written_offset));
         }
-        let (found, end) = match state.epochs.end_of(epoch, state.stored) {
+        let (found, end) = match state.epochs.end_offset_for(epoch, state.written_offset) {
             None if begun.is_some_and(|begun| epoch < begun) => {
-                (latest.map_or(epoch, |latest| latest.epoch), state.stored)
+                (latest.map_or(epoch, |latest| latest.epoch), state.written_offset)
             }
-            answer => answer?,
+            result => result?,
         };
-        Some((found, end.min(state.stored)))
+        Some((found, end.min(state.written_offset)))
     }
 
     /// Starts leadership in `epoch`. The epoch is added to the leader epoch cache on its first append.
@@ -407,7 +407,7 @@ impl Log {
             state.epochs.latest().is_none_or(|latest| latest.epoch <= epoch),
             "new leader epoch must not be below the log's latest epoch"
         );
-        state.begun_epoch = Some(epoch);
+        state.leader_epoch = Some(epoch);
     }
 
     /// Appends a producer's batch in leader epoch `epoch`.
@@ -422,34 +422,34 @@ impl Log {
         batch: &CheckedBatch,
         epoch: LeaderEpoch,
         now_ms: i64,
-    ) -> Result<Appended, AppendError> {
+    ) -> Result<LogAppendInfo, AppendError> {
         self.check_open()?;
-        let settings = self.0.settings.get();
+        let config = self.0.config.get();
         let mut state = self.0.state.borrow_mut();
-        assert!(state.begun_epoch.is_none_or(|begun| begun == epoch), "leader must append in the epoch that it began");
-        if batch.len() > usize::try_from(settings.roll.bytes).unwrap_or(usize::MAX) {
-            return Err(AppendError::TooLarge { bytes: batch.len(), segment_bytes: settings.roll.bytes });
+        assert!(state.leader_epoch.is_none_or(|begun| begun == epoch), "leader must append in the epoch that it began");
+        if batch.len() > usize::try_from(config.roll.bytes).unwrap_or(usize::MAX) {
+            return Err(AppendError::TooLarge { bytes: batch.len(), segment_bytes: config.roll.bytes });
         }
         let broker_time =
-            |timestamp_ms| (settings.timestamp_type == TimestampType::LogAppendTime).then_some(timestamp_ms);
-        if let Verdict::Duplicate(original) = state.producers.check(batch.header())? {
+            |timestamp_ms| (config.timestamp_type == TimestampType::LogAppendTime).then_some(timestamp_ms);
+        if let SequenceCheck::Duplicate(original) = state.producers.check(batch.header())? {
             let log_append_time_ms = broker_time(original.timestamp_ms);
-            return Ok(Appended {
+            return Ok(LogAppendInfo {
                 base: original.base(),
                 next: original.next(),
                 log_append_time_ms,
-                kind: AppendedAs::Duplicate,
+                kind: AppendKind::Duplicate,
             });
         }
-        let time = broker_time(now_ms).map_or(StampedTime::FromRecords, StampedTime::AppendedAt);
-        let base = state.appended;
+        let time = broker_time(now_ms).map_or(TimestampSource::FromRecords, TimestampSource::AppendedAt);
+        let base = state.log_end_offset;
         let placed = batch.place(base, epoch, time);
-        let around = Surroundings { arena: &self.0.arena, roll: settings.roll, now_ms, now: now() };
-        state.append(placed.header(), placed.header_bytes(), placed.body(), &around).map_err(AppendError::Busy)?;
-        let next = state.appended;
+        let context = AppendContext { arena: &self.0.arena, roll: config.roll, now_ms, now: now() };
+        state.append(placed.header(), placed.header_bytes(), placed.body(), &context).map_err(AppendError::Busy)?;
+        let next = state.log_end_offset;
         drop(state);
-        self.0.appended.ring();
-        Ok(Appended { base, next, log_append_time_ms: broker_time(now_ms), kind: AppendedAs::New })
+        self.0.changed.notify_all();
+        Ok(LogAppendInfo { base, next, log_append_time_ms: broker_time(now_ms), kind: AppendKind::New })
     }
 
     /// Appends replicated batches and returns the new log end offset. The caller must have verified their checksums.
@@ -460,24 +460,24 @@ impl Log {
     /// [`LogError::Rejected`] if the batches do not continue the log, or [`LogError::Busy`] if the first batch does not
     /// fit in memory. [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline. Nothing is
     /// appended on error.
-    pub fn append_as_follower(&self, batches: &[u8], continuation: Continuation) -> Result<Offset, LogError> {
+    pub fn append_as_follower(&self, batches: &[u8], gap_policy: GapPolicy) -> Result<Offset, LogError> {
         self.check_open()?;
         let mut state = self.0.state.borrow_mut();
-        check_continues(&state, batches, continuation)?;
-        state.begun_epoch = None;
-        let roll = self.0.settings.get().roll;
-        let around = Surroundings { arena: &self.0.arena, roll, now_ms: wall_clock_ms(), now: now() };
-        let before = state.appended;
+        check_continues(&state, batches, gap_policy)?;
+        state.leader_epoch = None;
+        let roll = self.0.config.get().roll;
+        let context = AppendContext { arena: &self.0.arena, roll, now_ms: wall_clock_ms(), now: now() };
+        let before = state.log_end_offset;
         for batch in walk(batches) {
-            match state.append(&batch.header, batch.head, batch.body, &around) {
+            match state.append(&batch.header, batch.head, batch.body, &context) {
                 Ok(()) => {}
-                Err(full) if state.appended == before => return Err(LogError::Busy(full.to_string())),
+                Err(full) if state.log_end_offset == before => return Err(LogError::Busy(full.to_string())),
                 Err(_) => break,
             }
         }
-        let end = state.appended;
+        let end = state.log_end_offset;
         drop(state);
-        self.0.appended.ring();
+        self.0.changed.notify_all();
         Ok(end)
     }
 
@@ -486,13 +486,13 @@ impl Log {
     ///
     /// Returns `None` if `from` is at the log end or is no longer in memory (see `memory_start`).
     #[must_use]
-    pub fn lend(&self, from: Offset, bytes_max: usize) -> Option<Lent> {
-        self.0.state.borrow().lend(from, bytes_max)
+    pub fn lease(&self, from: Offset, bytes_max: usize) -> Option<LeasedBatches> {
+        self.0.state.borrow().lease(from, bytes_max)
     }
 
     /// Replaces the log's configuration.
-    pub fn change_settings(&self, settings: LogSettings) {
-        self.0.settings.set(settings);
+    pub fn update_config(&self, config: LogConfig) {
+        self.0.config.set(config);
     }
 
     /// Returns whether a failed write or sync has taken the log offline (R6).
@@ -511,35 +511,35 @@ impl Log {
 
     /// Takes the log offline after an I/O failure, so that every later operation fails (R6).
     fn fail(&self, action: &str, file: &Path, error: &std::io::Error) -> LogError {
-        let remedy = sakia_io::write_remedy(error, &self.0.folder);
+        let remedy = sakia_io::write_remedy(error, &self.0.dir);
         let cause = format!("{action} of {} failed: {error}{remedy}", file.display());
         tracing::error!(topic = %self.0.topic, partition = %self.0.key.partition, %cause, "log is offline");
         *self.0.health.borrow_mut() = Health::Offline(cause.clone());
-        self.0.appended.ring();
+        self.0.changed.notify_all();
         LogError::Offline(cause)
     }
 }
 
 /// Validates the offsets and epochs of all batches before any of them is appended.
-fn check_continues(state: &State, batches: &[u8], continuation: Continuation) -> Result<(), LogError> {
-    let mut end = state.appended;
+fn check_continues(state: &LogState, batches: &[u8], gap_policy: GapPolicy) -> Result<(), LogError> {
+    let mut end = state.log_end_offset;
     let mut latest = state.epochs.latest().map(|latest| latest.epoch);
     let mut batches_in = walk(batches);
     for batch in batches_in.by_ref() {
         let base = batch.header.base_offset;
-        let continues = base == end || (continuation == Continuation::OverGaps && base > end);
+        let continues = base == end || (gap_policy == GapPolicy::AllowGaps && base > end);
         if !continues {
-            return Err(LogError::Refused(Refusal::NotAtEnd { base, end }));
+            return Err(LogError::Rejected(ReplicaAppendError::UnexpectedOffset { base, end }));
         }
         let epoch = batch.header.leader_epoch;
-        if epoch.is_none() || (epoch < latest && !is_planted(Planted::OldResultApplied)) {
-            return Err(LogError::Refused(Refusal::Epoch { base, epoch, latest }));
+        if epoch.is_none() || (epoch < latest && !is_planted(Planted::ApplyStaleFetch)) {
+            return Err(LogError::Rejected(ReplicaAppendError::InvalidEpoch { base, epoch, latest }));
         }
         latest = epoch;
         end = batch.header.next_offset();
     }
     if batches_in.position() != batches.len() {
-        return Err(LogError::Refused(Refusal::NotWhole { good: batches_in.position() }));
+        return Err(LogError::Rejected(ReplicaAppendError::IncompleteBatch { valid_bytes: batches_in.position() }));
     }
     Ok(())
 }

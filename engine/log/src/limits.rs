@@ -23,7 +23,7 @@ pub const INDEX_INTERVAL_BYTES: u32 = 4096;
 
 /// The number of closed segments per log whose file and index stay open. The least recently used is evicted. With two,
 /// readers on either side of a segment boundary do not evict each other's segment.
-pub const SETTLED_SEGMENTS_OPEN_MAX: usize = 2;
+pub const OPEN_FINALIZED_SEGMENTS_MAX: usize = 2;
 
 /// The number of batches retained per producer for duplicate detection. As in Kafka, it equals the largest
 /// `max.in.flight.requests.per.connection` of an idempotent producer.

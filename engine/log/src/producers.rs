@@ -23,7 +23,7 @@ use crate::limits::{PRODUCER_IDS_MAX, PRODUCER_WINDOW_BATCHES};
 
 /// Metadata of an appended batch, retained for duplicate detection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct WrittenBatch {
+pub struct BatchMetadata {
     /// The sequence number of the batch's last record.
     pub last_sequence: i32,
     /// The offset of the batch's last record.
@@ -34,7 +34,7 @@ pub struct WrittenBatch {
     pub timestamp_ms: i64,
 }
 
-impl WrittenBatch {
+impl BatchMetadata {
     /// Returns the offset of the batch's first record.
     #[must_use]
     pub fn base(&self) -> Offset {
@@ -55,11 +55,11 @@ impl WrittenBatch {
 
 /// The state of one producer in one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Producer {
+pub struct ProducerEntry {
     /// The latest producer epoch seen.
     pub epoch: ProducerEpoch,
     /// The most recent batches in that epoch, oldest first. Empty after a transaction marker bumps the epoch.
-    pub window: SmallVec<[WrittenBatch; PRODUCER_WINDOW_BATCHES]>,
+    pub window: SmallVec<[BatchMetadata; PRODUCER_WINDOW_BATCHES]>,
     /// The timestamp (ms) of the last batch or marker, which determines when the producer expires.
     pub last_timestamp_ms: i64,
     /// The epoch of the transaction coordinator that wrote the last marker, or -1 if there was none.
@@ -68,13 +68,13 @@ pub struct Producer {
     pub open_transaction: Option<Offset>,
 }
 
-impl Producer {
-    fn fresh(epoch: ProducerEpoch) -> Self {
+impl ProducerEntry {
+    fn new(epoch: ProducerEpoch) -> Self {
         let window = SmallVec::new();
         Self { epoch, window, last_timestamp_ms: -1, coordinator_epoch: -1, open_transaction: None }
     }
 
-    fn raise_to(&mut self, epoch: ProducerEpoch) {
+    fn update_epoch(&mut self, epoch: ProducerEpoch) {
         if self.epoch != epoch {
             self.epoch = epoch;
             self.window.clear();
@@ -88,11 +88,11 @@ impl Producer {
 
 /// The outcome of a successful sequence check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum SequenceCheck {
     /// The batch is new and should be appended.
     Append,
     /// The batch is already in the log. The response carries the original's offsets.
-    Duplicate(WrittenBatch),
+    Duplicate(BatchMetadata),
 }
 
 /// The reason that a batch failed producer state validation.
@@ -131,43 +131,43 @@ const SEQUENCES: i64 = 1 << 31;
 
 /// The state of all producers of one partition.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub struct Producers {
-    entries: BTreeMap<ProducerId, Producer>,
+pub struct ProducerState {
+    entries: BTreeMap<ProducerId, ProducerEntry>,
     /// The first offsets of open transactions, kept sorted because every fetch needs the smallest.
     open: BTreeSet<Offset>,
 }
 
-impl Producers {
+impl ProducerState {
     /// Validates a batch's producer epoch and sequence number without modifying the state.
     ///
     /// # Errors
     /// Returns a [`ProducerError`] if the batch must be rejected.
-    pub fn check(&self, batch: &BatchHeader) -> Result<Verdict, ProducerError> {
+    pub fn check(&self, batch: &BatchHeader) -> Result<SequenceCheck, ProducerError> {
         let Some(BatchProducer { id, epoch, base_sequence: Some(sequence) }) = batch.producer else {
-            return Ok(Verdict::Append);
+            return Ok(SequenceCheck::Append);
         };
-        let Some(known) = self.entries.get(&id) else { return Ok(Verdict::Append) };
+        let Some(known) = self.entries.get(&id) else { return Ok(SequenceCheck::Append) };
         if epoch < known.epoch {
             return Err(ProducerError::Fenced { id, epoch, newest: known.epoch });
         }
         if epoch > known.epoch {
-            return in_order(id, sequence, 0);
+            return check_sequence(id, sequence, 0);
         }
         let last_sequence = last_sequence(sequence, batch.last_offset_delta);
-        let repeated = |old: &&WrittenBatch| old.first_sequence() == sequence && old.last_sequence == last_sequence;
+        let repeated = |old: &&BatchMetadata| old.first_sequence() == sequence && old.last_sequence == last_sequence;
         if let Some(original) = known.window.iter().find(repeated) {
-            return Ok(Verdict::Duplicate(*original));
+            return Ok(SequenceCheck::Duplicate(*original));
         }
         if known.open_transaction.is_some() && !batch.attributes.is_transactional() {
             return Err(ProducerError::InsideTransaction { id });
         }
         let expected = known.window.last().map_or(0, |last| last_sequence_next(last.last_sequence));
-        in_order(id, sequence, expected)
+        check_sequence(id, sequence, expected)
     }
 
     /// Returns whether this base sequence, or a later one, has been recorded for the producer in the same epoch.
     #[must_use]
-    pub fn is_past(&self, producer: BatchProducer) -> bool {
+    pub fn has_sequence(&self, producer: BatchProducer) -> bool {
         let known = self.entries.get(&producer.id).filter(|known| known.epoch == producer.epoch);
         let last = known.and_then(|known| known.window.last()).map(|last| last.last_sequence);
         last.zip(producer.base_sequence).is_some_and(|(last, sequence)| is_at_or_after(last, sequence))
@@ -182,16 +182,16 @@ impl Producers {
             return;
         }
         let Some(sequence) = producer.base_sequence else { return };
-        self.make_room(producer.id);
-        let entry = self.entries.entry(producer.id).or_insert_with(|| Producer::fresh(producer.epoch));
-        entry.raise_to(producer.epoch);
+        self.evict_if_full(producer.id);
+        let entry = self.entries.entry(producer.id).or_insert_with(|| ProducerEntry::new(producer.epoch));
+        entry.update_epoch(producer.epoch);
         if let Some(last) = entry.last_offset() {
             assert!(last < batch.base_offset, "producer batches must be recorded in log order");
         }
         if entry.window.len() == PRODUCER_WINDOW_BATCHES {
             entry.window.remove(0);
         }
-        entry.window.push(WrittenBatch {
+        entry.window.push(BatchMetadata {
             last_sequence: last_sequence(sequence, batch.last_offset_delta),
             last_offset: batch.last_offset(),
             offset_delta: batch.last_offset_delta,
@@ -204,9 +204,9 @@ impl Producers {
     }
 
     fn record_marker(&mut self, batch: &BatchHeader, producer: BatchProducer) {
-        self.make_room(producer.id);
-        let entry = self.entries.entry(producer.id).or_insert_with(|| Producer::fresh(producer.epoch));
-        entry.raise_to(producer.epoch);
+        self.evict_if_full(producer.id);
+        let entry = self.entries.entry(producer.id).or_insert_with(|| ProducerEntry::new(producer.epoch));
+        entry.update_epoch(producer.epoch);
         if let Some(first) = entry.open_transaction.take() {
             self.open.remove(&first);
         }
@@ -229,7 +229,7 @@ impl Producers {
     ///
     /// This is called only during recovery. A running leader keeps such producers so that it still detects their
     /// retries.
-    pub fn forget_below(&mut self, start: Offset) {
+    pub fn remove_below(&mut self, start: Offset) {
         self.entries.retain(|_, producer| {
             producer.open_transaction.is_some() || producer.last_offset().is_none_or(|last| last >= start)
         });
@@ -243,12 +243,12 @@ impl Producers {
 
     /// Returns the state of one producer.
     #[must_use]
-    pub fn producer(&self, id: ProducerId) -> Option<&Producer> {
+    pub fn producer(&self, id: ProducerId) -> Option<&ProducerEntry> {
         self.entries.get(&id)
     }
 
     /// Iterates over all producers in id order.
-    pub fn iter(&self) -> impl Iterator<Item = (ProducerId, &Producer)> {
+    pub fn iter(&self) -> impl Iterator<Item = (ProducerId, &ProducerEntry)> {
         self.entries.iter().map(|(id, producer)| (*id, producer))
     }
 
@@ -266,10 +266,10 @@ impl Producers {
 
     /// Restores one snapshot entry, which holds a producer and one of its batches. Returns `false` if the batch cannot
     /// follow those already restored for that producer.
-    pub(super) fn restore(&mut self, id: ProducerId, mut producer: Producer) -> bool {
+    pub(super) fn restore(&mut self, id: ProducerId, mut producer: ProducerEntry) -> bool {
         if let Some(before) = self.remove(id) {
-            let rises = before.epoch == producer.epoch && before.last_offset() < producer.last_offset();
-            if !rises || before.window.len() == PRODUCER_WINDOW_BATCHES {
+            let is_increasing = before.epoch == producer.epoch && before.last_offset() < producer.last_offset();
+            if !is_increasing || before.window.len() == PRODUCER_WINDOW_BATCHES {
                 return false;
             }
             producer.window.insert_many(0, before.window);
@@ -279,7 +279,7 @@ impl Producers {
         true
     }
 
-    fn remove(&mut self, id: ProducerId) -> Option<Producer> {
+    fn remove(&mut self, id: ProducerId) -> Option<ProducerEntry> {
         let producer = self.entries.remove(&id)?;
         if let Some(first) = &producer.open_transaction {
             self.open.remove(first);
@@ -289,8 +289,8 @@ impl Producers {
 
     /// Evicts the least recently active eighth of the producers when the limit is reached. Evicting in bulk amortizes
     /// the sort.
-    fn make_room(&mut self, newcomer: ProducerId) {
-        if self.entries.len() < PRODUCER_IDS_MAX || self.entries.contains_key(&newcomer) {
+    fn evict_if_full(&mut self, new_id: ProducerId) {
+        if self.entries.len() < PRODUCER_IDS_MAX || self.entries.contains_key(&new_id) {
             return;
         }
         let mut by_age: Vec<(i64, ProducerId)> =
@@ -302,8 +302,12 @@ impl Producers {
     }
 }
 
-fn in_order(id: ProducerId, sequence: i32, expected: i32) -> Result<Verdict, ProducerError> {
-    if sequence == expected { Ok(Verdict::Append) } else { Err(ProducerError::OutOfOrder { id, sequence, expected }) }
+fn check_sequence(id: ProducerId, sequence: i32, expected: i32) -> Result<SequenceCheck, ProducerError> {
+    if sequence == expected {
+        Ok(SequenceCheck::Append)
+    } else {
+        Err(ProducerError::OutOfOrder { id, sequence, expected })
+    }
 }
 
 fn last_sequence(first: i32, offset_delta: OffsetDelta) -> i32 {
@@ -348,16 +352,16 @@ mod tests {
     }
 
     /// Returns the state after ten batches of ten records: sequences 0..100 at offsets 1000..1100, in epoch 3.
-    fn ten() -> Producers {
-        let mut producers = Producers::default();
+    fn ten() -> ProducerState {
+        let mut producers = ProducerState::default();
         for number in 0..10 {
             producers.record(&batch(5, 3, number * 10, 10, 1000 + i64::from(number) * 10));
         }
         producers
     }
 
-    fn code(answer: Result<Verdict, ProducerError>) -> i16 {
-        match answer {
+    fn code(result: Result<SequenceCheck, ProducerError>) -> i16 {
+        match result {
             Ok(_) => 0,
             Err(ProducerError::OutOfOrder { .. }) => 45,
             Err(ProducerError::Fenced { .. }) => 47,
@@ -378,8 +382,8 @@ mod tests {
             ("a new epoch elsewhere", batch(5, 4, 100, 1, 0), 45),
             ("an unknown producer at any sequence", batch(6, 0, 30, 1, 0), 0),
         ];
-        for (what, batch, expected) in cases {
-            assert_eq!(code(ten().check(&batch)), expected, "{what}");
+        for (case, batch, expected) in cases {
+            assert_eq!(code(ten().check(&batch)), expected, "{case}");
         }
     }
 
@@ -387,7 +391,7 @@ mod tests {
     fn last_five_batches_are_detected_as_duplicates() {
         for number in 5..10 {
             let again = ten().check(&batch(5, 3, number * 10, 10, 0)).unwrap();
-            let Verdict::Duplicate(original) = again else { panic!("{number} is a duplicate") };
+            let SequenceCheck::Duplicate(original) = again else { panic!("{number} is a duplicate") };
             assert_eq!(original.base(), Offset::new(1000 + i64::from(number) * 10));
             assert_eq!(original.next(), Offset::new(1010 + i64::from(number) * 10));
         }
@@ -396,7 +400,8 @@ mod tests {
     #[test]
     fn has_sequence_covers_only_recorded_sequences() {
         let sent = |epoch, sequence| batch(5, epoch, sequence, 1, 0).producer.unwrap();
-        let past = [sent(3, 0), sent(3, 95), sent(3, 99), sent(3, 100), sent(4, 0)].map(|sent| ten().is_past(sent));
+        let past =
+            [sent(3, 0), sent(3, 95), sent(3, 99), sent(3, 100), sent(4, 0)].map(|sent| ten().has_sequence(sent));
         assert_eq!(past, [true, true, true, false, false]);
     }
 
@@ -404,21 +409,21 @@ mod tests {
     fn batch_without_producer_id_is_always_appended() {
         let mut plain = batch(5, 3, 7, 1, 0);
         plain.producer = None;
-        assert_eq!(ten().check(&plain), Ok(Verdict::Append));
+        assert_eq!(ten().check(&plain), Ok(SequenceCheck::Append));
     }
 
     #[test]
     fn sequence_numbers_wrap_to_zero() {
-        let mut producers = Producers::default();
+        let mut producers = ProducerState::default();
         producers.record(&batch(5, 0, i32::MAX - 4, 5, 10));
         assert_eq!(code(producers.check(&batch(5, 0, 0, 1, 0))), 0);
         assert_eq!(code(producers.check(&batch(5, 0, i32::MAX, 1, 0))), 45);
 
-        let mut inside = Producers::default();
+        let mut inside = ProducerState::default();
         inside.record(&batch(5, 0, i32::MAX - 1, 5, 10));
         assert_eq!(code(inside.check(&batch(5, 0, 3, 1, 0))), 0);
         let again = inside.check(&batch(5, 0, i32::MAX - 1, 5, 0)).unwrap();
-        assert!(matches!(again, Verdict::Duplicate(original) if original.base() == Offset::new(10)));
+        assert!(matches!(again, SequenceCheck::Duplicate(original) if original.base() == Offset::new(10)));
     }
 
     #[test]
@@ -432,7 +437,7 @@ mod tests {
 
     #[test]
     fn non_transactional_batch_is_rejected_during_transaction() {
-        let mut producers = Producers::default();
+        let mut producers = ProducerState::default();
         let mut first = batch(5, 0, 0, 1, 10);
         first.attributes = first.attributes.with_transactional();
         producers.record(&first);
@@ -460,15 +465,15 @@ mod tests {
     #[test]
     fn producers_below_log_start_offset_are_removed() {
         let mut producers = ten();
-        producers.forget_below(Offset::new(1099));
+        producers.remove_below(Offset::new(1099));
         assert_eq!(producers.len(), 1);
-        producers.forget_below(Offset::new(1100));
+        producers.remove_below(Offset::new(1100));
         assert!(producers.is_empty());
     }
 
     #[test]
     fn least_recently_active_producers_are_evicted_at_limit() {
-        let mut producers = Producers::default();
+        let mut producers = ProducerState::default();
         let bound = i64::try_from(PRODUCER_IDS_MAX).unwrap();
         for id in 0..=bound {
             producers.record(&batch(id, 0, 0, 1, id));

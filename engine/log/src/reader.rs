@@ -17,10 +17,10 @@ use sakia_io::{File, LogRateLimiter, OpenOptions, fs, now};
 use sakia_protocol::batch::{BatchHeader, HEADER_LEN};
 use sakia_protocol::ids::Offset;
 
-use crate::index::{IndexDamage, SegmentIndex};
-use crate::limits::{INDEX_INTERVAL_BYTES, SCAN_BYTES, SETTLED_SEGMENTS_OPEN_MAX};
-use crate::segment::{FileKind, Position, Stage, indexed};
-use crate::state::State;
+use crate::index::{IndexError, SegmentIndex};
+use crate::limits::{INDEX_INTERVAL_BYTES, OPEN_FINALIZED_SEGMENTS_MAX, SCAN_BYTES};
+use crate::segment::{FileKind, Position, SegmentStage, indexed};
+use crate::state::LogState;
 use crate::{Log, LogError};
 
 /// Whether to return the first batch even if it exceeds the size limit (KIP-74).
@@ -71,7 +71,7 @@ enum Source {
 
 /// The offset range and size limit of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Wanted {
+struct ReadBounds {
     from: Offset,
     below: Offset,
     bytes_max: usize,
@@ -82,19 +82,19 @@ struct Wanted {
 struct Selection {
     range: Range<usize>,
     next: Offset,
-    stop: Stop,
+    stop: StopReason,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Stop {
+enum StopReason {
     /// The offset limit or size limit was reached.
-    Bound,
+    LimitReached,
     /// The whole buffer was consumed.
     Exhausted,
     /// The buffer ends inside the batch at position `at`, which needs at least `need` bytes.
     Torn { at: usize, need: usize },
     /// The data at position `at` is not a batch, or has offsets that do not belong there.
-    Damaged { at: usize, what: String },
+    Corrupt { at: usize, reason: String },
 }
 
 impl Log {
@@ -116,9 +116,9 @@ impl Log {
         at_least_one: AtLeastOne,
     ) -> Result<LogRead, LogError> {
         loop {
-            let cuts = self.0.state.borrow().cuts;
-            let wanted = Wanted { from, below, bytes_max, at_least_one };
-            if let Some(read) = self.read_once(wanted, cuts).await? {
+            let truncations = self.0.state.borrow().truncations;
+            let bounds = ReadBounds { from, below, bytes_max, at_least_one };
+            if let Some(read) = self.read_once(bounds, truncations).await? {
                 return Ok(read);
             }
         }
@@ -127,34 +127,37 @@ impl Log {
     /// Returns whether a read from this offset would go to disk.
     #[must_use]
     pub fn is_cold(&self, from: Offset) -> bool {
-        from < self.stored() && !self.0.state.borrow().tail.holds(from)
+        from < self.written_offset() && !self.0.state.borrow().tail.contains(from)
     }
 
     /// Attempts a read. Returns `None` if the log was truncated concurrently.
-    async fn read_once(&self, mut wanted: Wanted, cuts: u64) -> Result<Option<LogRead>, LogError> {
-        let mut read = LogRead { bytes: Vec::new(), next: wanted.from };
+    async fn read_once(&self, mut bounds: ReadBounds, truncations: u64) -> Result<Option<LogRead>, LogError> {
+        let mut read = LogRead { bytes: Vec::new(), next: bounds.from };
         // If a segment ends in an offset gap, the read continues in the next segment with the same start offset.
         let mut segment = None;
         loop {
             self.check_open()?;
-            wanted.below = wanted.below.min(self.stored());
-            let source = plan(&self.0.state.borrow(), wanted, segment)?;
+            bounds.below = bounds.below.min(self.written_offset());
+            let source = choose_source(&self.0.state.borrow(), bounds, segment)?;
             let (bytes, selection) = match source {
                 Source::End => return Ok(Some(read)),
                 Source::Memory(bytes) => {
-                    let selection = select(&bytes, wanted, &(Offset::ZERO..Offset::new(i64::MAX)));
-                    assert!(!matches!(selection.stop, Stop::Damaged { .. }), "tail must contain only whole batches");
+                    let selection = select(&bytes, bounds, &(Offset::ZERO..Offset::new(i64::MAX)));
+                    assert!(
+                        !matches!(selection.stop, StopReason::Corrupt { .. }),
+                        "tail must contain only whole batches"
+                    );
                     (bytes, selection)
                 }
                 Source::Disk { segment: base } => {
-                    let found = self.read_segment(base, wanted).await;
-                    if self.0.state.borrow().cuts != cuts {
+                    let found = self.read_segment(base, bounds).await;
+                    if self.0.state.borrow().truncations != truncations {
                         return Ok(None);
                     }
                     let found = match found {
                         // Return the valid batches read so far. The next read starts at the bad data and gets the
                         // error.
-                        Err(LogError::Damaged { .. } | LogError::Unreadable { .. }) if !read.is_empty() => {
+                        Err(LogError::Corrupt { .. } | LogError::Unreadable { .. }) if !read.is_empty() => {
                             return Ok(Some(read));
                         }
                         found => found?,
@@ -171,58 +174,58 @@ impl Log {
             if took > 0 {
                 read.bytes.push(bytes.slice(selection.range));
                 read.next = selection.next;
-                wanted.from = selection.next;
-                wanted.bytes_max = wanted.bytes_max.saturating_sub(took);
-                wanted.at_least_one = AtLeastOne::No;
+                bounds.from = selection.next;
+                bounds.bytes_max = bounds.bytes_max.saturating_sub(took);
+                bounds.at_least_one = AtLeastOne::No;
                 // Look up the segment by offset again, since the next batch may be in the same one.
                 segment = None;
             }
-            if selection.stop == Stop::Bound || (took == 0 && segment.is_none()) || wanted.bytes_max == 0 {
+            if selection.stop == StopReason::LimitReached || (took == 0 && segment.is_none()) || bounds.bytes_max == 0 {
                 return Ok(Some(read));
             }
         }
     }
 
     /// Reads batches from one segment file. Returns `None` if no batch in it ends after the requested offset.
-    async fn read_segment(&self, base: Offset, wanted: Wanted) -> Result<Option<(Bytes, Selection)>, LogError> {
-        let file = self.readable(base).await?;
+    async fn read_segment(&self, base: Offset, bounds: ReadBounds) -> Result<Option<(Bytes, Selection)>, LogError> {
+        let file = self.open_for_read(base).await?;
         let (start, limit, offsets) = {
             let state = self.0.state.borrow();
             let index = state.segment(base).and_then(|segment| segment.index.as_ref());
-            let start = index.map_or(0, |index| index.position_before(wanted.from));
-            let end = state.next_segment(base).unwrap_or(state.appended);
-            (Position::new(start), state.stored_end(base), base..end)
+            let start = index.map_or(0, |index| index.position_before(bounds.from));
+            let end = state.next_segment(base).unwrap_or(state.log_end_offset);
+            (Position::new(start), state.written_end(base), base..end)
         };
         if start >= limit {
             return Ok(None);
         }
         let ahead = usize::try_from(INDEX_INTERVAL_BYTES).expect("u32 fits in usize") * 2;
         let mut at = start;
-        let mut len = wanted.bytes_max.min(SCAN_BYTES).saturating_add(ahead);
+        let mut len = bounds.bytes_max.min(SCAN_BYTES).saturating_add(ahead);
         // Corruption that was skipped. The batch after it is usable only if it starts at or below the requested offset.
-        let mut stepped_over: Option<(Position, String)> = None;
+        let mut skipped_corruption: Option<(Position, String)> = None;
         loop {
-            let asked = len.min(limit.since(at));
-            let bytes = file.read(at.in_file(), asked).await.map_err(|error| self.unreadable(base, &error))?;
-            if let Some((damage, what)) = stepped_over.take()
-                && !BatchHeader::parse(&bytes).is_ok_and(|batch| batch.base_offset <= wanted.from)
+            let read_len = len.min(limit.since(at));
+            let bytes = file.read(at.in_file(), read_len).await.map_err(|error| self.read_error(base, &error))?;
+            if let Some((corruption, reason)) = skipped_corruption.take()
+                && !BatchHeader::parse(&bytes).is_ok_and(|batch| batch.base_offset <= bounds.from)
             {
-                return Err(self.damaged(base, damage, &what));
+                return Err(self.corruption_error(base, corruption, &reason));
             }
-            let selection = select(&bytes, wanted, &offsets);
+            let selection = select(&bytes, bounds, &offsets);
             if !selection.range.is_empty() {
                 return Ok(Some((bytes, selection)));
             }
-            let (damage, what) = match selection.stop {
-                Stop::Bound => return Ok(Some((bytes, selection))),
-                Stop::Damaged { at: rotten, what } => (at.advance(rotten), what),
-                _ if bytes.len() < asked => (at.advance(bytes.len()), "unexpected end of file".to_owned()),
+            let (corruption, reason) = match selection.stop {
+                StopReason::LimitReached => return Ok(Some((bytes, selection))),
+                StopReason::Corrupt { at: corrupt_at, reason } => (at.advance(corrupt_at), reason),
+                _ if bytes.len() < read_len => (at.advance(bytes.len()), "unexpected end of file".to_owned()),
                 // A corrupt length field points past the segment, possibly beyond the range of `Position`.
-                Stop::Torn { at: torn, .. } if torn > limit.since(at) => {
+                StopReason::Torn { at: torn, .. } if torn > limit.since(at) => {
                     (at, "batch extends past the end of the segment".to_owned())
                 }
                 // The batch is not fully in the buffer, so read again from its start.
-                Stop::Torn { at: torn, need } => {
+                StopReason::Torn { at: torn, need } => {
                     let next = at.advance(torn);
                     if next == limit {
                         return Ok(None);
@@ -234,7 +237,7 @@ impl Log {
                     }
                     (next, "batch extends past the end of the segment".to_owned())
                 }
-                Stop::Exhausted => {
+                StopReason::Exhausted => {
                     at = at.advance(bytes.len());
                     if at >= limit {
                         return Ok(None);
@@ -242,19 +245,19 @@ impl Log {
                     continue;
                 }
             };
-            match self.entry_behind(base, damage).filter(|next| *next < limit) {
+            match self.index_entry_after(base, corruption).filter(|next| *next < limit) {
                 Some(next) => at = next,
-                None => return Err(self.damaged(base, damage, &what)),
+                None => return Err(self.corruption_error(base, corruption, &reason)),
             }
-            stepped_over = Some((damage, what));
+            skipped_corruption = Some((corruption, reason));
         }
     }
 
     /// Returns the first indexed batch position after `position`.
-    fn entry_behind(&self, base: Offset, position: Position) -> Option<Position> {
+    fn index_entry_after(&self, base: Offset, position: Position) -> Option<Position> {
         let state = self.0.state.borrow();
         let index = state.segment(base)?.index.as_ref()?;
-        index.position_behind(position.get()).map(Position::new)
+        index.position_after(position.get()).map(Position::new)
     }
 
     pub(super) async fn read_bytes(
@@ -264,15 +267,15 @@ impl Log {
         at: Position,
         len: usize,
     ) -> Result<Bytes, LogError> {
-        let bytes = file.read(at.in_file(), len).await.map_err(|error| self.unreadable(base, &error))?;
+        let bytes = file.read(at.in_file(), len).await.map_err(|error| self.read_error(base, &error))?;
         if bytes.len() < len {
-            return Err(self.damaged(base, at.advance(bytes.len()), "unexpected end of file"));
+            return Err(self.corruption_error(base, at.advance(bytes.len()), "unexpected end of file"));
         }
         Ok(bytes)
     }
 
     /// Returns a segment's open file and ensures that its index is loaded.
-    pub(super) async fn readable(&self, base: Offset) -> Result<File, LogError> {
+    pub(super) async fn open_for_read(&self, base: Offset) -> Result<File, LogError> {
         let file = match self.file_of(base)? {
             Some(file) => file,
             None => self.open_segment(base).await?,
@@ -289,14 +292,16 @@ impl Log {
         let state = self.0.state.borrow();
         match state.segment(base) {
             Some(segment) => Ok(segment.file.clone()),
-            None => Err(LogError::OutOfRange { asked: base, start: state.start, end: state.appended }),
+            None => {
+                Err(LogError::OutOfRange { requested: base, start: state.log_start_offset, end: state.log_end_offset })
+            }
         }
     }
 
     async fn open_segment(&self, base: Offset) -> Result<File, LogError> {
         let options = OpenOptions { create: false, direct: true, write: true };
         let opened =
-            File::open(&self.segment_path(base), options).await.map_err(|error| self.unreadable(base, &error))?;
+            File::open(&self.segment_path(base), options).await.map_err(|error| self.read_error(base, &error))?;
         let mut state = self.0.state.borrow_mut();
         if let Some(segment) = state.segment_mut(base) {
             return Ok(segment.file.get_or_insert(opened).clone());
@@ -307,14 +312,14 @@ impl Log {
     /// Loads the indexes of a finalized segment, rebuilding them if they are missing or corrupt.
     async fn load_index(&self, base: Offset, file: &File) -> Result<(), LogError> {
         let end = self.0.state.borrow().segment(base).map_or(Position::ZERO, |segment| segment.end);
-        let read = read_index(&self.0.folder, base, end).await.map_err(|error| self.unreadable(base, &error))?;
+        let read = read_index(&self.0.dir, base, end).await.map_err(|error| self.read_error(base, &error))?;
         let index = match read {
             Some(index) => index,
             None => {
-                let (rebuilt, damage) = self.rebuild_index(base, file, end).await?;
+                let (rebuilt, corruption) = self.rebuild_index(base, file, end).await?;
                 // An index that stops at corruption serves the batches before it, but is not persisted.
-                if damage.is_none() {
-                    write_index(&self.0.folder, base, &rebuilt)
+                if corruption.is_none() {
+                    write_index(&self.0.dir, base, &rebuilt)
                         .await
                         .map_err(|error| self.fail("write of the index", &self.segment_path(base), &error))?;
                 }
@@ -344,18 +349,18 @@ impl Log {
         let mut len = SCAN_BYTES;
         let mut offsets = {
             let state = self.0.state.borrow();
-            base..state.next_segment(base).unwrap_or(state.appended)
+            base..state.next_segment(base).unwrap_or(state.log_end_offset)
         };
         while at < end {
             let bytes = match self.read_bytes(file, base, at, len.min(end.since(at))).await {
-                Err(damage @ LogError::Damaged { .. }) => return Ok((index, Some(damage))),
+                Err(corruption @ LogError::Corrupt { .. }) => return Ok((index, Some(corruption))),
                 bytes => bytes?,
             };
             let mut taken = 0;
             while let Some(rest) = bytes.get(taken..).filter(|rest| rest.len() >= HEADER_LEN) {
-                let batch = match placed(rest, &offsets) {
+                let batch = match parse_header_in_range(rest, &offsets) {
                     Ok(batch) => batch,
-                    Err(what) => return Ok((index, Some(self.damaged(base, at.advance(taken), &what)))),
+                    Err(reason) => return Ok((index, Some(self.corruption_error(base, at.advance(taken), &reason)))),
                 };
                 if batch.len > rest.len() {
                     len = len.max(batch.len);
@@ -366,8 +371,8 @@ impl Log {
                 taken += batch.len;
             }
             if taken == 0 && bytes.len() == end.since(at) {
-                let damage = self.damaged(base, at, "batch extends past the end of the segment");
-                return Ok((index, Some(damage)));
+                let corruption = self.corruption_error(base, at, "batch extends past the end of the segment");
+                return Ok((index, Some(corruption)));
             }
             at = at.advance(taken);
         }
@@ -377,13 +382,13 @@ impl Log {
     /// Marks a finalized segment as recently used, and closes the least recently used one if too many are open.
     pub(super) fn touch(&self, base: Offset) {
         let mut state = self.0.state.borrow_mut();
-        if state.segment(base).is_none_or(|segment| segment.stage != Stage::Settled) {
+        if state.segment(base).is_none_or(|segment| segment.stage != SegmentStage::Finalized) {
             return;
         }
-        state.open_settled.retain(|open| *open != base);
-        state.open_settled.push_back(base);
-        if state.open_settled.len() > SETTLED_SEGMENTS_OPEN_MAX
-            && let Some(oldest) = state.open_settled.pop_front()
+        state.open_finalized.retain(|open| *open != base);
+        state.open_finalized.push_back(base);
+        if state.open_finalized.len() > OPEN_FINALIZED_SEGMENTS_MAX
+            && let Some(oldest) = state.open_finalized.pop_front()
             && let Some(segment) = state.segment_mut(oldest)
         {
             segment.file = None;
@@ -392,35 +397,31 @@ impl Log {
     }
 
     pub(super) fn segment_path(&self, base: Offset) -> PathBuf {
-        FileKind::Log.path(&self.0.folder, base)
+        FileKind::Log.path(&self.0.dir, base)
     }
 
-    fn unreadable(&self, base: Offset, error: &io::Error) -> LogError {
-        LogError::Unreadable { file: self.segment_path(base), what: error.to_string() }
+    fn read_error(&self, base: Offset, error: &io::Error) -> LogError {
+        LogError::Unreadable { file: self.segment_path(base), reason: error.to_string() }
     }
 
-    pub(super) fn damaged(&self, base: Offset, at: Position, what: &str) -> LogError {
+    pub(super) fn corruption_error(&self, base: Offset, at: Position, reason: &str) -> LogError {
         let file = self.segment_path(base);
-        if self.0.damage_told.record_for((base, at.get()), 1, now().as_duration()).is_some() {
-            tracing::error!(file = %file.display(), position = at.get(), what, "detected corruption in log segment");
+        if self.0.corruption_log_limiter.record_for((base, at.get()), 1, now().as_duration()).is_some() {
+            tracing::error!(file = %file.display(), position = at.get(), reason, "detected corruption in log segment");
         }
-        LogError::Damaged { file, position: at.in_file(), what: what.to_owned() }
+        LogError::Corrupt { file, position: at.in_file(), reason: reason.to_owned() }
     }
 }
 
 /// Reads a segment's index files. Returns `None` and logs a warning if they are missing or corrupt.
-pub(super) async fn read_index(
-    folder: &std::path::Path,
-    base: Offset,
-    end: Position,
-) -> io::Result<Option<SegmentIndex>> {
-    let path = FileKind::OffsetIndex.path(folder, base);
+pub(super) async fn read_index(dir: &std::path::Path, base: Offset, end: Position) -> io::Result<Option<SegmentIndex>> {
+    let path = FileKind::OffsetIndex.path(dir, base);
     let mut files = Vec::with_capacity(2);
     for kind in [FileKind::OffsetIndex, FileKind::TimeIndex] {
-        match fs::read_file(&kind.path(folder, base)).await {
+        match fs::read_file(&kind.path(dir, base)).await {
             Ok(bytes) => files.push(bytes),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                tracing::warn!(file = %kind.path(folder, base).display(), "index file is missing; rebuilding it");
+                tracing::warn!(file = %kind.path(dir, base).display(), "index file is missing; rebuilding it");
                 return Ok(None);
             }
             Err(error) => return Err(error),
@@ -430,36 +431,36 @@ pub(super) async fn read_index(
         Ok(index) => Ok(Some(index)),
         // An empty index is valid for a segment with one large batch but can also follow a power loss, so rebuild it
         // silently.
-        Err(IndexDamage::Empty) => Ok(None),
-        Err(damage) => {
-            tracing::warn!(file = %path.display(), %damage, "index file is corrupt; rebuilding it");
+        Err(IndexError::Empty) => Ok(None),
+        Err(corruption) => {
+            tracing::warn!(file = %path.display(), %corruption, "index file is corrupt; rebuilding it");
             Ok(None)
         }
     }
 }
 
 /// Atomically replaces each of a segment's index files.
-pub(super) async fn write_index(folder: &std::path::Path, base: Offset, index: &SegmentIndex) -> io::Result<()> {
-    fs::replace_file(&FileKind::OffsetIndex.path(folder, base), index.encode_offsets()).await?;
-    fs::replace_file(&FileKind::TimeIndex.path(folder, base), index.encode_times()).await
+pub(super) async fn write_index(dir: &std::path::Path, base: Offset, index: &SegmentIndex) -> io::Result<()> {
+    fs::replace_file(&FileKind::OffsetIndex.path(dir, base), index.encode_offsets()).await?;
+    fs::replace_file(&FileKind::TimeIndex.path(dir, base), index.encode_times()).await
 }
 
 /// Chooses whether the next buffer is read from the tail or from a segment file.
-fn plan(state: &State, wanted: Wanted, segment: Option<Offset>) -> Result<Source, LogError> {
-    let Wanted { from, below, .. } = wanted;
-    if from < state.start || from > state.appended {
-        return Err(LogError::OutOfRange { asked: from, start: state.start, end: state.appended });
+fn choose_source(state: &LogState, bounds: ReadBounds, segment: Option<Offset>) -> Result<Source, LogError> {
+    let ReadBounds { from, below, .. } = bounds;
+    if from < state.log_start_offset || from > state.log_end_offset {
+        return Err(LogError::OutOfRange { requested: from, start: state.log_start_offset, end: state.log_end_offset });
     }
     let local_start = state.segments.front().expect("a log has an active segment").base;
     if from < local_start {
-        return Err(LogError::InTier { asked: from, local_start });
+        return Err(LogError::InTieredStorage { requested: from, local_start });
     }
     if from >= below {
         return Ok(Source::End);
     }
-    if let Some(held) = state.tail.held(from) {
-        let skipped = state.position_in(held.segment, held.position, &held.bytes, from);
-        return Ok(Source::Memory(held.bytes.slice(skipped..)));
+    if let Some(view) = state.tail.view(from) {
+        let skipped = state.position_in(view.segment, view.position, &view.bytes, from);
+        return Ok(Source::Memory(view.bytes.slice(skipped..)));
     }
     let base = segment.unwrap_or_else(|| state.segment_at(from).base);
     Ok(Source::Disk { segment: base })
@@ -467,39 +468,39 @@ fn plan(state: &State, wanted: Wanted, segment: Option<Offset>) -> Result<Source
 
 /// Selects the batches in `bytes` that satisfy the read. `bytes` must start at a batch boundary, and batch offsets must
 /// increase within `offsets`.
-fn select(bytes: &[u8], wanted: Wanted, offsets: &Range<Offset>) -> Selection {
+fn select(bytes: &[u8], bounds: ReadBounds, offsets: &Range<Offset>) -> Selection {
     let mut at = 0;
     let mut taken = 0..0;
-    let mut next = wanted.from;
+    let mut next = bounds.from;
     let mut floor = offsets.start;
     let stop = loop {
         let rest = &bytes[at..];
         if rest.is_empty() {
-            break Stop::Exhausted;
+            break StopReason::Exhausted;
         }
         if rest.len() < HEADER_LEN {
-            break Stop::Torn { at, need: HEADER_LEN };
+            break StopReason::Torn { at, need: HEADER_LEN };
         }
-        let batch = match placed(rest, &(floor..offsets.end)) {
+        let batch = match parse_header_in_range(rest, &(floor..offsets.end)) {
             Ok(batch) => batch,
-            Err(what) => break Stop::Damaged { at, what },
+            Err(reason) => break StopReason::Corrupt { at, reason },
         };
         floor = batch.next_offset();
-        if batch.last_offset() < wanted.from {
+        if batch.last_offset() < bounds.from {
             at += batch.len;
             if at > bytes.len() {
-                break Stop::Torn { at, need: HEADER_LEN };
+                break StopReason::Torn { at, need: HEADER_LEN };
             }
             taken = at..at;
             continue;
         }
-        let fits = taken.len() + batch.len <= wanted.bytes_max;
-        let allowed = fits || (taken.is_empty() && wanted.at_least_one == AtLeastOne::Yes);
-        if batch.next_offset() > wanted.below || !allowed {
-            break Stop::Bound;
+        let fits = taken.len() + batch.len <= bounds.bytes_max;
+        let allowed = fits || (taken.is_empty() && bounds.at_least_one == AtLeastOne::Yes);
+        if batch.next_offset() > bounds.below || !allowed {
+            break StopReason::LimitReached;
         }
         if batch.len > rest.len() {
-            break Stop::Torn { at, need: batch.len };
+            break StopReason::Torn { at, need: batch.len };
         }
         at += batch.len;
         taken.end = at;
@@ -510,7 +511,7 @@ fn select(bytes: &[u8], wanted: Wanted, offsets: &Range<Offset>) -> Selection {
 
 /// Parses the first batch header in `bytes` and checks that the batch is within `offsets`. The checksum does not cover
 /// the base offset, and a corrupt base offset would hide all later batches.
-fn placed(bytes: &[u8], offsets: &Range<Offset>) -> Result<BatchHeader, String> {
+fn parse_header_in_range(bytes: &[u8], offsets: &Range<Offset>) -> Result<BatchHeader, String> {
     let batch = BatchHeader::parse(bytes).map_err(|error| error.to_string())?;
     if batch.base_offset < offsets.start || batch.next_offset() > offsets.end {
         return Err(format!("batch has unexpected base offset {}", batch.base_offset));
@@ -532,10 +533,10 @@ mod tests {
         let limiter = corruption_log_limiter();
         let is_logged = |location, now| limiter.record_for(location, 1, now).is_some();
         let at = |minutes| Duration::from_mins(minutes);
-        let place = |position| (Offset::ZERO, position);
-        let lines: Vec<u64> = (0..25).filter(|minute| is_logged(place(7), at(*minute))).collect();
+        let location = |position| (Offset::ZERO, position);
+        let lines: Vec<u64> = (0..25).filter(|minute| is_logged(location(7), at(*minute))).collect();
         assert_eq!(lines, [0, 10, 20]);
-        assert!(is_logged(place(8), at(25)), "a different location is logged");
-        assert_eq!((100..200).filter(|position| is_logged(place(*position), at(26))).count(), 14);
+        assert!(is_logged(location(8), at(25)), "a different location is logged");
+        assert_eq!((100..200).filter(|position| is_logged(location(*position), at(26))).count(), 14);
     }
 }

@@ -20,36 +20,36 @@ use std::path::Path;
 use sakia_io::{Arena, BLOCK, File, OpenOptions, fs, now, wall_clock_ms};
 use sakia_protocol::batch::{BatchHeader, HEADER_LEN};
 use sakia_protocol::epoch_cache::{EPOCH_FILE, EpochCache};
-use sakia_protocol::ids::{Offset, PartitionKey};
+use sakia_protocol::ids::{Offset, TopicIdPartition};
 
+use crate::backfill::{BACKFILL_FILE, read_backfill_marker};
 use crate::checkpoint::{LOG_START_FILE, PARTITION_FILE, decode_topic_id, encode_topic_id, read_or_warn};
 use crate::index::SegmentIndex;
 use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES, TAIL_CHUNK_BYTES_MAX};
-use crate::older::{OLDER_FILE, read_mark};
-use crate::producers::Producers;
+use crate::maintenance::{remove_if_exists, remove_segment};
+use crate::producers::ProducerState;
 use crate::reader::{read_index, write_index};
-use crate::scan::{Known, Scanned, Scanner, Stopped, replay_headers};
-use crate::segment::{FileKind, Position, Segment, Stage};
-use crate::state::State;
+use crate::scan::{ProducerReplay, ScanStop, ScannedSegment, Scanner, replay_headers};
+use crate::segment::{FileKind, Position, Segment, SegmentStage};
+use crate::state::LogState;
 use crate::tail::Tail;
-use crate::upkeep::{remove_if_there, remove_segment};
-use crate::{LastRun, LogError, Older, Opening, snapshot};
+use crate::{DeletedRecords, LogError, RecoveryInfo, ShutdownKind, snapshot};
 
 const BLOCK_BYTES: u64 = 4096;
 const _: () = assert!(sakia_io::BLOCK == 4096);
 
 /// The segments and snapshots in a partition directory, sorted by offset.
-struct Found {
+struct DirListing {
     /// The base offset and file size of each segment.
     segments: Vec<(Offset, u64)>,
     snapshots: Vec<Offset>,
     /// Whether the backfill marker is present.
-    expects_older: bool,
+    is_backfilling: bool,
 }
 
 /// How much of the log is validated. If a state file contradicts the log, recovery retries at the next depth.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Depth {
+enum ScanDepth {
     /// Start at an entry of a trusted index.
     Resume,
     /// Start at the beginning of the segment that contains the recovery point.
@@ -59,7 +59,7 @@ enum Depth {
 }
 
 /// The starting point of a recovery scan.
-struct Begin {
+struct ScanStart {
     /// The position of the segment in the directory listing.
     at: usize,
     /// The trusted part of the segment's index. The scan starts at its last entry.
@@ -67,69 +67,69 @@ struct Begin {
 }
 
 /// The result of a scan that is consistent with the state files.
-struct Verified {
+struct ScanResult {
     /// The position in the directory listing of the first segment in `scanned`.
     first: usize,
-    scanned: Vec<Scanned>,
+    scanned: Vec<ScannedSegment>,
     end: Offset,
     epochs: EpochCache,
-    producers: Producers,
+    producers: ProducerState,
 }
 
 struct Recovery<'a> {
-    folder: &'a Path,
+    dir: &'a Path,
     topic: &'a str,
-    key: PartitionKey,
-    older: Older,
-    how: Opening,
-    found: Found,
+    key: TopicIdPartition,
+    deleted_records: DeletedRecords,
+    info: RecoveryInfo,
+    listing: DirListing,
 }
 
 /// Recovers the log in a partition directory, creating the directory if necessary.
 pub(super) async fn recover(
-    folder: &Path,
+    dir: &Path,
     topic: &str,
-    key: PartitionKey,
-    mut older: Older,
-    mut how: Opening,
-) -> Result<State, LogError> {
-    let failed = |error: io::Error| LogError::at_opening(folder, &error);
-    if !fs::exists(folder).await.map_err(failed)? {
-        create_folder(folder).await.map_err(failed)?;
+    key: TopicIdPartition,
+    mut deleted_records: DeletedRecords,
+    mut info: RecoveryInfo,
+) -> Result<LogState, LogError> {
+    let failed = |error: io::Error| LogError::from_open_error(dir, &error);
+    if !fs::exists(dir).await.map_err(failed)? {
+        create_dir_durably(dir).await.map_err(failed)?;
     }
-    check_topic(folder, key).await?;
-    let found = look_around(folder).await.map_err(failed)?;
-    let mut lacks_since_ms = None;
-    if found.expects_older {
-        let (start, since_ms) = read_mark(folder).await.map_err(failed)?;
-        how.log_start = how.log_start.max(Some(start));
-        (older, lacks_since_ms) = (Older::InTier, Some(since_ms));
+    check_topic(dir, key).await?;
+    let found = list_partition_dir(dir).await.map_err(failed)?;
+    let mut backfill_since_ms = None;
+    if found.is_backfilling {
+        let (start, since_ms) = read_backfill_marker(dir).await.map_err(failed)?;
+        info.log_start = info.log_start.max(Some(start));
+        (deleted_records, backfill_since_ms) = (DeletedRecords::InTieredStorage, Some(since_ms));
     }
-    let recovery = Recovery { folder, topic, key, older, how, found };
-    Ok(State { lacks_since_ms, ..recovery.run().await? })
+    let recovery = Recovery { dir, topic, key, deleted_records, info, listing: found };
+    Ok(LogState { backfill_since_ms, ..recovery.run().await? })
 }
 
 /// Creates a directory and syncs its parent. Otherwise a power loss could remove the directory along with the files
 /// synced inside it.
-pub(super) async fn create_folder(folder: &Path) -> io::Result<()> {
-    fs::create_dir_all(folder).await?;
-    sync_name(folder).await
+pub(super) async fn create_dir_durably(dir: &Path) -> io::Result<()> {
+    fs::create_dir_all(dir).await?;
+    sync_parent_dir(dir).await
 }
 
-async fn sync_name(folder: &Path) -> io::Result<()> {
-    match folder.parent() {
+async fn sync_parent_dir(dir: &Path) -> io::Result<()> {
+    match dir.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => fs::sync_dir(parent).await,
         _ => Ok(()),
     }
 }
 
 /// Checks the topic id in `partition.metadata`, and writes the file if it is missing or corrupt.
-async fn check_topic(folder: &Path, key: PartitionKey) -> Result<(), LogError> {
-    let failed = |error: io::Error| LogError::at_opening(folder, &error);
-    let path = folder.join(PARTITION_FILE);
+async fn check_topic(dir: &Path, key: TopicIdPartition) -> Result<(), LogError> {
+    let failed = |error: io::Error| LogError::from_open_error(dir, &error);
+    let path = dir.join(PARTITION_FILE);
     match read_or_warn(&path, decode_topic_id).await.map_err(failed)? {
         Some(found) if found != key.topic_id => {
-            Err(LogError::OtherTopic { folder: folder.to_owned(), found, wanted: key.topic_id })
+            Err(LogError::TopicIdMismatch { dir: dir.to_owned(), found, expected: key.topic_id })
         }
         Some(_) => Ok(()),
         None => fs::replace_file(&path, encode_topic_id(key.topic_id)).await.map_err(failed),
@@ -137,18 +137,21 @@ async fn check_topic(folder: &Path, key: PartitionKey) -> Result<(), LogError> {
 }
 
 /// Lists segments and snapshots, and removes temporary files and orphaned indexes left by a crash.
-async fn look_around(folder: &Path) -> io::Result<Found> {
-    let mut found = Found { segments: Vec::new(), snapshots: Vec::new(), expects_older: false };
+async fn list_partition_dir(dir: &Path) -> io::Result<DirListing> {
+    let mut found = DirListing { segments: Vec::new(), snapshots: Vec::new(), is_backfilling: false };
     let mut indexes = Vec::new();
-    for entry in fs::list_dir(folder).await? {
+    for entry in fs::list_dir(dir).await? {
         let name = entry.name.as_str();
         match FileKind::parse(name) {
             Some((base, FileKind::Log)) => found.segments.push((base, entry.len)),
             Some((offset, FileKind::Snapshot)) => found.snapshots.push(offset),
             Some((base, _)) => indexes.push((base, entry.name)),
-            None if name == OLDER_FILE => found.expects_older = true,
-            None if [fs::NEW_ENDING, ".deleted", ".cleaned", ".swap"].iter().any(|ending| name.ends_with(ending)) => {
-                remove_if_there(&folder.join(name)).await?;
+            None if name == BACKFILL_FILE => found.is_backfilling = true,
+            None if [fs::TEMP_FILE_SUFFIX, ".deleted", ".cleaned", ".swap"]
+                .iter()
+                .any(|ending| name.ends_with(ending)) =>
+            {
+                remove_if_exists(&dir.join(name)).await?;
             }
             None => {}
         }
@@ -157,41 +160,41 @@ async fn look_around(folder: &Path) -> io::Result<Found> {
     found.snapshots.sort_unstable();
     for (base, name) in indexes {
         if found.segments.binary_search_by_key(&base, |(base, _)| *base).is_err() {
-            remove_if_there(&folder.join(name)).await?;
+            remove_if_exists(&dir.join(name)).await?;
         }
     }
     Ok(found)
 }
 
 impl Recovery<'_> {
-    async fn run(self) -> Result<State, LogError> {
-        let failed = |error: io::Error| LogError::at_opening(self.folder, &error);
-        let verified = match self.found.segments.is_empty() {
+    async fn run(self) -> Result<LogState, LogError> {
+        let failed = |error: io::Error| LogError::from_open_error(self.dir, &error);
+        let verified = match self.listing.segments.is_empty() {
             true => None,
             false => Some(self.verify().await.map_err(failed)?),
         };
-        if let Some(what) = self.loss(verified.as_ref()).await.map_err(failed)? {
-            return Err(LogError::Lost { folder: self.folder.to_owned(), what });
+        if let Some(reason) = self.detect_data_loss(verified.as_ref()).await.map_err(failed)? {
+            return Err(LogError::DataLoss { dir: self.dir.to_owned(), reason });
         }
-        let folder = self.folder;
-        self.take_up(verified).await.map_err(|error| LogError::at_opening(folder, &error))
+        let dir = self.dir;
+        self.build_state(verified).await.map_err(|error| LogError::from_open_error(dir, &error))
     }
 
     /// Describes data loss that the last shutdown cannot explain, or returns `None` if there is no evidence of any
     /// (R3). A process crash interrupts at most one write, which covers one tail chunk.
-    async fn loss(&self, verified: Option<&Verified>) -> io::Result<Option<String>> {
-        if self.how.last_run == LastRun::Crashed || !self.how.is_counted_on {
+    async fn detect_data_loss(&self, verified: Option<&ScanResult>) -> io::Result<Option<String>> {
+        if self.info.last_shutdown == ShutdownKind::Crashed || !self.info.is_assumed_intact {
             return Ok(None);
         }
-        let closed = self.how.last_run == LastRun::Closed;
-        let end = verified.map_or(self.how.log_start.unwrap_or(Offset::ZERO), |verified| verified.end);
-        let known = self.how.high_watermark.max(self.how.recovery_point.filter(|_| closed));
+        let closed = self.info.last_shutdown == ShutdownKind::Clean;
+        let end = verified.map_or(self.info.log_start.unwrap_or(Offset::ZERO), |verified| verified.end);
+        let known = self.info.high_watermark.max(self.info.recovery_point.filter(|_| closed));
         if let Some(known) = known.filter(|known| *known > end) {
             return Ok(Some(format!("log ends at offset {end}, but previously reached at least {known}")));
         }
         let Some(verified) = verified else { return Ok(None) };
         let kept = verified.first + verified.scanned.len();
-        if let Some((base, _)) = self.found.segments[kept..].iter().find(|(_, len)| *len > 0) {
+        if let Some((base, _)) = self.listing.segments[kept..].iter().find(|(_, len)| *len > 0) {
             return Ok(Some(format!("log ends at offset {end}, but a later segment exists at offset {base}")));
         }
         let last = verified.scanned.last().expect("at least one segment was scanned");
@@ -204,7 +207,7 @@ impl Recovery<'_> {
         let in_flight_max = if closed { 0 } else { TAIL_CHUNK_BYTES_MAX.max(torn_batch) };
         // Use a `u64`, because the sum can exceed `Position::MAX`.
         let from = last.end.in_file() + u64::try_from(in_flight_max).expect("a batch is below 2 GiB");
-        Ok(self.first_byte(last, from).await?.map(|position| {
+        Ok(self.first_nonzero_byte(last, from).await?.map(|position| {
             format!(
                 "log ends at offset {end}, but data at byte {position} of segment {} is beyond any write in \
                      flight",
@@ -214,7 +217,7 @@ impl Recovery<'_> {
     }
 
     /// Returns the position of the first non-zero byte at or after `from`.
-    async fn first_byte(&self, segment: &Scanned, from: u64) -> io::Result<Option<u64>> {
+    async fn first_nonzero_byte(&self, segment: &ScannedSegment, from: u64) -> io::Result<Option<u64>> {
         let mut at = from;
         while at < segment.file_len {
             let len = usize::try_from(segment.file_len - at).map_or(SCAN_BYTES, |rest| rest.min(SCAN_BYTES));
@@ -228,44 +231,44 @@ impl Recovery<'_> {
     }
 
     /// Builds the log state from the scan result and reconciles it with the checkpointed log start offset.
-    async fn take_up(mut self, verified: Option<Verified>) -> io::Result<State> {
-        let log_start = self.how.log_start;
-        let Some(verified) = verified else { return self.begin_at(log_start.unwrap_or(Offset::ZERO)).await };
+    async fn build_state(mut self, verified: Option<ScanResult>) -> io::Result<LogState> {
+        let log_start = self.info.log_start;
+        let Some(verified) = verified else { return self.create_empty(log_start.unwrap_or(Offset::ZERO)).await };
         if let Some(start) = log_start.filter(|start| verified.end < *start) {
             // Trust the checkpointed log start offset only if the recovery point confirms it. Otherwise one corrupt
             // number would discard valid records.
-            if self.how.recovery_point.is_none_or(|point| point < start) {
+            if self.info.recovery_point.is_none_or(|point| point < start) {
                 tracing::warn!(
-                    dir = %self.folder.display(),
+                    dir = %self.dir.display(),
                     end = %verified.end,
                     %start,
                     file = LOG_START_FILE,
                     "checkpointed log start offset is beyond the log end offset; using the first segment instead"
                 );
-                self.how.log_start = None;
-                return self.adopt(verified).await;
+                self.info.log_start = None;
+                return self.apply_scan_result(verified).await;
             }
             tracing::warn!(
-                dir = %self.folder.display(),
+                dir = %self.dir.display(),
                 end = %verified.end,
                 %start,
                 "log end offset is below the log start offset; resetting to an empty log"
             );
             self.remove_all_but(start).await?;
-            return self.begin_at(start).await;
+            return self.create_empty(start).await;
         }
-        self.adopt(verified).await
+        self.apply_scan_result(verified).await
     }
 
     /// Creates an empty log at `start`. Unless `start` is 0, the segment file is created now, so that the offset is
     /// durable.
-    async fn begin_at(&self, start: Offset) -> io::Result<State> {
-        let mut segment = Segment::begin(start, wall_clock_ms());
+    async fn create_empty(&self, start: Offset) -> io::Result<LogState> {
+        let mut segment = Segment::new(start, wall_clock_ms());
         if start > Offset::ZERO {
             let file = self.open(start, Create::Yes).await?;
             file.truncate(0).await?;
             file.sync().await?;
-            fs::sync_dir(self.folder).await?;
+            fs::sync_dir(self.dir).await?;
             segment.file = Some(file);
         }
         Ok(new_state(start, start, start, [segment].into(), Vec::new()))
@@ -274,27 +277,27 @@ impl Recovery<'_> {
     async fn remove_all_but(&self, start: Offset) -> io::Result<()> {
         // Create the new segment before deleting the old ones, or a crash in between would lose the log start offset.
         self.open(start, Create::Yes).await?;
-        fs::sync_dir(self.folder).await?;
-        for (base, _) in self.found.segments.iter().rev().filter(|(base, _)| *base != start) {
-            remove_segment(self.folder, *base).await?;
+        fs::sync_dir(self.dir).await?;
+        for (base, _) in self.listing.segments.iter().rev().filter(|(base, _)| *base != start) {
+            remove_segment(self.dir, *base).await?;
         }
-        for offset in &self.found.snapshots {
-            remove_if_there(&FileKind::Snapshot.path(self.folder, *offset)).await?;
+        for offset in &self.listing.snapshots {
+            remove_if_exists(&FileKind::Snapshot.path(self.dir, *offset)).await?;
         }
-        remove_if_there(&self.folder.join(EPOCH_FILE)).await
+        remove_if_exists(&self.dir.join(EPOCH_FILE)).await
     }
 
-    async fn verify(&self) -> io::Result<Verified> {
-        let epochs = read_or_warn(&self.folder.join(EPOCH_FILE), EpochCache::decode).await?;
-        let mut depth = if epochs.is_some() { Depth::Resume } else { Depth::All };
+    async fn verify(&self) -> io::Result<ScanResult> {
+        let epochs = read_or_warn(&self.dir.join(EPOCH_FILE), EpochCache::decode).await?;
+        let mut depth = if epochs.is_some() { ScanDepth::Resume } else { ScanDepth::All };
         loop {
-            let epochs = epochs.clone().filter(|_| depth < Depth::All).unwrap_or_default();
-            match self.attempt(depth, epochs).await? {
+            let epochs = epochs.clone().filter(|_| depth < ScanDepth::All).unwrap_or_default();
+            match self.try_scan(depth, epochs).await? {
                 Some(verified) => return Ok(verified),
                 None => {
-                    depth = if depth == Depth::Resume { Depth::Segment } else { Depth::All };
+                    depth = if depth == ScanDepth::Resume { ScanDepth::Segment } else { ScanDepth::All };
                     tracing::warn!(
-                        dir = %self.folder.display(),
+                        dir = %self.dir.display(),
                         ?depth,
                         "state files are inconsistent with the log; scanning more of it"
                     );
@@ -304,16 +307,17 @@ impl Recovery<'_> {
     }
 
     /// Scans the log at the given depth. Returns `None` if the state files contradict the log.
-    async fn attempt(&self, depth: Depth, epochs: EpochCache) -> io::Result<Option<Verified>> {
-        let Begin { at: first, index } = self.begin(depth).await?;
+    async fn try_scan(&self, depth: ScanDepth, epochs: EpochCache) -> io::Result<Option<ScanResult>> {
+        let ScanStart { at: first, index } = self.scan_start(depth).await?;
         let resumed = index.last_entry().is_some();
         // A log under backfill cannot be replayed from its start, so its producer state must come from a snapshot.
-        let is_whole = first == 0 && !resumed && !self.found.expects_older;
-        let known = if is_whole { self.known_at_start().await? } else { self.snapshot_for(depth, first).await? };
-        let mut scanner = Scanner::new(self.folder, epochs, known);
-        let mut scanned: Vec<Scanned> = Vec::new();
+        let is_whole = first == 0 && !resumed && !self.listing.is_backfilling;
+        let known =
+            if is_whole { self.initial_producer_state().await? } else { self.snapshot_for(depth, first).await? };
+        let mut scanner = Scanner::new(self.dir, epochs, known);
+        let mut scanned: Vec<ScannedSegment> = Vec::new();
         let mut index = Some(index);
-        for (base, len) in &self.found.segments[first..] {
+        for (base, len) in &self.listing.segments[first..] {
             // A gap between segments means lost data, so the segments after it are not part of a valid prefix.
             if scanned.last().is_some_and(|last| scanner.end().unwrap_or(last.base) != *base) {
                 break;
@@ -322,11 +326,12 @@ impl Recovery<'_> {
                 last.snapshot_at_end = scanner.snapshot(*base);
             }
             let index = index.take().unwrap_or_else(|| SegmentIndex::new(*base));
-            let doubt_if_empty = index.last_entry().is_some();
+            let expects_batches = index.last_entry().is_some();
             let file = self.open(*base, Create::No).await?;
-            let segment = scanner.segment(file, index, *len).await?;
-            let doubtful = segment.stopped == Stopped::AgainstState || (doubt_if_empty && segment.batches == 0);
-            if doubtful && depth < Depth::All {
+            let segment = scanner.scan_segment(file, index, *len).await?;
+            let is_inconsistent =
+                segment.stopped == ScanStop::StateMismatch || (expects_batches && segment.batches == 0);
+            if is_inconsistent && depth < ScanDepth::All {
                 return Ok(None);
             }
             scanned.push(segment);
@@ -337,87 +342,92 @@ impl Recovery<'_> {
             Some(producers) => producers.clone(),
             None => self.replay(&scanned, scanner.begin().unwrap_or(end)..end).await?,
         };
-        Ok(Some(Verified { first, scanned, end, epochs: scanner.into_epochs(end), producers }))
+        Ok(Some(ScanResult { first, scanned, end, epochs: scanner.into_epochs(end), producers }))
     }
 
     /// Chooses the segment and index entry at which the scan starts.
-    async fn begin(&self, depth: Depth) -> io::Result<Begin> {
-        let segments = &self.found.segments;
+    async fn scan_start(&self, depth: ScanDepth) -> io::Result<ScanStart> {
+        let segments = &self.listing.segments;
         let last = segments.len() - 1;
-        let point = self.how.recovery_point;
-        let at = match (depth, self.how.last_run, point) {
-            (Depth::All, ..) | (_, LastRun::Killed | LastRun::Crashed, None) => 0,
-            (_, LastRun::Closed, _) => last,
+        let point = self.info.recovery_point;
+        let at = match (depth, self.info.last_shutdown, point) {
+            (ScanDepth::All, ..) | (_, ShutdownKind::Killed | ShutdownKind::Crashed, None) => 0,
+            (_, ShutdownKind::Clean, _) => last,
             // A recovery point at a segment's base offset may have been set while the previous segment was active. That
             // segment's data is then synced, but its padding may not have been trimmed durably.
-            (_, LastRun::Killed | LastRun::Crashed, Some(point)) => {
+            (_, ShutdownKind::Killed | ShutdownKind::Crashed, Some(point)) => {
                 segments.partition_point(|(base, _)| *base < point).saturating_sub(1)
             }
         };
         let (base, len) = segments[at];
-        let fresh = Begin { at, index: SegmentIndex::new(base) };
-        let closed = self.how.last_run == LastRun::Closed;
+        let fresh = ScanStart { at, index: SegmentIndex::new(base) };
+        let closed = self.info.last_shutdown == ShutdownKind::Clean;
         // Trust a recovery point inside a segment only if the snapshot that was written with it exists.
-        let inside = point.filter(|point| *point > base && self.found.snapshots.binary_search(point).is_ok());
-        let Some(end) = Position::from_len(len).filter(|_| depth == Depth::Resume && (closed || inside.is_some()))
+        let inside = point.filter(|point| *point > base && self.listing.snapshots.binary_search(point).is_ok());
+        let Some(end) = Position::from_len(len).filter(|_| depth == ScanDepth::Resume && (closed || inside.is_some()))
         else {
             return Ok(fresh);
         };
-        let Some(mut index) = read_index(self.folder, base, end).await? else { return Ok(fresh) };
+        let Some(mut index) = read_index(self.dir, base, end).await? else { return Ok(fresh) };
         let known_end = match (closed, inside) {
             (true, _) | (_, None) => end.get(),
             (false, Some(point)) => index.position_before(point),
         };
-        index.cut(index.entry_at_or_below(known_end).map_or(0, |(_, position)| position).saturating_add(1));
-        Ok(Begin { at, index })
+        index.truncate(index.entry_at_or_below(known_end).map_or(0, |(_, position)| position).saturating_add(1));
+        Ok(ScanStart { at, index })
     }
 
     /// Loads the newest valid producer snapshot. After an unclean shutdown, snapshots above the recovery point are
     /// ignored.
-    async fn snapshot_for(&self, depth: Depth, first: usize) -> io::Result<Known> {
-        let base = self.found.segments[first].0;
-        let newest = match (depth, self.how.last_run) {
-            (Depth::All, _) => return Ok(Known::Nothing),
-            (_, LastRun::Closed) => None,
-            (_, LastRun::Killed | LastRun::Crashed) => {
-                Some(self.how.recovery_point.map_or(base, |point| point.max(base)))
+    async fn snapshot_for(&self, depth: ScanDepth, first: usize) -> io::Result<ProducerReplay> {
+        let base = self.listing.segments[first].0;
+        let newest = match (depth, self.info.last_shutdown) {
+            (ScanDepth::All, _) => return Ok(ProducerReplay::Unavailable),
+            (_, ShutdownKind::Clean) => None,
+            (_, ShutdownKind::Killed | ShutdownKind::Crashed) => {
+                Some(self.info.recovery_point.map_or(base, |point| point.max(base)))
             }
         };
-        for offset in self.found.snapshots.iter().rev().filter(|offset| newest.is_none_or(|newest| **offset <= newest))
+        for offset in
+            self.listing.snapshots.iter().rev().filter(|offset| newest.is_none_or(|newest| **offset <= newest))
         {
             if let Some(producers) = self.read_snapshot(*offset).await? {
-                return Ok(Known::Snapshot(*offset, producers));
+                return Ok(ProducerReplay::Snapshot(*offset, producers));
             }
         }
-        Ok(Known::Nothing)
+        Ok(ProducerReplay::Unavailable)
     }
 
     /// Returns the producer state at the first segment. If earlier records are in tiered storage, it comes from the
     /// snapshot at that offset.
-    async fn known_at_start(&self) -> io::Result<Known> {
-        let base = self.found.segments[0].0;
-        let is_there = self.older == Older::InTier && self.found.snapshots.binary_search(&base).is_ok();
+    async fn initial_producer_state(&self) -> io::Result<ProducerReplay> {
+        let base = self.listing.segments[0].0;
+        let is_there = self.deleted_records == DeletedRecords::InTieredStorage
+            && self.listing.snapshots.binary_search(&base).is_ok();
         let read = if is_there { self.read_snapshot(base).await? } else { None };
-        Ok(read.map_or_else(|| Known::All(Producers::default()), |producers| Known::Snapshot(base, producers)))
+        Ok(read.map_or_else(
+            || ProducerReplay::FromStart(ProducerState::default()),
+            |producers| ProducerReplay::Snapshot(base, producers),
+        ))
     }
 
-    async fn read_snapshot(&self, offset: Offset) -> io::Result<Option<Producers>> {
-        read_or_warn(&FileKind::Snapshot.path(self.folder, offset), |bytes| snapshot::decode(bytes, offset)).await
+    async fn read_snapshot(&self, offset: Offset) -> io::Result<Option<ProducerState>> {
+        read_or_warn(&FileKind::Snapshot.path(self.dir, offset), |bytes| snapshot::decode(bytes, offset)).await
     }
 
     /// Rebuilds the producer state up to `range.end`, starting from a snapshot at or below `range.start` or else from
     /// the first segment.
-    async fn replay(&self, scanned: &[Scanned], range: Range<Offset>) -> io::Result<Producers> {
-        let mut from = self.found.segments[0].0;
-        let mut producers = Producers::default();
-        for offset in self.found.snapshots.iter().rev().filter(|offset| **offset <= range.start) {
+    async fn replay(&self, scanned: &[ScannedSegment], range: Range<Offset>) -> io::Result<ProducerState> {
+        let mut from = self.listing.segments[0].0;
+        let mut producers = ProducerState::default();
+        for offset in self.listing.snapshots.iter().rev().filter(|offset| **offset <= range.start) {
             if let Some(read) = self.read_snapshot(*offset).await? {
                 (from, producers) = (*offset, read);
                 break;
             }
         }
-        for (at, (base, len)) in self.found.segments.iter().enumerate().filter(|(_, (base, _))| *base < range.end) {
-            let next = self.found.segments.get(at + 1).map_or(range.end, |(next, _)| range.end.min(*next));
+        for (at, (base, len)) in self.listing.segments.iter().enumerate().filter(|(_, (base, _))| *base < range.end) {
+            let next = self.listing.segments.get(at + 1).map_or(range.end, |(next, _)| range.end.min(*next));
             if next <= from {
                 continue;
             }
@@ -430,52 +440,58 @@ impl Recovery<'_> {
     }
 
     /// Repairs the files to match the scan result and builds the log state.
-    async fn adopt(self, mut verified: Verified) -> io::Result<State> {
+    async fn apply_scan_result(self, mut verified: ScanResult) -> io::Result<LogState> {
         let first = verified.first;
         let active = verified.scanned.pop().expect("at least one segment was scanned");
         let kept = first + verified.scanned.len() + 1;
-        for (base, _) in self.found.segments[kept..].iter().rev() {
-            tracing::warn!(dir = %self.folder.display(), %base, "deleting segment beyond the recovered log end offset");
-            remove_segment(self.folder, *base).await?;
+        for (base, _) in self.listing.segments[kept..].iter().rev() {
+            tracing::warn!(dir = %self.dir.display(), %base, "deleting segment beyond the recovered log end offset");
+            remove_segment(self.dir, *base).await?;
         }
-        for offset in self.found.snapshots.iter().filter(|offset| **offset > verified.end) {
+        for offset in self.listing.snapshots.iter().filter(|offset| **offset > verified.end) {
             tracing::warn!(
-                dir = %self.folder.display(),
+                dir = %self.dir.display(),
                 %offset,
                 "deleting producer snapshot beyond the recovered log end offset"
             );
-            remove_if_there(&FileKind::Snapshot.path(self.folder, *offset)).await?;
+            remove_if_exists(&FileKind::Snapshot.path(self.dir, *offset)).await?;
         }
-        if kept < self.found.segments.len() || self.found.snapshots.last().is_some_and(|offset| *offset > verified.end)
+        if kept < self.listing.segments.len()
+            || self.listing.snapshots.last().is_some_and(|offset| *offset > verified.end)
         {
             // Make the deletions durable, so that these files cannot reappear after new records are appended.
-            fs::sync_dir(self.folder).await?;
+            fs::sync_dir(self.dir).await?;
         }
-        if self.how.has_failed {
-            self.write_again(verified.scanned.iter().chain([&active])).await?;
+        if self.info.has_failed {
+            self.rewrite_unsynced(verified.scanned.iter().chain([&active])).await?;
         }
-        self.cut_to_length(&active).await?;
-        for settled in &verified.scanned {
-            self.cut_to_length(settled).await?;
-            if self.how.last_run == LastRun::Closed {
-                settled.file.sync().await?;
+        self.trim_segment(&active).await?;
+        for closed_segment in &verified.scanned {
+            self.trim_segment(closed_segment).await?;
+            if self.info.last_shutdown == ShutdownKind::Clean {
+                closed_segment.file.sync().await?;
             }
-            write_index(self.folder, settled.base, &settled.index).await?;
+            write_index(self.dir, closed_segment.base, &closed_segment.index).await?;
         }
         self.write_state_files(&verified, active.base).await?;
         let now_ms = wall_clock_ms();
         let mut segments: VecDeque<Segment> = VecDeque::new();
-        for (base, len) in &self.found.segments[..first] {
+        for (base, len) in &self.listing.segments[..first] {
             let end = Position::from_len(*len).ok_or_else(|| too_long(*base, *len))?;
-            segments.push_back(Segment::found(*base, end, now_ms));
+            segments.push_back(Segment::existing(*base, end, now_ms));
         }
         // Use the scanned lengths. The listed file sizes include block padding and can exceed the maximum segment size.
-        segments.extend(verified.scanned.iter().map(|settled| Segment::found(settled.base, settled.end, now_ms)));
-        let synced = match (self.how.last_run, verified.scanned.is_empty()) {
-            (LastRun::Closed, _) => verified.end,
-            (LastRun::Killed | LastRun::Crashed, false) => active.base,
-            (LastRun::Killed | LastRun::Crashed, true) => self
-                .how
+        segments.extend(
+            verified
+                .scanned
+                .iter()
+                .map(|closed_segment| Segment::existing(closed_segment.base, closed_segment.end, now_ms)),
+        );
+        let synced = match (self.info.last_shutdown, verified.scanned.is_empty()) {
+            (ShutdownKind::Clean, _) => verified.end,
+            (ShutdownKind::Killed | ShutdownKind::Crashed, false) => active.base,
+            (ShutdownKind::Killed | ShutdownKind::Crashed, true) => self
+                .info
                 .recovery_point
                 .map_or(segments.front().map_or(active.base, |s| s.base), |p| p.min(verified.end)),
         };
@@ -484,17 +500,17 @@ impl Recovery<'_> {
 
     /// Writes the snapshots and epoch checkpoint that are needed before the recovery point can advance to the active
     /// segment.
-    async fn write_state_files(&self, verified: &Verified, active: Offset) -> io::Result<()> {
+    async fn write_state_files(&self, verified: &ScanResult, active: Offset) -> io::Result<()> {
         let ends = verified.scanned.iter().skip(1).map(|segment| segment.base).chain([active]);
-        for (settled, end) in verified.scanned.iter().zip(ends) {
-            if let Some(snapshot) = &settled.snapshot_at_end {
-                fs::replace_file(&FileKind::Snapshot.path(self.folder, end), snapshot.clone()).await?;
+        for (closed_segment, end) in verified.scanned.iter().zip(ends) {
+            if let Some(snapshot) = &closed_segment.snapshot_at_end {
+                fs::replace_file(&FileKind::Snapshot.path(self.dir, end), snapshot.clone()).await?;
             }
         }
         let epochs = verified.epochs.encode();
-        let path = self.folder.join(EPOCH_FILE);
+        let path = self.dir.join(EPOCH_FILE);
         match fs::read_file(&path).await {
-            Ok(standing) if standing == epochs => Ok(()),
+            Ok(existing) if existing == epochs => Ok(()),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => fs::replace_file(&path, epochs).await,
         }
@@ -502,12 +518,12 @@ impl Recovery<'_> {
 
     async fn finish(
         self,
-        verified: Verified,
-        active: Scanned,
+        verified: ScanResult,
+        active: ScannedSegment,
         mut segments: VecDeque<Segment>,
         synced: Offset,
         now_ms: i64,
-    ) -> io::Result<State> {
+    ) -> io::Result<LogState> {
         let block = active.end.block();
         let partial = active.file.read(block.in_file(), active.end.since(block)).await?.to_vec();
         assert_eq!(partial.len(), active.end.in_block(), "the last block was readable during the scan");
@@ -517,29 +533,29 @@ impl Recovery<'_> {
         let begun_ms = first_timestamp_ms.map_or(now_ms, |first_ms| first_ms.min(now_ms));
         segments.push_back(Segment {
             end: active.end,
-            stage: Stage::Active,
+            stage: SegmentStage::Active,
             max_timestamp: active.index.max_timestamp(),
             first_timestamp_ms,
             index: Some(active.index),
             file: Some(active.file),
-            ..Segment::begin(active.base, begun_ms)
+            ..Segment::new(active.base, begun_ms)
         });
         let first = segments.front().map_or(active.base, |segment| segment.base);
-        let start = match self.older {
-            Older::Gone => self.how.log_start.map_or(first, |start| start.max(first)),
+        let start = match self.deleted_records {
+            DeletedRecords::Gone => self.info.log_start.map_or(first, |start| start.max(first)),
             // Without a checkpoint, the start of the oldest cached leader epoch is the best estimate of the log start
             // offset.
-            Older::InTier => {
+            DeletedRecords::InTieredStorage => {
                 let oldest = verified.epochs.entries().first().map_or(first, |oldest| oldest.start.min(first));
-                self.how.log_start.unwrap_or(oldest)
+                self.info.log_start.unwrap_or(oldest)
             }
         };
         let mut state = new_state(start, verified.end, synced, segments, partial);
         state.epochs = verified.epochs;
-        state.epochs.cut_start(start.min(first));
+        state.epochs.truncate_from_start(start.min(first));
         state.producers = verified.producers;
-        state.producers.forget_below(start);
-        tracing::debug!(topic = self.topic, partition = %self.key.partition, %start, end = %state.stored, "log opened");
+        state.producers.remove_below(start);
+        tracing::debug!(topic = self.topic, partition = %self.key.partition, %start, end = %state.written_offset, "log opened");
         Ok(state)
     }
 
@@ -547,9 +563,9 @@ impl Recovery<'_> {
     ///
     /// After a power loss, the last block may hold stale bytes beyond the end of the file. They could reappear after
     /// another power loss once the file has grown. Extending and then truncating the file zeroes them.
-    async fn cut_to_length(&self, segment: &Scanned) -> io::Result<()> {
+    async fn trim_segment(&self, segment: &ScannedSegment) -> io::Result<()> {
         let end = segment.end.in_file();
-        if self.how.last_run == LastRun::Closed && !self.how.has_failed && segment.file_len == end {
+        if self.info.last_shutdown == ShutdownKind::Clean && !self.info.has_failed && segment.file_len == end {
             return Ok(());
         }
         let block_end = segment.end.block().in_file() + BLOCK_BYTES;
@@ -564,13 +580,13 @@ impl Recovery<'_> {
     ///
     /// After a failed sync, data can remain readable from the page cache without being on disk, and a later sync does
     /// not report this. The directory entries are synced here, and the files when they are trimmed.
-    async fn write_again(&self, segments: impl Iterator<Item = &Scanned>) -> io::Result<()> {
+    async fn rewrite_unsynced(&self, segments: impl Iterator<Item = &ScannedSegment>) -> io::Result<()> {
         let arena = Arena::new(SCAN_BYTES);
-        let point = self.how.recovery_point.unwrap_or(Offset::ZERO);
+        let point = self.info.recovery_point.unwrap_or(Offset::ZERO);
         for segment in segments {
             let mut position = Position::new(segment.index.position_before(point)).block();
             tracing::warn!(
-                dir = %self.folder.display(),
+                dir = %self.dir.display(),
                 base = %segment.base,
                 from = position.get(),
                 to = segment.end.get(),
@@ -587,13 +603,13 @@ impl Recovery<'_> {
                 position = position.advance(len);
             }
         }
-        fs::sync_dir(self.folder).await?;
-        sync_name(self.folder).await
+        fs::sync_dir(self.dir).await?;
+        sync_parent_dir(self.dir).await
     }
 
     async fn open(&self, base: Offset, create: Create) -> io::Result<File> {
         let options = OpenOptions { create: create == Create::Yes, direct: true, write: true };
-        File::open(&FileKind::Log.path(self.folder, base), options).await
+        File::open(&FileKind::Log.path(self.dir, base), options).await
     }
 }
 
@@ -603,7 +619,7 @@ enum Create {
     No,
 }
 
-async fn first_timestamp(active: &Scanned) -> io::Result<Option<i64>> {
+async fn first_timestamp(active: &ScannedSegment) -> io::Result<Option<i64>> {
     if active.end == Position::ZERO {
         return Ok(None);
     }
@@ -616,28 +632,28 @@ fn too_long(base: Offset, len: u64) -> io::Error {
     io::Error::other(format!("segment {base} has {len} bytes, which exceeds the maximum segment size"))
 }
 
-fn new_state(start: Offset, end: Offset, synced: Offset, segments: VecDeque<Segment>, partial: Vec<u8>) -> State {
+fn new_state(start: Offset, end: Offset, synced: Offset, segments: VecDeque<Segment>, partial: Vec<u8>) -> LogState {
     let active = segments.back().expect("a log has an active segment");
     let stored_at = (active.base, active.end);
-    State {
-        start,
+    LogState {
+        log_start_offset: start,
         recovery_point: synced.min(end),
-        synced: synced.min(end),
+        synced_offset: synced.min(end),
         synced_at: now(),
-        stored: end,
-        told: end,
-        appended: end,
-        stored_at,
+        written_offset: end,
+        last_reported_offset: end,
+        log_end_offset: end,
+        written_position: stored_at,
         segments,
-        lacks_since_ms: None,
+        backfill_since_ms: None,
         tail: Tail::new(partial),
         epochs: EpochCache::default(),
-        begun_epoch: None,
-        producers: Producers::default(),
-        producers_looked_at: end,
-        open_settled: VecDeque::new(),
-        cuts: 0,
-        cutting: false,
+        leader_epoch: None,
+        producers: ProducerState::default(),
+        last_expiration_offset: end,
+        open_finalized: VecDeque::new(),
+        truncations: 0,
+        is_truncating: false,
         last_append: now(),
     }
 }
@@ -655,33 +671,37 @@ mod tests {
     fn killed(bases: &[i64]) -> Recovery<'static> {
         let segments = bases.iter().map(|base| (Offset::new(*base), Position::MAX.in_file() + 1)).collect();
         Recovery {
-            folder: Path::new("/data"),
+            dir: Path::new("/data"),
             topic: "orders",
-            key: PartitionKey { topic_id: Uuid::ZERO, partition: PartitionIndex::new(0) },
-            older: Older::Gone,
-            how: Opening { last_run: LastRun::Killed, is_counted_on: true, ..Opening::default() },
-            found: Found { segments, snapshots: Vec::new(), expects_older: false },
+            key: TopicIdPartition { topic_id: Uuid::ZERO, partition: PartitionIndex::new(0) },
+            deleted_records: DeletedRecords::Gone,
+            info: RecoveryInfo {
+                last_shutdown: ShutdownKind::Killed,
+                is_assumed_intact: true,
+                ..RecoveryInfo::default()
+            },
+            listing: DirListing { segments, snapshots: Vec::new(), is_backfilling: false },
         }
     }
 
     /// Fakes a scan result in which the segments end at `ends` and the log ends at offset 1.
-    async fn verified(recovery: &Recovery<'_>, ends: &[Position]) -> Verified {
-        fs::create_dir_all(recovery.folder).await.unwrap();
+    async fn verified(recovery: &Recovery<'_>, ends: &[Position]) -> ScanResult {
+        fs::create_dir_all(recovery.dir).await.unwrap();
         let mut scanned = Vec::new();
-        for ((base, file_len), end) in recovery.found.segments.iter().zip(ends) {
-            scanned.push(Scanned {
+        for ((base, file_len), end) in recovery.listing.segments.iter().zip(ends) {
+            scanned.push(ScannedSegment {
                 base: *base,
                 file: recovery.open(*base, Create::Yes).await.unwrap(),
                 file_len: *file_len,
                 end: *end,
                 index: SegmentIndex::new(*base),
                 batches: 1,
-                stopped: Stopped::AtEnd,
+                stopped: ScanStop::AtEnd,
                 snapshot_at_end: None,
             });
         }
-        let (epochs, producers) = (EpochCache::default(), Producers::default());
-        Verified { first: 0, scanned, end: Offset::new(1), epochs, producers }
+        let (epochs, producers) = (EpochCache::default(), ProducerState::default());
+        ScanResult { first: 0, scanned, end: Offset::new(1), epochs, producers }
     }
 
     #[test]
@@ -691,7 +711,7 @@ mod tests {
         let lost = world.block_on(&machine, Duration::from_secs(60), async {
             let recovery = killed(&[0]);
             let verified = verified(&recovery, &[Position::new(Position::MAX.get() - 100)]).await;
-            recovery.loss(Some(&verified)).await.unwrap()
+            recovery.detect_data_loss(Some(&verified)).await.unwrap()
         });
         assert_eq!(lost.unwrap(), None);
     }
@@ -703,7 +723,7 @@ mod tests {
         let opened = world.block_on(&machine, Duration::from_secs(60), async {
             let recovery = killed(&[0, 1]);
             let verified = verified(&recovery, &[Position::new(100), Position::ZERO]).await;
-            let state = recovery.adopt(verified).await.expect("recovery trims the file");
+            let state = recovery.apply_scan_result(verified).await.expect("recovery trims the file");
             state.segments.iter().map(|segment| segment.end).collect::<Vec<_>>()
         });
         assert_eq!(opened.unwrap(), [Position::new(100), Position::ZERO]);

@@ -15,24 +15,24 @@ use sakia_protocol::ids::Offset;
 
 use crate::index::SegmentIndex;
 use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES};
-use crate::producers::Producers;
+use crate::producers::ProducerState;
 use crate::segment::{FileKind, Position, indexed};
 use crate::snapshot;
 use crate::walk::walk;
 
 /// The reason that the scan of a segment stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Stopped {
+pub(super) enum ScanStop {
     /// The file ends with a complete batch, optionally followed by zero padding.
     AtEnd,
     /// Invalid data follows the last complete batch.
-    AtDamage,
+    AtCorruption,
     /// The first batch contradicts the index or the leader epoch checkpoint.
-    AgainstState,
+    StateMismatch,
 }
 
 /// The result of scanning one segment.
-pub(super) struct Scanned {
+pub(super) struct ScannedSegment {
     pub(super) base: Offset,
     pub(super) file: File,
     /// The size of the file, including any padding or invalid data.
@@ -41,34 +41,34 @@ pub(super) struct Scanned {
     pub(super) end: Position,
     pub(super) index: SegmentIndex,
     pub(super) batches: u64,
-    pub(super) stopped: Stopped,
+    pub(super) stopped: ScanStop,
     /// The producer snapshot at the segment's end, if another segment follows and the producer state was known.
     pub(super) snapshot_at_end: Option<Vec<u8>>,
 }
 
 /// The starting point from which the scan rebuilds the producer state.
-pub(super) enum Known {
+pub(super) enum ProducerReplay {
     /// The scan starts at the beginning of the log and replays every batch.
-    All(Producers),
+    FromStart(ProducerState),
     /// The scan starts from a snapshot at this offset and replays the batches after it.
-    Snapshot(Offset, Producers),
+    Snapshot(Offset, ProducerState),
     /// No valid snapshot is available.
-    Nothing,
+    Unavailable,
 }
 
 /// Accumulates leader epochs and producer state across the scanned segments.
 pub(super) struct Scanner<'a> {
-    folder: &'a Path,
+    dir: &'a Path,
     epochs: EpochCache,
     /// The base offset of the first scanned batch.
     begin: Option<Offset>,
     end: Option<Offset>,
-    known: Known,
+    known: ProducerReplay,
 }
 
 impl<'a> Scanner<'a> {
-    pub(super) fn new(folder: &'a Path, epochs: EpochCache, known: Known) -> Self {
-        Self { folder, epochs, begin: None, end: None, known }
+    pub(super) fn new(dir: &'a Path, epochs: EpochCache, known: ProducerReplay) -> Self {
+        Self { dir, epochs, begin: None, end: None, known }
     }
 
     /// Returns the offset after the last valid batch.
@@ -82,7 +82,12 @@ impl<'a> Scanner<'a> {
     }
 
     /// Validates one segment, starting at the last entry of `index`.
-    pub(super) async fn segment(&mut self, file: File, mut index: SegmentIndex, file_len: u64) -> io::Result<Scanned> {
+    pub(super) async fn scan_segment(
+        &mut self,
+        file: File,
+        mut index: SegmentIndex,
+        file_len: u64,
+    ) -> io::Result<ScannedSegment> {
         let base = index.base();
         let mut at = index.last_entry().map_or(Position::ZERO, |(_, position)| Position::new(position));
         let limit = Position::from_len(file_len).unwrap_or(Position::MAX);
@@ -90,58 +95,58 @@ impl<'a> Scanner<'a> {
         let mut batches = 0;
         let stopped = loop {
             let bytes = file.read(at.in_file(), len.min(limit.since(at))).await?;
-            let (taken, end) = self.take(&bytes, base, at, &mut index, &mut batches);
+            let (taken, end) = self.process_batches(&bytes, base, at, &mut index, &mut batches);
             at = at.advance(taken);
             match end {
-                Ok(ScanEnd::Complete) if at >= limit => break Stopped::AtEnd,
+                Ok(ScanEnd::Complete) if at >= limit => break ScanStop::AtEnd,
                 Ok(ScanEnd::Complete) if !bytes.is_empty() => len = SCAN_BYTES,
                 Ok(ScanEnd::Torn { need, .. }) if need <= limit.since(at) && need <= BATCH_BYTES_MAX => {
                     assert!(taken > 0 || need > bytes.len(), "an incomplete batch must need more bytes than were read");
                     len = need.max(SCAN_BYTES);
                 }
-                Ok(ScanEnd::Zeros) if limit.since(at) < sakia_io::BLOCK => break Stopped::AtEnd,
+                Ok(ScanEnd::Zeros) if limit.since(at) < sakia_io::BLOCK => break ScanStop::AtEnd,
                 // A header starts with the base offset, whose leading bytes are zero, so these zeros may be a partially
                 // read header.
                 Ok(ScanEnd::Zeros) if taken > 0 && bytes.len() - taken < HEADER_LEN => len = SCAN_BYTES,
                 Ok(reason) => {
                     self.warn(base, at, file_len, &reason.to_string());
-                    break Stopped::AtDamage;
+                    break ScanStop::AtCorruption;
                 }
                 Err(stopped) => break stopped,
             }
         };
-        Ok(Scanned { base, file, file_len, end: at, index, batches, stopped, snapshot_at_end: None })
+        Ok(ScannedSegment { base, file, file_len, end: at, index, batches, stopped, snapshot_at_end: None })
     }
 
     /// Processes the valid batches at the start of `bytes`. Returns their total size and the reason for stopping.
-    fn take(
+    fn process_batches(
         &mut self,
         bytes: &[u8],
         base: Offset,
         at: Position,
         index: &mut SegmentIndex,
         batches: &mut u64,
-    ) -> (usize, Result<ScanEnd, Stopped>) {
+    ) -> (usize, Result<ScanEnd, ScanStop>) {
         let mut walk = scan(bytes);
         let mut taken = 0;
         for batch in walk.by_ref() {
             let header = &batch.header;
             if self.begin.is_none() {
-                self.epochs.cut_end(header.base_offset);
+                self.epochs.truncate_from_end(header.base_offset);
                 if self.epochs.latest().is_some_and(|latest| header.leader_epoch < Some(latest.epoch)) {
-                    return (taken, Err(Stopped::AgainstState));
+                    return (taken, Err(ScanStop::StateMismatch));
                 }
             }
-            if let Some(wrong) = self.misplaced(header, base) {
+            if let Some(wrong) = self.ordering_violation(header, base) {
                 self.warn(base, at.advance(taken), 0, wrong);
-                return (taken, Err(Stopped::AtDamage));
+                return (taken, Err(ScanStop::AtCorruption));
             }
             let found = indexed(header, at.advance(taken));
             if index.contradicts(&found) {
-                return (taken, Err(Stopped::AgainstState));
+                return (taken, Err(ScanStop::StateMismatch));
             }
-            index.add_again(found);
-            self.learn(header);
+            index.add_if_absent(found);
+            self.record_batch(header);
             *batches += 1;
             taken += header.len;
         }
@@ -149,7 +154,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Returns the reason that a batch's offsets or leader epoch are invalid at this point of the log, if they are.
-    fn misplaced(&self, batch: &BatchHeader, base: Offset) -> Option<&'static str> {
+    fn ordering_violation(&self, batch: &BatchHeader, base: Offset) -> Option<&'static str> {
         let latest = self.epochs.latest().map(|latest| latest.epoch);
         let spread = batch.last_offset().since(base).map(|delta| delta.get());
         if batch.base_offset < base || self.end.is_some_and(|end| batch.base_offset < end) {
@@ -163,15 +168,15 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    fn learn(&mut self, batch: &BatchHeader) {
+    fn record_batch(&mut self, batch: &BatchHeader) {
         self.begin.get_or_insert(batch.base_offset);
         self.end = Some(batch.next_offset());
         let epoch = batch.leader_epoch.expect("leader epoch was validated");
         let _ = self.epochs.assign(epoch, batch.base_offset);
         match &mut self.known {
-            Known::All(producers) => producers.record(batch),
-            Known::Snapshot(offset, producers) if batch.base_offset >= *offset => producers.record(batch),
-            Known::Snapshot(..) | Known::Nothing => {}
+            ProducerReplay::FromStart(producers) => producers.record(batch),
+            ProducerReplay::Snapshot(offset, producers) if batch.base_offset >= *offset => producers.record(batch),
+            ProducerReplay::Snapshot(..) | ProducerReplay::Unavailable => {}
         }
     }
 
@@ -182,25 +187,25 @@ impl<'a> Scanner<'a> {
 
     /// Returns the producer state at `end`, or `None` if the snapshot and the scanned batches do not cover the log up
     /// to there.
-    pub(super) fn producers(&self, end: Offset) -> Option<&Producers> {
+    pub(super) fn producers(&self, end: Offset) -> Option<&ProducerState> {
         match &self.known {
-            Known::All(producers) => Some(producers),
-            Known::Snapshot(offset, producers) => {
+            ProducerReplay::FromStart(producers) => Some(producers),
+            ProducerReplay::Snapshot(offset, producers) => {
                 let meets = *offset == end || self.begin.is_some_and(|begin| begin <= *offset && *offset <= end);
                 meets.then_some(producers)
             }
-            Known::Nothing => None,
+            ProducerReplay::Unavailable => None,
         }
     }
 
     /// Returns the leader epoch cache truncated to `end`. The checkpoint may list epochs whose records were lost.
     pub(super) fn into_epochs(mut self, end: Offset) -> EpochCache {
-        self.epochs.cut_end(end);
+        self.epochs.truncate_from_end(end);
         self.epochs
     }
 
     fn warn(&self, base: Offset, at: Position, file_len: u64, reason: &str) {
-        let file = FileKind::Log.path(self.folder, base);
+        let file = FileKind::Log.path(self.dir, base);
         tracing::warn!(
             file = %file.display(),
             position = at.get(),
@@ -218,7 +223,7 @@ pub(super) async fn replay_headers(
     file: &File,
     part: Range<Position>,
     mut range: Range<Offset>,
-    producers: &mut Producers,
+    producers: &mut ProducerState,
 ) -> io::Result<()> {
     let mut at = part.start;
     let mut read_len = SCAN_BYTES;

@@ -30,7 +30,7 @@ impl Log {
     ) -> Result<Option<(i64, Offset)>, LogError> {
         match query {
             TimestampQuery::At(timestamp_ms) => self.first_at_or_after(timestamp_ms, below).await,
-            TimestampQuery::Max => self.largest(below).await,
+            TimestampQuery::Max => self.find_max_timestamp(below).await,
         }
     }
 
@@ -45,28 +45,28 @@ impl Log {
                 let index = state.segment(base).and_then(|segment| segment.index.as_ref());
                 index.map_or(base, |index| index.offset_before_timestamp(timestamp_ms))
             };
-            if let Some(found) = self.scan_for(from.max(self.start()), timestamp_ms, below).await? {
+            if let Some(found) = self.scan_for(from.max(self.log_start_offset()), timestamp_ms, below).await? {
                 return Ok(Some(found));
             }
         }
         Ok(None)
     }
 
-    async fn largest(&self, below: Offset) -> Result<Option<(i64, Offset)>, LogError> {
-        let mut largest: Option<(i64, Offset)> = None;
+    async fn find_max_timestamp(&self, below: Offset) -> Result<Option<(i64, Offset)>, LogError> {
+        let mut find_max_timestamp: Option<(i64, Offset)> = None;
         for base in self.segment_bases() {
             let Some(max_ms) = self.max_timestamp_of(base).await? else { continue };
-            if largest.is_none_or(|(known, _)| max_ms > known) {
-                largest = Some((max_ms, base));
+            if find_max_timestamp.is_none_or(|(known, _)| max_ms > known) {
+                find_max_timestamp = Some((max_ms, base));
             }
         }
-        let Some((max_ms, base)) = largest else { return Ok(None) };
+        let Some((max_ms, base)) = find_max_timestamp else { return Ok(None) };
         let from = {
             let state = self.0.state.borrow();
             let max = state.segment(base).and_then(|segment| segment.max_timestamp);
             max.map_or(base, |max| max.offset)
         };
-        self.scan_for(from.max(self.start()), max_ms, below).await
+        self.scan_for(from.max(self.log_start_offset()), max_ms, below).await
     }
 
     /// Finds the first record in `from..below` with a timestamp at or after `timestamp_ms`.
@@ -82,8 +82,8 @@ impl Log {
                 return Ok(None);
             }
             for piece in &read.bytes {
-                let found = search_batches(piece, timestamp_ms, self.start());
-                if let Some(found) = found.map_err(|(batch, what)| self.broken(batch, what))? {
+                let found = search_batches(piece, timestamp_ms, self.log_start_offset());
+                if let Some(found) = found.map_err(|(batch, reason)| self.corrupt_batch_error(batch, reason))? {
                     return Ok(Some(found));
                 }
             }
@@ -91,9 +91,9 @@ impl Log {
         }
     }
 
-    fn broken(&self, batch: Offset, what: String) -> LogError {
+    fn corrupt_batch_error(&self, batch: Offset, reason: String) -> LogError {
         let base = self.0.state.borrow().segment_at(batch).base;
-        LogError::Damaged { file: self.segment_path(base), position: 0, what }
+        LogError::Corrupt { file: self.segment_path(base), position: 0, reason }
     }
 
     fn segment_bases(&self) -> Vec<Offset> {
@@ -108,7 +108,7 @@ impl Log {
             None => return Ok(None),
             Some(true) => {}
             Some(false) => {
-                self.readable(base).await?;
+                self.open_for_read(base).await?;
             }
         }
         let state = self.0.state.borrow();
@@ -128,7 +128,7 @@ pub fn search_batches(
 ) -> Result<Option<(i64, Offset)>, (Offset, String)> {
     for batch in headers(batches).filter(|batch| batch.header.max_timestamp_ms >= timestamp_ms) {
         let found = search_batch(batch.bytes, timestamp_ms, start);
-        if let Some(found) = found.map_err(|what| (batch.header.base_offset, what))? {
+        if let Some(found) = found.map_err(|reason| (batch.header.base_offset, reason))? {
             return Ok(Some(found));
         }
     }

@@ -83,21 +83,21 @@ impl Position {
 
 /// The lifecycle stage of a segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Stage {
+pub(super) enum SegmentStage {
     /// The segment accepts appends.
     Active,
     /// The segment is rolled, but its file is still padded or not fully written. Holds the producer snapshot taken at
     /// the roll.
     Rolled(Vec<u8>),
     /// The file is trimmed to its exact length but not synced, and the index files are not written.
-    Cut(Vec<u8>),
+    Trimmed(Vec<u8>),
     /// The segment and its index files are durable.
-    Settled,
+    Finalized,
 }
 
 /// The limits at which the active segment is rolled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct RollSettings {
+pub struct RollConfig {
     /// `segment.bytes`: a batch that would exceed this size starts a new segment.
     pub bytes: u32,
     /// `segment.ms`: the maximum time between the timestamps of the first batch and a new batch.
@@ -107,7 +107,7 @@ pub struct RollSettings {
 pub(super) struct Segment {
     pub(super) base: Offset,
     pub(super) end: Position,
-    pub(super) stage: Stage,
+    pub(super) stage: SegmentStage,
     /// Loaded until the segment is finalized, and afterwards only while it is open for reading.
     pub(super) index: Option<SegmentIndex>,
     /// The largest timestamp. Valid only if `max_timestamp_known` is set, which requires loading the index once.
@@ -116,29 +116,29 @@ pub(super) struct Segment {
     /// The timestamp (ms) of the first batch, from which `segment.ms` is measured.
     pub(super) first_timestamp_ms: Option<i64>,
     /// The creation time (ms), used when batches have no timestamps.
-    pub(super) begun_ms: i64,
+    pub(super) created_ms: i64,
     pub(super) file: Option<File>,
 }
 
 impl Segment {
     /// Creates an empty active segment. Its file is created by the first write.
-    pub(super) fn begin(base: Offset, now_ms: i64) -> Self {
+    pub(super) fn new(base: Offset, now_ms: i64) -> Self {
         Self {
             base,
             end: Position::ZERO,
-            stage: Stage::Active,
+            stage: SegmentStage::Active,
             index: Some(SegmentIndex::new(base)),
             max_timestamp: None,
             max_timestamp_known: true,
             first_timestamp_ms: None,
-            begun_ms: now_ms,
+            created_ms: now_ms,
             file: None,
         }
     }
 
     /// Creates the entry for a finalized segment that already exists on disk.
-    pub(super) fn found(base: Offset, end: Position, now_ms: i64) -> Self {
-        Self { end, stage: Stage::Settled, index: None, max_timestamp_known: false, ..Self::begin(base, now_ms) }
+    pub(super) fn existing(base: Offset, end: Position, now_ms: i64) -> Self {
+        Self { end, stage: SegmentStage::Finalized, index: None, max_timestamp_known: false, ..Self::new(base, now_ms) }
     }
 
     /// Updates the index and size for a batch appended to the segment.
@@ -154,37 +154,37 @@ impl Segment {
     }
 
     /// Returns whether the segment must be rolled before appending `batch`, by the same rules as in Kafka.
-    pub(super) fn is_full_for(&self, batch: &BatchHeader, settings: RollSettings, now_ms: i64) -> bool {
+    pub(super) fn should_roll(&self, batch: &BatchHeader, config: RollConfig, now_ms: i64) -> bool {
         if self.end == Position::ZERO {
             return false;
         }
         let len = u32::try_from(batch.len).expect("a batch is below 2 GiB");
-        let too_long = self.end.get().checked_add(len).is_none_or(|end| end > settings.bytes.min(Position::MAX.get()));
+        let too_long = self.end.get().checked_add(len).is_none_or(|end| end > config.bytes.min(Position::MAX.get()));
         let spread = batch.last_offset().since(self.base).map_or(i64::MAX, |delta| delta.get());
         let waited_ms = match self.first_timestamp_ms {
             Some(first) if batch.max_timestamp_ms >= 0 => batch.max_timestamp_ms.saturating_sub(first),
-            _ => now_ms.saturating_sub(self.begun_ms),
+            _ => now_ms.saturating_sub(self.created_ms),
         };
-        too_long || spread > i64::from(i32::MAX) || waited_ms > millis(settings.age)
+        too_long || spread > i64::from(i32::MAX) || waited_ms > millis(config.age)
     }
 
     /// Returns whether an idle segment has exceeded `segment.ms`. A recently created segment never has, or a log that
     /// receives old timestamps would roll at every check.
-    pub(super) fn is_old(&self, settings: RollSettings, now_ms: i64) -> bool {
-        let since_ms = self.first_timestamp_ms.unwrap_or(self.begun_ms).max(self.begun_ms);
-        self.end != Position::ZERO && now_ms.saturating_sub(since_ms) > millis(settings.age)
+    pub(super) fn is_roll_due(&self, config: RollConfig, now_ms: i64) -> bool {
+        let since_ms = self.first_timestamp_ms.unwrap_or(self.created_ms).max(self.created_ms);
+        self.end != Position::ZERO && now_ms.saturating_sub(since_ms) > millis(config.age)
     }
 
     /// Returns whether the segment is non-empty and was created more than `limit` ago.
     pub(super) fn is_open_beyond(&self, limit: Option<Duration>, now_ms: i64) -> bool {
-        self.end != Position::ZERO && limit.is_some_and(|limit| now_ms.saturating_sub(self.begun_ms) > millis(limit))
+        self.end != Position::ZERO && limit.is_some_and(|limit| now_ms.saturating_sub(self.created_ms) > millis(limit))
     }
 
     /// Returns whether all records are older than `age`. If the largest timestamp is in the future, the segment's
     /// creation time is used instead.
     pub(super) fn is_older_than(&self, age: Option<Duration>, now_ms: i64) -> bool {
         let newest_ms = self.max_timestamp.filter(|_| self.end != Position::ZERO).map(|newest| newest.timestamp_ms);
-        let since_ms = newest_ms.map(|newest_ms| if newest_ms > now_ms { self.begun_ms } else { newest_ms });
+        let since_ms = newest_ms.map(|newest_ms| if newest_ms > now_ms { self.created_ms } else { newest_ms });
         age.zip(since_ms).is_some_and(|(age, since_ms)| now_ms.saturating_sub(since_ms) > millis(age))
     }
 }
@@ -223,7 +223,7 @@ impl FileKind {
 
     /// Returns the file extension that Kafka uses.
     #[must_use]
-    pub fn ending(self) -> &'static str {
+    pub fn extension(self) -> &'static str {
         match self {
             Self::Log => "log",
             Self::OffsetIndex => "index",
@@ -235,15 +235,15 @@ impl FileKind {
 
     /// Returns the path of this kind of file for `offset` in a partition directory.
     #[must_use]
-    pub fn path(self, folder: &Path, offset: Offset) -> PathBuf {
-        folder.join(format!("{offset:020}.{}", self.ending()))
+    pub fn path(self, dir: &Path, offset: Offset) -> PathBuf {
+        dir.join(format!("{offset:020}.{}", self.extension()))
     }
 
     /// Parses a file name into its offset and kind. Returns `None` for any other file.
     #[must_use]
     pub fn parse(name: &str) -> Option<(Offset, Self)> {
-        let (digits, ending) = name.split_once('.')?;
-        let kind = Self::ALL.into_iter().find(|kind| kind.ending() == ending)?;
+        let (digits, extension) = name.split_once('.')?;
+        let kind = Self::ALL.into_iter().find(|kind| kind.extension() == extension)?;
         let all_digits = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
         let offset = digits.parse().ok().filter(|_| all_digits).and_then(Offset::from_wire)?;
         Some((offset, kind))

@@ -19,16 +19,16 @@ use sakia_protocol::planted::{Planted, is_planted};
 use smallvec::SmallVec;
 
 use crate::limits::{PRODUCER_IDS_MAX, PRODUCER_WINDOW_BATCHES};
-use crate::producers::{Producer, Producers, WrittenBatch};
+use crate::producers::{BatchMetadata, ProducerEntry, ProducerState};
 
 const VERSION: i16 = 1;
-const HEAD_BYTES: usize = 10;
+const HEADER_BYTES: usize = 10;
 const CRC_START: usize = 6;
 const ENTRY_BYTES: usize = 46;
 
 /// The reason that a producer snapshot failed validation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum SnapshotDamage {
+pub enum SnapshotError {
     /// The file is too short, or its size does not match its entry count.
     #[error("invalid snapshot size of {0} bytes")]
     Length(usize),
@@ -45,17 +45,18 @@ pub enum SnapshotDamage {
 
 /// Serializes the producer state as a snapshot file.
 #[must_use]
-pub fn encode(producers: &Producers) -> Vec<u8> {
-    let mut bytes = vec![0; HEAD_BYTES];
+pub fn encode(producers: &ProducerState) -> Vec<u8> {
+    let mut bytes = vec![0; HEADER_BYTES];
     let mut count: i32 = 0;
     for (id, producer) in producers.iter() {
-        let (last, older) = producer.window.split_last().map_or((None, &[][..]), |(last, older)| (Some(last), older));
-        let older = if is_planted(Planted::WindowForgotten) { &[][..] } else { older };
-        for batch in older {
+        let (last, earlier) =
+            producer.window.split_last().map_or((None, &[][..]), |(last, earlier)| (Some(last), earlier));
+        let earlier = if is_planted(Planted::ForgetProducerBatches) { &[][..] } else { earlier };
+        for batch in earlier {
             push_entry(&mut bytes, id, producer, Some(batch), batch.timestamp_ms);
         }
         push_entry(&mut bytes, id, producer, last, producer.last_timestamp_ms);
-        count += i32::try_from(older.len() + 1).expect("batch count fits in i32");
+        count += i32::try_from(earlier.len() + 1).expect("batch count fits in i32");
     }
     bytes[6..10].copy_from_slice(&count.to_be_bytes());
     let crc = crc32c::crc32c(&bytes[CRC_START..]);
@@ -67,8 +68,8 @@ pub fn encode(producers: &Producers) -> Vec<u8> {
 fn push_entry(
     bytes: &mut Vec<u8>,
     id: ProducerId,
-    producer: &Producer,
-    batch: Option<&WrittenBatch>,
+    producer: &ProducerEntry,
+    batch: Option<&BatchMetadata>,
     timestamp_ms: i64,
 ) {
     let delta =
@@ -88,35 +89,35 @@ fn push_entry(
 ///
 /// # Errors
 /// Returns the failed check. The caller then uses an older snapshot and replays more of the log.
-pub fn decode(bytes: &[u8], end: Offset) -> Result<Producers, SnapshotDamage> {
-    let Some((head, entries)) = bytes.split_first_chunk::<HEAD_BYTES>() else {
-        return Err(SnapshotDamage::Length(bytes.len()));
+pub fn decode(bytes: &[u8], end: Offset) -> Result<ProducerState, SnapshotError> {
+    let Some((head, entries)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
+        return Err(SnapshotError::Length(bytes.len()));
     };
     let &[v0, v1, c0, c1, c2, c3, n0, n1, n2, n3] = head;
     let version = i16::from_be_bytes([v0, v1]);
     if version != VERSION {
-        return Err(SnapshotDamage::Version(version));
+        return Err(SnapshotError::Version(version));
     }
     if crc32c::crc32c(&bytes[CRC_START..]) != u32::from_be_bytes([c0, c1, c2, c3]) {
-        return Err(SnapshotDamage::Checksum);
+        return Err(SnapshotError::Checksum);
     }
     let (entries, rest) = entries.as_chunks::<ENTRY_BYTES>();
     let count = usize::try_from(i32::from_be_bytes([n0, n1, n2, n3])).unwrap_or(usize::MAX);
     if !rest.is_empty() || entries.len() != count || count > PRODUCER_IDS_MAX * PRODUCER_WINDOW_BATCHES {
-        return Err(SnapshotDamage::Length(bytes.len()));
+        return Err(SnapshotError::Length(bytes.len()));
     }
-    let mut producers = Producers::default();
+    let mut producers = ProducerState::default();
     for (at, entry) in entries.iter().enumerate() {
-        let (id, producer) = decode_entry(entry).ok_or(SnapshotDamage::Entry(at))?;
+        let (id, producer) = decode_entry(entry).ok_or(SnapshotError::Entry(at))?;
         let last = producer.window.last().map(|batch| batch.last_offset).max(producer.open_transaction);
         if last >= Some(end) || !producers.restore(id, producer) {
-            return Err(SnapshotDamage::Entry(at));
+            return Err(SnapshotError::Entry(at));
         }
     }
     Ok(producers)
 }
 
-fn decode_entry(entry: &[u8; ENTRY_BYTES]) -> Option<(ProducerId, Producer)> {
+fn decode_entry(entry: &[u8; ENTRY_BYTES]) -> Option<(ProducerId, ProducerEntry)> {
     let id = ProducerId::from_wire(i64::from_be_bytes(field(entry, 0)))?;
     let epoch = ProducerEpoch::from_wire(i16::from_be_bytes(field(entry, 8)))?;
     let last_sequence = i32::from_be_bytes(field(entry, 10));
@@ -126,11 +127,11 @@ fn decode_entry(entry: &[u8; ENTRY_BYTES]) -> Option<(ProducerId, Producer)> {
     let mut window = SmallVec::new();
     if let (Some(last_offset), true) = (last_offset, last_sequence >= 0) {
         last_offset.since(Offset::new(offset_delta.get()))?;
-        window.push(WrittenBatch { last_sequence, last_offset, offset_delta, timestamp_ms });
+        window.push(BatchMetadata { last_sequence, last_offset, offset_delta, timestamp_ms });
     }
     let coordinator_epoch = i32::from_be_bytes(field(entry, 34));
     let open_transaction = Offset::from_wire(i64::from_be_bytes(field(entry, 38)));
-    Some((id, Producer { epoch, window, last_timestamp_ms: timestamp_ms, coordinator_epoch, open_transaction }))
+    Some((id, ProducerEntry { epoch, window, last_timestamp_ms: timestamp_ms, coordinator_epoch, open_transaction }))
 }
 
 fn field<const N: usize>(entry: &[u8; ENTRY_BYTES], at: usize) -> [u8; N] {
@@ -143,16 +144,16 @@ mod tests {
 
     const END: Offset = Offset::new(150);
 
-    fn producers() -> Producers {
-        let mut producers = Producers::default();
+    fn producers() -> ProducerState {
+        let mut producers = ProducerState::default();
         for id in [0, 4000] {
-            let written = WrittenBatch {
+            let written = BatchMetadata {
                 last_sequence: 9,
                 last_offset: Offset::new(109),
                 offset_delta: OffsetDelta::new(9),
                 timestamp_ms: 1_700_000_000_000,
             };
-            let producer = Producer {
+            let producer = ProducerEntry {
                 epoch: ProducerEpoch::new(2),
                 window: SmallVec::from_iter([written]),
                 last_timestamp_ms: 1_700_000_000_000,
@@ -165,16 +166,16 @@ mod tests {
     }
 
     /// Returns the state of one producer with `count` batches of ten records.
-    fn with_window(count: i32) -> Producers {
-        let mut producers = Producers::default();
+    fn with_window(count: i32) -> ProducerState {
+        let mut producers = ProducerState::default();
         for number in 0..count {
-            let written = WrittenBatch {
+            let written = BatchMetadata {
                 last_sequence: 9 + number * 10,
                 last_offset: Offset::new(109 + i64::from(number) * 10),
                 offset_delta: OffsetDelta::new(9),
                 timestamp_ms: i64::from(number),
             };
-            let producer = Producer {
+            let producer = ProducerEntry {
                 epoch: ProducerEpoch::new(2),
                 window: SmallVec::from_iter([written]),
                 last_timestamp_ms: i64::from(number),
@@ -189,8 +190,8 @@ mod tests {
     #[test]
     fn snapshot_round_trips() {
         assert_eq!(decode(&encode(&producers()), END), Ok(producers()));
-        assert_eq!(decode(&encode(&Producers::default()), END), Ok(Producers::default()));
-        assert_eq!(encode(&producers()).len(), HEAD_BYTES + 2 * ENTRY_BYTES);
+        assert_eq!(decode(&encode(&ProducerState::default()), END), Ok(ProducerState::default()));
+        assert_eq!(encode(&producers()).len(), HEADER_BYTES + 2 * ENTRY_BYTES);
     }
 
     #[test]
@@ -203,17 +204,17 @@ mod tests {
     #[test]
     fn out_of_order_entries_are_rejected() {
         let mut bytes = encode(&with_window(2));
-        let (first, second) = bytes[HEAD_BYTES..].split_at_mut(ENTRY_BYTES);
+        let (first, second) = bytes[HEADER_BYTES..].split_at_mut(ENTRY_BYTES);
         first.swap_with_slice(second);
         let crc = crc32c::crc32c(&bytes[CRC_START..]);
         bytes[2..6].copy_from_slice(&crc.to_be_bytes());
-        assert_eq!(decode(&bytes, END), Err(SnapshotDamage::Entry(1)));
+        assert_eq!(decode(&bytes, END), Err(SnapshotError::Entry(1)));
     }
 
     #[test]
     fn snapshot_of_longer_log_is_rejected() {
         let bytes = encode(&producers());
-        assert_eq!(decode(&bytes, Offset::new(109)), Err(SnapshotDamage::Entry(0)));
+        assert_eq!(decode(&bytes, Offset::new(109)), Err(SnapshotError::Entry(0)));
         assert_eq!(decode(&bytes, Offset::new(110)), Ok(producers()));
     }
 
@@ -230,9 +231,9 @@ mod tests {
             assert!(decode(&bytes[..len], END).is_err(), "truncated at {len}");
         }
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(decode(&damaged, END).is_err(), "bit {bit}");
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(decode(&corrupt, END).is_err(), "bit {bit}");
         }
     }
 }

@@ -8,21 +8,21 @@
 
 use std::collections::VecDeque;
 
-use sakia_io::{Arena, Lease, Moment};
+use sakia_io::{Arena, Instant, Lease};
 use sakia_protocol::batch::{BatchHeader, HEADER_LEN, headers, slice_crc};
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 use sakia_protocol::planted::{Planted, is_planted};
 
 use crate::index::SegmentIndex;
-use crate::producers::Producers;
-use crate::segment::{Position, RollSettings, Segment, Stage};
+use crate::producers::ProducerState;
+use crate::segment::{Position, RollConfig, Segment, SegmentStage};
 use crate::snapshot;
-use crate::tail::{End, Tail, TailFull};
+use crate::tail::{AppendPosition, Tail, TailFull};
 
 /// Whole batches of one leader epoch, leased to the combiner for upload without copying.
 #[derive(Debug, Clone)]
-pub struct Lent {
+pub struct LeasedBatches {
     /// The offset of the first record.
     pub base: Offset,
     /// The offset after the last record.
@@ -37,71 +37,72 @@ pub struct Lent {
     pub bytes: Lease,
 }
 
-impl Lent {
+impl LeasedBatches {
     /// Takes the leading batches of a buffer that share a leader epoch, up to `bytes_max` but at least one batch.
     #[must_use]
-    pub fn of(wanted: &Lease, bytes_max: usize) -> Self {
-        let first = BatchHeader::parse(wanted).expect("tail must contain only whole batches");
+    pub fn of(batches: &Lease, bytes_max: usize) -> Self {
+        let first = BatchHeader::parse(batches).expect("tail must contain only whole batches");
         let leader_epoch = first.leader_epoch.expect("appended batch must have a leader epoch");
         let base = first.base_offset;
-        let mut lent = Self { base, next: base, leader_epoch, max_timestamp_ms: -1, crc32c: 0, bytes: Lease::new() };
+        let mut leased = Self { base, next: base, leader_epoch, max_timestamp_ms: -1, crc32c: 0, bytes: Lease::new() };
         let mut len = 0;
-        for batch in headers(wanted) {
+        for batch in headers(batches) {
             let end = batch.position + batch.header.len;
-            let goes_on = batch.header.leader_epoch == Some(leader_epoch) || is_planted(Planted::SliceOverEpochEnd);
-            if !goes_on || (len > 0 && end > bytes_max) {
+            let is_same_epoch =
+                batch.header.leader_epoch == Some(leader_epoch) || is_planted(Planted::SliceSpansEpochs);
+            if !is_same_epoch || (len > 0 && end > bytes_max) {
                 break;
             }
-            lent.next = batch.header.next_offset();
-            lent.max_timestamp_ms = lent.max_timestamp_ms.max(batch.header.max_timestamp_ms);
+            leased.next = batch.header.next_offset();
+            leased.max_timestamp_ms = leased.max_timestamp_ms.max(batch.header.max_timestamp_ms);
             len = end;
         }
-        lent.bytes = wanted.slice(..len);
-        lent.crc32c = slice_crc(&lent.bytes).expect("tail must contain only whole batches");
-        lent
+        leased.bytes = batches.slice(..len);
+        leased.crc32c = slice_crc(&leased.bytes).expect("tail must contain only whole batches");
+        leased
     }
 }
 
-pub(super) struct State {
-    pub(super) start: Offset,
+pub(super) struct LogState {
+    pub(super) log_start_offset: Offset,
     pub(super) recovery_point: Offset,
     /// The offset below which segment data was synced, at time `synced_at`. State files may lag behind it.
-    pub(super) synced: Offset,
-    pub(super) synced_at: Moment,
-    pub(super) stored: Offset,
+    pub(super) synced_offset: Offset,
+    pub(super) synced_at: Instant,
+    pub(super) written_offset: Offset,
     /// The last written offset that `write_next` returned. A flush also advances the written offset, and that must be
     /// reported too.
-    pub(super) told: Offset,
-    pub(super) appended: Offset,
+    pub(super) last_reported_offset: Offset,
+    pub(super) log_end_offset: Offset,
     /// The segment base offset and byte position that correspond to `written_offset`.
-    pub(super) stored_at: (Offset, Position),
+    pub(super) written_position: (Offset, Position),
     pub(super) segments: VecDeque<Segment>,
     /// The time (ms) at which the current backfill began, if one is in progress.
-    pub(super) lacks_since_ms: Option<i64>,
+    pub(super) backfill_since_ms: Option<i64>,
     pub(super) tail: Tail,
     pub(super) epochs: EpochCache,
     /// The epoch in which this broker leads. It may have no records yet.
-    pub(super) begun_epoch: Option<LeaderEpoch>,
-    pub(super) producers: Producers,
+    pub(super) leader_epoch: Option<LeaderEpoch>,
+    pub(super) producers: ProducerState,
     /// The log end offset at the last producer expiration check.
-    pub(super) producers_looked_at: Offset,
+    pub(super) last_expiration_offset: Offset,
     /// The finalized segments with an open file or loaded index, least recently used first.
-    pub(super) open_settled: VecDeque<Offset>,
+    pub(super) open_finalized: VecDeque<Offset>,
     /// Counts truncations. A read is retried if this changes while it is in progress.
-    pub(super) cuts: u64,
-    pub(super) cutting: bool,
-    pub(super) last_append: Moment,
+    pub(super) truncations: u64,
+    pub(super) is_truncating: bool,
+    pub(super) last_append: Instant,
 }
 
 /// The allocator, roll limits and current time for an append.
-pub(super) struct Surroundings<'a> {
+pub(super) struct AppendContext<'a> {
     pub(super) arena: &'a Arena,
-    pub(super) roll: RollSettings,
+    pub(super) roll: RollConfig,
     pub(super) now_ms: i64,
-    pub(super) now: Moment,
+    pub(super) now: Instant,
 }
 
-impl State {
+impl LogState {
     pub(super) fn active(&self) -> &Segment {
         self.segments.back().expect("a log has an active segment")
     }
@@ -110,9 +111,9 @@ impl State {
         self.segments.back_mut().expect("a log has an active segment")
     }
 
-    pub(super) fn end(&self) -> End {
+    pub(super) fn end(&self) -> AppendPosition {
         let active = self.active();
-        End { segment: active.base, position: active.end, offset: self.appended }
+        AppendPosition { segment: active.base, position: active.end, offset: self.log_end_offset }
     }
 
     /// Appends one batch, given as its final header and its body.
@@ -121,50 +122,50 @@ impl State {
         batch: &BatchHeader,
         head: &[u8; HEADER_LEN],
         body: &[u8],
-        around: &Surroundings<'_>,
+        context: &AppendContext<'_>,
     ) -> Result<(), TailFull> {
-        assert!(!self.cutting || is_planted(Planted::OldResultApplied), "cannot append during a truncation");
-        assert!(batch.base_offset >= self.appended, "batch must not start below the log end offset");
+        assert!(!self.is_truncating || is_planted(Planted::ApplyStaleFetch), "cannot append during a truncation");
+        assert!(batch.base_offset >= self.log_end_offset, "batch must not start below the log end offset");
         assert_eq!(batch.len, HEADER_LEN + body.len(), "batch length must match its header");
         let epoch = batch.leader_epoch.expect("appended batch must have a leader epoch");
-        if self.active().is_full_for(batch, around.roll, around.now_ms) {
-            self.roll(around.now_ms);
+        if self.active().should_roll(batch, context.roll, context.now_ms) {
+            self.roll(context.now_ms);
         }
         let end = self.end();
-        self.tail.make_room(around.arena, end, batch.len, around.now)?;
+        self.tail.reserve(context.arena, end, batch.len, context.now)?;
         self.tail.append(head, body, end, batch.next_offset());
         let _ = self.epochs.assign(epoch, batch.base_offset);
         self.active_mut().add(batch);
         self.producers.record(batch);
-        self.appended = batch.next_offset();
-        self.last_append = around.now;
-        assert!(self.stored <= self.appended, "written offset must not exceed the log end offset");
+        self.log_end_offset = batch.next_offset();
+        self.last_append = context.now;
+        assert!(self.written_offset <= self.log_end_offset, "written offset must not exceed the log end offset");
         Ok(())
     }
 
     /// Closes the active segment and starts a new one at the log end offset.
     pub(super) fn roll(&mut self, now_ms: i64) {
-        let next = Segment::begin(self.appended, now_ms);
+        let next = Segment::new(self.log_end_offset, now_ms);
         let at_roll = snapshot::encode(&self.producers);
         let active = self.active_mut();
         assert!(active.end > Position::ZERO && active.base < next.base, "cannot roll an empty segment");
-        assert_eq!(active.stage, Stage::Active, "the last segment is the active one");
-        active.stage = Stage::Rolled(at_roll);
+        assert_eq!(active.stage, SegmentStage::Active, "the last segment is the active one");
+        active.stage = SegmentStage::Rolled(at_roll);
         self.segments.push_back(next);
     }
 
     /// Leases whole batches of one chunk and one leader epoch, starting at `from`, up to `bytes_max` but at least one
     /// batch. Returns `None` if `from` is at the log end or is no longer in memory.
-    pub(super) fn lend(&self, from: Offset, bytes_max: usize) -> Option<Lent> {
-        if from >= self.appended {
+    pub(super) fn lease(&self, from: Offset, bytes_max: usize) -> Option<LeasedBatches> {
+        if from >= self.log_end_offset {
             return None;
         }
-        let held = self.tail.held(from)?;
-        let skipped = self.position_in(held.segment, held.position, &held.bytes, from);
-        let wanted = held.bytes.slice(skipped..);
-        let lent = Lent::of(&wanted, bytes_max);
-        assert_eq!(lent.base, from, "lease must start at a batch boundary");
-        Some(lent)
+        let view = self.tail.view(from)?;
+        let skipped = self.position_in(view.segment, view.position, &view.bytes, from);
+        let batches = view.bytes.slice(skipped..);
+        let leased = LeasedBatches::of(&batches, bytes_max);
+        assert_eq!(leased.base, from, "lease must start at a batch boundary");
+        Some(leased)
     }
 
     /// Returns the index in `bytes` of the batch that contains `offset`, or else of the next batch. `bytes` starts at
@@ -205,8 +206,8 @@ impl State {
     }
 
     /// Returns the position up to which a segment's batches have been written to disk.
-    pub(super) fn stored_end(&self, base: Offset) -> Position {
-        let (segment, position) = self.stored_at;
+    pub(super) fn written_end(&self, base: Offset) -> Position {
+        let (segment, position) = self.written_position;
         match base.cmp(&segment) {
             std::cmp::Ordering::Less => self.segment(base).map_or(Position::ZERO, |segment| segment.end),
             std::cmp::Ordering::Equal => position,

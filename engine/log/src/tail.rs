@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Arena, ArenaFull, BLOCK, BlockLease, ChunkWriter, Moment};
+use sakia_io::{Arena, ArenaFull, BLOCK, BlockLease, ChunkWriter, Instant};
 use sakia_protocol::ids::Offset;
 
 use crate::limits::{TAIL_CHUNK_BYTES_MAX, TAIL_CHUNK_BYTES_MIN, TAIL_CHUNKS_KEPT, TAIL_CHUNKS_UNWRITTEN_MAX};
@@ -39,7 +39,7 @@ pub enum TailFull {
 
 /// The location at which the next batch will be appended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct End {
+pub(super) struct AppendPosition {
     /// The base offset of the active segment.
     pub(super) segment: Offset,
     /// The byte position in the active segment.
@@ -59,13 +59,13 @@ struct TailChunk {
     /// The offset after the chunk's last batch.
     next: Offset,
     /// The number of leading bytes that have been written to disk.
-    stored: usize,
-    begun: Moment,
+    written: usize,
+    created_at: Instant,
     writer: ChunkWriter,
 }
 
 /// One disk write, which covers all unwritten blocks of one chunk.
-pub(super) struct Round {
+pub(super) struct PendingWrite {
     pub(super) segment: Offset,
     /// The file position of the first block.
     pub(super) position: u64,
@@ -78,7 +78,7 @@ pub(super) struct Round {
 }
 
 /// A leased view of the batches in one chunk.
-pub(super) struct Held {
+pub(super) struct ChunkView {
     pub(super) segment: Offset,
     /// The segment position of the first byte.
     pub(super) position: Position,
@@ -100,21 +100,28 @@ impl Tail {
     }
 
     /// Ensures that `len` bytes can be appended at `end`, allocating a new chunk if necessary.
-    pub(super) fn make_room(&mut self, arena: &Arena, end: End, len: usize, now: Moment) -> Result<(), TailFull> {
+    pub(super) fn reserve(
+        &mut self,
+        arena: &Arena,
+        end: AppendPosition,
+        len: usize,
+        now: Instant,
+    ) -> Result<(), TailFull> {
         if self.last_of(end.segment).is_some_and(|chunk| chunk.writer.remaining() >= len) {
             return Ok(());
         }
-        let unwritten = self.chunks.iter().filter(|chunk| chunk.stored < chunk.writer.filled()).count();
+        let unwritten = self.chunks.iter().filter(|chunk| chunk.written < chunk.writer.filled()).count();
         if unwritten >= TAIL_CHUNKS_UNWRITTEN_MAX {
             return Err(TailFull::Unwritten(unwritten));
         }
         let carried = self.carried(end);
         let needed = (carried.len() + len).next_multiple_of(BLOCK);
-        let wished = self.chunks.back().map_or(self.chunk_len, |last| next_chunk_len(self.chunk_len, now - last.begun));
+        let preferred_len =
+            self.chunks.back().map_or(self.chunk_len, |last| next_chunk_len(self.chunk_len, now - last.created_at));
         // Under memory pressure, fall back to the smallest chunk that fits rather than reject the batch.
-        let mut writer = arena.chunk(wished.max(needed)).or_else(|_| arena.chunk(needed))?;
+        let mut writer = arena.chunk(preferred_len.max(needed)).or_else(|_| arena.chunk(needed))?;
         writer.append(&carried).expect("a chunk holds at least a block");
-        self.chunk_len = wished;
+        self.chunk_len = preferred_len;
         self.partial = Vec::new();
         self.chunks.push_back(TailChunk {
             segment: end.segment,
@@ -122,15 +129,15 @@ impl Tail {
             carried: carried.len(),
             first: end.offset,
             next: end.offset,
-            stored: carried.len(),
-            begun: now,
+            written: carried.len(),
+            created_at: now,
             writer,
         });
         Ok(())
     }
 
     /// Copies a batch's header and body to the end of the tail. The caller must call `reserve` first.
-    pub(super) fn append(&mut self, head: &[u8], body: &[u8], end: End, next: Offset) {
+    pub(super) fn append(&mut self, head: &[u8], body: &[u8], end: AppendPosition, next: Offset) {
         let chunk = self.chunks.back_mut().expect("space was reserved");
         assert_eq!(chunk.segment, end.segment, "the last chunk belongs to the active segment");
         assert_eq!(chunk.position.advance(chunk.writer.filled()), end.position, "batches must be contiguous");
@@ -140,11 +147,11 @@ impl Tail {
     }
 
     /// Returns the next write, for the oldest unwritten data, or `None` if everything is on disk.
-    pub(super) fn next_round(&self) -> Option<(Round, BlockLease)> {
-        let chunk = self.chunks.iter().find(|chunk| chunk.stored < chunk.writer.filled())?;
+    pub(super) fn next_write(&self) -> Option<(PendingWrite, BlockLease)> {
+        let chunk = self.chunks.iter().find(|chunk| chunk.written < chunk.writer.filled())?;
         let filled = chunk.writer.filled();
-        let start = chunk.stored / BLOCK * BLOCK;
-        let round = Round {
+        let start = chunk.written / BLOCK * BLOCK;
+        let write = PendingWrite {
             segment: chunk.segment,
             position: chunk.position.advance(start).in_file(),
             end: chunk.position.advance(filled),
@@ -152,21 +159,21 @@ impl Tail {
             first: chunk.first,
             filled,
         };
-        Some((round, chunk.writer.blocks(start..filled)))
+        Some((write, chunk.writer.blocks(start..filled)))
     }
 
     /// Marks a write as completed and releases old chunks that are fully written.
-    pub(super) fn complete(&mut self, round: &Round) {
-        let chunk = self.chunks.iter_mut().find(|chunk| chunk.first == round.first && chunk.segment == round.segment);
+    pub(super) fn complete(&mut self, write: &PendingWrite) {
+        let chunk = self.chunks.iter_mut().find(|chunk| chunk.first == write.first && chunk.segment == write.segment);
         let chunk = chunk.expect("chunk must be retained while it is being written");
         assert!(
-            chunk.stored < round.filled && round.filled <= chunk.writer.filled(),
+            chunk.written < write.filled && write.filled <= chunk.writer.filled(),
             "write must advance the chunk's written length"
         );
-        chunk.stored = round.filled;
+        chunk.written = write.filled;
         while self.chunks.len() > 1 + TAIL_CHUNKS_KEPT {
             let front = self.chunks.front().expect("tail has more than one chunk");
-            if front.stored < front.writer.filled() {
+            if front.written < front.writer.filled() {
                 break;
             }
             self.chunks.pop_front();
@@ -179,14 +186,14 @@ impl Tail {
     }
 
     /// Returns whether `view` would find this offset, without creating a lease.
-    pub(super) fn holds(&self, offset: Offset) -> bool {
+    pub(super) fn contains(&self, offset: Offset) -> bool {
         self.chunk_with(offset).is_some()
     }
 
     /// Leases all batches of the chunk that contains `offset`, or that follows it if `offset` is in a compaction gap.
-    pub(super) fn held(&self, offset: Offset) -> Option<Held> {
+    pub(super) fn view(&self, offset: Offset) -> Option<ChunkView> {
         let chunk = self.chunk_with(offset)?;
-        Some(Held {
+        Some(ChunkView {
             segment: chunk.segment,
             position: chunk.position.advance(chunk.carried),
             bytes: chunk.writer.lease(chunk.carried..chunk.writer.filled()),
@@ -194,17 +201,17 @@ impl Tail {
     }
 
     /// Releases all chunks and keeps only the last partial block. All data must have been written.
-    pub(super) fn let_go(&mut self, end: End) {
+    pub(super) fn release(&mut self, end: AppendPosition) {
         if self.chunks.is_empty() {
             return;
         }
-        assert!(self.next_round().is_none(), "cannot release unwritten chunks");
+        assert!(self.next_write().is_none(), "cannot release unwritten chunks");
         let partial = self.carried(end).to_vec();
         *self = Self::new(partial);
     }
 
     /// Discards all chunks for a truncation. Later appends use a new chunk, and existing leases stay valid.
-    pub(super) fn cut(&mut self, partial: Vec<u8>) {
+    pub(super) fn reset(&mut self, partial: Vec<u8>) {
         *self = Self::new(partial);
     }
 
@@ -218,7 +225,7 @@ impl Tail {
     }
 
     /// Returns the contents of the partial block that precedes `end`.
-    fn carried(&self, end: End) -> Bytes {
+    fn carried(&self, end: AppendPosition) -> Bytes {
         let len = end.position.in_block();
         match self.last_of(end.segment) {
             Some(chunk) => {
@@ -236,10 +243,10 @@ impl Tail {
 }
 
 /// Adapts the chunk size to how quickly the previous chunk filled.
-fn next_chunk_len(last: usize, lasted: Duration) -> usize {
-    if lasted < FILLED_FAST {
+fn next_chunk_len(last: usize, fill_time: Duration) -> usize {
+    if fill_time < FILLED_FAST {
         (last * 2).min(TAIL_CHUNK_BYTES_MAX)
-    } else if lasted > FILLED_SLOWLY {
+    } else if fill_time > FILLED_SLOWLY {
         (last / 2).max(TAIL_CHUNK_BYTES_MIN)
     } else {
         last

@@ -5,13 +5,13 @@
 use sakia_protocol::batch::{BatchHeader, HEADER_LEN};
 
 /// An iterator over the complete batches at the start of a buffer.
-pub(super) struct Walk<'a> {
+pub(super) struct BatchIter<'a> {
     bytes: &'a [u8],
     position: usize,
 }
 
 /// A batch yielded by the iterator.
-pub(super) struct Step<'a> {
+pub(super) struct BatchParts<'a> {
     pub(super) header: BatchHeader,
     /// The position of the batch in the buffer.
     pub(super) position: usize,
@@ -20,26 +20,26 @@ pub(super) struct Step<'a> {
 }
 
 /// Iterates over `bytes` until the end or the first incomplete batch.
-pub(super) fn walk(bytes: &[u8]) -> Walk<'_> {
-    Walk { bytes, position: 0 }
+pub(super) fn walk(bytes: &[u8]) -> BatchIter<'_> {
+    BatchIter { bytes, position: 0 }
 }
 
-impl Walk<'_> {
+impl BatchIter<'_> {
     /// Returns the number of bytes consumed so far.
     pub(super) fn position(&self) -> usize {
         self.position
     }
 }
 
-impl<'a> Iterator for Walk<'a> {
-    type Item = Step<'a>;
+impl<'a> Iterator for BatchIter<'a> {
+    type Item = BatchParts<'a>;
 
-    fn next(&mut self) -> Option<Step<'a>> {
+    fn next(&mut self) -> Option<BatchParts<'a>> {
         let rest = &self.bytes[self.position..];
         let header = BatchHeader::parse(rest).ok()?;
         let (head, body) = rest.get(..header.len)?.split_first_chunk()?;
         let position = self.position;
         self.position += header.len;
-        Some(Step { header, position, head, body })
+        Some(BatchParts { header, position, head, body })
     }
 }

@@ -10,11 +10,11 @@
 use std::cell::Cell;
 use std::io;
 
-use sakia_io::{Class, File, OpenOptions, now, spawn};
+use sakia_io::{File, OpenOptions, TaskPriority, now, spawn};
 use sakia_protocol::ids::Offset;
 
-use crate::segment::Stage;
-use crate::tail::Round;
+use crate::segment::SegmentStage;
+use crate::tail::PendingWrite;
 use crate::{Health, Log, LogError};
 
 impl Log {
@@ -26,136 +26,136 @@ impl Log {
     /// (R6).
     pub async fn write_next(&self) -> Result<Offset, LogError> {
         loop {
-            let seen = self.0.appended.rings();
+            let seen = self.0.changed.version();
             self.check_open()?;
-            self.write_round().await?;
-            if let Some(stored) = self.untold() {
-                return Ok(stored);
+            self.write_once().await?;
+            if let Some(written_offset) = self.take_unreported_offset() {
+                return Ok(written_offset);
             }
-            self.0.appended.after(seen).await;
+            self.0.changed.changed_since(seen).await;
         }
     }
 
     /// Returns the written offset if it has changed since the previous call.
-    fn untold(&self) -> Option<Offset> {
+    fn take_unreported_offset(&self) -> Option<Offset> {
         let mut state = self.0.state.borrow_mut();
-        let stored = state.stored;
-        (std::mem::replace(&mut state.told, stored) != stored).then_some(stored)
+        let written_offset = state.written_offset;
+        (std::mem::replace(&mut state.last_reported_offset, written_offset) != written_offset).then_some(written_offset)
     }
 
     /// Performs one write if there is unwritten data.
-    pub(super) async fn write_round(&self) -> Result<Option<Offset>, LogError> {
-        if self.stored() == self.appended() {
+    pub(super) async fn write_once(&self) -> Result<Option<Offset>, LogError> {
+        if self.written_offset() == self.log_end_offset() {
             return Ok(None);
         }
-        let _pen = self.0.pen.take().await;
-        self.write_round_with_pen().await
+        let _write_guard = self.0.write_lock.lock().await;
+        self.write_once_locked().await
     }
 
-    pub(super) async fn write_round_with_pen(&self) -> Result<Option<Offset>, LogError> {
+    pub(super) async fn write_once_locked(&self) -> Result<Option<Offset>, LogError> {
         self.check_open()?;
-        let round = self.0.state.borrow().tail.next_round();
-        let Some((round, blocks)) = round else { return Ok(None) };
-        self.finish_rolled(round.segment).await?;
-        let file = self.writable(round.segment).await?;
-        let next = round.next;
-        let watch = Watch { log: self, done: Cell::new(false) };
-        let written = file.write_range(blocks, round.position).await;
-        watch.done.set(true);
-        written.map_err(|error| self.fail("write", &self.segment_path(round.segment), &error))?;
+        let write = self.0.state.borrow().tail.next_write();
+        let Some((write, blocks)) = write else { return Ok(None) };
+        self.trim_rolled_segments(write.segment).await?;
+        let file = self.open_for_write(write.segment).await?;
+        let next = write.next;
+        let cancel_guard = WriteCancelGuard { log: self, done: Cell::new(false) };
+        let written = file.write_range(blocks, write.position).await;
+        cancel_guard.done.set(true);
+        written.map_err(|error| self.fail("write", &self.segment_path(write.segment), &error))?;
         if self.must_sync_before(next) {
-            self.sync_what_precedes(round.segment).await?;
-            self.sync_file(&file, round.segment).await?;
-            self.synced(next);
+            self.sync_preceding_segments(write.segment).await?;
+            self.sync_file(&file, write.segment).await?;
+            self.mark_synced(next);
         }
-        self.complete(&round);
+        self.complete(&write);
         // If this write completed a rolled segment, trim it now instead of at the next write.
-        self.finish_rolled(round.next).await?;
+        self.trim_rolled_segments(write.next).await?;
         Ok(Some(next))
     }
 
-    fn complete(&self, round: &Round) {
+    fn complete(&self, write: &PendingWrite) {
         let mut state = self.0.state.borrow_mut();
-        state.tail.complete(round);
+        state.tail.complete(write);
         assert!(
-            state.stored <= round.next && round.next <= state.appended,
+            state.written_offset <= write.next && write.next <= state.log_end_offset,
             "written offset must advance and not exceed the log end offset"
         );
-        state.stored = round.next;
-        state.stored_at = (round.segment, round.end);
+        state.written_offset = write.next;
+        state.written_position = (write.segment, write.end);
         drop(state);
-        self.0.appended.ring();
+        self.0.changed.notify_all();
     }
 
     /// Returns whether writing up to `next` reaches the `flush.messages` limit of unsynced records.
     fn must_sync_before(&self, next: Offset) -> bool {
-        let Some(messages) = self.0.settings.get().flush_messages else { return false };
-        let unsynced = next.since(self.0.state.borrow().synced).map_or(0, |delta| delta.get());
+        let Some(messages) = self.0.config.get().flush_messages else { return false };
+        let unsynced = next.since(self.0.state.borrow().synced_offset).map_or(0, |delta| delta.get());
         u64::try_from(unsynced).is_ok_and(|unsynced| unsynced >= messages)
     }
 
     /// Syncs earlier unfinalized segments and the directory, which a segment's first sync needs in order to be durable.
     /// The caller must hold the write lock.
-    async fn sync_what_precedes(&self, segment: Offset) -> Result<(), LogError> {
+    async fn sync_preceding_segments(&self, segment: Offset) -> Result<(), LogError> {
         let unsynced: Vec<Offset> = {
             let state = self.0.state.borrow();
-            if state.synced > segment {
+            if state.synced_offset > segment {
                 return Ok(());
             }
             let before = state.segments.iter().take_while(|before| before.base < segment);
-            before.filter(|before| before.stage != Stage::Settled).map(|before| before.base).collect()
+            before.filter(|before| before.stage != SegmentStage::Finalized).map(|before| before.base).collect()
         };
         for base in unsynced {
-            let file = self.writable(base).await?;
+            let file = self.open_for_write(base).await?;
             self.sync_file(&file, base).await?;
         }
-        self.sync_folder().await
+        self.sync_dir().await
     }
 
     /// Trims the fully written, rolled segments that start below `below`, and schedules their finalization. The caller
     /// must hold the write lock.
-    pub(super) async fn finish_rolled(&self, below: Offset) -> Result<(), LogError> {
+    pub(super) async fn trim_rolled_segments(&self, below: Offset) -> Result<(), LogError> {
         loop {
             let next = {
                 let state = self.0.state.borrow();
                 // Search backwards from the active segment, because this runs on every write and a log can have
                 // thousands of segments.
                 let closed = state.segments.iter().rev().skip(1);
-                let rolled = closed.take_while(|segment| matches!(segment.stage, Stage::Rolled(_))).last();
+                let rolled = closed.take_while(|segment| matches!(segment.stage, SegmentStage::Rolled(_))).last();
                 rolled.filter(|segment| segment.base < below).map(|segment| (segment.base, segment.end))
             };
             let Some((base, end)) = next else { return Ok(()) };
-            if self.0.state.borrow().stored_end(base) < end {
+            if self.0.state.borrow().written_end(base) < end {
                 return Ok(());
             }
-            let file = self.writable(base).await?;
+            let file = self.open_for_write(base).await?;
             file.truncate(end.in_file())
                 .await
                 .map_err(|error| self.fail("truncation", &self.segment_path(base), &error))?;
             if let Some(segment) = self.0.state.borrow_mut().segment_mut(base)
-                && let Stage::Rolled(at_roll) = segment.stage.clone()
+                && let SegmentStage::Rolled(at_roll) = segment.stage.clone()
             {
-                segment.stage = Stage::Cut(at_roll);
+                segment.stage = SegmentStage::Trimmed(at_roll);
             }
-            self.settle_in_background();
+            self.finalize_in_background();
         }
     }
 
-    fn settle_in_background(&self) {
-        if self.0.settling.replace(true) {
+    fn finalize_in_background(&self) {
+        if self.0.is_finalizing.replace(true) {
             return;
         }
         let log = self.clone();
-        spawn(Class::Background, async move {
+        spawn(TaskPriority::Background, async move {
             // A failure has already been logged and has taken the log offline.
-            let _ = log.settle_cut_segments().await;
-            log.0.settling.set(false);
+            let _ = log.finalize_trimmed_segments().await;
+            log.0.is_finalizing.set(false);
         })
         .detach();
     }
 
     /// Returns a segment's file for writing, creating it on the first write.
-    pub(super) async fn writable(&self, base: Offset) -> Result<File, LogError> {
+    pub(super) async fn open_for_write(&self, base: Offset) -> Result<File, LogError> {
         let open = self.0.state.borrow().segment(base).and_then(|segment| segment.file.clone());
         if let Some(file) = open {
             return Ok(file);
@@ -170,30 +170,30 @@ impl Log {
 
     /// Creates a segment's file and makes its directory entry durable, so that earlier segments can be deleted safely.
     pub(super) async fn ensure_on_disk(&self, base: Offset) -> Result<(), LogError> {
-        self.writable(base).await?;
-        self.sync_folder().await
+        self.open_for_write(base).await?;
+        self.sync_dir().await
     }
 
     /// Records that everything below `end` has just been synced.
-    pub(super) fn synced(&self, end: Offset) {
+    pub(super) fn mark_synced(&self, end: Offset) {
         let mut state = self.0.state.borrow_mut();
-        state.synced = state.synced.max(end);
+        state.synced_offset = state.synced_offset.max(end);
         state.synced_at = now();
     }
 
-    pub(super) async fn sync_folder(&self) -> Result<(), LogError> {
-        let synced: io::Result<()> = sakia_io::fs::sync_dir(&self.0.folder).await;
-        synced.map_err(|error| self.fail("sync", &self.0.folder, &error))
+    pub(super) async fn sync_dir(&self) -> Result<(), LogError> {
+        let synced: io::Result<()> = sakia_io::fs::sync_dir(&self.0.dir).await;
+        synced.map_err(|error| self.fail("sync", &self.0.dir, &error))
     }
 }
 
 /// Takes the log offline if a write is cancelled before it completes.
-struct Watch<'a> {
+struct WriteCancelGuard<'a> {
     log: &'a Log,
     done: Cell<bool>,
 }
 
-impl Drop for Watch<'_> {
+impl Drop for WriteCancelGuard<'_> {
     fn drop(&mut self) {
         if !self.done.get() {
             let cause = "a write was cancelled".to_owned();

@@ -9,10 +9,10 @@
 use std::sync::Arc;
 
 use sakia_protocol::ids::{
-    BrokerEpoch, BrokerId, ControllerEpoch, LeaderEpoch, PartitionIndex, PartitionKey, TopicId, Uuid,
+    BrokerEpoch, BrokerId, ControllerEpoch, LeaderEpoch, PartitionIndex, TopicId, TopicIdPartition, Uuid,
 };
 
-use crate::image::{BrokerImage, ConfigResource, Configs, PartitionImage, Standing, TopicImage};
+use crate::image::{BrokerImage, BrokerState, ConfigResource, Configs, PartitionImage, TopicImage};
 use crate::wire::{wire_kinds, wire_struct};
 
 /// A single change to the metadata image.
@@ -23,7 +23,7 @@ pub enum Event {
     /// A broker registered. A new registration starts out fenced.
     BrokerRegistered(BrokerRegistered),
     /// A broker was fenced or unfenced, or began a controlled shutdown.
-    BrokerStandingChanged(BrokerStandingChanged),
+    BrokerStateChanged(BrokerStateChanged),
     /// A broker was unregistered.
     BrokerRemoved(BrokerRemoved),
     /// A topic was created.
@@ -35,7 +35,7 @@ pub enum Event {
     /// A partition's leader, ISR or other state changed.
     PartitionChanged(PartitionChanged),
     /// The controller asks a leader to transfer its leadership. This event does not change the image.
-    LeaderWanted(LeaderWanted),
+    LeaderTransferRequested(LeaderTransferRequested),
     /// Dynamic configuration changed.
     ConfigsSet(ConfigsSet),
     /// A broker was assigned its partition of `__remote_wal_log_metadata`.
@@ -70,13 +70,13 @@ pub struct BrokerRegistered {
 
 /// A broker was fenced or unfenced, or began a controlled shutdown.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BrokerStandingChanged {
+pub struct BrokerStateChanged {
     /// The broker's ID.
     pub broker: BrokerId,
     /// The broker's current epoch.
     pub broker_epoch: BrokerEpoch,
     /// The broker's new state.
-    pub standing: Standing,
+    pub state: BrokerState,
 }
 
 /// A broker was unregistered.
@@ -119,7 +119,7 @@ pub struct PartitionsAdded {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionChanged {
     /// The partition that changed.
-    pub key: PartitionKey,
+    pub key: TopicIdPartition,
     /// The partition's complete new state.
     pub partition: PartitionImage,
 }
@@ -128,9 +128,9 @@ pub struct PartitionChanged {
 ///
 /// If the leader cannot complete the transfer or never sees this event, it remains the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeaderWanted {
+pub struct LeaderTransferRequested {
     /// The partition to transfer.
-    pub key: PartitionKey,
+    pub key: TopicIdPartition,
     /// The leader epoch that the request applies to.
     pub leader_epoch: LeaderEpoch,
     /// The requested new leader.
@@ -181,7 +181,7 @@ pub struct StreamFloorSet {
 
 impl ConfigsSet {
     /// Applies the changes to the resource's configuration.
-    pub fn change(&self, configs: &mut Configs) {
+    pub fn apply_to(&self, configs: &mut Configs) {
         for (name, value) in &self.changes {
             match value {
                 Some(value) => configs.insert(name.clone(), value.clone()),
@@ -201,13 +201,13 @@ impl ProducerIdsAllocated {
 
 wire_struct!(ControllerActivated { controller, controller_epoch, cluster_id, incarnation });
 wire_struct!(BrokerRegistered { broker, registration });
-wire_struct!(BrokerStandingChanged { broker, broker_epoch, standing });
+wire_struct!(BrokerStateChanged { broker, broker_epoch, state });
 wire_struct!(BrokerRemoved { broker, broker_epoch });
 wire_struct!(TopicCreated { topic });
 wire_struct!(TopicDeleted { topic_id, name });
 wire_struct!(PartitionsAdded { topic_id, first, partitions });
 wire_struct!(PartitionChanged { key, partition });
-wire_struct!(LeaderWanted { key, leader_epoch, to });
+wire_struct!(LeaderTransferRequested { key, leader_epoch, to });
 wire_struct!(ConfigsSet { resource, changes });
 wire_struct!(MetadataPartitionAssigned { broker, partition });
 wire_struct!(ProducerIdsAllocated { broker, broker_epoch, first, count });
@@ -216,7 +216,7 @@ wire_struct!(StreamFloorSet { broker, broker_epoch, floor });
 wire_kinds!(Event, "event", {
     ControllerActivated = 1 v 1,
     BrokerRegistered = 2 v 1,
-    BrokerStandingChanged = 3 v 1,
+    BrokerStateChanged = 3 v 1,
     BrokerRemoved = 4 v 1,
     TopicCreated = 5 v 1,
     TopicDeleted = 6 v 1,
@@ -225,6 +225,6 @@ wire_kinds!(Event, "event", {
     ConfigsSet = 9 v 1,
     MetadataPartitionAssigned = 10 v 1,
     ProducerIdsAllocated = 11 v 1,
-    LeaderWanted = 12 v 1,
+    LeaderTransferRequested = 12 v 1,
     StreamFloorSet = 13 v 1,
 });

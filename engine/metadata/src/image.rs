@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, ControllerEpoch, LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, PartitionIndex,
-    PartitionKey, TopicId, Uuid,
+    TopicId, TopicIdPartition, Uuid,
 };
 
 use crate::event::{ConfigsSet, Event};
@@ -54,7 +54,7 @@ pub struct Image {
     /// The first producer ID that has not been allocated.
     pub next_producer_id: i64,
     /// For each sequenced WAL stream, the sequence number below which objects may be deleted at any time (R16).
-    pub floors: BTreeMap<(BrokerId, BrokerEpoch), u64>,
+    pub stream_floors: BTreeMap<(BrokerId, BrokerEpoch), u64>,
     topics: BTreeMap<TopicId, Arc<TopicImage>>,
     names: BTreeMap<String, TopicId>,
 }
@@ -69,7 +69,7 @@ pub struct BrokerImage {
     /// The kernel boot ID, or zero if it is unknown (R3).
     pub boot_id: Uuid,
     /// The IDs of the broker's log directories. An ID that is missing after a restart indicates data loss (R3).
-    pub log_folders: Vec<Uuid>,
+    pub log_dirs: Vec<Uuid>,
     /// The broker's rack, usually its availability zone.
     pub rack: Option<String>,
     /// The broker's advertised listeners.
@@ -77,12 +77,12 @@ pub struct BrokerImage {
     /// The feature levels that the broker supports, such as `sakia.wal`.
     pub features: BTreeMap<String, FeatureRange>,
     /// Whether the broker is fenced, active or shutting down.
-    pub standing: Standing,
+    pub state: BrokerState,
 }
 
 /// The state of a registered broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum BrokerState {
     /// The broker has no session or has not caught up. It cannot lead partitions or join an ISR.
     Fenced,
     /// The broker can lead partitions and join ISRs.
@@ -174,10 +174,10 @@ pub struct PartitionImage {
     /// Whether the leader is recovering from an unclean election.
     pub recovery: LeaderRecovery,
     /// The replicas that lost a log directory since they were last in sync. They are assumed to have no records.
-    pub emptied: Vec<BrokerId>,
+    pub wiped_replicas: Vec<BrokerId>,
     /// The WAL epochs that locate the records in the object store, oldest first (R14). The list is empty if the
     /// partition relies only on its replicas.
-    pub runs: Vec<Run>,
+    pub wal_epochs: Vec<WalEpoch>,
     /// The acknowledgement mode in effect, which determines where all `acks=all` records are guaranteed to be (R19).
     pub wal_ack: WalAck,
     /// The offset at which recovery from the object store starts. WAL objects may still contain deleted records below
@@ -199,7 +199,7 @@ pub enum WalAck {
 ///
 /// A WAL epoch ends where the next one starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Run {
+pub struct WalEpoch {
     /// The number of the bucket that stores the stream (R13).
     pub bucket: u8,
     /// The leader that writes the stream.
@@ -249,7 +249,7 @@ impl Default for Image {
             configs: BTreeMap::new(),
             metadata_partitions: BTreeMap::new(),
             next_producer_id: 0,
-            floors: BTreeMap::new(),
+            stream_floors: BTreeMap::new(),
             topics: BTreeMap::new(),
             names: BTreeMap::new(),
         }
@@ -281,12 +281,12 @@ impl Image {
 
     /// Looks up a partition by topic ID and index.
     #[must_use]
-    pub fn partition(&self, key: &PartitionKey) -> Option<&PartitionImage> {
+    pub fn partition(&self, key: &TopicIdPartition) -> Option<&PartitionImage> {
         self.topics.get(&key.topic_id)?.partitions.get(key.partition.index())
     }
 
     /// Returns the partitions of all topics, ordered by topic ID and index.
-    pub fn partitions(&self) -> impl Iterator<Item = (PartitionKey, &PartitionImage)> {
+    pub fn partitions(&self) -> impl Iterator<Item = (TopicIdPartition, &PartitionImage)> {
         self.topics.values().flat_map(|topic| topic.keys().zip(&topic.partitions))
     }
 
@@ -323,11 +323,11 @@ impl Image {
             }
             Event::BrokerRegistered(event) => {
                 self.brokers.insert(event.broker, event.registration.clone());
-                self.forget_floors(event.broker);
+                self.prune_stream_floors(event.broker);
             }
-            Event::BrokerStandingChanged(event) => {
+            Event::BrokerStateChanged(event) => {
                 if let Some(broker) = self.brokers.get_mut(&event.broker) {
-                    broker.standing = event.standing;
+                    broker.state = event.state;
                 }
             }
             Event::BrokerRemoved(event) => {
@@ -349,13 +349,15 @@ impl Image {
                 let slot = topic.partitions.get_mut(event.key.partition.index());
                 slot.expect("only existing partitions change").clone_from(&event.partition);
             }
-            Event::LeaderWanted(_) => {}
+            Event::LeaderTransferRequested(_) => {}
             Event::ConfigsSet(event) => self.set_configs(event),
             Event::MetadataPartitionAssigned(event) => {
                 self.metadata_partitions.insert(event.broker, event.partition);
             }
             Event::ProducerIdsAllocated(event) => self.next_producer_id = event.next(),
-            Event::StreamFloorSet(event) => drop(self.floors.insert((event.broker, event.broker_epoch), event.floor)),
+            Event::StreamFloorSet(event) => {
+                self.stream_floors.insert((event.broker, event.broker_epoch), event.floor);
+            }
         }
     }
 
@@ -370,18 +372,21 @@ impl Image {
 
     /// Removes the floors of the broker's old streams that hold no partition's latest WAL epoch. Such streams will
     /// never be sealed, so their floors are not needed.
-    fn forget_floors(&mut self, broker: BrokerId) {
-        let present = self.brokers.get(&broker).map(|broker| broker.epoch);
-        let mut kept = std::mem::take(&mut self.floors);
+    fn prune_stream_floors(&mut self, broker: BrokerId) {
+        let current_epoch = self.brokers.get(&broker).map(|broker| broker.epoch);
+        let mut kept = std::mem::take(&mut self.stream_floors);
         kept.retain(|stream, _| {
             let is_last = |partition: &PartitionImage| {
-                partition.runs.last().is_some_and(|run| (run.broker, run.broker_epoch) == *stream)
+                partition
+                    .wal_epochs
+                    .last()
+                    .is_some_and(|wal_epoch| (wal_epoch.broker, wal_epoch.broker_epoch) == *stream)
             };
             stream.0 != broker
-                || Some(stream.1) == present
+                || Some(stream.1) == current_epoch
                 || self.partitions().any(|(_, partition)| is_last(partition))
         });
-        self.floors = kept;
+        self.stream_floors = kept;
     }
 
     fn insert_topic(&mut self, topic: Arc<TopicImage>) {
@@ -398,7 +403,7 @@ impl Image {
             ConfigResource::Topic(id) => &mut self.topic_mut(id).configs,
             other => self.configs.entry(other.clone()).or_default(),
         };
-        event.change(entries);
+        event.apply_to(entries);
         if entries.is_empty() {
             self.configs.remove(&event.resource);
         }
@@ -437,10 +442,10 @@ impl Image {
 
 impl TopicImage {
     /// Returns the IDs of the topic's partitions, in index order.
-    pub fn keys(&self) -> impl Iterator<Item = PartitionKey> + use<> {
+    pub fn keys(&self) -> impl Iterator<Item = TopicIdPartition> + use<> {
         let topic_id = self.id;
         let count = i32::try_from(self.partitions.len()).expect("bounded by TOPIC_PARTITIONS_MAX");
-        (0..count).map(move |number| PartitionKey { topic_id, partition: PartitionIndex::new(number) })
+        (0..count).map(move |number| TopicIdPartition { topic_id, partition: PartitionIndex::new(number) })
     }
 
     /// Returns the configured acknowledgement mode.
@@ -448,7 +453,7 @@ impl TopicImage {
     /// After a change, each partition switches separately, once the new acknowledging side has all its records (R19).
     #[must_use]
     pub fn wal_ack(&self) -> WalAck {
-        WalAck::of(&self.configs)
+        WalAck::from_configs(&self.configs)
     }
 
     /// Returns whether the topic uses tiered storage (KIP-405).
@@ -467,23 +472,23 @@ impl PartitionImage {
 
     /// Returns the WAL epoch of the current leader epoch, if the leader has opened one.
     #[must_use]
-    pub fn open_run(&self) -> Option<&Run> {
-        self.runs.last().filter(|run| run.leader_epoch == self.leader_epoch)
+    pub fn current_wal_epoch(&self) -> Option<&WalEpoch> {
+        self.wal_epochs.last().filter(|wal_epoch| wal_epoch.leader_epoch == self.leader_epoch)
     }
 
     /// Returns the current WAL epoch if a successor would have to seal the stream to find its end (R15).
     ///
     /// No other replica can be elected until the owner of this WAL epoch is fenced.
     #[must_use]
-    pub fn binding_run(&self) -> Option<&Run> {
-        self.open_run().filter(|run| self.wal_ack == WalAck::Object && run.end.is_none())
+    pub fn unsealed_wal_epoch(&self) -> Option<&WalEpoch> {
+        self.current_wal_epoch().filter(|wal_epoch| self.wal_ack == WalAck::Object && wal_epoch.end.is_none())
     }
 
     /// Whether the partition cannot serve clients: it has no leader, or it has `remote.wal.ack=object` and its leader has
     /// not finished recovering the log from the remote WAL.
     #[must_use]
     pub fn is_offline(&self) -> bool {
-        self.leader.is_none() || (self.wal_ack == WalAck::Object && self.open_run().is_none())
+        self.leader.is_none() || (self.wal_ack == WalAck::Object && self.current_wal_epoch().is_none())
     }
 
     /// Returns whether the broker is in the ISR or the ELR, and therefore has all acknowledged records.
@@ -495,13 +500,13 @@ impl PartitionImage {
 
 impl WalAck {
     /// Returns the mode that a topic's configuration selects.
-    pub fn of(configs: &Configs) -> Self {
-        configs.get(WAL_ACK).map_or(Self::Replica, |value| Self::named(value.trim()))
+    pub fn from_configs(configs: &Configs) -> Self {
+        configs.get(WAL_ACK).map_or(Self::Replica, |value| Self::from_name(value.trim()))
     }
 
     /// Parses a value of `remote.wal.ack`. Values are validated when they are set, so an unknown one maps to `Replica`.
     #[must_use]
-    pub fn named(name: &str) -> Self {
+    pub fn from_name(name: &str) -> Self {
         if name == Self::Object.name() { Self::Object } else { Self::Replica }
     }
 
@@ -538,13 +543,13 @@ impl BrokerImage {
     /// Returns whether the broker can be elected or join an ISR.
     #[must_use]
     pub fn is_active(&self) -> bool {
-        self.standing == Standing::Active
+        self.state == BrokerState::Active
     }
 
     /// Returns whether the broker is fenced.
     #[must_use]
     pub fn is_fenced(&self) -> bool {
-        self.standing == Standing::Fenced
+        self.state == BrokerState::Fenced
     }
 }
 
@@ -573,30 +578,30 @@ impl SecurityProtocol {
     }
 }
 
-wire_choice!(Standing { Fenced = 0, Active = 1, ShuttingDown = 2 });
+wire_choice!(BrokerState { Fenced = 0, Active = 1, ShuttingDown = 2 });
 wire_choice!(SecurityProtocol { Plaintext = 0, Tls = 1, SaslPlaintext = 2, SaslTls = 3 });
 wire_choice!(LeaderRecovery { Recovered = 0, Recovering = 1 });
 wire_struct!(FeatureRange { min, max });
 wire_struct!(Listener { name, host, port, protocol });
-wire_struct!(BrokerImage { epoch, incarnation, boot_id, log_folders, rack, listeners, features, standing });
+wire_struct!(BrokerImage { epoch, incarnation, boot_id, log_dirs, rack, listeners, features, state });
 wire_struct!(IsrMember { broker, broker_epoch });
 wire_struct!(TopicImage { id, name, configs, partitions });
 wire_choice!(WalAck { Replica = 0, Object = 1 });
-wire_struct!(Run { bucket, broker, broker_epoch, incarnation, first_object, leader_epoch, start, end });
+wire_struct!(WalEpoch { bucket, broker, broker_epoch, incarnation, first_object, leader_epoch, start, end });
 
 /// A flag in the `recovery` byte which indicates that `wiped_replicas` follows. An empty list is omitted.
-const EMPTIED_FOLLOWS: u8 = 0x80;
+const HAS_WIPED_REPLICAS: u8 = 0x80;
 
 /// A flag in the `recovery` byte which indicates that `wal_epochs` follows, after `wiped_replicas`.
-const RUNS_FOLLOW: u8 = 0x40;
+const HAS_WAL_EPOCHS: u8 = 0x40;
 
 /// A flag in the `recovery` byte which indicates object acknowledgement.
-const OBJECTS_CONFIRM: u8 = 0x20;
+const OBJECT_ACK: u8 = 0x20;
 
 /// A flag in the `recovery` byte which indicates that `log_start` follows, after `wal_epochs`.
-const LOG_START_FOLLOWS: u8 = 0x10;
+const HAS_LOG_START: u8 = 0x10;
 
-const FLAGS: u8 = EMPTIED_FOLLOWS | RUNS_FOLLOW | OBJECTS_CONFIRM | LOG_START_FOLLOWS;
+const FLAGS: u8 = HAS_WIPED_REPLICAS | HAS_WAL_EPOCHS | OBJECT_ACK | HAS_LOG_START;
 
 impl Wire for PartitionImage {
     fn put(&self, out: &mut Vec<u8>) {
@@ -608,16 +613,17 @@ impl Wire for PartitionImage {
         self.leader_epoch.put(out);
         self.partition_epoch.put(out);
         self.recovery.put(out);
-        let emptied = if self.emptied.is_empty() { 0 } else { EMPTIED_FOLLOWS };
-        let runs = if self.runs.is_empty() { 0 } else { RUNS_FOLLOW };
-        let objects = if self.wal_ack == WalAck::Object { OBJECTS_CONFIRM } else { 0 };
-        let log_start = if self.log_start == Offset::ZERO { 0 } else { LOG_START_FOLLOWS };
-        *out.last_mut().expect("the recovery byte was just written") |= emptied | runs | objects | log_start;
-        if emptied != 0 {
-            self.emptied.put(out);
+        let wiped_replicas = if self.wiped_replicas.is_empty() { 0 } else { HAS_WIPED_REPLICAS };
+        let wal_epochs = if self.wal_epochs.is_empty() { 0 } else { HAS_WAL_EPOCHS };
+        let objects = if self.wal_ack == WalAck::Object { OBJECT_ACK } else { 0 };
+        let log_start = if self.log_start == Offset::ZERO { 0 } else { HAS_LOG_START };
+        *out.last_mut().expect("the recovery byte was just written") |=
+            wiped_replicas | wal_epochs | objects | log_start;
+        if wiped_replicas != 0 {
+            self.wiped_replicas.put(out);
         }
-        if runs != 0 {
-            self.runs.put(out);
+        if wal_epochs != 0 {
+            self.wal_epochs.put(out);
         }
         if log_start != 0 {
             self.log_start.put(out);
@@ -633,29 +639,29 @@ impl Wire for PartitionImage {
             leader_epoch: Wire::take(input)?,
             partition_epoch: Wire::take(input)?,
             recovery: LeaderRecovery::Recovered,
-            emptied: Vec::new(),
-            runs: Vec::new(),
+            wiped_replicas: Vec::new(),
+            wal_epochs: Vec::new(),
             wal_ack: WalAck::Replica,
             log_start: Offset::ZERO,
         };
         let byte = u8::take(input)?;
         partition.recovery = take_exact(&[byte & !FLAGS])?;
-        if byte & OBJECTS_CONFIRM != 0 {
+        if byte & OBJECT_ACK != 0 {
             partition.wal_ack = WalAck::Object;
         }
-        if byte & EMPTIED_FOLLOWS != 0 {
-            partition.emptied = Wire::take(input)?;
-            if partition.emptied.is_empty() {
+        if byte & HAS_WIPED_REPLICAS != 0 {
+            partition.wiped_replicas = Wire::take(input)?;
+            if partition.wiped_replicas.is_empty() {
                 return Err(malformed("wiped replicas"));
             }
         }
-        if byte & RUNS_FOLLOW != 0 {
-            partition.runs = Wire::take(input)?;
-            if partition.runs.is_empty() {
+        if byte & HAS_WAL_EPOCHS != 0 {
+            partition.wal_epochs = Wire::take(input)?;
+            if partition.wal_epochs.is_empty() {
                 return Err(malformed("WAL epochs"));
             }
         }
-        if byte & LOG_START_FOLLOWS != 0 {
+        if byte & HAS_LOG_START != 0 {
             partition.log_start = Wire::take(input)?;
             if partition.log_start == Offset::ZERO {
                 return Err(malformed("log start"));
@@ -707,8 +713,8 @@ impl Wire for Image {
         self.next_producer_id.put(out);
         self.topics.put(out);
         // An empty map is omitted, which keeps the encoding compatible with earlier releases.
-        if !self.floors.is_empty() {
-            self.floors.put(out);
+        if !self.stream_floors.is_empty() {
+            self.stream_floors.put(out);
         }
     }
 
@@ -725,10 +731,10 @@ impl Wire for Image {
             next_producer_id: Wire::take(input)?,
             topics: Wire::take(input)?,
             names: BTreeMap::new(),
-            floors: BTreeMap::new(),
+            stream_floors: BTreeMap::new(),
         };
         if !input.is_empty() {
-            image.floors = Wire::take(input)?;
+            image.stream_floors = Wire::take(input)?;
         }
         for (id, topic) in &image.topics {
             if topic.id != *id || image.names.insert(topic.name.clone(), *id).is_some() {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, ControllerEpoch, LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, PartitionIndex,
-    PartitionKey, Uuid,
+    TopicIdPartition, Uuid,
 };
 
 /// The reason why bytes cannot be decoded.
@@ -230,7 +230,7 @@ impl<T: Wire> Wire for Arc<T> {
     }
 }
 
-impl Wire for PartitionKey {
+impl Wire for TopicIdPartition {
     fn put(&self, out: &mut Vec<u8>) {
         self.topic_id.put(out);
         self.partition.put(out);

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use sakia_io::{Class, Listener, Stream, sleep, spawn};
+use sakia_io::{Listener, Stream, TaskPriority, sleep, spawn};
 use tracing::warn;
 
 use crate::close_log::CloseLog;
-use crate::connection::{ConnectionLimits, Dispatch, serve};
-use crate::metrics::SocketCounters;
+use crate::connection::{ConnectionLimits, RequestHandler, serve};
+use crate::metrics::SocketMetrics;
 
 /// The delay after a failed accept, which keeps a persistent error from occupying the shard.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
@@ -26,7 +26,7 @@ pub struct AcceptorConfig {
     /// The ID of the next connection on any shard. A later connection always has a greater ID.
     pub next_connection_id: Arc<AtomicU64>,
     /// The connection metrics, if the process exports them.
-    pub metrics: Option<SocketCounters>,
+    pub metrics: Option<SocketMetrics>,
 }
 
 /// Serves the listeners of one shard with one request handler.
@@ -36,7 +36,7 @@ pub struct Acceptor<H> {
     close_log: Rc<CloseLog>,
 }
 
-impl<H: Dispatch> Acceptor<H> {
+impl<H: RequestHandler> Acceptor<H> {
     /// Creates an acceptor. Spawn [`Self::run`] for each listener.
     #[must_use]
     pub fn new(handler: Rc<H>, config: AcceptorConfig) -> Rc<Self> {
@@ -70,7 +70,7 @@ impl<H: Dispatch> Acceptor<H> {
         }
         let connection_id = config.next_connection_id.fetch_add(1, Ordering::Relaxed);
         let acceptor = self.clone();
-        spawn(Class::Foreground, async move {
+        spawn(TaskPriority::Foreground, async move {
             let Self { handler, config, close_log } = &*acceptor;
             serve(stream, connection_id, handler.clone(), config.limits, close_log.clone()).await;
             config.open_connections.fetch_sub(1, Ordering::Relaxed);

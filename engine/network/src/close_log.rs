@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Class, LogRateLimiter, now, sleep, spawn};
+use sakia_io::{LogRateLimiter, TaskPriority, now, sleep, spawn};
 use tracing::warn;
 
 /// The minimum interval between two messages.
@@ -30,7 +30,7 @@ impl CloseLog {
             self.has_unreported.set(false);
             warn!(%peer, suppressed = count - 1, "closed a connection: {reason}");
         } else if !self.has_unreported.replace(true) {
-            spawn(Class::Background, self.clone().report_suppressed()).detach();
+            spawn(TaskPriority::Background, self.clone().report_suppressed()).detach();
         }
     }
 

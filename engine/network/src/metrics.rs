@@ -2,11 +2,11 @@
 
 use sakia_metrics::{Counter, Description, Gauge, Registry};
 
-use crate::connection::Answered;
+use crate::connection::CompletedRequest;
 
 /// The metrics of all connections from clients and other brokers.
 #[derive(Clone)]
-pub struct SocketCounters {
+pub struct SocketMetrics {
     pub(crate) open: Gauge,
     pub(crate) opened: Counter,
     pub(crate) closed: Counter,
@@ -14,7 +14,7 @@ pub struct SocketCounters {
     sent_bytes: Counter,
 }
 
-impl SocketCounters {
+impl SocketMetrics {
     /// Registers the metrics in `registry`.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
@@ -47,8 +47,8 @@ impl SocketCounters {
     }
 
     /// Records the sizes of a request and its response.
-    pub fn count(&self, answered: &Answered) {
-        self.received_bytes.add(answered.received_bytes);
-        self.sent_bytes.add(answered.sent_bytes);
+    pub fn record(&self, request: &CompletedRequest) {
+        self.received_bytes.add(request.received_bytes);
+        self.sent_bytes.add(request.sent_bytes);
     }
 }

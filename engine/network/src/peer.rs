@@ -7,7 +7,7 @@
 //! its timeout. If a request times out after it was sent, the connection is closed, because no later response can
 //! overtake the missing one.
 
-mod link;
+mod connection;
 
 #[cfg(test)]
 mod tests;
@@ -17,32 +17,33 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sakia_io::{
-    Backoff, Class, Moment, Receiver, Reply, Sender, Stream, mailbox, now, oneshot, sleep_until, spawn, timeout,
+    Backoff, Instant, OneshotSender, Receiver, Sender, Stream, TaskPriority, mailbox, now, oneshot, sleep_until, spawn,
+    timeout,
 };
 use sakia_metrics::Counter;
 use sakia_protocol::api::{ApiKey, Request};
 use sakia_protocol::codec::{Encode, Reader, WireError, Writer, decode_exact};
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, decode_response_header, encode_request};
 
-use link::Link;
+use connection::PeerConnection;
 
 /// The maximum size of a response from another broker.
-pub const PEER_ANSWER_BYTES_MAX: usize = 128 << 20;
+pub const PEER_RESPONSE_BYTES_MAX: usize = 128 << 20;
 
 /// The maximum number of in-flight requests per client. Further requests wait, subject to their timeouts.
 pub const IN_FLIGHT_MAX: usize = 64;
 
 /// The maximum number of requests that are queued for sending. Further callers wait, subject to their timeouts.
-const WAITING_MAX: usize = 64;
+const QUEUED_REQUESTS_MAX: usize = 64;
 
 /// The timeout of one connection attempt.
-const CONNECT_MAX: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The backoff after the first failed connection attempt. It doubles with each further failure.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
+const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(20);
 
 /// The maximum backoff between connection attempts.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The address of a peer and the options for connecting to it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -54,7 +55,7 @@ pub struct PeerAddress {
     /// The client ID to send in request headers.
     pub client_id: String,
     /// The maximum response size. A larger response closes the connection before any memory is allocated for it.
-    pub answer_bytes_max: usize,
+    pub max_response_bytes: usize,
 }
 
 /// The reason that a request did not get a valid response.
@@ -75,9 +76,9 @@ pub enum RpcError {
 }
 
 /// A message body that is already encoded.
-pub struct Opaque(pub Bytes);
+pub struct RawBody(pub Bytes);
 
-impl Encode for Opaque {
+impl Encode for RawBody {
     fn encode(&self, w: &mut Writer, _version: i16) -> Result<(), WireError> {
         w.buffer_mut().extend_from_slice(&self.0);
         Ok(())
@@ -85,45 +86,45 @@ impl Encode for Opaque {
 }
 
 /// A client for one peer. When it is dropped, queued requests are still sent before the connection is closed.
-pub struct Peer {
+pub struct PeerClient {
     address: PeerAddress,
     next_correlation_id: Cell<i32>,
-    jobs: Sender<Job>,
+    queue: Sender<QueuedRequest>,
     /// An optional counter of the request bytes sent.
     sent_bytes: Option<Counter>,
 }
 
 /// A request that is queued for sending.
-struct Job {
+struct QueuedRequest {
     correlation_id: i32,
     /// The complete request frame.
     parts: Vec<Bytes>,
-    deadline: Moment,
+    deadline: Instant,
     /// Receives the response frame, including its length prefix.
-    reply: Reply<Result<BytesMut, Broken>>,
+    reply: OneshotSender<Result<BytesMut, ConnectionFailure>>,
 }
 
 /// A connection failure, from the point of view of one request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Broken {
+enum ConnectionFailure {
     /// The request was not sent.
     Unreachable(String),
     /// Some or all of the request was sent.
     Disconnected,
 }
 
-impl Peer {
+impl PeerClient {
     /// Creates a client that connects on first use. Its tasks run on the current shard in the given scheduling class.
     #[must_use]
-    pub fn new(address: PeerAddress, class: Class) -> Self {
-        let (jobs, receiver) = mailbox(WAITING_MAX);
-        spawn(class, send_jobs(receiver, address.clone(), class)).detach();
-        Self { address, next_correlation_id: Cell::new(0), jobs, sent_bytes: None }
+    pub fn new(address: PeerAddress, class: TaskPriority) -> Self {
+        let (queue, receiver) = mailbox(QUEUED_REQUESTS_MAX);
+        spawn(class, run_send_loop(receiver, address.clone(), class)).detach();
+        Self { address, next_correlation_id: Cell::new(0), queue, sent_bytes: None }
     }
 
     /// Adds the size of each request to `sent_bytes`, except for forwarded requests.
     #[must_use]
-    pub fn counted(self, sent_bytes: Counter) -> Self {
+    pub fn with_sent_bytes_counter(self, sent_bytes: Counter) -> Self {
         Self { sent_bytes: Some(sent_bytes), ..self }
     }
 
@@ -139,7 +140,7 @@ impl Peer {
     /// # Errors
     /// The [`RpcError`] indicates whether the peer may have processed the request.
     pub async fn call<R: Request>(&self, request: &R, version: i16, limit: Duration) -> Result<R::Response, RpcError> {
-        let body = self.ask(R::KEY, version, request, limit).await?;
+        let body = self.send_request(R::KEY, version, request, limit).await?;
         decode_exact(&body, version).map_err(|error| self.malformed(error))
     }
 
@@ -147,22 +148,28 @@ impl Peer {
     ///
     /// # Errors
     /// The [`RpcError`] indicates whether the peer may have processed the request.
-    pub async fn call_opaque(&self, key: ApiKey, body: Bytes, limit: Duration) -> Result<Bytes, RpcError> {
-        self.ask(key, 0, &Opaque(body), limit).await
+    pub async fn call_raw(&self, key: ApiKey, body: Bytes, limit: Duration) -> Result<Bytes, RpcError> {
+        self.send_request(key, 0, &RawBody(body), limit).await
     }
 
-    async fn ask(&self, key: ApiKey, version: i16, body: &impl Encode, limit: Duration) -> Result<Bytes, RpcError> {
-        let correlation_id = self.draw_correlation_id();
+    async fn send_request(
+        &self,
+        key: ApiKey,
+        version: i16,
+        body: &impl Encode,
+        limit: Duration,
+    ) -> Result<Bytes, RpcError> {
+        let correlation_id = self.allocate_correlation_id();
         let client_id = Some(self.address.client_id.as_str().into());
         let header = RequestHeader { api_key: key, api_version: version, correlation_id, client_id };
         let frame = encode_request(&header, body).map_err(|error| self.malformed(error))?;
         if let Some(sent) = &self.sent_bytes {
             sent.add(u64::try_from(frame.len()).unwrap_or(u64::MAX));
         }
-        let answer = self.exchange(correlation_id, vec![frame], limit).await?.freeze().slice(LENGTH_BYTES..);
-        let mut reader = Reader::new(&answer);
+        let response = self.exchange(correlation_id, vec![frame], limit).await?.freeze().slice(LENGTH_BYTES..);
+        let mut reader = Reader::new(&response);
         decode_response_header(&mut reader, key, version).map_err(|error| self.malformed(error))?;
-        Ok(answer.slice(reader.position()..))
+        Ok(response.slice(reader.position()..))
     }
 
     /// Forwards a client's request, given as header and body without the length prefix.
@@ -175,35 +182,37 @@ impl Peer {
     pub async fn forward(&self, request: Bytes, limit: Duration) -> Result<Bytes, RpcError> {
         let original = request.get(4..8).ok_or_else(|| self.malformed(WireError::Short))?;
         let original = Bytes::copy_from_slice(original);
-        let correlation_id = self.draw_correlation_id();
+        let correlation_id = self.allocate_correlation_id();
         let len = i32::try_from(request.len()).map_err(|_| self.malformed(WireError::TooLarge(request.len())))?;
         let mut head = BytesMut::with_capacity(LENGTH_BYTES + 8);
         head.put_i32(len);
         head.put_slice(&request.slice(..4));
         head.put_i32(correlation_id);
-        let mut answer = self.exchange(correlation_id, vec![head.freeze(), request.slice(8..)], limit).await?;
-        answer[LENGTH_BYTES..LENGTH_BYTES + 4].copy_from_slice(&original);
-        Ok(answer.freeze())
+        let mut response = self.exchange(correlation_id, vec![head.freeze(), request.slice(8..)], limit).await?;
+        response[LENGTH_BYTES..LENGTH_BYTES + 4].copy_from_slice(&original);
+        Ok(response.freeze())
     }
 
     async fn exchange(&self, correlation_id: i32, parts: Vec<Bytes>, limit: Duration) -> Result<BytesMut, RpcError> {
-        let (reply, answer) = oneshot();
-        let job = Job { correlation_id, parts, deadline: now() + limit, reply };
-        let asked = async {
-            self.jobs.send(job).await.ok()?;
-            answer.await
+        let (reply, response) = oneshot();
+        let queued = QueuedRequest { correlation_id, parts, deadline: now() + limit, reply };
+        let round_trip = async {
+            self.queue.send(queued).await.ok()?;
+            response.await
         };
         let (host, port) = (|| self.address.host.clone(), self.address.port);
-        match timeout(limit, asked).await {
-            Ok(Some(Ok(answer))) => Ok(answer),
-            Ok(Some(Err(Broken::Unreachable(reason)))) => Err(RpcError::Unreachable { host: host(), port, reason }),
-            Ok(Some(Err(Broken::Disconnected))) => Err(RpcError::Disconnected { host: host(), port }),
+        match timeout(limit, round_trip).await {
+            Ok(Some(Ok(response))) => Ok(response),
+            Ok(Some(Err(ConnectionFailure::Unreachable(reason)))) => {
+                Err(RpcError::Unreachable { host: host(), port, reason })
+            }
+            Ok(Some(Err(ConnectionFailure::Disconnected))) => Err(RpcError::Disconnected { host: host(), port }),
             Ok(None) | Err(_) => Err(RpcError::TimedOut { host: host(), port, limit }),
         }
     }
 
     /// Returns the next correlation ID. IDs repeat only after 2^31 requests.
-    fn draw_correlation_id(&self) -> i32 {
+    fn allocate_correlation_id(&self) -> i32 {
         let id = self.next_correlation_id.get();
         self.next_correlation_id.set(id.checked_add(1).unwrap_or(0));
         id
@@ -215,68 +224,73 @@ impl Peer {
 }
 
 /// Delays connection attempts with jittered exponential backoff.
-struct Pauses {
+struct ReconnectBackoff {
     delays: Backoff,
-    not_before: Option<Moment>,
+    not_before: Option<Instant>,
 }
 
-impl Pauses {
+impl ReconnectBackoff {
     fn new() -> Self {
-        Self { delays: Backoff::new(PAUSE_MIN, PAUSE_MAX), not_before: None }
+        Self { delays: Backoff::new(RECONNECT_BACKOFF_MIN, RECONNECT_BACKOFF_MAX), not_before: None }
     }
 
-    fn failed(&mut self) {
+    fn on_failure(&mut self) {
         self.not_before = Some(now() + self.delays.next_jittered_delay());
     }
 
-    fn connected(&mut self) {
+    fn on_success(&mut self) {
         *self = Self::new();
     }
 }
 
 /// Sends queued requests in order, reconnecting as needed, until the client is dropped.
-async fn send_jobs(mut jobs: Receiver<Job>, address: PeerAddress, class: Class) {
-    let mut link: Option<Link> = None;
-    let mut pauses = Pauses::new();
-    while let Some(job) = jobs.recv().await {
-        if job.reply.is_abandoned() || now() >= job.deadline {
+async fn run_send_loop(mut queue: Receiver<QueuedRequest>, address: PeerAddress, class: TaskPriority) {
+    let mut connection: Option<PeerConnection> = None;
+    let mut backoff = ReconnectBackoff::new();
+    while let Some(queued) = queue.recv().await {
+        if queued.reply.is_closed() || now() >= queued.deadline {
             continue;
         }
-        if link.as_ref().is_none_or(Link::is_closed) {
-            link = None;
-            match connect(&address, &mut pauses, job.deadline, class).await {
-                Ok(connected) => link = Some(connected),
+        if connection.as_ref().is_none_or(PeerConnection::is_closed) {
+            connection = None;
+            match connect(&address, &mut backoff, queued.deadline, class).await {
+                Ok(connected) => connection = Some(connected),
                 Err(failure) => {
-                    let _ = job.reply.send(Err(failure));
+                    let _ = queued.reply.send(Err(failure));
                     continue;
                 }
             }
         }
-        link.as_ref().expect("the connection was just established").send(job).await;
+        connection.as_ref().expect("the connection was just established").send(queued).await;
     }
-    if let Some(link) = link {
-        link.drain().await;
+    if let Some(connection) = connection {
+        connection.drain().await;
     }
 }
 
-async fn connect(address: &PeerAddress, pauses: &mut Pauses, deadline: Moment, class: Class) -> Result<Link, Broken> {
-    if let Some(moment) = pauses.not_before {
-        if moment >= deadline {
+async fn connect(
+    address: &PeerAddress,
+    backoff: &mut ReconnectBackoff,
+    deadline: Instant,
+    class: TaskPriority,
+) -> Result<PeerConnection, ConnectionFailure> {
+    if let Some(earliest) = backoff.not_before {
+        if earliest >= deadline {
             sleep_until(deadline).await;
-            return Err(Broken::Unreachable("waiting to reconnect after a failed attempt".to_owned()));
+            return Err(ConnectionFailure::Unreachable("waiting to reconnect after a failed attempt".to_owned()));
         }
-        sleep_until(moment).await;
+        sleep_until(earliest).await;
     }
-    let left = deadline - now();
-    let connecting = timeout(left.min(CONNECT_MAX), Stream::connect(&address.host, address.port)).await;
+    let remaining = deadline - now();
+    let connecting = timeout(remaining.min(CONNECT_TIMEOUT), Stream::connect(&address.host, address.port)).await;
     let reason = match connecting {
         Ok(Ok(stream)) => {
-            pauses.connected();
-            return Ok(Link::new(stream, address.answer_bytes_max, class));
+            backoff.on_success();
+            return Ok(PeerConnection::new(stream, address.max_response_bytes, class));
         }
         Ok(Err(error)) => error.to_string(),
         Err(_) => "the connection attempt timed out".to_owned(),
     };
-    pauses.failed();
-    Err(Broken::Unreachable(reason))
+    backoff.on_failure();
+    Err(ConnectionFailure::Unreachable(reason))
 }

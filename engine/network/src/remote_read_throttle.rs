@@ -10,37 +10,37 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use sakia_io::Moment;
+use sakia_io::Instant;
 
 /// The length of one pause. It approximates the time until a batch's next visit: one disk write or one round trip.
-const CLAIM: Duration = Duration::from_micros(600);
+const PAUSE: Duration = Duration::from_micros(600);
 
 /// Each unit of paused time uses this many units of budget, and the budget refills in real time.
-const PRICE: u32 = 3;
+const PAUSE_COST_FACTOR: u32 = 3;
 
 /// How far the budget may be overdrawn before further pauses are ignored.
 const BURST: Duration = Duration::from_millis(10);
 
 /// The throttle of one shard.
 #[derive(Default, Debug)]
-pub struct RightOfWay {
-    until: Cell<Moment>,
-    paid_at: Cell<Moment>,
+pub struct RemoteReadThrottle {
+    until: Cell<Instant>,
+    budget_restored_at: Cell<Instant>,
 }
 
-impl RightOfWay {
+impl RemoteReadThrottle {
     /// Pauses remote responses briefly because produce or replication traffic is passing, unless the budget is used up.
-    pub fn claim(&self, now: Moment) {
-        if self.paid_at.get() > now + BURST {
+    pub fn pause(&self, now: Instant) {
+        if self.budget_restored_at.get() > now + BURST {
             return;
         }
-        let longer = (now + CLAIM) - self.until.replace(now + CLAIM).max(now);
-        self.paid_at.set(self.paid_at.get().max(now) + longer * PRICE);
+        let extension = (now + PAUSE) - self.until.replace(now + PAUSE).max(now);
+        self.budget_restored_at.set(self.budget_restored_at.get().max(now) + extension * PAUSE_COST_FACTOR);
     }
 
     /// Returns the end of the current pause, or `None` if remote responses may be sent.
     #[must_use]
-    pub fn held(&self, now: Moment) -> Option<Moment> {
+    pub fn paused_until(&self, now: Instant) -> Option<Instant> {
         Some(self.until.get()).filter(|until| now < *until)
     }
 }
@@ -50,27 +50,27 @@ mod tests {
     use super::*;
 
     /// Returns whether the throttle is paused at each 0.1 ms tick of one second.
-    fn rests(claims: impl Fn(u64) -> bool) -> Vec<bool> {
-        let way = RightOfWay::default();
-        let look = |tick| {
-            let now = Moment::from_duration(Duration::from_micros(tick * 100));
-            if claims(tick) {
-                way.claim(now);
+    fn pauses(has_traffic: impl Fn(u64) -> bool) -> Vec<bool> {
+        let throttle = RemoteReadThrottle::default();
+        let is_paused = |tick| {
+            let now = Instant::from_duration(Duration::from_micros(tick * 100));
+            if has_traffic(tick) {
+                throttle.pause(now);
             }
-            way.held(now).is_some()
+            throttle.paused_until(now).is_some()
         };
-        (0..10_000).map(look).collect()
+        (0..10_000).map(is_paused).collect()
     }
 
     #[test]
     fn pause_covers_all_visits_of_a_batch() {
-        let rests = rests(|tick| [0, 4, 9].contains(&(tick % 100)));
-        assert!(rests.iter().enumerate().all(|(tick, rests)| *rests == (tick % 100 < 15)));
+        let pauses = pauses(|tick| [0, 4, 9].contains(&(tick % 100)));
+        assert!(pauses.iter().enumerate().all(|(tick, pauses)| *pauses == (tick % 100 < 15)));
     }
 
     #[test]
     fn continuous_traffic_pauses_remote_reads_for_a_third_of_the_time() {
-        let resting = rests(|_| true).into_iter().filter(|rests| *rests).count();
-        assert!((3_300..3_400).contains(&resting), "{resting}");
+        let paused_ticks = pauses(|_| true).into_iter().filter(|pauses| *pauses).count();
+        assert!((3_300..3_400).contains(&paused_ticks), "{paused_ticks}");
     }
 }

@@ -14,7 +14,7 @@ use sakia_metadata::image::WalAck;
 use sakia_protocol::ids::Offset;
 use sakia_protocol::planted::{Planted, is_planted};
 
-use super::leader::{IsrProposal, LeaderState, Proposed};
+use super::leader::{IsrProposal, LeaderState, ProposalKind};
 
 /// Where a record must be written before an acks=all request is acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,12 +24,12 @@ pub enum AckRule {
     /// On every in-sync replica and in the bucket.
     Both {
         /// The offset below which all records are in the bucket.
-        in_bucket: Offset,
+        uploaded_offset: Offset,
     },
     /// In the bucket only (R18).
     Objects {
         /// The offset below which all records are in the bucket.
-        in_bucket: Offset,
+        uploaded_offset: Offset,
     },
 }
 
@@ -46,16 +46,16 @@ impl AckRule {
     /// Returns the offset below which all records are in the bucket, or `None` if this rule does not wait for the
     /// bucket.
     #[must_use]
-    pub fn in_bucket(self) -> Option<Offset> {
+    pub fn uploaded_offset(self) -> Option<Offset> {
         match self {
             Self::Replicas => None,
-            Self::Both { in_bucket } | Self::Objects { in_bucket } => Some(in_bucket),
+            Self::Both { uploaded_offset } | Self::Objects { uploaded_offset } => Some(uploaded_offset),
         }
     }
 
     /// Describes what this rule waits for, for log and error messages.
     #[must_use]
-    pub fn asked(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             Self::Replicas => "replicas",
             Self::Both { .. } => "replicas and the bucket",
@@ -65,15 +65,15 @@ impl AckRule {
 
     /// Returns whether acknowledgements wait for the in-sync replicas.
     #[must_use]
-    pub fn asks_replicas(self) -> bool {
+    pub fn waits_for_replicas(self) -> bool {
         !matches!(self, Self::Objects { .. })
     }
 
-    pub(super) fn reached(self, end: Offset) -> Self {
+    pub(super) fn with_uploaded_offset(self, end: Offset) -> Self {
         match self {
             Self::Replicas => panic!("this ack rule does not track the uploaded offset"),
-            Self::Both { .. } => Self::Both { in_bucket: end },
-            Self::Objects { .. } => Self::Objects { in_bucket: end },
+            Self::Both { .. } => Self::Both { uploaded_offset: end },
+            Self::Objects { .. } => Self::Objects { uploaded_offset: end },
         }
     }
 }
@@ -81,33 +81,33 @@ impl AckRule {
 /// The offset that uploads must reach, and by when, before acks=all starts to wait for the bucket as well as for
 /// replicas. This keeps a slow or unavailable bucket from delaying records that are already replicated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Goal {
+pub struct UploadTarget {
     /// The offset below which all records must be in the bucket.
     pub end: Offset,
     /// The deadline, as time since broker start.
-    pub until: Duration,
+    pub deadline: Duration,
 }
 
 /// The progress of uploads towards an [`UploadTarget`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Progressed {
+pub enum UploadTargetStatus {
     /// Uploads have caught up with the log.
-    Level,
+    CaughtUp,
     /// The target has not been reached, but the deadline has not passed.
-    NotYet,
+    Pending,
     /// The deadline has passed, so a new target is needed.
-    TooLate,
+    Expired,
 }
 
-impl Goal {
+impl UploadTarget {
     /// Compares the range of offsets that are not yet uploaded with this target.
     #[must_use]
-    pub fn look(self, lacks: &Range<Offset>, now: Duration) -> Progressed {
-        match (lacks.start >= self.end, now <= self.until) {
-            _ if lacks.is_empty() => Progressed::Level,
-            (true, true) => Progressed::Level,
-            (false, true) => Progressed::NotYet,
-            (_, false) => Progressed::TooLate,
+    pub fn check(self, missing: &Range<Offset>, now: Duration) -> UploadTargetStatus {
+        match (missing.start >= self.end, now <= self.deadline) {
+            _ if missing.is_empty() => UploadTargetStatus::CaughtUp,
+            (true, true) => UploadTargetStatus::CaughtUp,
+            (false, true) => UploadTargetStatus::Pending,
+            (_, false) => UploadTargetStatus::Expired,
         }
     }
 }
@@ -118,27 +118,34 @@ impl LeaderState {
     /// This requires that the committed mode is `replica` and that no switch is pending. A pending switch may already
     /// be committed, in which case the bucket must hold every acknowledged record.
     #[must_use]
-    pub fn may_ask_replicas_alone(&self, confirms: WalAck) -> bool {
-        let is_switching = self.pending.iter().any(|pending| matches!(pending.proposed, Proposed::Ack(_)));
-        confirms == WalAck::Replica && !is_switching
+    pub fn can_ack_without_bucket(&self, committed_mode: WalAck) -> bool {
+        let is_switching = self.pending.iter().any(|pending| matches!(pending.kind, ProposalKind::Ack(_)));
+        committed_mode == WalAck::Replica && !is_switching
     }
 
     /// Proposes the switch if the new mode covers all committed records. The second argument is the first offset that
     /// the WAL epoch holds in the bucket.
-    pub fn switch_ack(&mut self, switch: AckSwitch, run_start: Offset, now: Duration) -> Option<IsrProposal> {
-        if self.planned.is_some() || self.is_isr_pending() {
+    pub fn maybe_propose_ack_switch(
+        &mut self,
+        switch: AckSwitch,
+        wal_epoch_start: Offset,
+        now: Duration,
+    ) -> Option<IsrProposal> {
+        if self.transfer.is_some() || self.is_isr_pending() {
             return None;
         }
         let committed = self.high_watermark();
         let is_due = match (switch.to, self.ack_rule()) {
             // The config change has not reached this leader yet.
             (_, AckRule::Objects { .. }) => false,
-            (WalAck::Object, _) if is_planted(Planted::SwitchedUncovered) => true,
-            (WalAck::Object, AckRule::Both { in_bucket }) => run_start <= switch.log_start && in_bucket >= committed,
+            (WalAck::Object, _) if is_planted(Planted::SwitchAcksBeforeUpload) => true,
+            (WalAck::Object, AckRule::Both { uploaded_offset }) => {
+                wal_epoch_start <= switch.log_start && uploaded_offset >= committed
+            }
             // The log has not been uploaded yet.
             (WalAck::Object, AckRule::Replicas) => false,
             (WalAck::Replica, AckRule::Both { .. }) => {
-                self.has_enough_replicas() && self.held_by_replicas(now).is_some_and(|end| end >= committed)
+                self.has_enough_replicas() && self.min_replicated_offset(now).is_some_and(|end| end >= committed)
             }
             // Acknowledgements already depend on replicas alone.
             (WalAck::Replica, AckRule::Replicas) => true,
@@ -146,6 +153,6 @@ impl LeaderState {
         if !is_due {
             return None;
         }
-        self.propose_beside(Proposed::Ack(switch), now)
+        self.propose_with_current_isr(ProposalKind::Ack(switch), now)
     }
 }

@@ -16,76 +16,80 @@ use super::limits::{BREAKER_FAILURES, BREAKER_OPEN_MAX, BREAKER_OPEN_MIN};
 #[must_use]
 pub enum Admission {
     /// The breaker is closed, so the request may be sent.
-    Go,
+    Allowed,
     /// The request may be sent as a probe. Its outcome decides whether the breaker closes.
     Probe,
     /// The request must not be sent. `until` is the time of the next probe, or `None` if a probe is in flight.
-    Refused { until: Option<Duration> },
+    Rejected { until: Option<Duration> },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
+enum BreakerState {
     Closed { failures: u32 },
-    Open { until: Duration, pause: Duration },
-    Probing { pause: Duration },
+    Open { until: Duration, backoff: Duration },
+    Probing { backoff: Duration },
 }
 
 /// Tracks the health of one bucket as seen from this broker.
 #[derive(Clone, Debug)]
-pub struct Breaker {
-    state: State,
+pub struct CircuitBreaker {
+    state: BreakerState,
 }
 
-impl Default for Breaker {
+impl Default for CircuitBreaker {
     fn default() -> Self {
-        Self { state: State::Closed { failures: 0 } }
+        Self { state: BreakerState::Closed { failures: 0 } }
     }
 }
 
-impl Breaker {
+impl CircuitBreaker {
     /// Decides whether a request may be sent now. A caller that gets `Probe` must report the outcome.
     pub fn admit(&mut self, now: Duration) -> Admission {
         match self.state {
-            State::Closed { .. } => Admission::Go,
-            State::Open { until, pause } if now >= until => {
-                self.state = State::Probing { pause };
+            BreakerState::Closed { .. } => Admission::Allowed,
+            BreakerState::Open { until, backoff } if now >= until => {
+                self.state = BreakerState::Probing { backoff };
                 Admission::Probe
             }
-            State::Open { until, .. } => Admission::Refused { until: Some(until) },
-            State::Probing { .. } => Admission::Refused { until: None },
+            BreakerState::Open { until, .. } => Admission::Rejected { until: Some(until) },
+            BreakerState::Probing { .. } => Admission::Rejected { until: None },
         }
     }
 
     /// Returns whether requests other than probes are rejected. Followers use direct replication during this time.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        !matches!(self.state, State::Closed { .. })
+        !matches!(self.state, BreakerState::Closed { .. })
     }
 
     /// Returns the time of the next probe, or `None` if the breaker is closed or a probe is in flight.
     #[must_use]
     pub fn open_until(&self) -> Option<Duration> {
         match self.state {
-            State::Open { until, .. } => Some(until),
-            State::Closed { .. } | State::Probing { .. } => None,
+            BreakerState::Open { until, .. } => Some(until),
+            BreakerState::Closed { .. } | BreakerState::Probing { .. } => None,
         }
     }
 
     /// Records a successful request and closes the breaker. A 404 counts as a success, because the bucket responded.
     pub fn succeeded(&mut self) {
-        self.state = State::Closed { failures: 0 };
+        self.state = BreakerState::Closed { failures: 0 };
     }
 
     /// Records a failure of the bucket or the network. Late failures of earlier requests do not extend the open period.
     pub fn failed(&mut self, now: Duration) {
         self.state = match self.state {
-            State::Closed { failures } if failures + 1 < BREAKER_FAILURES => State::Closed { failures: failures + 1 },
-            State::Closed { .. } => State::Open { until: now + BREAKER_OPEN_MIN, pause: BREAKER_OPEN_MIN },
-            State::Probing { pause } => {
-                let pause = (pause * 2).min(BREAKER_OPEN_MAX);
-                State::Open { until: now + pause, pause }
+            BreakerState::Closed { failures } if failures + 1 < BREAKER_FAILURES => {
+                BreakerState::Closed { failures: failures + 1 }
             }
-            State::Open { until, pause } => State::Open { until, pause },
+            BreakerState::Closed { .. } => {
+                BreakerState::Open { until: now + BREAKER_OPEN_MIN, backoff: BREAKER_OPEN_MIN }
+            }
+            BreakerState::Probing { backoff } => {
+                let backoff = (backoff * 2).min(BREAKER_OPEN_MAX);
+                BreakerState::Open { until: now + backoff, backoff }
+            }
+            BreakerState::Open { until, backoff } => BreakerState::Open { until, backoff },
         };
     }
 }
@@ -98,10 +102,10 @@ mod tests {
         Duration::from_millis(value)
     }
 
-    fn opened() -> Breaker {
-        let mut breaker = Breaker::default();
+    fn opened() -> CircuitBreaker {
+        let mut breaker = CircuitBreaker::default();
         for _ in 0..BREAKER_FAILURES {
-            assert_eq!(breaker.admit(ms(0)), Admission::Go);
+            assert_eq!(breaker.admit(ms(0)), Admission::Allowed);
             breaker.failed(ms(0));
         }
         breaker
@@ -109,7 +113,7 @@ mod tests {
 
     #[test]
     fn opens_only_after_consecutive_failures() {
-        let mut breaker = Breaker::default();
+        let mut breaker = CircuitBreaker::default();
         for _ in 0..10 * BREAKER_FAILURES {
             breaker.failed(ms(0));
             breaker.succeeded();
@@ -121,27 +125,27 @@ mod tests {
     #[test]
     fn admits_one_probe_and_closes_on_success() {
         let mut breaker = opened();
-        assert_eq!(breaker.admit(ms(499)), Admission::Refused { until: Some(ms(500)) });
+        assert_eq!(breaker.admit(ms(499)), Admission::Rejected { until: Some(ms(500)) });
         assert_eq!(breaker.admit(ms(500)), Admission::Probe);
-        assert_eq!(breaker.admit(ms(501)), Admission::Refused { until: None });
+        assert_eq!(breaker.admit(ms(501)), Admission::Rejected { until: None });
         breaker.succeeded();
-        assert_eq!(breaker.admit(ms(502)), Admission::Go);
+        assert_eq!(breaker.admit(ms(502)), Admission::Allowed);
     }
 
     #[test]
     fn failed_probes_back_off_exponentially_up_to_limit() {
         let mut breaker = opened();
         let mut now = ms(0);
-        let mut pauses = Vec::new();
+        let mut backoffs = Vec::new();
         for _ in 0..6 {
-            let Admission::Refused { until: Some(until) } = breaker.admit(now) else {
+            let Admission::Rejected { until: Some(until) } = breaker.admit(now) else {
                 panic!("breaker should be open")
             };
-            pauses.push(until - now);
+            backoffs.push(until - now);
             now = until;
             assert_eq!(breaker.admit(now), Admission::Probe);
             breaker.failed(now);
         }
-        assert_eq!(pauses, [ms(500), ms(1000), ms(2000), ms(4000), ms(5000), ms(5000)]);
+        assert_eq!(backoffs, [ms(500), ms(1000), ms(2000), ms(4000), ms(5000), ms(5000)]);
     }
 }

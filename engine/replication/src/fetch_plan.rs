@@ -12,16 +12,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sakia_protocol::epoch_cache::EpochCache;
-use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionKey};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, TopicIdPartition};
 use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::ObjectReference;
-use sakia_remote::wal::fetch_tags::{FetchPlace, Wants};
+use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence};
 
 use super::leader::LeaderState;
-use super::limits::{HANDED_BYTES_MAX, HANDED_SLICES_MAX, REFERENCES_PER_REPLY_MAX};
-use super::progress::{HandedBy, Progress};
-use super::read_ahead::Through;
-use super::truncation::{EpochEnd, Lineage, diverging};
+use super::limits::{IN_FLIGHT_BYTES_MAX, IN_FLIGHT_SLICES_MAX, REFERENCES_PER_RESPONSE_MAX};
+use super::progress::{DeliveryMode, FollowerProgress};
+use super::read_ahead::ReadAheadLimit;
+use super::truncation::{EpochEndOffset, EpochHistory, diverging_epoch};
 use super::upload::UploadProgress;
 use super::wal_index::{IndexedSlice, WalIndex};
 
@@ -33,19 +33,19 @@ pub struct ReplicaFetch {
     /// The broker epoch of the fetching broker.
     pub broker_epoch: Option<BrokerEpoch>,
     /// Orders this fetch relative to the follower's other fetches.
-    pub place: FetchPlace,
+    pub place: FetchSequence,
     /// The current leader epoch as known to the follower.
     pub leader_epoch: Option<LeaderEpoch>,
     /// The fetch offset, which is the follower's written offset (R1).
-    pub end: Offset,
+    pub fetch_offset: Offset,
     /// The leader epoch of the follower's last record.
-    pub last_epoch: Option<LeaderEpoch>,
+    pub last_fetched_epoch: Option<LeaderEpoch>,
     /// The follower's log start offset.
     pub log_start: Option<Offset>,
     /// Whether the follower accepts object references.
-    pub wants: Wants,
+    pub wants: FetchPreference,
     /// The offset below which the follower requires direct replication.
-    pub bytes_until: Option<Offset>,
+    pub fallback_until: Option<Offset>,
 }
 
 /// A fetch that has been validated against the leader's epoch and log.
@@ -62,13 +62,13 @@ impl CheckedFetch {
 
 /// The reason that a replica fetch is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum FetchRefusal {
+pub enum ReplicaFetchError {
     /// `UNKNOWN_LEADER_EPOCH` (75): this broker's metadata is older than the follower's. The follower retries.
     UnknownLeaderEpoch,
     /// `FENCED_LEADER_EPOCH` (74): the follower's leader epoch is older or missing. It must refresh its metadata.
     FencedLeaderEpoch,
     /// The logs have diverged. The follower must truncate according to this diverging epoch and fetch again.
-    Diverging(EpochEnd),
+    Diverging(EpochEndOffset),
     /// `OFFSET_OUT_OF_RANGE` (1): the follower must reset its log to the leader's log start offset.
     OutOfRange,
 }
@@ -80,7 +80,7 @@ pub struct LeaderLog<'a> {
     /// one.
     pub start: Offset,
     /// The log end offset. A follower may have written records that the leader has appended but not yet written (R1).
-    pub appended: Offset,
+    pub log_end_offset: Offset,
     /// The leader epoch cache.
     pub epochs: &'a EpochCache,
 }
@@ -94,37 +94,39 @@ pub fn check_fetch(
     fetch: ReplicaFetch,
     leader: &LeaderState,
     log: LeaderLog<'_>,
-) -> Result<CheckedFetch, FetchRefusal> {
+) -> Result<CheckedFetch, ReplicaFetchError> {
     match fetch.leader_epoch {
-        Some(epoch) if epoch > leader.leader_epoch() => return Err(FetchRefusal::UnknownLeaderEpoch),
+        Some(epoch) if epoch > leader.leader_epoch() => return Err(ReplicaFetchError::UnknownLeaderEpoch),
         Some(epoch) if epoch == leader.leader_epoch() => {}
-        _ => return Err(FetchRefusal::FencedLeaderEpoch),
+        _ => return Err(ReplicaFetchError::FencedLeaderEpoch),
     }
-    if fetch.end < log.start {
-        return Err(FetchRefusal::OutOfRange);
+    if fetch.fetch_offset < log.start {
+        return Err(ReplicaFetchError::OutOfRange);
     }
-    let lineage = Lineage {
+    let lineage = EpochHistory {
         epochs: log.epochs,
         leader_epoch: leader.leader_epoch(),
         epoch_start: leader.epoch_start(),
-        end: log.appended,
+        end: log.log_end_offset,
     };
-    if let Some(parting) = fetch.last_epoch.and_then(|last| diverging(lineage, last, fetch.end)) {
-        return Err(FetchRefusal::Diverging(parting));
+    if let Some(diverging_epoch) =
+        fetch.last_fetched_epoch.and_then(|last| diverging_epoch(lineage, last, fetch.fetch_offset))
+    {
+        return Err(ReplicaFetchError::Diverging(diverging_epoch));
     }
-    if fetch.end > log.appended {
-        return Err(FetchRefusal::OutOfRange);
+    if fetch.fetch_offset > log.log_end_offset {
+        return Err(ReplicaFetchError::OutOfRange);
     }
     Ok(CheckedFetch(fetch))
 }
 
 /// The reason for using direct replication instead of references. It labels the cross-zone bytes metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum BytesReason {
+pub enum FallbackReason {
     /// The partition does not use the remote WAL, or the follower does not accept references.
     NoReferences,
     /// The follower requested direct replication up to an offset that it has not reached.
-    BytesUntil,
+    FollowerRequested,
     /// The offset precedes the WAL index, falls in a gap between uploads, or belongs to an older epoch.
     Behind,
     /// The upload is overdue, or the upload queue is full.
@@ -135,24 +137,24 @@ pub enum BytesReason {
 
 /// The planned response for one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Plan {
+pub enum FetchPlan {
     /// Send references to these contiguous slices.
     References(Vec<IndexedSlice>),
     /// Send the record batches in `from..below` directly.
-    Bytes { from: Offset, below: Offset, why: BytesReason },
+    Direct { from: Offset, below: Offset, reason: FallbackReason },
     /// Send nothing yet. Plan again after the next append, write or upload, and no later than `until`.
     Empty { until: Option<Duration> },
 }
 
 /// The inputs to [`plan`].
 #[derive(Clone, Copy, Debug)]
-pub struct Situation<'a> {
+pub struct FetchPlanContext<'a> {
     /// The partition being fetched.
-    pub key: PartitionKey,
+    pub key: TopicIdPartition,
     /// The partition's leader state.
     pub leader: &'a LeaderState,
     /// The progress of the fetching replica. If it is `None`, nothing is sent.
-    pub follower: Option<&'a Progress>,
+    pub follower: Option<&'a FollowerProgress>,
     /// The partition's upload progress, or `None` if it does not use the remote WAL.
     pub upload: Option<&'a UploadProgress>,
     /// This shard's WAL index.
@@ -160,7 +162,7 @@ pub struct Situation<'a> {
     /// The size limit for the objects in a response, and for this partition's slices in them.
     pub bytes_max: u64,
     /// The last objects that may be referenced for a lagging partition (see `read_ahead`).
-    pub through: Through,
+    pub read_ahead_limit: ReadAheadLimit,
     /// The value of `remote.wal.fallback.after.ms`.
     pub fallback_after: Duration,
     /// The current time since broker start.
@@ -170,53 +172,58 @@ pub struct Situation<'a> {
 /// Plans the response to an accepted fetch. References are charged to `budget` here. The caller charges record batches
 /// after reading them.
 #[must_use]
-pub fn plan(fetch: &CheckedFetch, situation: Situation<'_>, budget: &mut ReplyBudget) -> Plan {
+pub fn plan(fetch: &CheckedFetch, context: FetchPlanContext<'_>, budget: &mut ResponseBudget) -> FetchPlan {
     let fetch = fetch.fetch();
-    let stored = situation.leader.stored();
-    let Some(progress) = situation.follower else { return Plan::Empty { until: None } };
-    let Some(upload) = situation.upload.filter(|_| fetch.wants == Wants::References) else {
-        return match given(fetch.end, progress, situation) {
+    let written_offset = context.leader.written_offset();
+    let Some(progress) = context.follower else { return FetchPlan::Empty { until: None } };
+    let Some(upload) = context.upload.filter(|_| fetch.wants == FetchPreference::References) else {
+        return match sent_status(fetch.fetch_offset, progress, context) {
             // The follower fetched again before writing the previous batches. Resending them would double the traffic.
-            Given::UnderWay { by: HandedBy::Bytes, until, .. } => Plan::Empty { until: Some(until) },
-            Given::UnderWay { .. } | Given::Nothing | Given::Lost => {
-                bytes(fetch.end, stored, BytesReason::NoReferences)
+            SentStatus::InFlight { by: DeliveryMode::Direct, until, .. } => FetchPlan::Empty { until: Some(until) },
+            SentStatus::InFlight { .. } | SentStatus::Nothing | SentStatus::TimedOut => {
+                bytes(fetch.fetch_offset, written_offset, FallbackReason::NoReferences)
             }
         };
     };
-    let (from, until) = match given(fetch.end, progress, situation) {
-        Given::Nothing => (fetch.end, None),
-        Given::Lost => return bytes(fetch.end, stored, BytesReason::NoProgress),
-        Given::UnderWay { next, by: HandedBy::Reference, .. } if wants_bytes_now(fetch) => {
-            return bytes(fetch.end, stored.min(next.max(fetch.end)), BytesReason::BytesUntil);
+    let (from, until) = match sent_status(fetch.fetch_offset, progress, context) {
+        SentStatus::Nothing => (fetch.fetch_offset, None),
+        SentStatus::TimedOut => return bytes(fetch.fetch_offset, written_offset, FallbackReason::NoProgress),
+        SentStatus::InFlight { next, by: DeliveryMode::Reference, .. } if requires_direct(fetch) => {
+            return bytes(
+                fetch.fetch_offset,
+                written_offset.min(next.max(fetch.fetch_offset)),
+                FallbackReason::FollowerRequested,
+            );
         }
-        Given::UnderWay { by: HandedBy::Bytes, until, .. } => return Plan::Empty { until: Some(until) },
-        Given::UnderWay { next, until, .. } if is_handed_enough(fetch.end, next, situation) => {
-            return Plan::Empty { until: Some(until) };
+        SentStatus::InFlight { by: DeliveryMode::Direct, until, .. } => return FetchPlan::Empty { until: Some(until) },
+        SentStatus::InFlight { next, until, .. } if is_in_flight_limit_reached(fetch.fetch_offset, next, context) => {
+            return FetchPlan::Empty { until: Some(until) };
         }
-        Given::UnderWay { next, until, .. } => (next, Some(until)),
+        SentStatus::InFlight { next, until, .. } => (next, Some(until)),
     };
-    if wants_bytes_now(fetch) {
-        return bytes(fetch.end, stored, BytesReason::BytesUntil);
+    if requires_direct(fetch) {
+        return bytes(fetch.fetch_offset, written_offset, FallbackReason::FollowerRequested);
     }
-    let epoch = situation.leader.leader_epoch();
-    let any = is_planted(Planted::IndexNotCut);
-    let slices = situation.index.references_from(situation.key, from);
+    let epoch = context.leader.leader_epoch();
+    let any = is_planted(Planted::SkipIndexTruncation);
+    let slices = context.index.references_from(context.key, from);
     let slices = slices.take_while(|slice| slice.leader_epoch == epoch || any);
-    let mut slices = slices.take(HANDED_SLICES_MAX).peekable();
+    let mut slices = slices.take(IN_FLIGHT_SLICES_MAX).peekable();
     if slices.peek().is_some() {
-        let through = if is_behind(progress, situation) { situation.through } else { Through::ALL };
-        let due = slices.take_while(|slice| through.reaches(slice.object.sequence));
-        let admitted = budget.admit(due, situation.bytes_max);
+        let read_ahead_limit =
+            if is_behind(progress, context) { context.read_ahead_limit } else { ReadAheadLimit::ALL };
+        let due = slices.take_while(|slice| read_ahead_limit.allows(slice.object.sequence));
+        let admitted = budget.admit(due, context.bytes_max);
         // Slices beyond the read-ahead limit or the response budget are left for the next fetch.
-        return if admitted.is_empty() { Plan::Empty { until } } else { Plan::References(admitted) };
+        return if admitted.is_empty() { FetchPlan::Empty { until } } else { FetchPlan::References(admitted) };
     }
-    without_references(fetch, from, upload, situation)
+    without_references(fetch, from, upload, context)
 }
 
 /// Returns whether the follower has lagged for longer than the fallback time, so that the read-ahead limit applies to
 /// it.
-fn is_behind(progress: &Progress, situation: Situation<'_>) -> bool {
-    !progress.is_caught_up(situation.leader.stored(), situation.now, situation.fallback_after)
+fn is_behind(progress: &FollowerProgress, context: FetchPlanContext<'_>) -> bool {
+    !progress.is_caught_up(context.leader.written_offset(), context.now, context.fallback_after)
 }
 
 /// Returns the sequence number of the first object that a lagging follower needs for this partition.
@@ -224,99 +231,104 @@ fn is_behind(progress: &Progress, situation: Situation<'_>) -> bool {
 /// Returns `None` if the follower is caught up or uses direct replication. It also does so if the partition has stalled
 /// on earlier references, so that it does not hold back the other partitions.
 #[must_use]
-pub fn first_lacked(fetch: &CheckedFetch, situation: Situation<'_>) -> Option<u64> {
+pub fn first_missing_object(fetch: &CheckedFetch, context: FetchPlanContext<'_>) -> Option<u64> {
     let fetch = fetch.fetch();
-    let progress = situation.follower.filter(|progress| is_behind(progress, situation))?;
-    if situation.upload.is_none() || fetch.wants == Wants::Bytes || wants_bytes_now(fetch) {
+    let progress = context.follower.filter(|progress| is_behind(progress, context))?;
+    if context.upload.is_none() || fetch.wants == FetchPreference::Bytes || requires_direct(fetch) {
         return None;
     }
-    match given(fetch.end, progress, situation) {
-        Given::Nothing => {}
-        Given::UnderWay { by: HandedBy::Reference, until, .. }
-            if until.saturating_sub(situation.now) > situation.fallback_after / 4 * 3 => {}
-        Given::UnderWay { .. } | Given::Lost => return None,
+    match sent_status(fetch.fetch_offset, progress, context) {
+        SentStatus::Nothing => {}
+        SentStatus::InFlight { by: DeliveryMode::Reference, until, .. }
+            if until.saturating_sub(context.now) > context.fallback_after / 4 * 3 => {}
+        SentStatus::InFlight { .. } | SentStatus::TimedOut => return None,
     }
-    let first = situation.index.references_from(situation.key, fetch.end).next()?;
-    let is_named = first.leader_epoch == situation.leader.leader_epoch() || is_planted(Planted::IndexNotCut);
-    is_named.then_some(first.object.sequence)
+    let first = context.index.references_from(context.key, fetch.fetch_offset).next()?;
+    let is_referenced = first.leader_epoch == context.leader.leader_epoch() || is_planted(Planted::SkipIndexTruncation);
+    is_referenced.then_some(first.object.sequence)
 }
 
 /// Returns whether the references in flight have reached the limit of what a follower can buffer.
-fn is_handed_enough(end: Offset, next: Offset, situation: Situation<'_>) -> bool {
-    let slices = situation.index.references_from(situation.key, end).take_while(|slice| slice.base < next);
+fn is_in_flight_limit_reached(end: Offset, next: Offset, context: FetchPlanContext<'_>) -> bool {
+    let slices = context.index.references_from(context.key, end).take_while(|slice| slice.base < next);
     let (mut bytes, mut count) = (0, 0);
     slices.into_iter().any(|slice| {
         bytes += usize::try_from(slice.raw_length).expect("u32 fits in usize");
         count += 1;
-        bytes >= HANDED_BYTES_MAX || count >= HANDED_SLICES_MAX
+        bytes >= IN_FLIGHT_BYTES_MAX || count >= IN_FLIGHT_SLICES_MAX
     })
 }
 
-fn wants_bytes_now(fetch: &ReplicaFetch) -> bool {
-    fetch.bytes_until.is_some_and(|until| fetch.end < until)
+fn requires_direct(fetch: &ReplicaFetch) -> bool {
+    fetch.fallback_until.is_some_and(|until| fetch.fetch_offset < until)
 }
 
 /// The status of data that was sent to the follower beyond its written offset.
-enum Given {
+enum SentStatus {
     Nothing,
-    UnderWay {
+    InFlight {
         next: Offset,
-        by: HandedBy,
+        by: DeliveryMode,
         until: Duration,
     },
     /// The follower made no progress on the data within the fallback time.
-    Lost,
+    TimedOut,
 }
 
-fn given(end: Offset, progress: &Progress, situation: Situation<'_>) -> Given {
-    match progress.handed() {
-        Some(handed) if handed.next > end => {
-            let until = handed.at + situation.fallback_after;
-            if situation.now >= until {
-                return Given::Lost;
+fn sent_status(end: Offset, progress: &FollowerProgress, context: FetchPlanContext<'_>) -> SentStatus {
+    match progress.in_flight() {
+        Some(in_flight) if in_flight.next > end => {
+            let until = in_flight.at + context.fallback_after;
+            if context.now >= until {
+                return SentStatus::TimedOut;
             }
-            Given::UnderWay { next: handed.next, by: handed.by, until }
+            SentStatus::InFlight { next: in_flight.next, by: in_flight.mode, until }
         }
-        _ => Given::Nothing,
+        _ => SentStatus::Nothing,
     }
 }
 
 /// Plans the response when the index has no slice at `from`: either wait for an upload or fall back to direct
 /// replication.
-fn without_references(fetch: &ReplicaFetch, from: Offset, upload: &UploadProgress, situation: Situation<'_>) -> Plan {
-    let stored = situation.leader.stored();
-    if from > fetch.end {
+fn without_references(
+    fetch: &ReplicaFetch,
+    from: Offset,
+    upload: &UploadProgress,
+    context: FetchPlanContext<'_>,
+) -> FetchPlan {
+    let written_offset = context.leader.written_offset();
+    if from > fetch.fetch_offset {
         // References are in flight, and a direct response would duplicate them. Wait until they are written or time
         // out.
-        let until = situation.follower.and_then(Progress::handed);
-        return Plan::Empty { until: until.map(|handed| handed.at + situation.fallback_after) };
+        let until = context.follower.and_then(FollowerProgress::in_flight);
+        return FetchPlan::Empty { until: until.map(|in_flight| in_flight.at + context.fallback_after) };
     }
     // Computed lazily, because most partitions have nothing to send.
     let below = || {
-        let held = situation.index.next_held(situation.key, from).filter(|held| *held > from);
-        stored.min(held.unwrap_or(stored))
+        let indexed = context.index.next_indexed_offset(context.key, from).filter(|indexed| *indexed > from);
+        written_offset.min(indexed.unwrap_or(written_offset))
     };
-    if upload.is_proving() {
-        return bytes(from, below(), BytesReason::UploadLate);
+    if upload.is_in_fallback() {
+        return bytes(from, below(), FallbackReason::UploadLate);
     }
     match upload.wait_until(from) {
-        Some(until) if situation.now < until => Plan::Empty { until: Some(until) },
-        Some(_) => bytes(from, below(), BytesReason::UploadLate),
+        Some(until) if context.now < until => FetchPlan::Empty { until: Some(until) },
+        Some(_) => bytes(from, below(), FallbackReason::UploadLate),
         // Nothing is appended at this offset yet, or it will be enqueued for upload at the end of this event loop
         // iteration.
-        None if from >= upload.lent() => Plan::Empty { until: None },
-        None if from < upload.in_flight() => bytes(from, below().min(upload.in_flight()), BytesReason::Behind),
-        None => bytes(from, below(), BytesReason::Behind),
+        None if from >= upload.enqueued_end() => FetchPlan::Empty { until: None },
+        None if from < upload.in_flight() => bytes(from, below().min(upload.in_flight()), FallbackReason::Behind),
+        None => bytes(from, below(), FallbackReason::Behind),
     }
 }
 
-fn bytes(from: Offset, below: Offset, why: BytesReason) -> Plan {
-    if from < below { Plan::Bytes { from, below, why } } else { Plan::Empty { until: None } }
+fn bytes(from: Offset, below: Offset, reason: FallbackReason) -> FetchPlan {
+    if from < below { FetchPlan::Direct { from, below, reason } } else { FetchPlan::Empty { until: None } }
 }
 
 /// The remaining capacity of a fetch response, in record bytes and in bytes of referenced objects (R9).
 #[derive(Clone, Debug)]
-pub struct ReplyBudget {
+pub struct ResponseBudget {
     bytes_left: u64,
     is_empty: bool,
     objects_max: usize,
@@ -324,20 +336,20 @@ pub struct ReplyBudget {
     object_bytes: u64,
     /// The sequence number of the first object that did not fit. No later partition may reference it or any later
     /// object.
-    refused: Option<u64>,
+    first_rejected: Option<u64>,
 }
 
-impl ReplyBudget {
+impl ResponseBudget {
     /// Creates a budget of `bytes_max`. The first batch of the response may exceed it.
     #[must_use]
     pub fn new(bytes_max: u64) -> Self {
         Self {
             bytes_left: bytes_max,
             is_empty: true,
-            objects_max: REFERENCES_PER_REPLY_MAX,
+            objects_max: REFERENCES_PER_RESPONSE_MAX,
             objects: BTreeSet::new(),
             object_bytes: 0,
-            refused: None,
+            first_rejected: None,
         }
     }
 
@@ -345,7 +357,7 @@ impl ReplyBudget {
     /// is queried twice.
     #[must_use]
     pub fn shared(self, shards: usize) -> Self {
-        Self { objects_max: (REFERENCES_PER_REPLY_MAX / (shards + 1)).max(1), ..self }
+        Self { objects_max: (REFERENCES_PER_RESPONSE_MAX / (shards + 1)).max(1), ..self }
     }
 
     /// Returns the remaining record bytes. The first partition with data may exceed this by one batch.
@@ -362,7 +374,7 @@ impl ReplyBudget {
     }
 
     /// Charges record bytes to the budget.
-    pub fn take_bytes(&mut self, bytes: u64) {
+    pub fn consume_bytes(&mut self, bytes: u64) {
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
         self.is_empty &= bytes == 0;
     }
@@ -375,7 +387,7 @@ impl ReplyBudget {
         for slice in slices {
             let object = slice.object;
             let raw = u64::from(slice.raw_length);
-            if self.refused.is_some_and(|refused| object.sequence >= refused)
+            if self.first_rejected.is_some_and(|first_rejected| object.sequence >= first_rejected)
                 || (raw > raw_left && !admitted.is_empty())
             {
                 break;
@@ -384,7 +396,7 @@ impl ReplyBudget {
                 let bytes = self.object_bytes + u64::from(object.object_length);
                 let fits = bytes <= bytes_max && self.objects.len() < self.objects_max;
                 if !fits && !self.objects.is_empty() {
-                    self.refused = Some(object.sequence);
+                    self.first_rejected = Some(object.sequence);
                     break;
                 }
                 self.objects.insert(object);

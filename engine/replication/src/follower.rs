@@ -13,7 +13,7 @@ use bytes::Bytes;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
 use sakia_protocol::planted::{Planted, is_planted};
 
-use super::limits::{WAITING_BYTES_MAX, WAITING_SLICES_MAX};
+use super::limits::{BUFFERED_BYTES_MAX, BUFFERED_SLICES_MAX};
 
 /// Whole record batches received for a partition, from an object or directly from the leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -33,28 +33,28 @@ pub struct FetchedSlice {
 
 /// The outcome of offering a slice to the follower.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Offer {
+pub enum OfferResult {
     /// Append the slice now, skipping batches that the log already has (see [`first_needed`]).
     Append(FetchedSlice),
     /// The slice arrived out of order and is buffered until its predecessor is appended.
-    Waits,
+    Buffered,
     /// The slice is not needed and was dropped.
-    Dropped(Dropped),
+    Dropped(DropReason),
     /// The reorder buffer is full, so the slice was dropped. A new fetch session must request it again.
-    NoRoom,
+    BufferFull,
 }
 
 /// The reason that a slice was not needed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Dropped {
+pub enum DropReason {
     /// It was requested in an earlier generation (R7).
     Stale,
     /// It belongs to another leader epoch. Only slices of the current epoch are certain to be in the leader's log.
     OtherEpoch,
     /// The log already contains all of its records.
-    Held,
+    AlreadyAppended,
     /// The same slice is already buffered.
-    Waits,
+    AlreadyBuffered,
 }
 
 /// The state of a follower in one leader epoch.
@@ -63,23 +63,23 @@ pub struct FollowerState {
     leader: BrokerId,
     leader_epoch: LeaderEpoch,
     generation: u64,
-    appended: Offset,
-    stored: Offset,
+    log_end_offset: Offset,
+    written_offset: Offset,
     /// The log end offset at the start of this leader epoch or after the last truncation.
-    inherited: Offset,
+    initial_end_offset: Offset,
     high_watermark: Offset,
     leader_high_watermark: Offset,
     /// The highest high watermark received from the current leader.
-    told: Option<Offset>,
+    reported_high_watermark: Option<Offset>,
     leader_log_start: Option<Offset>,
-    bytes_until: Option<Offset>,
-    waiting: BTreeMap<Offset, FetchedSlice>,
-    waiting_bytes: usize,
+    fallback_until: Option<Offset>,
+    buffered: BTreeMap<Offset, FetchedSlice>,
+    buffered_bytes: usize,
 }
 
 /// The initial state of a follower in a new leader epoch.
 #[derive(Clone, Copy, Debug)]
-pub struct Following {
+pub struct FollowerInit {
     /// The broker that leads the partition.
     pub leader: BrokerId,
     /// The current leader epoch.
@@ -87,9 +87,9 @@ pub struct Following {
     /// The partition's generation, which identifies stale results (R7).
     pub generation: u64,
     /// The offset after the last appended record.
-    pub appended: Offset,
+    pub log_end_offset: Offset,
     /// The offset after the last record written to disk.
-    pub stored: Offset,
+    pub written_offset: Offset,
     /// The last high watermark known to this replica.
     pub high_watermark: Offset,
 }
@@ -97,23 +97,23 @@ pub struct Following {
 impl FollowerState {
     /// Creates the state for following a new leader.
     #[must_use]
-    pub fn new(following: Following) -> Self {
-        assert!(following.stored <= following.appended, "written offset must not exceed the log end offset");
-        let high_watermark = following.high_watermark.min(following.stored);
+    pub fn new(init: FollowerInit) -> Self {
+        assert!(init.written_offset <= init.log_end_offset, "written offset must not exceed the log end offset");
+        let high_watermark = init.high_watermark.min(init.written_offset);
         Self {
-            leader: following.leader,
-            leader_epoch: following.leader_epoch,
-            generation: following.generation,
-            appended: following.appended,
-            stored: following.stored,
-            inherited: following.appended,
+            leader: init.leader,
+            leader_epoch: init.leader_epoch,
+            generation: init.generation,
+            log_end_offset: init.log_end_offset,
+            written_offset: init.written_offset,
+            initial_end_offset: init.log_end_offset,
             high_watermark,
             leader_high_watermark: high_watermark,
-            told: None,
+            reported_high_watermark: None,
             leader_log_start: None,
-            bytes_until: None,
-            waiting: BTreeMap::new(),
-            waiting_bytes: 0,
+            fallback_until: None,
+            buffered: BTreeMap::new(),
+            buffered_bytes: 0,
         }
     }
 
@@ -137,8 +137,8 @@ impl FollowerState {
 
     /// Returns the written offset, which is the next fetch offset (R1).
     #[must_use]
-    pub fn stored(&self) -> Offset {
-        self.stored
+    pub fn written_offset(&self) -> Offset {
+        self.written_offset
     }
 
     /// Returns whether the follower may fetch, which requires that all records from earlier leaders have been written.
@@ -146,14 +146,14 @@ impl FollowerState {
     /// A fetch from below the log end offset would check only part of the log for divergence. New records could then be
     /// appended after a suffix that the leader never had.
     #[must_use]
-    pub fn may_ask(&self) -> bool {
-        self.stored >= self.inherited
+    pub fn can_fetch(&self) -> bool {
+        self.written_offset >= self.initial_end_offset
     }
 
     /// Returns the offset after the last appended record.
     #[must_use]
-    pub fn appended(&self) -> Offset {
-        self.appended
+    pub fn log_end_offset(&self) -> Offset {
+        self.log_end_offset
     }
 
     /// Returns the local high watermark, which may have been learned from an earlier leader.
@@ -166,22 +166,22 @@ impl FollowerState {
     /// a high watermark. An earlier leader's value is not used, because an unclean election may have discarded those
     /// records (R25).
     #[must_use]
-    pub fn served_below(&self) -> Option<Offset> {
-        if is_planted(Planted::ServedUntold) {
-            return Some(self.stored);
+    pub fn readable_end(&self) -> Option<Offset> {
+        if is_planted(Planted::ServeUncommitted) {
+            return Some(self.written_offset);
         }
-        self.told.map(|told| told.min(self.stored))
+        self.reported_high_watermark.map(|reported_high_watermark| reported_high_watermark.min(self.written_offset))
     }
 
     /// Returns the highest high watermark received from the current leader, or `None` while it is unreachable.
     #[must_use]
-    pub fn told(&self) -> Option<Offset> {
-        self.told
+    pub fn reported_high_watermark(&self) -> Option<Offset> {
+        self.reported_high_watermark
     }
 
     /// Discards the leader's reported high watermark until the leader responds again.
-    pub fn on_silence(&mut self) {
-        self.told = None;
+    pub fn on_leader_unreachable(&mut self) {
+        self.reported_high_watermark = None;
     }
 
     /// Returns the leader's log start offset, once it has been received.
@@ -193,72 +193,76 @@ impl FollowerState {
     /// Returns the offset below which direct replication is required. Every fetch carries it until the log is written
     /// up to it.
     #[must_use]
-    pub fn bytes_until(&self) -> Option<Offset> {
-        self.bytes_until
+    pub fn fallback_until(&self) -> Option<Offset> {
+        self.fallback_until
     }
 
     /// Returns the total size of the slices in the reorder buffer.
     #[must_use]
-    pub fn waiting_bytes(&self) -> usize {
-        self.waiting_bytes
+    pub fn buffered_bytes(&self) -> usize {
+        self.buffered_bytes
     }
 
     /// Records the leader's high watermark and log start offset. Returns the local high watermark if it advanced.
-    pub fn on_leader(&mut self, high_watermark: Offset, log_start: Offset) -> Option<Offset> {
-        self.told = self.told.max(Some(high_watermark));
+    pub fn on_leader_watermarks(&mut self, high_watermark: Offset, log_start: Offset) -> Option<Offset> {
+        self.reported_high_watermark = self.reported_high_watermark.max(Some(high_watermark));
         self.leader_high_watermark = self.leader_high_watermark.max(high_watermark);
         self.leader_log_start = self.leader_log_start.max(Some(log_start));
         self.advance()
     }
 
     /// Decides whether a received slice is appended, buffered or dropped.
-    pub fn offer(&mut self, slice: FetchedSlice) -> Offer {
+    pub fn offer(&mut self, slice: FetchedSlice) -> OfferResult {
         assert!(slice.base < slice.next, "slice must contain at least one record");
-        let any = is_planted(Planted::OldResultApplied);
+        let any = is_planted(Planted::ApplyStaleFetch);
         if slice.generation != self.generation && !any {
-            return Offer::Dropped(Dropped::Stale);
+            return OfferResult::Dropped(DropReason::Stale);
         }
-        let any_epoch = any || is_planted(Planted::IndexNotCut);
+        let any_epoch = any || is_planted(Planted::SkipIndexTruncation);
         if slice.slice_epoch.is_some_and(|epoch| epoch != self.leader_epoch) && !any_epoch {
-            return Offer::Dropped(Dropped::OtherEpoch);
+            return OfferResult::Dropped(DropReason::OtherEpoch);
         }
-        if slice.next <= self.appended {
-            return Offer::Dropped(Dropped::Held);
+        if slice.next <= self.log_end_offset {
+            return OfferResult::Dropped(DropReason::AlreadyAppended);
         }
-        if slice.base <= self.appended {
-            return Offer::Append(slice);
+        if slice.base <= self.log_end_offset {
+            return OfferResult::Append(slice);
         }
-        self.keep(slice)
+        self.buffer(slice)
     }
 
-    fn keep(&mut self, slice: FetchedSlice) -> Offer {
-        if self.waiting.get(&slice.base).is_some_and(|held| held.next >= slice.next) {
-            return Offer::Dropped(Dropped::Waits);
+    fn buffer(&mut self, slice: FetchedSlice) -> OfferResult {
+        if self.buffered.get(&slice.base).is_some_and(|existing| existing.next >= slice.next) {
+            return OfferResult::Dropped(DropReason::AlreadyBuffered);
         }
-        let full = self.waiting_bytes + slice.bytes.len() > WAITING_BYTES_MAX;
-        if full || self.waiting.len() >= WAITING_SLICES_MAX {
-            return Offer::NoRoom;
+        let full = self.buffered_bytes + slice.bytes.len() > BUFFERED_BYTES_MAX;
+        if full || self.buffered.len() >= BUFFERED_SLICES_MAX {
+            return OfferResult::BufferFull;
         }
-        self.waiting_bytes += slice.bytes.len();
-        if let Some(shorter) = self.waiting.insert(slice.base, slice) {
-            self.waiting_bytes -= shorter.bytes.len();
+        self.buffered_bytes += slice.bytes.len();
+        if let Some(shorter) = self.buffered.insert(slice.base, slice) {
+            self.buffered_bytes -= shorter.bytes.len();
         }
-        Offer::Waits
+        OfferResult::Buffered
     }
 
     /// Records the new log end offset after an append.
-    pub fn on_appended(&mut self, appended: Offset) {
-        assert!(appended >= self.appended, "log end offset must not decrease: {appended} after {}", self.appended);
-        self.appended = appended;
+    pub fn on_appended(&mut self, log_end_offset: Offset) {
+        assert!(
+            log_end_offset >= self.log_end_offset,
+            "log end offset must not decrease: {log_end_offset} after {}",
+            self.log_end_offset
+        );
+        self.log_end_offset = log_end_offset;
     }
 
     /// Removes and returns a buffered slice that can now be appended. Call this after each append until it returns
     /// `None`.
     pub fn take_ready(&mut self) -> Option<FetchedSlice> {
-        while let Some(first) = self.waiting.first_entry().filter(|first| *first.key() <= self.appended) {
+        while let Some(first) = self.buffered.first_entry().filter(|first| *first.key() <= self.log_end_offset) {
             let slice = first.remove();
-            self.waiting_bytes -= slice.bytes.len();
-            if slice.next > self.appended {
+            self.buffered_bytes -= slice.bytes.len();
+            if slice.next > self.log_end_offset {
                 return Some(slice);
             }
         }
@@ -266,48 +270,52 @@ impl FollowerState {
     }
 
     /// Records a completed write. Returns the high watermark if it advanced.
-    pub fn on_stored(&mut self, stored: Offset) -> Option<Offset> {
-        assert!(stored >= self.stored, "written offset must not decrease: {stored} after {}", self.stored);
-        assert!(stored <= self.appended, "written offset must not exceed the log end offset");
-        self.stored = stored;
-        if self.bytes_until.is_some_and(|until| stored >= until) {
-            self.bytes_until = None;
+    pub fn on_written(&mut self, written_offset: Offset) -> Option<Offset> {
+        assert!(
+            written_offset >= self.written_offset,
+            "written offset must not decrease: {written_offset} after {}",
+            self.written_offset
+        );
+        assert!(written_offset <= self.log_end_offset, "written offset must not exceed the log end offset");
+        self.written_offset = written_offset;
+        if self.fallback_until.is_some_and(|until| written_offset >= until) {
+            self.fallback_until = None;
         }
         self.advance()
     }
 
     /// Requests direct replication for at least the next batch, because its object cannot be read (R12). Later objects
     /// are still accepted, so the follower returns to the remote WAL automatically.
-    pub fn ask_bytes(&mut self) {
-        self.bytes_until = self.bytes_until.max(Some(self.appended.next()));
+    pub fn request_fallback(&mut self) {
+        self.fallback_until = self.fallback_until.max(Some(self.log_end_offset.next()));
     }
 
     /// Records that the log was truncated or reset to `end`. The new generation invalidates all outstanding requests.
     pub fn on_truncated(&mut self, end: Offset, generation: u64) {
         assert!(generation > self.generation, "truncation must start a new generation");
         self.generation = generation;
-        self.appended = end;
-        self.stored = end;
-        self.inherited = end;
+        self.log_end_offset = end;
+        self.written_offset = end;
+        self.initial_end_offset = end;
         self.high_watermark = self.high_watermark.min(end);
         // The value may come from an earlier leader and cover truncated records. Only the current leader can commit
         // their replacements.
         self.leader_high_watermark = self.leader_high_watermark.min(end);
-        self.told = None;
-        self.bytes_until = None;
-        self.waiting.clear();
-        self.waiting_bytes = 0;
+        self.reported_high_watermark = None;
+        self.fallback_until = None;
+        self.buffered.clear();
+        self.buffered_bytes = 0;
     }
 
     /// Records that the log was reset to the leader's log start offset, above its previous end. Returns the high
     /// watermark if it advanced.
-    pub fn on_restarted(&mut self, start: Offset, generation: u64) -> Option<Offset> {
+    pub fn on_reset(&mut self, start: Offset, generation: u64) -> Option<Offset> {
         self.on_truncated(start, generation);
         self.advance()
     }
 
     fn advance(&mut self) -> Option<Offset> {
-        let reached = self.leader_high_watermark.min(self.stored);
+        let reached = self.leader_high_watermark.min(self.written_offset);
         if reached <= self.high_watermark {
             return None;
         }
@@ -330,7 +338,7 @@ pub struct BatchSpan {
 /// A slice's batches contradict its manifest or the local log. This indicates a bug, or corruption that the checksums
 /// missed. The follower falls back to direct replication.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Misfit {
+pub enum SliceMismatch {
     /// A batch does not start at the log end offset.
     #[error("batch {base}..{next} does not start at the log end offset {end}")]
     Base { base: Offset, next: Offset, end: Offset },
@@ -350,20 +358,20 @@ pub fn first_needed(
     batches: impl IntoIterator<Item = BatchSpan>,
     end: Offset,
     slice_epoch: Option<LeaderEpoch>,
-) -> Result<usize, Misfit> {
+) -> Result<usize, SliceMismatch> {
     let mut expected = end;
-    let mut held = 0;
+    let mut existing = 0;
     for batch in batches {
         if let Some(slice) = slice_epoch.filter(|epoch| *epoch != batch.leader_epoch) {
-            return Err(Misfit::Epoch { base: batch.base, found: batch.leader_epoch, slice });
+            return Err(SliceMismatch::Epoch { base: batch.base, found: batch.leader_epoch, slice });
         }
         if batch.next <= end {
-            held += 1;
+            existing += 1;
         } else if batch.base == expected {
             expected = batch.next;
         } else {
-            return Err(Misfit::Base { base: batch.base, next: batch.next, end: expected });
+            return Err(SliceMismatch::Base { base: batch.base, next: batch.next, end: expected });
         }
     }
-    Ok(held)
+    Ok(existing)
 }

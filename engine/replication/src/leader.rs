@@ -14,17 +14,17 @@ use std::time::Duration;
 
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionEpoch};
 use sakia_protocol::planted::{Planted, is_planted};
-use sakia_remote::wal::fetch_tags::FetchPlace;
+use sakia_remote::wal::fetch_tags::FetchSequence;
 
 use super::ack_switch::{AckRule, AckSwitch};
 use super::fetch_plan::CheckedFetch;
-use super::hand_over::{HandOver, Move};
+use super::leadership_transfer::{LeadershipTransfer, TransferState};
 use super::limits::{ISR_CONFIRM_AFTER, PENDING_ISR_MAX};
-use super::progress::{FetchVerdict, HandedBy, Progress, Taken};
+use super::progress::{DeliveryMode, FetchOutcome, FollowerProgress, ProgressUpdate};
 
 /// The initial state of a leader in a new leader epoch.
 #[derive(Clone, Debug)]
-pub struct Leadership {
+pub struct LeaderInit {
     /// This broker's id.
     pub me: BrokerId,
     /// This broker's broker epoch.
@@ -50,20 +50,20 @@ pub struct Leadership {
     /// The last high watermark known to this replica.
     pub high_watermark: Offset,
     /// The written offset of the local log.
-    pub stored: Offset,
+    pub written_offset: Offset,
     /// Where records must be written before acks=all is acknowledged.
     pub ack_rule: AckRule,
 }
 
 /// The status of an acks=all produce request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum AcksAll {
+pub enum AcksAllStatus {
     /// The high watermark has not reached the records yet.
     Waiting,
     /// The records are committed and can be acknowledged.
     Ready,
     /// The records are committed, but the ISR has shrunk below the minimum: `NOT_ENOUGH_REPLICAS_AFTER_APPEND` (20).
-    TooFew,
+    NotEnoughReplicas,
 }
 
 /// A partition change to send to the controller in an AlterPartition request.
@@ -76,16 +76,16 @@ pub struct IsrProposal {
     /// The proposed ISR in ascending order, with broker epochs.
     pub isr: Vec<(BrokerId, BrokerEpoch)>,
     /// The kind of change.
-    pub proposed: Proposed,
+    pub kind: ProposalKind,
 }
 
 /// The kind of change that a leader proposes to the controller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Proposed {
+pub enum ProposalKind {
     /// Set the ISR.
-    Members,
+    Isr,
     /// Transfer leadership to another ISR member.
-    Leader(HandOver),
+    Leader(LeadershipTransfer),
     /// Switch the ack mode.
     Ack(AckSwitch),
 }
@@ -93,7 +93,7 @@ pub enum Proposed {
 #[derive(Clone, Debug)]
 pub(super) struct PendingIsr {
     pub(super) members: Vec<BrokerId>,
-    pub(super) proposed: Proposed,
+    pub(super) kind: ProposalKind,
     pub(super) sent: u32,
     pub(super) since: Duration,
 }
@@ -110,11 +110,11 @@ pub struct LeaderState {
     isr: Vec<BrokerId>,
     pub(super) pending: Vec<PendingIsr>,
     /// The leadership transfer in progress, if any.
-    pub(super) planned: Option<Move>,
-    followers: Vec<Progress>,
+    pub(super) transfer: Option<TransferState>,
+    followers: Vec<FollowerProgress>,
     min_insync: usize,
     lag_max: Duration,
-    stored: Offset,
+    written_offset: Offset,
     ack_rule: AckRule,
     high_watermark: Offset,
 }
@@ -123,33 +123,33 @@ impl LeaderState {
     /// Creates the state for a new leader epoch. Follower offsets start out unknown, so the high watermark does not
     /// advance until every ISR member has fetched.
     #[must_use]
-    pub fn new(leadership: Leadership, now: Duration) -> Self {
-        let me = leadership.me;
-        assert!(leadership.isr.contains(&me), "leader must be in the ISR");
-        assert!(leadership.replicas.contains(&me), "leader must be an assigned replica");
+    pub fn new(init: LeaderInit, now: Duration) -> Self {
+        let me = init.me;
+        assert!(init.isr.contains(&me), "leader must be in the ISR");
+        assert!(init.replicas.contains(&me), "leader must be an assigned replica");
         let mut state = Self {
             me,
-            my_epoch: leadership.my_epoch,
-            leader_epoch: leadership.leader_epoch,
-            epoch_start: leadership.epoch_start,
-            partition_epoch: leadership.partition_epoch,
-            generation: leadership.generation,
-            isr: sorted(leadership.isr),
+            my_epoch: init.my_epoch,
+            leader_epoch: init.leader_epoch,
+            epoch_start: init.epoch_start,
+            partition_epoch: init.partition_epoch,
+            generation: init.generation,
+            isr: sorted(init.isr),
             pending: Vec::new(),
-            planned: None,
+            transfer: None,
             followers: Vec::new(),
-            min_insync: leadership.min_insync,
-            lag_max: leadership.lag_max,
-            stored: leadership.stored,
-            ack_rule: leadership.ack_rule,
+            min_insync: init.min_insync,
+            lag_max: init.lag_max,
+            written_offset: init.written_offset,
+            ack_rule: init.ack_rule,
             // After a power loss, the log may end below the checkpointed high watermark.
-            high_watermark: leadership.high_watermark.min(leadership.stored),
+            high_watermark: init.high_watermark.min(init.written_offset),
         };
-        state.set_replicas(&leadership.replicas, now);
-        for (broker, epoch) in leadership.live {
+        state.set_replicas(&init.replicas, now);
+        for (broker, epoch) in init.live {
             state.on_broker_change(broker, Some(epoch));
         }
-        state.advance(now);
+        state.maybe_advance_high_watermark(now);
         state
     }
 
@@ -179,8 +179,8 @@ impl LeaderState {
 
     /// Returns the written offset of the local log.
     #[must_use]
-    pub fn stored(&self) -> Offset {
-        self.stored
+    pub fn written_offset(&self) -> Offset {
+        self.written_offset
     }
 
     /// Returns the offset below which records are committed and visible to consumers.
@@ -191,13 +191,13 @@ impl LeaderState {
 
     /// Returns the progress of every assigned replica other than this one.
     #[must_use]
-    pub fn followers(&self) -> &[Progress] {
+    pub fn followers(&self) -> &[FollowerProgress] {
         &self.followers
     }
 
     /// Returns the progress of one follower.
     #[must_use]
-    pub fn progress(&self, broker: BrokerId) -> Option<&Progress> {
+    pub fn progress(&self, broker: BrokerId) -> Option<&FollowerProgress> {
         self.followers.iter().find(|follower| follower.broker == broker)
     }
 
@@ -210,22 +210,26 @@ impl LeaderState {
     }
 
     /// Records a completed local write. Returns the high watermark if it advanced.
-    pub fn on_stored(&mut self, stored: Offset, now: Duration) -> Option<Offset> {
-        assert!(stored >= self.stored, "leader's written offset must not decrease: {stored} after {}", self.stored);
-        self.stored = stored;
-        self.advance(now)
+    pub fn on_written(&mut self, written_offset: Offset, now: Duration) -> Option<Offset> {
+        assert!(
+            written_offset >= self.written_offset,
+            "leader's written offset must not decrease: {written_offset} after {}",
+            self.written_offset
+        );
+        self.written_offset = written_offset;
+        self.maybe_advance_high_watermark(now)
     }
 
     /// Records that all records below `end`, and all earlier objects in the WAL stream, are in the bucket. Returns the
     /// high watermark if it advanced.
-    pub fn on_in_bucket(&mut self, end: Offset, now: Duration) -> Option<Offset> {
-        let before = self.ack_rule.in_bucket();
+    pub fn on_uploaded(&mut self, end: Offset, now: Duration) -> Option<Offset> {
+        let before = self.ack_rule.uploaded_offset();
         assert!(
             before.is_some_and(|before| before <= end),
             "uploaded offset must not decrease: {end} after {before:?}"
         );
-        self.ack_rule = self.ack_rule.reached(end);
-        self.advance(now)
+        self.ack_rule = self.ack_rule.with_uploaded_offset(end);
+        self.maybe_advance_high_watermark(now)
     }
 
     /// Returns where records must be written before acks=all is acknowledged.
@@ -237,32 +241,40 @@ impl LeaderState {
     /// Changes the ack rule. Returns the high watermark if it advanced.
     pub fn set_ack_rule(&mut self, ack_rule: AckRule, now: Duration) -> Option<Offset> {
         self.ack_rule = ack_rule;
-        self.advance(now)
+        self.maybe_advance_high_watermark(now)
     }
 
     /// Updates a follower's progress from a validated fetch, unless the fetch is stale (R11).
-    pub fn on_follower_fetch(&mut self, fetch: &CheckedFetch, now: Duration) -> FetchVerdict {
+    pub fn on_follower_fetch(&mut self, fetch: &CheckedFetch, now: Duration) -> FetchOutcome {
         assert_eq!(
             fetch.fetch().leader_epoch,
             Some(self.leader_epoch),
             "fetch must have been validated in this leader epoch"
         );
-        let (broker, stored) = (fetch.fetch().broker, self.stored);
+        let (broker, written_offset) = (fetch.fetch().broker, self.written_offset);
         let Some(follower) = self.followers.iter_mut().find(|follower| follower.broker == broker) else {
-            return FetchVerdict::NotAReplica;
+            return FetchOutcome::NotAReplica;
         };
-        match follower.take(fetch, stored, now) {
-            Taken::Stale => FetchVerdict::Stale,
-            Taken::Taken => FetchVerdict::Taken { high_watermark: self.advance(now) },
+        match follower.on_fetch(fetch, written_offset, now) {
+            ProgressUpdate::Stale => FetchOutcome::Stale,
+            ProgressUpdate::Accepted => {
+                FetchOutcome::Accepted { high_watermark: self.maybe_advance_high_watermark(now) }
+            }
         }
     }
 
     /// Records that a fetch response covered everything below `next`. Ignored if the follower has sent a newer fetch
     /// since.
-    pub fn on_handed(&mut self, broker: BrokerId, place: FetchPlace, (next, by): (Offset, HandedBy), now: Duration) {
+    pub fn on_response_sent(
+        &mut self,
+        broker: BrokerId,
+        place: FetchSequence,
+        (next, by): (Offset, DeliveryMode),
+        now: Duration,
+    ) {
         let follower = self.followers.iter_mut().find(|follower| follower.broker == broker);
         if let Some(follower) = follower.filter(|follower| follower.place() == Some(place)) {
-            follower.hand(next, by, now);
+            follower.on_sent(next, by, now);
         }
     }
 
@@ -286,21 +298,21 @@ impl LeaderState {
         self.partition_epoch = change.partition_epoch;
         self.isr = sorted(change.isr);
         self.pending.clear();
-        self.settle_move();
+        self.clear_finished_transfer();
         self.set_replicas(&change.replicas, now);
-        self.advance(now)
+        self.maybe_advance_high_watermark(now)
     }
 
     /// Applies a new `min.insync.replicas`. Returns the high watermark if it advanced.
     pub fn set_min_insync(&mut self, min_insync: usize, now: Duration) -> Option<Offset> {
         self.min_insync = min_insync;
-        self.advance(now)
+        self.maybe_advance_high_watermark(now)
     }
 
     /// Re-evaluates the high watermark, which may have been waiting for an ISR candidate that has since fallen behind.
     /// Returns it if it advanced.
     pub fn on_time(&mut self, now: Duration) -> Option<Offset> {
-        self.advance(now)
+        self.maybe_advance_high_watermark(now)
     }
 
     /// Returns whether an acks=all append is allowed. If not, it fails with `NOT_ENOUGH_REPLICAS` (19).
@@ -314,25 +326,25 @@ impl LeaderState {
     #[must_use]
     pub fn spare_replicas(&self) -> Option<isize> {
         let needed = self.min_insync.min(self.followers.len() + 1);
-        self.ack_rule.asks_replicas().then(|| self.isr.len().cast_signed() - needed.cast_signed())
+        self.ack_rule.waits_for_replicas().then(|| self.isr.len().cast_signed() - needed.cast_signed())
     }
 
     /// Returns the status of an acks=all request whose records end at `end`.
     #[must_use]
-    pub fn acks_all(&self, end: Offset) -> AcksAll {
+    pub fn acks_all(&self, end: Offset) -> AcksAllStatus {
         match self.high_watermark >= end {
-            false => AcksAll::Waiting,
-            true if self.has_enough_replicas() => AcksAll::Ready,
-            true => AcksAll::TooFew,
+            false => AcksAllStatus::Waiting,
+            true if self.has_enough_replicas() => AcksAllStatus::Ready,
+            true => AcksAllStatus::NotEnoughReplicas,
         }
     }
 
     /// Proposes removing the followers that have lagged for longer than `replica.lag.time.max.ms`. Returns `None` if
     /// there are none or a proposal is pending.
-    pub fn isr_shrink(&mut self, now: Duration) -> Option<IsrProposal> {
-        let (stored, lag_max) = (self.stored, self.lag_max);
+    pub fn maybe_shrink_isr(&mut self, now: Duration) -> Option<IsrProposal> {
+        let (written_offset, lag_max) = (self.written_offset, self.lag_max);
         let stays = |broker: &BrokerId| {
-            *broker == self.me || self.progress(*broker).is_some_and(|f| f.is_caught_up(stored, now, lag_max))
+            *broker == self.me || self.progress(*broker).is_some_and(|f| f.is_caught_up(written_offset, now, lag_max))
         };
         // Avoid allocating in the common case, because this runs ten times a second for each partition.
         if self.isr.iter().all(stays) {
@@ -344,9 +356,9 @@ impl LeaderState {
 
     /// Proposes adding the followers that have reached both the high watermark and the start of this epoch, and that
     /// fetch with their current broker epoch. Returns `None` if there are none or a proposal is pending.
-    pub fn isr_expand(&mut self, now: Duration) -> Option<IsrProposal> {
+    pub fn maybe_expand_isr(&mut self, now: Duration) -> Option<IsrProposal> {
         let goal = self.high_watermark.max(self.epoch_start);
-        let joins = |follower: &&Progress| {
+        let joins = |follower: &&FollowerProgress| {
             !self.isr.contains(&follower.broker)
                 && follower.live_epoch().is_some()
                 && follower.end().is_some_and(|end| end >= goal)
@@ -360,7 +372,7 @@ impl LeaderState {
 
     /// Returns the latest pending proposal whose members are all alive, to resend after a lost response. Only a new
     /// partition epoch shows whether it was applied.
-    pub fn isr_retry(&mut self) -> Option<IsrProposal> {
+    pub fn retry_isr_proposal(&mut self) -> Option<IsrProposal> {
         let candidates = self.pending.iter().enumerate().rev();
         let (place, proposal) =
             candidates.filter_map(|(place, pending)| Some((place, self.proposal(&pending.members)?))).next()?;
@@ -370,25 +382,25 @@ impl LeaderState {
 
     /// Proposes the unchanged ISR if a proposal has been unresolved for longer than [`ISR_CONFIRM_AFTER`]. This bumps
     /// the partition epoch, which resolves all pending proposals.
-    pub fn isr_confirm(&mut self, now: Duration) -> Option<IsrProposal> {
+    pub fn maybe_bump_partition_epoch(&mut self, now: Duration) -> Option<IsrProposal> {
         let overdue = self.pending.last().is_some_and(|last| now.saturating_sub(last.since) > ISR_CONFIRM_AFTER);
         if !overdue || self.pending.len() >= PENDING_ISR_MAX {
             return None;
         }
-        self.propose_beside(Proposed::Members, now)
+        self.propose_with_current_isr(ProposalKind::Isr, now)
     }
 
     /// Handles the controller's definitive rejection of a proposal, as opposed to a network failure. A proposal that
     /// was sent more than once stays pending, because another copy may still be applied (R11).
-    pub fn on_refused(&mut self, proposal: &IsrProposal, now: Duration) -> Option<Offset> {
+    pub fn on_proposal_rejected(&mut self, proposal: &IsrProposal, now: Duration) -> Option<Offset> {
         if proposal.partition_epoch != self.partition_epoch || proposal.leader_epoch != self.leader_epoch {
             return None;
         }
         let members: Vec<BrokerId> = proposal.isr.iter().map(|(broker, _)| *broker).collect();
-        let is_it = |pending: &PendingIsr| pending.members == members && pending.proposed == proposal.proposed;
-        self.pending.retain(|pending| !is_it(pending) || pending.sent > 1);
-        self.settle_move();
-        self.advance(now)
+        let is_match = |pending: &PendingIsr| pending.members == members && pending.kind == proposal.kind;
+        self.pending.retain(|pending| !is_match(pending) || pending.sent > 1);
+        self.clear_finished_transfer();
+        self.maybe_advance_high_watermark(now)
     }
 
     /// Returns whether a proposal is waiting for a new partition epoch.
@@ -403,16 +415,16 @@ impl LeaderState {
         }
         let members = sorted(members);
         let proposal = self.proposal(&members)?;
-        self.pending.push(PendingIsr { members, proposed: Proposed::Members, sent: 1, since: now });
+        self.pending.push(PendingIsr { members, kind: ProposalKind::Isr, sent: 1, since: now });
         Some(proposal)
     }
 
     /// Proposes a change together with the current ISR, so that it is applied only if the ISR is still the same.
-    pub(super) fn propose_beside(&mut self, proposed: Proposed, now: Duration) -> Option<IsrProposal> {
+    pub(super) fn propose_with_current_isr(&mut self, kind: ProposalKind, now: Duration) -> Option<IsrProposal> {
         let members = self.isr.clone();
         let proposal = self.proposal(&members)?;
-        self.pending.push(PendingIsr { members, proposed, sent: 1, since: now });
-        Some(IsrProposal { proposed, ..proposal })
+        self.pending.push(PendingIsr { members, kind, sent: 1, since: now });
+        Some(IsrProposal { kind, ..proposal })
     }
 
     /// Builds a proposal for `members`. Returns `None` if one of them is fenced, since the controller is about to
@@ -424,7 +436,7 @@ impl LeaderState {
         };
         let isr = members.iter().map(with_epoch).collect::<Option<Vec<_>>>()?;
         let (leader_epoch, partition_epoch) = (self.leader_epoch, self.partition_epoch);
-        Some(IsrProposal { leader_epoch, partition_epoch, isr, proposed: Proposed::Members })
+        Some(IsrProposal { leader_epoch, partition_epoch, isr, kind: ProposalKind::Isr })
     }
 
     fn set_replicas(&mut self, replicas: &[BrokerId], now: Duration) {
@@ -432,38 +444,40 @@ impl LeaderState {
         for broker in replicas.iter().copied().filter(|broker| *broker != self.me) {
             if self.progress(broker).is_none() {
                 let caught_up = self.isr.contains(&broker).then_some(now);
-                self.followers.push(Progress::unknown(broker, caught_up));
+                self.followers.push(FollowerProgress::unknown(broker, caught_up));
             }
         }
     }
 
     /// Returns whether the high watermark must wait for this follower.
-    fn counts(&self, follower: &Progress, now: Duration) -> bool {
+    fn gates_high_watermark(&self, follower: &FollowerProgress, now: Duration) -> bool {
         let broker = follower.broker;
-        if is_planted(Planted::PendingMemberIgnored) {
+        if is_planted(Planted::IgnorePendingIsrMember) {
             return self.isr.contains(&broker);
         }
         let may_be_member =
             self.isr.contains(&broker) || self.pending.iter().any(|pending| pending.members.contains(&broker));
-        let joins_soon = || follower.live_epoch().is_some() && follower.is_caught_up(self.stored, now, self.lag_max);
+        let joins_soon =
+            || follower.live_epoch().is_some() && follower.is_caught_up(self.written_offset, now, self.lag_max);
         may_be_member || joins_soon()
     }
 
     /// Returns the minimum written offset of this replica and all followers that the high watermark waits for. Returns
     /// `None` if one of them has not fetched in this epoch.
-    pub(super) fn held_by_replicas(&self, now: Duration) -> Option<Offset> {
-        let mut counted = self.followers.iter().filter(|follower| self.counts(follower, now));
-        counted.try_fold(self.stored, |held, follower| Some(held.min(follower.end()?)))
+    pub(super) fn min_replicated_offset(&self, now: Duration) -> Option<Offset> {
+        let mut counted = self.followers.iter().filter(|follower| self.gates_high_watermark(follower, now));
+        counted.try_fold(self.written_offset, |min_offset, follower| Some(min_offset.min(follower.end()?)))
     }
 
-    fn advance(&mut self, now: Duration) -> Option<Offset> {
+    fn maybe_advance_high_watermark(&mut self, now: Duration) -> Option<Offset> {
         if !self.has_enough_replicas() {
             return None;
         }
         // Cap at the local written offset, because consumers are served from this log.
-        let mut reached = self.ack_rule.in_bucket().map_or(self.stored, |end| end.min(self.stored));
-        if self.ack_rule.asks_replicas() {
-            reached = reached.min(self.held_by_replicas(now)?);
+        let mut reached =
+            self.ack_rule.uploaded_offset().map_or(self.written_offset, |end| end.min(self.written_offset));
+        if self.ack_rule.waits_for_replicas() {
+            reached = reached.min(self.min_replicated_offset(now)?);
         }
         if reached <= self.high_watermark {
             return None;

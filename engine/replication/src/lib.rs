@@ -1,7 +1,7 @@
 //! The replication protocol as state machines: what is committed, what each replica is sent, and what it appends.
 //!
 //! Nothing here performs I/O or reads a clock. Callers pass the time as a duration since broker start. The rules cited
-//! as R1 to R26 are defined in `docs/design/invariants.md`.
+//! as R1 to R26 are defined in `docs/design/replication.md`.
 //!
 //! # Leader
 //! - [`fetch_session`] expands an incremental replica fetch.
@@ -21,18 +21,18 @@
 
 pub mod ack_switch;
 pub mod breaker;
-pub mod copies;
+mod compact_slices;
 pub mod fetch_plan;
-pub mod fetch_table;
+pub mod fetch_session;
 pub mod follower;
-pub mod get_trouble;
-pub mod hand_over;
+pub mod follower_fetching;
+pub mod get_retry;
 pub mod leader;
+pub mod leadership_transfer;
 pub mod limits;
-mod old_slices;
 pub mod progress;
 pub mod read_ahead;
-pub mod read_replica;
+pub mod read_replicas;
 pub mod truncation;
 pub mod upload;
 pub mod wal_index;
@@ -40,14 +40,16 @@ pub mod wal_index;
 #[cfg(test)]
 mod tests;
 
-pub use ack_switch::{AckRule, AckSwitch, Goal, Progressed};
-pub use breaker::{Admission, Breaker};
-pub use fetch_plan::{BytesReason, CheckedFetch, FetchRefusal, LeaderLog, Plan, ReplicaFetch, ReplyBudget};
-pub use follower::{FetchedSlice, FollowerState, Offer};
-pub use get_trouble::{GetFailure, GetTrouble, GetVerdict};
-pub use hand_over::HandOver;
-pub use leader::{AcksAll, IsrProposal, LeaderState, Leadership, Proposed};
-pub use progress::{FetchVerdict, HandedBy, Progress};
+pub use ack_switch::{AckRule, AckSwitch, UploadTarget, UploadTargetStatus};
+pub use breaker::{Admission, CircuitBreaker};
+pub use fetch_plan::{
+    CheckedFetch, FallbackReason, FetchPlan, LeaderLog, ReplicaFetch, ReplicaFetchError, ResponseBudget,
+};
+pub use follower::{FetchedSlice, FollowerState, OfferResult};
+pub use get_retry::{GetFailure, GetRetry, RetryDecision};
+pub use leader::{AcksAllStatus, IsrProposal, LeaderInit, LeaderState, ProposalKind};
+pub use leadership_transfer::LeadershipTransfer;
+pub use progress::{DeliveryMode, FetchOutcome, FollowerProgress};
 pub use read_ahead::ReadAhead;
 pub use upload::UploadProgress;
 pub use wal_index::{IndexedSlice, WalIndex};

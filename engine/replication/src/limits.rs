@@ -11,21 +11,21 @@ pub const PENDING_ISR_MAX: usize = 4;
 pub const ISR_CONFIRM_AFTER: Duration = Duration::from_secs(2);
 
 /// A leadership transfer stops appends only when every in-sync replica was caught up at most this long ago.
-pub const HAND_OVER_NEAR: Duration = Duration::from_millis(300);
+pub const TRANSFER_LAG_MAX: Duration = Duration::from_millis(300);
 
 /// How long a leader waits for followers to catch up before it aborts a transfer. The controller may request it again.
-pub const HAND_OVER_PATIENCE: Duration = Duration::from_secs(10);
+pub const TRANSFER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long appends may be stopped before a successor is proposed. After that, the transfer is aborted and appends
 /// resume.
-pub const HAND_OVER_CLOSED_MAX: Duration = Duration::from_secs(2);
+pub const TRANSFER_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The exact tier of the WAL index gets one part in this many of `memory.wal.index.bytes` (R8).
 ///
 /// Exact entries, about 60,000 in 8 MiB, let caught-up followers read only the byte ranges that they need. Older slices
 /// move to the compact tier at one or two bytes each, about 40 million in 56 MiB. When the whole index is full, the
 /// oldest objects are evicted, and followers that need them use direct replication.
-pub const EXACT_SLICES_PART: usize = 8;
+pub const EXACT_SLICES_DIVISOR: usize = 8;
 
 /// A slice leaves the index this long before its object may be deleted, or half of `remote.wal.retention.ms` before if
 /// that is shorter. This gives a follower time to read an object after receiving a reference to it.
@@ -43,31 +43,31 @@ pub const OBJECTS_AHEAD_MAX: usize = 128;
 pub const READ_AHEAD_BYTES: usize = 24 << 20;
 
 /// The maximum number of object references in a fetch response. The rest wait for the next fetch.
-pub const REFERENCES_PER_REPLY_MAX: usize = 1024;
+pub const REFERENCES_PER_RESPONSE_MAX: usize = 1024;
 
 /// The size of a follower partition's buffer for slices that arrive out of order. At the limit, a slice is dropped and
 /// requested again.
-pub const WAITING_BYTES_MAX: usize = 64 << 20;
+pub const BUFFERED_BYTES_MAX: usize = 64 << 20;
 
 /// The bytes per partition that a follower may have received as references but not yet written. Further references wait
 /// for a later fetch, because the follower could not buffer them if the first slice were delayed.
-pub const HANDED_BYTES_MAX: usize = 32 << 20;
+pub const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
 
 /// The number of slices in a follower partition's reorder buffer. At the limit, a slice is dropped and requested again.
-pub const WAITING_SLICES_MAX: usize = 256;
+pub const BUFFERED_SLICES_MAX: usize = 256;
 
 /// The number of slices per partition that a follower may have received as references but not yet written. One response
 /// may add as many again.
-pub const HANDED_SLICES_MAX: usize = 128;
+pub const IN_FLIGHT_SLICES_MAX: usize = 128;
 
 /// How long consumers wait at a read replica for committed records before they are redirected to the leader. It is also
 /// the most that a read replica may lag and still be chosen. The value is far above bucket latency, but too short to
 /// look like an outage.
-pub const COPY_LAG_MAX: Duration = Duration::from_secs(3);
+pub const READ_REPLICA_LAG_MAX: Duration = Duration::from_secs(3);
 
 /// The bytes that a read replica fetches directly from the leader before it skips ahead. Direct fetches cross zones,
 /// which read replicas exist to avoid. A leader change or a short bucket outage needs far less.
-pub const COPY_DEBT_MAX: u64 = 4 << 20;
+pub const READ_REPLICA_DIRECT_BYTES_MAX: u64 = 4 << 20;
 
 /// The number of consecutive failures that open a circuit breaker. A few retries are cheaper than falling back.
 pub const BREAKER_FAILURES: u32 = 5;
@@ -84,10 +84,10 @@ pub const GET_RETRY_MIN: Duration = Duration::from_millis(20);
 /// The maximum backoff between attempts of a GET.
 pub const GET_RETRY_MAX: Duration = Duration::from_millis(250);
 
-const _: () = assert!(HANDED_BYTES_MAX <= WAITING_BYTES_MAX / 2);
-const _: () = assert!(HANDED_SLICES_MAX <= WAITING_SLICES_MAX / 2);
+const _: () = assert!(IN_FLIGHT_BYTES_MAX <= BUFFERED_BYTES_MAX / 2);
+const _: () = assert!(IN_FLIGHT_SLICES_MAX <= BUFFERED_SLICES_MAX / 2);
 // A partition with a slice in every object must be able to read as far ahead as the others.
-const _: () = assert!(OBJECTS_AHEAD_MAX <= HANDED_SLICES_MAX);
-const _: () = assert!(READ_AHEAD_BYTES < HANDED_BYTES_MAX);
+const _: () = assert!(OBJECTS_AHEAD_MAX <= IN_FLIGHT_SLICES_MAX);
+const _: () = assert!(READ_AHEAD_BYTES < IN_FLIGHT_BYTES_MAX);
 const _: () = assert!(BREAKER_OPEN_MIN.as_millis() <= BREAKER_OPEN_MAX.as_millis());
 const _: () = assert!(GET_RETRY_MIN.as_millis() <= GET_RETRY_MAX.as_millis());

@@ -12,34 +12,34 @@
 //! not stall the other. The read-ahead is bounded in objects and, based on recent object sizes, in bytes.
 
 use sakia_remote::ReferencedObject;
-use sakia_remote::key::GAPLESS;
+use sakia_remote::key::SEQUENCED_BASE;
 
 use super::limits::{OBJECTS_AHEAD_MAX, READ_AHEAD_BYTES};
 
 /// The highest object sequence number that may be referenced in each WAL stream.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Through {
+pub struct ReadAheadLimit {
     /// The limit for the stream of topics in `replica` ack mode.
     pub plain: u64,
     /// The limit for the sequenced stream of topics in `object` ack mode.
-    pub gapless: u64,
+    pub sequenced: u64,
 }
 
-impl Through {
+impl ReadAheadLimit {
     /// A limit that allows every object.
-    pub const ALL: Self = Self { plain: u64::MAX, gapless: u64::MAX };
+    pub const ALL: Self = Self { plain: u64::MAX, sequenced: u64::MAX };
 
     /// Returns whether the object with this sequence number may be referenced.
     #[must_use]
-    pub fn reaches(self, sequence: u64) -> bool {
-        sequence <= if sequence < GAPLESS { self.plain } else { self.gapless }
+    pub fn allows(self, sequence: u64) -> bool {
+        sequence <= if sequence < SEQUENCED_BASE { self.plain } else { self.sequenced }
     }
 }
 
 /// The read-ahead state of one follower. The limit starts at zero until the first update.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct ReadAhead {
-    through: Through,
+    limit: ReadAheadLimit,
     /// The mean size of recently referenced objects.
     object_bytes: usize,
 }
@@ -47,42 +47,44 @@ pub struct ReadAhead {
 /// Whether an update raised the read-ahead limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
-pub enum Reach {
+pub enum LimitChange {
     /// Objects that were held back may now be referenced.
-    Further,
+    Raised,
     /// No additional objects may be referenced.
-    Same,
+    NotRaised,
 }
 
 impl ReadAhead {
     /// Returns the current read-ahead limit.
     #[must_use]
-    pub fn through(&self) -> Through {
-        self.through
+    pub fn limit(&self) -> ReadAheadLimit {
+        self.limit
     }
 
     /// Recomputes the limit from the first object needed by each lagging partition that is making progress.
-    pub fn look(&mut self, lacked: impl IntoIterator<Item = u64>) -> Reach {
-        let (mut plain, mut gapless) = (None, None);
-        for first in lacked {
-            let lowest = if first < GAPLESS { &mut plain } else { &mut gapless };
+    pub fn update(&mut self, first_missing: impl IntoIterator<Item = u64>) -> LimitChange {
+        let (mut plain, mut sequenced) = (None, None);
+        for first in first_missing {
+            let lowest = if first < SEQUENCED_BASE { &mut plain } else { &mut sequenced };
             *lowest = Some(lowest.map_or(first, |lowest: u64| lowest.min(first)));
         }
         let fitting = READ_AHEAD_BYTES.checked_div(self.object_bytes).unwrap_or(OBJECTS_AHEAD_MAX);
         let ahead = u64::try_from(fitting.clamp(1, OBJECTS_AHEAD_MAX)).expect("usize fits u64");
-        let before = self.through;
-        for (lowest, through) in [(plain, &mut self.through.plain), (gapless, &mut self.through.gapless)] {
+        let before = self.limit;
+        for (lowest, limit) in [(plain, &mut self.limit.plain), (sequenced, &mut self.limit.sequenced)] {
             if let Some(first) = lowest {
-                *through = first.saturating_add(ahead - 1);
+                *limit = first.saturating_add(ahead - 1);
             }
         }
-        let is_further = self.through.plain > before.plain || self.through.gapless > before.gapless;
-        if is_further { Reach::Further } else { Reach::Same }
+        let is_further = self.limit.plain > before.plain || self.limit.sequenced > before.sequenced;
+        if is_further { LimitChange::Raised } else { LimitChange::NotRaised }
     }
 
     /// Updates the object size estimate from the objects that were just referenced.
-    pub fn named(&mut self, objects: &[ReferencedObject]) {
-        let length = |named: &ReferencedObject| usize::try_from(named.object.object_length).expect("u32 fits in usize");
+    pub fn on_referenced(&mut self, objects: &[ReferencedObject]) {
+        let length = |referenced: &ReferencedObject| {
+            usize::try_from(referenced.object.object_length).expect("u32 fits in usize")
+        };
         let bytes: usize = objects.iter().map(length).sum();
         self.object_bytes = bytes.checked_div(objects.len()).unwrap_or(self.object_bytes);
     }
@@ -105,35 +107,43 @@ mod tests {
             manifest_length: 141,
             manifest_crc32c: 0,
         };
-        let named = |sequence| ReferencedObject { object: object(sequence), get_end: 200, excluded: Vec::new() };
-        (0..count).map(named).collect()
+        let referenced = |sequence| ReferencedObject { object: object(sequence), get_end: 200, excluded: Vec::new() };
+        (0..count).map(referenced).collect()
     }
 
     #[test]
     fn read_ahead_is_bounded_by_object_count_and_size() {
         let mut ahead = ReadAhead::default();
-        let look = |ahead: &mut ReadAhead, first: Option<u64>| (ahead.look(first), ahead.through().plain);
-        assert_eq!(look(&mut ahead, Some(1000)), (Reach::Further, 1127));
-        assert_eq!(look(&mut ahead, Some(1000)), (Reach::Same, 1127));
-        ahead.named(&objects(5, 8 << 20));
-        assert_eq!(look(&mut ahead, Some(1001)), (Reach::Same, 1003), "three objects of 8 MiB");
-        ahead.named(&[]);
-        assert_eq!(look(&mut ahead, Some(2000)), (Reach::Further, 2002), "an empty response keeps the size estimate");
-        ahead.named(&objects(1, 100 << 20));
-        assert_eq!(look(&mut ahead, Some(2001)), (Reach::Same, 2001), "at least one object is always allowed");
-        assert_eq!(look(&mut ahead, None), (Reach::Same, 2001));
+        let update = |ahead: &mut ReadAhead, first: Option<u64>| (ahead.update(first), ahead.limit().plain);
+        assert_eq!(update(&mut ahead, Some(1000)), (LimitChange::Raised, 1127));
+        assert_eq!(update(&mut ahead, Some(1000)), (LimitChange::NotRaised, 1127));
+        ahead.on_referenced(&objects(5, 8 << 20));
+        assert_eq!(update(&mut ahead, Some(1001)), (LimitChange::NotRaised, 1003), "three objects of 8 MiB");
+        ahead.on_referenced(&[]);
+        assert_eq!(
+            update(&mut ahead, Some(2000)),
+            (LimitChange::Raised, 2002),
+            "an empty response keeps the size estimate"
+        );
+        ahead.on_referenced(&objects(1, 100 << 20));
+        assert_eq!(
+            update(&mut ahead, Some(2001)),
+            (LimitChange::NotRaised, 2001),
+            "at least one object is always allowed"
+        );
+        assert_eq!(update(&mut ahead, None), (LimitChange::NotRaised, 2001));
     }
 
     #[test]
     fn streams_advance_independently() {
         let mut ahead = ReadAhead::default();
         for first in [10, 5000, 1_000_000] {
-            let gapless = GAPLESS + first / 10;
-            assert_eq!(ahead.look([first + 3, gapless, first, gapless + 1]), Reach::Further);
-            let through = ahead.through();
-            let named = [first, first + 127, gapless, gapless + 127].map(|sequence| through.reaches(sequence));
-            let held_back = [first + 128, gapless + 128].map(|sequence| through.reaches(sequence));
-            assert_eq!((named, held_back), ([true; 4], [false; 2]), "{through:?}");
+            let sequenced = SEQUENCED_BASE + first / 10;
+            assert_eq!(ahead.update([first + 3, sequenced, first, sequenced + 1]), LimitChange::Raised);
+            let limit = ahead.limit();
+            let referenced = [first, first + 127, sequenced, sequenced + 127].map(|sequence| limit.allows(sequence));
+            let held_back = [first + 128, sequenced + 128].map(|sequence| limit.allows(sequence));
+            assert_eq!((referenced, held_back), ([true; 4], [false; 2]), "{limit:?}");
         }
     }
 }

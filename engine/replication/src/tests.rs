@@ -2,29 +2,29 @@
 
 mod ack_switches;
 mod caught_up;
-mod copies;
-mod followed;
-mod hand_over;
+mod compact_tier;
+mod divergence;
+mod fallback;
+mod follower_state;
 mod index;
-mod lineage;
-mod moves;
-mod old_slices;
 mod plans;
+mod read_replicas;
+mod transfer;
 mod watermark;
 
 use std::time::Duration;
 
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{
-    BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionEpoch, PartitionIndex, PartitionKey, Uuid,
+    BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionEpoch, PartitionIndex, TopicIdPartition, Uuid,
 };
 use sakia_remote::ObjectReference;
-use sakia_remote::wal::fetch_tags::{FetchPlace, Wants};
+use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence};
 
 use super::ack_switch::AckRule;
 use super::fetch_plan::{CheckedFetch, LeaderLog, ReplicaFetch, check_fetch};
-use super::leader::{LeaderState, Leadership};
-use super::progress::Progress;
+use super::leader::{LeaderInit, LeaderState};
+use super::progress::FollowerProgress;
 use super::wal_index::IndexedSlice;
 
 const LAG_MAX: Duration = Duration::from_secs(30);
@@ -41,8 +41,8 @@ fn ms(value: u64) -> Duration {
     Duration::from_millis(value)
 }
 
-fn key() -> PartitionKey {
-    PartitionKey { topic_id: Uuid::from_bytes([7; 16]), partition: PartitionIndex::ZERO }
+fn key() -> TopicIdPartition {
+    TopicIdPartition { topic_id: Uuid::from_bytes([7; 16]), partition: PartitionIndex::ZERO }
 }
 
 fn registration(broker: BrokerId) -> BrokerEpoch {
@@ -55,9 +55,9 @@ fn one_epoch() -> EpochCache {
 }
 
 /// Returns the initial state of broker 1 leading epoch 3 from offset 0, with these followers alive and in the ISR.
-fn leadership(followers: &[BrokerId], stored: i64) -> Leadership {
+fn leadership(followers: &[BrokerId], written_offset: i64) -> LeaderInit {
     let all: Vec<BrokerId> = std::iter::once(ME).chain(followers.iter().copied()).collect();
-    Leadership {
+    LeaderInit {
         me: ME,
         my_epoch: registration(ME),
         leader_epoch: EPOCH,
@@ -70,7 +70,7 @@ fn leadership(followers: &[BrokerId], stored: i64) -> Leadership {
         min_insync: 1,
         lag_max: LAG_MAX,
         high_watermark: Offset::ZERO,
-        stored: at(stored),
+        written_offset: at(written_offset),
         ack_rule: AckRule::Replicas,
     }
 }
@@ -79,19 +79,19 @@ fn fetch(broker: BrokerId, session: (u64, u64), end: i64) -> ReplicaFetch {
     ReplicaFetch {
         broker,
         broker_epoch: Some(registration(broker)),
-        place: FetchPlace { session: session.0, number: session.1 },
+        place: FetchSequence { session: session.0, number: session.1 },
         leader_epoch: Some(EPOCH),
-        end: at(end),
-        last_epoch: (end > 0).then_some(EPOCH),
+        fetch_offset: at(end),
+        last_fetched_epoch: (end > 0).then_some(EPOCH),
         log_start: Some(Offset::ZERO),
-        wants: Wants::References,
-        bytes_until: None,
+        wants: FetchPreference::References,
+        fallback_until: None,
     }
 }
 
-fn checked(fetch: ReplicaFetch, leader: &LeaderState, appended: i64) -> CheckedFetch {
+fn checked(fetch: ReplicaFetch, leader: &LeaderState, log_end_offset: i64) -> CheckedFetch {
     let epochs = one_epoch();
-    let log = LeaderLog { start: Offset::ZERO, appended: at(appended), epochs: &epochs };
+    let log = LeaderLog { start: Offset::ZERO, log_end_offset: at(log_end_offset), epochs: &epochs };
     check_fetch(fetch, leader, log).expect("fetch is valid")
 }
 
@@ -122,17 +122,17 @@ fn slice(sequence: u64, base: i64, next: i64) -> IndexedSlice {
 }
 
 /// A small seeded xorshift generator. The seed printed by a failing test reproduces it.
-struct Dice(u64);
+struct TestRng(u64);
 
-impl Dice {
+impl TestRng {
     fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
-    fn roll(&mut self, sides: usize) -> usize {
+    fn below(&mut self, bound: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        usize::try_from((self.0 >> 11) % u64::try_from(sides).expect("few sides")).expect("below sides")
+        usize::try_from((self.0 >> 11) % u64::try_from(bound).expect("few sides")).expect("below sides")
     }
 }

@@ -19,7 +19,7 @@ use super::limits::UPLOAD_MARKS_MAX;
 
 /// The records after the previous mark and below `next` were enqueued no earlier than `at`.
 #[derive(Clone, Copy, Debug)]
-struct LentMark {
+struct EnqueueMark {
     next: Offset,
     at: Duration,
 }
@@ -29,26 +29,33 @@ struct LentMark {
 pub struct UploadProgress {
     fallback_after: Duration,
     in_flight: Offset,
-    lent: Offset,
-    marks: VecDeque<LentMark>,
+    enqueued_end: Offset,
+    marks: VecDeque<EnqueueMark>,
     /// Ranges above `in_flight` whose uploads finished out of order, sorted by offset.
-    early: Vec<(Offset, Offset)>,
+    finished_early: Vec<(Offset, Offset)>,
     /// Set after a failed or timed-out upload, to the offset at which uploads resumed. A successful upload from there
     /// on clears it.
-    proving: Option<Offset>,
+    fallback_from: Option<Offset>,
 }
 
 impl UploadProgress {
     /// Starts tracking at `from`, the log end offset at the start of the leader epoch.
     #[must_use]
     pub fn new(from: Offset, fallback_after: Duration) -> Self {
-        Self { fallback_after, in_flight: from, lent: from, marks: VecDeque::new(), early: Vec::new(), proving: None }
+        Self {
+            fallback_after,
+            in_flight: from,
+            enqueued_end: from,
+            marks: VecDeque::new(),
+            finished_early: Vec::new(),
+            fallback_from: None,
+        }
     }
 
     /// Returns the next offset to enqueue for upload.
     #[must_use]
-    pub fn lent(&self) -> Offset {
-        self.lent
+    pub fn enqueued_end(&self) -> Offset {
+        self.enqueued_end
     }
 
     /// Returns the first offset whose upload is pending, or [`Self::enqueued_end`] if there is none.
@@ -59,64 +66,64 @@ impl UploadProgress {
 
     /// Returns whether followers use direct replication until an upload succeeds again.
     #[must_use]
-    pub fn is_proving(&self) -> bool {
-        self.proving.is_some()
+    pub fn is_in_fallback(&self) -> bool {
+        self.fallback_from.is_some()
     }
 
     /// Records that all records below `next` have been enqueued with the combiner.
-    pub fn lend(&mut self, next: Offset, now: Duration) {
-        assert!(next > self.lent, "enqueued offset must advance: {next} after {}", self.lent);
-        self.lent = next;
-        let grain = self.fallback_after / 64;
+    pub fn on_enqueued(&mut self, next: Offset, now: Duration) {
+        assert!(next > self.enqueued_end, "enqueued offset must advance: {next} after {}", self.enqueued_end);
+        self.enqueued_end = next;
+        let resolution = self.fallback_after / 64;
         match self.marks.back_mut() {
-            Some(last) if now.saturating_sub(last.at) < grain => last.next = next,
-            _ => self.marks.push_back(LentMark { next, at: now }),
+            Some(last) if now.saturating_sub(last.at) < resolution => last.next = next,
+            _ => self.marks.push_back(EnqueueMark { next, at: now }),
         }
         if self.marks.len() > UPLOAD_MARKS_MAX {
             let second = self.marks[1];
             let oldest = self.marks[0].at;
             self.marks.pop_front();
-            self.marks[0] = LentMark { next: second.next, at: oldest };
+            self.marks[0] = EnqueueMark { next: second.next, at: oldest };
         }
     }
 
     /// Records that `base..next` was uploaded.
-    pub fn published(&mut self, base: Offset, next: Offset) {
-        self.ended(base, next);
-        if self.proving.is_some_and(|since| base >= since) {
-            self.proving = None;
+    pub fn on_published(&mut self, base: Offset, next: Offset) {
+        self.on_finished(base, next);
+        if self.fallback_from.is_some_and(|since| base >= since) {
+            self.fallback_from = None;
         }
     }
 
     /// Records that the upload of `base..next` failed. Followers get that range by direct replication.
-    pub fn returned(&mut self, base: Offset, next: Offset) {
-        self.ended(base, next);
-        self.proving = self.proving.or(Some(self.lent));
+    pub fn on_failed(&mut self, base: Offset, next: Offset) {
+        self.on_finished(base, next);
+        self.fallback_from = self.fallback_from.or(Some(self.enqueued_end));
     }
 
-    fn ended(&mut self, base: Offset, next: Offset) {
-        assert!(base < next && next <= self.lent, "range {base}..{next} was never enqueued");
+    fn on_finished(&mut self, base: Offset, next: Offset) {
+        assert!(base < next && next <= self.enqueued_end, "range {base}..{next} was never enqueued");
         if next <= self.in_flight {
             return;
         }
-        self.keep_early(base, next);
-        while let Some(first) = self.early.first().copied().filter(|first| first.0 <= self.in_flight) {
+        self.record_finished(base, next);
+        while let Some(first) = self.finished_early.first().copied().filter(|first| first.0 <= self.in_flight) {
             self.in_flight = self.in_flight.max(first.1);
-            self.early.remove(0);
+            self.finished_early.remove(0);
         }
-        self.forget_marks();
+        self.prune_marks();
     }
 
     /// Records a finished range. Adjacent ranges are merged, so there are about as many as there are PUTs in flight.
-    fn keep_early(&mut self, base: Offset, next: Offset) {
-        let place = self.early.partition_point(|range| range.0 < base);
-        match place.checked_sub(1).map(|before| &mut self.early[before]) {
+    fn record_finished(&mut self, base: Offset, next: Offset) {
+        let position = self.finished_early.partition_point(|range| range.0 < base);
+        match position.checked_sub(1).map(|before| &mut self.finished_early[before]) {
             Some(before) if before.1 >= base => before.1 = before.1.max(next),
-            _ => self.early.insert(place, (base, next)),
+            _ => self.finished_early.insert(position, (base, next)),
         }
     }
 
-    fn forget_marks(&mut self) {
+    fn prune_marks(&mut self) {
         while self.marks.front().is_some_and(|mark| mark.next <= self.in_flight) {
             self.marks.pop_front();
         }
@@ -124,7 +131,7 @@ impl UploadProgress {
 
     /// Returns the time at which the oldest pending upload times out.
     #[must_use]
-    pub fn give_up_at(&self) -> Option<Duration> {
+    pub fn deadline(&self) -> Option<Duration> {
         self.marks.front().map(|mark| mark.at + self.fallback_after)
     }
 
@@ -133,35 +140,35 @@ impl UploadProgress {
     ///
     /// If this returns `Yes`, the caller must reclaim the leases that the combiner still holds. Uploads that complete
     /// later are still accepted.
-    pub fn give_up_if_due(&mut self, appended: Offset, now: Duration) -> GaveUp {
-        if self.give_up_at().is_none_or(|at| now < at) {
-            return GaveUp::No;
+    pub fn abandon_if_overdue(&mut self, log_end_offset: Offset, now: Duration) -> UploadTimedOut {
+        if self.deadline().is_none_or(|at| now < at) {
+            return UploadTimedOut::No;
         }
-        assert!(appended >= self.lent, "enqueued offset must not exceed the log end offset");
-        self.lent = appended;
-        self.in_flight = appended;
+        assert!(log_end_offset >= self.enqueued_end, "enqueued offset must not exceed the log end offset");
+        self.enqueued_end = log_end_offset;
+        self.in_flight = log_end_offset;
         self.marks.clear();
-        self.early.clear();
-        self.proving = Some(appended);
-        GaveUp::Yes
+        self.finished_early.clear();
+        self.fallback_from = Some(log_end_offset);
+        UploadTimedOut::Yes
     }
 
     /// Skips to the given offset because the records below it are no longer in memory. They become a gap.
-    pub fn skip_to(&mut self, appended: Offset) {
-        assert!(appended >= self.lent, "enqueued offset must not exceed the log end offset");
-        if appended > self.lent {
-            let from = std::mem::replace(&mut self.lent, appended);
-            self.ended(from, appended);
+    pub fn skip_to(&mut self, log_end_offset: Offset) {
+        assert!(log_end_offset >= self.enqueued_end, "enqueued offset must not exceed the log end offset");
+        if log_end_offset > self.enqueued_end {
+            let from = std::mem::replace(&mut self.enqueued_end, log_end_offset);
+            self.on_finished(from, log_end_offset);
         }
     }
 
     /// Returns the time at which the upload of `offset` times out, or `None` if it is not pending.
     #[must_use]
     pub fn wait_until(&self, offset: Offset) -> Option<Duration> {
-        if offset >= self.lent || offset < self.in_flight {
+        if offset >= self.enqueued_end || offset < self.in_flight {
             return None;
         }
-        if self.early.iter().any(|range| range.0 <= offset && offset < range.1) {
+        if self.finished_early.iter().any(|range| range.0 <= offset && offset < range.1) {
             return None;
         }
         let mark = self.marks.iter().find(|mark| offset < mark.next)?;
@@ -172,7 +179,7 @@ impl UploadProgress {
 /// Whether pending uploads timed out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
-pub enum GaveUp {
+pub enum UploadTimedOut {
     /// The uploads were abandoned, and the caller must reclaim their leases.
     Yes,
     /// No upload is overdue.
@@ -196,59 +203,59 @@ mod tests {
     #[test]
     fn out_of_order_upload_leaves_earlier_range_pending() {
         let mut upload = UploadProgress::new(at(10), FALLBACK);
-        upload.lend(at(20), ms(0));
-        upload.lend(at(30), ms(100));
-        upload.published(at(20), at(30));
+        upload.on_enqueued(at(20), ms(0));
+        upload.on_enqueued(at(30), ms(100));
+        upload.on_published(at(20), at(30));
         assert_eq!(upload.in_flight(), at(10));
         assert_eq!(upload.wait_until(at(10)), Some(ms(1000)));
-        upload.published(at(10), at(20));
+        upload.on_published(at(10), at(20));
         assert_eq!(upload.in_flight(), at(30));
-        assert_eq!(upload.give_up_at(), None);
+        assert_eq!(upload.deadline(), None);
     }
 
     #[test]
     fn timed_out_upload_causes_fallback_until_a_later_upload_succeeds() {
         let mut upload = UploadProgress::new(at(0), FALLBACK);
-        upload.lend(at(10), ms(0));
-        assert_eq!(upload.give_up_if_due(at(12), ms(999)), GaveUp::No);
-        assert_eq!(upload.give_up_if_due(at(12), ms(1000)), GaveUp::Yes);
-        assert_eq!((upload.in_flight(), upload.lent()), (at(12), at(12)));
-        assert!(upload.is_proving());
-        upload.published(at(0), at(10));
-        assert!(upload.is_proving(), "an upload from before the timeout does not end the fallback");
-        upload.lend(at(20), ms(1100));
-        upload.published(at(12), at(20));
-        assert!(!upload.is_proving());
+        upload.on_enqueued(at(10), ms(0));
+        assert_eq!(upload.abandon_if_overdue(at(12), ms(999)), UploadTimedOut::No);
+        assert_eq!(upload.abandon_if_overdue(at(12), ms(1000)), UploadTimedOut::Yes);
+        assert_eq!((upload.in_flight(), upload.enqueued_end()), (at(12), at(12)));
+        assert!(upload.is_in_fallback());
+        upload.on_published(at(0), at(10));
+        assert!(upload.is_in_fallback(), "an upload from before the timeout does not end the fallback");
+        upload.on_enqueued(at(20), ms(1100));
+        upload.on_published(at(12), at(20));
+        assert!(!upload.is_in_fallback());
     }
 
     #[test]
     fn marks_are_bounded_and_keep_the_earliest_time() {
         let mut upload = UploadProgress::new(at(0), FALLBACK);
         for step in 1..1000 {
-            upload.lend(at(step), ms(u64::try_from(step).expect("small") * 100));
+            upload.on_enqueued(at(step), ms(u64::try_from(step).expect("small") * 100));
         }
         assert_eq!(upload.marks.len(), UPLOAD_MARKS_MAX);
-        assert_eq!(upload.give_up_at(), Some(ms(1100)));
+        assert_eq!(upload.deadline(), Some(ms(1100)));
     }
 
     #[test]
     fn skipped_range_does_not_block_later_uploads() {
         let mut upload = UploadProgress::new(at(10), FALLBACK);
-        upload.lend(at(20), ms(0));
+        upload.on_enqueued(at(20), ms(0));
         upload.skip_to(at(50));
-        upload.lend(at(60), ms(500));
+        upload.on_enqueued(at(60), ms(500));
         assert_eq!(upload.wait_until(at(30)), None);
-        upload.published(at(10), at(20));
+        upload.on_published(at(10), at(20));
         assert_eq!(upload.in_flight(), at(50));
-        assert_eq!(upload.give_up_at(), Some(ms(1500)));
+        assert_eq!(upload.deadline(), Some(ms(1500)));
     }
 
     #[test]
     fn failed_ranges_are_not_awaited() {
         let mut upload = UploadProgress::new(at(0), FALLBACK);
-        upload.lend(at(10), ms(0));
-        upload.returned(at(0), at(10));
+        upload.on_enqueued(at(10), ms(0));
+        upload.on_failed(at(0), at(10));
         assert_eq!(upload.wait_until(at(5)), None);
-        assert!(upload.is_proving());
+        assert!(upload.is_in_fallback());
     }
 }

@@ -16,13 +16,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use sakia_protocol::epoch_cache::EpochCache;
-use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionKey};
+use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, TopicIdPartition};
 use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::ObjectReference;
 use sakia_remote::wal::object::SliceHeader;
 
-use super::limits::EXACT_SLICES_PART;
-use super::old_slices::{OldObjects, OldSlices};
+use super::compact_slices::{CompactObjects, CompactSlices};
+use super::limits::EXACT_SLICES_DIVISOR;
 
 /// One partition's records in one WAL object. For a slice from the compact tier, the byte range covers all record data
 /// in the object and the length is an average.
@@ -63,38 +63,41 @@ impl IndexedSlice {
 
 /// The extent and epochs of the local log, against which slices are validated (R8).
 #[derive(Clone, Copy, Debug)]
-pub struct HeldLog<'a> {
+pub struct LocalLogRange<'a> {
     /// The first offset on the local disk.
     pub local_start: Offset,
     /// The offset after the last appended record. R1 allows unwritten records here.
-    pub appended: Offset,
+    pub log_end_offset: Offset,
     /// The leader epoch cache.
     pub epochs: &'a EpochCache,
 }
 
-impl HeldLog<'_> {
+impl LocalLogRange<'_> {
     /// Returns whether the log contains all of `base..next` in exactly this epoch.
     #[must_use]
-    pub fn holds(&self, base: Offset, next: Offset, epoch: LeaderEpoch) -> bool {
+    pub fn contains(&self, base: Offset, next: Offset, epoch: LeaderEpoch) -> bool {
         base >= self.local_start
             && base < next
-            && next <= self.appended
+            && next <= self.log_end_offset
             && self.epochs.epoch_at(base) == Some(epoch)
-            && self.epochs.end_of(epoch, self.appended).is_some_and(|(found, end)| found == epoch && next <= end)
+            && self
+                .epochs
+                .end_offset_for(epoch, self.log_end_offset)
+                .is_some_and(|(found, end)| found == epoch && next <= end)
     }
 }
 
 /// The outcome of inserting a slice into the index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Indexed {
+pub enum InsertResult {
     /// The slice was inserted.
-    Taken,
+    Inserted,
     /// The partition is not open on this shard, or its generation has changed (R7).
     Stale,
     /// The local log does not contain the slice in that epoch (R8).
-    NotHeld,
+    NotInLog,
     /// The slice overlaps one that is already indexed.
-    Known,
+    Overlapping,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -104,10 +107,10 @@ struct Entry {
 }
 
 #[derive(Default, Debug)]
-struct Ring {
+struct PartitionSlices {
     generation: u64,
     /// The compact tier. All its slices precede those in `slices`.
-    old: OldSlices,
+    compact: CompactSlices,
     /// The exact tier, sorted by base offset.
     slices: VecDeque<Entry>,
 }
@@ -115,7 +118,7 @@ struct Ring {
 /// An entry in the shard's insertion-order queue. Entries of truncated slices stay until they reach the front.
 #[derive(Clone, Copy, Debug)]
 struct Arrival {
-    key: PartitionKey,
+    key: TopicIdPartition,
     base: Offset,
     stamp: u64,
     at: Duration,
@@ -129,8 +132,8 @@ pub struct WalIndex {
     bytes_max: usize,
     /// The capacity of the exact tier.
     slices_max: usize,
-    old: OldObjects,
-    rings: BTreeMap<PartitionKey, Ring>,
+    compact: CompactObjects,
+    partitions: BTreeMap<TopicIdPartition, PartitionSlices>,
     arrivals: VecDeque<Arrival>,
     stamp: u64,
 }
@@ -141,125 +144,127 @@ impl WalIndex {
     /// The index is not persisted, so records from before a restart use direct replication.
     #[must_use]
     pub fn new(me: BrokerId, bytes_max: usize) -> Self {
-        let slices_max = (bytes_max / EXACT_SLICES_PART / SLICE_BYTES).max(1);
-        let old = OldObjects::new(me);
-        Self { bytes_max, slices_max, old, rings: BTreeMap::new(), arrivals: VecDeque::new(), stamp: 0 }
+        let slices_max = (bytes_max / EXACT_SLICES_DIVISOR / SLICE_BYTES).max(1);
+        let compact = CompactObjects::new(me);
+        Self { bytes_max, slices_max, compact, partitions: BTreeMap::new(), arrivals: VecDeque::new(), stamp: 0 }
     }
 
     /// Registers a partition or updates its generation. Existing slices are kept, so a new leader can reference objects
     /// that it read as a follower.
-    pub fn open(&mut self, key: PartitionKey, generation: u64) {
-        let ring = self.rings.entry(key).or_default();
-        assert!(generation >= ring.generation, "generation of {key} must not decrease");
-        ring.generation = generation;
+    pub fn open(&mut self, key: TopicIdPartition, generation: u64) {
+        let partition = self.partitions.entry(key).or_default();
+        assert!(generation >= partition.generation, "generation of {key} must not decrease");
+        partition.generation = generation;
     }
 
     /// Removes a partition and its slices from the index.
-    pub fn close(&mut self, key: PartitionKey) {
-        self.rings.remove(&key);
+    pub fn close(&mut self, key: TopicIdPartition) {
+        self.partitions.remove(&key);
     }
 
     /// Inserts a slice whose object has been uploaded.
     pub fn insert(
         &mut self,
-        key: PartitionKey,
+        key: TopicIdPartition,
         generation: u64,
         slice: IndexedSlice,
-        log: HeldLog<'_>,
+        log: LocalLogRange<'_>,
         now: Duration,
-    ) -> Indexed {
+    ) -> InsertResult {
         assert!(slice.start < slice.end && slice.end <= slice.object.object_length, "slice must lie within its object");
-        let Some(ring) = self.rings.get_mut(&key).filter(|ring| ring.generation == generation) else {
-            return Indexed::Stale;
+        let Some(partition) = self.partitions.get_mut(&key).filter(|partition| partition.generation == generation)
+        else {
+            return InsertResult::Stale;
         };
-        if !log.holds(slice.base, slice.next, slice.leader_epoch) {
-            return Indexed::NotHeld;
+        if !log.contains(slice.base, slice.next, slice.leader_epoch) {
+            return InsertResult::NotInLog;
         }
-        if slice.base < ring.old.end() {
+        if slice.base < partition.compact.end() {
             // The PUT was so slow that later slices have already moved to the compact tier.
-            let is_taken = ring.old.insert(&slice, &mut self.old, now);
-            self.make_room();
-            return if is_taken { Indexed::Taken } else { Indexed::Known };
+            let is_inserted = partition.compact.insert(&slice, &mut self.compact, now);
+            self.evict_to_budget();
+            return if is_inserted { InsertResult::Inserted } else { InsertResult::Overlapping };
         }
-        let place = ring.slices.partition_point(|entry| entry.slice.base < slice.base);
-        let before = place.checked_sub(1).map(|before| ring.slices[before].slice);
-        let after = ring.slices.get(place).map(|after| after.slice);
+        let position = partition.slices.partition_point(|entry| entry.slice.base < slice.base);
+        let before = position.checked_sub(1).map(|before| partition.slices[before].slice);
+        let after = partition.slices.get(position).map(|after| after.slice);
         let overlaps = |known: &IndexedSlice| known.base < slice.next && slice.base < known.next;
         if let Some(known) = before.filter(overlaps).or(after.filter(overlaps)) {
             assert!(
-                known.leader_epoch == slice.leader_epoch || is_planted(Planted::IndexNotCut),
+                known.leader_epoch == slice.leader_epoch || is_planted(Planted::SkipIndexTruncation),
                 "indexed slice {}..{} survived a truncation: the log now has {}..{} in another epoch",
                 known.base,
                 known.next,
                 slice.base,
                 slice.next
             );
-            return Indexed::Known;
+            return InsertResult::Overlapping;
         }
         self.stamp += 1;
-        ring.slices.insert(place, Entry { slice, stamp: self.stamp });
+        partition.slices.insert(position, Entry { slice, stamp: self.stamp });
         self.arrivals.push_back(Arrival { key, base: slice.base, stamp: self.stamp, at: now });
         if self.arrivals.len() > self.slices_max {
-            self.age_oldest();
-            self.make_room();
+            self.compact_oldest();
+            self.evict_to_budget();
         }
-        Indexed::Taken
+        InsertResult::Inserted
     }
 
     /// Moves the oldest inserted slice to the compact tier, along with any slices of its partition at lower offsets.
-    fn age_oldest(&mut self) {
+    fn compact_oldest(&mut self) {
         let Some(oldest) = self.arrivals.pop_front() else { return };
-        let Some(ring) = self.rings.get_mut(&oldest.key) else { return };
-        let place = ring.slices.partition_point(|entry| entry.slice.base < oldest.base);
-        if ring.slices.get(place).is_some_and(|entry| entry.stamp == oldest.stamp) {
-            for entry in ring.slices.drain(..=place) {
-                ring.old.insert(&entry.slice, &mut self.old, oldest.at);
+        let Some(partition) = self.partitions.get_mut(&oldest.key) else { return };
+        let position = partition.slices.partition_point(|entry| entry.slice.base < oldest.base);
+        if partition.slices.get(position).is_some_and(|entry| entry.stamp == oldest.stamp) {
+            for entry in partition.slices.drain(..=position) {
+                partition.compact.insert(&entry.slice, &mut self.compact, oldest.at);
             }
         }
     }
 
     /// Evicts a sixteenth of the compact tier's objects while the index exceeds its budget. The share doubles each
     /// round, because memory is freed only in whole blocks.
-    fn make_room(&mut self) {
+    fn evict_to_budget(&mut self) {
         let mut part = 16;
-        while self.bytes() > self.bytes_max && self.old.count() > 0 {
-            self.forget(self.old.count() / part + 1);
+        while self.bytes() > self.bytes_max && self.compact.count() > 0 {
+            self.evict(self.compact.count() / part + 1);
             part = (part / 2).max(1);
         }
     }
 
     /// Evicts the given number of the oldest objects, and their slices.
-    fn forget(&mut self, objects: usize) {
-        self.old.forget(objects);
-        self.old.stretches = self.rings.values_mut().map(|ring| ring.old.drop_forgotten(&self.old)).sum();
+    fn evict(&mut self, objects: usize) {
+        self.compact.evict(objects);
+        self.compact.blocks =
+            self.partitions.values_mut().map(|partition| partition.compact.remove_evicted(&self.compact)).sum();
     }
 
     /// Evicts the slices inserted before `before`, because their objects may soon be deleted by retention (R22).
     pub fn expire(&mut self, before: Duration) {
         while self.arrivals.front().is_some_and(|oldest| oldest.at < before) {
-            self.age_oldest();
+            self.compact_oldest();
         }
-        let due = self.old.older_than(before);
+        let due = self.compact.older_than(before);
         if due > 0 {
-            self.forget(due);
+            self.evict(due);
         }
     }
 
     /// Removes every slice of a partition that extends past `end`, after a log truncation. Returns those from the exact
     /// tier, newest first.
-    pub fn cut_end(&mut self, key: PartitionKey, end: Offset) -> Vec<IndexedSlice> {
-        let mut gone = Vec::new();
-        if let Some(ring) = self.rings.get_mut(&key) {
-            while let Some(last) = ring.slices.pop_back_if(|last| last.slice.next > end) {
-                gone.push(last.slice);
+    pub fn truncate_from_end(&mut self, key: TopicIdPartition, end: Offset) -> Vec<IndexedSlice> {
+        let mut removed = Vec::new();
+        if let Some(partition) = self.partitions.get_mut(&key) {
+            while let Some(last) = partition.slices.pop_back_if(|last| last.slice.next > end) {
+                removed.push(last.slice);
             }
-            ring.old.cut_end(end);
+            partition.compact.truncate_from_end(end);
         }
-        gone
+        removed
     }
 
     /// Returns the slice that contains `from` and the contiguous slices after it (R9).
-    pub fn references_from(&self, key: PartitionKey, from: Offset) -> impl Iterator<Item = IndexedSlice> {
+    pub fn references_from(&self, key: TopicIdPartition, from: Offset) -> impl Iterator<Item = IndexedSlice> {
         let mut expected = None;
         self.slices_from(key, from).take_while(move |slice| {
             let fits = expected.map_or(slice.base <= from, |expected| slice.base == expected);
@@ -270,22 +275,22 @@ impl WalIndex {
 
     /// Returns the first indexed offset at or above `from`. Direct replication is needed only up to there.
     #[must_use]
-    pub fn next_held(&self, key: PartitionKey, from: Offset) -> Option<Offset> {
+    pub fn next_indexed_offset(&self, key: TopicIdPartition, from: Offset) -> Option<Offset> {
         self.slices_from(key, from).next().map(|slice| slice.base.max(from))
     }
 
     /// Iterates over the slices that end after `from`, in offset order.
-    fn slices_from(&self, key: PartitionKey, from: Offset) -> impl Iterator<Item = IndexedSlice> {
-        let old = &self.old;
-        self.rings.get(&key).into_iter().flat_map(move |ring| {
-            let first = ring.slices.partition_point(|entry| entry.slice.next <= from);
-            ring.old.slices_from(from, old).chain(ring.slices.range(first..).map(|entry| entry.slice))
+    fn slices_from(&self, key: TopicIdPartition, from: Offset) -> impl Iterator<Item = IndexedSlice> {
+        let compact = &self.compact;
+        self.partitions.get(&key).into_iter().flat_map(move |partition| {
+            let first = partition.slices.partition_point(|entry| entry.slice.next <= from);
+            partition.compact.slices_from(from, compact).chain(partition.slices.range(first..).map(|entry| entry.slice))
         })
     }
 
     /// Returns the memory that the index counts against its budget.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.arrivals.len() * SLICE_BYTES + self.old.bytes()
+        self.arrivals.len() * SLICE_BYTES + self.compact.bytes()
     }
 }

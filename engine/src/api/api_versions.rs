@@ -10,35 +10,35 @@ use sakia_protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, Api
 
 use super::{SUPPORTED, decode, respond};
 
-pub(super) fn answer(request: &Request) -> Response {
-    let (_, min, max) = range_of(ApiKey::ApiVersions);
+pub(super) fn handle(request: &Request) -> Response {
+    let (_, min, max) = supported_range(ApiKey::ApiVersions);
     if !(min..=max).contains(&request.api_version) {
-        return unknown_version(request);
+        return unsupported_version_response(request);
     }
     match decode::<ApiVersionsRequest>(request) {
-        Ok(_) => respond(request, &listing(SUPPORTED.iter().copied(), ErrorCode::None)),
+        Ok(_) => respond(request, &build_response(SUPPORTED.iter().copied(), ErrorCode::None)),
         Err(close) => close,
     }
 }
 
-fn range_of(key: ApiKey) -> (ApiKey, i16, i16) {
-    *SUPPORTED.iter().find(|row| row.0 == key).expect("ApiVersions is in SUPPORTED")
+fn supported_range(key: ApiKey) -> (ApiKey, i16, i16) {
+    *SUPPORTED.iter().find(|api| api.0 == key).expect("ApiVersions is in SUPPORTED")
 }
 
 /// Responds to an unsupported version with a version 0 body, `UNSUPPORTED_VERSION` and the supported range of
 /// ApiVersions, so that the client can retry with a lower version.
-fn unknown_version(request: &Request) -> Response {
-    let body = listing(std::iter::once(range_of(ApiKey::ApiVersions)), ErrorCode::UnsupportedVersion);
+fn unsupported_version_response(request: &Request) -> Response {
+    let body = build_response(std::iter::once(supported_range(ApiKey::ApiVersions)), ErrorCode::UnsupportedVersion);
     match encode_response(ApiKey::ApiVersions, 0, request.correlation_id, &body) {
-        Ok(frame) => Response::Pieces(vec![frame]),
+        Ok(frame) => Response::Frame(vec![frame]),
         Err(error) => Response::Close(format!("failed to encode the ApiVersions response: {error}")),
     }
 }
 
-fn listing(rows: impl Iterator<Item = (ApiKey, i16, i16)>, error: ErrorCode) -> ApiVersionsResponse {
+fn build_response(apis: impl Iterator<Item = (ApiKey, i16, i16)>, error: ErrorCode) -> ApiVersionsResponse {
     ApiVersionsResponse {
         error_code: error.code(),
-        api_keys: rows
+        api_keys: apis
             .map(|(key, min, max)| ApiVersion { api_key: key.key(), min_version: min, max_version: max })
             .collect(),
         ..ApiVersionsResponse::default()

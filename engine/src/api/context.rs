@@ -4,20 +4,20 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use sakia_io::Sender;
-use sakia_io::sync::semaphore::Room;
-use sakia_network::remote_read_throttle::RightOfWay;
+use sakia_io::sync::semaphore::Semaphore;
+use sakia_network::remote_read_throttle::RemoteReadThrottle;
 
-use super::fetch::{CONSUMER_ANSWER_BYTES, CONSUMER_ANSWER_BYTES_PER_SHARD_MIN};
+use super::fetch::{CONSUMER_RESPONSE_BYTES, CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN};
 use super::metrics::ApiMetrics;
 use crate::cluster::messages::ControlMessage;
 use crate::coordinators::CoordinatorRuntime;
 use crate::replica_manager::ReplicaManager;
 use crate::tiered_storage::TieredStorage;
-use sakia_config::Settings;
+use sakia_config::BrokerConfig;
 
 /// The services and state available to a request handler. There is one context per shard.
 pub struct ApiContext {
-    pub(super) config: Arc<Settings>,
+    pub(super) config: Arc<BrokerConfig>,
     pub(super) replicas: Rc<ReplicaManager>,
     pub(super) coordinators: Rc<CoordinatorRuntime>,
     /// The control thread, which forwards requests to the controller.
@@ -25,11 +25,11 @@ pub struct ApiContext {
     pub(super) metrics: Arc<ApiMetrics>,
     pub(super) has_tiered_storage: bool,
     /// Delays responses served from an object store while the shard handles produce or replication traffic.
-    pub(super) remote_read_throttle: Rc<RightOfWay>,
+    pub(super) remote_read_throttle: Rc<RemoteReadThrottle>,
     /// Bounds the record bytes in this shard's fetch responses to consumers.
-    pub(super) response_memory: Rc<Room>,
+    pub(super) response_memory: Rc<Semaphore>,
     /// Serializes the pauses of produce requests that are slow to validate, which limits their combined CPU share.
-    pub(super) long_checks: Rc<Room>,
+    pub(super) slow_validation_permit: Rc<Semaphore>,
 }
 
 impl ApiContext {
@@ -41,17 +41,17 @@ impl ApiContext {
         metrics: Arc<ApiMetrics>,
         tiered: Option<&TieredStorage>,
     ) -> Self {
-        let response_bytes = CONSUMER_ANSWER_BYTES / replicas.placement.shard_count();
+        let response_bytes = CONSUMER_RESPONSE_BYTES / replicas.placement.shard_count();
         Self {
-            config: replicas.settings.clone(),
+            config: replicas.config.clone(),
             replicas,
             coordinators,
             control,
             metrics,
             has_tiered_storage: tiered.is_some(),
             remote_read_throttle: tiered.map(TieredStorage::throttle).unwrap_or_default(),
-            response_memory: Room::new(response_bytes.max(CONSUMER_ANSWER_BYTES_PER_SHARD_MIN)),
-            long_checks: Room::new(1),
+            response_memory: Semaphore::new(response_bytes.max(CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN)),
+            slow_validation_permit: Semaphore::new(1),
         }
     }
 }

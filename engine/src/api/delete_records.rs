@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Answer, oneshot};
+use sakia_io::{OneshotReceiver, oneshot};
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{Offset, PartitionKey};
+use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_protocol::messages::delete_records::{
     DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopicResult,
 };
@@ -17,50 +17,52 @@ use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
 
 use super::metadata::INTERNAL_TOPICS;
-use super::{ApiContext, decode, partition_meant, respond, topic_meant};
-use crate::partition::messages::Refusal;
+use super::{ApiContext, decode, resolve_partition, resolve_topic, respond};
+use crate::partition::messages::PartitionError;
 use crate::replica_manager::messages::ReplicaMessage;
 
 /// The upper bound on the request's timeout for all live replicas to advance their log start offsets.
-const DELETE_RECORDS_MAX: Duration = Duration::from_mins(5);
+const MAX_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The special offset that asks to delete all records below the high watermark.
 const HIGH_WATERMARK: i64 = -1;
 
 /// The receiver of a started deletion's low watermark, or the error that prevented the deletion from starting.
-type Deleting = Result<Answer<Result<Offset, Refusal>>, ErrorCode>;
+type PendingDeletion = Result<OneshotReceiver<Result<Offset, PartitionError>>, ErrorCode>;
 
-pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
+pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
     let body: DeleteRecordsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
-    let limit = Duration::from_millis(u64::try_from(body.timeout_ms).unwrap_or(0)).min(DELETE_RECORDS_MAX);
+    let max_wait = Duration::from_millis(u64::try_from(body.timeout_ms).unwrap_or(0)).min(MAX_TIMEOUT);
     // Start all deletions before waiting for any, so that they run concurrently.
-    let mut begun: Vec<(String, Vec<(i32, Deleting)>)> = Vec::new();
-    let mut named = BTreeSet::new();
+    let mut pending: Vec<(String, Vec<(i32, PendingDeletion)>)> = Vec::new();
+    let mut seen = BTreeSet::new();
     for topic in body.topics {
-        let mut rows = Vec::with_capacity(topic.partitions.len());
-        for row in &topic.partitions {
-            let deleting = match find(&context, &topic.name, row.partition_index) {
+        let mut deletions = Vec::with_capacity(topic.partitions.len());
+        for partition in &topic.partitions {
+            let deletion = match resolve_deletable_partition(&context, &topic.name, partition.partition_index) {
                 // Reject duplicate partitions, because each entry can hold a delayed operation for minutes.
-                Ok(key) if !named.insert(key) => Err(ErrorCode::InvalidRequest),
-                Ok(key) => begin(&context, key, row.offset, limit).await,
+                Ok(key) if !seen.insert(key) => Err(ErrorCode::InvalidRequest),
+                Ok(key) => start_deletion(&context, key, partition.offset, max_wait).await,
                 Err(code) => Err(code),
             };
-            rows.push((row.partition_index, deleting));
+            deletions.push((partition.partition_index, deletion));
         }
-        begun.push((topic.name, rows));
+        pending.push((topic.name, deletions));
     }
-    let mut topics = Vec::with_capacity(begun.len());
-    for (name, rows) in begun {
-        let mut partitions = Vec::with_capacity(rows.len());
-        for (partition_index, deleting) in rows {
-            let deleted = match deleting {
-                Ok(answer) => answer.await.unwrap_or_else(|| Err(Refusal::code(ErrorCode::NotLeaderOrFollower))),
-                Err(code) => Err(Refusal::code(code)),
+    let mut topics = Vec::with_capacity(pending.len());
+    for (name, deletions) in pending {
+        let mut partitions = Vec::with_capacity(deletions.len());
+        for (partition_index, deletion) in deletions {
+            let deleted = match deletion {
+                Ok(receiver) => {
+                    receiver.await.unwrap_or_else(|| Err(PartitionError::code(ErrorCode::NotLeaderOrFollower)))
+                }
+                Err(code) => Err(PartitionError::code(code)),
             };
-            let error_code = deleted.as_ref().err().map_or(ErrorCode::None, |refusal| refusal.code).code();
+            let error_code = deleted.as_ref().err().map_or(ErrorCode::None, |error| error.code).code();
             let low_watermark = Offset::to_wire(deleted.ok());
             partitions.push(DeleteRecordsPartitionResult { partition_index, low_watermark, error_code });
         }
@@ -69,24 +71,33 @@ pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Respons
     respond(&request, &DeleteRecordsResponse { topics, ..DeleteRecordsResponse::default() })
 }
 
-fn find(context: &ApiContext, topic: &str, partition: i32) -> Result<PartitionKey, ErrorCode> {
+fn resolve_deletable_partition(
+    context: &ApiContext,
+    topic: &str,
+    partition: i32,
+) -> Result<TopicIdPartition, ErrorCode> {
     if INTERNAL_TOPICS.contains(&topic) || topic == TIER_METADATA_TOPIC {
         return Err(ErrorCode::InvalidTopicException);
     }
-    let topic = topic_meant(context, TopicRef::Name(topic))?;
-    partition_meant(&topic, partition)
+    let topic = resolve_topic(context, TopicRef::Name(topic))?;
+    resolve_partition(&topic, partition)
 }
 
 /// Asks the shard that owns the partition to delete the records before `offset`.
-async fn begin(context: &ApiContext, key: PartitionKey, offset: i64, limit: Duration) -> Deleting {
+async fn start_deletion(
+    context: &ApiContext,
+    key: TopicIdPartition,
+    offset: i64,
+    max_wait: Duration,
+) -> PendingDeletion {
     let before = match offset {
         HIGH_WATERMARK => None,
         offset => Some(Offset::from_wire(offset).ok_or(ErrorCode::OffsetOutOfRange)?),
     };
-    let (reply, answer) = oneshot();
-    let message = ReplicaMessage::DeleteRecords { key, before, limit, reply };
+    let (reply, receiver) = oneshot();
+    let message = ReplicaMessage::DeleteRecords { key, offset: before, max_wait, reply };
     match context.replicas.deliver(context.replicas.placement.owner(&key), message).await {
-        true => Ok(answer),
+        true => Ok(receiver),
         false => Err(ErrorCode::NotLeaderOrFollower),
     }
 }

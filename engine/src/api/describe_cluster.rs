@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use sakia_metadata::image::Standing;
+use sakia_metadata::image::BrokerState;
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_cluster::{
@@ -11,33 +11,33 @@ use sakia_protocol::messages::describe_cluster::{
 
 use super::{ApiContext, decode, metadata, respond};
 
-const OPERATIONS_UNKNOWN: i32 = i32::MIN;
+const AUTHORIZED_OPERATIONS_OMITTED: i32 = i32::MIN;
 /// Kafka's endpoint type for brokers. Type 2 means controllers.
 const ENDPOINT_BROKERS: i8 = 1;
 
-pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
+pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
     let body: DescribeClusterRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
     if request.api_version >= 1 && body.endpoint_type != ENDPOINT_BROKERS {
-        let refused = DescribeClusterResponse {
+        let response = DescribeClusterResponse {
             error_code: ErrorCode::MismatchedEndpointType.code(),
             error_message: Some(
                 "This is a broker endpoint. Send the request to a controller to describe controllers.".to_owned(),
             ),
             ..DescribeClusterResponse::default()
         };
-        return respond(&request, &refused);
+        return respond(&request, &response);
     }
     let response = context.replicas.with_image(|image| DescribeClusterResponse {
         endpoint_type: ENDPOINT_BROKERS,
         cluster_id: image.cluster_id.clone(),
-        controller_id: metadata::controller(&context, image),
+        controller_id: metadata::advertised_controller_id(&context, image),
         brokers: image
             .brokers
             .iter()
-            .filter(|(_, broker)| body.include_fenced_brokers || broker.standing != Standing::Fenced)
+            .filter(|(_, broker)| body.include_fenced_brokers || broker.state != BrokerState::Fenced)
             .filter_map(|(id, broker)| {
                 let listener = broker.listeners.first()?;
                 Some(DescribeClusterBroker {
@@ -45,11 +45,11 @@ pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Respons
                     host: listener.host.clone(),
                     port: i32::from(listener.port),
                     rack: broker.rack.clone(),
-                    is_fenced: broker.standing == Standing::Fenced,
+                    is_fenced: broker.state == BrokerState::Fenced,
                 })
             })
             .collect(),
-        cluster_authorized_operations: OPERATIONS_UNKNOWN,
+        cluster_authorized_operations: AUTHORIZED_OPERATIONS_OMITTED,
         ..DescribeClusterResponse::default()
     });
     respond(&request, &response)

@@ -14,17 +14,19 @@ use super::{ApiContext, decode, respond};
 use crate::placement::ShardId;
 use crate::replica_manager::messages::{LogSize, ReplicaMessage};
 
-pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
+pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
     let body: DescribeLogDirsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
-    let wanted = body.topics.map(by_name);
+    let requested = body.topics.map(group_by_topic);
     let mut topics: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
-    for LogSize { topic, partition, bytes, lag } in sizes(&context).await {
+    for LogSize { topic, partition, bytes, lag } in collect_log_sizes(&context).await {
         let partition_index = partition.get();
-        let is_named = |wanted: &Wanted| wanted.get(&topic).is_some_and(|rows| rows.contains(&partition_index));
-        if wanted.as_ref().is_none_or(is_named) {
+        let is_requested = |requested: &RequestedPartitions| {
+            requested.get(&topic).is_some_and(|indexes| indexes.contains(&partition_index))
+        };
+        if requested.as_ref().is_none_or(is_requested) {
             topics.entry(topic).or_default().push(DescribeLogDirsPartition {
                 partition_index,
                 partition_size: i64::try_from(bytes).unwrap_or(i64::MAX),
@@ -34,40 +36,40 @@ pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Respons
         }
     }
     let topics = topics.into_iter().map(|(name, mut partitions)| {
-        partitions.sort_unstable_by_key(|row| row.partition_index);
+        partitions.sort_unstable_by_key(|entry| entry.partition_index);
         DescribeLogDirsTopic { name, partitions }
     });
-    let folder = DescribeLogDirsResult {
-        log_dir: context.config.folder.display().to_string(),
+    let log_dir = DescribeLogDirsResult {
+        log_dir: context.config.log_dir.display().to_string(),
         topics: topics.collect(),
         ..DescribeLogDirsResult::default()
     };
-    respond(&request, &DescribeLogDirsResponse { results: vec![folder], ..DescribeLogDirsResponse::default() })
+    respond(&request, &DescribeLogDirsResponse { results: vec![log_dir], ..DescribeLogDirsResponse::default() })
 }
 
 /// The requested partitions, grouped by topic so that a long topic name is not copied for each partition.
-type Wanted = BTreeMap<String, BTreeSet<i32>>;
+type RequestedPartitions = BTreeMap<String, BTreeSet<i32>>;
 
-fn by_name(topics: Vec<DescribableLogDirTopic>) -> Wanted {
-    let mut wanted = Wanted::new();
+fn group_by_topic(topics: Vec<DescribableLogDirTopic>) -> RequestedPartitions {
+    let mut requested = RequestedPartitions::new();
     for topic in topics {
-        wanted.entry(topic.topic).or_default().extend(topic.partitions);
+        requested.entry(topic.topic).or_default().extend(topic.partitions);
     }
-    wanted
+    requested
 }
 
 /// Collects the log sizes from all shards. A shard that has stopped contributes none.
-async fn sizes(context: &ApiContext) -> Vec<LogSize> {
-    let mut answers = Vec::new();
-    for number in 0..context.replicas.placement.shard_count() {
-        let (reply, answer) = oneshot();
-        if context.replicas.deliver(ShardId::new(number), ReplicaMessage::LogSizes { reply }).await {
-            answers.push(answer);
+async fn collect_log_sizes(context: &ApiContext) -> Vec<LogSize> {
+    let mut receivers = Vec::new();
+    for index in 0..context.replicas.placement.shard_count() {
+        let (reply, receiver) = oneshot();
+        if context.replicas.deliver(ShardId::new(index), ReplicaMessage::LogSizes { reply }).await {
+            receivers.push(receiver);
         }
     }
     let mut sizes = Vec::new();
-    for answer in answers {
-        sizes.extend(answer.await.unwrap_or_default());
+    for receiver in receivers {
+        sizes.extend(receiver.await.unwrap_or_default());
     }
     sizes
 }
@@ -79,7 +81,7 @@ mod tests {
     #[test]
     fn topic_name_is_stored_once_for_all_its_partitions() {
         let topic = |partitions| DescribableLogDirTopic { topic: "x".repeat(32_000), partitions };
-        let wanted = by_name(vec![topic((0..100).collect()), topic(vec![7, 100])]);
-        assert_eq!(wanted.into_values().map(|rows| rows.len()).collect::<Vec<_>>(), [101]);
+        let requested = group_by_topic(vec![topic((0..100).collect()), topic(vec![7, 100])]);
+        assert_eq!(requested.into_values().map(|indexes| indexes.len()).collect::<Vec<_>>(), [101]);
     }
 }

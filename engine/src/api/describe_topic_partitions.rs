@@ -23,31 +23,31 @@ use super::{ApiContext, decode, respond};
 /// returned cursor.
 const PARTITIONS_PER_PAGE_MAX: usize = 2000;
 
-pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
+pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
     let body: DescribeTopicPartitionsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
-    let response = context.replicas.with_image(|image| page(image, &body));
+    let response = context.replicas.with_image(|image| build_page(image, &body));
     respond(&request, &response)
 }
 
 /// Builds the page that starts at the request's cursor and holds up to the requested number of partitions. Topics are
 /// sorted by name, including those that do not exist.
-fn page(image: &Image, body: &DescribeTopicPartitionsRequest) -> DescribeTopicPartitionsResponse {
-    let mut room = usize::try_from(body.response_partition_limit).unwrap_or(0).clamp(1, PARTITIONS_PER_PAGE_MAX);
+fn build_page(image: &Image, body: &DescribeTopicPartitionsRequest) -> DescribeTopicPartitionsResponse {
+    let mut remaining = usize::try_from(body.response_partition_limit).unwrap_or(0).clamp(1, PARTITIONS_PER_PAGE_MAX);
     let names: BTreeSet<&str> = match body.topics.is_empty() {
         true => image.topics_by_name().map(|topic| topic.name.as_str()).collect(),
         false => body.topics.iter().map(|topic| topic.name.as_str()).collect(),
     };
-    let (from, first) = body
+    let (first_topic, first) = body
         .cursor
         .as_ref()
         .map_or(("", 0), |cursor| (cursor.topic_name.as_str(), usize::try_from(cursor.partition_index).unwrap_or(0)));
     let mut response = DescribeTopicPartitionsResponse::default();
-    for name in names.range(from..) {
-        let first = if *name == from { first } else { 0 };
-        if room == 0 {
+    for name in names.range(first_topic..) {
+        let first = if *name == first_topic { first } else { 0 };
+        if remaining == 0 {
             response.next_cursor = Some(cursor(name, first));
             break;
         }
@@ -59,11 +59,12 @@ fn page(image: &Image, body: &DescribeTopicPartitionsRequest) -> DescribeTopicPa
             });
             continue;
         };
-        let rows = topic.partitions.iter().zip(0..).skip(first).take(room);
-        let partitions: Vec<_> = rows.map(|(partition, index)| describe(image, partition, index)).collect();
+        let entries = topic.partitions.iter().zip(0..).skip(first).take(remaining);
+        let partitions: Vec<_> =
+            entries.map(|(partition, index)| describe_partition(image, partition, index)).collect();
         let next = first + partitions.len();
-        room -= partitions.len();
-        response.topics.push(described(topic, partitions));
+        remaining -= partitions.len();
+        response.topics.push(describe_topic(topic, partitions));
         if next < topic.partitions.len() {
             response.next_cursor = Some(cursor(name, next));
             break;
@@ -77,7 +78,7 @@ fn cursor(topic: &str, partition: usize) -> Cursor {
     Cursor { topic_name: topic.to_owned(), partition_index }
 }
 
-fn described(
+fn describe_topic(
     topic: &TopicImage,
     partitions: Vec<DescribeTopicPartitionsResponsePartition>,
 ) -> DescribeTopicPartitionsResponseTopic {
@@ -90,7 +91,11 @@ fn described(
     }
 }
 
-fn describe(image: &Image, partition: &PartitionImage, index: i32) -> DescribeTopicPartitionsResponsePartition {
+fn describe_partition(
+    image: &Image,
+    partition: &PartitionImage,
+    index: i32,
+) -> DescribeTopicPartitionsResponsePartition {
     let leader = live_leader(image, partition);
     let ids = |brokers: &[BrokerId]| brokers.iter().map(|id| id.get()).collect::<Vec<_>>();
     DescribeTopicPartitionsResponsePartition {
@@ -129,8 +134,8 @@ mod tests {
                 leader_epoch: LeaderEpoch::new(0),
                 partition_epoch: PartitionEpoch::new(0),
                 recovery: LeaderRecovery::Recovered,
-                emptied: Vec::new(),
-                runs: Vec::new(),
+                wiped_replicas: Vec::new(),
+                wal_epochs: Vec::new(),
                 wal_ack: sakia_metadata::image::WalAck::Replica,
                 log_start: Offset::ZERO,
             };
@@ -148,17 +153,17 @@ mod tests {
     /// Follows the cursor to the end and returns the topics and partition indexes of each page.
     fn pages(image: &Image, names: &[&str], limit: i32) -> Vec<Vec<(String, Vec<i32>)>> {
         let topics = names.iter().map(|name| TopicRequest { name: (*name).to_owned() }).collect();
-        let mut asked = DescribeTopicPartitionsRequest { topics, response_partition_limit: limit, cursor: None };
+        let mut request = DescribeTopicPartitionsRequest { topics, response_partition_limit: limit, cursor: None };
         let mut pages = Vec::new();
         loop {
-            let answer = page(image, &asked);
-            let rows = answer.topics.iter().map(|topic| {
-                let partitions = topic.partitions.iter().map(|row| row.partition_index).collect();
+            let response = build_page(image, &request);
+            let entries = response.topics.iter().map(|topic| {
+                let partitions = topic.partitions.iter().map(|entry| entry.partition_index).collect();
                 (topic.name.clone().expect("every topic in the response has a name"), partitions)
             });
-            pages.push(rows.collect());
-            asked.cursor = answer.next_cursor;
-            if asked.cursor.is_none() {
+            pages.push(entries.collect());
+            request.cursor = response.next_cursor;
+            if request.cursor.is_none() {
                 return pages;
             }
         }
@@ -167,11 +172,11 @@ mod tests {
     #[test]
     fn every_partition_appears_on_exactly_one_page_for_any_page_size() {
         let image = image(&[("b", 3), ("a", 2), ("c", 1)]);
-        let row = |name: &str, partitions: &[i32]| (name.to_owned(), partitions.to_vec());
-        assert_eq!(pages(&image, &[], 100), [[row("a", &[0, 1]), row("b", &[0, 1, 2]), row("c", &[0])]]);
-        let two = [vec![row("a", &[0, 1])], vec![row("b", &[0, 1])], vec![row("b", &[2]), row("c", &[0])]];
+        let entry = |name: &str, partitions: &[i32]| (name.to_owned(), partitions.to_vec());
+        assert_eq!(pages(&image, &[], 100), [[entry("a", &[0, 1]), entry("b", &[0, 1, 2]), entry("c", &[0])]]);
+        let two = [vec![entry("a", &[0, 1])], vec![entry("b", &[0, 1])], vec![entry("b", &[2]), entry("c", &[0])]];
         assert_eq!(pages(&image, &[], 2), two);
         assert_eq!(pages(&image, &[], 0).len(), 6, "a limit of 0 returns one partition per page");
-        assert_eq!(pages(&image, &["c", "no"], 1), [vec![row("c", &[0])], vec![row("no", &[])]]);
+        assert_eq!(pages(&image, &["c", "no"], 1), [vec![entry("c", &[0])], vec![entry("no", &[])]]);
     }
 }

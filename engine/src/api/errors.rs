@@ -1,21 +1,21 @@
 //! Extracts the error codes from each response type for the request error metrics.
 
-use sakia_network::connection::Notes;
+use sakia_network::connection::RequestStats;
 
 /// A response, or a part of one, that contains error codes.
 pub(super) trait ErrorCodes {
     /// Records every error code in the request's statistics.
-    fn record_errors(&self, stats: &Notes);
+    fn record_errors(&self, stats: &RequestStats);
 }
 
 impl ErrorCodes for i16 {
-    fn record_errors(&self, stats: &Notes) {
-        stats.error(*self);
+    fn record_errors(&self, stats: &RequestStats) {
+        stats.record_error(*self);
     }
 }
 
 impl<T: ErrorCodes> ErrorCodes for Vec<T> {
-    fn record_errors(&self, stats: &Notes) {
+    fn record_errors(&self, stats: &RequestStats) {
         self.iter().for_each(|entry| entry.record_errors(stats));
     }
 }
@@ -24,7 +24,7 @@ macro_rules! errors {
     ($($module:ident { $($name:ident: $($field:ident)+;)+ })*) => {
         $($(
             impl ErrorCodes for sakia_protocol::messages::$module::$name {
-                fn record_errors(&self, stats: &Notes) {
+                fn record_errors(&self, stats: &RequestStats) {
                     $(ErrorCodes::record_errors(&self.$field, stats);)+
                 }
             }

@@ -7,29 +7,29 @@ use sakia_coordinator::partition_for;
 use sakia_io::oneshot;
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{BrokerId, PartitionKey};
+use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 use sakia_protocol::messages::find_coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
 
-use super::{ApiContext, decode, each_once, respond};
+use super::{ApiContext, decode, deduplicate_by, respond};
 use crate::cluster::messages::ControlMessage;
 
 /// Kafka's coordinator key types are 0 for a group, 1 for a transaction and 2 for a share group.
 const KEY_GROUP: i8 = 0;
 const KEY_TRANSACTION: i8 = 1;
 
-pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
+pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
     let body: FindCoordinatorRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
     if request.api_version >= 4 {
         let mut coordinators = Vec::with_capacity(body.coordinator_keys.len());
-        for key in each_once(body.coordinator_keys, String::clone) {
-            coordinators.push(find(&context, key, body.key_type).await);
+        for key in deduplicate_by(body.coordinator_keys, String::clone) {
+            coordinators.push(find_coordinator(&context, key, body.key_type).await);
         }
         return respond(&request, &FindCoordinatorResponse { coordinators, ..FindCoordinatorResponse::default() });
     }
-    let found = find(&context, body.key, body.key_type).await;
+    let found = find_coordinator(&context, body.key, body.key_type).await;
     let response = FindCoordinatorResponse {
         error_code: found.error_code,
         error_message: found.error_message,
@@ -41,22 +41,22 @@ pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Respons
     respond(&request, &response)
 }
 
-async fn find(context: &ApiContext, key: String, key_type: i8) -> Coordinator {
+async fn find_coordinator(context: &ApiContext, key: String, key_type: i8) -> Coordinator {
     match key_type {
         KEY_GROUP => {}
         // Return a fatal error, because clients would retry a retriable one forever.
         KEY_TRANSACTION => {
-            return refused(key, ErrorCode::TransactionalIdAuthorizationFailed, "Transactions are not supported.");
+            return error_entry(key, ErrorCode::TransactionalIdAuthorizationFailed, "Transactions are not supported.");
         }
-        _ => return refused(key, ErrorCode::InvalidRequest, "Only group coordinators are supported."),
+        _ => return error_entry(key, ErrorCode::InvalidRequest, "Only group coordinators are supported."),
     }
     if key.is_empty() {
-        return refused(key, ErrorCode::InvalidGroupId, "The group id must not be empty.");
+        return error_entry(key, ErrorCode::InvalidGroupId, "The group id must not be empty.");
     }
     let Some(partition) = offsets_partition(context, &key).await else {
-        let why = "The offsets topic does not exist yet. If this persists, check that there are at least \
+        let message = "The offsets topic does not exist yet. If this persists, check that there are at least \
              offsets.topic.replication.factor brokers.";
-        return refused(key, ErrorCode::CoordinatorNotAvailable, why);
+        return error_entry(key, ErrorCode::CoordinatorNotAvailable, message);
     };
     let leader = context.replicas.metadata().leader_of(&partition).map(|(leader, _)| leader);
     let address = leader.and_then(|leader| context.replicas.metadata().endpoints(vec![leader]).pop());
@@ -69,37 +69,37 @@ async fn find(context: &ApiContext, key: String, key_type: i8) -> Coordinator {
             error_code: ErrorCode::None.code(),
             error_message: None,
         },
-        None => refused(key, ErrorCode::CoordinatorNotAvailable, "The group's offsets partition has no leader."),
+        None => error_entry(key, ErrorCode::CoordinatorNotAvailable, "The group's offsets partition has no leader."),
     }
 }
 
-fn refused(key: String, code: ErrorCode, why: &str) -> Coordinator {
+fn error_entry(key: String, code: ErrorCode, message: &str) -> Coordinator {
     Coordinator {
         key,
         node_id: BrokerId::to_wire(None),
         host: String::new(),
         port: -1,
         error_code: code.code(),
-        error_message: Some(why.to_owned()),
+        error_message: Some(message.to_owned()),
     }
 }
 
 /// Returns the `__consumer_offsets` partition that stores a group, creating the topic if it does not exist. Returns
 /// `None` if the topic is not available yet.
-pub(super) async fn offsets_partition(context: &ApiContext, group: &str) -> Option<PartitionKey> {
-    let look = || {
+pub(super) async fn offsets_partition(context: &ApiContext, group: &str) -> Option<TopicIdPartition> {
+    let lookup = || {
         context.replicas.with_image(|image| {
             let topic = image.topic_named(OFFSETS_TOPIC)?;
             let partition = partition_for(group, i32::try_from(topic.partitions.len()).ok()?);
-            Some(PartitionKey { topic_id: topic.id, partition })
+            Some(TopicIdPartition { topic_id: topic.id, partition })
         })
     };
-    if let Some(found) = look() {
+    if let Some(found) = lookup() {
         return Some(found);
     }
-    let (reply, answer) = oneshot();
-    let message = ControlMessage::AutoCreate { names: vec![OFFSETS_TOPIC.to_owned()], reply };
+    let (reply, receiver) = oneshot();
+    let message = ControlMessage::AutoCreateTopics { names: vec![OFFSETS_TOPIC.to_owned()], reply };
     context.control.send(message).await.ok()?;
-    answer.await?;
-    look()
+    receiver.await?;
+    lookup()
 }

@@ -30,10 +30,10 @@ use crate::cluster::messages::ControlMessage;
 
 /// The minimum time to wait for the controller, even if the client's timeout is shorter. It covers a controller
 /// failover.
-const FORWARD_MIN: Duration = Duration::from_secs(1);
+const FORWARD_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// The maximum time to wait for the controller, including failed attempts to reach it.
-const FORWARD_MAX: Duration = Duration::from_secs(30);
+const FORWARD_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 /// The maximum size of a forwarded request. A larger request closes the client's connection.
 ///
@@ -47,40 +47,40 @@ const FORWARD_MAX: Duration = Duration::from_secs(30);
 const FORWARDED_BYTES_MAX: usize = 16 << 20;
 
 /// The error message that the client gets if no controller responds.
-const TIMED_OUT: &str = "Timed out waiting for a response from the controller.";
+const TIMEOUT_MESSAGE: &str = "Timed out waiting for a response from the controller.";
 
-pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
+pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
     if request.frame.len() > FORWARDED_BYTES_MAX {
         return Response::Close(format!(
             "{} request is too large to forward to the controller",
             request.api_key.name()
         ));
     }
-    let unanswered = match Unanswered::new(&request) {
-        Ok(unanswered) => unanswered,
-        Err(refused) => return refused,
+    let forwarded = match ForwardedRequest::new(&request) {
+        Ok(forwarded) => forwarded,
+        Err(close) => return close,
     };
-    if unanswered.rows() > CLUSTER_PARTITIONS_MAX {
+    if forwarded.entry_count() > CLUSTER_PARTITIONS_MAX {
         return Response::Close(format!(
             "{} request has more entries than a cluster can have partitions",
             request.api_key.name()
         ));
     }
-    let limit = unanswered.limit();
-    let (reply, answer) = oneshot();
-    let message = ControlMessage::Forward { frame: request.frame.clone(), limit, reply };
-    let sent = async {
+    let max_wait = forwarded.timeout();
+    let (reply, receiver) = oneshot();
+    let message = ControlMessage::Forward { frame: request.frame.clone(), timeout: max_wait, reply };
+    let round_trip = async {
         context.control.send(message).await.ok()?;
-        answer.await.flatten()
+        receiver.await.flatten()
     };
-    match request.wait_for(timeout(limit, sent)).await {
-        Ok(Some(frame)) => Response::Pieces(vec![frame]),
-        Ok(None) | Err(_) => unanswered.timed_out(&request),
+    match request.wait_for(timeout(max_wait, round_trip)).await {
+        Ok(Some(frame)) => Response::Frame(vec![frame]),
+        Ok(None) | Err(_) => forwarded.timeout_response(&request),
     }
 }
 
 /// A decoded copy of a forwarded request, which is kept to build the timeout response.
-enum Unanswered {
+enum ForwardedRequest {
     CreateTopics(CreateTopicsRequest),
     DeleteTopics(DeleteTopicsRequest),
     CreatePartitions(CreatePartitionsRequest),
@@ -89,7 +89,7 @@ enum Unanswered {
     IncrementalAlterConfigs(IncrementalAlterConfigsRequest),
 }
 
-impl Unanswered {
+impl ForwardedRequest {
     fn new(request: &Request) -> Result<Self, Response> {
         match request.api_key {
             ApiKey::CreateTopics => Ok(Self::CreateTopics(decode(request)?)),
@@ -103,7 +103,7 @@ impl Unanswered {
     }
 
     /// Returns the number of entries that the response will have.
-    fn rows(&self) -> usize {
+    fn entry_count(&self) -> usize {
         match self {
             Self::CreateTopics(request) => request.topics.len(),
             Self::DeleteTopics(request) => request.topic_names.len() + request.topics.len(),
@@ -117,8 +117,8 @@ impl Unanswered {
     }
 
     /// Returns how long to wait for the controller, which is slightly less than the client's timeout.
-    fn limit(&self) -> Duration {
-        let asked = match self {
+    fn timeout(&self) -> Duration {
+        let requested = match self {
             Self::CreateTopics(request) => request.timeout_ms,
             Self::DeleteTopics(request) => request.timeout_ms,
             Self::CreatePartitions(request) => request.timeout_ms,
@@ -126,64 +126,64 @@ impl Unanswered {
             // These requests have no timeout field. Clients wait 30 seconds by default.
             Self::IncrementalAlterConfigs(_) | Self::DescribeQuorum(_) => 30_000,
         };
-        let asked = Duration::from_millis(u64::try_from(asked).unwrap_or(0));
+        let requested = Duration::from_millis(u64::try_from(requested).unwrap_or(0));
         // The lower bound is needed because some clients send 0 and apply a timeout of their own.
-        (asked - (asked / 10).min(Duration::from_secs(1))).clamp(FORWARD_MIN, FORWARD_MAX)
+        (requested - (requested / 10).min(Duration::from_secs(1))).clamp(FORWARD_TIMEOUT_MIN, FORWARD_TIMEOUT_MAX)
     }
 
-    fn timed_out(self, request: &Request) -> Response {
+    fn timeout_response(self, request: &Request) -> Response {
         let error_code = ErrorCode::RequestTimedOut.code();
-        let error_message = || Some(TIMED_OUT.to_owned());
+        let error_message = || Some(TIMEOUT_MESSAGE.to_owned());
         match self {
-            Self::CreateTopics(asked) => {
-                let row = |name| CreatableTopicResult {
+            Self::CreateTopics(requested) => {
+                let entry = |name| CreatableTopicResult {
                     name,
                     error_code,
                     error_message: error_message(),
                     ..CreatableTopicResult::default()
                 };
-                let topics = asked.topics.into_iter().map(|topic| row(topic.name)).collect();
+                let topics = requested.topics.into_iter().map(|topic| entry(topic.name)).collect();
                 respond(request, &CreateTopicsResponse { topics, ..CreateTopicsResponse::default() })
             }
-            Self::DeleteTopics(asked) => {
-                let row = |name, topic_id| DeletableTopicResult {
+            Self::DeleteTopics(requested) => {
+                let entry = |name, topic_id| DeletableTopicResult {
                     name,
                     topic_id,
                     error_code,
                     error_message: error_message(),
                 };
-                let named = asked.topic_names.into_iter().map(|name| row(Some(name), Uuid::ZERO));
-                let topics = asked.topics.into_iter().map(|topic| row(topic.name, topic.topic_id));
-                let responses = named.chain(topics).collect();
+                let by_name = requested.topic_names.into_iter().map(|name| entry(Some(name), Uuid::ZERO));
+                let topics = requested.topics.into_iter().map(|topic| entry(topic.name, topic.topic_id));
+                let responses = by_name.chain(topics).collect();
                 respond(request, &DeleteTopicsResponse { responses, ..DeleteTopicsResponse::default() })
             }
-            Self::CreatePartitions(asked) => {
-                let row = |name| CreatePartitionsTopicResult { name, error_code, error_message: error_message() };
-                let results = asked.topics.into_iter().map(|topic| row(topic.name)).collect();
+            Self::CreatePartitions(requested) => {
+                let entry = |name| CreatePartitionsTopicResult { name, error_code, error_message: error_message() };
+                let results = requested.topics.into_iter().map(|topic| entry(topic.name)).collect();
                 respond(request, &CreatePartitionsResponse { results, ..CreatePartitionsResponse::default() })
             }
             Self::DescribeQuorum(_) => {
                 let error_message = error_message();
                 respond(request, &DescribeQuorumResponse { error_code, error_message, ..Default::default() })
             }
-            Self::ElectLeaders(asked) => {
-                let row = |partition_id| PartitionResult { partition_id, error_code, error_message: error_message() };
+            Self::ElectLeaders(requested) => {
+                let entry = |partition_id| PartitionResult { partition_id, error_code, error_message: error_message() };
                 let topic = |TopicPartitions { topic, partitions }| ReplicaElectionResult {
                     topic,
-                    partition_result: partitions.into_iter().map(row).collect(),
+                    partition_result: partitions.into_iter().map(entry).collect(),
                 };
-                let topics = asked.topic_partitions.unwrap_or_default();
+                let topics = requested.topic_partitions.unwrap_or_default();
                 let replica_election_results = topics.into_iter().map(topic).collect();
                 respond(request, &ElectLeadersResponse { throttle_time_ms: 0, error_code, replica_election_results })
             }
-            Self::IncrementalAlterConfigs(asked) => {
-                let row = |resource: AlterConfigsResource| AlterConfigsResourceResponse {
+            Self::IncrementalAlterConfigs(requested) => {
+                let entry = |resource: AlterConfigsResource| AlterConfigsResourceResponse {
                     error_code,
                     error_message: error_message(),
                     resource_type: resource.resource_type,
                     resource_name: resource.resource_name,
                 };
-                let responses = asked.resources.into_iter().map(row).collect();
+                let responses = requested.resources.into_iter().map(entry).collect();
                 respond(request, &IncrementalAlterConfigsResponse { throttle_time_ms: 0, responses })
             }
         }

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use sakia_config::internal_topics::{OFFSETS_TOPIC, WAL_METADATA_TOPIC};
 use sakia_io::oneshot;
 use sakia_metadata::Image;
-use sakia_metadata::image::{PartitionImage, Standing, TopicImage};
+use sakia_metadata::image::{BrokerState, PartitionImage, TopicImage};
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Uuid};
@@ -19,62 +19,66 @@ use sakia_protocol::messages::metadata::{
     MetadataResponseTopic,
 };
 
-use super::{ApiContext, decode, each_once, respond};
+use super::{ApiContext, decode, deduplicate_by, respond};
 use crate::cluster::messages::ControlMessage;
-use crate::partition::is_copied;
+use crate::partition::has_read_replicas;
 
 /// The value of an authorized operations field that was not requested.
-const OPERATIONS_UNKNOWN: i32 = i32::MIN;
+const AUTHORIZED_OPERATIONS_OMITTED: i32 = i32::MIN;
 
 /// The topics that only brokers may write to. Metadata responses mark them as internal.
 pub(crate) const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, WAL_METADATA_TOPIC];
 
-pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
+pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
     let body: MetadataRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
-    let wanted = wanted(body.topics, request.api_version);
-    let created = match &wanted {
-        Wanted::Listed(topics) if body.allow_auto_topic_creation => create_missing(&context, topics).await,
+    let requested = requested_topics(body.topics, request.api_version);
+    let creation_errors = match &requested {
+        RequestedTopics::Listed(topics) if body.allow_auto_topic_creation => create_missing(&context, topics).await,
         _ => BTreeMap::new(),
     };
     let response = context.replicas.with_image(|image| {
-        let topics = match &wanted {
-            Wanted::All => image.topics_by_name().map(|topic| describe(&context, image, topic)).collect(),
-            Wanted::Listed(topics) => topics.iter().map(|topic| look_up(&context, image, topic, &created)).collect(),
+        let topics = match &requested {
+            RequestedTopics::All => {
+                image.topics_by_name().map(|topic| describe_topic(&context, image, topic)).collect()
+            }
+            RequestedTopics::Listed(topics) => {
+                topics.iter().map(|topic| describe_requested_topic(&context, image, topic, &creation_errors)).collect()
+            }
         };
         MetadataResponse {
             brokers: brokers(image),
             cluster_id: Some(image.cluster_id.clone()),
-            controller_id: controller(&context, image),
+            controller_id: advertised_controller_id(&context, image),
             topics,
-            cluster_authorized_operations: OPERATIONS_UNKNOWN,
+            cluster_authorized_operations: AUTHORIZED_OPERATIONS_OMITTED,
             ..MetadataResponse::default()
         }
     });
     respond(&request, &response)
 }
 
-enum Wanted {
+enum RequestedTopics {
     All,
     Listed(Vec<MetadataRequestTopic>),
 }
 
 /// Interprets the request's topic list. In version 0, which has no null list, an empty list means all topics. In later
 /// versions it means none.
-fn wanted(topics: Option<Vec<MetadataRequestTopic>>, version: i16) -> Wanted {
+fn requested_topics(topics: Option<Vec<MetadataRequestTopic>>, version: i16) -> RequestedTopics {
     match topics {
-        None => Wanted::All,
-        Some(topics) if topics.is_empty() && version == 0 => Wanted::All,
-        Some(topics) => Wanted::Listed(each_once(topics, |topic| (topic.name.clone(), topic.topic_id))),
+        None => RequestedTopics::All,
+        Some(topics) if topics.is_empty() && version == 0 => RequestedTopics::All,
+        Some(topics) => RequestedTopics::Listed(deduplicate_by(topics, |topic| (topic.name.clone(), topic.topic_id))),
     }
 }
 
 /// Asks the controller to auto-create the requested topics that do not exist. Returns the error of each topic that
 /// could not be created.
 async fn create_missing(context: &ApiContext, topics: &[MetadataRequestTopic]) -> BTreeMap<String, ErrorCode> {
-    if !context.config.auto_create {
+    if !context.config.auto_create_topics {
         return BTreeMap::new();
     }
     let missing: Vec<String> = context.replicas.with_image(|image| {
@@ -84,61 +88,61 @@ async fn create_missing(context: &ApiContext, topics: &[MetadataRequestTopic]) -
     if missing.is_empty() {
         return BTreeMap::new();
     }
-    let (reply, answer) = oneshot();
-    let message = ControlMessage::AutoCreate { names: missing, reply };
+    let (reply, receiver) = oneshot();
+    let message = ControlMessage::AutoCreateTopics { names: missing, reply };
     if context.control.send(message).await.is_err() {
         return BTreeMap::new();
     }
-    answer.await.unwrap_or_default().into_iter().filter(|(_, error)| *error != ErrorCode::None).collect()
+    receiver.await.unwrap_or_default().into_iter().filter(|(_, error)| *error != ErrorCode::None).collect()
 }
 
-fn look_up(
+fn describe_requested_topic(
     context: &ApiContext,
     image: &Image,
-    wanted: &MetadataRequestTopic,
-    created: &BTreeMap<String, ErrorCode>,
+    requested: &MetadataRequestTopic,
+    creation_errors: &BTreeMap<String, ErrorCode>,
 ) -> MetadataResponseTopic {
-    if let Some(name) = &wanted.name {
+    if let Some(name) = &requested.name {
         if let Some(topic) = image.topic_named(name) {
-            return describe(context, image, topic);
+            return describe_topic(context, image, topic);
         }
-        let error = created.get(name).copied().unwrap_or(ErrorCode::UnknownTopicOrPartition);
-        return missing(Some(name.clone()), Uuid::ZERO, error);
+        let error = creation_errors.get(name).copied().unwrap_or(ErrorCode::UnknownTopicOrPartition);
+        return topic_error(Some(name.clone()), Uuid::ZERO, error);
     }
-    match image.topic(&wanted.topic_id) {
-        Some(topic) => describe(context, image, topic),
-        None => missing(None, wanted.topic_id, ErrorCode::UnknownTopicId),
+    match image.topic(&requested.topic_id) {
+        Some(topic) => describe_topic(context, image, topic),
+        None => topic_error(None, requested.topic_id, ErrorCode::UnknownTopicId),
     }
 }
 
-fn missing(name: Option<String>, topic_id: Uuid, error: ErrorCode) -> MetadataResponseTopic {
+fn topic_error(name: Option<String>, topic_id: Uuid, error: ErrorCode) -> MetadataResponseTopic {
     MetadataResponseTopic {
         error_code: error.code(),
         name,
         topic_id,
-        topic_authorized_operations: OPERATIONS_UNKNOWN,
+        topic_authorized_operations: AUTHORIZED_OPERATIONS_OMITTED,
         ..MetadataResponseTopic::default()
     }
 }
 
-fn describe(context: &ApiContext, image: &Image, topic: &TopicImage) -> MetadataResponseTopic {
-    let mut copying: Vec<i32> = image.read_replicas().map(BrokerId::get).collect();
-    if !copying.is_empty() && !is_copied(topic, &context.replicas.metadata().topic_config(topic)) {
-        copying.clear();
+fn describe_topic(context: &ApiContext, image: &Image, topic: &TopicImage) -> MetadataResponseTopic {
+    let mut read_replicas: Vec<i32> = image.read_replicas().map(BrokerId::get).collect();
+    if !read_replicas.is_empty() && !has_read_replicas(topic, &context.replicas.metadata().topic_config(topic)) {
+        read_replicas.clear();
     }
-    let rows = topic.partitions.iter().zip(0..).map(|(partition, index)| {
-        let mut row = describe_partition(image, partition, index);
-        row.replica_nodes.extend(&copying);
-        row.isr_nodes.extend(&copying);
-        row
+    let entries = topic.partitions.iter().zip(0..).map(|(partition, index)| {
+        let mut entry = describe_partition(image, partition, index);
+        entry.replica_nodes.extend(&read_replicas);
+        entry.isr_nodes.extend(&read_replicas);
+        entry
     });
     MetadataResponseTopic {
         error_code: ErrorCode::None.code(),
         name: Some(topic.name.clone()),
         topic_id: topic.id,
         is_internal: INTERNAL_TOPICS.contains(&topic.name.as_str()),
-        partitions: rows.collect(),
-        topic_authorized_operations: OPERATIONS_UNKNOWN,
+        partitions: entries.collect(),
+        topic_authorized_operations: AUTHORIZED_OPERATIONS_OMITTED,
     }
 }
 
@@ -166,7 +170,7 @@ pub(super) fn live_leader(image: &Image, partition: &PartitionImage) -> Option<B
 
 /// Returns the brokers that clients can connect to. As in Kafka, fenced brokers are omitted.
 fn brokers(image: &Image) -> Vec<MetadataResponseBroker> {
-    let live = image.brokers.iter().filter(|(_, broker)| broker.standing != Standing::Fenced);
+    let live = image.brokers.iter().filter(|(_, broker)| broker.state != BrokerState::Fenced);
     live.filter_map(|(id, broker)| {
         let listener = broker.listeners.first()?;
         Some(MetadataResponseBroker {
@@ -181,9 +185,9 @@ fn brokers(image: &Image) -> Vec<MetadataResponseBroker> {
 
 /// Returns the broker id to advertise as the controller. As in KRaft, this is a live broker, which forwards admin
 /// requests to the real controller.
-pub(super) fn controller(context: &ApiContext, image: &Image) -> i32 {
-    let me = context.config.node_id;
-    let live = |id: &BrokerId| image.brokers.get(id).is_some_and(|b| b.standing == Standing::Active);
-    let chosen = if live(&me) { Some(me) } else { image.brokers.keys().copied().find(|id| live(id)) };
+pub(super) fn advertised_controller_id(context: &ApiContext, image: &Image) -> i32 {
+    let node_id = context.config.node_id;
+    let live = |id: &BrokerId| image.brokers.get(id).is_some_and(|b| b.state == BrokerState::Active);
+    let chosen = if live(&node_id) { Some(node_id) } else { image.brokers.keys().copied().find(|id| live(id)) };
     BrokerId::to_wire(chosen)
 }

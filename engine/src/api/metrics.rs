@@ -7,10 +7,10 @@
 use sakia_metrics::{
     Counter, Counters, Description, Gauge, Gauges, Histogram, Histograms, LATENCY_MICROS, Registry, Unit,
 };
-use sakia_network::connection::Answered;
-use sakia_network::metrics::SocketCounters;
+use sakia_network::connection::CompletedRequest;
+use sakia_network::metrics::SocketMetrics;
 
-use crate::metrics::cost::BillCounters;
+use crate::metrics::cost::CostMetrics;
 use crate::metrics::{purgatory_size, replication_control_bytes_out};
 
 /// The Prometheus name, JMX name and help text of each phase, in the order that [`RequestMetrics::record_time`] uses.
@@ -41,7 +41,7 @@ const PHASES: [(&str, &str, &str); 4] = [
 /// The metrics of the client listener.
 pub struct ApiMetrics {
     pub(super) requests: RequestFamilies,
-    pub sockets: SocketCounters,
+    pub sockets: SocketMetrics,
     /// Counts the connections that were closed because of an invalid request.
     pub(super) bad_connections: Counter,
     /// The number of responses that are waiting for an earlier response on their connection, by shard.
@@ -55,7 +55,7 @@ pub struct ApiMetrics {
     /// Counts the bytes of fetch responses to followers, excluding records.
     pub(super) replication_control_bytes_out: Counter,
     /// Counts the traffic with followers in other zones.
-    pub(super) cost: BillCounters,
+    pub(super) cost: CostMetrics,
 }
 
 impl ApiMetrics {
@@ -70,7 +70,7 @@ impl ApiMetrics {
         let queue = queue.labels(&["shard"]).kafka("kafka.network:type=RequestChannel,name=ResponseQueueSize");
         Self {
             requests: RequestFamilies::new(registry),
-            sockets: SocketCounters::new(registry),
+            sockets: SocketMetrics::new(registry),
             bad_connections: counter(
                 "sakia_bad_connections_total",
                 "Connections closed because of an invalid request.",
@@ -88,7 +88,7 @@ impl ApiMetrics {
                 )
                 .with(&[]),
             replication_control_bytes_out: replication_control_bytes_out(registry),
-            cost: BillCounters::new(registry),
+            cost: CostMetrics::new(registry),
         }
     }
 }
@@ -157,7 +157,7 @@ impl RequestFamilies {
 
     /// Returns the series of the request type called `name`.
     #[must_use]
-    pub fn of(&self, name: &'static str) -> RequestMetrics {
+    pub fn for_request(&self, name: &'static str) -> RequestMetrics {
         RequestMetrics {
             name,
             requests: self.requests.with(&[name]),
@@ -170,20 +170,21 @@ impl RequestFamilies {
 
 impl RequestMetrics {
     /// Records a request, its times and the errors in its response.
-    pub fn record(&self, answered: &Answered) {
-        self.record_time(answered);
-        for (error, count) in &answered.errors {
+    pub fn record(&self, completed: &CompletedRequest) {
+        self.record_time(completed);
+        for (error, count) in &completed.errors {
             self.errors.with(&[self.name, error.name()]).add(*count);
         }
     }
 
     /// Records a request and its times.
-    pub fn record_time(&self, answered: &Answered) {
-        let Answered { took, local, remote, sending, .. } = answered;
+    pub fn record_time(&self, completed: &CompletedRequest) {
+        let CompletedRequest { total_time: took, local_time: local, remote_time: remote, send_time: sending, .. } =
+            completed;
         self.requests.increment();
         self.total_micros.record_time(*took);
-        let in_line = took.saturating_sub(*local + *remote + *sending);
-        for (phase, time) in self.phase_micros.iter().zip([*local, *remote, in_line, *sending]) {
+        let queued = took.saturating_sub(*local + *remote + *sending);
+        for (phase, time) in self.phase_micros.iter().zip([*local, *remote, queued, *sending]) {
             phase.record_time(time);
         }
     }
@@ -204,14 +205,23 @@ mod tests {
         let ms = Duration::from_millis;
         let (took, local, remote, sending, errors) = (ms(20), ms(2), ms(5), ms(1), BTreeMap::new());
         let (request, is_of_replica, received_bytes, sent_bytes) = (ApiKey::Fetch, false, 0, 0);
-        let answered =
-            Answered { request, is_of_replica, took, local, remote, sending, errors, received_bytes, sent_bytes };
-        RequestFamilies::new(&registry).of("Fetch").record(&answered);
-        let mut page = String::new();
-        registry.render(&mut page);
-        for (part, time) in [("total", 20), ("local", 2), ("remote", 5), ("responsequeue", 12), ("responsesend", 1)] {
-            let line = format!("kafka_network_requestmetrics_{part}timems_sum{{request=\"Fetch\"}} {time}\n");
-            assert!(page.contains(&line), "{line} is missing in {page}");
+        let completed = CompletedRequest {
+            api_key: request,
+            is_from_follower: is_of_replica,
+            total_time: took,
+            local_time: local,
+            remote_time: remote,
+            send_time: sending,
+            errors,
+            received_bytes,
+            sent_bytes,
+        };
+        RequestFamilies::new(&registry).for_request("Fetch").record(&completed);
+        let mut scrape = String::new();
+        registry.render(&mut scrape);
+        for (phase, time) in [("total", 20), ("local", 2), ("remote", 5), ("responsequeue", 12), ("responsesend", 1)] {
+            let line = format!("kafka_network_requestmetrics_{phase}timems_sum{{request=\"Fetch\"}} {time}\n");
+            assert!(scrape.contains(&line), "{line} is missing in {scrape}");
         }
     }
 }

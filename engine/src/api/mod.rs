@@ -31,17 +31,17 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sakia_controller::server::FORWARDED;
+use sakia_controller::server::FORWARDED_APIS;
 use sakia_metadata::image::TopicImage;
-use sakia_metrics::{Gauge, Waits};
-use sakia_network::connection::{Answered, Dispatch, LocalFuture, Request, Response};
+use sakia_metrics::{Gauge, GaugeGuard};
+use sakia_network::connection::{CompletedRequest, LocalFuture, Request, RequestHandler, Response};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::{Decode, Encode, decode_leading};
 use sakia_protocol::header::encode_response;
-use sakia_protocol::ids::{PartitionIndex, PartitionKey, TopicId};
+use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
 use sakia_protocol::topic_ref::TopicRef;
-use sakia_replication::fetch_table::FetchTable;
+use sakia_replication::fetch_session::ReplicaFetchSession;
 use tracing::debug;
 
 use crate::api::metrics::RequestMetrics;
@@ -90,9 +90,9 @@ pub struct BrokerApi {
     context: Rc<ApiContext>,
     /// The metrics of each API in the order of `SUPPORTED`, followed by one entry for all other API keys. The handles
     /// are cached so that recording takes no lock.
-    counters: Vec<RequestMetrics>,
+    request_metrics: Vec<RequestMetrics>,
     /// The `FetchConsumer` and `FetchFollower` metrics, which are recorded in addition to those of `Fetch`.
-    fetches: [RequestMetrics; 2],
+    fetch_metrics: [RequestMetrics; 2],
     /// The number of responses on this shard that are queued behind earlier responses.
     queued_responses: Gauge,
 }
@@ -102,19 +102,19 @@ impl BrokerApi {
     #[must_use]
     pub fn new(context: Rc<ApiContext>) -> Rc<Self> {
         let names = SUPPORTED.iter().map(|(key, ..)| key.name()).chain(["other"]);
-        let counters = names.map(|name| context.metrics.requests.of(name)).collect();
-        let fetches = ["FetchConsumer", "FetchFollower"].map(|name| context.metrics.requests.of(name));
+        let request_metrics = names.map(|name| context.metrics.requests.for_request(name)).collect();
+        let fetch_metrics = ["FetchConsumer", "FetchFollower"].map(|name| context.metrics.requests.for_request(name));
         let queued_responses = context.metrics.response_queue_size.with(&[&context.replicas.id.index().to_string()]);
-        Rc::new(Self { context, counters, fetches, queued_responses })
+        Rc::new(Self { context, request_metrics, fetch_metrics, queued_responses })
     }
 }
 
 /// The fetch session of the follower at the other end of a connection. It stays empty on a client's connection.
 ///
 /// The fetch handler takes the session out while it serves a request and puts it back afterwards.
-type ConnectionState = Rc<RefCell<FetchTable>>;
+type ConnectionState = Rc<RefCell<ReplicaFetchSession>>;
 
-impl Dispatch for BrokerApi {
+impl RequestHandler for BrokerApi {
     type ConnectionState = ConnectionState;
 
     fn start(self: Rc<Self>, request: Request, state: &ConnectionState) -> LocalFuture<LocalFuture<Response>> {
@@ -122,20 +122,20 @@ impl Dispatch for BrokerApi {
         Box::pin(start(context, request, state.clone()))
     }
 
-    fn answered(&self, answered: &Answered) {
-        let place = SUPPORTED.iter().position(|(key, ..)| *key == answered.request).unwrap_or(SUPPORTED.len());
-        self.counters[place].record(answered);
-        if answered.request == ApiKey::Fetch {
-            self.fetches[usize::from(answered.is_of_replica)].record_time(answered);
+    fn on_request_completed(&self, completed: &CompletedRequest) {
+        let index = SUPPORTED.iter().position(|(key, ..)| *key == completed.api_key).unwrap_or(SUPPORTED.len());
+        self.request_metrics[index].record(completed);
+        if completed.api_key == ApiKey::Fetch {
+            self.fetch_metrics[usize::from(completed.is_from_follower)].record_time(completed);
         }
-        self.context.metrics.sockets.count(answered);
+        self.context.metrics.sockets.record(completed);
     }
 
-    fn in_line(&self) -> Option<Waits> {
-        Some(Waits::new(&self.queued_responses))
+    fn track_queued_response(&self) -> Option<GaugeGuard> {
+        Some(GaugeGuard::new(&self.queued_responses))
     }
 
-    fn refused(&self) {
+    fn on_connection_rejected(&self) {
         self.context.metrics.bad_connections.increment();
     }
 }
@@ -143,7 +143,7 @@ impl Dispatch for BrokerApi {
 async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState) -> LocalFuture<Response> {
     let key = request.api_key;
     if key == ApiKey::ApiVersions {
-        return ready(api_versions::answer(&request));
+        return ready(api_versions::handle(&request));
     }
     if !SUPPORTED.iter().any(|(k, min, max)| *k == key && (*min..=*max).contains(&request.api_version)) {
         return ready(unsupported(&request));
@@ -152,17 +152,17 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
     match key {
         ApiKey::Produce => produce::start(context, request).await,
         ApiKey::Fetch => fetch::start(context, request, state),
-        ApiKey::ListOffsets => Box::pin(list_offsets::answer(context, request)),
-        ApiKey::Metadata => Box::pin(metadata::answer(context, request)),
-        ApiKey::FindCoordinator => Box::pin(find_coordinator::answer(context, request)),
-        key if FORWARDED.contains(&key) => Box::pin(forward::answer(context, request)),
-        ApiKey::InitProducerId => Box::pin(init_producer_id::answer(context, request)),
-        ApiKey::OffsetForLeaderEpoch => Box::pin(offset_for_leader_epoch::answer(context, request)),
-        ApiKey::DescribeConfigs => Box::pin(describe_configs::answer(context, request)),
-        ApiKey::DeleteRecords => Box::pin(delete_records::answer(context, request)),
-        ApiKey::DescribeLogDirs => Box::pin(describe_log_dirs::answer(context, request)),
-        ApiKey::DescribeCluster => Box::pin(describe_cluster::answer(context, request)),
-        ApiKey::DescribeTopicPartitions => Box::pin(describe_topic_partitions::answer(context, request)),
+        ApiKey::ListOffsets => Box::pin(list_offsets::handle(context, request)),
+        ApiKey::Metadata => Box::pin(metadata::handle(context, request)),
+        ApiKey::FindCoordinator => Box::pin(find_coordinator::handle(context, request)),
+        key if FORWARDED_APIS.contains(&key) => Box::pin(forward::handle(context, request)),
+        ApiKey::InitProducerId => Box::pin(init_producer_id::handle(context, request)),
+        ApiKey::OffsetForLeaderEpoch => Box::pin(offset_for_leader_epoch::handle(context, request)),
+        ApiKey::DescribeConfigs => Box::pin(describe_configs::handle(context, request)),
+        ApiKey::DeleteRecords => Box::pin(delete_records::handle(context, request)),
+        ApiKey::DescribeLogDirs => Box::pin(describe_log_dirs::handle(context, request)),
+        ApiKey::DescribeCluster => Box::pin(describe_cluster::handle(context, request)),
+        ApiKey::DescribeTopicPartitions => Box::pin(describe_topic_partitions::handle(context, request)),
         _ => groups::start(context, request).await,
     }
 }
@@ -181,13 +181,13 @@ fn decode<T: Decode>(request: &Request) -> Result<T, Response> {
     let (body, trailing) = decoded.map_err(|error| {
         Response::Close(format!("invalid {} request version {}: {error}", request.api_key.name(), request.api_version))
     })?;
-    note_trailing(request, trailing);
+    log_trailing_bytes(request, trailing);
     Ok(body)
 }
 
 /// Logs any bytes after the last field of a client's request. Kafka ignores them, and some librdkafka releases send
 /// them.
-fn note_trailing(request: &Request, bytes: usize) {
+fn log_trailing_bytes(request: &Request, bytes: usize) {
     if bytes > 0 {
         let (name, version) = (request.api_key.name(), request.api_version);
         debug!(peer = %request.peer, bytes, "ignoring trailing bytes in {name} request version {version}");
@@ -196,14 +196,14 @@ fn note_trailing(request: &Request, bytes: usize) {
 
 /// Removes duplicate entries from a request, keeping the first. Otherwise a small request could cause a huge response,
 /// because one short name can produce megabytes.
-fn each_once<T, K: Ord>(mut items: Vec<T>, name: impl Fn(&T) -> K) -> Vec<T> {
-    let mut named = BTreeSet::new();
-    items.retain(|item| named.insert(name(item)));
+fn deduplicate_by<T, K: Ord>(mut items: Vec<T>, name: impl Fn(&T) -> K) -> Vec<T> {
+    let mut seen = BTreeSet::new();
+    items.retain(|item| seen.insert(name(item)));
     items
 }
 
 /// Looks up a topic by the name or id in a request.
-fn topic_meant(context: &ApiContext, topic: TopicRef<'_>) -> Result<Arc<TopicImage>, ErrorCode> {
+fn resolve_topic(context: &ApiContext, topic: TopicRef<'_>) -> Result<Arc<TopicImage>, ErrorCode> {
     context.replicas.with_image(|image| match topic {
         TopicRef::Name(name) => image.topic_named(name).cloned().ok_or(ErrorCode::UnknownTopicOrPartition),
         TopicRef::Id(id) => image.topic(&id).cloned().ok_or(ErrorCode::UnknownTopicId),
@@ -211,10 +211,10 @@ fn topic_meant(context: &ApiContext, topic: TopicRef<'_>) -> Result<Arc<TopicIma
 }
 
 /// Checks that a partition index from a request exists in the topic.
-fn partition_meant(topic: &TopicImage, index: i32) -> Result<PartitionKey, ErrorCode> {
+fn resolve_partition(topic: &TopicImage, index: i32) -> Result<TopicIdPartition, ErrorCode> {
     let partition = PartitionIndex::from_wire(index).filter(|partition| partition.index() < topic.partitions.len());
     let partition = partition.ok_or(ErrorCode::UnknownTopicOrPartition)?;
-    Ok(PartitionKey { topic_id: topic.id, partition })
+    Ok(TopicIdPartition { topic_id: topic.id, partition })
 }
 
 /// Returns the topic name and id for the response. Only the one that the request used is set.
@@ -227,9 +227,9 @@ fn name_and_id(topic: TopicRef<'_>) -> (String, TopicId) {
 
 /// Encodes a response and records its error codes.
 fn respond<T: Encode + ErrorCodes>(request: &Request, body: &T) -> Response {
-    body.record_errors(&request.notes);
+    body.record_errors(&request.stats);
     match encode_response(request.api_key, request.api_version, request.correlation_id, body) {
-        Ok(frame) => Response::Pieces(vec![frame]),
+        Ok(frame) => Response::Frame(vec![frame]),
         Err(error) => Response::Close(format!("failed to encode the {} response: {error}", request.api_key.name())),
     }
 }

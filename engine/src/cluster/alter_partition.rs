@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::Reply;
-use sakia_io::sync::notify::Wake;
+use sakia_io::OneshotSender;
+use sakia_io::sync::notify::Notify;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{BrokerEpoch, BrokerId, PartitionIndex, PartitionKey};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, PartitionIndex, TopicIdPartition};
 use sakia_protocol::messages::alter_partition::{
-    AckSwitch, AlterPartitionRequest, AlterPartitionResponse, BrokerState, HandOver, PartitionData, TopicData,
+    AckSwitch, AlterPartitionRequest, AlterPartitionResponse, BrokerState, LeadershipTransfer, PartitionData, TopicData,
 };
-use sakia_replication::{IsrProposal, Proposed};
+use sakia_replication::{IsrProposal, ProposalKind};
 use tracing::{debug, warn};
 
 use super::context::ClusterContext;
@@ -32,26 +32,26 @@ pub(super) const PARTITIONS_PER_REQUEST_MAX: usize = 2_000;
 /// The timeout of one request. Partition leaders retry failed proposals themselves.
 pub(super) const ALTER_PARTITION_TIMEOUT: Duration = Duration::from_secs(10);
 
-type ResultSender = Reply<Vec<(PartitionKey, ErrorCode)>>;
+type ResultSender = OneshotSender<Vec<(TopicIdPartition, ErrorCode)>>;
 
 /// Proposals, and the shards that wait for their results.
 #[derive(Default)]
 struct ProposalBatch {
-    proposals: BTreeMap<PartitionKey, IsrProposal>,
+    proposals: BTreeMap<TopicIdPartition, IsrProposal>,
     /// The partitions of each submission, and the sender for their results.
-    replies: Vec<(Vec<PartitionKey>, ResultSender)>,
+    replies: Vec<(Vec<TopicIdPartition>, ResultSender)>,
 }
 
 /// The proposals that have not been sent yet.
 #[derive(Default)]
 struct ProposalQueue {
     pending: RefCell<ProposalBatch>,
-    not_empty: Wake,
+    not_empty: Notify,
 }
 
 impl ProposalQueue {
-    fn push(&self, proposals: Vec<(PartitionKey, IsrProposal)>, reply: ResultSender) {
-        let keys: Vec<PartitionKey> = proposals.iter().map(|(key, _)| *key).collect();
+    fn push(&self, proposals: Vec<(TopicIdPartition, IsrProposal)>, reply: ResultSender) {
+        let keys: Vec<TopicIdPartition> = proposals.iter().map(|(key, _)| *key).collect();
         let mut pending = self.pending.borrow_mut();
         if pending.replies.len() >= PENDING_SUBMISSIONS_MAX {
             drop(pending);
@@ -60,7 +60,7 @@ impl ProposalQueue {
         }
         pending.proposals.extend(proposals);
         pending.replies.push((keys, reply));
-        self.not_empty.wake();
+        self.not_empty.notify();
     }
 
     /// Removes the proposals for one request. A submission that is split across requests completes with the last one.
@@ -71,7 +71,7 @@ impl ProposalQueue {
             pending.proposals = batch.proposals.split_off(&first_deferred);
             (pending.replies, batch.replies) =
                 batch.replies.into_iter().partition(|(keys, _)| keys.iter().any(|key| *key >= first_deferred));
-            self.not_empty.wake();
+            self.not_empty.notify();
         }
         batch
     }
@@ -89,7 +89,7 @@ impl AlterPartitionManager {
     }
 
     /// Queues proposals for the next request. `reply` receives an error code for each partition.
-    pub(super) fn submit(&self, proposals: Vec<(PartitionKey, IsrProposal)>, reply: ResultSender) {
+    pub(super) fn submit(&self, proposals: Vec<(TopicIdPartition, IsrProposal)>, reply: ResultSender) {
         self.queue.push(proposals, reply);
     }
 
@@ -104,14 +104,17 @@ impl AlterPartitionManager {
             let codes = self.send_request(batch.proposals).await;
             for (keys, reply) in batch.replies {
                 // A partition without a code was sent in an earlier request, because its submission was split.
-                let code_of = |key: &PartitionKey| codes.get(key).copied().unwrap_or(ErrorCode::None);
+                let code_of = |key: &TopicIdPartition| codes.get(key).copied().unwrap_or(ErrorCode::None);
                 // The shard may no longer be waiting for the results.
                 let _ = reply.send(keys.iter().map(|key| (*key, code_of(key))).collect());
             }
         }
     }
 
-    async fn send_request(&self, proposals: BTreeMap<PartitionKey, IsrProposal>) -> BTreeMap<PartitionKey, ErrorCode> {
+    async fn send_request(
+        &self,
+        proposals: BTreeMap<TopicIdPartition, IsrProposal>,
+    ) -> BTreeMap<TopicIdPartition, ErrorCode> {
         let fail_all = |code| proposals.keys().map(|key| (*key, code)).collect();
         let Some(epoch) = self.context.broker_epoch() else { return fail_all(ErrorCode::BrokerIdNotRegistered) };
         let request = build_request(self.context.broker_id(), epoch, &proposals);
@@ -141,7 +144,7 @@ impl AlterPartitionManager {
 fn build_request(
     broker: BrokerId,
     epoch: BrokerEpoch,
-    proposals: &BTreeMap<PartitionKey, IsrProposal>,
+    proposals: &BTreeMap<TopicIdPartition, IsrProposal>,
 ) -> AlterPartitionRequest {
     let mut topics: Vec<TopicData> = Vec::new();
     for (key, proposal) in proposals {
@@ -160,22 +163,24 @@ fn build_request(
             new_isr_with_epochs: proposal.isr.iter().map(member).collect(),
             leader_recovery_state: 0,
             partition_epoch: proposal.partition_epoch.get(),
-            hand_over: match proposal.proposed {
-                Proposed::Leader(next) => HandOver { leader_id: next.to.get(), end_offset: next.end.get() },
-                Proposed::Members | Proposed::Ack(_) => HandOver::default(),
+            leadership_transfer: match proposal.kind {
+                ProposalKind::Leader(next) => {
+                    LeadershipTransfer { leader_id: next.to.get(), end_offset: next.end.get() }
+                }
+                ProposalKind::Isr | ProposalKind::Ack(_) => LeadershipTransfer::default(),
             },
-            ack_switch: match proposal.proposed {
-                Proposed::Ack(switch) => {
+            ack_switch: match proposal.kind {
+                ProposalKind::Ack(switch) => {
                     AckSwitch { wal_ack: switch.to.number(), log_start_offset: switch.log_start.get() }
                 }
-                Proposed::Members | Proposed::Leader(_) => AckSwitch::default(),
+                ProposalKind::Isr | ProposalKind::Leader(_) => AckSwitch::default(),
             },
         });
     }
     AlterPartitionRequest { broker_id: broker.get(), broker_epoch: epoch.get(), topics }
 }
 
-fn partition_error(response: &AlterPartitionResponse, key: &PartitionKey) -> ErrorCode {
+fn partition_error(response: &AlterPartitionResponse, key: &TopicIdPartition) -> ErrorCode {
     let topics = response.topics.iter().filter(|topic| topic.topic_id == key.topic_id);
     let mut results = topics.flat_map(|topic| &topic.partitions);
     let result = results.find(|result| PartitionIndex::from_wire(result.partition_index) == Some(key.partition));
@@ -189,13 +194,14 @@ mod tests {
 
     use super::*;
 
-    fn proposal(topic: u8, partition: i32, partition_epoch: i32) -> (PartitionKey, IsrProposal) {
-        let key = PartitionKey { topic_id: Uuid::from_bytes([topic; 16]), partition: PartitionIndex::new(partition) };
+    fn proposal(topic: u8, partition: i32, partition_epoch: i32) -> (TopicIdPartition, IsrProposal) {
+        let key =
+            TopicIdPartition { topic_id: Uuid::from_bytes([topic; 16]), partition: PartitionIndex::new(partition) };
         let proposal = IsrProposal {
             leader_epoch: LeaderEpoch::new(4),
             partition_epoch: PartitionEpoch::new(partition_epoch),
             isr: vec![(BrokerId::new(1), BrokerEpoch::new(9))],
-            proposed: Proposed::Members,
+            kind: ProposalKind::Isr,
         };
         (key, proposal)
     }

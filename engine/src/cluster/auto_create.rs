@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_config::Settings;
+use sakia_config::BrokerConfig;
 use sakia_config::internal_topics::{OFFSETS_TOPIC, is_internal};
 use sakia_controller::apply::check_topic_name;
 use sakia_controller::limits::TOPIC_PARTITIONS_MAX;
-use sakia_io::{Class, Moment, Reply, now, sleep, spawn, timeout};
+use sakia_io::{Instant, OneshotSender, TaskPriority, now, sleep, spawn, timeout};
 use sakia_network::peer::RpcError;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
@@ -50,13 +50,13 @@ impl AutoTopicCreator {
     }
 
     /// Starts creating those of the topics that do not exist. `reply` receives a result for every distinct name.
-    pub(super) fn submit(self: &Rc<Self>, names: Vec<String>, reply: Reply<TopicResults>) {
+    pub(super) fn submit(self: &Rc<Self>, names: Vec<String>, reply: OneshotSender<TopicResults>) {
         let Some(permit) = self.in_flight.try_acquire() else {
             let _ = reply.send(names.into_iter().map(|name| (name, ErrorCode::LeaderNotAvailable)).collect());
             return;
         };
         let creator = self.clone();
-        spawn(Class::Foreground, async move {
+        spawn(TaskPriority::Foreground, async move {
             let results = creator.create_topics(names).await;
             // The client may have disconnected.
             let _ = reply.send(results);
@@ -93,7 +93,7 @@ impl AutoTopicCreator {
         codes.into_iter().collect()
     }
 
-    async fn send_request(&self, request: &CreateTopicsRequest, deadline: Moment) -> TopicResults {
+    async fn send_request(&self, request: &CreateTopicsRequest, deadline: Instant) -> TopicResults {
         let controller = &self.context.controller;
         let result = loop {
             match controller.call(Channel::Admin, request, 7, deadline - now()).await {
@@ -130,7 +130,7 @@ impl AutoTopicCreator {
     }
 
     /// Waits until every shard has applied metadata that contains these topics, or until the deadline.
-    async fn wait_for_topics(&self, names: &[&String], deadline: Moment) {
+    async fn wait_for_topics(&self, names: &[&String], deadline: Instant) {
         let applied = async {
             while !names.iter().all(|name| self.topic_exists(name)) {
                 sleep(POLL_INTERVAL).await;
@@ -147,8 +147,8 @@ impl AutoTopicCreator {
 }
 
 /// Returns the error code for a topic name that must not be created automatically, or `ErrorCode::None`.
-fn validate_name(name: &str, config: &Settings) -> ErrorCode {
-    let is_created_on_demand = name == OFFSETS_TOPIC || (name == TIER_METADATA_TOPIC && config.tier.enabled);
+fn validate_name(name: &str, config: &BrokerConfig) -> ErrorCode {
+    let is_created_on_demand = name == OFFSETS_TOPIC || (name == TIER_METADATA_TOPIC && config.tiered_storage.enabled);
     match check_topic_name(name) {
         Err(error) => ErrorCode::from_wire(error.code()),
         Ok(()) if is_internal(name) && !is_created_on_demand => ErrorCode::UnknownTopicOrPartition,
@@ -166,18 +166,18 @@ fn code_for_client(code: i16) -> ErrorCode {
     }
 }
 
-fn creatable_topic(name: &str, config: &Settings) -> CreatableTopic {
+fn creatable_topic(name: &str, config: &BrokerConfig) -> CreatableTopic {
     // As in Kafka (KIP-1211), a default that is set on this broker wins. Otherwise -1 selects the controller's default.
-    let if_set = |key: &str, value: usize| config.texts.contains_key(key).then_some(value);
+    let if_set = |key: &str, value: usize| config.properties.contains_key(key).then_some(value);
     let base = CreatableTopic {
         name: name.to_owned(),
-        num_partitions: if_set("num.partitions", config.partitions_default)
+        num_partitions: if_set("num.partitions", config.default_partitions)
             .map_or(-1, |count| i32::try_from(count).expect("the config value is range-checked")),
-        replication_factor: if_set("default.replication.factor", config.replication_default)
+        replication_factor: if_set("default.replication.factor", config.default_replication_factor)
             .map_or(-1, |count| i16::try_from(count).expect("the config value is range-checked")),
         ..CreatableTopic::default()
     };
-    let tier = &config.tier;
+    let tier = &config.tiered_storage;
     let (partitions, replicas, retention) = match name {
         OFFSETS_TOPIC => (config.groups.partitions, config.groups.replication_factor, None),
         TIER_METADATA_TOPIC => (tier.metadata_partitions, tier.metadata_replicas, tier.metadata_retention),
@@ -215,7 +215,7 @@ mod tests {
             ("rlmm.config.remote.log.metadata.topic.retention.ms", "5000"),
         ];
         let properties = properties.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let (config, _) = Settings::from_properties(&properties).expect("the config is valid");
+        let (config, _) = BrokerConfig::from_properties(&properties).expect("the config is valid");
         let partitions_and_retention = |name: &str| {
             let topic = creatable_topic(name, &config);
             let entry = topic.configs.iter().find(|entry| entry.name == "retention.ms").expect("retention.ms is set");

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use sakia_config::Settings;
+use sakia_config::BrokerConfig;
 use sakia_io::Sender;
 use sakia_metadata::Image;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Uuid};
@@ -17,7 +17,7 @@ use super::registration::Registration;
 
 /// The broker's identity, its view of the cluster, and its connections to the controller and the shards.
 pub(super) struct ClusterContext {
-    pub(super) config: Arc<Settings>,
+    pub(super) config: Arc<BrokerConfig>,
     pub(super) controller: ControllerClient,
     pub(super) log_dir: PathBuf,
     pub(super) directory_id: Uuid,
@@ -39,7 +39,7 @@ impl ClusterContext {
     }
 
     pub(super) fn is_read_replica(&self) -> bool {
-        self.config.wal.copies_kept.is_some()
+        self.config.wal.read_replica_retention.is_some()
     }
 
     /// Returns the current broker epoch, or `None` while the broker is not registered.

@@ -9,10 +9,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_config::{Settings, Voter};
+use sakia_config::{BrokerConfig, Voter};
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Class, Signal};
-use sakia_network::peer::{Peer, PeerAddress, RpcError};
+use sakia_io::{Signal, TaskPriority};
+use sakia_network::peer::{PeerAddress, PeerClient, RpcError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request};
 use sakia_protocol::codec::{Decode, Reader, decode_exact};
@@ -28,7 +28,7 @@ use sakia_protocol::messages::describe_quorum::DescribeQuorumResponse;
 use sakia_protocol::messages::elect_leaders::ElectLeadersResponse;
 use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigsResponse;
 use sakia_protocol::messages::metadata_stream::MetadataStreamResponse;
-use sakia_protocol::messages::open_run::OpenRunResponse;
+use sakia_protocol::messages::open_wal_epoch::OpenWalEpochResponse;
 use sakia_protocol::messages::stream_floor::StreamFloorResponse;
 
 /// The delay before a request is sent to all controllers again after none of them was active.
@@ -59,22 +59,22 @@ pub(super) enum Channel {
 
 /// The connections to one controller.
 struct ControllerConnections {
-    heartbeat: Peer,
-    metadata: Peer,
-    admin: Peer,
-    internal: Peer,
+    heartbeat: PeerClient,
+    metadata: PeerClient,
+    admin: PeerClient,
+    internal: PeerClient,
 }
 
 impl ControllerConnections {
-    fn new(config: &Settings, voter: &Voter) -> Self {
+    fn new(config: &BrokerConfig, voter: &Voter) -> Self {
         let peer = |response_bytes_max: usize| {
             let address = PeerAddress {
                 host: voter.host.clone(),
                 port: voter.port,
                 client_id: format!("broker-{}", config.node_id),
-                answer_bytes_max: response_bytes_max,
+                max_response_bytes: response_bytes_max,
             };
-            Peer::new(address, Class::Foreground)
+            PeerClient::new(address, TaskPriority::Foreground)
         };
         Self {
             heartbeat: peer(RESPONSE_BYTES_MAX),
@@ -84,7 +84,7 @@ impl ControllerConnections {
         }
     }
 
-    fn peer(&self, channel: Channel) -> &Peer {
+    fn peer(&self, channel: Channel) -> &PeerClient {
         match channel {
             Channel::Heartbeat => &self.heartbeat,
             Channel::Metadata => &self.metadata,
@@ -128,7 +128,7 @@ pub(super) struct ControllerClient {
 }
 
 impl ControllerClient {
-    pub(super) fn new(config: &Settings) -> Self {
+    pub(super) fn new(config: &BrokerConfig) -> Self {
         let connect = |voter| Rc::new(ControllerConnections::new(config, voter));
         let controllers: Vec<_> = config.voters.iter().map(connect).collect();
         let connections = controllers.first().expect("a valid config has at least one voter").clone();
@@ -239,7 +239,7 @@ impl_controller_response! {
     MetadataStreamResponse;
     AlterPartitionResponse;
     AllocateProducerIdsResponse;
-    OpenRunResponse;
+    OpenWalEpochResponse;
     StreamFloorResponse;
     DescribeQuorumResponse;
     CreateTopicsResponse of topics;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Class, Reply, now, sleep, spawn};
+use sakia_io::{OneshotSender, TaskPriority, now, sleep, spawn};
 use sakia_network::peer::RpcError;
 use tracing::debug;
 
@@ -27,13 +27,13 @@ impl Forwarder {
     }
 
     /// Starts forwarding a request frame. `reply` receives the response frame, or `None` if the request failed.
-    pub(super) fn forward(&self, frame: Bytes, timeout: Duration, reply: Reply<Option<Bytes>>) {
+    pub(super) fn forward(&self, frame: Bytes, timeout: Duration, reply: OneshotSender<Option<Bytes>>) {
         let Some(permit) = self.in_flight.try_acquire() else {
             let _ = reply.send(None);
             return;
         };
         let context = self.context.clone();
-        spawn(Class::Foreground, async move {
+        spawn(TaskPriority::Foreground, async move {
             let response = forward_with_retry(&context.controller, &frame, timeout).await;
             let _ = reply.send(response);
             drop(permit);

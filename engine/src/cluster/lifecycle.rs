@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use sakia_io::sync::notify::Wake;
+use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Moment, Signal, half_by_chance, now, random_bytes, sleep};
-use sakia_log::checkpoint::MetadataSeen;
+use sakia_io::{Instant, Signal, now, random_bytes, sleep, with_jitter};
+use sakia_log::checkpoint::MetadataCheckpoint;
 use sakia_metadata::READ_REPLICA_FEATURE;
-use sakia_metadata::image::Standing;
-use sakia_metadata::store_capability::CONFIRMING_FEATURE;
+use sakia_metadata::image::BrokerState;
+use sakia_metadata::store_capability::OBJECT_ACK_FEATURE;
 use sakia_network::peer::RpcError;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, MetadataIndex, Uuid};
@@ -29,15 +29,15 @@ use super::context::ClusterContext;
 use super::controller_client::Channel;
 use super::error::{FatalError, RequestError};
 use super::registration::Registration;
-use super::store_capabilities::Confirming;
+use super::store_capabilities::StoreCapabilities;
 
 /// How long a controlled shutdown waits for the controller to move leadership away. After that the broker stops anyway,
 /// and the partitions that it led have no leader until its session expires.
-pub(crate) const SHUTDOWN_MAX: Duration = Duration::from_millis(2_500);
+pub(crate) const CONTROLLED_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// How long a controlled shutdown waits for an unreachable controller, which may be shutting down as well.
 const UNREACHABLE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-const _: () = assert!(UNREACHABLE_SHUTDOWN_TIMEOUT.as_millis() <= SHUTDOWN_MAX.as_millis());
+const _: () = assert!(UNREACHABLE_SHUTDOWN_TIMEOUT.as_millis() <= CONTROLLED_SHUTDOWN_TIMEOUT.as_millis());
 
 /// The timeout of one BrokerRegistration request.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -87,9 +87,9 @@ struct HeartbeatState {
     /// The fenced flag of the last successful response.
     is_fenced: bool,
     /// When the first of the current series of failed heartbeats was sent.
-    failing_since: Option<Moment>,
+    failing_since: Option<Instant>,
     /// When the loop noticed the controlled shutdown.
-    shutdown_started_at: Option<Moment>,
+    shutdown_started_at: Option<Instant>,
     has_logged_leadership_transfer: bool,
 }
 
@@ -97,7 +97,7 @@ struct HeartbeatState {
 pub(super) struct LifecycleParams {
     pub(super) previous_broker_epoch: Option<BrokerEpoch>,
     pub(super) boot_id: Option<String>,
-    pub(super) store_capabilities: Confirming,
+    pub(super) store_capabilities: StoreCapabilities,
     pub(super) unclean_from: Arc<AtomicI64>,
     pub(super) failure: Signal,
 }
@@ -110,17 +110,17 @@ pub(super) struct BrokerLifecycle {
     /// The store capability level in the last registration request.
     advertised_capability_level: Cell<i16>,
     /// The metadata checkpoint that was in the log directory when the process started.
-    startup_checkpoint: Cell<Option<MetadataSeen>>,
+    startup_checkpoint: Cell<Option<MetadataCheckpoint>>,
     /// The broker epoch that the log currently shows as unfenced. It prevents duplicate messages after re-registering.
     logged_unfenced_epoch: Cell<Option<BrokerEpoch>>,
     /// Interrupts the registration and heartbeat loops when the broker starts to stop, fails or retires its epoch.
-    state_changed: Wake,
+    state_changed: Notify,
     /// Wakes the metadata listener.
-    registered: Wake,
+    registered: Notify,
     /// Wakes the registration renewer.
-    renewal_requested: Wake,
+    renewal_requested: Notify,
     /// Wakes the registration renewer while it waits for the controller.
-    retired: Wake,
+    retired: Notify,
 }
 
 impl BrokerLifecycle {
@@ -132,10 +132,10 @@ impl BrokerLifecycle {
             advertised_capability_level: Cell::new(0),
             startup_checkpoint: Cell::new(None),
             logged_unfenced_epoch: Cell::new(None),
-            state_changed: Wake::default(),
-            registered: Wake::default(),
-            renewal_requested: Wake::default(),
-            retired: Wake::default(),
+            state_changed: Notify::default(),
+            registered: Notify::default(),
+            renewal_requested: Notify::default(),
+            retired: Notify::default(),
         }
     }
 
@@ -156,7 +156,7 @@ impl BrokerLifecycle {
             ProcessState::Running | ProcessState::Stopping => ProcessState::Stopping,
             ProcessState::Failed { .. } => ProcessState::Failed { is_stopping: true },
         });
-        self.state_changed.wake();
+        self.state_changed.notify();
     }
 
     /// Logs a fatal error and signals the server to end the process.
@@ -164,13 +164,13 @@ impl BrokerLifecycle {
         error!(broker = %self.context.broker_id(), "{error}");
         self.process_state.set(ProcessState::Failed { is_stopping: self.is_stopping() });
         self.params.failure.raise();
-        self.state_changed.wake();
+        self.state_changed.notify();
     }
 
     /// Requests a new broker epoch in place of `epoch`.
     pub(super) fn request_renewal(&self, epoch: BrokerEpoch) {
         self.update_registration(|registration| registration.request_renewal(epoch));
-        self.renewal_requested.wake();
+        self.renewal_requested.notify();
     }
 
     /// Handles a log that has lost data although `epoch` was registered as a clean restart. The broker registers again
@@ -189,7 +189,7 @@ impl BrokerLifecycle {
     /// Makes the heartbeats of `epoch` request a controlled shutdown, after which the broker registers again.
     pub(super) fn begin_retiring(&self, epoch: BrokerEpoch) {
         self.update_registration(|registration| registration.begin_retiring(epoch));
-        self.state_changed.wake();
+        self.state_changed.notify();
     }
 
     /// Waits until the broker is registered and returns its epoch. Only one task may wait at a time.
@@ -223,7 +223,7 @@ impl BrokerLifecycle {
     /// Registers the broker and sends heartbeats. Returns when the broker may shut down.
     pub(super) async fn run(&self) {
         let broker = self.context.broker_id();
-        match MetadataSeen::read(&self.context.log_dir).await {
+        match MetadataCheckpoint::read(&self.context.log_dir).await {
             Ok(checkpoint) => self.startup_checkpoint.set(checkpoint),
             Err(source) => self.fail(&FatalError::LogDir { log_dir: self.context.log_dir.clone(), source }),
         }
@@ -238,10 +238,10 @@ impl BrokerLifecycle {
                 continue;
             }
             self.update_registration(|registration| registration.on_registered(epoch));
-            self.registered.wake();
+            self.registered.notify();
             if self.context.registration.get().epoch_to_renew().is_some() {
                 // The registration was lost and regained, and the renewal request still applies to it.
-                self.renewal_requested.wake();
+                self.renewal_requested.notify();
             }
             match self.run_heartbeat_loop(epoch).await {
                 HeartbeatExit::Shutdown => return,
@@ -253,7 +253,7 @@ impl BrokerLifecycle {
                     info!(%broker, %epoch, "retired the broker epoch; registering with a new incarnation ID");
                     let incarnation = Uuid::from_bytes(random_bytes());
                     self.update_registration(|registration| registration.on_retired(epoch, incarnation));
-                    self.retired.wake();
+                    self.retired.notify();
                 }
                 HeartbeatExit::FeaturesChanged => {}
             }
@@ -296,7 +296,7 @@ impl BrokerLifecycle {
                 last_logged = message;
             }
             let delay = controller.retry_delay(REGISTRATION_RETRY_DELAY);
-            either(sleep(half_by_chance(delay)), self.state_changed.wait()).await;
+            either(sleep(with_jitter(delay)), self.state_changed.wait()).await;
         }
     }
 
@@ -336,7 +336,7 @@ impl BrokerLifecycle {
             broker_id: config.node_id.get(),
             cluster_id: self.context.cluster_id.borrow().clone().unwrap_or_default(),
             incarnation_id: registration.incarnation(),
-            listeners: config.advertised.iter().map(listener).collect(),
+            listeners: config.advertised_listeners.iter().map(listener).collect(),
             features: self.advertise_features(),
             rack: config.rack.clone(),
             is_migrating_zk_broker: false,
@@ -354,7 +354,7 @@ impl BrokerLifecycle {
         self.advertised_capability_level.set(capability_level);
         let read_replica_level = i16::from(self.context.is_read_replica());
         let levels =
-            [(WAL_FEATURE, 1), (CONFIRMING_FEATURE, capability_level), (READ_REPLICA_FEATURE, read_replica_level)];
+            [(WAL_FEATURE, 1), (OBJECT_ACK_FEATURE, capability_level), (READ_REPLICA_FEATURE, read_replica_level)];
         let feature = |(name, level): (&str, i16)| Feature {
             name: name.to_owned(),
             min_supported_version: 1,
@@ -402,9 +402,11 @@ impl BrokerLifecycle {
                 return HeartbeatExit::FeaturesChanged;
             }
             let sent_at = now();
-            if self.is_stopping() && *state.shutdown_started_at.get_or_insert(sent_at) + SHUTDOWN_MAX <= sent_at {
+            if self.is_stopping()
+                && *state.shutdown_started_at.get_or_insert(sent_at) + CONTROLLED_SHUTDOWN_TIMEOUT <= sent_at
+            {
                 let broker = self.context.broker_id();
-                warn!(%broker, %epoch, timeout = ?SHUTDOWN_MAX, "controlled shutdown timed out; shutting down anyway");
+                warn!(%broker, %epoch, timeout = ?CONTROLLED_SHUTDOWN_TIMEOUT, "controlled shutdown timed out; shutting down anyway");
                 return HeartbeatExit::Shutdown;
             }
             let request = self.heartbeat_request(epoch);
@@ -450,7 +452,7 @@ impl BrokerLifecycle {
         &self,
         state: &mut HeartbeatState,
         result: Result<BrokerHeartbeatResponse, RpcError>,
-        sent_at: Moment,
+        sent_at: Instant,
     ) -> Option<HeartbeatExit> {
         let (broker, epoch) = (self.context.broker_id(), state.epoch);
         let error = match result {
@@ -524,7 +526,7 @@ impl BrokerLifecycle {
     fn log_leadership_transfer(&self, state: &mut HeartbeatState, response: &BrokerHeartbeatResponse) {
         let broker = self.context.broker_id();
         let image = self.context.image.borrow();
-        let is_marked = image.brokers.get(&broker).is_some_and(|own| own.standing == Standing::ShuttingDown);
+        let is_marked = image.brokers.get(&broker).is_some_and(|own| own.state == BrokerState::ShuttingDown);
         if (is_marked || response.should_shut_down) && !state.has_logged_leadership_transfer {
             state.has_logged_leadership_transfer = true;
             info!(

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_controller::command::NewRun;
-use sakia_io::Reply;
+use sakia_controller::command::NewWalEpoch;
+use sakia_io::OneshotSender;
 use sakia_metadata::{Event, Image};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, PartitionKey, Uuid};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, TopicIdPartition, Uuid};
 use sakia_replication::IsrProposal;
 
 /// An update from the control thread to every shard.
@@ -22,7 +22,7 @@ pub enum ClusterUpdate {
     Delta { index: MetadataIndex, events: Arc<[Event]> },
     /// Stops accepting produce requests before leadership moves away. Responds once every appended record is committed,
     /// so that the next leader also has the records produced with `acks=1`.
-    HandOver { reply: Reply<()> },
+    PauseAndDrain { reply: OneshotSender<()> },
     /// Accepts produce requests again after [`ClusterUpdate::PauseAndDrain`].
     Resume,
 }
@@ -31,41 +31,44 @@ pub enum ClusterUpdate {
 pub enum CombinerUpdate {
     /// The broker has registered, and new WAL objects are named after this registration. `lost_incarnation` is the
     /// cluster incarnation, if any, for which the log directory holds metadata that the controller has lost.
-    Registered { broker_epoch: BrokerEpoch, incarnation: Uuid, remembered: Option<Uuid> },
+    Registered { broker_epoch: BrokerEpoch, incarnation: Uuid, lost_incarnation: Option<Uuid> },
     /// The brokers that are now active. Each deletes its own expired objects, and one deletes those of the rest (R23).
-    Active(BTreeSet<BrokerId>),
+    ActiveBrokers(BTreeSet<BrokerId>),
 }
 
 /// A request to the broker's control thread.
 pub enum ControlMessage {
     /// Proposes ISR changes to the controller. Accepted changes arrive as metadata events, and the error codes identify
     /// the proposals that were rejected or whose outcome is unknown.
-    AlterPartition { proposals: Vec<(PartitionKey, IsrProposal)>, reply: Reply<Vec<(PartitionKey, ErrorCode)>> },
+    AlterPartition {
+        proposals: Vec<(TopicIdPartition, IsrProposal)>,
+        reply: OneshotSender<Vec<(TopicIdPartition, ErrorCode)>>,
+    },
     /// Proposes a WAL epoch that starts at `position` (R14). An accepted epoch arrives as a metadata event.
-    OpenRun { place: RunPlace, run: NewRun, reply: Reply<ErrorCode> },
+    OpenWalEpoch { position: WalStreamPosition, wal_epoch: NewWalEpoch, reply: OneshotSender<ErrorCode> },
     /// Requests permission to delete the objects numbered below `floor` from the sequenced WAL stream of `broker_epoch`
     /// (R16).
-    StreamFloor { broker_epoch: BrokerEpoch, floor: u64, reply: Reply<ErrorCode> },
+    SetStreamFloor { broker_epoch: BrokerEpoch, floor: u64, reply: OneshotSender<ErrorCode> },
     /// Forwards a client's request frame unchanged to the controller. Responds with the response frame, or with `None`
     /// if the request failed or timed out.
-    Forward { frame: Bytes, limit: Duration, reply: Reply<Option<Bytes>> },
+    Forward { frame: Bytes, timeout: Duration, reply: OneshotSender<Option<Bytes>> },
     /// Creates those of the named topics that do not exist, and responds with an error code for each name.
-    AutoCreate { names: Vec<String>, reply: Reply<Vec<(String, ErrorCode)>> },
+    AutoCreateTopics { names: Vec<String>, reply: OneshotSender<Vec<(String, ErrorCode)>> },
     /// Reports that the sequenced WAL stream of `broker_epoch` has been fenced: another writer's object occupies the
     /// key of its next object. The broker obtains a new epoch (R13).
-    StreamOver { broker_epoch: BrokerEpoch },
+    StreamFenced { broker_epoch: BrokerEpoch },
     /// Reports that a log has lost data although `broker_epoch` was registered as a clean restart. The broker registers
     /// again as an unclean restart (R3).
     LogLost { broker_epoch: BrokerEpoch },
     /// Requests an unused producer ID.
-    ProducerId { reply: Reply<Result<i64, ErrorCode>> },
+    GenerateProducerId { reply: OneshotSender<Result<i64, ErrorCode>> },
     /// Performs a controlled shutdown, and responds when it has completed or timed out.
-    Stop { reply: Reply<()> },
+    Shutdown { reply: OneshotSender<()> },
 }
 
 /// The position of the next object in a broker's sequenced WAL stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct RunPlace {
+pub struct WalStreamPosition {
     /// The index of the bucket that holds the stream.
     pub bucket: u8,
     /// The registration of the broker that writes the stream.

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use sakia_io::{Sender, sleep};
-use sakia_log::checkpoint::{FolderIdentity, FolderRole};
+use sakia_log::checkpoint::{LogDirRole, MetaProperties};
 use sakia_metadata::{Event, Image};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, ControllerEpoch, MetadataIndex};
@@ -217,9 +217,9 @@ impl MetadataListener {
             return Err(FatalError::InconsistentClusterId);
         }
         if cluster_id.is_none() {
-            let properties = FolderIdentity {
+            let properties = MetaProperties {
                 node: context.broker_id(),
-                role: FolderRole::Broker,
+                role: LogDirRole::Broker,
                 cluster: image.cluster_id.clone(),
                 directory: context.directory_id,
             };
@@ -318,7 +318,7 @@ impl MetadataListener {
     fn check_tiered_storage_enabled(&self, image: &Image) -> Result<(), FatalError> {
         let is_first_image = self.strays.checkpoint().is_none();
         let tiered_topic = image.topics().find(|topic| topic.is_tiered());
-        match tiered_topic.filter(|_| is_first_image && !self.context.config.tier.enabled) {
+        match tiered_topic.filter(|_| is_first_image && !self.context.config.tiered_storage.enabled) {
             Some(topic) => Err(FatalError::TieredStorageDisabled { topic: topic.name.to_string() }),
             None => Ok(()),
         }
@@ -338,10 +338,12 @@ impl MetadataListener {
         let registered = CombinerUpdate::Registered {
             broker_epoch: epoch,
             incarnation,
-            remembered: lost_checkpoint.map(|checkpoint| checkpoint.incarnation),
+            lost_incarnation: lost_checkpoint.map(|checkpoint| checkpoint.incarnation),
         };
-        let updates =
-            [has_epoch_changed.then_some(registered), have_brokers_changed.then_some(CombinerUpdate::Active(active))];
+        let updates = [
+            has_epoch_changed.then_some(registered),
+            have_brokers_changed.then_some(CombinerUpdate::ActiveBrokers(active)),
+        ];
         for update in updates.into_iter().flatten() {
             if combiner.send(update).await.is_err() {
                 warn!(

@@ -45,9 +45,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 
-use sakia_config::Settings;
+use sakia_config::BrokerConfig;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Class, Receiver, Reply, Sender, Signal, random_bytes, spawn};
+use sakia_io::{OneshotSender, Receiver, Sender, Signal, TaskPriority, random_bytes, spawn};
 use sakia_metadata::Image;
 use sakia_protocol::ids::{BrokerEpoch, Uuid};
 
@@ -62,17 +62,17 @@ use metadata_listener::MetadataListener;
 use producer_ids::ProducerIdManager;
 use registration::Registration;
 use renewal::RegistrationRenewer;
-use store_capabilities::Confirming;
+use store_capabilities::StoreCapabilities;
 use strays::StrayCleaner;
 use wal_epochs::WalEpochManager;
 
-pub use clean_shutdown::leave_clean_stop;
-pub(crate) use lifecycle::SHUTDOWN_MAX;
-pub use renewal::hand_over;
+pub use clean_shutdown::write_clean_shutdown_marker;
+pub(crate) use lifecycle::CONTROLLED_SHUTDOWN_TIMEOUT;
+pub use renewal::pause_and_drain;
 
 /// The inputs of [`run`].
-pub struct BrokerControl {
-    pub settings: Arc<Settings>,
+pub struct ClusterParams {
+    pub config: Arc<BrokerConfig>,
     /// Receives requests from the shards, the combiner and the server.
     pub inbox: Receiver<ControlMessage>,
     /// The mailboxes of the shards, by shard number.
@@ -80,13 +80,13 @@ pub struct BrokerControl {
     /// The combiner's mailbox, or `None` if the remote WAL is disabled.
     pub combiner: Option<Sender<CombinerUpdate>>,
     /// The metadata index that each shard has applied. It is negative until the shard has applied an image.
-    pub applied: Arc<[Arc<AtomicI64>]>,
+    pub applied_indexes: Arc<[Arc<AtomicI64>]>,
     /// Updated with the last metadata index that was published to the shards. The combiner records it in manifests.
     pub metadata_index: Arc<AtomicI64>,
     /// The log directory. `meta.properties` is written there as soon as the cluster ID is known.
-    pub folder: PathBuf,
+    pub log_dir: PathBuf,
     /// The `directory.id` of the log directory.
-    pub directory: Uuid,
+    pub directory_id: Uuid,
     /// The `cluster.id` of the log directory, or `None` if the directory is new.
     pub cluster_id: Option<String>,
     /// The broker epoch of the previous process, if that process shut down cleanly (R3).
@@ -99,36 +99,36 @@ pub struct BrokerControl {
     /// Raised when the broker hits a fatal error. The error has been logged by then.
     pub failure: Signal,
     /// The result of the object store probe, which the broker advertises as a feature when it registers.
-    pub confirming: Confirming,
+    pub store_capabilities: StoreCapabilities,
     /// Updated with the latest metadata image, for other tasks on the control thread.
     pub image: Rc<RefCell<Image>>,
 }
 
 /// The result of [`run`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Stopped {
+pub struct ClusterExit {
     /// The last broker epoch of this process, which belongs in the clean shutdown marker.
     pub broker_epoch: Option<BrokerEpoch>,
 }
 
 /// Runs the broker's control thread until the broker has shut down or the mailbox is closed.
-pub async fn run(params: BrokerControl) -> Stopped {
+pub async fn run(params: ClusterParams) -> ClusterExit {
     let mut inbox = params.inbox;
     let context = Rc::new(ClusterContext {
-        controller: ControllerClient::new(&params.settings),
-        config: params.settings,
-        log_dir: params.folder,
-        directory_id: params.directory,
+        controller: ControllerClient::new(&params.config),
+        config: params.config,
+        log_dir: params.log_dir,
+        directory_id: params.directory_id,
         cluster_id: RefCell::new(params.cluster_id),
         registration: Cell::new(Registration::new(Uuid::from_bytes(random_bytes()))),
         image: params.image,
         shards: params.shards,
-        applied_indexes: params.applied,
+        applied_indexes: params.applied_indexes,
     });
     let lifecycle_params = LifecycleParams {
         previous_broker_epoch: params.previous_broker_epoch,
         boot_id: params.boot_id,
-        store_capabilities: params.confirming,
+        store_capabilities: params.store_capabilities,
         unclean_from: params.unclean_from,
         failure: params.failure,
     };
@@ -152,16 +152,16 @@ pub async fn run(params: BrokerControl) -> Stopped {
         producer_ids,
     };
     let tasks = [
-        spawn(Class::Foreground, listener.run()),
-        spawn(Class::Foreground, dispatcher.alter_partition.clone().run()),
-        spawn(Class::Foreground, dispatcher.wal_epochs.clone().run()),
-        spawn(Class::Foreground, allocator.run()),
-        spawn(Class::Background, wal_metadata_topic::ensure_partition(context.clone(), has_remote_wal)),
-        spawn(Class::Foreground, RegistrationRenewer::new(context.clone(), lifecycle.clone()).run()),
-        spawn(Class::Background, strays.run()),
+        spawn(TaskPriority::Foreground, listener.run()),
+        spawn(TaskPriority::Foreground, dispatcher.alter_partition.clone().run()),
+        spawn(TaskPriority::Foreground, dispatcher.wal_epochs.clone().run()),
+        spawn(TaskPriority::Foreground, allocator.run()),
+        spawn(TaskPriority::Background, wal_metadata_topic::ensure_partition(context.clone(), has_remote_wal)),
+        spawn(TaskPriority::Foreground, RegistrationRenewer::new(context.clone(), lifecycle.clone()).run()),
+        spawn(TaskPriority::Background, strays.run()),
     ];
     let mut session = Box::pin(lifecycle.run());
-    let mut shutdown_waiters: Vec<Reply<()>> = Vec::new();
+    let mut shutdown_waiters: Vec<OneshotSender<()>> = Vec::new();
     while let Either::Left(Some(message)) = either(inbox.recv(), session.as_mut()).await {
         shutdown_waiters.extend(dispatcher.dispatch(message));
     }
@@ -170,7 +170,7 @@ pub async fn run(params: BrokerControl) -> Stopped {
         // The requester may have timed out.
         let _ = waiter.send(());
     }
-    Stopped { broker_epoch: context.registration.get().last_epoch() }
+    ClusterExit { broker_epoch: context.registration.get().last_epoch() }
 }
 
 /// Routes each control message to the component that handles it.
@@ -185,19 +185,21 @@ struct Dispatcher {
 
 impl Dispatcher {
     /// Starts handling `message`. For a shutdown request, returns the sender to notify when the shutdown is complete.
-    fn dispatch(&self, message: ControlMessage) -> Option<Reply<()>> {
+    fn dispatch(&self, message: ControlMessage) -> Option<OneshotSender<()>> {
         match message {
             ControlMessage::AlterPartition { proposals, reply } => self.alter_partition.submit(proposals, reply),
-            ControlMessage::OpenRun { place, run, reply } => self.wal_epochs.submit(place, run, reply),
-            ControlMessage::StreamFloor { broker_epoch, floor, reply } => {
+            ControlMessage::OpenWalEpoch { position, wal_epoch, reply } => {
+                self.wal_epochs.submit(position, wal_epoch, reply)
+            }
+            ControlMessage::SetStreamFloor { broker_epoch, floor, reply } => {
                 self.wal_epochs.set_stream_floor(broker_epoch, floor, reply);
             }
-            ControlMessage::Forward { frame, limit, reply } => self.forwarder.forward(frame, limit, reply),
-            ControlMessage::AutoCreate { names, reply } => self.topic_creator.submit(names, reply),
-            ControlMessage::StreamOver { broker_epoch } => self.lifecycle.request_renewal(broker_epoch),
+            ControlMessage::Forward { frame, timeout, reply } => self.forwarder.forward(frame, timeout, reply),
+            ControlMessage::AutoCreateTopics { names, reply } => self.topic_creator.submit(names, reply),
+            ControlMessage::StreamFenced { broker_epoch } => self.lifecycle.request_renewal(broker_epoch),
             ControlMessage::LogLost { broker_epoch } => self.lifecycle.report_log_loss(broker_epoch),
-            ControlMessage::ProducerId { reply } => self.producer_ids.generate(reply),
-            ControlMessage::Stop { reply } => {
+            ControlMessage::GenerateProducerId { reply } => self.producer_ids.generate(reply),
+            ControlMessage::Shutdown { reply } => {
                 self.lifecycle.begin_controlled_shutdown();
                 return Some(reply);
             }

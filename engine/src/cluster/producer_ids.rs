@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Receiver, Reply, Sender, TrySendError, mailbox};
+use sakia_io::{OneshotSender, Receiver, Sender, TrySendError, mailbox};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::allocate_producer_ids::AllocateProducerIdsRequest;
 use tracing::debug;
@@ -20,7 +20,7 @@ const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of requests that wait for a block. Further requests fail with COORDINATOR_LOAD_IN_PROGRESS.
 const PENDING_REQUESTS_MAX: usize = 1024;
 
-type ProducerIdSender = Reply<Result<i64, ErrorCode>>;
+type ProducerIdSender = OneshotSender<Result<i64, ErrorCode>>;
 
 /// Queues requests for producer IDs.
 pub(super) struct ProducerIdManager {

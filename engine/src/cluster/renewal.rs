@@ -17,12 +17,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Backoff, Moment, Sender, now, oneshot, sleep, timeout};
+use sakia_io::{Backoff, Instant, Sender, now, oneshot, sleep, timeout};
 use sakia_protocol::ids::BrokerEpoch;
 use tracing::{info, warn};
 
 use super::context::ClusterContext;
-use super::lifecycle::{BrokerLifecycle, SHUTDOWN_MAX};
+use super::lifecycle::{BrokerLifecycle, CONTROLLED_SHUTDOWN_TIMEOUT};
 use super::messages::ClusterUpdate;
 
 /// The minimum interval between two renewals (R13). It doubles with each further renewal.
@@ -40,7 +40,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 struct RenewalThrottle {
     backoff: Backoff,
     /// When the last renewal started, and how long after that the next one may start.
-    last_renewal: Option<(Moment, Duration)>,
+    last_renewal: Option<(Instant, Duration)>,
 }
 
 impl RenewalThrottle {
@@ -49,12 +49,12 @@ impl RenewalThrottle {
     }
 
     /// Returns how long the next renewal has to wait.
-    fn remaining_delay(&self, now: Moment) -> Duration {
+    fn remaining_delay(&self, now: Instant) -> Duration {
         let earliest = self.last_renewal.map(|(started_at, delay)| (started_at + delay).as_duration());
         earliest.map_or(Duration::ZERO, |earliest| earliest.saturating_sub(now.as_duration()))
     }
 
-    fn record_renewal(&mut self, now: Moment) {
+    fn record_renewal(&mut self, now: Instant) {
         if self.last_renewal.is_some_and(|(started_at, _)| now - started_at >= RENEWAL_BACKOFF_MAX) {
             self.backoff.reset();
         }
@@ -99,9 +99,9 @@ impl RegistrationRenewer {
     async fn retire(&self, epoch: BrokerEpoch) {
         let broker = self.context.broker_id();
         info!(%broker, %epoch, "moving partition leadership away to obtain a new broker epoch");
-        hand_over(&self.context.shards).await;
+        pause_and_drain(&self.context.shards).await;
         self.lifecycle.begin_retiring(epoch);
-        if timeout(SHUTDOWN_MAX, self.lifecycle.wait_until_retired(epoch)).await.is_err() {
+        if timeout(CONTROLLED_SHUTDOWN_TIMEOUT, self.lifecycle.wait_until_retired(epoch)).await.is_err() {
             warn!(%broker, %epoch, "the controller has not retired the broker epoch yet; resuming produce requests");
         }
         // Partitions that are still led here must accept records, however long the controller takes.
@@ -113,12 +113,12 @@ impl RegistrationRenewer {
 
 /// Stops all shards from accepting produce requests and waits up to two seconds for their followers to catch up, so
 /// that the next leaders have the records that were produced with `acks=1`.
-pub async fn hand_over(shards: &[Sender<ClusterUpdate>]) {
+pub async fn pause_and_drain(shards: &[Sender<ClusterUpdate>]) {
     let mut receivers = Vec::new();
     let drained = timeout(DRAIN_TIMEOUT, async {
         for shard in shards {
             let (reply, receiver) = oneshot();
-            if shard.send(ClusterUpdate::HandOver { reply }).await.is_ok() {
+            if shard.send(ClusterUpdate::PauseAndDrain { reply }).await.is_ok() {
                 receivers.push(receiver);
             }
         }
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn renewal_backoff_doubles_and_resets_after_an_idle_period() {
-        let at = |seconds: u64| Moment::from_duration(Duration::from_secs(seconds));
+        let at = |seconds: u64| Instant::from_duration(Duration::from_secs(seconds));
         let mut throttle = RenewalThrottle::new();
         assert_eq!(throttle.remaining_delay(at(5)), Duration::ZERO);
         let mut now = at(5);

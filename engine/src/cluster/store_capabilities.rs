@@ -10,16 +10,16 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI16, Ordering};
 
-use sakia_metadata::store_capability::Confirms;
+use sakia_metadata::store_capability::ObjectAckSupport;
 
 /// The result of the object store probe. Clones share the value between the probe and the control thread.
 #[derive(Clone, Default)]
-pub struct Confirming(Arc<AtomicI16>);
+pub struct StoreCapabilities(Arc<AtomicI16>);
 
-impl Confirming {
+impl StoreCapabilities {
     /// Records the result after all buckets have been probed.
-    pub fn found(&self, confirms: Confirms) {
-        self.0.store(confirms.level(), Ordering::Relaxed);
+    pub fn set(&self, support: ObjectAckSupport) {
+        self.0.store(support.level(), Ordering::Relaxed);
     }
 
     /// Returns the feature level to advertise, or 0 if the mode is unsupported or the probe has not finished.

@@ -18,19 +18,19 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_config::Settings;
-use sakia_io::sync::notify::Wake;
+use sakia_config::BrokerConfig;
+use sakia_io::sync::notify::Notify;
 use sakia_io::{fs, sleep, wall_clock_ms};
-use sakia_log::checkpoint::MetadataSeen;
-use sakia_log::folder::{PartitionFolder, partitions, set_aside, strays, topic_of};
+use sakia_log::checkpoint::MetadataCheckpoint;
+use sakia_log::log_dir::{PartitionDir, mark_stray, partitions, read_topic_id, strays};
 use sakia_metadata::Image;
-use sakia_protocol::ids::{MetadataIndex, PartitionKey, TopicId};
+use sakia_protocol::ids::{MetadataIndex, TopicId, TopicIdPartition};
 use sakia_protocol::planted::{Planted, is_planted};
 use tracing::{error, warn};
 
 use super::context::ClusterContext;
 use super::error::FatalError;
-use crate::partition::is_copied;
+use crate::partition::has_read_replicas;
 
 /// The interval between checks for expired stray directories.
 const STRAY_CHECK_INTERVAL: Duration = Duration::from_hours(1);
@@ -50,9 +50,9 @@ enum ImageFreshness {
     Stale,
 }
 
-fn image_freshness(checkpoint: Option<MetadataSeen>, image: &Image) -> ImageFreshness {
+fn image_freshness(checkpoint: Option<MetadataCheckpoint>, image: &Image) -> ImageFreshness {
     match checkpoint {
-        Some(_) if is_planted(Planted::OldImageBelieved) => ImageFreshness::UpToDate,
+        Some(_) if is_planted(Planted::DeleteDirsOnStaleImage) => ImageFreshness::UpToDate,
         None => ImageFreshness::Unknown,
         Some(seen) if seen.is_lost || seen.incarnation != image.incarnation || seen.index > image.index => {
             ImageFreshness::Stale
@@ -62,32 +62,39 @@ fn image_freshness(checkpoint: Option<MetadataSeen>, image: &Image) -> ImageFres
 }
 
 /// Returns whether the partition in `dir` has been deleted or is no longer assigned to this broker.
-fn is_stray(image: &Image, config: &Settings, dir: &PartitionFolder, topic_id: TopicId) -> bool {
-    let Some(partition) = image.partition(&PartitionKey { topic_id, partition: dir.partition }) else { return true };
+fn is_stray(image: &Image, config: &BrokerConfig, dir: &PartitionDir, topic_id: TopicId) -> bool {
+    let Some(partition) = image.partition(&TopicIdPartition { topic_id, partition: dir.partition }) else {
+        return true;
+    };
     !partition.replicas.contains(&config.node_id) && !is_read_replica_of(image, config, topic_id)
 }
 
 /// Returns whether this broker is a read replica that replicates the topic.
-fn is_read_replica_of(image: &Image, config: &Settings, topic_id: TopicId) -> bool {
-    let Some(topic) = image.topic(&topic_id).filter(|_| config.wal.copies_kept.is_some()) else { return false };
-    config.topic_defaults.with(&topic.configs).is_ok_and(|topic_config| is_copied(topic, &topic_config))
+fn is_read_replica_of(image: &Image, config: &BrokerConfig, topic_id: TopicId) -> bool {
+    let Some(topic) = image.topic(&topic_id).filter(|_| config.wal.read_replica_retention.is_some()) else {
+        return false;
+    };
+    config
+        .topic_defaults
+        .with_overrides(&topic.configs)
+        .is_ok_and(|topic_config| has_read_replicas(topic, &topic_config))
 }
 
 /// Marks and deletes stray partition directories, and maintains the metadata checkpoint that makes this safe.
 pub(super) struct StrayCleaner {
     context: Rc<ClusterContext>,
-    checkpoint: Cell<Option<MetadataSeen>>,
+    checkpoint: Cell<Option<MetadataCheckpoint>>,
     /// Starts the deletion loop after the first image has been processed.
-    initialized: Wake,
+    initialized: Notify,
 }
 
 impl StrayCleaner {
     pub(super) fn new(context: Rc<ClusterContext>) -> Self {
-        Self { context, checkpoint: Cell::new(None), initialized: Wake::default() }
+        Self { context, checkpoint: Cell::new(None), initialized: Notify::default() }
     }
 
     /// Returns the metadata checkpoint on disk, or `None` until the first image has been processed.
-    pub(super) fn checkpoint(&self) -> Option<MetadataSeen> {
+    pub(super) fn checkpoint(&self) -> Option<MetadataCheckpoint> {
         self.checkpoint.get()
     }
 
@@ -102,8 +109,9 @@ impl StrayCleaner {
         if self.checkpoint.get().is_some() {
             return self.advance_checkpoint(image.index).await;
         }
-        let previous = MetadataSeen::read(&self.context.log_dir).await.map_err(|error| self.log_dir_error(error))?;
-        let current = MetadataSeen { incarnation: image.incarnation, index: image.index, is_lost: false };
+        let previous =
+            MetadataCheckpoint::read(&self.context.log_dir).await.map_err(|error| self.log_dir_error(error))?;
+        let current = MetadataCheckpoint { incarnation: image.incarnation, index: image.index, is_lost: false };
         let checkpoint = match image_freshness(previous, image) {
             ImageFreshness::UpToDate => {
                 self.mark_strays(image).await.map_err(|error| self.log_dir_error(error))?;
@@ -115,11 +123,11 @@ impl StrayCleaner {
                     broker = %self.context.broker_id(), index = %image.index, checkpoint = ?previous,
                     "the controller's metadata is older than this log directory; keeping unknown partitions"
                 );
-                previous.map_or(current, |previous| MetadataSeen { is_lost: true, ..previous })
+                previous.map_or(current, |previous| MetadataCheckpoint { is_lost: true, ..previous })
             }
         };
         self.write_checkpoint(checkpoint).await?;
-        self.initialized.wake();
+        self.initialized.notify();
         Ok(())
     }
 
@@ -129,13 +137,15 @@ impl StrayCleaner {
     /// [`FatalError::LogDir`] if the checkpoint cannot be written.
     pub(super) async fn advance_checkpoint(&self, index: MetadataIndex) -> Result<(), FatalError> {
         match self.checkpoint.get() {
-            Some(current) if current.index < index => self.write_checkpoint(MetadataSeen { index, ..current }).await,
+            Some(current) if current.index < index => {
+                self.write_checkpoint(MetadataCheckpoint { index, ..current }).await
+            }
             // Shards create no partition directories before the first image.
             _ => Ok(()),
         }
     }
 
-    async fn write_checkpoint(&self, checkpoint: MetadataSeen) -> Result<(), FatalError> {
+    async fn write_checkpoint(&self, checkpoint: MetadataCheckpoint) -> Result<(), FatalError> {
         checkpoint.write(&self.context.log_dir).await.map_err(|error| self.log_dir_error(error))?;
         self.checkpoint.set(Some(checkpoint));
         Ok(())
@@ -148,14 +158,14 @@ impl StrayCleaner {
     async fn mark_strays(&self, image: &Image) -> io::Result<()> {
         let log_dir = &self.context.log_dir;
         for dir in partitions(log_dir).await? {
-            let Some(topic_id) = topic_of(&log_dir.join(dir.name())).await? else { continue };
+            let Some(topic_id) = read_topic_id(&log_dir.join(dir.name())).await? else { continue };
             if is_stray(image, &self.context.config, &dir, topic_id) {
                 let retention_days = STRAY_RETENTION.as_secs() / 86_400;
                 warn!(
                     dir = dir.name(), %topic_id, retention_days,
                     "marking partition as stray because it is not assigned to this broker"
                 );
-                set_aside(log_dir, &dir, wall_clock_ms()).await?;
+                mark_stray(log_dir, &dir, wall_clock_ms()).await?;
             }
         }
         Ok(())
@@ -197,17 +207,21 @@ mod tests {
         let mut image = Image::default();
         image.advance(MetadataIndex::new(50));
         image.incarnation = Uuid::from_bytes([1; 16]);
-        let checkpoint = MetadataSeen { incarnation: image.incarnation, index: MetadataIndex::new(50), is_lost: false };
+        let checkpoint =
+            MetadataCheckpoint { incarnation: image.incarnation, index: MetadataIndex::new(50), is_lost: false };
         assert_eq!(image_freshness(Some(checkpoint), &image), ImageFreshness::UpToDate);
         assert_eq!(
-            image_freshness(Some(MetadataSeen { index: MetadataIndex::new(51), ..checkpoint }), &image),
+            image_freshness(Some(MetadataCheckpoint { index: MetadataIndex::new(51), ..checkpoint }), &image),
             ImageFreshness::Stale
         );
         assert_eq!(
-            image_freshness(Some(MetadataSeen { incarnation: Uuid::ZERO, ..checkpoint }), &image),
+            image_freshness(Some(MetadataCheckpoint { incarnation: Uuid::ZERO, ..checkpoint }), &image),
             ImageFreshness::Stale
         );
-        assert_eq!(image_freshness(Some(MetadataSeen { is_lost: true, ..checkpoint }), &image), ImageFreshness::Stale);
+        assert_eq!(
+            image_freshness(Some(MetadataCheckpoint { is_lost: true, ..checkpoint }), &image),
+            ImageFreshness::Stale
+        );
         assert_eq!(image_freshness(None, &image), ImageFreshness::Unknown);
     }
 }

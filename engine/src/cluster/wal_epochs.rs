@@ -8,26 +8,26 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use sakia_controller::command::NewRun;
-use sakia_io::sync::notify::Wake;
-use sakia_io::{Class, Reply, spawn};
+use sakia_controller::command::NewWalEpoch;
+use sakia_io::sync::notify::Notify;
+use sakia_io::{OneshotSender, TaskPriority, spawn};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId};
-use sakia_protocol::messages::open_run;
-use sakia_protocol::messages::open_run::OpenRunRequest;
+use sakia_protocol::messages::open_wal_epoch;
+use sakia_protocol::messages::open_wal_epoch::OpenWalEpochRequest;
 use sakia_protocol::messages::stream_floor::StreamFloorRequest;
 use tracing::warn;
 
 use super::alter_partition::{ALTER_PARTITION_TIMEOUT, PARTITIONS_PER_REQUEST_MAX};
 use super::context::ClusterContext;
 use super::controller_client::Channel;
-use super::messages::RunPlace;
+use super::messages::WalStreamPosition;
 
 /// A WAL epoch that a partition leader wants to open.
 struct PendingWalEpoch {
-    position: RunPlace,
-    wal_epoch: NewRun,
-    reply: Reply<ErrorCode>,
+    position: WalStreamPosition,
+    wal_epoch: NewWalEpoch,
+    reply: OneshotSender<ErrorCode>,
 }
 
 /// Batches the WAL epochs of all shards into requests to the controller.
@@ -35,18 +35,18 @@ pub(super) struct WalEpochManager {
     context: Rc<ClusterContext>,
     /// The epochs that have not been sent yet. There is at most one for each partition that this broker leads.
     pending: RefCell<Vec<PendingWalEpoch>>,
-    not_empty: Wake,
+    not_empty: Notify,
 }
 
 impl WalEpochManager {
     pub(super) fn new(context: Rc<ClusterContext>) -> Self {
-        Self { context, pending: RefCell::default(), not_empty: Wake::default() }
+        Self { context, pending: RefCell::default(), not_empty: Notify::default() }
     }
 
     /// Queues a WAL epoch that starts at `position`. `reply` receives the controller's error code.
-    pub(super) fn submit(&self, position: RunPlace, wal_epoch: NewRun, reply: Reply<ErrorCode>) {
+    pub(super) fn submit(&self, position: WalStreamPosition, wal_epoch: NewWalEpoch, reply: OneshotSender<ErrorCode>) {
         self.pending.borrow_mut().push(PendingWalEpoch { position, wal_epoch, reply });
-        self.not_empty.wake();
+        self.not_empty.notify();
     }
 
     /// Removes the epochs for one request.
@@ -55,7 +55,7 @@ impl WalEpochManager {
         let count = pending.len().min(PARTITIONS_PER_REQUEST_MAX);
         let batch = pending.drain(..count).collect();
         if !pending.is_empty() {
-            self.not_empty.wake();
+            self.not_empty.notify();
         }
         batch
     }
@@ -80,9 +80,9 @@ impl WalEpochManager {
 
     /// Requests the controller's permission to delete the objects numbered below `floor` from the sequenced WAL stream
     /// of `broker_epoch`.
-    pub(super) fn set_stream_floor(&self, broker_epoch: BrokerEpoch, floor: u64, reply: Reply<ErrorCode>) {
+    pub(super) fn set_stream_floor(&self, broker_epoch: BrokerEpoch, floor: u64, reply: OneshotSender<ErrorCode>) {
         let context = self.context.clone();
-        spawn(Class::Background, async move {
+        spawn(TaskPriority::Background, async move {
             let request = StreamFloorRequest {
                 broker_id: context.broker_id().get(),
                 broker_epoch: broker_epoch.get(),
@@ -102,8 +102,8 @@ impl WalEpochManager {
         let Some(request) = build_request(self.context.broker_id(), batch) else { return Vec::new() };
         match self.context.controller.call(Channel::Internal, &request, 0, ALTER_PARTITION_TIMEOUT).await {
             Ok(response) => match ErrorCode::from_wire(response.error_code) {
-                ErrorCode::None if response.run_error_codes.len() == batch.len() => {
-                    response.run_error_codes.into_iter().map(ErrorCode::from_wire).collect()
+                ErrorCode::None if response.wal_epoch_error_codes.len() == batch.len() => {
+                    response.wal_epoch_error_codes.into_iter().map(ErrorCode::from_wire).collect()
                 }
                 ErrorCode::None => fail_all(ErrorCode::UnknownServerError),
                 code => fail_all(code),
@@ -121,22 +121,22 @@ fn object_number_to_wire(number: u64) -> i64 {
 }
 
 /// Builds the request for WAL epochs that all belong to one stream. Returns `None` if `batch` is empty.
-fn build_request(broker: BrokerId, batch: &[PendingWalEpoch]) -> Option<OpenRunRequest> {
+fn build_request(broker: BrokerId, batch: &[PendingWalEpoch]) -> Option<OpenWalEpochRequest> {
     let stream = batch.first()?.position;
-    let entry = |PendingWalEpoch { position, wal_epoch, .. }: &PendingWalEpoch| open_run::NewRun {
+    let entry = |PendingWalEpoch { position, wal_epoch, .. }: &PendingWalEpoch| open_wal_epoch::NewWalEpoch {
         topic_id: wal_epoch.key.topic_id,
         partition_index: wal_epoch.key.partition.get(),
         leader_epoch: wal_epoch.leader_epoch.get(),
-        first_object: object_number_to_wire(position.first_object),
+        first_sequence: object_number_to_wire(position.first_object),
         start_offset: wal_epoch.start.get(),
         log_start_offset: wal_epoch.log_start.get(),
-        tiered_offset: wal_epoch.elsewhere.get(),
+        tiered_offset: wal_epoch.tiered_end_offset.get(),
     };
-    Some(OpenRunRequest {
+    Some(OpenWalEpochRequest {
         broker_id: broker.get(),
         broker_epoch: stream.broker_epoch.get(),
         incarnation_id: stream.incarnation,
         bucket: i8::try_from(stream.bucket).expect("bucket numbers are below BUCKETS_MAX"),
-        runs: batch.iter().map(entry).collect(),
+        wal_epochs: batch.iter().map(entry).collect(),
     })
 }

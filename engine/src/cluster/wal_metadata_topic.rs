@@ -147,17 +147,17 @@ fn next_step(image: &Image, local_id: BrokerId, policy: InactiveOwnerPolicy) -> 
 
 #[cfg(test)]
 mod tests {
-    use sakia_metadata::image::Standing;
+    use sakia_metadata::image::BrokerState;
 
     use super::*;
-    use crate::cluster::tests::registered;
+    use crate::cluster::tests::broker_image;
 
     /// Returns an image in which brokers 7, 8, … have these states and own partitions 0, 1, …
-    fn image(states: &[Standing]) -> Image {
+    fn image(states: &[BrokerState]) -> Image {
         let mut image = Image::default();
         for (state, number) in states.iter().zip(0..) {
             let id = BrokerId::new(7 + number);
-            image.brokers.insert(id, registered(*state));
+            image.brokers.insert(id, broker_image(*state));
             image.metadata_partitions.insert(id, PartitionIndex::new(number));
         }
         image
@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn partition_of_an_inactive_owner_is_hosted_locally_only_after_the_timeout() {
         let [seven, nine] = [7, 9].map(BrokerId::new);
-        let with_fenced_owner = image(&[Standing::Active, Standing::Fenced, Standing::Active]);
+        let with_fenced_owner = image(&[BrokerState::Active, BrokerState::Fenced, BrokerState::Active]);
         let add = |owners: &[BrokerId]| CreationStep::Add { first: 0, owners: owners.to_vec() };
         assert_eq!(next_step(&with_fenced_owner, seven, InactiveOwnerPolicy::Wait), add(&[seven]));
         assert_eq!(next_step(&with_fenced_owner, nine, InactiveOwnerPolicy::Wait), CreationStep::Wait);

@@ -38,12 +38,12 @@ const SUMMARY_DELAY: Duration = Duration::from_secs(1);
 /// Replays the partition into its coordinator, which then starts serving requests.
 pub(super) async fn load(runtime: Rc<CoordinatorRuntime>, partition: Rc<Partition>, epoch: LeaderEpoch) {
     let log = partition.log();
-    let (mut from, end) = (log.start(), log.appended());
+    let (mut from, end) = (log.log_start_offset(), log.log_end_offset());
     runtime.loads.start();
     let loader = Loader { runtime, partition: partition.clone(), epoch };
     let (mut skipped, mut failed_reads) = (SkippedOffsets::default(), 0);
     while from < end {
-        let below = log.stored().min(end);
+        let below = log.written_offset().min(end);
         if from >= below {
             // The last records that this replica appended as a follower are still being written.
             sleep(Duration::from_millis(1)).await;
@@ -113,18 +113,18 @@ impl Loader {
     /// Replays the next batches. Returns the offset to continue from and the offsets skipped so far.
     async fn replay_next(
         &self,
-        wanted: Range<Offset>,
+        range: Range<Offset>,
         skipped: SkippedOffsets,
         failed_reads: u32,
     ) -> Result<(Offset, SkippedOffsets), LogError> {
-        let from = wanted.start;
-        match self.partition.log().read(from, wanted.end, REPLAY_BYTES, AtLeastOne::Yes).await {
+        let from = range.start;
+        match self.partition.log().read(from, range.end, REPLAY_BYTES, AtLeastOne::Yes).await {
             Ok(read) if is_valid(&read) => {
                 read.bytes.iter().flat_map(|piece| headers(piece)).for_each(|batch| self.replay(batch.bytes));
                 Ok((read.next, skipped))
             }
             Err(LogError::OutOfRange { start, .. }) if start > from => Ok((start, skipped)),
-            Ok(_) | Err(LogError::Damaged { .. }) => self.salvage(from, skipped).await,
+            Ok(_) | Err(LogError::Corrupt { .. }) => self.salvage(from, skipped).await,
             Err(LogError::Unreadable { .. }) if failed_reads >= MAX_FAILED_READS => self.salvage(from, skipped).await,
             Err(error) => Err(error),
         }
@@ -138,7 +138,7 @@ impl Loader {
             reached = batch.header.next_offset();
             self.replay(batch.bytes);
         };
-        let next = self.partition.log().sound_batches(from, replay).await?;
+        let next = self.partition.log().salvage_batches(from, replay).await?;
         skipped.add(reached..next);
         Ok((next, skipped))
     }
@@ -168,11 +168,11 @@ impl Loader {
         skipped.log(&self.partition);
         let (runtime, index) = (&self.runtime, self.partition.key().partition);
         if let Some(coordinator) = runtime.coordinators.borrow_mut().get_mut(index) {
-            coordinator.loaded(clock());
+            coordinator.finish_loading(clock());
             debug!(partition = %index, groups = coordinator.len(), "loaded group coordinator");
             runtime.loads.record(coordinator.len());
         }
-        runtime.deadline_changed.wake();
+        runtime.deadline_changed.notify();
     }
 }
 
@@ -206,7 +206,7 @@ impl SkippedOffsets {
             records = self.count,
             from = %first,
             below = %next,
-            dir = %partition.log().folder().display(),
+            dir = %partition.log().dir().display(),
             "skipped corrupt records in the offsets topic; the affected groups resume from their earlier commits. If \
              another replica is in sync, stop this broker, delete the partition's directory and restart the broker"
         );

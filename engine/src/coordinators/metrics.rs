@@ -2,7 +2,7 @@
 
 use sakia_metrics::{Gauges, Registry};
 
-use crate::metrics::{number, of_shards};
+use crate::metrics::{summed_over_shards, to_gauge_value};
 
 /// Numbers of groups and committed offsets. Each shard sets its own part.
 pub struct CoordinatorMetrics {
@@ -16,7 +16,7 @@ impl CoordinatorMetrics {
     /// Registers the metrics.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
-        let gauges = |name, kafka, help| registry.gauges(of_shards(name, kafka, help));
+        let gauges = |name, kafka, help| registry.gauges(summed_over_shards(name, kafka, help));
         Self {
             in_state: [
                 gauges(
@@ -55,9 +55,9 @@ impl CoordinatorMetrics {
 
     pub(super) fn publish(&self, shard: &str, groups_by_state: [usize; 4], offsets: usize) {
         for (gauges, count) in self.in_state.iter().zip(groups_by_state) {
-            gauges.with(&[shard]).set(number(count));
+            gauges.with(&[shard]).set(to_gauge_value(count));
         }
-        self.groups.with(&[shard]).set(number(groups_by_state.iter().sum()));
-        self.offsets.with(&[shard]).set(number(offsets));
+        self.groups.with(&[shard]).set(to_gauge_value(groups_by_state.iter().sum()));
+        self.offsets.with(&[shard]).set(to_gauge_value(offsets));
     }
 }

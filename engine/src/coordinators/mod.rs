@@ -20,33 +20,33 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_config::internal_topics::OFFSETS_TOPIC;
 use sakia_coordinator::coordinators::Coordinators;
-use sakia_coordinator::limits::RETENTION_LOOK;
-use sakia_coordinator::{Append, Clock, Effects, GroupAnswer, GroupRecord, GroupRequest, GroupSettings, Ticket};
-use sakia_io::sync::notify::Wake;
-use sakia_io::{Class, Reply, Sender, now, sleep, spawn, timeout, wall_clock_ms};
+use sakia_coordinator::limits::RETENTION_CHECK_INTERVAL;
+use sakia_coordinator::{Append, Clock, Effects, GroupConfig, GroupRecord, GroupRequest, GroupResponse, Ticket};
+use sakia_io::sync::notify::Notify;
+use sakia_io::{OneshotSender, Sender, TaskPriority, now, sleep, spawn, timeout, wall_clock_ms};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, CheckedBatch, Compression, NewRecord};
-use sakia_protocol::ids::{LeaderEpoch, PartitionIndex, PartitionKey};
+use sakia_protocol::ids::{LeaderEpoch, PartitionIndex, TopicIdPartition};
 use tracing::debug;
 
 use super::partition::{Partition, PendingAppend};
-use crate::partition::messages::{Acks, Refusal};
+use crate::partition::messages::{Acks, PartitionError};
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
 use metrics::CoordinatorMetrics;
 
 /// The maximum record bytes in one batch. A larger append is split into several batches. A single larger record is
 /// rejected with `MESSAGE_TOO_LARGE`, because followers could not fetch it.
 const MAX_BATCH_BYTES: usize = 16 << 20;
-const _: () = assert!(MAX_BATCH_BYTES < sakia_network::peer::PEER_ANSWER_BYTES_MAX / 2);
+const _: () = assert!(MAX_BATCH_BYTES < sakia_network::peer::PEER_RESPONSE_BYTES_MAX / 2);
 
 /// How long an append may take to commit before it is reported to the coordinator as failed.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A group request for the coordinator of one `__consumer_offsets` partition.
 pub struct CoordinatorRequest {
-    pub key: PartitionKey,
+    pub key: TopicIdPartition,
     pub request: GroupRequest,
-    pub reply: Reply<GroupAnswer>,
+    pub reply: OneshotSender<GroupResponse>,
 }
 
 /// Runs the coordinators of the `__consumer_offsets` partitions that one shard leads.
@@ -56,21 +56,21 @@ pub struct CoordinatorRuntime {
     shards: Arc<[Sender<CoordinatorRequest>]>,
     coordinators: RefCell<Coordinators>,
     /// The requests that a coordinator has not responded to yet.
-    pending_responses: RefCell<BTreeMap<Ticket, Reply<GroupAnswer>>>,
+    pending_responses: RefCell<BTreeMap<Ticket, OneshotSender<GroupResponse>>>,
     /// The leader epoch of each partition that has a coordinator here.
-    leader_epochs: RefCell<BTreeMap<PartitionKey, LeaderEpoch>>,
+    leader_epochs: RefCell<BTreeMap<TopicIdPartition, LeaderEpoch>>,
     next_ticket: Cell<u64>,
     loads: loading::LoadSummary,
     /// Wakes the timer loop when the next deadline may have changed.
-    deadline_changed: Wake,
+    deadline_changed: Notify,
 }
 
 impl ReplicaListener for CoordinatorRuntime {
     fn on_become_leader(self: Rc<Self>, partition: &Rc<Partition>, epoch: LeaderEpoch) {
-        self.lead(partition, epoch);
+        self.maybe_start_loading(partition, epoch);
     }
 
-    fn on_resign_leadership(self: Rc<Self>, key: PartitionKey) {
+    fn on_resign_leadership(self: Rc<Self>, key: TopicIdPartition) {
         self.resign(key);
     }
 
@@ -83,24 +83,24 @@ impl ReplicaListener for CoordinatorRuntime {
 impl CoordinatorRuntime {
     #[must_use]
     pub fn new(replicas: Rc<ReplicaManager>, shards: Arc<[Sender<CoordinatorRequest>]>) -> Self {
-        let groups = &replicas.settings.groups;
-        let settings = GroupSettings {
-            initial_rebalance_delay: groups.initial_delay,
-            session_timeout_min: groups.session_min,
-            session_timeout_max: groups.session_max,
-            group_size_max: groups.members_max,
+        let groups = &replicas.config.groups;
+        let config = GroupConfig {
+            initial_rebalance_delay: groups.initial_rebalance_delay,
+            session_timeout_min: groups.min_session_timeout,
+            session_timeout_max: groups.max_session_timeout,
+            group_size_max: groups.max_group_size,
             offsets_retention: groups.offsets_retention,
-            ..GroupSettings::default()
+            ..GroupConfig::default()
         };
         Self {
             replicas,
             shards,
-            coordinators: RefCell::new(Coordinators::new(settings)),
+            coordinators: RefCell::new(Coordinators::new(config)),
             pending_responses: RefCell::default(),
             leader_epochs: RefCell::default(),
             next_ticket: Cell::new(0),
             loads: loading::LoadSummary::default(),
-            deadline_changed: Wake::default(),
+            deadline_changed: Notify::default(),
         }
     }
 
@@ -125,7 +125,7 @@ impl CoordinatorRuntime {
     }
 
     /// Starts loading the coordinator if the partition belongs to the offsets topic and the epoch is new.
-    fn lead(self: &Rc<Self>, partition: &Rc<Partition>, epoch: LeaderEpoch) {
+    fn maybe_start_loading(self: &Rc<Self>, partition: &Rc<Partition>, epoch: LeaderEpoch) {
         if partition.topic() != OFFSETS_TOPIC {
             return;
         }
@@ -136,12 +136,12 @@ impl CoordinatorRuntime {
         self.resign(key);
         debug!(partition = %key.partition, %epoch, "loading group coordinator");
         self.leader_epochs.borrow_mut().insert(key, epoch);
-        self.coordinators.borrow_mut().lead(key.partition);
-        spawn(Class::Foreground, loading::load(self.clone(), partition.clone(), epoch)).detach();
+        self.coordinators.borrow_mut().on_elected(key.partition);
+        spawn(TaskPriority::Foreground, loading::load(self.clone(), partition.clone(), epoch)).detach();
     }
 
     /// Unloads the partition's coordinator, if it has one.
-    fn resign(self: &Rc<Self>, key: PartitionKey) {
+    fn resign(self: &Rc<Self>, key: TopicIdPartition) {
         if self.leader_epochs.borrow_mut().remove(&key).is_some() {
             debug!(partition = %key.partition, "unloading group coordinator");
             let effects = self.coordinators.borrow_mut().resign(key.partition);
@@ -155,13 +155,13 @@ impl CoordinatorRuntime {
         metrics.publish(shard, groups_by_state, offsets);
     }
 
-    fn is_leader_in(&self, key: PartitionKey, epoch: LeaderEpoch) -> bool {
+    fn is_leader_in(&self, key: TopicIdPartition, epoch: LeaderEpoch) -> bool {
         self.leader_epochs.borrow().get(&key) == Some(&epoch)
     }
 
     /// Sends the responses and appends the records in `effects`.
-    fn apply_effects(self: &Rc<Self>, key: PartitionKey, effects: Effects) {
-        for (ticket, response) in effects.answers {
+    fn apply_effects(self: &Rc<Self>, key: TopicIdPartition, effects: Effects) {
+        for (ticket, response) in effects.responses {
             if let Some(reply) = self.pending_responses.borrow_mut().remove(&ticket) {
                 let _ = reply.send(response);
             }
@@ -169,28 +169,28 @@ impl CoordinatorRuntime {
         for append in effects.appends {
             self.append(key, append);
         }
-        self.deadline_changed.wake();
+        self.deadline_changed.notify();
     }
 
     /// Appends immediately, which preserves the order of appends, and waits for the commit in a separate task.
-    fn append(self: &Rc<Self>, key: PartitionKey, append: Append) {
+    fn append(self: &Rc<Self>, key: TopicIdPartition, append: Append) {
         let Some(epoch) = self.leader_epochs.borrow().get(&key).copied() else { return };
         let number = append.number;
         let appended = append_to_log(&self.replicas, key, &append);
         let runtime = self.clone();
-        spawn(Class::Foreground, async move {
-            let stored = match appended {
-                Err(refusal) => Err(refusal.code),
-                Ok((partition, appending)) => match timeout(COMMIT_TIMEOUT, partition.wait_for_acks(appending)).await {
-                    Ok(outcome) => outcome.map(drop).map_err(|refusal| refusal.code),
+        spawn(TaskPriority::Foreground, async move {
+            let result = match appended {
+                Err(error) => Err(error.code),
+                Ok((partition, pending)) => match timeout(COMMIT_TIMEOUT, partition.wait_for_acks(pending)).await {
+                    Ok(outcome) => outcome.map(drop).map_err(|error| error.code),
                     Err(_) => Err(ErrorCode::RequestTimedOut),
                 },
             };
-            if let Err(code) = stored {
+            if let Err(code) = result {
                 debug!(partition = %key.partition, code = code.name(), "failed to commit group records");
             }
             if runtime.is_leader_in(key, epoch) {
-                let effects = runtime.coordinators.borrow_mut().append_finished(key.partition, number, stored, clock());
+                let effects = runtime.coordinators.borrow_mut().append_finished(key.partition, number, result, clock());
                 runtime.apply_effects(key, effects);
             }
         })
@@ -204,14 +204,14 @@ impl CoordinatorRuntime {
             match deadline {
                 None => self.deadline_changed.wait().await,
                 Some(deadline) => {
-                    let left = deadline.saturating_sub(now().as_duration());
-                    let _ = timeout(left, self.deadline_changed.wait()).await;
+                    let remaining = deadline.saturating_sub(now().as_duration());
+                    let _ = timeout(remaining, self.deadline_changed.wait()).await;
                 }
             }
             if deadline.is_none_or(|deadline| now().as_duration() < deadline) {
                 continue;
             }
-            let due = self.coordinators.borrow_mut().on_time(clock());
+            let due = self.coordinators.borrow_mut().on_timer(clock());
             self.apply_all_effects(due);
         }
     }
@@ -219,7 +219,7 @@ impl CoordinatorRuntime {
     /// Periodically expires committed offsets that are past their retention.
     pub(crate) async fn run_offset_expiration_loop(self: Rc<Self>) {
         loop {
-            sleep(RETENTION_LOOK).await;
+            sleep(RETENTION_CHECK_INTERVAL).await;
             let expired = self.coordinators.borrow_mut().expire_offsets(clock());
             self.apply_all_effects(expired);
         }
@@ -230,7 +230,7 @@ impl CoordinatorRuntime {
         // If the topic no longer exists, its coordinators are about to resign.
         let Some(topic_id) = topic_id else { return };
         for (partition, effects) in by_partition {
-            self.apply_effects(PartitionKey { topic_id, partition }, effects);
+            self.apply_effects(TopicIdPartition { topic_id, partition }, effects);
         }
     }
 }
@@ -238,28 +238,31 @@ impl CoordinatorRuntime {
 /// Appends the records to the partition's log and returns the pending append of the last batch, which commits last.
 fn append_to_log(
     replicas: &Rc<ReplicaManager>,
-    key: PartitionKey,
+    key: TopicIdPartition,
     append: &Append,
-) -> Result<(Rc<Partition>, PendingAppend), Refusal> {
-    let partition = replicas.partition(&key).ok_or_else(|| Refusal::code(ErrorCode::NotCoordinator))?;
+) -> Result<(Rc<Partition>, PendingAppend), PartitionError> {
+    let partition = replicas.partition(&key).ok_or_else(|| PartitionError::code(ErrorCode::NotCoordinator))?;
     let (last, others) = build_batches(&append.records, wall_clock_ms())?;
     for batch in others {
         partition.append_as_leader(&batch, Acks::All)?;
     }
-    let appending = partition.append_as_leader(&last, Acks::All)?;
-    Ok((partition, appending))
+    let pending = partition.append_as_leader(&last, Acks::All)?;
+    Ok((partition, pending))
 }
 
 /// Encodes records into batches. Returns the last batch and the batches before it.
-fn build_batches(records: &[GroupRecord], timestamp_ms: i64) -> Result<(CheckedBatch, Vec<CheckedBatch>), Refusal> {
-    let encode_failed = |error| Refusal::with_message(ErrorCode::UnknownServerError, format!("{error}"));
+fn build_batches(
+    records: &[GroupRecord],
+    timestamp_ms: i64,
+) -> Result<(CheckedBatch, Vec<CheckedBatch>), PartitionError> {
+    let encode_failed = |error| PartitionError::with_message(ErrorCode::UnknownServerError, format!("{error}"));
     let (mut batch, mut full) = (BatchBuilder::new(Compression::None), Vec::new());
     for record in records {
         let key = record.key().map_err(encode_failed)?;
         let value = record.value().map_err(encode_failed)?;
         let len = key.len() + value.as_ref().map_or(0, Bytes::len);
         if len > MAX_BATCH_BYTES {
-            return Err(Refusal::code(ErrorCode::MessageTooLarge));
+            return Err(PartitionError::code(ErrorCode::MessageTooLarge));
         }
         if batch.records_len() + len > MAX_BATCH_BYTES {
             full.push(std::mem::replace(&mut batch, BatchBuilder::new(Compression::None)).build());
@@ -278,10 +281,10 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use sakia_coordinator::records::{GroupState, MemberState};
+    use sakia_coordinator::records::{GroupMetadata, MemberMetadata};
 
     fn group_of(subscription: Bytes) -> GroupRecord {
-        let member = MemberState {
+        let member = MemberMetadata {
             member_id: "m".to_owned(),
             instance_id: None,
             client_id: "c".to_owned(),
@@ -291,7 +294,7 @@ mod tests {
             subscription,
             assignment: Bytes::new(),
         };
-        let state = GroupState {
+        let state = GroupMetadata {
             protocol_type: "consumer".to_owned(),
             generation: 1,
             protocol: None,

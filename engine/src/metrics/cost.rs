@@ -5,10 +5,10 @@
 //! this broker.
 
 use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Registry, Unit};
-use sakia_remote::cost::{Cause, Purpose, StatusClass, StoreCounters, Verb, billionths};
+use sakia_remote::cost::{CostCategory, Purpose, StatusClass, StoreMetrics, Verb, to_nanodollars};
 
 /// The cost metrics of one broker.
-pub struct BillCounters {
+pub struct CostMetrics {
     /// One family per HTTP method, labelled by purpose and status class.
     requests: [(Verb, Counters); 5],
     sent_bytes: Counters,
@@ -19,11 +19,11 @@ pub struct BillCounters {
     pub record_bytes: Counter,
     dollars: Counters,
     /// An info metric whose label names the source of the prices.
-    pub prices: Gauges,
+    pub price_source: Gauges,
     /// The effective batching window of WAL uploads under continuous load, in microseconds.
-    pub window: Gauge,
+    pub batching_window: Gauge,
     /// PUT requests that exceeded the rate limit or the budget.
-    pub above_ceiling: Counter,
+    pub puts_over_limit: Counter,
 }
 
 /// Describes the request counter of one HTTP method.
@@ -38,12 +38,12 @@ const fn requests(verb: Verb) -> Description {
     Description::new(name, help).labels(&["purpose", "status"])
 }
 
-impl BillCounters {
+impl CostMetrics {
     /// Registers the metrics.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
         let by_purpose = |name, help| registry.counters(Description::new(name, help).labels(&["purpose"]));
-        let between_zones = registry.counters(
+        let cross_zone = registry.counters(
             Description::new("sakia_cross_zone_bytes_total", "Bytes exchanged with followers in other zones.")
                 .labels(&["cause"]),
         );
@@ -51,8 +51,8 @@ impl BillCounters {
             "sakia_wal_window_seconds",
             "Effective batching window of WAL uploads under continuous load.",
         );
-        let above = Description::new(
-            "sakia_wal_puts_above_ceiling_total",
+        let over_limit = Description::new(
+            "sakia_wal_puts_over_limit_total",
             "PUT requests that exceeded the rate limit or the budget because objects were full or could not \
                  wait longer.",
         );
@@ -63,8 +63,8 @@ impl BillCounters {
                 "sakia_wal_store_received_bytes_total",
                 "Object bytes downloaded from WAL buckets.",
             ),
-            control_bytes: between_zones.with(&[Cause::Control.name()]),
-            record_bytes: between_zones.with(&[Cause::Records.name()]),
+            control_bytes: cross_zone.with(&[CostCategory::Control.name()]),
+            record_bytes: cross_zone.with(&[CostCategory::Records.name()]),
             dollars: registry.counters(
                 Description::new(
                     "sakia_cost_dollars_total",
@@ -73,40 +73,40 @@ impl BillCounters {
                 .labels(&["cause"])
                 .unit(Unit::Billionth),
             ),
-            prices: registry.gauges(
+            price_source: registry.gauges(
                 Description::new("sakia_cost_prices", "Always 1. The label names the source of the prices.")
                     .labels(&["source"]),
             ),
-            window: registry.gauges(window.unit(Unit::Millionth)).with(&[]),
-            above_ceiling: registry.counters(above).with(&[]),
+            batching_window: registry.gauges(window.unit(Unit::Millionth)).with(&[]),
+            puts_over_limit: registry.counters(over_limit).with(&[]),
         }
     }
 
     /// Publishes the store's cumulative request counts. A series appears with the first request of its purpose and
     /// method.
-    pub fn show_requests(&self, store: &StoreCounters) {
+    pub fn publish_requests(&self, store: &StoreMetrics) {
         for purpose in Purpose::ALL {
             let counts = store.counts_for(purpose);
             for (verb, family) in self.requests.iter().filter(|(verb, _)| counts.attempts(*verb) > 0) {
                 for class in StatusClass::ALL {
-                    raise(&family.with(&[purpose.name(), class.name()]), counts.of(*verb, class));
+                    advance_to(&family.with(&[purpose.name(), class.name()]), counts.of(*verb, class));
                 }
             }
-            raise(&self.sent_bytes.with(&[purpose.name()]), counts.sent_bytes);
-            raise(&self.received_bytes.with(&[purpose.name()]), counts.received_bytes);
+            advance_to(&self.sent_bytes.with(&[purpose.name()]), counts.sent_bytes);
+            advance_to(&self.received_bytes.with(&[purpose.name()]), counts.received_bytes);
         }
     }
 
     /// Publishes the cumulative costs, which are given in dollars.
-    pub fn show_dollars(&self, bill: &[(Cause, f64)]) {
-        for (cause, dollars) in bill {
-            raise(&self.dollars.with(&[cause.name()]), billionths(*dollars));
+    pub fn publish_costs(&self, costs: &[(CostCategory, f64)]) {
+        for (cause, dollars) in costs {
+            advance_to(&self.dollars.with(&[cause.name()]), to_nanodollars(*dollars));
         }
     }
 }
 
 /// Advances `counter` to `total`. The caller must be the counter's only writer.
-fn raise(counter: &Counter, total: u64) {
+fn advance_to(counter: &Counter, total: u64) {
     counter.add(total.saturating_sub(counter.value()));
 }
 
@@ -116,23 +116,23 @@ mod tests {
 
     #[test]
     fn request_metrics_mirror_the_store_by_purpose() {
-        let (registry, store) = (Registry::new(), StoreCounters::default());
-        let bill = BillCounters::new(&registry);
-        store.attempt(Verb::Put, StatusClass::Success);
-        bill.show_requests(&store);
-        store.attempt(Verb::Put, StatusClass::Success);
-        let follower = store.counting(Purpose::Follower);
-        follower.attempt(Verb::Get, StatusClass::ServerError);
-        follower.received(7);
-        bill.show_requests(&store);
-        bill.show_dollars(&[(Cause::Kept, 0.25)]);
+        let (registry, store) = (Registry::new(), StoreMetrics::default());
+        let costs = CostMetrics::new(&registry);
+        store.record_attempt(Verb::Put, StatusClass::Success);
+        costs.publish_requests(&store);
+        store.record_attempt(Verb::Put, StatusClass::Success);
+        let follower = store.with_purpose(Purpose::Follower);
+        follower.record_attempt(Verb::Get, StatusClass::ServerError);
+        follower.record_received(7);
+        costs.publish_requests(&store);
+        costs.publish_costs(&[(CostCategory::WalStorage, 0.25)]);
         let mut text = String::new();
         registry.render(&mut text);
         for line in [
             "kafka_server_remote_wal_put_requests_total{purpose=\"wal\",status=\"2xx\"} 2",
             "kafka_server_remote_wal_get_requests_total{purpose=\"follower\",status=\"5xx\"} 1",
             "sakia_wal_store_received_bytes_total{purpose=\"follower\"} 7",
-            "sakia_cost_dollars_total{cause=\"kept\"} 0.25",
+            "sakia_cost_dollars_total{cause=\"wal_storage\"} 0.25",
         ] {
             assert!(text.contains(line), "{line} is missing in {text}");
         }

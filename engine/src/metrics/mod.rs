@@ -5,7 +5,7 @@
 
 pub mod cost;
 
-use sakia_metrics::{Counter, Description, Gauge, Registry, Whole};
+use sakia_metrics::{Aggregation, Counter, Description, Gauge, Registry};
 
 /// The maximum number of topics with their own series. Further topics share one series.
 const MAX_TOPIC_SERIES: usize = 10_000;
@@ -18,8 +18,8 @@ pub(crate) const fn per_topic(name: &'static str, help: &'static str) -> Descrip
 /// Describes a gauge that each shard sets and that is exposed as their sum.
 ///
 /// Kafka has one series per broker. Dashboards count these series to find the number of brokers.
-pub(crate) const fn of_shards(name: &'static str, kafka: &'static str, help: &'static str) -> Description {
-    Description::new(name, help).labels(&["shard"]).whole(Whole::Sum).kafka(kafka)
+pub(crate) const fn summed_over_shards(name: &'static str, kafka: &'static str, help: &'static str) -> Description {
+    Description::new(name, help).labels(&["shard"]).aggregation(Aggregation::Sum).kafka(kafka)
 }
 
 /// Returns the gauge of waiting requests for one of Kafka's delayed operation types.
@@ -49,6 +49,6 @@ pub(crate) fn replication_control_bytes_out(registry: &Registry) -> Counter {
 }
 
 /// Converts a count to a gauge value, saturating at `i64::MAX`.
-pub(crate) fn number(count: usize) -> i64 {
+pub(crate) fn to_gauge_value(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }

@@ -8,36 +8,36 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use sakia_io::Moment;
+use sakia_io::Instant;
 use sakia_remote::limits::BUCKETS_MAX;
 
 /// A handle to the shared state. All clones in a broker refer to the same values.
 #[derive(Clone, Default)]
 pub struct BucketState {
     /// For each bucket, the time in nanoseconds until which its circuit breaker is open, or 0 if it is closed.
-    pub(crate) paused_until: Arc<[AtomicU64; BUCKETS_MAX]>,
+    pub(crate) breaker_open_until: Arc<[AtomicU64; BUCKETS_MAX]>,
     /// The bytes that are enqueued for the sequenced stream and not yet durable.
-    pub(crate) awaited: Arc<AtomicUsize>,
+    pub(crate) reserved_bytes: Arc<AtomicUsize>,
     pub(crate) is_used: Arc<AtomicBool>,
 }
 
 impl BucketState {
-    pub(crate) fn works(&self, bucket: u8) {
-        self.paused_until[usize::from(bucket)].store(0, Ordering::Relaxed);
+    pub(crate) fn set_available(&self, bucket: u8) {
+        self.breaker_open_until[usize::from(bucket)].store(0, Ordering::Relaxed);
     }
 
-    pub(crate) fn fails_until(&self, bucket: u8, until: Duration) {
-        self.paused_until[usize::from(bucket)].store(Moment::from_duration(until).as_nanos(), Ordering::Relaxed);
+    pub(crate) fn set_unavailable_until(&self, bucket: u8, until: Duration) {
+        self.breaker_open_until[usize::from(bucket)].store(Instant::from_duration(until).as_nanos(), Ordering::Relaxed);
     }
 
     /// Returns whether a download from this bucket should be attempted.
     #[must_use]
-    pub fn is_usable(&self, bucket: u8, now: Moment) -> bool {
-        now.as_nanos() >= self.paused_until[usize::from(bucket)].load(Ordering::Relaxed)
+    pub fn is_usable(&self, bucket: u8, now: Instant) -> bool {
+        now.as_nanos() >= self.breaker_open_until[usize::from(bucket)].load(Ordering::Relaxed)
     }
 
     /// Records that a partition of this broker uses the remote WAL.
-    pub fn begin_use(&self) {
+    pub fn mark_used(&self) {
         self.is_used.store(true, Ordering::Relaxed);
     }
 
@@ -51,24 +51,24 @@ impl BucketState {
     /// `own` is the partition's current reservation. A partition never gets more than it leaves for the others, so a
     /// busy one cannot take the whole budget.
     #[must_use]
-    pub fn take_room(&self, bytes: usize, own: usize, bytes_max: usize) -> bool {
-        let fits = |waiting: usize| {
-            let after = waiting + bytes;
-            (waiting == 0 || after + own <= bytes_max).then_some(after)
+    pub fn try_reserve(&self, bytes: usize, own: usize, bytes_max: usize) -> bool {
+        let fits = |reserved: usize| {
+            let after = reserved + bytes;
+            (reserved == 0 || after + own <= bytes_max).then_some(after)
         };
-        self.awaited.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).is_ok()
+        self.reserved_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).is_ok()
     }
 
     /// Releases a reservation after its bytes have become durable or were dropped.
-    pub(crate) fn give_room(&self, bytes: usize) {
-        let before = self.awaited.fetch_sub(bytes, Ordering::Relaxed);
+    pub(crate) fn release(&self, bytes: usize) {
+        let before = self.reserved_bytes.fetch_sub(bytes, Ordering::Relaxed);
         assert!(before >= bytes, "cannot release more bytes than were reserved");
     }
 
     /// Returns whether a partition with `own` reserved bytes may reserve more.
     #[must_use]
-    pub fn has_room(&self, own: usize, bytes_max: usize) -> bool {
-        self.awaited.load(Ordering::Relaxed) + own < bytes_max
+    pub fn has_capacity(&self, own: usize, bytes_max: usize) -> bool {
+        self.reserved_bytes.load(Ordering::Relaxed) + own < bytes_max
     }
 }
 
@@ -78,31 +78,31 @@ mod tests {
 
     #[test]
     fn bucket_failures_are_independent() {
-        let (state, now) = (BucketState::default(), Moment::from_duration(Duration::from_secs(5)));
-        state.fails_until(1, Duration::from_secs(6));
+        let (state, now) = (BucketState::default(), Instant::from_duration(Duration::from_secs(5)));
+        state.set_unavailable_until(1, Duration::from_secs(6));
         assert_eq!([0, 1, 2].map(|bucket| state.is_usable(bucket, now)), [true, false, true]);
-        state.works(1);
+        state.set_available(1);
         assert!(state.is_usable(1, now));
     }
 
     #[test]
     fn oversized_range_is_admitted_only_when_nothing_is_reserved() {
         let bucket = BucketState::default();
-        assert!(bucket.take_room(15, 0, 10));
-        assert!(!bucket.has_room(0, 10) && !bucket.take_room(1, 0, 10));
-        bucket.give_room(15);
-        assert!(bucket.take_room(6, 0, 10) && !bucket.take_room(5, 0, 10) && bucket.take_room(4, 0, 10));
-        assert!(!bucket.has_room(0, 10));
+        assert!(bucket.try_reserve(15, 0, 10));
+        assert!(!bucket.has_capacity(0, 10) && !bucket.try_reserve(1, 0, 10));
+        bucket.release(15);
+        assert!(bucket.try_reserve(6, 0, 10) && !bucket.try_reserve(5, 0, 10) && bucket.try_reserve(4, 0, 10));
+        assert!(!bucket.has_capacity(0, 10));
     }
 
     #[test]
     fn partition_reserves_no_more_than_it_leaves_for_others() {
         let bucket = BucketState::default();
         let mut hot = 0;
-        while bucket.take_room(1, hot, 100) {
+        while bucket.try_reserve(1, hot, 100) {
             hot += 1;
         }
         assert_eq!(hot, 50);
-        assert!(!bucket.has_room(hot, 100) && bucket.has_room(0, 100) && bucket.take_room(25, 0, 100));
+        assert!(!bucket.has_capacity(hot, 100) && bucket.has_capacity(0, 100) && bucket.try_reserve(25, 0, 100));
     }
 }

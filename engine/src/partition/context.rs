@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use sakia_config::{RetentionLimits, Settings, TopicSettings};
-use sakia_io::{LogRateLimiter, Reply, Sender, Signal, oneshot};
-use sakia_log::retention::RetentionSettings;
-use sakia_log::segment::RollSettings;
-use sakia_log::{LogError, LogSettings, Older};
+use sakia_config::{BrokerConfig, RetentionLimits, TopicConfig};
+use sakia_io::{LogRateLimiter, OneshotSender, Sender, Signal, oneshot};
+use sakia_log::retention::RetentionConfig;
+use sakia_log::segment::RollConfig;
+use sakia_log::{DeletedRecords, LogConfig, LogError};
 use sakia_metadata::image::WalAck;
-use sakia_protocol::ids::PartitionKey;
+use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::{IsrProposal, WalIndex};
 use tracing::{error, warn};
 
@@ -30,7 +30,7 @@ use crate::placement::{Placement, ShardId};
 /// What the partitions of one shard share.
 pub(crate) struct PartitionContext {
     pub(super) shard_id: ShardId,
-    pub(super) config: Arc<Settings>,
+    pub(super) config: Arc<BrokerConfig>,
     pub(super) metrics: Arc<ReplicaMetrics>,
     pub(crate) metadata: MetadataCache,
     pub(crate) lifecycle: Lifecycle,
@@ -44,7 +44,7 @@ pub(crate) struct PartitionContext {
     /// Sent to the replica fetchers.
     pub(crate) fetcher_updates: FetcherUpdateQueue,
     /// Drained by the replica manager. Each leader has at most `PENDING_ISR_MAX` proposals outstanding.
-    pub(crate) isr_proposals: OutgoingQueue<(PartitionKey, IsrProposal)>,
+    pub(crate) isr_proposals: OutgoingQueue<(TopicIdPartition, IsrProposal)>,
 
     /// Implemented by the tiered storage service.
     pub(crate) remote_reader: RemoteReaderSlot,
@@ -62,7 +62,7 @@ impl PartitionContext {
     pub(crate) fn new(
         shard_id: ShardId,
         placement: Placement,
-        config: Arc<Settings>,
+        config: Arc<BrokerConfig>,
         metrics: Arc<ReplicaMetrics>,
         log_dir: LogDirHandle,
         uploads: UploadQueue,
@@ -95,31 +95,35 @@ impl PartitionContext {
 
     /// Returns whether this broker is a read replica.
     pub(crate) fn is_read_replica(&self) -> bool {
-        self.config.wal.copies_kept.is_some()
+        self.config.wal.read_replica_retention.is_some()
     }
 
     /// Derives the config of a local log from that of its topic.
-    pub(crate) fn log_config(&self, topic: &TopicSettings) -> LogSettings {
-        let RetentionLimits { bytes, age } = topic.kept_on_disks();
-        let (mut retention, mut segment_age) = (RetentionSettings { bytes, age }, topic.segment_age);
-        if let Some(read_replica_retention) = self.config.wal.copies_kept {
+    pub(crate) fn log_config(&self, topic: &TopicConfig) -> LogConfig {
+        let RetentionLimits { bytes, age } = topic.local_retention_limits();
+        let (mut retention, mut segment_age) = (RetentionConfig { bytes, age }, topic.segment_age);
+        if let Some(read_replica_retention) = self.config.wal.read_replica_retention {
             // A read replica keeps records only briefly, so its segments must roll in time to be deleted.
             retention.age = Some(retention.age.map_or(read_replica_retention, |age| age.min(read_replica_retention)));
             segment_age = segment_age.min(read_replica_retention / 2);
         }
         // WAL objects are deleted in order, and only closed segments are copied to tiered storage. A single record in
         // the active segment of a quiet partition would therefore pin every later object (R22).
-        let pins_wal_objects = topic.wal_ack == WalAck::Object && topic.copies_to_tier();
+        let pins_wal_objects = topic.wal_ack == WalAck::Object && topic.is_remote_copy_enabled();
         let never = i64::MAX.unsigned_abs();
-        LogSettings {
-            roll: RollSettings { bytes: u32::try_from(topic.segment_bytes).unwrap_or(u32::MAX), age: segment_age },
-            open_max: pins_wal_objects.then_some(self.config.wal.retention),
+        LogConfig {
+            roll: RollConfig { bytes: u32::try_from(topic.segment_bytes).unwrap_or(u32::MAX), age: segment_age },
+            segment_open_max: pins_wal_objects.then_some(self.config.wal.retention),
             retention,
-            older: if topic.tier { Older::InTier } else { Older::Gone },
-            deletes_copied_only: topic.copies_to_tier(),
+            deleted_records: if topic.remote_storage_enabled {
+                DeletedRecords::InTieredStorage
+            } else {
+                DeletedRecords::Gone
+            },
+            deletes_copied_only: topic.is_remote_copy_enabled(),
             timestamp_type: topic.timestamp_type,
-            flush_messages: (topic.flush_records != never).then_some(topic.flush_records),
-            flush_age: (topic.flush_age != Duration::from_millis(never)).then_some(topic.flush_age),
+            flush_messages: (topic.flush_messages != never).then_some(topic.flush_messages),
+            flush_age: (topic.flush_interval != Duration::from_millis(never)).then_some(topic.flush_interval),
         }
     }
 }
@@ -160,7 +164,7 @@ impl Lifecycle {
 /// A shard's connection to the task that owns the log directory and its checkpoint files.
 pub(crate) struct LogDirHandle {
     /// Requests that the checkpoint files be written.
-    pub(crate) checkpoint_requests: Sender<Reply<()>>,
+    pub(crate) checkpoint_requests: Sender<OneshotSender<()>>,
     /// Set when a write or sync in the directory has failed. Shared by all shards.
     pub(crate) has_failed: Arc<AtomicBool>,
     /// Stops the process when raised.
@@ -176,7 +180,7 @@ impl LogDirHandle {
 
     /// Reports a log error, and stops the process if the directory has failed (R6). A broker has only one log
     /// directory, so it could serve nothing anyway.
-    pub(crate) fn report_error(&self, key: PartitionKey, error: &LogError) {
+    pub(crate) fn report_error(&self, key: TopicIdPartition, error: &LogError) {
         match error {
             LogError::Closed => {}
             LogError::Offline(reason) => {

@@ -4,11 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use sakia_io::{Answer, Reply, Signal, oneshot};
+use sakia_io::{OneshotReceiver, OneshotSender, Signal, oneshot};
 use sakia_protocol::ids::Offset;
 use sakia_protocol::planted::{Planted, is_planted};
 
-use super::messages::Waiting;
+use super::messages::FetchWaiter;
 
 /// The maximum number of consumer fetches, and of replica fetches, that one partition tracks. A further fetch is not
 /// woken by changes, and reads again after `fetch.max.wait.ms`.
@@ -36,11 +36,11 @@ pub(crate) enum WaitOutcome {
 struct OffsetWaiters {
     /// Distinguishes waiters for the same offset.
     last_id: u64,
-    waiters: BTreeMap<(Offset, u64), Reply<WaitOutcome>>,
+    waiters: BTreeMap<(Offset, u64), OneshotSender<WaitOutcome>>,
 }
 
 impl OffsetWaiters {
-    fn add(&mut self, offset: Offset) -> Answer<WaitOutcome> {
+    fn add(&mut self, offset: Offset) -> OneshotReceiver<WaitOutcome> {
         let (sender, receiver) = oneshot();
         self.last_id += 1;
         self.waiters.insert((offset, self.last_id), sender);
@@ -67,9 +67,9 @@ struct FetchWaiters(BTreeMap<u64, Signal>);
 impl FetchWaiters {
     /// Registers a fetch unless the limit is reached. No waiter is evicted, because the fetches of an idle partition
     /// would then keep waking each other.
-    fn add(&mut self, waiter: Waiting) {
-        if self.0.len() < FETCH_WAITERS_MAX || self.0.contains_key(&waiter.session) {
-            self.0.insert(waiter.session, waiter.signal);
+    fn add(&mut self, waiter: FetchWaiter) {
+        if self.0.len() < FETCH_WAITERS_MAX || self.0.contains_key(&waiter.connection_id) {
+            self.0.insert(waiter.connection_id, waiter.signal);
         }
     }
 
@@ -88,18 +88,18 @@ pub(super) struct DelayedOperations {
 }
 
 impl DelayedOperations {
-    pub(super) fn watch_offset(&mut self, condition: AckCondition, offset: Offset) -> Answer<WaitOutcome> {
+    pub(super) fn watch_offset(&mut self, condition: AckCondition, offset: Offset) -> OneshotReceiver<WaitOutcome> {
         match condition {
             AckCondition::Written => self.written.add(offset),
             AckCondition::Committed => self.committed.add(offset),
         }
     }
 
-    pub(super) fn add_consumer_fetch(&mut self, waiter: Waiting) {
+    pub(super) fn add_consumer_fetch(&mut self, waiter: FetchWaiter) {
         self.consumer_fetches.add(waiter);
     }
 
-    pub(super) fn add_replica_fetch(&mut self, waiter: Waiting) {
+    pub(super) fn add_replica_fetch(&mut self, waiter: FetchWaiter) {
         self.replica_fetches.add(waiter);
     }
 
@@ -114,7 +114,7 @@ impl DelayedOperations {
 
     /// Fails every waiting produce and wakes every fetch.
     pub(super) fn on_leadership_lost(&mut self) {
-        if !is_planted(Planted::OldWaiterAnswered) {
+        if !is_planted(Planted::CompleteStaleWaiter) {
             self.written.fail_all();
             self.committed.fail_all();
         }
@@ -136,14 +136,14 @@ impl DelayedOperations {
 mod tests {
     use super::*;
 
-    fn waiter(session: usize) -> Waiting {
-        Waiting { session: session.try_into().unwrap(), signal: Signal::new() }
+    fn waiter(session: usize) -> FetchWaiter {
+        FetchWaiter { connection_id: session.try_into().unwrap(), signal: Signal::new() }
     }
 
     #[test]
     fn fetch_beyond_the_limit_is_not_registered_and_evicts_no_waiter() {
         let mut delayed = DelayedOperations::default();
-        let waiters: Vec<Waiting> = (0..=FETCH_WAITERS_MAX).map(waiter).collect();
+        let waiters: Vec<FetchWaiter> = (0..=FETCH_WAITERS_MAX).map(waiter).collect();
         for waiter in &waiters {
             delayed.add_consumer_fetch(waiter.clone());
         }

@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use sakia_metrics::Waits;
+use sakia_metrics::GaugeGuard;
 use sakia_protocol::ids::BrokerId;
-use sakia_replication::BytesReason;
+use sakia_replication::FallbackReason;
 use tracing::{debug, info};
 
 use super::{Partition, clock};
@@ -22,19 +22,19 @@ const STABLE_PERIOD: Duration = Duration::from_secs(2);
 pub(super) struct DirectReplication {
     followers: BTreeSet<BrokerId>,
     /// Counts the partition in the fallback gauge while `followers` is not empty.
-    gauge: Option<Waits>,
+    gauge: Option<GaugeGuard>,
     episodes: Episodes,
 }
 
 impl DirectReplication {
     /// Records that `follower` was sent records instead of references.
-    pub(super) fn enter(&mut self, partition: &Partition, follower: BrokerId, reason: BytesReason) {
+    pub(super) fn enter(&mut self, partition: &Partition, follower: BrokerId, reason: FallbackReason) {
         if !self.followers.insert(follower) {
             return;
         }
         let (context, reason) = (&partition.context, reason_label(reason));
         context.metrics.fallbacks.with(&[reason]).increment();
-        self.gauge.get_or_insert_with(|| Waits::new(&context.metrics.fallback_partitions));
+        self.gauge.get_or_insert_with(|| GaugeGuard::new(&context.metrics.fallback_partitions));
         if self.episodes.begin(follower) {
             let (topic, partition) = (&partition.topic, partition.key.partition);
             match context.direct_replication_log_limiter.record_for(Some(reason), 1, clock()) {
@@ -99,13 +99,13 @@ impl Episodes {
     }
 }
 
-fn reason_label(reason: BytesReason) -> &'static str {
+fn reason_label(reason: FallbackReason) -> &'static str {
     match reason {
-        BytesReason::NoReferences => "no_references",
-        BytesReason::BytesUntil => "asked",
-        BytesReason::Behind => "behind",
-        BytesReason::UploadLate => "upload_late",
-        BytesReason::NoProgress => "no_progress",
+        FallbackReason::NoReferences => "no_references",
+        FallbackReason::FollowerRequested => "follower_requested",
+        FallbackReason::Behind => "behind",
+        FallbackReason::UploadLate => "upload_late",
+        FallbackReason::NoProgress => "no_progress",
     }
 }
 

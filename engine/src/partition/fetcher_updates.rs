@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_io::sync::notify::Wake;
+use sakia_io::sync::notify::Notify;
 use sakia_io::{Sender, TrySendError, sleep};
-use sakia_protocol::ids::{BrokerId, PartitionKey};
+use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 
 use super::messages::{FetcherMessage, FetcherUpdate};
 use crate::placement::Placement;
@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// `Session` sorts last, so that a new fetch session starts from the offsets that were queued with it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Subject {
-    Partition(PartitionKey),
+    Partition(TopicIdPartition),
     Session,
 }
 
@@ -31,7 +31,7 @@ enum Subject {
 #[derive(Default)]
 pub(crate) struct FetcherUpdateQueue {
     updates: RefCell<BTreeMap<(BrokerId, Subject), FetcherMessage>>,
-    pushed: Wake,
+    pushed: Notify,
 }
 
 impl FetcherUpdateQueue {
@@ -43,7 +43,7 @@ impl FetcherUpdateQueue {
             FetcherMessage::NewSession => Subject::Session,
         };
         self.updates.borrow_mut().insert((leader, subject), message);
-        self.pushed.wake();
+        self.pushed.notify();
     }
 
     /// Sends queued updates for as long as the shard runs. `fetchers` has one sender per shard.

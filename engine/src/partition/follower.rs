@@ -9,21 +9,21 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use sakia_log::{Continuation, Log, LogError};
+use sakia_log::{GapPolicy, Log, LogError};
 use sakia_metadata::image::PartitionImage;
 use sakia_protocol::batch::{BatchHeader, ScanEnd, StoredBatch, check_replicated, headers};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
 use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::ObjectReference;
 use sakia_remote::wal::object::SliceHeader;
-use sakia_replication::copies::OwnCopy;
-use sakia_replication::follower::{BatchSpan, Following, Misfit, first_needed};
-use sakia_replication::limits::WAITING_SLICES_MAX;
-use sakia_replication::truncation::{EpochEnd, truncate_to};
-use sakia_replication::{FetchedSlice, FollowerState, GetFailure, IndexedSlice, Offer};
+use sakia_replication::follower::{BatchSpan, FollowerInit, SliceMismatch, first_needed};
+use sakia_replication::limits::BUFFERED_SLICES_MAX;
+use sakia_replication::read_replicas::ReadReplicaLag;
+use sakia_replication::truncation::{EpochEndOffset, truncation_offset};
+use sakia_replication::{FetchedSlice, FollowerState, GetFailure, IndexedSlice, OfferResult};
 use tracing::{debug, info, warn};
 
-use super::messages::{FetcherMessage, Followed, Replicated, ReplicatedBytes};
+use super::messages::{FetchedData, FetcherMessage, FollowerFetchResult, PartitionFetchState};
 use super::role::Role;
 use super::{Partition, Truncation};
 
@@ -35,7 +35,7 @@ pub(super) struct Follower {
     /// A slice that did not fit in the log's tail memory. The append is retried after the next write.
     stalled: Option<(FetchedSlice, Source)>,
     /// Used only on a read replica.
-    pub(super) read_replica: OwnCopy,
+    pub(super) read_replica: ReadReplicaLag,
 }
 
 /// Where replicated records came from.
@@ -60,7 +60,7 @@ pub(crate) enum ReplicationError {
     #[error("record batch has no leader epoch")]
     MissingEpoch,
     #[error(transparent)]
-    Mismatch(#[from] Misfit),
+    Mismatch(#[from] SliceMismatch),
     #[error("batch at offset {offset} has leader epoch {received}, but the local log has {local}")]
     EpochConflict { offset: Offset, local: LeaderEpoch, received: LeaderEpoch },
     #[error(transparent)]
@@ -77,12 +77,12 @@ impl Partition {
             return;
         }
         self.step_down();
-        let state = FollowerState::new(Following {
+        let state = FollowerState::new(FollowerInit {
             leader,
             leader_epoch,
             generation: self.begin_generation(),
-            appended: self.log.appended(),
-            stored: self.log.stored(),
+            log_end_offset: self.log.log_end_offset(),
+            written_offset: self.log.written_offset(),
             high_watermark: self.high_watermark.get(),
         });
         self.high_watermark.set(state.high_watermark());
@@ -91,7 +91,7 @@ impl Partition {
             partition = %self.key.partition,
             %leader,
             %leader_epoch,
-            log_end_offset = %self.log.appended(),
+            log_end_offset = %self.log.log_end_offset(),
             high_watermark = %state.high_watermark(),
             "became follower"
         );
@@ -103,41 +103,43 @@ impl Partition {
     ///
     /// If this returns a value, the caller decides where the log restarts and calls [`Self::truncate_as_follower`].
     #[must_use]
-    pub(crate) fn on_fetch_result(self: &Rc<Self>, result: Replicated) -> Option<BehindLeaderLog> {
+    pub(crate) fn on_fetch_result(self: &Rc<Self>, result: FollowerFetchResult) -> Option<BehindLeaderLog> {
         let mut follower = self.follower_mut()?;
         let is_current = result.generation == follower.state.generation() && follower.is_current(self);
-        if !is_current && !is_planted(Planted::OldResultApplied) {
+        if !is_current && !is_planted(Planted::ApplyStaleFetch) {
             return None;
         }
-        let truncation = match result.what {
-            ReplicatedBytes::News { high_watermark, log_start } => {
+        let truncation = match result.data {
+            FetchedData::Watermarks { high_watermark, log_start_offset: log_start } => {
                 follower.on_leader_offsets(self, high_watermark, log_start);
                 drop(follower);
                 self.maybe_follow_leader_log_start();
                 return None;
             }
-            ReplicatedBytes::Records(records) => follower.on_records(self, records),
-            ReplicatedBytes::Slice { object, header, bytes } => follower.on_slice(self, object, &header, bytes),
-            ReplicatedBytes::Diverging { epoch, end } => follower.on_diverging_epoch(self, EpochEnd { epoch, end }),
-            ReplicatedBytes::OutOfRange { log_start, leader_start, .. } if leader_start > self.log.appended() => {
+            FetchedData::Records(records) => follower.on_records(self, records),
+            FetchedData::Slice { object, header, bytes } => follower.on_slice(self, object, &header, bytes),
+            FetchedData::Diverging { epoch, end } => follower.on_diverging_epoch(self, EpochEndOffset { epoch, end }),
+            FetchedData::OutOfRange { log_start_offset: log_start, local_log_start_offset: leader_start, .. }
+                if leader_start > self.log.log_end_offset() =>
+            {
                 return Some(BehindLeaderLog {
                     leader_log_start_offset: log_start,
                     leader_local_log_start_offset: leader_start,
                 });
             }
             // After an unclean election, the leader's log may even end below the start of this one.
-            ReplicatedBytes::OutOfRange { leader_end, .. } if leader_end < self.log.appended() => {
+            FetchedData::OutOfRange { log_end_offset: leader_end, .. } if leader_end < self.log.log_end_offset() => {
                 Some(Truncation::To(leader_end))
             }
-            ReplicatedBytes::OutOfRange { .. } => {
+            FetchedData::OutOfRange { .. } => {
                 follower.update_fetcher(self);
                 None
             }
-            ReplicatedBytes::ObjectFailed { object, failure } => {
+            FetchedData::DownloadFailed { object, failure } => {
                 follower.on_download_failed(self, object, failure);
                 None
             }
-            ReplicatedBytes::Silence => {
+            FetchedData::LeaderUnavailable => {
                 follower.on_leader_unavailable(self);
                 None
             }
@@ -157,7 +159,7 @@ impl Partition {
 
 impl Follower {
     pub(super) fn new(state: FollowerState) -> Self {
-        Self { state, unindexed: Vec::new(), stalled: None, read_replica: OwnCopy::default() }
+        Self { state, unindexed: Vec::new(), stalled: None, read_replica: ReadReplicaLag::default() }
     }
 
     /// Returns `false` from the start of a truncation until it has succeeded.
@@ -172,15 +174,15 @@ impl Follower {
     }
 
     pub(super) fn on_written(&mut self, partition: &Partition, written_offset: Offset) {
-        let written_offset = written_offset.min(self.state.appended());
-        partition.advance_high_watermark(self.state.on_stored(written_offset));
+        let written_offset = written_offset.min(self.state.log_end_offset());
+        partition.advance_high_watermark(self.state.on_written(written_offset));
         self.retry_stalled_append(partition);
     }
 
     fn on_leader_offsets(&mut self, partition: &Partition, high_watermark: Offset, log_start_offset: Offset) {
-        let readable_end = self.state.served_below();
-        partition.advance_high_watermark(self.state.on_leader(high_watermark, log_start_offset));
-        if self.state.served_below() > readable_end {
+        let readable_end = self.state.readable_end();
+        partition.advance_high_watermark(self.state.on_leader_watermarks(high_watermark, log_start_offset));
+        if self.state.readable_end() > readable_end {
             partition.wake_fetches();
         }
     }
@@ -206,7 +208,7 @@ impl Follower {
             generation: partition.generation.get(),
             slice_epoch: None,
             // The records start above the log end offset if compaction removed the offsets in between.
-            base: first.base.min(partition.log.appended()),
+            base: first.base.min(partition.log.log_end_offset()),
             next: last.next,
             bytes: records,
         };
@@ -222,7 +224,7 @@ impl Follower {
         bytes: Bytes,
     ) -> Option<Truncation> {
         partition.metrics.wal_bytes_in.add(u64::try_from(bytes.len()).unwrap_or(u64::MAX));
-        if self.unindexed.len() >= WAITING_SLICES_MAX {
+        if self.unindexed.len() >= BUFFERED_SLICES_MAX {
             self.unindexed.remove(0);
         }
         self.unindexed.push(IndexedSlice::new(object, header));
@@ -240,9 +242,10 @@ impl Follower {
         truncation
     }
 
-    fn on_diverging_epoch(&self, partition: &Partition, diverging: EpochEnd) -> Option<Truncation> {
-        let log_end_offset = partition.log.appended();
-        let Some(offset) = partition.log.with_epochs(|epochs| truncate_to(epochs, log_end_offset, diverging)) else {
+    fn on_diverging_epoch(&self, partition: &Partition, diverging: EpochEndOffset) -> Option<Truncation> {
+        let log_end_offset = partition.log.log_end_offset();
+        let Some(offset) = partition.log.with_epochs(|epochs| truncation_offset(epochs, log_end_offset, diverging))
+        else {
             self.update_fetcher(partition);
             return None;
         };
@@ -256,7 +259,7 @@ impl Follower {
         let (topic, index) = (&partition.topic, partition.key.partition);
         debug!(%topic, partition = %index, ?object, ?failure, "requesting direct replication from the leader");
         partition.context.metrics.fallbacks.with(&["object_unreadable"]).increment();
-        self.state.ask_bytes();
+        self.state.request_fallback();
         self.update_fetcher(partition);
     }
 
@@ -266,9 +269,11 @@ impl Follower {
             return Some(Truncation::FullyAndStartAt(base_offset));
         }
         match self.state.offer(slice) {
-            Offer::Append(slice) => self.append_in_order(partition, slice, source),
-            Offer::Waits | Offer::Dropped(_) => {}
-            Offer::NoRoom => partition.context.fetcher_updates.push(self.state.leader(), FetcherMessage::NewSession),
+            OfferResult::Append(slice) => self.append_in_order(partition, slice, source),
+            OfferResult::Buffered | OfferResult::Dropped(_) => {}
+            OfferResult::BufferFull => {
+                partition.context.fetcher_updates.push(self.state.leader(), FetcherMessage::NewSession)
+            }
         }
         None
     }
@@ -295,11 +300,11 @@ impl Follower {
         warn!(
             topic = %partition.topic,
             partition = %partition.key.partition,
-            log_end_offset = %partition.log.appended(),
+            log_end_offset = %partition.log.log_end_offset(),
             %error,
             "failed to append replicated records; fetching them from the leader again"
         );
-        self.state.ask_bytes();
+        self.state.request_fallback();
         self.restart_fetch_session(partition);
     }
 
@@ -313,7 +318,7 @@ impl Follower {
     }
 
     fn index_appended_slices(&mut self, partition: &Partition) {
-        let log_end_offset = partition.log.appended();
+        let log_end_offset = partition.log.log_end_offset();
         for slice in self.unindexed.extract_if(.., |slice| slice.next <= log_end_offset) {
             partition.index_slice(partition.generation.get(), slice);
         }
@@ -328,22 +333,23 @@ impl Follower {
     /// Sends the replica fetcher the state to use in its next fetch request.
     pub(super) fn update_fetcher(&self, partition: &Partition) {
         let state = &self.state;
-        if !self.is_current(partition) || !state.may_ask() {
+        if !self.is_current(partition) || !state.can_fetch() {
             // A truncation, or a write of records from an earlier leader, is in progress. It sends the update when
             // done.
             return;
         }
-        let fetch_offset = if is_planted(Planted::MemoryEndReported) { state.appended() } else { state.stored() };
-        let fetch_state = Followed {
+        let fetch_offset =
+            if is_planted(Planted::FollowerReportsUnwritten) { state.log_end_offset() } else { state.written_offset() };
+        let fetch_state = PartitionFetchState {
             key: partition.key,
             shard: partition.context.shard_id,
             generation: state.generation(),
             leader_epoch: state.leader_epoch(),
-            stored: fetch_offset,
-            last_epoch: fetch_offset.previous().and_then(|last| partition.log.epoch_at(last)),
-            log_start: partition.durable_log_start_offset(),
-            bytes_until: state.bytes_until(),
-            grows: fetch_offset < state.appended(),
+            fetch_offset,
+            last_fetched_epoch: fetch_offset.previous().and_then(|last| partition.log.epoch_at(last)),
+            log_start_offset: partition.durable_log_start_offset(),
+            fallback_until: state.fallback_until(),
+            has_pending_write: fetch_offset < state.log_end_offset(),
         };
         partition.context.fetcher_updates.push(state.leader(), FetcherMessage::Follow(fetch_state));
     }
@@ -351,14 +357,14 @@ impl Follower {
 
 /// Appends as much of a slice as is missing and fits in memory, and returns the new log end offset.
 fn append(log: &Log, slice: &FetchedSlice, source: Source) -> Result<Offset, ReplicationError> {
-    let log_end_offset = log.appended();
+    let log_end_offset = log.log_end_offset();
     let missing = missing_batches(log, &slice.bytes, slice.slice_epoch, source)?;
     if missing.is_empty() {
         return Ok(log_end_offset);
     }
     let gap_policy = match source {
-        Source::Leader => Continuation::OverGaps,
-        Source::RemoteWal => Continuation::Exact,
+        Source::Leader => GapPolicy::AllowGaps,
+        Source::RemoteWal => GapPolicy::Contiguous,
     };
     match log.append_as_follower(&missing, gap_policy) {
         Err(LogError::Busy(_)) => Ok(log_end_offset),
@@ -376,7 +382,7 @@ pub(super) fn missing_batches(
     slice_epoch: Option<LeaderEpoch>,
     source: Source,
 ) -> Result<Bytes, ReplicationError> {
-    let log_end_offset = log.appended();
+    let log_end_offset = log.log_end_offset();
     let mut batches = Vec::new();
     for batch in headers(records) {
         batches.push((batch.position, span(&batch)?));
@@ -401,7 +407,7 @@ fn straddling_batch_offset(log: &Log, records: &Bytes) -> Option<Offset> {
     if !log.is_empty() {
         return None;
     }
-    let log_end_offset = log.appended();
+    let log_end_offset = log.log_end_offset();
     let straddles = |batch: &BatchHeader| batch.base_offset < log_end_offset && log_end_offset < batch.next_offset();
     headers(records).map(|batch| batch.header).find(straddles).map(|batch| batch.base_offset)
 }

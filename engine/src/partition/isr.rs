@@ -30,8 +30,8 @@ pub(crate) enum ProposalOutcome {
 impl Leader {
     /// Proposes adding the followers that have caught up. Called for every replica fetch.
     pub(super) fn maybe_expand_isr(&mut self, partition: &Partition, now: Duration) {
-        if let Some(proposal) = self.state.isr_expand(now) {
-            partition.context.metrics.replicas.isr_expands.increment();
+        if let Some(proposal) = self.state.maybe_expand_isr(now) {
+            partition.context.metrics.replication.isr_expands.increment();
             partition.propose(proposal);
         }
     }
@@ -39,8 +39,8 @@ impl Leader {
     /// Proposes removing the followers that lag, or else repeats a proposal whose outcome is unknown. Called
     /// periodically.
     pub(super) fn maybe_shrink_isr(&mut self, partition: &Partition, now: Duration) {
-        if let Some(proposal) = self.state.isr_shrink(now) {
-            partition.context.metrics.replicas.isr_shrinks.increment();
+        if let Some(proposal) = self.state.maybe_shrink_isr(now) {
+            partition.context.metrics.replication.isr_shrinks.increment();
             if self.isr_log_limiter.record(1, now).is_some() {
                 let proposed: Vec<BrokerId> = proposal.isr.iter().map(|(broker, _)| *broker).collect();
                 info!(
@@ -48,18 +48,20 @@ impl Leader {
                     partition = %partition.key.partition,
                     lagging = ?difference(self.state.isr(), &proposed),
                     high_watermark = %self.state.high_watermark(),
-                    log_end_offset = %partition.log.appended(),
+                    log_end_offset = %partition.log.log_end_offset(),
                     "proposing to shrink ISR: followers exceeded replica.lag.time.max.ms"
                 );
             }
             partition.propose(proposal);
-        } else if let Some(proposal) = self.state.isr_confirm(now).or_else(|| self.take_proposal_to_retry()) {
+        } else if let Some(proposal) =
+            self.state.maybe_bump_partition_epoch(now).or_else(|| self.take_proposal_to_retry())
+        {
             partition.propose(proposal);
         }
     }
 
     fn take_proposal_to_retry(&mut self) -> Option<IsrProposal> {
-        std::mem::take(&mut self.must_retry_proposal).then(|| self.state.isr_retry()).flatten()
+        std::mem::take(&mut self.must_retry_proposal).then(|| self.state.retry_isr_proposal()).flatten()
     }
 
     /// Applies the ISR and the replicas of a new partition record. Returns the high watermark if it advanced.
@@ -96,8 +98,8 @@ impl Partition {
             ProposalOutcome::Rejected(code) => {
                 let (topic, partition) = (&self.topic, self.key.partition);
                 debug!(%topic, %partition, error = code.name(), "controller rejected an ISR change");
-                self.context.metrics.replicas.failed_isr_updates.increment();
-                self.advance_high_watermark(leader.state.on_refused(proposal, clock()));
+                self.context.metrics.replication.failed_isr_updates.increment();
+                self.advance_high_watermark(leader.state.on_proposal_rejected(proposal, clock()));
             }
             ProposalOutcome::Unknown => leader.must_retry_proposal = true,
         }

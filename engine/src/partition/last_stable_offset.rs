@@ -8,28 +8,34 @@ use sakia_log::limits::SCAN_BYTES;
 use sakia_log::{AtLeastOne, LogError, LogRead};
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::ids::Offset;
-use sakia_remote::tiered::Aborted;
+use sakia_remote::tiered::AbortedTxn;
 
 use super::Partition;
-use super::aborted_transactions::Transactions;
+use super::aborted_transactions::AbortedTransactionCollector;
 use super::messages::{ConsumerReadResult, ReadStatus};
 
 impl Partition {
     /// Returns the last stable offset for a given high watermark. No transaction is open below it, except one whose
     /// first records were deleted.
     pub(crate) fn last_stable_offset(&self, high_watermark: Offset) -> Offset {
-        self.log.first_open_transaction().map_or(high_watermark, |open| open.max(self.log.start()).min(high_watermark))
+        self.log
+            .first_open_transaction()
+            .map_or(high_watermark, |open| open.max(self.log.log_start_offset()).min(high_watermark))
     }
 
     /// Returns `records` with their aborted transactions, or no records if one of their markers is not committed yet.
-    pub(super) async fn read_committed(&self, row: usize, records: LogRead) -> Result<ConsumerReadResult, LogError> {
-        let mut transactions = Transactions::below(records.next);
-        records.bytes.iter().for_each(|buffer| transactions.take(buffer));
+    pub(super) async fn read_committed(
+        &self,
+        request_index: usize,
+        records: LogRead,
+    ) -> Result<ConsumerReadResult, LogError> {
+        let mut transactions = AbortedTransactionCollector::new(records.next);
+        records.bytes.iter().for_each(|buffer| transactions.add_batches(buffer));
         let Some(aborted) = self.find_aborted(transactions, records.next).await? else {
-            return Ok(self.empty_result(row, ReadStatus::Complete));
+            return Ok(self.empty_result(request_index, ReadStatus::Complete));
         };
-        let mut result = self.records_result(row, records);
-        let to_wire = |txn: Aborted| AbortedTransaction { producer_id: txn.producer_id, first_offset: txn.first };
+        let mut result = self.records_result(request_index, records);
+        let to_wire = |txn: AbortedTxn| AbortedTransaction { producer_id: txn.producer_id, first_offset: txn.first };
         result.data.aborted_transactions = aborted.into_iter().map(to_wire).collect();
         Ok(result)
     }
@@ -41,15 +47,15 @@ impl Partition {
     /// Returns the log's error if a read fails.
     pub(crate) async fn find_aborted(
         &self,
-        mut transactions: Transactions,
+        mut transactions: AbortedTransactionCollector,
         mut offset: Offset,
-    ) -> Result<Option<Vec<Aborted>>, LogError> {
-        while transactions.are_open() {
+    ) -> Result<Option<Vec<AbortedTxn>>, LogError> {
+        while transactions.has_open_transactions() {
             let records = self.log.read(offset, self.readable_end(), SCAN_BYTES, AtLeastOne::Yes).await?;
             if records.is_empty() {
                 return Ok(None);
             }
-            records.bytes.iter().for_each(|buffer| transactions.take(buffer));
+            records.bytes.iter().for_each(|buffer| transactions.add_batches(buffer));
             offset = records.next;
         }
         Ok(Some(transactions.into_aborted()))

@@ -10,9 +10,9 @@ use sakia_io::LogRateLimiter;
 use sakia_metadata::image::PartitionImage;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset};
 use sakia_protocol::planted::{Planted, is_planted};
-use sakia_replication::copies::Copies;
-use sakia_replication::read_replica::SentAway;
-use sakia_replication::{LeaderState, Leadership, UploadProgress};
+use sakia_replication::follower_fetching::RedirectTracker;
+use sakia_replication::read_replicas::ReadReplicaTracker;
+use sakia_replication::{LeaderInit, LeaderState, UploadProgress};
 use tracing::info;
 
 use super::direct_replication::DirectReplication;
@@ -39,9 +39,9 @@ pub(super) struct Leader {
     pub(super) direct_replication: DirectReplication,
 
     /// The progress of read replicas.
-    pub(super) read_replicas: Copies,
+    pub(super) read_replicas: ReadReplicaTracker,
     /// The consumers that were redirected to another replica (KIP-392).
-    pub(super) redirects: SentAway,
+    pub(super) redirects: RedirectTracker,
 }
 
 /// A leader's replica counts, for metrics.
@@ -60,20 +60,20 @@ impl Leader {
         let generation = partition.begin_generation();
         log.begin_epoch(record.leader_epoch);
         let wal_epoch = WalEpochProgress::reconcile(None, record);
-        let leadership = Leadership {
+        let leadership = LeaderInit {
             me: context.config.node_id,
             my_epoch: broker_epoch,
             leader_epoch: record.leader_epoch,
-            epoch_start: log.appended(),
+            epoch_start: log.log_end_offset(),
             partition_epoch: record.partition_epoch,
             generation,
             replicas: record.replicas.clone(),
             isr: isr_members(record),
             live: context.metadata.live_brokers().into_iter().collect(),
-            min_insync: partition.config.borrow().min_insync,
-            lag_max: context.config.replica.lag_max,
-            high_watermark: partition.high_watermark.get().min(log.stored()),
-            stored: log.stored(),
+            min_insync: partition.config.borrow().min_insync_replicas,
+            lag_max: context.config.replica.max_lag,
+            high_watermark: partition.high_watermark.get().min(log.written_offset()),
+            written_offset: log.written_offset(),
             ack_rule: ack_rule(wal_epoch, record, &partition.config.borrow()),
         };
         Self {
@@ -85,8 +85,8 @@ impl Leader {
             wal_epoch,
             wal_checkpoints: CheckpointTracker::default(),
             direct_replication: DirectReplication::default(),
-            read_replicas: Copies::default(),
-            redirects: SentAway::default(),
+            read_replicas: ReadReplicaTracker::default(),
+            redirects: RedirectTracker::default(),
         }
     }
 
@@ -95,8 +95,8 @@ impl Leader {
         let after_isr_change = self.update_isr(partition, record);
         self.wal_epoch = WalEpochProgress::reconcile(self.wal_epoch, record);
         let rule = ack_rule(self.wal_epoch, record, &partition.config.borrow());
-        if rule.asked() != self.state.ack_rule().asked() {
-            info!(topic = partition.topic, partition = %partition.key.partition, "acks=all waits for {}", rule.asked());
+        if rule.description() != self.state.ack_rule().description() {
+            info!(topic = partition.topic, partition = %partition.key.partition, "acks=all waits for {}", rule.description());
         }
         partition.advance_high_watermark(self.state.set_ack_rule(rule, clock()).or(after_isr_change));
         self.start_or_stop_uploads(partition);
@@ -104,10 +104,11 @@ impl Leader {
     }
 
     pub(super) fn on_written(&mut self, partition: &Partition, written_offset: Offset) {
-        let counted = if is_planted(Planted::MemoryEndCounted) { partition.log.appended() } else { written_offset };
-        partition.advance_high_watermark(self.state.on_stored(counted, clock()));
+        let counted =
+            if is_planted(Planted::LeaderCountsUnwritten) { partition.log.log_end_offset() } else { written_offset };
+        partition.advance_high_watermark(self.state.on_written(counted, clock()));
         // Followers that replicate through the remote WAL are woken when the object is published instead.
-        let replicates_directly = self.upload.as_ref().is_none_or(UploadProgress::is_proving);
+        let replicates_directly = self.upload.as_ref().is_none_or(UploadProgress::is_in_fallback);
         if replicates_directly && !self.state.followers().is_empty() {
             partition.wake_replica_fetches();
         }
@@ -136,7 +137,7 @@ impl Partition {
         }
         // Slices beyond the end of the log are replaced by what this leader appends.
         let mut unindexed = self.step_down();
-        unindexed.retain(|slice| slice.next > self.log.appended());
+        unindexed.retain(|slice| slice.next > self.log.log_end_offset());
         self.context.wal_hooks.slices_discarded(unindexed);
 
         let mut leader = Leader::new(self, record, broker_epoch);
@@ -147,7 +148,7 @@ impl Partition {
             topic = %self.topic,
             partition = %self.key.partition,
             leader_epoch = %record.leader_epoch,
-            log_end_offset = %self.log.appended(),
+            log_end_offset = %self.log.log_end_offset(),
             high_watermark = %leader.state.high_watermark(),
             replicas = ?broker_ids(&record.replicas),
             isr = ?broker_ids(leader.state.isr()),

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use sakia_metadata::event::LeaderWanted;
-use sakia_replication::{HandOver, Proposed};
+use sakia_metadata::event::LeaderTransferRequested;
+use sakia_replication::{LeadershipTransfer, ProposalKind};
 use tracing::debug;
 
 use super::leader::Leader;
@@ -16,8 +16,8 @@ use super::{Partition, clock};
 impl Leader {
     /// Proposes the successor if a transfer is in progress and the successor is ready.
     pub(super) fn maybe_transfer_leadership(&mut self, partition: &Partition, now: Duration) {
-        let Some(proposal) = self.state.hand_over(partition.log.appended(), now) else { return };
-        if let Proposed::Leader(HandOver { to, end }) = proposal.proposed {
+        let Some(proposal) = self.state.poll_transfer(partition.log.log_end_offset(), now) else { return };
+        if let ProposalKind::Leader(LeadershipTransfer { to, end }) = proposal.kind {
             let (topic, partition) = (&partition.topic, partition.key.partition);
             debug!(%topic, %partition, successor = %to, log_end_offset = %end, "transferring leadership");
         }
@@ -27,11 +27,11 @@ impl Leader {
 
 impl Partition {
     /// Starts a transfer that the controller requested. Ignored unless this replica leads in the request's epoch.
-    pub(crate) fn transfer_leadership(&self, request: &LeaderWanted) {
+    pub(crate) fn transfer_leadership(&self, request: &LeaderTransferRequested) {
         let leader = self.leader_mut().filter(|leader| leader.state.leader_epoch() == request.leader_epoch);
         let Some(mut leader) = leader else { return };
         let now = clock();
-        leader.state.want_leader(request.to, now);
+        leader.state.request_transfer(request.to, now);
         leader.maybe_transfer_leadership(self, now);
     }
 
@@ -39,7 +39,7 @@ impl Partition {
     pub(crate) fn relinquish_leadership(&self) {
         let Some(mut leader) = self.leader_mut() else { return };
         let now = clock();
-        leader.state.leave(now);
+        leader.state.transfer_for_shutdown(now);
         leader.maybe_transfer_leadership(self, now);
     }
 }

@@ -7,13 +7,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Class, sleep, spawn, timeout};
+use sakia_io::{TaskPriority, sleep, spawn, timeout};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
 use tracing::info;
 
 use super::Partition;
-use super::messages::Refusal;
+use super::messages::PartitionError;
 use super::role::Role;
 
 /// How often DeleteRecords checks whether the followers have advanced their log start offsets.
@@ -29,37 +29,38 @@ impl Partition {
         self: &Rc<Self>,
         offset: Option<Offset>,
         max_wait: Duration,
-    ) -> Result<Offset, Refusal> {
-        let not_leader = || Refusal::code(ErrorCode::NotLeaderOrFollower);
+    ) -> Result<Offset, PartitionError> {
+        let not_leader = || PartitionError::code(ErrorCode::NotLeaderOrFollower);
         let high_watermark = self.leader().ok_or_else(not_leader)?.state.high_watermark();
         let offset = offset.unwrap_or(high_watermark);
         if offset > high_watermark {
-            return Err(Refusal::code(ErrorCode::OffsetOutOfRange));
+            return Err(PartitionError::code(ErrorCode::OffsetOutOfRange));
         }
-        if offset > self.log.start() {
+        if offset > self.log.log_start_offset() {
             info!(topic = %self.topic, partition = %self.key.partition, log_start_offset = %offset, "deleting records");
             self.advance_log_start(offset);
         }
         // Checkpoint even if the offset did not move, because a concurrent request may just have moved it.
         if !self.context.log_dir.write_checkpoint().await {
-            return Err(Refusal::code(ErrorCode::KafkaStorageError));
+            return Err(PartitionError::code(ErrorCode::KafkaStorageError));
         }
         let replicated = async {
-            self.context.wal_hooks.commit_log_start(self).await.map_err(Refusal::code)?;
+            self.context.wal_hooks.commit_log_start(self).await.map_err(PartitionError::code)?;
             loop {
-                let low_watermark = self.leader().ok_or_else(not_leader)?.state.low_watermark(self.log.start());
+                let low_watermark =
+                    self.leader().ok_or_else(not_leader)?.state.low_watermark(self.log.log_start_offset());
                 if low_watermark >= offset {
                     return Ok(low_watermark);
                 }
                 sleep(LOW_WATERMARK_POLL_INTERVAL).await;
             }
         };
-        timeout(max_wait, replicated).await.unwrap_or_else(|_| Err(Refusal::code(ErrorCode::RequestTimedOut)))
+        timeout(max_wait, replicated).await.unwrap_or_else(|_| Err(PartitionError::code(ErrorCode::RequestTimedOut)))
     }
 
     /// Advances the log start offset and wakes replica fetches, so that followers learn about it.
     pub(crate) fn advance_log_start(&self, offset: Offset) {
-        self.log.advance_start(offset);
+        self.log.advance_log_start_offset(offset);
         self.wake_replica_fetches();
     }
 
@@ -70,24 +71,24 @@ impl Partition {
             Role::Follower(follower) => follower.state.leader_log_start(),
             _ => None,
         };
-        let previous = self.log.start();
+        let previous = self.log.log_start_offset();
         let target = leader_log_start.map(|offset| offset.min(self.high_watermark.get()));
         let Some(target) = target.filter(|target| *target > previous) else { return };
-        self.log.advance_start(target);
+        self.log.advance_log_start_offset(target);
         if self.checkpointed_log_start.get().is_none() {
             self.checkpointed_log_start.set(Some(previous));
-            spawn(Class::Foreground, self.clone().checkpoint_log_start()).detach();
+            spawn(TaskPriority::Foreground, self.clone().checkpoint_log_start()).detach();
         }
     }
 
     /// Checkpoints the log start offset, and then reports it to the leader.
     async fn checkpoint_log_start(self: Rc<Self>) {
         loop {
-            let log_start = self.log.start();
+            let log_start = self.log.log_start_offset();
             if !self.context.log_dir.write_checkpoint().await {
                 return;
             }
-            if self.log.start() == log_start {
+            if self.log.log_start_offset() == log_start {
                 break;
             }
         }
@@ -97,6 +98,6 @@ impl Partition {
 
     /// Returns the log start offset that a follower may report, because it survives a restart.
     pub(super) fn durable_log_start_offset(&self) -> Offset {
-        self.checkpointed_log_start.get().unwrap_or_else(|| self.log.start())
+        self.checkpointed_log_start.get().unwrap_or_else(|| self.log.log_start_offset())
     }
 }

@@ -10,11 +10,11 @@ use sakia_io::{Lease, Signal};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::fetch_view::Isolation;
-use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionKey};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, TopicIdPartition};
 use sakia_remote::ObjectReference;
-use sakia_remote::wal::fetch_tags::{FetchPlace, Wants};
+use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence};
 use sakia_remote::wal::object::SliceHeader;
-use sakia_replication::read_ahead::Through;
+use sakia_replication::read_ahead::ReadAheadLimit;
 use sakia_replication::{GetFailure, IndexedSlice};
 
 use crate::placement::ShardId;
@@ -23,60 +23,60 @@ pub use sakia_protocol::produce_view::Acks;
 
 /// The maximum length of an error message. Messages can repeat names that the client supplied, and the longest of those
 /// would make the response impossible to encode.
-const REFUSAL_SENTENCE_BYTES_MAX: usize = 1024;
+const ERROR_MESSAGE_BYTES_MAX: usize = 1024;
 
 /// The offsets of an acknowledged batch, for the Produce response.
 #[derive(Clone, Copy, Debug)]
-pub struct Produced {
+pub struct ProduceAck {
     /// The offset of the batch's first record.
-    pub base: Offset,
+    pub base_offset: Offset,
     /// The timestamp that the leader assigned, if the topic uses `LogAppendTime`.
     pub log_append_time_ms: Option<i64>,
-    pub log_start: Offset,
+    pub log_start_offset: Offset,
 }
 
 /// The error for one partition of a request.
 #[derive(Clone, Debug)]
-pub struct Refusal {
+pub struct PartitionError {
     pub code: ErrorCode,
     /// Details for the client, or `None` if the code is sufficient.
     pub message: Option<String>,
     /// The invalid records, each with its index in the batch and an optional message (KIP-467).
-    pub records: Vec<(i32, Option<String>)>,
+    pub record_errors: Vec<(i32, Option<String>)>,
     /// The current leader and its epoch, if known (KIP-951).
-    pub leader: Option<(BrokerId, LeaderEpoch)>,
+    pub current_leader: Option<(BrokerId, LeaderEpoch)>,
 }
 
-impl Refusal {
+impl PartitionError {
     /// Creates an error with only a code.
     #[must_use]
     pub fn code(code: ErrorCode) -> Self {
-        Self { code, message: None, records: Vec::new(), leader: None }
+        Self { code, message: None, record_errors: Vec::new(), current_leader: None }
     }
 
     /// Creates an error with a message, which is truncated if it is too long.
     #[must_use]
     pub fn with_message(code: ErrorCode, message: impl Into<String>) -> Self {
         let mut message = message.into();
-        message.truncate(message.floor_char_boundary(REFUSAL_SENTENCE_BYTES_MAX));
+        message.truncate(message.floor_char_boundary(ERROR_MESSAGE_BYTES_MAX));
         Self { message: Some(message), ..Self::code(code) }
     }
 }
 
 /// A fetch that waits for a partition to change.
 #[derive(Clone)]
-pub struct Waiting {
+pub struct FetchWaiter {
     /// The id of the fetch's connection.
-    pub session: u64,
+    pub connection_id: u64,
     /// Raised when the fetch should read again.
     pub signal: Signal,
 }
 
 /// The parameters of a consumer's fetch that apply to all of its partitions.
 #[derive(Clone, Debug)]
-pub struct ConsumerReader {
+pub struct ConsumerFetchParams {
     /// The id of the consumer's connection.
-    pub session: u64,
+    pub connection_id: u64,
     /// The consumer's `client.rack`.
     pub rack: Option<Arc<str>>,
     /// The consumer's `client.id`, to which reads from tiered storage are attributed. `None` without tiered storage.
@@ -87,43 +87,43 @@ pub struct ConsumerReader {
 
 /// The parameters of a follower's fetch that apply to all of its partitions.
 #[derive(Clone, Debug)]
-pub struct ReplicaReader {
+pub struct ReplicaFetchParams {
     pub broker: BrokerId,
     /// The follower's broker epoch, or `None` if the request version does not have it.
     pub broker_epoch: Option<BrokerEpoch>,
     /// The position of this fetch among all fetches of the follower, by which stale fetches are detected (R11).
-    pub place: FetchPlace,
+    pub position: FetchSequence,
     /// Whether the follower accepts references to WAL objects.
-    pub wants: Wants,
+    pub wants: FetchPreference,
     /// The last WAL object for which lagging partitions may be sent references.
-    pub through: Through,
+    pub read_ahead_limit: ReadAheadLimit,
 }
 
 /// One partition entry of a fetch request.
 #[derive(Clone, Debug)]
 pub struct PartitionRead {
     /// The index of the entry in the request.
-    pub row: usize,
-    pub key: PartitionKey,
+    pub request_index: usize,
+    pub key: TopicIdPartition,
     /// The fetch offset as it was received, which may be invalid.
-    pub offset: i64,
+    pub fetch_offset: i64,
     /// The leader epoch that the reader expects (KIP-320).
     pub current_leader_epoch: Option<LeaderEpoch>,
     /// The leader epoch of the last record that the reader has.
     pub last_fetched_epoch: Option<LeaderEpoch>,
     /// The follower's log start offset.
-    pub log_start: Option<Offset>,
+    pub log_start_offset: Option<Offset>,
     /// The limit on the records of this partition.
     pub bytes_max: usize,
     /// The offset up to which the follower requests direct replication (R12).
-    pub bytes_until: Option<Offset>,
+    pub fallback_until: Option<Offset>,
 }
 
 /// The part of a read's result that goes into the partition's entry of a Fetch response.
 #[derive(Clone, Debug)]
 pub struct FetchPartitionData {
     /// The index of the partition entry in the request.
-    pub row: usize,
+    pub request_index: usize,
     /// With any code other than `NONE`, the three offsets are `None`, which is -1 on the wire.
     pub error: ErrorCode,
     pub high_watermark: Option<Offset>,
@@ -144,9 +144,9 @@ pub struct FetchPartitionData {
 impl FetchPartitionData {
     /// Returns an entry with only an error code.
     #[must_use]
-    pub fn error(row: usize, error: ErrorCode) -> Self {
+    pub fn error(request_index: usize, error: ErrorCode) -> Self {
         Self {
-            row,
+            request_index,
             error,
             high_watermark: None,
             last_stable_offset: None,
@@ -247,27 +247,27 @@ pub struct SliceReference {
 
 /// The parameters for a timestamp lookup in tiered storage.
 #[derive(Clone, Debug)]
-pub struct TierSearch {
-    pub within: Duration,
+pub struct RemoteLookupParams {
+    pub timeout: Duration,
     /// The `client.id` to which the lookup is attributed. `None` without tiered storage.
     pub client_id: Option<String>,
 }
 
 /// An offset lookup in one partition.
 #[derive(Clone, Debug)]
-pub enum Question {
+pub enum OffsetQuery {
     /// ListOffsets with a timestamp or one of Kafka's negative special values.
-    OffsetFor { timestamp: i64, isolation: Isolation, search: TierSearch },
+    ByTimestamp { timestamp: i64, isolation: Isolation, remote: RemoteLookupParams },
     /// ListOffsets for the latest offset, sent by a replica. It returns the written offset instead of the high
     /// watermark.
-    End,
+    LogEnd,
     /// OffsetForLeaderEpoch.
     EndOfEpoch { epoch: LeaderEpoch },
 }
 
 /// The result of an offset lookup.
 #[derive(Clone, Debug)]
-pub enum LogAnswer {
+pub enum OffsetQueryResult {
     /// The timestamp, offset and leader epoch of the matching record, as far as they are known.
     Offset {
         timestamp: Option<i64>,
@@ -276,13 +276,13 @@ pub enum LogAnswer {
     },
     /// The largest leader epoch that is not above the requested one, and its end offset.
     Epoch(Option<(LeaderEpoch, Offset)>),
-    Refused(Refusal),
+    Error(PartitionError),
 }
 
 /// A slice that is durable in the bucket.
 #[derive(Clone, Copy, Debug)]
 pub struct PublishedSlice {
-    pub key: PartitionKey,
+    pub key: TopicIdPartition,
     /// The partition's generation when the range was enqueued (R7).
     pub generation: u64,
     pub slice: IndexedSlice,
@@ -290,8 +290,8 @@ pub struct PublishedSlice {
 
 /// A range that the combiner did not upload (R12).
 #[derive(Clone, Copy, Debug)]
-pub struct ReturnedRange {
-    pub key: PartitionKey,
+pub struct FailedUpload {
+    pub key: TopicIdPartition,
     /// The partition's generation when the range was enqueued (R7).
     pub generation: u64,
     /// The offset of the first record.
@@ -301,19 +301,19 @@ pub struct ReturnedRange {
 }
 
 /// Something that a follower partition received from its leader or from the remote WAL.
-pub struct Replicated {
-    pub key: PartitionKey,
+pub struct FollowerFetchResult {
+    pub key: TopicIdPartition,
     /// The partition's generation when the data was requested (R7).
     pub generation: u64,
     /// The leader epoch in which the data was requested.
     pub leader_epoch: LeaderEpoch,
-    pub what: ReplicatedBytes,
+    pub data: FetchedData,
 }
 
 /// The contents of a [`FollowerFetchResult`].
-pub enum ReplicatedBytes {
+pub enum FetchedData {
     /// The leader's high watermark and log start offset.
-    News { high_watermark: Offset, log_start: Offset },
+    Watermarks { high_watermark: Offset, log_start_offset: Offset },
     /// Record batches from a fetch response (direct replication).
     Records(Bytes),
     /// A slice that was downloaded from a WAL object and validated.
@@ -321,41 +321,41 @@ pub enum ReplicatedBytes {
     /// The follower's log diverges from the leader's and must be truncated (KIP-595).
     Diverging { epoch: LeaderEpoch, end: Offset },
     /// The fetch offset is outside the leader's local log. The variant has the leader's offsets.
-    OutOfRange { log_start: Offset, leader_start: Offset, leader_end: Offset },
+    OutOfRange { log_start_offset: Offset, local_log_start_offset: Offset, log_end_offset: Offset },
     /// A WAL object could not be downloaded (R12).
-    ObjectFailed { object: ObjectReference, failure: GetFailure },
+    DownloadFailed { object: ObjectReference, failure: GetFailure },
     /// The leader does not respond, or says that it is no longer the leader.
-    Silence,
+    LeaderUnavailable,
 }
 
 /// An update from a follower partition to the fetcher for its leader.
 pub enum FetcherMessage {
     /// Starts or continues fetching a partition, and replaces its previous state.
-    Follow(Followed),
+    Follow(PartitionFetchState),
     /// Stops fetching a partition.
-    Unfollow { key: PartitionKey, generation: u64 },
+    Unfollow { key: TopicIdPartition, generation: u64 },
     /// Starts a new fetch session. The follower has dropped data that the leader sends only once per session.
     NewSession,
 }
 
 /// The state of a follower partition from which its fetch request entry is built.
 #[derive(Clone, Debug)]
-pub struct Followed {
-    pub key: PartitionKey,
+pub struct PartitionFetchState {
+    pub key: TopicIdPartition,
     /// The shard that owns the partition.
     pub shard: ShardId,
     /// The partition's generation, which is returned with every result (R7).
     pub generation: u64,
     pub leader_epoch: LeaderEpoch,
     /// The follower's written offset (R1).
-    pub stored: Offset,
+    pub fetch_offset: Offset,
     /// The leader epoch of the record before the fetch offset.
-    pub last_epoch: Option<LeaderEpoch>,
-    pub log_start: Offset,
+    pub last_fetched_epoch: Option<LeaderEpoch>,
+    pub log_start_offset: Offset,
     /// The offset up to which the follower requests direct replication (R12).
-    pub bytes_until: Option<Offset>,
+    pub fallback_until: Option<Offset>,
     /// Whether more records are being written. Another update follows when that write completes.
-    pub grows: bool,
+    pub has_pending_write: bool,
 }
 
 /// A [`FetcherMessage`] addressed to the shard that runs the fetcher for `leader`.

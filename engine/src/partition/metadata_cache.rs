@@ -8,28 +8,28 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use sakia_config::internal_topics::{OFFSETS_TOPIC, WAL_METADATA_TOPIC};
-use sakia_config::{CleanupPolicy, Settings, TopicSettings};
+use sakia_config::{BrokerConfig, CleanupPolicy, TopicConfig};
 use sakia_io::Signal;
-use sakia_metadata::image::{BrokerImage, Standing, TopicImage};
+use sakia_metadata::image::{BrokerImage, BrokerState, TopicImage};
 use sakia_metadata::{Event, Image};
-use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, PartitionKey, TopicId};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, TopicId, TopicIdPartition};
 use sakia_remote::tiered::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
 use tracing::warn;
 
 /// The cluster metadata as one shard has applied it.
 pub(crate) struct MetadataCache {
-    config: Arc<Settings>,
+    config: Arc<BrokerConfig>,
     image: RefCell<Image>,
     /// The index of the last applied metadata entry, or `None` before the first image.
     index: Cell<Option<MetadataIndex>>,
     /// Raised when the first image arrives.
     loaded: Signal,
     /// Parsed topic configs. Cleared whenever any config changes.
-    topic_configs: RefCell<BTreeMap<TopicId, Rc<TopicSettings>>>,
+    topic_configs: RefCell<BTreeMap<TopicId, Rc<TopicConfig>>>,
 }
 
 impl MetadataCache {
-    pub(crate) fn new(config: Arc<Settings>) -> Self {
+    pub(crate) fn new(config: Arc<BrokerConfig>) -> Self {
         Self {
             config,
             image: RefCell::default(),
@@ -79,7 +79,7 @@ impl MetadataCache {
     }
 
     /// Returns the effective config of a topic: its overrides on top of the broker's defaults.
-    pub(crate) fn topic_config(&self, topic: &TopicImage) -> Rc<TopicSettings> {
+    pub(crate) fn topic_config(&self, topic: &TopicImage) -> Rc<TopicConfig> {
         if let Some(cached) = self.topic_configs.borrow().get(&topic.id) {
             return cached.clone();
         }
@@ -88,28 +88,28 @@ impl MetadataCache {
         config
     }
 
-    fn resolve_topic_config(&self, topic: &TopicImage) -> TopicSettings {
+    fn resolve_topic_config(&self, topic: &TopicImage) -> TopicConfig {
         let defaults = &self.config.topic_defaults;
         let defaults = match topic.name.as_str() {
             // WAL metadata records are useful only as long as the objects that they describe exist.
-            WAL_METADATA_TOPIC => defaults.kept_for(self.config.wal.retention),
+            WAL_METADATA_TOPIC => defaults.with_retention(self.config.wal.retention),
             // Kafka compacts this topic, so retention configs are accepted but never delete committed offsets.
-            OFFSETS_TOPIC => TopicSettings { cleanup: CleanupPolicy::Retain, ..defaults.clone() },
+            OFFSETS_TOPIC => TopicConfig { cleanup_policy: CleanupPolicy::Retain, ..defaults.clone() },
             // Remote segments cannot be found without their events, so only the topic's own config may expire them.
-            TIER_METADATA_TOPIC => TopicSettings { retention: None, retention_bytes: None, ..defaults.clone() },
+            TIER_METADATA_TOPIC => TopicConfig { retention: None, retention_bytes: None, ..defaults.clone() },
             _ => defaults.clone(),
         };
         // The controller validated every override, so any that is rejected here was written by a newer version.
-        let (mut config, rejected) = defaults.with_committed(&topic.configs);
+        let (mut config, rejected) = defaults.with_committed_overrides(&topic.configs);
         for error in rejected {
             warn!(topic = topic.name, %error, "ignoring a topic config that this broker does not support");
         }
         // Leaders must acknowledge by the same value that the controller uses for elections.
         let min_insync = self.with_image(|image| image.topic_config(topic, "min.insync.replicas")?.parse().ok());
-        config.min_insync = min_insync.unwrap_or(config.min_insync);
+        config.min_insync_replicas = min_insync.unwrap_or(config.min_insync_replicas);
         if topic.name == TIER_METADATA_TOPIC {
             // No topic config may lower this. A leader caps it at the partition's number of replicas.
-            config.min_insync = config.min_insync.max(TIER_METADATA_MIN_INSYNC_REPLICAS);
+            config.min_insync_replicas = config.min_insync_replicas.max(TIER_METADATA_MIN_INSYNC_REPLICAS);
         }
         config
     }
@@ -118,7 +118,7 @@ impl MetadataCache {
     pub(crate) fn unfenced_broker_epoch(&self) -> Option<BrokerEpoch> {
         self.with_image(|image| {
             let broker = image.brokers.get(&self.config.node_id)?;
-            (broker.standing != Standing::Fenced).then_some(broker.epoch)
+            (broker.state != BrokerState::Fenced).then_some(broker.epoch)
         })
     }
 
@@ -130,7 +130,7 @@ impl MetadataCache {
     /// Returns the brokers that may join an ISR, which are those that are neither fenced nor shutting down.
     pub(crate) fn live_brokers(&self) -> BTreeMap<BrokerId, BrokerEpoch> {
         self.with_image(|image| {
-            let live = image.brokers.iter().filter(|(_, broker)| broker.standing == Standing::Active);
+            let live = image.brokers.iter().filter(|(_, broker)| broker.state == BrokerState::Active);
             live.map(|(id, broker)| (*id, broker.epoch)).collect()
         })
     }
@@ -165,7 +165,7 @@ impl MetadataCache {
     }
 
     /// Returns the current leader of a partition and its leader epoch.
-    pub(crate) fn leader_of(&self, key: &PartitionKey) -> Option<(BrokerId, LeaderEpoch)> {
+    pub(crate) fn leader_of(&self, key: &TopicIdPartition) -> Option<(BrokerId, LeaderEpoch)> {
         self.with_image(|image| {
             let partition = image.partition(key)?;
             Some((partition.leader?, partition.leader_epoch))
@@ -173,7 +173,7 @@ impl MetadataCache {
     }
 
     /// Returns whether the controller may assume that the local replica has every acknowledged record.
-    pub(crate) fn is_eligible_leader(&self, key: &PartitionKey) -> bool {
+    pub(crate) fn is_eligible_leader(&self, key: &TopicIdPartition) -> bool {
         self.with_image(|image| image.partition(key).is_none_or(|record| record.is_eligible(self.config.node_id)))
     }
 }

@@ -1,8 +1,10 @@
 //! Metrics of topics, partitions and replicas, with the names that Kafka uses where it has the same metric.
 
-use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Histogram, LATENCY_MICROS, Registry, Unit, Whole};
+use sakia_metrics::{
+    Aggregation, Counter, Counters, Description, Gauge, Gauges, Histogram, LATENCY_MICROS, Registry, Unit,
+};
 
-use crate::metrics::{of_shards, per_topic, purgatory_size};
+use crate::metrics::{per_topic, purgatory_size, summed_over_shards};
 
 /// The maximum number of series per partition-level metric.
 const PARTITION_SERIES_MAX: usize = 100_000;
@@ -120,14 +122,14 @@ pub struct ReplicaMetrics {
     /// Partitions that use direct replication although they could use the remote WAL.
     pub fallback_partitions: Gauge,
     /// Roles, ISR changes and replica lag.
-    pub replicas: ReplicaCounters,
-    pub copies: CopyCounters,
+    pub replication: ReplicationMetrics,
+    pub read_replica: ReadReplicaMetrics,
     /// Produce requests that are waiting for replicas or for the object store.
     pub delayed_produces: Gauge,
 }
 
 /// The counters of one topic. Each partition keeps its own handles, so counting takes no lock.
-pub struct TopicCounters {
+pub struct TopicMetrics {
     pub bytes_in: Counter,
     pub bytes_out: Counter,
     pub replication_bytes_out: Counter,
@@ -139,22 +141,22 @@ pub struct TopicCounters {
     /// Counts partition reads, not requests.
     pub fetch_requests: Counter,
     pub failed_fetch_requests: Counter,
-    pub tier_reads: TierReadCounters,
-    pub tier_copy_bytes: Counter,
-    pub tier_copies: Counter,
-    pub tier_copy_errors: Counter,
-    pub tier_deletes: Counter,
-    pub tier_delete_errors: Counter,
+    pub remote_reads: RemoteReadMetrics,
+    pub remote_copy_bytes: Counter,
+    pub remote_copy_requests: Counter,
+    pub remote_copy_errors: Counter,
+    pub remote_delete_requests: Counter,
+    pub remote_delete_errors: Counter,
     /// Lookups of the state that a follower needs to start its log after the remote segments.
-    pub tier_beginnings: Counter,
-    pub tier_beginning_errors: Counter,
+    pub aux_state_requests: Counter,
+    pub aux_state_errors: Counter,
     /// Bytes received from the remote WAL.
     pub wal_bytes_in: Counter,
 }
 
 /// One topic's counters for GET requests to tiered storage.
 #[derive(Clone)]
-pub struct TierReadCounters {
+pub struct RemoteReadMetrics {
     pub bytes: Counter,
     pub requests: Counter,
     pub errors: Counter,
@@ -163,11 +165,11 @@ pub struct TierReadCounters {
 impl ReplicaMetrics {
     /// Returns the counters of a topic.
     #[must_use]
-    pub fn of_topic(&self, topic: &str) -> TopicCounters {
+    pub fn for_topic(&self, topic: &str) -> TopicMetrics {
         let mut counters = self.broker_topic.iter().map(|family| family.with(&[topic]));
         let mut next = || counters.next().expect("BROKER_TOPIC has one entry per counter");
         // In the order of `BROKER_TOPIC`.
-        TopicCounters {
+        TopicMetrics {
             bytes_in: next(),
             bytes_out: next(),
             replication_bytes_out: next(),
@@ -177,14 +179,14 @@ impl ReplicaMetrics {
             failed_produce_requests: next(),
             fetch_requests: next(),
             failed_fetch_requests: next(),
-            tier_reads: TierReadCounters { bytes: next(), requests: next(), errors: next() },
-            tier_copy_bytes: next(),
-            tier_copies: next(),
-            tier_copy_errors: next(),
-            tier_deletes: next(),
-            tier_delete_errors: next(),
-            tier_beginnings: next(),
-            tier_beginning_errors: next(),
+            remote_reads: RemoteReadMetrics { bytes: next(), requests: next(), errors: next() },
+            remote_copy_bytes: next(),
+            remote_copy_requests: next(),
+            remote_copy_errors: next(),
+            remote_delete_requests: next(),
+            remote_delete_errors: next(),
+            aux_state_requests: next(),
+            aux_state_errors: next(),
             wal_bytes_in: self.wal_bytes_in.with(&[topic]),
         }
     }
@@ -206,7 +208,7 @@ impl ReplicaMetrics {
                     "sakia_wal_fallbacks_total",
                     "Fallbacks to direct replication, by reason: the bucket was slow or unavailable \
                          (`upload_late`), or the follower was behind the WAL index (`behind`), could not read an \
-                         object (`object_unreadable`, `asked`), made no progress (`no_progress`) or accepts no \
+                         object (`object_unreadable`, `follower_requested`), made no progress (`no_progress`) or accepts no \
                          references (`no_references`).",
                 )
                 .labels(&["reason"]),
@@ -215,72 +217,72 @@ impl ReplicaMetrics {
                 "sakia_wal_fallback_partitions",
                 "Partitions that have fallen back to direct replication.",
             ),
-            replicas: ReplicaCounters::new(registry),
-            copies: CopyCounters::new(registry),
+            replication: ReplicationMetrics::new(registry),
+            read_replica: ReadReplicaMetrics::new(registry),
             delayed_produces: purgatory_size(registry, "Produce"),
         }
     }
 }
 
 /// The metrics of a read replica. They stay at zero on other brokers.
-pub struct CopyCounters {
+pub struct ReadReplicaMetrics {
     /// Consumer fetches that were redirected to the leader, by reason.
-    pub sent_to_leader: Counters,
+    pub redirects: Counters,
     /// Log resets that skipped records that are not in the remote WAL.
-    pub begun_anew: Counter,
+    pub resets: Counter,
 }
 
-impl CopyCounters {
+impl ReadReplicaMetrics {
     /// Registers the metrics.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
-        let sent_to_leader = Description::new(
-            "sakia_read_replica_sent_to_leader_total",
+        let redirects = Description::new(
+            "sakia_read_replica_redirects_total",
             "Consumer fetches that a read replica redirected to the leader, by reason: it lagged (`behind`), \
-                 did not have the records (`not_held`) or their leader epoch (`unknown_epoch`), or could not read \
+                 did not have the records (`not_in_log`) or their leader epoch (`unknown_epoch`), or could not read \
                  them (`unreadable`).",
         );
-        let begun_anew = Description::new(
-            "sakia_read_replica_begun_anew_total",
+        let resets = Description::new(
+            "sakia_read_replica_resets_total",
             "Log resets on a read replica that skipped records that are not in the remote WAL.",
         );
         Self {
-            sent_to_leader: registry.counters(sent_to_leader.labels(&["reason"])),
-            begun_anew: registry.counters(begun_anew).with(&[]),
+            redirects: registry.counters(redirects.labels(&["reason"])),
+            resets: registry.counters(resets).with(&[]),
         }
     }
 }
 
 /// The metrics that Kafka's `ReplicaManager` reports. Each shard sets its own part of a gauge.
-pub struct ReplicaCounters {
+pub struct ReplicationMetrics {
     pub leaders: Gauges,
     pub partitions: Gauges,
     pub under_replicated: Gauges,
     pub under_min_isr: Gauges,
     pub at_min_isr: Gauges,
     pub offline: Gauges,
-    pub offline_folders: Gauge,
+    pub offline_log_dirs: Gauge,
     pub sync_micros: Histogram,
     pub max_lag: Gauges,
     pub isr_shrinks: Counter,
     pub isr_expands: Counter,
     pub failed_isr_updates: Counter,
     /// Per partition if `metrics.partitions.enable` is set. Otherwise a subset is reported per topic and shard.
-    pub single: PartitionGauges,
+    pub per_partition: PartitionGauges,
 }
 
-impl ReplicaCounters {
+impl ReplicationMetrics {
     /// Registers the metrics.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
-        let by_shard = |name, kafka, help| registry.gauges(of_shards(name, kafka, help));
+        let by_shard = |name, kafka, help| registry.gauges(summed_over_shards(name, kafka, help));
         let rate = |name, kafka, help| registry.counters(Description::new(name, help).kafka(kafka)).with(&[]);
-        let offline_folders = Description::new(
+        let offline_log_dirs = Description::new(
             "kafka_log_logmanager_offlinelogdirectorycount",
             "1 if the log directory has failed, which stops the broker.",
         );
-        let offline_folders = offline_folders.kafka("kafka.log:type=LogManager,name=OfflineLogDirectoryCount");
-        let max_lag = of_shards(
+        let offline_log_dirs = offline_log_dirs.kafka("kafka.log:type=LogManager,name=OfflineLogDirectoryCount");
+        let max_lag = summed_over_shards(
             "kafka_server_replicafetchermanager_maxlag",
             "kafka.server:type=ReplicaFetcherManager,name=MaxLag,clientId=Replica",
             "Largest number of committed records that a replica on this broker is missing.",
@@ -322,9 +324,9 @@ impl ReplicaCounters {
                 "kafka.server:type=ReplicaManager,name=OfflineReplicaCount",
                 "Replicas whose log has failed, cannot be opened, or is still being recovered from the remote WAL.",
             ),
-            offline_folders: registry.gauges(offline_folders).with(&[]),
+            offline_log_dirs: registry.gauges(offline_log_dirs).with(&[]),
             sync_micros: registry.quantiles(syncs, LATENCY_MICROS).with(&[]),
-            max_lag: registry.gauges(max_lag.whole(Whole::Max)),
+            max_lag: registry.gauges(max_lag.aggregation(Aggregation::Max)),
             isr_shrinks: rate(
                 "kafka_server_replicamanager_isrshrinks_total",
                 "kafka.server:type=ReplicaManager,name=IsrShrinksPerSec",
@@ -340,13 +342,13 @@ impl ReplicaCounters {
                 "kafka.server:type=ReplicaManager,name=FailedIsrUpdatesPerSec",
                 "Proposed ISR changes that the controller rejected.",
             ),
-            single: PartitionGauges::new(registry),
+            per_partition: PartitionGauges::new(registry),
         }
     }
 }
 
 /// The Prometheus name, JMX name and help text of each field of [`LeaderStats`], in order.
-const LED: [(&str, &str, &str); 4] = [
+const LEADER_GAUGES: [(&str, &str, &str); 4] = [
     (
         "kafka_cluster_partition_replicascount",
         "kafka.cluster:type=Partition,name=ReplicasCount,topic=*,partition=*",
@@ -380,12 +382,12 @@ pub struct PartitionGauges {
     start: Gauges,
     end: Gauges,
     /// In the order of the fields of [`LeaderStats`].
-    led: [Gauges; 4],
+    leader: [Gauges; 4],
 }
 
 /// The size and offsets of one log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct PartitionFigures {
+pub struct LogStats {
     pub bytes: i64,
     pub segments: i64,
     /// The log start offset.
@@ -397,7 +399,7 @@ pub struct PartitionFigures {
 /// The replication health of one leader partition, or the sum over several. Dashboards also discover topic names from
 /// these series.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct LedFigures {
+pub struct LeaderStats {
     /// The number of assigned replicas.
     pub replicas: i64,
     /// The number of partitions that reject acks=all if they lose one more in-sync replica.
@@ -408,13 +410,13 @@ pub struct LedFigures {
     pub under_replicated: i64,
 }
 
-impl LedFigures {
+impl LeaderStats {
     /// Adds the values of another partition.
-    pub fn add(&mut self, more: Self) {
-        self.replicas += more.replicas;
-        self.at_min_isr += more.at_min_isr;
-        self.under_min_isr += more.under_min_isr;
-        self.under_replicated += more.under_replicated;
+    pub fn add(&mut self, other: Self) {
+        self.replicas += other.replicas;
+        self.at_min_isr += other.at_min_isr;
+        self.under_min_isr += other.under_min_isr;
+        self.under_replicated += other.under_replicated;
     }
 }
 
@@ -446,30 +448,30 @@ impl PartitionGauges {
                 "kafka.log:type=Log,name=LogEndOffset,topic=*,partition=*",
                 "Offset after the last written record of a partition.",
             ),
-            led: LED.map(|(name, kafka, help)| single(name, kafka, help)),
+            leader: LEADER_GAUGES.map(|(name, kafka, help)| single(name, kafka, help)),
         }
     }
 
-    fn each(&self, figures: &PartitionFigures) -> [(&Gauges, i64); 4] {
+    fn each(&self, stats: &LogStats) -> [(&Gauges, i64); 4] {
         [
-            (&self.bytes, figures.bytes),
-            (&self.segments, figures.segments),
-            (&self.start, figures.start),
-            (&self.end, figures.end),
+            (&self.bytes, stats.bytes),
+            (&self.segments, stats.segments),
+            (&self.start, stats.start),
+            (&self.end, stats.end),
         ]
     }
 
     /// Sets the log gauges of one partition.
-    pub fn set(&self, topic: &str, partition: &str, figures: &PartitionFigures) {
-        for (gauges, value) in self.each(figures) {
+    pub fn set(&self, topic: &str, partition: &str, stats: &LogStats) {
+        for (gauges, value) in self.each(stats) {
             gauges.with(&[topic, partition]).set(value);
         }
     }
 
     /// Sets the leader gauges of one partition, or of several partitions of a topic together.
-    pub fn set_led(&self, topic: &str, partitions: &str, led: LedFigures) {
-        let figures = [led.replicas, led.at_min_isr, led.under_min_isr, led.under_replicated];
-        for (gauges, value) in self.led.iter().zip(figures) {
+    pub fn set_leader(&self, topic: &str, partitions: &str, leader: LeaderStats) {
+        let stats = [leader.replicas, leader.at_min_isr, leader.under_min_isr, leader.under_replicated];
+        for (gauges, value) in self.leader.iter().zip(stats) {
             gauges.with(&[topic, partitions]).set(value);
         }
     }
@@ -482,7 +484,7 @@ impl PartitionGauges {
     /// Removes all series with these labels.
     pub fn remove(&self, topic: &str, partition: &str) {
         let single = [&self.bytes, &self.segments, &self.start, &self.end];
-        for gauges in single.into_iter().chain(&self.led) {
+        for gauges in single.into_iter().chain(&self.leader) {
             gauges.remove(&[topic, partition]);
         }
     }
@@ -492,7 +494,7 @@ impl PartitionGauges {
 mod tests {
     use super::*;
 
-    fn shown(registry: &Registry) -> Vec<String> {
+    fn scrape(registry: &Registry) -> Vec<String> {
         let mut page = String::new();
         registry.render(&mut page);
         page.lines().filter(|line| !line.starts_with('#')).map(ToOwned::to_owned).collect()
@@ -502,14 +504,14 @@ mod tests {
     fn removed_topic_leaves_no_series() {
         let registry = Registry::new();
         let partitions = PartitionGauges::new(&registry);
-        let mut led = LedFigures { replicas: 3, at_min_isr: 1, under_min_isr: 0, under_replicated: 1 };
-        led.add(LedFigures { replicas: 3, at_min_isr: 0, under_min_isr: 1, under_replicated: 1 });
-        partitions.set_led("orders", "shard-0", led);
+        let mut leader = LeaderStats { replicas: 3, at_min_isr: 1, under_min_isr: 0, under_replicated: 1 };
+        leader.add(LeaderStats { replicas: 3, at_min_isr: 0, under_min_isr: 1, under_replicated: 1 });
+        partitions.set_leader("orders", "shard-0", leader);
         let labels = "{topic=\"orders\",partition=\"shard-0\"}";
         let expected = [("atminisr", 1), ("replicascount", 6), ("underminisr", 1), ("underreplicated", 2)]
             .map(|(name, value)| format!("kafka_cluster_partition_{name}{labels} {value}"));
-        assert_eq!(shown(&registry), expected);
+        assert_eq!(scrape(&registry), expected);
         partitions.remove("orders", "shard-0");
-        assert!(shown(&registry).is_empty());
+        assert!(scrape(&registry).is_empty());
     }
 }

@@ -56,25 +56,25 @@ pub(crate) use follower::{BehindLeaderLog, ReplicationError};
 pub(crate) use isr::ProposalOutcome;
 pub(crate) use metadata_cache::MetadataCache;
 pub(crate) use read::read_error_code;
-pub use read_replica::is_copied;
+pub use read_replica::has_read_replicas;
 pub(crate) use truncation::Truncation;
 
 use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_config::TopicSettings;
-use sakia_io::{Class, now, spawn};
+use sakia_config::TopicConfig;
+use sakia_io::{TaskPriority, now, spawn};
 use sakia_log::Log;
-use sakia_protocol::ids::{Offset, PartitionKey};
+use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_replication::IndexedSlice;
-use sakia_replication::wal_index::HeldLog;
+use sakia_replication::wal_index::LocalLogRange;
 
 use delayed::DelayedOperations;
 use follower::Follower;
 use leader::Leader;
 use messages::FetcherMessage;
-use metrics::TopicCounters;
+use metrics::TopicMetrics;
 use role::Role;
 
 /// The maximum decompressed size of one produced batch. A larger batch is rejected, so that a compression bomb cannot
@@ -83,10 +83,10 @@ pub const DECOMPRESSED_BYTES_MAX: usize = 64 << 20;
 
 /// The local replica of one partition.
 pub struct Partition {
-    key: PartitionKey,
+    key: TopicIdPartition,
     topic: String,
     log: Log,
-    config: RefCell<Rc<TopicSettings>>,
+    config: RefCell<Rc<TopicConfig>>,
     /// Outlives roles: a new leader or follower starts from it.
     high_watermark: Cell<Offset>,
     generation: Cell<u64>,
@@ -96,7 +96,7 @@ pub struct Partition {
     checkpointed_log_start: Cell<Option<Offset>>,
     /// Set once the log is closed or has failed. Nothing is written afterwards.
     has_writer_stopped: Cell<bool>,
-    metrics: TopicCounters,
+    metrics: TopicMetrics,
     context: Rc<PartitionContext>,
 }
 
@@ -104,14 +104,14 @@ impl Partition {
     /// Creates an offline partition over an open log and starts its writer task.
     pub(crate) fn new(
         context: Rc<PartitionContext>,
-        key: PartitionKey,
+        key: TopicIdPartition,
         topic: &str,
-        config: Rc<TopicSettings>,
+        config: Rc<TopicConfig>,
         log: Log,
         checkpointed_high_watermark: Offset,
     ) -> Rc<Self> {
-        log.time_syncs(context.metrics.replicas.sync_micros.clone());
-        let high_watermark = checkpointed_high_watermark.max(log.start()).min(log.stored());
+        log.set_sync_histogram(context.metrics.replication.sync_micros.clone());
+        let high_watermark = checkpointed_high_watermark.max(log.log_start_offset()).min(log.written_offset());
         let partition = Rc::new(Self {
             key,
             topic: topic.to_owned(),
@@ -123,18 +123,18 @@ impl Partition {
             delayed: RefCell::default(),
             checkpointed_log_start: Cell::new(None),
             has_writer_stopped: Cell::new(false),
-            metrics: context.metrics.of_topic(topic),
+            metrics: context.metrics.for_topic(topic),
             context,
         });
         partition.begin_generation();
         partition.context.tail_memory.register(&partition);
-        spawn(Class::Foreground, partition.clone().run_writer()).detach();
+        spawn(TaskPriority::Foreground, partition.clone().run_writer()).detach();
         partition
     }
 
     /// Returns the topic id and the partition index.
     #[must_use]
-    pub fn key(&self) -> PartitionKey {
+    pub fn key(&self) -> TopicIdPartition {
         self.key
     }
 
@@ -152,13 +152,13 @@ impl Partition {
 
     /// Returns the topic's current config.
     #[must_use]
-    pub fn config(&self) -> Rc<TopicSettings> {
+    pub fn config(&self) -> Rc<TopicConfig> {
         self.config.borrow().clone()
     }
 
     /// Returns the topic's metrics.
     #[must_use]
-    pub fn metrics(&self) -> &TopicCounters {
+    pub fn metrics(&self) -> &TopicMetrics {
         &self.metrics
     }
 
@@ -171,7 +171,7 @@ impl Partition {
     /// Returns the number of committed records that this replica has not written.
     #[must_use]
     pub fn lag(&self) -> i64 {
-        (self.high_watermark.get().get() - self.log.stored().get()).max(0)
+        (self.high_watermark.get().get() - self.log.written_offset().get()).max(0)
     }
 
     /// Returns the current generation. A task compares it after each `.await` to detect that its role has ended (R7).
@@ -180,13 +180,13 @@ impl Partition {
     }
 
     /// Applies a topic config. Does nothing if the config is unchanged.
-    pub(crate) fn update_config(&self, config: Rc<TopicSettings>) {
+    pub(crate) fn update_config(&self, config: Rc<TopicConfig>) {
         if *self.config.borrow() == config {
             return;
         }
-        self.log.change_settings(self.context.log_config(&config));
-        self.tier_settings_changed(&config);
-        let min_insync = config.min_insync;
+        self.log.update_config(self.context.log_config(&config));
+        self.prepare_tiering_config_change(&config);
+        let min_insync = config.min_insync_replicas;
         self.config.replace(config);
         if let Some(mut leader) = self.leader_mut() {
             self.advance_high_watermark(leader.state.set_min_insync(min_insync, clock()));
@@ -307,7 +307,11 @@ impl Partition {
     /// Adds a slice to the WAL index, provided that the log contains all of its records in the slice's epoch (R8).
     fn index_slice(&self, generation: u64, slice: IndexedSlice) {
         self.log.with_epochs(|epochs| {
-            let log = HeldLog { local_start: self.log.local_start(), appended: self.log.appended(), epochs };
+            let log = LocalLogRange {
+                local_start: self.log.local_log_start_offset(),
+                log_end_offset: self.log.log_end_offset(),
+                epochs,
+            };
             self.context.wal_index.borrow_mut().insert(self.key, generation, slice, log, clock());
         });
     }

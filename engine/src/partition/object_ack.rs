@@ -13,15 +13,15 @@
 
 use std::rc::Rc;
 
-use sakia_config::TopicSettings;
+use sakia_config::TopicConfig;
 use sakia_io::Lease;
-use sakia_log::{Lent, Log};
+use sakia_log::{LeasedBatches, Log};
 use sakia_metadata::image::{PartitionImage, WalAck};
 use sakia_protocol::batch::{ScanEnd, scan};
 use sakia_protocol::ids::Offset;
 use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::wal::stream_checkpoint::LogState;
-use sakia_replication::{AckRule, AckSwitch, Goal, IndexedSlice, Progressed, UploadProgress};
+use sakia_replication::{AckRule, AckSwitch, IndexedSlice, UploadProgress, UploadTarget, UploadTargetStatus};
 use tracing::info;
 
 use super::leader::Leader;
@@ -52,7 +52,7 @@ enum Phase {
     /// Existing records are uploaded from disk. New records still go to the best-effort stream.
     CatchingUp,
     /// New records go to the sequenced stream, but replicas alone acknowledge until the bucket reaches the target.
-    Converging(Goal),
+    Converging(UploadTarget),
     /// New records go to the sequenced stream, and acks=all waits for the bucket.
     Open,
     /// Replicas acknowledge again. Ranges are still in flight, and a new WAL epoch must not count them as its own.
@@ -70,7 +70,7 @@ pub(crate) enum QueueSpace {
 impl WalEpochProgress {
     /// Returns the progress after applying a partition record, which may open or close the WAL epoch.
     pub(super) fn reconcile(current: Option<Self>, record: &PartitionImage) -> Option<Self> {
-        match (current, record.open_run()) {
+        match (current, record.current_wal_epoch()) {
             (None, Some(opened)) => Some(Self {
                 start_offset: opened.start,
                 durable_end: opened.start,
@@ -100,23 +100,19 @@ impl WalEpochProgress {
 
     /// Returns whether the next record to enqueue is only on disk, or has been deleted.
     fn is_next_record_cold(self, log: &Log) -> bool {
-        self.enqueued_end < log.local_start() || log.is_cold(self.enqueued_end)
+        self.enqueued_end < log.local_log_start_offset() || log.is_cold(self.enqueued_end)
     }
 }
 
 /// Returns where a record must be before acks=all is acknowledged. The partition record has the committed ack mode, and
 /// the topic config has the desired one.
-pub(super) fn ack_rule(
-    wal_epoch: Option<WalEpochProgress>,
-    record: &PartitionImage,
-    config: &TopicSettings,
-) -> AckRule {
+pub(super) fn ack_rule(wal_epoch: Option<WalEpochProgress>, record: &PartitionImage, config: &TopicConfig) -> AckRule {
     let Some(epoch) = wal_epoch.filter(|epoch| epoch.takes_appends()) else { return AckRule::Replicas };
     let in_bucket = epoch.durable_end;
     match (record.wal_ack, config.wal_ack) {
-        (WalAck::Object, WalAck::Object) => AckRule::Objects { in_bucket },
+        (WalAck::Object, WalAck::Object) => AckRule::Objects { uploaded_offset: in_bucket },
         (WalAck::Replica, _) if epoch.phase != Phase::Open => AckRule::Replicas,
-        _ => AckRule::Both { in_bucket },
+        _ => AckRule::Both { uploaded_offset: in_bucket },
     }
 }
 
@@ -129,7 +125,7 @@ impl Leader {
     /// Schedules an upload if the WAL epoch has records that could not be enqueued earlier.
     pub(super) fn schedule_wal_epoch_backlog(&mut self, partition: &Partition) {
         let has_backlog =
-            |epoch: WalEpochProgress| epoch.is_catching_up() || epoch.enqueued_end < partition.log.appended();
+            |epoch: WalEpochProgress| epoch.is_catching_up() || epoch.enqueued_end < partition.log.log_end_offset();
         if self.wal_epoch.is_some_and(|epoch| !epoch.is_closing() && has_backlog(epoch)) {
             self.schedule_upload(partition);
         }
@@ -152,7 +148,7 @@ impl Leader {
     fn begin_converging(&mut self, partition: &Partition) {
         let Some(epoch) = &mut self.wal_epoch else { return };
         let until = clock() + partition.context.config.wal.fallback_after;
-        epoch.phase = Phase::Converging(Goal { end: partition.log.appended(), until });
+        epoch.phase = Phase::Converging(UploadTarget { end: partition.log.log_end_offset(), deadline: until });
         self.maybe_finish_converging(partition);
     }
 
@@ -161,12 +157,12 @@ impl Leader {
     fn maybe_finish_converging(&mut self, partition: &Partition) {
         let Some(epoch) = &mut self.wal_epoch else { return };
         let Phase::Converging(target) = epoch.phase else { return };
-        match target.look(&(epoch.durable_end..partition.log.appended()), clock()) {
-            Progressed::NotYet => {}
-            Progressed::TooLate => self.begin_converging(partition),
-            Progressed::Level => {
+        match target.check(&(epoch.durable_end..partition.log.log_end_offset()), clock()) {
+            UploadTargetStatus::Pending => {}
+            UploadTargetStatus::Expired => self.begin_converging(partition),
+            UploadTargetStatus::CaughtUp => {
                 epoch.phase = Phase::Open;
-                let rule = AckRule::Both { in_bucket: epoch.durable_end };
+                let rule = AckRule::Both { uploaded_offset: epoch.durable_end };
                 partition.advance_high_watermark(self.state.set_ack_rule(rule, clock()));
             }
         }
@@ -176,13 +172,14 @@ impl Leader {
     /// alone. The WAL epoch then has to converge again (R19).
     pub(super) fn maybe_bypass_slow_bucket(&mut self, partition: &Partition) {
         let is_awaited =
-            |epoch: WalEpochProgress| epoch.phase == Phase::Open && epoch.durable_end < partition.log.appended();
-        if !self.wal_epoch.is_some_and(is_awaited) || !self.upload.as_ref().is_some_and(UploadProgress::is_proving) {
+            |epoch: WalEpochProgress| epoch.phase == Phase::Open && epoch.durable_end < partition.log.log_end_offset();
+        if !self.wal_epoch.is_some_and(is_awaited) || !self.upload.as_ref().is_some_and(UploadProgress::is_in_fallback)
+        {
             return;
         }
         let may_bypass = partition.context.metadata.with_image(|image| {
             image.partition(&partition.key).is_some_and(|record| {
-                record.leader_epoch == self.state.leader_epoch() && self.state.may_ask_replicas_alone(record.wal_ack)
+                record.leader_epoch == self.state.leader_epoch() && self.state.can_ack_without_bucket(record.wal_ack)
             })
         });
         if may_bypass {
@@ -196,8 +193,10 @@ impl Leader {
     /// Enqueues the WAL epoch's missing records from memory, as far as the upload queue has space.
     pub(super) fn enqueue_sequenced(&mut self, partition: &Partition) -> DiskBacklog {
         let (log, queue_bytes) = (&partition.log, partition.context.config.wal.queue_bytes);
-        while let Some(epoch) = self.wal_epoch.filter(|epoch| epoch.enqueued_end < log.appended()) {
-            let Some(lease) = log.lend(epoch.enqueued_end, UPLOAD_RANGE_BYTES_MAX) else { return DiskBacklog::Pending };
+        while let Some(epoch) = self.wal_epoch.filter(|epoch| epoch.enqueued_end < log.log_end_offset()) {
+            let Some(lease) = log.lease(epoch.enqueued_end, UPLOAD_RANGE_BYTES_MAX) else {
+                return DiskBacklog::Pending;
+            };
             if self.try_enqueue(partition, lease, queue_bytes) == QueueSpace::Blocked {
                 break;
             }
@@ -206,24 +205,24 @@ impl Leader {
     }
 
     /// Enqueues the next range, unless the broker would then have more than `queue_bytes` in flight.
-    fn try_enqueue(&mut self, partition: &Partition, lease: Lent, queue_bytes: usize) -> QueueSpace {
+    fn try_enqueue(&mut self, partition: &Partition, lease: LeasedBatches, queue_bytes: usize) -> QueueSpace {
         let Some(epoch) = self.wal_epoch.as_mut().filter(|epoch| !epoch.is_closing()) else {
             return QueueSpace::Blocked;
         };
         assert!(
-            lease.base == epoch.enqueued_end || is_planted(Planted::ForeignTailKept),
+            lease.base == epoch.enqueued_end || is_planted(Planted::KeepDivergentTail),
             "ranges of a WAL epoch must be contiguous: {} after {}",
             lease.base,
             epoch.enqueued_end
         );
-        if !partition.context.uploads.bucket.take_room(lease.bytes.len(), epoch.bytes_in_flight, queue_bytes) {
+        if !partition.context.uploads.bucket.try_reserve(lease.bytes.len(), epoch.bytes_in_flight, queue_bytes) {
             return QueueSpace::Blocked;
         }
         epoch.enqueued_end = lease.next;
         epoch.bytes_in_flight += lease.bytes.len();
         // Followers fall back to direct replication after the same delay as with best-effort uploads.
-        if let Some(upload) = self.upload.as_mut().filter(|upload| upload.lent() < lease.next) {
-            upload.lend(lease.next, clock());
+        if let Some(upload) = self.upload.as_mut().filter(|upload| upload.enqueued_end() < lease.next) {
+            upload.on_enqueued(lease.next, clock());
         }
         partition.push_range(UploadStream::Sequenced, &self.state, lease);
         QueueSpace::Available
@@ -234,8 +233,8 @@ impl Leader {
         let Some(epoch) = &mut self.wal_epoch else { return };
         assert!(
             slice.base == epoch.durable_end
-                || is_planted(Planted::ObjectOvertakes)
-                || is_planted(Planted::ForeignTailKept),
+                || is_planted(Planted::AckObjectOutOfOrder)
+                || is_planted(Planted::KeepDivergentTail),
             "slices of a WAL epoch must be published without gaps: {} after {}",
             slice.base,
             epoch.durable_end
@@ -247,8 +246,8 @@ impl Leader {
             self.wal_epoch.take_if(|epoch| epoch.durable_end >= epoch.enqueued_end);
             return;
         }
-        if self.state.ack_rule().in_bucket().is_some() {
-            partition.advance_high_watermark(self.state.on_in_bucket(epoch.durable_end, clock()));
+        if self.state.ack_rule().uploaded_offset().is_some() {
+            partition.advance_high_watermark(self.state.on_uploaded(epoch.durable_end, clock()));
         }
         self.maybe_finish_converging(partition);
         self.schedule_wal_epoch_backlog(partition);
@@ -265,14 +264,15 @@ impl Partition {
         };
         let (to, context) = (self.config.borrow().wal_ack, &self.context);
         // The switch to replicas removes the WAL epochs from the metadata, so backfill has to finish first.
-        if to == WalAck::Replica && (progress.is_none() || self.log.lacks_older()) {
+        if to == WalAck::Replica && (progress.is_none() || self.log.needs_backfill()) {
             return;
         }
         if context.wal_hooks.is_epoch_pending(&self.key) {
             // If a WAL epoch were closed before its requester saw it, the requester would wait for it forever.
             return;
         }
-        let epoch_start = context.metadata.with_image(|image| Some(image.partition(&self.key)?.open_run()?.start));
+        let epoch_start =
+            context.metadata.with_image(|image| Some(image.partition(&self.key)?.current_wal_epoch()?.start));
         let Some(epoch_start) = epoch_start else {
             if to == WalAck::Object && progress.is_none() {
                 let record = context.metadata.with_image(|image| image.partition(&self.key).cloned());
@@ -283,13 +283,13 @@ impl Partition {
             return;
         };
         let log_start = progress.map_or(epoch_start, |progress| progress.start_offset);
-        if to == WalAck::Object && log_start > self.lies_elsewhere() {
+        if to == WalAck::Object && log_start > self.first_untiered_offset() {
             // The WAL epoch skipped records that were in tiered storage, and tiering has been disabled since.
             return;
         }
         let switch = AckSwitch { to, log_start };
         if let Some(proposal) =
-            self.leader_mut().and_then(|mut leader| leader.state.switch_ack(switch, epoch_start, clock()))
+            self.leader_mut().and_then(|mut leader| leader.state.maybe_propose_ack_switch(switch, epoch_start, clock()))
         {
             let (topic, partition) = (&self.topic, self.key.partition);
             info!(%topic, %partition, remote.wal.ack = to.name(), "proposing to switch the ack mode");
@@ -334,7 +334,7 @@ impl Partition {
                 return Err(end);
             }
             while !buffer.is_empty() {
-                let lease = Lent::of(&buffer, UPLOAD_RANGE_BYTES_MAX);
+                let lease = LeasedBatches::of(&buffer, UPLOAD_RANGE_BYTES_MAX);
                 buffer = buffer.slice(lease.bytes.len()..);
                 if leader.try_enqueue(self, lease, self.context.config.wal.queue_bytes / 2) == QueueSpace::Blocked {
                     return Ok(QueueSpace::Blocked);
@@ -348,7 +348,7 @@ impl Partition {
     pub(crate) fn is_backed_only_by_wal(&self) -> bool {
         let Some(leader) = self.leader() else { return false };
         let is_open = leader.wal_epoch.is_some_and(|epoch| epoch.phase == Phase::Open);
-        is_open && leader.state.followers().is_empty() && !self.uses_tier()
+        is_open && leader.state.followers().is_empty() && !self.uses_tiered_storage()
     }
 
     /// Returns a recent state of the log for the next WAL checkpoint, or `None` if there is no new one (R21).
@@ -372,7 +372,7 @@ impl CheckpointTracker {
     fn next_state(&mut self, log: &Log, durable_end: Offset) -> Option<LogState> {
         let is_durable = |state: &LogState| state.end <= durable_end;
         let previous = self.candidate.take().filter(is_durable);
-        let current = (self.last_end != Some(log.appended())).then(|| snapshot(log));
+        let current = (self.last_end != Some(log.log_end_offset())).then(|| snapshot(log));
         let state = match current.filter(|state| state.encoded_length() <= LOG_STATE_BYTES) {
             Some(current) if is_durable(&current) => Some(current),
             // The current state of a busy log is never durable yet, but it will be by the next call.
@@ -388,8 +388,8 @@ impl CheckpointTracker {
 
 fn snapshot(log: &Log) -> LogState {
     LogState {
-        end: log.appended(),
-        start: log.start(),
+        end: log.log_end_offset(),
+        start: log.log_start_offset(),
         epochs: log.with_epochs(|epochs| epochs.entries().iter().map(|entry| (entry.epoch, entry.start)).collect()),
         producers: log.producer_snapshot().into(),
     }

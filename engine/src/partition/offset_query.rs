@@ -4,15 +4,21 @@ use sakia_log::TimestampQuery;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::{LeaderEpoch, Offset};
-use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, LARGEST, LATEST, LATEST_TIERED};
+use sakia_protocol::list_offsets::{
+    EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, LATEST, LATEST_TIERED, MAX_TIMESTAMP,
+};
 
 use super::Partition;
-use super::messages::{LogAnswer, Question, Refusal, TierSearch};
+use super::messages::{OffsetQuery, OffsetQueryResult, PartitionError, RemoteLookupParams};
 use super::read::read_error_code;
 
 impl Partition {
     /// Looks up an offset, after validating the client's `current_leader_epoch`.
-    pub(crate) async fn query_offset(&self, current_leader_epoch: Option<LeaderEpoch>, query: Question) -> LogAnswer {
+    pub(crate) async fn query_offset(
+        &self,
+        current_leader_epoch: Option<LeaderEpoch>,
+        query: OffsetQuery,
+    ) -> OffsetQueryResult {
         if !self.is_leader() {
             return error(ErrorCode::NotLeaderOrFollower);
         }
@@ -20,14 +26,14 @@ impl Partition {
             return error(code);
         }
         let (timestamp, isolation, search) = match query {
-            Question::EndOfEpoch { epoch } => return LogAnswer::Epoch(self.log.end_of_epoch(epoch)),
-            Question::End => return self.offset_result(None, Some(self.log.stored())),
-            Question::OffsetFor { timestamp, isolation, search } => (timestamp, isolation, search),
+            OffsetQuery::EndOfEpoch { epoch } => return OffsetQueryResult::Epoch(self.log.end_offset_for_epoch(epoch)),
+            OffsetQuery::LogEnd => return self.offset_result(None, Some(self.log.written_offset())),
+            OffsetQuery::ByTimestamp { timestamp, isolation, remote: search } => (timestamp, isolation, search),
         };
         let offset = match timestamp {
             LATEST => return self.latest_offset(isolation),
-            EARLIEST => Some(self.log.start()),
-            EARLIEST_LOCAL => Some(self.log.local_start()),
+            EARLIEST => Some(self.log.log_start_offset()),
+            EARLIEST_LOCAL => Some(self.log.local_log_start_offset()),
             LATEST_TIERED | EARLIEST_PENDING_UPLOAD if !self.is_tiered() => None,
             // Until the remote segment metadata is loaded, too little would appear to be copied. Clients retry.
             LATEST_TIERED | EARLIEST_PENDING_UPLOAD if !self.is_remote_metadata_loaded() => {
@@ -35,11 +41,12 @@ impl Partition {
             }
             LATEST_TIERED => self.copied_end().and_then(Offset::previous),
             EARLIEST_PENDING_UPLOAD => {
-                let log_start = self.log.start();
-                let pending = self.copied_end().or((self.log.local_start() == log_start).then_some(log_start));
+                let log_start = self.log.log_start_offset();
+                let pending =
+                    self.copied_end().or((self.log.local_log_start_offset() == log_start).then_some(log_start));
                 pending.map(|pending| pending.max(log_start))
             }
-            LARGEST => return self.offset_for_timestamp(TimestampQuery::Max, isolation, &search).await,
+            MAX_TIMESTAMP => return self.offset_for_timestamp(TimestampQuery::Max, isolation, &search).await,
             _ => return self.offset_for_timestamp(TimestampQuery::At(timestamp), isolation, &search).await,
         };
         self.offset_result(None, offset)
@@ -47,23 +54,23 @@ impl Partition {
 
     /// Fails until the high watermark has reached the start of the leader epoch, because it may be below the one that
     /// the previous leader reported (KIP-207).
-    fn latest_offset(&self, isolation: Isolation) -> LogAnswer {
+    fn latest_offset(&self, isolation: Isolation) -> OffsetQueryResult {
         let Some(leader) = self.leader() else { return error(ErrorCode::NotLeaderOrFollower) };
         let high_watermark = leader.state.high_watermark();
         if high_watermark < leader.state.epoch_start() {
             return error(ErrorCode::OffsetNotAvailable);
         }
         let offset = Some(self.visible_end(high_watermark, isolation));
-        LogAnswer::Offset { timestamp: None, offset, epoch: Some(leader.state.leader_epoch()) }
+        OffsetQueryResult::Offset { timestamp: None, offset, epoch: Some(leader.state.leader_epoch()) }
     }
 
     async fn offset_for_timestamp(
         &self,
         query: TimestampQuery,
         isolation: Isolation,
-        search: &TierSearch,
-    ) -> LogAnswer {
-        if self.log.lacks_older() {
+        search: &RemoteLookupParams,
+    ) -> OffsetQueryResult {
+        if self.log.needs_backfill() {
             // The match may be among the records that are still being backfilled. Clients retry.
             return error(ErrorCode::OffsetNotAvailable);
         }
@@ -73,12 +80,14 @@ impl Partition {
             (TimestampQuery::At(timestamp_ms), _) => Some(timestamp_ms),
             // A remote record with the same timestamp comes first and wins.
             (TimestampQuery::Max, Ok(Some((max_timestamp_ms, _)))) => Some(*max_timestamp_ms),
-            (TimestampQuery::Max, Ok(None)) if self.log.local_start() == self.log.appended() => Some(0),
+            (TimestampQuery::Max, Ok(None)) if self.log.local_log_start_offset() == self.log.log_end_offset() => {
+                Some(0)
+            }
             // As in Kafka, there is no result while the local record with the largest timestamp is uncommitted.
             (TimestampQuery::Max, _) => None,
         };
         let remote = match min_remote_timestamp_ms {
-            Some(timestamp_ms) => self.search_tier(query, timestamp_ms, search).await,
+            Some(timestamp_ms) => self.remote_offset_for_timestamp(query, timestamp_ms, search).await,
             None => Ok(None),
         };
         match (remote, local) {
@@ -88,16 +97,16 @@ impl Partition {
             }
             (Ok(None), Ok(None)) => self.offset_result(None, None),
             (Ok(None), Err(error)) => {
-                LogAnswer::Refused(Refusal::with_message(read_error_code(&error), error.to_string()))
+                OffsetQueryResult::Error(PartitionError::with_message(read_error_code(&error), error.to_string()))
             }
         }
     }
 
-    fn offset_result(&self, timestamp: Option<i64>, offset: Option<Offset>) -> LogAnswer {
-        LogAnswer::Offset { timestamp, offset, epoch: offset.and_then(|offset| self.log.epoch_at(offset)) }
+    fn offset_result(&self, timestamp: Option<i64>, offset: Option<Offset>) -> OffsetQueryResult {
+        OffsetQueryResult::Offset { timestamp, offset, epoch: offset.and_then(|offset| self.log.epoch_at(offset)) }
     }
 }
 
-fn error(code: ErrorCode) -> LogAnswer {
-    LogAnswer::Refused(Refusal::code(code))
+fn error(code: ErrorCode) -> OffsetQueryResult {
+    OffsetQueryResult::Error(PartitionError::code(code))
 }

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-use sakia_io::sync::notify::Wake;
+use sakia_io::sync::notify::Notify;
 
 /// A queue with one consumer, which takes all items at once.
 ///
@@ -10,19 +10,19 @@ use sakia_io::sync::notify::Wake;
 /// its own: each use states what limits it.
 pub(crate) struct OutgoingQueue<T> {
     items: RefCell<Vec<T>>,
-    pushed: Wake,
+    pushed: Notify,
 }
 
 impl<T> Default for OutgoingQueue<T> {
     fn default() -> Self {
-        Self { items: RefCell::default(), pushed: Wake::default() }
+        Self { items: RefCell::default(), pushed: Notify::default() }
     }
 }
 
 impl<T> OutgoingQueue<T> {
     pub(super) fn push(&self, item: T) {
         self.items.borrow_mut().push(item);
-        self.pushed.wake();
+        self.pushed.notify();
     }
 
     /// Waits until the queue is not empty and returns its items in the order in which they were pushed.

@@ -9,10 +9,12 @@ use sakia_log::{AtLeastOne, LogError, LogRead};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
-use sakia_replication::read_replica::{Direction, FollowerRead, follower_read, preferred_replica};
+use sakia_replication::follower_fetching::{FollowerRead, RedirectDecision, follower_read, preferred_replica};
 
 use super::leader::Leader;
-use super::messages::{ConsumerReadResult, ConsumerReader, FetchPartitionData, PartitionRead, ReadStatus, Waiting};
+use super::messages::{
+    ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, FetchWaiter, PartitionRead, ReadStatus,
+};
 use super::remote_reader::ReadBounds;
 use super::{Partition, PartitionContext, clock};
 
@@ -21,7 +23,7 @@ impl PartitionContext {
     pub(crate) fn fetch_error(&self, read: &PartitionRead, code: ErrorCode) -> FetchPartitionData {
         FetchPartitionData {
             current_leader: self.metadata.leader_of(&read.key),
-            ..FetchPartitionData::error(read.row, code)
+            ..FetchPartitionData::error(read.request_index, code)
         }
     }
 }
@@ -39,7 +41,7 @@ impl Leader {
 
 impl Partition {
     /// Registers a consumer fetch to be woken by the next change.
-    pub(crate) fn add_consumer_waiter(&self, waiter: Waiting) {
+    pub(crate) fn add_consumer_waiter(&self, waiter: FetchWaiter) {
         self.delayed.borrow_mut().add_consumer_fetch(waiter);
     }
 
@@ -47,7 +49,7 @@ impl Partition {
     pub(crate) fn plan_consumer_read(
         &self,
         read: &PartitionRead,
-        consumer: &ConsumerReader,
+        consumer: &ConsumerFetchParams,
         bytes_max: usize,
         at_least_one: AtLeastOne,
     ) -> ControlFlow<ConsumerReadResult, ReadBounds> {
@@ -60,23 +62,23 @@ impl Partition {
             }
             Err(code) => return Break(self.context.fetch_error(read, code).into()),
         }
-        let Some(fetch_offset) = Offset::from_wire(read.offset) else {
-            return Break(FetchPartitionData::error(read.row, ErrorCode::OffsetOutOfRange).into());
+        let Some(fetch_offset) = Offset::from_wire(read.fetch_offset) else {
+            return Break(FetchPartitionData::error(read.request_index, ErrorCode::OffsetOutOfRange).into());
         };
         self.check_preferred_replica(read, consumer, fetch_offset)?;
         self.check_read_replica_has(read, consumer, fetch_offset)?;
         if let diverging_epoch @ Some(_) = self.diverging_epoch(read, fetch_offset) {
-            return Break(FetchPartitionData { diverging_epoch, ..self.empty_fetch_data(read.row) }.into());
+            return Break(FetchPartitionData { diverging_epoch, ..self.empty_fetch_data(read.request_index) }.into());
         }
         if let Err(code) = self.check_fetch_offset(fetch_offset) {
             return Break(self.context.fetch_error(read, code).into());
         }
         let below = self.visible_end(self.readable_end(), consumer.isolation);
         if fetch_offset >= below {
-            return Break(self.empty_fetch_data(read.row).into());
+            return Break(self.empty_fetch_data(read.request_index).into());
         }
         if bytes_max == 0 && at_least_one == AtLeastOne::No {
-            return Break(self.empty_result(read.row, ReadStatus::Withheld));
+            return Break(self.empty_result(read.request_index, ReadStatus::Withheld));
         }
         Continue(ReadBounds { from: fetch_offset, below, bytes_max, at_least_one })
     }
@@ -85,65 +87,72 @@ impl Partition {
     pub(crate) async fn read_local(
         &self,
         read: &PartitionRead,
-        consumer: &ConsumerReader,
+        consumer: &ConsumerFetchParams,
         bounds: ReadBounds,
     ) -> ConsumerReadResult {
         let result = match self.log.read(bounds.from, bounds.below, bounds.bytes_max, bounds.at_least_one).await {
             Ok(records) if consumer.isolation == Isolation::ReadCommitted => {
-                self.read_committed(read.row, records).await
+                self.read_committed(read.request_index, records).await
             }
-            result => result.map(|records| self.records_result(read.row, records)),
+            result => result.map(|records| self.records_result(read.request_index, records)),
         };
         match result {
             Ok(result) => result,
             // The local segment has just been deleted. The next attempt reads it from tiered storage.
-            Err(LogError::InTier { .. }) => self.empty_result(read.row, ReadStatus::RemotePending),
+            Err(LogError::InTieredStorage { .. }) => self.empty_result(read.request_index, ReadStatus::RemotePending),
             // A read replica may delete a segment, or reset its log, during a read.
             Err(_) if self.context.is_read_replica() => {
                 self.redirect_from_read_replica(read, consumer, "unreadable").into()
             }
             // No error code moves every client to the leader: librdkafka stays with its replica on all of them except
             // OFFSET_OUT_OF_RANGE, on which other clients reset their position.
-            Err(LogError::Damaged { .. } | LogError::Unreadable { .. }) if self.follower().is_some() => {
-                let storage_error = || FetchPartitionData::error(read.row, ErrorCode::KafkaStorageError);
-                self.redirect_to_leader(read.row, consumer).unwrap_or_else(storage_error).into()
+            Err(LogError::Corrupt { .. } | LogError::Unreadable { .. }) if self.follower().is_some() => {
+                let storage_error = || FetchPartitionData::error(read.request_index, ErrorCode::KafkaStorageError);
+                self.redirect_to_leader(read.request_index, consumer).unwrap_or_else(storage_error).into()
             }
-            Err(error) => FetchPartitionData::error(read.row, read_error_code(&error)).into(),
+            Err(error) => FetchPartitionData::error(read.request_index, read_error_code(&error)).into(),
         }
     }
 
     /// Names the leader as the preferred read replica. Returns `None` if there is no leader, or if the consumer has no
     /// rack and so was never redirected here.
-    pub(crate) fn redirect_to_leader(&self, row: usize, consumer: &ConsumerReader) -> Option<FetchPartitionData> {
+    pub(crate) fn redirect_to_leader(
+        &self,
+        request_index: usize,
+        consumer: &ConsumerFetchParams,
+    ) -> Option<FetchPartitionData> {
         let (leader, _) = self.context.metadata.leader_of(&self.key).filter(|_| consumer.rack.is_some())?;
-        Some(FetchPartitionData { preferred_replica: Some(leader), ..self.empty_fetch_data(row) })
+        Some(FetchPartitionData { preferred_replica: Some(leader), ..self.empty_fetch_data(request_index) })
     }
 
     /// Returns a response with the partition's current offsets and no records.
-    pub(crate) fn empty_fetch_data(&self, row: usize) -> FetchPartitionData {
+    pub(crate) fn empty_fetch_data(&self, request_index: usize) -> FetchPartitionData {
         FetchPartitionData {
             high_watermark: Some(self.high_watermark.get()),
             last_stable_offset: Some(self.last_stable_offset(self.high_watermark.get())),
-            log_start_offset: Some(self.log.start()),
-            ..FetchPartitionData::error(row, ErrorCode::None)
+            log_start_offset: Some(self.log.log_start_offset()),
+            ..FetchPartitionData::error(request_index, ErrorCode::None)
         }
     }
 
     /// Returns a consumer's result with the partition's current offsets and no records.
-    pub(crate) fn empty_result(&self, row: usize, status: ReadStatus) -> ConsumerReadResult {
-        ConsumerReadResult { data: self.empty_fetch_data(row), status }
+    pub(crate) fn empty_result(&self, request_index: usize, status: ReadStatus) -> ConsumerReadResult {
+        ConsumerReadResult { data: self.empty_fetch_data(request_index), status }
     }
 
     /// Wraps the result of reading a range that is not empty.
-    pub(super) fn records_result(&self, row: usize, records: LogRead) -> ConsumerReadResult {
+    pub(super) fn records_result(&self, request_index: usize, records: LogRead) -> ConsumerReadResult {
         let status = if records.is_empty() { ReadStatus::Withheld } else { ReadStatus::Complete };
-        ConsumerReadResult { data: FetchPartitionData { records: records.bytes, ..self.empty_fetch_data(row) }, status }
+        ConsumerReadResult {
+            data: FetchPartitionData { records: records.bytes, ..self.empty_fetch_data(request_index) },
+            status,
+        }
     }
 
     /// Returns the offset below which this replica may serve consumers.
     pub(super) fn readable_end(&self) -> Offset {
         match self.follower() {
-            Some(follower) => follower.state.served_below().unwrap_or(self.log.start()),
+            Some(follower) => follower.state.readable_end().unwrap_or(self.log.log_start_offset()),
             None => self.high_watermark.get(),
         }
     }
@@ -171,7 +180,7 @@ impl Partition {
     fn check_preferred_replica(
         &self,
         read: &PartitionRead,
-        consumer: &ConsumerReader,
+        consumer: &ConsumerFetchParams,
         fetch_offset: Offset,
     ) -> ControlFlow<ConsumerReadResult> {
         let rack = consumer.rack.as_deref().filter(|_| self.context.config.replica.rack_aware);
@@ -180,21 +189,21 @@ impl Partition {
         if preferred_replica.is_none() {
             return Continue(());
         }
-        match leader.redirects.direct(consumer.session, fetch_offset, clock()) {
-            Direction::Away => {
-                Break(FetchPartitionData { preferred_replica, ..self.empty_fetch_data(read.row) }.into())
+        match leader.redirects.decide(consumer.connection_id, fetch_offset, clock()) {
+            RedirectDecision::Redirect => {
+                Break(FetchPartitionData { preferred_replica, ..self.empty_fetch_data(read.request_index) }.into())
             }
-            Direction::AskAgain => Break(self.empty_result(read.row, ReadStatus::RespondNow)),
-            Direction::Stay => Continue(()),
+            RedirectDecision::RespondEmpty => Break(self.empty_result(read.request_index, ReadStatus::RespondNow)),
+            RedirectDecision::Serve => Continue(()),
         }
     }
 
     fn check_fetch_offset(&self, fetch_offset: Offset) -> Result<(), ErrorCode> {
         if self.is_leader() {
-            let is_in_log = (self.log.start()..=self.log.stored()).contains(&fetch_offset);
+            let is_in_log = (self.log.log_start_offset()..=self.log.written_offset()).contains(&fetch_offset);
             return if is_in_log { Ok(()) } else { Err(ErrorCode::OffsetOutOfRange) };
         }
-        match follower_read(fetch_offset, self.log.start(), self.readable_end()) {
+        match follower_read(fetch_offset, self.log.log_start_offset(), self.readable_end()) {
             FollowerRead::Serve => Ok(()),
             FollowerRead::NotAvailable => Err(ErrorCode::OffsetNotAvailable),
             FollowerRead::OutOfRange => Err(ErrorCode::OffsetOutOfRange),
@@ -203,8 +212,9 @@ impl Partition {
 
     /// Returns where the leader's log diverges from what a consumer with a `last_fetched_epoch` has read (KIP-595).
     fn diverging_epoch(&self, read: &PartitionRead, fetch_offset: Offset) -> Option<(LeaderEpoch, Offset)> {
-        let last_epoch = read.last_fetched_epoch.filter(|_| self.is_leader() && fetch_offset >= self.log.start())?;
-        self.log.end_of_epoch(last_epoch).filter(|(epoch, end)| *epoch < last_epoch || *end < fetch_offset)
+        let last_epoch =
+            read.last_fetched_epoch.filter(|_| self.is_leader() && fetch_offset >= self.log.log_start_offset())?;
+        self.log.end_offset_for_epoch(last_epoch).filter(|(epoch, end)| *epoch < last_epoch || *end < fetch_offset)
     }
 }
 
@@ -214,7 +224,7 @@ pub(crate) fn read_error_code(error: &LogError) -> ErrorCode {
         LogError::OutOfRange { .. } => ErrorCode::OffsetOutOfRange,
         LogError::Closed => ErrorCode::NotLeaderOrFollower,
         // As in Kafka, a corrupt batch is an error for that offset and not for the replica.
-        LogError::Damaged { .. } => ErrorCode::CorruptMessage,
+        LogError::Corrupt { .. } => ErrorCode::CorruptMessage,
         _ => ErrorCode::KafkaStorageError,
     }
 }

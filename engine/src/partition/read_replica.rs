@@ -5,24 +5,24 @@
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use sakia_config::TopicSettings;
+use sakia_config::TopicConfig;
 use sakia_metadata::image::{TopicImage, WalAck};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Offset};
-use sakia_replication::copies::{CopyRead, copy_read};
+use sakia_replication::read_replicas::{ReadReplicaAction, read_replica_action};
 use tracing::info;
 
 use super::follower::Follower;
 use super::leader::Leader;
-use super::messages::{ConsumerReadResult, ConsumerReader, FetchPartitionData, PartitionRead};
+use super::messages::{ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead};
 use super::{Partition, PartitionContext, clock};
 
 /// Returns whether read replicas follow a topic. They follow only topics that are uploaded to the remote WAL, because
 /// direct replication would cross zones.
 #[must_use]
-pub fn is_copied(topic: &TopicImage, config: &TopicSettings) -> bool {
+pub fn has_read_replicas(topic: &TopicImage, config: &TopicConfig) -> bool {
     let replicas = topic.partitions.first().map_or(0, |partition| partition.replicas.len());
-    config.wal_ack == WalAck::Object || (config.wal && replicas > 1)
+    config.wal_ack == WalAck::Object || (config.remote_wal_enabled && replicas > 1)
 }
 
 impl Leader {
@@ -43,7 +43,7 @@ impl Leader {
                     .get(&broker)
                     .is_some_and(|broker| broker.is_active() && broker.rack.as_deref() == Some(rack))
             };
-            self.read_replicas.nearest(fetch_offset, self.state.stored(), clock(), is_in_rack)
+            self.read_replicas.nearest(fetch_offset, self.state.written_offset(), clock(), is_in_rack)
         })
     }
 }
@@ -52,16 +52,17 @@ impl Follower {
     /// Accounts for `bytes` of directly replicated records that end at `end`. If a read replica has received too much
     /// that way, returns the offset at which it restarts its log instead of catching up.
     pub(super) fn maybe_skip_ahead(&mut self, partition: &Partition, bytes: u64, end: Offset) -> Option<Offset> {
-        let leader_high_watermark = self.state.told().filter(|_| partition.context.is_read_replica())?;
-        if !self.read_replica.owes_too_much(bytes, end, leader_high_watermark) {
+        let leader_high_watermark =
+            self.state.reported_high_watermark().filter(|_| partition.context.is_read_replica())?;
+        if !self.read_replica.exceeds_direct_budget(bytes, end, leader_high_watermark) {
             return None;
         }
-        self.read_replica.begins_anew();
-        partition.context.metrics.copies.begun_anew.increment();
+        self.read_replica.reset();
+        partition.context.metrics.read_replica.resets.increment();
         info!(
             topic = %partition.topic,
             partition = %partition.key.partition,
-            from = %partition.log.appended(),
+            from = %partition.log.log_end_offset(),
             to = %leader_high_watermark,
             "read replica is skipping records that are not in the remote WAL"
         );
@@ -72,7 +73,7 @@ impl Follower {
     /// arrive.
     pub(super) fn on_leader_unavailable(&mut self, partition: &Partition) {
         if partition.context.is_read_replica() {
-            self.state.on_silence();
+            self.state.on_leader_unreachable();
         }
     }
 }
@@ -82,20 +83,27 @@ impl Partition {
     pub(super) fn check_read_replica_has(
         &self,
         read: &PartitionRead,
-        consumer: &ConsumerReader,
+        consumer: &ConsumerFetchParams,
         fetch_offset: Offset,
     ) -> ControlFlow<ConsumerReadResult> {
         let Some(mut follower) = self.follower_mut().filter(|_| self.context.is_read_replica()) else {
             return Continue(());
         };
-        let readable_end = follower.state.served_below();
-        let reason = match copy_read(fetch_offset, (self.log.start(), self.log.stored()), readable_end) {
-            CopyRead::Serve => return Continue(()),
-            CopyRead::Leader => "not_held",
-            CopyRead::Wait => {
-                let target = follower.state.told().map_or(fetch_offset, |committed| committed.max(fetch_offset));
-                if !follower.read_replica.lags(readable_end, target, clock()) {
-                    return Break(self.empty_fetch_data(read.row).into());
+        let readable_end = follower.state.readable_end();
+        let reason = match read_replica_action(
+            fetch_offset,
+            (self.log.log_start_offset(), self.log.written_offset()),
+            readable_end,
+        ) {
+            ReadReplicaAction::Serve => return Continue(()),
+            ReadReplicaAction::RedirectToLeader => "not_in_log",
+            ReadReplicaAction::Wait => {
+                let target = follower
+                    .state
+                    .reported_high_watermark()
+                    .map_or(fetch_offset, |committed| committed.max(fetch_offset));
+                if !follower.read_replica.is_lagging(readable_end, target, clock()) {
+                    return Break(self.empty_fetch_data(read.request_index).into());
                 }
                 "behind"
             }
@@ -107,11 +115,11 @@ impl Partition {
     pub(super) fn redirect_from_read_replica(
         &self,
         read: &PartitionRead,
-        consumer: &ConsumerReader,
+        consumer: &ConsumerFetchParams,
         reason: &'static str,
     ) -> FetchPartitionData {
-        self.context.metrics.copies.sent_to_leader.with(&[reason]).increment();
-        self.redirect_to_leader(read.row, consumer)
+        self.context.metrics.read_replica.redirects.with(&[reason]).increment();
+        self.redirect_to_leader(read.request_index, consumer)
             .unwrap_or_else(|| self.context.fetch_error(read, ErrorCode::NotLeaderOrFollower))
     }
 }

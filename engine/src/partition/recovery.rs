@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sleep;
-use sakia_log::Continuation;
+use sakia_log::GapPolicy;
 use sakia_protocol::ids::LeaderEpoch;
 
 use super::follower::{Source, missing_batches};
@@ -38,7 +38,7 @@ impl Partition {
 
     /// Waits until the batches that an earlier role left in memory are written, or until the writer has stopped.
     pub(crate) async fn wait_until_written(&self) {
-        while self.log.stored() < self.log.appended() && !self.has_writer_stopped.get() {
+        while self.log.written_offset() < self.log.log_end_offset() && !self.has_writer_stopped.get() {
             sleep(WRITE_POLL_INTERVAL).await;
         }
     }
@@ -50,7 +50,7 @@ impl Partition {
     /// caller should retry after the writer has freed memory.
     pub(crate) fn append_recovered(&self, slice: &Bytes, epoch: LeaderEpoch) -> Result<(), ReplicationError> {
         let missing = missing_batches(&self.log, slice, Some(epoch), Source::RemoteWal)?;
-        self.log.append_as_follower(&missing, Continuation::Exact)?;
+        self.log.append_as_follower(&missing, GapPolicy::Contiguous)?;
         Ok(())
     }
 }

@@ -12,14 +12,14 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_config::TopicSettings;
-use sakia_log::{Anew, AtLeastOne, TimestampQuery};
+use sakia_config::TopicConfig;
+use sakia_log::{AtLeastOne, LogReset, TimestampQuery};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::ids::Offset;
 
 use super::Partition;
-use super::messages::TierSearch;
+use super::messages::RemoteLookupParams;
 
 /// The offset range and the size limit of a read.
 #[derive(Clone, Copy, Debug)]
@@ -71,7 +71,7 @@ pub(crate) enum RemoteAuxState {
     /// No earlier records are in tiered storage.
     NotTiered,
     /// The state with which to reset the log.
-    Ready(Box<Anew>),
+    Ready(Box<LogReset>),
 }
 
 /// Read access to the remote segments of a shard's partitions.
@@ -145,25 +145,25 @@ impl Partition {
     /// Whether the topic has `remote.storage.enable=true`.
     #[must_use]
     pub fn is_tiered(&self) -> bool {
-        self.config.borrow().tier
+        self.config.borrow().remote_storage_enabled
     }
 
     /// Whether tiered storage has, or may still have, segments of this partition.
     #[must_use]
-    pub fn uses_tier(&self) -> bool {
-        self.config.borrow().uses_tier()
+    pub fn uses_tiered_storage(&self) -> bool {
+        self.config.borrow().may_have_remote_segments()
     }
 
     /// Prepares for a change of the topic config. If tiering is disabled, the log start offset advances to the local
     /// log start offset.
-    pub(crate) fn tier_settings_changed(&self, next: &TopicSettings) {
+    pub(crate) fn prepare_tiering_config_change(&self, next: &TopicConfig) {
         // A retention pass may still be deleting segments that were not copied, and would finish under the new config.
-        self.retention_applied();
-        if self.is_tiered() && !next.tier && !self.log.lacks_older() {
-            self.advance_log_start(self.log.local_start());
+        self.on_retention_applied();
+        if self.is_tiered() && !next.remote_storage_enabled && !self.log.needs_backfill() {
+            self.advance_log_start(self.log.local_log_start_offset());
         }
-        if !self.uses_tier()
-            && next.uses_tier()
+        if !self.uses_tiered_storage()
+            && next.may_have_remote_segments()
             && let Some(reader) = self.remote_reader()
         {
             reader.invalidate_metadata(self);
@@ -172,12 +172,12 @@ impl Partition {
 
     /// Advances the log start offset if local retention deleted segments that were never copied, which happens with
     /// `remote.log.copy.disable=true`. A log has no holes, so all earlier records are deleted with them.
-    pub(crate) fn retention_applied(&self) {
-        let is_read_only = self.is_tiered() && !self.config.borrow().copies_to_tier();
-        let local_start = self.log.local_start();
+    pub(crate) fn on_retention_applied(&self) {
+        let is_read_only = self.is_tiered() && !self.config.borrow().is_remote_copy_enabled();
+        let local_start = self.log.local_log_start_offset();
         if is_read_only
-            && !self.log.lacks_older()
-            && self.log.start() < local_start
+            && !self.log.needs_backfill()
+            && self.log.log_start_offset() < local_start
             && self.is_remote_metadata_loaded()
             && self.copied_end() < Some(local_start)
         {
@@ -201,9 +201,9 @@ impl Partition {
 
     /// The offset below which every record has been deleted or is in tiered storage, so the WAL need not receive it.
     #[must_use]
-    pub(crate) fn lies_elsewhere(&self) -> Offset {
+    pub(crate) fn first_untiered_offset(&self) -> Offset {
         let copied = if self.is_tiered() { self.confirmed_copied_end() } else { Offset::ZERO };
-        copied.max(self.log.start())
+        copied.max(self.log.log_start_offset())
     }
 
     /// The first offset whose WAL objects must be kept.
@@ -213,16 +213,16 @@ impl Partition {
     #[must_use]
     pub(crate) fn wal_retained_from(&self) -> Offset {
         let is_metadata_replicated = self.remote_reader().is_some_and(|reader| reader.is_metadata_replicated(self));
-        if is_metadata_replicated { self.lies_elsewhere() } else { self.log.start() }
+        if is_metadata_replicated { self.first_untiered_offset() } else { self.log.log_start_offset() }
     }
 
     /// The offset below which retention may delete local segments.
     #[must_use]
-    pub(crate) fn may_delete_below(&self) -> Offset {
-        if !self.config.borrow().copies_to_tier() {
+    pub(crate) fn local_deletion_limit(&self) -> Offset {
+        if !self.config.borrow().is_remote_copy_enabled() {
             return self.high_watermark.get();
         }
-        self.confirmed_copied_end().min(self.high_watermark.get()).max(self.log.start())
+        self.confirmed_copied_end().min(self.high_watermark.get()).max(self.log.log_start_offset())
     }
 
     /// See [`RemoteReader::read`].
@@ -231,7 +231,7 @@ impl Partition {
     }
 
     /// See [`RemoteReader::aux_state`].
-    pub(crate) fn begin_behind_tier(&self, log_start: Offset, local_start: Offset) -> RemoteAuxState {
+    pub(crate) fn remote_aux_state(&self, log_start: Offset, local_start: Offset) -> RemoteAuxState {
         self.remote_reader().map_or(RemoteAuxState::NotTiered, |reader| reader.aux_state(self, log_start, local_start))
     }
 
@@ -241,17 +241,17 @@ impl Partition {
     /// # Errors
     /// `REQUEST_TIMED_OUT` if the lookup takes too long, and `KAFKA_STORAGE_ERROR` or `CORRUPT_MESSAGE` if a segment
     /// cannot be read.
-    pub(crate) async fn search_tier(
+    pub(crate) async fn remote_offset_for_timestamp(
         &self,
         query: TimestampQuery,
         min_timestamp_ms: i64,
-        search: &TierSearch,
+        search: &RemoteLookupParams,
     ) -> RemoteOffsetResult {
-        if !self.is_tiered() || self.log.local_start() == self.log.start() {
+        if !self.is_tiered() || self.log.local_log_start_offset() == self.log.log_start_offset() {
             return Ok(None);
         }
         let reader = self.remote_reader().ok_or(ErrorCode::KafkaStorageError)?;
-        let (timeout, client_id) = (search.within, search.client_id.as_deref());
+        let (timeout, client_id) = (search.timeout, search.client_id.as_deref());
         reader.offset_for_timestamp(self, RemoteOffsetQuery { query, min_timestamp_ms, timeout, client_id }).await
     }
 }

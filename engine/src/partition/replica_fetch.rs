@@ -3,27 +3,29 @@
 use sakia_log::AtLeastOne;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
-use sakia_remote::wal::fetch_tags::Wants;
-use sakia_replication::fetch_plan::{Situation, check_fetch, first_lacked, plan};
+use sakia_remote::wal::fetch_tags::FetchPreference;
+use sakia_replication::fetch_plan::{FetchPlanContext, check_fetch, first_missing_object, plan};
 use sakia_replication::{
-    BytesReason, FetchRefusal, FetchVerdict, HandedBy, LeaderLog, Plan, ReplicaFetch, ReplyBudget,
+    DeliveryMode, FallbackReason, FetchOutcome, FetchPlan, LeaderLog, ReplicaFetch, ReplicaFetchError, ResponseBudget,
 };
 
 use super::leader::Leader;
-use super::messages::{FetchPartitionData, PartitionRead, ReplicaReadResult, ReplicaReader, SliceReference, Waiting};
+use super::messages::{
+    FetchPartitionData, FetchWaiter, PartitionRead, ReplicaFetchParams, ReplicaReadResult, SliceReference,
+};
 use super::read::read_error_code;
 use super::{Partition, clock};
 
 /// What to send to a follower.
 struct PlannedFetch {
-    plan: Plan,
+    plan: FetchPlan,
     first_missing_object: Option<u64>,
 }
 
 /// Why a follower gets no data.
 enum Rejection {
     Error(ErrorCode),
-    Invalid(FetchRefusal),
+    Invalid(ReplicaFetchError),
 }
 
 impl Leader {
@@ -33,57 +35,61 @@ impl Leader {
         partition: &Partition,
         fetch: ReplicaFetch,
         read: &PartitionRead,
-        replica: &ReplicaReader,
-        budget: &mut ReplyBudget,
+        replica: &ReplicaFetchParams,
+        budget: &mut ResponseBudget,
     ) -> Result<PlannedFetch, Rejection> {
         let (log, context, now) = (&partition.log, &partition.context, clock());
         let checked = log.with_epochs(|epochs| {
-            check_fetch(fetch, &self.state, LeaderLog { start: log.kept_from(), appended: log.appended(), epochs })
+            check_fetch(
+                fetch,
+                &self.state,
+                LeaderLog { start: log.first_segment_base_offset(), log_end_offset: log.log_end_offset(), epochs },
+            )
         });
         let checked = checked.map_err(Rejection::Invalid)?;
         match self.state.on_follower_fetch(&checked, now) {
-            FetchVerdict::Taken { high_watermark } => partition.advance_high_watermark(high_watermark),
-            FetchVerdict::Stale => {}
-            FetchVerdict::NotAReplica if context.metadata.is_read_replica(replica.broker, replica.broker_epoch) => {
-                self.read_replicas.take(&checked, self.state.stored(), now);
+            FetchOutcome::Accepted { high_watermark } => partition.advance_high_watermark(high_watermark),
+            FetchOutcome::Stale => {}
+            FetchOutcome::NotAReplica if context.metadata.is_read_replica(replica.broker, replica.broker_epoch) => {
+                self.read_replicas.on_fetch(&checked, self.state.written_offset(), now);
             }
-            FetchVerdict::NotAReplica => return Err(Rejection::Error(ErrorCode::UnknownTopicOrPartition)),
+            FetchOutcome::NotAReplica => return Err(Rejection::Error(ErrorCode::UnknownTopicOrPartition)),
         }
         self.maybe_expand_isr(partition, now);
         self.maybe_transfer_leadership(partition, now);
 
-        let situation = Situation {
+        let situation = FetchPlanContext {
             key: partition.key,
             leader: &self.state,
-            follower: self.state.progress(replica.broker).or_else(|| self.read_replicas.of(replica.broker)),
+            follower: self.state.progress(replica.broker).or_else(|| self.read_replicas.progress(replica.broker)),
             upload: self.upload.as_ref(),
             index: &context.wal_index.borrow(),
             bytes_max: u64::try_from(read.bytes_max).unwrap_or(u64::MAX),
-            through: replica.through,
+            read_ahead_limit: replica.read_ahead_limit,
             fallback_after: context.config.wal.fallback_after,
             now,
         };
         let plan = plan(&checked, situation, budget);
         let uses_remote_wal = match plan {
-            Plan::References(_) => true,
-            Plan::Empty { .. } => {
-                fetch.wants == Wants::References
-                    && fetch.end >= self.state.stored()
-                    && self.upload.as_ref().is_some_and(|upload| !upload.is_proving())
+            FetchPlan::References(_) => true,
+            FetchPlan::Empty { .. } => {
+                fetch.wants == FetchPreference::References
+                    && fetch.fetch_offset >= self.state.written_offset()
+                    && self.upload.as_ref().is_some_and(|upload| !upload.is_in_fallback())
             }
-            Plan::Bytes { .. } => false,
+            FetchPlan::Direct { .. } => false,
         };
         if uses_remote_wal {
             self.direct_replication.leave(replica.broker);
         }
-        Ok(PlannedFetch { plan, first_missing_object: first_lacked(&checked, situation) })
+        Ok(PlannedFetch { plan, first_missing_object: first_missing_object(&checked, situation) })
     }
 
     /// Records that the response covers everything below `end`, so that it is not sent again in this fetch session.
-    fn on_sent(&mut self, replica: &ReplicaReader, end: Offset, mode: HandedBy) {
+    fn on_sent(&mut self, replica: &ReplicaFetchParams, end: Offset, mode: DeliveryMode) {
         let now = clock();
-        self.state.on_handed(replica.broker, replica.place, (end, mode), now);
-        self.read_replicas.on_handed(replica.broker, replica.place, (end, mode), now);
+        self.state.on_response_sent(replica.broker, replica.position, (end, mode), now);
+        self.read_replicas.on_response_sent(replica.broker, replica.position, (end, mode), now);
     }
 }
 
@@ -94,9 +100,9 @@ impl Partition {
     pub(crate) async fn read_for_replica(
         &self,
         read: &PartitionRead,
-        replica: &ReplicaReader,
-        waiter: Option<&Waiting>,
-        budget: &mut ReplyBudget,
+        replica: &ReplicaFetchParams,
+        waiter: Option<&FetchWaiter>,
+        budget: &mut ResponseBudget,
     ) -> ReplicaReadResult {
         let planned = self.plan_replica_fetch(read, replica, budget);
         // The waiter is registered afterwards, so that the changes made by this fetch do not wake it.
@@ -107,29 +113,30 @@ impl Partition {
             Ok(planned) => planned,
             Err(rejection) => return self.reject_replica_fetch(read, rejection).into(),
         };
-        let mut result = ReplicaReadResult { first_missing_object, ..self.empty_fetch_data(read.row).into() };
+        let mut result = ReplicaReadResult { first_missing_object, ..self.empty_fetch_data(read.request_index).into() };
         match plan {
-            Plan::Empty { until } => result.retry_at = until,
-            Plan::References(slices) => {
+            FetchPlan::Empty { until } => result.retry_at = until,
+            FetchPlan::References(slices) => {
                 self.context.metrics.references_out.add(u64::try_from(slices.len()).unwrap_or(u64::MAX));
                 if let (Some(last), Some(mut leader)) = (slices.last(), self.leader_mut()) {
-                    leader.on_sent(replica, last.next, HandedBy::Reference);
+                    leader.on_sent(replica, last.next, DeliveryMode::Reference);
                 }
                 result.references =
                     slices.iter().map(|slice| SliceReference { object: slice.object, end: slice.end }).collect();
             }
-            Plan::Bytes { from, below, why } => {
+            FetchPlan::Direct { from, below, reason: why } => {
                 let remaining = usize::try_from(budget.bytes_left()).unwrap_or(usize::MAX);
-                let bytes_max = read.bytes_max.min(remaining).min(self.context.config.replica.partition_bytes);
+                let bytes_max =
+                    read.bytes_max.min(remaining).min(self.context.config.replica.max_partition_fetch_bytes);
                 let at_least_one = if budget.is_empty() { AtLeastOne::Yes } else { AtLeastOne::No };
                 // The follower may be missing the batch inside which this log now starts.
-                let from = from.max(self.log.local_start());
+                let from = from.max(self.log.local_log_start_offset());
                 let records = match self.log.read(from, below, bytes_max, at_least_one).await {
                     Ok(records) => records,
-                    Err(error) => return FetchPartitionData::error(read.row, read_error_code(&error)).into(),
+                    Err(error) => return FetchPartitionData::error(read.request_index, read_error_code(&error)).into(),
                 };
                 let len = u64::try_from(records.len()).unwrap_or(u64::MAX);
-                budget.take_bytes(len);
+                budget.consume_bytes(len);
                 if len > 0 {
                     self.metrics.replication_bytes_out.add(len);
                     self.on_records_sent(replica, records.next, why);
@@ -143,41 +150,41 @@ impl Partition {
     fn plan_replica_fetch(
         &self,
         read: &PartitionRead,
-        replica: &ReplicaReader,
-        budget: &mut ReplyBudget,
+        replica: &ReplicaFetchParams,
+        budget: &mut ResponseBudget,
     ) -> Result<PlannedFetch, Rejection> {
         let fetch = ReplicaFetch {
             broker: replica.broker,
             broker_epoch: replica.broker_epoch,
-            place: replica.place,
+            place: replica.position,
             leader_epoch: read.current_leader_epoch,
-            end: Offset::from_wire(read.offset).ok_or(Rejection::Error(ErrorCode::OffsetOutOfRange))?,
-            last_epoch: read.last_fetched_epoch,
-            log_start: read.log_start,
+            fetch_offset: Offset::from_wire(read.fetch_offset).ok_or(Rejection::Error(ErrorCode::OffsetOutOfRange))?,
+            last_fetched_epoch: read.last_fetched_epoch,
+            log_start: read.log_start_offset,
             wants: replica.wants,
-            bytes_until: read.bytes_until,
+            fallback_until: read.fallback_until,
         };
         let mut leader = self.leader_mut().ok_or(Rejection::Error(ErrorCode::NotLeaderOrFollower))?;
         leader.plan_replica_fetch(self, fetch, read, replica, budget)
     }
 
-    fn on_records_sent(&self, replica: &ReplicaReader, end: Offset, reason: BytesReason) {
+    fn on_records_sent(&self, replica: &ReplicaFetchParams, end: Offset, reason: FallbackReason) {
         let Some(mut leader) = self.leader_mut() else { return };
         if leader.upload.is_some() {
             leader.direct_replication.enter(self, replica.broker, reason);
         }
-        leader.on_sent(replica, end, HandedBy::Bytes);
+        leader.on_sent(replica, end, DeliveryMode::Direct);
     }
 
     fn reject_replica_fetch(&self, read: &PartitionRead, rejection: Rejection) -> FetchPartitionData {
         let code = match rejection {
             Rejection::Error(code) => code,
-            Rejection::Invalid(FetchRefusal::UnknownLeaderEpoch) => ErrorCode::UnknownLeaderEpoch,
-            Rejection::Invalid(FetchRefusal::FencedLeaderEpoch) => ErrorCode::FencedLeaderEpoch,
-            Rejection::Invalid(FetchRefusal::OutOfRange) => ErrorCode::OffsetOutOfRange,
-            Rejection::Invalid(FetchRefusal::Diverging(diverging)) => {
+            Rejection::Invalid(ReplicaFetchError::UnknownLeaderEpoch) => ErrorCode::UnknownLeaderEpoch,
+            Rejection::Invalid(ReplicaFetchError::FencedLeaderEpoch) => ErrorCode::FencedLeaderEpoch,
+            Rejection::Invalid(ReplicaFetchError::OutOfRange) => ErrorCode::OffsetOutOfRange,
+            Rejection::Invalid(ReplicaFetchError::Diverging(diverging)) => {
                 let diverging_epoch = Some((diverging.epoch, diverging.end));
-                return FetchPartitionData { diverging_epoch, ..self.empty_fetch_data(read.row) };
+                return FetchPartitionData { diverging_epoch, ..self.empty_fetch_data(read.request_index) };
             }
         };
         self.context.fetch_error(read, code)

@@ -16,7 +16,7 @@
 
 use std::mem;
 
-use sakia_io::{Answer, Reply, oneshot};
+use sakia_io::{OneshotReceiver, OneshotSender, oneshot};
 
 use super::follower::Follower;
 use super::leader::Leader;
@@ -39,7 +39,7 @@ pub(super) enum Role {
 pub(super) struct Truncating {
     resume_as: ResumeAs,
     /// Dropped at the end of the truncation, which wakes the tasks that wait for it.
-    waiters: Vec<Reply<()>>,
+    waiters: Vec<OneshotSender<()>>,
 }
 
 /// The role that a replica takes when its truncation ends.
@@ -138,7 +138,7 @@ impl Role {
     }
 
     /// Returns a future that completes when the current truncation ends, or `None` if there is none.
-    pub(super) fn watch_truncation(&mut self) -> Option<Answer<()>> {
+    pub(super) fn watch_truncation(&mut self) -> Option<OneshotReceiver<()>> {
         let Self::Truncating(truncating) = self else { return None };
         let (sender, receiver) = oneshot();
         truncating.waiters.push(sender);
@@ -150,17 +150,17 @@ impl Role {
 mod tests {
     use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
     use sakia_replication::FollowerState;
-    use sakia_replication::follower::Following;
+    use sakia_replication::follower::FollowerInit;
 
     use super::*;
 
     fn follower() -> Role {
-        Role::Follower(Box::new(Follower::new(FollowerState::new(Following {
+        Role::Follower(Box::new(Follower::new(FollowerState::new(FollowerInit {
             leader: BrokerId::new(1),
             leader_epoch: LeaderEpoch::new(1),
             generation: 1,
-            appended: Offset::ZERO,
-            stored: Offset::ZERO,
+            log_end_offset: Offset::ZERO,
+            written_offset: Offset::ZERO,
             high_watermark: Offset::ZERO,
         }))))
     }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use sakia_io::{Arena, Moment, now};
-use sakia_protocol::ids::PartitionKey;
+use sakia_io::{Arena, Instant, now};
+use sakia_protocol::ids::TopicIdPartition;
 
 use super::Partition;
 
@@ -19,8 +19,8 @@ const RECLAIM_INTERVAL: Duration = Duration::from_millis(20);
 /// The arena from which log tails are allocated, and the partitions that use it.
 pub(crate) struct TailMemory {
     arena: Arena,
-    users: RefCell<BTreeMap<PartitionKey, Weak<Partition>>>,
-    last_reclaim: Cell<Option<Moment>>,
+    users: RefCell<BTreeMap<TopicIdPartition, Weak<Partition>>>,
+    last_reclaim: Cell<Option<Instant>>,
 }
 
 impl TailMemory {
@@ -36,7 +36,7 @@ impl TailMemory {
         self.users.borrow_mut().insert(partition.key, Rc::downgrade(partition));
     }
 
-    pub(super) fn deregister(&self, key: &PartitionKey) {
+    pub(super) fn deregister(&self, key: &TopicIdPartition) {
         self.users.borrow_mut().remove(key);
     }
 

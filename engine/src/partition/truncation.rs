@@ -7,8 +7,8 @@ use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Class, sleep, spawn};
-use sakia_log::{Anew, LogError};
+use sakia_io::{TaskPriority, sleep, spawn};
+use sakia_log::{LogError, LogReset};
 use sakia_protocol::ids::Offset;
 use sakia_protocol::planted::{Planted, is_planted};
 use tracing::{error, info, warn};
@@ -30,7 +30,7 @@ pub(crate) enum Truncation {
     FullyAndStartAt(Offset),
     /// Remove all records and continue with restored leader epochs and producer state. Earlier records are in tiered
     /// storage or in the remote WAL.
-    Reset(Box<Anew>),
+    Reset(Box<LogReset>),
 }
 
 impl Truncation {
@@ -66,7 +66,7 @@ impl Partition {
         let generation = self.begin_generation();
         self.role.borrow_mut().begin_truncation();
         let partition = self.clone();
-        spawn(Class::Foreground, async move {
+        spawn(TaskPriority::Foreground, async move {
             match partition.run_truncation(truncation, generation).await {
                 Ok(()) => {}
                 Err(error @ (LogError::Closed | LogError::Offline(_))) => {
@@ -109,26 +109,27 @@ impl Partition {
     async fn truncate_log(&self, truncation: Truncation) -> Result<(), LogError> {
         match truncation {
             Truncation::To(offset) => self.log.truncate(offset).await?,
-            Truncation::FullyAndStartAt(offset) => self.log.restart_empty(offset).await?,
-            Truncation::Reset(reset) => self.log.restart(*reset).await?,
+            Truncation::FullyAndStartAt(offset) => self.log.truncate_fully_and_start_at(offset).await?,
+            Truncation::Reset(reset) => self.log.reset(*reset).await?,
         }
         // This applies even if the role has ended, because the next role starts from this high watermark.
-        self.high_watermark.set(self.high_watermark.get().min(self.log.appended()).max(self.log.start()));
+        self.high_watermark
+            .set(self.high_watermark.get().min(self.log.log_end_offset()).max(self.log.log_start_offset()));
         // The next startup validates the log against the checkpointed high watermark and recovery point, so the lowered
         // values must be on disk before anything is appended.
         if self.context.log_dir.write_checkpoint().await { Ok(()) } else { Err(LogError::Closed) }
     }
 
     fn on_truncated(&self, restart_offset: Option<Offset>, generation: u64) {
-        let log_end_offset = self.log.appended();
-        if !is_planted(Planted::IndexNotCut) {
-            let removed = self.context.wal_index.borrow_mut().cut_end(self.key, log_end_offset);
+        let log_end_offset = self.log.log_end_offset();
+        if !is_planted(Planted::SkipIndexTruncation) {
+            let removed = self.context.wal_index.borrow_mut().truncate_from_end(self.key, log_end_offset);
             self.context.wal_hooks.slices_discarded(removed);
         }
         let Some(mut follower) = self.follower_mut().filter(|_| generation == self.generation.get()) else { return };
         match restart_offset {
             None => follower.state.on_truncated(log_end_offset, generation),
-            Some(offset) => self.advance_high_watermark(follower.state.on_restarted(offset, generation)),
+            Some(offset) => self.advance_high_watermark(follower.state.on_reset(offset, generation)),
         }
         follower.update_fetcher(self);
     }
@@ -159,6 +160,6 @@ impl Partition {
             since_logged += ELIGIBILITY_POLL_INTERVAL;
         }
         info!(%topic, %partition, "discarding corrupt log and replicating the partition from the leader again");
-        self.truncate_as_follower(Truncation::FullyAndStartAt(self.log.start()));
+        self.truncate_as_follower(Truncation::FullyAndStartAt(self.log.log_start_offset()));
     }
 }

@@ -6,15 +6,15 @@
 use std::time::Duration;
 
 use sakia_config::internal_topics::WAL_METADATA_TOPIC;
-use sakia_log::Lent;
+use sakia_log::LeasedBatches;
 use sakia_metadata::image::WalAck;
 use sakia_remote::wal::pack::ReadyRange;
-use sakia_replication::upload::GaveUp;
+use sakia_replication::upload::UploadTimedOut;
 use sakia_replication::{LeaderState, UploadProgress};
 
 use super::direct_replication::DirectReplication;
 use super::leader::Leader;
-use super::messages::{PublishedSlice, ReturnedRange};
+use super::messages::{FailedUpload, PublishedSlice};
 use super::object_ack::WalEpochProgress;
 use super::upload_queue::UploadStream;
 use super::{Partition, clock};
@@ -59,7 +59,7 @@ impl Leader {
         if self
             .upload
             .as_mut()
-            .is_some_and(|upload| upload.give_up_if_due(partition.log.appended(), now) == GaveUp::Yes)
+            .is_some_and(|upload| upload.abandon_if_overdue(partition.log.log_end_offset(), now) == UploadTimedOut::Yes)
         {
             partition.wake_replica_fetches();
         }
@@ -67,13 +67,13 @@ impl Leader {
 
     fn enqueue_best_effort(&mut self, partition: &Partition) {
         let (Some(upload), log) = (&mut self.upload, &partition.log) else { return };
-        while let Some(lease) = log.lend(upload.lent(), UPLOAD_RANGE_BYTES_MAX) {
-            upload.lend(lease.next, clock());
+        while let Some(lease) = log.lease(upload.enqueued_end(), UPLOAD_RANGE_BYTES_MAX) {
+            upload.on_enqueued(lease.next, clock());
             partition.push_range(UploadStream::BestEffort, &self.state, lease);
         }
-        if upload.lent() < log.appended() {
+        if upload.enqueued_end() < log.log_end_offset() {
             // The records have left memory. They are never uploaded, and followers receive them directly (R12).
-            upload.skip_to(log.appended());
+            upload.skip_to(log.log_end_offset());
         }
     }
 }
@@ -89,14 +89,14 @@ impl Partition {
     pub(super) fn should_upload(&self, wal_epoch: Option<WalEpochProgress>, replicas: usize) -> bool {
         let config = self.config.borrow();
         let for_acks = wal_epoch.is_some_and(WalEpochProgress::takes_appends) || config.wal_ack == WalAck::Object;
-        let for_replication = config.wal && replicas > 1 && self.topic != WAL_METADATA_TOPIC;
+        let for_replication = config.remote_wal_enabled && replicas > 1 && self.topic != WAL_METADATA_TOPIC;
         self.context.uploads.is_enabled() && (for_acks || for_replication)
     }
 
     /// Returns the upload state for uploads that start at the end of the log.
     pub(super) fn begin_uploads(&self) -> UploadProgress {
-        self.context.uploads.bucket.begin_use();
-        UploadProgress::new(self.log.appended(), self.context.config.wal.fallback_after)
+        self.context.uploads.bucket.mark_used();
+        UploadProgress::new(self.log.log_end_offset(), self.context.config.wal.fallback_after)
     }
 
     /// Puts the partition in the upload queue if this replica is a leader that uploads.
@@ -118,7 +118,7 @@ impl Partition {
         backlog
     }
 
-    pub(super) fn push_range(&self, stream: UploadStream, leader: &LeaderState, lease: Lent) {
+    pub(super) fn push_range(&self, stream: UploadStream, leader: &LeaderState, lease: LeasedBatches) {
         let range = ReadyRange {
             key: self.key,
             leader_epoch: lease.leader_epoch,
@@ -127,7 +127,7 @@ impl Partition {
             next: lease.next,
             max_timestamp_ms: lease.max_timestamp_ms,
             crc32c: lease.crc32c,
-            log_start: self.log.start(),
+            log_start: self.log.log_start_offset(),
             bytes: lease.bytes,
             compression: self.config.borrow().wal_compression,
             followers: leader.followers().iter().map(|follower| follower.broker).collect(),
@@ -142,26 +142,26 @@ impl Partition {
         let PublishedSlice { generation, slice, .. } = *published;
         let leader = self.leader_mut();
         // A WAL epoch that is catching up uploads old records, which no follower needs and which would evict new ones.
-        let is_backlog = slice.object.is_gapless()
+        let is_backlog = slice.object.is_sequenced()
             && leader.as_ref().and_then(|leader| leader.wal_epoch).is_some_and(WalEpochProgress::is_catching_up);
         if !is_backlog {
             self.index_slice(generation, slice);
         }
         let Some(mut leader) = leader.filter(|_| generation == self.generation.get()) else { return };
         if let Some(upload) = &mut leader.upload {
-            upload.published(slice.base, slice.next);
+            upload.on_published(slice.base, slice.next);
         }
-        if slice.object.is_gapless() {
+        if slice.object.is_sequenced() {
             leader.on_sequenced_slice_durable(self, &slice);
         }
         self.wake_replica_fetches();
     }
 
     /// Handles a range that will not be uploaded. Followers receive its records directly (R12).
-    pub(crate) fn on_upload_failed(&self, range: &ReturnedRange) {
+    pub(crate) fn on_upload_failed(&self, range: &FailedUpload) {
         let Some(mut leader) = self.leader_mut().filter(|_| range.generation == self.generation.get()) else { return };
         if let Some(upload) = &mut leader.upload {
-            upload.returned(range.base, range.next);
+            upload.on_failed(range.base, range.next);
         }
         self.wake_replica_fetches();
     }

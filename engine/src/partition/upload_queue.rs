@@ -8,8 +8,8 @@
 
 use std::cell::RefCell;
 
-use sakia_io::sync::notify::Wake;
-use sakia_protocol::ids::PartitionKey;
+use sakia_io::sync::notify::Notify;
+use sakia_protocol::ids::TopicIdPartition;
 use sakia_remote::wal::pack::ReadyRange;
 
 use super::bucket_state::BucketState;
@@ -28,10 +28,10 @@ pub(crate) enum UploadStream {
 pub(crate) struct UploadQueue {
     is_enabled: bool,
     pub(crate) bucket: BucketState,
-    pub(crate) scheduled: OutgoingQueue<PartitionKey>,
+    pub(crate) scheduled: OutgoingQueue<TopicIdPartition>,
     best_effort: RefCell<Vec<ReadyRange>>,
     sequenced: RefCell<Vec<ReadyRange>>,
-    range_pushed: Wake,
+    range_pushed: Notify,
 }
 
 impl UploadQueue {
@@ -43,7 +43,7 @@ impl UploadQueue {
             scheduled: OutgoingQueue::default(),
             best_effort: RefCell::default(),
             sequenced: RefCell::default(),
-            range_pushed: Wake::default(),
+            range_pushed: Notify::default(),
         }
     }
 
@@ -54,7 +54,7 @@ impl UploadQueue {
 
     pub(super) fn push_range(&self, stream: UploadStream, range: ReadyRange) {
         self.ranges(stream).borrow_mut().push(range);
-        self.range_pushed.wake();
+        self.range_pushed.notify();
     }
 
     /// Waits until a range has been pushed since the previous call.

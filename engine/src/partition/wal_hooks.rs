@@ -10,7 +10,7 @@ use std::rc::{Rc, Weak};
 
 use sakia_metadata::image::PartitionImage;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::PartitionKey;
+use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::IndexedSlice;
 
 use super::Partition;
@@ -25,7 +25,7 @@ pub(crate) type LogStartCommit = Pin<Box<dyn Future<Output = Result<(), ErrorCod
 /// Only [`Self::slices_discarded`] may borrow a partition's role before it returns.
 pub(crate) trait WalWriter {
     /// Returns whether a WAL epoch has been requested from the controller and is not in the metadata image yet.
-    fn is_epoch_pending(&self, key: &PartitionKey) -> bool;
+    fn is_epoch_pending(&self, key: &TopicIdPartition) -> bool;
 
     /// Opens a WAL epoch in the background while replicas still acknowledge writes (R19).
     fn open_epoch(self: Rc<Self>, partition: &Rc<Partition>, record: Box<PartitionImage>);
@@ -43,7 +43,12 @@ pub(crate) trait BackfillReader {
     fn start_backfill(self: Rc<Self>, partition: &Rc<Partition>);
 
     /// Serves a consumer from records that have not been restored yet. Never waits.
-    fn read_backfill(self: Rc<Self>, partition: &Rc<Partition>, row: usize, bounds: ReadBounds) -> ConsumerReadResult;
+    fn read_backfill(
+        self: Rc<Self>,
+        partition: &Rc<Partition>,
+        request_index: usize,
+        bounds: ReadBounds,
+    ) -> ConsumerReadResult;
 }
 
 /// Recovers a new leader's log from the remote WAL before the leader accepts writes.
@@ -76,7 +81,7 @@ impl WalHooks {
         assert!(is_first, "a shard has only one remote WAL service");
     }
 
-    pub(crate) fn is_epoch_pending(&self, key: &PartitionKey) -> bool {
+    pub(crate) fn is_epoch_pending(&self, key: &TopicIdPartition) -> bool {
         upgrade(&self.writer).is_none_or(|writer| writer.is_epoch_pending(key))
     }
 
@@ -106,12 +111,12 @@ impl WalHooks {
     pub(crate) fn read_backfill(
         &self,
         partition: &Rc<Partition>,
-        row: usize,
+        request_index: usize,
         bounds: ReadBounds,
     ) -> ConsumerReadResult {
         match upgrade(&self.backfill) {
-            Some(backfill) => backfill.read_backfill(partition, row, bounds),
-            None => FetchPartitionData::error(row, ErrorCode::NotLeaderOrFollower).into(),
+            Some(backfill) => backfill.read_backfill(partition, request_index, bounds),
+            None => FetchPartitionData::error(request_index, ErrorCode::NotLeaderOrFollower).into(),
         }
     }
 

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{now, sleep};
-use sakia_remote::cost::{Purpose, StoreCounters, Usage, Verb};
+use sakia_remote::cost::{Purpose, StoreMetrics, Usage, Verb};
 
 use super::combiner::context::CombinerContext;
 use super::combiner::uploader::Uploader;
@@ -21,16 +21,16 @@ pub(super) struct CostMeter {
     context: Rc<CombinerContext>,
     uploader: Rc<Uploader>,
     /// The request counts of all WAL buckets together.
-    requests: StoreCounters,
+    requests: StoreMetrics,
 }
 
 impl CostMeter {
-    pub fn new(context: Rc<CombinerContext>, uploader: Rc<Uploader>, requests: StoreCounters) -> Self {
+    pub fn new(context: Rc<CombinerContext>, uploader: Rc<Uploader>, requests: StoreMetrics) -> Self {
         Self { context, uploader, requests }
     }
 
     pub async fn run(self) {
-        self.context.metrics.bill.prices.with(&[&self.context.config.wal.prices.source]).set(1);
+        self.context.metrics.cost.price_source.with(&[&self.context.config.wal.prices.source]).set(1);
         loop {
             self.update_costs();
             self.update_queue_metrics();
@@ -39,30 +39,31 @@ impl CostMeter {
     }
 
     fn update_costs(&self) {
-        let (wal, metrics) = (&self.context.config.wal, &self.context.metrics.bill);
+        let (wal, metrics) = (&self.context.config.wal, &self.context.metrics.cost);
         let usage = Usage {
             requests: self.requests.clone(),
             retention: wal.retention,
-            confirming: self.uploader.sequenced.accrue_usage(UPDATE_INTERVAL),
+            sequenced: self.uploader.sequenced.accrue_usage(UPDATE_INTERVAL),
             control_bytes: metrics.control_bytes.value(),
             record_bytes: metrics.record_bytes.value(),
         };
-        let costs = wal.prices.bill(&usage);
-        metrics.show_requests(&usage.requests);
-        metrics.show_dollars(&costs);
+        let costs = wal.prices.costs(&usage);
+        metrics.publish_requests(&usage.requests);
+        metrics.publish_costs(&costs);
 
         let total: f64 = costs.iter().map(|(_, dollars)| dollars).sum();
         let puts = usage.requests.counts_for(Purpose::Wal).attempts(Verb::Put);
         let mut rate_limiter = self.uploader.writer.rate_limiter.borrow_mut();
-        rate_limiter.spent(total - wal.prices.puts(puts), wal.prices.puts(1), now().as_duration());
-        let window = rate_limiter.window(wal.interval).min(wal.window_max());
-        metrics.window.set(i64::try_from(window.as_micros()).unwrap_or(i64::MAX));
+        rate_limiter.record_other_costs(total - wal.prices.puts(puts), wal.prices.puts(1), now().as_duration());
+        let window = rate_limiter.window(wal.upload_interval).min(wal.max_upload_delay());
+        metrics.batching_window.set(i64::try_from(window.as_micros()).unwrap_or(i64::MAX));
     }
 
     fn update_queue_metrics(&self) {
         let metrics = &self.context.metrics;
         let to_gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        for (stream, packer) in [("plain", self.uploader.plain.packer()), ("gapless", self.uploader.sequenced.packer())]
+        for (stream, packer) in
+            [("plain", self.uploader.plain.packer()), ("sequenced", self.uploader.sequenced.packer())]
         {
             metrics.queued_bytes.with(&[stream]).set(to_gauge(packer.queued_bytes()));
             metrics.queued_ranges.with(&[stream]).set(to_gauge(packer.queued_ranges()));

@@ -4,72 +4,72 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::Reply;
-use sakia_metadata::image::Run;
-use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionKey, Uuid};
+use sakia_io::OneshotSender;
+use sakia_metadata::image::WalEpoch;
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, TopicIdPartition, Uuid};
 use sakia_remote::key::StreamId;
-use sakia_remote::wal::epoch_scan::Continued;
+use sakia_remote::wal::epoch_scan::WalEpochScanResult;
 use sakia_remote::wal::get::GetError;
 use sakia_remote::wal::pack::ReadyRange;
-use sakia_remote::wal::scan::PlacedSlice;
+use sakia_remote::wal::scan::LocatedSlice;
 use sakia_remote::wal::stream_checkpoint::LogState;
 use sakia_remote::{ObjectKey, StoreError};
 
-use crate::cluster::messages::{CombinerUpdate, RunPlace};
-use crate::partition::messages::{PublishedSlice, Replicated, ReturnedRange};
+use crate::cluster::messages::{CombinerUpdate, WalStreamPosition};
+use crate::partition::messages::{FailedUpload, FollowerFetchResult, PublishedSlice};
 use crate::remote_wal::recovery::WalReadError;
-use crate::replica_fetcher::download::WantedObject;
+use crate::replica_fetcher::download::DownloadRequest;
 
 /// A message to the remote WAL service of a shard. All but `AppendMetadataRecords` come from the combiner thread.
 pub enum RemoteWalMessage {
     /// These slices were uploaded, and their leases were released.
     Published(Vec<PublishedSlice>),
     /// These ranges will not be uploaded, and their leases were released.
-    Returned(Vec<ReturnedRange>),
+    Returned(Vec<FailedUpload>),
     /// Downloaded slices, or download failures, for follower partitions.
-    Downloaded(Vec<Replicated>),
+    Downloaded(Vec<FollowerFetchResult>),
     /// Records for the WAL metadata topic, in sequence order. Sent to shard 0.
-    Announce(Vec<Announcement>),
+    MetadataRecords(Vec<WalMetadataRecord>),
     /// The same records, forwarded to the shard that owns this broker's partition of the WAL metadata topic.
-    WriteAnnouncements { key: PartitionKey, objects: Vec<Announcement> },
+    AppendMetadataRecords { key: TopicIdPartition, records: Vec<WalMetadataRecord> },
     /// Asks whether this shard's partitions no longer need these slices of a sequenced stream (R22).
-    AreFree { slices: StoredSlices, reply: Reply<bool> },
+    AreSlicesDeletable { slices: ObjectSlices, reply: OneshotSender<bool> },
     /// Asks whether no partition has its latest WAL epoch in the stream, in which case no leader will seal it.
-    IsOver { stream: StreamId, reply: Reply<bool> },
+    IsStreamSuperseded { stream: StreamId, reply: OneshotSender<bool> },
     /// Asks for the cluster incarnations that WAL epochs refer to.
-    Incarnations { reply: Reply<BTreeSet<Uuid>> },
+    ReferencedIncarnations { reply: OneshotSender<BTreeSet<Uuid>> },
     /// Asks for the state of the leader logs that are in a sequenced stream and on no other broker's disk (R21).
-    LogStates { reply: Reply<ToldLogs> },
+    LogStates { reply: OneshotSender<CheckpointLogStates> },
     /// Asks which of these partitions belong to deleted topics. The shard has led them, so its image once had them.
-    Deleted { partitions: Vec<PartitionKey>, reply: Reply<Vec<PartitionKey>> },
+    DeletedPartitions { partitions: Vec<TopicIdPartition>, reply: OneshotSender<Vec<TopicIdPartition>> },
 }
 
 /// A message to the combiner thread.
 pub enum CombinerMessage {
     /// Uploads ranges to the plain stream. Each range comes back as `Published` or `Returned`.
-    Ready(LentRanges),
+    Upload(UploadBatch),
     /// Uploads ranges to the sequenced stream, which publishes them in order. Ranges outside a WAL epoch are dropped.
-    Gapless(LentRanges),
+    UploadSequenced(UploadBatch),
     /// Downloads each object once and sends its slices to the shards that own their partitions.
-    Get(Vec<WantedObject>),
+    Download(Vec<DownloadRequest>),
     /// Finds the slices that continue the log of an uncleanly elected leader (R20).
-    Search(SearchOrder),
+    Scan(ScanRequest),
     /// Downloads and validates one slice that a scan or a replay has found.
-    ReadSlice { slice: PlacedSlice, reply: Reply<Result<Bytes, SliceError>> },
+    ReadSlice { slice: LocatedSlice, reply: OneshotSender<Result<Bytes, SliceReadError>> },
     /// Finds the acknowledged records of a `remote.wal.ack=object` partition that its local log does not have (R17).
-    History(HistoryOrder),
+    Replay(ReplayRequest),
     /// Begins a WAL epoch for the partition's ranges with a generation above `generation`. The response is the current
     /// position of the sequenced stream, and is delayed until that stream is open.
-    BeginRun { key: PartitionKey, generation: u64, reply: Reply<RunPlace> },
+    BeginWalEpoch { key: TopicIdPartition, generation: u64, reply: OneshotSender<WalStreamPosition> },
     /// A change of this broker's registration or of the set of active brokers.
     Cluster(CombinerUpdate),
     /// Stops the combiner after the plain stream's in-flight uploads have finished.
-    Stop { reply: Reply<()> },
+    Stop { reply: OneshotSender<()> },
 }
 
 /// A record of the WAL metadata topic, which reports an event about one WAL object (R24).
 #[derive(Clone, Debug)]
-pub struct Announcement {
+pub struct WalMetadataRecord {
     /// The number of the bucket that holds the object.
     pub bucket: u8,
     /// The epoch of the broker registration that wrote the object.
@@ -77,38 +77,38 @@ pub struct Announcement {
     /// The object's sequence number in its stream.
     pub sequence: u64,
     /// What happened to the object.
-    pub what: Announced,
+    pub event: WalObjectEvent,
 }
 
 /// An event in the life of a WAL object.
 #[derive(Clone, Debug)]
-pub enum Announced {
+pub enum WalObjectEvent {
     /// The object is durable. The value is its prelude and manifest.
     Created(Bytes),
     /// The object was deleted with all its slices.
     Deleted,
     /// The slice that ends at this byte position is no longer part of any log, because a later leader replaced its
     /// records.
-    SliceGone(u32),
+    SliceDiscarded(u32),
 }
 
 /// The slices of one object of a sequenced WAL stream.
 #[derive(Clone, Debug)]
-pub struct StoredSlices {
+pub struct ObjectSlices {
     /// The stream that the object belongs to.
     pub stream: StreamId,
     /// The metadata index that the broker had applied when it wrote the object.
     pub metadata_index: MetadataIndex,
     /// The partition and the end offset of each slice.
-    pub ends: Vec<(PartitionKey, Offset)>,
+    pub end_offsets: Vec<(TopicIdPartition, Offset)>,
 }
 
 /// Per-partition log state for the next WAL checkpoint. `None` means unchanged since the previous checkpoint.
-pub type ToldLogs = BTreeMap<PartitionKey, Option<LogState>>;
+pub type CheckpointLogStates = BTreeMap<TopicIdPartition, Option<LogState>>;
 
 /// The ranges that one shard sends for upload in one message.
 #[derive(Debug)]
-pub struct LentRanges {
+pub struct UploadBatch {
     /// The ranges, in the order in which they were enqueued.
     pub ranges: Vec<ReadyRange>,
     /// The monotonic time at which the shard sent them.
@@ -117,7 +117,7 @@ pub struct LentRanges {
 
 /// The reason why a slice could not be read.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum SliceError {
+pub enum SliceReadError {
     #[error(transparent)]
     Unavailable(StoreError),
     #[error("the broker is shutting down")]
@@ -128,7 +128,7 @@ pub enum SliceError {
     Corrupt { key: ObjectKey, error: GetError },
 }
 
-impl SliceError {
+impl SliceReadError {
     /// Returns whether the slice is permanently lost, so that a retry cannot succeed.
     #[must_use]
     pub fn is_lost(&self) -> bool {
@@ -137,37 +137,37 @@ impl SliceError {
 }
 
 /// A request to find the slices in plain streams that continue a log.
-pub struct SearchOrder {
-    pub key: PartitionKey,
+pub struct ScanRequest {
+    pub key: TopicIdPartition,
     /// The brokers that may have led the partition.
     pub replicas: Vec<BrokerId>,
     /// The end offset of the local log.
-    pub end: Offset,
+    pub log_end_offset: Offset,
     /// The leader epoch of the last record, or `None` if the log is empty.
-    pub epoch: Option<LeaderEpoch>,
+    pub last_epoch: Option<LeaderEpoch>,
     /// Receives the slices in offset order.
-    pub reply: Reply<Result<Vec<PlacedSlice>, WalReadError>>,
+    pub reply: OneshotSender<Result<Vec<LocatedSlice>, WalReadError>>,
 }
 
 /// A request to find the slices that a partition's WAL epochs hold from an offset on.
-pub struct HistoryOrder {
-    pub key: PartitionKey,
+pub struct ReplayRequest {
+    pub key: TopicIdPartition,
     /// The WAL epochs, oldest first. If the last one has no end offset, the controller must have fenced its writer.
-    pub runs: Vec<Run>,
+    pub wal_epochs: Vec<WalEpoch>,
     /// The objects below this number in the last epoch's stream may have been garbage collected (R16).
     pub floor: u64,
     /// The first offset of interest, which is usually the end offset of the local log.
     pub from: Offset,
-    pub part: HistoryPart,
+    pub range: ReplayRange,
     /// The object at which an earlier replay stopped. Newer objects of its stream need not be read again.
-    pub reached: Option<ObjectKey>,
-    pub missing: Missing,
-    pub reply: Reply<Result<Continued, WalReadError>>,
+    pub resume_at: Option<ObjectKey>,
+    pub on_missing: MissingDataPolicy,
+    pub reply: OneshotSender<Result<WalEpochScanResult, WalReadError>>,
 }
 
 /// Selects the records that a replay returns. One response holds a bounded number of slices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum HistoryPart {
+pub enum ReplayRange {
     /// The oldest records that fit in one response.
     Oldest,
     /// The newest records that fit in one response.
@@ -178,11 +178,11 @@ pub enum HistoryPart {
 
 /// What a replay does when the store confirms that required data is missing or corrupt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Missing {
+pub enum MissingDataPolicy {
     /// The replay fails, and the partition stays unavailable until the data is restored.
-    Awaited,
+    Wait,
     /// The replay continues without the data, because the leader was elected uncleanly (R18).
-    GivenUp,
+    Skip,
     /// The replay fails, but the leader keeps serving newer records. `kafka-delete-records` abandons the older ones.
-    Older,
+    Backfill,
 }

@@ -2,11 +2,11 @@
 
 use sakia_metrics::{Counter, Counters, Description, Gauges, Histogram, Registry, Unit};
 
-use crate::metrics::cost::BillCounters;
+use crate::metrics::cost::CostMetrics;
 
 /// Histogram bounds for object latencies, in microseconds. They are 0.25 ms apart in the range of fast stores, so that
 /// medians are precise.
-const OBJECT_MICROS: &[u64] = &[
+const LATENCY_BOUNDS_MICROS: &[u64] = &[
     500, 1_000, 2_000, 3_000, 3_250, 3_500, 3_750, 4_000, 4_250, 4_500, 4_750, 5_000, 5_250, 5_500, 5_750, 6_000,
     6_250, 6_500, 6_750, 7_000, 7_250, 7_500, 7_750, 8_000, 8_250, 8_500, 8_750, 9_000, 9_250, 9_500, 9_750, 10_000,
     11_000, 12_000, 13_000, 15_000, 20_000, 30_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
@@ -22,21 +22,21 @@ pub struct RemoteWalMetrics {
     /// Objects uploaded.
     pub objects: Counter,
     /// Uploaded objects with slices of more than one partition.
-    pub objects_of_several: Counter,
+    pub multi_partition_objects: Counter,
     pub object_bytes: Counter,
     /// Records that could not be written to the WAL metadata topic.
-    pub announcements_dropped: Counter,
+    pub metadata_records_dropped: Counter,
     /// Successful downloads for followers.
     pub object_gets: Counter,
     /// Failed download attempts, by reason.
     pub get_failures: Counters,
     /// Hedged requests, by HTTP method.
-    pub hedged: Counters,
+    pub hedged_requests: Counters,
     pub put_micros: Histogram,
     pub get_micros: Histogram,
     /// The age of an object's oldest record when its PUT completed.
     pub publish_micros: Histogram,
-    pub bill: BillCounters,
+    pub cost: CostMetrics,
 }
 
 impl RemoteWalMetrics {
@@ -46,7 +46,7 @@ impl RemoteWalMetrics {
         let counter = |name, help| registry.counters(Description::new(name, help)).with(&[]);
         let by_stream = |name, help| registry.gauges(Description::new(name, help).labels(&["stream"]));
         let micros = |name, help| {
-            registry.histograms(Description::new(name, help).unit(Unit::Millionth), OBJECT_MICROS).with(&[])
+            registry.histograms(Description::new(name, help).unit(Unit::Millionth), LATENCY_BOUNDS_MICROS).with(&[])
         };
         Self {
             queued_bytes: by_stream("sakia_wal_queued_bytes", "Record bytes waiting to be uploaded to the remote WAL."),
@@ -55,12 +55,12 @@ impl RemoteWalMetrics {
                 "Partition ranges waiting to be uploaded to the remote WAL.",
             ),
             objects: counter("sakia_wal_objects_total", "WAL objects uploaded."),
-            objects_of_several: counter(
-                "sakia_wal_objects_of_several_total",
+            multi_partition_objects: counter(
+                "sakia_wal_multi_partition_objects_total",
                 "Uploaded WAL objects that contain more than one partition.",
             ),
             object_bytes: counter("sakia_wal_object_bytes_total", "Total size of the uploaded WAL objects."),
-            announcements_dropped: counter(
+            metadata_records_dropped: counter(
                 "sakia_wal_metadata_dropped_total",
                 "WAL metadata records that could not be written to __remote_wal_log_metadata.",
             ),
@@ -69,12 +69,12 @@ impl RemoteWalMetrics {
                 Description::new(
                     "sakia_wal_get_failures_total",
                     "Failed attempts to download a WAL object: the store was unreachable (`unavailable`) or rejected \
-                     the request (`refused`), the object did not exist (`missing`), or the response was invalid \
-                     (`damaged`, `too_short`, `bad_reply`).",
+                     the request (`rejected`), the object did not exist (`missing`), or the response was invalid \
+                     (`corrupt`, `truncated`, `invalid_response`).",
                 )
                 .labels(&["reason"]),
             ),
-            hedged: registry.counters(
+            hedged_requests: registry.counters(
                 Description::new("sakia_wal_hedged_requests_total", "Slow requests that were sent a second time.")
                     .labels(&["verb"]),
             ),
@@ -84,7 +84,7 @@ impl RemoteWalMetrics {
                 "sakia_wal_publish_age_seconds",
                 "Age of a WAL object's oldest record when its upload completed.",
             ),
-            bill: BillCounters::new(registry),
+            cost: CostMetrics::new(registry),
         }
     }
 }

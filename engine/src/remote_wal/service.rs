@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sakia_io::sync::semaphore::Room;
+use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{LogRateLimiter, Sender};
 use sakia_metadata::image::PartitionImage;
-use sakia_protocol::ids::{LeaderEpoch, PartitionKey};
+use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
 use sakia_replication::IndexedSlice;
 
 use super::gc::shard_queries;
@@ -41,10 +41,10 @@ pub struct RemoteWal {
     pub(super) tiered: TieredView,
     pub(super) slice_reader: SliceReader,
     /// Limits how many logs are backfilled at once.
-    pub(super) backfill_permits: Rc<Room>,
+    pub(super) backfill_permits: Rc<Semaphore>,
     /// Whether a task is expiring WAL epochs. The next retention pass does not start a second one.
     pub(super) is_expiring_epochs: Cell<bool>,
-    partitions: RefCell<BTreeMap<PartitionKey, Rc<PartitionWalState>>>,
+    partitions: RefCell<BTreeMap<TopicIdPartition, Rc<PartitionWalState>>>,
 }
 
 /// The service's state for one partition.
@@ -76,7 +76,7 @@ impl RemoteWal {
         let service = Rc::new(Self {
             tiered: TieredView::new(tiered),
             slice_reader: SliceReader::new(combiner),
-            backfill_permits: Room::new(backfill::MAX_CONCURRENT_BACKFILLS),
+            backfill_permits: Semaphore::new(backfill::MAX_CONCURRENT_BACKFILLS),
             is_expiring_epochs: Cell::default(),
             partitions: RefCell::default(),
             replicas,
@@ -107,29 +107,29 @@ impl RemoteWal {
                     }
                 }
             }
-            RemoteWalMessage::Downloaded(slices) => replicas.handle(ReplicaMessage::Replicated(slices)),
-            RemoteWalMessage::Announce(records) => writer::submit(self, records),
-            RemoteWalMessage::WriteAnnouncements { key, objects } => writer::append(self, key, &objects),
-            RemoteWalMessage::AreFree { slices, reply } => {
+            RemoteWalMessage::Downloaded(slices) => replicas.handle(ReplicaMessage::FetchResults(slices)),
+            RemoteWalMessage::MetadataRecords(records) => writer::submit(self, records),
+            RemoteWalMessage::AppendMetadataRecords { key, records: objects } => writer::append(self, key, &objects),
+            RemoteWalMessage::AreSlicesDeletable { slices, reply } => {
                 let _ = reply.send(shard_queries::are_deletable(replicas, &slices));
             }
-            RemoteWalMessage::IsOver { stream, reply } => {
+            RemoteWalMessage::IsStreamSuperseded { stream, reply } => {
                 let _ = reply.send(shard_queries::is_stream_superseded(replicas, stream));
             }
-            RemoteWalMessage::Incarnations { reply } => {
+            RemoteWalMessage::ReferencedIncarnations { reply } => {
                 let _ = reply.send(shard_queries::referenced_incarnations(replicas));
             }
             RemoteWalMessage::LogStates { reply } => {
                 let _ = reply.send(shard_queries::checkpoint_log_states(replicas));
             }
-            RemoteWalMessage::Deleted { partitions, reply } => {
+            RemoteWalMessage::DeletedPartitions { partitions, reply } => {
                 let _ = reply.send(shard_queries::deleted_partitions(replicas, partitions));
             }
         }
     }
 
     /// Returns the state of a partition, if it has any.
-    pub(super) fn state(&self, key: &PartitionKey) -> Option<Rc<PartitionWalState>> {
+    pub(super) fn state(&self, key: &TopicIdPartition) -> Option<Rc<PartitionWalState>> {
         self.partitions.borrow().get(key).cloned()
     }
 
@@ -140,7 +140,7 @@ impl RemoteWal {
 }
 
 impl WalWriter for RemoteWal {
-    fn is_epoch_pending(&self, key: &PartitionKey) -> bool {
+    fn is_epoch_pending(&self, key: &TopicIdPartition) -> bool {
         self.state(key).is_some_and(|state| state.is_epoch_pending.get())
     }
 

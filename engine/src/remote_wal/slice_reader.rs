@@ -7,18 +7,18 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use sakia_io::sync::semaphore::{Held, Room};
-use sakia_io::{Class, Reply, Sender, Task, oneshot, sleep, spawn};
+use sakia_io::sync::semaphore::{Permit, Semaphore};
+use sakia_io::{OneshotSender, Sender, Task, TaskPriority, oneshot, sleep, spawn};
 use sakia_log::LogError;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
-use sakia_remote::wal::epoch_scan::Hole;
+use sakia_remote::wal::epoch_scan::WalGap;
 use sakia_remote::wal::object::SliceHeader;
-use sakia_remote::wal::scan::PlacedSlice;
+use sakia_remote::wal::scan::LocatedSlice;
 
 use crate::partition::recovery::WRITE_POLL_INTERVAL;
 use crate::partition::{Partition, ReplicationError};
-use crate::remote_wal::messages::{CombinerMessage, SliceError};
+use crate::remote_wal::messages::{CombinerMessage, SliceReadError};
 use crate::remote_wal::recovery::WalReadError;
 
 /// The most slices that a shard is reading or has read without appending them yet. A slice holds at most
@@ -41,7 +41,7 @@ pub(super) enum WalRecoveryError {
     #[error(transparent)]
     Scan(WalReadError),
     #[error(transparent)]
-    Slice(#[from] SliceError),
+    Slice(#[from] SliceReadError),
     #[error(transparent)]
     Log(#[from] LogError),
     #[error(transparent)]
@@ -63,20 +63,20 @@ pub(super) enum WalRecoveryError {
 /// A slice whose object is missing or corrupt.
 pub(super) struct LostSlice {
     /// The offsets that the slice held.
-    pub(super) offsets: Hole,
-    pub(super) error: SliceError,
+    pub(super) offsets: WalGap,
+    pub(super) error: SliceReadError,
 }
 
 /// A shard's access to the WAL objects.
 #[derive(Clone)]
 pub(super) struct SliceReader {
     combiner: Option<Sender<CombinerMessage>>,
-    permits: Rc<Room>,
+    permits: Rc<Semaphore>,
 }
 
 impl SliceReader {
     pub(super) fn new(combiner: Option<Sender<CombinerMessage>>) -> Self {
-        Self { combiner, permits: Room::new(MAX_SLICES_IN_FLIGHT) }
+        Self { combiner, permits: Semaphore::new(MAX_SLICES_IN_FLIGHT) }
     }
 
     /// Sends a request to the combiner thread and waits for the response.
@@ -85,7 +85,7 @@ impl SliceReader {
     /// [`WalRecoveryError::ShuttingDown`] if the combiner thread has stopped.
     pub(super) async fn request<T: Send>(
         &self,
-        message: impl FnOnce(Reply<T>) -> CombinerMessage,
+        message: impl FnOnce(OneshotSender<T>) -> CombinerMessage,
     ) -> Result<T, WalRecoveryError> {
         let combiner = self.combiner.as_ref().ok_or(WalRecoveryError::ShuttingDown)?;
         let (reply, response) = oneshot();
@@ -96,12 +96,12 @@ impl SliceReader {
     /// Starts reading a slice. The caller keeps the returned permit until it has consumed the bytes.
     ///
     /// Permits are granted in request order, so the next slice that each partition needs is always being read.
-    pub(super) fn spawn_read(&self, slice: PlacedSlice) -> Task<Result<(Bytes, Held), SliceError>> {
+    pub(super) fn spawn_read(&self, slice: LocatedSlice) -> Task<Result<(Bytes, Permit), SliceReadError>> {
         let reader = self.clone();
-        spawn(Class::Foreground, async move {
-            let permit = reader.permits.take_one().await;
+        spawn(TaskPriority::Foreground, async move {
+            let permit = reader.permits.acquire_one().await;
             let response = reader.request(|reply| CombinerMessage::ReadSlice { slice, reply }).await;
-            let bytes = response.unwrap_or(Err(SliceError::ShuttingDown))?;
+            let bytes = response.unwrap_or(Err(SliceReadError::ShuttingDown))?;
             Ok((bytes, permit))
         })
     }
@@ -115,7 +115,7 @@ impl SliceReader {
     pub(super) async fn append_slices(
         &self,
         partition: &Partition,
-        slices: Vec<PlacedSlice>,
+        slices: Vec<LocatedSlice>,
         check: &impl Fn() -> Result<(), WalRecoveryError>,
     ) -> Result<Option<LostSlice>, WalRecoveryError> {
         let mut slices = slices.into_iter();
@@ -128,7 +128,7 @@ impl SliceReader {
             let (bytes, _permit) = match read.await {
                 Ok(read) => read,
                 Err(error) if error.is_lost() => {
-                    return Ok(Some(LostSlice { offsets: Hole { from: header.base, to: header.next }, error }));
+                    return Ok(Some(LostSlice { offsets: WalGap { from: header.base, to: header.next }, error }));
                 }
                 Err(error) => return Err(error.into()),
             };
@@ -147,7 +147,7 @@ async fn append_slice(
     partition.metrics().wal_bytes_in.add(u64::try_from(bytes.len()).unwrap_or(u64::MAX));
     loop {
         check()?;
-        if partition.log().appended() >= header.next {
+        if partition.log().log_end_offset() >= header.next {
             return Ok(());
         }
         match partition.append_recovered(bytes, header.leader_epoch) {

@@ -25,6 +25,6 @@ impl TieredView {
     /// Returns the last leader epoch and the end offset of the newest remote segment.
     pub(super) fn newest_segment_end(&self, partition: &Partition) -> Option<(Option<LeaderEpoch>, Offset)> {
         let newest = self.tiered.as_ref()?.newest_segment(partition)?;
-        Some((newest.segment.epochs.last().map(|(epoch, _)| *epoch), newest.segment.next))
+        Some((newest.metadata.epochs.last().map(|(epoch, _)| *epoch), newest.metadata.next))
     }
 }

@@ -10,17 +10,17 @@
 
 use std::rc::Rc;
 
-use sakia_io::{Class, now, spawn};
+use sakia_io::{TaskPriority, now, spawn};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck};
 use sakia_remote::limits::SEARCH_SLICES_MAX;
-use sakia_remote::wal::scan::PlacedSlice;
+use sakia_remote::wal::scan::LocatedSlice;
 use tracing::{info, warn};
 
 use super::RemoteWal;
 use super::recovery::SCAN_TIMEOUT;
 use super::slice_reader::WalRecoveryError;
 use crate::partition::Partition;
-use crate::remote_wal::messages::{CombinerMessage, SearchOrder};
+use crate::remote_wal::messages::{CombinerMessage, ScanRequest};
 
 /// Returns whether the leadership that `record` describes must wait for unclean recovery.
 pub(super) fn is_needed(wal: &RemoteWal, partition: &Partition, record: &PartitionImage) -> bool {
@@ -35,10 +35,10 @@ pub(super) fn is_needed(wal: &RemoteWal, partition: &Partition, record: &Partiti
 pub(super) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<PartitionImage>) {
     let state = wal.state_or_default(&partition);
     partition.begin_recovery();
-    spawn(Class::Foreground, async move {
-        let from = partition.log().appended();
+    spawn(TaskPriority::Foreground, async move {
+        let from = partition.log().log_end_offset();
         let result = recover(&wal, &partition, &record).await;
-        let end = partition.log().appended();
+        let end = partition.log().log_end_offset();
         let (topic, index) = (partition.topic(), partition.key().partition);
         match result {
             Ok(()) if end > from => {
@@ -87,13 +87,13 @@ async fn scan(
     wal: &RemoteWal,
     partition: &Partition,
     record: &PartitionImage,
-) -> Result<Vec<PlacedSlice>, WalRecoveryError> {
+) -> Result<Vec<LocatedSlice>, WalRecoveryError> {
     let request = |reply| {
-        CombinerMessage::Search(SearchOrder {
+        CombinerMessage::Scan(ScanRequest {
             key: partition.key(),
             replicas: record.replicas.clone(),
-            end: partition.log().appended(),
-            epoch: partition.log().latest_epoch(),
+            log_end_offset: partition.log().log_end_offset(),
+            last_epoch: partition.log().latest_epoch(),
             reply,
         })
     };

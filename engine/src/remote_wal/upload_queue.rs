@@ -5,9 +5,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Class, Moment, Sender, TrySendError, now, sleep, spawn};
+use sakia_io::{Instant, Sender, TaskPriority, TrySendError, now, sleep, spawn};
 
-use super::messages::{CombinerMessage, LentRanges};
+use super::messages::{CombinerMessage, UploadBatch};
 use super::object_ack::disk_upload;
 use super::service::RemoteWal;
 use crate::partition::upload::DiskBacklog;
@@ -18,8 +18,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Spawns the tasks that drain the upload queue for as long as the shard runs.
 pub(crate) fn start(wal: &Rc<RemoteWal>, combiner: Sender<CombinerMessage>) {
-    spawn(Class::Foreground, run_send_loop(wal.clone(), combiner)).detach();
-    spawn(Class::Foreground, run_enqueue_loop(wal.clone())).detach();
+    spawn(TaskPriority::Foreground, run_send_loop(wal.clone(), combiner)).detach();
+    spawn(TaskPriority::Foreground, run_enqueue_loop(wal.clone())).detach();
 }
 
 /// Has each scheduled partition turn its new records into ranges.
@@ -36,10 +36,10 @@ async fn run_enqueue_loop(wal: Rc<RemoteWal>) {
 }
 
 async fn run_send_loop(wal: Rc<RemoteWal>, combiner: Sender<CombinerMessage>) {
-    let (queue, config) = (&wal.replicas.context().uploads, &wal.replicas.settings.wal);
+    let (queue, config) = (&wal.replicas.context().uploads, &wal.replicas.config.wal);
     let sender = |stream| StreamSender {
         stream,
-        wake_interval: config.interval / 4 * 3,
+        wake_interval: config.upload_interval / 4 * 3,
         wake_bytes: config.upload_bytes / wal.replicas.placement.shard_count(),
         last_wake: None,
         bytes_since_wake: 0,
@@ -63,7 +63,7 @@ struct StreamSender {
     wake_interval: Duration,
     /// This shard's share of the bytes that fill an object.
     wake_bytes: usize,
-    last_wake: Option<Moment>,
+    last_wake: Option<Instant>,
     bytes_since_wake: usize,
 }
 
@@ -76,13 +76,15 @@ impl StreamSender {
         }
         let bytes = self.bytes_since_wake + ranges.iter().map(|range| range.bytes.len()).sum::<usize>();
         let is_silent = self.is_combiner_due_to_check(sent_at) && bytes < self.wake_bytes;
-        let ranges = LentRanges { ranges, at: sent_at.as_duration() };
+        let ranges = UploadBatch { ranges, at: sent_at.as_duration() };
         let message = match self.stream {
-            UploadStream::BestEffort => CombinerMessage::Ready(ranges),
-            UploadStream::Sequenced => CombinerMessage::Gapless(ranges),
+            UploadStream::BestEffort => CombinerMessage::Upload(ranges),
+            UploadStream::Sequenced => CombinerMessage::UploadSequenced(ranges),
         };
-        let result = if is_silent { combiner.try_leave(message) } else { combiner.try_send(message) };
-        if let Err(TrySendError::Full(CombinerMessage::Ready(unsent) | CombinerMessage::Gapless(unsent))) = result {
+        let result = if is_silent { combiner.try_send_without_wake(message) } else { combiner.try_send(message) };
+        if let Err(TrySendError::Full(CombinerMessage::Upload(unsent) | CombinerMessage::UploadSequenced(unsent))) =
+            result
+        {
             queue.requeue_ranges(self.stream, unsent.ranges);
             return false;
         }
@@ -92,13 +94,13 @@ impl StreamSender {
                 return true;
             }
             // This thread was delayed while sending, so the combiner may have checked just before the message arrived.
-            combiner.rouse();
+            combiner.wake_receiver();
         }
         (self.last_wake, self.bytes_since_wake) = (Some(sent_at), 0);
         true
     }
 
-    fn is_combiner_due_to_check(&self, now: Moment) -> bool {
+    fn is_combiner_due_to_check(&self, now: Instant) -> bool {
         self.last_wake.is_some_and(|last_wake| now - last_wake < self.wake_interval)
     }
 }

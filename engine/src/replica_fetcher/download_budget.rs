@@ -73,7 +73,7 @@ mod tests {
     use std::time::Duration;
 
     use sakia_io::sim::World;
-    use sakia_io::{Class, now, sleep, spawn};
+    use sakia_io::{TaskPriority, now, sleep, spawn};
 
     use super::*;
 
@@ -92,7 +92,7 @@ mod tests {
             permit.grow_to(MAX_BYTES_IN_FLIGHT);
             budget.wait_for_capacity().await;
             assert_eq!(now() - started, MAX_WAIT, "the wait is bounded");
-            let ended = spawn(Class::Foreground, async move {
+            let ended = spawn(TaskPriority::Foreground, async move {
                 sleep(MAX_WAIT / 2).await;
                 drop(permit);
             });

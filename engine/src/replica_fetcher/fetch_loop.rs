@@ -14,22 +14,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Backoff, Class, Moment, Task, half_by_chance, now, sleep, sleep_until, spawn, timeout};
-use sakia_network::peer::{PEER_ANSWER_BYTES_MAX, Peer, PeerAddress, RpcError};
+use sakia_io::{Backoff, Instant, Task, TaskPriority, now, sleep, sleep_until, spawn, timeout, with_jitter};
+use sakia_network::peer::{PEER_RESPONSE_BYTES_MAX, PeerAddress, PeerClient, RpcError};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, PartitionKey};
+use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST};
 use sakia_protocol::messages::fetch::{FetchRequest, FetchResponse, PartitionData, ReplicaState};
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
-use sakia_remote::wal::fetch_tags::{FetchPlace, WalRequest, WalResponse, WalTagError, Wants};
+use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence, WalRequest, WalResponse, WalTagError};
 use tracing::{debug, info, warn};
 
 use super::download::LONG_SLICE_BYTES;
 use super::fetch_session::{ReplicaFetchSession, SessionEntry};
 use super::{FetchedPartition, Fetcher};
-use crate::partition::messages::{Followed, Replicated, ReplicatedBytes};
+use crate::partition::messages::{FetchedData, FollowerFetchResult, PartitionFetchState};
 use crate::placement::ShardId;
-use crate::replica_fetcher::download::{Named, WantedObject, WantedSlice};
+use crate::replica_fetcher::download::{DownloadRequest, Referenced, SliceRecipient};
 use crate::replica_manager::ReplicaManager;
 use crate::replica_manager::messages::ReplicaMessage;
 
@@ -69,7 +69,7 @@ struct InFlightFetch {
 
 /// The state of one connection to the leader.
 struct LeaderConnection {
-    peer: Rc<Peer>,
+    peer: Rc<PeerClient>,
     /// The session of the most recent fetch.
     session: Rc<RefCell<ReplicaFetchSession>>,
     in_flight: VecDeque<InFlightFetch>,
@@ -82,18 +82,18 @@ pub(super) fn partition_backoff() -> Backoff {
 
 /// Fetches from the leader for as long as the shard runs.
 pub(super) async fn run(replicas: Rc<ReplicaManager>, fetcher: Rc<Fetcher>) {
-    let mut unreachable_since: Option<Moment> = None;
+    let mut unreachable_since: Option<Instant> = None;
     loop {
         if fetcher.entries.borrow().is_empty() {
             unreachable_since = None;
-            fetcher.wake.wait().await;
+            fetcher.state_changed.wait().await;
             continue;
         }
         match connect(&replicas, &fetcher) {
             Some(peer) => {
                 fetcher.needs_new_session.set(false);
                 let started = now();
-                fetcher.sessions.set(fetcher.sessions.get() + 1);
+                fetcher.sessions_started.set(fetcher.sessions_started.get() + 1);
                 let ended = run_session(&replicas, &fetcher, peer.clone()).await;
                 debug!(leader = %fetcher.leader, reason = %ended, "replica fetch session ended");
                 if matches!(ended, SessionEnd::Failed(_)) {
@@ -107,7 +107,7 @@ pub(super) async fn run(replicas: Rc<ReplicaManager>, fetcher: Rc<Fetcher>) {
             }
             None => debug!(leader = %fetcher.leader, "cannot fetch: the leader's address is unknown"),
         }
-        let _ = timeout(half_by_chance(RECONNECT_BACKOFF), fetcher.wake.wait()).await;
+        let _ = timeout(with_jitter(RECONNECT_BACKOFF), fetcher.state_changed.wait()).await;
         sleep(RECONNECT_BACKOFF / 2).await;
     }
 }
@@ -115,7 +115,7 @@ pub(super) async fn run(replicas: Rc<ReplicaManager>, fetcher: Rc<Fetcher>) {
 /// Periodically warns about an unreachable leader, whose advertised address may not be routable from this broker.
 ///
 /// Returns the time from which the next warning is counted, or `None` if a session was established.
-fn warn_if_unreachable(peer: &Peer, ended: &SessionEnd, since: Moment) -> Option<Moment> {
+fn warn_if_unreachable(peer: &PeerClient, ended: &SessionEnd, since: Instant) -> Option<Instant> {
     let SessionEnd::Unreachable(error) = ended else { return None };
     if now() - since < UNREACHABLE_LOG_INTERVAL {
         return Some(since);
@@ -129,11 +129,13 @@ fn warn_if_unreachable(peer: &Peer, ended: &SessionEnd, since: Moment) -> Option
 }
 
 /// Creates a client that connects on its first request. Returns `None` if the leader's address is unknown.
-fn connect(replicas: &ReplicaManager, fetcher: &Fetcher) -> Option<Rc<Peer>> {
+fn connect(replicas: &ReplicaManager, fetcher: &Fetcher) -> Option<Rc<PeerClient>> {
     let (_, host, port, _) = replicas.metadata().endpoints(vec![fetcher.leader]).pop()?;
-    let client_id = format!("sakia-replica-{}", replicas.settings.node_id);
-    let address = PeerAddress { host, port, client_id, answer_bytes_max: PEER_ANSWER_BYTES_MAX };
-    Some(Rc::new(Peer::new(address, Class::Foreground).counted(fetcher.sent_bytes.clone())))
+    let client_id = format!("sakia-replica-{}", replicas.config.node_id);
+    let address = PeerAddress { host, port, client_id, max_response_bytes: PEER_RESPONSE_BYTES_MAX };
+    Some(Rc::new(
+        PeerClient::new(address, TaskPriority::Foreground).with_sent_bytes_counter(fetcher.sent_bytes.clone()),
+    ))
 }
 
 /// Why a session ended.
@@ -163,7 +165,7 @@ enum SessionError {
     InvalidWatermarkUpdate { entry: u32 },
 }
 
-async fn run_session(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer: Rc<Peer>) -> SessionEnd {
+async fn run_session(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer: Rc<PeerClient>) -> SessionEnd {
     let mut is_established = false;
     let mut connection = LeaderConnection { peer, session: Rc::default(), in_flight: VecDeque::new() };
     loop {
@@ -176,21 +178,21 @@ async fn run_session(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer:
                 Sent::Yes => {}
                 Sent::Nothing if fetcher.entries.borrow().is_empty() => return SessionEnd::Idle,
                 Sent::Nothing => {
-                    let _ = timeout(INITIAL_PARTITION_BACKOFF, fetcher.wake.wait()).await;
+                    let _ = timeout(INITIAL_PARTITION_BACKOFF, fetcher.state_changed.wait()).await;
                     continue;
                 }
             }
         }
         let full = connection.in_flight.len() >= MAX_FETCHES_IN_FLIGHT;
         let first = connection.in_flight.front_mut().expect("a fetch is in flight");
-        let moved = async {
+        let has_updates = async {
             if full {
                 pending::<()>().await;
             }
             // A partition needs a new fetch when its backoff ends, because the waiting fetch does not include it.
-            either(fetcher.wake.wait(), wait_for_backoff(fetcher)).await
+            either(fetcher.state_changed.wait(), wait_for_backoff(fetcher)).await
         };
-        match either(&mut first.response, moved).await {
+        match either(&mut first.response, has_updates).await {
             Either::Left(response) => {
                 let session = connection.in_flight.pop_front().expect("a fetch was in flight").session;
                 match response {
@@ -212,7 +214,7 @@ async fn run_session(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer:
                 let until = now() + MAX_REPORT_DELAY;
                 while expects_more_updates(fetcher, &connection.session)
                     && now() < until
-                    && timeout(REPORT_LINGER, fetcher.wake.wait()).await.is_ok()
+                    && timeout(REPORT_LINGER, fetcher.state_changed.wait()).await.is_ok()
                 {}
                 fetcher.budget.wait_for_capacity().await;
                 send_fetch(replicas, fetcher, &mut connection);
@@ -233,15 +235,15 @@ async fn wait_for_backoff(fetcher: &Fetcher) {
 /// Returns whether more updates are imminent: a write is pending, or the set of partitions is changing.
 fn expects_more_updates(fetcher: &Fetcher, session: &RefCell<ReplicaFetchSession>) -> bool {
     let entries = fetcher.entries.borrow();
-    entries.values().any(|entry| entry.followed.grows) || !session.borrow().matches(&entries)
+    entries.values().any(|entry| entry.fetch_state.has_pending_write) || !session.borrow().matches(&entries)
 }
 
 /// Notes that records are being delivered to a partition, which sends an update once it has written them.
-fn expect_write(fetcher: &Fetcher, key: &PartitionKey, generation: u64) {
+fn expect_write(fetcher: &Fetcher, key: &TopicIdPartition, generation: u64) {
     if let Some(entry) = fetcher.entries.borrow_mut().get_mut(key)
-        && entry.followed.generation == generation
+        && entry.fetch_state.generation == generation
     {
-        entry.followed.grows = true;
+        entry.fetch_state.has_pending_write = true;
     }
 }
 
@@ -266,13 +268,13 @@ fn send_fetch(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, connection: 
     if entries.values().all(|entry| entry.backoff_until.is_some()) {
         return Sent::Nothing;
     }
-    let settings = &replicas.settings.replica;
+    let config = &replicas.config.replica;
     // The response limit is also the partition limit, because an object is read once however much of it belongs to one
     // partition. The leader limits direct replication by its own `replica.fetch.max.bytes`.
-    let bytes_max = i32::try_from(settings.response_bytes).unwrap_or(i32::MAX);
+    let bytes_max = i32::try_from(config.max_response_bytes).unwrap_or(i32::MAX);
     let mut topics = Vec::new();
     if !connection.session.borrow().matches(&entries) {
-        let session = ReplicaFetchSession::begin(&entries);
+        let session = ReplicaFetchSession::new(&entries);
         topics = session.topics(bytes_max);
         connection.session = Rc::new(RefCell::new(session));
     }
@@ -280,23 +282,25 @@ fn send_fetch(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, connection: 
     if topics.is_empty() && changes.is_empty() && !connection.in_flight.is_empty() {
         return Sent::Nothing;
     }
-    fetcher.fetches.set(fetcher.fetches.get() + 1);
-    let place = FetchPlace { session: fetcher.sessions.get(), number: fetcher.fetches.get() };
+    fetcher.fetches_sent.set(fetcher.fetches_sent.get() + 1);
+    let position = FetchSequence { session: fetcher.sessions_started.get(), number: fetcher.fetches_sent.get() };
     let uploads = &replicas.context().uploads;
     let is_bucket_readable = fetcher.bucket.get().is_none_or(|bucket| uploads.bucket.is_usable(bucket, now()));
-    let wants = if uploads.is_enabled() && is_bucket_readable { Wants::References } else { Wants::Bytes };
+    let wants =
+        if uploads.is_enabled() && is_bucket_readable { FetchPreference::References } else { FetchPreference::Bytes };
     let request = FetchRequest {
-        max_wait_ms: i32::try_from(settings.fetch_wait_max.as_millis()).unwrap_or(i32::MAX),
+        max_wait_ms: i32::try_from(config.max_fetch_wait.as_millis()).unwrap_or(i32::MAX),
         min_bytes: 1,
         max_bytes: bytes_max,
         topics,
-        replica_state: ReplicaState { replica_id: replicas.settings.node_id.get(), replica_epoch: replica_epoch.get() },
-        sakia_wal: Some(WalRequest { place, wants, changes }.encode()),
+        replica_state: ReplicaState { replica_id: replicas.config.node_id.get(), replica_epoch: replica_epoch.get() },
+        sakia_wal: Some(WalRequest { sequence: position, wants, changes }.encode()),
         ..FetchRequest::default()
     };
-    let request_timeout = settings.fetch_wait_max * 2 + Duration::from_secs(5);
+    let request_timeout = config.max_fetch_wait * 2 + Duration::from_secs(5);
     let peer = connection.peer.clone();
-    let response = spawn(Class::Foreground, async move { peer.call(&request, FETCH_VERSION, request_timeout).await });
+    let response =
+        spawn(TaskPriority::Foreground, async move { peer.call(&request, FETCH_VERSION, request_timeout).await });
     connection.in_flight.push_back(InFlightFetch { session: connection.session.clone(), response });
     Sent::Yes
 }
@@ -307,38 +311,42 @@ async fn handle_response(
     fetcher: &Rc<Fetcher>,
     session: &RefCell<ReplicaFetchSession>,
     response: FetchResponse,
-    peer: &Rc<Peer>,
+    peer: &Rc<PeerClient>,
 ) -> Result<(), SessionError> {
     if response.error_code != ErrorCode::None.code() {
         return Err(SessionError::Rejected(ErrorCode::from_wire(response.error_code)));
     }
-    let mut by_shard: BTreeMap<ShardId, Vec<Replicated>> = BTreeMap::new();
+    let mut by_shard: BTreeMap<ShardId, Vec<FollowerFetchResult>> = BTreeMap::new();
     if let Some(wal) = &response.sakia_wal {
         let wal = WalResponse::decode(wal)?;
-        for news in &wal.news {
+        for update in &wal.updates {
             let mut session = session.borrow_mut();
-            let row = session.apply_update(news).ok_or(SessionError::InvalidWatermarkUpdate { entry: news.row })?;
-            let what = ReplicatedBytes::News { high_watermark: row.high_watermark, log_start: row.log_start };
-            by_shard.entry(row.followed.shard).or_default().push(replicated(&row.followed, what));
+            let entry =
+                session.apply_update(update).ok_or(SessionError::InvalidWatermarkUpdate { entry: update.index })?;
+            let data = FetchedData::Watermarks {
+                high_watermark: entry.high_watermark,
+                log_start_offset: entry.log_start_offset,
+            };
+            by_shard.entry(entry.fetch_state.shard).or_default().push(fetch_result(&entry.fetch_state, data));
         }
         request_downloads(fetcher, session, wal).await;
     }
     let mut out_of_range = Vec::new();
     for topic in response.responses {
-        for row in topic.partitions {
+        for entry in topic.partitions {
             let session = session.borrow();
-            let Some(followed) = PartitionIndex::from_wire(row.partition_index)
-                .and_then(|partition| session.find(&PartitionKey { topic_id: topic.topic_id, partition }))
+            let Some(fetch_state) = PartitionIndex::from_wire(entry.partition_index)
+                .and_then(|partition| session.find(&TopicIdPartition { topic_id: topic.topic_id, partition }))
             else {
                 continue;
             };
-            if ErrorCode::from_wire(row.error_code) == ErrorCode::OffsetOutOfRange {
-                back_off(fetcher, followed);
-                out_of_range.push(followed.clone());
+            if ErrorCode::from_wire(entry.error_code) == ErrorCode::OffsetOutOfRange {
+                back_off(fetcher, fetch_state);
+                out_of_range.push(fetch_state.clone());
                 continue;
             }
-            let Some(what) = partition_result(fetcher, followed, row) else { continue };
-            by_shard.entry(followed.shard).or_default().push(replicated(followed, what));
+            let Some(data) = partition_result(fetcher, fetch_state, entry) else { continue };
+            by_shard.entry(fetch_state.shard).or_default().push(fetch_result(fetch_state, data));
         }
     }
     deliver(replicas, by_shard).await;
@@ -347,52 +355,61 @@ async fn handle_response(
 }
 
 /// Tags a result with the generation and leader epoch that requested it (R7).
-fn replicated(followed: &Followed, what: ReplicatedBytes) -> Replicated {
-    Replicated { key: followed.key, generation: followed.generation, leader_epoch: followed.leader_epoch, what }
+fn fetch_result(fetch_state: &PartitionFetchState, data: FetchedData) -> FollowerFetchResult {
+    FollowerFetchResult {
+        key: fetch_state.key,
+        generation: fetch_state.generation,
+        leader_epoch: fetch_state.leader_epoch,
+        data,
+    }
 }
 
-async fn deliver(replicas: &Rc<ReplicaManager>, by_shard: BTreeMap<ShardId, Vec<Replicated>>) {
-    for (owner, rows) in by_shard {
-        replicas.deliver(owner, ReplicaMessage::Replicated(rows)).await;
+async fn deliver(replicas: &Rc<ReplicaManager>, by_shard: BTreeMap<ShardId, Vec<FollowerFetchResult>>) {
+    for (owner, results) in by_shard {
+        replicas.deliver(owner, ReplicaMessage::FetchResults(results)).await;
     }
 }
 
 /// Notifies all partitions that the leader is unavailable. The next session resends their high watermarks.
 async fn notify_leader_unavailable(replicas: &Rc<ReplicaManager>, fetcher: &Fetcher) {
-    let mut by_shard: BTreeMap<ShardId, Vec<Replicated>> = BTreeMap::new();
-    for FetchedPartition { followed, .. } in fetcher.entries.borrow().values() {
-        by_shard.entry(followed.shard).or_default().push(replicated(followed, ReplicatedBytes::Silence));
+    let mut by_shard: BTreeMap<ShardId, Vec<FollowerFetchResult>> = BTreeMap::new();
+    for FetchedPartition { fetch_state, .. } in fetcher.entries.borrow().values() {
+        by_shard.entry(fetch_state.shard).or_default().push(fetch_result(fetch_state, FetchedData::LeaderUnavailable));
     }
     deliver(replicas, by_shard).await;
 }
 
 /// Interprets one partition's response. Returns `None` if there is nothing to deliver.
-fn partition_result(fetcher: &Rc<Fetcher>, followed: &Followed, row: PartitionData) -> Option<ReplicatedBytes> {
-    match ErrorCode::from_wire(row.error_code) {
+fn partition_result(
+    fetcher: &Rc<Fetcher>,
+    fetch_state: &PartitionFetchState,
+    entry: PartitionData,
+) -> Option<FetchedData> {
+    match ErrorCode::from_wire(entry.error_code) {
         ErrorCode::None => {}
         // A metadata update on this broker or on the leader will resolve the error.
         error => {
-            debug!(partition = %followed.key, error = error.name(), "replica fetch failed; backing off");
-            back_off(fetcher, followed);
-            return Some(ReplicatedBytes::Silence);
+            debug!(partition = %fetch_state.key, error = error.name(), "replica fetch failed; backing off");
+            back_off(fetcher, fetch_state);
+            return Some(FetchedData::LeaderUnavailable);
         }
     }
-    let diverging = &row.diverging_epoch;
+    let diverging = &entry.diverging_epoch;
     if let (Some(epoch), Some(end)) = (LeaderEpoch::from_wire(diverging.epoch), Offset::from_wire(diverging.end_offset))
     {
-        back_off(fetcher, followed);
-        return Some(ReplicatedBytes::Diverging { epoch, end });
+        back_off(fetcher, fetch_state);
+        return Some(FetchedData::Diverging { epoch, end });
     }
-    let records = row.records?;
-    expect_write(fetcher, &followed.key, followed.generation);
+    let records = entry.records?;
+    expect_write(fetcher, &fetch_state.key, fetch_state.generation);
     // The high watermark and log start offset arrive in the remote WAL field instead.
-    Some(ReplicatedBytes::Records(records))
+    Some(FetchedData::Records(records))
 }
 
 /// Leaves a partition out of the next fetches until its backoff ends or its generation changes.
-fn back_off(fetcher: &Fetcher, followed: &Followed) {
-    if let Some(entry) = fetcher.entries.borrow_mut().get_mut(&followed.key)
-        && entry.followed.generation == followed.generation
+fn back_off(fetcher: &Fetcher, fetch_state: &PartitionFetchState) {
+    if let Some(entry) = fetcher.entries.borrow_mut().get_mut(&fetch_state.key)
+        && entry.fetch_state.generation == fetch_state.generation
     {
         entry.backoff_until = Some(now() + entry.backoff.next_delay());
     }
@@ -402,28 +419,28 @@ fn back_off(fetcher: &Fetcher, followed: &Followed) {
 async fn request_downloads(fetcher: &Fetcher, session: &RefCell<ReplicaFetchSession>, wal: WalResponse) {
     let (Some(downloads), Some(newest)) = (&fetcher.downloads, wal.objects.last()) else { return };
     fetcher.bucket.set(Some(newest.object.bucket));
-    let mut named = wal.named.iter().peekable();
-    let wanted: Arc<[WantedSlice]> = (0..)
-        .zip(session.borrow().rows())
-        .filter(|(_, row)| row.accepts_slices())
-        .map(|(number, SessionEntry { followed, .. })| WantedSlice {
-            key: followed.key,
-            shard: followed.shard,
-            generation: followed.generation,
-            leader_epoch: followed.leader_epoch,
-            stored: followed.stored,
-            named: if named.next_if_eq(&number).is_some() { Named::Yes } else { Named::No },
+    let mut referenced = wal.referenced.iter().peekable();
+    let recipients: Arc<[SliceRecipient]> = (0..)
+        .zip(session.borrow().entries())
+        .filter(|(_, entry)| entry.accepts_slices())
+        .map(|(number, SessionEntry { fetch_state, .. })| SliceRecipient {
+            key: fetch_state.key,
+            shard: fetch_state.shard,
+            generation: fetch_state.generation,
+            leader_epoch: fetch_state.leader_epoch,
+            written_offset: fetch_state.fetch_offset,
+            referenced: if referenced.next_if_eq(&number).is_some() { Referenced::Yes } else { Referenced::No },
         })
         .collect();
-    let named = wanted.iter().filter(|slice| slice.named == Named::Yes);
+    let referenced = recipients.iter().filter(|slice| slice.referenced == Referenced::Yes);
     let bytes: u64 = wal.objects.iter().map(|object| u64::from(object.get_end)).sum();
     // The offsets of many short slices are reported in one fetch, and those of long slices as each is written.
-    if bytes < LONG_SLICE_BYTES * u64::try_from(named.clone().count()).expect("usize fits u64") {
-        named.for_each(|slice| expect_write(fetcher, &slice.key, slice.generation));
+    if bytes < LONG_SLICE_BYTES * u64::try_from(referenced.clone().count()).expect("usize fits u64") {
+        referenced.for_each(|slice| expect_write(fetcher, &slice.key, slice.generation));
     }
     let objects = wal.objects.into_iter().map(|object| {
         let permit = fetcher.budget.acquire(u64::from(object.get_end));
-        WantedObject { object, wanted: wanted.clone(), place: permit }
+        DownloadRequest { object, recipients: recipients.clone(), permit }
     });
     let _ = downloads.send(objects.collect()).await;
 }
@@ -431,23 +448,28 @@ async fn request_downloads(fetcher: &Fetcher, session: &RefCell<ReplicaFetchSess
 /// Requests the leader's log bounds for partitions whose fetch offset is out of range.
 ///
 /// Only one task does this at a time. Partitions that are added meanwhile go into its next request.
-fn request_log_bounds(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer: &Rc<Peer>, followed: Vec<Followed>) {
-    if followed.is_empty() {
+fn request_log_bounds(
+    replicas: &Rc<ReplicaManager>,
+    fetcher: &Rc<Fetcher>,
+    peer: &Rc<PeerClient>,
+    fetch_state: Vec<PartitionFetchState>,
+) {
+    if fetch_state.is_empty() {
         return;
     }
-    fetcher.out_of_range.borrow_mut().extend(followed.into_iter().map(|followed| (followed.key, followed)));
+    fetcher.out_of_range.borrow_mut().extend(fetch_state.into_iter().map(|fetch_state| (fetch_state.key, fetch_state)));
     if fetcher.is_fetching_bounds.replace(true) {
         return;
     }
     let (replicas, fetcher, peer) = (replicas.clone(), fetcher.clone(), peer.clone());
-    spawn(Class::Foreground, async move {
+    spawn(TaskPriority::Foreground, async move {
         loop {
-            let followed: Vec<Followed> = fetcher.out_of_range.take().into_values().collect();
-            if followed.is_empty() {
+            let fetch_state: Vec<PartitionFetchState> = fetcher.out_of_range.take().into_values().collect();
+            if fetch_state.is_empty() {
                 break;
             }
-            let rows = fetch_log_bounds(&replicas, &fetcher, &peer, &followed).await;
-            deliver(&replicas, rows).await;
+            let results = fetch_log_bounds(&replicas, &fetcher, &peer, &fetch_state).await;
+            deliver(&replicas, results).await;
         }
         fetcher.is_fetching_bounds.set(false);
     })
@@ -459,24 +481,24 @@ fn request_log_bounds(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer
 async fn fetch_log_bounds(
     replicas: &Rc<ReplicaManager>,
     fetcher: &Fetcher,
-    peer: &Rc<Peer>,
-    followed: &[Followed],
-) -> BTreeMap<ShardId, Vec<Replicated>> {
-    let log_starts = list_offsets(replicas, peer, followed, EARLIEST).await;
-    let starts = list_offsets(replicas, peer, followed, EARLIEST_LOCAL).await;
-    let ends = list_offsets(replicas, peer, followed, LATEST).await;
-    let mut by_shard: BTreeMap<ShardId, Vec<Replicated>> = BTreeMap::new();
+    peer: &Rc<PeerClient>,
+    fetch_state: &[PartitionFetchState],
+) -> BTreeMap<ShardId, Vec<FollowerFetchResult>> {
+    let log_starts = list_offsets(replicas, peer, fetch_state, EARLIEST).await;
+    let local_log_starts = list_offsets(replicas, peer, fetch_state, EARLIEST_LOCAL).await;
+    let ends = list_offsets(replicas, peer, fetch_state, LATEST).await;
+    let mut by_shard: BTreeMap<ShardId, Vec<FollowerFetchResult>> = BTreeMap::new();
     let mut unknown = 0_usize;
-    for followed in followed {
-        let key = &followed.key;
-        let (Some(&log_start), Some(&leader_start), Some(&leader_end)) =
-            (log_starts.get(key), starts.get(key), ends.get(key))
+    for fetch_state in fetch_state {
+        let key = &fetch_state.key;
+        let (Some(&log_start), Some(&local_log_start_offset), Some(&log_end_offset)) =
+            (log_starts.get(key), local_log_starts.get(key), ends.get(key))
         else {
             unknown += 1;
             continue;
         };
-        let what = ReplicatedBytes::OutOfRange { log_start, leader_start, leader_end };
-        by_shard.entry(followed.shard).or_default().push(replicated(followed, what));
+        let data = FetchedData::OutOfRange { log_start_offset: log_start, local_log_start_offset, log_end_offset };
+        by_shard.entry(fetch_state.shard).or_default().push(fetch_result(fetch_state, data));
     }
     if unknown > 0 {
         warn!(leader = %fetcher.leader, partitions = unknown, "the leader did not return log start and end offsets");
@@ -487,35 +509,36 @@ async fn fetch_log_bounds(
 /// Sends ListOffsets for a special timestamp and returns the offsets found. `followed` must be sorted by partition.
 async fn list_offsets(
     replicas: &ReplicaManager,
-    peer: &Peer,
-    followed: &[Followed],
+    peer: &PeerClient,
+    fetch_state: &[PartitionFetchState],
     timestamp: i64,
-) -> BTreeMap<PartitionKey, Offset> {
-    let row = |followed: &Followed| ListOffsetsPartition {
-        partition_index: followed.key.partition.get(),
-        current_leader_epoch: followed.leader_epoch.get(),
+) -> BTreeMap<TopicIdPartition, Offset> {
+    let entry = |fetch_state: &PartitionFetchState| ListOffsetsPartition {
+        partition_index: fetch_state.key.partition.get(),
+        current_leader_epoch: fetch_state.leader_epoch.get(),
         timestamp,
     };
     // ListOffsets identifies topics only by name.
     let topics = replicas.with_image(|image| {
-        let of_topics = followed.chunk_by(|one, next| one.key.topic_id == next.key.topic_id);
-        let topic = |of_topic: &[Followed]| {
-            let name = image.topic(&of_topic[0].key.topic_id)?.name.clone();
-            Some(ListOffsetsTopic { name, partitions: of_topic.iter().map(row).collect() })
+        let by_topic = fetch_state.chunk_by(|one, next| one.key.topic_id == next.key.topic_id);
+        let topic = |topic_states: &[PartitionFetchState]| {
+            let name = image.topic(&topic_states[0].key.topic_id)?.name.clone();
+            Some(ListOffsetsTopic { name, partitions: topic_states.iter().map(entry).collect() })
         };
-        of_topics.filter_map(topic).collect()
+        by_topic.filter_map(topic).collect()
     });
-    let replica_id = replicas.settings.node_id.get();
+    let replica_id = replicas.config.node_id.get();
     let request = ListOffsetsRequest { replica_id, topics, ..ListOffsetsRequest::default() };
     let Ok(response) = peer.call(&request, LIST_OFFSETS_VERSION, LIST_OFFSETS_TIMEOUT).await else {
         return BTreeMap::new();
     };
-    let rows = response.topics.into_iter().flat_map(|topic| {
+    let results = response.topics.into_iter().flat_map(|topic| {
         let topic_id = replicas.with_image(|image| Some(image.topic_named(&topic.name)?.id));
-        topic.partitions.into_iter().filter_map(move |row| {
-            let key = PartitionKey { topic_id: topic_id?, partition: PartitionIndex::from_wire(row.partition_index)? };
-            Some((key, Offset::from_wire(row.offset)?))
+        topic.partitions.into_iter().filter_map(move |entry| {
+            let key =
+                TopicIdPartition { topic_id: topic_id?, partition: PartitionIndex::from_wire(entry.partition_index)? };
+            Some((key, Offset::from_wire(entry.offset)?))
         })
     });
-    rows.collect()
+    results.collect()
 }

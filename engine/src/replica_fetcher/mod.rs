@@ -17,14 +17,14 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use sakia_io::sync::notify::Wake;
-use sakia_io::{Backoff, Class, Moment, Sender, spawn};
+use sakia_io::sync::notify::Notify;
+use sakia_io::{Backoff, Instant, Sender, TaskPriority, spawn};
 use sakia_metrics::Counter;
-use sakia_protocol::ids::{BrokerId, PartitionKey};
+use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 
-use crate::partition::messages::{FetcherMessage, FetcherUpdate, Followed};
+use crate::partition::messages::{FetcherMessage, FetcherUpdate, PartitionFetchState};
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
-use download::WantedObject;
+use download::DownloadRequest;
 use download_budget::DownloadBudget;
 pub use download_budget::DownloadPermit;
 
@@ -32,7 +32,7 @@ pub use download_budget::DownloadPermit;
 pub struct ReplicaFetcherManager {
     replicas: Rc<ReplicaManager>,
     /// The downloader's mailbox, or `None` if the remote WAL is disabled.
-    downloads: Option<Sender<Vec<WantedObject>>>,
+    downloads: Option<Sender<Vec<DownloadRequest>>>,
     /// Counts the bytes of fetch requests.
     sent_bytes: Counter,
     by_leader: RefCell<BTreeMap<BrokerId, Rc<Fetcher>>>,
@@ -40,19 +40,19 @@ pub struct ReplicaFetcherManager {
 
 /// A partition that a fetcher fetches, and its backoff after errors.
 struct FetchedPartition {
-    followed: Followed,
-    backoff_until: Option<Moment>,
+    fetch_state: PartitionFetchState,
+    backoff_until: Option<Instant>,
     backoff: Backoff,
 }
 
 /// Fetches from one leader broker.
 struct Fetcher {
     leader: BrokerId,
-    downloads: Option<Sender<Vec<WantedObject>>>,
+    downloads: Option<Sender<Vec<DownloadRequest>>>,
     sent_bytes: Counter,
-    entries: RefCell<BTreeMap<PartitionKey, FetchedPartition>>,
+    entries: RefCell<BTreeMap<TopicIdPartition, FetchedPartition>>,
     /// Notified when a partition's fetch state or the leader's address may have changed.
-    wake: Wake,
+    state_changed: Notify,
     /// Set when a follower has dropped references, which the leader sends again only in a new session.
     needs_new_session: Cell<bool>,
     /// Limits the downloads in flight. It outlives sessions.
@@ -60,10 +60,10 @@ struct Fetcher {
     /// The bucket of the newest referenced object. A probe detects when the leader has moved to another bucket.
     bucket: Cell<Option<u8>>,
     /// The numbers of sessions started and of fetches sent. The leader orders fetches by them (R11).
-    sessions: Cell<u64>,
-    fetches: Cell<u64>,
+    sessions_started: Cell<u64>,
+    fetches_sent: Cell<u64>,
     /// Partitions whose fetch offset is out of range and whose bounds must be requested from the leader.
-    out_of_range: RefCell<BTreeMap<PartitionKey, Followed>>,
+    out_of_range: RefCell<BTreeMap<TopicIdPartition, PartitionFetchState>>,
     /// Whether a task is requesting those bounds.
     is_fetching_bounds: Cell<bool>,
 }
@@ -71,7 +71,7 @@ struct Fetcher {
 impl ReplicaListener for ReplicaFetcherManager {
     fn on_brokers_changed(self: Rc<Self>) {
         for fetcher in self.by_leader.borrow().values() {
-            fetcher.wake.wake();
+            fetcher.state_changed.notify();
         }
     }
 }
@@ -80,7 +80,7 @@ impl ReplicaFetcherManager {
     #[must_use]
     pub fn new(
         replicas: Rc<ReplicaManager>,
-        downloads: Option<Sender<Vec<WantedObject>>>,
+        downloads: Option<Sender<Vec<DownloadRequest>>>,
         sent_bytes: Counter,
     ) -> Self {
         Self { replicas, downloads, sent_bytes, by_leader: RefCell::default() }
@@ -90,31 +90,31 @@ impl ReplicaFetcherManager {
     pub fn handle(&self, FetcherUpdate { leader, message }: FetcherUpdate) {
         let fetcher = self.fetcher_for(leader);
         match message {
-            FetcherMessage::Follow(followed) => {
+            FetcherMessage::Follow(fetch_state) => {
                 let mut entries = fetcher.entries.borrow_mut();
-                let known = entries.get(&followed.key);
-                if known.is_some_and(|known| known.followed.generation > followed.generation) {
+                let known = entries.get(&fetch_state.key);
+                if known.is_some_and(|known| known.fetch_state.generation > fetch_state.generation) {
                     return;
                 }
                 // A new generation ends the backoff, because the failed fetch belonged to the previous one.
                 let backoff_until = known.and_then(|known| {
-                    let same = known.followed.generation == followed.generation;
+                    let same = known.fetch_state.generation == fetch_state.generation;
                     known.backoff_until.filter(|_| same)
                 });
                 entries.insert(
-                    followed.key,
-                    FetchedPartition { followed, backoff_until, backoff: fetch_loop::partition_backoff() },
+                    fetch_state.key,
+                    FetchedPartition { fetch_state, backoff_until, backoff: fetch_loop::partition_backoff() },
                 );
             }
             FetcherMessage::Unfollow { key, generation } => {
                 let mut entries = fetcher.entries.borrow_mut();
-                if entries.get(&key).is_some_and(|known| known.followed.generation <= generation) {
+                if entries.get(&key).is_some_and(|known| known.fetch_state.generation <= generation) {
                     entries.remove(&key);
                 }
             }
             FetcherMessage::NewSession => fetcher.needs_new_session.set(true),
         }
-        fetcher.wake.wake();
+        fetcher.state_changed.notify();
     }
 
     fn fetcher_for(&self, leader: BrokerId) -> Rc<Fetcher> {
@@ -125,16 +125,16 @@ impl ReplicaFetcherManager {
                 downloads: self.downloads.clone(),
                 sent_bytes: self.sent_bytes.clone(),
                 entries: RefCell::default(),
-                wake: Wake::default(),
+                state_changed: Notify::default(),
                 needs_new_session: Cell::new(false),
                 budget: DownloadBudget::default(),
                 bucket: Cell::new(None),
-                sessions: Cell::new(0),
-                fetches: Cell::new(0),
+                sessions_started: Cell::new(0),
+                fetches_sent: Cell::new(0),
                 out_of_range: RefCell::default(),
                 is_fetching_bounds: Cell::new(false),
             });
-            spawn(Class::Foreground, fetch_loop::run(self.replicas.clone(), fetcher.clone())).detach();
+            spawn(TaskPriority::Foreground, fetch_loop::run(self.replicas.clone(), fetcher.clone())).detach();
             fetcher
         });
         fetcher.clone()

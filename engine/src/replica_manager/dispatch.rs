@@ -5,13 +5,13 @@
 
 use std::rc::Rc;
 
-use sakia_io::{Class, Reply, oneshot, spawn};
+use sakia_io::{OneshotSender, TaskPriority, oneshot, spawn};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{LeaderEpoch, PartitionKey};
+use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
 
 use super::ReplicaManager;
 use super::messages::ReplicaMessage;
-use crate::partition::messages::{LogAnswer, Question, Refusal};
+use crate::partition::messages::{OffsetQuery, OffsetQueryResult, PartitionError};
 use crate::placement::ShardId;
 
 impl ReplicaManager {
@@ -28,41 +28,42 @@ impl ReplicaManager {
     /// Looks up an offset in a partition of any shard.
     pub(crate) async fn query_offset(
         self: &Rc<Self>,
-        key: PartitionKey,
+        key: TopicIdPartition,
         current_leader_epoch: Option<LeaderEpoch>,
-        question: Question,
-    ) -> LogAnswer {
+        query: OffsetQuery,
+    ) -> OffsetQueryResult {
         if self.with_image(|image| image.partition(&key).is_none()) {
-            return LogAnswer::Refused(Refusal::code(ErrorCode::UnknownTopicOrPartition));
+            return OffsetQueryResult::Error(PartitionError::code(ErrorCode::UnknownTopicOrPartition));
         }
         let (reply, response) = oneshot();
-        let message = ReplicaMessage::Ask { key, current_leader_epoch, question, reply };
+        let message = ReplicaMessage::QueryOffset { key, current_leader_epoch, query, reply };
         let result = if self.deliver(self.placement.owner(&key), message).await { response.await } else { None };
-        result.unwrap_or_else(|| LogAnswer::Refused(not_leader()))
+        result.unwrap_or_else(|| OffsetQueryResult::Error(not_leader()))
     }
 
     /// Handles a request for this shard's partitions without waiting.
     pub(crate) fn handle(self: &Rc<Self>, message: ReplicaMessage) {
-        if let ReplicaMessage::Produce(_) | ReplicaMessage::ReplicaFetch(_) | ReplicaMessage::Replicated(_) = message {
+        if let ReplicaMessage::Produce(_) | ReplicaMessage::ReplicaFetch(_) | ReplicaMessage::FetchResults(_) = message
+        {
             self.note_write_traffic();
         }
         match message {
             ReplicaMessage::Produce(request) => self.append_records(request),
             ReplicaMessage::ConsumerFetch(request) => {
-                spawn(Class::Foreground, self.clone().fetch_for_consumer(request)).detach()
+                spawn(TaskPriority::Foreground, self.clone().fetch_for_consumer(request)).detach()
             }
             ReplicaMessage::ReplicaFetch(request) => {
-                spawn(Class::Foreground, self.clone().fetch_for_replica(request)).detach()
+                spawn(TaskPriority::Foreground, self.clone().fetch_for_replica(request)).detach()
             }
-            ReplicaMessage::Replicated(results) => self.apply_fetch_results(results),
-            ReplicaMessage::Ask { key, current_leader_epoch, question, reply } => {
+            ReplicaMessage::FetchResults(results) => self.apply_fetch_results(results),
+            ReplicaMessage::QueryOffset { key, current_leader_epoch, query, reply } => {
                 let partition = self.partition(&key);
                 respond_later(reply, async move {
-                    let Some(partition) = partition else { return LogAnswer::Refused(not_leader()) };
-                    partition.query_offset(current_leader_epoch, question).await
+                    let Some(partition) = partition else { return OffsetQueryResult::Error(not_leader()) };
+                    partition.query_offset(current_leader_epoch, query).await
                 });
             }
-            ReplicaMessage::DeleteRecords { key, before, limit, reply } => {
+            ReplicaMessage::DeleteRecords { key, offset: before, max_wait: limit, reply } => {
                 let partition = self.partition(&key);
                 respond_later(
                     reply,
@@ -82,10 +83,10 @@ impl ReplicaManager {
 }
 
 /// Computes a response in its own task.
-fn respond_later<T: Send + 'static>(reply: Reply<T>, response: impl Future<Output = T> + 'static) {
-    spawn(Class::Foreground, async move { drop(reply.send(response.await)) }).detach();
+fn respond_later<T: Send + 'static>(reply: OneshotSender<T>, response: impl Future<Output = T> + 'static) {
+    spawn(TaskPriority::Foreground, async move { drop(reply.send(response.await)) }).detach();
 }
 
-fn not_leader() -> Refusal {
-    Refusal::code(ErrorCode::NotLeaderOrFollower)
+fn not_leader() -> PartitionError {
+    PartitionError::code(ErrorCode::NotLeaderOrFollower)
 }

@@ -8,12 +8,14 @@ use std::rc::Rc;
 use sakia_log::AtLeastOne;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
-use sakia_replication::ReplyBudget;
+use sakia_replication::ResponseBudget;
 
 use super::ReplicaManager;
 use super::messages::{ConsumerFetchRequest, ReplicaFetchRequest};
 use crate::partition::Partition;
-use crate::partition::messages::{ConsumerReadResult, ConsumerReader, FetchPartitionData, PartitionRead, ReadStatus};
+use crate::partition::messages::{
+    ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus,
+};
 use crate::partition::remote_reader::{ReadBounds, RemoteRead};
 
 /// The maximum number of concurrent consumer reads from cold segments per shard. Further reads wait, so that lagging
@@ -48,7 +50,7 @@ impl ReplicaManager {
 
     pub(super) async fn fetch_for_replica(self: Rc<Self>, request: ReplicaFetchRequest) {
         let ReplicaFetchRequest { reads, bytes_max, replica, waiter, reply } = request;
-        let mut budget = ReplyBudget::new(u64::try_from(bytes_max).unwrap_or(u64::MAX)).shared(self.shards.len());
+        let mut budget = ResponseBudget::new(u64::try_from(bytes_max).unwrap_or(u64::MAX)).shared(self.shards.len());
         let mut results = Vec::with_capacity(reads.len());
         for read in &reads {
             let Some(partition) = self.partition(&read.key) else {
@@ -67,24 +69,24 @@ impl ReplicaManager {
         &self,
         partition: &Rc<Partition>,
         read: &PartitionRead,
-        consumer: &ConsumerReader,
+        consumer: &ConsumerFetchParams,
         bytes_max: usize,
         at_least_one: AtLeastOne,
     ) -> ConsumerReadResult {
         let log = partition.log();
         // The permit is acquired first, so that the plan is still valid when the read starts.
-        let is_cold =
-            Offset::from_wire(read.offset).is_some_and(|offset| offset >= log.local_start() && log.is_cold(offset));
-        let _permit = if is_cold { Some(self.cold_read_permits.take_one().await) } else { None };
+        let is_cold = Offset::from_wire(read.fetch_offset)
+            .is_some_and(|offset| offset >= log.local_log_start_offset() && log.is_cold(offset));
+        let _permit = if is_cold { Some(self.cold_read_permits.acquire_one().await) } else { None };
         let mut bounds = match partition.plan_consumer_read(read, consumer, bytes_max, at_least_one) {
             ControlFlow::Continue(bounds) => bounds,
             ControlFlow::Break(result) => return result,
         };
-        if bounds.from < log.local_start() {
-            if log.lacks_older() {
-                return self.context.wal_hooks.read_backfill(partition, read.row, bounds);
+        if bounds.from < log.local_log_start_offset() {
+            if log.needs_backfill() {
+                return self.context.wal_hooks.read_backfill(partition, read.request_index, bounds);
             }
-            match read_tiered(partition, read.row, consumer, bounds) {
+            match read_tiered(partition, read.request_index, consumer, bounds) {
                 ControlFlow::Continue(local_offset) => bounds.from = local_offset,
                 ControlFlow::Break(result) => return result,
             }
@@ -96,21 +98,27 @@ impl ReplicaManager {
 /// Reads from tiered storage. Continues with an offset in the local log if there are no remote records before it.
 fn read_tiered(
     partition: &Partition,
-    row: usize,
-    consumer: &ConsumerReader,
+    request_index: usize,
+    consumer: &ConsumerFetchParams,
     bounds: ReadBounds,
 ) -> ControlFlow<ConsumerReadResult, Offset> {
-    let pending = || partition.empty_result(row, ReadStatus::RemotePending);
+    let pending = || partition.empty_result(request_index, ReadStatus::RemotePending);
     ControlFlow::Break(match partition.read_remote(consumer.client_id.as_deref(), bounds) {
         RemoteRead::ContinueLocally(offset) => return ControlFlow::Continue(offset),
         RemoteRead::Records { records, aborted } => ConsumerReadResult {
-            data: FetchPartitionData { records, aborted_transactions: aborted, ..partition.empty_fetch_data(row) },
+            data: FetchPartitionData {
+                records,
+                aborted_transactions: aborted,
+                ..partition.empty_fetch_data(request_index)
+            },
             status: ReadStatus::FromTieredStorage,
         },
         RemoteRead::Pending => pending(),
-        RemoteRead::Withheld => partition.empty_result(row, ReadStatus::Withheld),
-        RemoteRead::LeaderOnly => partition.redirect_to_leader(row, consumer).map_or_else(pending, Into::into),
-        RemoteRead::Failed => FetchPartitionData::error(row, ErrorCode::KafkaStorageError).into(),
+        RemoteRead::Withheld => partition.empty_result(request_index, ReadStatus::Withheld),
+        RemoteRead::LeaderOnly => {
+            partition.redirect_to_leader(request_index, consumer).map_or_else(pending, Into::into)
+        }
+        RemoteRead::Failed => FetchPartitionData::error(request_index, ErrorCode::KafkaStorageError).into(),
     })
 }
 

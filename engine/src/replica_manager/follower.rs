@@ -3,12 +3,12 @@
 use std::rc::Rc;
 
 use super::ReplicaManager;
-use crate::partition::messages::Replicated;
+use crate::partition::messages::FollowerFetchResult;
 use crate::partition::remote_reader::RemoteAuxState;
 use crate::partition::{BehindLeaderLog, Partition, Truncation};
 
 impl ReplicaManager {
-    pub(super) fn apply_fetch_results(&self, results: Vec<Replicated>) {
+    pub(super) fn apply_fetch_results(&self, results: Vec<FollowerFetchResult>) {
         for result in results {
             if let Some(partition) = self.partition(&result.key)
                 && let Some(behind) = partition.on_fetch_result(result)
@@ -23,17 +23,17 @@ impl ReplicaManager {
 /// follower takes their leader epochs and producer state from there (KIP-405).
 fn reset_follower(partition: &Rc<Partition>, behind: BehindLeaderLog) {
     let (offset, metrics) = (behind.leader_local_log_start_offset, partition.metrics());
-    match partition.begin_behind_tier(behind.leader_log_start_offset, offset) {
+    match partition.remote_aux_state(behind.leader_log_start_offset, offset) {
         RemoteAuxState::NotTiered => partition.truncate_as_follower(Truncation::FullyAndStartAt(offset)),
         RemoteAuxState::Pending => {
-            metrics.tier_beginnings.increment();
+            metrics.aux_state_requests.increment();
             // The next fetch is out of range again, which repeats the lookup.
             partition.update_fetcher();
         }
         RemoteAuxState::Ready(reset) => {
-            metrics.tier_beginnings.increment();
+            metrics.aux_state_requests.increment();
             if reset.producers.is_none() {
-                metrics.tier_beginning_errors.increment();
+                metrics.aux_state_errors.increment();
             }
             partition.truncate_as_follower(Truncation::Reset(reset));
         }

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use sakia_io::{Class, oneshot, spawn};
+use sakia_io::{TaskPriority, oneshot, spawn};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::PartitionKey;
+use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::IsrProposal;
 
 use super::ReplicaManager;
@@ -20,14 +20,14 @@ impl ReplicaManager {
     pub(super) async fn run_isr_proposal_loop(self: Rc<Self>) {
         loop {
             let proposals = self.context.isr_proposals.drain().await;
-            spawn(Class::Foreground, self.clone().alter_partitions(proposals)).detach();
+            spawn(TaskPriority::Foreground, self.clone().alter_partitions(proposals)).detach();
         }
     }
 
-    async fn alter_partitions(self: Rc<Self>, proposals: Vec<(PartitionKey, IsrProposal)>) {
+    async fn alter_partitions(self: Rc<Self>, proposals: Vec<(TopicIdPartition, IsrProposal)>) {
         let (reply, response) = oneshot();
         let message = ControlMessage::AlterPartition { proposals: proposals.clone(), reply };
-        let codes: BTreeMap<PartitionKey, ErrorCode> = match self.control.send(message).await {
+        let codes: BTreeMap<TopicIdPartition, ErrorCode> = match self.control.send(message).await {
             Ok(()) => response.await.unwrap_or_default().into_iter().collect(),
             Err(_) => BTreeMap::new(),
         };

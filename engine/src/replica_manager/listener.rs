@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
 
-use sakia_protocol::ids::{LeaderEpoch, PartitionKey};
+use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
 
 use crate::partition::Partition;
 
@@ -19,7 +19,7 @@ pub trait ReplicaListener {
 
     /// The partition is not, or is about to stop being, the leader. This is also called if it was not the leader
     /// before.
-    fn on_resign_leadership(self: Rc<Self>, _key: PartitionKey) {}
+    fn on_resign_leadership(self: Rc<Self>, _key: TopicIdPartition) {}
 
     /// The topic's config was applied to an open partition. The config may be unchanged.
     fn on_config_applied(self: Rc<Self>, _partition: &Rc<Partition>) {}

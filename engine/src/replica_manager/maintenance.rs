@@ -24,7 +24,7 @@ impl ReplicaManager {
         loop {
             sleep(REPLICA_CHECK_INTERVAL).await;
             for partition in self.partitions() {
-                if partition.log().expects_older() && partition.is_leader() {
+                if partition.log().is_backfilling() && partition.is_leader() {
                     self.context.wal_hooks.start_backfill(&partition);
                 }
                 partition.run_maintenance();
@@ -35,7 +35,7 @@ impl ReplicaManager {
 
     /// Removes slices from the WAL index early enough that a follower can still read their objects.
     fn expire_wal_index(&self) {
-        let retention = self.settings.wal.retention;
+        let retention = self.config.wal.retention;
         let max_age = retention - REFERENCE_READ_MAX.min(retention / 2);
         if let Some(cutoff) = now().as_duration().checked_sub(max_age) {
             self.context.wal_index.borrow_mut().expire(cutoff);
@@ -43,12 +43,12 @@ impl ReplicaManager {
     }
 
     pub(super) async fn run_log_maintenance_loop(self: Rc<Self>) {
-        let interval = self.settings.retention_check.min(LOG_CHECK_INTERVAL);
+        let interval = self.config.retention_check_interval.min(LOG_CHECK_INTERVAL);
         let mut since_retention = Duration::ZERO;
         loop {
             sleep(interval).await;
             since_retention += interval;
-            let is_retention_due = since_retention >= self.settings.retention_check;
+            let is_retention_due = since_retention >= self.config.retention_check_interval;
             for partition in self.partitions() {
                 // The partition may have been removed while an earlier one was being maintained.
                 let is_open = self.partition(&partition.key()).is_some_and(|open| Rc::ptr_eq(&open, &partition));
@@ -71,8 +71,8 @@ async fn maintain_log(partition: &Partition, is_retention_due: bool) -> Result<(
     log.release_if_idle(TAIL_IDLE_TIMEOUT);
     if is_retention_due {
         log.expire_producers(wall_clock_ms());
-        log.apply_retention(wall_clock_ms(), partition.may_delete_below()).await?;
-        partition.retention_applied();
+        log.apply_retention(wall_clock_ms(), partition.local_deletion_limit()).await?;
+        partition.on_retention_applied();
     }
     Ok(())
 }

@@ -5,63 +5,73 @@
 
 use std::time::Duration;
 
-use sakia_io::Reply;
+use sakia_io::OneshotSender;
 use sakia_log::AtLeastOne;
 use sakia_protocol::batch::CheckedBatch;
-use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, PartitionKey};
+use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
 
 use crate::partition::messages::{
-    Acks, ConsumerReadResult, ConsumerReader, LogAnswer, PartitionRead, Produced, Question, Refusal, ReplicaReadResult,
-    ReplicaReader, Replicated, Waiting,
+    Acks, ConsumerFetchParams, ConsumerReadResult, FetchWaiter, FollowerFetchResult, OffsetQuery, OffsetQueryResult,
+    PartitionError, PartitionRead, ProduceAck, ReplicaFetchParams, ReplicaReadResult,
 };
 
 /// A request to the replica manager of the shard that owns the partitions concerned.
 pub enum ReplicaMessage {
     /// Appends batches to leader partitions.
-    Produce(ProduceOrder),
+    Produce(AppendRequest),
     /// Reads for a consumer.
     ConsumerFetch(ConsumerFetchRequest),
     /// Reads for a follower.
     ReplicaFetch(ReplicaFetchRequest),
     /// Looks up an offset or the end of a leader epoch.
-    Ask { key: PartitionKey, current_leader_epoch: Option<LeaderEpoch>, question: Question, reply: Reply<LogAnswer> },
+    QueryOffset {
+        key: TopicIdPartition,
+        current_leader_epoch: Option<LeaderEpoch>,
+        query: OffsetQuery,
+        reply: OneshotSender<OffsetQueryResult>,
+    },
     /// Passes the contents of a leader's fetch response to follower partitions.
-    Replicated(Vec<Replicated>),
+    FetchResults(Vec<FollowerFetchResult>),
     /// Waits until this shard no longer uses the partition's directory, so that another shard can open a log in it.
-    Release { key: PartitionKey, reply: Reply<()> },
+    Release { key: TopicIdPartition, reply: OneshotSender<()> },
     /// Returns this shard's entries for the checkpoint files.
-    Checkpoint { reply: Reply<ShardCheckpoint> },
+    Checkpoint { reply: OneshotSender<ShardCheckpoint> },
     /// Returns the sizes of this shard's logs.
-    LogSizes { reply: Reply<Vec<LogSize>> },
+    LogSizes { reply: OneshotSender<Vec<LogSize>> },
     /// Advances the log start offset of a leader partition to `before`, or to the high watermark if `None`. Responds
     /// with the low watermark once all live replicas have reached it.
-    DeleteRecords { key: PartitionKey, before: Option<Offset>, limit: Duration, reply: Reply<Result<Offset, Refusal>> },
+    DeleteRecords {
+        key: TopicIdPartition,
+        offset: Option<Offset>,
+        max_wait: Duration,
+        reply: OneshotSender<Result<Offset, PartitionError>>,
+    },
 }
 
 /// The batches of one produce request that belong to one shard.
-pub struct ProduceOrder {
+pub struct AppendRequest {
     /// The batches, in request order.
-    pub batches: Vec<ProduceBatch>,
+    pub batches: Vec<AppendBatch>,
     pub acks: Acks,
     /// The maximum time to wait for acks=all.
     pub timeout: Duration,
     /// Receives one result per batch, in order. This also applies to acks=0, where an error closes the connection.
-    pub reply: Reply<Vec<ProduceResult>>,
+    pub reply: OneshotSender<Vec<AppendResult>>,
 }
 
 /// A validated batch and its partition.
-pub struct ProduceBatch {
+pub struct AppendBatch {
     /// The index of the partition entry in the request.
-    pub row: usize,
-    pub key: PartitionKey,
+    pub request_index: usize,
+    pub key: TopicIdPartition,
     pub batch: CheckedBatch,
 }
 
 /// The result of appending one batch.
-pub struct ProduceResult {
+pub struct AppendResult {
     /// The index of the partition entry in the request.
-    pub row: usize,
-    pub outcome: Result<Produced, Refusal>,
+    pub request_index: usize,
+    pub outcome: Result<ProduceAck, PartitionError>,
 }
 
 /// The reads of one consumer fetch that belong to one shard.
@@ -72,11 +82,11 @@ pub struct ConsumerFetchRequest {
     pub bytes_max: usize,
     /// Whether the first batch is returned even if it exceeds the limits (KIP-74).
     pub at_least_one: AtLeastOne,
-    pub consumer: ConsumerReader,
+    pub consumer: ConsumerFetchParams,
     /// Woken when one of the partitions changes, or `None` if the fetch will not wait.
-    pub waiter: Option<Waiting>,
+    pub waiter: Option<FetchWaiter>,
     /// Receives one result per read, in order.
-    pub reply: Reply<Vec<ConsumerReadResult>>,
+    pub reply: OneshotSender<Vec<ConsumerReadResult>>,
 }
 
 /// The reads of one replica fetch that belong to one shard.
@@ -85,18 +95,18 @@ pub struct ReplicaFetchRequest {
     pub reads: Vec<PartitionRead>,
     /// The limit on the records of all reads together. The first batch may exceed it.
     pub bytes_max: usize,
-    pub replica: ReplicaReader,
+    pub replica: ReplicaFetchParams,
     /// Woken when one of the partitions changes, or `None` if the fetch will not wait.
-    pub waiter: Option<Waiting>,
+    pub waiter: Option<FetchWaiter>,
     /// Receives one result per read, in order.
-    pub reply: Reply<Vec<ReplicaReadResult>>,
+    pub reply: OneshotSender<Vec<ReplicaReadResult>>,
 }
 
 /// One shard's contribution to the checkpoint files.
 #[derive(Clone, Default, Debug)]
 pub struct ShardCheckpoint {
     /// One entry per open log.
-    pub rows: Vec<CheckpointRow>,
+    pub entries: Vec<CheckpointEntry>,
     /// Whether every log that is assigned to the shard has been opened. Until then, the entries from startup are kept
     /// for the others.
     pub is_complete: bool,
@@ -104,12 +114,12 @@ pub struct ShardCheckpoint {
 
 /// One partition's entry in the checkpoint files.
 #[derive(Clone, Debug)]
-pub struct CheckpointRow {
+pub struct CheckpointEntry {
     pub topic: String,
     pub partition: PartitionIndex,
     /// The offset below which the log is synced to disk.
     pub recovery_point: Offset,
-    pub log_start: Offset,
+    pub log_start_offset: Offset,
     pub high_watermark: Offset,
 }
 

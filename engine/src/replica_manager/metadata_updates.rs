@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use sakia_metadata::image::ConfigResource;
 use sakia_metadata::{Event, Image};
-use sakia_protocol::ids::{MetadataIndex, PartitionKey};
+use sakia_protocol::ids::{MetadataIndex, TopicIdPartition};
 
 use super::{ReplicaListener, ReplicaManager};
 use crate::cluster::messages::ClusterUpdate;
@@ -17,7 +17,7 @@ impl ReplicaManager {
         match update {
             ClusterUpdate::Image { index, image } => self.apply_image(index, &image),
             ClusterUpdate::Delta { index, events } => self.apply_delta(index, &events),
-            ClusterUpdate::HandOver { reply } => self.transfer_all_leaderships(reply),
+            ClusterUpdate::PauseAndDrain { reply } => self.transfer_all_leaderships(reply),
             ClusterUpdate::Resume => self.context.lifecycle.end_leadership_transfer(),
         }
     }
@@ -39,7 +39,7 @@ impl ReplicaManager {
             self.metadata().apply(index, event);
             match event {
                 Event::TopicDeleted(event) => self.listeners.notify(|listener| listener.on_topic_deleted(&event.name)),
-                Event::LeaderWanted(request) => {
+                Event::LeaderTransferRequested(request) => {
                     if let Some(partition) = self.partition(&request.key) {
                         partition.transfer_leadership(request);
                     }
@@ -47,7 +47,7 @@ impl ReplicaManager {
                 _ => {}
             }
             self.queue_owned(affected_before.into_iter().chain(self.affected_partitions(event)));
-            if matches!(event, Event::BrokerRegistered(_) | Event::BrokerStandingChanged(_) | Event::BrokerRemoved(_)) {
+            if matches!(event, Event::BrokerRegistered(_) | Event::BrokerStateChanged(_) | Event::BrokerRemoved(_)) {
                 self.on_brokers_changed();
             }
         }
@@ -56,12 +56,12 @@ impl ReplicaManager {
     }
 
     /// Queues those of `keys` that belong to this shard.
-    fn queue_owned(&self, keys: impl Iterator<Item = PartitionKey>) {
+    fn queue_owned(&self, keys: impl Iterator<Item = TopicIdPartition>) {
         keys.filter(|key| self.placement.owner(key) == self.id).for_each(|key| self.queue_reconcile(key));
     }
 
     /// Returns the partitions in the current image whose role or config `event` may change.
-    fn affected_partitions(&self, event: &Event) -> Vec<PartitionKey> {
+    fn affected_partitions(&self, event: &Event) -> Vec<TopicIdPartition> {
         let keys_of =
             |id| self.with_image(|image| image.topic(id).map(|topic| topic.keys().collect())).unwrap_or_default();
         match event {
@@ -74,17 +74,17 @@ impl ReplicaManager {
                 _ => self.open_keys(),
             },
             // A broker leads only while it is registered and unfenced.
-            Event::BrokerRegistered(event) if event.broker == self.settings.node_id => self.keys_in_image(),
-            Event::BrokerStandingChanged(event) if event.broker == self.settings.node_id => self.keys_in_image(),
+            Event::BrokerRegistered(event) if event.broker == self.config.node_id => self.keys_in_image(),
+            Event::BrokerStateChanged(event) if event.broker == self.config.node_id => self.keys_in_image(),
             _ => Vec::new(),
         }
     }
 
-    fn keys_in_image(&self) -> Vec<PartitionKey> {
+    fn keys_in_image(&self) -> Vec<TopicIdPartition> {
         self.with_image(|image| image.partitions().map(|(key, _)| key).collect())
     }
 
-    fn open_keys(&self) -> Vec<PartitionKey> {
+    fn open_keys(&self) -> Vec<TopicIdPartition> {
         self.partitions.borrow().keys().copied().collect()
     }
 

@@ -28,18 +28,18 @@ mod reconcile_queue;
 mod shutdown;
 
 pub use listener::ReplicaListener;
-pub use log_dir::FolderState;
+pub use log_dir::LogDirState;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sakia_config::Settings;
-use sakia_io::sync::semaphore::Room;
-use sakia_io::{Class, Reply, Sender, Signal, spawn};
+use sakia_config::BrokerConfig;
+use sakia_io::sync::semaphore::Semaphore;
+use sakia_io::{OneshotSender, Sender, Signal, TaskPriority, spawn};
 use sakia_metadata::Image;
-use sakia_protocol::ids::PartitionKey;
+use sakia_protocol::ids::TopicIdPartition;
 
 use crate::cluster::messages::ControlMessage;
 use crate::partition::messages::FetcherUpdate;
@@ -55,14 +55,14 @@ use reconcile_queue::ReconcileQueue;
 /// What a [`ReplicaManager`] is created from.
 pub(crate) struct ReplicaManagerOptions {
     pub(crate) id: ShardId,
-    pub(crate) settings: Arc<Settings>,
-    pub(crate) counters: Arc<ReplicaMetrics>,
+    pub(crate) config: Arc<BrokerConfig>,
+    pub(crate) metrics: Arc<ReplicaMetrics>,
     /// The replica managers of all shards, by shard number.
     pub(crate) shards: Arc<[Sender<ReplicaMessage>]>,
     pub(crate) control: Sender<ControlMessage>,
-    pub(crate) log_dir: FolderState,
+    pub(crate) log_dir: LogDirState,
     /// Requests that the checkpoint files be written.
-    pub(crate) checkpoint_requests: Sender<Reply<()>>,
+    pub(crate) checkpoint_requests: Sender<OneshotSender<()>>,
     /// Stops the process when raised.
     pub(crate) fatal_error: Signal,
     pub(crate) uploads: UploadQueue,
@@ -71,36 +71,36 @@ pub(crate) struct ReplicaManagerOptions {
 /// Owns the partitions of one shard.
 pub struct ReplicaManager {
     pub(crate) id: ShardId,
-    pub(crate) settings: Arc<Settings>,
-    pub(crate) counters: Arc<ReplicaMetrics>,
+    pub(crate) config: Arc<BrokerConfig>,
+    pub(crate) metrics: Arc<ReplicaMetrics>,
     pub(crate) placement: Placement,
     /// The replica managers of all shards, by shard number.
     pub(crate) shards: Arc<[Sender<ReplicaMessage>]>,
     pub(crate) control: Sender<ControlMessage>,
     context: Rc<PartitionContext>,
-    partitions: RefCell<BTreeMap<PartitionKey, Rc<Partition>>>,
-    log_dir: FolderState,
+    partitions: RefCell<BTreeMap<TopicIdPartition, Rc<Partition>>>,
+    log_dir: LogDirState,
     reconcile_queue: ReconcileQueue,
     producer_order: ProducerOrderGuard,
-    cold_read_permits: Rc<Room>,
+    cold_read_permits: Rc<Semaphore>,
     listeners: Listeners,
 }
 
 impl ReplicaManager {
     /// Creates a replica manager without partitions. They are opened when the first metadata image arrives.
     pub(crate) fn new(options: ReplicaManagerOptions) -> Rc<Self> {
-        let ReplicaManagerOptions { id, settings, counters, shards, control, log_dir, uploads, .. } = options;
+        let ReplicaManagerOptions { id, config, metrics, shards, control, log_dir, uploads, .. } = options;
         let placement = Placement::new(shards.len());
         let log_dir_handle = LogDirHandle {
             checkpoint_requests: options.checkpoint_requests,
             has_failed: log_dir.has_failed.clone(),
             fatal_error: options.fatal_error,
         };
-        let context = PartitionContext::new(id, placement, settings.clone(), counters.clone(), log_dir_handle, uploads);
+        let context = PartitionContext::new(id, placement, config.clone(), metrics.clone(), log_dir_handle, uploads);
         Rc::new(Self {
             id,
-            settings,
-            counters,
+            config,
+            metrics,
             placement,
             shards,
             control,
@@ -109,7 +109,7 @@ impl ReplicaManager {
             log_dir,
             reconcile_queue: ReconcileQueue::default(),
             producer_order: ProducerOrderGuard::default(),
-            cold_read_permits: Room::new(fetch::COLD_READS_MAX),
+            cold_read_permits: Semaphore::new(fetch::COLD_READS_MAX),
             listeners: Listeners::default(),
         })
     }
@@ -117,11 +117,14 @@ impl ReplicaManager {
     /// Spawns the tasks that run for as long as the shard does. `fetchers` has one sender per shard.
     pub(crate) fn start(self: &Rc<Self>, fetchers: Arc<[Sender<FetcherUpdate>]>) {
         let (context, placement) = (self.context.clone(), self.placement);
-        spawn(Class::Foreground, async move { context.fetcher_updates.run_send_loop(fetchers, placement).await })
-            .detach();
-        spawn(Class::Foreground, self.clone().run_isr_proposal_loop()).detach();
-        spawn(Class::Background, self.clone().run_replica_maintenance_loop()).detach();
-        spawn(Class::Background, self.clone().run_log_maintenance_loop()).detach();
+        spawn(
+            TaskPriority::Foreground,
+            async move { context.fetcher_updates.run_send_loop(fetchers, placement).await },
+        )
+        .detach();
+        spawn(TaskPriority::Foreground, self.clone().run_isr_proposal_loop()).detach();
+        spawn(TaskPriority::Background, self.clone().run_replica_maintenance_loop()).detach();
+        spawn(TaskPriority::Background, self.clone().run_log_maintenance_loop()).detach();
     }
 
     /// Registers a listener. The caller keeps it alive.
@@ -130,7 +133,7 @@ impl ReplicaManager {
     }
 
     /// Returns a partition of this shard if its log is open.
-    pub(crate) fn partition(&self, key: &PartitionKey) -> Option<Rc<Partition>> {
+    pub(crate) fn partition(&self, key: &TopicIdPartition) -> Option<Rc<Partition>> {
         self.partitions.borrow().get(key).cloned()
     }
 

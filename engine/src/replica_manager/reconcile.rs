@@ -11,16 +11,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use sakia_io::{Class, Reply, sleep, spawn};
+use sakia_io::{OneshotSender, TaskPriority, sleep, spawn};
 use sakia_log::LogError;
 use sakia_metadata::Image;
 use sakia_metadata::image::PartitionImage;
-use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, PartitionKey};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, TopicIdPartition};
 use tracing::error;
 
 use super::ReplicaManager;
 use crate::cluster::messages::ControlMessage;
-use crate::partition::is_copied;
+use crate::partition::has_read_replicas;
 
 /// The role that the metadata assigns to the local replica of a partition.
 enum TargetRole {
@@ -49,7 +49,7 @@ impl ReplicaManager {
                 if let Some(key) = queue.start_removal() {
                     self.clone().reconcile(key).await;
                 } else if let Some(key) = queue.start_role_change() {
-                    spawn(Class::Foreground, self.clone().reconcile(key)).detach();
+                    spawn(TaskPriority::Foreground, self.clone().reconcile(key)).detach();
                 } else {
                     break;
                 }
@@ -69,18 +69,18 @@ impl ReplicaManager {
     }
 
     /// Reconciles a partition again although the metadata has not changed, for example after its recovery.
-    pub(crate) fn request_reconcile(&self, key: PartitionKey) {
+    pub(crate) fn request_reconcile(&self, key: TopicIdPartition) {
         self.queue_reconcile(key);
         self.reconcile_queue.wake();
     }
 
     /// Returns whether the metadata makes this broker the leader of a partition in `leader_epoch`.
-    pub(crate) fn is_assigned_leader(&self, key: &PartitionKey, leader_epoch: LeaderEpoch) -> bool {
+    pub(crate) fn is_assigned_leader(&self, key: &TopicIdPartition, leader_epoch: LeaderEpoch) -> bool {
         matches!(self.target_role(key), TargetRole::Leader { record, .. } if record.leader_epoch == leader_epoch)
     }
 
     /// Queues a partition without waking the reconcile loop.
-    pub(super) fn queue_reconcile(&self, key: PartitionKey) {
+    pub(super) fn queue_reconcile(&self, key: TopicIdPartition) {
         match self.target_role(&key) {
             TargetRole::Removed => self.reconcile_queue.push_removal(key),
             _ => self.reconcile_queue.push_role_change(key),
@@ -88,7 +88,7 @@ impl ReplicaManager {
     }
 
     /// Responds once this shard no longer uses the partition's directory. Drops `reply` if the shard is stopping.
-    pub(super) fn notify_when_released(&self, key: PartitionKey, reply: Reply<()>) {
+    pub(super) fn notify_when_released(&self, key: TopicIdPartition, reply: OneshotSender<()>) {
         if !self.context.lifecycle.is_stopping() {
             self.reconcile_queue.add_release_waiter(key, reply);
             self.notify_released();
@@ -99,7 +99,7 @@ impl ReplicaManager {
         self.reconcile_queue.notify_released(|key| self.partitions.borrow().contains_key(key));
     }
 
-    async fn reconcile(self: Rc<Self>, key: PartitionKey) {
+    async fn reconcile(self: Rc<Self>, key: TopicIdPartition) {
         let result = match self.target_role(&key) {
             TargetRole::Removed => self.remove_partition(key).await,
             TargetRole::Offline => {
@@ -119,7 +119,7 @@ impl ReplicaManager {
         self.reconcile_queue.wake();
     }
 
-    fn make_offline(&self, key: PartitionKey) {
+    fn make_offline(&self, key: TopicIdPartition) {
         if let Some(partition) = self.partition(&key) {
             partition.go_offline();
             self.listeners.notify(|listener| listener.on_resign_leadership(key));
@@ -128,7 +128,7 @@ impl ReplicaManager {
 
     async fn make_leader(
         self: &Rc<Self>,
-        key: PartitionKey,
+        key: TopicIdPartition,
         record: Box<PartitionImage>,
         broker_epoch: BrokerEpoch,
     ) -> Result<(), LogError> {
@@ -148,7 +148,7 @@ impl ReplicaManager {
 
     async fn make_follower(
         self: &Rc<Self>,
-        key: PartitionKey,
+        key: TopicIdPartition,
         record: &PartitionImage,
         leader: BrokerId,
     ) -> Result<(), LogError> {
@@ -163,7 +163,7 @@ impl ReplicaManager {
 
     /// Retries with backoff, unless the whole log directory has failed. Other partitions stay available, and an
     /// operator who repairs the files does not have to restart the broker.
-    fn on_reconcile_failed(self: &Rc<Self>, key: PartitionKey, error: &LogError) {
+    fn on_reconcile_failed(self: &Rc<Self>, key: TopicIdPartition, error: &LogError) {
         if self.context.lifecycle.is_stopping() {
             return;
         }
@@ -175,12 +175,12 @@ impl ReplicaManager {
                 error!(topic, %partition, %error, "failed to open or remove partition");
                 return self.context.log_dir.report_error(key, error);
             }
-            LogError::Lost { .. } => self.report_data_loss(key),
+            LogError::DataLoss { .. } => self.report_data_loss(key),
             _ => {}
         }
         error!(topic, %partition, attempts, ?retry_in, %error, "failed to open or remove partition; retrying");
         let manager = self.clone();
-        spawn(Class::Foreground, async move {
+        spawn(TaskPriority::Foreground, async move {
             sleep(retry_in).await;
             // A later attempt has either succeeded or scheduled its own retry.
             if manager.reconcile_queue.failed_attempts(&key) == attempts {
@@ -192,7 +192,7 @@ impl ReplicaManager {
 
     /// Makes the broker register again as one that may have lost records (R3). Until then the partition takes no role,
     /// and the shard reports no metadata as applied, so a starting broker stays fenced.
-    fn report_data_loss(&self, key: PartitionKey) {
+    fn report_data_loss(&self, key: TopicIdPartition) {
         self.reconcile_queue.record_data_loss(key);
         if let Some(broker_epoch) = self.metadata().broker_epoch() {
             // If the mailbox is full, the next attempt reports the loss again.
@@ -200,8 +200,8 @@ impl ReplicaManager {
         }
     }
 
-    fn target_role(&self, key: &PartitionKey) -> TargetRole {
-        let node_id = self.settings.node_id;
+    fn target_role(&self, key: &TopicIdPartition) -> TargetRole {
+        let node_id = self.config.node_id;
         self.with_image(|image| {
             let Some(record) = image.partition(key) else { return TargetRole::Removed };
             if !record.replicas.contains(&node_id) && !self.has_read_replica_of(image, key) {
@@ -217,8 +217,10 @@ impl ReplicaManager {
         })
     }
 
-    fn has_read_replica_of(&self, image: &Image, key: &PartitionKey) -> bool {
+    fn has_read_replica_of(&self, image: &Image, key: &TopicIdPartition) -> bool {
         self.context.is_read_replica()
-            && image.topic(&key.topic_id).is_some_and(|topic| is_copied(topic, &self.metadata().topic_config(topic)))
+            && image
+                .topic(&key.topic_id)
+                .is_some_and(|topic| has_read_replicas(topic, &self.metadata().topic_config(topic)))
     }
 }

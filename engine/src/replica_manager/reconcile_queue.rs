@@ -6,9 +6,9 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use sakia_io::sync::notify::Wake;
-use sakia_io::{Backoff, Reply};
-use sakia_protocol::ids::PartitionKey;
+use sakia_io::sync::notify::Notify;
+use sakia_io::{Backoff, OneshotSender};
+use sakia_protocol::ids::TopicIdPartition;
 
 /// The maximum number of partitions per shard that are reconciled at once. Opening a log mostly waits for the disk.
 const CONCURRENCY_MAX: usize = 8;
@@ -26,35 +26,35 @@ struct Failures {
 /// The reconciliation work of one shard.
 #[derive(Default)]
 pub(super) struct ReconcileQueue {
-    removals: RefCell<BTreeSet<PartitionKey>>,
-    role_changes: RefCell<BTreeSet<PartitionKey>>,
-    in_progress: RefCell<BTreeSet<PartitionKey>>,
-    changed: Wake,
-    failures: RefCell<BTreeMap<PartitionKey, Failures>>,
+    removals: RefCell<BTreeSet<TopicIdPartition>>,
+    role_changes: RefCell<BTreeSet<TopicIdPartition>>,
+    in_progress: RefCell<BTreeSet<TopicIdPartition>>,
+    changed: Notify,
+    failures: RefCell<BTreeMap<TopicIdPartition, Failures>>,
     /// Partitions whose logs have lost records, while the controller still counts on them (R3).
-    data_loss: RefCell<BTreeSet<PartitionKey>>,
+    data_loss: RefCell<BTreeSet<TopicIdPartition>>,
     /// Tasks that wait until this shard no longer uses a partition's directory.
-    release_waiters: RefCell<Vec<(PartitionKey, Reply<()>)>>,
+    release_waiters: RefCell<Vec<(TopicIdPartition, OneshotSender<()>)>>,
     /// Whether some metadata image has been applied completely.
     has_caught_up: Cell<bool>,
 }
 
 impl ReconcileQueue {
     /// Queues a removal, which replaces a queued role change.
-    pub(super) fn push_removal(&self, key: PartitionKey) {
+    pub(super) fn push_removal(&self, key: TopicIdPartition) {
         self.role_changes.borrow_mut().remove(&key);
         self.removals.borrow_mut().insert(key);
     }
 
     /// Queues a role change, which replaces a queued removal.
-    pub(super) fn push_role_change(&self, key: PartitionKey) {
+    pub(super) fn push_role_change(&self, key: TopicIdPartition) {
         self.removals.borrow_mut().remove(&key);
         self.role_changes.borrow_mut().insert(key);
     }
 
     /// Wakes the reconcile loop.
     pub(super) fn wake(&self) {
-        self.changed.wake();
+        self.changed.notify();
     }
 
     pub(super) async fn wait(&self) {
@@ -62,17 +62,17 @@ impl ReconcileQueue {
     }
 
     /// Marks the next removal as in progress and returns it.
-    pub(super) fn start_removal(&self) -> Option<PartitionKey> {
+    pub(super) fn start_removal(&self) -> Option<TopicIdPartition> {
         self.start_next(&self.removals)
     }
 
     /// Marks the next role change as in progress and returns it, unless the concurrency limit is reached.
-    pub(super) fn start_role_change(&self) -> Option<PartitionKey> {
+    pub(super) fn start_role_change(&self) -> Option<TopicIdPartition> {
         let has_capacity = self.in_progress.borrow().len() < CONCURRENCY_MAX;
         has_capacity.then(|| self.start_next(&self.role_changes)).flatten()
     }
 
-    fn start_next(&self, queued: &RefCell<BTreeSet<PartitionKey>>) -> Option<PartitionKey> {
+    fn start_next(&self, queued: &RefCell<BTreeSet<TopicIdPartition>>) -> Option<TopicIdPartition> {
         let mut in_progress = self.in_progress.borrow_mut();
         let key = queued.borrow().iter().find(|key| !in_progress.contains(*key)).copied()?;
         queued.borrow_mut().remove(&key);
@@ -80,7 +80,7 @@ impl ReconcileQueue {
         Some(key)
     }
 
-    pub(super) fn finish(&self, key: &PartitionKey) {
+    pub(super) fn finish(&self, key: &TopicIdPartition) {
         self.in_progress.borrow_mut().remove(key);
     }
 
@@ -94,7 +94,7 @@ impl ReconcileQueue {
     }
 
     /// Records a failed attempt. Returns the number of consecutive failures and the delay before the next attempt.
-    pub(super) fn record_failure(&self, key: PartitionKey) -> (u32, Duration) {
+    pub(super) fn record_failure(&self, key: TopicIdPartition) -> (u32, Duration) {
         let mut failures = self.failures.borrow_mut();
         let first = || Failures { attempts: 0, backoff: Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX) };
         let failures = failures.entry(key).or_insert_with(first);
@@ -102,24 +102,24 @@ impl ReconcileQueue {
         (failures.attempts, failures.backoff.next_delay())
     }
 
-    pub(super) fn clear_failures(&self, key: &PartitionKey) {
+    pub(super) fn clear_failures(&self, key: &TopicIdPartition) {
         self.failures.borrow_mut().remove(key);
     }
 
-    pub(super) fn failed_attempts(&self, key: &PartitionKey) -> u32 {
+    pub(super) fn failed_attempts(&self, key: &TopicIdPartition) -> u32 {
         self.failures.borrow().get(key).map_or(0, |failures| failures.attempts)
     }
 
     /// Counts the partitions that match `filter` and whose last attempt failed.
-    pub(super) fn count_failed(&self, filter: impl Fn(&PartitionKey) -> bool) -> usize {
+    pub(super) fn count_failed(&self, filter: impl Fn(&TopicIdPartition) -> bool) -> usize {
         self.failures.borrow().keys().filter(|key| filter(key)).count()
     }
 
-    pub(super) fn record_data_loss(&self, key: PartitionKey) {
+    pub(super) fn record_data_loss(&self, key: TopicIdPartition) {
         self.data_loss.borrow_mut().insert(key);
     }
 
-    pub(super) fn clear_data_loss(&self, key: &PartitionKey) {
+    pub(super) fn clear_data_loss(&self, key: &TopicIdPartition) {
         self.data_loss.borrow_mut().remove(key);
     }
 
@@ -136,13 +136,13 @@ impl ReconcileQueue {
         self.has_caught_up.get() && self.failures.borrow().is_empty()
     }
 
-    pub(super) fn add_release_waiter(&self, key: PartitionKey, reply: Reply<()>) {
+    pub(super) fn add_release_waiter(&self, key: TopicIdPartition, reply: OneshotSender<()>) {
         self.release_waiters.borrow_mut().push((key, reply));
     }
 
     /// Notifies the waiters for partitions that are neither open, queued nor in progress.
-    pub(super) fn notify_released(&self, is_open: impl Fn(&PartitionKey) -> bool) {
-        let is_pending = |key: &PartitionKey| {
+    pub(super) fn notify_released(&self, is_open: impl Fn(&TopicIdPartition) -> bool) {
+        let is_pending = |key: &TopicIdPartition| {
             [&self.in_progress, &self.removals, &self.role_changes].into_iter().any(|keys| keys.borrow().contains(key))
         };
         for (_, reply) in self.release_waiters.borrow_mut().extract_if(.., |(key, _)| !is_pending(key) && !is_open(key))

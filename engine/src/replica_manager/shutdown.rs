@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use sakia_io::{Class, Reply, Task, spawn};
+use sakia_io::{OneshotSender, Task, TaskPriority, spawn};
 
 use super::ReplicaManager;
 use crate::partition::Partition;
@@ -22,14 +22,14 @@ impl ReplicaManager {
     ///
     /// Responds once everything that was appended is committed, so that not even acks=1 records are lost. The
     /// controller elects leaders for the partitions that are still led here when the broker leaves.
-    pub(super) fn transfer_all_leaderships(&self, reply: Reply<()>) {
+    pub(super) fn transfer_all_leaderships(&self, reply: OneshotSender<()>) {
         self.context.lifecycle.begin_leadership_transfer();
         let partitions = self.partitions();
         for partition in &partitions {
             partition.relinquish_leadership();
         }
         let commits: Vec<_> = partitions.iter().filter_map(|partition| partition.watch_log_committed()).collect();
-        spawn(Class::Foreground, async move {
+        spawn(TaskPriority::Foreground, async move {
             for commit in commits {
                 let _ = commit.await;
             }
@@ -50,7 +50,7 @@ impl ReplicaManager {
             partition.go_offline();
         }
         let mut tasks =
-            partitions.into_iter().map(|partition| spawn(Class::Foreground, self.clone().close_log(partition)));
+            partitions.into_iter().map(|partition| spawn(TaskPriority::Foreground, self.clone().close_log(partition)));
         let mut closing = VecDeque::new();
         loop {
             closing.extend(tasks.by_ref().take(CONCURRENT_CLOSES_MAX - closing.len()));

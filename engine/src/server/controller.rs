@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use sakia_controller::Controller;
 use sakia_controller::server::ControllerProcess;
-use sakia_io::{Class, Signal, spawn};
-use sakia_log::checkpoint::FolderRole;
+use sakia_io::{Signal, TaskPriority, spawn};
+use sakia_log::checkpoint::LogDirRole;
 
 use super::{log_dir, log_dir_identity};
 use crate::server::error::ServerError;
@@ -15,24 +15,27 @@ use crate::server::{ControllerStart, serve_http};
 
 /// Runs the controller until `stop` is raised or a fatal error occurs.
 pub(super) async fn run_controller(start: ControllerStart, stop: Signal) -> Result<(), ServerError> {
-    let identity = log_dir_identity::check(&start.settings, FolderRole::Controller).await?;
-    let _lock = log_dir::lock(&start.settings.folder).await?;
-    let opened: Rc<RefCell<Option<Controller>>> = Rc::default();
-    if let Some((host, port)) = start.settings.http.clone() {
+    let identity = log_dir_identity::check(&start.config, LogDirRole::Controller).await?;
+    let _lock = log_dir::lock(&start.config.log_dir).await?;
+    let running_controller: Rc<RefCell<Option<Controller>>> = Rc::default();
+    if let Some((host, port)) = start.config.http_address.clone() {
         let status: Rc<dyn Fn() -> StatusPage> = {
-            let (settings, opened) = (start.settings.clone(), opened.clone());
-            Rc::new(move || StatusPage::of_controller(&settings, opened.borrow().as_ref()))
+            let (config, running_controller) = (start.config.clone(), running_controller.clone());
+            Rc::new(move || StatusPage::for_controller(&config, running_controller.borrow().as_ref()))
         };
         serve_http(&host, port, start.registry.clone(), status)?;
     }
     if identity.is_none() {
-        spawn(Class::Background, log_dir_identity::write_controller_identity(start.settings.clone(), opened.clone()))
-            .detach();
+        spawn(
+            TaskPriority::Background,
+            log_dir_identity::write_controller_identity(start.config.clone(), running_controller.clone()),
+        )
+        .detach();
     }
     sakia_controller::server::run(ControllerProcess {
-        settings: start.settings,
+        config: start.config,
         registry: start.registry,
-        opened,
+        running_controller,
         stop,
     })
     .await

@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use sakia_log::checkpoint::FolderRole;
+use sakia_log::checkpoint::LogDirRole;
 use sakia_protocol::ids::BrokerId;
 
 /// Why a process failed to start or had to stop.
@@ -22,7 +22,7 @@ pub(super) enum ServerError {
         "log directory {} belongs to node {owner} ({}), not to node {node} ({})",
         path.display(), owner_role.name(), role.name()
     )]
-    LogDirOfOtherNode { path: PathBuf, owner: BrokerId, owner_role: FolderRole, node: BrokerId, role: FolderRole },
+    LogDirOfOtherNode { path: PathBuf, owner: BrokerId, owner_role: LogDirRole, node: BrokerId, role: LogDirRole },
     #[error("the log directory failed before all logs were closed; see the preceding error")]
     LogDirFailed,
     #[error("listener {listener}: `{host}` is not an IP address; put host names in advertised.listeners")]

@@ -15,19 +15,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use sakia_config::Settings;
+use sakia_config::BrokerConfig;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Receiver, Reply, Sender, Signal, Task, oneshot, random_bytes, sleep, timeout};
-use sakia_log::checkpoint::{FolderRole, OffsetCheckpoint};
-use sakia_log::folder::{Checkpoints, DataFolder};
-use sakia_log::{Opening, folder, is_want};
+use sakia_io::{OneshotSender, Receiver, Sender, Signal, Task, oneshot, random_bytes, sleep, timeout};
+use sakia_log::checkpoint::{LogDirRole, OffsetCheckpoint};
+use sakia_log::log_dir::{Checkpoints, LogDir};
+use sakia_log::{RecoveryInfo, is_resource_exhausted, log_dir};
 use sakia_protocol::ids::{BrokerEpoch, Offset, PartitionIndex, Uuid};
 use tracing::{error, warn};
 
 use super::error::ServerError;
 use super::log_dir_identity;
 use crate::cluster;
-use crate::replica_manager::FolderState;
+use crate::replica_manager::LogDirState;
 use crate::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};
 use crate::server::SHUTDOWN_TIMEOUT;
 
@@ -38,10 +38,10 @@ pub(super) const MAX_CHECKPOINT_REQUESTS: usize = 256;
 const CHECKPOINT_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A locked log directory.
-pub(super) struct LogDir {
-    folder: DataFolder,
+pub(super) struct BrokerLogDir {
+    dir: LogDir,
     /// The state that is shared with the shards.
-    pub(super) state: FolderState,
+    pub(super) state: LogDirState,
     /// `directory.id`.
     pub(super) directory: Uuid,
     /// `cluster.id`, or `None` for a new directory.
@@ -50,28 +50,28 @@ pub(super) struct LogDir {
     closing: Signal,
 }
 
-impl LogDir {
+impl BrokerLogDir {
     /// Checks the identity of the log directory, locks it, and reads its checkpoint files.
-    pub(super) async fn open(settings: &Settings) -> Result<Self, ServerError> {
-        let unreadable = |source| ServerError::ReadLogDir { path: settings.folder.clone(), source };
-        let identity = log_dir_identity::check(settings, FolderRole::Broker).await?;
-        let folder = lock(&settings.folder).await?;
-        let state = read_state(&folder).await.map_err(unreadable)?;
+    pub(super) async fn open(config: &BrokerConfig) -> Result<Self, ServerError> {
+        let unreadable = |source| ServerError::ReadLogDir { path: config.log_dir.clone(), source };
+        let identity = log_dir_identity::check(config, LogDirRole::Broker).await?;
+        let dir = lock(&config.log_dir).await?;
+        let state = read_state(&dir).await.map_err(unreadable)?;
         let (directory, cluster_id) = match identity {
             Some(identity) => (identity.directory, Some(identity.cluster)),
             None => (Uuid::from_bytes(random_bytes()), None),
         };
-        Ok(Self { folder, state, directory, cluster_id, closing: Signal::new() })
+        Ok(Self { dir, state, directory, cluster_id, closing: Signal::new() })
     }
 
     /// Returns the kernel's boot id.
     pub(super) fn boot_id(&self) -> Option<String> {
-        self.folder.boot().map(|boot| boot.as_str().to_owned())
+        self.dir.boot().map(|boot| boot.as_str().to_owned())
     }
 
     /// Returns the broker epoch in the clean shutdown marker (R3).
     pub(super) fn previous_epoch(&self) -> Option<BrokerEpoch> {
-        self.folder.clean_stop().and_then(|mark| mark.broker_epoch)
+        self.dir.clean_shutdown().and_then(|mark| mark.broker_epoch)
     }
 
     /// Writes the final checkpoints and then the clean shutdown marker. Writes nothing if `state` is `None`, which
@@ -80,19 +80,19 @@ impl LogDir {
         let Some(state) = state else { return Ok(()) };
         self.write_checkpoints(&state).await?;
         if state.is_complete {
-            self.folder.forget_failed().await?;
-        } else if self.folder.clean_stop().is_none() {
+            self.dir.clear_failure_marker().await?;
+        } else if self.dir.clean_shutdown().is_none() {
             if !self.state.partitions.is_empty() {
                 warn!("some logs were not opened before shutdown; the next start will recover them");
             }
             return Ok(());
         }
         // A process that never registered has changed nothing, so the previous marker's epoch is still valid.
-        cluster::leave_clean_stop(self.folder.path(), epoch.or(self.previous_epoch())).await
+        cluster::write_clean_shutdown_marker(self.dir.path(), epoch.or(self.previous_epoch())).await
     }
 
     async fn write_checkpoints(&self, state: &ShardCheckpoint) -> io::Result<()> {
-        self.folder.write_checkpoints(&checkpoints(state, &self.state)).await
+        self.dir.write_checkpoints(&checkpoints(state, &self.state)).await
     }
 
     /// Writes the checkpoint files every `interval` and on request, until a shard stops or
@@ -105,7 +105,7 @@ impl LogDir {
         interval: Duration,
         shards: Arc<[Sender<ReplicaMessage>]>,
         failure: Signal,
-        mut requests: Receiver<Reply<()>>,
+        mut requests: Receiver<OneshotSender<()>>,
     ) {
         let mut replies = Vec::new();
         loop {
@@ -115,12 +115,12 @@ impl LogDir {
                     let more = requests.recv_many(&mut replies, MAX_CHECKPOINT_REQUESTS);
                     let _ = timeout(interval, more).await;
                 }
-                let deleted = self.state.deleted.load(Ordering::Acquire);
+                let deleted = self.state.deleted_dirs.load(Ordering::Acquire);
                 Some((deleted, collect_checkpoints(&shards).await?))
             };
             let Either::Left(Some((deleted, state))) = either(due, self.closing.wait()).await else { return };
             if let Err(error) = self.write_checkpoints(&state).await {
-                if is_want(&error) {
+                if is_resource_exhausted(&error) {
                     // The existing files remain valid, because a truncated log waits for its checkpoint.
                     warn!(%error, "failed to write the checkpoint files; retrying");
                     sleep(CHECKPOINT_RETRY_BACKOFF).await;
@@ -132,7 +132,7 @@ impl LogDir {
                 failure.raise();
                 return;
             }
-            self.state.forgotten.store(deleted, Ordering::Release);
+            self.state.deleted_dirs_checkpointed.store(deleted, Ordering::Release);
             for reply in replies.drain(..) {
                 // The requester may have changed its role and stopped waiting.
                 let _ = reply.send(());
@@ -155,8 +155,8 @@ impl LogDir {
 }
 
 /// Opens and locks a log directory, so that only one process uses it.
-pub(super) async fn lock(path: &Path) -> Result<DataFolder, ServerError> {
-    DataFolder::open(path).await.map_err(|source| match source.kind() {
+pub(super) async fn lock(path: &Path) -> Result<LogDir, ServerError> {
+    LogDir::open(path).await.map_err(|source| match source.kind() {
         io::ErrorKind::WouldBlock => ServerError::LogDirLocked { path: path.to_owned() },
         _ => ServerError::OpenLogDir { path: path.to_owned(), source },
     })
@@ -164,7 +164,7 @@ pub(super) async fn lock(path: &Path) -> Result<DataFolder, ServerError> {
 
 /// Collects the checkpoint entries of all shards. Returns `None` if a shard has stopped.
 async fn collect_checkpoints(shards: &[Sender<ReplicaMessage>]) -> Option<ShardCheckpoint> {
-    let mut merged = ShardCheckpoint { rows: Vec::new(), is_complete: true };
+    let mut merged = ShardCheckpoint { entries: Vec::new(), is_complete: true };
     for shard in shards {
         let (reply, response) = oneshot();
         shard.send(ReplicaMessage::Checkpoint { reply }).await.ok()?;
@@ -175,26 +175,26 @@ async fn collect_checkpoints(shards: &[Sender<ReplicaMessage>]) -> Option<ShardC
 
 /// Adds one shard's entries to `merged`.
 pub(super) fn merge_checkpoint(merged: &mut ShardCheckpoint, more: ShardCheckpoint) {
-    merged.rows.extend(more.rows);
+    merged.entries.extend(more.entries);
     merged.is_complete &= more.is_complete;
 }
 
 /// Builds the three checkpoint files from the shards' entries and, for unopened logs, the entries read at startup.
-fn checkpoints(state: &ShardCheckpoint, start: &FolderState) -> Checkpoints {
+fn checkpoints(state: &ShardCheckpoint, start: &LogDirState) -> Checkpoints {
     let mut files = Checkpoints::default();
     if !state.is_complete {
-        for (folder, opening) in start.partitions.iter() {
-            let Opening { recovery_point, log_start, high_watermark, .. } = *opening;
-            let key = (folder.topic.clone(), folder.partition);
+        for (dir, opening) in start.partitions.iter() {
+            let RecoveryInfo { recovery_point, log_start, high_watermark, .. } = *opening;
+            let key = (dir.topic.clone(), dir.partition);
             set(&mut files.recovery_points, &key, recovery_point);
             set(&mut files.log_starts, &key, log_start);
             set(&mut files.high_watermarks, &key, high_watermark);
         }
     }
-    for row in &state.rows {
+    for row in &state.entries {
         let key = (row.topic.clone(), row.partition);
         set(&mut files.recovery_points, &key, Some(row.recovery_point));
-        set(&mut files.log_starts, &key, Some(row.log_start));
+        set(&mut files.log_starts, &key, Some(row.log_start_offset));
         set(&mut files.high_watermarks, &key, Some(row.high_watermark));
     }
     files
@@ -206,46 +206,46 @@ fn set(file: &mut OffsetCheckpoint, key: &(String, PartitionIndex), offset: Opti
     }
 }
 
-async fn read_state(folder: &DataFolder) -> io::Result<FolderState> {
+async fn read_state(dir: &LogDir) -> io::Result<LogDirState> {
     let mut partitions = BTreeMap::new();
-    for partition in folder::partitions(folder.path()).await? {
-        let opening = folder.opening(&partition);
+    for partition in log_dir::partitions(dir.path()).await? {
+        let opening = dir.recovery_info(&partition);
         partitions.insert(partition, opening);
     }
-    let strays = folder::strays(folder.path()).await?.into();
-    Ok(FolderState { partitions: Arc::new(partitions), strays, ..FolderState::new(folder.path().to_owned()) })
+    let strays = log_dir::strays(dir.path()).await?.into();
+    Ok(LogDirState { partitions: Arc::new(partitions), strays, ..LogDirState::new(dir.path().to_owned()) })
 }
 
 #[cfg(test)]
 mod tests {
-    use sakia_io::sim::{Failing, World};
-    use sakia_io::{Class, Sender, mailbox, spawn};
+    use sakia_io::sim::{DiskFault, World};
+    use sakia_io::{Sender, TaskPriority, mailbox, spawn};
 
     use super::*;
-    use crate::replica_manager::messages::CheckpointRow;
-    use sakia_log::folder::PartitionFolder;
+    use crate::replica_manager::messages::CheckpointEntry;
+    use sakia_log::log_dir::PartitionDir;
 
     fn state(is_complete: bool) -> ShardCheckpoint {
-        let row = CheckpointRow {
+        let row = CheckpointEntry {
             topic: "opened".to_owned(),
             partition: PartitionIndex::new(0),
             recovery_point: Offset::new(70),
-            log_start: Offset::new(10),
+            log_start_offset: Offset::new(10),
             high_watermark: Offset::new(80),
         };
-        ShardCheckpoint { rows: vec![row], is_complete }
+        ShardCheckpoint { entries: vec![row], is_complete }
     }
 
-    fn start() -> FolderState {
-        let opening = Opening {
+    fn start() -> LogDirState {
+        let opening = RecoveryInfo {
             recovery_point: Some(Offset::new(5)),
             log_start: Some(Offset::new(2)),
             high_watermark: Some(Offset::new(7)),
-            ..Opening::default()
+            ..RecoveryInfo::default()
         };
-        let folder = |topic: &str| PartitionFolder { topic: topic.to_owned(), partition: PartitionIndex::new(0) };
-        let partitions = ["opened", "waiting"].map(|topic| (folder(topic), opening));
-        FolderState { partitions: Arc::new(partitions.into()), ..FolderState::new("/data".into()) }
+        let dir = |topic: &str| PartitionDir { topic: topic.to_owned(), partition: PartitionIndex::new(0) };
+        let partitions = ["opened", "waiting"].map(|topic| (dir(topic), opening));
+        LogDirState { partitions: Arc::new(partitions.into()), ..LogDirState::new("/data".into()) }
     }
 
     #[test]
@@ -264,21 +264,21 @@ mod tests {
     }
 
     /// Starts a checkpoint loop that writes only on request, with one shard that responds immediately.
-    async fn start_checkpoint_loop() -> (Rc<LogDir>, Task<()>, Sender<Reply<()>>) {
-        let folder = lock(Path::new("/data")).await.unwrap();
+    async fn start_checkpoint_loop() -> (Rc<BrokerLogDir>, Task<()>, Sender<OneshotSender<()>>) {
+        let dir = lock(Path::new("/data")).await.unwrap();
         let closing = Signal::new();
-        let log_dir = Rc::new(LogDir { folder, state: start(), directory: Uuid::ZERO, cluster_id: None, closing });
+        let log_dir = Rc::new(BrokerLogDir { dir, state: start(), directory: Uuid::ZERO, cluster_id: None, closing });
         let (shard, mut inbox) = mailbox(1);
-        let answering = async move {
+        let responder = async move {
             while let Some(ReplicaMessage::Checkpoint { reply }) = inbox.recv().await {
                 let _ = reply.send(state(true));
             }
         };
-        spawn(Class::Foreground, answering).detach();
+        spawn(TaskPriority::Foreground, responder).detach();
         let (requester, requests) = mailbox(1);
         let hour = Duration::from_hours(1);
         let checkpoint_task = spawn(
-            Class::Foreground,
+            TaskPriority::Foreground,
             log_dir.clone().run_checkpoint_loop(hour, [shard].into(), Signal::new(), requests),
         );
         (log_dir, checkpoint_task, requester)
@@ -288,15 +288,15 @@ mod tests {
     fn checkpoint_request_completes_after_file_descriptor_exhaustion() {
         let world = World::new(1);
         let machine = world.machine("broker");
-        machine.disk().fail_writes(Failing::next().on("checkpoint").with(24));
-        let asking = async {
+        machine.disk().fail_writes(DiskFault::next().on("checkpoint").with(24));
+        let requester = async {
             let (_log_dir, _task, requester) = start_checkpoint_loop().await;
             let (reply, response) = oneshot();
             requester.send(reply).await.unwrap();
             timeout(Duration::from_mins(1), response).await
         };
-        let answered = world.block_on(&machine, Duration::from_mins(2), asking).unwrap();
-        assert_eq!(answered, Ok(Some(())));
+        let responded = world.block_on(&machine, Duration::from_mins(2), requester).unwrap();
+        assert_eq!(responded, Ok(Some(())));
     }
 
     #[test]

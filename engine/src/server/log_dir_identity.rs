@@ -9,11 +9,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_config::Settings;
+use sakia_config::BrokerConfig;
 use sakia_controller::Controller;
-use sakia_controller::server::LOG_FOLDER;
+use sakia_controller::server::METADATA_LOG_DIR;
 use sakia_io::{fs, random_bytes, sleep};
-use sakia_log::checkpoint::{FolderIdentity, FolderRole};
+use sakia_log::checkpoint::{LogDirRole, MetaProperties};
 use sakia_protocol::ids::Uuid;
 use tracing::warn;
 
@@ -23,22 +23,22 @@ use super::error::ServerError;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Checks that the log directory belongs to this node and role, and returns its identity if it has one.
-pub(super) async fn check(settings: &Settings, role: FolderRole) -> Result<Option<FolderIdentity>, ServerError> {
-    let folder = &settings.folder;
-    let unreadable = |source| ServerError::ReadLogDir { path: folder.clone(), source };
-    let Some(identity) = FolderIdentity::read(folder).await.map_err(unreadable)? else {
-        let has_metadata_log = fs::exists(&folder.join(LOG_FOLDER)).await.map_err(unreadable)?;
-        if has_metadata_log && role == FolderRole::Broker {
-            return Err(ServerError::LogDirOfController { path: folder.clone() });
+pub(super) async fn check(config: &BrokerConfig, role: LogDirRole) -> Result<Option<MetaProperties>, ServerError> {
+    let dir = &config.log_dir;
+    let unreadable = |source| ServerError::ReadLogDir { path: dir.clone(), source };
+    let Some(identity) = MetaProperties::read(dir).await.map_err(unreadable)? else {
+        let has_metadata_log = fs::exists(&dir.join(METADATA_LOG_DIR)).await.map_err(unreadable)?;
+        if has_metadata_log && role == LogDirRole::Broker {
+            return Err(ServerError::LogDirOfController { path: dir.clone() });
         }
         return Ok(None);
     };
-    if identity.node != settings.node_id || identity.role != role {
+    if identity.node != config.node_id || identity.role != role {
         return Err(ServerError::LogDirOfOtherNode {
-            path: folder.clone(),
+            path: dir.clone(),
             owner: identity.node,
             owner_role: identity.role,
-            node: settings.node_id,
+            node: config.node_id,
             role,
         });
     }
@@ -49,17 +49,20 @@ pub(super) async fn check(settings: &Settings, role: FolderRole) -> Result<Optio
 ///
 /// A failure is only logged, and the next start tries again. The file guards against misconfiguration, and the
 /// controller does not depend on it.
-pub(super) async fn write_controller_identity(settings: Arc<Settings>, opened: Rc<RefCell<Option<Controller>>>) {
+pub(super) async fn write_controller_identity(
+    config: Arc<BrokerConfig>,
+    running_controller: Rc<RefCell<Option<Controller>>>,
+) {
     let cluster = loop {
-        let controller = opened.borrow().clone();
+        let controller = running_controller.borrow().clone();
         match controller.as_ref().map(Controller::image) {
             Some(image) if !image.cluster_id.is_empty() => break image.cluster_id.clone(),
             _ => sleep(POLL_INTERVAL).await,
         }
     };
     let directory = Uuid::from_bytes(random_bytes());
-    let identity = FolderIdentity { node: settings.node_id, role: FolderRole::Controller, cluster, directory };
-    if let Err(error) = identity.write(&settings.folder).await {
-        warn!(log_dir = %settings.folder.display(), %error, "failed to write meta.properties");
+    let identity = MetaProperties { node: config.node_id, role: LogDirRole::Controller, cluster, directory };
+    if let Err(error) = identity.write(&config.log_dir).await {
+        warn!(log_dir = %config.log_dir.display(), %error, "failed to write meta.properties");
     }
 }

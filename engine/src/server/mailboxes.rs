@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use sakia_io::{Receiver, Reply, Sender, mailbox};
+use sakia_io::{OneshotSender, Receiver, Sender, mailbox};
 
 use crate::cluster::messages::{ClusterUpdate, ControlMessage};
 use crate::coordinators::CoordinatorRequest;
@@ -32,7 +32,7 @@ pub(super) enum ShardMessage {
     Coordinator(CoordinatorRequest),
     /// Flushes and closes all logs, responds with the shard's entries for the checkpoint files, and stops the shard.
     Stop {
-        reply: Reply<ShardCheckpoint>,
+        reply: OneshotSender<ShardCheckpoint>,
     },
     /// Stops the shard immediately after a fatal error, so that it acknowledges nothing more (R6).
     Halt,

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_io::{Moment, idle_time, now};
-use sakia_metrics::{Counter, Description, Gauge, Gauges, Registry, Unit, Whole};
+use sakia_io::{Instant, idle_time, now};
+use sakia_metrics::{Aggregation, Counter, Description, Gauge, Gauges, Registry, Unit};
 
 use crate::api::metrics::ApiMetrics;
 use crate::coordinators::metrics::CoordinatorMetrics;
-use crate::metrics::{number, replication_control_bytes_out};
+use crate::metrics::{replication_control_bytes_out, to_gauge_value};
 use crate::partition::metrics::ReplicaMetrics;
 use crate::remote_wal::metrics::RemoteWalMetrics;
 use crate::tiered_storage::TieredStorageMetrics;
@@ -72,7 +72,7 @@ impl ServerMetrics {
             let help = "Fraction of the last second for which shards were idle, from 0 to 1.";
             Description::new(name, help).labels(&["shard"]).unit(Unit::Millionth)
         };
-        let idle_together = |name, kafka| registry.gauges(idle(name).whole(Whole::Mean).kafka(kafka));
+        let idle_together = |name, kafka| registry.gauges(idle(name).aggregation(Aggregation::Mean).kafka(kafka));
         Self {
             state: registry.gauges(state.kafka("kafka.server:type=KafkaServer,name=BrokerState")).with(&[]),
             mailbox_size: registry.gauges(queue),
@@ -95,7 +95,7 @@ impl ServerMetrics {
     }
 
     pub(super) fn set_mailbox_size(&self, shard: &str, messages: usize) {
-        self.mailbox_size.with(&[shard]).set(number(messages));
+        self.mailbox_size.with(&[shard]).set(to_gauge_value(messages));
     }
 
     pub(super) fn set_idle_ratio(&self, shard: &str, ratio: f64) {
@@ -109,7 +109,7 @@ impl ServerMetrics {
 
 /// Measures the fraction of time for which the current thread is idle.
 pub(super) struct IdleSampler {
-    sampled_at: Moment,
+    sampled_at: Instant,
     idle_time: Duration,
 }
 
@@ -134,7 +134,7 @@ mod tests {
     fn shard_gauges_are_aggregated_per_broker() {
         let registry = Registry::new();
         let metrics = BrokerMetrics::new(&registry);
-        let replicas = &metrics.replicas.replicas;
+        let replicas = &metrics.replicas.replication;
         for (shard, value) in [("0", 200_000), ("1", 600_000)] {
             replicas.leaders.with(&[shard]).set(value);
             replicas.max_lag.with(&[shard]).set(value);

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use sakia_controller::server as controller;
-use sakia_metrics::{Described, Registry};
+use sakia_metrics::{FamilyInfo, Registry};
 
 use super::metrics::BrokerMetrics;
 
@@ -16,7 +16,7 @@ pub fn markdown(register_process_metrics: impl FnOnce(&Registry)) -> String {
         registry.describe()
     };
     let broker = families(&|registry| drop(BrokerMetrics::new(registry)));
-    let controller = families(&controller::register_gauges);
+    let controller = families(&controller::register_metrics);
     let process = Registry::new();
     register_process_metrics(&process);
     let mut page = String::from(
@@ -40,7 +40,7 @@ pub fn markdown(register_process_metrics: impl FnOnce(&Registry)) -> String {
             page,
             "\n## {title}\n\n| Name | Type | Labels | Description | Kafka MBean |\n| --- | --- | --- | --- | --- |\n"
         );
-        for Described { name, kind, labels, help, kafka } in families {
+        for FamilyInfo { name, kind, labels, help, kafka } in families {
             let labels = labels.iter().map(|label| format!("`{label}`")).collect::<Vec<_>>().join(" ");
             let kafka = kafka.map_or_else(|| "–".to_owned(), |object| format!("`{object}`"));
             let _ = writeln!(page, "| `{name}` | {kind} | {labels} | {help} | {kafka} |");

@@ -33,31 +33,31 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use sakia_config::{Listener, Settings};
+use sakia_config::{BrokerConfig, Listener};
 use sakia_io::{ShardHandle, ShardSpec, Signal, Spawner};
 use sakia_metrics::Registry;
 use sakia_store::ObjectStore;
 use tracing::{error, info};
 
 use self::error::ServerError;
-use crate::cluster::store_capabilities::Confirming;
+use crate::cluster::store_capabilities::StoreCapabilities;
 use crate::server::broker::run_broker;
 use crate::server::controller::run_controller;
 use crate::server::http::StatusPage;
-use crate::tiered_storage::TierStore;
+use crate::tiered_storage::TieredStoreFactory;
 use threads::ThreadHandles;
 
 /// How long each step of a clean shutdown may take. After that the process exits anyway, and the next start recovers
 /// the logs.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
-const _: () = assert!(crate::cluster::SHUTDOWN_MAX.as_millis() < SHUTDOWN_TIMEOUT.as_millis());
+const _: () = assert!(crate::cluster::CONTROLLED_SHUTDOWN_TIMEOUT.as_millis() < SHUTDOWN_TIMEOUT.as_millis());
 
 /// Creates the object stores on the combiner's thread, indexed by bucket number. The stores share their metrics.
 pub type StoreFactory = Box<dyn FnOnce() -> Vec<Rc<dyn ObjectStore>> + Send>;
 
 /// The arguments of [`start_broker`].
 pub struct BrokerStart {
-    pub settings: Arc<Settings>,
+    pub config: Arc<BrokerConfig>,
     /// Starts real or simulated threads.
     pub spawner: Arc<dyn Spawner>,
     /// The remote WAL's object stores, or `None` if the remote WAL is disabled.
@@ -67,14 +67,14 @@ pub struct BrokerStart {
     /// The key prefix in all WAL buckets.
     pub prefix: String,
     /// The capabilities of the WAL buckets. The caller probes the buckets and reports the result here.
-    pub confirming: Confirming,
+    pub store_capabilities: StoreCapabilities,
     /// The object store for tiered storage, or `None` if tiered storage is disabled.
-    pub tier: Option<TierStore>,
+    pub tier: Option<TieredStoreFactory>,
 }
 
 /// The arguments of [`start_controller`].
 pub struct ControllerStart {
-    pub settings: Arc<Settings>,
+    pub config: Arc<BrokerConfig>,
     /// Starts real or simulated threads.
     pub spawner: Arc<dyn Spawner>,
     /// The registry for all metrics of the process.
@@ -83,7 +83,7 @@ pub struct ControllerStart {
 
 /// How a process ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ended {
+pub enum ExitReason {
     /// The process shut down on request.
     Stopped,
     /// The process stopped after a fatal error, which it has logged.
@@ -91,17 +91,17 @@ pub enum Ended {
 }
 
 /// A handle to a running broker or controller.
-pub struct Running {
+pub struct ServerHandle {
     stop: Signal,
     failed: Arc<AtomicBool>,
     control: ShardHandle,
-    others: ThreadHandles,
+    threads: ThreadHandles,
 }
 
-impl Running {
+impl ServerHandle {
     /// Returns a signal that requests a clean shutdown when it is raised.
     #[must_use]
-    pub fn stopper(&self) -> Signal {
+    pub fn stop_signal(&self) -> Signal {
         self.stop.clone()
     }
 
@@ -121,14 +121,14 @@ impl Running {
     /// After a fatal error this waits only for the control thread, so that a thread that hangs on a failed disk cannot
     /// keep the process alive.
     #[must_use]
-    pub fn join(self) -> Ended {
+    pub fn join(self) -> ExitReason {
         self.control.join();
         if self.failed.load(Ordering::Acquire) {
-            return Ended::Failed;
+            return ExitReason::Failed;
         }
-        let others = std::mem::take(&mut *self.others.lock().unwrap_or_else(PoisonError::into_inner));
-        others.into_iter().for_each(ShardHandle::join);
-        Ended::Stopped
+        let threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
+        threads.into_iter().for_each(ShardHandle::join);
+        ExitReason::Stopped
     }
 }
 
@@ -136,19 +136,19 @@ impl Running {
 ///
 /// # Errors
 /// Fails if the control thread cannot be started. Later errors are logged and end the process as [`Ended::Failed`].
-pub fn start_broker(start: BrokerStart) -> io::Result<Running> {
+pub fn start_broker(start: BrokerStart) -> io::Result<ServerHandle> {
     let stop = Signal::new();
     let failed = Arc::new(AtomicBool::new(false));
-    let others: ThreadHandles = Arc::new(Mutex::new(Vec::new()));
+    let threads: ThreadHandles = Arc::new(Mutex::new(Vec::new()));
     let control = {
-        let (stop, failed, others) = (stop.clone(), failed.clone(), others.clone());
+        let (stop, failed, threads) = (stop.clone(), failed.clone(), threads.clone());
         let spec = ShardSpec { name: "control".to_owned(), cpu: None };
         let spawner = start.spawner.clone();
         spawner.start(
             spec,
             Box::new(move || {
                 Box::pin(async move {
-                    if let Err(error) = run_broker(start, stop, others).await {
+                    if let Err(error) = run_broker(start, stop, threads).await {
                         error!("{error}");
                         failed.store(true, Ordering::Release);
                     }
@@ -156,7 +156,7 @@ pub fn start_broker(start: BrokerStart) -> io::Result<Running> {
             }),
         )?
     };
-    Ok(Running { stop, failed, control, others })
+    Ok(ServerHandle { stop, failed, control, threads })
 }
 
 /// Starts a controller.
@@ -164,7 +164,7 @@ pub fn start_broker(start: BrokerStart) -> io::Result<Running> {
 /// # Errors
 /// Fails if the controller's thread cannot be started. Later errors are logged and end the process as
 /// [`Ended::Failed`].
-pub fn start_controller(start: ControllerStart) -> io::Result<Running> {
+pub fn start_controller(start: ControllerStart) -> io::Result<ServerHandle> {
     let stop = Signal::new();
     let failed = Arc::new(AtomicBool::new(false));
     let has_failed = failed.clone();
@@ -185,7 +185,7 @@ pub fn start_controller(start: ControllerStart) -> io::Result<Running> {
             })
         }),
     )?;
-    Ok(Running { stop, failed, control, others: Arc::default() })
+    Ok(ServerHandle { stop, failed, control, threads: Arc::default() })
 }
 
 /// Returns the addresses to bind. Host names other than `localhost` are not resolved.
@@ -224,37 +224,38 @@ mod tests {
     use std::time::Duration;
 
     use sakia_io::sim::World;
-    use sakia_log::checkpoint::FolderRole;
+    use sakia_log::checkpoint::LogDirRole;
 
     use super::*;
 
     /// Runs a process on the machine's log directory for a few seconds, stops it, and returns how it ended.
-    fn run_process(world: &World, machine: &sakia_io::sim::Machine, role: FolderRole, node: &str) -> Ended {
+    fn run_process(world: &World, machine: &sakia_io::sim::Machine, role: LogDirRole, node: &str) -> ExitReason {
         let texts = [
             ("process.roles", role.name()),
             ("node.id", node),
             ("log.dirs", "/data"),
-            ("listeners", if role == FolderRole::Broker { "PLAINTEXT://:9092" } else { "CONTROLLER://:9093" }),
+            ("listeners", if role == LogDirRole::Broker { "PLAINTEXT://:9092" } else { "CONTROLLER://:9093" }),
             ("advertised.listeners", "PLAINTEXT://machine:9092"),
             ("controller.listener.names", "CONTROLLER"),
-            ("controller.quorum.voters", if role == FolderRole::Broker { "9@nobody:9093" } else { "3@machine:9093" }),
+            ("controller.quorum.voters", if role == LogDirRole::Broker { "9@nobody:9093" } else { "3@machine:9093" }),
         ];
-        let left_out = if role == FolderRole::Broker { "controller.listener.names" } else { "advertised.listeners" };
+        let left_out = if role == LogDirRole::Broker { "controller.listener.names" } else { "advertised.listeners" };
         let texts = texts.into_iter().filter(|(name, _)| *name != left_out);
         let mut texts: BTreeMap<String, String> =
             texts.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        if role == FolderRole::Controller {
+        if role == LogDirRole::Controller {
             texts.insert("controller.quorum.voters".to_owned(), format!("{node}@machine:9093"));
         }
-        let settings = Arc::new(Settings::from_properties(&texts).unwrap().0);
+        let config = Arc::new(BrokerConfig::from_properties(&texts).unwrap().0);
         let (spawner, registry) = (machine.spawner(), Registry::new());
         let running = match role {
-            FolderRole::Broker => {
-                let (prefix, confirming) = (String::new(), Confirming::default());
+            LogDirRole::Broker => {
+                let (prefix, store_capabilities) = (String::new(), StoreCapabilities::default());
                 let (store, tier) = (None, None);
-                start_broker(BrokerStart { settings, spawner, store, registry, prefix, confirming, tier }).unwrap()
+                start_broker(BrokerStart { config, spawner, store, registry, prefix, store_capabilities, tier })
+                    .unwrap()
             }
-            FolderRole::Controller => start_controller(ControllerStart { settings, spawner, registry }).unwrap(),
+            LogDirRole::Controller => start_controller(ControllerStart { config, spawner, registry }).unwrap(),
         };
         world.run_for(Duration::from_secs(5));
         running.stop();
@@ -267,15 +268,15 @@ mod tests {
     fn log_dir_of_another_node_or_role_is_rejected() {
         let world = World::new(3);
         let machine = world.machine("machine");
-        assert_eq!(run_process(&world, &machine, FolderRole::Controller, "3"), Ended::Stopped);
+        assert_eq!(run_process(&world, &machine, LogDirRole::Controller, "3"), ExitReason::Stopped);
         let mark = machine.disk().content("/data/meta.properties").expect("the controller wrote its identity");
-        let identity = sakia_log::checkpoint::FolderIdentity::decode(&mark).unwrap();
-        assert_eq!((identity.node.get(), identity.role), (3, FolderRole::Controller));
-        assert_eq!(run_process(&world, &machine, FolderRole::Controller, "4"), Ended::Failed, "another node");
-        assert_eq!(run_process(&world, &machine, FolderRole::Broker, "3"), Ended::Failed, "another role");
+        let identity = sakia_log::checkpoint::MetaProperties::decode(&mark).unwrap();
+        assert_eq!((identity.node.get(), identity.role), (3, LogDirRole::Controller));
+        assert_eq!(run_process(&world, &machine, LogDirRole::Controller, "4"), ExitReason::Failed, "another node");
+        assert_eq!(run_process(&world, &machine, LogDirRole::Broker, "3"), ExitReason::Failed, "another role");
         assert_eq!(
-            run_process(&world, &machine, FolderRole::Controller, "3"),
-            Ended::Stopped,
+            run_process(&world, &machine, LogDirRole::Controller, "3"),
+            ExitReason::Stopped,
             "the same node and role"
         );
         assert_eq!(machine.disk().content("/data/meta.properties").unwrap(), mark);
@@ -298,17 +299,17 @@ mod tests {
         let world = World::new(3);
         let machine = world.machine("broker");
         let start = BrokerStart {
-            settings: Arc::new(Settings::from_properties(&texts).unwrap().0),
+            config: Arc::new(BrokerConfig::from_properties(&texts).unwrap().0),
             spawner: machine.spawner(),
             store: None,
             registry: Registry::new(),
             prefix: String::new(),
-            confirming: Confirming::default(),
+            store_capabilities: StoreCapabilities::default(),
             tier: None,
         };
         let running = start_broker(start).unwrap();
         let ended = world.run_until(Duration::from_secs(5), |_| machine.running_shards() == 0);
         ended.expect("shards end with their process");
-        assert_eq!(running.join(), Ended::Failed);
+        assert_eq!(running.join(), ExitReason::Failed);
     }
 }

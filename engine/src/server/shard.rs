@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
 use std::time::Duration;
 
-use sakia_config::Settings;
-use sakia_io::{Class, Listener, Receiver, Reply, Sender, Signal, sleep, spawn};
+use sakia_config::BrokerConfig;
+use sakia_io::{Listener, OneshotSender, Receiver, Sender, Signal, TaskPriority, sleep, spawn};
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
 use sakia_network::connection::ConnectionLimits;
 use tracing::error;
@@ -22,9 +22,9 @@ use crate::remote_wal::messages::CombinerMessage;
 use crate::remote_wal::{RemoteWal, upload_queue};
 use crate::replica_fetcher::ReplicaFetcherManager;
 use crate::replica_manager::messages::ShardCheckpoint;
-use crate::replica_manager::{FolderState, ReplicaManager, ReplicaManagerOptions};
+use crate::replica_manager::{LogDirState, ReplicaManager, ReplicaManagerOptions};
 use crate::server::metrics::{BrokerMetrics, IdleSampler, ReportedState};
-use crate::tiered_storage::{SharedTier, TieredStorage};
+use crate::tiered_storage::{TieredStorage, TieredStorageResources};
 
 /// The maximum number of messages that a shard handles before it yields to its other tasks.
 pub(super) const MESSAGES_PER_TURN: usize = 256;
@@ -35,27 +35,27 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 /// The arguments of [`run`].
 pub(super) struct ShardStart {
     pub id: ShardId,
-    pub settings: Arc<Settings>,
+    pub config: Arc<BrokerConfig>,
     pub inbox: Receiver<ShardMessage>,
     pub mailboxes: Mailboxes,
     pub metrics: Arc<BrokerMetrics>,
-    pub folder: FolderState,
+    pub log_dir: LogDirState,
     /// The addresses to listen on. Every shard binds all of them.
     pub listen: Vec<SocketAddr>,
     /// Requests an immediate write of the checkpoint files.
-    pub checkpoint: Sender<Reply<()>>,
+    pub checkpoint: Sender<OneshotSender<()>>,
     /// Where the shard publishes the index of the last metadata that it has applied.
-    pub applied: Arc<AtomicI64>,
+    pub applied_metadata_index: Arc<AtomicI64>,
     /// Raised after an error that must stop the broker.
     pub failure: Signal,
     /// The bucket health and upload memory accounting that the shards share with the combiner.
     pub bucket: BucketState,
     /// The next connection ID of the broker. IDs increase, so a follower's newer connection has the higher one.
-    pub sessions: Arc<AtomicU64>,
+    pub next_connection_id: Arc<AtomicU64>,
     /// The number of open connections on all shards.
-    pub connections: Arc<AtomicUsize>,
+    pub open_connections: Arc<AtomicUsize>,
     /// `None` if tiered storage is disabled.
-    pub tier: Option<SharedTier>,
+    pub tier: Option<TieredStorageResources>,
 }
 
 /// The services of one shard. Only the server sees all of them.
@@ -76,11 +76,11 @@ impl Shard {
         let mailboxes = &start.mailboxes;
         let replicas = ReplicaManager::new(ReplicaManagerOptions {
             id: start.id,
-            settings: start.settings.clone(),
-            counters: start.metrics.replicas.clone(),
+            config: start.config.clone(),
+            metrics: start.metrics.replicas.clone(),
             shards: mailboxes.to_shards(ShardMessage::Replica),
             control: mailboxes.control.clone(),
-            log_dir: start.folder.clone(),
+            log_dir: start.log_dir.clone(),
             checkpoint_requests: start.checkpoint.clone(),
             fatal_error: start.failure.clone(),
             uploads: UploadQueue::new(mailboxes.combiner.is_some(), start.bucket.clone()),
@@ -95,7 +95,7 @@ impl Shard {
         );
         let fetchers = Rc::new(ReplicaFetcherManager::new(
             replicas.clone(),
-            mailboxes.to_combiner(CombinerMessage::Get),
+            mailboxes.to_combiner(CombinerMessage::Download),
             start.metrics.fetcher_sent_bytes.clone(),
         ));
         replicas.add_listener(&fetchers);
@@ -112,9 +112,9 @@ impl Shard {
         if let Some(combiner) = &mailboxes.combiner {
             upload_queue::start(&self.remote_wal, combiner.clone());
         }
-        spawn(Class::Foreground, self.coordinators.clone().run_timer_loop()).detach();
-        spawn(Class::Background, self.coordinators.clone().run_offset_expiration_loop()).detach();
-        spawn(Class::Background, self.clone().run_metrics_loop()).detach();
+        spawn(TaskPriority::Foreground, self.coordinators.clone().run_timer_loop()).detach();
+        spawn(TaskPriority::Background, self.coordinators.clone().run_offset_expiration_loop()).detach();
+        spawn(TaskPriority::Background, self.clone().run_metrics_loop()).detach();
         if let Some(tiered) = &self.tiered {
             tiered.start();
         }
@@ -160,7 +160,8 @@ impl Shard {
 /// Runs a shard until it is stopped.
 pub(super) async fn run(start: ShardStart) {
     let shard = Rc::new(Shard::new(&start));
-    let reconciling = spawn(Class::Foreground, shard.replicas.clone().run_reconcile_loop(start.applied));
+    let reconciling =
+        spawn(TaskPriority::Foreground, shard.replicas.clone().run_reconcile_loop(start.applied_metadata_index));
     shard.spawn_tasks(&start.mailboxes);
     let context = ApiContext::new(
         shard.replicas.clone(),
@@ -169,18 +170,21 @@ pub(super) async fn run(start: ShardStart) {
         start.metrics.api.clone(),
         shard.tiered.as_deref(),
     );
-    let settings = &start.settings;
+    let config = &start.config;
     let acceptor_config = AcceptorConfig {
-        limits: ConnectionLimits { request_bytes_max: settings.request_bytes_max, idle_max: settings.idle_max },
-        max_connections: settings.connections_max,
-        open_connections: start.connections,
-        next_connection_id: start.sessions,
+        limits: ConnectionLimits {
+            max_request_bytes: config.max_request_bytes,
+            idle_timeout: config.connection_idle_timeout,
+        },
+        max_connections: config.max_connections,
+        open_connections: start.open_connections,
+        next_connection_id: start.next_connection_id,
         metrics: Some(start.metrics.api.sockets.clone()),
     };
     let acceptor = Acceptor::new(BrokerApi::new(Rc::new(context)), acceptor_config);
     for address in start.listen {
         match Listener::bind(address) {
-            Ok(listener) => spawn(Class::Foreground, acceptor.clone().run(listener)).detach(),
+            Ok(listener) => spawn(TaskPriority::Foreground, acceptor.clone().run(listener)).detach(),
             Err(error) => {
                 error!(%address, %error, "failed to bind listener");
                 start.failure.raise();
@@ -205,7 +209,7 @@ pub(super) async fn run(start: ShardStart) {
 /// How a shard stops.
 enum StopMode {
     /// The shard closes its logs and responds with its final checkpoint entries.
-    Clean(Reply<ShardCheckpoint>),
+    Clean(OneshotSender<ShardCheckpoint>),
     /// The shard stops without closing its logs, as in a crash.
     Immediate,
 }

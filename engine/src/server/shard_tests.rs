@@ -2,7 +2,7 @@
 //!
 //! They cover role changes during other operations, recreated topics, ISR changes, request validation and metrics.
 
-mod runs;
+mod wal_epochs;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -13,31 +13,32 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use sakia_config::Settings;
+use sakia_config::BrokerConfig;
 use sakia_controller::limits::CLUSTER_PARTITIONS_MAX;
 use sakia_io::sim::{Machine, World};
 use sakia_io::{
-    Class, Moment, Receiver, Reply, Sender, ShardSpec, Signal, Stream, mailbox, now, oneshot, sleep, spawn, timeout,
+    Instant, OneshotSender, Receiver, Sender, ShardSpec, Signal, Stream, TaskPriority, mailbox, now, oneshot, sleep,
+    spawn, timeout,
 };
 use sakia_log::checkpoint::decode_topic_id;
-use sakia_log::folder::PartitionFolder;
-use sakia_log::{AtLeastOne, Opening};
+use sakia_log::log_dir::PartitionDir;
+use sakia_log::{AtLeastOne, RecoveryInfo};
 use sakia_metadata::event::{PartitionChanged, TopicCreated, TopicDeleted};
 use sakia_metadata::image::{
-    BrokerImage, IsrMember, LeaderRecovery, Listener, PartitionImage, SecurityProtocol, Standing, TopicImage, WalAck,
+    BrokerImage, BrokerState, IsrMember, LeaderRecovery, Listener, PartitionImage, SecurityProtocol, TopicImage, WalAck,
 };
 use sakia_metadata::{Event, Image};
 use sakia_metrics::{Description, Registry};
-use sakia_network::peer::{Peer, PeerAddress, RpcError};
+use sakia_network::peer::{PeerAddress, PeerClient, RpcError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request as WireRequest};
-use sakia_protocol::batch::{BatchBuilder, CheckedBatch, Compression, NewRecord, StampedTime};
+use sakia_protocol::batch::{BatchBuilder, CheckedBatch, Compression, NewRecord, TimestampSource};
 use sakia_protocol::codec::{Encode, Reader as WireReader, decode_exact};
 use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, encode_request, encode_response};
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, OffsetDelta, PartitionEpoch, PartitionIndex,
-    PartitionKey, Uuid,
+    TopicIdPartition, Uuid,
 };
 use sakia_protocol::messages::create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic};
 use sakia_protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest};
@@ -56,36 +57,36 @@ use sakia_protocol::messages::list_offsets::{
 };
 use sakia_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
-use sakia_remote::wal::fetch_tags::{Change, FetchPlace, WalRequest, Wants};
+use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence, PartitionDelta, WalRequest};
 use sakia_replication::IsrProposal;
-use sakia_replication::read_ahead::Through;
+use sakia_replication::read_ahead::ReadAheadLimit;
 
 use super::mailboxes::{Mailboxes, ShardMessage};
 use crate::cluster::messages::{ClusterUpdate, ControlMessage};
 use crate::partition::bucket_state::BucketState;
 use crate::partition::messages::{
-    Acks, ConsumerReader, FetchPartitionData, FetcherMessage, FetcherUpdate, Followed, PartitionRead, Produced,
-    Refusal, ReplicaReader, Replicated, ReplicatedBytes,
+    Acks, ConsumerFetchParams, FetchPartitionData, FetchedData, FetcherMessage, FetcherUpdate, FollowerFetchResult,
+    PartitionError, PartitionFetchState, PartitionRead, ProduceAck, ReplicaFetchParams,
 };
 use crate::placement::{Placement, ShardId};
 use crate::remote_wal::messages::CombinerMessage;
-use crate::replica_manager::FolderState;
+use crate::replica_manager::LogDirState;
 use crate::replica_manager::messages::{
-    ConsumerFetchRequest, ProduceBatch, ProduceOrder, ReplicaFetchRequest, ReplicaMessage, ShardCheckpoint,
+    AppendBatch, AppendRequest, ConsumerFetchRequest, ReplicaFetchRequest, ReplicaMessage, ShardCheckpoint,
 };
 use crate::server::metrics::BrokerMetrics;
 use crate::server::shard::{ShardStart, run};
 
-const LIMIT: Duration = Duration::from_secs(120);
-const ME: BrokerId = BrokerId::new(1);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
+const LOCAL_BROKER: BrokerId = BrokerId::new(1);
 /// The other broker. Its replica fetcher runs on shard 0 of the two shards.
-const OTHER: BrokerId = BrokerId::new(2);
+const OTHER_BROKER: BrokerId = BrokerId::new(2);
 const TOPIC: &str = "orders";
 const PORT: u16 = 9092;
 
 /// A handle to the shards of the broker under test, both real and stubbed.
 #[derive(Clone)]
-struct Broker {
+struct TestBroker {
     mailboxes: Mailboxes,
     failure: Signal,
 }
@@ -102,69 +103,69 @@ impl From<ClusterUpdate> for ShardMessage {
     }
 }
 
-struct Rig {
+struct Harness {
     world: World,
     machine: Machine,
-    broker: Broker,
+    broker: TestBroker,
     /// The inboxes of the stubbed shards, which the test reads itself.
-    played: Vec<Receiver<ShardMessage>>,
+    stub_inboxes: Vec<Receiver<ShardMessage>>,
     /// The metadata index that each real shard has applied.
     applied: Vec<Arc<AtomicI64>>,
     control: Option<Receiver<ControlMessage>>,
     registry: Registry,
     /// The latest checkpoint of the last shard, which is always a real shard.
-    saved: Rc<RefCell<ShardCheckpoint>>,
+    checkpoint: Rc<RefCell<ShardCheckpoint>>,
     /// When set, checkpoint requests are no longer served, as during shutdown.
-    is_ending: Rc<Cell<bool>>,
+    is_stopping: Rc<Cell<bool>>,
 }
 
-impl Rig {
+impl Harness {
     /// Starts a broker with two shards. The last `real_shards` of them run, and the others are stubbed.
-    fn new(real: usize, folder: FolderState) -> Self {
-        Self::beside(None, real, folder)
+    fn new(real_shards: usize, log_dir: LogDirState) -> Self {
+        Self::with_combiner(None, real_shards, log_dir)
     }
 
     /// Like [`Self::new`], but with an optional mailbox for a combiner that the test stubs.
-    fn beside(combiner: Option<Sender<CombinerMessage>>, real: usize, folder: FolderState) -> Self {
+    fn with_combiner(combiner: Option<Sender<CombinerMessage>>, real_shards: usize, log_dir: LogDirState) -> Self {
         let world = World::new(7);
         let machine = world.machine("broker");
         world.machine("other");
         let (senders, mut inboxes): (Vec<_>, Vec<_>) = (0..2).map(|_| mailbox(1024)).unzip();
         let (control, control_inbox) = mailbox(64);
         let mailboxes = Mailboxes { shards: senders.into(), combiner, control };
-        let (checkpoint, mut checkpoints) = mailbox::<Reply<()>>(16);
+        let (checkpoint, mut checkpoints) = mailbox::<OneshotSender<()>>(16);
         let failure = Signal::new();
-        let settings = Arc::new(settings());
+        let config = Arc::new(test_config());
         let registry = Registry::new();
         let metrics = Arc::new(BrokerMetrics::new(&registry));
-        let applied: Vec<_> = (0..real).map(|_| Arc::new(AtomicI64::new(-1))).collect();
-        let played_count = inboxes.len() - real;
-        for (number, inbox) in inboxes.split_off(played_count).into_iter().enumerate() {
+        let applied: Vec<_> = (0..real_shards).map(|_| Arc::new(AtomicI64::new(-1))).collect();
+        let stub_count = inboxes.len() - real_shards;
+        for (number, inbox) in inboxes.split_off(stub_count).into_iter().enumerate() {
             let start = ShardStart {
-                id: ShardId::new(played_count + number),
-                settings: settings.clone(),
+                id: ShardId::new(stub_count + number),
+                config: config.clone(),
                 inbox,
                 mailboxes: mailboxes.clone(),
                 metrics: metrics.clone(),
-                folder: folder.clone(),
+                log_dir: log_dir.clone(),
                 listen: vec![SocketAddr::from(([0, 0, 0, 0], PORT))],
                 checkpoint: checkpoint.clone(),
-                applied: applied[number].clone(),
+                applied_metadata_index: applied[number].clone(),
                 failure: failure.clone(),
                 bucket: BucketState::default(),
-                sessions: Arc::new(AtomicU64::new(1)),
-                connections: Arc::new(AtomicUsize::new(0)),
+                next_connection_id: Arc::new(AtomicU64::new(1)),
+                open_connections: Arc::new(AtomicUsize::new(0)),
                 tier: None,
             };
             let spec = ShardSpec { name: format!("shard-{number}"), cpu: None };
             machine.spawner().start(spec, Box::new(move || Box::pin(run(start)))).unwrap();
         }
-        let saved = Rc::new(RefCell::new(ShardCheckpoint::default()));
-        let is_ending = Rc::new(Cell::new(false));
-        let (file, last, is_over) = (saved.clone(), mailboxes.shards[1].clone(), is_ending.clone());
+        let saved_checkpoint = Rc::new(RefCell::new(ShardCheckpoint::default()));
+        let is_stopping = Rc::new(Cell::new(false));
+        let (file, last, stopping) = (saved_checkpoint.clone(), mailboxes.shards[1].clone(), is_stopping.clone());
         world.spawn_client(&machine, async move {
             sakia_io::fs::create_dir_all("/data".as_ref()).await.unwrap();
-            while let Some(written) = checkpoints.recv().await.filter(|_| !is_over.get()) {
+            while let Some(written) = checkpoints.recv().await.filter(|_| !stopping.get()) {
                 let (reply, state) = oneshot();
                 if last.send(ReplicaMessage::Checkpoint { reply }.into()).await.is_ok()
                     && let Some(state) = state.await
@@ -175,18 +176,28 @@ impl Rig {
             }
         });
         world.run_for(Duration::from_millis(50));
-        let broker = Broker { mailboxes, failure };
-        let (played, control) = (inboxes, Some(control_inbox));
-        Self { world, machine, broker, played, applied, control, registry, saved, is_ending }
+        let broker = TestBroker { mailboxes, failure };
+        let (stub_inboxes, control) = (inboxes, Some(control_inbox));
+        Self {
+            world,
+            machine,
+            broker,
+            stub_inboxes,
+            applied,
+            control,
+            registry,
+            checkpoint: saved_checkpoint,
+            is_stopping,
+        }
     }
 
     fn run<T: 'static>(&self, future: impl Future<Output = T> + 'static) -> T {
-        self.world.block_on(&self.machine, LIMIT, future).unwrap()
+        self.world.block_on(&self.machine, TEST_TIMEOUT, future).unwrap()
     }
 }
 
-fn settings() -> Settings {
-    let texts = [
+fn test_config() -> BrokerConfig {
+    let properties = [
         ("process.roles", "broker"),
         ("node.id", "1"),
         ("shards", "2"),
@@ -196,8 +207,9 @@ fn settings() -> Settings {
         ("controller.quorum.voters", "9@control:9093"),
         ("min.insync.replicas", "1"),
     ];
-    let texts: BTreeMap<String, String> = texts.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-    Settings::from_properties(&texts).unwrap().0
+    let properties: BTreeMap<String, String> =
+        properties.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    BrokerConfig::from_properties(&properties).unwrap().0
 }
 
 fn at(offset: i64) -> Offset {
@@ -209,23 +221,23 @@ fn epoch(number: i32) -> LeaderEpoch {
 }
 
 /// Returns partition 0 of a topic id that is placed on `shard`. Each `number` gives a different topic id.
-fn key_on(shard: usize, number: u8) -> PartitionKey {
+fn partition_on_shard(shard: usize, number: u8) -> TopicIdPartition {
     let keys = (0..=u8::MAX).map(|filler| {
         let mut id = [filler; 16];
         id[0] = number;
-        PartitionKey { topic_id: Uuid::from_bytes(id), partition: PartitionIndex::new(0) }
+        TopicIdPartition { topic_id: Uuid::from_bytes(id), partition: PartitionIndex::new(0) }
     });
     keys.into_iter().find(|key| Placement::new(2).owner(key) == ShardId::new(shard)).unwrap()
 }
 
-fn record(leader: BrokerId, leader_epoch: i32, partition_epoch: i32, isr: &[BrokerId]) -> PartitionImage {
+fn partition_image(leader: BrokerId, leader_epoch: i32, partition_epoch: i32, isr: &[BrokerId]) -> PartitionImage {
     let member = |broker: &BrokerId| IsrMember { broker: *broker, broker_epoch: BrokerEpoch::new(1) };
     PartitionImage {
-        replicas: vec![ME, OTHER],
+        replicas: vec![LOCAL_BROKER, OTHER_BROKER],
         isr: isr.iter().map(member).collect(),
         elr: Vec::new(),
-        emptied: Vec::new(),
-        runs: Vec::new(),
+        wiped_replicas: Vec::new(),
+        wal_epochs: Vec::new(),
         wal_ack: WalAck::Replica,
         log_start: Offset::ZERO,
         last_known_leader: None,
@@ -236,11 +248,11 @@ fn record(leader: BrokerId, leader_epoch: i32, partition_epoch: i32, isr: &[Brok
     }
 }
 
-fn topic(key: PartitionKey, partition: PartitionImage) -> Event {
-    topic_of(key.topic_id, vec![partition])
+fn create_topic(key: TopicIdPartition, partition: PartitionImage) -> Event {
+    create_topic_with(key.topic_id, vec![partition])
 }
 
-fn topic_of(id: Uuid, partitions: Vec<PartitionImage>) -> Event {
+fn create_topic_with(id: Uuid, partitions: Vec<PartitionImage>) -> Event {
     let topic = TopicImage { id, name: TOPIC.to_owned(), configs: BTreeMap::default(), partitions };
     Event::from(TopicCreated { topic: Arc::new(topic) })
 }
@@ -248,7 +260,7 @@ fn topic_of(id: Uuid, partitions: Vec<PartitionImage>) -> Event {
 /// Returns a metadata image with both brokers active and `events` applied.
 fn image(events: &[Event]) -> Arc<Image> {
     let mut image = Image::default();
-    for (broker, host) in [(ME, "broker"), (OTHER, "other")] {
+    for (broker, host) in [(LOCAL_BROKER, "broker"), (OTHER_BROKER, "other")] {
         let listener = Listener {
             name: "PLAINTEXT".to_owned(),
             host: host.to_owned(),
@@ -259,11 +271,11 @@ fn image(events: &[Event]) -> Arc<Image> {
             epoch: BrokerEpoch::new(1),
             incarnation: Uuid::ZERO,
             boot_id: Uuid::ZERO,
-            log_folders: Vec::new(),
+            log_dirs: Vec::new(),
             rack: None,
             listeners: vec![listener],
             features: BTreeMap::new(),
-            standing: Standing::Active,
+            state: BrokerState::Active,
         };
         image.brokers.insert(broker, registered);
     }
@@ -282,37 +294,37 @@ fn batch(records: i64) -> CheckedBatch {
 }
 
 /// Returns one batch with its offsets and leader epoch assigned, as a leader sends it to followers.
-fn replicated(records: i64, base: i64, leader_epoch: i32) -> Bytes {
-    batch(records).place(at(base), epoch(leader_epoch), StampedTime::FromRecords).to_bytes()
+fn leader_batch(records: i64, base: i64, leader_epoch: i32) -> Bytes {
+    batch(records).place(at(base), epoch(leader_epoch), TimestampSource::FromRecords).to_bytes()
 }
 
-impl Broker {
-    async fn tell(&self, shard: usize, message: impl Into<ShardMessage>) {
+impl TestBroker {
+    async fn send(&self, shard: usize, message: impl Into<ShardMessage>) {
         assert!(self.mailboxes.shards[shard].send(message.into()).await.is_ok(), "the shard stopped");
     }
 
-    async fn image(&self, shards: &[usize], events: &[Event]) {
+    async fn send_image(&self, shards: &[usize], events: &[Event]) {
         let image = image(events);
         for shard in shards {
-            self.tell(*shard, ClusterUpdate::Image { index: MetadataIndex::new(2), image: image.clone() }).await;
+            self.send(*shard, ClusterUpdate::Image { index: MetadataIndex::new(2), image: image.clone() }).await;
         }
     }
 
-    async fn delta(&self, shard: usize, index: i64, events: Vec<Event>) {
-        self.tell(shard, ClusterUpdate::Delta { index: MetadataIndex::new(index), events: events.into() }).await;
+    async fn send_delta(&self, shard: usize, index: i64, events: Vec<Event>) {
+        self.send(shard, ClusterUpdate::Delta { index: MetadataIndex::new(index), events: events.into() }).await;
     }
 
     /// Produces one batch, and retries until this broker is the partition's leader.
-    async fn produce(&self, key: PartitionKey, records: i64, acks: Acks) -> Result<Produced, Refusal> {
+    async fn produce(&self, key: TopicIdPartition, records: i64, acks: Acks) -> Result<ProduceAck, PartitionError> {
         let shard = Placement::new(2).owner(&key).index();
         loop {
-            let (reply, answer) = oneshot();
-            let batches = vec![ProduceBatch { row: 0, key, batch: batch(records) }];
-            let order = ProduceOrder { batches, acks, timeout: Duration::from_millis(500), reply };
-            self.tell(shard, ReplicaMessage::Produce(order)).await;
-            let outcome = answer.await.expect("the shard stopped").remove(0).outcome;
+            let (reply, response) = oneshot();
+            let batches = vec![AppendBatch { request_index: 0, key, batch: batch(records) }];
+            let request = AppendRequest { batches, acks, timeout: Duration::from_millis(500), reply };
+            self.send(shard, ReplicaMessage::Produce(request)).await;
+            let outcome = response.await.expect("the shard stopped").remove(0).outcome;
             match outcome {
-                Err(refusal) if refusal.code == ErrorCode::NotLeaderOrFollower => {
+                Err(error) if error.code == ErrorCode::NotLeaderOrFollower => {
                     sleep(Duration::from_millis(5)).await;
                 }
                 outcome => return outcome,
@@ -320,20 +332,20 @@ impl Broker {
         }
     }
 
-    async fn fetch(&self, key: PartitionKey, offset: i64, reader: Reader) -> FetchPartitionData {
+    async fn fetch(&self, key: TopicIdPartition, offset: i64, reader: Reader) -> FetchPartitionData {
         let shard = Placement::new(2).owner(&key).index();
         let read = PartitionRead {
-            row: 0,
+            request_index: 0,
             key,
-            offset,
+            fetch_offset: offset,
             current_leader_epoch: match &reader {
                 Reader::Consumer(_) => None,
                 Reader::Replica(_) => Some(epoch(1)),
             },
             last_fetched_epoch: None,
-            log_start: Some(at(0)),
+            log_start_offset: Some(at(0)),
             bytes_max: 1 << 20,
-            bytes_until: None,
+            fallback_until: None,
         };
         let (reads, bytes_max) = (vec![read], 1 << 20);
         match reader {
@@ -347,269 +359,287 @@ impl Broker {
                     waiter: None,
                     reply,
                 };
-                self.tell(shard, ReplicaMessage::ConsumerFetch(request)).await;
+                self.send(shard, ReplicaMessage::ConsumerFetch(request)).await;
                 response.await.expect("the shard stopped").remove(0).data
             }
             Reader::Replica(replica) => {
                 let (reply, response) = oneshot();
                 let request = ReplicaFetchRequest { reads, bytes_max, replica, waiter: None, reply };
-                self.tell(shard, ReplicaMessage::ReplicaFetch(request)).await;
+                self.send(shard, ReplicaMessage::ReplicaFetch(request)).await;
                 response.await.expect("the shard stopped").remove(0).data
             }
         }
     }
 
     /// Delivers a leader's fetch response data to the follower partition, as the replica fetcher would.
-    async fn replicate(&self, followed: &Followed, what: ReplicatedBytes) {
-        let Followed { key, generation, leader_epoch, .. } = *followed;
-        let rows = vec![Replicated { key, generation, leader_epoch, what }];
-        self.tell(followed.shard.index(), ReplicaMessage::Replicated(rows)).await;
+    async fn replicate(&self, fetch_state: &PartitionFetchState, payload: FetchedData) {
+        let PartitionFetchState { key, generation, leader_epoch, .. } = *fetch_state;
+        let entries = vec![FollowerFetchResult { key, generation, leader_epoch, data: payload }];
+        self.send(fetch_state.shard.index(), ReplicaMessage::FetchResults(entries)).await;
     }
 
     /// Delivers the high watermark `committed`, a log start offset of 0, and `records` to the follower partition.
-    async fn replicate_records(&self, followed: &Followed, records: Bytes, committed: i64) {
-        let news = ReplicatedBytes::News { high_watermark: at(committed), log_start: at(0) };
-        self.replicate(followed, news).await;
-        self.replicate(followed, ReplicatedBytes::Records(records)).await;
+    async fn replicate_records(&self, fetch_state: &PartitionFetchState, records: Bytes, committed: i64) {
+        let watermarks = FetchedData::Watermarks { high_watermark: at(committed), log_start_offset: at(0) };
+        self.replicate(fetch_state, watermarks).await;
+        self.replicate(fetch_state, FetchedData::Records(records)).await;
     }
 }
 
 /// Waits for the next fetch state that a follower partition sends to its replica fetcher.
-async fn follows(fetchers: &mut Receiver<ShardMessage>) -> Followed {
+async fn next_fetch_state(fetchers: &mut Receiver<ShardMessage>) -> PartitionFetchState {
     loop {
         let message = fetchers.recv().await.expect("the shard stopped");
-        if let ShardMessage::Fetcher(FetcherUpdate { message: FetcherMessage::Follow(followed), .. }) = message {
-            return followed;
+        if let ShardMessage::Fetcher(FetcherUpdate { message: FetcherMessage::Follow(fetch_state), .. }) = message {
+            return fetch_state;
         }
     }
 }
 
 /// Waits for a fetch state whose written offset has reached `end`.
-async fn follows_to(fetchers: &mut Receiver<ShardMessage>, end: Offset) -> Followed {
+async fn wait_until_written(fetchers: &mut Receiver<ShardMessage>, end: Offset) -> PartitionFetchState {
     loop {
-        let followed = follows(fetchers).await;
-        if followed.stored >= end {
-            return followed;
+        let fetch_state = next_fetch_state(fetchers).await;
+        if fetch_state.fetch_offset >= end {
+            return fetch_state;
         }
     }
 }
 
 /// The sender of a fetch.
 enum Reader {
-    Consumer(ConsumerReader),
-    Replica(ReplicaReader),
+    Consumer(ConsumerFetchParams),
+    Replica(ReplicaFetchParams),
 }
 
 fn consumer() -> Reader {
-    Reader::Consumer(ConsumerReader { session: 1, rack: None, client_id: None, isolation: Isolation::default() })
+    Reader::Consumer(ConsumerFetchParams {
+        connection_id: 1,
+        rack: None,
+        client_id: None,
+        isolation: Isolation::default(),
+    })
 }
 
 fn replica(number: u64) -> Reader {
-    Reader::Replica(ReplicaReader {
-        broker: OTHER,
+    Reader::Replica(ReplicaFetchParams {
+        broker: OTHER_BROKER,
         broker_epoch: Some(BrokerEpoch::new(1)),
-        place: FetchPlace { session: 1, number },
-        wants: Wants::Bytes,
-        through: Through::default(),
+        position: FetchSequence { session: 1, number },
+        wants: FetchPreference::Bytes,
+        read_ahead_limit: ReadAheadLimit::default(),
     })
 }
 
 #[test]
 fn follower_elected_during_truncation_appends_at_truncated_end() {
-    let mut rig = Rig::new(1, FolderState::new("/data".into()));
-    let (broker, mut fetchers) = (rig.broker.clone(), rig.played.remove(0));
-    let disk = rig.machine.disk();
-    let key = key_on(1, 1);
-    rig.run(async move {
-        broker.image(&[1], &[topic(key, record(OTHER, 0, 0, &[ME, OTHER]))]).await;
-        let followed = follows(&mut fetchers).await;
-        let records = [replicated(5, 0, 0), replicated(5, 5, 0)].concat();
+    let mut harness = Harness::new(1, LogDirState::new("/data".into()));
+    let (broker, mut fetchers) = (harness.broker.clone(), harness.stub_inboxes.remove(0));
+    let disk = harness.machine.disk();
+    let key = partition_on_shard(1, 1);
+    harness.run(async move {
+        broker
+            .send_image(&[1], &[create_topic(key, partition_image(OTHER_BROKER, 0, 0, &[LOCAL_BROKER, OTHER_BROKER]))])
+            .await;
+        let fetch_state = next_fetch_state(&mut fetchers).await;
+        let records = [leader_batch(5, 0, 0), leader_batch(5, 5, 0)].concat();
         // All ten records were committed, but the next leader was elected uncleanly and has only five.
-        broker.replicate_records(&followed, records.into(), 10).await;
-        let followed = loop {
-            let followed = follows(&mut fetchers).await;
-            if followed.stored == at(10) {
-                break followed;
+        broker.replicate_records(&fetch_state, records.into(), 10).await;
+        let fetch_state = loop {
+            let fetch_state = next_fetch_state(&mut fetchers).await;
+            if fetch_state.fetch_offset == at(10) {
+                break fetch_state;
             }
         };
         assert_eq!(broker.fetch(key, 0, consumer()).await.high_watermark, Some(at(10)));
         disk.slow(Duration::from_millis(100));
-        broker.replicate(&followed, ReplicatedBytes::Diverging { epoch: epoch(0), end: at(5) }).await;
-        let leads = PartitionChanged { key, partition: record(ME, 1, 1, &[ME, OTHER]) };
-        broker.delta(1, 3, vec![Event::from(leads)]).await;
+        broker.replicate(&fetch_state, FetchedData::Diverging { epoch: epoch(0), end: at(5) }).await;
+        let becomes_leader =
+            PartitionChanged { key, partition: partition_image(LOCAL_BROKER, 1, 1, &[LOCAL_BROKER, OTHER_BROKER]) };
+        broker.send_delta(1, 3, vec![Event::from(becomes_leader)]).await;
         disk.slow(Duration::ZERO);
         let produced = broker.produce(key, 3, Acks::Leader).await.expect("produce failed");
-        assert_eq!(produced.base, at(5));
-        let unanswered =
+        assert_eq!(produced.base_offset, at(5));
+        let timed_out =
             broker.produce(key, 1, Acks::All).await.expect_err("acks=all should time out while the follower lags");
-        assert_eq!(unanswered.code, ErrorCode::RequestTimedOut);
+        assert_eq!(timed_out.code, ErrorCode::RequestTimedOut);
         assert_eq!(broker.fetch(key, 5, consumer()).await.records.len(), 0, "the new records must not be committed");
     });
 }
 
 #[test]
 fn checkpoint_after_truncation_does_not_exceed_log_end() {
-    let mut rig = Rig::new(1, FolderState::new("/data".into()));
-    let (broker, mut fetchers, saved) = (rig.broker.clone(), rig.played.remove(0), rig.saved.clone());
-    let key = key_on(1, 1);
-    rig.run(async move {
-        broker.image(&[1], &[topic(key, record(OTHER, 0, 0, &[ME, OTHER]))]).await;
-        let mut followed = follows(&mut fetchers).await;
-        let records = [replicated(5, 0, 0), replicated(5, 5, 0)].concat();
-        broker.replicate_records(&followed, records.into(), 10).await;
-        followed = follows_to(&mut fetchers, at(10)).await;
+    let mut harness = Harness::new(1, LogDirState::new("/data".into()));
+    let (broker, mut fetchers, saved_checkpoint) =
+        (harness.broker.clone(), harness.stub_inboxes.remove(0), harness.checkpoint.clone());
+    let key = partition_on_shard(1, 1);
+    harness.run(async move {
+        broker
+            .send_image(&[1], &[create_topic(key, partition_image(OTHER_BROKER, 0, 0, &[LOCAL_BROKER, OTHER_BROKER]))])
+            .await;
+        let mut fetch_state = next_fetch_state(&mut fetchers).await;
+        let records = [leader_batch(5, 0, 0), leader_batch(5, 5, 0)].concat();
+        broker.replicate_records(&fetch_state, records.into(), 10).await;
+        fetch_state = wait_until_written(&mut fetchers, at(10)).await;
         assert_eq!(broker.fetch(key, 0, consumer()).await.high_watermark, Some(at(10)));
         // The leader was elected uncleanly and has only half of the committed records.
-        broker.replicate(&followed, ReplicatedBytes::Diverging { epoch: epoch(0), end: at(5) }).await;
-        while followed.stored > at(5) {
-            followed = follows(&mut fetchers).await;
+        broker.replicate(&fetch_state, FetchedData::Diverging { epoch: epoch(0), end: at(5) }).await;
+        while fetch_state.fetch_offset > at(5) {
+            fetch_state = next_fetch_state(&mut fetchers).await;
         }
-        let marks: Vec<Offset> = saved.borrow().rows.iter().map(|row| row.high_watermark).collect();
-        assert_eq!(marks, [at(5)], "after a crash, a higher checkpoint would cover truncated offsets");
+        let high_watermarks: Vec<Offset> =
+            saved_checkpoint.borrow().entries.iter().map(|entry| entry.high_watermark).collect();
+        assert_eq!(high_watermarks, [at(5)], "after a crash, a higher checkpoint would cover truncated offsets");
     });
 }
 
 #[test]
 fn follower_does_not_fetch_after_truncation_until_checkpoint_is_written() {
-    let mut rig = Rig::new(1, FolderState::new("/data".into()));
-    let (broker, mut fetchers, is_ending) = (rig.broker.clone(), rig.played.remove(0), rig.is_ending.clone());
-    let key = key_on(1, 1);
-    rig.run(async move {
-        broker.image(&[1], &[topic(key, record(OTHER, 0, 0, &[ME, OTHER]))]).await;
-        let mut followed = follows(&mut fetchers).await;
-        let records = [replicated(5, 0, 0), replicated(5, 5, 0)].concat();
-        broker.replicate_records(&followed, records.into(), 5).await;
-        followed = follows_to(&mut fetchers, at(10)).await;
-        is_ending.set(true);
-        broker.replicate(&followed, ReplicatedBytes::Diverging { epoch: epoch(0), end: at(5) }).await;
-        let silence = timeout(Duration::from_secs(5), follows(&mut fetchers)).await;
-        assert!(silence.is_err(), "fetching must not resume while the checkpoint is stale");
+    let mut harness = Harness::new(1, LogDirState::new("/data".into()));
+    let (broker, mut fetchers, is_stopping) =
+        (harness.broker.clone(), harness.stub_inboxes.remove(0), harness.is_stopping.clone());
+    let key = partition_on_shard(1, 1);
+    harness.run(async move {
+        broker
+            .send_image(&[1], &[create_topic(key, partition_image(OTHER_BROKER, 0, 0, &[LOCAL_BROKER, OTHER_BROKER]))])
+            .await;
+        let mut fetch_state = next_fetch_state(&mut fetchers).await;
+        let records = [leader_batch(5, 0, 0), leader_batch(5, 5, 0)].concat();
+        broker.replicate_records(&fetch_state, records.into(), 5).await;
+        fetch_state = wait_until_written(&mut fetchers, at(10)).await;
+        is_stopping.set(true);
+        broker.replicate(&fetch_state, FetchedData::Diverging { epoch: epoch(0), end: at(5) }).await;
+        let fetch_result = timeout(Duration::from_secs(5), next_fetch_state(&mut fetchers)).await;
+        assert!(fetch_result.is_err(), "fetching must not resume while the checkpoint is stale");
     });
 }
 
 #[test]
 fn replica_corrupt_below_truncation_point_resets_only_when_not_electable() {
-    let mut rig = Rig::new(1, FolderState::new("/data".into()));
-    let (broker, mut fetchers) = (rig.broker.clone(), rig.played.remove(0));
-    let disk = rig.machine.disk();
-    let key = key_on(1, 1);
-    rig.run(async move {
-        broker.image(&[1], &[topic(key, record(OTHER, 0, 0, &[ME, OTHER]))]).await;
-        let mut followed = follows(&mut fetchers).await;
+    let mut harness = Harness::new(1, LogDirState::new("/data".into()));
+    let (broker, mut fetchers) = (harness.broker.clone(), harness.stub_inboxes.remove(0));
+    let disk = harness.machine.disk();
+    let key = partition_on_shard(1, 1);
+    harness.run(async move {
+        broker
+            .send_image(&[1], &[create_topic(key, partition_image(OTHER_BROKER, 0, 0, &[LOCAL_BROKER, OTHER_BROKER]))])
+            .await;
+        let mut fetch_state = next_fetch_state(&mut fetchers).await;
         for base in [0, 5] {
-            broker.replicate_records(&followed, replicated(5, base, 0), 5).await;
-            followed = follows_to(&mut fetchers, at(base + 5)).await;
+            broker.replicate_records(&fetch_state, leader_batch(5, base, 0), 5).await;
+            fetch_state = wait_until_written(&mut fetchers, at(base + 5)).await;
         }
         // Corrupt the length field of the first batch.
-        disk.damage("/data/orders-0/00000000000000000000.log", 8, &[0xff; 4]).unwrap();
-        broker.replicate(&followed, ReplicatedBytes::Diverging { epoch: epoch(0), end: at(5) }).await;
-        let silence = timeout(Duration::from_secs(70), follows(&mut fetchers)).await;
-        assert!(silence.is_err(), "an ISR member can be elected, so it must not reset its log");
-        let eligible = PartitionImage { elr: vec![ME], ..record(OTHER, 0, 1, &[OTHER]) };
-        broker.delta(1, 3, vec![Event::from(PartitionChanged { key, partition: eligible })]).await;
-        let silence = timeout(Duration::from_secs(5), follows(&mut fetchers)).await;
-        assert!(silence.is_err(), "an eligible leader replica must not reset its log either");
-        let left = PartitionChanged { key, partition: record(OTHER, 0, 2, &[OTHER]) };
-        broker.delta(1, 4, vec![Event::from(left)]).await;
-        let followed = follows(&mut fetchers).await;
-        assert_eq!((followed.stored, followed.last_epoch), (at(0), None));
-        broker.replicate_records(&followed, replicated(5, 0, 0), 5).await;
-        assert_eq!(follows(&mut fetchers).await.stored, at(5), "replication should resume");
+        disk.corrupt("/data/orders-0/00000000000000000000.log", 8, &[0xff; 4]).unwrap();
+        broker.replicate(&fetch_state, FetchedData::Diverging { epoch: epoch(0), end: at(5) }).await;
+        let fetch_result = timeout(Duration::from_secs(70), next_fetch_state(&mut fetchers)).await;
+        assert!(fetch_result.is_err(), "an ISR member can be elected, so it must not reset its log");
+        let eligible =
+            PartitionImage { elr: vec![LOCAL_BROKER], ..partition_image(OTHER_BROKER, 0, 1, &[OTHER_BROKER]) };
+        broker.send_delta(1, 3, vec![Event::from(PartitionChanged { key, partition: eligible })]).await;
+        let fetch_result = timeout(Duration::from_secs(5), next_fetch_state(&mut fetchers)).await;
+        assert!(fetch_result.is_err(), "an eligible leader replica must not reset its log either");
+        let left = PartitionChanged { key, partition: partition_image(OTHER_BROKER, 0, 2, &[OTHER_BROKER]) };
+        broker.send_delta(1, 4, vec![Event::from(left)]).await;
+        let fetch_state = next_fetch_state(&mut fetchers).await;
+        assert_eq!((fetch_state.fetch_offset, fetch_state.last_fetched_epoch), (at(0), None));
+        broker.replicate_records(&fetch_state, leader_batch(5, 0, 0), 5).await;
+        assert_eq!(next_fetch_state(&mut fetchers).await.fetch_offset, at(5), "replication should resume");
     });
-    assert!(!rig.broker.failure.is_raised());
+    assert!(!harness.broker.failure.is_raised());
 }
 
 /// Measures how long one shard takes to open `partitions` logs on a slow disk.
-fn opening_takes(partitions: usize) -> Duration {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let (broker, applied) = (rig.broker.clone(), rig.applied[1].clone());
-    rig.machine.disk().slow(Duration::from_millis(20));
+fn time_to_open_logs(partitions: usize) -> Duration {
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let (broker, applied) = (harness.broker.clone(), harness.applied[1].clone());
+    harness.machine.disk().slow(Duration::from_millis(20));
     // Single-partition topics with chosen ids place all logs on one shard.
-    let keys = (1..=u8::try_from(partitions).unwrap()).map(|number| key_on(1, number));
+    let keys = (1..=u8::try_from(partitions).unwrap()).map(|number| partition_on_shard(1, number));
     let created = keys.map(|key| {
         let name = format!("topic-{}", key.topic_id.as_bytes()[0]);
-        let partitions = vec![record(ME, 1, 0, &[ME])];
+        let partitions = vec![partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER])];
         let topic = TopicImage { id: key.topic_id, name, configs: BTreeMap::default(), partitions };
         Event::from(TopicCreated { topic: Arc::new(topic) })
     });
     let created: Vec<Event> = created.collect();
-    let began = rig.world.now();
-    rig.run(async move { broker.image(&[1], &created).await });
-    rig.world.run_until(LIMIT, |_| applied.load(Ordering::Acquire) >= 0).unwrap();
-    let took = rig.world.now() - began;
-    assert_eq!(rig.machine.disk().names("/data").unwrap().len(), partitions);
-    took
+    let started = harness.world.now();
+    harness.run(async move { broker.send_image(&[1], &created).await });
+    harness.world.run_until(TEST_TIMEOUT, |_| applied.load(Ordering::Acquire) >= 0).unwrap();
+    let elapsed = harness.world.now() - started;
+    assert_eq!(harness.machine.disk().list_dir("/data").unwrap().len(), partitions);
+    elapsed
 }
 
 #[test]
 fn logs_are_opened_concurrently() {
-    let (one, many) = (opening_takes(1), opening_takes(32));
+    let (one, many) = (time_to_open_logs(1), time_to_open_logs(32));
     assert!(one > Duration::from_millis(100), "the disk should be slow, but one log opened in {one:?}");
     assert!(many < one * 6, "opening 32 logs, 8 at a time, took {many:?}; one took {one:?}");
 }
 
 #[test]
 fn failed_log_open_is_retried_while_other_logs_are_served() {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let (broker, applied) = (rig.broker.clone(), rig.applied[1].clone());
-    let disk = rig.machine.disk();
-    let (bad, good) = (key_on(1, 1), key_on(1, 2));
-    let named = |key: PartitionKey, name: &str| {
-        let partitions = vec![record(ME, 1, 0, &[ME])];
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let (broker, applied) = (harness.broker.clone(), harness.applied[1].clone());
+    let disk = harness.machine.disk();
+    let (bad, good) = (partition_on_shard(1, 1), partition_on_shard(1, 2));
+    let named = |key: TopicIdPartition, name: &str| {
+        let partitions = vec![partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER])];
         let topic = TopicImage { id: key.topic_id, name: name.to_owned(), configs: BTreeMap::default(), partitions };
         Event::from(TopicCreated { topic: Arc::new(topic) })
     };
     // Error 24 is `EMFILE` (too many open files).
-    disk.fail_writes(sakia_io::sim::Failing::all().on("/bad-0").with(24));
-    rig.run(async move {
-        broker.image(&[1], &[named(bad, "bad"), named(good, "good")]).await;
+    disk.fail_writes(sakia_io::sim::DiskFault::all().on("/bad-0").with(24));
+    harness.run(async move {
+        broker.send_image(&[1], &[named(bad, "bad"), named(good, "good")]).await;
         broker.produce(good, 2, Acks::All).await.expect("produce failed");
         sleep(Duration::from_secs(3)).await;
         assert!(applied.load(Ordering::Acquire) >= 0, "one unopened log must not block broker startup");
         let (reply, state) = oneshot();
-        broker.tell(1, ReplicaMessage::Checkpoint { reply }).await;
+        broker.send(1, ReplicaMessage::Checkpoint { reply }).await;
         assert!(!state.await.unwrap().is_complete, "the unopened log must keep its checkpoint entry");
         disk.heal();
         broker.produce(bad, 2, Acks::All).await.expect("produce failed");
         let (reply, state) = oneshot();
-        broker.tell(1, ReplicaMessage::Checkpoint { reply }).await;
+        broker.send(1, ReplicaMessage::Checkpoint { reply }).await;
         assert!(state.await.unwrap().is_complete);
     });
-    assert!(!rig.broker.failure.is_raised(), "the log directory must not be marked as failed");
+    assert!(!harness.broker.failure.is_raised(), "the log directory must not be marked as failed");
 }
 
 #[test]
 fn unwritable_log_dir_at_log_open_stops_the_process() {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let broker = rig.broker.clone();
-    let key = key_on(1, 1);
-    rig.machine.disk().fail_writes(sakia_io::sim::Failing::all());
-    rig.run(async move {
-        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
+    let key = partition_on_shard(1, 1);
+    harness.machine.disk().fail_writes(sakia_io::sim::DiskFault::all());
+    harness.run(async move {
+        broker.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
         broker.failure.wait().await;
     });
 }
 
 /// Stubs the other broker: accepts connections and runs `serve` for each of them.
-fn play_other<F: Future<Output = ()> + 'static>(rig: &Rig, serve: impl Fn(Stream) -> F + 'static) {
-    rig.world.spawn_client(&rig.world.machine("other"), async move {
+fn stub_other_broker<F: Future<Output = ()> + 'static>(harness: &Harness, serve: impl Fn(Stream) -> F + 'static) {
+    harness.world.spawn_client(&harness.world.machine("other"), async move {
         let listener = sakia_io::Listener::bind(SocketAddr::from(([0, 0, 0, 0], PORT))).unwrap();
         loop {
             let (stream, _) = listener.accept().await.unwrap();
-            spawn(Class::Foreground, serve(stream)).detach();
+            spawn(TaskPriority::Foreground, serve(stream)).detach();
         }
     });
 }
 
 /// A request received by the stubbed broker.
-struct Asked {
+struct ReceivedRequest {
     api_key: ApiKey,
     api_version: i16,
     correlation_id: i32,
     body: Bytes,
 }
 
-impl Asked {
+impl ReceivedRequest {
     /// Reads the next request from `stream`. Returns `None` when the connection is closed.
     async fn next(stream: &Stream, buffer: &mut BytesMut) -> Option<Self> {
         loop {
@@ -632,53 +662,53 @@ impl Asked {
         }
     }
 
-    async fn answer(&self, stream: &Stream, answer: &impl Encode) {
-        let frame = encode_response(self.api_key, self.api_version, self.correlation_id, answer);
+    async fn respond(&self, stream: &Stream, response: &impl Encode) {
+        let frame = encode_response(self.api_key, self.api_version, self.correlation_id, response);
         stream.send(frame.unwrap()).await.unwrap();
     }
 }
 
 /// Serves a follower's connection as a leader whose logs start at offset 7 and that responds slowly to ListOffsets.
 /// Counts the ListOffsets requests.
-async fn lead_elsewhere(stream: Stream, asked: Rc<Cell<usize>>) {
+async fn serve_out_of_range(stream: Stream, request_count: Rc<Cell<usize>>) {
     let mut buffer = BytesMut::new();
-    while let Some(request) = Asked::next(&stream, &mut buffer).await {
+    while let Some(request) = ReceivedRequest::next(&stream, &mut buffer).await {
         if request.api_key == ApiKey::Fetch {
             let fetch: FetchRequest = decode_exact(&request.body, request.api_version).unwrap();
-            request.answer(&stream, &all_out_of_range(&fetch)).await;
+            request.respond(&stream, &all_out_of_range(&fetch)).await;
         } else {
-            let wanted: ListOffsetsRequest = decode_exact(&request.body, request.api_version).unwrap();
-            asked.set(asked.get() + 1);
+            let requested: ListOffsetsRequest = decode_exact(&request.body, request.api_version).unwrap();
+            request_count.set(request_count.get() + 1);
             sleep(Duration::from_millis(500)).await;
-            request.answer(&stream, &begin_and_end_at_7(&wanted)).await;
+            request.respond(&stream, &all_offsets_at_7(&requested)).await;
         }
     }
 }
 
 fn all_out_of_range(request: &FetchRequest) -> FetchResponse {
-    let row = |row: &FetchPartition| PartitionData {
-        partition_index: row.partition,
+    let entry = |entry: &FetchPartition| PartitionData {
+        partition_index: entry.partition,
         // A partition that has already reset to the leader's log start offset is in range.
-        error_code: if row.fetch_offset == 7 { 0 } else { ErrorCode::OffsetOutOfRange.code() },
+        error_code: if entry.fetch_offset == 7 { 0 } else { ErrorCode::OffsetOutOfRange.code() },
         high_watermark: 7,
         ..PartitionData::default()
     };
     let topic = |topic: &FetchTopic| FetchableTopicResponse {
         topic_id: topic.topic_id,
-        partitions: topic.partitions.iter().map(row).collect(),
+        partitions: topic.partitions.iter().map(entry).collect(),
         ..FetchableTopicResponse::default()
     };
     FetchResponse { responses: request.topics.iter().map(topic).collect(), ..FetchResponse::default() }
 }
 
-fn begin_and_end_at_7(request: &ListOffsetsRequest) -> ListOffsetsResponse {
+fn all_offsets_at_7(request: &ListOffsetsRequest) -> ListOffsetsResponse {
     let topics = request.topics.iter().map(|topic| ListOffsetsTopicResponse {
         name: topic.name.clone(),
         partitions: topic
             .partitions
             .iter()
-            .map(|row| ListOffsetsPartitionResponse {
-                partition_index: row.partition_index,
+            .map(|entry| ListOffsetsPartitionResponse {
+                partition_index: entry.partition_index,
                 offset: 7,
                 ..ListOffsetsPartitionResponse::default()
             })
@@ -689,44 +719,44 @@ fn begin_and_end_at_7(request: &ListOffsetsRequest) -> ListOffsetsResponse {
 
 #[test]
 fn out_of_range_followers_batch_their_list_offsets_requests() {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let (broker, asked) = (rig.broker.clone(), Rc::new(Cell::new(0)));
-    let serving = asked.clone();
-    play_other(&rig, move |stream| lead_elsewhere(stream, serving.clone()));
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let (broker, request_count) = (harness.broker.clone(), Rc::new(Cell::new(0)));
+    let serving = request_count.clone();
+    stub_other_broker(&harness, move |stream| serve_out_of_range(stream, serving.clone()));
     let id = Uuid::from_bytes([3; 16]);
-    let followed = (0..40).map(|_| record(OTHER, 1, 0, &[OTHER])).collect();
-    rig.run(async move { broker.image(&[0, 1], &[topic_of(id, followed)]).await });
-    rig.world.run_for(Duration::from_secs(5));
-    let disk = rig.machine.disk();
-    let began_anew = (0..40).filter(|number| {
-        let names = disk.names(format!("/data/orders-{number}")).unwrap();
+    let fetch_state = (0..40).map(|_| partition_image(OTHER_BROKER, 1, 0, &[OTHER_BROKER])).collect();
+    harness.run(async move { broker.send_image(&[0, 1], &[create_topic_with(id, fetch_state)]).await });
+    harness.world.run_for(Duration::from_secs(5));
+    let disk = harness.machine.disk();
+    let reset_logs = (0..40).filter(|number| {
+        let names = disk.list_dir(format!("/data/orders-{number}")).unwrap();
         names.iter().any(|name| name == "00000000000000000007.log")
     });
-    assert_eq!(began_anew.count(), 40, "every log should start at the leader's log start offset");
+    assert_eq!(reset_logs.count(), 40, "every log should start at the leader's log start offset");
     // Without batching, two requests per partition would make 80.
-    let asked = asked.get();
-    assert!(asked <= 20, "{asked} requests for 40 partitions");
+    let request_count = request_count.get();
+    assert!(request_count <= 20, "{request_count} requests for 40 partitions");
 }
 
 /// Serves a follower's connection as a leader that sends the next record as soon as the follower reports the previous
 /// one as written. Records the latency of each report.
-async fn lead_step_by_step(stream: Stream, key: PartitionKey, took: Rc<RefCell<Vec<Duration>>>) {
-    let (mut buffer, mut waiting, mut end) = (BytesMut::new(), Vec::<Asked>::new(), 0);
-    let mut sent_at: Option<Moment> = None;
-    while let Some(request) = Asked::next(&stream, &mut buffer).await {
+async fn serve_one_record_at_a_time(stream: Stream, key: TopicIdPartition, elapsed: Rc<RefCell<Vec<Duration>>>) {
+    let (mut buffer, mut waiting, mut end) = (BytesMut::new(), Vec::<ReceivedRequest>::new(), 0);
+    let mut sent_at: Option<Instant> = None;
+    while let Some(request) = ReceivedRequest::next(&stream, &mut buffer).await {
         let fetch: FetchRequest = decode_exact(&request.body, request.api_version).unwrap();
-        let told = WalRequest::decode(&fetch.sakia_wal.unwrap()).unwrap();
-        if fetch.topics.is_empty() && told.changes.is_empty() {
+        let reported = WalRequest::decode(&fetch.sakia_wal.unwrap()).unwrap();
+        if fetch.topics.is_empty() && reported.changes.is_empty() {
             waiting.push(request);
             continue;
         }
-        took.borrow_mut().extend(sent_at.map(|sent_at| now() - sent_at));
+        elapsed.borrow_mut().extend(sent_at.map(|sent_at| now() - sent_at));
         for earlier in waiting.drain(..) {
-            earlier.answer(&stream, &FetchResponse::default()).await;
+            earlier.respond(&stream, &FetchResponse::default()).await;
         }
         let partition = PartitionData {
             partition_index: key.partition.get(),
-            records: Some(replicated(1, end, 1)),
+            records: Some(leader_batch(1, end, 1)),
             ..PartitionData::default()
         };
         let topic = FetchableTopicResponse {
@@ -736,73 +766,76 @@ async fn lead_step_by_step(stream: Stream, key: PartitionKey, took: Rc<RefCell<V
         };
         end += 1;
         sent_at = Some(now());
-        request.answer(&stream, &FetchResponse { responses: vec![topic], ..FetchResponse::default() }).await;
+        request.respond(&stream, &FetchResponse { responses: vec![topic], ..FetchResponse::default() }).await;
     }
 }
 
 #[test]
 fn follower_reports_end_offset_as_soon_as_received_records_are_written() {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let (broker, key, took) = (rig.broker.clone(), key_on(0, 1), Rc::new(RefCell::new(Vec::new())));
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let (broker, key, elapsed) = (harness.broker.clone(), partition_on_shard(0, 1), Rc::new(RefCell::new(Vec::new())));
     let micros = Duration::from_micros;
-    rig.world.network().delay(&rig.machine, &rig.world.machine("other"), micros(10)..micros(11));
-    let noted = took.clone();
-    play_other(&rig, move |stream| lead_step_by_step(stream, key, noted.clone()));
-    rig.run(async move { broker.image(&[0, 1], &[topic(key, record(OTHER, 1, 0, &[OTHER]))]).await });
-    rig.world.run_for(Duration::from_millis(300));
-    let took = took.borrow();
-    assert!(took.len() > 100, "only {} records were written", took.len());
+    harness.world.network().delay(&harness.machine, &harness.world.machine("other"), micros(10)..micros(11));
+    let latencies = elapsed.clone();
+    stub_other_broker(&harness, move |stream| serve_one_record_at_a_time(stream, key, latencies.clone()));
+    harness.run(async move {
+        broker.send_image(&[0, 1], &[create_topic(key, partition_image(OTHER_BROKER, 1, 0, &[OTHER_BROKER]))]).await
+    });
+    harness.world.run_for(Duration::from_millis(300));
+    let elapsed = elapsed.borrow();
+    assert!(elapsed.len() > 100, "only {} records were written", elapsed.len());
     // The network round trip takes 20 µs, and so do the fastest writes.
-    let least = took.iter().min().expect("no latencies were recorded");
-    assert!(*least < micros(90), "{least:?}");
+    let fastest = elapsed.iter().min().expect("no latencies were recorded");
+    assert!(*fastest < micros(90), "{fastest:?}");
 }
 
 #[test]
 fn former_leader_fetches_from_end_of_its_pending_appends() {
-    let mut rig = Rig::new(1, FolderState::new("/data".into()));
-    let (broker, mut fetchers) = (rig.broker.clone(), rig.played.remove(0));
-    let disk = rig.machine.disk();
-    let key = key_on(1, 1);
-    rig.run(async move {
-        broker.image(&[1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+    let mut harness = Harness::new(1, LogDirState::new("/data".into()));
+    let (broker, mut fetchers) = (harness.broker.clone(), harness.stub_inboxes.remove(0));
+    let disk = harness.machine.disk();
+    let key = partition_on_shard(1, 1);
+    harness.run(async move {
+        broker.send_image(&[1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
         broker.produce(key, 4, Acks::Leader).await.expect("produce failed");
         disk.slow(Duration::from_millis(100));
         broker.produce(key, 3, Acks::None).await.expect("produce failed");
-        let follows_now = PartitionChanged { key, partition: record(OTHER, 2, 1, &[ME, OTHER]) };
-        broker.delta(1, 3, vec![Event::from(follows_now)]).await;
-        let followed = follows(&mut fetchers).await;
-        assert_eq!((followed.stored, followed.last_epoch), (at(7), Some(epoch(1))));
+        let becomes_follower =
+            PartitionChanged { key, partition: partition_image(OTHER_BROKER, 2, 1, &[LOCAL_BROKER, OTHER_BROKER]) };
+        broker.send_delta(1, 3, vec![Event::from(becomes_follower)]).await;
+        let fetch_state = next_fetch_state(&mut fetchers).await;
+        assert_eq!((fetch_state.fetch_offset, fetch_state.last_fetched_epoch), (at(7), Some(epoch(1))));
     });
 }
 
 /// Deletes and recreates a topic in one metadata delta. The new partition is placed on shard `next`.
 fn recreate(next: usize, number: u8) {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let broker = rig.broker.clone();
-    let (old, new) = (key_on(0, 5), key_on(next, number));
-    rig.run(async move {
-        broker.image(&[0, 1], &[topic(old, record(ME, 1, 0, &[ME]))]).await;
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
+    let (old, new) = (partition_on_shard(0, 5), partition_on_shard(next, number));
+    harness.run(async move {
+        broker.send_image(&[0, 1], &[create_topic(old, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
         broker.produce(old, 4, Acks::All).await.expect("produce failed");
         let deleted = Event::from(TopicDeleted { topic_id: old.topic_id, name: TOPIC.to_owned() });
-        let events = [deleted, topic(new, record(ME, 1, 0, &[ME]))];
+        let events = [deleted, create_topic(new, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))];
         // Shard 1 receives the delta before shard 0, which owns the old partition.
         for shard in [1, 0] {
-            broker.delta(shard, 3, events.to_vec()).await;
+            broker.send_delta(shard, 3, events.to_vec()).await;
             sleep(Duration::from_millis(30)).await;
         }
         for base in [0, 2] {
             let produced = broker.produce(new, 2, Acks::All).await.expect("produce failed");
-            assert_eq!(produced.base, at(base));
+            assert_eq!(produced.base_offset, at(base));
         }
         let read = broker.fetch(new, 0, consumer()).await;
         assert_eq!((read.error, read.high_watermark), (ErrorCode::None, Some(at(4))));
     });
-    rig.world.run_for(Duration::from_secs(3));
-    let disk = rig.machine.disk();
-    assert_eq!(disk.names("/data").unwrap(), ["orders-0"]);
-    let whose = decode_topic_id(&disk.content("/data/orders-0/partition.metadata").unwrap()).unwrap();
-    assert_eq!(whose, new.topic_id);
-    assert!(!rig.broker.failure.is_raised());
+    harness.world.run_for(Duration::from_secs(3));
+    let disk = harness.machine.disk();
+    assert_eq!(disk.list_dir("/data").unwrap(), ["orders-0"]);
+    let topic_id = decode_topic_id(&disk.content("/data/orders-0/partition.metadata").unwrap()).unwrap();
+    assert_eq!(topic_id, new.topic_id);
+    assert!(!harness.broker.failure.is_raised());
 }
 
 #[test]
@@ -815,54 +848,62 @@ fn recreated_topic_starts_empty_on_any_shard() {
 
 #[test]
 fn new_topic_ignores_checkpoints_of_earlier_topic_with_same_name() {
-    let opening = Opening {
+    let opening = RecoveryInfo {
         log_start: Some(at(500)),
         recovery_point: Some(at(600)),
         high_watermark: Some(at(600)),
-        ..Opening::default()
+        ..RecoveryInfo::default()
     };
-    let folder = PartitionFolder { topic: TOPIC.to_owned(), partition: PartitionIndex::new(0) };
-    let partitions = Arc::new([(folder, opening)].into());
-    let rig = Rig::new(2, FolderState { partitions, ..FolderState::new("/data".into()) });
-    let broker = rig.broker.clone();
-    let key = key_on(1, 1);
-    rig.run(async move {
-        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
-        assert_eq!(broker.produce(key, 2, Acks::All).await.expect("produce failed").base, at(0));
+    let log_dir = PartitionDir { topic: TOPIC.to_owned(), partition: PartitionIndex::new(0) };
+    let partitions = Arc::new([(log_dir, opening)].into());
+    let harness = Harness::new(2, LogDirState { partitions, ..LogDirState::new("/data".into()) });
+    let broker = harness.broker.clone();
+    let key = partition_on_shard(1, 1);
+    harness.run(async move {
+        broker.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
+        assert_eq!(broker.produce(key, 2, Acks::All).await.expect("produce failed").base_offset, at(0));
     });
 }
 
 #[test]
 fn leadership_transfer_rejects_appends_and_completes_when_followers_catch_up() {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let broker = rig.broker.clone();
-    let key = key_on(1, 1);
-    rig.run(async move {
-        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME, OTHER]))]).await;
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
+    let key = partition_on_shard(1, 1);
+    harness.run(async move {
+        broker
+            .send_image(
+                &[0, 1],
+                &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER, OTHER_BROKER]))],
+            )
+            .await;
         broker.produce(key, 3, Acks::Leader).await.expect("produce failed");
-        let (reply, mut handed_over) = oneshot();
-        broker.tell(1, ClusterUpdate::HandOver { reply }).await;
-        let (reply, answer) = oneshot();
-        let batches = vec![ProduceBatch { row: 0, key, batch: batch(1) }];
-        let order = ProduceOrder { batches, acks: Acks::Leader, timeout: Duration::from_secs(1), reply };
-        broker.tell(1, ReplicaMessage::Produce(order)).await;
-        let refused = answer.await.expect("the shard stopped").remove(0).outcome.expect_err("the append should fail");
-        assert_eq!((refused.code, refused.leader), (ErrorCode::NotLeaderOrFollower, None));
+        let (reply, mut transferred) = oneshot();
+        broker.send(1, ClusterUpdate::PauseAndDrain { reply }).await;
+        let (reply, response) = oneshot();
+        let batches = vec![AppendBatch { request_index: 0, key, batch: batch(1) }];
+        let request = AppendRequest { batches, acks: Acks::Leader, timeout: Duration::from_secs(1), reply };
+        broker.send(1, ReplicaMessage::Produce(request)).await;
+        let rejected =
+            response.await.expect("the shard stopped").remove(0).outcome.expect_err("the append should fail");
+        assert_eq!((rejected.code, rejected.current_leader), (ErrorCode::NotLeaderOrFollower, None));
         broker.fetch(key, 0, replica(1)).await;
         assert!(
-            timeout(Duration::from_secs(1), &mut handed_over).await.is_err(),
+            timeout(Duration::from_secs(1), &mut transferred).await.is_err(),
             "the transfer must wait for the follower"
         );
         broker.fetch(key, 3, replica(2)).await;
-        handed_over.await.expect("the transfer should complete once the follower has caught up");
-        let (reply, nothing_led) = oneshot();
-        broker.tell(0, ClusterUpdate::HandOver { reply }).await;
-        nothing_led.await.expect("a shard without leaders should respond immediately");
+        transferred.await.expect("the transfer should complete once the follower has caught up");
+        let (reply, no_leaders) = oneshot();
+        broker.send(0, ClusterUpdate::PauseAndDrain { reply }).await;
+        no_leaders.await.expect("a shard without leaders should respond immediately");
     });
 }
 
 /// Waits for the next AlterPartition proposal.
-async fn proposal(control: &mut Receiver<ControlMessage>) -> (IsrProposal, Reply<Vec<(PartitionKey, ErrorCode)>>) {
+async fn next_proposal(
+    control: &mut Receiver<ControlMessage>,
+) -> (IsrProposal, OneshotSender<Vec<(TopicIdPartition, ErrorCode)>>) {
     loop {
         let message = control.recv().await.expect("the shard stopped");
         if let ControlMessage::AlterPartition { mut proposals, reply } = message {
@@ -873,105 +914,126 @@ async fn proposal(control: &mut Receiver<ControlMessage>) -> (IsrProposal, Reply
 
 #[test]
 fn rejected_isr_proposal_is_dropped_and_lost_one_is_retried() {
-    let mut rig = Rig::new(2, FolderState::new("/data".into()));
-    let broker = rig.broker.clone();
-    let mut control = rig.control.take().unwrap();
-    let key = key_on(1, 1);
-    rig.run(async move {
-        broker.image(&[0, 1], &[topic(key, record(ME, 1, 4, &[ME]))]).await;
+    let mut harness = Harness::new(2, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
+    let mut control = harness.control.take().unwrap();
+    let key = partition_on_shard(1, 1);
+    harness.run(async move {
+        broker.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 4, &[LOCAL_BROKER]))]).await;
         broker.produce(key, 2, Acks::Leader).await.expect("produce failed");
         // The follower catches up, so the leader proposes to add it to the ISR.
         for number in 1..=2 {
             broker.fetch(key, 0, replica(number)).await;
         }
         broker.fetch(key, 2, replica(3)).await;
-        let (refused, reply) = proposal(&mut control).await;
-        assert_eq!(refused.partition_epoch, PartitionEpoch::new(4));
-        assert_eq!(refused.isr.len(), 2);
+        let (rejected, reply) = next_proposal(&mut control).await;
+        assert_eq!(rejected.partition_epoch, PartitionEpoch::new(4));
+        assert_eq!(rejected.isr.len(), 2);
         reply.send(vec![(key, ErrorCode::IneligibleReplica)]).unwrap();
         sleep(Duration::from_millis(10)).await;
         broker.fetch(key, 2, replica(4)).await;
-        let (again, reply) = proposal(&mut control).await;
-        assert_eq!(again.isr, refused.isr, "after a rejection, the next fetch should trigger a new proposal");
+        let (again, reply) = next_proposal(&mut control).await;
+        assert_eq!(again.isr, rejected.isr, "after a rejection, the next fetch should trigger a new proposal");
         reply.send(vec![(key, ErrorCode::NetworkException)]).unwrap();
-        let (lost, reply) = proposal(&mut control).await;
+        let (lost, reply) = next_proposal(&mut control).await;
         assert_eq!(lost.isr, again.isr, "a proposal with an unknown outcome should be retried automatically");
         reply.send(vec![(key, ErrorCode::None)]).unwrap();
-        let silence = timeout(Duration::from_secs(1), proposal(&mut control)).await;
-        assert!(silence.is_err(), "an accepted proposal should wait for its metadata event");
+        let fetch_result = timeout(Duration::from_secs(1), next_proposal(&mut control)).await;
+        assert!(fetch_result.is_err(), "an accepted proposal should wait for its metadata event");
     });
 }
 
 /// Returns an event that creates a topic with `min.insync.replicas=2`.
-fn two_in_sync(key: PartitionKey, partitions: Vec<PartitionImage>) -> Event {
+fn create_min_isr_2_topic(key: TopicIdPartition, partitions: Vec<PartitionImage>) -> Event {
     let configs = [("min.insync.replicas".to_owned(), "2".to_owned())].into();
     let topic = TopicImage { id: key.topic_id, name: TOPIC.to_owned(), configs, partitions };
     Event::from(TopicCreated { topic: Arc::new(topic) })
 }
 
 /// Sends a Produce request with `records` to partition 0 of the topic, and returns the error code.
-async fn code_of(peer: &Peer, key: PartitionKey, acks: i16, records: Bytes) -> ErrorCode {
+async fn produce_error_code(peer: &PeerClient, key: TopicIdPartition, acks: i16, records: Bytes) -> ErrorCode {
     let data = PartitionProduceData { index: 0, records: Some(records) };
     let topic = TopicProduceData { topic_id: key.topic_id, partition_data: vec![data], ..TopicProduceData::default() };
     let request = ProduceRequest { transactional_id: None, acks, timeout_ms: 1000, topic_data: vec![topic] };
-    let answer = peer.call(&request, 13, Duration::from_secs(5)).await.unwrap();
-    ErrorCode::from_wire(answer.responses[0].partition_responses[0].error_code)
+    let response = peer.call(&request, 13, Duration::from_secs(5)).await.unwrap();
+    ErrorCode::from_wire(response.responses[0].partition_responses[0].error_code)
 }
 
 #[test]
 fn produce_errors_have_kafka_precedence() {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let broker = rig.broker.clone();
-    let key = key_on(1, 1);
-    let elsewhere = PartitionKey { topic_id: Uuid::from_bytes([9; 16]), ..key };
-    rig.run(async move {
-        broker.image(&[0, 1], &[two_in_sync(key, vec![record(ME, 1, 0, &[ME])])]).await;
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
+    let key = partition_on_shard(1, 1);
+    let unknown = TopicIdPartition { topic_id: Uuid::from_bytes([9; 16]), ..key };
+    harness.run(async move {
+        broker
+            .send_image(
+                &[0, 1],
+                &[create_min_isr_2_topic(key, vec![partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER])])],
+            )
+            .await;
         broker.produce(key, 1, Acks::Leader).await.expect("produce failed");
         let peer = client();
         let good = batch(2).bytes().clone();
-        let mut torn = good.to_vec();
-        *torn.last_mut().unwrap() ^= 1;
-        let torn = Bytes::from(torn);
+        let mut corrupt = good.to_vec();
+        *corrupt.last_mut().unwrap() ^= 1;
+        let corrupt = Bytes::from(corrupt);
         // The checks run in this order: topic exists, exactly one batch, valid acks, ISR size, batch integrity.
-        assert_eq!(code_of(&peer, elsewhere, 5, Bytes::new()).await, ErrorCode::UnknownTopicId);
-        assert_eq!(code_of(&peer, key, 5, Bytes::new()).await, ErrorCode::InvalidRecord);
-        assert_eq!(code_of(&peer, key, -1, Bytes::new()).await, ErrorCode::InvalidRecord);
-        assert_eq!(code_of(&peer, key, 5, torn.clone()).await, ErrorCode::InvalidRequiredAcks);
-        assert_eq!(code_of(&peer, key, -1, torn.clone()).await, ErrorCode::NotEnoughReplicas);
-        assert_eq!(code_of(&peer, key, 1, torn).await, ErrorCode::CorruptMessage);
-        assert_eq!(broker.produce(key, 1, Acks::Leader).await.expect("produce failed").base, at(1));
+        assert_eq!(produce_error_code(&peer, unknown, 5, Bytes::new()).await, ErrorCode::UnknownTopicId);
+        assert_eq!(produce_error_code(&peer, key, 5, Bytes::new()).await, ErrorCode::InvalidRecord);
+        assert_eq!(produce_error_code(&peer, key, -1, Bytes::new()).await, ErrorCode::InvalidRecord);
+        assert_eq!(produce_error_code(&peer, key, 5, corrupt.clone()).await, ErrorCode::InvalidRequiredAcks);
+        assert_eq!(produce_error_code(&peer, key, -1, corrupt.clone()).await, ErrorCode::NotEnoughReplicas);
+        assert_eq!(produce_error_code(&peer, key, 1, corrupt).await, ErrorCode::CorruptMessage);
+        assert_eq!(broker.produce(key, 1, Acks::Leader).await.expect("produce failed").base_offset, at(1));
     });
 }
 
 #[test]
 fn acks_all_below_min_isr_is_rejected_without_appending() {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let broker = rig.broker.clone();
-    let key = key_on(1, 1);
-    rig.run(async move {
-        broker.image(&[0, 1], &[two_in_sync(key, vec![record(ME, 1, 0, &[ME])])]).await;
-        let refused = broker.produce(key, 2, Acks::All).await.expect_err("the ISR is below min.insync.replicas");
-        assert_eq!(refused.code, ErrorCode::NotEnoughReplicas);
-        assert_eq!(broker.produce(key, 1, Acks::Leader).await.expect("acks=1 should ignore the ISR size").base, at(0));
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
+    let key = partition_on_shard(1, 1);
+    harness.run(async move {
+        broker
+            .send_image(
+                &[0, 1],
+                &[create_min_isr_2_topic(key, vec![partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER])])],
+            )
+            .await;
+        let rejected = broker.produce(key, 2, Acks::All).await.expect_err("the ISR is below min.insync.replicas");
+        assert_eq!(rejected.code, ErrorCode::NotEnoughReplicas);
+        assert_eq!(
+            broker.produce(key, 1, Acks::Leader).await.expect("acks=1 should ignore the ISR size").base_offset,
+            at(0)
+        );
     });
 }
 
 #[test]
 fn acks_all_fails_if_isr_shrinks_below_minimum_after_append() {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let broker = rig.broker.clone();
-    let late = key_on(1, 1);
-    let others = (1..8).map(|index| PartitionKey { partition: PartitionIndex::new(index), ..late });
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
+    let late = partition_on_shard(1, 1);
+    let others = (1..8).map(|index| TopicIdPartition { partition: PartitionIndex::new(index), ..late });
     let key = others.into_iter().find(|key| Placement::new(2).owner(key) == ShardId::new(1)).unwrap();
-    rig.run(async move {
-        broker.image(&[0, 1], &[two_in_sync(key, vec![record(ME, 1, 0, &[ME, OTHER]); 8])]).await;
+    harness.run(async move {
+        broker
+            .send_image(
+                &[0, 1],
+                &[create_min_isr_2_topic(
+                    key,
+                    vec![partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER, OTHER_BROKER]); 8],
+                )],
+            )
+            .await;
         broker.produce(key, 1, Acks::Leader).await.expect("produce failed");
         broker.produce(late, 1, Acks::Leader).await.expect("produce failed");
         // Both partitions are in one request, so the response for `key` waits for `late`.
-        let (reply, answer) = oneshot();
-        let batches = [late, key].map(|key| ProduceBatch { row: 0, key, batch: batch(2) }).into();
-        let order = ProduceOrder { batches, acks: Acks::All, timeout: Duration::from_secs(10), reply };
-        broker.tell(1, ReplicaMessage::Produce(order)).await;
+        let (reply, response) = oneshot();
+        let batches = [late, key].map(|key| AppendBatch { request_index: 0, key, batch: batch(2) }).into();
+        let request = AppendRequest { batches, acks: Acks::All, timeout: Duration::from_secs(10), reply };
+        broker.send(1, ReplicaMessage::Produce(request)).await;
         let mut number = 1;
         broker.fetch(key, 0, replica(number)).await;
         while broker.fetch(key, 2, consumer()).await.records.is_empty() {
@@ -979,52 +1041,53 @@ fn acks_all_fails_if_isr_shrinks_below_minimum_after_append() {
             number += 1;
             broker.fetch(key, 3, replica(number)).await;
         }
-        let shrunk = PartitionChanged { key, partition: record(ME, 1, 1, &[ME]) };
-        broker.delta(1, 3, vec![Event::from(shrunk)]).await;
+        let shrunk = PartitionChanged { key, partition: partition_image(LOCAL_BROKER, 1, 1, &[LOCAL_BROKER]) };
+        broker.send_delta(1, 3, vec![Event::from(shrunk)]).await;
         broker.fetch(late, 0, replica(number + 1)).await;
         broker.fetch(late, 3, replica(number + 2)).await;
-        let outcomes: Vec<_> = answer.await.expect("the shard stopped").into_iter().map(|row| row.outcome).collect();
-        assert_eq!(outcomes[0].as_ref().expect("the ISR still has two replicas").base, at(1));
-        let refused = outcomes[1].as_ref().expect_err("the ISR shrank below the minimum");
-        assert_eq!(refused.code, ErrorCode::NotEnoughReplicasAfterAppend);
+        let outcomes: Vec<_> =
+            response.await.expect("the shard stopped").into_iter().map(|entry| entry.outcome).collect();
+        assert_eq!(outcomes[0].as_ref().expect("the ISR still has two replicas").base_offset, at(1));
+        let rejected = outcomes[1].as_ref().expect_err("the ISR shrank below the minimum");
+        assert_eq!(rejected.code, ErrorCode::NotEnoughReplicasAfterAppend);
     });
 }
 
 #[test]
 fn disk_failure_raises_failure_signal_and_halt_stops_shards() {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let broker = rig.broker.clone();
-    let key = key_on(1, 1);
-    let disk = rig.machine.disk();
-    rig.run(async move {
-        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
+    let key = partition_on_shard(1, 1);
+    let disk = harness.machine.disk();
+    harness.run(async move {
+        broker.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
         broker.produce(key, 2, Acks::All).await.expect("produce failed");
-        disk.fail_writes(sakia_io::sim::Failing::all());
-        let (reply, answer) = oneshot();
-        let batches = vec![ProduceBatch { row: 0, key, batch: batch(1) }];
-        let order = ProduceOrder { batches, acks: Acks::Leader, timeout: Duration::from_secs(1), reply };
-        broker.tell(1, ReplicaMessage::Produce(order)).await;
+        disk.fail_writes(sakia_io::sim::DiskFault::all());
+        let (reply, response) = oneshot();
+        let batches = vec![AppendBatch { request_index: 0, key, batch: batch(1) }];
+        let request = AppendRequest { batches, acks: Acks::Leader, timeout: Duration::from_secs(1), reply };
+        broker.send(1, ReplicaMessage::Produce(request)).await;
         broker.failure.wait().await;
-        let refused = answer.await.expect("the shard stopped").remove(0).outcome.expect_err("the write should fail");
-        assert_eq!(refused.code, ErrorCode::KafkaStorageError);
-        let refused = broker.produce(key, 1, Acks::All).await.expect_err("appends should fail after a disk failure");
-        assert_eq!(refused.code, ErrorCode::KafkaStorageError);
+        let rejected = response.await.expect("the shard stopped").remove(0).outcome.expect_err("the write should fail");
+        assert_eq!(rejected.code, ErrorCode::KafkaStorageError);
+        let rejected = broker.produce(key, 1, Acks::All).await.expect_err("appends should fail after a disk failure");
+        assert_eq!(rejected.code, ErrorCode::KafkaStorageError);
         for shard in [0, 1] {
-            broker.tell(shard, ShardMessage::Halt).await;
+            broker.send(shard, ShardMessage::Halt).await;
         }
     });
-    rig.world.run_for(Duration::from_millis(100));
-    assert_eq!(rig.machine.running_shards(), 0);
+    harness.world.run_for(Duration::from_millis(100));
+    assert_eq!(harness.machine.running_shards(), 0);
 }
 
-fn client() -> Peer {
+fn client() -> PeerClient {
     let (host, client_id) = ("broker".to_owned(), "client".to_owned());
-    Peer::new(PeerAddress { host, port: PORT, client_id, answer_bytes_max: 1 << 20 }, Class::Foreground)
+    PeerClient::new(PeerAddress { host, port: PORT, client_id, max_response_bytes: 1 << 20 }, TaskPriority::Foreground)
 }
 
 /// Fetches each `(partition, offset)` with a limit of one byte, and returns the record bytes received per partition.
-async fn one_byte_of(peer: &Peer, topic_id: Uuid, wanted: &[(i32, i64)]) -> Vec<usize> {
-    let partitions = wanted.iter().map(|(partition, fetch_offset)| FetchPartition {
+async fn fetch_one_byte(peer: &PeerClient, topic_id: Uuid, requested: &[(i32, i64)]) -> Vec<usize> {
+    let partitions = requested.iter().map(|(partition, fetch_offset)| FetchPartition {
         partition: *partition,
         fetch_offset: *fetch_offset,
         partition_max_bytes: 1,
@@ -1032,73 +1095,73 @@ async fn one_byte_of(peer: &Peer, topic_id: Uuid, wanted: &[(i32, i64)]) -> Vec<
     });
     let topics = vec![FetchTopic { topic_id, partitions: partitions.collect(), ..FetchTopic::default() }];
     let request = FetchRequest { max_wait_ms: 20, min_bytes: 1, max_bytes: 1, topics, ..FetchRequest::default() };
-    let answer = peer.call(&request, 13, Duration::from_secs(5)).await.unwrap();
-    let rows = answer.responses.into_iter().flat_map(|topic| topic.partitions);
-    rows.map(|row| row.records.map_or(0, |records| records.len())).collect()
+    let response = peer.call(&request, 13, Duration::from_secs(5)).await.unwrap();
+    let entries = response.responses.into_iter().flat_map(|topic| topic.partitions);
+    entries.map(|entry| entry.records.map_or(0, |records| records.len())).collect()
 }
 
 #[test]
 fn only_first_nonempty_partition_across_shards_may_exceed_fetch_limits() {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let broker = rig.broker.clone();
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
     // Choose a topic id whose two partitions are on different shards.
-    let places = |id: Uuid| {
+    let owners = |id: Uuid| {
         [0, 1].map(|number| {
-            Placement::new(2).owner(&PartitionKey { topic_id: id, partition: PartitionIndex::new(number) })
+            Placement::new(2).owner(&TopicIdPartition { topic_id: id, partition: PartitionIndex::new(number) })
         })
     };
     let ids = (0..=u8::MAX).map(|filler| Uuid::from_bytes([filler; 16]));
-    let id = ids.into_iter().find(|id| places(*id)[0] != places(*id)[1]).unwrap();
-    rig.run(async move {
-        let led = || record(ME, 1, 0, &[ME]);
-        broker.image(&[0, 1], &[topic_of(id, vec![led(), led()])]).await;
+    let id = ids.into_iter().find(|id| owners(*id)[0] != owners(*id)[1]).unwrap();
+    harness.run(async move {
+        let led = || partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]);
+        broker.send_image(&[0, 1], &[create_topic_with(id, vec![led(), led()])]).await;
         for number in [0, 1] {
-            let key = PartitionKey { topic_id: id, partition: PartitionIndex::new(number) };
+            let key = TopicIdPartition { topic_id: id, partition: PartitionIndex::new(number) };
             broker.produce(key, 4, Acks::All).await.expect("produce failed");
         }
         let peer = client();
         for (first, second) in [(0, 1), (1, 0)] {
-            let rows = one_byte_of(&peer, id, &[(first, 0), (second, 0)]).await;
-            assert!(rows[0] > 0 && rows[1] == 0, "only the first partition should return a batch: {rows:?}");
-            let rows = one_byte_of(&peer, id, &[(first, 4), (second, 0)]).await;
-            assert!(rows[0] == 0 && rows[1] > 0, "only the second partition should return a batch: {rows:?}");
+            let entries = fetch_one_byte(&peer, id, &[(first, 0), (second, 0)]).await;
+            assert!(entries[0] > 0 && entries[1] == 0, "only the first partition should return a batch: {entries:?}");
+            let entries = fetch_one_byte(&peer, id, &[(first, 4), (second, 0)]).await;
+            assert!(entries[0] == 0 && entries[1] > 0, "only the second partition should return a batch: {entries:?}");
         }
     });
 }
 
 #[test]
 fn duplicate_partition_in_fetch_list_offsets_or_delete_records_is_processed_once() {
-    let rig = Rig::new(1, FolderState::new("/data".into()));
-    let broker = rig.broker.clone();
-    rig.run(async move {
-        let key = key_on(1, 1);
-        broker.image(&[1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+    let harness = Harness::new(1, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
+    harness.run(async move {
+        let key = partition_on_shard(1, 1);
+        broker.send_image(&[1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
         broker.produce(key, 4, Acks::All).await.expect("produce failed");
         let (peer, limit) = (client(), Duration::from_secs(5));
-        assert_eq!(one_byte_of(&peer, key.topic_id, &[(0, 0), (0, 0)]).await.len(), 1);
+        assert_eq!(fetch_one_byte(&peer, key.topic_id, &[(0, 0), (0, 0)]).await.len(), 1);
         let partitions = vec![ListOffsetsPartition { timestamp: -1, ..ListOffsetsPartition::default() }; 2];
         let topics = vec![ListOffsetsTopic { name: TOPIC.to_owned(), partitions }];
         let request = ListOffsetsRequest { replica_id: -1, topics, ..ListOffsetsRequest::default() };
-        let rows = peer.call(&request, 7, limit).await.unwrap().topics.remove(0).partitions;
-        assert_eq!([rows[0].error_code, rows[1].error_code], [0, ErrorCode::InvalidRequest.code()]);
+        let entries = peer.call(&request, 7, limit).await.unwrap().topics.remove(0).partitions;
+        assert_eq!([entries[0].error_code, entries[1].error_code], [0, ErrorCode::InvalidRequest.code()]);
 
         let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: 0 }; 2];
         let topics = vec![DeleteRecordsTopic { name: TOPIC.to_owned(), partitions }];
         let request = DeleteRecordsRequest { topics, timeout_ms: 1000 };
-        let rows = peer.call(&request, 2, limit).await.unwrap().topics.remove(0).partitions;
+        let entries = peer.call(&request, 2, limit).await.unwrap().topics.remove(0).partitions;
         // The first entry waits for the other replica, which never fetches.
-        assert_ne!(rows[0].error_code, ErrorCode::InvalidRequest.code());
-        assert_eq!(rows[1].error_code, ErrorCode::InvalidRequest.code());
+        assert_ne!(entries[0].error_code, ErrorCode::InvalidRequest.code());
+        assert_eq!(entries[1].error_code, ErrorCode::InvalidRequest.code());
     });
 }
 
 #[test]
 fn duplicate_topic_in_metadata_or_describe_configs_is_described_once() {
-    let rig = Rig::new(1, FolderState::new("/data".into()));
-    let broker = rig.broker.clone();
-    rig.run(async move {
-        let key = key_on(1, 1);
-        broker.image(&[1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+    let harness = Harness::new(1, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
+    harness.run(async move {
+        let key = partition_on_shard(1, 1);
+        broker.send_image(&[1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
         let (peer, limit) = (client(), Duration::from_secs(5));
         let topic = MetadataRequestTopic { name: Some(TOPIC.to_owned()), ..MetadataRequestTopic::default() };
         let request = MetadataRequest { topics: Some(vec![topic; 3]), ..MetadataRequest::default() };
@@ -1112,59 +1175,59 @@ fn duplicate_topic_in_metadata_or_describe_configs_is_described_once() {
 
 #[test]
 fn forwarded_request_times_out_before_client_timeout_without_controller() {
-    let mut rig = Rig::new(2, FolderState::new("/data".into()));
-    let mut control = rig.control.take().unwrap();
-    let broker = rig.broker.clone();
-    rig.run(async move {
-        broker.image(&[0, 1], &[]).await;
+    let mut harness = Harness::new(2, LogDirState::new("/data".into()));
+    let mut control = harness.control.take().unwrap();
+    let broker = harness.broker.clone();
+    harness.run(async move {
+        broker.send_image(&[0, 1], &[]).await;
         let silent = async move {
-            let mut held = Vec::new();
+            let mut pending = Vec::new();
             while let Some(message) = control.recv().await {
-                held.push(message);
+                pending.push(message);
             }
         };
-        spawn(Class::Foreground, silent).detach();
+        spawn(TaskPriority::Foreground, silent).detach();
         let peer = client();
         let topics = vec![CreatableTopic { name: TOPIC.to_owned(), ..CreatableTopic::default() }];
         let request = CreateTopicsRequest { topics, timeout_ms: 5_000, ..CreateTopicsRequest::default() };
         let started = now();
-        let answer = peer.call(&request, 7, Duration::from_secs(60)).await.unwrap();
-        let took = (now() - started).as_millis();
-        let row = &answer.topics[0];
-        assert_eq!((row.name.as_str(), row.error_code), (TOPIC, ErrorCode::RequestTimedOut.code()));
-        assert!(row.error_message.is_some());
-        assert!((4_000..5_000).contains(&took), "{took} ms");
+        let response = peer.call(&request, 7, Duration::from_secs(60)).await.unwrap();
+        let elapsed = (now() - started).as_millis();
+        let entry = &response.topics[0];
+        assert_eq!((entry.name.as_str(), entry.error_code), (TOPIC, ErrorCode::RequestTimedOut.code()));
+        assert!(entry.error_message.is_some());
+        assert!((4_000..5_000).contains(&elapsed), "{elapsed} ms");
         let topics = vec![DeleteTopicState { name: Some(TOPIC.to_owned()), ..DeleteTopicState::default() }];
         let request = DeleteTopicsRequest { topics, timeout_ms: 0, ..DeleteTopicsRequest::default() };
-        let answer = peer.call(&request, 6, Duration::from_secs(60)).await.unwrap();
-        let row = &answer.responses[0];
-        assert_eq!((row.name.as_deref(), row.error_code), (Some(TOPIC), ErrorCode::RequestTimedOut.code()));
+        let response = peer.call(&request, 6, Duration::from_secs(60)).await.unwrap();
+        let entry = &response.responses[0];
+        assert_eq!((entry.name.as_deref(), entry.error_code), (Some(TOPIC), ErrorCode::RequestTimedOut.code()));
         let request = DeleteTopicsRequest { topic_names: vec![TOPIC.to_owned()], ..DeleteTopicsRequest::default() };
-        let answer = peer.call(&request, 5, Duration::from_secs(60)).await.unwrap();
-        assert_eq!(answer.responses[0].error_code, ErrorCode::RequestTimedOut.code());
+        let response = peer.call(&request, 5, Duration::from_secs(60)).await.unwrap();
+        assert_eq!(response.responses[0].error_code, ErrorCode::RequestTimedOut.code());
         let topics = vec![CreatePartitionsTopic { name: TOPIC.to_owned(), count: 3, assignments: None }];
         let request = CreatePartitionsRequest { topics, timeout_ms: -1, ..CreatePartitionsRequest::default() };
-        let answer = peer.call(&request, 3, Duration::from_secs(60)).await.unwrap();
-        assert_eq!(answer.results[0].error_code, ErrorCode::RequestTimedOut.code());
+        let response = peer.call(&request, 3, Duration::from_secs(60)).await.unwrap();
+        assert_eq!(response.results[0].error_code, ErrorCode::RequestTimedOut.code());
         let resource_name = TOPIC.to_owned();
         let resources =
             vec![AlterConfigsResource { resource_type: 2, resource_name, ..AlterConfigsResource::default() }];
         let request = IncrementalAlterConfigsRequest { resources, ..IncrementalAlterConfigsRequest::default() };
         let started = now();
-        let answer = peer.call(&request, 1, Duration::from_secs(60)).await.unwrap();
-        let row = &answer.responses[0];
-        assert_eq!((row.resource_type, row.resource_name.as_str()), (2, TOPIC));
-        assert_eq!(row.error_code, ErrorCode::RequestTimedOut.code());
+        let response = peer.call(&request, 1, Duration::from_secs(60)).await.unwrap();
+        let entry = &response.responses[0];
+        assert_eq!((entry.resource_type, entry.resource_name.as_str()), (2, TOPIC));
+        assert_eq!(entry.error_code, ErrorCode::RequestTimedOut.code());
         assert!(now() - started < Duration::from_secs(30));
     });
 }
 
 #[test]
 fn oversized_request_is_not_forwarded_to_controller() {
-    let rig = Rig::new(1, FolderState::new("/data".into()));
-    let broker = rig.broker.clone();
-    rig.run(async move {
-        broker.image(&[1], &[]).await;
+    let harness = Harness::new(1, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
+    harness.run(async move {
+        broker.send_image(&[1], &[]).await;
         let alter = async |config_count| {
             let value = Some("x".repeat(30_000));
             let configs =
@@ -1173,50 +1236,54 @@ fn oversized_request_is_not_forwarded_to_controller() {
             let request = IncrementalAlterConfigsRequest { resources, ..IncrementalAlterConfigsRequest::default() };
             client().call(&request, 1, Duration::from_secs(60)).await
         };
-        let answer = alter(400).await.expect("a request within the limit should get a response");
-        assert_eq!(answer.responses[0].error_code, ErrorCode::RequestTimedOut.code());
-        let answer = alter(600).await;
-        assert!(matches!(answer, Err(RpcError::Disconnected { .. })));
+        let response = alter(400).await.expect("a request within the limit should get a response");
+        assert_eq!(response.responses[0].error_code, ErrorCode::RequestTimedOut.code());
+        let response = alter(600).await;
+        assert!(matches!(response, Err(RpcError::Disconnected { .. })));
     });
 }
 
 /// An empty topic name takes one byte, so without this limit a 16 MiB request would produce a 600 MB response.
 #[test]
 fn request_with_more_topics_than_cluster_limit_is_not_forwarded_to_controller() {
-    let rig = Rig::new(1, FolderState::new("/data".into()));
-    let broker = rig.broker.clone();
-    rig.run(async move {
-        broker.image(&[1], &[]).await;
+    let harness = Harness::new(1, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
+    harness.run(async move {
+        broker.send_image(&[1], &[]).await;
         let delete = async |topics| {
             let request = DeleteTopicsRequest { topic_names: vec![String::new(); topics], ..Default::default() };
             // Version 4 has no error messages, so either response would fit within this client's size limit.
             client().call(&request, 4, Duration::from_secs(60)).await
         };
-        let answer = delete(CLUSTER_PARTITIONS_MAX).await.expect("a request within the limit should get a response");
-        assert_eq!(answer.responses.len(), CLUSTER_PARTITIONS_MAX);
-        let answer = delete(CLUSTER_PARTITIONS_MAX + 1).await;
-        assert!(matches!(answer, Err(RpcError::Disconnected { .. })));
+        let response = delete(CLUSTER_PARTITIONS_MAX).await.expect("a request within the limit should get a response");
+        assert_eq!(response.responses.len(), CLUSTER_PARTITIONS_MAX);
+        let response = delete(CLUSTER_PARTITIONS_MAX + 1).await;
+        assert!(matches!(response, Err(RpcError::Disconnected { .. })));
     });
 }
 
 #[test]
 fn corrupt_follower_redirects_consumers_and_corrupt_leader_returns_error() {
-    let mut rig = Rig::new(1, FolderState::new("/data".into()));
-    let (broker, mut fetchers) = (rig.broker.clone(), rig.played.remove(0));
-    let disk = rig.machine.disk();
-    let key = key_on(1, 1);
-    rig.run(async move {
+    let mut harness = Harness::new(1, LogDirState::new("/data".into()));
+    let (broker, mut fetchers) = (harness.broker.clone(), harness.stub_inboxes.remove(0));
+    let disk = harness.machine.disk();
+    let key = partition_on_shard(1, 1);
+    harness.run(async move {
         let file = "/data/orders-0/00000000000000000000.log";
         sakia_io::fs::create_dir_all("/data/orders-0".as_ref()).await.unwrap();
-        let content = (0..400).flat_map(|number| replicated(5, number * 5, 0)).collect();
+        let content = (0..400).flat_map(|number| leader_batch(5, number * 5, 0)).collect();
         sakia_io::fs::replace_file(file.as_ref(), content).await.unwrap();
-        broker.image(&[1], &[topic(key, record(OTHER, 0, 0, &[ME, OTHER]))]).await;
-        let followed = follows(&mut fetchers).await;
-        assert_eq!(followed.stored, at(2000));
-        broker.replicate(&followed, ReplicatedBytes::News { high_watermark: at(2000), log_start: at(0) }).await;
+        broker
+            .send_image(&[1], &[create_topic(key, partition_image(OTHER_BROKER, 0, 0, &[LOCAL_BROKER, OTHER_BROKER]))])
+            .await;
+        let fetch_state = next_fetch_state(&mut fetchers).await;
+        assert_eq!(fetch_state.fetch_offset, at(2000));
+        broker
+            .replicate(&fetch_state, FetchedData::Watermarks { high_watermark: at(2000), log_start_offset: at(0) })
+            .await;
         let consumer = |rack: Option<&str>| {
-            Reader::Consumer(ConsumerReader {
-                session: 1,
+            Reader::Consumer(ConsumerFetchParams {
+                connection_id: 1,
                 rack: rack.map(Arc::from),
                 client_id: None,
                 isolation: Isolation::default(),
@@ -1226,60 +1293,67 @@ fn corrupt_follower_redirects_consumers_and_corrupt_leader_returns_error() {
             sleep(Duration::from_millis(5)).await;
         }
         // Corrupt the length field of the first batch.
-        disk.damage(file, 8, &[0xff; 4]).unwrap();
-        let row = broker.fetch(key, 0, consumer(Some("zone"))).await;
-        assert_eq!((row.error, row.preferred_replica), (ErrorCode::None, Some(OTHER)));
-        let row = broker.fetch(key, 0, consumer(None)).await;
-        assert_eq!((row.error, row.preferred_replica), (ErrorCode::KafkaStorageError, None));
-        let row = broker.fetch(key, 1000, consumer(Some("zone"))).await;
-        assert!(!row.records.is_empty() && row.preferred_replica.is_none(), "intact offsets should be served");
+        disk.corrupt(file, 8, &[0xff; 4]).unwrap();
+        let entry = broker.fetch(key, 0, consumer(Some("zone"))).await;
+        assert_eq!((entry.error, entry.preferred_replica), (ErrorCode::None, Some(OTHER_BROKER)));
+        let entry = broker.fetch(key, 0, consumer(None)).await;
+        assert_eq!((entry.error, entry.preferred_replica), (ErrorCode::KafkaStorageError, None));
+        let entry = broker.fetch(key, 1000, consumer(Some("zone"))).await;
+        assert!(!entry.records.is_empty() && entry.preferred_replica.is_none(), "intact offsets should be served");
 
-        let leads = PartitionChanged { key, partition: record(ME, 1, 1, &[ME]) };
-        broker.delta(1, 3, vec![Event::from(leads)]).await;
+        let becomes_leader = PartitionChanged { key, partition: partition_image(LOCAL_BROKER, 1, 1, &[LOCAL_BROKER]) };
+        broker.send_delta(1, 3, vec![Event::from(becomes_leader)]).await;
         broker.produce(key, 1, Acks::All).await.expect("produce failed");
-        let row = broker.fetch(key, 0, consumer(Some("zone"))).await;
-        assert_eq!((row.error, row.preferred_replica), (ErrorCode::CorruptMessage, None));
+        let entry = broker.fetch(key, 0, consumer(Some("zone"))).await;
+        assert_eq!((entry.error, entry.preferred_replica), (ErrorCode::CorruptMessage, None));
         assert!(!broker.fetch(key, 1000, consumer(None)).await.records.is_empty());
     });
-    assert!(!rig.broker.failure.is_raised());
+    assert!(!harness.broker.failure.is_raised());
 }
 
 /// Fetches as a consumer at `fetch_offset` whose last record had `last_fetched_epoch`, and returns the diverging epoch
 /// and its end offset.
-async fn parting_of(peer: &Peer, topic_id: Uuid, fetch_offset: i64, last_fetched_epoch: i32) -> (i32, i64) {
+async fn fetch_diverging_epoch(
+    peer: &PeerClient,
+    topic_id: Uuid,
+    fetch_offset: i64,
+    last_fetched_epoch: i32,
+) -> (i32, i64) {
     let partition =
         FetchPartition { fetch_offset, last_fetched_epoch, partition_max_bytes: 1 << 20, ..FetchPartition::default() };
     let topics = vec![FetchTopic { topic_id, partitions: vec![partition], ..FetchTopic::default() }];
     let request = FetchRequest { max_wait_ms: 60_000, min_bytes: 1, topics, ..FetchRequest::default() };
-    let answer = peer.call(&request, 13, Duration::from_secs(5)).await.expect("the fetch should not be delayed");
-    let parting = &answer.responses[0].partitions[0].diverging_epoch;
-    (parting.epoch, parting.end_offset)
+    let response = peer.call(&request, 13, Duration::from_secs(5)).await.expect("the fetch should not be delayed");
+    let diverging = &response.responses[0].partitions[0].diverging_epoch;
+    (diverging.epoch, diverging.end_offset)
 }
 
 #[test]
 fn consumer_receives_diverging_epoch_immediately() {
-    let mut rig = Rig::new(1, FolderState::new("/data".into()));
-    let (broker, mut fetchers) = (rig.broker.clone(), rig.played.remove(0));
-    let key = key_on(1, 1);
-    rig.run(async move {
-        broker.image(&[1], &[topic(key, record(OTHER, 1, 0, &[ME, OTHER]))]).await;
-        let followed = follows(&mut fetchers).await;
-        broker.replicate_records(&followed, replicated(4, 0, 1), 4).await;
-        follows_to(&mut fetchers, at(4)).await;
-        let leads = PartitionChanged { key, partition: record(ME, 3, 1, &[ME]) };
-        broker.delta(1, 3, vec![Event::from(leads)]).await;
+    let mut harness = Harness::new(1, LogDirState::new("/data".into()));
+    let (broker, mut fetchers) = (harness.broker.clone(), harness.stub_inboxes.remove(0));
+    let key = partition_on_shard(1, 1);
+    harness.run(async move {
+        broker
+            .send_image(&[1], &[create_topic(key, partition_image(OTHER_BROKER, 1, 0, &[LOCAL_BROKER, OTHER_BROKER]))])
+            .await;
+        let fetch_state = next_fetch_state(&mut fetchers).await;
+        broker.replicate_records(&fetch_state, leader_batch(4, 0, 1), 4).await;
+        wait_until_written(&mut fetchers, at(4)).await;
+        let becomes_leader = PartitionChanged { key, partition: partition_image(LOCAL_BROKER, 3, 1, &[LOCAL_BROKER]) };
+        broker.send_delta(1, 3, vec![Event::from(becomes_leader)]).await;
         broker.produce(key, 3, Acks::All).await.expect("produce failed");
-        let (peer, mut told) = (client(), Vec::new());
+        let (peer, mut reported) = (client(), Vec::new());
         for (offset, last_epoch) in [(6, 1), (6, 2), (9, 3), (4, 1), (5, 3)] {
-            told.push(parting_of(&peer, key.topic_id, offset, last_epoch).await);
+            reported.push(fetch_diverging_epoch(&peer, key.topic_id, offset, last_epoch).await);
         }
-        assert_eq!(told, [(1, 4), (1, 4), (3, 7), (-1, -1), (-1, -1)], "the last two positions do not diverge");
+        assert_eq!(reported, [(1, 4), (1, 4), (3, 7), (-1, -1), (-1, -1)], "the last two positions do not diverge");
     });
 }
 
 /// Builds a follower's fetch request for one partition. The first request of the session names the partition, and later
 /// ones report by how much its log end offset has grown.
-fn follower_fetch(key: PartitionKey, number: u64, growth: i64) -> FetchRequest {
+fn follower_fetch(key: TopicIdPartition, number: u64, growth: i64) -> FetchRequest {
     let partition = FetchPartition {
         partition: key.partition.get(),
         current_leader_epoch: 1,
@@ -1287,15 +1361,15 @@ fn follower_fetch(key: PartitionKey, number: u64, growth: i64) -> FetchRequest {
         ..FetchPartition::default()
     };
     let topic = FetchTopic { topic_id: key.topic_id, partitions: vec![partition], ..FetchTopic::default() };
-    let change = Change { row: 0, growth: OffsetDelta::new(growth), state: None };
+    let change = PartitionDelta { index: 0, offset_delta: OffsetDelta::new(growth), state: None };
     let wal = WalRequest {
-        place: FetchPlace { session: 1, number },
-        wants: Wants::Bytes,
+        sequence: FetchSequence { session: 1, number },
+        wants: FetchPreference::Bytes,
         changes: (growth > 0).then_some(change).into_iter().collect(),
     };
     FetchRequest {
         max_wait_ms: 500,
-        replica_state: ReplicaState { replica_id: OTHER.get(), replica_epoch: 1 },
+        replica_state: ReplicaState { replica_id: OTHER_BROKER.get(), replica_epoch: 1 },
         topics: (number == 1).then_some(topic).into_iter().collect(),
         sakia_wal: Some(wal.encode()),
         ..FetchRequest::default()
@@ -1304,65 +1378,70 @@ fn follower_fetch(key: PartitionKey, number: u64, growth: i64) -> FetchRequest {
 
 #[test]
 fn follower_fetch_rereads_only_on_change_or_timeout() {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let (broker, registry, key) = (rig.broker.clone(), rig.registry.clone(), key_on(1, 1));
-    rig.run(async move {
-        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME, OTHER]))]).await;
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let (broker, registry, key) = (harness.broker.clone(), harness.registry.clone(), partition_on_shard(1, 1));
+    harness.run(async move {
+        broker
+            .send_image(
+                &[0, 1],
+                &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER, OTHER_BROKER]))],
+            )
+            .await;
         broker.produce(key, 1, Acks::Leader).await.expect("produce failed");
         let peer = Rc::new(client());
         let fetch = |number, growth| {
             let peer = peer.clone();
-            spawn(Class::Foreground, async move {
+            spawn(TaskPriority::Foreground, async move {
                 peer.call(&follower_fetch(key, number, growth), 17, Duration::from_secs(5)).await.unwrap()
             })
         };
-        let looks = || -> u64 {
-            let mut page = String::new();
-            registry.render(&mut page);
+        let read_count = || -> u64 {
+            let mut scrape = String::new();
+            registry.render(&mut scrape);
             let series = "kafka_server_brokertopicmetrics_totalfetchrequests_total{topic=\"orders\"} ";
-            page.lines().find_map(|line| line.strip_prefix(series)).expect("missing series").parse().unwrap()
+            scrape.lines().find_map(|line| line.strip_prefix(series)).expect("missing series").parse().unwrap()
         };
         // The follower receives the record, reports it, and then learns the new high watermark. No further updates
         // follow.
         fetch(1, 0).await;
-        let before = looks();
+        let before = read_count();
         fetch(2, 1).await;
-        assert_eq!(looks() - before, 2, "expected one read on arrival and one on timeout");
-        let before = looks();
+        assert_eq!(read_count() - before, 2, "expected one read on arrival and one on timeout");
+        let before = read_count();
         let waiting = fetch(3, 0);
         sleep(Duration::from_millis(20)).await;
         let _next = fetch(4, 0);
         waiting.await;
         sleep(Duration::from_millis(20)).await;
-        assert_eq!(looks() - before, 2, "expected one read per fetch");
+        assert_eq!(read_count() - before, 2, "expected one read per fetch");
     });
 }
 
 #[test]
 fn trailing_request_bytes_are_ignored_from_clients_and_rejected_from_replicas() {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let key = key_on(0, 1);
-    let broker = rig.broker.clone();
-    rig.run(async move {
-        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let key = partition_on_shard(0, 1);
+    let broker = harness.broker.clone();
+    harness.run(async move {
+        broker.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
         let stream = sakia_io::Stream::connect("broker", PORT).await.unwrap();
         // When librdkafka requests all topics, it sends one empty topic list and three trailing bytes.
         let body = MetadataRequest { topics: None, ..MetadataRequest::default() };
-        assert!(answers(&stream, &body, 13, &[1, 0, 0]).await, "Metadata");
+        assert!(gets_response(&stream, &body, 13, &[1, 0, 0]).await, "Metadata");
         let fetch = FetchRequest::default();
-        assert!(answers(&stream, &fetch, 13, &[7; 9]).await, "a consumer's Fetch");
-        assert!(answers(&stream, &follower_fetch(key, 1, 0), 17, &[]).await, "a well-formed replica Fetch");
-        assert!(!answers(&stream, &follower_fetch(key, 2, 0), 17, &[0]).await, "a replica's Fetch");
+        assert!(gets_response(&stream, &fetch, 13, &[7; 9]).await, "a consumer's Fetch");
+        assert!(gets_response(&stream, &follower_fetch(key, 1, 0), 17, &[]).await, "a well-formed replica Fetch");
+        assert!(!gets_response(&stream, &follower_fetch(key, 2, 0), 17, &[0]).await, "a replica's Fetch");
     });
 }
 
 /// Sends a request followed by `trailing` bytes. Returns `true` if the broker responds and `false` if it closes the
 /// connection.
-async fn answers<R: WireRequest>(stream: &Stream, body: &R, api_version: i16, behind: &[u8]) -> bool {
+async fn gets_response<R: WireRequest>(stream: &Stream, body: &R, api_version: i16, trailing: &[u8]) -> bool {
     let header = RequestHeader { api_key: R::KEY, api_version, correlation_id: 5, client_id: None };
     let frame = encode_request(&header, body).unwrap();
-    let len = i32::try_from(frame.len() - LENGTH_BYTES + behind.len()).unwrap();
-    let frame = [&len.to_be_bytes(), &frame[LENGTH_BYTES..], behind].concat();
+    let len = i32::try_from(frame.len() - LENGTH_BYTES + trailing.len()).unwrap();
+    let frame = [&len.to_be_bytes(), &frame[LENGTH_BYTES..], trailing].concat();
     stream.send(frame.into()).await.unwrap();
     let (received, _) = stream.recv(bytes::BytesMut::with_capacity(64 << 10)).await;
     received.unwrap() > 0
@@ -1370,30 +1449,30 @@ async fn answers<R: WireRequest>(stream: &Stream, body: &R, api_version: i16, be
 
 #[test]
 fn log_size_metric_is_removed_with_last_log_of_topic() {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let broker = rig.broker.clone();
-    let key = key_on(1, 1);
-    let page = || {
-        rig.world.run_for(Duration::from_millis(1_100));
-        let mut page = String::new();
-        rig.registry.render(&mut page);
-        page
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
+    let key = partition_on_shard(1, 1);
+    let scrape = || {
+        harness.world.run_for(Duration::from_millis(1_100));
+        let mut scrape = String::new();
+        harness.registry.render(&mut scrape);
+        scrape
     };
     let series = "kafka_log_log_size{topic=\"orders\",partition=\"shard-1\"} ";
     let leading = broker.clone();
-    rig.run(async move {
-        leading.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+    harness.run(async move {
+        leading.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
         leading.produce(key, 3, Acks::All).await.expect("produce failed");
     });
-    let shown = page();
-    let size = shown.lines().find_map(|line| line.strip_prefix(series)).unwrap_or("none");
+    let published = scrape();
+    let size = published.lines().find_map(|line| line.strip_prefix(series)).unwrap_or("none");
     assert!(size.parse::<u64>().is_ok_and(|bytes| bytes > 60), "{size}");
     let deleted = Event::from(TopicDeleted { topic_id: key.topic_id, name: TOPIC.to_owned() });
-    rig.run(async move { broker.delta(1, 3, vec![deleted]).await });
-    let shown = page();
-    assert!(!shown.contains(series));
+    harness.run(async move { broker.send_delta(1, 3, vec![deleted]).await });
+    let published = scrape();
+    assert!(!published.contains(series));
     assert!(
-        shown.contains("kafka_log_logflushstats_logflushrateandtimems_count 1\n"),
+        published.contains("kafka_log_logflushstats_logflushrateandtimems_count 1\n"),
         "the log should be flushed when it is closed"
     );
 }
@@ -1401,85 +1480,85 @@ fn log_size_metric_is_removed_with_last_log_of_topic() {
 /// Dashboards and alerts use this series in addition to the broker-wide count.
 #[test]
 fn under_replicated_metric_is_reported_per_topic_without_per_partition_metrics() {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let broker = rig.broker.clone();
-    let key = key_on(1, 1);
-    rig.run(async move {
-        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
+    let key = partition_on_shard(1, 1);
+    harness.run(async move {
+        broker.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
         broker.produce(key, 1, Acks::All).await.expect("produce failed");
     });
-    rig.world.run_for(Duration::from_millis(1_100));
-    let mut page = String::new();
-    rig.registry.render(&mut page);
+    harness.world.run_for(Duration::from_millis(1_100));
+    let mut scrape = String::new();
+    harness.registry.render(&mut scrape);
     let series = "kafka_cluster_partition_underreplicated{topic=\"orders\",partition=\"shard-1\"}";
-    let shown: Vec<&str> = page.lines().filter(|line| line.starts_with(series)).collect();
-    assert_eq!(shown, [format!("{series} 1")]);
+    let published: Vec<&str> = scrape.lines().filter(|line| line.starts_with(series)).collect();
+    assert_eq!(published, [format!("{series} 1")]);
 }
 
 #[test]
 fn request_metrics_separate_time_phases_and_count_errors() {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let broker = rig.broker.clone();
-    let key = key_on(1, 1);
-    rig.run(async move {
-        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
+    let key = partition_on_shard(1, 1);
+    harness.run(async move {
+        broker.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
         broker.produce(key, 1, Acks::All).await.expect("produce failed");
         let peer = client();
         // This fetch is at the log end offset, so it waits for its full 20 ms.
-        assert_eq!(one_byte_of(&peer, key.topic_id, &[(0, 1)]).await, [0]);
-        one_byte_of(&peer, Uuid::from_bytes([9; 16]), &[(0, 0), (1, 0)]).await;
+        assert_eq!(fetch_one_byte(&peer, key.topic_id, &[(0, 1)]).await, [0]);
+        fetch_one_byte(&peer, Uuid::from_bytes([9; 16]), &[(0, 0), (1, 0)]).await;
     });
-    rig.world.run_for(Duration::from_millis(10));
-    let mut page = String::new();
-    rig.registry.render(&mut page);
+    harness.world.run_for(Duration::from_millis(10));
+    let mut scrape = String::new();
+    harness.registry.render(&mut scrape);
     let value = |series: &str| {
-        let line = page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+        let line = scrape.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
         line.unwrap_or_else(|| panic!("no {series}")).parse::<f64>().unwrap()
     };
     let errors = "kafka_network_requestmetrics_errors_total{request=\"Fetch\",error=\"UNKNOWN_TOPIC_ID\"}";
     assert!((value(errors) - 2.0).abs() < 0.1);
-    let waited = value("kafka_network_requestmetrics_remotetimems_sum{request=\"Fetch\"}");
-    assert!((15.0..25.0).contains(&waited), "{waited} ms");
-    let worked = value("kafka_network_requestmetrics_localtimems_sum{request=\"Fetch\"}");
-    assert!(worked < 10.0, "{worked} ms");
+    let remote_time = value("kafka_network_requestmetrics_remotetimems_sum{request=\"Fetch\"}");
+    assert!((15.0..25.0).contains(&remote_time), "{remote_time} ms");
+    let local_time = value("kafka_network_requestmetrics_localtimems_sum{request=\"Fetch\"}");
+    assert!(local_time < 10.0, "{local_time} ms");
     assert!(value("kafka_network_requestmetrics_responsesendtimems_count{request=\"Fetch\"}") > 1.9);
-    let in_line = |shard| value(&format!("kafka_network_requestchannel_responsequeuesize{{shard=\"{shard}\"}}"));
-    assert!(in_line(0).abs() + in_line(1).abs() < 0.1, "the response queues should be empty");
+    let queue_size = |shard| value(&format!("kafka_network_requestchannel_responsequeuesize{{shard=\"{shard}\"}}"));
+    assert!(queue_size(0).abs() + queue_size(1).abs() < 0.1, "the response queues should be empty");
 }
 
 #[test]
 fn consumer_and_follower_fetches_are_counted_separately() {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let (broker, key) = (rig.broker.clone(), key_on(1, 1));
-    rig.run(async move {
-        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let (broker, key) = (harness.broker.clone(), partition_on_shard(1, 1));
+    harness.run(async move {
+        broker.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
         broker.produce(key, 1, Acks::All).await.expect("produce failed");
         let peer = client();
         for _ in 0..2 {
-            one_byte_of(&peer, key.topic_id, &[(0, 0)]).await;
+            fetch_one_byte(&peer, key.topic_id, &[(0, 0)]).await;
         }
         peer.call(&follower_fetch(key, 1, 0), 17, Duration::from_secs(5)).await.unwrap();
     });
-    rig.world.run_for(Duration::from_millis(10));
-    let mut page = String::new();
-    rig.registry.render(&mut page);
+    harness.world.run_for(Duration::from_millis(10));
+    let mut scrape = String::new();
+    harness.registry.render(&mut scrape);
     for (request, count) in [("Fetch", 3), ("FetchConsumer", 2), ("FetchFollower", 1)] {
         for name in ["requests_total", "totaltimems_count"] {
             let line = format!("kafka_network_requestmetrics_{name}{{request=\"{request}\"}} {count}\n");
-            assert!(page.contains(&line), "{line} is missing in {page}");
+            assert!(scrape.contains(&line), "{line} is missing in {scrape}");
         }
     }
 }
 
 #[test]
 fn requests_are_counted_and_timed_by_api() {
-    let rig = Rig::new(2, FolderState::new("/data".into()));
-    let broker = rig.broker.clone();
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
     let sent = Registry::new().counters(Description::new("sent_bytes_total", "Sent.")).with(&[]);
     let sending = sent.clone();
-    rig.run(async move {
-        broker.image(&[0, 1], &[]).await;
-        let peer = client().counted(sending);
+    harness.run(async move {
+        broker.send_image(&[0, 1], &[]).await;
+        let peer = client().with_sent_bytes_counter(sending);
         for _ in 0..3 {
             peer.call(&MetadataRequest::default(), 12, Duration::from_secs(5)).await.unwrap();
         }
@@ -1488,24 +1567,24 @@ fn requests_are_counted_and_timed_by_api() {
         let (received, _) = stream.recv(bytes::BytesMut::with_capacity(64)).await;
         assert_eq!(received.unwrap(), 0, "the broker should close the connection");
     });
-    rig.world.run_for(Duration::from_millis(10));
-    let mut page = String::new();
-    rig.registry.render(&mut page);
+    harness.world.run_for(Duration::from_millis(10));
+    let mut scrape = String::new();
+    harness.registry.render(&mut scrape);
     for line in [
         "kafka_network_requestmetrics_requests_total{request=\"Metadata\"} 3",
         "kafka_network_requestmetrics_totaltime_seconds_count{request=\"Metadata\"} 3",
         "sakia_bad_connections_total 1",
     ] {
-        let shown = page.lines().any(|shown| shown == line);
-        let like = page.lines().filter(|shown| shown.contains("requestmetrics_requests_total{"));
-        assert!(shown, "{line}: {:?}", like.collect::<Vec<_>>());
+        let published = scrape.lines().any(|published| published == line);
+        let similar = scrape.lines().filter(|published| published.contains("requestmetrics_requests_total{"));
+        assert!(published, "{line}: {:?}", similar.collect::<Vec<_>>());
     }
-    let of_sockets = |name: &str| -> u64 {
+    let socket_metric = |name: &str| -> u64 {
         let series = format!("kafka_server_socket_server_metrics_{name} ");
-        page.lines().find_map(|line| line.strip_prefix(&series)).expect("missing series").parse().unwrap()
+        scrape.lines().find_map(|line| line.strip_prefix(&series)).expect("missing series").parse().unwrap()
     };
-    assert_eq!(of_sockets("connection_creation_total"), 2);
-    assert_eq!(of_sockets("connection_close_total") + of_sockets("connection_count"), 2);
-    assert_eq!(of_sockets("incoming_byte_total"), sent.value());
-    assert!(of_sockets("outgoing_byte_total") > 0 && of_sockets("connection_close_total") > 0);
+    assert_eq!(socket_metric("connection_creation_total"), 2);
+    assert_eq!(socket_metric("connection_close_total") + socket_metric("connection_count"), 2);
+    assert_eq!(socket_metric("incoming_byte_total"), sent.value());
+    assert!(socket_metric("outgoing_byte_total") > 0 && socket_metric("connection_close_total") > 0);
 }

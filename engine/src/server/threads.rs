@@ -6,8 +6,8 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use sakia_config::Settings;
-use sakia_io::{Receiver, Reply, Sender, ShardHandle, ShardMain, ShardSpec, Signal, Spawner, oneshot, timeout};
+use sakia_config::BrokerConfig;
+use sakia_io::{OneshotSender, Receiver, Sender, ShardHandle, ShardMain, ShardSpec, Signal, Spawner, oneshot, timeout};
 use tracing::warn;
 
 use super::error::ServerError;
@@ -17,14 +17,14 @@ use super::{StoreFactory, shard};
 use crate::partition::bucket_state::BucketState;
 use crate::placement::ShardId;
 use crate::remote_wal::combiner;
-use crate::remote_wal::combiner::CombinerStart;
+use crate::remote_wal::combiner::CombinerArgs;
 use crate::remote_wal::messages::CombinerMessage;
-use crate::replica_manager::FolderState;
+use crate::replica_manager::LogDirState;
 use crate::replica_manager::messages::ShardCheckpoint;
 use crate::server::SHUTDOWN_TIMEOUT;
 use crate::server::metrics::BrokerMetrics;
 use crate::server::shard::ShardStart;
-use crate::tiered_storage::SharedTier;
+use crate::tiered_storage::TieredStorageResources;
 
 /// The handles of all threads other than the control thread.
 pub(super) type ThreadHandles = Arc<Mutex<Vec<ShardHandle>>>;
@@ -32,7 +32,7 @@ pub(super) type ThreadHandles = Arc<Mutex<Vec<ShardHandle>>>;
 /// Starts threads with the state that all of them share.
 pub(super) struct Threads<'a> {
     pub(super) spawner: &'a dyn Spawner,
-    pub(super) settings: &'a Arc<Settings>,
+    pub(super) config: &'a Arc<BrokerConfig>,
     pub(super) mailboxes: &'a Mailboxes,
     pub(super) metrics: Arc<BrokerMetrics>,
     pub(super) bucket: BucketState,
@@ -42,11 +42,11 @@ pub(super) struct Threads<'a> {
 
 /// The state that only the shards need.
 pub(super) struct ShardResources {
-    pub(super) folder: FolderState,
-    pub(super) checkpoint: Sender<Reply<()>>,
+    pub(super) log_dir: LogDirState,
+    pub(super) checkpoint: Sender<OneshotSender<()>>,
     pub(super) listen: Vec<SocketAddr>,
-    pub(super) applied: Arc<[Arc<AtomicI64>]>,
-    pub(super) tier: Option<SharedTier>,
+    pub(super) applied_metadata_indexes: Arc<[Arc<AtomicI64>]>,
+    pub(super) tier: Option<TieredStorageResources>,
 }
 
 /// The state that only the combiner needs.
@@ -66,26 +66,26 @@ impl Threads<'_> {
         combiner: Receiver<CombinerMessage>,
         bucket: Option<CombinerResources>,
     ) -> Result<(), ServerError> {
-        let sessions = Arc::new(AtomicU64::new(1));
-        let connections = Arc::new(AtomicUsize::new(0));
+        let next_connection_id = Arc::new(AtomicU64::new(1));
+        let open_connections = Arc::new(AtomicUsize::new(0));
         for (number, inbox) in shards.into_iter().enumerate() {
             let start = ShardStart {
                 id: ShardId::new(number),
-                settings: self.settings.clone(),
+                config: self.config.clone(),
                 inbox,
                 mailboxes: self.mailboxes.clone(),
                 metrics: self.metrics.clone(),
-                folder: resources.folder.clone(),
+                log_dir: resources.log_dir.clone(),
                 checkpoint: resources.checkpoint.clone(),
                 listen: resources.listen.clone(),
-                applied: resources.applied[number].clone(),
+                applied_metadata_index: resources.applied_metadata_indexes[number].clone(),
                 failure: self.failure.clone(),
                 bucket: self.bucket.clone(),
-                sessions: sessions.clone(),
-                connections: connections.clone(),
+                next_connection_id: next_connection_id.clone(),
+                open_connections: open_connections.clone(),
                 tier: resources.tier.clone(),
             };
-            let cpu = self.settings.shard_cpus.get(number).copied();
+            let cpu = self.config.shard_cpus.get(number).copied();
             let spec = ShardSpec { name: format!("shard-{number}"), cpu };
             self.spawn(spec, Box::new(move || Box::pin(shard::run(start))))?;
         }
@@ -96,17 +96,17 @@ impl Threads<'_> {
     /// Starts the combiner. Object stores are not `Send`, so they are created on its thread.
     fn start_combiner(&self, inbox: Receiver<CombinerMessage>, bucket: CombinerResources) -> Result<(), ServerError> {
         let CombinerResources { store, prefix, metadata_index } = bucket;
-        let start = CombinerStart {
-            settings: self.settings.clone(),
+        let start = CombinerArgs {
+            config: self.config.clone(),
             inbox,
             shards: self.mailboxes.to_shards(ShardMessage::RemoteWal),
             control: self.mailboxes.control.clone(),
-            counters: self.metrics.remote_wal.clone(),
+            metrics: self.metrics.remote_wal.clone(),
             metadata_index,
             prefix,
-            bucket: self.bucket.clone(),
+            bucket_state: self.bucket.clone(),
         };
-        let spec = ShardSpec { name: "combiner".to_owned(), cpu: self.settings.combiner_cpu };
+        let spec = ShardSpec { name: "combiner".to_owned(), cpu: self.config.combiner_cpu };
         let main = Box::new(move || -> Pin<Box<dyn Future<Output = ()>>> {
             Box::pin(async move { combiner::run(start, store()).await })
         });
@@ -126,7 +126,7 @@ impl Threads<'_> {
 /// Returns `None` if a shard does not stop in time. The next start then recovers the logs.
 pub(super) async fn stop_shards(mailboxes: &Mailboxes) -> Option<ShardCheckpoint> {
     let mut responses = Vec::new();
-    let mut merged = ShardCheckpoint { rows: Vec::new(), is_complete: true };
+    let mut merged = ShardCheckpoint { entries: Vec::new(), is_complete: true };
     let stopping = timeout(SHUTDOWN_TIMEOUT, async {
         for shard in mailboxes.shards.iter() {
             let (reply, response) = oneshot();

@@ -16,7 +16,9 @@ use sakia_protocol::batch::{ScanEnd, crc, headers, scan};
 use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use sakia_remote::limits::TIER_PART_BYTES;
 use sakia_remote::request::{CreateOnly, Put};
-use sakia_remote::tiered::{Contents, Copied, Part, SegmentState, TierEvent, TierSegment};
+use sakia_remote::tiered::{
+    CopiedSizes, RemoteLogEvent, RemoteSegmentMetadata, SegmentManifest, SegmentPart, SegmentState,
+};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::ObjectStore;
 use sakia_store::pages::list_all;
@@ -25,8 +27,8 @@ use tracing::{info, warn};
 use super::error::TieringError;
 use super::leader_task::LeaderTask;
 use super::partitions::TieredPartition;
-use super::patiently;
-use crate::partition::aborted_transactions::Transactions;
+use super::with_retry;
+use crate::partition::aborted_transactions::AbortedTransactionCollector;
 
 /// The maximum number of remote segments of one partition. At the limit, copying stops and a warning is logged.
 const MAX_SEGMENTS_PER_PARTITION: usize = 1 << 20;
@@ -36,10 +38,10 @@ const MAX_QUOTA_SLEEP: Duration = Duration::from_secs(1);
 
 /// The result of uploading a segment's record batches.
 struct UploadedParts {
-    parts: Vec<Part>,
+    parts: Vec<SegmentPart>,
     /// The size of each uploaded object.
     objects: BTreeMap<ObjectKey, u64>,
-    transactions: Transactions,
+    transactions: AbortedTransactionCollector,
 }
 
 /// Copies the next closed segment. Returns `false` if there is none.
@@ -50,64 +52,59 @@ pub(super) async fn copy_next_segment(task: &LeaderTask) -> Result<bool, Tiering
         return Err(TieringError::TooManySegments(MAX_SEGMENTS_PER_PARTITION));
     }
     let metrics = task.state.partition.metrics();
-    metrics.tier_copies.increment();
-    copy_segment(task, segment, from).await.inspect_err(|_| metrics.tier_copy_errors.increment())?;
+    metrics.remote_copy_requests.increment();
+    copy_segment(task, segment, from).await.inspect_err(|_| metrics.remote_copy_errors.increment())?;
     Ok(true)
 }
 
 /// Returns the next closed segment below the last stable offset that is not fully copied, and the offset to copy from.
 fn next_segment(state: &TieredPartition) -> Option<(ClosedSegment, Offset)> {
-    if !state.partition.config().copies_to_tier() {
+    if !state.partition.config().is_remote_copy_enabled() {
         return None;
     }
     let from = state.first_uncopied_offset();
     let last_stable = state.partition.last_stable_offset(state.partition.high_watermark());
-    state.log().closed_behind(from, last_stable).map(|segment| (segment, from.max(segment.base)))
+    state.log().next_closed_segment(from, last_stable).map(|segment| (segment, from.max(segment.base)))
 }
 
 async fn copy_segment(task: &LeaderTask, closed: ClosedSegment, base: Offset) -> Result<(), TieringError> {
     let LeaderTask { service, state, .. } = task;
     let (log, key, topic) = (state.log(), state.key(), state.topic());
     let copied_before = state.copied_end();
-    let max_timestamp_ms = log.newest_of(closed).await?.unwrap_or(-1);
+    let max_timestamp_ms = log.segment_max_timestamp(closed).await?.unwrap_or(-1);
     let epochs: Vec<(LeaderEpoch, Offset)> = log.with_epochs(|epochs| {
         let before_end = epochs.entries().iter().filter(|entry| entry.start < closed.next);
         before_end.map(|entry| (entry.epoch, entry.start)).collect()
     });
-    let segment = TierSegment {
+    let segment = RemoteSegmentMetadata {
         id: Uuid::from_bytes(random_bytes()),
         base,
         next: closed.next,
         epochs: epochs_from(&epochs, base),
         max_timestamp_ms,
         length: closed.bytes,
-        broker: service.replicas.settings.node_id,
+        broker: service.replicas.config.node_id,
     };
-    service.metadata_topic.publish(state, &TierEvent::Begun(segment.clone())).await?;
+    service.metadata_topic.publish(state, &RemoteLogEvent::SegmentAdded(segment.clone())).await?;
     check_contiguous(state, copied_before)?;
     let UploadedParts { parts, mut objects, transactions } = upload_parts(task, &segment).await?;
     let aborted =
         state.partition.find_aborted(transactions, closed.next).await?.ok_or(TieringError::OpenTransaction)?;
     let producers = log.snapshot_at(closed.next).await?;
     let length = parts.iter().map(|part| part.length).sum();
-    let manifest = Contents { base, parts, epochs, producers, aborted }.encode();
+    let manifest = SegmentManifest { base, parts, epochs, producers, aborted }.encode();
     let manifest_length = u32::try_from(manifest.len()).expect("a segment manifest is smaller than 4 GiB");
-    let manifest_key = service.key_space().contents(&key, &segment);
+    let manifest_key = service.key_space().manifest(&key, &segment);
     objects.insert(manifest_key.clone(), u64::from(manifest_length));
     put_with_retry(&*service.store, manifest_key, vec![manifest]).await?;
     verify_upload(&*service.store, service.key_space().segment_prefix(&key, &segment), &objects).await?;
     task.check_leader()?;
     check_contiguous(state, copied_before)?;
-    task.publish_state(
-        segment.id,
-        SegmentState::CopyFinished,
-        Some(Copied { length, contents_length: manifest_length }),
-    )
-    .await?;
+    task.publish_state(segment.id, SegmentState::CopyFinished, Some(CopiedSizes { length, manifest_length })).await?;
     if state.copied_end() < Some(closed.next) {
         return Err(TieringError::DeletedAfterCopy);
     }
-    state.partition.metrics().tier_copy_bytes.add(u64::from(length));
+    state.partition.metrics().remote_copy_bytes.add(u64::from(length));
     let partition = key.partition;
     info!(topic, %partition, %base, next = %closed.next, bytes = length, "copied segment to tiered storage");
     if state.partition.config().retention.is_some() && is_far_ahead(max_timestamp_ms, wall_clock_ms()) {
@@ -129,10 +126,10 @@ fn check_contiguous(state: &TieredPartition, copied_before: Option<Offset>) -> R
 }
 
 /// Uploads the record batches of a segment, one part at a time.
-async fn upload_parts(task: &LeaderTask, segment: &TierSegment) -> Result<UploadedParts, TieringError> {
+async fn upload_parts(task: &LeaderTask, segment: &RemoteSegmentMetadata) -> Result<UploadedParts, TieringError> {
     let LeaderTask { service, state, .. } = task;
     let (mut parts, mut objects, mut offset) = (Vec::new(), BTreeMap::new(), segment.base);
-    let mut transactions = Transactions::below(segment.next);
+    let mut transactions = AbortedTransactionCollector::new(segment.next);
     while offset < segment.next {
         wait_for_quota(task).await?;
         let read = state.log().read(offset, segment.next, TIER_PART_BYTES, AtLeastOne::Yes).await?;
@@ -143,7 +140,7 @@ async fn upload_parts(task: &LeaderTask, segment: &TierSegment) -> Result<Upload
         let next = read.next;
         let (part, chunks, updated) = blocking(move || {
             let part = validate_part(&read.bytes, next);
-            read.bytes.iter().for_each(|chunk| transactions.take(chunk));
+            read.bytes.iter().for_each(|chunk| transactions.add_batches(chunk));
             (part, read.bytes, transactions)
         })
         .await;
@@ -151,7 +148,7 @@ async fn upload_parts(task: &LeaderTask, segment: &TierSegment) -> Result<Upload
         transactions = updated;
         let key = service.key_space().part(&state.key(), segment, parts.len());
         objects.insert(key.clone(), u64::from(part.length));
-        service.copy_quota.add(usize::try_from(part.length).expect("u32 fits in usize"), now().as_duration());
+        service.copy_quota.record(usize::try_from(part.length).expect("u32 fits in usize"), now().as_duration());
         put_with_retry(&*service.store, key, chunks).await?;
         parts.push(part);
         offset = next;
@@ -166,7 +163,7 @@ async fn wait_for_quota(task: &LeaderTask) -> Result<(), TieringError> {
     loop {
         task.check_leader()?;
         let at = now().as_duration();
-        let wait = task.service.copy_quota.wait(at);
+        let wait = task.service.copy_quota.throttle_time(at);
         if wait.is_zero() {
             return Ok(());
         }
@@ -178,8 +175,8 @@ async fn wait_for_quota(task: &LeaderTask) -> Result<(), TieringError> {
 /// Uploads one object. The key is unique to this copy, so an existing object comes from an earlier attempt.
 async fn put_with_retry(store: &dyn ObjectStore, key: ObjectKey, parts: Vec<Bytes>) -> Result<(), TieringError> {
     let put = async || store.put(Put { key: key.clone(), parts: parts.clone(), create_only: CreateOnly::Yes }).await;
-    match patiently(put).await {
-        Ok(()) | Err(StoreError::Exists) => Ok(()),
+    match with_retry(put).await {
+        Ok(()) | Err(StoreError::AlreadyExists) => Ok(()),
         Err(source) => Err(TieringError::Upload { key, source }),
     }
 }
@@ -191,7 +188,7 @@ async fn verify_upload(
     expected: &BTreeMap<ObjectKey, u64>,
 ) -> Result<(), TieringError> {
     // Without retries, one lost response would cause the whole segment to be uploaded again.
-    let listed = patiently(async || list_all(store, &prefix).await).await?;
+    let listed = with_retry(async || list_all(store, &prefix).await).await?;
     let listed: BTreeMap<ObjectKey, u64> = listed.into_iter().map(|object| (object.key, object.length)).collect();
     if listed == *expected { Ok(()) } else { Err(TieringError::Verification { prefix }) }
 }
@@ -203,8 +200,8 @@ fn epochs_from(epochs: &[(LeaderEpoch, Offset)], base: Offset) -> Vec<(LeaderEpo
 }
 
 /// Validates every batch of a part, so that local corruption is never uploaded, and returns the part's manifest entry.
-fn validate_part(chunks: &[Bytes], next: Offset) -> Result<Part, ScanEnd> {
-    let mut part = Part { next, length: 0, crc32c: 0, max_timestamp_ms: -1 };
+fn validate_part(chunks: &[Bytes], next: Offset) -> Result<SegmentPart, ScanEnd> {
+    let mut part = SegmentPart { next, length: 0, crc32c: 0, max_timestamp_ms: -1 };
     for chunk in chunks {
         let end = scan(chunk).finish();
         if end != ScanEnd::Complete {

@@ -13,17 +13,17 @@ use std::time::Duration;
 
 use sakia_metrics::{Counter, Counters, Description, Histogram, Histograms, Registry, STORE_MICROS, Unit};
 use sakia_remote::StoreError;
-use sakia_remote::cost::{GIB, Prices, billionths};
+use sakia_remote::cost::{GIB, Prices, to_nanodollars};
 
-use super::lru::Recency;
+use super::lru::LruOrder;
 
 /// The client ID label for reads that the broker makes itself, when a replica starts its log after the remote segments.
 /// With it, the series add up to all reads. A client that uses this ID is counted in the same series.
-pub(super) const BROKER: &str = "__broker__";
+pub(super) const BROKER_CLIENT_ID: &str = "__broker__";
 
 /// The metric families that are labelled by client ID and topic.
 #[derive(Clone)]
-pub struct ClientFamilies {
+pub struct ClientCostMetrics {
     requests: Counters,
     bytes: Counters,
     errors: Counters,
@@ -36,7 +36,7 @@ const fn by_client(name: &'static str, help: &'static str) -> Description {
     Description::new(name, help).labels(&["client_id", "topic"]).series_max(usize::MAX)
 }
 
-impl ClientFamilies {
+impl ClientCostMetrics {
     /// Registers the families.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
@@ -87,10 +87,10 @@ impl ClientFamilies {
 }
 
 /// A client ID and a topic name.
-type Pair = (Box<str>, Box<str>);
+type AttributionKey = (Box<str>, Box<str>);
 
 /// The series of one client ID and topic. No other handles to them exist, so they can be evicted.
-struct Series {
+struct ClientSeries {
     requests: Counter,
     bytes: Counter,
     dollars: Counter,
@@ -99,146 +99,146 @@ struct Series {
 }
 
 #[derive(Default)]
-struct Known {
-    pairs: BTreeMap<Pair, Series>,
+struct SeriesTable {
+    pairs: BTreeMap<AttributionKey, ClientSeries>,
     /// The pairs in the order of their last read.
-    recency: Recency<Pair>,
+    lru: LruOrder<AttributionKey>,
 }
 
-impl Known {
+impl SeriesTable {
     /// Updates the series of a pair. Returns `false` if they do not exist yet, or if the counter for the error type
     /// does not.
-    fn count(&mut self, pair: &Pair, kind: Option<&'static str>, count: &impl Fn(&Series)) -> bool {
+    fn count(&mut self, pair: &AttributionKey, kind: Option<&'static str>, count: &impl Fn(&ClientSeries)) -> bool {
         let Some(series) = self.pairs.get(pair) else { return false };
         if kind.is_some_and(|kind| !series.errors.contains_key(kind)) {
             return false;
         }
-        self.recency.touch(pair);
+        self.lru.touch(pair);
         count(series);
         true
     }
 
     /// Removes and returns the least recently used pair if the limit has been reached.
-    fn make_room(&mut self, pairs_max: usize) -> Option<(Pair, Series)> {
-        if self.pairs.len() < pairs_max {
+    fn evict_if_full(&mut self, max_pairs: usize) -> Option<(AttributionKey, ClientSeries)> {
+        if self.pairs.len() < max_pairs {
             return None;
         }
-        let oldest = self.recency.oldest_first().next()?.clone();
-        self.recency.forget(&oldest);
+        let oldest = self.lru.oldest_first().next()?.clone();
+        self.lru.remove(&oldest);
         self.pairs.remove_entry(&oldest)
     }
 
-    fn add(&mut self, pair: &Pair, series: Series) {
-        self.recency.touch(pair);
+    fn add(&mut self, pair: &AttributionKey, series: ClientSeries) {
+        self.lru.touch(pair);
         self.pairs.insert(pair.clone(), series);
     }
 }
 
 /// Records requests, bytes, errors, latency and cost for each client ID and topic. All shards share one instance.
-pub struct ClientCosts {
-    families: ClientFamilies,
-    pairs_max: usize,
+pub struct CostAttribution {
+    families: ClientCostMetrics,
+    max_pairs: usize,
     prices: Prices,
     /// This lock is held while counting, but never while a family is accessed, because that may wait for a running
     /// scrape.
-    known: Mutex<Known>,
+    table: Mutex<SeriesTable>,
     /// Serializes the creation and eviction of series. Clients whose series exist keep counting without this lock.
-    changing: Mutex<()>,
+    creation_lock: Mutex<()>,
 }
 
-impl ClientCosts {
+impl CostAttribution {
     /// Creates an instance that keeps series for at most `max_pairs` pairs of client ID and topic.
     #[must_use]
-    pub fn new(families: ClientFamilies, pairs_max: usize, prices: Prices) -> Self {
-        Self { families, pairs_max, prices, known: Mutex::default(), changing: Mutex::default() }
+    pub fn new(families: ClientCostMetrics, max_pairs: usize, prices: Prices) -> Self {
+        Self { families, max_pairs, prices, table: Mutex::default(), creation_lock: Mutex::default() }
     }
 
     /// Records that a GET was sent.
-    pub fn sent(&self, client_id: &str, topic: &str) {
+    pub fn record_request(&self, client_id: &str, topic: &str) {
         self.count(client_id, topic, None, |series| {
             series.requests.increment();
-            series.dollars.add(billionths(self.prices.gets_1000 / 1000.0));
+            series.dollars.add(to_nanodollars(self.prices.gets_1000 / 1000.0));
         });
     }
 
     /// Records the outcome of a GET: the number of bytes received, or the error.
-    pub fn ended(&self, client_id: &str, topic: &str, outcome: Result<u64, &StoreError>, took: Duration) {
-        self.count(client_id, topic, outcome.err().map(kind_of), |series| {
-            series.latency.record_time(took);
+    pub fn record_response(&self, client_id: &str, topic: &str, outcome: Result<u64, &StoreError>, latency: Duration) {
+        self.count(client_id, topic, outcome.err().map(error_type), |series| {
+            series.latency.record_time(latency);
             match outcome {
                 Ok(bytes) => {
                     series.bytes.add(bytes);
                     #[expect(clippy::cast_precision_loss, reason = "the size of one part is far below 2^53")]
-                    series.dollars.add(billionths(bytes as f64 / GIB * self.prices.read_gib));
+                    series.dollars.add(to_nanodollars(bytes as f64 / GIB * self.prices.read_gib));
                 }
-                Err(error) => series.errors[kind_of(error)].increment(),
+                Err(error) => series.errors[error_type(error)].increment(),
             }
         });
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn table(&self) -> MutexGuard<'_, SeriesTable> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Updates the series of a pair, and creates them first if necessary. If `kind` is set, the error counter of that
     /// type is created too.
-    fn count(&self, client_id: &str, topic: &str, kind: Option<&'static str>, count: impl Fn(&Series)) {
-        let pair: Pair = (client_id.into(), topic.into());
-        if self.known().count(&pair, kind, &count) {
+    fn count(&self, client_id: &str, topic: &str, kind: Option<&'static str>, count: impl Fn(&ClientSeries)) {
+        let pair: AttributionKey = (client_id.into(), topic.into());
+        if self.table().count(&pair, kind, &count) {
             return;
         }
-        let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
-        self.make_series(&pair, kind);
-        let is_counted = self.known().count(&pair, kind, &count);
+        let _creation_guard = self.creation_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        self.create_series(&pair, kind);
+        let is_counted = self.table().count(&pair, kind, &count);
         assert!(is_counted, "series are evicted only under the creation lock");
     }
 
     /// Creates the series that are missing. Another thread may have created them in the meantime.
-    fn make_series(&self, pair: &Pair, kind: Option<&'static str>) {
+    fn create_series(&self, pair: &AttributionKey, kind: Option<&'static str>) {
         let labels: [&str; 2] = [&pair.0, &pair.1];
-        if !self.known().pairs.contains_key(pair) {
-            let oldest = self.known().make_room(self.pairs_max);
+        if !self.table().pairs.contains_key(pair) {
+            let oldest = self.table().evict_if_full(self.max_pairs);
             // The counting lock has been released at this point.
             if let Some((pair, series)) = oldest {
-                self.end(&pair, series);
+                self.fold_into_other(&pair, series);
             }
-            let series = Series {
+            let series = ClientSeries {
                 requests: self.families.requests.with(&labels),
                 bytes: self.families.bytes.with(&labels),
                 dollars: self.families.dollars.with(&labels),
                 latency: self.families.latency.with(&labels),
                 errors: BTreeMap::new(),
             };
-            self.known().add(pair, series);
+            self.table().add(pair, series);
         }
         if let Some(kind) = kind {
             let errors = self.families.errors.with(&[labels[0], labels[1], kind]);
-            if let Some(series) = self.known().pairs.get_mut(pair) {
+            if let Some(series) = self.table().pairs.get_mut(pair) {
                 series.errors.insert(kind, errors);
             }
         }
     }
 
     /// Removes the series of a pair and adds their totals to `__other__`.
-    fn end(&self, (client_id, topic): &Pair, series: Series) {
+    fn fold_into_other(&self, (client_id, topic): &AttributionKey, series: ClientSeries) {
         let labels: [&str; 2] = [client_id, topic];
         // These are the only handles, so folding fails only for a client named `__other__`, which already counts there.
-        let _ = self.families.requests.fold(&labels, series.requests);
-        let _ = self.families.bytes.fold(&labels, series.bytes);
-        let _ = self.families.dollars.fold(&labels, series.dollars);
-        let _ = self.families.latency.fold(&labels, series.latency);
+        let _ = self.families.requests.retire(&labels, series.requests);
+        let _ = self.families.bytes.retire(&labels, series.bytes);
+        let _ = self.families.dollars.retire(&labels, series.dollars);
+        let _ = self.families.latency.retire(&labels, series.latency);
         for (kind, errors) in series.errors {
-            let _ = self.families.errors.fold(&[labels[0], labels[1], kind], errors);
+            let _ = self.families.errors.retire(&[labels[0], labels[1], kind], errors);
         }
     }
 }
 
 /// Returns the `error_type` label of KIP-1267.
-fn kind_of(error: &StoreError) -> &'static str {
+fn error_type(error: &StoreError) -> &'static str {
     match error {
-        StoreError::Unknown { is_late: true, .. } => "timeout",
-        StoreError::Missing => "not_found",
-        StoreError::Retry { .. } => "throttled",
+        StoreError::Unknown { timed_out: true, .. } => "timeout",
+        StoreError::NotFound => "not_found",
+        StoreError::Transient { .. } => "throttled",
         _ => "storage_error",
     }
 }
@@ -251,22 +251,22 @@ mod tests {
 
     use super::*;
 
-    fn costs(pairs_max: usize) -> (Registry, ClientCosts) {
+    fn costs(max_pairs: usize) -> (Registry, CostAttribution) {
         let registry = Registry::new();
         let prices = Prices { gets_1000: 0.0004, read_gib: 0.09, ..S3_STANDARD };
-        let costs = ClientCosts::new(ClientFamilies::new(&registry), pairs_max, prices);
+        let costs = CostAttribution::new(ClientCostMetrics::new(&registry), max_pairs, prices);
         (registry, costs)
     }
 
-    fn page(registry: &Registry) -> String {
+    fn scrape(registry: &Registry) -> String {
         let mut text = String::new();
         registry.render(&mut text);
         text
     }
 
     /// Sums all series of a family.
-    fn sum(page: &str, name: &str) -> f64 {
-        let series = page.lines().filter(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with('{')));
+    fn sum(text: &str, name: &str) -> f64 {
+        let series = text.lines().filter(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with('{')));
         series.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
     }
 
@@ -274,16 +274,16 @@ mod tests {
     fn failed_reads_count_requests_and_errors_but_no_bytes() {
         let (registry, costs) = costs(10);
         let failures = [
-            StoreError::Missing,
-            StoreError::Retry { why: "503".to_owned() },
-            StoreError::late(Duration::from_secs(2)),
-            StoreError::Unknown { why: "500".to_owned(), is_late: false },
+            StoreError::NotFound,
+            StoreError::Transient { reason: "503".to_owned() },
+            StoreError::timeout(Duration::from_secs(2)),
+            StoreError::Unknown { reason: "500".to_owned(), timed_out: false },
         ];
         for outcome in failures.iter().map(Err).chain([Ok(1 << 30)]) {
-            costs.sent("billing", "orders");
-            costs.ended("billing", "orders", outcome, Duration::from_millis(20));
+            costs.record_request("billing", "orders");
+            costs.record_response("billing", "orders", outcome, Duration::from_millis(20));
         }
-        let page = page(&registry);
+        let text = scrape(&registry);
         let labels = "client_id=\"billing\",topic=\"orders\"";
         for line in [
             format!("kafka_server_remote_fetch_requests_total{{{labels}}} 5"),
@@ -297,7 +297,7 @@ mod tests {
             // This is the upper bound of the histogram bucket that contains 20 ms.
             format!("kafka_server_remote_fetch_recent_latency_seconds{{{labels},quantile=\"0.99\"}} 0.020095"),
         ] {
-            assert!(page.contains(&line), "{line} is missing from {page}");
+            assert!(text.contains(&line), "{line} is missing from {text}");
         }
     }
 
@@ -306,36 +306,36 @@ mod tests {
         let (registry, costs) = costs(100);
         for number in 0..10_000 {
             let client = format!("client-{number}");
-            costs.sent(&client, "orders");
-            costs.ended(&client, "orders", Ok(7), Duration::ZERO);
+            costs.record_request(&client, "orders");
+            costs.record_response(&client, "orders", Ok(7), Duration::ZERO);
             // A client that keeps reading is never evicted.
-            costs.sent("client-0", "orders");
+            costs.record_request("client-0", "orders");
         }
-        let page = page(&registry);
-        let series = |name: &str| page.lines().filter(|line| line.starts_with(&format!("{name}{{"))).count();
+        let text = scrape(&registry);
+        let series = |name: &str| text.lines().filter(|line| line.starts_with(&format!("{name}{{"))).count();
         assert_eq!(series("kafka_server_remote_fetch_requests_total"), 101);
-        assert!(page.contains("client_id=\"client-9999\"") && !page.contains("client_id=\"client-5000\""));
-        assert!(page.contains("requests_total{client_id=\"client-0\",topic=\"orders\"} 10001"));
-        assert!((sum(&page, "kafka_server_remote_fetch_requests_total") - 20_000.0).abs() < 0.1);
-        assert!((sum(&page, "kafka_server_remote_fetch_bytes_total") - 70_000.0).abs() < 0.1);
+        assert!(text.contains("client_id=\"client-9999\"") && !text.contains("client_id=\"client-5000\""));
+        assert!(text.contains("requests_total{client_id=\"client-0\",topic=\"orders\"} 10001"));
+        assert!((sum(&text, "kafka_server_remote_fetch_requests_total") - 20_000.0).abs() < 0.1);
+        assert!((sum(&text, "kafka_server_remote_fetch_bytes_total") - 70_000.0).abs() < 0.1);
     }
 
     #[test]
     fn existing_series_are_updated_while_new_ones_are_created() {
         let (registry, costs) = costs(10);
-        costs.sent("billing", "orders");
+        costs.record_request("billing", "orders");
         let costs = Arc::new(costs);
         // Holding this lock simulates a new client that waits for a scrape to release a family.
-        let changing = costs.changing.lock().unwrap();
+        let creation_lock = costs.creation_lock.lock().unwrap();
         let (done, is_done) = mpsc::channel();
         let counting = costs.clone();
         std::thread::spawn(move || {
-            counting.ended("billing", "orders", Ok(7), Duration::ZERO);
+            counting.record_response("billing", "orders", Ok(7), Duration::ZERO);
             done.send(()).unwrap();
         });
         is_done.recv_timeout(Duration::from_secs(10)).expect("counting must not wait for the creation lock");
-        drop(changing);
-        assert!(page(&registry).contains("fetch_bytes_total{client_id=\"billing\",topic=\"orders\"} 7\n"));
+        drop(creation_lock);
+        assert!(scrape(&registry).contains("fetch_bytes_total{client_id=\"billing\",topic=\"orders\"} 7\n"));
     }
 
     #[test]
@@ -347,17 +347,17 @@ mod tests {
                 threads.spawn(move || {
                     for number in 0..2_000 {
                         let client = format!("client-{}", (number * 7 + thread) % 11);
-                        costs.sent(&client, "orders");
-                        costs.ended(&client, "orders", Err(&StoreError::Missing), Duration::ZERO);
+                        costs.record_request(&client, "orders");
+                        costs.record_response(&client, "orders", Err(&StoreError::NotFound), Duration::ZERO);
                     }
                 });
             }
-            (0..20).for_each(|_| drop(page(&registry)));
+            (0..20).for_each(|_| drop(scrape(&registry)));
         });
-        let page = page(&registry);
+        let text = scrape(&registry);
         for name in ["kafka_server_remote_fetch_requests_total", "kafka_server_remote_fetch_errors_total"] {
-            assert!((sum(&page, name) - 8_000.0).abs() < 0.1, "{name}: {}", sum(&page, name));
-            let series = page.lines().filter(|line| line.starts_with(&format!("{name}{{"))).count();
+            assert!((sum(&text, name) - 8_000.0).abs() < 0.1, "{name}: {}", sum(&text, name));
+            let series = text.lines().filter(|line| line.starts_with(&format!("{name}{{"))).count();
             assert!(series <= 4, "{series} series of {name}");
         }
     }
@@ -366,8 +366,8 @@ mod tests {
     fn client_named_other_is_counted_in_the_overflow_series() {
         let (registry, costs) = costs(1);
         for client in [sakia_metrics::OTHER, "billing", sakia_metrics::OTHER] {
-            costs.sent(client, sakia_metrics::OTHER);
+            costs.record_request(client, sakia_metrics::OTHER);
         }
-        assert!((sum(&page(&registry), "kafka_server_remote_fetch_requests_total") - 3.0).abs() < 0.1);
+        assert!((sum(&scrape(&registry), "kafka_server_remote_fetch_requests_total") - 3.0).abs() < 0.1);
     }
 }

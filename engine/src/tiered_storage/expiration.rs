@@ -7,18 +7,18 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Backoff, Class, now, sleep, spawn, wall_clock_ms};
-use sakia_log::retention::RetentionSettings;
+use sakia_io::{Backoff, TaskPriority, now, sleep, spawn, wall_clock_ms};
+use sakia_log::retention::RetentionConfig;
 use sakia_remote::tiered::SegmentState;
-use sakia_remote::tiered::event::{PartitionState, Subject};
+use sakia_remote::tiered::event::{EventPartition, PartitionDeleteState};
 use sakia_store::pages::delete_all;
 use tracing::{info, warn};
 
 use super::error::TieringError;
 use super::leader_task::LeaderTask;
 use super::partitions::TieredPartition;
-use super::retention::{Extent, start_after};
-use super::{Tiered, TieredStorage, agreed_end};
+use super::retention::{LogExtent, log_start_after_retention};
+use super::{RemoteSegment, TieredStorage, matching_end_offset};
 use crate::partition::Partition;
 
 /// How long an unfinished copy is left alone, because the previous leader may still finish it.
@@ -33,25 +33,27 @@ const MAX_DELETE_BACKOFF: Duration = Duration::from_mins(10);
 pub(super) async fn delete_expired_segments(task: &LeaderTask) -> Result<(), TieringError> {
     let state = &task.state;
     let (log, config) = (state.log(), state.partition.config());
-    let extent = Extent { start: log.start(), uncopied_bytes: log.bytes_from(state.first_uncopied_offset()) };
-    let limits = RetentionSettings { bytes: config.retention_bytes, age: config.retention };
-    let mut start = start_after(&state.readable_segments(), limits, extent, wall_clock_ms());
-    if state.has_scanned_as_leader() && state.is_deleted_below(log.local_start()) {
+    let extent =
+        LogExtent { start: log.log_start_offset(), uncopied_bytes: log.bytes_from(state.first_uncopied_offset()) };
+    let limits = RetentionConfig { bytes: config.retention_bytes, age: config.retention };
+    let mut start = log_start_after_retention(&state.readable_segments(), limits, extent, wall_clock_ms());
+    if state.has_scanned_as_leader() && state.is_deleted_below(log.local_log_start_offset()) {
         // All remote segments are gone already, for example after `sakia tier repair`.
-        start = start.max(log.local_start());
+        start = start.max(log.local_log_start_offset());
     }
     let start = start.min(state.partition.high_watermark());
-    if start > log.start() {
+    if start > log.log_start_offset() {
         let (topic, partition) = (state.topic(), state.key().partition);
         info!(topic, %partition, log_start_offset = %start, "deleting remote segments due to retention");
         state.advance_log_start(start);
     }
     // After an unclean election, a segment may hold only records that later leaders do not have.
-    let is_diverged = |remote: &Tiered| log.with_epochs(|epochs| agreed_end(&remote.segment, epochs)).is_none();
+    let is_diverged =
+        |remote: &RemoteSegment| log.with_epochs(|epochs| matching_end_offset(&remote.metadata, epochs)).is_none();
     let is_disabled = !state.partition.is_tiered();
-    let is_expired = |remote: &&Rc<Tiered>| {
+    let is_expired = |remote: &&Rc<RemoteSegment>| {
         !is_from_later_epoch(state, remote)
-            && (is_disabled || remote.segment.next <= log.start() || is_diverged(remote))
+            && (is_disabled || remote.metadata.next <= log.log_start_offset() || is_diverged(remote))
     };
     let expired: Vec<_> = state.catalog.borrow().readable().filter(is_expired).cloned().collect();
     if !expired.is_empty() && !task.service.replicas.write_checkpoint().await {
@@ -67,7 +69,7 @@ pub(super) async fn delete_expired_segments(task: &LeaderTask) -> Result<(), Tie
 /// Cleans up after copies and deletions that failed on this broker or that an earlier leader did not finish.
 pub(super) async fn delete_unfinished_segments(task: &LeaderTask) -> Result<(), TieringError> {
     let started_before = now().as_duration().saturating_sub(UNFINISHED_COPY_GRACE_PERIOD);
-    let unfinished: Vec<Rc<Tiered>> = task.state.catalog.borrow().left_over(started_before).collect();
+    let unfinished: Vec<Rc<RemoteSegment>> = task.state.catalog.borrow().unfinished(started_before).collect();
     for remote in unfinished.into_iter().filter(|remote| !is_from_later_epoch(&task.state, remote)) {
         task.check_leader()?;
         delete_segment(task, &remote).await?;
@@ -76,22 +78,22 @@ pub(super) async fn delete_unfinished_segments(task: &LeaderTask) -> Result<(), 
 }
 
 /// Whether the segment has records of a later leader epoch, which means that this broker is a stale leader.
-fn is_from_later_epoch(state: &TieredPartition, remote: &Tiered) -> bool {
-    remote.segment.epochs.last().map(|(epoch, _)| *epoch) > state.leader_epoch()
+fn is_from_later_epoch(state: &TieredPartition, remote: &RemoteSegment) -> bool {
+    remote.metadata.epochs.last().map(|(epoch, _)| *epoch) > state.leader_epoch()
 }
 
-async fn delete_segment(task: &LeaderTask, remote: &Tiered) -> Result<(), TieringError> {
+async fn delete_segment(task: &LeaderTask, remote: &RemoteSegment) -> Result<(), TieringError> {
     let metrics = task.state.partition.metrics();
-    metrics.tier_deletes.increment();
-    delete_segment_objects(task, remote).await.inspect_err(|_| metrics.tier_delete_errors.increment())
+    metrics.remote_delete_requests.increment();
+    delete_segment_objects(task, remote).await.inspect_err(|_| metrics.remote_delete_errors.increment())
 }
 
-async fn delete_segment_objects(task: &LeaderTask, remote: &Tiered) -> Result<(), TieringError> {
-    let id = remote.segment.id;
+async fn delete_segment_objects(task: &LeaderTask, remote: &RemoteSegment) -> Result<(), TieringError> {
+    let id = remote.metadata.id;
     if !task.state.catalog.borrow().is_being_deleted(id) {
         task.publish_state(id, SegmentState::DeleteStarted, None).await?;
     }
-    let prefix = task.service.key_space().segment_prefix(&task.state.key(), &remote.segment);
+    let prefix = task.service.key_space().segment_prefix(&task.state.key(), &remote.metadata);
     delete_all(&*task.service.store, &prefix).await?;
     task.publish_state(id, SegmentState::DeleteFinished, None).await
 }
@@ -100,9 +102,9 @@ async fn delete_segment_objects(task: &LeaderTask, remote: &Tiered) -> Result<()
 pub(super) fn spawn_partition_deletion(service: &TieredStorage, partition: &Partition) {
     let (store, metadata_topic) = (service.store.clone(), service.metadata_topic.clone());
     let prefix = service.key_space().partition_prefix(&partition.key());
-    let subject = Subject { key: partition.key(), topic: partition.topic().to_owned() };
-    spawn(Class::Background, async move {
-        for state in [PartitionState::DeleteMarked, PartitionState::DeleteStarted] {
+    let subject = EventPartition { key: partition.key(), topic: partition.topic().to_owned() };
+    spawn(TaskPriority::Background, async move {
+        for state in [PartitionDeleteState::DeleteMarked, PartitionDeleteState::DeleteStarted] {
             metadata_topic.publish_partition_deletion(&subject, state).await;
         }
         let mut backoff = Backoff::new(INITIAL_DELETE_BACKOFF, MAX_DELETE_BACKOFF);
@@ -111,7 +113,7 @@ pub(super) fn spawn_partition_deletion(service: &TieredStorage, partition: &Part
             sleep(backoff.next_delay()).await;
         }
         info!(topic = subject.topic, prefix, "deleted remote segments of a deleted topic");
-        metadata_topic.publish_partition_deletion(&subject, PartitionState::DeleteFinished).await;
+        metadata_topic.publish_partition_deletion(&subject, PartitionDeleteState::DeleteFinished).await;
     })
     .detach();
 }

@@ -5,9 +5,9 @@
 
 use std::rc::Rc;
 
-use sakia_io::{Class, spawn};
+use sakia_io::{TaskPriority, spawn};
 use sakia_protocol::ids::Uuid;
-use sakia_remote::tiered::{Copied, SegmentChange, SegmentState, TierEvent};
+use sakia_remote::tiered::{CopiedSizes, RemoteLogEvent, SegmentState, SegmentUpdate};
 use tracing::warn;
 
 use super::error::TieringError;
@@ -25,12 +25,12 @@ impl LeaderTask {
     /// Spawns a task if this broker leads the partition and no task is running for it.
     pub(super) fn maybe_spawn(service: &Rc<TieredStorage>, state: &Rc<TieredPartition>) {
         // Segments are copied oldest first, so a backfill must finish before copying starts.
-        let is_ready = state.partition.is_leader() && state.is_metadata_loaded() && !state.log().expects_older();
+        let is_ready = state.partition.is_leader() && state.is_metadata_loaded() && !state.log().is_backfilling();
         if !is_ready || state.has_leader_task.replace(true) {
             return;
         }
         let task = Self { service: service.clone(), state: state.clone(), generation: state.generation() };
-        spawn(Class::Background, async move {
+        spawn(TaskPriority::Background, async move {
             if let Err(error) = task.run().await
                 && task.check_leader().is_ok()
             {
@@ -52,7 +52,7 @@ impl LeaderTask {
     /// expired segments and releases its permit to other partitions.
     async fn run(&self) -> Result<(), TieringError> {
         loop {
-            let _permit = self.service.copy_permits.take_one().await;
+            let _permit = self.service.copy_permits.acquire_one().await;
             // A failed copy must not block deletion, and a failed deletion must not block copying.
             let copied = copier::copy_next_segment(self).await;
             self.check_leader()?;
@@ -79,9 +79,9 @@ impl LeaderTask {
         &self,
         id: Uuid,
         state: SegmentState,
-        copied: Option<Copied>,
+        copied: Option<CopiedSizes>,
     ) -> Result<(), TieringError> {
-        let change = SegmentChange { id, state, copied, broker: self.service.replicas.settings.node_id };
-        self.service.metadata_topic.publish(&self.state, &TierEvent::Changed(change)).await
+        let change = SegmentUpdate { id, state, copied, broker: self.service.replicas.config.node_id };
+        self.service.metadata_topic.publish(&self.state, &RemoteLogEvent::SegmentUpdated(change)).await
     }
 }

@@ -3,41 +3,41 @@
 use std::collections::BTreeMap;
 
 /// A set of keys ordered by their last use. The caller stores the values and decides when to evict.
-pub(super) struct Recency<T> {
-    used: BTreeMap<T, u64>,
-    by_use: BTreeMap<u64, T>,
+pub(super) struct LruOrder<T> {
+    last_used: BTreeMap<T, u64>,
+    by_last_use: BTreeMap<u64, T>,
     clock: u64,
 }
 
-impl<T> Default for Recency<T> {
+impl<T> Default for LruOrder<T> {
     fn default() -> Self {
-        Self { used: BTreeMap::new(), by_use: BTreeMap::new(), clock: 0 }
+        Self { last_used: BTreeMap::new(), by_last_use: BTreeMap::new(), clock: 0 }
     }
 }
 
-impl<T: Ord + Clone> Recency<T> {
+impl<T: Ord + Clone> LruOrder<T> {
     /// Marks `key` as the most recently used, and inserts it if it is new.
-    pub fn touch(&mut self, thing: &T) {
+    pub fn touch(&mut self, key: &T) {
         self.clock += 1;
-        let known = self.used.get_mut(thing).map(|used| std::mem::replace(used, self.clock));
-        let same = known.and_then(|before| self.by_use.remove(&before));
-        let same = same.unwrap_or_else(|| {
-            self.used.insert(thing.clone(), self.clock);
-            thing.clone()
+        let previous = self.last_used.get_mut(key).map(|last_used| std::mem::replace(last_used, self.clock));
+        let owned_key = previous.and_then(|before| self.by_last_use.remove(&before));
+        let owned_key = owned_key.unwrap_or_else(|| {
+            self.last_used.insert(key.clone(), self.clock);
+            key.clone()
         });
-        self.by_use.insert(self.clock, same);
+        self.by_last_use.insert(self.clock, owned_key);
     }
 
     /// Removes `key` if it is present.
-    pub fn forget(&mut self, thing: &T) {
-        if let Some(used) = self.used.remove(thing) {
-            self.by_use.remove(&used);
+    pub fn remove(&mut self, key: &T) {
+        if let Some(last_used) = self.last_used.remove(key) {
+            self.by_last_use.remove(&last_used);
         }
     }
 
     /// Iterates over the keys from the least to the most recently used.
     pub fn oldest_first(&self) -> impl Iterator<Item = &T> {
-        self.by_use.values()
+        self.by_last_use.values()
     }
 }
 
@@ -47,11 +47,11 @@ mod tests {
 
     #[test]
     fn touched_key_becomes_most_recently_used() {
-        let mut recency = Recency::default();
-        ["one", "two", "three", "one"].iter().for_each(|thing| recency.touch(thing));
-        assert!(recency.oldest_first().eq(&["two", "three", "one"]));
-        recency.forget(&"three");
-        recency.forget(&"four");
-        assert!(recency.oldest_first().eq(&["two", "one"]));
+        let mut lru = LruOrder::default();
+        ["one", "two", "three", "one"].iter().for_each(|key| lru.touch(key));
+        assert!(lru.oldest_first().eq(&["two", "three", "one"]));
+        lru.remove(&"three");
+        lru.remove(&"four");
+        assert!(lru.oldest_first().eq(&["two", "one"]));
     }
 }

@@ -13,24 +13,26 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Backoff, Class, now, oneshot, sleep, spawn, timeout, wall_clock_ms};
-use sakia_network::peer::{PEER_ANSWER_BYTES_MAX, Peer, PeerAddress};
+use sakia_io::{Backoff, TaskPriority, now, oneshot, sleep, spawn, timeout, wall_clock_ms};
+use sakia_network::peer::{PEER_RESPONSE_BYTES_MAX, PeerAddress, PeerClient};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{check_replicated, for_each_record, headers};
-use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionIndex, PartitionKey};
+use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
 use sakia_protocol::list_offsets::EARLIEST;
 use sakia_protocol::messages::fetch::{EpochEndOffset, FetchPartition, FetchRequest, FetchTopic, PartitionData};
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
-use sakia_remote::tiered::event::{PartitionState, Subject, decode, encode, place_of, produce_request};
+use sakia_remote::tiered::event::{
+    EventPartition, PartitionDeleteState, decode, encode, metadata_partition_for, produce_request,
+};
 use sakia_remote::tiered::{
-    SegmentChange, SegmentState, TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC, TierEvent,
+    RemoteLogEvent, SegmentState, SegmentUpdate, TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC,
 };
 use tracing::warn;
 
 use super::error::TieringError;
-use super::index_cache::ContentsFiles;
+use super::index_cache::RemoteIndexCache;
 use super::partitions::{TieredPartition, TieredPartitions};
-use super::segment_catalog::Taken;
+use super::segment_catalog::ApplyOutcome;
 use crate::cluster::messages::ControlMessage;
 use crate::partition::DECOMPRESSED_BYTES_MAX;
 use crate::replica_manager::ReplicaManager;
@@ -65,7 +67,7 @@ type Assignment = BTreeMap<PartitionIndex, Vec<Rc<TieredPartition>>>;
 pub(super) struct MetadataTopic {
     replicas: Rc<ReplicaManager>,
     partitions: Rc<TieredPartitions>,
-    index_cache: Rc<ContentsFiles>,
+    index_cache: Rc<RemoteIndexCache>,
     consumer_connections: Connections,
     /// The producer has its own connections, because a waiting fetch blocks the requests behind it.
     producer_connections: Connections,
@@ -73,20 +75,20 @@ pub(super) struct MetadataTopic {
 
 /// At most one connection to each broker.
 #[derive(Default)]
-struct Connections(RefCell<BTreeMap<BrokerId, Rc<Peer>>>);
+struct Connections(RefCell<BTreeMap<BrokerId, Rc<PeerClient>>>);
 
 impl Connections {
     /// Returns the connection to a broker, and replaces it if the broker's address has changed.
-    fn get(&self, replicas: &ReplicaManager, broker: BrokerId) -> Option<Rc<Peer>> {
+    fn get(&self, replicas: &ReplicaManager, broker: BrokerId) -> Option<Rc<PeerClient>> {
         let (_, host, port, _) = replicas.metadata().endpoints(vec![broker]).pop()?;
         let mut peers = self.0.borrow_mut();
         let existing = peers.get(&broker).filter(|peer| (&peer.address().host, peer.address().port) == (&host, port));
         if let Some(peer) = existing {
             return Some(peer.clone());
         }
-        let client_id = format!("tier-{}", replicas.settings.node_id);
-        let address = PeerAddress { host, port, client_id, answer_bytes_max: PEER_ANSWER_BYTES_MAX };
-        let peer = Rc::new(Peer::new(address, Class::Background));
+        let client_id = format!("tier-{}", replicas.config.node_id);
+        let address = PeerAddress { host, port, client_id, max_response_bytes: PEER_RESPONSE_BYTES_MAX };
+        let peer = Rc::new(PeerClient::new(address, TaskPriority::Background));
         peers.insert(broker, peer.clone());
         Some(peer)
     }
@@ -96,17 +98,17 @@ impl MetadataTopic {
     pub(super) fn new(
         replicas: Rc<ReplicaManager>,
         partitions: Rc<TieredPartitions>,
-        index_cache: Rc<ContentsFiles>,
+        index_cache: Rc<RemoteIndexCache>,
     ) -> Rc<Self> {
         let (consumer_connections, producer_connections) = Default::default();
         Rc::new(Self { replicas, partitions, index_cache, consumer_connections, producer_connections })
     }
 
     /// Whether the metadata partition for `key` has enough replicas to survive the loss of a disk.
-    pub(super) fn is_replicated(&self, key: &PartitionKey) -> bool {
+    pub(super) fn is_replicated(&self, key: &TopicIdPartition) -> bool {
         self.replicas.with_image(|image| {
             image.topic_named(TIER_METADATA_TOPIC).is_some_and(|topic| {
-                let metadata_partition = &topic.partitions[place_of(key, topic.partitions.len()).index()];
+                let metadata_partition = &topic.partitions[metadata_partition_for(key, topic.partitions.len()).index()];
                 metadata_partition.replicas.len() >= TIER_METADATA_MIN_INSYNC_REPLICAS
             })
         })
@@ -136,7 +138,9 @@ impl MetadataTopic {
             let started = now();
             let fetches: Vec<_> = by_leader
                 .into_iter()
-                .map(|(leader, assignment)| spawn(Class::Background, self.clone().fetch_events(leader, assignment)))
+                .map(|(leader, assignment)| {
+                    spawn(TaskPriority::Background, self.clone().fetch_events(leader, assignment))
+                })
                 .collect();
             let mut all_succeeded = true;
             for fetch in fetches {
@@ -155,7 +159,7 @@ impl MetadataTopic {
             let topic = image.topic_named(TIER_METADATA_TOPIC)?;
             let mut by_leader: BTreeMap<Option<BrokerId>, Assignment> = BTreeMap::new();
             for state in partitions {
-                let index = place_of(&state.key(), topic.partitions.len());
+                let index = metadata_partition_for(&state.key(), topic.partitions.len());
                 let leader = topic.partitions[index.index()].leader;
                 by_leader.entry(leader).or_default().entry(index).or_default().push(state.clone());
             }
@@ -166,7 +170,7 @@ impl MetadataTopic {
     /// Requests the creation of the topic. Returns `false` if the controller rejected the request.
     async fn create_topic(&self) -> bool {
         let (reply, response) = oneshot();
-        let message = ControlMessage::AutoCreate { names: vec![TIER_METADATA_TOPIC.to_owned()], reply };
+        let message = ControlMessage::AutoCreateTopics { names: vec![TIER_METADATA_TOPIC.to_owned()], reply };
         let sent = self.replicas.control.send(message).await.is_ok();
         let codes = if sent { response.await.unwrap_or_default() } else { Vec::new() };
         let error = codes.iter().map(|(_, code)| *code).find(|code| *code != ErrorCode::None);
@@ -255,11 +259,11 @@ impl MetadataTopic {
             }
             next = placed.offset.next();
             let value = placed.record.value.map(Bytes::copy_from_slice);
-            let outcome = value.as_ref().and_then(decode).map_or(Taken::Odd, |(subject, event)| {
+            let outcome = value.as_ref().and_then(decode).map_or(ApplyOutcome::Invalid, |(subject, event)| {
                 let state = partitions.iter().find(|state| state.key() == subject.key);
-                state.map_or(Taken::Known, |state| self.apply_event(state, placed.offset, &event))
+                state.map_or(ApplyOutcome::Duplicate, |state| self.apply_event(state, placed.offset, &event))
             });
-            if outcome == Taken::Odd {
+            if outcome == ApplyOutcome::Invalid {
                 invalid += 1;
                 first_invalid = first_invalid.or(Some(placed.offset));
             }
@@ -281,12 +285,12 @@ impl MetadataTopic {
         true
     }
 
-    fn apply_event(&self, state: &TieredPartition, offset: Offset, event: &TierEvent) -> Taken {
-        let outcome = state.catalog.borrow_mut().take(offset, event, now().as_duration());
-        if outcome == Taken::Changed
-            && let TierEvent::Changed(SegmentChange { id, state: SegmentState::DeleteFinished, .. }) = event
+    fn apply_event(&self, state: &TieredPartition, offset: Offset, event: &RemoteLogEvent) -> ApplyOutcome {
+        let outcome = state.catalog.borrow_mut().apply(offset, event, now().as_duration());
+        if outcome == ApplyOutcome::Applied
+            && let RemoteLogEvent::SegmentUpdated(SegmentUpdate { id, state: SegmentState::DeleteFinished, .. }) = event
         {
-            self.index_cache.forget_segment(state.key(), *id);
+            self.index_cache.remove_segment(state.key(), *id);
         }
         outcome
     }
@@ -295,8 +299,8 @@ impl MetadataTopic {
     ///
     /// # Errors
     /// [`TieringError::PublishTimeout`] after [`PUBLISH_TIMEOUT`]. The event may have been written nevertheless.
-    pub(super) async fn publish(&self, state: &TieredPartition, event: &TierEvent) -> Result<(), TieringError> {
-        let subject = Subject { key: state.key(), topic: state.topic().to_owned() };
+    pub(super) async fn publish(&self, state: &TieredPartition, event: &RemoteLogEvent) -> Result<(), TieringError> {
+        let subject = EventPartition { key: state.key(), topic: state.topic().to_owned() };
         let value = encode(&subject, event, wall_clock_ms()).map_err(|error| TieringError::Encode(error.into()))?;
         let round_trip = async {
             let offset = loop {
@@ -320,21 +324,21 @@ impl MetadataTopic {
 
     /// Resets the catalogs of all partitions that share a metadata partition with `key`. That metadata partition has
     /// lost events and reuses their offsets, which the catalogs would otherwise skip as already consumed.
-    fn reset_catalogs(&self, key: &PartitionKey) {
+    fn reset_catalogs(&self, key: &TopicIdPartition) {
         let count = self
             .replicas
             .with_image(|image| image.topic_named(TIER_METADATA_TOPIC).map(|topic| topic.partitions.len()));
         let Some(count) = count else { return };
         for state in self.partitions.using_tiered_storage() {
-            if place_of(&state.key(), count) == place_of(key, count) {
+            if metadata_partition_for(&state.key(), count) == metadata_partition_for(key, count) {
                 state.catalog.take();
             }
         }
     }
 
     /// Produces a partition deletion event, so that tools do not report the deleted segments as missing.
-    pub(super) async fn publish_partition_deletion(&self, subject: &Subject, state: PartitionState) {
-        let event = TierEvent::Deleted { state, broker: self.replicas.settings.node_id };
+    pub(super) async fn publish_partition_deletion(&self, subject: &EventPartition, state: PartitionDeleteState) {
+        let event = RemoteLogEvent::PartitionDeleted { state, broker: self.replicas.config.node_id };
         let Ok(value) = encode(subject, &event, wall_clock_ms()) else { return };
         let produced = async {
             while self.produce(&subject.key, &value).await.is_none() {
@@ -348,10 +352,10 @@ impl MetadataTopic {
 
     /// Produces one event and returns its offset, or `None` if the outcome is unknown. Events are idempotent, so the
     /// caller may retry.
-    async fn produce(&self, key: &PartitionKey, value: &Bytes) -> Option<Offset> {
+    async fn produce(&self, key: &TopicIdPartition, value: &Bytes) -> Option<Offset> {
         let (index, leader) = self.replicas.with_image(|image| {
             let topic = image.topic_named(TIER_METADATA_TOPIC)?;
-            let index = place_of(key, topic.partitions.len());
+            let index = metadata_partition_for(key, topic.partitions.len());
             Some((index, topic.partitions[index.index()].leader?))
         })?;
         let peer = self.producer_connections.get(&self.replicas, leader)?;
@@ -364,13 +368,13 @@ impl MetadataTopic {
 
 /// The offset of the next event that the partition's catalog needs.
 fn position(state: &TieredPartition) -> Offset {
-    state.catalog.borrow().seen()
+    state.catalog.borrow().next_offset()
 }
 
 /// Records that all events below `next` are consumed, and wakes delayed fetches when the catalog has caught up.
 fn advance_position(state: &TieredPartition, next: Offset, epoch: Option<LeaderEpoch>, high_watermark: Offset) {
     let was_loaded = state.is_metadata_loaded();
-    state.catalog.borrow_mut().read_to(next, epoch, high_watermark);
+    state.catalog.borrow_mut().advance_to(next, epoch, high_watermark);
     if state.is_metadata_loaded() && !was_loaded {
         state.notify_readers();
     }
@@ -378,7 +382,7 @@ fn advance_position(state: &TieredPartition, next: Offset, epoch: Option<LeaderE
 
 /// Handles `OFFSET_OUT_OF_RANGE`. Events that retention has deleted are skipped. A position beyond the log end offset
 /// means that the metadata partition was truncated.
-async fn handle_out_of_range(peer: &Peer, assignment: &Assignment, out_of_range: &[i32]) {
+async fn handle_out_of_range(peer: &PeerClient, assignment: &Assignment, out_of_range: &[i32]) {
     for (index, log_start) in list_log_start_offsets(peer, out_of_range).await {
         let Some(partitions) = assignment.get(&index) else { continue };
         if fetch_offset(partitions) >= log_start {
@@ -411,7 +415,7 @@ fn reset_after_truncation(index: i32, partitions: &[Rc<TieredPartition>]) {
 }
 
 /// Requests the log start offsets of metadata partitions. Partitions with an error are omitted.
-async fn list_log_start_offsets(peer: &Peer, partitions: &[i32]) -> Vec<(PartitionIndex, Offset)> {
+async fn list_log_start_offsets(peer: &PeerClient, partitions: &[i32]) -> Vec<(PartitionIndex, Offset)> {
     let entries = partitions.iter().map(|partition_index| ListOffsetsPartition {
         partition_index: *partition_index,
         current_leader_epoch: -1,
@@ -434,5 +438,5 @@ fn fetch_offset(partitions: &[Rc<TieredPartition>]) -> Offset {
 
 /// The leader epoch of the event before [`fetch_offset`], with which the leader detects divergence (KIP-595).
 fn last_fetched_epoch(partitions: &[Rc<TieredPartition>]) -> Option<LeaderEpoch> {
-    partitions.iter().min_by_key(|state| position(state))?.catalog.borrow().seen_epoch()
+    partitions.iter().min_by_key(|state| position(state))?.catalog.borrow().last_epoch()
 }

@@ -6,18 +6,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use sakia_metrics::{Gauge, Gauges, Registry, Unit};
 
-use super::cost_attribution::ClientFamilies;
-use super::task_metrics::TierWork;
-use crate::metrics::cost::BillCounters;
+use super::cost_attribution::ClientCostMetrics;
+use super::task_metrics::TaskMetrics;
+use crate::metrics::cost::CostMetrics;
 use crate::metrics::{per_topic, purgatory_size};
 
 /// The tiered storage metrics of a broker, shared by its shards. They are registered even if tiered storage is
 /// disabled.
 pub struct TieredStorageMetrics {
-    pub(super) clients: ClientFamilies,
-    pub(super) topics: TierGauges,
-    pub(super) tasks: Arc<TierWork>,
-    pub(super) cost: BillCounters,
+    pub(super) clients: ClientCostMetrics,
+    pub(super) topics: RemoteLogGauges,
+    pub(super) tasks: Arc<TaskMetrics>,
+    pub(super) cost: CostMetrics,
     /// `ListOffsets` requests that are waiting for a search in tiered storage.
     pub(super) delayed_searches: Gauge,
 }
@@ -27,10 +27,10 @@ impl TieredStorageMetrics {
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
         Self {
-            clients: ClientFamilies::new(registry),
-            topics: TierGauges::new(registry),
-            tasks: Arc::new(TierWork::new(registry)),
-            cost: BillCounters::new(registry),
+            clients: ClientCostMetrics::new(registry),
+            topics: RemoteLogGauges::new(registry),
+            tasks: Arc::new(TaskMetrics::new(registry)),
+            cost: CostMetrics::new(registry),
             delayed_searches: purgatory_size(registry, "RemoteListOffsets"),
         }
     }
@@ -38,11 +38,11 @@ impl TieredStorageMetrics {
 
 /// The remote size and lag of one partition, as its leader sees them.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(super) struct TierFigures {
+pub(super) struct RemoteLogStats {
     /// The size of the closed segments that have not been copied.
-    pub lag_bytes: i64,
+    pub copy_lag_bytes: i64,
     /// The number of closed segments that have not been copied.
-    pub lag_segments: i64,
+    pub copy_lag_segments: i64,
     /// The size of the readable remote segments.
     pub bytes: i64,
     /// The number of segments in the catalog, in any state.
@@ -52,7 +52,7 @@ pub(super) struct TierFigures {
     /// The number of remote segments that are due for deletion.
     pub delete_lag_segments: i64,
     /// The time that it took to compute these values.
-    pub micros: i64,
+    pub computation_micros: i64,
 }
 
 /// The series of one topic. The handles are kept because a family at its series limit may later map the same topic to a
@@ -64,14 +64,14 @@ struct TopicGauges {
 }
 
 /// Sums [`RemoteLogStats`] by topic. A topic has series while this broker leads one of its tiered partitions.
-pub(super) struct TierGauges {
+pub(super) struct RemoteLogGauges {
     families: [Gauges; 7],
     topics: Mutex<BTreeMap<String, TopicGauges>>,
     /// The remote size of all topics.
     bytes: AtomicI64,
 }
 
-impl TierGauges {
+impl RemoteLogGauges {
     /// Registers the families.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
@@ -126,33 +126,33 @@ impl TierGauges {
 
     /// Replaces one partition's contribution to its topic's gauges. `None` means that the partition is not tiered or
     /// that this broker does not lead it.
-    pub fn change(&self, topic: &str, from: Option<TierFigures>, to: Option<TierFigures>) {
+    pub fn update(&self, topic: &str, from: Option<RemoteLogStats>, to: Option<RemoteLogStats>) {
         if from == to {
             return;
         }
         let mut topics = self.topics.lock().unwrap_or_else(PoisonError::into_inner);
-        let shown = topics.entry(topic.to_owned()).or_insert_with(|| TopicGauges {
+        let series = topics.entry(topic.to_owned()).or_insert_with(|| TopicGauges {
             gauges: self.families.each_ref().map(|family| family.with(&[topic])),
             partitions: 0,
         });
-        shown.partitions = shown.partitions + usize::from(to.is_some()) - usize::from(from.is_some());
+        series.partitions = series.partitions + usize::from(to.is_some()) - usize::from(from.is_some());
         let (from, to) = (from.unwrap_or_default(), to.unwrap_or_default());
-        let all = |figures: TierFigures| {
+        let values = |stats: RemoteLogStats| {
             [
-                figures.lag_bytes,
-                figures.lag_segments,
-                figures.bytes,
-                figures.segments,
-                figures.delete_lag_bytes,
-                figures.delete_lag_segments,
-                figures.micros,
+                stats.copy_lag_bytes,
+                stats.copy_lag_segments,
+                stats.bytes,
+                stats.segments,
+                stats.delete_lag_bytes,
+                stats.delete_lag_segments,
+                stats.computation_micros,
             ]
         };
         self.bytes.fetch_add(to.bytes - from.bytes, Ordering::Relaxed);
-        for ((gauge, from), to) in shown.gauges.iter().zip(all(from)).zip(all(to)) {
+        for ((gauge, from), to) in series.gauges.iter().zip(values(from)).zip(values(to)) {
             gauge.add(to - from);
         }
-        if shown.partitions == 0 {
+        if series.partitions == 0 {
             topics.remove(topic);
             self.families.iter().for_each(|family| family.remove(&[topic]));
         }
@@ -175,7 +175,7 @@ pub(super) fn millionths(ratio: f64) -> i64 {
 mod tests {
     use super::*;
 
-    fn page(registry: &Registry) -> String {
+    fn scrape(registry: &Registry) -> String {
         let mut text = String::new();
         registry.render(&mut text);
         text
@@ -184,26 +184,26 @@ mod tests {
     #[test]
     fn topic_has_series_only_while_a_tiered_partition_is_led() {
         let registry = Registry::new();
-        let gauges = TierGauges::new(&registry);
-        let empty = Some(TierFigures::default());
+        let gauges = RemoteLogGauges::new(&registry);
+        let empty = Some(RemoteLogStats::default());
         let changes =
             [(None, None, 0), (None, empty, 7), (None, empty, 7), (empty, None, 7), (empty, None, 0), (None, empty, 7)];
         for (number, (from, to, series)) in changes.into_iter().enumerate() {
-            gauges.change("orders", from, to);
-            assert_eq!(page(&registry).matches("{topic=\"orders\"}").count(), series, "change {number}");
+            gauges.update("orders", from, to);
+            assert_eq!(scrape(&registry).matches("{topic=\"orders\"}").count(), series, "change {number}");
         }
     }
 
     #[test]
     fn partition_stats_sum_to_topic_gauges() {
         let registry = Registry::new();
-        let gauges = TierGauges::new(&registry);
-        let of = |bytes| Some(TierFigures { bytes, segments: 1, ..TierFigures::default() });
-        gauges.change("orders", None, of(100));
-        gauges.change("orders", None, of(20));
-        gauges.change("orders", of(20), of(50));
-        gauges.change("orders", of(100), None);
+        let gauges = RemoteLogGauges::new(&registry);
+        let of = |bytes| Some(RemoteLogStats { bytes, segments: 1, ..RemoteLogStats::default() });
+        gauges.update("orders", None, of(100));
+        gauges.update("orders", None, of(20));
+        gauges.update("orders", of(20), of(50));
+        gauges.update("orders", of(100), None);
         assert_eq!(gauges.bytes(), 50);
-        assert!(page(&registry).contains("remotelogsizebytes{topic=\"orders\"} 50\n"));
+        assert!(scrape(&registry).contains("remotelogsizebytes{topic=\"orders\"} 50\n"));
     }
 }

@@ -36,11 +36,11 @@ mod service;
 mod store;
 mod task_metrics;
 
-pub use cost_attribution::{ClientCosts, ClientFamilies};
+pub use cost_attribution::{ClientCostMetrics, CostAttribution};
 pub use metrics::TieredStorageMetrics;
 pub use prefetch::PREFETCH_PARTS;
-pub use retry::patiently;
-pub use segment_catalog::{Taken, TierIndex, Tiered, agreed_end};
+pub use retry::with_retry;
+pub use segment_catalog::{ApplyOutcome, RemoteSegment, SegmentCatalog, matching_end_offset};
 pub use service::TieredStorage;
-pub(crate) use store::SharedTier;
-pub use store::TierStore;
+pub(crate) use store::TieredStorageResources;
+pub use store::TieredStoreFactory;

@@ -33,7 +33,7 @@ pub(super) async fn delete_orphaned_objects(task: &LeaderTask) -> Result<(), Tie
         return Ok(());
     }
     let (key, topic, space) = (state.key(), state.topic(), service.key_space());
-    let (log_start, local_start) = (state.log().start(), state.log().local_start());
+    let (log_start, local_start) = (state.log().log_start_offset(), state.log().local_log_start_offset());
     let is_known = |offset| state.segment_at(offset).is_some();
     if log_start < local_start && !(is_known(log_start) && local_start.previous().is_some_and(is_known)) {
         warn!(
@@ -46,8 +46,9 @@ pub(super) async fn delete_orphaned_objects(task: &LeaderTask) -> Result<(), Tie
     }
     let prefix = space.partition_prefix(&key);
     let mut pages = Pages::new(&*service.store, &prefix);
-    let is_orphan =
-        |object: &ListedObject| space.segment_of(&key, &object.key).is_some_and(|id| !state.catalog.borrow().knows(id));
+    let is_orphan = |object: &ListedObject| {
+        space.segment_of(&key, &object.key).is_some_and(|id| !state.catalog.borrow().contains(id))
+    };
     while let Some(mut page) = pages.next().await? {
         task.check_leader()?;
         if !page.iter().any(is_orphan) {
@@ -71,8 +72,8 @@ pub(super) async fn run_topic_cleanup_loop(service: Rc<TieredStorage>) {
     let replicas = &service.replicas;
     replicas.metadata().wait_until_loaded().await;
     loop {
-        sleep(replicas.settings.tier.interval * 4).await;
-        if !replicas.with_image(|image| image.active_brokers().min() == Some(replicas.settings.node_id)) {
+        sleep(replicas.config.tiered_storage.task_interval * 4).await;
+        if !replicas.with_image(|image| image.active_brokers().min() == Some(replicas.config.node_id)) {
             continue;
         }
         match delete_unknown_topics(&service).await {
@@ -93,7 +94,7 @@ async fn delete_unknown_topics(service: &TieredStorage) -> Result<(), StoreError
             // Sakia did not write this object, so the scan skips its whole directory.
             let name = first.key.as_str();
             let dir = name[space.root().len()..].find('/').map(|end| &name[..space.root().len() + end]);
-            after = Some(dir.map_or_else(|| first.key.clone(), |dir| ObjectKey::past(&format!("{dir}/"))));
+            after = Some(dir.map_or_else(|| first.key.clone(), |dir| ObjectKey::after_prefix(&format!("{dir}/"))));
             continue;
         };
         let prefix = space.topic_prefix(topic_id);
@@ -103,7 +104,7 @@ async fn delete_unknown_topics(service: &TieredStorage) -> Result<(), StoreError
             warn!(topic = %topic_id, "deleting remote segments of an unknown topic that are older than 7 days");
             delete_all(store, &prefix).await?;
         }
-        after = Some(ObjectKey::past(&prefix));
+        after = Some(ObjectKey::after_prefix(&prefix));
     }
 }
 

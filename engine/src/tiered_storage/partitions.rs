@@ -7,17 +7,17 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use sakia_io::{Moment, now};
+use sakia_io::{Instant, now};
 use sakia_log::Log;
-use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionKey};
+use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 
-use super::metrics::{TierFigures, saturating_i64};
-use super::segment_catalog::{TierIndex, Tiered, agreed_end};
+use super::metrics::{RemoteLogStats, saturating_i64};
+use super::segment_catalog::{RemoteSegment, SegmentCatalog, matching_end_offset};
 use crate::partition::Partition;
 
 /// The [`TieredPartition`]s of a shard.
 #[derive(Default)]
-pub(super) struct TieredPartitions(RefCell<BTreeMap<PartitionKey, Rc<TieredPartition>>>);
+pub(super) struct TieredPartitions(RefCell<BTreeMap<TopicIdPartition, Rc<TieredPartition>>>);
 
 impl TieredPartitions {
     pub(super) fn insert(&self, partition: &Rc<Partition>) {
@@ -47,24 +47,24 @@ impl TieredPartitions {
 
     /// Returns the partitions that have, or may still have, remote segments.
     pub(super) fn using_tiered_storage(&self) -> Vec<Rc<TieredPartition>> {
-        self.0.borrow().values().filter(|state| state.partition.uses_tier()).cloned().collect()
+        self.0.borrow().values().filter(|state| state.partition.uses_tiered_storage()).cloned().collect()
     }
 }
 
 /// A partition together with what this shard knows about its remote segments.
 pub(super) struct TieredPartition {
     pub(super) partition: Rc<Partition>,
-    pub(super) catalog: RefCell<TierIndex>,
+    pub(super) catalog: RefCell<SegmentCatalog>,
     /// Whether a `LeaderTask` is running. A partition has at most one.
     pub(super) has_leader_task: Cell<bool>,
     /// The partition's generation and the time at the end of the last scan for orphaned objects.
-    pub(super) last_orphan_scan: Cell<Option<(u64, Moment)>>,
+    pub(super) last_orphan_scan: Cell<Option<(u64, Instant)>>,
     /// This partition's current contribution to its topic's gauges.
-    pub(super) published_stats: Cell<Option<TierFigures>>,
+    pub(super) published_stats: Cell<Option<RemoteLogStats>>,
 }
 
 impl TieredPartition {
-    pub(super) fn key(&self) -> PartitionKey {
+    pub(super) fn key(&self) -> TopicIdPartition {
         self.partition.key()
     }
 
@@ -108,20 +108,21 @@ impl TieredPartition {
 
     /// The first local offset that has not been copied.
     pub(super) fn first_uncopied_offset(&self) -> Offset {
-        self.copied_end().unwrap_or(Offset::ZERO).max(self.log().local_start())
+        self.copied_end().unwrap_or(Offset::ZERO).max(self.log().local_log_start_offset())
     }
 
     /// Returns the remote segment to read for `offset`, and the offset up to which it matches this log.
-    pub(super) fn segment_at(&self, offset: Offset) -> Option<(Rc<Tiered>, Offset)> {
-        self.log().with_epochs(|epochs| self.catalog.borrow().at(offset, epochs))
+    pub(super) fn segment_at(&self, offset: Offset) -> Option<(Rc<RemoteSegment>, Offset)> {
+        self.log().with_epochs(|epochs| self.catalog.borrow().find(offset, epochs))
     }
 
     /// Returns the readable segments of this log's epoch history in offset order, each with the offset up to which it
     /// matches the log.
-    pub(super) fn readable_segments(&self) -> Vec<(Rc<Tiered>, Offset)> {
+    pub(super) fn readable_segments(&self) -> Vec<(Rc<RemoteSegment>, Offset)> {
         let catalog = self.catalog.borrow();
         self.log().with_epochs(|epochs| {
-            let with_end = |remote: &Rc<Tiered>| Some((remote.clone(), agreed_end(&remote.segment, epochs)?));
+            let with_end =
+                |remote: &Rc<RemoteSegment>| Some((remote.clone(), matching_end_offset(&remote.metadata, epochs)?));
             catalog.readable().filter_map(with_end).collect()
         })
     }
@@ -131,7 +132,7 @@ impl TieredPartition {
         let catalog = self.catalog.borrow();
         catalog.is_complete()
             && catalog.has_deleted(offset)
-            && catalog.readable().all(|remote| remote.segment.base >= offset)
+            && catalog.readable().all(|remote| remote.metadata.base >= offset)
     }
 
     /// Whether this broker leads and has scanned for orphaned objects since its election. By then, the previous
@@ -142,30 +143,30 @@ impl TieredPartition {
     }
 
     /// Computes the partition's remote size and its copy and deletion lag. Only the leader of a tiered topic has them.
-    pub(super) fn stats(&self) -> Option<TierFigures> {
+    pub(super) fn stats(&self) -> Option<RemoteLogStats> {
         if !(self.partition.is_tiered() && self.partition.is_leader()) {
             return None;
         }
         let started = now();
         let catalog = self.catalog.borrow();
-        let (segments_to_delete, bytes_to_delete) = catalog.to_delete(self.log().start());
-        let mut stats = TierFigures {
+        let (segments_to_delete, bytes_to_delete) = catalog.delete_lag(self.log().log_start_offset());
+        let mut stats = RemoteLogStats {
             delete_lag_segments: saturating_i64(segments_to_delete),
             delete_lag_bytes: saturating_i64(bytes_to_delete),
-            bytes: catalog.readable().map(|remote| i64::from(remote.segment.length)).sum(),
+            bytes: catalog.readable().map(|remote| i64::from(remote.metadata.length)).sum(),
             segments: saturating_i64(catalog.len()),
-            ..TierFigures::default()
+            ..RemoteLogStats::default()
         };
         // There is no copy lag while copying is disabled.
-        if self.partition.config().copies_to_tier() {
+        if self.partition.config().is_remote_copy_enabled() {
             let mut from = self.first_uncopied_offset();
-            while let Some(closed) = self.log().closed_behind(from, self.partition.high_watermark()) {
-                stats.lag_bytes += i64::from(closed.bytes);
-                stats.lag_segments += 1;
+            while let Some(closed) = self.log().next_closed_segment(from, self.partition.high_watermark()) {
+                stats.copy_lag_bytes += i64::from(closed.bytes);
+                stats.copy_lag_segments += 1;
                 from = closed.next;
             }
         }
-        stats.micros = saturating_i64((now() - started).as_micros());
+        stats.computation_micros = saturating_i64((now() - started).as_micros());
         Some(stats)
     }
 }

@@ -6,40 +6,40 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use sakia_config::QuotaSettings;
+use sakia_config::QuotaConfig;
 
 const SECOND_NS: u128 = 1_000_000_000;
 
 /// The usage of one quota.
 #[derive(Debug)]
-pub(super) struct Quota {
-    settings: QuotaSettings,
+pub(super) struct ByteRateQuota {
+    config: QuotaConfig,
     /// The time until which the quota is exhausted, in nanoseconds of the monotonic clock.
-    used_until: AtomicU64,
+    exhausted_until: AtomicU64,
 }
 
-impl Quota {
+impl ByteRateQuota {
     /// Creates a quota with no usage.
     #[must_use]
-    pub fn new(settings: QuotaSettings) -> Self {
-        Self { settings, used_until: AtomicU64::new(0) }
+    pub fn new(config: QuotaConfig) -> Self {
+        Self { config, exhausted_until: AtomicU64::new(0) }
     }
 
     /// Returns how long the next transfer must wait. Zero means that it may start now.
     #[must_use]
-    pub fn wait(&self, now: Duration) -> Duration {
-        Duration::from_nanos(self.used_until.load(Ordering::Relaxed)).saturating_sub(now)
+    pub fn throttle_time(&self, now: Duration) -> Duration {
+        Duration::from_nanos(self.exhausted_until.load(Ordering::Relaxed)).saturating_sub(now)
     }
 
     /// Records a transfer of `bytes`.
-    pub fn add(&self, bytes: usize, now: Duration) {
+    pub fn record(&self, bytes: usize, now: Duration) {
         let bytes = u128::try_from(bytes).expect("usize fits in u128");
-        let cost = u64::try_from(bytes * SECOND_NS / u128::from(self.settings.bytes_per_second)).unwrap_or(u64::MAX);
-        let window_began = now.saturating_sub(self.settings.window);
-        let window_began = u64::try_from(window_began.as_nanos()).unwrap_or(u64::MAX);
-        let next = |used_until: u64| Some(used_until.max(window_began).saturating_add(cost));
+        let cost = u64::try_from(bytes * SECOND_NS / u128::from(self.config.bytes_per_second)).unwrap_or(u64::MAX);
+        let window_start = now.saturating_sub(self.config.window);
+        let window_start = u64::try_from(window_start.as_nanos()).unwrap_or(u64::MAX);
+        let next = |exhausted_until: u64| Some(exhausted_until.max(window_start).saturating_add(cost));
         // The update cannot fail, because the closure always returns `Some`.
-        let _ = self.used_until.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        let _ = self.exhausted_until.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
     }
 }
 
@@ -51,23 +51,27 @@ mod tests {
 
     #[test]
     fn transfers_proceed_while_average_is_within_quota() {
-        let quota = Quota::new(QuotaSettings { bytes_per_second: 1000, window: 2 * SECOND });
+        let quota = ByteRateQuota::new(QuotaConfig { bytes_per_second: 1000, window: 2 * SECOND });
         let now = 10 * SECOND;
-        assert_eq!(quota.wait(now), Duration::ZERO);
-        quota.add(2000, now);
-        assert_eq!(quota.wait(now), Duration::ZERO, "the unused quota of the last two seconds covers the transfer");
-        quota.add(3000, now);
-        assert_eq!(quota.wait(now), 3 * SECOND, "an oversized transfer delays the next one");
-        assert_eq!(quota.wait(now + 3 * SECOND), Duration::ZERO);
+        assert_eq!(quota.throttle_time(now), Duration::ZERO);
+        quota.record(2000, now);
+        assert_eq!(
+            quota.throttle_time(now),
+            Duration::ZERO,
+            "the unused quota of the last two seconds covers the transfer"
+        );
+        quota.record(3000, now);
+        assert_eq!(quota.throttle_time(now), 3 * SECOND, "an oversized transfer delays the next one");
+        assert_eq!(quota.throttle_time(now + 3 * SECOND), Duration::ZERO);
     }
 
     #[test]
     fn long_term_rate_does_not_exceed_quota() {
-        let quota = Quota::new(QuotaSettings { bytes_per_second: 1000, window: SECOND });
+        let quota = ByteRateQuota::new(QuotaConfig { bytes_per_second: 1000, window: SECOND });
         let (mut now, mut sent) = (100 * SECOND, 0);
         while now < 200 * SECOND {
-            if quota.wait(now).is_zero() {
-                quota.add(700, now);
+            if quota.throttle_time(now).is_zero() {
+                quota.record(700, now);
                 sent += 700;
             }
             now += Duration::from_millis(10);
@@ -77,8 +81,8 @@ mod tests {
 
     #[test]
     fn maximum_quota_never_throttles() {
-        let quota = Quota::new(QuotaSettings { bytes_per_second: i64::MAX.unsigned_abs(), window: SECOND });
-        (0..100).for_each(|_| quota.add(1 << 30, SECOND));
-        assert_eq!(quota.wait(SECOND), Duration::ZERO);
+        let quota = ByteRateQuota::new(QuotaConfig { bytes_per_second: i64::MAX.unsigned_abs(), window: SECOND });
+        (0..100).for_each(|_| quota.record(1 << 30, SECOND));
+        assert_eq!(quota.throttle_time(SECOND), Duration::ZERO);
     }
 }

@@ -17,325 +17,340 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Class, blocking, now, sleep, spawn};
+use sakia_io::{TaskPriority, blocking, now, sleep, spawn};
 use sakia_protocol::batch::crc;
-use sakia_protocol::ids::{PartitionKey, Uuid};
-use sakia_remote::tiered::{Contents, TierSpace};
+use sakia_protocol::ids::{TopicIdPartition, Uuid};
+use sakia_remote::tiered::{SegmentManifest, TieredKeySpace};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::ObjectStore;
 use tracing::warn;
 
-use super::cost_attribution::ClientCosts;
-use super::index_cache::ContentsFiles;
-use super::lru::Recency;
-use super::patiently;
-use super::quota::Quota;
-use super::segment_catalog::Tiered;
-use super::task_metrics::TierWork;
-use crate::partition::metrics::TierReadCounters;
+use super::cost_attribution::CostAttribution;
+use super::index_cache::RemoteIndexCache;
+use super::lru::LruOrder;
+use super::quota::ByteRateQuota;
+use super::segment_catalog::RemoteSegment;
+use super::task_metrics::TaskMetrics;
+use super::with_retry;
+use crate::partition::metrics::RemoteReadMetrics;
 
 /// How long a downloaded object that is still unread is protected from eviction, and how long a queued download
 /// keeps its place without being requested again.
-const TIER_UNREAD_KEPT: Duration = Duration::from_secs(10);
+const UNREAD_PIN_TIME: Duration = Duration::from_secs(10);
 
 /// How long a partly read part is protected from eviction for the consumer's next fetch. A longer time would delay
 /// consumers that seek randomly.
-const TIER_BEGUN_KEPT: Duration = Duration::from_secs(2);
+const PARTIAL_READ_PIN_TIME: Duration = Duration::from_secs(2);
 
 /// The maximum number of downloads that wait for cache space or quota on one shard. A fetch that finds the queue full
 /// requests its object again after it times out.
-const TIER_STALLED_MAX: usize = 1024;
+const MAX_QUEUED_DOWNLOADS: usize = 1024;
 
 /// How long a missing object or a denied request is remembered before the download is tried again.
-const FAILED_KEPT: Duration = Duration::from_secs(10);
+const NEGATIVE_ENTRY_TTL: Duration = Duration::from_secs(10);
 
 /// The nominal size of such a negative entry.
-const FAILED_BYTES: usize = 128;
+const NEGATIVE_ENTRY_BYTES: usize = 128;
 
 /// One byte in this many is reserved for manifests. Without its manifest, no reader could finish a cached part and free
 /// its space.
-const LEFT_TO_CONTENTS: usize = 64;
+const MANIFEST_RESERVE_DIVISOR: usize = 64;
 
 /// How often the download queue is polled. Cache space and quota become available through the passage of time too.
-const STALLED_LOOK: Duration = Duration::from_millis(10);
+const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The result of a cache lookup.
 #[derive(Clone, Debug)]
-pub(super) enum Got<T> {
+pub(super) enum CacheLookup<T> {
     /// The object is in memory.
-    Here(T),
+    Hit(T),
     /// The download is in flight, is waiting for cache space or quota, or was denied. Retry when the callback is
     /// invoked.
-    Awaited,
+    Pending,
     /// The object is missing or corrupt in the store.
     Lost,
 }
 
 /// Identifies an object within a segment: the manifest, or a part by its number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Piece {
-    Contents,
+enum SegmentObject {
+    Manifest,
     Part(usize),
 }
 
 /// A segment ID and one of the segment's objects.
-type Name = (Uuid, Piece);
+type CacheKey = (Uuid, SegmentObject);
 
 /// A callback that makes a partition's delayed fetches retry.
-type Wake = Box<dyn FnOnce()>;
+type WakeCallback = Box<dyn FnOnce()>;
 
-enum What {
+enum EntryState {
     /// The download is in flight. The callback is invoked when it completes.
-    Reading(Option<Wake>),
-    Contents(Rc<Contents>),
+    Downloading(Option<WakeCallback>),
+    Manifest(Rc<SegmentManifest>),
     Part(Bytes),
     /// The object was missing or corrupt at the given time.
     Lost(Duration),
     /// The store denied access at the given time. The object may still exist.
-    Refused(Duration),
+    Denied(Duration),
 }
 
-struct Slot {
-    what: What,
+struct CacheEntry {
+    state: EntryState,
     /// The size that counts against the capacity.
     length: usize,
     /// The entry is not evicted before this time, because a reader still needs it and would pay for a second download.
-    kept_until: Duration,
+    pinned_until: Duration,
 }
 
-impl Slot {
+impl CacheEntry {
     /// Whether the entry may be evicted at time `at`.
-    fn is_idle(&self, at: Duration) -> bool {
-        !matches!(self.what, What::Reading(_)) && self.kept_until <= at
+    fn is_evictable(&self, at: Duration) -> bool {
+        !matches!(self.state, EntryState::Downloading(_)) && self.pinned_until <= at
     }
 }
 
 /// A download that a reader is waiting for and that has not been admitted yet.
-struct Stalled {
-    order: Order,
-    wake: Wake,
+struct QueuedDownload {
+    download: Download,
+    wake: WakeCallback,
     /// When a reader last requested the object.
-    asked_at: Duration,
+    requested_at: Duration,
 }
 
 #[derive(Default)]
-struct Held {
-    slots: BTreeMap<Name, Slot>,
-    recency: Recency<Name>,
+struct CacheState {
+    entries: BTreeMap<CacheKey, CacheEntry>,
+    lru: LruOrder<CacheKey>,
     bytes: usize,
     /// The part of `bytes` that is reserved for downloads in flight.
-    reading: usize,
+    in_flight_bytes: usize,
     /// Downloads in the order of their first request. `run_queue` runs while this is not empty, and is the only code
     /// that removes entries.
-    stalled: VecDeque<Stalled>,
+    queue: VecDeque<QueuedDownload>,
 }
 
 /// Downloads and caches remote objects for the readers of one shard.
-pub(super) struct TierReads {
+pub(super) struct RemoteReadCache {
     store: Rc<dyn ObjectStore>,
-    space: OnceCell<TierSpace>,
-    bytes_max: usize,
-    quota: Arc<Quota>,
-    held: RefCell<Held>,
-    files: Rc<ContentsFiles>,
-    costs: Option<Arc<ClientCosts>>,
-    metrics: Arc<TierWork>,
+    key_space: OnceCell<TieredKeySpace>,
+    max_bytes: usize,
+    quota: Arc<ByteRateQuota>,
+    inner: RefCell<CacheState>,
+    index_cache: Rc<RemoteIndexCache>,
+    costs: Option<Arc<CostAttribution>>,
+    metrics: Arc<TaskMetrics>,
 }
 
 /// Locates one part of a remote segment.
 #[derive(Clone, Copy)]
-pub(super) struct PartPlace<'a> {
-    pub key: &'a PartitionKey,
-    pub tiered: &'a Tiered,
-    pub contents: &'a Contents,
+pub(super) struct PartLocation<'a> {
+    pub key: &'a TopicIdPartition,
+    pub remote: &'a RemoteSegment,
+    pub manifest: &'a SegmentManifest,
     /// The index of the part in the manifest.
     pub number: usize,
 }
 
 /// Describes an object to download.
-struct Order {
-    key: PartitionKey,
-    name: Name,
+struct Download {
+    key: TopicIdPartition,
+    cache_key: CacheKey,
     object: ObjectKey,
     length: usize,
     crc32c: Option<u32>,
-    payer: Payer,
+    attribution: Attribution,
 }
 
 /// The client and topic to which a download is attributed.
 #[derive(Clone)]
-pub(super) struct Payer {
+pub(super) struct Attribution {
     /// The client ID as a metric label value, or `None` if per-client cost attribution is disabled.
     pub client_id: Option<Arc<str>>,
     pub topic: Arc<str>,
     /// The topic's remote fetch counters.
-    pub counters: TierReadCounters,
+    pub counters: RemoteReadMetrics,
 }
 
-impl TierReads {
+impl RemoteReadCache {
     /// Creates an empty cache with a capacity of `max_bytes`.
     #[must_use]
     pub fn new(
         store: Rc<dyn ObjectStore>,
-        bytes_max: usize,
-        quota: Arc<Quota>,
-        files: Rc<ContentsFiles>,
-        costs: Option<Arc<ClientCosts>>,
-        metrics: Arc<TierWork>,
+        max_bytes: usize,
+        quota: Arc<ByteRateQuota>,
+        index_cache: Rc<RemoteIndexCache>,
+        costs: Option<Arc<CostAttribution>>,
+        metrics: Arc<TaskMetrics>,
     ) -> Rc<Self> {
         Rc::new(Self {
             store,
-            space: OnceCell::new(),
-            bytes_max,
+            key_space: OnceCell::new(),
+            max_bytes,
             quota,
-            held: RefCell::default(),
-            files,
+            inner: RefCell::default(),
+            index_cache,
             costs,
             metrics,
         })
     }
 
     /// Sets the layout of object keys, which depends on the cluster ID.
-    pub fn begin(&self, space: TierSpace) {
+    pub fn set_key_space(&self, key_space: TieredKeySpace) {
         // The cluster ID never changes, so a second call can be ignored.
-        let _ = self.space.set(space);
+        let _ = self.key_space.set(key_space);
     }
 
     /// Whether per-client cost attribution is enabled.
     #[must_use]
-    pub fn tells_clients_apart(&self) -> bool {
+    pub fn is_attribution_enabled(&self) -> bool {
         self.costs.is_some()
     }
 
     /// Returns the layout of object keys.
     #[must_use]
-    pub fn space(&self) -> &TierSpace {
-        self.space.get().expect("the cluster ID is known before any segment is")
+    pub fn key_space(&self) -> &TieredKeySpace {
+        self.key_space.get().expect("the cluster ID is known before any segment is")
     }
 
     /// Looks up the manifest of a segment. On a miss, `on_complete` is called when the caller should retry.
-    pub fn contents(
+    pub fn manifest(
         self: &Rc<Self>,
-        key: &PartitionKey,
-        tiered: &Tiered,
-        payer: &Payer,
-        arrived: impl FnOnce() + 'static,
-    ) -> Got<Rc<Contents>> {
-        let name = (tiered.segment.id, Piece::Contents);
-        match self.held.borrow_mut().find(name) {
-            Some(What::Contents(contents)) => return Got::Here(contents.clone()),
-            Some(What::Lost(_)) => return Got::Lost,
-            Some(What::Refused(_)) => return Got::Awaited,
-            Some(What::Reading(waiting)) => return waits(waiting, arrived),
-            Some(What::Part(_)) | None => {}
+        key: &TopicIdPartition,
+        remote: &RemoteSegment,
+        attribution: &Attribution,
+        on_complete: impl FnOnce() + 'static,
+    ) -> CacheLookup<Rc<SegmentManifest>> {
+        let cache_key = (remote.metadata.id, SegmentObject::Manifest);
+        match self.inner.borrow_mut().find(cache_key) {
+            Some(EntryState::Manifest(manifest)) => return CacheLookup::Hit(manifest.clone()),
+            Some(EntryState::Lost(_)) => return CacheLookup::Lost,
+            Some(EntryState::Denied(_)) => return CacheLookup::Pending,
+            Some(EntryState::Downloading(waiting)) => return register_waker(waiting, on_complete),
+            Some(EntryState::Part(_)) | None => {}
         }
-        self.order(self.contents_order(key, tiered, payer), Some(Box::new(arrived)));
-        Got::Awaited
+        self.submit(self.manifest_download(key, remote, attribution), Some(Box::new(on_complete)));
+        CacheLookup::Pending
     }
 
     /// Looks up a part. On a miss, `on_complete` is called when the caller should retry.
     ///
     /// A hit protects the part from eviction for the reader's next fetch, unless the reader [releases
     /// it](Self::release_part).
-    pub fn part(self: &Rc<Self>, place: PartPlace<'_>, payer: &Payer, arrived: impl FnOnce() + 'static) -> Got<Bytes> {
-        let name = (place.tiered.segment.id, Piece::Part(place.number));
-        match self.held.borrow_mut().find(name) {
-            Some(What::Part(bytes)) => return Got::Here(bytes.clone()),
-            Some(What::Lost(_)) => return Got::Lost,
-            Some(What::Refused(_)) => return Got::Awaited,
-            Some(What::Reading(waiting)) => return waits(waiting, arrived),
-            Some(What::Contents(_)) | None => {}
+    pub fn part(
+        self: &Rc<Self>,
+        location: PartLocation<'_>,
+        attribution: &Attribution,
+        on_complete: impl FnOnce() + 'static,
+    ) -> CacheLookup<Bytes> {
+        let cache_key = (location.remote.metadata.id, SegmentObject::Part(location.number));
+        match self.inner.borrow_mut().find(cache_key) {
+            Some(EntryState::Part(bytes)) => return CacheLookup::Hit(bytes.clone()),
+            Some(EntryState::Lost(_)) => return CacheLookup::Lost,
+            Some(EntryState::Denied(_)) => return CacheLookup::Pending,
+            Some(EntryState::Downloading(waiting)) => return register_waker(waiting, on_complete),
+            Some(EntryState::Manifest(_)) | None => {}
         }
-        self.order(self.part_order(place, payer), Some(Box::new(arrived)));
-        Got::Awaited
+        self.submit(self.part_download(location, attribution), Some(Box::new(on_complete)));
+        CacheLookup::Pending
     }
 
     /// Allows a part to be evicted, because its reader has finished with it.
-    pub fn leave_part(&self, segment: Uuid, number: usize) {
-        if let Some(slot) = self.held.borrow_mut().slots.get_mut(&(segment, Piece::Part(number))) {
-            slot.kept_until = Duration::ZERO;
+    pub fn release_part(&self, segment: Uuid, number: usize) {
+        if let Some(entry) = self.inner.borrow_mut().entries.get_mut(&(segment, SegmentObject::Part(number))) {
+            entry.pinned_until = Duration::ZERO;
         }
     }
 
     /// Returns the manifest of a segment if it is cached. Otherwise starts to download it, without a callback.
-    pub fn begin_contents(self: &Rc<Self>, key: &PartitionKey, tiered: &Tiered, payer: &Payer) -> Option<Rc<Contents>> {
-        if !self.holds_contents(tiered) {
-            self.order(self.contents_order(key, tiered, payer), None);
+    pub fn prefetch_manifest(
+        self: &Rc<Self>,
+        key: &TopicIdPartition,
+        remote: &RemoteSegment,
+        attribution: &Attribution,
+    ) -> Option<Rc<SegmentManifest>> {
+        if !self.contains_manifest(remote) {
+            self.submit(self.manifest_download(key, remote, attribution), None);
         }
-        match &self.held.borrow().slots.get(&(tiered.segment.id, Piece::Contents))?.what {
-            What::Contents(contents) => Some(contents.clone()),
-            What::Reading(_) | What::Part(_) | What::Lost(_) | What::Refused(_) => None,
+        match &self.inner.borrow().entries.get(&(remote.metadata.id, SegmentObject::Manifest))?.state {
+            EntryState::Manifest(manifest) => Some(manifest.clone()),
+            EntryState::Downloading(_) | EntryState::Part(_) | EntryState::Lost(_) | EntryState::Denied(_) => None,
         }
     }
 
     /// Starts to download a part that is not cached, without a callback.
-    pub fn begin_part(self: &Rc<Self>, place: PartPlace<'_>, payer: &Payer) {
-        if !self.holds_part(place.tiered, place.number) {
-            self.order(self.part_order(place, payer), None);
+    pub fn prefetch_part(self: &Rc<Self>, location: PartLocation<'_>, attribution: &Attribution) {
+        if !self.contains_part(location.remote, location.number) {
+            self.submit(self.part_download(location, attribution), None);
         }
     }
 
     /// Whether a part is cached or is being downloaded.
     #[must_use]
-    pub fn holds_part(&self, tiered: &Tiered, number: usize) -> bool {
-        self.held.borrow().slots.contains_key(&(tiered.segment.id, Piece::Part(number)))
+    pub fn contains_part(&self, remote: &RemoteSegment, number: usize) -> bool {
+        self.inner.borrow().entries.contains_key(&(remote.metadata.id, SegmentObject::Part(number)))
     }
 
     /// Whether the manifest of a segment is cached or is being downloaded.
     #[must_use]
-    pub fn holds_contents(&self, tiered: &Tiered) -> bool {
-        self.held.borrow().slots.contains_key(&(tiered.segment.id, Piece::Contents))
+    pub fn contains_manifest(&self, remote: &RemoteSegment) -> bool {
+        self.inner.borrow().entries.contains_key(&(remote.metadata.id, SegmentObject::Manifest))
     }
 
-    fn contents_order(&self, key: &PartitionKey, tiered: &Tiered, payer: &Payer) -> Order {
-        let name = (tiered.segment.id, Piece::Contents);
-        let object = self.space().contents(key, &tiered.segment);
-        let length = usize::try_from(tiered.contents_length).expect("u32 fits in usize");
-        Order { key: *key, name, object, length, crc32c: None, payer: payer.clone() }
+    fn manifest_download(&self, key: &TopicIdPartition, remote: &RemoteSegment, attribution: &Attribution) -> Download {
+        let cache_key = (remote.metadata.id, SegmentObject::Manifest);
+        let object = self.key_space().manifest(key, &remote.metadata);
+        let length = usize::try_from(remote.manifest_length).expect("u32 fits in usize");
+        Download { key: *key, cache_key, object, length, crc32c: None, attribution: attribution.clone() }
     }
 
-    fn part_order(&self, PartPlace { key, tiered, contents, number }: PartPlace<'_>, payer: &Payer) -> Order {
-        let (name, part) = ((tiered.segment.id, Piece::Part(number)), contents.parts[number]);
-        let object = self.space().part(key, &tiered.segment, number);
+    fn part_download(
+        &self,
+        PartLocation { key, remote, manifest, number }: PartLocation<'_>,
+        attribution: &Attribution,
+    ) -> Download {
+        let (cache_key, part) = ((remote.metadata.id, SegmentObject::Part(number)), manifest.parts[number]);
+        let object = self.key_space().part(key, &remote.metadata, number);
         let length = usize::try_from(part.length).expect("u32 fits in usize");
-        Order { key: *key, name, object, length, crc32c: Some(part.crc32c), payer: payer.clone() }
+        Download { key: *key, cache_key, object, length, crc32c: Some(part.crc32c), attribution: attribution.clone() }
     }
 
     /// Starts a download, or queues it if it cannot start and a reader is waiting. A part never overtakes queued
     /// downloads.
-    fn order(self: &Rc<Self>, order: Order, wake: Option<Wake>) {
-        let (at, is_part) = (now().as_duration(), order.name.1 != Piece::Contents);
-        let wait = self.quota.wait(at);
+    fn submit(self: &Rc<Self>, download: Download, wake: Option<WakeCallback>) {
+        let (at, is_part) = (now().as_duration(), download.cache_key.1 != SegmentObject::Manifest);
+        let wait = self.quota.throttle_time(at);
         if is_part && !wait.is_zero() {
             self.metrics.read_throttle.record(wait, at);
         }
-        let is_next = !is_part || self.held.borrow().stalled.is_empty();
-        if is_next && self.admit(&order) {
-            self.start(order, wake);
+        let is_next = !is_part || self.inner.borrow().queue.is_empty();
+        if is_next && self.admit(&download) {
+            self.start(download, wake);
         } else if let Some(wake) = wake {
-            self.stall(Stalled { order, wake, asked_at: at });
+            self.enqueue(QueuedDownload { download, wake, requested_at: at });
         }
     }
 
     /// Reserves cache space for a download and, for a part, charges the quota. Returns `false` if either is exhausted.
-    fn admit(&self, order: &Order) -> bool {
-        let (at, mut held) = (now().as_duration(), self.held.borrow_mut());
-        if order.name.1 == Piece::Contents {
-            return held.make_room(order.name, order.length, self.bytes_max);
+    fn admit(&self, download: &Download) -> bool {
+        let (at, mut inner) = (now().as_duration(), self.inner.borrow_mut());
+        if download.cache_key.1 == SegmentObject::Manifest {
+            return inner.reserve(download.cache_key, download.length, self.max_bytes);
         }
-        let bytes_max = self.bytes_max - self.bytes_max / LEFT_TO_CONTENTS;
-        let is_admitted = self.quota.wait(at).is_zero() && held.make_room(order.name, order.length, bytes_max);
+        let max_bytes = self.max_bytes - self.max_bytes / MANIFEST_RESERVE_DIVISOR;
+        let is_admitted =
+            self.quota.throttle_time(at).is_zero() && inner.reserve(download.cache_key, download.length, max_bytes);
         if is_admitted {
-            self.quota.add(order.length, at);
+            self.quota.record(download.length, at);
         }
         is_admitted
     }
 
-    fn start(self: &Rc<Self>, order: Order, wake: Option<Wake>) {
-        let reads = self.clone();
-        spawn(Class::Foreground, async move {
-            let what = reads.read(&order).await;
-            let waiting = reads.held.borrow_mut().put(&order, what);
+    fn start(self: &Rc<Self>, download: Download, wake: Option<WakeCallback>) {
+        let cache = self.clone();
+        spawn(TaskPriority::Foreground, async move {
+            let state = cache.read(&download).await;
+            let waiting = cache.inner.borrow_mut().complete(&download, state);
             wake.into_iter().chain(waiting).for_each(|wake| wake());
         })
         .detach();
@@ -343,31 +358,33 @@ impl TierReads {
 
     /// Queues a download. An object that is already queued keeps its place and gets the new callback, as in
     /// [`register_waker`].
-    fn stall(self: &Rc<Self>, stalled: Stalled) {
-        let line = &mut self.held.borrow_mut().stalled;
-        if line.is_empty() {
-            spawn(Class::Background, self.clone().serve_line()).detach();
+    fn enqueue(self: &Rc<Self>, queued: QueuedDownload) {
+        let queue = &mut self.inner.borrow_mut().queue;
+        if queue.is_empty() {
+            spawn(TaskPriority::Background, self.clone().run_queue()).detach();
         }
-        if let Some(known) = line.iter_mut().find(|known| known.order.name == stalled.order.name) {
-            *known = stalled;
-        } else if line.len() < TIER_STALLED_MAX {
-            line.push_back(stalled);
+        if let Some(existing) =
+            queue.iter_mut().find(|existing| existing.download.cache_key == queued.download.cache_key)
+        {
+            *existing = queued;
+        } else if queue.len() < MAX_QUEUED_DOWNLOADS {
+            queue.push_back(queued);
         }
     }
 
     /// Starts queued downloads as cache space and quota become available, until the queue is empty.
-    async fn serve_line(self: Rc<Self>) {
+    async fn run_queue(self: Rc<Self>) {
         loop {
-            let Some(first) = self.held.borrow_mut().stalled.pop_front() else { return };
-            let may_be_gone = now().as_duration() > first.asked_at + TIER_UNREAD_KEPT;
-            if may_be_gone || self.held.borrow().slots.contains_key(&first.order.name) {
+            let Some(first) = self.inner.borrow_mut().queue.pop_front() else { return };
+            let is_abandoned = now().as_duration() > first.requested_at + UNREAD_PIN_TIME;
+            if is_abandoned || self.inner.borrow().entries.contains_key(&first.download.cache_key) {
                 // Do not download for a reader that may have left. A reader that is still waiting repeats its lookup.
                 (first.wake)();
-            } else if self.admit(&first.order) {
-                self.start(first.order, Some(first.wake));
+            } else if self.admit(&first.download) {
+                self.start(first.download, Some(first.wake));
             } else {
-                self.held.borrow_mut().stalled.push_front(first);
-                sleep(STALLED_LOOK).await;
+                self.inner.borrow_mut().queue.push_front(first);
+                sleep(QUEUE_POLL_INTERVAL).await;
             }
         }
     }
@@ -376,55 +393,57 @@ impl TierReads {
     /// reserved.
     #[must_use]
     pub fn load(&self) -> (usize, f64) {
-        let held = self.held.borrow();
+        let inner = self.inner.borrow();
         #[expect(clippy::cast_precision_loss, reason = "a ratio of sizes in memory does not need byte precision")]
-        let taken = held.reading as f64 / self.bytes_max as f64;
-        (held.stalled.len(), 1.0 - taken)
+        let reserved = inner.in_flight_bytes as f64 / self.max_bytes as f64;
+        (inner.queue.len(), 1.0 - reserved)
     }
 
     /// Loads an object from the index cache or the store. Returns `None` if the store is unreachable, in which case the
     /// next lookup starts a new download.
-    async fn read(&self, order: &Order) -> Option<What> {
-        let (id, piece) = order.name;
-        if piece == Piece::Contents
-            && let Some(contents) = self.files.read(order.key, id).await
+    async fn read(&self, download: &Download) -> Option<EntryState> {
+        let (id, object) = download.cache_key;
+        if object == SegmentObject::Manifest
+            && let Some(manifest) = self.index_cache.read(download.key, id).await
         {
-            return Some(What::Contents(Rc::new(contents)));
+            return Some(EntryState::Manifest(Rc::new(manifest)));
         }
-        match patiently(async || self.get(order).await).await {
-            Ok(what) => Some(what),
-            Err(error @ (StoreError::Retry { .. } | StoreError::Unknown { .. } | StoreError::Conflict)) => {
-                warn!(object = %order.object, "tiered storage is unavailable: {error}");
+        match with_retry(async || self.get(download).await).await {
+            Ok(state) => Some(state),
+            Err(error @ (StoreError::Transient { .. } | StoreError::Unknown { .. } | StoreError::Conflict)) => {
+                warn!(object = %download.object, "tiered storage is unavailable: {error}");
                 None
             }
-            Err(error @ StoreError::Refused { .. }) => {
-                warn!(object = %order.object, "tiered storage denied a read; will retry: {error}");
-                Some(What::Refused(now().as_duration()))
+            Err(error @ StoreError::Rejected { .. }) => {
+                warn!(object = %download.object, "tiered storage denied a read; will retry: {error}");
+                Some(EntryState::Denied(now().as_duration()))
             }
             Err(error) => {
-                let (topic, partition) = (&order.payer.topic, order.key.partition);
-                warn!(%topic, %partition, object = %order.object, %error, "failed to read a remote segment object");
-                Some(What::Lost(now().as_duration()))
+                let (topic, partition) = (&download.attribution.topic, download.key.partition);
+                warn!(%topic, %partition, object = %download.object, %error, "failed to read a remote segment object");
+                Some(EntryState::Lost(now().as_duration()))
             }
         }
     }
 
     /// Sends one GET and records it in the metrics as the store bills it. A corrupt response counts as an error.
-    async fn get(&self, order: &Order) -> Result<What, StoreError> {
-        let Payer { client_id, topic, counters } = &order.payer;
+    async fn get(&self, download: &Download) -> Result<EntryState, StoreError> {
+        let Attribution { client_id, topic, counters } = &download.attribution;
         let client = self.costs.as_ref().zip(client_id.as_ref());
         counters.requests.increment();
         if let Some((costs, client_id)) = client {
-            costs.sent(client_id, topic);
+            costs.record_request(client_id, topic);
         }
         let sent_at = now();
-        let length = u64::try_from(order.length).expect("usize fits in u64");
-        let answer = self.store.get(&order.object, 0..length).await;
-        let took = now() - sent_at;
-        let read = match answer {
-            Ok(bytes) => self.check(order, bytes).await,
+        let length = u64::try_from(download.length).expect("usize fits in u64");
+        let response = self.store.get(&download.object, 0..length).await;
+        let latency = now() - sent_at;
+        let read = match response {
+            Ok(bytes) => self.verify(download, bytes).await,
             // The length was recorded at upload, so a response that contradicts it is treated like corrupt bytes.
-            Err(error @ StoreError::OutOfRange { .. }) => Err(StoreError::BadReply { why: error.to_string() }),
+            Err(error @ StoreError::OutOfRange { .. }) => {
+                Err(StoreError::InvalidResponse { reason: error.to_string() })
+            }
             Err(error) => Err(error),
         };
         let outcome = read.as_ref().map(|_| length);
@@ -432,97 +451,101 @@ impl TierReads {
             Ok(bytes) => counters.bytes.add(bytes),
             Err(_) => counters.errors.increment(),
         }
-        self.metrics.read_micros.record_time(took);
+        self.metrics.read_micros.record_time(latency);
         if let Some((costs, client_id)) = client {
-            costs.ended(client_id, topic, outcome, took);
+            costs.record_response(client_id, topic, outcome, latency);
         }
         read
     }
 
     /// Verifies the checksum of a downloaded object and turns it into a cache entry.
-    async fn check(&self, order: &Order, bytes: Bytes) -> Result<What, StoreError> {
-        let damaged = || StoreError::BadReply { why: "the object is corrupt".to_owned() };
-        let Some(crc32c) = order.crc32c else {
-            let contents = Contents::decode(&bytes).ok_or_else(damaged)?;
-            self.files.keep(order.key, order.name.0, &bytes);
-            return Ok(What::Contents(Rc::new(contents)));
+    async fn verify(&self, download: &Download, bytes: Bytes) -> Result<EntryState, StoreError> {
+        let corrupt = || StoreError::InvalidResponse { reason: "the object is corrupt".to_owned() };
+        let Some(crc32c) = download.crc32c else {
+            let manifest = SegmentManifest::decode(&bytes).ok_or_else(corrupt)?;
+            self.index_cache.insert(download.key, download.cache_key.0, &bytes);
+            return Ok(EntryState::Manifest(Rc::new(manifest)));
         };
         let read = bytes.clone();
-        let is_right = blocking(move || crc::crc32c(&read) == crc32c).await;
-        if is_right { Ok(What::Part(bytes)) } else { Err(damaged()) }
+        let is_valid = blocking(move || crc::crc32c(&read) == crc32c).await;
+        if is_valid { Ok(EntryState::Part(bytes)) } else { Err(corrupt()) }
     }
 }
 
 /// Replaces the callback of a download in flight. One is enough, because all of its readers wait on the same partition
 /// and are woken together.
-fn waits<T>(waiting: &mut Option<Wake>, arrived: impl FnOnce() + 'static) -> Got<T> {
-    *waiting = Some(Box::new(arrived));
-    Got::Awaited
+fn register_waker<T>(waiting: &mut Option<WakeCallback>, on_complete: impl FnOnce() + 'static) -> CacheLookup<T> {
+    *waiting = Some(Box::new(on_complete));
+    CacheLookup::Pending
 }
 
-impl Held {
-    fn find(&mut self, name: Name) -> Option<&mut What> {
-        let is_stale = |what: &What| match what {
-            What::Lost(since) | What::Refused(since) => now().as_duration() > *since + FAILED_KEPT,
-            What::Reading(_) | What::Contents(_) | What::Part(_) => false,
+impl CacheState {
+    fn find(&mut self, cache_key: CacheKey) -> Option<&mut EntryState> {
+        let is_stale = |state: &EntryState| match state {
+            EntryState::Lost(since) | EntryState::Denied(since) => now().as_duration() > *since + NEGATIVE_ENTRY_TTL,
+            EntryState::Downloading(_) | EntryState::Manifest(_) | EntryState::Part(_) => false,
         };
-        if self.slots.get(&name).is_some_and(|slot| is_stale(&slot.what)) {
-            self.remove(name);
+        if self.entries.get(&cache_key).is_some_and(|entry| is_stale(&entry.state)) {
+            self.remove(cache_key);
         }
-        let slot = self.slots.get_mut(&name)?;
-        self.recency.touch(&name);
-        let is_part = matches!(slot.what, What::Part(_));
-        slot.kept_until = if is_part { now().as_duration() + TIER_BEGUN_KEPT } else { Duration::ZERO };
-        Some(&mut slot.what)
+        let entry = self.entries.get_mut(&cache_key)?;
+        self.lru.touch(&cache_key);
+        let is_part = matches!(entry.state, EntryState::Part(_));
+        entry.pinned_until = if is_part { now().as_duration() + PARTIAL_READ_PIN_TIME } else { Duration::ZERO };
+        Some(&mut entry.state)
     }
 
     /// Evicts entries until a download of `length` bytes fits, and reserves the space. Returns `false`, without
     /// evicting anything, if too many entries are protected. An object that exceeds the capacity is admitted into an
     /// empty cache.
-    fn make_room(&mut self, name: Name, length: usize, bytes_max: usize) -> bool {
+    fn reserve(&mut self, cache_key: CacheKey, length: usize, max_bytes: usize) -> bool {
         let at = now().as_duration();
-        let (mut staying, mut going) = (self.bytes, Vec::new());
-        let mut idle = self.recency.oldest_first().filter(|name| self.slots[*name].is_idle(at));
-        while staying > bytes_max.saturating_sub(length) {
-            let Some(oldest) = idle.next() else { return false };
-            staying -= self.slots[oldest].length;
-            going.push(*oldest);
+        let (mut remaining, mut evicted) = (self.bytes, Vec::new());
+        let mut evictable = self.lru.oldest_first().filter(|cache_key| self.entries[*cache_key].is_evictable(at));
+        while remaining > max_bytes.saturating_sub(length) {
+            let Some(oldest) = evictable.next() else { return false };
+            remaining -= self.entries[oldest].length;
+            evicted.push(*oldest);
         }
-        drop(idle);
-        for name in going {
-            self.remove(name);
+        drop(evictable);
+        for cache_key in evicted {
+            self.remove(cache_key);
         }
-        self.insert(name, What::Reading(None), length);
-        self.reading += length;
+        self.insert(cache_key, EntryState::Downloading(None), length);
+        self.in_flight_bytes += length;
         true
     }
 
     /// Stores the outcome of a download. Returns the callback of a reader that started to wait in the meantime.
-    fn put(&mut self, order: &Order, what: Option<What>) -> Option<Wake> {
-        self.reading -= order.length;
-        let waiting = match self.remove(order.name) {
-            Some(What::Reading(waiting)) => waiting,
+    fn complete(&mut self, download: &Download, state: Option<EntryState>) -> Option<WakeCallback> {
+        self.in_flight_bytes -= download.length;
+        let waiting = match self.remove(download.cache_key) {
+            Some(EntryState::Downloading(waiting)) => waiting,
             _ => None,
         };
-        if let Some(what) = what {
-            let length = if matches!(what, What::Lost(_) | What::Refused(_)) { FAILED_BYTES } else { order.length };
-            self.insert(order.name, what, length);
+        if let Some(state) = state {
+            let length = if matches!(state, EntryState::Lost(_) | EntryState::Denied(_)) {
+                NEGATIVE_ENTRY_BYTES
+            } else {
+                download.length
+            };
+            self.insert(download.cache_key, state, length);
         }
         waiting
     }
 
-    fn insert(&mut self, name: Name, what: What, length: usize) {
+    fn insert(&mut self, cache_key: CacheKey, state: EntryState, length: usize) {
         self.bytes += length;
-        let kept_until = now().as_duration() + TIER_UNREAD_KEPT;
-        self.slots.insert(name, Slot { what, length, kept_until });
-        self.recency.touch(&name);
+        let pinned_until = now().as_duration() + UNREAD_PIN_TIME;
+        self.entries.insert(cache_key, CacheEntry { state, length, pinned_until });
+        self.lru.touch(&cache_key);
     }
 
-    fn remove(&mut self, name: Name) -> Option<What> {
-        let slot = self.slots.remove(&name)?;
-        self.recency.forget(&name);
-        self.bytes -= slot.length;
-        Some(slot.what)
+    fn remove(&mut self, cache_key: CacheKey) -> Option<EntryState> {
+        let entry = self.entries.remove(&cache_key)?;
+        self.lru.remove(&cache_key);
+        self.bytes -= entry.length;
+        Some(entry.state)
     }
 }
 

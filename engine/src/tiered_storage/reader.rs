@@ -11,21 +11,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sleep;
-use sakia_io::sync::semaphore::Room;
-use sakia_log::{Anew, AtLeastOne, TimestampQuery, search_batches, snapshot};
+use sakia_io::sync::semaphore::Semaphore;
+use sakia_log::{AtLeastOne, LogReset, TimestampQuery, search_batches, snapshot};
 use sakia_metrics::label_value;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::ids::{Offset, Uuid};
-use sakia_remote::tiered::Contents;
+use sakia_remote::tiered::SegmentManifest;
 
-use super::Tiered;
-use super::batches::{Found, select};
-use super::cost_attribution::BROKER;
+use super::RemoteSegment;
+use super::batches::{BatchSelection, select_batches};
+use super::cost_attribution::BROKER_CLIENT_ID;
 use super::partitions::TieredPartition;
 use super::prefetch::prefetch;
-use super::read_cache::{Got, PartPlace, Payer, TierReads};
+use super::read_cache::{Attribution, CacheLookup, PartLocation, RemoteReadCache};
 use crate::partition::remote_reader::{ReadBounds, RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead};
 
 /// How often a timestamp lookup checks whether the metadata or a download has arrived.
@@ -36,7 +36,7 @@ struct CachedPart {
     bytes: Bytes,
     segment_id: Uuid,
     number: usize,
-    contents: Rc<Contents>,
+    manifest: Rc<SegmentManifest>,
     /// The offset after the last readable record of the part.
     end: Offset,
     /// The offset up to which the segment matches the log's epoch history.
@@ -58,15 +58,15 @@ enum PartLookup {
 
 /// Reads the remote segments of one partition on behalf of one client.
 pub(super) struct SegmentReader<'a> {
-    pub(super) cache: &'a Rc<TierReads>,
+    pub(super) cache: &'a Rc<RemoteReadCache>,
     pub(super) state: &'a Rc<TieredPartition>,
-    pub(super) attribution: Payer,
+    pub(super) attribution: Attribution,
 }
 
 impl<'a> SegmentReader<'a> {
     /// Creates a reader whose downloads are attributed to a client (KIP-1267).
     pub(super) fn for_client(
-        cache: &'a Rc<TierReads>,
+        cache: &'a Rc<RemoteReadCache>,
         state: &'a Rc<TieredPartition>,
         client_id: Option<&str>,
     ) -> Self {
@@ -74,15 +74,15 @@ impl<'a> SegmentReader<'a> {
     }
 
     /// Creates a reader whose downloads are attributed to the broker itself.
-    pub(super) fn for_broker(cache: &'a Rc<TierReads>, state: &'a Rc<TieredPartition>) -> Self {
-        Self::new(cache, state, BROKER)
+    pub(super) fn for_broker(cache: &'a Rc<RemoteReadCache>, state: &'a Rc<TieredPartition>) -> Self {
+        Self::new(cache, state, BROKER_CLIENT_ID)
     }
 
-    fn new(cache: &'a Rc<TierReads>, state: &'a Rc<TieredPartition>, client_label: &str) -> Self {
-        let attribution = Payer {
-            client_id: cache.tells_clients_apart().then(|| Arc::from(client_label)),
+    fn new(cache: &'a Rc<RemoteReadCache>, state: &'a Rc<TieredPartition>, client_label: &str) -> Self {
+        let attribution = Attribution {
+            client_id: cache.is_attribution_enabled().then(|| Arc::from(client_label)),
             topic: Arc::from(state.topic()),
-            counters: state.partition.metrics().tier_reads.clone(),
+            counters: state.partition.metrics().remote_reads.clone(),
         };
         Self { cache, state, attribution }
     }
@@ -95,7 +95,7 @@ impl<'a> SegmentReader<'a> {
         let mut records: Vec<Bytes> = Vec::new();
         // The key is the offset of the abort marker, because every segment that a transaction spans lists it.
         let mut aborted: BTreeMap<Offset, AbortedTransaction> = BTreeMap::new();
-        while bounds.from < self.state.log().local_start() && bounds.from < bounds.below {
+        while bounds.from < self.state.log().local_log_start_offset() && bounds.from < bounds.below {
             let part = match self.find_part(bounds.from) {
                 PartLookup::Cached(part) => part,
                 PartLookup::Gap(next) => {
@@ -108,14 +108,14 @@ impl<'a> SegmentReader<'a> {
                 PartLookup::Pending | PartLookup::Unknown => return RemoteRead::Pending,
             };
             // After an unclean election, the log may diverge from the segment before the segment ends.
-            match select(&part.bytes, ReadBounds { below: bounds.below.min(part.valid_end), ..bounds }) {
-                Found::Nothing => bounds.from = part.end,
-                Found::Withheld if records.is_empty() => return RemoteRead::Withheld,
-                Found::Withheld => break,
-                Found::Batches(range, next) => {
+            match select_batches(&part.bytes, ReadBounds { below: bounds.below.min(part.valid_end), ..bounds }) {
+                BatchSelection::Empty => bounds.from = part.end,
+                BatchSelection::Withheld if records.is_empty() => return RemoteRead::Withheld,
+                BatchSelection::Withheld => break,
+                BatchSelection::Batches(range, next) => {
                     bounds.bytes_max = bounds.bytes_max.saturating_sub(range.len());
                     bounds.at_least_one = AtLeastOne::No;
-                    for txn in part.contents.aborted_in(bounds.from..next) {
+                    for txn in part.manifest.aborted_in(bounds.from..next) {
                         let entry = AbortedTransaction { producer_id: txn.producer_id, first_offset: txn.first };
                         aborted.entry(txn.marker).or_insert(entry);
                     }
@@ -124,7 +124,7 @@ impl<'a> SegmentReader<'a> {
                 }
             }
             if bounds.from >= part.end {
-                self.cache.leave_part(part.segment_id, part.number);
+                self.cache.release_part(part.segment_id, part.number);
             }
         }
         if records.is_empty() && bounds.from < bounds.below {
@@ -139,33 +139,33 @@ impl<'a> SegmentReader<'a> {
         let key = &self.state.key();
         let Some((remote, valid_end)) = self.state.segment_at(offset) else {
             // The remote segments may have been deleted. Only the leader's local log proves that nothing is left.
-            let local_start = self.state.log().local_start();
+            let local_start = self.state.log().local_log_start_offset();
             let is_deleted = self.state.has_scanned_as_leader() && self.state.catalog.borrow().has_deleted(local_start);
             return if is_deleted { PartLookup::Gap(local_start) } else { PartLookup::Unknown };
         };
-        let contents = match self.cache.contents(key, &remote, &self.attribution, self.waker()) {
-            Got::Here(contents) => contents,
-            Got::Awaited => return PartLookup::Pending,
-            Got::Lost => return PartLookup::Lost,
+        let manifest = match self.cache.manifest(key, &remote, &self.attribution, self.waker()) {
+            CacheLookup::Hit(manifest) => manifest,
+            CacheLookup::Pending => return PartLookup::Pending,
+            CacheLookup::Lost => return PartLookup::Lost,
         };
-        let Some(number) = contents.part_at(offset) else { return PartLookup::Gap(valid_end) };
-        let location = PartPlace { key, tiered: &remote, contents: &contents, number };
+        let Some(number) = manifest.part_at(offset) else { return PartLookup::Gap(valid_end) };
+        let location = PartLocation { key, remote: &remote, manifest: &manifest, number };
         let part = self.cache.part(location, &self.attribution, self.waker());
         prefetch(self, location, valid_end);
         match part {
-            Got::Here(bytes) => {
-                let end = contents.parts[number].next.min(valid_end);
+            CacheLookup::Hit(bytes) => {
+                let end = manifest.parts[number].next.min(valid_end);
                 PartLookup::Cached(CachedPart {
                     bytes,
-                    segment_id: remote.segment.id,
+                    segment_id: remote.metadata.id,
                     number,
-                    contents,
+                    manifest,
                     end,
                     valid_end,
                 })
             }
-            Got::Awaited => PartLookup::Pending,
-            Got::Lost => PartLookup::Lost,
+            CacheLookup::Pending => PartLookup::Pending,
+            CacheLookup::Lost => PartLookup::Lost,
         }
     }
 
@@ -184,15 +184,15 @@ impl<'a> SegmentReader<'a> {
     pub(super) fn aux_state(&self, log_start: Offset, local_start: Offset) -> RemoteAuxState {
         let without_history = || {
             let (epochs, producers) = (EpochCache::default(), None);
-            RemoteAuxState::Ready(Box::new(Anew { at: local_start, start: log_start, epochs, producers }))
+            RemoteAuxState::Ready(Box::new(LogReset { at: local_start, start: log_start, epochs, producers }))
         };
         let remote = {
             let catalog = self.state.catalog.borrow();
             let last = local_start.previous().filter(|_| catalog.is_complete());
-            let remote = last.and_then(|last| catalog.newest_at(last));
+            let remote = last.and_then(|last| catalog.find_latest_epoch(last));
             if remote.is_none()
                 && catalog.has_deleted(local_start)
-                && catalog.readable().any(|earlier| earlier.segment.next < local_start)
+                && catalog.readable().any(|earlier| earlier.metadata.next < local_start)
             {
                 // The segment before `local_start` was deleted by a repair, but earlier segments remain readable.
                 return without_history();
@@ -202,37 +202,37 @@ impl<'a> SegmentReader<'a> {
         // The metadata may arrive later than the leader's fetch response. Without waiting for it, this log would appear
         // to start at `local_start`, and this replica would delete the remote segments once it became the leader.
         let Some(remote) = remote else { return RemoteAuxState::Pending };
-        let contents = match self.cache.contents(&self.state.key(), &remote, &self.attribution, self.waker()) {
-            Got::Here(contents) => contents,
-            Got::Awaited => return RemoteAuxState::Pending,
-            Got::Lost => return without_history(),
+        let manifest = match self.cache.manifest(&self.state.key(), &remote, &self.attribution, self.waker()) {
+            CacheLookup::Hit(manifest) => manifest,
+            CacheLookup::Pending => return RemoteAuxState::Pending,
+            CacheLookup::Lost => return without_history(),
         };
-        let epochs = contents.epochs.iter().copied().collect();
-        let producers = snapshot::decode(&contents.producers, remote.segment.next).ok();
-        RemoteAuxState::Ready(Box::new(Anew { at: remote.segment.next, start: log_start, epochs, producers }))
+        let epochs = manifest.epochs.iter().copied().collect();
+        let producers = snapshot::decode(&manifest.producers, remote.metadata.next).ok();
+        RemoteAuxState::Ready(Box::new(LogReset { at: remote.metadata.next, start: log_start, epochs, producers }))
     }
 
     /// Finds the first remote record that matches `query`. The caller applies the timeout.
     pub(super) async fn offset_for_timestamp(
         &self,
         query: &RemoteOffsetQuery<'_>,
-        permits: &Rc<Room>,
+        permits: &Rc<Semaphore>,
     ) -> RemoteOffsetResult {
         while !self.state.is_metadata_loaded() {
             sleep(POLL_INTERVAL).await;
         }
-        let local_start = self.state.log().local_start();
+        let local_start = self.state.log().local_log_start_offset();
         let mut segments = self.state.readable_segments();
         segments.retain(|(remote, _)| {
-            remote.segment.base < local_start && remote.segment.max_timestamp_ms >= query.min_timestamp_ms
+            remote.metadata.base < local_start && remote.metadata.max_timestamp_ms >= query.min_timestamp_ms
         });
-        let Some(largest_ms) = segments.iter().map(|(remote, _)| remote.segment.max_timestamp_ms).max() else {
+        let Some(largest_ms) = segments.iter().map(|(remote, _)| remote.metadata.max_timestamp_ms).max() else {
             // The local log has the result. Do not queue for a permit behind lookups that wait for the store.
             return Ok(None);
         };
         let timestamp_ms = if query.query == TimestampQuery::Max { largest_ms } else { query.min_timestamp_ms };
-        segments.retain(|(remote, _)| remote.segment.max_timestamp_ms >= timestamp_ms);
-        let _permit = permits.take_one().await;
+        segments.retain(|(remote, _)| remote.metadata.max_timestamp_ms >= timestamp_ms);
+        let _permit = permits.acquire_one().await;
         for (remote, valid_end) in &segments {
             let found = self.search_segment(remote, timestamp_ms).await?;
             if let Some(found) = found.filter(|(_, offset)| *offset < local_start.min(*valid_end)) {
@@ -242,15 +242,15 @@ impl<'a> SegmentReader<'a> {
         Ok(None)
     }
 
-    async fn search_segment(&self, remote: &Tiered, timestamp_ms: i64) -> RemoteOffsetResult {
+    async fn search_segment(&self, remote: &RemoteSegment, timestamp_ms: i64) -> RemoteOffsetResult {
         let key = &self.state.key();
-        let contents = wait_for_download(|| self.cache.contents(key, remote, &self.attribution, self.waker())).await?;
-        let Some(first) = contents.part_since(timestamp_ms) else { return Ok(None) };
-        for number in first..contents.parts.len() {
-            let location = PartPlace { key, tiered: remote, contents: &contents, number };
+        let manifest = wait_for_download(|| self.cache.manifest(key, remote, &self.attribution, self.waker())).await?;
+        let Some(first) = manifest.part_since(timestamp_ms) else { return Ok(None) };
+        for number in first..manifest.parts.len() {
+            let location = PartLocation { key, remote, manifest: &manifest, number };
             let bytes = wait_for_download(|| self.cache.part(location, &self.attribution, self.waker())).await?;
-            self.cache.leave_part(remote.segment.id, number);
-            let found = search_batches(&bytes, timestamp_ms, self.state.log().start());
+            self.cache.release_part(remote.metadata.id, number);
+            let found = search_batches(&bytes, timestamp_ms, self.state.log().log_start_offset());
             if let Some(found) = found.map_err(|_| ErrorCode::CorruptMessage)? {
                 return Ok(Some(found));
             }
@@ -260,12 +260,12 @@ impl<'a> SegmentReader<'a> {
 }
 
 /// Polls the cache until it has the object or reports it as lost.
-async fn wait_for_download<T>(mut lookup: impl FnMut() -> Got<T>) -> Result<T, ErrorCode> {
+async fn wait_for_download<T>(mut lookup: impl FnMut() -> CacheLookup<T>) -> Result<T, ErrorCode> {
     loop {
         match lookup() {
-            Got::Here(value) => return Ok(value),
-            Got::Lost => return Err(ErrorCode::KafkaStorageError),
-            Got::Awaited => sleep(POLL_INTERVAL).await,
+            CacheLookup::Hit(value) => return Ok(value),
+            CacheLookup::Lost => return Err(ErrorCode::KafkaStorageError),
+            CacheLookup::Pending => sleep(POLL_INTERVAL).await,
         }
     }
 }

@@ -5,14 +5,14 @@
 
 use std::rc::Rc;
 
-use sakia_log::retention::RetentionSettings;
+use sakia_log::retention::RetentionConfig;
 use sakia_protocol::ids::Offset;
 
-use super::segment_catalog::Tiered;
+use super::segment_catalog::RemoteSegment;
 
 /// The state of the log to which retention is applied.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Extent {
+pub(super) struct LogExtent {
     /// The current log start offset.
     pub start: Offset,
     /// The size of the local records that are not in tiered storage.
@@ -24,25 +24,26 @@ pub(super) struct Extent {
 /// `segments` are those of the log's epoch history in offset order, each with the offset up to which it matches the
 /// log.
 #[must_use]
-pub(super) fn start_after(
-    segments: &[(Rc<Tiered>, Offset)],
-    limits: RetentionSettings,
-    log: Extent,
+pub(super) fn log_start_after_retention(
+    segments: &[(Rc<RemoteSegment>, Offset)],
+    limits: RetentionConfig,
+    log: LogExtent,
     now_ms: i64,
 ) -> Offset {
     let age_ms = limits.age.map(|age| i64::try_from(age.as_millis()).unwrap_or(i64::MAX));
-    let mut left = segments.iter().fold(log.uncopied_bytes, |sum, (tiered, _)| sum + u64::from(tiered.segment.length));
+    let mut remaining_bytes =
+        segments.iter().fold(log.uncopied_bytes, |sum, (remote, _)| sum + u64::from(remote.metadata.length));
     let mut start = log.start;
-    for (segment, end) in segments.iter().map(|(tiered, end)| (&tiered.segment, *end)) {
+    for (segment, end) in segments.iter().map(|(remote, end)| (&remote.metadata, *end)) {
         let bytes = u64::from(segment.length);
         let below_start = end <= log.start;
         let too_old = age_ms
             .is_some_and(|age| segment.max_timestamp_ms >= 0 && now_ms.saturating_sub(segment.max_timestamp_ms) > age);
-        let too_much = limits.bytes.is_some_and(|bytes_max| left - bytes >= bytes_max);
-        if !(below_start || too_old || too_much) {
+        let too_large = limits.bytes.is_some_and(|max_bytes| remaining_bytes - bytes >= max_bytes);
+        if !(below_start || too_old || too_large) {
             break;
         }
-        left -= bytes;
+        remaining_bytes -= bytes;
         start = start.max(end);
     }
     start
@@ -53,15 +54,15 @@ mod tests {
     use std::time::Duration;
 
     use sakia_protocol::ids::{BrokerId, LeaderEpoch, Uuid};
-    use sakia_remote::tiered::TierSegment;
+    use sakia_remote::tiered::RemoteSegmentMetadata;
 
     use super::*;
 
     /// Applies retention to three segments of 100 bytes and ten records each, whose timestamps are one second apart.
     fn start(bytes: Option<u64>, age_ms: Option<u64>, log_start: i64, now_ms: i64) -> i64 {
-        let segments: Vec<(Rc<Tiered>, Offset)> = (0..3)
+        let segments: Vec<(Rc<RemoteSegment>, Offset)> = (0..3)
             .map(|number| {
-                let segment = TierSegment {
+                let segment = RemoteSegmentMetadata {
                     id: Uuid::ZERO,
                     base: Offset::new(number * 10),
                     next: Offset::new(number * 10 + 10),
@@ -71,12 +72,12 @@ mod tests {
                     broker: BrokerId::new(1),
                 };
                 let end = segment.next;
-                (Rc::new(Tiered { segment, contents_length: 1 }), end)
+                (Rc::new(RemoteSegment { metadata: segment, manifest_length: 1 }), end)
             })
             .collect();
-        let limits = RetentionSettings { bytes, age: age_ms.map(Duration::from_millis) };
-        let log = Extent { start: Offset::new(log_start), uncopied_bytes: 50 };
-        start_after(&segments, limits, log, now_ms).get()
+        let limits = RetentionConfig { bytes, age: age_ms.map(Duration::from_millis) };
+        let log = LogExtent { start: Offset::new(log_start), uncopied_bytes: 50 };
+        log_start_after_retention(&segments, limits, log, now_ms).get()
     }
 
     #[test]

@@ -6,25 +6,25 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_io::sync::semaphore::Room;
-use sakia_io::{Class, now, sleep, spawn, timeout};
-use sakia_metrics::Waits;
-use sakia_network::remote_read_throttle::RightOfWay;
+use sakia_io::sync::semaphore::Semaphore;
+use sakia_io::{TaskPriority, now, sleep, spawn, timeout};
+use sakia_metrics::GaugeGuard;
+use sakia_network::remote_read_throttle::RemoteReadThrottle;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
 use sakia_remote::cost::Purpose;
-use sakia_remote::tiered::TierSpace;
+use sakia_remote::tiered::TieredKeySpace;
 use sakia_store::ObjectStore;
 
-use super::index_cache::ContentsFiles;
+use super::index_cache::RemoteIndexCache;
 use super::leader_task::LeaderTask;
 use super::metadata_topic::MetadataTopic;
-use super::metrics::{TierFigures, TieredStorageMetrics, millionths, saturating_i64};
+use super::metrics::{RemoteLogStats, TieredStorageMetrics, millionths, saturating_i64};
 use super::partitions::{TieredPartition, TieredPartitions};
-use super::quota::Quota;
-use super::read_cache::TierReads;
+use super::quota::ByteRateQuota;
+use super::read_cache::RemoteReadCache;
 use super::reader::SegmentReader;
-use super::{SharedTier, Tiered, expiration, orphan_cleanup};
+use super::{RemoteSegment, TieredStorageResources, expiration, orphan_cleanup};
 use crate::partition::Partition;
 use crate::partition::remote_reader::{
     ReadBounds, RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader,
@@ -51,17 +51,17 @@ pub struct TieredStorage {
     pub(super) replicas: Rc<ReplicaManager>,
     partitions: Rc<TieredPartitions>,
     pub(super) metadata_topic: Rc<MetadataTopic>,
-    read_cache: Rc<TierReads>,
-    index_cache: Rc<ContentsFiles>,
+    read_cache: Rc<RemoteReadCache>,
+    index_cache: Rc<RemoteIndexCache>,
     /// The client for uploads, listings and deletions. The read cache has its own, so that reads are counted apart.
     pub(super) store: Rc<dyn ObjectStore>,
     /// The prefix of all object keys.
     prefix: String,
     /// Limits the number of segments that this shard copies at once.
-    pub(super) copy_permits: Rc<Room>,
-    lookup_permits: Rc<Room>,
-    pub(super) copy_quota: Arc<Quota>,
-    throttle: Rc<RightOfWay>,
+    pub(super) copy_permits: Rc<Semaphore>,
+    lookup_permits: Rc<Semaphore>,
+    pub(super) copy_quota: Arc<ByteRateQuota>,
+    throttle: Rc<RemoteReadThrottle>,
     pub(super) metrics: Arc<TieredStorageMetrics>,
     /// The remote bytes of the whole broker, integrated over time, for the storage cost. Only shard 0 updates it.
     byte_seconds: Cell<f64>,
@@ -69,20 +69,20 @@ pub struct TieredStorage {
 
 impl TieredStorage {
     /// Creates the service and registers it with the replica manager. No partition may be open yet.
-    pub(crate) fn new(replicas: Rc<ReplicaManager>, shared: &SharedTier) -> Rc<Self> {
-        let SharedTier { store, costs, copy_quota, fetch_quota, metrics } = shared.clone();
-        let (config, shards) = (replicas.settings.clone(), replicas.placement.shard_count());
+    pub(crate) fn new(replicas: Rc<ReplicaManager>, shared: &TieredStorageResources) -> Rc<Self> {
+        let TieredStorageResources { store, costs, copy_quota, fetch_quota, metrics } = shared.clone();
+        let (config, shards) = (replicas.config.clone(), replicas.placement.shard_count());
         let client = (store.open)();
         let cache_bytes = (READ_CACHE_BYTES / shards).max(MIN_READ_CACHE_BYTES_PER_SHARD);
-        let index_bytes = config.tier.index_cache_bytes / u64::try_from(shards).expect("usize fits in u64");
-        let index_cache = ContentsFiles::new(&config.folder, index_bytes);
-        let read_client = client.counting(Purpose::TierRead);
+        let index_bytes = config.tiered_storage.index_cache_bytes / u64::try_from(shards).expect("usize fits in u64");
+        let index_cache = RemoteIndexCache::new(&config.log_dir, index_bytes);
+        let read_client = client.with_purpose(Purpose::TierRead);
         let partitions = Rc::new(TieredPartitions::default());
         let service = Rc::new(Self {
             metadata_topic: MetadataTopic::new(replicas.clone(), partitions.clone(), index_cache.clone()),
             replicas,
             partitions,
-            read_cache: TierReads::new(
+            read_cache: RemoteReadCache::new(
                 read_client,
                 cache_bytes,
                 fetch_quota,
@@ -91,10 +91,10 @@ impl TieredStorage {
                 metrics.tasks.clone(),
             ),
             index_cache,
-            store: client.counting(Purpose::Tier),
+            store: client.with_purpose(Purpose::Tier),
             prefix: store.prefix,
-            copy_permits: Room::new(config.tier.copies_max.div_ceil(shards)),
-            lookup_permits: Room::new(MAX_CONCURRENT_LOOKUPS),
+            copy_permits: Semaphore::new(config.tiered_storage.max_concurrent_copies.div_ceil(shards)),
+            lookup_permits: Semaphore::new(MAX_CONCURRENT_LOOKUPS),
             copy_quota,
             throttle: Rc::default(),
             metrics,
@@ -108,18 +108,19 @@ impl TieredStorage {
 
     /// Spawns the background tasks, which run until the shard stops.
     pub(crate) fn start(self: &Rc<Self>) {
-        spawn(Class::Background, self.clone().run_metrics_loop()).detach();
-        spawn(Class::Background, self.clone().run_metadata_consumer()).detach();
-        spawn(Class::Background, self.clone().run_task_scheduler()).detach();
+        spawn(TaskPriority::Background, self.clone().run_metrics_loop()).detach();
+        spawn(TaskPriority::Background, self.clone().run_metadata_consumer()).detach();
+        spawn(TaskPriority::Background, self.clone().run_task_scheduler()).detach();
         if self.replicas.id.index() == 0 {
-            spawn(Class::Background, orphan_cleanup::run_topic_cleanup_loop(self.clone())).detach();
+            spawn(TaskPriority::Background, orphan_cleanup::run_topic_cleanup_loop(self.clone())).detach();
         }
     }
 
     async fn run_metadata_consumer(self: Rc<Self>) {
         let replicas = &self.replicas;
         replicas.metadata().wait_until_loaded().await;
-        self.read_cache.begin(replicas.with_image(|image| TierSpace::new(&self.prefix, &image.cluster_id)));
+        self.read_cache
+            .set_key_space(replicas.with_image(|image| TieredKeySpace::new(&self.prefix, &image.cluster_id)));
         // No segment is known before the consumer runs, so nothing reads the index cache before it is open.
         self.index_cache.open(|key| replicas.placement.owner(key) == replicas.id).await;
         self.metadata_topic.clone().run_consumer().await;
@@ -128,9 +129,9 @@ impl TieredStorage {
     /// Starts a [`LeaderTask`] for each led partition and updates the gauges, once per task interval.
     async fn run_task_scheduler(self: Rc<Self>) {
         loop {
-            sleep(self.replicas.settings.tier.interval).await;
+            sleep(self.replicas.config.tiered_storage.task_interval).await;
             for state in self.partitions.all() {
-                if state.partition.uses_tier() {
+                if state.partition.uses_tiered_storage() {
                     LeaderTask::maybe_spawn(&self, &state);
                 }
                 // This also clears the gauges of a partition whose tiering was disabled since the previous pass.
@@ -140,12 +141,12 @@ impl TieredStorage {
     }
 
     /// The layout of object keys. It is available once the cluster ID is known.
-    pub(super) fn key_space(&self) -> &TierSpace {
-        self.read_cache.space()
+    pub(super) fn key_space(&self) -> &TieredKeySpace {
+        self.read_cache.key_space()
     }
 
     /// The throttle that connections apply to fetch responses served from tiered storage.
-    pub(crate) fn throttle(&self) -> Rc<RightOfWay> {
+    pub(crate) fn throttle(&self) -> Rc<RemoteReadThrottle> {
         self.throttle.clone()
     }
 
@@ -156,17 +157,17 @@ impl TieredStorage {
 
     /// Returns the segment with the highest end offset among those of the latest leader epoch. Returns `None` if the
     /// topic is not tiered or the metadata is not loaded.
-    pub(crate) fn newest_segment(&self, partition: &Partition) -> Option<Rc<Tiered>> {
+    pub(crate) fn newest_segment(&self, partition: &Partition) -> Option<Rc<RemoteSegment>> {
         let state = self.partitions.get(partition)?;
         let catalog = state.catalog.borrow();
         let newest = catalog
             .readable()
-            .max_by_key(|remote| (remote.segment.epochs.last().map(|last| last.0), remote.segment.next));
+            .max_by_key(|remote| (remote.metadata.epochs.last().map(|last| last.0), remote.metadata.next));
         newest.filter(|_| partition.is_tiered() && catalog.is_complete()).cloned()
     }
 
-    fn publish_stats(&self, state: &TieredPartition, stats: Option<TierFigures>) {
-        self.metrics.topics.change(state.topic(), state.published_stats.replace(stats), stats);
+    fn publish_stats(&self, state: &TieredPartition, stats: Option<RemoteLogStats>) {
+        self.metrics.topics.update(state.topic(), state.published_stats.replace(stats), stats);
     }
 
     async fn run_metrics_loop(self: Rc<Self>) {
@@ -180,12 +181,12 @@ impl TieredStorage {
     fn publish_metrics(&self) {
         let shard = self.replicas.id.index().to_string();
         let (metrics, (queued_reads, read_idle_ratio)) = (&self.metrics.tasks, self.read_cache.load());
-        metrics.reads_put_off.with(&[&shard]).set(saturating_i64(queued_reads));
-        metrics.reads_idle.with(&[&shard]).set(millionths(read_idle_ratio));
-        metrics.copies_idle.with(&[&shard]).set(millionths(self.copy_permits.free()));
+        metrics.queued_reads.with(&[&shard]).set(saturating_i64(queued_reads));
+        metrics.read_idle_ratio.with(&[&shard]).set(millionths(read_idle_ratio));
+        metrics.copy_idle_ratio.with(&[&shard]).set(millionths(self.copy_permits.available_fraction()));
         let at = now().as_duration();
-        metrics.copy_throttle.show(at);
-        metrics.read_throttle.show(at);
+        metrics.copy_throttle.publish(at);
+        metrics.read_throttle.publish(at);
         if self.replicas.id.index() == 0 {
             self.publish_cost();
         }
@@ -193,14 +194,14 @@ impl TieredStorage {
 
     /// The clients of all shards share their request counters, so one shard reports for the broker.
     fn publish_cost(&self) {
-        let (requests, prices) = (self.store.counters(), &self.replicas.settings.tier.prices);
+        let (requests, prices) = (self.store.counters(), &self.replicas.config.tiered_storage.prices);
         #[expect(clippy::cast_precision_loss, reason = "a cost estimate does not need byte precision")]
         let stored_bytes = self.metrics.topics.bytes() as f64;
         self.byte_seconds.set(self.byte_seconds.get() + stored_bytes * METRICS_INTERVAL.as_secs_f64());
         let metrics = &self.metrics.cost;
-        metrics.prices.with(&[&prices.source]).set(1);
-        metrics.show_requests(&requests);
-        metrics.show_dollars(&prices.tier_bill(&requests, self.byte_seconds.get()));
+        metrics.price_source.with(&[&prices.source]).set(1);
+        metrics.publish_requests(&requests);
+        metrics.publish_costs(&prices.tiered_costs(&requests, self.byte_seconds.get()));
     }
 }
 
@@ -213,9 +214,9 @@ impl ReplicaListener for TieredStorage {
     /// Drops the tiering state of a partition that still has its role. If its topic was deleted and this broker is the
     /// leader, the remote segments are deleted too.
     fn on_partition_removing(self: Rc<Self>, partition: &Rc<Partition>) {
-        self.index_cache.forget_partition(partition.key());
+        self.index_cache.remove_partition(partition.key());
         let is_topic_deleted = self.replicas.with_image(|image| image.topic(&partition.key().topic_id).is_none());
-        if is_topic_deleted && partition.uses_tier() && partition.is_leader() {
+        if is_topic_deleted && partition.uses_tiered_storage() && partition.is_leader() {
             expiration::spawn_partition_deletion(&self, partition);
         }
         if let Some(state) = self.partitions.remove(partition) {
@@ -226,7 +227,7 @@ impl ReplicaListener for TieredStorage {
 
 impl RemoteReader for TieredStorage {
     fn on_live_traffic(&self) {
-        self.throttle.claim(now());
+        self.throttle.pause(now());
     }
 
     fn is_metadata_loaded(&self, partition: &Partition) -> bool {
@@ -235,7 +236,7 @@ impl RemoteReader for TieredStorage {
 
     fn invalidate_metadata(&self, partition: &Partition) {
         if let Some(state) = self.partitions.get(partition) {
-            state.catalog.borrow_mut().falls_behind();
+            state.catalog.borrow_mut().mark_incomplete();
         }
     }
 
@@ -249,8 +250,8 @@ impl RemoteReader for TieredStorage {
 
     fn confirmed_copied_end(&self, partition: &Partition) -> Offset {
         let Some(state) = self.partitions.get(partition) else { return Offset::ZERO };
-        let written = state.log().stored();
-        state.log().with_epochs(|epochs| state.catalog.borrow().surely_copied(epochs, written))
+        let written = state.log().written_offset();
+        state.log().with_epochs(|epochs| state.catalog.borrow().confirmed_copied_end(epochs, written))
     }
 
     fn read(&self, partition: &Partition, client_id: Option<&str>, bounds: ReadBounds) -> RemoteRead {
@@ -265,11 +266,11 @@ impl RemoteReader for TieredStorage {
     ) -> Pin<Box<dyn Future<Output = RemoteOffsetResult> + 'a>> {
         Box::pin(async move {
             let state = self.partitions.get(partition).ok_or(ErrorCode::NotLeaderOrFollower)?;
-            let _waiting = Waits::new(&self.metrics.delayed_searches);
+            let _waiting = GaugeGuard::new(&self.metrics.delayed_searches);
             let reader = SegmentReader::for_client(&self.read_cache, &state, query.client_id);
             timeout(query.timeout, reader.offset_for_timestamp(&query, &self.lookup_permits)).await.unwrap_or_else(
                 |_| {
-                    self.metrics.tasks.expired_searches.increment();
+                    self.metrics.tasks.expired_lookups.increment();
                     Err(ErrorCode::RequestTimedOut)
                 },
             )
@@ -278,7 +279,8 @@ impl RemoteReader for TieredStorage {
 
     fn aux_state(&self, partition: &Partition, log_start: Offset, local_start: Offset) -> RemoteAuxState {
         // A leader that is still backfilling has a gap that is not in tiered storage. A read replica skips it.
-        let may_be_tiered = partition.uses_tier() || self.replicas.settings.wal.copies_kept.is_none();
+        let may_be_tiered =
+            partition.uses_tiered_storage() || self.replicas.config.wal.read_replica_retention.is_none();
         if log_start >= local_start || !may_be_tiered {
             return RemoteAuxState::NotTiered;
         }

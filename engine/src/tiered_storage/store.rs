@@ -3,17 +3,17 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sakia_config::TierSettings;
+use sakia_config::TieredStorageConfig;
 use sakia_store::ObjectStore;
 
-use super::cost_attribution::ClientCosts;
+use super::cost_attribution::CostAttribution;
 use super::metrics::TieredStorageMetrics;
-use super::quota::Quota;
+use super::quota::ByteRateQuota;
 
 /// Describes how to reach tiered storage. Each shard opens its own client, and the clients share their request
 /// counters.
 #[derive(Clone)]
-pub struct TierStore {
+pub struct TieredStoreFactory {
     /// Creates a client on the thread that will use it.
     pub open: Arc<dyn Fn() -> Rc<dyn ObjectStore> + Send + Sync>,
     /// The prefix of all object keys.
@@ -22,23 +22,27 @@ pub struct TierStore {
 
 /// The store, quotas and metrics from which each shard creates its service.
 #[derive(Clone)]
-pub(crate) struct SharedTier {
-    pub(super) store: TierStore,
+pub(crate) struct TieredStorageResources {
+    pub(super) store: TieredStoreFactory,
     /// `None` if per-client cost attribution is disabled.
-    pub(super) costs: Option<Arc<ClientCosts>>,
-    pub(super) copy_quota: Arc<Quota>,
-    pub(super) fetch_quota: Arc<Quota>,
+    pub(super) costs: Option<Arc<CostAttribution>>,
+    pub(super) copy_quota: Arc<ByteRateQuota>,
+    pub(super) fetch_quota: Arc<ByteRateQuota>,
     pub(super) metrics: Arc<TieredStorageMetrics>,
 }
 
-impl SharedTier {
-    pub(crate) fn new(store: TierStore, config: &TierSettings, metrics: Arc<TieredStorageMetrics>) -> Self {
-        let new_costs = |max| Arc::new(ClientCosts::new(metrics.clients.clone(), max, config.prices.clone()));
+impl TieredStorageResources {
+    pub(crate) fn new(
+        store: TieredStoreFactory,
+        config: &TieredStorageConfig,
+        metrics: Arc<TieredStorageMetrics>,
+    ) -> Self {
+        let new_costs = |max| Arc::new(CostAttribution::new(metrics.clients.clone(), max, config.prices.clone()));
         Self {
             store,
-            costs: config.clients_max.map(new_costs),
-            copy_quota: Arc::new(Quota::new(config.copy_quota)),
-            fetch_quota: Arc::new(Quota::new(config.fetch_quota)),
+            costs: config.max_client_sensors.map(new_costs),
+            copy_quota: Arc::new(ByteRateQuota::new(config.copy_quota)),
+            fetch_quota: Arc::new(ByteRateQuota::new(config.fetch_quota)),
             metrics,
         }
     }

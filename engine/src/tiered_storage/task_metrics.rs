@@ -4,36 +4,37 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use sakia_metrics::{Counter, Description, Gauge, Gauges, Histogram, Registry, STORE_MICROS, Unit, Whole};
+use sakia_metrics::{Aggregation, Counter, Description, Gauge, Gauges, Histogram, Registry, STORE_MICROS, Unit};
 
 /// The length of one sample window. Averages and maxima cover the current and the previous window.
-const TURN: Duration = Duration::from_secs(30);
+const SAMPLE_WINDOW: Duration = Duration::from_secs(30);
 
 /// The copy and read activity of one broker.
-pub(super) struct TierWork {
+pub(super) struct TaskMetrics {
     /// The latency of GETs for remote reads.
     pub read_micros: Histogram,
     /// The number of downloads that wait for cache space or quota, by shard.
-    pub reads_put_off: Gauges,
+    pub queued_reads: Gauges,
     /// The fraction of the read cache that downloads in flight have not reserved, by shard, in millionths.
-    pub reads_idle: Gauges,
+    pub read_idle_ratio: Gauges,
     /// The fraction of the copy permits that is free, by shard, in millionths.
-    pub copies_idle: Gauges,
+    pub copy_idle_ratio: Gauges,
     /// The delays that the copy quota imposes.
-    pub copy_throttle: Throttle,
+    pub copy_throttle: ThrottleTime,
     /// The delays that the fetch quota imposes.
-    pub read_throttle: Throttle,
+    pub read_throttle: ThrottleTime,
     /// The number of remote timestamp lookups that timed out.
-    pub expired_searches: Counter,
+    pub expired_lookups: Counter,
 }
 
-impl TierWork {
+impl TaskMetrics {
     /// Registers the metrics.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
         let by_shard = |name, kafka, help| Description::new(name, help).labels(&["shard"]).kafka(kafka);
-        let idle =
-            |name, kafka, help| registry.gauges(by_shard(name, kafka, help).unit(Unit::Millionth).whole(Whole::Mean));
+        let idle = |name, kafka, help| {
+            registry.gauges(by_shard(name, kafka, help).unit(Unit::Millionth).aggregation(Aggregation::Mean))
+        };
         let counter = |name, kafka, help| registry.counters(Description::new(name, help).kafka(kafka)).with(&[]);
         let reads = registry.histograms(
             Description::new(
@@ -51,25 +52,25 @@ impl TierWork {
         registry.summaries(reads_ms.unit(Unit::Thousandth), &reads);
         Self {
             read_micros: reads.with(&[]),
-            reads_put_off: registry.gauges(by_shard(
+            queued_reads: registry.gauges(by_shard(
                 "kafka_log_remote_remotestoragethreadpool_remotelogreadertaskqueuesize",
                 "kafka.log.remote:type=RemoteStorageThreadPool,name=RemoteLogReaderTaskQueueSize",
                 "Downloads from tiered storage that are waiting for cache space or quota.",
             )),
-            reads_idle: idle(
+            read_idle_ratio: idle(
                 "kafka_log_remote_remotestoragethreadpool_remotelogreaderavgidle_percent",
                 "kafka.log.remote:type=RemoteStorageThreadPool,name=RemoteLogReaderAvgIdlePercent",
                 "Fraction of the remote read cache that is not reserved by GETs in flight, from 0 to 1.",
             ),
-            copies_idle: idle(
+            copy_idle_ratio: idle(
                 "kafka_log_remote_remotelogmanager_remotelogmanagertasksavgidle_percent",
                 "kafka.log.remote:type=RemoteLogManager,name=RemoteLogManagerTasksAvgIdlePercent",
                 "Fraction of `remote.log.manager.copier.thread.pool.size` that is not in use for copies or \
                      deletions, from 0 to 1.",
             ),
-            copy_throttle: Throttle::new(registry, &COPY_THROTTLE),
-            read_throttle: Throttle::new(registry, &READ_THROTTLE),
-            expired_searches: counter(
+            copy_throttle: ThrottleTime::new(registry, &COPY_THROTTLE),
+            read_throttle: ThrottleTime::new(registry, &READ_THROTTLE),
+            expired_lookups: counter(
                 "kafka_server_delayedremotelistoffsetsmetrics_expires_total",
                 "kafka.server:type=DelayedRemoteListOffsetsMetrics,name=ExpiresPerSec",
                 "Timestamp lookups in tiered storage that exceeded `remote.list.offsets.request.timeout.ms` \
@@ -109,17 +110,17 @@ const READ_THROTTLE: ThrottleNames = [
 ];
 
 /// The average and maximum delay that a quota has recently imposed.
-pub(super) struct Throttle {
+pub(super) struct ThrottleTime {
     average: Gauge,
-    longest: Gauge,
-    recent: Mutex<Recent>,
+    max: Gauge,
+    recent: Mutex<RecentDelays>,
 }
 
-impl Throttle {
+impl ThrottleTime {
     fn new(registry: &Registry, names: &ThrottleNames) -> Self {
-        let [average, longest] =
+        let [average, max] =
             names.map(|(name, kafka, help)| registry.gauges(Description::new(name, help).kafka(kafka)).with(&[]));
-        Self { average, longest, recent: Mutex::default() }
+        Self { average, max, recent: Mutex::default() }
     }
 
     /// Records that a transfer was delayed by `wait`.
@@ -128,51 +129,51 @@ impl Throttle {
     }
 
     /// Updates the gauges. They are 0 if nothing was delayed recently.
-    pub fn show(&self, now: Duration) {
-        let (average, longest) = self.recent.lock().unwrap_or_else(PoisonError::into_inner).figures(now);
+    pub fn publish(&self, now: Duration) {
+        let (average, max) = self.recent.lock().unwrap_or_else(PoisonError::into_inner).average_and_max(now);
         let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
         self.average.set(millis(average));
-        self.longest.set(millis(longest));
+        self.max.set(millis(max));
     }
 }
 
 /// The delays of the current and the previous sample window.
 #[derive(Default)]
-struct Recent {
-    began: Duration,
-    turns: [Waits; 2],
+struct RecentDelays {
+    window_start: Duration,
+    windows: [DelaySample; 2],
 }
 
 #[derive(Clone, Copy, Default)]
-struct Waits {
+struct DelaySample {
     count: u32,
     sum: Duration,
-    longest: Duration,
+    max: Duration,
 }
 
-impl Recent {
-    fn turn(&mut self, now: Duration) {
-        let passed = now.saturating_sub(self.began);
-        if passed >= TURN {
-            let before = if passed < 2 * TURN { self.turns[0] } else { Waits::default() };
-            (self.began, self.turns) = (now, [Waits::default(), before]);
+impl RecentDelays {
+    fn rotate(&mut self, now: Duration) {
+        let elapsed = now.saturating_sub(self.window_start);
+        if elapsed >= SAMPLE_WINDOW {
+            let previous = if elapsed < 2 * SAMPLE_WINDOW { self.windows[0] } else { DelaySample::default() };
+            (self.window_start, self.windows) = (now, [DelaySample::default(), previous]);
         }
     }
 
     fn record(&mut self, wait: Duration, now: Duration) {
-        self.turn(now);
-        let waits = &mut self.turns[0];
-        waits.count = waits.count.saturating_add(1);
-        waits.sum = waits.sum.saturating_add(wait);
-        waits.longest = waits.longest.max(wait);
+        self.rotate(now);
+        let sample = &mut self.windows[0];
+        sample.count = sample.count.saturating_add(1);
+        sample.sum = sample.sum.saturating_add(wait);
+        sample.max = sample.max.max(wait);
     }
 
     /// Returns the average and the maximum delay.
-    fn figures(&mut self, now: Duration) -> (Duration, Duration) {
-        self.turn(now);
-        let [this, before] = self.turns;
-        let count = this.count.saturating_add(before.count).max(1);
-        (this.sum.saturating_add(before.sum) / count, this.longest.max(before.longest))
+    fn average_and_max(&mut self, now: Duration) -> (Duration, Duration) {
+        self.rotate(now);
+        let [current, previous] = self.windows;
+        let count = current.count.saturating_add(previous.count).max(1);
+        (current.sum.saturating_add(previous.sum) / count, current.max.max(previous.max))
     }
 }
 
@@ -182,14 +183,14 @@ mod tests {
 
     #[test]
     fn throttle_times_expire_within_a_minute() {
-        let (mut recent, second) = (Recent::default(), Duration::from_secs(1));
-        assert_eq!(recent.figures(100 * second), (Duration::ZERO, Duration::ZERO));
+        let (mut recent, second) = (RecentDelays::default(), Duration::from_secs(1));
+        assert_eq!(recent.average_and_max(100 * second), (Duration::ZERO, Duration::ZERO));
         recent.record(second, 101 * second);
         recent.record(5 * second, 102 * second);
-        assert_eq!(recent.figures(103 * second), (3 * second, 5 * second));
+        assert_eq!(recent.average_and_max(103 * second), (3 * second, 5 * second));
         recent.record(3 * second, 131 * second);
-        assert_eq!(recent.figures(132 * second), (3 * second, 5 * second));
-        assert_eq!(recent.figures(161 * second), (3 * second, 3 * second));
-        assert_eq!(recent.figures(300 * second), (Duration::ZERO, Duration::ZERO));
+        assert_eq!(recent.average_and_max(132 * second), (3 * second, 5 * second));
+        assert_eq!(recent.average_and_max(161 * second), (3 * second, 3 * second));
+        assert_eq!(recent.average_and_max(300 * second), (Duration::ZERO, Duration::ZERO));
     }
 }

@@ -7,24 +7,24 @@ use std::time::Duration;
 use sakia_io::sim::{Crash, Random, sample_seeds};
 use sakia_io::sleep;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_store::simulated::{Faults, Reach};
+use sakia_store::simulated::{Availability, Faults};
 use tracing::{Level, debug};
 
-use crate::cluster::{Cluster, FOLDER, Shape};
-use crate::history::{History, Place, Promise};
-use crate::kafka::Kafka;
-use crate::producer::Writing;
+use crate::client::KafkaClient;
+use crate::cluster::{Cluster, ClusterSpec, LOG_DIR};
+use crate::history::{Acks, History, TopicPartition};
+use crate::producer::Workload;
 use crate::{checks, producer, trace};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Toggles the topic's `remote.wal.ack` until the run ends, sometimes faster than the leader can complete a switch.
-pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, topic: String, mut random: Random) {
+pub async fn run(kafka: Rc<KafkaClient>, history: Rc<History>, topic: String, mut random: Random) {
     for value in ["replica", "object"].into_iter().cycle() {
-        let pause = if random.chance(1, 4) { 10..100 } else { 300..3000 };
+        let pause = if random.ratio(1, 4) { 10..100 } else { 300..3000 };
         sleep(Duration::from_millis(random.within(pause))).await;
-        if history.is_over.get() {
+        if history.should_stop.get() {
             return;
         }
         debug!(topic, value, "remote.wal.ack");
@@ -33,33 +33,34 @@ pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, topic: String, mut rand
 }
 
 /// Starts a cluster with a `min.insync.replicas=2` topic and an acks=all producer.
-fn written(seed: u64) -> (Cluster, Place, Rc<History>) {
-    let cluster = Cluster::started(seed, &Shape::default());
-    let kafka = Kafka::new("admin", &cluster.hosts());
+fn start_with_producer(seed: u64) -> (Cluster, TopicPartition, Rc<History>) {
+    let cluster = Cluster::started(seed, &ClusterSpec::default());
+    let kafka = KafkaClient::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("orders", 1, 2, &[("min.insync.replicas", "2")]).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
-    let place = ("orders".to_owned(), 0);
-    checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
+    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    let tp = ("orders".to_owned(), 0);
+    checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     let history = History::new();
-    write(&cluster, &history, &place, "w0", Promise::All);
-    (cluster, place, history)
+    write(&cluster, &history, &tp, "w0", Acks::All);
+    (cluster, tp, history)
 }
 
-fn write(cluster: &Cluster, history: &Rc<History>, place: &Place, writer: &str, promise: Promise) {
-    let writing = Writing::steady(place, writer, promise);
-    let running = producer::run(Kafka::new(writer, &cluster.hosts()), history.clone(), writing, cluster.world.random());
+fn write(cluster: &Cluster, history: &Rc<History>, tp: &TopicPartition, writer: &str, acks: Acks) {
+    let writing = Workload::steady(tp, writer, acks);
+    let running =
+        producer::run(KafkaClient::new(writer, &cluster.hosts()), history.clone(), writing, cluster.world.random());
     cluster.spawn_awaited(history, running);
 }
 
-fn let_objects_confirm(cluster: &Cluster) {
-    let kafka = Kafka::new("admin", &cluster.hosts());
+fn switch_to_object_acks(cluster: &Cluster) {
+    let kafka = KafkaClient::new("admin", &cluster.hosts());
     let altering = async move { kafka.alter_topic("orders", "remote.wal.ack", "object").await };
-    cluster.world.block_on(&cluster.outside, MINUTE, altering).expect("config change timed out");
+    cluster.world.block_on(&cluster.client_machine, MINUTE, altering).expect("config change timed out");
 }
 
 /// Runs for `seconds` and returns the number of records committed in each second.
-fn committed_each_second(cluster: &Cluster, history: &History, place: &Place, seconds: usize) -> Vec<usize> {
-    let committed = || history.with(place, |partition| partition.committed.len());
+fn committed_each_second(cluster: &Cluster, history: &History, tp: &TopicPartition, seconds: usize) -> Vec<usize> {
+    let committed = || history.with(tp, |partition| partition.committed.len());
     let second = |_| {
         let before = committed();
         cluster.world.run_for(SECOND);
@@ -69,25 +70,25 @@ fn committed_each_second(cluster: &Cluster, history: &History, place: &Place, se
 }
 
 /// Requests object acks while the bucket is failing. The topic must keep using replica acks until the bucket recovers.
-fn switched_while_the_bucket_fails(seed: u64, fail: fn(&mut Faults)) {
-    let (mut cluster, place, history) = written(seed);
+fn switch_during_bucket_fault(seed: u64, fail: fn(&mut Faults)) {
+    let (mut cluster, tp, history) = start_with_producer(seed);
     cluster.world.run_for(SECOND);
     cluster.bucket.change_faults(fail);
     // Wait for the fallback to direct replication.
     cluster.world.run_for(3 * SECOND);
-    let_objects_confirm(&cluster);
-    let committed = committed_each_second(&cluster, &history, &place, 15);
+    switch_to_object_acks(&cluster);
+    let committed = committed_each_second(&cluster, &history, &tp, 15);
     assert!(
         committed.iter().all(|records| *records > 10),
         "seed {seed}: acks=all is blocked on the bucket: {committed:?}"
     );
     cluster.bucket.change_faults(|faults| *faults = Faults::default());
     cluster.world.run_for(5 * SECOND);
-    let follower = 1 - checks::leader_of(&cluster, &place);
+    let follower = 1 - checks::leader_of(&cluster, &tp);
     cluster.crash_broker(follower, Crash::Kill);
     // Wait until the ISR has shrunk to one replica, which is too few for replica acks.
     cluster.world.run_for(8 * SECOND);
-    let committed = committed_each_second(&cluster, &history, &place, 2);
+    let committed = committed_each_second(&cluster, &history, &tp, 2);
     assert!(
         committed.iter().all(|records| *records > 10),
         "seed {seed}: the switch to object acks should be complete: {committed:?}"
@@ -98,8 +99,8 @@ fn switched_while_the_bucket_fails(seed: u64, fail: fn(&mut Faults)) {
 #[test]
 fn switch_to_object_acks_during_bucket_outage_does_not_block_producers() {
     for seed in sample_seeds(1..=3) {
-        switched_while_the_bucket_fails(seed, |faults| faults.reach = Reach::Down);
-        switched_while_the_bucket_fails(seed, |faults| faults.slow = Duration::from_millis(1500));
+        switch_during_bucket_fault(seed, |faults| faults.availability = Availability::Down);
+        switch_during_bucket_fault(seed, |faults| faults.extra_latency = Duration::from_millis(1500));
     }
 }
 
@@ -108,29 +109,30 @@ fn switch_to_object_acks_during_bucket_outage_does_not_block_producers() {
 #[test]
 fn bucket_outage_during_pending_switch_reverts_to_replica_acks() {
     for seed in sample_seeds(1..=3) {
-        let (mut cluster, place, history) = written(seed);
-        let preferred = checks::leader_of(&cluster, &place);
+        let (mut cluster, tp, history) = start_with_producer(seed);
+        let preferred = checks::leader_of(&cluster, &tp);
         cluster.stop_broker(preferred);
         cluster.start_broker(preferred);
-        checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
-        write(&cluster, &history, &place, "w1", Promise::Leader);
+        checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
+        write(&cluster, &history, &tp, "w1", Acks::Leader);
         cluster.brokers[preferred].machine.disk().slow(Duration::from_millis(400));
         cluster.world.run_for(2 * SECOND);
-        let kafka = Kafka::new("electing", &cluster.hosts());
+        let kafka = KafkaClient::new("electing", &cluster.hosts());
         let electing = async move { kafka.elect_preferred().await };
-        let elected = cluster.world.block_on(&cluster.outside, MINUTE, electing).expect("request should complete");
+        let elected =
+            cluster.world.block_on(&cluster.client_machine, MINUTE, electing).expect("request should complete");
         let mut results = elected.expect("request should complete").into_iter();
         assert!(
             results.any(|result| result.error_code == ErrorCode::RequestTimedOut.code()),
             "seed {seed}: the election should time out"
         );
-        let_objects_confirm(&cluster);
+        switch_to_object_acks(&cluster);
         cluster.world.run_for(2 * SECOND);
-        cluster.bucket.change_faults(|faults| faults.reach = Reach::Down);
-        let committed = committed_each_second(&cluster, &history, &place, 10);
+        cluster.bucket.change_faults(|faults| faults.availability = Availability::Down);
+        let committed = committed_each_second(&cluster, &history, &tp, 10);
         // The slow disk alone can cause a second without any acknowledgement.
-        let goes_on = committed[2..].windows(3).all(|seconds| seconds.iter().sum::<usize>() > 0);
-        assert!(goes_on, "seed {seed}: acks=all is blocked: {committed:?}");
+        let progress = committed[2..].windows(3).all(|seconds| seconds.iter().sum::<usize>() > 0);
+        assert!(progress, "seed {seed}: acks=all is blocked: {committed:?}");
         checks::finish(&mut cluster, &history, &[]);
     }
 }
@@ -138,21 +140,21 @@ fn bucket_outage_during_pending_switch_reverts_to_replica_acks() {
 /// The switch must upload the existing log, and retries the failing read ten times per second.
 #[test]
 fn corruption_found_during_switch_is_logged_with_rate_limit() {
-    let (cluster, place, history) = written(4);
+    let (cluster, tp, history) = start_with_producer(4);
     cluster.world.run_for(3 * SECOND);
-    cluster.end_clients(&history);
+    cluster.stop_clients(&history);
     // Wait until the records have been evicted from memory.
     cluster.world.run_for(20 * SECOND);
-    let disk = cluster.brokers[checks::leader_of(&cluster, &place)].machine.disk();
-    let file = format!("{FOLDER}/orders-0/00000000000000000000.log");
+    let disk = cluster.brokers[checks::leader_of(&cluster, &tp)].machine.disk();
+    let file = format!("{LOG_DIR}/orders-0/00000000000000000000.log");
     let content = disk.content(&file).expect("file or object should exist");
     let length = u32::from_be_bytes(content[8..12].try_into().expect("four bytes"));
     // Corrupt the length field of the second batch.
-    disk.damage(&file, u64::from(length) + 12 + 8, &[0xff; 4]).expect("file or object should exist");
-    let mut told = trace::told_while(|| {
-        let_objects_confirm(&cluster);
+    disk.corrupt(&file, u64::from(length) + 12 + 8, &[0xff; 4]).expect("file or object should exist");
+    let mut messages = trace::capture_warnings(|| {
+        switch_to_object_acks(&cluster);
         cluster.world.run_for(30 * SECOND);
     });
-    told.retain(|(level, _)| *level == Level::ERROR);
-    assert!((1..=4).contains(&told.len()), "expected 1 to 4 errors in 30 seconds: {told:?}");
+    messages.retain(|(level, _)| *level == Level::ERROR);
+    assert!((1..=4).contains(&messages.len()), "expected 1 to 4 errors in 30 seconds: {messages:?}");
 }

@@ -26,65 +26,65 @@ use sakia_remote::wal::stream_checkpoint;
 use sakia_remote::{ObjectReference, ReferencedObject};
 use sakia_store::SimulatedBucket;
 
-use crate::cluster::{Cluster, FOLDER, Node, is_label};
-use crate::consumer::{Consumer, Source};
-use crate::history::{History, PartitionHistory, Place, Promise, name_of, writer_and_number};
-use crate::kafka::Kafka;
-use crate::scenario::IN_TIER;
-use crate::{confirmed, creations};
+use crate::client::KafkaClient;
+use crate::cluster::{Cluster, LOG_DIR, Node, is_label};
+use crate::consumer::{Consumer, FetchSource};
+use crate::history::{Acks, History, PartitionHistory, TopicPartition, record_name, writer_and_number};
+use crate::scenario::TIERED_TOPIC;
+use crate::{topic_creator, wal_checker};
 
 /// Exceeds any chain of timeouts in a healed cluster: broker sessions, replica lag, circuit breakers and retries.
-const RECOVERS_WITHIN: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The contents of a replica's log, as read from its disk.
-pub struct Replica {
+pub struct ReplicaLog {
     pub bytes: Vec<u8>,
     pub start: i64,
     pub end: i64,
     pub values: BTreeMap<i64, Bytes>,
     /// Describes why the log is incomplete: bytes follow its last whole batch, or a backfill is still in progress.
-    pub rest: Option<String>,
+    pub incomplete: Option<String>,
 }
 
 /// Waits until every replica of these partitions is in the ISR.
-pub fn wait_full_isr(cluster: &Cluster, places: &[Place]) {
-    let kafka = Kafka::new("waiting", &cluster.hosts());
-    let wanted = places.to_vec();
-    let waited = cluster.world.block_on(&cluster.outside, RECOVERS_WITHIN, async move {
-        for place in &wanted {
-            while !is_in_sync(&kafka, place).await {
+pub fn wait_full_isr(cluster: &Cluster, partitions: &[TopicPartition]) {
+    let kafka = KafkaClient::new("waiting", &cluster.hosts());
+    let targets = partitions.to_vec();
+    let waited = cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, async move {
+        for tp in &targets {
+            while !is_in_sync(&kafka, tp).await {
                 sleep(Duration::from_millis(50)).await;
             }
         }
     });
     if let Err(stalled) = waited {
-        panic!("replicas of {places:?} did not rejoin the ISR: {stalled}\n{}", describe(cluster, places));
+        panic!("replicas of {partitions:?} did not rejoin the ISR: {stalled}\n{}", describe(cluster, partitions));
     }
 }
 
 /// Returns whether the current metadata lists every replica as in sync.
-pub fn all_in_sync(cluster: &Cluster, places: &[Place]) -> bool {
-    let kafka = Kafka::new("looking", &cluster.hosts());
-    let wanted = places.to_vec();
-    let looked = cluster.world.block_on(&cluster.outside, Duration::from_secs(1), async move {
-        for place in &wanted {
-            if !is_in_sync(&kafka, place).await {
+pub fn all_in_sync(cluster: &Cluster, partitions: &[TopicPartition]) -> bool {
+    let kafka = KafkaClient::new("looking", &cluster.hosts());
+    let targets = partitions.to_vec();
+    let result = cluster.world.block_on(&cluster.client_machine, Duration::from_secs(1), async move {
+        for tp in &targets {
+            if !is_in_sync(&kafka, tp).await {
                 return false;
             }
         }
         true
     });
-    looked.unwrap_or(false)
+    result.unwrap_or(false)
 }
 
-async fn is_in_sync(kafka: &Kafka, place: &Place) -> bool {
+async fn is_in_sync(kafka: &KafkaClient, tp: &TopicPartition) -> bool {
     // Query two brokers, because one with stale metadata may not know yet that the ISR has shrunk.
     for _ in 0..2 {
-        if kafka.refresh(&[&place.0]).await.is_err() {
+        if kafka.refresh(&[&tp.0]).await.is_err() {
             return false;
         }
-        let Some(topic) = kafka.topic(&place.0) else { return false };
-        let view = &topic.partitions[usize::try_from(place.1).expect("index is not negative")];
+        let Some(topic) = kafka.topic(&tp.0) else { return false };
+        let view = &topic.partitions[usize::try_from(tp.1).expect("index is not negative")];
         if view.leader.is_none() || view.isr.len() < view.replicas.len() {
             return false;
         }
@@ -92,28 +92,28 @@ async fn is_in_sync(kafka: &Kafka, place: &Place) -> bool {
     true
 }
 
-fn describe(cluster: &Cluster, places: &[Place]) -> String {
+fn describe(cluster: &Cluster, partitions: &[TopicPartition]) -> String {
     let mut lines = String::new();
     for host in cluster.hosts() {
-        for place in places {
-            let kafka = Kafka::new("describing", std::slice::from_ref(&host));
-            let (asking, topic) = (kafka.clone(), place.0.clone());
-            let asked = cluster.world.block_on(&cluster.outside, Duration::from_secs(5), async move {
-                asking.refresh(&[&topic]).await.is_ok()
+        for tp in partitions {
+            let kafka = KafkaClient::new("describing", std::slice::from_ref(&host));
+            let (client, topic) = (kafka.clone(), tp.0.clone());
+            let result = cluster.world.block_on(&cluster.client_machine, Duration::from_secs(5), async move {
+                client.refresh(&[&topic]).await.is_ok()
             });
-            let view = kafka.topic(&place.0).filter(|_| matches!(asked, Ok(true)));
+            let view = kafka.topic(&tp.0).filter(|_| matches!(result, Ok(true)));
             let view =
-                view.map(|topic| topic.partitions[usize::try_from(place.1).expect("index is not negative")].clone());
-            lines += &format!("metadata of {place:?} on {host}: {view:?}\n");
+                view.map(|topic| topic.partitions[usize::try_from(tp.1).expect("index is not negative")].clone());
+            lines += &format!("metadata of {tp:?} on {host}: {view:?}\n");
         }
     }
-    for place in places {
+    for tp in partitions {
         for node in &cluster.brokers {
-            match read_replica(node, place) {
-                Some(Replica { start, end, rest, .. }) => {
-                    lines += &format!("{place:?} on {}: {start}..{end}, incomplete: {rest:?}\n", node.id);
+            match read_replica_log(node, tp) {
+                Some(ReplicaLog { start, end, incomplete: rest, .. }) => {
+                    lines += &format!("{tp:?} on {}: {start}..{end}, incomplete: {rest:?}\n", node.id);
                 }
-                None => lines += &format!("{place:?} on {}: no log\n", node.id),
+                None => lines += &format!("{tp:?} on {}: no log\n", node.id),
             }
         }
     }
@@ -124,19 +124,19 @@ fn describe(cluster: &Cluster, places: &[Place]) -> String {
 }
 
 /// Returns the index in `cluster.brokers` of the partition's leader, according to any broker.
-pub fn leader_of(cluster: &Cluster, place: &Place) -> usize {
-    leader_told_by(cluster, &cluster.hosts(), place)
+pub fn leader_of(cluster: &Cluster, tp: &TopicPartition) -> usize {
+    leader_according_to(cluster, &cluster.hosts(), tp)
 }
 
 /// Like [`leader_of`], but queries only `hosts`.
-pub fn leader_told_by(cluster: &Cluster, hosts: &[String], place: &Place) -> usize {
-    let kafka = Kafka::new("asking", hosts);
-    let wanted = place.clone();
-    let found = cluster.world.block_on(&cluster.outside, RECOVERS_WITHIN, async move {
+pub fn leader_according_to(cluster: &Cluster, hosts: &[String], tp: &TopicPartition) -> usize {
+    let kafka = KafkaClient::new("asking", hosts);
+    let targets = tp.clone();
+    let found = cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, async move {
         loop {
-            let _ = kafka.refresh(&[&wanted.0]).await;
-            let topic = kafka.topic(&wanted.0);
-            let index = usize::try_from(wanted.1).expect("index is not negative");
+            let _ = kafka.refresh(&[&targets.0]).await;
+            let topic = kafka.topic(&targets.0);
+            let index = usize::try_from(targets.1).expect("index is not negative");
             if let Some(leader) = topic.and_then(|topic| topic.partitions[index].leader) {
                 return leader;
             }
@@ -150,50 +150,50 @@ pub fn leader_told_by(cluster: &Cluster, hosts: &[String], place: &Place) -> usi
 /// Heals all faults, waits for the clients to finish, and runs the final checks.
 pub fn finish(cluster: &mut Cluster, history: &Rc<History>, consumers: &[Rc<Consumer>]) {
     cluster.heal();
-    history.is_over.set(true);
+    history.should_stop.set(true);
     let running = history.clone();
-    let ended = cluster.world.run_until(RECOVERS_WITHIN, |_| running.running.get() == 0);
-    let places: Vec<Place> = history.partitions.borrow().keys().cloned().collect();
+    let ended = cluster.world.run_until(RECOVERY_TIMEOUT, |_| running.running.get() == 0);
+    let partitions: Vec<TopicPartition> = history.partitions.borrow().keys().cloned().collect();
     if let Err(stalled) = ended {
-        panic!("{} producers did not finish: {stalled}\n{}", history.running.get(), describe(cluster, &places));
+        panic!("{} producers did not finish: {stalled}\n{}", history.running.get(), describe(cluster, &partitions));
     }
-    wait_full_isr(cluster, &places);
-    creations::check(cluster, history, RECOVERS_WITHIN);
-    let ends = wait_ends(cluster, &places);
+    wait_full_isr(cluster, &partitions);
+    topic_creator::check(cluster, history, RECOVERY_TIMEOUT);
+    let ends = high_watermarks(cluster, &partitions);
     for consumer in consumers {
-        let end = ends[consumer.place()];
-        let reached = cluster.world.run_until(RECOVERS_WITHIN, |_| consumer.position.get() >= end);
+        let end = ends[consumer.tp()];
+        let reached = cluster.world.run_until(RECOVERY_TIMEOUT, |_| consumer.position.get() >= end);
         if let Err(stalled) = reached {
             panic!("{} is stuck at offset {} of {end}: {stalled}", consumer.name(), consumer.position.get());
         }
     }
-    if let Some(prefixes) = &*history.prefixes.borrow() {
-        prefixes.look_at_everything(history);
+    if let Some(prefixes) = &*history.prefix_checker.borrow() {
+        prefixes.check_from_start(history);
     }
-    for place in &places {
-        let mut replicas = wait_replicas(cluster, place);
-        read_late(cluster, history, place, ends[place]);
-        if place.0 == IN_TIER {
-            complete(&mut replicas, history, place);
+    for tp in &partitions {
+        let mut replicas = wait_for_replicas(cluster, tp);
+        check_new_consumer(cluster, history, tp, ends[tp]);
+        if tp.0 == TIERED_TOPIC {
+            align_tiered_replicas(&mut replicas, history, tp);
         }
-        check_replicas(place, &replicas);
-        let holds = |promise| history.holds(promise);
-        history.with(place, |partition| check_records(place, partition, &replicas[0].1, holds));
+        check_replicas(tp, &replicas);
+        let is_durable = |acks| history.is_durable(acks);
+        history.with(tp, |partition| check_records(tp, partition, &replicas[0].1, is_durable));
     }
     check_bucket(cluster);
-    check_ledger(cluster);
-    for place in &places {
-        confirmed::check(cluster, history, place);
+    check_request_counts(cluster);
+    for tp in &partitions {
+        wal_checker::check(cluster, history, tp);
     }
 }
 
 /// Checks that a new consumer can read the whole log from the leader, including segments that were rolled, recovered,
 /// truncated or tiered.
-fn read_late(cluster: &Cluster, history: &Rc<History>, place: &Place, end: i64) {
-    let consumer = Consumer::new(Kafka::new("late", &cluster.hosts()), history.clone(), place, Source::Leader);
-    consumer.position.set(history.with(place, |partition| partition.start));
-    let reading = cluster.world.spawn_client(&cluster.outside, consumer.clone().run());
-    let reached = cluster.world.run_until(RECOVERS_WITHIN, |_| consumer.position.get() >= end);
+fn check_new_consumer(cluster: &Cluster, history: &Rc<History>, tp: &TopicPartition, end: i64) {
+    let consumer = Consumer::new(KafkaClient::new("late", &cluster.hosts()), history.clone(), tp, FetchSource::Leader);
+    consumer.position.set(history.with(tp, |partition| partition.start));
+    let reading = cluster.world.spawn_client(&cluster.client_machine, consumer.clone().run());
+    let reached = cluster.world.run_until(RECOVERY_TIMEOUT, |_| consumer.position.get() >= end);
     if let Err(stalled) = reached {
         panic!("new {} is stuck at offset {} of {end}: {stalled}", consumer.name(), consumer.position.get());
     }
@@ -202,36 +202,36 @@ fn read_late(cluster: &Cluster, history: &Rc<History>, place: &Place, end: i64) 
 
 /// Makes the replicas of a tiered partition comparable. Their local logs start at different offsets, so this trims the
 /// bytes to the common range and fills in older values from the history.
-fn complete(replicas: &mut [(i32, Replica)], history: &History, place: &Place) {
-    let all_hold = replicas.iter().map(|(_, replica)| replica.start).max().expect("partition should have replicas");
+fn align_tiered_replicas(replicas: &mut [(i32, ReplicaLog)], history: &History, tp: &TopicPartition) {
+    let common_start = replicas.iter().map(|(_, replica)| replica.start).max().expect("partition should have replicas");
     for (_, replica) in replicas {
-        let common = scan(&replica.bytes).find(|batch| batch.header.base_offset.get() >= all_hold);
+        let common = scan(&replica.bytes).find(|batch| batch.header.base_offset.get() >= common_start);
         let before = common.map_or(replica.bytes.len(), |batch| batch.position);
         replica.bytes.drain(..before);
-        history.with(place, |partition| {
+        history.with(tp, |partition| {
             let read = partition.committed.range(..replica.start).map(|(offset, value)| (*offset, value.clone()));
             replica.values.extend(read);
         });
-        replica.start = all_hold;
+        replica.start = common_start;
     }
 }
 
 /// Returns the high watermark of each partition, retrying until its leader responds.
-fn wait_ends(cluster: &Cluster, places: &[Place]) -> BTreeMap<Place, i64> {
-    let kafka = Kafka::new("ends", &cluster.hosts());
-    let wanted = places.to_vec();
-    let ends = cluster.world.block_on(&cluster.outside, RECOVERS_WITHIN, async move {
+fn high_watermarks(cluster: &Cluster, partitions: &[TopicPartition]) -> BTreeMap<TopicPartition, i64> {
+    let kafka = KafkaClient::new("ends", &cluster.hosts());
+    let targets = partitions.to_vec();
+    let ends = cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, async move {
         let mut ends = BTreeMap::new();
-        for place in wanted {
-            let index = usize::try_from(place.1).expect("index is not negative");
+        for tp in targets {
+            let index = usize::try_from(tp.1).expect("index is not negative");
             let end = loop {
-                let _ = kafka.refresh(&[&place.0]).await;
-                match kafka.offset(&place.0, index, LATEST).await {
+                let _ = kafka.refresh(&[&tp.0]).await;
+                match kafka.offset(&tp.0, index, LATEST).await {
                     Ok(end) => break end,
                     Err(_) => sleep(Duration::from_millis(50)).await,
                 }
             };
-            ends.insert(place, end);
+            ends.insert(tp, end);
         }
         ends
     });
@@ -239,17 +239,17 @@ fn wait_ends(cluster: &Cluster, places: &[Place]) -> BTreeMap<Place, i64> {
 }
 
 /// Returns the brokers that are assigned a replica of the partition.
-pub fn assigned<'a>(cluster: &'a Cluster, place: &Place) -> Vec<&'a Node> {
-    let kafka = Kafka::new("asking", &cluster.hosts());
-    let wanted = place.clone();
-    let asked = cluster.world.block_on(&cluster.outside, RECOVERS_WITHIN, async move {
-        while kafka.refresh(&[&wanted.0]).await.is_err() {
+pub fn assigned<'a>(cluster: &'a Cluster, tp: &TopicPartition) -> Vec<&'a Node> {
+    let kafka = KafkaClient::new("asking", &cluster.hosts());
+    let targets = tp.clone();
+    let result = cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, async move {
+        while kafka.refresh(&[&targets.0]).await.is_err() {
             sleep(Duration::from_millis(20)).await;
         }
-        let topic = kafka.topic(&wanted.0).expect("metadata should be available");
-        topic.partitions[usize::try_from(wanted.1).expect("index is not negative")].replicas.clone()
+        let topic = kafka.topic(&targets.0).expect("metadata should be available");
+        topic.partitions[usize::try_from(targets.1).expect("index is not negative")].replicas.clone()
     });
-    let replicas = asked.expect("metadata should be available");
+    let replicas = result.expect("metadata should be available");
     let node = |id| cluster.brokers.iter().find(|node| node.id == id).expect("broker should belong to the cluster");
     // Metadata responses also list read replicas.
     replicas.into_iter().map(node).filter(|node| !node.is_read_replica).collect()
@@ -257,16 +257,16 @@ pub fn assigned<'a>(cluster: &'a Cluster, place: &Place) -> Vec<&'a Node> {
 
 /// Waits until the logs of all assigned replicas end at the high watermark, and returns them. Panics on timeout, for
 /// example if a log is missing.
-fn wait_replicas(cluster: &Cluster, place: &Place) -> Vec<(i32, Replica)> {
-    let assigned = assigned(cluster, place);
-    let read = || -> Option<Vec<(i32, Replica)>> {
-        assigned.iter().map(|node| Some((node.id, read_replica(node, place)?))).collect()
+fn wait_for_replicas(cluster: &Cluster, tp: &TopicPartition) -> Vec<(i32, ReplicaLog)> {
+    let assigned = assigned(cluster, tp);
+    let read = || -> Option<Vec<(i32, ReplicaLog)>> {
+        assigned.iter().map(|node| Some((node.id, read_replica_log(node, tp)?))).collect()
     };
     let mut end = 0;
     for _ in 0..100 {
         // Records sent with acks=0 may still arrive, so refresh the high watermark.
-        end = wait_ends(cluster, std::slice::from_ref(place))[place];
-        let is_whole = |replica: &Replica| replica.end == end && replica.rest.is_none();
+        end = high_watermarks(cluster, std::slice::from_ref(tp))[tp];
+        let is_whole = |replica: &ReplicaLog| replica.end == end && replica.incomplete.is_none();
         match read() {
             Some(replicas) if !replicas.is_empty() && replicas.iter().all(|(_, replica)| is_whole(replica)) => {
                 return replicas;
@@ -275,19 +275,19 @@ fn wait_replicas(cluster: &Cluster, place: &Place) -> Vec<(i32, Replica)> {
         }
     }
     panic!(
-        "a log of {place:?} is missing, does not end at the high watermark {end}, or has invalid bytes\n{}",
-        describe(cluster, std::slice::from_ref(place))
+        "a log of {tp:?} is missing, does not end at the high watermark {end}, or has invalid bytes\n{}",
+        describe(cluster, std::slice::from_ref(tp))
     );
 }
 
 /// Reads a replica's log from its disk. Returns `None` if the partition directory does not exist.
-pub fn read_replica(node: &Node, place: &Place) -> Option<Replica> {
-    let folder = format!("{FOLDER}/{}-{}", place.0, place.1);
+pub fn read_replica_log(node: &Node, tp: &TopicPartition) -> Option<ReplicaLog> {
+    let dir = format!("{LOG_DIR}/{}-{}", tp.0, tp.1);
     let disk = node.machine.disk();
-    let names = disk.names(&folder).ok()?;
-    let mut replica = Replica { bytes: Vec::new(), start: 0, end: 0, values: BTreeMap::new(), rest: None };
+    let names = disk.list_dir(&dir).ok()?;
+    let mut replica = ReplicaLog { bytes: Vec::new(), start: 0, end: 0, values: BTreeMap::new(), incomplete: None };
     for name in names.iter().filter(|name| name.ends_with(".log")) {
-        let content = disk.content(format!("{folder}/{name}")).expect("file or object should exist");
+        let content = disk.content(format!("{dir}/{name}")).expect("file or object should exist");
         let mut batches = scan(&content);
         for batch in batches.by_ref() {
             if replica.bytes.is_empty() {
@@ -299,11 +299,11 @@ pub fn read_replica(node: &Node, place: &Place) -> Option<Replica> {
         // The last batch is incomplete while a write is in flight.
         let end = batches.finish();
         if !matches!(end, ScanEnd::Complete | ScanEnd::Zeros) {
-            replica.rest = Some(format!("{name}: {end}"));
+            replica.incomplete = Some(format!("{name}: {end}"));
         }
     }
     if names.iter().any(|name| name == "older-in-bucket") {
-        replica.rest = Some("backfill is in progress".to_owned());
+        replica.incomplete = Some("backfill is in progress".to_owned());
     }
     let read = for_each_record(&replica.bytes, 64 << 20, |placed| {
         let value = placed.record.value.map_or_else(Bytes::new, Bytes::copy_from_slice);
@@ -314,17 +314,17 @@ pub fn read_replica(node: &Node, place: &Place) -> Option<Replica> {
 }
 
 /// Checks that all replicas hold identical bytes.
-fn check_replicas(place: &Place, replicas: &[(i32, Replica)]) {
+fn check_replicas(tp: &TopicPartition, replicas: &[(i32, ReplicaLog)]) {
     let (first, model) = &replicas[0];
     for (broker, replica) in &replicas[1..] {
         if replica.bytes == model.bytes && replica.start == model.start {
             continue;
         }
         let differs = model.values.iter().find(|(offset, value)| replica.values.get(offset) != Some(value));
-        let differs =
-            differs.map(|(offset, value)| (*offset, name_of(value), replica.values.get(offset).map(|v| name_of(v))));
+        let differs = differs
+            .map(|(offset, value)| (*offset, record_name(value), replica.values.get(offset).map(|v| record_name(v))));
         panic!(
-            "{place:?} differs on brokers {first} and {broker}; first differing record: {differs:?} (None if \
+            "{tp:?} differs on brokers {first} and {broker}; first differing record: {differs:?} (None if \
                  only batch framing differs)"
         );
     }
@@ -332,14 +332,19 @@ fn check_replicas(place: &Place, replicas: &[(i32, Replica)]) {
 
 /// Checks that the log contains every committed record, without duplicates, reordering or records that no producer
 /// sent.
-fn check_records(place: &Place, history: &PartitionHistory, replica: &Replica, holds: impl Fn(Promise) -> bool) {
+fn check_records(
+    tp: &TopicPartition,
+    history: &PartitionHistory,
+    replica: &ReplicaLog,
+    is_durable: impl Fn(Acks) -> bool,
+) {
     for (offset, value) in &history.committed {
         let found = replica.values.get(offset);
         assert!(
             found == Some(value),
-            "{place:?} at {offset} was committed as {} but the final log has {:?}",
-            name_of(value),
-            found.map(|found| name_of(found))
+            "{tp:?} at {offset} was committed as {} but the final log has {:?}",
+            record_name(value),
+            found.map(|found| record_name(found))
         );
     }
     let mut written: BTreeMap<String, Vec<u64>> = BTreeMap::new();
@@ -347,27 +352,27 @@ fn check_records(place: &Place, history: &PartitionHistory, replica: &Replica, h
         let (writer, number) = writer_and_number(value);
         written.entry(writer).or_default().push(number);
     }
-    for (writer, (promise, sent)) in &history.writers {
+    for (writer, (acks, sent)) in &history.writers {
         let numbers = written.remove(writer).unwrap_or_default();
-        let mut sent_anew = history.sent_anew.get(writer).cloned().unwrap_or_default();
-        let mut begins_anew = |number| match sent_anew.iter().position(|from| *from == number) {
+        let mut restarts = history.restarts.get(writer).cloned().unwrap_or_default();
+        let mut is_restart = |number| match restarts.iter().position(|from| *from == number) {
             Some(at) => {
-                sent_anew.swap_remove(at);
+                restarts.swap_remove(at);
                 true
             }
             None => false,
         };
-        if let Some(pair) = numbers.windows(2).find(|pair| pair[0] >= pair[1] && !begins_anew(pair[1])) {
-            panic!("{place:?}: {writer} wrote {} and then {}: duplicated or reordered", pair[0], pair[1]);
+        if let Some(pair) = numbers.windows(2).find(|pair| pair[0] >= pair[1] && !is_restart(pair[1])) {
+            panic!("{tp:?}: {writer} wrote {} and then {}: duplicated or reordered", pair[0], pair[1]);
         }
-        if promise.is_some_and(&holds) {
+        if acks.is_some_and(&is_durable) {
             let expected: Vec<u64> = (0..*sent).collect();
             let missing = expected.iter().find(|number| numbers.binary_search(number).is_err());
-            assert!(missing.is_none(), "{place:?}: {writer}:{missing:?} was acknowledged but is missing");
-            assert_eq!(numbers.len(), expected.len(), "{place:?}: unexpected records from {writer}");
+            assert!(missing.is_none(), "{tp:?}: {writer}:{missing:?} was acknowledged but is missing");
+            assert_eq!(numbers.len(), expected.len(), "{tp:?}: unexpected records from {writer}");
         }
     }
-    assert!(written.is_empty(), "{place:?} has records from unknown producers: {:?}", written.keys());
+    assert!(written.is_empty(), "{tp:?} has records from unknown producers: {:?}", written.keys());
 }
 
 /// Checks that every uploaded WAL object matches its manifest and batch checksums, and that each slice has a single
@@ -377,15 +382,15 @@ fn check_bucket(cluster: &Cluster) {
         bucket.keys().into_iter().filter_map(|key| Some((bucket.object(&key)?, key))).collect()
     };
     let objects = cluster.buckets.iter().flat_map(of_bucket);
-    for (bytes, key) in objects.filter(|(_, key)| !cluster.damaged.contains(key) && !is_label(key)) {
+    for (bytes, key) in objects.filter(|(_, key)| !cluster.corrupted.contains(key) && !is_label(key)) {
         if is_seal(&bytes) || stream_checkpoint::decode(&bytes).is_some() {
             continue;
         }
-        let checked = open_whole(&bytes).and_then(|slices| {
+        let checked = validate_object(&bytes).and_then(|slices| {
             let bad = slices.iter().map(|slice| scan(&slice.bytes).finish()).find(|end| *end != ScanEnd::Complete);
             bad.map_or(Ok(slices.len()), |end| Err(end.to_string()))
         });
-        let slices = checked.unwrap_or_else(|why| panic!("{} is not a valid WAL object: {why}", key.as_str()));
+        let slices = checked.unwrap_or_else(|reason| panic!("{} is not a valid WAL object: {reason}", key.as_str()));
         assert!(slices > 0, "WAL object {} is empty", key.as_str());
     }
 }
@@ -394,7 +399,7 @@ fn check_bucket(cluster: &Cluster) {
 ///
 /// # Errors
 /// A description of the first validation failure.
-pub fn open_whole(bytes: &Bytes) -> Result<Vec<SliceBytes>, String> {
+pub fn validate_object(bytes: &Bytes) -> Result<Vec<SliceBytes>, String> {
     let length = u32::try_from(bytes.len()).map_err(|error| error.to_string())?;
     let (stream, sequence, prelude) = {
         let head = read_head(bytes).map_err(|error| error.to_string())?;
@@ -415,14 +420,14 @@ pub fn open_whole(bytes: &Bytes) -> Result<Vec<SliceBytes>, String> {
 
 /// Checks that the request counts of the brokers and the object store agree. Garbage collection runs continuously, so
 /// this waits for a moment when no request is in flight.
-fn check_ledger(cluster: &Cluster) {
+fn check_request_counts(cluster: &Cluster) {
     let counts = |verb| {
-        let answered: u64 = cluster.buckets.iter().map(|bucket| bucket.ledger().attempts(verb)).sum();
-        (answered, cluster.attempts(verb))
+        let received: u64 = cluster.buckets.iter().map(|bucket| bucket.ledger().attempts(verb)).sum();
+        (received, cluster.attempts(verb))
     };
     let agree = |verb| {
-        let (answered, attempts) = counts(verb);
-        attempts.answered <= answered && answered <= attempts.answered + attempts.unanswered
+        let (received, attempts) = counts(verb);
+        attempts.completed <= received && received <= attempts.completed + attempts.without_response
     };
     cluster.world.run_for(Duration::from_secs(3));
     let agreed = cluster.world.run_until(Duration::from_secs(1), |_| Verb::ALL.into_iter().all(agree));

@@ -5,12 +5,13 @@
 
 use sakia_io::sim::{Random, sample_seeds};
 
-use crate::scenario::{Fault, Side, Step};
-use crate::steered::{Load, Required, Steered};
+use crate::scenario::{Endpoint, Fault, Step};
+use crate::scenario_builder::{Load, MinIsr, ScenarioBuilder};
 
-const SIDES: [Side; 5] = [Side::Broker(0), Side::Broker(1), Side::Broker(2), Side::Controller, Side::Clients];
+const ENDPOINTS: [Endpoint; 5] =
+    [Endpoint::Broker(0), Endpoint::Broker(1), Endpoint::Broker(2), Endpoint::Controller, Endpoint::Clients];
 /// The largest clock jump: one year.
-const FAR_MS: i64 = 365 * 24 * 3600 * 1000;
+const MAX_JUMP_MS: i64 = 365 * 24 * 3600 * 1000;
 
 #[test]
 fn large_clock_jumps_lose_no_records() {
@@ -23,38 +24,39 @@ fn large_clock_jumps_lose_no_records() {
 fn leader_pause_beyond_session_timeout_loses_no_records() {
     for seed in sample_seeds(1..=8) {
         let mut random = Random::seeded(seed);
-        let mut steered = Steered::new(3, Required::Two).load(Load { writers: 2, ..Load::default() });
+        let mut builder = ScenarioBuilder::new(3, MinIsr::Two).load(Load { writers: 2, ..Load::default() });
         for number in 0..3_u64 {
             let at = 500 + 2300 * number + random.within(0..300);
-            let stands = Fault::Pause(usize::try_from(number).expect("value fits the target type"));
-            steered = steered.during(at..at + random.within(200..2200), &stands);
+            let pause = Fault::Pause(usize::try_from(number).expect("value fits the target type"));
+            builder = builder.during(at..at + random.within(200..2200), &pause);
         }
-        steered.run(seed);
+        builder.run(seed);
     }
 }
 
 /// Builds a scenario in which every machine's clock jumps several times and leaders crash in between.
-fn clock_faults(random: &mut Random) -> Steered {
+fn clock_faults(random: &mut Random) -> ScenarioBuilder {
     let any = i64::MAX.to_string();
-    let mut steered = Steered::new(3, Required::Two)
-        .config("message.timestamp.before.max.ms", &any)
-        .config("message.timestamp.after.max.ms", &any)
-        .config("retention.ms", "-1")
+    let mut builder = ScenarioBuilder::new(3, MinIsr::Two)
+        .topic_config("message.timestamp.before.max.ms", &any)
+        .topic_config("message.timestamp.after.max.ms", &any)
+        .topic_config("retention.ms", "-1")
         .load(Load { writers: 2, ..Load::default() });
-    for side in SIDES {
+    for endpoint in ENDPOINTS {
         for _ in 0..3 {
             let at = random.within(300..7000);
-            let by = i64::try_from(random.within(0..2 * FAR_MS.unsigned_abs())).expect("value fits the target type")
-                - FAR_MS;
-            steered = steered.at(at, Step::Happens(Fault::ClockJump(side, by)));
+            let by = i64::try_from(random.within(0..2 * MAX_JUMP_MS.unsigned_abs()))
+                .expect("value fits the target type")
+                - MAX_JUMP_MS;
+            builder = builder.at(at, Step::Inject(Fault::ClockJump(endpoint, by)));
             let rate = i64::try_from(random.within(0..1_000_000)).expect("value fits the target type") - 500_000;
-            steered = steered.at(at + 1, Step::Happens(Fault::ClockDrift(side, rate)));
+            builder = builder.at(at + 1, Step::Inject(Fault::ClockDrift(endpoint, rate)));
         }
     }
     for number in 0..3_u64 {
         let at = 1000 + 2000 * number + random.within(0..500);
         let dies = Fault::Kill(usize::try_from(number).expect("value fits the target type"));
-        steered = steered.during(at..at + 800, &dies);
+        builder = builder.during(at..at + 800, &dies);
     }
-    steered
+    builder
 }

@@ -9,27 +9,27 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_config::Settings;
-use sakia_engine::cluster::store_capabilities::Confirming;
-use sakia_engine::server::{BrokerStart, ControllerStart, Running, StoreFactory, start_broker, start_controller};
-use sakia_engine::tiered_storage::TierStore;
+use sakia_config::BrokerConfig;
+use sakia_engine::cluster::store_capabilities::StoreCapabilities;
+use sakia_engine::server::{BrokerStart, ControllerStart, ServerHandle, StoreFactory, start_broker, start_controller};
+use sakia_engine::tiered_storage::TieredStoreFactory;
 use sakia_io::sim::{Client, Crash, Machine, World};
 use sakia_io::{ShardHandle, ShardMain, ShardSpec, Spawner, fs, sleep};
-use sakia_metadata::store_capability::Confirms;
+use sakia_metadata::store_capability::ObjectAckSupport;
 use sakia_metrics::Registry;
 use sakia_remote::ObjectKey;
-use sakia_remote::cost::{StatusClass, StoreCounters, Verb};
+use sakia_remote::cost::{StatusClass, StoreMetrics, Verb};
 use sakia_remote::key::KeySpace;
 use sakia_remote::url::zones;
 use sakia_store::simulated::Latency;
 use sakia_store::{ObjectStore, SimulatedBucket, SimulatedStore};
 
+use crate::client::KafkaClient;
 use crate::history::History;
-use crate::kafka::Kafka;
 
 /// Node ID of the first controller. Further controllers have consecutive IDs.
-const CONTROLLER: i32 = 9;
-pub const FOLDER: &str = "/data";
+const FIRST_CONTROLLER_ID: i32 = 9;
+pub const LOG_DIR: &str = "/data";
 /// Key prefix of all remote WAL objects.
 const PREFIX: &str = "wal";
 
@@ -39,12 +39,12 @@ pub struct Node {
     pub machine: Machine,
     /// A read replica has no assigned partitions and replicates all of them.
     pub is_read_replica: bool,
-    settings: Arc<Settings>,
-    running: Option<Running>,
+    config: Arc<BrokerConfig>,
+    running: Option<ServerHandle>,
     /// Metrics of the current or most recent process.
     pub registry: Registry,
     /// Object store metrics of every process that has run on this node.
-    stores: Vec<StoreCounters>,
+    stores: Vec<StoreMetrics>,
     boots: u64,
     is_booted: bool,
 }
@@ -61,11 +61,11 @@ pub struct Cluster {
     pub controllers: Vec<Node>,
     pub brokers: Vec<Node>,
     /// The machine on which clients run.
-    pub outside: Machine,
+    pub client_machine: Machine,
     /// Objects that the test has corrupted or injected. The final checks skip them.
-    pub damaged: BTreeSet<ObjectKey>,
+    pub corrupted: BTreeSet<ObjectKey>,
     /// Object store metrics of clients other than brokers.
-    readers: Vec<StoreCounters>,
+    readers: Vec<StoreMetrics>,
 }
 
 /// Returns the key of the object with this sequence number in a WAL stream.
@@ -87,62 +87,62 @@ pub fn key_space(bucket: &SimulatedBucket) -> KeySpace {
 
 /// The size and configuration of a cluster.
 #[derive(Clone, Debug)]
-pub struct Shape {
+pub struct ClusterSpec {
     pub controllers: usize,
     pub brokers: usize,
     /// Number of read replicas. They come last in `Cluster::brokers`, each in its own zone.
     pub read_replicas: usize,
     pub shards: usize,
     /// Overrides of [`DEFAULT_CONFIGS`].
-    pub settings: Vec<(&'static str, String)>,
+    pub configs: Vec<(&'static str, String)>,
 }
 
-impl Default for Shape {
+impl Default for ClusterSpec {
     fn default() -> Self {
-        Self { controllers: 1, brokers: 2, read_replicas: 0, shards: 1, settings: Vec::new() }
+        Self { controllers: 1, brokers: 2, read_replicas: 0, shards: 1, configs: Vec::new() }
     }
 }
 
 impl Cluster {
     /// Creates the machines of a cluster without starting any process.
-    pub fn new(seed: u64, shape: &Shape) -> Self {
-        crate::trace::begin();
+    pub fn new(seed: u64, spec: &ClusterSpec) -> Self {
+        crate::trace::init();
         let world = World::new(seed);
-        let url = shape.settings.iter().rev().find(|(name, _)| *name == "remote.wal.storage.url");
+        let url = spec.configs.iter().rev().find(|(name, _)| *name == "remote.wal.storage.url");
         let count = url.map_or(1, |(_, url)| zones::split(url).expect("URL should be valid").len());
         let buckets: Vec<_> = (0..count).map(|_| SimulatedBucket::new(world.random().next_u64())).collect();
         let controllers =
-            controllers(shape).map(|(id, name)| Node::new(&world, id, &name, controller_settings(id, shape))).collect();
-        let brokers = (1..=shape.brokers + shape.read_replicas)
+            controllers(spec).map(|(id, name)| Node::new(&world, id, &name, controller_properties(id, spec))).collect();
+        let brokers = (1..=spec.brokers + spec.read_replicas)
             .map(|number| {
                 let id = i32::try_from(number).expect("value fits the target type");
                 let name = format!("az{number}");
-                let mut texts = broker_settings(id, &name, shape);
-                let is_read_replica = number > shape.brokers;
+                let mut props = broker_properties(id, &name, spec);
+                let is_read_replica = number > spec.brokers;
                 if is_read_replica {
-                    texts.insert("remote.wal.read.replica.enable".to_owned(), "true".to_owned());
+                    props.insert("remote.wal.read.replica.enable".to_owned(), "true".to_owned());
                 }
-                Node { is_read_replica, ..Node::new(&world, id, &name, texts) }
+                Node { is_read_replica, ..Node::new(&world, id, &name, props) }
             })
             .collect();
         let outside = world.machine("outside");
-        let (bucket, damaged, readers) = (buckets[0].clone(), BTreeSet::new(), Vec::new());
+        let (bucket, corrupted, readers) = (buckets[0].clone(), BTreeSet::new(), Vec::new());
         let latency = Latency { put: Duration::from_millis(30), get: Duration::from_millis(20), ..Latency::default() };
         let tier = SimulatedBucket::with_latency(world.random().next_u64(), latency);
-        Self { world, bucket, buckets, tier, controllers, brokers, outside, damaged, readers }
+        Self { world, bucket, buckets, tier, controllers, brokers, client_machine: outside, corrupted, readers }
     }
 
     /// Starts all processes and waits until every broker is unfenced. A topic created earlier would be assigned as if
     /// some brokers were down.
-    pub fn started(seed: u64, shape: &Shape) -> Self {
-        let mut cluster = Self::new(seed, shape);
+    pub fn started(seed: u64, spec: &ClusterSpec) -> Self {
+        let mut cluster = Self::new(seed, spec);
         for number in 0..cluster.controllers.len() {
             cluster.start_controller(number);
         }
         for number in 0..cluster.brokers.len() {
             cluster.start_broker(number);
         }
-        let (kafka, all) = (Kafka::new("starting", &cluster.hosts()), cluster.brokers.len());
+        let (kafka, all) = (KafkaClient::new("starting", &cluster.hosts()), cluster.brokers.len());
         let serving = async move {
             while kafka.refresh(&[]).await.is_err() || kafka.brokers_known() < all {
                 sleep(Duration::from_millis(10)).await;
@@ -150,39 +150,36 @@ impl Cluster {
         };
         cluster
             .world
-            .block_on(&cluster.outside, Duration::from_secs(30), serving)
+            .block_on(&cluster.client_machine, Duration::from_secs(30), serving)
             .expect("brokers did not start in time");
         cluster
     }
 
     pub fn start_controller(&mut self, number: usize) {
         let node = &mut self.controllers[number];
-        node.begin(&self.world);
-        let start = ControllerStart {
-            settings: node.settings.clone(),
-            spawner: node.spawner(),
-            registry: node.registry.clone(),
-        };
+        node.prepare_start(&self.world);
+        let start =
+            ControllerStart { config: node.config.clone(), spawner: node.spawner(), registry: node.registry.clone() };
         node.running = Some(start_controller(start).expect("the machine is up"));
     }
 
     pub fn start_broker(&mut self, number: usize) {
         let node = &mut self.brokers[number];
-        node.begin(&self.world);
+        node.prepare_start(&self.world);
         let stores = clients(&self.buckets, &node.machine.name());
         node.stores.push(stores[0].counters());
-        let confirming = Confirming::default();
-        confirming.found(Confirms::Alone);
+        let capabilities = StoreCapabilities::default();
+        capabilities.set(ObjectAckSupport::AllTopics);
         let tier = self.tier.client(&node.machine.name());
-        let tier = TierStore { open: Arc::new(move || Rc::new(tier.clone())), prefix: "tier".to_owned() };
+        let tier = TieredStoreFactory { open: Arc::new(move || Rc::new(tier.clone())), prefix: "tier".to_owned() };
         let start = BrokerStart {
-            settings: node.settings.clone(),
+            config: node.config.clone(),
             spawner: node.spawner(),
             store: Some(factory(stores)),
             registry: node.registry.clone(),
             prefix: PREFIX.to_owned(),
-            confirming,
-            tier: node.settings.tier.enabled.then_some(tier),
+            store_capabilities: capabilities,
+            tier: node.config.tiered_storage.enabled.then_some(tier),
         };
         node.running = Some(start_broker(start).expect("the machine is up"));
     }
@@ -196,8 +193,8 @@ impl Cluster {
     pub fn lose_disk(&mut self, number: usize) {
         self.crash_broker(number, Crash::PowerLoss);
         let machine = &self.brokers[number].machine;
-        machine.up();
-        let emptying = async move { fs::remove_dir_all(FOLDER.as_ref()).await };
+        machine.power_on();
+        let emptying = async move { fs::remove_dir_all(LOG_DIR.as_ref()).await };
         let emptied = self.world.block_on(machine, Duration::from_secs(10), emptying);
         emptied.expect("disk operation timed out").expect("disk operation should succeed");
     }
@@ -275,15 +272,15 @@ impl Cluster {
     pub fn spawn_awaited(&self, history: &Rc<History>, client: impl Future<Output = ()> + 'static) -> Client<()> {
         history.running.set(history.running.get() + 1);
         let history = history.clone();
-        self.world.spawn_client(&self.outside, async move {
+        self.world.spawn_client(&self.client_machine, async move {
             client.await;
             history.running.set(history.running.get() - 1);
         })
     }
 
     /// Signals the clients to stop and waits until they have.
-    pub fn end_clients(&self, history: &History) {
-        history.is_over.set(true);
+    pub fn stop_clients(&self, history: &History) {
+        history.should_stop.set(true);
         let ended = self.world.run_until(Duration::from_secs(60), |_| history.running.get() == 0);
         ended.expect("clients did not stop in time");
     }
@@ -325,31 +322,31 @@ impl Cluster {
     }
 
     /// Returns the object store requests that brokers and other readers have counted.
-    pub fn attempts(&self, verb: Verb) -> Attempts {
+    pub fn attempts(&self, verb: Verb) -> RequestCounts {
         let stores = self.brokers.iter().flat_map(|node| &node.stores).chain(&self.readers);
-        let counts = stores.map(StoreCounters::counts);
-        counts.fold(Attempts::default(), |sum, counts| Attempts {
-            answered: sum.answered + counts.answered(verb),
-            unanswered: sum.unanswered + counts.of(verb, StatusClass::Unanswered),
+        let counts = stores.map(StoreMetrics::counts);
+        counts.fold(RequestCounts::default(), |sum, counts| RequestCounts {
+            completed: sum.completed + counts.responses(verb),
+            without_response: sum.without_response + counts.of(verb, StatusClass::NoResponse),
         })
     }
 }
 
 /// Client-side counts of object store requests with one verb.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Attempts {
-    pub answered: u64,
-    pub unanswered: u64,
+pub struct RequestCounts {
+    pub completed: u64,
+    pub without_response: u64,
 }
 
 impl Node {
-    fn new(world: &World, id: i32, name: &str, texts: BTreeMap<String, String>) -> Self {
-        let (settings, _) = Settings::from_properties(&texts).expect("simulator configuration should be valid");
+    fn new(world: &World, id: i32, name: &str, props: BTreeMap<String, String>) -> Self {
+        let (settings, _) = BrokerConfig::from_properties(&props).expect("simulator configuration should be valid");
         Self {
             id,
             machine: world.machine(name),
             is_read_replica: false,
-            settings: Arc::new(settings),
+            config: Arc::new(settings),
             running: None,
             registry: Registry::new(),
             stores: Vec::new(),
@@ -359,10 +356,10 @@ impl Node {
     }
 
     /// Boots the machine if necessary and resets the metrics for a new process.
-    fn begin(&mut self, world: &World) {
+    fn prepare_start(&mut self, world: &World) {
         assert!(self.running.is_none(), "a process is already running on this node");
         if !self.machine.is_up() {
-            self.machine.up();
+            self.machine.power_on();
         }
         if !self.is_booted {
             self.boot(world);
@@ -398,14 +395,14 @@ impl Node {
     }
 
     fn spawner(&self) -> Arc<dyn Spawner> {
-        Arc::new(Named { machine: self.machine.name(), inner: self.machine.spawner() })
+        Arc::new(NamingSpawner { machine: self.machine.name(), inner: self.machine.spawner() })
     }
 
     /// Returns the sum of the metric's series whose line in the Prometheus output contains `label`.
     pub fn metric(&self, name: &str, label: &str) -> u64 {
-        let mut page = String::new();
-        self.registry.render(&mut page);
-        let series = page.lines().filter(|line| {
+        let mut output = String::new();
+        self.registry.render(&mut output);
+        let series = output.lines().filter(|line| {
             line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' '])) && line.contains(label)
         });
         let value = |line: &str| -> Option<u64> { line.rsplit(' ').next().and_then(|value| value.parse().ok()) };
@@ -414,12 +411,12 @@ impl Node {
 }
 
 /// Prefixes shard names with the machine name, for log output.
-struct Named {
+struct NamingSpawner {
     machine: String,
     inner: Arc<dyn Spawner>,
 }
 
-impl Spawner for Named {
+impl Spawner for NamingSpawner {
     fn start(&self, spec: ShardSpec, main: ShardMain) -> std::io::Result<ShardHandle> {
         self.inner.start(ShardSpec { name: format!("{} {}", self.machine, spec.name), ..spec }, main)
     }
@@ -428,7 +425,7 @@ impl Spawner for Named {
 /// Returns a client for each bucket. The clients share one set of metrics.
 fn clients(buckets: &[SimulatedBucket], name: &str) -> Vec<SimulatedStore> {
     let first = buckets[0].client(name);
-    let others = buckets[1..].iter().map(|bucket| bucket.client(name).counting_with(&first));
+    let others = buckets[1..].iter().map(|bucket| bucket.client(name).share_counters_with(&first));
     std::iter::once(first.clone()).chain(others).collect()
 }
 
@@ -443,26 +440,26 @@ fn factory(stores: Vec<SimulatedStore>) -> StoreFactory {
 }
 
 /// Returns the node ID and host name of each controller.
-fn controllers(shape: &Shape) -> impl Iterator<Item = (i32, String)> {
-    let name = |id| if id == CONTROLLER { "control".to_owned() } else { format!("control{id}") };
-    (CONTROLLER..).take(shape.controllers).map(move |id| (id, name(id)))
+fn controllers(spec: &ClusterSpec) -> impl Iterator<Item = (i32, String)> {
+    let name = |id| if id == FIRST_CONTROLLER_ID { "control".to_owned() } else { format!("control{id}") };
+    (FIRST_CONTROLLER_ID..).take(spec.controllers).map(move |id| (id, name(id)))
 }
 
-fn texts(pairs: &[(&str, &str)], shape: &Shape) -> BTreeMap<String, String> {
-    let mut texts: BTreeMap<String, String> =
+fn properties(pairs: &[(&str, &str)], spec: &ClusterSpec) -> BTreeMap<String, String> {
+    let mut props: BTreeMap<String, String> =
         pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-    texts.extend(shape.settings.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
-    let voters: Vec<String> = controllers(shape).map(|(id, name)| format!("{id}@{name}:9093")).collect();
-    texts.insert("controller.quorum.voters".to_owned(), voters.join(","));
-    texts.insert("log.dirs".to_owned(), FOLDER.to_owned());
-    texts.insert("http.port".to_owned(), "0".to_owned());
-    texts
+    props.extend(spec.configs.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
+    let voters: Vec<String> = controllers(spec).map(|(id, name)| format!("{id}@{name}:9093")).collect();
+    props.insert("controller.quorum.voters".to_owned(), voters.join(","));
+    props.insert("log.dirs".to_owned(), LOG_DIR.to_owned());
+    props.insert("http.port".to_owned(), "0".to_owned());
+    props
 }
 
 /// A value for `remote.wal.storage.url` with one bucket in each of the first two zones.
 pub const TWO_BUCKETS: &str = "az1=s3://sakia-az1/wal,az2=s3://sakia-az2/wal";
 
-const SHARED: &[(&str, &str)] = &[
+const DEFAULT_CONFIGS: &[(&str, &str)] = &[
     ("broker.session.timeout.ms", "1000"),
     ("broker.heartbeat.interval.ms", "200"),
     ("min.insync.replicas", "1"),
@@ -481,21 +478,21 @@ const SHARED: &[(&str, &str)] = &[
     ("memory.tail.bytes", "67108864"),
 ];
 
-fn broker_settings(id: i32, name: &str, shape: &Shape) -> BTreeMap<String, String> {
-    let mut texts = texts(SHARED, shape);
-    texts.insert("process.roles".to_owned(), "broker".to_owned());
-    texts.insert("node.id".to_owned(), id.to_string());
-    texts.insert("broker.rack".to_owned(), name.to_owned());
-    texts.insert("listeners".to_owned(), "PLAINTEXT://:9092".to_owned());
-    texts.insert("advertised.listeners".to_owned(), format!("PLAINTEXT://{name}:9092"));
-    texts.insert("shards".to_owned(), shape.shards.to_string());
-    texts
+fn broker_properties(id: i32, name: &str, spec: &ClusterSpec) -> BTreeMap<String, String> {
+    let mut props = properties(DEFAULT_CONFIGS, spec);
+    props.insert("process.roles".to_owned(), "broker".to_owned());
+    props.insert("node.id".to_owned(), id.to_string());
+    props.insert("broker.rack".to_owned(), name.to_owned());
+    props.insert("listeners".to_owned(), "PLAINTEXT://:9092".to_owned());
+    props.insert("advertised.listeners".to_owned(), format!("PLAINTEXT://{name}:9092"));
+    props.insert("shards".to_owned(), spec.shards.to_string());
+    props
 }
 
-fn controller_settings(id: i32, shape: &Shape) -> BTreeMap<String, String> {
-    let mut texts = texts(SHARED, shape);
-    texts.insert("process.roles".to_owned(), "controller".to_owned());
-    texts.insert("node.id".to_owned(), id.to_string());
-    texts.insert("listeners".to_owned(), "CONTROLLER://:9093".to_owned());
-    texts
+fn controller_properties(id: i32, spec: &ClusterSpec) -> BTreeMap<String, String> {
+    let mut props = properties(DEFAULT_CONFIGS, spec);
+    props.insert("process.roles".to_owned(), "controller".to_owned());
+    props.insert("node.id".to_owned(), id.to_string());
+    props.insert("listeners".to_owned(), "CONTROLLER://:9093".to_owned());
+    props
 }

@@ -12,12 +12,12 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::list_offsets::EARLIEST;
 use tracing::debug;
 
-use crate::history::{History, Place};
-use crate::kafka::{Kafka, PartitionView, Read};
+use crate::client::{FetchParams, KafkaClient, PartitionView};
+use crate::history::{History, TopicPartition};
 
 /// The replica from which a consumer fetches.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Source {
+pub enum FetchSource {
     Leader,
     /// A follower, or the leader if there is none.
     Follower,
@@ -27,10 +27,10 @@ pub enum Source {
 
 /// A consumer of one partition.
 pub struct Consumer {
-    kafka: Rc<Kafka>,
+    kafka: Rc<KafkaClient>,
     history: Rc<History>,
-    place: Place,
-    source: Source,
+    tp: TopicPartition,
+    source: FetchSource,
     name: String,
     /// The preferred read replica from the leader's last response.
     preferred: Cell<Option<i32>>,
@@ -43,12 +43,12 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    pub fn new(kafka: Rc<Kafka>, history: Rc<History>, place: &Place, source: Source) -> Rc<Self> {
-        let name = format!("consumer of {}-{} at {source:?}", place.0, place.1);
+    pub fn new(kafka: Rc<KafkaClient>, history: Rc<History>, tp: &TopicPartition, source: FetchSource) -> Rc<Self> {
+        let name = format!("consumer of {}-{} at {source:?}", tp.0, tp.1);
         Rc::new(Self {
             kafka,
             history,
-            place: place.clone(),
+            tp: tp.clone(),
             source,
             name,
             preferred: Cell::new(None),
@@ -58,8 +58,8 @@ impl Consumer {
         })
     }
 
-    pub fn place(&self) -> &Place {
-        &self.place
+    pub fn tp(&self) -> &TopicPartition {
+        &self.tp
     }
 
     pub fn name(&self) -> &str {
@@ -69,41 +69,41 @@ impl Consumer {
     /// Fetches until the task is dropped.
     pub async fn run(self: Rc<Self>) {
         loop {
-            if !self.read_once().await {
+            if !self.fetch_once().await {
                 self.preferred.set(None);
                 sleep(Duration::from_millis(20)).await;
-                let _ = self.kafka.refresh(&[&self.place.0]).await;
+                let _ = self.kafka.refresh(&[&self.tp.0]).await;
             }
         }
     }
 
     /// Sends one fetch request. Returns `false` if the metadata should be refreshed.
-    async fn read_once(&self) -> bool {
-        let index = usize::try_from(self.place.1).expect("index is not negative");
-        let Ok((id, view)) = self.kafka.partition(&self.place.0, index).await else { return false };
-        let Some(from) = self.choose(&view) else { return false };
+    async fn fetch_once(&self) -> bool {
+        let index = usize::try_from(self.tp.1).expect("index is not negative");
+        let Ok((id, view)) = self.kafka.partition(&self.tp.0, index).await else { return false };
+        let Some(from) = self.select_replica(&view) else { return false };
         let rack = match &self.source {
-            Source::Zone(zone) => zone.as_str(),
-            Source::Leader | Source::Follower => "",
+            FetchSource::Zone(zone) => zone.as_str(),
+            FetchSource::Leader | FetchSource::Follower => "",
         };
         let offset = self.position.get();
         let read =
-            Read { id, partition: self.place.1, offset, leader_epoch: view.leader_epoch, bytes_max: 1 << 16, rack };
-        let row = match self.kafka.fetch(from, read).await {
-            Ok(row) => row,
-            Err(trouble) => {
-                debug!(consumer = self.name, ?trouble, "request failed");
+            FetchParams { id, partition: self.tp.1, offset, leader_epoch: view.leader_epoch, bytes_max: 1 << 16, rack };
+        let response = match self.kafka.fetch(from, read).await {
+            Ok(response) => response,
+            Err(error) => {
+                debug!(consumer = self.name, ?error, "request failed");
                 return false;
             }
         };
-        if let Some(preferred) = Some(row.preferred_read_replica).filter(|id| *id >= 0) {
+        if let Some(preferred) = Some(response.preferred_read_replica).filter(|id| *id >= 0) {
             self.preferred.set(Some(preferred));
             return true;
         }
-        match ErrorCode::from_wire(row.error_code) {
+        match ErrorCode::from_wire(response.error_code) {
             ErrorCode::None => {}
             ErrorCode::OffsetOutOfRange if self.may_skip.get() && view.leader == Some(from) => {
-                let start = self.kafka.offset(&self.place.0, index, EARLIEST).await;
+                let start = self.kafka.offset(&self.tp.0, index, EARLIEST).await;
                 self.position.set(start.map_or(offset, |start| start.max(offset)));
                 return false;
             }
@@ -120,9 +120,9 @@ impl Consumer {
                 return false;
             }
         }
-        self.history.told(from, &self.place, row.high_watermark);
-        let records = row.records.unwrap_or_default();
-        let next = self.history.read(&self.place, &self.name, offset, row.high_watermark, &records);
+        self.history.on_high_watermark(from, &self.tp, response.high_watermark);
+        let records = response.records.unwrap_or_default();
+        let next = self.history.on_fetch(&self.tp, &self.name, offset, response.high_watermark, &records);
         if view.leader != Some(from) {
             self.from_followers
                 .set(self.from_followers.get() + u64::try_from(next - offset).expect("offsets only increase"));
@@ -131,11 +131,11 @@ impl Consumer {
         true
     }
 
-    fn choose(&self, view: &PartitionView) -> Option<i32> {
+    fn select_replica(&self, view: &PartitionView) -> Option<i32> {
         match &self.source {
-            Source::Leader => view.leader,
-            Source::Zone(_) => self.preferred.get().or(view.leader),
-            Source::Follower => view.replicas.iter().copied().find(|id| Some(*id) != view.leader).or(view.leader),
+            FetchSource::Leader => view.leader,
+            FetchSource::Zone(_) => self.preferred.get().or(view.leader),
+            FetchSource::Follower => view.replicas.iter().copied().find(|id| Some(*id) != view.leader).or(view.leader),
         }
     }
 }

@@ -5,22 +5,23 @@ use std::time::Duration;
 use sakia_io::sim::{Crash, World, sample_seeds};
 
 use crate::checks;
-use crate::cluster::{Cluster, Shape};
+use crate::client::KafkaClient;
+use crate::cluster::{Cluster, ClusterSpec};
 use crate::history::History;
-use crate::kafka::Kafka;
 use crate::scenario::{Fault, Step};
-use crate::steered::{Required, Steered};
+use crate::scenario_builder::{MinIsr, ScenarioBuilder};
 
 fn create(cluster: &Cluster, name: &'static str, limit: Duration) {
-    let kafka = Kafka::new("admin", &cluster.hosts());
-    let created =
-        cluster.world.block_on(&cluster.outside, limit, async move { kafka.create_topic(name, 1, 2, &[]).await });
+    let kafka = KafkaClient::new("admin", &cluster.hosts());
+    let created = cluster
+        .world
+        .block_on(&cluster.client_machine, limit, async move { kafka.create_topic(name, 1, 2, &[]).await });
     created.unwrap_or_else(|stalled| panic!("failed to create topic {name}: {stalled}"));
 }
 
 #[test]
 fn topic_creation_resumes_within_seconds_of_controller_failover() {
-    let mut cluster = Cluster::started(1, &Shape { controllers: 3, ..Shape::default() });
+    let mut cluster = Cluster::started(1, &ClusterSpec { controllers: 3, ..ClusterSpec::default() });
     create(&cluster, "first", Duration::from_secs(10));
     for (name, next) in [("second", "third"), ("fourth", "fifth")] {
         // The active controller gauge is updated once per second.
@@ -36,10 +37,10 @@ fn topic_creation_resumes_within_seconds_of_controller_failover() {
 
 #[test]
 fn controller_failover_does_not_fence_live_brokers() {
-    let mut cluster = Cluster::started(2, &Shape { controllers: 3, ..Shape::default() });
+    let mut cluster = Cluster::started(2, &ClusterSpec { controllers: 3, ..ClusterSpec::default() });
     create(&cluster, "first", Duration::from_secs(10));
-    let place = ("first".to_owned(), 0);
-    checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
+    let tp = ("first".to_owned(), 0);
+    checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     cluster.world.run_for(Duration::from_secs(2));
     let active = cluster.active_controller().expect("a controller should be active");
     cluster.crash_controller(active, Crash::Kill);
@@ -47,16 +48,16 @@ fn controller_failover_does_not_fence_live_brokers() {
     cluster.world.run_until(Duration::from_secs(5), has_another).expect("another controller should become active");
     for _ in 0..30 {
         cluster.world.run_for(Duration::from_millis(100));
-        assert!(checks::all_in_sync(&cluster, std::slice::from_ref(&place)), "a broker was fenced");
+        assert!(checks::all_in_sync(&cluster, std::slice::from_ref(&tp)), "a broker was fenced");
     }
 }
 
 #[test]
 fn leader_crash_while_active_controller_is_isolated_loses_no_records() {
     for seed in sample_seeds(1..=4) {
-        let steered = Steered::new(3, Required::Two).controllers(3);
-        let steered = steered.during(1500..5000, &Fault::CutOffActiveController);
-        let steered = steered.at(3000, Step::Happens(Fault::Kill(0))).at(5000, Step::Ends(Fault::Kill(0)));
-        steered.during(6000..7000, &Fault::KillActiveController).run(seed);
+        let builder = ScenarioBuilder::new(3, MinIsr::Two).controllers(3);
+        let builder = builder.during(1500..5000, &Fault::IsolateActiveController);
+        let builder = builder.at(3000, Step::Inject(Fault::Kill(0))).at(5000, Step::Heal(Fault::Kill(0)));
+        builder.during(6000..7000, &Fault::KillActiveController).run(seed);
     }
 }

@@ -8,13 +8,13 @@ use sakia_io::sleep;
 use sakia_protocol::api::error::ErrorCode;
 use tracing::debug;
 
+use crate::client::KafkaClient;
 use crate::history::History;
-use crate::kafka::Kafka;
 
 /// Requests elections until the run ends. An election may fail if leadership cannot be transferred; any other error
 /// fails the test.
-pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, mut random: Random) {
-    while !history.is_over.get() {
+pub async fn run(kafka: Rc<KafkaClient>, history: Rc<History>, mut random: Random) {
+    while !history.should_stop.get() {
         sleep(random.duration(&(Duration::from_millis(100)..Duration::from_millis(1500)))).await;
         let Ok(results) = kafka.elect_preferred().await else { continue };
         debug!(partitions = results.len(), "preferred leader election finished");

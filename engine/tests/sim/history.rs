@@ -16,19 +16,19 @@ use bytes::Bytes;
 use sakia_io::now;
 use sakia_protocol::batch::{check_replicated, for_each_record};
 
-use crate::confirmed::Confirmed;
-use crate::prefixes::Prefixes;
-use crate::witness::Witness;
+use crate::durability_checker::DurabilityChecker;
+use crate::prefix_checker::PrefixChecker;
+use crate::wal_checker::WalChecker;
 
 /// Limit on the decompressed size of a batch. Test producers do not compress.
 const BYTES_MAX: usize = 64 << 20;
 
 /// A topic name and a partition index.
-pub type Place = (String, i32);
+pub type TopicPartition = (String, i32);
 
 /// The `acks` setting of a produce request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Promise {
+pub enum Acks {
     /// acks=1: the leader has written the batch.
     Leader,
     /// acks=all: the batch is committed.
@@ -45,30 +45,30 @@ pub struct PartitionHistory {
     /// Number of acknowledged records, with any `acks` setting.
     pub acknowledged: usize,
     /// The `acks` setting (`None` for acks=0) and the number of records sent, by producer name.
-    pub writers: BTreeMap<String, (Option<Promise>, u64)>,
+    pub writers: BTreeMap<String, (Option<Acks>, u64)>,
     /// The record numbers from which each producer resent under a new producer ID. Unacknowledged records that it sent
     /// under the old ID may also be in the log.
-    pub sent_anew: BTreeMap<String, Vec<u64>>,
+    pub restarts: BTreeMap<String, Vec<u64>>,
 }
 
 /// What the clients of one run have observed. All clients share it.
 #[derive(Default)]
 pub struct History {
-    pub partitions: RefCell<BTreeMap<Place, PartitionHistory>>,
+    pub partitions: RefCell<BTreeMap<TopicPartition, PartitionHistory>>,
     /// Topics whose creation was acknowledged and that the test never deletes.
     pub created: RefCell<Vec<String>>,
     /// Signals clients to complete their current operation and stop.
-    pub is_over: Cell<bool>,
+    pub should_stop: Cell<bool>,
     /// Whether all leader changes in this run are planned transfers. If so, acks=1 must not lose records either.
-    pub moves_are_planned: Cell<bool>,
+    pub only_planned_transfers: Cell<bool>,
     /// Number of clients that have not finished.
     pub running: Cell<usize>,
     /// Checks the disks after a durable acknowledgement.
-    pub witness: RefCell<Option<Witness>>,
+    pub durability_checker: RefCell<Option<DurabilityChecker>>,
     /// Checks the remote WAL after an acks=all acknowledgement.
-    pub confirmed: RefCell<Option<Confirmed>>,
+    pub wal_checker: RefCell<Option<WalChecker>>,
     /// Compares the replicas' logs periodically.
-    pub prefixes: RefCell<Option<Prefixes>>,
+    pub prefix_checker: RefCell<Option<PrefixChecker>>,
 }
 
 impl History {
@@ -77,65 +77,65 @@ impl History {
     }
 
     /// Calls `read` with the history of a partition, creating it if necessary.
-    pub fn with<T>(&self, place: &Place, read: impl FnOnce(&mut PartitionHistory) -> T) -> T {
-        read(self.partitions.borrow_mut().entry(place.clone()).or_default())
+    pub fn with<T>(&self, tp: &TopicPartition, read: impl FnOnce(&mut PartitionHistory) -> T) -> T {
+        read(self.partitions.borrow_mut().entry(tp.clone()).or_default())
     }
 
     /// Returns whether a record acknowledged with these `acks` must survive the run. With acks=1 it may be lost when
     /// the leader crashes.
-    pub fn holds(&self, promise: Promise) -> bool {
-        promise == Promise::All || self.moves_are_planned.get()
+    pub fn is_durable(&self, acks: Acks) -> bool {
+        acks == Acks::All || self.only_planned_transfers.get()
     }
 
     /// Records and checks the acknowledgement of a batch.
-    pub fn acknowledged(&self, place: &Place, base: i64, values: &[Bytes], promise: Promise) {
-        self.with(place, |partition| partition.acknowledged += values.len());
-        if self.holds(promise) {
+    pub fn on_ack(&self, tp: &TopicPartition, base: i64, values: &[Bytes], acks: Acks) {
+        self.with(tp, |partition| partition.acknowledged += values.len());
+        if self.is_durable(acks) {
             for (offset, value) in (base..).zip(values) {
-                self.commit(place, offset, value, "produce response");
+                self.commit(tp, offset, value, "produce response");
             }
-            if let Some(witness) = &*self.witness.borrow() {
-                witness.acknowledged(place, base, values, promise);
+            if let Some(checker) = &*self.durability_checker.borrow() {
+                checker.on_ack(tp, base, values, acks);
             }
         }
-        if let (Promise::All, Some(confirmed)) = (promise, &*self.confirmed.borrow()) {
-            confirmed.acknowledged(place, base, values);
+        if let (Acks::All, Some(checker)) = (acks, &*self.wal_checker.borrow()) {
+            checker.on_ack(tp, base, values);
         }
     }
 
     /// Records a high watermark that a broker returned to a client.
-    pub fn told(&self, broker: i32, place: &Place, high_watermark: i64) {
-        if let Some(prefixes) = &*self.prefixes.borrow() {
-            prefixes.on_high_watermark(broker, place, high_watermark);
+    pub fn on_high_watermark(&self, broker: i32, tp: &TopicPartition, high_watermark: i64) {
+        if let Some(checker) = &*self.prefix_checker.borrow() {
+            checker.on_high_watermark(broker, tp, high_watermark);
         }
     }
 
     /// Runs the prefix checker, if there is one.
-    pub fn look_at_disks(&self) {
-        if let Some(prefixes) = &*self.prefixes.borrow() {
-            prefixes.look(self);
+    pub fn check_prefixes(&self) {
+        if let Some(checker) = &*self.prefix_checker.borrow() {
+            checker.check(self);
         }
     }
 
     /// Records and checks the batches of a fetch response. Returns the offset after the last record.
-    pub fn read(&self, place: &Place, who: &str, from: i64, high_watermark: i64, records: &Bytes) -> i64 {
+    pub fn on_fetch(&self, tp: &TopicPartition, who: &str, from: i64, high_watermark: i64, records: &Bytes) -> i64 {
         let mut next = from;
         for batch in check_replicated(records) {
             if let Err(end) = batch {
-                panic!("{who} received corrupt batches for {place:?} at {from}: {end}");
+                panic!("{who} received corrupt batches for {tp:?} at {from}: {end}");
             }
         }
         let seen = for_each_record(records, BYTES_MAX, |placed| {
             let offset = placed.offset.get();
             assert!(
                 offset < high_watermark,
-                "{who} read {place:?} at {offset}, at or above the high watermark {high_watermark} of the \
+                "{who} read {tp:?} at {offset}, at or above the high watermark {high_watermark} of the \
                      same response"
             );
             let value = Bytes::copy_from_slice(placed.record.value.expect("records should have a value"));
-            self.commit(place, offset, &value, who);
+            self.commit(tp, offset, &value, who);
             if offset >= from {
-                assert_eq!(offset, next, "{who} skipped an offset of {place:?}");
+                assert_eq!(offset, next, "{who} skipped an offset of {tp:?}");
                 next = offset + 1;
             }
         });
@@ -144,14 +144,14 @@ impl History {
     }
 
     /// Records that `who` observed `value` as committed. Panics if the offset already has a different value.
-    pub fn commit(&self, place: &Place, offset: i64, value: &Bytes, who: &str) {
-        self.with(place, |partition| {
+    pub fn commit(&self, tp: &TopicPartition, offset: i64, value: &Bytes, who: &str) {
+        self.with(tp, |partition| {
             let known = partition.committed.entry(offset).or_insert_with(|| value.clone());
             assert!(
                 known == value,
-                "{place:?} at {offset} has two committed values, {} and {}; the second is from {who}, at {:?}",
-                name_of(known),
-                name_of(value),
+                "{tp:?} at {offset} has two committed values, {} and {}; the second is from {who}, at {:?}",
+                record_name(known),
+                record_name(value),
                 now().as_duration()
             );
         });
@@ -159,14 +159,14 @@ impl History {
 }
 
 /// Returns the `writer:number` prefix that identifies a record.
-pub fn name_of(value: &[u8]) -> String {
+pub fn record_name(value: &[u8]) -> String {
     let end = value.iter().position(|byte| *byte == b' ').unwrap_or(value.len());
     String::from_utf8_lossy(&value[..end]).into_owned()
 }
 
 /// Parses the producer name and record number from a value.
 pub fn writer_and_number(value: &[u8]) -> (String, u64) {
-    let name = name_of(value);
+    let name = record_name(value);
     let (writer, number) = name.split_once(':').expect("values are writer:number");
     (writer.to_owned(), number.parse().expect("value should be a number"))
 }

@@ -6,11 +6,11 @@ use sakia_io::sleep;
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
 
-use crate::cluster::{Cluster, Shape};
-use crate::draw::TIER;
+use crate::client::KafkaClient;
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::generator::TIERED_STORAGE_CONFIGS;
 use crate::history::History;
-use crate::kafka::Kafka;
-use crate::tier::Rig;
+use crate::tier::Fixture;
 
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
 const SECOND: Duration = Duration::from_secs(1);
@@ -18,15 +18,15 @@ const MINUTE: Duration = Duration::from_mins(1);
 
 /// Starts a cluster whose brokers roll segments and check retention often.
 fn start_cluster(extra: &[(&'static str, &str)]) -> Cluster {
-    let settings = TIER.iter().chain(&[("log.roll.ms", "1000")]).chain(extra);
+    let settings = TIERED_STORAGE_CONFIGS.iter().chain(&[("log.roll.ms", "1000")]).chain(extra);
     let settings = settings.map(|(name, value)| (*name, (*value).to_owned())).collect();
-    Cluster::started(1, &Shape { settings, ..Shape::default() })
+    Cluster::started(1, &ClusterSpec { configs: settings, ..ClusterSpec::default() })
 }
 
 /// Commits an offset, rolls the segment with commits of another group, restarts all brokers and fetches the offset.
 fn assert_committed_offset_survives(broker_configs: &[(&'static str, &str)], topic_configs: &'static [(&str, &str)]) {
     let mut cluster = start_cluster(broker_configs);
-    let kafka = Kafka::new("committer", &cluster.hosts());
+    let kafka = KafkaClient::new("committer", &cluster.hosts());
     let committing = async move {
         kafka.create_topic("orders", 1, 2, &[]).await;
         kafka.create_topic(OFFSETS_TOPIC, 1, 2, topic_configs).await;
@@ -37,11 +37,11 @@ fn assert_committed_offset_survives(broker_configs: &[(&'static str, &str)], top
             sleep(SECOND).await;
         }
     };
-    cluster.world.block_on(&cluster.outside, MINUTE, committing).expect("offsets are committed");
+    cluster.world.block_on(&cluster.client_machine, MINUTE, committing).expect("offsets are committed");
     cluster.stop_broker(0);
     cluster.stop_broker(1);
     cluster.start_missing();
-    let kafka = Kafka::new("fetcher", &cluster.hosts());
+    let kafka = KafkaClient::new("fetcher", &cluster.hosts());
     let fetching = async move {
         loop {
             match kafka.committed("idle", &("orders".to_owned(), 0)).await {
@@ -50,7 +50,7 @@ fn assert_committed_offset_survives(broker_configs: &[(&'static str, &str)], top
             }
         }
     };
-    let offset = cluster.world.block_on(&cluster.outside, MINUTE, fetching).expect("the coordinator loads");
+    let offset = cluster.world.block_on(&cluster.client_machine, MINUTE, fetching).expect("the coordinator loads");
     assert_eq!(offset, 42, "broker configs {broker_configs:?}, topic configs {topic_configs:?}");
 }
 
@@ -69,18 +69,18 @@ fn committed_offsets_survive_broker_retention_defaults() {
 #[test]
 fn remote_log_metadata_ignores_broker_retention_defaults() {
     let cluster = start_cluster(&[("log.retention.ms", "3000"), ("log.retention.bytes", "1")]);
-    let kafka = Kafka::new("admin", &cluster.hosts());
+    let kafka = KafkaClient::new("admin", &cluster.hosts());
     let creating = async move {
         // An operator creates the topic without the retention configs that a broker would set.
         kafka.create_topic(TIER_METADATA_TOPIC, 1, 2, &[]).await;
         let configs = [("remote.storage.enable", "true"), ("retention.ms", "-1"), ("retention.bytes", "-1")];
         kafka.create_topic("cold", 1, 2, &configs).await;
     };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
-    let rig = Rig { cluster, history: History::new(), place: ("cold".to_owned(), 0) };
-    rig.write(&rig.place);
-    rig.cluster.world.run_for(10 * SECOND);
+    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    let fixture = Fixture { cluster, history: History::new(), tp: ("cold".to_owned(), 0) };
+    fixture.write(&fixture.tp);
+    fixture.cluster.world.run_for(10 * SECOND);
     let events = (TIER_METADATA_TOPIC.to_owned(), 0);
-    assert!(rig.offset_of(&events, LATEST) > 0, "no segment was tiered");
-    assert_eq!(rig.offset_of(&events, EARLIEST), 0, "events were deleted");
+    assert!(fixture.offset_of(&events, LATEST) > 0, "no segment was tiered");
+    assert_eq!(fixture.offset_of(&events, EARLIEST), 0, "events were deleted");
 }

@@ -8,41 +8,41 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, Compression};
 
 use crate::checks;
-use crate::cluster::{Cluster, Shape};
-use crate::history::Place;
-use crate::kafka::{Kafka, ProducedTo};
+use crate::client::{KafkaClient, ProduceParams};
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::history::TopicPartition;
 use crate::producer::encode;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Each log tail takes 64 KiB, so fewer than half of them fit in 16 MiB.
 const PARTITIONS: i32 = 600;
 
 #[test]
 fn idle_log_tails_are_evicted_on_leader_and_follower() {
     let settings = vec![("memory.tail.bytes", "16777216".to_owned())];
-    let cluster = Cluster::started(11, &Shape { settings, ..Shape::default() });
+    let cluster = Cluster::started(11, &ClusterSpec { configs: settings, ..ClusterSpec::default() });
     let hosts = cluster.hosts();
-    let admin = Kafka::new("admin", &hosts);
+    let admin = KafkaClient::new("admin", &hosts);
     let creating = async move { admin.create_topic("wide", PARTITIONS, 2, &[("min.insync.replicas", "2")]).await };
-    cluster.world.block_on(&cluster.outside, PATIENCE, creating).expect("topic creation timed out");
-    let places: Vec<Place> = (0..PARTITIONS).map(|partition| ("wide".to_owned(), partition)).collect();
-    checks::wait_full_isr(&cluster, &places);
-    let kafka = Kafka::new("writer", &hosts);
+    cluster.world.block_on(&cluster.client_machine, TIMEOUT, creating).expect("topic creation timed out");
+    let partitions: Vec<TopicPartition> = (0..PARTITIONS).map(|partition| ("wide".to_owned(), partition)).collect();
+    checks::wait_full_isr(&cluster, &partitions);
+    let kafka = KafkaClient::new("writer", &hosts);
     let writing = async move {
         for partition in 0..PARTITIONS {
             let records = encode(BatchBuilder::new(Compression::None), &[Bytes::from(format!("w:{partition}"))]);
             let index = usize::try_from(partition).expect("index is not negative");
             let (id, view) = kafka.partition("wide", index).await.expect("metadata should be available");
-            let batch = ProducedTo { topic: "wide", id, partition, acks: -1, records: &records };
-            let row = kafka
+            let batch = ProduceParams { topic: "wide", id, partition, acks: -1, records: &records };
+            let response = kafka
                 .produce(view.leader.expect("partition should have a leader"), batch)
                 .await
                 .expect("request should complete");
-            assert_eq!(ErrorCode::from_wire(row.error_code), ErrorCode::None, "partition {partition}");
+            assert_eq!(ErrorCode::from_wire(response.error_code), ErrorCode::None, "partition {partition}");
         }
     };
-    let began = cluster.world.now();
-    cluster.world.block_on(&cluster.outside, PATIENCE, writing).expect("all records should be acknowledged");
-    let took = cluster.world.now() - began;
-    assert!(took < Duration::from_secs(30), "writes were blocked on memory and took {took:?}");
+    let started_at = cluster.world.now();
+    cluster.world.block_on(&cluster.client_machine, TIMEOUT, writing).expect("all records should be acknowledged");
+    let elapsed = cluster.world.now() - started_at;
+    assert!(elapsed < Duration::from_secs(30), "writes were blocked on memory and took {elapsed:?}");
 }

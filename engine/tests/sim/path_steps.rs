@@ -11,11 +11,11 @@ use sakia_remote::cost::Verb;
 
 use crate::checks;
 use crate::cluster::Node;
-use crate::history::Place;
-use crate::scenario::Run;
+use crate::history::TopicPartition;
+use crate::scenario::Simulation;
 
 /// Under load and without faults, every step occurs many times within this timeout.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A step of the write path, named after what has just happened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,17 +25,17 @@ pub enum PathStep {
     /// The leader has sent the PUT request.
     PutSent,
     /// The object is stored, and the PUT response is in flight.
-    PutAnswered,
+    PutCompleted,
     /// The leader has received the PUT response and notified its shards.
     Published,
     /// The leader has sent the object reference to a follower.
-    ReferenceGiven,
+    ReferenceSent,
     /// The follower has sent the GET request.
     GetSent,
     /// The follower has appended the records to its log.
     Appended,
     /// The records are committed, and a client has observed that.
-    FetchedBack,
+    Committed,
 }
 
 impl PathStep {
@@ -43,40 +43,40 @@ impl PathStep {
     pub const ALL: [Self; 8] = [
         Self::Produced,
         Self::PutSent,
-        Self::PutAnswered,
+        Self::PutCompleted,
         Self::Published,
-        Self::ReferenceGiven,
+        Self::ReferenceSent,
         Self::GetSent,
         Self::Appended,
-        Self::FetchedBack,
+        Self::Committed,
     ];
 
     /// Runs the simulation until a batch from broker `leader` reaches this step. The cluster must have two brokers.
-    pub fn wait_for(self, run: &Run, leader: usize) {
-        let led = run.places.iter().find(|place| checks::leader_of(&run.cluster, place) == leader);
-        let taken = self.count(run, leader, led.expect("each broker leads a partition"));
-        let before = taken();
-        let met = run.cluster.world.run_until(PATIENCE, |_| taken() > before);
+    pub fn wait_for(self, run: &Simulation, leader: usize) {
+        let led = run.partitions.iter().find(|tp| checks::leader_of(&run.cluster, tp) == leader);
+        let counter = self.count(run, leader, led.expect("each broker leads a partition"));
+        let before = counter();
+        let met = run.cluster.world.run_until(TIMEOUT, |_| counter() > before);
         met.unwrap_or_else(|stalled| panic!("no batch reached step {self:?}: {stalled}"));
     }
 
     /// Returns a counter that increases whenever a batch reaches this step.
-    fn count(self, run: &Run, leader: usize, place: &Place) -> impl Fn() -> u64 {
+    fn count(self, run: &Simulation, leader: usize, tp: &TopicPartition) -> impl Fn() -> u64 {
         let [leader, follower] = [leader, 1 - leader].map(|number| &run.cluster.brokers[number]);
         // Metrics are registered by name, so these handles refer to the running brokers' counters.
-        let [leads, follows] = [leader, follower].map(|node| BrokerMetrics::new(&node.registry));
-        let [led, followed] = [&leads, &follows].map(|metrics| metrics.replicas.of_topic(&place.0));
-        let asked = move |node: &Node, verb| run.cluster.bucket.requests(&node.machine.name(), verb);
+        let [leader_metrics, follower_metrics] = [leader, follower].map(|node| BrokerMetrics::new(&node.registry));
+        let [led, followed] = [&leader_metrics, &follower_metrics].map(|metrics| metrics.replicas.for_topic(&tp.0));
+        let requests = move |node: &Node, verb| run.cluster.bucket.requests(&node.machine.name(), verb);
         move || match self {
             Self::Produced => led.bytes_in.value(),
-            Self::PutSent => asked(leader, Verb::Put).sent,
-            Self::PutAnswered => asked(leader, Verb::Put).carried_out,
-            Self::Published => leads.remote_wal.objects.value(),
-            Self::ReferenceGiven => leads.replicas.references_out.value(),
-            Self::GetSent => asked(follower, Verb::Get).sent,
+            Self::PutSent => requests(leader, Verb::Put).sent,
+            Self::PutCompleted => requests(leader, Verb::Put).executed,
+            Self::Published => leader_metrics.remote_wal.objects.value(),
+            Self::ReferenceSent => leader_metrics.replicas.references_out.value(),
+            Self::GetSent => requests(follower, Verb::Get).sent,
             Self::Appended => followed.wal_bytes_in.value(),
-            Self::FetchedBack => {
-                u64::try_from(run.history.with(place, |known| known.committed.len())).expect("usize fits u64")
+            Self::Committed => {
+                u64::try_from(run.history.with(tp, |known| known.committed.len())).expect("usize fits u64")
             }
         }
     }

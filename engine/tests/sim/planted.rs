@@ -22,15 +22,15 @@ use std::sync::{Mutex, Once};
 use sakia_io::sim::Random;
 use sakia_protocol::planted::{Plant, Planted};
 
-use crate::dead_streams;
-use crate::direct;
-use crate::moves;
-use crate::objects;
-use crate::places;
+use crate::direct_reads;
+use crate::leadership_transfer;
+use crate::object_ack;
+use crate::orphaned_streams;
 use crate::read_replicas;
 use crate::recovery;
 use crate::scenario;
-use crate::steered::Steered;
+use crate::scenario_builder::ScenarioBuilder;
+use crate::targeted_scenarios;
 
 thread_local! {
     /// Set while a panic on this thread is expected, so that its message is not printed.
@@ -38,34 +38,34 @@ thread_local! {
 }
 
 /// A mutation and the way it must be detected.
-struct Case {
-    bug: Planted,
+struct MutationTest {
+    mutation: Planted,
     /// Fragments of the checker messages that count as detection.
-    breaks: &'static [&'static str],
+    expected_failures: &'static [&'static str],
     /// The runs that exercise the mutated code.
-    place: Place,
+    trigger: Trigger,
     /// The mutation must be detected within this many seeds.
     seeds: u64,
 }
 
 /// How a mutation is exercised.
-enum Place {
+enum Trigger {
     /// A targeted scenario, alternating with random scenarios.
-    Steered(fn(&mut Random) -> Steered),
+    Scenario(fn(&mut Random) -> ScenarioBuilder),
     /// An ordinary test that is unaware of the mutation.
     Test(fn()),
 }
 
-impl Case {
+impl MutationTest {
     fn run(&self, seed: u64) {
-        match self.place {
-            Place::Steered(_) if seed.is_multiple_of(2) => {
+        match self.trigger {
+            Trigger::Scenario(_) if seed.is_multiple_of(2) => {
                 scenario::run(seed);
             }
-            Place::Steered(steered) => {
-                steered(&mut Random::seeded(seed)).run(seed);
+            Trigger::Scenario(builder) => {
+                builder(&mut Random::seeded(seed)).run(seed);
             }
-            Place::Test(test) => test(),
+            Trigger::Test(test) => test(),
         }
     }
 
@@ -73,7 +73,7 @@ impl Case {
     fn failure(&self, seed: u64) -> Option<String> {
         IS_QUIET.set(true);
         let ended = catch_unwind(AssertUnwindSafe(|| {
-            let _plant = Plant::new(self.bug);
+            let _plant = Plant::new(self.mutation);
             self.run(seed);
         }));
         IS_QUIET.set(false);
@@ -85,16 +85,18 @@ impl Case {
 
     /// Runs seeds until one fails, and asserts that it fails for an expected reason.
     #[expect(clippy::print_stderr, reason = "reports which seed detected the mutation")]
-    fn is_found(&self) {
-        be_quiet_when_asked();
+    fn assert_detected(&self) {
+        install_panic_hook();
         let found = (1..=self.seeds).find_map(|seed| Some((seed, self.failure(seed)?)));
-        note(self.bug, found.as_ref().map(|(seed, _)| *seed));
-        let Some((seed, why)) = found else { panic!("{:?} was not detected in {} seeds", self.bug, self.seeds) };
-        eprintln!("{:?} was detected by seed {seed}: {why}", self.bug);
+        record_result(self.mutation, found.as_ref().map(|(seed, _)| *seed));
+        let Some((seed, reason)) = found else {
+            panic!("{:?} was not detected in {} seeds", self.mutation, self.seeds)
+        };
+        eprintln!("{:?} was detected by seed {seed}: {reason}", self.mutation);
         assert!(
-            self.breaks.iter().any(|text| why.contains(text)),
-            "seed {seed} failed under {:?} for an unexpected reason: {why}",
-            self.bug
+            self.expected_failures.iter().any(|text| reason.contains(text)),
+            "seed {seed} failed under {:?} for an unexpected reason: {reason}",
+            self.mutation
         );
         // The same seed must pass without the mutation. Earlier seeds passed even with it, and each scenario has its
         // own test for other seeds.
@@ -104,177 +106,177 @@ impl Case {
 
 /// Records how many seeds a mutation needed, and prints a table after the last mutation.
 #[expect(clippy::print_stderr, reason = "prints the summary table")]
-fn note(bug: Planted, seeds: Option<u64>) {
-    static TAKEN: Mutex<BTreeMap<String, Option<u64>>> = Mutex::new(BTreeMap::new());
-    let mut taken = TAKEN.lock().expect("lock is not poisoned");
-    taken.insert(format!("{bug:?}"), seeds);
-    if taken.len() == MUTATION_COUNT {
-        let row = |(bug, seeds): (&String, &Option<u64>)| {
+fn record_result(mutation: Planted, seeds: Option<u64>) {
+    static RESULTS: Mutex<BTreeMap<String, Option<u64>>> = Mutex::new(BTreeMap::new());
+    let mut results = RESULTS.lock().expect("lock is not poisoned");
+    results.insert(format!("{mutation:?}"), seeds);
+    if results.len() == MUTATION_COUNT {
+        let format_line = |(mutation, seeds): (&String, &Option<u64>)| {
             let seeds = seeds.map_or_else(|| "undetected".to_owned(), |seeds| seeds.to_string());
-            format!("{bug:<24} {seeds}\n")
+            format!("{mutation:<24} {seeds}\n")
         };
-        eprint!("{:<24} seeds\n{}", "mutation", taken.iter().map(row).collect::<String>());
+        eprint!("{:<24} seeds\n{}", "mutation", results.iter().map(format_line).collect::<String>());
     }
 }
 
 /// Installs a panic hook that suppresses the output of expected panics.
-fn be_quiet_when_asked() {
+fn install_panic_hook() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        let told = panic::take_hook();
+        let default_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
             if !IS_QUIET.get() {
-                told(info);
+                default_hook(info);
             }
         }));
     });
 }
 
-const STANDS_ON: &str = "is stored on only";
-const GONE: &str = "an acknowledged batch was lost";
+const TOO_FEW_DISKS: &str = "is stored on only";
+const BATCH_LOST: &str = "an acknowledged batch was lost";
 const DIFFERS: &str = "differs on brokers";
 const ENDS_BELOW: &str = "below its high watermark";
-const HOLE: &str = "has an offset gap";
+const OFFSET_GAP: &str = "has an offset gap";
 const TWO_VALUES: &str = "has two committed values";
 const COMMITTED_AS: &str = "was committed as";
-const WAS_ACKNOWLEDGED: &str = "was acknowledged but is missing";
+const RECORD_LOST: &str = "was acknowledged but is missing";
 const BAD_OBJECT: &str = "is not a valid WAL object";
-const NOT_HELD: &str = "missing from the remote WAL";
+const MISSING_FROM_WAL: &str = "missing from the remote WAL";
 /// A new leader accepts no writes if required WAL objects are missing, so the producers never finish.
-const NEVER_LED: &str = "producers did not finish";
+const PRODUCERS_STALLED: &str = "producers did not finish";
 
 /// Generates one test per mutation.
 macro_rules! mutation_tests {
-    ($($name:ident: $bug:ident within $seeds:literal seeds of $place:ident($runs:path), breaks $breaks:expr;)*) => {
+    ($($name:ident: $bug:ident within $seeds:literal seeds of $place:ident($runs:path), expected_failures $breaks:expr;)*) => {
         /// Number of mutation tests.
         const MUTATION_COUNT: usize = [$(Planted::$bug),*].len();
 
         $(#[test]
         fn $name() {
-            let case = Case { bug: Planted::$bug, breaks: &$breaks, place: Place::$place($runs), seeds: $seeds };
-            case.is_found();
+            let case = MutationTest { mutation: Planted::$bug, expected_failures: &$breaks, trigger: Trigger::$place($runs), seeds: $seeds };
+            case.assert_detected();
         })*
     };
 }
 
 mutation_tests! {
     detects_follower_reporting_unwritten_records:
-        MemoryEndReported within 60 seeds of Steered(places::slow_disks),
-        breaks [STANDS_ON, GONE, TWO_VALUES, COMMITTED_AS];
+        FollowerReportsUnwritten within 60 seeds of Scenario(targeted_scenarios::slow_disks),
+        expected_failures [TOO_FEW_DISKS, BATCH_LOST, TWO_VALUES, COMMITTED_AS];
 
     detects_leader_counting_unwritten_records:
-        MemoryEndCounted within 60 seeds of Steered(places::slow_disks),
-        breaks [STANDS_ON, GONE, TWO_VALUES, COMMITTED_AS, ENDS_BELOW];
+        LeaderCountsUnwritten within 60 seeds of Scenario(targeted_scenarios::slow_disks),
+        expected_failures [TOO_FEW_DISKS, BATCH_LOST, TWO_VALUES, COMMITTED_AS, ENDS_BELOW];
 
     detects_ack_before_write:
-        AnsweredUnstored within 60 seeds of Steered(moves::restarts_one_after_the_other),
-        breaks [STANDS_ON];
+        AckBeforeWrite within 60 seeds of Scenario(leadership_transfer::rolling_restart),
+        expected_failures [TOO_FEW_DISKS];
 
     detects_reused_leader_epoch:
-        EpochReused within 120 seeds of Steered(places::everything_killed_while_a_follower_is_ahead),
-        breaks [NEVER_LED, DIFFERS, TWO_VALUES, COMMITTED_AS, GONE, WAS_ACKNOWLEDGED];
+        ReuseLeaderEpoch within 120 seeds of Scenario(targeted_scenarios::everything_killed_while_a_follower_is_ahead),
+        expected_failures [PRODUCERS_STALLED, DIFFERS, TWO_VALUES, COMMITTED_AS, BATCH_LOST, RECORD_LOST];
 
     detects_ignored_unclean_shutdown:
-        UncleanReturnKept within 60 seeds of Steered(places::power_lost_and_the_other_killed),
-        breaks [GONE, TWO_VALUES, COMMITTED_AS, WAS_ACKNOWLEDGED, "is out of range"];
+        IgnoreUncleanShutdown within 60 seeds of Scenario(targeted_scenarios::power_lost_and_the_other_killed),
+        expected_failures [BATCH_LOST, TWO_VALUES, COMMITTED_AS, RECORD_LOST, "is out of range"];
 
     detects_duplicate_acked_before_commit:
-        DuplicateAnsweredEarly within 60 seeds of Steered(places::unanswered_until_sent_again),
-        breaks [STANDS_ON, GONE, TWO_VALUES, COMMITTED_AS, NOT_HELD];
+        AckDuplicateEarly within 60 seeds of Scenario(targeted_scenarios::retries_of_uncommitted_batches),
+        expected_failures [TOO_FEW_DISKS, BATCH_LOST, TWO_VALUES, COMMITTED_AS, MISSING_FROM_WAL];
 
     detects_producer_state_lost_on_restart:
-        WindowForgotten within 60 seeds of Steered(objects::everything_restarts_before_the_bucket_answers),
-        breaks [GONE];
+        ForgetProducerBatches within 60 seeds of Scenario(object_ack::full_restart_with_pending_uploads),
+        expected_failures [BATCH_LOST];
 
     detects_batch_overtaking_rejected_batch:
-        RefusedOvertaken within 120 seeds of Steered(objects::leaders_die_under_producers_far_away),
-        breaks ["is out of order"];
+        OvertakeRejectedBatch within 120 seeds of Scenario(object_ack::failovers_with_high_client_latency),
+        expected_failures ["is out of order"];
 
     detects_reuse_of_leased_chunk:
-        ChunkReused within 60 seeds of Steered(places::much_is_lent_to_a_slow_bucket),
-        breaks [BAD_OBJECT, "received corrupt batches", "contains an invalid batch header", NOT_HELD];
+        ReuseLeasedChunk within 60 seeds of Scenario(targeted_scenarios::upload_backlog_on_slow_bucket),
+        expected_failures [BAD_OBJECT, "received corrupt batches", "contains an invalid batch header", MISSING_FROM_WAL];
 
     detects_slice_spanning_leader_epochs:
-        SliceOverEpochEnd within 60 seeds of Steered(objects::a_leader_dies_before_the_bucket_has_the_log),
-        breaks [BAD_OBJECT, NEVER_LED, NOT_HELD];
+        SliceSpansEpochs within 60 seeds of Scenario(object_ack::leader_crash_during_ack_switch),
+        expected_failures [BAD_OBJECT, PRODUCERS_STALLED, MISSING_FROM_WAL];
 
     detects_append_of_stale_fetch_response:
-        OldResultApplied within 60 seeds of Steered(places::late_answers_of_a_deposed_leader),
-        breaks [DIFFERS, TWO_VALUES, COMMITTED_AS, HOLE, ENDS_BELOW];
+        ApplyStaleFetch within 60 seeds of Scenario(targeted_scenarios::delayed_responses_from_deposed_leader),
+        expected_failures [DIFFERS, TWO_VALUES, COMMITTED_AS, OFFSET_GAP, ENDS_BELOW];
 
     detects_skipped_divergence_check:
-        TailUnchecked within 60 seeds of Steered(places::a_leader_restarts_while_another_takes_over_slowly),
-        breaks [DIFFERS, TWO_VALUES, COMMITTED_AS];
+        SkipDivergenceCheck within 60 seeds of Scenario(targeted_scenarios::leader_restart_during_slow_failover),
+        expected_failures [DIFFERS, TWO_VALUES, COMMITTED_AS];
 
     detects_waiter_completed_in_later_epoch:
-        OldWaiterAnswered within 60 seeds of Steered(places::a_leader_comes_back_and_follows),
-        breaks [TWO_VALUES, COMMITTED_AS, STANDS_ON, GONE, NOT_HELD];
+        CompleteStaleWaiter within 60 seeds of Scenario(targeted_scenarios::leader_returns_as_follower),
+        expected_failures [TWO_VALUES, COMMITTED_AS, TOO_FEW_DISKS, BATCH_LOST, MISSING_FROM_WAL];
 
     detects_untruncated_wal_index:
-        IndexNotCut within 60 seeds of Steered(places::a_follower_comes_back_after_two_failovers),
-        breaks [DIFFERS, TWO_VALUES, COMMITTED_AS, ENDS_BELOW];
+        SkipIndexTruncation within 60 seeds of Scenario(targeted_scenarios::follower_returns_after_two_failovers),
+        expected_failures [DIFFERS, TWO_VALUES, COMMITTED_AS, ENDS_BELOW];
 
     detects_ignored_pending_isr_member:
-        PendingMemberIgnored within 120 seeds of Steered(places::a_leader_dies_before_it_hears_of_a_joiner),
-        breaks [GONE, TWO_VALUES, COMMITTED_AS, WAS_ACKNOWLEDGED, "is out of range"];
+        IgnorePendingIsrMember within 120 seeds of Scenario(targeted_scenarios::leader_crash_during_isr_expansion),
+        expected_failures [BATCH_LOST, TWO_VALUES, COMMITTED_AS, RECORD_LOST, "is out of range"];
 
     detects_trusted_stale_broker_epoch:
-        OldRegistrationBelieved within 60 seeds of Steered(places::a_replica_comes_back_with_less_and_its_leader_does_not_hear_it),
-        breaks [GONE, TWO_VALUES, COMMITTED_AS, WAS_ACKNOWLEDGED, "is out of range"];
+        TrustStaleBrokerEpoch within 60 seeds of Scenario(targeted_scenarios::follower_loses_data_while_disconnected),
+        expected_failures [BATCH_LOST, TWO_VALUES, COMMITTED_AS, RECORD_LOST, "is out of range"];
 
     detects_truncated_put_retry:
-        RetryDiffers within 60 seeds of Steered(objects::leaders_die_while_earlier_objects_are_late),
-        breaks [BAD_OBJECT, NEVER_LED, NOT_HELD];
+        TruncatePutRetry within 60 seeds of Scenario(object_ack::failovers_with_reordered_uploads),
+        expected_failures [BAD_OBJECT, PRODUCERS_STALLED, MISSING_FROM_WAL];
 
     detects_early_leadership_transfer:
-        HandedOverEarly within 60 seeds of Steered(moves::restarts_one_after_the_other),
-        breaks [GONE, TWO_VALUES, COMMITTED_AS, WAS_ACKNOWLEDGED, NOT_HELD];
+        TransferLeadershipEarly within 60 seeds of Scenario(leadership_transfer::rolling_restart),
+        expected_failures [BATCH_LOST, TWO_VALUES, COMMITTED_AS, RECORD_LOST, MISSING_FROM_WAL];
 
     detects_object_acked_out_of_order:
-        ObjectOvertakes within 120 seeds of Steered(objects::leaders_die_while_earlier_objects_are_late),
-        breaks [NOT_HELD];
+        AckObjectOutOfOrder within 120 seeds of Scenario(object_ack::failovers_with_reordered_uploads),
+        expected_failures [MISSING_FROM_WAL];
 
     detects_seal_above_gap:
-        SealedAtTheTop within 60 seeds of Steered(objects::a_leader_goes_on_behind_its_seal),
-        breaks [DIFFERS, NEVER_LED, GONE, TWO_VALUES, COMMITTED_AS, WAS_ACKNOWLEDGED, "is out of range", NOT_HELD];
+        SealAboveGap within 60 seeds of Scenario(object_ack::deposed_leader_keeps_uploading),
+        expected_failures [DIFFERS, PRODUCERS_STALLED, BATCH_LOST, TWO_VALUES, COMMITTED_AS, RECORD_LOST, "is out of range", MISSING_FROM_WAL];
 
     detects_seal_at_deleted_object:
-        SealedWhereCollected within 1 seeds of Test(objects::retention_empties_the_bucket_and_a_replica_that_was_away_leads_behind_what_is_gone),
-        breaks [TWO_VALUES, "the last record is at", "did not become leader"];
+        SealAtDeletedObject within 1 seeds of Test(object_ack::lagging_replica_leads_after_retention_deleted_objects),
+        expected_failures [TWO_VALUES, "the last record is at", "did not become leader"];
 
     detects_early_seal_deletion:
-        SealDeleted within 120 seeds of Steered(objects::a_leader_reaches_the_bucket_late),
-        breaks [GONE, TWO_VALUES, COMMITTED_AS, WAS_ACKNOWLEDGED, "is out of range"];
+        DeleteSealEarly within 120 seeds of Scenario(object_ack::deposed_leader_regains_bucket_late),
+        expected_failures [BATCH_LOST, TWO_VALUES, COMMITTED_AS, RECORD_LOST, "is out of range"];
 
     detects_retained_divergent_tail:
-        ForeignTailKept within 60 seeds of Steered(objects::a_leader_comes_back_with_a_tail),
-        breaks [DIFFERS, GONE, TWO_VALUES, COMMITTED_AS, WAS_ACKNOWLEDGED, NOT_HELD];
+        KeepDivergentTail within 60 seeds of Scenario(object_ack::leader_returns_with_divergent_tail),
+        expected_failures [DIFFERS, BATCH_LOST, TWO_VALUES, COMMITTED_AS, RECORD_LOST, MISSING_FROM_WAL];
 
     detects_skipped_earlier_wal_epochs:
-        EarlierRunsForgotten within 60 seeds of Steered(objects::a_successor_dies_while_it_opens),
-        breaks [NEVER_LED];
+        SkipEarlierWalEpochs within 60 seeds of Scenario(object_ack::leader_crash_during_wal_recovery),
+        expected_failures [PRODUCERS_STALLED];
 
     detects_ack_switch_before_upload:
-        SwitchedUncovered within 60 seeds of Steered(objects::a_leader_dies_before_the_bucket_has_the_log),
-        breaks [ENDS_BELOW, DIFFERS, GONE, TWO_VALUES, COMMITTED_AS, WAS_ACKNOWLEDGED, "is out of range", NOT_HELD];
+        SwitchAcksBeforeUpload within 60 seeds of Scenario(object_ack::leader_crash_during_ack_switch),
+        expected_failures [ENDS_BELOW, DIFFERS, BATCH_LOST, TWO_VALUES, COMMITTED_AS, RECORD_LOST, "is out of range", MISSING_FROM_WAL];
 
     detects_replica_serving_uncommitted_records:
-        ServedUntold within 60 seeds of Steered(read_replicas::trouble),
-        breaks [TWO_VALUES, COMMITTED_AS, "at or above the high watermark"];
+        ServeUncommitted within 60 seeds of Scenario(read_replicas::random_faults),
+        expected_failures [TWO_VALUES, COMMITTED_AS, "at or above the high watermark"];
 
     detects_direct_read_above_high_watermark:
-        UncommittedPassedOn within 1 seeds of Test(direct::who_reads_the_bucket_sees_nothing_that_is_not_committed),
-        breaks ["at or above the high watermark"];
+        DirectReadUncommitted within 1 seeds of Test(direct_reads::direct_read_returns_no_uncommitted_records),
+        expected_failures ["at or above the high watermark"];
 
     detects_deletion_of_needed_objects:
-        NeededDeleted within 1 seeds of Steered(objects::old_objects_are_looked_after),
-        breaks [NOT_HELD];
+        DeleteNeededObjects within 1 seeds of Scenario(object_ack::frequent_garbage_collection),
+        expected_failures [MISSING_FROM_WAL];
 
     detects_wal_deletion_on_stale_image:
-        UnknownTopicFreed within 1 seeds of Test(dead_streams::a_cleaner_with_an_old_image_leaves_the_objects_of_a_new_topic),
-        breaks [NOT_HELD];
+        DeleteWalOnStaleImage within 1 seeds of Test(orphaned_streams::collector_with_stale_image_keeps_objects_of_new_topic),
+        expected_failures [MISSING_FROM_WAL];
 
     detects_directory_deletion_on_stale_image:
-        OldImageBelieved within 1 seeds of Test(recovery::a_controller_restored_from_an_old_copy_costs_no_folder),
-        breaks ["a stale metadata image must not remove directories"];
+        DeleteDirsOnStaleImage within 1 seeds of Test(recovery::controller_restore_from_old_backup_keeps_directories),
+        expected_failures ["a stale metadata image must not remove directories"];
 }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sim::Random;
-use sakia_io::{Class, Stream, now, sleep, spawn, timeout, wall_clock_ms};
+use sakia_io::{Stream, TaskPriority, now, sleep, spawn, timeout, wall_clock_ms};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, BatchProducer, Compression, NewRecord};
@@ -26,15 +26,15 @@ use sakia_protocol::ids::{ProducerEpoch, ProducerId};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use tracing::{debug, info};
 
-use crate::history::{History, Place, Promise, writer_and_number};
-use crate::kafka::{Kafka, ProducedTo, Trouble};
+use crate::client::{ClientError, KafkaClient, ProduceParams};
+use crate::history::{Acks, History, TopicPartition, writer_and_number};
 
 /// The workload of one producer.
 #[derive(Clone, Debug)]
-pub struct Writing {
-    pub place: Place,
+pub struct Workload {
+    pub tp: TopicPartition,
     pub writer: String,
-    pub promise: Promise,
+    pub acks: Acks,
     pub records: Range<u64>,
     pub value_bytes: Range<u64>,
     pub in_flight: usize,
@@ -43,13 +43,13 @@ pub struct Writing {
     pub records_max: u64,
 }
 
-impl Writing {
+impl Workload {
     /// Returns a workload of small batches at a steady rate.
-    pub fn steady(place: &Place, writer: &str, promise: Promise) -> Self {
+    pub fn steady(tp: &TopicPartition, writer: &str, acks: Acks) -> Self {
         Self {
-            place: place.clone(),
+            tp: tp.clone(),
             writer: writer.to_owned(),
-            promise,
+            acks,
             records: 1..6,
             value_bytes: 10..300,
             in_flight: 1,
@@ -65,9 +65,9 @@ struct Batch {
 }
 
 struct Producer {
-    kafka: Rc<Kafka>,
+    kafka: Rc<KafkaClient>,
     history: Rc<History>,
-    writing: Writing,
+    workload: Workload,
     random: Random,
     id: i64,
     epoch: i16,
@@ -80,12 +80,12 @@ struct Producer {
 }
 
 /// Produces until the run ends. Returns only after every batch it sent has been acknowledged.
-pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, writing: Writing, random: Random) {
-    let (id, epoch) = fresh_id(&kafka).await;
+pub async fn run(kafka: Rc<KafkaClient>, history: Rc<History>, workload: Workload, random: Random) {
+    let (id, epoch) = allocate_producer_id(&kafka).await;
     let mut producer = Producer {
         kafka,
         history: history.clone(),
-        writing,
+        workload,
         random,
         id,
         epoch,
@@ -93,17 +93,17 @@ pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, writing: Writing, rando
         is_known: false,
         written: 0,
     };
-    while !history.is_over.get() && producer.written < producer.writing.records_max {
-        let mut batches = producer.draw_batches();
+    while !history.should_stop.get() && producer.written < producer.workload.records_max {
+        let mut batches = producer.generate_batches();
         while !batches.is_empty() {
             batches = producer.send(batches).await;
         }
-        let pause = producer.random.duration(&producer.writing.pause.clone());
+        let pause = producer.random.duration(&producer.workload.pause.clone());
         sleep(pause).await;
     }
 }
 
-async fn fresh_id(kafka: &Kafka) -> (i64, i16) {
+async fn allocate_producer_id(kafka: &KafkaClient) -> (i64, i16) {
     loop {
         match kafka.producer_id().await {
             Ok(found) => return found,
@@ -113,17 +113,17 @@ async fn fresh_id(kafka: &Kafka) -> (i64, i16) {
 }
 
 impl Producer {
-    fn draw_batches(&mut self) -> Vec<Batch> {
+    fn generate_batches(&mut self) -> Vec<Batch> {
         let count =
-            self.random.within(1..u64::try_from(self.writing.in_flight).expect("value fits the target type") + 1);
+            self.random.within(1..u64::try_from(self.workload.in_flight).expect("value fits the target type") + 1);
         let batches = (0..count).map(|_| {
-            let records = self.random.within(self.writing.records.clone());
+            let records = self.random.within(self.workload.records.clone());
             let values = (0..records).map(|_| {
-                let len = usize::try_from(self.random.within(self.writing.value_bytes.clone()))
+                let len = usize::try_from(self.random.within(self.workload.value_bytes.clone()))
                     .expect("value fits the target type");
                 let number = self.written;
                 self.written += 1;
-                value(&self.writing.writer, number, len)
+                value(&self.workload.writer, number, len)
             });
             let values: Vec<Bytes> = values.collect();
             let sequence = self.next_sequence;
@@ -131,55 +131,55 @@ impl Producer {
             Batch { sequence, values }
         });
         let batches = batches.collect();
-        note_sent(&self.history, &self.writing.place, &self.writing.writer, Some(self.writing.promise), self.written);
+        record_sent(&self.history, &self.workload.tp, &self.workload.writer, Some(self.workload.acks), self.written);
         batches
     }
 
     /// Pipelines `batches` in order and waits for the responses. Returns the batches to retry, in order.
     async fn send(&mut self, batches: Vec<Batch>) -> Vec<Batch> {
-        let (topic, partition) = self.writing.place.clone();
+        let (topic, partition) = self.workload.tp.clone();
         let index = usize::try_from(partition).expect("index is not negative");
         let found = self.kafka.partition(&topic, index).await;
         let Some((id, leader)) = found.ok().and_then(|(id, view)| Some((id, view.leader?))) else {
-            self.look_again().await;
+            self.back_off_and_refresh().await;
             return batches;
         };
-        let acks = match self.writing.promise {
-            Promise::Leader => 1,
-            Promise::All => -1,
+        let acks = match self.workload.acks {
+            Acks::Leader => 1,
+            Acks::All => -1,
         };
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         let sent = if self.is_known { batches.len() } else { 1 };
         for batch in &batches[..sent] {
             let (kafka, topic, records) = (self.kafka.clone(), topic.clone(), self.encode(batch));
-            answers.push(spawn(Class::Foreground, async move {
-                kafka.produce(leader, ProducedTo { topic: &topic, id, partition, acks, records: &records }).await
+            responses.push(spawn(TaskPriority::Foreground, async move {
+                kafka.produce(leader, ProduceParams { topic: &topic, id, partition, acks, records: &records }).await
             }));
         }
-        let mut again = Vec::new();
+        let mut retries = Vec::new();
         let mut reset = false;
         // The sequence number of the first batch that this leader rejected without appending it.
-        let mut refused = None;
+        let mut first_rejected = None;
         let mut batches = batches;
         let rest = batches.split_off(sent);
-        for (batch, answer) in batches.into_iter().zip(answers) {
-            let answer = answer.await;
-            let writer = &self.writing.writer;
-            let code = match &answer {
+        for (batch, response) in batches.into_iter().zip(responses) {
+            let response = response.await;
+            let writer = &self.workload.writer;
+            let code = match &response {
                 Ok(row) => ErrorCode::from_wire(row.error_code),
                 Err(_) => ErrorCode::NetworkException,
             };
             match code {
                 ErrorCode::None => {
                     self.is_known = true;
-                    let base = answer.expect("a successful code implies a response").base_offset;
+                    let base = response.expect("a successful code implies a response").base_offset;
                     debug!(writer, sequence = batch.sequence, base, "acknowledged");
-                    self.history.acknowledged(&self.writing.place, base, &batch.values, self.writing.promise);
+                    self.history.on_ack(&self.workload.tp, base, &batch.values, self.workload.acks);
                     continue;
                 }
-                ErrorCode::OutOfOrderSequenceNumber | ErrorCode::UnknownProducerId if again.is_empty() => {
+                ErrorCode::OutOfOrderSequenceNumber | ErrorCode::UnknownProducerId if retries.is_empty() => {
                     assert!(
-                        !self.history.holds(self.writing.promise),
+                        !self.history.is_durable(self.workload.acks),
                         "{writer} received {} for sequence {} from broker {leader} at {:?}: an acknowledged \
                              batch was lost",
                         code.name(),
@@ -190,40 +190,40 @@ impl Producer {
                 }
                 ErrorCode::OutOfOrderSequenceNumber => {
                     assert_eq!(
-                        refused, None,
+                        first_rejected, None,
                         "{writer} received an error that sequence {} is out of order",
                         batch.sequence
                     );
                 }
                 code if is_retriable(code) => {
-                    debug!(writer, sequence = batch.sequence, ?answer, "retrying batch");
-                    let is_refused = matches!(code, ErrorCode::NotLeaderOrFollower | ErrorCode::NotEnoughReplicas);
-                    refused = refused.or(is_refused.then_some(batch.sequence));
+                    debug!(writer, sequence = batch.sequence, ?response, "retrying batch");
+                    let is_rejected = matches!(code, ErrorCode::NotLeaderOrFollower | ErrorCode::NotEnoughReplicas);
+                    first_rejected = first_rejected.or(is_rejected.then_some(batch.sequence));
                 }
                 code => {
-                    panic!("{writer} received unexpected {} for sequence {}: {answer:?}", code.name(), batch.sequence)
+                    panic!("{writer} received unexpected {} for sequence {}: {response:?}", code.name(), batch.sequence)
                 }
             }
-            again.push(batch);
+            retries.push(batch);
         }
-        let failed = !again.is_empty();
-        again.extend(rest);
+        let failed = !retries.is_empty();
+        retries.extend(rest);
         if reset {
-            self.begin_anew(&mut again).await;
+            self.reset_producer_id(&mut retries).await;
         }
         if failed {
-            self.look_again().await;
+            self.back_off_and_refresh().await;
         }
-        again
+        retries
     }
 
     /// Switches to a new producer ID, as Kafka clients do when a failover has lost records acknowledged with acks=1.
-    async fn begin_anew(&mut self, batches: &mut [Batch]) {
+    async fn reset_producer_id(&mut self, batches: &mut [Batch]) {
         let (writer, from) = writer_and_number(&batches[0].values[0]);
         info!(writer, from, "resetting producer ID");
-        let place = &self.writing.place;
-        self.history.with(place, |partition| partition.sent_anew.entry(writer).or_default().push(from));
-        (self.id, self.epoch) = fresh_id(&self.kafka).await;
+        let tp = &self.workload.tp;
+        self.history.with(tp, |partition| partition.restarts.entry(writer).or_default().push(from));
+        (self.id, self.epoch) = allocate_producer_id(&self.kafka).await;
         self.next_sequence = 0;
         self.is_known = false;
         for batch in batches {
@@ -232,10 +232,10 @@ impl Producer {
         }
     }
 
-    async fn look_again(&mut self) {
+    async fn back_off_and_refresh(&mut self) {
         let pause = self.random.duration(&(Duration::from_millis(10)..Duration::from_millis(60)));
         sleep(pause).await;
-        let _ = self.kafka.refresh(&[&self.writing.place.0]).await;
+        let _ = self.kafka.refresh(&[&self.workload.tp.0]).await;
     }
 
     fn encode(&self, batch: &Batch) -> Bytes {
@@ -285,25 +285,25 @@ fn value(writer: &str, number: u64, len: usize) -> Bytes {
     Bytes::from(text.into_bytes())
 }
 
-fn note_sent(history: &History, place: &Place, writer: &str, promise: Option<Promise>, sent: u64) {
-    history.with(place, |partition| partition.writers.insert(writer.to_owned(), (promise, sent)));
+fn record_sent(history: &History, tp: &TopicPartition, writer: &str, acks: Option<Acks>, sent: u64) {
+    history.with(tp, |partition| partition.writers.insert(writer.to_owned(), (acks, sent)));
 }
 
 /// Sends single records with acks=0 on a dedicated connection, without retries.
-pub async fn run_unacknowledged(kafka: Rc<Kafka>, history: Rc<History>, place: Place, writer: String) {
+pub async fn run_unacknowledged(kafka: Rc<KafkaClient>, history: Rc<History>, tp: TopicPartition, writer: String) {
     let mut stream: Option<Stream> = None;
     let mut number = 0;
-    while !history.is_over.get() {
+    while !history.should_stop.get() {
         sleep(Duration::from_millis(15)).await;
         if stream.is_none() {
-            stream = connect(&kafka, &place).await.ok();
+            stream = connect(&kafka, &tp).await.ok();
         }
         let Some(open) = &stream else { continue };
-        let Some(topic) = kafka.topic(&place.0) else { continue };
+        let Some(topic) = kafka.topic(&tp.0) else { continue };
         let records = encode(BatchBuilder::new(Compression::None), &[value(&writer, number, 40)]);
         number += 1;
-        note_sent(&history, &place, &writer, None, number);
-        let data = PartitionProduceData { index: place.1, records: Some(records) };
+        record_sent(&history, &tp, &writer, None, number);
+        let data = PartitionProduceData { index: tp.1, records: Some(records) };
         let topic = TopicProduceData { name: String::new(), topic_id: topic.id, partition_data: vec![data] };
         let request = ProduceRequest { transactional_id: None, acks: 0, timeout_ms: 1000, topic_data: vec![topic] };
         let header = RequestHeader {
@@ -320,11 +320,11 @@ pub async fn run_unacknowledged(kafka: Rc<Kafka>, history: Rc<History>, place: P
     }
 }
 
-async fn connect(kafka: &Kafka, place: &Place) -> Result<Stream, Trouble> {
-    kafka.refresh(&[&place.0]).await?;
-    let index = usize::try_from(place.1).expect("index is not negative");
-    let (_, view) = kafka.partition(&place.0, index).await?;
-    let host = kafka.peer(view.leader.ok_or(Trouble::NoLeader)?)?.address().host.clone();
+async fn connect(kafka: &KafkaClient, tp: &TopicPartition) -> Result<Stream, ClientError> {
+    kafka.refresh(&[&tp.0]).await?;
+    let index = usize::try_from(tp.1).expect("index is not negative");
+    let (_, view) = kafka.partition(&tp.0, index).await?;
+    let host = kafka.peer(view.leader.ok_or(ClientError::NoLeader)?)?.address().host.clone();
     let connecting = timeout(Duration::from_secs(1), Stream::connect(&host, 9092)).await;
-    connecting.ok().and_then(Result::ok).ok_or(Trouble::NoLeader)
+    connecting.ok().and_then(Result::ok).ok_or(ClientError::NoLeader)
 }

@@ -6,70 +6,70 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::fs;
-use sakia_io::sim::{Crash, Failing, Machine, sample_seeds};
+use sakia_io::sim::{Crash, DiskFault, Machine, sample_seeds};
 
-use crate::announced;
 use crate::checks;
-use crate::cluster::{Cluster, FOLDER, Shape, object_key};
-use crate::consumer::{Consumer, Source};
-use crate::history::{History, Promise};
-use crate::kafka::Kafka;
-use crate::producer::{self, Writing};
+use crate::client::KafkaClient;
+use crate::cluster::{Cluster, ClusterSpec, LOG_DIR, object_key};
+use crate::consumer::{Consumer, FetchSource};
+use crate::history::{Acks, History};
+use crate::producer::{self, Workload};
 use crate::trace;
+use crate::wal_metadata;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const FOREIGN: &[u8] = b"somebody else's";
 
 /// Returns those of `numbers` at which the stream has a foreign object.
-fn foreign(cluster: &Cluster, stream: &str, numbers: Range<u64>) -> Vec<u64> {
-    let stands =
+fn foreign_objects(cluster: &Cluster, stream: &str, numbers: Range<u64>) -> Vec<u64> {
+    let is_foreign =
         |number: &u64| cluster.bucket.object(&object_key(stream, *number)).is_some_and(|bytes| bytes == FOREIGN);
-    numbers.filter(stands).collect()
+    numbers.filter(is_foreign).collect()
 }
 
 /// Case s3-1: the key of the broker's next object already holds different bytes.
 #[test]
 fn foreign_object_in_stream_triggers_reregistration() {
     for seed in sample_seeds(1..=4) {
-        let mut cluster = Cluster::started(seed, &Shape::default());
+        let mut cluster = Cluster::started(seed, &ClusterSpec::default());
         let hosts = cluster.hosts();
-        let place = ("orders".to_owned(), 0);
+        let tp = ("orders".to_owned(), 0);
         create(&cluster, "orders");
-        checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
+        checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
         let history = History::new();
-        for (number, promise) in [Promise::All, Promise::Leader].into_iter().enumerate() {
+        for (number, acks) in [Acks::All, Acks::Leader].into_iter().enumerate() {
             let writer = format!("w{number}");
-            let writing = Writing::steady(&place, &writer, promise);
+            let writing = Workload::steady(&tp, &writer, acks);
             let random = cluster.world.random();
-            let running = producer::run(Kafka::new(&writer, &hosts), history.clone(), writing, random);
+            let running = producer::run(KafkaClient::new(&writer, &hosts), history.clone(), writing, random);
             cluster.spawn_awaited(&history, running);
         }
-        let consumer = Consumer::new(Kafka::new("reader", &hosts), history.clone(), &place, Source::Leader);
-        cluster.world.spawn_client(&cluster.outside, consumer.clone().run());
+        let consumer = Consumer::new(KafkaClient::new("reader", &hosts), history.clone(), &tp, FetchSource::Leader);
+        cluster.world.spawn_client(&cluster.client_machine, consumer.clone().run());
         cluster.world.run_for(Duration::from_secs(1));
 
-        let leader = checks::leader_of(&cluster, &place);
+        let leader = checks::leader_of(&cluster, &tp);
         let (stream, sequence) = cluster.last_object(leader).expect("broker should have uploaded a WAL object");
         let bucket = cluster.bucket.clone();
-        let begun = stream.clone();
+        let stream_prefix = stream.clone();
         let numbers = sequence + 1..sequence + 40;
         let taken = numbers.clone();
         let intruding = async move {
             for next in taken {
-                let key = object_key(&begun, next);
+                let key = object_key(&stream_prefix, next);
                 if bucket.object(&key).is_none() {
                     bucket.overwrite(&key, Bytes::from_static(FOREIGN));
                 }
             }
         };
-        cluster.world.block_on(&cluster.outside, MINUTE, intruding).expect("task should complete immediately");
-        cluster.damaged.extend(numbers.clone().map(|next| object_key(&stream, next)));
-        let intruders = foreign(&cluster, &stream, numbers.clone());
-        let told = trace::told_while(|| cluster.world.run_for(Duration::from_secs(3)));
-        assert!(told.iter().any(|(_, line)| line.contains("fenced: key")), "seed {seed}: {told:?}");
-        let renewed = cluster.last_object(checks::leader_of(&cluster, &place)).map(|(stream, _)| stream);
+        cluster.world.block_on(&cluster.client_machine, MINUTE, intruding).expect("task should complete immediately");
+        cluster.corrupted.extend(numbers.clone().map(|next| object_key(&stream, next)));
+        let intruders = foreign_objects(&cluster, &stream, numbers.clone());
+        let reported = trace::capture_warnings(|| cluster.world.run_for(Duration::from_secs(3)));
+        assert!(reported.iter().any(|(_, line)| line.contains("fenced: key")), "seed {seed}: {reported:?}");
+        let renewed = cluster.last_object(checks::leader_of(&cluster, &tp)).map(|(stream, _)| stream);
         assert!(renewed.is_some_and(|renewed| renewed != stream), "seed {seed}");
-        checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
+        checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
         let counts = |cluster: &Cluster| {
             let references = cluster.metric("sakia_references_out_total", "");
             let bytes = cluster.metric("kafka_server_brokertopicmetrics_replicationbytesout_total", "orders");
@@ -84,19 +84,22 @@ fn foreign_object_in_stream_triggers_reregistration() {
         );
         assert_eq!(after.1, before.1, "seed {seed}: followers should use the remote WAL again");
         assert!(
-            !intruders.is_empty() && foreign(&cluster, &stream, numbers) == intruders,
+            !intruders.is_empty() && foreign_objects(&cluster, &stream, numbers) == intruders,
             "seed {seed}: foreign objects must not be overwritten"
         );
-        let reading = announced::told(Kafka::new("reader", &hosts), announced::CREATED);
-        let told = cluster.world.block_on(&cluster.outside, MINUTE, reading).expect("read timed out");
+        let reading = wal_metadata::latest_entries(KafkaClient::new("reader", &hosts), wal_metadata::CREATED);
+        let reported = cluster.world.block_on(&cluster.client_machine, MINUTE, reading).expect("read timed out");
         let epoch = stream.rsplit('/').next().and_then(|epoch| epoch.parse().ok()).expect("a broker epoch");
-        let is_told = |number: &u64| told.contains_key(&(epoch, *number));
-        assert!(!intruders.iter().any(is_told), "seed {seed}: foreign objects must not appear in the WAL metadata");
+        let is_published = |number: &u64| reported.contains_key(&(epoch, *number));
+        assert!(
+            !intruders.iter().any(is_published),
+            "seed {seed}: foreign objects must not appear in the WAL metadata"
+        );
         // The fenced broker uploads again when it becomes leader.
         let other = 1 - leader;
         cluster.stop_broker(other);
         cluster.start_broker(other);
-        checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
+        checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
         cluster.world.run_for(Duration::from_secs(1));
         let stream_now = cluster.last_object(leader).map(|(stream, _)| stream);
         assert!(stream_now.is_some_and(|now| now != stream), "seed {seed}");
@@ -106,19 +109,20 @@ fn foreign_object_in_stream_triggers_reregistration() {
 
 #[test]
 fn unreadable_object_triggers_fallback_only_for_its_partitions() {
-    let mut cluster = Cluster::started(9, &Shape::default());
-    let kafka = Kafka::new("admin", &cluster.hosts());
+    let mut cluster = Cluster::started(9, &ClusterSpec::default());
+    let kafka = KafkaClient::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("orders", 12, 2, &[("min.insync.replicas", "1")]).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
-    let place = ("orders".to_owned(), 0);
-    let places: Vec<_> = (0..12).map(|partition| ("orders".to_owned(), partition)).collect();
-    checks::wait_full_isr(&cluster, &places);
+    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    let tp = ("orders".to_owned(), 0);
+    let partitions: Vec<_> = (0..12).map(|partition| ("orders".to_owned(), partition)).collect();
+    checks::wait_full_isr(&cluster, &partitions);
     let history = History::new();
-    let writing = Writing::steady(&place, "w0", Promise::All);
-    let running = producer::run(Kafka::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
+    let writing = Workload::steady(&tp, "w0", Acks::All);
+    let running =
+        producer::run(KafkaClient::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
     cluster.spawn_awaited(&history, running);
     cluster.world.run_for(Duration::from_secs(1));
-    let leader = checks::leader_of(&cluster, &place);
+    let leader = checks::leader_of(&cluster, &tp);
     let (stream, sequence) = cluster.last_object(leader).expect("broker should have uploaded a WAL object");
     let hidden = 3;
     cluster.bucket.change_faults(|faults| {
@@ -126,18 +130,18 @@ fn unreadable_object_triggers_fallback_only_for_its_partitions() {
         faults.hidden.extend(next.map(|next| object_key(&stream, next)));
     });
     cluster.world.run_for(Duration::from_secs(2));
-    let asked = cluster.metric("sakia_wal_fallbacks_total", "object_unreadable");
-    assert!(asked > 0, "a hidden object should trigger a fallback");
-    assert!(asked <= hidden, "{asked} fallbacks for {hidden} hidden objects of a single partition");
+    let fallbacks = cluster.metric("sakia_wal_fallbacks_total", "object_unreadable");
+    assert!(fallbacks > 0, "a hidden object should trigger a fallback");
+    assert!(fallbacks <= hidden, "{fallbacks} fallbacks for {hidden} hidden objects of a single partition");
     checks::finish(&mut cluster, &history, &[]);
 }
 
 const DAY_MS: i64 = 24 * 3600 * 1000;
 
 /// Returns the entries of a broker's log directory whose names start with `prefix`.
-fn folders(cluster: &Cluster, number: usize, begin: &str) -> Vec<String> {
-    let names = cluster.brokers[number].machine.disk().names(FOLDER).expect("log directory should exist");
-    names.into_iter().filter(|name| name.starts_with(begin)).collect()
+fn list_log_dir(cluster: &Cluster, number: usize, prefix: &str) -> Vec<String> {
+    let names = cluster.brokers[number].machine.disk().list_dir(LOG_DIR).expect("log directory should exist");
+    names.into_iter().filter(|name| name.starts_with(prefix)).collect()
 }
 
 fn create(cluster: &Cluster, topic: &'static str) {
@@ -145,9 +149,9 @@ fn create(cluster: &Cluster, topic: &'static str) {
 }
 
 fn create_on(cluster: &Cluster, topic: &'static str, replicas: i16) {
-    let kafka = Kafka::new("admin", &cluster.hosts());
+    let kafka = KafkaClient::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic(topic, 1, replicas, &[("min.insync.replicas", "1")]).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
+    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
 }
 
 fn restart(cluster: &mut Cluster, number: usize) {
@@ -157,70 +161,71 @@ fn restart(cluster: &mut Cluster, number: usize) {
 
 #[test]
 fn failed_log_close_prevents_clean_shutdown_marker() {
-    let mut cluster = Cluster::started(10, &Shape::default());
+    let mut cluster = Cluster::started(10, &ClusterSpec::default());
     create(&cluster, "orders");
-    let place = ("orders".to_owned(), 0);
-    checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
+    let tp = ("orders".to_owned(), 0);
+    checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     let history = History::new();
-    let writing = Writing::steady(&place, "w0", Promise::All);
-    let running = producer::run(Kafka::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
+    let writing = Workload::steady(&tp, "w0", Acks::All);
+    let running =
+        producer::run(KafkaClient::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
     cluster.spawn_awaited(&history, running);
     cluster.world.run_for(Duration::from_secs(1));
     // The next sync of this log is the one during shutdown.
-    cluster.brokers[1].machine.disk().fail_syncs(Failing::next().on("orders-0/00000000000000000000.log"));
+    cluster.brokers[1].machine.disk().fail_syncs(DiskFault::next().on("orders-0/00000000000000000000.log"));
     cluster.stop_broker(1);
-    let left = [".kafka_cleanshutdown", "sakia-failed"].map(|name| folders(&cluster, 1, name).len());
+    let left = [".kafka_cleanshutdown", "sakia-failed"].map(|name| list_log_dir(&cluster, 1, name).len());
     assert_eq!(left, [0, 1], "the broker should leave a failure marker instead of a clean shutdown marker");
     cluster.start_broker(1);
-    checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
+    checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     checks::finish(&mut cluster, &history, &[]);
 }
 
 #[test]
 fn directory_of_topic_deleted_while_down_becomes_stray_and_expires() {
-    let mut cluster = Cluster::started(5, &Shape { shards: 2, ..Shape::default() });
+    let mut cluster = Cluster::started(5, &ClusterSpec { shards: 2, ..ClusterSpec::default() });
     create(&cluster, "orders");
     create(&cluster, "kept");
     let kept = ("kept".to_owned(), 0);
     checks::wait_full_isr(&cluster, &[("orders".to_owned(), 0), kept.clone()]);
-    assert_eq!(folders(&cluster, 1, "orders"), ["orders-0"]);
+    assert_eq!(list_log_dir(&cluster, 1, "orders"), ["orders-0"]);
     cluster.crash_broker(1, Crash::Kill);
-    let kafka = Kafka::new("admin", &cluster.hosts());
+    let kafka = KafkaClient::new("admin", &cluster.hosts());
     let deleting = async move { kafka.delete_topic("orders").await };
-    cluster.world.block_on(&cluster.outside, MINUTE, deleting).expect("topic deletion timed out");
+    cluster.world.block_on(&cluster.client_machine, MINUTE, deleting).expect("topic deletion timed out");
     cluster.start_broker(1);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&kept));
-    assert_eq!(folders(&cluster, 1, "orders").len(), 1);
+    assert_eq!(list_log_dir(&cluster, 1, "orders").len(), 1);
     // A new topic with the same name starts with an empty log.
     create(&cluster, "orders");
     checks::wait_full_isr(&cluster, &[("orders".to_owned(), 0), kept.clone()]);
-    let found = folders(&cluster, 1, "orders");
+    let found = list_log_dir(&cluster, 1, "orders");
     assert_eq!((found.len(), found[0].as_str()), (2, "orders-0"), "{found:?}");
     assert!(found[1].ends_with("-stray"), "{found:?}");
-    assert_eq!(folders(&cluster, 1, "kept"), ["kept-0"]);
+    assert_eq!(list_log_dir(&cluster, 1, "kept"), ["kept-0"]);
 
     cluster.brokers[1].machine.clock().jump_ms(7 * DAY_MS - 60_000);
     restart(&mut cluster, 1);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&kept));
-    assert_eq!(folders(&cluster, 1, "orders").len(), 2, "a stray directory should be kept for a week");
+    assert_eq!(list_log_dir(&cluster, 1, "orders").len(), 2, "a stray directory should be kept for a week");
     cluster.brokers[1].machine.clock().jump_ms(120_000);
     restart(&mut cluster, 1);
     checks::wait_full_isr(&cluster, &[kept]);
     cluster.world.run_for(Duration::from_secs(1));
-    assert_eq!(folders(&cluster, 1, "orders"), ["orders-0"]);
+    assert_eq!(list_log_dir(&cluster, 1, "orders"), ["orders-0"]);
 }
 
 /// Copies a directory recursively.
-pub fn copy(cluster: &Cluster, machine: &Machine, from: &'static str, to: &'static str) {
+pub fn copy_dir(cluster: &Cluster, machine: &Machine, from: &'static str, to: &'static str) {
     let copying = async move {
-        let mut folders = vec![String::new()];
-        while let Some(folder) = folders.pop() {
-            let (from, to) = (format!("{from}{folder}"), format!("{to}{folder}"));
+        let mut dirs = vec![String::new()];
+        while let Some(dir) = dirs.pop() {
+            let (from, to) = (format!("{from}{dir}"), format!("{to}{dir}"));
             fs::create_dir_all(to.as_ref()).await.expect("disk operation should succeed");
             for entry in fs::list_dir(from.as_ref()).await.expect("disk operation should succeed") {
                 let name = &entry.name;
                 if entry.is_dir {
-                    folders.push(format!("{folder}/{name}"));
+                    dirs.push(format!("{dir}/{name}"));
                 } else {
                     let content =
                         fs::read_file(format!("{from}/{name}").as_ref()).await.expect("disk operation should succeed");
@@ -235,20 +240,20 @@ pub fn copy(cluster: &Cluster, machine: &Machine, from: &'static str, to: &'stat
 }
 
 /// Saves the controller's log directory as `keep_as` and replaces it with `restore_from`. The controller must be down.
-pub fn swap(cluster: &Cluster, keep_as: &'static str, take: &'static str) {
+pub fn swap_controller_dir(cluster: &Cluster, keep_as: &'static str, restore_from: &'static str) {
     let machine = &cluster.controllers[0].machine;
-    machine.up();
-    copy(cluster, machine, FOLDER, keep_as);
-    let wiping = async { fs::remove_dir_all(FOLDER.as_ref()).await.expect("disk operation should succeed") };
+    machine.power_on();
+    copy_dir(cluster, machine, LOG_DIR, keep_as);
+    let wiping = async { fs::remove_dir_all(LOG_DIR.as_ref()).await.expect("disk operation should succeed") };
     cluster.world.block_on(machine, MINUTE, wiping).expect("removal timed out");
-    copy(cluster, machine, take, FOLDER);
+    copy_dir(cluster, machine, restore_from, LOG_DIR);
 }
 
-pub fn forget_metadata(cluster: &Cluster, number: usize) {
+pub fn remove_metadata_seen(cluster: &Cluster, number: usize) {
     let machine = &cluster.brokers[number].machine;
-    machine.up();
+    machine.power_on();
     let removing = async {
-        let path = format!("{FOLDER}/metadata-seen");
+        let path = format!("{LOG_DIR}/metadata-seen");
         fs::remove_file(path.as_ref()).await.expect("file or object should exist");
     };
     cluster.world.block_on(machine, MINUTE, removing).expect("removal timed out");
@@ -269,14 +274,14 @@ pub fn start_everything(cluster: &mut Cluster) {
 }
 
 /// Starts a cluster and backs up the controller's log directory to `/old` when only the topic `early` exists.
-fn with_old_copy(seed: u64) -> Cluster {
-    let mut cluster = Cluster::started(seed, &Shape::default());
+fn start_with_controller_backup(seed: u64) -> Cluster {
+    let mut cluster = Cluster::started(seed, &ClusterSpec::default());
     create(&cluster, "early");
     checks::wait_full_isr(&cluster, &[("early".to_owned(), 0)]);
     let machine = cluster.controllers[0].machine.clone();
     cluster.crash_controller(0, Crash::Kill);
-    machine.up();
-    copy(&cluster, &machine, FOLDER, "/old");
+    machine.power_on();
+    copy_dir(&cluster, &machine, LOG_DIR, "/old");
     cluster.start_controller(0);
     cluster
 }
@@ -291,17 +296,18 @@ fn incarnation(cluster: &Cluster, leader: usize) -> std::collections::BTreeSet<S
 
 pub fn write_some(cluster: &Cluster, topic: &str) {
     let history = History::new();
-    let place = (topic.to_owned(), 0);
-    let writing = Writing::steady(&place, "some", Promise::All);
-    let running = producer::run(Kafka::new("some", &cluster.hosts()), history.clone(), writing, cluster.world.random());
+    let tp = (topic.to_owned(), 0);
+    let writing = Workload::steady(&tp, "some", Acks::All);
+    let running =
+        producer::run(KafkaClient::new("some", &cluster.hosts()), history.clone(), writing, cluster.world.random());
     cluster.spawn_awaited(&history, running);
     cluster.world.run_for(Duration::from_secs(1));
-    cluster.end_clients(&history);
+    cluster.stop_clients(&history);
 }
 
 #[test]
-pub fn a_controller_restored_from_an_old_copy_costs_no_folder() {
-    let mut cluster = with_old_copy(6);
+pub fn controller_restore_from_old_backup_keeps_directories() {
+    let mut cluster = start_with_controller_backup(6);
     let early = ("early".to_owned(), 0);
     for topic in ["late", "a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l", "m", "n", "o"] {
         create(&cluster, topic);
@@ -311,11 +317,15 @@ pub fn a_controller_restored_from_an_old_copy_costs_no_folder() {
     let leader = checks::leader_of(&cluster, &early);
     let before = incarnation(&cluster, leader);
     crash_everything(&mut cluster);
-    swap(&cluster, "/new", "/old");
+    swap_controller_dir(&cluster, "/new", "/old");
     start_everything(&mut cluster);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&early));
     for number in [0, 1] {
-        assert_eq!(folders(&cluster, number, "late"), ["late-0"], "a stale metadata image must not remove directories");
+        assert_eq!(
+            list_log_dir(&cluster, number, "late"),
+            ["late-0"],
+            "a stale metadata image must not remove directories"
+        );
     }
     write_some(&cluster, "early");
     assert_eq!(before.len(), 1);
@@ -330,18 +340,18 @@ pub fn a_controller_restored_from_an_old_copy_costs_no_folder() {
         restart(&mut cluster, number);
         checks::wait_full_isr(&cluster, std::slice::from_ref(&early));
         assert_eq!(
-            folders(&cluster, number, "late"),
+            list_log_dir(&cluster, number, "late"),
             ["late-0"],
             "the directory must be kept after the metadata log has caught up"
         );
-        let seen = cluster.brokers[number].machine.disk().content(format!("{FOLDER}/metadata-seen"));
+        let seen = cluster.brokers[number].machine.disk().content(format!("{LOG_DIR}/metadata-seen"));
         assert!(String::from_utf8_lossy(&seen.expect("file or object should exist")).contains("lost=true"));
     }
 }
 
 #[test]
 fn running_brokers_exit_on_controller_restore_and_keep_directories() {
-    let mut cluster = with_old_copy(8);
+    let mut cluster = start_with_controller_backup(8);
     let early = ("early".to_owned(), 0);
     create(&cluster, "late");
     checks::wait_full_isr(&cluster, &[early.clone(), ("late".to_owned(), 0)]);
@@ -349,7 +359,7 @@ fn running_brokers_exit_on_controller_restore_and_keep_directories() {
     let leader = checks::leader_of(&cluster, &early);
     assert_eq!(incarnation(&cluster, leader).len(), 1);
     cluster.crash_controller(0, Crash::Kill);
-    swap(&cluster, "/new", "/old");
+    swap_controller_dir(&cluster, "/new", "/old");
     cluster.start_controller(0);
     let have_ended = |cluster: &Cluster| cluster.brokers.iter().all(|broker| broker.is_dead());
     for _ in 0..60 {
@@ -364,7 +374,7 @@ fn running_brokers_exit_on_controller_restore_and_keep_directories() {
     }
     checks::wait_full_isr(&cluster, std::slice::from_ref(&early));
     for number in [0, 1] {
-        assert_eq!(folders(&cluster, number, "late"), ["late-0"]);
+        assert_eq!(list_log_dir(&cluster, number, "late"), ["late-0"]);
     }
     write_some(&cluster, "early");
     assert_eq!(incarnation(&cluster, leader).len(), 2, "object keys must not be reused");
@@ -372,18 +382,18 @@ fn running_brokers_exit_on_controller_restore_and_keep_directories() {
 
 #[test]
 fn stray_directory_is_restored_when_its_topic_reappears() {
-    let mut cluster = with_old_copy(7);
+    let mut cluster = start_with_controller_backup(7);
     create(&cluster, "late");
     let (early, late) = (("early".to_owned(), 0), ("late".to_owned(), 0));
     checks::wait_full_isr(&cluster, std::slice::from_ref(&late));
     write_some(&cluster, "late");
     cluster.world.run_for(Duration::from_secs(1));
-    let written = checks::read_replica(&cluster.brokers[1], &late).expect("replica should have a log").bytes;
+    let written = checks::read_replica_log(&cluster.brokers[1], &late).expect("replica should have a log").bytes;
     assert!(!written.is_empty());
     crash_everything(&mut cluster);
-    swap(&cluster, "/new", "/old");
+    swap_controller_dir(&cluster, "/new", "/old");
     // Without its `metadata-seen` file, this broker cannot report the metadata loss to the controller.
-    forget_metadata(&cluster, 0);
+    remove_metadata_seen(&cluster, 0);
     cluster.start_controller(0);
     cluster.start_broker(0);
     // New metadata records hide the loss before the other broker starts.
@@ -392,20 +402,20 @@ fn stray_directory_is_restored_when_its_topic_reappears() {
     }
     cluster.start_broker(1);
     checks::wait_full_isr(&cluster, &[early]);
-    let aside = folders(&cluster, 1, "late");
-    assert!(aside.len() == 1 && aside[0].ends_with("-stray"), "{aside:?}");
+    let strays = list_log_dir(&cluster, 1, "late");
+    assert!(strays.len() == 1 && strays[0].ends_with("-stray"), "{strays:?}");
 
     crash_everything(&mut cluster);
-    swap(&cluster, "/old", "/new");
-    forget_metadata(&cluster, 0);
+    swap_controller_dir(&cluster, "/old", "/new");
+    remove_metadata_seen(&cluster, 0);
     start_everything(&mut cluster);
     // If the broker with newer metadata registers second, the first broker exits and must be restarted.
     cluster.world.run_for(Duration::from_secs(2));
     cluster.start_missing();
     checks::wait_full_isr(&cluster, std::slice::from_ref(&late));
     for number in [0, 1] {
-        assert_eq!(folders(&cluster, number, "late"), ["late-0"]);
-        let read = checks::read_replica(&cluster.brokers[number], &late).expect("replica should have a log").bytes;
+        assert_eq!(list_log_dir(&cluster, number, "late"), ["late-0"]);
+        let read = checks::read_replica_log(&cluster.brokers[number], &late).expect("replica should have a log").bytes;
         assert!(read == written, "broker {number}: {} bytes of {}", read.len(), written.len());
     }
 }

@@ -6,29 +6,31 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::sim::{Crash, Failing, Machine, Random};
-use sakia_io::{Moment, sleep};
+use sakia_io::sim::{Crash, DiskFault, Machine, Random};
+use sakia_io::{Instant, sleep};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_store::simulated::Reach;
+use sakia_store::simulated::Availability;
 use tracing::info;
 
-use crate::cluster::{Cluster, FOLDER, Shape, object_key};
-use crate::confirmed::Confirmed;
-use crate::consumer::{Consumer, Source};
-use crate::history::{History, Place, Promise};
-use crate::kafka::Kafka;
+use crate::client::KafkaClient;
+use crate::cluster::{Cluster, ClusterSpec, LOG_DIR, object_key};
+use crate::consumer::{Consumer, FetchSource};
+use crate::durability_checker::DurabilityChecker;
+use crate::history::{Acks, History, TopicPartition};
 use crate::path_steps::PathStep;
-use crate::prefixes::Prefixes;
-use crate::producer::Writing;
-use crate::witness::Witness;
-use crate::{ack_switches, checks, churn, commits, creations, damage, elections, prefixes, producer};
+use crate::prefix_checker::PrefixChecker;
+use crate::producer::Workload;
+use crate::wal_checker::WalChecker;
+use crate::{
+    ack_switches, checks, corruption, elections, offset_commits, prefix_checker, producer, topic_churn, topic_creator,
+};
 
 /// Minimum duration of the workload, and the period in which random faults start.
-pub const LENGTH: Duration = Duration::from_secs(5);
-const PATIENCE: Duration = Duration::from_secs(60);
+pub const RUN_DURATION: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Name of the topic that uses tiered storage. Its replicas have different local log start offsets.
-pub const IN_TIER: &str = "in-tier";
+pub const TIERED_TOPIC: &str = "in-tier";
 
 /// A topic that the scenario creates.
 #[derive(Clone, Debug)]
@@ -40,7 +42,7 @@ pub struct Topic {
 }
 
 impl Topic {
-    pub fn is_confirmed_by_objects(&self) -> bool {
+    pub fn uses_object_acks(&self) -> bool {
         self.configs.iter().any(|(name, value)| *name == "remote.wal.ack" && value == "object")
     }
 }
@@ -57,12 +59,12 @@ pub enum Fault {
     KillActiveController,
     ControllerLosesPower(usize),
     /// Partitions the active controller from the other controllers, but not from the brokers.
-    CutOffActiveController,
+    IsolateActiveController,
     /// Freezes the broker's process, like `SIGSTOP`.
     Pause(usize),
-    Cut(Side, Side),
-    CutOneWay(Side, Side),
-    Delay(Side, Side, Range<Duration>),
+    Disconnect(Endpoint, Endpoint),
+    DisconnectOneWay(Endpoint, Endpoint),
+    Delay(Endpoint, Endpoint, Range<Duration>),
     BucketDown,
     BucketDownFor(usize),
     /// Makes this many of the broker's next WAL objects appear missing.
@@ -72,22 +74,22 @@ pub enum Fault {
     SlowDowns(u32),
     ShortGets(u32),
     /// Flips a bit in this many of every 1,000 GET responses.
-    TurnGets(u32),
+    CorruptGets(u32),
     /// Flips a bit in a record batch in this many of every 1,000 sends from one broker to another. Other bytes are left
     /// intact, because the Kafka protocol has checksums only for batches.
-    TurnBatches(usize, usize, u64),
+    CorruptBatches(usize, usize, u64),
     SlowBucket(Duration),
     SlowDisk(usize, Duration),
     /// Fails the broker's next write to a log segment.
     FailWrite(usize),
     FailSync(usize),
-    ClockJump(Side, i64),
-    ClockDrift(Side, i64),
+    ClockJump(Endpoint, i64),
+    ClockDrift(Endpoint, i64),
 }
 
 /// A machine that a network or clock fault affects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Side {
+pub enum Endpoint {
     Broker(usize),
     /// The first controller.
     Controller,
@@ -97,32 +99,32 @@ pub enum Side {
 /// An event on the timeline of a scenario.
 #[derive(Clone, Debug)]
 pub enum Step {
-    Happens(Fault),
-    Ends(Fault),
+    Inject(Fault),
+    Heal(Fault),
     /// Starts one broker if it is down. Other brokers stay down until their fault is healed.
-    Starts(usize),
+    StartBroker(usize),
     /// Sets a config of the first topic.
-    Alters(&'static str, &'static str),
+    AlterConfig(&'static str, &'static str),
     /// Delays the following steps until a batch of the first topic reaches this step of the write path, on a partition
     /// that this broker leads.
-    Meets(PathStep, usize),
+    WaitFor(PathStep, usize),
 }
 
 /// The complete description of a run.
 #[derive(Clone, Debug)]
 pub struct Scenario {
-    pub shape: Shape,
+    pub spec: ClusterSpec,
     pub topics: Vec<Topic>,
     /// If set, a topic is repeatedly deleted and recreated. The value is its `remote.wal.storage.enable`.
     pub churn: Option<bool>,
     /// Whether a group commits offsets continuously.
     pub commits: bool,
     /// Whether a client sends corrupt batches continuously.
-    pub damages: bool,
+    pub sends_corrupt_batches: bool,
     /// Whether preferred leader elections are triggered continuously.
-    pub elects: bool,
+    pub runs_elections: bool,
     /// The topic whose `remote.wal.ack` is toggled continuously.
-    pub switches: Option<String>,
+    pub ack_switch_topic: Option<String>,
     /// Whether all leader changes are planned transfers. If so, acks=1 must not lose records either.
     pub is_planned: bool,
     pub steps: Vec<(Duration, Step)>,
@@ -130,84 +132,84 @@ pub struct Scenario {
 
 /// Runs and checks the random scenario of `seed`. Returns the trace hash.
 pub fn run(seed: u64) -> u64 {
-    run_with(seed, &Scenario::draw(&mut Random::seeded(seed).fork()), Run::begin_load)
+    run_with(seed, &Scenario::generate(&mut Random::seeded(seed).fork()), Simulation::start_load)
 }
 
 /// Like [`run`], with an additional topic that uses tiered storage.
 pub fn run_tiered(seed: u64) -> u64 {
     let mut random = Random::seeded(seed).fork();
-    let scenario = Scenario::draw(&mut random).with_tier(&mut random);
-    run_with(seed, &scenario, Run::begin_load)
+    let scenario = Scenario::generate(&mut random).with_tier(&mut random);
+    run_with(seed, &scenario, Simulation::start_load)
 }
 
 /// Runs and checks `scenario`. Returns the trace hash.
-pub fn run_with(seed: u64, scenario: &Scenario, begin_load: impl FnOnce(&mut Run)) -> u64 {
-    run_to_rest(seed, scenario, begin_load).cluster.world.trace_hash()
+pub fn run_with(seed: u64, scenario: &Scenario, start_load: impl FnOnce(&mut Simulation)) -> u64 {
+    run_and_keep_cluster(seed, scenario, start_load).cluster.world.trace_hash()
 }
 
 /// Like [`run_with`], but returns the run with its cluster still up.
-pub fn run_to_rest(seed: u64, scenario: &Scenario, begin_load: impl FnOnce(&mut Run)) -> Run {
-    let cluster = Cluster::started(seed, &scenario.shape);
-    let mut run = Run { cluster, history: History::new(), consumers: Vec::new(), places: Vec::new() };
+pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnOnce(&mut Simulation)) -> Simulation {
+    let cluster = Cluster::started(seed, &scenario.spec);
+    let mut run = Simulation { cluster, history: History::new(), consumers: Vec::new(), partitions: Vec::new() };
     info!(?scenario, "seed {seed}");
     run.create_topics(&scenario.topics);
-    run.call_witness(&scenario.topics);
-    run.look_into_bucket(scenario);
-    run.watch_prefixes(&scenario.topics);
-    run.history.moves_are_planned.set(scenario.is_planned);
-    begin_load(&mut run);
-    if scenario.elects {
-        run.begin_elections();
+    run.install_durability_checker(&scenario.topics);
+    run.install_wal_checker(scenario);
+    run.install_prefix_checker(&scenario.topics);
+    run.history.only_planned_transfers.set(scenario.is_planned);
+    start_load(&mut run);
+    if scenario.runs_elections {
+        run.start_elections();
     }
-    if let Some(topic) = &scenario.switches {
-        run.begin_switches(topic);
+    if let Some(topic) = &scenario.ack_switch_topic {
+        run.start_ack_switches(topic);
     }
     if let Some(wal) = scenario.churn {
-        run.begin_churn(wal);
+        run.start_churn(wal);
     }
     if scenario.commits {
-        run.begin_commits();
+        run.start_commits();
     }
-    if scenario.damages {
-        run.begin_damages();
+    if scenario.sends_corrupt_batches {
+        run.start_corrupt_producer();
     }
-    if scenario.shape.controllers > 1 {
-        run.begin_creations();
+    if scenario.spec.controllers > 1 {
+        run.start_topic_creator();
     }
-    let began = run.cluster.world.now();
+    let started_at = run.cluster.world.now();
     for (at, step) in &scenario.steps {
-        run.wait_until(began + *at);
+        run.wait_until(started_at + *at);
         info!(?step, "at {:?}", run.cluster.world.now().as_duration());
-        run.history.look_at_disks();
+        run.history.check_prefixes();
         match step {
-            Step::Happens(fault) => run.begin(fault),
-            Step::Ends(fault) => run.end(fault),
-            Step::Starts(number) => run.cluster.start_if_down(*number),
-            Step::Alters(name, value) => run.alter(name, value),
-            Step::Meets(step, leader) => step.wait_for(&run, *leader),
+            Step::Inject(fault) => run.inject(fault),
+            Step::Heal(fault) => run.heal(fault),
+            Step::StartBroker(number) => run.cluster.start_if_down(*number),
+            Step::AlterConfig(name, value) => run.alter(name, value),
+            Step::WaitFor(step, leader) => step.wait_for(&run, *leader),
         }
-        run.history.look_at_disks();
+        run.history.check_prefixes();
     }
-    run.wait_until(began + LENGTH);
+    run.wait_until(started_at + RUN_DURATION);
     info!("healing at {:?}", run.cluster.world.now().as_duration());
     checks::finish(&mut run.cluster, &run.history, &run.consumers);
     run
 }
 
 /// The state of a running scenario.
-pub struct Run {
+pub struct Simulation {
     pub cluster: Cluster,
     pub history: Rc<History>,
     pub consumers: Vec<Rc<Consumer>>,
-    pub places: Vec<Place>,
+    pub partitions: Vec<TopicPartition>,
 }
 
-impl Run {
+impl Simulation {
     fn create_topics(&mut self, topics: &[Topic]) {
         let hosts = self.cluster.hosts();
         let wanted = topics.to_vec();
-        let created = self.cluster.world.block_on(&self.cluster.outside, PATIENCE, async move {
-            let kafka = Kafka::new("admin", &hosts);
+        let created = self.cluster.world.block_on(&self.cluster.client_machine, TIMEOUT, async move {
+            let kafka = KafkaClient::new("admin", &hosts);
             for topic in &wanted {
                 let configs: Vec<(&str, &str)> =
                     topic.configs.iter().map(|(name, value)| (*name, value.as_str())).collect();
@@ -216,175 +218,188 @@ impl Run {
         });
         created.expect("topic creation timed out");
         for topic in topics {
-            self.places.extend((0..topic.partitions).map(|partition| (topic.name.clone(), partition)));
+            self.partitions.extend((0..topic.partitions).map(|partition| (topic.name.clone(), partition)));
         }
     }
 
     /// Installs the checker that inspects the disks after each durable acknowledgement.
-    fn call_witness(&self, topics: &[Topic]) {
+    fn install_durability_checker(&self, topics: &[Topic]) {
         // Skip the tiered topic, because its records may have left the disks by the time the response arrives.
-        let required = topics.iter().filter(|topic| topic.name != IN_TIER).map(|topic| {
+        let required = topics.iter().filter(|topic| topic.name != TIERED_TOPIC).map(|topic| {
             let configs = topic.configs.iter();
             let set = configs.rev().find(|(name, _)| *name == "min.insync.replicas").map(|(_, value)| value.parse());
             let wanted: usize = set.map_or(1, |value| value.expect("value should be a number"));
             // With object acks, only the leader must have the record on its disk.
-            let wanted = if topic.is_confirmed_by_objects() { 1 } else { wanted };
+            let wanted = if topic.uses_object_acks() { 1 } else { wanted };
             (topic.name.clone(), wanted.min(usize::try_from(topic.replicas).expect("value fits the target type")))
         });
         let machines = self.cluster.replica_disks();
-        self.history.witness.replace(Some(Witness::new(machines, required.collect())));
+        self.history.durability_checker.replace(Some(DurabilityChecker::new(machines, required.collect())));
     }
 
     /// Installs the checker that inspects the remote WAL after each acknowledgement.
-    fn look_into_bucket(&self, scenario: &Scenario) {
-        let is_sure = |topic: &&Topic| {
+    fn install_wal_checker(&self, scenario: &Scenario) {
+        let is_checkable = |topic: &&Topic| {
             // Skip topics whose records may have been acknowledged by replicas, or tiered before the response arrives.
-            topic.is_confirmed_by_objects() && scenario.switches.as_ref() != Some(&topic.name) && topic.name != IN_TIER
+            topic.uses_object_acks()
+                && scenario.ack_switch_topic.as_ref() != Some(&topic.name)
+                && topic.name != TIERED_TOPIC
         };
-        let topics = scenario.topics.iter().filter(is_sure).map(|topic| topic.name.clone());
-        self.history.confirmed.replace(Some(Confirmed::new(&self.cluster, topics.collect())));
+        let topics = scenario.topics.iter().filter(is_checkable).map(|topic| topic.name.clone());
+        self.history.wal_checker.replace(Some(WalChecker::new(&self.cluster, topics.collect())));
     }
 
     /// Installs the checker that compares the replicas' logs, and runs it periodically.
-    fn watch_prefixes(&self, topics: &[Topic]) {
+    fn install_prefix_checker(&self, topics: &[Topic]) {
         let disks = self.cluster.brokers.iter().map(|node| (node.id, node.machine.clone())).collect();
-        let lasting = topics.iter().map(|topic| topic.name.clone()).collect();
-        self.history.prefixes.replace(Some(Prefixes::new(disks, lasting)));
+        let permanent_topics = topics.iter().map(|topic| topic.name.clone()).collect();
+        self.history.prefix_checker.replace(Some(PrefixChecker::new(disks, permanent_topics)));
         let history = self.history.clone();
-        self.cluster.world.spawn_client(&self.cluster.outside, async move {
+        self.cluster.world.spawn_client(&self.cluster.client_machine, async move {
             loop {
-                sleep(prefixes::EVERY).await;
-                history.look_at_disks();
+                sleep(prefix_checker::CHECK_INTERVAL).await;
+                history.check_prefixes();
             }
         });
     }
 
-    pub fn begin_load(&mut self) {
+    pub fn start_load(&mut self) {
         let mut random = self.cluster.world.random();
         let hosts = self.cluster.hosts();
-        let places = self.places.clone();
-        for (number, place) in places.iter().enumerate() {
-            let promise = if random.chance(1, 4) { Promise::Leader } else { Promise::All };
+        let partitions = self.partitions.clone();
+        for (number, tp) in partitions.iter().enumerate() {
+            let acks = if random.ratio(1, 4) { Acks::Leader } else { Acks::All };
             let writer = format!("w{number}");
-            let writing = Writing {
+            let writing = Workload {
                 in_flight: random.index(3) + 1,
                 pause: Duration::from_millis(2)..Duration::from_millis(random.within(20..160)),
                 value_bytes: 10..*random.pick(&[100, 300, 3000]),
-                ..Writing::steady(place, &writer, promise)
+                ..Workload::steady(tp, &writer, acks)
             };
-            let kafka = Kafka::new(&writer, &hosts);
+            let kafka = KafkaClient::new(&writer, &hosts);
             let running = producer::run(kafka, self.history.clone(), writing, random.fork());
             self.cluster.spawn_awaited(&self.history, running);
-            if random.chance(1, 6) {
-                let kafka = Kafka::new("unacknowledged", &hosts);
+            if random.ratio(1, 6) {
+                let kafka = KafkaClient::new("unacknowledged", &hosts);
                 let writer = format!("u{number}");
-                let running = producer::run_unacknowledged(kafka, self.history.clone(), place.clone(), writer);
+                let running = producer::run_unacknowledged(kafka, self.history.clone(), tp.clone(), writer);
                 self.cluster.spawn_awaited(&self.history, running);
             }
-            let other = if random.chance(1, 2) { Source::Follower } else { Source::Zone("az2".to_owned()) };
-            for source in [Source::Leader, other] {
-                let consumer = Consumer::new(Kafka::new("reader", &hosts), self.history.clone(), place, source);
-                self.cluster.world.spawn_client(&self.cluster.outside, consumer.clone().run());
+            let other = if random.ratio(1, 2) { FetchSource::Follower } else { FetchSource::Zone("az2".to_owned()) };
+            for source in [FetchSource::Leader, other] {
+                let consumer = Consumer::new(KafkaClient::new("reader", &hosts), self.history.clone(), tp, source);
+                self.cluster.world.spawn_client(&self.cluster.client_machine, consumer.clone().run());
                 self.consumers.push(consumer);
             }
         }
     }
 
-    fn begin_churn(&self, wal: bool) {
-        let kafka = Kafka::new("churn", &self.cluster.hosts());
+    fn start_churn(&self, wal: bool) {
+        let kafka = KafkaClient::new("churn", &self.cluster.hosts());
         let random = self.cluster.world.random().fork();
-        let running = churn::run(kafka, self.history.clone(), "comes-and-goes".to_owned(), wal, random);
+        let running = topic_churn::run(kafka, self.history.clone(), "comes-and-goes".to_owned(), wal, random);
         self.cluster.spawn_awaited(&self.history, running);
     }
 
-    fn begin_commits(&self) {
-        let kafka = Kafka::new("commits", &self.cluster.hosts());
+    fn start_commits(&self) {
+        let kafka = KafkaClient::new("commits", &self.cluster.hosts());
         let random = self.cluster.world.random().fork();
-        let running =
-            commits::run(kafka, self.history.clone(), "committing".to_owned(), self.places[0].clone(), random);
+        let running = offset_commits::run(
+            kafka,
+            self.history.clone(),
+            "committing".to_owned(),
+            self.partitions[0].clone(),
+            random,
+        );
         self.cluster.spawn_awaited(&self.history, running);
     }
 
-    fn begin_damages(&self) {
-        let kafka = Kafka::new("damaging", &self.cluster.hosts());
+    fn start_corrupt_producer(&self) {
+        let kafka = KafkaClient::new("damaging", &self.cluster.hosts());
         let random = self.cluster.world.random().fork();
-        let told = |code| assert_ne!(code, ErrorCode::None, "a corrupt batch was accepted");
-        let running = damage::send_damaged(kafka, self.history.clone(), self.places[0].clone(), random, told);
+        let on_response = |code| assert_ne!(code, ErrorCode::None, "a corrupt batch was accepted");
+        let running = corruption::produce_corrupt_batches(
+            kafka,
+            self.history.clone(),
+            self.partitions[0].clone(),
+            random,
+            on_response,
+        );
         self.cluster.spawn_awaited(&self.history, running);
     }
 
-    fn begin_elections(&self) {
-        let kafka = Kafka::new("electing", &self.cluster.hosts());
+    fn start_elections(&self) {
+        let kafka = KafkaClient::new("electing", &self.cluster.hosts());
         let random = self.cluster.world.random().fork();
         self.cluster.spawn_awaited(&self.history, elections::run(kafka, self.history.clone(), random));
     }
 
-    fn begin_switches(&self, topic: &str) {
-        let kafka = Kafka::new("switching", &self.cluster.hosts());
+    fn start_ack_switches(&self, topic: &str) {
+        let kafka = KafkaClient::new("switching", &self.cluster.hosts());
         let random = self.cluster.world.random().fork();
         let running = ack_switches::run(kafka, self.history.clone(), topic.to_owned(), random);
         self.cluster.spawn_awaited(&self.history, running);
     }
 
     fn alter(&self, name: &'static str, value: &'static str) {
-        let (kafka, topic) = (Kafka::new("altering", &self.cluster.hosts()), self.places[0].0.clone());
+        let (kafka, topic) = (KafkaClient::new("altering", &self.cluster.hosts()), self.partitions[0].0.clone());
         self.cluster.spawn_awaited(&self.history, async move { kafka.alter_topic(&topic, name, value).await });
     }
 
-    fn begin_creations(&self) {
-        let kafka = Kafka::new("creating", &self.cluster.hosts());
+    fn start_topic_creator(&self) {
+        let kafka = KafkaClient::new("creating", &self.cluster.hosts());
         let random = self.cluster.world.random().fork();
-        self.cluster.spawn_awaited(&self.history, creations::run(kafka, self.history.clone(), random));
+        self.cluster.spawn_awaited(&self.history, topic_creator::run(kafka, self.history.clone(), random));
     }
 
     /// Notifies the prefix checker that a broker's process exits or its machine loses power.
-    fn ends(&self, number: usize, crash: Crash) {
+    fn on_broker_exit(&self, number: usize, crash: Crash) {
         let id = self.cluster.brokers[number].id;
         // Check first, because time may have passed since the step began.
-        self.history.look_at_disks();
-        if let Some(prefixes) = &*self.history.prefixes.borrow() {
+        self.history.check_prefixes();
+        if let Some(prefixes) = &*self.history.prefix_checker.borrow() {
             match crash {
-                Crash::PowerLoss => prefixes.loses_power(id),
-                Crash::Kill => prefixes.read_anew(id),
+                Crash::PowerLoss => prefixes.on_power_loss(id),
+                Crash::Kill => prefixes.rewind(id),
             }
         }
     }
 
-    fn wait_until(&self, moment: Moment) {
+    fn wait_until(&self, moment: Instant) {
         let now = self.cluster.world.now();
         if moment > now {
             self.cluster.world.run_for(moment - now);
         }
     }
 
-    fn machine(&self, side: Side) -> Machine {
-        match side {
-            Side::Broker(number) => self.cluster.brokers[number].machine.clone(),
-            Side::Controller => self.cluster.controllers[0].machine.clone(),
-            Side::Clients => self.cluster.outside.clone(),
+    fn machine(&self, endpoint: Endpoint) -> Machine {
+        match endpoint {
+            Endpoint::Broker(number) => self.cluster.brokers[number].machine.clone(),
+            Endpoint::Controller => self.cluster.controllers[0].machine.clone(),
+            Endpoint::Clients => self.cluster.client_machine.clone(),
         }
     }
 
     fn crash(&mut self, number: usize, crash: Crash) {
-        self.ends(number, crash);
+        self.on_broker_exit(number, crash);
         self.cluster.crash_broker(number, crash);
     }
 
-    fn begin(&mut self, fault: &Fault) {
+    fn inject(&mut self, fault: &Fault) {
         let cluster = &mut self.cluster;
         match fault {
             Fault::Kill(number) => self.crash(*number, Crash::Kill),
             Fault::LosePower(number) => {
-                let all_in_sync = checks::all_in_sync(cluster, &self.places);
+                let all_in_sync = checks::all_in_sync(cluster, &self.partitions);
                 let crash = if all_in_sync { Crash::PowerLoss } else { Crash::Kill };
                 // The disk loses data that the other replicas still have, so counting disks is no longer valid for
                 // responses in flight.
-                self.history.witness.take();
+                self.history.durability_checker.take();
                 self.crash(*number, crash);
             }
             Fault::StopCleanly(number) => {
                 cluster.stop_broker(*number);
-                self.ends(*number, Crash::Kill);
+                self.on_broker_exit(*number, Crash::Kill);
             }
             Fault::KillEverything => {
                 for number in 0..cluster.controllers.len() {
@@ -401,57 +416,57 @@ impl Run {
                 cluster.crash_controller(active, Crash::Kill);
             }
             Fault::ControllerLosesPower(number) => cluster.crash_controller(*number, Crash::PowerLoss),
-            Fault::CutOffActiveController => {
+            Fault::IsolateActiveController => {
                 let cut = &cluster.controllers[cluster.active_controller().unwrap_or(0)];
                 for other in cluster.controllers.iter().filter(|other| other.id != cut.id) {
-                    cluster.world.network().cut(&cut.machine, &other.machine);
+                    cluster.world.network().partition(&cut.machine, &other.machine);
                 }
             }
-            Fault::Cut(one, other) if one != other => {
-                self.cluster.world.network().cut(&self.machine(*one), &self.machine(*other));
+            Fault::Disconnect(one, other) if one != other => {
+                self.cluster.world.network().partition(&self.machine(*one), &self.machine(*other));
             }
-            Fault::CutOneWay(from, to) if from != to => {
-                self.cluster.world.network().cut_one_way(&self.machine(*from), &self.machine(*to));
+            Fault::DisconnectOneWay(from, to) if from != to => {
+                self.cluster.world.network().partition_one_way(&self.machine(*from), &self.machine(*to));
             }
             Fault::Delay(one, other, latency) if one != other => {
                 self.cluster.world.network().delay(&self.machine(*one), &self.machine(*other), latency.clone());
             }
-            Fault::Cut(..) | Fault::CutOneWay(..) | Fault::Delay(..) => {}
-            Fault::BucketDown => cluster.bucket.change_faults(|faults| faults.reach = Reach::Down),
+            Fault::Disconnect(..) | Fault::DisconnectOneWay(..) | Fault::Delay(..) => {}
+            Fault::BucketDown => cluster.bucket.change_faults(|faults| faults.availability = Availability::Down),
             Fault::BucketDownFor(number) => {
                 let name = cluster.brokers[*number].machine.name();
                 cluster.bucket.change_faults(|faults| {
-                    faults.cut_clients.insert(name);
+                    faults.partitioned_clients.insert(name);
                 });
             }
             Fault::HideNext(number, count) => self.hide_next(*number, *count),
-            Fault::LosePutReplies(count) => cluster.bucket.change_faults(|f| f.next_lost_put_replies = *count),
+            Fault::LosePutReplies(count) => cluster.bucket.change_faults(|f| f.next_lost_put_responses = *count),
             Fault::Conflicts(count) => cluster.bucket.change_faults(|f| f.next_conflicts = *count),
-            Fault::SlowDowns(share) => cluster.bucket.change_faults(|f| f.slow_downs_per_mille = *share),
-            Fault::ShortGets(share) => cluster.bucket.change_faults(|f| f.short_gets_per_mille = *share),
-            Fault::TurnGets(share) => cluster.bucket.change_faults(|f| f.turned_gets_per_mille = *share),
-            Fault::TurnBatches(from, to, share) => {
+            Fault::SlowDowns(per_mille) => cluster.bucket.change_faults(|f| f.slow_downs_per_mille = *per_mille),
+            Fault::ShortGets(per_mille) => cluster.bucket.change_faults(|f| f.short_gets_per_mille = *per_mille),
+            Fault::CorruptGets(per_mille) => cluster.bucket.change_faults(|f| f.corrupt_gets_per_mille = *per_mille),
+            Fault::CorruptBatches(from, to, per_mille) => {
                 let random = cluster.world.random();
-                let alter = damage::turning(*share, random, Rc::new(Cell::new(0)));
-                let (from, to) = (self.machine(Side::Broker(*from)), self.machine(Side::Broker(*to)));
-                self.cluster.world.network().alter_one_way(&from, &to, Some(alter));
+                let alter = corruption::batch_corrupter(*per_mille, random, Rc::new(Cell::new(0)));
+                let (from, to) = (self.machine(Endpoint::Broker(*from)), self.machine(Endpoint::Broker(*to)));
+                self.cluster.world.network().corrupt_one_way(&from, &to, Some(alter));
             }
-            Fault::SlowBucket(by) => cluster.bucket.change_faults(|f| f.slow = *by),
+            Fault::SlowBucket(by) => cluster.bucket.change_faults(|f| f.extra_latency = *by),
             Fault::SlowDisk(number, by) => cluster.brokers[*number].machine.disk().slow(*by),
             Fault::FailWrite(number) => {
-                cluster.brokers[*number].machine.disk().fail_writes(Failing::next().on(".log"));
+                cluster.brokers[*number].machine.disk().fail_writes(DiskFault::next().on(".log"));
             }
             Fault::FailSync(number) => {
                 // A failed sync may discard written data, so counting disks is no longer valid.
-                self.history.witness.take();
-                cluster.brokers[*number].machine.disk().fail_syncs(Failing::next().on(FOLDER));
+                self.history.durability_checker.take();
+                cluster.brokers[*number].machine.disk().fail_syncs(DiskFault::next().on(LOG_DIR));
             }
-            Fault::ClockJump(side, by) => self.machine(*side).clock().jump_ms(*by),
-            Fault::ClockDrift(side, rate) => self.machine(*side).clock().drift(*rate),
+            Fault::ClockJump(endpoint, by) => self.machine(*endpoint).clock().jump_ms(*by),
+            Fault::ClockDrift(endpoint, rate) => self.machine(*endpoint).clock().drift(*rate),
         }
     }
 
-    fn end(&mut self, fault: &Fault) {
+    fn heal(&mut self, fault: &Fault) {
         let cluster = &mut self.cluster;
         match fault {
             Fault::Kill(_)
@@ -461,12 +476,12 @@ impl Run {
             | Fault::KillController(_)
             | Fault::KillActiveController
             | Fault::ControllerLosesPower(_) => cluster.start_missing(),
-            Fault::CutOffActiveController => {
+            Fault::IsolateActiveController => {
                 for (one, other) in cluster.controllers.iter().zip(cluster.controllers.iter().cycle().skip(1)) {
                     cluster.world.network().heal(&one.machine, &other.machine);
                 }
             }
-            Fault::Cut(one, other) | Fault::CutOneWay(one, other) => {
+            Fault::Disconnect(one, other) | Fault::DisconnectOneWay(one, other) => {
                 self.cluster.world.network().heal(&self.machine(*one), &self.machine(*other));
             }
             Fault::Delay(one, other, _) => {
@@ -474,26 +489,26 @@ impl Run {
                 self.cluster.world.network().delay(&self.machine(*one), &self.machine(*other), usual);
             }
             Fault::Pause(number) => cluster.brokers[*number].machine.resume(),
-            Fault::BucketDown => cluster.bucket.change_faults(|faults| faults.reach = Reach::Up),
-            Fault::BucketDownFor(_) => cluster.bucket.change_faults(|faults| faults.cut_clients.clear()),
+            Fault::BucketDown => cluster.bucket.change_faults(|faults| faults.availability = Availability::Up),
+            Fault::BucketDownFor(_) => cluster.bucket.change_faults(|faults| faults.partitioned_clients.clear()),
             Fault::HideNext(..) => {
                 cluster.buckets.iter().for_each(|bucket| bucket.change_faults(|faults| faults.hidden.clear()));
             }
             Fault::SlowDowns(_) => cluster.bucket.change_faults(|faults| faults.slow_downs_per_mille = 0),
             Fault::ShortGets(_) => cluster.bucket.change_faults(|faults| faults.short_gets_per_mille = 0),
-            Fault::TurnGets(_) => cluster.bucket.change_faults(|faults| faults.turned_gets_per_mille = 0),
-            Fault::TurnBatches(from, to, _) => {
-                let (from, to) = (self.machine(Side::Broker(*from)), self.machine(Side::Broker(*to)));
-                self.cluster.world.network().alter_one_way(&from, &to, None);
+            Fault::CorruptGets(_) => cluster.bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 0),
+            Fault::CorruptBatches(from, to, _) => {
+                let (from, to) = (self.machine(Endpoint::Broker(*from)), self.machine(Endpoint::Broker(*to)));
+                self.cluster.world.network().corrupt_one_way(&from, &to, None);
             }
-            Fault::SlowBucket(_) => cluster.bucket.change_faults(|faults| faults.slow = Duration::ZERO),
+            Fault::SlowBucket(_) => cluster.bucket.change_faults(|faults| faults.extra_latency = Duration::ZERO),
             Fault::SlowDisk(number, _) => cluster.brokers[*number].machine.disk().slow(Duration::ZERO),
             Fault::FailWrite(number) | Fault::FailSync(number) => {
                 cluster.brokers[*number].machine.disk().heal();
                 cluster.start_missing();
-                self.ends(*number, Crash::Kill);
+                self.on_broker_exit(*number, Crash::Kill);
             }
-            Fault::ClockDrift(side, _) => self.machine(*side).clock().drift(0),
+            Fault::ClockDrift(endpoint, _) => self.machine(*endpoint).clock().drift(0),
             Fault::LosePutReplies(_) | Fault::Conflicts(_) | Fault::ClockJump(..) => {}
         }
     }

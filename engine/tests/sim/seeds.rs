@@ -4,9 +4,9 @@
 //! `SAKIA_SIM_SEEDS` sets the number of seeds (default 50) and `SAKIA_SIM_START` the first one (default 1). No other
 //! test reads these two variables. `SAKIA_SIM_SEED` replays a single seed with logging enabled.
 
-use sakia_io::sim::{number, run_seeds};
+use sakia_io::sim::{env_u64, run_seeds};
 
-use crate::{matrix, scenario};
+use crate::{failover_matrix, scenario};
 
 /// Seeds that run in addition to the configured range. Add every seed that exposes a bug.
 ///
@@ -17,7 +17,7 @@ const REGRESSION_SEEDS: &[u64] = &[1, 4, 6];
 /// Runs the scenario that `seed` selects and returns the hash of its trace.
 fn run(seed: u64) -> u64 {
     match seed % 8 {
-        0 | 4 => matrix::run(seed),
+        0 | 4 => failover_matrix::run(seed),
         6 => scenario::run_tiered(seed),
         _ => scenario::run(seed),
     }
@@ -26,13 +26,13 @@ fn run(seed: u64) -> u64 {
 #[test]
 #[expect(clippy::print_stderr, reason = "the trace hash shows whether a replay is identical")]
 fn random_scenarios_never_lose_duplicate_or_reorder_records() {
-    if let Some(seed) = number("SAKIA_SIM_SEED") {
+    if let Some(seed) = env_u64("SAKIA_SIM_SEED") {
         let hash = run(seed);
         eprintln!("seed {seed} passed with trace hash {hash:016x}");
         return;
     }
-    let first = number("SAKIA_SIM_START").unwrap_or(1);
-    let seeds = first..=first + number("SAKIA_SIM_SEEDS").unwrap_or(50) - 1;
+    let first = env_u64("SAKIA_SIM_START").unwrap_or(1);
+    let seeds = first..=first + env_u64("SAKIA_SIM_SEEDS").unwrap_or(50) - 1;
     let check = |seed: u64| {
         run(seed);
     };

@@ -5,50 +5,50 @@ use std::time::Duration;
 use sakia_io::sim::{Crash, World};
 
 use crate::checks;
-use crate::cluster::{Cluster, Shape};
-use crate::consumer::{Consumer, Source};
-use crate::history::{History, Promise};
-use crate::kafka::Kafka;
-use crate::producer::{self, Writing};
+use crate::client::KafkaClient;
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::consumer::{Consumer, FetchSource};
+use crate::history::{Acks, History};
+use crate::producer::{self, Workload};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 #[test]
 fn topic_replicates_through_remote_wal_and_survives_leader_crash() {
-    let mut cluster = Cluster::started(1, &Shape::default());
+    let mut cluster = Cluster::started(1, &ClusterSpec::default());
     let hosts = cluster.hosts();
-    let place = ("orders".to_owned(), 0);
-    let created = cluster.world.block_on(&cluster.outside, MINUTE, {
-        let kafka = Kafka::new("admin", &hosts);
+    let tp = ("orders".to_owned(), 0);
+    let created = cluster.world.block_on(&cluster.client_machine, MINUTE, {
+        let kafka = KafkaClient::new("admin", &hosts);
         async move { kafka.create_topic("orders", 1, 2, &[("min.insync.replicas", "1")]).await }
     });
     created.expect("topic creation timed out");
-    checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
+    checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
 
     let history = History::new();
-    let writing = Writing::steady(&place, "w0", Promise::All);
+    let writing = Workload::steady(&tp, "w0", Acks::All);
     let random = cluster.world.random();
-    let writer = producer::run(Kafka::new("w0", &hosts), history.clone(), writing, random);
+    let writer = producer::run(KafkaClient::new("w0", &hosts), history.clone(), writing, random);
     let writer = cluster.spawn_awaited(&history, writer);
-    let consumers: Vec<_> = [Source::Leader, Source::Follower]
+    let consumers: Vec<_> = [FetchSource::Leader, FetchSource::Follower]
         .into_iter()
-        .map(|source| Consumer::new(Kafka::new("reader", &hosts), history.clone(), &place, source))
+        .map(|source| Consumer::new(KafkaClient::new("reader", &hosts), history.clone(), &tp, source))
         .collect();
     for consumer in &consumers {
-        cluster.world.spawn_client(&cluster.outside, consumer.clone().run());
+        cluster.world.spawn_client(&cluster.client_machine, consumer.clone().run());
     }
     cluster.world.run_for(Duration::from_secs(2));
-    let acknowledged = history.with(&place, |partition| partition.acknowledged);
+    let acknowledged = history.with(&tp, |partition| partition.acknowledged);
     assert!(acknowledged > 100, "only {acknowledged} records were acknowledged");
     let sent: u64 = cluster.metric("kafka_server_brokertopicmetrics_replicationbytesout_total", "orders");
     assert_eq!(sent, 0, "followers should replicate through the remote WAL");
     assert!(cluster.metric("sakia_references_out_total", "") > 0);
 
-    let leader = checks::leader_of(&cluster, &place);
+    let leader = checks::leader_of(&cluster, &tp);
     cluster.crash_broker(leader, Crash::Kill);
     // The timeout covers the broker session and the client's longest retry backoff.
-    let goes_on = |_: &World| history.with(&place, |partition| partition.acknowledged) > acknowledged + 100;
-    cluster.world.run_until(Duration::from_secs(10), goes_on).expect("writes should resume after the failover");
+    let progress = |_: &World| history.with(&tp, |partition| partition.acknowledged) > acknowledged + 100;
+    cluster.world.run_until(Duration::from_secs(10), progress).expect("writes should resume after the failover");
     cluster.start_broker(leader);
     cluster.world.run_for(Duration::from_secs(3));
     checks::finish(&mut cluster, &history, &consumers);

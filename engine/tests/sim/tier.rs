@@ -6,42 +6,44 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_engine::tiered_storage::TierIndex;
+use sakia_engine::tiered_storage::SegmentCatalog;
 use sakia_io::sim::{Crash, sample_seeds};
 use sakia_io::{sleep, wall_clock_ms};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, BatchProducer, Compression, NewRecord};
 use sakia_protocol::ids::{Offset, ProducerEpoch, ProducerId};
-use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, LARGEST, LATEST, LATEST_TIERED};
+use sakia_protocol::list_offsets::{
+    EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, LATEST, LATEST_TIERED, MAX_TIMESTAMP,
+};
 use sakia_remote::ObjectKey;
 use sakia_remote::cost::{StatusClass, Verb};
-use sakia_remote::tiered::event::{PartitionState, decode};
-use sakia_remote::tiered::{TIER_METADATA_TOPIC, TierEvent};
-use sakia_store::simulated::Reach;
+use sakia_remote::tiered::event::{PartitionDeleteState, decode};
+use sakia_remote::tiered::{RemoteLogEvent, TIER_METADATA_TOPIC};
+use sakia_store::simulated::Availability;
 
-use crate::cluster::{Cluster, FOLDER, Shape};
-use crate::consumer::{Consumer, Source};
-use crate::history::{History, Place, Promise};
-use crate::kafka::{Kafka, Trouble};
-use crate::objects::objects_left;
-use crate::producer::Writing;
+use crate::client::{ClientError, KafkaClient};
+use crate::cluster::{Cluster, ClusterSpec, LOG_DIR};
+use crate::consumer::{Consumer, FetchSource};
+use crate::history::{Acks, History, TopicPartition};
+use crate::object_ack::count_sequenced_objects;
+use crate::producer::Workload;
 use crate::{checks, producer, trace};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);
 
 /// Topic configs for small segments, two of which are retained locally.
-pub const TIERED: &[(&str, &str)] =
+pub const TIERED_TOPIC_CONFIGS: &[(&str, &str)] =
     &[("remote.storage.enable", "true"), ("segment.bytes", "20000"), ("local.retention.bytes", "40000")];
 
 /// A cluster with tiered storage and a continuously written topic named `cold`.
-pub struct Rig {
+pub struct Fixture {
     pub cluster: Cluster,
     pub history: Rc<History>,
-    pub place: Place,
+    pub tp: TopicPartition,
 }
 
-impl Rig {
+impl Fixture {
     pub fn new(seed: u64, brokers: usize, configs: &[(&'static str, &'static str)]) -> Self {
         Self::with(seed, brokers, configs, &[])
     }
@@ -49,13 +51,13 @@ impl Rig {
     /// Starts three brokers for a topic with two replicas. The metadata topic has a replica on each broker, so tiering
     /// continues while one of them is down.
     fn with_spare_broker(seed: u64) -> Self {
-        Self::on_some(seed, (3, 2), &[], &[("remote.log.metadata.topic.replication.factor", "3")])
+        Self::with_replicas(seed, (3, 2), &[], &[("remote.log.metadata.topic.replication.factor", "3")])
     }
 
     /// Returns the indexes in `cluster.brokers` of the leader and the follower of a topic with two replicas.
     fn leader_and_follower(&self) -> (usize, usize) {
-        let leader = checks::leader_of(&self.cluster, &self.place);
-        let replicas = checks::assigned(&self.cluster, &self.place);
+        let leader = checks::leader_of(&self.cluster, &self.tp);
+        let replicas = checks::assigned(&self.cluster, &self.tp);
         let is_replica = |index: usize| replicas.iter().any(|node| node.id == self.cluster.brokers[index].id);
         let follower = (0..self.cluster.brokers.len()).find(|index| *index != leader && is_replica(*index));
         (leader, follower.expect("the topic has two replicas"))
@@ -65,18 +67,18 @@ impl Rig {
         seed: u64,
         brokers: usize,
         configs: &[(&'static str, &'static str)],
-        more: &[(&'static str, &'static str)],
+        broker_configs: &[(&'static str, &'static str)],
     ) -> Self {
-        Self::on_some(seed, (brokers, brokers), configs, more)
+        Self::with_replicas(seed, (brokers, brokers), configs, broker_configs)
     }
 
     /// Starts `brokers` brokers and creates the topic with `replicas` replicas. `configs` overrides topic configs, and
     /// `broker_configs` overrides broker configs.
-    pub fn on_some(
+    pub fn with_replicas(
         seed: u64,
         (brokers, replicas): (usize, usize),
         configs: &[(&'static str, &'static str)],
-        more: &[(&'static str, &'static str)],
+        broker_configs: &[(&'static str, &'static str)],
     ) -> Self {
         let settings = [
             ("remote.log.storage.system.enable", "true"),
@@ -87,41 +89,41 @@ impl Rig {
             ("remote.log.metrics.cost.attribution.enabled", "true"),
             ("log.retention.check.interval.ms", "500"),
         ];
-        let stands = |(name, _): &&(&str, &str)| !more.iter().any(|(other, _)| other == name);
-        let settings = settings.iter().filter(stands).chain(more);
+        let retained = |(name, _): &&(&str, &str)| !broker_configs.iter().any(|(other, _)| other == name);
+        let settings = settings.iter().filter(retained).chain(broker_configs);
         let settings = settings.map(|(name, value)| (*name, (*value).to_owned())).collect();
-        let cluster = Cluster::started(seed, &Shape { brokers, settings, ..Shape::default() });
-        let usual = TIERED.iter().filter(|(name, _)| !configs.iter().any(|(other, _)| other == name));
+        let cluster = Cluster::started(seed, &ClusterSpec { brokers, configs: settings, ..ClusterSpec::default() });
+        let usual = TIERED_TOPIC_CONFIGS.iter().filter(|(name, _)| !configs.iter().any(|(other, _)| other == name));
         let configs: Vec<(&'static str, &'static str)> = usual.chain(configs).copied().collect();
-        let kafka = Kafka::new("admin", &cluster.hosts());
+        let kafka = KafkaClient::new("admin", &cluster.hosts());
         let replicas = i16::try_from(replicas).expect("value fits the target type");
         let creating = async move { kafka.create_topic("cold", 1, replicas, &configs).await };
-        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
-        let place = ("cold".to_owned(), 0);
-        checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
-        let rig = Self { cluster, history: History::new(), place };
-        rig.write(&rig.place);
-        rig
+        cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+        let tp = ("cold".to_owned(), 0);
+        checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
+        let fixture = Self { cluster, history: History::new(), tp };
+        fixture.write(&fixture.tp);
+        fixture
     }
 
     /// Starts a continuous producer on a partition.
-    pub fn write(&self, place: &Place) {
-        let writing = Writing { value_bytes: 100..400, ..Writing::steady(place, "w0", Promise::All) };
-        let kafka = Kafka::new("w0", &self.cluster.hosts());
+    pub fn write(&self, tp: &TopicPartition) {
+        let writing = Workload { value_bytes: 100..400, ..Workload::steady(tp, "w0", Acks::All) };
+        let kafka = KafkaClient::new("w0", &self.cluster.hosts());
         let running = producer::run(kafka, self.history.clone(), writing, self.cluster.world.random());
         self.cluster.spawn_awaited(&self.history, running);
     }
 
     /// Returns the leader's ListOffsets result for `timestamp`.
     pub fn offset(&self, timestamp: i64) -> i64 {
-        self.offset_of(&self.place, timestamp)
+        self.offset_of(&self.tp, timestamp)
     }
 
     /// Like [`Self::offset`], for any partition.
-    pub fn offset_of(&self, place: &Place, timestamp: i64) -> i64 {
-        let (kafka, (topic, partition)) = (Kafka::new("asking", &self.cluster.hosts()), place.clone());
+    pub fn offset_of(&self, tp: &TopicPartition, timestamp: i64) -> i64 {
+        let (kafka, (topic, partition)) = (KafkaClient::new("asking", &self.cluster.hosts()), tp.clone());
         let partition = usize::try_from(partition).expect("index is not negative");
-        let asked = self.cluster.world.block_on(&self.cluster.outside, MINUTE, async move {
+        let result = self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, async move {
             loop {
                 let _ = kafka.refresh(&[&topic]).await;
                 match kafka.offset(&topic, partition, timestamp).await {
@@ -130,14 +132,17 @@ impl Rig {
                 }
             }
         });
-        asked.expect("leader should respond")
+        result.expect("leader should respond")
     }
 
     /// Produces a batch, retrying until it is acknowledged. Returns its base offset.
     fn send(&self, records: &Bytes) -> i64 {
-        let (kafka, records) = (Kafka::new("again", &self.cluster.hosts()), records.clone());
+        let (kafka, records) = (KafkaClient::new("again", &self.cluster.hosts()), records.clone());
         let sending = async move { kafka.send("cold", &records).await };
-        self.cluster.world.block_on(&self.cluster.outside, MINUTE, sending).expect("partition should have a leader")
+        self.cluster
+            .world
+            .block_on(&self.cluster.client_machine, MINUTE, sending)
+            .expect("partition should have a leader")
     }
 
     /// Waits until the leader's local log start offset exceeds `above`.
@@ -156,25 +161,25 @@ impl Rig {
 
     /// Waits until 100 more records are acknowledged, which shows that the partition has a leader.
     pub fn wait_for_more(&self, seed: u64) {
-        let acknowledged = || self.history.with(&self.place, |partition| partition.acknowledged);
+        let acknowledged = || self.history.with(&self.tp, |partition| partition.acknowledged);
         let before = acknowledged();
-        let goes_on = self.cluster.world.run_until(MINUTE, |_| acknowledged() > before + 100);
-        goes_on.unwrap_or_else(|stalled| panic!("seed {seed}: no leader is accepting writes: {stalled}"));
+        let progress = self.cluster.world.run_until(MINUTE, |_| acknowledged() > before + 100);
+        progress.unwrap_or_else(|stalled| panic!("seed {seed}: no leader is accepting writes: {stalled}"));
     }
 
     /// Reads the whole log with a new consumer.
-    pub fn read_all(&self, source: Source) {
+    pub fn read_all(&self, source: FetchSource) {
         self.read_as("reader", source);
     }
 
-    fn read_as(&self, client: &str, source: Source) {
+    fn read_as(&self, client: &str, source: FetchSource) {
         let (start, end) = (self.offset(EARLIEST), self.offset(LATEST));
-        let kafka = Kafka::new(client, &self.cluster.hosts());
-        let consumer = Consumer::new(kafka, self.history.clone(), &self.place, source);
+        let kafka = KafkaClient::new(client, &self.cluster.hosts());
+        let consumer = Consumer::new(kafka, self.history.clone(), &self.tp, source);
         consumer.position.set(start);
         // If retention has already deleted records, it may delete more during the read.
         consumer.may_skip.set(start > 0);
-        let reading = self.cluster.world.spawn_client(&self.cluster.outside, consumer.clone().run());
+        let reading = self.cluster.world.spawn_client(&self.cluster.client_machine, consumer.clone().run());
         let reached = self.cluster.world.run_until(MINUTE, |_| consumer.position.get() >= end);
         if let Err(stalled) = reached {
             panic!("{} is stuck at offset {} of {start}..{end}: {stalled}", consumer.name(), consumer.position.get());
@@ -183,16 +188,16 @@ impl Rig {
     }
 
     pub fn alter(&self, name: &'static str, value: &'static str) {
-        let kafka = Kafka::new("altering", &self.cluster.hosts());
-        let topic = self.place.0.clone();
+        let kafka = KafkaClient::new("altering", &self.cluster.hosts());
+        let topic = self.tp.0.clone();
         let altering = async move { kafka.alter_topic(&topic, name, value).await };
-        self.cluster.world.block_on(&self.cluster.outside, MINUTE, altering).expect("config change timed out");
+        self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, altering).expect("config change timed out");
     }
 
     fn delete_topic(&self) {
-        let kafka = Kafka::new("admin", &self.cluster.hosts());
+        let kafka = KafkaClient::new("admin", &self.cluster.hosts());
         let deleting = async move { kafka.delete_topic("cold").await };
-        self.cluster.world.block_on(&self.cluster.outside, MINUTE, deleting).expect("topic deletion timed out");
+        self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, deleting).expect("topic deletion timed out");
     }
 
     /// Waits until tiered storage is empty.
@@ -228,23 +233,23 @@ impl Rig {
     }
 
     /// Returns the events in each partition of the metadata topic.
-    pub fn events(&self) -> Vec<Vec<TierEvent>> {
-        let kafka = Kafka::new("auditor", &self.cluster.hosts());
+    pub fn events(&self) -> Vec<Vec<RemoteLogEvent>> {
+        let kafka = KafkaClient::new("auditor", &self.cluster.hosts());
         let reading = async move { kafka.records(TIER_METADATA_TOPIC).await };
-        let logs = self.cluster.world.block_on(&self.cluster.outside, MINUTE, reading).expect("read timed out");
+        let logs = self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, reading).expect("read timed out");
         let event = |(_, value): (_, Vec<u8>)| decode(&value.into()).expect("metadata event should be valid").1;
         logs.into_iter().map(|log| log.into_iter().map(event).collect()).collect()
     }
 
     /// Asserts that readable remote segments never overlapped at any point in the event history.
-    pub fn check_owners(&self) {
+    pub fn assert_no_overlaps(&self) {
         let events = self.events();
         assert!(events.iter().any(|log| !log.is_empty()), "a segment should have been tiered");
         for log in events {
-            let mut index = TierIndex::default();
+            let mut index = SegmentCatalog::default();
             for (event, at) in log.into_iter().zip(0..) {
-                index.take(Offset::new(at), &event, Duration::ZERO);
-                let segments: Vec<_> = index.readable().map(|tiered| &tiered.segment).collect();
+                index.apply(Offset::new(at), &event, Duration::ZERO);
+                let segments: Vec<_> = index.readable().map(|tiered| &tiered.metadata).collect();
                 let overlap = segments.windows(2).find(|pair| pair[0].next > pair[1].base);
                 assert!(overlap.is_none(), "after event {at}: {overlap:?}");
             }
@@ -253,7 +258,7 @@ impl Rig {
 
     /// Asserts that tiered storage holds only complete segments, and that their number and size match the leader's
     /// metrics.
-    pub fn check_store(&self) {
+    pub fn assert_store_matches_metadata(&self) {
         let mut segments: BTreeMap<String, (Vec<String>, u64)> = BTreeMap::new();
         for key in self.cluster.tier.keys() {
             let (segment, object) = key.as_str().rsplit_once('/').expect("key should contain a segment prefix");
@@ -278,11 +283,11 @@ impl Rig {
     /// Stops the producer and asserts that every acknowledged record is readable.
     pub fn finish(&mut self) {
         self.cluster.heal();
-        self.cluster.end_clients(&self.history);
-        checks::wait_full_isr(&self.cluster, std::slice::from_ref(&self.place));
-        self.read_all(Source::Leader);
+        self.cluster.stop_clients(&self.history);
+        checks::wait_full_isr(&self.cluster, std::slice::from_ref(&self.tp));
+        self.read_all(FetchSource::Leader);
         let (start, end) = (self.offset(EARLIEST), self.offset(LATEST));
-        self.history.with(&self.place, |partition| {
+        self.history.with(&self.tp, |partition| {
             let lost = (start..end).find(|offset| !partition.committed.contains_key(offset));
             assert_eq!(lost, None, "every offset should have been read or acknowledged");
             let above = partition.committed.keys().next_back();
@@ -294,96 +299,100 @@ impl Rig {
 #[test]
 fn whole_log_is_readable_while_segments_are_tiered() {
     for seed in sample_seeds(1..=3) {
-        let mut rig = Rig::new(seed, 2, &[]);
-        rig.wait_for_local_start(100);
-        assert_eq!(rig.offset(EARLIEST), 0, "seed {seed}: no records should be deleted");
-        let (local, tiered) = (rig.offset(EARLIEST_LOCAL), rig.offset(LATEST_TIERED));
+        let mut fixture = Fixture::new(seed, 2, &[]);
+        fixture.wait_for_local_start(100);
+        assert_eq!(fixture.offset(EARLIEST), 0, "seed {seed}: no records should be deleted");
+        let (local, tiered) = (fixture.offset(EARLIEST_LOCAL), fixture.offset(LATEST_TIERED));
         assert!(
             tiered >= local - 1,
             "seed {seed}: the local log starts at {local}, but tiered storage ends at {tiered}"
         );
         assert!(
-            rig.offset(EARLIEST_PENDING_UPLOAD) > tiered,
+            fixture.offset(EARLIEST_PENDING_UPLOAD) > tiered,
             "seed {seed}: the next upload should follow the last tiered offset"
         );
-        rig.read_all(Source::Leader);
-        rig.read_all(Source::Follower);
-        rig.finish();
+        fixture.read_all(FetchSource::Leader);
+        fixture.read_all(FetchSource::Follower);
+        fixture.finish();
     }
 }
 
 #[test]
 fn new_leader_serves_segments_tiered_by_earlier_leaders() {
     for seed in sample_seeds(1..=3) {
-        let mut rig = Rig::new(seed, 3, &[]);
+        let mut fixture = Fixture::new(seed, 3, &[]);
         for round in 1..=3 {
-            rig.wait_for_local_start(round * 200);
-            let leader = checks::leader_of(&rig.cluster, &rig.place);
-            rig.cluster.crash_broker(leader, Crash::Kill);
-            rig.cluster.world.run_for(3 * SECOND);
-            rig.read_all(Source::Leader);
-            rig.cluster.start_broker(leader);
-            checks::wait_full_isr(&rig.cluster, std::slice::from_ref(&rig.place));
+            fixture.wait_for_local_start(round * 200);
+            let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
+            fixture.cluster.crash_broker(leader, Crash::Kill);
+            fixture.cluster.world.run_for(3 * SECOND);
+            fixture.read_all(FetchSource::Leader);
+            fixture.cluster.start_broker(leader);
+            checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
         }
-        rig.finish();
+        fixture.finish();
     }
 }
 
 #[test]
 fn tiered_offsets_are_unavailable_until_metadata_is_loaded() {
-    let mut rig = Rig::on_some(1, (2, 1), &[], &[]);
-    rig.wait_for_local_start(100);
-    rig.cluster.end_clients(&rig.history);
-    rig.cluster.world.run_for(3 * SECOND);
+    let mut fixture = Fixture::with_replicas(1, (2, 1), &[], &[]);
+    fixture.wait_for_local_start(100);
+    fixture.cluster.stop_clients(&fixture.history);
+    fixture.cluster.world.run_for(3 * SECOND);
     let specials = [LATEST_TIERED, EARLIEST_PENDING_UPLOAD];
-    let before = specials.map(|special| rig.offset(special));
-    let leader = checks::leader_of(&rig.cluster, &rig.place);
+    let before = specials.map(|special| fixture.offset(special));
+    let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
     // Without eligible leader replicas, only the broker that dies last may lead the metadata topic.
-    let kafka = Kafka::new("admin", &rig.cluster.hosts());
+    let kafka = KafkaClient::new("admin", &fixture.cluster.hosts());
     let altering = async move { kafka.alter_topic(TIER_METADATA_TOPIC, "min.insync.replicas", "1").await };
-    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, altering).expect("the config is accepted");
+    fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, altering).expect("the config is accepted");
     for broker in [leader, 1 - leader] {
-        rig.cluster.crash_broker(broker, Crash::Kill);
-        rig.cluster.world.run_for(3 * SECOND);
+        fixture.cluster.crash_broker(broker, Crash::Kill);
+        fixture.cluster.world.run_for(3 * SECOND);
     }
-    rig.cluster.start_broker(leader);
-    assert!(rig.offset(EARLIEST_LOCAL) > 100, "the leader should know its local log start offset");
+    fixture.cluster.start_broker(leader);
+    assert!(fixture.offset(EARLIEST_LOCAL) > 100, "the leader should know its local log start offset");
     for special in specials {
-        let kafka = Kafka::new("early", &[rig.cluster.brokers[leader].machine.name()]);
-        let asking = async move { kafka.offset("cold", 0, special).await };
-        let answer = rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, asking).expect("request should complete");
-        assert!(matches!(answer, Err(Trouble::Code(ErrorCode::OffsetNotAvailable))), "{special}: {answer:?}");
+        let kafka = KafkaClient::new("early", &[fixture.cluster.brokers[leader].machine.name()]);
+        let request = async move { kafka.offset("cold", 0, special).await };
+        let response = fixture
+            .cluster
+            .world
+            .block_on(&fixture.cluster.client_machine, MINUTE, request)
+            .expect("request should complete");
+        assert!(matches!(response, Err(ClientError::Code(ErrorCode::OffsetNotAvailable))), "{special}: {response:?}");
     }
-    rig.cluster.start_broker(1 - leader);
-    assert_eq!(specials.map(|special| rig.offset(special)), before);
+    fixture.cluster.start_broker(1 - leader);
+    assert_eq!(specials.map(|special| fixture.offset(special)), before);
 }
 
 #[test]
 fn follower_behind_local_log_start_resumes_after_tiered_offsets_and_can_lead() {
     for seed in sample_seeds(1..=3) {
-        let mut rig = Rig::with_spare_broker(seed);
-        let (leader, follower) = rig.leader_and_follower();
-        rig.cluster.crash_broker(follower, Crash::Kill);
-        rig.cluster.world.run_for(2 * SECOND);
-        let end = rig.offset(LATEST);
-        rig.wait_for_local_start(end + 100);
-        rig.cluster.start_broker(follower);
-        checks::wait_full_isr(&rig.cluster, std::slice::from_ref(&rig.place));
+        let mut fixture = Fixture::with_spare_broker(seed);
+        let (leader, follower) = fixture.leader_and_follower();
+        fixture.cluster.crash_broker(follower, Crash::Kill);
+        fixture.cluster.world.run_for(2 * SECOND);
+        let end = fixture.offset(LATEST);
+        fixture.wait_for_local_start(end + 100);
+        fixture.cluster.start_broker(follower);
+        checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
         let counted = |what| format!("kafka_server_brokertopicmetrics_buildremotelogauxstate{what}_total");
         assert!(
-            rig.cluster.metric(&counted("requests"), "cold") > 0,
+            fixture.cluster.metric(&counted("requests"), "cold") > 0,
             "seed {seed}: the follower should build its state from tiered storage"
         );
         assert_eq!(
-            rig.cluster.metric(&counted("errors"), "cold"),
+            fixture.cluster.metric(&counted("errors"), "cold"),
             0,
             "seed {seed}: building the state should not fail"
         );
-        rig.cluster.crash_broker(leader, Crash::Kill);
-        rig.cluster.world.run_for(3 * SECOND);
-        assert_eq!(rig.offset(EARLIEST), 0, "seed {seed}: the log start offset should not change");
-        rig.read_all(Source::Leader);
-        rig.finish();
+        fixture.cluster.crash_broker(leader, Crash::Kill);
+        fixture.cluster.world.run_for(3 * SECOND);
+        assert_eq!(fixture.offset(EARLIEST), 0, "seed {seed}: the log start offset should not change");
+        fixture.read_all(FetchSource::Leader);
+        fixture.finish();
     }
 }
 
@@ -391,34 +400,34 @@ fn follower_behind_local_log_start_resumes_after_tiered_offsets_and_can_lead() {
 /// would continue without its leader epochs and producer state.
 #[test]
 fn follower_retries_denied_access_to_tiered_storage() {
-    let mut rig = Rig::with_spare_broker(4);
-    let (_, follower) = rig.leader_and_follower();
-    rig.cluster.crash_broker(follower, Crash::Kill);
-    rig.cluster.world.run_for(2 * SECOND);
-    rig.wait_for_local_start(rig.offset(LATEST) + 100);
-    rig.cluster.tier.change_faults(|faults| faults.reach = Reach::Denied);
-    rig.cluster.start_broker(follower);
-    rig.cluster.world.run_for(15 * SECOND);
+    let mut fixture = Fixture::with_spare_broker(4);
+    let (_, follower) = fixture.leader_and_follower();
+    fixture.cluster.crash_broker(follower, Crash::Kill);
+    fixture.cluster.world.run_for(2 * SECOND);
+    fixture.wait_for_local_start(fixture.offset(LATEST) + 100);
+    fixture.cluster.tier.change_faults(|faults| faults.availability = Availability::Denied);
+    fixture.cluster.start_broker(follower);
+    fixture.cluster.world.run_for(15 * SECOND);
     assert!(
-        !checks::all_in_sync(&rig.cluster, std::slice::from_ref(&rig.place)),
+        !checks::all_in_sync(&fixture.cluster, std::slice::from_ref(&fixture.tp)),
         "the follower cannot be in sync without the remote state"
     );
-    rig.cluster.tier.change_faults(|faults| faults.reach = Reach::Up);
-    checks::wait_full_isr(&rig.cluster, std::slice::from_ref(&rig.place));
+    fixture.cluster.tier.change_faults(|faults| faults.availability = Availability::Up);
+    checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
     let counted = |what| format!("kafka_server_brokertopicmetrics_buildremotelogauxstate{what}_total");
     assert!(
-        rig.cluster.metric(&counted("requests"), "cold") > 0,
+        fixture.cluster.metric(&counted("requests"), "cold") > 0,
         "the follower should build its state from tiered storage"
     );
-    assert_eq!(rig.cluster.metric(&counted("errors"), "cold"), 0, "building the state should not fail");
-    rig.finish();
+    assert_eq!(fixture.cluster.metric(&counted("errors"), "cold"), 0, "building the state should not fail");
+    fixture.finish();
 }
 
 /// The original batch is older than everything that the new leader has replicated.
 #[test]
 fn retry_of_tiered_batch_to_new_leader_is_deduplicated() {
-    let mut rig = Rig::with_spare_broker(1);
-    let kafka = Kafka::new("again", &rig.cluster.hosts());
+    let mut fixture = Fixture::with_spare_broker(1);
+    let kafka = KafkaClient::new("again", &fixture.cluster.hosts());
     let encoding = async move {
         let (id, epoch) = kafka.producer_id().await.expect("request should succeed");
         let (id, epoch) = (ProducerId::new(id), ProducerEpoch::new(epoch));
@@ -426,121 +435,135 @@ fn retry_of_tiered_batch_to_new_leader_is_deduplicated() {
             BatchBuilder::new(Compression::None).producer(BatchProducer { id, epoch, base_sequence: Some(0) });
         producer::encode(builder, &[Bytes::from_static(b"again:0 value")])
     };
-    let records = rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, encoding).expect("request should complete");
-    let stands = rig.send(&records);
-    let (leader, follower) = rig.leader_and_follower();
-    rig.cluster.crash_broker(follower, Crash::Kill);
-    rig.cluster.world.run_for(2 * SECOND);
-    rig.wait_for_local_start(rig.offset(LATEST) + 100);
-    rig.cluster.start_broker(follower);
-    checks::wait_full_isr(&rig.cluster, std::slice::from_ref(&rig.place));
-    assert!(rig.cluster.metric("kafka_server_brokertopicmetrics_buildremotelogauxstaterequests_total", "cold") > 0);
-    rig.cluster.crash_broker(leader, Crash::Kill);
-    rig.wait_for_more(1);
-    assert!(rig.offset(EARLIEST_LOCAL) > stands, "the new leader should not have the original batch locally");
-    assert_eq!(rig.send(&records), stands);
+    let records = fixture
+        .cluster
+        .world
+        .block_on(&fixture.cluster.client_machine, MINUTE, encoding)
+        .expect("request should complete");
+    let retained = fixture.send(&records);
+    let (leader, follower) = fixture.leader_and_follower();
+    fixture.cluster.crash_broker(follower, Crash::Kill);
+    fixture.cluster.world.run_for(2 * SECOND);
+    fixture.wait_for_local_start(fixture.offset(LATEST) + 100);
+    fixture.cluster.start_broker(follower);
+    checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
+    assert!(fixture.cluster.metric("kafka_server_brokertopicmetrics_buildremotelogauxstaterequests_total", "cold") > 0);
+    fixture.cluster.crash_broker(leader, Crash::Kill);
+    fixture.wait_for_more(1);
+    assert!(fixture.offset(EARLIEST_LOCAL) > retained, "the new leader should not have the original batch locally");
+    assert_eq!(fixture.send(&records), retained);
 }
 
 #[test]
 fn retention_counts_both_tiers_and_topic_deletion_removes_remote_segments() {
-    let rig = Rig::new(1, 2, &[("retention.bytes", "200000")]);
-    rig.wait_for_local_start(100);
+    let fixture = Fixture::new(1, 2, &[("retention.bytes", "200000")]);
+    fixture.wait_for_local_start(100);
     for _ in 0..60 {
-        if rig.offset(EARLIEST) > 0 {
+        if fixture.offset(EARLIEST) > 0 {
             break;
         }
-        rig.cluster.world.run_for(SECOND);
+        fixture.cluster.world.run_for(SECOND);
     }
-    let kept = |rig: &Rig| -> usize {
-        let keys = rig.cluster.tier.keys();
-        keys.iter().filter_map(|key| rig.cluster.tier.object(key)).map(|object| object.len()).sum()
+    let kept = |fixture: &Fixture| -> usize {
+        let keys = fixture.cluster.tier.keys();
+        keys.iter().filter_map(|key| fixture.cluster.tier.object(key)).map(|object| object.len()).sum()
     };
-    rig.cluster.world.run_for(10 * SECOND);
-    let (start, stored) = (rig.offset(EARLIEST), kept(&rig));
+    fixture.cluster.world.run_for(10 * SECOND);
+    let (start, stored) = (fixture.offset(EARLIEST), kept(&fixture));
     assert!(start > 0, "retention should have deleted segments");
     assert!((120_000..260_000).contains(&stored), "{stored} bytes are kept");
-    rig.read_all(Source::Leader);
-    let first = rig.offset(0);
+    fixture.read_all(FetchSource::Leader);
+    let first = fixture.offset(0);
     assert!(
-        (start..=rig.offset(EARLIEST)).contains(&first),
+        (start..=fixture.offset(EARLIEST)).contains(&first),
         "timestamp 0 should resolve to the log start offset, not {first}"
     );
-    rig.cluster.end_clients(&rig.history);
-    assert!(rig.offset(LARGEST) >= rig.offset(EARLIEST_LOCAL), "the largest timestamp should be in the local log");
-    rig.delete_topic();
-    rig.wait_until_empty();
-    rig.cluster.world.run_for(SECOND);
+    fixture.cluster.stop_clients(&fixture.history);
+    assert!(
+        fixture.offset(MAX_TIMESTAMP) >= fixture.offset(EARLIEST_LOCAL),
+        "the largest timestamp should be in the local log"
+    );
+    fixture.delete_topic();
+    fixture.wait_until_empty();
+    fixture.cluster.world.run_for(SECOND);
     let deletion = |event| match event {
-        TierEvent::Deleted { state, .. } => Some(state),
-        TierEvent::Begun(_) | TierEvent::Changed(_) => None,
+        RemoteLogEvent::PartitionDeleted { state, .. } => Some(state),
+        RemoteLogEvent::SegmentAdded(_) | RemoteLogEvent::SegmentUpdated(_) => None,
     };
-    let deletions: Vec<PartitionState> = rig.events().into_iter().flatten().filter_map(deletion).collect();
-    let in_order = [PartitionState::DeleteMarked, PartitionState::DeleteStarted, PartitionState::DeleteFinished];
+    let deletions: Vec<PartitionDeleteState> = fixture.events().into_iter().flatten().filter_map(deletion).collect();
+    let in_order =
+        [PartitionDeleteState::DeleteMarked, PartitionDeleteState::DeleteStarted, PartitionDeleteState::DeleteFinished];
     assert_eq!(deletions, in_order);
 }
 
 #[test]
 fn segments_of_topic_deleted_without_leader_are_removed_after_grace_period() {
-    let mut rig = Rig::on_some(1, (3, 1), &[], &[]);
-    rig.wait_for_local_start(100);
-    rig.cluster.end_clients(&rig.history);
-    let leader = checks::leader_of(&rig.cluster, &rig.place);
-    rig.cluster.crash_broker(leader, Crash::Kill);
-    rig.delete_topic();
-    rig.cluster.start_broker(leader);
-    rig.cluster.world.run_for(10 * SECOND);
-    assert!(!rig.cluster.tier.keys().is_empty(), "segments must be kept in case the controller lost metadata");
-    rig.cluster.tier.age(Duration::from_hours(8 * 24));
+    let mut fixture = Fixture::with_replicas(1, (3, 1), &[], &[]);
+    fixture.wait_for_local_start(100);
+    fixture.cluster.stop_clients(&fixture.history);
+    let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
+    fixture.cluster.crash_broker(leader, Crash::Kill);
+    fixture.delete_topic();
+    fixture.cluster.start_broker(leader);
+    fixture.cluster.world.run_for(10 * SECOND);
+    assert!(!fixture.cluster.tier.keys().is_empty(), "segments must be kept in case the controller lost metadata");
+    fixture.cluster.tier.age(Duration::from_hours(8 * 24));
     // The first broker scans for orphaned objects at startup.
-    rig.cluster.crash_broker(0, Crash::Kill);
-    rig.cluster.start_broker(0);
-    rig.wait_until_empty();
-    rig.cluster.world.run_for(SECOND);
-    for node in &rig.cluster.brokers {
-        let left =
-            node.machine.disk().names(format!("{FOLDER}/remote-log-index-cache")).expect("index cache should exist");
+    fixture.cluster.crash_broker(0, Crash::Kill);
+    fixture.cluster.start_broker(0);
+    fixture.wait_until_empty();
+    fixture.cluster.world.run_for(SECOND);
+    for node in &fixture.cluster.brokers {
+        let left = node
+            .machine
+            .disk()
+            .list_dir(format!("{LOG_DIR}/remote-log-index-cache"))
+            .expect("index cache should exist");
         assert!(left.is_empty(), "broker {} still caches segment indexes: {left:?}", node.id);
     }
 }
 
 #[test]
 fn local_timestamp_lookup_is_not_blocked_by_remote_lookups() {
-    let rig = Rig::new(1, 2, &[]);
-    rig.wait_for_local_start(300);
-    rig.cluster.tier.change_faults(|faults| faults.reach = Reach::Down);
-    rig.cluster.world.run_for(SECOND);
-    let asking = async { wall_clock_ms() };
-    let lately =
-        rig.cluster.world.block_on(&rig.cluster.outside, SECOND, asking).expect("task should complete immediately");
-    rig.cluster.world.run_for(SECOND);
-    rig.cluster.end_clients(&rig.history);
+    let fixture = Fixture::new(1, 2, &[]);
+    fixture.wait_for_local_start(300);
+    fixture.cluster.tier.change_faults(|faults| faults.availability = Availability::Down);
+    fixture.cluster.world.run_for(SECOND);
+    let request = async { wall_clock_ms() };
+    let recent_ms = fixture
+        .cluster
+        .world
+        .block_on(&fixture.cluster.client_machine, SECOND, request)
+        .expect("task should complete immediately");
+    fixture.cluster.world.run_for(SECOND);
+    fixture.cluster.stop_clients(&fixture.history);
     for number in 0..8 {
-        let kafka = Kafka::new(&format!("old-{number}"), &rig.cluster.hosts());
-        let asking = async move { kafka.offset("cold", 0, 0).await };
-        rig.cluster.world.spawn_client(&rig.cluster.outside, asking);
+        let kafka = KafkaClient::new(&format!("old-{number}"), &fixture.cluster.hosts());
+        let request = async move { kafka.offset("cold", 0, 0).await };
+        fixture.cluster.world.spawn_client(&fixture.cluster.client_machine, request);
     }
-    rig.cluster.world.run_for(SECOND);
-    let (began, local_start) = (rig.cluster.world.now(), rig.offset(EARLIEST_LOCAL));
-    for time in [lately, LARGEST] {
-        assert!(rig.offset(time) > local_start, "timestamp {time} should resolve in the local log");
+    fixture.cluster.world.run_for(SECOND);
+    let (started_at, local_start) = (fixture.cluster.world.now(), fixture.offset(EARLIEST_LOCAL));
+    for time in [recent_ms, MAX_TIMESTAMP] {
+        assert!(fixture.offset(time) > local_start, "timestamp {time} should resolve in the local log");
     }
-    let took = rig.cluster.world.now() - began;
-    assert!(took < SECOND, "{took:?}");
+    let elapsed = fixture.cluster.world.now() - started_at;
+    assert!(elapsed < SECOND, "{elapsed:?}");
 }
 
 #[test]
 fn cost_attribution_matches_object_store_requests() {
-    let mut rig = Rig::new(1, 2, &[]);
-    rig.wait_for_local_start(300);
-    let before = rig.cluster.tier.ledger();
-    let of = |name: &str, label: &str| rig.cluster.metric(name, label);
-    rig.cluster.tier.change_faults(|faults| faults.slow_downs_per_mille = 300);
-    rig.read_as("billing", Source::Leader);
-    rig.read_as("search", Source::Follower);
-    rig.cluster.tier.change_faults(|faults| faults.slow_downs_per_mille = 0);
+    let mut fixture = Fixture::new(1, 2, &[]);
+    fixture.wait_for_local_start(300);
+    let before = fixture.cluster.tier.ledger();
+    let of = |name: &str, label: &str| fixture.cluster.metric(name, label);
+    fixture.cluster.tier.change_faults(|faults| faults.slow_downs_per_mille = 300);
+    fixture.read_as("billing", FetchSource::Leader);
+    fixture.read_as("search", FetchSource::Follower);
+    fixture.cluster.tier.change_faults(|faults| faults.slow_downs_per_mille = 0);
     // Let prefetches complete.
-    rig.cluster.world.run_for(3 * SECOND);
-    let read = rig.cluster.tier.ledger().since(&before);
+    fixture.cluster.world.run_for(3 * SECOND);
+    let read = fixture.cluster.tier.ledger().since(&before);
     let requests = "kafka_server_remote_fetch_requests_total";
     let bytes = "kafka_server_remote_fetch_bytes_total";
     let errors = "kafka_server_remote_fetch_errors_total";
@@ -551,21 +574,21 @@ fn cost_attribution_matches_object_store_requests() {
     assert_eq!(of(errors, ""), read.of(Verb::Get, StatusClass::ServerError));
     assert!(of(errors, "throttled") > 0, "some requests should have been throttled");
     assert_eq!(of("kafka_server_brokertopicmetrics_remotefetchbytes_total", "cold"), of(bytes, ""));
-    rig.finish();
+    fixture.finish();
 }
 
 #[test]
 fn first_reader_is_charged_and_cached_reads_are_free() {
-    let rig = Rig::new(1, 2, &[]);
-    rig.wait_for_local_start(300);
-    rig.cluster.end_clients(&rig.history);
+    let fixture = Fixture::new(1, 2, &[]);
+    fixture.wait_for_local_start(300);
+    fixture.cluster.stop_clients(&fixture.history);
     // Wait until no more local segments are deleted.
-    rig.cluster.world.run_for(5 * SECOND);
-    rig.read_as("first", Source::Leader);
-    rig.read_as("second", Source::Leader);
-    let ledger = rig.cluster.tier.ledger();
+    fixture.cluster.world.run_for(5 * SECOND);
+    fixture.read_as("first", FetchSource::Leader);
+    fixture.read_as("second", FetchSource::Leader);
+    let ledger = fixture.cluster.tier.ledger();
     for (name, billed) in [("requests", ledger.attempts(Verb::Get)), ("bytes", ledger.received_bytes)] {
-        let of = |label: &str| rig.cluster.metric(&format!("kafka_server_remote_fetch_{name}_total"), label);
+        let of = |label: &str| fixture.cluster.metric(&format!("kafka_server_remote_fetch_{name}_total"), label);
         assert!(billed > 0, "tiered storage should have been read");
         assert_eq!([of("client_id=\"first\""), of("client_id=\"second\""), of("")], [billed, 0, billed], "{name}");
     }
@@ -573,106 +596,114 @@ fn first_reader_is_charged_and_cached_reads_are_free() {
 
 #[test]
 fn timestamp_lookup_is_charged_to_client_and_follower_bootstrap_to_broker() {
-    let mut rig = Rig::with_spare_broker(1);
-    let (_, follower) = rig.leader_and_follower();
-    rig.cluster.crash_broker(follower, Crash::Kill);
-    rig.cluster.world.run_for(2 * SECOND);
-    let end = rig.offset(LATEST);
-    rig.wait_for_local_start(end + 100);
-    rig.cluster.start_broker(follower);
-    checks::wait_full_isr(&rig.cluster, std::slice::from_ref(&rig.place));
-    assert_eq!(rig.offset(0), 0);
-    rig.cluster.world.run_for(3 * SECOND);
-    let read = rig.cluster.tier.ledger();
-    let of = |name: &str, label: &str| rig.cluster.metric(&format!("kafka_server_{name}_total"), label);
-    let (searches, beginnings) = ("client_id=\"asking\"", "client_id=\"__broker__\"");
+    let mut fixture = Fixture::with_spare_broker(1);
+    let (_, follower) = fixture.leader_and_follower();
+    fixture.cluster.crash_broker(follower, Crash::Kill);
+    fixture.cluster.world.run_for(2 * SECOND);
+    let end = fixture.offset(LATEST);
+    fixture.wait_for_local_start(end + 100);
+    fixture.cluster.start_broker(follower);
+    checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
+    assert_eq!(fixture.offset(0), 0);
+    fixture.cluster.world.run_for(3 * SECOND);
+    let read = fixture.cluster.tier.ledger();
+    let of = |name: &str, label: &str| fixture.cluster.metric(&format!("kafka_server_{name}_total"), label);
+    let (searches, bootstraps) = ("client_id=\"asking\"", "client_id=\"__broker__\"");
     assert_eq!(of("remote_fetch_requests", searches), 2, "expected one GET for the index and one for the first part");
-    assert!(of("remote_fetch_requests", beginnings) > 0);
+    assert!(of("remote_fetch_requests", bootstraps) > 0);
     assert_eq!(of("remote_fetch_requests", ""), read.attempts(Verb::Get));
     assert_eq!(of("remote_fetch_bytes", ""), read.received_bytes);
     assert_eq!(of("brokertopicmetrics_remotefetchrequests", "cold"), read.attempts(Verb::Get));
-    rig.finish();
+    fixture.finish();
 }
 
 #[test]
 fn orphaned_objects_are_deleted_by_object_store_age() {
-    let mut rig = Rig::new(1, 2, &[("retention.ms", "-1")]);
-    rig.wait_for_local_start(100);
-    let of_segment = rig.cluster.tier.keys().into_iter().next().expect("a segment should have been tiered");
+    let mut fixture = Fixture::new(1, 2, &[("retention.ms", "-1")]);
+    fixture.wait_for_local_start(100);
+    let of_segment = fixture.cluster.tier.keys().into_iter().next().expect("a segment should have been tiered");
     let (partition, _) = of_segment.as_str().rsplit_once("/0/").expect("key should contain the partition");
     let id = sakia_protocol::ids::Uuid::from_bytes([5; 16]);
     let late = ObjectKey::new(&format!("{partition}/0/{:020}-{id}/000001", 7));
     let (cluster, _) = partition.rsplit_once('/').expect("key should contain the cluster prefix");
     let gone = ObjectKey::new(&format!("{cluster}/{id}/0/{:020}-{id}/000001", 7));
-    let (store, keys) = (rig.cluster.tier.clone(), [late.clone(), gone.clone()]);
+    let (store, keys) = (fixture.cluster.tier.clone(), [late.clone(), gone.clone()]);
     let putting = async move { keys.iter().for_each(|key| store.overwrite(key, Bytes::from_static(b"left"))) };
-    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, putting).expect("task should complete immediately");
-    let strange = |rig: &Rig| [&late, &gone].map(|key| rig.cluster.tier.object(key).is_some());
-    rig.cluster.world.run_for(10 * SECOND);
+    fixture
+        .cluster
+        .world
+        .block_on(&fixture.cluster.client_machine, MINUTE, putting)
+        .expect("task should complete immediately");
+    let orphans_exist = |fixture: &Fixture| [&late, &gone].map(|key| fixture.cluster.tier.object(key).is_some());
+    fixture.cluster.world.run_for(10 * SECOND);
     assert_eq!(
-        strange(&rig),
+        orphans_exist(&fixture),
         [true, true],
         "recent objects may belong to a running copy or to a topic that the controller lost"
     );
     // Restarting both brokers triggers the scans that run on becoming leader and at startup.
-    let look = |rig: &mut Rig| {
+    let rescan = |fixture: &mut Fixture| {
         for broker in 0..2 {
-            rig.cluster.crash_broker(broker, Crash::Kill);
-            rig.cluster.world.run_for(3 * SECOND);
-            rig.cluster.start_broker(broker);
-            checks::wait_full_isr(&rig.cluster, std::slice::from_ref(&rig.place));
+            fixture.cluster.crash_broker(broker, Crash::Kill);
+            fixture.cluster.world.run_for(3 * SECOND);
+            fixture.cluster.start_broker(broker);
+            checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
         }
-        rig.cluster.world.run_for(10 * SECOND);
-        strange(rig)
+        fixture.cluster.world.run_for(10 * SECOND);
+        orphans_exist(fixture)
     };
-    rig.cluster.end_clients(&rig.history);
-    for node in &rig.cluster.brokers {
+    fixture.cluster.stop_clients(&fixture.history);
+    for node in &fixture.cluster.brokers {
         node.machine.clock().jump_ms(8 * 24 * 3_600_000);
     }
-    assert_eq!(look(&mut rig), [true, true], "broker clocks alone must not expire objects");
-    rig.cluster.tier.age(Duration::from_hours(8 * 24));
-    assert_eq!(look(&mut rig), [false, false]);
-    rig.finish();
+    assert_eq!(rescan(&mut fixture), [true, true], "broker clocks alone must not expire objects");
+    fixture.cluster.tier.age(Duration::from_hours(8 * 24));
+    assert_eq!(rescan(&mut fixture), [false, false]);
+    fixture.finish();
 }
 
 #[test]
 fn throttled_store_receives_each_segment_once() {
-    let mut rig = Rig::new(1, 2, &[]);
-    rig.wait_for_local_start(100);
+    let mut fixture = Fixture::new(1, 2, &[]);
+    fixture.wait_for_local_start(100);
     let counted =
-        |what: &str| rig.cluster.metric(&format!("kafka_server_brokertopicmetrics_remotecopy{what}_total"), "cold");
+        |what: &str| fixture.cluster.metric(&format!("kafka_server_brokertopicmetrics_remotecopy{what}_total"), "cold");
     let before = [counted("requests"), counted("errors")];
-    rig.cluster.tier.change_faults(|faults| faults.slow_downs_per_mille = 300);
-    rig.cluster.world.run_for(20 * SECOND);
-    rig.cluster.tier.change_faults(|faults| faults.slow_downs_per_mille = 0);
+    fixture.cluster.tier.change_faults(|faults| faults.slow_downs_per_mille = 300);
+    fixture.cluster.world.run_for(20 * SECOND);
+    fixture.cluster.tier.change_faults(|faults| faults.slow_downs_per_mille = 0);
     let copied = counted("requests") - before[0];
     assert!(copied > 10, "only {copied} segment copies were started");
     assert_eq!(counted("errors"), before[1]);
-    rig.finish();
+    fixture.finish();
 }
 
 /// Case tiering-4.
 #[test]
 fn failed_copy_keeps_local_segment_and_is_logged_and_retried() {
-    let mut rig = Rig::new(2, 2, &[]);
-    rig.wait_for_local_start(100);
-    let of = |rig: &Rig, what: &str| {
-        rig.cluster.metric(&format!("kafka_server_brokertopicmetrics_remotecopy{what}"), "cold")
+    let mut fixture = Fixture::new(2, 2, &[]);
+    fixture.wait_for_local_start(100);
+    let of = |fixture: &Fixture, what: &str| {
+        fixture.cluster.metric(&format!("kafka_server_brokertopicmetrics_remotecopy{what}"), "cold")
     };
-    let errors = of(&rig, "errors_total");
-    rig.cluster.tier.change_faults(|faults| faults.reach = Reach::Down);
+    let errors = of(&fixture, "errors_total");
+    fixture.cluster.tier.change_faults(|faults| faults.availability = Availability::Down);
     // A copy times out after 30 seconds.
-    let told = trace::told_while(|| rig.cluster.world.run_for(70 * SECOND));
-    assert!(of(&rig, "errors_total") > errors + 1, "failed copies should be retried");
-    assert!(told.iter().any(|(_, line)| line.contains("failed to copy or delete remote segments")), "{told:?}");
-    assert!(of(&rig, "lagsegments") > 10, "the copy lag should grow");
-    let (local, tiered) = (rig.offset(EARLIEST_LOCAL), rig.offset(LATEST_TIERED));
+    let messages = trace::capture_warnings(|| fixture.cluster.world.run_for(70 * SECOND));
+    assert!(of(&fixture, "errors_total") > errors + 1, "failed copies should be retried");
+    assert!(messages.iter().any(|(_, line)| line.contains("failed to copy or delete remote segments")), "{messages:?}");
+    assert!(of(&fixture, "lagsegments") > 10, "the copy lag should grow");
+    let (local, tiered) = (fixture.offset(EARLIEST_LOCAL), fixture.offset(LATEST_TIERED));
     assert!(local <= tiered + 1, "the local log starts at {local}, but tiered storage ends at {tiered}");
-    rig.cluster.tier.change_faults(|faults| faults.reach = Reach::Up);
-    rig.wait_for_local_start(rig.offset(LATEST));
-    rig.cluster.end_clients(&rig.history);
-    rig.cluster.world.run_until(MINUTE, |_| of(&rig, "lagsegments") == 0).expect("all segments should be copied");
-    rig.finish();
+    fixture.cluster.tier.change_faults(|faults| faults.availability = Availability::Up);
+    fixture.wait_for_local_start(fixture.offset(LATEST));
+    fixture.cluster.stop_clients(&fixture.history);
+    fixture
+        .cluster
+        .world
+        .run_until(MINUTE, |_| of(&fixture, "lagsegments") == 0)
+        .expect("all segments should be copied");
+    fixture.finish();
 }
 
 /// A copy takes three object store requests and a deletion two, and each writes two metadata events. This test
@@ -680,129 +711,133 @@ fn failed_copy_keeps_local_segment_and_is_logged_and_retried() {
 #[test]
 fn interrupted_copies_and_deletions_leave_no_gaps_overlaps_or_orphans() {
     for seed in sample_seeds(1..=2) {
-        let mut rig = Rig::new(seed, 2, &[("retention.bytes", "100000")]);
-        rig.wait_for_local_start(100);
+        let mut fixture = Fixture::new(seed, 2, &[("retention.bytes", "100000")]);
+        fixture.wait_for_local_start(100);
         for (requests, events) in (1..=5).flat_map(|requests| (0..=2).map(move |events| (requests, events))) {
-            let leader = checks::leader_of(&rig.cluster, &rig.place);
-            rig.wait_for_requests(requests);
-            (0..events).for_each(|_| rig.wait_for_event());
-            rig.cluster.crash_broker(leader, Crash::Kill);
-            rig.cluster.world.run_for(SECOND);
-            rig.cluster.start_broker(leader);
-            checks::wait_full_isr(&rig.cluster, std::slice::from_ref(&rig.place));
+            let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
+            fixture.wait_for_requests(requests);
+            (0..events).for_each(|_| fixture.wait_for_event());
+            fixture.cluster.crash_broker(leader, Crash::Kill);
+            fixture.cluster.world.run_for(SECOND);
+            fixture.cluster.start_broker(leader);
+            checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
         }
-        rig.finish();
-        assert!(rig.offset(EARLIEST) > 0, "seed {seed}: retention should have deleted segments");
+        fixture.finish();
+        assert!(fixture.offset(EARLIEST) > 0, "seed {seed}: retention should have deleted segments");
         // Abandoned copies are cleaned up after a minute.
-        rig.cluster.world.run_for(2 * MINUTE);
-        rig.check_store();
-        rig.check_owners();
-        rig.read_all(Source::Leader);
+        fixture.cluster.world.run_for(2 * MINUTE);
+        fixture.assert_store_matches_metadata();
+        fixture.assert_no_overlaps();
+        fixture.read_all(FetchSource::Leader);
     }
 }
 
 /// Without verification, a truncated part would be noticed only by a reader, after the local segment is gone.
 #[test]
 fn copy_with_truncated_part_is_discarded() {
-    let mut rig = Rig::new(1, 2, &[]);
-    rig.wait_for_local_start(100);
-    let known = rig.cluster.tier.keys();
-    let begun = |rig: &Rig| {
+    let mut fixture = Fixture::new(1, 2, &[]);
+    fixture.wait_for_local_start(100);
+    let known = fixture.cluster.tier.keys();
+    let begun = |fixture: &Fixture| {
         let is_new = |key: &ObjectKey| key.as_str().ends_with("/000000") && !known.contains(key);
-        rig.cluster.tier.keys().into_iter().find(is_new)
+        fixture.cluster.tier.keys().into_iter().find(is_new)
     };
-    rig.cluster.world.run_until(MINUTE, |_| begun(&rig).is_some()).expect("another segment should be copied");
-    let part = begun(&rig).expect("file or object should exist");
-    let bytes = rig.cluster.tier.object(&part).expect("file or object should exist");
-    let (tier, shorter) = (rig.cluster.tier.clone(), bytes.slice(..bytes.len() - 1));
-    let (spoilt, spoiling) = (part.clone(), async move { tier.overwrite(&part, shorter) });
-    rig.cluster.world.block_on(&rig.cluster.outside, SECOND, spoiling).expect("task should complete immediately");
-    let ended = rig.cluster.world.run_until(3 * MINUTE, |_| !rig.cluster.tier.keys().contains(&spoilt));
+    fixture.cluster.world.run_until(MINUTE, |_| begun(&fixture).is_some()).expect("another segment should be copied");
+    let part = begun(&fixture).expect("file or object should exist");
+    let bytes = fixture.cluster.tier.object(&part).expect("file or object should exist");
+    let (tier, shorter) = (fixture.cluster.tier.clone(), bytes.slice(..bytes.len() - 1));
+    let (truncated, corrupting) = (part.clone(), async move { tier.overwrite(&part, shorter) });
+    fixture
+        .cluster
+        .world
+        .block_on(&fixture.cluster.client_machine, SECOND, corrupting)
+        .expect("task should complete immediately");
+    let ended = fixture.cluster.world.run_until(3 * MINUTE, |_| !fixture.cluster.tier.keys().contains(&truncated));
     ended.expect("the failed copy should be deleted");
-    rig.wait_for_local_start(rig.offset(LATEST));
-    rig.read_all(Source::Leader);
-    rig.finish();
+    fixture.wait_for_local_start(fixture.offset(LATEST));
+    fixture.read_all(FetchSource::Leader);
+    fixture.finish();
 }
 
 #[test]
 fn tiered_storage_can_be_disabled_and_enabled_again() {
-    let mut rig = Rig::new(1, 2, &[]);
-    rig.wait_for_local_start(100);
-    rig.alter("remote.log.delete.on.disable", "true");
-    rig.alter("remote.storage.enable", "false");
-    rig.wait_until_empty();
-    let start = rig.offset(EARLIEST);
+    let mut fixture = Fixture::new(1, 2, &[]);
+    fixture.wait_for_local_start(100);
+    fixture.alter("remote.log.delete.on.disable", "true");
+    fixture.alter("remote.storage.enable", "false");
+    fixture.wait_until_empty();
+    let start = fixture.offset(EARLIEST);
     assert!(
-        start > 100 && start == rig.offset(EARLIEST_LOCAL),
+        start > 100 && start == fixture.offset(EARLIEST_LOCAL),
         "the log start offset {start} should equal the local log start offset"
     );
-    assert_eq!((rig.offset(LATEST_TIERED), rig.offset(EARLIEST_PENDING_UPLOAD)), (-1, -1));
-    rig.read_all(Source::Leader);
-    rig.read_all(Source::Follower);
-    rig.alter("remote.storage.enable", "true");
-    rig.wait_for_local_start(rig.offset(LATEST));
-    assert_eq!(rig.offset(EARLIEST), start, "records should be tiered again instead of deleted");
-    rig.finish();
+    assert_eq!((fixture.offset(LATEST_TIERED), fixture.offset(EARLIEST_PENDING_UPLOAD)), (-1, -1));
+    fixture.read_all(FetchSource::Leader);
+    fixture.read_all(FetchSource::Follower);
+    fixture.alter("remote.storage.enable", "true");
+    fixture.wait_for_local_start(fixture.offset(LATEST));
+    assert_eq!(fixture.offset(EARLIEST), start, "records should be tiered again instead of deleted");
+    fixture.finish();
 }
 
 #[test]
 fn copy_disable_keeps_remote_segments_readable_until_retention() {
-    let mut rig = Rig::new(1, 2, &[]);
-    rig.wait_for_local_start(100);
-    rig.alter("local.retention.bytes", "-2");
-    rig.alter("remote.log.copy.disable", "true");
-    rig.cluster.world.run_for(2 * SECOND);
-    let (tiered, copied) = (rig.offset(LATEST_TIERED), rig.cluster.tier.ledger().attempts(Verb::Put));
-    rig.cluster.world.run_for(10 * SECOND);
-    assert_eq!((rig.offset(LATEST_TIERED), rig.cluster.tier.ledger().attempts(Verb::Put)), (tiered, copied));
-    let lag = rig.cluster.metric("kafka_server_brokertopicmetrics_remotecopylagsegments", "cold");
+    let mut fixture = Fixture::new(1, 2, &[]);
+    fixture.wait_for_local_start(100);
+    fixture.alter("local.retention.bytes", "-2");
+    fixture.alter("remote.log.copy.disable", "true");
+    fixture.cluster.world.run_for(2 * SECOND);
+    let (tiered, copied) = (fixture.offset(LATEST_TIERED), fixture.cluster.tier.ledger().attempts(Verb::Put));
+    fixture.cluster.world.run_for(10 * SECOND);
+    assert_eq!((fixture.offset(LATEST_TIERED), fixture.cluster.tier.ledger().attempts(Verb::Put)), (tiered, copied));
+    let lag = fixture.cluster.metric("kafka_server_brokertopicmetrics_remotecopylagsegments", "cold");
     assert_eq!(lag, 0, "no copy lag should be reported while copying is disabled");
-    assert_eq!(rig.offset(EARLIEST), 0);
-    rig.read_all(Source::Leader);
-    rig.alter("retention.bytes", "60000");
-    rig.wait_until_empty();
-    assert!(rig.offset(EARLIEST) > tiered, "the log should start in the local tier");
-    rig.finish();
+    assert_eq!(fixture.offset(EARLIEST), 0);
+    fixture.read_all(FetchSource::Leader);
+    fixture.alter("retention.bytes", "60000");
+    fixture.wait_until_empty();
+    assert!(fixture.offset(EARLIEST) > tiered, "the log should start in the local tier");
+    fixture.finish();
 }
 
 /// No append arrives that would roll the active segment.
 #[test]
 fn idle_topic_is_tiered_and_expires() {
-    let rig = Rig::new(1, 2, &[]);
-    rig.wait_for_local_start(100);
-    rig.cluster.end_clients(&rig.history);
-    rig.cluster.world.run_for(SECOND);
-    let (end, largest) = (rig.offset(LATEST), rig.offset(LARGEST));
-    rig.alter("local.retention.ms", "5000");
-    rig.wait_for_local_start(end - 1);
-    assert_eq!((rig.offset(EARLIEST), rig.offset(LATEST_TIERED)), (0, end - 1));
-    assert_eq!(rig.offset(LARGEST), largest, "the largest timestamp should be found in tiered storage");
-    rig.read_all(Source::Leader);
-    rig.read_all(Source::Follower);
-    rig.alter("retention.ms", "10000");
-    rig.wait_until_empty();
-    assert_eq!(rig.offset(EARLIEST), end);
+    let fixture = Fixture::new(1, 2, &[]);
+    fixture.wait_for_local_start(100);
+    fixture.cluster.stop_clients(&fixture.history);
+    fixture.cluster.world.run_for(SECOND);
+    let (end, largest) = (fixture.offset(LATEST), fixture.offset(MAX_TIMESTAMP));
+    fixture.alter("local.retention.ms", "5000");
+    fixture.wait_for_local_start(end - 1);
+    assert_eq!((fixture.offset(EARLIEST), fixture.offset(LATEST_TIERED)), (0, end - 1));
+    assert_eq!(fixture.offset(MAX_TIMESTAMP), largest, "the largest timestamp should be found in tiered storage");
+    fixture.read_all(FetchSource::Leader);
+    fixture.read_all(FetchSource::Follower);
+    fixture.alter("retention.ms", "10000");
+    fixture.wait_until_empty();
+    assert_eq!(fixture.offset(EARLIEST), end);
 }
 
 #[test]
 fn copying_resumes_after_segments_deleted_while_it_was_disabled() {
-    let mut rig = Rig::new(1, 2, &[]);
-    rig.wait_for_local_start(100);
-    rig.alter("local.retention.bytes", "-2");
-    rig.alter("remote.log.copy.disable", "true");
-    rig.cluster.world.run_for(10 * SECOND);
-    let tiered = rig.offset(LATEST_TIERED);
+    let mut fixture = Fixture::new(1, 2, &[]);
+    fixture.wait_for_local_start(100);
+    fixture.alter("local.retention.bytes", "-2");
+    fixture.alter("remote.log.copy.disable", "true");
+    fixture.cluster.world.run_for(10 * SECOND);
+    let tiered = fixture.offset(LATEST_TIERED);
     // With this disk latency, deleting the files takes 30 seconds.
-    let leader = checks::leader_of(&rig.cluster, &rig.place);
-    rig.cluster.brokers[leader].machine.disk().slow(SECOND / 5);
-    rig.alter("retention.bytes", "60000");
-    rig.wait_for_local_start(tiered + 1);
-    rig.alter("retention.bytes", "-1");
-    rig.alter("remote.log.copy.disable", "false");
-    rig.cluster.world.run_for(2 * SECOND);
-    let start = rig.offset(EARLIEST);
-    assert!(start > tiered + 1, "offsets from {start} to {} are in neither tier", rig.offset(EARLIEST_LOCAL));
-    rig.finish();
+    let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
+    fixture.cluster.brokers[leader].machine.disk().slow(SECOND / 5);
+    fixture.alter("retention.bytes", "60000");
+    fixture.wait_for_local_start(tiered + 1);
+    fixture.alter("retention.bytes", "-1");
+    fixture.alter("remote.log.copy.disable", "false");
+    fixture.cluster.world.run_for(2 * SECOND);
+    let start = fixture.offset(EARLIEST);
+    assert!(start > tiered + 1, "offsets from {start} to {} are in neither tier", fixture.offset(EARLIEST_LOCAL));
+    fixture.finish();
 }
 
 #[test]
@@ -813,26 +848,29 @@ fn copies_and_reads_respect_quotas() {
         ("remote.log.manager.fetch.max.bytes.per.second", "20000"),
         ("remote.log.manager.fetch.quota.window.num", "1"),
     ];
-    let mut rig = Rig::with(1, 2, &[], &settings);
-    rig.wait_for_local_start(200);
-    let (began, before) = (rig.cluster.world.now(), rig.cluster.tier.ledger());
-    rig.cluster.world.run_for(20 * SECOND);
-    let sent = rig.cluster.tier.ledger().since(&before).sent_bytes;
+    let mut fixture = Fixture::with(1, 2, &[], &settings);
+    fixture.wait_for_local_start(200);
+    let (started_at, before) = (fixture.cluster.world.now(), fixture.cluster.tier.ledger());
+    fixture.cluster.world.run_for(20 * SECOND);
+    let sent = fixture.cluster.tier.ledger().since(&before).sent_bytes;
     // One part may exceed the quota.
     assert!((50_000..=230_000).contains(&sent), "{sent} bytes were copied in 20 seconds");
-    let before = rig.cluster.tier.ledger();
-    rig.read_all(Source::Leader);
-    let (read, took) =
-        (rig.cluster.tier.ledger().since(&before).received_bytes, rig.cluster.world.now() - began - 20 * SECOND);
+    let before = fixture.cluster.tier.ledger();
+    fixture.read_all(FetchSource::Leader);
+    let (read, elapsed) = (
+        fixture.cluster.tier.ledger().since(&before).received_bytes,
+        fixture.cluster.world.now() - started_at - 20 * SECOND,
+    );
     let expected = Duration::from_millis(read / 20).saturating_sub(3 * SECOND);
-    assert!(took >= expected, "{read} bytes were read in {took:?}");
+    assert!(elapsed >= expected, "{read} bytes were read in {elapsed:?}");
     for what in ["copy", "fetch"] {
-        let longest = rig.cluster.metric(&format!("kafka_server_remotelogmanager_remote_{what}_throttle_time_max"), "");
+        let longest =
+            fixture.cluster.metric(&format!("kafka_server_remotelogmanager_remote_{what}_throttle_time_max"), "");
         assert!((1..20_000).contains(&longest), "{what}: {longest} ms");
     }
-    let expired = rig.cluster.metric("kafka_server_delayedremotefetchmetrics_expires_total", "");
+    let expired = fixture.cluster.metric("kafka_server_delayedremotefetchmetrics_expires_total", "");
     assert!(expired > 0, "throttled fetches should time out");
-    rig.finish();
+    fixture.finish();
 }
 
 /// The copy quota ensures that a segment is always waiting to be copied.
@@ -840,15 +878,15 @@ fn copies_and_reads_respect_quotas() {
 fn retention_runs_despite_copy_backlog() {
     let settings =
         [("remote.log.manager.copy.max.bytes.per.second", "5000"), ("remote.log.manager.copy.quota.window.num", "1")];
-    let mut rig = Rig::with(1, 2, &[], &settings);
-    rig.wait_for_local_start(100);
-    rig.cluster.world.run_for(10 * SECOND);
-    assert_eq!(rig.offset(EARLIEST), 0);
-    rig.alter("retention.bytes", "60000");
+    let mut fixture = Fixture::with(1, 2, &[], &settings);
+    fixture.wait_for_local_start(100);
+    fixture.cluster.world.run_for(10 * SECOND);
+    assert_eq!(fixture.offset(EARLIEST), 0);
+    fixture.alter("retention.bytes", "60000");
     // Copying a segment takes four seconds.
-    rig.cluster.world.run_for(20 * SECOND);
-    assert!(rig.offset(EARLIEST) > 100, "the log starts at {}", rig.offset(EARLIEST));
-    rig.finish();
+    fixture.cluster.world.run_for(20 * SECOND);
+    assert!(fixture.offset(EARLIEST) > 100, "the log starts at {}", fixture.offset(EARLIEST));
+    fixture.finish();
 }
 
 /// R21, R22: The topic uses object acks, its old WAL objects are deleted, and no running broker has the log.
@@ -856,22 +894,23 @@ fn retention_runs_despite_copy_backlog() {
 fn empty_broker_leads_from_tiered_storage_and_remaining_wal() {
     let settings = [("remote.wal.object.move.after.ms", "5000"), ("remote.wal.retention.ms", "2000")];
     for seed in sample_seeds(1..=3) {
-        let mut rig = Rig::on_some(seed, (3, 1), &[("remote.wal.ack", "object")], &settings);
-        rig.wait_for_local_start(300);
-        rig.cluster.world.run_for(10 * SECOND);
-        let (written, kept) = (rig.cluster.metric("sakia_wal_objects_total", ""), objects_left(&rig.cluster));
+        let mut fixture = Fixture::with_replicas(seed, (3, 1), &[("remote.wal.ack", "object")], &settings);
+        fixture.wait_for_local_start(300);
+        fixture.cluster.world.run_for(10 * SECOND);
+        let (written, kept) =
+            (fixture.cluster.metric("sakia_wal_objects_total", ""), count_sequenced_objects(&fixture.cluster));
         assert!(
             u64::try_from(kept).expect("value fits the target type") * 2 < written,
             "seed {seed}: {kept} of {written} objects are left"
         );
-        let gone = checks::leader_of(&rig.cluster, &rig.place);
-        rig.cluster.crash_broker(gone, Crash::PowerLoss);
-        rig.wait_for_more(seed);
-        assert_ne!(checks::leader_of(&rig.cluster, &rig.place), gone);
-        assert_eq!(rig.offset(EARLIEST), 0, "seed {seed}: the log start offset should not change");
-        assert!(rig.offset(EARLIEST_LOCAL) > 300, "seed {seed}: tiered records should not be backfilled");
-        rig.read_all(Source::Leader);
-        rig.finish();
+        let gone = checks::leader_of(&fixture.cluster, &fixture.tp);
+        fixture.cluster.crash_broker(gone, Crash::PowerLoss);
+        fixture.wait_for_more(seed);
+        assert_ne!(checks::leader_of(&fixture.cluster, &fixture.tp), gone);
+        assert_eq!(fixture.offset(EARLIEST), 0, "seed {seed}: the log start offset should not change");
+        assert!(fixture.offset(EARLIEST_LOCAL) > 300, "seed {seed}: tiered records should not be backfilled");
+        fixture.read_all(FetchSource::Leader);
+        fixture.finish();
     }
 }
 
@@ -880,9 +919,9 @@ fn empty_broker_leads_from_tiered_storage_and_remaining_wal() {
 fn quiet_topic_does_not_block_wal_collection_of_busy_topic() {
     // Each segment waits for two replicated metadata events, so tiering keeps up only if segments are large enough.
     let configs = [("remote.wal.ack", "object"), ("segment.bytes", "60000")];
-    let rig = Rig::on_some(1, (2, 1), &configs, &[("remote.wal.retention.ms", "2000")]);
-    let busy_leader = rig.cluster.brokers[checks::leader_of(&rig.cluster, &rig.place)].id;
-    let kafka = Kafka::new("quiet", &rig.cluster.hosts());
+    let fixture = Fixture::with_replicas(1, (2, 1), &configs, &[("remote.wal.retention.ms", "2000")]);
+    let busy_leader = fixture.cluster.brokers[checks::leader_of(&fixture.cluster, &fixture.tp)].id;
+    let kafka = KafkaClient::new("quiet", &fixture.cluster.hosts());
     let writing = async move {
         // Both topics must write to the same broker's WAL stream, and placement is random.
         loop {
@@ -902,14 +941,23 @@ fn quiet_topic_does_not_block_wal_collection_of_busy_topic() {
         });
         kafka.send("quiet", batch.build().bytes()).await
     };
-    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, writing).expect("all records should be acknowledged");
-    rig.cluster.world.run_for(30 * SECOND);
-    let (written, kept) = (rig.cluster.metric("sakia_wal_objects_total", ""), objects_left(&rig.cluster));
+    fixture
+        .cluster
+        .world
+        .block_on(&fixture.cluster.client_machine, MINUTE, writing)
+        .expect("all records should be acknowledged");
+    fixture.cluster.world.run_for(30 * SECOND);
+    let (written, kept) =
+        (fixture.cluster.metric("sakia_wal_objects_total", ""), count_sequenced_objects(&fixture.cluster));
     assert!(
         u64::try_from(kept).expect("value fits the target type") * 3 < written,
         "{kept} of {written} objects are left"
     );
-    assert_eq!(rig.offset_of(&("quiet".to_owned(), 0), LATEST_TIERED), 0, "the quiet topic's record should be tiered");
+    assert_eq!(
+        fixture.offset_of(&("quiet".to_owned(), 0), LATEST_TIERED),
+        0,
+        "the quiet topic's record should be tiered"
+    );
 }
 
 /// R17, R22: With object acks any replica may lead, even one that was down until the WAL objects it needs were deleted.
@@ -917,32 +965,32 @@ fn quiet_topic_does_not_block_wal_collection_of_busy_topic() {
 fn long_offline_replica_leads_from_tiered_storage() {
     let settings = [("remote.wal.retention.ms", "2000"), ("remote.log.metadata.topic.replication.factor", "3")];
     for seed in sample_seeds(1..=3) {
-        let mut rig = Rig::on_some(seed, (3, 2), &[("remote.wal.ack", "object")], &settings);
+        let mut fixture = Fixture::with_replicas(seed, (3, 2), &[("remote.wal.ack", "object")], &settings);
         for _ in 0..2 {
-            let leader = checks::leader_of(&rig.cluster, &rig.place);
-            let away = checks::assigned(&rig.cluster, &rig.place).into_iter().map(|node| node.id);
-            let away = away.filter(|id| *id != rig.cluster.brokers[leader].id).collect::<Vec<_>>()[0];
-            let away = rig
+            let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
+            let offline = checks::assigned(&fixture.cluster, &fixture.tp).into_iter().map(|node| node.id);
+            let offline = offline.filter(|id| *id != fixture.cluster.brokers[leader].id).collect::<Vec<_>>()[0];
+            let offline = fixture
                 .cluster
                 .brokers
                 .iter()
-                .position(|node| node.id == away)
+                .position(|node| node.id == offline)
                 .expect("broker should belong to the cluster");
-            rig.cluster.crash_broker(away, Crash::Kill);
-            let end = rig.offset(LATEST);
-            rig.wait_for_local_start(end + 100);
-            rig.cluster.world.run_for(10 * SECOND);
-            rig.cluster.crash_broker(leader, Crash::Kill);
-            rig.cluster.start_broker(away);
-            rig.wait_for_more(seed);
-            assert_eq!(checks::leader_of(&rig.cluster, &rig.place), away, "seed {seed}");
-            assert_eq!(rig.offset(EARLIEST), 0, "seed {seed}: the log start offset should not change");
-            assert!(rig.offset(EARLIEST_LOCAL) > end, "seed {seed}: tiered records should not be backfilled");
-            rig.read_all(Source::Leader);
-            rig.cluster.start_broker(leader);
-            checks::wait_full_isr(&rig.cluster, std::slice::from_ref(&rig.place));
+            fixture.cluster.crash_broker(offline, Crash::Kill);
+            let end = fixture.offset(LATEST);
+            fixture.wait_for_local_start(end + 100);
+            fixture.cluster.world.run_for(10 * SECOND);
+            fixture.cluster.crash_broker(leader, Crash::Kill);
+            fixture.cluster.start_broker(offline);
+            fixture.wait_for_more(seed);
+            assert_eq!(checks::leader_of(&fixture.cluster, &fixture.tp), offline, "seed {seed}");
+            assert_eq!(fixture.offset(EARLIEST), 0, "seed {seed}: the log start offset should not change");
+            assert!(fixture.offset(EARLIEST_LOCAL) > end, "seed {seed}: tiered records should not be backfilled");
+            fixture.read_all(FetchSource::Leader);
+            fixture.cluster.start_broker(leader);
+            checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
         }
-        rig.finish();
+        fixture.finish();
     }
 }
 
@@ -951,22 +999,26 @@ fn long_offline_replica_leads_from_tiered_storage() {
 #[test]
 fn tiered_storage_outage_does_not_block_leadership() {
     for seed in sample_seeds(1..=3) {
-        let mut rig =
-            Rig::on_some(seed, (2, 1), &[("remote.wal.ack", "object")], &[("remote.wal.retention.ms", "2000")]);
-        let leader = checks::leader_of(&rig.cluster, &rig.place);
-        for reach in [Reach::Up, Reach::Down] {
-            rig.wait_for_more(seed);
-            rig.cluster.tier.change_faults(|faults| faults.reach = reach);
-            rig.cluster.crash_broker(leader, Crash::Kill);
-            rig.cluster.start_broker(leader);
-            rig.wait_for_more(seed);
-            if reach == Reach::Up {
-                rig.wait_for_local_start(rig.offset(LATEST));
-                rig.cluster.world.run_for(5 * SECOND);
+        let mut fixture = Fixture::with_replicas(
+            seed,
+            (2, 1),
+            &[("remote.wal.ack", "object")],
+            &[("remote.wal.retention.ms", "2000")],
+        );
+        let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
+        for reach in [Availability::Up, Availability::Down] {
+            fixture.wait_for_more(seed);
+            fixture.cluster.tier.change_faults(|faults| faults.availability = reach);
+            fixture.cluster.crash_broker(leader, Crash::Kill);
+            fixture.cluster.start_broker(leader);
+            fixture.wait_for_more(seed);
+            if reach == Availability::Up {
+                fixture.wait_for_local_start(fixture.offset(LATEST));
+                fixture.cluster.world.run_for(5 * SECOND);
             }
         }
-        rig.cluster.tier.change_faults(|faults| faults.reach = Reach::Up);
-        rig.finish();
+        fixture.cluster.tier.change_faults(|faults| faults.availability = Availability::Up);
+        fixture.finish();
     }
 }
 
@@ -975,36 +1027,36 @@ fn tiered_storage_outage_does_not_block_leadership() {
 fn tiered_storage_emptied_by_retention_does_not_block_leadership() {
     let settings = [("remote.wal.object.move.after.ms", "5000"), ("remote.wal.retention.ms", "2000")];
     for seed in sample_seeds(1..=3) {
-        let mut rig = Rig::on_some(seed, (3, 1), &[("remote.wal.ack", "object")], &settings);
-        rig.wait_for_local_start(100);
-        rig.alter("local.retention.bytes", "-2");
-        rig.alter("retention.bytes", "1");
-        rig.cluster.world.run_for(20 * SECOND);
-        let (gone, start) = (checks::leader_of(&rig.cluster, &rig.place), rig.offset(EARLIEST));
+        let mut fixture = Fixture::with_replicas(seed, (3, 1), &[("remote.wal.ack", "object")], &settings);
+        fixture.wait_for_local_start(100);
+        fixture.alter("local.retention.bytes", "-2");
+        fixture.alter("retention.bytes", "1");
+        fixture.cluster.world.run_for(20 * SECOND);
+        let (gone, start) = (checks::leader_of(&fixture.cluster, &fixture.tp), fixture.offset(EARLIEST));
         assert!(start > 100, "seed {seed}: retention should have deleted segments");
-        rig.cluster.crash_broker(gone, Crash::PowerLoss);
-        rig.wait_for_more(seed);
-        assert!(rig.offset(EARLIEST) >= start, "seed {seed}: deleted records must stay deleted");
-        rig.finish();
+        fixture.cluster.crash_broker(gone, Crash::PowerLoss);
+        fixture.wait_for_more(seed);
+        assert!(fixture.offset(EARLIEST) >= start, "seed {seed}: deleted records must stay deleted");
+        fixture.finish();
     }
 }
 
 #[test]
 fn ack_mode_can_change_while_segments_are_tiered() {
     for seed in sample_seeds(1..=3) {
-        let mut rig = Rig::with(seed, 2, &[], &[("remote.wal.retention.ms", "2000")]);
+        let mut fixture = Fixture::with(seed, 2, &[], &[("remote.wal.retention.ms", "2000")]);
         for (to, above) in [("object", 100), ("replica", 400), ("object", 700)] {
-            rig.wait_for_local_start(above);
-            rig.alter("remote.wal.ack", to);
-            rig.cluster.world.run_for(5 * SECOND);
-            let leader = checks::leader_of(&rig.cluster, &rig.place);
-            rig.cluster.crash_broker(leader, Crash::Kill);
-            rig.cluster.world.run_for(3 * SECOND);
-            rig.cluster.start_broker(leader);
-            checks::wait_full_isr(&rig.cluster, std::slice::from_ref(&rig.place));
-            rig.read_all(Source::Leader);
+            fixture.wait_for_local_start(above);
+            fixture.alter("remote.wal.ack", to);
+            fixture.cluster.world.run_for(5 * SECOND);
+            let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
+            fixture.cluster.crash_broker(leader, Crash::Kill);
+            fixture.cluster.world.run_for(3 * SECOND);
+            fixture.cluster.start_broker(leader);
+            checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
+            fixture.read_all(FetchSource::Leader);
         }
-        assert_eq!(rig.offset(EARLIEST), 0, "seed {seed}");
-        rig.finish();
+        assert_eq!(fixture.offset(EARLIEST), 0, "seed {seed}");
+        fixture.finish();
     }
 }

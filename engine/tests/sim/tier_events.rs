@@ -4,109 +4,125 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sakia_engine::tiered_storage::TierIndex;
+use sakia_engine::tiered_storage::SegmentCatalog;
 use sakia_io::sim::Crash;
 use sakia_io::wall_clock_ms;
 use sakia_protocol::batch::headers;
 use sakia_protocol::ids::{BrokerId, Offset};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST};
-use sakia_remote::tiered::event::{Subject, decode, encode, place_of, produce_request};
-use sakia_remote::tiered::{SegmentChange, SegmentState, TIER_METADATA_TOPIC, TierEvent, TierSegment};
+use sakia_remote::tiered::event::{EventPartition, decode, encode, metadata_partition_for, produce_request};
+use sakia_remote::tiered::{RemoteLogEvent, RemoteSegmentMetadata, SegmentState, SegmentUpdate, TIER_METADATA_TOPIC};
 
 use crate::checks;
-use crate::consumer::Source;
-use crate::history::Place;
-use crate::kafka::{Kafka, Read};
-use crate::lost::change;
-use crate::tier::Rig;
+use crate::client::{FetchParams, KafkaClient};
+use crate::consumer::FetchSource;
+use crate::disk_corruption::modify_file;
+use crate::history::TopicPartition;
+use crate::tier::Fixture;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);
 
 /// Broker configs for a metadata topic with one partition and one replica.
-const SINGLE: [(&str, &str); 2] =
+const SINGLE_METADATA_REPLICA: [(&str, &str); 2] =
     [("remote.log.metadata.topic.num.partitions", "1"), ("remote.log.metadata.topic.replication.factor", "1")];
 
 /// Replays the metadata topic and returns the state of the only tiered partition.
-fn index(rig: &Rig) -> (Subject, TierIndex) {
-    let kafka = Kafka::new("auditor", &rig.cluster.hosts());
+fn index(fixture: &Fixture) -> (EventPartition, SegmentCatalog) {
+    let kafka = KafkaClient::new("auditor", &fixture.cluster.hosts());
     let reading = async move { kafka.records(TIER_METADATA_TOPIC).await };
-    let events = rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, reading).expect("read timed out");
-    let (mut index, mut of) = (TierIndex::default(), None);
+    let events =
+        fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reading).expect("read timed out");
+    let (mut index, mut of) = (SegmentCatalog::default(), None);
     for ((_, value), at) in events.into_iter().flatten().zip(0..) {
         let (subject, event) = decode(&value.into()).expect("metadata event should be valid");
-        index.take(Offset::new(at), &event, Duration::ZERO);
+        index.apply(Offset::new(at), &event, Duration::ZERO);
         of = Some(subject);
     }
     (of.expect("a segment should have been tiered"), index)
 }
 
 /// Marks a segment for deletion, as `sakia tier repair` does.
-fn give_up(rig: &Rig, subject: Subject, segment: &TierSegment) {
+fn discard_segment(fixture: &Fixture, subject: EventPartition, segment: &RemoteSegmentMetadata) {
     let broker = BrokerId::new(1);
-    let change = SegmentChange { id: segment.id, state: SegmentState::DeleteStarted, copied: None, broker };
-    let kafka = Kafka::new("repairing", &rig.cluster.hosts());
-    let telling = async move {
+    let change = SegmentUpdate { id: segment.id, state: SegmentState::DeleteStarted, copied: None, broker };
+    let kafka = KafkaClient::new("repairing", &fixture.cluster.hosts());
+    let publishing = async move {
         kafka.refresh(&[TIER_METADATA_TOPIC]).await.expect("metadata should be available");
         let partitions = kafka.topic(TIER_METADATA_TOPIC).expect("metadata should be available").partitions;
-        let number = place_of(&subject.key, partitions.len());
+        let number = metadata_partition_for(&subject.key, partitions.len());
         let leader = kafka
             .peer(partitions[number.index()].leader.expect("partition should have a leader"))
             .expect("broker address should be known");
-        let value = encode(&subject, &TierEvent::Changed(change), wall_clock_ms()).expect("event should encode");
+        let value =
+            encode(&subject, &RemoteLogEvent::SegmentUpdated(change), wall_clock_ms()).expect("event should encode");
         let request = produce_request(number, &value, wall_clock_ms(), SECOND);
-        let answer = leader.call(&request, 9, MINUTE).await.expect("leader should respond");
-        assert_eq!(answer.responses[0].partition_responses[0].error_code, 0);
+        let response = leader.call(&request, 9, MINUTE).await.expect("leader should respond");
+        assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
     };
-    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, telling).expect("metadata write timed out");
+    fixture
+        .cluster
+        .world
+        .block_on(&fixture.cluster.client_machine, MINUTE, publishing)
+        .expect("metadata write timed out");
 }
 
 /// Returns the base offset of the first batch that a fetch at `offset` receives. A non-empty `zone` may redirect the
 /// fetch to another replica.
-fn next_batch(rig: &Rig, offset: i64, zone: &str) -> i64 {
+fn next_batch(fixture: &Fixture, offset: i64, zone: &str) -> i64 {
     let rack = zone.to_owned();
-    let kafka = Kafka::new("reading", &rig.cluster.hosts());
+    let kafka = KafkaClient::new("reading", &fixture.cluster.hosts());
     let reading = async move {
         let (id, view) = kafka.partition("cold", 0).await.expect("metadata should be available");
         let mut from = view.leader.expect("partition should have a leader");
         loop {
-            let read =
-                Read { id, partition: 0, offset, leader_epoch: view.leader_epoch, bytes_max: 1 << 16, rack: &rack };
-            let row = kafka.fetch(from, read).await.expect("request should complete");
-            if row.preferred_read_replica >= 0 {
-                from = row.preferred_read_replica;
+            let read = FetchParams {
+                id,
+                partition: 0,
+                offset,
+                leader_epoch: view.leader_epoch,
+                bytes_max: 1 << 16,
+                rack: &rack,
+            };
+            let response = kafka.fetch(from, read).await.expect("request should complete");
+            if response.preferred_read_replica >= 0 {
+                from = response.preferred_read_replica;
             }
-            if let Some(batch) = headers(&row.records.unwrap_or_default()).next() {
+            if let Some(batch) = headers(&response.records.unwrap_or_default()).next() {
                 return batch.header.base_offset.get();
             }
         }
     };
-    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, reading).expect("a later batch should exist")
+    fixture
+        .cluster
+        .world
+        .block_on(&fixture.cluster.client_machine, MINUTE, reading)
+        .expect("a later batch should exist")
 }
 
 #[test]
 fn segment_discarded_during_next_copy_is_copied_again() {
-    let rig = Rig::new(1, 2, &[]);
-    rig.wait_for_local_start(100);
+    let fixture = Fixture::new(1, 2, &[]);
+    fixture.wait_for_local_start(100);
     // Keep the discarded segment in the local log.
-    rig.alter("local.retention.bytes", "4000000");
-    rig.cluster.tier.change_faults(|faults| faults.slow = SECOND);
+    fixture.alter("local.retention.bytes", "4000000");
+    fixture.cluster.tier.change_faults(|faults| faults.extra_latency = SECOND);
     let (subject, newest) = loop {
-        rig.wait_for_event();
-        rig.cluster.world.run_for(SECOND / 10);
-        let (subject, index) = index(&rig);
-        let newest = index.readable().next_back().expect("a segment should have been tiered").segment.clone();
+        fixture.wait_for_event();
+        fixture.cluster.world.run_for(SECOND / 10);
+        let (subject, index) = index(&fixture);
+        let newest = index.readable().next_back().expect("a segment should have been tiered").metadata.clone();
         // Stop when the next copy has just started. It takes several seconds.
         if index.len() > index.readable().count() {
             break (subject, newest);
         }
     };
-    give_up(&rig, subject, &newest);
-    rig.cluster.world.run_for(5 * SECOND);
-    rig.cluster.tier.change_faults(|faults| faults.slow = Duration::ZERO);
-    rig.cluster.world.run_for(10 * SECOND);
-    let (_, index) = index(&rig);
-    let segments: Vec<&TierSegment> = index.readable().map(|tiered| &tiered.segment).collect();
+    discard_segment(&fixture, subject, &newest);
+    fixture.cluster.world.run_for(5 * SECOND);
+    fixture.cluster.tier.change_faults(|faults| faults.extra_latency = Duration::ZERO);
+    fixture.cluster.world.run_for(10 * SECOND);
+    let (_, index) = index(&fixture);
+    let segments: Vec<&RemoteSegmentMetadata> = index.readable().map(|tiered| &tiered.metadata).collect();
     let gap = segments.windows(2).find(|pair| pair[0].next != pair[1].base);
     assert!(gap.is_none(), "discarding {newest:?} left a gap: {gap:?}");
     assert!(segments.last().is_some_and(|last| last.next > newest.next), "copying should continue");
@@ -114,69 +130,69 @@ fn segment_discarded_during_next_copy_is_copied_again() {
 
 #[test]
 fn fetch_skips_to_local_log_after_last_remote_segments_are_discarded() {
-    let rig = Rig::new(1, 2, &[]);
-    rig.wait_for_local_start(300);
+    let fixture = Fixture::new(1, 2, &[]);
+    fixture.wait_for_local_start(300);
     // Closed segments are deleted locally, so none can be copied again.
-    rig.alter("local.retention.bytes", "1");
-    rig.cluster.end_clients(&rig.history);
-    rig.cluster.world.run_for(10 * SECOND);
-    let (subject, index) = index(&rig);
-    let segments: Vec<TierSegment> = index.readable().map(|tiered| tiered.segment.clone()).collect();
+    fixture.alter("local.retention.bytes", "1");
+    fixture.cluster.stop_clients(&fixture.history);
+    fixture.cluster.world.run_for(10 * SECOND);
+    let (subject, index) = index(&fixture);
+    let segments: Vec<RemoteSegmentMetadata> = index.readable().map(|tiered| tiered.metadata.clone()).collect();
     let (last, older) = segments.split_last().expect("a segment should have been tiered");
-    let disk = rig.offset(EARLIEST_LOCAL);
+    let disk = fixture.offset(EARLIEST_LOCAL);
     assert_eq!(last.next.get(), disk);
-    give_up(&rig, subject.clone(), last);
-    rig.cluster.world.run_for(5 * SECOND);
-    assert_eq!((next_batch(&rig, last.base.get(), ""), rig.offset(EARLIEST)), (disk, 0));
+    discard_segment(&fixture, subject.clone(), last);
+    fixture.cluster.world.run_for(5 * SECOND);
+    assert_eq!((next_batch(&fixture, last.base.get(), ""), fixture.offset(EARLIEST)), (disk, 0));
     let (before, older) = older.split_last().expect("several segments should have been tiered");
-    give_up(&rig, subject.clone(), before);
-    rig.cluster.world.run_for(5 * SECOND);
-    let follower = &rig.cluster.brokers[1 - checks::leader_of(&rig.cluster, &rig.place)];
+    discard_segment(&fixture, subject.clone(), before);
+    fixture.cluster.world.run_for(5 * SECOND);
+    let follower = &fixture.cluster.brokers[1 - checks::leader_of(&fixture.cluster, &fixture.tp)];
     assert_eq!(
-        next_batch(&rig, before.base.get(), &follower.machine.name()),
+        next_batch(&fixture, before.base.get(), &follower.machine.name()),
         disk,
         "a fetch from a follower should also skip the gap"
     );
-    older.iter().for_each(|segment| give_up(&rig, subject.clone(), segment));
-    rig.cluster.world.run_for(5 * SECOND);
-    assert_eq!(rig.offset(EARLIEST), disk, "the log should start in the local tier");
+    older.iter().for_each(|segment| discard_segment(&fixture, subject.clone(), segment));
+    fixture.cluster.world.run_for(5 * SECOND);
+    assert_eq!(fixture.offset(EARLIEST), disk, "the log should start in the local tier");
 }
 
 /// Kills the only replica of the metadata topic and truncates its log by half.
-fn lose_newest_events(rig: &mut Rig, holder: usize) {
-    rig.cluster.crash_broker(holder, Crash::Kill);
+fn lose_newest_events(fixture: &mut Fixture, metadata_leader: usize) {
+    fixture.cluster.crash_broker(metadata_leader, Crash::Kill);
     let file = format!("{TIER_METADATA_TOPIC}-0/00000000000000000000.log");
-    change(&rig.cluster, holder, &file, |bytes| bytes.truncate(bytes.len() / 2));
+    modify_file(&fixture.cluster, metadata_leader, &file, |bytes| bytes.truncate(bytes.len() / 2));
 }
 
 /// The only replica loses the newest events. The partition leader has already read them, so its position is beyond the
 /// end of the metadata topic.
 #[test]
 fn lost_metadata_events_do_not_cause_endless_copies() {
-    let mut rig = Rig::on_some(1, (2, 2), &[], &SINGLE);
-    rig.wait_for_local_start(1500);
-    let holder = checks::leader_of(&rig.cluster, &(TIER_METADATA_TOPIC.to_owned(), 0));
-    lose_newest_events(&mut rig, holder);
-    rig.cluster.start_broker(holder);
-    rig.cluster.world.run_for(30 * SECOND);
+    let mut fixture = Fixture::with_replicas(1, (2, 2), &[], &SINGLE_METADATA_REPLICA);
+    fixture.wait_for_local_start(1500);
+    let metadata_leader = checks::leader_of(&fixture.cluster, &(TIER_METADATA_TOPIC.to_owned(), 0));
+    lose_newest_events(&mut fixture, metadata_leader);
+    fixture.cluster.start_broker(metadata_leader);
+    fixture.cluster.world.run_for(30 * SECOND);
     let mut copies: BTreeMap<Offset, usize> = BTreeMap::new();
-    for event in rig.events().into_iter().flatten() {
-        if let TierEvent::Begun(segment) = event {
+    for event in fixture.events().into_iter().flatten() {
+        if let RemoteLogEvent::SegmentAdded(segment) = event {
             *copies.entry(segment.base).or_default() += 1;
         }
     }
     let again = copies.iter().find(|(_, times)| **times > 3);
     assert!(again.is_none(), "a segment was copied repeatedly: {again:?}");
-    rig.wait_for_local_start(rig.offset(LATEST));
+    fixture.wait_for_local_start(fixture.offset(LATEST));
 }
 
 /// Waits until the metadata partition's high watermark exceeds `end`.
-fn wait_for_events(rig: &Rig, events: &Place, end: i64) {
+fn wait_for_events(fixture: &Fixture, events: &TopicPartition, end: i64) {
     for _ in 0..120 {
-        if rig.offset_of(events, LATEST) > end {
+        if fixture.offset_of(events, LATEST) > end {
             return;
         }
-        rig.cluster.world.run_for(SECOND);
+        fixture.cluster.world.run_for(SECOND);
     }
     panic!("no event was written after offset {end}");
 }
@@ -184,59 +200,62 @@ fn wait_for_events(rig: &Rig, events: &Place, end: i64) {
 /// The isolated broker has read the lost events, so its position is in the middle of the events that replaced them.
 #[test]
 fn isolated_broker_reloads_metadata_after_events_were_replaced() {
-    let mut rig = Rig::on_some(1, (2, 2), &[], &SINGLE);
+    let mut fixture = Fixture::with_replicas(1, (2, 2), &[], &SINGLE_METADATA_REPLICA);
     // Keep the segments of the lost events in the local log, so that they are copied again.
-    rig.alter("local.retention.bytes", "100000000");
+    fixture.alter("local.retention.bytes", "100000000");
     let events = (TIER_METADATA_TOPIC.to_owned(), 0);
-    wait_for_events(&rig, &events, 60);
-    let holder = checks::leader_of(&rig.cluster, &events);
-    rig.cluster.world.network().isolate(&rig.cluster.brokers[1 - holder].machine);
+    wait_for_events(&fixture, &events, 60);
+    let metadata_leader = checks::leader_of(&fixture.cluster, &events);
+    fixture.cluster.world.network().isolate(&fixture.cluster.brokers[1 - metadata_leader].machine);
     // Wait until the other broker leads all partitions.
-    rig.cluster.world.run_for(5 * SECOND);
-    let end = rig.offset_of(&events, LATEST);
-    lose_newest_events(&mut rig, holder);
+    fixture.cluster.world.run_for(5 * SECOND);
+    let end = fixture.offset_of(&events, LATEST);
+    lose_newest_events(&mut fixture, metadata_leader);
     // Age the objects, so that those without metadata are deleted immediately.
-    rig.cluster.tier.age(Duration::from_hours(8 * 24));
-    rig.cluster.start_broker(holder);
-    wait_for_events(&rig, &events, end);
-    rig.cluster.world.network().heal_all();
-    checks::wait_full_isr(&rig.cluster, std::slice::from_ref(&rig.place));
-    rig.alter("local.retention.bytes", "1");
-    rig.wait_for_local_start(rig.offset(LATEST));
-    rig.cluster.world.run_for(5 * SECOND);
-    rig.read_all(Source::Follower);
+    fixture.cluster.tier.age(Duration::from_hours(8 * 24));
+    fixture.cluster.start_broker(metadata_leader);
+    wait_for_events(&fixture, &events, end);
+    fixture.cluster.world.network().heal_all();
+    checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
+    fixture.alter("local.retention.bytes", "1");
+    fixture.wait_for_local_start(fixture.offset(LATEST));
+    fixture.cluster.world.run_for(5 * SECOND);
+    fixture.read_all(FetchSource::Follower);
 }
 
 #[test]
 fn copying_continues_after_restart_when_oldest_events_are_deleted() {
-    let mut rig = Rig::new(1, 2, &[]);
-    rig.wait_for_local_start(100);
+    let mut fixture = Fixture::new(1, 2, &[]);
+    fixture.wait_for_local_start(100);
     // Retain enough locally that a restarted follower does not need tiered storage.
-    rig.alter("local.retention.bytes", "400000");
-    let places: Vec<Place> = (0..2).map(|partition| (TIER_METADATA_TOPIC.to_owned(), partition)).collect();
-    let kafka = Kafka::new("altering", &rig.cluster.hosts());
+    fixture.alter("local.retention.bytes", "400000");
+    let partitions: Vec<TopicPartition> = (0..2).map(|partition| (TIER_METADATA_TOPIC.to_owned(), partition)).collect();
+    let kafka = KafkaClient::new("altering", &fixture.cluster.hosts());
     let deleting = async move {
         kafka.alter_topic(TIER_METADATA_TOPIC, "segment.bytes", "2000").await;
         kafka.alter_topic(TIER_METADATA_TOPIC, "retention.bytes", "1").await;
     };
-    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, deleting).expect("config change timed out");
-    rig.cluster.world.run_for(20 * SECOND);
-    let kafka = Kafka::new("asking", &rig.cluster.hosts());
-    let asking = async move {
+    fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, deleting).expect("config change timed out");
+    fixture.cluster.world.run_for(20 * SECOND);
+    let kafka = KafkaClient::new("asking", &fixture.cluster.hosts());
+    let request = async move {
         let mut starts = Vec::new();
         for partition in 0..2 {
             starts.push(kafka.offset(TIER_METADATA_TOPIC, partition, EARLIEST).await.expect("leader should respond"));
         }
         starts
     };
-    let starts =
-        rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, asking).expect("partition should have a leader");
+    let starts = fixture
+        .cluster
+        .world
+        .block_on(&fixture.cluster.client_machine, MINUTE, request)
+        .expect("partition should have a leader");
     assert!(starts.iter().any(|start| *start > 0), "retention should have deleted events: {starts:?}");
     for broker in 0..2 {
-        rig.cluster.crash_broker(broker, Crash::Kill);
-        rig.cluster.world.run_for(3 * SECOND);
-        rig.cluster.start_broker(broker);
-        checks::wait_full_isr(&rig.cluster, &[&places[..], &[rig.place.clone()]].concat());
+        fixture.cluster.crash_broker(broker, Crash::Kill);
+        fixture.cluster.world.run_for(3 * SECOND);
+        fixture.cluster.start_broker(broker);
+        checks::wait_full_isr(&fixture.cluster, &[&partitions[..], &[fixture.tp.clone()]].concat());
     }
-    rig.wait_for_local_start(rig.offset(LATEST));
+    fixture.wait_for_local_start(fixture.offset(LATEST));
 }

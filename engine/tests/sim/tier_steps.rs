@@ -8,18 +8,18 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_engine::tiered_storage::TierIndex;
+use sakia_engine::tiered_storage::SegmentCatalog;
 use sakia_io::sim::Crash;
 use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_protocol::ids::{BrokerId, Offset};
 use sakia_protocol::list_offsets::EARLIEST;
 use sakia_remote::cost::Verb;
 use sakia_remote::limits::TIER_PART_BYTES;
-use sakia_remote::tiered::{SegmentState, TIER_METADATA_TOPIC, TierEvent};
+use sakia_remote::tiered::{RemoteLogEvent, SegmentState, TIER_METADATA_TOPIC};
 
-use crate::history::Promise;
-use crate::kafka::Kafka;
-use crate::tier::Rig;
+use crate::client::KafkaClient;
+use crate::history::Acks;
+use crate::tier::Fixture;
 use crate::{checks, producer};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -36,20 +36,20 @@ const _: () = assert!(CLOSED_BYTES_MIN > TIER_PART_BYTES);
 /// The last step that the leader completed, in the order of a segment's lifecycle.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Step {
-    CopyStartedTold,
-    FirstPartStands,
-    PartsStand,
-    ContentsStand,
-    Checked,
-    CopyFinishedTold,
-    DeleteStartedTold,
+    CopyStartedPublished,
+    FirstPartUploaded,
+    PartsUploaded,
+    ContentsUploaded,
+    Verified,
+    CopyFinishedPublished,
+    DeleteStartedPublished,
     ObjectsDeleted,
-    DeleteFinishedTold,
+    DeleteFinishedPublished,
 }
 
 /// The objects of the segment that exist in tiered storage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stands {
+enum StoredObjects {
     Nothing,
     SomeParts,
     AllParts,
@@ -58,16 +58,16 @@ enum Stands {
 
 impl Step {
     /// Returns the objects and the last metadata event that a crash after this step leaves behind.
-    fn leaves(self) -> (Stands, SegmentState) {
+    fn expected_state(self) -> (StoredObjects, SegmentState) {
         match self {
-            Self::CopyStartedTold => (Stands::Nothing, SegmentState::CopyStarted),
-            Self::FirstPartStands => (Stands::SomeParts, SegmentState::CopyStarted),
-            Self::PartsStand => (Stands::AllParts, SegmentState::CopyStarted),
-            Self::ContentsStand | Self::Checked => (Stands::Everything, SegmentState::CopyStarted),
-            Self::CopyFinishedTold => (Stands::Everything, SegmentState::CopyFinished),
-            Self::DeleteStartedTold => (Stands::Everything, SegmentState::DeleteStarted),
-            Self::ObjectsDeleted => (Stands::Nothing, SegmentState::DeleteStarted),
-            Self::DeleteFinishedTold => (Stands::Nothing, SegmentState::DeleteFinished),
+            Self::CopyStartedPublished => (StoredObjects::Nothing, SegmentState::CopyStarted),
+            Self::FirstPartUploaded => (StoredObjects::SomeParts, SegmentState::CopyStarted),
+            Self::PartsUploaded => (StoredObjects::AllParts, SegmentState::CopyStarted),
+            Self::ContentsUploaded | Self::Verified => (StoredObjects::Everything, SegmentState::CopyStarted),
+            Self::CopyFinishedPublished => (StoredObjects::Everything, SegmentState::CopyFinished),
+            Self::DeleteStartedPublished => (StoredObjects::Everything, SegmentState::DeleteStarted),
+            Self::ObjectsDeleted => (StoredObjects::Nothing, SegmentState::DeleteStarted),
+            Self::DeleteFinishedPublished => (StoredObjects::Nothing, SegmentState::DeleteFinished),
         }
     }
 }
@@ -75,138 +75,149 @@ impl Step {
 #[test]
 fn crash_after_any_copy_step_leaves_no_gap_overlap_or_orphan() {
     let steps = [
-        Step::CopyStartedTold,
-        Step::FirstPartStands,
-        Step::PartsStand,
-        Step::ContentsStand,
-        Step::Checked,
-        Step::CopyFinishedTold,
+        Step::CopyStartedPublished,
+        Step::FirstPartUploaded,
+        Step::PartsUploaded,
+        Step::ContentsUploaded,
+        Step::Verified,
+        Step::CopyFinishedPublished,
     ];
     for (step, seed) in steps.into_iter().zip(1..) {
-        kill_behind(step, seed);
+        kill_after(step, seed);
     }
 }
 
 #[test]
 fn crash_after_any_deletion_step_leaves_no_gap_overlap_or_orphan() {
-    for (step, seed) in [Step::DeleteStartedTold, Step::ObjectsDeleted, Step::DeleteFinishedTold].into_iter().zip(1..) {
-        kill_behind(step, seed);
+    for (step, seed) in
+        [Step::DeleteStartedPublished, Step::ObjectsDeleted, Step::DeleteFinishedPublished].into_iter().zip(1..)
+    {
+        kill_after(step, seed);
     }
 }
 
-fn kill_behind(step: Step, seed: u64) {
-    let mut rig = Rig::new(seed, 2, &[("segment.bytes", SEGMENT_BYTES)]);
-    rig.cluster.end_clients(&rig.history);
-    let places = [rig.place.clone(), (TIER_METADATA_TOPIC.to_owned(), 0), (TIER_METADATA_TOPIC.to_owned(), 1)];
-    checks::wait_full_isr(&rig.cluster, &places);
+fn kill_after(step: Step, seed: u64) {
+    let mut fixture = Fixture::new(seed, 2, &[("segment.bytes", SEGMENT_BYTES)]);
+    fixture.cluster.stop_clients(&fixture.history);
+    let partitions = [fixture.tp.clone(), (TIER_METADATA_TOPIC.to_owned(), 0), (TIER_METADATA_TOPIC.to_owned(), 1)];
+    checks::wait_full_isr(&fixture.cluster, &partitions);
     // Let the brokers finish their startup scan of tiered storage.
-    rig.cluster.world.run_for(5 * SECOND);
-    let leader = checks::leader_of(&rig.cluster, &rig.place);
-    close_segment(&rig);
-    run_to(&rig, leader, step);
-    rig.cluster.crash_broker(leader, Crash::Kill);
-    let (left, told) = step.leaves();
-    assert_eq!(stands(&rig), left, "{step:?} was missed");
-    rig.cluster.world.run_for(3 * SECOND);
-    rig.cluster.start_broker(leader);
-    checks::wait_full_isr(&rig.cluster, &places);
-    rig.cluster.world.run_for(3 * SECOND);
-    assert_eq!(last_told(&rig, leader), Some(told), "{step:?} was missed");
+    fixture.cluster.world.run_for(5 * SECOND);
+    let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
+    close_segment(&fixture);
+    run_to(&fixture, leader, step);
+    fixture.cluster.crash_broker(leader, Crash::Kill);
+    let (objects, state) = step.expected_state();
+    assert_eq!(stored_objects(&fixture), objects, "{step:?} was missed");
+    fixture.cluster.world.run_for(3 * SECOND);
+    fixture.cluster.start_broker(leader);
+    checks::wait_full_isr(&fixture.cluster, &partitions);
+    fixture.cluster.world.run_for(3 * SECOND);
+    assert_eq!(last_published_state(&fixture, leader), Some(state), "{step:?} was missed");
 
-    rig.alter("local.retention.ms", "1000");
-    rig.wait_for_local_start(CLOSED_END);
+    fixture.alter("local.retention.ms", "1000");
+    fixture.wait_for_local_start(CLOSED_END);
     // Abandoned copies are cleaned up after a minute.
-    rig.cluster.world.run_for(if told == SegmentState::CopyStarted { MINUTE + 2 * SECOND } else { 2 * SECOND });
-    check_segments(&rig, step);
-    rig.check_owners();
-    rig.check_store();
-    rig.finish();
+    fixture.cluster.world.run_for(if state == SegmentState::CopyStarted { MINUTE + 2 * SECOND } else { 2 * SECOND });
+    check_segments(&fixture, step);
+    fixture.assert_no_overlaps();
+    fixture.assert_store_matches_metadata();
+    fixture.finish();
 }
 
-fn close_segment(rig: &Rig) {
-    let (kafka, history, place) = (Kafka::new("large", &rig.cluster.hosts()), rig.history.clone(), rig.place.clone());
+fn close_segment(fixture: &Fixture) {
+    let (kafka, history, tp) =
+        (KafkaClient::new("large", &fixture.cluster.hosts()), fixture.history.clone(), fixture.tp.clone());
     let writing = async move {
         for offset in 0..=CLOSED_END {
             let mut value = format!("large:{offset} ").into_bytes();
             value.resize(VALUE_BYTES, b'a');
             let values = [Bytes::from(value)];
             let records = producer::encode(BatchBuilder::new(Compression::None), &values);
-            assert_eq!(kafka.send(&place.0, &records).await, offset, "there should be no other producer");
-            history.acknowledged(&place, offset, &values, Promise::All);
+            assert_eq!(kafka.send(&tp.0, &records).await, offset, "there should be no other producer");
+            history.on_ack(&tp, offset, &values, Acks::All);
         }
     };
-    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, writing).expect("partition should have a leader");
+    fixture
+        .cluster
+        .world
+        .block_on(&fixture.cluster.client_machine, MINUTE, writing)
+        .expect("partition should have a leader");
 }
 
 /// Runs until the leader has completed `step`, but before the next step has any effect.
-fn run_to(rig: &Rig, leader: usize, step: Step) {
-    let client = rig.cluster.brokers[leader].machine.name();
-    let requests = |verb: Verb| rig.cluster.tier.requests(&client, verb);
+fn run_to(fixture: &Fixture, leader: usize, step: Step) {
+    let client = fixture.cluster.brokers[leader].machine.name();
+    let requests = |verb: Verb| fixture.cluster.tier.requests(&client, verb);
     let until = |is_reached: &dyn Fn() -> bool| {
-        let reached = rig.cluster.world.run_until(MINUTE, |_| is_reached());
+        let reached = fixture.cluster.world.run_until(MINUTE, |_| is_reached());
         reached.unwrap_or_else(|stalled| panic!("{step:?} was not reached: {stalled}"));
     };
-    if step >= Step::DeleteStartedTold {
-        rig.wait_for_local_start(0);
-        let kafka = Kafka::new("altering", &rig.cluster.hosts());
+    if step >= Step::DeleteStartedPublished {
+        fixture.wait_for_local_start(0);
+        let kafka = KafkaClient::new("altering", &fixture.cluster.hosts());
         // The limit is smaller than the last record. Do not wait for the response, because the step may happen first.
         let altering = async move { kafka.alter_topic("cold", "retention.bytes", "500000").await };
-        rig.cluster.world.spawn_client(&rig.cluster.outside, altering);
+        fixture.cluster.world.spawn_client(&fixture.cluster.client_machine, altering);
     }
-    let (left, told) = step.leaves();
+    let (objects, state) = step.expected_state();
     match step {
         // A request that has only just been sent is dropped when its sender is killed.
-        Step::CopyStartedTold => until(&|| requests(Verb::Put).sent > 0),
-        Step::DeleteStartedTold => until(&|| requests(Verb::Delete).sent > 0),
-        Step::FirstPartStands | Step::PartsStand | Step::ContentsStand | Step::ObjectsDeleted => {
-            until(&|| stands(rig) == left);
+        Step::CopyStartedPublished => until(&|| requests(Verb::Put).sent > 0),
+        Step::DeleteStartedPublished => until(&|| requests(Verb::Delete).sent > 0),
+        Step::FirstPartUploaded | Step::PartsUploaded | Step::ContentsUploaded | Step::ObjectsDeleted => {
+            until(&|| stored_objects(fixture) == objects);
         }
-        Step::Checked => {
-            until(&|| stands(rig) == left);
-            let before = requests(Verb::List).carried_out;
-            until(&|| requests(Verb::List).carried_out > before);
+        Step::Verified => {
+            until(&|| stored_objects(fixture) == objects);
+            let before = requests(Verb::List).executed;
+            until(&|| requests(Verb::List).executed > before);
         }
-        Step::CopyFinishedTold | Step::DeleteFinishedTold => {
-            until(&|| stands(rig) == left);
+        Step::CopyFinishedPublished | Step::DeleteFinishedPublished => {
+            until(&|| stored_objects(fixture) == objects);
             // Each poll advances the simulation by a few milliseconds.
-            assert!((0..1000).any(|_| last_told(rig, leader) == Some(told)), "{step:?} was not reached");
+            assert!(
+                (0..1000).any(|_| last_published_state(fixture, leader) == Some(state)),
+                "{step:?} was not reached"
+            );
         }
     }
 }
 
 /// Returns which objects of the segment exist. The result is valid only until a second copy starts.
-fn stands(rig: &Rig) -> Stands {
-    let keys = rig.cluster.tier.keys();
+fn stored_objects(fixture: &Fixture) -> StoredObjects {
+    let keys = fixture.cluster.tier.keys();
     if keys.iter().any(|key| key.as_str().ends_with("/contents")) {
-        return Stands::Everything;
+        return StoredObjects::Everything;
     }
-    match keys.iter().filter_map(|key| rig.cluster.tier.object(key)).map(|part| part.len()).sum::<usize>() {
-        0 => Stands::Nothing,
-        bytes if bytes < CLOSED_BYTES_MIN => Stands::SomeParts,
-        _ => Stands::AllParts,
+    match keys.iter().filter_map(|key| fixture.cluster.tier.object(key)).map(|part| part.len()).sum::<usize>() {
+        0 => StoredObjects::Nothing,
+        bytes if bytes < CLOSED_BYTES_MIN => StoredObjects::SomeParts,
+        _ => StoredObjects::AllParts,
     }
 }
 
 /// Returns the state in the broker's last committed metadata event.
-fn last_told(rig: &Rig, broker: usize) -> Option<SegmentState> {
-    let broker = BrokerId::new(rig.cluster.brokers[broker].id);
-    rig.events().into_iter().flatten().rev().find_map(|event| match event {
-        TierEvent::Begun(segment) => (segment.broker == broker).then_some(SegmentState::CopyStarted),
-        TierEvent::Changed(change) => (change.broker == broker).then_some(change.state),
-        TierEvent::Deleted { .. } => None,
+fn last_published_state(fixture: &Fixture, broker: usize) -> Option<SegmentState> {
+    let broker = BrokerId::new(fixture.cluster.brokers[broker].id);
+    fixture.events().into_iter().flatten().rev().find_map(|event| match event {
+        RemoteLogEvent::SegmentAdded(segment) => (segment.broker == broker).then_some(SegmentState::CopyStarted),
+        RemoteLogEvent::SegmentUpdated(change) => (change.broker == broker).then_some(change.state),
+        RemoteLogEvent::PartitionDeleted { .. } => None,
     })
 }
 
 /// Asserts that the remote segments cover the log contiguously, and that no copy or deletion is unfinished.
-fn check_segments(rig: &Rig, step: Step) {
-    let mut index = TierIndex::default();
-    for (event, at) in rig.events().into_iter().flatten().zip(0..) {
-        index.take(Offset::new(at), &event, Duration::ZERO);
+fn check_segments(fixture: &Fixture, step: Step) {
+    let mut index = SegmentCatalog::default();
+    for (event, at) in fixture.events().into_iter().flatten().zip(0..) {
+        index.apply(Offset::new(at), &event, Duration::ZERO);
     }
-    let found: Vec<_> = index.readable().map(|tiered| (tiered.segment.base.get(), tiered.segment.next.get())).collect();
+    let found: Vec<_> =
+        index.readable().map(|tiered| (tiered.metadata.base.get(), tiered.metadata.next.get())).collect();
     let last = (CLOSED_END, CLOSED_END + 1);
-    let kept = if step >= Step::DeleteStartedTold { vec![last] } else { vec![(0, CLOSED_END), last] };
+    let kept = if step >= Step::DeleteStartedPublished { vec![last] } else { vec![(0, CLOSED_END), last] };
     assert_eq!(found, kept, "{step:?}");
     assert_eq!(index.len(), kept.len(), "{step:?}: all copies and deletions should have finished");
-    assert_eq!(rig.offset(EARLIEST), kept[0].0, "{step:?}");
+    assert_eq!(fixture.offset(EARLIEST), kept[0].0, "{step:?}");
 }

@@ -23,15 +23,15 @@ impl FormatTime for VirtualTime {
 }
 
 /// Returns whether log output is enabled.
-pub fn is_on() -> bool {
+pub fn is_enabled() -> bool {
     std::env::var_os("SAKIA_SIM_SEED").is_some() || std::env::var_os("SAKIA_SIM_TRACE").is_some()
 }
 
 /// Installs the global log subscriber if log output is enabled.
-pub fn begin() {
+pub fn init() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        if is_on() {
+        if is_enabled() {
             let filter = std::env::var("SAKIA_SIM_TRACE").unwrap_or_default();
             let filter = match filter.as_str() {
                 "debug" => "debug,openraft=warn".to_owned(),
@@ -46,9 +46,9 @@ pub fn begin() {
 
 /// A subscriber that collects warnings and errors.
 #[derive(Clone, Default)]
-struct Lines(Arc<Mutex<Vec<(Level, String)>>>);
+struct WarningCollector(Arc<Mutex<Vec<(Level, String)>>>);
 
-impl Subscriber for Lines {
+impl Subscriber for WarningCollector {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() <= Level::WARN
     }
@@ -62,7 +62,7 @@ impl Subscriber for Lines {
     fn record_follows_from(&self, _: &Id, _: &Id) {}
 
     fn event(&self, event: &Event<'_>) {
-        let mut text = Text::default();
+        let mut text = EventText::default();
         event.record(&mut text);
         self.0.lock().expect("lock is not poisoned").push((*event.metadata().level(), text.0));
     }
@@ -74,9 +74,9 @@ impl Subscriber for Lines {
 
 /// The message of a log event, followed by its fields as `name=value`.
 #[derive(Default)]
-struct Text(String);
+struct EventText(String);
 
-impl Visit for Text {
+impl Visit for EventText {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         if field.name() == "message" {
             self.0.insert_str(0, &format!("{value:?}"));
@@ -87,9 +87,9 @@ impl Visit for Text {
 }
 
 /// Calls `run` and returns the warnings and errors that any process logged meanwhile.
-pub fn told_while(run: impl FnOnce()) -> Vec<(Level, String)> {
-    let lines = Lines::default();
+pub fn capture_warnings(run: impl FnOnce()) -> Vec<(Level, String)> {
+    let lines = WarningCollector::default();
     tracing::subscriber::with_default(lines.clone(), run);
-    let mut told = lines.0.lock().expect("lock is not poisoned");
-    std::mem::take(&mut *told)
+    let mut messages = lines.0.lock().expect("lock is not poisoned");
+    std::mem::take(&mut *messages)
 }

@@ -10,41 +10,41 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-pub(crate) use kafka::jars;
+pub(crate) use kafka::ensure_kafka_jars;
 use serde_json::Value;
 
-use crate::failure::Failure;
-use crate::places::{Places, in_memory};
-use crate::process::{Process, let_process_yield};
-use crate::usage::{Meter, Usage};
+use crate::error::BenchError;
+use crate::options::{CommonOptions, in_memory};
+use crate::process::{Process, deprioritize_process};
+use crate::usage::{Usage, UsageMeter};
 use crate::wire::Client;
 
-const READY_WITHIN: Duration = Duration::from_secs(90);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const READY_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A running Sakia or Apache Kafka cluster.
 pub(crate) struct Cluster {
     /// The child processes, in shutdown order.
     processes: Vec<Process>,
-    folder: Folder,
+    dir: DirGuard,
     /// The bucket's data directory, if it is outside `dir`.
-    bucket_folder: Option<Folder>,
+    bucket_dir: Option<DirGuard>,
     /// The directories that contain process logs, relative to `dir`.
     logs: &'static [&'static str],
     /// Process IDs by name: `broker 1`, `broker 2`, `controller 3` and `bucket`.
     pids: BTreeMap<String, u32>,
     bootstrap: SocketAddr,
     /// The name and HTTP address of each broker that serves `/metrics`. Empty for Apache Kafka.
-    pages: Vec<(String, SocketAddr)>,
+    metrics_endpoints: Vec<(String, SocketAddr)>,
     /// Details that are saved with the results, such as the version or the bucket's latency.
-    pub(crate) remarks: Value,
+    pub(crate) description: Value,
 }
 
 /// Deletes a directory recursively when dropped. [`Cluster`] declares it after the processes, so that they have stopped
 /// writing by then.
-struct Folder(PathBuf);
+struct DirGuard(PathBuf);
 
-impl Drop for Folder {
+impl Drop for DirGuard {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
@@ -52,58 +52,61 @@ impl Drop for Folder {
 
 impl Cluster {
     /// Starts Sakia by running `sakia dev` with the given extra arguments.
-    pub(crate) fn sakia(binary: &Path, folder: &Path, port_base: u16, arguments: &[&str]) -> Result<Self, Failure> {
-        sakia::start(binary, folder, port_base, arguments)
+    pub(crate) fn sakia(binary: &Path, dir: &Path, port_base: u16, arguments: &[&str]) -> Result<Self, BenchError> {
+        sakia::start(binary, dir, port_base, arguments)
     }
 
     /// Starts Sakia with a bucket that keeps its objects in memory, because a real object store does not share a disk
     /// with the brokers.
-    pub(crate) fn sakia_apart(places: &Places, arguments: &[&str]) -> Result<Self, Failure> {
-        let folder = Folder(in_memory("bucket"));
-        let option = format!("--bucket-data={}", folder.0.display());
+    pub(crate) fn sakia_with_memory_bucket(options: &CommonOptions, arguments: &[&str]) -> Result<Self, BenchError> {
+        let dir = DirGuard(in_memory("bucket"));
+        let option = format!("--bucket-data={}", dir.0.display());
         let mut cluster =
-            Self::sakia(&places.sakia(), &places.data(), places.port_base, &[arguments, &[&option]].concat())?;
-        cluster.bucket_folder = Some(folder);
+            Self::sakia(&options.sakia(), &options.data(), options.port_base, &[arguments, &[&option]].concat())?;
+        cluster.bucket_dir = Some(dir);
         Ok(cluster)
     }
 
     /// Starts Apache Kafka from the jars in `libs`.
-    pub(crate) fn kafka(libs: &Path, folder: &Path, port_base: u16) -> Result<Self, Failure> {
-        kafka::start(libs, folder, port_base)
+    pub(crate) fn kafka(libs: &Path, dir: &Path, port_base: u16) -> Result<Self, BenchError> {
+        kafka::start(libs, dir, port_base)
     }
 
     /// Returns the data directory, which is deleted when the cluster is dropped.
-    pub(crate) fn folder(&self) -> &Path {
-        &self.folder.0
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir.0
     }
 
     pub(crate) fn bootstrap(&self) -> SocketAddr {
         self.bootstrap
     }
 
-    pub(crate) fn client(&self) -> Result<Client, Failure> {
+    pub(crate) fn client(&self) -> Result<Client, BenchError> {
         Client::connect(self.bootstrap)
     }
 
     /// Returns the cumulative resource usage of each process.
-    pub(crate) fn usage(&self, meter: Meter) -> Result<BTreeMap<String, Usage>, Failure> {
+    pub(crate) fn usage(&self, meter: UsageMeter) -> Result<BTreeMap<String, Usage>, BenchError> {
         self.pids.iter().map(|(name, pid)| Ok((name.clone(), meter.read(*pid)?))).collect()
     }
 
     /// Returns the cumulative resource usage of each thread of the named process.
-    pub(crate) fn threads(&self, member: &str, meter: Meter) -> Result<Vec<(String, Usage)>, Failure> {
-        let pid =
-            self.pids.get(member).ok_or_else(|| Failure::new(format!("the cluster has no process named {member}")))?;
+    pub(crate) fn threads(&self, process_name: &str, meter: UsageMeter) -> Result<Vec<(String, Usage)>, BenchError> {
+        let pid = self
+            .pids
+            .get(process_name)
+            .ok_or_else(|| BenchError::new(format!("the cluster has no process named {process_name}")))?;
         meter.threads(*pid)
     }
 
     /// Copies the process logs to `to`, so that they outlive the data directory after a failure.
     pub(crate) fn save_logs(&self, to: &Path) -> std::io::Result<()> {
         std::fs::create_dir_all(to)?;
-        for folder in self.logs.iter().map(|folder| self.folder.0.join(folder)) {
-            for entry in std::fs::read_dir(folder)? {
+        for dir in self.logs.iter().map(|dir| self.dir.0.join(dir)) {
+            for entry in std::fs::read_dir(dir)? {
                 let path = entry?.path();
-                if let Some(name) = path.file_name().filter(|_| path.extension().is_some_and(|ending| ending == "log"))
+                if let Some(name) =
+                    path.file_name().filter(|_| path.extension().is_some_and(|extension| extension == "log"))
                 {
                     std::fs::copy(&path, to.join(name))?;
                 }
@@ -114,34 +117,36 @@ impl Cluster {
 
     /// Gives the bucket process idle scheduling priority, because a real object store does not compete with the brokers
     /// for CPU.
-    pub(crate) fn let_bucket_yield(&self) {
+    pub(crate) fn deprioritize_bucket(&self) {
         if let Some(pid) = self.pids.get("bucket") {
-            let_process_yield(*pid);
+            deprioritize_process(*pid);
         }
     }
 
     /// Returns the name and HTTP address of each broker that serves `/metrics`.
-    pub(crate) fn pages(&self) -> &[(String, SocketAddr)] {
-        &self.pages
+    pub(crate) fn metrics_endpoints(&self) -> &[(String, SocketAddr)] {
+        &self.metrics_endpoints
     }
 
     /// Waits until each broker reports two live brokers in its metadata.
-    fn wait_until_ready(&mut self, brokers: &[SocketAddr]) -> Result<(), Failure> {
-        let deadline = Instant::now() + READY_WITHIN;
+    fn wait_until_ready(&mut self, brokers: &[SocketAddr]) -> Result<(), BenchError> {
+        let deadline = Instant::now() + READY_TIMEOUT;
         for broker in brokers {
-            while !knows_both(*broker) {
-                self.processes.iter_mut().try_for_each(Process::must_run)?;
+            while !sees_both_brokers(*broker) {
+                self.processes.iter_mut().try_for_each(Process::check_running)?;
                 if Instant::now() > deadline {
-                    return Err(Failure::new(format!("timed out waiting for the broker at {broker} to become ready")));
+                    return Err(BenchError::new(format!(
+                        "timed out waiting for the broker at {broker} to become ready"
+                    )));
                 }
-                std::thread::sleep(LOOK_EVERY);
+                std::thread::sleep(POLL_INTERVAL);
             }
         }
         Ok(())
     }
 }
 
-fn knows_both(broker: SocketAddr) -> bool {
+fn sees_both_brokers(broker: SocketAddr) -> bool {
     Client::connect(broker).and_then(|mut client| client.live_brokers()).is_ok_and(|count| count == 2)
 }
 

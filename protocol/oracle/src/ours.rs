@@ -10,7 +10,7 @@ use crate::Side;
 ///
 /// # Errors
 /// [`WireError::UnknownApi`] if `key` has no schema, or any error from decoding or encoding.
-pub fn rewrite(key: ApiKey, side: Side, version: i16, frame: &Bytes) -> Result<Bytes, WireError> {
+pub fn reencode(key: ApiKey, side: Side, version: i16, frame: &Bytes) -> Result<Bytes, WireError> {
     macro_rules! by_key {
         ($($api:ident $module:ident $versions:expr, $flexible:expr, $request:ident $response:ident;)*) => {
             match key {
@@ -24,11 +24,11 @@ pub fn rewrite(key: ApiKey, side: Side, version: i16, frame: &Bytes) -> Result<B
 
 fn both<R: Request>(side: Side, version: i16, frame: &Bytes) -> Result<Bytes, WireError> {
     match side {
-        Side::Request => one::<R>(version, frame),
-        Side::Response => one::<R::Response>(version, frame),
+        Side::Request => reencode_message::<R>(version, frame),
+        Side::Response => reencode_message::<R::Response>(version, frame),
     }
 }
 
-fn one<T: Decode + Encode>(version: i16, frame: &Bytes) -> Result<Bytes, WireError> {
+fn reencode_message<T: Decode + Encode>(version: i16, frame: &Bytes) -> Result<Bytes, WireError> {
     encode_to_bytes(&decode_exact::<T>(frame, version)?, version)
 }

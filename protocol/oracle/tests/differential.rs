@@ -17,13 +17,13 @@ const SEED: u64 = 0x5a61_6b69;
 const MESSAGES_PER_VERSION: usize = 200;
 
 /// The versions that `kafka-protocol` does not support: those not final in Kafka 4.1, and Sakia-specific APIs.
-const BEYOND_THEM: [(ApiKey, i16); 7] = [
+const UNSUPPORTED_BY_REFERENCE: [(ApiKey, i16); 7] = [
     (ApiKey::ListOffsets, 11),
     (ApiKey::OffsetCommit, 10),
     (ApiKey::OffsetFetch, 10),
     (ApiKey::DescribeLogDirs, 5),
     (ApiKey::MetadataStream, 0),
-    (ApiKey::OpenRun, 0),
+    (ApiKey::OpenWalEpoch, 0),
     (ApiKey::StreamFloor, 0),
 ];
 
@@ -39,16 +39,16 @@ fn theirs(key: i16, side: Side, version: i16, frame: &Bytes) -> Result<Bytes, St
     if rest.is_empty() { Ok(out.freeze()) } else { Err(format!("{} trailing bytes", rest.len())) }
 }
 
-fn each_message(tags: Tags, mut judge: impl FnMut(&Api, ApiKey, Side, i16, &Bytes)) {
+fn each_message(tags: Tags, mut check: impl FnMut(&Api, ApiKey, Side, i16, &Bytes)) {
     let mut random = Random::new(SEED);
-    for api in sakia_codegen::read_tables().expect("schema files must be valid") {
+    for api in sakia_codegen::read_schemas().expect("schema files must be valid") {
         let key = ApiKey::from_wire(api.key).expect("schema must have a known API key");
         assert_eq!(key.name(), api.name);
         for version in api.versions.first..=api.versions.last {
             for side in Side::BOTH {
                 for _ in 0..MESSAGES_PER_VERSION {
                     let frame = message(&api, side, version, tags, &mut random);
-                    judge(&api, key, side, version, &frame);
+                    check(&api, key, side, version, &frame);
                 }
             }
         }
@@ -60,7 +60,7 @@ fn each_message(tags: Tags, mut judge: impl FnMut(&Api, ApiKey, Side, i16, &Byte
 struct Differences(BTreeMap<String, String>);
 
 impl Differences {
-    fn note<T: PartialEq + Debug>(&mut self, api: &Api, side: Side, version: i16, one: &T, other: &T) {
+    fn compare<T: PartialEq + Debug>(&mut self, api: &Api, side: Side, version: i16, one: &T, other: &T) {
         if one != other {
             let message = format!("{} {side:?} version {version}", api.name);
             self.0.entry(message).or_insert_with(|| format!("{one:02x?}\n  {other:02x?}"));
@@ -81,7 +81,7 @@ impl Drop for Differences {
 fn generated_types_round_trip_canonical_messages() {
     let mut differences = Differences::default();
     each_message(Tags::Canonical, |api, key, side, version, frame| {
-        differences.note(api, side, version, &ours::rewrite(key, side, version, frame), &Ok(frame.clone()));
+        differences.compare(api, side, version, &ours::reencode(key, side, version, frame), &Ok(frame.clone()));
     });
 }
 
@@ -89,8 +89,8 @@ fn generated_types_round_trip_canonical_messages() {
 fn reference_crate_round_trips_canonical_messages() {
     let mut differences = Differences::default();
     each_message(Tags::Canonical, |api, key, side, version, frame| {
-        if !BEYOND_THEM.contains(&(key, version)) {
-            differences.note(api, side, version, &theirs(api.key, side, version, frame), &Ok(frame.clone()));
+        if !UNSUPPORTED_BY_REFERENCE.contains(&(key, version)) {
+            differences.compare(api, side, version, &theirs(api.key, side, version, frame), &Ok(frame.clone()));
         }
     });
 }
@@ -105,9 +105,9 @@ fn explicit_defaults_reencode_like_reference_crate() {
             (key, version),
             (ApiKey::Fetch, 17..) | (ApiKey::BrokerRegistration, _) | (ApiKey::AlterPartition, 3)
         );
-        if !BEYOND_THEM.contains(&(key, version)) && !private {
-            let ours = ours::rewrite(key, side, version, frame).map_err(|error| error.to_string());
-            differences.note(api, side, version, &theirs(api.key, side, version, frame), &ours);
+        if !UNSUPPORTED_BY_REFERENCE.contains(&(key, version)) && !private {
+            let ours = ours::reencode(key, side, version, frame).map_err(|error| error.to_string());
+            differences.compare(api, side, version, &theirs(api.key, side, version, frame), &ours);
         }
     });
 }

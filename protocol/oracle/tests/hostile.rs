@@ -9,7 +9,9 @@ use std::env;
 
 use bytes::Bytes;
 use sakia_protocol::api::ApiKey;
-use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, RawBatch, StampedTime, check_replicated, slice_crc};
+use sakia_protocol::batch::{
+    BatchBuilder, Compression, NewRecord, RawBatch, TimestampSource, check_replicated, slice_crc,
+};
 use sakia_protocol::codec::{Reader, encode_to_bytes};
 use sakia_protocol::fetch_view::{FETCH_VERSIONS, FetchView};
 use sakia_protocol::header::RequestHeader;
@@ -31,56 +33,56 @@ thread_local! {
 }
 
 /// An allocator that tracks the live bytes, peak bytes and allocation count of each thread.
-struct Counting;
+struct CountingAllocator;
 
-fn taken(bytes: usize) {
+fn record_alloc(bytes: usize) {
     ALLOCATIONS.set(ALLOCATIONS.get() + 1);
     let live = LIVE.get() + bytes;
     LIVE.set(live);
     PEAK.set(PEAK.get().max(live));
 }
 
-fn given(bytes: usize) {
+fn record_dealloc(bytes: usize) {
     LIVE.set(LIVE.get().saturating_sub(bytes));
 }
 
 #[expect(unsafe_code, reason = "counting allocations requires implementing GlobalAlloc")]
 // SAFETY: Each method forwards its arguments unchanged to the system allocator, which upholds the contract.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        taken(layout.size());
+        record_alloc(layout.size());
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        given(layout.size());
+        record_dealloc(layout.size());
         unsafe { System.dealloc(pointer, layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        taken(size);
-        given(layout.size());
+        record_alloc(size);
+        record_dealloc(layout.size());
         unsafe { System.realloc(pointer, layout, size) }
     }
 }
 
 #[global_allocator]
-static COUNTING: Counting = Counting;
+static COUNTING: CountingAllocator = CountingAllocator;
 
-fn setting(name: &str, default: u64) -> u64 {
+fn env_or(name: &str, default: u64) -> u64 {
     env::var(name).map_or(default, |text| text.parse().expect("environment variable must be a number"))
 }
 
 /// Applies a random mutation to `frame` that is likely to affect lengths, counts or tags.
-fn damage(frame: &mut Vec<u8>, random: &mut Random) {
-    let place = random.below(frame.len() + 1);
+fn mutate(frame: &mut Vec<u8>, random: &mut Random) {
+    let position = random.below(frame.len() + 1);
     match random.below(12) {
         // Bit flips are the most frequent mutation, because only frames that still decode exercise wrong values.
-        0..=4 if place < frame.len() => frame[place] ^= 1 << random.below(8),
-        5 if place < frame.len() => frame[place] = 0xff,
-        6 => overwrite(frame, place, &[0x7f, 0xff, 0xff, 0xff]),
-        7 => overwrite(frame, place, &[0xff, 0xff, 0xff, 0xff, 0x0f]),
-        8 => frame.truncate(place),
+        0..=4 if position < frame.len() => frame[position] ^= 1 << random.below(8),
+        5 if position < frame.len() => frame[position] = 0xff,
+        6 => overwrite(frame, position, &[0x7f, 0xff, 0xff, 0xff]),
+        7 => overwrite(frame, position, &[0xff, 0xff, 0xff, 0xff, 0x0f]),
+        8 => frame.truncate(position),
         9 => {
             // Write a count that just fits the bytes after it, in either the compact or the plain encoding.
             let len = if random.one_in(16) { random.below(200_000) } else { random.below(2000) };
@@ -92,22 +94,22 @@ fn damage(frame: &mut Vec<u8>, random: &mut Random) {
             let compact = [fourth | 0x80, middle | 0x80, high];
             let plain = [0, second, third, fourth];
             let head = if random.one_in(2) { &compact[..] } else { &plain[..] };
-            frame.truncate(place);
+            frame.truncate(position);
             frame.extend(head);
             frame.extend(std::iter::repeat_n(fill, len));
         }
         10 => {
-            let end = place + random.below(frame.len() - place + 1);
-            let copy = frame[place..end].to_vec();
-            frame.splice(place..place, copy);
+            let end = position + random.below(frame.len() - position + 1);
+            let copy = frame[position..end].to_vec();
+            frame.splice(position..position, copy);
         }
-        _ => frame.insert(place, random.byte()),
+        _ => frame.insert(position, random.byte()),
     }
 }
 
-fn overwrite(frame: &mut Vec<u8>, place: usize, bytes: &[u8]) {
-    let end = frame.len().min(place + bytes.len());
-    frame.splice(place..end, bytes.iter().copied());
+fn overwrite(frame: &mut Vec<u8>, position: usize, bytes: &[u8]) {
+    let end = frame.len().min(position + bytes.len());
+    frame.splice(position..end, bytes.iter().copied());
 }
 
 /// Decodes Produce and Fetch requests with the zero-copy views, which must respect the same memory limit.
@@ -160,7 +162,7 @@ fn check_replicated_does_not_allocate() {
     for base in 0..1000 {
         let mut batch = BatchBuilder::new(Compression::None);
         batch.push(NewRecord { timestamp_ms: base, value: Some(&[7; 70]), ..NewRecord::default() });
-        let placed = batch.build().place(Offset::new(base), LeaderEpoch::ZERO, StampedTime::FromRecords).to_bytes();
+        let placed = batch.build().place(Offset::new(base), LeaderEpoch::ZERO, TimestampSource::FromRecords).to_bytes();
         log.extend_from_slice(&placed);
     }
     let before = ALLOCATIONS.get();
@@ -171,10 +173,10 @@ fn check_replicated_does_not_allocate() {
 
 #[test]
 fn corrupt_frames_decode_or_fail_within_memory_limit() {
-    let apis = sakia_codegen::read_tables().unwrap();
-    let mut random = Random::new(setting("SAKIA_FUZZ_SEED", 7));
+    let apis = sakia_codegen::read_schemas().unwrap();
+    let mut random = Random::new(env_or("SAKIA_FUZZ_SEED", 7));
     let mut read = 0;
-    let frames = setting("SAKIA_FUZZ_FRAMES", 100_000);
+    let frames = env_or("SAKIA_FUZZ_FRAMES", 100_000);
     let mut worst = (0, String::new());
     for number in 0..frames {
         let api = random.pick(&apis);
@@ -188,12 +190,12 @@ fn corrupt_frames_decode_or_fail_within_memory_limit() {
             message(api, side, version, Tags::Loose, &mut random).to_vec()
         };
         for _ in 0..=random.below(4) * random.below(3) {
-            damage(&mut frame, &mut random);
+            mutate(&mut frame, &mut random);
         }
         let frame = Bytes::from(frame);
         let before = LIVE.get();
         PEAK.set(before);
-        let first = ours::rewrite(key, side, version, &frame);
+        let first = ours::reencode(key, side, version, &frame);
         if side == Side::Request {
             view(key, version, &frame);
         }
@@ -206,7 +208,7 @@ fn corrupt_frames_decode_or_fail_within_memory_limit() {
         }
         if let Ok(first) = first {
             read += 1;
-            assert_eq!(ours::rewrite(key, side, version, &first), Ok(first), "{}", name());
+            assert_eq!(ours::reencode(key, side, version, &first), Ok(first), "{}", name());
         }
     }
     println!(
@@ -218,8 +220,8 @@ fn corrupt_frames_decode_or_fail_within_memory_limit() {
 
 #[test]
 fn random_request_headers_do_not_panic() {
-    let mut random = Random::new(setting("SAKIA_FUZZ_SEED", 7));
-    for _ in 0..setting("SAKIA_FUZZ_FRAMES", 100_000) {
+    let mut random = Random::new(env_or("SAKIA_FUZZ_SEED", 7));
+    for _ in 0..env_or("SAKIA_FUZZ_FRAMES", 100_000) {
         let mut frame: Vec<u8> = (0..random.below(32)).map(|_| random.byte()).collect();
         if frame.len() > 4 && random.one_in(2) {
             frame[..2].copy_from_slice(&random.pick(ApiKey::ALL).key().to_be_bytes());

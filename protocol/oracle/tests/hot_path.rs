@@ -12,7 +12,7 @@ use kafka_protocol::records::{Compression as TheirCompression, Record, RecordBat
 use kafka_protocol::records::{RecordEncodeOptions, TimestampType};
 use sakia_protocol::batch::{
     BatchBuilder, BatchProducer, BatchRecords, CheckLimits, Compression, Header, NewRecord, NullKeys, RawBatch,
-    StampedTime, TimestampRule,
+    TimestampRule, TimestampSource,
 };
 use sakia_protocol::fetch_response::{
     AbortedTransaction, CurrentLeader, DivergingEpoch, FetchResponseStart, FetchResponseWriter, FetchedPartition,
@@ -64,7 +64,7 @@ fn encoded<T: Encodable>(message: &T, version: i16) -> Bytes {
     out.freeze()
 }
 
-fn is_called(topic: TopicRef<'_>, name: &str, topic_id: &[u8; 16]) -> bool {
+fn matches_topic(topic: TopicRef<'_>, name: &str, topic_id: &[u8; 16]) -> bool {
     match topic {
         TopicRef::Name(own) => own == name && *topic_id == [0; 16],
         TopicRef::Id(own) => name.is_empty() && own.as_bytes() == topic_id,
@@ -97,7 +97,7 @@ fn produce_view_matches_reference_crate() {
             assert_eq!((view.acks(), view.timeout_ms()), (Acks::from_wire(request.acks), request.timeout_ms));
             assert_eq!(view.topics().len(), request.topic_data.len());
             for (topic, theirs) in view.topics().zip(&request.topic_data) {
-                assert!(is_called(topic.topic(), theirs.name.as_str(), theirs.topic_id.as_bytes()));
+                assert!(matches_topic(topic.topic(), theirs.name.as_str(), theirs.topic_id.as_bytes()));
                 let own: Vec<_> = topic.partitions().map(|p| (p.index(), p.records())).collect();
                 let theirs = theirs.partition_data.iter();
                 assert_eq!(own, theirs.map(|p| (p.index, p.records.clone().unwrap_or_default())).collect::<Vec<_>>());
@@ -191,22 +191,22 @@ fn fetch_view_matches_reference_crate() {
         for _ in 0..MESSAGES_PER_VERSION {
             let request = fetch_request(&mut random, version);
             view.decode(&encoded(&request, version), 0, version).expect("a valid request");
-            fields_are_alike(&view, &request, version);
+            assert_fields_match(&view, &request, version);
             assert_eq!(view.topics().len(), request.topics.len());
             for (topic, theirs) in view.topics().zip(&request.topics) {
-                assert!(is_called(topic.topic, theirs.topic.as_str(), theirs.topic_id.as_bytes()));
+                assert!(matches_topic(topic.topic, theirs.topic.as_str(), theirs.topic_id.as_bytes()));
                 assert_eq!(topic.partitions, theirs.partitions.iter().map(own_partition).collect::<Vec<_>>());
             }
             assert_eq!(view.forgotten_topics().len(), request.forgotten_topics_data.len());
             for (topic, theirs) in view.forgotten_topics().zip(&request.forgotten_topics_data) {
-                assert!(is_called(topic.topic, theirs.topic.as_str(), theirs.topic_id.as_bytes()));
+                assert!(matches_topic(topic.topic, theirs.topic.as_str(), theirs.topic_id.as_bytes()));
                 assert_eq!(topic.partitions, theirs.partitions);
             }
         }
     }
 }
 
-fn fields_are_alike(view: &FetchView, theirs: &FetchRequest, version: i16) {
+fn assert_fields_match(view: &FetchView, theirs: &FetchRequest, version: i16) {
     assert_eq!(view.max_wait_ms(), theirs.max_wait_ms);
     assert_eq!((view.min_bytes(), view.max_bytes()), (theirs.min_bytes, theirs.max_bytes));
     assert_eq!(view.isolation() == Isolation::ReadCommitted, theirs.isolation_level == 1);
@@ -223,7 +223,7 @@ fn fields_are_alike(view: &FetchView, theirs: &FetchRequest, version: i16) {
 }
 
 /// Generates a random partition response as both a Sakia and a `kafka-protocol` value, together with its records.
-fn answer<'a>(
+fn partition_response<'a>(
     random: &mut Random,
     version: i16,
     aborted: &'a [AbortedTransaction],
@@ -293,7 +293,7 @@ fn both_responses(random: &mut Random, version: i16) -> (Bytes, Bytes) {
         };
         writer.topic(own, partition_count).expect("small");
         for _ in 0..partition_count {
-            let (own, theirs, records) = answer(random, version, &aborted);
+            let (own, theirs, records) = partition_response(random, version, &aborted);
             writer.partition(&own, records).expect("small");
             topic.partitions.push(theirs);
         }
@@ -394,7 +394,7 @@ fn own_batch(records: &[OwnedRecord], base: i64) -> Bytes {
         let (key, value) = (record.key.as_deref(), record.value.as_deref());
         builder.push(NewRecord { timestamp_ms: record.timestamp_ms, key, value, headers: &headers });
     }
-    builder.build().place(Offset::new(base), LeaderEpoch::new(6), StampedTime::FromRecords).to_bytes()
+    builder.build().place(Offset::new(base), LeaderEpoch::new(6), TimestampSource::FromRecords).to_bytes()
 }
 
 #[test]

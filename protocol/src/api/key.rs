@@ -222,7 +222,7 @@ api_keys! {
     91 AlterShareGroupOffsets 0..=0 0
     92 DeleteShareGroupOffsets 0..=0 0
     20001 MetadataStream 0..=0 0
-    20002 OpenRun 0..=0 0
+    20002 OpenWalEpoch 0..=0 0
     20003 StreamFloor 0..=0 0
     20011 RaftAppendEntries 0..=0 0
     20012 RaftVote 0..=0 0

@@ -21,9 +21,9 @@ use super::header::{
     Attributes, BatchHeader, CRC_START, HEADER_LEN, LENGTH_END, NO_TIMESTAMP_MS, at, read_i16, read_i32, read_i64,
     read_u32,
 };
-use super::judge::{judge_records, refuse};
 use super::placed::CheckedBatch;
-use super::walk::{Damage, InMemory, Streamed};
+use super::record_parser::{DecompressingSource, RecordParseError, SliceSource};
+use super::validate::{to_batch_error, validate_records};
 use crate::api::error::ErrorCode;
 
 /// Specifies whether a topic accepts records with a null key.
@@ -32,7 +32,7 @@ pub enum NullKeys {
     /// Null keys are accepted because the topic is not compacted.
     Allowed,
     /// Null keys are rejected because the topic is compacted.
-    Refused,
+    Rejected,
 }
 
 /// Specifies which record timestamps a topic accepts.
@@ -106,10 +106,10 @@ impl<'a> RawBatch<'a> {
     /// # Errors
     /// A [`BatchError`] with Kafka's error code for the first check that fails.
     pub fn framed(self, produce_version: i16) -> Result<FramedBatch, BatchError> {
-        let (header, end) = one_batch(self.bytes)?;
+        let (header, end) = single_batch(self.bytes)?;
         let zstd = Attributes::from_bits(read_i16(header, at::ATTRIBUTES)).compression() == Some(Compression::Zstd);
         if zstd && produce_version < ZSTD_SINCE {
-            return Err(BatchError::whole(
+            return Err(BatchError::new(
                 ErrorCode::UnsupportedCompressionType,
                 format!(
                     "produce version {produce_version} does not support zstd; version {ZSTD_SINCE} or later is \
@@ -117,7 +117,7 @@ impl<'a> RawBatch<'a> {
                 ),
             ));
         }
-        Ok(FramedBatch { bytes: self.bytes.slice(..end), header: *header, behind: self.bytes.len() - end })
+        Ok(FramedBatch { bytes: self.bytes.slice(..end), header: *header, trailing_bytes: self.bytes.len() - end })
     }
 }
 
@@ -127,7 +127,7 @@ pub struct FramedBatch {
     bytes: Bytes,
     header: [u8; HEADER_LEN],
     /// The number of bytes that follow the batch in the field without forming another batch.
-    behind: usize,
+    trailing_bytes: usize,
 }
 
 impl FramedBatch {
@@ -137,7 +137,7 @@ impl FramedBatch {
     /// A [`BatchError`] with Kafka's error code for the first check that fails. Errors in individual records are
     /// collected in [`BatchError::records`].
     pub fn check(self, limits: &CheckLimits) -> Result<CheckedBatch, BatchError> {
-        let Self { bytes, header, behind } = &self;
+        let Self { bytes, header, trailing_bytes } = &self;
         let base_offset = read_i64(header, at::BASE_OFFSET);
         if base_offset != 0 {
             return Err(BatchError::invalid(format!(
@@ -147,12 +147,12 @@ impl FramedBatch {
         if bytes.len() > limits.batch_bytes_max {
             let message =
                 format!("batch size of {} bytes exceeds the maximum of {} bytes", bytes.len(), limits.batch_bytes_max);
-            return Err(BatchError::whole(ErrorCode::MessageTooLarge, message));
+            return Err(BatchError::new(ErrorCode::MessageTooLarge, message));
         }
         check_crc(header, bytes)?;
-        if *behind > 0 {
+        if *trailing_bytes > 0 {
             // Kafka silently drops trailing bytes, and with them data that the client believes it has written.
-            return Err(BatchError::invalid(format!("found {behind} trailing bytes after the record batch")));
+            return Err(BatchError::invalid(format!("found {trailing_bytes} trailing bytes after the record batch")));
         }
         let attributes = Attributes::from_bits(read_i16(header, at::ATTRIBUTES));
         let compression = known_compression(attributes)?;
@@ -164,27 +164,28 @@ impl FramedBatch {
         let header = BatchHeader::parse(bytes).map_err(|error| BatchError::invalid(error.to_string()))?;
         let body = &bytes[HEADER_LEN..];
         let max_timestamp_ms = if compression == Compression::None {
-            judge_records(InMemory::new(body), &header, limits)?
+            validate_records(SliceSource::new(body), &header, limits)?
         } else {
             let bound = output_len_max(bytes.len(), limits.decompressed_bytes_max);
-            let stream = Decompressor::new(compression, body, bound).map_err(|e| refuse(Damage::Stream(e), 0))?;
-            judge_records(Streamed::new(stream), &header, limits)?
+            let stream = Decompressor::new(compression, body, bound)
+                .map_err(|e| to_batch_error(RecordParseError::Stream(e), 0))?;
+            validate_records(DecompressingSource::new(stream), &header, limits)?
         };
         Ok(CheckedBatch::new(self.bytes, header, max_timestamp_ms))
     }
 }
 
 /// Returns the header and end position of the only batch in the field, which must be a v2 batch.
-fn one_batch(bytes: &Bytes) -> Result<(&[u8; HEADER_LEN], usize), BatchError> {
+fn single_batch(bytes: &Bytes) -> Result<(&[u8; HEADER_LEN], usize), BatchError> {
     let none = || BatchError::invalid("produce request must contain one complete record batch per partition");
-    let end = whole_batch(bytes)?.ok_or_else(none)?;
+    let end = complete_batch_len(bytes)?.ok_or_else(none)?;
     if bytes[at::MAGIC] != 2 {
         return Err(BatchError::invalid(format!(
             "produce request must use magic 2, but uses magic {}",
             bytes[at::MAGIC]
         )));
     }
-    if whole_batch(&bytes[end..])?.is_some() {
+    if complete_batch_len(&bytes[end..])?.is_some() {
         return Err(BatchError::invalid("produce request must not contain more than one record batch per partition"));
     }
     let header = bytes[..end].first_chunk();
@@ -194,7 +195,7 @@ fn one_batch(bytes: &Bytes) -> Result<(&[u8; HEADER_LEN], usize), BatchError> {
 }
 
 /// Returns the length of the batch at the start of `bytes`, or `None` if the batch is incomplete.
-fn whole_batch(bytes: &[u8]) -> Result<Option<usize>, BatchError> {
+fn complete_batch_len(bytes: &[u8]) -> Result<Option<usize>, BatchError> {
     let Some(length) = bytes.get(at::LENGTH..).and_then(<[u8]>::first_chunk::<4>) else { return Ok(None) };
     let length = i32::from_be_bytes(*length);
     if length < LENGTH_MIN {
@@ -210,7 +211,7 @@ fn whole_batch(bytes: &[u8]) -> Result<Option<usize>, BatchError> {
 
 fn known_compression(attributes: Attributes) -> Result<Compression, BatchError> {
     attributes.compression().ok_or_else(|| {
-        BatchError::whole(
+        BatchError::new(
             ErrorCode::UnsupportedCompressionType,
             format!("unknown compression codec {}", attributes.compression_bits()),
         )
@@ -218,11 +219,11 @@ fn known_compression(attributes: Attributes) -> Result<Compression, BatchError> 
 }
 
 fn check_crc(header: &[u8; HEADER_LEN], bytes: &Bytes) -> Result<(), BatchError> {
-    let stated = read_u32(header, at::CRC);
+    let stored = read_u32(header, at::CRC);
     let computed = crc::crc32c(&bytes[CRC_START..]);
-    if stated != computed {
+    if stored != computed {
         return Err(BatchError::corrupt(format!(
-            "batch is corrupt: stored CRC {stated:08x}, computed CRC {computed:08x}"
+            "batch is corrupt: stored CRC {stored:08x}, computed CRC {computed:08x}"
         )));
     }
     Ok(())

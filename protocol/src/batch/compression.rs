@@ -75,7 +75,7 @@ pub enum DecompressError {
     },
     /// The input is not a valid stream for the codec.
     #[error("corrupt {codec} stream: {reason}")]
-    Damaged {
+    Corrupt {
         /// The name of the codec.
         codec: &'static str,
         /// The error message from the decoder.
@@ -102,12 +102,12 @@ pub fn decompress(codec: Compression, input: &[u8], output_len_max: usize) -> Re
     let mut stream = Decompressor::new(codec, input, output_len_max)?;
     let mut output = Vec::with_capacity(input.len().saturating_mul(4).min(output_len_max));
     loop {
-        let piece = stream.fill()?;
-        if piece.is_empty() {
+        let chunk = stream.fill()?;
+        if chunk.is_empty() {
             return Ok(output);
         }
-        output.extend_from_slice(piece);
-        let used = piece.len();
+        output.extend_from_slice(chunk);
+        let used = chunk.len();
         stream.consume(used);
     }
 }
@@ -137,7 +137,7 @@ pub(super) struct Decompressor<'a> {
     codec: Compression,
     stream: Stream<'a>,
     /// The current output chunk, of which `chunk[used..filled]` has not been consumed yet.
-    piece: Vec<u8>,
+    chunk: Vec<u8>,
     used: usize,
     filled: usize,
     produced: usize,
@@ -145,7 +145,7 @@ pub(super) struct Decompressor<'a> {
 }
 
 /// The size of an output chunk in bytes.
-const PIECE_LEN: usize = 16 << 10;
+const CHUNK_LEN: usize = 16 << 10;
 
 enum Stream<'a> {
     Plain(&'a [u8]),
@@ -157,17 +157,17 @@ enum Stream<'a> {
 
 impl<'a> Decompressor<'a> {
     pub(super) fn new(codec: Compression, input: &'a [u8], output_len_max: usize) -> Result<Self, DecompressError> {
-        let damaged = |error: io::Error| DecompressError::Damaged { codec: codec.name(), reason: error.to_string() };
+        let corrupt = |error: io::Error| DecompressError::Corrupt { codec: codec.name(), reason: error.to_string() };
         let stream = match codec {
             Compression::None => Stream::Plain(input),
             Compression::Gzip => Stream::Gzip(GzipMembers::new(input)),
             Compression::Snappy => Stream::Snappy(SnappyBlocks::new(input)),
-            Compression::Lz4 => Stream::Lz4(Box::new(Lz4Frame::new(input).map_err(damaged)?)),
+            Compression::Lz4 => Stream::Lz4(Box::new(Lz4Frame::new(input).map_err(corrupt)?)),
             Compression::Zstd => {
-                Stream::Zstd(Box::new(zstd::stream::read::Decoder::with_buffer(input).map_err(damaged)?))
+                Stream::Zstd(Box::new(zstd::stream::read::Decoder::with_buffer(input).map_err(corrupt)?))
             }
         };
-        Ok(Self { codec, stream, piece: Vec::new(), used: 0, filled: 0, produced: 0, output_len_max })
+        Ok(Self { codec, stream, chunk: Vec::new(), used: 0, filled: 0, produced: 0, output_len_max })
     }
 
     /// Returns the unconsumed output, decompressing more if necessary. An empty slice marks the end of the stream.
@@ -180,7 +180,7 @@ impl<'a> Decompressor<'a> {
                 return Err(DecompressError::TooLarge { output_len_max: self.output_len_max });
             }
         }
-        Ok(&self.piece[self.used..self.filled])
+        Ok(&self.chunk[self.used..self.filled])
     }
 
     pub(super) fn consume(&mut self, len: usize) {
@@ -190,21 +190,21 @@ impl<'a> Decompressor<'a> {
 
     fn produce(&mut self) -> Result<usize, DecompressError> {
         if let Stream::Snappy(blocks) = &mut self.stream {
-            let room = self.output_len_max - self.produced;
-            return blocks.next_block(&mut self.piece, room).map_err(|error| match error {
+            let remaining = self.output_len_max - self.produced;
+            return blocks.next_block(&mut self.chunk, remaining).map_err(|error| match error {
                 DecompressError::TooLarge { .. } => DecompressError::TooLarge { output_len_max: self.output_len_max },
-                damaged => damaged,
+                corrupt => corrupt,
             });
         }
-        self.piece.resize(PIECE_LEN, 0);
+        self.chunk.resize(CHUNK_LEN, 0);
         let result = match &mut self.stream {
-            Stream::Plain(rest) => rest.read(&mut self.piece),
-            Stream::Gzip(reader) => reader.read(&mut self.piece),
-            Stream::Lz4(reader) => reader.read(&mut self.piece),
-            Stream::Zstd(reader) => reader.read(&mut self.piece),
+            Stream::Plain(rest) => rest.read(&mut self.chunk),
+            Stream::Gzip(reader) => reader.read(&mut self.chunk),
+            Stream::Lz4(reader) => reader.read(&mut self.chunk),
+            Stream::Zstd(reader) => reader.read(&mut self.chunk),
             Stream::Snappy(_) => unreachable!("snappy is handled above"),
         };
-        result.map_err(|error| DecompressError::Damaged { codec: self.codec.name(), reason: error.to_string() })
+        result.map_err(|error| DecompressError::Corrupt { codec: self.codec.name(), reason: error.to_string() })
     }
 }
 
@@ -220,10 +220,10 @@ mod tests {
     fn every_codec_round_trips() {
         for codec in Compression::ALL {
             for input in [Vec::new(), b"a".to_vec(), text()] {
-                let packed = compress(codec, &input);
-                assert_eq!(decompress(codec, &packed, input.len()).expect("own output"), input, "{codec:?}");
+                let compressed = compress(codec, &input);
+                assert_eq!(decompress(codec, &compressed, input.len()).expect("own output"), input, "{codec:?}");
                 if codec != Compression::None && input.len() > 1000 {
-                    assert!(packed.len() < input.len() / 2, "{codec:?}");
+                    assert!(compressed.len() < input.len() / 2, "{codec:?}");
                 }
             }
         }
@@ -247,13 +247,13 @@ mod tests {
         let input = text();
         let short = &input[..3000];
         for codec in [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd] {
-            let packed = compress(codec, short);
+            let compressed = compress(codec, short);
             // Some codecs treat empty input as an empty stream. So does Snappy with a header and no blocks, because its
             // framing has no end mark. Record validation rejects those cases instead.
             let first = if codec == Compression::Snappy { 17 } else { 1 };
-            for len in first..packed.len() {
-                let cut = decompress(codec, &packed[..len], 1 << 20);
-                assert!(cut.is_err(), "{codec:?} truncated to {len} of {}", packed.len());
+            for len in first..compressed.len() {
+                let truncated = decompress(codec, &compressed[..len], 1 << 20);
+                assert!(truncated.is_err(), "{codec:?} truncated to {len} of {}", compressed.len());
             }
         }
     }
@@ -262,12 +262,12 @@ mod tests {
     fn corrupt_stream_does_not_panic_or_exceed_limit() {
         let input = text();
         for codec in [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd] {
-            let packed = compress(codec, &input[..2000]);
-            for position in 0..packed.len() {
+            let compressed = compress(codec, &input[..2000]);
+            for position in 0..compressed.len() {
                 for flip in [0x01, 0x80, 0xff] {
-                    let mut damaged = packed.clone();
-                    damaged[position] ^= flip;
-                    if let Ok(output) = decompress(codec, &damaged, 100_000) {
+                    let mut corrupt = compressed.clone();
+                    corrupt[position] ^= flip;
+                    if let Ok(output) = decompress(codec, &corrupt, 100_000) {
                         assert!(output.len() <= 100_000);
                     }
                 }

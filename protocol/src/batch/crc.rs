@@ -105,11 +105,11 @@ mod tests {
     #[test]
     fn combine_matches_crc32c_crate_and_single_pass() {
         let bytes: Vec<u8> = (0..70_000u32).map(|n| n.wrapping_mul(2_654_435_761).to_be_bytes()[0]).collect();
-        for cut in [0, 1, 2, 7, 20, 61, 255, 4096, 65_535, 70_000] {
-            let (a, b) = bytes.split_at(cut);
+        for split in [0, 1, 2, 7, 20, 61, 255, 4096, 65_535, 70_000] {
+            let (a, b) = bytes.split_at(split);
             let whole = crc32c(&bytes);
-            assert_eq!(combine(crc32c(a), crc32c(b), b.len()), whole, "split at {cut}");
-            assert_eq!(crc32c::crc32c_combine(crc32c(a), crc32c(b), b.len()), whole, "split at {cut}");
+            assert_eq!(combine(crc32c(a), crc32c(b), b.len()), whole, "split at {split}");
+            assert_eq!(crc32c::crc32c_combine(crc32c(a), crc32c(b), b.len()), whole, "split at {split}");
             assert_eq!(append(crc32c(a), b), whole);
         }
     }

@@ -8,7 +8,7 @@ use thiserror::Error;
 /// Describes where and why encoded records failed to parse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("{what} at byte {position}")]
-pub struct Malformed {
+pub struct MalformedRecord {
     /// The byte position, relative to the record if the error is inside one and to the first record otherwise.
     pub position: usize,
     /// A description of the error.
@@ -35,13 +35,13 @@ impl<'a> Cursor<'a> {
         self.bytes.len() - self.position
     }
 
-    pub(super) fn wrong(&self, what: &'static str) -> Malformed {
-        Malformed { position: self.position, what }
+    pub(super) fn error(&self, what: &'static str) -> MalformedRecord {
+        MalformedRecord { position: self.position, what }
     }
 
-    pub(super) fn take(&mut self, len: usize) -> Result<&'a [u8], Malformed> {
+    pub(super) fn take(&mut self, len: usize) -> Result<&'a [u8], MalformedRecord> {
         if len > self.remaining() {
-            return Err(self.wrong("length exceeds the remaining bytes"));
+            return Err(self.error("length exceeds the remaining bytes"));
         }
         let start = self.position;
         self.position += len;
@@ -49,33 +49,33 @@ impl<'a> Cursor<'a> {
     }
 
     #[inline]
-    pub(super) fn byte(&mut self) -> Result<u8, Malformed> {
-        let Some(&byte) = self.bytes.get(self.position) else { return Err(self.wrong("unexpected end of input")) };
+    pub(super) fn byte(&mut self) -> Result<u8, MalformedRecord> {
+        let Some(&byte) = self.bytes.get(self.position) else { return Err(self.error("unexpected end of input")) };
         self.position += 1;
         Ok(byte)
     }
 
-    pub(super) fn varint(&mut self) -> Result<i32, Malformed> {
-        read_varint(|| self.byte())?.ok_or_else(|| self.wrong("varint longer than 32 bits"))
+    pub(super) fn varint(&mut self) -> Result<i32, MalformedRecord> {
+        read_varint(|| self.byte())?.ok_or_else(|| self.error("varint longer than 32 bits"))
     }
 
-    pub(super) fn varlong(&mut self) -> Result<i64, Malformed> {
-        read_varlong(|| self.byte())?.ok_or_else(|| self.wrong("varint longer than 64 bits"))
+    pub(super) fn varlong(&mut self) -> Result<i64, MalformedRecord> {
+        read_varlong(|| self.byte())?.ok_or_else(|| self.error("varint longer than 64 bits"))
     }
 
     /// Reads a byte string with a varint length prefix. A length of -1 means null.
-    pub(super) fn varint_bytes(&mut self) -> Result<Option<&'a [u8]>, Malformed> {
+    pub(super) fn varint_bytes(&mut self) -> Result<Option<&'a [u8]>, MalformedRecord> {
         match self.varint()? {
             -1 => Ok(None),
             len => {
-                let len = usize::try_from(len).map_err(|_| self.wrong("negative length"))?;
+                let len = usize::try_from(len).map_err(|_| self.error("negative length"))?;
                 self.take(len).map(Some)
             }
         }
     }
 
-    pub(super) fn finish(&self) -> Result<(), Malformed> {
-        if self.remaining() == 0 { Ok(()) } else { Err(self.wrong("unexpected trailing bytes")) }
+    pub(super) fn finish(&self) -> Result<(), MalformedRecord> {
+        if self.remaining() == 0 { Ok(()) } else { Err(self.error("unexpected trailing bytes")) }
     }
 }
 

@@ -8,7 +8,7 @@ use crate::api::error::ErrorCode;
 
 /// An error in a single record, reported in `record_errors` (Produce response v8 and later).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RecordFault {
+pub struct RecordValidationError {
     /// The index of the record within the batch.
     pub batch_index: i32,
     /// The reason why the record was rejected.
@@ -26,22 +26,22 @@ pub struct BatchError {
     pub message: Cow<'static, str>,
     /// Up to [`RECORD_ERRORS_MAX`] errors of individual records, in batch order. Empty if the error concerns the whole
     /// batch.
-    pub records: Vec<RecordFault>,
+    pub records: Vec<RecordValidationError>,
 }
 
 /// The maximum number of record errors reported per batch, so that a malicious batch cannot cause a large response.
-pub const RECORD_FAULTS_MAX: usize = 100;
+pub const RECORD_ERRORS_MAX: usize = 100;
 
 impl BatchError {
-    pub(super) fn whole(code: ErrorCode, message: impl Into<Cow<'static, str>>) -> Self {
+    pub(super) fn new(code: ErrorCode, message: impl Into<Cow<'static, str>>) -> Self {
         Self { code, message: message.into(), records: Vec::new() }
     }
 
     pub(super) fn corrupt(message: impl Into<Cow<'static, str>>) -> Self {
-        Self::whole(ErrorCode::CorruptMessage, message)
+        Self::new(ErrorCode::CorruptMessage, message)
     }
 
     pub(super) fn invalid(message: impl Into<Cow<'static, str>>) -> Self {
-        Self::whole(ErrorCode::InvalidRecord, message)
+        Self::new(ErrorCode::InvalidRecord, message)
     }
 }

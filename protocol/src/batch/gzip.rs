@@ -15,12 +15,12 @@ const MEMBERS_MAX: usize = 64;
 pub(super) struct GzipMembers<'a> {
     /// The decoder for the current member, or `None` at the end of the stream.
     member: Option<Box<GzDecoder<&'a [u8]>>>,
-    begun: usize,
+    members_started: usize,
 }
 
 impl<'a> GzipMembers<'a> {
     pub(super) fn new(input: &'a [u8]) -> Self {
-        Self { member: (!input.is_empty()).then(|| Box::new(GzDecoder::new(input))), begun: 1 }
+        Self { member: (!input.is_empty()).then(|| Box::new(GzDecoder::new(input))), members_started: 1 }
     }
 
     pub(super) fn read(&mut self, output: &mut [u8]) -> io::Result<usize> {
@@ -39,10 +39,10 @@ impl<'a> GzipMembers<'a> {
         if rest.is_empty() {
             return Ok(());
         }
-        if self.begun == MEMBERS_MAX {
+        if self.members_started == MEMBERS_MAX {
             return Err(io::Error::new(io::ErrorKind::InvalidData, format!("more than {MEMBERS_MAX} members")));
         }
-        self.begun += 1;
+        self.members_started += 1;
         self.member = Some(Box::new(GzDecoder::new(rest)));
         Ok(())
     }
@@ -62,7 +62,7 @@ mod tests {
         let many = [few, empty].concat();
         let result = decompress(Compression::Gzip, &many, 100);
         assert!(
-            matches!(&result, Err(DecompressError::Damaged { reason, .. }) if reason.contains("members")),
+            matches!(&result, Err(DecompressError::Corrupt { reason, .. }) if reason.contains("members")),
             "{result:?}"
         );
     }

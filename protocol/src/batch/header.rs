@@ -310,11 +310,11 @@ fn length(header: &[u8; HEADER_LEN]) -> Result<usize, HeaderError> {
 fn offsets(header: &[u8; HEADER_LEN]) -> Result<(Offset, OffsetDelta), HeaderError> {
     let base = read_i64(header, at::BASE_OFFSET);
     let delta = read_i32(header, at::LAST_OFFSET_DELTA);
-    let wrong = HeaderError::Offsets { base, delta };
+    let invalid = HeaderError::Offsets { base, delta };
     // Add 1 because the offset after the batch must be representable too.
-    base.checked_add(i64::from(delta)).and_then(|last| last.checked_add(1)).ok_or(wrong)?;
-    let delta = OffsetDelta::from_wire(i64::from(delta)).ok_or(wrong)?;
-    Ok((Offset::from_wire(base).ok_or(wrong)?, delta))
+    base.checked_add(i64::from(delta)).and_then(|last| last.checked_add(1)).ok_or(invalid)?;
+    let delta = OffsetDelta::from_wire(i64::from(delta)).ok_or(invalid)?;
+    Ok((Offset::from_wire(base).ok_or(invalid)?, delta))
 }
 
 fn producer(header: &[u8; HEADER_LEN]) -> Result<Option<BatchProducer>, HeaderError> {

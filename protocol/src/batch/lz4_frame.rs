@@ -26,7 +26,7 @@ const BLOCK_CHECKSUMS: u8 = 1 << 4;
 const CONTENT_SIZE: u8 = 1 << 3;
 const CONTENT_CHECKSUM: u8 = 1 << 2;
 const RESERVED_OR_DICTIONARY: u8 = 0b11;
-const STORED_AS_IS: u32 = 1 << 31;
+const UNCOMPRESSED_BLOCK: u32 = 1 << 31;
 
 /// A decoder for exactly one LZ4 frame.
 pub(super) struct Lz4Frame<'a> {
@@ -91,7 +91,7 @@ fn frame_len(input: &[u8]) -> Result<usize, &'static str> {
             rest = after;
             break;
         }
-        let len = usize::try_from(field & !STORED_AS_IS).map_err(|_| "block too large")?;
+        let len = usize::try_from(field & !UNCOMPRESSED_BLOCK).map_err(|_| "block too large")?;
         if len > block_len_max {
             return Err("block too large");
         }
@@ -151,7 +151,7 @@ mod tests {
     fn linked_blocks_are_rejected() {
         let packed = frame(FrameInfo::new().block_mode(BlockMode::Linked), b"linked");
         let result = decompress(Compression::Lz4, &packed, 1 << 20);
-        assert!(matches!(result, Err(DecompressError::Damaged { .. })), "{result:?}");
+        assert!(matches!(result, Err(DecompressError::Corrupt { .. })), "{result:?}");
     }
 
     #[test]
@@ -177,7 +177,7 @@ mod tests {
         for empty in [&[1, 0, 0, 0, 0][..], &[0, 0, 0, 0x80]] {
             let hiding = [blocks, empty, &blocks[HEADER_LEN..], end_mark].concat();
             let result = decompress(Compression::Lz4, &hiding, 1 << 20);
-            assert!(matches!(result, Err(DecompressError::Damaged { .. })), "{result:?}");
+            assert!(matches!(result, Err(DecompressError::Corrupt { .. })), "{result:?}");
         }
     }
 }

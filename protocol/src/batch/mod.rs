@@ -19,27 +19,27 @@ mod cursor;
 mod error;
 mod gzip;
 mod header;
-mod judge;
 mod lz4_frame;
 mod placed;
 mod record;
+mod record_parser;
 mod records;
 mod scan;
 mod snappy;
 #[cfg(test)]
 mod tests;
-mod walk;
+mod validate;
 
 pub use build::{BatchBuilder, NewRecord};
 pub use check::{CheckLimits, FramedBatch, NullKeys, RawBatch, TimestampRule};
 pub use compression::{Compression, DecompressError, compress, decompress, output_len_max};
-pub use cursor::Malformed;
-pub use error::{BatchError, RECORD_FAULTS_MAX, RecordFault};
+pub use cursor::MalformedRecord;
+pub use error::{BatchError, RECORD_ERRORS_MAX, RecordValidationError};
 pub use header::{
     Attributes, BatchHeader, BatchProducer, CRC_START, HEADER_LEN, HeaderError, LENGTH_END, MAGIC, NO_TIMESTAMP_MS,
     TimestampType,
 };
-pub use placed::{CheckedBatch, PlacedBatch, StampedTime};
+pub use placed::{CheckedBatch, PlacedBatch, TimestampSource};
 pub use record::{Header, Headers, HeadersIter, Record};
 pub use records::{BatchRecords, PlacedRecord, RecordsError, RecordsIter, for_each_record};
-pub use scan::{Replicated, Scan, ScanEnd, StoredBatch, check_replicated, headers, scan, slice_crc};
+pub use scan::{ReplicatedBatches, Scan, ScanEnd, StoredBatch, check_replicated, headers, scan, slice_crc};

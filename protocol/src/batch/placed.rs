@@ -21,7 +21,7 @@ pub struct CheckedBatch {
 
 /// Specifies how the timestamp of a batch is set when it is appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StampedTime {
+pub enum TimestampSource {
     /// For `CreateTime`: the records keep their timestamps, and the header's max timestamp is set to the largest of
     /// them.
     FromRecords,
@@ -69,11 +69,11 @@ impl CheckedBatch {
 
     /// Returns the batch as it will be stored, with base offset `base` and leader epoch `epoch`.
     #[must_use]
-    pub fn place(&self, base: Offset, epoch: LeaderEpoch, time: StampedTime) -> PlacedBatch<'_> {
+    pub fn place(&self, base: Offset, epoch: LeaderEpoch, time: TimestampSource) -> PlacedBatch<'_> {
         let mut header = BatchHeader { base_offset: base, leader_epoch: Some(epoch), ..self.header };
         let (timestamp_type, max_timestamp_ms) = match time {
-            StampedTime::FromRecords => (TimestampType::CreateTime, self.max_timestamp_ms),
-            StampedTime::AppendedAt(now_ms) => (TimestampType::LogAppendTime, now_ms),
+            TimestampSource::FromRecords => (TimestampType::CreateTime, self.max_timestamp_ms),
+            TimestampSource::AppendedAt(now_ms) => (TimestampType::LogAppendTime, now_ms),
         };
         header.max_timestamp_ms = max_timestamp_ms;
         header.attributes = header.attributes.with_timestamp_type(timestamp_type);
@@ -81,7 +81,7 @@ impl CheckedBatch {
         let mut bytes = header.encode();
         let original = &self.bytes[CRC_START..HEADER_LEN];
         if bytes[CRC_START..] != *original {
-            header.crc = recalculate(header.crc, original, &bytes[CRC_START..], body.len());
+            header.crc = update_crc(header.crc, original, &bytes[CRC_START..], body.len());
             bytes = header.encode();
         }
         PlacedBatch { header, header_bytes: bytes, body }
@@ -89,7 +89,7 @@ impl CheckedBatch {
 }
 
 /// Computes the CRC of `after ‖ body` from the CRC of `before ‖ body`.
-fn recalculate(crc: u32, before: &[u8], after: &[u8], body_len: usize) -> u32 {
+fn update_crc(crc: u32, before: &[u8], after: &[u8], body_len: usize) -> u32 {
     assert_eq!(before.len(), after.len(), "header size must not change");
     // The prefixes have equal length, so the CRCs differ by the XOR of the prefix CRCs, shifted by the body length.
     crc ^ crc::shift(crc::crc32c(before) ^ crc::crc32c(after), body_len)

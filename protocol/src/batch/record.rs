@@ -4,7 +4,7 @@
 
 use bytes::BufMut;
 
-use super::cursor::{Cursor, Malformed};
+use super::cursor::{Cursor, MalformedRecord};
 
 /// A decoded record that borrows its key, value and headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,8 +39,8 @@ pub struct Headers<'a> {
 
 impl<'a> Record<'a> {
     /// Decodes the record at the cursor and advances the cursor past it.
-    pub(super) fn read(cursor: &mut Cursor<'a>) -> Result<Self, Malformed> {
-        let len = usize::try_from(cursor.varint()?).map_err(|_| cursor.wrong("negative record length"))?;
+    pub(super) fn read(cursor: &mut Cursor<'a>) -> Result<Self, MalformedRecord> {
+        let len = usize::try_from(cursor.varint()?).map_err(|_| cursor.error("negative record length"))?;
         let mut body = Cursor::new(cursor.take(len)?);
         body.byte()?;
         let timestamp_delta = body.varlong()?;
@@ -66,10 +66,10 @@ impl<'a> Headers<'a> {
         self.count == 0
     }
 
-    fn read(cursor: &mut Cursor<'a>) -> Result<Self, Malformed> {
-        let count = usize::try_from(cursor.varint()?).map_err(|_| cursor.wrong("negative header count"))?;
+    fn read(cursor: &mut Cursor<'a>) -> Result<Self, MalformedRecord> {
+        let count = usize::try_from(cursor.varint()?).map_err(|_| cursor.error("negative header count"))?;
         if count > cursor.remaining() / 2 {
-            return Err(cursor.wrong("header count exceeds the record size"));
+            return Err(cursor.error("header count exceeds the record size"));
         }
         let mut ahead = cursor.clone();
         for _ in 0..count {
@@ -85,32 +85,32 @@ impl<'a> IntoIterator for Headers<'a> {
     type IntoIter = HeadersIter<'a>;
 
     fn into_iter(self) -> HeadersIter<'a> {
-        HeadersIter { cursor: Cursor::new(self.bytes), left: self.count }
+        HeadersIter { cursor: Cursor::new(self.bytes), remaining: self.count }
     }
 }
 
 /// An iterator over [`Headers`].
 pub struct HeadersIter<'a> {
     cursor: Cursor<'a>,
-    left: usize,
+    remaining: usize,
 }
 
 impl<'a> Iterator for HeadersIter<'a> {
     type Item = Header<'a>;
 
     fn next(&mut self) -> Option<Header<'a>> {
-        self.left = self.left.checked_sub(1)?;
+        self.remaining = self.remaining.checked_sub(1)?;
         Some(Header::read(&mut self.cursor).expect("headers were validated when the record was decoded"))
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.left, Some(self.left))
+        (self.remaining, Some(self.remaining))
     }
 }
 
 impl<'a> Header<'a> {
-    fn read(cursor: &mut Cursor<'a>) -> Result<Self, Malformed> {
-        let key = cursor.varint_bytes()?.ok_or_else(|| cursor.wrong("null header key"))?;
+    fn read(cursor: &mut Cursor<'a>) -> Result<Self, MalformedRecord> {
+        let key = cursor.varint_bytes()?.ok_or_else(|| cursor.error("null header key"))?;
         Ok(Self { key, value: cursor.varint_bytes()? })
     }
 }

@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use thiserror::Error;
 
 use super::compression::{Compression, DecompressError, decompress};
-use super::cursor::{Cursor, Malformed};
+use super::cursor::{Cursor, MalformedRecord};
 use super::header::{BatchHeader, HEADER_LEN, HeaderError, TimestampType};
 use super::record::Record;
 use crate::ids::Offset;
@@ -33,7 +33,7 @@ pub enum RecordsError {
     Decompress(#[from] DecompressError),
     /// A record is malformed, or bytes follow the last record.
     #[error("malformed record: {0}")]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] MalformedRecord),
 }
 
 /// The decompressed records of one batch.
@@ -71,7 +71,7 @@ impl<'a> BatchRecords<'a> {
     /// Iterates over the records in order. If the body does not match the header, the last item is an error.
     #[must_use]
     pub fn iter(&self) -> RecordsIter<'_> {
-        RecordsIter { header: &self.header, cursor: Cursor::new(&self.body), left: self.header.record_count }
+        RecordsIter { header: &self.header, cursor: Cursor::new(&self.body), remaining: self.header.record_count }
     }
 }
 
@@ -99,26 +99,26 @@ pub struct PlacedRecord<'a> {
 pub struct RecordsIter<'a> {
     header: &'a BatchHeader,
     cursor: Cursor<'a>,
-    left: u32,
+    remaining: u32,
 }
 
 impl<'a> RecordsIter<'a> {
-    fn read(&mut self) -> Result<PlacedRecord<'a>, Malformed> {
+    fn read(&mut self) -> Result<PlacedRecord<'a>, MalformedRecord> {
         let record = Record::read(&mut self.cursor)?;
-        if self.left == 0 {
+        if self.remaining == 0 {
             self.cursor.finish()?;
         }
         let offset = self.header.base_offset.get().checked_add(i64::from(record.offset_delta));
         let offset =
-            offset.and_then(Offset::from_wire).ok_or_else(|| self.cursor.wrong("record offset is out of range"))?;
+            offset.and_then(Offset::from_wire).ok_or_else(|| self.cursor.error("record offset is out of range"))?;
         if record.offset_delta < 0 || offset > self.header.last_offset() {
-            return Err(self.cursor.wrong("offset delta is outside the batch"));
+            return Err(self.cursor.error("offset delta is outside the batch"));
         }
         let timestamp_ms = match self.header.attributes.timestamp_type() {
             TimestampType::LogAppendTime => Some(self.header.max_timestamp_ms),
             TimestampType::CreateTime => self.header.base_timestamp_ms.checked_add(record.timestamp_delta),
         };
-        let timestamp_ms = timestamp_ms.ok_or_else(|| self.cursor.wrong("timestamp overflows 64 bits"))?;
+        let timestamp_ms = timestamp_ms.ok_or_else(|| self.cursor.error("timestamp overflows 64 bits"))?;
         Ok(PlacedRecord { offset, timestamp_ms, record })
     }
 }
@@ -127,10 +127,10 @@ impl<'a> Iterator for RecordsIter<'a> {
     type Item = Result<PlacedRecord<'a>, RecordsError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.left = self.left.checked_sub(1)?;
+        self.remaining = self.remaining.checked_sub(1)?;
         let item = self.read();
         if item.is_err() {
-            self.left = 0;
+            self.remaining = 0;
         }
         Some(item.map_err(RecordsError::Malformed))
     }

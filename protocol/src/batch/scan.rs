@@ -70,33 +70,33 @@ pub struct Scan<'a> {
     bytes: &'a [u8],
     position: usize,
     next_offset: Option<Offset>,
-    crc_pass: CrcPass,
+    crc_check: CrcCheck,
     end: Option<ScanEnd>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum CrcPass {
-    Verified,
-    Behind,
+enum CrcCheck {
+    Verify,
+    Skip,
 }
 
 /// Scans `bytes`, verifying the header, CRC and offsets of each batch.
 #[must_use]
 pub fn scan(bytes: &[u8]) -> Scan<'_> {
-    Scan { bytes, position: 0, next_offset: None, crc_pass: CrcPass::Verified, end: None }
+    Scan { bytes, position: 0, next_offset: None, crc_check: CrcCheck::Verify, end: None }
 }
 
 /// Scans `bytes` without verifying CRCs. Use this only for data that has already been verified.
 #[must_use]
 pub fn headers(bytes: &[u8]) -> Scan<'_> {
-    Scan { crc_pass: CrcPass::Behind, ..scan(bytes) }
+    Scan { crc_check: CrcCheck::Skip, ..scan(bytes) }
 }
 
 /// Scans replicated data, which must consist entirely of complete, valid batches.
 ///
 /// If `bytes` contains anything else, the last item of the iterator is an error.
-pub fn check_replicated(bytes: &[u8]) -> Replicated<'_> {
-    Replicated { scan: scan(bytes), reported: None }
+pub fn check_replicated(bytes: &[u8]) -> ReplicatedBatches<'_> {
+    ReplicatedBatches { scan: scan(bytes), reported: None }
 }
 
 impl<'a> Scan<'a> {
@@ -129,14 +129,14 @@ impl<'a> Scan<'a> {
         if rest.is_empty() {
             return Err(ScanEnd::Complete);
         }
-        let header = whole_header(rest)?;
+        let header = parse_header(rest)?;
         let bytes = rest.get(..header.len).ok_or(ScanEnd::Torn { have: rest.len(), need: header.len })?;
         if let Some(expected) = self.next_offset
             && header.base_offset < expected
         {
             return Err(ScanEnd::Offsets { base: header.base_offset, expected });
         }
-        if self.crc_pass == CrcPass::Verified {
+        if self.crc_check == CrcCheck::Verify {
             let computed = crc::crc32c(&bytes[CRC_START..]);
             if computed != header.crc {
                 return Err(ScanEnd::Crc { base: header.base_offset, stated: header.crc, computed });
@@ -167,7 +167,7 @@ impl<'a> Iterator for Scan<'a> {
 }
 
 /// Parses the next header, distinguishing a truncated header and unwritten space from an invalid header.
-fn whole_header(rest: &[u8]) -> Result<BatchHeader, ScanEnd> {
+fn parse_header(rest: &[u8]) -> Result<BatchHeader, ScanEnd> {
     if rest.len() < HEADER_LEN {
         let torn = ScanEnd::Torn { have: rest.len(), need: HEADER_LEN };
         return Err(if rest.iter().all(|&byte| byte == 0) { ScanEnd::Zeros } else { torn });
@@ -181,12 +181,12 @@ fn whole_header(rest: &[u8]) -> Result<BatchHeader, ScanEnd> {
 
 /// The iterator returned by [`check_replicated`].
 #[derive(Debug, Clone)]
-pub struct Replicated<'a> {
+pub struct ReplicatedBatches<'a> {
     scan: Scan<'a>,
     reported: Option<ScanEnd>,
 }
 
-impl Replicated<'_> {
+impl ReplicatedBatches<'_> {
     /// Returns the offset after the last batch returned, or `None` before the first batch.
     #[must_use]
     pub fn next_offset(&self) -> Option<Offset> {
@@ -194,7 +194,7 @@ impl Replicated<'_> {
     }
 }
 
-impl<'a> Iterator for Replicated<'a> {
+impl<'a> Iterator for ReplicatedBatches<'a> {
     type Item = Result<StoredBatch<'a>, ScanEnd>;
 
     fn next(&mut self) -> Option<Self::Item> {

@@ -21,25 +21,25 @@ const BLOCK_LEN: usize = 32 << 10;
 
 /// A decoder that decompresses a Snappy stream one block at a time.
 pub(super) struct SnappyBlocks<'a> {
-    rest: Rest<'a>,
+    rest: RemainingInput<'a>,
 }
 
-enum Rest<'a> {
+enum RemainingInput<'a> {
     Framed(&'a [u8]),
     Raw(&'a [u8]),
-    Damaged(&'static str),
+    Corrupt(&'static str),
 }
 
 impl<'a> SnappyBlocks<'a> {
     pub(super) fn new(input: &'a [u8]) -> Self {
         let rest = match input.strip_prefix(&MAGIC) {
-            None => Rest::Raw(input),
-            Some(_) if input.len() < HEADER_LEN => Rest::Damaged("truncated header"),
+            None => RemainingInput::Raw(input),
+            Some(_) if input.len() < HEADER_LEN => RemainingInput::Corrupt("truncated header"),
             // Java consumers would get stuck on a batch with this version.
             Some(rest) if rest.first_chunk().is_none_or(|version| i32::from_be_bytes(*version) < VERSION_MIN) => {
-                Rest::Damaged("unsupported framing version")
+                RemainingInput::Corrupt("unsupported framing version")
             }
-            Some(_) => Rest::Framed(&input[HEADER_LEN..]),
+            Some(_) => RemainingInput::Framed(&input[HEADER_LEN..]),
         };
         Self { rest }
     }
@@ -48,15 +48,15 @@ impl<'a> SnappyBlocks<'a> {
     /// stream. The declared length of the block is checked against `len_max` before any memory is allocated.
     pub(super) fn next_block(&mut self, output: &mut Vec<u8>, len_max: usize) -> Result<usize, DecompressError> {
         loop {
-            let Some(block) = self.take()? else { return Ok(0) };
-            let len = snap::raw::decompress_len(block).map_err(|error| damaged(&error.to_string()))?;
+            let Some(block) = self.next_compressed_block()? else { return Ok(0) };
+            let len = snap::raw::decompress_len(block).map_err(|error| corrupt(&error.to_string()))?;
             if len > len_max {
                 return Err(DecompressError::TooLarge { output_len_max: len_max });
             }
             output.resize(len.max(output.len()), 0);
             let len = snap::raw::Decoder::new()
                 .decompress(block, &mut output[..len])
-                .map_err(|error| damaged(&error.to_string()))?;
+                .map_err(|error| corrupt(&error.to_string()))?;
             // An empty block is not the end of the stream.
             if len > 0 {
                 return Ok(len);
@@ -64,27 +64,27 @@ impl<'a> SnappyBlocks<'a> {
         }
     }
 
-    fn take(&mut self) -> Result<Option<&'a [u8]>, DecompressError> {
+    fn next_compressed_block(&mut self) -> Result<Option<&'a [u8]>, DecompressError> {
         match self.rest {
-            Rest::Damaged(reason) => Err(damaged(reason)),
-            Rest::Raw([]) | Rest::Framed([]) => Ok(None),
-            Rest::Raw(block) => {
-                self.rest = Rest::Raw(&[]);
+            RemainingInput::Corrupt(reason) => Err(corrupt(reason)),
+            RemainingInput::Raw([]) | RemainingInput::Framed([]) => Ok(None),
+            RemainingInput::Raw(block) => {
+                self.rest = RemainingInput::Raw(&[]);
                 Ok(Some(block))
             }
-            Rest::Framed(bytes) => {
-                let (len, after) = bytes.split_first_chunk().ok_or_else(|| damaged("truncated block length"))?;
-                let len = usize::try_from(i32::from_be_bytes(*len)).map_err(|_| damaged("negative block length"))?;
-                let (block, after) = after.split_at_checked(len).ok_or_else(|| damaged("truncated block"))?;
-                self.rest = Rest::Framed(after);
+            RemainingInput::Framed(bytes) => {
+                let (len, after) = bytes.split_first_chunk().ok_or_else(|| corrupt("truncated block length"))?;
+                let len = usize::try_from(i32::from_be_bytes(*len)).map_err(|_| corrupt("negative block length"))?;
+                let (block, after) = after.split_at_checked(len).ok_or_else(|| corrupt("truncated block"))?;
+                self.rest = RemainingInput::Framed(after);
                 Ok(Some(block))
             }
         }
     }
 }
 
-fn damaged(reason: &str) -> DecompressError {
-    DecompressError::Damaged { codec: "snappy", reason: reason.to_owned() }
+fn corrupt(reason: &str) -> DecompressError {
+    DecompressError::Corrupt { codec: "snappy", reason: reason.to_owned() }
 }
 
 pub(super) fn compress(input: &[u8]) -> io::Result<Vec<u8>> {
@@ -134,7 +134,7 @@ mod tests {
         for len in [-1, i32::MIN, 1, i32::MAX] {
             let mut framed = compress(&[]).unwrap();
             framed.extend_from_slice(&len.to_be_bytes());
-            assert!(matches!(decompress(Compression::Snappy, &framed, 1 << 20), Err(DecompressError::Damaged { .. })));
+            assert!(matches!(decompress(Compression::Snappy, &framed, 1 << 20), Err(DecompressError::Corrupt { .. })));
         }
     }
 

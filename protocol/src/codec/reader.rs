@@ -371,13 +371,13 @@ impl<'a> Reader<'a> {
         if self.form == Form::Plain {
             return Ok(());
         }
-        let mut above = None;
+        let mut previous_tag = None;
         for _ in 0..self.uvarint()? {
             let tag = self.uvarint()?;
-            if above.is_some_and(|previous| tag <= previous) {
+            if previous_tag.is_some_and(|previous| tag <= previous) {
                 return Err(WireError::TagOrder(tag));
             }
-            above = Some(tag);
+            previous_tag = Some(tag);
             let size = widen(self.uvarint()?);
             let start = self.advance(size)?;
             let mut inner = Self { frame: self.frame, position: start, end: start + size, form: self.form };

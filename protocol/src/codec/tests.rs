@@ -18,8 +18,8 @@ fn uvarint_is_limited_to_32_bits() {
     assert_eq!(Reader::new(&above).uvarint(), Err(WireError::VarintTooLong));
     let six = Bytes::from_static(&[0x80, 0x80, 0x80, 0x80, 0x80, 0x00]);
     assert_eq!(Reader::new(&six).uvarint(), Err(WireError::VarintTooLong));
-    let cut = Bytes::from_static(&[0x80]);
-    assert_eq!(Reader::new(&cut).uvarint(), Err(WireError::Short));
+    let truncated = Bytes::from_static(&[0x80]);
+    assert_eq!(Reader::new(&truncated).uvarint(), Err(WireError::Short));
 }
 
 #[test]

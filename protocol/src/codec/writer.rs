@@ -31,12 +31,12 @@ impl Writer {
     /// Creates an empty writer that uses [`Form::Plain`].
     #[must_use]
     pub fn new() -> Self {
-        Self::over(BytesMut::new())
+        Self::with_buffer(BytesMut::new())
     }
 
     /// Creates a writer that appends to `buffer` and uses [`Form::Plain`].
     #[must_use]
-    pub fn over(buffer: BytesMut) -> Self {
+    pub fn with_buffer(buffer: BytesMut) -> Self {
         Self { buffer, form: Form::Plain }
     }
 

@@ -160,7 +160,7 @@ fn empty_response_is_one_buffer_with_correct_length() {
 #[test]
 fn caller_provided_buffer_gives_same_output() {
     let mut buffer = BytesMut::with_capacity(1024);
-    let first = FetchResponseWriter::over(buffer.split_off(0), 12, START, 0).unwrap().finish(&[], None).unwrap();
+    let first = FetchResponseWriter::with_buffer(buffer.split_off(0), 12, START, 0).unwrap().finish(&[], None).unwrap();
     let second = FetchResponseWriter::new(12, START, 0).unwrap().finish(&[], None).unwrap();
     assert_eq!(first, second);
 }

@@ -62,7 +62,7 @@ fn decode(body: &[u8], version: i16) -> Result<FetchView, WireError> {
     view.decode(&frame, HEADER.len(), version).map(|()| view)
 }
 
-fn called(topic: TopicRef<'_>) -> (String, Uuid) {
+fn name_and_id(topic: TopicRef<'_>) -> (String, Uuid) {
     match topic {
         TopicRef::Name(name) => (name.to_owned(), Uuid::ZERO),
         TopicRef::Id(id) => (String::new(), id),
@@ -81,11 +81,11 @@ fn as_message(view: &FetchView, version: i16) -> FetchRequest {
         high_watermark: partition.high_watermark.map_or(i64::MAX, Offset::get),
     };
     let topics = view.topics().map(|topic| {
-        let (name, topic_id) = called(topic.topic);
+        let (name, topic_id) = name_and_id(topic.topic);
         message::FetchTopic { topic: name, topic_id, partitions: topic.partitions.iter().map(partition).collect() }
     });
     let forgotten = view.forgotten_topics().map(|topic| {
-        let (name, topic_id) = called(topic.topic);
+        let (name, topic_id) = name_and_id(topic.topic);
         message::ForgottenTopic { topic: name, topic_id, partitions: topic.partitions.to_vec() }
     });
     let id = BrokerId::to_wire(view.replica().map(|replica| replica.id));
@@ -182,11 +182,11 @@ fn corrupt_request_decodes_like_generated_message() {
         let body = encode_to_bytes(&request(version), version).unwrap();
         for position in 0..body.len() {
             for flip in [0x01, 0x40, 0x80, 0xff] {
-                let mut damaged = body.to_vec();
-                damaged[position] ^= flip;
+                let mut corrupt = body.to_vec();
+                corrupt[position] ^= flip;
                 let expected: Result<(FetchRequest, usize), WireError> =
-                    decode_leading(&Bytes::copy_from_slice(&damaged), version);
-                match (decode(&damaged, version), expected) {
+                    decode_leading(&Bytes::copy_from_slice(&corrupt), version);
+                match (decode(&corrupt, version), expected) {
                     (Ok(view), Ok((request, trailing))) => {
                         assert_eq!(view.trailing(), trailing);
                         // The view maps negative values to `None`, so the requests cannot be compared field by field.

@@ -89,7 +89,7 @@ pub struct PartitionData {
     /// Sakia extension: transfers leadership to another in-sync replica.
     ///
     /// Present from version 3, tagged field 23044.
-    pub hand_over: HandOver,
+    pub leadership_transfer: LeadershipTransfer,
     /// Sakia extension: changes how `acks=all` writes are acknowledged.
     ///
     /// Present from version 3, tagged field 23045.
@@ -107,12 +107,12 @@ impl Decode for PartitionData {
             new_isr_with_epochs: if version >= 3 { r.array(version)? } else { Vec::new() },
             leader_recovery_state: r.i8()?,
             partition_epoch: r.i32()?,
-            hand_over: HandOver::default(),
+            leadership_transfer: LeadershipTransfer::default(),
             ack_switch: AckSwitch::default(),
         };
         r.tagged(|tag, r| {
             match tag {
-                23044 if version >= 3 => out.hand_over = HandOver::decode(r, version)?,
+                23044 if version >= 3 => out.leadership_transfer = LeadershipTransfer::decode(r, version)?,
                 23045 if version >= 3 => out.ack_switch = AckSwitch::decode(r, version)?,
                 _ => return Ok(Tagged::Unknown),
             }
@@ -135,8 +135,8 @@ impl Encode for PartitionData {
         w.i8(self.leader_recovery_state);
         w.i32(self.partition_epoch);
         w.tagged(|tags| {
-            if version >= 3 && self.hand_over != HandOver::default() {
-                tags.field(23044, |w| self.hand_over.encode(w, version))?;
+            if version >= 3 && self.leadership_transfer != LeadershipTransfer::default() {
+                tags.field(23044, |w| self.leadership_transfer.encode(w, version))?;
             }
             if version >= 3 && self.ack_switch != AckSwitch::default() {
                 tags.field(23045, |w| self.ack_switch.encode(w, version))?;
@@ -181,22 +181,22 @@ impl Encode for BrokerState {
     }
 }
 
-/// The value of `PartitionData::hand_over`.
+/// The value of `PartitionData::leadership_transfer`.
 #[derive(Clone, PartialEq, Debug)]
-pub struct HandOver {
+pub struct LeadershipTransfer {
     /// Present in all versions.
     pub leader_id: i32,
     /// Present in all versions.
     pub end_offset: i64,
 }
 
-impl Default for HandOver {
+impl Default for LeadershipTransfer {
     fn default() -> Self {
         Self { leader_id: -1, end_offset: -1 }
     }
 }
 
-impl Decode for HandOver {
+impl Decode for LeadershipTransfer {
     const SIZE_MIN: usize = 13;
 
     fn decode(r: &mut Reader<'_>, _version: i16) -> Result<Self, WireError> {
@@ -206,7 +206,7 @@ impl Decode for HandOver {
     }
 }
 
-impl Encode for HandOver {
+impl Encode for LeadershipTransfer {
     fn encode(&self, w: &mut Writer, _version: i16) -> Result<(), WireError> {
         w.i32(self.leader_id);
         w.i64(self.end_offset);

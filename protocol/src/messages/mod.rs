@@ -48,7 +48,7 @@ pub mod offset_commit;
 pub mod offset_delete;
 pub mod offset_fetch;
 pub mod offset_for_leader_epoch;
-pub mod open_run;
+pub mod open_wal_epoch;
 pub mod produce;
 pub mod sasl_authenticate;
 pub mod sasl_handshake;
@@ -113,7 +113,7 @@ macro_rules! for_each_api {
             ConsumerGroupDescribe consumer_group_describe 0..=1, 0, ConsumerGroupDescribeRequest ConsumerGroupDescribeResponse;
             DescribeTopicPartitions describe_topic_partitions 0..=0, 0, DescribeTopicPartitionsRequest DescribeTopicPartitionsResponse;
             MetadataStream metadata_stream 0..=0, 0, MetadataStreamRequest MetadataStreamResponse;
-            OpenRun open_run 0..=0, 0, OpenRunRequest OpenRunResponse;
+            OpenWalEpoch open_wal_epoch 0..=0, 0, OpenWalEpochRequest OpenWalEpochResponse;
             StreamFloor stream_floor 0..=0, 0, StreamFloorRequest StreamFloorResponse;
         }
     };

@@ -116,11 +116,11 @@ fn corrupt_request_decodes_like_generated_message() {
         let body = encode_to_bytes(&request(version), version).unwrap();
         for position in 0..body.len() {
             for flip in [0x01, 0x40, 0x80, 0xff] {
-                let mut damaged = body.to_vec();
-                damaged[position] ^= flip;
+                let mut corrupt = body.to_vec();
+                corrupt[position] ^= flip;
                 let expected: Result<(ProduceRequest, usize), WireError> =
-                    decode_leading(&Bytes::copy_from_slice(&damaged), version);
-                match (decode(&damaged, version), expected) {
+                    decode_leading(&Bytes::copy_from_slice(&corrupt), version);
+                match (decode(&corrupt, version), expected) {
                     (Ok(view), Ok((request, trailing))) => {
                         assert_eq!((as_message(&view), view.trailing()), (without_null(request), trailing));
                     }

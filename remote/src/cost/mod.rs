@@ -13,7 +13,7 @@ pub mod request_metrics;
 use std::borrow::Cow;
 use std::time::Duration;
 
-pub use request_metrics::{Purpose, StatusClass, StoreCounters, StoreCounts, Verb};
+pub use request_metrics::{Purpose, StatusClass, StoreCounts, StoreMetrics, Verb};
 
 /// Bytes per GiB, the unit in which storage and network transfer are billed.
 pub const GIB: f64 = 1024.0 * 1024.0 * 1024.0;
@@ -35,7 +35,7 @@ pub struct Prices {
     /// Price per GiB downloaded.
     pub read_gib: f64,
     /// Price per GiB stored for one month.
-    pub kept_gib_month: f64,
+    pub storage_gib_month: f64,
     /// Price per GiB transferred between zones, including the charges on both sides.
     pub cross_zone_gib: f64,
 }
@@ -47,7 +47,7 @@ pub const S3_EXPRESS_ONE_ZONE: Prices = Prices {
     gets_1000: 0.00003,
     written_gib: 0.0032,
     read_gib: 0.0006,
-    kept_gib_month: 0.11,
+    storage_gib_month: 0.11,
     cross_zone_gib: 0.02,
 };
 
@@ -58,33 +58,33 @@ pub const S3_STANDARD: Prices = Prices {
     gets_1000: 0.0004,
     written_gib: 0.0,
     read_gib: 0.0,
-    kept_gib_month: 0.023,
+    storage_gib_month: 0.023,
     cross_zone_gib: 0.02,
 };
 
 /// A category in the cost breakdown of a broker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Cause {
+pub enum CostCategory {
     /// Object store requests with the given purpose, including the bytes that they transfer.
     Requests(Purpose),
     /// Storage of WAL objects.
-    Kept,
+    WalStorage,
     /// Storage of segments in tiered storage.
-    TierKept,
+    TieredStorage,
     /// Cross-zone replica fetch requests and responses, excluding record bytes.
     Control,
     /// Record bytes sent to followers in other zones, during fallback or for topics that do not use the remote WAL.
     Records,
 }
 
-impl Cause {
+impl CostCategory {
     /// Returns the metric label value. Request costs use the label of their [`Purpose`].
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Requests(purpose) => purpose.name(),
-            Self::Kept => "kept",
-            Self::TierKept => "tier_kept",
+            Self::WalStorage => "wal_storage",
+            Self::TieredStorage => "tiered_storage",
             Self::Control => "control",
             Self::Records => "records",
         }
@@ -96,7 +96,7 @@ impl Cause {
 /// These objects are retained until their records are deleted, so their storage cost is measured instead of being
 /// derived from a retention time.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
-pub struct Confirming {
+pub struct SequencedWalUsage {
     /// Total bytes uploaded.
     pub sent_bytes: u64,
     /// Stored bytes integrated over time, in byte-seconds.
@@ -107,11 +107,11 @@ pub struct Confirming {
 #[derive(Clone, Debug)]
 pub struct Usage {
     /// Object store request counters.
-    pub requests: StoreCounters,
+    pub requests: StoreMetrics,
     /// The retention time of WAL objects that are deleted by age.
     pub retention: Duration,
     /// Usage of sequenced WAL objects, which are not deleted by age.
-    pub confirming: Confirming,
+    pub sequenced: SequencedWalUsage,
     /// Bytes exchanged with followers in other zones, excluding record bytes.
     pub control_bytes: u64,
     /// Record bytes sent to followers in other zones.
@@ -123,14 +123,15 @@ impl Prices {
     ///
     /// Tiered storage uses a different store with its own prices; see [`Self::tiered_costs`].
     #[must_use]
-    pub fn bill(&self, usage: &Usage) -> Vec<(Cause, f64)> {
+    pub fn costs(&self, usage: &Usage) -> Vec<(CostCategory, f64)> {
         let of = |purpose| usage.requests.counts_for(purpose);
-        let of_log = Purpose::ALL.into_iter().filter(|purpose| !matches!(purpose, Purpose::Tier | Purpose::TierRead));
-        let requests = of_log.map(|purpose| (Cause::Requests(purpose), self.requests(&of(purpose))));
+        let wal_purposes =
+            Purpose::ALL.into_iter().filter(|purpose| !matches!(purpose, Purpose::Tier | Purpose::TierRead));
+        let requests = wal_purposes.map(|purpose| (CostCategory::Requests(purpose), self.requests(&of(purpose))));
         let others = [
-            (Cause::Kept, self.kept_by(usage, of(Purpose::Wal).sent_bytes)),
-            (Cause::Control, self.cross_zone(usage.control_bytes)),
-            (Cause::Records, self.cross_zone(usage.record_bytes)),
+            (CostCategory::WalStorage, self.wal_storage_cost(usage, of(Purpose::Wal).sent_bytes)),
+            (CostCategory::Control, self.cross_zone(usage.control_bytes)),
+            (CostCategory::Records, self.cross_zone(usage.record_bytes)),
         ];
         requests.chain(others).collect()
     }
@@ -139,59 +140,59 @@ impl Prices {
     ///
     /// `byte_seconds` is the number of stored bytes integrated over time.
     #[must_use]
-    pub fn tier_bill(&self, requests: &StoreCounters, byte_seconds: f64) -> [(Cause, f64); 3] {
-        let of = |purpose| (Cause::Requests(purpose), self.requests(&requests.counts_for(purpose)));
-        [of(Purpose::Tier), of(Purpose::TierRead), (Cause::TierKept, self.kept_seconds(byte_seconds))]
+    pub fn tiered_costs(&self, requests: &StoreMetrics, byte_seconds: f64) -> [(CostCategory, f64); 3] {
+        let of = |purpose| (CostCategory::Requests(purpose), self.requests(&requests.counts_for(purpose)));
+        [of(Purpose::Tier), of(Purpose::TierRead), (CostCategory::TieredStorage, self.byte_seconds_cost(byte_seconds))]
     }
 
     /// Returns the cost of the given requests and the bytes that they transferred, in dollars.
     #[must_use]
     pub fn requests(&self, counts: &StoreCounts) -> f64 {
-        let gets = count(counts.attempts(Verb::Get) + counts.attempts(Verb::Head));
+        let gets = to_f64(counts.attempts(Verb::Get) + counts.attempts(Verb::Head));
         self.puts(counts.attempts(Verb::Put) + counts.attempts(Verb::List))
             + gets / 1000.0 * self.gets_1000
-            + count(counts.sent_bytes) / GIB * self.written_gib
-            + count(counts.received_bytes) / GIB * self.read_gib
+            + to_f64(counts.sent_bytes) / GIB * self.written_gib
+            + to_f64(counts.received_bytes) / GIB * self.read_gib
     }
 
     /// Returns the cost of `puts` PUT requests in dollars, excluding transfer charges.
     #[must_use]
     pub fn puts(&self, puts: u64) -> f64 {
-        count(puts) / 1000.0 * self.puts_1000
+        to_f64(puts) / 1000.0 * self.puts_1000
     }
 
     /// Returns the cost of sending `bytes` to another zone, in dollars. Direct replication and fallback incur this
     /// cost.
     #[must_use]
     pub fn cross_zone(&self, bytes: u64) -> f64 {
-        count(bytes) / GIB * self.cross_zone_gib
+        to_f64(bytes) / GIB * self.cross_zone_gib
     }
 
-    fn kept_by(&self, usage: &Usage, sent_bytes: u64) -> f64 {
-        let Confirming { sent_bytes: confirming, byte_seconds } = usage.confirming;
-        let by_age = self.kept(sent_bytes.saturating_sub(confirming), usage.retention);
-        by_age + self.kept_seconds(byte_seconds)
+    fn wal_storage_cost(&self, usage: &Usage, sent_bytes: u64) -> f64 {
+        let SequencedWalUsage { sent_bytes: sequenced, byte_seconds } = usage.sequenced;
+        let by_age = self.storage(sent_bytes.saturating_sub(sequenced), usage.retention);
+        by_age + self.byte_seconds_cost(byte_seconds)
     }
 
-    fn kept_seconds(&self, byte_seconds: f64) -> f64 {
-        byte_seconds / GIB * self.kept_gib_month / MONTH_SECONDS
+    fn byte_seconds_cost(&self, byte_seconds: f64) -> f64 {
+        byte_seconds / GIB * self.storage_gib_month / MONTH_SECONDS
     }
 
     /// Returns the cost of storing `bytes` for `retention`, in dollars.
     #[must_use]
-    pub fn kept(&self, bytes: u64, retention: Duration) -> f64 {
-        count(bytes) / GIB * self.kept_gib_month * retention.as_secs_f64() / MONTH_SECONDS
+    pub fn storage(&self, bytes: u64, retention: Duration) -> f64 {
+        to_f64(bytes) / GIB * self.storage_gib_month * retention.as_secs_f64() / MONTH_SECONDS
     }
 }
 
 /// Converts dollars to billionths of a dollar, the unit of the cost counters.
 #[must_use]
-pub fn billionths(dollars: f64) -> u64 {
+pub fn to_nanodollars(dollars: f64) -> u64 {
     // The result is exact up to nine million dollars. The cast saturates outside the range of `u64`.
     (dollars * 1e9).round() as u64
 }
 
-fn count(value: u64) -> f64 {
+fn to_f64(value: u64) -> f64 {
     // Each half converts exactly. A sum above 2^53 loses low bits, which are worth far less than a cent.
     let high = u32::try_from(value >> 32).expect("upper half");
     let low = u32::try_from(value & 0xffff_ffff).expect("lower half");
@@ -201,41 +202,41 @@ fn count(value: u64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cost::{StatusClass, StoreCounters};
+    use crate::cost::{StatusClass, StoreMetrics};
 
     #[test]
     fn express_puts_are_priced_per_attempt_including_retries() {
-        let counters = StoreCounters::default();
+        let counters = StoreMetrics::default();
         for _ in 0..999 {
-            counters.attempt(Verb::Put, StatusClass::Success);
+            counters.record_attempt(Verb::Put, StatusClass::Success);
         }
-        counters.attempt(Verb::Put, StatusClass::ServerError);
+        counters.record_attempt(Verb::Put, StatusClass::ServerError);
         let dollars = S3_EXPRESS_ONE_ZONE.requests(&counters.counts()) * 1000.0;
         assert!((dollars - 1.13).abs() < 1e-9, "{dollars}");
     }
 
     #[test]
     fn each_request_is_in_one_category_and_deletes_are_free() {
-        let requests = StoreCounters::default();
-        requests.attempt(Verb::Put, StatusClass::Success);
-        requests.sent(1 << 30);
-        let follower = requests.counting(Purpose::Follower);
-        follower.attempt(Verb::Get, StatusClass::Success);
-        follower.received(1 << 29);
-        requests.counting(Purpose::Sweep).attempt(Verb::Delete, StatusClass::Success);
+        let requests = StoreMetrics::default();
+        requests.record_attempt(Verb::Put, StatusClass::Success);
+        requests.record_sent(1 << 30);
+        let follower = requests.with_purpose(Purpose::Follower);
+        follower.record_attempt(Verb::Get, StatusClass::Success);
+        follower.record_received(1 << 29);
+        requests.with_purpose(Purpose::Gc).record_attempt(Verb::Delete, StatusClass::Success);
         let retention = Duration::from_secs(3600);
-        let confirming = Confirming::default();
-        let usage = Usage { requests, retention, confirming, control_bytes: 1 << 20, record_bytes: 1 << 30 };
-        let bill = S3_EXPRESS_ONE_ZONE.bill(&usage);
-        let billed: Vec<_> = bill.iter().map(|(cause, dollars)| (cause.name(), billionths(*dollars))).collect();
+        let sequenced = SequencedWalUsage::default();
+        let usage = Usage { requests, retention, sequenced, control_bytes: 1 << 20, record_bytes: 1 << 30 };
+        let costs = S3_EXPRESS_ONE_ZONE.costs(&usage);
+        let billed: Vec<_> = costs.iter().map(|(cause, dollars)| (cause.name(), to_nanodollars(*dollars))).collect();
         let expected = [
             ("wal", 1_130 + 3_200_000),
             ("follower", 30 + 300_000),
-            ("search", 0),
+            ("recovery", 0),
             ("probe", 0),
-            ("sweep", 0),
+            ("gc", 0),
             ("warm", 0),
-            ("kept", 152_778),
+            ("wal_storage", 152_778),
             ("control", 19_531),
             ("records", 20_000_000),
         ];
@@ -244,28 +245,31 @@ mod tests {
 
     #[test]
     fn sequenced_objects_are_priced_by_byte_seconds() {
-        let requests = StoreCounters::default();
-        requests.sent(3 << 30);
-        let confirming = Confirming { sent_bytes: 2 << 30, byte_seconds: GIB * MONTH_SECONDS };
-        let usage = Usage { requests, retention: Duration::ZERO, confirming, control_bytes: 0, record_bytes: 0 };
-        let kept =
-            S3_STANDARD.bill(&usage).iter().find(|(cause, _)| *cause == Cause::Kept).map(|(_, dollars)| *dollars);
-        assert!((kept.unwrap() - 0.023).abs() < 1e-9, "{kept:?}");
+        let requests = StoreMetrics::default();
+        requests.record_sent(3 << 30);
+        let sequenced = SequencedWalUsage { sent_bytes: 2 << 30, byte_seconds: GIB * MONTH_SECONDS };
+        let usage = Usage { requests, retention: Duration::ZERO, sequenced, control_bytes: 0, record_bytes: 0 };
+        let storage = S3_STANDARD
+            .costs(&usage)
+            .iter()
+            .find(|(cause, _)| *cause == CostCategory::WalStorage)
+            .map(|(_, dollars)| *dollars);
+        assert!((storage.unwrap() - 0.023).abs() < 1e-9, "{storage:?}");
     }
 
     #[test]
     fn tiered_storage_has_its_own_categories_and_prices() {
-        let requests = StoreCounters::default();
-        requests.counting(Purpose::Tier).attempt(Verb::Put, StatusClass::Success);
-        requests.counting(Purpose::TierRead).attempt(Verb::Get, StatusClass::ServerError);
-        let bill = S3_STANDARD.tier_bill(&requests, GIB * MONTH_SECONDS);
-        let billed = bill.map(|(cause, dollars)| (cause.name(), billionths(dollars)));
-        assert_eq!(billed, [("tier", 5_000), ("tier_read", 400), ("tier_kept", 23_000_000)]);
+        let requests = StoreMetrics::default();
+        requests.with_purpose(Purpose::Tier).record_attempt(Verb::Put, StatusClass::Success);
+        requests.with_purpose(Purpose::TierRead).record_attempt(Verb::Get, StatusClass::ServerError);
+        let costs = S3_STANDARD.tiered_costs(&requests, GIB * MONTH_SECONDS);
+        let billed = costs.map(|(cause, dollars)| (cause.name(), to_nanodollars(dollars)));
+        assert_eq!(billed, [("tier", 5_000), ("tier_read", 400), ("tiered_storage", 23_000_000)]);
     }
 
     #[test]
     fn prices_cross_zone_transfer_and_storage_per_gib() {
         assert!((S3_STANDARD.cross_zone(1 << 30) - 0.02).abs() < 1e-12);
-        assert!((S3_STANDARD.kept(1 << 30, Duration::from_secs(720 * 3600)) - 0.023).abs() < 1e-12);
+        assert!((S3_STANDARD.storage(1 << 30, Duration::from_secs(720 * 3600)) - 0.023).abs() < 1e-12);
     }
 }

@@ -11,7 +11,7 @@ const HOURS: f64 = MONTH_SECONDS / 3600.0;
 
 /// The produce workload of one broker as a leader, and its retention times.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Load {
+pub struct Workload {
     /// GiB of records produced per hour.
     pub records_gib_hour: f64,
     /// The number of followers in other zones.
@@ -19,7 +19,7 @@ pub struct Load {
     /// WAL objects uploaded per second.
     pub puts_second: f64,
     /// The compression ratio of records in WAL objects. 1 means no compression.
-    pub shrinks_by: f64,
+    pub compression_ratio: f64,
     /// Local disk retention with cross-zone replication, in hours.
     pub disk_hours_classic: f64,
     /// Local disk retention with the remote WAL, in hours.
@@ -38,11 +38,11 @@ pub struct MachinePrices {
 }
 
 /// The workload of the KIP-1176 table: 30 MB/s, one object every 10 ms, and one follower in another zone.
-pub const KIP_LOAD: Load = Load {
+pub const KIP_LOAD: Workload = Workload {
     records_gib_hour: 112.0,
     followers: 1,
     puts_second: 100.0,
-    shrinks_by: 1.0,
+    compression_ratio: 1.0,
     disk_hours_classic: 24.0,
     disk_hours: 12.0,
     bucket_hours: 1.0,
@@ -58,13 +58,13 @@ pub const KIP_PRICES: Prices = Prices {
     gets_1000: 0.0,
     written_gib: 0.0,
     read_gib: 0.0,
-    kept_gib_month: 0.16,
+    storage_gib_month: 0.16,
     cross_zone_gib: 0.02,
 };
 
 /// One line item of an estimate, in dollars per month.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Line {
+pub struct LineItem {
     /// The name of the line item.
     pub name: &'static str,
     /// The cost with cross-zone replication.
@@ -75,17 +75,17 @@ pub struct Line {
 
 /// The estimated monthly cost of one broker.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Bill {
+pub struct CostEstimate {
     /// One line item per cost category.
-    pub lines: Vec<Line>,
+    pub lines: Vec<LineItem>,
 }
 
-impl Bill {
+impl CostEstimate {
     /// Returns the sum of all line items.
     #[must_use]
-    pub fn total(&self) -> Line {
-        let sum = |of: fn(&Line) -> f64| self.lines.iter().map(of).sum();
-        Line { name: "total", classic: sum(|line| line.classic), object: sum(|line| line.object) }
+    pub fn total(&self) -> LineItem {
+        let sum = |of: fn(&LineItem) -> f64| self.lines.iter().map(of).sum();
+        LineItem { name: "total", classic: sum(|line| line.classic), object: sum(|line| line.object) }
     }
 
     /// Returns the saving from the remote WAL as a percentage of the cost with cross-zone replication.
@@ -98,24 +98,24 @@ impl Bill {
 
 /// Estimates the monthly cost of `load` at the given prices.
 #[must_use]
-pub fn bill(load: &Load, machine: &MachinePrices, prices: &Prices) -> Bill {
+pub fn estimate(load: &Workload, machine: &MachinePrices, prices: &Prices) -> CostEstimate {
     let followers = f64::from(load.followers);
     let records = load.records_gib_hour;
-    let objects = records / load.shrinks_by;
+    let objects = records / load.compression_ratio;
     let puts = load.puts_second * MONTH_SECONDS / 1000.0;
     let instance = machine.instance_hour * HOURS;
     let disk = |hours: f64| hours * records * machine.disk_gib_month;
-    let object = |name, object| Line { name, classic: 0.0, object };
-    Bill {
+    let object = |name, object| LineItem { name, classic: 0.0, object };
+    CostEstimate {
         lines: vec![
-            Line { name: "instance", classic: instance, object: instance },
-            Line { name: "disk", classic: disk(load.disk_hours_classic), object: disk(load.disk_hours) },
-            Line {
+            LineItem { name: "instance", classic: instance, object: instance },
+            LineItem { name: "disk", classic: disk(load.disk_hours_classic), object: disk(load.disk_hours) },
+            LineItem {
                 name: "record bytes between zones",
                 classic: records * HOURS * followers * prices.cross_zone_gib,
                 object: 0.0,
             },
-            object("objects kept", load.bucket_hours * objects * prices.kept_gib_month),
+            object("object storage", load.bucket_hours * objects * prices.storage_gib_month),
             object("PUT requests", puts * prices.puts_1000),
             object("GET requests", puts * followers * prices.gets_1000),
             object("bytes written to the bucket", objects * HOURS * prices.written_gib),
@@ -135,41 +135,48 @@ mod tests {
 
     #[test]
     fn reproduces_kip_1176_cost_table() {
-        let bill = bill(&KIP_LOAD, &KIP_MACHINE, &KIP_PRICES);
-        let of = |name: &str| bill.lines.iter().find(|line| line.name == name).copied().expect("the line item exists");
-        let storage = |of: fn(&Line) -> f64| -> f64 {
-            bill.lines.iter().filter(|line| ["instance", "disk", "objects kept"].contains(&line.name)).map(of).sum()
+        let estimate = estimate(&KIP_LOAD, &KIP_MACHINE, &KIP_PRICES);
+        let of =
+            |name: &str| estimate.lines.iter().find(|line| line.name == name).copied().expect("the line item exists");
+        let storage = |of: fn(&LineItem) -> f64| -> f64 {
+            estimate
+                .lines
+                .iter()
+                .filter(|line| ["instance", "disk", "object storage"].contains(&line.name))
+                .map(of)
+                .sum()
         };
         assert_eq!((cents(storage(|l| l.classic)), cents(storage(|l| l.object))), ("865.92".into(), "776.32".into()));
         assert_eq!(cents(of("record bytes between zones").classic), "1612.80");
         assert_eq!(cents(of("PUT requests").object), "648.00");
-        let total = bill.total();
+        let total = estimate.total();
         assert_eq!((cents(total.classic), cents(total.object)), ("2478.72".into(), "1424.32".into()));
-        assert_eq!(format!("{:.1}", bill.saving_percent()), "42.5");
+        assert_eq!(format!("{:.1}", estimate.saving_percent()), "42.5");
     }
 
     #[test]
     fn current_prices_include_gets_and_transfer_charges() {
-        let bill = bill(&KIP_LOAD, &KIP_MACHINE, &S3_EXPRESS_ONE_ZONE);
-        let of = |name: &str| bill.lines.iter().find(|line| line.name == name).expect("the line item exists").object;
+        let estimate = estimate(&KIP_LOAD, &KIP_MACHINE, &S3_EXPRESS_ONE_ZONE);
+        let of =
+            |name: &str| estimate.lines.iter().find(|line| line.name == name).expect("the line item exists").object;
         assert_eq!(cents(of("PUT requests")), "292.90");
         assert_eq!(cents(of("GET requests")), "7.78");
         assert_eq!(cents(of("bytes written to the bucket")), "258.05");
         assert_eq!(cents(of("bytes read from the bucket")), "48.38");
-        assert_eq!(cents(of("objects kept")), "12.32");
-        assert_eq!(cents(bill.total().object), "1377.82");
+        assert_eq!(cents(of("object storage")), "12.32");
+        assert_eq!(cents(estimate.total().object), "1377.82");
     }
 
     #[test]
     fn followers_scale_replication_costs_and_compression_scales_byte_costs() {
-        let one = bill(&KIP_LOAD, &KIP_MACHINE, &S3_EXPRESS_ONE_ZONE);
-        let load = Load { followers: 2, shrinks_by: 4.0, ..KIP_LOAD };
-        let two = bill(&load, &KIP_MACHINE, &S3_EXPRESS_ONE_ZONE);
+        let one = estimate(&KIP_LOAD, &KIP_MACHINE, &S3_EXPRESS_ONE_ZONE);
+        let load = Workload { followers: 2, compression_ratio: 4.0, ..KIP_LOAD };
+        let two = estimate(&load, &KIP_MACHINE, &S3_EXPRESS_ONE_ZONE);
         for (before, after) in one.lines.iter().zip(&two.lines) {
             let (classic, object) = match before.name {
                 "record bytes between zones" => (2.0, 1.0),
                 "GET requests" => (1.0, 2.0),
-                "objects kept" | "bytes written to the bucket" => (1.0, 0.25),
+                "object storage" | "bytes written to the bucket" => (1.0, 0.25),
                 "bytes read from the bucket" => (1.0, 0.5),
                 _ => (1.0, 1.0),
             };

@@ -20,11 +20,11 @@ pub enum Purpose {
     /// Downloading WAL objects as a follower.
     Follower,
     /// Scanning the remote WAL for records that a new leader is missing.
-    Search,
+    Recovery,
     /// Checking the capabilities of the bucket at startup.
     Probe,
     /// Listing and deleting expired WAL objects.
-    Sweep,
+    Gc,
     /// Keeping a connection open for the next upload.
     Warm,
     /// Uploading, listing and deleting segments in tiered storage.
@@ -36,7 +36,7 @@ pub enum Purpose {
 impl Purpose {
     /// All purposes, in declaration order.
     pub const ALL: [Self; 8] =
-        [Self::Wal, Self::Follower, Self::Search, Self::Probe, Self::Sweep, Self::Warm, Self::Tier, Self::TierRead];
+        [Self::Wal, Self::Follower, Self::Recovery, Self::Probe, Self::Gc, Self::Warm, Self::Tier, Self::TierRead];
 
     /// Returns the metric label value.
     #[must_use]
@@ -44,9 +44,9 @@ impl Purpose {
         match self {
             Self::Wal => "wal",
             Self::Follower => "follower",
-            Self::Search => "search",
+            Self::Recovery => "recovery",
             Self::Probe => "probe",
-            Self::Sweep => "sweep",
+            Self::Gc => "gc",
             Self::Warm => "warm",
             Self::Tier => "tier",
             Self::TierRead => "tier_read",
@@ -57,9 +57,9 @@ impl Purpose {
         match self {
             Self::Wal => 0,
             Self::Follower => 1,
-            Self::Search => 2,
+            Self::Recovery => 2,
             Self::Probe => 3,
-            Self::Sweep => 4,
+            Self::Gc => 4,
             Self::Warm => 5,
             Self::Tier => 6,
             Self::TierRead => 7,
@@ -121,12 +121,12 @@ pub enum StatusClass {
     /// A status of 500 or higher.
     ServerError,
     /// No response was received.
-    Unanswered,
+    NoResponse,
 }
 
 impl StatusClass {
     /// All status classes, in declaration order.
-    pub const ALL: [Self; 5] = [Self::Success, Self::Redirect, Self::ClientError, Self::ServerError, Self::Unanswered];
+    pub const ALL: [Self; 5] = [Self::Success, Self::Redirect, Self::ClientError, Self::ServerError, Self::NoResponse];
 
     /// Returns the class of an HTTP status code.
     #[must_use]
@@ -143,8 +143,8 @@ impl StatusClass {
     #[must_use]
     pub fn of_outcome<T>(outcome: &Result<T, StoreError>) -> Self {
         match outcome {
-            Ok(_) | Err(StoreError::BadReply { .. }) => Self::Success,
-            Err(StoreError::Retry { .. } | StoreError::Unknown { .. }) => Self::ServerError,
+            Ok(_) | Err(StoreError::InvalidResponse { .. }) => Self::Success,
+            Err(StoreError::Transient { .. } | StoreError::Unknown { .. }) => Self::ServerError,
             Err(_) => Self::ClientError,
         }
     }
@@ -157,7 +157,7 @@ impl StatusClass {
             Self::Redirect => "3xx",
             Self::ClientError => "4xx",
             Self::ServerError => "5xx",
-            Self::Unanswered => "unanswered",
+            Self::NoResponse => "no_response",
         }
     }
 
@@ -167,7 +167,7 @@ impl StatusClass {
             Self::Redirect => 1,
             Self::ClientError => 2,
             Self::ServerError => 3,
-            Self::Unanswered => 4,
+            Self::NoResponse => 4,
         }
     }
 }
@@ -175,7 +175,7 @@ impl StatusClass {
 /// A handle to the live counters of a store client. Clones share the counters, and each handle records under one
 /// [`Purpose`].
 #[derive(Clone)]
-pub struct StoreCounters {
+pub struct StoreMetrics {
     cells: Arc<[Cells; 8]>,
     purpose: Purpose,
 }
@@ -187,43 +187,43 @@ struct Cells {
     received_bytes: AtomicU64,
 }
 
-impl Default for StoreCounters {
+impl Default for StoreMetrics {
     /// Creates counters that record under [`Purpose::Wal`].
     fn default() -> Self {
         Self { cells: Arc::default(), purpose: Purpose::Wal }
     }
 }
 
-impl StoreCounters {
+impl StoreMetrics {
     /// Returns a handle to the same counters that records under `purpose`.
     #[must_use]
-    pub fn counting(&self, purpose: Purpose) -> Self {
+    pub fn with_purpose(&self, purpose: Purpose) -> Self {
         Self { cells: Arc::clone(&self.cells), purpose }
     }
 
     /// Records one attempt and the class of its response.
-    pub fn attempt(&self, verb: Verb, class: StatusClass) {
-        self.own().attempts[verb.index()][class.index()].fetch_add(1, Ordering::Relaxed);
+    pub fn record_attempt(&self, verb: Verb, class: StatusClass) {
+        self.purpose_cells().attempts[verb.index()][class.index()].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records uploaded object bytes.
-    pub fn sent(&self, bytes: u64) {
-        self.own().sent_bytes.fetch_add(bytes, Ordering::Relaxed);
+    pub fn record_sent(&self, bytes: u64) {
+        self.purpose_cells().sent_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Records downloaded object bytes.
-    pub fn received(&self, bytes: u64) {
-        self.own().received_bytes.fetch_add(bytes, Ordering::Relaxed);
+    pub fn record_received(&self, bytes: u64) {
+        self.purpose_cells().received_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    fn own(&self) -> &Cells {
+    fn purpose_cells(&self) -> &Cells {
         &self.cells[self.purpose.index()]
     }
 
     /// Returns a snapshot of the counters, summed over all purposes.
     #[must_use]
     pub fn counts(&self) -> StoreCounts {
-        Purpose::ALL.into_iter().fold(StoreCounts::default(), |sum, purpose| sum.and(&self.counts_for(purpose)))
+        Purpose::ALL.into_iter().fold(StoreCounts::default(), |sum, purpose| sum.plus(&self.counts_for(purpose)))
     }
 
     /// Returns a snapshot of the counters for one purpose.
@@ -231,14 +231,17 @@ impl StoreCounters {
     pub fn counts_for(&self, purpose: Purpose) -> StoreCounts {
         let cells = &self.cells[purpose.index()];
         StoreCounts {
-            attempts: cells.attempts.each_ref().map(|row| row.each_ref().map(|cell| cell.load(Ordering::Relaxed))),
+            attempts: cells
+                .attempts
+                .each_ref()
+                .map(|by_class| by_class.each_ref().map(|cell| cell.load(Ordering::Relaxed))),
             sent_bytes: cells.sent_bytes.load(Ordering::Relaxed),
             received_bytes: cells.received_bytes.load(Ordering::Relaxed),
         }
     }
 }
 
-impl fmt::Debug for StoreCounters {
+impl fmt::Debug for StoreMetrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.counts().fmt(f)
     }
@@ -269,16 +272,16 @@ impl StoreCounts {
 
     /// Returns the number of attempts of one request type that received a response.
     #[must_use]
-    pub fn answered(&self, verb: Verb) -> u64 {
-        self.attempts(verb) - self.of(verb, StatusClass::Unanswered)
+    pub fn responses(&self, verb: Verb) -> u64 {
+        self.attempts(verb) - self.of(verb, StatusClass::NoResponse)
     }
 
     /// Returns the sum of two snapshots.
     #[must_use]
-    pub fn and(&self, other: &Self) -> Self {
+    pub fn plus(&self, other: &Self) -> Self {
         let mut sum = *self;
-        for (row, more) in sum.attempts.iter_mut().zip(&other.attempts) {
-            for (count, more) in row.iter_mut().zip(more) {
+        for (by_class, more) in sum.attempts.iter_mut().zip(&other.attempts) {
+            for (count, more) in by_class.iter_mut().zip(more) {
                 *count += more;
             }
         }
@@ -291,8 +294,8 @@ impl StoreCounts {
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         let mut difference = *self;
-        for (row, before) in difference.attempts.iter_mut().zip(&earlier.attempts) {
-            for (count, before) in row.iter_mut().zip(before) {
+        for (by_class, before) in difference.attempts.iter_mut().zip(&earlier.attempts) {
+            for (count, before) in by_class.iter_mut().zip(before) {
                 *count -= before;
             }
         }
@@ -308,26 +311,26 @@ mod tests {
 
     #[test]
     fn clones_share_counters_and_responses_exclude_timeouts() {
-        let counters = StoreCounters::default();
-        counters.clone().attempt(Verb::Put, StatusClass::of(200));
-        counters.attempt(Verb::Put, StatusClass::of(503));
-        counters.attempt(Verb::Put, StatusClass::Unanswered);
-        counters.sent(10);
+        let counters = StoreMetrics::default();
+        counters.clone().record_attempt(Verb::Put, StatusClass::of(200));
+        counters.record_attempt(Verb::Put, StatusClass::of(503));
+        counters.record_attempt(Verb::Put, StatusClass::NoResponse);
+        counters.record_sent(10);
         let counts = counters.counts();
-        assert_eq!((counts.attempts(Verb::Put), counts.answered(Verb::Put)), (3, 2));
+        assert_eq!((counts.attempts(Verb::Put), counts.responses(Verb::Put)), (3, 2));
         assert_eq!(counts.of(Verb::Put, StatusClass::ServerError), 1);
         assert_eq!(counts.attempts(Verb::Get), 0);
-        counters.sent(5);
+        counters.record_sent(5);
         assert_eq!(counters.counts().since(&counts).sent_bytes, 5);
     }
     #[test]
     fn attempts_are_attributed_to_one_purpose_and_sum_to_total() {
-        let wal = StoreCounters::default();
-        let follower = wal.counting(Purpose::Follower);
-        wal.attempt(Verb::Put, StatusClass::Success);
-        wal.attempt(Verb::Get, StatusClass::Success);
-        follower.clone().attempt(Verb::Get, StatusClass::Success);
-        follower.received(7);
+        let wal = StoreMetrics::default();
+        let follower = wal.with_purpose(Purpose::Follower);
+        wal.record_attempt(Verb::Put, StatusClass::Success);
+        wal.record_attempt(Verb::Get, StatusClass::Success);
+        follower.clone().record_attempt(Verb::Get, StatusClass::Success);
+        follower.record_received(7);
         let of = |purpose| wal.counts_for(purpose);
         assert_eq!((of(Purpose::Wal).attempts(Verb::Get), of(Purpose::Follower).attempts(Verb::Get)), (1, 1));
         assert_eq!((of(Purpose::Wal).received_bytes, of(Purpose::Follower).received_bytes), (0, 7));

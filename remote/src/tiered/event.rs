@@ -21,21 +21,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord};
 use sakia_protocol::codec::{Form, Reader, WireError, Writer};
-use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionIndex, PartitionKey, Uuid};
+use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionIndex, TopicIdPartition, Uuid};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 
 use super::TIER_METADATA_TOPIC;
-use crate::wal::stream_checkpoint::rise;
+use crate::wal::stream_checkpoint::are_epochs_increasing;
 
 const FRAME: u32 = 1;
-const BEGUN: u32 = 0;
-const CHANGED: u32 = 1;
-const DELETED: u32 = 2;
+const SEGMENT_RECORD: u32 = 0;
+const SEGMENT_UPDATE_RECORD: u32 = 1;
+const PARTITION_DELETE_RECORD: u32 = 2;
 const VERSION: u32 = 0;
 
 /// The metadata of one segment in tiered storage.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct TierSegment {
+pub struct RemoteSegmentMetadata {
     /// A random ID that is unique to each attempt to copy the segment.
     pub id: Uuid,
     /// The offset of the first record.
@@ -67,7 +67,7 @@ pub enum SegmentState {
 
 /// The deletion states of a partition whose topic was deleted, in order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum PartitionState {
+pub enum PartitionDeleteState {
     /// The partition is marked for deletion.
     DeleteMarked,
     /// The partition's objects are being deleted.
@@ -78,37 +78,37 @@ pub enum PartitionState {
 
 /// The final sizes of a copied segment, stored as custom metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Copied {
+pub struct CopiedSizes {
     /// The length of the record batches in bytes.
     pub length: u32,
     /// The length of the segment's manifest object in bytes.
-    pub contents_length: u32,
+    pub manifest_length: u32,
 }
 
 /// A state transition of a remote segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SegmentChange {
+pub struct SegmentUpdate {
     /// The ID of the segment.
     pub id: Uuid,
     /// The new state.
     pub state: SegmentState,
     /// The final sizes, present when the copy has finished.
-    pub copied: Option<Copied>,
+    pub copied: Option<CopiedSizes>,
     /// The broker that made the transition.
     pub broker: BrokerId,
 }
 
 /// One record of the remote log metadata topic.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum TierEvent {
+pub enum RemoteLogEvent {
     /// A broker has started to copy a segment.
-    Begun(TierSegment),
+    SegmentAdded(RemoteSegmentMetadata),
     /// A segment has changed its state.
-    Changed(SegmentChange),
+    SegmentUpdated(SegmentUpdate),
     /// The deletion of a partition has progressed after its topic was deleted.
-    Deleted {
+    PartitionDeleted {
         /// The new deletion state.
-        state: PartitionState,
+        state: PartitionDeleteState,
         /// The broker that made the transition.
         broker: BrokerId,
     },
@@ -116,9 +116,9 @@ pub enum TierEvent {
 
 /// The partition that an event refers to.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Subject {
+pub struct EventPartition {
     /// The topic ID and the partition index.
-    pub key: PartitionKey,
+    pub key: TopicIdPartition,
     /// The topic name, which is informational only.
     pub topic: String,
 }
@@ -138,7 +138,7 @@ impl SegmentState {
     /// Returns whether KIP-405 allows the transition to `next`. A failed copy is deleted in the same way as an expired
     /// segment.
     #[must_use]
-    pub fn may_become(self, next: Self) -> bool {
+    pub fn can_transition_to(self, next: Self) -> bool {
         matches!(
             (self, next),
             (Self::CopyStarted, Self::CopyFinished | Self::DeleteStarted)
@@ -148,7 +148,7 @@ impl SegmentState {
     }
 }
 
-impl PartitionState {
+impl PartitionDeleteState {
     const ALL: [Self; 3] = [Self::DeleteMarked, Self::DeleteStarted, Self::DeleteFinished];
 
     const fn number(self) -> i8 {
@@ -162,7 +162,7 @@ impl PartitionState {
 
 /// Returns the partition of the metadata topic that holds the events for `key`, given the topic's partition count.
 #[must_use]
-pub fn place_of(key: &PartitionKey, partitions: usize) -> PartitionIndex {
+pub fn metadata_partition_for(key: &TopicIdPartition, partitions: usize) -> PartitionIndex {
     let sum = crc32c::crc32c(key.topic_id.as_bytes());
     let sum = crc32c::crc32c_append(sum, &key.partition.get().to_be_bytes());
     let number = usize::try_from(sum).expect("32 bits fit") % partitions.max(1);
@@ -173,13 +173,13 @@ pub fn place_of(key: &PartitionKey, partitions: usize) -> PartitionIndex {
 ///
 /// # Errors
 /// [`WireError`] if the topic name or the segment length exceeds the limits of the format.
-pub fn encode(subject: &Subject, event: &TierEvent, now_ms: i64) -> Result<Bytes, WireError> {
+pub fn encode(subject: &EventPartition, event: &RemoteLogEvent, now_ms: i64) -> Result<Bytes, WireError> {
     let mut w = Writer::new();
     w.set_form(Form::Compact);
     w.uvarint(FRAME);
     match event {
-        TierEvent::Begun(segment) => {
-            w.uvarint(BEGUN);
+        RemoteLogEvent::SegmentAdded(segment) => {
+            w.uvarint(SEGMENT_RECORD);
             w.uvarint(VERSION);
             write_id(&mut w, subject, segment.id)?;
             w.i64(segment.base.get());
@@ -197,19 +197,19 @@ pub fn encode(subject: &Subject, event: &TierEvent, now_ms: i64) -> Result<Bytes
             w.nullable_bytes(None)?;
             w.i8(SegmentState::CopyStarted.number());
         }
-        TierEvent::Changed(change) => {
-            w.uvarint(CHANGED);
+        RemoteLogEvent::SegmentUpdated(change) => {
+            w.uvarint(SEGMENT_UPDATE_RECORD);
             w.uvarint(VERSION);
             write_id(&mut w, subject, change.id)?;
             w.i32(change.broker.get());
             w.i64(now_ms);
             let custom =
-                change.copied.map(|copied| [copied.length, copied.contents_length].map(u32::to_be_bytes).concat());
+                change.copied.map(|copied| [copied.length, copied.manifest_length].map(u32::to_be_bytes).concat());
             w.nullable_bytes(custom.as_deref())?;
             w.i8(change.state.number());
         }
-        TierEvent::Deleted { state, broker } => {
-            w.uvarint(DELETED);
+        RemoteLogEvent::PartitionDeleted { state, broker } => {
+            w.uvarint(PARTITION_DELETE_RECORD);
             w.uvarint(VERSION);
             write_partition(&mut w, subject)?;
             w.i32(broker.get());
@@ -238,14 +238,14 @@ pub fn produce_request(number: PartitionIndex, value: &[u8], now_ms: i64, timeou
     ProduceRequest { transactional_id: None, acks: -1, timeout_ms, topic_data: vec![topic] }
 }
 
-fn write_id(w: &mut Writer, subject: &Subject, id: Uuid) -> Result<(), WireError> {
+fn write_id(w: &mut Writer, subject: &EventPartition, id: Uuid) -> Result<(), WireError> {
     write_partition(w, subject)?;
     w.uuid(id);
     w.no_tagged();
     Ok(())
 }
 
-fn write_partition(w: &mut Writer, subject: &Subject) -> Result<(), WireError> {
+fn write_partition(w: &mut Writer, subject: &EventPartition) -> Result<(), WireError> {
     w.string(&subject.topic)?;
     w.uuid(subject.key.topic_id);
     w.i32(subject.key.partition.get());
@@ -255,7 +255,7 @@ fn write_partition(w: &mut Writer, subject: &Subject) -> Result<(), WireError> {
 
 /// Decodes a record value. Returns `None` if it is malformed or has an unknown type or version.
 #[must_use]
-pub fn decode(value: &Bytes) -> Option<(Subject, TierEvent)> {
+pub fn decode(value: &Bytes) -> Option<(EventPartition, RemoteLogEvent)> {
     let mut r = Reader::new(value);
     r.set_form(Form::Compact);
     if r.uvarint().ok()? != FRAME {
@@ -263,9 +263,9 @@ pub fn decode(value: &Bytes) -> Option<(Subject, TierEvent)> {
     }
     let (kind, version) = (r.uvarint().ok()?, r.uvarint().ok()?);
     let read = match (kind, version) {
-        (BEGUN, VERSION) => read_begun(&mut r),
-        (CHANGED, VERSION) => read_changed(&mut r),
-        (DELETED, VERSION) => read_deleted(&mut r),
+        (SEGMENT_RECORD, VERSION) => read_segment(&mut r),
+        (SEGMENT_UPDATE_RECORD, VERSION) => read_segment_update(&mut r),
+        (PARTITION_DELETE_RECORD, VERSION) => read_partition_delete(&mut r),
         _ => None,
     }?;
     r.skip_tagged().ok()?;
@@ -273,7 +273,7 @@ pub fn decode(value: &Bytes) -> Option<(Subject, TierEvent)> {
     Some(read)
 }
 
-fn read_begun(r: &mut Reader<'_>) -> Option<(Subject, TierEvent)> {
+fn read_segment(r: &mut Reader<'_>) -> Option<(EventPartition, RemoteLogEvent)> {
     let (subject, id) = read_id(r)?;
     let base = Offset::from_wire(r.i64().ok()?)?;
     let next = Offset::from_wire(r.i64().ok()?.checked_add(1)?)?;
@@ -291,51 +291,51 @@ fn read_begun(r: &mut Reader<'_>) -> Option<(Subject, TierEvent)> {
     // Readers advance from one leader epoch to the next, so the epochs must be increasing and lie within the segment.
     let are_inside =
         epochs.first().is_some_and(|(_, first)| *first >= base) && epochs.last().is_some_and(|(_, last)| *last < next);
-    let is_right = r.i8().ok()? == SegmentState::CopyStarted.number() && are_inside && rise(&epochs);
-    let segment = TierSegment { id, base, next, epochs, max_timestamp_ms, length, broker };
-    is_right.then_some((subject, TierEvent::Begun(segment)))
+    let is_valid = r.i8().ok()? == SegmentState::CopyStarted.number() && are_inside && are_epochs_increasing(&epochs);
+    let segment = RemoteSegmentMetadata { id, base, next, epochs, max_timestamp_ms, length, broker };
+    is_valid.then_some((subject, RemoteLogEvent::SegmentAdded(segment)))
 }
 
-fn read_changed(r: &mut Reader<'_>) -> Option<(Subject, TierEvent)> {
+fn read_segment_update(r: &mut Reader<'_>) -> Option<(EventPartition, RemoteLogEvent)> {
     let (subject, id) = read_id(r)?;
     let broker = BrokerId::from_wire(r.i32().ok()?)?;
     let _time = r.i64().ok()?;
     let custom = r.nullable_bytes().ok()?;
     let copied = custom.and_then(|bytes| {
         let (length, contents) = bytes.split_first_chunk()?;
-        let contents_length = u32::from_be_bytes(*contents.first_chunk()?);
-        Some(Copied { length: u32::from_be_bytes(*length), contents_length })
+        let manifest_length = u32::from_be_bytes(*contents.first_chunk()?);
+        Some(CopiedSizes { length: u32::from_be_bytes(*length), manifest_length })
     });
-    if copied.is_some_and(|copied| copied.length == 0 || copied.contents_length == 0) {
+    if copied.is_some_and(|copied| copied.length == 0 || copied.manifest_length == 0) {
         return None;
     }
     let number = r.i8().ok()?;
     let state = SegmentState::ALL.into_iter().find(|state| state.number() == number)?;
-    Some((subject, TierEvent::Changed(SegmentChange { id, state, copied, broker })))
+    Some((subject, RemoteLogEvent::SegmentUpdated(SegmentUpdate { id, state, copied, broker })))
 }
 
-fn read_deleted(r: &mut Reader<'_>) -> Option<(Subject, TierEvent)> {
+fn read_partition_delete(r: &mut Reader<'_>) -> Option<(EventPartition, RemoteLogEvent)> {
     let subject = read_partition(r)?;
     let broker = BrokerId::from_wire(r.i32().ok()?)?;
     let _time = r.i64().ok()?;
     let number = r.i8().ok()?;
-    let state = PartitionState::ALL.into_iter().find(|state| state.number() == number)?;
-    Some((subject, TierEvent::Deleted { state, broker }))
+    let state = PartitionDeleteState::ALL.into_iter().find(|state| state.number() == number)?;
+    Some((subject, RemoteLogEvent::PartitionDeleted { state, broker }))
 }
 
-fn read_id(r: &mut Reader<'_>) -> Option<(Subject, Uuid)> {
+fn read_id(r: &mut Reader<'_>) -> Option<(EventPartition, Uuid)> {
     let subject = read_partition(r)?;
     let id = r.uuid().ok()?;
     r.skip_tagged().ok()?;
     Some((subject, id))
 }
 
-fn read_partition(r: &mut Reader<'_>) -> Option<Subject> {
+fn read_partition(r: &mut Reader<'_>) -> Option<EventPartition> {
     let topic = r.string().ok()?;
     let topic_id = r.uuid().ok()?;
     let partition = PartitionIndex::from_wire(r.i32().ok()?)?;
     r.skip_tagged().ok()?;
-    Some(Subject { key: PartitionKey { topic_id, partition }, topic })
+    Some(EventPartition { key: TopicIdPartition { topic_id, partition }, topic })
 }
 
 #[cfg(test)]
@@ -344,10 +344,10 @@ pub(crate) mod tests {
 
     #[test]
     fn partition_delete_events_round_trip() {
-        let key = PartitionKey { topic_id: Uuid::from_bytes([9; 16]), partition: PartitionIndex::new(3) };
-        let subject = Subject { key, topic: "cold".to_owned() };
-        for (number, state) in (0..).zip(PartitionState::ALL) {
-            let event = TierEvent::Deleted { state, broker: BrokerId::new(7) };
+        let key = TopicIdPartition { topic_id: Uuid::from_bytes([9; 16]), partition: PartitionIndex::new(3) };
+        let subject = EventPartition { key, topic: "cold".to_owned() };
+        for (number, state) in (0..).zip(PartitionDeleteState::ALL) {
+            let event = RemoteLogEvent::PartitionDeleted { state, broker: BrokerId::new(7) };
             let mut value = encode(&subject, &event, 5).expect("a short name").to_vec();
             assert_eq!(decode(&value.clone().into()), Some((subject.clone(), event)));
             let at = value.len() - 2;
@@ -359,14 +359,16 @@ pub(crate) mod tests {
 
     #[test]
     fn metadata_partition_is_stable_and_well_distributed() {
-        let key = |number| PartitionKey { topic_id: Uuid::from_bytes([9; 16]), partition: PartitionIndex::new(number) };
-        assert_eq!(place_of(&key(1), 50), place_of(&key(1), 50));
-        let used: std::collections::BTreeSet<_> = (0..200).map(|number| place_of(&key(number), 50)).collect();
+        let key =
+            |number| TopicIdPartition { topic_id: Uuid::from_bytes([9; 16]), partition: PartitionIndex::new(number) };
+        assert_eq!(metadata_partition_for(&key(1), 50), metadata_partition_for(&key(1), 50));
+        let used: std::collections::BTreeSet<_> =
+            (0..200).map(|number| metadata_partition_for(&key(number), 50)).collect();
         assert!(used.len() > 40 && used.iter().all(|number| number.index() < 50));
     }
 
-    pub(crate) fn segment(base: i64, next: i64) -> TierSegment {
-        TierSegment {
+    pub(crate) fn segment(base: i64, next: i64) -> RemoteSegmentMetadata {
+        RemoteSegmentMetadata {
             id: Uuid::from_bytes([7; 16]),
             base: Offset::new(base),
             next: Offset::new(next),
@@ -377,18 +379,23 @@ pub(crate) mod tests {
         }
     }
 
-    fn subject() -> Subject {
-        let key = PartitionKey { topic_id: Uuid::from_bytes([1; 16]), partition: PartitionIndex::new(3) };
-        Subject { key, topic: "orders".to_owned() }
+    fn subject() -> EventPartition {
+        let key = TopicIdPartition { topic_id: Uuid::from_bytes([1; 16]), partition: PartitionIndex::new(3) };
+        EventPartition { key, topic: "orders".to_owned() }
     }
 
-    fn events() -> Vec<TierEvent> {
+    fn events() -> Vec<RemoteLogEvent> {
         let change = |state, copied| {
-            TierEvent::Changed(SegmentChange { id: Uuid::from_bytes([7; 16]), state, copied, broker: BrokerId::new(3) })
+            RemoteLogEvent::SegmentUpdated(SegmentUpdate {
+                id: Uuid::from_bytes([7; 16]),
+                state,
+                copied,
+                broker: BrokerId::new(3),
+            })
         };
         vec![
-            TierEvent::Begun(segment(100, 200)),
-            change(SegmentState::CopyFinished, Some(Copied { length: 70_000, contents_length: 513 })),
+            RemoteLogEvent::SegmentAdded(segment(100, 200)),
+            change(SegmentState::CopyFinished, Some(CopiedSizes { length: 70_000, manifest_length: 513 })),
             change(SegmentState::DeleteStarted, None),
             change(SegmentState::DeleteFinished, None),
         ]
@@ -410,13 +417,14 @@ pub(crate) mod tests {
     fn rejects_segment_with_invalid_leader_epochs() {
         let read = |epochs: &[(i32, i64)]| {
             let epochs = epochs.iter().map(|(epoch, start)| (LeaderEpoch::new(*epoch), Offset::new(*start)));
-            let begun = TierEvent::Begun(TierSegment { epochs: epochs.collect(), ..segment(100, 200) });
-            decode(&encode(&subject(), &begun, 5).expect("short names")).is_some()
+            let added =
+                RemoteLogEvent::SegmentAdded(RemoteSegmentMetadata { epochs: epochs.collect(), ..segment(100, 200) });
+            decode(&encode(&subject(), &added, 5).expect("short names")).is_some()
         };
         assert!(read(&[(2, 100)]) && read(&[(2, 100), (5, 199)]));
-        let strange: [&[(i32, i64)]; 6] =
+        let invalid: [&[(i32, i64)]; 6] =
             [&[], &[(2, 99)], &[(2, 200)], &[(2, 100), (2, 150)], &[(2, 150), (5, 150)], &[(2, 100), (5, 200)]];
-        assert_eq!(strange.map(read), [false; 6]);
+        assert_eq!(invalid.map(read), [false; 6]);
     }
 
     #[test]
@@ -434,8 +442,8 @@ pub(crate) mod tests {
 
     #[test]
     fn rejects_foreign_records() {
-        for strange in [&b""[..], b"\x00\x00\x00", b"\x01\x02\x00\x00", b"\x01\x00\x01", &[0xff; 40]] {
-            assert_eq!(decode(&Bytes::copy_from_slice(strange)), None);
+        for invalid in [&b""[..], b"\x00\x00\x00", b"\x01\x02\x00\x00", b"\x01\x00\x01", &[0xff; 40]] {
+            assert_eq!(decode(&Bytes::copy_from_slice(invalid)), None);
         }
     }
 
@@ -444,7 +452,7 @@ pub(crate) mod tests {
         let legal: Vec<(i8, i8)> = SegmentState::ALL
             .into_iter()
             .flat_map(|from| SegmentState::ALL.into_iter().map(move |to| (from, to)))
-            .filter(|(from, to)| from.may_become(*to))
+            .filter(|(from, to)| from.can_transition_to(*to))
             .map(|(from, to)| (from.number(), to.number()))
             .collect();
         assert_eq!(legal, [(0, 1), (0, 2), (1, 2), (2, 3)]);

@@ -9,29 +9,29 @@
 
 use std::sync::Arc;
 
-use sakia_protocol::ids::{PartitionIndex, PartitionKey, TopicId, Uuid};
+use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition, Uuid};
 
-use super::TierSegment;
-use crate::key::{ObjectKey, root_of};
+use super::RemoteSegmentMetadata;
+use crate::key::{ObjectKey, normalize_prefix};
 
 const OFFSET_DIGITS: usize = 20;
 
 /// Builds and parses the keys of one cluster's segments in tiered storage.
 #[derive(Clone, Debug)]
-pub struct TierSpace {
+pub struct TieredKeySpace {
     root: Arc<str>,
 }
 
-impl TierSpace {
+impl TieredKeySpace {
     /// Creates the key space. `prefix` may be empty, and its leading and trailing slashes are ignored.
     #[must_use]
     pub fn new(prefix: &str, cluster_id: &str) -> Self {
-        Self { root: Arc::from(format!("{}{cluster_id}/", root_of(prefix))) }
+        Self { root: Arc::from(format!("{}{cluster_id}/", normalize_prefix(prefix))) }
     }
 
     /// Returns the key prefix of all segments of a partition.
     #[must_use]
-    pub fn partition_prefix(&self, key: &PartitionKey) -> String {
+    pub fn partition_prefix(&self, key: &TopicIdPartition) -> String {
         format!("{}{}/{}/", self.root, key.topic_id, key.partition)
     }
 
@@ -45,10 +45,10 @@ impl TierSpace {
 
     /// Parses the topic ID and the partition index from an object key.
     #[must_use]
-    pub fn partition_of(&self, object: &ObjectKey) -> Option<PartitionKey> {
+    pub fn partition_of(&self, object: &ObjectKey) -> Option<TopicIdPartition> {
         let topic_id = self.topic_of(object)?;
         let number = object.as_str().strip_prefix(&self.topic_prefix(topic_id))?.split('/').next()?.parse().ok()?;
-        Some(PartitionKey { topic_id, partition: PartitionIndex::from_wire(number)? })
+        Some(TopicIdPartition { topic_id, partition: PartitionIndex::from_wire(number)? })
     }
 
     /// Returns the key prefix of all segments of a topic.
@@ -65,26 +65,26 @@ impl TierSpace {
 
     /// Parses the segment ID from the key of an object that belongs to partition `key`.
     #[must_use]
-    pub fn segment_of(&self, key: &PartitionKey, object: &ObjectKey) -> Option<Uuid> {
-        let folder = object.as_str().strip_prefix(&self.partition_prefix(key))?.split('/').next()?;
-        Uuid::parse(folder.get(OFFSET_DIGITS + 1..)?)
+    pub fn segment_of(&self, key: &TopicIdPartition, object: &ObjectKey) -> Option<Uuid> {
+        let dir = object.as_str().strip_prefix(&self.partition_prefix(key))?.split('/').next()?;
+        Uuid::parse(dir.get(OFFSET_DIGITS + 1..)?)
     }
 
     /// Returns the key prefix of all objects of a segment.
     #[must_use]
-    pub fn segment_prefix(&self, key: &PartitionKey, segment: &TierSegment) -> String {
+    pub fn segment_prefix(&self, key: &TopicIdPartition, segment: &RemoteSegmentMetadata) -> String {
         format!("{}{:020}-{}/", self.partition_prefix(key), segment.base, segment.id)
     }
 
     /// Returns the key of the segment's part with index `number`.
     #[must_use]
-    pub fn part(&self, key: &PartitionKey, segment: &TierSegment, number: usize) -> ObjectKey {
+    pub fn part(&self, key: &TopicIdPartition, segment: &RemoteSegmentMetadata, number: usize) -> ObjectKey {
         ObjectKey::new(&format!("{}{number:06}", self.segment_prefix(key, segment)))
     }
 
     /// Returns the key of the segment's manifest.
     #[must_use]
-    pub fn contents(&self, key: &PartitionKey, segment: &TierSegment) -> ObjectKey {
+    pub fn manifest(&self, key: &TopicIdPartition, segment: &RemoteSegmentMetadata) -> ObjectKey {
         ObjectKey::new(&format!("{}contents", self.segment_prefix(key, segment)))
     }
 }
@@ -96,22 +96,22 @@ mod tests {
 
     #[test]
     fn keys_sort_by_offset_and_part_and_can_be_parsed() {
-        let key = PartitionKey { topic_id: Uuid::from_bytes([1; 16]), partition: PartitionIndex::new(3) };
-        let space = TierSpace::new("/cold/", "one");
+        let key = TopicIdPartition { topic_id: Uuid::from_bytes([1; 16]), partition: PartitionIndex::new(3) };
+        let space = TieredKeySpace::new("/cold/", "one");
         let name = space.part(&key, &segment(4500, 4600), 7);
         let id = segment(4500, 4600).id;
         assert_eq!(name.as_str(), format!("cold/one/{}/3/00000000000000004500-{id}/000007", key.topic_id));
         assert!(space.part(&key, &segment(4500, 4600), 9) < space.part(&key, &segment(4500, 4600), 10));
-        assert!(name < space.contents(&key, &segment(4500, 4600)));
+        assert!(name < space.manifest(&key, &segment(4500, 4600)));
         assert_eq!((space.topic_of(&name), space.segment_of(&key, &name)), (Some(key.topic_id), Some(id)));
         assert!(name.as_str().starts_with(&space.topic_prefix(key.topic_id)));
         assert_eq!(space.partition_of(&name), Some(key));
-        for strange in ["cold/one/readme", "cold/one/customer-exports-daily/x", "cold/two/x"].map(ObjectKey::new) {
-            assert_eq!((space.topic_of(&strange), space.segment_of(&key, &strange)), (None, None));
+        for foreign in ["cold/one/readme", "cold/one/customer-exports-daily/x", "cold/two/x"].map(ObjectKey::new) {
+            assert_eq!((space.topic_of(&foreign), space.segment_of(&key, &foreign)), (None, None));
         }
-        for strange in ["", "/", "/readme", "/-1/x"].map(|rest| format!("cold/one/{}{rest}", key.topic_id)) {
-            assert_eq!(space.partition_of(&ObjectKey::new(&strange)), None, "{strange}");
+        for foreign in ["", "/", "/readme", "/-1/x"].map(|rest| format!("cold/one/{}{rest}", key.topic_id)) {
+            assert_eq!(space.partition_of(&ObjectKey::new(&foreign)), None, "{foreign}");
         }
-        assert!(space.contents(&key, &segment(999, 1000)) < space.part(&key, &segment(1000, 1001), 0));
+        assert!(space.manifest(&key, &segment(999, 1000)) < space.part(&key, &segment(1000, 1001), 0));
     }
 }

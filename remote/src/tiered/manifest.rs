@@ -22,16 +22,16 @@ use bytes::{BufMut, Bytes, BytesMut};
 use sakia_protocol::codec::Reader;
 use sakia_protocol::ids::{LeaderEpoch, Offset, ProducerId};
 
-use crate::wal::stream_checkpoint::rise;
+use crate::wal::stream_checkpoint::are_epochs_increasing;
 
 const MAGIC: &[u8; 8] = b"SAKIATIR";
 const VERSION: u16 = 2;
-const WITHOUT_ABORTED: u16 = 1;
+const VERSION_WITHOUT_ABORTED: u16 = 1;
 const CRC_LENGTH: usize = 4;
 
 /// One part of a remote segment, stored as an object of whole batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Part {
+pub struct SegmentPart {
     /// The offset after the part's last record.
     pub next: Offset,
     /// The length of the part in bytes.
@@ -44,7 +44,7 @@ pub struct Part {
 
 /// An aborted transaction that has records in a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Aborted {
+pub struct AbortedTxn {
     /// The producer that wrote the transaction.
     pub producer_id: ProducerId,
     /// The first offset of the transaction within this segment.
@@ -55,28 +55,28 @@ pub struct Aborted {
 
 /// The decoded manifest of a remote segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Contents {
+pub struct SegmentManifest {
     /// The offset of the segment's first record.
     pub base: Offset,
     /// The parts in offset order. The list is never empty.
-    pub parts: Vec<Part>,
+    pub parts: Vec<SegmentPart>,
     /// All leader epochs of the log up to the end of the segment with their start offsets, oldest first.
     pub epochs: Vec<(LeaderEpoch, Offset)>,
     /// The producer state snapshot at the end of the segment, in the format of Kafka's `<offset>.snapshot` files.
     pub producers: Bytes,
     /// The aborted transactions, ordered by marker offset.
-    pub aborted: Vec<Aborted>,
+    pub aborted: Vec<AbortedTxn>,
 }
 
-impl Part {
+impl SegmentPart {
     /// Returns whether `bytes` matches the checksum of this part.
     #[must_use]
-    pub fn holds(&self, bytes: &[u8]) -> bool {
+    pub fn matches_checksum(&self, bytes: &[u8]) -> bool {
         crc32c::crc32c(bytes) == self.crc32c
     }
 }
 
-impl Contents {
+impl SegmentManifest {
     /// Returns the index of the part that contains the first record at or after `offset`, or `None` if the segment ends
     /// before it.
     #[must_use]
@@ -92,7 +92,7 @@ impl Contents {
     }
 
     /// Returns the aborted transactions that overlap `offsets`.
-    pub fn aborted_in(&self, offsets: Range<Offset>) -> impl Iterator<Item = Aborted> {
+    pub fn aborted_in(&self, offsets: Range<Offset>) -> impl Iterator<Item = AbortedTxn> {
         self.aborted.iter().copied().filter(move |one| one.first < offsets.end && one.marker >= offsets.start)
     }
 
@@ -119,7 +119,7 @@ impl Contents {
         out.put_u32(count(self.producers.len()));
         out.extend_from_slice(&self.producers);
         out.put_u32(count(self.aborted.len()));
-        for Aborted { producer_id, first, marker } in &self.aborted {
+        for AbortedTxn { producer_id, first, marker } in &self.aborted {
             out.put_i64(producer_id.get());
             out.put_i64(first.get());
             out.put_i64(marker.get());
@@ -142,11 +142,11 @@ impl Contents {
         if r.take(MAGIC.len()).ok()? != MAGIC {
             return None;
         }
-        let version = r.u16().ok().filter(|version| [WITHOUT_ABORTED, VERSION].contains(version))?;
+        let version = r.u16().ok().filter(|version| [VERSION_WITHOUT_ABORTED, VERSION].contains(version))?;
         let base = Offset::from_wire(r.i64().ok()?)?;
         let mut parts = Vec::new();
         for _ in 0..r.u32().ok()? {
-            parts.push(Part {
+            parts.push(SegmentPart {
                 next: Offset::from_wire(r.i64().ok()?)?,
                 length: r.u32().ok()?,
                 crc32c: r.u32().ok()?,
@@ -160,18 +160,22 @@ impl Contents {
         let producers = usize::try_from(r.u32().ok()?).ok()?;
         let producers = r.slice(producers).ok()?;
         let mut aborted = Vec::new();
-        let count = if version == WITHOUT_ABORTED { 0 } else { r.u32().ok()? };
+        let count = if version == VERSION_WITHOUT_ABORTED { 0 } else { r.u32().ok()? };
         for _ in 0..count {
-            aborted.push(Aborted {
+            aborted.push(AbortedTxn {
                 producer_id: ProducerId::from_wire(r.i64().ok()?)?,
                 first: Offset::from_wire(r.i64().ok()?)?,
                 marker: Offset::from_wire(r.i64().ok()?)?,
             });
         }
-        let mut rises = parts.iter().scan(base, |end, part| Some(std::mem::replace(end, part.next) < part.next));
+        let mut increases = parts.iter().scan(base, |end, part| Some(std::mem::replace(end, part.next) < part.next));
         let has_bytes = parts.iter().all(|part| part.length > 0);
-        let is_right = r.end().is_ok() && !parts.is_empty() && has_bytes && rises.all(|one| one) && rise(&epochs);
-        is_right.then_some(Self { base, parts, epochs, producers, aborted })
+        let is_valid = r.end().is_ok()
+            && !parts.is_empty()
+            && has_bytes
+            && increases.all(|one| one)
+            && are_epochs_increasing(&epochs);
+        is_valid.then_some(Self { base, parts, epochs, producers, aborted })
     }
 }
 
@@ -179,13 +183,14 @@ impl Contents {
 mod tests {
     use super::*;
 
-    fn aborted(producer_id: i64, first: i64, marker: i64) -> Aborted {
-        Aborted { producer_id: ProducerId::new(producer_id), first: Offset::new(first), marker: Offset::new(marker) }
+    fn aborted(producer_id: i64, first: i64, marker: i64) -> AbortedTxn {
+        AbortedTxn { producer_id: ProducerId::new(producer_id), first: Offset::new(first), marker: Offset::new(marker) }
     }
 
-    fn contents() -> Contents {
-        let part = |next, max_timestamp_ms| Part { next: Offset::new(next), length: 9, crc32c: 5, max_timestamp_ms };
-        Contents {
+    fn contents() -> SegmentManifest {
+        let part =
+            |next, max_timestamp_ms| SegmentPart { next: Offset::new(next), length: 9, crc32c: 5, max_timestamp_ms };
+        SegmentManifest {
             base: Offset::new(10),
             parts: vec![part(20, 1000), part(35, 900), part(40, 3000)],
             epochs: vec![(LeaderEpoch::new(0), Offset::ZERO), (LeaderEpoch::new(4), Offset::new(12))],
@@ -220,15 +225,15 @@ mod tests {
             Bytes::from(std::fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display())))
         };
         assert_eq!(contents().encode(), golden("tier-contents-2.bin"));
-        let before = Contents { aborted: Vec::new(), ..contents() };
-        assert_eq!(Contents::decode(&golden("tier-contents-1.bin")), Some(before));
+        let before = SegmentManifest { aborted: Vec::new(), ..contents() };
+        assert_eq!(SegmentManifest::decode(&golden("tier-contents-1.bin")), Some(before));
     }
 
     #[test]
     fn rejects_empty_part() {
         let mut contents = contents();
         contents.parts[1].length = 0;
-        assert_eq!(Contents::decode(&contents.encode()), None);
+        assert_eq!(SegmentManifest::decode(&contents.encode()), None);
     }
 
     #[test]
@@ -236,21 +241,21 @@ mod tests {
         for (epoch, start) in [(0, 12), (4, 0)] {
             let mut contents = contents();
             contents.epochs[1] = (LeaderEpoch::new(epoch), Offset::new(start));
-            assert_eq!(Contents::decode(&contents.encode()), None);
+            assert_eq!(SegmentManifest::decode(&contents.encode()), None);
         }
     }
 
     #[test]
     fn manifest_round_trips_and_corruption_is_detected() {
         let bytes = contents().encode();
-        assert_eq!(Contents::decode(&bytes), Some(contents()));
+        assert_eq!(SegmentManifest::decode(&bytes), Some(contents()));
         for len in 0..bytes.len() {
-            assert_eq!(Contents::decode(&bytes.slice(..len)), None, "truncated to {len} bytes");
+            assert_eq!(SegmentManifest::decode(&bytes.slice(..len)), None, "truncated to {len} bytes");
         }
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.to_vec();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Contents::decode(&Bytes::from(damaged)), None, "bit {bit}");
+            let mut corrupt = bytes.to_vec();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(SegmentManifest::decode(&Bytes::from(corrupt)), None, "bit {bit}");
         }
     }
 }

@@ -10,9 +10,9 @@ pub mod event;
 pub mod key;
 pub mod manifest;
 
-pub use event::{Copied, SegmentChange, SegmentState, TierEvent, TierSegment};
-pub use key::TierSpace;
-pub use manifest::{Aborted, Contents, Part};
+pub use event::{CopiedSizes, RemoteLogEvent, RemoteSegmentMetadata, SegmentState, SegmentUpdate};
+pub use key::TieredKeySpace;
+pub use manifest::{AbortedTxn, SegmentManifest, SegmentPart};
 
 /// The internal topic that holds the metadata of remote log segments.
 pub const TIER_METADATA_TOPIC: &str = "__remote_log_metadata";

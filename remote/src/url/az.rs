@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use super::{Parameters, UrlError, check_endpoint, check_name, decode, split, wrong};
+use super::{Parameters, UrlError, check_endpoint, check_name, decode, invalid, split};
 
 /// The location of an Azure Blob Storage container.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -24,7 +24,7 @@ impl AzUrl {
     /// Parses the text after `az://`.
     pub(super) fn parse(rest: &str) -> Result<Self, UrlError> {
         let (account, rest) = rest.split_once('/').ok_or_else(|| {
-            wrong(format!("az://{rest} has no container; use the form az://account/container/prefix"))
+            invalid(format!("az://{rest} has no container; use the form az://account/container/prefix"))
         })?;
         let account = decode(account)?;
         check_name("account", &account, &[])?;

@@ -6,42 +6,42 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use super::{UrlError, decode, wrong};
+use super::{UrlError, decode, invalid};
 
 /// The location of a file store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileUrl {
     /// The root directory, as an absolute path without `.` or `..` components.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
 }
 
 impl FileUrl {
     /// Parses the text after `file://`.
     pub(super) fn parse(rest: &str) -> Result<Self, UrlError> {
         if rest.contains('?') {
-            return Err(wrong("file:// URLs take no parameters; encode '?' in a directory name as %3F".to_owned()));
+            return Err(invalid("file:// URLs take no parameters; encode '?' in a directory name as %3F".to_owned()));
         }
         let path = decode(rest)?;
         let Some(parts) = path.strip_prefix('/') else {
-            return Err(wrong(format!("file://{rest} must have an absolute path, as in file:///mnt/volume/prefix")));
+            return Err(invalid(format!("file://{rest} must have an absolute path, as in file:///mnt/volume/prefix")));
         };
-        let mut folder = PathBuf::from("/");
+        let mut dir = PathBuf::from("/");
         for part in parts.split('/').filter(|part| !part.is_empty()) {
             if matches!(part, "." | "..") || part.contains('\0') {
-                return Err(wrong(format!("path {path:?} must not contain '.' or '..' components or zero bytes")));
+                return Err(invalid(format!("path {path:?} must not contain '.' or '..' components or zero bytes")));
             }
-            folder.push(part);
+            dir.push(part);
         }
-        if folder.parent().is_none() {
-            return Err(wrong("file:/// has no directory; use the form file:///mnt/volume/prefix".to_owned()));
+        if dir.parent().is_none() {
+            return Err(invalid("file:/// has no directory; use the form file:///mnt/volume/prefix".to_owned()));
         }
-        Ok(Self { folder })
+        Ok(Self { dir })
     }
 }
 
 impl fmt::Display for FileUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let path = self.folder.to_str().expect("the path was parsed from UTF-8");
+        let path = self.dir.to_str().expect("the path was parsed from UTF-8");
         write!(f, "file://{}", path.replace('%', "%25").replace('?', "%3F"))
     }
 }
@@ -58,9 +58,9 @@ mod tests {
             ("file:///mnt//volume/", "/mnt/volume"),
             ("file:///mnt/a%20%3F%25b", "/mnt/a ?%b"),
         ];
-        for (text, folder) in cases {
+        for (text, dir) in cases {
             let url = StorageUrl::parse(text).expect(text);
-            assert_eq!(url, StorageUrl::File(FileUrl { folder: PathBuf::from(folder) }));
+            assert_eq!(url, StorageUrl::File(FileUrl { dir: PathBuf::from(dir) }));
             assert_eq!(StorageUrl::parse(&url.to_string()), Ok(url.clone()));
             assert_eq!(url.prefix(), "");
         }

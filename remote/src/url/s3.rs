@@ -12,7 +12,7 @@
 
 use std::fmt;
 
-use super::{Parameters, UrlError, check_endpoint, check_name, split, wrong};
+use super::{Parameters, UrlError, check_endpoint, check_name, invalid, split};
 
 /// The location of a bucket in Amazon S3 or an S3-compatible service.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -28,7 +28,7 @@ pub struct S3Url {
     /// Whether requests use path-style or virtual-hosted-style addressing.
     pub addressing: Addressing,
     /// Whether each PUT includes a CRC-32C of its body.
-    pub tells_checksum: bool,
+    pub sends_checksum: bool,
     /// Whether the request signature covers the body.
     pub signs_payload: bool,
 }
@@ -56,23 +56,23 @@ impl S3Url {
         check_directory(&bucket)?;
         let parameters = Parameters::read(query, &["endpoint", "region", "path-style", "checksum", "sign-payload"])?;
         let endpoint = parameters.value("endpoint").map(check_endpoint).transpose()?;
-        let usual = if endpoint.is_some() { Addressing::Path } else { Addressing::VirtualHost };
-        let is_path = parameters.value("path-style").map(|value| parse_switch("path-style", value)).transpose()?;
+        let default_addressing = if endpoint.is_some() { Addressing::Path } else { Addressing::VirtualHost };
+        let is_path = parameters.value("path-style").map(|value| parse_bool("path-style", value)).transpose()?;
         let addressing = match is_path {
-            None => usual,
+            None => default_addressing,
             Some(true) => Addressing::Path,
             Some(false) => Addressing::VirtualHost,
         };
-        let tells_checksum = match parameters.value("checksum") {
+        let sends_checksum = match parameters.value("checksum") {
             None | Some("none") => false,
             Some("crc32c") => true,
-            Some(value) => return Err(wrong(format!("checksum is {value:?}, must be none or crc32c"))),
+            Some(value) => return Err(invalid(format!("checksum is {value:?}, must be none or crc32c"))),
         };
         let signs_payload =
-            parameters.value("sign-payload").map(|value| parse_switch("sign-payload", value)).transpose()?;
+            parameters.value("sign-payload").map(|value| parse_bool("sign-payload", value)).transpose()?;
         let signs_payload = signs_payload.unwrap_or(false);
         let region = parameters.value("region").unwrap_or("us-east-1").to_owned();
-        Ok(Self { bucket, prefix, endpoint, region, addressing, tells_checksum, signs_payload })
+        Ok(Self { bucket, prefix, endpoint, region, addressing, sends_checksum, signs_payload })
     }
 }
 
@@ -87,7 +87,7 @@ impl fmt::Display for S3Url {
             write!(f, "&endpoint={endpoint}")?;
         }
         write!(f, "&path-style={}", self.addressing == Addressing::Path)?;
-        if self.tells_checksum {
+        if self.sends_checksum {
             f.write_str("&checksum=crc32c")?;
         }
         if self.signs_payload {
@@ -102,11 +102,11 @@ fn check_directory(bucket: &str) -> Result<(), UrlError> {
     let Some(named) = bucket.strip_suffix("--x-s3") else { return Ok(()) };
     let zone = named.rsplit_once("--").filter(|(name, zone)| !name.is_empty() && !zone.is_empty());
     zone.map(|_| ())
-        .ok_or_else(|| wrong(format!("S3 Express bucket {bucket} must include its zone, as in name--use1-az4--x-s3")))
+        .ok_or_else(|| invalid(format!("S3 Express bucket {bucket} must include its zone, as in name--use1-az4--x-s3")))
 }
 
-fn parse_switch(name: &str, value: &str) -> Result<bool, UrlError> {
-    value.parse().map_err(|_| wrong(format!("{name} is {value:?}, must be true or false")))
+fn parse_bool(name: &str, value: &str) -> Result<bool, UrlError> {
+    value.parse().map_err(|_| invalid(format!("{name} is {value:?}, must be true or false")))
 }
 
 #[cfg(test)]
@@ -129,7 +129,7 @@ mod tests {
         assert_eq!((url.bucket.as_str(), url.prefix.as_str()), ("sakia-wal", "some/prefix"));
         assert_eq!(url.endpoint.as_deref(), Some("http://127.0.0.1:9000"));
         assert_eq!((url.region.as_str(), url.addressing), ("eu-west-1", Addressing::Path));
-        assert!(url.tells_checksum && url.signs_payload);
+        assert!(url.sends_checksum && url.signs_payload);
         assert_eq!(parse(&url.to_string()), Ok(url));
     }
 

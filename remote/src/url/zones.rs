@@ -4,7 +4,7 @@
 //! added at the end. A single URL without a zone configures one bucket for all zones. Within a list, a comma in a URL
 //! must be encoded as `%2C`.
 
-use super::{UrlError, wrong};
+use super::{UrlError, invalid};
 use crate::limits::BUCKETS_MAX;
 
 /// One entry of the bucket list.
@@ -28,14 +28,14 @@ pub fn split(text: &str) -> Result<Vec<ZonedUrl<'_>>, UrlError> {
     for entry in text.split(',').map(str::trim) {
         let parts = entry.split_once('=').filter(|(zone, url)| !zone.contains("://") && url.contains("://"));
         let Some((zone, url)) = parts.filter(|(zone, _)| !zone.is_empty()) else {
-            return Err(wrong(format!("{entry:?} must be a zone=url pair, as in az1=s3://bucket/prefix")));
+            return Err(invalid(format!("{entry:?} must be a zone=url pair, as in az1=s3://bucket/prefix")));
         };
         if buckets.iter().any(|bucket| bucket.zone == Some(zone)) {
-            return Err(wrong(format!("zone {zone} is specified twice")));
+            return Err(invalid(format!("zone {zone} is specified twice")));
         }
         if let Some(other) = buckets.iter().find(|bucket| bucket.url == url) {
             let other = other.zone.unwrap_or("another zone");
-            return Err(wrong(format!(
+            return Err(invalid(format!(
                 "zones {other} and {zone} use the same bucket; to share one bucket, specify a single URL \
                      without a zone"
             )));
@@ -43,7 +43,7 @@ pub fn split(text: &str) -> Result<Vec<ZonedUrl<'_>>, UrlError> {
         buckets.push(ZonedUrl { zone: Some(zone), url });
     }
     if buckets.len() > BUCKETS_MAX {
-        return Err(wrong(format!(
+        return Err(invalid(format!(
             "{} buckets are configured, but at most {BUCKETS_MAX} are supported",
             buckets.len()
         )));

@@ -20,7 +20,7 @@ use crate::wal::get::SliceBytes;
 
 /// The committed range of a partition, as reported by a broker in the current leader epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Committed {
+pub struct CommittedRange {
     /// The first offset to read.
     pub start: Offset,
     /// The offset at which reading stops (exclusive).
@@ -29,78 +29,81 @@ pub struct Committed {
     pub epochs: Vec<(LeaderEpoch, Offset)>,
 }
 
-impl Committed {
+impl CommittedRange {
     /// Returns whether `later`, a newer report for the same partition, still contains this range, meaning that none of
     /// it was truncated.
     #[must_use]
-    pub fn is_begun_by(&self, later: &Self) -> bool {
-        let kept = |(epoch, end): &(LeaderEpoch, Offset)| {
+    pub fn is_prefix_of(&self, later: &Self) -> bool {
+        let is_retained = |(epoch, end): &(LeaderEpoch, Offset)| {
             let end = (*end).min(self.high_watermark);
             // An epoch that retention has deleted entirely is no longer reported.
-            end <= later.start || later.of(*epoch).is_some_and(|now| now.end >= end)
+            end <= later.start || later.epoch_range(*epoch).is_some_and(|now| now.end >= end)
         };
-        later.high_watermark >= self.high_watermark && self.epochs.iter().all(kept)
+        later.high_watermark >= self.high_watermark && self.epochs.iter().all(is_retained)
     }
 
     /// Returns the committed offsets of `epoch`, or `None` if it has none.
-    fn of(&self, epoch: LeaderEpoch) -> Option<Range<Offset>> {
-        let place = self.epochs.binary_search_by_key(&epoch, |(known, _)| *known).ok()?;
-        let start = place.checked_sub(1).map_or(Offset::ZERO, |before| self.epochs[before].1);
-        let ended = self.epochs[place].1;
-        let end = if is_planted(Planted::UncommittedPassedOn) { ended } else { ended.min(self.high_watermark) };
+    fn epoch_range(&self, epoch: LeaderEpoch) -> Option<Range<Offset>> {
+        let index = self.epochs.binary_search_by_key(&epoch, |(known, _)| *known).ok()?;
+        let start = index.checked_sub(1).map_or(Offset::ZERO, |before| self.epochs[before].1);
+        let ended = self.epochs[index].1;
+        let end = if is_planted(Planted::DirectReadUncommitted) { ended } else { ended.min(self.high_watermark) };
         (start < end).then_some(start..end)
     }
 }
 
 /// Orders the slices of one partition and yields their committed batches.
 #[derive(Clone, Debug)]
-pub struct Assembly {
-    committed: Committed,
+pub struct LogAssembler {
+    committed: CommittedRange,
     position: Offset,
-    waiting: BTreeMap<Offset, SliceBytes>,
-    waiting_bytes: usize,
+    buffered: BTreeMap<Offset, SliceBytes>,
+    buffered_bytes: usize,
 }
 
-impl Assembly {
+impl LogAssembler {
     /// Creates an assembler positioned at the start of the committed range.
     #[must_use]
-    pub fn new(committed: Committed) -> Self {
-        Self { position: committed.start, committed, waiting: BTreeMap::new(), waiting_bytes: 0 }
+    pub fn new(committed: CommittedRange) -> Self {
+        Self { position: committed.start, committed, buffered: BTreeMap::new(), buffered_bytes: 0 }
     }
 
     /// Returns whether the position has reached the high watermark.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.position >= self.committed.high_watermark
     }
 
     /// Returns the size of the slices that are buffered until earlier offsets arrive.
     #[must_use]
-    pub fn waiting_bytes(&self) -> usize {
-        self.waiting_bytes
+    pub fn buffered_bytes(&self) -> usize {
+        self.buffered_bytes
     }
 
     /// Buffers a slice of the partition. Slices that are uncommitted or entirely below the current position are
     /// dropped.
     pub fn offer(&mut self, slice: SliceBytes) {
         let header = &slice.header;
-        let Some(committed) = self.committed.of(header.leader_epoch) else { return };
+        let Some(committed) = self.committed.epoch_range(header.leader_epoch) else { return };
         if header.base < committed.start || header.base >= committed.end || header.next <= self.position {
             return;
         }
-        self.waiting_bytes += slice.bytes.len();
-        if let Some(same) = self.waiting.insert(slice.header.base, slice) {
-            self.waiting_bytes -= same.bytes.len();
+        self.buffered_bytes += slice.bytes.len();
+        if let Some(same) = self.buffered.insert(slice.header.base, slice) {
+            self.buffered_bytes -= same.bytes.len();
         }
     }
 
     /// Returns the next contiguous run of whole batches. Call this method until it returns `None`.
-    pub fn take(&mut self) -> Option<Bytes> {
-        while let Some(first) = self.waiting.first_entry().filter(|first| *first.key() <= self.position) {
+    pub fn next_batches(&mut self) -> Option<Bytes> {
+        while let Some(first) = self.buffered.first_entry().filter(|first| *first.key() <= self.position) {
             let slice = first.remove();
-            self.waiting_bytes -= slice.bytes.len();
-            let end =
-                self.committed.of(slice.header.leader_epoch).expect("only slices of committed epochs are buffered").end;
+            self.buffered_bytes -= slice.bytes.len();
+            let end = self
+                .committed
+                .epoch_range(slice.header.leader_epoch)
+                .expect("only slices of committed epochs are buffered")
+                .end;
             let (mut from, mut to) = (0, 0);
             for batch in headers(&slice.bytes) {
                 let (next, after) = (batch.header.next_offset(), batch.position + batch.bytes.len());
@@ -122,8 +125,8 @@ impl Assembly {
 
     /// Advances to the next buffered slice, or to the high watermark if there is none, and returns the skipped offsets.
     /// The caller must fetch them from a broker.
-    pub fn gap(&mut self) -> Option<Range<Offset>> {
-        let next = self.waiting.keys().next().copied().unwrap_or(self.committed.high_watermark);
+    pub fn skip_gap(&mut self) -> Option<Range<Offset>> {
+        let next = self.buffered.keys().next().copied().unwrap_or(self.committed.high_watermark);
         let from = self.position;
         self.position = next.max(from);
         (from < next).then_some(from..next)
@@ -160,15 +163,15 @@ mod tests {
         check_slice(0, header, bytes).expect("the slice is valid")
     }
 
-    fn committed(start: i64, high_watermark: i64, epochs: &[(i32, i64)]) -> Committed {
+    fn committed(start: i64, high_watermark: i64, epochs: &[(i32, i64)]) -> CommittedRange {
         let epochs = epochs.iter().map(|(epoch, end)| (LeaderEpoch::new(*epoch), Offset::new(*end))).collect();
-        Committed { start: Offset::new(start), high_watermark: Offset::new(high_watermark), epochs }
+        CommittedRange { start: Offset::new(start), high_watermark: Offset::new(high_watermark), epochs }
     }
 
     /// Drains the assembler and returns the base offset and leader epoch of each batch.
-    fn taken(assembly: &mut Assembly) -> Vec<(i64, i32)> {
+    fn drain(assembler: &mut LogAssembler) -> Vec<(i64, i32)> {
         let mut found = Vec::new();
-        while let Some(bytes) = assembly.take() {
+        while let Some(bytes) = assembler.next_batches() {
             let epoch = |epoch: Option<LeaderEpoch>| epoch.expect("appended batches have a leader epoch").get();
             found.extend(headers(&bytes).map(|b| (b.header.base_offset.get(), epoch(b.header.leader_epoch))));
         }
@@ -177,47 +180,47 @@ mod tests {
 
     #[test]
     fn orders_slices_and_stops_at_high_watermark() {
-        let mut assembly = Assembly::new(committed(2, 10, &[(1, 14)]));
-        assembly.offer(slice(1, 6..14));
-        assert_eq!((taken(&mut assembly), assembly.waiting_bytes() > 0), (vec![], true));
-        assembly.offer(slice(1, 0..6));
-        assert_eq!(taken(&mut assembly), [(2, 1), (4, 1), (6, 1), (8, 1)]);
-        assert!(assembly.is_whole() && assembly.waiting_bytes() == 0);
-        assembly.offer(slice(1, 10..14));
-        assert_eq!((taken(&mut assembly), assembly.gap()), (vec![], None));
+        let mut assembler = LogAssembler::new(committed(2, 10, &[(1, 14)]));
+        assembler.offer(slice(1, 6..14));
+        assert_eq!((drain(&mut assembler), assembler.buffered_bytes() > 0), (vec![], true));
+        assembler.offer(slice(1, 0..6));
+        assert_eq!(drain(&mut assembler), [(2, 1), (4, 1), (6, 1), (8, 1)]);
+        assert!(assembler.is_complete() && assembler.buffered_bytes() == 0);
+        assembler.offer(slice(1, 10..14));
+        assert_eq!((drain(&mut assembler), assembler.skip_gap()), (vec![], None));
     }
 
     #[test]
     fn drops_records_that_diverge_from_current_leader() {
         // Epoch 1 uploaded offsets up to 10, but epoch 3 started at offset 6. No record of epoch 2 survived.
-        let mut assembly = Assembly::new(committed(0, 12, &[(1, 6), (3, 12)]));
+        let mut assembler = LogAssembler::new(committed(0, 12, &[(1, 6), (3, 12)]));
         for stale in [slice(2, 4..8), slice(1, 0..10), slice(2, 6..12), slice(1, 8..12), slice(3, 6..12)] {
-            assembly.offer(stale);
+            assembler.offer(stale);
         }
-        assert_eq!(taken(&mut assembly), [(0, 1), (2, 1), (4, 1), (6, 3), (8, 3), (10, 3)]);
-        assert!(assembly.is_whole());
+        assert_eq!(drain(&mut assembler), [(0, 1), (2, 1), (4, 1), (6, 3), (8, 3), (10, 3)]);
+        assert!(assembler.is_complete());
     }
 
     #[test]
     fn distinguishes_truncated_log_from_extended_log() {
         let read = committed(0, 10, &[(1, 6), (2, 13)]);
-        assert!(read.is_begun_by(&read));
-        assert!(read.is_begun_by(&committed(0, 20, &[(1, 6), (2, 12), (3, 20)])));
-        assert!(read.is_begun_by(&committed(6, 20, &[(2, 12), (3, 20)])), "retention deleted the oldest epoch");
-        assert!(!read.is_begun_by(&committed(0, 9, &[(1, 6), (2, 9)])));
-        assert!(!read.is_begun_by(&committed(0, 20, &[(1, 6), (2, 8), (3, 20)])));
-        assert!(!read.is_begun_by(&committed(0, 20, &[(1, 6), (3, 20)])));
+        assert!(read.is_prefix_of(&read));
+        assert!(read.is_prefix_of(&committed(0, 20, &[(1, 6), (2, 12), (3, 20)])));
+        assert!(read.is_prefix_of(&committed(6, 20, &[(2, 12), (3, 20)])), "retention deleted the oldest epoch");
+        assert!(!read.is_prefix_of(&committed(0, 9, &[(1, 6), (2, 9)])));
+        assert!(!read.is_prefix_of(&committed(0, 20, &[(1, 6), (2, 8), (3, 20)])));
+        assert!(!read.is_prefix_of(&committed(0, 20, &[(1, 6), (3, 20)])));
     }
 
     #[test]
     fn reports_each_gap_once_and_continues_after_it() {
-        let mut assembly = Assembly::new(committed(0, 20, &[(1, 20)]));
-        assembly.offer(slice(1, 4..8));
-        assert_eq!((taken(&mut assembly), assembly.gap()), (vec![], Some(Offset::ZERO..Offset::new(4))));
+        let mut assembler = LogAssembler::new(committed(0, 20, &[(1, 20)]));
+        assembler.offer(slice(1, 4..8));
+        assert_eq!((drain(&mut assembler), assembler.skip_gap()), (vec![], Some(Offset::ZERO..Offset::new(4))));
         assert_eq!(
-            (taken(&mut assembly), assembly.gap()),
+            (drain(&mut assembler), assembler.skip_gap()),
             (vec![(4, 1), (6, 1)], Some(Offset::new(8)..Offset::new(20)))
         );
-        assert!(assembly.is_whole() && assembly.gap().is_none());
+        assert!(assembler.is_complete() && assembler.skip_gap().is_none());
     }
 }

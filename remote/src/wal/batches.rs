@@ -10,7 +10,7 @@ use sakia_protocol::ids::{LeaderEpoch, Offset};
 /// `base..next`.
 ///
 /// Compaction may leave offset gaps between batches, but never at either end of the range.
-pub(crate) fn check(bytes: &[u8], base: Offset, next: Offset, epoch: LeaderEpoch) -> Result<(), &'static str> {
+pub(crate) fn validate(bytes: &[u8], base: Offset, next: Offset, epoch: LeaderEpoch) -> Result<(), &'static str> {
     let mut rest = bytes;
     let mut expected = base;
     while !rest.is_empty() {
@@ -29,7 +29,7 @@ pub(crate) fn check(bytes: &[u8], base: Offset, next: Offset, epoch: LeaderEpoch
 }
 
 /// Returns whether all batches in `bytes` are uncompressed.
-pub(crate) fn are_plain(mut bytes: &[u8]) -> bool {
+pub(crate) fn are_uncompressed(mut bytes: &[u8]) -> bool {
     while let Ok(batch) = BatchHeader::parse(bytes) {
         if batch.compression() != Compression::None {
             return false;
@@ -44,38 +44,38 @@ mod tests {
     use super::*;
     use crate::testing::batch;
 
-    fn checked(bytes: &[u8], range: std::ops::Range<i64>) -> Result<(), &'static str> {
-        check(bytes, Offset::new(range.start), Offset::new(range.end), LeaderEpoch::new(4))
+    fn validate_range(bytes: &[u8], range: std::ops::Range<i64>) -> Result<(), &'static str> {
+        validate(bytes, Offset::new(range.start), Offset::new(range.end), LeaderEpoch::new(4))
     }
 
     #[test]
     fn accepts_whole_batches_of_one_epoch_with_offset_gaps() {
         let bytes = [batch(10, 5, 4, 20), batch(15, 1, 4, 0), batch(20, 2, 4, 7)].concat();
-        assert_eq!(checked(&bytes, 10..22), Ok(()));
+        assert_eq!(validate_range(&bytes, 10..22), Ok(()));
     }
 
     #[test]
     fn rejects_slice_that_spans_leader_epochs() {
         let bytes = [batch(10, 5, 4, 20), batch(15, 1, 5, 0)].concat();
-        assert_eq!(checked(&bytes, 10..16), Err("contains a batch from another leader epoch"));
+        assert_eq!(validate_range(&bytes, 10..16), Err("contains a batch from another leader epoch"));
     }
 
     #[test]
     fn rejects_offsets_that_do_not_match_the_slice() {
         let bytes = [batch(10, 5, 4, 20), batch(15, 1, 4, 0)].concat();
-        assert!(checked(&bytes, 9..16).is_err());
-        assert!(checked(&bytes, 10..17).is_err());
-        assert!(checked(&bytes, 10..15).is_err());
-        assert!(checked(&[batch(10, 5, 4, 0), batch(14, 1, 4, 0)].concat(), 10..15).is_err());
-        assert!(checked(&batch(10, 0, 4, 0), 10..10).is_err());
-        assert!(checked(&[], 10..11).is_err());
+        assert!(validate_range(&bytes, 9..16).is_err());
+        assert!(validate_range(&bytes, 10..17).is_err());
+        assert!(validate_range(&bytes, 10..15).is_err());
+        assert!(validate_range(&[batch(10, 5, 4, 0), batch(14, 1, 4, 0)].concat(), 10..15).is_err());
+        assert!(validate_range(&batch(10, 0, 4, 0), 10..10).is_err());
+        assert!(validate_range(&[], 10..11).is_err());
     }
 
     #[test]
     fn rejects_truncated_batch() {
         let bytes = batch(10, 5, 4, 20);
         for end in 1..bytes.len() {
-            assert!(checked(&bytes[..end], 10..15).is_err(), "{end}");
+            assert!(validate_range(&bytes[..end], 10..15).is_err(), "{end}");
         }
     }
 }

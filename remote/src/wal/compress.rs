@@ -19,40 +19,40 @@ use crate::wal::pack::{FrozenPlan, PlannedSlice};
 
 /// Returns whether any slice of `plan` is eligible for compression.
 #[must_use]
-pub fn is_wanted(plan: &FrozenPlan) -> bool {
-    plan.slices.iter().any(is_worth_it)
+pub fn needs_compression(plan: &FrozenPlan) -> bool {
+    plan.slices.iter().any(is_eligible)
 }
 
 /// Compresses each eligible slice with the codec that is configured for its topic.
 ///
 /// The compressed form is used only if it is at least 10% smaller. Other slices keep sharing their original buffers.
-pub fn shrink(plan: &mut FrozenPlan) {
-    for slice in plan.slices.iter_mut().filter(|slice| is_worth_it(slice)) {
+pub fn compress_plan(plan: &mut FrozenPlan) {
+    for slice in plan.slices.iter_mut().filter(|slice| is_eligible(slice)) {
         let raw = match &slice.parts[..] {
             [one] => Cow::Borrowed(&one[..]),
             parts => Cow::Owned(parts.concat()),
         };
-        let packed = compress(slice.wanted, &raw);
-        if packed.len() <= raw.len() / 10 * 9 {
-            slice.store(slice.wanted, packed.into());
+        let compressed = compress(slice.configured_codec, &raw);
+        if compressed.len() <= raw.len() / 10 * 9 {
+            slice.set_compressed(slice.configured_codec, compressed.into());
         }
     }
 }
 
 /// A slice is eligible if its topic has a codec configured, none of its batches is already compressed, and its length
 /// is between `COMPRESSED_BYTES_MIN` and `OBJECT_BYTES_MAX`.
-fn is_worth_it(slice: &PlannedSlice) -> bool {
+fn is_eligible(slice: &PlannedSlice) -> bool {
     let fits = |length| (COMPRESSED_BYTES_MIN..=OBJECT_BYTES_MAX).contains(&length);
-    slice.wanted != Compression::None
+    slice.configured_codec != Compression::None
         && fits(slice.parts.iter().map(Bytes::len).sum())
-        && slice.parts.iter().all(|part| batches::are_plain(part))
+        && slice.parts.iter().all(|part| batches::are_uncompressed(part))
 }
 
 /// Returns the record batches of a slice, decompressing them if necessary. An uncompressed slice is not copied.
 ///
 /// # Errors
 /// A description of the problem if `stored` cannot be decompressed or does not have the declared length afterwards.
-pub fn expand(header: &SliceHeader, stored: Bytes) -> Result<Bytes, String> {
+pub fn decompress_slice(header: &SliceHeader, stored: Bytes) -> Result<Bytes, String> {
     if header.codec == Compression::None {
         return Ok(stored);
     }
@@ -86,12 +86,12 @@ mod tests {
         ranges[..3].iter_mut().for_each(|range| range.compression = codec);
         let mut plan = plan(ranges);
         let raw = plan.slices.iter().map(|slice| slice.parts.concat()).collect();
-        assert!(is_wanted(&plan));
-        shrink(&mut plan);
+        assert!(needs_compression(&plan));
+        compress_plan(&mut plan);
         (FrozenObject::new(&space(), identity(1), plan), raw)
     }
 
-    fn whole(object: &FrozenObject) -> ReferencedObject {
+    fn reference_to_whole(object: &FrozenObject) -> ReferencedObject {
         let reference = object.reference();
         ReferencedObject { object: reference, get_end: reference.object_length, excluded: Vec::new() }
     }
@@ -108,7 +108,7 @@ mod tests {
             );
             let header = object.slices()[0].header;
             assert!(header.end - header.start < u64::from(header.raw_length) / 4);
-            let slices = open_object(&whole(&object), &joined(&object)).expect("valid");
+            let slices = open_object(&reference_to_whole(&object), &joined(&object)).expect("valid");
             let got: Vec<_> = slices.iter().map(|slice| slice.bytes.to_vec()).collect();
             assert_eq!(got, raw);
         }
@@ -119,9 +119,9 @@ mod tests {
         let (object, _) = object(Compression::Zstd);
         let bytes = joined(&object);
         for position in 0..bytes.len() {
-            let mut damaged = bytes.to_vec();
-            damaged[position] ^= 0x10;
-            assert!(open_object(&whole(&object), &damaged.into()).is_err(), "byte {position}");
+            let mut corrupt = bytes.to_vec();
+            corrupt[position] ^= 0x10;
+            assert!(open_object(&reference_to_whole(&object), &corrupt.into()).is_err(), "byte {position}");
         }
     }
 
@@ -129,12 +129,12 @@ mod tests {
     fn rejects_slice_with_wrong_decompressed_length() {
         let (object, _) = object(Compression::Lz4);
         let header = object.slices()[0].header;
-        let place = |at: u64| usize::try_from(at).unwrap();
-        let stored = joined(&object).slice(place(header.start)..place(header.end));
+        let to_index = |at: u64| usize::try_from(at).unwrap();
+        let stored = joined(&object).slice(to_index(header.start)..to_index(header.end));
         for raw_length in [header.raw_length - 1, header.raw_length + 1] {
             let header = SliceHeader { raw_length, ..header };
             let opened = crate::wal::get::check_slice(0, header, stored.clone());
-            assert!(matches!(opened, Err(GetError::Compressed { index: 0, .. })), "{opened:?}");
+            assert!(matches!(opened, Err(GetError::Decompression { index: 0, .. })), "{opened:?}");
         }
     }
 
@@ -147,7 +147,7 @@ mod tests {
         compressed.crc32c = crc32c::crc32c(&bytes);
         compressed.bytes = bytes.into();
         compressed.compression = Compression::Lz4;
-        assert!(!is_wanted(&plan(vec![compressed])));
+        assert!(!needs_compression(&plan(vec![compressed])));
 
         let mut random = range(key(1, 0), 0..1, BODY);
         let mut bytes = random.bytes.to_vec();
@@ -160,8 +160,8 @@ mod tests {
         random.bytes = bytes.into();
         random.compression = Compression::Zstd;
         let mut plan = plan(vec![random]);
-        let lent = plan.slices[0].parts[0].clone();
-        shrink(&mut plan);
-        assert_eq!(plan.slices[0].parts[0].as_ptr(), lent.as_ptr(), "the original buffer must not be copied");
+        let original = plan.slices[0].parts[0].clone();
+        compress_plan(&mut plan);
+        assert_eq!(plan.slices[0].parts[0].as_ptr(), original.as_ptr(), "the original buffer must not be copied");
     }
 }

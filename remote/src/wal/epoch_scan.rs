@@ -14,15 +14,15 @@ use std::collections::BTreeMap;
 
 use sakia_protocol::ids::Offset;
 
-use crate::key::ObjectPlace;
+use crate::key::ObjectLocation;
 use crate::limits::SEARCH_SLICES_MAX;
 use crate::wal::object::SliceHeader;
-use crate::wal::scan::{Older, PlacedSlice};
+use crate::wal::scan::{LocatedSlice, ScanControl};
 use crate::wal::stream_checkpoint::LogState;
 
 /// The offset range to scan for within a WAL epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Sought {
+pub struct ScanRange {
     /// The first offset of the WAL epoch.
     pub start: Offset,
     /// The first offset of the next WAL epoch, or `None` if this is the latest one.
@@ -33,133 +33,133 @@ pub struct Sought {
 
 /// The state of a scan for the slices of one WAL epoch.
 #[derive(Clone, Debug)]
-pub struct RunSearch {
-    sought: Sought,
+pub struct WalEpochScan {
+    range: ScanRange,
     end: Offset,
     /// The end offset of the newest slice that the log already contains entirely.
-    held: Option<Offset>,
-    slices: BTreeMap<Offset, PlacedSlice>,
+    local_slice_end: Option<Offset>,
+    slices: BTreeMap<Offset, LocatedSlice>,
     /// Whether to keep the newest slices instead of the oldest when there are more than `SEARCH_SLICES_MAX`.
     keeps_newest: bool,
     /// The number of slices that were dropped because of that limit.
-    left_out: usize,
-    marks: Vec<PlacedSlice>,
-    are_older_gone: bool,
+    dropped: usize,
+    resume_points: Vec<LocatedSlice>,
+    are_older_deleted: bool,
 }
 
 /// The slices of a WAL epoch that lie beyond a log's end offset.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Continued {
+pub struct WalEpochScanResult {
     /// The checkpointed log state at which the scan started, if it did not start at the requested offset.
-    pub stood: Option<LogState>,
+    pub checkpoint_state: Option<LogState>,
     /// The end offset of the WAL epoch.
     pub end: Offset,
     /// The first available offset, if it is above the requested one.
     ///
     /// Either the objects below it were deleted and the log must be reset to this offset, or the scan kept only the
     /// newest slices and another scan must find the older ones.
-    pub begin: Option<Offset>,
+    pub first_available: Option<Offset>,
     /// The slices in offset order. They stop before `end` if the slice limit was reached or there is a gap.
-    pub slices: Vec<PlacedSlice>,
+    pub slices: Vec<LocatedSlice>,
     /// Resume points among the slices that were dropped because of the limit, newest first.
     ///
     /// The range before the oldest resume point, and the range between any two, fits into one scan. Later scans can
     /// therefore start from these points instead of from the end of the stream.
-    pub marks: Vec<PlacedSlice>,
+    pub resume_points: Vec<LocatedSlice>,
     /// The first range of missing offsets, if any.
-    pub hole: Option<Hole>,
+    pub gap: Option<WalGap>,
 }
 
-impl Continued {
+impl WalEpochScanResult {
     /// Returns whether the result stops before the end of the WAL epoch because the slice limit was reached.
     #[must_use]
-    pub fn is_cut(&self) -> bool {
-        self.hole.is_none() && self.slices.last().is_some_and(|last| last.header.next < self.end)
+    pub fn is_partial(&self) -> bool {
+        self.gap.is_none() && self.slices.last().is_some_and(|last| last.header.next < self.end)
     }
 }
 
 /// A range of acknowledged offsets that is missing from the bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("acknowledged offsets {from}..{to} are missing from the bucket")]
-pub struct Hole {
+pub struct WalGap {
     /// The first offset that is missing from the bucket. The local log may still contain it.
     pub from: Offset,
     /// The next offset that is present, or the end offset of the WAL epoch.
     pub to: Offset,
 }
 
-impl RunSearch {
+impl WalEpochScan {
     /// Starts a scan that keeps the oldest slices if there are more than `SEARCH_SLICES_MAX`.
     #[must_use]
-    pub fn new(sought: Sought) -> Self {
+    pub fn new(range: ScanRange) -> Self {
         Self {
-            sought,
-            end: sought.start,
-            held: None,
+            range,
+            end: range.start,
+            local_slice_end: None,
             slices: BTreeMap::new(),
             keeps_newest: false,
-            left_out: 0,
-            marks: Vec::new(),
-            are_older_gone: false,
+            dropped: 0,
+            resume_points: Vec::new(),
+            are_older_deleted: false,
         }
     }
 
     /// Starts a scan that keeps the newest slices if there are more than `SEARCH_SLICES_MAX`.
     #[must_use]
-    pub fn newest(sought: Sought) -> Self {
-        Self { keeps_newest: true, ..Self::new(sought) }
+    pub fn newest(range: ScanRange) -> Self {
+        Self { keeps_newest: true, ..Self::new(range) }
     }
 
     /// Adds a slice of the partition. Slices must be offered from newest to oldest.
-    pub fn offer(&mut self, object: &ObjectPlace, number: usize, header: &SliceHeader) -> Older {
-        if self.sought.below.is_some_and(|below| header.base >= below) {
+    pub fn offer(&mut self, object: &ObjectLocation, number: usize, header: &SliceHeader) -> ScanControl {
+        if self.range.below.is_some_and(|below| header.base >= below) {
             // The slice was uploaded after the stream was sealed, so its records were never acknowledged.
-            return Older::Matter;
+            return ScanControl::Continue;
         }
         self.end = self.end.max(header.next);
         if self.keeps_newest && self.slices.len() == SEARCH_SLICES_MAX {
-            self.older_are_gone();
-            return Older::DoNotMatter;
+            self.mark_older_deleted();
+            return ScanControl::Stop;
         }
-        if header.next > self.sought.from {
-            let placed = PlacedSlice { object: object.clone(), number, header: *header };
-            self.slices.insert(header.base, placed);
+        if header.next > self.range.from {
+            let located = LocatedSlice { object: object.clone(), number, header: *header };
+            self.slices.insert(header.base, located);
             if self.slices.len() > SEARCH_SLICES_MAX {
                 // Drop the slice with the highest offsets. A later scan will find it again.
                 let ahead = self.slices.pop_last();
-                self.left_out += 1;
-                if self.left_out.is_multiple_of(SEARCH_SLICES_MAX) {
-                    self.marks.extend(ahead.map(|(_, slice)| slice));
+                self.dropped += 1;
+                if self.dropped.is_multiple_of(SEARCH_SLICES_MAX) {
+                    self.resume_points.extend(ahead.map(|(_, slice)| slice));
                 }
             }
         } else {
-            self.held = self.held.max(Some(header.next));
+            self.local_slice_end = self.local_slice_end.max(Some(header.next));
         }
-        let from = self.sought.from.max(self.sought.start);
-        if header.base <= from { Older::DoNotMatter } else { Older::Matter }
+        let from = self.range.from.max(self.range.start);
+        if header.base <= from { ScanControl::Stop } else { ScanControl::Continue }
     }
 
     /// Records that the WAL epoch extends at least to `end`, and returns whether older objects must be scanned.
-    pub fn reaches(&mut self, end: Offset) -> Older {
+    pub fn extend_to(&mut self, end: Offset) -> ScanControl {
         self.end = self.end.max(end);
-        let is_needed = self.sought.below.unwrap_or(end) > self.sought.from.max(self.sought.start);
-        if is_needed { Older::Matter } else { Older::DoNotMatter }
+        let is_needed = self.range.below.unwrap_or(end) > self.range.from.max(self.range.start);
+        if is_needed { ScanControl::Continue } else { ScanControl::Stop }
     }
 
     /// Records that all objects older than those already offered have been deleted.
-    pub fn older_are_gone(&mut self) {
-        self.are_older_gone = true;
+    pub fn mark_older_deleted(&mut self) {
+        self.are_older_deleted = true;
     }
 
     /// Returns the result. Call this method after all relevant slices have been offered.
     #[must_use]
-    pub fn finish(mut self) -> Continued {
-        let Sought { start, below, from } = self.sought;
+    pub fn finish(mut self) -> WalEpochScanResult {
+        let ScanRange { start, below, from } = self.range;
         let end = below.unwrap_or(self.end);
         let wanted = from.max(start);
         let mut at = wanted;
         let mut begin = None;
-        if self.are_older_gone {
+        if self.are_older_deleted {
             let first = self.slices.first_key_value().map_or(end, |(base, _)| *base);
             begin = Some(first).filter(|first| *first > at);
             at = at.max(first.min(end));
@@ -172,30 +172,37 @@ impl RunSearch {
             }
             at = at.max(slice.header.next);
         }
-        let next = next.or_else(|| (at < end && self.left_out == 0).then_some(end));
+        let next = next.or_else(|| (at < end && self.dropped == 0).then_some(end));
         let hole = next.map(|to| {
             drop(self.slices.split_off(&at));
-            Hole { from: if at > wanted { at } else { self.held.unwrap_or(start) }, to }
+            WalGap { from: if at > wanted { at } else { self.local_slice_end.unwrap_or(start) }, to }
         });
-        Continued { stood: None, end, begin, slices: self.slices.into_values().collect(), marks: self.marks, hole }
+        WalEpochScanResult {
+            checkpoint_state: None,
+            end,
+            first_available: begin,
+            slices: self.slices.into_values().collect(),
+            resume_points: self.resume_points,
+            gap: hole,
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use sakia_protocol::batch::Compression;
-    use sakia_protocol::ids::{LeaderEpoch, PartitionIndex, PartitionKey, Uuid};
+    use sakia_protocol::ids::{LeaderEpoch, PartitionIndex, TopicIdPartition, Uuid};
 
     use super::*;
     use crate::key::ObjectKey;
 
-    fn object() -> ObjectPlace {
-        ObjectPlace { bucket: 0, key: ObjectKey::new("o") }
+    fn object() -> ObjectLocation {
+        ObjectLocation { bucket: 0, key: ObjectKey::new("o") }
     }
 
     fn slice(base: i64, next: i64) -> SliceHeader {
         SliceHeader {
-            key: PartitionKey { topic_id: Uuid::from_bytes([1; 16]), partition: PartitionIndex::new(0) },
+            key: TopicIdPartition { topic_id: Uuid::from_bytes([1; 16]), partition: PartitionIndex::new(0) },
             leader_epoch: LeaderEpoch::new(1),
             base: Offset::new(base),
             next: Offset::new(next),
@@ -213,65 +220,66 @@ mod tests {
     fn found(
         (start, below, from): (i64, Option<i64>, i64),
         newest_first: &[(i64, i64)],
-    ) -> (usize, Result<(i64, Vec<i64>), Hole>) {
+    ) -> (usize, Result<(i64, Vec<i64>), WalGap>) {
         let below = below.map(Offset::new);
-        let mut search = RunSearch::new(Sought { start: Offset::new(start), below, from: Offset::new(from) });
-        let mut looked = 0;
+        let mut scan = WalEpochScan::new(ScanRange { start: Offset::new(start), below, from: Offset::new(from) });
+        let mut scanned = 0;
         for (base, next) in newest_first {
-            looked += 1;
-            if search.offer(&object(), 0, &slice(*base, *next)) == Older::DoNotMatter {
+            scanned += 1;
+            if scan.offer(&object(), 0, &slice(*base, *next)) == ScanControl::Stop {
                 break;
             }
         }
-        let found = search.finish();
+        let found = scan.finish();
         let bases = found.slices.iter().map(|slice| slice.header.base.get()).collect();
-        (looked, found.hole.map_or(Ok((found.end.get(), bases)), Err))
+        (scanned, found.gap.map_or(Ok((found.end.get(), bases)), Err))
     }
 
     #[test]
     fn log_resets_to_first_remaining_offset_when_old_objects_are_deleted() {
-        let search = |from: i64, slices: &[(i64, i64)], end: i64| {
-            let mut search = RunSearch::new(Sought { start: Offset::ZERO, below: None, from: Offset::new(from) });
-            let older = search.reaches(Offset::new(end));
+        let scan = |from: i64, slices: &[(i64, i64)], end: i64| {
+            let mut scan = WalEpochScan::new(ScanRange { start: Offset::ZERO, below: None, from: Offset::new(from) });
+            let control = scan.extend_to(Offset::new(end));
             for (base, next) in slices {
-                let _ = search.offer(&object(), 0, &slice(*base, *next));
+                let _ = scan.offer(&object(), 0, &slice(*base, *next));
             }
-            search.older_are_gone();
-            let found = search.finish();
-            assert_eq!(found.hole, None);
-            (older, found.begin.map(Offset::get), found.end.get())
+            scan.mark_older_deleted();
+            let found = scan.finish();
+            assert_eq!(found.gap, None);
+            (control, found.first_available.map(Offset::get), found.end.get())
         };
-        assert_eq!(search(5, &[(30, 40), (20, 30)], 40), (Older::Matter, Some(20), 40));
+        assert_eq!(scan(5, &[(30, 40), (20, 30)], 40), (ScanControl::Continue, Some(20), 40));
         assert_eq!(
-            search(25, &[(30, 40), (20, 30)], 40),
-            (Older::Matter, None, 40),
+            scan(25, &[(30, 40), (20, 30)], 40),
+            (ScanControl::Continue, None, 40),
             "the slices are contiguous with the log"
         );
-        assert_eq!(search(5, &[], 40), (Older::Matter, Some(40), 40), "only the end offset is known");
-        assert_eq!(search(40, &[], 40), (Older::DoNotMatter, None, 40));
+        assert_eq!(scan(5, &[], 40), (ScanControl::Continue, Some(40), 40), "only the end offset is known");
+        assert_eq!(scan(40, &[], 40), (ScanControl::Stop, None, 40));
     }
 
     #[test]
     fn scan_keeps_newest_slices_at_limit_and_next_scan_finds_the_rest() {
         let last = i64::try_from(SEARCH_SLICES_MAX).unwrap() + 2;
-        let below = |below| Sought { start: Offset::ZERO, below: Some(Offset::new(below)), from: Offset::ZERO };
-        let found = |mut search: RunSearch| {
-            let matters = |base: &i64| search.offer(&object(), 0, &slice(*base, base + 1)) == Older::Matter;
-            let looked = (0..last).rev().take_while(matters).count();
-            let found = search.finish();
-            assert_eq!(found.hole, None);
+        let below = |below| ScanRange { start: Offset::ZERO, below: Some(Offset::new(below)), from: Offset::ZERO };
+        let found = |mut scan: WalEpochScan| {
+            let should_continue =
+                |base: &i64| scan.offer(&object(), 0, &slice(*base, base + 1)) == ScanControl::Continue;
+            let scanned = (0..last).rev().take_while(should_continue).count();
+            let found = scan.finish();
+            assert_eq!(found.gap, None);
             let bases = found.slices.first().zip(found.slices.last());
             (
-                looked,
-                found.begin.map(Offset::get),
+                scanned,
+                found.first_available.map(Offset::get),
                 bases.map(|(first, last)| (first.header.base.get(), last.header.base.get())),
             )
         };
-        let looked = usize::try_from(last - 2).unwrap();
-        assert_eq!(found(RunSearch::newest(below(last))), (looked, Some(2), Some((2, last - 1))));
-        assert_eq!(found(RunSearch::newest(below(2))).1, None);
-        assert_eq!(found(RunSearch::newest(below(2))).2, Some((0, 1)));
-        assert_eq!(found(RunSearch::new(below(last))).2, Some((0, last - 3)));
+        let scanned = usize::try_from(last - 2).unwrap();
+        assert_eq!(found(WalEpochScan::newest(below(last))), (scanned, Some(2), Some((2, last - 1))));
+        assert_eq!(found(WalEpochScan::newest(below(2))).1, None);
+        assert_eq!(found(WalEpochScan::newest(below(2))).2, Some((0, 1)));
+        assert_eq!(found(WalEpochScan::new(below(last))).2, Some((0, last - 3)));
     }
 
     #[test]
@@ -279,26 +287,26 @@ mod tests {
         let size = i64::try_from(SEARCH_SLICES_MAX).unwrap();
         let last = size * 3 + 1;
         let find = |from: i64, below: Option<Offset>| {
-            let mut search = RunSearch::new(Sought { start: Offset::ZERO, below, from: Offset::new(from) });
+            let mut scan = WalEpochScan::new(ScanRange { start: Offset::ZERO, below, from: Offset::new(from) });
             for base in (from..below.map_or(last, Offset::get)).rev() {
-                let _ = search.offer(&object(), 0, &slice(base, base + 1));
+                let _ = scan.offer(&object(), 0, &slice(base, base + 1));
             }
-            search.finish()
+            scan.finish()
         };
         let found = find(0, None);
-        assert!(found.is_cut());
-        let (mut ends, mut marks) = (vec![found.slices.last().unwrap().header.next.get()], found.marks);
-        while let Some(mark) = marks.pop() {
+        assert!(found.is_partial());
+        let (mut ends, mut resume_points) = (vec![found.slices.last().unwrap().header.next.get()], found.resume_points);
+        while let Some(mark) = resume_points.pop() {
             let found = find(*ends.last().unwrap(), Some(mark.header.base));
-            assert!(!found.is_cut() && found.marks.is_empty());
+            assert!(!found.is_partial() && found.resume_points.is_empty());
             ends.push(found.end.get());
         }
         assert_eq!(ends, [size, size + 1, size * 2 + 1]);
-        assert!(!find(size * 2 + 1, None).is_cut(), "the remainder fits into one scan");
+        assert!(!find(size * 2 + 1, None).is_partial(), "the remainder fits into one scan");
     }
 
-    fn hole(from: i64, to: i64) -> Result<(i64, Vec<i64>), Hole> {
-        Err(Hole { from: Offset::new(from), to: Offset::new(to) })
+    fn hole(from: i64, to: i64) -> Result<(i64, Vec<i64>), WalGap> {
+        Err(WalGap { from: Offset::new(from), to: Offset::new(to) })
     }
 
     #[test]
@@ -344,13 +352,13 @@ mod tests {
 
     #[test]
     fn returns_only_slices_before_a_gap() {
-        let mut search = RunSearch::new(Sought { start: Offset::ZERO, below: None, from: Offset::new(5) });
+        let mut scan = WalEpochScan::new(ScanRange { start: Offset::ZERO, below: None, from: Offset::new(5) });
         for (base, next) in [(40, 50), (30, 40), (10, 20), (0, 10)] {
-            let _ = search.offer(&object(), 0, &slice(base, next));
+            let _ = scan.offer(&object(), 0, &slice(base, next));
         }
-        let found = search.finish();
+        let found = scan.finish();
         let bases: Vec<i64> = found.slices.iter().map(|slice| slice.header.base.get()).collect();
         assert_eq!((found.end.get(), bases), (50, vec![0, 10]));
-        assert_eq!(found.hole, Some(Hole { from: Offset::new(20), to: Offset::new(30) }));
+        assert_eq!(found.gap, Some(WalGap { from: Offset::new(20), to: Offset::new(30) }));
     }
 }

@@ -20,20 +20,20 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta};
 
-use crate::limits::REPLY_OBJECTS_MAX;
-use crate::wal::index_set::Rows;
+use crate::limits::RESPONSE_OBJECTS_MAX;
+use crate::wal::index_set::IndexSet;
 use crate::wal::reference::{REFERENCE_LENGTH_MIN, ReferencedObject};
 pub use crate::wal::wire::WalTagError;
 use crate::wal::wire::{Cursor, put_count, put_uvarint};
 
 const VERSION: u8 = 2;
 const FLAG_WANTS_REFERENCES: u8 = 1;
-const FLAG_RESTS: u8 = 1;
-const FLAG_BYTES_UNTIL: u8 = 2;
+const FLAG_PAUSED: u8 = 1;
+const FLAG_FALLBACK_UNTIL: u8 = 2;
 
 /// The form in which a follower wants to receive records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Wants {
+pub enum FetchPreference {
     /// The follower wants record bytes only, because its circuit breaker for the bucket is open.
     Bytes,
     /// The follower wants object references whenever the leader has them.
@@ -45,7 +45,7 @@ pub enum Wants {
 /// The follower assigns these numbers because the leader may accept connections in a different order than they were
 /// opened (R11).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub struct FetchPlace {
+pub struct FetchSequence {
     /// The session number, which increases with each new session.
     pub session: u64,
     /// The fetch number, which increases by one with each fetch across all sessions.
@@ -54,42 +54,42 @@ pub struct FetchPlace {
 
 /// The changes to one partition since the previous fetch request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Change {
+pub struct PartitionDelta {
     /// The index of the partition in the session.
-    pub row: u32,
+    pub index: u32,
     /// How far the follower's written offset has advanced.
-    pub growth: OffsetDelta,
+    pub offset_delta: OffsetDelta,
     /// The remaining fetch state, present only if any of it has changed.
-    pub state: Option<RowState>,
+    pub state: Option<FollowerFetchState>,
 }
 
 /// The part of a follower's fetch state for a partition that rarely changes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct RowState {
+pub struct FollowerFetchState {
     /// Whether fetching is paused while the follower backs off after a partition error.
-    pub rests: bool,
+    pub is_paused: bool,
     /// The leader epoch of the last record that the follower has written.
     pub last_epoch: Option<LeaderEpoch>,
     /// The follower's log start offset.
     pub log_start: Option<Offset>,
     /// The leader must send record bytes below this offset, even if it has object references for them (R12).
-    pub bytes_until: Option<Offset>,
+    pub fallback_until: Option<Offset>,
 }
 
 /// The value of the tagged field in a Fetch request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WalRequest {
     /// The position of this request among the follower's fetches.
-    pub place: FetchPlace,
+    pub sequence: FetchSequence,
     /// Whether the follower accepts object references.
-    pub wants: Wants,
+    pub wants: FetchPreference,
     /// The partitions that changed, in ascending index order.
-    pub changes: Vec<Change>,
+    pub changes: Vec<PartitionDelta>,
 }
 
 /// Indicates whether the leader can currently serve object references.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ReplyMode {
+pub enum ResponseMode {
     /// The leader serves references normally.
     References,
     /// The leader's uploads are lagging, so it sends record bytes.
@@ -98,9 +98,9 @@ pub enum ReplyMode {
 
 /// An advance of a partition's high watermark or log start offset since the previous response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct News {
+pub struct WatermarkUpdate {
     /// The index of the partition in the session.
-    pub row: u32,
+    pub index: u32,
     /// How far the high watermark has advanced.
     pub high_watermark: OffsetDelta,
     /// How far the log start offset has advanced.
@@ -111,13 +111,13 @@ pub struct News {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WalResponse {
     /// Whether the leader is serving references or has fallen back to record bytes.
-    pub mode: ReplyMode,
+    pub mode: ResponseMode,
     /// The objects to download, in the order in which they were written.
     pub objects: Vec<ReferencedObject>,
     /// The partitions that have data in `objects`. They may be missing records if a download fails.
-    pub named: Rows,
+    pub referenced: IndexSet,
     /// The watermark updates, in ascending index order.
-    pub news: Vec<News>,
+    pub updates: Vec<WatermarkUpdate>,
 }
 
 impl WalRequest {
@@ -127,17 +127,17 @@ impl WalRequest {
         let mut out = BytesMut::with_capacity(32 + self.changes.len() * 2);
         out.put_u8(VERSION);
         out.put_u8(match self.wants {
-            Wants::Bytes => 0,
-            Wants::References => FLAG_WANTS_REFERENCES,
+            FetchPreference::Bytes => 0,
+            FetchPreference::References => FLAG_WANTS_REFERENCES,
         });
-        out.put_u64(self.place.session);
-        out.put_u64(self.place.number);
-        self.changes.iter().map(|change| change.row).collect::<Rows>().encode(&mut out);
+        out.put_u64(self.sequence.session);
+        out.put_u64(self.sequence.number);
+        self.changes.iter().map(|change| change.index).collect::<IndexSet>().encode(&mut out);
         for change in &self.changes {
             match &change.state {
-                None => put_growth(&mut out, change.growth, Follows::Nothing),
+                None => put_delta(&mut out, change.offset_delta, Follows::Nothing),
                 Some(state) => {
-                    put_growth(&mut out, change.growth, Follows::More);
+                    put_delta(&mut out, change.offset_delta, Follows::More);
                     state.encode(&mut out);
                 }
             }
@@ -153,16 +153,17 @@ impl WalRequest {
         let mut cursor = Cursor::new(bytes);
         check_version(&mut cursor)?;
         let wants = match cursor.u8("flags")? {
-            0 => Wants::Bytes,
-            FLAG_WANTS_REFERENCES => Wants::References,
+            0 => FetchPreference::Bytes,
+            FLAG_WANTS_REFERENCES => FetchPreference::References,
             _ => return Err(WalTagError::Invalid { field: "flags" }),
         };
-        let place = FetchPlace { session: cursor.u64("session")?, number: cursor.u64("number")? };
-        let rows = Rows::decode(&mut cursor, "changed partitions")?;
-        cursor.has("changes", rows.len(), 1)?;
-        let changes = rows.iter().map(|row| Change::decode(row, &mut cursor)).collect::<Result<Vec<_>, _>>()?;
+        let sequence = FetchSequence { session: cursor.u64("session")?, number: cursor.u64("number")? };
+        let indexes = IndexSet::decode(&mut cursor, "changed partitions")?;
+        cursor.ensure_remaining("changes", indexes.len(), 1)?;
+        let changes =
+            indexes.iter().map(|index| PartitionDelta::decode(index, &mut cursor)).collect::<Result<Vec<_>, _>>()?;
         cursor.finish()?;
-        Ok(Self { place, wants, changes })
+        Ok(Self { sequence, wants, changes })
     }
 }
 
@@ -173,7 +174,7 @@ fn check_version(cursor: &mut Cursor<'_>) -> Result<(), WalTagError> {
     }
 }
 
-fn put_growth(out: &mut BytesMut, growth: OffsetDelta, follows: Follows) {
+fn put_delta(out: &mut BytesMut, growth: OffsetDelta, follows: Follows) {
     let growth = u64::try_from(growth.get()).expect("an offset delta is never negative");
     put_uvarint(out, growth * 2 + u64::from(follows == Follows::More));
 }
@@ -194,51 +195,51 @@ fn delta(value: u64, field: &'static str) -> Result<OffsetDelta, WalTagError> {
     i64::try_from(value).map(OffsetDelta::new).map_err(|_| WalTagError::Invalid { field })
 }
 
-impl Change {
-    fn decode(row: u32, cursor: &mut Cursor<'_>) -> Result<Self, WalTagError> {
+impl PartitionDelta {
+    fn decode(index: u32, cursor: &mut Cursor<'_>) -> Result<Self, WalTagError> {
         let (growth, follows) = growth(cursor, "written offset")?;
-        let state = (follows == Follows::More).then(|| RowState::decode(cursor)).transpose()?;
-        Ok(Self { row, growth, state })
+        let state = (follows == Follows::More).then(|| FollowerFetchState::decode(cursor)).transpose()?;
+        Ok(Self { index, offset_delta: growth, state })
     }
 }
 
-impl RowState {
+impl FollowerFetchState {
     fn encode(&self, out: &mut BytesMut) {
-        let rests = if self.rests { FLAG_RESTS } else { 0 };
-        out.put_u8(rests | self.bytes_until.map_or(0, |_| FLAG_BYTES_UNTIL));
+        let is_paused = if self.is_paused { FLAG_PAUSED } else { 0 };
+        out.put_u8(is_paused | self.fallback_until.map_or(0, |_| FLAG_FALLBACK_UNTIL));
         out.put_i32(LeaderEpoch::to_wire(self.last_epoch));
         out.put_i64(Offset::to_wire(self.log_start));
-        if let Some(until) = self.bytes_until {
+        if let Some(until) = self.fallback_until {
             out.put_i64(until.get());
         }
     }
 
     fn decode(cursor: &mut Cursor<'_>) -> Result<Self, WalTagError> {
         let flags = cursor.u8("partition flags")?;
-        if flags & !(FLAG_RESTS | FLAG_BYTES_UNTIL) != 0 {
+        if flags & !(FLAG_PAUSED | FLAG_FALLBACK_UNTIL) != 0 {
             return Err(WalTagError::Invalid { field: "partition flags" });
         }
         let last_epoch = LeaderEpoch::from_wire(cursor.i32("last epoch")?);
         let log_start = Offset::from_wire(cursor.i64("log start")?);
-        let bytes_until = match flags & FLAG_BYTES_UNTIL {
+        let fallback_until = match flags & FLAG_FALLBACK_UNTIL {
             0 => None,
             _ => Some(
                 Offset::from_wire(cursor.i64("fallback offset")?)
                     .ok_or(WalTagError::Invalid { field: "fallback offset" })?,
             ),
         };
-        Ok(Self { rests: flags & FLAG_RESTS != 0, last_epoch, log_start, bytes_until })
+        Ok(Self { is_paused: flags & FLAG_PAUSED != 0, last_epoch, log_start, fallback_until })
     }
 }
 
-impl News {
-    fn decode(row: u32, cursor: &mut Cursor<'_>) -> Result<Self, WalTagError> {
+impl WatermarkUpdate {
+    fn decode(index: u32, cursor: &mut Cursor<'_>) -> Result<Self, WalTagError> {
         let (high_watermark, follows) = growth(cursor, "high watermark")?;
         let log_start = match follows {
             Follows::Nothing => OffsetDelta::ZERO,
             Follows::More => delta(cursor.uvarint("log start")?, "log start")?,
         };
-        Ok(Self { row, high_watermark, log_start })
+        Ok(Self { index, high_watermark, log_start })
     }
 }
 
@@ -246,25 +247,25 @@ impl WalResponse {
     /// Encodes the value of the tagged field, without the tag number and length.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        assert!(self.objects.len() <= REPLY_OBJECTS_MAX, "too many object references in one response");
-        let capacity = 16 + self.objects.len() * REFERENCE_LENGTH_MIN + self.news.len() * 2;
+        assert!(self.objects.len() <= RESPONSE_OBJECTS_MAX, "too many object references in one response");
+        let capacity = 16 + self.objects.len() * REFERENCE_LENGTH_MIN + self.updates.len() * 2;
         let mut out = BytesMut::with_capacity(capacity);
         out.put_u8(VERSION);
         out.put_u8(match self.mode {
-            ReplyMode::References => 0,
-            ReplyMode::Fallback => 1,
+            ResponseMode::References => 0,
+            ResponseMode::Fallback => 1,
         });
         put_count(&mut out, self.objects.len());
         for object in &self.objects {
             object.encode(&mut out);
         }
-        self.named.encode(&mut out);
-        self.news.iter().map(|update| update.row).collect::<Rows>().encode(&mut out);
-        for update in &self.news {
+        self.referenced.encode(&mut out);
+        self.updates.iter().map(|update| update.index).collect::<IndexSet>().encode(&mut out);
+        for update in &self.updates {
             match u64::try_from(update.log_start.get()).expect("an offset delta is never negative") {
-                0 => put_growth(&mut out, update.high_watermark, Follows::Nothing),
+                0 => put_delta(&mut out, update.high_watermark, Follows::Nothing),
                 log_start => {
-                    put_growth(&mut out, update.high_watermark, Follows::More);
+                    put_delta(&mut out, update.high_watermark, Follows::More);
                     put_uvarint(&mut out, log_start);
                 }
             }
@@ -280,18 +281,19 @@ impl WalResponse {
         let mut cursor = Cursor::new(bytes);
         check_version(&mut cursor)?;
         let mode = match cursor.u8("mode")? {
-            0 => ReplyMode::References,
-            1 => ReplyMode::Fallback,
+            0 => ResponseMode::References,
+            1 => ResponseMode::Fallback,
             _ => return Err(WalTagError::Invalid { field: "mode" }),
         };
-        let count = cursor.count("objects", REFERENCE_LENGTH_MIN, REPLY_OBJECTS_MAX)?;
+        let count = cursor.count("objects", REFERENCE_LENGTH_MIN, RESPONSE_OBJECTS_MAX)?;
         let objects = (0..count).map(|_| ReferencedObject::decode(&mut cursor)).collect::<Result<Vec<_>, _>>()?;
-        let named = Rows::decode(&mut cursor, "referenced partitions")?;
-        let rows = Rows::decode(&mut cursor, "updated partitions")?;
-        cursor.has("watermark updates", rows.len(), 1)?;
-        let news = rows.iter().map(|row| News::decode(row, &mut cursor)).collect::<Result<Vec<_>, _>>()?;
+        let named = IndexSet::decode(&mut cursor, "referenced partitions")?;
+        let indexes = IndexSet::decode(&mut cursor, "updated partitions")?;
+        cursor.ensure_remaining("watermark updates", indexes.len(), 1)?;
+        let updates =
+            indexes.iter().map(|index| WatermarkUpdate::decode(index, &mut cursor)).collect::<Result<Vec<_>, _>>()?;
         cursor.finish()?;
-        Ok(Self { mode, objects, named, news })
+        Ok(Self { mode, objects, referenced: named, updates })
     }
 }
 
@@ -302,21 +304,25 @@ mod tests {
     use sakia_protocol::ids::{BrokerEpoch, BrokerId};
 
     fn request() -> WalRequest {
-        let change = |row, growth, state| Change { row, growth: OffsetDelta::new(growth), state };
-        let rests = RowState { rests: true, last_epoch: Some(LeaderEpoch::new(9)), ..RowState::default() };
-        let wants_bytes = RowState {
+        let change = |index, growth, state| PartitionDelta { index, offset_delta: OffsetDelta::new(growth), state };
+        let is_paused = FollowerFetchState {
+            is_paused: true,
+            last_epoch: Some(LeaderEpoch::new(9)),
+            ..FollowerFetchState::default()
+        };
+        let wants_bytes = FollowerFetchState {
             log_start: Some(Offset::new(0x0708)),
-            bytes_until: Some(Offset::new(i64::MAX)),
-            ..RowState::default()
+            fallback_until: Some(Offset::new(i64::MAX)),
+            ..FollowerFetchState::default()
         };
         let changes = vec![
             change(0, 3, None),
             change(1, 100, None),
-            change(2, 0, Some(rests)),
+            change(2, 0, Some(is_paused)),
             change(900, i64::MAX, Some(wants_bytes)),
         ];
-        let place = FetchPlace { session: 3, number: 0x0102_0304_0506 };
-        WalRequest { place, wants: Wants::References, changes }
+        let sequence = FetchSequence { session: 3, number: 0x0102_0304_0506 };
+        WalRequest { sequence, wants: FetchPreference::References, changes }
     }
 
     fn response() -> WalResponse {
@@ -333,16 +339,16 @@ mod tests {
             get_end: 4000,
             excluded: excluded.to_vec(),
         };
-        let news = |row, high_watermark, log_start| News {
-            row,
+        let updates = |index, high_watermark, log_start| WatermarkUpdate {
+            index,
             high_watermark: OffsetDelta::new(high_watermark),
             log_start: OffsetDelta::new(log_start),
         };
         WalResponse {
-            mode: ReplyMode::References,
+            mode: ResponseMode::References,
             objects: vec![object(5, &[]), object(6, &[0, 3])],
-            named: [0, 1, 2, 7].into_iter().collect(),
-            news: vec![news(1, 5, 0), news(4, 0, 7), news(5, i64::MAX, i64::MAX)],
+            referenced: [0, 1, 2, 7].into_iter().collect(),
+            updates: vec![updates(1, 5, 0), updates(4, 0, 7), updates(5, i64::MAX, i64::MAX)],
         }
     }
 
@@ -371,12 +377,12 @@ mod tests {
 
     #[test]
     fn rejects_truncated_input_and_trailing_bytes() {
-        let (asked, answered) = (request().encode(), response().encode());
-        for end in 0..asked.len() {
-            assert!(WalRequest::decode(&asked[..end]).is_err(), "request of {end} bytes");
+        let (request_tag, response_tag) = (request().encode(), response().encode());
+        for end in 0..request_tag.len() {
+            assert!(WalRequest::decode(&request_tag[..end]).is_err(), "request of {end} bytes");
         }
-        for end in 0..answered.len() {
-            assert!(WalResponse::decode(&answered[..end]).is_err(), "response of {end} bytes");
+        for end in 0..response_tag.len() {
+            assert!(WalResponse::decode(&response_tag[..end]).is_err(), "response of {end} bytes");
         }
         let mut long = request().encode().to_vec();
         long.push(0);
@@ -385,26 +391,28 @@ mod tests {
 
     #[test]
     fn small_delta_takes_one_byte_per_partition() {
-        let changes = (0..1000).map(|row| Change { row, growth: OffsetDelta::new(60), state: None });
-        let asked = WalRequest { changes: changes.collect(), ..request() };
-        assert!(asked.encode().len() < 1030, "{} bytes", asked.encode().len());
+        let changes = (0..1000).map(|index| PartitionDelta { index, offset_delta: OffsetDelta::new(60), state: None });
+        let request_tag = WalRequest { changes: changes.collect(), ..request() };
+        assert!(request_tag.encode().len() < 1030, "{} bytes", request_tag.encode().len());
         let (high_watermark, log_start) = (OffsetDelta::new(60), OffsetDelta::ZERO);
-        let news = (0..1000).map(|row| News { row, high_watermark, log_start });
-        let answered = WalResponse { named: (0..1000).collect(), news: news.collect(), ..response() };
-        assert!(answered.encode().len() < 1110, "{} bytes", answered.encode().len());
+        let updates = (0..1000).map(|index| WatermarkUpdate { index, high_watermark, log_start });
+        let response_tag = WalResponse { referenced: (0..1000).collect(), updates: updates.collect(), ..response() };
+        assert!(response_tag.encode().len() < 1110, "{} bytes", response_tag.encode().len());
     }
 
     #[test]
     fn corrupt_input_never_panics() {
-        let (asked, answered) = (request().encode(), response().encode());
-        for (bytes, bit) in [&asked, &answered].into_iter().flat_map(|bytes| (0..8).map(move |bit| (bytes, bit))) {
+        let (request_tag, response_tag) = (request().encode(), response().encode());
+        for (bytes, bit) in
+            [&request_tag, &response_tag].into_iter().flat_map(|bytes| (0..8).map(move |bit| (bytes, bit)))
+        {
             for position in 0..bytes.len() {
-                let mut damaged = bytes.to_vec();
-                damaged[position] ^= 1 << bit;
-                if let Ok(read) = WalRequest::decode(&damaged) {
+                let mut corrupt = bytes.to_vec();
+                corrupt[position] ^= 1 << bit;
+                if let Ok(read) = WalRequest::decode(&corrupt) {
                     assert_eq!(WalRequest::decode(&read.encode()), Ok(read));
                 }
-                for object in WalResponse::decode(&damaged).map_or(Vec::new(), |read| read.objects) {
+                for object in WalResponse::decode(&corrupt).map_or(Vec::new(), |read| read.objects) {
                     assert!(object.get_end <= object.object.object_length);
                     assert!(object.get_end > object.object.head_length());
                 }
@@ -424,9 +432,9 @@ mod tests {
         assert!(WalResponse::decode(&[2, 0, 0xff, 0xff, 0xff, 0xff, 0x0f]).is_err());
         // This encodes one run of 200,000 indexes, with no entry for any of them.
         let run = [1, 1, 0xbe, 0x9a, 0x0c];
-        let asked = [&[2, 1][..], &[0; 16], &run].concat();
-        assert_eq!(WalRequest::decode(&asked), Err(WalTagError::Short { field: "changes" }));
-        let answered = [&[2, 0, 0][..], &run, &run].concat();
-        assert_eq!(WalResponse::decode(&answered), Err(WalTagError::Short { field: "watermark updates" }));
+        let request_tag = [&[2, 1][..], &[0; 16], &run].concat();
+        assert_eq!(WalRequest::decode(&request_tag), Err(WalTagError::Truncated { field: "changes" }));
+        let response_tag = [&[2, 0, 0][..], &run, &run].concat();
+        assert_eq!(WalResponse::decode(&response_tag), Err(WalTagError::Truncated { field: "watermark updates" }));
     }
 }

@@ -8,13 +8,13 @@ use sakia_protocol::ids::{BrokerId, MetadataIndex};
 
 use crate::key::{KeySpace, ObjectKey, StreamId};
 use crate::request::{CreateOnly, Put};
-use crate::wal::object::{Head, ObjectId, SliceHeader, encode_head, head_length, read_prelude};
+use crate::wal::object::{ObjectHead, ObjectId, SliceHeader, encode_head, head_length, read_prelude};
 use crate::wal::pack::{BrokerSet, FrozenPlan, PlannedSlice};
 use crate::wal::reference::ObjectReference;
 
 /// The writer metadata that the broker adds to a plan to form an object.
 #[derive(Clone, Copy, Debug)]
-pub struct Identity {
+pub struct ObjectIdentity {
     /// A random ID that is unique to this object.
     pub object_id: ObjectId,
     /// The index of the destination bucket.
@@ -55,9 +55,9 @@ pub struct FrozenObject {
 impl FrozenObject {
     /// Builds the object for `plan` by assigning slice positions and encoding the head.
     #[must_use]
-    pub fn new(space: &KeySpace, identity: Identity, plan: FrozenPlan) -> Self {
-        let slices = place(&plan.slices);
-        let head = encode_head(&Head {
+    pub fn new(space: &KeySpace, identity: ObjectIdentity, plan: FrozenPlan) -> Self {
+        let slices = assign_positions(&plan.slices);
+        let head = encode_head(&ObjectHead {
             object_id: identity.object_id,
             stream: identity.stream,
             sequence: identity.sequence,
@@ -127,12 +127,12 @@ impl FrozenObject {
     }
 }
 
-fn place(slices: &[PlannedSlice]) -> Vec<FrozenSlice> {
+fn assign_positions(slices: &[PlannedSlice]) -> Vec<FrozenSlice> {
     let mut start = u64::from(head_length(slices.len()));
-    let mut placed = Vec::with_capacity(slices.len());
+    let mut frozen = Vec::with_capacity(slices.len());
     for slice in slices {
         let end = start + slice.length;
-        placed.push(FrozenSlice {
+        frozen.push(FrozenSlice {
             header: SliceHeader {
                 key: slice.key,
                 leader_epoch: slice.leader_epoch,
@@ -152,5 +152,5 @@ fn place(slices: &[PlannedSlice]) -> Vec<FrozenSlice> {
         });
         start = end;
     }
-    placed
+    frozen
 }

@@ -22,11 +22,11 @@ use crate::limits::{AGE_MARKS_MAX, DELETE_KEYS_MAX};
 use crate::request::{ListedObject, Listing, More};
 
 /// The time span covered by one [`AgeMark`], in milliseconds.
-const MARK_EVERY_MS: i64 = 1000;
+const MARK_INTERVAL_MS: i64 = 1000;
 
 /// A range of sequence numbers of the current stream whose uploads all started at or before `newest_ms`.
 #[derive(Debug)]
-struct Mark {
+struct AgeMark {
     newest_ms: i64,
     first_ms: i64,
     sequences: Range<u64>,
@@ -34,16 +34,16 @@ struct Mark {
 
 /// Tracks the age of the objects in the current stream and plans their deletion.
 #[derive(Debug)]
-pub struct Garbage {
+pub struct GcPlanner {
     space: KeySpace,
     stream: StreamId,
     retention_ms: i64,
-    marks: VecDeque<Mark>,
+    marks: VecDeque<AgeMark>,
     /// All sequence numbers below this one have been deleted.
     deleted_below: u64,
 }
 
-impl Garbage {
+impl GcPlanner {
     /// Creates a planner for a stream that has no objects yet.
     #[must_use]
     pub fn new(space: KeySpace, stream: StreamId, retention: Duration) -> Self {
@@ -51,23 +51,23 @@ impl Garbage {
     }
 
     /// Records that the upload of `sequence` started or finished at `now_ms`. Skipped sequence numbers are tracked too.
-    pub fn note(&mut self, sequence: u64, now_ms: i64) {
+    pub fn record_upload(&mut self, sequence: u64, now_ms: i64) {
         let full = self.marks.len() >= AGE_MARKS_MAX;
         let Some(last) = self.marks.back_mut() else {
-            self.marks.push_back(Mark { newest_ms: now_ms, first_ms: now_ms, sequences: sequence..sequence + 1 });
+            self.marks.push_back(AgeMark { newest_ms: now_ms, first_ms: now_ms, sequences: sequence..sequence + 1 });
             return;
         };
         if sequence < last.sequences.end {
             last.newest_ms = last.newest_ms.max(now_ms);
             return;
         }
-        let young = now_ms.saturating_sub(last.first_ms) < MARK_EVERY_MS;
+        let young = now_ms.saturating_sub(last.first_ms) < MARK_INTERVAL_MS;
         if young || full {
             last.newest_ms = last.newest_ms.max(now_ms);
             last.sequences.end = sequence + 1;
         } else {
             let first = last.sequences.end;
-            self.marks.push_back(Mark { newest_ms: now_ms, first_ms: now_ms, sequences: first..sequence + 1 });
+            self.marks.push_back(AgeMark { newest_ms: now_ms, first_ms: now_ms, sequences: first..sequence + 1 });
         }
     }
 
@@ -75,7 +75,7 @@ impl Garbage {
     ///
     /// The same objects are returned again until the caller reports success with [`Self::mark_deleted`].
     #[must_use]
-    pub fn due(&self, now_ms: i64) -> Option<Deletion> {
+    pub fn next_expired(&self, now_ms: i64) -> Option<Deletion> {
         let mark = self.marks.front()?;
         if now_ms.saturating_sub(mark.newest_ms) <= self.retention_ms {
             return None;
@@ -87,7 +87,7 @@ impl Garbage {
     }
 
     /// Stops tracking the objects of a completed deletion. A deletion that belongs to an earlier stream is ignored.
-    pub fn deleted(&mut self, deletion: &Deletion) {
+    pub fn mark_deleted(&mut self, deletion: &Deletion) {
         if deletion.stream != self.stream {
             return;
         }
@@ -104,8 +104,8 @@ impl Garbage {
     /// Returns the key prefix to list for [`Self::plan_orphan_deletion`]. It covers all brokers if this broker is the
     /// elected collector, and only this broker otherwise.
     #[must_use]
-    pub fn sweep_prefix(&self, active: &BTreeSet<BrokerId>) -> String {
-        if cleaner(&self.space, active) == Some(self.stream.broker) {
+    pub fn orphan_scan_prefix(&self, active: &BTreeSet<BrokerId>) -> String {
+        if elect_collector(&self.space, active) == Some(self.stream.broker) {
             self.space.wal_prefix()
         } else {
             self.space.broker_prefix(self.stream.broker)
@@ -116,24 +116,24 @@ impl Garbage {
     ///
     /// The listing skips streams that are cleaned up in another way, because they can span thousands of pages.
     #[must_use]
-    pub fn sweep(&self, page: &Listing, active: &BTreeSet<BrokerId>, now_ms: i64) -> Sweep {
-        let is_left = |object: &&ListedObject| {
-            self.space.parse_wal_object(&object.key).is_some_and(|place| self.tended(place, active).is_none())
+    pub fn plan_orphan_deletion(&self, page: &Listing, active: &BTreeSet<BrokerId>, now_ms: i64) -> OrphanDeletion {
+        let is_expired_orphan = |object: &&ListedObject| {
+            self.space.parse_wal_object(&object.key).is_some_and(|place| self.managed_prefix(place, active).is_none())
                 && now_ms.saturating_sub(object.modified_ms) > self.retention_ms
         };
-        let keys = page.objects.iter().filter(is_left).map(|object| object.key.clone());
+        let keys = page.objects.iter().filter(is_expired_orphan).map(|object| object.key.clone());
         let keys = keys.take(DELETE_KEYS_MAX).collect();
         let last = page.objects.last().filter(|_| page.more == More::Yes).map(|object| &object.key);
         let next_after = last.map(|key| {
-            let tended = self.space.parse_wal_object(key).and_then(|place| self.tended(place, active));
-            tended.map_or_else(|| key.clone(), |prefix| ObjectKey::past(&prefix))
+            let managed_prefix = self.space.parse_wal_object(key).and_then(|place| self.managed_prefix(place, active));
+            managed_prefix.map_or_else(|| key.clone(), |prefix| ObjectKey::after_prefix(&prefix))
         });
-        Sweep { keys, next_after }
+        OrphanDeletion { keys, next_after }
     }
 
     /// Returns a key prefix to skip if the object is deleted by another active broker or through this broker's age
     /// marks. Returns `None` if the object is an orphan.
-    fn tended(&self, (stream, sequence): (StreamId, u64), active: &BTreeSet<BrokerId>) -> Option<String> {
+    fn managed_prefix(&self, (stream, sequence): (StreamId, u64), active: &BTreeSet<BrokerId>) -> Option<String> {
         if stream.broker != self.stream.broker {
             return active.contains(&stream.broker).then(|| self.space.broker_prefix(stream.broker));
         }
@@ -146,7 +146,7 @@ impl Garbage {
 ///
 /// Rendezvous hashing keeps the choice mostly stable when other brokers join or leave.
 #[must_use]
-pub fn cleaner(space: &KeySpace, active: &BTreeSet<BrokerId>) -> Option<BrokerId> {
+pub fn elect_collector(space: &KeySpace, active: &BTreeSet<BrokerId>) -> Option<BrokerId> {
     active.iter().copied().max_by_key(|broker| (crc32c::crc32c(space.broker_prefix(*broker).as_bytes()), *broker))
 }
 
@@ -161,7 +161,7 @@ pub struct Deletion {
 
 /// The result of examining one page of a listing for orphaned objects.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Sweep {
+pub struct OrphanDeletion {
     /// The keys of the expired orphans. The list may be empty.
     pub keys: Vec<ObjectKey>,
     /// The key after which the next page starts, or `None` if the listing is complete.
@@ -183,61 +183,61 @@ mod tests {
         StreamId { broker: BrokerId::new(broker), broker_epoch: BrokerEpoch::new(epoch) }
     }
 
-    fn garbage() -> Garbage {
-        Garbage::new(KeySpace::new("p", "i"), stream(1, 10), Duration::from_secs(3600))
+    fn planner() -> GcPlanner {
+        GcPlanner::new(KeySpace::new("p", "i"), stream(1, 10), Duration::from_secs(3600))
     }
 
     #[test]
     fn deletes_nothing_before_retention_expires() {
-        let mut garbage = garbage();
+        let mut planner = planner();
         for sequence in 0..100u64 {
-            garbage.note(sequence, i64::try_from(sequence).unwrap() * 50);
+            planner.record_upload(sequence, i64::try_from(sequence).unwrap() * 50);
         }
-        assert_eq!(garbage.due(HOUR_MS), None);
+        assert_eq!(planner.next_expired(HOUR_MS), None);
         // The first mark covers sequence numbers 0..20 from the first second. The newest started at 950 ms.
-        assert_eq!(garbage.due(HOUR_MS + 950), None);
-        let deletion = garbage.due(HOUR_MS + 951).expect("due");
+        assert_eq!(planner.next_expired(HOUR_MS + 950), None);
+        let deletion = planner.next_expired(HOUR_MS + 951).expect("due");
         assert_eq!(deletion.keys.len(), 20);
         assert_eq!(deletion.keys[0].as_str(), "p/i/wal/1/10/00000000000000000000");
-        garbage.deleted(&deletion);
-        assert_eq!(garbage.due(HOUR_MS + 951), None);
+        planner.mark_deleted(&deletion);
+        assert_eq!(planner.next_expired(HOUR_MS + 951), None);
     }
 
     #[test]
     fn deletes_skipped_sequences_with_their_neighbours() {
-        let mut garbage = garbage();
-        garbage.note(0, 0);
-        garbage.note(5, 2000);
+        let mut planner = planner();
+        planner.record_upload(0, 0);
+        planner.record_upload(5, 2000);
         let mut deleted = Vec::new();
-        while let Some(deletion) = garbage.due(HOUR_MS + 3000) {
+        while let Some(deletion) = planner.next_expired(HOUR_MS + 3000) {
             deleted.extend(deletion.keys.clone());
-            garbage.deleted(&deletion);
+            planner.mark_deleted(&deletion);
         }
         assert_eq!(deleted.len(), 6, "0 and 1..=5");
     }
 
     #[test]
     fn ignores_completed_deletion_of_previous_stream() {
-        let mut before = garbage();
-        before.note(900, 0);
-        let deletion = before.due(2 * HOUR_MS).expect("due");
-        let mut garbage = Garbage::new(KeySpace::new("p", "i"), stream(1, 11), Duration::from_secs(3600));
-        garbage.note(0, 2 * HOUR_MS);
-        garbage.note(5, 2 * HOUR_MS + 2000);
-        garbage.deleted(&deletion);
-        let due = garbage.due(4 * HOUR_MS).expect("objects of the current stream still expire");
+        let mut before = planner();
+        before.record_upload(900, 0);
+        let deletion = before.next_expired(2 * HOUR_MS).expect("due");
+        let mut planner = GcPlanner::new(KeySpace::new("p", "i"), stream(1, 11), Duration::from_secs(3600));
+        planner.record_upload(0, 2 * HOUR_MS);
+        planner.record_upload(5, 2 * HOUR_MS + 2000);
+        planner.mark_deleted(&deletion);
+        let due = planner.next_expired(4 * HOUR_MS).expect("objects of the current stream still expire");
         assert_eq!(due.keys, [KeySpace::new("p", "i").wal_object(stream(1, 11), 0)]);
     }
 
     #[test]
     fn limits_keys_per_delete_request() {
-        let mut garbage = garbage();
-        garbage.note(2500, 0);
-        garbage.note(4999, 1);
+        let mut planner = planner();
+        planner.record_upload(2500, 0);
+        planner.record_upload(4999, 1);
         let mut sizes = Vec::new();
-        while let Some(deletion) = garbage.due(2 * HOUR_MS) {
+        while let Some(deletion) = planner.next_expired(2 * HOUR_MS) {
             sizes.push(deletion.keys.len());
-            garbage.deleted(&deletion);
+            planner.mark_deleted(&deletion);
         }
         assert_eq!(sizes, [1000, 1000, 500]);
     }
@@ -253,26 +253,27 @@ mod tests {
     #[test]
     fn deletes_expired_objects_of_earlier_epochs_and_inactive_brokers() {
         let space = KeySpace::new("p", "i");
-        let strange = ListedObject { key: ObjectKey::new("p/i/wal/1/strange"), length: 1, modified_ms: 0 };
+        let foreign = ListedObject { key: ObjectKey::new("p/i/wal/1/strange"), length: 1, modified_ms: 0 };
         let [old, young, own] = [listed(stream(1, 9), 0), listed(stream(1, 8), HOUR_MS), listed(stream(1, 10), 0)];
-        let objects = vec![old, young, own, listed(stream(2, 9), 0), listed(stream(3, 12), 0), strange];
+        let objects = vec![old, young, own, listed(stream(2, 9), 0), listed(stream(3, 12), 0), foreign];
         let page = Listing { objects, more: More::No };
-        let sweep = garbage().sweep(&page, &brokers(&[1, 2]), HOUR_MS + 1);
-        assert_eq!(sweep.keys, [space.wal_object(stream(1, 9), 1), space.wal_object(stream(3, 12), 1)]);
-        assert_eq!(sweep.next_after, None);
+        let orphans = planner().plan_orphan_deletion(&page, &brokers(&[1, 2]), HOUR_MS + 1);
+        assert_eq!(orphans.keys, [space.wal_object(stream(1, 9), 1), space.wal_object(stream(3, 12), 1)]);
+        assert_eq!(orphans.next_after, None);
     }
 
     #[test]
     fn deletes_object_uploaded_after_its_key_was_deleted() {
-        let mut garbage = garbage();
-        garbage.note(1, 0);
-        garbage.note(2, HOUR_MS);
-        garbage.deleted(&garbage.due(HOUR_MS + 1).expect("the first is due"));
+        let mut planner = planner();
+        planner.record_upload(1, 0);
+        planner.record_upload(2, HOUR_MS);
+        planner.mark_deleted(&planner.next_expired(HOUR_MS + 1).expect("the first is due"));
         let late = listed(stream(1, 10), 0);
-        let marked = ListedObject { key: garbage.space.wal_object(stream(1, 10), 2), ..late };
-        let sweep = |objects| garbage.sweep(&Listing { objects, more: More::Yes }, &brokers(&[1]), HOUR_MS + 1);
-        assert_eq!(sweep(vec![late.clone()]).next_after.as_ref(), Some(&late.key), "more late objects may follow");
-        assert_eq!(sweep(vec![late.clone(), marked]).keys, [late.key]);
+        let marked = ListedObject { key: planner.space.wal_object(stream(1, 10), 2), ..late };
+        let orphans =
+            |objects| planner.plan_orphan_deletion(&Listing { objects, more: More::Yes }, &brokers(&[1]), HOUR_MS + 1);
+        assert_eq!(orphans(vec![late.clone()]).next_after.as_ref(), Some(&late.key), "more late objects may follow");
+        assert_eq!(orphans(vec![late.clone(), marked]).keys, [late.key]);
     }
 
     #[test]
@@ -280,30 +281,30 @@ mod tests {
         let space = KeySpace::new("p", "i");
         let after = |last: StreamId| {
             let page = Listing { objects: vec![listed(last, 0)], more: More::Yes };
-            garbage().sweep(&page, &brokers(&[1, 2]), 0).next_after.expect("there is more")
+            planner().plan_orphan_deletion(&page, &brokers(&[1, 2]), 0).next_after.expect("there is more")
         };
         assert_eq!(after(stream(1, 9)), space.wal_object(stream(1, 9), 1), "an earlier epoch is not skipped");
         assert_eq!(after(stream(3, 9)), space.wal_object(stream(3, 9), 1), "an inactive broker is not skipped");
-        let behind_own = after(stream(1, 10));
+        let after_own = after(stream(1, 10));
         assert!(
-            space.wal_object(stream(1, 10), u64::MAX) < behind_own && behind_own < space.wal_object(stream(1, 11), 0)
+            space.wal_object(stream(1, 10), u64::MAX) < after_own && after_own < space.wal_object(stream(1, 11), 0)
         );
-        let behind_two = after(stream(2, 9));
-        assert!(space.wal_object(stream(2, i64::MAX), u64::MAX) < behind_two);
-        assert!(behind_two < space.wal_object(stream(20, 0), 0), "the keys of broker 20 sort after those of broker 2");
+        let after_two = after(stream(2, 9));
+        assert!(space.wal_object(stream(2, i64::MAX), u64::MAX) < after_two);
+        assert!(after_two < space.wal_object(stream(20, 0), 0), "the keys of broker 20 sort after those of broker 2");
     }
 
     #[test]
     fn elects_one_collector_that_is_stable_when_other_brokers_leave() {
         let space = KeySpace::new("p", "i");
         let all = brokers(&[1, 2, 3, 4, 5]);
-        let chosen = cleaner(&space, &all).expect("one of five");
+        let chosen = elect_collector(&space, &all).expect("one of five");
         for gone in all.iter().filter(|broker| **broker != chosen) {
             let rest = all.iter().copied().filter(|broker| broker != gone).collect();
-            assert_eq!(cleaner(&space, &rest), Some(chosen));
+            assert_eq!(elect_collector(&space, &rest), Some(chosen));
         }
-        assert_eq!(cleaner(&space, &BTreeSet::new()), None);
-        let of = |broker| Garbage::new(space.clone(), stream(broker, 10), Duration::ZERO).sweep_prefix(&all);
+        assert_eq!(elect_collector(&space, &BTreeSet::new()), None);
+        let of = |broker| GcPlanner::new(space.clone(), stream(broker, 10), Duration::ZERO).orphan_scan_prefix(&all);
         let everything = (1..=5).filter(|broker| of(*broker) == "p/i/wal/").count();
         assert_eq!((everything, of(chosen.get())), (1, "p/i/wal/".to_owned()));
     }

@@ -9,10 +9,10 @@
 
 use bytes::Bytes;
 use sakia_protocol::batch::{Compression, crc};
-use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionKey};
+use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 
 use crate::wal::batches;
-use crate::wal::compress::expand;
+use crate::wal::compress::decompress_slice;
 use crate::wal::object::{HeadView, ObjectError, SliceHeader, read_head};
 use crate::wal::reference::{ObjectReference, ReferencedObject};
 
@@ -31,19 +31,19 @@ pub struct SliceBytes {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GetError {
     /// The store returned a different number of bytes than requested.
-    #[error("received {got} bytes, expected {asked}")]
+    #[error("received {received} bytes, expected {requested}")]
     Length {
         /// The number of bytes received.
-        got: usize,
+        received: usize,
         /// The number of bytes requested.
-        asked: u32,
+        requested: u32,
     },
     /// The object head is invalid.
     #[error(transparent)]
     Head(#[from] ObjectError),
     /// The object is valid but does not match the reference.
     #[error("object does not match its reference: {what} differs")]
-    Another {
+    ReferenceMismatch {
         /// The field that differs.
         what: &'static str,
     },
@@ -53,21 +53,21 @@ pub enum GetError {
         /// The index of the slice in the manifest.
         index: usize,
         /// The partition that the slice belongs to.
-        key: PartitionKey,
+        key: TopicIdPartition,
         /// The checksum computed from the bytes.
         found: u32,
         /// The checksum in the manifest.
         expected: u32,
     },
     /// A slice cannot be decompressed, or its decompressed length differs from the manifest.
-    #[error("failed to decompress slice {index} of {key}: {why}")]
-    Compressed {
+    #[error("failed to decompress slice {index} of {key}: {reason}")]
+    Decompression {
         /// The index of the slice in the manifest.
         index: usize,
         /// The partition that the slice belongs to.
-        key: PartitionKey,
+        key: TopicIdPartition,
         /// The decompression error.
-        why: String,
+        reason: String,
     },
     /// The batches in a slice do not match the offsets or the leader epoch in the manifest.
     #[error("slice {index} of {key} {what}")]
@@ -75,7 +75,7 @@ pub enum GetError {
         /// The index of the slice in the manifest.
         index: usize,
         /// The partition that the slice belongs to.
-        key: PartitionKey,
+        key: TopicIdPartition,
         /// A description of the mismatch.
         what: &'static str,
     },
@@ -83,17 +83,17 @@ pub enum GetError {
 
 /// Slices selected from a downloaded object whose contents have not been validated yet.
 #[derive(Debug)]
-pub struct FoundSlices {
+pub struct SelectedSlices {
     bytes: Bytes,
     /// The manifest index and entry of each selected slice.
     slices: Vec<(usize, SliceHeader)>,
 }
 
-impl FoundSlices {
+impl SelectedSlices {
     /// Returns the number of bytes that [`Self::open`] allocates for decompression. If it is not zero, opening is
     /// CPU-intensive.
     #[must_use]
-    pub fn expanded_bytes(&self) -> u64 {
+    pub fn decompressed_bytes(&self) -> u64 {
         let compressed = self.slices.iter().filter(|(_, slice)| slice.codec != Compression::None);
         compressed.map(|(_, slice)| u64::from(slice.raw_length)).sum()
     }
@@ -103,7 +103,7 @@ impl FoundSlices {
     /// # Errors
     /// The error of [`check_slice`] for the first invalid slice.
     pub fn open(self) -> Result<Vec<SliceBytes>, GetError> {
-        self.slices.into_iter().map(|(index, header)| cut(index, header, &self.bytes)).collect()
+        self.slices.into_iter().map(|(index, header)| extract_slice(index, header, &self.bytes)).collect()
     }
 }
 
@@ -113,7 +113,7 @@ impl FoundSlices {
 /// # Errors
 /// Any error of [`select_slices`] or [`SelectedSlices::open`].
 pub fn open_object(object: &ReferencedObject, bytes: &Bytes) -> Result<Vec<SliceBytes>, GetError> {
-    find(object, bytes, |_| true)?.open()
+    select(object, bytes, |_| true)?.open()
 }
 
 /// Selects the slices of a downloaded object that a follower needs, without validating their contents.
@@ -124,21 +124,21 @@ pub fn open_object(object: &ReferencedObject, bytes: &Bytes) -> Result<Vec<Slice
 /// # Errors
 /// [`GetError::Length`] if `bytes` is not exactly the requested range, [`GetError::Head`] if the head is invalid, and
 /// [`GetError::ReferenceMismatch`] if the object is not the referenced one.
-pub fn find_wanted(
+pub fn select_slices(
     object: &ReferencedObject,
     bytes: &Bytes,
-    wanted: impl Fn(&PartitionKey) -> Option<Wanted>,
-) -> Result<FoundSlices, GetError> {
-    find(object, bytes, |slice| wanted(&slice.key).is_some_and(|wanted| wanted.wants(slice)))
+    wanted: impl Fn(&TopicIdPartition) -> Option<FollowerPosition>,
+) -> Result<SelectedSlices, GetError> {
+    select(object, bytes, |slice| wanted(&slice.key).is_some_and(|wanted| wanted.accepts(slice)))
 }
 
-fn find(
+fn select(
     object: &ReferencedObject,
     bytes: &Bytes,
     wants: impl Fn(&SliceHeader) -> bool,
-) -> Result<FoundSlices, GetError> {
+) -> Result<SelectedSlices, GetError> {
     if u32::try_from(bytes.len()) != Ok(object.get_end) {
-        return Err(GetError::Length { got: bytes.len(), asked: object.get_end });
+        return Err(GetError::Length { received: bytes.len(), requested: object.get_end });
     }
     let head = read_head(bytes)?;
     check_identity(&object.object, &head)?;
@@ -153,22 +153,22 @@ fn find(
         }
         slices.push((index, header));
     }
-    Ok(FoundSlices { bytes: bytes.clone(), slices })
+    Ok(SelectedSlices { bytes: bytes.clone(), slices })
 }
 
 fn check_identity(reference: &ObjectReference, head: &HeadView<'_>) -> Result<(), GetError> {
     let prelude = head.prelude();
-    let facts = [
+    let checks = [
         (prelude.manifest_crc32c == reference.manifest_crc32c, "manifest checksum"),
         (prelude.manifest_length == reference.manifest_length, "manifest length"),
         (prelude.object_length == u64::from(reference.object_length), "object length"),
         (head.stream() == reference.stream(), "stream"),
         (head.sequence() == reference.sequence, "sequence"),
     ];
-    facts.iter().find(|(equal, _)| !equal).map_or(Ok(()), |(_, what)| Err(GetError::Another { what }))
+    checks.iter().find(|(equal, _)| !equal).map_or(Ok(()), |(_, what)| Err(GetError::ReferenceMismatch { what }))
 }
 
-fn cut(index: usize, header: SliceHeader, bytes: &Bytes) -> Result<SliceBytes, GetError> {
+fn extract_slice(index: usize, header: SliceHeader, bytes: &Bytes) -> Result<SliceBytes, GetError> {
     let start = usize::try_from(header.start).expect("the slice lies within the downloaded bytes");
     let end = usize::try_from(header.end).expect("the slice lies within the downloaded bytes");
     check_slice(index, header, bytes.slice(start..end))
@@ -184,8 +184,9 @@ pub fn check_slice(index: usize, header: SliceHeader, part: Bytes) -> Result<Sli
     if found != header.crc32c {
         return Err(GetError::SliceChecksum { index, key: header.key, found, expected: header.crc32c });
     }
-    let part = expand(&header, part).map_err(|why| GetError::Compressed { index, key: header.key, why })?;
-    batches::check(&part, header.base, header.next, header.leader_epoch).map_err(|what| GetError::Batches {
+    let part =
+        decompress_slice(&header, part).map_err(|reason| GetError::Decompression { index, key: header.key, reason })?;
+    batches::validate(&part, header.base, header.next, header.leader_epoch).map_err(|what| GetError::Batches {
         index,
         key: header.key,
         what,
@@ -195,7 +196,7 @@ pub fn check_slice(index: usize, header: SliceHeader, part: Bytes) -> Result<Sli
 
 /// A follower's position in one partition, which determines the slices that it can append.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted {
+pub struct FollowerPosition {
     /// The follower's log end offset.
     pub from: Offset,
     /// The current leader epoch. Slices of earlier epochs are accepted too, because the leader references only slices
@@ -203,8 +204,8 @@ pub struct Wanted {
     pub epoch: LeaderEpoch,
 }
 
-impl Wanted {
-    fn wants(self, slice: &SliceHeader) -> bool {
+impl FollowerPosition {
+    fn accepts(self, slice: &SliceHeader) -> bool {
         slice.next > self.from && slice.leader_epoch <= self.epoch
     }
 }

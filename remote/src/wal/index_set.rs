@@ -11,28 +11,28 @@ use std::ops::Range;
 
 use bytes::BytesMut;
 
-use crate::limits::ROWS_MAX;
+use crate::limits::SESSION_PARTITIONS_MAX;
 use crate::wal::wire::{Cursor, WalTagError, put_count, put_uvarint};
 
 /// A run-length encoded set of session partition indexes.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub struct Rows {
+pub struct IndexSet {
     /// Ascending runs, separated by at least one index.
     runs: Vec<Range<u32>>,
 }
 
-impl Rows {
+impl IndexSet {
     /// Appends an index.
     ///
     /// # Panics
     /// If the index is out of range or not greater than all indexes in the set.
-    pub fn push(&mut self, row: u32) {
-        assert!(row < ROWS_MAX, "session partition index is out of range");
+    pub fn push(&mut self, index: u32) {
+        assert!(index < SESSION_PARTITIONS_MAX, "session partition index is out of range");
         match self.runs.last_mut() {
-            Some(run) if run.end == row => run.end += 1,
+            Some(run) if run.end == index => run.end += 1,
             last => {
-                assert!(last.is_none_or(|run| run.end < row), "session partition indexes must be ascending");
-                self.runs.push(row..row + 1);
+                assert!(last.is_none_or(|run| run.end < index), "session partition indexes must be ascending");
+                self.runs.push(index..index + 1);
             }
         }
     }
@@ -71,7 +71,7 @@ impl Rows {
     }
 
     pub(crate) fn decode(cursor: &mut Cursor<'_>, field: &'static str) -> Result<Self, WalTagError> {
-        let bound = usize::try_from(ROWS_MAX).expect("18 bits fit");
+        let bound = usize::try_from(SESSION_PARTITIONS_MAX).expect("18 bits fit");
         let count = cursor.count(field, 1, bound)?;
         let mut runs: Vec<Range<u32>> = Vec::with_capacity(count);
         for _ in 0..count {
@@ -82,7 +82,7 @@ impl Rows {
             let end = start.saturating_add(len);
             let touches = !runs.is_empty() && head < 2;
             match (u32::try_from(start), u32::try_from(end)) {
-                (Ok(start), Ok(end)) if end <= ROWS_MAX && !touches => runs.push(start..end),
+                (Ok(start), Ok(end)) if end <= SESSION_PARTITIONS_MAX && !touches => runs.push(start..end),
                 _ => return Err(WalTagError::Invalid { field }),
             }
         }
@@ -90,11 +90,11 @@ impl Rows {
     }
 }
 
-impl FromIterator<u32> for Rows {
+impl FromIterator<u32> for IndexSet {
     fn from_iter<T: IntoIterator<Item = u32>>(numbers: T) -> Self {
-        let mut rows = Self::default();
-        numbers.into_iter().for_each(|row| rows.push(row));
-        rows
+        let mut indexes = Self::default();
+        numbers.into_iter().for_each(|index| indexes.push(index));
+        indexes
     }
 }
 
@@ -102,46 +102,46 @@ impl FromIterator<u32> for Rows {
 mod tests {
     use super::*;
 
-    fn encoded(rows: &Rows) -> Vec<u8> {
+    fn encoded(indexes: &IndexSet) -> Vec<u8> {
         let mut out = BytesMut::new();
-        rows.encode(&mut out);
+        indexes.encode(&mut out);
         out.to_vec()
     }
 
-    fn decoded(bytes: &[u8]) -> Result<Rows, WalTagError> {
+    fn decoded(bytes: &[u8]) -> Result<IndexSet, WalTagError> {
         let mut cursor = Cursor::new(bytes);
-        let rows = Rows::decode(&mut cursor, "rows")?;
+        let indexes = IndexSet::decode(&mut cursor, "rows")?;
         cursor.finish()?;
-        Ok(rows)
+        Ok(indexes)
     }
 
     #[test]
     fn every_subset_of_ten_indexes_round_trips() {
         for set in 0_u32..1 << 10 {
-            let rows: Rows = (0..10).filter(|row| set & (1 << row) != 0).collect();
-            assert_eq!(rows.len(), usize::try_from(set.count_ones()).unwrap());
-            assert!(rows.iter().all(|row| set & (1 << row) != 0));
-            assert_eq!(decoded(&encoded(&rows)), Ok(rows), "{set:b}");
+            let indexes: IndexSet = (0..10).filter(|index| set & (1 << index) != 0).collect();
+            assert_eq!(indexes.len(), usize::try_from(set.count_ones()).unwrap());
+            assert!(indexes.iter().all(|index| set & (1 << index) != 0));
+            assert_eq!(decoded(&encoded(&indexes)), Ok(indexes), "{set:b}");
         }
     }
 
     #[test]
     fn adjacent_indexes_encode_as_one_run_and_scattered_ones_as_one_byte_each() {
         assert!(encoded(&(7..1007).collect()).len() <= 5);
-        assert_eq!(encoded(&(0..100).map(|row| row * 50).collect()).len(), 101);
-        assert_eq!(encoded(&Rows::default()), [0]);
+        assert_eq!(encoded(&(0..100).map(|index| index * 50).collect()).len(), 101);
+        assert_eq!(encoded(&IndexSet::default()), [0]);
     }
 
     #[test]
     fn huge_run_is_rejected_or_decoded_without_expansion() {
-        let last = ROWS_MAX - 1;
+        let last = SESSION_PARTITIONS_MAX - 1;
         let all = decoded(&encoded(&(0..=last).collect())).unwrap();
         assert_eq!((all.runs.len(), all.iter().last()), (1, Some(last)));
         let beyond = [1, 1, 0xff, 0xff, 0xff, 0xff, 0x7f];
         assert_eq!(decoded(&beyond), Err(WalTagError::Invalid { field: "rows" }));
         let widest = [&[1][..], &[0xff; 9], &[1], &[0xff; 9], &[1]].concat();
         assert_eq!(decoded(&widest), Err(WalTagError::Invalid { field: "rows" }));
-        assert_eq!(decoded(&[0xff, 0xff, 0x03]), Err(WalTagError::Short { field: "rows" }));
+        assert_eq!(decoded(&[0xff, 0xff, 0x03]), Err(WalTagError::Truncated { field: "rows" }));
     }
 
     #[test]

@@ -22,7 +22,7 @@ use rkyv::rancor;
 use rkyv::{Archive, Serialize};
 use sakia_protocol::batch::Compression;
 use sakia_protocol::ids::{
-    BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, PartitionKey, Uuid,
+    BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, TopicIdPartition, Uuid,
 };
 
 use crate::key::StreamId;
@@ -45,7 +45,7 @@ pub type ObjectId = Uuid;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SliceHeader {
     /// The partition that the slice belongs to.
-    pub key: PartitionKey,
+    pub key: TopicIdPartition,
     /// The leader epoch of every batch in the slice (R5).
     pub leader_epoch: LeaderEpoch,
     /// The offset of the first record.
@@ -70,7 +70,7 @@ pub struct SliceHeader {
 
 /// The decoded head of a WAL object.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Head {
+pub struct ObjectHead {
     /// The random ID of the object.
     pub object_id: ObjectId,
     /// The stream of the broker process that wrote the object.
@@ -91,7 +91,7 @@ pub struct Head {
 pub enum ObjectError {
     /// The input ends before the head does.
     #[error("object head is truncated: got {got} bytes, need {needed}")]
-    Short {
+    Truncated {
         /// The number of bytes available.
         got: usize,
         /// The number of bytes required.
@@ -192,7 +192,7 @@ pub fn head_length(slices: usize) -> u32 {
 /// # Panics
 /// If the slices violate the format's invariants, which indicates a bug in the caller.
 #[must_use]
-pub fn encode_head(head: &Head) -> Bytes {
+pub fn encode_head(head: &ObjectHead) -> Bytes {
     assert!(!head.slices.is_empty(), "an object has at least one slice");
     let object_length = head.slices.last().map_or(0, |slice| slice.end);
     assert!(object_length <= OBJECT_LENGTH_MAX, "an object has at most {OBJECT_LENGTH_MAX} bytes");
@@ -221,7 +221,7 @@ pub fn encode_head(head: &Head) -> Bytes {
     out
 }
 
-fn to_archive(head: &Head) -> Manifest {
+fn to_archive(head: &ObjectHead) -> Manifest {
     let slices = head.slices.iter().map(|slice| Slice {
         topic_id: *slice.key.topic_id.as_bytes(),
         partition: slice.key.partition.get(),
@@ -265,7 +265,7 @@ pub struct Prelude {
 pub fn read_prelude(bytes: &[u8]) -> Result<Prelude, ObjectError> {
     let needed = 32;
     let Some(prelude) = bytes.first_chunk::<32>() else {
-        return Err(ObjectError::Short { got: bytes.len(), needed });
+        return Err(ObjectError::Truncated { got: bytes.len(), needed });
     };
     if !prelude.starts_with(MAGIC) {
         return Err(ObjectError::Magic);
@@ -302,7 +302,7 @@ pub fn read_head(bytes: &[u8]) -> Result<HeadView<'_>, ObjectError> {
     let prelude = read_prelude(bytes)?;
     let needed = usize::try_from(prelude.manifest_length).expect("u32 fits usize") + 32;
     let Some(manifest) = bytes.get(32..needed) else {
-        return Err(ObjectError::Short { got: bytes.len(), needed });
+        return Err(ObjectError::Truncated { got: bytes.len(), needed });
     };
     let found = crc32c::crc32c(manifest);
     if found != prelude.manifest_crc32c {
@@ -325,21 +325,21 @@ pub struct HeadView<'a> {
 
 impl HeadView<'_> {
     fn check_fields(&self) -> Result<(), ObjectError> {
-        let wrong = |what| Err(ObjectError::Manifest { what });
+        let invalid = |what| Err(ObjectError::Manifest { what });
         if self.manifest.broker.to_native() < 0 {
-            return wrong("broker is negative");
+            return invalid("broker is negative");
         }
         if self.manifest.broker_epoch.to_native() < 0 {
-            return wrong("broker epoch is negative");
+            return invalid("broker epoch is negative");
         }
         if self.manifest.metadata_index.to_native() < 0 {
-            return wrong("metadata index is negative");
+            return invalid("metadata index is negative");
         }
         if self.manifest.slices.is_empty() || self.manifest.slices.len() > OBJECT_SLICES_MAX {
-            return wrong("number of slices is out of range");
+            return invalid("number of slices is out of range");
         }
         if head_length(self.manifest.slices.len()) != self.prelude.manifest_length + PRELUDE_LENGTH {
-            return wrong("length does not match the number of slices");
+            return invalid("length does not match the number of slices");
         }
         Ok(())
     }
@@ -422,8 +422,8 @@ impl HeadView<'_> {
 
     /// Copies the view into an owned [`ObjectHead`], for tools and tests.
     #[must_use]
-    pub fn to_head(&self) -> Head {
-        Head {
+    pub fn to_head(&self) -> ObjectHead {
+        ObjectHead {
             object_id: self.object_id(),
             stream: self.stream(),
             sequence: self.sequence(),
@@ -446,7 +446,7 @@ fn check_slice(slice: &ArchivedSlice, position: u64, object_length: u64) -> Resu
         (slice.base_offset.to_native() < slice.next_offset.to_native(), "has no offsets"),
         (slice.log_start.to_native() >= 0, "log start is negative"),
         (codec(slice).is_some(), "unsupported codec"),
-        (has_length(slice, end.saturating_sub(start)), "raw length is inconsistent with the codec"),
+        (has_valid_raw_length(slice, end.saturating_sub(start)), "raw length is inconsistent with the codec"),
     ];
     rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, what)| Err(*what))
 }
@@ -458,14 +458,14 @@ fn codec(slice: &ArchivedSlice) -> Option<Compression> {
 }
 
 /// Checks the raw length. A slice is stored compressed only if that makes it shorter.
-fn has_length(slice: &ArchivedSlice, stored: u64) -> bool {
+fn has_valid_raw_length(slice: &ArchivedSlice, stored: u64) -> bool {
     let raw = u64::from(slice.raw_length.to_native());
     if codec(slice) == Some(Compression::None) { stored == raw } else { stored < raw }
 }
 
 fn slice_header(slice: &ArchivedSlice) -> SliceHeader {
     SliceHeader {
-        key: PartitionKey {
+        key: TopicIdPartition {
             topic_id: Uuid::from_bytes(slice.topic_id),
             partition: PartitionIndex::new(slice.partition.to_native()),
         },

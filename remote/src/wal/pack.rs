@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_protocol::batch::{Compression, crc};
-use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionKey};
+use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, TopicIdPartition};
 use sakia_protocol::planted::{Planted, is_planted};
 use smallvec::{SmallVec, smallvec};
 
@@ -38,7 +38,7 @@ pub type BrokerSet = SmallVec<[BrokerId; 2]>;
 #[derive(Clone, Debug)]
 pub struct ReadyRange {
     /// The partition that the batches belong to.
-    pub key: PartitionKey,
+    pub key: TopicIdPartition,
     /// The leader epoch of every batch in the range.
     pub leader_epoch: LeaderEpoch,
     /// The generation of the partition on its shard, used to discard stale results (R7).
@@ -68,25 +68,25 @@ pub struct ReadyRange {
 
 /// Size and time limits of the [`Packer`].
 #[derive(Clone, Copy, Debug)]
-pub struct PackSettings {
+pub struct PackerConfig {
     /// The number of queued bytes at which an object is due.
     pub upload_bytes: usize,
     /// The length of a batching window.
     pub interval: Duration,
     /// The longest time for which the PUT rate limit may delay a range.
-    pub held_max: Duration,
+    pub delay_max: Duration,
     /// The maximum record bytes per object. A single larger range becomes an object of its own.
     pub object_bytes_max: usize,
     /// The maximum number of queued bytes. An empty queue accepts a single larger range.
     pub queue_bytes_max: usize,
 }
 
-impl Default for PackSettings {
+impl Default for PackerConfig {
     fn default() -> Self {
         Self {
             upload_bytes: UPLOAD_BYTES,
             interval: Duration::from_millis(10),
-            held_max: Duration::from_millis(250),
+            delay_max: Duration::from_millis(250),
             object_bytes_max: OBJECT_BYTES_MAX,
             queue_bytes_max: QUEUE_BYTES_MAX,
         }
@@ -96,9 +96,9 @@ impl Default for PackSettings {
 /// The result of [`Packer::offer`].
 #[derive(Debug)]
 #[must_use = "a rejected range must be returned to its shard"]
-pub enum Offered {
+pub enum EnqueueResult {
     /// The range was added to the queue.
-    Taken,
+    Accepted,
     /// The queue has no space for the range. The caller returns it to its shard, and the followers use direct
     /// replication.
     Full(ReadyRange),
@@ -108,7 +108,7 @@ pub enum Offered {
 #[derive(Clone, Debug)]
 pub struct PlannedSlice {
     /// The partition that the slice belongs to.
-    pub key: PartitionKey,
+    pub key: TopicIdPartition,
     /// The leader epoch of every batch in the slice.
     pub leader_epoch: LeaderEpoch,
     /// The generation of the partition on its shard, used to discard stale results (R7).
@@ -128,7 +128,7 @@ pub struct PlannedSlice {
     /// The total length of `parts`.
     pub length: u64,
     /// The codec that the topic configures for its WAL slices.
-    pub wanted: Compression,
+    pub configured_codec: Compression,
     /// The codec that has actually been applied to `parts`.
     pub codec: Compression,
     /// The length of the slice before compression.
@@ -141,7 +141,7 @@ pub struct PlannedSlice {
 
 impl PlannedSlice {
     /// Replaces the slice's buffers with their compressed form.
-    pub(crate) fn store(&mut self, codec: Compression, bytes: Bytes) {
+    pub(crate) fn set_compressed(&mut self, codec: Compression, bytes: Bytes) {
         self.codec = codec;
         self.crc32c = crc::crc32c(&bytes);
         self.length = u64::try_from(bytes.len()).expect("usize fits u64");
@@ -163,13 +163,13 @@ pub struct FrozenPlan {
 /// A broker's queue of ranges that are waiting to be packed into WAL objects.
 #[derive(Debug)]
 pub struct Packer {
-    settings: PackSettings,
+    config: PackerConfig,
     queue: VecDeque<ReadyRange>,
     queued_bytes: usize,
     /// The number of queued bytes per partition.
-    waiting: BTreeMap<PartitionKey, usize>,
+    bytes_by_partition: BTreeMap<TopicIdPartition, usize>,
     latest: Duration,
-    held_until: Duration,
+    delayed_until: Duration,
     /// The time at which the previous object was frozen.
     frozen_at: Option<Duration>,
 }
@@ -180,23 +180,20 @@ impl Packer {
     /// # Panics
     /// Unless `0 < upload_bytes <= object_bytes_max <= queue_bytes_max`.
     #[must_use]
-    pub fn new(settings: PackSettings) -> Self {
-        assert!(settings.upload_bytes > 0, "upload_bytes must be positive");
-        assert!(settings.upload_bytes <= settings.object_bytes_max, "upload_bytes must not exceed object_bytes_max");
-        assert!(
-            settings.object_bytes_max <= settings.queue_bytes_max,
-            "object_bytes_max must not exceed queue_bytes_max"
-        );
-        let (queue, waiting) = (VecDeque::new(), BTreeMap::new());
-        let (latest, held_until) = (Duration::ZERO, Duration::ZERO);
-        Self { settings, queue, queued_bytes: 0, waiting, latest, held_until, frozen_at: None }
+    pub fn new(config: PackerConfig) -> Self {
+        assert!(config.upload_bytes > 0, "upload_bytes must be positive");
+        assert!(config.upload_bytes <= config.object_bytes_max, "upload_bytes must not exceed object_bytes_max");
+        assert!(config.object_bytes_max <= config.queue_bytes_max, "object_bytes_max must not exceed queue_bytes_max");
+        let (queue, bytes_by_partition) = (VecDeque::new(), BTreeMap::new());
+        let (latest, delayed_until) = (Duration::ZERO, Duration::ZERO);
+        Self { config, queue, queued_bytes: 0, bytes_by_partition, latest, delayed_until, frozen_at: None }
     }
 
     /// Enqueues a range, unless the queue is full or the partition already uses as much of it as would remain free.
     ///
     /// # Panics
     /// If the range is empty or its batches do not match its offsets and leader epoch (R5).
-    pub fn offer(&mut self, mut range: ReadyRange, now: Duration) -> Offered {
+    pub fn offer(&mut self, mut range: ReadyRange, now: Duration) -> EnqueueResult {
         assert!(range.base < range.next, "a ready range must contain offsets");
         assert!(!range.bytes.is_empty(), "a ready range must contain bytes");
         debug_assert_eq!(
@@ -204,39 +201,39 @@ impl Packer {
             range.crc32c,
             "the checksum of a ready range must match its bytes"
         );
-        let batches = batches::check(&range.bytes, range.base, range.next, range.leader_epoch);
-        let fits = batches.is_ok() || is_planted(Planted::SliceOverEpochEnd);
+        let batches = batches::validate(&range.bytes, range.base, range.next, range.leader_epoch);
+        let fits = batches.is_ok() || is_planted(Planted::SliceSpansEpochs);
         assert!(fits, "ready range {}..{} of {}: {batches:?}", range.base, range.next, range.key);
         let after = self.queued_bytes + range.bytes.len();
-        let own = self.waiting.get(&range.key).copied().unwrap_or(0);
-        if after + own > self.settings.queue_bytes_max && !self.queue.is_empty() {
-            return Offered::Full(range);
+        let own = self.bytes_by_partition.get(&range.key).copied().unwrap_or(0);
+        if after + own > self.config.queue_bytes_max && !self.queue.is_empty() {
+            return EnqueueResult::Full(range);
         }
         self.latest = self.latest.max(now);
         range.offered_at = self.latest;
         range.followers.sort_unstable();
         self.queued_bytes = after;
-        *self.waiting.entry(range.key).or_default() += range.bytes.len();
+        *self.bytes_by_partition.entry(range.key).or_default() += range.bytes.len();
         self.queue.push_back(range);
-        Offered::Taken
+        EnqueueResult::Accepted
     }
 
     /// Returns the time until the next object is due, which is zero if it is due now, or `None` if the queue is empty.
     #[must_use]
     pub fn due(&self, now: Duration) -> Option<Duration> {
         let oldest = self.queue.front()?.offered_at;
-        if self.queued_bytes >= self.settings.object_bytes_max || self.queue.len() >= OBJECT_SLICES_MAX {
+        if self.queued_bytes >= self.config.object_bytes_max || self.queue.len() >= OBJECT_SLICES_MAX {
             // The object is full, so waiting would not save a PUT.
             return Some(Duration::ZERO);
         }
-        let due = if self.queued_bytes >= self.settings.upload_bytes { oldest } else { self.window_end(oldest) };
-        let held = self.held_until.min(oldest + self.settings.held_max);
-        Some(due.max(held).saturating_sub(now))
+        let due = if self.queued_bytes >= self.config.upload_bytes { oldest } else { self.window_end(oldest) };
+        let delayed = self.delayed_until.min(oldest + self.config.delay_max);
+        Some(due.max(delayed).saturating_sub(now))
     }
 
     /// Returns the end of the window whose first range was enqueued at `first`.
     fn window_end(&self, first: Duration) -> Duration {
-        let interval = self.settings.interval;
+        let interval = self.config.interval;
         self.frozen_at.filter(|frozen| (*frozen..*frozen + interval).contains(&first)).unwrap_or(first) + interval
     }
 
@@ -264,17 +261,17 @@ impl Packer {
         let mut bytes = 0;
         let fitting = self.queue.iter().take(OBJECT_SLICES_MAX).take_while(|range| {
             bytes += range.bytes.len();
-            bytes <= self.settings.object_bytes_max
+            bytes <= self.config.object_bytes_max
         });
         let count = fitting.count().max(1);
-        self.take_out(count)
+        self.dequeue(count)
     }
 
-    fn take_out(&mut self, count: usize) -> Vec<ReadyRange> {
+    fn dequeue(&mut self, count: usize) -> Vec<ReadyRange> {
         let ranges: Vec<ReadyRange> = self.queue.drain(..count).collect();
         for range in &ranges {
             self.queued_bytes -= range.bytes.len();
-            let Entry::Occupied(mut own) = self.waiting.entry(range.key) else {
+            let Entry::Occupied(mut own) = self.bytes_by_partition.entry(range.key) else {
                 unreachable!("every queued range is accounted for")
             };
             *own.get_mut() -= range.bytes.len();
@@ -288,12 +285,12 @@ impl Packer {
     /// Dequeues the ranges that were enqueued at or before `limit`. Their followers fall back to direct replication.
     pub fn take_expired(&mut self, limit: Duration) -> Vec<ReadyRange> {
         let count = self.queue.iter().take_while(|range| range.offered_at <= limit).count();
-        self.take_out(count)
+        self.dequeue(count)
     }
 
     /// Delays the next object until `until` to meet the PUT rate limit.
-    pub fn hold(&mut self, until: Duration) {
-        self.held_until = until;
+    pub fn delay_until(&mut self, until: Duration) {
+        self.delayed_until = until;
     }
 
     /// Returns the total size of the queued ranges.

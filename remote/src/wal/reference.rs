@@ -12,7 +12,7 @@
 use bytes::{BufMut, BytesMut};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId};
 
-use crate::key::{GAPLESS, KeySpace, ObjectKey, StreamId};
+use crate::key::{KeySpace, ObjectKey, SEQUENCED_BASE, StreamId};
 use crate::limits::{BUCKETS_MAX, EXCLUDED_SLICES_MAX, OBJECT_LENGTH_MAX, OBJECT_SLICES_MAX};
 use crate::wal::object::{PRELUDE_LENGTH, head_length};
 use crate::wal::wire::{Cursor, WalTagError, put_count};
@@ -51,8 +51,8 @@ impl ObjectReference {
 
     /// Returns whether the object belongs to its writer's sequenced WAL stream.
     #[must_use]
-    pub fn is_gapless(&self) -> bool {
-        self.sequence >= GAPLESS
+    pub fn is_sequenced(&self) -> bool {
+        self.sequence >= SEQUENCED_BASE
     }
 
     /// Returns the length of the head, which is also the position of the first record byte.

@@ -14,15 +14,15 @@ use std::collections::BTreeMap;
 
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 
-use crate::key::ObjectPlace;
+use crate::key::ObjectLocation;
 use crate::limits::SEARCH_SLICES_MAX;
 use crate::wal::object::SliceHeader;
 
 /// A slice together with the location of the object that contains it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PlacedSlice {
+pub struct LocatedSlice {
     /// The bucket and key of the object.
-    pub object: ObjectPlace,
+    pub object: ObjectLocation,
     /// The index of the slice in the object's manifest.
     pub number: usize,
     /// The manifest entry of the slice.
@@ -31,61 +31,61 @@ pub struct PlacedSlice {
 
 /// Indicates whether a scan must continue with a broker's older objects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Older {
+pub enum ScanControl {
     /// Older objects may contain needed slices.
-    Matter,
+    Continue,
     /// Older objects cannot contain needed slices.
-    DoNotMatter,
+    Stop,
 }
 
 /// The state of a scan for slices that extend one log.
 #[derive(Clone, Debug)]
-pub struct Search {
+pub struct SliceScan {
     end: Offset,
     epoch: Option<LeaderEpoch>,
-    slices: BTreeMap<(LeaderEpoch, Offset), PlacedSlice>,
-    has_found: bool,
-    is_over: bool,
+    slices: BTreeMap<(LeaderEpoch, Offset), LocatedSlice>,
+    has_seen_epoch: bool,
+    is_complete: bool,
 }
 
-impl Search {
+impl SliceScan {
     /// Starts a scan for a log with log end offset `end`. `epoch` is the leader epoch of its last record, or `None` if
     /// the log is empty.
     #[must_use]
     pub fn new(end: Offset, epoch: Option<LeaderEpoch>) -> Self {
-        Self { end, epoch, slices: BTreeMap::new(), has_found: false, is_over: false }
+        Self { end, epoch, slices: BTreeMap::new(), has_seen_epoch: false, is_complete: false }
     }
 
     /// Adds a slice of the partition. The slices of each broker must be offered from newest to oldest.
-    pub fn offer(&mut self, object: &ObjectPlace, number: usize, header: &SliceHeader) -> Older {
+    pub fn offer(&mut self, object: &ObjectLocation, number: usize, header: &SliceHeader) -> ScanControl {
         match self.epoch {
             Some(epoch) if header.leader_epoch < epoch => {
-                self.is_over |= self.has_found;
-                return Older::DoNotMatter;
+                self.is_complete |= self.has_seen_epoch;
+                return ScanControl::Stop;
             }
-            Some(epoch) if header.leader_epoch > epoch => return Older::Matter,
-            Some(_) => self.has_found = true,
+            Some(epoch) if header.leader_epoch > epoch => return ScanControl::Continue,
+            Some(_) => self.has_seen_epoch = true,
             None => {}
         }
-        let reaches = header.next > self.end;
-        if reaches {
-            let placed = PlacedSlice { object: object.clone(), number, header: *header };
-            self.slices.insert((header.leader_epoch, header.base), placed);
+        let extends_log = header.next > self.end;
+        if extends_log {
+            let located = LocatedSlice { object: object.clone(), number, header: *header };
+            self.slices.insert((header.leader_epoch, header.base), located);
             if self.slices.len() > SEARCH_SLICES_MAX {
                 // Drop the slice with the highest offsets. A later scan will find it again.
                 self.slices.pop_last();
             }
         }
-        let connects = self.epoch.is_some() && (!reaches || header.base <= self.end);
-        self.is_over |= connects;
-        if connects { Older::DoNotMatter } else { Older::Matter }
+        let connects = self.epoch.is_some() && (!extends_log || header.base <= self.end);
+        self.is_complete |= connects;
+        if connects { ScanControl::Stop } else { ScanControl::Continue }
     }
 
     /// Returns whether a slice of the log's last leader epoch was seen. If so, no other broker has slices of that
     /// epoch.
     #[must_use]
-    pub fn has_found(&self) -> bool {
-        self.has_found
+    pub fn has_seen_epoch(&self) -> bool {
+        self.has_seen_epoch
     }
 
     /// Returns whether any slice beyond the log end offset was found, even if it is not yet contiguous with the log.
@@ -96,17 +96,17 @@ impl Search {
 
     /// Returns whether the scan is complete, meaning that neither older objects nor other brokers can have more slices.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        self.is_over
+    pub fn is_complete(&self) -> bool {
+        self.is_complete
     }
 
     /// Returns the contiguous slices that extend the log, in offset order.
     ///
     /// For an empty log, the chain comes from the newest leader epoch that has a slice containing the log end offset.
     #[must_use]
-    pub fn chain(mut self) -> Vec<PlacedSlice> {
-        let reaches = |slice: &&PlacedSlice| slice.header.base <= self.end && self.end < slice.header.next;
-        let Some(first) = self.slices.values().rfind(reaches) else { return Vec::new() };
+    pub fn into_chain(mut self) -> Vec<LocatedSlice> {
+        let extends_log = |slice: &&LocatedSlice| slice.header.base <= self.end && self.end < slice.header.next;
+        let Some(first) = self.slices.values().rfind(extends_log) else { return Vec::new() };
         let epoch = first.header.leader_epoch;
         let mut next = Some((epoch, first.header.base));
         let mut chain = Vec::new();
@@ -120,14 +120,14 @@ impl Search {
 
 #[cfg(test)]
 mod tests {
-    use sakia_protocol::ids::{PartitionIndex, PartitionKey, Uuid};
+    use sakia_protocol::ids::{PartitionIndex, TopicIdPartition, Uuid};
 
     use super::*;
     use crate::key::ObjectKey;
 
     fn slice(epoch: i32, base: i64, next: i64) -> SliceHeader {
         SliceHeader {
-            key: PartitionKey { topic_id: Uuid::from_bytes([1; 16]), partition: PartitionIndex::new(0) },
+            key: TopicIdPartition { topic_id: Uuid::from_bytes([1; 16]), partition: PartitionIndex::new(0) },
             leader_epoch: LeaderEpoch::new(epoch),
             base: Offset::new(base),
             next: Offset::new(next),
@@ -142,62 +142,62 @@ mod tests {
     }
 
     /// Offers slices from newest to oldest until the scan stops. Returns the number of slices offered and the chain.
-    fn found(end: i64, epoch: Option<i32>, newest_first: &[(i32, i64, i64)]) -> (usize, Vec<(i64, i64)>) {
-        let mut search = Search::new(Offset::new(end), epoch.map(LeaderEpoch::new));
-        let mut looked = 0;
+    fn run_scan(end: i64, epoch: Option<i32>, newest_first: &[(i32, i64, i64)]) -> (usize, Vec<(i64, i64)>) {
+        let mut search = SliceScan::new(Offset::new(end), epoch.map(LeaderEpoch::new));
+        let mut scanned = 0;
         for (epoch, base, next) in newest_first {
-            looked += 1;
-            let object = ObjectPlace { bucket: 0, key: ObjectKey::new(&format!("{epoch}/{base}")) };
-            if search.offer(&object, 0, &slice(*epoch, *base, *next)) == Older::DoNotMatter {
+            scanned += 1;
+            let object = ObjectLocation { bucket: 0, key: ObjectKey::new(&format!("{epoch}/{base}")) };
+            if search.offer(&object, 0, &slice(*epoch, *base, *next)) == ScanControl::Stop {
                 break;
             }
         }
-        let chain = search.chain();
-        (looked, chain.iter().map(|slice| (slice.header.base.get(), slice.header.next.get())).collect())
+        let chain = search.into_chain();
+        (scanned, chain.iter().map(|slice| (slice.header.base.get(), slice.header.next.get())).collect())
     }
 
     #[test]
     fn chain_starts_at_log_end_offset_and_scan_stops_there() {
         let stream = [(4, 90, 95), (3, 30, 40), (3, 20, 30), (3, 10, 20), (3, 0, 10), (2, 0, 5)];
-        assert_eq!(found(20, Some(3), &stream), (3, vec![(20, 30), (30, 40)]));
+        assert_eq!(run_scan(20, Some(3), &stream), (3, vec![(20, 30), (30, 40)]));
         assert_eq!(
-            found(25, Some(3), &stream),
+            run_scan(25, Some(3), &stream),
             (3, vec![(20, 30), (30, 40)]),
             "the log already has the first batches of the slice"
         );
-        assert_eq!(found(40, Some(3), &stream), (2, vec![]), "nothing is missing");
-        assert_eq!(found(0, Some(3), &stream).1.len(), 4);
+        assert_eq!(run_scan(40, Some(3), &stream), (2, vec![]), "nothing is missing");
+        assert_eq!(run_scan(0, Some(3), &stream).1.len(), 4);
     }
 
     #[test]
     fn chain_stops_at_gap_and_at_epoch_change() {
-        assert_eq!(found(10, Some(3), &[(3, 30, 40), (3, 20, 30), (3, 5, 15), (3, 0, 5)]).1, [(5, 15)]);
-        assert_eq!(found(10, Some(3), &[(4, 20, 30), (4, 10, 20), (3, 5, 10)]), (3, vec![]));
-        assert_eq!(found(10, Some(3), &[(2, 10, 20), (2, 0, 10)]), (1, vec![]), "an older epoch ends the scan");
+        assert_eq!(run_scan(10, Some(3), &[(3, 30, 40), (3, 20, 30), (3, 5, 15), (3, 0, 5)]).1, [(5, 15)]);
+        assert_eq!(run_scan(10, Some(3), &[(4, 20, 30), (4, 10, 20), (3, 5, 10)]), (3, vec![]));
+        assert_eq!(run_scan(10, Some(3), &[(2, 10, 20), (2, 0, 10)]), (1, vec![]), "an older epoch ends the scan");
     }
 
     #[test]
     fn scan_is_complete_when_no_older_object_or_other_broker_can_have_more() {
-        let is_over = |epoch: Option<i32>, newest_first: &[(i32, i64, i64)]| {
-            let mut search = Search::new(Offset::new(20), epoch.map(LeaderEpoch::new));
-            let object = ObjectPlace { bucket: 0, key: ObjectKey::new("o") };
+        let is_complete = |epoch: Option<i32>, newest_first: &[(i32, i64, i64)]| {
+            let mut search = SliceScan::new(Offset::new(20), epoch.map(LeaderEpoch::new));
+            let object = ObjectLocation { bucket: 0, key: ObjectKey::new("o") };
             for (epoch, base, next) in newest_first {
                 let _ = search.offer(&object, 0, &slice(*epoch, *base, *next));
             }
-            search.is_over()
+            search.is_complete()
         };
-        assert!(is_over(Some(3), &[(3, 30, 40), (3, 20, 30)]));
-        assert!(is_over(Some(3), &[(3, 10, 20)]), "nothing is missing");
-        assert!(is_over(Some(3), &[(3, 30, 40), (2, 0, 10)]), "the missing range was never uploaded");
-        assert!(!is_over(Some(3), &[(4, 40, 50), (3, 30, 40)]), "older objects may hold the missing range");
-        assert!(!is_over(Some(3), &[(2, 0, 10)]), "another broker was the leader in that epoch");
-        assert!(!is_over(None, &[(3, 10, 30)]), "another broker may have been the leader in a later epoch");
+        assert!(is_complete(Some(3), &[(3, 30, 40), (3, 20, 30)]));
+        assert!(is_complete(Some(3), &[(3, 10, 20)]), "nothing is missing");
+        assert!(is_complete(Some(3), &[(3, 30, 40), (2, 0, 10)]), "the missing range was never uploaded");
+        assert!(!is_complete(Some(3), &[(4, 40, 50), (3, 30, 40)]), "older objects may hold the missing range");
+        assert!(!is_complete(Some(3), &[(2, 0, 10)]), "another broker was the leader in that epoch");
+        assert!(!is_complete(None, &[(3, 10, 30)]), "another broker may have been the leader in a later epoch");
     }
 
     #[test]
     fn empty_log_uses_newest_epoch_that_covers_its_end_offset() {
         let stream = [(5, 8, 9), (4, 3, 8), (4, 0, 3), (3, 2, 7), (3, 0, 2)];
-        assert_eq!(found(0, None, &stream), (5, vec![(0, 3), (3, 8)]));
-        assert_eq!(found(0, None, &[(4, 3, 8)]).1, []);
+        assert_eq!(run_scan(0, None, &stream), (5, vec![(0, 3), (3, 8)]));
+        assert_eq!(run_scan(0, None, &[(4, 3, 8)]).1, []);
     }
 }

@@ -19,14 +19,14 @@
 //! the recorded log state.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, PartitionKey, Uuid};
+use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition, Uuid};
 use std::collections::BTreeMap;
 
 const MAGIC: &[u8; 8] = b"SAKIAEND";
 const VERSION: u16 = 2;
 
 /// The first format version, which has no log states.
-const VERSION_OF_ROWS: u16 = 1;
+const VERSION_WITHOUT_LOGS: u16 = 1;
 
 /// The last slice of a partition in a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,10 +52,10 @@ pub struct LogState {
 }
 
 /// The last slice of each partition.
-pub type LastSlices = BTreeMap<PartitionKey, LastSlice>;
+pub type LastSlices = BTreeMap<TopicIdPartition, LastSlice>;
 
 /// The checkpointed log state of each partition.
-pub type LogStates = BTreeMap<PartitionKey, LogState>;
+pub type LogStates = BTreeMap<TopicIdPartition, LogState>;
 
 /// A decoded checkpoint of a sequenced WAL stream.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -105,7 +105,7 @@ pub fn encode(checkpoint: &Checkpoint) -> Bytes {
     out.freeze()
 }
 
-fn put_key(out: &mut BytesMut, key: &PartitionKey) {
+fn put_key(out: &mut BytesMut, key: &TopicIdPartition) {
     out.extend_from_slice(key.topic_id.as_bytes());
     out.put_i32_le(key.partition.get());
 }
@@ -127,7 +127,7 @@ pub fn decode(bytes: &[u8]) -> Option<Checkpoint> {
         checkpoint.last.insert(key, LastSlice { object, end: take_offset(&mut rest)? });
     }
     match version {
-        VERSION_OF_ROWS => {}
+        VERSION_WITHOUT_LOGS => {}
         VERSION => {
             for _ in 0..u32::from_le_bytes(take(&mut rest)?) {
                 checkpoint.logs.insert(take_key(&mut rest)?, take_log(&mut rest)?);
@@ -145,20 +145,25 @@ fn take_log(rest: &mut &[u8]) -> Option<LogState> {
         epochs.push((LeaderEpoch::from_wire(i32::from_le_bytes(take(rest)?))?, take_offset(rest)?));
     }
     let length = usize::try_from(u32::from_le_bytes(take(rest)?)).ok()?;
-    let (producers, behind) = rest.split_at_checked(length)?;
-    *rest = behind;
-    rise(&epochs).then(|| LogState { end, start, epochs, producers: Bytes::copy_from_slice(producers) })
+    let (producers, remainder) = rest.split_at_checked(length)?;
+    *rest = remainder;
+    are_epochs_increasing(&epochs).then(|| LogState {
+        end,
+        start,
+        epochs,
+        producers: Bytes::copy_from_slice(producers),
+    })
 }
 
 /// Returns whether both the leader epochs and their start offsets are strictly increasing, as the log requires.
-pub(crate) fn rise(epochs: &[(LeaderEpoch, Offset)]) -> bool {
+pub(crate) fn are_epochs_increasing(epochs: &[(LeaderEpoch, Offset)]) -> bool {
     epochs.is_sorted_by(|(epoch, start), (later, next)| epoch < later && start < next)
 }
 
-fn take_key(rest: &mut &[u8]) -> Option<PartitionKey> {
+fn take_key(rest: &mut &[u8]) -> Option<TopicIdPartition> {
     let topic_id = Uuid::from_bytes(take(rest)?);
     let partition = PartitionIndex::from_wire(i32::from_le_bytes(take(rest)?))?;
-    Some(PartitionKey { topic_id, partition })
+    Some(TopicIdPartition { topic_id, partition })
 }
 
 fn take_offset(rest: &mut &[u8]) -> Option<Offset> {
@@ -166,8 +171,8 @@ fn take_offset(rest: &mut &[u8]) -> Option<Offset> {
 }
 
 fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
-    let (taken, behind) = rest.split_first_chunk::<N>()?;
-    *rest = behind;
+    let (taken, remainder) = rest.split_first_chunk::<N>()?;
+    *rest = remainder;
     Some(*taken)
 }
 
@@ -175,8 +180,8 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
 mod tests {
     use super::*;
 
-    fn key(number: i32) -> PartitionKey {
-        PartitionKey { topic_id: Uuid::from_bytes([1; 16]), partition: PartitionIndex::new(number) }
+    fn key(number: i32) -> TopicIdPartition {
+        TopicIdPartition { topic_id: Uuid::from_bytes([1; 16]), partition: PartitionIndex::new(number) }
     }
 
     fn checkpoint() -> Checkpoint {
@@ -191,7 +196,7 @@ mod tests {
     }
 
     /// Returns the encoded magic, version and last slices of the sample checkpoint.
-    fn rows(version: u8) -> Vec<u8> {
+    fn encoded_prefix(version: u8) -> Vec<u8> {
         let mut bytes = [b"SAKIAEND".as_slice(), &[version, 0, 2, 0, 0, 0]].concat();
         bytes.extend([[1; 16].as_slice(), &[0; 4], &[7, 0, 0, 0, 0, 0, 0, 0], &[100, 0, 0, 0, 0, 0, 0, 0]].concat());
         bytes
@@ -211,11 +216,11 @@ mod tests {
             assert_eq!(decode(&encode(&checkpoint)), Some(checkpoint));
         }
         let bytes = encode(&checkpoint());
-        for place in 0..bytes.len() {
-            let mut damaged = bytes.to_vec();
-            damaged[place] ^= 1;
-            assert_eq!(decode(&damaged), None, "byte {place}");
-            assert_eq!(decode(&bytes[..place]), None, "{place} bytes");
+        for position in 0..bytes.len() {
+            let mut corrupt = bytes.to_vec();
+            corrupt[position] ^= 1;
+            assert_eq!(decode(&corrupt), None, "byte {position}");
+            assert_eq!(decode(&bytes[..position]), None, "{position} bytes");
         }
     }
 
@@ -231,7 +236,7 @@ mod tests {
 
     #[test]
     fn checkpoint_matches_golden_bytes() {
-        let mut expected = rows(2);
+        let mut expected = encoded_prefix(2);
         expected.extend([1, 0, 0, 0]);
         let log = expected.len();
         expected.extend([[1; 16].as_slice(), &[0; 4], &[90, 0, 0, 0, 0, 0, 0, 0], &[4, 0, 0, 0, 0, 0, 0, 0]].concat());
@@ -244,7 +249,7 @@ mod tests {
     #[test]
     fn decodes_version_1_and_rejects_unknown_version() {
         let known = Checkpoint { logs: LogStates::new(), ..checkpoint() };
-        assert_eq!(decode(&with_crc(rows(1))), Some(known));
-        assert_eq!(decode(&with_crc(rows(3))), None);
+        assert_eq!(decode(&with_crc(encoded_prefix(1))), Some(known));
+        assert_eq!(decode(&with_crc(encoded_prefix(3))), None);
     }
 }

@@ -15,7 +15,7 @@ pub enum WalTagError {
     },
     /// The input ends in the middle of a field.
     #[error("remote WAL fetch tag is truncated in {field}")]
-    Short {
+    Truncated {
         /// The name of the incomplete field.
         field: &'static str,
     },
@@ -43,7 +43,7 @@ impl<'a> Cursor<'a> {
     }
 
     fn take<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], WalTagError> {
-        let (head, rest) = self.rest.split_first_chunk::<N>().ok_or(WalTagError::Short { field })?;
+        let (head, rest) = self.rest.split_first_chunk::<N>().ok_or(WalTagError::Truncated { field })?;
         self.rest = rest;
         Ok(*head)
     }
@@ -95,13 +95,22 @@ impl<'a> Cursor<'a> {
         if count > bound {
             return Err(WalTagError::Invalid { field });
         }
-        self.has(field, count, element_bytes)?;
+        self.ensure_remaining(field, count, element_bytes)?;
         Ok(count)
     }
 
     /// Fails unless enough input remains for `count` elements of at least `element_bytes` each.
-    pub(crate) fn has(&self, field: &'static str, count: usize, element_bytes: usize) -> Result<(), WalTagError> {
-        if count.saturating_mul(element_bytes) > self.rest.len() { Err(WalTagError::Short { field }) } else { Ok(()) }
+    pub(crate) fn ensure_remaining(
+        &self,
+        field: &'static str,
+        count: usize,
+        element_bytes: usize,
+    ) -> Result<(), WalTagError> {
+        if count.saturating_mul(element_bytes) > self.rest.len() {
+            Err(WalTagError::Truncated { field })
+        } else {
+            Ok(())
+        }
     }
 
     pub(crate) fn finish(self) -> Result<(), WalTagError> {

@@ -10,7 +10,7 @@ use sakia_remote::request::{Listing, More, StoreError};
 
 /// The details of a failed HTTP request.
 #[derive(Clone, Copy, Debug)]
-pub struct Failure<'a> {
+pub struct HttpFailure<'a> {
     /// The HTTP status, or `None` if no response arrived.
     pub status: Option<u16>,
     /// The store's error code, such as `NoSuchKey`, if the response contains one.
@@ -21,8 +21,8 @@ pub struct Failure<'a> {
 
 /// Maps a failed request to the [`StoreError`] variant that determines how the caller handles it.
 #[must_use]
-pub fn classify(failure: Failure<'_>) -> StoreError {
-    let why = describe(failure);
+pub fn classify(failure: HttpFailure<'_>) -> StoreError {
+    let reason = describe(failure);
     // The error code takes precedence, because stores send some codes with more than one status.
     match failure.code {
         Some(
@@ -35,41 +35,41 @@ pub fn classify(failure: Failure<'_>) -> StoreError {
             | "ServiceUnavailable"
             | "Throttling"
             | "ThrottlingException",
-        ) => return StoreError::Retry { why },
-        Some("NoSuchKey") => return StoreError::Missing,
-        Some("NoSuchBucket" | "ContainerNotFound") => return StoreError::Refused { why },
+        ) => return StoreError::Transient { reason },
+        Some("NoSuchKey") => return StoreError::NotFound,
+        Some("NoSuchBucket" | "ContainerNotFound") => return StoreError::Rejected { reason },
         Some("ConditionalRequestConflict" | "OperationAborted") => return StoreError::Conflict,
-        Some("PreconditionFailed" | "BlobAlreadyExists") => return StoreError::Exists,
+        Some("PreconditionFailed" | "BlobAlreadyExists") => return StoreError::AlreadyExists,
         _ => {}
     }
     match failure.status {
-        None => StoreError::Unknown { why, is_late: false },
-        Some(404) => StoreError::Missing,
+        None => StoreError::Unknown { reason, timed_out: false },
+        Some(404) => StoreError::NotFound,
         Some(409) => StoreError::Conflict,
-        Some(412) => StoreError::Exists,
-        Some(408 | 425 | 429 | 503) => StoreError::Retry { why },
-        Some(501) => StoreError::Refused { why },
-        Some(500..) => StoreError::Unknown { why, is_late: false },
-        Some(300..500) => StoreError::Refused { why },
+        Some(412) => StoreError::AlreadyExists,
+        Some(408 | 425 | 429 | 503) => StoreError::Transient { reason },
+        Some(501) => StoreError::Rejected { reason },
+        Some(500..) => StoreError::Unknown { reason, timed_out: false },
+        Some(300..500) => StoreError::Rejected { reason },
         // The status indicates success, but the response could not be parsed.
-        Some(_) => StoreError::Unknown { why, is_late: false },
+        Some(_) => StoreError::Unknown { reason, timed_out: false },
     }
 }
 
-fn describe(failure: Failure<'_>) -> String {
+fn describe(failure: HttpFailure<'_>) -> String {
     let text = match (failure.status, failure.code) {
         (Some(status), Some(code)) => format!("{status} {code}: {}", failure.text),
         (Some(status), None) => format!("{status}: {}", failure.text),
         (None, _) => failure.text.to_owned(),
     };
-    match failure.code.and_then(remedy) {
-        Some(remedy) => format!("{text}; {remedy}"),
+    match failure.code.and_then(advice) {
+        Some(advice) => format!("{text}; {advice}"),
         None => text,
     }
 }
 
 /// Returns advice for the operator if the error code indicates a configuration problem.
-fn remedy(code: &str) -> Option<&'static str> {
+fn advice(code: &str) -> Option<&'static str> {
     match code {
         "SignatureDoesNotMatch" | "InvalidAccessKeyId" => {
             Some("check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and the region in remote.wal.storage.url")
@@ -97,32 +97,34 @@ fn remedy(code: &str) -> Option<&'static str> {
 /// # Errors
 /// [`StoreError::OutOfRange`] if the object ends before the requested range does, or [`StoreError::InvalidResponse`] if
 /// the headers do not match the request.
-pub fn place_range(
-    asked: &Range<u64>,
+pub fn locate_range(
+    requested: &Range<u64>,
     content_range: Option<&str>,
     content_length: Option<u64>,
 ) -> Result<Range<u64>, StoreError> {
     let Some(content_range) = content_range else {
-        let length =
-            content_length.ok_or_else(|| bad("response has neither Content-Range nor Content-Length".to_owned()))?;
-        return if length < asked.end {
-            Err(StoreError::OutOfRange { asked: asked.end, length: Some(length) })
+        let length = content_length
+            .ok_or_else(|| invalid_response("response has neither Content-Range nor Content-Length".to_owned()))?;
+        return if length < requested.end {
+            Err(StoreError::OutOfRange { requested: requested.end, length: Some(length) })
         } else {
-            Ok(asked.clone())
+            Ok(requested.clone())
         };
     };
-    let (range, total) =
-        parse_content_range(content_range).ok_or_else(|| bad(format!("invalid Content-Range {content_range:?}")))?;
-    if total < asked.end {
-        return Err(StoreError::OutOfRange { asked: asked.end, length: Some(total) });
+    let (range, total) = parse_content_range(content_range)
+        .ok_or_else(|| invalid_response(format!("invalid Content-Range {content_range:?}")))?;
+    if total < requested.end {
+        return Err(StoreError::OutOfRange { requested: requested.end, length: Some(total) });
     }
-    if range != *asked {
-        return Err(bad(format!("received range {range:?}, requested {asked:?}")));
+    if range != *requested {
+        return Err(invalid_response(format!("received range {range:?}, requested {requested:?}")));
     }
-    if content_length.is_some_and(|length| length != asked.end - asked.start) {
-        return Err(bad(format!("Content-Length {content_length:?} does not match requested range {asked:?}")));
+    if content_length.is_some_and(|length| length != requested.end - requested.start) {
+        return Err(invalid_response(format!(
+            "Content-Length {content_length:?} does not match requested range {requested:?}"
+        )));
     }
-    Ok(0..asked.end - asked.start)
+    Ok(0..requested.end - requested.start)
 }
 
 /// Removes the keys up to and including `after` from a page.
@@ -130,18 +132,18 @@ pub fn place_range(
 /// # Errors
 /// [`StoreError::InvalidResponse`] if no key remains although more pages follow. Some stores ignore the start key and
 /// always return the first page, which would make the caller loop forever.
-pub fn names_behind(mut page: Listing, after: Option<&ObjectKey>) -> Result<Listing, StoreError> {
+pub fn retain_keys_after(mut page: Listing, after: Option<&ObjectKey>) -> Result<Listing, StoreError> {
     page.objects.retain(|object| after.is_none_or(|after| object.key > *after));
     if page.objects.is_empty() && page.more == More::Yes {
         let after = after.map_or("", ObjectKey::as_str);
-        return Err(bad(format!("listing returned no keys after {after:?} but is truncated")));
+        return Err(invalid_response(format!("listing returned no keys after {after:?} but is truncated")));
     }
     Ok(page)
 }
 
 /// Parses the object length from the `Content-Range` header of a 416 response (`bytes */total`).
 #[must_use]
-pub fn length_of_unsatisfied(content_range: &str) -> Option<u64> {
+pub fn parse_unsatisfied_range(content_range: &str) -> Option<u64> {
     content_range.strip_prefix("bytes */")?.parse().ok()
 }
 
@@ -154,7 +156,7 @@ pub fn xml_element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
 
 /// Formats an error together with its chain of sources, since usually only the innermost one is informative.
 #[must_use]
-pub fn causes(error: &dyn std::error::Error) -> String {
+pub fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
@@ -164,8 +166,8 @@ pub fn causes(error: &dyn std::error::Error) -> String {
     text
 }
 
-fn bad(why: String) -> StoreError {
-    StoreError::BadReply { why }
+fn invalid_response(reason: String) -> StoreError {
+    StoreError::InvalidResponse { reason }
 }
 
 /// Parses `bytes first-last/total`, where `last` is inclusive.
@@ -182,18 +184,18 @@ mod tests {
     use sakia_remote::request::ListedObject;
 
     fn kind(status: u16, code: Option<&str>) -> StoreError {
-        classify(Failure { status: Some(status), code, text: "" })
+        classify(HttpFailure { status: Some(status), code, text: "" })
     }
 
     #[test]
     fn distinguishes_conflict_already_exists_and_not_found() {
         assert_eq!(kind(409, Some("ConditionalRequestConflict")), StoreError::Conflict);
-        assert_eq!(kind(412, None), StoreError::Exists);
-        assert_eq!(kind(404, Some("NoSuchKey")), StoreError::Missing);
-        assert!(matches!(kind(404, Some("NoSuchBucket")), StoreError::Refused { .. }));
-        assert_eq!(kind(409, Some("BlobAlreadyExists")), StoreError::Exists);
-        assert_eq!(kind(404, Some("BlobNotFound")), StoreError::Missing);
-        assert!(matches!(kind(404, Some("ContainerNotFound")), StoreError::Refused { .. }));
+        assert_eq!(kind(412, None), StoreError::AlreadyExists);
+        assert_eq!(kind(404, Some("NoSuchKey")), StoreError::NotFound);
+        assert!(matches!(kind(404, Some("NoSuchBucket")), StoreError::Rejected { .. }));
+        assert_eq!(kind(409, Some("BlobAlreadyExists")), StoreError::AlreadyExists);
+        assert_eq!(kind(404, Some("BlobNotFound")), StoreError::NotFound);
+        assert!(matches!(kind(404, Some("ContainerNotFound")), StoreError::Rejected { .. }));
     }
 
     #[test]
@@ -213,16 +215,16 @@ mod tests {
             (503, "SlowDown"),
         ];
         for (status, code) in cases {
-            assert!(matches!(kind(status, Some(code)), StoreError::Retry { .. }), "{status} {code}");
+            assert!(matches!(kind(status, Some(code)), StoreError::Transient { .. }), "{status} {code}");
         }
-        assert!(matches!(kind(429, None), StoreError::Retry { .. }));
+        assert!(matches!(kind(429, None), StoreError::Transient { .. }));
     }
 
     #[test]
     fn access_denied_is_rejected_rather_than_not_found() {
-        assert!(matches!(kind(403, Some("AccessDenied")), StoreError::Refused { .. }));
-        assert!(matches!(kind(501, Some("NotImplemented")), StoreError::Refused { .. }));
-        assert!(matches!(kind(301, Some("PermanentRedirect")), StoreError::Refused { .. }));
+        assert!(matches!(kind(403, Some("AccessDenied")), StoreError::Rejected { .. }));
+        assert!(matches!(kind(501, Some("NotImplemented")), StoreError::Rejected { .. }));
+        assert!(matches!(kind(301, Some("PermanentRedirect")), StoreError::Rejected { .. }));
     }
 
     #[test]
@@ -233,23 +235,30 @@ mod tests {
             ("NotImplemented", "If-None-Match"),
         ];
         for (code, part) in remedies {
-            let told = kind(403, Some(code)).to_string();
-            assert!(told.contains(code) && told.contains(part), "{told}");
+            let message = kind(403, Some(code)).to_string();
+            assert!(message.contains(code) && message.contains(part), "{message}");
         }
     }
 
     #[test]
     fn internal_error_and_missing_response_have_unknown_outcome() {
         assert!(matches!(kind(500, Some("InternalError")), StoreError::Unknown { .. }));
-        assert!(matches!(classify(Failure { status: None, code: None, text: "reset" }), StoreError::Unknown { .. }));
+        assert!(matches!(
+            classify(HttpFailure { status: None, code: None, text: "reset" }),
+            StoreError::Unknown { .. }
+        ));
     }
 
     #[test]
     fn accepts_only_the_requested_range() {
-        let asked = 100..200;
-        assert_eq!(place_range(&asked, Some("bytes 100-199/1000"), Some(100)), Ok(0..100));
-        assert_eq!(place_range(&asked, None, Some(1000)), Ok(100..200), "the range is extracted from the whole object");
-        let bad = [
+        let requested = 100..200;
+        assert_eq!(locate_range(&requested, Some("bytes 100-199/1000"), Some(100)), Ok(0..100));
+        assert_eq!(
+            locate_range(&requested, None, Some(1000)),
+            Ok(100..200),
+            "the range is extracted from the whole object"
+        );
+        let invalid_response = [
             (Some("bytes 0-99/1000"), Some(100)),
             (Some("bytes 100-149/1000"), Some(50)),
             (Some("bytes 100-199/1000"), Some(99)),
@@ -257,9 +266,9 @@ mod tests {
             (Some("items 1-2/3"), Some(100)),
             (None, None),
         ];
-        for (content_range, length) in bad {
-            let got = place_range(&asked, content_range, length);
-            assert!(matches!(got, Err(StoreError::BadReply { .. })), "{content_range:?} {length:?}: {got:?}");
+        for (content_range, length) in invalid_response {
+            let got = locate_range(&requested, content_range, length);
+            assert!(matches!(got, Err(StoreError::InvalidResponse { .. })), "{content_range:?} {length:?}: {got:?}");
         }
     }
 
@@ -270,21 +279,21 @@ mod tests {
             let objects = names.iter().map(|key| ListedObject { key: key.clone(), length: 1, modified_ms: 0 });
             Listing { objects: objects.collect(), more }
         };
-        let behind = |more, after: Option<usize>| {
-            names_behind(first(more), after.map(|after| &names[after])).map(|page| page.objects.len())
+        let count_after = |more, after: Option<usize>| {
+            retain_keys_after(first(more), after.map(|after| &names[after])).map(|page| page.objects.len())
         };
         assert_eq!(
-            [behind(More::Yes, None), behind(More::Yes, Some(0)), behind(More::No, Some(2))],
+            [count_after(More::Yes, None), count_after(More::Yes, Some(0)), count_after(More::No, Some(2))],
             [Ok(3), Ok(2), Ok(0)]
         );
-        assert!(matches!(behind(More::Yes, Some(2)), Err(StoreError::BadReply { .. })));
+        assert!(matches!(count_after(More::Yes, Some(2)), Err(StoreError::InvalidResponse { .. })));
     }
 
     #[test]
     fn clamped_range_is_reported_as_out_of_range() {
-        let short = Err(StoreError::OutOfRange { asked: 200, length: Some(150) });
-        assert_eq!(place_range(&(100..200), Some("bytes 100-149/150"), Some(50)), short);
-        assert_eq!(place_range(&(100..200), None, Some(150)), short);
-        assert_eq!(length_of_unsatisfied("bytes */150"), Some(150));
+        let short = Err(StoreError::OutOfRange { requested: 200, length: Some(150) });
+        assert_eq!(locate_range(&(100..200), Some("bytes 100-149/150"), Some(50)), short);
+        assert_eq!(locate_range(&(100..200), None, Some(150)), short);
+        assert_eq!(parse_unsatisfied_range("bytes */150"), Some(150));
     }
 }

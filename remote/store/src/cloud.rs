@@ -22,14 +22,14 @@ use object_store::gcp::GoogleCloudStorageBuilder;
 use sakia_remote::limits::{ATTEMPT_TIMEOUT, CONNECTION_IDLE_MAX};
 use sakia_remote::url::{AzUrl, GsUrl};
 
-use self::client::{CloudClient, Listings};
+use self::client::{CloudClient, Pagination};
 use super::threads::ThreadedStore;
 use http::Connector;
-use page_tokens::Marks;
+use page_tokens::PageTokenCache;
 
 /// Connection settings for a GCS bucket or an Azure container, in addition to its URL.
 #[derive(Clone)]
-pub struct CloudSettings {
+pub struct CloudConfig {
     /// The environment variables. Those starting with `GOOGLE_` or `AZURE_` configure the credentials.
     pub variables: Vec<(String, String)>,
     /// The number of store threads (`remote.wal.store.threads`), at least 1.
@@ -42,7 +42,7 @@ pub struct CloudSettings {
     pub idle_timeout: Duration,
 }
 
-impl CloudSettings {
+impl CloudConfig {
     /// Returns the defaults: one thread, a 1 s connect timeout, a 4 s attempt timeout and a 15 s idle timeout.
     #[must_use]
     pub fn new(variables: Vec<(String, String)>) -> Self {
@@ -56,9 +56,9 @@ impl CloudSettings {
     }
 
     /// Returns the environment variables that start with `cloud` and that `object_store` recognizes as config keys.
-    fn of<'a, K: FromStr>(&'a self, cloud: &'a str) -> impl Iterator<Item = (K, &'a str)> {
-        let of_cloud = self.variables.iter().filter(move |(name, _)| name.starts_with(cloud));
-        of_cloud.filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value.as_str())))
+    fn options_for<'a, K: FromStr>(&'a self, cloud: &'a str) -> impl Iterator<Item = (K, &'a str)> {
+        let matching = self.variables.iter().filter(move |(name, _)| name.starts_with(cloud));
+        matching.filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value.as_str())))
     }
 }
 
@@ -66,9 +66,9 @@ impl CloudSettings {
 ///
 /// # Errors
 /// If the endpoint or the credential configuration is invalid, or a thread cannot be started.
-pub fn open_gs(url: &GsUrl, settings: &CloudSettings) -> io::Result<ThreadedStore> {
-    ThreadedStore::start(settings.threads, |counters| {
-        let variables = settings.of("GOOGLE_");
+pub fn open_gs(url: &GsUrl, config: &CloudConfig) -> io::Result<ThreadedStore> {
+    ThreadedStore::start(config.threads, |counters| {
+        let variables = config.options_for("GOOGLE_");
         let mut builder = variables.fold(GoogleCloudStorageBuilder::new(), |b, (key, value)| b.with_config(key, value));
         if url.service().starts_with("http://") {
             // Emulators need no token, and a real token must never be sent over plain HTTP.
@@ -77,10 +77,10 @@ pub fn open_gs(url: &GsUrl, settings: &CloudSettings) -> io::Result<ThreadedStor
         let store = builder
             .with_bucket_name(&url.bucket)
             .with_base_url(url.service())
-            .with_retry(once())
-            .with_http_connector(Connector::new(url.service(), settings)?)
+            .with_retry(no_retries())
+            .with_http_connector(Connector::new(url.service(), config)?)
             .build()?;
-        Ok(CloudClient::new(store, Listings::GoOnAfterNames, counters))
+        Ok(CloudClient::new(store, Pagination::StartAfterKey, counters))
     })
 }
 
@@ -88,12 +88,12 @@ pub fn open_gs(url: &GsUrl, settings: &CloudSettings) -> io::Result<ThreadedStor
 ///
 /// # Errors
 /// If the endpoint or the credential configuration is invalid, or a thread cannot be started.
-pub fn open_az(url: &AzUrl, settings: &CloudSettings) -> io::Result<ThreadedStore> {
-    let marks = Arc::new(Mutex::new(Marks::default()));
-    ThreadedStore::start(settings.threads, |counters| {
-        let variables = settings.of("AZURE_");
+pub fn open_az(url: &AzUrl, config: &CloudConfig) -> io::Result<ThreadedStore> {
+    let tokens = Arc::new(Mutex::new(PageTokenCache::default()));
+    ThreadedStore::start(config.threads, |counters| {
+        let variables = config.options_for("AZURE_");
         let mut builder = variables.fold(MicrosoftAzureBuilder::new(), |b, (key, value)| b.with_config(key, value));
-        if let Some((_, endpoint)) = settings.variables.iter().find(|(name, _)| name == "IDENTITY_ENDPOINT") {
+        if let Some((_, endpoint)) = config.variables.iter().find(|(name, _)| name == "IDENTITY_ENDPOINT") {
             builder = builder.with_msi_endpoint(endpoint);
         }
         let store = builder
@@ -102,13 +102,13 @@ pub fn open_az(url: &AzUrl, settings: &CloudSettings) -> io::Result<ThreadedStor
             .with_account(&url.account)
             .with_container_name(&url.container)
             .with_endpoint(url.service())
-            .with_retry(once())
-            .with_http_connector(Connector::new(&url.service(), settings)?)
+            .with_retry(no_retries())
+            .with_http_connector(Connector::new(&url.service(), config)?)
             .build()?;
-        Ok(CloudClient::new(store, Listings::GoOnAtMarks(Arc::clone(&marks)), counters))
+        Ok(CloudClient::new(store, Pagination::ContinuationToken(Arc::clone(&tokens)), counters))
     })
 }
 
-fn once() -> RetryConfig {
+fn no_retries() -> RetryConfig {
     RetryConfig { max_retries: 0, ..RetryConfig::default() }
 }

@@ -12,12 +12,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Class, Task, sleep, spawn};
-use sakia_protocol::ids::{Offset, PartitionKey};
-use sakia_remote::key::{KeySpace, root_of};
+use sakia_io::{Task, TaskPriority, sleep, spawn};
+use sakia_protocol::ids::{Offset, TopicIdPartition};
+use sakia_remote::key::{KeySpace, normalize_prefix};
 use sakia_remote::limits::{DIRECT_ATTEMPTS_MAX, DIRECT_BYTES_MAX, DIRECT_GETS_MAX};
 use sakia_remote::request::{ListedObject, StoreError};
-use sakia_remote::wal::assembler::{Assembly, Committed};
+use sakia_remote::wal::assembler::{CommittedRange, LogAssembler};
 use sakia_remote::wal::get::{SliceBytes, check_slice};
 use sakia_remote::wal::object::read_head;
 use sakia_remote::wal::seal::SEAL_LENGTH;
@@ -25,11 +25,11 @@ use sakia_remote::wal::seal::SEAL_LENGTH;
 use super::ObjectStore;
 use super::pages::Pages;
 
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// One unit of output of a direct read.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Piece {
+pub enum DirectReadItem {
     /// Whole batches that are contiguous with the partition's previous output.
     Records(Bytes),
     /// A range of offsets that is not available from the bucket.
@@ -37,10 +37,10 @@ pub enum Piece {
 }
 
 /// An in-flight download of one object.
-type Read = Task<Result<Vec<SliceBytes>, StoreError>>;
+type Download = Task<Result<Vec<SliceBytes>, StoreError>>;
 
 /// A listed object and the bucket that contains it.
-type Held = (Rc<dyn ObjectStore>, ListedObject);
+type BucketObject = (Rc<dyn ObjectStore>, ListedObject);
 
 /// Reads `partitions` up to their high watermarks from all buckets of a cluster, and passes the output to `emit`.
 ///
@@ -51,67 +51,75 @@ type Held = (Rc<dyn ObjectStore>, ListedObject);
 pub async fn read(
     stores: &[Rc<dyn ObjectStore>],
     prefix: &str,
-    partitions: BTreeMap<PartitionKey, Committed>,
-    mut pass: impl FnMut(PartitionKey, Piece),
+    partitions: BTreeMap<TopicIdPartition, CommittedRange>,
+    mut emit: impl FnMut(TopicIdPartition, DirectReadItem),
 ) -> Result<(), StoreError> {
     let mut objects = VecDeque::from(list(stores, prefix).await?);
-    let wanted: Rc<Vec<PartitionKey>> = Rc::new(partitions.keys().copied().collect());
-    let mut assemblies: BTreeMap<PartitionKey, Assembly> =
-        partitions.into_iter().map(|(key, committed)| (key, Assembly::new(committed))).collect();
-    let mut reads: VecDeque<(u64, Read)> = VecDeque::new();
-    while !assemblies.values().all(Assembly::is_whole) {
-        let under_way = |reads: &VecDeque<(u64, _)>| reads.iter().map(|(length, _)| length).sum::<u64>();
-        while reads.len() < DIRECT_GETS_MAX && under_way(&reads) < DIRECT_BYTES_MAX {
+    let requested: Rc<Vec<TopicIdPartition>> = Rc::new(partitions.keys().copied().collect());
+    let mut assemblers: BTreeMap<TopicIdPartition, LogAssembler> =
+        partitions.into_iter().map(|(key, committed)| (key, LogAssembler::new(committed))).collect();
+    let mut reads: VecDeque<(u64, Download)> = VecDeque::new();
+    while !assemblers.values().all(LogAssembler::is_complete) {
+        let in_flight_bytes = |reads: &VecDeque<(u64, _)>| reads.iter().map(|(length, _)| length).sum::<u64>();
+        while reads.len() < DIRECT_GETS_MAX && in_flight_bytes(&reads) < DIRECT_BYTES_MAX {
             let Some(object) = objects.pop_front() else { break };
-            reads.push_back((object.1.length, spawn(Class::Foreground, slices(object, wanted.clone()))));
+            reads.push_back((object.1.length, spawn(TaskPriority::Foreground, slices(object, requested.clone()))));
         }
         let Some((_, read)) = reads.pop_front() else { break };
         for slice in read.await? {
             let key = slice.header.key;
-            let assembly = assemblies.get_mut(&key).expect("only slices of requested partitions are returned");
-            assembly.offer(slice);
-            pass_on(key, assembly, &mut pass);
+            let assembler = assemblers.get_mut(&key).expect("only slices of requested partitions are returned");
+            assembler.offer(slice);
+            emit_batches(key, assembler, &mut emit);
         }
-        leave_gaps(&mut assemblies, &mut pass);
+        enforce_buffer_limit(&mut assemblers, &mut emit);
     }
-    for (key, assembly) in &mut assemblies {
-        while let Some(gap) = assembly.gap() {
-            pass(*key, Piece::Gap(gap));
-            pass_on(*key, assembly, &mut pass);
+    for (key, assembler) in &mut assemblers {
+        while let Some(gap) = assembler.skip_gap() {
+            emit(*key, DirectReadItem::Gap(gap));
+            emit_batches(*key, assembler, &mut emit);
         }
     }
     Ok(())
 }
 
-fn pass_on(key: PartitionKey, assembly: &mut Assembly, pass: &mut impl FnMut(PartitionKey, Piece)) {
-    while let Some(records) = assembly.take() {
-        pass(key, Piece::Records(records));
+fn emit_batches(
+    key: TopicIdPartition,
+    assembler: &mut LogAssembler,
+    emit: &mut impl FnMut(TopicIdPartition, DirectReadItem),
+) {
+    while let Some(records) = assembler.next_batches() {
+        emit(key, DirectReadItem::Records(records));
     }
 }
 
 /// Enforces the buffer limit by skipping the next gap of the partition that has buffered the most bytes.
-fn leave_gaps(assemblies: &mut BTreeMap<PartitionKey, Assembly>, pass: &mut impl FnMut(PartitionKey, Piece)) {
-    let waiting = |assemblies: &BTreeMap<_, Assembly>| assemblies.values().map(Assembly::waiting_bytes).sum::<usize>();
-    while u64::try_from(waiting(assemblies)).is_ok_and(|bytes| bytes > DIRECT_BYTES_MAX) {
-        let most = assemblies.iter_mut().max_by_key(|(_, assembly)| assembly.waiting_bytes());
-        let (key, assembly) = most.expect("some partition has buffered slices");
-        if let Some(gap) = assembly.gap() {
-            pass(*key, Piece::Gap(gap));
+fn enforce_buffer_limit(
+    assemblers: &mut BTreeMap<TopicIdPartition, LogAssembler>,
+    emit: &mut impl FnMut(TopicIdPartition, DirectReadItem),
+) {
+    let waiting =
+        |assemblers: &BTreeMap<_, LogAssembler>| assemblers.values().map(LogAssembler::buffered_bytes).sum::<usize>();
+    while u64::try_from(waiting(assemblers)).is_ok_and(|bytes| bytes > DIRECT_BYTES_MAX) {
+        let most = assemblers.iter_mut().max_by_key(|(_, assembler)| assembler.buffered_bytes());
+        let (key, assembler) = most.expect("some partition has buffered slices");
+        if let Some(gap) = assembler.skip_gap() {
+            emit(*key, DirectReadItem::Gap(gap));
         }
-        pass_on(*key, assembly, pass);
+        emit_batches(*key, assembler, emit);
     }
 }
 
 /// Lists the WAL objects under `prefix`, oldest first. All cluster incarnations are included, because topic IDs
 /// identify the data unambiguously.
-async fn list(stores: &[Rc<dyn ObjectStore>], prefix: &str) -> Result<Vec<Held>, StoreError> {
-    let root = root_of(prefix);
+async fn list(stores: &[Rc<dyn ObjectStore>], prefix: &str) -> Result<Vec<BucketObject>, StoreError> {
+    let root = normalize_prefix(prefix);
     let is_ours = |object: &ListedObject| {
         let incarnation = object.key.as_str().strip_prefix(&root).and_then(|rest| rest.split('/').next());
         let incarnation = incarnation.filter(|incarnation| !incarnation.is_empty());
-        incarnation.is_some_and(|name| is_combined(&KeySpace::new(prefix, name), object))
+        incarnation.is_some_and(|name| is_wal_object(&KeySpace::new(prefix, name), object))
     };
-    let mut objects: Vec<Held> = Vec::new();
+    let mut objects: Vec<BucketObject> = Vec::new();
     for store in stores {
         let mut pages = Pages::new(&**store, &root);
         while let Some(page) = pages.next().await? {
@@ -123,29 +131,32 @@ async fn list(stores: &[Rc<dyn ObjectStore>], prefix: &str) -> Result<Vec<Held>,
 }
 
 /// Returns whether `object` is a WAL object of a regular or sequenced stream, as opposed to a seal or a checkpoint.
-fn is_combined(space: &KeySpace, object: &ListedObject) -> bool {
-    let is_gapless = || {
-        let stream = space.stream_of_gapless(&object.key)?;
-        space.parse_gapless(stream, &object.key)
+fn is_wal_object(space: &KeySpace, object: &ListedObject) -> bool {
+    let sequenced_number = || {
+        let stream = space.parse_sequenced_stream(&object.key)?;
+        space.parse_sequenced(stream, &object.key)
     };
-    space.parse_wal_object(&object.key).is_some() || (object.length != SEAL_LENGTH && is_gapless().is_some())
+    space.parse_wal_object(&object.key).is_some() || (object.length != SEAL_LENGTH && sequenced_number().is_some())
 }
 
 /// Downloads an object and returns its valid slices of the requested partitions. Deleted or corrupt data is omitted and
 /// later reported as a gap.
-async fn slices((store, object): Held, wanted: Rc<Vec<PartitionKey>>) -> Result<Vec<SliceBytes>, StoreError> {
+async fn slices(
+    (store, object): BucketObject,
+    requested: Rc<Vec<TopicIdPartition>>,
+) -> Result<Vec<SliceBytes>, StoreError> {
     let mut attempts = 0;
     let bytes = loop {
         match store.get(&object.key, 0..object.length).await {
             Ok(bytes) => break bytes,
-            Err(StoreError::Missing) => return Ok(Vec::new()),
+            Err(StoreError::NotFound) => return Ok(Vec::new()),
             Err(error) if attempts + 1 >= DIRECT_ATTEMPTS_MAX => return Err(error),
             Err(_) => attempts += 1,
         }
-        sleep(RETRY).await;
+        sleep(RETRY_BACKOFF).await;
     };
     let Ok(head) = read_head(&bytes) else { return Ok(Vec::new()) };
-    let slices = head.slices().enumerate().filter(|(_, header)| wanted.binary_search(&header.key).is_ok());
+    let slices = head.slices().enumerate().filter(|(_, header)| requested.binary_search(&header.key).is_ok());
     let checked = slices.filter_map(|(number, header)| {
         let range = usize::try_from(header.start).ok()?..usize::try_from(header.end).ok()?;
         let part = (range.end <= bytes.len()).then(|| bytes.slice(range))?;

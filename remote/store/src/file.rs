@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_remote::cost::{StatusClass, StoreCounters, Verb};
+use sakia_remote::cost::{StatusClass, StoreMetrics, Verb};
 use sakia_remote::key::ObjectKey;
 use sakia_remote::limits::{ATTEMPT_TIMEOUT, FILE_CALLS_MAX};
 use sakia_remote::request::{Listing, Put, StoreError};
@@ -31,20 +31,20 @@ use super::threads::{Client, ThreadedStore};
 
 /// The configuration of a file store.
 #[derive(Clone, Debug)]
-pub struct FileSettings {
+pub struct FileStoreConfig {
     /// The root directory. All brokers must use the same directory on the same volume.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// The number of store threads (`remote.wal.store.threads`), at least 1.
     pub threads: usize,
     /// The timeout for one attempt. If the volume hangs for longer, the outcome is reported as unknown.
     pub attempt_timeout: Duration,
 }
 
-impl FileSettings {
+impl FileStoreConfig {
     /// Returns the defaults: one thread and a 4 s attempt timeout.
     #[must_use]
     pub fn new(url: FileUrl) -> Self {
-        Self { folder: url.folder, threads: 1, attempt_timeout: ATTEMPT_TIMEOUT }
+        Self { dir: url.dir, threads: 1, attempt_timeout: ATTEMPT_TIMEOUT }
     }
 }
 
@@ -52,13 +52,13 @@ impl FileSettings {
 ///
 /// # Errors
 /// If the root does not exist, is not a directory or is not writable. The message includes advice for the operator.
-pub fn open(settings: &FileSettings) -> io::Result<ThreadedStore> {
-    let volume = Arc::new(Volume::open(&settings.folder)?);
-    ThreadedStore::start(settings.threads, |counters| {
+pub fn open(config: &FileStoreConfig) -> io::Result<ThreadedStore> {
+    let volume = Arc::new(Volume::open(&config.dir)?);
+    ThreadedStore::start(config.threads, |counters| {
         Ok(FileClient {
             volume: Arc::clone(&volume),
             calls: Arc::new(Semaphore::new(FILE_CALLS_MAX)),
-            attempt_timeout: settings.attempt_timeout,
+            attempt_timeout: config.attempt_timeout,
             counters,
         })
     })
@@ -70,7 +70,7 @@ struct FileClient {
     volume: Arc<Volume>,
     calls: Arc<Semaphore>,
     attempt_timeout: Duration,
-    counters: StoreCounters,
+    counters: StoreMetrics,
 }
 
 impl FileClient {
@@ -80,45 +80,44 @@ impl FileClient {
         verb: Verb,
         call: impl FnOnce(&Volume) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let limit = Instant::now() + self.attempt_timeout;
-        let Ok(slot) = timeout_at(limit, Arc::clone(&self.calls).acquire_owned()).await else {
+        let deadline = Instant::now() + self.attempt_timeout;
+        let Ok(permit) = timeout_at(deadline, Arc::clone(&self.calls).acquire_owned()).await else {
             // The call never started, so it is not counted as an attempt.
-            let folder = self.volume.folder().display();
-            let why = format!(
-                "{FILE_CALLS_MAX} file system calls are blocked on {folder}; check that the volume is responsive"
-            );
-            return Err(StoreError::Retry { why });
+            let dir = self.volume.dir().display();
+            let reason =
+                format!("{FILE_CALLS_MAX} file system calls are blocked on {dir}; check that the volume is responsive");
+            return Err(StoreError::Transient { reason });
         };
-        let slot = slot.expect("the semaphore is never closed");
+        let permit = permit.expect("the semaphore is never closed");
         let volume = Arc::clone(&self.volume);
         let call = tokio::task::spawn_blocking(move || {
             let outcome = call(&volume);
-            drop(slot);
+            drop(permit);
             outcome
         });
-        let Ok(outcome) = timeout_at(limit, call).await else {
-            self.counters.attempt(verb, StatusClass::Unanswered);
-            return Err(StoreError::late(self.attempt_timeout));
+        let Ok(outcome) = timeout_at(deadline, call).await else {
+            self.counters.record_attempt(verb, StatusClass::NoResponse);
+            return Err(StoreError::timeout(self.attempt_timeout));
         };
         let outcome = outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
-        self.counters.attempt(verb, StatusClass::of_outcome(&outcome));
+        self.counters.record_attempt(verb, StatusClass::of_outcome(&outcome));
         outcome
     }
 }
 
 impl Client for FileClient {
-    fn counting(&self, counters: StoreCounters) -> Self {
+    fn with_counters(&self, counters: StoreMetrics) -> Self {
         Self { counters, ..self.clone() }
     }
 
     async fn put(&self, put: Put) -> Result<(), StoreError> {
-        self.counters.sent(put.length());
+        self.counters.record_sent(put.length());
         self.attempt(Verb::Put, move |volume| volume.put(&put)).await
     }
 
     async fn get(&self, key: ObjectKey, range: Range<u64>) -> Result<Bytes, StoreError> {
         let bytes = self.attempt(Verb::Get, move |volume| volume.get(&key, range)).await?;
-        self.counters.received(u64::try_from(bytes.len()).expect("usize fits u64"));
+        self.counters.record_received(u64::try_from(bytes.len()).expect("usize fits u64"));
         Ok(bytes)
     }
 

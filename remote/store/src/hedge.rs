@@ -22,11 +22,11 @@ const REFRESH: usize = 16;
 const BURST: u64 = 4;
 
 /// The minimum hedging delay. Shorter delays would react to scheduling noise.
-const PATIENCE_MIN: Duration = Duration::from_millis(2);
+const DELAY_MIN: Duration = Duration::from_millis(2);
 
 /// Tracks the moving 95th percentile latency and the hedging budget for one kind of request.
 #[derive(Clone, Debug)]
-pub struct Hedge {
+pub struct HedgePolicy {
     percent_max: u64,
     latencies: VecDeque<Duration>,
     since_refresh: usize,
@@ -35,7 +35,7 @@ pub struct Hedge {
     tokens: u64,
 }
 
-impl Hedge {
+impl HedgePolicy {
     /// Creates a policy that hedges at most `percent_max` percent of requests. Zero disables hedging.
     #[must_use]
     pub fn new(percent_max: u64) -> Self {
@@ -43,7 +43,7 @@ impl Hedge {
     }
 
     /// Records the latency of a successful request, measured from its first attempt.
-    pub fn answered(&mut self, latency: Duration) {
+    pub fn record_latency(&mut self, latency: Duration) {
         self.tokens = (self.tokens + self.percent_max).min(BURST * 100);
         if self.latencies.len() == SAMPLES {
             self.latencies.pop_front();
@@ -60,18 +60,18 @@ impl Hedge {
 
     /// Returns how long to wait before hedging a new request, or `None` if it must not be hedged.
     #[must_use]
-    pub fn patience(&self) -> Option<Duration> {
+    pub fn delay(&self) -> Option<Duration> {
         let p95 = self.p95.filter(|_| self.percent_max > 0)?;
-        Some(p95.max(PATIENCE_MIN))
+        Some(p95.max(DELAY_MIN))
     }
 
     /// Takes the budget for one hedge, and returns whether enough was available.
-    pub fn take(&mut self) -> bool {
-        let may = self.tokens >= 100;
-        if may {
+    pub fn try_acquire(&mut self) -> bool {
+        let is_available = self.tokens >= 100;
+        if is_available {
             self.tokens -= 100;
         }
-        may
+        is_available
     }
 }
 
@@ -85,40 +85,40 @@ mod tests {
 
     #[test]
     fn delay_tracks_moving_95th_percentile() {
-        let mut hedge = Hedge::new(5);
-        assert_eq!(hedge.patience(), None, "there are no samples yet");
+        let mut hedge = HedgePolicy::new(5);
+        assert_eq!(hedge.delay(), None, "there are no samples yet");
         for number in 0..400 {
-            hedge.answered(if number % 10 == 0 { ms(40) } else { ms(5) });
+            hedge.record_latency(if number % 10 == 0 { ms(40) } else { ms(5) });
         }
-        assert_eq!(hedge.patience(), Some(ms(40)), "a tenth of the requests are slow, which sets the 95th percentile");
+        assert_eq!(hedge.delay(), Some(ms(40)), "a tenth of the requests are slow, which sets the 95th percentile");
         for _ in 0..SAMPLES + REFRESH {
-            hedge.answered(ms(6));
+            hedge.record_latency(ms(6));
         }
-        assert_eq!(hedge.patience(), Some(ms(6)), "old samples are evicted");
+        assert_eq!(hedge.delay(), Some(ms(6)), "old samples are evicted");
         for _ in 0..SAMPLES + REFRESH {
-            hedge.answered(Duration::from_micros(300));
+            hedge.record_latency(Duration::from_micros(300));
         }
-        assert_eq!(hedge.patience(), Some(PATIENCE_MIN));
+        assert_eq!(hedge.delay(), Some(DELAY_MIN));
     }
 
     #[test]
     fn hedges_stay_within_budget_when_all_requests_are_slow() {
-        let mut hedge = Hedge::new(2);
-        let mut twice = 0;
+        let mut hedge = HedgePolicy::new(2);
+        let mut hedges = 0;
         for _ in 0..10_000 {
-            hedge.answered(ms(500));
-            twice += u64::from(hedge.take());
+            hedge.record_latency(ms(500));
+            hedges += u64::from(hedge.try_acquire());
         }
-        assert!((190..=200).contains(&twice), "{twice}");
-        let mut off = Hedge::new(0);
-        (0..1000).for_each(|_| off.answered(ms(5)));
-        assert!(off.patience().is_none() && !off.take());
+        assert!((190..=200).contains(&hedges), "{hedges}");
+        let mut off = HedgePolicy::new(0);
+        (0..1000).for_each(|_| off.record_latency(ms(5)));
+        assert!(off.delay().is_none() && !off.try_acquire());
     }
 
     #[test]
     fn unused_budget_accumulates_only_up_to_burst() {
-        let mut hedge = Hedge::new(50);
-        (0..1000).for_each(|_| hedge.answered(ms(5)));
-        assert_eq!((0..100).filter(|_| hedge.take()).count(), usize::try_from(BURST).unwrap());
+        let mut hedge = HedgePolicy::new(50);
+        (0..1000).for_each(|_| hedge.record_latency(ms(5)));
+        assert_eq!((0..100).filter(|_| hedge.try_acquire()).count(), usize::try_from(BURST).unwrap());
     }
 }

@@ -13,11 +13,11 @@ use sakia_io::{now, timeout};
 use sakia_remote::request::StoreError;
 
 use super::StoreFuture;
-use super::hedge::Hedge;
+use super::hedge::HedgePolicy;
 
 /// Indicates whether a request was hedged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Sent {
+pub enum HedgeOutcome {
     /// Only one attempt was sent.
     Once,
     /// A second attempt was sent.
@@ -29,30 +29,30 @@ type IsFinal = fn(&StoreError) -> bool;
 
 /// Sends `request`, and sends it again if it is still pending after [`HedgePolicy::delay`] and the budget allows it.
 pub async fn hedged<T>(
-    hedge: &RefCell<Hedge>,
+    hedge: &RefCell<HedgePolicy>,
     request: impl Fn() -> StoreFuture<T>,
     is_final: IsFinal,
-) -> (Sent, Result<T, StoreError>) {
-    let began = now();
+) -> (HedgeOutcome, Result<T, StoreError>) {
+    let started = now();
     let mut first = request();
-    let patience = hedge.borrow().patience();
-    let early = match patience {
-        Some(patience) => timeout(patience, &mut first).await.ok(),
+    let delay = hedge.borrow().delay();
+    let early = match delay {
+        Some(delay) => timeout(delay, &mut first).await.ok(),
         None => Some((&mut first).await),
     };
     let (sent, outcome) = match early {
-        Some(outcome) => (Sent::Once, outcome),
-        None if !hedge.borrow_mut().take() => (Sent::Once, first.await),
-        None => (Sent::Twice, first_answer(first, request(), is_final).await),
+        Some(outcome) => (HedgeOutcome::Once, outcome),
+        None if !hedge.borrow_mut().try_acquire() => (HedgeOutcome::Once, first.await),
+        None => (HedgeOutcome::Twice, first_response(first, request(), is_final).await),
     };
     if outcome.is_ok() {
-        hedge.borrow_mut().answered(now() - began);
+        hedge.borrow_mut().record_latency(now() - started);
     }
     (sent, outcome)
 }
 
 /// Returns the first success or final error. If both attempts fail otherwise, returns the more informative error.
-async fn first_answer<T>(
+async fn first_response<T>(
     mut first: StoreFuture<T>,
     mut second: StoreFuture<T>,
     is_final: IsFinal,
@@ -71,7 +71,7 @@ async fn first_answer<T>(
     };
     let rest = if first_ended { second.await } else { first.await };
     // An existing key is a definite result, regardless of how the other attempt failed.
-    rest.map_err(|last| if error == StoreError::Exists { error } else { last })
+    rest.map_err(|last| if error == StoreError::AlreadyExists { error } else { last })
 }
 
 #[cfg(test)]
@@ -89,9 +89,9 @@ mod tests {
     }
 
     /// Returns a policy that has seen only 5 ms latencies.
-    fn known() -> RefCell<Hedge> {
-        let mut hedge = Hedge::new(5);
-        (0..100).for_each(|_| hedge.answered(ms(5)));
+    fn warmed_up_policy() -> RefCell<HedgePolicy> {
+        let mut hedge = HedgePolicy::new(5);
+        (0..100).for_each(|_| hedge.record_latency(ms(5)));
         RefCell::new(hedge)
     }
 
@@ -100,12 +100,12 @@ mod tests {
     /// Runs a hedged request whose attempts follow `script`, a list of delays in milliseconds and results.
     ///
     /// Returns whether it was hedged, its result, its duration and the number of attempts.
-    fn run(script: Script, is_final: IsFinal) -> (Sent, Result<u64, StoreError>, Duration, usize) {
+    fn run(script: Script, is_final: IsFinal) -> (HedgeOutcome, Result<u64, StoreError>, Duration, usize) {
         let world = World::new(1);
         let machine = world.machine("one");
         let done = world.block_on(&machine, Duration::from_secs(60), async move {
             let sent = Cell::new(0);
-            let hedge = known();
+            let hedge = warmed_up_policy();
             let request = || -> StoreFuture<u64> {
                 let (after, outcome) = script[sent.get()].clone();
                 sent.set(sent.get() + 1);
@@ -114,9 +114,9 @@ mod tests {
                     outcome
                 })
             };
-            let began = now();
+            let started = now();
             let (how, outcome) = hedged(&hedge, request, is_final).await;
-            (how, outcome, now() - began, sent.get())
+            (how, outcome, now() - started, sent.get())
         });
         done.expect("the request completes")
     }
@@ -125,24 +125,24 @@ mod tests {
 
     #[test]
     fn hedges_only_slow_requests_and_uses_first_response() {
-        assert_eq!(run(&[(4, Ok(1))], |_| false), (Sent::Once, Ok(1), ms(4), 1));
-        assert_eq!(run(&[(900, Ok(1)), (4, Ok(2))], |_| false), (Sent::Twice, Ok(2), ms(9), 2));
-        assert_eq!(run(&[(7, Ok(1)), (900, Ok(2))], |_| false), (Sent::Twice, Ok(1), ms(7), 2));
+        assert_eq!(run(&[(4, Ok(1))], |_| false), (HedgeOutcome::Once, Ok(1), ms(4), 1));
+        assert_eq!(run(&[(900, Ok(1)), (4, Ok(2))], |_| false), (HedgeOutcome::Twice, Ok(2), ms(9), 2));
+        assert_eq!(run(&[(7, Ok(1)), (900, Ok(2))], |_| false), (HedgeOutcome::Twice, Ok(1), ms(7), 2));
     }
 
     #[test]
     fn success_overrides_already_exists_which_overrides_other_errors() {
-        let exists = || Err(StoreError::Exists);
-        assert_eq!(run(&[(30, Ok(1)), (4, Err(StoreError::Exists))], |_| false).1, Ok(1));
-        assert_eq!(run(&[(30, Err(UNKNOWN)), (4, Err(StoreError::Exists))], |_| false).1, exists());
-        assert_eq!(run(&[(30, Err(StoreError::Exists)), (4, Err(UNKNOWN))], |_| false).1, exists());
+        let exists = || Err(StoreError::AlreadyExists);
+        assert_eq!(run(&[(30, Ok(1)), (4, Err(StoreError::AlreadyExists))], |_| false).1, Ok(1));
+        assert_eq!(run(&[(30, Err(UNKNOWN)), (4, Err(StoreError::AlreadyExists))], |_| false).1, exists());
+        assert_eq!(run(&[(30, Err(StoreError::AlreadyExists)), (4, Err(UNKNOWN))], |_| false).1, exists());
         assert_eq!(run(&[(30, Err(UNKNOWN)), (400, Ok(2))], |_| false).1, Ok(2));
     }
 
     #[test]
     fn final_error_does_not_wait_for_other_attempt() {
-        let missing = |error: &StoreError| *error == StoreError::Missing;
-        let (_, outcome, took, _) = run(&[(30, Ok(1)), (4, Err(StoreError::Missing))], missing);
-        assert_eq!((outcome, took), (Err(StoreError::Missing), ms(9)));
+        let missing = |error: &StoreError| *error == StoreError::NotFound;
+        let (_, outcome, took, _) = run(&[(30, Ok(1)), (4, Err(StoreError::NotFound))], missing);
+        assert_eq!((outcome, took), (Err(StoreError::NotFound), ms(9)));
     }
 }

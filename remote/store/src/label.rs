@@ -19,13 +19,13 @@ pub const LABEL_LENGTH: u64 = 3;
 
 /// The reason why a bucket cannot be used with the index that this broker has configured.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Disagreement {
+pub enum LabelError {
     /// Another broker has labelled the bucket with a different index.
     #[error(
         "bucket {ours} in this broker's remote.wal.storage.url is bucket {theirs} on other brokers; list the \
              buckets in the same order on all brokers, and add new ones at the end"
     )]
-    Number {
+    IndexMismatch {
         /// The index of the bucket in this broker's configuration.
         ours: u8,
         /// The index that the label contains.
@@ -36,7 +36,7 @@ pub enum Disagreement {
         "bucket {ours} in this broker's remote.wal.storage.url has no label of this cluster; check whether \
              the URL now points to a different bucket"
     )]
-    Unwritten {
+    Unlabeled {
         /// The index of the bucket in this broker's configuration.
         ours: u8,
     },
@@ -49,11 +49,11 @@ pub enum Disagreement {
 ///
 /// # Errors
 /// [`LabelError::IndexMismatch`] if the label has a different index, or [`LabelError::Store`] if a request fails.
-pub async fn agree(store: &dyn ObjectStore, space: &KeySpace, number: u8) -> Result<(), Disagreement> {
+pub async fn create_or_verify(store: &dyn ObjectStore, space: &KeySpace, number: u8) -> Result<(), LabelError> {
     let key = space.label();
     match store.put(Put { key: key.clone(), parts: vec![text(number)], create_only: CreateOnly::Yes }).await {
         Ok(()) => Ok(()),
-        Err(StoreError::Exists) => judge(store.get(&key, 0..LABEL_LENGTH).await, number),
+        Err(StoreError::AlreadyExists) => verify(store.get(&key, 0..LABEL_LENGTH).await, number),
         Err(error) => Err(error.into()),
     }
 }
@@ -62,9 +62,9 @@ pub async fn agree(store: &dyn ObjectStore, space: &KeySpace, number: u8) -> Res
 ///
 /// # Errors
 /// [`LabelError`] if the label is missing or has a different index, or if a request fails.
-pub async fn renew(store: &dyn ObjectStore, space: &KeySpace, number: u8) -> Result<(), Disagreement> {
+pub async fn renew(store: &dyn ObjectStore, space: &KeySpace, number: u8) -> Result<(), LabelError> {
     let key = space.label();
-    judge(store.get(&key, 0..LABEL_LENGTH).await, number)?;
+    verify(store.get(&key, 0..LABEL_LENGTH).await, number)?;
     // Overwriting is safe because concurrent writers all write the same bytes.
     Ok(store.put(Put { key, parts: vec![text(number)], create_only: CreateOnly::No }).await?)
 }
@@ -76,7 +76,7 @@ pub async fn renew(store: &dyn ObjectStore, space: &KeySpace, number: u8) -> Res
 ///
 /// # Errors
 /// [`StoreError`] if the listing fails.
-pub async fn written_ms(store: &dyn ObjectStore, space: &KeySpace) -> Result<Option<i64>, StoreError> {
+pub async fn modified_ms(store: &dyn ObjectStore, space: &KeySpace) -> Result<Option<i64>, StoreError> {
     let listing = store.list(space.label().as_str(), None).await?;
     Ok(listing.objects.first().map(|label| label.modified_ms))
 }
@@ -85,15 +85,15 @@ pub async fn written_ms(store: &dyn ObjectStore, space: &KeySpace) -> Result<Opt
 ///
 /// # Errors
 /// [`LabelError`] if the label is missing, has a different index or could not be read.
-pub fn judge(label: Result<Bytes, StoreError>, number: u8) -> Result<(), Disagreement> {
+pub fn verify(label: Result<Bytes, StoreError>, number: u8) -> Result<(), LabelError> {
     match label {
         Ok(label) if label == text(number) => Ok(()),
         Ok(label) => {
             let label = String::from_utf8_lossy(&label);
             let theirs = label.parse().map_or_else(|_| format!("{label:?}"), |theirs: u8| theirs.to_string());
-            Err(Disagreement::Number { ours: number, theirs })
+            Err(LabelError::IndexMismatch { ours: number, theirs })
         }
-        Err(StoreError::Missing) => Err(Disagreement::Unwritten { ours: number }),
+        Err(StoreError::NotFound) => Err(LabelError::Unlabeled { ours: number }),
         Err(error) => Err(error.into()),
     }
 }
@@ -119,18 +119,18 @@ mod tests {
         let done = world.block_on(&world.machine("one"), Duration::from_secs(60), async move {
             let (space, other) = (KeySpace::new("p", "i"), KeySpace::new("p", "j"));
             for _ in 0..2 {
-                assert_eq!(agree(&store, &space, 1).await, Ok(()));
+                assert_eq!(create_or_verify(&store, &space, 1).await, Ok(()));
             }
-            let told = Err(Disagreement::Number { ours: 0, theirs: "1".to_owned() });
-            assert_eq!(agree(&store, &space, 0).await, told);
-            assert_eq!(renew(&store, &space, 0).await, told);
+            let mismatch = Err(LabelError::IndexMismatch { ours: 0, theirs: "1".to_owned() });
+            assert_eq!(create_or_verify(&store, &space, 0).await, mismatch);
+            assert_eq!(renew(&store, &space, 0).await, mismatch);
             assert_eq!(renew(&store, &space, 1).await, Ok(()));
             assert_eq!(
                 renew(&store, &other, 1).await,
-                Err(Disagreement::Unwritten { ours: 1 }),
+                Err(LabelError::Unlabeled { ours: 1 }),
                 "renewing must not create a label"
             );
-            assert_eq!(agree(&store, &other, 0).await, Ok(()), "each incarnation has its own label");
+            assert_eq!(create_or_verify(&store, &other, 0).await, Ok(()), "each incarnation has its own label");
         });
         done.expect("the test completes");
         assert_eq!(bucket.object(&KeySpace::new("p", "i").label()), Some(Bytes::from_static(b"001")));
@@ -138,10 +138,10 @@ mod tests {
 
     #[test]
     fn verification_rejects_missing_unreadable_and_malformed_labels() {
-        assert_eq!(judge(Ok(Bytes::from_static(b"015")), 15), Ok(()));
-        assert_eq!(judge(Err(StoreError::Missing), 1), Err(Disagreement::Unwritten { ours: 1 }));
-        assert_eq!(judge(Err(StoreError::Conflict), 1), Err(Disagreement::Store(StoreError::Conflict)));
-        let strange = judge(Ok(Bytes::from_static(b"???")), 1);
-        assert_eq!(strange, Err(Disagreement::Number { ours: 1, theirs: "\"???\"".to_owned() }));
+        assert_eq!(verify(Ok(Bytes::from_static(b"015")), 15), Ok(()));
+        assert_eq!(verify(Err(StoreError::NotFound), 1), Err(LabelError::Unlabeled { ours: 1 }));
+        assert_eq!(verify(Err(StoreError::Conflict), 1), Err(LabelError::Store(StoreError::Conflict)));
+        let malformed = verify(Ok(Bytes::from_static(b"???")), 1);
+        assert_eq!(malformed, Err(LabelError::IndexMismatch { ours: 1, theirs: "\"???\"".to_owned() }));
     }
 }

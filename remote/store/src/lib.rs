@@ -39,7 +39,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use sakia_remote::cost::{Purpose, StoreCounters};
+use sakia_remote::cost::{Purpose, StoreMetrics};
 use sakia_remote::request::{Listing, Put, StoreError};
 #[cfg(feature = "sim")]
 pub use simulated::{SimulatedBucket, SimulatedStore};
@@ -74,8 +74,8 @@ pub trait ObjectStore {
     fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> StoreFuture<Listing>;
 
     /// Returns a client for the same bucket whose requests are attributed to `purpose`.
-    fn counting(&self, purpose: Purpose) -> Rc<dyn ObjectStore>;
+    fn with_purpose(&self, purpose: Purpose) -> Rc<dyn ObjectStore>;
 
     /// Returns the request counters of this client, which cover all purposes.
-    fn counters(&self) -> StoreCounters;
+    fn counters(&self) -> StoreMetrics;
 }

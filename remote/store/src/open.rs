@@ -6,13 +6,13 @@ use std::time::Duration;
 use sakia_remote::limits::ATTEMPT_TIMEOUT;
 use sakia_remote::url::{StorageUrl, UrlError, zones};
 
-use super::cloud::CloudSettings;
-use super::file::FileSettings;
-use super::s3::{S3Credentials, S3Settings};
+use super::cloud::CloudConfig;
+use super::file::FileStoreConfig;
+use super::s3::{S3Config, S3Credentials};
 use super::{ThreadedStore, cloud, file, s3};
 
 /// An open store with the properties derived from its URL.
-pub struct Opened {
+pub struct OpenedStore {
     /// The client for the bucket.
     pub store: ThreadedStore,
     /// The key prefix from the URL.
@@ -29,7 +29,7 @@ pub enum OpenError {
     Url(#[from] UrlError),
     /// The buckets have different key prefixes. Keys are built from a single prefix for all buckets.
     #[error("remote.wal.storage.url: all buckets must use the same key prefix")]
-    Prefixes,
+    PrefixMismatch,
     /// The directory of a file store, or the credential configuration, is unusable.
     #[error(transparent)]
     Store(#[from] io::Error),
@@ -46,36 +46,36 @@ pub fn open(
     threads: usize,
     attempt_timeout: Duration,
     variables: Vec<(String, String)>,
-) -> Result<Opened, OpenError> {
+) -> Result<OpenedStore, OpenError> {
     let url = StorageUrl::parse(url)?;
     let (prefix, is_zonal) = (url.prefix().to_owned(), url.is_zonal());
-    let of_cloud = |variables| CloudSettings { threads, attempt_timeout, ..CloudSettings::new(variables) };
+    let cloud_config = |variables| CloudConfig { threads, attempt_timeout, ..CloudConfig::new(variables) };
     let store = match url {
         StorageUrl::S3(url) => {
             let variable = |name: &str| variables.iter().find(|(set, _)| set == name).map(|(_, value)| value.clone());
             let credentials = S3Credentials::from_environment(variable);
-            s3::open(&S3Settings { threads, attempt_timeout, ..S3Settings::new(url, credentials) })
+            s3::open(&S3Config { threads, attempt_timeout, ..S3Config::new(url, credentials) })
         }
-        StorageUrl::Gs(url) => cloud::open_gs(&url, &of_cloud(variables)),
-        StorageUrl::Az(url) => cloud::open_az(&url, &of_cloud(variables)),
-        StorageUrl::File(url) => file::open(&FileSettings { threads, attempt_timeout, ..FileSettings::new(url) }),
+        StorageUrl::Gs(url) => cloud::open_gs(&url, &cloud_config(variables)),
+        StorageUrl::Az(url) => cloud::open_az(&url, &cloud_config(variables)),
+        StorageUrl::File(url) => file::open(&FileStoreConfig { threads, attempt_timeout, ..FileStoreConfig::new(url) }),
     };
-    Ok(Opened { store: store?, prefix, is_zonal })
+    Ok(OpenedStore { store: store?, prefix, is_zonal })
 }
 
 /// Opens all buckets listed in `remote.wal.storage.url`, in index order. The stores share their request counters.
 ///
 /// # Errors
 /// [`OpenError::PrefixMismatch`] if the key prefixes differ, or any error of [`open`].
-pub fn open_all(urls: &str, threads: usize, variables: &[(String, String)]) -> Result<Vec<Opened>, OpenError> {
-    let mut all: Vec<Opened> = Vec::new();
+pub fn open_all(urls: &str, threads: usize, variables: &[(String, String)]) -> Result<Vec<OpenedStore>, OpenError> {
+    let mut all: Vec<OpenedStore> = Vec::new();
     for bucket in zones::split(urls)? {
         let mut opened = open(bucket.url, threads, ATTEMPT_TIMEOUT, variables.to_vec())?;
         if let Some(first) = all.first() {
             if first.prefix != opened.prefix {
-                return Err(OpenError::Prefixes);
+                return Err(OpenError::PrefixMismatch);
             }
-            opened.store = opened.store.counting_with(&first.store);
+            opened.store = opened.store.share_counters_with(&first.store);
         }
         all.push(opened);
     }

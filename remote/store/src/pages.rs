@@ -13,14 +13,14 @@ pub struct Pages<'a> {
     store: &'a dyn ObjectStore,
     prefix: &'a str,
     after: Option<ObjectKey>,
-    is_over: bool,
+    is_complete: bool,
 }
 
 impl<'a> Pages<'a> {
     /// Starts a listing of all keys that begin with `prefix`.
     #[must_use]
     pub fn new(store: &'a dyn ObjectStore, prefix: &'a str) -> Self {
-        Self { store, prefix, after: None, is_over: false }
+        Self { store, prefix, after: None, is_complete: false }
     }
 
     /// Returns the next page, which is never empty, or `None` after the last page.
@@ -28,11 +28,11 @@ impl<'a> Pages<'a> {
     /// # Errors
     /// [`StoreError`] if the request fails. Calling this method again retries the same page.
     pub async fn next(&mut self) -> Result<Option<Vec<ListedObject>>, StoreError> {
-        if self.is_over {
+        if self.is_complete {
             return Ok(None);
         }
         let page = self.store.list(self.prefix, self.after.as_ref()).await?;
-        self.is_over = page.more == More::No || page.objects.is_empty();
+        self.is_complete = page.more == More::No || page.objects.is_empty();
         self.after = page.objects.last().map(|object| object.key.clone());
         Ok(Some(page.objects).filter(|objects| !objects.is_empty()))
     }
@@ -81,7 +81,7 @@ pub async fn clock_ms(store: &dyn ObjectStore, name: ObjectKey) -> Result<i64, S
     store.put(Put { key: name.clone(), parts, create_only: CreateOnly::No }).await?;
     let listed = store.list(name.as_str(), None).await?;
     store.delete(vec![name]).await?;
-    listed.objects.first().map(|object| object.modified_ms).ok_or(StoreError::Missing)
+    listed.objects.first().map(|object| object.modified_ms).ok_or(StoreError::NotFound)
 }
 
 /// Deletes all objects under `prefix` and returns their number.

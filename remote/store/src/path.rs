@@ -11,38 +11,38 @@
 use std::path::PathBuf;
 
 /// The maximum length of an encoded component. File systems limit names to 255 bytes.
-const PART_LENGTH_MAX: usize = 240;
-const FILE_MARK: char = '=';
+const COMPONENT_LENGTH_MAX: usize = 240;
+const FILE_PREFIX: char = '=';
 
 /// Returns the path of `key` relative to the root directory, or `None` if a component is too long.
 #[must_use]
-pub fn path_of(key: &str) -> Option<PathBuf> {
+pub fn key_to_path(key: &str) -> Option<PathBuf> {
     let mut path = PathBuf::new();
     let mut parts = key.split('/').map(encode).peekable();
     while let Some(part) = parts.next() {
-        if part.len() > PART_LENGTH_MAX {
+        if part.len() > COMPONENT_LENGTH_MAX {
             return None;
         }
-        path.push(if parts.peek().is_some() { part } else { format!("{FILE_MARK}{part}") });
+        path.push(if parts.peek().is_some() { part } else { format!("{FILE_PREFIX}{part}") });
     }
     Some(path)
 }
 
 /// Decodes a file or directory name into a key component. Returns `None` if the name is not a valid encoding.
 #[must_use]
-pub fn part_of(name: &str) -> Option<Part> {
-    let (kind, encoded): (fn(String) -> Part, _) = match name.strip_prefix(FILE_MARK) {
-        Some(rest) => (Part::Object, rest),
-        None => (Part::Folder, name),
+pub fn decode_component(name: &str) -> Option<KeyComponent> {
+    let (kind, encoded): (fn(String) -> KeyComponent, _) = match name.strip_prefix(FILE_PREFIX) {
+        Some(rest) => (KeyComponent::Object, rest),
+        None => (KeyComponent::Dir, name),
     };
     decode(encoded).map(kind)
 }
 
 /// One component of an object key.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Part {
+pub enum KeyComponent {
     /// An inner component, stored as a directory.
-    Folder(String),
+    Dir(String),
     /// The last component, stored as a file.
     Object(String),
 }
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn no_key_escapes_the_root_directory() {
         for key in ["../x", "/etc/passwd", "a/../../b", ".", "a/./b", "a//b", "\0", "ü/ß"] {
-            let path = path_of(key).expect("short");
+            let path = key_to_path(key).expect("short");
             assert!(path.is_relative(), "{key}");
             let normal = |c: std::path::Component| matches!(c, std::path::Component::Normal(_));
             assert!(path.components().all(normal), "{key}: {}", path.display());
@@ -98,11 +98,11 @@ mod tests {
     #[test]
     fn paths_round_trip_to_keys() {
         for key in ["a", "a/b", "a/b/00000000000000000001", "a//b/", "=x/=y", "%25", "ü/.."] {
-            let path = path_of(key).expect("short");
+            let path = key_to_path(key).expect("short");
             let mut parts = Vec::new();
             for component in path.components() {
-                match part_of(component.as_os_str().to_str().expect("ascii")).expect("ours") {
-                    Part::Folder(part) | Part::Object(part) => parts.push(part),
+                match decode_component(component.as_os_str().to_str().expect("ascii")).expect("ours") {
+                    KeyComponent::Dir(part) | KeyComponent::Object(part) => parts.push(part),
                 }
             }
             assert_eq!(parts.join("/"), key);
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn object_and_directory_may_share_a_name() {
-        assert_ne!(path_of("a").expect("short"), path_of("a/b").expect("short").parent().expect("a directory"));
-        assert_eq!(path_of(&"x".repeat(300)), None);
+        assert_ne!(key_to_path("a").expect("short"), key_to_path("a/b").expect("short").parent().expect("a directory"));
+        assert_eq!(key_to_path(&"x".repeat(300)), None);
     }
 }

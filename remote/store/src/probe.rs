@@ -18,11 +18,11 @@ use sakia_remote::request::{CreateOnly, Put, StoreError};
 use super::{ObjectStore, StoreFuture};
 
 /// The byte range used to test range reads.
-const PART: std::ops::Range<u64> = 7..19;
+const PROBE_RANGE: std::ops::Range<u64> = 7..19;
 
 /// The measured request latencies for one small object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct RoundTrips {
+pub struct ProbeLatency {
     /// The latency of a create-only PUT.
     pub put: Duration,
     /// The latency of a GET.
@@ -31,16 +31,16 @@ pub struct RoundTrips {
 
 /// The result of a completed probe.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Probed {
+pub struct ProbeReport {
     /// The measured latencies.
-    pub trips: RoundTrips,
+    pub latency: ProbeLatency,
     /// The capabilities that the store does not provide.
-    pub lacks: Vec<Lack>,
+    pub missing: Vec<MissingCapability>,
 }
 
 /// A required capability that a store does not provide. The message includes advice for the operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Lack {
+pub enum MissingCapability {
     /// A create-only PUT overwrote an existing object.
     #[error(
         "the store overwrites existing objects on create-only writes, so two processes with the same node.id \
@@ -58,33 +58,33 @@ pub enum Lack {
     },
     /// A GET returned different bytes than were written.
     #[error("the store returned different bytes than were written; use a different store")]
-    SameBytes,
+    Integrity,
     /// A range GET did not return the requested bytes.
     #[error(
-        "the store does not support range reads ({why}), so followers will fetch records directly from the \
+        "the store does not support range reads ({reason}), so followers will fetch records directly from the \
              leader; use a store that supports them, or a proxy that forwards the Range header"
     )]
     RangeGet {
         /// The error or the unexpected response.
-        why: String,
+        reason: String,
     },
     /// A listing failed or did not include a newly written object.
     #[error(
-        "the store does not list newly written objects ({why}), so objects of earlier broker epochs will not \
+        "the store does not list newly written objects ({reason}), so objects of earlier broker epochs will not \
              be deleted and a leader cannot recover lost records; grant permission to list the bucket"
     )]
     List {
         /// The error or the unexpected response.
-        why: String,
+        reason: String,
     },
     /// A delete request failed or had no effect.
     #[error(
-        "the store does not delete objects ({why}), so storage costs will grow without bound; grant \
+        "the store does not delete objects ({reason}), so storage costs will grow without bound; grant \
              permission to delete, or configure a lifecycle rule that expires objects"
     )]
     Delete {
         /// The error or the unexpected response.
-        why: String,
+        reason: String,
     },
 }
 
@@ -102,30 +102,32 @@ pub struct ProbeError {
 ///
 /// # Errors
 /// [`ProbeError`] if the store is unreachable, is not writable or fails during the probe. The failure may be transient.
-pub async fn probe(store: &dyn ObjectStore, key: &ObjectKey) -> Result<Probed, ProbeError> {
+pub async fn probe(store: &dyn ObjectStore, key: &ObjectKey) -> Result<ProbeReport, ProbeError> {
     let name = |part: &str| ObjectKey::new(&format!("{key}/{part}"));
     let (alone, raced) = (name("alone"), name("raced"));
     let body = Bytes::from(format!("sakia bucket probe {key}"));
     let put = create(&alone, &body);
-    let mut lacks = Vec::new();
+    let mut missing = Vec::new();
     let started = now();
     store.put(put.clone()).await.map_err(failed("put"))?;
     let put_done = now();
     let read = store.get(&alone, 0..length(&body)).await.map_err(failed("get"))?;
-    let trips = RoundTrips { put: put_done - started, get: now() - put_done };
+    let latency = ProbeLatency { put: put_done - started, get: now() - put_done };
     if read == body {
-        lacks.extend(part_of(store, &alone, &body).await?);
+        missing.extend(probe_range_get(store, &alone, &body).await?);
     } else {
-        lacks.push(Lack::SameBytes);
+        missing.push(MissingCapability::Integrity);
     }
     match store.put(put).await {
-        Err(StoreError::Exists | StoreError::Conflict) => lacks.extend(race(store, &raced).await?),
-        Ok(()) => lacks.push(Lack::CreateOnly),
+        Err(StoreError::AlreadyExists | StoreError::Conflict) => {
+            missing.extend(probe_atomic_create(store, &raced).await?)
+        }
+        Ok(()) => missing.push(MissingCapability::CreateOnly),
         Err(error) => return Err(ProbeError { step: "second put", error }),
     }
-    lacks.extend(list(store, key, &alone).await?);
-    lacks.extend(delete(store, vec![alone, raced]).await?);
-    Ok(Probed { trips, lacks })
+    missing.extend(probe_list(store, key, &alone).await?);
+    missing.extend(probe_delete(store, vec![alone, raced]).await?);
+    Ok(ProbeReport { latency, missing })
 }
 
 fn create(key: &ObjectKey, body: &Bytes) -> Put {
@@ -142,26 +144,35 @@ fn length(bytes: &Bytes) -> u64 {
 
 /// Returns the message of a permanent error, which indicates a missing capability. A transient error fails the probe
 /// instead.
-fn lasting(step: &'static str, error: StoreError) -> Result<String, ProbeError> {
+fn permanent_reason(step: &'static str, error: StoreError) -> Result<String, ProbeError> {
     match error {
-        StoreError::Retry { .. } | StoreError::Unknown { .. } | StoreError::Conflict => Err(ProbeError { step, error }),
+        StoreError::Transient { .. } | StoreError::Unknown { .. } | StoreError::Conflict => {
+            Err(ProbeError { step, error })
+        }
         _ => Ok(error.to_string()),
     }
 }
 
-async fn part_of(store: &dyn ObjectStore, key: &ObjectKey, body: &Bytes) -> Result<Option<Lack>, ProbeError> {
-    let place = |at: u64| usize::try_from(at).expect("a small constant");
-    match store.get(key, PART).await {
-        Ok(part) if part == body[place(PART.start)..place(PART.end)] => Ok(None),
-        Ok(part) => {
-            Ok(Some(Lack::RangeGet { why: format!("received {} bytes that do not match the range", part.len()) }))
-        }
-        Err(error) => Ok(Some(Lack::RangeGet { why: lasting("range get", error)? })),
+async fn probe_range_get(
+    store: &dyn ObjectStore,
+    key: &ObjectKey,
+    body: &Bytes,
+) -> Result<Option<MissingCapability>, ProbeError> {
+    let to_index = |at: u64| usize::try_from(at).expect("a small constant");
+    match store.get(key, PROBE_RANGE).await {
+        Ok(part) if part == body[to_index(PROBE_RANGE.start)..to_index(PROBE_RANGE.end)] => Ok(None),
+        Ok(part) => Ok(Some(MissingCapability::RangeGet {
+            reason: format!("received {} bytes that do not match the range", part.len()),
+        })),
+        Err(error) => Ok(Some(MissingCapability::RangeGet { reason: permanent_reason("range get", error)? })),
     }
 }
 
 /// Tests atomicity with two concurrent create-only PUTs of the same key.
-async fn race(store: &dyn ObjectStore, key: &ObjectKey) -> Result<Option<Lack>, ProbeError> {
+async fn probe_atomic_create(
+    store: &dyn ObjectStore,
+    key: &ObjectKey,
+) -> Result<Option<MissingCapability>, ProbeError> {
     let bodies =
         [Bytes::from_static(b"sakia bucket probe, racer 0"), Bytes::from_static(b"sakia bucket probe, racer 1")];
     let [first, second] = both(bodies.each_ref().map(|body| store.put(create(key, body)))).await;
@@ -169,14 +180,14 @@ async fn race(store: &dyn ObjectStore, key: &ObjectKey) -> Result<Option<Lack>, 
     for (body, outcome) in bodies.into_iter().zip([first, second]) {
         match outcome {
             Ok(()) => winners.push(body),
-            Err(StoreError::Exists | StoreError::Conflict) => {}
+            Err(StoreError::AlreadyExists | StoreError::Conflict) => {}
             Err(error) => return Err(ProbeError { step: "concurrent put", error }),
         }
     }
-    let [winner] = &winners[..] else { return Ok(Some(Lack::AtomicCreate { winners: winners.len() })) };
-    let stands = store.get(key, 0..length(winner)).await.map_err(failed("get after concurrent put"))?;
+    let [winner] = &winners[..] else { return Ok(Some(MissingCapability::AtomicCreate { winners: winners.len() })) };
+    let stored = store.get(key, 0..length(winner)).await.map_err(failed("get after concurrent put"))?;
     // If the bytes differ, the losing PUT took effect although it reported failure.
-    Ok((stands != winner).then_some(Lack::AtomicCreate { winners: 2 }))
+    Ok((stored != winner).then_some(MissingCapability::AtomicCreate { winners: 2 }))
 }
 
 async fn both<T>(mut futures: [StoreFuture<T>; 2]) -> [Result<T, StoreError>; 2] {
@@ -195,22 +206,28 @@ async fn both<T>(mut futures: [StoreFuture<T>; 2]) -> [Result<T, StoreError>; 2]
     outcomes.map(|outcome| outcome.expect("both futures have completed"))
 }
 
-async fn list(store: &dyn ObjectStore, key: &ObjectKey, written: &ObjectKey) -> Result<Option<Lack>, ProbeError> {
+async fn probe_list(
+    store: &dyn ObjectStore,
+    key: &ObjectKey,
+    written: &ObjectKey,
+) -> Result<Option<MissingCapability>, ProbeError> {
     match store.list(&format!("{key}/"), None).await {
         Ok(page) if page.objects.iter().any(|object| object.key == *written) => Ok(None),
-        Ok(page) => Ok(Some(Lack::List { why: format!("listed {} keys without the new one", page.objects.len()) })),
-        Err(error) => Ok(Some(Lack::List { why: lasting("list", error)? })),
+        Ok(page) => Ok(Some(MissingCapability::List {
+            reason: format!("listed {} keys without the new one", page.objects.len()),
+        })),
+        Err(error) => Ok(Some(MissingCapability::List { reason: permanent_reason("list", error)? })),
     }
 }
 
-async fn delete(store: &dyn ObjectStore, keys: Vec<ObjectKey>) -> Result<Option<Lack>, ProbeError> {
+async fn probe_delete(store: &dyn ObjectStore, keys: Vec<ObjectKey>) -> Result<Option<MissingCapability>, ProbeError> {
     let first = keys[0].clone();
     if let Err(error) = store.delete(keys).await {
-        return Ok(Some(Lack::Delete { why: lasting("delete", error)? }));
+        return Ok(Some(MissingCapability::Delete { reason: permanent_reason("delete", error)? }));
     }
     match store.get(&first, 0..1).await {
-        Err(StoreError::Missing) => Ok(None),
-        Ok(_) => Ok(Some(Lack::Delete { why: "the object still exists".to_owned() })),
+        Err(StoreError::NotFound) => Ok(None),
+        Ok(_) => Ok(Some(MissingCapability::Delete { reason: "the object still exists".to_owned() })),
         Err(error) => Err(ProbeError { step: "get after delete", error }),
     }
 }

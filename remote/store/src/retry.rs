@@ -33,23 +33,23 @@ impl Default for RetryPolicy {
 
 /// The action to take after a failed attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Decision {
+pub enum RetryAction {
     /// Retry after this delay.
-    After(Duration),
+    RetryAfter(Duration),
     /// Stop retrying and return the error to the caller.
-    GiveUp,
+    Abort,
 }
 
 /// The retry state of one request.
 #[derive(Clone, Debug)]
-pub struct Retries {
+pub struct RetryState {
     policy: RetryPolicy,
     started: Duration,
     failed: u32,
-    bad_replies: u32,
+    invalid_responses: u32,
 }
 
-impl Retries {
+impl RetryState {
     /// Creates the state for a request whose first attempt starts at `started`.
     ///
     /// # Panics
@@ -57,33 +57,34 @@ impl Retries {
     #[must_use]
     pub fn new(policy: RetryPolicy, started: Duration) -> Self {
         assert!(policy.attempts_max > 0, "the policy must allow at least one attempt");
-        Self { policy, started, failed: 0, bad_replies: 0 }
+        Self { policy, started, failed: 0, invalid_responses: 0 }
     }
 
     /// Records a failed attempt and decides whether to retry.
     ///
     /// `random` selects a delay between zero and the current backoff, so that clients that failed together do not retry
     /// together.
-    pub fn decide(&mut self, error: &StoreError, now: Duration, random: u64) -> Decision {
+    pub fn decide(&mut self, error: &StoreError, now: Duration, random: u64) -> RetryAction {
         self.failed += 1;
-        let again = match error {
-            StoreError::Retry { .. } | StoreError::Unknown { .. } | StoreError::Conflict => true,
-            StoreError::BadReply { .. } => {
-                self.bad_replies += 1;
-                self.bad_replies == 1
+        let is_retryable = match error {
+            StoreError::Transient { .. } | StoreError::Unknown { .. } | StoreError::Conflict => true,
+            StoreError::InvalidResponse { .. } => {
+                self.invalid_responses += 1;
+                self.invalid_responses == 1
             }
-            StoreError::Exists | StoreError::Missing | StoreError::OutOfRange { .. } | StoreError::Refused { .. } => {
-                false
-            }
+            StoreError::AlreadyExists
+            | StoreError::NotFound
+            | StoreError::OutOfRange { .. }
+            | StoreError::Rejected { .. } => false,
         };
-        if !again || self.failed >= self.policy.attempts_max {
-            return Decision::GiveUp;
+        if !is_retryable || self.failed >= self.policy.attempts_max {
+            return RetryAction::Abort;
         }
         let wait = self.wait(random);
         if now + wait > self.started + self.policy.deadline {
-            return Decision::GiveUp;
+            return RetryAction::Abort;
         }
-        Decision::After(wait)
+        RetryAction::RetryAfter(wait)
     }
 
     fn wait(&self, random: u64) -> Duration {
@@ -105,7 +106,7 @@ mod tests {
     use super::*;
 
     fn slow_down() -> StoreError {
-        StoreError::Retry { why: "503".to_owned() }
+        StoreError::Transient { reason: "503".to_owned() }
     }
 
     const POLICY: RetryPolicy = RetryPolicy {
@@ -117,49 +118,49 @@ mod tests {
 
     #[test]
     fn backoff_doubles_up_to_maximum_until_attempts_are_exhausted() {
-        let mut retries = Retries::new(POLICY, Duration::ZERO);
+        let mut retries = RetryState::new(POLICY, Duration::ZERO);
         let mut longest = Vec::new();
         // The random values include the upper bound of each backoff, so the longest delay observed equals that bound.
         for _ in 0..4 {
             let mut wait = Duration::ZERO;
             for random in [u64::MAX, 9_999_999, 10_000_000, 20_000_000, 35_000_000, 1] {
                 let mut copy = retries.clone();
-                if let Decision::After(w) = copy.decide(&slow_down(), Duration::ZERO, random) {
+                if let RetryAction::RetryAfter(w) = copy.decide(&slow_down(), Duration::ZERO, random) {
                     wait = wait.max(w);
                 }
             }
             longest.push(wait.as_millis());
-            assert_ne!(retries.decide(&slow_down(), Duration::ZERO, 0), Decision::GiveUp);
+            assert_ne!(retries.decide(&slow_down(), Duration::ZERO, 0), RetryAction::Abort);
         }
         assert_eq!(longest, [10, 20, 35, 35]);
-        assert_eq!(retries.decide(&slow_down(), Duration::ZERO, 0), Decision::GiveUp);
+        assert_eq!(retries.decide(&slow_down(), Duration::ZERO, 0), RetryAction::Abort);
         assert_eq!(retries.failed(), 5);
     }
 
     #[test]
     fn no_retry_begins_after_the_deadline() {
-        let mut retries = Retries::new(POLICY, Duration::from_secs(3));
+        let mut retries = RetryState::new(POLICY, Duration::from_secs(3));
         let now = Duration::from_millis(3_999);
-        assert_eq!(retries.decide(&slow_down(), now, 2_000_000), Decision::GiveUp);
-        let mut retries = Retries::new(POLICY, Duration::from_secs(3));
-        assert_eq!(retries.decide(&slow_down(), now, 500_000), Decision::After(Duration::from_micros(500)));
+        assert_eq!(retries.decide(&slow_down(), now, 2_000_000), RetryAction::Abort);
+        let mut retries = RetryState::new(POLICY, Duration::from_secs(3));
+        assert_eq!(retries.decide(&slow_down(), now, 500_000), RetryAction::RetryAfter(Duration::from_micros(500)));
     }
 
     #[test]
     fn retries_conflicts_and_timeouts_but_not_definite_errors() {
-        let first = |error: StoreError| Retries::new(POLICY, Duration::ZERO).decide(&error, Duration::ZERO, 0);
-        assert_eq!(first(StoreError::Conflict), Decision::After(Duration::ZERO));
-        assert_eq!(first(StoreError::late(Duration::ZERO)), Decision::After(Duration::ZERO));
-        assert_eq!(first(StoreError::Exists), Decision::GiveUp);
-        assert_eq!(first(StoreError::Missing), Decision::GiveUp);
-        assert_eq!(first(StoreError::Refused { why: String::new() }), Decision::GiveUp);
+        let first = |error: StoreError| RetryState::new(POLICY, Duration::ZERO).decide(&error, Duration::ZERO, 0);
+        assert_eq!(first(StoreError::Conflict), RetryAction::RetryAfter(Duration::ZERO));
+        assert_eq!(first(StoreError::timeout(Duration::ZERO)), RetryAction::RetryAfter(Duration::ZERO));
+        assert_eq!(first(StoreError::AlreadyExists), RetryAction::Abort);
+        assert_eq!(first(StoreError::NotFound), RetryAction::Abort);
+        assert_eq!(first(StoreError::Rejected { reason: String::new() }), RetryAction::Abort);
     }
 
     #[test]
     fn retries_invalid_response_once() {
-        let mut retries = Retries::new(POLICY, Duration::ZERO);
-        let bad = StoreError::BadReply { why: "short".to_owned() };
-        assert_eq!(retries.decide(&bad, Duration::ZERO, 0), Decision::After(Duration::ZERO));
-        assert_eq!(retries.decide(&bad, Duration::ZERO, 0), Decision::GiveUp);
+        let mut retries = RetryState::new(POLICY, Duration::ZERO);
+        let bad = StoreError::InvalidResponse { reason: "short".to_owned() };
+        assert_eq!(retries.decide(&bad, Duration::ZERO, 0), RetryAction::RetryAfter(Duration::ZERO));
+        assert_eq!(retries.decide(&bad, Duration::ZERO, 0), RetryAction::Abort);
     }
 }

@@ -49,7 +49,7 @@ impl fmt::Debug for S3Credentials {
 
 /// Connection settings for an S3 bucket.
 #[derive(Clone, Debug)]
-pub struct S3Settings {
+pub struct S3Config {
     /// The bucket, its endpoint and the request options.
     pub url: S3Url,
     /// Static credentials, or `None` to use the SDK's default provider chain.
@@ -64,7 +64,7 @@ pub struct S3Settings {
     pub idle_timeout: Duration,
 }
 
-impl S3Settings {
+impl S3Config {
     /// Returns the defaults: one thread, a 1 s connect timeout, a 4 s attempt timeout and a 15 s idle timeout.
     #[must_use]
     pub fn new(url: S3Url, credentials: impl Into<Option<S3Credentials>>) -> Self {
@@ -83,6 +83,6 @@ impl S3Settings {
 ///
 /// # Errors
 /// If a store thread or its runtime cannot be started.
-pub fn open(settings: &S3Settings) -> io::Result<ThreadedStore> {
-    ThreadedStore::start(settings.threads, |counters| Ok(S3Client::new(settings, counters)))
+pub fn open(config: &S3Config) -> io::Result<ThreadedStore> {
+    ThreadedStore::start(config.threads, |counters| Ok(S3Client::new(config, counters)))
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::sim::WALL_CLOCK_START_MS;
 use sakia_io::{now, sleep};
-use sakia_remote::cost::{Purpose, StatusClass, StoreCounters, StoreCounts, Verb};
+use sakia_remote::cost::{Purpose, StatusClass, StoreCounts, StoreMetrics, Verb};
 use sakia_remote::key::ObjectKey;
 use sakia_remote::limits::DELETE_KEYS_MAX;
 use sakia_remote::request::{ListedObject, Listing, Put, StoreError};
@@ -45,7 +45,7 @@ impl Default for Latency {
 
 /// The availability of the bucket to all clients.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub enum Reach {
+pub enum Availability {
     /// The bucket serves requests.
     #[default]
     Up,
@@ -59,47 +59,47 @@ pub enum Reach {
 #[derive(Clone, Default, Debug)]
 pub struct Faults {
     /// The availability of the bucket to all clients.
-    pub reach: Reach,
+    pub availability: Availability,
     /// The names of the clients that cannot reach the bucket.
-    pub cut_clients: BTreeSet<String>,
+    pub partitioned_clients: BTreeSet<String>,
     /// The objects for which a GET returns 404 although they exist.
     pub hidden: BTreeSet<ObjectKey>,
     /// The rate of attempts that fail with a 503 and have no effect, per 1,000.
     pub slow_downs_per_mille: u32,
     /// The rate of PUTs that take effect but lose their response, per 1,000.
-    pub lost_put_replies_per_mille: u32,
+    pub lost_put_responses_per_mille: u32,
     /// The number of upcoming PUTs that take effect but lose their response.
-    pub next_lost_put_replies: u32,
+    pub next_lost_put_responses: u32,
     /// The number of upcoming create-only PUTs that fail with a 409 and have no effect.
     pub next_conflicts: u32,
     /// The rate of GETs whose response is truncated by one byte, per 1,000.
     pub short_gets_per_mille: u32,
     /// The rate of GETs whose response has one flipped bit, per 1,000. The stored object is not modified.
-    pub turned_gets_per_mille: u32,
+    pub corrupt_gets_per_mille: u32,
     /// The rate of attempts that take an extra second, per 1,000.
     pub stalls_per_mille: u32,
     /// Extra latency for every attempt.
-    pub slow: Duration,
+    pub extra_latency: Duration,
     /// Extra latency for connecting, paid by a client's first request and after it has been idle for
     /// `CONNECTION_IDLE_MAX`.
-    pub connecting: Duration,
+    pub connect_latency: Duration,
 }
 
 /// The request counts for one client and request type.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Requests {
+pub struct RequestCounts {
     /// The number of requests that the client has started.
     pub sent: u64,
     /// The number of requests that the bucket has executed, excluding injected 503s and 403s. Their responses may still
     /// be in flight.
-    pub carried_out: u64,
+    pub executed: u64,
 }
 
 /// A simulated bucket. Clones share the same state.
 #[derive(Clone)]
 pub struct SimulatedBucket {
     state: Arc<Mutex<State>>,
-    ledger: StoreCounters,
+    ledger: StoreMetrics,
 }
 
 impl SimulatedBucket {
@@ -112,13 +112,13 @@ impl SimulatedBucket {
     /// Creates an empty bucket with the given latencies.
     #[must_use]
     pub fn with_latency(seed: u64, latency: Latency) -> Self {
-        Self { state: Arc::new(Mutex::new(State::new(seed, latency))), ledger: StoreCounters::default() }
+        Self { state: Arc::new(Mutex::new(State::new(seed, latency))), ledger: StoreMetrics::default() }
     }
 
     /// Creates a client. [`Faults::partitioned_clients`] refers to it by `name`.
     #[must_use]
     pub fn client(&self, name: &str) -> SimulatedStore {
-        SimulatedStore { bucket: self.clone(), name: Arc::from(name), counters: StoreCounters::default() }
+        SimulatedStore { bucket: self.clone(), name: Arc::from(name), counters: StoreMetrics::default() }
     }
 
     /// Modifies the injected faults.
@@ -134,14 +134,14 @@ impl SimulatedBucket {
     }
 
     /// Returns the client's peak number of concurrent PUTs since the previous call.
-    pub fn puts_at_once(&self, client: &str) -> usize {
+    pub fn take_peak_concurrent_puts(&self, client: &str) -> usize {
         self.lock().clients.get_mut(client).map_or(0, bucket::Client::take_puts_max)
     }
 
     /// Returns the client's request counts for `verb`.
     #[must_use]
-    pub fn requests(&self, client: &str, verb: Verb) -> Requests {
-        self.lock().clients.get(client).map_or_else(Requests::default, |client| client.requests(verb))
+    pub fn requests(&self, client: &str, verb: Verb) -> RequestCounts {
+        self.lock().clients.get(client).map_or_else(RequestCounts::default, |client| client.requests(verb))
     }
 
     /// Returns the keys of all objects in sorted order.
@@ -188,13 +188,13 @@ fn clock_ms() -> i64 {
 pub struct SimulatedStore {
     bucket: SimulatedBucket,
     name: Arc<str>,
-    counters: StoreCounters,
+    counters: StoreMetrics,
 }
 
 impl SimulatedStore {
     /// Makes this client share the request counters of `other`.
     #[must_use]
-    pub fn counting_with(self, other: &Self) -> Self {
+    pub fn share_counters_with(self, other: &Self) -> Self {
         Self { counters: other.counters.clone(), ..self }
     }
 
@@ -209,35 +209,35 @@ impl SimulatedStore {
             let connecting = state.begin(&self.name, verb, now());
             (connecting + state.draw_latency(verb), state.latency.attempt_timeout)
         };
-        let mut open = OpenAttempt { store: &self, verb, class: StatusClass::Unanswered };
+        let mut open = AttemptGuard { store: &self, verb, class: StatusClass::NoResponse };
         sleep(latency / 2).await;
-        let answer = self.bucket.lock().answer(&self.name, verb, apply);
-        let Some(answer) = answer else {
+        let response = self.bucket.lock().execute(&self.name, verb, apply);
+        let Some(response) = response else {
             sleep(attempt_timeout).await;
-            return Err(StoreError::late(attempt_timeout));
+            return Err(StoreError::timeout(attempt_timeout));
         };
-        let class = StatusClass::of_outcome(&answer.result);
-        self.bucket.ledger.attempt(verb, class);
-        if answer.reply_lost {
+        let class = StatusClass::of_outcome(&response.result);
+        self.bucket.ledger.record_attempt(verb, class);
+        if response.response_lost {
             sleep(attempt_timeout).await;
-            return Err(StoreError::late(attempt_timeout));
+            return Err(StoreError::timeout(attempt_timeout));
         }
         sleep(latency - latency / 2).await;
         open.class = class;
-        answer.result
+        response.result
     }
 }
 
 /// A guard that counts the attempt when it completes or its future is dropped.
-struct OpenAttempt<'a> {
+struct AttemptGuard<'a> {
     store: &'a SimulatedStore,
     verb: Verb,
     class: StatusClass,
 }
 
-impl Drop for OpenAttempt<'_> {
+impl Drop for AttemptGuard<'_> {
     fn drop(&mut self) {
-        self.store.counters.attempt(self.verb, self.class);
+        self.store.counters.record_attempt(self.verb, self.class);
         self.store.bucket.lock().end(&self.store.name, self.verb);
     }
 }
@@ -248,13 +248,13 @@ impl ObjectStore for SimulatedStore {
         Box::pin(async move {
             let length = put.length();
             let (sent, ledger) = (store.counters.clone(), store.bucket.ledger.clone());
-            sent.sent(length);
+            sent.record_sent(length);
             let modified_ms = clock_ms();
             store
                 .attempt(Verb::Put, move |state| {
                     let outcome = state.put(put, modified_ms);
                     if outcome.is_ok() {
-                        ledger.sent(length);
+                        ledger.record_sent(length);
                     }
                     outcome
                 })
@@ -274,12 +274,12 @@ impl ObjectStore for SimulatedStore {
                 .attempt(Verb::Get, move |state| {
                     let outcome = state.get(&key, range);
                     if let Ok(bytes) = &outcome {
-                        ledger.received(length(bytes));
+                        ledger.record_received(length(bytes));
                     }
                     outcome
                 })
                 .await?;
-            received.received(length(&bytes));
+            received.record_received(length(&bytes));
             Ok(bytes)
         })
     }
@@ -300,11 +300,11 @@ impl ObjectStore for SimulatedStore {
         Box::pin(store.attempt(Verb::List, move |state| Ok(state.list(&prefix, after.as_ref()))))
     }
 
-    fn counting(&self, purpose: Purpose) -> Rc<dyn ObjectStore> {
-        Rc::new(Self { counters: self.counters.counting(purpose), ..self.clone() })
+    fn with_purpose(&self, purpose: Purpose) -> Rc<dyn ObjectStore> {
+        Rc::new(Self { counters: self.counters.with_purpose(purpose), ..self.clone() })
     }
 
-    fn counters(&self) -> StoreCounters {
+    fn counters(&self) -> StoreMetrics {
         self.counters.clone()
     }
 }

@@ -13,20 +13,20 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sakia_io::{Reply, oneshot};
-use sakia_remote::cost::{Purpose, StoreCounters};
+use sakia_io::{OneshotSender, oneshot};
+use sakia_remote::cost::{Purpose, StoreMetrics};
 use sakia_remote::key::ObjectKey;
 use sakia_remote::limits::{DELETE_KEYS_MAX, FILE_CALLS_MAX, STORE_IN_FLIGHT_MAX, STORE_QUEUE_MAX};
 use sakia_remote::request::{Listing, Put, StoreError};
 use tokio::sync::Semaphore;
 
-use super::classify::names_behind;
+use super::classify::retain_keys_after;
 use super::{ObjectStore, StoreFuture};
 
 /// A backend that executes single request attempts. Each task on a store thread gets its own clone.
 pub(super) trait Client: Send + 'static {
     /// Returns a clone that records its requests in `counters`.
-    fn counting(&self, counters: StoreCounters) -> Self;
+    fn with_counters(&self, counters: StoreMetrics) -> Self;
 
     fn put(&self, put: Put) -> impl Future<Output = Result<(), StoreError>> + Send;
 
@@ -44,16 +44,16 @@ pub(super) trait Client: Send + 'static {
 /// An [`ObjectStore`] backed by store threads. Clones share the threads, which exit when the last clone is dropped.
 #[derive(Clone)]
 pub struct ThreadedStore {
-    queue: flume::Sender<(StoreCounters, Request)>,
-    counters: StoreCounters,
+    queue: flume::Sender<(StoreMetrics, Request)>,
+    counters: StoreMetrics,
 }
 
 impl ThreadedStore {
     /// Starts `threads` store threads, each with its own client created by `make`. No request is sent yet.
-    pub(super) fn start<C: Client>(threads: usize, make: impl Fn(StoreCounters) -> io::Result<C>) -> io::Result<Self> {
+    pub(super) fn start<C: Client>(threads: usize, make: impl Fn(StoreMetrics) -> io::Result<C>) -> io::Result<Self> {
         assert!(threads > 0, "at least one store thread is required");
         let (queue, requests) = flume::bounded(STORE_QUEUE_MAX);
-        let counters = StoreCounters::default();
+        let counters = StoreMetrics::default();
         for number in 0..threads {
             let mut builder = tokio::runtime::Builder::new_current_thread();
             let runtime = builder.enable_all().max_blocking_threads(FILE_CALLS_MAX).build()?;
@@ -67,31 +67,31 @@ impl ThreadedStore {
 
     /// Returns a handle to the same store whose requests are attributed to `purpose`.
     #[must_use]
-    pub fn counting(&self, purpose: Purpose) -> Self {
-        Self { queue: self.queue.clone(), counters: self.counters.counting(purpose) }
+    pub fn with_purpose(&self, purpose: Purpose) -> Self {
+        Self { queue: self.queue.clone(), counters: self.counters.with_purpose(purpose) }
     }
 
     /// Makes this store share the request counters of `other`.
     #[must_use]
-    pub(super) fn counting_with(self, other: &Self) -> Self {
+    pub(super) fn share_counters_with(self, other: &Self) -> Self {
         Self { counters: other.counters.clone(), ..self }
     }
 
-    fn ask<T: Send + 'static>(&self, request: impl FnOnce(StoreReply<T>) -> Request) -> StoreFuture<T> {
-        let (reply, answer) = oneshot();
-        let request = (self.counters.clone(), request(reply));
+    fn submit<T: Send + 'static>(&self, request: impl FnOnce(ResultSender<T>) -> Request) -> StoreFuture<T> {
+        let (sender, receiver) = oneshot();
+        let request = (self.counters.clone(), request(sender));
         let queue = self.queue.clone();
         Box::pin(async move {
-            let gone = || StoreError::Unknown { why: "store thread has exited".to_owned(), is_late: false };
-            queue.send_async(request).await.map_err(|_| gone())?;
-            answer.await.unwrap_or_else(|| Err(gone()))
+            let exited = || StoreError::Unknown { reason: "store thread has exited".to_owned(), timed_out: false };
+            queue.send_async(request).await.map_err(|_| exited())?;
+            receiver.await.unwrap_or_else(|| Err(exited()))
         })
     }
 }
 
 impl ObjectStore for ThreadedStore {
     fn put(&self, put: Put) -> StoreFuture<()> {
-        self.ask(|reply| Request::Put(put, reply))
+        self.submit(|sender| Request::Put(put, sender))
     }
 
     fn get(&self, key: &ObjectKey, range: Range<u64>) -> StoreFuture<Bytes> {
@@ -100,64 +100,64 @@ impl ObjectStore for ThreadedStore {
             return Box::pin(ready(Ok(Bytes::new())));
         }
         let key = key.clone();
-        self.ask(|reply| Request::Get(key, range, reply))
+        self.submit(|sender| Request::Get(key, range, sender))
     }
 
     fn delete(&self, keys: Vec<ObjectKey>) -> StoreFuture<()> {
         assert!(keys.len() <= DELETE_KEYS_MAX, "one delete request has at most {DELETE_KEYS_MAX} keys");
-        self.ask(|reply| Request::Delete(keys, reply))
+        self.submit(|sender| Request::Delete(keys, sender))
     }
 
     fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> StoreFuture<Listing> {
         let (prefix, after) = (prefix.to_owned(), after.cloned());
-        self.ask(|reply| Request::List(prefix, after, reply))
+        self.submit(|sender| Request::List(prefix, after, sender))
     }
 
-    fn counting(&self, purpose: Purpose) -> Rc<dyn ObjectStore> {
-        Rc::new(Self::counting(self, purpose))
+    fn with_purpose(&self, purpose: Purpose) -> Rc<dyn ObjectStore> {
+        Rc::new(Self::with_purpose(self, purpose))
     }
 
-    fn counters(&self) -> StoreCounters {
+    fn counters(&self) -> StoreMetrics {
         self.counters.clone()
     }
 }
 
-type StoreReply<T> = Reply<Result<T, StoreError>>;
+type ResultSender<T> = OneshotSender<Result<T, StoreError>>;
 
 /// A request to a store thread. A PUT keeps its buffers alive until the attempt completes.
 enum Request {
-    Put(Put, StoreReply<()>),
-    Get(ObjectKey, Range<u64>, StoreReply<Bytes>),
-    Delete(Vec<ObjectKey>, StoreReply<()>),
-    List(String, Option<ObjectKey>, StoreReply<Listing>),
+    Put(Put, ResultSender<()>),
+    Get(ObjectKey, Range<u64>, ResultSender<Bytes>),
+    Delete(Vec<ObjectKey>, ResultSender<()>),
+    List(String, Option<ObjectKey>, ResultSender<Listing>),
 }
 
 /// Serves requests until all senders are dropped and all dequeued requests have completed.
-async fn run<C: Client>(client: C, queue: flume::Receiver<(StoreCounters, Request)>) {
-    let slots = Arc::new(Semaphore::new(STORE_IN_FLIGHT_MAX));
+async fn run<C: Client>(client: C, queue: flume::Receiver<(StoreMetrics, Request)>) {
+    let permits = Arc::new(Semaphore::new(STORE_IN_FLIGHT_MAX));
     loop {
         // Acquire a permit before dequeuing, so that a busy thread leaves the request for another one.
-        let slot = Arc::clone(&slots).acquire_owned().await.expect("the semaphore is never closed");
+        let permit = Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
         let Ok((counters, request)) = queue.recv_async().await else { break };
-        let client = client.counting(counters);
+        let client = client.with_counters(counters);
         tokio::spawn(async move {
-            carry_out(client, request).await;
-            drop(slot);
+            execute(client, request).await;
+            drop(permit);
         });
     }
     let all = u32::try_from(STORE_IN_FLIGHT_MAX).expect("a small constant");
-    drop(slots.acquire_many(all).await);
+    drop(permits.acquire_many(all).await);
 }
 
-async fn carry_out<C: Client>(client: C, request: Request) {
+async fn execute<C: Client>(client: C, request: Request) {
     // The result is discarded if the caller is no longer waiting.
     match request {
-        Request::Put(put, reply) => drop(reply.send(client.put(put).await)),
-        Request::Get(key, range, reply) => drop(reply.send(client.get(key, range).await)),
-        Request::Delete(keys, reply) => drop(reply.send(client.delete(keys).await)),
-        Request::List(prefix, after, reply) => {
+        Request::Put(put, sender) => drop(sender.send(client.put(put).await)),
+        Request::Get(key, range, sender) => drop(sender.send(client.get(key, range).await)),
+        Request::Delete(keys, sender) => drop(sender.send(client.delete(keys).await)),
+        Request::List(prefix, after, sender) => {
             let page = client.list(prefix, after.clone()).await;
-            drop(reply.send(page.and_then(|page| names_behind(page, after.as_ref()))));
+            drop(sender.send(page.and_then(|page| retain_keys_after(page, after.as_ref()))));
         }
     }
 }

@@ -16,34 +16,34 @@ use sakia_remote::wal::object::{ObjectId, read_head};
 use sakia_remote::wal::seal::SEAL_LENGTH;
 
 use super::ObjectStore;
-use super::hedge::Hedge;
-use super::hedged::{Sent, hedged};
-use super::retry::{Decision, Retries, RetryPolicy};
+use super::hedge::HedgePolicy;
+use super::hedged::{HedgeOutcome, hedged};
+use super::retry::{RetryAction, RetryPolicy, RetryState};
 
 /// How a successful upload was confirmed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Settled {
+pub enum PutOutcome {
     /// A PUT returned success.
     Created,
     /// The object already existed, created by an earlier or hedged attempt of this upload.
-    FoundOwn,
+    AlreadyCreated,
 }
 
 /// The reason why an upload failed or could not be confirmed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unsettled {
+pub enum PutError {
     /// Another writer holds the key. The stream has ended and the broker must register again.
     #[error("fenced: key {key} already contains {found}")]
     Fenced {
         /// The key of the object.
         key: String,
         /// What the other writer stored under the key.
-        found: Found,
+        found: ConflictingObject,
     },
     /// The retry policy was exhausted. The object may or may not exist, so its key must never be reused for different
     /// bytes.
     #[error("upload outcome is unknown after {attempts} attempts: {last}")]
-    GaveUp {
+    RetriesExhausted {
         /// The number of failed attempts.
         attempts: u32,
         /// The error of the last attempt.
@@ -53,7 +53,7 @@ pub enum Unsettled {
 
 /// The object that another writer has stored under the key of an upload.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Found {
+pub enum ConflictingObject {
     /// A valid WAL object with a different object ID.
     Object(ObjectId),
     /// A seal written by the broker that has taken over leadership.
@@ -62,7 +62,7 @@ pub enum Found {
     Foreign,
 }
 
-impl std::fmt::Display for Found {
+impl std::fmt::Display for ConflictingObject {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Object(id) => write!(f, "object {id}"),
@@ -74,7 +74,7 @@ impl std::fmt::Display for Found {
 
 /// The reason for an additional PUT of the same object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Again {
+pub enum ResendReason {
     /// The previous attempt is slow.
     Hedged,
     /// The previous attempt failed.
@@ -83,8 +83,8 @@ pub enum Again {
 
 /// An existing key decides the upload, because reading the object reveals its owner regardless of the other attempt's
 /// result.
-fn is_taken(error: &StoreError) -> bool {
-    *error == StoreError::Exists
+fn is_already_exists(error: &StoreError) -> bool {
+    *error == StoreError::AlreadyExists
 }
 
 /// Uploads `object`, retrying according to `policy`. Calls `on_resend` for every PUT after the first.
@@ -92,40 +92,42 @@ fn is_taken(error: &StoreError) -> bool {
 /// # Errors
 /// [`PutError::Fenced`] if another writer holds the key, or [`PutError::RetriesExhausted`] if the outcome is still
 /// unknown when the policy allows no more retries.
-pub async fn put_settled(
+pub async fn put_with_retry(
     store: &dyn ObjectStore,
     object: &FrozenObject,
     policy: RetryPolicy,
-    hedge: &RefCell<Hedge>,
-    note_again: impl Fn(Again),
-) -> Result<Settled, Unsettled> {
-    let mut retries = Retries::new(policy, now().as_duration());
+    hedge: &RefCell<HedgePolicy>,
+    on_resend: impl Fn(ResendReason),
+) -> Result<PutOutcome, PutError> {
+    let mut retries = RetryState::new(policy, now().as_duration());
     loop {
         let request = || {
             let mut put = object.put();
-            if retries.failed() > 0 && is_planted(Planted::RetryDiffers) {
+            if retries.failed() > 0 && is_planted(Planted::TruncatePutRetry) {
                 put.parts.pop();
             }
             store.put(put)
         };
-        let (sent, outcome) = hedged(hedge, request, is_taken).await;
-        if sent == Sent::Twice {
-            note_again(Again::Hedged);
+        let (sent, outcome) = hedged(hedge, request, is_already_exists).await;
+        if sent == HedgeOutcome::Twice {
+            on_resend(ResendReason::Hedged);
         }
         let outcome = match outcome {
-            Ok(()) => return Ok(Settled::Created),
-            Err(StoreError::Exists) => whose(store, object).await,
+            Ok(()) => return Ok(PutOutcome::Created),
+            Err(StoreError::AlreadyExists) => read_owner(store, object).await,
             Err(error) => Err(error),
         };
         match outcome {
-            Ok(Owner::Own) => return Ok(Settled::FoundOwn),
-            Ok(Owner::Other(found)) => return Err(Unsettled::Fenced { key: object.key().to_string(), found }),
+            Ok(Owner::Own) => return Ok(PutOutcome::AlreadyCreated),
+            Ok(Owner::Other(found)) => return Err(PutError::Fenced { key: object.key().to_string(), found }),
             Err(error) => match retries.decide(&error, now().as_duration(), random_u64()) {
-                Decision::After(wait) => {
+                RetryAction::RetryAfter(wait) => {
                     sleep(wait).await;
-                    note_again(Again::Retried);
+                    on_resend(ResendReason::Retried);
                 }
-                Decision::GiveUp => return Err(Unsettled::GaveUp { attempts: retries.failed(), last: error }),
+                RetryAction::Abort => {
+                    return Err(PutError::RetriesExhausted { attempts: retries.failed(), last: error });
+                }
             },
         }
     }
@@ -133,12 +135,12 @@ pub async fn put_settled(
 
 enum Owner {
     Own,
-    Other(Found),
+    Other(ConflictingObject),
 }
 
 /// Reads the head stored under the object's key to determine who wrote it. An error means that the owner is still
 /// unknown.
-async fn whose(store: &dyn ObjectStore, object: &FrozenObject) -> Result<Owner, StoreError> {
+async fn read_owner(store: &dyn ObjectStore, object: &FrozenObject) -> Result<Owner, StoreError> {
     let read = || store.get(object.key(), 0..u64::from(object.reference().head_length()));
     let found = match read().await {
         // Read once more, so that corruption in transit does not end the stream.
@@ -149,15 +151,16 @@ async fn whose(store: &dyn ObjectStore, object: &FrozenObject) -> Result<Owner, 
         // The head contains the random object ID and the length, so an identical head identifies our object.
         Ok(bytes) if bytes == *object.head() => Ok(Owner::Own),
         Ok(bytes) => {
-            let found = read_head(&bytes).map_or(Found::Foreign, |head| Found::Object(head.object_id()));
+            let found = read_head(&bytes)
+                .map_or(ConflictingObject::Foreign, |head| ConflictingObject::Object(head.object_id()));
             Ok(Owner::Other(found))
         }
         // The stored object is shorter than our head, so it cannot be ours.
-        Err(StoreError::OutOfRange { length: Some(SEAL_LENGTH), .. }) => Ok(Owner::Other(Found::Seal)),
-        Err(StoreError::OutOfRange { .. }) => Ok(Owner::Other(Found::Foreign)),
+        Err(StoreError::OutOfRange { length: Some(SEAL_LENGTH), .. }) => Ok(Owner::Other(ConflictingObject::Seal)),
+        Err(StoreError::OutOfRange { .. }) => Ok(Owner::Other(ConflictingObject::Foreign)),
         // The object was deleted between the PUT and the GET. The next PUT will create it.
-        Err(StoreError::Missing) => {
-            Err(StoreError::Retry { why: "object was deleted after a 412 response".to_owned() })
+        Err(StoreError::NotFound) => {
+            Err(StoreError::Transient { reason: "object was deleted after a 412 response".to_owned() })
         }
         Err(error) => Err(error),
     }

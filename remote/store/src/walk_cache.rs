@@ -11,42 +11,42 @@ use sakia_remote::key::ObjectKey;
 const WALKS_MAX: usize = 4;
 
 /// How long a cached walk remains usable before its keys are considered stale.
-const KEPT_FOR: Duration = Duration::from_secs(60);
+const WALK_TTL: Duration = Duration::from_secs(60);
 
 /// Cached walks, keyed by the prefix and start key of their next page.
-pub(super) struct Walks<W>(Mutex<VecDeque<Kept<W>>>);
+pub(super) struct WalkCache<W>(Mutex<VecDeque<CachedWalk<W>>>);
 
-struct Kept<W> {
+struct CachedWalk<W> {
     prefix: String,
     after: ObjectKey,
     at: Instant,
     walk: W,
 }
 
-impl<W> Default for Walks<W> {
+impl<W> Default for WalkCache<W> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-impl<W> Walks<W> {
+impl<W> WalkCache<W> {
     /// Removes and returns the walk that continues the listing of `prefix` after `after`.
     pub(super) fn take(&self, prefix: &str, after: Option<&ObjectKey>) -> Option<W> {
-        let mut kept = self.lock();
-        kept.retain(|one| one.at.elapsed() < KEPT_FOR);
-        let place = kept.iter().position(|one| Some(&one.after) == after && one.prefix == prefix)?;
-        kept.remove(place).map(|one| one.walk)
+        let mut entries = self.lock();
+        entries.retain(|one| one.at.elapsed() < WALK_TTL);
+        let index = entries.iter().position(|one| Some(&one.after) == after && one.prefix == prefix)?;
+        entries.remove(index).map(|one| one.walk)
     }
 
-    pub(super) fn keep(&self, prefix: &str, after: &ObjectKey, walk: W) {
-        let mut kept = self.lock();
-        if kept.len() >= WALKS_MAX {
-            kept.pop_front();
+    pub(super) fn insert(&self, prefix: &str, after: &ObjectKey, walk: W) {
+        let mut entries = self.lock();
+        if entries.len() >= WALKS_MAX {
+            entries.pop_front();
         }
-        kept.push_back(Kept { prefix: prefix.to_owned(), after: after.clone(), at: Instant::now(), walk });
+        entries.push_back(CachedWalk { prefix: prefix.to_owned(), after: after.clone(), at: Instant::now(), walk });
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Kept<W>>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<CachedWalk<W>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

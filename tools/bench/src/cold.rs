@@ -11,7 +11,7 @@ use std::sync::mpsc::sync_channel;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use sakia_io::{Class, ShardSpec, Spawner, Threads, now, spawn};
+use sakia_io::{ShardSpec, Spawner, TaskPriority, ThreadSpawner, now, spawn};
 use sakia_protocol::batch::headers;
 use sakia_remote::ObjectKey;
 use sakia_remote::request::StoreError;
@@ -20,17 +20,17 @@ use sakia_store::open::open_all;
 use sakia_store::pages::list_all;
 
 use crate::end_to_end::fetch;
-use crate::failure::Failure;
+use crate::error::BenchError;
 use crate::wire::{Client, Leader};
 
 /// A number of bytes and the time taken to transfer them.
 #[derive(Clone, Copy, Debug)]
-pub struct Amount {
+pub struct Throughput {
     pub bytes: usize,
-    pub took: Duration,
+    pub elapsed: Duration,
 }
 
-impl Amount {
+impl Throughput {
     #[must_use]
     pub fn mb(self) -> f64 {
         f64::from(u32::try_from(self.bytes / 1000).unwrap_or(u32::MAX)) / 1000.0
@@ -39,7 +39,7 @@ impl Amount {
     /// Returns the throughput in MB/s.
     #[must_use]
     pub fn rate_mb(self) -> f64 {
-        self.mb() / self.took.as_secs_f64()
+        self.mb() / self.elapsed.as_secs_f64()
     }
 }
 
@@ -49,7 +49,7 @@ pub struct Consumer<'a> {
     pub client_id: &'a str,
     pub leader: Leader,
     /// The delay between a fetch response and the next fetch request.
-    pub pause: Duration,
+    pub fetch_delay: Duration,
     /// Stops the consumer early when set.
     pub stop: &'a AtomicBool,
 }
@@ -58,27 +58,28 @@ pub struct Consumer<'a> {
 ///
 /// # Errors
 /// Fails on a connection error or if a fetch returns an error code.
-pub fn consume(consumer: Consumer<'_>, topic: &str, end: i64) -> Result<Amount, Failure> {
+pub fn consume(consumer: Consumer<'_>, topic: &str, end: i64) -> Result<Throughput, BenchError> {
     let mut client = Client::connect_as(consumer.client_id, consumer.leader.address)?;
     let (began, mut bytes, mut next) = (Instant::now(), 0, 0);
     while next < end && !consumer.stop.load(Ordering::Relaxed) {
-        let answer = client.ask(&fetch(topic, next))?;
-        let row = answer.responses.into_iter().flat_map(|topic| topic.partitions).next();
-        let (error, records) = row.map_or((answer.error_code, None), |row| (row.error_code, row.records));
+        let response = client.call(&fetch(topic, next))?;
+        let partition = response.responses.into_iter().flat_map(|topic| topic.partitions).next();
+        let (error, records) =
+            partition.map_or((response.error_code, None), |partition| (partition.error_code, partition.records));
         if error != 0 {
-            return Err(Failure::new(format!("{topic} at offset {next}: error {error}")));
+            return Err(BenchError::new(format!("{topic} at offset {next}: error {error}")));
         }
         let records = records.unwrap_or_default();
         bytes += records.len();
         next = headers(&records).last().map_or(next, |batch| batch.header.next_offset().get());
-        thread::sleep(consumer.pause);
+        thread::sleep(consumer.fetch_delay);
     }
-    Ok(Amount { bytes, took: began.elapsed() })
+    Ok(Throughput { bytes, elapsed: began.elapsed() })
 }
 
 /// The location of, and credentials for, the brokers' tiered storage.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct RemoteLocation {
     /// The value of `remote.log.storage.url`.
     pub url: String,
     /// The environment variables that supply credentials.
@@ -89,34 +90,41 @@ pub struct Place {
 ///
 /// # Errors
 /// Fails if the store cannot be opened or a request fails.
-pub fn get(place: &Place, folder: &str, at_once: usize) -> Result<Amount, Failure> {
-    let opened = open_all(&place.url, 1, &place.variables).map_err(|error| Failure::new(error.to_string()))?;
+pub fn get(location: &RemoteLocation, key_fragment: &str, concurrency: usize) -> Result<Throughput, BenchError> {
+    let opened = open_all(&location.url, 1, &location.variables).map_err(|error| BenchError::new(error.to_string()))?;
     let opened = opened.into_iter().next().expect("a URL names a bucket");
-    let (folder, (told, amount)) = (folder.to_owned(), sync_channel(1));
+    let (key_fragment, (sender, amount)) = (key_fragment.to_owned(), sync_channel(1));
     let main = Box::new(move || {
         let getting: Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move {
-            let amount = get_all(Rc::new(opened.store), &opened.prefix, &folder, at_once).await;
+            let amount = get_all(Rc::new(opened.store), &opened.prefix, &key_fragment, concurrency).await;
             // The caller is blocked on this channel, so the send cannot fail.
-            let _ = told.send(amount);
+            let _ = sender.send(amount);
         });
         getting
     });
     let spec = ShardSpec { name: "getting".to_owned(), cpu: None };
-    let shard = Threads.start(spec, main).map_err(|error| Failure::of("failed to start shard", error))?;
-    let amount = amount.recv().map_err(|_| Failure::new("the download shard exited without a result"))?;
+    let shard =
+        ThreadSpawner.start(spec, main).map_err(|error| BenchError::with_context("failed to start shard", error))?;
+    let amount = amount.recv().map_err(|_| BenchError::new("the download shard exited without a result"))?;
     shard.join();
-    amount.map_err(|error| Failure::of(&place.url, error))
+    amount.map_err(|error| BenchError::with_context(&location.url, error))
 }
 
-async fn get_all(store: Rc<dyn ObjectStore>, prefix: &str, folder: &str, at_once: usize) -> Result<Amount, StoreError> {
-    let is_wanted = |key: &ObjectKey| key.as_str().contains(folder) && !key.as_str().ends_with("/contents");
-    let objects = list_all(&*store, prefix).await?.into_iter().filter(|object| is_wanted(&object.key));
+async fn get_all(
+    store: Rc<dyn ObjectStore>,
+    prefix: &str,
+    key_fragment: &str,
+    concurrency: usize,
+) -> Result<Throughput, StoreError> {
+    let is_record_object =
+        |key: &ObjectKey| key.as_str().contains(key_fragment) && !key.as_str().ends_with("/contents");
+    let objects = list_all(&*store, prefix).await?.into_iter().filter(|object| is_record_object(&object.key));
     let left: Rc<RefCell<VecDeque<_>>> = Rc::new(RefCell::new(objects.collect()));
     let began = now();
-    let getters: Vec<_> = (0..at_once)
+    let getters: Vec<_> = (0..concurrency)
         .map(|_| {
             let (store, left) = (store.clone(), left.clone());
-            spawn(Class::Foreground, async move {
+            spawn(TaskPriority::Foreground, async move {
                 let mut bytes = 0;
                 loop {
                     let Some(object) = left.borrow_mut().pop_front() else { return Ok::<_, StoreError>(bytes) };
@@ -129,5 +137,5 @@ async fn get_all(store: Rc<dyn ObjectStore>, prefix: &str, folder: &str, at_once
     for getter in getters {
         bytes += getter.await?;
     }
-    Ok(Amount { bytes, took: now() - began })
+    Ok(Throughput { bytes, elapsed: now() - began })
 }

@@ -3,31 +3,31 @@
 //! Every batch is validated. The hash covers only batch headers, which include the offsets and the CRC of the records.
 
 use bytes::Bytes;
-use sakia_bench::failure::Failure;
+use sakia_bench::error::BenchError;
 use sakia_protocol::batch::{HEADER_LEN, ScanEnd, scan};
 use sakia_protocol::ids::Offset;
 
 /// The 64-bit FNV-1a offset basis.
-const HASH_START: u64 = 0xcbf2_9ce4_8422_2325;
-const HASH_FACTOR: u64 = 0x0000_0100_0000_01b3;
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
 
 /// The record count, byte count and hash of one or more partitions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Content {
+pub(crate) struct RecordDigest {
     pub(crate) records: u64,
     pub(crate) bytes: u64,
     pub(crate) hash: u64,
 }
 
-impl Default for Content {
+impl Default for RecordDigest {
     fn default() -> Self {
-        Self { records: 0, bytes: 0, hash: HASH_START }
+        Self { records: 0, bytes: 0, hash: FNV_OFFSET_BASIS }
     }
 }
 
-impl Content {
+impl RecordDigest {
     /// Adds the batches that end after `from` and at or before `below`, and returns the offset after the last one.
-    pub(crate) fn take(&mut self, batches: &Bytes, from: Offset, below: Offset) -> Result<Offset, Failure> {
+    pub(crate) fn add_batches(&mut self, batches: &Bytes, from: Offset, below: Offset) -> Result<Offset, BenchError> {
         let mut scanned = scan(batches);
         let mut next = from;
         for batch in scanned.by_ref() {
@@ -46,12 +46,12 @@ impl Content {
         match scanned.finish() {
             // A fetch response may end with a partial batch.
             ScanEnd::Complete | ScanEnd::Torn { .. } => Ok(next),
-            end => Err(Failure::of(format!("after offset {next}"), end)),
+            end => Err(BenchError::with_context(format!("after offset {next}"), end)),
         }
     }
 
     /// Combines two digests. The hash depends on the order, so callers combine partitions in partition order.
-    pub(crate) fn and(mut self, other: &Self) -> Self {
+    pub(crate) fn merge(mut self, other: &Self) -> Self {
         self.records += other.records;
         self.bytes += other.bytes;
         self.mix(&other.hash.to_be_bytes());
@@ -59,13 +59,13 @@ impl Content {
     }
 
     fn mix(&mut self, bytes: &[u8]) {
-        self.hash = bytes.iter().fold(self.hash, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(HASH_FACTOR));
+        self.hash = bytes.iter().fold(self.hash, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(FNV_PRIME));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, StampedTime};
+    use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource};
     use sakia_protocol::ids::LeaderEpoch;
 
     use super::*;
@@ -75,16 +75,16 @@ mod tests {
         let placed = (0..).zip(values).map(|(offset, value)| {
             let mut batch = BatchBuilder::new(Compression::None);
             batch.push(NewRecord { value: Some(value.as_bytes()), ..Default::default() });
-            let time = StampedTime::FromRecords;
+            let time = TimestampSource::FromRecords;
             batch.build().place(Offset::new(offset), LeaderEpoch::new(1), time).to_bytes()
         });
         placed.collect::<Vec<_>>().concat().into()
     }
 
-    fn content(batches: &[Bytes], below: i64) -> (Content, i64) {
-        let mut content = Content::default();
+    fn content(batches: &[Bytes], below: i64) -> (RecordDigest, i64) {
+        let mut content = RecordDigest::default();
         let next = batches.iter().fold(Offset::ZERO, |next, bytes| {
-            content.take(bytes, next, Offset::new(below)).expect("batches are valid")
+            content.add_batches(bytes, next, Offset::new(below)).expect("batches are valid")
         });
         (content, next.get())
     }
@@ -105,6 +105,6 @@ mod tests {
         let mut bytes = log(&["a", "b"]).to_vec();
         let last = bytes.len() - 1;
         bytes[last] ^= 1;
-        assert!(Content::default().take(&bytes.into(), Offset::ZERO, Offset::new(2)).is_err());
+        assert!(RecordDigest::default().add_batches(&bytes.into(), Offset::ZERO, Offset::new(2)).is_err());
     }
 }

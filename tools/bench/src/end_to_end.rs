@@ -11,13 +11,13 @@ use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, headers};
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 
-use crate::failure::Failure;
-use crate::wire::{Client, Leader, address_of};
+use crate::error::BenchError;
+use crate::wire::{Client, Leader, resolve_address};
 
 const FETCH_WAIT_MS: i32 = 500;
 const FETCH_BYTES_MAX: i32 = 1 << 20;
 /// A record that has not been consumed within this time counts as lost.
-const ARRIVES_WITHIN: Duration = Duration::from_secs(30);
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The replica that the consumer fetches from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,14 +29,14 @@ pub enum ReadAt {
 
 /// The parameters of one latency run.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub struct LatencyConfig {
     /// The number of warm-up records, which are not measured.
     pub warm_up: usize,
     /// The number of measured records.
     pub records: usize,
     pub record_bytes: usize,
     /// The interval between sends.
-    pub every: Duration,
+    pub interval: Duration,
     /// The `acks` value of the produce requests: 1 or -1.
     pub acks: i16,
     pub read_at: ReadAt,
@@ -55,19 +55,19 @@ pub struct Latencies {
 ///
 /// # Errors
 /// Fails on a connection or broker error, or if a record gets an unexpected offset or never arrives.
-pub fn run(leader: Leader, topic: &str, pace: Pace) -> Result<Latencies, Failure> {
-    let total = pace.warm_up + pace.records;
+pub fn run(leader: Leader, topic: &str, config: LatencyConfig) -> Result<Latencies, BenchError> {
+    let total = config.warm_up + config.records;
     let mut producer = Client::connect(leader.address)?;
     producer.wait_for_leadership(topic)?;
-    let mut consumer = match pace.read_at {
+    let mut consumer = match config.read_at {
         ReadAt::Leader => Client::connect(leader.address)?,
-        ReadAt::Follower => at_follower(leader, topic)?,
+        ReadAt::Follower => connect_to_follower(leader, topic)?,
     };
     let consumed_topic = topic.to_owned();
     let arrivals = thread::spawn(move || consume(&mut consumer, &consumed_topic, total));
-    let sent = produce(&mut producer, topic, pace, total)?;
-    let arrived = arrivals.join().map_err(|_| Failure::new("the consumer's thread panicked"))??;
-    let counted = || sent.iter().zip(&arrived).skip(pace.warm_up);
+    let sent = produce(&mut producer, topic, config, total)?;
+    let arrived = arrivals.join().map_err(|_| BenchError::new("the consumer's thread panicked"))??;
+    let counted = || sent.iter().zip(&arrived).skip(config.warm_up);
     Ok(Latencies {
         acknowledged: counted().map(|(sent, _)| sent.acknowledged - sent.at).collect(),
         consumed: counted().map(|(sent, arrived)| *arrived - sent.at).collect(),
@@ -75,28 +75,28 @@ pub fn run(leader: Leader, topic: &str, pace: Pace) -> Result<Latencies, Failure
 }
 
 /// Fetches from the leader with the follower's rack and connects to the preferred read replica that it returns.
-fn at_follower(leader: Leader, topic: &str) -> Result<Client, Failure> {
+fn connect_to_follower(leader: Leader, topic: &str) -> Result<Client, BenchError> {
     let mut client = Client::connect(leader.address)?;
-    let metadata = client.metadata_of(topic)?;
+    let metadata = client.topic_metadata(topic)?;
     let partition = metadata.topics.first().and_then(|topic| topic.partitions.first());
-    let follows = |node: i32| node != leader.node && partition.is_some_and(|row| row.replica_nodes.contains(&node));
+    let follows = |node: i32| node != leader.node && partition.is_some_and(|entry| entry.replica_nodes.contains(&node));
     let follower = metadata.brokers.iter().find(|broker| follows(broker.node_id));
-    let follower = follower.ok_or_else(|| Failure::new(format!("{topic} has no follower")))?;
+    let follower = follower.ok_or_else(|| BenchError::new(format!("{topic} has no follower")))?;
     let request = FetchRequest { rack_id: follower.rack.clone().unwrap_or_default(), ..fetch(topic, 0) };
-    let deadline = Instant::now() + ARRIVES_WITHIN;
+    let deadline = Instant::now() + ARRIVAL_TIMEOUT;
     while Instant::now() < deadline {
-        let answer = client.ask(&request)?;
-        let row = answer.responses.first().and_then(|topic| topic.partitions.first());
-        match row.map(|row| (row.error_code, row.preferred_read_replica)) {
+        let fetched = client.call(&request)?;
+        let entry = fetched.responses.first().and_then(|topic| topic.partitions.first());
+        match entry.map(|entry| (entry.error_code, entry.preferred_read_replica)) {
             Some((0, sent_to)) if sent_to == follower.node_id => {
-                return Client::connect(address_of(&follower.host, follower.port)?);
+                return Client::connect(resolve_address(&follower.host, follower.port)?);
             }
             // The leader has not heard from the follower yet, so retry.
             Some((0, _)) => {}
-            result => return Err(Failure::new(format!("rack-aware fetch of {topic} failed: {result:?}"))),
+            result => return Err(BenchError::new(format!("rack-aware fetch of {topic} failed: {result:?}"))),
         }
     }
-    Err(Failure::new(format!(
+    Err(BenchError::new(format!(
         "the leader of {topic} did not return broker {} as the preferred read replica",
         follower.node_id
     )))
@@ -107,19 +107,19 @@ struct Sent {
     acknowledged: Instant,
 }
 
-fn produce(producer: &mut Client, topic: &str, pace: Pace, total: usize) -> Result<Vec<Sent>, Failure> {
-    let value = letters(pace.record_bytes);
+fn produce(producer: &mut Client, topic: &str, config: LatencyConfig, total: usize) -> Result<Vec<Sent>, BenchError> {
+    let value = letters(config.record_bytes);
     let mut sent = Vec::with_capacity(total);
     let begin = Instant::now();
     for number in 0..total {
-        let due = begin + pace.every * u32::try_from(number).expect("record count fits in u32");
+        let due = begin + config.interval * u32::try_from(number).expect("record count fits in u32");
         thread::sleep(due.saturating_duration_since(Instant::now()));
-        let request = request_of(topic, &[&value], pace.acks);
+        let request = produce_request(topic, &[&value], config.acks);
         let at = Instant::now();
         let base = send(producer, &request)?;
         let acknowledged = Instant::now();
         if usize::try_from(base) != Ok(number) {
-            return Err(Failure::new(format!("record {number} got offset {base}")));
+            return Err(BenchError::new(format!("record {number} got offset {base}")));
         }
         sent.push(Sent { at, acknowledged });
     }
@@ -127,13 +127,13 @@ fn produce(producer: &mut Client, topic: &str, pace: Pace, total: usize) -> Resu
 }
 
 /// Sends one batch and returns its base offset.
-pub(crate) fn send(producer: &mut Client, request: &ProduceRequest) -> Result<i64, Failure> {
-    let response = producer.ask(request)?;
+pub(crate) fn send(producer: &mut Client, request: &ProduceRequest) -> Result<i64, BenchError> {
+    let response = producer.call(request)?;
     match response.responses.first().and_then(|topic| topic.partition_responses.first()) {
-        Some(row) if row.error_code == 0 => Ok(row.base_offset),
-        row => Err(Failure::new(format!(
+        Some(entry) if entry.error_code == 0 => Ok(entry.base_offset),
+        entry => Err(BenchError::new(format!(
             "produce request failed with error code {}",
-            row.map_or(-1, |row| row.error_code)
+            entry.map_or(-1, |entry| entry.error_code)
         ))),
     }
 }
@@ -142,7 +142,7 @@ pub(crate) fn letters(len: usize) -> Vec<u8> {
     (b'a'..=b'w').cycle().take(len).collect()
 }
 
-pub(crate) fn request_of(topic: &str, values: &[&[u8]], acks: i16) -> ProduceRequest {
+pub(crate) fn produce_request(topic: &str, values: &[&[u8]], acks: i16) -> ProduceRequest {
     let timestamp_ms = wall_clock_ms();
     let mut batch = BatchBuilder::new(Compression::None);
     for value in values {
@@ -162,27 +162,27 @@ pub fn wall_clock_ms() -> i64 {
 }
 
 /// Consumes `total` records and returns the arrival time of each offset.
-fn consume(consumer: &mut Client, topic: &str, total: usize) -> Result<Vec<Instant>, Failure> {
+fn consume(consumer: &mut Client, topic: &str, total: usize) -> Result<Vec<Instant>, BenchError> {
     let mut arrived = Vec::with_capacity(total);
     let mut latest = Instant::now();
     while arrived.len() < total {
         let next = i64::try_from(arrived.len()).expect("record count fits in i64");
-        let response = consumer.ask(&fetch(topic, next))?;
+        let response = consumer.call(&fetch(topic, next))?;
         let at = Instant::now();
-        let answer = response.responses.first().and_then(|topic| topic.partitions.first());
-        let error = answer.map_or(response.error_code, |row| row.error_code);
+        let fetched = response.responses.first().and_then(|topic| topic.partitions.first());
+        let error = fetched.map_or(response.error_code, |entry| entry.error_code);
         if error != 0 {
-            return Err(Failure::new(format!("fetch at {next}: error {error}")));
+            return Err(BenchError::new(format!("fetch at {next}: error {error}")));
         }
-        let records = answer.and_then(|row| row.records.clone()).unwrap_or_default();
+        let records = fetched.and_then(|entry| entry.records.clone()).unwrap_or_default();
         let mut batches = headers(&records);
         let last = batches.by_ref().last().map_or(next, |batch| batch.header.next_offset().get());
         for _ in next..last {
             arrived.push(at);
             latest = at;
         }
-        if at - latest > ARRIVES_WITHIN {
-            return Err(Failure::new(format!("record {next} did not arrive")));
+        if at - latest > ARRIVAL_TIMEOUT {
+            return Err(BenchError::new(format!("record {next} did not arrive")));
         }
     }
     Ok(arrived)

@@ -6,14 +6,14 @@ use std::sync::Mutex;
 use std::thread;
 
 use bytes::Bytes;
-use sakia_bench::failure::Failure;
+use sakia_bench::error::BenchError;
 use sakia_bench::wire::Client;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 
-use crate::content::Content;
-use crate::logs::Log;
+use crate::content::RecordDigest;
+use crate::logs::PartitionLog;
 
 /// The maximum number of partitions read concurrently, each on its own connection.
 const READERS_MAX: usize = 8;
@@ -21,7 +21,7 @@ const FETCH_WAIT_MS: i32 = 500;
 const FETCH_BYTES: i32 = 8 << 20;
 
 /// Reads every partition up to its high watermark and returns the digests in the order of `logs`.
-pub(crate) fn read(logs: &[Log]) -> Result<Vec<Content>, Failure> {
+pub(crate) fn read(logs: &[PartitionLog]) -> Result<Vec<RecordDigest>, BenchError> {
     let left: Mutex<VecDeque<usize>> = Mutex::new((0..logs.len()).collect());
     let next = || left.lock().expect("lock is not poisoned").pop_front();
     let read_some = || {
@@ -29,13 +29,13 @@ pub(crate) fn read(logs: &[Log]) -> Result<Vec<Content>, Failure> {
         while let Some(number) = next() {
             let log = &logs[number];
             let mut client = Client::connect(log.leader)?;
-            let mut content = Content::default();
+            let mut content = RecordDigest::default();
             read_range(&mut client, log, log.committed.start..log.committed.high_watermark, &mut content)?;
             read.push((number, content));
         }
-        Ok::<_, Failure>(read)
+        Ok::<_, BenchError>(read)
     };
-    let mut contents = vec![Content::default(); logs.len()];
+    let mut contents = vec![RecordDigest::default(); logs.len()];
     thread::scope(|scope| {
         let readers: Vec<_> = (0..READERS_MAX.min(logs.len())).map(|_| scope.spawn(read_some)).collect();
         for reader in readers {
@@ -50,16 +50,16 @@ pub(crate) fn read(logs: &[Log]) -> Result<Vec<Content>, Failure> {
 /// Fetches a range of offsets from one partition and adds the batches to `content`.
 pub(crate) fn read_range(
     client: &mut Client,
-    log: &Log,
+    log: &PartitionLog,
     offsets: Range<Offset>,
-    content: &mut Content,
-) -> Result<(), Failure> {
+    content: &mut RecordDigest,
+) -> Result<(), BenchError> {
     let mut next = offsets.start;
     while next < offsets.end {
         let records = fetch(client, log, next)?;
-        let after = content.take(&records, next, offsets.end)?;
+        let after = content.add_batches(&records, next, offsets.end)?;
         if after == next {
-            return Err(Failure::new(format!(
+            return Err(BenchError::new(format!(
                 "{}-{} returned no records at offset {next}",
                 log.topic, log.key.partition
             )));
@@ -69,7 +69,7 @@ pub(crate) fn read_range(
     Ok(())
 }
 
-fn fetch(client: &mut Client, log: &Log, from: Offset) -> Result<Bytes, Failure> {
+fn fetch(client: &mut Client, log: &PartitionLog, from: Offset) -> Result<Bytes, BenchError> {
     let partition = FetchPartition {
         partition: log.key.partition.get(),
         fetch_offset: from.get(),
@@ -83,11 +83,11 @@ fn fetch(client: &mut Client, log: &Log, from: Offset) -> Result<Bytes, Failure>
         topics: vec![FetchTopic { topic: log.topic.clone(), partitions: vec![partition], ..Default::default() }],
         ..Default::default()
     };
-    let answer = client.ask(&request)?;
-    let row = answer.responses.into_iter().next().and_then(|topic| topic.partitions.into_iter().next());
-    let (code, records) = row.map_or((answer.error_code, None), |row| (row.error_code, row.records));
+    let response = client.call(&request)?;
+    let entry = response.responses.into_iter().next().and_then(|topic| topic.partitions.into_iter().next());
+    let (code, records) = entry.map_or((response.error_code, None), |entry| (entry.error_code, entry.records));
     match ErrorCode::from_wire(code) {
         ErrorCode::None => Ok(records.unwrap_or_default()),
-        error => Err(Failure::of(format!("{}-{} at offset {from}", log.topic, log.key.partition), error)),
+        error => Err(BenchError::with_context(format!("{}-{} at offset {from}", log.topic, log.key.partition), error)),
     }
 }

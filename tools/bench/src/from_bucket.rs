@@ -8,19 +8,19 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::mpsc::sync_channel;
 
-use sakia_bench::failure::Failure;
+use sakia_bench::error::BenchError;
 use sakia_bench::wire::Client;
-use sakia_io::{ShardSpec, Spawner, Threads};
-use sakia_protocol::ids::{Offset, PartitionKey};
+use sakia_io::{ShardSpec, Spawner, ThreadSpawner};
+use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_remote::cost::Verb;
 use sakia_remote::request::StoreError;
-use sakia_store::direct::Piece;
+use sakia_store::direct::DirectReadItem;
 use sakia_store::open::open_all;
 use sakia_store::{ObjectStore, direct};
 
-use crate::content::Content;
+use crate::content::RecordDigest;
 use crate::from_brokers::read_range;
-use crate::logs::Log;
+use crate::logs::PartitionLog;
 
 /// The capacity of the queue of downloaded pieces. Downloading pauses while it is full.
 const QUEUE_MAX: usize = 64;
@@ -30,26 +30,26 @@ const STORE_THREADS: usize = 1;
 /// The result of a direct read and the requests that it needed.
 pub(crate) struct DirectRead {
     /// One digest per partition, in the order of the input.
-    pub(crate) contents: Vec<Content>,
+    pub(crate) contents: Vec<RecordDigest>,
     /// The share of the records that was fetched from brokers.
-    pub(crate) from_brokers: Content,
+    pub(crate) from_brokers: RecordDigest,
     pub(crate) gets: u64,
     pub(crate) lists: u64,
     pub(crate) bytes: u64,
 }
 
-enum Told {
-    Piece(PartitionKey, Piece),
+enum ReaderEvent {
+    Piece(TopicIdPartition, DirectReadItem),
     Done(Result<(), StoreError>),
 }
 
 /// Reads every partition up to its high watermark.
-pub(crate) fn read(url: &str, logs: &[Log]) -> Result<DirectRead, Failure> {
+pub(crate) fn read(url: &str, logs: &[PartitionLog]) -> Result<DirectRead, BenchError> {
     let variables: Vec<(String, String)> = std::env::vars().collect();
-    let buckets = open_all(url, STORE_THREADS, &variables).map_err(|error| Failure::new(error.to_string()))?;
+    let buckets = open_all(url, STORE_THREADS, &variables).map_err(|error| BenchError::new(error.to_string()))?;
     let (counters, prefix) = (buckets[0].store.counters(), buckets[0].prefix.clone());
-    let wanted: BTreeMap<PartitionKey, _> = logs.iter().map(|log| (log.key, log.committed.clone())).collect();
-    let (told, pieces) = sync_channel(QUEUE_MAX);
+    let partitions: BTreeMap<TopicIdPartition, _> = logs.iter().map(|log| (log.key, log.committed.clone())).collect();
+    let (sender, pieces) = sync_channel(QUEUE_MAX);
     let main = Box::new(move || {
         let reading: std::pin::Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move {
             let mut stores: Vec<Rc<dyn ObjectStore>> = Vec::new();
@@ -57,54 +57,57 @@ pub(crate) fn read(url: &str, logs: &[Log]) -> Result<DirectRead, Failure> {
                 stores.push(Rc::new(bucket.store));
             }
             // The send fails if the receiving thread has already returned an error.
-            let pass = |key, piece| drop(told.send(Told::Piece(key, piece)));
-            let done = direct::read(&stores, &prefix, wanted, pass).await;
-            let _ = told.send(Told::Done(done));
+            let pass = |key, piece| drop(sender.send(ReaderEvent::Piece(key, piece)));
+            let done = direct::read(&stores, &prefix, partitions, pass).await;
+            let _ = sender.send(ReaderEvent::Done(done));
         });
         reading
     });
     let spec = ShardSpec { name: "direct".to_owned(), cpu: None };
-    let shard = Threads.start(spec, main).map_err(|error| Failure::of("failed to start shard", error))?;
-    let mut taking = Taking::new(logs);
+    let shard =
+        ThreadSpawner.start(spec, main).map_err(|error| BenchError::with_context("failed to start shard", error))?;
+    let mut collector = PieceCollector::new(logs);
     let done = loop {
-        match pieces.recv().map_err(|_| Failure::new("the download shard exited without a result"))? {
-            Told::Piece(key, piece) => taking.take(key, piece)?,
-            Told::Done(done) => break done,
+        match pieces.recv().map_err(|_| BenchError::new("the download shard exited without a result"))? {
+            ReaderEvent::Piece(key, piece) => collector.add_piece(key, piece)?,
+            ReaderEvent::Done(done) => break done,
         }
     };
-    done.map_err(|error| Failure::of("failed to read the bucket", error))?;
+    done.map_err(|error| BenchError::with_context("failed to read the bucket", error))?;
     shard.join();
     let counts = counters.counts();
     Ok(DirectRead {
-        contents: taking.finish()?,
-        from_brokers: taking.from_brokers,
+        contents: collector.finish()?,
+        from_brokers: collector.from_brokers,
         gets: counts.attempts(Verb::Get),
         lists: counts.attempts(Verb::List),
         bytes: counts.received_bytes,
     })
 }
 
-struct Taking<'a> {
-    logs: &'a [Log],
+struct PieceCollector<'a> {
+    logs: &'a [PartitionLog],
     /// The next expected offset and the digest of each partition.
-    read: Vec<(Offset, Content)>,
-    from_brokers: Content,
+    read: Vec<(Offset, RecordDigest)>,
+    from_brokers: RecordDigest,
 }
 
-impl<'a> Taking<'a> {
-    fn new(logs: &'a [Log]) -> Self {
-        let read = logs.iter().map(|log| (log.committed.start, Content::default())).collect();
-        Self { logs, read, from_brokers: Content::default() }
+impl<'a> PieceCollector<'a> {
+    fn new(logs: &'a [PartitionLog]) -> Self {
+        let read = logs.iter().map(|log| (log.committed.start, RecordDigest::default())).collect();
+        Self { logs, read, from_brokers: RecordDigest::default() }
     }
 
-    fn take(&mut self, key: PartitionKey, piece: Piece) -> Result<(), Failure> {
+    fn add_piece(&mut self, key: TopicIdPartition, piece: DirectReadItem) -> Result<(), BenchError> {
         let number =
             self.logs.binary_search_by_key(&key, |log| log.key).expect("piece belongs to a requested partition");
         let log = &self.logs[number];
         let (next, content) = &mut self.read[number];
         match piece {
-            Piece::Records(batches) => *next = content.take(&batches, *next, log.committed.high_watermark)?,
-            Piece::Gap(offsets) => {
+            DirectReadItem::Records(batches) => {
+                *next = content.add_batches(&batches, *next, log.committed.high_watermark)?
+            }
+            DirectReadItem::Gap(offsets) => {
                 let before = *content;
                 *next = offsets.end;
                 read_range(&mut Client::connect(log.leader)?, log, offsets, content)?;
@@ -115,11 +118,11 @@ impl<'a> Taking<'a> {
         Ok(())
     }
 
-    fn finish(&self) -> Result<Vec<Content>, Failure> {
-        let whole = |(log, (next, content)): (&Log, &(Offset, Content))| {
+    fn finish(&self) -> Result<Vec<RecordDigest>, BenchError> {
+        let whole = |(log, (next, content)): (&PartitionLog, &(Offset, RecordDigest))| {
             let end = log.committed.high_watermark;
             let missing = || {
-                Failure::new(format!(
+                BenchError::new(format!(
                     "read of {}-{} ended at offset {next}, expected {end}",
                     log.topic, log.key.partition
                 ))

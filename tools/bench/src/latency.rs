@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use clap::Args;
-use sakia_bench::end_to_end::{self, Pace, ReadAt};
-use sakia_bench::failure::Failure;
+use sakia_bench::end_to_end::{self, LatencyConfig, ReadAt};
+use sakia_bench::error::BenchError;
 
-use crate::Brokers;
+use crate::BootstrapArgs;
 
 const WARM_UP: usize = 20;
 
@@ -17,7 +17,7 @@ pub(crate) const ACKS: [&str; 2] = ["1", "all"];
 #[derive(Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
-    brokers: Brokers,
+    brokers: BootstrapArgs,
     /// Topic to create, with one partition and two replicas. It must not exist yet
     topic: String,
     /// Number of records to measure
@@ -38,32 +38,32 @@ pub(crate) struct Arguments {
 }
 
 /// Runs the command and prints latency percentiles.
-pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
+pub(crate) fn run(arguments: &Arguments) -> Result<(), BenchError> {
     let mut client = arguments.brokers.connect()?;
     client.create_topic(&arguments.topic, &[])?;
-    let leader = client.leader_of(&arguments.topic)?;
+    let leader = client.wait_for_leader(&arguments.topic)?;
     let count = |number: u32| usize::try_from(number).expect("u32 fits usize");
-    let pace = Pace {
+    let config = LatencyConfig {
         warm_up: WARM_UP,
         records: count(arguments.records),
         record_bytes: count(arguments.record_bytes),
-        every: Duration::from_millis(arguments.every),
-        acks: acks_of(&arguments.acks),
+        interval: Duration::from_millis(arguments.every),
+        acks: parse_acks(&arguments.acks),
         read_at: if arguments.follower { ReadAt::Follower } else { ReadAt::Leader },
     };
-    let mut latencies = end_to_end::run(leader, &arguments.topic, pace)?;
-    println!("acknowledged  {}", quantiles(&mut latencies.acknowledged));
-    println!("consumed      {}", quantiles(&mut latencies.consumed));
+    let mut latencies = end_to_end::run(leader, &arguments.topic, config)?;
+    println!("acknowledged  {}", format_percentiles(&mut latencies.acknowledged));
+    println!("consumed      {}", format_percentiles(&mut latencies.consumed));
     Ok(())
 }
 
 /// Converts an `--acks` value to its wire value.
-pub(crate) fn acks_of(word: &str) -> i16 {
+pub(crate) fn parse_acks(word: &str) -> i16 {
     if word == "all" { -1 } else { 1 }
 }
 
 /// Sorts `latencies` and formats their p50, p99 and maximum.
-pub(crate) fn quantiles(latencies: &mut [Duration]) -> String {
+pub(crate) fn format_percentiles(latencies: &mut [Duration]) -> String {
     latencies.sort_unstable();
     let last = latencies.len().saturating_sub(1);
     let at = |per_mille: usize| latencies.get(last * per_mille / 1000).map_or(0.0, |ms| ms.as_secs_f64() * 1000.0);

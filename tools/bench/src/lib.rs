@@ -8,6 +8,6 @@
 
 pub mod cold;
 pub mod end_to_end;
-pub mod failure;
+pub mod error;
 pub mod steady;
 pub mod wire;

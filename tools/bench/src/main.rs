@@ -14,7 +14,7 @@ mod produce;
 use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
-use sakia_bench::failure::Failure;
+use sakia_bench::error::BenchError;
 use sakia_bench::wire::Client;
 
 #[derive(Parser)]
@@ -40,22 +40,22 @@ enum Command {
 
 /// Options for connecting to the cluster.
 #[derive(Args)]
-struct Brokers {
+struct BootstrapArgs {
     /// Bootstrap brokers, tried in order until one accepts the connection
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', default_value = "127.0.0.1:9092,127.0.0.1:9192")]
     bootstrap_server: Vec<String>,
 }
 
-impl Brokers {
-    fn connect(&self) -> Result<Client, Failure> {
+impl BootstrapArgs {
+    fn connect(&self) -> Result<Client, BenchError> {
         let mut failed = Vec::new();
         for address in &self.bootstrap_server {
-            match Client::reach(address) {
+            match Client::connect_to_host(address) {
                 Ok(client) => return Ok(client),
-                Err(why) => failed.push(why.to_string()),
+                Err(error) => failed.push(error.to_string()),
             }
         }
-        Err(Failure::new(failed.join("; ")))
+        Err(BenchError::new(failed.join("; ")))
     }
 }
 
@@ -67,8 +67,8 @@ fn main() -> ExitCode {
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("sakia-bench: {why}");
+        Err(error) => {
+            eprintln!("sakia-bench: {error}");
             ExitCode::FAILURE
         }
     }

@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::Args;
 use sakia_bench::end_to_end::wall_clock_ms;
-use sakia_bench::failure::Failure;
+use sakia_bench::error::BenchError;
 use sakia_bench::wire::Client;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 
-use crate::Brokers;
-use crate::latency::{ACKS, acks_of, quantiles};
-use crate::logs::{self, Log};
+use crate::BootstrapArgs;
+use crate::latency::{ACKS, format_percentiles, parse_acks};
+use crate::logs::{self, PartitionLog};
 
 const TIMEOUT_MS: i32 = 30_000;
 
@@ -26,7 +26,7 @@ const TIMEOUT_MS: i32 = 30_000;
 #[derive(Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
-    brokers: Brokers,
+    brokers: BootstrapArgs,
     /// Existing topic to write to
     topic: String,
     /// Total number of records
@@ -47,8 +47,8 @@ pub(crate) struct Arguments {
 }
 
 /// Runs the command and prints throughput and latency.
-pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
-    let logs = logs::of(&mut arguments.brokers.connect()?, &arguments.topic)?;
+pub(crate) fn run(arguments: &Arguments) -> Result<(), BenchError> {
+    let logs = logs::describe_topic(&mut arguments.brokers.connect()?, &arguments.topic)?;
     let left = AtomicU64::new(arguments.records);
     let began = Instant::now();
     let mut latencies = thread::scope(|scope| {
@@ -59,7 +59,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         for writer in writers {
             all.extend(writer.join().expect("a writer does not panic")?);
         }
-        Ok::<_, Failure>(all)
+        Ok::<_, BenchError>(all)
     })?;
     let seconds = began.elapsed().as_secs_f64();
     let thousands = f64::from(u32::try_from(arguments.records / 1000).unwrap_or(u32::MAX));
@@ -70,12 +70,12 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         thousands * f64::from(arguments.record_bytes) / 1000.0 / seconds,
         thousands / seconds
     );
-    println!("{} requests acknowledged: {}", latencies.len(), quantiles(&mut latencies));
+    println!("{} requests acknowledged: {}", latencies.len(), format_percentiles(&mut latencies));
     Ok(())
 }
 
 /// Sends batches until no records remain, and returns the latency of each request.
-fn write(arguments: &Arguments, log: &Log, left: &AtomicU64) -> Result<Vec<Duration>, Failure> {
+fn write(arguments: &Arguments, log: &PartitionLog, left: &AtomicU64) -> Result<Vec<Duration>, BenchError> {
     let mut client = Client::connect(log.leader)?;
     let mut latencies = Vec::new();
     let take = |left: u64| (left > 0).then(|| left.saturating_sub(arguments.batch_records));
@@ -83,15 +83,15 @@ fn write(arguments: &Arguments, log: &Log, left: &AtomicU64) -> Result<Vec<Durat
         let records = batch(before, before.min(arguments.batch_records), arguments.record_bytes);
         let partition = PartitionProduceData { index: log.key.partition.get(), records: Some(records) };
         let topic = TopicProduceData { name: log.topic.clone(), partition_data: vec![partition], ..Default::default() };
-        let acks = acks_of(&arguments.acks);
+        let acks = parse_acks(&arguments.acks);
         let request = ProduceRequest { acks, timeout_ms: TIMEOUT_MS, topic_data: vec![topic], ..Default::default() };
         let sent = Instant::now();
-        let answer = client.ask(&request)?;
+        let response = client.call(&request)?;
         latencies.push(sent.elapsed());
-        let row = answer.responses.first().and_then(|topic| topic.partition_responses.first());
-        match row.map(|row| ErrorCode::from_wire(row.error_code)) {
+        let entry = response.responses.first().and_then(|topic| topic.partition_responses.first());
+        match entry.map(|entry| ErrorCode::from_wire(entry.error_code)) {
             Some(ErrorCode::None) => {}
-            error => return Err(Failure::new(format!("{}-{}: {error:?}", log.topic, log.key.partition))),
+            error => return Err(BenchError::new(format!("{}-{}: {error:?}", log.topic, log.key.partition))),
         }
     }
     Ok(latencies)

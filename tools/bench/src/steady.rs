@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::cold::Amount;
-use crate::end_to_end::{letters, request_of, send};
-use crate::failure::Failure;
+use crate::cold::Throughput;
+use crate::end_to_end::{letters, produce_request, send};
+use crate::error::BenchError;
 use crate::wire::{Client, Leader};
 
 /// The record size used in the KIP-1176 benchmark.
@@ -24,19 +24,19 @@ const BATCH_BYTES: usize = BATCH_RECORDS * RECORD_BYTES;
 ///
 /// # Errors
 /// Fails on a connection error or if a produce request returns an error code.
-pub fn produce(leader: Leader, topic: &str, rate_mb: u32, stop: &AtomicBool) -> Result<Amount, Failure> {
+pub fn produce(leader: Leader, topic: &str, rate_mb: u32, stop: &AtomicBool) -> Result<Throughput, BenchError> {
     let mut client = Client::connect(leader.address)?;
     client.wait_for_leadership(topic)?;
-    let request = request_of(topic, &[&letters(RECORD_BYTES)[..]; BATCH_RECORDS], 1);
+    let request = produce_request(topic, &[&letters(RECORD_BYTES)[..]; BATCH_RECORDS], 1);
     // 1 MB/s is one byte per microsecond.
-    let every = Duration::from_micros(u64::try_from(BATCH_BYTES).expect("usize fits u64")) / rate_mb;
+    let interval = Duration::from_micros(u64::try_from(BATCH_BYTES).expect("usize fits u64")) / rate_mb;
     let began = Instant::now();
     let (mut due, mut bytes) = (began, 0);
     while !stop.load(Ordering::Relaxed) {
         thread::sleep(due.saturating_duration_since(Instant::now()));
         send(&mut client, &request)?;
-        due += every;
+        due += interval;
         bytes += BATCH_BYTES;
     }
-    Ok(Amount { bytes, took: began.elapsed() })
+    Ok(Throughput { bytes, elapsed: began.elapsed() })
 }

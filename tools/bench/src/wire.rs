@@ -18,12 +18,12 @@ use sakia_protocol::messages::create_topics::{CreatableTopic, CreatableTopicConf
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use sakia_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
 
-use crate::failure::Failure;
+use crate::error::BenchError;
 
 /// The timeout for connecting, for each response and for each `wait_*` method.
-const PATIENCE: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// A connection to one broker with one request in flight at a time.
 pub struct Client {
@@ -44,7 +44,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the connection cannot be established.
-    pub fn connect(address: SocketAddr) -> Result<Self, Failure> {
+    pub fn connect(address: SocketAddr) -> Result<Self, BenchError> {
         Self::connect_as("sakia-bench", address)
     }
 
@@ -52,10 +52,10 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the connection cannot be established.
-    pub fn connect_as(client_id: &str, address: SocketAddr) -> Result<Self, Failure> {
-        let failed = |error: std::io::Error| Failure::of(address, error);
-        let stream = TcpStream::connect_timeout(&address, PATIENCE).map_err(failed)?;
-        stream.set_nodelay(true).and(stream.set_read_timeout(Some(PATIENCE))).map_err(failed)?;
+    pub fn connect_as(client_id: &str, address: SocketAddr) -> Result<Self, BenchError> {
+        let failed = |error: std::io::Error| BenchError::with_context(address, error);
+        let stream = TcpStream::connect_timeout(&address, TIMEOUT).map_err(failed)?;
+        stream.set_nodelay(true).and(stream.set_read_timeout(Some(TIMEOUT))).map_err(failed)?;
         Ok(Self { stream, client_id: client_id.to_owned(), correlation_id: 0 })
     }
 
@@ -63,12 +63,12 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the name does not resolve or no address accepts the connection.
-    pub fn reach(address: &str) -> Result<Self, Failure> {
-        let mut last = Failure::new(format!("{address} did not resolve to any address"));
-        for socket in address.to_socket_addrs().map_err(|error| Failure::of(address, error))? {
+    pub fn connect_to_host(address: &str) -> Result<Self, BenchError> {
+        let mut last = BenchError::new(format!("{address} did not resolve to any address"));
+        for socket in address.to_socket_addrs().map_err(|error| BenchError::with_context(address, error))? {
             match Self::connect(socket) {
                 Ok(client) => return Ok(client),
-                Err(why) => last = why,
+                Err(cause) => last = cause,
             }
         }
         Err(last)
@@ -78,8 +78,8 @@ impl Client {
     ///
     /// # Errors
     /// Fails on an I/O error, a timeout or a malformed response. Error codes inside the response are not checked.
-    pub fn ask<R: Request>(&mut self, request: &R) -> Result<R::Response, Failure> {
-        let failed = |why: &dyn std::fmt::Display| Failure::of(R::KEY.name(), why);
+    pub fn call<R: Request>(&mut self, request: &R) -> Result<R::Response, BenchError> {
+        let failed = |cause: &dyn std::fmt::Display| BenchError::with_context(R::KEY.name(), cause);
         let version = version(R::KEY);
         self.correlation_id += 1;
         let header = RequestHeader {
@@ -90,8 +90,8 @@ impl Client {
         };
         let frame = encode_request(&header, request).map_err(|error| failed(&error))?;
         self.stream.write_all(&frame).map_err(|error| failed(&error))?;
-        let answer = self.receive().map_err(|error| failed(&error))?;
-        let mut reader = Reader::new(&answer);
+        let received = self.receive().map_err(|error| failed(&error))?;
+        let mut reader = Reader::new(&received);
         let correlation_id = decode_response_header(&mut reader, R::KEY, version).map_err(|error| failed(&error))?;
         if correlation_id != self.correlation_id {
             return Err(failed(&"response has the wrong correlation ID"));
@@ -105,7 +105,7 @@ impl Client {
         let mut length = [0; 4];
         self.stream.read_exact(&mut length)?;
         let length = usize::try_from(i32::from_be_bytes(length)).unwrap_or(usize::MAX);
-        if length > ANSWER_BYTES_MAX {
+        if length > RESPONSE_BYTES_MAX {
             return Err(std::io::Error::other(format!("response of {length} bytes is too large")));
         }
         let mut frame = vec![0; length];
@@ -117,7 +117,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the request fails or the broker rejects the topic.
-    pub fn create_topic(&mut self, name: &str, configs: &[(&str, &str)]) -> Result<(), Failure> {
+    pub fn create_topic(&mut self, name: &str, configs: &[(&str, &str)]) -> Result<(), BenchError> {
         let config = |(name, value): &(&str, &str)| CreatableTopicConfig {
             name: (*name).to_owned(),
             value: Some((*value).to_owned()),
@@ -130,10 +130,13 @@ impl Client {
             ..Default::default()
         };
         let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 30_000, ..Default::default() };
-        for result in self.ask(&request)?.topics {
+        for result in self.call(&request)?.topics {
             if result.error_code != 0 {
-                let why = result.error_message.unwrap_or_default();
-                return Err(Failure::new(format!("failed to create topic {name}: error {} {why}", result.error_code)));
+                let cause = result.error_message.unwrap_or_default();
+                return Err(BenchError::new(format!(
+                    "failed to create topic {name}: error {} {cause}",
+                    result.error_code
+                )));
             }
         }
         Ok(())
@@ -143,16 +146,16 @@ impl Client {
     ///
     /// # Errors
     /// Fails if a request fails or the wait times out.
-    pub fn leader_of(&mut self, topic: &str) -> Result<Leader, Failure> {
-        let deadline = Instant::now() + PATIENCE;
+    pub fn wait_for_leader(&mut self, topic: &str) -> Result<Leader, BenchError> {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            if let Some(leader) = leader_in(&self.metadata_of(topic)?) {
+            if let Some(leader) = leader_in(&self.topic_metadata(topic)?) {
                 return Ok(leader);
             }
             if Instant::now() > deadline {
-                return Err(Failure::new(format!("topic {topic} has no leader with two replicas in sync")));
+                return Err(BenchError::new(format!("topic {topic} has no leader with two replicas in sync")));
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -161,17 +164,17 @@ impl Client {
     ///
     /// # Errors
     /// Fails if a request fails or the wait times out.
-    pub fn wait_for_leadership(&mut self, topic: &str) -> Result<(), Failure> {
-        let deadline = Instant::now() + PATIENCE;
+    pub fn wait_for_leadership(&mut self, topic: &str) -> Result<(), BenchError> {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             match self.offset(topic, LATEST)? {
                 (0, _) => return Ok(()),
                 (error, _) if Instant::now() > deadline => {
-                    return Err(Failure::new(format!(
+                    return Err(BenchError::new(format!(
                         "timed out waiting for the broker to become leader of {topic} (error {error})"
                     )));
                 }
-                _ => std::thread::sleep(LOOK_EVERY),
+                _ => std::thread::sleep(POLL_INTERVAL),
             }
         }
     }
@@ -181,10 +184,10 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the request fails or returns an error code.
-    pub fn local_start(&mut self, topic: &str) -> Result<i64, Failure> {
+    pub fn local_log_start_offset(&mut self, topic: &str) -> Result<i64, BenchError> {
         match self.offset(topic, EARLIEST_LOCAL)? {
             (0, offset) => Ok(offset),
-            (error, _) => Err(Failure::new(format!("{topic}: error {error}"))),
+            (error, _) => Err(BenchError::new(format!("{topic}: error {error}"))),
         }
     }
 
@@ -192,40 +195,44 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the request fails or the response contains no topic.
-    pub fn topic_id(&mut self, topic: &str) -> Result<Uuid, Failure> {
-        let answer = self.metadata_of(topic)?;
-        answer.topics.first().map(|topic| topic.topic_id).ok_or_else(|| Failure::new(format!("unknown topic {topic}")))
+    pub fn topic_id(&mut self, topic: &str) -> Result<Uuid, BenchError> {
+        let received = self.topic_metadata(topic)?;
+        received
+            .topics
+            .first()
+            .map(|topic| topic.topic_id)
+            .ok_or_else(|| BenchError::new(format!("unknown topic {topic}")))
     }
 
     /// Fetches metadata for all brokers and one topic.
     ///
     /// # Errors
     /// Fails if the request fails.
-    pub fn metadata_of(&mut self, topic: &str) -> Result<MetadataResponse, Failure> {
+    pub fn topic_metadata(&mut self, topic: &str) -> Result<MetadataResponse, BenchError> {
         let named = MetadataRequestTopic { name: Some(topic.to_owned()), ..Default::default() };
-        self.ask(&MetadataRequest { topics: Some(vec![named]), ..Default::default() })
+        self.call(&MetadataRequest { topics: Some(vec![named]), ..Default::default() })
     }
 
     /// Sends a `ListOffsets` request for partition 0 and returns the error code and offset.
-    fn offset(&mut self, topic: &str, timestamp: i64) -> Result<(i16, i64), Failure> {
+    fn offset(&mut self, topic: &str, timestamp: i64) -> Result<(i16, i64), BenchError> {
         let partition = ListOffsetsPartition { partition_index: 0, current_leader_epoch: -1, timestamp };
         let request = ListOffsetsRequest {
             replica_id: -1,
             topics: vec![ListOffsetsTopic { name: topic.to_owned(), partitions: vec![partition] }],
             ..Default::default()
         };
-        let response = self.ask(&request)?;
-        let answer = response.topics.first().and_then(|topic| topic.partitions.first());
-        Ok(answer.map_or((-1, -1), |row| (row.error_code, row.offset)))
+        let response = self.call(&request)?;
+        let received = response.topics.first().and_then(|topic| topic.partitions.first());
+        Ok(received.map_or((-1, -1), |entry| (entry.error_code, entry.offset)))
     }
 
     /// Returns the number of live brokers according to the connected broker.
     ///
     /// # Errors
     /// Fails if the request fails.
-    pub fn live_brokers(&mut self) -> Result<usize, Failure> {
+    pub fn live_brokers(&mut self) -> Result<usize, BenchError> {
         let request = MetadataRequest { topics: Some(Vec::new()), ..Default::default() };
-        Ok(self.ask(&request)?.brokers.len())
+        Ok(self.call(&request)?.brokers.len())
     }
 
     /// Waits until the high watermark of a single-partition topic reaches `end`, so that both replicas have every
@@ -233,19 +240,19 @@ impl Client {
     ///
     /// # Errors
     /// Fails if a request fails, the high watermark passes `end` or the wait times out.
-    pub fn wait_for_high_watermark(&mut self, topic: &str, end: i64) -> Result<(), Failure> {
-        let deadline = Instant::now() + PATIENCE;
+    pub fn wait_for_high_watermark(&mut self, topic: &str, end: i64) -> Result<(), BenchError> {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let (error, offset) = self.offset(topic, LATEST)?;
             if error == 0 && offset == end {
                 return Ok(());
             }
             if offset > end || Instant::now() > deadline {
-                return Err(Failure::new(format!(
+                return Err(BenchError::new(format!(
                     "high watermark of {topic} is {offset}, expected {end} (error {error})"
                 )));
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
@@ -267,15 +274,15 @@ fn leader_in(metadata: &MetadataResponse) -> Option<Leader> {
         return None;
     }
     let broker = metadata.brokers.iter().find(|broker| broker.node_id == partition.leader_id)?;
-    Some(Leader { node: broker.node_id, address: address_of(&broker.host, broker.port).ok()? })
+    Some(Leader { node: broker.node_id, address: resolve_address(&broker.host, broker.port).ok()? })
 }
 
 /// Resolves a broker's host and port from a metadata response.
 ///
 /// # Errors
 /// Fails if the port is out of range or the host does not resolve.
-pub fn address_of(host: &str, port: i32) -> Result<SocketAddr, Failure> {
-    let nowhere = || Failure::new(format!("failed to resolve {host}:{port}"));
-    let port = u16::try_from(port).map_err(|_| nowhere())?;
-    (host, port).to_socket_addrs().map_err(|error| Failure::of(host, error))?.next().ok_or_else(nowhere)
+pub fn resolve_address(host: &str, port: i32) -> Result<SocketAddr, BenchError> {
+    let unresolved = || BenchError::new(format!("failed to resolve {host}:{port}"));
+    let port = u16::try_from(port).map_err(|_| unresolved())?;
+    (host, port).to_socket_addrs().map_err(|error| BenchError::with_context(host, error))?.next().ok_or_else(unresolved)
 }

@@ -3,13 +3,13 @@
 use std::net::{Ipv4Addr, TcpListener};
 use std::process::Command;
 
-fn refused(words: &[&str]) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_sakia-bench")).args(words).output().expect("it runs");
-    assert_eq!(output.status.code(), Some(1), "{words:?}");
-    assert!(output.stdout.is_empty(), "{words:?}");
-    let said = String::from_utf8(output.stderr).expect("stderr is UTF-8");
-    assert_eq!(said.lines().count(), 1, "{said}");
-    said
+fn run_expecting_failure(args: &[&str]) -> String {
+    let output = Command::new(env!("CARGO_BIN_EXE_sakia-bench")).args(args).output().expect("it runs");
+    assert_eq!(output.status.code(), Some(1), "{args:?}");
+    assert!(output.stdout.is_empty(), "{args:?}");
+    let stderr = String::from_utf8(output.stderr).expect("stderr is UTF-8");
+    assert_eq!(stderr.lines().count(), 1, "{stderr}");
+    stderr
 }
 
 #[test]
@@ -18,8 +18,8 @@ fn error_names_unreachable_broker() {
     let port =
         TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|free| free.local_addr()).expect("a free port").port();
     let address = format!("127.0.0.1:{port}");
-    for words in [&["consume", "orders"][..], &["produce", "orders"], &["e2e", "orders"]] {
-        let said = refused(&[words, &["--bootstrap-server", &address]].concat());
-        assert!(said.starts_with("sakia-bench: ") && said.contains(&address), "{said}");
+    for args in [&["consume", "orders"][..], &["produce", "orders"], &["e2e", "orders"]] {
+        let stderr = run_expecting_failure(&[args, &["--bootstrap-server", &address]].concat());
+        assert!(stderr.starts_with("sakia-bench: ") && stderr.contains(&address), "{stderr}");
     }
 }

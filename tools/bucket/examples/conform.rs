@@ -14,15 +14,15 @@ mod suite;
 use std::time::{Duration, SystemTime};
 
 use sakia_remote::url::StorageUrl;
-use sakia_store::cloud::CloudSettings;
-use sakia_store::file::FileSettings;
-use sakia_store::s3::{S3Credentials, S3Settings};
+use sakia_store::cloud::CloudConfig;
+use sakia_store::file::FileStoreConfig;
+use sakia_store::s3::{S3Config, S3Credentials};
 use sakia_store::{ObjectStore, ThreadedStore, cloud, file, s3};
 
 use suite::Clients;
 
 /// The timeout of one request. It is generous, because the suite checks correctness and not speed.
-const PATIENCE: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn main() -> Result<(), String> {
     let text = std::env::args().nth(1).ok_or("missing bucket URL: expected s3://…, gs://…, az://… or file://…")?;
@@ -40,15 +40,16 @@ fn main() -> Result<(), String> {
 }
 
 fn open(url: &StorageUrl) -> Result<ThreadedStore, String> {
-    let of_cloud = || CloudSettings { attempt_timeout: PATIENCE, ..CloudSettings::new(std::env::vars().collect()) };
+    let cloud_config =
+        || CloudConfig { attempt_timeout: REQUEST_TIMEOUT, ..CloudConfig::new(std::env::vars().collect()) };
     let opened = match url {
-        StorageUrl::Gs(url) => cloud::open_gs(url, &of_cloud()),
-        StorageUrl::Az(url) => cloud::open_az(url, &of_cloud()),
-        StorageUrl::File(url) => file::open(&FileSettings::new(url.clone())),
+        StorageUrl::Gs(url) => cloud::open_gs(url, &cloud_config()),
+        StorageUrl::Az(url) => cloud::open_az(url, &cloud_config()),
+        StorageUrl::File(url) => file::open(&FileStoreConfig::new(url.clone())),
         StorageUrl::S3(url) => {
             let keys = S3Credentials::from_environment(|name| std::env::var(name).ok());
             let keys = keys.ok_or("AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY must be set")?;
-            s3::open(&S3Settings { attempt_timeout: PATIENCE, ..S3Settings::new(url.clone(), keys) })
+            s3::open(&S3Config { attempt_timeout: REQUEST_TIMEOUT, ..S3Config::new(url.clone(), keys) })
         }
     };
     opened.map_err(|error| error.to_string())

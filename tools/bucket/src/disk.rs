@@ -15,7 +15,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::SystemTime;
 use std::{fs, io};
 
-use sakia_store::path::{Part, part_of, path_of};
+use sakia_store::path::{KeyComponent, decode_component, key_to_path};
 
 /// The indexed metadata of an object.
 #[derive(Clone, Debug)]
@@ -26,7 +26,7 @@ pub(crate) struct Entry {
 
 impl Entry {
     /// Returns the ETag, which changes whenever the object changes.
-    pub(crate) fn tag(&self) -> String {
+    pub(crate) fn etag(&self) -> String {
         let nanos = self.modified.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| d.as_nanos());
         format!("{nanos:x}-{:x}", self.length)
     }
@@ -43,9 +43,9 @@ pub(crate) enum WriteError {
 
 /// Whether a write may replace an existing object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Create {
-    Only,
-    OrReplace,
+pub(crate) enum PutMode {
+    CreateOnly,
+    Overwrite,
 }
 
 /// The lock file that keeps other processes out of the data directory.
@@ -66,7 +66,7 @@ impl Disk {
     /// Locks the `data` directory, creates `buckets` and builds the index from the existing files.
     pub(crate) fn open(data: &Path, buckets: &[String]) -> io::Result<Self> {
         // Take the lock first, because `tmp/` may hold another process's uploads in progress.
-        let lock = take(data)?;
+        let lock = lock_data_dir(data)?;
         let disk = Self {
             _lock: lock,
             buckets: data.join("buckets"),
@@ -83,11 +83,11 @@ impl Disk {
             fs::create_dir_all(disk.buckets.join(bucket))?;
         }
         let mut index = Index::new();
-        for folder in fs::read_dir(&disk.buckets)? {
-            let folder = folder?;
-            let Ok(bucket) = folder.file_name().into_string() else { continue };
+        for dir in fs::read_dir(&disk.buckets)? {
+            let dir = dir?;
+            let Ok(bucket) = dir.file_name().into_string() else { continue };
             let mut objects = BTreeMap::new();
-            read_folder(&folder.path(), "", &mut objects)?;
+            index_dir(&dir.path(), "", &mut objects)?;
             index.insert(bucket, objects);
         }
         *disk.lock() = index;
@@ -115,10 +115,10 @@ impl Disk {
     }
 
     /// Creates a temporary file for an upload. The file is removed on drop unless it is passed to [`Self::publish`].
-    pub(crate) fn begin(&self) -> io::Result<NewObject> {
+    pub(crate) fn begin_upload(&self) -> io::Result<PendingUpload> {
         let number = self.next_temporary.fetch_add(1, Ordering::Relaxed);
         let path = self.temporary.join(number.to_string());
-        Ok(NewObject { file: File::create(&path)?, path, length: 0 })
+        Ok(PendingUpload { file: File::create(&path)?, path, length: 0 })
     }
 
     /// Atomically makes an upload visible under `key`.
@@ -126,14 +126,14 @@ impl Disk {
         &self,
         bucket: &str,
         key: &str,
-        object: &NewObject,
-        create: Create,
+        object: &PendingUpload,
+        create: PutMode,
     ) -> Result<Entry, WriteError> {
-        let path = path_of(key).ok_or(WriteError::KeyTooLong)?;
+        let path = key_to_path(key).ok_or(WriteError::KeyTooLong)?;
         let path = self.buckets.join(bucket).join(path);
         let mut index = self.lock();
         let objects = index.get_mut(bucket).ok_or(WriteError::NoBucket)?;
-        if create == Create::Only && objects.contains_key(key) {
+        if create == PutMode::CreateOnly && objects.contains_key(key) {
             return Err(WriteError::Exists);
         }
         let entry = rename(object, &path).map_err(WriteError::Disk)?;
@@ -149,7 +149,7 @@ impl Disk {
     pub(crate) fn open_object(&self, bucket: &str, key: &str) -> io::Result<Option<(File, Entry)>> {
         let mut index = self.lock();
         let Some(objects) = index.get_mut(bucket) else { return Ok(None) };
-        let (Some(entry), Some(path)) = (objects.get(key).cloned(), path_of(key)) else { return Ok(None) };
+        let (Some(entry), Some(path)) = (objects.get(key).cloned(), key_to_path(key)) else { return Ok(None) };
         match File::open(self.buckets.join(bucket).join(path)) {
             Ok(file) => Ok(Some((file, entry))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -165,7 +165,7 @@ impl Disk {
     pub(crate) fn delete(&self, bucket: &str, key: &str) -> io::Result<()> {
         let mut index = self.lock();
         let Some(objects) = index.get_mut(bucket) else { return Ok(()) };
-        let (true, Some(path)) = (objects.contains_key(key), path_of(key)) else { return Ok(()) };
+        let (true, Some(path)) = (objects.contains_key(key), key_to_path(key)) else { return Ok(()) };
         let root = self.buckets.join(bucket);
         let path = root.join(path);
         match fs::remove_file(&path) {
@@ -190,26 +190,26 @@ impl Disk {
         bucket: &str,
         prefix: &str,
         after: Option<&str>,
-        bound: usize,
+        limit: usize,
     ) -> Option<Vec<(String, Entry)>> {
         let index = self.lock();
         let objects = index.get(bucket)?;
         let from = after.filter(|after| *after >= prefix);
         let from = from.map_or(Included(prefix), Excluded);
         let matching =
-            objects.range::<str, _>((from, Unbounded)).take_while(|(key, _)| key.starts_with(prefix)).take(bound);
+            objects.range::<str, _>((from, Unbounded)).take_while(|(key, _)| key.starts_with(prefix)).take(limit);
         Some(matching.map(|(key, entry)| (key.clone(), entry.clone())).collect())
     }
 }
 
 /// An upload in progress, backed by a temporary file.
-pub(crate) struct NewObject {
+pub(crate) struct PendingUpload {
     file: File,
     path: PathBuf,
     length: u64,
 }
 
-impl NewObject {
+impl PendingUpload {
     pub(crate) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all(bytes)?;
         self.length += u64::try_from(bytes.len()).expect("usize fits u64");
@@ -221,14 +221,14 @@ impl NewObject {
     }
 }
 
-impl Drop for NewObject {
+impl Drop for PendingUpload {
     fn drop(&mut self) {
         // The file no longer exists if the upload was published.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-fn rename(object: &NewObject, path: &Path) -> io::Result<Entry> {
+fn rename(object: &PendingUpload, path: &Path) -> io::Result<Entry> {
     let parent = path.parent().expect("object file has a parent directory");
     fs::create_dir_all(parent)?;
     fs::rename(&object.path, path)?;
@@ -238,7 +238,7 @@ fn rename(object: &NewObject, path: &Path) -> io::Result<Entry> {
 }
 
 /// Locks the data directory. Two processes cannot share it, because each index would miss the other's objects.
-fn take(data: &Path) -> io::Result<File> {
+fn lock_data_dir(data: &Path) -> io::Result<File> {
     fs::create_dir_all(data)?;
     let file = File::create(data.join(LOCK))?;
     file.try_lock().map_err(|error| match error {
@@ -248,13 +248,13 @@ fn take(data: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-fn read_folder(folder: &Path, prefix: &str, objects: &mut BTreeMap<String, Entry>) -> io::Result<()> {
-    for child in fs::read_dir(folder)? {
+fn index_dir(dir: &Path, prefix: &str, objects: &mut BTreeMap<String, Entry>) -> io::Result<()> {
+    for child in fs::read_dir(dir)? {
         let child = child?;
         let name = child.file_name();
-        match name.to_str().and_then(part_of) {
-            Some(Part::Folder(part)) => read_folder(&child.path(), &format!("{prefix}{part}/"), objects)?,
-            Some(Part::Object(part)) => {
+        match name.to_str().and_then(decode_component) {
+            Some(KeyComponent::Dir(part)) => index_dir(&child.path(), &format!("{prefix}{part}/"), objects)?,
+            Some(KeyComponent::Object(part)) => {
                 let metadata = child.metadata()?;
                 let entry = Entry { length: metadata.len(), modified: metadata.modified()? };
                 objects.insert(format!("{prefix}{part}"), entry);
@@ -269,9 +269,9 @@ fn read_folder(folder: &Path, prefix: &str, objects: &mut BTreeMap<String, Entry
 mod tests {
     use super::*;
 
-    struct Folder(PathBuf);
+    struct TempDir(PathBuf);
 
-    impl Folder {
+    impl TempDir {
         fn new(name: &str) -> Self {
             let path = std::env::temp_dir().join(format!("sakia-bucket-{}-{name}", std::process::id()));
             let _ = fs::remove_dir_all(&path);
@@ -283,7 +283,7 @@ mod tests {
         }
     }
 
-    impl Drop for Folder {
+    impl Drop for TempDir {
         fn drop(&mut self) {
             let _ = fs::remove_dir_all(&self.0);
         }
@@ -291,30 +291,30 @@ mod tests {
 
     #[test]
     fn locked_directory_is_rejected_without_modification() {
-        let folder = Folder::new("in-use");
-        let disk = folder.open();
-        let begun = disk.begin().expect("a writable directory");
-        let second = Disk::open(&folder.0, &["test".to_owned()]);
+        let dir = TempDir::new("in-use");
+        let disk = dir.open();
+        let begun = disk.begin_upload().expect("a writable directory");
+        let second = Disk::open(&dir.0, &["test".to_owned()]);
         assert_eq!(second.err().map(|error| error.kind()), Some(io::ErrorKind::WouldBlock));
         assert_eq!(
-            fs::read_dir(folder.0.join("tmp")).expect("it is there").count(),
+            fs::read_dir(dir.0.join("tmp")).expect("it is there").count(),
             1,
             "the upload in progress must survive"
         );
         drop((begun, disk));
-        folder.open();
+        dir.open();
     }
 
-    fn put(disk: &Disk, key: &str, bytes: &[u8], create: Create) -> Result<Entry, WriteError> {
-        let mut object = disk.begin().expect("a writable directory");
+    fn put(disk: &Disk, key: &str, bytes: &[u8], create: PutMode) -> Result<Entry, WriteError> {
+        let mut object = disk.begin_upload().expect("a writable directory");
         object.write(bytes).expect("a writable directory");
         disk.publish("test", key, &object, create)
     }
 
     #[test]
     fn exactly_one_concurrent_conditional_put_succeeds() {
-        let folder = Folder::new("race");
-        let disk = folder.open();
+        let dir = TempDir::new("race");
+        let disk = dir.open();
         for round in 0..50 {
             let key = format!("a/{round}");
             let wins = AtomicU64::new(0);
@@ -324,7 +324,7 @@ mod tests {
                     let (disk, key, wins, start) = (&disk, &key, &wins, &start);
                     scope.spawn(move || {
                         start.wait();
-                        match put(disk, key, &[creator; 100], Create::Only) {
+                        match put(disk, key, &[creator; 100], PutMode::CreateOnly) {
                             Ok(_) => wins.fetch_add(1, Ordering::Relaxed),
                             Err(WriteError::Exists) => 0,
                             Err(error) => panic!("{error:?}"),
@@ -338,31 +338,31 @@ mod tests {
 
     #[test]
     fn restart_keeps_objects_and_discards_incomplete_uploads() {
-        let folder = Folder::new("restart");
-        let disk = folder.open();
-        put(&disk, "p/wal/1", b"one", Create::Only).expect("written");
-        put(&disk, "p", b"beside the folder p", Create::Only).expect("written");
-        let mut unfinished = disk.begin().expect("a writable directory");
+        let dir = TempDir::new("restart");
+        let disk = dir.open();
+        put(&disk, "p/wal/1", b"one", PutMode::CreateOnly).expect("written");
+        put(&disk, "p", b"beside the folder p", PutMode::CreateOnly).expect("written");
+        let mut unfinished = disk.begin_upload().expect("a writable directory");
         unfinished.write(b"half").expect("a writable directory");
         std::mem::forget(unfinished);
         drop(disk);
-        let disk = folder.open();
+        let disk = dir.open();
         let names: Vec<_> = disk.list("test", "", None, 10).expect("bucket").into_iter().map(|(key, _)| key).collect();
         assert_eq!(names, ["p", "p/wal/1"]);
         assert_eq!(disk.entry("test", "p/wal/1").expect("there").length, 3);
-        assert_eq!(fs::read_dir(folder.0.join("tmp")).expect("there").count(), 0);
-        assert!(matches!(put(&disk, "p", b"x", Create::Only), Err(WriteError::Exists)));
+        assert_eq!(fs::read_dir(dir.0.join("tmp")).expect("there").count(), 0);
+        assert!(matches!(put(&disk, "p", b"x", PutMode::CreateOnly), Err(WriteError::Exists)));
     }
 
     #[test]
     fn listing_resumes_after_key() {
-        let folder = Folder::new("list");
-        let disk = folder.open();
+        let dir = TempDir::new("list");
+        let disk = dir.open();
         for key in ["a/1", "a/2", "a/3", "b/1"] {
-            put(&disk, key, b"x", Create::Only).expect("written");
+            put(&disk, key, b"x", PutMode::CreateOnly).expect("written");
         }
-        let list = |after, bound| -> Vec<String> {
-            disk.list("test", "a/", after, bound).expect("bucket").into_iter().map(|(key, _)| key).collect()
+        let list = |after, limit| -> Vec<String> {
+            disk.list("test", "a/", after, limit).expect("bucket").into_iter().map(|(key, _)| key).collect()
         };
         assert_eq!(list(None, 2), ["a/1", "a/2"]);
         assert_eq!(list(Some("a/2"), 2), ["a/3"]);
@@ -373,11 +373,11 @@ mod tests {
 
     #[test]
     fn externally_removed_object_is_reported_missing() {
-        let folder = Folder::new("taken");
-        let disk = folder.open();
+        let dir = TempDir::new("taken");
+        let disk = dir.open();
         for key in ["a/1", "a/2"] {
-            put(&disk, key, b"x", Create::Only).expect("written");
-            fs::remove_file(folder.0.join("buckets/test/a").join(format!("={}", &key[2..]))).expect("there");
+            put(&disk, key, b"x", PutMode::CreateOnly).expect("written");
+            fs::remove_file(dir.0.join("buckets/test/a").join(format!("={}", &key[2..]))).expect("there");
         }
         assert!(disk.open_object("test", "a/1").expect("no failure of the disk").is_none());
         assert!(disk.entry("test", "a/1").is_none());
@@ -387,10 +387,10 @@ mod tests {
 
     #[test]
     fn failed_delete_keeps_object_in_index() {
-        let folder = Folder::new("stays");
-        let disk = folder.open();
-        put(&disk, "a/1", b"x", Create::Only).expect("written");
-        let file = folder.0.join("buckets/test/a/=1");
+        let dir = TempDir::new("stays");
+        let disk = dir.open();
+        put(&disk, "a/1", b"x", PutMode::CreateOnly).expect("written");
+        let file = dir.0.join("buckets/test/a/=1");
         fs::remove_file(&file).expect("there");
         // Replace the file with a directory, which makes `remove_file` fail.
         fs::create_dir(&file).expect("made");
@@ -404,13 +404,13 @@ mod tests {
 
     #[test]
     fn delete_removes_empty_directories_and_keeps_open_object_readable() {
-        let folder = Folder::new("delete");
-        let disk = folder.open();
-        put(&disk, "a/b/c", b"bytes", Create::Only).expect("written");
+        let dir = TempDir::new("delete");
+        let disk = dir.open();
+        put(&disk, "a/b/c", b"bytes", PutMode::CreateOnly).expect("written");
         let (mut file, _) = disk.open_object("test", "a/b/c").expect("readable").expect("there");
         disk.delete("test", "a/b/c").expect("deleted");
         disk.delete("test", "a/b/c").expect("nothing to do");
-        assert_eq!(fs::read_dir(folder.0.join("buckets/test")).expect("there").count(), 0);
+        assert_eq!(fs::read_dir(dir.0.join("buckets/test")).expect("there").count(), 0);
         let mut bytes = String::new();
         io::Read::read_to_string(&mut file, &mut bytes).expect("readable");
         assert_eq!(bytes, "bytes");

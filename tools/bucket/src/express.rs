@@ -20,10 +20,10 @@ use s3s::crypto::{Checksum, Sha256};
 const SUFFIX: &str = "--x-s3";
 
 /// The header that carries the session token.
-const TOKEN: &str = "x-amz-s3session-token";
+const TOKEN_HEADER: &str = "x-amz-s3session-token";
 
 /// The header that carries the payload's SHA-256 hash, or `UNSIGNED-PAYLOAD`.
-const PAYLOAD: &str = "x-amz-content-sha256";
+const PAYLOAD_HASH_HEADER: &str = "x-amz-content-sha256";
 
 /// Returns whether a path-style request path refers to a directory bucket or to an object in one.
 pub(crate) fn is_directory_bucket(path: &str) -> bool {
@@ -36,11 +36,11 @@ fn bucket_of(path: &str) -> &str {
 }
 
 /// Issues sessions and verifies request signatures for directory buckets.
-pub(crate) struct Door {
+pub(crate) struct SessionAuthenticator {
     access_key: String,
     secret_key: String,
     /// The lifetime of a session.
-    lasts: Duration,
+    session_duration: Duration,
 }
 
 /// The temporary credentials of one session.
@@ -48,85 +48,90 @@ pub(crate) struct Session {
     pub(crate) access_key: String,
     pub(crate) secret_key: String,
     pub(crate) token: String,
-    pub(crate) ends: SystemTime,
+    pub(crate) expires_at: SystemTime,
 }
 
 /// An authentication failure, in the form of an S3 error.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Refusal {
+pub(crate) struct AuthError {
     pub(crate) status: StatusCode,
     pub(crate) code: &'static str,
-    pub(crate) why: &'static str,
+    pub(crate) message: &'static str,
 }
 
-fn refuse(code: &'static str, why: &'static str) -> Refusal {
+fn auth_error(code: &'static str, reason: &'static str) -> AuthError {
     let status = if code == "ExpiredToken" { StatusCode::BAD_REQUEST } else { StatusCode::FORBIDDEN };
-    Refusal { status, code, why }
+    AuthError { status, code, message: reason }
 }
 
-impl Door {
-    pub(crate) fn new(access_key: &str, secret_key: &str, lasts: Duration) -> Self {
-        Self { access_key: access_key.to_owned(), secret_key: secret_key.to_owned(), lasts }
+impl SessionAuthenticator {
+    pub(crate) fn new(access_key: &str, secret_key: &str, session_duration: Duration) -> Self {
+        Self { access_key: access_key.to_owned(), secret_key: secret_key.to_owned(), session_duration }
     }
 
     /// Creates a session for one bucket.
-    pub(crate) fn begin(&self, bucket: &str, now: SystemTime) -> Session {
-        let ends = now + self.lasts;
-        let since = ends.duration_since(SystemTime::UNIX_EPOCH).expect("expiry is after the Unix epoch");
-        self.session(format!("{}/{bucket}", since.as_millis()), ends)
+    pub(crate) fn create_session(&self, bucket: &str, now: SystemTime) -> Session {
+        let expires_at = now + self.session_duration;
+        let since = expires_at.duration_since(SystemTime::UNIX_EPOCH).expect("expiry is after the Unix epoch");
+        self.session(format!("{}/{bucket}", since.as_millis()), expires_at)
     }
 
     /// Derives a session's credentials from its token.
-    fn session(&self, token: String, ends: SystemTime) -> Session {
-        let secret = hex(&keyed_hash(self.secret_key.as_bytes(), token.as_bytes()));
-        Session { access_key: format!("SESSION{}", &secret[..16]), secret_key: secret[16..].to_owned(), token, ends }
+    fn session(&self, token: String, expires_at: SystemTime) -> Session {
+        let secret = hex(&hmac_sha256(self.secret_key.as_bytes(), token.as_bytes()));
+        Session {
+            access_key: format!("SESSION{}", &secret[..16]),
+            secret_key: secret[16..].to_owned(),
+            token,
+            expires_at,
+        }
     }
 
     /// Verifies a request's signature. The caller must separately check that the body matches the signed payload hash.
-    pub(crate) fn admit(&self, request: &Parts, now: SystemTime) -> Result<(), Refusal> {
+    pub(crate) fn authenticate(&self, request: &Parts, now: SystemTime) -> Result<(), AuthError> {
         let header = |name| text(&request.headers, name);
-        let signed = header("authorization").and_then(Signed::read);
-        let signed = signed.ok_or(refuse("AccessDenied", "a signature for s3express is required"))?;
+        let signed = header("authorization").and_then(Authorization::parse);
+        let signed = signed.ok_or(auth_error("AccessDenied", "a signature for s3express is required"))?;
         let bucket = bucket_of(request.uri.path());
-        let (access_key, secret_key) = match header(TOKEN) {
+        let (access_key, secret_key) = match header(TOKEN_HEADER) {
             Some(token) => {
-                let (ends, of_bucket) = token.split_once('/').unwrap_or_default();
-                let ends = SystemTime::UNIX_EPOCH + Duration::from_millis(ends.parse().unwrap_or(0));
-                let session = self.session(token.to_owned(), ends);
+                let (expires_at, of_bucket) = token.split_once('/').unwrap_or_default();
+                let expires_at = SystemTime::UNIX_EPOCH + Duration::from_millis(expires_at.parse().unwrap_or(0));
+                let session = self.session(token.to_owned(), expires_at);
                 if of_bucket != bucket {
-                    return Err(refuse("AccessDenied", "the session belongs to a different bucket"));
+                    return Err(auth_error("AccessDenied", "the session belongs to a different bucket"));
                 }
-                if session.ends <= now {
-                    return Err(refuse("ExpiredToken", "the session has expired"));
+                if session.expires_at <= now {
+                    return Err(auth_error("ExpiredToken", "the session has expired"));
                 }
                 (session.access_key, session.secret_key)
             }
-            None if begins_session(request) => (self.access_key.clone(), self.secret_key.clone()),
-            None => return Err(refuse("AccessDenied", "a session is required")),
+            None if is_create_session(request) => (self.access_key.clone(), self.secret_key.clone()),
+            None => return Err(auth_error("AccessDenied", "a session is required")),
         };
         if signed.access_key != access_key {
-            return Err(refuse("InvalidAccessKeyId", "unknown access key"));
+            return Err(auth_error("InvalidAccessKeyId", "unknown access key"));
         }
         let date = header("x-amz-date").unwrap_or_default();
         if !date.starts_with(signed.date) || signed.signature != signed.expected(request, date, &secret_key) {
-            return Err(refuse("SignatureDoesNotMatch", "the request signature does not match"));
+            return Err(auth_error("SignatureDoesNotMatch", "the request signature does not match"));
         }
         Ok(())
     }
 }
 
-fn begins_session(request: &Parts) -> bool {
+fn is_create_session(request: &Parts) -> bool {
     request.uri.query().is_some_and(|query| query.split('&').any(|part| matches!(part, "session" | "session=")))
 }
 
 /// Returns whether the body matches the signed payload hash.
 pub(crate) fn is_signed_payload(headers: &HeaderMap, body: &[u8]) -> bool {
-    text(headers, PAYLOAD).is_some_and(|hash| hash == hex(&Sha256::checksum(body)))
+    text(headers, PAYLOAD_HASH_HEADER).is_some_and(|hash| hash == hex(&Sha256::checksum(body)))
 }
 
 /// Returns whether the signature excludes the body.
 pub(crate) fn is_payload_unsigned(headers: &HeaderMap) -> bool {
-    text(headers, PAYLOAD) == Some("UNSIGNED-PAYLOAD")
+    text(headers, PAYLOAD_HASH_HEADER) == Some("UNSIGNED-PAYLOAD")
 }
 
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
@@ -134,7 +139,7 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 }
 
 /// A parsed `Authorization` header.
-struct Signed<'a> {
+struct Authorization<'a> {
     access_key: &'a str,
     date: &'a str,
     /// The credential scope: date, region and service.
@@ -144,9 +149,9 @@ struct Signed<'a> {
     signature: &'a str,
 }
 
-impl<'a> Signed<'a> {
+impl<'a> Authorization<'a> {
     /// Parses `AWS4-HMAC-SHA256 Credential=key/date/region/s3express/aws4_request, SignedHeaders=a;b, Signature=hex`.
-    fn read(text: &'a str) -> Option<Self> {
+    fn parse(text: &'a str) -> Option<Self> {
         let mut parts = text.strip_prefix("AWS4-HMAC-SHA256")?.split(',').map(str::trim);
         let (access_key, scope) = parts.next()?.strip_prefix("Credential=")?.split_once('/')?;
         let headers = parts.next()?.strip_prefix("SignedHeaders=")?;
@@ -168,18 +173,18 @@ impl<'a> Signed<'a> {
             let values = request.headers.get_all(name).iter().filter_map(|value| value.to_str().ok().map(str::trim));
             let _ = writeln!(canonical, "{name}:{}", values.collect::<Vec<_>>().join(","));
         }
-        let payload = text(&request.headers, PAYLOAD).unwrap_or_default();
+        let payload = text(&request.headers, PAYLOAD_HASH_HEADER).unwrap_or_default();
         let _ = write!(canonical, "\n{}\n{payload}", self.headers);
         let hash = hex(&Sha256::checksum(canonical.as_bytes()));
         let signed = format!("AWS4-HMAC-SHA256\n{time}\n{}\n{hash}", self.scope);
-        let first = keyed_hash(format!("AWS4{secret_key}").as_bytes(), self.date.as_bytes());
+        let first = hmac_sha256(format!("AWS4{secret_key}").as_bytes(), self.date.as_bytes());
         let scope = [self.region, "s3express", "aws4_request", &signed];
-        hex(&scope.iter().fold(first, |key, part| keyed_hash(&key, part.as_bytes())))
+        hex(&scope.iter().fold(first, |key, part| hmac_sha256(&key, part.as_bytes())))
     }
 }
 
 /// Computes HMAC-SHA-256 (RFC 2104).
-fn keyed_hash(key: &[u8], text: &[u8]) -> [u8; 32] {
+fn hmac_sha256(key: &[u8], text: &[u8]) -> [u8; 32] {
     let mut block = [0; 64];
     match key.len() {
         0..=64 => block[..key.len()].copy_from_slice(key),
@@ -218,58 +223,74 @@ mod tests {
             ),
         ];
         for (key, text, hash) in cases {
-            assert_eq!(hex(&keyed_hash(&key, text)), hash);
+            assert_eq!(hex(&hmac_sha256(&key, text)), hash);
         }
     }
 
     const NOW: SystemTime = SystemTime::UNIX_EPOCH;
 
-    fn door() -> Door {
-        Door::new("key", "secret", Duration::from_secs(300))
+    fn authenticator() -> SessionAuthenticator {
+        SessionAuthenticator::new("key", "secret", Duration::from_secs(300))
     }
 
     /// Builds a request signed with the given access key and secret key.
     fn request(address: &str, keys: (&str, &str), token: Option<&str>) -> Parts {
-        let mut request =
-            Request::get(address).header("x-amz-date", "19700101T000000Z").header(PAYLOAD, "UNSIGNED-PAYLOAD");
+        let mut request = Request::get(address)
+            .header("x-amz-date", "19700101T000000Z")
+            .header(PAYLOAD_HASH_HEADER, "UNSIGNED-PAYLOAD");
         if let Some(token) = token {
-            request = request.header(TOKEN, token);
+            request = request.header(TOKEN_HEADER, token);
         }
         let (mut parts, ()) = request.body(()).expect("request is valid").into_parts();
         let scope = "19700101/eu/s3express/aws4_request";
-        let headers = format!("{PAYLOAD};x-amz-date");
+        let headers = format!("{PAYLOAD_HASH_HEADER};x-amz-date");
         let unsigned = format!("AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={headers}, Signature=", keys.0);
-        let signature = Signed::read(&unsigned).expect("it is whole").expected(&parts, "header is well-formed", keys.1);
+        let signature = Authorization::parse(&unsigned).expect("header is well-formed").expected(
+            &parts,
+            "19700101T000000Z",
+            keys.1,
+        );
         parts.headers.insert("authorization", format!("{unsigned}{signature}").parse().expect("plain text"));
         parts
     }
 
     #[test]
     fn only_unexpired_session_for_same_bucket_is_accepted() {
-        let (door, address) = (door(), "/b--x-s3/key?a=b");
-        let session = door.begin("b--x-s3", NOW);
+        let (authenticator, address) = (authenticator(), "/b--x-s3/key?a=b");
+        let session = authenticator.create_session("b--x-s3", NOW);
         let keys = (session.access_key.as_str(), session.secret_key.as_str());
-        let told = |parts: &Parts, after| door.admit(parts, NOW + Duration::from_secs(after)).map_err(|why| why.code);
+        let authenticate = |parts: &Parts, after| {
+            authenticator.authenticate(parts, NOW + Duration::from_secs(after)).map_err(|reason| reason.code)
+        };
         let good = request(address, keys, Some(&session.token));
-        assert_eq!((told(&good, 0), told(&good, 299)), (Ok(()), Ok(())));
-        assert_eq!(told(&good, 300), Err("ExpiredToken"));
-        assert_eq!(told(&request("/other--x-s3/key", keys, Some(&session.token)), 0), Err("AccessDenied"));
-        assert_eq!(told(&request(address, keys, None), 0), Err("AccessDenied"), "no session");
-        assert_eq!(told(&request(address, ("key", "secret"), None), 0), Err("long-term credentials"), "lasting keys");
+        assert_eq!((authenticate(&good, 0), authenticate(&good, 299)), (Ok(()), Ok(())));
+        assert_eq!(authenticate(&good, 300), Err("ExpiredToken"));
+        assert_eq!(authenticate(&request("/other--x-s3/key", keys, Some(&session.token)), 0), Err("AccessDenied"));
+        assert_eq!(authenticate(&request(address, keys, None), 0), Err("AccessDenied"), "no session");
+        assert_eq!(
+            authenticate(&request(address, ("key", "secret"), None), 0),
+            Err("long-term credentials"),
+            "lasting keys"
+        );
         let longer = session.token.replacen("300000", "900000", 1);
         assert_ne!(longer, session.token);
-        assert_eq!(told(&request(address, keys, Some(&longer)), 0), Err("InvalidAccessKeyId"), "forged token");
-        assert_eq!(told(&request(address, (keys.0, "other"), Some(&session.token)), 0), Err("SignatureDoesNotMatch"));
+        assert_eq!(authenticate(&request(address, keys, Some(&longer)), 0), Err("InvalidAccessKeyId"), "forged token");
+        assert_eq!(
+            authenticate(&request(address, (keys.0, "other"), Some(&session.token)), 0),
+            Err("SignatureDoesNotMatch")
+        );
         let mut other = good.clone();
         other.uri = "/b--x-s3/another?a=b".parse().expect("an address");
-        assert_eq!(told(&other, 0), Err("SignatureDoesNotMatch"), "another request");
+        assert_eq!(authenticate(&other, 0), Err("SignatureDoesNotMatch"), "another request");
     }
 
     #[test]
     fn create_session_requires_long_term_credentials() {
-        let told = |keys| door().admit(&request("/b--x-s3/?session", keys, None), NOW).map_err(|why| why.code);
-        assert_eq!(told(("key", "secret")), Ok(()));
-        assert_eq!(told(("key", "wrong")), Err("SignatureDoesNotMatch"));
-        assert_eq!(told(("nobody", "secret")), Err("InvalidAccessKeyId"));
+        let authenticate = |keys| {
+            authenticator().authenticate(&request("/b--x-s3/?session", keys, None), NOW).map_err(|reason| reason.code)
+        };
+        assert_eq!(authenticate(("key", "secret")), Ok(()));
+        assert_eq!(authenticate(("key", "wrong")), Err("SignatureDoesNotMatch"));
+        assert_eq!(authenticate(("nobody", "secret")), Err("InvalidAccessKeyId"));
     }
 }

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Notify;
 
 /// One in this many GET bodies is corrupted.
-const SPOILT_EVERY: u64 = 3;
+const CORRUPT_ONE_IN: u64 = 3;
 /// The stride between corrupted bit positions. It is far larger than the bit count of any object.
-const PLACE_STEP: u64 = 0x9E37_79B9_7F4A_7C55;
+const BIT_STRIDE: u64 = 0x9E37_79B9_7F4A_7C55;
 
 /// A fault that the server can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -16,14 +16,14 @@ pub(crate) enum Fault {
     /// Requests are served normally.
     #[default]
     None,
-    /// Requests are neither executed nor answered until the fault changes.
+    /// Requests are not executed and get no response until the fault changes.
     Hang,
     /// Every request fails with 503 SlowDown without being executed.
     Error503,
     /// PUTs are executed, but their responses are withheld until the fault changes.
     LosePutReply,
     /// One bit is flipped in every third GET body.
-    SpoilGet,
+    CorruptGet,
 }
 
 impl Fault {
@@ -33,7 +33,7 @@ impl Fault {
             "hang" => Some(Self::Hang),
             "error503" => Some(Self::Error503),
             "lose-put-reply" => Some(Self::LosePutReply),
-            "spoil-get" => Some(Self::SpoilGet),
+            "corrupt-get" => Some(Self::CorruptGet),
             _ => None,
         }
     }
@@ -44,7 +44,7 @@ impl Fault {
             Self::Hang => "hang",
             Self::Error503 => "error503",
             Self::LosePutReply => "lose-put-reply",
-            Self::SpoilGet => "spoil-get",
+            Self::CorruptGet => "corrupt-get",
         }
     }
 }
@@ -58,7 +58,7 @@ pub(crate) struct FaultSwitch {
 }
 
 impl FaultSwitch {
-    pub(crate) fn now(&self) -> Fault {
+    pub(crate) fn current(&self) -> Fault {
         *self.fault.lock().expect("lock is not poisoned")
     }
 
@@ -71,7 +71,7 @@ impl FaultSwitch {
     pub(crate) async fn wait_while(&self, fault: Fault) {
         loop {
             let changed = self.changed.notified();
-            if self.now() != fault {
+            if self.current() != fault {
                 return;
             }
             changed.await;
@@ -79,21 +79,21 @@ impl FaultSwitch {
     }
 
     /// Counts one GET and returns a corruption sequence number if its body should be corrupted.
-    pub(crate) fn spoils(&self) -> Option<u64> {
-        if self.now() != Fault::SpoilGet {
+    pub(crate) fn next_corruption(&self) -> Option<u64> {
+        if self.current() != Fault::CorruptGet {
             return None;
         }
         let read = 1 + self.reads.fetch_add(1, Ordering::Relaxed);
-        read.is_multiple_of(SPOILT_EVERY).then_some(read / SPOILT_EVERY)
+        read.is_multiple_of(CORRUPT_ONE_IN).then_some(read / CORRUPT_ONE_IN)
     }
 }
 
 /// Flips one bit of `body`. Consecutive sequence numbers pick distant positions, so that every part of an object is
 /// eventually hit.
-pub(crate) fn spoil(body: &mut [u8], number: u64) {
+pub(crate) fn flip_bit(body: &mut [u8], number: u64) {
     let bits = 8 * u64::try_from(body.len()).expect("usize fits u64");
     if bits > 0 {
-        let bit = number.wrapping_mul(PLACE_STEP) % bits;
+        let bit = number.wrapping_mul(BIT_STRIDE) % bits;
         body[usize::try_from(bit / 8).expect("byte index is within the body")] ^= 1 << (bit % 8);
     }
 }

@@ -22,35 +22,36 @@ use tokio::time::Instant;
 
 use crate::BucketConfig;
 use crate::disk::Disk;
-use crate::express::{Door, Refusal, is_directory_bucket, is_payload_unsigned, is_signed_payload};
-use crate::fault::{Fault, FaultSwitch, spoil};
+use crate::express::{AuthError, SessionAuthenticator, is_directory_bucket, is_payload_unsigned, is_signed_payload};
+use crate::fault::{Fault, FaultSwitch, flip_bit};
 use crate::ledger::{Ledger, Verb};
 use crate::s3::Operations;
 
 /// The maximum body size of a control request, in bytes.
 const CONTROL_BODY_MAX: usize = 4096;
 
-pub(crate) struct Front {
+pub(crate) struct RequestHandler {
     s3: S3Service,
-    door: Arc<Door>,
+    authenticator: Arc<SessionAuthenticator>,
     /// The same S3 service without signature verification, for requests that `authenticator` has already verified.
-    behind_door: S3Service,
+    unauthenticated_s3: S3Service,
     ledger: Ledger,
     fault: FaultSwitch,
     put_latency: Duration,
     get_latency: Duration,
 }
 
-impl Front {
+impl RequestHandler {
     pub(crate) fn new(config: &BucketConfig, disk: Disk) -> Self {
-        let door = Arc::new(Door::new(&config.access_key, &config.secret_key, config.session_lasts));
-        let operations = Operations::new(disk, door.clone());
+        let authenticator =
+            Arc::new(SessionAuthenticator::new(&config.access_key, &config.secret_key, config.session_duration));
+        let operations = Operations::new(disk, authenticator.clone());
         let mut builder = S3ServiceBuilder::new(operations.clone());
         builder.set_auth(SimpleAuth::from_single(config.access_key.clone(), config.secret_key.clone()));
         Self {
             s3: builder.build(),
-            door,
-            behind_door: S3ServiceBuilder::new(operations).build(),
+            authenticator,
+            unauthenticated_s3: S3ServiceBuilder::new(operations).build(),
             ledger: Ledger::default(),
             fault: FaultSwitch::default(),
             put_latency: config.put_latency,
@@ -58,7 +59,7 @@ impl Front {
         }
     }
 
-    pub(crate) async fn answer(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
+    pub(crate) async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
         if request.uri().path().starts_with("/_") {
             return Ok(self.control(request).await);
         }
@@ -70,11 +71,13 @@ impl Front {
         let verb = Verb::of(request.method(), request.uri());
         let sent = object_length(request.headers());
         self.fault.wait_while(Fault::Hang).await;
-        let response = if self.fault.now() == Fault::Error503 {
+        let response = if self.fault.current() == Fault::Error503 {
             slow_down()
         } else {
-            match self.carry_out(request).await {
-                response if verb == Verb::Get && response.status().is_success() => self.read_body(response).await,
+            match self.execute(request).await {
+                response if verb == Verb::Get && response.status().is_success() => {
+                    self.maybe_corrupt_body(response).await
+                }
                 response => response,
             }
         };
@@ -87,22 +90,22 @@ impl Front {
         response
     }
 
-    async fn carry_out(&self, request: Request<Incoming>) -> Response<Body> {
-        let carried_out = if is_directory_bucket(request.uri().path()) {
-            match self.pass_door(request).await {
-                Ok(request) => self.behind_door.call(request).await,
-                Err(Refusal { status, code, why }) => return error_page(status, code, why),
+    async fn execute(&self, request: Request<Incoming>) -> Response<Body> {
+        let result = if is_directory_bucket(request.uri().path()) {
+            match self.authenticate_express(request).await {
+                Ok(request) => self.unauthenticated_s3.call(request).await,
+                Err(AuthError { status, code, message }) => return error_response(status, code, message),
             }
         } else {
             self.s3.call(request.map(Body::from)).await
         };
-        carried_out.unwrap_or_else(|error| plain(StatusCode::INTERNAL_SERVER_ERROR, format!("{error:?}")))
+        result.unwrap_or_else(|error| text_response(StatusCode::INTERNAL_SERVER_ERROR, format!("{error:?}")))
     }
 
     /// Verifies an S3 Express request and returns it without its `Authorization` header.
-    async fn pass_door(&self, request: Request<Incoming>) -> Result<Request<Body>, Refusal> {
+    async fn authenticate_express(&self, request: Request<Incoming>) -> Result<Request<Body>, AuthError> {
         let (mut head, body) = request.into_parts();
-        self.door.admit(&head, SystemTime::now())?;
+        self.authenticator.authenticate(&head, SystemTime::now())?;
         head.headers.remove(AUTHORIZATION);
         if is_payload_unsigned(&head.headers) {
             return Ok(Request::from_parts(head, Body::from(body)));
@@ -110,30 +113,30 @@ impl Front {
         let whole = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
         match is_signed_payload(&head.headers, &whole) {
             true => Ok(Request::from_parts(head, Body::from(whole))),
-            false => Err(Refusal {
+            false => Err(AuthError {
                 status: StatusCode::BAD_REQUEST,
                 code: "XAmzContentSHA256Mismatch",
-                why: "the body does not match the signed payload hash",
+                message: "the body does not match the signed payload hash",
             }),
         }
     }
 
     /// Corrupts the body of a GET response if the active fault selects it.
-    async fn read_body(&self, response: Response<Body>) -> Response<Body> {
-        let Some(number) = self.fault.spoils() else { return response };
+    async fn maybe_corrupt_body(&self, response: Response<Body>) -> Response<Body> {
+        let Some(number) = self.fault.next_corruption() else { return response };
         let (head, body) = response.into_parts();
         match body.collect().await {
             Ok(whole) => {
                 let mut bytes = whole.to_bytes().to_vec();
-                spoil(&mut bytes, number);
+                flip_bit(&mut bytes, number);
                 Response::from_parts(head, Body::from(Bytes::from(bytes)))
             }
-            Err(error) => plain(StatusCode::INTERNAL_SERVER_ERROR, format!("{error:?}")),
+            Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, format!("{error:?}")),
         }
     }
 
     fn count(&self, verb: Verb, sent: u64, response: &Response<Body>) {
-        self.ledger.answered(verb, response.status().as_u16());
+        self.ledger.record_response(verb, response.status().as_u16());
         if !response.status().is_success() {
             return;
         }
@@ -146,11 +149,11 @@ impl Front {
 
     async fn control(&self, request: Request<Incoming>) -> Response<Body> {
         match (request.method(), request.uri().path()) {
-            (&Method::GET, "/_health") => plain(StatusCode::OK, "ok\n".to_owned()),
-            (&Method::GET, "/_ledger") => page(&self.ledger.to_json()),
-            (&Method::GET, "/_fault") => page(&json!({ "mode": self.fault.now().name() })),
+            (&Method::GET, "/_health") => text_response(StatusCode::OK, "ok\n".to_owned()),
+            (&Method::GET, "/_ledger") => json_response(&self.ledger.to_json()),
+            (&Method::GET, "/_fault") => json_response(&json!({ "mode": self.fault.current().name() })),
             (&Method::POST, "/_fault") => self.switch_fault(request.into_body()).await,
-            _ => plain(
+            _ => text_response(
                 StatusCode::NOT_FOUND,
                 "unknown control endpoint; expected /_health, /_ledger or /_fault\n".to_owned(),
             ),
@@ -163,12 +166,13 @@ impl Front {
         let mode = serde_json::from_slice::<Value>(&body).ok();
         let mode = mode.as_ref().and_then(|body| body.get("mode")).and_then(Value::as_str).and_then(Fault::parse);
         let Some(mode) = mode else {
-            let text = "expected {\"mode\": \"none\" | \"hang\" | \"error503\" | \"lose-put-reply\" | \"spoil-get\"}\n";
-            return plain(StatusCode::BAD_REQUEST, text.to_owned());
+            let text =
+                "expected {\"mode\": \"none\" | \"hang\" | \"error503\" | \"lose-put-reply\" | \"corrupt-get\"}\n";
+            return text_response(StatusCode::BAD_REQUEST, text.to_owned());
         };
         self.fault.set(mode);
         tracing::info!(mode = mode.name(), "changed the injected bucket fault");
-        page(&json!({ "mode": mode.name() }))
+        json_response(&json!({ "mode": mode.name() }))
     }
 }
 
@@ -182,27 +186,27 @@ fn length(headers: &HeaderMap, name: &str) -> u64 {
     headers.get(name).and_then(|value| value.to_str().ok()).and_then(|value| value.parse().ok()).unwrap_or(0)
 }
 
-fn plain(status: StatusCode, text: String) -> Response<Body> {
+fn text_response(status: StatusCode, text: String) -> Response<Body> {
     let mut response = Response::new(Body::from(text));
     *response.status_mut() = status;
     response
 }
 
-fn page(value: &Value) -> Response<Body> {
+fn json_response(value: &Value) -> Response<Body> {
     let mut response = Response::new(Body::from(format!("{value:#}\n")));
     response.headers_mut().insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static("application/json"));
     response
 }
 
 fn slow_down() -> Response<Body> {
-    error_page(StatusCode::SERVICE_UNAVAILABLE, "SlowDown", "Please reduce your request rate.")
+    error_response(StatusCode::SERVICE_UNAVAILABLE, "SlowDown", "Please reduce your request rate.")
 }
 
-fn error_page(status: StatusCode, code: &str, message: &str) -> Response<Body> {
+fn error_response(status: StatusCode, code: &str, message: &str) -> Response<Body> {
     let text = format!(
         "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<Error><Code>{code}</Code><Message>{message}</Message></Error>"
     );
-    let mut response = plain(status, text);
+    let mut response = text_response(status, text);
     response.headers_mut().insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static("application/xml"));
     response
 }

@@ -33,7 +33,7 @@ impl Verb {
     /// Classifies a request by its method and path-style URI.
     pub(crate) fn of(method: &Method, uri: &Uri) -> Self {
         let names_object = uri.path().trim_start_matches('/').split_once('/').is_some_and(|(_, key)| !key.is_empty());
-        let asks = |name: &str| {
+        let has_parameter = |name: &str| {
             let query = uri.query().unwrap_or_default();
             query.split('&').any(|part| part.strip_suffix('=').unwrap_or(part) == name)
         };
@@ -41,11 +41,11 @@ impl Verb {
             (&Method::PUT, true) => Self::Put,
             (&Method::GET, true) => Self::Get,
             // Client libraries call `CreateSession` implicitly, so it must not count as a LIST.
-            (&Method::GET, false) if asks("session") => Self::Other,
+            (&Method::GET, false) if has_parameter("session") => Self::Other,
             (&Method::GET, false) => Self::List,
             (&Method::HEAD, _) => Self::Head,
             (&Method::DELETE, _) => Self::Delete,
-            (&Method::POST, false) if asks("delete") => Self::Delete,
+            (&Method::POST, false) if has_parameter("delete") => Self::Delete,
             _ => Self::Other,
         }
     }
@@ -63,7 +63,7 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    pub(crate) fn answered(&self, verb: Verb, status: u16) {
+    pub(crate) fn record_response(&self, verb: Verb, status: u16) {
         let class = usize::from(status / 100).clamp(1, CLASSES.len()) - 1;
         self.counts[verb.index()][class].fetch_add(1, Ordering::Relaxed);
     }
@@ -119,8 +119,8 @@ mod tests {
     #[test]
     fn json_shows_counts_by_status_class() {
         let ledger = Ledger::default();
-        ledger.answered(Verb::Put, 200);
-        ledger.answered(Verb::Put, 412);
+        ledger.record_response(Verb::Put, 200);
+        ledger.record_response(Verb::Put, 412);
         ledger.bytes_in(5);
         let page = ledger.to_json();
         assert_eq!(page["put"], json!({"2xx": 1, "4xx": 1}));

@@ -26,7 +26,7 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::oneshot;
 
 use crate::disk::Disk;
-use crate::http::Front;
+use crate::http::RequestHandler;
 
 /// The configuration of a bucket server.
 #[derive(Clone, Debug)]
@@ -47,7 +47,7 @@ pub struct BucketConfig {
     pub get_latency: Duration,
     /// The lifetime of an S3 Express session. Buckets whose names end in `--x-s3` behave as S3 Express directory
     /// buckets.
-    pub session_lasts: Duration,
+    pub session_duration: Duration,
 }
 
 impl BucketConfig {
@@ -63,7 +63,7 @@ impl BucketConfig {
             secret_key: "sakia-secret".to_owned(),
             put_latency: Duration::from_millis(5),
             get_latency: Duration::from_millis(4),
-            session_lasts: Duration::from_mins(5),
+            session_duration: Duration::from_mins(5),
         }
     }
 }
@@ -97,7 +97,7 @@ pub enum BucketError {
 /// # Errors
 /// [`BucketError`] if the server cannot start.
 pub fn run(config: BucketConfig) -> Result<(), BucketError> {
-    let bucket = Bound::open(config)?;
+    let bucket = BoundServer::open(config)?;
     tracing::info!(address = %bucket.address, "bucket server listening");
     let (_never_stopped, stop) = oneshot::channel();
     bucket.serve(stop);
@@ -109,7 +109,7 @@ pub fn run(config: BucketConfig) -> Result<(), BucketError> {
 /// # Errors
 /// [`BucketError`] if the server cannot start.
 pub fn start(config: BucketConfig) -> Result<RunningBucket, BucketError> {
-    let bucket = Bound::open(config)?;
+    let bucket = BoundServer::open(config)?;
     let address = bucket.address;
     let (stop_sender, stop) = oneshot::channel();
     let thread = std::thread::Builder::new().name("bucket".to_owned()).spawn(move || bucket.serve(stop));
@@ -142,14 +142,14 @@ impl Drop for RunningBucket {
     }
 }
 
-struct Bound {
+struct BoundServer {
     listener: std::net::TcpListener,
     address: SocketAddr,
     runtime: tokio::runtime::Runtime,
-    front: Arc<Front>,
+    handler: Arc<RequestHandler>,
 }
 
-impl Bound {
+impl BoundServer {
     fn open(config: BucketConfig) -> Result<Self, BucketError> {
         let at = config.listen;
         let listen = |error| BucketError::Listen { address: at, error };
@@ -160,23 +160,23 @@ impl Bound {
         let disk = disk.map_err(|error| BucketError::Data { dir: config.data.clone(), error })?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(BucketError::Runtime)?;
-        Ok(Self { listener, address, runtime, front: Arc::new(Front::new(&config, disk)) })
+        Ok(Self { listener, address, runtime, handler: Arc::new(RequestHandler::new(&config, disk)) })
     }
 
     /// Serves until `stop` fires, then drops all open connections.
     fn serve(self, stop: oneshot::Receiver<()>) {
-        let Self { listener, runtime, front, .. } = self;
+        let Self { listener, runtime, handler, .. } = self;
         runtime.block_on(async move {
             let listener =
                 tokio::net::TcpListener::from_std(listener).expect("called inside a Tokio runtime with I/O enabled");
-            tokio::spawn(accept(listener, front));
+            tokio::spawn(accept(listener, handler));
             // This also completes if the sender is dropped.
             let _ = stop.await;
         });
     }
 }
 
-async fn accept(listener: tokio::net::TcpListener, front: Arc<Front>) {
+async fn accept(listener: tokio::net::TcpListener, handler: Arc<RequestHandler>) {
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
@@ -188,9 +188,10 @@ async fn accept(listener: tokio::net::TcpListener, front: Arc<Front>) {
         };
         // Disable Nagle's algorithm, so that small responses are not delayed.
         let _ = stream.set_nodelay(true);
-        let front = Arc::clone(&front);
+        let handler = Arc::clone(&handler);
         tokio::spawn(async move {
-            let service = hyper::service::service_fn(move |request| Front::answer(Arc::clone(&front), request));
+            let service =
+                hyper::service::service_fn(move |request| RequestHandler::handle(Arc::clone(&handler), request));
             let connection = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service);
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "bucket connection ended");

@@ -22,23 +22,23 @@ use s3s::dto::{
 };
 use s3s::{S3, S3Request, S3Response, S3Result, s3_error};
 
-use crate::disk::{Create, Disk, Entry, WriteError};
-use crate::express::{Door, is_directory_bucket};
+use crate::disk::{Disk, Entry, PutMode, WriteError};
+use crate::express::{SessionAuthenticator, is_directory_bucket};
 
 /// The maximum number of keys in one page of a listing.
-const PAGE: usize = 1000;
+const PAGE_KEYS_MAX: usize = 1000;
 /// The number of bytes read from a file at a time.
 const READ_LENGTH: u64 = 256 * 1024;
 
 #[derive(Clone)]
 pub(crate) struct Operations {
     disk: Arc<Disk>,
-    door: Arc<Door>,
+    authenticator: Arc<SessionAuthenticator>,
 }
 
 impl Operations {
-    pub(crate) fn new(disk: Disk, door: Arc<Door>) -> Self {
-        Self { disk: Arc::new(disk), door }
+    pub(crate) fn new(disk: Disk, authenticator: Arc<SessionAuthenticator>) -> Self {
+        Self { disk: Arc::new(disk), authenticator }
     }
 
     fn find(&self, bucket: &str, key: &str) -> S3Result<Entry> {
@@ -56,8 +56,8 @@ impl S3 for Operations {
     async fn put_object(&self, request: S3Request<PutObjectInput>) -> S3Result<S3Response<PutObjectOutput>> {
         let input = request.input;
         let create = match input.if_none_match {
-            None => Create::OrReplace,
-            Some(ETagCondition::Any) => Create::Only,
+            None => PutMode::Overwrite,
+            Some(ETagCondition::Any) => PutMode::CreateOnly,
             Some(ETagCondition::ETag(_)) => {
                 return Err(s3_error!(NotImplemented, "If-None-Match supports only *"));
             }
@@ -65,7 +65,7 @@ impl S3 for Operations {
         if input.if_match.is_some() {
             return Err(s3_error!(NotImplemented, "If-Match is not supported"));
         }
-        let mut object = self.disk.begin().map_err(disk_error)?;
+        let mut object = self.disk.begin_upload().map_err(disk_error)?;
         let mut crc = 0;
         if let Some(mut body) = input.body {
             while let Some(bytes) = next(&mut body).await {
@@ -86,7 +86,7 @@ impl S3 for Operations {
             WriteError::Exists => s3_error!(PreconditionFailed, "{} exists", input.key),
             WriteError::Disk(error) => disk_error(error),
         })?;
-        Ok(S3Response::new(PutObjectOutput { e_tag: Some(tag(&entry)), ..Default::default() }))
+        Ok(S3Response::new(PutObjectOutput { e_tag: Some(etag(&entry)), ..Default::default() }))
     }
 
     async fn get_object(&self, request: S3Request<GetObjectInput>) -> S3Result<S3Response<GetObjectOutput>> {
@@ -102,10 +102,10 @@ impl S3 for Operations {
         let length = range.end - range.start;
         let content_range = input.range.map(|_| format!("bytes {}-{}/{}", range.start, range.end - 1, entry.length));
         Ok(S3Response::new(GetObjectOutput {
-            body: Some(StreamingBlob::wrap(FileBytes { file, rest: length })),
+            body: Some(StreamingBlob::wrap(FileStream { file, remaining: length })),
             content_length: i64::try_from(length).ok(),
             content_range,
-            e_tag: Some(tag(&entry)),
+            e_tag: Some(etag(&entry)),
             last_modified: Some(entry.modified.into()),
             accept_ranges: Some("bytes".to_owned()),
             ..Default::default()
@@ -116,7 +116,7 @@ impl S3 for Operations {
         let entry = self.find(&request.input.bucket, &request.input.key)?;
         Ok(S3Response::new(HeadObjectOutput {
             content_length: i64::try_from(entry.length).ok(),
-            e_tag: Some(tag(&entry)),
+            e_tag: Some(etag(&entry)),
             last_modified: Some(entry.modified.into()),
             accept_ranges: Some("bytes".to_owned()),
             ..Default::default()
@@ -150,14 +150,15 @@ impl S3 for Operations {
     ) -> S3Result<S3Response<ListObjectsV2Output>> {
         let input = request.input;
         let prefix = input.prefix.clone().unwrap_or_default();
-        let bound = input.max_keys.and_then(|bound| usize::try_from(bound).ok()).unwrap_or(PAGE).min(PAGE);
+        let limit =
+            input.max_keys.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(PAGE_KEYS_MAX).min(PAGE_KEYS_MAX);
         // A continuation token is the last key or common prefix of the previous page.
         let after = input.continuation_token.clone().or_else(|| input.start_after.clone());
         let page = if is_directory_bucket(&input.bucket) {
             check_directory_listing(&input)?;
-            self.page_of_directory(&input.bucket, &prefix, after, input.delimiter.as_deref(), bound)
+            self.page_of_directory(&input.bucket, &prefix, after, input.delimiter.as_deref(), limit)
         } else {
-            self.page(&input.bucket, &prefix, after, input.delimiter.as_deref(), bound)
+            self.page(&input.bucket, &prefix, after, input.delimiter.as_deref(), limit)
         };
         let page = page.ok_or_else(|| s3_error!(NoSuchBucket, "no bucket {}", input.bucket))?;
         let count = page.objects.len() + page.prefixes.len();
@@ -165,7 +166,7 @@ impl S3 for Operations {
             name: Some(input.bucket),
             prefix: input.prefix,
             delimiter: input.delimiter,
-            max_keys: i32::try_from(bound).ok(),
+            max_keys: i32::try_from(limit).ok(),
             key_count: i32::try_from(count).ok(),
             is_truncated: Some(page.next.is_some()),
             continuation_token: input.continuation_token,
@@ -190,10 +191,10 @@ impl S3 for Operations {
         if !is_directory_bucket(&request.input.bucket) {
             return Err(s3_error!(InvalidRequest, "sessions are supported only for directory buckets"));
         }
-        let session = self.door.begin(&request.input.bucket, SystemTime::now());
+        let session = self.authenticator.create_session(&request.input.bucket, SystemTime::now());
         let credentials = SessionCredentials {
             access_key_id: session.access_key,
-            expiration: session.ends.into(),
+            expiration: session.expires_at.into(),
             secret_access_key: session.secret_key,
             session_token: session.token,
         };
@@ -234,12 +235,12 @@ impl Operations {
         prefix: &str,
         before: Option<String>,
         delimiter: Option<&str>,
-        bound: usize,
+        limit: usize,
     ) -> Option<Page> {
         let mut found: BTreeMap<String, Option<Entry>> = BTreeMap::new();
         let mut after: Option<String> = None;
         loop {
-            let names = self.disk.list(bucket, prefix, after.as_deref(), PAGE)?;
+            let names = self.disk.list(bucket, prefix, after.as_deref(), PAGE_KEYS_MAX)?;
             let Some((last, _)) = names.last() else { break };
             after = Some(last.clone());
             found.extend(names.into_iter().map(|(key, entry)| match common_prefix(&key, prefix, delimiter) {
@@ -250,7 +251,7 @@ impl Operations {
         let mut page = Page { objects: Vec::new(), prefixes: Vec::new(), next: None };
         let mut rest = found.into_iter().rev().filter(|(name, _)| before.as_ref().is_none_or(|before| name < before));
         let mut last = None;
-        for (name, entry) in rest.by_ref().take(bound) {
+        for (name, entry) in rest.by_ref().take(limit) {
             last = Some(name.clone());
             match entry {
                 Some(entry) => page.objects.push(listed(name, &entry)),
@@ -269,13 +270,13 @@ impl Operations {
         prefix: &str,
         mut after: Option<String>,
         delimiter: Option<&str>,
-        bound: usize,
+        limit: usize,
     ) -> Option<Page> {
         let mut page = Page { objects: Vec::new(), prefixes: Vec::new(), next: None };
         loop {
-            let found = self.disk.list(bucket, prefix, after.as_deref(), 1 + bound)?;
+            let found = self.disk.list(bucket, prefix, after.as_deref(), 1 + limit)?;
             let Some((first, _)) = found.first() else { return Some(page) };
-            if page.objects.len() + page.prefixes.len() >= bound {
+            if page.objects.len() + page.prefixes.len() >= limit {
                 page.next = after;
                 return Some(page);
             }
@@ -285,8 +286,8 @@ impl Operations {
                 page.prefixes.push(CommonPrefix { prefix: Some(common) });
                 continue;
             }
-            let room = bound - page.objects.len() - page.prefixes.len();
-            for (key, entry) in found.into_iter().take(room) {
+            let remaining = limit - page.objects.len() - page.prefixes.len();
+            for (key, entry) in found.into_iter().take(remaining) {
                 if common_prefix(&key, prefix, delimiter).is_some() {
                     break;
                 }
@@ -300,8 +301,8 @@ impl Operations {
 /// Rejects the listing options that directory buckets do not support. See `ListObjectsV2` in the Amazon S3 API
 /// reference.
 fn check_directory_listing(input: &ListObjectsV2Input) -> S3Result<()> {
-    let is_folder = |prefix: &String| prefix.is_empty() || prefix.ends_with('/');
-    if input.start_after.is_some() || !input.prefix.as_ref().is_none_or(is_folder) {
+    let is_directory = |prefix: &String| prefix.is_empty() || prefix.ends_with('/');
+    if input.start_after.is_some() || !input.prefix.as_ref().is_none_or(is_directory) {
         return Err(s3_error!(
             InvalidRequest,
             "directory buckets require a prefix that ends in / and do not support start-after"
@@ -324,13 +325,13 @@ fn listed(key: String, entry: &Entry) -> Object {
         key: Some(key),
         size: i64::try_from(entry.length).ok(),
         last_modified: Some(entry.modified.into()),
-        e_tag: Some(tag(entry)),
+        e_tag: Some(etag(entry)),
         ..Default::default()
     }
 }
 
-fn tag(entry: &Entry) -> ETag {
-    ETag::Strong(entry.tag())
+fn etag(entry: &Entry) -> ETag {
+    ETag::Strong(entry.etag())
 }
 
 /// Checks a body's CRC-32C against the header value, which is big-endian and base64-encoded.
@@ -357,25 +358,25 @@ async fn next(body: &mut StreamingBlob) -> Option<Result<Bytes, s3s::StdError>> 
 }
 
 /// Streams part of a file in chunks, at the pace of the connection.
-struct FileBytes {
+struct FileStream {
     file: File,
-    rest: u64,
+    remaining: u64,
 }
 
-impl Stream for FileBytes {
+impl Stream for FileStream {
     type Item = io::Result<Bytes>;
 
     fn poll_next(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.rest == 0 {
+        if self.remaining == 0 {
             return Poll::Ready(None);
         }
-        let length = usize::try_from(self.rest.min(READ_LENGTH)).expect("at most READ_LENGTH");
+        let length = usize::try_from(self.remaining.min(READ_LENGTH)).expect("at most READ_LENGTH");
         let mut bytes = vec![0; length];
         if let Err(error) = self.file.read_exact(&mut bytes) {
-            self.rest = 0;
+            self.remaining = 0;
             return Poll::Ready(Some(Err(error)));
         }
-        self.rest -= u64::try_from(length).expect("usize fits u64");
+        self.remaining -= u64::try_from(length).expect("usize fits u64");
         Poll::Ready(Some(Ok(bytes.into())))
     }
 }

@@ -28,7 +28,7 @@ pub struct SourceFile {
 
 /// Returns the root directory of the protocol crate.
 #[must_use]
-pub fn protocol_folder() -> PathBuf {
+pub fn protocol_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../protocol")
 }
 
@@ -36,12 +36,12 @@ pub fn protocol_folder() -> PathBuf {
 ///
 /// # Errors
 /// A message with the path of the first file that cannot be read or parsed, and the line of a syntax error.
-pub fn read_tables() -> Result<Vec<Api>, String> {
-    let folder = protocol_folder().join("schema");
-    let entries = fs::read_dir(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+pub fn read_schemas() -> Result<Vec<Api>, String> {
+    let dir = protocol_dir().join("schema");
+    let entries = fs::read_dir(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     let mut apis = Vec::new();
     for entry in entries {
-        let path = entry.map_err(|error| format!("{}: {error}", folder.display()))?.path();
+        let path = entry.map_err(|error| format!("{}: {error}", dir.display()))?.path();
         if path.extension().is_some_and(|extension| extension == "txt") {
             let text = fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))?;
             apis.push(parse::parse(&text).map_err(|error| format!("{}: {error}", path.display()))?);
@@ -56,23 +56,23 @@ pub fn read_tables() -> Result<Vec<Api>, String> {
 /// # Errors
 /// A message if a schema file is invalid or rustfmt fails.
 pub fn generate() -> Result<Vec<SourceFile>, String> {
-    let apis = read_tables()?;
-    let folder = protocol_folder().join("src/messages");
-    let mut files = vec![SourceFile { path: folder.join("mod.rs"), text: formatted(&render::index(&apis))? }];
+    let apis = read_schemas()?;
+    let dir = protocol_dir().join("src/messages");
+    let mut files = vec![SourceFile { path: dir.join("mod.rs"), text: run_rustfmt(&render::index(&apis))? }];
     for api in &apis {
-        let path = folder.join(format!("{}.rs", api.module()));
-        files.push(SourceFile { path, text: formatted(&render::module(api))? });
+        let path = dir.join(format!("{}.rs", api.module()));
+        files.push(SourceFile { path, text: run_rustfmt(&render::module(api))? });
     }
     Ok(files)
 }
 
 /// Formats `source` with rustfmt, using the repository's configuration.
-fn formatted(source: &str) -> Result<String, String> {
+fn run_rustfmt(source: &str) -> Result<String, String> {
     let run = || -> io::Result<(bool, Vec<u8>)> {
-        let settings = protocol_folder().join("../rustfmt.toml");
+        let config_path = protocol_dir().join("../rustfmt.toml");
         let mut rustfmt = Command::new("rustfmt")
             .args(["--edition", "2024", "--config-path"])
-            .arg(settings)
+            .arg(config_path)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;

@@ -28,14 +28,14 @@ pub fn parse(text: &str) -> Result<Api, String> {
         }
     }
     let (head, rest) = lines.split_first().ok_or("schema file is empty")?;
-    let mut api = heading(head).ok_or_else(|| at(head, "expected `api Name key versions a-b flexible c`"))?;
+    let mut api = heading(head).ok_or_else(|| line_error(head, "expected `api Name key versions a-b flexible c`"))?;
     api.comment = comment;
     body(&mut api, rest)?;
     check(&api)?;
     Ok(api)
 }
 
-fn at(line: &Line<'_>, what: &str) -> String {
+fn line_error(line: &Line<'_>, what: &str) -> String {
     format!("line {}: {what}", line.number)
 }
 
@@ -67,7 +67,7 @@ fn body(api: &mut Api, lines: &[Line<'_>]) -> Result<(), String> {
             ["request"] => format!("{}Request", api.name),
             ["response"] => format!("{}Response", api.name),
             ["struct", name] => name.to_owned(),
-            _ => return Err(at(line, "expected `request`, `response` or `struct Name`")),
+            _ => return Err(line_error(line, "expected `request`, `response` or `struct Name`")),
         };
         let comment = match line.words[0] {
             "struct" => line.comment.to_owned(),
@@ -88,7 +88,8 @@ fn fields(api: &mut Api, mut part: Struct, lines: &[Line<'_>], head: usize) -> R
         return Ok(next);
     };
     while let Some(line) = lines.get(next).filter(|line| line.depth == depth) {
-        let field = field(line, part.versions).ok_or_else(|| at(line, "invalid field definition or version range"))?;
+        let field =
+            field(line, part.versions).ok_or_else(|| line_error(line, "invalid field definition or version range"))?;
         let inside = lines.get(next + 1).is_some_and(|below| below.depth > depth);
         next = match (inside, element(&field.kind)) {
             (true, Type::Struct(name)) => {
@@ -97,13 +98,13 @@ fn fields(api: &mut Api, mut part: Struct, lines: &[Line<'_>], head: usize) -> R
                 let inner = Struct { name: name.clone(), comment, versions: field.versions, fields: Vec::new() };
                 fields(api, inner, lines, next)?
             }
-            (true, _) => return Err(at(line, "only a struct can have nested fields")),
+            (true, _) => return Err(line_error(line, "only a struct can have nested fields")),
             (false, _) => next + 1,
         };
         part.fields.push(field);
     }
     if let Some(line) = lines.get(next).filter(|line| line.depth > lines[head].depth) {
-        return Err(at(line, "inconsistent indentation"));
+        return Err(line_error(line, "inconsistent indentation"));
     }
     api.structs[slot] = part;
     Ok(next)
@@ -116,12 +117,12 @@ fn element(kind: &Type) -> &Type {
     }
 }
 
-fn field(line: &Line<'_>, around: Versions) -> Option<Field> {
+fn field(line: &Line<'_>, enclosing: Versions) -> Option<Field> {
     let [name, kind, options @ ..] = &line.words[..] else { return None };
     let mut field = Field {
         name: (*name).to_owned(),
         kind: kind_of(kind)?,
-        versions: around,
+        versions: enclosing,
         nullable: None,
         tag: None,
         default: None,
@@ -130,10 +131,10 @@ fn field(line: &Line<'_>, around: Versions) -> Option<Field> {
     let mut options = options.iter();
     while let Some(option) = options.next() {
         match *option {
-            "null" => field.nullable = Some(range(options.next()?)?.and(around)?),
+            "null" => field.nullable = Some(range(options.next()?)?.intersect(enclosing)?),
             "tag" => field.tag = Some(options.next()?.parse().ok()?),
             "default" => field.default = Some((*options.next()?).to_owned()),
-            versions => field.versions = range(versions)?.and(around)?,
+            versions => field.versions = range(versions)?.intersect(enclosing)?,
         }
     }
     Some(field)
@@ -195,12 +196,12 @@ fn check(api: &Api) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    const TABLE: &str = "# Asks.\napi Ask 7 versions 1-4 flexible 3\nrequest\n  names []Name null 2+ # which\n    \
+    const SCHEMA: &str = "# Asks.\napi Ask 7 versions 1-4 flexible 3\nrequest\n  names []Name null 2+ # which\n    \
                          text string\n    id uuid 4+\n  wait i32 3-4 tag 0 default -1\nresponse\n  code i16\n";
 
     #[test]
     fn schema_parses_into_structs_in_order() {
-        let api = parse(TABLE).unwrap();
+        let api = parse(SCHEMA).unwrap();
         assert_eq!((api.key, api.module().as_str(), api.versions.to_string().as_str()), (7, "ask", "1-4"));
         let names: Vec<&str> = api.structs.iter().map(|part| part.name.as_str()).collect();
         assert_eq!(names, ["AskRequest", "Name", "AskResponse"]);
@@ -222,7 +223,7 @@ mod tests {
             ("code i16", "code Code", "AskResponse::code: unknown struct Code"),
             ("3-4 tag 0", "2-4 tag 0", "AskRequest::wait: tagged field in a non-flexible version"),
         ] {
-            assert_eq!(parse(&TABLE.replace(from, to)).unwrap_err(), error);
+            assert_eq!(parse(&SCHEMA.replace(from, to)).unwrap_err(), error);
         }
     }
 }

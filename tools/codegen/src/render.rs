@@ -191,15 +191,15 @@ fn grouped(value: &str) -> String {
 
 /// Renders the condition that `version` is in `required`, given that it is in `known`. Returns `None` if the condition
 /// always holds.
-fn question(asked: Versions, known: Versions) -> Option<String> {
-    let above = asked.first > known.first;
-    let below = asked.last < known.last;
+fn version_condition(required: Versions, known: Versions) -> Option<String> {
+    let above = required.first > known.first;
+    let below = required.last < known.last;
     match (above, below) {
         (false, false) => None,
-        (true, false) => Some(format!("version >= {}", asked.first)),
-        (false, true) => Some(format!("version <= {}", asked.last)),
-        (true, true) if asked.first == asked.last => Some(format!("version == {}", asked.first)),
-        (true, true) => Some(format!("({}..={}).contains(&version)", asked.first, asked.last)),
+        (true, false) => Some(format!("version >= {}", required.first)),
+        (false, true) => Some(format!("version <= {}", required.last)),
+        (true, true) if required.first == required.last => Some(format!("version == {}", required.first)),
+        (true, true) => Some(format!("({}..={}).contains(&version)", required.first, required.last)),
     }
 }
 
@@ -254,13 +254,13 @@ fn size_min(api: &Api, part: &Struct) -> String {
     format!("const SIZE_MIN: usize = {size};\n\n")
 }
 
-fn read_or_default(field: &Field, around: Versions) -> String {
+fn read_or_default(field: &Field, enclosing: Versions) -> String {
     if field.tag.is_some() {
         return default(field);
     }
-    match question(field.versions, around) {
+    match version_condition(field.versions, enclosing) {
         None => read(field),
-        Some(question) => format!("if {question} {{ {} }} else {{ {} }}", read(field), default(field)),
+        Some(condition) => format!("if {condition} {{ {} }} else {{ {} }}", read(field), default(field)),
     }
 }
 
@@ -275,9 +275,9 @@ fn read(field: &Field) -> String {
         Type::Struct(_) => "r.nullable_struct(version)?",
         Type::Fixed(_) => unreachable!("fixed-size types are not nullable"),
     };
-    match question(nullable, field.versions) {
+    match version_condition(nullable, field.versions) {
         None => null.to_owned(),
-        Some(question) => format!("if {question} {{ {null} }} else {{ Some({plain}) }}"),
+        Some(condition) => format!("if {condition} {{ {null} }} else {{ Some({plain}) }}"),
     }
 }
 
@@ -291,11 +291,12 @@ fn read_plain(kind: &Type) -> String {
     }
 }
 
-fn read_tagged(fields: &[&Field], around: Versions) -> String {
+fn read_tagged(fields: &[&Field], enclosing: Versions) -> String {
     let mut out = String::from("r.tagged(|tag, r| {\nmatch tag {\n");
     for field in fields {
         let tag = field.tag.expect("field must be tagged");
-        let guard = question(field.versions, around).map_or(String::new(), |question| format!(" if {question}"));
+        let guard =
+            version_condition(field.versions, enclosing).map_or(String::new(), |condition| format!(" if {condition}"));
         out += &format!("{tag}{guard} => out.{} = {},\n", field.name, read(field));
     }
     out + "_ => return Ok(Tagged::Unknown),\n}\nOk(Tagged::Known)\n})?;\n"
@@ -309,9 +310,9 @@ fn encode(api: &Api, part: &Struct) -> String {
     let plain: Vec<&Field> = part.fields.iter().filter(|field| field.tag.is_none()).collect();
     for fields in plain.chunk_by(|one, other| one.versions == other.versions) {
         let writes: String = fields.iter().map(|field| write_nullable(field) + "\n").collect();
-        body += &match question(fields[0].versions, part.versions) {
+        body += &match version_condition(fields[0].versions, part.versions) {
             None => writes,
-            Some(question) => format!("if {question} {{\n{writes}}}\n"),
+            Some(condition) => format!("if {condition} {{\n{writes}}}\n"),
         };
     }
     let tagged: Vec<&Field> = part.fields.iter().filter(|field| field.tag.is_some()).collect();
@@ -338,11 +339,11 @@ fn write_nullable(field: &Field) -> String {
         Type::Struct(_) => format!("w.nullable_struct({place}.as_ref(), version)?;"),
         Type::Fixed(_) => unreachable!("fixed-size types are not nullable"),
     };
-    match question(nullable, field.versions) {
+    match version_condition(nullable, field.versions) {
         None => null,
-        Some(question) => {
+        Some(condition) => {
             let present = format!("{place}.as_ref().ok_or(WireError::Null)?");
-            format!("if {question} {{ {null} }} else {{ {} }}", write_reference(&field.kind, &present))
+            format!("if {condition} {{ {null} }} else {{ {} }}", write_reference(&field.kind, &present))
         }
     }
 }
@@ -365,11 +366,12 @@ fn write_reference(kind: &Type, reference: &str) -> String {
     }
 }
 
-fn write_tagged(fields: &[&Field], around: Versions) -> String {
+fn write_tagged(fields: &[&Field], enclosing: Versions) -> String {
     let mut out = String::from("w.tagged(|tags| {\n");
     for field in fields {
         let tag = field.tag.expect("field must be tagged");
-        let guard = question(field.versions, around).map_or(String::new(), |question| format!("{question} && "));
+        let guard =
+            version_condition(field.versions, enclosing).map_or(String::new(), |condition| format!("{condition} && "));
         let write = write_nullable(field);
         let write = match write.strip_suffix("?;") {
             Some(fallible) => format!("|w| {fallible}"),

@@ -38,7 +38,7 @@ pub struct Versions {
 impl Versions {
     /// Returns the intersection of the two ranges, or `None` if it is empty.
     #[must_use]
-    pub fn and(self, other: Self) -> Option<Self> {
+    pub fn intersect(self, other: Self) -> Option<Self> {
         let both = Self { first: self.first.max(other.first), last: self.last.min(other.last) };
         (both.first <= both.last).then_some(both)
     }

@@ -12,7 +12,7 @@ fn checked_in_messages_match_generator_output() {
         assert!(text == file.text, "{} differs: run `cargo run -p sakia-codegen`", file.path.display());
         expected.insert(file.path.file_name().unwrap().to_owned());
     }
-    for entry in fs::read_dir(sakia_codegen::protocol_folder().join("src/messages")).unwrap() {
+    for entry in fs::read_dir(sakia_codegen::protocol_dir().join("src/messages")).unwrap() {
         let name = entry.unwrap().file_name();
         assert!(expected.contains(&name), "{} has no schema file", name.display());
     }

@@ -8,13 +8,13 @@ use std::time::Duration;
 use clap::Args;
 use sakia_bucket::BucketConfig;
 
-use crate::failure::Failure;
-use crate::server::start_lines;
+use crate::error::CliError;
+use crate::server::init_logging;
 use crate::stop::{self, Input};
 
 /// Arguments of `sakia bucket`.
 #[derive(Args)]
-pub(crate) struct BucketArguments {
+pub(crate) struct BucketArgs {
     /// Directory in which objects are stored
     #[arg(long)]
     data: PathBuf,
@@ -34,19 +34,19 @@ pub(crate) struct BucketArguments {
 
 /// Serves requests until a signal arrives or a watched standard input is closed. Objects are written atomically, so
 /// shutdown does not need to wait for anything.
-pub(crate) fn run(arguments: &BucketArguments) -> Result<(), Failure> {
-    start_lines();
+pub(crate) fn run(args: &BucketArgs) -> Result<(), CliError> {
+    init_logging();
     let config = BucketConfig {
-        listen: SocketAddr::from(([127, 0, 0, 1], arguments.port)),
-        put_latency: Duration::from_millis(arguments.put_latency),
-        get_latency: Duration::from_millis(arguments.get_latency),
-        ..BucketConfig::new(arguments.data.clone())
+        listen: SocketAddr::from(([127, 0, 0, 1], args.port)),
+        put_latency: Duration::from_millis(args.put_latency),
+        get_latency: Duration::from_millis(args.get_latency),
+        ..BucketConfig::new(args.data.clone())
     };
-    let (heard, stop) = mpsc::channel();
-    stop::on_signal(heard.clone(), || ()).map_err(Failure::failed)?;
-    stop::on_input_end(arguments.input, heard, ()).map_err(Failure::failed)?;
-    let bucket = sakia_bucket::start(config).map_err(Failure::refused)?;
-    tracing::info!(address = %bucket.address(), data = %arguments.data.display(), "bucket server is listening");
+    let (stop_sender, stop) = mpsc::channel();
+    stop::on_signal(stop_sender.clone(), || ()).map_err(CliError::failed)?;
+    stop::on_input_end(args.input, stop_sender, ()).map_err(CliError::failed)?;
+    let bucket = sakia_bucket::start(config).map_err(CliError::invalid)?;
+    tracing::info!(address = %bucket.address(), data = %args.data.display(), "bucket server is listening");
     // An error means that all senders were dropped, which is also a reason to stop.
     let _ = stop.recv();
     drop(bucket);

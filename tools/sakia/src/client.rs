@@ -18,34 +18,34 @@ use sakia_protocol::messages::fetch::{FetchRequest, FetchResponse};
 use sakia_protocol::messages::metadata::{MetadataRequest, MetadataResponse, MetadataResponseBroker};
 use sakia_protocol::messages::produce::{ProduceRequest, ProduceResponse};
 
-use crate::failure::Failure;
+use crate::error::CliError;
 
 /// The timeout for connecting and for each response.
-const PATIENCE: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long to wait for a response before printing a progress message.
-const SILENT_FOR: Duration = Duration::from_secs(2);
+const SLOW_RESPONSE: Duration = Duration::from_secs(2);
 
 const CONTROLLER_DOWN: &str = "; is the controller down?";
-const NO_KAFKA: &str = "the server does not speak the Kafka protocol; check the port";
+const NOT_KAFKA: &str = "the server does not speak the Kafka protocol; check the port";
 
 /// The maximum size of a response.
-const ANSWER_BYTES_MAX: usize = 256 << 20;
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// The address of a broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Bootstrap {
+pub(crate) struct BrokerAddress {
     host: String,
     port: u16,
 }
 
-impl Bootstrap {
+impl BrokerAddress {
     pub(crate) fn new(host: &str, port: u16) -> Self {
         Self { host: host.to_owned(), port }
     }
 }
 
-impl FromStr for Bootstrap {
+impl FromStr for BrokerAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -56,7 +56,7 @@ impl FromStr for Bootstrap {
     }
 }
 
-impl fmt::Display for Bootstrap {
+impl fmt::Display for BrokerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.host, self.port)
     }
@@ -65,69 +65,70 @@ impl fmt::Display for Bootstrap {
 /// A connection to one broker.
 pub(crate) struct Client {
     stream: TcpStream,
-    address: Bootstrap,
+    address: BrokerAddress,
     versions: Vec<(i16, i16, i16)>,
     correlation_id: i32,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Client {
     /// Connects to a broker and fetches its supported API versions.
-    pub(crate) fn connect(address: &Bootstrap) -> Result<Self, Failure> {
-        Self::connect_within(address, PATIENCE)
+    pub(crate) fn connect(address: &BrokerAddress) -> Result<Self, CliError> {
+        Self::connect_with_timeout(address, REQUEST_TIMEOUT)
     }
 
-    pub(crate) fn connect_within(address: &Bootstrap, patience: Duration) -> Result<Self, Failure> {
-        let failed = |why: &dyn fmt::Display| Failure::failed(format!("cannot reach a broker at {address}: {why}"));
+    pub(crate) fn connect_with_timeout(address: &BrokerAddress, timeout: Duration) -> Result<Self, CliError> {
+        let failed =
+            |error: &dyn fmt::Display| CliError::failed(format!("cannot reach a broker at {address}: {error}"));
         let sockets = (address.host.as_str(), address.port).to_socket_addrs().map_err(|error| failed(&error))?;
         let mut last = None;
         for socket in sockets {
-            match TcpStream::connect_timeout(&socket, patience) {
-                Ok(stream) => return Self::greet(stream, address, patience),
+            match TcpStream::connect_timeout(&socket, timeout) {
+                Ok(stream) => return Self::handshake(stream, address, timeout),
                 Err(error) => last = Some(error),
             }
         }
         Err(last.map_or_else(|| failed(&"the host name did not resolve to an address"), |error| failed(&error)))
     }
 
-    fn greet(stream: TcpStream, address: &Bootstrap, patience: Duration) -> Result<Self, Failure> {
-        let set = stream.set_read_timeout(Some(patience)).and(stream.set_write_timeout(Some(patience)));
-        set.and(stream.set_nodelay(true)).map_err(Failure::failed)?;
-        let mut client = Self { stream, address: address.clone(), versions: Vec::new(), correlation_id: 0, patience };
+    fn handshake(stream: TcpStream, address: &BrokerAddress, timeout: Duration) -> Result<Self, CliError> {
+        let set = stream.set_read_timeout(Some(timeout)).and(stream.set_write_timeout(Some(timeout)));
+        set.and(stream.set_nodelay(true)).map_err(CliError::failed)?;
+        let mut client = Self { stream, address: address.clone(), versions: Vec::new(), correlation_id: 0, timeout };
         let request = ApiVersionsRequest { client_software_name: "sakia".into(), ..Default::default() };
-        let answer: ApiVersionsResponse = client.ask_in(&request, 0)?;
-        check(answer.error_code, "ApiVersions", None)?;
-        client.versions = answer.api_keys.iter().map(|row| (row.api_key, row.min_version, row.max_version)).collect();
+        let response: ApiVersionsResponse = client.call_with_version(&request, 0)?;
+        check(response.error_code, "ApiVersions", None)?;
+        client.versions = response.api_keys.iter().map(|row| (row.api_key, row.min_version, row.max_version)).collect();
         Ok(client)
     }
 
     /// Sends a request with the highest version that both sides support, and waits for the response.
-    pub(crate) fn ask<R: Request>(&mut self, request: &R) -> Result<R::Response, Failure> {
+    pub(crate) fn call<R: Request>(&mut self, request: &R) -> Result<R::Response, CliError> {
         let version = self.version(R::KEY)?;
-        self.ask_in(request, version)
+        self.call_with_version(request, version)
     }
 
     /// Sends Fetch v12, the last version that identifies topics by name.
-    pub(crate) fn ask_by_name(&mut self, request: &FetchRequest) -> Result<FetchResponse, Failure> {
-        self.ask_in(request, 12)
+    pub(crate) fn fetch_by_name(&mut self, request: &FetchRequest) -> Result<FetchResponse, CliError> {
+        self.call_with_version(request, 12)
     }
 
     /// Sends a Produce request with a version that identifies topics by name.
-    pub(crate) fn produce_by_name(&mut self, request: &ProduceRequest) -> Result<ProduceResponse, Failure> {
-        self.ask_in(request, 9)
+    pub(crate) fn produce_by_name(&mut self, request: &ProduceRequest) -> Result<ProduceResponse, CliError> {
+        self.call_with_version(request, 9)
     }
 
-    fn version(&self, key: ApiKey) -> Result<i16, Failure> {
+    fn version(&self, key: ApiKey) -> Result<i16, CliError> {
         let ours = key.versions();
         let theirs = self.versions.iter().find(|(number, ..)| *number == key.key());
         let newest = theirs.map(|(_, min, max)| (*min.max(ours.start()), *max.min(ours.end())));
         match newest {
             Some((min, max)) if min <= max => Ok(max),
-            _ => Err(Failure::failed(format!("the broker at {} does not support {}", self.address, key.name()))),
+            _ => Err(CliError::failed(format!("the broker at {} does not support {}", self.address, key.name()))),
         }
     }
 
-    fn ask_in<R: Request>(&mut self, request: &R, version: i16) -> Result<R::Response, Failure> {
+    fn call_with_version<R: Request>(&mut self, request: &R, version: i16) -> Result<R::Response, CliError> {
         self.correlation_id += 1;
         let header = RequestHeader {
             api_key: R::KEY,
@@ -137,14 +138,14 @@ impl Client {
         };
         let address = self.address.clone();
         let name = R::KEY.name();
-        let failed = |why: &dyn fmt::Display| {
-            Failure::failed(format!("{name} request to the broker at {address} failed: {why}"))
+        let failed = |error: &dyn fmt::Display| {
+            CliError::failed(format!("{name} request to the broker at {address} failed: {error}"))
         };
         let frame = encode_request(&header, request).map_err(|error| failed(&error))?;
         self.stream.write_all(&frame).map_err(|error| failed(&error))?;
-        self.tell_if_silent(name);
-        let answer = self.receive().map_err(|error| failed(&error))?;
-        let mut reader = Reader::new(&answer);
+        self.report_if_slow(name);
+        let response = self.receive().map_err(|error| failed(&error))?;
+        let mut reader = Reader::new(&response);
         let correlation_id = decode_response_header(&mut reader, R::KEY, version).map_err(|error| failed(&error))?;
         if correlation_id != self.correlation_id {
             return Err(failed(&"the response has the wrong correlation id"));
@@ -156,26 +157,26 @@ impl Client {
 
     /// Waits for the first byte of the response and prints a progress message if it is slow. Errors surface in the read
     /// that follows.
-    fn tell_if_silent(&self, name: &str) {
-        let waited = self.stream.set_read_timeout(Some(SILENT_FOR.min(self.patience)));
+    fn report_if_slow(&self, name: &str) {
+        let waited = self.stream.set_read_timeout(Some(SLOW_RESPONSE.min(self.timeout)));
         let silent = waited.and_then(|()| self.stream.peek(&mut [0])).is_err_and(|error| is_timeout(&error));
-        let _ = self.stream.set_read_timeout(Some(self.patience));
-        if silent && SILENT_FOR < self.patience {
-            let perhaps = if self.versions.is_empty() { "" } else { CONTROLLER_DOWN };
-            eprintln!("waiting for {} to respond to {name}{perhaps}", self.address);
+        let _ = self.stream.set_read_timeout(Some(self.timeout));
+        if silent && SLOW_RESPONSE < self.timeout {
+            let hint = if self.versions.is_empty() { "" } else { CONTROLLER_DOWN };
+            eprintln!("waiting for {} to respond to {name}{hint}", self.address);
         }
     }
 
     fn receive(&mut self) -> std::io::Result<Bytes> {
         // Until ApiVersions has succeeded, the peer may not be a Kafka broker at all.
-        let greeted = !self.versions.is_empty();
+        let is_kafka = !self.versions.is_empty();
         self.receive_frame().map_err(|error| match error.kind() {
-            std::io::ErrorKind::UnexpectedEof if greeted => {
+            std::io::ErrorKind::UnexpectedEof if is_kafka => {
                 std::io::Error::other(format!("the connection was closed without a response{CONTROLLER_DOWN}"))
             }
-            std::io::ErrorKind::UnexpectedEof => std::io::Error::other(NO_KAFKA),
+            std::io::ErrorKind::UnexpectedEof => std::io::Error::other(NOT_KAFKA),
             _ if is_timeout(&error) => {
-                let seconds = self.patience.as_secs();
+                let seconds = self.timeout.as_secs();
                 std::io::Error::other(format!("no response within {seconds} s; the request may still take effect"))
             }
             _ => error,
@@ -186,8 +187,8 @@ impl Client {
         let mut length = [0; 4];
         self.stream.read_exact(&mut length)?;
         let length = usize::try_from(i32::from_be_bytes(length)).unwrap_or(usize::MAX);
-        if length > ANSWER_BYTES_MAX {
-            return Err(std::io::Error::other(NO_KAFKA));
+        if length > RESPONSE_BYTES_MAX {
+            return Err(std::io::Error::other(NOT_KAFKA));
         }
         let mut frame = vec![0; length];
         self.stream.read_exact(&mut frame)?;
@@ -195,7 +196,7 @@ impl Client {
     }
 
     /// Fetches the metadata of the brokers and of the given topics, or of all topics if `topics` is `None`.
-    pub(crate) fn metadata(&mut self, topics: Option<&[String]>) -> Result<MetadataResponse, Failure> {
+    pub(crate) fn metadata(&mut self, topics: Option<&[String]>) -> Result<MetadataResponse, CliError> {
         use sakia_protocol::messages::metadata::MetadataRequestTopic;
         let named = |name: &String| MetadataRequestTopic { name: Some(name.clone()), ..Default::default() };
         let request = MetadataRequest {
@@ -203,7 +204,7 @@ impl Client {
             allow_auto_topic_creation: false,
             ..Default::default()
         };
-        self.ask(&request)
+        self.call(&request)
     }
 }
 
@@ -212,24 +213,24 @@ fn is_timeout(error: &std::io::Error) -> bool {
 }
 
 /// Returns the address of a broker from a Metadata response.
-pub(crate) fn address_of(broker: &MetadataResponseBroker) -> Result<Bootstrap, Failure> {
+pub(crate) fn address_of(broker: &MetadataResponseBroker) -> Result<BrokerAddress, CliError> {
     let port = u16::try_from(broker.port)
-        .map_err(|_| Failure::failed(format!("broker {} advertises an invalid port", broker.node_id)))?;
-    Ok(Bootstrap::new(&broker.host, port))
+        .map_err(|_| CliError::failed(format!("broker {} advertises an invalid port", broker.node_id)))?;
+    Ok(BrokerAddress::new(&broker.host, port))
 }
 
 /// Converts an error code to an error that names the resource. If the broker sent no message, a hint is added.
-pub(crate) fn check(code: i16, what: &str, message: Option<&str>) -> Result<(), Failure> {
+pub(crate) fn check(code: i16, resource: &str, message: Option<&str>) -> Result<(), CliError> {
     let error = ErrorCode::from_wire(code);
     if error.is_none() {
         return Ok(());
     }
-    let message = message.or_else(|| advice(error)).map_or_else(String::new, |text| format!(": {text}"));
-    Err(Failure::failed(format!("{what}: {error}{message}")))
+    let message = message.or_else(|| hint(error)).map_or_else(String::new, |text| format!(": {text}"));
+    Err(CliError::failed(format!("{resource}: {error}{message}")))
 }
 
 /// Returns a hint for error codes whose names do not tell the user what to do.
-fn advice(error: ErrorCode) -> Option<&'static str> {
+fn hint(error: ErrorCode) -> Option<&'static str> {
     match error {
         ErrorCode::UnknownTopicOrPartition => Some("the topic does not exist; `sakia topic list` shows all topics"),
         ErrorCode::LeaderNotAvailable | ErrorCode::NotLeaderOrFollower => Some("the leader is changing; try again"),
@@ -246,19 +247,20 @@ mod tests {
 
     #[test]
     fn parses_host_and_port() {
-        assert_eq!("a.b:92".parse(), Ok(Bootstrap::new("a.b", 92)));
-        assert_eq!("[::1]:92".parse(), Ok(Bootstrap::new("::1", 92)));
-        assert!("a.b".parse::<Bootstrap>().is_err() && "a:x".parse::<Bootstrap>().is_err());
+        assert_eq!("a.b:92".parse(), Ok(BrokerAddress::new("a.b", 92)));
+        assert_eq!("[::1]:92".parse(), Ok(BrokerAddress::new("::1", 92)));
+        assert!("a.b".parse::<BrokerAddress>().is_err() && "a:x".parse::<BrokerAddress>().is_err());
     }
 
     #[test]
     fn error_includes_the_broker_message_or_a_hint() {
-        let said = |error: ErrorCode, message| check(error.code(), "topic t", message).map_err(|why| why.to_string());
-        assert_eq!(said(ErrorCode::None, None), Ok(()));
-        let theirs = said(ErrorCode::UnknownTopicOrPartition, Some("no topic is named t"));
+        let format_error =
+            |error: ErrorCode, message| check(error.code(), "topic t", message).map_err(|error| error.to_string());
+        assert_eq!(format_error(ErrorCode::None, None), Ok(()));
+        let theirs = format_error(ErrorCode::UnknownTopicOrPartition, Some("no topic is named t"));
         assert_eq!(theirs, Err("topic t: UNKNOWN_TOPIC_OR_PARTITION: no topic is named t".to_owned()));
-        let ours = said(ErrorCode::UnknownTopicOrPartition, None).expect_err("the code is an error");
+        let ours = format_error(ErrorCode::UnknownTopicOrPartition, None).expect_err("the code is an error");
         assert!(ours.contains("`sakia topic list`"), "{ours}");
-        assert_eq!(said(ErrorCode::CorruptMessage, None), Err("topic t: CORRUPT_MESSAGE".to_owned()));
+        assert_eq!(format_error(ErrorCode::CorruptMessage, None), Err("topic t: CORRUPT_MESSAGE".to_owned()));
     }
 }

@@ -4,9 +4,9 @@ use clap::Subcommand;
 use sakia_protocol::messages::describe_cluster::DescribeClusterRequest;
 use serde_json::{Value, json};
 
-use crate::Asking;
+use crate::ConnectionArgs;
 use crate::client::check;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::{or_none, print, row, table};
 
 /// Subcommands of `sakia cluster`.
@@ -15,16 +15,16 @@ pub(crate) enum ClusterCommand {
     /// Show the cluster id and the brokers
     Describe {
         #[command(flatten)]
-        asking: Asking,
+        connection: ConnectionArgs,
     },
 }
 
-pub(crate) fn run(command: ClusterCommand) -> Result<(), Failure> {
-    let ClusterCommand::Describe { asking } = command;
-    let mut client = asking.connect()?;
-    let answer = client.ask(&DescribeClusterRequest { include_fenced_brokers: true, ..Default::default() })?;
-    check(answer.error_code, "cluster", answer.error_message.as_deref())?;
-    let brokers: Vec<Value> = answer
+pub(crate) fn run(command: ClusterCommand) -> Result<(), CliError> {
+    let ClusterCommand::Describe { connection } = command;
+    let mut client = connection.connect()?;
+    let response = client.call(&DescribeClusterRequest { include_fenced_brokers: true, ..Default::default() })?;
+    check(response.error_code, "cluster", response.error_message.as_deref())?;
+    let brokers: Vec<Value> = response
         .brokers
         .iter()
         .map(|broker| {
@@ -37,14 +37,14 @@ pub(crate) fn run(command: ClusterCommand) -> Result<(), Failure> {
             })
         })
         .collect();
-    let value = json!({ "cluster_id": answer.cluster_id, "brokers": brokers });
-    print(asking.shown.form(), &value, || {
+    let value = json!({ "cluster_id": response.cluster_id, "brokers": brokers });
+    print(connection.output.format(), &value, || {
         let mut rows = vec![row([&"broker", &"address", &"zone", &"state"])];
-        rows.extend(answer.brokers.iter().map(|broker| {
+        rows.extend(response.brokers.iter().map(|broker| {
             let address = format!("{}:{}", broker.host, broker.port);
-            let standing = if broker.is_fenced { "fenced" } else { "active" };
-            row([&broker.broker_id, &address, &or_none(broker.rack.as_deref()), &standing])
+            let state = if broker.is_fenced { "fenced" } else { "active" };
+            row([&broker.broker_id, &address, &or_none(broker.rack.as_deref()), &state])
         }));
-        format!("cluster {}\n{}", answer.cluster_id, table(&rows))
+        format!("cluster {}\n{}", response.cluster_id, table(&rows))
     })
 }

@@ -7,9 +7,9 @@ use sakia_protocol::messages::incremental_alter_configs::{
 };
 use serde_json::json;
 
-use crate::Asking;
+use crate::ConnectionArgs;
 use crate::client::check;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::{print, row, table};
 use crate::properties::key_value;
 
@@ -27,7 +27,7 @@ pub(crate) enum ConfigCommand {
         /// Topic name
         topic: String,
         #[command(flatten)]
-        asking: Asking,
+        connection: ConnectionArgs,
     },
     /// Change a topic's configs
     Alter {
@@ -35,7 +35,7 @@ pub(crate) enum ConfigCommand {
         topic: String,
         /// Configs to set
         #[arg(value_name = "KEY=VALUE")]
-        settings: Vec<String>,
+        assignments: Vec<String>,
         /// Config to set; may be repeated
         #[arg(long = "set", value_name = "KEY=VALUE")]
         set: Vec<String>,
@@ -43,44 +43,44 @@ pub(crate) enum ConfigCommand {
         #[arg(long = "delete", value_name = "KEY")]
         deleted: Vec<String>,
         #[command(flatten)]
-        asking: Asking,
+        connection: ConnectionArgs,
     },
 }
 
-pub(crate) fn run(command: ConfigCommand) -> Result<(), Failure> {
+pub(crate) fn run(command: ConfigCommand) -> Result<(), CliError> {
     match command {
-        ConfigCommand::Describe { topic, asking } => describe(&topic, &asking),
-        ConfigCommand::Alter { topic, settings, set, deleted, asking } => {
-            let set = settings.iter().chain(&set);
-            let mut configs = set.map(|text| setting(text)).collect::<Result<Vec<_>, _>>()?;
+        ConfigCommand::Describe { topic, connection } => describe(&topic, &connection),
+        ConfigCommand::Alter { topic, assignments, set, deleted, connection } => {
+            let set = assignments.iter().chain(&set);
+            let mut configs = set.map(|text| parse_config(text)).collect::<Result<Vec<_>, _>>()?;
             configs.extend(deleted.into_iter().map(|name| AlterableConfig {
                 name,
                 config_operation: DELETE,
                 value: None,
             }));
             if configs.is_empty() {
-                return Err(Failure::refused("nothing to change: specify KEY=VALUE or --delete KEY"));
+                return Err(CliError::invalid("nothing to change: specify KEY=VALUE or --delete KEY"));
             }
-            alter(topic, configs, &asking)
+            alter(topic, configs, &connection)
         }
     }
 }
 
-fn setting(text: &str) -> Result<AlterableConfig, Failure> {
+fn parse_config(text: &str) -> Result<AlterableConfig, CliError> {
     let (name, value) = key_value("config", text)?;
     Ok(AlterableConfig { name: name.to_owned(), config_operation: SET, value: Some(value.to_owned()) })
 }
 
-fn describe(topic: &str, asking: &Asking) -> Result<(), Failure> {
+fn describe(topic: &str, connection: &ConnectionArgs) -> Result<(), CliError> {
     let resource =
         DescribeConfigsResource { resource_type: TOPIC, resource_name: topic.to_owned(), configuration_keys: None };
     let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
-    for result in asking.connect()?.ask(&request)?.results {
+    for result in connection.connect()?.call(&request)?.results {
         check(result.error_code, &format!("topic {topic}"), result.error_message.as_deref())?;
         let values = result.configs.iter().map(
             |config| json!({ "name": config.name, "value": config.value, "own": config.config_source == FROM_TOPIC }),
         );
-        print(asking.shown.form(), &json!(values.collect::<Vec<_>>()), || {
+        print(connection.output.format(), &json!(values.collect::<Vec<_>>()), || {
             let mut rows = vec![row([&"config", &"value", &"source"])];
             rows.extend(result.configs.iter().map(|config| {
                 let from = if config.config_source == FROM_TOPIC { "topic" } else { "broker" };
@@ -92,14 +92,14 @@ fn describe(topic: &str, asking: &Asking) -> Result<(), Failure> {
     Ok(())
 }
 
-fn alter(topic: String, configs: Vec<AlterableConfig>, asking: &Asking) -> Result<(), Failure> {
+fn alter(topic: String, configs: Vec<AlterableConfig>, connection: &ConnectionArgs) -> Result<(), CliError> {
     let changed: Vec<String> = configs.iter().map(|config| config.name.clone()).collect();
     let resource = AlterConfigsResource { resource_type: TOPIC, resource_name: topic, configs };
     let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false };
-    for response in asking.connect()?.ask(&request)?.responses {
+    for response in connection.connect()?.call(&request)?.responses {
         let topic = &response.resource_name;
         check(response.error_code, &format!("topic {topic}"), response.error_message.as_deref())?;
-        print(asking.shown.form(), &json!({ "topic": topic, "changed": changed }), || {
+        print(connection.output.format(), &json!({ "topic": topic, "changed": changed }), || {
             format!("changed {} of topic {topic}\n", changed.join(", "))
         })?;
     }

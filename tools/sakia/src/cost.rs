@@ -5,34 +5,34 @@
 
 mod clients;
 mod explain;
-mod page;
+mod scrape;
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use sakia_config::{Values, prices};
-use sakia_remote::cost::model::{KIP_LOAD, KIP_MACHINE, KIP_PRICES, Line, Load, MachinePrices, bill};
+use sakia_config::{ConfigValues, prices};
+use sakia_remote::cost::model::{KIP_LOAD, KIP_MACHINE, KIP_PRICES, LineItem, MachinePrices, Workload, estimate};
 use sakia_remote::cost::{Prices, S3_EXPRESS_ONE_ZONE, S3_STANDARD};
 use serde_json::{Value, json};
 
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::{print, row, table};
-use crate::{Shown, properties};
+use crate::{OutputArgs, properties};
 
 /// Subcommands of `sakia cost`.
 #[derive(Subcommand)]
 pub(crate) enum CostCommand {
     /// Predict a broker's monthly cost with cross-zone replication and with the remote WAL
-    Model(ModelArguments),
+    Model(ModelArgs),
     /// Show the hourly and monthly cost of running brokers, by cause
-    Explain(explain::ExplainArguments),
+    Explain(explain::ExplainArgs),
     /// Show which clients read from tiered storage and what that has cost
-    Clients(clients::ClientsArguments),
+    Clients(clients::ClientsArgs),
 }
 
 /// The workload and prices. The defaults are 30 MiB/s, one object every 10 ms, one follower and S3 Express One Zone.
 #[derive(Args)]
-pub(crate) struct ModelArguments {
+pub(crate) struct ModelArgs {
     /// Reproduce the table in KIP-1176, with its workload and its prices
     #[arg(long, conflicts_with_all = ["record_mib_per_second", "put_interval_ms", "followers", "shrinks_by", "disk_hours",
         "bucket_hours", "instance_hour", "disk_gib_month", "store", "config", "overrides"])]
@@ -71,7 +71,7 @@ pub(crate) struct ModelArguments {
     #[arg(long = "override", value_name = "KEY=VALUE")]
     overrides: Vec<String>,
     #[command(flatten)]
-    shown: Shown,
+    output: OutputArgs,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -87,16 +87,16 @@ fn positive(text: &str) -> Result<f64, String> {
     if number.is_finite() && number > 0.0 { Ok(number) } else { Err("must be greater than 0".to_owned()) }
 }
 
-impl ModelArguments {
-    fn chosen(&self) -> Result<(Load, MachinePrices, Prices), Failure> {
+impl ModelArgs {
+    fn inputs(&self) -> Result<(Workload, MachinePrices, Prices), CliError> {
         if self.kip {
             return Ok((KIP_LOAD, KIP_MACHINE, KIP_PRICES));
         }
-        let load = Load {
+        let load = Workload {
             records_gib_hour: self.record_mib_per_second * 3600.0 / 1024.0,
             followers: self.followers,
             puts_second: 1000.0 / self.put_interval_ms,
-            shrinks_by: self.shrinks_by,
+            compression_ratio: self.shrinks_by,
             disk_hours_classic: self.disk_hours,
             disk_hours: self.disk_hours,
             bucket_hours: self.bucket_hours,
@@ -105,10 +105,10 @@ impl ModelArguments {
         Ok((load, machine, self.prices()?))
     }
 
-    fn prices(&self) -> Result<Prices, Failure> {
+    fn prices(&self) -> Result<Prices, CliError> {
         if self.config.is_some() || !self.overrides.is_empty() {
             let texts = properties::read(self.config.as_deref(), &self.overrides)?;
-            let (values, _) = Values::check(&texts).map_err(Failure::refused)?;
+            let (values, _) = ConfigValues::validate(&texts).map_err(CliError::invalid)?;
             return Ok(prices(&values));
         }
         Ok(match self.store {
@@ -118,20 +118,21 @@ impl ModelArguments {
     }
 }
 
-pub(crate) fn run(command: &CostCommand) -> Result<(), Failure> {
+pub(crate) fn run(command: &CostCommand) -> Result<(), CliError> {
     match command {
-        CostCommand::Model(arguments) => predict(arguments),
-        CostCommand::Explain(arguments) => explain::run(arguments),
-        CostCommand::Clients(arguments) => clients::run(arguments),
+        CostCommand::Model(args) => predict(args),
+        CostCommand::Explain(args) => explain::run(args),
+        CostCommand::Clients(args) => clients::run(args),
     }
 }
 
-fn predict(arguments: &ModelArguments) -> Result<(), Failure> {
-    let (load, machine, prices) = arguments.chosen()?;
-    let bill = bill(&load, &machine, &prices);
-    let object_mib = load.records_gib_hour * 1024.0 / 3600.0 / load.puts_second / load.shrinks_by;
+fn predict(args: &ModelArgs) -> Result<(), CliError> {
+    let (load, machine, prices) = args.inputs()?;
+    let bill = estimate(&load, &machine, &prices);
+    let object_mib = load.records_gib_hour * 1024.0 / 3600.0 / load.puts_second / load.compression_ratio;
     let total = bill.total();
-    let line = |line: &Line| json!({ "name": line.name, "between_zones": line.classic, "through_bucket": line.object });
+    let line =
+        |line: &LineItem| json!({ "name": line.name, "between_zones": line.classic, "through_bucket": line.object });
     let value = json!({
         "dollars_per_month": bill.lines.iter().map(line).collect::<Vec<Value>>(),
         "total": line(&total),
@@ -139,11 +140,11 @@ fn predict(arguments: &ModelArguments) -> Result<(), Failure> {
         "object_mib": object_mib,
         "prices": prices.source,
     });
-    print(arguments.shown.form(), &value, || {
+    print(args.output.format(), &value, || {
         let dollars = |dollars: f64| format!("{dollars:>16.2}");
         let mut rows = vec![row([&"dollars per broker and month", &"   between zones", &"through a bucket"])];
-        let shown = bill.lines.iter().chain(std::iter::once(&total));
-        rows.extend(shown.map(|line| row([&line.name, &dollars(line.classic), &dollars(line.object)])));
+        let output = bill.lines.iter().chain(std::iter::once(&total));
+        rows.extend(output.map(|line| row([&line.name, &dollars(line.classic), &dollars(line.object)])));
         format!(
             "{}saving {:.1} %; objects of {object_mib:.2} MiB; prices: {}\n",
             table(&rows),

@@ -6,9 +6,9 @@ use sakia_protocol::messages::find_coordinator::FindCoordinatorRequest;
 use sakia_protocol::messages::list_groups::{ListGroupsRequest, ListedGroup};
 use serde_json::{Value, json};
 
-use crate::Asking;
-use crate::client::{Bootstrap, Client, address_of, check};
-use crate::failure::Failure;
+use crate::ConnectionArgs;
+use crate::client::{BrokerAddress, Client, address_of, check};
+use crate::error::CliError;
 use crate::lag::{self, PartitionLag};
 use crate::output::{or_none, print, row, table};
 
@@ -18,41 +18,41 @@ pub(crate) enum GroupCommand {
     /// List consumer groups
     List {
         #[command(flatten)]
-        asking: Asking,
+        connection: ConnectionArgs,
     },
     /// Show a group's state, members, offsets and lag
     Describe {
         /// Group id
         group: String,
         #[command(flatten)]
-        asking: Asking,
+        connection: ConnectionArgs,
     },
 }
 
-pub(crate) fn run(command: GroupCommand) -> Result<(), Failure> {
+pub(crate) fn run(command: GroupCommand) -> Result<(), CliError> {
     match command {
-        GroupCommand::List { asking } => names(&asking),
-        GroupCommand::Describe { group, asking } => describe(&group, &asking),
+        GroupCommand::List { connection } => list_groups(&connection),
+        GroupCommand::Describe { group, connection } => describe(&group, &connection),
     }
 }
 
 /// Lists the groups that each broker coordinates, and calls `visit` with the connection, the broker id and the groups.
-pub(crate) fn on_each_broker(
-    asking: &Asking,
-    mut take: impl FnMut(&mut Client, i32, Vec<ListedGroup>) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    for broker in asking.connect()?.metadata(Some(&[]))?.brokers {
+pub(crate) fn for_each_broker(
+    connection: &ConnectionArgs,
+    mut visit: impl FnMut(&mut Client, i32, Vec<ListedGroup>) -> Result<(), CliError>,
+) -> Result<(), CliError> {
+    for broker in connection.connect()?.metadata(Some(&[]))?.brokers {
         let mut client = Client::connect(&address_of(&broker)?)?;
-        let answer = client.ask(&ListGroupsRequest::default())?;
-        check(answer.error_code, &format!("groups of broker {}", broker.node_id), None)?;
-        take(&mut client, broker.node_id, answer.groups)?;
+        let response = client.call(&ListGroupsRequest::default())?;
+        check(response.error_code, &format!("groups of broker {}", broker.node_id), None)?;
+        visit(&mut client, broker.node_id, response.groups)?;
     }
     Ok(())
 }
 
-fn names(asking: &Asking) -> Result<(), Failure> {
+fn list_groups(connection: &ConnectionArgs) -> Result<(), CliError> {
     let mut groups = Vec::new();
-    on_each_broker(asking, |_, broker, listed| {
+    for_each_broker(connection, |_, broker, listed| {
         groups.extend(listed.into_iter().map(|group| (group, broker)));
         Ok(())
     })?;
@@ -68,7 +68,7 @@ fn names(asking: &Asking) -> Result<(), Failure> {
             })
         })
         .collect();
-    print(asking.shown.form(), &json!(value), || {
+    print(connection.output.format(), &json!(value), || {
         let mut rows = vec![row([&"group", &"state", &"protocol type", &"coordinator"])];
         let cells = groups
             .iter()
@@ -79,36 +79,36 @@ fn names(asking: &Asking) -> Result<(), Failure> {
 }
 
 /// Returns the address of the group's coordinator.
-fn coordinator(client: &mut Client, group: &str) -> Result<Bootstrap, Failure> {
+fn coordinator(client: &mut Client, group: &str) -> Result<BrokerAddress, CliError> {
     // Versions below 4 take one key and later versions take a list. The encoder writes only the field that applies.
     let request = FindCoordinatorRequest {
         key: group.to_owned(),
         coordinator_keys: vec![group.to_owned()],
         ..Default::default()
     };
-    let answer = client.ask(&request)?;
-    let (code, why, host, port) = match answer.coordinators.first() {
+    let response = client.call(&request)?;
+    let (code, message, host, port) = match response.coordinators.first() {
         Some(found) => (found.error_code, found.error_message.clone(), found.host.clone(), found.port),
-        None => (answer.error_code, answer.error_message, answer.host, answer.port),
+        None => (response.error_code, response.error_message, response.host, response.port),
     };
-    check(code, &format!("coordinator of group {group}"), why.as_deref())?;
-    let port = u16::try_from(port).map_err(|_| Failure::failed("the coordinator advertises an invalid port"))?;
-    Ok(Bootstrap::new(&host, port))
+    check(code, &format!("coordinator of group {group}"), message.as_deref())?;
+    let port = u16::try_from(port).map_err(|_| CliError::failed("the coordinator advertises an invalid port"))?;
+    Ok(BrokerAddress::new(&host, port))
 }
 
-fn describe(group: &str, asking: &Asking) -> Result<(), Failure> {
-    let address = coordinator(&mut asking.connect()?, group)?;
+fn describe(group: &str, connection: &ConnectionArgs) -> Result<(), CliError> {
+    let address = coordinator(&mut connection.connect()?, group)?;
     let request = DescribeGroupsRequest { groups: vec![group.to_owned()], ..Default::default() };
     let mut client = Client::connect(&address)?;
-    let answer = client.ask(&request)?;
+    let response = client.call(&request)?;
     let found =
-        answer.groups.first().ok_or_else(|| Failure::failed(format!("group {group}: the response is empty")))?;
+        response.groups.first().ok_or_else(|| CliError::failed(format!("group {group}: the response is empty")))?;
     check(found.error_code, &format!("group {group}"), found.error_message.as_deref())?;
-    let lags = lag::ask(found, &mut client)?;
-    print(asking.shown.form(), &value_of(found, &address, &lags), || text_of(found, &address, &lags))
+    let lags = lag::fetch(found, &mut client)?;
+    print(connection.output.format(), &to_json(found, &address, &lags), || to_text(found, &address, &lags))
 }
 
-fn value_of(group: &DescribedGroup, coordinator: &Bootstrap, lags: &[PartitionLag]) -> Value {
+fn to_json(group: &DescribedGroup, coordinator: &BrokerAddress, lags: &[PartitionLag]) -> Value {
     let members = group.members.iter().map(|member| {
         json!({
             "member": member.member_id,
@@ -124,11 +124,11 @@ fn value_of(group: &DescribedGroup, coordinator: &Bootstrap, lags: &[PartitionLa
         "protocol": group.protocol_data,
         "coordinator": coordinator.to_string(),
         "members": members.collect::<Vec<_>>(),
-        "partitions": lag::value_of(lags),
+        "partitions": lag::to_json(lags),
     })
 }
 
-fn text_of(group: &DescribedGroup, coordinator: &Bootstrap, lags: &[PartitionLag]) -> String {
+fn to_text(group: &DescribedGroup, coordinator: &BrokerAddress, lags: &[PartitionLag]) -> String {
     let mut rows = vec![row([&"member", &"instance", &"client", &"host"])];
     rows.extend(group.members.iter().map(|member| {
         let instance = or_none(member.group_instance_id.as_deref());
@@ -140,6 +140,6 @@ fn text_of(group: &DescribedGroup, coordinator: &Bootstrap, lags: &[PartitionLag
         group.group_id,
         group.group_state,
         table(&rows),
-        lag::text_of(lags)
+        lag::to_text(lags)
     )
 }

@@ -11,11 +11,11 @@ use sakia_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequ
 use serde_json::{Value, json};
 
 use crate::client::{Client, address_of, check};
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::{or_none, row, table};
 
 /// A topic name and a partition index.
-type Place = (String, i32);
+type TopicPartition = (String, i32);
 
 /// A partition that the group has committed an offset for or is assigned to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,40 +38,40 @@ impl PartitionLag {
 }
 
 /// Fetches the committed offsets and log end offsets for a described group.
-pub(crate) fn ask(group: &DescribedGroup, coordinator: &mut Client) -> Result<Vec<PartitionLag>, Failure> {
+pub(crate) fn fetch(group: &DescribedGroup, coordinator: &mut Client) -> Result<Vec<PartitionLag>, CliError> {
     let committed = committed(&group.group_id, coordinator)?;
-    let readers = readers(group);
-    let places: BTreeSet<&Place> = committed.keys().chain(readers.keys()).collect();
-    let ends = ends(&places, coordinator)?;
-    let lag = |place: &&Place| PartitionLag {
-        topic: place.0.clone(),
-        partition: place.1,
-        current: committed.get(*place).copied(),
-        end: ends.get(*place).copied(),
-        member: readers.get(*place).cloned(),
+    let assignees = assignees(group);
+    let partitions: BTreeSet<&TopicPartition> = committed.keys().chain(assignees.keys()).collect();
+    let end_offsets = end_offsets(&partitions, coordinator)?;
+    let lag = |topic_partition: &&TopicPartition| PartitionLag {
+        topic: topic_partition.0.clone(),
+        partition: topic_partition.1,
+        current: committed.get(*topic_partition).copied(),
+        end: end_offsets.get(*topic_partition).copied(),
+        member: assignees.get(*topic_partition).cloned(),
     };
-    Ok(places.iter().map(lag).collect())
+    Ok(partitions.iter().map(lag).collect())
 }
 
-fn committed(group: &str, coordinator: &mut Client) -> Result<BTreeMap<Place, i64>, Failure> {
+fn committed(group: &str, coordinator: &mut Client) -> Result<BTreeMap<TopicPartition, i64>, CliError> {
     // Versions below 8 take one group and later versions take a list. The encoder writes only the field that applies.
-    let asked = OffsetFetchRequestGroup { group_id: group.to_owned(), ..Default::default() };
-    let request = OffsetFetchRequest { group_id: group.to_owned(), groups: vec![asked], ..Default::default() };
-    let answer = coordinator.ask(&request)?;
-    let what = format!("offsets of group {group}");
-    check(answer.error_code, &what, None)?;
+    let query = OffsetFetchRequestGroup { group_id: group.to_owned(), ..Default::default() };
+    let request = OffsetFetchRequest { group_id: group.to_owned(), groups: vec![query], ..Default::default() };
+    let response = coordinator.call(&request)?;
+    let resource = format!("offsets of group {group}");
+    check(response.error_code, &resource, None)?;
     let mut offsets = BTreeMap::new();
-    for topic in answer.topics {
+    for topic in response.topics {
         for row in topic.partitions {
-            check(row.error_code, &what, None)?;
+            check(row.error_code, &resource, None)?;
             offsets.insert((topic.name.clone(), row.partition_index), row.committed_offset);
         }
     }
-    for group in answer.groups {
-        check(group.error_code, &what, None)?;
+    for group in response.groups {
+        check(group.error_code, &resource, None)?;
         for topic in group.topics {
             for row in topic.partitions {
-                check(row.error_code, &what, None)?;
+                check(row.error_code, &resource, None)?;
                 offsets.insert((topic.name.clone(), row.partition_index), row.committed_offset);
             }
         }
@@ -82,34 +82,37 @@ fn committed(group: &str, coordinator: &mut Client) -> Result<BTreeMap<Place, i6
 
 /// Returns the member that each partition is assigned to. Assignments of other protocols fail to decode and are
 /// skipped.
-fn readers(group: &DescribedGroup) -> BTreeMap<Place, String> {
-    let mut readers = BTreeMap::new();
+fn assignees(group: &DescribedGroup) -> BTreeMap<TopicPartition, String> {
+    let mut assignees = BTreeMap::new();
     for member in &group.members {
-        for place in assignment(&member.member_assignment).unwrap_or_default() {
-            readers.insert(place, member.member_id.clone());
+        for topic_partition in assignment(&member.member_assignment).unwrap_or_default() {
+            assignees.insert(topic_partition, member.member_id.clone());
         }
     }
-    readers
+    assignees
 }
 
 /// Decodes a ConsumerProtocolAssignment. Every version begins with an `i16` version and an array of topics, each with a
 /// name and an array of `i32` partitions.
-fn assignment(bytes: &Bytes) -> Result<Vec<Place>, WireError> {
+fn assignment(bytes: &Bytes) -> Result<Vec<TopicPartition>, WireError> {
     let mut reader = Reader::new(bytes);
     reader.i16()?;
-    let mut places = Vec::new();
+    let mut partitions = Vec::new();
     for _ in 0..reader.count(6)? {
         let topic = reader.string()?;
         for _ in 0..reader.count(4)? {
-            places.push((topic.clone(), reader.i32()?));
+            partitions.push((topic.clone(), reader.i32()?));
         }
     }
-    Ok(places)
+    Ok(partitions)
 }
 
 /// Fetches the log end offset of each partition from its leader.
-fn ends(places: &BTreeSet<&Place>, client: &mut Client) -> Result<BTreeMap<Place, i64>, Failure> {
-    let names: BTreeSet<&String> = places.iter().map(|place| &place.0).collect();
+fn end_offsets(
+    partitions: &BTreeSet<&TopicPartition>,
+    client: &mut Client,
+) -> Result<BTreeMap<TopicPartition, i64>, CliError> {
+    let names: BTreeSet<&String> = partitions.iter().map(|topic_partition| &topic_partition.0).collect();
     if names.is_empty() {
         return Ok(BTreeMap::new());
     }
@@ -119,34 +122,34 @@ fn ends(places: &BTreeSet<&Place>, client: &mut Client) -> Result<BTreeMap<Place
     for topic in &metadata.topics {
         let name = topic.name.clone().unwrap_or_default();
         for partition in topic.partitions.iter().filter(|partition| partition.leader_id >= 0) {
-            let place = (name.clone(), partition.partition_index);
-            if places.contains(&place) {
-                let asked = ListOffsetsPartition {
+            let topic_partition = (name.clone(), partition.partition_index);
+            if partitions.contains(&topic_partition) {
+                let query = ListOffsetsPartition {
                     partition_index: partition.partition_index,
                     current_leader_epoch: -1,
                     timestamp: LATEST,
                 };
-                by_leader.entry(partition.leader_id).or_default().entry(name.clone()).or_default().push(asked);
+                by_leader.entry(partition.leader_id).or_default().entry(name.clone()).or_default().push(query);
             }
         }
     }
-    let mut ends = BTreeMap::new();
+    let mut end_offsets = BTreeMap::new();
     for (leader, topics) in by_leader {
         let Some(broker) = metadata.brokers.iter().find(|broker| broker.node_id == leader) else { continue };
         let topics = topics.into_iter().map(|(name, partitions)| ListOffsetsTopic { name, partitions }).collect();
         let request = ListOffsetsRequest { replica_id: -1, topics, timeout_ms: 10_000, ..Default::default() };
-        let answer = Client::connect(&address_of(broker)?)?.ask(&request)?;
-        for topic in answer.topics {
+        let response = Client::connect(&address_of(broker)?)?.call(&request)?;
+        for topic in response.topics {
             // If the leader has just changed, omit its partitions instead of failing the whole command.
             for row in topic.partitions.iter().filter(|row| row.error_code == 0 && row.offset >= 0) {
-                ends.insert((topic.name.clone(), row.partition_index), row.offset);
+                end_offsets.insert((topic.name.clone(), row.partition_index), row.offset);
             }
         }
     }
-    Ok(ends)
+    Ok(end_offsets)
 }
 
-pub(crate) fn value_of(lags: &[PartitionLag]) -> Vec<Value> {
+pub(crate) fn to_json(lags: &[PartitionLag]) -> Vec<Value> {
     let value = |row: &PartitionLag| {
         json!({
             "topic": row.topic,
@@ -160,7 +163,7 @@ pub(crate) fn value_of(lags: &[PartitionLag]) -> Vec<Value> {
     lags.iter().map(value).collect()
 }
 
-pub(crate) fn text_of(lags: &[PartitionLag]) -> String {
+pub(crate) fn to_text(lags: &[PartitionLag]) -> String {
     if lags.is_empty() {
         return "the group has no committed offsets and no assignment\n".to_owned();
     }
@@ -190,7 +193,7 @@ mod tests {
         let members = vec![member("one", ASSIGNED), member("two", b"\x00\x00\x7f\xff\xff\xff"), member("three", b"")];
         let group = DescribedGroup { members, ..Default::default() };
         let expected = [(("a".to_owned(), 0), "one".to_owned()), (("a".to_owned(), 5), "one".to_owned())];
-        assert_eq!(readers(&group), expected.into());
+        assert_eq!(assignees(&group), expected.into());
     }
 
     #[test]
@@ -199,7 +202,7 @@ mod tests {
         assert_eq!(row(Some(3), Some(10)).lag(), Some(7));
         assert_eq!(row(Some(10), Some(9)).lag(), Some(0));
         assert_eq!((row(None, Some(9)).lag(), row(Some(1), None).lag()), (None, None));
-        let text = text_of(&[row(Some(3), Some(10)), row(None, Some(9))]);
+        let text = to_text(&[row(Some(3), Some(10)), row(None, Some(9))]);
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[1].split_whitespace().eq(["t", "0", "3", "10", "7", "–"]), "{text}");
         assert!(lines[2].split_whitespace().eq(["t", "0", "–", "9", "–", "–"]), "{text}");

@@ -7,8 +7,8 @@ use sakia_protocol::batch::{ScanEnd, StoredBatch, scan};
 use sakia_protocol::ids::LeaderEpoch;
 use serde_json::{Value, json};
 
-use crate::Shown;
-use crate::failure::Failure;
+use crate::OutputArgs;
+use crate::error::CliError;
 use crate::output::{or_none, print, row, table};
 
 /// Subcommands of `sakia log`.
@@ -19,37 +19,37 @@ pub(crate) enum LogCommand {
         /// Segment file, such as 00000000000000000000.log
         file: PathBuf,
         #[command(flatten)]
-        shown: Shown,
+        output: OutputArgs,
     },
 }
 
-pub(crate) fn run(command: &LogCommand) -> Result<(), Failure> {
-    let LogCommand::Dump { file, shown } = command;
+pub(crate) fn run(command: &LogCommand) -> Result<(), CliError> {
+    let LogCommand::Dump { file, output } = command;
     let bytes = read(file)?;
-    let mut walk = scan(&bytes);
-    let batches: Vec<StoredBatch<'_>> = walk.by_ref().collect();
-    let (good, end) = (walk.position(), walk.finish());
+    let mut scanner = scan(&bytes);
+    let batches: Vec<StoredBatch<'_>> = scanner.by_ref().collect();
+    let (valid_bytes, end) = (scanner.position(), scanner.finish());
     let value = json!({
         "file": file.display().to_string(),
         "file_bytes": bytes.len(),
-        "batch_bytes": good,
-        "next_offset": walk.next_offset().map(|offset| offset.get()),
+        "batch_bytes": valid_bytes,
+        "next_offset": scanner.next_offset().map(|offset| offset.get()),
         "end": end.to_string(),
-        "batches": batches.iter().map(value_of).collect::<Vec<_>>(),
+        "batches": batches.iter().map(to_json).collect::<Vec<_>>(),
     });
-    print(shown.form(), &value, || text_of(&batches, good, &end))?;
+    print(output.format(), &value, || to_text(&batches, valid_bytes, &end))?;
     match end {
         // The active segment is padded with zeros after its last batch.
         ScanEnd::Complete | ScanEnd::Zeros => Ok(()),
-        _ => Err(Failure::failed(format!("{}: after {good} bytes: {end}", file.display()))),
+        _ => Err(CliError::failed(format!("{}: after {valid_bytes} bytes: {end}", file.display()))),
     }
 }
 
-fn read(file: &Path) -> Result<Vec<u8>, Failure> {
-    std::fs::read(file).map_err(|error| Failure::failed(format!("cannot read {}: {error}", file.display())))
+fn read(file: &Path) -> Result<Vec<u8>, CliError> {
+    std::fs::read(file).map_err(|error| CliError::failed(format!("cannot read {}: {error}", file.display())))
 }
 
-fn value_of(batch: &StoredBatch<'_>) -> Value {
+fn to_json(batch: &StoredBatch<'_>) -> Value {
     let header = &batch.header;
     let attributes = header.attributes;
     json!({
@@ -76,7 +76,7 @@ fn codec(batch: &StoredBatch<'_>) -> String {
     format!("{:?}", batch.header.compression()).to_lowercase()
 }
 
-fn text_of(batches: &[StoredBatch<'_>], good: usize, end: &ScanEnd) -> String {
+fn to_text(batches: &[StoredBatch<'_>], valid_bytes: usize, end: &ScanEnd) -> String {
     let mut rows = vec![row([
         &"position",
         &"offsets",
@@ -106,5 +106,5 @@ fn text_of(batches: &[StoredBatch<'_>], good: usize, end: &ScanEnd) -> String {
             &header.max_timestamp_ms,
         ])
     }));
-    format!("{}{} batches, {good} bytes, then {end}\n", table(&rows), batches.len())
+    format!("{}{} batches, {valid_bytes} bytes, then {end}\n", table(&rows), batches.len())
 }

@@ -12,7 +12,7 @@ mod cluster;
 mod config;
 mod cost;
 mod dev;
-mod failure;
+mod error;
 mod group;
 mod lag;
 mod log_dump;
@@ -30,9 +30,9 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::client::{Bootstrap, Client};
-use crate::failure::Failure;
-use crate::output::Form;
+use crate::client::{BrokerAddress, Client};
+use crate::error::CliError;
+use crate::output::OutputFormat;
 
 #[derive(Parser)]
 #[command(name = "sakia", version, about = "A Kafka-protocol broker whose followers replicate through an object store")]
@@ -44,11 +44,11 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Run a broker or a controller
-    Server(server::ServerArguments),
+    Server(server::ServerArgs),
     /// Run an S3-compatible server for development and tests
-    Bucket(bucket::BucketArguments),
+    Bucket(bucket::BucketArgs),
     /// Run a bucket, a controller and two brokers on this machine
-    Dev(dev::DevArguments),
+    Dev(dev::DevArgs),
     /// Create, list, describe and delete topics
     #[command(subcommand)]
     Topic(topic::TopicCommand),
@@ -81,47 +81,47 @@ enum Command {
 
 /// The arguments of every command that connects to a broker.
 #[derive(Args)]
-pub(crate) struct Asking {
+pub(crate) struct ConnectionArgs {
     /// Brokers to connect to, tried in order until one responds
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', default_value = "127.0.0.1:9092,127.0.0.1:9192")]
-    bootstrap_server: Vec<Bootstrap>,
+    bootstrap_server: Vec<BrokerAddress>,
     #[command(flatten)]
-    shown: Shown,
+    output: OutputArgs,
 }
 
-impl Asking {
+impl ConnectionArgs {
     /// Connects to the first broker that responds. If none does, the error lists the failure of each.
-    pub(crate) fn connect(&self) -> Result<Client, Failure> {
-        let mut failures = Vec::new();
+    pub(crate) fn connect(&self) -> Result<Client, CliError> {
+        let mut errors = Vec::new();
         for address in &self.bootstrap_server {
             match Client::connect(address) {
                 Ok(client) => return Ok(client),
-                Err(failure) => failures.push(failure),
+                Err(error) => errors.push(error),
             }
         }
-        Failure::of_all(&failures).and(Err(Failure::refused("--bootstrap-server must name at least one broker")))
+        CliError::combine(&errors).and(Err(CliError::invalid("--bootstrap-server must name at least one broker")))
     }
 }
 
 /// The arguments that select the output format.
 #[derive(Args)]
-pub(crate) struct Shown {
+pub(crate) struct OutputArgs {
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
-impl Shown {
-    pub(crate) fn form(&self) -> Form {
-        if self.json { Form::Json } else { Form::Text }
+impl OutputArgs {
+    pub(crate) fn format(&self) -> OutputFormat {
+        if self.json { OutputFormat::Json } else { OutputFormat::Text }
     }
 }
 
 fn main() -> ExitCode {
     let result = match Cli::parse().command {
-        Command::Server(arguments) => server::run(&arguments),
-        Command::Bucket(arguments) => bucket::run(&arguments),
-        Command::Dev(arguments) => dev::run(&arguments),
+        Command::Server(args) => server::run(&args),
+        Command::Bucket(args) => bucket::run(&args),
+        Command::Dev(args) => dev::run(&args),
         Command::Topic(command) => topic::run(command),
         Command::Config(command) => config::run(command),
         Command::Group(command) => group::run(command),
@@ -130,19 +130,19 @@ fn main() -> ExitCode {
         Command::Cost(command) => cost::run(&command),
         Command::Tier(command) => tier::run(command),
         Command::Wal(command) => wal_dump::run(&command),
-        Command::Settings => output::write(&sakia_config::markdown()),
+        Command::Settings => output::write(&sakia_config::reference_markdown()),
         Command::Metrics => {
             output::write(&sakia_engine::server::metrics_reference::markdown(process_metrics::register))
         }
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Failure::Refused(why)) => {
-            eprintln!("sakia: {why}");
+        Err(CliError::Invalid(reason)) => {
+            eprintln!("sakia: {reason}");
             ExitCode::from(2)
         }
-        Err(Failure::Failed(why)) => {
-            eprintln!("sakia: {why}");
+        Err(CliError::Failed(reason)) => {
+            eprintln!("sakia: {reason}");
             ExitCode::FAILURE
         }
     }

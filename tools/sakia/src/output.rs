@@ -2,27 +2,27 @@
 
 use serde_json::Value;
 
-use crate::failure::Failure;
+use crate::error::CliError;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum OutputFormat {
     Text,
     Json,
 }
 
 /// Prints `value` as JSON, or the result of `text`. A closed pipe, as with `| head`, is not an error.
-pub(crate) fn print(form: Form, value: &Value, text: impl FnOnce() -> String) -> Result<(), Failure> {
+pub(crate) fn print(form: OutputFormat, value: &Value, text: impl FnOnce() -> String) -> Result<(), CliError> {
     let out = match form {
-        Form::Json => format!("{value:#}\n"),
-        Form::Text => text(),
+        OutputFormat::Json => format!("{value:#}\n"),
+        OutputFormat::Text => text(),
     };
     write(&out)
 }
 
-pub(crate) fn write(text: &str) -> Result<(), Failure> {
+pub(crate) fn write(text: &str) -> Result<(), CliError> {
     use std::io::Write;
     match std::io::stdout().write_all(text.as_bytes()) {
-        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(Failure::failed(error)),
+        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(CliError::failed(error)),
         _ => Ok(()),
     }
 }

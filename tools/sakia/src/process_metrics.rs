@@ -8,7 +8,7 @@ use sakia_metrics::{Counter, Description, Gauge, Registry, Unit};
 /// The length of a clock tick. `CLK_TCK` is 100 on all supported Linux systems.
 const TICK_MICROS: u64 = 10_000;
 
-struct Shown {
+struct ProcessMetrics {
     cpu: Counter,
     resident: Gauge,
     virtual_memory: Gauge,
@@ -23,12 +23,12 @@ struct Shown {
 pub fn register(registry: &Registry) {
     let gauge = |name, help| registry.gauges(Description::new(name, help)).with(&[]);
     let disk = |name, kafka, help| registry.gauges(Description::new(name, help).kafka(kafka)).with(&[]);
-    let began = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     gauge("process_start_time_seconds", "Start time of the process, in seconds since the Unix epoch.")
-        .set(i64::try_from(began.as_secs()).unwrap_or(i64::MAX));
+        .set(i64::try_from(started.as_secs()).unwrap_or(i64::MAX));
     let cpu =
         Description::new("process_cpu_seconds_total", "User and system CPU time of the process.").unit(Unit::Millionth);
-    let shown = Shown {
+    let metrics = ProcessMetrics {
         cpu: registry.counters(cpu).with(&[]),
         resident: gauge("process_resident_memory_bytes", "Resident memory of the process."),
         virtual_memory: gauge("process_virtual_memory_bytes", "Virtual memory of the process."),
@@ -46,10 +46,10 @@ pub fn register(registry: &Registry) {
             "Bytes that the process has written to storage devices.",
         ),
     };
-    registry.before_scrape(move || shown.read());
+    registry.before_scrape(move || metrics.read());
 }
 
-impl Shown {
+impl ProcessMetrics {
     /// Updates the metrics. A value that cannot be read stays unchanged.
     fn read(&self) {
         let text = |name: &str| fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();

@@ -9,12 +9,12 @@ use std::fs::File;
 use std::io::BufReader;
 use std::path::Path;
 
-use crate::failure::Failure;
+use crate::error::CliError;
 
 pub(crate) type Properties = BTreeMap<String, String>;
 
 /// Variables that Kafka's scripts and images, or Sakia's tests, use for other purposes than configs.
-const NO_SETTINGS: &[&str] = &[
+const NON_CONFIG_VARIABLES: &[&str] = &[
     "KAFKA_CLUSTER_ID",
     "KAFKA_CONFIG_DIR",
     "KAFKA_DEBUG",
@@ -30,10 +30,10 @@ const NO_SETTINGS: &[&str] = &[
     "KAFKA_OPTS",
     "KAFKA_VERSION",
 ];
-const NO_SETTINGS_PREFIXES: &[&str] = &["KAFKA_LOG4J_", "KAFKA_TOOLS_LOG4J_", "SAKIA_SIM_", "SAKIA_TEST_"];
+const NON_CONFIG_PREFIXES: &[&str] = &["KAFKA_LOG4J_", "KAFKA_TOOLS_LOG4J_", "SAKIA_SIM_", "SAKIA_TEST_"];
 
 /// Merges the optional file, the environment and the `key=value` overrides.
-pub(crate) fn read(file: Option<&Path>, overrides: &[String]) -> Result<Properties, Failure> {
+pub(crate) fn read(file: Option<&Path>, overrides: &[String]) -> Result<Properties, CliError> {
     let mut properties = file.map(read_file).transpose()?.unwrap_or_default();
     add_environment(&mut properties, variables().into_iter());
     add_overrides(&mut properties, overrides)?;
@@ -41,10 +41,11 @@ pub(crate) fn read(file: Option<&Path>, overrides: &[String]) -> Result<Properti
 }
 
 /// Reads a file in Java's properties format.
-fn read_file(path: &Path) -> Result<Properties, Failure> {
-    let refused = |why: &dyn std::fmt::Display| Failure::refused(format!("cannot read {}: {why}", path.display()));
-    let file = File::open(path).map_err(|error| refused(&error))?;
-    let pairs = java_properties::read(BufReader::new(file)).map_err(|error| refused(&error))?;
+fn read_file(path: &Path) -> Result<Properties, CliError> {
+    let to_error =
+        |reason: &dyn std::fmt::Display| CliError::invalid(format!("cannot read {}: {reason}", path.display()));
+    let file = File::open(path).map_err(|error| to_error(&error))?;
+    let pairs = java_properties::read(BufReader::new(file)).map_err(|error| to_error(&error))?;
     Ok(pairs.into_iter().collect())
 }
 
@@ -59,7 +60,7 @@ pub(crate) fn variables() -> Vec<(String, String)> {
 fn add_environment(properties: &mut Properties, variables: impl Iterator<Item = (String, String)> + Clone) {
     for prefix in ["KAFKA_", "SAKIA_"] {
         for (name, value) in variables.clone() {
-            if let Some(rest) = name.strip_prefix(prefix).filter(|_| is_setting(&name)) {
+            if let Some(rest) = name.strip_prefix(prefix).filter(|_| is_config(&name)) {
                 properties.insert(key(rest), value);
             }
         }
@@ -67,7 +68,7 @@ fn add_environment(properties: &mut Properties, variables: impl Iterator<Item = 
 }
 
 /// Adds `key=value` overrides from the command line.
-pub(crate) fn add_overrides(properties: &mut Properties, texts: &[String]) -> Result<(), Failure> {
+pub(crate) fn add_overrides(properties: &mut Properties, texts: &[String]) -> Result<(), CliError> {
     for text in texts {
         let (name, value) = key_value("--override", text)?;
         properties.insert(name.trim().to_owned(), value.trim().to_owned());
@@ -76,8 +77,8 @@ pub(crate) fn add_overrides(properties: &mut Properties, texts: &[String]) -> Re
 }
 
 /// Splits a `key=value` argument. `option` names the argument in the error message.
-pub(crate) fn key_value<'a>(option: &str, text: &'a str) -> Result<(&'a str, &'a str), Failure> {
-    text.split_once('=').ok_or_else(|| Failure::refused(format!("{option} {text}: must be key=value")))
+pub(crate) fn key_value<'a>(option: &str, text: &'a str) -> Result<(&'a str, &'a str), CliError> {
+    text.split_once('=').ok_or_else(|| CliError::invalid(format!("{option} {text}: must be key=value")))
 }
 
 /// Formats properties so that `read_file` can read them back.
@@ -87,8 +88,8 @@ pub(crate) fn to_text(properties: &Properties) -> String {
 }
 
 /// Returns whether a variable with this name is treated as a config.
-pub(crate) fn is_setting(name: &str) -> bool {
-    !NO_SETTINGS.contains(&name) && !NO_SETTINGS_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+pub(crate) fn is_config(name: &str) -> bool {
+    !NON_CONFIG_VARIABLES.contains(&name) && !NON_CONFIG_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 fn key(rest: &str) -> String {

@@ -22,19 +22,22 @@ pub(crate) enum Input {
 
 /// Sends an event for each SIGTERM and SIGINT. The handlers replace the default ones, which would terminate the process
 /// immediately.
-pub(crate) fn on_signal<T: Send + 'static>(heard: Sender<T>, say: impl Fn() -> T + Send + 'static) -> io::Result<()> {
+pub(crate) fn on_signal<T: Send + 'static>(
+    sender: Sender<T>,
+    make_event: impl Fn() -> T + Send + 'static,
+) -> io::Result<()> {
     let (mut reader, writer) = UnixStream::pair()?;
     signal_hook::low_level::pipe::register(SIGINT, writer.try_clone()?)?;
     signal_hook::low_level::pipe::register(SIGTERM, writer)?;
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
         let mut byte = [0];
-        while reader.read_exact(&mut byte).is_ok() && heard.send(say()).is_ok() {}
+        while reader.read_exact(&mut byte).is_ok() && sender.send(make_event()).is_ok() {}
     })?;
     Ok(())
 }
 
 /// Sends `event` when standard input is closed, if it is watched.
-pub(crate) fn on_input_end<T: Send + 'static>(input: Input, heard: Sender<T>, word: T) -> io::Result<()> {
+pub(crate) fn on_input_end<T: Send + 'static>(input: Input, sender: Sender<T>, event: T) -> io::Result<()> {
     if input == Input::Ignored {
         return Ok(());
     }
@@ -42,7 +45,7 @@ pub(crate) fn on_input_end<T: Send + 'static>(input: Input, heard: Sender<T>, wo
         // Input is discarded, and a read error counts as the end of input.
         let _ = io::copy(&mut io::stdin(), &mut io::sink());
         // The receiver is gone only if the process is already exiting.
-        let _ = heard.send(word);
+        let _ = sender.send(event);
     })?;
     Ok(())
 }

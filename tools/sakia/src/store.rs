@@ -7,59 +7,64 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use sakia_config::Settings;
-use sakia_engine::cluster::store_capabilities::Confirming;
-use sakia_io::{ShardSpec, Spawner, Threads, random_u64};
-use sakia_metadata::store_capability::Confirms;
+use sakia_config::BrokerConfig;
+use sakia_engine::cluster::store_capabilities::StoreCapabilities;
+use sakia_io::{ShardSpec, Spawner, ThreadSpawner, random_u64};
+use sakia_metadata::store_capability::ObjectAckSupport;
 use sakia_remote::cost::Purpose;
 use sakia_remote::key::ObjectKey;
 use sakia_remote::url::S3Url;
-use sakia_store::open::Opened;
-use sakia_store::probe::{Lack, Probed, probe};
-use sakia_store::s3::{S3Credentials, S3Settings};
+use sakia_store::open::OpenedStore;
+use sakia_store::probe::{MissingCapability, ProbeReport, probe};
+use sakia_store::s3::{S3Config, S3Credentials};
 use sakia_store::{ObjectStore, ThreadedStore, open, s3};
 use tracing::{info, warn};
 
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::properties::variables;
 
 /// The delay before an unreachable bucket is probed again.
-const PROBE_AGAIN: Duration = Duration::from_secs(30);
+const PROBE_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The request timeout of admin commands, which may run far from the object store.
 const TOOL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Opens one bucket for an admin command.
-pub(crate) fn open(url: &str) -> Result<Opened, Failure> {
-    open::open(url, 1, TOOL_ATTEMPT_TIMEOUT, variables()).map_err(Failure::refused)
+pub(crate) fn open(url: &str) -> Result<OpenedStore, CliError> {
+    open::open(url, 1, TOOL_ATTEMPT_TIMEOUT, variables()).map_err(CliError::invalid)
 }
 
 /// Opens a broker's tiered storage.
-pub(crate) fn open_tier(Settings { tier, wal, .. }: &Settings) -> Result<Opened, Failure> {
-    open::open(&tier.url, wal.store_threads, tier.request_timeout, variables()).map_err(Failure::refused)
+pub(crate) fn open_tier(
+    BrokerConfig { tiered_storage: tier, wal, .. }: &BrokerConfig,
+) -> Result<OpenedStore, CliError> {
+    open::open(&tier.url, wal.store_threads, tier.request_timeout, variables()).map_err(CliError::invalid)
 }
 
 /// Opens the buckets in `remote.wal.storage.url`, in the order of their indexes.
-pub(crate) fn open_all(urls: &str, threads: usize) -> Result<Vec<Opened>, Failure> {
-    open::open_all(urls, threads, &variables()).map_err(Failure::refused)
+pub(crate) fn open_all(urls: &str, threads: usize) -> Result<Vec<OpenedStore>, CliError> {
+    open::open_all(urls, threads, &variables()).map_err(CliError::invalid)
 }
 
 /// Opens an S3 bucket with explicit credentials.
-pub(crate) fn open_s3(url: S3Url, threads: usize, credentials: S3Credentials) -> Result<ThreadedStore, Failure> {
-    let settings = S3Settings { threads, ..S3Settings::new(url, credentials) };
-    s3::open(&settings).map_err(Failure::failed)
+pub(crate) fn open_s3(url: S3Url, threads: usize, credentials: S3Credentials) -> Result<ThreadedStore, CliError> {
+    let config = S3Config { threads, ..S3Config::new(url, credentials) };
+    s3::open(&config).map_err(CliError::failed)
 }
 
 /// Probes each bucket in the background and logs missing capabilities. An unreachable bucket is probed again later. The
 /// broker advertises the given acknowledgement capability once all buckets are known to support conditional writes.
-pub(crate) fn probe_in_background(buckets: &[Opened], confirming: (Confirming, Confirms)) -> std::io::Result<()> {
-    let unconfirmed = Arc::new(AtomicUsize::new(buckets.len()));
+pub(crate) fn probe_in_background(
+    buckets: &[OpenedStore],
+    capabilities: (StoreCapabilities, ObjectAckSupport),
+) -> std::io::Result<()> {
+    let unverified = Arc::new(AtomicUsize::new(buckets.len()));
     for (number, bucket) in buckets.iter().enumerate() {
-        let (store, prefix) = (bucket.store.counting(Purpose::Probe), bucket.prefix.clone());
-        let (unconfirmed, (confirming, confirms)) = (unconfirmed.clone(), confirming.clone());
+        let (store, prefix) = (bucket.store.with_purpose(Purpose::Probe), bucket.prefix.clone());
+        let (unverified, (capabilities, ack_capability)) = (unverified.clone(), capabilities.clone());
         thread::Builder::new().name(format!("probe-{number}")).spawn(move || {
-            if probe_one(number, &store, &prefix) && unconfirmed.fetch_sub(1, Ordering::AcqRel) == 1 {
-                confirming.found(confirms);
+            if probe_one(number, &store, &prefix) && unverified.fetch_sub(1, Ordering::AcqRel) == 1 {
+                capabilities.set(ack_capability);
             }
         })?;
     }
@@ -69,38 +74,38 @@ pub(crate) fn probe_in_background(buckets: &[Opened], confirming: (Confirming, C
 /// Probes a bucket until it responds. Returns whether it supports conditional writes and reads back what was written.
 fn probe_one(bucket: usize, store: &ThreadedStore, prefix: &str) -> bool {
     let root = if prefix.is_empty() { "probe".to_owned() } else { format!("{prefix}/probe") };
-    let mut told = String::new();
+    let mut last_error = String::new();
     loop {
         let (store, root) = (store.clone(), root.clone());
-        let probed = on_a_shard(move || async move {
+        let probed = block_on_shard(move || async move {
             let key = ObjectKey::new(&format!("{root}/{:016x}", random_u64()));
             probe(&store, &key).await
         });
         match probed {
-            Ok(Ok(Probed { trips, lacks })) => {
+            Ok(Ok(ProbeReport { latency: trips, missing: lacks })) => {
                 info!(bucket, "bucket is reachable: PUT {:?}, GET {:?} for a small object", trips.put, trips.get);
-                lacks.iter().for_each(|lack| warn!(bucket, "{lack}"));
-                return lacks.iter().all(|lack| matches!(lack, Lack::Delete { .. }));
+                lacks.iter().for_each(|missing| warn!(bucket, "{missing}"));
+                return lacks.iter().all(|missing| matches!(missing, MissingCapability::Delete { .. }));
             }
-            Ok(Err(error)) if told == error.to_string() => {}
+            Ok(Err(error)) if last_error == error.to_string() => {}
             Ok(Err(error)) => {
                 warn!(
                     bucket,
                     "failed to probe the bucket; followers use direct replication until it responds: {error}"
                 );
-                told = error.to_string();
+                last_error = error.to_string();
             }
-            Err(Failure::Refused(why) | Failure::Failed(why)) => {
-                warn!(bucket, "failed to probe the bucket: {why}");
+            Err(CliError::Invalid(reason) | CliError::Failed(reason)) => {
+                warn!(bucket, "failed to probe the bucket: {reason}");
                 return false;
             }
         }
-        thread::sleep(PROBE_AGAIN);
+        thread::sleep(PROBE_RETRY_DELAY);
     }
 }
 
 /// Runs a future on a temporary shard and returns its result.
-pub(crate) fn on_a_shard<T, F>(make: impl FnOnce() -> F + Send + 'static) -> Result<T, Failure>
+pub(crate) fn block_on_shard<T, F>(make: impl FnOnce() -> F + Send + 'static) -> Result<T, CliError>
 where
     T: Send + 'static,
     F: Future<Output = T> + 'static,
@@ -114,12 +119,12 @@ where
         });
         ended
     });
-    Threads.start(spec, main).map_err(Failure::failed)?.join();
-    result.recv().map_err(|_| Failure::failed("the shard exited without a result"))
+    ThreadSpawner.start(spec, main).map_err(CliError::failed)?.join();
+    result.recv().map_err(|_| CliError::failed("the shard exited without a result"))
 }
 
 /// Converts buckets to the trait objects that a shard uses.
-pub(crate) fn shared(buckets: Vec<Opened>) -> Vec<Rc<dyn ObjectStore>> {
+pub(crate) fn shared(buckets: Vec<OpenedStore>) -> Vec<Rc<dyn ObjectStore>> {
     let mut stores: Vec<Rc<dyn ObjectStore>> = Vec::new();
     for bucket in buckets {
         stores.push(Rc::new(bucket.store));

@@ -8,9 +8,9 @@ use sakia_protocol::messages::describe_topic_partitions::{
 };
 use serde_json::{Value, json};
 
-use crate::Asking;
+use crate::ConnectionArgs;
 use crate::client::{Client, check};
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::{list, print, row, table};
 use crate::properties::key_value;
 
@@ -34,19 +34,19 @@ pub(crate) enum TopicCommand {
         #[arg(long = "config", value_name = "KEY=VALUE")]
         configs: Vec<String>,
         #[command(flatten)]
-        asking: Asking,
+        connection: ConnectionArgs,
     },
     /// List topics
     List {
         #[command(flatten)]
-        asking: Asking,
+        connection: ConnectionArgs,
     },
     /// Show partitions with their leaders and replicas
     Describe {
         /// Topic names; defaults to all topics
         names: Vec<String>,
         #[command(flatten)]
-        asking: Asking,
+        connection: ConnectionArgs,
     },
     /// Delete topics
     Delete {
@@ -54,13 +54,13 @@ pub(crate) enum TopicCommand {
         #[arg(required = true)]
         names: Vec<String>,
         #[command(flatten)]
-        asking: Asking,
+        connection: ConnectionArgs,
     },
 }
 
-pub(crate) fn run(command: TopicCommand) -> Result<(), Failure> {
+pub(crate) fn run(command: TopicCommand) -> Result<(), CliError> {
     match command {
-        TopicCommand::Create { name, partitions, replication_factor, configs, asking } => {
+        TopicCommand::Create { name, partitions, replication_factor, configs, connection } => {
             let topic = CreatableTopic {
                 name,
                 num_partitions: partitions.unwrap_or(-1),
@@ -68,24 +68,24 @@ pub(crate) fn run(command: TopicCommand) -> Result<(), Failure> {
                 configs: configs.iter().map(|text| config(text)).collect::<Result<_, _>>()?,
                 ..Default::default()
             };
-            create(topic, &asking)
+            create(topic, &connection)
         }
-        TopicCommand::List { asking } => names(&asking),
-        TopicCommand::Describe { names, asking } => describe(&names, &asking),
-        TopicCommand::Delete { names, asking } => delete(&names, &asking),
+        TopicCommand::List { connection } => names(&connection),
+        TopicCommand::Describe { names, connection } => describe(&names, &connection),
+        TopicCommand::Delete { names, connection } => delete(&names, &connection),
     }
 }
 
-fn config(text: &str) -> Result<CreatableTopicConfig, Failure> {
+fn config(text: &str) -> Result<CreatableTopicConfig, CliError> {
     let (name, value) = key_value("--config", text)?;
     Ok(CreatableTopicConfig { name: name.to_owned(), value: Some(value.to_owned()) })
 }
 
-fn create(topic: CreatableTopic, asking: &Asking) -> Result<(), Failure> {
-    let mut client = asking.connect()?;
+fn create(topic: CreatableTopic, connection: &ConnectionArgs) -> Result<(), CliError> {
+    let mut client = connection.connect()?;
     let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: TIMEOUT_MS, ..Default::default() };
-    let answer = client.ask(&request)?;
-    for topic in &answer.topics {
+    let response = client.call(&request)?;
+    for topic in &response.topics {
         check(topic.error_code, &format!("topic {}", topic.name), topic.error_message.as_deref())?;
         let value = json!({
             "topic": topic.name,
@@ -93,7 +93,7 @@ fn create(topic: CreatableTopic, asking: &Asking) -> Result<(), Failure> {
             "partitions": topic.num_partitions,
             "replication_factor": topic.replication_factor,
         });
-        print(asking.shown.form(), &value, || {
+        print(connection.output.format(), &value, || {
             let (partitions, replicas) = (topic.num_partitions, topic.replication_factor);
             format!("created topic {}: {partitions} partitions, {replicas} replicas each\n", topic.name)
         })?;
@@ -101,26 +101,26 @@ fn create(topic: CreatableTopic, asking: &Asking) -> Result<(), Failure> {
     Ok(())
 }
 
-fn names(asking: &Asking) -> Result<(), Failure> {
-    let topics = asking.connect()?.metadata(None)?.topics;
+fn names(connection: &ConnectionArgs) -> Result<(), CliError> {
+    let topics = connection.connect()?.metadata(None)?.topics;
     let mut names: Vec<String> = topics.into_iter().filter_map(|topic| topic.name).collect();
     names.sort_unstable();
-    print(asking.shown.form(), &json!(names), || names.iter().map(|name| format!("{name}\n")).collect())
+    print(connection.output.format(), &json!(names), || names.iter().map(|name| format!("{name}\n")).collect())
 }
 
-fn describe(names: &[String], asking: &Asking) -> Result<(), Failure> {
-    let mut topics = described(&mut asking.connect()?, names)?;
+fn describe(names: &[String], connection: &ConnectionArgs) -> Result<(), CliError> {
+    let mut topics = describe_all(&mut connection.connect()?, names)?;
     topics.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-    let mut failures = Vec::new();
+    let mut errors = Vec::new();
     topics.retain(|topic| {
         let found = check(topic.error_code, &format!("topic {}", topic.name.as_deref().unwrap_or("?")), None);
-        found.map_err(|failure| failures.push(failure)).is_ok()
+        found.map_err(|error| errors.push(error)).is_ok()
     });
-    if topics.is_empty() && !failures.is_empty() {
-        return Failure::of_all(&failures);
+    if topics.is_empty() && !errors.is_empty() {
+        return CliError::combine(&errors);
     }
-    let value: Vec<Value> = topics.iter().map(topic_value).collect();
-    print(asking.shown.form(), &json!(value), || {
+    let value: Vec<Value> = topics.iter().map(topic_to_json).collect();
+    print(connection.output.format(), &json!(value), || {
         let mut rows = vec![row([&"topic", &"partition", &"leader", &"epoch", &"replicas", &"in sync"])];
         for topic in &topics {
             let name = topic.name.as_deref().unwrap_or("?");
@@ -132,30 +132,30 @@ fn describe(names: &[String], asking: &Asking) -> Result<(), Failure> {
         }
         table(&rows)
     })?;
-    Failure::of_all(&failures)
+    CliError::combine(&errors)
 }
 
 /// Describes the given topics, or all topics if `names` is empty, and follows the pagination cursor.
-fn described(client: &mut Client, names: &[String]) -> Result<Vec<DescribeTopicPartitionsResponseTopic>, Failure> {
+fn describe_all(client: &mut Client, names: &[String]) -> Result<Vec<DescribeTopicPartitionsResponseTopic>, CliError> {
     let topics = names.iter().map(|name| TopicRequest { name: name.clone() }).collect();
     let mut request = DescribeTopicPartitionsRequest { topics, ..Default::default() };
     let mut found: Vec<DescribeTopicPartitionsResponseTopic> = Vec::new();
     loop {
-        let answer = client.ask(&request)?;
-        for mut topic in answer.topics {
+        let response = client.call(&request)?;
+        for mut topic in response.topics {
             match found.last_mut().filter(|last| last.name == topic.name) {
                 Some(last) => last.partitions.append(&mut topic.partitions),
                 None => found.push(topic),
             }
         }
-        request.cursor = answer.next_cursor;
+        request.cursor = response.next_cursor;
         if request.cursor.is_none() {
             return Ok(found);
         }
     }
 }
 
-fn topic_value(topic: &DescribeTopicPartitionsResponseTopic) -> Value {
+fn topic_to_json(topic: &DescribeTopicPartitionsResponseTopic) -> Value {
     let partitions = topic.partitions.iter().map(|partition| {
         json!({
             "partition": partition.partition_index,
@@ -173,8 +173,8 @@ fn topic_value(topic: &DescribeTopicPartitionsResponseTopic) -> Value {
     })
 }
 
-fn delete(names: &[String], asking: &Asking) -> Result<(), Failure> {
-    let mut client = asking.connect()?;
+fn delete(names: &[String], connection: &ConnectionArgs) -> Result<(), CliError> {
+    let mut client = connection.connect()?;
     // Versions below 6 use `topic_names` and later versions use `topics`. The encoder writes only the field that
     // applies.
     let request = DeleteTopicsRequest {
@@ -182,16 +182,18 @@ fn delete(names: &[String], asking: &Asking) -> Result<(), Failure> {
         topic_names: names.to_vec(),
         timeout_ms: TIMEOUT_MS,
     };
-    let (mut deleted, mut failures) = (Vec::new(), Vec::new());
-    for topic in client.ask(&request)?.responses {
+    let (mut deleted, mut errors) = (Vec::new(), Vec::new());
+    for topic in client.call(&request)?.responses {
         let name = topic.name.unwrap_or_else(|| topic.topic_id.to_string());
         match check(topic.error_code, &format!("topic {name}"), topic.error_message.as_deref()) {
             Ok(()) => deleted.push(name),
-            Err(failure) => failures.push(failure),
+            Err(error) => errors.push(error),
         }
     }
     if !deleted.is_empty() {
-        print(asking.shown.form(), &json!({ "deleted": deleted }), || format!("deleted {}\n", deleted.join(", ")))?;
+        print(connection.output.format(), &json!({ "deleted": deleted }), || {
+            format!("deleted {}\n", deleted.join(", "))
+        })?;
     }
-    Failure::of_all(&failures)
+    CliError::combine(&errors)
 }

@@ -8,9 +8,9 @@ use sakia_remote::wal::object::{HeadView, ObjectError, SliceHeader, read_head};
 use sakia_store::ObjectStore as _;
 use serde_json::{Value, json};
 
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::{print, row, table};
-use crate::{Shown, store};
+use crate::{OutputArgs, store};
 
 /// The size of the first GET. Most object headers are shorter.
 const FIRST_READ_BYTES: usize = 4096;
@@ -26,28 +26,28 @@ pub(crate) enum WalCommand {
         #[arg(long, value_name = "URL")]
         storage_url: Option<String>,
         #[command(flatten)]
-        shown: Shown,
+        output: OutputArgs,
     },
 }
 
-pub(crate) fn run(command: &WalCommand) -> Result<(), Failure> {
-    let WalCommand::Dump { object, storage_url, shown } = command;
+pub(crate) fn run(command: &WalCommand) -> Result<(), CliError> {
+    let WalCommand::Dump { object, storage_url, output } = command;
     let bytes = match storage_url {
         Some(url) => fetch(object, url)?,
         None => std::fs::read(Path::new(object)).map_err(|error| {
-            Failure::failed(format!("failed to read {object} (use --storage-url if it is in a bucket): {error}"))
+            CliError::failed(format!("failed to read {object} (use --storage-url if it is in a bucket): {error}"))
         })?,
     };
-    let head = read_head(&bytes).map_err(|error| Failure::failed(format!("{object}: {error}")))?;
-    print(shown.form(), &value_of(&head), || text_of(&head))
+    let head = read_head(&bytes).map_err(|error| CliError::failed(format!("{object}: {error}")))?;
+    print(output.format(), &to_json(&head), || to_text(&head))
 }
 
 /// Reads an object from its start until the header is complete.
-fn fetch(key: &str, url: &str) -> Result<Vec<u8>, Failure> {
+fn fetch(key: &str, url: &str) -> Result<Vec<u8>, CliError> {
     let opened = store::open(url)?;
-    let key = ObjectKey::new(&name_in_bucket(key, &opened.prefix));
+    let key = ObjectKey::new(&full_key(key, &opened.prefix));
     let name = key.to_string();
-    let answer = store::on_a_shard(move || async move {
+    let result = store::block_on_shard(move || async move {
         let mut wanted = FIRST_READ_BYTES;
         loop {
             let end = u64::try_from(wanted).expect("usize fits u64");
@@ -60,27 +60,27 @@ fn fetch(key: &str, url: &str) -> Result<Vec<u8>, Failure> {
                 Err(error) => return Err(error),
             };
             match read_head(&bytes) {
-                Err(ObjectError::Short { got, needed }) if needed > got && needed != wanted => wanted = needed,
+                Err(ObjectError::Truncated { got, needed }) if needed > got && needed != wanted => wanted = needed,
                 _ => return Ok(bytes.to_vec()),
             }
         }
     })?;
-    answer.map_err(|error| Failure::failed(format!("{name}: {error}")))
+    result.map_err(|error| CliError::failed(format!("{name}: {error}")))
 }
 
 /// Returns the full key for a name that a user gave. The name may omit the prefix, and may be a path of the file store,
 /// whose last component begins with `=`.
-fn name_in_bucket(seen: &str, prefix: &str) -> String {
-    let seen = seen.trim_start_matches('/');
-    let name = match seen.rsplit_once('/') {
-        Some((folder, last)) => format!("{folder}/{}", last.trim_start_matches('=')),
-        None => seen.trim_start_matches('=').to_owned(),
+fn full_key(given: &str, prefix: &str) -> String {
+    let given = given.trim_start_matches('/');
+    let name = match given.rsplit_once('/') {
+        Some((dir, last)) => format!("{dir}/{}", last.trim_start_matches('=')),
+        None => given.trim_start_matches('=').to_owned(),
     };
-    let is_whole = prefix.is_empty() || name.starts_with(&format!("{prefix}/"));
-    if is_whole { name } else { format!("{prefix}/{name}") }
+    let has_prefix = prefix.is_empty() || name.starts_with(&format!("{prefix}/"));
+    if has_prefix { name } else { format!("{prefix}/{name}") }
 }
 
-fn value_of(head: &HeadView<'_>) -> Value {
+fn to_json(head: &HeadView<'_>) -> Value {
     let prelude = head.prelude();
     json!({
         "object_id": head.object_id().to_string(),
@@ -91,11 +91,11 @@ fn value_of(head: &HeadView<'_>) -> Value {
         "metadata_index": head.metadata_index().get(),
         "object_length": prelude.object_length,
         "manifest_length": prelude.manifest_length,
-        "slices": head.slices().map(|slice| slice_value(&slice)).collect::<Vec<_>>(),
+        "slices": head.slices().map(|slice| slice_to_json(&slice)).collect::<Vec<_>>(),
     })
 }
 
-fn slice_value(slice: &SliceHeader) -> Value {
+fn slice_to_json(slice: &SliceHeader) -> Value {
     json!({
         "topic_id": slice.key.topic_id.to_string(),
         "partition": slice.key.partition.get(),
@@ -112,7 +112,7 @@ fn slice_value(slice: &SliceHeader) -> Value {
     })
 }
 
-fn text_of(head: &HeadView<'_>) -> String {
+fn to_text(head: &HeadView<'_>) -> String {
     let stream = head.stream();
     let mut rows =
         vec![row([&"topic id", &"partition", &"epoch", &"offsets", &"bytes", &"codec", &"crc32c", &"max timestamp"])];
@@ -151,11 +151,11 @@ mod tests {
 
     #[test]
     fn object_key_is_accepted_in_every_form() {
-        for seen in ["dev/c/wal/1/7/003", "c/wal/1/7/003", "c/wal/1/7/=003", "/dev/c/wal/1/7/=003"] {
-            assert_eq!(name_in_bucket(seen, "dev"), "dev/c/wal/1/7/003");
+        for given in ["dev/c/wal/1/7/003", "c/wal/1/7/003", "c/wal/1/7/=003", "/dev/c/wal/1/7/=003"] {
+            assert_eq!(full_key(given, "dev"), "dev/c/wal/1/7/003");
         }
-        assert_eq!(name_in_bucket("developers/wal/=003", "dev"), "dev/developers/wal/003");
-        assert_eq!(name_in_bucket("c/wal/=003", ""), "c/wal/003");
-        assert_eq!(name_in_bucket("=003", ""), "003");
+        assert_eq!(full_key("developers/wal/=003", "dev"), "dev/developers/wal/003");
+        assert_eq!(full_key("c/wal/=003", ""), "c/wal/003");
+        assert_eq!(full_key("=003", ""), "003");
     }
 }

@@ -64,7 +64,8 @@ fn install_python_packages(steps: &mut Steps) -> bool {
         steps.skip("integration tests", "install the system packages python3 and python3-venv");
         return false;
     }
-    let pip = Step::new(python()).args(["-m", "pip", "install", "-q", "--disable-pip-version-check", "-r", REQUIREMENTS]);
+    let pip =
+        Step::new(python()).args(["-m", "pip", "install", "-q", "--disable-pip-version-check", "-r", REQUIREMENTS]);
     install_once(steps, "install Python packages", &virtualenv(), REQUIREMENTS, pip)
 }
 

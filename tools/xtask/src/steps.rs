@@ -109,7 +109,8 @@ impl Counts {
 
     /// Parses the result line of `cargo test` or pytest. Any other line counts nothing.
     fn parse(line: &str) -> Self {
-        let is_pytest_result = line.contains(" in ") && line.trim_start_matches(['=', ' ']).starts_with(char::is_numeric);
+        let is_pytest_result =
+            line.contains(" in ") && line.trim_start_matches(['=', ' ']).starts_with(char::is_numeric);
         if !line.starts_with("test result: ") && !is_pytest_result {
             return Self::default();
         }

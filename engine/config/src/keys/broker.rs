@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use super::{Effect, I32, I64, Kind, Setting, TIMESTAMP_TYPES, WAL_CODECS, bytes, int, key, ms};
+use super::{ConfigKey, ConfigType, Effect, I32, I64, TIMESTAMP_TYPES, WAL_CODECS, bytes, int, key, ms};
 use crate::{PUTS_IN_FLIGHT_MAX, broker, listeners, tiered, voters, wal};
 
 /// The supported keys of `server.properties`, in the order in which they are applied.
-pub static BROKER: &[Setting] = &[
+pub static BROKER_KEYS: &[ConfigKey] = &[
     // Identity and listeners
     key(
         "process.roles",
-        Kind::List,
+        ConfigType::List,
         "broker",
         Effect::Parse(broker::parse_roles),
         "The role of this process: `broker` or `controller`. One process cannot have both roles.",
@@ -24,7 +24,7 @@ pub static BROKER: &[Setting] = &[
     ),
     key(
         "broker.rack",
-        Kind::Text,
+        ConfigType::String,
         "",
         Effect::Set(|c, v| c.rack = v.optional_text()),
         "The rack or availability zone of this broker. Replicas are spread across racks, and consumers can fetch \
@@ -32,7 +32,7 @@ pub static BROKER: &[Setting] = &[
     ),
     key(
         "listener.security.protocol.map",
-        Kind::List,
+        ConfigType::List,
         "",
         Effect::Parse(listeners::require_plaintext),
         "The security protocol of each listener, as `NAME:PROTOCOL`. The process does not start unless every \
@@ -40,28 +40,28 @@ pub static BROKER: &[Setting] = &[
     ),
     key(
         "listeners",
-        Kind::List,
+        ConfigType::List,
         "PLAINTEXT://:9092",
         Effect::Parse(listeners::parse_listeners),
         "The addresses to listen on, as `NAME://host:port`.",
     ),
     key(
         "controller.listener.names",
-        Kind::List,
+        ConfigType::List,
         "CONTROLLER",
         Effect::ParsedWith("listeners"),
         "The names of the listeners that the controller uses.",
     ),
     key(
         "advertised.listeners",
-        Kind::List,
+        ConfigType::List,
         "",
         Effect::Parse(listeners::parse_advertised),
         "The addresses that clients use to connect to this broker. Required if a listener binds a wildcard address.",
     ),
     key(
         "controller.quorum.voters",
-        Kind::List,
+        ConfigType::List,
         "",
         Effect::Parse(voters::parse_voters),
         "The controllers, as `id@host:port`. List one, three or five, and use the same list on every node. The set \
@@ -69,7 +69,7 @@ pub static BROKER: &[Setting] = &[
     ),
     key(
         "controller.quorum.bootstrap.servers",
-        Kind::List,
+        ConfigType::List,
         "",
         Effect::ParsedWith("controller.quorum.voters"),
         "The controller addresses, as `host:port`, used if `controller.quorum.voters` is not set. This is \
@@ -77,12 +77,18 @@ pub static BROKER: &[Setting] = &[
     ),
     key(
         "log.dirs",
-        Kind::List,
+        ConfigType::List,
         "",
         Effect::Parse(broker::parse_log_dir),
         "The directory in which this process stores its data. Only one directory is supported. Required.",
     ),
-    key("log.dir", Kind::List, "", Effect::Synonym { of: "log.dirs", scale: 1 }, "Used if `log.dirs` is not set."),
+    key(
+        "log.dir",
+        ConfigType::List,
+        "",
+        Effect::Synonym { of: "log.dirs", scale: 1 },
+        "Used if `log.dirs` is not set.",
+    ),
     // HTTP endpoint
     key(
         "http.port",
@@ -93,16 +99,16 @@ pub static BROKER: &[Setting] = &[
     ),
     key(
         "http.host",
-        Kind::Text,
+        ConfigType::String,
         "127.0.0.1",
         Effect::ParsedWith("http.port"),
         "The address on which `/metrics` and the status page are served.",
     ),
     key(
         "metrics.partitions.enable",
-        Kind::Boolean,
+        ConfigType::Boolean,
         "false",
-        Effect::Set(|c, v| c.partition_series = v.is_true()),
+        Effect::Set(|c, v| c.partition_metrics_enabled = v.is_true()),
         "Whether `/metrics` includes the size, segment count, offsets and replication state of each partition.",
     ),
     // Threads and memory
@@ -115,14 +121,14 @@ pub static BROKER: &[Setting] = &[
     ),
     key(
         "shard.cpus",
-        Kind::List,
+        ConfigType::List,
         "",
         Effect::Parse(broker::parse_shard_cpus),
         "The CPUs to pin the shards to, one CPU number per shard. By default, shards are not pinned.",
     ),
     key(
         "combiner.cpu",
-        Kind::Text,
+        ConfigType::String,
         "",
         Effect::Parse(broker::parse_combiner_cpu),
         "The CPU to pin the combiner thread to, which uploads WAL objects. By default, it is not pinned.",
@@ -146,16 +152,16 @@ pub static BROKER: &[Setting] = &[
     // Topic creation and topic defaults
     key(
         "auto.create.topics.enable",
-        Kind::Boolean,
+        ConfigType::Boolean,
         "true",
-        Effect::Set(|c, v| c.auto_create = v.is_true()),
+        Effect::Set(|c, v| c.auto_create_topics = v.is_true()),
         "Whether a topic is created automatically when a client requests metadata for it.",
     ),
     key(
         "num.partitions",
         int(1, 10_000),
         "1",
-        Effect::Set(|c, v| c.partitions_default = v.usize()),
+        Effect::Set(|c, v| c.default_partitions = v.usize()),
         "The default number of partitions of a new topic. CreateTopics uses the controller's value. Automatic \
          creation uses the broker's value if it is set, and the controller's otherwise.",
     ),
@@ -163,7 +169,7 @@ pub static BROKER: &[Setting] = &[
         "default.replication.factor",
         int(1, 100),
         "1",
-        Effect::Set(|c, v| c.replication_default = v.usize()),
+        Effect::Set(|c, v| c.default_replication_factor = v.usize()),
         "The default replication factor of a new topic. CreateTopics uses the controller's value. Automatic \
          creation uses the broker's value if it is set, and the controller's otherwise.",
     ),
@@ -229,7 +235,7 @@ pub static BROKER: &[Setting] = &[
         "log.retention.check.interval.ms",
         ms(100, I64),
         "300000",
-        Effect::Set(|c, v| c.retention_check = v.millis()),
+        Effect::Set(|c, v| c.retention_check_interval = v.millis()),
         "How often logs are checked for segments to delete.",
     ),
     key(
@@ -276,7 +282,7 @@ pub static BROKER: &[Setting] = &[
     ),
     key(
         "log.cleanup.policy",
-        Kind::OneOf(&["delete"]),
+        ConfigType::OneOf(&["delete"]),
         "delete",
         Effect::Fixed,
         "The cleanup policy. Compaction is not supported yet.",
@@ -286,28 +292,28 @@ pub static BROKER: &[Setting] = &[
         "replica.lag.time.max.ms",
         ms(100, I64),
         "30000",
-        Effect::Set(|c, v| c.replica.lag_max = v.millis()),
+        Effect::Set(|c, v| c.replica.max_lag = v.millis()),
         "How long a follower may lag behind its leader before it is removed from the ISR.",
     ),
     key(
         "replica.fetch.wait.max.ms",
         ms(1, 60_000),
         "500",
-        Effect::Set(|c, v| c.replica.fetch_wait_max = v.millis()),
+        Effect::Set(|c, v| c.replica.max_fetch_wait = v.millis()),
         "The maximum time that a follower's fetch request waits for new records.",
     ),
     key(
         "replica.fetch.max.bytes",
         bytes(1024, I32),
         "1048576",
-        Effect::Set(|c, v| c.replica.partition_bytes = v.usize()),
+        Effect::Set(|c, v| c.replica.max_partition_fetch_bytes = v.usize()),
         "The maximum number of bytes that a follower fetches per partition in one request.",
     ),
     key(
         "replica.fetch.response.max.bytes",
         bytes(1024, I32),
         "10485760",
-        Effect::Set(|c, v| c.replica.response_bytes = v.usize()),
+        Effect::Set(|c, v| c.replica.max_response_bytes = v.usize()),
         "The maximum number of bytes that a follower fetches in one request.",
     ),
     key(
@@ -319,7 +325,7 @@ pub static BROKER: &[Setting] = &[
     ),
     key(
         "replica.selector.class",
-        Kind::OneOf(&[
+        ConfigType::OneOf(&[
             "",
             "org.apache.kafka.common.replica.LeaderSelector",
             "org.apache.kafka.common.replica.RackAwareReplicaSelector",
@@ -331,14 +337,14 @@ pub static BROKER: &[Setting] = &[
     ),
     key(
         "unclean.leader.election.enable",
-        Kind::OneOf(&["false"]),
+        ConfigType::OneOf(&["false"]),
         "false",
         Effect::Fixed,
         "Whether an out-of-sync replica may be elected leader automatically. This cannot be enabled yet.",
     ),
     key(
         "auto.leader.rebalance.enable",
-        Kind::Boolean,
+        ConfigType::Boolean,
         "true",
         Effect::Parse(broker::parse_leader_rebalance),
         "Whether the controller periodically moves leadership back to each partition's preferred (first) replica if \
@@ -395,28 +401,28 @@ pub static BROKER: &[Setting] = &[
         "group.initial.rebalance.delay.ms",
         ms(0, 600_000),
         "3000",
-        Effect::Set(|c, v| c.groups.initial_delay = v.millis()),
+        Effect::Set(|c, v| c.groups.initial_rebalance_delay = v.millis()),
         "How long the coordinator waits for more members to join an empty group before its first rebalance.",
     ),
     key(
         "group.min.session.timeout.ms",
         ms(1, I32),
         "6000",
-        Effect::Set(|c, v| c.groups.session_min = v.millis()),
+        Effect::Set(|c, v| c.groups.min_session_timeout = v.millis()),
         "The minimum session timeout that a group member may request.",
     ),
     key(
         "group.max.session.timeout.ms",
         ms(1, I32),
         "1800000",
-        Effect::Set(|c, v| c.groups.session_max = v.millis()),
+        Effect::Set(|c, v| c.groups.max_session_timeout = v.millis()),
         "The maximum session timeout that a group member may request.",
     ),
     key(
         "group.max.size",
         int(1, 100_000),
         "10000",
-        Effect::Set(|c, v| c.groups.members_max = v.usize()),
+        Effect::Set(|c, v| c.groups.max_group_size = v.usize()),
         "The maximum number of members in a group.",
     ),
     // Connections
@@ -424,27 +430,27 @@ pub static BROKER: &[Setting] = &[
         "socket.request.max.bytes",
         bytes(1024, 1 << 30),
         "104857600",
-        Effect::Set(|c, v| c.request_bytes_max = v.usize()),
+        Effect::Set(|c, v| c.max_request_bytes = v.usize()),
         "The maximum size of a request.",
     ),
     key(
         "connections.max.idle.ms",
         ms(1000, I64),
         "600000",
-        Effect::Set(|c, v| c.idle_max = v.millis()),
+        Effect::Set(|c, v| c.connection_idle_timeout = v.millis()),
         "How long a connection may be idle before it is closed.",
     ),
     key(
         "max.connections",
         int(1, 1_000_000),
         "20000",
-        Effect::Set(|c, v| c.connections_max = v.usize()),
+        Effect::Set(|c, v| c.max_connections = v.usize()),
         "The maximum number of open connections to this broker.",
     ),
     // Remote WAL (KIP-1176)
     key(
         "remote.log.wal.storage.system.enable",
-        Kind::Boolean,
+        ConfigType::Boolean,
         "false",
         Effect::Set(|c, v| c.wal.enabled = v.is_true()),
         "Whether this broker uses the remote WAL (KIP-1176), which replicates records through an object store. If \
@@ -452,14 +458,14 @@ pub static BROKER: &[Setting] = &[
     ),
     key(
         "log.remote.wal.storage.enable",
-        Kind::Boolean,
+        ConfigType::Boolean,
         "false",
         Effect::TopicDefault,
         "Whether topics use the remote WAL by default.",
     ),
     key(
         "remote.wal.storage.url",
-        Kind::Text,
+        ConfigType::String,
         "",
         Effect::Parse(wal::parse_url),
         "The location of the remote WAL: `s3://bucket/prefix?endpoint=…&region=…&path-style=true`, \
@@ -497,7 +503,7 @@ pub static BROKER: &[Setting] = &[
         "remote.wal.log.manager.combiner.task.interval.ms",
         ms(1, 1000),
         "10",
-        Effect::Set(|c, v| c.wal.interval = v.millis()),
+        Effect::Set(|c, v| c.wal.upload_interval = v.millis()),
         "The interval between WAL object uploads. After an idle period, it starts with the first record. It must be \
          at most a quarter of `remote.wal.fallback.after.ms`.",
     ),
@@ -512,7 +518,7 @@ pub static BROKER: &[Setting] = &[
         "remote.wal.log.manager.combiner.thread.pool.size",
         int(1, PUTS_IN_FLIGHT_MAX),
         "4",
-        Effect::Set(|c, v| c.wal.puts_in_flight = v.usize()),
+        Effect::Set(|c, v| c.wal.max_puts_in_flight = v.usize()),
         "The maximum number of concurrent WAL object uploads, across all topics.",
     ),
     key(
@@ -534,13 +540,13 @@ pub static BROKER: &[Setting] = &[
         "remote.wal.object.move.after.ms",
         ms(-1, I64),
         "300000",
-        Effect::Set(|c, v| c.wal.object_move_after = v.optional_millis()),
+        Effect::Set(|c, v| c.wal.offline_reassignment_delay = v.optional_millis()),
         "How long a partition with `remote.wal.ack=object` may have no live replica before the controller reassigns \
          it to another broker, which recovers it from the object store. -1 disables this. Set this on controllers.",
     ),
     key(
         "remote.wal.object.allow.zonal",
-        Kind::Boolean,
+        ConfigType::Boolean,
         "false",
         Effect::Set(|c, v| c.wal.allow_zonal = v.is_true()),
         "Whether topics with one replica may use `remote.wal.ack=object` on a single-zone store, such as S3 Express \
@@ -548,7 +554,7 @@ pub static BROKER: &[Setting] = &[
     ),
     key(
         "remote.wal.object.allow.untiered",
-        Kind::Boolean,
+        ConfigType::Boolean,
         "false",
         Effect::Set(|c, v| c.wal.allow_untiered = v.is_true()),
         "Whether topics may use `remote.wal.ack=object` without `remote.storage.enable`. The remote WAL then stores \
@@ -565,7 +571,7 @@ pub static BROKER: &[Setting] = &[
     ),
     key(
         "remote.wal.read.replica.enable",
-        Kind::Boolean,
+        ConfigType::Boolean,
         "false",
         Effect::Parse(wal::parse_read_replica),
         "Whether this broker is a read replica. A read replica is not assigned any partitions. It copies records \
@@ -592,65 +598,65 @@ pub static BROKER: &[Setting] = &[
         "remote.wal.put.rate.max",
         int(0, 100_000),
         "0",
-        Effect::Set(|c, v| c.wal.ceiling.puts_second_max = Some(v.u32()).filter(|rate| *rate > 0)),
+        Effect::Set(|c, v| c.wal.put_limit.puts_second_max = Some(v.u32()).filter(|rate| *rate > 0)),
         "The maximum number of WAL PUT requests per second from this broker. To stay within it, uploads are delayed \
          and combined into larger objects, for at most a quarter of `remote.wal.fallback.after.ms`. If that is not \
          enough, the broker exceeds the limit and reports it. 0 means unlimited.",
     ),
     key(
         "remote.wal.monthly.budget.usd",
-        Kind::Dollars,
+        ConfigType::Dollars,
         "0",
-        Effect::Set(|c, v| c.wal.ceiling.dollars_month_max = Some(v.dollars()).filter(|budget| *budget > 0.0)),
+        Effect::Set(|c, v| c.wal.put_limit.dollars_month_max = Some(v.dollars()).filter(|budget| *budget > 0.0)),
         "This broker's budget for a month of 720 hours, as calculated by `sakia cost explain` but excluding tiered \
          storage. The budget is spread evenly over time and enforced in the same way as `remote.wal.put.rate.max`. \
          0 means unlimited.",
     ),
     key(
         "remote.wal.price.source",
-        Kind::Text,
+        ConfigType::String,
         "S3 Express One Zone us-east-1, aws.amazon.com/s3/pricing, 2025-04",
         Effect::Parse(wal::parse_price_source),
         "The provider, source and date of the `remote.wal.price.*` values. It is shown in every cost report.",
     ),
     key(
         "remote.wal.price.puts.1000",
-        Kind::Dollars,
+        ConfigType::Dollars,
         "0.00113",
         Effect::Set(|c, v| c.wal.prices.puts_1000 = v.dollars()),
         "The price of 1,000 PUT or LIST requests to the remote WAL.",
     ),
     key(
         "remote.wal.price.gets.1000",
-        Kind::Dollars,
+        ConfigType::Dollars,
         "0.00003",
         Effect::Set(|c, v| c.wal.prices.gets_1000 = v.dollars()),
         "The price of 1,000 GET requests to the remote WAL.",
     ),
     key(
         "remote.wal.price.written.gib",
-        Kind::Dollars,
+        ConfigType::Dollars,
         "0.0032",
         Effect::Set(|c, v| c.wal.prices.written_gib = v.dollars()),
         "The price of writing one GiB to the remote WAL.",
     ),
     key(
         "remote.wal.price.read.gib",
-        Kind::Dollars,
+        ConfigType::Dollars,
         "0.0006",
         Effect::Set(|c, v| c.wal.prices.read_gib = v.dollars()),
         "The price of reading one GiB from the remote WAL.",
     ),
     key(
         "remote.wal.price.kept.gib.month",
-        Kind::Dollars,
+        ConfigType::Dollars,
         "0.11",
-        Effect::Set(|c, v| c.wal.prices.kept_gib_month = v.dollars()),
+        Effect::Set(|c, v| c.wal.prices.storage_gib_month = v.dollars()),
         "The price of storing one GiB in the remote WAL for a month.",
     ),
     key(
         "remote.wal.price.cross.zone.gib",
-        Kind::Dollars,
+        ConfigType::Dollars,
         "0.02",
         Effect::Set(|c, v| c.wal.prices.cross_zone_gib = v.dollars()),
         "The price of transferring one GiB between zones, including the charges for both sender and receiver.",
@@ -658,17 +664,19 @@ pub static BROKER: &[Setting] = &[
     // Tiered storage (KIP-405)
     key(
         "remote.log.storage.system.enable",
-        Kind::Boolean,
+        ConfigType::Boolean,
         "false",
-        Effect::Set(|c, v| (c.tier.enabled, c.topic_defaults.has_tier) = (v.is_true(), v.is_true())),
+        Effect::Set(|c, v| {
+            (c.tiered_storage.enabled, c.topic_defaults.tiered_storage_available) = (v.is_true(), v.is_true())
+        }),
         "Whether tiered storage (KIP-405) is available to topics with `remote.storage.enable`. Set this on brokers \
          and controllers.",
     ),
     key(
         "remote.log.storage.url",
-        Kind::Text,
+        ConfigType::String,
         "",
-        Effect::Set(|c, v| c.tier.url = v.text().to_owned()),
+        Effect::Set(|c, v| c.tiered_storage.url = v.text().to_owned()),
         "The location of tiered storage, in the format of `remote.wal.storage.url` but without per-zone buckets. It \
          must be the same on all brokers and must not be under a prefix of the remote WAL.",
     ),
@@ -676,7 +684,7 @@ pub static BROKER: &[Setting] = &[
         "remote.log.storage.request.timeout.ms",
         ms(1000, 600_000),
         "20000",
-        Effect::Set(|c, v| c.tier.request_timeout = v.millis()),
+        Effect::Set(|c, v| c.tiered_storage.request_timeout = v.millis()),
         "How long a request to tiered storage may take before it is retried. Each of the `remote.wal.store.threads` \
          can have up to 64 parts of 4 MiB in flight, so increase this value if the network cannot transfer that \
          much within the timeout. A lost request delays everything that depends on it for this long, including a \
@@ -686,7 +694,7 @@ pub static BROKER: &[Setting] = &[
         "remote.log.manager.task.interval.ms",
         ms(1, I64),
         "30000",
-        Effect::Set(|c, v| c.tier.interval = v.millis()),
+        Effect::Set(|c, v| c.tiered_storage.task_interval = v.millis()),
         "How often leaders check for closed segments to copy to tiered storage and for expired remote segments to \
          delete.",
     ),
@@ -694,7 +702,7 @@ pub static BROKER: &[Setting] = &[
         "remote.log.manager.copier.thread.pool.size",
         int(1, 100),
         "10",
-        Effect::Set(|c, v| c.tier.copies_max = v.usize()),
+        Effect::Set(|c, v| c.tiered_storage.max_concurrent_copies = v.usize()),
         "The maximum number of segments that a broker copies concurrently. It is divided evenly among the shards \
          and rounded up. Each copy uses up to 4 MiB of memory.",
     ),
@@ -702,7 +710,7 @@ pub static BROKER: &[Setting] = &[
         "remote.log.manager.copy.max.bytes.per.second",
         bytes(1, I64),
         "9223372036854775807",
-        Effect::Set(|c, v| c.tier.copy_quota.bytes_per_second = v.u64()),
+        Effect::Set(|c, v| c.tiered_storage.copy_quota.bytes_per_second = v.u64()),
         "The maximum rate at which a broker copies segments to tiered storage (KIP-956).",
     ),
     key(
@@ -723,7 +731,7 @@ pub static BROKER: &[Setting] = &[
         "remote.log.manager.fetch.max.bytes.per.second",
         bytes(1, I64),
         "9223372036854775807",
-        Effect::Set(|c, v| c.tier.fetch_quota.bytes_per_second = v.u64()),
+        Effect::Set(|c, v| c.tiered_storage.fetch_quota.bytes_per_second = v.u64()),
         "The maximum rate at which a broker reads from tiered storage for its clients (KIP-956). While the quota is \
          exceeded, fetch responses contain only records from local storage.",
     ),
@@ -745,7 +753,7 @@ pub static BROKER: &[Setting] = &[
         "remote.fetch.max.wait.ms",
         ms(1, 600_000),
         "500",
-        Effect::Set(|c, v| c.tier.fetch_wait_max = v.millis()),
+        Effect::Set(|c, v| c.tiered_storage.max_fetch_wait = v.millis()),
         "The maximum time that a fetch request waits for records from tiered storage, regardless of the client's \
          own maximum wait. Records that arrive later are cached for the next request.",
     ),
@@ -753,14 +761,14 @@ pub static BROKER: &[Setting] = &[
         "remote.list.offsets.request.timeout.ms",
         ms(1, I64),
         "30000",
-        Effect::Set(|c, v| c.tier.search_max = v.millis()),
+        Effect::Set(|c, v| c.tiered_storage.list_offsets_timeout = v.millis()),
         "The timeout for looking up an offset by timestamp in tiered storage.",
     ),
     key(
         "remote.log.index.file.cache.total.size.bytes",
         bytes(1, I64),
         "1073741824",
-        Effect::Set(|c, v| c.tier.index_cache_bytes = v.u64()),
+        Effect::Set(|c, v| c.tiered_storage.index_cache_bytes = v.u64()),
         "The disk space for caching the indexes of remote segments in `remote-log-index-cache` in the log \
          directory. The cache survives restarts. At the limit, the least recently used indexes are evicted.",
     ),
@@ -768,7 +776,7 @@ pub static BROKER: &[Setting] = &[
         "remote.log.metadata.topic.num.partitions",
         int(1, 1000),
         "50",
-        Effect::Set(|c, v| c.tier.metadata_partitions = v.usize()),
+        Effect::Set(|c, v| c.tiered_storage.metadata_partitions = v.usize()),
         "The number of partitions of `__remote_log_metadata`. The `remote.log.metadata.topic.*` keys apply only \
          when the topic is created. As in Kafka, they may have the prefix `rlmm.config.`.",
     ),
@@ -776,7 +784,7 @@ pub static BROKER: &[Setting] = &[
         "remote.log.metadata.topic.replication.factor",
         int(1, 100),
         "3",
-        Effect::Set(|c, v| c.tier.metadata_replicas = v.usize()),
+        Effect::Set(|c, v| c.tiered_storage.metadata_replicas = v.usize()),
         "The replication factor of `__remote_log_metadata`. With fewer brokers, the topic is not created and \
          nothing is tiered. Tiering pauses while fewer than two replicas are in sync. With `1`, the WAL objects of \
          `remote.wal.ack=object` topics are kept until retention deletes their records.",
@@ -785,13 +793,13 @@ pub static BROKER: &[Setting] = &[
         "remote.log.metadata.topic.retention.ms",
         ms(-1, I64),
         "-1",
-        Effect::Set(|c, v| c.tier.metadata_retention = v.optional_millis()),
+        Effect::Set(|c, v| c.tiered_storage.metadata_retention = v.optional_millis()),
         "How long events in `__remote_log_metadata` are retained. -1 disables the time limit. A remote segment \
          cannot be found once its events are deleted, so this must exceed the `retention.ms` of every tiered topic.",
     ),
     key(
         "remote.log.metrics.cost.attribution.enabled",
-        Kind::Boolean,
+        ConfigType::Boolean,
         "false",
         Effect::Parse(tiered::parse_cost_attribution),
         "Whether reads from tiered storage and their cost are tracked by client ID and topic (KIP-1267). If \
@@ -799,7 +807,7 @@ pub static BROKER: &[Setting] = &[
     ),
     key(
         "remote.log.metrics.client.id.enabled",
-        Kind::Boolean,
+        ConfigType::Boolean,
         "false",
         Effect::ParsedWith("remote.log.metrics.cost.attribution.enabled"),
         "The name that Apache Kafka plans to use for `remote.log.metrics.cost.attribution.enabled`. Either key \
@@ -815,37 +823,37 @@ pub static BROKER: &[Setting] = &[
     ),
     key(
         "remote.log.price.gets.1000",
-        Kind::Dollars,
+        ConfigType::Dollars,
         "0.0004",
-        Effect::Set(|c, v| c.tier.prices.gets_1000 = v.dollars()),
+        Effect::Set(|c, v| c.tiered_storage.prices.gets_1000 = v.dollars()),
         "The price of 1,000 GET requests to tiered storage.",
     ),
     key(
         "remote.log.price.read.gib",
-        Kind::Dollars,
+        ConfigType::Dollars,
         "0",
-        Effect::Set(|c, v| c.tier.prices.read_gib = v.dollars()),
+        Effect::Set(|c, v| c.tiered_storage.prices.read_gib = v.dollars()),
         "The price of reading one GiB from tiered storage. This is free within an AWS region.",
     ),
     key(
         "remote.log.price.puts.1000",
-        Kind::Dollars,
+        ConfigType::Dollars,
         "0.005",
-        Effect::Set(|c, v| c.tier.prices.puts_1000 = v.dollars()),
+        Effect::Set(|c, v| c.tiered_storage.prices.puts_1000 = v.dollars()),
         "The price of 1,000 PUT or LIST requests to tiered storage.",
     ),
     key(
         "remote.log.price.kept.gib.month",
-        Kind::Dollars,
+        ConfigType::Dollars,
         "0.023",
-        Effect::Set(|c, v| c.tier.prices.kept_gib_month = v.dollars()),
+        Effect::Set(|c, v| c.tiered_storage.prices.storage_gib_month = v.dollars()),
         "The price of storing one GiB in tiered storage for a month.",
     ),
     key(
         "remote.log.price.source",
-        Kind::Text,
+        ConfigType::String,
         "S3 Standard us-east-1, aws.amazon.com/s3/pricing, 2025-04",
-        Effect::Set(|c, v| c.tier.prices.source = v.text().to_owned().into()),
+        Effect::Set(|c, v| c.tiered_storage.prices.source = v.text().to_owned().into()),
         "The provider, source and date of the `remote.log.price.*` values.",
     ),
     key(

@@ -6,13 +6,13 @@ mod tests;
 mod topic;
 
 use crate::values::Value;
-use crate::{Settings, SettingsError, TopicSettings, Values};
-pub use broker::BROKER;
-pub use topic::TOPIC;
+use crate::{BrokerConfig, ConfigError, ConfigValues, TopicConfig};
+pub use broker::BROKER_KEYS;
+pub use topic::TOPIC_KEYS;
 
 /// The type and the valid values of a config key. All bounds are inclusive.
 #[derive(Clone, Copy, Debug)]
-pub enum Kind {
+pub enum ConfigType {
     /// An integer.
     Integer { min: i64, max: i64 },
     /// A duration in milliseconds.
@@ -24,7 +24,7 @@ pub enum Kind {
     /// `true` or `false`, in any letter case.
     Boolean,
     /// Any string.
-    Text,
+    String,
     /// A comma-separated list of strings.
     List,
     /// One of the given strings.
@@ -33,16 +33,16 @@ pub enum Kind {
 
 /// The declaration of a config key.
 #[derive(Clone, Copy, Debug)]
-pub struct Setting {
+pub struct ConfigKey {
     /// The name, which is the one that Kafka or the KIP uses if there is one.
     pub name: &'static str,
     /// The type and the valid values.
-    pub kind: Kind,
+    pub config_type: ConfigType,
     /// The default value of a broker key, or the name of the broker key that supplies the default of a topic key. It is
     /// empty if there is none.
     pub default: &'static str,
     /// The description in `docs/CONFIGURATION.md` and in DescribeConfigs responses.
-    pub text: &'static str,
+    pub documentation: &'static str,
     pub(crate) effect: Effect,
 }
 
@@ -50,10 +50,10 @@ pub struct Setting {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Effect {
     /// The function stores the value in the broker config.
-    Set(fn(&mut Settings, Value<'_>)),
+    Set(fn(&mut BrokerConfig, Value<'_>)),
     /// The function parses a value that depends on other keys or needs further validation. Keys are applied in
     /// declaration order, so it can read the fields of earlier keys.
-    Parse(fn(&mut Settings, &Values) -> Result<(), SettingsError>),
+    Parse(fn(&mut BrokerConfig, &ConfigValues) -> Result<(), ConfigError>),
     /// The parser of the named key also reads this key.
     ParsedWith(#[cfg_attr(not(test), expect(dead_code, reason = "only tests check the name"))] &'static str),
     /// If the key `of` is not set, it takes this key's value multiplied by `scale`. The first synonym that is set wins.
@@ -61,35 +61,41 @@ pub(crate) enum Effect {
     /// The value is the default of the topic key that names this key.
     TopicDefault,
     /// `set` stores the value in a topic config, and `get` formats it for DescribeConfigs.
-    Topic { set: fn(&mut TopicSettings, Value<'_>), get: fn(&TopicSettings) -> String },
+    Topic { set: fn(&mut TopicConfig, Value<'_>), get: fn(&TopicConfig) -> String },
     /// Only one value is valid, so there is nothing to store.
     Fixed,
 }
 
 /// Looks up a key in [`BROKER_KEYS`] or [`TOPIC_KEYS`].
 #[must_use]
-pub fn find(keys: &'static [Setting], name: &str) -> Option<&'static Setting> {
+pub fn find_key(keys: &'static [ConfigKey], name: &str) -> Option<&'static ConfigKey> {
     keys.iter().find(|key| key.name == name)
 }
 
-const fn key(name: &'static str, kind: Kind, default: &'static str, effect: Effect, text: &'static str) -> Setting {
-    Setting { name, kind, default, text, effect }
+const fn key(
+    name: &'static str,
+    kind: ConfigType,
+    default: &'static str,
+    effect: Effect,
+    documentation: &'static str,
+) -> ConfigKey {
+    ConfigKey { name, config_type: kind, default, documentation, effect }
 }
 
-const fn int(min: i64, max: i64) -> Kind {
-    Kind::Integer { min, max }
+const fn int(min: i64, max: i64) -> ConfigType {
+    ConfigType::Integer { min, max }
 }
 
-const fn ms(min: i64, max: i64) -> Kind {
-    Kind::Milliseconds { min, max }
+const fn ms(min: i64, max: i64) -> ConfigType {
+    ConfigType::Milliseconds { min, max }
 }
 
-const fn bytes(min: i64, max: i64) -> Kind {
-    Kind::Bytes { min, max }
+const fn bytes(min: i64, max: i64) -> ConfigType {
+    ConfigType::Bytes { min, max }
 }
 
 const I32: i64 = i32::MAX as i64;
 const I64: i64 = i64::MAX;
 
-const TIMESTAMP_TYPES: Kind = Kind::OneOf(&["CreateTime", "LogAppendTime"]);
-const WAL_CODECS: Kind = Kind::OneOf(&["none", "lz4", "zstd"]);
+const TIMESTAMP_TYPES: ConfigType = ConfigType::OneOf(&["CreateTime", "LogAppendTime"]);
+const WAL_CODECS: ConfigType = ConfigType::OneOf(&["none", "lz4", "zstd"]);

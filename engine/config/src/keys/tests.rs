@@ -32,33 +32,33 @@ fn properties(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
 
 /// Returns the typed fields or the error as a string, without the raw properties.
 fn typed_fields(pairs: &[(&str, &str)]) -> String {
-    let parsed = Settings::from_properties(&properties(pairs));
-    format!("{:?}", parsed.map(|(config, _)| Settings { texts: BTreeMap::new(), ..config }))
+    let parsed = BrokerConfig::from_properties(&properties(pairs));
+    format!("{:?}", parsed.map(|(config, _)| BrokerConfig { properties: BTreeMap::new(), ..config }))
 }
 
 /// Returns values that pass the type and range check of a key.
-fn sample_values(kind: Kind) -> Vec<String> {
+fn sample_values(kind: ConfigType) -> Vec<String> {
     let strings = |values: &[&str]| values.iter().map(|value| (*value).to_owned()).collect();
     match kind {
-        Kind::Integer { min, max } | Kind::Milliseconds { min, max } | Kind::Bytes { min, max } => {
+        ConfigType::Integer { min, max } | ConfigType::Milliseconds { min, max } | ConfigType::Bytes { min, max } => {
             vec![min.to_string(), max.to_string()]
         }
-        Kind::Dollars => strings(&["7.5"]),
-        Kind::Boolean => strings(&["true", "false"]),
-        Kind::Text | Kind::List => strings(&["other", "PLAINTEXT"]),
-        Kind::OneOf(values) => strings(values),
+        ConfigType::Dollars => strings(&["7.5"]),
+        ConfigType::Boolean => strings(&["true", "false"]),
+        ConfigType::String | ConfigType::List => strings(&["other", "PLAINTEXT"]),
+        ConfigType::OneOf(values) => strings(values),
     }
 }
 
 #[test]
 fn every_broker_key_changes_the_typed_config() {
     for base in [MINIMAL, ALTERNATIVE] {
-        Settings::from_properties(&properties(base)).expect("the base config is valid");
+        BrokerConfig::from_properties(&properties(base)).expect("the base config is valid");
     }
-    for key in BROKER.iter().filter(|key| !matches!(key.effect, Effect::Fixed)) {
+    for key in BROKER_KEYS.iter().filter(|key| !matches!(key.effect, Effect::Fixed)) {
         let changes = |base: &[(&str, &str)]| {
             let with = |value: &str| typed_fields(&[base, &[(key.name, value)]].concat());
-            sample_values(key.kind).iter().any(|value| with(value) != typed_fields(base))
+            sample_values(key.config_type).iter().any(|value| with(value) != typed_fields(base))
         };
         assert!(changes(MINIMAL) || changes(ALTERNATIVE), "{} has no effect", key.name);
     }
@@ -66,22 +66,24 @@ fn every_broker_key_changes_the_typed_config() {
 
 #[test]
 fn every_topic_key_stores_the_value_that_it_describes() {
-    let defaults = Settings::from_properties(&properties(MINIMAL)).unwrap().0.topic_defaults;
-    for key in TOPIC {
-        for value in sample_values(key.kind) {
-            let (config, errors) = defaults.with_committed(&properties(&[(key.name, &value)]));
-            assert_eq!((config.text(key.name), errors), (Some(value), Vec::new()), "{}", key.name);
+    let defaults = BrokerConfig::from_properties(&properties(MINIMAL)).unwrap().0.topic_defaults;
+    for key in TOPIC_KEYS {
+        for value in sample_values(key.config_type) {
+            let (config, errors) = defaults.with_committed_overrides(&properties(&[(key.name, &value)]));
+            assert_eq!((config.describe(key.name), errors), (Some(value), Vec::new()), "{}", key.name);
         }
     }
 }
 
 #[test]
 fn effects_are_consistent_with_their_declarations() {
-    for key in BROKER.iter().chain(TOPIC) {
+    for key in BROKER_KEYS.iter().chain(TOPIC_KEYS) {
         let is_consistent = match key.effect {
-            Effect::Fixed => matches!(key.kind, Kind::OneOf([_])),
-            Effect::ParsedWith(name) => find(BROKER, name).is_some_and(|key| matches!(key.effect, Effect::Parse(_))),
-            Effect::Synonym { of, .. } => find(BROKER, of).is_some(),
+            Effect::Fixed => matches!(key.config_type, ConfigType::OneOf([_])),
+            Effect::ParsedWith(name) => {
+                find_key(BROKER_KEYS, name).is_some_and(|key| matches!(key.effect, Effect::Parse(_)))
+            }
+            Effect::Synonym { of, .. } => find_key(BROKER_KEYS, of).is_some(),
             _ => true,
         };
         assert!(is_consistent, "{}", key.name);

@@ -3,15 +3,15 @@
 use sakia_metadata::image::WalAck;
 use sakia_protocol::batch::{Compression, TimestampType};
 
-use super::{Effect, I32, I64, Kind, Setting, TIMESTAMP_TYPES, WAL_CODECS, bytes, int, key, ms};
-use crate::Local;
+use super::{ConfigKey, ConfigType, Effect, I32, I64, TIMESTAMP_TYPES, WAL_CODECS, bytes, int, key, ms};
+use crate::LocalRetention;
 use crate::values::Value;
 
 /// The supported topic keys. Where a key has a default, it is the name of the broker key that supplies the value.
-pub static TOPIC: &[Setting] = &[
+pub static TOPIC_KEYS: &[ConfigKey] = &[
     key(
         "cleanup.policy",
-        Kind::OneOf(&["delete"]),
+        ConfigType::OneOf(&["delete"]),
         "log.cleanup.policy",
         Effect::Fixed,
         "The cleanup policy. Compaction is not supported yet.",
@@ -51,28 +51,28 @@ pub static TOPIC: &[Setting] = &[
         "max.message.bytes",
         bytes(61, 64 << 20),
         "message.max.bytes",
-        Effect::Topic { set: |c, v| c.batch_bytes_max = v.usize(), get: |c| c.batch_bytes_max.to_string() },
+        Effect::Topic { set: |c, v| c.max_batch_bytes = v.usize(), get: |c| c.max_batch_bytes.to_string() },
         "The maximum size of a record batch.",
     ),
     key(
         "min.insync.replicas",
         int(1, 100),
         "min.insync.replicas",
-        Effect::Topic { set: |c, v| c.min_insync = v.usize(), get: |c| c.min_insync.to_string() },
+        Effect::Topic { set: |c, v| c.min_insync_replicas = v.usize(), get: |c| c.min_insync_replicas.to_string() },
         "The minimum number of in-sync replicas for a write with `acks=all` to succeed.",
     ),
     key(
         "flush.messages",
         int(1, I64),
         "log.flush.interval.messages",
-        Effect::Topic { set: |c, v| c.flush_records = v.u64(), get: |c| c.flush_records.to_string() },
+        Effect::Topic { set: |c, v| c.flush_messages = v.u64(), get: |c| c.flush_messages.to_string() },
         "The number of unsynced records at which the log is synced to disk.",
     ),
     key(
         "flush.ms",
         ms(1, I64),
         "log.flush.interval.ms",
-        Effect::Topic { set: |c, v| c.flush_age = v.millis(), get: |c| c.flush_age.as_millis().to_string() },
+        Effect::Topic { set: |c, v| c.flush_interval = v.millis(), get: |c| c.flush_interval.as_millis().to_string() },
         "The time after which written records are synced to disk.",
     ),
     key(
@@ -104,17 +104,17 @@ pub static TOPIC: &[Setting] = &[
     ),
     key(
         "remote.wal.storage.enable",
-        Kind::Boolean,
+        ConfigType::Boolean,
         "log.remote.wal.storage.enable",
-        Effect::Topic { set: |c, v| c.wal = v.is_true(), get: |c| c.wal.to_string() },
+        Effect::Topic { set: |c, v| c.remote_wal_enabled = v.is_true(), get: |c| c.remote_wal_enabled.to_string() },
         "Whether followers replicate through the remote WAL (KIP-1176). This requires \
          `remote.log.wal.storage.system.enable` on the brokers.",
     ),
     key(
         "remote.wal.ack",
-        Kind::OneOf(&["replica", "object"]),
+        ConfigType::OneOf(&["replica", "object"]),
         "",
-        Effect::Topic { set: |c, v| c.wal_ack = WalAck::named(v.text()), get: |c| c.wal_ack.name().to_owned() },
+        Effect::Topic { set: |c, v| c.wal_ack = WalAck::from_name(v.text()), get: |c| c.wal_ack.name().to_owned() },
         "When a write with `acks=all` is acknowledged. With `replica` (the default), all in-sync replicas must have \
          the record. With `object`, the remote WAL must have the record and all earlier ones, so one replica is \
          enough and any assigned replica can become leader. A change on a non-empty topic takes effect once the new \
@@ -129,9 +129,12 @@ pub static TOPIC: &[Setting] = &[
     ),
     key(
         "remote.storage.enable",
-        Kind::Boolean,
+        ConfigType::Boolean,
         "",
-        Effect::Topic { set: |c, v| c.tier = v.is_true(), get: |c| c.tier.to_string() },
+        Effect::Topic {
+            set: |c, v| c.remote_storage_enabled = v.is_true(),
+            get: |c| c.remote_storage_enabled.to_string(),
+        },
         "Whether closed segments are copied to tiered storage, after which they can be deleted from local disk \
          (KIP-405). The default is `false`. `segment.bytes` and `segment.ms` determine when a segment is closed. \
          Changing this from `true` to `false` requires `remote.log.delete.on.disable=true` and \
@@ -139,18 +142,21 @@ pub static TOPIC: &[Setting] = &[
     ),
     key(
         "remote.log.copy.disable",
-        Kind::Boolean,
+        ConfigType::Boolean,
         "",
-        Effect::Topic { set: |c, v| c.tier_is_read_only = v.is_true(), get: |c| c.tier_is_read_only.to_string() },
+        Effect::Topic { set: |c, v| c.remote_copy_disabled = v.is_true(), get: |c| c.remote_copy_disabled.to_string() },
         "Whether copying to tiered storage is stopped (KIP-950). Existing remote segments remain readable and \
          subject to retention. New segments exist only on local disk, so `local.retention.ms` and \
          `local.retention.bytes` must be `-2`.",
     ),
     key(
         "remote.log.delete.on.disable",
-        Kind::Boolean,
+        ConfigType::Boolean,
         "",
-        Effect::Topic { set: |c, v| c.tier_is_left_empty = v.is_true(), get: |c| c.tier_is_left_empty.to_string() },
+        Effect::Topic {
+            set: |c, v| c.remote_delete_on_disable = v.is_true(),
+            get: |c| c.remote_delete_on_disable.to_string(),
+        },
         "Whether setting `remote.storage.enable=false` deletes the topic's remote segments and advances the log \
          start offset to the first local segment (KIP-950).",
     ),
@@ -178,14 +184,14 @@ pub static TOPIC: &[Setting] = &[
     ),
     key(
         "compression.type",
-        Kind::OneOf(&["producer"]),
+        ConfigType::OneOf(&["producer"]),
         "",
         Effect::Fixed,
         "The compression of the log. Batches are always stored as they were produced.",
     ),
     key(
         "unclean.leader.election.enable",
-        Kind::OneOf(&["false"]),
+        ConfigType::OneOf(&["false"]),
         "",
         Effect::Fixed,
         "Whether an out-of-sync replica may be elected leader automatically. This cannot be enabled yet.",
@@ -195,14 +201,14 @@ pub static TOPIC: &[Setting] = &[
 /// The value of `local.retention.*` that selects the topic's total retention.
 const SAME_AS_TOTAL: i64 = -2;
 
-fn parse_local<'a, T>(value: Value<'a>, limit: fn(Value<'a>) -> Option<T>) -> Local<T> {
-    if value.i64() == SAME_AS_TOTAL { Local::AsWhole } else { Local::Own(limit(value)) }
+fn parse_local<'a, T>(value: Value<'a>, limit: fn(Value<'a>) -> Option<T>) -> LocalRetention<T> {
+    if value.i64() == SAME_AS_TOTAL { LocalRetention::SameAsTotal } else { LocalRetention::Limit(limit(value)) }
 }
 
-fn format_local<T>(local: Local<T>, number: fn(T) -> u128) -> String {
+fn format_local<T>(local: LocalRetention<T>, number: fn(T) -> u128) -> String {
     match local {
-        Local::AsWhole => SAME_AS_TOTAL.to_string(),
-        Local::Own(limit) => format_limit(limit.map(number)),
+        LocalRetention::SameAsTotal => SAME_AS_TOTAL.to_string(),
+        LocalRetention::Limit(limit) => format_limit(limit.map(number)),
     }
 }
 

@@ -3,17 +3,17 @@
 //! The partition changes that follow from a broker's state change are part of the same log entry. No image therefore
 //! shows a fenced leader, or a restarted broker that leads in its old leader epoch. This module performs no I/O.
 
-use sakia_metadata::event::{BrokerRegistered, BrokerRemoved, BrokerStandingChanged, Event, MetadataPartitionAssigned};
-use sakia_metadata::image::{BrokerImage, Image, IsrMember, Run, Standing};
+use sakia_metadata::event::{BrokerRegistered, BrokerRemoved, BrokerStateChanged, Event, MetadataPartitionAssigned};
+use sakia_metadata::image::{BrokerImage, BrokerState, Image, IsrMember, WalEpoch};
 use sakia_metadata::read_replica::is_read_replica;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, PartitionIndex};
 use sakia_protocol::planted::{Planted, is_planted};
 
-use super::settle_all;
+use super::update_partitions;
 use crate::command::{
     AssignMetadataPartition, ControlledShutdown, FenceBroker, RegisterBroker, RemoveBroker, UnfenceBroker,
 };
-use crate::election::{Brokers, Folders, Happening};
+use crate::election::{Brokers, LogDirsState, PartitionTrigger};
 use crate::error::CommandError;
 use crate::limits::{BROKER_IDS_MAX, BROKERS_MAX, REGISTRATION_ITEMS_MAX, TEXT_BYTES_MAX};
 
@@ -24,81 +24,83 @@ pub(super) fn register(
     command: &RegisterBroker,
 ) -> Result<Vec<Event>, CommandError> {
     check_bounds(image, command)?;
-    let reads_only = is_read_replica(&command.features);
-    if reads_only && image.partitions().any(|(_, partition)| partition.replicas.contains(&command.broker)) {
+    let registers_read_replica = is_read_replica(&command.features);
+    if registers_read_replica && image.partitions().any(|(_, partition)| partition.replicas.contains(&command.broker)) {
         return Err(CommandError::InvalidRequest {
             reason: "a broker with assigned partitions cannot register as a read replica",
         });
     }
-    let known = image.brokers.get(&command.broker);
-    let is_same = |known: &&BrokerImage| known.incarnation == command.incarnation;
-    if let Some(known) = known.filter(is_same).filter(|known| !is_over(image, command.broker, known)) {
-        return Ok(vec![registered(command, known.epoch, known.standing)]);
+    let existing = image.brokers.get(&command.broker);
+    let is_same = |existing: &&BrokerImage| existing.incarnation == command.incarnation;
+    if let Some(existing) =
+        existing.filter(is_same).filter(|existing| !is_epoch_retired(image, command.broker, existing))
+    {
+        return Ok(vec![registered_event(command, existing.epoch, existing.state)]);
     }
-    if known.is_some_and(|known| !known.is_fenced()) {
+    if existing.is_some_and(|existing| !existing.is_fenced()) {
         return Err(CommandError::DuplicateRegistration { broker: command.broker });
     }
     let epoch = BrokerEpoch::new(index.get());
-    let mut events = vec![registered(command, epoch, Standing::Fenced)];
+    let mut events = vec![registered_event(command, epoch, BrokerState::Fenced)];
     let member = IsrMember { broker: command.broker, broker_epoch: epoch };
-    let clean = known.is_some_and(|known| is_clean(known, command));
-    let brokers = Brokers::with(image, command.broker, epoch, Standing::Fenced);
-    let folders = known.map_or(Folders::Known, |known| folders(known, command));
-    events.extend(settle_all(image, &brokers, |_, partition| {
+    let clean = existing.is_some_and(|existing| is_clean_restart(existing, command));
+    let brokers = Brokers::with(image, command.broker, epoch, BrokerState::Fenced);
+    let log_dirs = existing.map_or(LogDirsState::Intact, |existing| log_dirs_state(existing, command));
+    events.extend(update_partitions(image, &brokers, |_, partition| {
         let broker = command.broker;
-        match folders {
-            Folders::Known if !partition.is_eligible(broker) => None,
-            Folders::Known if clean => Some(Happening::CleanReturn { member }),
+        match log_dirs {
+            LogDirsState::Intact if !partition.is_eligible(broker) => None,
+            LogDirsState::Intact if clean => Some(PartitionTrigger::CleanRestart { member }),
             // A replica outside the ISR is also marked as wiped, so that an unclean election does not prefer it.
-            Folders::New if !partition.replicas.contains(&broker) => None,
-            _ => Some(Happening::UncleanReturn { broker, folders }),
+            LogDirsState::Replaced if !partition.replicas.contains(&broker) => None,
+            _ => Some(PartitionTrigger::UncleanRestart { broker, log_dirs }),
         }
     }));
-    if !reads_only {
+    if !registers_read_replica {
         events.extend(metadata_partition(image, command.broker));
     }
     Ok(events)
 }
 
 pub(super) fn fence(image: &Image, command: &FenceBroker) -> Result<Vec<Event>, CommandError> {
-    let broker = present(image, command.broker, command.broker_epoch)?;
-    match broker.standing {
-        Standing::Fenced => Ok(Vec::new()),
-        _ => Ok(take_away(image, command.broker, command.broker_epoch, Standing::Fenced)),
+    let broker = require_broker(image, command.broker, command.broker_epoch)?;
+    match broker.state {
+        BrokerState::Fenced => Ok(Vec::new()),
+        _ => Ok(deactivate_broker(image, command.broker, command.broker_epoch, BrokerState::Fenced)),
     }
 }
 
 pub(super) fn unfence(image: &Image, command: &UnfenceBroker) -> Result<Vec<Event>, CommandError> {
-    let broker = present(image, command.broker, command.broker_epoch)?;
-    if broker.standing != Standing::Fenced {
+    let broker = require_broker(image, command.broker, command.broker_epoch)?;
+    if broker.state != BrokerState::Fenced {
         return Ok(Vec::new());
     }
-    if is_over(image, command.broker, broker) {
+    if is_epoch_retired(image, command.broker, broker) {
         return Err(CommandError::StaleBrokerEpoch { broker: command.broker });
     }
-    let brokers = Brokers::with(image, command.broker, command.broker_epoch, Standing::Active);
-    let mut events = vec![standing(command.broker, command.broker_epoch, Standing::Active)];
-    events.extend(settle_all(image, &brokers, |_, partition| {
-        let waits = partition.leader.is_none() && partition.replicas.contains(&command.broker);
-        waits.then_some(Happening::Brokers { without: None })
+    let brokers = Brokers::with(image, command.broker, command.broker_epoch, BrokerState::Active);
+    let mut events = vec![state_changed_event(command.broker, command.broker_epoch, BrokerState::Active)];
+    events.extend(update_partitions(image, &brokers, |_, partition| {
+        let is_leaderless = partition.leader.is_none() && partition.replicas.contains(&command.broker);
+        is_leaderless.then_some(PartitionTrigger::BrokersChanged { without: None })
     }));
     Ok(events)
 }
 
 pub(super) fn shut_down(image: &Image, command: &ControlledShutdown) -> Result<Vec<Event>, CommandError> {
-    let broker = present(image, command.broker, command.broker_epoch)?;
-    match broker.standing {
-        Standing::Active => Ok(stop_leading(image, command.broker, command.broker_epoch)),
-        Standing::Fenced | Standing::ShuttingDown => Ok(Vec::new()),
+    let broker = require_broker(image, command.broker, command.broker_epoch)?;
+    match broker.state {
+        BrokerState::Active => Ok(stop_leading(image, command.broker, command.broker_epoch)),
+        BrokerState::Fenced | BrokerState::ShuttingDown => Ok(Vec::new()),
     }
 }
 
 pub(super) fn remove(image: &Image, command: &RemoveBroker) -> Result<Vec<Event>, CommandError> {
     let RemoveBroker { broker } = *command;
-    let known = image.brokers.get(&broker).ok_or(CommandError::BrokerNotRegistered { broker })?;
+    let existing = image.brokers.get(&broker).ok_or(CommandError::BrokerNotRegistered { broker })?;
     let brokers = Brokers::without(image, broker);
-    let mut events = vec![Event::BrokerRemoved(BrokerRemoved { broker, broker_epoch: known.epoch })];
-    events.extend(leave(image, &brokers, broker));
+    let mut events = vec![Event::BrokerRemoved(BrokerRemoved { broker, broker_epoch: existing.epoch })];
+    events.extend(remove_from_isrs(image, &brokers, broker));
     Ok(events)
 }
 
@@ -115,16 +117,17 @@ pub(super) fn assign_metadata_partition(
 ///
 /// That is the case after a clean shutdown, and after a crash within the same kernel boot, because completed writes
 /// outlive the process. Both cases require all previous log directories to be present.
-fn is_clean(known: &BrokerImage, command: &RegisterBroker) -> bool {
-    let stopped = command.previous_broker_epoch == Some(known.epoch);
-    let same_boot = !known.boot_id.is_zero() && known.boot_id == command.boot_id;
-    (stopped || same_boot || is_planted(Planted::UncleanReturnKept)) && folders(known, command) == Folders::Known
+fn is_clean_restart(existing: &BrokerImage, command: &RegisterBroker) -> bool {
+    let stopped = command.previous_broker_epoch == Some(existing.epoch);
+    let same_boot = !existing.boot_id.is_zero() && existing.boot_id == command.boot_id;
+    (stopped || same_boot || is_planted(Planted::IgnoreUncleanShutdown))
+        && log_dirs_state(existing, command) == LogDirsState::Intact
 }
 
-fn folders(known: &BrokerImage, command: &RegisterBroker) -> Folders {
-    match known.log_folders.iter().all(|folder| command.log_folders.contains(folder)) {
-        true => Folders::Known,
-        false => Folders::New,
+fn log_dirs_state(existing: &BrokerImage, command: &RegisterBroker) -> LogDirsState {
+    match existing.log_dirs.iter().all(|log_dir| command.log_dirs.contains(log_dir)) {
+        true => LogDirsState::Intact,
+        false => LogDirsState::Replaced,
     }
 }
 
@@ -132,15 +135,16 @@ fn folders(known: &BrokerImage, command: &RegisterBroker) -> Folders {
 ///
 /// When a broker with WAL epochs is fenced, the next leader seals its WAL stream. The broker must register again to get
 /// a new broker epoch and a new stream.
-fn is_over(image: &Image, broker: BrokerId, known: &BrokerImage) -> bool {
-    let is_its = |run: &Run| run.broker == broker && run.broker_epoch == known.epoch;
-    known.is_fenced() && image.partitions().any(|(_, partition)| partition.runs.iter().any(is_its))
+fn is_epoch_retired(image: &Image, broker: BrokerId, existing: &BrokerImage) -> bool {
+    let belongs_to_broker =
+        |wal_epoch: &WalEpoch| wal_epoch.broker == broker && wal_epoch.broker_epoch == existing.epoch;
+    existing.is_fenced() && image.partitions().any(|(_, partition)| partition.wal_epochs.iter().any(belongs_to_broker))
 }
 
-fn take_away(image: &Image, broker: BrokerId, epoch: BrokerEpoch, to: Standing) -> Vec<Event> {
+fn deactivate_broker(image: &Image, broker: BrokerId, epoch: BrokerEpoch, to: BrokerState) -> Vec<Event> {
     let brokers = Brokers::with(image, broker, epoch, to);
-    let mut events = vec![standing(broker, epoch, to)];
-    events.extend(leave(image, &brokers, broker));
+    let mut events = vec![state_changed_event(broker, epoch, to)];
+    events.extend(remove_from_isrs(image, &brokers, broker));
     events
 }
 
@@ -149,43 +153,43 @@ fn take_away(image: &Image, broker: BrokerId, epoch: BrokerEpoch, to: Standing) 
 /// The broker stays in the ISRs until it is fenced. The new leader may already be dead, in which case the stopping
 /// broker is the last replica with all acknowledged records.
 fn stop_leading(image: &Image, broker: BrokerId, epoch: BrokerEpoch) -> Vec<Event> {
-    let brokers = Brokers::with(image, broker, epoch, Standing::ShuttingDown);
-    let mut events = vec![standing(broker, epoch, Standing::ShuttingDown)];
-    events.extend(settle_all(image, &brokers, |_, partition| {
-        (partition.leader == Some(broker)).then_some(Happening::Brokers { without: None })
+    let brokers = Brokers::with(image, broker, epoch, BrokerState::ShuttingDown);
+    let mut events = vec![state_changed_event(broker, epoch, BrokerState::ShuttingDown)];
+    events.extend(update_partitions(image, &brokers, |_, partition| {
+        (partition.leader == Some(broker)).then_some(PartitionTrigger::BrokersChanged { without: None })
     }));
     events
 }
 
-fn leave(image: &Image, brokers: &Brokers<'_>, broker: BrokerId) -> Vec<Event> {
-    settle_all(image, brokers, |_, partition| {
+fn remove_from_isrs(image: &Image, brokers: &Brokers<'_>, broker: BrokerId) -> Vec<Event> {
+    update_partitions(image, brokers, |_, partition| {
         // A leaderless partition may have been waiting for this broker, so its election runs again.
-        let waits = partition.leader.is_none() && partition.replicas.contains(&broker);
+        let is_leaderless = partition.leader.is_none() && partition.replicas.contains(&broker);
         let without = partition.in_isr(broker).then_some(broker);
-        (waits || without.is_some()).then_some(Happening::Brokers { without })
+        (is_leaderless || without.is_some()).then_some(PartitionTrigger::BrokersChanged { without })
     })
 }
 
-fn present(image: &Image, broker: BrokerId, epoch: BrokerEpoch) -> Result<&BrokerImage, CommandError> {
+fn require_broker(image: &Image, broker: BrokerId, epoch: BrokerEpoch) -> Result<&BrokerImage, CommandError> {
     image.broker_at(broker, epoch).ok_or(CommandError::StaleBrokerEpoch { broker })
 }
 
-fn standing(broker: BrokerId, broker_epoch: BrokerEpoch, standing: Standing) -> Event {
-    Event::BrokerStandingChanged(BrokerStandingChanged { broker, broker_epoch, standing })
+fn state_changed_event(broker: BrokerId, broker_epoch: BrokerEpoch, state: BrokerState) -> Event {
+    Event::BrokerStateChanged(BrokerStateChanged { broker, broker_epoch, state })
 }
 
-fn registered(command: &RegisterBroker, epoch: BrokerEpoch, standing: Standing) -> Event {
+fn registered_event(command: &RegisterBroker, epoch: BrokerEpoch, state: BrokerState) -> Event {
     Event::BrokerRegistered(BrokerRegistered {
         broker: command.broker,
         registration: BrokerImage {
             epoch,
             incarnation: command.incarnation,
             boot_id: command.boot_id,
-            log_folders: command.log_folders.clone(),
+            log_dirs: command.log_dirs.clone(),
             rack: command.rack.clone(),
             listeners: command.listeners.clone(),
             features: command.features.clone(),
-            standing,
+            state,
         },
     })
 }
@@ -207,11 +211,11 @@ fn check_bounds(image: &Image, command: &RegisterBroker) -> Result<(), CommandEr
     if new && image.brokers.len() >= BROKERS_MAX {
         return Err(CommandError::TooMany { what: "brokers", max: BROKERS_MAX });
     }
-    let unseen = !image.metadata_partitions.contains_key(&command.broker);
-    if unseen && image.metadata_partitions.len() >= BROKER_IDS_MAX {
+    let is_new_id = !image.metadata_partitions.contains_key(&command.broker);
+    if is_new_id && image.metadata_partitions.len() >= BROKER_IDS_MAX {
         return Err(CommandError::TooMany { what: "broker ids", max: BROKER_IDS_MAX });
     }
-    let items = [command.listeners.len(), command.log_folders.len(), command.features.len()];
+    let items = [command.listeners.len(), command.log_dirs.len(), command.features.len()];
     if items.into_iter().any(|count| count > REGISTRATION_ITEMS_MAX) {
         return Err(CommandError::TooMany {
             what: "listeners, log directories or features in a registration",

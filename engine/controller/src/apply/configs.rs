@@ -12,27 +12,27 @@ use sakia_protocol::ids::TopicId;
 
 use super::topics::check_configs;
 use crate::command::{ConfigChange, ConfigOperation, SetConfigs};
-use crate::election::{Brokers, Happening, Rules, decides_eligibility, settle};
+use crate::election::{Brokers, ElectionConfig, PartitionTrigger, affects_elr, next_partition_state};
 use crate::error::CommandError;
 
 pub(super) fn set(image: &Image, command: &SetConfigs) -> Result<Vec<Event>, CommandError> {
     let SetConfigs { ref resource, ref changes } = *command;
     check(image, resource, changes)?;
     let empty = Configs::new();
-    let present = match resource {
+    let current = match resource {
         ConfigResource::Topic(id) => image.topic(id).map(|topic| &topic.configs),
         other => image.configs.get(other),
     };
-    let present = present.unwrap_or(&empty);
-    let mut next = present.clone();
+    let current = current.unwrap_or(&empty);
+    let mut next = current.clone();
     for change in changes {
-        match resolve(present, change) {
+        match resolve(current, change) {
             Some(value) => next.insert(change.name.clone(), value),
             None => next.remove(&change.name),
         };
     }
     check_configs(&next)?;
-    let changed = |name: &&String| present.get(*name) != next.get(*name);
+    let changed = |name: &&String| current.get(*name) != next.get(*name);
     let names: BTreeSet<&String> = changes.iter().map(|change| &change.name).filter(changed).collect();
     if names.is_empty() {
         return Ok(Vec::new());
@@ -40,10 +40,10 @@ pub(super) fn set(image: &Image, command: &SetConfigs) -> Result<Vec<Event>, Com
     let mut events = Vec::new();
     let changes = names.iter().map(|&name| (name.clone(), next.get(name).cloned())).collect();
     let set = Event::ConfigsSet(ConfigsSet { resource: resource.clone(), changes });
-    let affects = names.iter().any(|name| decides_eligibility(name));
+    let affects = names.iter().any(|name| affects_elr(name));
     events.push(set);
     if affects {
-        events.extend(settle_eligible(image, resource, &events));
+        events.extend(update_elrs(image, resource, &events));
     }
     Ok(events)
 }
@@ -54,7 +54,7 @@ fn check(image: &Image, resource: &ConfigResource, changes: &[ConfigChange]) -> 
             return Err(CommandError::UnknownTopicId { topic_id: *id });
         }
         // The ELR is only correct if the controller and the leader use the same value.
-        ConfigResource::Broker(_) if changes.iter().any(|change| decides_eligibility(&change.name)) => {
+        ConfigResource::Broker(_) if changes.iter().any(|change| affects_elr(&change.name)) => {
             return Err(CommandError::InvalidConfig {
                 reason: "min.insync.replicas cannot be set for an individual broker",
             });
@@ -67,25 +67,25 @@ fn check(image: &Image, resource: &ConfigResource, changes: &[ConfigChange]) -> 
             return Err(CommandError::InvalidRequest { reason: "duplicate configuration key" });
         }
         let positive = change.value.trim().parse::<u16>().is_ok_and(|number| number > 0);
-        if decides_eligibility(&change.name) && change.operation != ConfigOperation::Delete && !positive {
+        if affects_elr(&change.name) && change.operation != ConfigOperation::Delete && !positive {
             return Err(CommandError::InvalidConfig { reason: "min.insync.replicas must be a positive number" });
         }
     }
     Ok(())
 }
 
-fn resolve(present: &Configs, change: &ConfigChange) -> Option<String> {
+fn resolve(current: &Configs, change: &ConfigChange) -> Option<String> {
     let list = || {
-        let text = present.get(&change.name).map_or("", String::as_str);
+        let text = current.get(&change.name).map_or("", String::as_str);
         text.split(',').map(str::trim).filter(|item| !item.is_empty())
     };
-    let wanted = || change.value.split(',').map(str::trim).filter(|item| !item.is_empty());
+    let operands = || change.value.split(',').map(str::trim).filter(|item| !item.is_empty());
     match change.operation {
         ConfigOperation::Set => Some(change.value.clone()),
         ConfigOperation::Delete => None,
         ConfigOperation::Append => {
             let mut items: Vec<&str> = list().collect();
-            for item in wanted() {
+            for item in operands() {
                 if !items.contains(&item) {
                     items.push(item);
                 }
@@ -93,28 +93,28 @@ fn resolve(present: &Configs, change: &ConfigChange) -> Option<String> {
             Some(items.join(","))
         }
         ConfigOperation::Subtract => {
-            let dropped: Vec<&str> = wanted().collect();
+            let dropped: Vec<&str> = operands().collect();
             let items: Vec<&str> = list().filter(|item| !dropped.contains(item)).collect();
             Some(items.join(","))
         }
     }
 }
 
-fn settle_eligible(image: &Image, resource: &ConfigResource, set: &[Event]) -> Vec<Event> {
+fn update_elrs(image: &Image, resource: &ConfigResource, set: &[Event]) -> Vec<Event> {
     let mut next = image.clone();
     for event in set {
         next.apply(image.index, event);
     }
-    let concerned = |id: &TopicId| match resource {
+    let is_affected = |id: &TopicId| match resource {
         ConfigResource::Topic(topic) => topic == id,
         _ => true,
     };
-    let brokers = Brokers::now(image);
+    let brokers = Brokers::current(image);
     let mut events = Vec::new();
-    for topic in next.topics().filter(|topic| concerned(&topic.id)) {
-        let rules = Rules::of(&next, topic);
+    for topic in next.topics().filter(|topic| is_affected(&topic.id)) {
+        let rules = ElectionConfig::of(&next, topic);
         for (key, before) in topic.keys().zip(&topic.partitions).filter(|(_, before)| !before.elr.is_empty()) {
-            let after = settle(before, Happening::Settings, &brokers, rules);
+            let after = next_partition_state(before, PartitionTrigger::ConfigChanged, &brokers, rules);
             events.extend(after.map(|partition| Event::PartitionChanged(PartitionChanged { key, partition })));
         }
     }

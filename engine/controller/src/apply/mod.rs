@@ -8,8 +8,8 @@
 mod brokers;
 mod configs;
 mod partitions;
-mod runs;
 mod topics;
+mod wal_epochs;
 
 pub use topics::check_topic_name;
 
@@ -21,7 +21,7 @@ use sakia_metadata::image::{Image, PartitionImage, TopicImage};
 use sakia_protocol::ids::{BrokerEpoch, ControllerEpoch, LeaderEpoch, MetadataIndex};
 
 use crate::command::{ActivateController, AllocateProducerIds, BeginIncarnation, Command, Proposal};
-use crate::election::{Brokers, Happening, Rules, settle};
+use crate::election::{Brokers, ElectionConfig, PartitionTrigger, next_partition_state};
 use crate::error::CommandError;
 use crate::limits::{LOST_EPOCHS_MAX, PRODUCER_ID_BLOCK};
 
@@ -31,12 +31,12 @@ pub struct Decision {
     /// The changes to the image, in order.
     pub events: Vec<Event>,
     /// The rejected items of a batch command such as `AlterPartition`, each with its index in the batch.
-    pub refused: Vec<(usize, CommandError)>,
+    pub rejected: Vec<(usize, CommandError)>,
 }
 
 impl From<Vec<Event>> for Decision {
     fn from(events: Vec<Event>) -> Self {
-        Self { events, refused: Vec::new() }
+        Self { events, rejected: Vec::new() }
     }
 }
 
@@ -71,11 +71,11 @@ pub fn decide(image: &Image, index: MetadataIndex, command: &Command) -> Result<
         Command::CreatePartitions(command) => topics::add_partitions(image, command).map(Into::into),
         Command::AlterPartition(command) => partitions::alter(image, command),
         Command::ElectLeaders(command) => Ok(partitions::elect(image, command)),
-        Command::HandOver(command) => partitions::hand_over(image, command),
-        Command::OpenRun(command) => runs::open(image, command),
-        Command::TakeOver(command) => Ok(runs::take_over(image, command)),
-        Command::SwitchAck(command) => runs::switch(image, command),
-        Command::StreamFloor(command) => runs::set_floor(image, command).map(Into::into),
+        Command::TransferLeadership(command) => partitions::transfer_leadership(image, command),
+        Command::OpenWalEpoch(command) => wal_epochs::open(image, command),
+        Command::ReassignOfflinePartitions(command) => Ok(wal_epochs::reassign_offline(image, command)),
+        Command::SwitchAckMode(command) => wal_epochs::switch(image, command),
+        Command::SetStreamFloor(command) => wal_epochs::set_floor(image, command).map(Into::into),
         Command::SetConfigs(command) => configs::set(image, command).map(Into::into),
         Command::AllocateProducerIds(command) => allocate_producer_ids(image, command).map(Into::into),
     }
@@ -141,16 +141,16 @@ fn allocate_producer_ids(image: &Image, command: &AllocateProducerIds) -> Result
 }
 
 /// Updates every partition for which `trigger` returns a trigger, in key order.
-fn settle_all(
+fn update_partitions(
     image: &Image,
     brokers: &Brokers<'_>,
-    mut happening: impl FnMut(&TopicImage, &PartitionImage) -> Option<Happening>,
+    mut trigger: impl FnMut(&TopicImage, &PartitionImage) -> Option<PartitionTrigger>,
 ) -> Vec<Event> {
     let mut events = Vec::new();
     for topic in image.topics() {
-        let rules = Rules::of(image, topic);
+        let rules = ElectionConfig::of(image, topic);
         for (key, before) in topic.keys().zip(&topic.partitions) {
-            let after = happening(topic, before).and_then(|what| settle(before, what, brokers, rules));
+            let after = trigger(topic, before).and_then(|cause| next_partition_state(before, cause, brokers, rules));
             events.extend(after.map(|partition| Event::PartitionChanged(PartitionChanged { key, partition })));
         }
     }

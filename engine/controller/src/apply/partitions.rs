@@ -2,82 +2,87 @@
 //!
 //! `AlterPartition` is validated with Kafka's checks, in Kafka's order, including KIP-903. This module performs no I/O.
 
-use sakia_metadata::event::{Event, LeaderWanted, PartitionChanged};
+use sakia_metadata::event::{Event, LeaderTransferRequested, PartitionChanged};
 use sakia_metadata::image::{Image, LeaderRecovery, PartitionImage, TopicImage};
-use sakia_protocol::ids::{BrokerId, LeaderEpoch, PartitionEpoch, PartitionKey};
+use sakia_protocol::ids::{BrokerId, LeaderEpoch, PartitionEpoch, TopicIdPartition};
 
 use super::Decision;
-use super::runs::without_missing;
-use crate::command::{AlterPartition, ElectLeaders, Election, HandOver, HandedOver, IsrChange};
-use crate::election::{Brokers, Happening, Rules, Unclean, settle};
+use super::wal_epochs::force_unclean_recovery;
+use crate::command::{AlterPartition, ElectLeaders, ElectionType, IsrChange, LeadershipTransfer, TransferLeadership};
+use crate::election::{Brokers, ElectionConfig, PartitionTrigger, UncleanElection, next_partition_state};
 use crate::error::CommandError;
 
 pub(super) fn alter(image: &Image, command: &AlterPartition) -> Result<Decision, CommandError> {
     let AlterPartition { broker, broker_epoch, ref changes } = *command;
     image.broker_at(broker, broker_epoch).ok_or(CommandError::StaleBrokerEpoch { broker })?;
     let keys = changes.iter().map(|change| change.key);
-    Ok(each(keys, |place| alter_one(image, command, changes.get(place).expect("one change per key"))))
+    Ok(decide_each(keys, |index| alter_one(image, command, changes.get(index).expect("one change per key"))))
 }
 
 pub(super) fn elect(image: &Image, command: &ElectLeaders) -> Decision {
-    each(command.partitions.iter().copied(), |place| {
-        let key = command.partitions.get(place).expect("one election per key");
+    decide_each(command.partitions.iter().copied(), |index| {
+        let key = command.partitions.get(index).expect("one election per key");
         elect_one(image, key, command.election)
     })
 }
 
-pub(super) fn hand_over(image: &Image, command: &HandOver) -> Result<Decision, CommandError> {
-    let HandOver { broker, broker_epoch, ref partitions } = *command;
+pub(super) fn transfer_leadership(image: &Image, command: &TransferLeadership) -> Result<Decision, CommandError> {
+    let TransferLeadership { broker, broker_epoch, ref partitions } = *command;
     image.broker_at(broker, broker_epoch).ok_or(CommandError::StaleBrokerEpoch { broker })?;
-    let keys = partitions.iter().map(|handed| handed.key);
-    Ok(each(keys, |place| hand_over_one(image, broker, partitions.get(place).expect("one partition per key"))))
+    let keys = partitions.iter().map(|transfer| transfer.key);
+    Ok(decide_each(keys, |index| transfer_one(image, broker, partitions.get(index).expect("one partition per key"))))
 }
 
 /// Evaluates each item of a batch independently.
 ///
 /// A second item for the same partition is rejected, because it was built without knowing the result of the first.
-pub(super) fn each(
-    keys: impl Iterator<Item = PartitionKey>,
+pub(super) fn decide_each(
+    keys: impl Iterator<Item = TopicIdPartition>,
     mut decide: impl FnMut(usize) -> Result<Option<Event>, CommandError>,
 ) -> Decision {
     let mut decision = Decision::default();
     let mut seen = std::collections::BTreeSet::new();
-    for (place, key) in keys.enumerate() {
-        let twice = Err(CommandError::InvalidRequest { reason: "duplicate partition in request" });
-        match if seen.insert(key) { decide(place) } else { twice } {
+    for (index, key) in keys.enumerate() {
+        let duplicate = Err(CommandError::InvalidRequest { reason: "duplicate partition in request" });
+        match if seen.insert(key) { decide(index) } else { duplicate } {
             Ok(event) => decision.events.extend(event),
-            Err(error) => decision.refused.push((place, error)),
+            Err(error) => decision.rejected.push((index, error)),
         }
     }
     decision
 }
 
 fn alter_one(image: &Image, command: &AlterPartition, change: &IsrChange) -> Result<Option<Event>, CommandError> {
-    let (topic, before) = find(image, &change.key)?;
+    let (topic, before) = find_partition(image, &change.key)?;
     check_epochs(command.broker, (change.leader_epoch, change.partition_epoch), before)?;
     check_isr(image, command, change, before)?;
     let (isr, recovery) = (change.isr.clone(), change.recovery);
-    let happening = Happening::Isr { isr, recovery };
-    let after = settle(before, happening, &Brokers::now(image), Rules::of(image, topic));
-    Ok(after.map(|partition| changed(change.key, partition)))
+    let happening = PartitionTrigger::AlterIsr { isr, recovery };
+    let after = next_partition_state(before, happening, &Brokers::current(image), ElectionConfig::of(image, topic));
+    Ok(after.map(|partition| partition_changed(change.key, partition)))
 }
 
-fn hand_over_one(image: &Image, broker: BrokerId, handed: &HandedOver) -> Result<Option<Event>, CommandError> {
-    let &HandedOver { key, leader_epoch, partition_epoch, end, to } = handed;
-    let (topic, before) = find(image, &key)?;
+fn transfer_one(image: &Image, broker: BrokerId, transfer: &LeadershipTransfer) -> Result<Option<Event>, CommandError> {
+    let &LeadershipTransfer { key, leader_epoch, partition_epoch, end, to } = transfer;
+    let (topic, before) = find_partition(image, &key)?;
     check_epochs(broker, (leader_epoch, partition_epoch), before)?;
-    let brokers = Brokers::now(image);
+    let brokers = Brokers::current(image);
     if to == broker || !before.in_isr(to) || brokers.candidate(to).is_none() {
         return Err(CommandError::IneligibleReplica { broker: to });
     }
-    let mut left = before.clone();
+    let mut updated = before.clone();
     // The sender keeps using its WAL stream for other partitions, so the stream is not sealed. The sender reports the
     // end of the WAL epoch instead.
-    if let Some(run) = left.runs.last_mut().filter(|run| run.leader_epoch == leader_epoch) {
-        run.end = Some(end);
+    if let Some(wal_epoch) = updated.wal_epochs.last_mut().filter(|wal_epoch| wal_epoch.leader_epoch == leader_epoch) {
+        wal_epoch.end = Some(end);
     }
-    let after = settle(&left, Happening::Move { to }, &brokers, Rules::of(image, topic));
-    Ok(after.map(|partition| changed(key, partition)))
+    let after = next_partition_state(
+        &updated,
+        PartitionTrigger::TransferLeader { to },
+        &brokers,
+        ElectionConfig::of(image, topic),
+    );
+    Ok(after.map(|partition| partition_changed(key, partition)))
 }
 
 /// Checks that the sender is the leader and has seen the current partition state.
@@ -109,7 +114,7 @@ fn check_isr(
 ) -> Result<(), CommandError> {
     let invalid = |reason| Err(CommandError::InvalidRequest { reason });
     let members = || change.isr.iter().map(|member| member.broker);
-    if members().enumerate().any(|(place, broker)| members().take(place).any(|earlier| earlier == broker)) {
+    if members().enumerate().any(|(index, broker)| members().take(index).any(|earlier| earlier == broker)) {
         return invalid("duplicate broker in the proposed ISR");
     }
     if !members().all(|broker| before.replicas.contains(&broker)) {
@@ -134,11 +139,11 @@ fn check_isr(
     }
 }
 
-fn elect_one(image: &Image, key: &PartitionKey, election: Election) -> Result<Option<Event>, CommandError> {
-    let (topic, before) = find(image, key)?;
-    let brokers = Brokers::now(image);
+fn elect_one(image: &Image, key: &TopicIdPartition, election: ElectionType) -> Result<Option<Event>, CommandError> {
+    let (topic, before) = find_partition(image, key)?;
+    let brokers = Brokers::current(image);
     match election {
-        Election::Preferred => {
+        ElectionType::Preferred => {
             let first = before.replicas.first().copied();
             if first.is_some() && first == before.leader {
                 return Err(CommandError::ElectionNotNeeded);
@@ -146,33 +151,34 @@ fn elect_one(image: &Image, key: &PartitionKey, election: Election) -> Result<Op
             let available = first.filter(|&to| before.in_isr(to) && brokers.candidate(to).is_some());
             let to = available.ok_or(CommandError::PreferredLeaderNotAvailable)?;
             // The leader performs the transfer, because only it knows which records it has acknowledged (R15).
-            Ok(Some(LeaderWanted { key: *key, leader_epoch: before.leader_epoch, to }.into()))
+            Ok(Some(LeaderTransferRequested { key: *key, leader_epoch: before.leader_epoch, to }.into()))
         }
-        Election::Unclean => {
-            if let Some(after) = without_missing(before) {
-                return Ok(Some(changed(*key, after)));
+        ElectionType::Unclean => {
+            if let Some(after) = force_unclean_recovery(before) {
+                return Ok(Some(partition_changed(*key, after)));
             }
             if before.leader.is_some() {
                 return Err(CommandError::ElectionNotNeeded);
             }
-            let rules = Rules { unclean: Unclean::Allowed, ..Rules::of(image, topic) };
-            let after = settle(before, Happening::Brokers { without: None }, &brokers, rules);
+            let rules = ElectionConfig { unclean: UncleanElection::Enabled, ..ElectionConfig::of(image, topic) };
+            let after =
+                next_partition_state(before, PartitionTrigger::BrokersChanged { without: None }, &brokers, rules);
             let after =
                 after.filter(|after| after.leader.is_some()).ok_or(CommandError::EligibleLeadersNotAvailable)?;
-            Ok(Some(changed(*key, after)))
+            Ok(Some(partition_changed(*key, after)))
         }
     }
 }
 
-pub(super) fn find<'a>(
+pub(super) fn find_partition<'a>(
     image: &'a Image,
-    key: &PartitionKey,
+    key: &TopicIdPartition,
 ) -> Result<(&'a TopicImage, &'a PartitionImage), CommandError> {
     let topic = image.topic(&key.topic_id).ok_or(CommandError::UnknownTopicId { topic_id: key.topic_id })?;
     let partition = topic.partitions.get(key.partition.index()).ok_or(CommandError::UnknownPartition)?;
     Ok((topic, partition))
 }
 
-pub(super) fn changed(key: PartitionKey, partition: PartitionImage) -> Event {
+pub(super) fn partition_changed(key: TopicIdPartition, partition: PartitionImage) -> Event {
     Event::PartitionChanged(PartitionChanged { key, partition })
 }

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use sakia_metadata::event::{Event, LeaderWanted};
+use sakia_metadata::event::{Event, LeaderTransferRequested};
 use sakia_metadata::image::*;
 use sakia_metadata::read_replica::READ_REPLICA_FEATURE;
 use sakia_protocol::ids::{
-    BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, PartitionIndex, PartitionKey, TopicId,
-    Uuid,
+    BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, PartitionIndex, TopicId,
+    TopicIdPartition, Uuid,
 };
 
 use super::{Decision, decide};
@@ -16,7 +16,7 @@ use crate::command::*;
 use crate::error::CommandError;
 use crate::limits::PRODUCER_ID_BLOCK;
 
-mod runs;
+mod wal_epochs;
 
 /// A metadata image to which tests apply commands.
 #[derive(Clone)]
@@ -32,8 +32,8 @@ fn topic_id(number: u8) -> TopicId {
     Uuid::from_bytes([number; 16])
 }
 
-fn key(number: i32) -> PartitionKey {
-    PartitionKey { topic_id: topic_id(1), partition: PartitionIndex::new(number) }
+fn key(number: i32) -> TopicIdPartition {
+    TopicIdPartition { topic_id: topic_id(1), partition: PartitionIndex::new(number) }
 }
 
 fn registration(broker: i32, process: u8) -> RegisterBroker {
@@ -42,7 +42,7 @@ fn registration(broker: i32, process: u8) -> RegisterBroker {
         incarnation: Uuid::from_bytes([process; 16]),
         previous_broker_epoch: None,
         boot_id: Uuid::ZERO,
-        log_folders: vec![Uuid::from_bytes([200; 16])],
+        log_dirs: vec![Uuid::from_bytes([200; 16])],
         rack: Some(format!("az{broker}")),
         listeners: vec![Listener {
             name: "PLAINTEXT".to_owned(),
@@ -138,23 +138,23 @@ impl Cluster {
     }
 
     /// Builds the request that the current leader would send to transfer leadership to `to`.
-    fn hand_over(&self, to: i32) -> HandOver {
+    fn transfer_leadership(&self, to: i32) -> TransferLeadership {
         let partition = self.partition();
         let leader = partition.leader.unwrap();
-        let handed = HandedOver {
+        let transfer = LeadershipTransfer {
             key: key(0),
             leader_epoch: partition.leader_epoch,
             partition_epoch: partition.partition_epoch,
             end: Offset::ZERO,
             to: id(to),
         };
-        HandOver { broker: leader, broker_epoch: self.epoch(leader.get()), partitions: vec![handed] }
+        TransferLeadership { broker: leader, broker_epoch: self.epoch(leader.get()), partitions: vec![transfer] }
     }
 
-    fn refusal(&mut self, command: AlterPartition) -> CommandError {
+    fn rejection(&mut self, command: AlterPartition) -> CommandError {
         let decision = self.apply(command).unwrap();
         assert_eq!(decision.events, []);
-        decision.refused.into_iter().next().unwrap().1
+        decision.rejected.into_iter().next().unwrap().1
     }
 
     /// Fences a broker and registers a new process with the same ID.
@@ -203,8 +203,8 @@ fn read_replica_and_partition_assignment_are_mutually_exclusive() {
     assert_eq!(cluster.image.read_replicas().collect::<Vec<_>>(), [id(3)]);
     let assignments = vec![vec![id(1), id(3)]];
     let (topic_id, name, configs) = (topic_id(1), "orders".to_owned(), BTreeMap::new());
-    let refused = cluster.apply(CreateTopic { topic_id, name, configs, assignments });
-    assert_eq!(refused.unwrap_err().code(), 39);
+    let rejected = cluster.apply(CreateTopic { topic_id, name, configs, assignments });
+    assert_eq!(rejected.unwrap_err().code(), 39);
     cluster.create(&[&[1, 2]]);
     cluster.fence(2);
     assert_eq!(cluster.apply(reader(2, 100)).unwrap_err().code(), 42);
@@ -248,9 +248,9 @@ fn the_same_process_may_register_again_and_keeps_its_epoch() {
 #[test]
 fn duplicate_registration_is_rejected_while_broker_is_unfenced() {
     let mut cluster = Cluster::with_brokers(1);
-    let refused = cluster.apply(registration(1, 2));
-    assert_eq!(refused, Err(CommandError::DuplicateRegistration { broker: id(1) }));
-    assert_eq!(refused.unwrap_err().code(), 101);
+    let rejected = cluster.apply(registration(1, 2));
+    assert_eq!(rejected, Err(CommandError::DuplicateRegistration { broker: id(1) }));
+    assert_eq!(rejected.unwrap_err().code(), 101);
 }
 
 #[test]
@@ -312,7 +312,7 @@ fn a_controlled_shutdown_moves_leaderships_and_a_sole_replica_is_left_without_le
     cluster.fence(3);
     let broker_epoch = cluster.epoch(1);
     cluster.apply(ControlledShutdown { broker: id(1), broker_epoch }).unwrap();
-    assert_eq!(cluster.image.brokers[&id(1)].standing, Standing::ShuttingDown);
+    assert_eq!(cluster.image.brokers[&id(1)].state, BrokerState::ShuttingDown);
     let leaders: Vec<_> = cluster.image.partitions().map(|(_, partition)| partition.leader).collect();
     assert_eq!(leaders, [Some(id(2)), None]);
     assert!(cluster.image.partition(&key(1)).unwrap().in_isr(id(1)));
@@ -360,15 +360,15 @@ fn broker_restart_bumps_leader_epoch() {
 #[test]
 fn crash_in_same_kernel_boot_is_clean_if_log_dirs_are_present() {
     let boot = Uuid::from_bytes([5; 16]);
-    for (folders_stand, expected) in [(true, LeaderRecovery::Recovered), (false, LeaderRecovery::Recovering)] {
+    for (has_log_dirs, expected) in [(true, LeaderRecovery::Recovered), (false, LeaderRecovery::Recovering)] {
         let mut cluster = Cluster::with_brokers(0);
         cluster.apply(RegisterBroker { boot_id: boot, ..registration(1, 1) }).unwrap();
         cluster.unfence(1);
         cluster.create(&[&[1]]);
         cluster.restart(1, |command| {
             command.boot_id = boot;
-            if !folders_stand {
-                command.log_folders = vec![Uuid::from_bytes([201; 16])];
+            if !has_log_dirs {
+                command.log_dirs = vec![Uuid::from_bytes([201; 16])];
             }
         });
         cluster.unfence(1);
@@ -408,7 +408,7 @@ fn elr_member_is_elected_after_unclean_restart_of_leader() {
 }
 
 /// Creates partition 0 on brokers 1 and 2, both fenced, with only broker 1 in the ISR.
-fn with_a_dead_pair() -> Cluster {
+fn with_both_replicas_fenced() -> Cluster {
     let mut cluster = Cluster::with_brokers(2);
     cluster.create(&[&[1, 2]]);
     cluster.fence(2);
@@ -417,8 +417,8 @@ fn with_a_dead_pair() -> Cluster {
     cluster
 }
 
-fn on_a_new_folder(command: &mut RegisterBroker) {
-    command.log_folders = vec![Uuid::from_bytes([201; 16])];
+fn with_new_log_dir(command: &mut RegisterBroker) {
+    command.log_dirs = vec![Uuid::from_bytes([201; 16])];
 }
 
 fn unclean(before: &PartitionImage, cluster: &Cluster) -> bool {
@@ -427,27 +427,27 @@ fn unclean(before: &PartitionImage, cluster: &Cluster) -> bool {
 
 #[test]
 fn intact_replica_is_preferred_over_wiped_last_leader() {
-    let mut cluster = with_a_dead_pair();
-    cluster.restart(1, on_a_new_folder);
+    let mut cluster = with_both_replicas_fenced();
+    cluster.restart(1, with_new_log_dir);
     cluster.unfence(1);
     assert_eq!((cluster.isr(), cluster.leader()), (vec![], None), "the election waits for the intact replica");
-    assert_eq!(cluster.partition().emptied, [id(1)]);
+    assert_eq!(cluster.partition().wiped_replicas, [id(1)]);
     let before = cluster.partition().clone();
     cluster.unfence(2);
     assert_eq!((cluster.isr(), cluster.leader()), (vec![2], Some(2)));
     assert!(unclean(&before, &cluster));
     assert_eq!(cluster.partition().recovery, LeaderRecovery::Recovering);
     cluster.apply(cluster.change(&[2, 1])).unwrap();
-    assert_eq!(cluster.partition().emptied, [], "the replica has caught up");
+    assert_eq!(cluster.partition().wiped_replicas, [], "the replica has caught up");
 }
 
 #[test]
 fn intact_replica_is_elected_once_last_leader_registers_wiped() {
-    let mut cluster = with_a_dead_pair();
+    let mut cluster = with_both_replicas_fenced();
     cluster.unfence(2);
     assert_eq!(cluster.leader(), None, "broker 1 may return with its data");
     let before = cluster.partition().clone();
-    cluster.restart(1, on_a_new_folder);
+    cluster.restart(1, with_new_log_dir);
     assert_eq!((cluster.isr(), cluster.leader()), (vec![2], Some(2)));
     assert!(unclean(&before, &cluster));
     cluster.unfence(1);
@@ -458,19 +458,19 @@ fn intact_replica_is_elected_once_last_leader_registers_wiped() {
 fn wiped_replica_is_elected_if_no_intact_replica_remains() {
     let mut alone = Cluster::with_brokers(1);
     alone.create(&[&[1]]);
-    alone.restart(1, on_a_new_folder);
+    alone.restart(1, with_new_log_dir);
     alone.unfence(1);
     assert_eq!((alone.leader(), alone.partition().recovery), (Some(1), LeaderRecovery::Recovering));
 
-    let mut both = with_a_dead_pair();
-    both.restart(1, on_a_new_folder);
+    let mut both = with_both_replicas_fenced();
+    both.restart(1, with_new_log_dir);
     both.unfence(1);
     assert_eq!(both.leader(), None);
-    both.restart(2, on_a_new_folder);
+    both.restart(2, with_new_log_dir);
     assert_eq!((both.leader(), both.isr()), (Some(1), vec![1]), "both replicas are wiped");
 
-    let mut removed = with_a_dead_pair();
-    removed.restart(1, on_a_new_folder);
+    let mut removed = with_both_replicas_fenced();
+    removed.restart(1, with_new_log_dir);
     removed.unfence(1);
     removed.apply(RemoveBroker { broker: id(2) }).unwrap();
     assert_eq!(removed.leader(), Some(1), "the intact replica was removed");
@@ -478,8 +478,8 @@ fn wiped_replica_is_elected_if_no_intact_replica_remains() {
 
 #[test]
 fn replica_wiped_outside_isr_is_not_treated_as_intact() {
-    let mut cluster = with_a_dead_pair();
-    cluster.restart(2, on_a_new_folder);
+    let mut cluster = with_both_replicas_fenced();
+    cluster.restart(2, with_new_log_dir);
     cluster.unfence(2);
     assert_eq!((cluster.isr(), cluster.leader()), (vec![1], None));
     cluster.restart(1, |_| {});
@@ -502,11 +502,11 @@ fn electing_eligible_replica_is_clean() {
 
 #[test]
 fn wiped_replicas_round_trip_through_image_encoding() {
-    let mut cluster = with_a_dead_pair();
-    cluster.restart(1, on_a_new_folder);
+    let mut cluster = with_both_replicas_fenced();
+    cluster.restart(1, with_new_log_dir);
     let image = Image::decode(&cluster.image.encode()).unwrap();
     assert_eq!(image, cluster.image);
-    assert_eq!(image.partition(&key(0)).unwrap().emptied, [id(1)]);
+    assert_eq!(image.partition(&key(0)).unwrap().wiped_replicas, [id(1)]);
 }
 
 /// Regression test for seed 1291: delayed heartbeats unfenced a dead broker, it was elected, and the last in-sync
@@ -573,7 +573,7 @@ fn unchanged_isr_bumps_only_partition_epoch() {
     let command = cluster.change(&[1, 2]);
     cluster.apply(command).unwrap();
     assert_eq!((cluster.isr(), cluster.partition().partition_epoch.get()), (vec![1, 2], 1));
-    assert_eq!(cluster.refusal(lost), CommandError::InvalidUpdateVersion);
+    assert_eq!(cluster.rejection(lost), CommandError::InvalidUpdateVersion);
 }
 
 #[test]
@@ -583,35 +583,35 @@ fn invalid_isr_changes_are_rejected_as_in_kafka() {
     let good = cluster.change(&[1, 2]);
     cluster.apply(good.clone()).unwrap();
     let invalid = |error: CommandError| assert_eq!(error.code(), 42, "{error}");
-    assert_eq!(cluster.refusal(good), CommandError::InvalidUpdateVersion);
+    assert_eq!(cluster.rejection(good), CommandError::InvalidUpdateVersion);
     let with = |cluster: &Cluster, isr: &[i32], change: &dyn Fn(&mut IsrChange)| {
         let mut command = cluster.change(isr);
         change(&mut command.changes[0]);
         command
     };
     let newer = with(&cluster, &[1], &|change| change.partition_epoch = PartitionEpoch::new(9));
-    assert_eq!(cluster.refusal(newer), CommandError::NotController);
+    assert_eq!(cluster.rejection(newer), CommandError::NotController);
     let newer = with(&cluster, &[1], &|change| change.leader_epoch = LeaderEpoch::new(1));
-    assert_eq!(cluster.refusal(newer), CommandError::NotController);
+    assert_eq!(cluster.rejection(newer), CommandError::NotController);
     let foreign = with(&cluster, &[1, 4], &|_| {});
-    invalid(cluster.refusal(foreign));
+    invalid(cluster.rejection(foreign));
     let headless = with(&cluster, &[2], &|_| {});
-    invalid(cluster.refusal(headless));
+    invalid(cluster.rejection(headless));
     let double = with(&cluster, &[1, 2, 2], &|_| {});
-    invalid(cluster.refusal(double));
+    invalid(cluster.rejection(double));
     let recovering = with(&cluster, &[1], &|change| change.recovery = LeaderRecovery::Recovering);
-    invalid(cluster.refusal(recovering));
+    invalid(cluster.rejection(recovering));
     let stale = with(&cluster, &[1, 3], &|change| change.isr[1].broker_epoch = BrokerEpoch::new(1));
-    assert_eq!(cluster.refusal(stale), CommandError::IneligibleReplica { broker: id(3) });
+    assert_eq!(cluster.rejection(stale), CommandError::IneligibleReplica { broker: id(3) });
     let mut follower = cluster.change(&[1, 2]);
     (follower.broker, follower.broker_epoch) = (id(2), cluster.epoch(2));
-    invalid(cluster.refusal(follower));
+    invalid(cluster.rejection(follower));
     cluster.fence(3);
     let fenced = with(&cluster, &[1, 3], &|_| {});
-    assert_eq!(cluster.refusal(fenced), CommandError::IneligibleReplica { broker: id(3) });
+    assert_eq!(cluster.rejection(fenced), CommandError::IneligibleReplica { broker: id(3) });
     let old = cluster.change(&[1, 2]);
-    cluster.apply(cluster.hand_over(2)).unwrap();
-    assert_eq!(cluster.refusal(old), CommandError::FencedLeaderEpoch);
+    cluster.apply(cluster.transfer_leadership(2)).unwrap();
+    assert_eq!(cluster.rejection(old), CommandError::FencedLeaderEpoch);
 }
 
 #[test]
@@ -625,8 +625,8 @@ fn partitions_are_rejected_individually_but_stale_broker_epoch_rejects_all() {
     command.changes = vec![unknown, command.changes[0].clone(), twice];
     let decision = cluster.apply(command.clone()).unwrap();
     assert_eq!(decision.events.len(), 1);
-    assert_eq!(decision.refused[0], (0, CommandError::UnknownPartition));
-    assert_eq!(decision.refused[1].0, 2, "duplicate partition");
+    assert_eq!(decision.rejected[0], (0, CommandError::UnknownPartition));
+    assert_eq!(decision.rejected[1].0, 2, "duplicate partition");
     command.broker_epoch = BrokerEpoch::new(1);
     assert_eq!(cluster.apply(command), Err(CommandError::StaleBrokerEpoch { broker: id(1) }));
 }
@@ -648,31 +648,31 @@ fn admin_requests_preferred_and_unclean_elections() {
     let mut cluster = Cluster::with_brokers(3);
     cluster.create(&[&[1, 2]]);
     let elect = |election| ElectLeaders { election, partitions: vec![key(0)] };
-    let refusal = |decision: Decision| decision.refused.into_iter().next().unwrap().1;
-    let needless = cluster.apply(elect(Election::Preferred)).unwrap();
-    assert_eq!(refusal(needless), CommandError::ElectionNotNeeded);
+    let rejection = |decision: Decision| decision.rejected.into_iter().next().unwrap().1;
+    let needless = cluster.apply(elect(ElectionType::Preferred)).unwrap();
+    assert_eq!(rejection(needless), CommandError::ElectionNotNeeded);
     cluster.fence(1);
-    let impossible = cluster.apply(elect(Election::Preferred)).unwrap();
-    assert_eq!(refusal(impossible), CommandError::PreferredLeaderNotAvailable);
+    let impossible = cluster.apply(elect(ElectionType::Preferred)).unwrap();
+    assert_eq!(rejection(impossible), CommandError::PreferredLeaderNotAvailable);
     cluster.unfence(1);
     let command = cluster.change(&[2, 1]);
     cluster.apply(command).unwrap();
     let (before, leader_epoch) = (cluster.leader_epoch(), cluster.partition().leader_epoch);
-    let wanted = cluster.apply(elect(Election::Preferred)).unwrap().events;
-    assert_eq!(wanted, [LeaderWanted { key: key(0), leader_epoch, to: id(1) }.into()]);
+    let events = cluster.apply(elect(ElectionType::Preferred)).unwrap().events;
+    assert_eq!(events, [LeaderTransferRequested { key: key(0), leader_epoch, to: id(1) }.into()]);
     assert_eq!(
         (cluster.leader(), cluster.leader_epoch()),
         (Some(2), before),
         "only the leader can transfer leadership"
     );
-    cluster.apply(cluster.hand_over(1)).unwrap();
+    cluster.apply(cluster.transfer_leadership(1)).unwrap();
     assert_eq!((cluster.leader(), cluster.leader_epoch()), (Some(1), before + 1));
     cluster.fence(2);
     cluster.fence(1);
-    let nobody = cluster.apply(elect(Election::Unclean)).unwrap();
-    assert_eq!(refusal(nobody), CommandError::EligibleLeadersNotAvailable);
+    let no_leader = cluster.apply(elect(ElectionType::Unclean)).unwrap();
+    assert_eq!(rejection(no_leader), CommandError::EligibleLeadersNotAvailable);
     cluster.unfence(2);
-    cluster.apply(elect(Election::Unclean)).unwrap();
+    cluster.apply(elect(ElectionType::Unclean)).unwrap();
     assert_eq!((cluster.leader(), cluster.partition().recovery), (Some(2), LeaderRecovery::Recovering));
 }
 
@@ -680,18 +680,19 @@ fn admin_requests_preferred_and_unclean_elections() {
 fn leadership_transfer_requires_active_isr_member_and_current_epochs() {
     let mut cluster = Cluster::with_brokers(3);
     cluster.create(&[&[1, 2, 3]]);
-    let old = cluster.hand_over(2);
+    let old = cluster.transfer_leadership(2);
     cluster.fence(3);
-    let refusal = |cluster: &mut Cluster, command: HandOver| cluster.apply(command).unwrap().refused.remove(0).1;
-    assert_eq!(refusal(&mut cluster, old), CommandError::InvalidUpdateVersion, "the partition epoch has changed");
-    let fenced = cluster.hand_over(3);
-    assert_eq!(refusal(&mut cluster, fenced), CommandError::IneligibleReplica { broker: id(3) });
-    let itself = cluster.hand_over(1);
-    assert_eq!(refusal(&mut cluster, itself), CommandError::IneligibleReplica { broker: id(1) });
-    let (good, late) = (cluster.hand_over(2), cluster.hand_over(2));
+    let rejection =
+        |cluster: &mut Cluster, command: TransferLeadership| cluster.apply(command).unwrap().rejected.remove(0).1;
+    assert_eq!(rejection(&mut cluster, old), CommandError::InvalidUpdateVersion, "the partition epoch has changed");
+    let fenced = cluster.transfer_leadership(3);
+    assert_eq!(rejection(&mut cluster, fenced), CommandError::IneligibleReplica { broker: id(3) });
+    let itself = cluster.transfer_leadership(1);
+    assert_eq!(rejection(&mut cluster, itself), CommandError::IneligibleReplica { broker: id(1) });
+    let (good, late) = (cluster.transfer_leadership(2), cluster.transfer_leadership(2));
     cluster.apply(good).unwrap();
     assert_eq!((cluster.leader(), cluster.isr()), (Some(2), vec![1, 2]));
-    assert_eq!(refusal(&mut cluster, late), CommandError::FencedLeaderEpoch);
+    assert_eq!(rejection(&mut cluster, late), CommandError::FencedLeaderEpoch);
 }
 
 #[test]
@@ -801,13 +802,13 @@ fn a_lower_min_insync_empties_the_elr_in_the_same_entry() {
 fn producer_id_blocks_do_not_overlap() {
     let mut cluster = Cluster::with_brokers(1);
     let broker_epoch = cluster.epoch(1);
-    let ask = AllocateProducerIds { broker: id(1), broker_epoch };
+    let request = AllocateProducerIds { broker: id(1), broker_epoch };
     let first = |decision: Decision| match &decision.events[..] {
         [Event::ProducerIdsAllocated(block)] => block.first,
         other => panic!("{other:?}"),
     };
-    assert_eq!(first(cluster.apply(ask.clone()).unwrap()), 0);
-    assert_eq!(first(cluster.apply(ask).unwrap()), PRODUCER_ID_BLOCK);
+    assert_eq!(first(cluster.apply(request.clone()).unwrap()), 0);
+    assert_eq!(first(cluster.apply(request).unwrap()), PRODUCER_ID_BLOCK);
     let stale = AllocateProducerIds { broker: id(1), broker_epoch: BrokerEpoch::new(1) };
     assert_eq!(cluster.apply(stale).unwrap_err().code(), 77);
 }
@@ -823,9 +824,9 @@ fn removed_broker_loses_leadership_and_registration() {
 }
 
 /// A deterministic pseudorandom number generator.
-struct Dice(u64);
+struct TestRng(u64);
 
-impl Dice {
+impl TestRng {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % bound
@@ -840,45 +841,45 @@ impl Dice {
     }
 }
 
-fn random_command(dice: &mut Dice, image: &Image) -> Command {
-    let broker = dice.broker();
+fn random_command(rng: &mut TestRng, image: &Image) -> Command {
+    let broker = rng.broker();
     let epoch = |broker| image.brokers.get(&broker).map_or(BrokerEpoch::ZERO, |found| found.epoch);
     let broker_epoch = epoch(broker);
-    let topic = topic_id(dice.byte(6) + 1);
-    let some_key = PartitionKey { topic_id: topic, partition: PartitionIndex::new(i32::from(dice.byte(3))) };
-    let replicas = |dice: &mut Dice| vec![dice.broker(), dice.broker()];
-    match dice.below(26) {
+    let topic = topic_id(rng.byte(6) + 1);
+    let some_key = TopicIdPartition { topic_id: topic, partition: PartitionIndex::new(i32::from(rng.byte(3))) };
+    let replicas = |rng: &mut TestRng| vec![rng.broker(), rng.broker()];
+    match rng.below(26) {
         0..3 => {
-            let process = dice.byte(200);
+            let process = rng.byte(200);
             let mut command = RegisterBroker { broker, ..registration(broker.get(), process) };
-            command.previous_broker_epoch = (dice.below(2) == 0).then_some(broker_epoch);
-            if dice.below(4) == 0 {
-                command.log_folders = vec![Uuid::from_bytes([process; 16])];
+            command.previous_broker_epoch = (rng.below(2) == 0).then_some(broker_epoch);
+            if rng.below(4) == 0 {
+                command.log_dirs = vec![Uuid::from_bytes([process; 16])];
             }
             command.into()
         }
         3..6 => UnfenceBroker { broker, broker_epoch }.into(),
         6..9 => FenceBroker { broker, broker_epoch }.into(),
         9 => ControlledShutdown { broker, broker_epoch }.into(),
-        10 if dice.below(5) == 0 => RemoveBroker { broker }.into(),
+        10 if rng.below(5) == 0 => RemoveBroker { broker }.into(),
         10 | 11 => {
             let name = format!("topic-{topic}");
-            let ack = *["replica", "object"].get(usize::from(dice.byte(2))).unwrap();
-            let configs =
-                [("min.insync.replicas", (dice.below(3) + 1).to_string()), ("remote.wal.ack", ack.to_owned())];
+            let ack = *["replica", "object"].get(usize::from(rng.byte(2))).unwrap();
+            let configs = [("min.insync.replicas", (rng.below(3) + 1).to_string()), ("remote.wal.ack", ack.to_owned())];
             let configs = configs.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-            let assignments = vec![replicas(dice), replicas(dice)];
+            let assignments = vec![replicas(rng), replicas(rng)];
             CreateTopic { topic_id: topic, name, configs, assignments }.into()
         }
-        12 if dice.below(4) == 0 => DeleteTopic { topic_id: topic }.into(),
-        12 => CreatePartitions { topic_id: topic, first: PartitionIndex::new(2), assignments: vec![replicas(dice)] }
-            .into(),
+        12 if rng.below(4) == 0 => DeleteTopic { topic_id: topic }.into(),
+        12 => {
+            CreatePartitions { topic_id: topic, first: PartitionIndex::new(2), assignments: vec![replicas(rng)] }.into()
+        }
         13..16 => {
             let Some(partition) = image.partition(&some_key) else {
                 return AllocateProducerIds { broker, broker_epoch }.into();
             };
             let leader = partition.leader.unwrap_or(broker);
-            let members = partition.replicas.iter().filter(|member| **member == leader || dice.below(2) == 0);
+            let members = partition.replicas.iter().filter(|member| **member == leader || rng.below(2) == 0);
             let isr = members.map(|&broker| IsrMember { broker, broker_epoch: epoch(broker) }).collect();
             let (leader_epoch, partition_epoch) = (partition.leader_epoch, partition.partition_epoch);
             let recovery = LeaderRecovery::Recovered;
@@ -886,7 +887,7 @@ fn random_command(dice: &mut Dice, image: &Image) -> Command {
             AlterPartition { broker: leader, broker_epoch: epoch(leader), changes: vec![change] }.into()
         }
         16 => {
-            let election = if dice.below(3) == 0 { Election::Unclean } else { Election::Preferred };
+            let election = if rng.below(3) == 0 { ElectionType::Unclean } else { ElectionType::Preferred };
             ElectLeaders { election, partitions: vec![some_key] }.into()
         }
         17 => {
@@ -895,73 +896,74 @@ fn random_command(dice: &mut Dice, image: &Image) -> Command {
             };
             let leader = partition.leader.unwrap_or(broker);
             let (leader_epoch, partition_epoch) = (partition.leader_epoch, partition.partition_epoch);
-            let handed = HandedOver { key: some_key, leader_epoch, partition_epoch, end: Offset::ZERO, to: broker };
-            HandOver { broker: leader, broker_epoch: epoch(leader), partitions: vec![handed] }.into()
+            let transfer =
+                LeadershipTransfer { key: some_key, leader_epoch, partition_epoch, end: Offset::ZERO, to: broker };
+            TransferLeadership { broker: leader, broker_epoch: epoch(leader), partitions: vec![transfer] }.into()
         }
         18 => SetConfigs {
-            resource: if dice.below(2) == 0 { ConfigResource::Cluster } else { ConfigResource::Topic(topic) },
+            resource: if rng.below(2) == 0 { ConfigResource::Cluster } else { ConfigResource::Topic(topic) },
             changes: vec![ConfigChange {
                 name: "min.insync.replicas".to_owned(),
-                operation: if dice.below(2) == 0 { ConfigOperation::Set } else { ConfigOperation::Delete },
-                value: (dice.below(2) + 1).to_string(),
+                operation: if rng.below(2) == 0 { ConfigOperation::Set } else { ConfigOperation::Delete },
+                value: (rng.below(2) + 1).to_string(),
             }],
         }
         .into(),
-        19 | 20 => random_run(dice, image, some_key, broker).into(),
-        21 => StreamFloor { broker, broker_epoch, floor: dice.below(50) }.into(),
+        19 | 20 => random_wal_epoch(rng, image, some_key, broker).into(),
+        21 => SetStreamFloor { broker, broker_epoch, floor: rng.below(50) }.into(),
         22 => {
-            let value = if dice.below(2) == 0 { "object" } else { "replica" }.to_owned();
+            let value = if rng.below(2) == 0 { "object" } else { "replica" }.to_owned();
             let change = ConfigChange { name: "remote.wal.ack".to_owned(), operation: ConfigOperation::Set, value };
             SetConfigs { resource: ConfigResource::Topic(topic), changes: vec![change] }.into()
         }
-        23 | 24 => random_switch(dice, image, some_key, broker).into(),
+        23 | 24 => random_switch(rng, image, some_key, broker).into(),
         _ => AssignMetadataPartition { broker }.into(),
     }
 }
 
-fn random_run(dice: &mut Dice, image: &Image, key: PartitionKey, otherwise: BrokerId) -> OpenRun {
+fn random_wal_epoch(rng: &mut TestRng, image: &Image, key: TopicIdPartition, otherwise: BrokerId) -> OpenWalEpoch {
     let found = image.partition(&key);
     let broker = found.and_then(|found| found.leader).unwrap_or(otherwise);
-    let run = NewRun {
+    let wal_epoch = NewWalEpoch {
         key,
         leader_epoch: found.map_or(LeaderEpoch::ZERO, |found| found.leader_epoch),
-        first_object: dice.below(100),
-        start: Offset::new(found.map_or(0, |found| found.runs.len()).try_into().unwrap()),
+        first_object: rng.below(100),
+        start: Offset::new(found.map_or(0, |found| found.wal_epochs.len()).try_into().unwrap()),
         log_start: Offset::ZERO,
-        elsewhere: Offset::ZERO,
+        tiered_end_offset: Offset::ZERO,
     };
     let broker_epoch = image.brokers.get(&broker).map_or(BrokerEpoch::ZERO, |found| found.epoch);
-    OpenRun { broker, broker_epoch, incarnation: image.incarnation, bucket: 1, runs: vec![run] }
+    OpenWalEpoch { broker, broker_epoch, incarnation: image.incarnation, bucket: 1, wal_epochs: vec![wal_epoch] }
 }
 
-fn random_switch(dice: &mut Dice, image: &Image, key: PartitionKey, otherwise: BrokerId) -> SwitchAck {
+fn random_switch(rng: &mut TestRng, image: &Image, key: TopicIdPartition, otherwise: BrokerId) -> SwitchAckMode {
     let found = image.partition(&key);
     let broker = found.and_then(|found| found.leader).unwrap_or(otherwise);
-    let switch = AckSwitch {
+    let switch = AckModeSwitch {
         key,
         leader_epoch: found.map_or(LeaderEpoch::ZERO, |found| found.leader_epoch),
         partition_epoch: found.map_or(PartitionEpoch::ZERO, |found| found.partition_epoch),
-        to: if dice.below(2) == 0 { WalAck::Object } else { WalAck::Replica },
+        to: if rng.below(2) == 0 { WalAck::Object } else { WalAck::Replica },
         log_start: Offset::new(9),
     };
     let broker_epoch = image.brokers.get(&broker).map_or(BrokerEpoch::ZERO, |found| found.epoch);
-    SwitchAck { broker, broker_epoch, switches: vec![switch] }
+    SwitchAckMode { broker, broker_epoch, switches: vec![switch] }
 }
 
 /// Asserts the invariants that must hold after every command.
-fn check(before: &Image, after: &Image, index: MetadataIndex) {
+fn check_invariants(before: &Image, after: &Image, index: MetadataIndex) {
     for (key, partition) in after.partitions() {
         assert!(partition.isr.iter().all(|member| partition.replicas.contains(&member.broker)));
         assert!(partition.elr.iter().all(|broker| !partition.in_isr(*broker)), "ELR and ISR share no member");
         assert!(
-            partition.emptied.iter().all(|broker| !partition.in_isr(*broker)),
+            partition.wiped_replicas.iter().all(|broker| !partition.in_isr(*broker)),
             "an ISR member must not be marked as wiped"
         );
-        assert!(partition.emptied.iter().all(|broker| !partition.elr.contains(broker)));
+        assert!(partition.wiped_replicas.iter().all(|broker| !partition.elr.contains(broker)));
         if let Some(leader) = partition.leader {
             let broker = &after.brokers[&leader];
             // A leader with an open WAL epoch keeps the partition until it is fenced, even in controlled shutdown.
-            let is_live = broker.is_active() || (partition.binding_run().is_some() && !broker.is_fenced());
+            let is_live = broker.is_active() || (partition.unsealed_wal_epoch().is_some() && !broker.is_fenced());
             assert!(is_live && partition.in_isr(leader), "{key} at {index}: a leader is live and in sync");
             assert!(broker.epoch.get() <= index.get());
             let member = partition.isr.iter().find(|member| member.broker == leader).unwrap();
@@ -975,12 +977,20 @@ fn check(before: &Image, after: &Image, index: MetadataIndex) {
         }
         let Some(old) = before.partition(&key).filter(|_| before.topic(&key.topic_id).is_some()) else { continue };
         assert!(partition.leader_epoch >= old.leader_epoch && partition.partition_epoch >= old.partition_epoch);
-        let holds = |run: &&Run| after.broker_at(run.broker, run.broker_epoch).is_some_and(|found| !found.is_fenced());
-        let gave = |run: &&Run| partition.runs.iter().any(|now| now.start == run.start && now.end.is_some());
-        if let Some(run) = old.binding_run().filter(holds).filter(|run| !gave(run)) {
-            assert_eq!(partition.leader, Some(run.broker), "R15: {key} moved away from an unfenced leader at {index}");
+        let holds = |wal_epoch: &&WalEpoch| {
+            after.broker_at(wal_epoch.broker, wal_epoch.broker_epoch).is_some_and(|found| !found.is_fenced())
+        };
+        let gave = |wal_epoch: &&WalEpoch| {
+            partition.wal_epochs.iter().any(|now| now.start == wal_epoch.start && now.end.is_some())
+        };
+        if let Some(wal_epoch) = old.unsealed_wal_epoch().filter(holds).filter(|wal_epoch| !gave(wal_epoch)) {
+            assert_eq!(
+                partition.leader,
+                Some(wal_epoch.broker),
+                "R15: {key} moved away from an unfenced leader at {index}"
+            );
         }
-        assert!(partition.runs.windows(2).all(|pair| pair[0].leader_epoch < pair[1].leader_epoch));
+        assert!(partition.wal_epochs.windows(2).all(|pair| pair[0].leader_epoch < pair[1].leader_epoch));
         if partition != old {
             assert_eq!(partition.partition_epoch, old.partition_epoch.next());
         }
@@ -996,11 +1006,11 @@ fn check(before: &Image, after: &Image, index: MetadataIndex) {
 #[test]
 fn random_commands_keep_the_invariants_and_give_equal_bytes_on_every_node() {
     for seed in 0..60 {
-        let mut dice = Dice(seed);
+        let mut rng = TestRng(seed);
         let (mut one, mut follower) = (Image::default(), Image::default());
         for number in 1..400 {
             let index = MetadataIndex::new(number);
-            let command = random_command(&mut dice, &one);
+            let command = random_command(&mut rng, &one);
             let proposal = Proposal {
                 controller_epoch: sakia_protocol::ids::ControllerEpoch::ZERO,
                 wall_clock_ms: number,
@@ -1020,7 +1030,7 @@ fn random_commands_keep_the_invariants_and_give_equal_bytes_on_every_node() {
             }
             one.advance(index);
             follower.advance(index);
-            check(&before, &one, index);
+            check_invariants(&before, &one, index);
         }
         assert_eq!(one.encode(), follower.encode(), "seed {seed}");
         assert_eq!(Image::decode(&one.encode()).unwrap(), one);
@@ -1032,11 +1042,11 @@ fn corrupt_image_is_rejected() {
     let mut cluster = Cluster::with_brokers(2);
     cluster.create(&[&[1, 2]]);
     let bytes = cluster.image.encode();
-    for place in 0..bytes.len() {
-        let mut damaged = bytes.clone();
-        damaged[place] ^= 4;
-        assert!(Image::decode(&damaged).is_err(), "byte {place}");
-        assert!(Image::decode(&bytes[..place]).is_err(), "truncated at {place}");
+    for position in 0..bytes.len() {
+        let mut corrupt = bytes.clone();
+        corrupt[position] ^= 4;
+        assert!(Image::decode(&corrupt).is_err(), "byte {position}");
+        assert!(Image::decode(&bytes[..position]).is_err(), "truncated at {position}");
     }
 }
 
@@ -1048,10 +1058,10 @@ fn corrupt_proposal_and_unknown_version_are_rejected() {
         command: DeleteTopic { topic_id: topic_id(1) }.into(),
     };
     let bytes = proposal.encode();
-    for place in 0..bytes.len() {
-        let mut damaged = bytes.clone();
-        damaged[place] ^= 4;
-        assert!(Proposal::decode(&damaged).is_err(), "byte {place}");
+    for position in 0..bytes.len() {
+        let mut corrupt = bytes.clone();
+        corrupt[position] ^= 4;
+        assert!(Proposal::decode(&corrupt).is_err(), "byte {position}");
     }
     let mut newer = bytes[..bytes.len() - 4].to_vec();
     newer[4] = 9;
@@ -1075,7 +1085,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// Returns a cluster that populates every image field, and the events that built it.
-fn rich_cluster() -> (Cluster, Vec<Event>) {
+fn populated_cluster() -> (Cluster, Vec<Event>) {
     let mut cluster = Cluster::with_brokers(0);
     let activation = ActivateController { node: id(9), cluster_id: String::new(), incarnation: Uuid::ZERO };
     let mut events = cluster.apply(activation).unwrap().events;
@@ -1105,20 +1115,20 @@ fn rich_cluster() -> (Cluster, Vec<Event>) {
     let mut other = Cluster { image: cluster.image.clone() };
     events.extend(other.apply(DeleteTopic { topic_id: topic_id(1) }).unwrap().events);
     events.extend(other.apply(RemoveBroker { broker: id(2) }).unwrap().events);
-    events.push(LeaderWanted { key: key(1), leader_epoch: LeaderEpoch::new(1), to: id(2) }.into());
+    events.push(LeaderTransferRequested { key: key(1), leader_epoch: LeaderEpoch::new(1), to: id(2) }.into());
     (cluster, events)
 }
 
 #[test]
 fn golden_bytes_of_an_image() {
-    let (cluster, _) = rich_cluster();
+    let (cluster, _) = populated_cluster();
     let golden = include_str!("../../testdata/image-1.hex").trim();
     assert_eq!(hex(&cluster.image.encode()), golden, "a format change requires a new version");
 }
 
 #[test]
 fn golden_bytes_of_every_event() {
-    let (_, events) = rich_cluster();
+    let (_, events) = populated_cluster();
     let lines: Vec<String> = events
         .iter()
         .map(|event| {

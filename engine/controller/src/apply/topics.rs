@@ -10,7 +10,7 @@ use sakia_metadata::image::{BrokerImage, Configs, Image, PartitionImage, TopicIm
 use sakia_protocol::ids::BrokerId;
 
 use crate::command::{CreatePartitions, CreateTopic, DeleteTopic};
-use crate::election::{Brokers, first_record};
+use crate::election::{Brokers, initial_partition_state};
 use crate::error::CommandError;
 use crate::limits::{
     CLUSTER_PARTITIONS_MAX, CONFIG_ENTRIES_MAX, REPLICAS_MAX, TEXT_BYTES_MAX, TOPIC_NAME_LEN_MAX, TOPIC_PARTITIONS_MAX,
@@ -34,8 +34,8 @@ pub(super) fn create(image: &Image, command: &CreateTopic) -> Result<Vec<Event>,
         return Err(CommandError::InvalidPartitions);
     }
     let replication = command.assignments.first().map_or(0, Vec::len);
-    let replicas = Replicas { replication, wal_ack: WalAck::of(&command.configs) };
-    let partitions = place(image, &command.assignments, replicas, 0)?;
+    let replicas = PartitionSpec { replication, wal_ack: WalAck::from_configs(&command.configs) };
+    let partitions = new_partitions(image, &command.assignments, replicas, 0)?;
     let (id, name, configs) = (command.topic_id, command.name.clone(), command.configs.clone());
     let topic = Arc::new(TopicImage { id, name, configs, partitions });
     Ok(vec![Event::TopicCreated(TopicCreated { topic })])
@@ -50,12 +50,13 @@ pub(super) fn delete(image: &Image, command: &DeleteTopic) -> Result<Vec<Event>,
 pub(super) fn add_partitions(image: &Image, command: &CreatePartitions) -> Result<Vec<Event>, CommandError> {
     let CreatePartitions { topic_id, first, ref assignments } = *command;
     let topic = image.topic(&topic_id).ok_or(CommandError::UnknownTopicId { topic_id })?;
-    let present = topic.partitions.len();
-    if first.index() != present || assignments.is_empty() {
+    let existing = topic.partitions.len();
+    if first.index() != existing || assignments.is_empty() {
         return Err(CommandError::InvalidPartitions);
     }
     let replication = topic.partitions.first().map_or(0, |partition| partition.replicas.len());
-    let partitions = place(image, assignments, Replicas { replication, wal_ack: topic.wal_ack() }, present)?;
+    let partitions =
+        new_partitions(image, assignments, PartitionSpec { replication, wal_ack: topic.wal_ack() }, existing)?;
     Ok(vec![Event::PartitionsAdded(PartitionsAdded { topic_id, first, partitions })])
 }
 
@@ -77,12 +78,12 @@ pub fn check_topic_name(name: &str) -> Result<(), CommandError> {
 
 /// Returns whether an existing topic would have the same metric names, in which `.` becomes `_`.
 fn collides(image: &Image, name: &str) -> bool {
-    let plain = |text: &str| text.replace('.', "_");
+    let normalize = |text: &str| text.replace('.', "_");
     if !name.contains(['.', '_']) {
         return false;
     }
-    let wanted = plain(name);
-    image.topics().any(|topic| plain(&topic.name) == wanted)
+    let expected = normalize(name);
+    image.topics().any(|topic| normalize(&topic.name) == expected)
 }
 
 pub(super) fn check_configs(configs: &Configs) -> Result<(), CommandError> {
@@ -97,46 +98,46 @@ pub(super) fn check_configs(configs: &Configs) -> Result<(), CommandError> {
 
 /// The properties that all partitions of a topic share.
 #[derive(Clone, Copy)]
-struct Replicas {
+struct PartitionSpec {
     replication: usize,
     wal_ack: WalAck,
 }
 
-fn place(
+fn new_partitions(
     image: &Image,
     assignments: &[Vec<BrokerId>],
-    wanted: Replicas,
-    present: usize,
+    expected: PartitionSpec,
+    existing: usize,
 ) -> Result<Vec<PartitionImage>, CommandError> {
     let added = assignments.len();
-    if present.saturating_add(added) > TOPIC_PARTITIONS_MAX {
+    if existing.saturating_add(added) > TOPIC_PARTITIONS_MAX {
         return Err(CommandError::TooMany { what: "partitions in a topic", max: TOPIC_PARTITIONS_MAX });
     }
     let total: usize = image.topics().map(|topic| topic.partitions.len()).sum();
     if total.saturating_add(added) > CLUSTER_PARTITIONS_MAX {
         return Err(CommandError::TooMany { what: "partitions", max: CLUSTER_PARTITIONS_MAX });
     }
-    if wanted.replication > REPLICAS_MAX {
+    if expected.replication > REPLICAS_MAX {
         return Err(CommandError::TooMany { what: "replicas", max: REPLICAS_MAX });
     }
-    let brokers = Brokers::now(image);
-    assignments.iter().map(|replicas| place_one(image, &brokers, replicas, wanted)).collect()
+    let brokers = Brokers::current(image);
+    assignments.iter().map(|replicas| new_partition(image, &brokers, replicas, expected)).collect()
 }
 
-fn place_one(
+fn new_partition(
     image: &Image,
     brokers: &Brokers<'_>,
     replicas: &[BrokerId],
-    wanted: Replicas,
+    expected: PartitionSpec,
 ) -> Result<PartitionImage, CommandError> {
     let invalid = |reason| Err(CommandError::InvalidAssignment { reason });
     if replicas.is_empty() {
         return invalid("a partition has no replicas");
     }
-    if replicas.len() != wanted.replication {
+    if replicas.len() != expected.replication {
         return invalid("all partitions must have the same number of replicas");
     }
-    let repeats = |(place, broker)| replicas.iter().take(place).any(|earlier| earlier == broker);
+    let repeats = |(index, broker)| replicas.iter().take(index).any(|earlier| earlier == broker);
     if replicas.iter().enumerate().any(repeats) {
         return invalid("duplicate broker in a replica list");
     }
@@ -146,6 +147,6 @@ fn place_one(
     if replicas.iter().any(|broker| image.brokers.get(broker).is_some_and(BrokerImage::is_read_replica)) {
         return invalid("a broker is a read replica");
     }
-    let record = first_record(replicas, wanted.wal_ack, brokers);
+    let record = initial_partition_state(replicas, expected.wal_ack, brokers);
     record.map_or_else(|| invalid("all replicas are fenced or in controlled shutdown"), Ok)
 }

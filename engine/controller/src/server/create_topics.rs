@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use sakia_config::internal_topics::{WAL_METADATA_TOPIC, is_internal};
-use sakia_config::{Setting, Settings, TOPIC, TopicSettings, WalSettings};
+use sakia_config::{BrokerConfig, ConfigKey, TOPIC_KEYS, TopicConfig, WalConfig};
 use sakia_io::{now, random_u64, yield_now};
 use sakia_metadata::Image;
 use sakia_metadata::image::{Configs, WalAck};
-use sakia_metadata::store_capability::{CONFIRMING_FEATURE, level_needed};
+use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, required_level};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Uuid};
 use sakia_protocol::messages::create_topics::{
@@ -19,12 +19,14 @@ use sakia_protocol::messages::create_topics::{
 };
 use tracing::info;
 
-use super::{ApiError, ControllerApi, invalid_config, invalid_request, random_uuid, refusal, repeated, unproposed};
+use super::{
+    ApiError, ControllerApi, command_error, duplicates, invalid_config, invalid_request, propose_error, random_uuid,
+};
 use crate::CommandError;
 use crate::apply::check_topic_name;
 use crate::command::CreateTopic;
 use crate::limits::TOPIC_PARTITIONS_MAX;
-use crate::placement::{Wanted, place};
+use crate::placement::{PlacementRequest, place};
 use crate::server::TOPICS_PER_REQUEST_MAX;
 
 /// The lower bound on a request's timeout.
@@ -37,52 +39,53 @@ const SOURCE_DEFAULT: i8 = 5;
 
 /// A validated topic that is ready to be created.
 #[derive(Debug)]
-struct Plan {
+struct TopicPlan {
     command: CreateTopic,
-    settings: TopicSettings,
+    config: TopicConfig,
 }
 
 impl ControllerApi {
     pub(super) async fn create_topics(&self, body: CreateTopicsRequest) -> CreateTopicsResponse {
         let CreateTopicsRequest { topics, timeout_ms, validate_only } = body;
-        let active = self.activation().await.map_err(|error| unproposed(&error));
-        let active = active.and_then(|()| check_size(&topics));
+        let active = self.wait_until_active().await.map_err(|error| propose_error(&error));
+        let active = active.and_then(|()| check_request_size(&topics));
         let deadline = now() + Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0)).max(TIMEOUT_MIN);
-        let twice = repeated(topics.iter().map(|topic| topic.name.clone()));
-        let mut answered = BTreeSet::new();
+        let duplicated = duplicates(topics.iter().map(|topic| topic.name.clone()));
+        let mut responded = BTreeSet::new();
         let mut results = Vec::with_capacity(topics.len());
         for topic in topics {
             // Rejected and validate-only topics never wait, so yield to keep a large request from delaying broker
             // heartbeats.
             yield_now().await;
             let created = match &active {
-                Err(refusal) => Err(refusal.clone()),
-                Ok(()) if twice.contains(&topic.name) => Err(invalid_request("duplicate topic in request")),
+                Err(rejection) => Err(rejection.clone()),
+                Ok(()) if duplicated.contains(&topic.name) => Err(invalid_request("duplicate topic in request")),
                 Ok(()) if now() >= deadline => Err(ApiError::code(ErrorCode::RequestTimedOut)),
                 Ok(()) if validate_only => self.validate_topic(&topic),
                 Ok(()) => self.create_topic(&topic).await,
             };
-            if answered.insert(topic.name.clone()) {
+            if responded.insert(topic.name.clone()) {
                 let id = created.as_ref().map_or(Uuid::ZERO, |plan| plan.command.topic_id);
                 let topic_id = if validate_only { Uuid::ZERO } else { id };
-                results.push(CreatableTopicResult { topic_id, ..result(&self.settings, topic.name, created) });
+                results.push(CreatableTopicResult { topic_id, ..result(&self.config, topic.name, created) });
             }
         }
         CreateTopicsResponse { throttle_time_ms: 0, topics: results }
     }
 
-    fn validate_topic(&self, topic: &CreatableTopic) -> Result<Plan, ApiError> {
-        let plan = plan(&self.controller.image(), &self.settings, topic, random_uuid(), random_u64())?;
-        self.check(&plan.command.clone().into()).map_err(|error| refusal(&error))?;
+    fn validate_topic(&self, topic: &CreatableTopic) -> Result<TopicPlan, ApiError> {
+        let plan = plan_topic(&self.controller.image(), &self.config, topic, random_uuid(), random_u64())?;
+        self.check(&plan.command.clone().into()).map_err(|error| command_error(&error))?;
         Ok(plan)
     }
 
-    async fn create_topic(&self, topic: &CreatableTopic) -> Result<Plan, ApiError> {
-        let plan = plan(&self.controller.image(), &self.settings, topic, random_uuid(), random_u64())?;
-        if let Err(refusal) = self.propose(plan.command.clone()).await {
+    async fn create_topic(&self, topic: &CreatableTopic) -> Result<TopicPlan, ApiError> {
+        let plan = plan_topic(&self.controller.image(), &self.config, topic, random_uuid(), random_u64())?;
+        if let Err(rejection) = self.propose(plan.command.clone()).await {
             // If the controller chose the replicas, this error means that those brokers have been fenced since.
-            let is_ours = topic.assignments.is_empty() && refusal.code == ErrorCode::InvalidReplicaAssignment;
-            return Err(if is_ours { nobody_serves() } else { refusal });
+            let chosen_brokers_fenced =
+                topic.assignments.is_empty() && rejection.code == ErrorCode::InvalidReplicaAssignment;
+            return Err(if chosen_brokers_fenced { no_brokers_available() } else { rejection });
         }
         let CreateTopic { topic_id, name, assignments, .. } = &plan.command;
         info!(topic = name, id = %topic_id, partitions = assignments.len(), "created topic");
@@ -94,47 +97,54 @@ impl ControllerApi {
 ///
 /// Topics with the default partition count do not count towards the total, because auto-creation requests them in
 /// batches.
-fn check_size(topics: &[CreatableTopic]) -> Result<(), ApiError> {
+fn check_request_size(topics: &[CreatableTopic]) -> Result<(), ApiError> {
     if topics.len() > TOPICS_PER_REQUEST_MAX {
         return Err(invalid_request("too many topics in one request"));
     }
     let counts = topics.iter().map(|topic| usize::try_from(topic.num_partitions).unwrap_or(topic.assignments.len()));
     if counts.sum::<usize>() > TOPIC_PARTITIONS_MAX {
-        return Err(refusal(&CommandError::TooMany { what: "partitions in one request", max: TOPIC_PARTITIONS_MAX }));
+        return Err(command_error(&CommandError::TooMany {
+            what: "partitions in one request",
+            max: TOPIC_PARTITIONS_MAX,
+        }));
     }
     Ok(())
 }
 
 /// Validates one topic of the request and fills in defaults and replica assignments.
-fn plan(
+fn plan_topic(
     image: &Image,
-    defaults: &Settings,
+    defaults: &BrokerConfig,
     topic: &CreatableTopic,
     topic_id: Uuid,
     seed: u64,
-) -> Result<Plan, ApiError> {
-    check_topic_name(&topic.name).map_err(|error| refusal(&error))?;
+) -> Result<TopicPlan, ApiError> {
+    check_topic_name(&topic.name).map_err(|error| command_error(&error))?;
     if image.topic_named(&topic.name).is_some() {
-        return Err(refusal(&CommandError::TopicExists { name: topic.name.clone() }));
+        return Err(command_error(&CommandError::TopicExists { name: topic.name.clone() }));
     }
     let configs = configs(topic)?;
-    let settings = defaults.topic_defaults.with(&configs).map_err(|error| invalid_config(error.to_string()))?;
-    TopicSettings::check_together(&configs).map_err(|error| invalid_config(error.to_string()))?;
+    let effective =
+        defaults.topic_defaults.with_overrides(&configs).map_err(|error| invalid_config(error.to_string()))?;
+    TopicConfig::validate_overrides(&configs).map_err(|error| invalid_config(error.to_string()))?;
     let assignments = if topic.assignments.is_empty() {
-        let wanted = wanted(defaults, topic)?;
-        place(image, wanted, seed).map_err(|error| unplaced(wanted, &error))?
+        let request = placement_request(defaults, topic)?;
+        place(image, request, seed).map_err(|error| placement_error(request, &error))?
     } else {
-        assigned(topic)?
+        manual_assignments(topic)?
     };
-    if settings.tier {
+    if effective.remote_storage_enabled {
         check_tiering_allowed(&topic.name)?;
     }
-    if settings.wal_ack == WalAck::Object {
+    if effective.wal_ack == WalAck::Object {
         check_object_ack_allowed(&topic.name)?;
         check_brokers_support_object_ack(image, assignments.iter())?;
-        check_object_ack_is_tiered(&settings, &defaults.wal)?;
+        check_object_ack_is_tiered(&effective, &defaults.wal)?;
     }
-    Ok(Plan { command: CreateTopic { topic_id, name: topic.name.clone(), configs, assignments }, settings })
+    Ok(TopicPlan {
+        command: CreateTopic { topic_id, name: topic.name.clone(), configs, assignments },
+        config: effective,
+    })
 }
 
 /// Rejects tiered storage for internal topics, because the brokers load those only from local segments.
@@ -160,7 +170,7 @@ pub(super) fn check_brokers_support_object_ack<'a>(
     assignments: impl Iterator<Item = &'a Vec<BrokerId>>,
 ) -> Result<(), ApiError> {
     let level = |broker: &BrokerId| {
-        let range = image.brokers.get(broker).and_then(|broker| broker.features.get(CONFIRMING_FEATURE));
+        let range = image.brokers.get(broker).and_then(|broker| broker.features.get(OBJECT_ACK_FEATURE));
         range.map_or(0, |range| range.max)
     };
     for replicas in assignments {
@@ -171,7 +181,7 @@ pub(super) fn check_brokers_support_object_ack<'a>(
                  broker's log"
             )));
         }
-        let required = level_needed(replicas.len());
+        let required = required_level(replicas.len());
         if replicas.iter().any(|broker| level(broker) < required) {
             return Err(invalid_config(
                 "with one replica and a single-zone object store, losing the zone would lose records; use at least \
@@ -183,8 +193,8 @@ pub(super) fn check_brokers_support_object_ack<'a>(
 }
 
 /// Requires tiered storage for `remote.wal.ack=object`, because otherwise only retention frees WAL objects (R18).
-pub(super) fn check_object_ack_is_tiered(topic: &TopicSettings, wal: &WalSettings) -> Result<(), ApiError> {
-    if topic.tier || wal.allow_untiered {
+pub(super) fn check_object_ack_is_tiered(topic: &TopicConfig, wal: &WalConfig) -> Result<(), ApiError> {
+    if topic.remote_storage_enabled || wal.allow_untiered {
         return Ok(());
     }
     Err(invalid_config(
@@ -207,38 +217,38 @@ fn configs(topic: &CreatableTopic) -> Result<Configs, ApiError> {
 }
 
 /// Returns the partition count and replication factor for automatic assignment. -1 selects the default.
-fn wanted(defaults: &Settings, topic: &CreatableTopic) -> Result<Wanted, ApiError> {
+fn placement_request(defaults: &BrokerConfig, topic: &CreatableTopic) -> Result<PlacementRequest, ApiError> {
     let count = match topic.num_partitions {
-        -1 => Some(defaults.partitions_default),
+        -1 => Some(defaults.default_partitions),
         number => usize::try_from(number).ok().filter(|count| *count > 0),
     };
     let replication = match topic.replication_factor {
-        -1 => Some(defaults.replication_default),
+        -1 => Some(defaults.default_replication_factor),
         number => usize::try_from(number).ok().filter(|count| *count > 0),
     };
-    let refuse = |code, message: &str| ApiError::with_message(code, message);
+    let reject = |code, message: &str| ApiError::with_message(code, message);
     let count = count.ok_or_else(|| {
-        refuse(ErrorCode::InvalidPartitions, "number of partitions was set to an invalid non-positive value")
+        reject(ErrorCode::InvalidPartitions, "number of partitions was set to an invalid non-positive value")
     })?;
     if count > TOPIC_PARTITIONS_MAX {
-        return Err(refusal(&CommandError::TooMany { what: "partitions per topic", max: TOPIC_PARTITIONS_MAX }));
+        return Err(command_error(&CommandError::TooMany { what: "partitions per topic", max: TOPIC_PARTITIONS_MAX }));
     }
     let replication = replication.ok_or_else(|| {
-        refuse(ErrorCode::InvalidReplicationFactor, "replication factor was set to an invalid non-positive value")
+        reject(ErrorCode::InvalidReplicationFactor, "replication factor was set to an invalid non-positive value")
     })?;
-    Ok(Wanted { first: 0, count, replication })
+    Ok(PlacementRequest { first: 0, count, replication })
 }
 
-fn nobody_serves() -> ApiError {
+fn no_brokers_available() -> ApiError {
     let message = "no brokers are available; all are fenced, shutting down or not yet registered";
     ApiError::with_message(ErrorCode::InvalidReplicationFactor, message)
 }
 
-pub(super) fn unplaced(wanted: Wanted, error: &CommandError) -> ApiError {
-    let CommandError::InvalidReplicationFactor { known } = error else { return refusal(error) };
-    let replication = wanted.replication;
+pub(super) fn placement_error(request: PlacementRequest, error: &CommandError) -> ApiError {
+    let CommandError::InvalidReplicationFactor { known } = error else { return command_error(error) };
+    let replication = request.replication;
     let message = match known {
-        0 => return nobody_serves(),
+        0 => return no_brokers_available(),
         known => {
             format!("unable to replicate the partition {replication} time(s): only {known} broker(s) are registered")
         }
@@ -247,43 +257,43 @@ pub(super) fn unplaced(wanted: Wanted, error: &CommandError) -> ApiError {
 }
 
 /// Returns the client's manual assignment, which must cover consecutive partitions starting at 0.
-fn assigned(topic: &CreatableTopic) -> Result<Vec<Vec<BrokerId>>, ApiError> {
+fn manual_assignments(topic: &CreatableTopic) -> Result<Vec<Vec<BrokerId>>, ApiError> {
     if topic.num_partitions != -1 || topic.replication_factor != -1 {
         return Err(invalid_request(
             "the number of partitions and the replication factor must be -1 with a manual assignment",
         ));
     }
-    let mut rows: Vec<(i32, Vec<BrokerId>)> = Vec::new();
-    for row in &topic.assignments {
-        rows.push((row.partition_index, brokers(&row.broker_ids)?));
+    let mut entries: Vec<(i32, Vec<BrokerId>)> = Vec::new();
+    for entry in &topic.assignments {
+        entries.push((entry.partition_index, parse_broker_ids(&entry.broker_ids)?));
     }
-    rows.sort();
-    if rows.iter().zip(0i32..).any(|((index, _), expected)| *index != expected) {
+    entries.sort();
+    if entries.iter().zip(0i32..).any(|((index, _), expected)| *index != expected) {
         let message = "partitions should be a consecutive 0-based integer sequence";
         return Err(ApiError::with_message(ErrorCode::InvalidReplicaAssignment, message));
     }
-    Ok(rows.into_iter().map(|(_, brokers)| brokers).collect())
+    Ok(entries.into_iter().map(|(_, brokers)| brokers).collect())
 }
 
 /// Parses the broker IDs of a manual assignment.
-pub(super) fn brokers(ids: &[i32]) -> Result<Vec<BrokerId>, ApiError> {
+pub(super) fn parse_broker_ids(ids: &[i32]) -> Result<Vec<BrokerId>, ApiError> {
     let read = |id: &i32| {
-        let refused =
+        let invalid =
             || ApiError::with_message(ErrorCode::InvalidReplicaAssignment, format!("{id} is not a valid broker ID"));
-        BrokerId::from_wire(*id).ok_or_else(refused)
+        BrokerId::from_wire(*id).ok_or_else(invalid)
     };
     ids.iter().map(read).collect()
 }
 
-fn result(defaults: &Settings, name: String, created: Result<Plan, ApiError>) -> CreatableTopicResult {
+fn result(defaults: &BrokerConfig, name: String, created: Result<TopicPlan, ApiError>) -> CreatableTopicResult {
     match created {
-        Ok(Plan { command, settings }) => {
+        Ok(TopicPlan { command, config: effective }) => {
             let replication = command.assignments.first().map_or(0, Vec::len);
             CreatableTopicResult {
                 name,
                 num_partitions: i32::try_from(command.assignments.len()).expect("bounded by TOPIC_PARTITIONS_MAX"),
                 replication_factor: i16::try_from(replication).expect("bounded by REPLICAS_MAX"),
-                configs: Some(listing(defaults, &settings, &command.configs)),
+                configs: Some(describe_configs(defaults, &effective, &command.configs)),
                 ..CreatableTopicResult::default()
             }
         }
@@ -298,17 +308,21 @@ fn result(defaults: &Settings, name: String, created: Result<Plan, ApiError>) ->
 }
 
 /// Lists every config of the new topic with the source of its value.
-fn listing(defaults: &Settings, settings: &TopicSettings, own: &Configs) -> Vec<CreatableTopicConfigs> {
-    let row = |setting: &Setting| {
+fn describe_configs(
+    defaults: &BrokerConfig,
+    effective: &TopicConfig,
+    overrides: &Configs,
+) -> Vec<CreatableTopicConfigs> {
+    let entry = |key: &ConfigKey| {
         let config_source = match () {
-            () if own.contains_key(setting.name) => SOURCE_TOPIC,
-            () if defaults.texts.contains_key(setting.default) => SOURCE_STATIC_BROKER,
+            () if overrides.contains_key(key.name) => SOURCE_TOPIC,
+            () if defaults.properties.contains_key(key.default) => SOURCE_STATIC_BROKER,
             () => SOURCE_DEFAULT,
         };
-        let (name, value) = (setting.name.to_owned(), Some(settings.text(setting.name)?));
+        let (name, value) = (key.name.to_owned(), Some(effective.describe(key.name)?));
         Some(CreatableTopicConfigs { name, value, read_only: false, config_source, is_sensitive: false })
     };
-    TOPIC.iter().filter_map(row).collect()
+    TOPIC_KEYS.iter().filter_map(entry).collect()
 }
 
 #[cfg(test)]
@@ -317,8 +331,8 @@ mod tests {
 
     use super::*;
 
-    fn settings() -> Settings {
-        let texts = [
+    fn broker_config() -> BrokerConfig {
+        let properties = [
             ("process.roles", "controller"),
             ("node.id", "3"),
             ("log.dirs", "/data"),
@@ -327,8 +341,8 @@ mod tests {
             ("num.partitions", "4"),
             ("log.retention.ms", "1000"),
         ];
-        let texts = texts.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
-        Settings::from_properties(&texts).expect("the config is valid").0
+        let properties = properties.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
+        BrokerConfig::from_properties(&properties).expect("the config is valid").0
     }
 
     fn topic(name: &str) -> CreatableTopic {
@@ -341,8 +355,8 @@ mod tests {
     }
 
     fn code(topic: &CreatableTopic) -> ErrorCode {
-        let planned = plan(&Image::default(), &settings(), topic, Uuid::from_bytes([1; 16]), 7);
-        planned.map_or_else(|refusal| refusal.code, |_| ErrorCode::None)
+        let planned = plan_topic(&Image::default(), &broker_config(), topic, Uuid::from_bytes([1; 16]), 7);
+        planned.map_or_else(|rejection| rejection.code, |_| ErrorCode::None)
     }
 
     #[test]
@@ -356,8 +370,9 @@ mod tests {
 
     #[test]
     fn total_partitions_per_request_are_limited() {
-        let code =
-            |topics: &[CreatableTopic]| check_size(topics).map_or_else(|refusal| refusal.code, |()| ErrorCode::None);
+        let code = |topics: &[CreatableTopic]| {
+            check_request_size(topics).map_or_else(|rejection| rejection.code, |()| ErrorCode::None)
+        };
         let half = CreatableTopic { num_partitions: 5_000, ..topic("t") };
         assert_eq!(code(&[half.clone(), half.clone(), topic("u")]), ErrorCode::None);
         assert_eq!(code(&[half.clone(), CreatableTopic { num_partitions: 5_001, ..half }]), ErrorCode::PolicyViolation);
@@ -379,28 +394,28 @@ mod tests {
 
     #[test]
     fn wal_metadata_topic_cannot_use_object_ack() {
-        let why = |name: &str| {
+        let error_message = |name: &str| {
             let config = CreatableTopicConfig { name: "remote.wal.ack".to_owned(), value: Some("object".to_owned()) };
-            let row = CreatableReplicaAssignment { partition_index: 0, broker_ids: vec![1] };
-            let topic = CreatableTopic { assignments: vec![row], configs: vec![config], ..topic(name) };
-            let planned = plan(&Image::default(), &settings(), &topic, Uuid::from_bytes([1; 16]), 7);
+            let entry = CreatableReplicaAssignment { partition_index: 0, broker_ids: vec![1] };
+            let topic = CreatableTopic { assignments: vec![entry], configs: vec![config], ..topic(name) };
+            let planned = plan_topic(&Image::default(), &broker_config(), &topic, Uuid::from_bytes([1; 16]), 7);
             planned.expect_err("no broker is registered").message.unwrap_or_default()
         };
-        assert!(why(WAL_METADATA_TOPIC).contains("describes WAL objects"));
-        assert!(!why("orders").contains("describes WAL objects"));
+        assert!(error_message(WAL_METADATA_TOPIC).contains("describes WAL objects"));
+        assert!(!error_message("orders").contains("describes WAL objects"));
     }
 
     #[test]
     fn manual_assignment_excludes_counts_and_has_no_gaps() {
-        let rows = |numbers: &[i32]| {
-            let row = |number: &i32| CreatableReplicaAssignment { partition_index: *number, broker_ids: vec![2, 1] };
-            numbers.iter().map(row).collect::<Vec<_>>()
+        let entries = |numbers: &[i32]| {
+            let entry = |number: &i32| CreatableReplicaAssignment { partition_index: *number, broker_ids: vec![2, 1] };
+            numbers.iter().map(entry).collect::<Vec<_>>()
         };
-        let manual = CreatableTopic { assignments: rows(&[1, 0]), ..topic("t") };
+        let manual = CreatableTopic { assignments: entries(&[1, 0]), ..topic("t") };
         assert_eq!(code(&manual), ErrorCode::None);
         assert_eq!(code(&CreatableTopic { num_partitions: 2, ..manual.clone() }), ErrorCode::InvalidRequest);
         for numbers in [&[0, 2][..], &[1], &[0, 0]] {
-            let gap = CreatableTopic { assignments: rows(numbers), ..topic("t") };
+            let gap = CreatableTopic { assignments: entries(numbers), ..topic("t") };
             assert_eq!(code(&gap), ErrorCode::InvalidReplicaAssignment, "{numbers:?}");
         }
     }
@@ -408,9 +423,10 @@ mod tests {
     #[test]
     fn response_lists_the_source_of_each_config() {
         let configs = BTreeMap::from([("segment.bytes".to_owned(), "2097152".to_owned())]);
-        let settings = settings();
-        let rows = listing(&settings, &settings.topic_defaults.with(&configs).unwrap(), &configs);
-        let source = |name: &str| rows.iter().find(|row| row.name == name).map(|row| row.config_source);
+        let effective = broker_config();
+        let entries =
+            describe_configs(&effective, &effective.topic_defaults.with_overrides(&configs).unwrap(), &configs);
+        let source = |name: &str| entries.iter().find(|entry| entry.name == name).map(|entry| entry.config_source);
         assert_eq!(source("segment.bytes"), Some(SOURCE_TOPIC));
         assert_eq!(source("retention.ms"), Some(SOURCE_STATIC_BROKER));
         assert_eq!(source("flush.ms"), Some(SOURCE_DEFAULT));

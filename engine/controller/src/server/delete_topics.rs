@@ -11,7 +11,7 @@ use sakia_protocol::messages::delete_topics::{
 };
 use tracing::info;
 
-use super::{ApiError, ControllerApi, invalid_request, named_topic, refusal, unproposed};
+use super::{ApiError, ControllerApi, command_error, find_topic, invalid_request, propose_error};
 use crate::CommandError;
 use crate::command::DeleteTopic;
 use crate::server::TOPICS_PER_REQUEST_MAX;
@@ -23,23 +23,23 @@ impl ControllerApi {
             ..6 => body.topic_names.into_iter().map(named).collect(),
             _ => body.topics,
         };
-        let active = self.activation().await.map_err(|error| unproposed(&error));
+        let active = self.wait_until_active().await.map_err(|error| propose_error(&error));
         let too_many = topics.len() > TOPICS_PER_REQUEST_MAX;
         let mut seen = BTreeSet::new();
         let mut responses = Vec::with_capacity(topics.len());
         for topic in topics {
-            let found = match &active {
-                Err(refusal) => Err(refusal.clone()),
+            let resolved = match &active {
+                Err(rejection) => Err(rejection.clone()),
                 Ok(()) if too_many => Err(invalid_request("too many topics in one request")),
-                Ok(()) => find(&self.controller.image(), &topic),
+                Ok(()) => resolve_topic(&self.controller.image(), &topic),
             };
-            let deleted = match found {
+            let deleted = match resolved {
                 Ok((id, name)) if seen.insert(id) => match self.delete_topic(id, &name).await {
                     Ok(()) => Ok((id, name)),
-                    Err(refusal) => Err(in_the_words_of(&topic, refusal)),
+                    Err(rejection) => Err(map_unknown_topic_id(&topic, rejection)),
                 },
                 Ok(_) => Err(invalid_request("duplicate topic in request")),
-                Err(refusal) => Err(refusal),
+                Err(rejection) => Err(rejection),
             };
             responses.push(result(topic, deleted));
         }
@@ -54,29 +54,29 @@ impl ControllerApi {
 }
 
 /// Returns the ID and name of the requested topic if it exists and may be deleted.
-fn find(image: &Image, topic: &DeleteTopicState) -> Result<(TopicId, String), ApiError> {
-    let found = match (&topic.name, topic.topic_id.is_zero()) {
-        (Some(name), true) => named_topic(image, name)?,
+fn resolve_topic(image: &Image, topic: &DeleteTopicState) -> Result<(TopicId, String), ApiError> {
+    let resolved = match (&topic.name, topic.topic_id.is_zero()) {
+        (Some(name), true) => find_topic(image, name)?,
         (None, false) => {
             let topic_id = topic.topic_id;
-            image.topic(&topic_id).ok_or_else(|| refusal(&CommandError::UnknownTopicId { topic_id }))?
+            image.topic(&topic_id).ok_or_else(|| command_error(&CommandError::UnknownTopicId { topic_id }))?
         }
         (Some(_), false) => return Err(invalid_request("specify either the topic name or the topic ID, not both")),
         (None, true) => return Err(invalid_request("neither a topic name nor a topic ID was specified")),
     };
-    if is_internal(&found.name) {
+    if is_internal(&resolved.name) {
         return Err(invalid_request("internal topics cannot be deleted"));
     }
-    Ok((found.id, found.name.clone()))
+    Ok((resolved.id, resolved.name.clone()))
 }
 
 /// Reports a concurrently deleted topic as `UNKNOWN_TOPIC_OR_PARTITION` if the client identified it by name.
-fn in_the_words_of(topic: &DeleteTopicState, refusal: ApiError) -> ApiError {
+fn map_unknown_topic_id(topic: &DeleteTopicState, rejection: ApiError) -> ApiError {
     match &topic.name {
-        Some(name) if refusal.code == ErrorCode::UnknownTopicId => {
+        Some(name) if rejection.code == ErrorCode::UnknownTopicId => {
             ApiError::with_message(ErrorCode::UnknownTopicOrPartition, format!("no topic is named {name}"))
         }
-        _ => refusal,
+        _ => rejection,
     }
 }
 
@@ -102,7 +102,7 @@ mod tests {
     fn topic_is_identified_by_either_name_or_id() {
         let code = |name: Option<&str>, id: u8| {
             let topic = DeleteTopicState { name: name.map(str::to_owned), topic_id: Uuid::from_bytes([id; 16]) };
-            find(&Image::default(), &topic).map_or_else(|refusal| refusal.code, |_| ErrorCode::None)
+            resolve_topic(&Image::default(), &topic).map_or_else(|rejection| rejection.code, |_| ErrorCode::None)
         };
         assert_eq!(code(Some("t"), 1), ErrorCode::InvalidRequest);
         assert_eq!(code(None, 0), ErrorCode::InvalidRequest);
@@ -110,7 +110,7 @@ mod tests {
         assert_eq!(code(None, 1), ErrorCode::UnknownTopicId);
         let by = |name: Option<&str>| DeleteTopicState { name: name.map(str::to_owned), topic_id: Uuid::ZERO };
         let unknown = || ApiError::code(ErrorCode::UnknownTopicId);
-        assert_eq!(in_the_words_of(&by(Some("t")), unknown()).code, ErrorCode::UnknownTopicOrPartition);
-        assert_eq!(in_the_words_of(&by(None), unknown()).code, ErrorCode::UnknownTopicId);
+        assert_eq!(map_unknown_topic_id(&by(Some("t")), unknown()).code, ErrorCode::UnknownTopicOrPartition);
+        assert_eq!(map_unknown_topic_id(&by(None), unknown()).code, ErrorCode::UnknownTopicId);
     }
 }

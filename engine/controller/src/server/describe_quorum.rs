@@ -17,16 +17,16 @@ const UNKNOWN: i64 = -1;
 
 impl ControllerApi {
     pub(super) async fn describe_quorum(&self, body: DescribeQuorumRequest) -> DescribeQuorumResponse {
-        if let Err(error) = self.activation().await {
+        if let Err(error) = self.wait_until_active().await {
             let (error_code, error_message) = (error.code(), Some(error.to_string()));
             return DescribeQuorumResponse { error_code, error_message, ..DescribeQuorumResponse::default() };
         }
         let is_known = is_metadata_log(&body.topics);
         let topics = body.topics.into_iter().map(|topic| {
-            let partitions = topic.partitions.iter().map(|row| match is_known {
+            let partitions = topic.partitions.iter().map(|partition| match is_known {
                 true => self.quorum(),
                 false => PartitionResult {
-                    partition_index: row.partition_index,
+                    partition_index: partition.partition_index,
                     error_code: ErrorCode::UnknownTopicOrPartition.code(),
                     ..PartitionResult::default()
                 },
@@ -42,14 +42,14 @@ impl ControllerApi {
         let state = |(node, last): (BrokerId, Option<MetadataIndex>)| ReplicaState {
             replica_id: node.get(),
             replica_directory_id: Uuid::ZERO,
-            log_end_offset: last.map_or(UNKNOWN, behind),
+            log_end_offset: last.map_or(UNKNOWN, end_offset),
             last_fetch_timestamp: UNKNOWN,
             last_caught_up_timestamp: if last >= Some(committed) { wall_clock_ms() } else { UNKNOWN },
         };
         PartitionResult {
             leader_id: BrokerId::to_wire(leadership.leader),
             leader_epoch: i32::try_from(leadership.term).unwrap_or(i32::MAX),
-            high_watermark: behind(committed),
+            high_watermark: end_offset(committed),
             current_voters: self.controller.voters().into_iter().map(state).collect(),
             observers: self.controller.followers().into_iter().map(state).collect(),
             ..PartitionResult::default()
@@ -57,13 +57,12 @@ impl ControllerApi {
     }
 
     fn nodes(&self) -> Vec<Node> {
-        let name =
-            self.settings.controller_listeners.first().map_or_else(String::new, |listener| listener.name.clone());
+        let name = self.config.controller_listeners.first().map_or_else(String::new, |listener| listener.name.clone());
         let node = |voter: &sakia_config::Voter| Node {
             node_id: voter.id.get(),
             listeners: vec![Listener { name: name.clone(), host: voter.host.clone(), port: voter.port }],
         };
-        self.settings.voters.iter().map(node).collect()
+        self.config.voters.iter().map(node).collect()
     }
 }
 
@@ -75,6 +74,6 @@ fn is_metadata_log(topics: &[TopicData]) -> bool {
 }
 
 /// Converts the index of the last entry to Kafka's exclusive end offset.
-fn behind(index: MetadataIndex) -> i64 {
+fn end_offset(index: MetadataIndex) -> i64 {
     index.get() + 1
 }

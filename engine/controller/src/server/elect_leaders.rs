@@ -8,26 +8,26 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Moment, now, sleep};
-use sakia_metadata::event::LeaderWanted;
+use sakia_io::{Instant, now, sleep};
+use sakia_metadata::event::LeaderTransferRequested;
 use sakia_metadata::{Event, Image};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{PartitionIndex, PartitionKey};
+use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
 use sakia_protocol::messages::elect_leaders::{
     ElectLeadersRequest, ElectLeadersResponse, PartitionResult, ReplicaElectionResult, TopicPartitions,
 };
 use tracing::{info, warn};
 
-use super::{ApiError, ControllerApi, invalid_request, refusal, unproposed};
+use super::{ApiError, ControllerApi, command_error, invalid_request, propose_error};
 use crate::CommandError;
-use crate::command::{ElectLeaders, Election};
+use crate::command::{ElectLeaders, ElectionType};
 use crate::limits::CLUSTER_PARTITIONS_MAX;
 
 /// The maximum time that a response waits for leadership transfers, regardless of the client's timeout.
-const ELECTION_ANSWER_MAX: Duration = Duration::from_secs(15);
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// The delay between batches of automatic elections, which gives producers time to find the new leaders.
-const ELECTIONS_PAUSE: Duration = Duration::from_secs(1);
+const REBALANCE_BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// The maximum number of elections in one metadata log entry. All events of an entry must fit in the buffer from which
 /// brokers fetch them.
@@ -35,11 +35,11 @@ pub(super) const ELECTIONS_PER_ENTRY_MAX: usize = 1_000;
 const _: () = assert!(ELECTIONS_PER_ENTRY_MAX < crate::limits::RECENT_EVENTS_MAX);
 
 /// One partition of a request and the outcome of its election.
-struct Row {
+struct PartitionElection {
     /// Shared by all partitions of a topic, because a request can combine a long name with very many partitions.
     topic: Rc<str>,
     partition: i32,
-    outcome: Result<PartitionKey, ApiError>,
+    outcome: Result<TopicIdPartition, ApiError>,
 }
 
 impl ControllerApi {
@@ -50,110 +50,117 @@ impl ControllerApi {
             let error_code = ErrorCode::InvalidRequest.code();
             return ElectLeadersResponse { error_code, ..Default::default() };
         }
-        match self.elected(&body).await {
-            Ok(rows) => ElectLeadersResponse { replica_election_results: results(rows), ..Default::default() },
-            Err(refusal) => {
+        match self.try_elect_leaders(&body).await {
+            Ok(elections) => {
+                ElectLeadersResponse { replica_election_results: results(elections), ..Default::default() }
+            }
+            Err(rejection) => {
                 // Version 0 has no top-level error code, so each partition reports the error too.
-                let rows = rows_of(named, |_, _| Err(refusal.clone()));
-                let (error_code, replica_election_results) = (refusal.code.code(), results(rows));
+                let elections = requested_elections(named, |_, _| Err(rejection.clone()));
+                let (error_code, replica_election_results) = (rejection.code.code(), results(elections));
                 ElectLeadersResponse { error_code, replica_election_results, ..Default::default() }
             }
         }
     }
 
-    async fn elected(&self, body: &ElectLeadersRequest) -> Result<Vec<Row>, ApiError> {
+    async fn try_elect_leaders(&self, body: &ElectLeadersRequest) -> Result<Vec<PartitionElection>, ApiError> {
         let election = match body.election_type {
-            0 => Election::Preferred,
-            1 => Election::Unclean,
+            0 => ElectionType::Preferred,
+            1 => ElectionType::Unclean,
             other => return Err(invalid_request(&format!("unknown election type {other}"))),
         };
-        self.activation().await.map_err(|error| unproposed(&error))?;
+        self.wait_until_active().await.map_err(|error| propose_error(&error))?;
         let limit = Duration::from_millis(u64::try_from(body.timeout_ms).unwrap_or(0));
         // Respond before the broker that forwarded the request times out.
-        let deadline = now() + (limit / 2).min(ELECTION_ANSWER_MAX);
+        let deadline = now() + (limit / 2).min(ELECTION_WAIT_MAX);
         let image = self.controller.image();
         let is_for_all = body.topic_partitions.is_none();
-        let mut rows = match &body.topic_partitions {
-            Some(topics) => rows_of(topics, |topic, partition| find(&image, topic, partition)),
-            None => every_partition(&image),
+        let mut elections = match &body.topic_partitions {
+            Some(topics) => requested_elections(topics, |topic, partition| resolve_partition(&image, topic, partition)),
+            None => elections_for_all_partitions(&image),
         };
-        let mut wanted: BTreeMap<PartitionKey, LeaderWanted> = BTreeMap::new();
-        let mut named: Vec<&mut Row> = rows.iter_mut().filter(|row| row.outcome.is_ok()).collect();
-        for rows in named.chunks_mut(ELECTIONS_PER_ENTRY_MAX) {
-            let keys = rows.iter().filter_map(|row| row.outcome.as_ref().ok().copied()).collect();
-            let (asked, refused) = self.elect(election, keys).await?;
-            wanted.extend(asked.into_iter().map(|asked| (asked.key, asked)));
-            for (place, error) in refused {
-                rows[place].outcome = Err(in_names(&error));
+        let mut transfer: BTreeMap<TopicIdPartition, LeaderTransferRequested> = BTreeMap::new();
+        let mut named: Vec<&mut PartitionElection> =
+            elections.iter_mut().filter(|entry| entry.outcome.is_ok()).collect();
+        for elections in named.chunks_mut(ELECTIONS_PER_ENTRY_MAX) {
+            let keys = elections.iter().filter_map(|entry| entry.outcome.as_ref().ok().copied()).collect();
+            let (requested, rejected) = self.elect(election, keys).await?;
+            transfer.extend(requested.into_iter().map(|requested| (requested.key, requested)));
+            for (index, error) in rejected {
+                elections[index].outcome = Err(map_unknown_topic_id(&error));
             }
         }
-        self.wait_until_handed_over(&wanted, deadline).await;
+        self.wait_for_transfers(&transfer, deadline).await;
         let image = self.controller.image();
-        for row in &mut rows {
-            let asked = row.outcome.as_ref().ok().and_then(|key| wanted.get(key));
-            if let Some(Err(refusal)) = asked.map(|wanted| check(&image, wanted)) {
-                row.outcome = Err(refusal);
+        for entry in &mut elections {
+            let requested = entry.outcome.as_ref().ok().and_then(|key| transfer.get(key));
+            if let Some(Err(rejection)) = requested.map(|transfer| check_transferred(&image, transfer)) {
+                entry.outcome = Err(rejection);
             }
         }
-        let is_needless = |row: &Row| matches!(&row.outcome, Err(why) if why.code == ErrorCode::ElectionNotNeeded);
-        rows.retain(|row| !(is_for_all && is_needless(row)));
-        Ok(rows)
+        let is_not_needed = |entry: &PartitionElection| matches!(&entry.outcome, Err(error) if error.code == ErrorCode::ElectionNotNeeded);
+        elections.retain(|entry| !(is_for_all && is_not_needed(entry)));
+        Ok(elections)
     }
 
     /// Proposes elections. Returns the requested leadership transfers and the rejected partitions by index.
     async fn elect(
         &self,
-        election: Election,
-        partitions: Vec<PartitionKey>,
-    ) -> Result<(Vec<LeaderWanted>, Vec<(usize, CommandError)>), ApiError> {
+        election: ElectionType,
+        partitions: Vec<TopicIdPartition>,
+    ) -> Result<(Vec<LeaderTransferRequested>, Vec<(usize, CommandError)>), ApiError> {
         let command = ElectLeaders { election, partitions }.into();
-        let decision = self.decision(&command).map_err(|error| refusal(&error))?;
+        let decision = self.dry_run(&command).map_err(|error| command_error(&error))?;
         if decision.events.is_empty() {
-            return Ok((Vec::new(), decision.refused));
+            return Ok((Vec::new(), decision.rejected));
         }
-        let committed = self.controller.propose(command).await.map_err(|error| unproposed(&error))?;
-        let wanted = committed.events.into_iter().filter_map(|event| match event {
-            Event::LeaderWanted(wanted) => Some(wanted),
+        let committed = self.controller.propose(command).await.map_err(|error| propose_error(&error))?;
+        let transfer = committed.events.into_iter().filter_map(|event| match event {
+            Event::LeaderTransferRequested(transfer) => Some(transfer),
             _ => None,
         });
-        Ok((wanted.collect(), committed.refused))
+        Ok((transfer.collect(), committed.rejected))
     }
 
-    async fn wait_until_handed_over(&self, wanted: &BTreeMap<PartitionKey, LeaderWanted>, deadline: Moment) {
+    async fn wait_for_transfers(
+        &self,
+        transfer: &BTreeMap<TopicIdPartition, LeaderTransferRequested>,
+        deadline: Instant,
+    ) {
         loop {
             let image = self.controller.image();
-            let leads_on = |wanted: &LeaderWanted| {
-                image.partition(&wanted.key).is_some_and(|record| record.leader_epoch == wanted.leader_epoch)
+            let is_pending = |transfer: &LeaderTransferRequested| {
+                image.partition(&transfer.key).is_some_and(|record| record.leader_epoch == transfer.leader_epoch)
             };
-            let left = deadline - now();
-            if left.is_zero() || !wanted.values().any(leads_on) || !self.controller.is_active() {
+            let remaining = deadline - now();
+            if remaining.is_zero() || !transfer.values().any(is_pending) || !self.controller.is_active() {
                 return;
             }
-            self.controller.wait_past(image.index, left).await;
+            self.controller.wait_for_entry_after(image.index, remaining).await;
         }
     }
 
     /// Runs preferred leader elections at the given interval while this controller is active.
-    pub(super) async fn balance_leaders(self: Rc<Self>, interval: Duration) {
+    pub(super) async fn run_leader_rebalance_loop(self: Rc<Self>, interval: Duration) {
         loop {
             sleep(interval).await;
             if !self.controller.is_active() {
                 continue;
             }
-            let partitions = led_by_others(&self.controller.image());
+            let partitions = imbalanced_partitions(&self.controller.image());
             for partitions in partitions.chunks(ELECTIONS_PER_ENTRY_MAX) {
-                match self.elect(Election::Preferred, partitions.to_vec()).await {
-                    Ok((wanted, _)) => info!(partitions = wanted.len(), "started preferred leader elections"),
-                    Err(why) => warn!(code = why.code.name(), "failed to start preferred leader elections"),
+                match self.elect(ElectionType::Preferred, partitions.to_vec()).await {
+                    Ok((transfer, _)) => info!(partitions = transfer.len(), "started preferred leader elections"),
+                    Err(error) => warn!(code = error.code.name(), "failed to start preferred leader elections"),
                 }
-                sleep(ELECTIONS_PAUSE).await;
+                sleep(REBALANCE_BATCH_DELAY).await;
             }
         }
     }
 }
 
 /// Returns the partitions whose preferred replica is eligible to lead but is not the leader.
-fn led_by_others(image: &Image) -> Vec<PartitionKey> {
+fn imbalanced_partitions(image: &Image) -> Vec<TopicIdPartition> {
     let could_lead = |id| image.brokers.get(&id).is_some_and(|broker| broker.is_active());
     let others = image.partitions().filter(|(_, record)| {
         let preferred = record.replicas.first().copied();
@@ -165,61 +172,68 @@ fn led_by_others(image: &Image) -> Vec<PartitionKey> {
 }
 
 /// Reports a concurrently deleted topic as an unknown partition, because the client identified it by name.
-fn in_names(error: &CommandError) -> ApiError {
+fn map_unknown_topic_id(error: &CommandError) -> ApiError {
     match error {
-        CommandError::UnknownTopicId { .. } => refusal(&CommandError::UnknownPartition),
-        error => refusal(error),
+        CommandError::UnknownTopicId { .. } => command_error(&CommandError::UnknownPartition),
+        error => command_error(error),
     }
 }
 
 /// Checks that the requested leadership transfer has completed.
-fn check(image: &Image, wanted: &LeaderWanted) -> Result<(), ApiError> {
-    match image.partition(&wanted.key) {
-        None => Err(refusal(&CommandError::UnknownPartition)),
-        Some(record) if record.leader == Some(wanted.to) => Ok(()),
-        Some(record) if record.leader_epoch == wanted.leader_epoch => {
-            let why = "timed out waiting for the current leader to transfer leadership";
-            Err(ApiError::with_message(ErrorCode::RequestTimedOut, why))
+fn check_transferred(image: &Image, transfer: &LeaderTransferRequested) -> Result<(), ApiError> {
+    match image.partition(&transfer.key) {
+        None => Err(command_error(&CommandError::UnknownPartition)),
+        Some(record) if record.leader == Some(transfer.to) => Ok(()),
+        Some(record) if record.leader_epoch == transfer.leader_epoch => {
+            let error = "timed out waiting for the current leader to transfer leadership";
+            Err(ApiError::with_message(ErrorCode::RequestTimedOut, error))
         }
-        Some(_) => Err(refusal(&CommandError::PreferredLeaderNotAvailable)),
+        Some(_) => Err(command_error(&CommandError::PreferredLeaderNotAvailable)),
     }
 }
 
-fn find(image: &Image, topic: &str, partition: i32) -> Result<PartitionKey, ApiError> {
+fn resolve_partition(image: &Image, topic: &str, partition: i32) -> Result<TopicIdPartition, ApiError> {
     let key = image.topic_named(topic).zip(PartitionIndex::from_wire(partition));
-    let key = key.map(|(topic, partition)| PartitionKey { topic_id: topic.id, partition });
+    let key = key.map(|(topic, partition)| TopicIdPartition { topic_id: topic.id, partition });
     let key = key.filter(|key| image.partition(key).is_some());
-    key.ok_or_else(|| refusal(&CommandError::UnknownPartition))
+    key.ok_or_else(|| command_error(&CommandError::UnknownPartition))
 }
 
-fn rows_of(topics: &[TopicPartitions], outcome: impl Fn(&str, i32) -> Result<PartitionKey, ApiError>) -> Vec<Row> {
-    let mut rows = Vec::new();
+fn requested_elections(
+    topics: &[TopicPartitions],
+    outcome: impl Fn(&str, i32) -> Result<TopicIdPartition, ApiError>,
+) -> Vec<PartitionElection> {
+    let mut elections = Vec::new();
     for TopicPartitions { topic, partitions } in topics {
         let name: Rc<str> = topic.as_str().into();
-        let row =
-            |partition: &i32| Row { topic: name.clone(), partition: *partition, outcome: outcome(topic, *partition) };
-        rows.extend(partitions.iter().map(row));
+        let entry = |partition: &i32| PartitionElection {
+            topic: name.clone(),
+            partition: *partition,
+            outcome: outcome(topic, *partition),
+        };
+        elections.extend(partitions.iter().map(entry));
     }
-    rows
+    elections
 }
 
-fn every_partition(image: &Image) -> Vec<Row> {
-    let mut rows = Vec::new();
+fn elections_for_all_partitions(image: &Image) -> Vec<PartitionElection> {
+    let mut elections = Vec::new();
     for topic in image.topics_by_name() {
         let name: Rc<str> = topic.name.as_str().into();
-        rows.extend(topic.keys().map(|key| Row {
+        elections.extend(topic.keys().map(|key| PartitionElection {
             topic: name.clone(),
             partition: key.partition.get(),
             outcome: Ok(key),
         }));
     }
-    rows
+    elections
 }
 
-fn results(rows: Vec<Row>) -> Vec<ReplicaElectionResult> {
+fn results(elections: Vec<PartitionElection>) -> Vec<ReplicaElectionResult> {
     let mut results: Vec<ReplicaElectionResult> = Vec::new();
-    for Row { topic, partition, outcome } in rows {
-        let (code, error_message) = outcome.map_or_else(|why| (why.code, why.message), |_| (ErrorCode::None, None));
+    for PartitionElection { topic, partition, outcome } in elections {
+        let (code, error_message) =
+            outcome.map_or_else(|error| (error.code, error.message), |_| (ErrorCode::None, None));
         let result = PartitionResult { partition_id: partition, error_code: code.code(), error_message };
         match results.last_mut().filter(|last| *last.topic == *topic) {
             Some(last) => last.partition_result.push(result),
@@ -235,15 +249,17 @@ mod tests {
 
     #[test]
     fn topic_name_is_shared_by_all_its_partitions() {
-        let asked = TopicPartitions { topic: "x".repeat(32_000), partitions: vec![0; 100] };
-        let rows = rows_of(&[asked], |topic, partition| find(&Image::default(), topic, partition));
-        assert_eq!(Rc::strong_count(&rows[0].topic), 100);
-        let results = results(rows);
+        let requested = TopicPartitions { topic: "x".repeat(32_000), partitions: vec![0; 100] };
+        let elections = requested_elections(&[requested], |topic, partition| {
+            resolve_partition(&Image::default(), topic, partition)
+        });
+        assert_eq!(Rc::strong_count(&elections[0].topic), 100);
+        let results = results(elections);
         assert_eq!((results.len(), results[0].topic.len(), results[0].partition_result.len()), (1, 32_000, 100));
-        let of_one = &results[0].partition_result[0];
-        assert_eq!(of_one.error_code, ErrorCode::UnknownTopicOrPartition.code());
+        let first = &results[0].partition_result[0];
+        assert_eq!(first.error_code, ErrorCode::UnknownTopicOrPartition.code());
         assert!(
-            of_one.error_message.as_ref().is_some_and(|why| why.len() < 100),
+            first.error_message.as_ref().is_some_and(|error| error.len() < 100),
             "the message must not repeat the topic name"
         );
     }

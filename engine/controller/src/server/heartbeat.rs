@@ -9,7 +9,7 @@ use sakia_protocol::messages::broker_heartbeat::{BrokerHeartbeatRequest, BrokerH
 use tracing::debug;
 
 use super::ControllerApi;
-use crate::{Heartbeat, Wish};
+use crate::{Heartbeat, TargetState};
 
 impl ControllerApi {
     pub(super) async fn heartbeat(&self, body: BrokerHeartbeatRequest) -> BrokerHeartbeatResponse {
@@ -17,27 +17,27 @@ impl ControllerApi {
         let ids = (BrokerId::from_wire(body.broker_id), BrokerEpoch::from_wire(body.broker_epoch));
         let (Some(broker), Some(broker_epoch)) = ids else { return error(ErrorCode::StaleBrokerEpoch.code()) };
         let applied = MetadataIndex::from_wire(body.current_metadata_offset).unwrap_or(MetadataIndex::ZERO);
-        let heartbeat = Heartbeat { broker, broker_epoch, applied, wish: wish(&body) };
+        let heartbeat = Heartbeat { broker, broker_epoch, applied, target_state: target_state(&body) };
         match self.controller.heartbeat(heartbeat).await {
-            Ok(answer) => BrokerHeartbeatResponse {
+            Ok(outcome) => BrokerHeartbeatResponse {
                 throttle_time_ms: 0,
                 error_code: ErrorCode::None.code(),
-                is_caught_up: answer.is_caught_up,
-                is_fenced: answer.is_fenced,
-                should_shut_down: answer.should_shut_down,
+                is_caught_up: outcome.is_caught_up,
+                is_fenced: outcome.is_fenced,
+                should_shut_down: outcome.should_shut_down,
             },
-            Err(refused) => {
-                debug!(%broker, %broker_epoch, "rejected broker heartbeat: {refused}");
-                error(refused.code())
+            Err(rejection) => {
+                debug!(%broker, %broker_epoch, "rejected broker heartbeat: {rejection}");
+                error(rejection.code())
             }
         }
     }
 }
 
-fn wish(body: &BrokerHeartbeatRequest) -> Wish {
+fn target_state(body: &BrokerHeartbeatRequest) -> TargetState {
     match (body.want_shut_down, body.want_fence) {
-        (true, _) => Wish::Stopped,
-        (false, true) => Wish::Fenced,
-        (false, false) => Wish::Active,
+        (true, _) => TargetState::Stopped,
+        (false, true) => TargetState::Fenced,
+        (false, false) => TargetState::Active,
     }
 }

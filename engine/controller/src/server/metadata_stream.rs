@@ -19,18 +19,18 @@ const STREAM_EVENT_BYTES_SOFT_MAX: usize = 8 << 20;
 
 impl ControllerApi {
     pub(super) async fn metadata_stream(&self, body: MetadataStreamRequest) -> MetadataStreamResponse {
-        self.streamed(&body).await.unwrap_or_else(|refusal| MetadataStreamResponse {
-            error_code: refusal.code.code(),
-            error_message: refusal.message,
+        self.try_metadata_stream(&body).await.unwrap_or_else(|rejection| MetadataStreamResponse {
+            error_code: rejection.code.code(),
+            error_message: rejection.message,
             ..MetadataStreamResponse::default()
         })
     }
 
-    async fn streamed(&self, body: &MetadataStreamRequest) -> Result<MetadataStreamResponse, ApiError> {
-        self.check_reader(body)?;
+    async fn try_metadata_stream(&self, body: &MetadataStreamRequest) -> Result<MetadataStreamResponse, ApiError> {
+        self.check_requester(body)?;
         let from = MetadataIndex::from_wire(body.from_index);
         if let Some(from) = from {
-            if from > self.controller.commit_index() && !self.controller.confirm().await {
+            if from > self.controller.commit_index() && !self.controller.verify_leadership().await {
                 // Another controller has become the leader, and this one has not noticed yet.
                 return Err(ApiError::code(ErrorCode::NotController));
             }
@@ -42,29 +42,29 @@ impl ControllerApi {
                 ));
             }
             let wait = Duration::from_millis(u64::try_from(body.max_wait_ms).unwrap_or(0)).min(STREAM_WAIT_MAX);
-            self.controller.wait_past(from, wait).await;
-            self.check_reader(body)?;
+            self.controller.wait_for_entry_after(from, wait).await;
+            self.check_requester(body)?;
         }
         let image = self.controller.image();
         let (controller_epoch, commit) = (image.controller_epoch.get(), image.index);
-        let plain = MetadataStreamResponse { controller_epoch, ..MetadataStreamResponse::default() };
+        let base = MetadataStreamResponse { controller_epoch, ..MetadataStreamResponse::default() };
         Ok(match from.and_then(|from| self.controller.events_after(from)) {
             Some(events) => {
-                let (events, reaches) = encode_events(&events, commit);
-                MetadataStreamResponse { commit_index: reaches.get(), events, ..plain }
+                let (events, last_index) = encode_events(&events, commit);
+                MetadataStreamResponse { commit_index: last_index.get(), events, ..base }
             }
             None => MetadataStreamResponse {
                 commit_index: commit.get(),
                 image: Some(Bytes::from(image.encode())),
                 image_index: commit.get(),
-                ..plain
+                ..base
             },
         })
     }
 
     /// Checks that this controller is active, so that its image is current, and that the broker is registered with the
     /// given epoch.
-    fn check_reader(&self, body: &MetadataStreamRequest) -> Result<(), ApiError> {
+    fn check_requester(&self, body: &MetadataStreamRequest) -> Result<(), ApiError> {
         if !self.controller.is_active() {
             return Err(ApiError::code(ErrorCode::NotController));
         }
@@ -111,9 +111,9 @@ mod tests {
     fn response_is_truncated_at_an_entry_boundary_and_reports_its_last_index() {
         let index = MetadataIndex::new;
         let events = [(index(3), large()), (index(4), large()), (index(4), large()), (index(6), large())];
-        let (encoded, reaches) = encode_events(&events, index(9));
-        assert_eq!((encoded.len(), reaches), (3, index(4)));
-        let (encoded, reaches) = encode_events(&events[3..], index(9));
-        assert_eq!((encoded.len(), reaches), (1, index(9)));
+        let (encoded, last_index) = encode_events(&events, index(9));
+        assert_eq!((encoded.len(), last_index), (3, index(4)));
+        let (encoded, last_index) = encode_events(&events[3..], index(9));
+        assert_eq!((encoded.len(), last_index), (1, index(9)));
     }
 }

@@ -19,14 +19,14 @@ mod delete_topics;
 mod describe_quorum;
 mod elect_leaders;
 mod error;
-mod gauges;
 mod heartbeat;
 mod metadata_stream;
-mod open_run;
+mod metrics;
+mod offline_reassignment;
 mod peers;
 mod producer_ids;
 mod registration;
-mod take_over;
+mod wal_epochs;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -36,14 +36,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_config::Settings;
+use sakia_config::BrokerConfig;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Class, Listener, Signal, Task, random_bytes, spawn, timeout};
+use sakia_io::{Listener, Signal, Task, TaskPriority, random_bytes, spawn, timeout};
 use sakia_metadata::image::TopicImage;
 use sakia_metadata::{Event, Image};
 use sakia_metrics::Registry;
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
-use sakia_network::connection::{ConnectionLimits, Dispatch, LocalFuture, Request, Response};
+use sakia_network::connection::{ConnectionLimits, LocalFuture, Request, RequestHandler, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request as WireRequest};
 use sakia_protocol::codec::{Encode, decode_exact, decode_leading};
@@ -57,11 +57,11 @@ use crate::{
     Command, CommandError, Controller, ControllerConfig, Decision, OpenError, PeerMessage, ProposeError, decide,
 };
 use error::ApiError;
-use gauges::ControllerGauges;
-use peers::VoterLines;
+use metrics::ControllerMetrics;
+use peers::VoterTransport;
 
 /// The client requests that brokers forward to the controller unchanged.
-pub const FORWARDED: [ApiKey; 6] = [
+pub const FORWARDED_APIS: [ApiKey; 6] = [
     ApiKey::CreateTopics,
     ApiKey::DeleteTopics,
     ApiKey::CreatePartitions,
@@ -74,13 +74,13 @@ pub const FORWARDED: [ApiKey; 6] = [
 const CONTROLLER_CONNECTIONS_MAX: usize = 4_000;
 
 /// How long a request waits for a newly started controller to become active.
-const ACTIVATION_MAX: Duration = Duration::from_secs(5);
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of topics in one admin request. A larger request is rejected.
 const TOPICS_PER_REQUEST_MAX: usize = 10_000;
 
 /// The requests that the CONTROLLER listener serves, each with its minimum and maximum version.
-pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
+pub const SUPPORTED_APIS: &[(ApiKey, i16, i16)] = &[
     (ApiKey::ApiVersions, 0, 4),
     (ApiKey::CreateTopics, 2, 7),
     (ApiKey::DeleteTopics, 1, 6),
@@ -93,7 +93,7 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::BrokerHeartbeat, 0, 1),
     (ApiKey::AllocateProducerIds, 0, 0),
     (ApiKey::MetadataStream, 0, 0),
-    (ApiKey::OpenRun, 0, 0),
+    (ApiKey::OpenWalEpoch, 0, 0),
     (ApiKey::StreamFloor, 0, 0),
     (ApiKey::RaftAppendEntries, 0, 0),
     (ApiKey::RaftVote, 0, 0),
@@ -103,16 +103,16 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
 ];
 
 /// The directory of the metadata log within the log directory. Kafka uses the same name.
-pub const LOG_FOLDER: &str = "__cluster_metadata-0";
+pub const METADATA_LOG_DIR: &str = "__cluster_metadata-0";
 
 /// The inputs of [`run`].
 pub struct ControllerProcess {
     /// The configuration of the process.
-    pub settings: Arc<Settings>,
+    pub config: Arc<BrokerConfig>,
     /// The registry for the controller's metrics.
     pub registry: Registry,
     /// Holds the controller while it runs, so that the status page can read it.
-    pub opened: Rc<RefCell<Option<Controller>>>,
+    pub running_controller: Rc<RefCell<Option<Controller>>>,
     /// Raising this signal starts a clean shutdown.
     pub stop: Signal,
 }
@@ -135,8 +135,8 @@ pub enum ControllerError {
 }
 
 /// Registers the controller's metrics without running a controller, to generate the metrics reference.
-pub fn register_gauges(registry: &Registry) {
-    drop(ControllerGauges::new(registry));
+pub fn register_metrics(registry: &Registry) {
+    drop(ControllerMetrics::new(registry));
 }
 
 /// Runs a controller until `stop` is raised. This is the main future of a controller's control shard.
@@ -144,13 +144,13 @@ pub fn register_gauges(registry: &Registry) {
 /// # Errors
 /// Returns an error if the controller cannot start or its metadata log fails.
 pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
-    let ControllerProcess { settings, registry, opened, stop } = process;
+    let ControllerProcess { config: process_config, registry, running_controller, stop } = process;
     let addresses: Vec<SocketAddr> =
-        settings.controller_listeners.iter().map(bind_address).collect::<Result<_, _>>()?;
+        process_config.controller_listeners.iter().map(bind_address).collect::<Result<_, _>>()?;
     let config = ControllerConfig {
-        session_timeout: settings.session_timeout,
-        voters: settings.voters.iter().map(|voter| voter.id).collect(),
-        ..ControllerConfig::new(settings.node_id, settings.folder.join(LOG_FOLDER))
+        session_timeout: process_config.session_timeout,
+        voters: process_config.voters.iter().map(|voter| voter.id).collect(),
+        ..ControllerConfig::new(process_config.node_id, process_config.log_dir.join(METADATA_LOG_DIR))
     };
     if config.voters.len().is_multiple_of(2) {
         warn!(
@@ -158,29 +158,32 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
             "an even number of controllers tolerates no more failures than one controller fewer"
         );
     }
-    let controller = Controller::open(config, Rc::new(VoterLines::new(&settings))).await?;
-    *opened.borrow_mut() = Some(controller.clone());
-    let gauges = ControllerGauges::new(&registry);
-    let counting = spawn(Class::Background, gauges.follow(controller.clone(), settings.node_id));
-    let (balance_interval, move_after) = (settings.leader_balance_interval, settings.wal.object_move_after);
-    let api = Rc::new(ControllerApi { controller: controller.clone(), settings });
-    let balancing = balance_interval.map(|interval| spawn(Class::Background, api.clone().balance_leaders(interval)));
-    let taking_over = move_after.map(|after| spawn(Class::Background, api.clone().take_over(after)));
-    let ended = match listen(api, addresses) {
-        Ok(accepting) => {
-            let ended = match either(stop.wait(), controller.failed()).await {
+    let controller = Controller::open(config, Rc::new(VoterTransport::new(&process_config))).await?;
+    *running_controller.borrow_mut() = Some(controller.clone());
+    let gauges = ControllerMetrics::new(&registry);
+    let metrics_task = spawn(TaskPriority::Background, gauges.run(controller.clone(), process_config.node_id));
+    let (balance_interval, move_after) =
+        (process_config.leader_rebalance_interval, process_config.wal.offline_reassignment_delay);
+    let api = Rc::new(ControllerApi { controller: controller.clone(), config: process_config });
+    let rebalance_task = balance_interval
+        .map(|interval| spawn(TaskPriority::Background, api.clone().run_leader_rebalance_loop(interval)));
+    let reassignment_task =
+        move_after.map(|after| spawn(TaskPriority::Background, api.clone().run_offline_reassignment_loop(after)));
+    let result = match listen(api, addresses) {
+        Ok(accept_tasks) => {
+            let result = match either(stop.wait(), controller.failed()).await {
                 Either::Left(()) => Ok(()),
                 Either::Right(()) => Err(ControllerError::LogFailed),
             };
-            drop(accepting);
-            ended
+            drop(accept_tasks);
+            result
         }
         Err(error) => Err(error),
     };
-    drop((counting, balancing, taking_over));
-    opened.borrow_mut().take();
+    drop((metrics_task, rebalance_task, reassignment_task));
+    running_controller.borrow_mut().take();
     controller.shutdown().await;
-    ended
+    result
 }
 
 /// Returns the address to bind. Host names other than `localhost` are not resolved.
@@ -196,8 +199,8 @@ fn bind_address(listener: &sakia_config::Listener) -> Result<SocketAddr, Control
 
 fn listen(api: Rc<ControllerApi>, addresses: Vec<SocketAddr>) -> Result<Vec<Task<()>>, ControllerError> {
     let limits = ConnectionLimits {
-        request_bytes_max: api.settings.request_bytes_max.max(PEER_MESSAGE_BYTES_MAX),
-        idle_max: api.settings.idle_max,
+        max_request_bytes: api.config.max_request_bytes.max(PEER_MESSAGE_BYTES_MAX),
+        idle_timeout: api.config.connection_idle_timeout,
     };
     let config = AcceptorConfig {
         limits,
@@ -207,70 +210,73 @@ fn listen(api: Rc<ControllerApi>, addresses: Vec<SocketAddr>) -> Result<Vec<Task
         metrics: None,
     };
     let acceptor = Acceptor::new(api, config);
-    let mut accepting = Vec::new();
+    let mut accept_tasks = Vec::new();
     for address in addresses {
         let listener = Listener::bind(address).map_err(|source| ControllerError::Listen { address, source })?;
         info!(address = %listener.local_addr(), "controller is listening");
-        accepting.push(spawn(Class::Foreground, acceptor.clone().run(listener)));
+        accept_tasks.push(spawn(TaskPriority::Foreground, acceptor.clone().run(listener)));
     }
-    Ok(accepting)
+    Ok(accept_tasks)
 }
 
 /// The request handler of the CONTROLLER listener.
 struct ControllerApi {
     controller: Controller,
-    settings: Arc<Settings>,
+    config: Arc<BrokerConfig>,
 }
 
-impl Dispatch for ControllerApi {
+impl RequestHandler for ControllerApi {
     type ConnectionState = ();
 
     fn start(self: Rc<Self>, request: Request, (): &()) -> LocalFuture<LocalFuture<Response>> {
         // Each request runs in its own task, so one that waits for a commit does not delay the connection's next
         // request.
-        let answer: LocalFuture<Response> = Box::pin(spawn(Class::Foreground, self.answer(request)));
-        Box::pin(ready(answer))
+        let response: LocalFuture<Response> = Box::pin(spawn(TaskPriority::Foreground, self.handle(request)));
+        Box::pin(ready(response))
     }
 }
 
 impl ControllerApi {
-    async fn answer(self: Rc<Self>, request: Request) -> Response {
+    async fn handle(self: Rc<Self>, request: Request) -> Response {
         let (key, version) = (request.api_key, request.api_version);
-        let is_served = SUPPORTED.iter().any(|(k, min, max)| *k == key && (*min..=*max).contains(&version));
-        if !is_served {
-            return unserved(&request);
+        let is_supported = SUPPORTED_APIS.iter().any(|(k, min, max)| *k == key && (*min..=*max).contains(&version));
+        if !is_supported {
+            return handle_unsupported(&request);
         }
         match key {
             ApiKey::ApiVersions => {
-                with(&request, |_: ApiVersionsRequest| ready(versions(SUPPORTED, ErrorCode::None))).await
+                decode_and_handle(&request, |_: ApiVersionsRequest| {
+                    ready(api_versions_response(SUPPORTED_APIS, ErrorCode::None))
+                })
+                .await
             }
-            ApiKey::BrokerRegistration => with(&request, |body| self.register_broker(body)).await,
-            ApiKey::BrokerHeartbeat => with(&request, |body| self.heartbeat(body)).await,
-            ApiKey::AlterPartition => with(&request, |body| self.alter_partition(body, version)).await,
-            ApiKey::AllocateProducerIds => with(&request, |body| self.allocate_producer_ids(body)).await,
-            ApiKey::MetadataStream => with(&request, |body| self.metadata_stream(body)).await,
-            ApiKey::OpenRun => with(&request, |body| self.open_run(body)).await,
-            ApiKey::StreamFloor => with(&request, |body| self.stream_floor(body)).await,
-            ApiKey::RaftAppendEntries => self.answer_peer(&request, PeerMessage::AppendEntries).await,
-            ApiKey::RaftVote => self.answer_peer(&request, PeerMessage::Vote).await,
-            ApiKey::RaftPreVote => self.answer_peer(&request, PeerMessage::PreVote).await,
-            ApiKey::RaftInstallSnapshot => self.answer_peer(&request, PeerMessage::InstallSnapshot).await,
-            ApiKey::RaftTransferLeader => self.answer_peer(&request, PeerMessage::TransferLeader).await,
-            ApiKey::CreateTopics => with(&request, |body| self.create_topics(body)).await,
-            ApiKey::DeleteTopics => with(&request, |body| self.delete_topics(body, version)).await,
-            ApiKey::CreatePartitions => with(&request, |body| self.create_partitions(body)).await,
-            ApiKey::ElectLeaders => with(&request, |body| self.elect_leaders(body)).await,
-            ApiKey::DescribeQuorum => with(&request, |body| self.describe_quorum(body)).await,
-            ApiKey::IncrementalAlterConfigs => with(&request, |body| self.alter_configs(body)).await,
-            _ => unserved(&request),
+            ApiKey::BrokerRegistration => decode_and_handle(&request, |body| self.register_broker(body)).await,
+            ApiKey::BrokerHeartbeat => decode_and_handle(&request, |body| self.heartbeat(body)).await,
+            ApiKey::AlterPartition => decode_and_handle(&request, |body| self.alter_partition(body, version)).await,
+            ApiKey::AllocateProducerIds => decode_and_handle(&request, |body| self.allocate_producer_ids(body)).await,
+            ApiKey::MetadataStream => decode_and_handle(&request, |body| self.metadata_stream(body)).await,
+            ApiKey::OpenWalEpoch => decode_and_handle(&request, |body| self.open_wal_epochs(body)).await,
+            ApiKey::StreamFloor => decode_and_handle(&request, |body| self.set_stream_floor(body)).await,
+            ApiKey::RaftAppendEntries => self.handle_raft_message(&request, PeerMessage::AppendEntries).await,
+            ApiKey::RaftVote => self.handle_raft_message(&request, PeerMessage::Vote).await,
+            ApiKey::RaftPreVote => self.handle_raft_message(&request, PeerMessage::PreVote).await,
+            ApiKey::RaftInstallSnapshot => self.handle_raft_message(&request, PeerMessage::InstallSnapshot).await,
+            ApiKey::RaftTransferLeader => self.handle_raft_message(&request, PeerMessage::TransferLeader).await,
+            ApiKey::CreateTopics => decode_and_handle(&request, |body| self.create_topics(body)).await,
+            ApiKey::DeleteTopics => decode_and_handle(&request, |body| self.delete_topics(body, version)).await,
+            ApiKey::CreatePartitions => decode_and_handle(&request, |body| self.create_partitions(body)).await,
+            ApiKey::ElectLeaders => decode_and_handle(&request, |body| self.elect_leaders(body)).await,
+            ApiKey::DescribeQuorum => decode_and_handle(&request, |body| self.describe_quorum(body)).await,
+            ApiKey::IncrementalAlterConfigs => decode_and_handle(&request, |body| self.alter_configs(body)).await,
+            _ => handle_unsupported(&request),
         }
     }
 
     /// Waits up to `ACTIVATION_TIMEOUT` for this node to become the active controller, which covers the first election
     /// after startup. Fails as soon as another node is known to be the leader.
-    async fn activation(&self) -> Result<(), ProposeError> {
+    async fn wait_until_active(&self) -> Result<(), ProposeError> {
         let decided = either(self.controller.wait_active(), self.controller.wait_other_leader());
-        match timeout(ACTIVATION_MAX, decided).await {
+        match timeout(ACTIVATION_TIMEOUT, decided).await {
             // A leader that has lost contact with the quorum may have stale metadata, so it does not count as active.
             Ok(Either::Left(())) if self.controller.is_active() => Ok(()),
             _ => Err(ProposeError::NotActive { leader: self.controller.leader() }),
@@ -278,41 +284,41 @@ impl ControllerApi {
     }
 
     /// Evaluates a command against the current image without proposing it, which keeps invalid commands out of the log.
-    fn decision(&self, command: &Command) -> Result<Decision, CommandError> {
+    fn dry_run(&self, command: &Command) -> Result<Decision, CommandError> {
         let image = self.controller.image();
         decide(&image, MetadataIndex::new(image.index.get() + 1), command)
     }
 
-    fn outcome(&self, command: &Command) -> Result<Vec<Event>, CommandError> {
-        self.decision(command).map(|decision| decision.events)
+    fn dry_run_events(&self, command: &Command) -> Result<Vec<Event>, CommandError> {
+        self.dry_run(command).map(|decision| decision.events)
     }
 
     /// Checks that the command would be accepted in the current image.
     fn check(&self, command: &Command) -> Result<(), CommandError> {
-        self.outcome(command).map(drop)
+        self.dry_run_events(command).map(drop)
     }
 
     /// Validates and proposes an admin command, and waits until it has been applied.
     async fn propose(&self, command: impl Into<Command>) -> Result<(), ApiError> {
         let command = command.into();
-        self.check(&command).map_err(|error| refusal(&error))?;
-        self.controller.propose(command).await.map(|_| ()).map_err(|error| unproposed(&error))
+        self.check(&command).map_err(|error| command_error(&error))?;
+        self.controller.propose(command).await.map(|_| ()).map_err(|error| propose_error(&error))
     }
 }
 
 /// Decodes a request, runs its handler and encodes the response. As in Kafka, a malformed body closes the connection.
-async fn with<R, F>(request: &Request, act: impl FnOnce(R) -> F) -> Response
+async fn decode_and_handle<R, F>(request: &Request, handler: impl FnOnce(R) -> F) -> Response
 where
     R: WireRequest,
     F: Future<Output = R::Response>,
 {
     // Trailing bytes are tolerated only in forwarded requests, because some clients send them and brokers never do.
-    let decoded = match FORWARDED.contains(&request.api_key) {
+    let decoded = match FORWARDED_APIS.contains(&request.api_key) {
         true => decode_leading(&request.body(), request.api_version).map(|(body, _)| body),
         false => decode_exact(&request.body(), request.api_version),
     };
     match decoded {
-        Ok(body) => encoded(request, request.api_version, &act(body).await),
+        Ok(body) => respond(request, request.api_version, &handler(body).await),
         Err(error) => {
             let (name, version) = (request.api_key.name(), request.api_version);
             Response::Close(format!("invalid {name} request version {version}: {error}"))
@@ -320,18 +326,20 @@ where
     }
 }
 
-fn encoded(request: &Request, version: i16, body: &impl Encode) -> Response {
+fn respond(request: &Request, version: i16, body: &impl Encode) -> Response {
     match encode_response(request.api_key, version, request.correlation_id, body) {
-        Ok(frame) => Response::Pieces(vec![frame]),
+        Ok(frame) => Response::Frame(vec![frame]),
         Err(error) => Response::Close(format!("failed to encode the {} response: {error}", request.api_key.name())),
     }
 }
 
 /// Handles an unsupported request or version. ApiVersions gets a version 0 response with the supported range, which
 /// every client can read. Any other request closes the connection.
-fn unserved(request: &Request) -> Response {
+fn handle_unsupported(request: &Request) -> Response {
     match request.api_key {
-        ApiKey::ApiVersions => encoded(request, 0, &versions(&SUPPORTED[..1], ErrorCode::UnsupportedVersion)),
+        ApiKey::ApiVersions => {
+            respond(request, 0, &api_versions_response(&SUPPORTED_APIS[..1], ErrorCode::UnsupportedVersion))
+        }
         key => Response::Close(format!(
             "{} version {} is not supported by the controller",
             key.name(),
@@ -341,8 +349,8 @@ fn unserved(request: &Request) -> Response {
 }
 
 /// Builds an ApiVersions response. Sakia's private requests are omitted, because Kafka's tools do not know them.
-fn versions(rows: &[(ApiKey, i16, i16)], error: ErrorCode) -> ApiVersionsResponse {
-    let listed = rows.iter().filter(|(key, ..)| !key.is_private());
+fn api_versions_response(apis: &[(ApiKey, i16, i16)], error: ErrorCode) -> ApiVersionsResponse {
+    let listed = apis.iter().filter(|(key, ..)| !key.is_private());
     ApiVersionsResponse {
         error_code: error.code(),
         api_keys: listed
@@ -352,11 +360,11 @@ fn versions(rows: &[(ApiKey, i16, i16)], error: ErrorCode) -> ApiVersionsRespons
     }
 }
 
-fn refusal(error: &CommandError) -> ApiError {
+fn command_error(error: &CommandError) -> ApiError {
     ApiError::with_message(ErrorCode::from_wire(error.code()), error.to_string())
 }
 
-fn unproposed(error: &ProposeError) -> ApiError {
+fn propose_error(error: &ProposeError) -> ApiError {
     ApiError::with_message(ErrorCode::from_wire(error.code()), error.to_string())
 }
 
@@ -372,19 +380,19 @@ fn random_uuid() -> Uuid {
 }
 
 /// Returns the names that occur more than once.
-fn repeated<N: Ord + Clone>(names: impl Iterator<Item = N>) -> BTreeSet<N> {
+fn duplicates<N: Ord + Clone>(names: impl Iterator<Item = N>) -> BTreeSet<N> {
     let mut seen = BTreeSet::new();
     names.filter(|name| !seen.insert(name.clone())).collect()
 }
 
 /// Looks up a topic by name, or returns `UNKNOWN_TOPIC_OR_PARTITION`.
-fn named_topic<'a>(image: &'a Image, name: &str) -> Result<&'a Arc<TopicImage>, ApiError> {
+fn find_topic<'a>(image: &'a Image, name: &str) -> Result<&'a Arc<TopicImage>, ApiError> {
     let unknown = || ApiError::with_message(ErrorCode::UnknownTopicOrPartition, format!("unknown topic {name}"));
     image.topic_named(name).ok_or_else(unknown)
 }
 
-fn invalid_request(why: &str) -> ApiError {
-    ApiError::with_message(ErrorCode::InvalidRequest, why)
+fn invalid_request(message: &str) -> ApiError {
+    ApiError::with_message(ErrorCode::InvalidRequest, message)
 }
 
 fn invalid_config(message: impl Into<String>) -> ApiError {

@@ -5,67 +5,67 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_config::Settings;
-use sakia_io::Class;
+use sakia_config::BrokerConfig;
+use sakia_io::TaskPriority;
 use sakia_network::connection::{Request, Response};
-use sakia_network::peer::{Opaque, Peer, PeerAddress};
+use sakia_network::peer::{PeerAddress, PeerClient, RawBody};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::ids::BrokerId;
 
-use super::{ControllerApi, encoded};
+use super::{ControllerApi, respond};
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
-use crate::{PeerAnswer, PeerError, PeerMessage, Peers};
+use crate::{PeerError, PeerMessage, PeerResponseFuture, Peers};
 
 /// This controller's connections to the other voters.
-pub(super) struct VoterLines(BTreeMap<BrokerId, Lines>);
+pub(super) struct VoterTransport(BTreeMap<BrokerId, VoterConnections>);
 
-struct Lines {
-    entries: Rc<Peer>,
+struct VoterConnections {
+    entries: Rc<PeerClient>,
     /// Carries heartbeats and votes, so that appends that wait for the disk do not delay them.
-    pulse: Rc<Peer>,
-    snapshots: Rc<Peer>,
+    control: Rc<PeerClient>,
+    snapshots: Rc<PeerClient>,
 }
 
-impl VoterLines {
-    pub(super) fn new(settings: &Settings) -> Self {
-        let others = settings.voters.iter().filter(|voter| voter.id != settings.node_id);
-        let lines = others.map(|voter| {
+impl VoterTransport {
+    pub(super) fn new(config: &BrokerConfig) -> Self {
+        let others = config.voters.iter().filter(|voter| voter.id != config.node_id);
+        let connections = others.map(|voter| {
             let address = PeerAddress {
                 host: voter.host.clone(),
                 port: voter.port,
-                client_id: format!("controller-{}", settings.node_id),
-                answer_bytes_max: PEER_MESSAGE_BYTES_MAX,
+                client_id: format!("controller-{}", config.node_id),
+                max_response_bytes: PEER_MESSAGE_BYTES_MAX,
             };
-            let peer = || Rc::new(Peer::new(address.clone(), Class::Foreground));
-            (voter.id, Lines { entries: peer(), pulse: peer(), snapshots: peer() })
+            let peer = || Rc::new(PeerClient::new(address.clone(), TaskPriority::Foreground));
+            (voter.id, VoterConnections { entries: peer(), control: peer(), snapshots: peer() })
         });
-        Self(lines.collect())
+        Self(connections.collect())
     }
 }
 
-impl Peers for VoterLines {
-    fn ask(&self, voter: BrokerId, message: PeerMessage, body: Bytes, limit: Duration) -> PeerAnswer {
-        let lines = self.0.get(&voter).expect("messages are sent only to voters");
+impl Peers for VoterTransport {
+    fn send(&self, voter: BrokerId, message: PeerMessage, body: Bytes, limit: Duration) -> PeerResponseFuture {
+        let connections = self.0.get(&voter).expect("messages are sent only to voters");
         let (peer, key) = match message {
-            PeerMessage::AppendEntries => (&lines.entries, ApiKey::RaftAppendEntries),
-            PeerMessage::Heartbeat => (&lines.pulse, ApiKey::RaftAppendEntries),
-            PeerMessage::Vote => (&lines.pulse, ApiKey::RaftVote),
-            PeerMessage::PreVote => (&lines.pulse, ApiKey::RaftPreVote),
-            PeerMessage::TransferLeader => (&lines.pulse, ApiKey::RaftTransferLeader),
-            PeerMessage::InstallSnapshot => (&lines.snapshots, ApiKey::RaftInstallSnapshot),
+            PeerMessage::AppendEntries => (&connections.entries, ApiKey::RaftAppendEntries),
+            PeerMessage::Heartbeat => (&connections.control, ApiKey::RaftAppendEntries),
+            PeerMessage::Vote => (&connections.control, ApiKey::RaftVote),
+            PeerMessage::PreVote => (&connections.control, ApiKey::RaftPreVote),
+            PeerMessage::TransferLeader => (&connections.control, ApiKey::RaftTransferLeader),
+            PeerMessage::InstallSnapshot => (&connections.snapshots, ApiKey::RaftInstallSnapshot),
         };
         let peer = peer.clone();
         Box::pin(async move {
-            let answer = peer.call_opaque(key, body, limit).await;
-            answer.map_err(|error| PeerError { reason: error.to_string() })
+            let response = peer.call_raw(key, body, limit).await;
+            response.map_err(|error| PeerError { reason: error.to_string() })
         })
     }
 }
 
 impl ControllerApi {
-    pub(super) async fn answer_peer(&self, request: &Request, message: PeerMessage) -> Response {
-        match self.controller.answer_peer(message, &request.body()).await {
-            Ok(body) => encoded(request, request.api_version, &Opaque(body)),
+    pub(super) async fn handle_raft_message(&self, request: &Request, message: PeerMessage) -> Response {
+        match self.controller.handle_peer_message(message, &request.body()).await {
+            Ok(body) => respond(request, request.api_version, &RawBody(body)),
             Err(reason) => Response::Close(reason),
         }
     }

@@ -11,7 +11,7 @@ use crate::command::AllocateProducerIds;
 
 impl ControllerApi {
     pub(super) async fn allocate_producer_ids(&self, body: AllocateProducerIdsRequest) -> AllocateProducerIdsResponse {
-        match self.allocated(&body).await {
+        match self.try_allocate_producer_ids(&body).await {
             Ok((first, count)) => AllocateProducerIdsResponse {
                 producer_id_start: first,
                 producer_id_len: count,
@@ -21,11 +21,11 @@ impl ControllerApi {
         }
     }
 
-    async fn allocated(&self, body: &AllocateProducerIdsRequest) -> Result<(i64, i32), i16> {
+    async fn try_allocate_producer_ids(&self, body: &AllocateProducerIdsRequest) -> Result<(i64, i32), i16> {
         let ids = (BrokerId::from_wire(body.broker_id), BrokerEpoch::from_wire(body.broker_epoch));
         let (Some(broker), Some(broker_epoch)) = ids else { return Err(ErrorCode::StaleBrokerEpoch.code()) };
         let code = |error: ProposeError| error.code();
-        self.activation().await.map_err(code)?;
+        self.wait_until_active().await.map_err(code)?;
         let committed = self.controller.propose(AllocateProducerIds { broker, broker_epoch }).await.map_err(code)?;
         let Some(Event::ProducerIdsAllocated(block)) = committed.events.first() else {
             unreachable!("AllocateProducerIds always emits ProducerIdsAllocated");

@@ -19,7 +19,7 @@ const MIN_INSYNC: &str = "min.insync.replicas";
 impl ControllerApi {
     pub(super) async fn register_broker(&self, body: BrokerRegistrationRequest) -> BrokerRegistrationResponse {
         let broker = body.broker_id;
-        let (error, epoch) = match self.registered(body).await {
+        let (error, epoch) = match self.try_register_broker(body).await {
             Ok(epoch) => (ErrorCode::None, Some(epoch)),
             Err(code) => {
                 info!(broker, code = code.name(), "rejected broker registration");
@@ -30,9 +30,9 @@ impl ControllerApi {
         BrokerRegistrationResponse { error_code, broker_epoch, ..BrokerRegistrationResponse::default() }
     }
 
-    async fn registered(&self, body: BrokerRegistrationRequest) -> Result<BrokerEpoch, ErrorCode> {
+    async fn try_register_broker(&self, body: BrokerRegistrationRequest) -> Result<BrokerEpoch, ErrorCode> {
         let code = |error: ProposeError| ErrorCode::from_wire(error.code());
-        self.activation().await.map_err(code)?;
+        self.wait_until_active().await.map_err(code)?;
         let cluster_id = self.controller.image().cluster_id.clone();
         if !body.cluster_id.is_empty() && body.cluster_id != cluster_id {
             warn!(
@@ -46,7 +46,7 @@ impl ControllerApi {
         let (incarnation, index) = (body.metadata_incarnation, MetadataIndex::from_wire(body.metadata_index));
         let command = command(body)?;
         let is_older = |seen: &MetadataIndex| is_older_copy(&self.controller.image(), incarnation, *seen);
-        if index.is_some_and(|seen| is_older(&seen)) && !self.controller.confirm().await {
+        if index.is_some_and(|seen| is_older(&seen)) && !self.controller.verify_leadership().await {
             // Another controller has become the leader, and this one has not noticed yet.
             return Err(ErrorCode::NotController);
         }
@@ -83,15 +83,15 @@ impl ControllerApi {
     /// Elections use the value in the log, so it must be there before the first topic is created, which cannot happen
     /// before the first registration. `server.properties` is the only source of the cluster default.
     async fn publish_min_insync(&self) -> Result<(), ProposeError> {
-        let wanted = self.settings.topic_defaults.min_insync;
+        let configured = self.config.topic_defaults.min_insync_replicas;
         let image = self.controller.image();
-        let present = image.configs.get(&ConfigResource::Cluster).and_then(|configs| configs.get(MIN_INSYNC));
-        let is_known = present.map_or(wanted == 1, |text| *text == wanted.to_string());
+        let current = image.configs.get(&ConfigResource::Cluster).and_then(|configs| configs.get(MIN_INSYNC));
+        let is_known = current.map_or(configured == 1, |text| *text == configured.to_string());
         if is_known {
             return Ok(());
         }
-        info!(value = wanted, "setting the cluster default of min.insync.replicas");
-        let (name, value) = (MIN_INSYNC.to_owned(), wanted.to_string());
+        info!(value = configured, "setting the cluster default of min.insync.replicas");
+        let (name, value) = (MIN_INSYNC.to_owned(), configured.to_string());
         let changes = vec![ConfigChange { name, operation: ConfigOperation::Set, value }];
         self.controller.propose(SetConfigs { resource: ConfigResource::Cluster, changes }).await.map(|_| ())
     }
@@ -99,7 +99,7 @@ impl ControllerApi {
 
 /// Returns whether the metadata log is missing committed entries of its own incarnation.
 fn is_older_copy(image: &Image, incarnation: Uuid, seen: MetadataIndex) -> bool {
-    incarnation == image.incarnation && seen > image.index && !is_planted(Planted::OldImageBelieved)
+    incarnation == image.incarnation && seen > image.index && !is_planted(Planted::DeleteDirsOnStaleImage)
 }
 
 fn command(body: BrokerRegistrationRequest) -> Result<RegisterBroker, ErrorCode> {
@@ -124,7 +124,7 @@ fn command(body: BrokerRegistrationRequest) -> Result<RegisterBroker, ErrorCode>
         incarnation: body.incarnation_id,
         previous_broker_epoch: BrokerEpoch::from_wire(body.previous_broker_epoch),
         boot_id: body.boot_id.as_deref().and_then(parse_boot_id).unwrap_or(Uuid::ZERO),
-        log_folders: body.log_dirs,
+        log_dirs: body.log_dirs,
         rack: body.rack,
         listeners,
         features,

@@ -22,13 +22,15 @@ use std::rc::Rc;
 
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
-use sakia_io::{Arena, Class, File, OpenOptions, Task, fs, spawn};
+use sakia_io::{Arena, File, OpenOptions, Task, TaskPriority, fs, spawn};
 use tokio::sync::{mpsc, oneshot};
 
 use self::record::Record;
 pub use self::replay::ReplayError;
-use self::replay::{BLOCK, Contents, Place, ReadSegment, check_whole, read_segment, used};
-use self::writer::{Job, Waiter, Writer, WriterSettings, end_segment, segment_path};
+use self::replay::{
+    BLOCK, LogContents, ReplayedSegment, SegmentPosition, check_contiguous, len_without_padding, read_segment,
+};
+use self::writer::{Job, Waiter, Writer, WriterConfig, end_segment, segment_path};
 use crate::limits::{LOG_JOBS_WAITING_MAX, PEER_ENTRIES_BYTES_SOFT_MAX};
 use crate::raft_types::{Entry, LogId, Quorum, Vote};
 
@@ -36,18 +38,18 @@ use crate::raft_types::{Entry, LogId, Quorum, Vote};
 #[derive(Debug, thiserror::Error)]
 pub enum OpenLogError {
     /// An I/O operation failed.
-    #[error("failed to open the metadata log in {folder}: {source}")]
+    #[error("failed to open the metadata log in {dir}: {source}")]
     Disk {
         /// The log's directory.
-        folder: PathBuf,
+        dir: PathBuf,
         /// The underlying I/O error.
         source: io::Error,
     },
     /// The log is corrupt or belongs to another node.
-    #[error("{source} (in {folder})")]
+    #[error("{source} (in {dir})")]
     Replay {
         /// The log's directory.
-        folder: PathBuf,
+        dir: PathBuf,
         /// The problem that replay found.
         source: ReplayError,
     },
@@ -56,7 +58,7 @@ pub enum OpenLogError {
 /// A handle to the Raft log. Clones share the same log and serve as openraft's log readers.
 #[derive(Clone)]
 pub struct LogStore {
-    contents: Rc<RefCell<Contents>>,
+    contents: Rc<RefCell<LogContents>>,
     jobs: mpsc::Sender<Job>,
 }
 
@@ -68,16 +70,16 @@ impl LogStore {
     ///
     /// # Errors
     /// An [`OpenLogError`] if the log is corrupt or belongs to another node, or if an I/O operation fails.
-    pub async fn open(folder: &Path, node: u64, segment_bytes: usize) -> Result<(Self, Task<()>), OpenLogError> {
-        let disk = |source| OpenLogError::Disk { folder: folder.to_owned(), source };
-        let (contents, read) = read_all(folder, node).await?;
+    pub async fn open(dir: &Path, node: u64, segment_bytes: usize) -> Result<(Self, Task<()>), OpenLogError> {
+        let disk = |source| OpenLogError::Disk { dir: dir.to_owned(), source };
+        let (contents, read) = read_all(dir, node).await?;
         if let Some(last) = read.last() {
-            end_last(folder, last).await.map_err(disk)?;
+            close_last_segment(dir, last).await.map_err(disk)?;
         }
-        let settings = WriterSettings { folder: folder.to_owned(), node, segment_bytes };
-        let writer = Writer::begin(settings, &read, contents.summary).await.map_err(disk)?;
+        let config = WriterConfig { dir: dir.to_owned(), node, segment_bytes };
+        let writer = Writer::start(config, &read, contents.summary).await.map_err(disk)?;
         let (jobs, receiver) = mpsc::channel(LOG_JOBS_WAITING_MAX);
-        let writing = spawn(Class::Foreground, writer.run(receiver));
+        let writing = spawn(TaskPriority::Foreground, writer.run(receiver));
         Ok((Self { contents: Rc::new(RefCell::new(contents)), jobs }, writing))
     }
 
@@ -91,7 +93,7 @@ impl LogStore {
         {
             let mut contents = self.contents.borrow_mut();
             for record in &records {
-                contents.follow(record.clone()).map_err(io::Error::other)?;
+                contents.apply(record.clone()).map_err(io::Error::other)?;
             }
         }
         self.jobs
@@ -101,50 +103,51 @@ impl LogStore {
     }
 
     async fn queue_and_wait(&self, record: Record) -> io::Result<()> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.queue(vec![record], Waiter::Reply(reply)).await?;
-        answer.await.unwrap_or_else(|_| Err(io::Error::other("the metadata log writer has stopped")))
+        response.await.unwrap_or_else(|_| Err(io::Error::other("the metadata log writer has stopped")))
     }
 }
 
 /// Replays all segments. Removes the last segment if a crash left it without a header record.
-async fn read_all(folder: &Path, node: u64) -> Result<(Contents, Vec<ReadSegment>), OpenLogError> {
-    let disk = |source| OpenLogError::Disk { folder: folder.to_owned(), source };
-    let wrong = |source| OpenLogError::Replay { folder: folder.to_owned(), source };
-    let listed = fs::list_dir(folder).await.map_err(disk)?;
+async fn read_all(dir: &Path, node: u64) -> Result<(LogContents, Vec<ReplayedSegment>), OpenLogError> {
+    let disk = |source| OpenLogError::Disk { dir: dir.to_owned(), source };
+    let replay_error = |source| OpenLogError::Replay { dir: dir.to_owned(), source };
+    let listed = fs::list_dir(dir).await.map_err(disk)?;
     let number_of = |name: &str| name.strip_suffix(".log").and_then(|stem| stem.parse::<u64>().ok());
     let numbers: Vec<u64> = listed.iter().filter_map(|entry| number_of(&entry.name)).collect();
-    let mut contents = Contents::default();
-    let mut read: Vec<ReadSegment> = Vec::new();
+    let mut contents = LogContents::default();
+    let mut read: Vec<ReplayedSegment> = Vec::new();
     for &number in &numbers {
         if read.last().is_some_and(|before| before.number + 1 != number) {
             let reason = "the previous segment is missing";
-            return Err(wrong(ReplayError::Damaged { segment: number, position: 0, reason }));
+            return Err(replay_error(ReplayError::Corrupt { segment: number, position: 0, reason }));
         }
-        let place = if Some(&number) == numbers.last() { Place::Last } else { Place::Earlier };
-        let path = segment_path(folder, number);
+        let segment_position =
+            if Some(&number) == numbers.last() { SegmentPosition::Last } else { SegmentPosition::Earlier };
+        let path = segment_path(dir, number);
         let bytes = fs::read_file(&path).await.map_err(disk)?;
-        match read_segment(&mut contents, node, number, place, &bytes).map_err(wrong)? {
+        match read_segment(&mut contents, node, number, segment_position, &bytes).map_err(replay_error)? {
             Some(segment) => {
-                warn_of_torn(&path, segment.torn_bytes);
+                warn_if_torn(&path, segment.torn_bytes);
                 read.push(segment);
             }
             None => {
-                let torn_bytes = used(&bytes);
+                let torn_bytes = len_without_padding(&bytes);
                 if torn_bytes > BLOCK {
                     let reason = "the segment header is invalid";
-                    return Err(wrong(ReplayError::Damaged { segment: number, position: 0, reason }));
+                    return Err(replay_error(ReplayError::Corrupt { segment: number, position: 0, reason }));
                 }
-                warn_of_torn(&path, torn_bytes);
+                warn_if_torn(&path, torn_bytes);
                 fs::remove_file(&path).await.map_err(disk)?;
             }
         }
     }
-    check_whole(&contents, numbers.first().copied().unwrap_or(1)).map_err(wrong)?;
+    check_contiguous(&contents, numbers.first().copied().unwrap_or(1)).map_err(replay_error)?;
     Ok((contents, read))
 }
 
-fn warn_of_torn(file: &Path, bytes: usize) {
+fn warn_if_torn(file: &Path, bytes: usize) {
     if bytes > 0 {
         tracing::warn!(
             file = %file.display(), bytes,
@@ -157,9 +160,9 @@ fn warn_of_torn(file: &Path, bytes: usize) {
 ///
 /// The end record either starts a block or shares it only with an unacknowledged write, so no acknowledged data is
 /// rewritten.
-async fn end_last(folder: &Path, last: &ReadSegment) -> io::Result<()> {
+async fn close_last_segment(dir: &Path, last: &ReplayedSegment) -> io::Result<()> {
     let options = OpenOptions { create: false, direct: false, write: true };
-    let file = File::open(&segment_path(folder, last.number), options).await?;
+    let file = File::open(&segment_path(dir, last.number), options).await?;
     if last.is_ended {
         return file.sync().await;
     }
@@ -212,7 +215,7 @@ impl RaftLogStorage<Quorum> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         match committed {
-            Some(id) => self.queue(vec![Record::Committed(id)], Waiter::Nobody).await,
+            Some(id) => self.queue(vec![Record::Committed(id)], Waiter::Detached).await,
             None => Ok(()),
         }
     }

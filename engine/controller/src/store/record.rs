@@ -77,13 +77,13 @@ pub(crate) enum Frame<'a> {
 }
 
 /// Appends the framed record to `out`, which must start on a block boundary.
-pub(crate) fn put_record(record: &Record, out: &mut Vec<u8>) {
+pub(crate) fn encode_record(record: &Record, out: &mut Vec<u8>) {
     if BLOCK - out.len() % BLOCK < FRAME_HEAD {
         out.resize(out.len().next_multiple_of(BLOCK), 0);
     }
     let start = out.len();
     out.extend_from_slice(&[0; FRAME_HEAD]);
-    put_body(record, out);
+    encode_body(record, out);
     let body = out.get(start + FRAME_HEAD..).expect("the frame header was just written");
     assert!(body.len() <= LOG_RECORD_BYTES_MAX, "metadata log record of {} bytes exceeds the limit", body.len());
     let len = u32::try_from(body.len()).expect("bounded by LOG_RECORD_BYTES_MAX");
@@ -113,22 +113,22 @@ pub(crate) fn mark_at(bytes: &[u8], position: usize) -> Option<WriteMark> {
     // Check the length first to avoid computing checksums over unrelated data.
     let is_long_enough = frame.first_chunk::<4>().is_some_and(|len| *len == MARK_BODY_LEN.to_be_bytes());
     let (Frame::Record(body), _) = frame_at(frame, 0).filter(|_| is_long_enough)? else { return None };
-    match take_record(body) {
+    match decode_record(body) {
         Ok(Record::Write(mark)) if usize::try_from(mark.position) == Ok(position) => Some(mark),
         _ => None,
     }
 }
 
 /// Decodes a record from a frame whose checksum has been verified.
-pub(crate) fn take_record(body: &[u8]) -> Result<Record, WireError> {
+pub(crate) fn decode_record(body: &[u8]) -> Result<Record, WireError> {
     let mut input = Cursor::new(body);
     let record = match u8::take(&mut input)? {
-        1 => take_segment(&mut input)?,
-        2 => Record::Vote(take_vote(&mut input)?),
-        3 => Record::Entry(take_entry(&mut input)?),
+        1 => decode_segment_header(&mut input)?,
+        2 => Record::Vote(decode_vote(&mut input)?),
+        3 => Record::Entry(decode_entry(&mut input)?),
         4 => Record::Truncate { from: u64::take(&mut input)? },
-        5 => Record::Purge(take_log_id(&mut input)?),
-        6 => Record::Committed(take_log_id(&mut input)?),
+        5 => Record::Purge(decode_log_id(&mut input)?),
+        6 => Record::Committed(decode_log_id(&mut input)?),
         7 => Record::End,
         8 => Record::Write(WriteMark {
             position: u64::take(&mut input)?,
@@ -140,7 +140,7 @@ pub(crate) fn take_record(body: &[u8]) -> Result<Record, WireError> {
     if input.is_empty() { Ok(record) } else { Err(malformed("log record length")) }
 }
 
-fn put_body(record: &Record, out: &mut Vec<u8>) {
+fn encode_body(record: &Record, out: &mut Vec<u8>) {
     match record {
         Record::Segment { number, node } => {
             out.push(1);
@@ -157,8 +157,8 @@ fn put_body(record: &Record, out: &mut Vec<u8>) {
         }
         Record::Entry(entry) => {
             out.push(3);
-            put_log_id(&entry.log_id, out);
-            put_payload(entry, out);
+            encode_log_id(&entry.log_id, out);
+            encode_payload(entry, out);
         }
         Record::Truncate { from } => {
             out.push(4);
@@ -166,11 +166,11 @@ fn put_body(record: &Record, out: &mut Vec<u8>) {
         }
         Record::Purge(id) => {
             out.push(5);
-            put_log_id(id, out);
+            encode_log_id(id, out);
         }
         Record::Committed(id) => {
             out.push(6);
-            put_log_id(id, out);
+            encode_log_id(id, out);
         }
         Record::End => out.push(7),
         Record::Write(mark) => {
@@ -182,7 +182,7 @@ fn put_body(record: &Record, out: &mut Vec<u8>) {
     }
 }
 
-fn put_payload(entry: &Entry, out: &mut Vec<u8>) {
+fn encode_payload(entry: &Entry, out: &mut Vec<u8>) {
     match &entry.payload {
         EntryPayload::Blank => out.push(0),
         EntryPayload::Normal(proposal) => {
@@ -196,14 +196,14 @@ fn put_payload(entry: &Entry, out: &mut Vec<u8>) {
     }
 }
 
-fn take_segment(input: &mut Cursor<'_>) -> Result<Record, WireError> {
+fn decode_segment_header(input: &mut Cursor<'_>) -> Result<Record, WireError> {
     if input.bytes(4, "segment magic")? != SEGMENT_MAGIC || u16::take(input)? != SEGMENT_FORMAT {
         return Err(malformed("segment format"));
     }
     Ok(Record::Segment { number: u64::take(input)?, node: u64::take(input)? })
 }
 
-fn take_vote(input: &mut Cursor<'_>) -> Result<Vote, WireError> {
+fn decode_vote(input: &mut Cursor<'_>) -> Result<Vote, WireError> {
     let leader_id = LeaderId { term: u64::take(input)?, voted_for: u64::take(input)? };
     match u8::take(input)? {
         committed @ 0..=1 => Ok(Vote { leader_id, committed: committed == 1 }),
@@ -211,8 +211,8 @@ fn take_vote(input: &mut Cursor<'_>) -> Result<Vote, WireError> {
     }
 }
 
-fn take_entry(input: &mut Cursor<'_>) -> Result<Entry, WireError> {
-    let log_id = take_log_id(input)?;
+fn decode_entry(input: &mut Cursor<'_>) -> Result<Entry, WireError> {
+    let log_id = decode_log_id(input)?;
     let kind = u8::take(input)?;
     let rest = input.bytes(input.remaining().len(), "entry")?;
     let payload = match kind {
@@ -224,12 +224,12 @@ fn take_entry(input: &mut Cursor<'_>) -> Result<Entry, WireError> {
     Ok(Entry { log_id, payload })
 }
 
-fn put_log_id(id: &LogId, out: &mut Vec<u8>) {
+fn encode_log_id(id: &LogId, out: &mut Vec<u8>) {
     id.leader_id.term.put(out);
     id.index.put(out);
 }
 
-fn take_log_id(input: &mut Cursor<'_>) -> Result<LogId, WireError> {
+fn decode_log_id(input: &mut Cursor<'_>) -> Result<LogId, WireError> {
     Ok(LogId { leader_id: Term::new(u64::take(input)?), index: u64::take(input)? })
 }
 
@@ -258,22 +258,22 @@ mod tests {
     fn every_record_round_trips() {
         for record in samples() {
             let mut bytes = Vec::new();
-            put_record(&record, &mut bytes);
+            encode_record(&record, &mut bytes);
             let (frame, next) = frame_at(&bytes, 0).expect("a whole frame");
             let Frame::Record(body) = frame else { panic!("not padding") };
             assert_eq!(next, bytes.len());
-            assert_eq!(take_record(body), Ok(record));
+            assert_eq!(decode_record(body), Ok(record));
         }
     }
 
     #[test]
     fn any_flipped_bit_invalidates_frame() {
         let mut bytes = Vec::new();
-        put_record(&Record::Truncate { from: 77 }, &mut bytes);
+        encode_record(&Record::Truncate { from: 77 }, &mut bytes);
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(frame_at(&damaged, 0).is_none(), "bit {bit}");
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(frame_at(&corrupt, 0).is_none(), "bit {bit}");
         }
     }
 
@@ -284,9 +284,9 @@ mod tests {
         for left in 0..2 * FRAME_HEAD {
             let mut bytes = Vec::new();
             let head = FRAME_HEAD + 18; // The 18 bytes are the record kind, the log ID and the payload kind.
-            put_record(&Record::Entry(Entry { log_id, payload: proposal(BLOCK - head - left) }), &mut bytes);
+            encode_record(&Record::Entry(Entry { log_id, payload: proposal(BLOCK - head - left) }), &mut bytes);
             assert_eq!(bytes.len(), BLOCK - left);
-            put_record(&Record::End, &mut bytes);
+            encode_record(&Record::End, &mut bytes);
             let padded = if left < FRAME_HEAD { BLOCK } else { BLOCK - left };
             assert_eq!(bytes.len(), padded + FRAME_HEAD + 1, "{left} bytes left");
         }
@@ -296,7 +296,7 @@ mod tests {
     fn write_mark_is_valid_only_at_its_own_position() {
         let mark = WriteMark { position: 4096, synced: 4096, len: 77 };
         let mut bytes = vec![0; BLOCK];
-        put_record(&Record::Write(mark), &mut bytes);
+        encode_record(&Record::Write(mark), &mut bytes);
         assert_eq!(bytes.len(), BLOCK + MARK_LEN);
         assert_eq!(mark_at(&bytes, BLOCK), Some(mark));
         assert_eq!(mark_at(&bytes[BLOCK..], 0), None, "wrong position");
@@ -308,7 +308,10 @@ mod tests {
     #[test]
     fn golden_bytes_of_a_vote() {
         let mut bytes = Vec::new();
-        put_record(&Record::Vote(Vote { leader_id: LeaderId { term: 4, voted_for: 2 }, committed: true }), &mut bytes);
+        encode_record(
+            &Record::Vote(Vote { leader_id: LeaderId { term: 4, voted_for: 2 }, committed: true }),
+            &mut bytes,
+        );
         let body = [2, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 2, 1];
         assert_eq!(bytes[..4], [0, 0, 0, 18]);
         assert_eq!(bytes[4..8], crc32c::crc32c(&body).to_be_bytes());

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use sakia_metadata::wire::WireError;
 
-use super::record::{FRAME_HEAD, Frame, Record, WriteMark, frame_at, mark_at, take_record};
+use super::record::{FRAME_HEAD, Frame, Record, WriteMark, decode_record, frame_at, mark_at};
 use crate::raft_types::{Entry, LogId, Vote};
 
 /// The block size in bytes. Every write starts on a block boundary.
@@ -24,7 +24,7 @@ pub enum ReplayError {
         "metadata log segment {segment:020}.log is corrupt at byte {position}: {reason}; the file was not \
              modified, replace it with an intact copy"
     )]
-    Damaged {
+    Corrupt {
         /// The segment number.
         segment: u64,
         /// The byte position in the segment.
@@ -54,7 +54,7 @@ pub enum ReplayError {
 
 /// The state of the log other than its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct Summary {
+pub(crate) struct LogSummary {
     /// The latest vote.
     pub(crate) vote: Option<Vote>,
     /// The ID of the last committed entry.
@@ -63,8 +63,8 @@ pub(crate) struct Summary {
     pub(crate) purged: Option<LogId>,
 }
 
-impl Summary {
-    pub(crate) fn follow(&mut self, record: &Record) {
+impl LogSummary {
+    pub(crate) fn apply(&mut self, record: &Record) {
         match *record {
             Record::Vote(vote) => self.vote = Some(vote),
             Record::Committed(id) => self.committed = Some(id),
@@ -85,17 +85,17 @@ impl Summary {
 
 /// The in-memory state of the log.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Contents {
+pub(crate) struct LogContents {
     /// The vote and the committed and purged log IDs.
-    pub(crate) summary: Summary,
+    pub(crate) summary: LogSummary,
     /// The entries that have been neither purged nor truncated, by index.
     pub(crate) entries: BTreeMap<u64, Entry>,
 }
 
-impl Contents {
+impl LogContents {
     /// Applies one record. Returns an error description if it is inconsistent with the log.
-    pub(crate) fn follow(&mut self, record: Record) -> Result<(), &'static str> {
-        self.summary.follow(&record);
+    pub(crate) fn apply(&mut self, record: Record) -> Result<(), &'static str> {
+        self.summary.apply(&record);
         match record {
             Record::Purge(id) => self.entries = self.entries.split_off(&(id.index + 1)),
             Record::Truncate { from } => drop(self.entries.split_off(&from)),
@@ -120,7 +120,7 @@ impl Contents {
 
 /// The result of replaying one segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ReadSegment {
+pub(crate) struct ReplayedSegment {
     /// The segment number.
     pub(crate) number: u64,
     /// The highest entry index in the segment.
@@ -137,7 +137,7 @@ pub(crate) struct ReadSegment {
 
 /// Whether a segment is the last one in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Place {
+pub(crate) enum SegmentPosition {
     /// Other segments follow, so this one must be complete.
     Earlier,
     /// This is the last segment, so its final write may be torn.
@@ -148,14 +148,14 @@ pub(crate) enum Place {
 ///
 /// Returns `None` if the last segment has no header record, which happens after a crash during its creation.
 pub(crate) fn read_segment(
-    contents: &mut Contents,
+    contents: &mut LogContents,
     node: u64,
     number: u64,
-    place: Place,
+    segment_position: SegmentPosition,
     bytes: &[u8],
-) -> Result<Option<ReadSegment>, ReplayError> {
+) -> Result<Option<ReplayedSegment>, ReplayError> {
     let mut read =
-        ReadSegment { number, highest: None, rest: Vec::new(), rest_start: 0, is_ended: false, torn_bytes: 0 };
+        ReplayedSegment { number, highest: None, rest: Vec::new(), rest_start: 0, is_ended: false, torn_bytes: 0 };
     let mut end = 0;
     let mut position = 0;
     let mut is_first = true;
@@ -165,7 +165,7 @@ pub(crate) fn read_segment(
             position = position.next_multiple_of(BLOCK);
         }
         let start = position;
-        let damaged = |reason| ReplayError::Damaged { segment: number, position: start, reason };
+        let corrupt = |reason| ReplayError::Corrupt { segment: number, position: start, reason };
         let body = match frame_at(bytes, position) {
             Some((Frame::Padding, _)) if position % BLOCK != 0 && position >= write_end => {
                 position = position.next_multiple_of(BLOCK);
@@ -175,65 +175,65 @@ pub(crate) fn read_segment(
                 position = next;
                 body
             }
-            _ if place == Place::Last && !was_synced(bytes, start) => break,
-            _ => return Err(damaged("a synced record is invalid")),
+            _ if segment_position == SegmentPosition::Last && !was_synced(bytes, start) => break,
+            _ => return Err(corrupt("a synced record is invalid")),
         };
         let unreadable = |source| ReplayError::Unreadable { segment: number, position: start, source };
-        let record = take_record(body).map_err(unreadable)?;
+        let record = decode_record(body).map_err(unreadable)?;
         match (&record, is_first) {
             (&Record::Segment { number: found, node: owner }, true) => {
                 if owner != node {
                     return Err(ReplayError::OtherNode { found: owner, expected: node });
                 }
                 if found != number {
-                    return Err(damaged("the segment header does not match the file name"));
+                    return Err(corrupt("the segment header does not match the file name"));
                 }
             }
-            (Record::Segment { .. }, false) | (_, true) => return Err(damaged("missing or misplaced segment header")),
+            (Record::Segment { .. }, false) | (_, true) => return Err(corrupt("missing or misplaced segment header")),
             (Record::Entry(entry), false) => read.highest = read.highest.max(Some(entry.log_id.index)),
             (Record::End, false) => read.is_ended = true,
             (&Record::Write(mark), false) => {
-                write_end = end_of_write(mark, start).ok_or_else(|| damaged("misplaced write mark"))?
+                write_end = end_of_write(mark, start).ok_or_else(|| corrupt("misplaced write mark"))?
             }
             _ => {}
         }
         is_first = false;
-        contents.follow(record).map_err(damaged)?;
+        contents.apply(record).map_err(corrupt)?;
         end = position;
     }
     read.rest_start = end - end % BLOCK;
     read.rest = bytes.get(read.rest_start..end).unwrap_or_default().to_vec();
-    read.torn_bytes = if read.is_ended { 0 } else { bytes.get(end..).map_or(0, used) };
+    read.torn_bytes = if read.is_ended { 0 } else { bytes.get(end..).map_or(0, len_without_padding) };
     Ok((!is_first).then_some(read))
 }
 
 /// Returns the length of `bytes` without trailing zeros.
-pub(crate) fn used(bytes: &[u8]) -> usize {
+pub(crate) fn len_without_padding(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1)
 }
 
 /// Returns whether a later write mark shows that `position` had been synced.
 fn was_synced(bytes: &[u8], position: usize) -> bool {
     let blocks = ((position + 1).next_multiple_of(BLOCK)..bytes.len()).step_by(BLOCK);
-    let names_it = |synced| usize::try_from(synced).is_ok_and(|synced| synced > position);
-    blocks.filter_map(|block| mark_at(bytes, block)).any(|mark| names_it(mark.synced))
+    let covers_position = |synced| usize::try_from(synced).is_ok_and(|synced| synced > position);
+    blocks.filter_map(|block| mark_at(bytes, block)).any(|mark| covers_position(mark.synced))
 }
 
 /// Returns the end position of the write whose mark is at `position`, or `None` if the mark is misplaced.
 fn end_of_write(mark: WriteMark, position: usize) -> Option<usize> {
-    let stands = usize::try_from(mark.position) == Ok(position) && position.is_multiple_of(BLOCK);
-    position.checked_add(usize::try_from(mark.len).ok()?).filter(|_| stands)
+    let is_in_place = usize::try_from(mark.position) == Ok(position) && position.is_multiple_of(BLOCK);
+    position.checked_add(usize::try_from(mark.len).ok()?).filter(|_| is_in_place)
 }
 
 /// Checks after replay that there is no gap between the purged entries and the first remaining entry.
-pub(crate) fn check_whole(contents: &Contents, first_segment: u64) -> Result<(), ReplayError> {
+pub(crate) fn check_contiguous(contents: &LogContents, first_segment: u64) -> Result<(), ReplayError> {
     let first_entry = contents.entries.first_key_value().map(|(index, _)| *index);
     let has_hole = match contents.summary.purged {
         Some(purged) => first_entry.is_some_and(|first| first > purged.index + 1),
         None => first_segment > 1,
     };
     if has_hole {
-        return Err(ReplayError::Damaged {
+        return Err(ReplayError::Corrupt {
             segment: first_segment,
             position: 0,
             reason: "earlier entries are missing",

@@ -14,11 +14,11 @@ use openraft::impls::leader_id_std::LeaderId;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader, StorageError};
-use sakia_io::sim::{Crash, Failing, World, run_seeds};
-use sakia_io::{Class, ShardSpec, Spawner, Task, Threads, fs, now, sleep, spawn};
+use sakia_io::sim::{Crash, DiskFault, World, run_seeds};
+use sakia_io::{ShardSpec, Spawner, Task, TaskPriority, ThreadSpawner, fs, now, sleep, spawn};
 
-use super::record::{Record, put_record};
-use super::replay::{BLOCK, Contents, Place, ReplayError, read_segment};
+use super::record::{Record, encode_record};
+use super::replay::{BLOCK, LogContents, ReplayError, SegmentPosition, read_segment};
 use super::{LogStore, OpenLogError};
 use crate::raft_types::{Entry, LogId, ProposalBytes, Quorum, Term, Vote};
 use crate::runtime::Oneshots;
@@ -50,19 +50,19 @@ impl Builder {
         Self { root: root.into(), next: AtomicU64::new(0) }
     }
 
-    async fn folder(&self) -> PathBuf {
-        let folder = self.root.join(self.next.fetch_add(1, Ordering::Relaxed).to_string());
-        fs::create_dir_all(&folder).await.unwrap();
-        folder
+    async fn dir(&self) -> PathBuf {
+        let dir = self.root.join(self.next.fetch_add(1, Ordering::Relaxed).to_string());
+        fs::create_dir_all(&dir).await.unwrap();
+        dir
     }
 }
 
 impl StoreBuilder<Quorum, LogStore, StateMachine> for Builder {
     async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError<Quorum>> {
-        let folder = self.folder().await;
-        let (store, writing) = LogStore::open(&folder, 0, SEGMENT).await.unwrap();
+        let dir = self.dir().await;
+        let (store, writing) = LogStore::open(&dir, 0, SEGMENT).await.unwrap();
         writing.detach();
-        Ok(((), store, StateMachine::open(&folder).await.unwrap()))
+        Ok(((), store, StateMachine::open(&dir).await.unwrap()))
     }
 }
 
@@ -72,7 +72,7 @@ type Open = (LogStore, Task<()>);
 #[derive(Clone)]
 struct Reopened {
     open: Rc<RefCell<Option<Open>>>,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Reopened {
@@ -82,7 +82,7 @@ impl Reopened {
             drop(store);
             writing.await;
         }
-        let (store, writing) = LogStore::open(&self.folder, 0, SEGMENT).await.unwrap();
+        let (store, writing) = LogStore::open(&self.dir, 0, SEGMENT).await.unwrap();
         *self.open.borrow_mut() = Some((store.clone(), writing));
         store
     }
@@ -92,9 +92,9 @@ struct ReopeningBuilder(Builder);
 
 impl StoreBuilder<Quorum, Reopened, StateMachine> for ReopeningBuilder {
     async fn build(&self) -> Result<((), Reopened, StateMachine), StorageError<Quorum>> {
-        let folder = self.0.folder().await;
-        let machine = StateMachine::open(&folder).await.unwrap();
-        Ok(((), Reopened { open: Rc::default(), folder }, machine))
+        let dir = self.0.dir().await;
+        let machine = StateMachine::open(&dir).await.unwrap();
+        Ok(((), Reopened { open: Rc::default(), dir }, machine))
     }
 }
 
@@ -159,13 +159,13 @@ fn openraft_storage_suite_passes_with_reopen_before_each_call() {
 #[test]
 fn openraft_storage_suite_passes_on_real_disk() {
     let root = std::env::temp_dir().join(format!("sakia-controller-suite-{}", std::process::id()));
-    let folder = root.clone();
-    let shard = Threads.start(
+    let dir = root.clone();
+    let shard = ThreadSpawner.start(
         ShardSpec { name: "suite".to_owned(), cpu: None },
         Box::new(move || {
             Box::pin(async move {
-                Suite::test_all(Builder::new(folder.clone())).await.unwrap();
-                fs::remove_dir_all(&folder).await.unwrap();
+                Suite::test_all(Builder::new(dir.clone())).await.unwrap();
+                fs::remove_dir_all(&dir).await.unwrap();
             })
         }),
     );
@@ -176,18 +176,18 @@ fn openraft_storage_suite_passes_on_real_disk() {
 /// A model of the log: its state after each queued record, and the number of acknowledged records.
 #[derive(Clone, Default)]
 struct History {
-    states: Vec<Contents>,
-    confirmed: usize,
+    states: Vec<LogContents>,
+    acknowledged: usize,
 }
 
 impl History {
-    fn follow(&mut self, record: Record) {
+    fn apply(&mut self, record: Record) {
         let mut next = self.states.last().cloned().unwrap_or_default();
-        next.follow(record).unwrap();
+        next.apply(record).unwrap();
         self.states.push(next);
     }
 
-    fn last(&self) -> Contents {
+    fn last(&self) -> LogContents {
         self.states.last().cloned().unwrap_or_default()
     }
 }
@@ -200,58 +200,58 @@ async fn load(mut store: LogStore, history: Rc<RefCell<History>>, mut random: sa
         let next = last.last().map_or(0, |id| id.index + 1);
         match random.below(12) {
             0 => {
-                history.borrow_mut().follow(Record::Vote(vote(term)));
+                history.borrow_mut().apply(Record::Vote(vote(term)));
                 let through = history.borrow().states.len();
                 store.save_vote(&vote(term)).await.unwrap();
-                confirm(&history, through);
+                acknowledge(&history, through);
             }
             1 if last.entries.len() > 2 => {
                 let from = next - random.within(1..3);
-                history.borrow_mut().follow(Record::Truncate { from });
+                history.borrow_mut().apply(Record::Truncate { from });
                 let through = history.borrow().states.len();
                 let keep = last.entries.get(&(from - 1)).map(|entry| entry.log_id);
                 store.truncate_after(keep).await.unwrap();
-                confirm(&history, through);
+                acknowledge(&history, through);
             }
             2 if last.entries.len() > 8 => {
                 let upto = *last.entries.first_key_value().unwrap().0 + random.within(0..8);
                 let upto = last.entries[&upto].log_id;
-                history.borrow_mut().follow(Record::Purge(upto));
+                history.borrow_mut().apply(Record::Purge(upto));
                 let through = history.borrow().states.len();
                 store.purge(upto).await.unwrap();
-                confirm(&history, through);
+                acknowledge(&history, through);
             }
             3 if next > 0 => {
                 let committed = last.last().unwrap();
-                history.borrow_mut().follow(Record::Committed(committed));
+                history.borrow_mut().apply(Record::Committed(committed));
                 store.save_committed(Some(committed)).await.unwrap();
             }
             _ => {
                 let len = usize::try_from(random.below(6000)).unwrap();
                 let entries: Vec<Entry> = (0..random.within(1..5)).map(|step| entry(term, next + step, len)).collect();
                 for entry in &entries {
-                    history.borrow_mut().follow(Record::Entry(entry.clone()));
+                    history.borrow_mut().apply(Record::Entry(entry.clone()));
                 }
                 let through = history.borrow().states.len();
-                let (sender, answer) = Oneshots::channel();
+                let (sender, receiver) = Oneshots::channel();
                 store.append(entries, IOFlushed::signal(sender)).await.unwrap();
                 let history = Rc::clone(&history);
-                spawn(Class::Foreground, async move {
-                    answer.await.unwrap().unwrap();
-                    confirm(&history, through);
+                spawn(TaskPriority::Foreground, async move {
+                    receiver.await.unwrap().unwrap();
+                    acknowledge(&history, through);
                 })
                 .detach();
             }
         }
-        if random.chance(1, 3) {
+        if random.ratio(1, 3) {
             sleep(random.duration(&(Duration::ZERO..Duration::from_millis(2)))).await;
         }
     }
 }
 
-fn confirm(history: &RefCell<History>, through: usize) {
+fn acknowledge(history: &RefCell<History>, through: usize) {
     let mut history = history.borrow_mut();
-    history.confirmed = history.confirmed.max(through);
+    history.acknowledged = history.acknowledged.max(through);
 }
 
 #[test]
@@ -264,24 +264,24 @@ fn crash_recovery_yields_prefix_with_all_acknowledged_records() {
         for round in 0..6 {
             let (shared, load_random) = (Rc::clone(&history), world.random());
             let client = world.spawn_client(&machine, async move {
-                let folder = Path::new("/meta");
-                fs::create_dir_all(folder).await.unwrap();
+                let dir = Path::new("/meta");
+                fs::create_dir_all(dir).await.unwrap();
                 fs::sync_dir(Path::new("/")).await.unwrap();
-                let (store, writing) = LogStore::open(folder, 1, SEGMENT).await.unwrap();
+                let (store, writing) = LogStore::open(dir, 1, SEGMENT).await.unwrap();
                 {
                     let found = store.contents.borrow().clone();
                     let mut history = shared.borrow_mut();
-                    let empty = (history.confirmed == 0).then(Contents::default);
-                    let possible = history.states.iter().skip(history.confirmed.saturating_sub(1));
+                    let empty = (history.acknowledged == 0).then(LogContents::default);
+                    let possible = history.states.iter().skip(history.acknowledged.saturating_sub(1));
                     assert!(
                         possible.chain(&empty).any(|state| *state == found),
                         "seed {seed} round {round}: {} of {} records were confirmed, found {:?}, last {:?}",
-                        history.confirmed,
+                        history.acknowledged,
                         history.states.len(),
                         found.summary,
                         found.last()
                     );
-                    *history = History { states: vec![found], confirmed: 1 };
+                    *history = History { states: vec![found], acknowledged: 1 };
                 }
                 load(store, shared, load_random).await;
                 writing.await;
@@ -289,7 +289,7 @@ fn crash_recovery_yields_prefix_with_all_acknowledged_records() {
             world.run_for(random.duration(&(Duration::from_micros(100)..Duration::from_millis(60))));
             assert!(!client.is_done());
             machine.crash(*random.pick(&[Crash::Kill, Crash::PowerLoss]));
-            machine.up();
+            machine.power_on();
         }
     });
 }
@@ -299,20 +299,20 @@ fn purged_segments_are_removed_and_the_vote_survives_them() {
     let world = World::new(3);
     let machine = world.machine("controller");
     let run = async {
-        let folder = Path::new("/meta");
-        fs::create_dir_all(folder).await.unwrap();
-        let (mut store, writing) = LogStore::open(folder, 1, SEGMENT).await.unwrap();
+        let dir = Path::new("/meta");
+        fs::create_dir_all(dir).await.unwrap();
+        let (mut store, writing) = LogStore::open(dir, 1, SEGMENT).await.unwrap();
         store.save_vote(&vote(9)).await.unwrap();
         for index in 0..100 {
-            let (sender, answer) = Oneshots::channel();
+            let (sender, receiver) = Oneshots::channel();
             store.append([entry(9, index, 3000)], IOFlushed::signal(sender)).await.unwrap();
-            answer.await.unwrap().unwrap();
+            receiver.await.unwrap().unwrap();
         }
         store.purge(id(9, 98)).await.unwrap();
         drop(store);
         writing.await;
-        let segments = fs::list_dir(folder).await.unwrap().len();
-        let (mut store, _writing) = LogStore::open(folder, 1, SEGMENT).await.unwrap();
+        let segments = fs::list_dir(dir).await.unwrap().len();
+        let (mut store, _writing) = LogStore::open(dir, 1, SEGMENT).await.unwrap();
         let state = store.get_log_state().await.unwrap();
         (segments, store.read_vote().await.unwrap(), state)
     };
@@ -328,10 +328,10 @@ fn failed_sync_fails_all_later_writes() {
     let machine = world.machine("controller");
     let disk = machine.disk();
     let run = async move {
-        let folder = Path::new("/meta");
-        fs::create_dir_all(folder).await.unwrap();
-        let (mut store, _writing) = LogStore::open(folder, 1, SEGMENT).await.unwrap();
-        disk.fail_syncs(Failing::next());
+        let dir = Path::new("/meta");
+        fs::create_dir_all(dir).await.unwrap();
+        let (mut store, _writing) = LogStore::open(dir, 1, SEGMENT).await.unwrap();
+        disk.fail_syncs(DiskFault::next());
         let first = store.save_vote(&vote(1)).await;
         let second = store.save_vote(&vote(2)).await;
         (first.is_err(), second.is_err())
@@ -339,10 +339,10 @@ fn failed_sync_fails_all_later_writes() {
     assert_eq!(world.block_on(&machine, HOUR, run).unwrap(), (true, true));
 }
 
-async fn appended(store: &mut LogStore, entry: Entry) {
-    let (sender, answer) = Oneshots::channel();
+async fn append_and_sync(store: &mut LogStore, entry: Entry) {
+    let (sender, receiver) = Oneshots::channel();
     store.append([entry], IOFlushed::signal(sender)).await.unwrap();
-    answer.await.unwrap().unwrap();
+    receiver.await.unwrap().unwrap();
 }
 
 /// Writes a vote and three committed entries, then kills the process so that the segment has no end record.
@@ -352,14 +352,14 @@ fn killed_log(seed: u64) -> (World, sakia_io::sim::Machine, Vec<u8>) {
     let world = World::new(seed);
     let machine = world.machine("controller");
     let write = async {
-        let folder = Path::new("/meta");
-        fs::create_dir_all(folder).await.unwrap();
+        let dir = Path::new("/meta");
+        fs::create_dir_all(dir).await.unwrap();
         fs::sync_dir(Path::new("/")).await.unwrap();
-        let (mut store, _writing) = LogStore::open(folder, 1, SEGMENT).await.unwrap();
+        let (mut store, _writing) = LogStore::open(dir, 1, SEGMENT).await.unwrap();
         store.save_vote(&vote(1)).await.unwrap();
         for (index, len) in [10, 5000, 300].into_iter().enumerate() {
             let index = u64::try_from(index).unwrap();
-            appended(&mut store, entry(1, index, len)).await;
+            append_and_sync(&mut store, entry(1, index, len)).await;
             store.save_committed(Some(id(1, index))).await.unwrap();
         }
         sleep(Duration::from_millis(10)).await;
@@ -367,7 +367,7 @@ fn killed_log(seed: u64) -> (World, sakia_io::sim::Machine, Vec<u8>) {
     };
     let bytes = world.block_on(&machine, HOUR, write).unwrap();
     machine.crash(Crash::Kill);
-    machine.up();
+    machine.power_on();
     (world, machine, bytes)
 }
 
@@ -377,27 +377,27 @@ const FIRST_SEGMENT: &str = "/meta/00000000000000000001.log";
 fn flipped_byte_never_silently_drops_acknowledged_entry() {
     let (_, _, bytes) = killed_log(5);
     let read = |bytes: &[u8]| {
-        let mut contents = Contents::default();
-        read_segment(&mut contents, 1, 1, Place::Last, bytes).map(|_| contents)
+        let mut contents = LogContents::default();
+        read_segment(&mut contents, 1, 1, SegmentPosition::Last, bytes).map(|_| contents)
     };
     let whole = read(&bytes).unwrap();
     assert_eq!((whole.summary.vote, whole.last()), (Some(vote(1)), Some(id(1, 2))));
     let used = bytes.iter().rposition(|&byte| byte != 0).unwrap() + 1;
-    let mut refused = 0;
+    let mut rejected = 0;
     for position in 0..used {
-        let mut rotten = bytes.clone();
-        rotten[position] ^= 0x10;
-        match read(&rotten) {
+        let mut corrupt = bytes.clone();
+        corrupt[position] ^= 0x10;
+        match read(&corrupt) {
             Ok(found) => {
                 assert_eq!((found.summary.vote, &found.entries), (Some(vote(1)), &whole.entries), "{position}")
             }
             Err(error) => {
-                assert!(matches!(error, ReplayError::Damaged { .. } | ReplayError::Unreadable { .. }), "{error}");
-                refused += 1;
+                assert!(matches!(error, ReplayError::Corrupt { .. } | ReplayError::Unreadable { .. }), "{error}");
+                rejected += 1;
             }
         }
     }
-    assert!(refused > 5300, "{refused} of {used}: corruption must be detected in all records but the last");
+    assert!(rejected > 5300, "{rejected} of {used}: corruption must be detected in all records but the last");
 }
 
 #[test]
@@ -405,13 +405,13 @@ fn zeroed_sector_in_acknowledged_entries_is_detected() {
     let (_, _, bytes) = killed_log(6);
     let used = bytes.iter().rposition(|&byte| byte != 0).unwrap() + 1;
     for sector in (0..used - BLOCK).step_by(512) {
-        let mut rotten = bytes.clone();
-        rotten[sector..sector + 512].fill(0);
-        if rotten == bytes {
+        let mut corrupt = bytes.clone();
+        corrupt[sector..sector + 512].fill(0);
+        if corrupt == bytes {
             continue;
         }
-        let found = read_segment(&mut Contents::default(), 1, 1, Place::Last, &rotten);
-        assert!(matches!(found, Err(ReplayError::Damaged { segment: 1, .. })), "{sector}: {found:?}");
+        let found = read_segment(&mut LogContents::default(), 1, 1, SegmentPosition::Last, &corrupt);
+        assert!(matches!(found, Err(ReplayError::Corrupt { segment: 1, .. })), "{sector}: {found:?}");
     }
 }
 
@@ -419,12 +419,12 @@ fn zeroed_sector_in_acknowledged_entries_is_detected() {
 fn corrupt_log_fails_to_open_and_is_not_modified() {
     let (world, machine, bytes) = killed_log(7);
     let last_entry = bytes.windows(20).rposition(|window| window == [7; 20]).unwrap();
-    machine.disk().damage(FIRST_SEGMENT, u64::try_from(last_entry).unwrap(), &[0xff]).unwrap();
+    machine.disk().corrupt(FIRST_SEGMENT, u64::try_from(last_entry).unwrap(), &[0xff]).unwrap();
     let open = async { LogStore::open(Path::new("/meta"), 1, SEGMENT).await.map(|_| ()) };
-    let refused = world.block_on(&machine, HOUR, open).unwrap().unwrap_err();
-    let text = refused.to_string();
+    let rejected = world.block_on(&machine, HOUR, open).unwrap().unwrap_err();
+    let text = rejected.to_string();
     assert!(text.contains("/meta") && text.contains("00000000000000000001.log") && text.contains("byte"), "{text}");
-    assert_eq!(machine.disk().names("/meta").unwrap().len(), 1);
+    assert_eq!(machine.disk().list_dir("/meta").unwrap().len(), 1);
     let read = async { fs::read_file(Path::new(FIRST_SEGMENT)).await.unwrap() };
     let left = world.block_on(&machine, HOUR, read).unwrap();
     assert_eq!(left.iter().zip(&bytes).filter(|(now, before)| now != before).count(), 1);
@@ -433,11 +433,11 @@ fn corrupt_log_fails_to_open_and_is_not_modified() {
 #[test]
 fn torn_write_is_discarded_and_log_stays_writable() {
     let (world, machine, bytes) = killed_log(8);
-    let last_note = bytes.iter().rposition(|&byte| byte != 0).unwrap();
-    machine.disk().damage(FIRST_SEGMENT, u64::try_from(last_note).unwrap(), &[0xff]).unwrap();
+    let last_record_byte = bytes.iter().rposition(|&byte| byte != 0).unwrap();
+    machine.disk().corrupt(FIRST_SEGMENT, u64::try_from(last_record_byte).unwrap(), &[0xff]).unwrap();
     let run = async {
         let (mut store, writing) = LogStore::open(Path::new("/meta"), 1, SEGMENT).await.unwrap();
-        appended(&mut store, entry(1, 3, 10)).await;
+        append_and_sync(&mut store, entry(1, 3, 10)).await;
         drop(store);
         writing.await;
         let (store, _) = LogStore::open(Path::new("/meta"), 1, SEGMENT).await.unwrap();
@@ -452,9 +452,9 @@ fn corruption_of_last_write_is_detected_after_clean_shutdown() {
     let world = World::new(9);
     let machine = world.machine("controller");
     let write = async {
-        let folder = Path::new("/meta");
-        fs::create_dir_all(folder).await.unwrap();
-        let (mut store, writing) = LogStore::open(folder, 1, SEGMENT).await.unwrap();
+        let dir = Path::new("/meta");
+        fs::create_dir_all(dir).await.unwrap();
+        let (mut store, writing) = LogStore::open(dir, 1, SEGMENT).await.unwrap();
         store.save_vote(&vote(1)).await.unwrap();
         drop(store);
         writing.await;
@@ -463,10 +463,10 @@ fn corruption_of_last_write_is_detected_after_clean_shutdown() {
     let bytes = world.block_on(&machine, HOUR, write).unwrap();
     let of_vote = BLOCK..BLOCK + 60;
     for position in of_vote.filter(|&position| bytes[position] != 0) {
-        let mut rotten = bytes.clone();
-        rotten[position] ^= 1;
-        let found = read_segment(&mut Contents::default(), 1, 1, Place::Last, &rotten);
-        assert!(matches!(found, Err(ReplayError::Damaged { .. })), "{position}: {found:?}");
+        let mut corrupt = bytes.clone();
+        corrupt[position] ^= 1;
+        let found = read_segment(&mut LogContents::default(), 1, 1, SegmentPosition::Last, &corrupt);
+        assert!(matches!(found, Err(ReplayError::Corrupt { .. })), "{position}: {found:?}");
     }
 }
 
@@ -474,14 +474,14 @@ fn corruption_of_last_write_is_detected_after_clean_shutdown() {
 fn log_of_another_node_is_rejected() {
     let world = World::new(6);
     let run = async {
-        let folder = Path::new("/meta");
-        fs::create_dir_all(folder).await.unwrap();
-        drop(LogStore::open(folder, 1, SEGMENT).await.unwrap());
-        LogStore::open(folder, 2, SEGMENT).await.map(|_| ())
+        let dir = Path::new("/meta");
+        fs::create_dir_all(dir).await.unwrap();
+        drop(LogStore::open(dir, 1, SEGMENT).await.unwrap());
+        LogStore::open(dir, 2, SEGMENT).await.map(|_| ())
     };
-    let refused = world.block_on(&world.machine("controller"), HOUR, run).unwrap();
+    let rejected = world.block_on(&world.machine("controller"), HOUR, run).unwrap();
     assert!(matches!(
-        refused,
+        rejected,
         Err(OpenLogError::Replay { source: ReplayError::OtherNode { found: 1, expected: 2 }, .. })
     ));
 }
@@ -489,8 +489,8 @@ fn log_of_another_node_is_rejected() {
 #[test]
 fn last_segment_truncated_at_any_byte_yields_prefix() {
     let mut bytes = Vec::new();
-    let mut states = vec![(0, Contents::default())];
-    let mut contents = Contents::default();
+    let mut states = vec![(0, LogContents::default())];
+    let mut contents = LogContents::default();
     let records = [
         Record::Segment { number: 1, node: 1 },
         Record::Vote(vote(1)),
@@ -502,22 +502,22 @@ fn last_segment_truncated_at_any_byte_yields_prefix() {
         Record::Committed(id(2, 1)),
     ];
     for (number, record) in records.into_iter().enumerate() {
-        put_record(&record, &mut bytes);
-        contents.follow(record).unwrap();
+        encode_record(&record, &mut bytes);
+        contents.apply(record).unwrap();
         states.push((bytes.len(), contents.clone()));
         if number % 2 == 1 {
             bytes.resize(bytes.len().next_multiple_of(BLOCK), 0);
         }
     }
-    for cut in 0..bytes.len() {
-        let mut torn = bytes[..cut].to_vec();
+    for truncated_len in 0..bytes.len() {
+        let mut torn = bytes[..truncated_len].to_vec();
         torn.resize(4 * bytes.len(), 0);
-        let mut found = Contents::default();
-        read_segment(&mut found, 1, 1, Place::Last, &torn).unwrap();
-        let expected = states.iter().rev().find(|(end, _)| *end <= cut).unwrap();
+        let mut found = LogContents::default();
+        read_segment(&mut found, 1, 1, SegmentPosition::Last, &torn).unwrap();
+        let expected = states.iter().rev().find(|(end, _)| *end <= truncated_len).unwrap();
         // The truncated bytes may have been zeros, in which case the next record is intact.
-        let later = states.iter().find(|(end, _)| *end > cut);
-        assert!(found == expected.1 || later.is_some_and(|(_, state)| found == *state), "truncated at {cut}");
+        let later = states.iter().find(|(end, _)| *end > truncated_len);
+        assert!(found == expected.1 || later.is_some_and(|(_, state)| found == *state), "truncated at {truncated_len}");
     }
 }
 

@@ -15,8 +15,8 @@ use openraft::storage::IOFlushed;
 use sakia_io::{Arena, File, OpenOptions, fs};
 use tokio::sync::{mpsc, oneshot};
 
-use super::record::{MARK_LEN, Record, WriteMark, put_record};
-use super::replay::{BLOCK, ReadSegment, Summary};
+use super::record::{MARK_LEN, Record, WriteMark, encode_record};
+use super::replay::{BLOCK, LogSummary, ReplayedSegment};
 use crate::limits::{LOG_JOBS_PER_WRITE_MAX, LOG_RECORD_BYTES_MAX, LOG_WRITE_BYTES_SOFT_MAX};
 use crate::raft_types::Quorum;
 
@@ -33,7 +33,7 @@ pub(crate) enum Waiter {
     /// A channel to a `LogStore` caller, which is notified after the sync.
     Reply(oneshot::Sender<io::Result<()>>),
     /// The job has no waiter and does not require a sync.
-    Nobody,
+    Detached,
 }
 
 impl Waiter {
@@ -45,14 +45,14 @@ impl Waiter {
         match self {
             Self::Flushed(callback) => callback.io_completed(result),
             Self::Reply(reply) => drop(reply.send(result)), // A send error only means that the caller stopped waiting.
-            Self::Nobody => {}
+            Self::Detached => {}
         }
     }
 }
 
 /// The state of the log writer task.
 pub(crate) struct Writer {
-    folder: PathBuf,
+    dir: PathBuf,
     node: u64,
     segment_bytes: usize,
     arena: Arena,
@@ -67,7 +67,7 @@ pub(crate) struct Writer {
     /// The maximum size of the active segment, including one block reserved for `Record::End`.
     capacity: usize,
     /// The log summary as of the last written record.
-    summary: Summary,
+    summary: LogSummary,
 }
 
 /// The information needed to decide when a segment can be deleted.
@@ -77,35 +77,35 @@ struct Segment {
     highest: Option<u64>,
 }
 
-impl From<&ReadSegment> for Segment {
-    fn from(read: &ReadSegment) -> Self {
+impl From<&ReplayedSegment> for Segment {
+    fn from(read: &ReplayedSegment) -> Self {
         Self { number: read.number, highest: read.highest }
     }
 }
 
 /// The configuration of the log writer.
 #[derive(Clone, Debug)]
-pub(crate) struct WriterSettings {
-    pub(crate) folder: PathBuf,
+pub(crate) struct WriterConfig {
+    pub(crate) dir: PathBuf,
     pub(crate) node: u64,
     /// The disk space that is preallocated for each segment.
     pub(crate) segment_bytes: usize,
 }
 
-pub(crate) fn segment_path(folder: &Path, number: u64) -> PathBuf {
-    folder.join(format!("{number:020}.log"))
+pub(crate) fn segment_path(dir: &Path, number: u64) -> PathBuf {
+    dir.join(format!("{number:020}.log"))
 }
 
 impl Writer {
     /// Starts a new segment after the replayed ones. The last of those must have been closed with [`end_segment`].
-    pub(crate) async fn begin(settings: WriterSettings, read: &[ReadSegment], summary: Summary) -> io::Result<Self> {
-        let WriterSettings { folder, node, segment_bytes } = settings;
+    pub(crate) async fn start(config: WriterConfig, read: &[ReplayedSegment], summary: LogSummary) -> io::Result<Self> {
+        let WriterConfig { dir, node, segment_bytes } = config;
         let number = read.last().map_or(1, |last| last.number + 1);
         let arena = Arena::new(2 * (LOG_RECORD_BYTES_MAX + LOG_WRITE_BYTES_SOFT_MAX));
-        let (file, position, capacity) = make_segment(&folder, &arena, number, node, segment_bytes, summary).await?;
+        let (file, position, capacity) = create_segment(&dir, &arena, number, node, segment_bytes, summary).await?;
         let mut segments: VecDeque<Segment> = read.iter().map(Into::into).collect();
         segments.push_back(Segment { number, highest: None });
-        Ok(Self { folder, node, segment_bytes, arena, segments, file, position, synced: position, capacity, summary })
+        Ok(Self { dir, node, segment_bytes, arena, segments, file, position, synced: position, capacity, summary })
     }
 
     /// Writes jobs until all senders are dropped, then closes the segment.
@@ -117,7 +117,7 @@ impl Writer {
         while jobs.recv_many(&mut batch, LOG_JOBS_PER_WRITE_MAX).await > 0 {
             let mut waiting = batch.drain(..).peekable();
             while waiting.peek().is_some() {
-                let mut group = Group::new();
+                let mut group = WriteBatch::new();
                 while group.bytes.len() < LOG_WRITE_BYTES_SOFT_MAX
                     && let Some(job) = waiting.next()
                 {
@@ -133,7 +133,7 @@ impl Writer {
                 if let Err(error) = &result
                     && failed.is_none()
                 {
-                    tracing::error!(%error, folder = %self.folder.display(), "failed to write the metadata log; rejecting all further writes");
+                    tracing::error!(%error, dir = %self.dir.display(), "failed to write the metadata log; rejecting all further writes");
                     failed = Some(result);
                 }
             }
@@ -141,11 +141,11 @@ impl Writer {
         if failed.is_none()
             && let Err(error) = self.end().await
         {
-            tracing::error!(%error, folder = %self.folder.display(), "failed to close the metadata log segment");
+            tracing::error!(%error, dir = %self.dir.display(), "failed to close the metadata log segment");
         }
     }
 
-    async fn write(&mut self, group: &mut Group) -> io::Result<()> {
+    async fn write(&mut self, group: &mut WriteBatch) -> io::Result<()> {
         let len = group.bytes.len().next_multiple_of(BLOCK);
         if self.position + len + BLOCK > self.capacity {
             self.roll(len).await?;
@@ -161,10 +161,10 @@ impl Writer {
         current.highest = current.highest.max(group.highest);
         let purged_before = self.summary.purged;
         for record in &group.summary {
-            self.summary.follow(record);
+            self.summary.apply(record);
         }
         if self.summary.purged != purged_before {
-            self.remove_old().await?;
+            self.delete_purged_segments().await?;
         }
         Ok(())
     }
@@ -173,28 +173,28 @@ impl Writer {
     async fn roll(&mut self, len: usize) -> io::Result<()> {
         self.end().await?;
         let number = self.segments.back().expect("there is always an active segment").number + 1;
-        let room = self.segment_bytes.max(len + 3 * BLOCK);
+        let capacity = self.segment_bytes.max(len + 3 * BLOCK);
         (self.file, self.position, self.capacity) =
-            make_segment(&self.folder, &self.arena, number, self.node, room, self.summary).await?;
+            create_segment(&self.dir, &self.arena, number, self.node, capacity, self.summary).await?;
         self.synced = self.position;
         self.segments.push_back(Segment { number, highest: None });
         Ok(())
     }
 
     async fn end(&self) -> io::Result<()> {
-        let mut bytes = Group::new().bytes;
+        let mut bytes = WriteBatch::new().bytes;
         put_mark(&mut bytes, self.position, self.synced);
         end_segment(&self.file, &self.arena, self.position, &bytes).await
     }
 
     /// Deletes the oldest segments whose entries have all been purged.
-    async fn remove_old(&mut self) -> io::Result<()> {
+    async fn delete_purged_segments(&mut self) -> io::Result<()> {
         let purged = self.summary.purged.map(|id| id.index);
         while self.segments.len() > 1
             && let Some(oldest) = self.segments.front()
             && oldest.highest <= purged
         {
-            fs::remove_file(&segment_path(&self.folder, oldest.number)).await?;
+            fs::remove_file(&segment_path(&self.dir, oldest.number)).await?;
             self.segments.pop_front();
         }
         Ok(())
@@ -202,7 +202,7 @@ impl Writer {
 }
 
 /// The jobs that are combined into one write.
-struct Group {
+struct WriteBatch {
     /// The encoded records, preceded by space for the write mark.
     bytes: Vec<u8>,
     waiters: Vec<Waiter>,
@@ -211,7 +211,7 @@ struct Group {
     needs_sync: bool,
 }
 
-impl Group {
+impl WriteBatch {
     fn new() -> Self {
         let bytes = vec![0; MARK_LEN];
         Self { bytes, waiters: Vec::new(), summary: Vec::new(), highest: None, needs_sync: false }
@@ -224,13 +224,13 @@ impl Group {
 
     fn add(&mut self, job: Job) {
         for record in job.records {
-            put_record(&record, &mut self.bytes);
+            encode_record(&record, &mut self.bytes);
             match record {
                 Record::Entry(entry) => self.highest = self.highest.max(Some(entry.log_id.index)),
                 other => self.summary.push(other),
             }
         }
-        self.needs_sync |= !matches!(job.waiter, Waiter::Nobody);
+        self.needs_sync |= !matches!(job.waiter, Waiter::Detached);
         self.waiters.push(job.waiter);
     }
 }
@@ -239,43 +239,43 @@ impl Group {
 fn put_mark(write: &mut [u8], position: usize, synced: usize) {
     let mark = WriteMark { position: to_u64(position), synced: to_u64(synced), len: to_u64(write.len()) };
     let mut bytes = Vec::with_capacity(MARK_LEN);
-    put_record(&Record::Write(mark), &mut bytes);
+    encode_record(&Record::Write(mark), &mut bytes);
     write.first_chunk_mut::<MARK_LEN>().expect("space for the write mark is reserved").copy_from_slice(&bytes);
 }
 
 /// Writes `good` followed by the end record at `position`, truncates the rest of the file and syncs it.
 pub(crate) async fn end_segment(file: &File, arena: &Arena, position: usize, good: &[u8]) -> io::Result<()> {
     let mut bytes = good.to_vec();
-    put_record(&Record::End, &mut bytes);
+    encode_record(&Record::End, &mut bytes);
     write_at(file, arena, position, &bytes).await?;
     file.truncate(to_u64(position + bytes.len().next_multiple_of(BLOCK))).await?;
     file.sync().await
 }
 
-async fn make_segment(
-    folder: &Path,
+async fn create_segment(
+    dir: &Path,
     arena: &Arena,
     number: u64,
     node: u64,
     capacity: usize,
-    summary: Summary,
+    summary: LogSummary,
 ) -> io::Result<(File, usize, usize)> {
     let options = OpenOptions { create: true, direct: false, write: true };
-    let file = File::open(&segment_path(folder, number), options).await?;
+    let file = File::open(&segment_path(dir, number), options).await?;
     match file.allocate(to_u64(capacity)).await {
         Err(error) if error.kind() != io::ErrorKind::Unsupported => return Err(error),
         _ => {} // Without preallocation, syncs are slower but still correct.
     }
     file.truncate(to_u64(capacity)).await?; // Setting the size now saves a metadata update in later syncs.
     let mut bytes = Vec::new();
-    put_record(&Record::Segment { number, node }, &mut bytes);
+    encode_record(&Record::Segment { number, node }, &mut bytes);
     for record in summary.records() {
-        put_record(&record, &mut bytes);
+        encode_record(&record, &mut bytes);
     }
     assert!(bytes.len() <= BLOCK, "the segment header must fit in one block");
     write_at(&file, arena, 0, &bytes).await?;
     file.sync().await?;
-    fs::sync_dir(folder).await?;
+    fs::sync_dir(dir).await?;
     Ok((file, BLOCK, capacity))
 }
 

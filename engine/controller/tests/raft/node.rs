@@ -8,10 +8,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_controller::command::{CreateTopic, DeleteTopic, RegisterBroker};
-use sakia_controller::{CommandError, Controller, ControllerConfig, Heartbeat, NoPeers, OpenError, ProposeError, Wish};
-use sakia_io::sim::{Crash, Failing, Machine, World, run_seeds};
-use sakia_io::{Class, ShardSpec, Spawner, Threads, now, sleep, spawn};
-use sakia_metadata::image::{Configs, Image, Standing};
+use sakia_controller::{
+    CommandError, Controller, ControllerConfig, Heartbeat, NoPeers, OpenError, ProposeError, TargetState,
+};
+use sakia_io::sim::{Crash, DiskFault, Machine, World, run_seeds};
+use sakia_io::{ShardSpec, Spawner, TaskPriority, ThreadSpawner, now, sleep, spawn};
+use sakia_metadata::image::{BrokerState, Configs, Image};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, TopicId, Uuid};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -30,7 +32,7 @@ fn registration(broker: i32, process: u8) -> RegisterBroker {
         incarnation: Uuid::from_bytes([process; 16]),
         previous_broker_epoch: None,
         boot_id: Uuid::ZERO,
-        log_folders: Vec::new(),
+        log_dirs: Vec::new(),
         rack: None,
         listeners: Vec::new(),
         features: BTreeMap::new(),
@@ -65,19 +67,19 @@ async fn active_with(config: ControllerConfig) -> Controller {
 /// Registers a broker and unfences it.
 async fn join(controller: &Controller, broker: i32, process: u8) -> BrokerEpoch {
     let epoch = controller.register(registration(broker, process)).await.unwrap();
-    let answer = beat(controller, broker, epoch, Wish::Active).await.unwrap();
-    assert!(!answer.is_fenced);
+    let response = send_heartbeat(controller, broker, epoch, TargetState::Active).await.unwrap();
+    assert!(!response.is_fenced);
     epoch
 }
 
-async fn beat(
+async fn send_heartbeat(
     controller: &Controller,
     broker: i32,
     broker_epoch: BrokerEpoch,
-    wish: Wish,
-) -> Result<sakia_controller::HeartbeatAnswer, ProposeError> {
+    target_state: TargetState,
+) -> Result<sakia_controller::HeartbeatOutcome, ProposeError> {
     let applied = controller.commit_index();
-    controller.heartbeat(Heartbeat { broker: BrokerId::new(broker), broker_epoch, applied, wish }).await
+    controller.heartbeat(Heartbeat { broker: BrokerId::new(broker), broker_epoch, applied, target_state }).await
 }
 
 fn run<T: 'static>(seed: u64, test: impl Future<Output = T> + 'static) -> T {
@@ -186,16 +188,16 @@ fn wait_returns_on_next_entry_or_timeout() {
         let index = controller.commit_index();
         let other = controller.clone();
         let started = now();
-        spawn(Class::Foreground, async move {
+        spawn(TaskPriority::Foreground, async move {
             sleep(Duration::from_millis(100)).await;
             other.propose(topic(1)).await.unwrap();
         })
         .detach();
-        controller.wait_past(index, MINUTE).await;
+        controller.wait_for_entry_after(index, MINUTE).await;
         assert!(controller.commit_index() > index);
         assert!(now() - started < Duration::from_secs(1));
         let started = now();
-        controller.wait_past(controller.commit_index(), Duration::from_millis(300)).await;
+        controller.wait_for_entry_after(controller.commit_index(), Duration::from_millis(300)).await;
         let waited = now() - started;
         assert!((Duration::from_millis(300)..Duration::from_millis(400)).contains(&waited), "{waited:?}");
     });
@@ -207,19 +209,19 @@ fn broker_is_fenced_only_after_its_session_expires() {
         let controller = active().await;
         let one = join(&controller, 1, 1).await;
         let two = join(&controller, 2, 2).await;
-        let standing = |broker| controller.image().brokers[&BrokerId::new(broker)].standing;
+        let state = |broker| controller.image().brokers[&BrokerId::new(broker)].state;
         for _ in 0..5 {
-            beat(&controller, 2, two, Wish::Active).await.unwrap();
+            send_heartbeat(&controller, 2, two, TargetState::Active).await.unwrap();
             sleep(Duration::from_millis(500)).await;
         }
-        assert_eq!(standing(1), Standing::Active, "2.5 s of 3 s");
+        assert_eq!(state(1), BrokerState::Active, "2.5 s of 3 s");
         for _ in 0..3 {
-            beat(&controller, 2, two, Wish::Active).await.unwrap();
+            send_heartbeat(&controller, 2, two, TargetState::Active).await.unwrap();
             sleep(Duration::from_millis(500)).await;
         }
-        assert_eq!((standing(1), standing(2)), (Standing::Fenced, Standing::Active));
-        let answer = beat(&controller, 1, one, Wish::Active).await.unwrap();
-        assert!(!answer.is_fenced, "the next heartbeat unfences the broker");
+        assert_eq!((state(1), state(2)), (BrokerState::Fenced, BrokerState::Active));
+        let response = send_heartbeat(&controller, 1, one, TargetState::Active).await.unwrap();
+        assert!(!response.is_fenced, "the next heartbeat unfences the broker");
     });
 }
 
@@ -227,7 +229,7 @@ fn broker_is_fenced_only_after_its_session_expires() {
 async fn wait_fenced(controller: &Controller, count: usize) {
     let fenced = || controller.image().brokers.values().filter(|broker| broker.is_fenced()).count();
     while fenced() < count {
-        controller.wait_past(controller.commit_index(), MINUTE).await;
+        controller.wait_for_entry_after(controller.commit_index(), MINUTE).await;
     }
 }
 
@@ -246,7 +248,7 @@ fn expired_brokers_are_fenced_concurrently() {
         }
         let ten = now() - began;
         for (broker, epoch) in epochs {
-            beat(&controller, broker, epoch, Wish::Active).await.unwrap();
+            send_heartbeat(&controller, broker, epoch, TargetState::Active).await.unwrap();
         }
         wait_fenced(&controller, 1).await;
         let first = now();
@@ -260,13 +262,13 @@ fn duplicate_registration_waits_for_session_expiry() {
     run(8, async {
         let controller = active().await;
         let first = join(&controller, 1, 1).await;
-        let refused = controller.register(registration(1, 2)).await;
+        let rejected = controller.register(registration(1, 2)).await;
         let duplicate = CommandError::DuplicateRegistration { broker: BrokerId::new(1) };
-        assert_eq!(refused, Err(ProposeError::Refused(duplicate)));
+        assert_eq!(rejected, Err(ProposeError::Rejected(duplicate)));
         sleep(Duration::from_secs(3)).await;
         let second = controller.register(registration(1, 2)).await.unwrap();
         assert!(second > first);
-        let stale = beat(&controller, 1, first, Wish::Active).await.unwrap_err();
+        let stale = send_heartbeat(&controller, 1, first, TargetState::Active).await.unwrap_err();
         assert_eq!(stale.code(), 77);
     });
 }
@@ -277,15 +279,15 @@ fn restart_with_same_log_dirs_and_boot_id_registers_immediately() {
         let controller = active().await;
         let on_disk = |process| RegisterBroker {
             boot_id: Uuid::from_bytes([7; 16]),
-            log_folders: vec![Uuid::from_bytes([8; 16])],
+            log_dirs: vec![Uuid::from_bytes([8; 16])],
             ..registration(1, process)
         };
         let first = controller.register(on_disk(1)).await.unwrap();
-        beat(&controller, 1, first, Wish::Active).await.unwrap();
+        send_heartbeat(&controller, 1, first, TargetState::Active).await.unwrap();
         controller.propose(topic(1)).await.unwrap();
         let second = controller.register(on_disk(2)).await.unwrap();
         assert!(second > first);
-        beat(&controller, 1, second, Wish::Active).await.unwrap();
+        send_heartbeat(&controller, 1, second, TargetState::Active).await.unwrap();
         let image = controller.image();
         let partition = &image.topic(&topic_id(1)).unwrap().partitions[0];
         assert_eq!(partition.leader, Some(BrokerId::new(1)));
@@ -302,10 +304,10 @@ fn broker_can_register_immediately_after_controlled_shutdown() {
         let one = join(&controller, 1, 1).await;
         let two = join(&controller, 2, 2).await;
         controller.propose(topic(1)).await.unwrap();
-        assert!(!beat(&controller, 1, one, Wish::Stopped).await.unwrap().should_shut_down);
-        beat(&controller, 2, two, Wish::Active).await.unwrap();
-        let answer = beat(&controller, 1, one, Wish::Stopped).await.unwrap();
-        assert!(answer.should_shut_down && answer.is_fenced);
+        assert!(!send_heartbeat(&controller, 1, one, TargetState::Stopped).await.unwrap().should_shut_down);
+        send_heartbeat(&controller, 2, two, TargetState::Active).await.unwrap();
+        let response = send_heartbeat(&controller, 1, one, TargetState::Stopped).await.unwrap();
+        assert!(response.should_shut_down && response.is_fenced);
         let again = RegisterBroker { previous_broker_epoch: Some(one), ..registration(1, 3) };
         controller.register(again).await.unwrap();
     });
@@ -319,9 +321,9 @@ fn disk_failure_stops_node_without_acknowledging() {
     let test = async move {
         let controller = active().await;
         join(&controller, 1, 1).await;
-        disk.fail_syncs(Failing::all());
-        let refused = controller.propose(topic(1)).await;
-        assert!(matches!(refused, Err(ProposeError::Stopped | ProposeError::Unknown)), "{refused:?}");
+        disk.fail_syncs(DiskFault::all());
+        let rejected = controller.propose(topic(1)).await;
+        assert!(matches!(rejected, Err(ProposeError::Stopped | ProposeError::Unknown)), "{rejected:?}");
         controller.failed().await;
         assert!(!controller.is_active());
     };
@@ -330,8 +332,8 @@ fn disk_failure_stops_node_without_acknowledging() {
 
 #[test]
 fn a_node_on_a_real_disk_commits_many_commands_at_once_and_restarts() {
-    let folder = std::env::temp_dir().join(format!("sakia-controller-node-{}", std::process::id()));
-    let root = folder.clone();
+    let dir = std::env::temp_dir().join(format!("sakia-controller-node-{}", std::process::id()));
+    let root = dir.clone();
     let main = async move || {
         let real = ControllerConfig { dir: root.join("meta"), ..config() };
         let controller = active_with(real.clone()).await;
@@ -339,7 +341,7 @@ fn a_node_on_a_real_disk_commits_many_commands_at_once_and_restarts() {
         let tasks: Vec<_> = (0..200)
             .map(|number| {
                 let controller = controller.clone();
-                spawn(Class::Foreground, async move { controller.propose(topic(number)).await.unwrap() })
+                spawn(TaskPriority::Foreground, async move { controller.propose(topic(number)).await.unwrap() })
             })
             .collect();
         for task in tasks {
@@ -354,8 +356,8 @@ fn a_node_on_a_real_disk_commits_many_commands_at_once_and_restarts() {
         sakia_io::fs::remove_dir_all(&root).await.unwrap();
     };
     let spec = ShardSpec { name: "controller".to_owned(), cpu: None };
-    Threads.start(spec, Box::new(move || Box::pin(async move { main().await }))).unwrap().join();
-    assert!(!folder.exists(), "the test did not finish");
+    ThreadSpawner.start(spec, Box::new(move || Box::pin(async move { main().await }))).unwrap().join();
+    assert!(!dir.exists(), "the test did not finish");
 }
 
 /// Creates topics forever from four tasks, and records each acknowledged topic.
@@ -363,7 +365,7 @@ async fn load(controller: Controller, acknowledged: Rc<RefCell<Vec<u64>>>, from:
     let tasks: Vec<_> = (0..4)
         .map(|task| {
             let (controller, acknowledged) = (controller.clone(), Rc::clone(&acknowledged));
-            spawn(Class::Foreground, async move {
+            spawn(TaskPriority::Foreground, async move {
                 for number in (from + task..).step_by(4) {
                     controller.propose(topic(number)).await.unwrap();
                     acknowledged.borrow_mut().push(number);
@@ -383,28 +385,28 @@ fn crash_run(seed: u64) -> u64 {
     let mut random = world.random();
     let acknowledged: Rc<RefCell<Vec<u64>>> = Rc::default();
     for round in 0..5_u64 {
-        let noted = Rc::clone(&acknowledged);
+        let recorded = Rc::clone(&acknowledged);
         let client = world.spawn_client(&machine, async move {
             let small = ControllerConfig { entries_per_snapshot: 40, entries_kept: 10, ..config() };
             let controller = active_with(small).await;
             let image = controller.image();
-            for number in noted.borrow().iter() {
+            for number in recorded.borrow().iter() {
                 assert!(image.topic(&topic_id(*number)).is_some(), "seed {seed} round {round}: topic {number} is lost");
             }
             if round == 0 {
                 join(&controller, 1, 1).await;
             } else if let Some(broker) = image.brokers.get(&BrokerId::new(1)) {
                 let epoch = broker.epoch;
-                beat(&controller, 1, epoch, Wish::Active).await.unwrap();
+                send_heartbeat(&controller, 1, epoch, TargetState::Active).await.unwrap();
             } else {
                 join(&controller, 1, 1).await;
             }
-            load(controller, noted, round * 1_000_000).await;
+            load(controller, recorded, round * 1_000_000).await;
         });
         world.run_for(random.duration(&(Duration::from_millis(50)..Duration::from_millis(1500))));
         assert!(!client.is_done());
         machine.crash(*random.pick(&[Crash::Kill, Crash::PowerLoss]));
-        machine.up();
+        machine.power_on();
     }
     assert!(!acknowledged.borrow().is_empty(), "seed {seed}");
     world.trace_hash()

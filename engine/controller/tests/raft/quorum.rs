@@ -14,17 +14,17 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use sakia_controller::command::{CreateTopic, RegisterBroker, UnfenceBroker};
 use sakia_controller::{
-    Controller, ControllerConfig, OpenError, PeerAnswer, PeerError, PeerMessage, Peers, ProposeError,
+    Controller, ControllerConfig, OpenError, PeerError, PeerMessage, PeerResponseFuture, Peers, ProposeError,
 };
 use sakia_io::sim::{Client, Crash, Machine, World, run_seeds};
-use sakia_io::{Class, Listener, Stream, fs, sleep, spawn, timeout};
+use sakia_io::{Listener, Stream, TaskPriority, fs, sleep, spawn, timeout};
 use sakia_metadata::Event;
 use sakia_metadata::image::Configs;
 use sakia_protocol::ids::{BrokerId, ControllerEpoch, MetadataIndex, Uuid};
 
 const SECOND: Duration = Duration::from_secs(1);
 const PORT: u16 = 9093;
-const FOLDER: &str = "/data/meta";
+const METADATA_DIR: &str = "/data/meta";
 
 const MESSAGES: [PeerMessage; 6] = [
     PeerMessage::AppendEntries,
@@ -37,19 +37,19 @@ const MESSAGES: [PeerMessage; 6] = [
 
 /// A transport with one connection per message. A request is a type, a length and a body, and a response omits the
 /// type.
-struct Wires;
+struct TestPeers;
 
-impl Peers for Wires {
-    fn ask(&self, voter: BrokerId, message: PeerMessage, body: Bytes, limit: Duration) -> PeerAnswer {
-        let asked = async move {
+impl Peers for TestPeers {
+    fn send(&self, voter: BrokerId, message: PeerMessage, body: Bytes, limit: Duration) -> PeerResponseFuture {
+        let request = async move {
             let stream = Stream::connect(&name(voter.get()), PORT).await.ok()?;
             let kind = MESSAGES.iter().position(|known| *known == message)?;
             stream.send_all(vec![head(kind), head(body.len()), body]).await.ok()?;
             read(&stream, &mut BytesMut::new()).await
         };
         Box::pin(async move {
-            let answer = timeout(limit, asked).await.ok().flatten();
-            answer.ok_or_else(|| PeerError { reason: "no response".to_owned() })
+            let response = timeout(limit, request).await.ok().flatten();
+            response.ok_or_else(|| PeerError { reason: "no response".to_owned() })
         })
     }
 }
@@ -59,11 +59,11 @@ fn head(number: usize) -> Bytes {
 }
 
 async fn number(stream: &Stream, buffer: &mut BytesMut) -> Option<usize> {
-    let bytes = take(stream, buffer, 4).await?;
+    let bytes = read_exact(stream, buffer, 4).await?;
     usize::try_from(u32::from_be_bytes(bytes.as_ref().try_into().unwrap())).ok()
 }
 
-async fn take(stream: &Stream, buffer: &mut BytesMut, len: usize) -> Option<Bytes> {
+async fn read_exact(stream: &Stream, buffer: &mut BytesMut, len: usize) -> Option<Bytes> {
     while buffer.len() < len {
         buffer.reserve(64 * 1024);
         let (received, filled) = stream.recv(std::mem::take(buffer)).await;
@@ -75,23 +75,23 @@ async fn take(stream: &Stream, buffer: &mut BytesMut, len: usize) -> Option<Byte
 
 async fn read(stream: &Stream, buffer: &mut BytesMut) -> Option<Bytes> {
     let len = number(stream, buffer).await?;
-    take(stream, buffer, len).await
+    read_exact(stream, buffer, len).await
 }
 
 async fn serve(controller: Controller) {
     let listener = Listener::bind(([0, 0, 0, 0], PORT).into()).unwrap();
     while let Ok((stream, _)) = listener.accept().await {
         let controller = controller.clone();
-        let answering = async move {
+        let handler = async move {
             let mut buffer = BytesMut::new();
             let kind = number(&stream, &mut buffer).await?;
             let body = read(&stream, &mut buffer).await?;
-            let answer = controller.answer_peer(MESSAGES[kind], &body).await.ok()?;
-            let mut framed = BytesMut::from(head(answer.len()).as_ref());
-            framed.put(answer);
+            let response = controller.handle_peer_message(MESSAGES[kind], &body).await.ok()?;
+            let mut framed = BytesMut::from(head(response.len()).as_ref());
+            framed.put(response);
             stream.send_all(vec![framed.freeze()]).await.ok()
         };
-        spawn(Class::Foreground, answering).detach();
+        spawn(TaskPriority::Foreground, handler).detach();
     }
 }
 
@@ -114,7 +114,7 @@ struct History {
 }
 
 impl History {
-    fn see(&self, events: Vec<(MetadataIndex, Event)>) {
+    fn record(&self, events: Vec<(MetadataIndex, Event)>) {
         let mut by_index: BTreeMap<MetadataIndex, Vec<Event>> = BTreeMap::new();
         for (index, event) in events {
             if let Event::ControllerActivated(activated) = &event {
@@ -153,7 +153,7 @@ async fn register(controller: &Controller) -> Result<(), ProposeError> {
         incarnation: Uuid::from_bytes([7; 16]),
         previous_broker_epoch: None,
         boot_id: Uuid::ZERO,
-        log_folders: Vec::new(),
+        log_dirs: Vec::new(),
         rack: None,
         listeners: Vec::new(),
         features: BTreeMap::new(),
@@ -187,13 +187,13 @@ async fn load(controller: Controller, node: i32, history: Rc<History>) {
 async fn watch(controller: Controller, node: i32, history: Rc<History>) {
     let mut seen = MetadataIndex::ZERO;
     loop {
-        controller.wait_past(seen, SECOND).await;
+        controller.wait_for_entry_after(seen, SECOND).await;
         let image = controller.image();
-        history.see(controller.events_after(seen).unwrap_or_default());
+        history.record(controller.events_after(seen).unwrap_or_default());
         seen = image.index;
         let known = history.acknowledged.borrow();
-        let held = known.iter().filter(|number| image.topic(&topic_id(**number)).is_some());
-        history.images.borrow_mut().insert(node, (seen, held.count()));
+        let present = known.iter().filter(|number| image.topic(&topic_id(**number)).is_some());
+        history.images.borrow_mut().insert(node, (seen, present.count()));
     }
 }
 
@@ -212,7 +212,7 @@ fn config(node: i32) -> ControllerConfig {
         entries_per_snapshot: 100,
         entries_kept: 20,
         propose_timeout: SECOND,
-        ..ControllerConfig::new(BrokerId::new(node), PathBuf::from(FOLDER))
+        ..ControllerConfig::new(BrokerId::new(node), PathBuf::from(METADATA_DIR))
     }
 }
 
@@ -228,12 +228,12 @@ impl Quorum {
     fn start(&mut self, node: i32) {
         let (machine, history) = (&self.machines[&node], self.history.clone());
         if !machine.is_up() {
-            machine.up();
+            machine.power_on();
         }
         let running = self.world.spawn_client(machine, async move {
-            let controller = Controller::open(config(node), Rc::new(Wires)).await.unwrap();
-            spawn(Class::Foreground, serve(controller.clone())).detach();
-            spawn(Class::Foreground, watch(controller.clone(), node, history.clone())).detach();
+            let controller = Controller::open(config(node), Rc::new(TestPeers)).await.unwrap();
+            spawn(TaskPriority::Foreground, serve(controller.clone())).detach();
+            spawn(TaskPriority::Foreground, watch(controller.clone(), node, history.clone())).detach();
             load(controller, node, history).await;
         });
         self.running.insert(node, running);
@@ -278,14 +278,14 @@ impl Quorum {
         self.active(20 * SECOND).expect("a healed quorum has a leader");
         self.progress(1, 20 * SECOND);
         self.history.is_over.set(true);
-        let all_held = |_: &World| {
-            let (images, wanted) = (self.history.images.borrow(), self.history.acknowledged.borrow().len());
+        let has_converged = |_: &World| {
+            let (images, expected) = (self.history.images.borrow(), self.history.acknowledged.borrow().len());
             let last = images.values().map(|(index, _)| *index).max();
-            images.len() == 3 && images.values().all(|(index, held)| Some(*index) == last && *held == wanted)
+            images.len() == 3 && images.values().all(|(index, present)| Some(*index) == last && *present == expected)
         };
-        if self.world.run_until(30 * SECOND, all_held).is_err() {
-            let wanted = self.history.acknowledged.borrow().len();
-            panic!("expected {wanted} topics, but the nodes have {:?}", self.history.images.borrow());
+        if self.world.run_until(30 * SECOND, has_converged).is_err() {
+            let expected = self.history.acknowledged.borrow().len();
+            panic!("expected {expected} topics, but the nodes have {:?}", self.history.images.borrow());
         }
         self.world.trace_hash()
     }
@@ -320,9 +320,9 @@ fn failover_completes_within_seconds() {
 fn partitioned_controller_deactivates_and_rejoins_as_follower() {
     let quorum = Quorum::started(3);
     quorum.progress(20, 5 * SECOND);
-    let cut = quorum.active(SECOND).unwrap();
-    quorum.world.network().isolate(&quorum.machines[&cut]);
-    let is_passive = |_: &World| !quorum.history.active.borrow().contains_key(&cut);
+    let isolated = quorum.active(SECOND).unwrap();
+    quorum.world.network().isolate(&quorum.machines[&isolated]);
+    let is_passive = |_: &World| !quorum.history.active.borrow().contains_key(&isolated);
     quorum.world.run_until(2 * SECOND, is_passive).unwrap();
     quorum.progress(20, 3 * SECOND);
     let epochs = quorum.history.epochs.borrow().len();
@@ -351,8 +351,8 @@ fn shutdown_transfers_leadership_immediately() {
     for (machine, node) in machines.iter().zip(3..) {
         let (active, stop) = (active.clone(), stop.clone());
         world.spawn_client(machine, async move {
-            let controller = Controller::open(config(node), Rc::new(Wires)).await.unwrap();
-            let serving = spawn(Class::Foreground, serve(controller.clone()));
+            let controller = Controller::open(config(node), Rc::new(TestPeers)).await.unwrap();
+            let serving = spawn(TaskPriority::Foreground, serve(controller.clone()));
             controller.wait_active().await;
             active.borrow_mut().push(node);
             while !stop.get() {
@@ -372,8 +372,8 @@ fn shutdown_transfers_leadership_immediately() {
 /// Deletes the metadata directory of a stopped node.
 fn wipe(quorum: &Quorum, node: i32) {
     let machine = &quorum.machines[&node];
-    machine.up();
-    quorum.world.block_on(machine, SECOND, async { fs::remove_dir_all(FOLDER.as_ref()).await }).unwrap().unwrap();
+    machine.power_on();
+    quorum.world.block_on(machine, SECOND, async { fs::remove_dir_all(METADATA_DIR.as_ref()).await }).unwrap().unwrap();
 }
 
 #[test]
@@ -417,11 +417,11 @@ fn changed_voter_set_is_rejected() {
     let machine = world.machine(&name(3));
     let opened = world.block_on(&machine, 10 * SECOND, async {
         let alone = ControllerConfig { voters: vec![BrokerId::new(3)], ..config(3) };
-        let controller = Controller::open(alone, Rc::new(Wires)).await.unwrap();
+        let controller = Controller::open(alone, Rc::new(TestPeers)).await.unwrap();
         controller.wait_active().await;
         controller.shutdown().await;
         drop(controller);
-        Controller::open(config(3), Rc::new(Wires)).await.err()
+        Controller::open(config(3), Rc::new(TestPeers)).await.err()
     });
     assert!(matches!(opened.unwrap(), Some(OpenError::Voters { .. })));
 }
@@ -440,7 +440,7 @@ fn fault_run(seed: u64) -> u64 {
             3 => (3..6).for_each(|node| quorum.crash(node, Crash::PowerLoss)),
             4 => quorum.world.network().isolate(&quorum.machines[&node]),
             5 if node != other => {
-                quorum.world.network().cut_one_way(&quorum.machines[&node], &quorum.machines[&other]);
+                quorum.world.network().partition_one_way(&quorum.machines[&node], &quorum.machines[&other]);
             }
             6 => quorum.world.network().heal_all(),
             _ => quorum.start_missing(),

@@ -2,8 +2,8 @@
 
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 
-use super::super::offsets::Committed;
-use super::super::records::{GroupState, MemberState, RecordError};
+use super::super::offsets::CommittedOffset;
+use super::super::records::{GroupMetadata, MemberMetadata, RecordError};
 use super::*;
 
 fn offset_record(expires_ms: Option<i64>) -> GroupRecord {
@@ -11,7 +11,7 @@ fn offset_record(expires_ms: Option<i64>) -> GroupRecord {
         group_id: "g".to_owned(),
         topic: "to".to_owned(),
         partition: 3,
-        committed: Some(Committed {
+        committed: Some(CommittedOffset {
             offset: Offset::new(0x0102),
             leader_epoch: if expires_ms.is_none() { Some(LeaderEpoch::new(5)) } else { None },
             metadata: "m".to_owned(),
@@ -22,7 +22,7 @@ fn offset_record(expires_ms: Option<i64>) -> GroupRecord {
 }
 
 fn group_record() -> GroupRecord {
-    let member = MemberState {
+    let member = MemberMetadata {
         member_id: "i-1".to_owned(),
         instance_id: Some("i".to_owned()),
         client_id: "c".to_owned(),
@@ -34,13 +34,13 @@ fn group_record() -> GroupRecord {
     };
     GroupRecord::Group {
         group_id: "g".to_owned(),
-        state: Some(GroupState {
+        state: Some(GroupMetadata {
             protocol_type: "consumer".to_owned(),
             generation: 9,
             protocol: Some("range".to_owned()),
             leader: Some("i-1".to_owned()),
             state_since_ms: Some(7),
-            members: vec![member.clone(), MemberState { instance_id: None, ..member }],
+            members: vec![member.clone(), MemberMetadata { instance_id: None, ..member }],
         }),
     }
 }
@@ -114,11 +114,11 @@ fn corrupt_records_return_errors_without_panicking() {
         for len in 0..key.len() {
             assert!(decode(&key[..len], value).is_err(), "key truncated at {len}");
         }
-        for place in 0..value.len() {
+        for position in 0..value.len() {
             for bit in 0..8 {
-                let mut damaged = value.to_vec();
-                damaged[place] ^= 1 << bit;
-                let _ = decode(key, &damaged);
+                let mut corrupt = value.to_vec();
+                corrupt[position] ^= 1 << bit;
+                let _ = decode(key, &corrupt);
             }
         }
         let longer = [value, b"x"].concat();

@@ -94,7 +94,7 @@ fn allocations_are_aligned_disjoint_and_coalesce() {
     }
     drop(kept);
     assert_eq!(arena.in_use(), 0);
-    let state = arena.0.locked();
+    let state = arena.0.lock();
     assert!(state.free[..ORDERS - 1].iter().all(BTreeSet::is_empty), "all buddies are coalesced");
     assert!(state.regions.len() <= FREE_REGIONS_MAX);
 }

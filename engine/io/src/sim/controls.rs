@@ -11,10 +11,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::memory::BLOCK;
-use crate::sim::disk::image::wide;
-use crate::sim::disk::{Absent, Disk, Failing};
+use crate::sim::disk::image::to_u64;
+use crate::sim::disk::{Disk, DiskFault, IfMissing};
 use crate::sim::disk_operations::read_whole;
-use crate::sim::network::{Alter, Site};
+use crate::sim::network::{Corruptor, MachineId};
 use crate::sim::state::State;
 use crate::sim::world::Machine;
 
@@ -25,86 +25,86 @@ pub struct NetworkControl {
 
 impl NetworkControl {
     /// Blocks traffic between two machines in both directions.
-    pub fn cut(&self, one: &Machine, other: &Machine) {
-        self.cut_one_way(one, other);
-        self.cut_one_way(other, one);
+    pub fn partition(&self, one: &Machine, other: &Machine) {
+        self.partition_one_way(one, other);
+        self.partition_one_way(other, one);
     }
 
-    pub fn cut_one_way(&self, from: &Machine, to: &Machine) {
+    pub fn partition_one_way(&self, from: &Machine, to: &Machine) {
         let state = &mut *self.state.borrow_mut();
-        state.network.cut(state.now, from.site(), to.site());
-        state.serve_woken();
+        state.network.partition(state.now, from.machine_id(), to.machine_id());
+        state.retry_woken();
     }
 
     /// Partitions a machine from all other machines that currently exist.
     pub fn isolate(&self, machine: &Machine) {
         let state = &mut *self.state.borrow_mut();
-        for other in (0..state.machines.len()).map(Site).filter(|other| *other != machine.site()) {
-            state.network.cut(state.now, machine.site(), other);
-            state.network.cut(state.now, other, machine.site());
+        for other in (0..state.machines.len()).map(MachineId).filter(|other| *other != machine.machine_id()) {
+            state.network.partition(state.now, machine.machine_id(), other);
+            state.network.partition(state.now, other, machine.machine_id());
         }
-        state.serve_woken();
+        state.retry_woken();
     }
 
     /// Restores both directions between two machines and delivers the bytes that were held back.
     pub fn heal(&self, one: &Machine, other: &Machine) {
         let state = &mut *self.state.borrow_mut();
-        state.network.heal(state.now, one.site(), other.site());
-        state.network.heal(state.now, other.site(), one.site());
-        state.serve_woken();
+        state.network.heal(state.now, one.machine_id(), other.machine_id());
+        state.network.heal(state.now, other.machine_id(), one.machine_id());
+        state.retry_woken();
     }
 
     /// Removes all network faults and restores the default latency on every link.
     pub fn heal_all(&self) {
         let state = &mut *self.state.borrow_mut();
         state.network.heal_all(state.now);
-        state.serve_woken();
+        state.retry_woken();
     }
 
     /// Sets the one-way latency between two machines, in both directions.
     pub fn delay(&self, one: &Machine, other: &Machine, latency: Range<Duration>) {
         let state = &mut *self.state.borrow_mut();
-        state.network.set_latency(one.site(), other.site(), Some(latency.clone()));
-        state.network.set_latency(other.site(), one.site(), Some(latency));
+        state.network.set_latency(one.machine_id(), other.machine_id(), Some(latency.clone()));
+        state.network.set_latency(other.machine_id(), one.machine_id(), Some(latency));
     }
 
     /// Passes every send from `from` to `to` through `corruptor`, until it is replaced with `None` or `heal_all` is
     /// called.
     ///
     /// This models corruption by hosts, and corruption that TCP's weak checksum misses.
-    pub fn alter_one_way(&self, from: &Machine, to: &Machine, alter: Option<Alter>) {
-        self.state.borrow_mut().network.set_alter(from.site(), to.site(), alter);
+    pub fn corrupt_one_way(&self, from: &Machine, to: &Machine, corruptor: Option<Corruptor>) {
+        self.state.borrow_mut().network.set_corruptor(from.machine_id(), to.machine_id(), corruptor);
     }
 }
 
 /// Inspects a machine's disk and injects faults into it. Each machine has its own file system namespace.
 pub struct DiskControl {
     pub(crate) state: Rc<RefCell<State>>,
-    pub(crate) site: Site,
+    pub(crate) machine_id: MachineId,
 }
 
 impl DiskControl {
     /// Makes writes, truncations and file replacements fail. A failed write may be partially applied.
-    pub fn fail_writes(&self, failing: Failing) {
-        self.with(|disk| disk.failing_writes = Some(failing));
+    pub fn fail_writes(&self, fault: DiskFault) {
+        self.with(|disk| disk.write_fault = Some(fault));
     }
 
     /// Makes syncs fail. The data that a failed sync covered may be lost even if a later sync succeeds (R6).
-    pub fn fail_syncs(&self, failing: Failing) {
-        self.with(|disk| disk.failing_syncs = Some(failing));
+    pub fn fail_syncs(&self, fault: DiskFault) {
+        self.with(|disk| disk.sync_fault = Some(fault));
     }
 
     /// Adds this latency to every operation.
     pub fn slow(&self, by: Duration) {
-        self.with(|disk| disk.slow_by = by);
+        self.with(|disk| disk.extra_latency = by);
     }
 
     /// Removes injected write failures, sync failures and latency.
     pub fn heal(&self) {
         self.with(|disk| {
-            disk.failing_writes = None;
-            disk.failing_syncs = None;
-            disk.slow_by = Duration::ZERO;
+            disk.write_fault = None;
+            disk.sync_fault = None;
+            disk.extra_latency = Duration::ZERO;
         });
     }
 
@@ -134,7 +134,7 @@ impl DiskControl {
     ///
     /// # Errors
     /// Fails if `path` does not name a directory.
-    pub fn names(&self, path: impl AsRef<Path>) -> io::Result<Vec<String>> {
+    pub fn list_dir(&self, path: impl AsRef<Path>) -> io::Result<Vec<String>> {
         self.with(|disk| Ok(disk.list(path.as_ref())?.into_iter().map(|entry| entry.name).collect()))
     }
 
@@ -142,9 +142,9 @@ impl DiskControl {
     ///
     /// # Errors
     /// Fails if `path` does not name a file.
-    pub fn damage(&self, path: impl AsRef<Path>, position: u64, bytes: &[u8]) -> io::Result<()> {
+    pub fn corrupt(&self, path: impl AsRef<Path>, position: u64, bytes: &[u8]) -> io::Result<()> {
         self.with(|disk| {
-            let node = disk.open(path.as_ref(), Absent::Refuse)?;
+            let node = disk.open(path.as_ref(), IfMissing::Fail)?;
             let done = disk.overwrite(node, position, bytes);
             disk.close(node);
             done
@@ -155,35 +155,35 @@ impl DiskControl {
     ///
     /// # Errors
     /// Fails if `path` does not exist.
-    pub fn lose_block(&self, path: impl AsRef<Path>, position: u64) -> io::Result<()> {
+    pub fn make_block_unreadable(&self, path: impl AsRef<Path>, position: u64) -> io::Result<()> {
         self.with(|disk| {
             let node = disk.find(path.as_ref())?;
-            disk.bad_blocks.insert((node, position - position % wide(BLOCK)));
+            disk.bad_blocks.insert((node, position - position % to_u64(BLOCK)));
             Ok(())
         })
     }
 
     fn with<R>(&self, act: impl FnOnce(&mut Disk) -> R) -> R {
-        act(&mut self.state.borrow_mut().machines[self.site.0].disk)
+        act(&mut self.state.borrow_mut().machines[self.machine_id.0].disk)
     }
 }
 
 /// Controls a machine's wall clock. Monotonic time is shared by all machines and cannot be changed.
 pub struct ClockControl {
     pub(crate) state: Rc<RefCell<State>>,
-    pub(crate) site: Site,
+    pub(crate) machine_id: MachineId,
 }
 
 impl ClockControl {
     /// Sets the drift in microseconds gained per second. A negative rate loses time.
     pub fn drift(&self, rate_ppm: i64) {
         let state = &mut *self.state.borrow_mut();
-        state.machines[self.site.0].clock.drift(state.now, rate_ppm);
+        state.machines[self.machine_id.0].clock.drift(state.now, rate_ppm);
     }
 
     /// Moves the clock forward (positive) or backward (negative).
     pub fn jump_ms(&self, by_ms: i64) {
         let state = &mut *self.state.borrow_mut();
-        state.machines[self.site.0].clock.jump_ms(state.now, by_ms);
+        state.machines[self.machine_id.0].clock.jump_ms(state.now, by_ms);
     }
 }

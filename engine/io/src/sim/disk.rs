@@ -17,17 +17,17 @@ use crate::sim::random::Random;
 
 pub(crate) mod image;
 
-use image::{FileImage, SyncMark, os_error, parts_of_a_torn_write};
+use image::{FileImage, SyncMark, os_error, torn_write_ranges};
 
-const ROOT: Node = Node(0);
+const ROOT: Inode = Inode(0);
 /// Unreachable inodes are garbage collected after this many removals.
-const SWEEP_AFTER_REMOVALS: usize = 64;
+const GC_AFTER_REMOVALS: usize = 64;
 
 /// The inode number of a file or directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Node(u64);
+pub(crate) struct Inode(u64);
 
-type Names = BTreeMap<String, Node>;
+type DirEntries = BTreeMap<String, Inode>;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
@@ -38,66 +38,66 @@ pub(crate) struct Entry {
 
 /// What `open` does if the path does not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Absent {
+pub(crate) enum IfMissing {
     Create,
-    Refuse,
+    Fail,
 }
 
 /// A namespace change that is not durable yet.
 #[derive(Debug)]
-struct Change {
-    removes: Option<(Node, String)>,
-    sets: Option<(Node, String, Node)>,
+struct JournalEntry {
+    removes: Option<(Inode, String)>,
+    sets: Option<(Inode, String, Inode)>,
 }
 
 /// A disk fault that fails the next `times` operations on paths that contain `path_contains`.
 #[derive(Clone, Debug)]
-pub struct Failing {
+pub struct DiskFault {
     pub path_contains: String,
     pub times: u64,
     /// The `errno` that the operations fail with, for example `libc::EIO` for a broken disk.
     pub error: i32,
 }
 
-impl Failing {
+impl DiskFault {
     /// Fails every operation with `EIO`.
-    pub fn all() -> Failing {
-        Failing { path_contains: String::new(), times: u64::MAX, error: libc::EIO }
+    pub fn all() -> DiskFault {
+        DiskFault { path_contains: String::new(), times: u64::MAX, error: libc::EIO }
     }
 
     /// Fails the next operation with `EIO`.
-    pub fn next() -> Failing {
-        Failing { times: 1, ..Failing::all() }
+    pub fn next() -> DiskFault {
+        DiskFault { times: 1, ..DiskFault::all() }
     }
 
     #[must_use]
-    pub fn on(self, path_contains: &str) -> Failing {
-        Failing { path_contains: path_contains.to_owned(), ..self }
+    pub fn on(self, path_contains: &str) -> DiskFault {
+        DiskFault { path_contains: path_contains.to_owned(), ..self }
     }
 
     #[must_use]
-    pub fn with(self, error: i32) -> Failing {
-        Failing { error, ..self }
+    pub fn with(self, error: i32) -> DiskFault {
+        DiskFault { error, ..self }
     }
 }
 
 #[derive(Debug)]
 pub(crate) struct Disk {
-    files: BTreeMap<Node, FileImage>,
-    paths: BTreeMap<Node, String>,
-    folders: BTreeMap<Node, Names>,
-    durable_folders: BTreeMap<Node, Names>,
-    journal: Vec<Change>,
-    open: BTreeMap<Node, u64>,
-    locked: BTreeSet<Node>,
+    files: BTreeMap<Inode, FileImage>,
+    paths: BTreeMap<Inode, String>,
+    dirs: BTreeMap<Inode, DirEntries>,
+    durable_dirs: BTreeMap<Inode, DirEntries>,
+    journal: Vec<JournalEntry>,
+    open: BTreeMap<Inode, u64>,
+    locked: BTreeSet<Inode>,
     next_node: u64,
     removals: usize,
-    pub(crate) failing_writes: Option<Failing>,
-    pub(crate) failing_syncs: Option<Failing>,
+    pub(crate) write_fault: Option<DiskFault>,
+    pub(crate) sync_fault: Option<DiskFault>,
     /// Unreadable blocks, by inode and byte position.
-    pub(crate) bad_blocks: BTreeSet<(Node, u64)>,
+    pub(crate) bad_blocks: BTreeSet<(Inode, u64)>,
     /// Extra latency added to every operation.
-    pub(crate) slow_by: Duration,
+    pub(crate) extra_latency: Duration,
 }
 
 impl Disk {
@@ -105,32 +105,32 @@ impl Disk {
         Disk {
             files: BTreeMap::new(),
             paths: BTreeMap::from([(ROOT, "/".to_owned())]),
-            folders: BTreeMap::from([(ROOT, Names::new())]),
-            durable_folders: BTreeMap::from([(ROOT, Names::new())]),
+            dirs: BTreeMap::from([(ROOT, DirEntries::new())]),
+            durable_dirs: BTreeMap::from([(ROOT, DirEntries::new())]),
             journal: Vec::new(),
             open: BTreeMap::new(),
             locked: BTreeSet::new(),
             next_node: 1,
             removals: 0,
-            failing_writes: None,
-            failing_syncs: None,
+            write_fault: None,
+            sync_fault: None,
             bad_blocks: BTreeSet::new(),
-            slow_by: Duration::ZERO,
+            extra_latency: Duration::ZERO,
         }
     }
 
     // Operations on open files. Every `open` needs a matching `close`, and a crash closes everything.
 
-    pub(crate) fn open(&mut self, path: &Path, absent: Absent) -> io::Result<Node> {
-        let node = match (self.find(path), absent) {
-            (Err(error), Absent::Create) if error.raw_os_error() == Some(libc::ENOENT) => self.create(path)?,
+    pub(crate) fn open(&mut self, path: &Path, if_missing: IfMissing) -> io::Result<Inode> {
+        let node = match (self.find(path), if_missing) {
+            (Err(error), IfMissing::Create) if error.raw_os_error() == Some(libc::ENOENT) => self.create(path)?,
             (found, _) => found?,
         };
         *self.open.entry(node).or_default() += 1;
         Ok(node)
     }
 
-    pub(crate) fn close(&mut self, node: Node) {
+    pub(crate) fn close(&mut self, node: Inode) {
         let uses = self.open.get_mut(&node).expect("closed a file that is not open");
         *uses -= 1;
         if *uses == 0 {
@@ -138,21 +138,21 @@ impl Disk {
         }
     }
 
-    pub(crate) fn is_folder(&self, node: Node) -> bool {
-        self.folders.contains_key(&node)
+    pub(crate) fn is_dir(&self, node: Inode) -> bool {
+        self.dirs.contains_key(&node)
     }
 
-    pub(crate) fn len(&self, node: Node) -> u64 {
+    pub(crate) fn len(&self, node: Inode) -> u64 {
         self.files.get(&node).map_or(0, FileImage::len)
     }
 
-    pub(crate) fn read(&self, node: Node, position: u64, into: &mut [u8]) -> io::Result<usize> {
+    pub(crate) fn read(&self, node: Inode, position: u64, into: &mut [u8]) -> io::Result<usize> {
         Ok(self.file(node)?.read(position, into))
     }
 
     /// Writes `bytes` at `position`. If the write fails, a random subset of its blocks is still applied.
-    pub(crate) fn write(&mut self, node: Node, position: u64, bytes: &[u8], random: &mut Random) -> io::Result<()> {
-        if let Some(error) = fail_now(&mut self.failing_writes, self.paths.get(&node)) {
+    pub(crate) fn write(&mut self, node: Inode, position: u64, bytes: &[u8], random: &mut Random) -> io::Result<()> {
+        if let Some(error) = injected_error(&mut self.write_fault, self.paths.get(&node)) {
             self.write_torn(node, position, bytes, random);
             return Err(error);
         }
@@ -161,30 +161,30 @@ impl Disk {
     }
 
     /// Overwrites existing bytes, ignoring injected faults.
-    pub(crate) fn overwrite(&mut self, node: Node, position: u64, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn overwrite(&mut self, node: Inode, position: u64, bytes: &[u8]) -> io::Result<()> {
         let file = self.file_mut(node)?;
-        assert!(position + image::wide(bytes.len()) <= file.len(), "cannot corrupt bytes beyond the end of the file");
+        assert!(position + image::to_u64(bytes.len()) <= file.len(), "cannot corrupt bytes beyond the end of the file");
         file.write(position, bytes);
         Ok(())
     }
 
     /// Applies a random subset of a write's blocks, as if the process had died during the write.
-    pub(crate) fn write_torn(&mut self, node: Node, position: u64, bytes: &[u8], random: &mut Random) {
-        let parts = parts_of_a_torn_write(position, bytes.len(), random);
+    pub(crate) fn write_torn(&mut self, node: Inode, position: u64, bytes: &[u8], random: &mut Random) {
+        let parts = torn_write_ranges(position, bytes.len(), random);
         if let Ok(file) = self.file_mut(node) {
             for part in parts {
-                file.write(position + image::wide(part.start), &bytes[part]);
+                file.write(position + image::to_u64(part.start), &bytes[part]);
             }
         }
     }
 
     /// Simulates preallocation. Disk space is not tracked, so this fails only when write failures are injected.
-    pub(crate) fn reserve(&mut self, node: Node) -> io::Result<()> {
-        fail_now(&mut self.failing_writes, self.paths.get(&node)).map_or(Ok(()), Err)
+    pub(crate) fn reserve(&mut self, node: Inode) -> io::Result<()> {
+        injected_error(&mut self.write_fault, self.paths.get(&node)).map_or(Ok(()), Err)
     }
 
-    pub(crate) fn set_len(&mut self, node: Node, len: u64) -> io::Result<()> {
-        if let Some(error) = fail_now(&mut self.failing_writes, self.paths.get(&node)) {
+    pub(crate) fn set_len(&mut self, node: Inode, len: u64) -> io::Result<()> {
+        if let Some(error) = injected_error(&mut self.write_fault, self.paths.get(&node)) {
             return Err(error);
         }
         self.file_mut(node)?.set_len(len);
@@ -192,12 +192,12 @@ impl Disk {
     }
 
     /// Starts a sync. Returns `None` for a directory, whose sync covers all changes made until it completes.
-    pub(crate) fn begin_sync(&mut self, node: Node) -> Option<SyncMark> {
+    pub(crate) fn begin_sync(&mut self, node: Inode) -> Option<SyncMark> {
         self.files.get_mut(&node).map(FileImage::begin_sync)
     }
 
-    pub(crate) fn end_sync(&mut self, node: Node, mark: Option<SyncMark>) -> io::Result<()> {
-        let failed = fail_now(&mut self.failing_syncs, self.paths.get(&node));
+    pub(crate) fn end_sync(&mut self, node: Inode, mark: Option<SyncMark>) -> io::Result<()> {
+        let failed = injected_error(&mut self.sync_fault, self.paths.get(&node));
         match (failed, self.files.get_mut(&node), mark) {
             (Some(error), file, mark) => {
                 if let (Some(file), Some(mark)) = (file, mark) {
@@ -210,41 +210,41 @@ impl Disk {
                 Ok(())
             }
             (None, _, _) => {
-                self.sync_folder(node);
+                self.sync_dir(node);
                 Ok(())
             }
         }
     }
 
     /// Tries to lock an inode and returns whether it succeeded. A crash releases all locks.
-    pub(crate) fn lock(&mut self, node: Node) -> bool {
+    pub(crate) fn lock(&mut self, node: Inode) -> bool {
         self.locked.insert(node)
     }
 
-    pub(crate) fn unlock(&mut self, node: Node) {
+    pub(crate) fn unlock(&mut self, node: Inode) {
         self.locked.remove(&node);
     }
 
     // Namespace operations.
 
-    pub(crate) fn find(&self, path: &Path) -> io::Result<Node> {
+    pub(crate) fn find(&self, path: &Path) -> io::Result<Inode> {
         let mut node = ROOT;
         for name in components(path)? {
-            let names = self.folders.get(&node).ok_or_else(|| os_error(libc::ENOTDIR))?;
+            let names = self.dirs.get(&node).ok_or_else(|| os_error(libc::ENOTDIR))?;
             node = *names.get(name).ok_or_else(|| os_error(libc::ENOENT))?;
         }
         Ok(node)
     }
 
     pub(crate) fn create_dir(&mut self, path: &Path) -> io::Result<()> {
-        let (folder, name) = self.folder_of(path)?;
-        if self.folders[&folder].contains_key(&name) {
+        let (dir, name) = self.parent_and_name(path)?;
+        if self.dirs[&dir].contains_key(&name) {
             return Err(os_error(libc::EEXIST));
         }
         let node = self.new_node(path);
-        self.folders.insert(node, Names::new());
-        self.durable_folders.insert(node, Names::new());
-        self.change(Change { removes: None, sets: Some((folder, name, node)) });
+        self.dirs.insert(node, DirEntries::new());
+        self.durable_dirs.insert(node, DirEntries::new());
+        self.change(JournalEntry { removes: None, sets: Some((dir, name, node)) });
         Ok(())
     }
 
@@ -253,7 +253,7 @@ impl Disk {
         ancestors.reverse();
         for ancestor in ancestors {
             match self.find(ancestor) {
-                Ok(node) if self.folders.contains_key(&node) => {}
+                Ok(node) if self.dirs.contains_key(&node) => {}
                 Ok(_) => return Err(os_error(libc::ENOTDIR)),
                 Err(_) => self.create_dir(ancestor)?,
             }
@@ -267,13 +267,13 @@ impl Disk {
         if to != from && to.starts_with(from) {
             return Err(os_error(libc::EINVAL));
         }
-        let (from_folder, from_name) = self.folder_of(from)?;
-        let (to_folder, to_name) = self.folder_of(to)?;
-        if let Some(replaced) = self.folders[&to_folder].get(&to_name).copied() {
+        let (from_dir, from_name) = self.parent_and_name(from)?;
+        let (to_dir, to_name) = self.parent_and_name(to)?;
+        if let Some(replaced) = self.dirs[&to_dir].get(&to_name).copied() {
             if replaced == node {
                 return Ok(());
             }
-            match (self.is_folder(node), self.folders.get(&replaced)) {
+            match (self.is_dir(node), self.dirs.get(&replaced)) {
                 (true, None) => return Err(os_error(libc::ENOTDIR)),
                 (false, Some(_)) => return Err(os_error(libc::EISDIR)),
                 (true, Some(names)) if !names.is_empty() => return Err(os_error(libc::ENOTEMPTY)),
@@ -281,12 +281,12 @@ impl Disk {
             }
         }
         self.paths.insert(node, to.to_string_lossy().into_owned());
-        self.change(Change { removes: Some((from_folder, from_name)), sets: Some((to_folder, to_name, node)) });
+        self.change(JournalEntry { removes: Some((from_dir, from_name)), sets: Some((to_dir, to_name, node)) });
         Ok(())
     }
 
     pub(crate) fn remove_file(&mut self, path: &Path) -> io::Result<()> {
-        if self.folders.contains_key(&self.find(path)?) {
+        if self.dirs.contains_key(&self.find(path)?) {
             return Err(os_error(libc::EISDIR));
         }
         self.remove_name(path)
@@ -306,11 +306,11 @@ impl Disk {
 
     /// Returns the directory and all its descendants, children before parents.
     fn removals_of(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
-        let names = self.folders.get(&self.find(path)?).ok_or_else(|| os_error(libc::ENOTDIR))?;
+        let names = self.dirs.get(&self.find(path)?).ok_or_else(|| os_error(libc::ENOTDIR))?;
         let mut removals = Vec::new();
         for (name, node) in names {
             let inside = path.join(name);
-            if self.is_folder(*node) {
+            if self.is_dir(*node) {
                 removals.append(&mut self.removals_of(&inside)?);
             } else {
                 removals.push(inside);
@@ -322,10 +322,10 @@ impl Disk {
 
     /// Lists a directory, sorted by name.
     pub(crate) fn list(&self, path: &Path) -> io::Result<Vec<Entry>> {
-        let names = self.folders.get(&self.find(path)?).ok_or_else(|| os_error(libc::ENOTDIR))?;
-        let entry = |(name, node): (&String, &Node)| Entry {
+        let names = self.dirs.get(&self.find(path)?).ok_or_else(|| os_error(libc::ENOTDIR))?;
+        let entry = |(name, node): (&String, &Inode)| Entry {
             name: name.clone(),
-            is_dir: self.folders.contains_key(node),
+            is_dir: self.dirs.contains_key(node),
             len: self.len(*node),
         };
         Ok(names.iter().map(entry).collect())
@@ -337,7 +337,7 @@ impl Disk {
     pub(crate) fn kill(&mut self) {
         self.open.clear();
         self.locked.clear();
-        self.sweep();
+        self.collect_garbage();
     }
 
     /// Simulates a power loss. A random prefix of the journal survives, and each unsynced block reverts to one of its
@@ -345,107 +345,107 @@ impl Disk {
     pub(crate) fn lose_power(&mut self, random: &mut Random) {
         let kept = random.index(self.journal.len() + 1);
         for change in std::mem::take(&mut self.journal).into_iter().take(kept) {
-            apply(&mut self.durable_folders, &change);
+            apply(&mut self.durable_dirs, &change);
         }
-        self.folders = self.durable_folders.clone();
+        self.dirs = self.durable_dirs.clone();
         for file in self.files.values_mut() {
             file.lose_power(random);
         }
         self.kill();
     }
 
-    fn create(&mut self, path: &Path) -> io::Result<Node> {
-        let (folder, name) = self.folder_of(path)?;
+    fn create(&mut self, path: &Path) -> io::Result<Inode> {
+        let (dir, name) = self.parent_and_name(path)?;
         let node = self.new_node(path);
         self.files.insert(node, FileImage::new());
-        self.change(Change { removes: None, sets: Some((folder, name, node)) });
+        self.change(JournalEntry { removes: None, sets: Some((dir, name, node)) });
         Ok(node)
     }
 
-    fn new_node(&mut self, path: &Path) -> Node {
-        let node = Node(self.next_node);
+    fn new_node(&mut self, path: &Path) -> Inode {
+        let node = Inode(self.next_node);
         self.next_node += 1;
         self.paths.insert(node, path.to_string_lossy().into_owned());
         node
     }
 
     fn remove_name(&mut self, path: &Path) -> io::Result<()> {
-        let (folder, name) = self.folder_of(path)?;
-        self.change(Change { removes: Some((folder, name)), sets: None });
+        let (dir, name) = self.parent_and_name(path)?;
+        self.change(JournalEntry { removes: Some((dir, name)), sets: None });
         self.removals += 1;
-        if self.removals >= SWEEP_AFTER_REMOVALS {
-            self.sweep();
+        if self.removals >= GC_AFTER_REMOVALS {
+            self.collect_garbage();
         }
         Ok(())
     }
 
-    fn folder_of(&self, path: &Path) -> io::Result<(Node, String)> {
+    fn parent_and_name(&self, path: &Path) -> io::Result<(Inode, String)> {
         let name = components(path)?.pop().ok_or_else(|| os_error(libc::EINVAL))?.to_owned();
-        let folder = self.find(path.parent().unwrap_or(Path::new("/")))?;
-        if self.folders.contains_key(&folder) { Ok((folder, name)) } else { Err(os_error(libc::ENOTDIR)) }
+        let dir = self.find(path.parent().unwrap_or(Path::new("/")))?;
+        if self.dirs.contains_key(&dir) { Ok((dir, name)) } else { Err(os_error(libc::ENOTDIR)) }
     }
 
-    fn file(&self, node: Node) -> io::Result<&FileImage> {
+    fn file(&self, node: Inode) -> io::Result<&FileImage> {
         self.files.get(&node).ok_or_else(|| os_error(libc::EISDIR))
     }
 
-    fn file_mut(&mut self, node: Node) -> io::Result<&mut FileImage> {
+    fn file_mut(&mut self, node: Inode) -> io::Result<&mut FileImage> {
         self.files.get_mut(&node).ok_or_else(|| os_error(libc::EISDIR))
     }
 
-    fn change(&mut self, change: Change) {
-        apply(&mut self.folders, &change);
+    fn change(&mut self, change: JournalEntry) {
+        apply(&mut self.dirs, &change);
         self.journal.push(change);
     }
 
-    fn sync_folder(&mut self, folder: Node) {
-        let touches = |change: &Change| {
-            change.removes.as_ref().is_some_and(|(node, _)| *node == folder)
-                || change.sets.as_ref().is_some_and(|(node, ..)| *node == folder)
+    fn sync_dir(&mut self, dir: Inode) {
+        let touches = |change: &JournalEntry| {
+            change.removes.as_ref().is_some_and(|(node, _)| *node == dir)
+                || change.sets.as_ref().is_some_and(|(node, ..)| *node == dir)
         };
         let (synced, waiting) = std::mem::take(&mut self.journal).into_iter().partition(touches);
         self.journal = waiting;
-        let synced: Vec<Change> = synced;
+        let synced: Vec<JournalEntry> = synced;
         for change in &synced {
-            apply(&mut self.durable_folders, change);
+            apply(&mut self.durable_dirs, change);
         }
     }
 
     /// Frees inodes that are not reachable from either tree, the journal or an open file.
-    fn sweep(&mut self) {
+    fn collect_garbage(&mut self) {
         self.removals = 0;
-        let mut reached: BTreeSet<Node> = self.open.keys().copied().chain([ROOT]).collect();
-        let mut unvisited: Vec<Node> = reached.iter().copied().collect();
+        let mut reached: BTreeSet<Inode> = self.open.keys().copied().chain([ROOT]).collect();
+        let mut unvisited: Vec<Inode> = reached.iter().copied().collect();
         unvisited.extend(self.journal.iter().filter_map(|change| change.sets.as_ref().map(|(.., node)| *node)));
         while let Some(node) = unvisited.pop() {
             reached.insert(node);
-            for folders in [&self.folders, &self.durable_folders] {
-                let names = folders.get(&node).into_iter().flatten();
+            for dirs in [&self.dirs, &self.durable_dirs] {
+                let names = dirs.get(&node).into_iter().flatten();
                 unvisited.extend(names.map(|(_, node)| *node).filter(|node| !reached.contains(node)));
             }
         }
         self.files.retain(|node, _| reached.contains(node));
         self.paths.retain(|node, _| reached.contains(node));
-        self.folders.retain(|node, _| reached.contains(node));
-        self.durable_folders.retain(|node, _| reached.contains(node));
+        self.dirs.retain(|node, _| reached.contains(node));
+        self.durable_dirs.retain(|node, _| reached.contains(node));
     }
 }
 
-fn apply(folders: &mut BTreeMap<Node, Names>, change: &Change) {
-    if let Some((folder, name)) = &change.removes
-        && let Some(names) = folders.get_mut(folder)
+fn apply(dirs: &mut BTreeMap<Inode, DirEntries>, change: &JournalEntry) {
+    if let Some((dir, name)) = &change.removes
+        && let Some(names) = dirs.get_mut(dir)
     {
         names.remove(name);
     }
-    if let Some((folder, name, node)) = &change.sets
-        && let Some(names) = folders.get_mut(folder)
+    if let Some((dir, name, node)) = &change.sets
+        && let Some(names) = dirs.get_mut(dir)
     {
         names.insert(name.clone(), *node);
     }
 }
 
-fn fail_now(failing: &mut Option<Failing>, path: Option<&String>) -> Option<io::Error> {
-    let rule = failing.as_mut()?;
+fn injected_error(fault: &mut Option<DiskFault>, path: Option<&String>) -> Option<io::Error> {
+    let rule = fault.as_mut()?;
     if rule.times == 0 || !path.is_some_and(|path| path.contains(&rule.path_contains)) {
         return None;
     }

@@ -6,15 +6,15 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::driver::{FsAnswer, FsCall, Op, Outcome};
+use crate::driver::{FsCall, FsResponse, Op, Outcome};
 use crate::file::OpenOptions;
-use crate::fs::{DirEntry, new_path};
+use crate::fs::{DirEntry, temp_path};
 use crate::memory::{BLOCK, ReadBuffer};
 use crate::sim::disk::image::os_error;
-use crate::sim::disk::{Absent, Disk, Node};
-use crate::sim::network::{Site, Waiter};
+use crate::sim::disk::{Disk, IfMissing, Inode};
+use crate::sim::network::{MachineId, Waiter};
 use crate::sim::random::Random;
-use crate::sim::state::{Pending, Resource, State, Written, bytes_of};
+use crate::sim::state::{Pending, Resource, State, WriteSnapshot, bytes_to_write};
 
 /// The name of the lock file within a locked directory.
 const LOCK_NAME: &str = ".lock";
@@ -27,7 +27,7 @@ impl State {
             Op::Write { .. } => &times.disk_write,
             Op::Sync { .. } | Op::Fs(FsCall::SyncDir(_) | FsCall::ReplaceFile(..)) => &times.disk_sync,
             Op::Blocking(_) => &times.blocking,
-            _ => &times.disk_names,
+            _ => &times.disk_metadata,
         }
         .clone();
         let mark = match &op {
@@ -39,15 +39,15 @@ impl State {
         };
         // A real device may read a growing last block at any time during the write, so simulate both the earliest and
         // the latest read.
-        let written = match &op {
-            Op::Write { blocks, .. } if self.random.chance(1, 2) => Some(Written(blocks.copy_now())),
+        let result = match &op {
+            Op::Write { blocks, .. } if self.random.ratio(1, 2) => Some(WriteSnapshot(blocks.copy_now())),
             _ => None,
         };
-        self.schedule(waiter, Pending::Disk { op, written, mark }, &latency);
+        self.schedule(waiter, Pending::Disk { op, written: result, mark }, &latency);
     }
 
     pub(crate) fn end_disk_operation(&mut self, waiter: Waiter) {
-        let Some(Pending::Disk { op, written, mark }) = self.take_pending(waiter) else { return };
+        let Some(Pending::Disk { op, written: result, mark }) = self.take_pending(waiter) else { return };
         let shard = waiter.shard;
         let (kind, outcome) = match op {
             Op::Open { path, options } => ("open", Outcome::Opened(self.open(shard, &path, options))),
@@ -60,7 +60,7 @@ impl State {
                 ("read", Outcome::Read(read(self.disk(shard), node, position, buffer)))
             }
             Op::Write { file, blocks, position, in_flight } => {
-                let bytes = bytes_of(written, &blocks);
+                let bytes = bytes_to_write(result, &blocks);
                 let (node, writable) = self.file(shard, &file);
                 let done = writable.and_then(|()| self.write(shard, node, position, &bytes));
                 drop(in_flight);
@@ -94,19 +94,19 @@ impl State {
     }
 
     /// Applies the partial effect of a disk operation that was in flight when its process died.
-    pub(crate) fn abandon_disk_operation(&mut self, site: Site, shard: usize, pending: &mut Pending) {
-        let Pending::Disk { op, written, .. } = pending else { return };
+    pub(crate) fn abandon_disk_operation(&mut self, site: MachineId, shard: usize, pending: &mut Pending) {
+        let Pending::Disk { op, written: result, .. } = pending else { return };
         match op {
             Op::Write { file, blocks, position, .. } => {
                 let Resource::File { node, writable: true } = self.resource(shard, file) else { return };
-                let bytes = bytes_of(written.take(), blocks);
+                let bytes = bytes_to_write(result.take(), blocks);
                 self.machines[site.0].disk.write_torn(node, *position, &bytes, &mut self.random);
             }
-            Op::Truncate { file, len } if self.random.chance(1, 2) => {
+            Op::Truncate { file, len } if self.random.ratio(1, 2) => {
                 let Resource::File { node, writable: true } = self.resource(shard, file) else { return };
                 drop(self.machines[site.0].disk.set_len(node, *len));
             }
-            Op::Open { path, options } if options.create && self.random.chance(1, 2) => {
+            Op::Open { path, options } if options.create && self.random.ratio(1, 2) => {
                 let path = path.clone();
                 drop(self.open(shard, &path, *options));
             }
@@ -115,7 +115,7 @@ impl State {
                 self.abandon_replace(site, shard, path, content);
             }
             Op::Fs(FsCall::RemoveDirAll(path)) => self.machines[site.0].disk.remove_dir_torn(path, &mut self.random),
-            Op::Fs(_) if self.random.chance(1, 2) => {
+            Op::Fs(_) if self.random.ratio(1, 2) => {
                 let Op::Fs(call) = std::mem::replace(op, Op::Close { number: 0 }) else {
                     unreachable!("variant was just matched")
                 };
@@ -126,20 +126,20 @@ impl State {
     }
 
     /// Simulates a crash between any two steps of a file replacement: write, sync, rename and directory sync.
-    fn abandon_replace(&mut self, site: Site, shard: usize, path: PathBuf, content: Vec<u8>) {
+    fn abandon_replace(&mut self, site: MachineId, shard: usize, path: PathBuf, content: Vec<u8>) {
         match self.random.below(4) {
             0 => {}
             1 => {
                 let disk = &mut self.machines[site.0].disk;
-                if let Ok(node) = disk.open(&new_path(&path), Absent::Create) {
+                if let Ok(node) = disk.open(&temp_path(&path), IfMissing::Create) {
                     drop(disk.set_len(node, 0));
                     disk.write_torn(node, 0, &content, &mut self.random);
                 }
             }
             2 => {
                 let disk = &mut self.machines[site.0].disk;
-                if write_whole(disk, &new_path(&path), &content, &mut self.random).is_ok() {
-                    drop(disk.rename(&new_path(&path), &path));
+                if write_whole(disk, &temp_path(&path), &content, &mut self.random).is_ok() {
+                    drop(disk.rename(&temp_path(&path), &path));
                 }
             }
             _ => drop(self.call(shard, FsCall::ReplaceFile(path, content))),
@@ -148,21 +148,21 @@ impl State {
 
     fn open(&mut self, shard: usize, path: &Path, options: OpenOptions) -> io::Result<u64> {
         let disk = self.disk(shard);
-        let node = disk.open(path, if options.create { Absent::Create } else { Absent::Refuse })?;
-        if (options.write || options.create) && disk.is_folder(node) {
+        let node = disk.open(path, if options.create { IfMissing::Create } else { IfMissing::Fail })?;
+        if (options.write || options.create) && disk.is_dir(node) {
             disk.close(node);
             return Err(os_error(libc::EISDIR));
         }
         Ok(self.add_resource(shard, Resource::File { node, writable: options.write }))
     }
 
-    fn write(&mut self, shard: usize, node: Node, position: u64, bytes: &[u8]) -> io::Result<()> {
-        let site = self.shards[shard].site;
+    fn write(&mut self, shard: usize, node: Inode, position: u64, bytes: &[u8]) -> io::Result<()> {
+        let site = self.shards[shard].machine_id;
         self.machines[site.0].disk.write(node, position, bytes, &mut self.random)
     }
 
     /// Returns the handle's inode, and an `EBADF` error if the file is not open for writing.
-    fn file(&self, shard: usize, handle: &crate::driver::Handle) -> (Node, io::Result<()>) {
+    fn file(&self, shard: usize, handle: &crate::driver::Handle) -> (Inode, io::Result<()>) {
         match self.resource(shard, handle) {
             Resource::File { node, writable: true } => (node, Ok(())),
             Resource::File { node, writable: false } => (node, Err(os_error(libc::EBADF))),
@@ -170,16 +170,16 @@ impl State {
         }
     }
 
-    fn call(&mut self, shard: usize, call: FsCall) -> io::Result<FsAnswer> {
-        let site = self.shards[shard].site;
+    fn call(&mut self, shard: usize, call: FsCall) -> io::Result<FsResponse> {
+        let site = self.shards[shard].machine_id;
         let disk = &mut self.machines[site.0].disk;
         match call {
-            FsCall::ReadFile(path) => return read_whole(disk, &path).map(FsAnswer::Content),
+            FsCall::ReadFile(path) => return read_whole(disk, &path).map(FsResponse::Content),
             FsCall::ReplaceFile(path, content) => {
-                let new = new_path(&path);
+                let new = temp_path(&path);
                 write_whole(disk, &new, &content, &mut self.random)?;
                 disk.rename(&new, &path)?;
-                sync_folder(disk, path.parent().unwrap_or(Path::new("/")))?;
+                sync_dir(disk, path.parent().unwrap_or(Path::new("/")))?;
             }
             FsCall::Rename { from, to } => disk.rename(&from, &to)?,
             FsCall::RemoveFile(path) => disk.remove_file(&path)?,
@@ -188,35 +188,35 @@ impl State {
             FsCall::ListDir(path) => {
                 let entries = disk.list(&path)?.into_iter();
                 let entries = entries.map(|entry| DirEntry { name: entry.name, is_dir: entry.is_dir, len: entry.len });
-                return Ok(FsAnswer::Entries(entries.collect()));
+                return Ok(FsResponse::Entries(entries.collect()));
             }
-            FsCall::SyncDir(path) => sync_folder(disk, &path)?,
-            FsCall::Exists(path) => return Ok(FsAnswer::Exists(disk.find(&path).is_ok())),
+            FsCall::SyncDir(path) => sync_dir(disk, &path)?,
+            FsCall::Exists(path) => return Ok(FsResponse::Exists(disk.find(&path).is_ok())),
             FsCall::Lock(path) => {
-                let node = disk.open(&path.join(LOCK_NAME), Absent::Create)?;
+                let node = disk.open(&path.join(LOCK_NAME), IfMissing::Create)?;
                 if !disk.lock(node) {
                     disk.close(node);
                     return Err(io::ErrorKind::WouldBlock.into());
                 }
-                return Ok(FsAnswer::Locked(self.add_resource(shard, Resource::Lock(node))));
+                return Ok(FsResponse::Locked(self.add_resource(shard, Resource::Lock(node))));
             }
         }
-        Ok(FsAnswer::Done)
+        Ok(FsResponse::Done)
     }
 }
 
-fn read(disk: &Disk, node: Node, position: u64, mut buffer: ReadBuffer) -> io::Result<ReadBuffer> {
+fn read(disk: &Disk, node: Inode, position: u64, mut buffer: ReadBuffer) -> io::Result<ReadBuffer> {
     let mut block = [0; BLOCK];
     let mut at = position;
     while buffer.filled() < buffer.capacity() {
         if disk.bad_blocks.contains(&(node, at)) {
             return Err(os_error(libc::EIO));
         }
-        let wanted = BLOCK.min(buffer.capacity() - buffer.filled());
-        let len = disk.read(node, at, &mut block[..wanted])?;
+        let requested = BLOCK.min(buffer.capacity() - buffer.filled());
+        let len = disk.read(node, at, &mut block[..requested])?;
         buffer.put(&block[..len]);
-        at += crate::sim::disk::image::wide(len);
-        if len < wanted {
+        at += crate::sim::disk::image::to_u64(len);
+        if len < requested {
             break;
         }
     }
@@ -231,16 +231,16 @@ pub(crate) fn read_whole(disk: &mut Disk, path: &Path) -> io::Result<Vec<u8>> {
 }
 
 fn write_whole(disk: &mut Disk, path: &Path, content: &[u8], random: &mut Random) -> io::Result<()> {
-    let node = disk.open(path, Absent::Create)?;
-    let written = disk.set_len(node, 0).and_then(|()| disk.write(node, 0, content, random)).and_then(|()| {
+    let node = disk.open(path, IfMissing::Create)?;
+    let result = disk.set_len(node, 0).and_then(|()| disk.write(node, 0, content, random)).and_then(|()| {
         let mark = disk.begin_sync(node);
         disk.end_sync(node, mark)
     });
     disk.close(node);
-    written
+    result
 }
 
-fn sync_folder(disk: &mut Disk, path: &Path) -> io::Result<()> {
+fn sync_dir(disk: &mut Disk, path: &Path) -> io::Result<()> {
     let node = disk.find(path)?;
     let mark = disk.begin_sync(node);
     disk.end_sync(node, mark)

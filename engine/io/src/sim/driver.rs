@@ -9,23 +9,23 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::driver::{Completion, Driver, Op, OpId, Outcome, RemoteWake, Wait};
-use crate::moment::Moment;
+use crate::driver::{Completion, Driver, Op, OpId, Outcome, Unpark, Wait};
+use crate::instant::Instant;
 use crate::sim::network::Waiter;
 use crate::sim::state::State;
 
-pub(crate) struct Simulated {
+pub(crate) struct SimDriver {
     state: Rc<RefCell<State>>,
     shard: usize,
 }
 
-impl Simulated {
-    pub(crate) fn new(state: Rc<RefCell<State>>, shard: usize) -> Simulated {
-        Simulated { state, shard }
+impl SimDriver {
+    pub(crate) fn new(state: Rc<RefCell<State>>, shard: usize) -> SimDriver {
+        SimDriver { state, shard }
     }
 }
 
-impl Driver for Simulated {
+impl Driver for SimDriver {
     fn push(&mut self, id: OpId, op: Op) {
         self.state.borrow_mut().begin(self.shard, id, op);
     }
@@ -54,13 +54,13 @@ impl Driver for Simulated {
         self.state.borrow_mut().listen(self.shard, address)
     }
 
-    fn now(&self) -> Moment {
+    fn now(&self) -> Instant {
         self.state.borrow().now
     }
 
     fn wall_clock_ms(&self) -> i64 {
         let state = self.state.borrow();
-        let site = state.shards[self.shard].site;
+        let site = state.shards[self.shard].machine_id;
         state.machines[site.0].clock.read_ms(state.now)
     }
 
@@ -68,8 +68,8 @@ impl Driver for Simulated {
         self.state.borrow_mut().random.fill(bytes);
     }
 
-    fn remote_wake(&self) -> Arc<dyn RemoteWake> {
-        Arc::new(NoWake)
+    fn unparker(&self) -> Arc<dyn Unpark> {
+        Arc::new(NoopUnparker)
     }
 
     fn stop(&mut self) {
@@ -79,8 +79,8 @@ impl Driver for Simulated {
 }
 
 /// Does nothing, because the `World` polls each shard for readiness.
-struct NoWake;
+struct NoopUnparker;
 
-impl RemoteWake for NoWake {
+impl Unpark for NoopUnparker {
     fn wake(&self) {}
 }

@@ -9,12 +9,12 @@
 //!
 //! Virtual time advances only when no shard can run, or by the random cost of a step. Nothing reads a real clock.
 
-mod agenda;
 mod clock;
 mod controls;
 mod disk;
 mod disk_operations;
 mod driver;
+mod event_queue;
 mod network;
 mod network_operations;
 mod random;
@@ -25,8 +25,8 @@ mod world;
 
 pub use clock::WALL_CLOCK_START_MS;
 pub use controls::{ClockControl, DiskControl, NetworkControl};
-pub use disk::Failing;
-pub use network::Alter;
+pub use disk::DiskFault;
+pub use network::Corruptor;
 pub use random::Random;
-pub use seeds::{number, run_seeds, sample_seeds};
+pub use seeds::{env_u64, run_seeds, sample_seeds};
 pub use world::{Client, Crash, Machine, Stalled, World};

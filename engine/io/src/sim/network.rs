@@ -18,24 +18,24 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 
 use crate::driver::OpId;
-use crate::moment::Moment;
-use crate::sim::agenda::Agenda;
+use crate::instant::Instant;
 use crate::sim::disk::image::os_error;
+use crate::sim::event_queue::EventQueue;
 use crate::sim::random::Random;
 
 pub(crate) mod connection;
 mod links;
 
-use connection::{Connection, Dial, Parcel, Side};
+use connection::{Connection, Handshake, Packet, Side};
 
 /// The accept backlog of a listener. When it is full, further connection attempts retry after one second.
 const BACKLOG: usize = 1024;
-const KNOCK_AGAIN: Duration = Duration::from_secs(1);
+const SYN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
 /// The index of a simulated machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Site(pub(crate) usize);
+pub(crate) struct MachineId(pub(crate) usize);
 
 /// Identifies a shard's pending operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub(crate) struct Waiter {
 
 /// One end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Port {
+pub(crate) struct Endpoint {
     connection: u64,
     side: Side,
 }
@@ -55,28 +55,28 @@ pub(crate) struct Port {
 pub(crate) struct ListenerId(u64);
 
 struct Listener {
-    site: Site,
+    machine_id: MachineId,
     port: u16,
     backlog: VecDeque<u64>,
     waiters: Vec<Waiter>,
 }
 
 /// Corrupts the bytes of one send. It returns the replacement bytes, or `None` to leave them unchanged.
-pub type Alter = Box<dyn FnMut(&Bytes) -> Option<Bytes>>;
+pub type Corruptor = Box<dyn FnMut(&Bytes) -> Option<Bytes>>;
 
 #[derive(Default)]
 struct Link {
-    cut: bool,
+    partitioned: bool,
     latency: Option<Range<Duration>>,
-    alter: Option<Alter>,
+    corruptor: Option<Corruptor>,
 }
 
 enum Event {
-    Arrive(Port),
-    Knock(u64),
-    Answer(u64),
+    Arrive(Endpoint),
+    Syn(u64),
+    HandshakeResponse(u64),
     /// Times out an endpoint whose sends have been held back, or whose peer has been silent, since the given time.
-    GiveUp(Port, Moment),
+    Timeout(Endpoint, Instant),
 }
 
 /// The default latencies and timeouts of links.
@@ -87,7 +87,7 @@ pub struct NetworkTimes {
     /// The one-way latency within a machine.
     pub loopback: Range<Duration>,
     /// How long a sender retransmits over a partitioned link, and how long a connection to a silent machine survives.
-    pub give_up: Range<Duration>,
+    pub timeout: Range<Duration>,
 }
 
 impl Default for NetworkTimes {
@@ -95,7 +95,7 @@ impl Default for NetworkTimes {
         NetworkTimes {
             latency: Duration::from_micros(50)..Duration::from_micros(500),
             loopback: Duration::from_micros(10)..Duration::from_micros(40),
-            give_up: Duration::from_secs(5)..Duration::from_secs(60),
+            timeout: Duration::from_secs(5)..Duration::from_secs(60),
         }
     }
 }
@@ -103,9 +103,9 @@ impl Default for NetworkTimes {
 pub(crate) struct Network {
     pub(crate) times: NetworkTimes,
     random: Random,
-    agenda: Agenda<Event>,
-    links: BTreeMap<(Site, Site), Link>,
-    without_power: BTreeSet<Site>,
+    events: EventQueue<Event>,
+    links: BTreeMap<(MachineId, MachineId), Link>,
+    without_power: BTreeSet<MachineId>,
     connections: BTreeMap<u64, Connection>,
     listeners: BTreeMap<ListenerId, Listener>,
     next_number: u64,
@@ -118,7 +118,7 @@ impl Network {
         Network {
             times: NetworkTimes::default(),
             random,
-            agenda: Agenda::new(),
+            events: EventQueue::new(),
             links: BTreeMap::new(),
             without_power: BTreeSet::new(),
             connections: BTreeMap::new(),
@@ -133,50 +133,56 @@ impl Network {
 
     /// Creates a listener. As with `SO_REUSEPORT`, listeners may share a port, and each connection goes to a random
     /// one.
-    pub(crate) fn listen(&mut self, site: Site, address: SocketAddr) -> (ListenerId, SocketAddr) {
+    pub(crate) fn listen(&mut self, machine_id: MachineId, address: SocketAddr) -> (ListenerId, SocketAddr) {
         let port = if address.port() == 0 { self.ephemeral_port() } else { address.port() };
         let id = ListenerId(self.number());
-        self.listeners.insert(id, Listener { site, port, backlog: VecDeque::new(), waiters: Vec::new() });
+        self.listeners.insert(id, Listener { machine_id, port, backlog: VecDeque::new(), waiters: Vec::new() });
         (id, SocketAddr::new(address.ip(), port))
     }
 
-    pub(crate) fn accept(&mut self, listener: ListenerId, waiter: Waiter) -> Option<(Port, SocketAddr)> {
+    pub(crate) fn accept(&mut self, listener: ListenerId, waiter: Waiter) -> Option<(Endpoint, SocketAddr)> {
         let listener = self.listeners.get_mut(&listener).expect("listener is open while its handle exists");
         let Some(connection) = listener.backlog.pop_front() else {
             listener.waiters.push(waiter);
             return None;
         };
         let peer = self.connections[&connection].end(Side::Dialer).address;
-        Some((Port { connection, side: Side::Acceptor }, peer))
+        Some((Endpoint { connection, side: Side::Acceptor }, peer))
     }
 
     /// Starts a connection attempt. `waiter` is woken when `dial_result` has a result.
-    pub(crate) fn dial(&mut self, now: Moment, from: (Site, IpAddr), to: (Site, SocketAddr), waiter: Waiter) -> Port {
+    pub(crate) fn dial(
+        &mut self,
+        now: Instant,
+        from: (MachineId, IpAddr),
+        to: (MachineId, SocketAddr),
+        waiter: Waiter,
+    ) -> Endpoint {
         let number = self.number();
         let address = SocketAddr::new(from.1, self.ephemeral_port());
         let mut connection = Connection::new((from.0, address), to);
         connection.end_mut(Side::Dialer).readers.push(waiter);
         self.connections.insert(number, connection);
-        let port = Port { connection: number, side: Side::Dialer };
-        self.knock(now, number);
+        let port = Endpoint { connection: number, side: Side::Dialer };
+        self.send_syn(now, number);
         port
     }
 
     /// Returns the result of a connection attempt, or `None` if it is still pending. The waiter from `dial` then stays
     /// registered.
-    pub(crate) fn dialed(&self, port: Port) -> Option<io::Result<SocketAddr>> {
+    pub(crate) fn dial_result(&self, port: Endpoint) -> Option<io::Result<SocketAddr>> {
         let connection = &self.connections[&port.connection];
-        match (connection.dial, connection.end(Side::Dialer).broken) {
-            (Dial::Answered(Err(error)), _) | (_, Some(error)) => Some(Err(os_error(error))),
-            (Dial::Answered(Ok(())), None) => Some(Ok(connection.end(Side::Acceptor).address)),
-            (Dial::Knocking | Dial::Answering(_), None) => None,
+        match (connection.handshake, connection.end(Side::Dialer).broken) {
+            (Handshake::Completed(Err(error)), _) | (_, Some(error)) => Some(Err(os_error(error))),
+            (Handshake::Completed(Ok(())), None) => Some(Ok(connection.end(Side::Acceptor).address)),
+            (Handshake::SynSent | Handshake::Responding(_), None) => None,
         }
     }
 
-    pub(crate) fn close_listener(&mut self, now: Moment, id: ListenerId) {
+    pub(crate) fn close_listener(&mut self, now: Instant, id: ListenerId) {
         let listener = self.listeners.remove(&id).expect("listener closed twice");
         for connection in listener.backlog {
-            self.reset(now, Port { connection, side: Side::Acceptor });
+            self.reset(now, Endpoint { connection, side: Side::Acceptor });
         }
     }
 
@@ -186,33 +192,33 @@ impl Network {
     /// window opens.
     pub(crate) fn send(
         &mut self,
-        now: Moment,
-        port: Port,
+        now: Instant,
+        port: Endpoint,
         parts: &mut VecDeque<Bytes>,
         waiter: Waiter,
     ) -> Option<io::Result<()>> {
         let connection = self.connections.get_mut(&port.connection).expect("connection is open");
-        let room = connection.room(port.side);
+        let limit = connection.send_window(port.side);
         let end = connection.end_mut(port.side);
         if let Some(error) = end.broken {
             return Some(Err(os_error(error)));
         }
-        if end.shut {
+        if end.write_shutdown {
             return Some(Err(os_error(libc::EPIPE)));
         }
-        let bytes = take_prefix(parts, room);
+        let bytes = take_prefix(parts, limit);
         if !parts.is_empty() {
             end.writers.push(waiter);
         }
         if !bytes.is_empty() {
-            self.send_in_pieces(now, port, bytes);
+            self.send_fragmented(now, port, bytes);
         }
         parts.is_empty().then_some(Ok(()))
     }
 
     /// Receives available bytes. `Ok(0)` means EOF. Returns `None` if nothing has arrived, and wakes `waiter` when
     /// something does.
-    pub(crate) fn receive(&mut self, port: Port, into: &mut BytesMut, waiter: Waiter) -> Option<io::Result<usize>> {
+    pub(crate) fn receive(&mut self, port: Endpoint, into: &mut BytesMut, waiter: Waiter) -> Option<io::Result<usize>> {
         let connection = self.connections.get_mut(&port.connection).expect("connection is open");
         let end = connection.end_mut(port.side);
         let received = end.receive(into);
@@ -224,44 +230,44 @@ impl Network {
         received
     }
 
-    pub(crate) fn shutdown(&mut self, now: Moment, port: Port) -> io::Result<()> {
+    pub(crate) fn shutdown(&mut self, now: Instant, port: Endpoint) -> io::Result<()> {
         let end = self.connections.get_mut(&port.connection).expect("connection is open").end_mut(port.side);
         if let Some(error) = end.broken {
             return Err(os_error(error));
         }
-        if !std::mem::replace(&mut end.shut, true) {
-            self.post(now, port, Parcel::End);
+        if !std::mem::replace(&mut end.write_shutdown, true) {
+            self.transmit(now, port, Packet::Fin);
         }
         Ok(())
     }
 
     /// Closes an endpoint as the kernel does. Unread bytes cause a reset. Otherwise the peer reads the remaining data
     /// and then EOF.
-    pub(crate) fn close(&mut self, now: Moment, port: Port) {
+    pub(crate) fn close(&mut self, now: Instant, port: Endpoint) {
         let Some(connection) = self.connections.get(&port.connection) else { return };
         if connection.end(port.side).has_unread() {
             self.reset(now, port);
-        } else if self.forget(port) {
+        } else if self.close_endpoint(port) {
             let end = self.connections.get_mut(&port.connection).expect("connection still exists").end_mut(port.side);
-            if !std::mem::replace(&mut end.shut, true) {
-                self.post(now, port, Parcel::End);
+            if !std::mem::replace(&mut end.write_shutdown, true) {
+                self.transmit(now, port, Packet::Fin);
             }
         }
     }
 
     // Event processing.
 
-    pub(crate) fn next_at(&self) -> Option<Moment> {
-        self.agenda.next_at()
+    pub(crate) fn next_at(&self) -> Option<Instant> {
+        self.events.next_at()
     }
 
-    pub(crate) fn advance(&mut self, now: Moment) {
-        while let Some(event) = self.agenda.take_due(now) {
+    pub(crate) fn advance(&mut self, now: Instant) {
+        while let Some(event) = self.events.pop_due(now) {
             match event {
                 Event::Arrive(port) => self.arrive(now, port),
-                Event::Knock(number) => self.open_door(now, number),
-                Event::Answer(number) => self.answer(number),
-                Event::GiveUp(port, since) => self.give_up(now, port, since),
+                Event::Syn(number) => self.handle_syn(now, number),
+                Event::HandshakeResponse(number) => self.finish_handshake(number),
+                Event::Timeout(port, since) => self.time_out(now, port, since),
             }
         }
     }
@@ -283,131 +289,133 @@ impl Network {
         port
     }
 
-    fn knock(&mut self, now: Moment, number: u64) {
+    fn send_syn(&mut self, now: Instant, number: u64) {
         let connection = &self.connections[&number];
-        let (from, to) = (connection.end(Side::Dialer).site, connection.end(Side::Acceptor).site);
+        let (from, to) = (connection.end(Side::Dialer).machine_id, connection.end(Side::Acceptor).machine_id);
         if self.is_open(from, to) && self.is_open(to, from) {
             let at = now + self.latency(from, to);
             self.connections.get_mut(&number).expect("connection exists").end_mut(Side::Dialer).held_since = None;
-            self.agenda.enter(at, Event::Knock(number));
+            self.events.push(at, Event::Syn(number));
         } else if connection.end(Side::Dialer).held_since.is_none() {
-            self.hold(now, Port { connection: number, side: Side::Dialer });
+            self.hold(now, Endpoint { connection: number, side: Side::Dialer });
         }
     }
 
-    fn open_door(&mut self, now: Moment, number: u64) {
+    fn handle_syn(&mut self, now: Instant, number: u64) {
         let Some(connection) = self.connections.get(&number) else { return };
-        let door = connection.end(Side::Acceptor);
-        let (site, port, from) = (door.site, door.address.port(), connection.end(Side::Dialer).site);
-        if connection.dial != Dial::Knocking || connection.end(Side::Dialer).closed {
+        let target = connection.end(Side::Acceptor);
+        let (machine_id, port, from) =
+            (target.machine_id, target.address.port(), connection.end(Side::Dialer).machine_id);
+        if connection.handshake != Handshake::SynSent || connection.end(Side::Dialer).closed {
             return;
         }
-        if !self.is_open(from, site) || !self.is_open(site, from) {
-            return self.knock(now, number);
+        if !self.is_open(from, machine_id) || !self.is_open(machine_id, from) {
+            return self.send_syn(now, number);
         }
-        let doors: Vec<ListenerId> = self
+        let candidates: Vec<ListenerId> = self
             .listeners
             .iter()
-            .filter(|(_, listener)| listener.site == site && listener.port == port)
+            .filter(|(_, listener)| listener.machine_id == machine_id && listener.port == port)
             .map(|(id, _)| *id)
             .collect();
-        let answer = if doors.is_empty() {
+        let result = if candidates.is_empty() {
             Err(libc::ECONNREFUSED)
         } else {
-            let door = *self.random.pick(&doors);
-            let listener = self.listeners.get_mut(&door).expect("listener exists");
+            let target = *self.random.pick(&candidates);
+            let listener = self.listeners.get_mut(&target).expect("listener exists");
             if listener.backlog.len() == BACKLOG {
-                return self.agenda.enter(now + KNOCK_AGAIN, Event::Knock(number));
+                return self.events.push(now + SYN_RETRY_DELAY, Event::Syn(number));
             }
             listener.backlog.push_back(number);
             self.woken.append(&mut listener.waiters);
             Ok(())
         };
-        let at = now + self.latency(site, from);
+        let at = now + self.latency(machine_id, from);
         let connection = self.connections.get_mut(&number).expect("connection exists");
-        connection.dial = Dial::Answering(answer);
+        connection.handshake = Handshake::Responding(result);
         connection.end_mut(Side::Dialer).inbound.last_arrival = at;
-        self.agenda.enter(at, Event::Answer(number));
+        self.events.push(at, Event::HandshakeResponse(number));
     }
 
-    fn answer(&mut self, number: u64) {
+    fn finish_handshake(&mut self, number: u64) {
         let Some(connection) = self.connections.get_mut(&number) else { return };
-        if let Dial::Answering(answer) = connection.dial {
-            connection.dial = Dial::Answered(answer);
+        if let Handshake::Responding(result) = connection.handshake {
+            connection.handshake = Handshake::Completed(result);
             self.woken.append(&mut connection.end_mut(Side::Dialer).readers);
         }
     }
 
     /// Sends `bytes`, sometimes split into two packets, to catch code that assumes that a read returns a whole frame.
-    fn send_in_pieces(&mut self, now: Moment, port: Port, bytes: Bytes) {
-        let mut bytes = self.altered(port, bytes);
-        if bytes.len() > 1 && self.random.chance(1, 4) {
+    fn send_fragmented(&mut self, now: Instant, port: Endpoint, bytes: Bytes) {
+        let mut bytes = self.apply_corruptor(port, bytes);
+        if bytes.len() > 1 && self.random.ratio(1, 4) {
             let head = bytes.split_to(1 + self.random.index(bytes.len() - 1));
-            self.post(now, port, Parcel::Bytes(head));
+            self.transmit(now, port, Packet::Bytes(head));
         }
-        self.post(now, port, Parcel::Bytes(bytes));
+        self.transmit(now, port, Packet::Bytes(bytes));
     }
 
     /// Sends a packet to the peer, or holds it back if the link is down.
-    fn post(&mut self, now: Moment, from: Port, parcel: Parcel) {
+    fn transmit(&mut self, now: Instant, from: Endpoint, packet: Packet) {
         let connection = &self.connections[&from.connection];
-        let to = Port { side: from.side.other(), ..from };
-        let (site, peer_site) = (connection.end(from.side).site, connection.end(to.side).site);
+        let to = Endpoint { side: from.side.other(), ..from };
+        let (machine_id, peer_machine_id) = (connection.end(from.side).machine_id, connection.end(to.side).machine_id);
         let behind_held = connection.end(from.side).held_since.is_some();
-        let at = (self.is_open(site, peer_site) && !behind_held).then(|| now + self.latency(site, peer_site));
+        let at = (self.is_open(machine_id, peer_machine_id) && !behind_held)
+            .then(|| now + self.latency(machine_id, peer_machine_id));
         let peer = self.connections.get_mut(&from.connection).expect("connection exists").end_mut(to.side);
         let at = at.map(|at| at.max(peer.inbound.last_arrival));
-        peer.inbound.enter(at, parcel);
+        peer.inbound.push(at, packet);
         match at {
-            Some(at) => self.agenda.enter(at, Event::Arrive(to)),
+            Some(at) => self.events.push(at, Event::Arrive(to)),
             None if !behind_held => self.hold(now, from),
             None => {}
         }
     }
 
-    fn arrive(&mut self, now: Moment, port: Port) {
+    fn arrive(&mut self, now: Instant, port: Endpoint) {
         let Some(connection) = self.connections.get_mut(&port.connection) else { return };
         let end = connection.end_mut(port.side);
-        let mut refused = false;
-        while let Some(parcel) = end.inbound.take_due(now) {
-            match parcel {
-                Parcel::Bytes(bytes) if end.closed => {
+        let mut needs_reset = false;
+        while let Some(packet) = end.inbound.pop_due(now) {
+            match packet {
+                Packet::Bytes(bytes) if end.closed => {
                     end.inbound.discard(&bytes);
-                    refused = true;
+                    needs_reset = true;
                 }
-                Parcel::Bytes(bytes) => end.inbound.arrive(bytes),
-                Parcel::End => end.inbound.arrive_end(),
-                Parcel::Reset => {
+                Packet::Bytes(bytes) => end.inbound.arrive(bytes),
+                Packet::Fin => end.inbound.arrive_fin(),
+                Packet::Reset => {
                     end.broken.get_or_insert(libc::ECONNRESET);
                     self.woken.append(&mut end.writers);
                 }
             }
         }
         self.woken.append(&mut end.readers);
-        if refused {
-            self.post(now, port, Parcel::Reset);
+        if needs_reset {
+            self.transmit(now, port, Packet::Reset);
         }
     }
 
     /// Closes this endpoint and sends a reset to its peer.
-    fn reset(&mut self, now: Moment, port: Port) {
-        if self.forget(port) {
-            self.post(now, port, Parcel::Reset);
+    fn reset(&mut self, now: Instant, port: Endpoint) {
+        if self.close_endpoint(port) {
+            self.transmit(now, port, Packet::Reset);
         }
     }
 
     /// Marks an endpoint as closed and returns whether the connection still exists. The connection is removed if both
     /// ends are closed or it was never established.
-    fn forget(&mut self, port: Port) -> bool {
+    fn close_endpoint(&mut self, port: Endpoint) -> bool {
         let Some(connection) = self.connections.get_mut(&port.connection) else { return false };
-        let unanswered = port.side == Side::Dialer && matches!(connection.dial, Dial::Knocking)
-            || matches!(connection.dial, Dial::Answering(Err(_)) | Dial::Answered(Err(_)));
+        let never_established = port.side == Side::Dialer && matches!(connection.handshake, Handshake::SynSent)
+            || matches!(connection.handshake, Handshake::Responding(Err(_)) | Handshake::Completed(Err(_)));
         let end = connection.end_mut(port.side);
         end.closed = true;
         end.inbound.discard_arrived();
         end.readers.clear();
         end.writers.clear();
-        if unanswered || connection.is_forgotten() {
+        if never_established || connection.is_closed() {
             self.connections.remove(&port.connection);
             return false;
         }
@@ -417,8 +425,8 @@ impl Network {
 }
 
 /// Removes up to `limit` bytes from the front of `parts` and returns a copy of them.
-fn take_prefix(parts: &mut VecDeque<Bytes>, room: usize) -> Bytes {
-    let len = room.min(parts.iter().map(Bytes::len).sum());
+fn take_prefix(parts: &mut VecDeque<Bytes>, limit: usize) -> Bytes {
+    let len = limit.min(parts.iter().map(Bytes::len).sum());
     let mut copied = BytesMut::with_capacity(len);
     while let Some(front) = parts.front_mut() {
         let piece = front.len().min(len - copied.len());

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::driver::{Handle, OpId, Outcome, cancelled};
 use crate::sim::disk::image::os_error;
-use crate::sim::network::{Port, Site, Waiter};
+use crate::sim::network::{Endpoint, MachineId, Waiter};
 use crate::sim::state::{MachineState, Pending, Resource, State};
 
 impl State {
@@ -28,22 +28,22 @@ impl State {
             }
             Some(Pending::Send { .. }) => self.complete(waiter, "send", Outcome::Done(Err(cancelled()))),
         }
-        self.serve_woken();
+        self.retry_woken();
     }
 
     pub(crate) fn listen(&mut self, shard: usize, address: SocketAddr) -> io::Result<(u64, SocketAddr)> {
         let state = &self.shards[shard];
-        let machine = &self.machines[state.site.0];
+        let machine = &self.machines[state.machine_id.0];
         let own = address.ip().is_unspecified() || address.ip().is_loopback() || address.ip() == machine.address;
         if !state.alive || !own {
             return Err(os_error(libc::EADDRNOTAVAIL));
         }
-        let (id, address) = self.network.listen(state.site, address);
+        let (id, address) = self.network.listen(state.machine_id, address);
         Ok((self.add_resource(shard, Resource::Listener(id)), address))
     }
 
     pub(crate) fn dial(&mut self, waiter: Waiter, host: &str, port: u16) {
-        let from = self.shards[waiter.shard].site;
+        let from = self.shards[waiter.shard].machine_id;
         let own_address = self.machines[from.0].address;
         let Some(to) = self.resolve(from, host) else {
             let error = io::Error::new(io::ErrorKind::NotFound, format!("unknown host {host}"));
@@ -54,18 +54,18 @@ impl State {
         self.put_pending(waiter, Pending::Dial { port });
     }
 
-    fn resolve(&self, from: Site, host: &str) -> Option<Site> {
+    fn resolve(&self, from: MachineId, host: &str) -> Option<MachineId> {
         if host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified()) {
             return Some(from);
         }
-        let is_meant = |machine: &MachineState| machine.name == host || machine.address.to_string() == host;
-        self.machines.iter().position(is_meant).map(Site)
+        let matches_host = |machine: &MachineState| machine.name == host || machine.address.to_string() == host;
+        self.machines.iter().position(matches_host).map(MachineId)
     }
 
     /// Attempts a network operation, and leaves it pending if it cannot complete yet.
     pub(crate) fn try_network(&mut self, waiter: Waiter, pending: Pending) {
         match pending {
-            Pending::Dial { port } => match self.network.dialed(port) {
+            Pending::Dial { port } => match self.network.dial_result(port) {
                 None => self.put_pending(waiter, Pending::Dial { port }),
                 Some(Ok(peer)) => {
                     let number = self.add_resource(waiter.shard, Resource::Stream(port));
@@ -104,7 +104,7 @@ impl State {
         }
     }
 
-    pub(crate) fn stream(&self, shard: usize, handle: &Handle) -> Port {
+    pub(crate) fn stream(&self, shard: usize, handle: &Handle) -> Endpoint {
         let Resource::Stream(port) = self.resource(shard, handle) else { panic!("handle is not a stream") };
         port
     }

@@ -65,8 +65,8 @@ impl Random {
     }
 
     /// Returns `true` with probability `numerator / denominator`.
-    pub fn chance(&mut self, of: u64, among: u64) -> bool {
-        self.below(among) < of
+    pub fn ratio(&mut self, numerator: u64, denominator: u64) -> bool {
+        self.below(denominator) < numerator
     }
 
     pub fn pick<'a, T>(&mut self, list: &'a [T]) -> &'a T {
@@ -107,7 +107,7 @@ mod tests {
         let mut random = Random::seeded(1);
         let drawn: Vec<u64> = (0..1000).map(|_| random.within(3..7)).collect();
         assert!(drawn.iter().all(|number| (3..7).contains(number)));
-        assert!((3..7).all(|wanted| drawn.contains(&wanted)));
+        assert!((3..7).all(|expected| drawn.contains(&expected)));
         assert_eq!(random.within(5..5), 5);
     }
 

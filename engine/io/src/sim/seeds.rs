@@ -15,7 +15,7 @@ use std::thread::available_parallelism;
 
 /// Reads a number from an environment variable. Returns `None` if it is unset, and panics if it is not a number.
 #[must_use]
-pub fn number(name: &str) -> Option<u64> {
+pub fn env_u64(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text}")))
 }
@@ -25,7 +25,7 @@ pub fn number(name: &str) -> Option<u64> {
 /// This keeps the test gate short. Use it only for loops whose iterations are independent of each other.
 #[must_use]
 pub fn sample_seeds(seeds: RangeInclusive<u64>) -> RangeInclusive<u64> {
-    match number("SAKIA_SIM_SAMPLE") {
+    match env_u64("SAKIA_SIM_SAMPLE") {
         Some(position) if !seeds.is_empty() => {
             let seed = seeds.start() + position % (seeds.end() - seeds.start() + 1);
             seed..=seed
@@ -36,15 +36,15 @@ pub fn sample_seeds(seeds: RangeInclusive<u64>) -> RangeInclusive<u64> {
 
 /// Calls `run` with each of `seeds`, or only with `SAKIA_SIM_SEED` if that is set. Panics with the seeds that failed.
 pub fn run_seeds(seeds: RangeInclusive<u64>, run: impl Fn(u64) + Sync) {
-    if let Some(seed) = number("SAKIA_SIM_SEED") {
+    if let Some(seed) = env_u64("SAKIA_SIM_SEED") {
         return run(seed);
     }
     let (first, last) = seeds.into_inner();
-    let goes_on = std::env::var_os("SAKIA_SIM_ALL").is_some();
+    let keep_going = std::env::var_os("SAKIA_SIM_ALL").is_some();
     let next = AtomicU64::new(first);
     let failed = Mutex::new(Vec::new());
     let work = || {
-        while goes_on || failed.lock().expect("lock is not held while a seed runs").is_empty() {
+        while keep_going || failed.lock().expect("lock is not held while a seed runs").is_empty() {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed > last {
                 break;

@@ -16,39 +16,39 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::driver::{Completion, Handle, InFlight, Op, OpId, Outcome};
+use crate::driver::{Completion, Handle, InFlightGuard, Op, OpId, Outcome};
+use crate::instant::Instant;
 use crate::memory::BlockLease;
-use crate::moment::Moment;
-use crate::sim::agenda::Agenda;
 use crate::sim::clock::WallClock;
 use crate::sim::disk::image::SyncMark;
-use crate::sim::disk::{Disk, Node};
-use crate::sim::network::{ListenerId, Network, Port, Site, Waiter};
+use crate::sim::disk::{Disk, Inode};
+use crate::sim::event_queue::EventQueue;
+use crate::sim::network::{Endpoint, ListenerId, MachineId, Network, Waiter};
 use crate::sim::random::Random;
 use crate::sim::trace::Trace;
 
 /// The latency ranges of simulated operations. Each operation draws its latency from the matching range.
 #[derive(Clone, Debug)]
-pub struct Times {
+pub struct Latencies {
     pub disk_read: Range<Duration>,
     pub disk_write: Range<Duration>,
     pub disk_sync: Range<Duration>,
     /// The latency of metadata operations such as open, rename and list.
-    pub disk_names: Range<Duration>,
+    pub disk_metadata: Range<Duration>,
     /// The latency of a closure passed to `blocking`.
     pub blocking: Range<Duration>,
     /// The duration of one step of a shard, during which other shards can run.
     pub step: Range<Duration>,
 }
 
-impl Default for Times {
-    fn default() -> Times {
+impl Default for Latencies {
+    fn default() -> Latencies {
         let micros = |range: Range<u64>| Duration::from_micros(range.start)..Duration::from_micros(range.end);
-        Times {
+        Latencies {
             disk_read: micros(20..200),
             disk_write: micros(20..200),
             disk_sync: micros(100..1000),
-            disk_names: micros(20..100),
+            disk_metadata: micros(20..100),
             blocking: micros(20..200),
             step: micros(1..10),
         }
@@ -68,21 +68,21 @@ pub(crate) struct MachineState {
 /// The object that a handle number refers to within its shard.
 #[derive(Clone, Copy)]
 pub(crate) enum Resource {
-    File { node: Node, writable: bool },
-    Lock(Node),
+    File { node: Inode, writable: bool },
+    Lock(Inode),
     Listener(ListenerId),
-    Stream(Port),
+    Stream(Endpoint),
 }
 
 pub(crate) enum Pending {
     /// A disk operation, which takes effect when its scheduled event fires.
     Disk {
         op: Op,
-        written: Option<Written>,
+        written: Option<WriteSnapshot>,
         mark: Option<SyncMark>,
     },
     Dial {
-        port: Port,
+        port: Endpoint,
     },
     Accept {
         listener: Handle,
@@ -94,16 +94,16 @@ pub(crate) enum Pending {
     Send {
         stream: Handle,
         parts: VecDeque<Bytes>,
-        in_flight: InFlight,
+        in_flight: InFlightGuard,
     },
 }
 
 /// The bytes of a write as they were at submission. A write without a snapshot uses the bytes as they are at
 /// completion.
-pub(crate) struct Written(pub(crate) Vec<u8>);
+pub(crate) struct WriteSnapshot(pub(crate) Vec<u8>);
 
 pub(crate) struct ShardState {
-    pub(crate) site: Site,
+    pub(crate) machine_id: MachineId,
     pub(crate) alive: bool,
     /// Open resources, indexed by handle number.
     pub(crate) resources: Vec<Option<Resource>>,
@@ -116,35 +116,35 @@ pub(crate) struct ShardState {
 }
 
 pub(crate) struct State {
-    pub(crate) now: Moment,
+    pub(crate) now: Instant,
     pub(crate) random: Random,
-    pub(crate) times: Times,
+    pub(crate) times: Latencies,
     pub(crate) machines: Vec<MachineState>,
     pub(crate) shards: Vec<ShardState>,
     pub(crate) network: Network,
     pub(crate) trace: Trace,
-    agenda: Agenda<Waiter>,
+    events: EventQueue<Waiter>,
     woken: Vec<Waiter>,
 }
 
 impl State {
     pub(crate) fn new(random: &mut Random) -> State {
         State {
-            now: Moment::START,
+            now: Instant::START,
             random: random.fork(),
-            times: Times::default(),
+            times: Latencies::default(),
             machines: Vec::new(),
             shards: Vec::new(),
             network: Network::new(random.fork()),
             trace: Trace::new(),
-            agenda: Agenda::new(),
+            events: EventQueue::new(),
             woken: Vec::new(),
         }
     }
 
-    pub(crate) fn machine_named(&mut self, name: &str) -> Site {
+    pub(crate) fn machine_named(&mut self, name: &str) -> MachineId {
         if let Some(found) = self.machines.iter().position(|machine| machine.name == name) {
-            return Site(found);
+            return MachineId(found);
         }
         let number = u8::try_from(self.machines.len() + 1).expect("a simulation supports at most 255 machines");
         self.machines.push(MachineState {
@@ -155,12 +155,12 @@ impl State {
             up: Arc::new(AtomicBool::new(true)),
             paused: false,
         });
-        Site(self.machines.len() - 1)
+        MachineId(self.machines.len() - 1)
     }
 
-    pub(crate) fn new_shard(&mut self, site: Site) -> usize {
+    pub(crate) fn new_shard(&mut self, machine_id: MachineId) -> usize {
         self.shards.push(ShardState {
-            site,
+            machine_id,
             alive: true,
             resources: Vec::new(),
             free_numbers: Vec::new(),
@@ -178,23 +178,23 @@ impl State {
 
     // Event processing.
 
-    pub(crate) fn next_at(&self) -> Option<Moment> {
-        [self.agenda.next_at(), self.network.next_at()].into_iter().flatten().min()
+    pub(crate) fn next_at(&self) -> Option<Instant> {
+        [self.events.next_at(), self.network.next_at()].into_iter().flatten().min()
     }
 
     /// Processes all events that are due.
     pub(crate) fn advance(&mut self) {
         while self.next_at().is_some_and(|next| next <= self.now) {
-            while let Some(waiter) = self.agenda.take_due(self.now) {
+            while let Some(waiter) = self.events.pop_due(self.now) {
                 self.end_disk_operation(waiter);
             }
             self.network.advance(self.now);
-            self.serve_woken();
+            self.retry_woken();
         }
     }
 
     /// Retries the operations that the network has woken until none are left.
-    pub(crate) fn serve_woken(&mut self) {
+    pub(crate) fn retry_woken(&mut self) {
         loop {
             let mut woken = std::mem::take(&mut self.woken);
             self.network.take_woken(&mut woken);
@@ -235,7 +235,7 @@ impl State {
             }
             op => self.begin_disk_operation(waiter, op),
         }
-        self.serve_woken();
+        self.retry_woken();
     }
 
     pub(crate) fn complete(&mut self, waiter: Waiter, kind: &'static str, outcome: Outcome) {
@@ -247,8 +247,8 @@ impl State {
     }
 
     pub(crate) fn schedule(&mut self, waiter: Waiter, pending: Pending, latency: &Range<Duration>) {
-        let latency = self.random.duration(latency) + self.disk(waiter.shard).slow_by;
-        self.agenda.enter(self.now + latency, waiter);
+        let latency = self.random.duration(latency) + self.disk(waiter.shard).extra_latency;
+        self.events.push(self.now + latency, waiter);
         self.put_pending(waiter, pending);
     }
 
@@ -289,8 +289,8 @@ impl State {
     }
 
     pub(crate) fn disk(&mut self, shard: usize) -> &mut Disk {
-        let site = self.shards[shard].site;
-        &mut self.machines[site.0].disk
+        let machine_id = self.shards[shard].machine_id;
+        &mut self.machines[machine_id.0].disk
     }
 
     fn close(&mut self, shard: usize, number: u64) {
@@ -343,19 +343,19 @@ impl State {
         ended.alive = false;
         ended.resources.clear();
         ended.completed.clear();
-        self.serve_woken();
+        self.retry_woken();
         kept
     }
 
     /// Kills all shards of a machine. The caller must release its borrow of the state before dropping the returned
     /// operations.
     #[must_use]
-    pub(crate) fn crash(&mut self, site: Site, power_lost: bool) -> Vec<Option<(OpId, Pending)>> {
+    pub(crate) fn crash(&mut self, machine_id: MachineId, power_lost: bool) -> Vec<Option<(OpId, Pending)>> {
         let mut abandoned = Vec::new();
-        for shard in self.live_shards(site) {
+        for shard in self.live_shards(machine_id) {
             let mut pending = std::mem::take(&mut self.shards[shard].pending);
             for (_, operation) in pending.iter_mut().flatten() {
-                self.abandon_disk_operation(site, shard, operation);
+                self.abandon_disk_operation(machine_id, shard, operation);
             }
             abandoned.append(&mut pending);
             let dead = &mut self.shards[shard];
@@ -368,33 +368,33 @@ impl State {
             });
             abandoned.extend(closures);
         }
-        let machine = &mut self.machines[site.0];
+        let machine = &mut self.machines[machine_id.0];
         machine.up.store(false, Ordering::Relaxed);
         if power_lost {
             machine.disk.lose_power(&mut self.random);
-            self.network.power_off(self.now, site);
+            self.network.power_off(self.now, machine_id);
         } else {
             machine.disk.kill();
-            self.network.kill(self.now, site);
+            self.network.kill(self.now, machine_id);
         }
-        self.serve_woken();
+        self.retry_woken();
         abandoned
     }
 
-    pub(crate) fn power_on(&mut self, site: Site) {
-        self.machines[site.0].up.store(true, Ordering::Relaxed);
-        self.machines[site.0].paused = false;
-        self.network.power_on(self.now, site);
-        self.serve_woken();
+    pub(crate) fn power_on(&mut self, machine_id: MachineId) {
+        self.machines[machine_id.0].up.store(true, Ordering::Relaxed);
+        self.machines[machine_id.0].paused = false;
+        self.network.power_on(self.now, machine_id);
+        self.retry_woken();
     }
 
     /// Returns whether the shard's machine is paused.
     pub(crate) fn is_paused(&self, shard: usize) -> bool {
-        self.machines[self.shards[shard].site.0].paused
+        self.machines[self.shards[shard].machine_id.0].paused
     }
 
-    pub(crate) fn live_shards(&self, site: Site) -> Vec<usize> {
-        let of_machine = |shard: &usize| self.shards[*shard].site == site && self.shards[*shard].alive;
+    pub(crate) fn live_shards(&self, machine_id: MachineId) -> Vec<usize> {
+        let of_machine = |shard: &usize| self.shards[*shard].machine_id == machine_id && self.shards[*shard].alive;
         (0..self.shards.len()).filter(of_machine).collect()
     }
 }
@@ -412,13 +412,13 @@ fn outcome_word(outcome: &Outcome) -> u64 {
         Outcome::Done(done) => of(done, |()| 0),
         Outcome::Opened(number) | Outcome::Size(number) => of(number, |number| *number),
         Outcome::Read(buffer) => of(buffer, |buffer| wide(buffer.filled())),
-        Outcome::Fs(answer) => of(answer, |_| 1),
+        Outcome::Fs(response) => of(response, |_| 1),
         Outcome::Accepted(accepted) | Outcome::Connected(accepted) => of(accepted, |(number, _)| *number),
         Outcome::Received(len, _) => of(len, |len| wide(*len)),
     }
 }
 
 /// The bytes of a write: those caught when it was pushed, or those there now.
-pub(crate) fn bytes_of(written: Option<Written>, blocks: &BlockLease) -> Vec<u8> {
+pub(crate) fn bytes_to_write(written: Option<WriteSnapshot>, blocks: &BlockLease) -> Vec<u8> {
     written.map_or_else(|| blocks.copy_now(), |written| written.0)
 }

@@ -2,7 +2,7 @@
 //!
 //! The hash is not cryptographic. It mixes in each word by multiplication and rotation.
 
-use crate::moment::Moment;
+use crate::instant::Instant;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Trace {
@@ -15,7 +15,7 @@ impl Trace {
         Trace { hash: 0x243f_6a88_85a3_08d3, operations: 0 }
     }
 
-    pub(crate) fn operation(&mut self, at: Moment, shard: usize, kind: &'static str, result: u64) {
+    pub(crate) fn operation(&mut self, at: Instant, shard: usize, kind: &'static str, result: u64) {
         self.operations += 1;
         self.mix(at.as_nanos());
         self.mix(u64::try_from(shard).expect("usize fits in u64"));

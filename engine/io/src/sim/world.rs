@@ -16,11 +16,11 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::moment::Moment;
-use crate::shard::{LocalMain, Progress, Shard, ShardHandle, ShardMain, ShardSpec, Spawner};
+use crate::instant::Instant;
+use crate::shard::{LocalMain, Shard, ShardHandle, ShardMain, ShardSpec, ShardStatus, Spawner};
 use crate::sim::controls::{ClockControl, DiskControl, NetworkControl};
-use crate::sim::driver::Simulated;
-use crate::sim::network::Site;
+use crate::sim::driver::SimDriver;
+use crate::sim::network::MachineId;
 use crate::sim::random::Random;
 use crate::sim::state::State;
 
@@ -47,14 +47,14 @@ pub struct Stalled {
 
 /// A simulation for one seed. Dropping it drops all tasks and operations.
 pub struct World {
-    core: Rc<Core>,
+    core: Rc<WorldInner>,
 }
 
 /// A handle to a simulated machine. Clones refer to the same machine.
 #[derive(Clone)]
 pub struct Machine {
-    core: Rc<Core>,
-    site: Site,
+    core: Rc<WorldInner>,
+    machine_id: MachineId,
 }
 
 /// A handle to the result of a future started with [`World::spawn_client`].
@@ -63,42 +63,42 @@ pub struct Client<T> {
     done: Rc<Cell<bool>>,
 }
 
-struct Core {
+struct WorldInner {
     seed: u64,
     state: Rc<RefCell<State>>,
-    shards: RefCell<Vec<Place>>,
+    shards: RefCell<Vec<ShardSlot>>,
     /// Chooses which shard runs next. Tests draw from the separate `test_random`.
     random: RefCell<Random>,
-    asked: RefCell<Random>,
-    starts: Arc<Mutex<Vec<Start>>>,
-    local_starts: RefCell<Vec<(Site, String, LocalMain)>>,
+    test_random: RefCell<Random>,
+    starts: Arc<Mutex<Vec<PendingShard>>>,
+    local_starts: RefCell<Vec<(MachineId, String, LocalMain)>>,
     runnable: RefCell<Vec<usize>>,
 }
 
-struct Start {
-    site: Site,
+struct PendingShard {
+    machine_id: MachineId,
     spec: ShardSpec,
     main: ShardMain,
 }
 
 /// Holds a shard between steps. `shard` is `None` during a step and after the shard has stopped.
-struct Place {
+struct ShardSlot {
     shard: Option<Shard>,
-    busy_until: Moment,
+    busy_until: Instant,
     /// The status from the last step. It stays valid, because timers do not change between steps.
-    progress: Progress,
+    progress: ShardStatus,
     number: usize,
 }
 
 enum Choice {
     Step(usize),
     /// No shard is runnable before the given time. `None` means that no event is scheduled.
-    Wait(Option<Moment>),
+    Wait(Option<Instant>),
 }
 
-enum Turn {
+enum TickResult {
     Stepped,
-    Moved,
+    ClockAdvanced,
     /// Nothing happens before the time limit. `idle` means that nothing is scheduled after it either.
     AtLimit {
         idle: bool,
@@ -110,11 +110,11 @@ impl World {
         let mut random = Random::seeded(seed);
         let state = State::new(&mut random);
         World {
-            core: Rc::new(Core {
+            core: Rc::new(WorldInner {
                 seed,
                 state: Rc::new(RefCell::new(state)),
                 shards: RefCell::new(Vec::new()),
-                asked: RefCell::new(random.fork()),
+                test_random: RefCell::new(random.fork()),
                 random: RefCell::new(random),
                 starts: Arc::new(Mutex::new(Vec::new())),
                 local_starts: RefCell::new(Vec::new()),
@@ -126,15 +126,15 @@ impl World {
     /// Returns the named machine. The first call creates it with an empty disk and the next address (10.0.0.1, 10.0.0.2
     /// and so on).
     pub fn machine(&self, name: &str) -> Machine {
-        let site = self.core.state.borrow_mut().machine_named(name);
-        Machine { core: Rc::clone(&self.core), site }
+        let machine_id = self.core.state.borrow_mut().machine_named(name);
+        Machine { core: Rc::clone(&self.core), machine_id }
     }
 
     pub fn network(&self) -> NetworkControl {
         NetworkControl { state: Rc::clone(&self.core.state) }
     }
 
-    pub fn now(&self) -> Moment {
+    pub fn now(&self) -> Instant {
         self.core.state.borrow().now
     }
 
@@ -151,7 +151,7 @@ impl World {
     /// Returns a new seeded generator for a test's faults and workload. Using it does not affect the simulator's own
     /// random choices.
     pub fn random(&self) -> Random {
-        self.core.asked.borrow_mut().fork()
+        self.core.test_random.borrow_mut().fork()
     }
 
     /// Runs `future` on a new shard on `machine`.
@@ -164,7 +164,7 @@ impl World {
             done.set(true);
         };
         let main: LocalMain = Box::new(move || Box::pin(main));
-        self.core.local_starts.borrow_mut().push((machine.site, "client".to_owned(), main));
+        self.core.local_starts.borrow_mut().push((machine.machine_id, "client".to_owned(), main));
         client
     }
 
@@ -186,7 +186,7 @@ impl World {
     /// Runs the simulation for `duration` of virtual time.
     pub fn run_for(&self, duration: Duration) {
         let limit = self.now() + duration;
-        while !matches!(self.core.turn(limit), Turn::AtLimit { .. }) {}
+        while !matches!(self.core.tick(limit), TickResult::AtLimit { .. }) {}
     }
 
     /// Runs the simulation until `condition` holds, checking it after every step.
@@ -195,15 +195,15 @@ impl World {
     /// [`Stalled`] if the condition does not hold within `limit` of virtual time.
     pub fn run_until(&self, limit: Duration, condition: impl Fn(&World) -> bool) -> Result<(), Stalled> {
         let limit = self.now() + limit;
-        let mut asked = false;
+        let mut checked = false;
         loop {
-            if !asked && condition(self) {
+            if !checked && condition(self) {
                 return Ok(());
             }
-            asked = match self.core.turn(limit) {
-                Turn::Stepped => false,
-                Turn::Moved => true,
-                Turn::AtLimit { idle } => {
+            checked = match self.core.tick(limit) {
+                TickResult::Stepped => false,
+                TickResult::ClockAdvanced => true,
+                TickResult::AtLimit { idle } => {
                     let cause = if idle { "no events are pending" } else { "timed out" };
                     return Err(Stalled { seed: self.core.seed, at: self.now().as_duration(), cause });
                 }
@@ -215,7 +215,7 @@ impl World {
 impl Drop for World {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.core.tell_seed();
+            self.core.print_seed();
         }
         self.core.end_all();
     }
@@ -223,30 +223,30 @@ impl Drop for World {
 
 impl Machine {
     pub fn name(&self) -> String {
-        self.core.state.borrow().machines[self.site.0].name.clone()
+        self.core.state.borrow().machines[self.machine_id.0].name.clone()
     }
 
     pub fn address(&self) -> IpAddr {
-        self.core.state.borrow().machines[self.site.0].address
+        self.core.state.borrow().machines[self.machine_id.0].address
     }
 
     /// Returns a spawner for this machine, usable from the test or from a shard. Spawning fails while the machine is
     /// down.
     pub fn spawner(&self) -> Arc<dyn Spawner> {
-        let up = Arc::clone(&self.core.state.borrow().machines[self.site.0].up);
-        Arc::new(MachineSpawner { site: self.site, up, starts: Arc::clone(&self.core.starts) })
+        let up = Arc::clone(&self.core.state.borrow().machines[self.machine_id.0].up);
+        Arc::new(MachineSpawner { machine_id: self.machine_id, up, starts: Arc::clone(&self.core.starts) })
     }
 
     /// Kills all shards of the machine immediately. I/O started by their destructors has no effect. The machine stays
     /// down until `power_on`.
     pub fn crash(&self, crash: Crash) {
-        let never_started = self.core.take_starts_of(self.site);
+        let never_started = self.core.take_starts_of(self.machine_id);
         drop(never_started);
-        let shards = self.core.state.borrow().live_shards(self.site);
-        let abandoned = self.core.state.borrow_mut().crash(self.site, crash == Crash::PowerLoss);
+        let shards = self.core.state.borrow().live_shards(self.machine_id);
+        let abandoned = self.core.state.borrow_mut().crash(self.machine_id, crash == Crash::PowerLoss);
         drop(abandoned);
         for number in shards {
-            let shard = self.core.shards.borrow_mut().get_mut(number).and_then(|place| place.shard.take());
+            let shard = self.core.shards.borrow_mut().get_mut(number).and_then(|slot| slot.shard.take());
             drop(shard);
         }
     }
@@ -254,40 +254,41 @@ impl Machine {
     /// Suspends all shards of the machine until `resume` or a crash, like `SIGSTOP`. In-flight disk and network
     /// operations continue, timers become overdue, and peers are not notified.
     pub fn pause(&self) {
-        self.core.state.borrow_mut().machines[self.site.0].paused = true;
+        self.core.state.borrow_mut().machines[self.machine_id.0].paused = true;
     }
 
     /// Resumes the machine's shards, which then observe the time that has passed.
     pub fn resume(&self) {
-        self.core.state.borrow_mut().machines[self.site.0].paused = false;
+        self.core.state.borrow_mut().machines[self.machine_id.0].paused = false;
     }
 
     /// Brings the machine back up with its disk intact and no shards running.
-    pub fn up(&self) {
-        self.core.state.borrow_mut().power_on(self.site);
+    pub fn power_on(&self) {
+        self.core.state.borrow_mut().power_on(self.machine_id);
     }
 
     pub fn is_up(&self) -> bool {
-        self.core.state.borrow().machines[self.site.0].up.load(Ordering::Relaxed)
+        self.core.state.borrow().machines[self.machine_id.0].up.load(Ordering::Relaxed)
     }
 
     /// Returns the number of shards that were spawned and have not stopped.
     pub fn running_shards(&self) -> usize {
-        let starting = self.core.locked_starts().iter().filter(|start| start.site == self.site).count();
-        let local = self.core.local_starts.borrow().iter().filter(|(site, ..)| *site == self.site).count();
-        starting + local + self.core.state.borrow().live_shards(self.site).len()
+        let starting = self.core.locked_starts().iter().filter(|start| start.machine_id == self.machine_id).count();
+        let local =
+            self.core.local_starts.borrow().iter().filter(|(machine_id, ..)| *machine_id == self.machine_id).count();
+        starting + local + self.core.state.borrow().live_shards(self.machine_id).len()
     }
 
     pub fn disk(&self) -> DiskControl {
-        DiskControl { state: Rc::clone(&self.core.state), site: self.site }
+        DiskControl { state: Rc::clone(&self.core.state), machine_id: self.machine_id }
     }
 
     pub fn clock(&self) -> ClockControl {
-        ClockControl { state: Rc::clone(&self.core.state), site: self.site }
+        ClockControl { state: Rc::clone(&self.core.state), machine_id: self.machine_id }
     }
 
-    pub(crate) fn site(&self) -> Site {
-        self.site
+    pub(crate) fn machine_id(&self) -> MachineId {
+        self.machine_id
     }
 }
 
@@ -303,9 +304,9 @@ impl<T> Client<T> {
 }
 
 struct MachineSpawner {
-    site: Site,
+    machine_id: MachineId,
     up: Arc<std::sync::atomic::AtomicBool>,
-    starts: Arc<Mutex<Vec<Start>>>,
+    starts: Arc<Mutex<Vec<PendingShard>>>,
 }
 
 impl Spawner for MachineSpawner {
@@ -314,20 +315,20 @@ impl Spawner for MachineSpawner {
         if !self.up.load(Ordering::Relaxed) {
             return Err(io::Error::new(io::ErrorKind::NotConnected, "the machine is down"));
         }
-        let start = Start { site: self.site, spec, main };
+        let start = PendingShard { machine_id: self.machine_id, spec, main };
         self.starts.lock().unwrap_or_else(PoisonError::into_inner).push(start);
         Ok(ShardHandle::new(|| ()))
     }
 }
 
-impl Core {
-    fn turn(&self, limit: Moment) -> Turn {
+impl WorldInner {
+    fn tick(&self, limit: Instant) -> TickResult {
         self.begin_shards();
         self.state.borrow_mut().advance();
         let next = match self.choose() {
             Choice::Step(number) => {
                 self.step(number);
-                return Turn::Stepped;
+                return TickResult::Stepped;
             }
             Choice::Wait(next) => next,
         };
@@ -336,11 +337,11 @@ impl Core {
             Some(next) if next <= limit => {
                 assert!(next > state.now, "all due events must have been processed");
                 state.now = next;
-                Turn::Moved
+                TickResult::ClockAdvanced
             }
             _ => {
                 state.now = limit.max(state.now);
-                Turn::AtLimit { idle: next.is_none() }
+                TickResult::AtLimit { idle: next.is_none() }
             }
         }
     }
@@ -348,37 +349,39 @@ impl Core {
     fn begin_shards(&self) {
         // Creating a main future may spawn more shards, so repeat until none are pending.
         loop {
-            let mut starts: Vec<(Site, String, LocalMain)> = std::mem::take(&mut *self.locked_starts())
+            let mut starts: Vec<(MachineId, String, LocalMain)> = std::mem::take(&mut *self.locked_starts())
                 .into_iter()
-                .map(|start| (start.site, start.spec.name, start.main as LocalMain))
+                .map(|start| (start.machine_id, start.spec.name, start.main as LocalMain))
                 .collect();
             starts.append(&mut self.local_starts.borrow_mut());
             if starts.is_empty() {
                 return;
             }
-            for (site, name, main) in starts {
-                self.begin_shard(site, name, main);
+            for (machine_id, name, main) in starts {
+                self.begin_shard(machine_id, name, main);
             }
         }
     }
 
-    fn take_starts_of(&self, of: Site) -> (Vec<Start>, Vec<(Site, String, LocalMain)>) {
-        let starts = self.locked_starts().extract_if(.., |start| start.site == of).collect();
-        let local_starts = self.local_starts.borrow_mut().extract_if(.., |(site, ..)| *site == of).collect();
+    fn take_starts_of(&self, of: MachineId) -> (Vec<PendingShard>, Vec<(MachineId, String, LocalMain)>) {
+        let starts = self.locked_starts().extract_if(.., |start| start.machine_id == of).collect();
+        let local_starts =
+            self.local_starts.borrow_mut().extract_if(.., |(machine_id, ..)| *machine_id == of).collect();
         (starts, local_starts)
     }
 
-    fn begin_shard(&self, site: Site, name: String, main: LocalMain) {
-        if !self.state.borrow().machines[site.0].up.load(Ordering::Relaxed) {
+    fn begin_shard(&self, machine_id: MachineId, name: String, main: LocalMain) {
+        if !self.state.borrow().machines[machine_id.0].up.load(Ordering::Relaxed) {
             return;
         }
-        let number = self.state.borrow_mut().new_shard(site);
-        let driver = Simulated::new(Rc::clone(&self.state), number);
-        let shard = self.or_tell_seed(|| Shard::new(name, Box::new(driver), main));
-        let place = Place { shard: Some(shard), busy_until: self.state.borrow().now, progress: Progress::Busy, number };
+        let number = self.state.borrow_mut().new_shard(machine_id);
+        let driver = SimDriver::new(Rc::clone(&self.state), number);
+        let shard = self.print_seed_on_panic(|| Shard::new(name, Box::new(driver), main));
+        let slot =
+            ShardSlot { shard: Some(shard), busy_until: self.state.borrow().now, progress: ShardStatus::Busy, number };
         let mut shards = self.shards.borrow_mut();
         assert_eq!(shards.len(), number, "shard indexes of the state and the World must match");
-        shards.push(place);
+        shards.push(slot);
     }
 
     /// Picks a random runnable shard, or returns the time of the next event if there is none.
@@ -387,9 +390,9 @@ impl Core {
         runnable.clear();
         let state = self.state.borrow();
         let mut next = state.next_at();
-        for place in &*self.shards.borrow() {
-            match place.runs_at(&state) {
-                Some(at) if at <= state.now => runnable.push(place.number),
+        for slot in &*self.shards.borrow() {
+            match slot.runs_at(&state) {
+                Some(at) if at <= state.now => runnable.push(slot.number),
                 at => next = next.into_iter().chain(at).min(),
             }
         }
@@ -402,9 +405,9 @@ impl Core {
 
     fn step(&self, number: usize) {
         let mut shard = self.shards.borrow_mut()[number].shard.take().expect("chosen shard is present");
-        let progress = self.or_tell_seed(|| shard.step());
+        let progress = self.print_seed_on_panic(|| shard.step());
         let alive = self.state.borrow().shards[number].alive;
-        if !alive || progress == Progress::Ended {
+        if !alive || progress == ShardStatus::Ended {
             return drop(shard);
         }
         let cost = {
@@ -412,10 +415,10 @@ impl Core {
             let range = state.times.step.clone();
             state.now + state.random.duration(&range)
         };
-        let place = &mut self.shards.borrow_mut()[number];
-        place.shard = Some(shard);
-        place.busy_until = cost;
-        place.progress = progress;
+        let slot = &mut self.shards.borrow_mut()[number];
+        slot.shard = Some(shard);
+        slot.busy_until = cost;
+        slot.progress = progress;
     }
 
     fn end_all(&self) {
@@ -430,33 +433,33 @@ impl Core {
         }
     }
 
-    fn or_tell_seed<R>(&self, act: impl FnOnce() -> R) -> R {
+    fn print_seed_on_panic<R>(&self, act: impl FnOnce() -> R) -> R {
         catch_unwind(AssertUnwindSafe(act)).unwrap_or_else(|panic| {
-            self.tell_seed();
+            self.print_seed();
             resume_unwind(panic)
         })
     }
 
     #[expect(clippy::print_stderr, reason = "a failing run must print its seed even without a tracing subscriber")]
-    fn tell_seed(&self) {
+    fn print_seed(&self) {
         let at = self.state.try_borrow().map(|state| state.now.as_duration()).unwrap_or_default();
         eprintln!("simulation with seed {} failed at virtual time {at:?}", self.seed);
     }
 
-    fn locked_starts(&self) -> std::sync::MutexGuard<'_, Vec<Start>> {
+    fn locked_starts(&self) -> std::sync::MutexGuard<'_, Vec<PendingShard>> {
         self.starts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Place {
+impl ShardSlot {
     /// Returns when the shard can next run, or `None` if it is waiting for an external event.
-    fn runs_at(&self, state: &State) -> Option<Moment> {
+    fn runs_at(&self, state: &State) -> Option<Instant> {
         let shard = self.shard.as_ref().filter(|_| !state.is_paused(self.number))?;
-        let woken = self.progress == Progress::Busy || shard.is_ready() || state.has_completions(self.number);
+        let woken = self.progress == ShardStatus::Busy || shard.is_ready() || state.has_completions(self.number);
         match self.progress {
             _ if woken => Some(self.busy_until.max(state.now)),
-            Progress::Idle(Some(timer)) => Some(timer.max(self.busy_until).max(state.now)),
-            Progress::Idle(None) | Progress::Busy | Progress::Ended => None,
+            ShardStatus::Idle(Some(timer)) => Some(timer.max(self.busy_until).max(state.now)),
+            ShardStatus::Idle(None) | ShardStatus::Busy | ShardStatus::Ended => None,
         }
     }
 }

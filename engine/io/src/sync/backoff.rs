@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::half_by_chance;
+use crate::with_jitter;
 
 /// A sequence of retry delays that doubles from an initial delay up to a maximum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -30,7 +30,7 @@ impl Backoff {
     /// Returns a random delay between half of [`Self::next_delay`] and all of it, so that callers that failed together
     /// do not retry together.
     pub fn next_jittered_delay(&mut self) -> Duration {
-        half_by_chance(self.next_delay())
+        with_jitter(self.next_delay())
     }
 
     /// Returns to the initial delay. Call this after a successful attempt.

@@ -10,33 +10,33 @@ use std::task::{Poll, Waker};
 
 /// Wakes every task that is waiting for a change. Each notification increments a version, so that none is missed.
 #[derive(Default)]
-pub struct Bell {
-    rings: Cell<u64>,
-    waiting: RefCell<Vec<Waker>>,
+pub struct BroadcastNotify {
+    version: Cell<u64>,
+    wakers: RefCell<Vec<Waker>>,
 }
 
-impl Bell {
+impl BroadcastNotify {
     /// Returns the number of notifications so far. Read it before checking the condition and pass it to
     /// [`Self::changed_since`], so that a notification in between is not lost.
-    pub fn rings(&self) -> u64 {
-        self.rings.get()
+    pub fn version(&self) -> u64 {
+        self.version.get()
     }
 
     /// Wakes all waiting tasks.
-    pub fn ring(&self) {
-        self.rings.set(self.rings.get() + 1);
-        for waker in self.waiting.take() {
+    pub fn notify_all(&self) {
+        self.version.set(self.version.get() + 1);
+        for waker in self.wakers.take() {
             waker.wake();
         }
     }
 
     /// Waits until there has been a notification since [`Self::version`] returned `version`.
-    pub async fn after(&self, seen: u64) {
+    pub async fn changed_since(&self, version: u64) {
         poll_fn(|context| {
-            if self.rings.get() != seen {
+            if self.version.get() != version {
                 return Poll::Ready(());
             }
-            let mut waiting = self.waiting.borrow_mut();
+            let mut waiting = self.wakers.borrow_mut();
             if !waiting.iter().any(|waker| waker.will_wake(context.waker())) {
                 waiting.push(context.waker().clone());
             }
@@ -49,54 +49,54 @@ impl Bell {
 /// A mutex that can be held across `.await` points. Tasks acquire it in FIFO order, so a busy task cannot starve the
 /// others. It guards a critical section and contains no data.
 #[derive(Default)]
-pub struct Turn {
-    taken: Cell<bool>,
+pub struct LocalMutex {
+    is_locked: Cell<bool>,
     /// The tickets of the waiting tasks, oldest first. Its length is bounded by the number of tasks that use the mutex.
     queue: RefCell<VecDeque<u64>>,
-    next_number: Cell<u64>,
-    freed: Bell,
+    next_ticket: Cell<u64>,
+    released: BroadcastNotify,
 }
 
 /// Unlocks the mutex when dropped.
-pub struct Taken<'a>(&'a Turn);
+pub struct LocalMutexGuard<'a>(&'a LocalMutex);
 
 /// A task's entry in the wait queue. Dropping it removes the entry.
-struct Waiting<'a> {
-    turn: &'a Turn,
-    number: u64,
+struct QueueEntry<'a> {
+    mutex: &'a LocalMutex,
+    ticket: u64,
 }
 
-impl Turn {
+impl LocalMutex {
     /// Waits until the mutex is unlocked and all earlier waiters have acquired it or been cancelled, and then locks it.
-    pub async fn take(&self) -> Taken<'_> {
-        let number = self.next_number.get();
-        self.next_number.set(number + 1);
-        self.queue.borrow_mut().push_back(number);
-        let waiting = Waiting { turn: self, number };
+    pub async fn lock(&self) -> LocalMutexGuard<'_> {
+        let ticket = self.next_ticket.get();
+        self.next_ticket.set(ticket + 1);
+        self.queue.borrow_mut().push_back(ticket);
+        let waiting = QueueEntry { mutex: self, ticket };
         loop {
-            let seen = self.freed.rings();
-            let is_first = self.queue.borrow().front() == Some(&number);
-            if is_first && !self.taken.replace(true) {
+            let version = self.released.version();
+            let is_first = self.queue.borrow().front() == Some(&ticket);
+            if is_first && !self.is_locked.replace(true) {
                 drop(waiting);
-                return Taken(self);
+                return LocalMutexGuard(self);
             }
-            self.freed.after(seen).await;
+            self.released.changed_since(version).await;
         }
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for QueueEntry<'_> {
     fn drop(&mut self) {
-        self.turn.queue.borrow_mut().retain(|number| *number != self.number);
+        self.mutex.queue.borrow_mut().retain(|ticket| *ticket != self.ticket);
         // The next waiter may now be at the front of the queue.
-        self.turn.freed.ring();
+        self.mutex.released.notify_all();
     }
 }
 
-impl Drop for Taken<'_> {
+impl Drop for LocalMutexGuard<'_> {
     fn drop(&mut self) {
-        assert!(self.0.taken.replace(false), "the mutex is locked while its guard exists");
-        self.0.freed.ring();
+        assert!(self.0.is_locked.replace(false), "the mutex is locked while its guard exists");
+        self.0.released.notify_all();
     }
 }
 
@@ -114,16 +114,16 @@ mod tests {
 
     #[test]
     fn waiters_acquire_in_fifo_order_and_cancelled_waiters_leave_the_queue() {
-        let turn = Turn::default();
-        let mut first = Box::pin(turn.take());
-        let Poll::Ready(taken) = first.as_mut().poll(&mut Context::from_waker(Waker::noop())) else {
+        let mutex = LocalMutex::default();
+        let mut first = Box::pin(mutex.lock());
+        let Poll::Ready(guard) = first.as_mut().poll(&mut Context::from_waker(Waker::noop())) else {
             panic!("the mutex is unlocked")
         };
-        let mut second = Box::pin(turn.take());
-        let mut third = pin!(turn.take());
+        let mut second = Box::pin(mutex.lock());
+        let mut third = pin!(mutex.lock());
         assert!(!is_ready(second.as_mut()) && !is_ready(third.as_mut()));
-        drop(taken);
-        let mut late = pin!(turn.take());
+        drop(guard);
+        let mut late = pin!(mutex.lock());
         assert!(!is_ready(late.as_mut()), "a new waiter must not overtake earlier ones");
         assert!(!is_ready(third.as_mut()));
         drop(second);

@@ -9,16 +9,16 @@ use std::task::{Poll, Waker};
 /// A notification that arrives while no task is waiting is stored, so it is never lost. Several notifications before
 /// one wait count as one. At most one task may wait at a time.
 #[derive(Default)]
-pub struct Wake {
-    raised: Cell<bool>,
-    waiting: RefCell<Option<Waker>>,
+pub struct Notify {
+    is_notified: Cell<bool>,
+    waker: RefCell<Option<Waker>>,
 }
 
-impl Wake {
+impl Notify {
     /// Wakes the waiting task, or makes the next call of [`Self::wait`] return immediately.
-    pub fn wake(&self) {
-        self.raised.set(true);
-        if let Some(waker) = self.waiting.borrow_mut().take() {
+    pub fn notify(&self) {
+        self.is_notified.set(true);
+        if let Some(waker) = self.waker.borrow_mut().take() {
             waker.wake();
         }
     }
@@ -26,10 +26,10 @@ impl Wake {
     /// Waits for a notification and consumes it. This method is cancel safe.
     pub async fn wait(&self) {
         poll_fn(|cx| {
-            if self.raised.replace(false) {
+            if self.is_notified.replace(false) {
                 return Poll::Ready(());
             }
-            *self.waiting.borrow_mut() = Some(cx.waker().clone());
+            *self.waker.borrow_mut() = Some(cx.waker().clone());
             Poll::Pending
         })
         .await;

@@ -8,17 +8,17 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
-struct State<T> {
+struct QueueState<T> {
     items: VecDeque<T>,
     closed: bool,
-    pusher: Option<Waker>,
-    popper: Option<Waker>,
+    producer_waker: Option<Waker>,
+    consumer_waker: Option<Waker>,
 }
 
 /// A bounded queue with a single producer task and a single consumer task.
 pub struct Queue<T> {
-    bound: usize,
-    state: RefCell<State<T>>,
+    capacity: usize,
+    state: RefCell<QueueState<T>>,
 }
 
 impl<T> Queue<T> {
@@ -27,10 +27,10 @@ impl<T> Queue<T> {
     /// # Panics
     /// If `capacity` is zero.
     #[must_use]
-    pub fn new(bound: usize) -> Self {
-        assert!(bound > 0, "queue capacity must be positive");
-        let state = State { items: VecDeque::new(), closed: false, pusher: None, popper: None };
-        Self { bound, state: RefCell::new(state) }
+    pub fn new(capacity: usize) -> Self {
+        assert!(capacity > 0, "queue capacity must be positive");
+        let state = QueueState { items: VecDeque::new(), closed: false, producer_waker: None, consumer_waker: None };
+        Self { capacity, state: RefCell::new(state) }
     }
 
     /// Appends an item, waiting while the queue is full.
@@ -44,12 +44,12 @@ impl<T> Queue<T> {
             if state.closed {
                 return Poll::Ready(Err(item.take().expect("the future is not polled after completion")));
             }
-            if state.items.len() >= self.bound {
-                state.pusher = Some(cx.waker().clone());
+            if state.items.len() >= self.capacity {
+                state.producer_waker = Some(cx.waker().clone());
                 return Poll::Pending;
             }
             state.items.push_back(item.take().expect("the future is not polled after completion"));
-            if let Some(waker) = state.popper.take() {
+            if let Some(waker) = state.consumer_waker.take() {
                 waker.wake();
             }
             Poll::Ready(Ok(()))
@@ -62,7 +62,7 @@ impl<T> Queue<T> {
         poll_fn(|cx| {
             let mut state = self.state.borrow_mut();
             if let Some(item) = state.items.pop_front() {
-                if let Some(waker) = state.pusher.take() {
+                if let Some(waker) = state.producer_waker.take() {
                     waker.wake();
                 }
                 return Poll::Ready(Some(item));
@@ -70,7 +70,7 @@ impl<T> Queue<T> {
             if state.closed {
                 return Poll::Ready(None);
             }
-            state.popper = Some(cx.waker().clone());
+            state.consumer_waker = Some(cx.waker().clone());
             Poll::Pending
         })
         .await
@@ -80,7 +80,7 @@ impl<T> Queue<T> {
     pub fn close(&self) {
         let mut state = self.state.borrow_mut();
         state.closed = true;
-        for waker in [state.pusher.take(), state.popper.take()].into_iter().flatten() {
+        for waker in [state.producer_waker.take(), state.consumer_waker.take()].into_iter().flatten() {
             waker.wake();
         }
     }

@@ -14,127 +14,127 @@ use crate::Signal;
 
 /// An acquisition receives at most the available units divided by this, unless its minimum is larger. Grants shrink as
 /// the semaphore fills up, so a few slow holders cannot exhaust it.
-const PART_OF_THE_REST: usize = 4;
+const GRANT_DIVISOR: usize = 4;
 
 /// A counting semaphore whose permits hold a variable number of units.
-pub struct Room {
-    size: usize,
-    state: RefCell<State>,
+pub struct Semaphore {
+    capacity: usize,
+    state: RefCell<SemaphoreState>,
 }
 
 #[derive(Default)]
-struct State {
-    taken: usize,
+struct SemaphoreState {
+    acquired: usize,
     /// The waiting tasks, oldest first. A cancelled task removes itself.
-    line: VecDeque<Rc<Place>>,
+    waiters: VecDeque<Rc<Waiter>>,
 }
 
 /// A task in the wait queue.
-struct Place {
-    turn: Signal,
+struct Waiter {
+    wakeup: Signal,
 }
 
-impl Room {
+impl Semaphore {
     /// Creates a semaphore with `capacity` units.
     #[must_use]
-    pub fn new(size: usize) -> Rc<Self> {
-        Rc::new(Self { size, state: RefCell::default() })
+    pub fn new(capacity: usize) -> Rc<Self> {
+        Rc::new(Self { capacity, state: RefCell::default() })
     }
 
     /// Acquires exactly one unit, waiting until it is available.
-    pub async fn take_one(self: &Rc<Self>) -> Held {
-        self.take(1, 1).await
+    pub async fn acquire_one(self: &Rc<Self>) -> Permit {
+        self.acquire(1, 1).await
     }
 
     /// Acquires between `min_units` and `max_units`. The grant is smaller than `max_units` when few units are
     /// available. The minimum is capped at `max_units` and at the capacity.
     ///
     /// Waits while less than the minimum is available or earlier tasks are waiting. This method is cancel safe.
-    pub async fn take(self: &Rc<Self>, wanted: usize, least: usize) -> Held {
-        let least = least.min(wanted).min(self.size);
-        let mut waiting = None;
+    pub async fn acquire(self: &Rc<Self>, max_units: usize, min_units: usize) -> Permit {
+        let min_units = min_units.min(max_units).min(self.capacity);
+        let mut entry = None;
         loop {
-            if let Some(held) = self.try_take(wanted, least, waiting.as_ref()) {
-                return held;
+            if let Some(permit) = self.try_acquire(max_units, min_units, entry.as_ref()) {
+                return permit;
             }
-            let waiting = waiting.get_or_insert_with(|| Waiting::new(self));
-            waiting.place.turn.wait().await;
+            let entry = entry.get_or_insert_with(|| QueueEntry::new(self));
+            entry.waiter.wakeup.wait().await;
         }
     }
 
-    fn try_take(self: &Rc<Self>, wanted: usize, least: usize, waiting: Option<&Waiting>) -> Option<Held> {
+    fn try_acquire(self: &Rc<Self>, max_units: usize, min_units: usize, entry: Option<&QueueEntry>) -> Option<Permit> {
         let mut state = self.state.borrow_mut();
-        let is_first = match (state.line.front(), waiting) {
+        let is_first = match (state.waiters.front(), entry) {
             (None, _) => true,
-            (Some(first), Some(waiting)) => Rc::ptr_eq(first, &waiting.place),
+            (Some(first), Some(entry)) => Rc::ptr_eq(first, &entry.waiter),
             (Some(_), None) => false,
         };
-        let left = self.size.saturating_sub(state.taken);
-        if !is_first || left < least {
+        let available = self.capacity.saturating_sub(state.acquired);
+        if !is_first || available < min_units {
             return None;
         }
-        let amount = wanted.min(least.max(left / PART_OF_THE_REST));
-        state.taken += amount;
-        Some(Held { room: self.clone(), amount })
+        let amount = max_units.min(min_units.max(available / GRANT_DIVISOR));
+        state.acquired += amount;
+        Some(Permit { semaphore: self.clone(), amount })
     }
 
     /// Returns a permit of zero units without waiting, for a caller that must proceed even if the semaphore is
     /// exhausted. The caller accounts for its usage with [`Permit::resize`].
-    pub fn beyond(self: &Rc<Self>) -> Held {
-        Held { room: self.clone(), amount: 0 }
+    pub fn empty_permit(self: &Rc<Self>) -> Permit {
+        Permit { semaphore: self.clone(), amount: 0 }
     }
 
     /// Returns the fraction of the capacity that is available, from 0 to 1.
     #[must_use]
-    pub fn free(&self) -> f64 {
+    pub fn available_fraction(&self) -> f64 {
         #[expect(clippy::cast_precision_loss, reason = "an approximate ratio is sufficient")]
-        let taken = self.state.borrow().taken as f64 / self.size as f64;
-        (1.0 - taken).max(0.0)
+        let acquired = self.state.borrow().acquired as f64 / self.capacity as f64;
+        (1.0 - acquired).max(0.0)
     }
 
     /// Returns whether any task is waiting to acquire units.
     #[must_use]
-    pub fn is_wanted(&self) -> bool {
-        !self.state.borrow().line.is_empty()
+    pub fn has_waiters(&self) -> bool {
+        !self.state.borrow().waiters.is_empty()
     }
 
     fn wake_first(&self) {
-        if let Some(first) = self.state.borrow().line.front() {
-            first.turn.raise();
+        if let Some(first) = self.state.borrow().waiters.front() {
+            first.wakeup.raise();
         }
     }
 }
 
 /// Removes its waiter from the queue when dropped.
-struct Waiting {
-    room: Rc<Room>,
-    place: Rc<Place>,
+struct QueueEntry {
+    semaphore: Rc<Semaphore>,
+    waiter: Rc<Waiter>,
 }
 
-impl Waiting {
-    fn new(room: &Rc<Room>) -> Self {
-        let place = Rc::new(Place { turn: Signal::new() });
-        room.state.borrow_mut().line.push_back(place.clone());
-        Self { room: room.clone(), place }
+impl QueueEntry {
+    fn new(semaphore: &Rc<Semaphore>) -> Self {
+        let waiter = Rc::new(Waiter { wakeup: Signal::new() });
+        semaphore.state.borrow_mut().waiters.push_back(waiter.clone());
+        Self { semaphore: semaphore.clone(), waiter }
     }
 }
 
-impl Drop for Waiting {
+impl Drop for QueueEntry {
     fn drop(&mut self) {
-        self.room.state.borrow_mut().line.retain(|place| !Rc::ptr_eq(place, &self.place));
+        self.semaphore.state.borrow_mut().waiters.retain(|waiter| !Rc::ptr_eq(waiter, &self.waiter));
         // Whether this waiter succeeded or was cancelled, enough units may be available for the next one.
-        self.room.wake_first();
+        self.semaphore.wake_first();
     }
 }
 
 /// Units of a [`Semaphore`], which are released when the permit is dropped.
 #[must_use = "dropping the permit releases it"]
-pub struct Held {
-    room: Rc<Room>,
+pub struct Permit {
+    semaphore: Rc<Semaphore>,
     amount: usize,
 }
 
-impl Held {
+impl Permit {
     /// Returns the number of units that this permit holds.
     #[must_use]
     pub fn amount(&self) -> usize {
@@ -143,25 +143,25 @@ impl Held {
 
     /// Changes the permit to hold `used` units. This never waits, so growing a permit can exceed the semaphore's
     /// capacity.
-    pub fn settle(&mut self, used: usize) {
+    pub fn resize(&mut self, used: usize) {
         {
-            let mut state = self.room.state.borrow_mut();
-            state.taken = state.taken - self.amount + used;
+            let mut state = self.semaphore.state.borrow_mut();
+            state.acquired = state.acquired - self.amount + used;
         }
         self.amount = used;
-        self.room.wake_first();
+        self.semaphore.wake_first();
     }
 
     /// Returns whether any task is waiting on this permit's semaphore.
     #[must_use]
-    pub fn is_wanted(&self) -> bool {
-        self.room.is_wanted()
+    pub fn has_waiters(&self) -> bool {
+        self.semaphore.has_waiters()
     }
 }
 
-impl Drop for Held {
+impl Drop for Permit {
     fn drop(&mut self) {
-        self.settle(0);
+        self.resize(0);
     }
 }
 
@@ -180,55 +180,55 @@ mod tests {
         }
     }
 
-    fn now<F: Future>(future: F) -> Option<F::Output> {
+    fn poll_once<F: Future>(future: F) -> Option<F::Output> {
         poll(pin!(future))
     }
 
     #[test]
     fn grants_shrink_with_availability_but_never_fall_below_the_minimum() {
-        let room = Room::new(800);
-        let first = now(room.take(500, 10)).unwrap();
+        let semaphore = Semaphore::new(800);
+        let first = poll_once(semaphore.acquire(500, 10)).unwrap();
         assert_eq!(first.amount(), 200, "a grant is a quarter of the available units");
-        let second = now(room.take(5, 10)).unwrap();
+        let second = poll_once(semaphore.acquire(5, 10)).unwrap();
         assert_eq!(second.amount(), 5, "a grant never exceeds the requested maximum");
-        let mut held = vec![first, second];
-        while let Some(more) = now(room.take(500, 10)) {
+        let mut permit = vec![first, second];
+        while let Some(more) = poll_once(semaphore.acquire(500, 10)) {
             assert!(more.amount() >= 10);
-            held.push(more);
+            permit.push(more);
         }
-        let taken: usize = held.iter().map(Held::amount).sum();
-        assert!((791..=800).contains(&taken), "{taken} of 800 units are acquired");
-        drop(held);
-        assert_eq!(now(room.take(500, 10)).unwrap().amount(), 200, "all units were released");
+        let acquired: usize = permit.iter().map(Permit::amount).sum();
+        assert!((791..=800).contains(&acquired), "{acquired} of 800 units are acquired");
+        drop(permit);
+        assert_eq!(poll_once(semaphore.acquire(500, 10)).unwrap().amount(), 200, "all units were released");
     }
 
     #[test]
     fn waiters_are_served_in_fifo_order_and_cancellation_unblocks_the_next() {
-        let room = Room::new(10);
-        let all = now(room.take(10, 10)).unwrap();
-        let mut large = Box::pin(room.take(8, 8));
-        let mut small = Box::pin(room.take(1, 1));
+        let semaphore = Semaphore::new(10);
+        let all = poll_once(semaphore.acquire(10, 10)).unwrap();
+        let mut large = Box::pin(semaphore.acquire(8, 8));
+        let mut small = Box::pin(semaphore.acquire(1, 1));
         assert!(poll(large.as_mut()).is_none() && poll(small.as_mut()).is_none());
-        assert!(all.is_wanted());
+        assert!(all.has_waiters());
         let mut all = all;
-        all.settle(5);
+        all.resize(5);
         assert!(poll(small.as_mut()).is_none(), "the large request is ahead in the queue");
         drop(large);
-        let held = poll(small.as_mut()).expect("the small request is now first in the queue");
-        assert!(!room.is_wanted());
-        drop((all, held));
-        assert_eq!(now(room.take(10, 10)).unwrap().amount(), 10);
+        let permit = poll(small.as_mut()).expect("the small request is now first in the queue");
+        assert!(!semaphore.has_waiters());
+        drop((all, permit));
+        assert_eq!(poll_once(semaphore.acquire(10, 10)).unwrap().amount(), 10);
     }
 
     #[test]
     fn usage_above_the_capacity_is_counted() {
-        let room = Room::new(10);
-        let all = now(room.take(10, 10)).unwrap();
-        let mut beyond = room.beyond();
-        beyond.settle(7);
+        let semaphore = Semaphore::new(10);
+        let all = poll_once(semaphore.acquire(10, 10)).unwrap();
+        let mut excess = semaphore.empty_permit();
+        excess.resize(7);
         drop(all);
-        assert!(now(room.take(4, 4)).is_none(), "only three units are available");
-        drop(beyond);
-        assert!(now(room.take(4, 4)).is_some());
+        assert!(poll_once(semaphore.acquire(4, 4)).is_none(), "only three units are available");
+        drop(excess);
+        assert!(poll_once(semaphore.acquire(4, 4)).is_some());
     }
 }

@@ -6,8 +6,8 @@
 //!
 //! Until its completion is returned, an operation is in exactly one place: `ready`, the ring or a blocking pool.
 
-mod helpers;
-mod names;
+mod blocking_pool;
+mod fs_calls;
 mod ring;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,80 +17,80 @@ use std::os::fd::{AsFd, AsRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::sync::{Arc, OnceLock};
 use std::time::{Instant as StdInstant, SystemTime, UNIX_EPOCH};
 
-use crate::driver::{Completion, Driver, Handle, Op, OpId, Outcome, RemoteWake, Wait, cancelled};
+use crate::driver::{Completion, Driver, Handle, Op, OpId, Outcome, Unpark, Wait, cancelled};
+use crate::instant::Instant;
 use crate::memory::{Arena, BLOCK};
-use crate::moment::Moment;
 
-use helpers::{Finished, Helped, Inbox, Wanted};
-use ring::{Event, Job, RawAddress, Rest, Ring, RingWait, Source};
+use blocking_pool::{BlockingResult, FinishedCall, Inbox, OnShutdown};
+use ring::{Event, Job, RawAddress, Ring, RingWait, SendBuffers, WriteBuffers};
 pub(crate) use ring::{pin_to_cpu, schedule_as_bulk};
 
 /// The origin of the monotonic clock that all shards of the process share.
 static START: OnceLock<StdInstant> = OnceLock::new();
 
-pub(crate) struct Uring {
+pub(crate) struct UringDriver {
     ring: Ring,
     /// Open descriptors, indexed by descriptor number, which is also the handle number.
-    open: Vec<Option<Open>>,
+    open: Vec<Option<OpenFd>>,
     ready: Vec<Completion>,
     /// In-flight connects, including those that are still resolving their host name.
-    connecting: BTreeMap<OpId, Connecting>,
+    connecting: BTreeMap<OpId, PendingConnect>,
     /// Operations that were cancelled but have not completed yet.
-    given_up: BTreeSet<OpId>,
+    cancelled: BTreeSet<OpId>,
     /// Set during shutdown, when every operation counts as cancelled.
     stopping: bool,
     inbox: Arc<Inbox>,
     /// The shards that this shard has woken. A failed wakeup message identifies its target by index into this list.
-    known: Vec<Arc<dyn RemoteWake>>,
+    wake_targets: Vec<Arc<dyn Unpark>>,
     events: Vec<Event>,
     random: RandomBytes,
-    bounces: Arena,
+    bounce_arena: Arena,
 }
 
-struct Open {
+struct OpenFd {
     fd: OwnedFd,
     /// Whether the device checksums in-flight data, so that a block must not change during a write.
     stable_writes: bool,
 }
 
-struct Connecting {
-    rest: std::vec::IntoIter<SocketAddr>,
-    last: io::Error,
+struct PendingConnect {
+    remaining: std::vec::IntoIter<SocketAddr>,
+    last_error: io::Error,
 }
 
-impl Uring {
+impl UringDriver {
     /// Creates a driver on the thread that will use it. Fails if io_uring is unavailable (see `preflight`) or the
     /// process is out of descriptors.
-    pub(crate) fn new() -> io::Result<Uring> {
+    pub(crate) fn new() -> io::Result<UringDriver> {
         START.get_or_init(StdInstant::now);
         let ring = Ring::new()?;
         let inbox = Inbox::new(ring.event());
-        Ok(Uring {
+        Ok(UringDriver {
             ring,
             open: Vec::new(),
             ready: Vec::new(),
             connecting: BTreeMap::new(),
-            given_up: BTreeSet::new(),
+            cancelled: BTreeSet::new(),
             stopping: false,
             inbox,
-            known: Vec::new(),
+            wake_targets: Vec::new(),
             events: Vec::new(),
             random: RandomBytes::new()?,
-            bounces: Arena::new(0),
+            bounce_arena: Arena::new(0),
         })
     }
 
-    fn keep(&mut self, fd: OwnedFd, stable_writes: bool) -> u64 {
+    fn register_fd(&mut self, fd: OwnedFd, stable_writes: bool) -> u64 {
         let number = slot(fd.as_raw_fd());
         if number >= self.open.len() {
             self.open.resize_with(number + 1, || None);
         }
         assert!(self.open[number].is_none(), "descriptor is already registered");
-        self.open[number] = Some(Open { fd, stable_writes });
+        self.open[number] = Some(OpenFd { fd, stable_writes });
         u64::try_from(number).expect("descriptor fits in u64")
     }
 
-    fn opened(&self, handle: &Handle) -> &Open {
+    fn opened(&self, handle: &Handle) -> &OpenFd {
         let number = usize::try_from(handle.number()).expect("descriptor fits in usize");
         self.open[number].as_ref().expect("handle used after close")
     }
@@ -100,16 +100,16 @@ impl Uring {
     }
 
     fn finish(&mut self, id: OpId, outcome: Outcome) {
-        self.given_up.remove(&id);
+        self.cancelled.remove(&id);
         self.ready.push(Completion { id, outcome });
     }
 
-    fn help(&mut self, id: OpId, call: impl FnOnce() -> Helped + Send + 'static) {
-        helpers::give(&self.inbox, id, Wanted::ToTheEnd, call);
+    fn run_blocking(&mut self, id: OpId, call: impl FnOnce() -> BlockingResult + Send + 'static) {
+        blocking_pool::submit(&self.inbox, id, OnShutdown::Wait, call);
     }
 
-    fn is_given_up(&self, id: OpId) -> bool {
-        self.stopping || self.given_up.contains(&id)
+    fn is_cancelled(&self, id: OpId) -> bool {
+        self.stopping || self.cancelled.contains(&id)
     }
 
     fn push_file_op(&mut self, id: OpId, op: Op) {
@@ -123,15 +123,15 @@ impl Uring {
                 self.ring.start(id, Job::Read { fd, file, buffer, position });
             }
             Op::Write { file, mut blocks, position, in_flight } => {
-                let Open { fd, stable_writes } = self.opened(&file);
-                let bounce = stable_writes.then(|| blocks.take_last_block(&self.bounces));
-                let source = Source::new(blocks, bounce);
+                let OpenFd { fd, stable_writes } = self.opened(&file);
+                let bounce = stable_writes.then(|| blocks.take_last_block(&self.bounce_arena));
+                let source = WriteBuffers::new(blocks, bounce);
                 self.ring.start(id, Job::Write { fd: fd.as_raw_fd(), file, source, position, in_flight });
             }
-            Op::Sync { file } => self.ring.start(id, Job::Sync { fd: self.fd(&file), _held: file }),
-            Op::Allocate { file, len } => self.ring.start(id, Job::Allocate { fd: self.fd(&file), _held: file, len }),
+            Op::Sync { file } => self.ring.start(id, Job::Sync { fd: self.fd(&file), _handle: file }),
+            Op::Allocate { file, len } => self.ring.start(id, Job::Allocate { fd: self.fd(&file), _handle: file, len }),
             Op::Truncate { file, len } => match self.opened(&file).fd.try_clone() {
-                Ok(fd) => self.help(id, move || Helped::Done(std::fs::File::from(fd).set_len(len))),
+                Ok(fd) => self.run_blocking(id, move || BlockingResult::Done(std::fs::File::from(fd).set_len(len))),
                 Err(error) => self.finish(id, Outcome::Done(Err(error))),
             },
             _ => unreachable!("not a file operation"),
@@ -142,25 +142,25 @@ impl Uring {
         match op {
             Op::Accept { listener } => {
                 let fd = self.fd(&listener);
-                self.ring.start(id, Job::Accept { fd, _held: listener, address: RawAddress::empty() });
+                self.ring.start(id, Job::Accept { fd, _handle: listener, address: RawAddress::empty() });
             }
             Op::Connect { host, port } => {
                 let last = io::Error::new(io::ErrorKind::NotFound, format!("{host} has no address"));
                 let known = host.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, port)).ok();
                 let rest = known.into_iter().collect::<Vec<_>>().into_iter();
-                self.connecting.insert(id, Connecting { rest, last });
+                self.connecting.insert(id, PendingConnect { remaining: rest, last_error: last });
                 match known {
                     Some(_) => self.connect_next(id),
-                    None => helpers::resolve(&self.inbox, id, host, port),
+                    None => blocking_pool::resolve(&self.inbox, id, host, port),
                 }
             }
             Op::Recv { stream, buffer } => {
                 let fd = self.fd(&stream);
-                self.ring.start(id, Job::Recv { fd, _held: stream, buffer });
+                self.ring.start(id, Job::Recv { fd, _handle: stream, buffer });
             }
             Op::Send { stream, parts, in_flight } => {
                 let fd = self.fd(&stream);
-                self.ring.start(id, Job::Send { fd, stream, rest: Rest::new(parts), in_flight });
+                self.ring.start(id, Job::Send { fd, stream, rest: SendBuffers::new(parts), in_flight });
             }
             Op::Shutdown { stream } => {
                 let result = ring::shutdown_writes(self.fd(&stream));
@@ -179,12 +179,12 @@ impl Uring {
     /// Starts a connect to the next resolved address, or fails the operation if none is left.
     fn connect_next(&mut self, id: OpId) {
         loop {
-            let is_given_up = self.is_given_up(id);
+            let is_cancelled = self.is_cancelled(id);
             let connecting = self.connecting.get_mut(&id).expect("connect is tracked until it completes");
-            let next = if is_given_up { None } else { connecting.rest.next() };
+            let next = if is_cancelled { None } else { connecting.remaining.next() };
             let Some(peer) = next else {
                 let connecting = self.connecting.remove(&id).expect("entry was found above");
-                self.finish(id, Outcome::Connected(Err(connecting.last)));
+                self.finish(id, Outcome::Connected(Err(connecting.last_error)));
                 return;
             };
             match ring::stream_socket(&peer) {
@@ -192,7 +192,7 @@ impl Uring {
                     self.ring.start(id, Job::Connect { socket, address: RawAddress::new(peer), peer });
                     return;
                 }
-                Err(error) => connecting.last = error,
+                Err(error) => connecting.last_error = error,
             }
         }
     }
@@ -201,7 +201,7 @@ impl Uring {
     fn job_done(&mut self, id: OpId, job: Job, result: i32) {
         let result = match usize::try_from(result) {
             Ok(count) => Ok(count),
-            Err(_) if is_passing(result) && !self.is_given_up(id) => return self.ring.start(id, job),
+            Err(_) if is_transient(result) && !self.is_cancelled(id) => return self.ring.start(id, job),
             Err(_) if result == -libc::ECANCELED || result == -libc::EINTR => Err(cancelled()),
             Err(_) => Err(io::Error::from_raw_os_error(-result)),
         };
@@ -209,15 +209,15 @@ impl Uring {
             Job::Read { fd, file, buffer, position } => self.read_done(id, (fd, file, buffer, position), result),
             Job::Write { fd, file, source, position, in_flight } => {
                 let mut source = source;
-                match result.and_then(|count| progress(count, BLOCK).map(|()| source.advance(count))) {
-                    Ok(false) if self.is_given_up(id) => self.finish(id, Outcome::Done(Err(cancelled()))),
+                match result.and_then(|count| require_progress(count, BLOCK).map(|()| source.advance(count))) {
+                    Ok(false) if self.is_cancelled(id) => self.finish(id, Outcome::Done(Err(cancelled()))),
                     Ok(false) => self.ring.start(id, Job::Write { fd, file, source, position, in_flight }),
                     other => self.finish(id, Outcome::Done(other.map(drop))),
                 }
             }
             Job::Send { fd, stream, mut rest, in_flight } => {
-                match result.and_then(|count| progress(count, 1).map(|()| rest.advance(count))) {
-                    Ok(false) if self.is_given_up(id) => self.finish(id, Outcome::Done(Err(cancelled()))),
+                match result.and_then(|count| require_progress(count, 1).map(|()| rest.advance(count))) {
+                    Ok(false) if self.is_cancelled(id) => self.finish(id, Outcome::Done(Err(cancelled()))),
                     Ok(false) => self.ring.start(id, Job::Send { fd, stream, rest, in_flight }),
                     other => self.finish(id, Outcome::Done(other.map(drop))),
                 }
@@ -249,7 +249,7 @@ impl Uring {
                 let is_end = count == 0 || !count.is_multiple_of(BLOCK);
                 if is_end || buffer.filled() == buffer.capacity() {
                     Ok(buffer)
-                } else if self.is_given_up(id) {
+                } else if self.is_cancelled(id) {
                     Err(cancelled())
                 } else {
                     return self.ring.start(id, Job::Read { fd, file, buffer, position });
@@ -265,7 +265,7 @@ impl Uring {
             // Report `ConnectionAborted`, because a connection that is already broken is not a listener failure.
             let peer = ring::set_no_delay(&fd).and_then(|()| address.to_address());
             let peer = peer.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, error))?;
-            Ok((self.keep(fd, false), peer))
+            Ok((self.register_fd(fd, false), peer))
         });
         self.finish(id, Outcome::Accepted(accepted));
     }
@@ -274,31 +274,35 @@ impl Uring {
         match result {
             Ok(_) => {
                 self.connecting.remove(&id);
-                let number = self.keep(socket, false);
+                let number = self.register_fd(socket, false);
                 self.finish(id, Outcome::Connected(Ok((number, peer))));
             }
             Err(error) => {
-                self.connecting.get_mut(&id).expect("connect is tracked until it completes").last = error;
+                self.connecting.get_mut(&id).expect("connect is tracked until it completes").last_error = error;
                 self.connect_next(id);
             }
         }
     }
 
     /// Handles the result of a blocking call.
-    fn helped(&mut self, finished: Finished) {
-        let Finished { id, result, .. } = finished;
+    fn blocking_call_done(&mut self, finished: FinishedCall) {
+        let FinishedCall { id, result, .. } = finished;
         let outcome = match result {
-            Helped::Done(result) => Outcome::Done(result),
-            Helped::Opened(Ok(opened)) => Outcome::Opened(Ok(self.keep(opened.fd, opened.stable_writes))),
-            Helped::Opened(Err(error)) => Outcome::Opened(Err(error)),
-            Helped::Names(answer) => Outcome::Fs(answer),
-            Helped::Locked(Ok(fd)) => Outcome::Fs(Ok(crate::driver::FsAnswer::Locked(self.keep(fd, false)))),
-            Helped::Locked(Err(error)) => Outcome::Fs(Err(error)),
-            Helped::Resolved(addresses) => {
+            BlockingResult::Done(result) => Outcome::Done(result),
+            BlockingResult::Opened(Ok(opened)) => {
+                Outcome::Opened(Ok(self.register_fd(opened.fd, opened.stable_writes)))
+            }
+            BlockingResult::Opened(Err(error)) => Outcome::Opened(Err(error)),
+            BlockingResult::Fs(response) => Outcome::Fs(response),
+            BlockingResult::Locked(Ok(fd)) => {
+                Outcome::Fs(Ok(crate::driver::FsResponse::Locked(self.register_fd(fd, false))))
+            }
+            BlockingResult::Locked(Err(error)) => Outcome::Fs(Err(error)),
+            BlockingResult::Resolved(addresses) => {
                 let connecting = self.connecting.get_mut(&id).expect("connect is tracked until it completes");
                 match addresses {
-                    Ok(addresses) => connecting.rest = addresses.into_iter(),
-                    Err(error) => connecting.last = error,
+                    Ok(addresses) => connecting.remaining = addresses.into_iter(),
+                    Err(error) => connecting.last_error = error,
                 }
                 return self.connect_next(id);
             }
@@ -306,20 +310,20 @@ impl Uring {
         self.finish(id, outcome);
     }
 
-    fn take_helped(&mut self) {
+    fn drain_blocking_results(&mut self) {
         for finished in self.inbox.take() {
-            self.helped(finished);
+            self.blocking_call_done(finished);
         }
     }
 
-    fn take_events(&mut self) {
+    fn drain_ring_events(&mut self) {
         let mut events = std::mem::take(&mut self.events);
-        self.ring.take(&mut events);
+        self.ring.drain_completions(&mut events);
         for event in events.drain(..) {
             match event {
                 Event::Done(id, job, result) => self.job_done(id, job, result),
                 // The target ring is closed or full, so fall back to its eventfd.
-                Event::WakeFailed(number) => self.known[number].wake(),
+                Event::WakeFailed(number) => self.wake_targets[number].wake(),
             }
         }
         self.events = events;
@@ -341,11 +345,11 @@ impl Uring {
 }
 
 /// Returns whether a job that failed with this result should be resubmitted unchanged.
-fn is_passing(result: i32) -> bool {
+fn is_transient(result: i32) -> bool {
     result == -libc::EINTR || result == -libc::EAGAIN
 }
 
-fn progress(count: usize, least: usize) -> io::Result<()> {
+fn require_progress(count: usize, least: usize) -> io::Result<()> {
     if count >= least { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
 }
 
@@ -353,18 +357,20 @@ fn slot(fd: RawFd) -> usize {
     usize::try_from(fd).expect("open descriptor is not negative")
 }
 
-impl Driver for Uring {
+impl Driver for UringDriver {
     fn push(&mut self, id: OpId, op: Op) {
         match op {
-            Op::Open { path, options } => self.help(id, move || Helped::Opened(names::open(&path, options))),
+            Op::Open { path, options } => {
+                self.run_blocking(id, move || BlockingResult::Opened(fs_calls::open(&path, options)))
+            }
             Op::Close { number } => self.close(id, number),
-            Op::Fs(call) => self.help(id, move || names::call(call)),
+            Op::Fs(call) => self.run_blocking(id, move || fs_calls::call(call)),
             Op::Blocking(call) => {
                 let run = move || {
                     call();
-                    Helped::Done(Ok(()))
+                    BlockingResult::Done(Ok(()))
                 };
-                helpers::give(&self.inbox, id, Wanted::WhileTheShardLives, run);
+                blocking_pool::submit(&self.inbox, id, OnShutdown::Detach, run);
             }
             Op::Size { .. } | Op::Read { .. } | Op::Write { .. } => self.push_file_op(id, op),
             Op::Sync { .. } | Op::Truncate { .. } | Op::Allocate { .. } => self.push_file_op(id, op),
@@ -375,25 +381,25 @@ impl Driver for Uring {
 
     fn cancel(&mut self, id: OpId) {
         if self.ring.cancel(id) || self.connecting.contains_key(&id) {
-            self.given_up.insert(id);
+            self.cancelled.insert(id);
         }
     }
 
     fn turn(&mut self, wait: Wait, completions: &mut Vec<Completion>) {
-        self.take_helped();
+        self.drain_blocking_results();
         self.ring.enter(self.ring_wait(wait));
-        self.take_events();
-        self.take_helped();
+        self.drain_ring_events();
+        self.drain_blocking_results();
         completions.append(&mut self.ready);
     }
 
     fn listen(&mut self, address: SocketAddr) -> io::Result<(u64, SocketAddr)> {
         let (socket, address) = ring::listening_socket(address)?;
-        Ok((self.keep(socket, false), address))
+        Ok((self.register_fd(socket, false), address))
     }
 
-    fn now(&self) -> Moment {
-        Moment::from_duration(START.get_or_init(StdInstant::now).elapsed())
+    fn now(&self) -> Instant {
+        Instant::from_duration(START.get_or_init(StdInstant::now).elapsed())
     }
 
     fn wall_clock_ms(&self) -> i64 {
@@ -405,16 +411,16 @@ impl Driver for Uring {
         self.random.fill(bytes);
     }
 
-    fn remote_wake(&self) -> Arc<dyn RemoteWake> {
-        Arc::new(RingWake { event: self.ring.event(), ring: self.ring.fd() })
+    fn unparker(&self) -> Arc<dyn Unpark> {
+        Arc::new(RingUnparker { event: self.ring.event(), ring: self.ring.fd() })
     }
 
-    fn wake_shard(&mut self, other: &Arc<dyn RemoteWake>) {
+    fn wake_shard(&mut self, other: &Arc<dyn Unpark>) {
         let Some(ring) = other.ring() else { return other.wake() };
-        let known = self.known.iter().position(|known| Arc::ptr_eq(known, other));
+        let known = self.wake_targets.iter().position(|known| Arc::ptr_eq(known, other));
         let number = known.unwrap_or_else(|| {
-            self.known.push(Arc::clone(other));
-            self.known.len() - 1
+            self.wake_targets.push(Arc::clone(other));
+            self.wake_targets.len() - 1
         });
         self.ring.wake(ring, u32::try_from(number).expect("shard count fits in u32"));
     }
@@ -422,16 +428,16 @@ impl Driver for Uring {
     fn stop(&mut self) {
         self.stopping = true;
         self.ring.cancel_jobs();
-        while self.ring.in_kernel() > 0 || self.inbox.wanted_in_flight() > 0 {
+        while self.ring.in_kernel() > 0 || self.inbox.awaited_in_flight() > 0 {
             // The blocking pool signals the eventfd when a file system call finishes, which ends this wait.
             self.ring.enter(RingWait::Forever);
-            self.take_events();
-            self.take_helped();
+            self.drain_ring_events();
+            self.drain_blocking_results();
         }
         self.ring.cancel_event();
         while !self.ring.is_idle() {
             self.ring.enter(RingWait::Forever);
-            self.take_events();
+            self.drain_ring_events();
         }
         self.ready.clear();
         self.open.clear();
@@ -439,14 +445,14 @@ impl Driver for Uring {
 }
 
 /// Wakes a shard, either with a ring-to-ring message or, from any thread, through its eventfd.
-struct RingWake {
+struct RingUnparker {
     event: Arc<OwnedFd>,
     ring: RawFd,
 }
 
-impl RemoteWake for RingWake {
+impl Unpark for RingUnparker {
     fn wake(&self) {
-        helpers::raise(&self.event);
+        blocking_pool::signal_eventfd(&self.event);
     }
 
     fn ring(&self) -> Option<i32> {
@@ -492,15 +498,15 @@ mod tests {
 
     #[test]
     fn shutdown_does_not_wait_for_dns_lookup() {
-        let mut driver = Uring::new().unwrap();
+        let mut driver = UringDriver::new().unwrap();
         driver.push(OpId::new(0, 1), connect());
-        assert_eq!(driver.inbox.wanted_in_flight(), 0);
+        assert_eq!(driver.inbox.awaited_in_flight(), 0);
         driver.stop();
     }
 
     #[test]
     fn dns_lookup_is_not_blocked_by_busy_blocking_pool() {
-        let mut driver = Uring::new().unwrap();
+        let mut driver = UringDriver::new().unwrap();
         let gate = Arc::new(Mutex::new(()));
         let closed = gate.lock().unwrap();
         for slot in 1..=u32::try_from(BLOCKING_THREADS).unwrap() {

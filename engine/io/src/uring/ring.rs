@@ -19,35 +19,35 @@ use bytes::{BufMut, Bytes, BytesMut};
 use io_uring::types::{CancelBuilder, Fd, FsyncFlags, SubmitArgs, Timespec};
 use io_uring::{IoUring, opcode, squeue};
 
-use crate::driver::{Handle, InFlight, OpId};
-use crate::limits::{BULK_SLICE, LISTEN_BACKLOG, RING_COMPLETIONS, RING_ENTRIES, SEND_PARTS_MAX};
+use crate::driver::{Handle, InFlightGuard, OpId};
+use crate::limits::{BULK_TIME_SLICE, LISTEN_BACKLOG, RING_COMPLETIONS, RING_ENTRIES, SEND_PARTS_MAX};
 use crate::memory::{BLOCK, BlockLease, ReadBuffer};
 
 /// Marks the `user_data` of the ring's internal entries. All other entries carry an `OpId`.
-const OWN: u64 = 1 << 63;
-const EVENT_READ: u64 = OWN | 1 << 32;
+const INTERNAL: u64 = 1 << 63;
+const EVENT_READ: u64 = INTERNAL | 1 << 32;
 /// The `user_data` of a wakeup message received from another shard.
-const WOKEN: u64 = OWN | 2 << 32;
+const WOKEN: u64 = INTERNAL | 2 << 32;
 /// The `user_data` of entries whose completions are discarded.
-const IGNORED: u64 = OWN | 3 << 32;
+const IGNORED: u64 = INTERNAL | 3 << 32;
 /// The `user_data` of a wakeup message that failed. The low 32 bits identify the target shard.
-const WAKE_FAILED: u64 = OWN | 4 << 32;
+const WAKE_FAILED: u64 = INTERNAL | 4 << 32;
 
 /// An operation submitted to the kernel, together with the buffers and the handle that it must keep alive.
 pub(super) enum Job {
     Read { fd: RawFd, file: Handle, buffer: ReadBuffer, position: u64 },
-    Write { fd: RawFd, file: Handle, source: Source, position: u64, in_flight: InFlight },
-    Sync { fd: RawFd, _held: Handle },
-    Allocate { fd: RawFd, _held: Handle, len: u64 },
+    Write { fd: RawFd, file: Handle, source: WriteBuffers, position: u64, in_flight: InFlightGuard },
+    Sync { fd: RawFd, _handle: Handle },
+    Allocate { fd: RawFd, _handle: Handle, len: u64 },
     Close { fd: RawFd },
-    Accept { fd: RawFd, _held: Handle, address: Box<RawAddress> },
+    Accept { fd: RawFd, _handle: Handle, address: Box<RawAddress> },
     Connect { socket: OwnedFd, address: Box<RawAddress>, peer: SocketAddr },
-    Recv { fd: RawFd, _held: Handle, buffer: BytesMut },
-    Send { fd: RawFd, stream: Handle, rest: Rest, in_flight: InFlight },
+    Recv { fd: RawFd, _handle: Handle, buffer: BytesMut },
+    Send { fd: RawFd, stream: Handle, rest: SendBuffers, in_flight: InFlightGuard },
 }
 
 /// The buffers and progress of a write.
-pub(super) struct Source {
+pub(super) struct WriteBuffers {
     blocks: BlockLease,
     /// A copy of the last block, for devices that require stable writes.
     bounce: Option<ReadBuffer>,
@@ -55,10 +55,10 @@ pub(super) struct Source {
     vectors: Box<[libc::iovec; 2]>,
 }
 
-impl Source {
-    pub(super) fn new(blocks: BlockLease, bounce: Option<ReadBuffer>) -> Source {
+impl WriteBuffers {
+    pub(super) fn new(blocks: BlockLease, bounce: Option<ReadBuffer>) -> WriteBuffers {
         let empty = || libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 };
-        Source { blocks, bounce, written: 0, vectors: Box::new([empty(), empty()]) }
+        WriteBuffers { blocks, bounce, written: 0, vectors: Box::new([empty(), empty()]) }
     }
 
     fn len(&self) -> usize {
@@ -92,17 +92,17 @@ impl Source {
 }
 
 /// The unsent buffers of a send.
-pub(super) struct Rest {
+pub(super) struct SendBuffers {
     parts: VecDeque<Bytes>,
     vectors: Vec<libc::iovec>,
     header: Box<libc::msghdr>,
 }
 
-impl Rest {
-    pub(super) fn new(parts: Vec<Bytes>) -> Rest {
+impl SendBuffers {
+    pub(super) fn new(parts: Vec<Bytes>) -> SendBuffers {
         // SAFETY: An all-zero `msghdr` is a valid empty header.
         let header = unsafe { std::mem::zeroed() };
-        Rest { parts: parts.into(), vectors: Vec::new(), header: Box::new(header) }
+        SendBuffers { parts: parts.into(), vectors: Vec::new(), header: Box::new(header) }
     }
 
     /// Discards the `count` bytes that were sent and returns whether the send is complete.
@@ -225,7 +225,7 @@ pub(super) struct Ring {
     event: Arc<OwnedFd>,
     event_count: Box<u64>,
     event_armed: bool,
-    event_wanted: bool,
+    rearm_event: bool,
     completed: Vec<(u64, i32)>,
 }
 
@@ -250,7 +250,7 @@ impl Ring {
             event: Arc::new(owned(event)?),
             event_count: Box::new(0),
             event_armed: false,
-            event_wanted: true,
+            rearm_event: true,
             completed: Vec::new(),
         };
         ring.arm_event();
@@ -302,7 +302,7 @@ impl Ring {
 
     /// Cancels the eventfd read, after which other threads can no longer wake this ring.
     pub(super) fn cancel_event(&mut self) {
-        self.event_wanted = false;
+        self.rearm_event = false;
         if self.event_armed {
             self.queue_cancel(EVENT_READ);
         }
@@ -373,11 +373,11 @@ impl Ring {
     }
 
     /// Drains the completion queue into `events`.
-    pub(super) fn take(&mut self, events: &mut Vec<Event>) {
+    pub(super) fn drain_completions(&mut self, events: &mut Vec<Event>) {
         let mut completed = std::mem::take(&mut self.completed);
         completed.extend(self.ring.completion().map(|entry| (entry.user_data(), entry.result())));
         for (user_data, result) in completed.drain(..) {
-            if user_data & OWN == 0 {
+            if user_data & INTERNAL == 0 {
                 let id = OpId::from_u64(user_data);
                 let (known, job) = self.jobs[id.slot()].take().expect("completion must belong to an in-flight job");
                 assert_eq!(known, id, "completion does not match the job in its slot");
@@ -388,7 +388,7 @@ impl Ring {
             match user_data & !0xffff_ffff {
                 EVENT_READ => {
                     self.event_armed = false;
-                    if self.event_wanted {
+                    if self.rearm_event {
                         self.arm_event();
                     }
                 }
@@ -475,10 +475,10 @@ pub(super) fn owned(result: RawFd) -> io::Result<OwnedFd> {
 }
 
 /// Calls a closure with a borrowed descriptor wrapped as a `std::fs::File`.
-pub(super) fn with_file<R>(fd: BorrowedFd<'_>, look: impl FnOnce(&File) -> R) -> R {
+pub(super) fn with_file<R>(fd: BorrowedFd<'_>, action: impl FnOnce(&File) -> R) -> R {
     // SAFETY: The descriptor is borrowed for the whole call, and `ManuallyDrop` prevents it from being closed.
     let file = ManuallyDrop::new(unsafe { File::from_raw_fd(fd.as_raw_fd()) });
-    look(&file)
+    action(&file)
 }
 
 fn check(result: impl Into<i64>) -> io::Result<()> {
@@ -558,7 +558,8 @@ pub(crate) fn schedule_as_bulk() -> io::Result<()> {
     check(unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size_of_val(&attributes), 0) })?;
     attributes.sched_policy = libc::SCHED_BATCH.cast_unsigned();
     attributes.sched_priority = 0;
-    attributes.sched_runtime = u64::try_from(BULK_SLICE.as_nanos()).expect("time slice in nanoseconds fits in u64");
+    attributes.sched_runtime =
+        u64::try_from(BULK_TIME_SLICE.as_nanos()).expect("time slice in nanoseconds fits in u64");
     // SAFETY: `attributes` outlives the call, and `sched_getattr` has set its size field.
     check(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) })
 }
@@ -568,7 +569,7 @@ mod tests {
     use super::*;
     use crate::memory::Arena;
 
-    fn remaining(source: &mut Source) -> Vec<(usize, usize)> {
+    fn remaining(source: &mut WriteBuffers) -> Vec<(usize, usize)> {
         let count = usize::try_from(source.vectors().1).unwrap();
         source.vectors[..count].iter().map(|vector| (vector.iov_base.addr(), vector.iov_len)).collect()
     }
@@ -582,7 +583,7 @@ mod tests {
         let start = blocks.address().addr();
         let bounce = blocks.take_last_block(&arena);
         let copy = bounce.address().addr();
-        let mut source = Source::new(blocks, Some(bounce));
+        let mut source = WriteBuffers::new(blocks, Some(bounce));
         assert_eq!(remaining(&mut source), [(start, 2 * BLOCK), (copy, BLOCK)]);
         assert!(!source.advance(BLOCK + 100));
         assert_eq!(remaining(&mut source), [(start + BLOCK, BLOCK), (copy, BLOCK)]);
@@ -599,14 +600,15 @@ mod tests {
         let mut blocks = writer.blocks(0..1);
         let bounce = blocks.take_last_block(&arena);
         let copy = bounce.address().addr();
-        let mut source = Source::new(blocks, Some(bounce));
+        let mut source = WriteBuffers::new(blocks, Some(bounce));
         assert_eq!(remaining(&mut source), [(copy, BLOCK)]);
         assert!(source.advance(BLOCK));
     }
 
     #[test]
     fn partial_send_resumes_after_sent_bytes() {
-        let mut rest = Rest::new(vec![Bytes::from_static(b"abc"), Bytes::from_static(b"de"), Bytes::from_static(b"f")]);
+        let mut rest =
+            SendBuffers::new(vec![Bytes::from_static(b"abc"), Bytes::from_static(b"de"), Bytes::from_static(b"f")]);
         assert!(!rest.advance(4));
         assert_eq!(rest.parts.iter().map(|part| &part[..]).collect::<Vec<_>>(), [&b"e"[..], b"f"]);
         assert!(!rest.advance(1));

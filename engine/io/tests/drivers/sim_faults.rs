@@ -9,8 +9,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use sakia_io::sim::{Crash, Failing, Machine, World};
-use sakia_io::{Arena, BLOCK, BlockLease, Class, File, Listener, OpenOptions, Stream, fs, sleep, spawn, timeout};
+use sakia_io::sim::{Crash, DiskFault, Machine, World};
+use sakia_io::{
+    Arena, BLOCK, BlockLease, File, Listener, OpenOptions, Stream, TaskPriority, fs, sleep, spawn, timeout,
+};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const WRITING: OpenOptions = OpenOptions { create: true, write: true, direct: true };
@@ -158,7 +160,7 @@ fn restart_keeps_disk_contents_and_releases_lock() {
     let client = world.spawn_client(&machine, holding);
     world.run_for(Duration::from_secs(1));
     machine.crash(Crash::Kill);
-    machine.up();
+    machine.power_on();
     let reading = async {
         fs::lock("/data".as_ref()).await.unwrap();
         let file = File::open(log_path(), OpenOptions::default()).await.unwrap();
@@ -181,8 +183,8 @@ fn injected_disk_faults_affect_only_matching_operations() {
     let disk = machine.disk();
     let failing = async move {
         let (file, other) = file.await;
-        disk.fail_writes(Failing::all().on("log").with(libc::ENOSPC));
-        disk.fail_syncs(Failing::next());
+        disk.fail_writes(DiskFault::all().on("log").with(libc::ENOSPC));
+        disk.fail_syncs(DiskFault::next());
         let write = file.write_range(blocks(1, 2), 0).await.unwrap_err();
         let sync = other.sync().await.unwrap_err();
         other.write_range(blocks(1, 2), 0).await.unwrap();
@@ -198,7 +200,7 @@ fn injected_disk_faults_affect_only_matching_operations() {
 async fn echo_once(port: u16) {
     let listener = Listener::bind(SocketAddr::from(([0, 0, 0, 0], port))).unwrap();
     while let Ok((stream, _)) = listener.accept().await {
-        spawn(Class::Foreground, async move {
+        spawn(TaskPriority::Foreground, async move {
             loop {
                 let (received, buffer) = stream.recv(BytesMut::with_capacity(64)).await;
                 if !received.is_ok_and(|len| len > 0) || stream.send(buffer.freeze()).await.is_err() {
@@ -210,18 +212,18 @@ async fn echo_once(port: u16) {
     }
 }
 
-async fn ask(stream: &Stream, word: &'static [u8]) -> io::Result<()> {
+async fn round_trip(stream: &Stream, word: &'static [u8]) -> io::Result<()> {
     stream.send(Bytes::from_static(word)).await?;
-    let mut answer = BytesMut::new();
-    while answer.len() < word.len() {
-        answer.reserve(64);
-        let (received, filled) = stream.recv(answer).await;
-        answer = filled;
+    let mut response = BytesMut::new();
+    while response.len() < word.len() {
+        response.reserve(64);
+        let (received, filled) = stream.recv(response).await;
+        response = filled;
         if received? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
-    assert_eq!(answer, word);
+    assert_eq!(response, word);
     Ok(())
 }
 
@@ -230,24 +232,24 @@ fn partition_delays_request_until_healed_or_timed_out() {
     let world = World::new(3);
     let (client, server) = (world.machine("client"), world.machine("server"));
     let serving = world.spawn_client(&server, echo_once(9092));
-    let asked = world.spawn_client(&client, async {
+    let requester = world.spawn_client(&client, async {
         sleep(Duration::from_millis(10)).await;
         let stream = Stream::connect("server", 9092).await.unwrap();
-        ask(&stream, b"before").await.unwrap();
+        round_trip(&stream, b"before").await.unwrap();
         sleep(Duration::from_secs(1)).await;
-        let held = ask(&stream, b"held").await;
+        let held = round_trip(&stream, b"held").await;
         sleep(Duration::from_secs(1)).await;
-        (held, ask(&stream, b"lost").await)
+        (held, round_trip(&stream, b"lost").await)
     });
     world.run_for(Duration::from_millis(500));
-    world.network().cut_one_way(&client, &server);
+    world.network().partition_one_way(&client, &server);
     world.run_for(Duration::from_secs(3));
     world.network().heal(&client, &server);
     world.run_for(Duration::from_millis(100));
-    world.network().cut(&client, &server);
-    assert!(!asked.is_done());
-    world.run_until(Duration::from_secs(70), |_| asked.is_done()).unwrap();
-    let (held, lost) = asked.take().unwrap();
+    world.network().partition(&client, &server);
+    assert!(!requester.is_done());
+    world.run_until(Duration::from_secs(70), |_| requester.is_done()).unwrap();
+    let (held, lost) = requester.take().unwrap();
     held.unwrap();
     assert_eq!(lost.unwrap_err().kind(), io::ErrorKind::TimedOut);
     assert!(!serving.is_done());
@@ -259,26 +261,26 @@ fn crash_breaks_connections_and_restart_accepts_new_ones() {
         let world = World::new(seed);
         let (client, server) = (world.machine("client"), world.machine("server"));
         let serving = world.spawn_client(&server, echo_once(9092));
-        let asked = world.spawn_client(&client, async {
+        let requester = world.spawn_client(&client, async {
             sleep(Duration::from_millis(10)).await;
             let stream = Stream::connect("10.0.0.2", 9092).await.unwrap();
-            ask(&stream, b"one").await.unwrap();
+            round_trip(&stream, b"one").await.unwrap();
             let idle = stream.recv(BytesMut::with_capacity(10)).await.0;
             let refused = Stream::connect("server", 9092).await;
             (idle, refused.map(drop))
         });
         world.run_for(Duration::from_secs(1));
         server.crash(crash);
-        world.run_until(MINUTE * 3, |_| asked.is_done()).unwrap();
-        let (idle, refused) = asked.take().unwrap();
+        world.run_until(MINUTE * 3, |_| requester.is_done()).unwrap();
+        let (idle, refused) = requester.take().unwrap();
         assert!(!idle.is_ok_and(|len| len > 0));
         let expected = if crash == Crash::Kill { io::ErrorKind::ConnectionRefused } else { io::ErrorKind::TimedOut };
         assert_eq!(refused.unwrap_err().kind(), expected);
-        server.up();
+        server.power_on();
         let again = world.spawn_client(&server, echo_once(9092));
         let stream = async {
             sleep(Duration::from_millis(10)).await;
-            ask(&Stream::connect("server", 9092).await.unwrap(), b"two").await
+            round_trip(&Stream::connect("server", 9092).await.unwrap(), b"two").await
         };
         world.block_on(&client, MINUTE, stream).unwrap().unwrap();
         assert!(!serving.is_done() && !again.is_done());
@@ -292,23 +294,23 @@ fn cancelled_receive_loses_no_bytes_and_delay_affects_one_link() {
     world.network().delay(&client, &server, Duration::from_millis(100)..Duration::from_millis(101));
     let serving = world.spawn_client(&server, echo_once(9092));
     let serving_near = world.spawn_client(&near, echo_once(9092));
-    let asked = world.block_on(&client, MINUTE, async {
+    let requester = world.block_on(&client, MINUTE, async {
         sleep(Duration::from_millis(10)).await;
         let far = Stream::connect("server", 9092).await.unwrap();
         let near = Stream::connect("near", 9092).await.unwrap();
-        timeout(Duration::from_millis(10), ask(&near, b"near")).await.unwrap().unwrap();
+        timeout(Duration::from_millis(10), round_trip(&near, b"near")).await.unwrap().unwrap();
         far.send(Bytes::from_static(b"far")).await.unwrap();
         let early = timeout(Duration::from_millis(50), far.recv(BytesMut::with_capacity(10))).await;
         assert!(early.is_err());
-        let mut answer = BytesMut::with_capacity(10);
-        while answer.len() < 3 {
-            let (received, filled) = far.recv(answer).await;
-            answer = filled;
+        let mut response = BytesMut::with_capacity(10);
+        while response.len() < 3 {
+            let (received, filled) = far.recv(response).await;
+            response = filled;
             received.unwrap();
         }
-        answer
+        response
     });
-    assert_eq!(asked.unwrap(), b"far"[..]);
+    assert_eq!(requester.unwrap(), b"far"[..]);
     assert!(!serving.is_done() && !serving_near.is_done());
 }
 
@@ -329,7 +331,7 @@ fn kill_during_remove_dir_all_leaves_partial_directory() {
         world.run_for(Duration::from_micros(15));
         machine.crash(Crash::Kill);
         assert!(!removing.is_done());
-        seen.insert(machine.disk().names("/data").map_or(0, |names| names.len() + 1));
+        seen.insert(machine.disk().list_dir("/data").map_or(0, |names| names.len() + 1));
     }
     assert_eq!(seen, BTreeSet::from([0, 1, 2, 3, 4]));
 }
@@ -339,7 +341,7 @@ fn read_returns_corrupted_bytes() {
     let world = World::new(7);
     let machine = world.machine("broker");
     world.block_on(&machine, MINUTE, async { drop(durable_log(1).await) }).unwrap();
-    machine.disk().damage(log_path(), 100, &[0xff]).unwrap();
+    machine.disk().corrupt(log_path(), 100, &[0xff]).unwrap();
     let reading = async { File::open(log_path(), OpenOptions::default()).await.unwrap().read(99, 3).await.unwrap() };
     assert_eq!(world.block_on(&machine, MINUTE, reading).unwrap(), [1, 0xff, 1][..]);
 }
@@ -379,31 +381,31 @@ fn run_with_faults(seed: u64) -> u64 {
     let client = world.machine("client");
     for index in 0..8 {
         let host = format!("machine-{}", index % 4);
-        let asking = async move {
+        let request_loop = async move {
             loop {
                 sleep(Duration::from_millis(20)).await;
                 let connecting = timeout(Duration::from_secs(3), Stream::connect(&host, 9092));
                 let Ok(Ok(stream)) = connecting.await else { continue };
                 while matches!(
-                    timeout(Duration::from_secs(2), ask(&stream, b"a word that comes back")).await,
+                    timeout(Duration::from_secs(2), round_trip(&stream, b"a word that comes back")).await,
                     Ok(Ok(()))
                 ) {}
             }
         };
-        drop(world.spawn_client(&client, asking));
+        drop(world.spawn_client(&client, request_loop));
     }
     for _ in 0..30 {
         let pause = random.within(1..200);
         world.run_for(Duration::from_millis(pause));
         let machine = random.pick(&machines).clone();
         match random.below(6) {
-            0 => world.network().cut(&machine, &client),
-            1 => world.network().cut_one_way(&client, &machine),
+            0 => world.network().partition(&machine, &client),
+            1 => world.network().partition_one_way(&client, &machine),
             2 => world.network().heal_all(),
             3 => world.network().delay(&machine, &client, Duration::from_millis(1)..Duration::from_millis(50)),
             4 if machine.is_up() => machine.crash(*random.pick(&[Crash::Kill, Crash::PowerLoss])),
             _ if !machine.is_up() => {
-                machine.up();
+                machine.power_on();
                 start_machine(&world, &machine);
             }
             _ => {}

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use sakia_io::sim::{Crash, Machine, WALL_CLOCK_START_MS, World};
 use sakia_io::{
-    Arena, BLOCK, Class, File, Listener, OpenOptions, ShardSpec, Stream, blocking, fs, mailbox, now, oneshot,
+    Arena, BLOCK, File, Listener, OpenOptions, ShardSpec, Stream, TaskPriority, blocking, fs, mailbox, now, oneshot,
     random_u64, sleep, spawn, wall_clock_ms, yield_now,
 };
 
@@ -31,7 +31,7 @@ async fn echo_server(port: u16) {
     let listener = Listener::bind(anywhere(port)).unwrap();
     loop {
         let (stream, _) = listener.accept().await.unwrap();
-        spawn(Class::Foreground, async move {
+        spawn(TaskPriority::Foreground, async move {
             loop {
                 let (received, buffer) = stream.recv(BytesMut::with_capacity(4096)).await;
                 if !received.is_ok_and(|len| len > 0) || stream.send(buffer.freeze()).await.is_err() {
@@ -62,7 +62,7 @@ async fn exchange(stream: &Stream, bytes: &[u8]) -> std::io::Result<()> {
 fn busy_run(seed: u64) -> (u64, u64) {
     let world = World::new(seed);
     let brokers: Vec<Machine> = (0..3).map(|index| world.machine(&format!("broker-{index}"))).collect();
-    let answered = Rc::new(Cell::new(0));
+    let responses = Rc::new(Cell::new(0));
     for broker in &brokers {
         for port in [1000, 1001] {
             start(broker, "shard", async move || echo_server(port).await);
@@ -83,14 +83,14 @@ fn busy_run(seed: u64) -> (u64, u64) {
     }
     let client = world.machine("client");
     for index in 0..12_u16 {
-        let answered = Rc::clone(&answered);
+        let responses = Rc::clone(&responses);
         let running = world.spawn_client(&client, async move {
             loop {
                 sleep(Duration::from_millis(1)).await;
                 let host = format!("broker-{}", index % 3);
                 let Ok(stream) = Stream::connect(&host, 1000 + index % 2).await else { continue };
                 while exchange(&stream, &[7; 300]).await.is_ok() {
-                    answered.set(answered.get() + 1);
+                    responses.set(responses.get() + 1);
                     sleep(Duration::from_millis(2)).await;
                 }
             }
@@ -100,7 +100,7 @@ fn busy_run(seed: u64) -> (u64, u64) {
     world.run_for(Duration::from_secs(2));
     brokers[1].crash(Crash::Kill);
     world.run_for(Duration::from_secs(1));
-    assert!(answered.get() > 5000, "{} responses", answered.get());
+    assert!(responses.get() > 5000, "{} responses", responses.get());
     (world.trace_hash(), world.operations())
 }
 
@@ -143,22 +143,22 @@ fn shards_exchange_requests_and_responses() {
     for seed in 0..10 {
         let world = World::new(seed);
         let machine = world.machine("broker");
-        let (to_adder, mut requests) = mailbox::<(u64, sakia_io::Reply<u64>)>(4);
+        let (to_adder, mut requests) = mailbox::<(u64, sakia_io::OneshotSender<u64>)>(4);
         let total = Arc::new(AtomicU64::new(0));
         start(&machine, "adder", async move || {
-            while let Some((number, reply)) = requests.recv().await {
+            while let Some((number, response_tx)) = requests.recv().await {
                 sleep(Duration::from_micros(random_u64() % 50)).await;
-                reply.send(number + 1).unwrap();
+                response_tx.send(number + 1).unwrap();
             }
         });
         for shard in 0..4 {
             let (to_adder, total) = (to_adder.clone(), Arc::clone(&total));
             start(&machine, "asker", async move || {
                 for number in 0..100 {
-                    let (reply, answer) = oneshot();
-                    to_adder.send((number * shard, reply)).await.unwrap();
-                    let answer = answer.await.expect("the adder outlives its clients");
-                    assert_eq!(answer, number * shard + 1);
+                    let (response_tx, response) = oneshot();
+                    to_adder.send((number * shard, response_tx)).await.unwrap();
+                    let response = response.await.expect("the adder outlives its clients");
+                    assert_eq!(response, number * shard + 1);
                     total.fetch_add(1, Ordering::Relaxed);
                 }
             });
@@ -189,7 +189,7 @@ fn task_panic_fails_run() {
     let world = World::new(6);
     let machine = world.machine("one");
     start(&machine, "shard", async || {
-        spawn(Class::Background, async { panic!("intentional panic") }).await;
+        spawn(TaskPriority::Background, async { panic!("intentional panic") }).await;
     });
     let run = std::panic::AssertUnwindSafe(|| world.run_for(MINUTE));
     assert!(std::panic::catch_unwind(run).is_err());
@@ -223,17 +223,17 @@ fn dropping_world_drops_all_tasks() {
     let tokens = [token(), token(), token(), token()];
     start(&machine, "shard", async move || {
         let [sleeping, receiving, accepting, waiting] = tokens;
-        spawn(Class::Foreground, async move {
+        spawn(TaskPriority::Foreground, async move {
             sleep(MINUTE * 60).await;
             drop(sleeping);
         })
         .detach();
-        spawn(Class::Foreground, async move {
+        spawn(TaskPriority::Foreground, async move {
             receiver.recv().await;
             drop(receiving);
         })
         .detach();
-        spawn(Class::Foreground, async move {
+        spawn(TaskPriority::Foreground, async move {
             let listener = Listener::bind(anywhere(1)).unwrap();
             let accepted = listener.accept().await;
             drop((accepted, accepting));
@@ -266,7 +266,7 @@ fn shard_can_crash_own_machine_which_rejects_spawns_until_powered_on() {
     assert!(!client.is_done() && !machine.is_up() && machine.running_shards() == 0);
     let spec = ShardSpec { name: "late".to_owned(), cpu: None };
     assert!(machine.spawner().start(spec, Box::new(|| Box::pin(async {}))).is_err());
-    machine.up();
+    machine.power_on();
     world.block_on(&machine, MINUTE, async {}).unwrap();
 }
 
@@ -295,7 +295,7 @@ fn paused_machine_fires_overdue_timers_on_resume() {
     assert!(client.take().unwrap() > MINUTE);
     machine.pause();
     machine.crash(Crash::Kill);
-    machine.up();
+    machine.power_on();
     world.block_on(&machine, MINUTE, async {}).unwrap();
 }
 

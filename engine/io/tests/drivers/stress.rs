@@ -18,14 +18,14 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use sakia_io::{
-    Arena, BLOCK, Class, File, Listener, OpenOptions, Receiver, Reply, Sender, ShardSpec, Spawner, Stream, Task,
-    Threads, TrySendError, blocking, fs, mailbox, oneshot, sleep, spawn, timeout, yield_now,
+    Arena, BLOCK, File, Listener, OneshotSender, OpenOptions, Receiver, Sender, ShardSpec, Spawner, Stream, Task,
+    TaskPriority, ThreadSpawner, TrySendError, blocking, fs, mailbox, oneshot, sleep, spawn, timeout, yield_now,
 };
 
 /// The test fails if it makes no progress for this long.
 const STALL: Duration = Duration::from_secs(120);
 
-type Question = (u64, Reply<u64>);
+type Request = (u64, OneshotSender<u64>);
 type Local<T> = Pin<Box<dyn Future<Output = T>>>;
 
 #[derive(Clone)]
@@ -121,28 +121,28 @@ async fn blocks(work: Work, file: File, arena: Arena, region: u64) {
             continue;
         };
         expected.clear();
-        let mut stored = 0;
+        let mut written = 0;
         while writer.remaining() > 6000 && work.take(2) {
             let part = vec![u8::try_from(work.random.below(256)).unwrap(); 1 + work.random.index(6000)];
             let range = writer.append(&part).unwrap();
             expected.extend_from_slice(&part);
-            let lent = writer.blocks(stored..range.end);
-            let position = start + u64::try_from(lent.start()).unwrap();
+            let block_lease = writer.blocks(written..range.end);
+            let position = start + u64::try_from(block_lease.start()).unwrap();
             if work.random.below(8) == 0 {
-                drop_in_flight(file.write_range(lent, position), work.random.below(4)).await;
+                drop_in_flight(file.write_range(block_lease, position), work.random.below(4)).await;
                 // The write may still be in flight. Its blocks can be rewritten once it has released its memory.
                 while writer.is_shared() {
                     yield_now().await;
                 }
                 continue;
             }
-            file.write_range(lent, position).await.unwrap();
-            stored = range.end;
+            file.write_range(block_lease, position).await.unwrap();
+            written = range.end;
         }
         work.take(1);
-        drop_in_flight(file.read(start, 1 + work.random.index(stored.max(1))), work.random.below(3)).await;
-        let read = file.read(start, stored).await.unwrap();
-        assert!(read == expected[..stored], "region {region} must contain the last write");
+        drop_in_flight(file.read(start, 1 + work.random.index(written.max(1))), work.random.below(3)).await;
+        let read = file.read(start, written).await.unwrap();
+        assert!(read == expected[..written], "region {region} must contain the last write");
         let lease = writer.lease(0..expected.len());
         if work.random.below(10) == 0 {
             let elsewhere = blocking(move || lease.iter().map(|byte| u64::from(*byte)).sum::<u64>()).await;
@@ -155,21 +155,21 @@ async fn blocks(work: Work, file: File, arena: Arena, region: u64) {
     }
 }
 
-async fn questions(work: Work, other: Sender<Question>) {
+async fn requests(work: Work, other: Sender<Request>) {
     while work.take(2) {
-        let (reply, answer) = oneshot();
+        let (response_tx, response_rx) = oneshot();
         let value = work.random.below(1 << 40);
         match work.random.below(10) {
             // Drop the receiver while the response may be in flight.
             0 => {
-                other.send((value, reply)).await.unwrap();
-                drop_in_flight(answer, work.random.below(3)).await;
+                other.send((value, response_tx)).await.unwrap();
+                drop_in_flight(response_rx, work.random.below(3)).await;
             }
             // Drop the send, so that the request may never be enqueued.
-            1 => drop_in_flight(other.send((value, reply)), work.random.below(3)).await,
+            1 => drop_in_flight(other.send((value, response_tx)), work.random.below(3)).await,
             _ => {
-                other.send((value, reply)).await.unwrap();
-                assert_eq!(answer.await, Some(value ^ 0x55));
+                other.send((value, response_tx)).await.unwrap();
+                assert_eq!(response_rx.await, Some(value ^ 0x55));
             }
         }
     }
@@ -189,9 +189,9 @@ async fn sleepers(work: Work) {
     }
 }
 
-async fn names(work: Work, folder: PathBuf) {
+async fn file_system_calls(work: Work, dir: PathBuf) {
     while work.take(4) {
-        let path = folder.join("checkpoint");
+        let path = dir.join("checkpoint");
         let content = vec![7; work.random.index(5000)];
         fs::replace_file(&path, content.clone()).await.unwrap();
         drop_in_flight(fs::read_file(&path), work.random.below(2)).await;
@@ -215,25 +215,26 @@ async fn foreign(mut receiver: Receiver<(usize, u64)>, expected: Vec<u64>) {
     assert_eq!(next, expected, "every message of every thread arrived");
 }
 
-async fn answer_questions(mut questions: Receiver<Question>) {
-    while let Some((value, reply)) = questions.recv().await {
-        let _unwanted = reply.send(value ^ 0x55);
+async fn serve_requests(mut requests: Receiver<Request>) {
+    while let Some((value, response_tx)) = requests.recv().await {
+        let _unwanted = response_tx.send(value ^ 0x55);
     }
 }
 
-struct Part {
+struct ShardWorkload {
     work_ops: u64,
     seed: u64,
-    folder: PathBuf,
-    questions: Receiver<Question>,
-    other: Sender<Question>,
+    dir: PathBuf,
+    requests: Receiver<Request>,
+    other: Sender<Request>,
     foreign: Receiver<(usize, u64)>,
     foreign_expected: Vec<u64>,
     progress: mpsc::Sender<()>,
 }
 
-async fn shard_main(part: Part) {
-    let Part { work_ops, seed, folder, questions: asked, other, foreign: messages, foreign_expected, progress } = part;
+async fn shard_main(part: ShardWorkload) {
+    let ShardWorkload { work_ops, seed, dir, requests: incoming, other, foreign: messages, foreign_expected, progress } =
+        part;
     let random = Random::new(seed);
     // Each workload gets a share of the operations, in thousandths, and all workloads run concurrently.
     let share = |thousandths: u64| Work {
@@ -245,33 +246,33 @@ async fn shard_main(part: Part) {
     let arena = Arena::new(4 << 20);
     let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let port = listener.local_addr().port();
-    let accepting = spawn(Class::Foreground, async move {
+    let accepting = spawn(TaskPriority::Foreground, async move {
         loop {
             // Repeatedly cancelling the accept must not lose connections.
             if let Ok(accepted) = timeout(Duration::from_micros(200), listener.accept()).await {
-                spawn(Class::Foreground, serve_echo(accepted.unwrap().0)).detach();
+                spawn(TaskPriority::Foreground, serve_echo(accepted.unwrap().0)).detach();
             }
         }
     });
-    let answering = spawn(Class::Foreground, answer_questions(asked));
+    let serving = spawn(TaskPriority::Foreground, serve_requests(incoming));
     let direct = OpenOptions { create: true, direct: true, write: true };
-    let file = File::open(&folder.join("regions"), direct).await.unwrap();
+    let file = File::open(&dir.join("regions"), direct).await.unwrap();
     let tasks: RefCell<Vec<Task<()>>> =
-        RefCell::new(vec![spawn(Class::Foreground, foreign(messages, foreign_expected))]);
+        RefCell::new(vec![spawn(TaskPriority::Foreground, foreign(messages, foreign_expected))]);
     let start = |class, future: Local<()>| tasks.borrow_mut().push(spawn(class, future));
     for number in 0..8 {
-        start(Class::Foreground, Box::pin(echoes(echo_work.clone(), port)));
-        start(Class::Foreground, Box::pin(blocks(block_work.clone(), file.clone(), arena.clone(), number)));
-        start(Class::Background, Box::pin(sleepers(sleep_work.clone())));
-        start(Class::Foreground, Box::pin(questions(question_work.clone(), other.clone())));
+        start(TaskPriority::Foreground, Box::pin(echoes(echo_work.clone(), port)));
+        start(TaskPriority::Foreground, Box::pin(blocks(block_work.clone(), file.clone(), arena.clone(), number)));
+        start(TaskPriority::Background, Box::pin(sleepers(sleep_work.clone())));
+        start(TaskPriority::Foreground, Box::pin(requests(question_work.clone(), other.clone())));
     }
-    start(Class::Background, Box::pin(names(share(5), folder)));
+    start(TaskPriority::Background, Box::pin(file_system_calls(share(5), dir)));
     for task in tasks.take() {
         task.await;
     }
     drop(other);
     // Keep serving until the other shard has sent all its requests.
-    answering.await;
+    serving.await;
     accepting.cancel().await;
     file.close().await.unwrap();
     while arena.in_use() > 0 {
@@ -283,9 +284,9 @@ fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
 }
 
-fn start_shard(name: &str, part: Part) -> sakia_io::ShardHandle {
+fn start_shard(name: &str, part: ShardWorkload) -> sakia_io::ShardHandle {
     let main = move || -> Local<()> { Box::pin(shard_main(part)) };
-    Threads.start(ShardSpec { name: name.into(), cpu: None }, Box::new(main)).unwrap()
+    ThreadSpawner.start(ShardSpec { name: name.into(), cpu: None }, Box::new(main)).unwrap()
 }
 
 #[test]
@@ -293,23 +294,23 @@ fn nothing_is_lost_under_mixed_load() {
     let ops = setting("SAKIA_STRESS_OPS", 1_000_000);
     let seed = setting("SAKIA_STRESS_SEED", u64::from(std::process::id()));
     println!("seed {seed}, {ops} operations");
-    let folder = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("stress-{}", std::process::id()));
+    let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("stress-{}", std::process::id()));
     let foreign_each = ops / 20;
     let (progress, progressed) = mpsc::channel();
-    let (ask_a, asked_a) = mailbox(32);
-    let (ask_b, asked_b) = mailbox(32);
+    let (to_a, inbox_a) = mailbox(32);
+    let (to_b, inbox_b) = mailbox(32);
     let mut threads = Vec::new();
     let mut shards = Vec::new();
-    for (name, asked, other) in [("a", asked_a, ask_b), ("b", asked_b, ask_a)] {
+    for (name, incoming, other) in [("a", inbox_a, to_b), ("b", inbox_b, to_a)] {
         let (sender, receiver) = mailbox(64);
         threads.extend((0..2).map(|thread| plain_thread(thread, sender.clone(), foreign_each)));
-        let folder = folder.join(name);
-        std::fs::create_dir_all(&folder).unwrap();
-        let part = Part {
+        let dir = dir.join(name);
+        std::fs::create_dir_all(&dir).unwrap();
+        let part = ShardWorkload {
             work_ops: ops / 2,
             seed,
-            folder,
-            questions: asked,
+            dir,
+            requests: incoming,
             other,
             foreign: receiver,
             foreign_expected: vec![foreign_each; 2],
@@ -329,7 +330,7 @@ fn nothing_is_lost_under_mixed_load() {
     }
     shards.into_iter().for_each(sakia_io::ShardHandle::join);
     threads.into_iter().for_each(|thread: std::thread::JoinHandle<()>| thread.join().unwrap());
-    std::fs::remove_dir_all(&folder).unwrap();
+    std::fs::remove_dir_all(&dir).unwrap();
     println!("{ops} operations in {:?}", begun.elapsed());
 }
 

@@ -8,35 +8,35 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::sim::{Crash, Failing, Random};
-use sakia_io::{Arena, Class, spawn};
+use sakia_io::sim::{Crash, DiskFault, Random};
+use sakia_io::{Arena, TaskPriority, spawn};
 use sakia_protocol::batch::headers;
 use sakia_protocol::ids::{LeaderEpoch, Offset, ProducerId};
 
 use super::harness::{
-    FOLDER, Shared, Site, append, batch, crashed, key, open, outline, produced, read_all, replicated, shared,
-    small_segments, store,
+    PARTITION_DIR, Shared, TestMachine, append, batch, crashed, key, open, outline, produced, read_all, replicated,
+    shared, small_segments, wait_until_written,
 };
-use crate::producers::Producers;
-use crate::{Continuation, LastRun, Log, LogError, Opening};
+use crate::producers::ProducerState;
+use crate::{GapPolicy, Log, LogError, RecoveryInfo, ShutdownKind};
 
 /// Every appended batch that has not been truncated, with its `(base, next, epoch)`.
 #[derive(Clone, Default)]
-struct Lineage(Vec<(Outline, Bytes)>);
+struct History(Vec<(Outline, Bytes)>);
 
 type Outline = (i64, i64, i32);
 
 /// The expected state of the log, kept outside the simulated machine so that it survives crashes.
 #[derive(Default)]
 struct Ledger {
-    lineage: Lineage,
+    history: History,
     /// The history before a truncation in progress. A crash may leave either history.
-    before_cut: Option<Lineage>,
-    stored: i64,
+    before_truncation: Option<History>,
+    written: i64,
     synced: i64,
     start: i64,
     /// How the machine last stopped.
-    last_run: LastRun,
+    last_run: ShutdownKind,
     /// This field and the next two model the broker's checkpoint files.
     recovery_point: Option<i64>,
     high_watermark: Option<i64>,
@@ -44,7 +44,7 @@ struct Ledger {
     sequence: i32,
 }
 
-impl Lineage {
+impl History {
     fn end(&self) -> i64 {
         self.0.last().map_or(0, |((_, next, _), _)| *next)
     }
@@ -71,25 +71,27 @@ impl Lineage {
 
 /// Opens the log with a writer task that records the written offset in the ledger.
 async fn open_watched(ledger: &Shared<Ledger>) -> Log {
-    let how = {
+    let recovery_info = {
         let ledger = ledger.borrow();
-        Opening {
-            last_run: ledger.last_run,
+        RecoveryInfo {
+            last_shutdown: ledger.last_run,
             recovery_point: ledger.recovery_point.map(Offset::new),
             log_start: ledger.log_start.map(Offset::new),
             high_watermark: ledger.high_watermark.map(Offset::new),
             has_failed: false,
-            is_counted_on: true,
+            is_assumed_intact: true,
         }
     };
-    let log = Log::open(FOLDER.as_ref(), "orders", key(), small_segments(), Arena::new(64 << 20), how).await.unwrap();
+    let log = Log::open(PARTITION_DIR.as_ref(), "orders", key(), small_segments(), Arena::new(64 << 20), recovery_info)
+        .await
+        .unwrap();
     let (writer, ledger) = (log.clone(), Rc::clone(ledger));
-    spawn(Class::Foreground, async move {
+    spawn(TaskPriority::Foreground, async move {
         while let Ok(stored) = writer.write_next().await {
             let mut ledger = ledger.borrow_mut();
             // Records written during a truncation are about to be removed.
-            if ledger.before_cut.is_none() {
-                ledger.stored = ledger.stored.max(stored.get());
+            if ledger.before_truncation.is_none() {
+                ledger.written = ledger.written.max(stored.get());
             }
         }
     })
@@ -104,12 +106,12 @@ async fn program(ledger: Shared<Ledger>, mut random: Random) {
         step(&log, &ledger, &mut random).await;
         let mut ledger = ledger.borrow_mut();
         ledger.synced = ledger.synced.max(log.recovery_point().get());
-        ledger.start = log.start().get();
-        if random.chance(1, 3) {
+        ledger.start = log.log_start_offset().get();
+        if random.ratio(1, 3) {
             ledger.recovery_point = Some(log.recovery_point().get());
-            ledger.log_start = Some(log.start().get());
+            ledger.log_start = Some(log.log_start_offset().get());
             // The high watermark never exceeds the written offset, and `truncate` lowers it with the log.
-            ledger.high_watermark = Some(ledger.stored);
+            ledger.high_watermark = Some(ledger.written);
         }
     }
 }
@@ -117,31 +119,31 @@ async fn program(ledger: Shared<Ledger>, mut random: Random) {
 async fn step(log: &Log, ledger: &Shared<Ledger>, random: &mut Random) {
     match random.below(16) {
         0..=6 => append_some(log, ledger, random),
-        7..=9 => store(log).await,
+        7..=9 => wait_until_written(log).await,
         10 => {
             let bytes = {
                 let ledger = ledger.borrow();
-                let epoch = ledger.lineage.epoch() + i32::from(random.chance(1, 3));
+                let epoch = ledger.history.epoch() + i32::from(random.ratio(1, 3));
                 replicated(
                     &batch(3, random.index(3000), 9000),
-                    Offset::new(ledger.lineage.end()),
+                    Offset::new(ledger.history.end()),
                     LeaderEpoch::new(epoch),
                 )
             };
-            ledger.borrow_mut().lineage.push(&bytes);
-            log.append_as_follower(&bytes, Continuation::Exact).unwrap();
+            ledger.borrow_mut().history.push(&bytes);
+            log.append_as_follower(&bytes, GapPolicy::Contiguous).unwrap();
         }
         11 => {
             log.flush().await.unwrap();
         }
         12 => truncate(log, ledger, random).await,
         13 => {
-            store(log).await;
-            let (start, stored) = (log.start().get(), log.stored().get());
+            wait_until_written(log).await;
+            let (start, stored) = (log.log_start_offset().get(), log.written_offset().get());
             let to = start + (stored - start) / 2;
-            log.advance_start(Offset::new(to));
+            log.advance_log_start_offset(Offset::new(to));
             ledger.borrow_mut().start = to;
-            log.apply_retention(0, log.stored()).await.unwrap();
+            log.apply_retention(0, log.written_offset()).await.unwrap();
         }
         14 => {
             log.release_if_idle(Duration::ZERO);
@@ -153,7 +155,7 @@ async fn step(log: &Log, ledger: &Shared<Ledger>, random: &mut Random) {
 fn append_some(log: &Log, ledger: &Shared<Ledger>, random: &mut Random) {
     let mut ledger = ledger.borrow_mut();
     for _ in 0..=random.below(3) {
-        let new = if random.chance(1, 2) {
+        let new = if random.ratio(1, 2) {
             let records = 1 + i64::try_from(random.below(4)).unwrap();
             let new = produced(9, 0, ledger.sequence, records);
             ledger.sequence += i32::try_from(records).unwrap();
@@ -161,42 +163,43 @@ fn append_some(log: &Log, ledger: &Shared<Ledger>, random: &mut Random) {
         } else {
             batch(1 + i64::try_from(random.below(4)).unwrap(), random.index(2000), 5000)
         };
-        let epoch = LeaderEpoch::new(ledger.lineage.epoch() + i32::from(random.chance(1, 5)));
+        let epoch = LeaderEpoch::new(ledger.history.epoch() + i32::from(random.ratio(1, 5)));
         log.begin_epoch(epoch);
         let appended = log.append_as_leader(&new, epoch, 0).unwrap();
-        ledger.lineage.push(&replicated(&new, appended.base, epoch));
+        ledger.history.push(&replicated(&new, appended.base, epoch));
     }
 }
 
 async fn truncate(log: &Log, ledger: &Shared<Ledger>, random: &mut Random) {
-    let (start, end) = (log.start().get(), log.appended().get());
+    let (start, end) = (log.log_start_offset().get(), log.log_end_offset().get());
     let back = i64::try_from(random.below(12)).unwrap();
     let to = (end - back).max(start);
     {
         let mut ledger = ledger.borrow_mut();
-        let old = ledger.lineage.clone();
-        ledger.lineage.0.retain(|((_, next, _), _)| *next <= to);
-        let end = ledger.lineage.end();
-        ledger.stored = ledger.stored.min(end);
+        let old = ledger.history.clone();
+        ledger.history.0.retain(|((_, next, _), _)| *next <= to);
+        let end = ledger.history.end();
+        ledger.written = ledger.written.min(end);
         ledger.synced = ledger.synced.min(end);
         ledger.start = ledger.start.min(end);
         ledger.high_watermark = ledger.high_watermark.map(|mark| mark.min(end));
-        ledger.before_cut = Some(old);
+        ledger.before_truncation = Some(old);
     }
     log.truncate(Offset::new(to)).await.unwrap();
     let mut ledger = ledger.borrow_mut();
-    ledger.before_cut = None;
+    ledger.before_truncation = None;
     // The broker lowers its checkpoints before it appends again.
     ledger.recovery_point = Some(log.recovery_point().get());
-    ledger.log_start = Some(log.start().get());
+    ledger.log_start = Some(log.log_start_offset().get());
     // The producer continues from its last remaining batch.
-    ledger.sequence =
-        known(&ledger.lineage).producer(ProducerId::new(9)).map_or(0, |p| p.window.last().unwrap().last_sequence + 1);
+    ledger.sequence = replay_producers(&ledger.history)
+        .producer(ProducerId::new(9))
+        .map_or(0, |p| p.window.last().unwrap().last_sequence + 1);
 }
 
-fn known(lineage: &Lineage) -> Producers {
-    let mut producers = Producers::default();
-    for (_, bytes) in &lineage.0 {
+fn replay_producers(history: &History) -> ProducerState {
+    let mut producers = ProducerState::default();
+    for (_, bytes) in &history.0 {
         headers(bytes).for_each(|batch| producers.record(&batch.header));
     }
     producers
@@ -204,45 +207,47 @@ fn known(lineage: &Lineage) -> Producers {
 
 /// Reopens the log after a crash, checks it against the ledger, and updates the ledger to match what survived.
 async fn check(ledger: Shared<Ledger>, crash: Crash, seed: u64) {
-    ledger.borrow_mut().last_run = if crash == Crash::Kill { LastRun::Killed } else { LastRun::Crashed };
+    ledger.borrow_mut().last_run = if crash == Crash::Kill { ShutdownKind::Killed } else { ShutdownKind::Crashed };
     let log = open_watched(&ledger).await;
     let read = read_all(&log).await;
     let mut ledger = ledger.borrow_mut();
-    let start = log.start().get();
-    let floor = if crash == Crash::Kill { ledger.stored } else { ledger.synced };
-    let context = format!("seed {seed} {crash:?}: {start}..{} floor {floor}", log.stored());
-    assert!(log.stored().get() >= floor, "{context}: acknowledged bytes are lost");
+    let start = log.log_start_offset().get();
+    let floor = if crash == Crash::Kill { ledger.written } else { ledger.synced };
+    let context = format!("seed {seed} {crash:?}: {start}..{} floor {floor}", log.written_offset());
+    assert!(log.written_offset().get() >= floor, "{context}: acknowledged bytes are lost");
     assert!(start <= ledger.start.max(ledger.log_start.unwrap_or(0)), "{context}: the log start offset is too high");
-    let candidates = [Some(&ledger.lineage), ledger.before_cut.as_ref()];
-    let fits =
-        |lineage: &&Lineage| lineage.from(start).starts_with(&read) && log.stored().get() <= lineage.end().max(start);
-    let Some(lineage) = candidates.into_iter().flatten().find(fits) else {
-        panic!("{context}: {:?} is not a prefix of {:?}", outline(&read), outline(&ledger.lineage.from(start)));
+    let candidates = [Some(&ledger.history), ledger.before_truncation.as_ref()];
+    let fits = |history: &&History| {
+        history.from(start).starts_with(&read) && log.written_offset().get() <= history.end().max(start)
     };
-    let mut left = lineage.clone();
-    left.0.retain(|((_, next, _), _)| *next <= log.stored().get());
+    let Some(history) = candidates.into_iter().flatten().find(fits) else {
+        panic!("{context}: {:?} is not a prefix of {:?}", outline(&read), outline(&ledger.history.from(start)));
+    };
+    let mut left = history.clone();
+    left.0.retain(|((_, next, _), _)| *next <= log.written_offset().get());
     if left.end() < start {
         left.restart(start);
     }
     check_epochs(&log, &left, start, &context);
     check_producers(&log, &left, start, &context);
-    let sequence = known(&left).producer(ProducerId::new(9)).map_or(0, |p| p.window.last().unwrap().last_sequence + 1);
+    let sequence =
+        replay_producers(&left).producer(ProducerId::new(9)).map_or(0, |p| p.window.last().unwrap().last_sequence + 1);
     let kept = Ledger {
-        stored: log.stored().get(),
+        written: log.written_offset().get(),
         synced: floor.min(log.recovery_point().get()),
         start,
-        lineage: left,
-        last_run: LastRun::Killed,
+        history: left,
+        last_run: ShutdownKind::Killed,
         recovery_point: Some(log.recovery_point().get()),
         log_start: Some(start),
-        high_watermark: ledger.high_watermark.map(|mark| mark.min(log.stored().get())),
+        high_watermark: ledger.high_watermark.map(|mark| mark.min(log.written_offset().get())),
         sequence,
-        before_cut: None,
+        before_truncation: None,
     };
     *ledger = kept;
 }
 
-fn check_epochs(log: &Log, left: &Lineage, start: i64, context: &str) {
+fn check_epochs(log: &Log, left: &History, start: i64, context: &str) {
     for ((base, next, epoch), _) in left.0.iter().filter(|((_, next, _), _)| *next > start) {
         let base = (*base).max(start);
         assert_eq!(
@@ -257,11 +262,11 @@ fn check_epochs(log: &Log, left: &Lineage, start: i64, context: &str) {
 }
 
 /// Checks that every retryable batch that is still in the log is in the producer state.
-fn check_producers(log: &Log, left: &Lineage, start: i64, context: &str) {
-    let mut replayed = known(left);
-    replayed.forget_below(Offset::new(start));
+fn check_producers(log: &Log, left: &History, start: i64, context: &str) {
+    let mut replayed = replay_producers(left);
+    replayed.remove_below(Offset::new(start));
     let state = log.0.state.borrow();
-    let ids = |producers: &Producers| producers.iter().map(|(id, _)| id).collect::<Vec<_>>();
+    let ids = |producers: &ProducerState| producers.iter().map(|(id, _)| id).collect::<Vec<_>>();
     assert_eq!(ids(&state.producers), ids(&replayed), "{context}");
     for (id, producer) in state.producers.iter() {
         let all = &replayed.producer(id).unwrap().window;
@@ -272,7 +277,7 @@ fn check_producers(log: &Log, left: &Lineage, start: i64, context: &str) {
 }
 
 fn crash_at(seed: u64, operations: u64, crash: Crash) {
-    let site = Site::new(seed);
+    let site = TestMachine::new(seed);
     let ledger = shared(Ledger::default());
     for round in 0..3 {
         let until = site.world.operations() + operations;
@@ -280,11 +285,11 @@ fn crash_at(seed: u64, operations: u64, crash: Crash) {
         site.world.run_until(Duration::from_secs(3600), |world| world.operations() >= until).unwrap();
         assert!(!client.is_done());
         site.machine.crash(crash);
-        site.machine.up();
+        site.machine.power_on();
         site.run(check(Rc::clone(&ledger), crash, seed * 100 + round));
         // Kill the process to discard the log that was opened for the check.
         site.machine.crash(Crash::Kill);
-        site.machine.up();
+        site.machine.power_on();
     }
 }
 
@@ -305,7 +310,7 @@ fn power_loss_at_any_step_loses_nothing_below_recovery_point() {
 #[test]
 fn failed_write_or_sync_takes_log_offline_and_keeps_written_records() {
     for seed in 0..40 {
-        let site = Site::new(seed);
+        let site = TestMachine::new(seed);
         let stored = {
             let disk = site.machine.disk();
             let mut random = site.world.random();
@@ -314,56 +319,56 @@ fn failed_write_or_sync_takes_log_offline_and_keeps_written_records() {
                 for number in 0..5 {
                     append(&log, &batch(2, 900, number)).await;
                 }
-                let failing = Failing::next().on("orders-0");
+                let failing = DiskFault::next().on("orders-0");
                 if seed % 2 == 0 {
                     disk.fail_writes(failing);
                 } else {
                     disk.fail_syncs(failing);
                 }
                 let epoch = LeaderEpoch::ZERO;
-                let mut answer = Ok(());
+                let mut result = Ok(());
                 for number in 0..200 {
                     if let Err(error) = log.append_as_leader(&batch(2, random.index(900), number), epoch, 0) {
-                        answer = Err(error);
+                        result = Err(error);
                         break;
                     }
                     sakia_io::sleep(Duration::from_micros(400)).await;
                 }
-                assert!(answer.is_err(), "the log goes offline");
+                assert!(result.is_err(), "the log goes offline");
                 disk.heal();
-                let stored = log.stored();
+                let stored = log.written_offset();
                 assert!(matches!(log.write_next().await, Err(LogError::Offline(_))));
                 assert!(matches!(log.flush().await, Err(LogError::Offline(_))));
                 assert!(matches!(log.truncate(Offset::ZERO).await, Err(LogError::Offline(_))));
                 assert!(matches!(log.close().await, Err(LogError::Offline(_))));
-                assert_eq!(log.stored(), stored);
+                assert_eq!(log.written_offset(), stored);
                 stored
             })
         };
         site.machine.crash(Crash::Kill);
-        site.machine.up();
+        site.machine.power_on();
         site.run(async move {
             let log = open(small_segments(), crashed()).await;
-            assert!(log.stored() >= stored);
+            assert!(log.written_offset() >= stored);
         });
     }
 }
 
 #[test]
 fn sync_after_failed_sync_does_not_advance_recovery_point() {
-    let site = Site::new(1);
+    let site = TestMachine::new(1);
     let disk = site.machine.disk();
     site.run(async move {
         let log = open(small_segments(), crashed()).await;
-        let busy = log.0.upkeep.take().await;
+        let busy = log.0.maintenance_lock.lock().await;
         let flushed = log.clone();
-        let flushing = spawn(Class::Foreground, async move { flushed.flush().await });
+        let flushing = spawn(TaskPriority::Foreground, async move { flushed.flush().await });
         sakia_io::sleep(Duration::from_millis(1)).await;
         // Roll a segment, whose finalization queues behind the flush.
         for number in 0..12 {
             append(&log, &batch(1, 1777, number)).await;
         }
-        disk.fail_syncs(Failing::next().on(".log"));
+        disk.fail_syncs(DiskFault::next().on(".log"));
         drop(busy);
         assert!(matches!(flushing.await, Err(LogError::Offline(_))));
         sakia_io::sleep(Duration::from_secs(1)).await;
@@ -374,7 +379,7 @@ fn sync_after_failed_sync_does_not_advance_recovery_point() {
 #[test]
 fn recovery_rewrites_data_dropped_by_failed_sync() {
     for seed in 0..20 {
-        let site = Site::new(seed);
+        let site = TestMachine::new(seed);
         let disk = site.machine.disk();
         let (first, last) = (2 + i64::try_from(seed).unwrap(), 40);
         let point = site.run(async move {
@@ -383,7 +388,7 @@ fn recovery_rewrites_data_dropped_by_failed_sync() {
                 append(&log, &batch(2, 700, number)).await;
             }
             let point = log.flush().await.unwrap();
-            disk.fail_syncs(Failing::next().on("orders-0"));
+            disk.fail_syncs(DiskFault::next().on("orders-0"));
             let mut number = first;
             // A roll may trigger the failing sync before the flush does.
             while number < last && log.append_as_leader(&batch(2, 700, number), LeaderEpoch::ZERO, 0).is_ok() {
@@ -395,20 +400,20 @@ fn recovery_rewrites_data_dropped_by_failed_sync() {
             point
         });
         site.machine.crash(Crash::Kill);
-        site.machine.up();
+        site.machine.power_on();
         let (bytes, point) = site.run(async move {
-            let how = Opening { recovery_point: Some(point), has_failed: true, ..crashed() };
-            let log = open(small_segments(), how).await;
+            let recovery_info = RecoveryInfo { recovery_point: Some(point), has_failed: true, ..crashed() };
+            let log = open(small_segments(), recovery_info).await;
             let point = log.flush().await.unwrap();
             (read_all(&log).await, point)
         });
         site.machine.crash(Crash::PowerLoss);
-        site.machine.up();
+        site.machine.power_on();
         site.run(async move {
-            let how = Opening { recovery_point: Some(point), ..crashed() };
-            let log = open(small_segments(), how).await;
+            let recovery_info = RecoveryInfo { recovery_point: Some(point), ..crashed() };
+            let log = open(small_segments(), recovery_info).await;
             assert_eq!(read_all(&log).await, bytes);
-            assert!(log.stored() == point && outline(&bytes).len() > usize::try_from(first).unwrap());
+            assert!(log.written_offset() == point && outline(&bytes).len() > usize::try_from(first).unwrap());
         });
     }
 }

@@ -8,15 +8,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sim::{Machine, World};
-use sakia_io::{Arena, Class, spawn};
-use sakia_protocol::batch::{BatchBuilder, BatchProducer, CheckedBatch, Compression, NewRecord, StampedTime, headers};
-use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, PartitionKey, ProducerEpoch, ProducerId, Uuid};
+use sakia_io::{Arena, TaskPriority, spawn};
+use sakia_protocol::batch::{
+    BatchBuilder, BatchProducer, CheckedBatch, Compression, NewRecord, TimestampSource, headers,
+};
+use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, ProducerEpoch, ProducerId, TopicIdPartition, Uuid};
 
-use crate::segment::RollSettings;
-use crate::{AtLeastOne, LastRun, Log, LogError, LogSettings, Opening};
+use crate::segment::RollConfig;
+use crate::{AtLeastOne, Log, LogConfig, LogError, RecoveryInfo, ShutdownKind};
 
 pub(super) const LIMIT: Duration = Duration::from_secs(3600);
-pub(super) const FOLDER: &str = "/data/orders-0";
+pub(super) const PARTITION_DIR: &str = "/data/orders-0";
 
 pub(super) fn offset(value: i64) -> Offset {
     Offset::new(value)
@@ -26,8 +28,8 @@ pub(super) fn epoch(value: i32) -> LeaderEpoch {
     LeaderEpoch::new(value)
 }
 
-pub(super) fn key() -> PartitionKey {
-    PartitionKey { topic_id: Uuid::from_bytes([7; 16]), partition: PartitionIndex::new(0) }
+pub(super) fn key() -> TopicIdPartition {
+    TopicIdPartition { topic_id: Uuid::from_bytes([7; 16]), partition: PartitionIndex::new(0) }
 }
 
 /// Builds a batch of `records` records with `value_len`-byte values and timestamps one millisecond apart, starting at
@@ -56,32 +58,32 @@ fn build(mut builder: BatchBuilder, records: i64, value_len: usize, timestamp_ms
 
 /// Encodes a batch with its offset and leader epoch assigned, as a follower receives it.
 pub(super) fn replicated(batch: &CheckedBatch, base: Offset, leader_epoch: LeaderEpoch) -> Bytes {
-    batch.place(base, leader_epoch, StampedTime::FromRecords).to_bytes()
+    batch.place(base, leader_epoch, TimestampSource::FromRecords).to_bytes()
 }
 
 /// Returns a config with 16 KiB segments and unlimited retention.
-pub(super) fn small_segments() -> LogSettings {
-    let roll = RollSettings { bytes: 16 * 1024, age: Duration::from_hours(24 * 365) };
-    LogSettings { roll, retention: crate::retention::RetentionSettings::default(), ..LogSettings::default() }
+pub(super) fn small_segments() -> LogConfig {
+    let roll = RollConfig { bytes: 16 * 1024, age: Duration::from_hours(24 * 365) };
+    LogConfig { roll, retention: crate::retention::RetentionConfig::default(), ..LogConfig::default() }
 }
 
-pub(super) fn crashed() -> Opening {
-    Opening::default()
+pub(super) fn crashed() -> RecoveryInfo {
+    RecoveryInfo::default()
 }
 
-pub(super) fn closed() -> Opening {
-    Opening { last_run: LastRun::Closed, ..Opening::default() }
+pub(super) fn closed() -> RecoveryInfo {
+    RecoveryInfo { last_shutdown: ShutdownKind::Clean, ..RecoveryInfo::default() }
 }
 
-pub(super) async fn open(settings: LogSettings, how: Opening) -> Log {
-    open_in(Path::new(FOLDER), settings, how).await
+pub(super) async fn open(config: LogConfig, recovery_info: RecoveryInfo) -> Log {
+    open_in(Path::new(PARTITION_DIR), config, recovery_info).await
 }
 
 /// Opens the log and starts its writer task.
-pub(super) async fn open_in(folder: &Path, settings: LogSettings, how: Opening) -> Log {
-    let log = Log::open(folder, "orders", key(), settings, Arena::new(64 << 20), how).await.unwrap();
+pub(super) async fn open_in(dir: &Path, config: LogConfig, recovery_info: RecoveryInfo) -> Log {
+    let log = Log::open(dir, "orders", key(), config, Arena::new(64 << 20), recovery_info).await.unwrap();
     let writer = log.clone();
-    spawn(Class::Foreground, async move {
+    spawn(TaskPriority::Foreground, async move {
         loop {
             match writer.write_next().await {
                 Ok(_) => {}
@@ -95,8 +97,8 @@ pub(super) async fn open_in(folder: &Path, settings: LogSettings, how: Opening) 
 }
 
 /// Waits until all appended records are written.
-pub(super) async fn store(log: &Log) {
-    while log.stored() < log.appended() {
+pub(super) async fn wait_until_written(log: &Log) {
+    while log.written_offset() < log.log_end_offset() {
         sakia_io::sleep(Duration::from_micros(50)).await;
     }
 }
@@ -104,17 +106,17 @@ pub(super) async fn store(log: &Log) {
 /// Appends as the leader of the latest epoch, waits for the write, and returns the base offset.
 pub(super) async fn append(log: &Log, batch: &CheckedBatch) -> Offset {
     let appended = log.append_as_leader(batch, log.latest_epoch().unwrap_or(LeaderEpoch::ZERO), 0).unwrap();
-    store(log).await;
+    wait_until_written(log).await;
     appended.base
 }
 
 /// Reads all batches from the log start offset to the written offset.
 pub(super) async fn read_all(log: &Log) -> Vec<u8> {
     let mut all = Vec::new();
-    let mut from = log.start();
-    while from < log.stored() {
-        let read = log.read(from, log.stored(), 5000, AtLeastOne::Yes).await.unwrap();
-        assert!(!read.is_empty(), "empty read at {from}, below the written offset {}", log.stored());
+    let mut from = log.log_start_offset();
+    while from < log.written_offset() {
+        let read = log.read(from, log.written_offset(), 5000, AtLeastOne::Yes).await.unwrap();
+        assert!(!read.is_empty(), "empty read at {from}, below the written offset {}", log.written_offset());
         read.bytes.iter().for_each(|piece| all.extend_from_slice(piece));
         from = read.next;
     }
@@ -136,12 +138,12 @@ pub(super) fn outline(bytes: &[u8]) -> Vec<(i64, i64, i32)> {
 }
 
 /// A simulation with a single machine.
-pub(super) struct Site {
+pub(super) struct TestMachine {
     pub(super) world: World,
     pub(super) machine: Machine,
 }
 
-impl Site {
+impl TestMachine {
     pub(super) fn new(seed: u64) -> Self {
         let world = World::new(seed);
         let machine = world.machine("broker");
@@ -159,7 +161,7 @@ impl Site {
     }
 
     pub(super) fn path(name: &str) -> PathBuf {
-        Path::new(FOLDER).join(name)
+        Path::new(PARTITION_DIR).join(name)
     }
 
     /// Replaces a file in the partition directory, bypassing the log.
@@ -174,7 +176,7 @@ impl Site {
     }
 
     pub(super) fn names(&self) -> Vec<String> {
-        self.machine.disk().names(FOLDER).unwrap()
+        self.machine.disk().list_dir(PARTITION_DIR).unwrap()
     }
 
     pub(super) fn content(&self, name: &str) -> Vec<u8> {

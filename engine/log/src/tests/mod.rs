@@ -3,9 +3,9 @@
 //! `behavior` tests individual rules, `model` compares the log with a reference model, `crash` stops the machine at
 //! every step, `corruption` corrupts files, and `uring` uses a real file system. `harness` has the shared fixtures.
 
-mod claims;
+mod behavior;
+mod corruption;
 mod crash;
-mod damage;
 mod harness;
 mod model;
 mod uring;

@@ -6,16 +6,16 @@ use sakia_io::sim::Random;
 use sakia_protocol::batch::crc::crc32c;
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 
-use super::harness::{Site, batch, closed, open, read_all, replicated, small_segments, store};
-use crate::retention::RetentionSettings;
-use crate::{AtLeastOne, Continuation, Log, LogError, LogSettings, Opening};
+use super::harness::{TestMachine, batch, closed, open, read_all, replicated, small_segments, wait_until_written};
+use crate::retention::RetentionConfig;
+use crate::{AtLeastOne, GapPolicy, Log, LogConfig, LogError, RecoveryInfo};
 
 #[derive(Default)]
 struct Model {
     /// The base offset, next offset, leader epoch and bytes of each batch that has not been truncated.
     batches: Vec<(Offset, Offset, LeaderEpoch, Bytes)>,
     start: Start,
-    lent: Vec<(Bytes, u32)>,
+    leased: Vec<(Bytes, u32)>,
 }
 
 /// The log start offset, which defaults to 0.
@@ -55,42 +55,42 @@ impl Model {
         found.map(|(_, _, epoch, _)| *epoch)
     }
 
-    fn end_of_epoch(&self, asked: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
+    fn end_of_epoch(&self, requested: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
         let reachable = || self.batches.iter().filter(|(_, next, ..)| *next > self.start.0);
         let latest = reachable().map(|(_, _, epoch, _)| *epoch).max()?;
-        if asked > latest {
+        if requested > latest {
             return None;
         }
-        let above = reachable().find(|(_, _, epoch, _)| *epoch > asked);
+        let above = reachable().find(|(_, _, epoch, _)| *epoch > requested);
         let end = above.map_or(self.end(), |(base, ..)| (*base).max(self.start.0));
-        let floor = reachable().map(|(_, _, epoch, _)| *epoch).filter(|epoch| *epoch <= asked).max();
-        Some((floor.unwrap_or(asked), end))
+        let floor = reachable().map(|(_, _, epoch, _)| *epoch).filter(|epoch| *epoch <= requested).max();
+        Some((floor.unwrap_or(requested), end))
     }
 }
 
-async fn step(log: &mut Log, model: &mut Model, random: &mut Random, settings: LogSettings) {
+async fn step(log: &mut Log, model: &mut Model, random: &mut Random, config: LogConfig) {
     match random.below(20) {
         0..=5 => append_as_leader(log, model, random),
         6..=8 => append_as_follower(log, model, random),
-        9..=11 => store(log).await,
+        9..=11 => wait_until_written(log).await,
         12 => truncate(log, model, random).await,
         13 => {
-            store(log).await;
-            let how = Opening { log_start: Some(log.start()), ..closed() };
+            wait_until_written(log).await;
+            let recovery_info = RecoveryInfo { log_start: Some(log.log_start_offset()), ..closed() };
             log.close().await.unwrap();
-            *log = open(settings, how).await;
+            *log = open(config, recovery_info).await;
         }
         14 => {
             log.flush().await.unwrap();
-            assert!(log.recovery_point() == log.stored() && log.stored() == log.appended());
+            assert!(log.recovery_point() == log.written_offset() && log.written_offset() == log.log_end_offset());
         }
         15 => {
-            store(log).await;
+            wait_until_written(log).await;
             log.release_if_idle(std::time::Duration::ZERO);
             assert_eq!(log.memory_start(), None);
         }
         16 => advance_start(log, model, random).await,
-        17 => lend(log, model, random),
+        17 => lease(log, model, random),
         _ => read(log, model, random).await,
     }
 }
@@ -98,7 +98,7 @@ async fn step(log: &mut Log, model: &mut Model, random: &mut Random, settings: L
 fn append_as_leader(log: &Log, model: &mut Model, random: &mut Random) {
     let (records, len) = (1 + random.below(5), random.index(1500));
     let new = batch(i64::try_from(records).unwrap(), len, 1000 + i64::try_from(random.below(100_000)).unwrap());
-    let epoch = if random.chance(1, 4) { model.epoch().next() } else { model.epoch() };
+    let epoch = if random.ratio(1, 4) { model.epoch().next() } else { model.epoch() };
     log.begin_epoch(epoch);
     let appended = log.append_as_leader(&new, epoch, 0).unwrap();
     assert_eq!(appended.base, model.end());
@@ -109,60 +109,60 @@ fn append_as_follower(log: &Log, model: &mut Model, random: &mut Random) {
     let mut bytes = Vec::new();
     for _ in 0..=random.below(3) {
         let new = batch(1 + i64::try_from(random.below(4)).unwrap(), random.index(3000), 5000);
-        let epoch = if random.chance(1, 4) { model.epoch().next() } else { model.epoch() };
+        let epoch = if random.ratio(1, 4) { model.epoch().next() } else { model.epoch() };
         let placed = replicated(&new, model.end(), epoch);
         bytes.extend_from_slice(&placed);
         let base = model.end();
         let next = base.advance(new.offsets());
         model.batches.push((base, next, epoch, placed));
     }
-    assert_eq!(log.append_as_follower(&bytes, Continuation::Exact).unwrap(), model.end());
+    assert_eq!(log.append_as_follower(&bytes, GapPolicy::Contiguous).unwrap(), model.end());
 }
 
 async fn truncate(log: &Log, model: &mut Model, random: &mut Random) {
     let to = pick(random, model.start.0, model.end().next());
-    let before = log.appended();
+    let before = log.log_end_offset();
     log.truncate(to).await.unwrap();
     model.batches.retain(|(_, next, ..)| *next <= to);
     assert!(
-        log.appended() <= to && (to == before || log.stored() == log.appended()),
+        log.log_end_offset() <= to && (to == before || log.written_offset() == log.log_end_offset()),
         "the log must end at or below the truncation offset"
     );
     // Removing the batch that contains the log start offset also lowers that offset.
-    model.start.0 = model.start.0.min(log.appended());
-    assert_eq!(log.start(), model.start.0);
+    model.start.0 = model.start.0.min(log.log_end_offset());
+    assert_eq!(log.log_start_offset(), model.start.0);
 }
 
 async fn advance_start(log: &Log, model: &mut Model, random: &mut Random) {
-    store(log).await;
+    wait_until_written(log).await;
     let start = pick(random, model.start.0, model.end().next());
-    log.advance_start(start);
+    log.advance_log_start_offset(start);
     model.start.0 = start;
-    assert_eq!(log.apply_retention(0, log.stored()).await.unwrap(), start);
+    assert_eq!(log.apply_retention(0, log.written_offset()).await.unwrap(), start);
 }
 
-fn lend(log: &Log, model: &mut Model, random: &mut Random) {
+fn lease(log: &Log, model: &mut Model, random: &mut Random) {
     if model.batches.is_empty() {
         return;
     }
     let (base, _, epoch, _) = random.pick(&model.batches).clone();
-    let Some(lent) = log.lend(base, random.index(10_000)) else {
+    let Some(leased) = log.lease(base, random.index(10_000)) else {
         assert!(log.memory_start().is_none_or(|start| base < start));
         return;
     };
-    let (expected, _) = model.read(base, lent.next, usize::MAX, AtLeastOne::Yes);
-    assert_eq!((lent.base, lent.leader_epoch), (base, epoch));
-    assert!(lent.bytes == expected && lent.crc32c == crc32c(&expected) && !expected.is_empty());
-    assert_eq!(model.epoch_at(Offset::new(lent.next.get() - 1)), Some(epoch));
-    model.lent.push((lent.bytes, lent.crc32c));
+    let (expected, _) = model.read(base, leased.next, usize::MAX, AtLeastOne::Yes);
+    assert_eq!((leased.base, leased.leader_epoch), (base, epoch));
+    assert!(leased.bytes == expected && leased.crc32c == crc32c(&expected) && !expected.is_empty());
+    assert_eq!(model.epoch_at(Offset::new(leased.next.get() - 1)), Some(epoch));
+    model.leased.push((leased.bytes, leased.crc32c));
 }
 
 async fn read(log: &Log, model: &Model, random: &mut Random) {
     let from = pick(random, model.start.0, model.end().next());
     let below = pick(random, model.start.0, model.end().next());
     let bytes_max = random.index(20_000);
-    let at_least_one = if random.chance(1, 2) { AtLeastOne::Yes } else { AtLeastOne::No };
-    let stored = log.stored();
+    let at_least_one = if random.ratio(1, 2) { AtLeastOne::Yes } else { AtLeastOne::No };
+    let stored = log.written_offset();
     let read = log.read(from, below.min(stored), bytes_max, at_least_one).await.unwrap();
     let (bytes, next) = model.read(from, below.min(stored), bytes_max, at_least_one);
     assert!(read.bytes.concat() == bytes, "from {from} below {below} max {bytes_max}");
@@ -176,14 +176,14 @@ fn pick(random: &mut Random, from: Offset, below: Offset) -> Offset {
 }
 
 async fn compare(log: &Log, model: &Model) {
-    assert_eq!(log.appended(), model.end());
-    assert_eq!(log.start(), model.start.0);
-    for (bytes, crc) in &model.lent {
+    assert_eq!(log.log_end_offset(), model.end());
+    assert_eq!(log.log_start_offset(), model.start.0);
+    for (bytes, crc) in &model.leased {
         assert_eq!(crc32c(bytes), *crc, "leased bytes must not change (R5)");
     }
-    let above = log.appended().next();
-    let refused = log.read(above, above, 1, AtLeastOne::Yes).await;
-    assert!(matches!(refused, Err(LogError::OutOfRange { .. })), "{refused:?}");
+    let above = log.log_end_offset().next();
+    let result = log.read(above, above, 1, AtLeastOne::Yes).await;
+    assert!(matches!(result, Err(LogError::OutOfRange { .. })), "{result:?}");
     for (base, ..) in &model.batches {
         if *base >= model.start.0 {
             assert_eq!(log.epoch_at(*base), model.epoch_at(*base), "epoch at {base}");
@@ -194,23 +194,23 @@ async fn compare(log: &Log, model: &Model) {
 #[test]
 fn log_matches_reference_model() {
     for seed in 0..60 {
-        let site = Site::new(seed);
+        let site = TestMachine::new(seed);
         let mut random = site.world.random();
         site.run(async move {
-            let settings = LogSettings { retention: RetentionSettings::default(), ..small_segments() };
-            let mut log = open(settings, closed()).await;
+            let config = LogConfig { retention: RetentionConfig::default(), ..small_segments() };
+            let mut log = open(config, closed()).await;
             let mut model = Model::default();
             for _ in 0..200 {
-                step(&mut log, &mut model, &mut random, settings).await;
+                step(&mut log, &mut model, &mut random, config).await;
                 compare(&log, &model).await;
             }
-            store(&log).await;
-            let first = model.epoch_at(log.start()).unwrap_or(LeaderEpoch::ZERO);
-            for asked in first.get()..model.epoch().get() + 2 {
-                let asked = LeaderEpoch::new(asked);
+            wait_until_written(&log).await;
+            let first = model.epoch_at(log.log_start_offset()).unwrap_or(LeaderEpoch::ZERO);
+            for requested in first.get()..model.epoch().get() + 2 {
+                let requested = LeaderEpoch::new(requested);
                 // Skip an empty log, which retains its last epoch while the model does not.
                 if model.start.0 < model.end() {
-                    assert_eq!(log.end_of_epoch(asked), model.end_of_epoch(asked), "epoch {asked}");
+                    assert_eq!(log.end_offset_for_epoch(requested), model.end_of_epoch(requested), "epoch {requested}");
                 }
             }
             let (all, _) = model.read(model.start.0, model.end(), usize::MAX, AtLeastOne::Yes);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use sakia_io::sim::{Machine, World};
-use sakia_io::{Class, Listener, Stream, sleep, spawn};
+use sakia_io::{Listener, Stream, TaskPriority, sleep, spawn};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::codec::{Reader, decode_exact};
 use sakia_protocol::header::encode_response;
@@ -19,27 +19,27 @@ const MINUTE: Duration = Duration::from_secs(60);
 const SECOND: Duration = Duration::from_secs(1);
 const PORT: u16 = 9093;
 
-fn peer_of(machine: &Machine) -> PeerAddress {
-    PeerAddress { host: machine.name(), port: PORT, client_id: "test".to_owned(), answer_bytes_max: 1 << 20 }
+fn address_of(machine: &Machine) -> PeerAddress {
+    PeerAddress { host: machine.name(), port: PORT, client_id: "test".to_owned(), max_response_bytes: 1 << 20 }
 }
 
 fn request(broker_id: i32) -> AllocateProducerIdsRequest {
     AllocateProducerIdsRequest { broker_id, broker_epoch: 5 }
 }
 
-async fn call(peer: &Peer, broker_id: i32) -> Result<i64, RpcError> {
-    peer.call(&request(broker_id), 0, SECOND).await.map(|answer| answer.producer_id_start)
+async fn call(peer: &PeerClient, broker_id: i32) -> Result<i64, RpcError> {
+    peer.call(&request(broker_id), 0, SECOND).await.map(|response| response.producer_id_start)
 }
 
 /// A request as the test server decodes it.
 #[derive(Clone, Copy)]
-struct Asked {
+struct ReceivedRequest {
     correlation_id: i32,
     broker_id: i32,
 }
 
 /// Reads the next request, or returns `None` at the end of the stream.
-async fn next(stream: &Stream, buffer: &mut BytesMut) -> Option<Asked> {
+async fn read_request(stream: &Stream, buffer: &mut BytesMut) -> Option<ReceivedRequest> {
     loop {
         if let Some(head) = buffer.first_chunk::<4>() {
             let len = usize::try_from(i32::from_be_bytes(*head)).unwrap();
@@ -50,7 +50,7 @@ async fn next(stream: &Stream, buffer: &mut BytesMut) -> Option<Asked> {
                 let header = RequestHeader::decode(&mut reader).unwrap();
                 assert_eq!((header.api_key, header.client_id.as_deref()), (ApiKey::AllocateProducerIds, Some("test")));
                 let body: AllocateProducerIdsRequest = decode_exact(&frame.slice(reader.position()..), 0).unwrap();
-                return Some(Asked { correlation_id: header.correlation_id, broker_id: body.broker_id });
+                return Some(ReceivedRequest { correlation_id: header.correlation_id, broker_id: body.broker_id });
             }
         }
         buffer.reserve(4096);
@@ -63,12 +63,12 @@ async fn next(stream: &Stream, buffer: &mut BytesMut) -> Option<Asked> {
 }
 
 /// Builds a response whose first producer ID is ten times the request's broker ID.
-fn answer(asked: Asked) -> Bytes {
+fn response(received_request: ReceivedRequest) -> Bytes {
     let body = AllocateProducerIdsResponse {
-        producer_id_start: i64::from(asked.broker_id) * 10,
+        producer_id_start: i64::from(received_request.broker_id) * 10,
         ..AllocateProducerIdsResponse::default()
     };
-    encode_response(ApiKey::AllocateProducerIds, 0, asked.correlation_id, &body).unwrap()
+    encode_response(ApiKey::AllocateProducerIds, 0, received_request.correlation_id, &body).unwrap()
 }
 
 async fn listen() -> Listener {
@@ -82,43 +82,43 @@ fn responses_are_matched_in_any_order_and_in_flight_requests_are_limited() {
     let count = i32::try_from(IN_FLIGHT_MAX).unwrap() * 3;
     let serving = world.spawn_client(&server, async move {
         let (stream, _) = listen().await.accept().await.unwrap();
-        let (mut buffer, mut held) = (BytesMut::new(), Vec::new());
-        let mut most = 0;
+        let (mut buffer, mut pending) = (BytesMut::new(), Vec::new());
+        let mut max_pending = 0;
         for _ in 0..count {
-            held.push(next(&stream, &mut buffer).await.unwrap());
-            most = most.max(held.len());
+            pending.push(read_request(&stream, &mut buffer).await.unwrap());
+            max_pending = max_pending.max(pending.len());
             // Once the client reaches its in-flight limit, respond in reverse order.
-            if held.len() == IN_FLIGHT_MAX {
+            if pending.len() == IN_FLIGHT_MAX {
                 sleep(Duration::from_millis(50)).await;
-                for asked in held.drain(..).rev() {
-                    stream.send(answer(asked)).await.unwrap();
+                for received_request in pending.drain(..).rev() {
+                    stream.send(response(received_request)).await.unwrap();
                 }
             }
         }
-        most
+        max_pending
     });
-    let address = peer_of(&server);
-    let found = world.block_on(&client, MINUTE, async move {
-        let peer = Rc::new(Peer::new(address, Class::Foreground));
+    let address = address_of(&server);
+    let ids_received = world.block_on(&client, MINUTE, async move {
+        let peer = Rc::new(PeerClient::new(address, TaskPriority::Foreground));
         let tasks: Vec<_> = (0..count)
             .map(|id| {
                 let peer = peer.clone();
-                spawn(Class::Foreground, async move { call(&peer, id).await.unwrap() })
+                spawn(TaskPriority::Foreground, async move { call(&peer, id).await.unwrap() })
             })
             .collect();
-        let mut found = Vec::new();
+        let mut ids_received = Vec::new();
         for task in tasks {
-            found.push(task.await);
+            ids_received.push(task.await);
         }
-        found
+        ids_received
     });
     let expected: Vec<i64> = (0..i64::from(count)).map(|id| id * 10).collect();
-    assert_eq!(found.unwrap(), expected);
+    assert_eq!(ids_received.unwrap(), expected);
     assert_eq!(serving.take(), Some(IN_FLIGHT_MAX));
 }
 
 #[test]
-fn unanswered_request_times_out_and_the_next_one_reconnects() {
+fn request_without_response_times_out_and_the_next_one_reconnects() {
     let world = World::new(2);
     let (server, client) = (world.machine("server"), world.machine("client"));
     let connections = Rc::new(Cell::new(0));
@@ -129,26 +129,26 @@ fn unanswered_request_times_out_and_the_next_one_reconnects() {
             let (stream, _) = listener.accept().await.unwrap();
             accepted.set(accepted.get() + 1);
             let silent = accepted.get() == 1;
-            spawn(Class::Foreground, async move {
+            spawn(TaskPriority::Foreground, async move {
                 let mut buffer = BytesMut::new();
-                while let Some(asked) = next(&stream, &mut buffer).await {
+                while let Some(received_request) = read_request(&stream, &mut buffer).await {
                     if !silent {
-                        stream.send(answer(asked)).await.unwrap();
+                        stream.send(response(received_request)).await.unwrap();
                     }
                 }
             })
             .detach();
         }
     });
-    let address = peer_of(&server);
-    let asking = async move {
-        let peer = Peer::new(address, Class::Foreground);
-        let began = now();
+    let address = address_of(&server);
+    let requests = async move {
+        let peer = PeerClient::new(address, TaskPriority::Foreground);
+        let started_at = now();
         let first = call(&peer, 1).await;
-        let waited = now() - began;
+        let waited = now() - started_at;
         (first, waited, call(&peer, 2).await)
     };
-    let (first, waited, second) = world.block_on(&client, MINUTE, asking).unwrap();
+    let (first, waited, second) = world.block_on(&client, MINUTE, requests).unwrap();
     assert!(matches!(first, Err(RpcError::TimedOut { .. })), "{first:?}");
     assert!(waited >= SECOND && waited < SECOND * 2, "{waited:?}");
     assert_eq!(second.unwrap(), 20);
@@ -162,40 +162,40 @@ fn request_that_times_out_before_it_is_sent_does_not_close_the_connection() {
     let (server, client) = (world.machine("server"), world.machine("client"));
     let serving = world.spawn_client(&server, async move {
         let (stream, _) = listen().await.accept().await.unwrap();
-        let (mut buffer, mut held) = (BytesMut::new(), Vec::new());
-        while held.len() < IN_FLIGHT_MAX {
-            held.push(next(&stream, &mut buffer).await.unwrap());
+        let (mut buffer, mut pending) = (BytesMut::new(), Vec::new());
+        while pending.len() < IN_FLIGHT_MAX {
+            pending.push(read_request(&stream, &mut buffer).await.unwrap());
         }
         // The request that waits for an in-flight slot times out during this sleep.
         sleep(SECOND * 3).await;
-        for asked in held {
-            if stream.send(answer(asked)).await.is_err() {
+        for received_request in pending {
+            if stream.send(response(received_request)).await.is_err() {
                 return;
             }
             sleep(Duration::from_millis(10)).await;
         }
         sleep(SECOND).await;
     });
-    let address = peer_of(&server);
-    let asking = async move {
-        let peer = Rc::new(Peer::new(address, Class::Foreground));
+    let address = address_of(&server);
+    let requests = async move {
+        let peer = Rc::new(PeerClient::new(address, TaskPriority::Foreground));
         let tasks: Vec<_> = (0..i32::try_from(IN_FLIGHT_MAX).unwrap())
             .map(|id| {
                 let peer = peer.clone();
-                spawn(Class::Foreground, async move { peer.call(&request(id), 0, SECOND * 10).await.is_ok() })
+                spawn(TaskPriority::Foreground, async move { peer.call(&request(id), 0, SECOND * 10).await.is_ok() })
             })
             .collect();
         sleep(SECOND).await;
         let late = call(&peer, 7).await;
-        let mut answered = 0;
+        let mut succeeded = 0;
         for task in tasks {
-            answered += usize::from(task.await);
+            succeeded += usize::from(task.await);
         }
-        (late, answered)
+        (late, succeeded)
     };
-    let (late, answered) = world.block_on(&client, MINUTE, asking).unwrap();
+    let (late, succeeded) = world.block_on(&client, MINUTE, requests).unwrap();
     assert!(matches!(late, Err(RpcError::TimedOut { .. })), "{late:?}");
-    assert_eq!(answered, IN_FLIGHT_MAX);
+    assert_eq!(succeeded, IN_FLIGHT_MAX);
     drop(serving);
 }
 
@@ -203,11 +203,11 @@ fn request_that_times_out_before_it_is_sent_does_not_close_the_connection() {
 fn client_connects_once_an_unreachable_peer_starts() {
     let world = World::new(3);
     let (server, client) = (world.machine("server"), world.machine("client"));
-    let address = peer_of(&server);
+    let address = address_of(&server);
     let log = Rc::new(RefCell::new(Vec::new()));
     let failures = log.clone();
-    let asking = world.spawn_client(&client, async move {
-        let peer = Peer::new(address, Class::Foreground);
+    let requests = world.spawn_client(&client, async move {
+        let peer = PeerClient::new(address, TaskPriority::Foreground);
         loop {
             match call(&peer, 7).await {
                 Ok(id) => return id,
@@ -221,12 +221,12 @@ fn client_connects_once_an_unreachable_peer_starts() {
     assert!(log.borrow().iter().all(|error| matches!(error, RpcError::Unreachable { .. })), "{:?}", log.borrow());
     let serving = world.spawn_client(&server, async move {
         let (stream, _) = listen().await.accept().await.unwrap();
-        let asked = next(&stream, &mut BytesMut::new()).await.unwrap();
-        stream.send(answer(asked)).await.unwrap();
+        let received_request = read_request(&stream, &mut BytesMut::new()).await.unwrap();
+        stream.send(response(received_request)).await.unwrap();
         sleep(SECOND).await;
     });
-    world.run_until(SECOND * 3, |_| asking.is_done()).unwrap();
-    assert_eq!(asking.take(), Some(70));
+    world.run_until(SECOND * 3, |_| requests.is_done()).unwrap();
+    assert_eq!(requests.take(), Some(70));
     drop(serving);
 }
 
@@ -237,20 +237,20 @@ fn lost_connection_fails_only_in_flight_requests() {
     let serving = world.spawn_client(&server, async move {
         let listener = listen().await;
         let (stream, _) = listener.accept().await.unwrap();
-        next(&stream, &mut BytesMut::new()).await.unwrap();
+        read_request(&stream, &mut BytesMut::new()).await.unwrap();
         // Send a response length that exceeds the limit.
         stream.send(Bytes::from_static(&[0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 0])).await.unwrap();
         let (stream, _) = listener.accept().await.unwrap();
-        let asked = next(&stream, &mut BytesMut::new()).await.unwrap();
-        stream.send(answer(asked)).await.unwrap();
+        let received_request = read_request(&stream, &mut BytesMut::new()).await.unwrap();
+        stream.send(response(received_request)).await.unwrap();
         sleep(SECOND).await;
     });
-    let address = peer_of(&server);
-    let asking = async move {
-        let peer = Peer::new(address, Class::Foreground);
+    let address = address_of(&server);
+    let requests = async move {
+        let peer = PeerClient::new(address, TaskPriority::Foreground);
         (call(&peer, 1).await, call(&peer, 2).await)
     };
-    let (first, second) = world.block_on(&client, MINUTE, asking).unwrap();
+    let (first, second) = world.block_on(&client, MINUTE, requests).unwrap();
     assert!(matches!(first, Err(RpcError::Disconnected { .. })), "{first:?}");
     assert_eq!(second.unwrap(), 20);
     drop(serving);
@@ -264,16 +264,16 @@ fn forwarded_response_has_the_original_correlation_id() {
         let (stream, _) = listen().await.accept().await.unwrap();
         let mut buffer = BytesMut::new();
         let mut ids = Vec::new();
-        while let Some(asked) = next(&stream, &mut buffer).await {
-            ids.push(asked.correlation_id);
-            stream.send(answer(asked)).await.unwrap();
+        while let Some(received_request) = read_request(&stream, &mut buffer).await {
+            ids.push(received_request.correlation_id);
+            stream.send(response(received_request)).await.unwrap();
         }
         ids
     });
-    let address = peer_of(&server);
-    let asking = async move {
-        let peer = Peer::new(address, Class::Foreground);
-        let mut answers = Vec::new();
+    let address = address_of(&server);
+    let requests = async move {
+        let peer = PeerClient::new(address, TaskPriority::Foreground);
+        let mut responses = Vec::new();
         for broker_id in [3, 4] {
             let header = RequestHeader {
                 api_key: ApiKey::AllocateProducerIds,
@@ -282,13 +282,13 @@ fn forwarded_response_has_the_original_correlation_id() {
                 client_id: Some("test".into()),
             };
             let frame = encode_request(&header, &request(broker_id)).unwrap();
-            answers.push(peer.forward(frame.slice(LENGTH_BYTES..), SECOND).await.unwrap());
+            responses.push(peer.forward(frame.slice(LENGTH_BYTES..), SECOND).await.unwrap());
         }
-        answers
+        responses
     };
-    let answers = world.block_on(&client, MINUTE, asking).unwrap();
-    for (frame, broker_id) in answers.iter().zip([3, 4]) {
-        assert_eq!(*frame, answer(Asked { correlation_id: 77, broker_id }));
+    let responses = world.block_on(&client, MINUTE, requests).unwrap();
+    for (frame, broker_id) in responses.iter().zip([3, 4]) {
+        assert_eq!(*frame, response(ReceivedRequest { correlation_id: 77, broker_id }));
     }
     world.run_until(MINUTE, |_| serving.is_done()).unwrap();
     assert_eq!(serving.take(), Some(vec![0, 1]), "correlation IDs on a connection are unique");

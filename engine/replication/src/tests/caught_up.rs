@@ -6,7 +6,7 @@ use super::*;
 
 /// Simulates a steady load of one record per millisecond. An object is frozen every 10 ms and takes 5 ms to upload, 4
 /// ms to download and 1 ms to write. The follower fetches after each response and each write.
-struct Steady {
+struct SteadyLoad {
     leader: LeaderState,
     follower_end: i64,
     fetches: u64,
@@ -17,11 +17,11 @@ struct Steady {
     longest_lag: Duration,
 }
 
-impl Steady {
+impl SteadyLoad {
     fn fetch(&mut self, now_ms: u64) {
         let now = ms(now_ms);
         self.fetches += 1;
-        let stored = self.leader.stored().get();
+        let stored = self.leader.written_offset().get();
         if self.follower_end >= stored {
             self.kafka_caught_up = now;
         } else if self.follower_end >= self.kafka_previous.0 {
@@ -30,14 +30,14 @@ impl Steady {
         self.kafka_previous = (stored, now);
         let fetch = checked(fetch(OTHER, (1, self.fetches), self.follower_end), &self.leader, stored);
         self.leader.on_follower_fetch(&fetch, now);
-        let caught_up = self.leader.progress(OTHER).and_then(|follower| follower.caught_up()).expect("in the ISR");
+        let caught_up = self.leader.progress(OTHER).and_then(|follower| follower.last_caught_up()).expect("in the ISR");
         self.longest_lag = self.longest_lag.max(now.saturating_sub(caught_up));
     }
 }
 
 #[test]
 fn steady_load_keeps_remote_wal_follower_in_isr_unlike_kafka_rule() {
-    let mut run = Steady {
+    let mut run = SteadyLoad {
         leader: LeaderState::new(leadership(&[OTHER], 0), ms(0)),
         follower_end: 0,
         fetches: 0,
@@ -47,7 +47,7 @@ fn steady_load_keeps_remote_wal_follower_in_isr_unlike_kafka_rule() {
     };
     for now in 1..=180_000_u64 {
         let stored = i64::try_from(now).expect("small");
-        run.leader.on_stored(at(stored), ms(now));
+        run.leader.on_written(at(stored), ms(now));
         match now % 10 {
             // The follower finishes writing the object that was frozen 10 ms ago.
             0 if now >= 20 => {
@@ -58,7 +58,7 @@ fn steady_load_keeps_remote_wal_follower_in_isr_unlike_kafka_rule() {
             5 if now >= 20 => run.fetch(now),
             _ => {}
         }
-        assert_eq!(run.leader.isr_shrink(ms(now)), None, "dropped after {now} ms");
+        assert_eq!(run.leader.maybe_shrink_isr(ms(now)), None, "dropped after {now} ms");
     }
     assert!(run.longest_lag <= ms(40), "{:?}", run.longest_lag);
     assert!(ms(180_000) - run.kafka_caught_up > LAG_MAX, "Kafka's rule should have removed the follower");
@@ -68,25 +68,25 @@ fn steady_load_keeps_remote_wal_follower_in_isr_unlike_kafka_rule() {
 #[test]
 fn stalled_follower_leaves_isr_after_lag_time() {
     let mut leader = LeaderState::new(leadership(&[OTHER], 100), ms(0));
-    let taken = checked(fetch(OTHER, (1, 1), 40), &leader, 100);
-    leader.on_follower_fetch(&taken, ms(10));
+    let request = checked(fetch(OTHER, (1, 1), 40), &leader, 100);
+    leader.on_follower_fetch(&request, ms(10));
     for now in [10_000, 20_000, 30_000] {
         let again = checked(fetch(OTHER, (1, now), 40), &leader, 100);
         leader.on_follower_fetch(&again, ms(now));
-        assert_eq!(leader.isr_shrink(ms(now)), None);
+        assert_eq!(leader.maybe_shrink_isr(ms(now)), None);
     }
-    let proposal = leader.isr_shrink(ms(30_001)).expect("the follower exceeded the lag time");
+    let proposal = leader.maybe_shrink_isr(ms(30_001)).expect("the follower exceeded the lag time");
     assert_eq!(proposal.isr, [(ME, registration(ME))]);
     assert_eq!(leader.high_watermark(), at(40));
-    assert_eq!(leader.isr_shrink(ms(30_002)), None, "one proposal at a time");
+    assert_eq!(leader.maybe_shrink_isr(ms(30_002)), None, "one proposal at a time");
 }
 
 #[test]
 fn caught_up_follower_stays_in_isr_while_idle() {
     let mut leader = LeaderState::new(leadership(&[OTHER], 100), ms(0));
-    let taken = checked(fetch(OTHER, (1, 1), 100), &leader, 100);
-    leader.on_follower_fetch(&taken, ms(10));
-    assert_eq!(leader.isr_shrink(ms(3_600_000)), None);
+    let request = checked(fetch(OTHER, (1, 1), 100), &leader, 100);
+    leader.on_follower_fetch(&request, ms(10));
+    assert_eq!(leader.maybe_shrink_isr(ms(3_600_000)), None);
 }
 
 #[test]
@@ -97,10 +97,10 @@ fn slow_follower_eventually_leaves_isr() {
     for second in 1..=200_u64 {
         let now = ms(second * 1000);
         let produced = i64::try_from(second).expect("small") * 1000;
-        leader.on_stored(at(produced), now);
-        let taken = checked(fetch(OTHER, (1, second), produced / 2), &leader, produced);
-        leader.on_follower_fetch(&taken, now);
-        if dropped.is_none() && leader.isr_shrink(now).is_some() {
+        leader.on_written(at(produced), now);
+        let request = checked(fetch(OTHER, (1, second), produced / 2), &leader, produced);
+        leader.on_follower_fetch(&request, now);
+        if dropped.is_none() && leader.maybe_shrink_isr(now).is_some() {
             dropped = Some(second);
         }
     }

@@ -1,10 +1,12 @@
 //! Tests the leader's choice between references, direct replication and waiting (R9, R12).
 
-use super::super::fetch_plan::{BytesReason, Plan, ReplyBudget, Situation, first_lacked, plan};
-use super::super::progress::HandedBy;
-use super::super::read_ahead::Through;
-use super::super::upload::{GaveUp, UploadProgress};
-use super::super::wal_index::{HeldLog, WalIndex};
+use super::super::fetch_plan::{
+    FallbackReason, FetchPlan, FetchPlanContext, ResponseBudget, first_missing_object, plan,
+};
+use super::super::progress::DeliveryMode;
+use super::super::read_ahead::ReadAheadLimit;
+use super::super::upload::{UploadProgress, UploadTimedOut};
+use super::super::wal_index::{LocalLogRange, WalIndex};
 use super::*;
 
 pub(super) const FALLBACK: Duration = Duration::from_millis(1000);
@@ -15,7 +17,7 @@ pub(super) struct Case {
     index: WalIndex,
     appended: i64,
     /// The read-ahead limit for a lagging follower.
-    pub(super) through: u64,
+    pub(super) read_ahead_limit: u64,
 }
 
 impl Case {
@@ -27,7 +29,7 @@ impl Case {
             upload: Some(UploadProgress::new(Offset::ZERO, FALLBACK)),
             index,
             appended: stored,
-            through: u64::MAX,
+            read_ahead_limit: u64::MAX,
         }
     }
 
@@ -37,153 +39,156 @@ impl Case {
 
     pub(super) fn publish(&mut self, slice: IndexedSlice) {
         let epochs = one_epoch();
-        let held = HeldLog { local_start: Offset::ZERO, appended: at(self.appended), epochs: &epochs };
-        self.index.insert(key(), 1, slice, held, ms(0));
-        self.upload().published(slice.base, slice.next);
+        let log_range = LocalLogRange { local_start: Offset::ZERO, log_end_offset: at(self.appended), epochs: &epochs };
+        self.index.insert(key(), 1, slice, log_range, ms(0));
+        self.upload().on_published(slice.base, slice.next);
     }
 
-    pub(super) fn ask(&mut self, asked: ReplicaFetch, now: u64) -> Plan {
-        self.ask_within(asked, now, &mut ReplyBudget::new(1 << 20))
+    pub(super) fn handle_fetch(&mut self, request: ReplicaFetch, now: u64) -> FetchPlan {
+        self.handle_fetch_within(request, now, &mut ResponseBudget::new(1 << 20))
     }
 
     /// Applies a fetch and returns the sequence number of the first object that the follower needs.
-    fn lacks(&mut self, asked: ReplicaFetch, now: u64) -> Option<u64> {
-        let taken = checked(asked, &self.leader, self.appended);
-        self.leader.on_follower_fetch(&taken, ms(now));
-        first_lacked(&taken, self.situation(now))
+    fn first_missing(&mut self, request: ReplicaFetch, now: u64) -> Option<u64> {
+        let validated = checked(request, &self.leader, self.appended);
+        self.leader.on_follower_fetch(&validated, ms(now));
+        first_missing_object(&validated, self.context(now))
     }
 
-    fn situation(&self, now: u64) -> Situation<'_> {
-        Situation {
+    fn context(&self, now: u64) -> FetchPlanContext<'_> {
+        FetchPlanContext {
             key: key(),
             leader: &self.leader,
             follower: self.leader.progress(OTHER),
             upload: self.upload.as_ref(),
             index: &self.index,
             bytes_max: 1 << 20,
-            through: Through { plain: self.through, ..Through::default() },
+            read_ahead_limit: ReadAheadLimit { plain: self.read_ahead_limit, ..ReadAheadLimit::default() },
             fallback_after: FALLBACK,
             now: ms(now),
         }
     }
 
-    fn ask_within(&mut self, asked: ReplicaFetch, now: u64, budget: &mut ReplyBudget) -> Plan {
-        let taken = checked(asked, &self.leader, self.appended);
-        self.leader.on_follower_fetch(&taken, ms(now));
-        let plan = plan(&taken, self.situation(now), budget);
-        let given = match &plan {
-            Plan::References(slices) => slices.last().map(|slice| (slice.next, HandedBy::Reference)),
-            Plan::Bytes { below, .. } => Some((*below, HandedBy::Bytes)),
-            Plan::Empty { .. } => None,
+    fn handle_fetch_within(&mut self, request: ReplicaFetch, now: u64, budget: &mut ResponseBudget) -> FetchPlan {
+        let validated = checked(request, &self.leader, self.appended);
+        self.leader.on_follower_fetch(&validated, ms(now));
+        let plan = plan(&validated, self.context(now), budget);
+        let sent = match &plan {
+            FetchPlan::References(slices) => slices.last().map(|slice| (slice.next, DeliveryMode::Reference)),
+            FetchPlan::Direct { below, .. } => Some((*below, DeliveryMode::Direct)),
+            FetchPlan::Empty { .. } => None,
         };
-        if let Some(given) = given {
-            self.leader.on_handed(OTHER, asked.place, given, ms(now));
+        if let Some(sent) = sent {
+            self.leader.on_response_sent(OTHER, request.place, sent, ms(now));
         }
         plan
     }
 }
 
-fn bytes(from: i64, below: i64, why: BytesReason) -> Plan {
-    Plan::Bytes { from: at(from), below: at(below), why }
+fn bytes(from: i64, below: i64, reason: FallbackReason) -> FetchPlan {
+    FetchPlan::Direct { from: at(from), below: at(below), reason }
 }
 
 #[test]
 fn reference_is_sent_once_per_session() {
     let mut case = Case::new(20);
-    case.upload().lend(at(20), ms(0));
+    case.upload().on_enqueued(at(20), ms(0));
     case.publish(slice(1, 0, 10));
     case.publish(slice(2, 10, 20));
-    assert_eq!(case.ask(fetch(OTHER, (1, 1), 0), 1), Plan::References(vec![slice(1, 0, 10), slice(2, 10, 20)]));
-    assert_eq!(case.ask(fetch(OTHER, (1, 2), 0), 2), Plan::Empty { until: Some(ms(1001)) });
     assert_eq!(
-        case.ask(fetch(OTHER, (1, 3), 10), 3),
-        Plan::Empty { until: Some(ms(1003)) },
+        case.handle_fetch(fetch(OTHER, (1, 1), 0), 1),
+        FetchPlan::References(vec![slice(1, 0, 10), slice(2, 10, 20)])
+    );
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 2), 0), 2), FetchPlan::Empty { until: Some(ms(1001)) });
+    assert_eq!(
+        case.handle_fetch(fetch(OTHER, (1, 3), 10), 3),
+        FetchPlan::Empty { until: Some(ms(1003)) },
         "progress restarts the timer"
     );
     // A new session gets the unwritten references again.
-    assert_eq!(case.ask(fetch(OTHER, (2, 1), 10), 4), Plan::References(vec![slice(2, 10, 20)]));
-    assert_eq!(case.ask(fetch(OTHER, (2, 2), 20), 5), Plan::Empty { until: None });
+    assert_eq!(case.handle_fetch(fetch(OTHER, (2, 1), 10), 4), FetchPlan::References(vec![slice(2, 10, 20)]));
+    assert_eq!(case.handle_fetch(fetch(OTHER, (2, 2), 20), 5), FetchPlan::Empty { until: None });
 }
 
 #[test]
 fn further_references_do_not_delay_fallback_for_stalled_follower() {
     let mut case = Case::new(20);
-    case.upload().lend(at(20), ms(0));
+    case.upload().on_enqueued(at(20), ms(0));
     case.publish(slice(1, 0, 10));
-    assert_eq!(case.ask(fetch(OTHER, (1, 1), 0), 1), Plan::References(vec![slice(1, 0, 10)]));
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 1), 0), 1), FetchPlan::References(vec![slice(1, 0, 10)]));
     case.publish(slice(2, 10, 20));
-    assert_eq!(case.ask(fetch(OTHER, (1, 2), 0), 600), Plan::References(vec![slice(2, 10, 20)]));
-    assert_eq!(case.ask(fetch(OTHER, (1, 3), 0), 1001), bytes(0, 20, BytesReason::NoProgress));
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 2), 0), 600), FetchPlan::References(vec![slice(2, 10, 20)]));
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 3), 0), 1001), bytes(0, 20, FallbackReason::NoProgress));
 }
 
 #[test]
 fn pending_upload_is_awaited_until_fallback_time() {
     let mut case = Case::new(20);
-    case.upload().lend(at(20), ms(100));
-    assert_eq!(case.ask(fetch(OTHER, (1, 1), 0), 200), Plan::Empty { until: Some(ms(1100)) });
-    assert_eq!(case.ask(fetch(OTHER, (1, 2), 0), 1100), bytes(0, 20, BytesReason::UploadLate));
+    case.upload().on_enqueued(at(20), ms(100));
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 1), 0), 200), FetchPlan::Empty { until: Some(ms(1100)) });
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 2), 0), 1100), bytes(0, 20, FallbackReason::UploadLate));
 }
 
 #[test]
 fn upload_timeout_falls_back_until_an_upload_succeeds() {
     let mut case = Case::new(20);
-    case.upload().lend(at(20), ms(0));
-    assert_eq!(case.upload().give_up_if_due(at(20), ms(1000)), GaveUp::Yes);
-    assert_eq!(case.ask(fetch(OTHER, (1, 1), 0), 1001), bytes(0, 20, BytesReason::UploadLate));
+    case.upload().on_enqueued(at(20), ms(0));
+    assert_eq!(case.upload().abandon_if_overdue(at(20), ms(1000)), UploadTimedOut::Yes);
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 1), 0), 1001), bytes(0, 20, FallbackReason::UploadLate));
     // New records are also sent directly, without waiting for their upload.
     case.appended = 30;
-    case.leader.on_stored(at(30), ms(1010));
-    case.upload().lend(at(30), ms(1010));
-    assert_eq!(case.ask(fetch(OTHER, (1, 2), 20), 1011), bytes(20, 30, BytesReason::UploadLate));
+    case.leader.on_written(at(30), ms(1010));
+    case.upload().on_enqueued(at(30), ms(1010));
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 2), 20), 1011), bytes(20, 30, FallbackReason::UploadLate));
     case.publish(slice(5, 20, 30));
     case.appended = 40;
-    case.leader.on_stored(at(40), ms(1020));
-    case.upload().lend(at(40), ms(1020));
-    assert_eq!(case.ask(fetch(OTHER, (1, 3), 30), 1021), Plan::Empty { until: Some(ms(2020)) });
+    case.leader.on_written(at(40), ms(1020));
+    case.upload().on_enqueued(at(40), ms(1020));
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 3), 30), 1021), FetchPlan::Empty { until: Some(ms(2020)) });
     case.publish(slice(6, 30, 40));
-    assert_eq!(case.ask(fetch(OTHER, (1, 4), 30), 1022), Plan::References(vec![slice(6, 30, 40)]));
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 4), 30), 1022), FetchPlan::References(vec![slice(6, 30, 40)]));
 }
 
 #[test]
 fn direct_replication_fills_gap_only_up_to_next_slice() {
     let mut case = Case::new(40);
-    case.upload().lend(at(10), ms(0));
+    case.upload().on_enqueued(at(10), ms(0));
     case.publish(slice(1, 0, 10));
     case.upload().skip_to(at(20));
-    case.upload().lend(at(40), ms(0));
+    case.upload().on_enqueued(at(40), ms(0));
     case.publish(slice(2, 20, 40));
-    assert_eq!(case.ask(fetch(OTHER, (1, 1), 10), 1), bytes(10, 20, BytesReason::Behind));
-    assert_eq!(case.ask(fetch(OTHER, (1, 2), 20), 2), Plan::References(vec![slice(2, 20, 40)]));
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 1), 10), 1), bytes(10, 20, FallbackReason::Behind));
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 2), 20), 2), FetchPlan::References(vec![slice(2, 20, 40)]));
 }
 
 #[test]
 fn leader_honors_requested_fallback_and_then_resumes_references() {
     let mut case = Case::new(30);
-    case.upload().lend(at(30), ms(0));
+    case.upload().on_enqueued(at(30), ms(0));
     case.publish(slice(1, 0, 10));
     case.publish(slice(2, 10, 30));
-    assert!(matches!(case.ask(fetch(OTHER, (1, 1), 0), 1), Plan::References(_)));
-    let mut asked = fetch(OTHER, (1, 2), 0);
-    asked.bytes_until = Some(at(10));
-    assert_eq!(case.ask(asked, 2), bytes(0, 30, BytesReason::BytesUntil));
+    assert!(matches!(case.handle_fetch(fetch(OTHER, (1, 1), 0), 1), FetchPlan::References(_)));
+    let mut request = fetch(OTHER, (1, 2), 0);
+    request.fallback_until = Some(at(10));
+    assert_eq!(case.handle_fetch(request, 2), bytes(0, 30, FallbackReason::FollowerRequested));
     // The batches are in flight, so they are not sent again while the follower writes them.
-    asked.place.number = 3;
-    assert!(matches!(case.ask(asked, 3), Plan::Empty { until: Some(_) }));
-    case.leader.on_stored(at(40), ms(4));
+    request.place.number = 3;
+    assert!(matches!(case.handle_fetch(request, 3), FetchPlan::Empty { until: Some(_) }));
+    case.leader.on_written(at(40), ms(4));
     case.appended = 40;
-    case.upload().lend(at(40), ms(4));
+    case.upload().on_enqueued(at(40), ms(4));
     case.publish(slice(3, 30, 40));
-    assert_eq!(case.ask(fetch(OTHER, (1, 4), 30), 5), Plan::References(vec![slice(3, 30, 40)]));
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 4), 30), 5), FetchPlan::References(vec![slice(3, 30, 40)]));
 }
 
 #[test]
 fn references_without_progress_fall_back_to_direct_replication() {
     let mut case = Case::new(20);
-    case.upload().lend(at(20), ms(0));
+    case.upload().on_enqueued(at(20), ms(0));
     case.publish(slice(1, 0, 20));
-    assert!(matches!(case.ask(fetch(OTHER, (1, 1), 0), 1), Plan::References(_)));
-    assert!(matches!(case.ask(fetch(OTHER, (1, 2), 0), 1000), Plan::Empty { .. }));
-    assert_eq!(case.ask(fetch(OTHER, (1, 3), 0), 1001), bytes(0, 20, BytesReason::NoProgress));
+    assert!(matches!(case.handle_fetch(fetch(OTHER, (1, 1), 0), 1), FetchPlan::References(_)));
+    assert!(matches!(case.handle_fetch(fetch(OTHER, (1, 2), 0), 1000), FetchPlan::Empty { .. }));
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 3), 0), 1001), bytes(0, 20, FallbackReason::NoProgress));
 }
 
 #[test]
@@ -191,69 +196,76 @@ fn without_remote_wal_written_records_are_sent_directly() {
     let mut case = Case::new(20);
     case.upload = None;
     case.appended = 25;
-    assert_eq!(case.ask(fetch(OTHER, (1, 1), 0), 1), bytes(0, 20, BytesReason::NoReferences));
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 1), 0), 1), bytes(0, 20, FallbackReason::NoReferences));
     assert_eq!(
-        case.ask(fetch(OTHER, (1, 2), 0), 2),
-        Plan::Empty { until: Some(ms(1001)) },
+        case.handle_fetch(fetch(OTHER, (1, 2), 0), 2),
+        FetchPlan::Empty { until: Some(ms(1001)) },
         "the batches are in flight"
     );
-    assert_eq!(case.ask(fetch(OTHER, (1, 3), 20), 3), Plan::Empty { until: None });
-    assert_eq!(case.ask(fetch(OTHER, (2, 1), 0), 4), bytes(0, 20, BytesReason::NoReferences), "a new session");
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 3), 20), 3), FetchPlan::Empty { until: None });
+    assert_eq!(
+        case.handle_fetch(fetch(OTHER, (2, 1), 0), 4),
+        bytes(0, 20, FallbackReason::NoReferences),
+        "a new session"
+    );
     let mut case = Case::new(20);
-    case.upload().lend(at(20), ms(0));
+    case.upload().on_enqueued(at(20), ms(0));
     case.publish(slice(1, 0, 20));
-    let mut asked = fetch(OTHER, (1, 1), 0);
-    asked.wants = Wants::Bytes;
-    assert_eq!(case.ask(asked, 1), bytes(0, 20, BytesReason::NoReferences));
+    let mut request = fetch(OTHER, (1, 1), 0);
+    request.wants = FetchPreference::Bytes;
+    assert_eq!(case.handle_fetch(request, 1), bytes(0, 20, FallbackReason::NoReferences));
 }
 
 #[test]
 fn first_object_over_budget_ends_response_for_all_partitions() {
     let mut case = Case::new(80);
-    case.upload().lend(at(80), ms(0));
+    case.upload().on_enqueued(at(80), ms(0));
     // Each object has 100,000 bytes, so ten fit in the 1 MiB limit.
     for sequence in 0..20 {
         let base = i64::try_from(sequence).expect("few") * 4;
         case.publish(slice(sequence, base, base + 4));
     }
-    let mut budget = ReplyBudget::new(1);
-    let plan = case.ask_within(fetch(OTHER, (1, 1), 0), 1, &mut budget);
-    assert!(matches!(plan, Plan::References(slices) if slices.len() == 10));
+    let mut budget = ResponseBudget::new(1);
+    let plan = case.handle_fetch_within(fetch(OTHER, (1, 1), 0), 1, &mut budget);
+    assert!(matches!(plan, FetchPlan::References(slices) if slices.len() == 10));
     assert_eq!(budget.bytes_left(), 1, "references do not consume the record byte budget");
-    let again = case.ask_within(fetch(OTHER, (2, 1), 0), 2, &mut budget);
-    assert!(matches!(again, Plan::References(slices) if slices.len() == 10), "the objects are already in the response");
-    let further = case.ask_within(fetch(OTHER, (3, 1), 40), 3, &mut budget);
-    assert_eq!(further, Plan::Empty { until: None });
+    let again = case.handle_fetch_within(fetch(OTHER, (2, 1), 0), 2, &mut budget);
+    assert!(
+        matches!(again, FetchPlan::References(slices) if slices.len() == 10),
+        "the objects are already in the response"
+    );
+    let further = case.handle_fetch_within(fetch(OTHER, (3, 1), 40), 3, &mut budget);
+    assert_eq!(further, FetchPlan::Empty { until: None });
 }
 
 #[test]
 fn lagging_follower_gets_references_up_to_read_ahead_limit() {
     let mut case = Case::new(40);
-    case.upload().lend(at(40), ms(0));
+    case.upload().on_enqueued(at(40), ms(0));
     for (sequence, base) in [(5, 0), (6, 10), (9, 20), (12, 30)] {
         case.publish(slice(sequence, base, base + 10));
     }
-    case.through = 9;
+    case.read_ahead_limit = 9;
     let behind = 20_000;
-    let plan = case.ask(fetch(OTHER, (1, 1), 0), behind);
-    assert_eq!(plan, Plan::References(vec![slice(5, 0, 10), slice(6, 10, 20), slice(9, 20, 30)]));
-    assert_eq!(case.lacks(fetch(OTHER, (1, 2), 10), behind + 1), Some(6));
-    assert_eq!(case.ask(fetch(OTHER, (1, 3), 30), behind + 2), Plan::Empty { until: None });
-    assert_eq!(case.lacks(fetch(OTHER, (1, 4), 30), behind + 3), Some(12));
-    case.through = 12;
-    assert_eq!(case.ask(fetch(OTHER, (1, 5), 30), behind + 4), Plan::References(vec![slice(12, 30, 40)]));
+    let plan = case.handle_fetch(fetch(OTHER, (1, 1), 0), behind);
+    assert_eq!(plan, FetchPlan::References(vec![slice(5, 0, 10), slice(6, 10, 20), slice(9, 20, 30)]));
+    assert_eq!(case.first_missing(fetch(OTHER, (1, 2), 10), behind + 1), Some(6));
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 3), 30), behind + 2), FetchPlan::Empty { until: None });
+    assert_eq!(case.first_missing(fetch(OTHER, (1, 4), 30), behind + 3), Some(12));
+    case.read_ahead_limit = 12;
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 5), 30), behind + 4), FetchPlan::References(vec![slice(12, 30, 40)]));
     // A stalled partition does not hold back the others.
-    assert_eq!(case.lacks(fetch(OTHER, (1, 6), 30), behind + 400), None);
-    assert_eq!(case.lacks(fetch(OTHER, (1, 7), 40), behind + 401), None, "the follower is caught up");
-    case.through = 0;
+    assert_eq!(case.first_missing(fetch(OTHER, (1, 6), 30), behind + 400), None);
+    assert_eq!(case.first_missing(fetch(OTHER, (1, 7), 40), behind + 401), None, "the follower is caught up");
+    case.read_ahead_limit = 0;
     case.appended = 50;
-    case.leader.on_stored(at(50), ms(behind + 402));
-    case.upload().lend(at(50), ms(behind + 402));
+    case.leader.on_written(at(50), ms(behind + 402));
+    case.upload().on_enqueued(at(50), ms(behind + 402));
     case.publish(slice(13, 40, 50));
-    let plan = case.ask(fetch(OTHER, (1, 8), 40), behind + 403);
+    let plan = case.handle_fetch(fetch(OTHER, (1, 8), 40), behind + 403);
     assert_eq!(
         plan,
-        Plan::References(vec![slice(13, 40, 50)]),
+        FetchPlan::References(vec![slice(13, 40, 50)]),
         "a recently caught-up follower is exempt from the limit"
     );
 }
@@ -261,14 +273,14 @@ fn lagging_follower_gets_references_up_to_read_ahead_limit() {
 #[test]
 fn shards_share_the_object_limit_of_a_response() {
     let mut case = Case::new(100);
-    case.upload().lend(at(100), ms(0));
+    case.upload().on_enqueued(at(100), ms(0));
     for base in 0..100 {
         let slice = slice(u64::try_from(base).expect("few"), base, base + 1);
         case.publish(IndexedSlice { object: ObjectReference { object_length: 300, ..slice.object }, ..slice });
     }
-    let mut budget = ReplyBudget::new(1 << 20).shared(15);
-    let plan = case.ask_within(fetch(OTHER, (1, 1), 0), 1, &mut budget);
-    assert!(matches!(plan, Plan::References(slices) if slices.len() == 64), "a sixteenth of 1024");
+    let mut budget = ResponseBudget::new(1 << 20).shared(15);
+    let plan = case.handle_fetch_within(fetch(OTHER, (1, 1), 0), 1, &mut budget);
+    assert!(matches!(plan, FetchPlan::References(slices) if slices.len() == 64), "a sixteenth of 1024");
 }
 
 #[test]
@@ -277,11 +289,11 @@ fn slices_of_older_epoch_use_direct_replication() {
     let mut old = slice(1, 0, 10);
     old.leader_epoch = LeaderEpoch::new(2);
     let epochs = EpochCache::of(&[(2, 0), (3, 10)]);
-    let held = HeldLog { local_start: Offset::ZERO, appended: at(20), epochs: &epochs };
-    case.index.insert(key(), 1, old, held, ms(0));
+    let log_range = LocalLogRange { local_start: Offset::ZERO, log_end_offset: at(20), epochs: &epochs };
+    case.index.insert(key(), 1, old, log_range, ms(0));
     case.upload = Some(UploadProgress::new(at(10), FALLBACK));
-    case.upload().lend(at(20), ms(0));
-    assert_eq!(case.ask(fetch(OTHER, (1, 1), 0), 1), bytes(0, 10, BytesReason::Behind));
+    case.upload().on_enqueued(at(20), ms(0));
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 1), 0), 1), bytes(0, 10, FallbackReason::Behind));
 }
 
 #[test]
@@ -301,21 +313,21 @@ fn gets_eighty_megabytes_in_parts(end: u32) {
         IndexedSlice { object: whole, start: 200, end, raw_length: 8 << 20, ..slice(sequence, base, base + 10) }
     };
     let mut case = Case::new(100);
-    case.upload().lend(at(100), ms(0));
+    case.upload().on_enqueued(at(100), ms(0));
     for number in 0..10 {
         case.publish(megabytes(number, i64::try_from(number).expect("few") * 10));
     }
-    let (mut given, mut stored) = (0, 0);
+    let (mut sent, mut stored) = (0, 0);
     for request in 1..40 {
-        let mut budget = ReplyBudget::new(1 << 20);
-        match case.ask_within(fetch(OTHER, (1, request), stored), request, &mut budget) {
-            Plan::References(slices) => given += slices.len(),
-            Plan::Empty { .. } => {
-                assert!((1..=4).contains(&given), "{given} objects of 8 MiB are in flight");
+        let mut budget = ResponseBudget::new(1 << 20);
+        match case.handle_fetch_within(fetch(OTHER, (1, request), stored), request, &mut budget) {
+            FetchPlan::References(slices) => sent += slices.len(),
+            FetchPlan::Empty { .. } => {
+                assert!((1..=4).contains(&sent), "{sent} objects of 8 MiB are in flight");
                 stored += 10;
-                given -= 1;
+                sent -= 1;
             }
-            Plan::Bytes { .. } => panic!("unexpected fallback to direct replication"),
+            FetchPlan::Direct { .. } => panic!("unexpected fallback to direct replication"),
         }
         if stored == 100 {
             return;

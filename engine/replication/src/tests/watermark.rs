@@ -3,29 +3,29 @@
 
 use std::collections::BTreeMap;
 
-use super::super::leader::{AcksAll, IsrProposal, PartitionChange};
-use super::super::progress::FetchVerdict;
+use super::super::leader::{AcksAllStatus, IsrProposal, PartitionChange};
+use super::super::progress::FetchOutcome;
 use super::*;
 
 #[test]
 fn high_watermark_waits_for_every_isr_member() {
     let mut leader = LeaderState::new(leadership(&[OTHER, THIRD], 100), ms(0));
-    let taken = checked(fetch(OTHER, (1, 1), 80), &leader, 100);
-    assert_eq!(leader.on_follower_fetch(&taken, ms(1)), FetchVerdict::Taken { high_watermark: None });
-    let taken = checked(fetch(THIRD, (1, 1), 60), &leader, 100);
-    let verdict = leader.on_follower_fetch(&taken, ms(2));
-    assert_eq!(verdict, FetchVerdict::Taken { high_watermark: Some(at(60)) });
-    assert_eq!(leader.acks_all(at(60)), AcksAll::Ready);
-    assert_eq!(leader.acks_all(at(61)), AcksAll::Waiting);
+    let validated = checked(fetch(OTHER, (1, 1), 80), &leader, 100);
+    assert_eq!(leader.on_follower_fetch(&validated, ms(1)), FetchOutcome::Accepted { high_watermark: None });
+    let validated = checked(fetch(THIRD, (1, 1), 60), &leader, 100);
+    let verdict = leader.on_follower_fetch(&validated, ms(2));
+    assert_eq!(verdict, FetchOutcome::Accepted { high_watermark: Some(at(60)) });
+    assert_eq!(leader.acks_all(at(60)), AcksAllStatus::Ready);
+    assert_eq!(leader.acks_all(at(61)), AcksAllStatus::Waiting);
 }
 
 #[test]
 fn follower_may_be_ahead_of_leader_written_offset() {
     let mut leader = LeaderState::new(leadership(&[OTHER], 100), ms(0));
-    let taken = checked(fetch(OTHER, (1, 1), 120), &leader, 120);
-    let verdict = leader.on_follower_fetch(&taken, ms(1));
-    assert_eq!(verdict, FetchVerdict::Taken { high_watermark: Some(at(100)) });
-    assert_eq!(leader.on_stored(at(120), ms(2)), Some(at(120)));
+    let validated = checked(fetch(OTHER, (1, 1), 120), &leader, 120);
+    let verdict = leader.on_follower_fetch(&validated, ms(1));
+    assert_eq!(verdict, FetchOutcome::Accepted { high_watermark: Some(at(100)) });
+    assert_eq!(leader.on_written(at(120), ms(2)), Some(at(120)));
 }
 
 #[test]
@@ -34,15 +34,15 @@ fn stale_fetches_are_ignored() {
     let older = checked(fetch(OTHER, (1, 1), 90), &leader, 100);
     let newer = checked(fetch(OTHER, (1, 2), 50), &leader, 100);
     leader.on_follower_fetch(&newer, ms(1));
-    assert_eq!(leader.on_follower_fetch(&older, ms(2)), FetchVerdict::Stale);
+    assert_eq!(leader.on_follower_fetch(&older, ms(2)), FetchOutcome::Stale);
     assert_eq!(leader.high_watermark(), at(50));
     // After the follower restarts, every fetch from its old process is stale, even one with a higher session number.
-    let mut reborn = fetch(OTHER, (1, 0), 50);
-    reborn.broker_epoch = Some(BrokerEpoch::new(500));
-    let reborn = checked(reborn, &leader, 100);
-    assert!(matches!(leader.on_follower_fetch(&reborn, ms(3)), FetchVerdict::Taken { .. }));
+    let mut restarted = fetch(OTHER, (1, 0), 50);
+    restarted.broker_epoch = Some(BrokerEpoch::new(500));
+    let restarted = checked(restarted, &leader, 100);
+    assert!(matches!(leader.on_follower_fetch(&restarted, ms(3)), FetchOutcome::Accepted { .. }));
     let late = checked(fetch(OTHER, (9, 9), 100), &leader, 100);
-    assert_eq!(leader.on_follower_fetch(&late, ms(4)), FetchVerdict::Stale);
+    assert_eq!(leader.on_follower_fetch(&late, ms(4)), FetchOutcome::Stale);
     assert_eq!(leader.high_watermark(), at(50));
 }
 
@@ -50,14 +50,14 @@ fn stale_fetches_are_ignored() {
 fn object_mode_high_watermark_waits_for_bucket_and_local_write_only() {
     let mut start = leadership(&[OTHER], 8);
     (start.min_insync, start.isr) = (2, vec![ME]);
-    start.ack_rule = AckRule::Objects { in_bucket: at(5) };
+    start.ack_rule = AckRule::Objects { uploaded_offset: at(5) };
     let mut leader = LeaderState::new(start, ms(0));
     assert_eq!(leader.high_watermark(), at(5), "records uploaded by an earlier leader are committed");
-    assert_eq!(leader.on_in_bucket(at(7), ms(1)), Some(at(7)));
-    assert_eq!(leader.acks_all(at(7)), AcksAll::Ready);
-    assert_eq!(leader.on_in_bucket(at(20), ms(2)), Some(at(8)), "the local write is behind the upload");
-    assert_eq!(leader.on_stored(at(30), ms(3)), Some(at(20)));
-    assert_eq!(leader.acks_all(at(21)), AcksAll::Waiting);
+    assert_eq!(leader.on_uploaded(at(7), ms(1)), Some(at(7)));
+    assert_eq!(leader.acks_all(at(7)), AcksAllStatus::Ready);
+    assert_eq!(leader.on_uploaded(at(20), ms(2)), Some(at(8)), "the local write is behind the upload");
+    assert_eq!(leader.on_written(at(30), ms(3)), Some(at(20)));
+    assert_eq!(leader.acks_all(at(21)), AcksAllStatus::Waiting);
 }
 
 #[test]
@@ -68,9 +68,9 @@ fn isr_below_minimum_blocks_high_watermark_and_acks_all() {
     let mut leader = LeaderState::new(start, ms(0));
     assert!(!leader.has_enough_replicas());
     assert_eq!(leader.high_watermark(), Offset::ZERO);
-    let taken = checked(fetch(OTHER, (1, 1), 100), &leader, 100);
-    leader.on_follower_fetch(&taken, ms(1));
-    let proposal = leader.isr_expand(ms(1)).expect("the follower reached the high watermark");
+    let validated = checked(fetch(OTHER, (1, 1), 100), &leader, 100);
+    leader.on_follower_fetch(&validated, ms(1));
+    let proposal = leader.maybe_expand_isr(ms(1)).expect("the follower reached the high watermark");
     assert_eq!(leader.high_watermark(), Offset::ZERO, "a proposed member does not count towards the minimum");
     let change = PartitionChange {
         partition_epoch: proposal.partition_epoch.next(),
@@ -86,11 +86,11 @@ fn acks_all_fails_after_isr_shrinks_below_minimum() {
     let mut start = leadership(&[OTHER], 100);
     start.min_insync = 2;
     let mut leader = LeaderState::new(start, ms(0));
-    let taken = checked(fetch(OTHER, (1, 1), 100), &leader, 100);
-    leader.on_follower_fetch(&taken, ms(1));
+    let validated = checked(fetch(OTHER, (1, 1), 100), &leader, 100);
+    leader.on_follower_fetch(&validated, ms(1));
     let change = PartitionChange { partition_epoch: PartitionEpoch::new(11), isr: vec![ME], replicas: vec![ME, OTHER] };
     leader.on_partition_change(change, ms(2));
-    assert_eq!(leader.acks_all(at(100)), AcksAll::TooFew);
+    assert_eq!(leader.acks_all(at(100)), AcksAllStatus::NotEnoughReplicas);
 }
 
 #[test]
@@ -110,20 +110,20 @@ fn isr_expansion_requires_high_watermark_epoch_start_and_current_broker_epoch() 
     start.epoch_start = at(100);
     let mut leader = LeaderState::new(start, ms(0));
     assert_eq!(leader.high_watermark(), at(100));
-    leader.on_stored(at(150), ms(1));
+    leader.on_written(at(150), ms(1));
     for (end, joins) in [(99, false), (149, false), (150, true)] {
         let epochs = EpochCache::of(&[(2, 0), (3, 100)]);
-        let log = LeaderLog { start: Offset::ZERO, appended: at(150), epochs: &epochs };
-        let mut asked = fetch(OTHER, (1, u64::try_from(end).expect("positive")), end);
-        asked.last_epoch = Some(LeaderEpoch::new(if end > 100 { 3 } else { 2 }));
-        let taken = check_fetch(asked, &leader, log).expect("fetch is valid");
-        leader.on_follower_fetch(&taken, ms(2));
+        let log = LeaderLog { start: Offset::ZERO, log_end_offset: at(150), epochs: &epochs };
+        let mut request = fetch(OTHER, (1, u64::try_from(end).expect("positive")), end);
+        request.last_fetched_epoch = Some(LeaderEpoch::new(if end > 100 { 3 } else { 2 }));
+        let validated = check_fetch(request, &leader, log).expect("fetch is valid");
+        leader.on_follower_fetch(&validated, ms(2));
         leader.on_broker_change(OTHER, None);
-        assert_eq!(leader.isr_expand(ms(2)), None, "a fenced broker does not join");
+        assert_eq!(leader.maybe_expand_isr(ms(2)), None, "a fenced broker does not join");
         leader.on_broker_change(OTHER, Some(BrokerEpoch::new(999)));
-        assert_eq!(leader.isr_expand(ms(2)), None, "the fetch came from another broker epoch");
+        assert_eq!(leader.maybe_expand_isr(ms(2)), None, "the fetch came from another broker epoch");
         leader.on_broker_change(OTHER, Some(registration(OTHER)));
-        assert_eq!(leader.isr_expand(ms(2)).is_some(), joins, "end {end}");
+        assert_eq!(leader.maybe_expand_isr(ms(2)).is_some(), joins, "end {end}");
     }
 }
 
@@ -132,21 +132,21 @@ fn high_watermark_waits_for_proposed_member_until_new_partition_epoch() {
     let mut start = leadership(&[OTHER], 100);
     start.isr = vec![ME];
     let mut leader = LeaderState::new(start, ms(0));
-    let taken = checked(fetch(OTHER, (1, 1), 100), &leader, 100);
-    leader.on_follower_fetch(&taken, ms(1));
-    let proposal = leader.isr_expand(ms(1)).expect("the follower is caught up");
+    let validated = checked(fetch(OTHER, (1, 1), 100), &leader, 100);
+    leader.on_follower_fetch(&validated, ms(1));
+    let proposal = leader.maybe_expand_isr(ms(1)).expect("the follower is caught up");
     leader.on_broker_change(OTHER, None);
-    assert_eq!(leader.on_stored(at(200), ms(100_000)), None, "the follower may already be in the ISR");
-    let again = leader.isr_retry();
+    assert_eq!(leader.on_written(at(200), ms(100_000)), None, "the follower may already be in the ISR");
+    let again = leader.retry_isr_proposal();
     assert_eq!(again, None, "a fenced broker cannot be proposed");
-    let confirm = leader.isr_confirm(ms(100_000)).expect("the proposal is overdue");
+    let confirm = leader.maybe_bump_partition_epoch(ms(100_000)).expect("the proposal is overdue");
     assert_eq!(confirm.isr, [(ME, registration(ME))]);
     // The first proposal was lost and the second was applied. The new partition epoch resolves both.
     let change =
         PartitionChange { partition_epoch: confirm.partition_epoch.next(), isr: vec![ME], replicas: vec![ME, OTHER] };
     assert_eq!(leader.on_partition_change(change, ms(100_001)), Some(at(200)));
     assert!(!leader.is_isr_pending());
-    assert_eq!(leader.on_refused(&proposal, ms(100_002)), None);
+    assert_eq!(leader.on_proposal_rejected(&proposal, ms(100_002)), None);
 }
 
 #[test]
@@ -155,20 +155,20 @@ fn rejection_resolves_proposal_only_if_it_was_sent_once() {
         let mut start = leadership(&[OTHER], 100);
         start.isr = vec![ME];
         let mut leader = LeaderState::new(start, ms(0));
-        let taken = checked(fetch(OTHER, (1, 1), 100), &leader, 100);
-        leader.on_follower_fetch(&taken, ms(1));
-        let proposal = leader.isr_expand(ms(1)).expect("the follower is caught up");
+        let validated = checked(fetch(OTHER, (1, 1), 100), &leader, 100);
+        leader.on_follower_fetch(&validated, ms(1));
+        let proposal = leader.maybe_expand_isr(ms(1)).expect("the follower is caught up");
         if copies == 2 {
-            assert_eq!(leader.isr_retry().as_ref(), Some(&proposal));
+            assert_eq!(leader.retry_isr_proposal().as_ref(), Some(&proposal));
         }
-        leader.on_refused(&proposal, ms(2));
+        leader.on_proposal_rejected(&proposal, ms(2));
         assert_eq!(leader.is_isr_pending(), copies == 2);
     }
 }
 
 /// A model of the followers, the controller and the network around one leader.
-struct World {
-    dice: Dice,
+struct ClusterModel {
+    rng: TestRng,
     now: u64,
     leader: LeaderState,
     appended: i64,
@@ -177,7 +177,7 @@ struct World {
     sessions: u64,
     fetches: Vec<ReplicaFetch>,
     proposals: Vec<IsrProposal>,
-    refusals: Vec<IsrProposal>,
+    rejections: Vec<IsrProposal>,
     /// The ISR as committed by the controller.
     isr: Vec<BrokerId>,
     partition_epoch: PartitionEpoch,
@@ -191,12 +191,12 @@ enum Event {
     Broker(BrokerId, Option<BrokerEpoch>),
 }
 
-impl World {
+impl ClusterModel {
     fn new(seed: u64) -> Self {
         let mut start = leadership(&[OTHER, THIRD], 0);
         start.min_insync = 1 + usize::from(seed.is_multiple_of(2));
         Self {
-            dice: Dice::new(seed),
+            rng: TestRng::new(seed),
             now: 0,
             leader: LeaderState::new(start, ms(0)),
             appended: 0,
@@ -204,7 +204,7 @@ impl World {
             sessions: 0,
             fetches: Vec::new(),
             proposals: Vec::new(),
-            refusals: Vec::new(),
+            rejections: Vec::new(),
             isr: vec![ME, OTHER, THIRD],
             partition_epoch: PartitionEpoch::new(10),
             fenced: Vec::new(),
@@ -214,16 +214,16 @@ impl World {
     }
 
     fn follower(&mut self) -> BrokerId {
-        [OTHER, THIRD][self.dice.roll(2)]
+        [OTHER, THIRD][self.rng.below(2)]
     }
 
     fn step(&mut self) {
-        self.now += u64::try_from(self.dice.roll(3)).expect("small") * 200;
+        self.now += u64::try_from(self.rng.below(3)).expect("small") * 200;
         let now = ms(self.now);
-        match self.dice.roll(16) {
-            0 | 1 => self.appended += 1 + i64::try_from(self.dice.roll(3)).expect("small"),
+        match self.rng.below(16) {
+            0 | 1 => self.appended += 1 + i64::try_from(self.rng.below(3)).expect("small"),
             2 | 3 => {
-                self.leader.on_stored(at(self.appended), now);
+                self.leader.on_written(at(self.appended), now);
             }
             4 | 5 => self.replicate(),
             6 | 7 => self.send_fetch(),
@@ -231,7 +231,7 @@ impl World {
             10 => self.propose(),
             11 => self.control(),
             12 => self.deliver_event(),
-            13 => self.deliver_refusal(),
+            13 => self.deliver_rejection(),
             14 => self.restart(),
             _ => self.fence(),
         }
@@ -241,8 +241,8 @@ impl World {
     /// Makes a random follower write some of the leader's records.
     fn replicate(&mut self) {
         let broker = self.follower();
-        let room = usize::try_from(self.appended - self.followers[&broker].0).expect("not ahead");
-        let more = i64::try_from(self.dice.roll(room + 1)).expect("small");
+        let lag = usize::try_from(self.appended - self.followers[&broker].0).expect("not ahead");
+        let more = i64::try_from(self.rng.below(lag + 1)).expect("small");
         self.followers.get_mut(&broker).expect("known").0 += more;
     }
 
@@ -260,20 +260,20 @@ impl World {
         if self.fetches.is_empty() {
             return;
         }
-        let fetch = self.fetches.swap_remove(self.dice.roll(self.fetches.len()));
-        if self.dice.roll(8) == 0 {
+        let fetch = self.fetches.swap_remove(self.rng.below(self.fetches.len()));
+        if self.rng.below(8) == 0 {
             return;
         }
-        let taken = checked(fetch, &self.leader, self.appended);
-        self.leader.on_follower_fetch(&taken, ms(self.now));
+        let validated = checked(fetch, &self.leader, self.appended);
+        self.leader.on_follower_fetch(&validated, ms(self.now));
     }
 
     fn propose(&mut self) {
         let now = ms(self.now);
-        let proposal = match self.dice.roll(5) {
-            0 | 1 => self.leader.isr_shrink(now),
-            2 | 3 => self.leader.isr_expand(now),
-            _ => self.leader.isr_confirm(now).or_else(|| self.leader.isr_retry()),
+        let proposal = match self.rng.below(5) {
+            0 | 1 => self.leader.maybe_shrink_isr(now),
+            2 | 3 => self.leader.maybe_expand_isr(now),
+            _ => self.leader.maybe_bump_partition_epoch(now).or_else(|| self.leader.retry_isr_proposal()),
         };
         self.proposals.extend(proposal);
     }
@@ -283,15 +283,15 @@ impl World {
         if self.proposals.is_empty() {
             return;
         }
-        let proposal = self.proposals.swap_remove(self.dice.roll(self.proposals.len()));
-        if self.dice.roll(6) == 0 {
+        let proposal = self.proposals.swap_remove(self.rng.below(self.proposals.len()));
+        if self.rng.below(6) == 0 {
             return;
         }
         let live = |(broker, epoch): &(BrokerId, BrokerEpoch)| {
             *broker == ME || (!self.fenced.contains(broker) && self.followers[broker].1 == *epoch)
         };
         if proposal.partition_epoch != self.partition_epoch || !proposal.isr.iter().all(live) {
-            self.refusals.push(proposal);
+            self.rejections.push(proposal);
             return;
         }
         self.isr = proposal.isr.iter().map(|(broker, _)| *broker).collect();
@@ -320,22 +320,22 @@ impl World {
         }
     }
 
-    fn deliver_refusal(&mut self) {
-        if let Some(refused) = self.refusals.pop() {
-            self.leader.on_refused(&refused, ms(self.now));
+    fn deliver_rejection(&mut self) {
+        if let Some(rejected) = self.rejections.pop() {
+            self.leader.on_proposal_rejected(&rejected, ms(self.now));
         }
     }
 
     /// Restarts a follower. In half of the cases it loses unsynced records and leaves the ISR (R3).
     fn restart(&mut self) {
-        if self.dice.roll(4) != 0 {
+        if self.rng.below(4) != 0 {
             return;
         }
         let broker = self.follower();
-        let unclean = self.dice.roll(2) == 0;
+        let unclean = self.rng.below(2) == 0;
         if unclean {
             let kept = self.followers[&broker].0;
-            let lost = i64::try_from(self.dice.roll(usize::try_from(kept + 1).expect("positive"))).expect("small");
+            let lost = i64::try_from(self.rng.below(usize::try_from(kept + 1).expect("positive"))).expect("small");
             self.followers.get_mut(&broker).expect("known").0 -= lost;
             self.isr.retain(|member| *member != broker);
         }
@@ -353,7 +353,7 @@ impl World {
             self.fenced.retain(|fenced| *fenced != broker);
             let epoch = self.followers[&broker].1;
             self.events.push(Event::Broker(broker, Some(epoch)));
-        } else if self.dice.roll(3) == 0 {
+        } else if self.rng.below(3) == 0 {
             self.fenced.push(broker);
             self.isr.retain(|member| *member != broker);
             self.change_partition();
@@ -366,7 +366,10 @@ impl World {
         let high_watermark = self.leader.high_watermark();
         assert!(high_watermark >= self.high_watermark, "the high watermark decreased");
         self.high_watermark = high_watermark;
-        assert!(high_watermark <= self.leader.stored(), "the high watermark exceeds the leader's written offset");
+        assert!(
+            high_watermark <= self.leader.written_offset(),
+            "the high watermark exceeds the leader's written offset"
+        );
         for member in self.isr.iter().filter(|member| **member != ME) {
             assert!(
                 high_watermark.get() <= self.followers[member].0,
@@ -376,7 +379,7 @@ impl World {
     }
 
     /// Stops injecting faults and checks that the high watermark reaches the log end offset.
-    fn settle(&mut self) {
+    fn converge(&mut self) {
         self.fetches.clear();
         for broker in [OTHER, THIRD] {
             if self.fenced.contains(&broker) {
@@ -386,7 +389,7 @@ impl World {
         }
         for _ in 0..100 {
             self.now += 1000;
-            self.leader.on_stored(at(self.appended), ms(self.now));
+            self.leader.on_written(at(self.appended), ms(self.now));
             for state in self.followers.values_mut() {
                 state.0 = self.appended;
             }
@@ -394,18 +397,18 @@ impl World {
                 self.sessions += 1;
                 let mut fetch = fetch(broker, (1, self.sessions), end);
                 fetch.broker_epoch = Some(epoch);
-                let taken = checked(fetch, &self.leader, self.appended);
-                self.leader.on_follower_fetch(&taken, ms(self.now));
+                let validated = checked(fetch, &self.leader, self.appended);
+                self.leader.on_follower_fetch(&validated, ms(self.now));
             }
-            while !self.refusals.is_empty() {
-                self.deliver_refusal();
+            while !self.rejections.is_empty() {
+                self.deliver_rejection();
             }
             while !self.events.is_empty() {
                 self.deliver_event();
             }
             let now = ms(self.now);
-            let proposal = self.leader.isr_expand(now).or_else(|| self.leader.isr_confirm(now));
-            let proposal = proposal.or_else(|| self.leader.isr_retry());
+            let proposal = self.leader.maybe_expand_isr(now).or_else(|| self.leader.maybe_bump_partition_epoch(now));
+            let proposal = proposal.or_else(|| self.leader.retry_isr_proposal());
             self.proposals.extend(proposal);
             while !self.proposals.is_empty() {
                 self.control();
@@ -421,11 +424,11 @@ impl World {
 fn high_watermark_never_passes_committed_isr_under_message_faults() {
     for seed in 0..600 {
         let run = std::panic::catch_unwind(|| {
-            let mut world = World::new(seed);
+            let mut world = ClusterModel::new(seed);
             for _ in 0..600 {
                 world.step();
             }
-            world.settle();
+            world.converge();
         });
         assert!(run.is_ok(), "seed {seed}");
     }

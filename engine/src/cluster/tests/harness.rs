@@ -9,24 +9,24 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use sakia_config::Settings;
+use sakia_config::BrokerConfig;
 use sakia_controller::server as controller;
 use sakia_controller::server::ControllerProcess;
 use sakia_io::sim::{Crash, Machine, World};
-use sakia_io::{Class, Receiver, Sender, ShardMain, ShardSpec, Signal, fs, mailbox, oneshot, spawn};
-use sakia_log::checkpoint::{CleanStop, FolderIdentity};
-use sakia_metadata::image::{PartitionImage, Standing};
+use sakia_io::{Receiver, Sender, ShardMain, ShardSpec, Signal, TaskPriority, fs, mailbox, oneshot, spawn};
+use sakia_log::checkpoint::{CleanShutdownMarker, MetaProperties};
+use sakia_metadata::image::{BrokerState, PartitionImage};
 use sakia_metadata::{Event, Image};
 use sakia_metrics::Registry;
-use sakia_network::peer::{Peer, PeerAddress, RpcError};
+use sakia_network::peer::{PeerAddress, PeerClient, RpcError};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, PartitionIndex, PartitionKey, Uuid};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, PartitionIndex, TopicIdPartition, Uuid};
 use sakia_protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest, CreateTopicsResponse};
 
 use crate::cluster as broker;
 use crate::cluster::messages::{ClusterUpdate, CombinerUpdate, ControlMessage};
-use crate::cluster::store_capabilities::Confirming;
-use crate::cluster::{BrokerControl, Stopped};
+use crate::cluster::store_capabilities::StoreCapabilities;
+use crate::cluster::{ClusterExit, ClusterParams};
 
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ const SHARDS: usize = 2;
 
 /// What the fake shards and the fake combiner of one broker have received.
 #[derive(Default)]
-pub(crate) struct Seen {
+pub(crate) struct Observed {
     /// The newest metadata image on any shard.
     pub(crate) image: Image,
     /// The index and events of each delta since the last full image.
@@ -43,9 +43,9 @@ pub(crate) struct Seen {
     /// The broker epochs that were sent to the combiner.
     pub(crate) registrations: Vec<BrokerEpoch>,
     /// The number of shards with a leadership transfer in progress.
-    pub(crate) hand_overs: usize,
+    pub(crate) leadership_transfers: usize,
     /// The result of the control shard, once it has stopped.
-    pub(crate) stopped: Option<Stopped>,
+    pub(crate) stopped: Option<ClusterExit>,
 }
 
 /// A broker process with a real control shard and fake data shards.
@@ -56,35 +56,41 @@ pub(crate) struct FakeBroker {
     pub(crate) failure: Signal,
     pub(crate) metadata_index: Arc<AtomicI64>,
     /// The result of the object store probe, which tests set directly.
-    pub(crate) confirming: Confirming,
-    seen: Arc<Mutex<Seen>>,
+    pub(crate) store_capabilities: StoreCapabilities,
+    observed: Arc<Mutex<Observed>>,
     id: i32,
 }
 
 impl FakeBroker {
-    pub(crate) fn seen<T>(&self, read: impl FnOnce(&Seen) -> T) -> T {
-        read(&self.seen.lock().unwrap())
+    pub(crate) fn observed<T>(&self, read: impl FnOnce(&Observed) -> T) -> T {
+        read(&self.observed.lock().unwrap())
     }
 
-    pub(crate) fn partition(&self, topic: &str, number: i32) -> Option<(PartitionKey, PartitionImage)> {
-        self.seen(|seen| {
-            let topic = seen.image.topic_named(topic)?;
-            let key = PartitionKey { topic_id: topic.id, partition: PartitionIndex::new(number) };
-            Some((key, seen.image.partition(&key)?.clone()))
+    pub(crate) fn partition(&self, topic: &str, number: i32) -> Option<(TopicIdPartition, PartitionImage)> {
+        self.observed(|observed| {
+            let topic = observed.image.topic_named(topic)?;
+            let key = TopicIdPartition { topic_id: topic.id, partition: PartitionIndex::new(number) };
+            Some((key, observed.image.partition(&key)?.clone()))
         })
     }
 
     /// Returns the epoch and state of a broker according to this broker's metadata.
-    pub(crate) fn standing(&self, broker: i32) -> Option<(BrokerEpoch, Standing)> {
-        self.seen(|seen| seen.image.brokers.get(&BrokerId::new(broker)).map(|found| (found.epoch, found.standing)))
+    pub(crate) fn broker_state(&self, broker: i32) -> Option<(BrokerEpoch, BrokerState)> {
+        self.observed(|observed| {
+            observed
+                .image
+                .brokers
+                .get(&BrokerId::new(broker))
+                .map(|registration| (registration.epoch, registration.state))
+        })
     }
 
-    pub(crate) fn knows_active(&self, broker: i32) -> bool {
-        matches!(self.standing(broker), Some((_, Standing::Active)))
+    pub(crate) fn sees_active(&self, broker: i32) -> bool {
+        matches!(self.broker_state(broker), Some((_, BrokerState::Active)))
     }
 
     pub(crate) fn epoch(&self) -> BrokerEpoch {
-        self.standing(self.id).expect("the broker is registered").0
+        self.broker_state(self.id).expect("the broker is registered").0
     }
 }
 
@@ -99,11 +105,11 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn new(seed: u64) -> Self {
-        Self::with(seed, &[])
+        Self::with_config(seed, &[])
     }
 
     /// Creates a cluster whose processes all have the given additional config.
-    pub(crate) fn with(seed: u64, extra: &[(&'static str, &str)]) -> Self {
+    pub(crate) fn with_config(seed: u64, extra: &[(&'static str, &str)]) -> Self {
         let extra = extra.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
         let world = World::new(seed);
         let controller = world.machine("controller");
@@ -113,8 +119,8 @@ impl Cluster {
         cluster
     }
 
-    fn settings(&self, own: &[(&str, &str)]) -> Arc<Settings> {
-        let mut texts: BTreeMap<String, String> = [
+    fn config(&self, own: &[(&str, &str)]) -> Arc<BrokerConfig> {
+        let mut properties: BTreeMap<String, String> = [
             ("log.dirs", "/data"),
             ("controller.quorum.voters", "3@controller:9093"),
             ("broker.session.timeout.ms", "3000"),
@@ -126,8 +132,8 @@ impl Cluster {
         .chain(own)
         .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
         .collect();
-        texts.extend(self.extra.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
-        Arc::new(Settings::from_properties(&texts).expect("the config is valid").0)
+        properties.extend(self.extra.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
+        Arc::new(BrokerConfig::from_properties(&properties).expect("the config is valid").0)
     }
 
     /// Starts the controller process and returns its stop signal.
@@ -140,10 +146,11 @@ impl Cluster {
             ("default.replication.factor", "2"),
         ];
         let stop = Signal::new();
-        let (settings, ended) = (self.settings(&own), stop.clone());
+        let (config, ended) = (self.config(&own), stop.clone());
         let main: ShardMain = Box::new(move || {
             let opened = Rc::default();
-            let process = ControllerProcess { settings, registry: Registry::new(), opened, stop: ended };
+            let process =
+                ControllerProcess { config, registry: Registry::new(), running_controller: opened, stop: ended };
             Box::pin(async move { controller::run(process).await.expect("the controller runs") })
         });
         let spec = ShardSpec { name: "control".to_owned(), cpu: None };
@@ -154,7 +161,7 @@ impl Cluster {
     /// Kills the controller process, as `kill -9` would.
     pub(crate) fn kill_controller(&self) {
         self.controller.crash(Crash::Kill);
-        self.controller.up();
+        self.controller.power_on();
     }
 
     /// Starts a broker on the named machine.
@@ -178,15 +185,15 @@ impl Cluster {
             control: control.clone(),
             failure: Signal::new(),
             metadata_index: Arc::new(AtomicI64::new(-1)),
-            confirming: Confirming::default(),
-            seen: Arc::default(),
+            store_capabilities: StoreCapabilities::default(),
+            observed: Arc::default(),
             id,
         };
-        let start = (self.settings(&[&own, configs].concat()), inbox, broker.clone_for_process(), machine.address());
+        let start = (self.config(&[&own, configs].concat()), inbox, broker.clone_for_process(), machine.address());
         let spec = ShardSpec { name: "control".to_owned(), cpu: None };
         let main: ShardMain = Box::new(move || {
-            let (settings, inbox, process, address) = start;
-            Box::pin(run_broker(settings, inbox, process, address))
+            let (config, inbox, process, address) = start;
+            Box::pin(run_broker(config, inbox, process, address))
         });
         machine.spawner().start(spec, main).expect("the machine is up");
         broker
@@ -195,11 +202,11 @@ impl Cluster {
     /// Starts brokers 1 and 2 and waits until each sees both as active.
     pub(crate) fn two_brokers(&self) -> (FakeBroker, FakeBroker) {
         let (one, two) = (self.start_broker(1, "broker1"), self.start_broker(2, "broker2"));
-        self.until(|| [&one, &two].iter().all(|broker| broker.knows_active(1) && broker.knows_active(2)));
+        self.run_until(|| [&one, &two].iter().all(|broker| broker.sees_active(1) && broker.sees_active(2)));
         (one, two)
     }
 
-    pub(crate) fn until(&self, condition: impl Fn() -> bool) {
+    pub(crate) fn run_until(&self, condition: impl Fn() -> bool) {
         self.world.run_until(MINUTE, |_| condition()).unwrap();
     }
 
@@ -209,58 +216,58 @@ impl Cluster {
             host: self.controller.name(),
             port: PORT,
             client_id: "test".to_owned(),
-            answer_bytes_max: 1 << 24,
+            max_response_bytes: 1 << 24,
         }
     }
 
     /// Sends an admin request directly to the controller.
-    pub(crate) fn ask<R>(&self, request: R, version: i16) -> R::Response
+    pub(crate) fn call_controller<R>(&self, request: R, version: i16) -> R::Response
     where
         R: sakia_protocol::api::Request + 'static,
         R::Response: 'static,
     {
         let address = self.controller_address();
-        let asking = async move {
-            let peer = Peer::new(address, Class::Foreground);
+        let call = async move {
+            let peer = PeerClient::new(address, TaskPriority::Foreground);
             loop {
                 match peer.call(&request, version, SECOND * 10).await {
                     // The controller may not be listening yet.
                     Err(RpcError::Unreachable { .. }) => {}
-                    answer => return answer.expect("the controller responds"),
+                    response => return response.expect("the controller responds"),
                 }
             }
         };
-        self.world.block_on(&self.client, MINUTE, asking).unwrap()
+        self.world.block_on(&self.client, MINUTE, call).unwrap()
     }
 
-    pub(crate) fn create(&self, topics: Vec<CreatableTopic>) -> CreateTopicsResponse {
-        self.ask(CreateTopicsRequest { topics, timeout_ms: 10_000, validate_only: false }, 7)
+    pub(crate) fn create_topics(&self, topics: Vec<CreatableTopic>) -> CreateTopicsResponse {
+        self.call_controller(CreateTopicsRequest { topics, timeout_ms: 10_000, validate_only: false }, 7)
     }
 
     /// Sends a message to a broker's control shard and waits for its reply.
-    pub(crate) fn tell<T: Send + 'static>(
+    pub(crate) fn call_broker<T: Send + 'static>(
         &self,
         broker: &FakeBroker,
-        message: impl FnOnce(sakia_io::Reply<T>) -> ControlMessage + 'static,
+        message: impl FnOnce(sakia_io::OneshotSender<T>) -> ControlMessage + 'static,
     ) -> T {
         let control = broker.control.clone();
-        let asking = async move {
-            let (reply, answer) = oneshot();
+        let call = async move {
+            let (reply, response) = oneshot();
             assert!(control.send(message(reply)).await.is_ok(), "the control shard is running");
-            answer.await.expect("the control shard replies")
+            response.await.expect("the control shard replies")
         };
-        self.world.block_on(&broker.machine, MINUTE, asking).unwrap()
+        self.world.block_on(&broker.machine, MINUTE, call).unwrap()
     }
 
     /// Asks a broker to auto-create topics.
     pub(crate) fn auto_create(&self, broker: &FakeBroker, names: &[&str]) -> Vec<(String, ErrorCode)> {
         let names = names.iter().map(|name| (*name).to_owned()).collect();
-        self.tell(broker, move |reply| ControlMessage::AutoCreate { names, reply })
+        self.call_broker(broker, move |reply| ControlMessage::AutoCreateTopics { names, reply })
     }
 }
 
 /// Returns a topic with the default partition count and replication factor.
-pub(crate) fn plain(name: &str) -> CreatableTopic {
+pub(crate) fn default_topic(name: &str) -> CreatableTopic {
     CreatableTopic { name: name.to_owned(), num_partitions: -1, replication_factor: -1, ..CreatableTopic::default() }
 }
 
@@ -269,8 +276,8 @@ struct Process {
     control: Sender<ControlMessage>,
     failure: Signal,
     metadata_index: Arc<AtomicI64>,
-    confirming: Confirming,
-    seen: Arc<Mutex<Seen>>,
+    store_capabilities: StoreCapabilities,
+    observed: Arc<Mutex<Observed>>,
 }
 
 impl FakeBroker {
@@ -279,48 +286,48 @@ impl FakeBroker {
             control: self.control.clone(),
             failure: self.failure.clone(),
             metadata_index: self.metadata_index.clone(),
-            confirming: self.confirming.clone(),
-            seen: self.seen.clone(),
+            store_capabilities: self.store_capabilities.clone(),
+            observed: self.observed.clone(),
         }
     }
 }
 
-async fn run_broker(settings: Arc<Settings>, inbox: Receiver<ControlMessage>, process: Process, address: IpAddr) {
-    let folder = PathBuf::from("/data");
-    fs::create_dir_all(&folder).await.unwrap();
-    let clean_stop = CleanStop::take(&folder).await.unwrap();
-    let identity = FolderIdentity::read(&folder).await.unwrap();
+async fn run_broker(config: Arc<BrokerConfig>, inbox: Receiver<ControlMessage>, process: Process, address: IpAddr) {
+    let log_dir = PathBuf::from("/data");
+    fs::create_dir_all(&log_dir).await.unwrap();
+    let clean_stop = CleanShutdownMarker::take(&log_dir).await.unwrap();
+    let identity = MetaProperties::read(&log_dir).await.unwrap();
     let directory = identity.as_ref().map_or_else(random_uuid, |identity| identity.directory);
     let (shards, inboxes): (Vec<_>, Vec<_>) = (0..SHARDS).map(|_| mailbox::<ClusterUpdate>(4)).unzip();
     let (combiner, combiner_inbox) = mailbox::<CombinerUpdate>(4);
     let applied: Vec<Arc<AtomicI64>> = (0..SHARDS).map(|_| Arc::new(AtomicI64::new(-1))).collect();
-    let node = settings.node_id;
+    let node = config.node_id;
     for (inbox, applied) in inboxes.into_iter().zip(&applied) {
-        spawn(Class::Foreground, fake_shard(node, inbox, applied.clone(), process.seen.clone())).detach();
+        spawn(TaskPriority::Foreground, fake_shard(node, inbox, applied.clone(), process.observed.clone())).detach();
     }
-    spawn(Class::Foreground, fake_combiner(combiner_inbox, process.seen.clone())).detach();
+    spawn(TaskPriority::Foreground, fake_combiner(combiner_inbox, process.observed.clone())).detach();
     // Keep the mailbox open while the broker runs, as the shards' senders do in a real process.
     let _control = process.control;
-    let stopped = broker::run(BrokerControl {
-        settings,
+    let stopped = broker::run(ClusterParams {
+        config,
         inbox,
         shards: shards.into(),
         combiner: Some(combiner),
-        applied: applied.into(),
+        applied_indexes: applied.into(),
         metadata_index: process.metadata_index,
-        folder: folder.clone(),
-        directory,
+        log_dir: log_dir.clone(),
+        directory_id: directory,
         cluster_id: identity.map(|identity| identity.cluster),
-        previous_broker_epoch: clean_stop.and_then(|mark| mark.broker_epoch),
+        previous_broker_epoch: clean_stop.and_then(|marker| marker.broker_epoch),
         boot_id: Some(boot_id(address)),
         unclean_from: Arc::new(AtomicI64::new(i64::MAX)),
         failure: process.failure,
-        confirming: process.confirming,
+        store_capabilities: process.store_capabilities,
         image: Rc::new(RefCell::new(Image::default())),
     })
     .await;
-    broker::leave_clean_stop(&folder, stopped.broker_epoch).await.unwrap();
-    process.seen.lock().unwrap().stopped = Some(stopped);
+    broker::write_clean_shutdown_marker(&log_dir, stopped.broker_epoch).await.unwrap();
+    process.observed.lock().unwrap().stopped = Some(stopped);
 }
 
 /// Derives the boot ID from the address, so that it stays the same across process restarts.
@@ -334,20 +341,25 @@ fn random_uuid() -> Uuid {
 }
 
 /// Applies metadata as a shard does, and asserts the guarantees that shards rely on.
-async fn fake_shard(me: BrokerId, mut inbox: Receiver<ClusterUpdate>, applied: Arc<AtomicI64>, seen: Arc<Mutex<Seen>>) {
+async fn fake_shard(
+    local_id: BrokerId,
+    mut inbox: Receiver<ClusterUpdate>,
+    applied: Arc<AtomicI64>,
+    observed: Arc<Mutex<Observed>>,
+) {
     let mut own: Option<Image> = None;
     while let Some(message) = inbox.recv().await {
         let index = match message {
             ClusterUpdate::Image { index, image } => {
                 assert_eq!(image.index, index);
                 // The image must contain this process's registration (R2).
-                let registration = image.brokers.get(&me).expect("a delivered image contains the local broker");
+                let registration = image.brokers.get(&local_id).expect("a delivered image contains the local broker");
                 assert!(registration.epoch.get() <= index.get());
                 own = Some(image.as_ref().clone());
-                let mut seen = seen.lock().unwrap();
-                if index >= seen.image.index {
-                    seen.image = image.as_ref().clone();
-                    seen.deltas.clear();
+                let mut observed = observed.lock().unwrap();
+                if index >= observed.image.index {
+                    observed.image = image.as_ref().clone();
+                    observed.deltas.clear();
                 }
                 index
             }
@@ -356,20 +368,20 @@ async fn fake_shard(me: BrokerId, mut inbox: Receiver<ClusterUpdate>, applied: A
                 assert!(index > image.index, "deltas arrive in order and only once");
                 events.iter().for_each(|event| image.apply(index, event));
                 image.advance(index);
-                let mut seen = seen.lock().unwrap();
-                if index > seen.image.index {
-                    seen.image = image.clone();
-                    seen.deltas.push((index, events));
+                let mut observed = observed.lock().unwrap();
+                if index > observed.image.index {
+                    observed.image = image.clone();
+                    observed.deltas.push((index, events));
                 }
                 index
             }
-            ClusterUpdate::HandOver { reply } => {
-                seen.lock().unwrap().hand_overs += 1;
+            ClusterUpdate::PauseAndDrain { reply } => {
+                observed.lock().unwrap().leadership_transfers += 1;
                 let _ = reply.send(());
                 continue;
             }
             ClusterUpdate::Resume => {
-                seen.lock().unwrap().hand_overs -= 1;
+                observed.lock().unwrap().leadership_transfers -= 1;
                 continue;
             }
         };
@@ -377,12 +389,12 @@ async fn fake_shard(me: BrokerId, mut inbox: Receiver<ClusterUpdate>, applied: A
     }
 }
 
-async fn fake_combiner(mut inbox: Receiver<CombinerUpdate>, seen: Arc<Mutex<Seen>>) {
+async fn fake_combiner(mut inbox: Receiver<CombinerUpdate>, observed: Arc<Mutex<Observed>>) {
     while let Some(message) = inbox.recv().await {
         if let CombinerUpdate::Registered { broker_epoch, incarnation, .. } = message {
-            let mut seen = seen.lock().unwrap();
-            assert_eq!(incarnation, seen.image.incarnation);
-            seen.registrations.push(broker_epoch);
+            let mut observed = observed.lock().unwrap();
+            assert_eq!(incarnation, observed.image.incarnation);
+            observed.registrations.push(broker_epoch);
         }
     }
 }

@@ -7,19 +7,19 @@ mod requests;
 
 use std::collections::BTreeMap;
 
-use sakia_metadata::image::{BrokerImage, Standing};
+use sakia_metadata::image::{BrokerImage, BrokerState};
 use sakia_protocol::ids::{BrokerEpoch, Uuid};
 
 /// Returns a minimal broker registration in the given state.
-pub(crate) fn registered(standing: Standing) -> BrokerImage {
+pub(crate) fn broker_image(state: BrokerState) -> BrokerImage {
     BrokerImage {
         epoch: BrokerEpoch::new(1),
         incarnation: Uuid::ZERO,
         boot_id: Uuid::ZERO,
-        log_folders: Vec::new(),
+        log_dirs: Vec::new(),
         rack: None,
         listeners: Vec::new(),
         features: BTreeMap::new(),
-        standing,
+        state,
     }
 }

@@ -7,12 +7,12 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_config::WalSettings;
-use sakia_io::{Moment, now};
+use sakia_config::WalConfig;
+use sakia_io::{Instant, now};
 use sakia_remote::cost::Purpose;
-use sakia_replication::{Admission, Breaker};
+use sakia_replication::{Admission, CircuitBreaker};
 use sakia_store::ObjectStore;
-use sakia_store::hedge::Hedge;
+use sakia_store::hedge::HedgePolicy;
 use tracing::{info, warn};
 
 use crate::partition::bucket_state::BucketState;
@@ -30,30 +30,30 @@ pub(in crate::remote_wal) struct Bucket {
     pub probe_store: Rc<dyn ObjectStore>,
     pub keepalive_store: Rc<dyn ObjectStore>,
     /// The time of the last successful upload or download, or of the last keepalive check.
-    pub last_used_at: Cell<Moment>,
+    pub last_used_at: Cell<Instant>,
     /// Decides when a slow PUT is sent a second time.
-    pub put_hedge: RefCell<Hedge>,
+    pub put_hedge: RefCell<HedgePolicy>,
     /// Decides when a slow GET for followers is sent a second time.
-    pub get_hedge: RefCell<Hedge>,
-    breaker: RefCell<Breaker>,
+    pub get_hedge: RefCell<HedgePolicy>,
+    breaker: RefCell<CircuitBreaker>,
     /// Makes the state of the circuit breaker visible to the shards.
     shared_state: BucketState,
 }
 
 impl Bucket {
-    pub fn new(index: u8, store: &dyn ObjectStore, config: &WalSettings, shared_state: BucketState) -> Self {
+    pub fn new(index: u8, store: &dyn ObjectStore, config: &WalConfig, shared_state: BucketState) -> Self {
         Self {
             index,
-            upload_store: store.counting(Purpose::Wal),
-            download_store: store.counting(Purpose::Follower),
-            recovery_store: store.counting(Purpose::Search),
-            gc_store: store.counting(Purpose::Sweep),
-            probe_store: store.counting(Purpose::Probe),
-            keepalive_store: store.counting(Purpose::Warm),
+            upload_store: store.with_purpose(Purpose::Wal),
+            download_store: store.with_purpose(Purpose::Follower),
+            recovery_store: store.with_purpose(Purpose::Recovery),
+            gc_store: store.with_purpose(Purpose::Gc),
+            probe_store: store.with_purpose(Purpose::Probe),
+            keepalive_store: store.with_purpose(Purpose::Warm),
             last_used_at: Cell::new(now()),
-            put_hedge: RefCell::new(Hedge::new(config.put_hedge_percent)),
-            get_hedge: RefCell::new(Hedge::new(config.get_hedge_percent)),
-            breaker: RefCell::new(Breaker::default()),
+            put_hedge: RefCell::new(HedgePolicy::new(config.put_hedge_percent)),
+            get_hedge: RefCell::new(HedgePolicy::new(config.get_hedge_percent)),
+            breaker: RefCell::new(CircuitBreaker::default()),
             shared_state,
         }
     }
@@ -75,7 +75,7 @@ impl Bucket {
             info!(bucket = self.index, "WAL bucket is available again");
         }
         breaker.succeeded();
-        self.shared_state.works(self.index);
+        self.shared_state.set_available(self.index);
         self.last_used_at.set(now());
     }
 
@@ -88,7 +88,7 @@ impl Bucket {
             warn!(bucket = self.index, "WAL bucket is unavailable; using direct replication until it recovers");
         }
         if let Some(until) = breaker.open_until() {
-            self.shared_state.fails_until(self.index, until);
+            self.shared_state.set_unavailable_until(self.index, until);
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use sakia_io::{Backoff, LogRateLimiter, now, sleep, timeout};
 use sakia_remote::StoreError;
 use sakia_remote::key::KeySpace;
-use sakia_store::label::{Disagreement, agree};
+use sakia_store::label::{LabelError, create_or_verify};
 use tracing::{error, warn};
 
 use super::bucket::Bucket;
@@ -57,7 +57,7 @@ pub(super) async fn select_bucket(
 /// Logs an error for each of the other buckets whose label shows that brokers list the buckets in different orders.
 pub(super) async fn check_other_buckets(context: &CombinerContext, space: &KeySpace, selected: &Bucket) {
     for bucket in in_write_order(context).filter(|bucket| bucket.index != selected.index) {
-        if let Err(error @ Disagreement::Number { .. }) = check_label(bucket, space).await {
+        if let Err(error @ LabelError::IndexMismatch { .. }) = check_label(bucket, space).await {
             error!("{error}");
         }
     }
@@ -67,7 +67,7 @@ fn in_write_order(context: &CombinerContext) -> impl Iterator<Item = &Rc<Bucket>
     context.config.wal.write_order.iter().map(|index| &context.buckets[usize::from(*index)])
 }
 
-async fn check_label(bucket: &Bucket, space: &KeySpace) -> Result<(), Disagreement> {
-    let timed_out = |_| Err(Disagreement::Store(StoreError::late(LABEL_TIMEOUT)));
-    timeout(LABEL_TIMEOUT, agree(&*bucket.probe_store, space, bucket.index)).await.unwrap_or_else(timed_out)
+async fn check_label(bucket: &Bucket, space: &KeySpace) -> Result<(), LabelError> {
+    let timed_out = |_| Err(LabelError::Store(StoreError::timeout(LABEL_TIMEOUT)));
+    timeout(LABEL_TIMEOUT, create_or_verify(&*bucket.probe_store, space, bucket.index)).await.unwrap_or_else(timed_out)
 }

@@ -6,18 +6,18 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use sakia_config::Settings;
+use sakia_config::BrokerConfig;
 use sakia_io::{Receiver, Sender};
 use sakia_protocol::ids::{BrokerEpoch, MetadataIndex, Uuid};
 use sakia_remote::StoreError;
 use sakia_remote::key::{KeySpace, StreamId};
 use sakia_store::ObjectStore;
 
-use super::CombinerStart;
+use super::CombinerArgs;
 use super::bucket::Bucket;
 use crate::cluster::messages::ControlMessage;
 use crate::partition::bucket_state::BucketState;
-use crate::remote_wal::messages::{Announcement, CombinerMessage, RemoteWalMessage};
+use crate::remote_wal::messages::{CombinerMessage, RemoteWalMessage, WalMetadataRecord};
 use crate::remote_wal::metrics::RemoteWalMetrics;
 
 /// The broker's registration with the controller, which determines the keys of the objects that it writes.
@@ -34,7 +34,7 @@ pub(in crate::remote_wal) struct Registration {
 
 /// See the module documentation.
 pub(in crate::remote_wal) struct CombinerContext {
-    pub config: Arc<Settings>,
+    pub config: Arc<BrokerConfig>,
     pub metrics: Arc<RemoteWalMetrics>,
     /// The buckets, in the order of `remote.wal.storage.url`.
     pub buckets: Vec<Rc<Bucket>>,
@@ -51,17 +51,18 @@ pub(in crate::remote_wal) struct CombinerContext {
 
 impl CombinerContext {
     /// Creates the context, and returns it with the combiner's inbox.
-    pub(super) fn new(start: CombinerStart, stores: &[Rc<dyn ObjectStore>]) -> (Rc<Self>, Receiver<CombinerMessage>) {
-        let wal = &start.settings.wal;
+    pub(super) fn new(start: CombinerArgs, stores: &[Rc<dyn ObjectStore>]) -> (Rc<Self>, Receiver<CombinerMessage>) {
+        let wal = &start.config.wal;
         assert_eq!(stores.len(), wal.write_order.len(), "every configured bucket needs a store");
-        let buckets =
-            (0..).zip(stores).map(|(index, store)| Rc::new(Bucket::new(index, &**store, wal, start.bucket.clone())));
+        let buckets = (0..)
+            .zip(stores)
+            .map(|(index, store)| Rc::new(Bucket::new(index, &**store, wal, start.bucket_state.clone())));
         let buckets = buckets.collect();
         let context = Self {
-            config: start.settings,
-            metrics: start.counters,
+            config: start.config,
+            metrics: start.metrics,
             buckets,
-            bucket_state: start.bucket,
+            bucket_state: start.bucket_state,
             prefix: start.prefix,
             shards: start.shards,
             control: start.control,
@@ -104,8 +105,8 @@ impl CombinerContext {
     /// # Errors
     /// [`StoreError::Rejected`] if this broker is configured with fewer buckets than the one that wrote the object.
     pub fn bucket(&self, index: u8) -> Result<&Rc<Bucket>, StoreError> {
-        self.buckets.get(usize::from(index)).ok_or_else(|| StoreError::Refused {
-            why: format!("another broker uses bucket {index}, which is not in this broker's remote.wal.storage.url"),
+        self.buckets.get(usize::from(index)).ok_or_else(|| StoreError::Rejected {
+            reason: format!("another broker uses bucket {index}, which is not in this broker's remote.wal.storage.url"),
         })
     }
 
@@ -117,13 +118,13 @@ impl CombinerContext {
     /// Sends records to the writer of `__remote_wal_log_metadata` (R24).
     ///
     /// This never waits. If the mailbox is full, the records are dropped and counted.
-    pub fn send_metadata_records(&self, records: Vec<Announcement>) {
+    pub fn send_metadata_records(&self, records: Vec<WalMetadataRecord>) {
         if records.is_empty() {
             return;
         }
         let count = u64::try_from(records.len()).unwrap_or(u64::MAX);
-        if self.shards[0].try_send(RemoteWalMessage::Announce(records)).is_err() {
-            self.metrics.announcements_dropped.add(count);
+        if self.shards[0].try_send(RemoteWalMessage::MetadataRecords(records)).is_err() {
+            self.metrics.metadata_records_dropped.add(count);
         }
     }
 }

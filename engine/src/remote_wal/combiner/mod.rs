@@ -26,9 +26,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 
-use sakia_config::Settings;
+use sakia_config::BrokerConfig;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Class, Receiver, Reply, Sender, spawn, timeout};
+use sakia_io::{OneshotSender, Receiver, Sender, TaskPriority, spawn, timeout};
 use sakia_store::ObjectStore;
 
 use super::cost_meter::CostMeter;
@@ -47,20 +47,20 @@ use uploader::Uploader;
 const MESSAGES_PER_TURN: usize = 256;
 
 /// The arguments of [`run`] that are created outside the combiner thread.
-pub struct CombinerStart {
-    pub settings: Arc<Settings>,
+pub struct CombinerArgs {
+    pub config: Arc<BrokerConfig>,
     pub inbox: Receiver<CombinerMessage>,
     /// The mailboxes of the shards, indexed by shard ID.
     pub shards: Arc<[Sender<RemoteWalMessage>]>,
     /// The mailbox of the control thread, which talks to the controller.
     pub control: Sender<ControlMessage>,
-    pub counters: Arc<RemoteWalMetrics>,
+    pub metrics: Arc<RemoteWalMetrics>,
     /// The index of the last metadata log entry that this broker has applied.
     pub metadata_index: Arc<AtomicI64>,
     /// The prefix of all object keys.
     pub prefix: String,
     /// The bucket health and upload memory accounting that the combiner shares with the shards.
-    pub bucket: BucketState,
+    pub bucket_state: BucketState,
 }
 
 /// The components that receive messages.
@@ -76,7 +76,7 @@ struct Combiner {
 ///
 /// `stores` has one store per configured bucket, in the order of `remote.wal.storage.url`. The stores must share one
 /// set of request counters.
-pub async fn run(start: CombinerStart, stores: Vec<Rc<dyn ObjectStore>>) {
+pub async fn run(start: CombinerArgs, stores: Vec<Rc<dyn ObjectStore>>) {
     let (context, mut inbox) = CombinerContext::new(start, &stores);
     let uploader = Uploader::new(&context);
     let downloader = Downloader::new(context.clone());
@@ -87,9 +87,9 @@ pub async fn run(start: CombinerStart, stores: Vec<Rc<dyn ObjectStore>>) {
     // Dropping the handles cancels the tasks.
     let mut tasks = gc.spawn_tasks();
     tasks.extend(recovery.spawn_tasks());
-    tasks.push(spawn(Class::Background, cost_meter.run()));
+    tasks.push(spawn(TaskPriority::Background, cost_meter.run()));
     for bucket in &context.buckets {
-        tasks.push(spawn(Class::Background, keepalive::run(context.clone(), bucket.clone())));
+        tasks.push(spawn(TaskPriority::Background, keepalive::run(context.clone(), bucket.clone())));
     }
 
     let combiner = Combiner { context, uploader, downloader, recovery, gc };
@@ -104,7 +104,7 @@ pub async fn run(start: CombinerStart, stores: Vec<Rc<dyn ObjectStore>>) {
 impl Combiner {
     /// Dispatches messages and polls the uploader. Returns the reply channel of the stop request, or `None` if all
     /// senders were dropped.
-    async fn serve(&self, inbox: &mut Receiver<CombinerMessage>) -> Option<Reply<()>> {
+    async fn serve(&self, inbox: &mut Receiver<CombinerMessage>) -> Option<OneshotSender<()>> {
         let mut messages = Vec::new();
         loop {
             let event = either(self.uploader.writer.notify.wait(), inbox.recv_many(&mut messages, MESSAGES_PER_TURN));
@@ -129,22 +129,26 @@ impl Combiner {
     }
 
     /// Passes a message to its component. Returns the reply channel if the message is a stop request.
-    fn dispatch(&self, message: CombinerMessage) -> Option<Reply<()>> {
+    fn dispatch(&self, message: CombinerMessage) -> Option<OneshotSender<()>> {
         match message {
-            CombinerMessage::Ready(batch) => self.uploader.enqueue_plain(batch),
-            CombinerMessage::Gapless(batch) => self.uploader.enqueue_sequenced(batch),
-            CombinerMessage::BeginRun { key, generation, reply } => {
+            CombinerMessage::Upload(batch) => self.uploader.enqueue_plain(batch),
+            CombinerMessage::UploadSequenced(batch) => self.uploader.enqueue_sequenced(batch),
+            CombinerMessage::BeginWalEpoch { key, generation, reply } => {
                 self.uploader.sequenced.begin_wal_epoch(key, generation, reply);
             }
-            CombinerMessage::Get(objects) => self.downloader.start_downloads(objects),
-            CombinerMessage::History(request) => self.recovery.enqueue_replay(request),
-            CombinerMessage::Search(request) => self.recovery.enqueue_scan(request),
+            CombinerMessage::Download(objects) => self.downloader.start_downloads(objects),
+            CombinerMessage::Replay(request) => self.recovery.enqueue_replay(request),
+            CombinerMessage::Scan(request) => self.recovery.enqueue_scan(request),
             CombinerMessage::ReadSlice { slice, reply } => self.recovery.start_slice_read(slice, reply),
-            CombinerMessage::Cluster(CombinerUpdate::Registered { broker_epoch, incarnation, remembered }) => {
+            CombinerMessage::Cluster(CombinerUpdate::Registered {
+                broker_epoch,
+                incarnation,
+                lost_incarnation: remembered,
+            }) => {
                 let registration = self.context.register(broker_epoch, incarnation, remembered);
                 self.uploader.restart_streams(registration);
             }
-            CombinerMessage::Cluster(CombinerUpdate::Active(brokers)) => self.gc.set_active_brokers(brokers),
+            CombinerMessage::Cluster(CombinerUpdate::ActiveBrokers(brokers)) => self.gc.set_active_brokers(brokers),
             CombinerMessage::Stop { reply } => return Some(reply),
         }
         None

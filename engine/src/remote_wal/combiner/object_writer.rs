@@ -8,18 +8,18 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::sync::notify::Wake;
+use sakia_io::sync::notify::Notify;
 use sakia_io::{LogRateLimiter, blocking, now, random_bytes, wall_clock_ms};
 use sakia_remote::FrozenObject;
-use sakia_remote::cost::rate_limit::{Ceiling, Reach};
+use sakia_remote::cost::rate_limit::{LimitStatus, PutRateLimiter};
 use sakia_remote::key::{KeySpace, StreamId};
 use sakia_remote::wal::compress;
-use sakia_remote::wal::frozen::Identity;
+use sakia_remote::wal::frozen::ObjectIdentity;
 use sakia_remote::wal::object::ObjectId;
 use sakia_remote::wal::pack::FrozenPlan;
 use sakia_replication::IndexedSlice;
 use sakia_store::retry::RetryPolicy;
-use sakia_store::upload::{Again, Unsettled, put_settled};
+use sakia_store::upload::{PutError, ResendReason, put_with_retry};
 use tracing::warn;
 
 use super::bucket::Bucket;
@@ -32,18 +32,18 @@ use crate::remote_wal::messages::RemoteWalMessage;
 pub(in crate::remote_wal) struct ObjectWriter {
     context: Rc<CombinerContext>,
     pub slots: PutSlots,
-    pub rate_limiter: RefCell<Ceiling>,
+    pub rate_limiter: RefCell<PutRateLimiter>,
     /// Wakes the combiner when another upload may be able to start.
-    pub notify: Wake,
+    pub notify: Notify,
     rate_limit_log: LogRateLimiter,
 }
 
 impl ObjectWriter {
     pub(super) fn new(context: Rc<CombinerContext>) -> Rc<Self> {
         Rc::new(Self {
-            slots: PutSlots::new(context.config.wal.puts_in_flight),
-            rate_limiter: RefCell::new(Ceiling::new(context.config.wal.ceiling)),
-            notify: Wake::default(),
+            slots: PutSlots::new(context.config.wal.max_puts_in_flight),
+            rate_limiter: RefCell::new(PutRateLimiter::new(context.config.wal.put_limit)),
+            notify: Notify::default(),
             rate_limit_log: LogRateLimiter::default(),
             context,
         })
@@ -56,8 +56,8 @@ impl ObjectWriter {
 
     /// Counts a PUT attempt against the rate limit. Objects that are full or cannot wait any longer may exceed it.
     pub fn record_attempt(&self, at: Duration) {
-        if self.rate_limiter.borrow_mut().put(at) == Reach::Beyond {
-            self.context.metrics.bill.above_ceiling.increment();
+        if self.rate_limiter.borrow_mut().record_put(at) == LimitStatus::Exceeded {
+            self.context.metrics.cost.puts_over_limit.increment();
             if let Some(puts) = self.rate_limit_log.record(1, at) {
                 warn!(
                     puts,
@@ -69,16 +69,16 @@ impl ObjectWriter {
     }
 
     /// Counts a retry or a hedged request.
-    pub fn record_resend(&self, reason: Again) {
+    pub fn record_resend(&self, reason: ResendReason) {
         self.record_attempt(now().as_duration());
-        if reason == Again::Hedged {
-            self.context.metrics.hedged.with(&["put"]).increment();
+        if reason == ResendReason::Hedged {
+            self.context.metrics.hedged_requests.with(&["put"]).increment();
         }
     }
 
     /// Creates the identity of a new object.
-    pub fn new_identity(&self, bucket: &Bucket, stream: StreamId, sequence: u64) -> Identity {
-        Identity {
+    pub fn new_identity(&self, bucket: &Bucket, stream: StreamId, sequence: u64) -> ObjectIdentity {
+        ObjectIdentity {
             object_id: ObjectId::from_bytes(random_bytes()),
             bucket: bucket.index,
             stream,
@@ -102,16 +102,16 @@ impl ObjectWriter {
         bucket: &Bucket,
         object: &FrozenObject,
         oldest_at: Duration,
-    ) -> Result<(), Unsettled> {
+    ) -> Result<(), PutError> {
         let policy = RetryPolicy { deadline: self.context.config.wal.fallback_after, ..RetryPolicy::default() };
         let sent_at = now();
         let on_resend = |reason| self.record_resend(reason);
-        let result = put_settled(&*bucket.upload_store, object, policy, &bucket.put_hedge, on_resend).await;
+        let result = put_with_retry(&*bucket.upload_store, object, policy, &bucket.put_hedge, on_resend).await;
         let finished_at = now();
         self.release_slot(kind);
         match result {
-            Ok(_) | Err(Unsettled::Fenced { .. }) => bucket.record_success(),
-            Err(Unsettled::GaveUp { .. }) => bucket.record_failure(),
+            Ok(_) | Err(PutError::Fenced { .. }) => bucket.record_success(),
+            Err(PutError::RetriesExhausted { .. }) => bucket.record_failure(),
         }
         result?;
 
@@ -122,7 +122,7 @@ impl ObjectWriter {
         metrics.object_bytes.add(u64::from(object.reference().object_length));
         let first = object.slices().first().map(|slice| slice.header.key);
         if object.slices().iter().any(|slice| Some(slice.header.key) != first) {
-            metrics.objects_of_several.increment();
+            metrics.multi_partition_objects.increment();
         }
         Ok(())
     }
@@ -130,7 +130,7 @@ impl ObjectWriter {
     /// Releases a PUT slot and wakes the combiner, which may start the next upload.
     pub fn release_slot(&self, kind: StreamKind) {
         self.slots.release(kind);
-        self.notify.wake();
+        self.notify.notify();
     }
 
     /// Sends the slices of an uploaded object to the shards that own their partitions.
@@ -150,10 +150,14 @@ impl ObjectWriter {
 }
 
 /// Builds the final bytes of an object. Slices that are configured for compression are compressed on a blocking thread.
-pub(in crate::remote_wal) async fn freeze(space: &KeySpace, identity: Identity, mut plan: FrozenPlan) -> FrozenObject {
-    if compress::is_wanted(&plan) {
+pub(in crate::remote_wal) async fn freeze(
+    space: &KeySpace,
+    identity: ObjectIdentity,
+    mut plan: FrozenPlan,
+) -> FrozenObject {
+    if compress::needs_compression(&plan) {
         plan = blocking(move || {
-            compress::shrink(&mut plan);
+            compress::compress_plan(&mut plan);
             plan
         })
         .await;

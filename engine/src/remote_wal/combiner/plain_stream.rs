@@ -13,14 +13,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Class, LogRateLimiter, now, spawn};
+use sakia_io::{LogRateLimiter, TaskPriority, now, spawn};
 use sakia_remote::key::{KeySpace, StreamId};
-use sakia_remote::wal::frozen::Identity;
-use sakia_remote::wal::gc::Garbage;
-use sakia_remote::wal::pack::{FrozenPlan, Offered, PackSettings, Packer, ReadyRange};
+use sakia_remote::wal::frozen::ObjectIdentity;
+use sakia_remote::wal::gc::GcPlanner;
+use sakia_remote::wal::pack::{EnqueueResult, FrozenPlan, Packer, PackerConfig, ReadyRange};
 use sakia_remote::{FrozenObject, ObjectReference};
 use sakia_replication::Admission;
-use sakia_store::upload::Unsettled;
+use sakia_store::upload::PutError;
 use tracing::{error, warn};
 
 use super::bucket::Bucket;
@@ -28,8 +28,8 @@ use super::context::CombinerContext;
 use super::object_writer::{ObjectWriter, freeze};
 use super::slots::StreamKind;
 use crate::cluster::messages::ControlMessage;
-use crate::partition::messages::ReturnedRange;
-use crate::remote_wal::messages::{Announced, Announcement, LentRanges, RemoteWalMessage};
+use crate::partition::messages::FailedUpload;
+use crate::remote_wal::messages::{RemoteWalMessage, UploadBatch, WalMetadataRecord, WalObjectEvent};
 use crate::remote_wal::metadata_topic::ordering::ReorderBuffer;
 
 /// The lower bound of the poll interval while uploads are blocked.
@@ -52,12 +52,12 @@ struct OpenStream {
     /// The bucket does not change while the registration lasts (R13).
     bucket: Rc<Bucket>,
     next_sequence: u64,
-    gc_planner: Garbage,
+    gc_planner: GcPlanner,
     metadata_order: ReorderBuffer,
 }
 
 impl PlainStream {
-    pub(super) fn new(context: Rc<CombinerContext>, writer: Rc<ObjectWriter>, config: PackSettings) -> Rc<Self> {
+    pub(super) fn new(context: Rc<CombinerContext>, writer: Rc<ObjectWriter>, config: PackerConfig) -> Rc<Self> {
         Rc::new(Self {
             context,
             writer,
@@ -69,7 +69,7 @@ impl PlainStream {
     }
 
     pub(super) fn open(&self, bucket: Rc<Bucket>, space: KeySpace, id: StreamId) {
-        let gc_planner = Garbage::new(space, id, self.context.config.wal.retention);
+        let gc_planner = GcPlanner::new(space, id, self.context.config.wal.retention);
         let metadata_order = ReorderBuffer::default();
         *self.open.borrow_mut() = Some(OpenStream { id, bucket, next_sequence: 0, gc_planner, metadata_order });
     }
@@ -87,8 +87,8 @@ impl PlainStream {
             return;
         }
         let control = self.context.control.clone();
-        let message = ControlMessage::StreamOver { broker_epoch: id.broker_epoch };
-        spawn(Class::Foreground, async move {
+        let message = ControlMessage::StreamFenced { broker_epoch: id.broker_epoch };
+        spawn(TaskPriority::Foreground, async move {
             // Sending fails only while the process is exiting.
             let _ = control.send(message).await;
         })
@@ -100,15 +100,15 @@ impl PlainStream {
     }
 
     /// Calls `f` with the stream's bucket and garbage collection planner. Returns `None` if the stream is closed.
-    pub fn with_gc_planner<T>(&self, f: impl FnOnce(&Rc<Bucket>, &mut Garbage) -> T) -> Option<T> {
+    pub fn with_gc_planner<T>(&self, f: impl FnOnce(&Rc<Bucket>, &mut GcPlanner) -> T) -> Option<T> {
         self.open.borrow_mut().as_mut().map(|open| f(&open.bucket, &mut open.gc_planner))
     }
 
     /// Queues ranges for upload. Ranges that do not fit in the queue are returned immediately.
-    pub(super) fn enqueue(&self, LentRanges { ranges, at }: LentRanges) {
+    pub(super) fn enqueue(&self, UploadBatch { ranges, at }: UploadBatch) {
         let mut rejected = Vec::new();
         for range in ranges {
-            if let Offered::Full(range) = self.packer.borrow_mut().offer(range, at) {
+            if let EnqueueResult::Full(range) = self.packer.borrow_mut().offer(range, at) {
                 rejected.push(range);
             }
         }
@@ -143,7 +143,7 @@ impl PlainStream {
         }
         // Uploads are blocked. Poll once per upload interval, and when the oldest range expires.
         let expiry = packer.oldest_at().map(|oldest| (oldest + wal.fallback_after).saturating_sub(at));
-        Some(expiry.unwrap_or(due).min(wal.interval.max(BLOCKED_POLL_INTERVAL_MIN)))
+        Some(expiry.unwrap_or(due).min(wal.upload_interval.max(BLOCKED_POLL_INTERVAL_MIN)))
     }
 
     /// Starts to upload the next object if one is due, and returns whether it did. A PUT slot must be free.
@@ -152,7 +152,7 @@ impl PlainStream {
         self.writer.slots.acquire(StreamKind::Plain);
         // The identity is assigned here, because another upload may fence the stream before the new task runs.
         let (bucket, space, identity) = self.next_identity();
-        spawn(Class::Foreground, self.clone().upload(bucket, space, identity, plan)).detach();
+        spawn(TaskPriority::Foreground, self.clone().upload(bucket, space, identity, plan)).detach();
         true
     }
 
@@ -160,13 +160,13 @@ impl PlainStream {
         let at = now().as_duration();
         let bucket = self.open.borrow().as_ref()?.bucket.clone();
         let mut packer = self.packer.borrow_mut();
-        packer.hold(self.writer.next_put_at());
+        packer.delay_until(self.writer.next_put_at());
         if packer.due(at)? > Duration::ZERO {
             return None;
         }
         match bucket.admit(at) {
-            Admission::Refused { .. } => return None,
-            Admission::Go | Admission::Probe => {}
+            Admission::Rejected { .. } => return None,
+            Admission::Allowed | Admission::Probe => {}
         }
         let plan = packer.freeze(at, self.writer.slots.available())?;
         self.writer.record_attempt(at);
@@ -174,18 +174,18 @@ impl PlainStream {
     }
 
     /// Allocates the next sequence number. The stream must be open.
-    fn next_identity(&self) -> (Rc<Bucket>, KeySpace, Identity) {
+    fn next_identity(&self) -> (Rc<Bucket>, KeySpace, ObjectIdentity) {
         let space = self.context.space().expect("a stream is opened only after the broker has registered");
         let mut open = self.open.borrow_mut();
         let open = open.as_mut().expect("an object is planned only while the stream is open");
         let sequence = open.next_sequence;
         open.next_sequence += 1;
-        open.gc_planner.note(sequence, monotonic_ms());
+        open.gc_planner.record_upload(sequence, monotonic_ms());
         (open.bucket.clone(), space, self.writer.new_identity(&open.bucket, open.id, sequence))
     }
 
     /// Uploads one object and reports the outcome to the shards.
-    async fn upload(self: Rc<Self>, bucket: Rc<Bucket>, space: KeySpace, identity: Identity, plan: FrozenPlan) {
+    async fn upload(self: Rc<Self>, bucket: Rc<Bucket>, space: KeySpace, identity: ObjectIdentity, plan: FrozenPlan) {
         let oldest_at = plan.oldest_at;
         let object = freeze(&space, identity, plan).await;
         let result = self.writer.put(StreamKind::Plain, &bucket, &object, oldest_at).await;
@@ -195,7 +195,7 @@ impl PlainStream {
                 self.writer.publish(&object).await;
                 self.send_metadata_records(&object, Some(object.head().clone()));
             }
-            Err(Unsettled::GaveUp { attempts, last: error }) => {
+            Err(PutError::RetriesExhausted { attempts, last: error }) => {
                 if let Some(objects) = self.failure_log.record(1, now().as_duration()) {
                     warn!(
                         object = %object.key(), attempts, objects, %error,
@@ -205,7 +205,7 @@ impl PlainStream {
                 self.return_object(&object).await;
                 self.send_metadata_records(&object, None);
             }
-            Err(error @ Unsettled::Fenced { .. }) => {
+            Err(error @ PutError::Fenced { .. }) => {
                 error!(%error, "WAL stream was fenced; using direct replication until the broker has registered again");
                 self.fence(object.reference().stream());
                 self.return_object(&object).await;
@@ -219,7 +219,7 @@ impl PlainStream {
         if let Some(open) = self.open.borrow_mut().as_mut()
             && open.id == object.reference().stream()
         {
-            open.gc_planner.note(object.reference().sequence, monotonic_ms());
+            open.gc_planner.record_upload(object.reference().sequence, monotonic_ms());
         }
     }
 
@@ -232,16 +232,20 @@ impl PlainStream {
             _ => return,
         };
         let ObjectReference { bucket, broker_epoch, .. } = reference;
-        let created =
-            |(sequence, head)| Announcement { bucket, broker_epoch, sequence, what: Announced::Created(head) };
+        let created = |(sequence, head)| WalMetadataRecord {
+            bucket,
+            broker_epoch,
+            sequence,
+            event: WalObjectEvent::Created(head),
+        };
         self.context.send_metadata_records(ready.into_iter().map(created).collect());
     }
 
     /// Returns the ranges of an object that could not be uploaded to their shards.
     async fn return_object(&self, object: &FrozenObject) {
-        let mut by_shard: BTreeMap<usize, Vec<ReturnedRange>> = BTreeMap::new();
+        let mut by_shard: BTreeMap<usize, Vec<FailedUpload>> = BTreeMap::new();
         for slice in object.slices() {
-            by_shard.entry(slice.shard).or_default().push(ReturnedRange {
+            by_shard.entry(slice.shard).or_default().push(FailedUpload {
                 key: slice.header.key,
                 generation: slice.generation,
                 base: slice.header.base,
@@ -256,13 +260,13 @@ impl PlainStream {
     /// Returns ranges to their shards. It spawns one task per shard, because the dispatch loop must not wait for a full
     /// mailbox.
     fn return_ranges(&self, ranges: Vec<ReadyRange>) {
-        let mut by_shard: BTreeMap<usize, Vec<ReturnedRange>> = BTreeMap::new();
+        let mut by_shard: BTreeMap<usize, Vec<FailedUpload>> = BTreeMap::new();
         for ReadyRange { shard, key, generation, base, next, .. } in ranges {
-            by_shard.entry(shard).or_default().push(ReturnedRange { key, generation, base, next });
+            by_shard.entry(shard).or_default().push(FailedUpload { key, generation, base, next });
         }
         for (shard, ranges) in by_shard {
             let shard = self.context.shards[shard].clone();
-            spawn(Class::Foreground, async move {
+            spawn(TaskPriority::Foreground, async move {
                 let _ = shard.send(RemoteWalMessage::Returned(ranges)).await;
             })
             .detach();

@@ -10,8 +10,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Class, LogRateLimiter, now, spawn};
-use sakia_remote::wal::pack::PackSettings;
+use sakia_io::{LogRateLimiter, TaskPriority, now, spawn};
+use sakia_remote::wal::pack::PackerConfig;
 use tracing::info;
 
 use super::bucket_selection::{check_other_buckets, select_bucket};
@@ -19,7 +19,7 @@ use super::context::{CombinerContext, Registration};
 use super::object_writer::ObjectWriter;
 use super::plain_stream::PlainStream;
 use super::slots::StreamKind;
-use crate::remote_wal::messages::LentRanges;
+use crate::remote_wal::messages::UploadBatch;
 use crate::remote_wal::object_ack::stream::{SequencedStream, StreamLocation};
 
 /// Owns both WAL streams and decides when each uploads its next object.
@@ -37,12 +37,12 @@ pub(in crate::remote_wal) struct Uploader {
 impl Uploader {
     pub(super) fn new(context: &Rc<CombinerContext>) -> Rc<Self> {
         let wal = &context.config.wal;
-        let packer_config = PackSettings {
+        let packer_config = PackerConfig {
             upload_bytes: wal.upload_bytes,
-            interval: wal.interval,
-            held_max: wal.window_max(),
-            queue_bytes_max: wal.queue_bytes.max(PackSettings::default().object_bytes_max),
-            ..PackSettings::default()
+            interval: wal.upload_interval,
+            delay_max: wal.max_upload_delay(),
+            queue_bytes_max: wal.queue_bytes.max(PackerConfig::default().object_bytes_max),
+            ..PackerConfig::default()
         };
         let writer = ObjectWriter::new(context.clone());
         let plain = PlainStream::new(context.clone(), writer.clone(), packer_config);
@@ -62,7 +62,7 @@ impl Uploader {
     pub(super) fn restart_streams(self: &Rc<Self>, registration: Registration) {
         self.plain.close();
         self.sequenced.close();
-        spawn(Class::Foreground, self.clone().open_streams(registration)).detach();
+        spawn(TaskPriority::Foreground, self.clone().open_streams(registration)).detach();
     }
 
     async fn open_streams(self: Rc<Self>, registration: Registration) {
@@ -71,22 +71,22 @@ impl Uploader {
         info!(bucket = bucket.index, prefix = space.stream_prefix(stream), "opened WAL stream");
         self.sequenced.open(StreamLocation { bucket: bucket.clone(), space: space.clone(), id: stream }, incarnation);
         self.plain.open(bucket.clone(), space.clone(), stream);
-        self.writer.notify.wake();
+        self.writer.notify.notify();
         check_other_buckets(&self.context, &space, &bucket).await;
     }
 
-    pub(super) fn enqueue_plain(&self, batch: LentRanges) {
+    pub(super) fn enqueue_plain(&self, batch: UploadBatch) {
         self.extend_inbox_deadline(batch.at);
         self.plain.enqueue(batch);
     }
 
-    pub(super) fn enqueue_sequenced(&self, batch: LentRanges) {
+    pub(super) fn enqueue_sequenced(&self, batch: UploadBatch) {
         self.extend_inbox_deadline(batch.at);
         self.sequenced.enqueue(batch);
     }
 
     fn extend_inbox_deadline(&self, sent_at: Duration) {
-        self.inbox_deadline.set(self.inbox_deadline.get().max(sent_at + self.context.config.wal.interval));
+        self.inbox_deadline.set(self.inbox_deadline.get().max(sent_at + self.context.config.wal.upload_interval));
     }
 
     /// Returns expired ranges to their shards, and starts the uploads that are due while PUT slots are free.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use sakia_io::{Backoff, sleep};
 use sakia_remote::ObjectKey;
 use sakia_remote::wal::gc::Deletion;
-use sakia_store::label::written_ms;
+use sakia_store::label::modified_ms;
 
 use super::{GcError, WalGc};
 use crate::remote_wal::combiner::bucket::Bucket;
@@ -53,28 +53,29 @@ impl WalGc {
     async fn delete_expired(&self) -> Result<(), GcError> {
         while let Some((bucket, deletion)) = self.next_expired() {
             self.delete_keys(&bucket, &deletion.keys).await?;
-            self.plain.with_gc_planner(|_, planner| planner.deleted(&deletion));
+            self.plain.with_gc_planner(|_, planner| planner.mark_deleted(&deletion));
         }
         Ok(())
     }
 
     fn next_expired(&self) -> Option<(Rc<Bucket>, Deletion)> {
-        self.plain.with_gc_planner(|bucket, planner| Some((bucket.clone(), planner.due(monotonic_ms())?)))?
+        self.plain.with_gc_planner(|bucket, planner| Some((bucket.clone(), planner.next_expired(monotonic_ms())?)))?
     }
 
     /// Deletes the expired orphans on one page of the listing. Returns the key after which the listing continues, or
     /// `None` if it is finished.
     async fn delete_orphans(&self, bucket: &Bucket, after: Option<ObjectKey>) -> Result<Option<ObjectKey>, GcError> {
         let active = &self.active_brokers;
-        let prefix = self.plain.with_gc_planner(|_, planner| planner.sweep_prefix(&active.borrow()));
+        let prefix = self.plain.with_gc_planner(|_, planner| planner.orphan_scan_prefix(&active.borrow()));
         let Some(prefix) = prefix else { return Ok(None) };
         let page = bucket.gc_store.list(&prefix, after.as_ref()).await?;
         if page.objects.is_empty() {
             return Ok(None);
         }
         let Some(space) = self.context.space() else { return Ok(None) };
-        let Some(now_ms) = written_ms(&*bucket.gc_store, &space).await? else { return Ok(None) };
-        let orphans = self.plain.with_gc_planner(|_, planner| planner.sweep(&page, &active.borrow(), now_ms));
+        let Some(now_ms) = modified_ms(&*bucket.gc_store, &space).await? else { return Ok(None) };
+        let orphans =
+            self.plain.with_gc_planner(|_, planner| planner.plan_orphan_deletion(&page, &active.borrow(), now_ms));
         let Some(orphans) = orphans else { return Ok(None) };
         if !orphans.keys.is_empty() {
             self.delete_keys(bucket, &orphans.keys).await?;

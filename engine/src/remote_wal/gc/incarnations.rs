@@ -16,10 +16,10 @@ use std::time::Duration;
 use sakia_io::{oneshot, sleep};
 use sakia_protocol::ids::Uuid;
 use sakia_remote::ObjectKey;
-use sakia_remote::key::{KeySpace, root_of};
+use sakia_remote::key::{KeySpace, normalize_prefix};
 use sakia_remote::request::StoreError;
 use sakia_store::ObjectStore;
-use sakia_store::label::{Disagreement, agree, renew, written_ms};
+use sakia_store::label::{LabelError, create_or_verify, modified_ms, renew};
 use sakia_store::pages::{Pages, delete_all, is_older};
 use tracing::{debug, info};
 
@@ -30,7 +30,7 @@ use crate::remote_wal::messages::RemoteWalMessage;
 
 /// How long objects that may be the only copy of their records are kept after their label was last renewed. Stray
 /// partition directories are kept equally long, so that an operator can inspect what was lost.
-pub const FORGOTTEN_KEPT: Duration = Duration::from_hours(7 * 24);
+pub const ORPHAN_RETENTION: Duration = Duration::from_hours(7 * 24);
 
 /// How long the plain streams of another incarnation are kept after their newest object was written.
 const PLAIN_STREAM_RETENTION: Duration = Duration::from_hours(24);
@@ -63,7 +63,7 @@ pub(super) async fn run(gc: Rc<WalGc>) {
         for bucket in &context.buckets {
             let mut result = renew_labels(context, bucket, &live).await;
             if result.is_ok() && may_delete && gc.is_elected_collector(&context.space_of(live.current)) {
-                result = collect_other_incarnations(context, bucket, &live).await.map_err(Disagreement::Store);
+                result = collect_other_incarnations(context, bucket, &live).await.map_err(LabelError::Store);
             }
             if let Err(error) = result {
                 debug!(bucket = bucket.index, %error, "failed to clean up earlier incarnations; retrying later");
@@ -78,20 +78,20 @@ pub(super) async fn run(gc: Rc<WalGc>) {
 async fn live_incarnations(context: &CombinerContext) -> Option<LiveIncarnations> {
     let current = context.registration()?.incarnation;
     let (reply, response) = oneshot();
-    context.shards[0].send(RemoteWalMessage::Incarnations { reply }).await.ok()?;
+    context.shards[0].send(RemoteWalMessage::ReferencedIncarnations { reply }).await.ok()?;
     let mut all = response.await?;
     all.extend(context.registration()?.previous_incarnation);
     all.insert(current);
     Some(LiveIncarnations { current, all })
 }
 
-async fn renew_labels(context: &CombinerContext, bucket: &Bucket, live: &LiveIncarnations) -> Result<(), Disagreement> {
+async fn renew_labels(context: &CombinerContext, bucket: &Bucket, live: &LiveIncarnations) -> Result<(), LabelError> {
     let store = &*bucket.gc_store;
-    agree(store, &context.space_of(live.current), bucket.index).await?;
+    create_or_verify(store, &context.space_of(live.current), bucket.index).await?;
     for incarnation in &live.all {
         match renew(store, &context.space_of(*incarnation), bucket.index).await {
             // An incarnation without a label has never written to this bucket.
-            Ok(()) | Err(Disagreement::Unwritten { .. }) => {}
+            Ok(()) | Err(LabelError::Unlabeled { .. }) => {}
             Err(error) => return Err(error),
         }
     }
@@ -105,12 +105,12 @@ async fn collect_other_incarnations(
     live: &LiveIncarnations,
 ) -> Result<(), StoreError> {
     let store = &*bucket.gc_store;
-    let others = list_other_incarnations(store, &root_of(&context.prefix), live.current).await?;
+    let others = list_other_incarnations(store, &normalize_prefix(&context.prefix), live.current).await?;
     if others.is_empty() {
         return Ok(());
     }
     // The modification time of the renewed label is the store's current time.
-    let Some(now_ms) = written_ms(store, &context.space_of(live.current)).await? else { return Ok(()) };
+    let Some(now_ms) = modified_ms(store, &context.space_of(live.current)).await? else { return Ok(()) };
     for incarnation in others {
         let space = context.space_of(incarnation);
         let mut objects = delete_plain_streams(store, &space, now_ms).await?;
@@ -140,7 +140,7 @@ async fn list_other_incarnations(
         others.extend(page.iter().filter_map(|object| incarnation(&object.key)).filter(|id| *id != current));
         // Skip the rest of the last incarnation, which may have thousands of pages.
         if let Some(name) = page.last().and_then(|last| dir(&last.key)) {
-            pages.skip_to(ObjectKey::past(&format!("{root}{name}/")));
+            pages.skip_to(ObjectKey::after_prefix(&format!("{root}{name}/")));
         }
     }
     Ok(others)
@@ -158,7 +158,8 @@ async fn delete_plain_streams(store: &dyn ObjectStore, space: &KeySpace, now_ms:
 /// Deletes an incarnation's sequenced streams and its label if both have expired. Returns the number of deleted
 /// objects.
 async fn delete_sequenced_streams(store: &dyn ObjectStore, space: &KeySpace, now_ms: i64) -> Result<usize, StoreError> {
-    let (streams, label, cutoff) = (space.gapless_root(), space.label().to_string(), cutoff_ms(now_ms, FORGOTTEN_KEPT));
+    let (streams, label, cutoff) =
+        (space.sequenced_root(), space.label().to_string(), cutoff_ms(now_ms, ORPHAN_RETENTION));
     // The label is checked last, because a broker that returns in the meantime renews it.
     if !is_older(store, &streams, cutoff).await? || !is_older(store, &label, cutoff).await? {
         return Ok(0);

@@ -17,11 +17,11 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use sakia_io::{Class, LogRateLimiter, Task, now, spawn};
+use sakia_io::{LogRateLimiter, Task, TaskPriority, now, spawn};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
 use sakia_remote::key::{KeySpace, StreamId};
-use sakia_remote::wal::gc::cleaner;
+use sakia_remote::wal::gc::elect_collector;
 use sakia_remote::{ObjectKey, StoreError};
 use tracing::warn;
 
@@ -30,7 +30,7 @@ use super::combiner::context::CombinerContext;
 use super::combiner::plain_stream::PlainStream;
 use super::object_ack::stream::SequencedStream;
 use super::recovery::reader::HeadReadError;
-use crate::remote_wal::messages::{Announced, Announcement};
+use crate::remote_wal::messages::{WalMetadataRecord, WalObjectEvent};
 
 /// The reason why a garbage collection pass stopped early. The next pass tries again.
 #[derive(Debug, thiserror::Error)]
@@ -64,10 +64,10 @@ impl WalGc {
     /// Spawns the garbage collection tasks. They run until the handles are dropped.
     pub fn spawn_tasks(self: &Rc<Self>) -> Vec<Task<()>> {
         vec![
-            spawn(Class::Background, self.clone().run_expiration_loop()),
-            spawn(Class::Background, self.clone().run_open_stream_loop()),
-            spawn(Class::Background, self.clone().run_closed_streams_loop()),
-            spawn(Class::Background, incarnations::run(self.clone())),
+            spawn(TaskPriority::Background, self.clone().run_expiration_loop()),
+            spawn(TaskPriority::Background, self.clone().run_open_stream_loop()),
+            spawn(TaskPriority::Background, self.clone().run_closed_streams_loop()),
+            spawn(TaskPriority::Background, incarnations::run(self.clone())),
         ]
     }
 
@@ -77,7 +77,7 @@ impl WalGc {
 
     /// Returns whether this broker is responsible for the objects of inactive brokers and other incarnations (R23).
     fn is_elected_collector(&self, space: &KeySpace) -> bool {
-        cleaner(space, &self.active_brokers.borrow()) == Some(self.context.config.node_id)
+        elect_collector(space, &self.active_brokers.borrow()) == Some(self.context.config.node_id)
     }
 
     /// Warns about a failed pass. Storage costs grow for as long as deletes fail, for example for lack of a permission.
@@ -89,11 +89,11 @@ impl WalGc {
 
     /// Sends a WAL metadata record for each deleted object, given by its stream and sequence number (R24).
     fn report_deleted(&self, bucket: &Bucket, objects: impl Iterator<Item = (StreamId, u64)>) {
-        let records = objects.map(|(stream, sequence)| Announcement {
+        let records = objects.map(|(stream, sequence)| WalMetadataRecord {
             bucket: bucket.index,
             broker_epoch: stream.broker_epoch,
             sequence,
-            what: Announced::Deleted,
+            event: WalObjectEvent::Deleted,
         });
         self.context.send_metadata_records(records.collect());
     }

@@ -15,23 +15,23 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Class, now, oneshot, sleep, spawn};
+use sakia_io::{TaskPriority, now, oneshot, sleep, spawn};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::PartitionKey;
+use sakia_protocol::ids::TopicIdPartition;
 use sakia_protocol::planted::{Planted, is_planted};
-use sakia_remote::key::{GAPLESS, KeySpace, StreamId};
-use sakia_remote::limits::{DELETE_KEYS_MAX, LIST_NAMES_MAX};
+use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
+use sakia_remote::limits::{DELETE_KEYS_MAX, LIST_KEYS_MAX};
 use sakia_remote::request::{CreateOnly, ListedObject, Listing, Put};
 use sakia_remote::wal::seal::SEAL_LENGTH;
 use sakia_remote::wal::stream_checkpoint::encode;
 use sakia_remote::{ObjectKey, StoreError};
-use sakia_store::label::written_ms;
+use sakia_store::label::modified_ms;
 
 use super::{GcError, WalGc};
 use crate::cluster::messages::ControlMessage;
 use crate::placement::Placement;
 use crate::remote_wal::combiner::bucket::Bucket;
-use crate::remote_wal::messages::{RemoteWalMessage, StoredSlices, ToldLogs};
+use crate::remote_wal::messages::{CheckpointLogStates, ObjectSlices, RemoteWalMessage};
 use crate::remote_wal::object_ack::stream::StreamLocation;
 use crate::remote_wal::recovery::reader::{CONCURRENT_HEAD_READS, HeadReadError, READ_TIMEOUT, read_object_head};
 
@@ -87,7 +87,7 @@ impl WalGc {
             self.remove_deleted_partitions().await;
             let PassSummary { deleted_max, first_error } = self.collect_closed_streams().await;
             // A full page may be followed by another one.
-            delay = if deleted_max < LIST_NAMES_MAX { interval } else { interval.min(CHECKPOINT_INTERVAL) };
+            delay = if deleted_max < LIST_KEYS_MAX { interval } else { interval.min(CHECKPOINT_INTERVAL) };
             if let Some(error) = first_error {
                 self.log_failure(&error);
             }
@@ -117,7 +117,7 @@ impl WalGc {
         let put = Put { key, parts: vec![encode(&checkpoint.contents)], create_only: CreateOnly::Yes };
         match bucket.gc_store.put(put).await {
             // An existing checkpoint comes from an attempt whose response was lost, and is equally valid.
-            Ok(()) | Err(StoreError::Exists) => self.sequenced.mark_checkpointed(id, checkpoint.covers),
+            Ok(()) | Err(StoreError::AlreadyExists) => self.sequenced.mark_checkpointed(id, checkpoint.covers),
             Err(error) => return Err(error.into()),
         }
         if checkpoint.previous > 0 {
@@ -129,7 +129,7 @@ impl WalGc {
 
     /// Collects from the shards the states of the logs that the next leader may have no copy of.
     async fn refresh_log_states(&self) {
-        let mut reported = ToldLogs::new();
+        let mut reported = CheckpointLogStates::new();
         for shard in self.context.shards.iter() {
             let (reply, response) = oneshot();
             let sent = shard.send(RemoteWalMessage::LogStates { reply }).await;
@@ -148,7 +148,8 @@ impl WalGc {
     async fn remove_deleted_partitions(&self) {
         for (shard, partitions) in self.group_by_shard(self.sequenced.partitions(), |key| *key) {
             let (reply, response) = oneshot();
-            if self.context.shards[shard].send(RemoteWalMessage::Deleted { partitions, reply }).await.is_ok() {
+            if self.context.shards[shard].send(RemoteWalMessage::DeletedPartitions { partitions, reply }).await.is_ok()
+            {
                 // A shard does not respond during shutdown.
                 self.sequenced.remove_partitions(&response.await.unwrap_or_default());
             }
@@ -156,7 +157,7 @@ impl WalGc {
     }
 
     /// Groups items by the index of the shard that owns their partition.
-    fn group_by_shard<T>(&self, items: Vec<T>, key: impl Fn(&T) -> PartitionKey) -> BTreeMap<usize, Vec<T>> {
+    fn group_by_shard<T>(&self, items: Vec<T>, key: impl Fn(&T) -> TopicIdPartition) -> BTreeMap<usize, Vec<T>> {
         let placement = Placement::new(self.context.shards.len());
         let mut by_shard: BTreeMap<usize, Vec<T>> = BTreeMap::new();
         for item in items {
@@ -174,7 +175,7 @@ impl WalGc {
         let Some(last) = deletable.last() else { return Ok(0) };
         let floor = last + 1;
         let (reply, response) = oneshot();
-        let request = ControlMessage::StreamFloor { broker_epoch: stream.id.broker_epoch, floor, reply };
+        let request = ControlMessage::SetStreamFloor { broker_epoch: stream.id.broker_epoch, floor, reply };
         self.context.control.send(request).await.map_err(|_| GcError::ShuttingDown)?;
         match response.await.unwrap_or(ErrorCode::NetworkException) {
             ErrorCode::None => {}
@@ -206,19 +207,22 @@ impl WalGc {
         summary: &mut PassSummary,
     ) -> Result<(), GcError> {
         let (local, active) = (self.context.config.node_id, self.active_brokers.borrow().clone());
-        let prefix =
-            if self.is_elected_collector(space) { space.gapless_root() } else { space.gapless_broker_prefix(local) };
+        let prefix = if self.is_elected_collector(space) {
+            space.sequenced_root()
+        } else {
+            space.sequenced_broker_prefix(local)
+        };
         let mut after: Option<ObjectKey> = None;
         loop {
             let page = bucket.gc_store.list(&prefix, after.as_ref()).await?;
-            let first = page.objects.iter().find_map(|object| space.stream_of_gapless(&object.key));
+            let first = page.objects.iter().find_map(|object| space.parse_sequenced_stream(&object.key));
             let Some(id) = first else { return Ok(()) };
             if id.broker != local && active.contains(&id.broker) {
-                after = Some(ObjectKey::past(&space.gapless_broker_prefix(id.broker)));
+                after = Some(ObjectKey::after_prefix(&space.sequenced_broker_prefix(id.broker)));
                 continue;
             }
             // A pass handles only the first page of each stream, because one needed object retains all later ones.
-            after = Some(ObjectKey::past(&space.gapless_prefix(id)));
+            after = Some(ObjectKey::after_prefix(&space.sequenced_prefix(id)));
             let stream = StreamLocation { bucket: bucket.clone(), space: space.clone(), id };
             if !self.sequenced.is_writing_to(&stream) && self.is_stream_closed(id).await {
                 summary.record(self.collect_page(&stream, &page).await);
@@ -230,12 +234,12 @@ impl WalGc {
     /// data left, its seals and checkpoints are deleted after [`SEAL_RETENTION`].
     async fn collect_page(&self, stream: &StreamLocation, page: &Listing) -> Result<usize, GcError> {
         let StreamLocation { bucket, space, id } = stream;
-        let is_in_stream = |object: &&ListedObject| space.stream_of_gapless(&object.key) == Some(*id);
+        let is_in_stream = |object: &&ListedObject| space.parse_sequenced_stream(&object.key) == Some(*id);
         let objects: Vec<&ListedObject> = page.objects.iter().filter(is_in_stream).collect();
-        let parse = |object: &&ListedObject| Some((space.parse_gapless(*id, &object.key)?, object.length));
+        let parse = |object: &&ListedObject| Some((space.parse_sequenced(*id, &object.key)?, object.length));
         let data: Vec<(u64, u64)> =
             objects.iter().filter(|object| object.length != SEAL_LENGTH).filter_map(parse).collect();
-        if is_planted(Planted::SealDeleted) {
+        if is_planted(Planted::DeleteSealEarly) {
             let seals = objects.iter().filter(|object| object.length == SEAL_LENGTH).map(|object| object.key.clone());
             bucket.gc_store.delete(seals.collect()).await?;
             return Ok(0);
@@ -245,7 +249,7 @@ impl WalGc {
             return self.delete_objects(stream, &deletable).await.map(|()| deletable.len());
         }
         // The age is measured by the store's clock (R23). A wrong local clock must not unfence a paused writer.
-        let now_ms = written_ms(&*bucket.gc_store, space).await?;
+        let now_ms = modified_ms(&*bucket.gc_store, space).await?;
         let newest = objects.iter().map(|object| object.modified_ms).max();
         let age_ms = now_ms.zip(newest).map_or(0, |(now_ms, newest)| now_ms.saturating_sub(newest));
         if age_ms > i64::try_from(SEAL_RETENTION.as_millis()).expect("the retention is one day") {
@@ -262,7 +266,9 @@ impl WalGc {
             let reads: Vec<_> = remaining
                 .by_ref()
                 .take(concurrency)
-                .map(|(number, length)| (number, spawn(Class::Background, read_slices(stream.clone(), number, length))))
+                .map(|(number, length)| {
+                    (number, spawn(TaskPriority::Background, read_slices(stream.clone(), number, length)))
+                })
                 .collect();
             if reads.is_empty() {
                 return Ok(deletable);
@@ -286,11 +292,12 @@ impl WalGc {
     }
 
     /// Returns whether every owning shard confirms that it no longer needs its slices.
-    async fn are_slices_unneeded(&self, slices: StoredSlices) -> bool {
-        for (shard, ends) in self.group_by_shard(slices.ends, |(key, _)| *key) {
+    async fn are_slices_unneeded(&self, slices: ObjectSlices) -> bool {
+        for (shard, ends) in self.group_by_shard(slices.end_offsets, |(key, _)| *key) {
             let (reply, response) = oneshot();
-            let slices = StoredSlices { stream: slices.stream, metadata_index: slices.metadata_index, ends };
-            let sent = self.context.shards[shard].send(RemoteWalMessage::AreFree { slices, reply }).await;
+            let slices =
+                ObjectSlices { stream: slices.stream, metadata_index: slices.metadata_index, end_offsets: ends };
+            let sent = self.context.shards[shard].send(RemoteWalMessage::AreSlicesDeletable { slices, reply }).await;
             if sent.is_err() || response.await != Some(true) {
                 return false;
             }
@@ -301,7 +308,7 @@ impl WalGc {
     async fn delete_objects(&self, stream: &StreamLocation, numbers: &[u64]) -> Result<(), GcError> {
         for chunk in numbers.chunks(DELETE_KEYS_MAX) {
             stream.bucket.gc_store.delete(chunk.iter().map(|number| stream.object_key(*number)).collect()).await?;
-            self.report_deleted(&stream.bucket, chunk.iter().map(|number| (stream.id, GAPLESS + number)));
+            self.report_deleted(&stream.bucket, chunk.iter().map(|number| (stream.id, SEQUENCED_BASE + number)));
         }
         Ok(())
     }
@@ -309,19 +316,19 @@ impl WalGc {
     /// Returns whether no partition has its latest WAL epoch in the stream, so that no broker will seal it any more.
     async fn is_stream_closed(&self, stream: StreamId) -> bool {
         let (reply, response) = oneshot();
-        let sent = self.context.shards[0].send(RemoteWalMessage::IsOver { stream, reply }).await;
+        let sent = self.context.shards[0].send(RemoteWalMessage::IsStreamSuperseded { stream, reply }).await;
         sent.is_ok() && response.await == Some(true)
     }
 }
 
 /// Reads an object's slices from its head. Returns `None` if the object is gone, which happens when an earlier delete
 /// succeeded but its response was lost.
-async fn read_slices(stream: StreamLocation, number: u64, length: u64) -> Result<Option<StoredSlices>, GcError> {
+async fn read_slices(stream: StreamLocation, number: u64, length: u64) -> Result<Option<ObjectSlices>, GcError> {
     let key = stream.object_key(number);
-    let read = read_object_head(&stream.bucket, &key, length, now() + READ_TIMEOUT, |head| StoredSlices {
+    let read = read_object_head(&stream.bucket, &key, length, now() + READ_TIMEOUT, |head| ObjectSlices {
         stream: stream.id,
         metadata_index: head.metadata_index(),
-        ends: head.slices().map(|slice| (slice.key, slice.next)).collect(),
+        end_offsets: head.slices().map(|slice| (slice.key, slice.next)).collect(),
     });
     match read.await {
         Ok(slices) => Ok(Some(slices)),
@@ -334,7 +341,7 @@ async fn read_slices(stream: StreamLocation, number: u64, length: u64) -> Result
 async fn list_page(stream: &StreamLocation, from: u64) -> Result<Vec<(u64, u64)>, GcError> {
     let after = from.checked_sub(1).map(|previous| stream.object_key(previous));
     let page = stream.bucket.gc_store.list(&stream.prefix(), after.as_ref()).await?;
-    let parse = |object: &ListedObject| Some((stream.space.parse_gapless(stream.id, &object.key)?, object.length));
+    let parse = |object: &ListedObject| Some((stream.space.parse_sequenced(stream.id, &object.key)?, object.length));
     Ok(page.objects.iter().filter_map(parse).collect())
 }
 
@@ -357,8 +364,8 @@ mod tests {
     use super::*;
     use crate::cluster::messages::CombinerUpdate;
     use crate::partition::bucket_state::BucketState;
-    use crate::remote_wal::combiner::{CombinerStart, run};
-    use crate::remote_wal::messages::{CombinerMessage, LentRanges};
+    use crate::remote_wal::combiner::{CombinerArgs, run};
+    use crate::remote_wal::messages::{CombinerMessage, UploadBatch};
     use crate::remote_wal::metrics::RemoteWalMetrics;
     use crate::remote_wal::recovery::test_support::{broker_config, object, range_at};
 
@@ -377,29 +384,32 @@ mod tests {
             let (senders, shards): (Vec<_>, Vec<_>) = (0..shards).map(|_| mailbox::<RemoteWalMessage>(4096)).unzip();
             let ((combiner, inbox), (control, mut requests)) = (mailbox(16), mailbox::<ControlMessage>(16));
             let bucket_state = BucketState::default();
-            let start = CombinerStart {
-                settings: Arc::new(broker_config()),
+            let start = CombinerArgs {
+                config: Arc::new(broker_config()),
                 inbox,
                 shards: senders.into(),
                 control,
-                counters: Arc::new(RemoteWalMetrics::new(&Registry::new())),
+                metrics: Arc::new(RemoteWalMetrics::new(&Registry::new())),
                 metadata_index: Arc::new(AtomicI64::new(0)),
                 prefix: "p".to_owned(),
-                bucket: bucket_state.clone(),
+                bucket_state: bucket_state.clone(),
             };
             let store: Rc<dyn ObjectStore> = Rc::new(bucket.client("one"));
-            spawn(Class::Foreground, run(start, vec![store])).detach();
+            spawn(TaskPriority::Foreground, run(start, vec![store])).detach();
             let respond = async move {
                 while let Some(message) = requests.recv().await {
-                    if let ControlMessage::StreamFloor { reply, .. } = message {
+                    if let ControlMessage::SetStreamFloor { reply, .. } = message {
                         let _ = reply.send(ErrorCode::None);
                     }
                 }
             };
-            spawn(Class::Foreground, respond).detach();
+            spawn(TaskPriority::Foreground, respond).detach();
             let (broker_epoch, incarnation) = (BrokerEpoch::new(1), Uuid::ZERO);
-            let registered =
-                CombinerMessage::Cluster(CombinerUpdate::Registered { broker_epoch, incarnation, remembered: None });
+            let registered = CombinerMessage::Cluster(CombinerUpdate::Registered {
+                broker_epoch,
+                incarnation,
+                lost_incarnation: None,
+            });
             assert!(combiner.send(registered).await.is_ok());
             Self { combiner, shards, bucket_state }
         }
@@ -410,28 +420,30 @@ mod tests {
             let respond = async move {
                 while let Some(message) = shard.recv().await {
                     match message {
-                        RemoteWalMessage::AreFree { slices, reply } => drop(reply.send(is_free(slices.stream))),
-                        RemoteWalMessage::IsOver { reply, .. } => drop(reply.send(true)),
-                        RemoteWalMessage::LogStates { reply } => drop(reply.send(ToldLogs::new())),
+                        RemoteWalMessage::AreSlicesDeletable { slices, reply } => {
+                            drop(reply.send(is_free(slices.stream)))
+                        }
+                        RemoteWalMessage::IsStreamSuperseded { reply, .. } => drop(reply.send(true)),
+                        RemoteWalMessage::LogStates { reply } => drop(reply.send(CheckpointLogStates::new())),
                         _ => {}
                     }
                 }
             };
-            spawn(Class::Foreground, respond).detach();
+            spawn(TaskPriority::Foreground, respond).detach();
         }
 
-        async fn begin_wal_epoch(&self, key: PartitionKey) {
+        async fn begin_wal_epoch(&self, key: TopicIdPartition) {
             let (reply, position) = oneshot();
-            assert!(self.combiner.send(CombinerMessage::BeginRun { key, generation: 0, reply }).await.is_ok());
+            assert!(self.combiner.send(CombinerMessage::BeginWalEpoch { key, generation: 0, reply }).await.is_ok());
             assert!(position.await.is_some(), "the stream is open");
         }
 
         /// Enqueues one record for upload.
         async fn upload(&self, base: i64) {
             let range = range_at(Offset::new(base));
-            assert!(self.bucket_state.take_room(range.bytes.len(), 0, usize::MAX));
-            let batch = LentRanges { ranges: vec![range], at: now().as_duration() };
-            assert!(self.combiner.send(CombinerMessage::Gapless(batch)).await.is_ok());
+            assert!(self.bucket_state.try_reserve(range.bytes.len(), 0, usize::MAX));
+            let batch = UploadBatch { ranges: vec![range], at: now().as_duration() };
+            assert!(self.combiner.send(CombinerMessage::UploadSequenced(batch)).await.is_ok());
         }
     }
 
@@ -454,12 +466,12 @@ mod tests {
         }
 
         fn object(&self, number: u64) -> ObjectKey {
-            self.space.wal_object(self.id, GAPLESS + number)
+            self.space.wal_object(self.id, SEQUENCED_BASE + number)
         }
 
         /// Returns the numbers of the objects that still exist.
         fn numbers(&self) -> Vec<u64> {
-            self.bucket.keys().iter().filter_map(|key| self.space.parse_gapless(self.id, key)).collect()
+            self.bucket.keys().iter().filter_map(|key| self.space.parse_sequenced(self.id, key)).collect()
         }
     }
 
@@ -471,13 +483,13 @@ mod tests {
             let mut harness = Harness::start(&bucket, 2).await;
             for partition in 0..4 {
                 let topic_id = Uuid::from_bytes([7; 16]);
-                harness.begin_wal_epoch(PartitionKey { topic_id, partition: PartitionIndex::new(partition) }).await;
+                harness.begin_wal_epoch(TopicIdPartition { topic_id, partition: PartitionIndex::new(partition) }).await;
             }
             for (shard, inbox) in harness.shards.iter_mut().enumerate() {
                 let queried = loop {
                     // All other requests are dropped without a response.
                     let message = inbox.recv().await.expect("the combiner runs");
-                    if let RemoteWalMessage::Deleted { partitions, .. } = message {
+                    if let RemoteWalMessage::DeletedPartitions { partitions, .. } = message {
                         break partitions;
                     }
                 };
@@ -527,7 +539,7 @@ mod tests {
             harness.spawn_shard(move |stream| stream == id);
             sleep(CLOSED_STREAMS_INTERVAL).await;
             // Reading one page of heads now takes more than a minute.
-            bucket.change_faults(|faults| faults.slow = SECOND);
+            bucket.change_faults(|faults| faults.extra_latency = SECOND);
             let mut checkpoints = BTreeSet::new();
             for base in 0..50 {
                 harness.upload(base).await;
@@ -554,7 +566,7 @@ mod tests {
                 sleep(SECOND / 60).await;
             }
             // Reading one page of heads now takes more than a minute.
-            bucket.change_faults(|faults| faults.slow = SECOND);
+            bucket.change_faults(|faults| faults.extra_latency = SECOND);
             are_free.set(true);
             let mut checkpoints = BTreeSet::new();
             for base in 2500..2650 {

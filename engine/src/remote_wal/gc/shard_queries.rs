@@ -8,28 +8,28 @@
 use std::collections::BTreeSet;
 
 use sakia_metadata::Image;
-use sakia_metadata::image::Run;
-use sakia_protocol::ids::{PartitionKey, Uuid};
+use sakia_metadata::image::WalEpoch;
+use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::key::StreamId;
 
-use crate::remote_wal::messages::{StoredSlices, ToldLogs};
+use crate::remote_wal::messages::{CheckpointLogStates, ObjectSlices};
 use crate::replica_manager::ReplicaManager;
 
 /// Returns whether none of the slices is needed any more.
-pub(crate) fn are_deletable(replicas: &ReplicaManager, slices: &StoredSlices) -> bool {
-    slices.ends.iter().all(|(key, end)| {
+pub(crate) fn are_deletable(replicas: &ReplicaManager, slices: &ObjectSlices) -> bool {
+    slices.end_offsets.iter().all(|(key, end)| {
         // `None` if the partition has no WAL epoch in this stream. Otherwise, whether this broker is a replica.
         let is_replica = |image: &Image| {
             let record = image.partition(key)?;
-            let has_epoch = record.runs.iter().any(|epoch| is_in_stream(epoch, slices.stream));
-            has_epoch.then(|| record.replicas.contains(&replicas.settings.node_id))
+            let has_epoch = record.wal_epochs.iter().any(|epoch| is_in_stream(epoch, slices.stream));
+            has_epoch.then(|| record.replicas.contains(&replicas.config.node_id))
         };
         match replicas.with_image(is_replica) {
-            None if is_planted(Planted::UnknownTopicFreed) => true,
+            None if is_planted(Planted::DeleteWalOnStaleImage) => true,
             // The topic was deleted or the WAL epoch has expired, unless the image is too old to know either of them.
             None => replicas.with_image(|image| image.index >= slices.metadata_index),
-            Some(_) if is_planted(Planted::NeededDeleted) => true,
+            Some(_) if is_planted(Planted::DeleteNeededObjects) => true,
             // A read replica cannot decide, because its log may start later than the leader's.
             Some(is_replica) => {
                 is_replica && replicas.partition(key).is_some_and(|partition| partition.wal_retained_from() >= *end)
@@ -39,13 +39,16 @@ pub(crate) fn are_deletable(replicas: &ReplicaManager, slices: &StoredSlices) ->
 }
 
 /// Returns the log states for the next WAL checkpoint. It covers the led partitions whose only other copy is the WAL.
-pub(crate) fn checkpoint_log_states(replicas: &ReplicaManager) -> ToldLogs {
+pub(crate) fn checkpoint_log_states(replicas: &ReplicaManager) -> CheckpointLogStates {
     let partitions = replicas.partitions().into_iter().filter(|partition| partition.is_backed_only_by_wal());
     partitions.map(|partition| (partition.key(), partition.next_checkpoint_state())).collect()
 }
 
 /// Returns those of `partitions` that have been deleted. This shard has led them all, so its image once held them.
-pub(crate) fn deleted_partitions(replicas: &ReplicaManager, mut partitions: Vec<PartitionKey>) -> Vec<PartitionKey> {
+pub(crate) fn deleted_partitions(
+    replicas: &ReplicaManager,
+    mut partitions: Vec<TopicIdPartition>,
+) -> Vec<TopicIdPartition> {
     replicas.with_image(|image| partitions.retain(|key| image.partition(key).is_none()));
     partitions
 }
@@ -53,16 +56,16 @@ pub(crate) fn deleted_partitions(replicas: &ReplicaManager, mut partitions: Vec<
 /// Returns the cluster incarnations that the WAL epochs of all partitions refer to.
 pub(crate) fn referenced_incarnations(replicas: &ReplicaManager) -> BTreeSet<Uuid> {
     replicas.with_image(|image| {
-        image.partitions().flat_map(|(_, record)| record.runs.iter().map(|epoch| epoch.incarnation)).collect()
+        image.partitions().flat_map(|(_, record)| record.wal_epochs.iter().map(|epoch| epoch.incarnation)).collect()
     })
 }
 
 /// Returns whether every WAL epoch in `stream` has a successor.
 pub(crate) fn is_stream_superseded(replicas: &ReplicaManager, stream: StreamId) -> bool {
-    let ends_in_stream = |epochs: &[Run]| epochs.last().is_some_and(|epoch| is_in_stream(epoch, stream));
-    replicas.with_image(|image| !image.partitions().any(|(_, record)| ends_in_stream(&record.runs)))
+    let ends_in_stream = |epochs: &[WalEpoch]| epochs.last().is_some_and(|epoch| is_in_stream(epoch, stream));
+    replicas.with_image(|image| !image.partitions().any(|(_, record)| ends_in_stream(&record.wal_epochs)))
 }
 
-fn is_in_stream(epoch: &Run, stream: StreamId) -> bool {
+fn is_in_stream(epoch: &WalEpoch, stream: StreamId) -> bool {
     (epoch.broker, epoch.broker_epoch) == (stream.broker, stream.broker_epoch)
 }

@@ -17,12 +17,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 use sakia_io::{TrySendError, wall_clock_ms};
 use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord};
-use sakia_protocol::ids::PartitionKey;
+use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::IndexedSlice;
 
 use crate::partition::messages::Acks;
 use crate::remote_wal::RemoteWal;
-use crate::remote_wal::messages::{Announced, Announcement, RemoteWalMessage};
+use crate::remote_wal::messages::{RemoteWalMessage, WalMetadataRecord, WalObjectEvent};
 use crate::replica_manager::ReplicaManager;
 
 const KIND_CREATED: u8 = 0;
@@ -32,21 +32,21 @@ const WHOLE_OBJECT: [u8; 4] = 0u32.to_be_bytes();
 
 /// Reports slices that are no longer part of their log's history.
 pub(crate) fn report_discarded(wal: &RemoteWal, slices: Vec<IndexedSlice>) {
-    let records = slices.into_iter().map(|IndexedSlice { object, end, .. }| Announcement {
+    let records = slices.into_iter().map(|IndexedSlice { object, end, .. }| WalMetadataRecord {
         bucket: object.bucket,
         broker_epoch: object.broker_epoch,
         sequence: object.sequence,
-        what: Announced::SliceGone(end),
+        event: WalObjectEvent::SliceDiscarded(end),
     });
     submit(wal, records.collect());
 }
 
 /// Passes records to the shard that owns this broker's partition of the topic. Drops them if its mailbox is full.
-pub(crate) fn submit(wal: &RemoteWal, records: Vec<Announcement>) {
+pub(crate) fn submit(wal: &RemoteWal, records: Vec<WalMetadataRecord>) {
     let replicas = &wal.replicas;
     let count = u64::try_from(records.len()).unwrap_or(u64::MAX);
     let Some(key) = own_partition(replicas) else {
-        wal.metrics.announcements_dropped.add(count);
+        wal.metrics.metadata_records_dropped.add(count);
         return;
     };
     let owner = replicas.placement.owner(&key);
@@ -54,30 +54,32 @@ pub(crate) fn submit(wal: &RemoteWal, records: Vec<Announcement>) {
         append(wal, key, &records);
         return;
     }
-    let message = RemoteWalMessage::WriteAnnouncements { key, objects: records };
+    let message = RemoteWalMessage::AppendMetadataRecords { key, records };
     if let Err(TrySendError::Full(_) | TrySendError::Closed(_)) = wal.shards[owner.index()].try_send(message) {
-        wal.metrics.announcements_dropped.add(count);
+        wal.metrics.metadata_records_dropped.add(count);
     }
 }
 
-fn own_partition(replicas: &ReplicaManager) -> Option<PartitionKey> {
+fn own_partition(replicas: &ReplicaManager) -> Option<TopicIdPartition> {
     replicas.with_image(|image| {
         let topic = image.topic_named(WAL_METADATA_TOPIC)?;
-        let partition = *image.metadata_partitions.get(&replicas.settings.node_id)?;
-        (partition.index() < topic.partitions.len()).then_some(PartitionKey { topic_id: topic.id, partition })
+        let partition = *image.metadata_partitions.get(&replicas.config.node_id)?;
+        (partition.index() < topic.partitions.len()).then_some(TopicIdPartition { topic_id: topic.id, partition })
     })
 }
 
 /// Appends records to a partition of this shard. Drops them if this broker does not lead the partition.
-pub(crate) fn append(wal: &RemoteWal, key: PartitionKey, records: &[Announcement]) {
+pub(crate) fn append(wal: &RemoteWal, key: TopicIdPartition, records: &[WalMetadataRecord]) {
     let replicas = &wal.replicas;
     let timestamp_ms = wall_clock_ms();
     let mut batch = BatchBuilder::new(Compression::None);
     for record in records {
-        let (kind, value) = match &record.what {
-            Announced::Created(head) => (KIND_CREATED, head.clone()),
-            Announced::Deleted => (KIND_DELETED, Bytes::from_static(&WHOLE_OBJECT)),
-            Announced::SliceGone(end) => (KIND_DELETED, [1u32.to_be_bytes(), end.to_be_bytes()].concat().into()),
+        let (kind, value) = match &record.event {
+            WalObjectEvent::Created(head) => (KIND_CREATED, head.clone()),
+            WalObjectEvent::Deleted => (KIND_DELETED, Bytes::from_static(&WHOLE_OBJECT)),
+            WalObjectEvent::SliceDiscarded(end) => {
+                (KIND_DELETED, [1u32.to_be_bytes(), end.to_be_bytes()].concat().into())
+            }
         };
         let key = record_key(kind, record);
         batch.push(NewRecord { timestamp_ms, key: Some(&key), value: Some(&value), headers: &[] });
@@ -86,11 +88,11 @@ pub(crate) fn append(wal: &RemoteWal, key: PartitionKey, records: &[Announcement
         batch.record_count() > 0 && partition.append_as_leader(&batch.build(), Acks::None).is_ok()
     });
     if !appended {
-        wal.metrics.announcements_dropped.add(u64::try_from(records.len()).unwrap_or(u64::MAX));
+        wal.metrics.metadata_records_dropped.add(u64::try_from(records.len()).unwrap_or(u64::MAX));
     }
 }
 
-fn record_key(kind: u8, record: &Announcement) -> Bytes {
+fn record_key(kind: u8, record: &WalMetadataRecord) -> Bytes {
     let mut key = BytesMut::with_capacity(18);
     key.put_u8(kind);
     key.put_u8(record.bucket);

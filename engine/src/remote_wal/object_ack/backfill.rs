@@ -14,21 +14,21 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Backoff, Class, now, sleep, spawn};
+use sakia_io::{Backoff, TaskPriority, now, sleep, spawn};
 use sakia_log::AtLeastOne;
-use sakia_metadata::image::Run;
+use sakia_metadata::image::WalEpoch;
 use sakia_protocol::batch::headers;
 use sakia_protocol::ids::Offset;
-use sakia_remote::wal::scan::PlacedSlice;
+use sakia_remote::wal::scan::LocatedSlice;
 use tracing::{debug, info, warn};
 
 use crate::partition::Partition;
 use crate::partition::messages::{ConsumerReadResult, ReadStatus};
 use crate::partition::remote_reader::ReadBounds;
-use crate::remote_wal::messages::{CombinerMessage, HistoryOrder, HistoryPart, Missing};
+use crate::remote_wal::messages::{CombinerMessage, MissingDataPolicy, ReplayRange, ReplayRequest};
 use crate::remote_wal::service::{PartitionWalState, RemoteWal};
 use crate::remote_wal::slice_reader::{READ_AHEAD_SLICES, WalRecoveryError};
-use crate::tiered_storage::batches::{Found, select};
+use crate::tiered_storage::batches::{BatchSelection, select_batches};
 
 /// The longest delay between backfill attempts. Each attempt may list and read many objects.
 const MAX_RETRY_BACKOFF: Duration = Duration::from_mins(5);
@@ -53,9 +53,9 @@ pub(in crate::remote_wal) const MAX_CONCURRENT_BACKFILLS: usize = 2;
 #[derive(Default)]
 pub(in crate::remote_wal) struct Backfill {
     /// The missing slices up to the first local segment, in offset order. Empty until the first scan has finished.
-    slices: Vec<PlacedSlice>,
+    slices: Vec<LocatedSlice>,
     /// The oldest slice that has been restored.
-    oldest_restored: Option<PlacedSlice>,
+    oldest_restored: Option<LocatedSlice>,
     /// The slices that were read for consumers, oldest entry first.
     cache: VecDeque<SliceBatches>,
     /// Whether a read for consumers is in flight.
@@ -70,9 +70,9 @@ struct SliceBatches {
 
 impl Backfill {
     /// Counts the leading slices that fit into `bytes_max`. The first slice always counts.
-    fn count_within<'a>(slices: impl Iterator<Item = &'a PlacedSlice>, bytes_max: usize) -> usize {
+    fn count_within<'a>(slices: impl Iterator<Item = &'a LocatedSlice>, bytes_max: usize) -> usize {
         let mut bytes = 0;
-        let fits = |slice: &&PlacedSlice| {
+        let fits = |slice: &&LocatedSlice| {
             let is_first = bytes == 0;
             bytes += usize::try_from(slice.header.raw_length).expect("a u32 fits into usize");
             is_first || bytes <= bytes_max
@@ -82,7 +82,7 @@ impl Backfill {
 
     /// Returns the slice that holds `offset`, a few that follow it, and their end offset. Returns `None` if no scan
     /// has found that slice yet.
-    fn slices_from(&self, offset: Offset, end: Offset) -> Option<(Vec<PlacedSlice>, Offset)> {
+    fn slices_from(&self, offset: Offset, end: Offset) -> Option<(Vec<LocatedSlice>, Offset)> {
         let next_index = self.slices.partition_point(|slice| slice.header.base <= offset);
         let rest = &self.slices[next_index.checked_sub(1)?..];
         let count = Self::count_within(rest.iter().take(READ_AHEAD_SLICES), MAX_CACHE_FILL_BYTES);
@@ -106,7 +106,7 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>)
     }
     state.backfill.replace(Some(Backfill::default()));
     let generation = partition.generation();
-    spawn(Class::Background, BackfillTask { wal, state, partition, generation }.run()).detach();
+    spawn(TaskPriority::Background, BackfillTask { wal, state, partition, generation }.run()).detach();
 }
 
 /// The task that restores the missing records of one log.
@@ -126,7 +126,7 @@ impl BackfillTask {
                 break;
             }
             let (topic, index) = (self.partition.topic(), self.partition.key().partition);
-            let log_start_offset = self.partition.log().start();
+            let log_start_offset = self.partition.log().log_start_offset();
             warn!(topic, partition = %index, %log_start_offset, %error, "failed to backfill from the WAL; retrying");
             let until = now() + backoff.next_delay();
             // Sleep in short steps, so that the next leadership on this broker can start its own backfill promptly.
@@ -150,64 +150,77 @@ impl BackfillTask {
     async fn restore(&self) -> Result<(), WalRecoveryError> {
         let (log, topic, index) = (self.partition.log(), self.partition.topic(), self.partition.key().partition);
         self.check_leader()?;
-        let _permit = if log.lacks_older() { Some(self.wal.backfill_permits.take_one().await) } else { None };
+        let _permit = if log.needs_backfill() { Some(self.wal.backfill_permits.acquire_one().await) } else { None };
         loop {
             self.check_leader()?;
-            if log.older_is_back().await? {
+            if log.try_finish_backfill().await? {
                 break;
             }
             let (slices, first_available) = self.scan().await?;
             if slices.is_empty() {
                 let log_start_offset = first_available.ok_or(WalRecoveryError::RecordsNotFound)?;
                 info!(topic, partition = %index, %log_start_offset, "skipping backfill of deleted records");
-                log.advance_start(log_start_offset);
+                log.advance_log_start_offset(log_start_offset);
                 continue;
             }
             if let Some(backfill) = self.state.backfill.borrow_mut().as_mut() {
                 backfill.slices = slices;
             }
             self.partition.wake_fetches();
-            while let Some(slices) = self.next_segment().filter(|_| log.lacks_older()) {
+            while let Some(slices) = self.next_segment().filter(|_| log.needs_backfill()) {
                 let count = slices.len();
-                let slice_batches = read_slices(&self.wal, slices, log.kept_from()).await?;
+                let slice_batches = read_slices(&self.wal, slices, log.first_segment_base_offset()).await?;
                 self.check_leader()?;
-                if !log.lacks_older() {
+                if !log.needs_backfill() {
                     // Retention deleted these records during the read.
                     break;
                 }
-                log.put_before(slice_batches.into_iter().map(|batches| batches.bytes).collect()).await?;
+                log.prepend_segment(slice_batches.into_iter().map(|batches| batches.bytes).collect()).await?;
                 if let Some(backfill) = self.state.backfill.borrow_mut().as_mut() {
                     let remaining = backfill.slices.len() - count;
                     backfill.oldest_restored = backfill.slices.drain(remaining..).next();
                 }
             }
         }
-        info!(topic, partition = %index, log_start_offset = %log.start(), "finished backfill from the WAL");
+        info!(topic, partition = %index, log_start_offset = %log.log_start_offset(), "finished backfill from the WAL");
         Ok(())
     }
 
     /// Finds the newest missing slices, as many as one scan returns. If there are none, the second value is the
     /// offset at which the log now starts.
-    async fn scan(&self) -> Result<(Vec<PlacedSlice>, Option<Offset>), WalRecoveryError> {
-        let (key, from, below) = (self.partition.key(), self.partition.log().start(), self.partition.log().kept_from());
+    async fn scan(&self) -> Result<(Vec<LocatedSlice>, Option<Offset>), WalRecoveryError> {
+        let (key, from, below) = (
+            self.partition.key(),
+            self.partition.log().log_start_offset(),
+            self.partition.log().first_segment_base_offset(),
+        );
         let runs = self
             .wal
             .replicas
-            .with_image(|image| image.partition(&key).map(|record| wal_epochs_below(&record.runs, below)));
+            .with_image(|image| image.partition(&key).map(|record| wal_epochs_below(&record.wal_epochs, below)));
         let reached = self.state.backfill.borrow().as_ref().and_then(|backfill| {
             let oldest_restored = backfill.oldest_restored.as_ref().filter(|slice| slice.header.base == below)?;
             Some(oldest_restored.object.key.clone())
         });
         let request = |reply| {
-            let (runs, part, missing) = (runs.unwrap_or_default(), HistoryPart::Newest, Missing::Older);
-            CombinerMessage::History(HistoryOrder { key, runs, floor: 0, from, part, reached, missing, reply })
+            let (runs, part, missing) = (runs.unwrap_or_default(), ReplayRange::Newest, MissingDataPolicy::Backfill);
+            CombinerMessage::Replay(ReplayRequest {
+                key,
+                wal_epochs: runs,
+                floor: 0,
+                from,
+                range: part,
+                resume_at: reached,
+                on_missing: missing,
+                reply,
+            })
         };
         let found = self.wal.slice_reader.request(request).await?.map_err(WalRecoveryError::Scan)?;
-        Ok((found.slices, found.begin))
+        Ok((found.slices, found.first_available))
     }
 
     /// Returns the newest missing slices that fit into one segment, or `None` if another scan is needed.
-    fn next_segment(&self) -> Option<Vec<PlacedSlice>> {
+    fn next_segment(&self) -> Option<Vec<LocatedSlice>> {
         let segment_bytes = usize::try_from(self.partition.config().segment_bytes).unwrap_or(usize::MAX);
         let backfill = self.state.backfill.borrow();
         let slices = &backfill.as_ref()?.slices;
@@ -229,7 +242,7 @@ pub(in crate::remote_wal) fn read(
         && let Some(backfill) = &*state.backfill.borrow()
     {
         while let Some(batches) = backfill.cache.iter().find(|batches| batches.offsets.contains(&bounds.from)) {
-            let Found::Batches(range, next) = select(&batches.bytes, bounds) else {
+            let BatchSelection::Batches(range, next) = select_batches(&batches.bytes, bounds) else {
                 if result.data.records.is_empty() {
                     result.status = ReadStatus::Withheld;
                 }
@@ -253,13 +266,13 @@ pub(in crate::remote_wal) fn read(
 /// Starts reading the slices at `from` into the cache, and wakes the waiting consumers afterwards.
 fn fill_cache(wal: &Rc<RemoteWal>, state: Rc<PartitionWalState>, partition: &Rc<Partition>, from: Offset) {
     let found = state.backfill.borrow_mut().as_mut().filter(|backfill| !backfill.is_reading).and_then(|backfill| {
-        let found = backfill.slices_from(from, partition.log().kept_from());
+        let found = backfill.slices_from(from, partition.log().first_segment_base_offset());
         backfill.is_reading = found.is_some();
         found
     });
     let Some((slices, end)) = found else { return };
     let (wal, partition) = (wal.clone(), partition.clone());
-    spawn(Class::Foreground, async move {
+    spawn(TaskPriority::Foreground, async move {
         let read = read_slices(&wal, slices, end).await.inspect_err(|error| {
             debug!(topic = partition.topic(), %error, "failed to read records from the WAL for a consumer");
         });
@@ -277,8 +290,8 @@ fn fill_cache(wal: &Rc<RemoteWal>, state: Rc<PartitionWalState>, partition: &Rc<
 }
 
 /// Returns the WAL epochs as they would be if the log ended at `end`.
-pub(super) fn wal_epochs_below(runs: &[Run], end: Offset) -> Vec<Run> {
-    let mut runs: Vec<Run> = runs.iter().copied().filter(|run| run.start < end).collect();
+pub(super) fn wal_epochs_below(runs: &[WalEpoch], end: Offset) -> Vec<WalEpoch> {
+    let mut runs: Vec<WalEpoch> = runs.iter().copied().filter(|run| run.start < end).collect();
     if let Some(last) = runs.last_mut() {
         last.end = Some(last.end.map_or(end, |known| known.min(end)));
     }
@@ -288,7 +301,7 @@ pub(super) fn wal_epochs_below(runs: &[Run], end: Offset) -> Vec<Run> {
 /// Reads consecutive slices concurrently, up to `end`, which must be a batch boundary.
 async fn read_slices(
     wal: &RemoteWal,
-    slices: Vec<PlacedSlice>,
+    slices: Vec<LocatedSlice>,
     end: Offset,
 ) -> Result<Vec<SliceBatches>, WalRecoveryError> {
     let bases: Vec<Offset> = slices.iter().map(|slice| slice.header.base).collect();
@@ -316,14 +329,14 @@ fn batches_below(bytes: &Bytes, end: Offset) -> Result<Bytes, WalRecoveryError> 
 
 #[cfg(test)]
 mod tests {
-    use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, StampedTime};
+    use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource};
     use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Uuid};
 
     use super::*;
 
     #[test]
     fn wal_epochs_are_clipped_to_end_offset() {
-        let run = |start, end: Option<i64>| Run {
+        let run = |start, end: Option<i64>| WalEpoch {
             bucket: 0,
             broker: BrokerId::new(1),
             broker_epoch: BrokerEpoch::new(1),
@@ -347,7 +360,7 @@ mod tests {
             let mut batch = BatchBuilder::new(Compression::None);
             batch.push(NewRecord { timestamp_ms: 5, key: None, value: Some(b"value"), headers: &[] });
             let placed =
-                batch.build().place(Offset::new(base), LeaderEpoch::new(1), StampedTime::FromRecords).to_bytes();
+                batch.build().place(Offset::new(base), LeaderEpoch::new(1), TimestampSource::FromRecords).to_bytes();
             slice.extend_from_slice(&placed);
             ends.push(slice.len());
         }

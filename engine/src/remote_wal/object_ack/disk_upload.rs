@@ -7,7 +7,7 @@
 use std::fmt::Display;
 use std::rc::Rc;
 
-use sakia_io::{Class, now, spawn};
+use sakia_io::{TaskPriority, now, spawn};
 use sakia_log::AtLeastOne;
 use tracing::error;
 
@@ -23,13 +23,13 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>)
         return;
     }
     let generation = partition.generation();
-    spawn(Class::Background, async move {
+    spawn(TaskPriority::Background, async move {
         let log = partition.log();
         let mut space = QueueSpace::Available;
         while space == QueueSpace::Available && partition.generation() == generation {
             let Some(next) = partition.next_cold_upload_offset() else { break };
-            let from = next.max(log.local_start());
-            let read = log.read(from, log.stored(), UPLOAD_RANGE_BYTES_MAX, AtLeastOne::Yes).await;
+            let from = next.max(log.local_log_start_offset());
+            let read = log.read(from, log.written_offset(), UPLOAD_RANGE_BYTES_MAX, AtLeastOne::Yes).await;
             if partition.generation() != generation || partition.next_upload_offset() != Some(next) {
                 continue;
             }

@@ -7,14 +7,14 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_controller::command::NewRun;
-use sakia_io::{Class, sleep, spawn};
-use sakia_metadata::image::{PartitionImage, Run};
+use sakia_controller::command::NewWalEpoch;
+use sakia_io::{TaskPriority, sleep, spawn};
+use sakia_metadata::image::{PartitionImage, WalEpoch};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
 
 use super::recovery::request_epoch;
-use crate::cluster::messages::RunPlace;
+use crate::cluster::messages::WalStreamPosition;
 use crate::partition::Partition;
 use crate::partition::wal_hooks::WalWriter;
 use crate::remote_wal::RemoteWal;
@@ -33,18 +33,18 @@ pub(in crate::remote_wal) async fn commit(wal: Rc<RemoteWal>, partition: Rc<Part
     while wal.is_epoch_pending(&key) {
         sleep(PENDING_EPOCH_POLL_INTERVAL).await;
     }
-    let (log_start, retained_from) = (partition.log().start(), partition.wal_retained_from());
+    let (log_start, retained_from) = (partition.log().log_start_offset(), partition.wal_retained_from());
     let record = wal.replicas.with_image(|image| image.partition(&key).cloned());
     let record = record.filter(|record| partition.is_leader_in(record.leader_epoch));
     let record = record.ok_or(ErrorCode::NotLeaderOrFollower)?;
     let has_changed = record.log_start < log_start || has_expired_epoch(&record, retained_from);
-    let Some(&Run { bucket, broker_epoch, incarnation, first_object, leader_epoch, start, .. }) =
-        record.open_run().filter(|_| has_changed)
+    let Some(&WalEpoch { bucket, broker_epoch, incarnation, first_object, leader_epoch, start, .. }) =
+        record.current_wal_epoch().filter(|_| has_changed)
     else {
         return Ok(());
     };
-    let position = RunPlace { bucket, broker_epoch, incarnation, first_object };
-    let epoch = NewRun { key, leader_epoch, first_object, start, log_start, elsewhere: retained_from };
+    let position = WalStreamPosition { bucket, broker_epoch, incarnation, first_object };
+    let epoch = NewWalEpoch { key, leader_epoch, first_object, start, log_start, tiered_end_offset: retained_from };
     match request_epoch(&wal, position, epoch).await {
         ErrorCode::None => Ok(()),
         _ => Err(ErrorCode::RequestTimedOut),
@@ -58,12 +58,12 @@ pub(in crate::remote_wal) fn expire_epochs(wal: Rc<RemoteWal>) {
     if wal.is_expiring_epochs.replace(true) {
         return;
     }
-    spawn(Class::Background, async move {
+    spawn(TaskPriority::Background, async move {
         let mut partitions = wal.replicas.partitions();
         partitions.retain(|partition| can_expire_epoch(&wal, partition));
         if !partitions.is_empty() && wal.replicas.write_checkpoint().await {
             // A failed broker leaves many WAL epochs behind. Concurrent requests share one metadata log entry.
-            let spawn_commit = |partition| spawn(Class::Background, commit(wal.clone(), partition));
+            let spawn_commit = |partition| spawn(TaskPriority::Background, commit(wal.clone(), partition));
             for task in partitions.into_iter().map(spawn_commit).collect::<Vec<_>>() {
                 let _ = task.await;
             }
@@ -84,5 +84,5 @@ fn can_expire_epoch(wal: &RemoteWal, partition: &Partition) -> bool {
 
 /// Returns whether the oldest WAL epoch ends at or below `retained_from`.
 fn has_expired_epoch(record: &PartitionImage, retained_from: Offset) -> bool {
-    record.runs.get(1).is_some_and(|next| next.start <= retained_from)
+    record.wal_epochs.get(1).is_some_and(|next| next.start <= retained_from)
 }

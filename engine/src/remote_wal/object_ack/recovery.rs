@@ -13,25 +13,25 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_config::internal_topics::OFFSETS_TOPIC;
-use sakia_controller::command::NewRun;
+use sakia_controller::command::NewWalEpoch;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Backoff, Class, now, oneshot, sleep, spawn};
-use sakia_log::{Anew, AtLeastOne, snapshot};
-use sakia_metadata::image::{LeaderRecovery, PartitionImage, Run, WalAck};
+use sakia_io::{Backoff, TaskPriority, now, oneshot, sleep, spawn};
+use sakia_log::{AtLeastOne, LogReset, snapshot};
+use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck, WalEpoch};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 use sakia_protocol::planted::{Planted, is_planted};
-use sakia_remote::wal::epoch_scan::Continued;
-use sakia_remote::wal::scan::PlacedSlice;
+use sakia_remote::wal::epoch_scan::WalEpochScanResult;
+use sakia_remote::wal::scan::LocatedSlice;
 use sakia_remote::wal::stream_checkpoint::LogState;
 use tracing::{debug, info, warn};
 
 use super::backfill::wal_epochs_below;
-use crate::cluster::messages::{ControlMessage, RunPlace};
+use crate::cluster::messages::{ControlMessage, WalStreamPosition};
 use crate::partition::remote_reader::RemoteAuxState;
 use crate::partition::{Partition, Truncation};
-use crate::remote_wal::messages::{CombinerMessage, HistoryOrder, HistoryPart, Missing};
+use crate::remote_wal::messages::{CombinerMessage, MissingDataPolicy, ReplayRange, ReplayRequest};
 use crate::remote_wal::recovery::{MissingData, handle_missing};
 use crate::remote_wal::service::{PartitionWalState, RemoteWal};
 use crate::remote_wal::slice_reader::{LostSlice, WalRecoveryError};
@@ -52,7 +52,7 @@ const REMOTE_METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// A leader starts where the previous WAL epoch ends in the object store. Records of an earlier leader epoch beyond
 /// that offset may have been kept or replaced.
-fn divergence_offset(runs: &[Run], last_epoch: Option<LeaderEpoch>, end: Offset) -> Offset {
+fn divergence_offset(runs: &[WalEpoch], last_epoch: Option<LeaderEpoch>, end: Offset) -> Offset {
     let Some(last_epoch) = last_epoch else { return end };
     let later = runs.iter().find(|run| run.leader_epoch > last_epoch);
     later.map_or(end, |run| end.min(run.start))
@@ -67,7 +67,7 @@ fn matching_end_offset(epochs: &EpochCache, end: Offset, at: Offset, (epoch, nex
     if at >= end || epochs.epoch_at(at) != Some(epoch) {
         return at;
     }
-    let epoch_end = epochs.end_of(epoch, end).map_or(at, |(_, end)| end);
+    let epoch_end = epochs.end_offset_for(epoch, end).map_or(at, |(_, end)| end);
     epoch_end.min(next)
 }
 
@@ -92,7 +92,7 @@ pub(in crate::remote_wal) fn open_epoch_while_leading(
     if state.is_opening_epoch.replace(true) {
         return;
     }
-    spawn(Class::Background, async move {
+    spawn(TaskPriority::Background, async move {
         let opener = EpochOpener { wal: &wal, state: &state, partition: &partition, record: &record };
         let opened = async { opener.open_at(opener.first_required_batch().await?).await };
         if let Err(error) = opened.await {
@@ -106,7 +106,7 @@ pub(in crate::remote_wal) fn open_epoch_while_leading(
 
 /// Returns whether the leadership that `record` describes must open a WAL epoch before it accepts writes.
 pub(in crate::remote_wal) fn is_needed(record: &PartitionImage) -> bool {
-    record.wal_ack == WalAck::Object && record.open_run().is_none()
+    record.wal_ack == WalAck::Object && record.current_wal_epoch().is_none()
 }
 
 /// Starts recovering the log and opening a WAL epoch. The partition is reconciled again when the epoch is open or
@@ -114,7 +114,7 @@ pub(in crate::remote_wal) fn is_needed(record: &PartitionImage) -> bool {
 pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<PartitionImage>) {
     let state = wal.state_or_default(&partition);
     partition.begin_recovery();
-    spawn(Class::Foreground, async move {
+    spawn(TaskPriority::Foreground, async move {
         let opener = EpochOpener { wal: &wal, state: &state, partition: &partition, record: &record };
         let (mut last_logged, mut backoff) = (String::new(), Backoff::new(INITIAL_RETRY_BACKOFF, MAX_RETRY_BACKOFF));
         while opener.is_still_opening() {
@@ -137,9 +137,9 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>,
 }
 
 /// Asks the controller to open a WAL epoch. For an epoch that is already open, only the log start offset advances.
-pub(super) async fn request_epoch(wal: &RemoteWal, position: RunPlace, epoch: NewRun) -> ErrorCode {
+pub(super) async fn request_epoch(wal: &RemoteWal, position: WalStreamPosition, epoch: NewWalEpoch) -> ErrorCode {
     let (reply, response) = oneshot();
-    let sent = wal.replicas.control.send(ControlMessage::OpenRun { place: position, run: epoch, reply }).await;
+    let sent = wal.replicas.control.send(ControlMessage::OpenWalEpoch { position, wal_epoch: epoch, reply }).await;
     let code = if sent.is_ok() { response.await } else { None };
     code.unwrap_or(ErrorCode::NetworkException)
 }
@@ -170,7 +170,7 @@ impl EpochOpener<'_> {
         let is_open = || {
             self.wal
                 .replicas
-                .with_image(|image| image.partition(&key).is_some_and(|record| record.open_run().is_some()))
+                .with_image(|image| image.partition(&key).is_some_and(|record| record.current_wal_epoch().is_some()))
         };
         self.wal.replicas.is_assigned_leader(&key, epoch)
             && !self.wal.replicas.context().lifecycle.is_stopping()
@@ -179,7 +179,7 @@ impl EpochOpener<'_> {
 
     async fn open(&self) -> Result<(), WalRecoveryError> {
         self.partition.wait_until_written().await;
-        let start = match self.record.runs.first() {
+        let start = match self.record.wal_epochs.first() {
             None => self.first_required_batch().await?,
             Some(first) => self.restore_log(first.start).await?,
         };
@@ -191,8 +191,8 @@ impl EpochOpener<'_> {
     /// The log start offset may lie inside that batch. Records in tiered storage need not be in the WAL as well.
     async fn first_required_batch(&self) -> Result<Offset, WalRecoveryError> {
         let log = self.partition.log();
-        let start = self.partition.lies_elsewhere().max(log.local_start());
-        let read = log.read(start, log.stored(), 1, AtLeastOne::Yes).await?;
+        let start = self.partition.first_untiered_offset().max(log.local_log_start_offset());
+        let read = log.read(start, log.written_offset(), 1, AtLeastOne::Yes).await?;
         Ok(read.base().unwrap_or(start))
     }
 
@@ -207,21 +207,21 @@ impl EpochOpener<'_> {
     }
 
     /// Requests the WAL epoch and waits until it is in the metadata image. The leader must not close it before then.
-    async fn request_and_await_epoch(&self, place: RunPlace, start: Offset) -> Result<(), WalRecoveryError> {
+    async fn request_and_await_epoch(&self, place: WalStreamPosition, start: Offset) -> Result<(), WalRecoveryError> {
         let log = self.partition.log();
-        let run = NewRun {
+        let run = NewWalEpoch {
             key: self.partition.key(),
             leader_epoch: self.record.leader_epoch,
             first_object: place.first_object,
             start,
-            log_start: log.start(),
-            elsewhere: self.partition.wal_retained_from(),
+            log_start: log.log_start_offset(),
+            tiered_end_offset: self.partition.wal_retained_from(),
         };
         match request_epoch(self.wal, place, run).await {
             ErrorCode::None => {}
             code => return Err(WalRecoveryError::EpochRejected(code)),
         }
-        let (topic, index, end) = (self.partition.topic(), self.partition.key().partition, log.appended());
+        let (topic, index, end) = (self.partition.topic(), self.partition.key().partition, log.log_end_offset());
         info!(topic, partition = %index, %start, %end, "opened WAL epoch");
         while self.is_still_opening() {
             sleep(POLL_INTERVAL).await;
@@ -238,28 +238,41 @@ impl EpochOpener<'_> {
         log.bytes() == 0
             && self.record.replicas.len() == 1
             && self.record.recovery == LeaderRecovery::Recovered
-            && !self.partition.uses_tier()
+            && !self.partition.uses_tiered_storage()
             && topic != OFFSETS_TOPIC
     }
 
-    fn missing_object_policy(&self) -> Missing {
+    fn missing_object_policy(&self) -> MissingDataPolicy {
         match self.record.recovery {
-            LeaderRecovery::Recovered => Missing::Awaited,
-            LeaderRecovery::Recovering => Missing::GivenUp,
+            LeaderRecovery::Recovered => MissingDataPolicy::Wait,
+            LeaderRecovery::Recovering => MissingDataPolicy::Skip,
         }
     }
 
     /// Scans the WAL epochs from offset `from`, up to the slice `before` if an earlier scan stopped there.
     ///
     /// One scan returns a limited number of slices, so the result may be partial.
-    async fn scan_wal(&self, from: Offset, before: Option<&PlacedSlice>) -> Result<Continued, WalRecoveryError> {
-        let part = if self.can_start_from_checkpoint() { HistoryPart::SinceCheckpoint } else { HistoryPart::Oldest };
-        let runs = &self.record.runs;
+    async fn scan_wal(
+        &self,
+        from: Offset,
+        before: Option<&LocatedSlice>,
+    ) -> Result<WalEpochScanResult, WalRecoveryError> {
+        let part = if self.can_start_from_checkpoint() { ReplayRange::SinceCheckpoint } else { ReplayRange::Oldest };
+        let runs = &self.record.wal_epochs;
         let runs = before.map_or_else(|| runs.clone(), |slice| wal_epochs_below(runs, slice.header.base));
         let reached = before.map(|slice| slice.object.key.clone());
         let request = |reply| {
             let (key, floor, missing) = (self.partition.key(), self.stream_floor(), self.missing_object_policy());
-            CombinerMessage::History(HistoryOrder { key, runs, floor, from, part, reached, missing, reply })
+            CombinerMessage::Replay(ReplayRequest {
+                key,
+                wal_epochs: runs,
+                floor,
+                from,
+                range: part,
+                resume_at: reached,
+                on_missing: missing,
+                reply,
+            })
         };
         self.while_opening(self.wal.slice_reader.request(request)).await??.map_err(WalRecoveryError::Scan)
     }
@@ -271,22 +284,22 @@ impl EpochOpener<'_> {
     async fn restore_log(&self, first: Offset) -> Result<Offset, WalRecoveryError> {
         let log = self.partition.log();
         // Records below this offset are no longer readable, so they need not match.
-        let floor = first.max(self.record.log_start).max(log.start());
-        let mut at = divergence_offset(&self.record.runs, log.latest_epoch(), log.appended()).max(floor);
+        let floor = first.max(self.record.log_start).max(log.log_start_offset());
+        let mut at = divergence_offset(&self.record.wal_epochs, log.latest_epoch(), log.log_end_offset()).max(floor);
         let prefix = self.compare_tiered_prefix(first).await?;
-        if at > log.appended() || prefix == TieredPrefix::Diverges {
+        if at > log.log_end_offset() || prefix == TieredPrefix::Diverges {
             at = self.reset_log(at).await?;
         }
         // Deleted records stay deleted, whichever leader deleted them.
         let deleted = if prefix == TieredPrefix::Deleted { first } else { Offset::ZERO };
-        let mut log_start = log.start().max(self.record.log_start).max(deleted);
+        let mut log_start = log.log_start_offset().max(self.record.log_start).max(deleted);
         // For a log that takes several scans, this stack holds the slices at which the remaining scans end.
         let mut marks = Vec::new();
         // The new WAL epoch starts at `start`, and the log matches the WAL up to `end`.
         let (start, end) = loop {
             let before = marks.pop();
             let found = match self.scan_wal(at, before.as_ref()).await {
-                Ok(found) if found.hole.is_none() => found,
+                Ok(found) if found.gap.is_none() => found,
                 // Tiered storage may hold the records that the WAL is missing.
                 incomplete => match self.reset_after_newest_remote_segment(at).await? {
                     Some(further) => {
@@ -296,27 +309,27 @@ impl EpochOpener<'_> {
                     None => incomplete?,
                 },
             };
-            if let Some(checkpoint) = found.stood.as_ref().filter(|_| found.begin.is_none()) {
+            if let Some(checkpoint) = found.checkpoint_state.as_ref().filter(|_| found.first_available.is_none()) {
                 at = self.reset_to_checkpoint(checkpoint).await?;
             }
-            if before.is_some() && found.begin.is_some() {
+            if before.is_some() && found.first_available.is_some() {
                 // Only a scan of the whole range can distinguish deleted records from missing ones.
                 marks.clear();
                 continue;
             }
-            if let Some(begin) = found.begin {
+            if let Some(begin) = found.first_available {
                 at = self.reset_log(begin).await?;
                 if at > begin {
                     // The log now starts after a remote segment, so a shorter scan is enough.
                     continue;
                 }
             }
-            marks.extend(found.marks);
+            marks.extend(found.resume_points);
             log_start = found.slices.iter().map(|slice| slice.header.log_start).fold(log_start, Offset::max);
             let (matched, lost) = self.apply_slices(found.slices, at).await?;
             at = matched;
             let hole = match lost {
-                None => found.hole,
+                None => found.gap,
                 Some(lost) => {
                     if let Some(further) = self.reset_after_newest_remote_segment(at).await? {
                         at = further;
@@ -332,7 +345,7 @@ impl EpochOpener<'_> {
                 None if at < found.end || before.is_some() => {}
                 None => break (found.end, found.end),
                 Some(_) if before.is_some() => marks.clear(),
-                Some(hole) if log.start() < log.appended() => {
+                Some(hole) if log.log_start_offset() < log.log_end_offset() => {
                     self.log_data_loss(at, found.end);
                     break (hole.from, at);
                 }
@@ -344,16 +357,16 @@ impl EpochOpener<'_> {
                 }
             }
         };
-        let has_stale_tail = log.latest_epoch() < self.record.runs.last().map(|run| run.leader_epoch);
+        let has_stale_tail = log.latest_epoch() < self.record.wal_epochs.last().map(|run| run.leader_epoch);
         if has_stale_tail {
             self.truncate_to(end).await?;
         }
         // Consumers may already have read up to `end`, and only written records are served.
-        while log.stored() < end {
+        while log.written_offset() < end {
             self.check_still_opening()?;
             sleep(POLL_INTERVAL).await;
         }
-        log.advance_start(log_start.min(log.stored()));
+        log.advance_log_start_offset(log_start.min(log.written_offset()));
         match self.record.recovery {
             LeaderRecovery::Recovered => Ok(start),
             // The gap in the WAL may begin below the start of the log.
@@ -366,35 +379,35 @@ impl EpochOpener<'_> {
     /// Returns the offset up to which the log matches afterwards, and the first required slice that is lost.
     async fn apply_slices(
         &self,
-        mut slices: Vec<PlacedSlice>,
+        mut slices: Vec<LocatedSlice>,
         mut at: Offset,
     ) -> Result<(Offset, Option<LostSlice>), WalRecoveryError> {
         let log = self.partition.log();
         let first_missing = slices.iter().position(|slice| {
             let (epoch, next) = (slice.header.leader_epoch, slice.header.next);
-            at = log.with_epochs(|epochs| matching_end_offset(epochs, log.appended(), at, (epoch, next)));
+            at = log.with_epochs(|epochs| matching_end_offset(epochs, log.log_end_offset(), at, (epoch, next)));
             at < next
         });
         let Some(first) = first_missing else { return Ok((at, None)) };
         self.truncate_to(at).await?;
         let slices = slices.split_off(first);
         let base = slices[0].header.base;
-        if log.bytes() == 0 && base < at && log.start() == log.local_start() {
+        if log.bytes() == 0 && base < at && log.log_start_offset() == log.local_log_start_offset() {
             // The empty log would start inside a batch. This cannot happen after a remote segment.
             self.truncate(Truncation::FullyAndStartAt(base)).await?;
         }
         let end = slices.last().expect("the first missing slice is in the list").header.next;
         let lost = self.wal.slice_reader.append_slices(self.partition, slices, &|| self.check_still_opening()).await?;
-        Ok((if lost.is_some() { log.appended() } else { end }, lost))
+        Ok((if lost.is_some() { log.log_end_offset() } else { end }, lost))
     }
 
     /// Discards the records at and above `at`.
     async fn truncate_to(&self, at: Offset) -> Result<(), WalRecoveryError> {
         let log = self.partition.log();
-        if at < log.appended() {
+        if at < log.log_end_offset() {
             self.truncate(Truncation::To(at)).await?;
         }
-        if log.appended() < at {
+        if log.log_end_offset() < at {
             // The log started inside a batch, and truncation removed that whole batch.
             self.truncate(Truncation::FullyAndStartAt(at)).await?;
         }
@@ -405,14 +418,14 @@ impl EpochOpener<'_> {
     ///
     /// Returns the new log end offset.
     async fn reset_log(&self, at: Offset) -> Result<Offset, WalRecoveryError> {
-        let start = self.partition.log().start().max(self.record.log_start);
+        let start = self.partition.log().log_start_offset().max(self.record.log_start);
         let mut initial_state = self.tiered_initial_state(start, at).await?;
         if let Some(reset) = &mut initial_state {
             // An unclean election may have discarded the end of that segment.
             let latest = reset.epochs.latest().map(|latest| latest.epoch);
-            let common = divergence_offset(&self.record.runs, latest, reset.at).max(at);
+            let common = divergence_offset(&self.record.wal_epochs, latest, reset.at).max(at);
             if common < reset.at {
-                reset.epochs.cut_end(common);
+                reset.epochs.truncate_from_end(common);
                 (reset.at, reset.producers) = (common, None);
             }
         }
@@ -427,19 +440,19 @@ impl EpochOpener<'_> {
         let producers = snapshot::decode(&checkpoint.producers, checkpoint.end)
             .map_err(|error| WalRecoveryError::CorruptCheckpoint(error.into()))?;
         let epochs = checkpoint.epochs.iter().copied().collect();
-        let start = log.start().max(self.record.log_start).max(checkpoint.start);
-        log.expect_older(start).await?;
-        let reset = Anew { at: checkpoint.end, start, epochs, producers: Some(producers) };
+        let start = log.log_start_offset().max(self.record.log_start).max(checkpoint.start);
+        log.begin_backfill(start).await?;
+        let reset = LogReset { at: checkpoint.end, start, epochs, producers: Some(producers) };
         self.truncate(Truncation::Reset(Box::new(reset))).await?;
         Ok(checkpoint.end)
     }
 
     /// Returns the state that the log needs to start at or shortly after `at`, if older records are in tiered storage.
-    async fn tiered_initial_state(&self, start: Offset, at: Offset) -> Result<Option<Box<Anew>>, WalRecoveryError> {
+    async fn tiered_initial_state(&self, start: Offset, at: Offset) -> Result<Option<Box<LogReset>>, WalRecoveryError> {
         if !self.partition.is_tiered() {
             return Ok(None);
         }
-        let found = self.await_remote_metadata(|| match self.partition.begin_behind_tier(start, at) {
+        let found = self.await_remote_metadata(|| match self.partition.remote_aux_state(start, at) {
             RemoteAuxState::NotTiered => Some(None),
             RemoteAuxState::Ready(reset) => Some(Some(reset)),
             RemoteAuxState::Pending => None,
@@ -468,7 +481,7 @@ impl EpochOpener<'_> {
     /// Restarts the log after the newest remote segment if that ends above `at`, and returns the new log end offset.
     async fn reset_after_newest_remote_segment(&self, at: Offset) -> Result<Option<Offset>, WalRecoveryError> {
         let Some((latest, next)) = self.wal.tiered.newest_segment_end(self.partition) else { return Ok(None) };
-        let end = divergence_offset(&self.record.runs, latest, next);
+        let end = divergence_offset(&self.record.wal_epochs, latest, next);
         if end <= at { Ok(None) } else { self.reset_log(end).await.map(Some) }
     }
 
@@ -478,10 +491,10 @@ impl EpochOpener<'_> {
     /// replica may have diverged during them.
     async fn compare_tiered_prefix(&self, below: Offset) -> Result<TieredPrefix, WalRecoveryError> {
         let log = self.partition.log();
-        if below <= log.start().max(self.record.log_start) || !self.partition.is_tiered() {
+        if below <= log.log_start_offset().max(self.record.log_start) || !self.partition.is_tiered() {
             return Ok(TieredPrefix::Matches);
         }
-        if log.latest_epoch() >= self.record.runs.first().map(|run| run.leader_epoch) {
+        if log.latest_epoch() >= self.record.wal_epochs.first().map(|run| run.leader_epoch) {
             // A replica with a record of the first WAL epoch followed that leader and matches it below. No remote
             // segment has to be read, so this works while tiered storage is unavailable.
             let is_known = self.await_remote_metadata(|| self.partition.is_remote_metadata_loaded().then_some(()));
@@ -492,7 +505,7 @@ impl EpochOpener<'_> {
                 TieredPrefix::Matches
             });
         }
-        let reset = self.tiered_initial_state(log.start(), below).await?;
+        let reset = self.tiered_initial_state(log.log_start_offset(), below).await?;
         Ok(match reset {
             None => TieredPrefix::Deleted,
             Some(reset) if log.with_epochs(|own| epochs_match_below(own, &reset.epochs, below)) => {
@@ -512,10 +525,10 @@ impl EpochOpener<'_> {
 
     async fn truncate(&self, truncation: Truncation) -> Result<(), WalRecoveryError> {
         let (log, topic, key) = (self.partition.log(), self.partition.topic(), self.partition.key());
-        if matches!(truncation, Truncation::To(_)) && is_planted(Planted::ForeignTailKept) {
+        if matches!(truncation, Truncation::To(_)) && is_planted(Planted::KeepDivergentTail) {
             return Ok(());
         }
-        info!(topic, partition = %key.partition, end = %log.appended(), %truncation, "truncating log to match the WAL");
+        info!(topic, partition = %key.partition, end = %log.log_end_offset(), %truncation, "truncating log to match the WAL");
         Ok(self.partition.truncate_for_recovery(truncation).await?)
     }
 
@@ -525,16 +538,18 @@ impl EpochOpener<'_> {
 
     /// Returns the sequence number below which objects of the last WAL epoch's stream may have been deleted (R16).
     fn stream_floor(&self) -> u64 {
-        let stream = self.record.runs.last().map(|run| (run.broker, run.broker_epoch));
-        self.wal.replicas.with_image(|image| stream.and_then(|stream| image.floors.get(&stream)).copied().unwrap_or(0))
+        let stream = self.record.wal_epochs.last().map(|run| (run.broker, run.broker_epoch));
+        self.wal
+            .replicas
+            .with_image(|image| stream.and_then(|stream| image.stream_floors.get(&stream)).copied().unwrap_or(0))
     }
 
     /// Returns the position in this broker's sequenced WAL stream at which the new WAL epoch begins.
-    async fn stream_position(&self) -> Result<RunPlace, WalRecoveryError> {
+    async fn stream_position(&self) -> Result<WalStreamPosition, WalRecoveryError> {
         // Only ranges of the current or a later generation belong to the new WAL epoch.
         let (key, before) = (self.partition.key(), self.partition.generation().saturating_sub(1));
         let request =
-            self.wal.slice_reader.request(|reply| CombinerMessage::BeginRun { key, generation: before, reply });
+            self.wal.slice_reader.request(|reply| CombinerMessage::BeginWalEpoch { key, generation: before, reply });
         self.while_opening(request).await?
     }
 
@@ -586,7 +601,7 @@ mod tests {
 
     #[test]
     fn log_diverges_at_first_wal_epoch_it_did_not_follow() {
-        let run = |epoch, start| Run {
+        let run = |epoch, start| WalEpoch {
             bucket: 0,
             broker: BrokerId::new(1),
             broker_epoch: BrokerEpoch::new(1),

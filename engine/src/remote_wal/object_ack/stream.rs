@@ -18,25 +18,25 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Backoff, Class, LogRateLimiter, Reply, now, sleep, spawn};
-use sakia_protocol::ids::{PartitionKey, Uuid};
+use sakia_io::{Backoff, LogRateLimiter, OneshotSender, TaskPriority, now, sleep, spawn};
+use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_protocol::planted::{Planted, is_planted};
-use sakia_remote::cost::Confirming;
-use sakia_remote::key::{GAPLESS, KeySpace, StreamId};
-use sakia_remote::wal::frozen::Identity;
-use sakia_remote::wal::pack::{FrozenPlan, Offered, PackSettings, Packer};
+use sakia_remote::cost::SequencedWalUsage;
+use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
+use sakia_remote::wal::frozen::ObjectIdentity;
+use sakia_remote::wal::pack::{EnqueueResult, FrozenPlan, Packer, PackerConfig};
 use sakia_remote::wal::stream_checkpoint::{Checkpoint, LastSlice, LastSlices, LogStates};
 use sakia_remote::{FrozenObject, ObjectKey};
-use sakia_store::upload::{Again, Unsettled};
+use sakia_store::upload::{PutError, ResendReason};
 use tracing::{error, warn};
 
-use crate::cluster::messages::RunPlace;
+use crate::cluster::messages::WalStreamPosition;
 use crate::remote_wal::combiner::bucket::Bucket;
 use crate::remote_wal::combiner::context::CombinerContext;
 use crate::remote_wal::combiner::object_writer::{ObjectWriter, freeze};
 use crate::remote_wal::combiner::plain_stream::PlainStream;
 use crate::remote_wal::combiner::slots::StreamKind;
-use crate::remote_wal::messages::{Announced, Announcement, LentRanges, ToldLogs};
+use crate::remote_wal::messages::{CheckpointLogStates, UploadBatch, WalMetadataRecord, WalObjectEvent};
 
 /// The maximum total size of the log states in one checkpoint. Partitions that do not fit are omitted, and a new leader
 /// without a local log must then download all of the partition's records before it serves requests.
@@ -60,12 +60,12 @@ pub(in crate::remote_wal) struct StreamLocation {
 impl StreamLocation {
     /// Returns the key of an object. Objects are numbered from 0.
     pub fn object_key(&self, number: u64) -> ObjectKey {
-        self.space.wal_object(self.id, GAPLESS + number)
+        self.space.wal_object(self.id, SEQUENCED_BASE + number)
     }
 
     /// Returns the common prefix of the stream's object keys.
     pub fn prefix(&self) -> String {
-        self.space.gapless_prefix(self.id)
+        self.space.sequenced_prefix(self.id)
     }
 }
 
@@ -79,12 +79,12 @@ pub(in crate::remote_wal) struct SequencedStream {
     /// `None` until a bucket is selected, and after the stream was fenced.
     open: RefCell<Option<OpenStream>>,
     /// Leaders that are waiting for the stream to open, with their generations. There is one per led partition.
-    pending_epochs: RefCell<Vec<(PartitionKey, u64, Reply<RunPlace>)>>,
+    pending_epochs: RefCell<Vec<(TopicIdPartition, u64, OneshotSender<WalStreamPosition>)>>,
     /// Failed uploads that are waiting for a PUT slot. The upload window bounds their number.
     retry_queue: RefCell<VecDeque<Upload>>,
     /// Whether a task is publishing objects. Only one task may do so at a time, to preserve the order.
     is_publishing: Cell<bool>,
-    usage: Cell<Confirming>,
+    usage: Cell<SequencedWalUsage>,
     /// The total size of the objects that this process has published and not yet deleted.
     stored_bytes: Cell<u64>,
     failure_log: LogRateLimiter,
@@ -106,7 +106,7 @@ struct OpenStream {
     unpublished: BTreeMap<u64, FrozenObject>,
     /// The partitions that have a WAL epoch in this stream. Only ranges with a higher generation than the stored one
     /// are accepted (R7).
-    wal_epochs: BTreeMap<PartitionKey, u64>,
+    wal_epochs: BTreeMap<TopicIdPartition, u64>,
     /// The last published slice of each partition.
     last_slices: LastSlices,
     /// The log states of the partitions that this broker leads and that have no replica on another disk.
@@ -145,13 +145,13 @@ impl SequencedStream {
         context: Rc<CombinerContext>,
         writer: Rc<ObjectWriter>,
         plain: Rc<PlainStream>,
-        config: PackSettings,
+        config: PackerConfig,
     ) -> Rc<Self> {
         Rc::new(Self {
             context,
             writer,
             plain,
-            packer: RefCell::new(Packer::new(PackSettings { queue_bytes_max: usize::MAX, ..config })),
+            packer: RefCell::new(Packer::new(PackerConfig { queue_bytes_max: usize::MAX, ..config })),
             open: RefCell::default(),
             pending_epochs: RefCell::default(),
             retry_queue: RefCell::default(),
@@ -183,7 +183,7 @@ impl SequencedStream {
     pub fn close(&self) {
         let open = self.open.take();
         for range in self.packer.borrow_mut().take_expired(Duration::MAX) {
-            self.context.bucket_state.give_room(range.bytes.len());
+            self.context.bucket_state.release(range.bytes.len());
         }
         let failed = self.retry_queue.take().into_iter().map(|upload| upload.object);
         for object in open.into_iter().flat_map(|open| open.unpublished.into_values()).chain(failed) {
@@ -203,7 +203,7 @@ impl SequencedStream {
 
     /// Begins a WAL epoch. The response is the position at or after which all of the epoch's objects will be written.
     /// It is delayed until the stream is open.
-    pub fn begin_wal_epoch(&self, key: PartitionKey, generation: u64, reply: Reply<RunPlace>) {
+    pub fn begin_wal_epoch(&self, key: TopicIdPartition, generation: u64, reply: OneshotSender<WalStreamPosition>) {
         self.pending_epochs.borrow_mut().push((key, generation, reply));
         self.complete_pending_epochs();
     }
@@ -214,7 +214,7 @@ impl SequencedStream {
         for (key, generation, reply) in self.pending_epochs.take() {
             open.wal_epochs.insert(key, generation);
             // The receiver is gone if the leadership has ended.
-            let _ = reply.send(RunPlace {
+            let _ = reply.send(WalStreamPosition {
                 bucket: open.location.bucket.index,
                 broker_epoch: open.location.id.broker_epoch,
                 incarnation: open.incarnation,
@@ -225,15 +225,16 @@ impl SequencedStream {
 
     /// Queues the ranges that belong to a current WAL epoch. Other ranges come from a leadership or a stream that has
     /// ended, so no producer is waiting for them and they are dropped.
-    pub fn enqueue(&self, LentRanges { ranges, at }: LentRanges) {
+    pub fn enqueue(&self, UploadBatch { ranges, at }: UploadBatch) {
         for range in ranges {
             let epoch_generation =
                 self.open.borrow().as_ref().and_then(|open| open.wal_epochs.get(&range.key).copied());
             let is_current = epoch_generation.is_some_and(|generation| range.generation > generation);
             let bytes = range.bytes.len();
-            let is_accepted = is_current && matches!(self.packer.borrow_mut().offer(range, at), Offered::Taken);
+            let is_accepted =
+                is_current && matches!(self.packer.borrow_mut().offer(range, at), EnqueueResult::Accepted);
             if !is_accepted {
-                self.context.bucket_state.give_room(bytes);
+                self.context.bucket_state.release(bytes);
             }
         }
     }
@@ -252,14 +253,14 @@ impl SequencedStream {
         let retry = self.retry_queue.borrow_mut().pop_front();
         if let Some(upload) = retry {
             self.writer.slots.acquire(StreamKind::Sequenced);
-            self.writer.record_resend(Again::Retried);
-            spawn(Class::Foreground, self.clone().upload(upload)).detach();
+            self.writer.record_resend(ResendReason::Retried);
+            spawn(TaskPriority::Foreground, self.clone().upload(upload)).detach();
             return true;
         }
         let Some((location, identity, plan)) = self.next_plan() else { return false };
         self.writer.slots.acquire(StreamKind::Sequenced);
         let stream = self.clone();
-        spawn(Class::Foreground, async move {
+        spawn(TaskPriority::Foreground, async move {
             let oldest_at = plan.oldest_at;
             let object = freeze(&location.space, identity, plan).await;
             let backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
@@ -269,15 +270,15 @@ impl SequencedStream {
         true
     }
 
-    fn next_plan(&self) -> Option<(StreamLocation, Identity, FrozenPlan)> {
+    fn next_plan(&self) -> Option<(StreamLocation, ObjectIdentity, FrozenPlan)> {
         let at = now().as_duration();
         let mut open = self.open.borrow_mut();
         let open = open.as_mut()?;
         let mut packer = self.packer.borrow_mut();
-        packer.hold(self.writer.next_put_at());
+        packer.delay_until(self.writer.next_put_at());
         let plan = packer.freeze(at, self.remaining_window(open))?;
         self.writer.record_attempt(at);
-        let identity = self.writer.new_identity(&open.location.bucket, open.location.id, GAPLESS + open.next);
+        let identity = self.writer.new_identity(&open.location.bucket, open.location.id, SEQUENCED_BASE + open.next);
         open.next += 1;
         Some((open.location.clone(), identity, plan))
     }
@@ -287,7 +288,7 @@ impl SequencedStream {
     /// Sealing relies on this window: a writer is never further ahead than its number of PUT slots.
     fn remaining_window(&self, open: &OpenStream) -> usize {
         let unpublished = usize::try_from(open.next - open.published).expect("bounded by the number of PUT slots");
-        self.context.config.wal.puts_in_flight.saturating_sub(unpublished)
+        self.context.config.wal.max_puts_in_flight.saturating_sub(unpublished)
     }
 
     /// Uploads one object. If its retries are exhausted, the upload backs off and then waits for a PUT slot again.
@@ -298,7 +299,7 @@ impl SequencedStream {
         }
         match self.writer.put(StreamKind::Sequenced, &upload.location.bucket, &upload.object, upload.oldest_at).await {
             Ok(()) => self.publish_in_order(upload.object).await,
-            Err(Unsettled::GaveUp { attempts, last: error }) => {
+            Err(PutError::RetriesExhausted { attempts, last: error }) => {
                 if let Some(objects) = self.failure_log.record(1, now().as_duration()) {
                     warn!(
                         object = %upload.object.key(), attempts, objects, %error,
@@ -307,9 +308,9 @@ impl SequencedStream {
                 }
                 sleep(upload.backoff.next_jittered_delay()).await;
                 self.retry_queue.borrow_mut().push_back(upload);
-                self.writer.notify.wake();
+                self.writer.notify.notify();
             }
-            Err(error @ Unsettled::Fenced { .. }) => {
+            Err(error @ PutError::Fenced { .. }) => {
                 self.fence(upload.location.id, &error);
                 self.release_memory(&upload.object);
             }
@@ -318,7 +319,7 @@ impl SequencedStream {
 
     /// Closes both streams because a new leader has sealed this one, or another writer uses its keys. Nothing more is
     /// acknowledged under this registration (R16).
-    fn fence(&self, id: StreamId, error: &Unsettled) {
+    fn fence(&self, id: StreamId, error: &PutError) {
         let is_open = self.open.borrow().as_ref().is_some_and(|open| open.location.id == id);
         if is_open {
             error!(%error, "sequenced WAL stream was fenced; registering the broker again");
@@ -331,7 +332,7 @@ impl SequencedStream {
     async fn publish_in_order(&self, object: FrozenObject) {
         let reference = object.reference();
         match self.open.borrow_mut().as_mut().filter(|open| open.location.id == reference.stream()) {
-            Some(open) => drop(open.unpublished.insert(reference.sequence - GAPLESS, object)),
+            Some(open) => drop(open.unpublished.insert(reference.sequence - SEQUENCED_BASE, object)),
             // The stream was closed during the upload, so its leaderships have ended.
             None => return self.release_memory(&object),
         }
@@ -342,13 +343,13 @@ impl SequencedStream {
             let reference = object.reference();
             self.record_stored(u64::from(reference.object_length));
             self.release_memory(&object);
-            self.writer.notify.wake();
+            self.writer.notify.notify();
             self.writer.publish(&object).await;
-            self.context.send_metadata_records(vec![Announcement {
+            self.context.send_metadata_records(vec![WalMetadataRecord {
                 bucket: reference.bucket,
                 broker_epoch: reference.broker_epoch,
                 sequence: reference.sequence,
-                what: Announced::Created(object.head().clone()),
+                event: WalObjectEvent::Created(object.head().clone()),
             }]);
         }
         self.is_publishing.set(false);
@@ -357,7 +358,7 @@ impl SequencedStream {
     fn pop_publishable(&self) -> Option<FrozenObject> {
         let mut open = self.open.borrow_mut();
         let open = open.as_mut()?;
-        if is_planted(Planted::ObjectOvertakes) {
+        if is_planted(Planted::AckObjectOutOfOrder) {
             open.published = open.next.min(open.published + 1);
             return open.unpublished.pop_first().map(|(_, object)| object);
         }
@@ -373,7 +374,7 @@ impl SequencedStream {
     fn release_memory(&self, object: &FrozenObject) {
         let lengths = object.slices().iter().map(|slice| slice.header.raw_length);
         let bytes = lengths.map(|length| usize::try_from(length).expect("a u32 fits in a usize")).sum();
-        self.context.bucket_state.give_room(bytes);
+        self.context.bucket_state.release(bytes);
     }
 }
 
@@ -397,7 +398,7 @@ impl SequencedStream {
     }
 
     /// Updates the log states for the next checkpoint. `reported` must contain the reports of all shards.
-    pub fn update_log_states(&self, reported: ToldLogs) {
+    pub fn update_log_states(&self, reported: CheckpointLogStates) {
         if let Some(open) = self.open.borrow_mut().as_mut() {
             merge_log_states(&mut open.log_states, reported);
         }
@@ -411,14 +412,14 @@ impl SequencedStream {
     }
 
     /// Returns the partitions that have begun a WAL epoch or published a slice in the stream.
-    pub fn partitions(&self) -> Vec<PartitionKey> {
+    pub fn partitions(&self) -> Vec<TopicIdPartition> {
         let open = self.open.borrow();
         let keys = open.iter().flat_map(|open| open.wal_epochs.keys().chain(open.last_slices.keys()).copied());
         keys.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Removes the partitions of deleted topics. Otherwise checkpoints would grow with every topic that ever existed.
-    pub fn remove_partitions(&self, deleted: &[PartitionKey]) {
+    pub fn remove_partitions(&self, deleted: &[TopicIdPartition]) {
         if let Some(open) = self.open.borrow_mut().as_mut() {
             for key in deleted {
                 open.wal_epochs.remove(key);
@@ -443,7 +444,7 @@ impl SequencedStream {
     }
 
     /// Adds the storage used during `elapsed`, the time since the previous call, and returns the cumulative usage.
-    pub fn accrue_usage(&self, elapsed: Duration) -> Confirming {
+    pub fn accrue_usage(&self, elapsed: Duration) -> SequencedWalUsage {
         let mut usage = self.usage.get();
         usage.byte_seconds += self.stored_bytes.get() as f64 * elapsed.as_secs_f64();
         self.usage.set(usage);
@@ -452,14 +453,14 @@ impl SequencedStream {
 
     fn record_stored(&self, bytes: u64) {
         let usage = self.usage.get();
-        self.usage.set(Confirming { sent_bytes: usage.sent_bytes + bytes, ..usage });
+        self.usage.set(SequencedWalUsage { sent_bytes: usage.sent_bytes + bytes, ..usage });
         self.stored_bytes.set(self.stored_bytes.get() + bytes);
     }
 }
 
 /// Applies the shards' reports to `states`. Partitions that are no longer reported are removed, and states that do not
 /// fit in [`CHECKPOINT_LOGS_BYTES`] are omitted.
-fn merge_log_states(states: &mut LogStates, reported: ToldLogs) {
+fn merge_log_states(states: &mut LogStates, reported: CheckpointLogStates) {
     states.retain(|key, _| reported.contains_key(key));
     states.extend(reported.into_iter().filter_map(|(key, state)| Some((key, state?))));
     let mut budget = CHECKPOINT_LOGS_BYTES;
@@ -480,7 +481,7 @@ mod tests {
 
     #[test]
     fn log_state_keeps_its_checkpoint_space_while_it_is_reported() {
-        let key = |number| PartitionKey { topic_id: Uuid::ZERO, partition: PartitionIndex::new(number) };
+        let key = |number| TopicIdPartition { topic_id: Uuid::ZERO, partition: PartitionIndex::new(number) };
         let log = |bytes| LogState {
             end: Offset::new(9),
             start: Offset::ZERO,
@@ -489,7 +490,7 @@ mod tests {
         };
         let large = CHECKPOINT_LOGS_BYTES / 3 * 2;
         let mut logs = LogStates::new();
-        let mut report = |reported: ToldLogs| {
+        let mut report = |reported: CheckpointLogStates| {
             merge_log_states(&mut logs, reported);
             logs.keys().copied().collect::<Vec<_>>()
         };

@@ -18,18 +18,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::sync::notify::Wake;
-use sakia_io::{Class, Reply, Task, now, sleep, spawn};
-use sakia_remote::wal::epoch_scan::Hole;
+use sakia_io::sync::notify::Notify;
+use sakia_io::{OneshotSender, Task, TaskPriority, now, sleep, spawn};
+use sakia_remote::wal::epoch_scan::WalGap;
 use sakia_remote::wal::object::ObjectError;
-use sakia_remote::wal::scan::PlacedSlice;
+use sakia_remote::wal::scan::LocatedSlice;
 use sakia_remote::{ObjectKey, StoreError};
-use sakia_store::label::Disagreement;
+use sakia_store::label::LabelError;
 use tracing::info;
 
 use super::combiner::context::CombinerContext;
 use super::object_ack::stream::SequencedStream;
-use crate::remote_wal::messages::{HistoryOrder, Missing, SearchOrder, SliceError};
+use crate::remote_wal::messages::{MissingDataPolicy, ReplayRequest, ScanRequest, SliceReadError};
 use reader::READ_TIMEOUT;
 pub(super) use wal_scan::SCAN_TIMEOUT;
 
@@ -48,7 +48,7 @@ pub enum WalReadError {
     Store(#[from] StoreError),
     /// The bucket is not the one that the WAL epoch was written to, or its label could not be read.
     #[error(transparent)]
-    Label(#[from] Disagreement),
+    Label(#[from] LabelError),
     #[error("failed to list WAL bucket {bucket}: {error}")]
     List { bucket: u8, error: StoreError },
     #[error("failed to read {key}: {error}")]
@@ -67,7 +67,7 @@ pub enum WalReadError {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MissingData {
     #[error(transparent)]
-    Offsets(Hole),
+    Offsets(WalGap),
     #[error("the checkpoint that covers the first {covers} objects of {prefix} is missing")]
     Checkpoint { prefix: String, covers: u64 },
     #[error("object {0} is missing")]
@@ -77,21 +77,21 @@ pub enum MissingData {
     #[error("object {key} is corrupt: {error}")]
     CorruptObject { key: ObjectKey, error: ObjectError },
     #[error(transparent)]
-    Slice(SliceError),
+    Slice(SliceReadError),
 }
 
 /// Applies `policy` to missing data. Returns `Ok` if the leader continues without it.
 ///
 /// # Errors
 /// [`WalReadError::DataLoss`] or [`WalReadError::BackfillDataLoss`], unless the policy allows skipping the data.
-pub(super) fn handle_missing(policy: Missing, missing: MissingData) -> Result<(), WalReadError> {
+pub(super) fn handle_missing(policy: MissingDataPolicy, missing: MissingData) -> Result<(), WalReadError> {
     match policy {
-        Missing::Awaited => Err(WalReadError::DataLoss(missing)),
-        Missing::GivenUp => {
+        MissingDataPolicy::Wait => Err(WalReadError::DataLoss(missing)),
+        MissingDataPolicy::Skip => {
             info!(reason = %missing, "skipping lost WAL data after an unclean leader election");
             Ok(())
         }
-        Missing::Older => Err(WalReadError::BackfillDataLoss(missing)),
+        MissingDataPolicy::Backfill => Err(WalReadError::BackfillDataLoss(missing)),
     }
 }
 
@@ -100,8 +100,8 @@ pub(super) struct WalRecovery {
     context: Rc<CombinerContext>,
     /// This broker's own stream, which must not be sealed while it is open.
     own_stream: Rc<SequencedStream>,
-    scans: RequestBatcher<SearchOrder>,
-    replays: RequestBatcher<HistoryOrder>,
+    scans: RequestBatcher<ScanRequest>,
+    replays: RequestBatcher<ReplayRequest>,
 }
 
 impl WalRecovery {
@@ -112,26 +112,26 @@ impl WalRecovery {
     /// Spawns the tasks that process the queued requests. They run until the handles are dropped.
     pub fn spawn_tasks(self: &Rc<Self>) -> [Task<()>; 2] {
         [
-            spawn(Class::Background, self.clone().run_scan_loop()),
-            spawn(Class::Foreground, self.clone().run_replay_loop()),
+            spawn(TaskPriority::Background, self.clone().run_scan_loop()),
+            spawn(TaskPriority::Foreground, self.clone().run_replay_loop()),
         ]
     }
 
-    pub fn enqueue_scan(&self, request: SearchOrder) {
+    pub fn enqueue_scan(&self, request: ScanRequest) {
         self.scans.push(request);
     }
 
-    pub fn enqueue_replay(&self, request: HistoryOrder) {
+    pub fn enqueue_replay(&self, request: ReplayRequest) {
         self.replays.push(request);
     }
 
     /// Spawns a task that downloads and validates one slice.
-    pub fn start_slice_read(&self, slice: PlacedSlice, reply: Reply<Result<Bytes, SliceError>>) {
+    pub fn start_slice_read(&self, slice: LocatedSlice, reply: OneshotSender<Result<Bytes, SliceReadError>>) {
         let context = self.context.clone();
-        spawn(Class::Background, async move {
+        spawn(TaskPriority::Background, async move {
             let result = match context.bucket(slice.object.bucket) {
                 Ok(bucket) => reader::read_slice(bucket, &slice, now() + READ_TIMEOUT).await,
-                Err(error) => Err(SliceError::Unavailable(error)),
+                Err(error) => Err(SliceReadError::Unavailable(error)),
             };
             // The receiver is gone if the leadership has ended.
             let _ = reply.send(result);
@@ -143,17 +143,17 @@ impl WalRecovery {
 /// Groups requests that arrive close together. It holds at most one request per led partition.
 struct RequestBatcher<T> {
     requests: RefCell<Vec<T>>,
-    notify: Wake,
+    notify: Notify,
 }
 
 impl<T> RequestBatcher<T> {
     fn new() -> Self {
-        Self { requests: RefCell::default(), notify: Wake::default() }
+        Self { requests: RefCell::default(), notify: Notify::default() }
     }
 
     fn push(&self, request: T) {
         self.requests.borrow_mut().push(request);
-        self.notify.wake();
+        self.notify.notify();
     }
 
     /// Waits for a request and then for [`BATCH_DELAY`]. The result may be empty after a stale notification.

@@ -7,17 +7,17 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Backoff, Moment, blocking, half_by_chance, now, sleep, timeout};
-use sakia_protocol::ids::PartitionKey;
-use sakia_remote::key::ObjectPlace;
+use sakia_io::{Backoff, Instant, blocking, now, sleep, timeout, with_jitter};
+use sakia_protocol::ids::TopicIdPartition;
+use sakia_remote::key::ObjectLocation;
 use sakia_remote::limits::HEAD_BYTES;
 use sakia_remote::wal::get::check_slice;
 use sakia_remote::wal::object::{HeadView, ObjectError, SliceHeader, read_head};
-use sakia_remote::wal::scan::PlacedSlice;
+use sakia_remote::wal::scan::LocatedSlice;
 use sakia_remote::{ObjectKey, StoreError};
 
 use crate::remote_wal::combiner::bucket::Bucket;
-use crate::remote_wal::messages::SliceError;
+use crate::remote_wal::messages::SliceReadError;
 
 /// How long one read is retried.
 pub(in crate::remote_wal) const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,7 +37,7 @@ const _: () = assert!(RETRY_BACKOFF_MAX.as_secs() < READ_TIMEOUT.as_secs());
 pub(in crate::remote_wal) const CONCURRENT_HEAD_READS: usize = 16;
 
 /// An object and some of its slices, each with its index in the manifest.
-pub(super) type ObjectSlices = (ObjectPlace, Vec<(usize, SliceHeader)>);
+pub(super) type ObjectSlices = (ObjectLocation, Vec<(usize, SliceHeader)>);
 
 /// The reason why the head of an object could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +60,7 @@ pub(in crate::remote_wal) async fn read_object_head<T>(
     bucket: &Bucket,
     key: &ObjectKey,
     length: u64,
-    deadline: Moment,
+    deadline: Instant,
     f: impl Fn(HeadView<'_>) -> T,
 ) -> Result<T, HeadReadError> {
     let mut head_length = HEAD_BYTES.min(length);
@@ -68,12 +68,12 @@ pub(in crate::remote_wal) async fn read_object_head<T>(
     loop {
         let bytes = match with_retries(deadline, || bucket.recovery_store.get(key, 0..head_length)).await {
             Ok(bytes) => bytes,
-            Err(StoreError::Missing | StoreError::OutOfRange { .. }) => return Err(HeadReadError::NotFound),
+            Err(StoreError::NotFound | StoreError::OutOfRange { .. }) => return Err(HeadReadError::NotFound),
             Err(error) => return Err(HeadReadError::Store(error)),
         };
         match read_head(&bytes) {
             Ok(head) => return Ok(f(head)),
-            Err(ObjectError::Short { needed, .. })
+            Err(ObjectError::Truncated { needed, .. })
                 if u64::try_from(needed).is_ok_and(|needed| needed > head_length && needed <= length) =>
             {
                 head_length = u64::try_from(needed).expect("checked by the match guard");
@@ -85,32 +85,38 @@ pub(in crate::remote_wal) async fn read_object_head<T>(
 }
 
 /// Downloads and validates one slice.
-pub(super) async fn read_slice(bucket: &Bucket, slice: &PlacedSlice, deadline: Moment) -> Result<Bytes, SliceError> {
+pub(super) async fn read_slice(
+    bucket: &Bucket,
+    slice: &LocatedSlice,
+    deadline: Instant,
+) -> Result<Bytes, SliceReadError> {
     let (key, index, header) = (&slice.object.key, slice.number, slice.header);
     let mut has_retried = false;
     loop {
         let result = with_retries(deadline, || bucket.recovery_store.get(key, header.start..header.end)).await;
         let bytes = result.map_err(|error| match error {
-            StoreError::Missing | StoreError::OutOfRange { .. } => SliceError::NotFound { key: key.clone(), error },
-            error => SliceError::Unavailable(error),
+            StoreError::NotFound | StoreError::OutOfRange { .. } => {
+                SliceReadError::NotFound { key: key.clone(), error }
+            }
+            error => SliceReadError::Unavailable(error),
         })?;
         match blocking(move || check_slice(index, header, bytes)).await {
             Ok(slice) => return Ok(slice.bytes),
             Err(_) if !has_retried => has_retried = true,
-            Err(error) => return Err(SliceError::Corrupt { key: key.clone(), error }),
+            Err(error) => return Err(SliceReadError::Corrupt { key: key.clone(), error }),
         }
     }
 }
 
 /// Returns the slices that belong to `partitions`, each with its index in the manifest.
-pub(super) fn filter_slices(head: HeadView<'_>, partitions: &BTreeSet<PartitionKey>) -> Vec<(usize, SliceHeader)> {
+pub(super) fn filter_slices(head: HeadView<'_>, partitions: &BTreeSet<TopicIdPartition>) -> Vec<(usize, SliceHeader)> {
     head.slices().enumerate().filter(|(_, slice)| partitions.contains(&slice.key)).collect()
 }
 
 /// Repeats a request with exponential backoff until it succeeds, the data turns out not to exist, or `deadline` is
 /// near.
 pub(super) async fn with_retries<T>(
-    deadline: Moment,
+    deadline: Instant,
     attempt: impl AsyncFnMut() -> Result<T, StoreError>,
 ) -> Result<T, StoreError> {
     with_retries_and_timeout(ATTEMPT_TIMEOUT, deadline, attempt).await
@@ -119,17 +125,17 @@ pub(super) async fn with_retries<T>(
 /// Like [`with_retries`], but with a custom timeout for each attempt.
 pub(super) async fn with_retries_and_timeout<T>(
     attempt_timeout: Duration,
-    deadline: Moment,
+    deadline: Instant,
     mut attempt: impl AsyncFnMut() -> Result<T, StoreError>,
 ) -> Result<T, StoreError> {
     let mut backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
     loop {
         let (limit, delay) = ((deadline - now()).min(attempt_timeout), backoff.next_delay());
-        match timeout(limit, attempt()).await.unwrap_or_else(|_| Err(StoreError::late(limit))) {
+        match timeout(limit, attempt()).await.unwrap_or_else(|_| Err(StoreError::timeout(limit))) {
             Ok(value) => return Ok(value),
-            Err(error @ (StoreError::Missing | StoreError::OutOfRange { .. })) => return Err(error),
+            Err(error @ (StoreError::NotFound | StoreError::OutOfRange { .. })) => return Err(error),
             Err(error) if now() + delay >= deadline => return Err(error),
-            Err(_) => sleep(half_by_chance(delay)).await,
+            Err(_) => sleep(with_jitter(delay)).await,
         }
     }
 }
@@ -139,7 +145,7 @@ mod tests {
     use std::cell::RefCell;
 
     use sakia_io::sim::World;
-    use sakia_io::{Class, spawn};
+    use sakia_io::{TaskPriority, spawn};
     use sakia_store::SimulatedBucket;
 
     use super::*;
@@ -148,13 +154,13 @@ mod tests {
     /// Flips a bit in the next GET response only. That response is produced within 3.2 ms, and the one after it no
     /// sooner than 4.8 ms from now.
     fn corrupt_next_get(bucket: &SimulatedBucket) {
-        bucket.change_faults(|faults| faults.turned_gets_per_mille = 1000);
+        bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 1000);
         let bucket = bucket.clone();
         let stop_corrupting = async move {
             sleep(Duration::from_millis(4)).await;
-            bucket.change_faults(|faults| faults.turned_gets_per_mille = 0);
+            bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 0);
         };
-        spawn(Class::Background, stop_corrupting).detach();
+        spawn(TaskPriority::Background, stop_corrupting).detach();
     }
 
     /// Regression test for fault case remote-wal-1.
@@ -165,10 +171,10 @@ mod tests {
             let attempts = RefCell::new(Vec::new());
             let attempt = async || {
                 attempts.borrow_mut().push(now());
-                Err::<(), _>(StoreError::Retry { why: "503 SlowDown".to_owned() })
+                Err::<(), _>(StoreError::Transient { reason: "503 SlowDown".to_owned() })
             };
             let result = with_retries(now() + READ_TIMEOUT, attempt).await;
-            assert!(matches!(result, Err(StoreError::Retry { .. })), "{result:?}");
+            assert!(matches!(result, Err(StoreError::Transient { .. })), "{result:?}");
             let delays: Vec<Duration> = attempts.borrow().windows(2).map(|pair| pair[1] - pair[0]).collect();
             assert!((8..17).contains(&delays.len()), "{delays:?}");
             for (delay, longest_ms) in delays.iter().zip([100, 200, 400, 800, 1600, 3200, 5000]) {
@@ -206,8 +212,8 @@ mod tests {
                 assert_eq!(head.expect("the stored object is intact"), 7, "seed {seed}");
                 sleep(Duration::from_millis(4)).await;
                 corrupt_next_get(&bucket);
-                let location = ObjectPlace { bucket: 0, key: object.key().clone() };
-                let located = PlacedSlice { object: location, number: 0, header: object.slices()[0].header };
+                let location = ObjectLocation { bucket: 0, key: object.key().clone() };
+                let located = LocatedSlice { object: location, number: 0, header: object.slices()[0].header };
                 assert_eq!(read_slice(&client, &located, deadline).await, Ok(slice), "seed {seed}");
             };
             world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");

@@ -5,15 +5,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_config::Settings;
-use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, StampedTime};
+use sakia_config::BrokerConfig;
+use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource};
 use sakia_protocol::ids::{
-    BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, PartitionKey, Uuid,
+    BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, TopicIdPartition, Uuid,
 };
 use sakia_remote::FrozenObject;
 use sakia_remote::key::{KeySpace, StreamId};
-use sakia_remote::wal::frozen::Identity;
-use sakia_remote::wal::pack::{BrokerSet, Offered, PackSettings, Packer, ReadyRange};
+use sakia_remote::wal::frozen::ObjectIdentity;
+use sakia_remote::wal::pack::{BrokerSet, EnqueueResult, Packer, PackerConfig, ReadyRange};
 use sakia_store::SimulatedBucket;
 
 use crate::partition::bucket_state::BucketState;
@@ -24,9 +24,9 @@ pub fn range_at(base: Offset) -> ReadyRange {
     let mut batch = BatchBuilder::new(Compression::None);
     batch.push(NewRecord { timestamp_ms: 5, key: None, value: Some(b"value"), headers: &[] });
     let epoch = LeaderEpoch::new(1);
-    let bytes = batch.build().place(base, epoch, StampedTime::FromRecords).to_bytes();
+    let bytes = batch.build().place(base, epoch, TimestampSource::FromRecords).to_bytes();
     ReadyRange {
-        key: PartitionKey { topic_id: Uuid::from_bytes([1; 16]), partition: PartitionIndex::new(0) },
+        key: TopicIdPartition { topic_id: Uuid::from_bytes([1; 16]), partition: PartitionIndex::new(0) },
         leader_epoch: epoch,
         generation: 1,
         base,
@@ -51,9 +51,9 @@ pub fn object() -> (FrozenObject, Bytes) {
 pub fn object_at(sequence: u64, base: Offset) -> (FrozenObject, Bytes) {
     let range = range_at(base);
     let bytes = range.bytes.clone();
-    let mut packer = Packer::new(PackSettings::default());
-    assert!(matches!(packer.offer(range, Duration::ZERO), Offered::Taken));
-    let identity = Identity {
+    let mut packer = Packer::new(PackerConfig::default());
+    assert!(matches!(packer.offer(range, Duration::ZERO), EnqueueResult::Accepted));
+    let identity = ObjectIdentity {
         object_id: Uuid::from_bytes([2; 16]),
         bucket: 0,
         stream: StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(1) },
@@ -65,7 +65,7 @@ pub fn object_at(sequence: u64, base: Offset) -> (FrozenObject, Bytes) {
     (FrozenObject::new(&KeySpace::new("p", "i"), identity, plan), bytes)
 }
 
-pub fn broker_config() -> Settings {
+pub fn broker_config() -> BrokerConfig {
     let pairs = [
         ("node.id", "1"),
         ("log.dirs", "/data"),
@@ -73,7 +73,7 @@ pub fn broker_config() -> Settings {
         ("listeners", "PLAINTEXT://127.0.0.1:9092"),
     ];
     let texts: BTreeMap<String, String> = pairs.map(|(name, text)| (name.to_owned(), text.to_owned())).into();
-    Settings::from_properties(&texts).expect("valid").0
+    BrokerConfig::from_properties(&texts).expect("valid").0
 }
 
 /// Returns a client that uses the simulated bucket as bucket 0.

@@ -18,19 +18,19 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_config::PUTS_IN_FLIGHT_MAX;
-use sakia_io::{Backoff, Class, Moment, half_by_chance, now, sleep, spawn, timeout};
-use sakia_metadata::image::Run;
-use sakia_protocol::ids::{Offset, PartitionKey, Uuid};
+use sakia_io::{Backoff, Instant, TaskPriority, now, sleep, spawn, timeout, with_jitter};
+use sakia_metadata::image::WalEpoch;
+use sakia_protocol::ids::{Offset, TopicIdPartition, Uuid};
 use sakia_protocol::planted::{Planted, is_planted};
-use sakia_remote::key::{KeySpace, ObjectPlace, StreamId};
-use sakia_remote::limits::LIST_NAMES_MAX;
+use sakia_remote::key::{KeySpace, ObjectLocation, StreamId};
+use sakia_remote::limits::LIST_KEYS_MAX;
 use sakia_remote::request::{CreateOnly, ListedObject, More, Put};
-use sakia_remote::wal::epoch_scan::{Continued, RunSearch, Sought};
-use sakia_remote::wal::scan::Older;
+use sakia_remote::wal::epoch_scan::{ScanRange, WalEpochScan, WalEpochScanResult};
+use sakia_remote::wal::scan::ScanControl;
 use sakia_remote::wal::seal::{SEAL_LENGTH, is_seal, seal};
 use sakia_remote::wal::stream_checkpoint::{Checkpoint, LogState, LogStates, decode};
 use sakia_remote::{ObjectKey, StoreError};
-use sakia_store::label::{LABEL_LENGTH, judge};
+use sakia_store::label::{LABEL_LENGTH, verify};
 use sakia_store::pages::Pages;
 use tracing::{info, warn};
 
@@ -40,7 +40,7 @@ use super::reader::{
 };
 use super::{MissingData, WalReadError, WalRecovery, handle_missing};
 use crate::remote_wal::combiner::bucket::Bucket;
-use crate::remote_wal::messages::{HistoryOrder, HistoryPart, Missing};
+use crate::remote_wal::messages::{MissingDataPolicy, ReplayRange, ReplayRequest};
 use crate::remote_wal::object_ack::stream::StreamLocation;
 
 /// How long one store request is retried. A replay as a whole has no time limit while it makes progress.
@@ -55,7 +55,7 @@ struct StreamKey {
 }
 
 impl StreamKey {
-    fn of(epoch: &Run) -> Self {
+    fn of(epoch: &WalEpoch) -> Self {
         let id = StreamId { broker: epoch.broker, broker_epoch: epoch.broker_epoch };
         Self { bucket: epoch.bucket, incarnation: epoch.incarnation, id }
     }
@@ -81,11 +81,11 @@ struct EpochReplay {
     needs_seal: bool,
     /// The object at which an earlier replay stopped. Newer objects of its stream need not be read again.
     resume_at: Option<ObjectKey>,
-    scan: RunSearch,
+    scan: WalEpochScan,
 }
 
 /// The WAL epochs that one pass reads, at most one per partition.
-type EpochReplays = BTreeMap<PartitionKey, EpochReplay>;
+type EpochReplays = BTreeMap<TopicIdPartition, EpochReplay>;
 
 /// An object or a seal in the listing of a sequenced stream.
 struct StreamEntry {
@@ -104,18 +104,18 @@ impl WalRecovery {
     pub(super) async fn run_replay_loop(self: Rc<Self>) {
         loop {
             // Requests are grouped by the buckets that they need, so that an unavailable bucket delays no others.
-            let mut groups: BTreeMap<(BTreeSet<u8>, Missing), Vec<HistoryOrder>> = BTreeMap::new();
+            let mut groups: BTreeMap<(BTreeSet<u8>, MissingDataPolicy), Vec<ReplayRequest>> = BTreeMap::new();
             for request in self.replays.next_batch().await {
                 let buckets = plan_replays(0, &request).iter().map(|((stream, _), _)| stream.bucket).collect();
-                groups.entry((buckets, request.missing)).or_default().push(request);
+                groups.entry((buckets, request.on_missing)).or_default().push(request);
             }
             for ((_, policy), requests) in groups {
-                spawn(Class::Foreground, self.clone().replay_batch(requests, policy)).detach();
+                spawn(TaskPriority::Foreground, self.clone().replay_batch(requests, policy)).detach();
             }
         }
     }
 
-    async fn replay_batch(self: Rc<Self>, mut requests: Vec<HistoryOrder>, policy: Missing) {
+    async fn replay_batch(self: Rc<Self>, mut requests: Vec<ReplayRequest>, policy: MissingDataPolicy) {
         let mut passes: BTreeMap<PassKey, EpochReplays> = BTreeMap::new();
         let (mut checkpoints, mut log_states) = (CheckpointCache::new(), Vec::new());
         for (index, request) in requests.iter_mut().enumerate() {
@@ -126,7 +126,7 @@ impl WalRecovery {
                 }
             }
         }
-        let mut results: Vec<Result<BTreeMap<usize, Continued>, WalReadError>> =
+        let mut results: Vec<Result<BTreeMap<usize, WalEpochScanResult>, WalReadError>> =
             requests.iter().map(|_| Ok(BTreeMap::new())).collect();
         for ((stream, _), mut replays) in passes {
             let status = match self.locate(stream) {
@@ -136,7 +136,7 @@ impl WalRecovery {
             for replay in replays.into_values() {
                 let result = status.clone().and_then(|()| {
                     let epoch = replay.scan.finish();
-                    epoch.hole.map_or(Ok(()), |gap| handle_missing(policy, MissingData::Offsets(gap)))?;
+                    epoch.gap.map_or(Ok(()), |gap| handle_missing(policy, MissingData::Offsets(gap)))?;
                     Ok(epoch)
                 });
                 match (result, &mut results[replay.request_index]) {
@@ -147,8 +147,9 @@ impl WalRecovery {
             }
         }
         for ((request, epochs), log_state) in requests.into_iter().zip(results).zip(log_states) {
-            let response =
-                log_state.and_then(|state| Ok(Continued { stood: state, ..merge_epochs(epochs?, request.from) }));
+            let response = log_state.and_then(|state| {
+                Ok(WalEpochScanResult { checkpoint_state: state, ..merge_epochs(epochs?, request.from) })
+            });
             // The receiver is gone if the leadership has ended.
             let _ = request.reply.send(response);
         }
@@ -163,13 +164,13 @@ impl WalRecovery {
     /// log, and returns that state.
     async fn skip_to_checkpoint(
         &self,
-        request: &mut HistoryOrder,
+        request: &mut ReplayRequest,
         checkpoints: &mut CheckpointCache,
     ) -> Result<Option<LogState>, WalReadError> {
-        if request.part != HistoryPart::SinceCheckpoint {
+        if request.range != ReplayRange::SinceCheckpoint {
             return Ok(None);
         }
-        for stream in request.runs.iter().rev().map(StreamKey::of) {
+        for stream in request.wal_epochs.iter().rev().map(StreamKey::of) {
             let states = match checkpoints.get(&stream) {
                 Some(states) => states.clone(),
                 None => {
@@ -178,7 +179,7 @@ impl WalRecovery {
                     states
                 }
             };
-            let is_usable = |state: &&LogState| state.end > request.from && is_valid_prefix(&request.runs, state);
+            let is_usable = |state: &&LogState| state.end > request.from && is_valid_prefix(&request.wal_epochs, state);
             if let Some(state) = states.get(&request.key).filter(is_usable) {
                 request.from = state.end;
                 return Ok(Some(state.clone()));
@@ -193,7 +194,7 @@ impl WalRecovery {
         &self,
         stream: &StreamLocation,
         replays: &mut EpochReplays,
-        policy: Missing,
+        policy: MissingDataPolicy,
     ) -> Result<(), WalReadError> {
         let started_at = now();
         stream.verify_bucket().await?;
@@ -214,7 +215,7 @@ impl WalRecovery {
         if let Some(number) = sealed_at.and_then(|end| first_missing(covers..end, &recent)) {
             handle_missing(policy, MissingData::Object(stream.object_key(number)))?;
         }
-        let mut pending: BTreeSet<PartitionKey> = replays.keys().copied().collect();
+        let mut pending: BTreeSet<TopicIdPartition> = replays.keys().copied().collect();
         let is_start_deleted =
             covers == 0 && sealed_at.is_none() && recent.first().is_none_or(|first| first.number > 0);
         let mut objects = stream.read_heads(recent, replays, &mut pending, policy).await?;
@@ -226,15 +227,15 @@ impl WalRecovery {
         // Read older objects. A partition that is absent from the checkpoint has no slices in them.
         pending.retain(|key| {
             let (replay, last) = (replays.get_mut(key), last_slices.get(key));
-            replay.zip(last).is_some_and(|(replay, last)| replay.scan.reaches(last.end) == Older::Matter)
+            replay.zip(last).is_some_and(|(replay, last)| replay.scan.extend_to(last.end) == ScanControl::Continue)
         });
-        let newest_of = |key: &PartitionKey| {
+        let newest_of = |key: &TopicIdPartition| {
             let (replay, last) = (replays.get(key)?, last_slices.get(key)?);
             Some(newest_object_to_read(last.object, &stream.space, stream.id, replay.resume_at.as_ref()))
         };
         let mut below = pending.iter().filter_map(newest_of).max().map_or(0, |newest| newest + 1);
         while below > 0 && !pending.is_empty() {
-            let from = below.saturating_sub(u64::try_from(LIST_NAMES_MAX).expect("a small constant"));
+            let from = below.saturating_sub(u64::try_from(LIST_KEYS_MAX).expect("a small constant"));
             let page = stream.list(from..below).await?;
             let first = page.first().map_or(below, |entry| entry.number);
             let has_gap = sealed_at.is_some() && first > from.max(floor);
@@ -267,16 +268,16 @@ impl WalRecovery {
         }
         let entries = stream.list(covers..u64::MAX).await?;
         let mut from = first_seal_position(covers, &entries);
-        if is_planted(Planted::SealedWhereCollected) {
+        if is_planted(Planted::SealAtDeletedObject) {
             from = 0;
         }
-        let width = u64::try_from(self.context.config.wal.puts_in_flight * 2).expect("a usize fits in a u64");
-        if is_planted(Planted::SealedAtTheTop) {
+        let width = u64::try_from(self.context.config.wal.max_puts_in_flight * 2).expect("a usize fits in a u64");
+        if is_planted(Planted::SealAboveGap) {
             from = entries.last().map_or(covers, |last| last.number + 1 + width);
         }
         loop {
             let start_seal =
-                |number| spawn(Class::Foreground, put_seal(stream.bucket.clone(), stream.object_key(number)));
+                |number| spawn(TaskPriority::Foreground, put_seal(stream.bucket.clone(), stream.object_key(number)));
             let attempts: Vec<_> = (from..from + width).map(|number| (number, start_seal(number))).collect();
             let mut lowest = None;
             for (number, attempt) in attempts {
@@ -298,7 +299,7 @@ impl StreamLocation {
     async fn verify_bucket(&self) -> Result<(), WalReadError> {
         let key = self.space.label();
         let label = with_retries(request_deadline(), || self.bucket.recovery_store.get(&key, 0..LABEL_LENGTH)).await;
-        Ok(judge(label, self.bucket.index)?)
+        Ok(verify(label, self.bucket.index)?)
     }
 
     /// Reads the heads of `entries` from newest to oldest, and removes partitions from `pending` as they complete.
@@ -307,8 +308,8 @@ impl StreamLocation {
         &self,
         mut entries: Vec<StreamEntry>,
         replays: &mut EpochReplays,
-        pending: &mut BTreeSet<PartitionKey>,
-        policy: Missing,
+        pending: &mut BTreeSet<TopicIdPartition>,
+        policy: MissingDataPolicy,
     ) -> Result<usize, WalReadError> {
         let count = entries.len();
         while !entries.is_empty() && !pending.is_empty() {
@@ -317,14 +318,14 @@ impl StreamLocation {
             let start_read = |entry: StreamEntry| {
                 let key = self.object_key(entry.number);
                 let read = find_slices(self.bucket.clone(), key, entry.length, keys.clone(), policy);
-                (entry.number, spawn(Class::Foreground, read))
+                (entry.number, spawn(TaskPriority::Foreground, read))
             };
             let reads: Vec<_> = entries.drain(oldest..).rev().map(start_read).collect();
             for (number, read) in reads {
                 let (object, slices) = read.await?;
                 for (index, header) in slices {
                     let replay = replays.get_mut(&header.key).expect("slices are filtered by the pending partitions");
-                    if number >= replay.first_object && replay.scan.offer(&object, index, &header) == Older::DoNotMatter
+                    if number >= replay.first_object && replay.scan.offer(&object, index, &header) == ScanControl::Stop
                     {
                         pending.remove(&header.key);
                     }
@@ -397,14 +398,17 @@ impl StreamLocation {
         let page =
             with_retries(request_deadline(), || self.bucket.recovery_store.list(&prefix, after.as_ref())).await?;
         let entries = page.objects.iter().filter_map(|object| {
-            Some(StreamEntry { number: self.space.parse_gapless(self.id, &object.key)?, length: object.length })
+            Some(StreamEntry { number: self.space.parse_sequenced(self.id, &object.key)?, length: object.length })
         });
         Ok((entries.collect(), page.more))
     }
 }
 
-fn mark_older_deleted(replays: &mut EpochReplays, pending: &BTreeSet<PartitionKey>) {
-    replays.iter_mut().filter(|(key, _)| pending.contains(key)).for_each(|(_, replay)| replay.scan.older_are_gone());
+fn mark_older_deleted(replays: &mut EpochReplays, pending: &BTreeSet<TopicIdPartition>) {
+    replays
+        .iter_mut()
+        .filter(|(key, _)| pending.contains(key))
+        .for_each(|(_, replay)| replay.scan.mark_older_deleted());
 }
 
 /// Returns an object's slices of `partitions`. `policy` decides whether a missing or corrupt object is an error.
@@ -412,8 +416,8 @@ async fn find_slices(
     bucket: Rc<Bucket>,
     key: ObjectKey,
     length: u64,
-    partitions: Rc<BTreeSet<PartitionKey>>,
-    policy: Missing,
+    partitions: Rc<BTreeSet<TopicIdPartition>>,
+    policy: MissingDataPolicy,
 ) -> Result<ObjectSlices, WalReadError> {
     let skip = |missing| handle_missing(policy, missing).map(|()| Vec::new());
     let read = read_object_head(&bucket, &key, length, request_deadline(), |head| filter_slices(head, &partitions));
@@ -423,7 +427,7 @@ async fn find_slices(
         Err(HeadReadError::NotFound) => skip(MissingData::Object(key.clone()))?,
         Err(HeadReadError::Corrupt(error)) => skip(MissingData::CorruptObject { key: key.clone(), error })?,
     };
-    Ok((ObjectPlace { bucket: bucket.index, key }, slices))
+    Ok((ObjectLocation { bucket: bucket.index, key }, slices))
 }
 
 /// Writes a seal at `key` unless the key already exists, and returns what occupies the key afterwards.
@@ -432,10 +436,10 @@ async fn put_seal(bucket: Rc<Bucket>, key: ObjectKey) -> Result<Occupant, WalRea
     let mut backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
     loop {
         let put = Put { key: key.clone(), parts: vec![seal()], create_only: CreateOnly::Yes };
-        let timed_out = |_| Err(StoreError::late(ATTEMPT_TIMEOUT));
+        let timed_out = |_| Err(StoreError::timeout(ATTEMPT_TIMEOUT));
         let error = match timeout(ATTEMPT_TIMEOUT, store.put(put)).await.unwrap_or_else(timed_out) {
             Ok(()) => return Ok(Occupant::Seal),
-            Err(StoreError::Exists) => match with_retries(deadline, || store.get(&key, 0..SEAL_LENGTH)).await {
+            Err(StoreError::AlreadyExists) => match with_retries(deadline, || store.get(&key, 0..SEAL_LENGTH)).await {
                 Ok(bytes) if is_seal(&bytes) => return Ok(Occupant::Seal),
                 // An object that is shorter than a seal is corrupt, which is reported when its head is read.
                 Ok(_) | Err(StoreError::OutOfRange { .. }) => return Ok(Occupant::Object),
@@ -447,34 +451,38 @@ async fn put_seal(bucket: Rc<Bucket>, key: ObjectKey) -> Result<Occupant, WalRea
         if now() + delay >= deadline {
             return Err(WalReadError::Seal { key, error });
         }
-        sleep(half_by_chance(delay)).await;
+        sleep(with_jitter(delay)).await;
     }
 }
 
-fn request_deadline() -> Moment {
+fn request_deadline() -> Instant {
     now() + REQUEST_TIMEOUT
 }
 
 /// Plans a replay for each WAL epoch of the request that extends beyond the request's start offset.
-fn plan_replays(request_index: usize, request: &HistoryOrder) -> Vec<(PassKey, EpochReplay)> {
+fn plan_replays(request_index: usize, request: &ReplayRequest) -> Vec<(PassKey, EpochReplay)> {
     let mut replays: Vec<(PassKey, EpochReplay)> = Vec::new();
-    for (epoch_index, epoch) in request.runs.iter().enumerate() {
-        let end = epoch.end.or_else(|| request.runs.get(epoch_index + 1).map(|next| next.start));
-        let is_forgotten = epoch_index + 1 < request.runs.len() && is_planted(Planted::EarlierRunsForgotten);
+    for (epoch_index, epoch) in request.wal_epochs.iter().enumerate() {
+        let end = epoch.end.or_else(|| request.wal_epochs.get(epoch_index + 1).map(|next| next.start));
+        let is_forgotten = epoch_index + 1 < request.wal_epochs.len() && is_planted(Planted::SkipEarlierWalEpochs);
         if end.is_some_and(|end| end <= request.from) || is_forgotten {
             continue;
         }
         let stream = StreamKey::of(epoch);
         let earlier_passes = replays.iter().filter(|((other, _), _)| other.id == stream.id).count();
-        let range = Sought { start: epoch.start, below: end, from: request.from };
+        let range = ScanRange { start: epoch.start, below: end, from: request.from };
         let replay = EpochReplay {
             request_index,
             epoch_index,
             first_object: epoch.first_object,
             floor: if end.is_none() { request.floor } else { 0 },
             needs_seal: end.is_none(),
-            resume_at: request.reached.clone(),
-            scan: if request.part == HistoryPart::Newest { RunSearch::newest(range) } else { RunSearch::new(range) },
+            resume_at: request.resume_at.clone(),
+            scan: if request.range == ReplayRange::Newest {
+                WalEpochScan::newest(range)
+            } else {
+                WalEpochScan::new(range)
+            },
         };
         replays.push(((stream, earlier_passes), replay));
     }
@@ -484,13 +492,13 @@ fn plan_replays(request_index: usize, request: &HistoryOrder) -> Vec<(PassKey, E
 /// Returns the number of the newest object that needs to be read, given that object `last` holds the partition's last
 /// slice. `resume_at` lowers the result only if it belongs to the same stream.
 fn newest_object_to_read(last: u64, space: &KeySpace, stream: StreamId, resume_at: Option<&ObjectKey>) -> u64 {
-    let resume_at = resume_at.and_then(|key| space.parse_gapless(stream, key));
+    let resume_at = resume_at.and_then(|key| space.parse_sequenced(stream, key));
     resume_at.map_or(last, |number| number.min(last))
 }
 
 /// Returns whether a checkpointed log state describes a non-empty prefix of the log that `epochs` define. It does not
 /// if a later leader epoch starts below the state's end offset.
-fn is_valid_prefix(epochs: &[Run], state: &LogState) -> bool {
+fn is_valid_prefix(epochs: &[WalEpoch], state: &LogState) -> bool {
     let latest = state.epochs.last().map(|(leader_epoch, _)| *leader_epoch);
     let next = epochs.iter().find(|epoch| Some(epoch.leader_epoch) > latest);
     state.start < state.end && next.is_none_or(|next| state.end <= next.start)
@@ -511,7 +519,7 @@ fn first_seal_position(covers: u64, entries: &[StreamEntry]) -> u64 {
 
 /// Returns the first of `numbers` that is absent from `entries`, which must be in ascending order.
 fn first_missing(mut numbers: Range<u64>, entries: &[StreamEntry]) -> Option<u64> {
-    if is_planted(Planted::SealedAtTheTop) || is_planted(Planted::SealedWhereCollected) {
+    if is_planted(Planted::SealAboveGap) || is_planted(Planted::SealAtDeletedObject) {
         return None;
     }
     let mut listed = entries.iter().map(|entry| entry.number);
@@ -522,17 +530,23 @@ fn first_missing(mut numbers: Range<u64>, entries: &[StreamEntry]) -> Option<u64
 ///
 /// If the start of an epoch has been garbage collected, the epochs before it are dropped. No slices are added after a
 /// gap, or after a partial result whose remainder the next replay will find.
-fn merge_epochs(epochs: BTreeMap<usize, Continued>, from: Offset) -> Continued {
-    let mut merged =
-        Continued { stood: None, end: from, begin: None, slices: Vec::new(), marks: Vec::new(), hole: None };
+fn merge_epochs(epochs: BTreeMap<usize, WalEpochScanResult>, from: Offset) -> WalEpochScanResult {
+    let mut merged = WalEpochScanResult {
+        checkpoint_state: None,
+        end: from,
+        first_available: None,
+        slices: Vec::new(),
+        resume_points: Vec::new(),
+        gap: None,
+    };
     for epoch in epochs.into_values() {
-        if epoch.begin.is_some() {
+        if epoch.first_available.is_some() {
             merged = epoch;
             continue;
         }
-        if merged.hole.is_none() && !merged.is_cut() {
+        if merged.gap.is_none() && !merged.is_partial() {
             merged.slices.extend(epoch.slices);
-            (merged.marks, merged.hole) = (epoch.marks, epoch.hole);
+            (merged.resume_points, merged.gap) = (epoch.resume_points, epoch.gap);
         }
         merged.end = epoch.end;
     }
@@ -547,9 +561,9 @@ mod tests {
     use sakia_io::sim::World;
     use sakia_protocol::batch::Compression;
     use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, PartitionIndex};
-    use sakia_remote::key::GAPLESS;
+    use sakia_remote::key::SEQUENCED_BASE;
     use sakia_remote::wal::object::SliceHeader;
-    use sakia_remote::wal::scan::PlacedSlice;
+    use sakia_remote::wal::scan::LocatedSlice;
     use sakia_remote::wal::stream_checkpoint::encode;
     use sakia_store::SimulatedBucket;
 
@@ -609,11 +623,11 @@ mod tests {
 
     #[test]
     fn merge_stops_after_a_partial_epoch() {
-        let slice = |(base, next): &(i64, i64)| PlacedSlice {
-            object: ObjectPlace { bucket: 0, key: ObjectKey::new("o") },
+        let slice = |(base, next): &(i64, i64)| LocatedSlice {
+            object: ObjectLocation { bucket: 0, key: ObjectKey::new("o") },
             number: 0,
             header: SliceHeader {
-                key: PartitionKey { topic_id: Uuid::ZERO, partition: PartitionIndex::new(0) },
+                key: TopicIdPartition { topic_id: Uuid::ZERO, partition: PartitionIndex::new(0) },
                 leader_epoch: LeaderEpoch::new(1),
                 base: Offset::new(*base),
                 next: Offset::new(*next),
@@ -628,7 +642,14 @@ mod tests {
         };
         let wal_epoch = |end, slices: &[(i64, i64)]| {
             let (end, slices) = (Offset::new(end), slices.iter().map(slice).collect());
-            Continued { stood: None, end, begin: None, slices, marks: Vec::new(), hole: None }
+            WalEpochScanResult {
+                checkpoint_state: None,
+                end,
+                first_available: None,
+                slices,
+                resume_points: Vec::new(),
+                gap: None,
+            }
         };
         let merged = |first: &[(i64, i64)]| {
             let result =
@@ -642,7 +663,7 @@ mod tests {
 
     #[test]
     fn checkpointed_log_state_is_rejected_if_a_later_epoch_starts_below_its_end() {
-        let wal_epoch = |epoch, start| Run {
+        let wal_epoch = |epoch, start| WalEpoch {
             bucket: 0,
             broker: BrokerId::new(1),
             broker_epoch: BrokerEpoch::new(1),
@@ -671,7 +692,7 @@ mod tests {
     fn replay_resumes_only_within_the_same_stream() {
         let space = KeySpace::new("p", "i");
         let stream = |epoch| StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(epoch) };
-        let resume_at = |epoch, number| space.wal_object(stream(epoch), GAPLESS + number);
+        let resume_at = |epoch, number| space.wal_object(stream(epoch), SEQUENCED_BASE + number);
         let newest = |resume_at: Option<ObjectKey>| newest_object_to_read(5000, &space, stream(7), resume_at.as_ref());
         assert_eq!([newest(None), newest(Some(resume_at(7, 1200)))], [5000, 1200]);
         assert_eq!(newest(Some(resume_at(8, 1200))), 5000, "the resume point is in a later stream");

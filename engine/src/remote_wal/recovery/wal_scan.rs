@@ -13,11 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Class, Moment, Reply, now, sleep, spawn};
-use sakia_protocol::ids::{BrokerId, PartitionKey};
-use sakia_remote::key::{KeySpace, ObjectPlace, StreamId};
+use sakia_io::{Instant, OneshotSender, TaskPriority, now, sleep, spawn};
+use sakia_protocol::ids::{BrokerId, TopicIdPartition};
+use sakia_remote::key::{KeySpace, ObjectLocation, StreamId};
 use sakia_remote::request::ListedObject;
-use sakia_remote::wal::scan::{Older, PlacedSlice, Search};
+use sakia_remote::wal::scan::{LocatedSlice, ScanControl, SliceScan};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::pages::Pages;
 use tracing::{info, warn};
@@ -28,7 +28,7 @@ use super::reader::{
 };
 use super::{WalReadError, WalRecovery};
 use crate::remote_wal::combiner::bucket::Bucket;
-use crate::remote_wal::messages::SearchOrder;
+use crate::remote_wal::messages::ScanRequest;
 
 /// How long the first pass reads the newest objects of one broker. If it finds nothing for a partition, the leader
 /// starts to serve with the log that it has.
@@ -49,18 +49,18 @@ struct StreamObject {
 
 /// The progress of the scan for one partition.
 struct PartitionScan {
-    slices: Search,
+    slices: SliceScan,
     /// An error if some objects that may contain the partition's records have not been read.
     status: Result<(), WalReadError>,
-    reply: Reply<Result<Vec<PlacedSlice>, WalReadError>>,
+    reply: OneshotSender<Result<Vec<LocatedSlice>, WalReadError>>,
 }
 
-type PartitionScans = BTreeMap<PartitionKey, PartitionScan>;
+type PartitionScans = BTreeMap<TopicIdPartition, PartitionScan>;
 
 impl PartitionScan {
     /// Responds with the chain of slices or, if there is none and the scan is incomplete, with the error.
     fn respond(self) {
-        let chain = self.slices.chain();
+        let chain = self.slices.into_chain();
         // The receiver is gone if the leadership has ended.
         let _ = self.reply.send(if chain.is_empty() { self.status.map(|()| chain) } else { Ok(chain) });
     }
@@ -73,7 +73,7 @@ struct BrokerScan {
     /// The objects that have not been read yet, oldest first.
     objects: Vec<StreamObject>,
     /// The partitions that may have more slices in those objects.
-    partitions: BTreeSet<PartitionKey>,
+    partitions: BTreeSet<TopicIdPartition>,
 }
 
 impl WalRecovery {
@@ -83,18 +83,18 @@ impl WalRecovery {
             if requests.is_empty() {
                 continue;
             }
-            let mut by_broker = BTreeMap::<BrokerId, BTreeSet<PartitionKey>>::new();
+            let mut by_broker = BTreeMap::<BrokerId, BTreeSet<TopicIdPartition>>::new();
             let mut scans = PartitionScans::new();
-            for SearchOrder { key, replicas, end, epoch, reply } in requests {
+            for ScanRequest { key, replicas, log_end_offset: end, last_epoch: epoch, reply } in requests {
                 for broker in replicas {
                     by_broker.entry(broker).or_default().insert(key);
                 }
-                scans.insert(key, PartitionScan { slices: Search::new(end, epoch), status: Ok(()), reply });
+                scans.insert(key, PartitionScan { slices: SliceScan::new(end, epoch), status: Ok(()), reply });
             }
             match self.first_pass(by_broker, &mut scans).await {
                 // Later requests do not wait for the second pass. It has work only if the first pass timed out, so few
                 // of these tasks run at the same time.
-                Ok(brokers) => spawn(Class::Background, second_pass(brokers, scans)).detach(),
+                Ok(brokers) => spawn(TaskPriority::Background, second_pass(brokers, scans)).detach(),
                 Err(error) => {
                     scans.into_values().for_each(|scan| PartitionScan { status: Err(error.clone()), ..scan }.respond());
                 }
@@ -106,7 +106,7 @@ impl WalRecovery {
     /// scan is complete, because other partitions may need an hour's worth of objects.
     async fn first_pass(
         &self,
-        by_broker: BTreeMap<BrokerId, BTreeSet<PartitionKey>>,
+        by_broker: BTreeMap<BrokerId, BTreeSet<TopicIdPartition>>,
         scans: &mut PartitionScans,
     ) -> Result<Vec<BrokerScan>, WalReadError> {
         let deadline = now() + FIRST_PASS_TIMEOUT;
@@ -146,8 +146,8 @@ impl WalRecovery {
 
 /// Returns whether the broker that wrote the log's last leader epoch has yet to be found. An epoch has only one leader,
 /// so the other brokers can be skipped afterwards.
-fn is_last_leader_unknown(scans: &PartitionScans, key: &PartitionKey) -> bool {
-    scans.get(key).is_some_and(|scan| !scan.slices.has_found())
+fn is_last_leader_unknown(scans: &PartitionScans, key: &TopicIdPartition) -> bool {
+    scans.get(key).is_some_and(|scan| !scan.slices.has_seen_epoch())
 }
 
 /// Responds to the partitions whose scan is complete or has found nothing, then scans older objects for the others.
@@ -170,7 +170,7 @@ impl BrokerScan {
         space: &KeySpace,
         broker: BrokerId,
         mut objects: Vec<StreamObject>,
-        partitions: BTreeSet<PartitionKey>,
+        partitions: BTreeSet<TopicIdPartition>,
     ) -> Self {
         objects.sort_by_key(|object| (object.stream, object.sequence));
         Self { space: space.clone(), broker, objects, partitions }
@@ -178,7 +178,7 @@ impl BrokerScan {
 
     /// Continues the scan until `deadline`. A failure or timeout is recorded only for the partitions that may still
     /// have slices in this broker's objects.
-    async fn resume(&mut self, scans: &mut PartitionScans, deadline: Moment) {
+    async fn resume(&mut self, scans: &mut PartitionScans, deadline: Instant) {
         if let Err(error) = self.read_heads(scans, deadline).await {
             for key in &self.partitions {
                 if let Some(scan) = scans.get_mut(key) {
@@ -189,7 +189,7 @@ impl BrokerScan {
     }
 
     /// Reads object heads from newest to oldest, until no partition can have more slices in older objects.
-    async fn read_heads(&mut self, scans: &mut PartitionScans, deadline: Moment) -> Result<(), WalReadError> {
+    async fn read_heads(&mut self, scans: &mut PartitionScans, deadline: Instant) -> Result<(), WalReadError> {
         let (objects, partitions, started_at) = (self.objects.len(), self.partitions.len(), now());
         while !self.objects.is_empty() && !self.partitions.is_empty() {
             let first = self.objects.len().saturating_sub(CONCURRENT_HEAD_READS);
@@ -197,7 +197,7 @@ impl BrokerScan {
             let start_read = |object: &StreamObject| {
                 let key = self.space.wal_object(object.stream, object.sequence);
                 let read = find_slices(object.bucket.clone(), key, object.length, keys.clone(), read_deadline);
-                spawn(Class::Background, read)
+                spawn(TaskPriority::Background, read)
             };
             let reads: Vec<_> = self.objects[first..].iter().rev().map(start_read).collect();
             for read in reads {
@@ -206,14 +206,14 @@ impl BrokerScan {
                 for (index, header) in slices {
                     // A newer object may already have completed the partition's scan.
                     let Some(scan) = scans.get_mut(&header.key) else { continue };
-                    if scan.slices.offer(&object, index, &header) == Older::DoNotMatter {
+                    if scan.slices.offer(&object, index, &header) == ScanControl::Stop {
                         finished.push(header.key);
                     }
                 }
                 for key in finished {
                     self.partitions.remove(&key);
                     if let Entry::Occupied(scan) = scans.entry(key)
-                        && scan.get().slices.is_over()
+                        && scan.get().slices.is_complete()
                     {
                         PartitionScan { status: Ok(()), ..scan.remove() }.respond();
                     }
@@ -257,8 +257,8 @@ async fn find_slices(
     bucket: Rc<Bucket>,
     key: ObjectKey,
     length: u64,
-    partitions: Rc<BTreeSet<PartitionKey>>,
-    deadline: Moment,
+    partitions: Rc<BTreeSet<TopicIdPartition>>,
+    deadline: Instant,
 ) -> Result<ObjectSlices, WalReadError> {
     let slices = match read_object_head(&bucket, &key, length, deadline, |head| filter_slices(head, &partitions)).await
     {
@@ -270,7 +270,7 @@ async fn find_slices(
         }
         Err(HeadReadError::Store(error)) => return Err(WalReadError::Read { key, error }),
     };
-    Ok((ObjectPlace { bucket: bucket.index, key }, slices))
+    Ok((ObjectLocation { bucket: bucket.index, key }, slices))
 }
 
 #[cfg(test)]
@@ -281,7 +281,7 @@ mod tests {
     use sakia_protocol::ids::{BrokerEpoch, Offset, PartitionIndex, Uuid};
     use sakia_remote::cost::Verb;
     use sakia_store::SimulatedBucket;
-    use sakia_store::simulated::Reach;
+    use sakia_store::simulated::Availability;
 
     use super::*;
     use crate::remote_wal::recovery::reader::ATTEMPT_TIMEOUT;
@@ -293,7 +293,7 @@ mod tests {
         let test = async move {
             let (object, _) = object();
             bucket.overwrite(object.key(), Bytes::from_static(b"an object"));
-            bucket.change_faults(|faults| faults.slow = ATTEMPT_TIMEOUT * 2);
+            bucket.change_faults(|faults| faults.extra_latency = ATTEMPT_TIMEOUT * 2);
             let client = connect(&bucket);
             let found = list_objects(&client, &KeySpace::new("p", "i"), BrokerId::new(1)).await;
             assert_eq!(found.map(|objects| objects.len()), Ok(1));
@@ -316,7 +316,7 @@ mod tests {
             let sequences: Vec<u64> = found.iter().map(|object| object.sequence).collect();
             assert_eq!(sequences, (0..2500).collect::<Vec<u64>>());
             let lists = bucket.requests("one", Verb::List);
-            assert!(lists.carried_out == 3 && lists.sent > 3, "{lists:?}");
+            assert!(lists.executed == 3 && lists.sent > 3, "{lists:?}");
         };
         world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
     }
@@ -329,19 +329,20 @@ mod tests {
             bucket.overwrite(object.key(), object.put().parts.concat().into());
             let client = connect(&bucket);
             let key =
-                |topic| PartitionKey { topic_id: Uuid::from_bytes([topic; 16]), partition: PartitionIndex::new(0) };
-            let log = || PartitionScan { slices: Search::new(Offset::ZERO, None), status: Ok(()), reply: oneshot().0 };
+                |topic| TopicIdPartition { topic_id: Uuid::from_bytes([topic; 16]), partition: PartitionIndex::new(0) };
+            let log =
+                || PartitionScan { slices: SliceScan::new(Offset::ZERO, None), status: Ok(()), reply: oneshot().0 };
             let mut scans = PartitionScans::from([(key(1), log()), (key(2), log())]);
             let (space, stream) = (KeySpace::new("p", "i"), object.reference().stream());
             let length = u64::from(object.reference().object_length);
-            for (topic, reach) in [(1, Reach::Up), (2, Reach::Down)] {
-                bucket.change_faults(|faults| faults.reach = reach);
+            for (topic, reach) in [(1, Availability::Up), (2, Availability::Down)] {
+                bucket.change_faults(|faults| faults.availability = reach);
                 let objects = vec![StreamObject { bucket: client.clone(), stream, sequence: 7, length }];
                 let mut broker = BrokerScan::new(&space, stream.broker, objects, BTreeSet::from([key(topic)]));
                 broker.resume(&mut scans, now() + FIRST_PASS_TIMEOUT).await;
             }
             let (first, second) = (scans.remove(&key(1)).expect("the scan has not responded yet"), &scans[&key(2)]);
-            assert_eq!((first.status, first.slices.chain().len()), (Ok(()), 1));
+            assert_eq!((first.status, first.slices.into_chain().len()), (Ok(()), 1));
             assert!(second.status.is_err(), "the second partition could not be scanned");
         };
         world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
@@ -360,17 +361,17 @@ mod tests {
                 objects.push(StreamObject { bucket: client.clone(), stream, sequence, length });
             }
             // At this latency the first pass reads fewer than 200 heads.
-            bucket.change_faults(|faults| faults.slow = Duration::from_millis(2500));
+            bucket.change_faults(|faults| faults.extra_latency = Duration::from_millis(2500));
             let key =
-                |topic| PartitionKey { topic_id: Uuid::from_bytes([topic; 16]), partition: PartitionIndex::new(0) };
-            let log = |reply| PartitionScan { slices: Search::new(Offset::ZERO, None), status: Ok(()), reply };
+                |topic| TopicIdPartition { topic_id: Uuid::from_bytes([topic; 16]), partition: PartitionIndex::new(0) };
+            let log = |reply| PartitionScan { slices: SliceScan::new(Offset::ZERO, None), status: Ok(()), reply };
             let ((lost, found), (idle, unknown)) = (oneshot(), oneshot());
             let mut scans = PartitionScans::from([(key(1), log(lost)), (key(2), log(idle))]);
             let keys = scans.keys().copied().collect();
             let mut broker = BrokerScan::new(&KeySpace::new("p", "i"), BrokerId::new(1), objects, keys);
             let started_at = now();
             broker.resume(&mut scans, started_at + FIRST_PASS_TIMEOUT).await;
-            spawn(Class::Background, second_pass(vec![broker], scans)).detach();
+            spawn(TaskPriority::Background, second_pass(vec![broker], scans)).detach();
             assert!(unknown.await.expect("the scan responds").is_err(), "the scan is incomplete");
             assert!(now() - started_at < FIRST_PASS_TIMEOUT + Duration::from_secs(1));
             assert_eq!(found.await.expect("the scan responds").map(|slices| slices.len()), Ok(400));

@@ -4,15 +4,15 @@
 
 use std::fmt::Write as _;
 
-use sakia_config::Role;
+use sakia_config::ProcessRole;
 use sakia_controller::Leadership;
-use sakia_metadata::image::Standing;
+use sakia_metadata::image::BrokerState;
 use sakia_protocol::ids::BrokerId;
 
-use super::page::{Counts, ObjectPath, PartitionRow, StatusPage};
+use super::page::{ClusterCounts, PartitionRow, RemoteWalMode, StatusPage};
 
 /// Name prefixes of the metric families that the page repeats from `/metrics`.
-const COUNTERS: &[&str] = &[
+const METRIC_PREFIXES: &[&str] = &[
     "kafka_server_brokertopicmetrics_",
     "kafka_server_remote_wal_put_requests_total",
     "kafka_server_remote_wal_fetch_bytes_total",
@@ -22,7 +22,7 @@ const COUNTERS: &[&str] = &[
 ];
 
 /// Maximum number of series on the page. The rest are only available from `/metrics`.
-const COUNTER_LINES_MAX: usize = 300;
+const SERIES_MAX: usize = 300;
 
 const STYLE: &str = "body{font:14px/1.5 system-ui,sans-serif;margin:2rem auto;max-width:70rem;padding:0 1rem;color:#222}\
 h1{font-size:1.5rem}h2{font-size:1.1rem;margin-top:2rem}table{border-collapse:collapse;width:100%}\
@@ -33,8 +33,8 @@ th,td{text-align:left;padding:.2rem .8rem .2rem 0;border-bottom:1px solid #ddd}t
 pub(super) fn render(page: &StatusPage, metrics: &str) -> String {
     let mut out = String::with_capacity(16 << 10);
     let role = match page.process.role {
-        Role::Broker => "broker",
-        Role::Controller => "controller",
+        ProcessRole::Broker => "broker",
+        ProcessRole::Controller => "controller",
     };
     let title = format!("Sakia {role} {}", page.process.id);
     let _ = write!(
@@ -42,25 +42,25 @@ pub(super) fn render(page: &StatusPage, metrics: &str) -> String {
         "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\"><meta name=\"viewport\" \
          content=\"width=device-width\"><title>{title}</title><style>{STYLE}</style></head><body><h1>{title}</h1>"
     );
-    facts(&mut out, page, metrics);
-    brokers(&mut out, page);
-    partitions(&mut out, page);
-    counters(&mut out, metrics);
+    write_summary(&mut out, page, metrics);
+    write_brokers(&mut out, page);
+    write_partitions(&mut out, page);
+    write_metrics(&mut out, metrics);
     out.push_str("<p><a href=\"/metrics\">/metrics</a></p></body></html>\n");
     out
 }
 
-fn facts(out: &mut String, page: &StatusPage, metrics: &str) {
-    let zone = page.process.rack.as_deref().unwrap_or("none");
-    let _ = write!(out, "<p>Rack <b>{}</b>", escape(zone));
+fn write_summary(out: &mut String, page: &StatusPage, metrics: &str) {
+    let rack = page.process.rack.as_deref().unwrap_or("none");
+    let _ = write!(out, "<p>Rack <b>{}</b>", escape(rack));
     if !page.cluster_id.is_empty() {
         let _ = write!(out, " · cluster <code>{}</code>", escape(&page.cluster_id));
     }
     if let Some(index) = page.metadata_index {
         let _ = write!(out, " · metadata up to index {index}");
     }
-    if page.process.role == Role::Broker {
-        let _ = write!(out, " · {}", object_path(page, metrics));
+    if page.process.role == ProcessRole::Broker {
+        let _ = write!(out, " · {}", remote_wal_status(page, metrics));
     }
     if let Some(Leadership { leader, term, active }) = page.leadership {
         let _ = match (active, leader) {
@@ -72,52 +72,52 @@ fn facts(out: &mut String, page: &StatusPage, metrics: &str) {
     out.push_str("</p>");
 }
 
-fn object_path(page: &StatusPage, metrics: &str) -> String {
-    if page.process.object_path == ObjectPath::Off {
+fn remote_wal_status(page: &StatusPage, metrics: &str) -> String {
+    if page.process.remote_wal == RemoteWalMode::Disabled {
         return "remote WAL disabled: followers use direct replication".to_owned();
     }
-    match value(metrics, "sakia_wal_fallback_partitions") {
+    match metric_value(metrics, "sakia_wal_fallback_partitions") {
         Some("0") | None => "remote WAL enabled: followers read from the object store".to_owned(),
         Some(number) => format!("<span class=\"bad\">remote WAL: {number} partitions use direct replication</span>"),
     }
 }
 
-fn value<'a>(metrics: &'a str, name: &str) -> Option<&'a str> {
+fn metric_value<'a>(metrics: &'a str, name: &str) -> Option<&'a str> {
     metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))
 }
 
-fn brokers(out: &mut String, page: &StatusPage) {
+fn write_brokers(out: &mut String, page: &StatusPage) {
     if page.brokers.is_empty() {
         return;
     }
     out.push_str("<h2>Brokers</h2><table><tr><th>id<th>address<th>rack<th>epoch<th>state</tr>");
     for broker in &page.brokers {
-        let (class, standing) = match broker.standing {
-            Standing::Active => ("", "active"),
-            Standing::Fenced => (" class=\"bad\"", "fenced"),
-            Standing::ShuttingDown => ("", "shutting down"),
+        let (class, state) = match broker.state {
+            BrokerState::Active => ("", "active"),
+            BrokerState::Fenced => (" class=\"bad\"", "fenced"),
+            BrokerState::ShuttingDown => ("", "shutting down"),
         };
-        let reads = if broker.is_read_replica { ", read replica" } else { "" };
+        let replica_note = if broker.is_read_replica { ", read replica" } else { "" };
         let rack = broker.rack.as_deref().unwrap_or("–");
         let (address, rack) = (escape(&broker.address), escape(rack));
         let _ = write!(
             out,
-            "<tr><td>{}<td>{address}<td>{rack}<td>{}<td{class}>{standing}{reads}</tr>",
+            "<tr><td>{}<td>{address}<td>{rack}<td>{}<td{class}>{state}{replica_note}</tr>",
             broker.id, broker.epoch
         );
     }
     out.push_str("</table>");
 }
 
-fn partitions(out: &mut String, page: &StatusPage) {
-    let Counts { topics, partitions, offline, under_replicated } = page.counts;
+fn write_partitions(out: &mut String, page: &StatusPage) {
+    let ClusterCounts { topics, partitions, offline, under_replicated } = page.counts;
     if partitions == 0 {
         return;
     }
     let _ = write!(out, "<h2>Partitions</h2><p>{topics} topics, {partitions} partitions, ");
-    if page.process.role == Role::Broker {
-        let led = page.partitions.iter().filter(|row| row.leader == Some(page.process.id)).count();
-        let _ = write!(out, "leader for {led}, ");
+    if page.process.role == ProcessRole::Broker {
+        let leader_count = page.partitions.iter().filter(|row| row.leader == Some(page.process.id)).count();
+        let _ = write!(out, "leader for {leader_count}, ");
     }
     let class = |number| if number == 0 { "" } else { " class=\"bad\"" };
     let _ = write!(
@@ -128,15 +128,15 @@ fn partitions(out: &mut String, page: &StatusPage) {
     );
     out.push_str("<table><tr><th>topic<th>partition<th>leader<th>leader epoch<th>replicas<th>ISR</tr>");
     for row in &page.partitions {
-        partition(out, row);
+        write_partition(out, row);
     }
     out.push_str("</table>");
-    if page.partitions_left_out > 0 {
-        let _ = write!(out, "<p>and {} more</p>", page.partitions_left_out);
+    if page.omitted_partitions > 0 {
+        let _ = write!(out, "<p>and {} more</p>", page.omitted_partitions);
     }
 }
 
-fn partition(out: &mut String, row: &PartitionRow) {
+fn write_partition(out: &mut String, row: &PartitionRow) {
     let leader = row.leader.map_or_else(|| "<span class=\"bad\">none</span>".to_owned(), |id| id.to_string());
     let class = if row.is_under_replicated() { " class=\"bad\"" } else { "" };
     let _ = write!(
@@ -145,22 +145,22 @@ fn partition(out: &mut String, row: &PartitionRow) {
         escape(&row.topic),
         row.partition,
         row.leader_epoch,
-        ids(&row.replicas),
-        ids(&row.isr)
+        join_ids(&row.replicas),
+        join_ids(&row.isr)
     );
 }
 
-fn ids(brokers: &[BrokerId]) -> String {
+fn join_ids(brokers: &[BrokerId]) -> String {
     brokers.iter().map(BrokerId::to_string).collect::<Vec<_>>().join(", ")
 }
 
-fn counters(out: &mut String, metrics: &str) {
-    let wanted = |line: &&str| {
-        COUNTERS.iter().any(|start| line.starts_with(start))
+fn write_metrics(out: &mut String, metrics: &str) {
+    let is_selected = |line: &&str| {
+        METRIC_PREFIXES.iter().any(|prefix| line.starts_with(prefix))
             && !line.split(['{', ' ']).next().unwrap_or("").ends_with("_bucket")
     };
     out.push_str("<h2>Metrics</h2><table>");
-    for line in metrics.lines().filter(wanted).take(COUNTER_LINES_MAX) {
+    for line in metrics.lines().filter(is_selected).take(SERIES_MAX) {
         if let Some((name, value)) = line.rsplit_once(' ') {
             let _ = write!(out, "<tr><td><code>{}</code><td class=\"number\">{}</tr>", escape(name), escape(value));
         }
@@ -187,13 +187,18 @@ fn escape(text: &str) -> String {
 mod tests {
     use sakia_protocol::ids::{BrokerEpoch, ControllerEpoch, LeaderEpoch};
 
-    use super::super::page::{BrokerRow, Process};
+    use super::super::page::{BrokerRow, ProcessInfo};
     use super::*;
 
     fn page() -> StatusPage {
         let id = BrokerId::new(1);
         StatusPage {
-            process: Process { id, role: Role::Broker, rack: Some("az1".to_owned()), object_path: ObjectPath::On },
+            process: ProcessInfo {
+                id,
+                role: ProcessRole::Broker,
+                rack: Some("az1".to_owned()),
+                remote_wal: RemoteWalMode::Enabled,
+            },
             leadership: None,
             cluster_id: "abc".to_owned(),
             metadata_index: Some(7),
@@ -202,10 +207,10 @@ mod tests {
                 address: "127.0.0.1:9092".to_owned(),
                 epoch: BrokerEpoch::new(4711),
                 rack: Some("<az1>".to_owned()),
-                standing: Standing::Fenced,
+                state: BrokerState::Fenced,
                 is_read_replica: false,
             }],
-            counts: Counts { topics: 1, partitions: 6, offline: 2, under_replicated: 3 },
+            counts: ClusterCounts { topics: 1, partitions: 6, offline: 2, under_replicated: 3 },
             partitions: vec![PartitionRow {
                 topic: "t".to_owned(),
                 partition: 3,
@@ -214,7 +219,7 @@ mod tests {
                 replicas: vec![id, BrokerId::new(2)],
                 isr: vec![id],
             }],
-            partitions_left_out: 5,
+            omitted_partitions: 5,
         }
     }
 
@@ -235,7 +240,7 @@ mod tests {
     #[test]
     fn controller_page_shows_cluster_and_quorum_leadership() {
         let mut page = page();
-        page.process.role = Role::Controller;
+        page.process.role = ProcessRole::Controller;
         let text = render(&page, "");
         for part in ["Sakia controller 1", "index 7", "<td>4711<td", "1 topics, 6 partitions", "\"bad\">2 offline"] {
             assert!(text.contains(part), "{part} is missing in {text}");
@@ -257,7 +262,7 @@ mod tests {
     fn read_replica_is_labeled() {
         let mut page = page();
         assert!(!render(&page, "").contains("read replica"));
-        page.brokers[0].standing = Standing::Active;
+        page.brokers[0].state = BrokerState::Active;
         page.brokers[0].is_read_replica = true;
         assert!(render(&page, "").contains("active, read replica"));
     }

@@ -27,24 +27,24 @@ use hyper::header::{ACCEPT, ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
-use sakia_io::{Class, Listener, Stream, sleep, spawn, yield_now};
-use sakia_metrics::{Format, Registry, TURNS_KEPT};
+use sakia_io::{Listener, Stream, TaskPriority, sleep, spawn, yield_now};
+use sakia_metrics::{Format, Registry, WINDOW_TICKS};
 
-pub use page::{BrokerRow, PartitionRow, Process, StatusPage};
+pub use page::{BrokerRow, PartitionRow, ProcessInfo, StatusPage};
 
-use self::socket::Socket;
+use self::socket::HyperSocket;
 
 /// Maximum number of open connections. Further connections are closed immediately, since scrapers retry.
 const CONNECTIONS_MAX: usize = 64;
 
 /// Maximum size of the request line and headers. hyper responds to a larger request with 431 and closes the connection.
-const HEAD_BYTES_MAX: usize = 16 << 10;
+const HEADER_BYTES_MAX: usize = 16 << 10;
 
 /// A connection is closed after it has been idle, or has stalled in a request or response, for this long.
-const STALLED_AFTER: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval between rotations of the quantile windows. The ten retained windows cover five minutes.
-const TURN_EVERY: Duration = Duration::from_secs(300 / TURNS_KEPT as u64);
+const WINDOW_ROTATION_INTERVAL: Duration = Duration::from_secs(300 / WINDOW_TICKS as u64);
 
 /// Binds `address` and serves HTTP in background tasks until the shard stops.
 ///
@@ -58,20 +58,20 @@ pub fn serve(address: SocketAddr, registry: Registry, status: Rc<dyn Fn() -> Sta
 }
 
 fn serve_on(listener: Listener, registry: Registry, status: Rc<dyn Fn() -> StatusPage>) {
-    spawn(Class::Background, turn(registry.clone())).detach();
-    spawn(Class::Background, accept(listener, Rc::new(Site { registry, status }))).detach();
+    spawn(TaskPriority::Background, run_window_rotation_loop(registry.clone())).detach();
+    spawn(TaskPriority::Background, run_accept_loop(listener, Rc::new(HttpHandler { registry, status }))).detach();
 }
 
 /// Rotates the time windows over which quantiles are computed.
-async fn turn(registry: Registry) {
+async fn run_window_rotation_loop(registry: Registry) {
     loop {
-        sleep(TURN_EVERY).await;
-        registry.turn();
+        sleep(WINDOW_ROTATION_INTERVAL).await;
+        registry.tick();
     }
 }
 
-async fn accept(listener: Listener, site: Rc<Site>) {
-    let open = Rc::new(Cell::new(0_usize));
+async fn run_accept_loop(listener: Listener, handler: Rc<HttpHandler>) {
+    let open_connections = Rc::new(Cell::new(0_usize));
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
@@ -80,75 +80,78 @@ async fn accept(listener: Listener, site: Rc<Site>) {
                 return;
             }
         };
-        let Some(slot) = Slot::take(&open) else {
+        let Some(permit) = ConnectionPermit::try_acquire(&open_connections) else {
             tracing::warn!(peer = %stream.peer(), "rejected HTTP connection: the limit of {CONNECTIONS_MAX} connections is reached");
             continue;
         };
-        spawn(Class::Background, converse(stream, site.clone(), slot)).detach();
+        spawn(TaskPriority::Background, serve_connection(stream, handler.clone(), permit)).detach();
     }
 }
 
 /// A permit for one open connection, which is released on drop.
-struct Slot(Rc<Cell<usize>>);
+struct ConnectionPermit(Rc<Cell<usize>>);
 
-impl Slot {
-    fn take(open: &Rc<Cell<usize>>) -> Option<Self> {
-        if open.get() >= CONNECTIONS_MAX {
+impl ConnectionPermit {
+    fn try_acquire(open_connections: &Rc<Cell<usize>>) -> Option<Self> {
+        if open_connections.get() >= CONNECTIONS_MAX {
             return None;
         }
-        open.set(open.get() + 1);
-        Some(Self(open.clone()))
+        open_connections.set(open_connections.get() + 1);
+        Some(Self(open_connections.clone()))
     }
 }
 
-impl Drop for Slot {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }
 }
 
-async fn converse(stream: Stream, site: Rc<Site>, slot: Slot) {
+async fn serve_connection(stream: Stream, handler: Rc<HttpHandler>, permit: ConnectionPermit) {
     let peer = stream.peer();
     let service = service_fn(move |request: Request<Incoming>| {
-        let site = site.clone();
-        async move { Ok::<_, Infallible>(site.answer(&request).await) }
+        let handler = handler.clone();
+        async move { Ok::<_, Infallible>(handler.handle(&request).await) }
     });
-    let socket = Socket::new(stream, STALLED_AFTER);
+    let socket = HyperSocket::new(stream, IDLE_TIMEOUT);
     let mut builder = http1::Builder::new();
     // hyper has no timer here, so the socket enforces the timeouts. A client that closes its sending side after the
     // request still receives the response.
-    builder.max_buf_size(HEAD_BYTES_MAX).header_read_timeout(None).half_close(true);
+    builder.max_buf_size(HEADER_BYTES_MAX).header_read_timeout(None).half_close(true);
     if let Err(error) = builder.serve_connection(socket, service).await {
         tracing::debug!(%error, %peer, "HTTP connection closed with an error");
     }
-    drop(slot);
+    drop(permit);
 }
 
 /// Routes requests to the metrics registry and the status page.
-struct Site {
+struct HttpHandler {
     registry: Registry,
     status: Rc<dyn Fn() -> StatusPage>,
 }
 
-impl Site {
-    async fn answer(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+impl HttpHandler {
+    async fn handle(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
-            let mut answer =
-                text(StatusCode::METHOD_NOT_ALLOWED, "method not allowed; use GET or HEAD\n", "only GET and HEAD\n");
-            answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-            return answer;
+            let mut response = text_response(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "method not allowed; use GET or HEAD\n",
+                "only GET and HEAD\n",
+            );
+            response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+            return response;
         }
         match request.uri().path() {
             "/metrics" => {
                 let accept = request.headers().get(ACCEPT).and_then(|value| value.to_str().ok());
                 let format = Format::for_accept(accept);
-                text(StatusCode::OK, format.content_type(), self.scrape(format).await)
+                text_response(StatusCode::OK, format.content_type(), self.scrape(format).await)
             }
             "/" => {
                 let metrics = self.scrape(Format::Prometheus).await;
-                text(StatusCode::OK, "text/html; charset=utf-8", html::render(&(self.status)(), &metrics))
+                text_response(StatusCode::OK, "text/html; charset=utf-8", html::render(&(self.status)(), &metrics))
             }
-            _ => text(
+            _ => text_response(
                 StatusCode::NOT_FOUND,
                 "text/plain; charset=utf-8",
                 "not found; the available paths are / and /metrics\n",
@@ -158,7 +161,7 @@ impl Site {
 
     /// Renders all metrics. It yields between chunks, so that a large scrape does not delay heartbeats on this shard.
     async fn scrape(&self, format: Format) -> String {
-        let (mut page, mut text) = (self.registry.page(format), String::new());
+        let (mut page, mut text) = (self.registry.scrape(format), String::new());
         while page.write(&mut text) {
             yield_now().await;
         }
@@ -166,10 +169,10 @@ impl Site {
     }
 }
 
-fn text(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
-    let mut answer = Response::new(Full::new(body.into()));
-    *answer.status_mut() = status;
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    answer.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    answer
+fn text_response(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::new(body.into()));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
 }

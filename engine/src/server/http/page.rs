@@ -1,9 +1,9 @@
 //! The data behind the status page: a snapshot of one process's view of the cluster. This module performs no I/O.
 
-use sakia_config::{Role, Settings};
+use sakia_config::{BrokerConfig, ProcessRole};
 use sakia_controller::{Controller, Leadership};
 use sakia_metadata::Image;
-use sakia_metadata::image::{Standing, TopicImage};
+use sakia_metadata::image::{BrokerState, TopicImage};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch};
 
 /// Maximum number of partitions that the page lists. Further partitions are only counted.
@@ -13,7 +13,7 @@ const PARTITIONS_MAX: usize = 2000;
 #[derive(Clone, Debug)]
 pub struct StatusPage {
     /// The process that serves the page.
-    pub process: Process,
+    pub process: ProcessInfo,
     /// The leadership of the controller quorum. Only a running controller reports it.
     pub leadership: Option<Leadership>,
     /// The cluster id, or an empty string until it has been received from the controller.
@@ -23,16 +23,16 @@ pub struct StatusPage {
     /// The registered brokers.
     pub brokers: Vec<BrokerRow>,
     /// Totals for the whole cluster, including partitions that are not listed.
-    pub counts: Counts,
+    pub counts: ClusterCounts,
     /// The listed partitions, sorted by topic name and partition index.
     pub partitions: Vec<PartitionRow>,
     /// The number of partitions that are not listed because of the page's size limit.
-    pub partitions_left_out: usize,
+    pub omitted_partitions: usize,
 }
 
 /// Cluster-wide topic and partition counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Counts {
+pub struct ClusterCounts {
     /// The number of topics.
     pub topics: usize,
     /// The number of partitions across all topics.
@@ -45,24 +45,24 @@ pub struct Counts {
 
 /// The identity and configuration of the process that serves the page.
 #[derive(Clone, Debug)]
-pub struct Process {
+pub struct ProcessInfo {
     /// The configured `node.id`.
     pub id: BrokerId,
     /// Whether the process is a broker or a controller.
-    pub role: Role,
+    pub role: ProcessRole,
     /// The configured `broker.rack`, which is usually an availability zone.
     pub rack: Option<String>,
     /// Whether followers replicate through the object store.
-    pub object_path: ObjectPath,
+    pub remote_wal: RemoteWalMode,
 }
 
 /// Whether the remote WAL is enabled in the config. Metrics report its runtime state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ObjectPath {
+pub enum RemoteWalMode {
     /// Followers replicate through the object store (`remote.log.wal.storage.system.enable=true`).
-    On,
+    Enabled,
     /// Followers fetch records directly from the leader.
-    Off,
+    Disabled,
 }
 
 /// A row of the broker table.
@@ -77,7 +77,7 @@ pub struct BrokerRow {
     /// The broker's rack, if it has one.
     pub rack: Option<String>,
     /// Whether the broker is active, fenced or shutting down.
-    pub standing: Standing,
+    pub state: BrokerState,
     /// Whether the broker is a read replica, which serves consumers from the object store and has no assigned
     /// partitions.
     pub is_read_replica: bool,
@@ -111,15 +111,15 @@ impl PartitionRow {
 impl StatusPage {
     /// Builds a broker's status page from its metadata image.
     #[must_use]
-    pub fn of_broker(settings: &Settings, image: &Image) -> Self {
-        Self::of(Process::of(settings, Role::Broker), image)
+    pub fn for_broker(config: &BrokerConfig, image: &Image) -> Self {
+        Self::from_image(ProcessInfo::from_config(config, ProcessRole::Broker), image)
     }
 
     /// Builds a controller's status page. `controller` is `None` while the metadata log is being opened, and the page
     /// then has no cluster data.
     #[must_use]
-    pub fn of_controller(settings: &Settings, controller: Option<&Controller>) -> Self {
-        let process = Process::of(settings, Role::Controller);
+    pub fn for_controller(config: &BrokerConfig, controller: Option<&Controller>) -> Self {
+        let process = ProcessInfo::from_config(config, ProcessRole::Controller);
         let Some(controller) = controller else {
             return Self {
                 process,
@@ -127,26 +127,26 @@ impl StatusPage {
                 cluster_id: String::new(),
                 metadata_index: None,
                 brokers: Vec::new(),
-                counts: Counts::default(),
+                counts: ClusterCounts::default(),
                 partitions: Vec::new(),
-                partitions_left_out: 0,
+                omitted_partitions: 0,
             };
         };
-        Self { leadership: Some(controller.leadership()), ..Self::of(process, &controller.image()) }
+        Self { leadership: Some(controller.leadership()), ..Self::from_image(process, &controller.image()) }
     }
 
-    fn of(process: Process, image: &Image) -> Self {
+    fn from_image(process: ProcessInfo, image: &Image) -> Self {
         let mut partitions = Vec::new();
-        let mut partitions_left_out = 0;
+        let mut omitted_partitions = 0;
         for topic in image.topics_by_name() {
-            let room = PARTITIONS_MAX - partitions.len();
-            partitions_left_out += topic.partitions.len().saturating_sub(room);
-            partitions.extend(rows(topic).take(room));
+            let remaining = PARTITIONS_MAX - partitions.len();
+            omitted_partitions += topic.partitions.len().saturating_sub(remaining);
+            partitions.extend(partition_rows(topic).take(remaining));
         }
         Self {
             process,
             leadership: None,
-            counts: Counts::of(image),
+            counts: ClusterCounts::from_image(image),
             cluster_id: image.cluster_id.clone(),
             metadata_index: Some(image.index.get()),
             brokers: image
@@ -157,18 +157,18 @@ impl StatusPage {
                     address: broker.listeners.first().map_or_else(String::new, |l| format!("{}:{}", l.host, l.port)),
                     epoch: broker.epoch,
                     rack: broker.rack.clone(),
-                    standing: broker.standing,
+                    state: broker.state,
                     is_read_replica: broker.is_read_replica(),
                 })
                 .collect(),
             partitions,
-            partitions_left_out,
+            omitted_partitions,
         }
     }
 }
 
-impl Counts {
-    fn of(image: &Image) -> Self {
+impl ClusterCounts {
+    fn from_image(image: &Image) -> Self {
         let mut counts = Self::default();
         for topic in image.topics() {
             counts.topics += 1;
@@ -182,20 +182,20 @@ impl Counts {
     }
 }
 
-impl Process {
-    fn of(settings: &Settings, role: Role) -> Self {
-        let object_path = if settings.wal.enabled { ObjectPath::On } else { ObjectPath::Off };
-        Self { id: settings.node_id, role, rack: settings.rack.clone(), object_path }
+impl ProcessInfo {
+    fn from_config(config: &BrokerConfig, role: ProcessRole) -> Self {
+        let remote_wal = if config.wal.enabled { RemoteWalMode::Enabled } else { RemoteWalMode::Disabled };
+        Self { id: config.node_id, role, rack: config.rack.clone(), remote_wal }
     }
 }
 
-fn rows(topic: &TopicImage) -> impl Iterator<Item = PartitionRow> + '_ {
-    topic.partitions.iter().enumerate().map(|(number, partition)| {
+fn partition_rows(topic: &TopicImage) -> impl Iterator<Item = PartitionRow> + '_ {
+    topic.partitions.iter().enumerate().map(|(index, partition)| {
         let mut isr: Vec<BrokerId> = partition.isr.iter().map(|member| member.broker).collect();
         isr.sort_unstable();
         PartitionRow {
             topic: topic.name.clone(),
-            partition: number,
+            partition: index,
             leader: partition.leader,
             leader_epoch: partition.leader_epoch,
             replicas: partition.replicas.clone(),

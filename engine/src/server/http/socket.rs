@@ -16,39 +16,39 @@ use hyper::rt::{Read, ReadBufCursor, Write};
 use sakia_io::{Sleep, Stream, sleep};
 
 /// Size of the buffer for one receive.
-const RECEIVE_BYTES: usize = 8 << 10;
+const RECEIVE_BUFFER_BYTES: usize = 8 << 10;
 
 /// Maximum size of one send. A larger write is accepted partially, and hyper submits the rest later.
 const SEND_BYTES_MAX: usize = 64 << 10;
 
 type InFlight<T> = Pin<Box<dyn Future<Output = T>>>;
 
-pub(super) struct Socket {
+pub(super) struct HyperSocket {
     stream: Stream,
     received: BytesMut,
     receiving: Option<InFlight<(io::Result<usize>, BytesMut)>>,
     sending: Option<InFlight<io::Result<()>>>,
     closing: Option<InFlight<io::Result<()>>>,
-    stalled_after: Duration,
+    idle_timeout: Duration,
     /// The time by which the request must be complete or the send in flight must finish. It is reset whenever a send
     /// starts or finishes, so the time spent building a response does not count.
     deadline: Pin<Box<Sleep>>,
 }
 
-impl Socket {
-    pub(super) fn new(stream: Stream, stalled_after: Duration) -> Self {
+impl HyperSocket {
+    pub(super) fn new(stream: Stream, idle_timeout: Duration) -> Self {
         Self {
             stream,
             received: BytesMut::new(),
             receiving: None,
             sending: None,
             closing: None,
-            stalled_after,
-            deadline: Box::pin(sleep(stalled_after)),
+            idle_timeout,
+            deadline: Box::pin(sleep(idle_timeout)),
         }
     }
 
-    fn wait<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
+    fn poll_deadline<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         ready!(self.deadline.as_mut().poll(cx));
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "HTTP connection timed out")))
     }
@@ -56,23 +56,23 @@ impl Socket {
     /// Returns `Ready` once no send is in flight.
     fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Some(sending) = &mut self.sending else { return Poll::Ready(Ok(())) };
-        let Poll::Ready(result) = sending.as_mut().poll(cx) else { return self.wait(cx) };
+        let Poll::Ready(result) = sending.as_mut().poll(cx) else { return self.poll_deadline(cx) };
         self.sending = None;
-        self.deadline = Box::pin(sleep(self.stalled_after));
+        self.deadline = Box::pin(sleep(self.idle_timeout));
         Poll::Ready(result)
     }
 }
 
-impl Read for Socket {
+impl Read for HyperSocket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, mut into: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.received.is_empty() {
             let stream = &this.stream;
             let receiving = this.receiving.get_or_insert_with(|| {
                 let stream = stream.clone();
-                Box::pin(async move { stream.recv(BytesMut::with_capacity(RECEIVE_BYTES)).await })
+                Box::pin(async move { stream.recv(BytesMut::with_capacity(RECEIVE_BUFFER_BYTES)).await })
             });
-            let Poll::Ready((result, buffer)) = receiving.as_mut().poll(cx) else { return this.wait(cx) };
+            let Poll::Ready((result, buffer)) = receiving.as_mut().poll(cx) else { return this.poll_deadline(cx) };
             this.receiving = None;
             result?;
             this.received = buffer;
@@ -84,15 +84,15 @@ impl Read for Socket {
     }
 }
 
-impl Write for Socket {
+impl Write for HyperSocket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.poll_sent(cx))?;
         let len = bytes.len().min(SEND_BYTES_MAX);
-        let piece = Bytes::copy_from_slice(&bytes[..len]);
+        let chunk = Bytes::copy_from_slice(&bytes[..len]);
         let stream = this.stream.clone();
-        this.deadline = Box::pin(sleep(this.stalled_after));
-        this.sending = Some(Box::pin(async move { stream.send(piece).await }));
+        this.deadline = Box::pin(sleep(this.idle_timeout));
+        this.sending = Some(Box::pin(async move { stream.send(chunk).await }));
         // This poll starts the send. The next write or flush observes its completion.
         match this.poll_sent(cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
@@ -126,17 +126,17 @@ mod tests {
 
     use super::*;
 
-    const STALLED_AFTER: Duration = Duration::from_secs(60);
+    const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
     const PORT: u16 = 8080;
 
     #[test]
     fn response_is_sent_for_request_that_arrives_just_before_timeout() {
         let world = World::new(1);
         let (broker, scraper) = (world.machine("broker"), world.machine("scraper"));
-        let answering = async {
+        let server = async {
             let listener = Listener::bind(SocketAddr::from(([0, 0, 0, 0], PORT))).unwrap();
             let (stream, _) = listener.accept().await.unwrap();
-            let mut socket = Socket::new(stream, STALLED_AFTER);
+            let mut socket = HyperSocket::new(stream, IDLE_TIMEOUT);
             let mut buffer = [0; 1];
             let mut request = hyper::rt::ReadBuf::new(&mut buffer);
             poll_fn(|cx| Pin::new(&mut socket).poll_read(cx, request.unfilled())).await.unwrap();
@@ -144,15 +144,15 @@ mod tests {
             poll_fn(|cx| Pin::new(&mut socket).poll_write(cx, b"!")).await.unwrap();
             poll_fn(|cx| Pin::new(&mut socket).poll_flush(cx)).await.unwrap();
         };
-        world.spawn_client(&broker, answering);
+        world.spawn_client(&broker, server);
         world.run_for(Duration::from_millis(10));
-        let asking = async {
+        let client = async {
             let stream = Stream::connect("broker", PORT).await.unwrap();
-            sleep(STALLED_AFTER - Duration::from_millis(100)).await;
+            sleep(IDLE_TIMEOUT - Duration::from_millis(100)).await;
             stream.send(Bytes::from_static(b"?")).await.unwrap();
-            stream.recv(BytesMut::with_capacity(RECEIVE_BYTES)).await.1
+            stream.recv(BytesMut::with_capacity(RECEIVE_BUFFER_BYTES)).await.1
         };
-        let answer = world.block_on(&scraper, 2 * STALLED_AFTER, asking).unwrap();
-        assert_eq!(&answer[..], b"!");
+        let response = world.block_on(&scraper, 2 * IDLE_TIMEOUT, client).unwrap();
+        assert_eq!(&response[..], b"!");
     }
 }

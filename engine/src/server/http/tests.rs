@@ -5,9 +5,9 @@ use std::net::TcpStream;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use sakia_config::Role;
+use sakia_config::ProcessRole;
 use sakia_io::sim::World;
-use sakia_io::{ShardSpec, Signal, Spawner, Threads};
+use sakia_io::{ShardSpec, Signal, Spawner, ThreadSpawner};
 use sakia_metrics::Description;
 
 use super::*;
@@ -15,29 +15,29 @@ use super::*;
 fn page() -> StatusPage {
     let id = sakia_protocol::ids::BrokerId::new(7);
     StatusPage {
-        process: Process { id, role: Role::Broker, rack: None, object_path: page::ObjectPath::Off },
+        process: ProcessInfo { id, role: ProcessRole::Broker, rack: None, remote_wal: page::RemoteWalMode::Disabled },
         leadership: None,
         cluster_id: "some-cluster".to_owned(),
         metadata_index: None,
         brokers: Vec::new(),
-        counts: page::Counts::default(),
+        counts: page::ClusterCounts::default(),
         partitions: Vec::new(),
-        partitions_left_out: 0,
+        omitted_partitions: 0,
     }
 }
 
 /// An HTTP server on its own shard. The number of registered series controls the size of a scrape.
-struct Server {
+struct TestServer {
     address: SocketAddr,
     stop: Signal,
     shard: Option<sakia_io::ShardHandle>,
 }
 
-impl Server {
+impl TestServer {
     fn start(series: usize) -> Self {
         let stop = Signal::new();
-        let (told, address) = mpsc::channel();
-        let ended = stop.clone();
+        let (address_sender, address) = mpsc::channel();
+        let stopped = stop.clone();
         let main = move || -> std::pin::Pin<Box<dyn Future<Output = ()>>> {
             Box::pin(async move {
                 let registry = Registry::new();
@@ -47,13 +47,13 @@ impl Server {
                 }
                 let listener =
                     Listener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).expect("failed to bind a free port");
-                told.send(listener.local_addr()).expect("the test waits");
+                address_sender.send(listener.local_addr()).expect("the test waits");
                 serve_on(listener, registry, Rc::new(page));
-                ended.wait().await;
+                stopped.wait().await;
             })
         };
         let spec = ShardSpec { name: "http".to_owned(), cpu: None };
-        let shard = Threads.start(spec, Box::new(main)).expect("failed to start the shard");
+        let shard = ThreadSpawner.start(spec, Box::new(main)).expect("failed to start the shard");
         let address = address.recv_timeout(Duration::from_secs(10)).expect("the shard did not start");
         Self { address, stop, shard: Some(shard) }
     }
@@ -65,16 +65,16 @@ impl Server {
     }
 
     /// Sends `request` and reads the response until the server closes the connection.
-    fn ask(&self, request: &str) -> String {
+    fn request(&self, request: &str) -> String {
         let mut stream = self.connect();
         stream.write_all(request.as_bytes()).expect("failed to send the request");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("failed to read the response");
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("failed to read the response");
+        response
     }
 }
 
-impl Drop for Server {
+impl Drop for TestServer {
     fn drop(&mut self) {
         self.stop.raise();
         self.shard.take().expect("dropped once").join();
@@ -85,35 +85,39 @@ const CLOSE: &str = "Host: x\r\nConnection: close\r\n\r\n";
 
 #[test]
 fn requests_are_routed_by_method_and_path() {
-    let server = Server::start(1);
-    let metrics = server.ask(&format!("GET /metrics HTTP/1.1\r\n{CLOSE}"));
+    let server = TestServer::start(1);
+    let metrics = server.request(&format!("GET /metrics HTTP/1.1\r\n{CLOSE}"));
     assert!(metrics.starts_with("HTTP/1.1 200") && metrics.contains("version=0.0.4"), "{metrics}");
     assert!(metrics.contains("sakia_test_total{label="), "{metrics}");
-    let open = server.ask(&format!("GET /metrics HTTP/1.1\r\nAccept: application/openmetrics-text\r\n{CLOSE}"));
-    assert!(open.contains("application/openmetrics-text") && open.trim_end().ends_with("# EOF"), "{open}");
-    let page = server.ask(&format!("GET /?x=1 HTTP/1.1\r\n{CLOSE}"));
+    let open_metrics =
+        server.request(&format!("GET /metrics HTTP/1.1\r\nAccept: application/openmetrics-text\r\n{CLOSE}"));
+    assert!(
+        open_metrics.contains("application/openmetrics-text") && open_metrics.trim_end().ends_with("# EOF"),
+        "{open_metrics}"
+    );
+    let page = server.request(&format!("GET /?x=1 HTTP/1.1\r\n{CLOSE}"));
     assert!(page.contains("text/html") && page.contains("some-cluster"), "{page}");
-    assert!(server.ask(&format!("GET /favicon.ico HTTP/1.1\r\n{CLOSE}")).starts_with("HTTP/1.1 404"));
-    let post = server.ask(&format!("POST /metrics HTTP/1.1\r\nContent-Length: 0\r\n{CLOSE}"));
+    assert!(server.request(&format!("GET /favicon.ico HTTP/1.1\r\n{CLOSE}")).starts_with("HTTP/1.1 404"));
+    let post = server.request(&format!("POST /metrics HTTP/1.1\r\nContent-Length: 0\r\n{CLOSE}"));
     assert!(post.starts_with("HTTP/1.1 405") && post.contains("allow: GET, HEAD"), "{post}");
 }
 
 #[test]
 fn head_returns_content_length_without_body() {
-    let server = Server::start(1);
-    let whole = server.ask(&format!("GET /metrics HTTP/1.1\r\n{CLOSE}"));
-    let (_, body) = whole.split_once("\r\n\r\n").expect("a body");
-    let head = server.ask(&format!("HEAD /metrics HTTP/1.1\r\n{CLOSE}"));
+    let server = TestServer::start(1);
+    let get_response = server.request(&format!("GET /metrics HTTP/1.1\r\n{CLOSE}"));
+    let (_, body) = get_response.split_once("\r\n\r\n").expect("a body");
+    let head = server.request(&format!("HEAD /metrics HTTP/1.1\r\n{CLOSE}"));
     assert!(head.contains(&format!("content-length: {}", body.len())), "{head}");
     assert!(head.ends_with("\r\n\r\n"), "{head}");
 }
 
 #[test]
 fn scrape_larger_than_one_send_is_complete() {
-    let server = Server::start(5000);
-    let answer = server.ask(&format!("GET /metrics HTTP/1.1\r\n{CLOSE}"));
-    assert!(answer.len() > 3 * (64 << 10), "{} bytes", answer.len());
-    assert_eq!(answer.lines().filter(|line| line.starts_with("sakia_test_total{")).count(), 5000);
+    let server = TestServer::start(5000);
+    let response = server.request(&format!("GET /metrics HTTP/1.1\r\n{CLOSE}"));
+    assert!(response.len() > 3 * (64 << 10), "{} bytes", response.len());
+    assert_eq!(response.lines().filter(|line| line.starts_with("sakia_test_total{")).count(), 5000);
 }
 
 #[test]
@@ -124,37 +128,37 @@ fn large_scrape_yields_to_other_tasks() {
         let registry = Registry::new();
         let family = registry.gauges(Description::new("sakia_test", "Test.").labels(&["label"]));
         (0..10_000).for_each(|number| family.with(&[&number.to_string()]).set(1));
-        let turns = Rc::new(Cell::new(0));
-        let counted = turns.clone();
-        let beside = spawn(Class::Foreground, async move {
-            for turn in 1.. {
-                counted.set(turn);
+        let polls = Rc::new(Cell::new(0));
+        let poll_counter = polls.clone();
+        let other_task = spawn(TaskPriority::Foreground, async move {
+            for poll in 1.. {
+                poll_counter.set(poll);
                 yield_now().await;
             }
         });
-        let text = Site { registry, status: Rc::new(page) }.scrape(Format::Prometheus).await;
-        drop(beside);
-        (text.lines().count(), turns.get())
+        let text = HttpHandler { registry, status: Rc::new(page) }.scrape(Format::Prometheus).await;
+        drop(other_task);
+        (text.lines().count(), polls.get())
     };
-    let (lines, turns) = world.block_on(&machine, Duration::from_secs(10), scrape).unwrap();
+    let (lines, polls) = world.block_on(&machine, Duration::from_secs(10), scrape).unwrap();
     assert_eq!(lines, 10_002);
-    assert!(turns >= 5, "the other task ran only {turns} times");
+    assert!(polls >= 5, "the other task ran only {polls} times");
 }
 
 #[test]
 fn one_connection_serves_many_requests() {
-    let server = Server::start(1);
-    let mut answers = server.ask(&format!("GET / HTTP/1.1\r\nHost: x\r\n\r\nGET /metrics HTTP/1.1\r\n{CLOSE}"));
-    assert_eq!(answers.matches("HTTP/1.1 200").count(), 2, "{answers}");
-    answers.clear();
+    let server = TestServer::start(1);
+    let mut responses = server.request(&format!("GET / HTTP/1.1\r\nHost: x\r\n\r\nGET /metrics HTTP/1.1\r\n{CLOSE}"));
+    assert_eq!(responses.matches("HTTP/1.1 200").count(), 2, "{responses}");
+    responses.clear();
 }
 
 #[test]
 fn malformed_requests_are_rejected_and_server_keeps_running() {
-    let server = Server::start(1);
-    let refused = server.ask("\u{0}\u{1}\u{2}\r\n\r\n");
-    assert!(refused.starts_with("HTTP/1.1 400"), "{refused}");
-    let long = format!("GET / HTTP/1.1\r\nX: {}\r\n{CLOSE}", "x".repeat(2 * HEAD_BYTES_MAX));
+    let server = TestServer::start(1);
+    let rejected = server.request("\u{0}\u{1}\u{2}\r\n\r\n");
+    assert!(rejected.starts_with("HTTP/1.1 400"), "{rejected}");
+    let long = format!("GET / HTTP/1.1\r\nX: {}\r\n{CLOSE}", "x".repeat(2 * HEADER_BYTES_MAX));
     let mut stream = server.connect();
     // The server may close the connection before it has read the whole request.
     let _ = stream.write_all(long.as_bytes());
@@ -162,29 +166,29 @@ fn malformed_requests_are_rejected_and_server_keeps_running() {
     if stream.read_exact(&mut first).is_ok() {
         assert_eq!(&first, b"HTTP/1.1 431");
     }
-    assert!(server.ask(&format!("GET / HTTP/1.1\r\n{CLOSE}")).starts_with("HTTP/1.1 200"));
+    assert!(server.request(&format!("GET / HTTP/1.1\r\n{CLOSE}")).starts_with("HTTP/1.1 200"));
 }
 
 #[test]
 fn connection_limit_is_enforced_and_permits_are_released() {
-    let server = Server::start(1);
-    let mut held: Vec<TcpStream> = (0..CONNECTIONS_MAX).map(|_| server.connect()).collect();
-    for stream in &mut held {
+    let server = TestServer::start(1);
+    let mut connections: Vec<TcpStream> = (0..CONNECTIONS_MAX).map(|_| server.connect()).collect();
+    for stream in &mut connections {
         stream.write_all(b"GET /none HTTP/1.1\r\nHost: x\r\n\r\n").expect("sent");
         let mut first = [0; 12];
         stream.read_exact(&mut first).expect("a connection within the limit should be served");
         assert_eq!(&first, b"HTTP/1.1 404");
     }
     let mut one_more = server.connect();
-    let mut nothing = [0; 1];
-    assert!(matches!(one_more.read(&mut nothing), Ok(0) | Err(_)));
-    drop(held);
+    let mut buffer = [0; 1];
+    assert!(matches!(one_more.read(&mut buffer), Ok(0) | Err(_)));
+    drop(connections);
     let deadline = std::time::Instant::now() + Duration::from_secs(10);
     loop {
         let mut stream = server.connect();
-        let mut answer = String::new();
-        let asked = stream.write_all(format!("GET / HTTP/1.1\r\n{CLOSE}").as_bytes());
-        if asked.is_ok() && stream.read_to_string(&mut answer).is_ok() && answer.starts_with("HTTP/1.1 200") {
+        let mut response = String::new();
+        let sent = stream.write_all(format!("GET / HTTP/1.1\r\n{CLOSE}").as_bytes());
+        if sent.is_ok() && stream.read_to_string(&mut response).is_ok() && response.starts_with("HTTP/1.1 200") {
             break;
         }
         assert!(std::time::Instant::now() < deadline, "no connection permit was released");

@@ -4,12 +4,12 @@
 
 use std::path::Path;
 
-use sakia_config::QuotaSettings;
+use sakia_config::QuotaConfig;
 use sakia_io::sim::World;
 use sakia_io::{Signal, timeout};
 use sakia_metrics::Registry;
 use sakia_protocol::ids::{BrokerId, Offset, PartitionIndex};
-use sakia_remote::tiered::{Part, TierSegment};
+use sakia_remote::tiered::{RemoteSegmentMetadata, SegmentPart};
 use sakia_store::SimulatedBucket;
 
 use super::*;
@@ -18,77 +18,81 @@ use crate::partition::metrics::ReplicaMetrics;
 const RECORDS: &[u8] = b"123456789";
 /// The standard CRC-32C check value, which is the checksum of `RECORDS`.
 const CRC: u32 = 0xe306_9283;
-const BYTES_MAX: usize = 2 * RECORDS.len();
+const CAPACITY: usize = 2 * RECORDS.len();
 const SOON: Duration = Duration::from_millis(50);
 const NO_QUOTA: u64 = u64::MAX;
 
-struct Rig {
-    reads: Rc<TierReads>,
-    key: PartitionKey,
-    tiered: Tiered,
-    contents: Contents,
-    payer: Payer,
+struct Fixture {
+    cache: Rc<RemoteReadCache>,
+    key: TopicIdPartition,
+    remote: RemoteSegment,
+    manifest: SegmentManifest,
+    attribution: Attribution,
 }
 
-impl Rig {
+impl Fixture {
     fn new(bytes_per_second: u64) -> Self {
         let (id, base, next) = (Uuid::from_bytes([1; 16]), Offset::ZERO, Offset::new(1));
-        let key = PartitionKey { topic_id: id, partition: PartitionIndex::new(0) };
+        let key = TopicIdPartition { topic_id: id, partition: PartitionIndex::new(0) };
         let broker = BrokerId::new(1);
-        let segment = TierSegment { id, base, next, epochs: Vec::new(), max_timestamp_ms: -1, length: 0, broker };
-        let parts = vec![Part { next, length: 9, crc32c: CRC, max_timestamp_ms: -1 }; 2 * TIER_STALLED_MAX];
-        let (bucket, space) = (SimulatedBucket::new(1), TierSpace::new("tier", "one"));
+        let segment =
+            RemoteSegmentMetadata { id, base, next, epochs: Vec::new(), max_timestamp_ms: -1, length: 0, broker };
+        let parts = vec![SegmentPart { next, length: 9, crc32c: CRC, max_timestamp_ms: -1 }; 2 * MAX_QUEUED_DOWNLOADS];
+        let (bucket, space) = (SimulatedBucket::new(1), TieredKeySpace::new("tier", "one"));
         (0..3).for_each(|number| bucket.overwrite(&space.part(&key, &segment, number), Bytes::from_static(RECORDS)));
-        let quota = Arc::new(Quota::new(QuotaSettings { bytes_per_second, window: Duration::ZERO }));
-        let files = ContentsFiles::new(Path::new("/data"), 1);
-        let reads = TierReads::new(
+        let quota = Arc::new(ByteRateQuota::new(QuotaConfig { bytes_per_second, window: Duration::ZERO }));
+        let index_cache = RemoteIndexCache::new(Path::new("/data"), 1);
+        let cache = RemoteReadCache::new(
             Rc::new(bucket.client("broker")),
-            BYTES_MAX,
+            CAPACITY,
             quota,
-            files,
+            index_cache,
             None,
-            Arc::new(TierWork::new(&Registry::new())),
+            Arc::new(TaskMetrics::new(&Registry::new())),
         );
-        reads.begin(space);
-        let counters = ReplicaMetrics::new(&Registry::new()).of_topic("cold").tier_reads;
+        cache.set_key_space(space);
+        let counters = ReplicaMetrics::new(&Registry::new()).for_topic("cold").remote_reads;
         Self {
-            reads,
+            cache,
             key,
-            tiered: Tiered { segment, contents_length: 0 },
-            contents: Contents { base, parts, epochs: Vec::new(), producers: Bytes::new(), aborted: Vec::new() },
-            payer: Payer { client_id: None, topic: Arc::from("cold"), counters },
+            remote: RemoteSegment { metadata: segment, manifest_length: 0 },
+            manifest: SegmentManifest { base, parts, epochs: Vec::new(), producers: Bytes::new(), aborted: Vec::new() },
+            attribution: Attribution { client_id: None, topic: Arc::from("cold"), counters },
         }
     }
 
-    fn place(&self, number: usize) -> PartPlace<'_> {
-        PartPlace { key: &self.key, tiered: &self.tiered, contents: &self.contents, number }
+    fn location(&self, number: usize) -> PartLocation<'_> {
+        PartLocation { key: &self.key, remote: &self.remote, manifest: &self.manifest, number }
     }
 
     /// Requests a part that is not cached. Returns the signal that its callback raises.
-    fn ask(&self, number: usize) -> Signal {
+    fn request(&self, number: usize) -> Signal {
         let signal = Signal::new();
         let raised = signal.clone();
-        assert!(matches!(self.reads.part(self.place(number), &self.payer, move || raised.raise()), Got::Awaited));
-        assert!(self.reads.held.borrow().bytes <= BYTES_MAX);
+        assert!(matches!(
+            self.cache.part(self.location(number), &self.attribution, move || raised.raise()),
+            CacheLookup::Pending
+        ));
+        assert!(self.cache.inner.borrow().bytes <= CAPACITY);
         signal
     }
 
-    fn take(&self, number: usize) {
-        self.take_some(number);
-        self.reads.leave_part(self.tiered.segment.id, number);
+    fn consume(&self, number: usize) {
+        self.consume_partly(number);
+        self.cache.release_part(self.remote.metadata.id, number);
     }
 
-    fn take_some(&self, number: usize) {
-        assert!(matches!(self.reads.part(self.place(number), &self.payer, || ()), Got::Here(_)));
+    fn consume_partly(&self, number: usize) {
+        assert!(matches!(self.cache.part(self.location(number), &self.attribution, || ()), CacheLookup::Hit(_)));
     }
 
     async fn read(&self, number: usize) {
-        assert!(is_woken(&self.ask(number), SOON).await);
-        self.take(number);
+        assert!(is_woken(&self.request(number), SOON).await);
+        self.consume(number);
     }
 
-    fn holds(&self) -> [bool; 3] {
-        [0, 1, 2].map(|number| self.reads.holds_part(&self.tiered, number))
+    fn cached_parts(&self) -> [bool; 3] {
+        [0, 1, 2].map(|number| self.cache.contains_part(&self.remote, number))
     }
 }
 
@@ -105,43 +109,43 @@ fn run(test: impl Future<Output = ()> + 'static) {
 #[test]
 fn least_recently_used_part_is_evicted() {
     run(async {
-        let rig = Rig::new(NO_QUOTA);
-        rig.read(0).await;
-        rig.read(1).await;
-        rig.take(0);
-        rig.read(2).await;
-        assert_eq!(rig.holds(), [true, false, true]);
-        assert_eq!(rig.payer.counters.requests.value(), 3);
+        let fixture = Fixture::new(NO_QUOTA);
+        fixture.read(0).await;
+        fixture.read(1).await;
+        fixture.consume(0);
+        fixture.read(2).await;
+        assert_eq!(fixture.cached_parts(), [true, false, true]);
+        assert_eq!(fixture.attribution.counters.requests.value(), 3);
     });
 }
 
 #[test]
 fn queued_reader_is_woken_when_a_part_is_released() {
     run(async {
-        let rig = Rig::new(NO_QUOTA);
-        let [_, _, third] = [0, 1, 2].map(|number| rig.ask(number));
+        let fixture = Fixture::new(NO_QUOTA);
+        let [_, _, third] = [0, 1, 2].map(|number| fixture.request(number));
         // A prefetch must not replace the queued reader's callback.
-        rig.reads.begin_part(rig.place(2), &rig.payer);
+        fixture.cache.prefetch_part(fixture.location(2), &fixture.attribution);
         assert!(!is_woken(&third, 10 * SOON).await, "unread parts are not evicted");
-        rig.take(1);
+        fixture.consume(1);
         assert!(is_woken(&third, SOON).await);
-        rig.take(2);
-        assert_eq!(rig.holds(), [true, false, true]);
+        fixture.consume(2);
+        assert_eq!(fixture.cached_parts(), [true, false, true]);
     });
 }
 
 #[test]
 fn unread_parts_become_evictable_and_queue_is_bounded() {
     run(async {
-        let rig = Rig::new(NO_QUOTA);
-        let signals: Vec<Signal> = (0..rig.contents.parts.len()).map(|number| rig.ask(number)).collect();
-        assert_eq!(rig.reads.held.borrow().stalled.len(), TIER_STALLED_MAX);
-        assert!(!is_woken(&signals[2], TIER_UNREAD_KEPT - SOON).await);
-        let again = rig.ask(2);
+        let fixture = Fixture::new(NO_QUOTA);
+        let signals: Vec<Signal> = (0..fixture.manifest.parts.len()).map(|number| fixture.request(number)).collect();
+        assert_eq!(fixture.cache.inner.borrow().queue.len(), MAX_QUEUED_DOWNLOADS);
+        assert!(!is_woken(&signals[2], UNREAD_PIN_TIME - SOON).await);
+        let again = fixture.request(2);
         assert!(is_woken(&again, 3 * SOON).await);
-        rig.take(2);
-        assert!(rig.reads.held.borrow().stalled.is_empty());
-        assert_eq!(rig.payer.counters.requests.value(), 3, "abandoned requests are not downloaded");
+        fixture.consume(2);
+        assert!(fixture.cache.inner.borrow().queue.is_empty());
+        assert_eq!(fixture.attribution.counters.requests.value(), 3, "abandoned requests are not downloaded");
     });
 }
 
@@ -149,13 +153,13 @@ fn unread_parts_become_evictable_and_queue_is_bounded() {
 fn throttled_reader_is_woken_when_quota_allows() {
     run(async {
         // The quota allows one part per second.
-        let rig = Rig::new(9);
-        rig.read(0).await;
+        let fixture = Fixture::new(9);
+        fixture.read(0).await;
         for number in 1..3 {
-            let signal = rig.ask(number);
+            let signal = fixture.request(number);
             assert!(!is_woken(&signal, Duration::from_secs(1) - SOON).await);
             assert!(is_woken(&signal, 2 * SOON).await);
-            rig.take(number);
+            fixture.consume(number);
         }
     });
 }
@@ -163,28 +167,28 @@ fn throttled_reader_is_woken_when_quota_allows() {
 #[test]
 fn partly_read_part_stays_pinned_between_fetches() {
     run(async {
-        let rig = Rig::new(NO_QUOTA);
-        let [_, _, third] = [0, 1, 2].map(|number| rig.ask(number));
+        let fixture = Fixture::new(NO_QUOTA);
+        let [_, _, third] = [0, 1, 2].map(|number| fixture.request(number));
         for _ in 0..4 {
-            assert!(!is_woken(&third, TIER_BEGUN_KEPT / 2).await);
-            rig.take_some(0);
-            rig.take_some(1);
+            assert!(!is_woken(&third, PARTIAL_READ_PIN_TIME / 2).await);
+            fixture.consume_partly(0);
+            fixture.consume_partly(1);
         }
-        assert!(is_woken(&third, TIER_BEGUN_KEPT + SOON).await, "the pins expire after the readers stop");
-        assert_eq!(rig.payer.counters.requests.value(), 3);
+        assert!(is_woken(&third, PARTIAL_READ_PIN_TIME + SOON).await, "the pins expire after the readers stop");
+        assert_eq!(fixture.attribution.counters.requests.value(), 3);
     });
 }
 
 #[test]
 fn quota_is_granted_in_request_order() {
     run(async {
-        let rig = Rig::new(9);
-        rig.read(0).await;
-        let first = rig.ask(2);
+        let fixture = Fixture::new(9);
+        fixture.read(0).await;
+        let first = fixture.request(2);
         while !is_woken(&first, Duration::from_millis(1)).await {
-            rig.reads.begin_part(rig.place(1), &rig.payer);
-            rig.ask(1);
+            fixture.cache.prefetch_part(fixture.location(1), &fixture.attribution);
+            fixture.request(1);
         }
-        assert_eq!(rig.holds(), [true, false, true]);
+        assert_eq!(fixture.cached_parts(), [true, false, true]);
     });
 }

@@ -27,7 +27,7 @@ fn owned(batch: &Bytes) -> Vec<OwnedRecord> {
 fn records_round_trip() {
     for codec in Compression::ALL {
         let first = three_records(BatchBuilder::new(codec));
-        let place = |base| first.place(Offset::new(base), LeaderEpoch::ZERO, StampedTime::FromRecords).to_bytes();
+        let place = |base| first.place(Offset::new(base), LeaderEpoch::ZERO, TimestampSource::FromRecords).to_bytes();
         let log = Bytes::from([place(10), place(13)].concat());
         let records = owned(&log);
         assert_eq!(records.len(), 6);

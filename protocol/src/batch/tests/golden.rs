@@ -45,7 +45,7 @@ fn builder_output_matches_librdkafka() {
     let producer = BatchHeader::parse(golden).unwrap().producer.expect("an idempotent producer");
     assert_eq!((producer.epoch, producer.base_sequence), (ProducerEpoch::ZERO, Some(0)));
     let own = same_records(BatchBuilder::new(Compression::None).producer(producer));
-    let placed = own.place(Offset::ZERO, LeaderEpoch::ZERO, StampedTime::FromRecords);
+    let placed = own.place(Offset::ZERO, LeaderEpoch::ZERO, TimestampSource::FromRecords);
     assert_eq!(&placed.to_bytes()[..], golden);
 }
 

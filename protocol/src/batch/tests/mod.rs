@@ -5,7 +5,7 @@
 
 mod contents;
 mod golden;
-mod produce_table;
+mod produce_validation;
 mod stored;
 
 use bytes::Bytes;
@@ -61,7 +61,7 @@ fn set<const N: usize>(bytes: &mut [u8], position: usize, value: [u8; N]) {
 }
 
 /// Builds a batch from hand-encoded records, compressed with `codec`.
-fn around(codec: Compression, record_count: i32, body: &[u8]) -> Bytes {
+fn batch_with_body(codec: Compression, record_count: i32, body: &[u8]) -> Bytes {
     let mut bytes = plain()[..HEADER_LEN].to_vec();
     bytes.extend_from_slice(&compress(codec, body));
     let len = i32::try_from(bytes.len() - LENGTH_END).unwrap();

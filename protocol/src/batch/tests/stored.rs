@@ -6,7 +6,7 @@ use crate::ids::{LeaderEpoch, Offset};
 const EPOCH: LeaderEpoch = LeaderEpoch::new(7);
 
 fn stored(base: i64, codec: Compression) -> Bytes {
-    three_records(BatchBuilder::new(codec)).place(Offset::new(base), EPOCH, StampedTime::FromRecords).to_bytes()
+    three_records(BatchBuilder::new(codec)).place(Offset::new(base), EPOCH, TimestampSource::FromRecords).to_bytes()
 }
 
 fn log_of_three() -> Vec<u8> {
@@ -16,7 +16,7 @@ fn log_of_three() -> Vec<u8> {
 #[test]
 fn place_sets_offset_and_epoch_without_changing_crc() {
     let checked = three_records(BatchBuilder::new(Compression::None));
-    let placed = checked.place(Offset::new(1234), EPOCH, StampedTime::FromRecords);
+    let placed = checked.place(Offset::new(1234), EPOCH, TimestampSource::FromRecords);
     assert_eq!(placed.header().crc, checked.header().crc);
     let bytes = placed.to_bytes();
     let header = BatchHeader::parse(&bytes).unwrap();
@@ -35,7 +35,7 @@ fn place_corrects_max_timestamp_and_updates_crc() {
             let sent = edited(&sent, |b| set(b, at::MAX_TIMESTAMP, stated.to_be_bytes()));
             let checked = check(&sent, &LIMITS).expect("an inaccurate max timestamp is accepted");
             assert_eq!(checked.max_timestamp_ms(), NOW + 9);
-            let bytes = checked.place(Offset::new(5), EPOCH, StampedTime::FromRecords).to_bytes();
+            let bytes = checked.place(Offset::new(5), EPOCH, TimestampSource::FromRecords).to_bytes();
             assert_eq!(BatchHeader::parse(&bytes).unwrap().max_timestamp_ms, NOW + 9);
             assert_eq!(scan(&bytes).finish(), ScanEnd::Complete, "CRC must be valid");
         }
@@ -45,7 +45,7 @@ fn place_corrects_max_timestamp_and_updates_crc() {
 #[test]
 fn place_sets_log_append_time_and_updates_crc() {
     let checked = three_records(BatchBuilder::new(Compression::Gzip));
-    let bytes = checked.place(Offset::ZERO, EPOCH, StampedTime::AppendedAt(NOW + 1000)).to_bytes();
+    let bytes = checked.place(Offset::ZERO, EPOCH, TimestampSource::AppendedAt(NOW + 1000)).to_bytes();
     assert_eq!(scan(&bytes).finish(), ScanEnd::Complete, "CRC must be valid");
     let records = BatchRecords::open(&bytes, 1 << 20).unwrap();
     assert_eq!(records.header().attributes.timestamp_type(), TimestampType::LogAppendTime);
@@ -98,18 +98,18 @@ fn scan_stops_before_corrupt_batch() {
     let middle = stored(100, Compression::None).len();
     let third = middle + stored(103, Compression::Lz4).len();
     for position in middle + at::CRC..third {
-        let mut damaged = log.clone();
-        damaged[position] ^= 0x01;
-        let mut walk = scan(&damaged);
+        let mut corrupt = log.clone();
+        corrupt[position] ^= 0x01;
+        let mut walk = scan(&corrupt);
         let end = walk.finish();
         assert_eq!(walk.position(), middle, "byte {position}: {end}");
         assert!(matches!(end, ScanEnd::Crc { .. } | ScanEnd::Header(_)), "byte {position}: {end}");
     }
     for position in middle..middle + at::CRC {
-        let mut damaged = log.clone();
-        damaged[position] ^= 0x80;
+        let mut corrupt = log.clone();
+        corrupt[position] ^= 0x80;
         // The batch CRC does not cover the offset and leader epoch, but the slice CRC does.
-        assert!(scan(&damaged).finish() != ScanEnd::Complete || slice_crc(&damaged) != slice_crc(&log));
+        assert!(scan(&corrupt).finish() != ScanEnd::Complete || slice_crc(&corrupt) != slice_crc(&log));
     }
 }
 

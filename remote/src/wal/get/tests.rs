@@ -56,10 +56,10 @@ fn skips_excluded_and_unneeded_slices() {
     let object = sample();
     let mut referenced = referenced(&object, 3);
     let bytes = fetched(&object, &referenced);
-    let from = |offset, epoch| Wanted { from: Offset::new(offset), epoch: LeaderEpoch::new(epoch) };
+    let from = |offset, epoch| FollowerPosition { from: Offset::new(offset), epoch: LeaderEpoch::new(epoch) };
     let wanted = BTreeMap::from([(key(1, 0), from(12, 4)), (key(2, 1), from(6, 4)), (key(3, 0), from(0, 3))]);
-    let wanted = |key: &PartitionKey| wanted.get(key).copied();
-    let slices = find_wanted(&referenced, &bytes, wanted).and_then(FoundSlices::open).expect("valid");
+    let wanted = |key: &TopicIdPartition| wanted.get(key).copied();
+    let slices = select_slices(&referenced, &bytes, wanted).and_then(SelectedSlices::open).expect("valid");
     assert_eq!(slices.len(), 1, "one slice is below the log end offset and one has a newer epoch");
     assert_eq!(slices[0].header.key, key(1, 0));
     referenced.excluded = vec![0, 2];
@@ -72,9 +72,9 @@ fn detects_every_corrupt_byte() {
     let referenced = referenced(&object, 3);
     let bytes = fetched(&object, &referenced);
     for position in 0..bytes.len() {
-        let mut damaged = bytes.to_vec();
-        damaged[position] ^= 0x10;
-        assert!(open_object(&referenced, &damaged.into()).is_err(), "byte {position}");
+        let mut corrupt = bytes.to_vec();
+        corrupt[position] ^= 0x10;
+        assert!(open_object(&referenced, &corrupt.into()).is_err(), "byte {position}");
     }
 }
 
@@ -84,7 +84,7 @@ fn rejects_response_with_wrong_length() {
     let referenced = referenced(&object, 2);
     for length in [0, 10, 31, 32, 33, usize::try_from(referenced.get_end).unwrap() - 1] {
         let bytes = joined(&object).slice(..length);
-        let short = Err(GetError::Length { got: length, asked: referenced.get_end });
+        let short = Err(GetError::Length { received: length, requested: referenced.get_end });
         assert_eq!(open_object(&referenced, &bytes), short);
     }
     let whole = joined(&object);
@@ -95,10 +95,10 @@ fn rejects_response_with_wrong_length() {
 #[test]
 fn rejects_different_valid_object_under_same_key() {
     let (object, other) = (sample(), object(4, sample_ranges()));
-    let asked = referenced(&object, 3);
+    let requested = referenced(&object, 3);
     let mut bytes = joined(&other).to_vec();
-    bytes.resize(usize::try_from(asked.get_end).unwrap(), 0);
-    assert_eq!(open_object(&asked, &bytes.into()), Err(GetError::Another { what: "manifest checksum" }));
+    bytes.resize(usize::try_from(requested.get_end).unwrap(), 0);
+    assert_eq!(open_object(&requested, &bytes.into()), Err(GetError::ReferenceMismatch { what: "manifest checksum" }));
 }
 
 fn sample_ranges() -> Vec<crate::wal::pack::ReadyRange> {
@@ -113,5 +113,5 @@ fn rejects_batches_from_another_leader_epoch() {
     let head = read_head(&bytes).expect("valid");
     let mut header = head.slices().next().expect("a slice");
     header.leader_epoch = LeaderEpoch::new(9);
-    assert!(matches!(cut(0, header, &bytes), Err(GetError::Batches { index: 0, .. })));
+    assert!(matches!(extract_slice(0, header, &bytes), Err(GetError::Batches { index: 0, .. })));
 }

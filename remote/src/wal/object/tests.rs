@@ -1,7 +1,7 @@
 use super::*;
 use crate::testing::{key, object, range};
 
-fn head() -> Head {
+fn head() -> ObjectHead {
     let slice = |partition, base: i64, start: u64, end: u64| SliceHeader {
         key: key(7, partition),
         leader_epoch: LeaderEpoch::new(5),
@@ -16,7 +16,7 @@ fn head() -> Head {
         raw_length: u32::try_from(end - start).unwrap(),
     };
     let first = u64::from(head_length(2));
-    Head {
+    ObjectHead {
         object_id: Uuid::from_bytes([0xab; 16]),
         stream: StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(0x1122_3344_5566) },
         sequence: 42,
@@ -27,7 +27,7 @@ fn head() -> Head {
 }
 
 /// Recomputes the checksums, so that a corrupted field reaches the validation that follows them.
-fn reseal(bytes: &mut [u8]) {
+fn recompute_checksums(bytes: &mut [u8]) {
     let length = usize::try_from(u32::from_le_bytes(bytes[12..16].try_into().unwrap())).unwrap();
     if let Some(manifest) = bytes.get(32..32 + length) {
         let crc = crc32c::crc32c(manifest);
@@ -38,7 +38,7 @@ fn reseal(bytes: &mut [u8]) {
 }
 
 /// Returns the sample head with its second slice marked as compressed.
-fn compressed_head() -> Head {
+fn compressed_head() -> ObjectHead {
     let mut head = head();
     head.slices[1].codec = Compression::Zstd;
     head.slices[1].raw_length = 0x0001_0203;
@@ -81,9 +81,9 @@ fn detects_every_flipped_bit() {
     let bytes = encode_head(&head());
     for position in 0..bytes.len() {
         for bit in 0..8 {
-            let mut damaged = bytes.to_vec();
-            damaged[position] ^= 1 << bit;
-            assert!(read_head(&damaged).is_err(), "bit {bit} of byte {position}");
+            let mut corrupt = bytes.to_vec();
+            corrupt[position] ^= 1 << bit;
+            assert!(read_head(&corrupt).is_err(), "bit {bit} of byte {position}");
         }
     }
 }
@@ -92,7 +92,7 @@ fn detects_every_flipped_bit() {
 fn detects_every_truncation() {
     let bytes = encode_head(&head());
     for end in 0..bytes.len() {
-        assert!(matches!(read_head(&bytes[..end]), Err(ObjectError::Short { .. })), "{end}");
+        assert!(matches!(read_head(&bytes[..end]), Err(ObjectError::Truncated { .. })), "{end}");
     }
 }
 
@@ -101,10 +101,10 @@ fn corruption_with_valid_checksums_never_panics_or_breaks_invariants() {
     let bytes = encode_head(&head());
     for position in 0..bytes.len() {
         for value in [0, 1, 0x7f, 0x80, 0xff] {
-            let mut damaged = bytes.to_vec();
-            damaged[position] = value;
-            reseal(&mut damaged);
-            let Ok(view) = read_head(&damaged) else { continue };
+            let mut corrupt = bytes.to_vec();
+            corrupt[position] = value;
+            recompute_checksums(&mut corrupt);
+            let Ok(view) = read_head(&corrupt) else { continue };
             let mut at = u64::from(view.head_length());
             for slice in view.slices() {
                 assert_eq!(slice.start, at);
@@ -122,7 +122,7 @@ fn rejects_invalid_slice_entries() {
         let mut bytes = encode_head(&head()).to_vec();
         let at = 32 + 81 * slice + field;
         bytes[at..at + value.len()].copy_from_slice(value);
-        reseal(&mut bytes);
+        recompute_checksums(&mut bytes);
         read_head(&bytes).map(|view| view.to_head()).expect_err("the slice entry must be rejected").to_string()
     };
     // Field sizes of a slice entry: topic ID 16, partition 4, epoch 4, base 8, next 8, start 8, end 8, CRC 4, timestamp
@@ -145,7 +145,7 @@ fn rejects_invalid_slice_entries() {
 fn distinguishes_unsupported_version_from_corruption() {
     let mut bytes = encode_head(&head()).to_vec();
     bytes[8] = 2;
-    reseal(&mut bytes);
+    recompute_checksums(&mut bytes);
     assert_eq!(read_head(&bytes).err(), Some(ObjectError::Version { version: 2, flags: 0 }));
     bytes[0] = b'X';
     assert_eq!(read_head(&bytes).err(), Some(ObjectError::Magic));

@@ -6,18 +6,18 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use sakia_protocol::batch::{Compression, crc};
-use sakia_protocol::ids::PartitionKey;
+use sakia_protocol::ids::TopicIdPartition;
 use smallvec::smallvec;
 
 use super::{BrokerSet, PlannedSlice, ReadyRange};
 
 /// Returns the slices of one object in the order in which they will be written.
 pub(super) fn slices(ranges: Vec<ReadyRange>) -> Vec<PlannedSlice> {
-    let mut partitions: BTreeMap<PartitionKey, Vec<PlannedSlice>> = BTreeMap::new();
+    let mut partitions: BTreeMap<TopicIdPartition, Vec<PlannedSlice>> = BTreeMap::new();
     for range in ranges {
         let slices = partitions.entry(range.key).or_default();
         match slices.last_mut() {
-            Some(last) if continues(last, &range) => append(last, range),
+            Some(last) if is_adjacent(last, &range) => append(last, range),
             _ => slices.push(slice(range)),
         }
     }
@@ -29,11 +29,11 @@ pub(super) fn slices(ranges: Vec<ReadyRange>) -> Vec<PlannedSlice> {
             ((followers.is_empty(), followers, key), slices)
         })
         .collect();
-    order.sort_by(|(a, _): &((bool, BrokerSet, PartitionKey), _), (b, _)| a.cmp(b));
+    order.sort_by(|(a, _): &((bool, BrokerSet, TopicIdPartition), _), (b, _)| a.cmp(b));
     order.into_iter().flat_map(|(_, slices)| slices).collect()
 }
 
-fn continues(last: &PlannedSlice, range: &ReadyRange) -> bool {
+fn is_adjacent(last: &PlannedSlice, range: &ReadyRange) -> bool {
     last.next == range.base
         && last.leader_epoch == range.leader_epoch
         && last.generation == range.generation
@@ -48,7 +48,7 @@ fn append(last: &mut PlannedSlice, range: ReadyRange) {
     last.log_start = last.log_start.max(range.log_start);
     last.length += length(&range.bytes);
     last.raw_length = last.length;
-    last.wanted = range.compression;
+    last.configured_codec = range.compression;
     last.followers = range.followers;
     last.parts.push(range.bytes);
 }
@@ -65,7 +65,7 @@ fn slice(range: ReadyRange) -> PlannedSlice {
         log_start: range.log_start,
         length: length(&range.bytes),
         raw_length: length(&range.bytes),
-        wanted: range.compression,
+        configured_codec: range.compression,
         codec: Compression::None,
         parts: smallvec![range.bytes],
         followers: range.followers,

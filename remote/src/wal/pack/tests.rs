@@ -4,10 +4,10 @@ use crate::testing::{followed_by, key, plan, range};
 const MS: Duration = Duration::from_millis(1);
 
 fn packer() -> Packer {
-    Packer::new(PackSettings {
+    Packer::new(PackerConfig {
         upload_bytes: 1000,
         interval: 10 * MS,
-        held_max: 100 * MS,
+        delay_max: 100 * MS,
         object_bytes_max: 3000,
         queue_bytes_max: 10_000,
     })
@@ -19,7 +19,7 @@ fn sized(partition: i32, offset: i64, length: usize) -> ReadyRange {
 }
 
 fn offer(packer: &mut Packer, range: ReadyRange, now: Duration) {
-    assert!(matches!(packer.offer(range, now), Offered::Taken));
+    assert!(matches!(packer.offer(range, now), EnqueueResult::Accepted));
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn full_queue_rejects_range() {
     for offset in 0..10 {
         offer(&mut packer, sized(i32::try_from(offset).unwrap(), offset, 1000), Duration::ZERO);
     }
-    let Offered::Full(back) = packer.offer(sized(7, 3, 61), Duration::ZERO) else { panic!("the queue is full") };
+    let EnqueueResult::Full(back) = packer.offer(sized(7, 3, 61), Duration::ZERO) else { panic!("the queue is full") };
     assert_eq!((back.key, back.base), (key(1, 7), Offset::new(3)));
     assert_eq!((packer.queued_bytes(), packer.queued_ranges()), (10_000, 10));
 }
@@ -98,8 +98,8 @@ fn full_queue_rejects_range() {
 #[test]
 fn partition_cannot_use_more_of_queue_than_remains_free() {
     let mut packer = packer();
-    let taken =
-        (0..10).take_while(|offset| matches!(packer.offer(sized(0, *offset, 1000), Duration::ZERO), Offered::Taken));
+    let taken = (0..10)
+        .take_while(|offset| matches!(packer.offer(sized(0, *offset, 1000), Duration::ZERO), EnqueueResult::Accepted));
     assert_eq!(taken.count(), 5);
     offer(&mut packer, sized(1, 0, 2000), Duration::ZERO);
     while packer.freeze(20 * MS, 1).is_some() {}
@@ -208,17 +208,17 @@ fn enqueue_time_never_decreases() {
 #[test]
 fn delayed_object_grows_until_full_or_max_delay() {
     let mut packer = packer();
-    packer.hold(70 * MS);
+    packer.delay_until(70 * MS);
     offer(&mut packer, sized(0, 0, 500), 10 * MS);
     assert_eq!(packer.due(10 * MS), Some(60 * MS));
     offer(&mut packer, sized(0, 1, 1500), 10 * MS);
     assert_eq!(packer.due(10 * MS), Some(60 * MS), "reaching the upload threshold does not override the delay");
-    packer.hold(500 * MS);
+    packer.delay_until(500 * MS);
     assert_eq!(packer.due(10 * MS), Some(100 * MS));
     assert!(packer.freeze(109 * MS, 4).is_none());
     offer(&mut packer, sized(0, 2, 1000), 10 * MS);
     assert_eq!(packer.freeze(10 * MS, 4).expect("a full object is not delayed").bytes, 3000);
-    packer.hold(Duration::ZERO);
+    packer.delay_until(Duration::ZERO);
     offer(&mut packer, sized(0, 3, 500), 20 * MS);
     assert_eq!(packer.due(20 * MS), Some(10 * MS));
 }

@@ -15,37 +15,37 @@ use futures_core::Stream;
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 use object_store::{Error, GetOptions, GetRange, ObjectStore, PutMode, PutOptions};
-use sakia_remote::cost::{StoreCounters, Verb};
+use sakia_remote::cost::{StoreMetrics, Verb};
 use sakia_remote::key::ObjectKey;
-use sakia_remote::limits::LIST_NAMES_MAX;
+use sakia_remote::limits::LIST_KEYS_MAX;
 use sakia_remote::request::{CreateOnly, ListedObject, Listing, More, Put, StoreError};
 
 use super::http::Attempt;
-use super::page_tokens::Marks;
+use super::page_tokens::PageTokenCache;
 use crate::threads::Client;
 
 /// How a store resumes a listing.
 #[derive(Clone)]
-pub(super) enum Listings {
+pub(super) enum Pagination {
     /// The store can start listing after any key.
-    GoOnAfterNames,
+    StartAfterKey,
     /// The store can resume only from the continuation token of an earlier page.
-    GoOnAtMarks(Arc<Mutex<Marks>>),
+    ContinuationToken(Arc<Mutex<PageTokenCache>>),
 }
 
 /// The GCS or Azure client of one store thread.
 pub(super) struct CloudClient<S> {
     store: Arc<S>,
-    listings: Listings,
-    counters: StoreCounters,
+    pagination: Pagination,
+    counters: StoreMetrics,
 }
 
 /// One page of objects, and the continuation token if more follow.
 type Page = (Vec<ListedObject>, Option<String>);
 
 impl<S: ObjectStore + PaginatedListStore> CloudClient<S> {
-    pub(super) fn new(store: S, listings: Listings, counters: StoreCounters) -> Self {
-        Self { store: Arc::new(store), listings, counters }
+    pub(super) fn new(store: S, pagination: Pagination, counters: StoreMetrics) -> Self {
+        Self { store: Arc::new(store), pagination, counters }
     }
 
     async fn attempt<T>(
@@ -53,11 +53,11 @@ impl<S: ObjectStore + PaginatedListStore> CloudClient<S> {
         verb: Verb,
         call: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T, StoreError> {
-        Attempt::new(verb, self.counters.clone()).carry_out(call).await
+        Attempt::new(verb, self.counters.clone()).run(call).await
     }
 
     async fn page(&self, prefix: &str, from: PaginatedListOptions) -> Result<Page, StoreError> {
-        let options = PaginatedListOptions { max_keys: Some(LIST_NAMES_MAX), ..from };
+        let options = PaginatedListOptions { max_keys: Some(LIST_KEYS_MAX), ..from };
         let prefix = Some(prefix).filter(|prefix| !prefix.is_empty());
         let page = self.attempt(Verb::List, self.store.list_paginated(prefix, options)).await?;
         let objects = page.result.objects.into_iter().map(|object| ListedObject {
@@ -69,36 +69,36 @@ impl<S: ObjectStore + PaginatedListStore> CloudClient<S> {
     }
 
     /// Reads pages, starting from the nearest cached token, until one contains keys after `after`.
-    async fn page_at_marks(
+    async fn page_from_token(
         &self,
-        marks: &Mutex<Marks>,
+        tokens: &Mutex<PageTokenCache>,
         prefix: &str,
         after: Option<&ObjectKey>,
     ) -> Result<Page, StoreError> {
-        let mut mark = after.and_then(|after| lock(marks).take(prefix, after));
+        let mut token = after.and_then(|after| lock(tokens).take(prefix, after));
         loop {
-            let from = PaginatedListOptions { page_token: mark, ..PaginatedListOptions::default() };
+            let from = PaginatedListOptions { page_token: token, ..PaginatedListOptions::default() };
             let (mut objects, next) = self.page(prefix, from).await?;
             if let (Some(last), Some(next)) = (objects.last(), &next) {
-                lock(marks).keep(prefix, &last.key, next);
+                lock(tokens).insert(prefix, &last.key, next);
             }
             objects.retain(|object| after.is_none_or(|after| object.key > *after));
             if !objects.is_empty() || next.is_none() {
                 return Ok((objects, next));
             }
-            mark = next;
+            token = next;
         }
     }
 }
 
 impl<S: ObjectStore + PaginatedListStore> Client for CloudClient<S> {
-    fn counting(&self, counters: StoreCounters) -> Self {
-        Self { store: Arc::clone(&self.store), listings: self.listings.clone(), counters }
+    fn with_counters(&self, counters: StoreMetrics) -> Self {
+        Self { store: Arc::clone(&self.store), pagination: self.pagination.clone(), counters }
     }
 
     async fn put(&self, put: Put) -> Result<(), StoreError> {
         let path = path_of(&put.key)?;
-        self.counters.sent(put.length());
+        self.counters.record_sent(put.length());
         let mode = if put.create_only == CreateOnly::Yes { PutMode::Create } else { PutMode::Overwrite };
         let parts = put.parts.into_iter().filter(|part| !part.is_empty()).collect();
         self.attempt(Verb::Put, self.store.put_opts(&path, parts, PutOptions::from(mode))).await.map(drop)
@@ -114,7 +114,7 @@ impl<S: ObjectStore + PaginatedListStore> Client for CloudClient<S> {
     async fn delete(&self, keys: Vec<ObjectKey>) -> Result<(), StoreError> {
         let paths = keys.iter().map(path_of).collect::<Result<Vec<_>, _>>()?;
         let deleted = async {
-            let mut outcomes = self.store.delete_stream(Box::pin(Paths(paths.into_iter())));
+            let mut outcomes = self.store.delete_stream(Box::pin(PathStream(paths.into_iter())));
             let mut failure = None;
             while let Some(outcome) = poll_fn(|context| outcomes.as_mut().poll_next(context)).await {
                 match outcome {
@@ -128,8 +128,8 @@ impl<S: ObjectStore + PaginatedListStore> Client for CloudClient<S> {
     }
 
     async fn list(&self, prefix: String, after: Option<ObjectKey>) -> Result<Listing, StoreError> {
-        let (objects, next) = match &self.listings {
-            Listings::GoOnAfterNames => {
+        let (objects, next) = match &self.pagination {
+            Pagination::StartAfterKey => {
                 let offset = after.map(|key| key.as_str().to_owned());
                 let mut from = PaginatedListOptions { offset, ..PaginatedListOptions::default() };
                 loop {
@@ -141,24 +141,25 @@ impl<S: ObjectStore + PaginatedListStore> Client for CloudClient<S> {
                     from.page_token = next;
                 }
             }
-            Listings::GoOnAtMarks(marks) => self.page_at_marks(marks, &prefix, after.as_ref()).await?,
+            Pagination::ContinuationToken(tokens) => self.page_from_token(tokens, &prefix, after.as_ref()).await?,
         };
         Ok(Listing { objects, more: if next.is_some() { More::Yes } else { More::No } })
     }
 }
 
-fn lock(marks: &Mutex<Marks>) -> MutexGuard<'_, Marks> {
-    marks.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(tokens: &Mutex<PageTokenCache>) -> MutexGuard<'_, PageTokenCache> {
+    tokens.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn path_of(key: &ObjectKey) -> Result<Path, StoreError> {
-    Path::parse(key.as_str()).map_err(|error| StoreError::Refused { why: format!("invalid object key {key}: {error}") })
+    Path::parse(key.as_str())
+        .map_err(|error| StoreError::Rejected { reason: format!("invalid object key {key}: {error}") })
 }
 
 /// Adapts the paths to delete to the `Stream` that `object_store` expects.
-struct Paths(std::vec::IntoIter<Path>);
+struct PathStream(std::vec::IntoIter<Path>);
 
-impl Stream for Paths {
+impl Stream for PathStream {
     type Item = object_store::Result<Path>;
 
     fn poll_next(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Self::Item>> {

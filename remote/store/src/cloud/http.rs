@@ -27,12 +27,12 @@ use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse, HttpService,
 };
-use sakia_remote::cost::{StatusClass, StoreCounters, Verb};
+use sakia_remote::cost::{StatusClass, StoreMetrics, Verb};
 use sakia_remote::request::StoreError;
 use tokio::time::timeout;
 
-use super::CloudSettings;
-use crate::classify::{Failure, causes, classify, length_of_unsatisfied, place_range, xml_element};
+use super::CloudConfig;
+use crate::classify::{HttpFailure, classify, error_chain, locate_range, parse_unsatisfied_range, xml_element};
 
 tokio::task_local! {
     /// The attempt on whose behalf the current task sends HTTP requests.
@@ -42,34 +42,37 @@ tokio::task_local! {
 /// One call into `object_store`, and the combined outcome of its HTTP requests.
 pub(super) struct Attempt {
     verb: Verb,
-    counters: StoreCounters,
-    seen: Mutex<Seen>,
+    counters: StoreMetrics,
+    observed: Mutex<ObservedOutcome>,
 }
 
-enum Seen {
+enum ObservedOutcome {
     Nothing,
     Success,
     Failure(StoreError),
 }
 
 impl Attempt {
-    pub(super) fn new(verb: Verb, counters: StoreCounters) -> Arc<Self> {
-        Arc::new(Self { verb, counters, seen: Mutex::new(Seen::Nothing) })
+    pub(super) fn new(verb: Verb, counters: StoreMetrics) -> Arc<Self> {
+        Arc::new(Self { verb, counters, observed: Mutex::new(ObservedOutcome::Nothing) })
     }
 
     /// Runs a call into `object_store`. A failure observed at the HTTP layer overrides the result of the call.
-    pub(super) async fn carry_out<T>(
+    pub(super) async fn run<T>(
         self: Arc<Self>,
         call: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T, StoreError> {
         let outcome = ATTEMPT.scope(Arc::clone(&self), call).await;
-        let seen = std::mem::replace(&mut *self.seen.lock().unwrap_or_else(PoisonError::into_inner), Seen::Nothing);
-        match (seen, outcome) {
-            (Seen::Failure(failure), _) => Err(failure),
+        let observed = std::mem::replace(
+            &mut *self.observed.lock().unwrap_or_else(PoisonError::into_inner),
+            ObservedOutcome::Nothing,
+        );
+        match (observed, outcome) {
+            (ObservedOutcome::Failure(failure), _) => Err(failure),
             (_, Ok(value)) => Ok(value),
-            (Seen::Success, Err(error)) => Err(StoreError::BadReply { why: error.to_string() }),
-            (Seen::Nothing, Err(error)) => Err(StoreError::Retry {
-                why: format!(
+            (ObservedOutcome::Success, Err(error)) => Err(StoreError::InvalidResponse { reason: error.to_string() }),
+            (ObservedOutcome::Nothing, Err(error)) => Err(StoreError::Transient {
+                reason: format!(
                     "failed to send the request: {error}; check the AZURE_* or GOOGLE_* environment \
                          variables, or the identity of this instance"
                 ),
@@ -77,27 +80,27 @@ impl Attempt {
         }
     }
 
-    fn note(&self, outcome: Result<(), StoreError>) {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        match (&*seen, outcome) {
+    fn record(&self, outcome: Result<(), StoreError>) {
+        let mut observed = self.observed.lock().unwrap_or_else(PoisonError::into_inner);
+        match (&*observed, outcome) {
             // Keep the first failure. Deleting an object that does not exist counts as success.
-            (Seen::Failure(_), _) => {}
-            (_, Err(StoreError::Missing)) if self.verb == Verb::Delete => *seen = Seen::Success,
-            (_, Err(failure)) => *seen = Seen::Failure(failure),
-            (_, Ok(())) => *seen = Seen::Success,
+            (ObservedOutcome::Failure(_), _) => {}
+            (_, Err(StoreError::NotFound)) if self.verb == Verb::Delete => *observed = ObservedOutcome::Success,
+            (_, Err(failure)) => *observed = ObservedOutcome::Failure(failure),
+            (_, Ok(())) => *observed = ObservedOutcome::Success,
         }
     }
 }
 
 /// A guard that counts a request to the bucket when it is dropped.
-struct Sent {
+struct RequestGuard {
     attempt: Arc<Attempt>,
     class: StatusClass,
 }
 
-impl Drop for Sent {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
-        self.attempt.counters.attempt(self.attempt.verb, self.class);
+        self.attempt.counters.record_attempt(self.attempt.verb, self.class);
     }
 }
 
@@ -112,9 +115,9 @@ pub(super) struct Connector {
 
 impl Connector {
     /// Creates a connector for the bucket whose base URL is `service`.
-    pub(super) fn new(service: &str, settings: &CloudSettings) -> io::Result<Self> {
+    pub(super) fn new(service: &str, config: &CloudConfig) -> io::Result<Self> {
         let bucket = service.parse().map_err(|error| io::Error::other(format!("invalid URL {service}: {error}")))?;
-        let CloudSettings { connect_timeout, attempt_timeout, idle_timeout, .. } = *settings;
+        let CloudConfig { connect_timeout, attempt_timeout, idle_timeout, .. } = *config;
         Ok(Self { bucket, connect_timeout, attempt_timeout, idle_timeout })
     }
 }
@@ -135,87 +138,96 @@ impl HttpConnector for Connector {
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(self.idle_timeout)
             .build(connector);
-        Ok(HttpClient::new(Wire { client, bucket: self.bucket.clone(), limit: self.attempt_timeout }))
+        Ok(HttpClient::new(CountingHttpClient {
+            client,
+            bucket: self.bucket.clone(),
+            attempt_timeout: self.attempt_timeout,
+        }))
     }
 }
 
 #[derive(Debug)]
-struct Wire {
+struct CountingHttpClient {
     client: Client<HttpsConnector<Sockets>, HttpRequestBody>,
     bucket: Uri,
-    limit: Duration,
+    attempt_timeout: Duration,
 }
 
 #[async_trait]
-impl HttpService for Wire {
+impl HttpService for CountingHttpClient {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let is_for_bucket = request.uri().authority() == self.bucket.authority();
-        let mut sent = is_for_bucket.then(|| Sent { attempt: ATTEMPT.get(), class: StatusClass::Unanswered });
-        let asked = asked_range(&request);
+        let mut guard = is_for_bucket.then(|| RequestGuard { attempt: ATTEMPT.get(), class: StatusClass::NoResponse });
+        let requested = requested_range(&request);
         // One timeout covers the headers and the body, so a stalled body also fails the attempt.
-        let answer = timeout(self.limit, self.exchange(request, &mut sent)).await.unwrap_or_else(|_| {
-            let why = format!("request timed out after {:?}", self.limit);
-            Err(HttpError::new(HttpErrorKind::Timeout, io::Error::other(why)))
+        let response = timeout(self.attempt_timeout, self.exchange(request, &mut guard)).await.unwrap_or_else(|_| {
+            let reason = format!("request timed out after {:?}", self.attempt_timeout);
+            Err(HttpError::new(HttpErrorKind::Timeout, io::Error::other(reason)))
         });
-        if let Some(sent) = &sent {
-            sent.attempt.note(sort(&answer, sent.class, asked));
+        if let Some(guard) = &guard {
+            guard.attempt.record(classify_response(&response, guard.class, requested));
         }
-        answer.map(|(head, body)| HttpResponse::from_parts(head, body.into()))
+        response.map(|(head, body)| HttpResponse::from_parts(head, body.into()))
     }
 }
 
-impl Wire {
-    async fn exchange(&self, request: HttpRequest, sent: &mut Option<Sent>) -> Result<(Parts, Bytes), HttpError> {
-        let answer = self.client.request(request).await;
-        let (head, body) = answer.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?.into_parts();
-        if let Some(sent) = sent {
-            sent.class = StatusClass::of(head.status.as_u16());
+impl CountingHttpClient {
+    async fn exchange(
+        &self,
+        request: HttpRequest,
+        guard: &mut Option<RequestGuard>,
+    ) -> Result<(Parts, Bytes), HttpError> {
+        let response = self.client.request(request).await;
+        let (head, body) = response.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?.into_parts();
+        if let Some(guard) = guard {
+            guard.class = StatusClass::of(head.status.as_u16());
         }
         let body = body.collect().await.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error))?.to_bytes();
-        if let Some(sent) = sent.as_ref().filter(|sent| sent.attempt.verb == Verb::Get && head.status.is_success()) {
-            sent.attempt.counters.received(u64::try_from(body.len()).expect("usize fits u64"));
+        if let Some(guard) = guard.as_ref().filter(|guard| guard.attempt.verb == Verb::Get && head.status.is_success())
+        {
+            guard.attempt.counters.record_received(u64::try_from(body.len()).expect("usize fits u64"));
         }
         Ok((head, body))
     }
 }
 
 /// Parses the `Range` header of a request.
-fn asked_range(request: &HttpRequest) -> Option<Range<u64>> {
+fn requested_range(request: &HttpRequest) -> Option<Range<u64>> {
     let range = request.headers().get(RANGE)?.to_str().ok()?;
     let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
     Some(first.parse().ok()?..last.parse::<u64>().ok()? + 1)
 }
 
 /// Classifies a response from the bucket, or the failure to receive one.
-fn sort(
-    answer: &Result<(Parts, Bytes), HttpError>,
+fn classify_response(
+    response: &Result<(Parts, Bytes), HttpError>,
     class: StatusClass,
-    asked: Option<Range<u64>>,
+    requested: Option<Range<u64>>,
 ) -> Result<(), StoreError> {
-    let (head, body) = match answer {
-        Ok(answer) => answer,
+    let (head, body) = match response {
+        Ok(response) => response,
         Err(error) => {
-            let why = match error.source() {
-                Some(cause) => causes(cause),
+            let reason = match error.source() {
+                Some(cause) => error_chain(cause),
                 None => error.to_string(),
             };
-            let is_cut = class == StatusClass::Success && error.kind() == HttpErrorKind::Interrupted;
-            return Err(if is_cut {
-                StoreError::BadReply { why: format!("response body was interrupted: {why}") }
+            let is_truncated = class == StatusClass::Success && error.kind() == HttpErrorKind::Interrupted;
+            return Err(if is_truncated {
+                StoreError::InvalidResponse { reason: format!("response body was interrupted: {reason}") }
             } else {
-                StoreError::Unknown { why, is_late: error.kind() == HttpErrorKind::Timeout }
+                StoreError::Unknown { reason, timed_out: error.kind() == HttpErrorKind::Timeout }
             });
         }
     };
     let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
-    match (head.status.as_u16(), asked) {
-        (200..300, Some(asked)) => {
-            return place_range(&asked, header("content-range"), u64::try_from(body.len()).ok()).map(drop);
+    match (head.status.as_u16(), requested) {
+        (200..300, Some(requested)) => {
+            return locate_range(&requested, header("content-range"), u64::try_from(body.len()).ok()).map(drop);
         }
         (200..300, None) => return Ok(()),
-        (416, Some(asked)) => {
-            let length = header("content-range").and_then(length_of_unsatisfied);
-            return Err(StoreError::OutOfRange { asked: asked.end, length });
+        (416, Some(requested)) => {
+            let length = header("content-range").and_then(parse_unsatisfied_range);
+            return Err(StoreError::OutOfRange { requested: requested.end, length });
         }
         _ => {}
     }
@@ -224,5 +236,5 @@ fn sort(
     let text = xml_element(&body, "Message").or(head.status.canonical_reason()).unwrap_or_default();
     // Drop the remaining lines of an Azure message, which identify the request.
     let text = text.lines().next().unwrap_or_default();
-    Err(classify(Failure { status: Some(head.status.as_u16()), code, text }))
+    Err(classify(HttpFailure { status: Some(head.status.as_u16()), code, text }))
 }

@@ -10,30 +10,30 @@ use std::path::Path;
 use sakia_remote::request::StoreError;
 
 /// Maps an error that occurred before the object was published.
-pub(super) fn before(error: &io::Error, path: &Path) -> StoreError {
-    let remedy = remedy(error);
-    let why = format!("{}: {error}{remedy}", path.display());
-    if is_lasting(error) { StoreError::Refused { why } } else { StoreError::Retry { why } }
+pub(super) fn before_publish(error: &io::Error, path: &Path) -> StoreError {
+    let advice = advice(error);
+    let reason = format!("{}: {error}{advice}", path.display());
+    if is_permanent(error) { StoreError::Rejected { reason } } else { StoreError::Transient { reason } }
 }
 
 /// Maps an error of the `link` or `rename` call that publishes the object. Only some errors prove that the call had no
 /// effect.
-pub(super) fn naming(error: &io::Error, path: &Path) -> StoreError {
-    let did_nothing =
+pub(super) fn during_publish(error: &io::Error, path: &Path) -> StoreError {
+    let had_no_effect =
         matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::NotFound);
-    if did_nothing || is_lasting(error) { before(error, path) } else { after(error, path) }
+    if had_no_effect || is_permanent(error) { before_publish(error, path) } else { after_publish(error, path) }
 }
 
 /// Maps an error that occurred after the object was, or may have been, published.
-pub(super) fn after(error: &io::Error, path: &Path) -> StoreError {
-    StoreError::Unknown { why: format!("{}: {error}{}", path.display(), remedy(error)), is_late: false }
+pub(super) fn after_publish(error: &io::Error, path: &Path) -> StoreError {
+    StoreError::Unknown { reason: format!("{}: {error}{}", path.display(), advice(error)), timed_out: false }
 }
 
 /// Maps an error of a read-only operation.
-pub(super) fn reading(error: &io::Error, path: &Path) -> StoreError {
+pub(super) fn during_read(error: &io::Error, path: &Path) -> StoreError {
     match error.kind() {
-        io::ErrorKind::NotFound => StoreError::Missing,
-        _ => before(error, path),
+        io::ErrorKind::NotFound => StoreError::NotFound,
+        _ => before_publish(error, path),
     }
 }
 
@@ -44,13 +44,13 @@ pub(super) fn is_not_supported(error: &io::Error) -> bool {
 }
 
 /// Returns whether the error is caused by permissions or configuration, so that a retry will not help.
-fn is_lasting(error: &io::Error) -> bool {
+fn is_permanent(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidFilename, NotADirectory, PermissionDenied, ReadOnlyFilesystem};
     matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem | InvalidFilename | NotADirectory)
 }
 
 /// Returns advice for the operator as a suffix for the error message, or an empty string.
-pub(super) fn remedy(error: &io::Error) -> &'static str {
+pub(super) fn advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             "; free up space on the volume, enlarge it, or lower remote.wal.retention.ms"
@@ -87,28 +87,28 @@ mod tests {
             (libc::ENOENT, "mount the volume"),
         ];
         for (number, part) in cases {
-            let said = before(&error(number), path()).to_string();
-            assert!(said.contains(part) && said.contains("/v/x"), "{number}: {said}");
+            let message = before_publish(&error(number), path()).to_string();
+            assert!(message.contains(part) && message.contains("/v/x"), "{number}: {message}");
         }
     }
 
     #[test]
     fn full_volume_is_retried_and_permission_error_is_not() {
-        for judge in [before, naming] {
-            assert!(matches!(judge(&error(libc::ENOSPC), path()), StoreError::Retry { .. }));
-            assert!(matches!(judge(&error(libc::EACCES), path()), StoreError::Refused { .. }));
-            assert!(matches!(judge(&error(libc::EROFS), path()), StoreError::Refused { .. }));
+        for map_error in [before_publish, during_publish] {
+            assert!(matches!(map_error(&error(libc::ENOSPC), path()), StoreError::Transient { .. }));
+            assert!(matches!(map_error(&error(libc::EACCES), path()), StoreError::Rejected { .. }));
+            assert!(matches!(map_error(&error(libc::EROFS), path()), StoreError::Rejected { .. }));
         }
-        assert!(matches!(before(&error(libc::EIO), path()), StoreError::Retry { .. }));
+        assert!(matches!(before_publish(&error(libc::EIO), path()), StoreError::Transient { .. }));
     }
 
     #[test]
     fn io_error_during_or_after_publish_has_unknown_outcome() {
         for number in [libc::EIO, libc::ESTALE, libc::ETIMEDOUT] {
-            assert!(matches!(naming(&error(number), path()), StoreError::Unknown { .. }), "{number}");
+            assert!(matches!(during_publish(&error(number), path()), StoreError::Unknown { .. }), "{number}");
         }
         for number in [libc::EIO, libc::ENOSPC, libc::EACCES] {
-            assert!(matches!(after(&error(number), path()), StoreError::Unknown { .. }), "{number}");
+            assert!(matches!(after_publish(&error(number), path()), StoreError::Unknown { .. }), "{number}");
         }
     }
 

@@ -10,21 +10,21 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 
 /// Creates a body that the SDK can recreate if it sends the request again.
-pub(super) fn lent_body(parts: Vec<Bytes>) -> SdkBody {
+pub(super) fn shared_body(parts: Vec<Bytes>) -> SdkBody {
     let parts: Arc<[Bytes]> = parts.into();
     SdkBody::retryable(move || {
-        let rest = parts.iter().map(|part| u64::try_from(part.len()).expect("usize fits u64")).sum();
-        SdkBody::from_body_1_x(LentBody { parts: Arc::clone(&parts), next: 0, rest })
+        let remaining = parts.iter().map(|part| u64::try_from(part.len()).expect("usize fits u64")).sum();
+        SdkBody::from_body_1_x(SharedBody { parts: Arc::clone(&parts), next: 0, remaining })
     })
 }
 
-struct LentBody {
+struct SharedBody {
     parts: Arc<[Bytes]>,
     next: usize,
-    rest: u64,
+    remaining: u64,
 }
 
-impl Body for LentBody {
+impl Body for SharedBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -34,7 +34,7 @@ impl Body for LentBody {
     ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
         let Some(part) = self.parts.get(self.next).cloned() else { return Poll::Ready(None) };
         self.next += 1;
-        self.rest -= u64::try_from(part.len()).expect("usize fits u64");
+        self.remaining -= u64::try_from(part.len()).expect("usize fits u64");
         Poll::Ready(Some(Ok(Frame::data(part))))
     }
 
@@ -43,6 +43,6 @@ impl Body for LentBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.rest)
+        SizeHint::with_exact(self.remaining)
     }
 }

@@ -31,20 +31,20 @@ use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_smithy_types::base64;
 use bytes::{Bytes, BytesMut};
 use sakia_protocol::batch::crc;
-use sakia_remote::cost::{StatusClass, StoreCounters, Verb};
+use sakia_remote::cost::{StatusClass, StoreMetrics, Verb};
 use sakia_remote::key::ObjectKey;
-use sakia_remote::limits::DELETES_AT_ONCE;
+use sakia_remote::limits::CONCURRENT_DELETES_MAX;
 use sakia_remote::request::{CreateOnly, ListedObject, Listing, More, Put, StoreError};
 use sakia_remote::url::Addressing;
 use tokio::task::JoinSet;
 use tracing::warn;
 
-use super::body::lent_body;
-use super::directory::{Child, Part, Walk};
-use super::{S3Credentials, S3Settings, credentials as identity};
-use crate::classify::{Failure, causes, classify, length_of_unsatisfied, place_range};
+use super::body::shared_body;
+use super::directory::{Child, ChildPage, Walk};
+use super::{S3Config, S3Credentials, credentials as identity};
+use crate::classify::{HttpFailure, classify, error_chain, locate_range, parse_unsatisfied_range};
 use crate::threads::Client;
-use crate::walk_cache::Walks;
+use crate::walk_cache::WalkCache;
 
 /// The raw HTTP response attached to an SDK error.
 type RawResponse = aws_sdk_s3::config::http::HttpResponse;
@@ -54,21 +54,21 @@ type RawResponse = aws_sdk_s3::config::http::HttpResponse;
 pub(super) struct S3Client {
     client: aws_sdk_s3::Client,
     bucket: String,
-    tells_checksum: bool,
+    sends_checksum: bool,
     signs_payload: bool,
     /// Whether the store has rejected a batch delete, so that keys must be deleted individually.
-    deletes_each: Arc<AtomicBool>,
+    deletes_individually: Arc<AtomicBool>,
     /// The listings in progress. Only directory buckets need this cache.
-    walks: Option<Arc<Walks<Walk>>>,
+    walks: Option<Arc<WalkCache<Walk>>>,
     attempt_timeout: Duration,
-    counters: StoreCounters,
+    counters: StoreMetrics,
     /// Ensures that the clock skew warning is logged only once.
-    wrong_clock: Arc<Once>,
-    keys_refused: identity::Refused,
+    clock_skew_warning: Arc<Once>,
+    credentials_rejected: identity::RejectionFlag,
 }
 
 impl S3Client {
-    pub(super) fn new(settings: &S3Settings, counters: StoreCounters) -> Self {
+    pub(super) fn new(settings: &S3Config, counters: StoreMetrics) -> Self {
         let timeouts = TimeoutConfig::builder().connect_timeout(settings.connect_timeout).build();
         let region = Region::new(settings.url.region.clone());
         let mut config = aws_sdk_s3::Config::builder()
@@ -84,47 +84,47 @@ impl S3Client {
         if let Some(endpoint) = &settings.url.endpoint {
             config = config.endpoint_url(endpoint);
         }
-        let keys_refused = identity::Refused::default();
+        let credentials_rejected = identity::RejectionFlag::default();
         config = match settings.credentials.clone() {
             Some(S3Credentials { access_key, secret_key, session_token }) => {
                 config.credentials_provider(Credentials::new(access_key, secret_key, session_token, None, "settings"))
             }
             None => {
                 // The provider has its own cache, which it invalidates when the store rejects the credentials.
-                let search = identity::Search::new(region, tls_client(settings), keys_refused.clone());
+                let search = identity::CachingProvider::new(region, tls_client(settings), credentials_rejected.clone());
                 config.identity_cache(IdentityCache::no_cache()).credentials_provider(search)
             }
         };
         Self {
             client: aws_sdk_s3::Client::from_conf(config.build()),
             bucket: settings.url.bucket.clone(),
-            tells_checksum: settings.url.tells_checksum,
+            sends_checksum: settings.url.sends_checksum,
             signs_payload: settings.url.signs_payload,
-            deletes_each: Arc::default(),
+            deletes_individually: Arc::default(),
             walks: settings.url.is_directory_bucket().then(Arc::default),
             attempt_timeout: settings.attempt_timeout,
             counters,
-            wrong_clock: Arc::new(Once::new()),
-            keys_refused,
+            clock_skew_warning: Arc::new(Once::new()),
+            credentials_rejected,
         }
     }
 }
 
 impl Client for S3Client {
-    fn counting(&self, counters: StoreCounters) -> Self {
+    fn with_counters(&self, counters: StoreMetrics) -> Self {
         Self { counters, ..self.clone() }
     }
 
     async fn put(&self, put: Put) -> Result<(), StoreError> {
         let length = put.length();
-        let checksum = self.tells_checksum.then(|| {
+        let checksum = self.sends_checksum.then(|| {
             let crc = put.parts.iter().fold(0, |crc, part| crc::append(crc, part));
             base64::encode(crc.to_be_bytes())
         });
         // Signing hashes the payload first, which requires one contiguous buffer.
         let body = match self.signs_payload {
             true => SdkBody::from(Bytes::from(put.parts.concat())),
-            false => lent_body(put.parts),
+            false => shared_body(put.parts),
         };
         let mut request = self
             .client
@@ -137,31 +137,31 @@ impl Client for S3Client {
         if put.create_only == CreateOnly::Yes {
             request = request.if_none_match("*");
         }
-        self.counters.sent(length);
+        self.counters.record_sent(length);
         let request = request.customize();
         let request = if self.signs_payload { request } else { request.disable_payload_signing() };
         let outcome = tokio::time::timeout(self.attempt_timeout, request.send()).await;
-        self.settle(Verb::Put, outcome).map(|_| ())
+        self.finish_attempt(Verb::Put, outcome).map(|_| ())
     }
 
     async fn get(&self, key: ObjectKey, range: Range<u64>) -> Result<Bytes, StoreError> {
         let header = format!("bytes={}-{}", range.start, range.end - 1);
         let request = self.client.get_object().bucket(&self.bucket).key(key.as_str()).range(header);
         // One deadline covers the headers and the body, so a stalled body also fails the attempt.
-        let limit = tokio::time::Instant::now() + self.attempt_timeout;
-        let outcome = tokio::time::timeout_at(limit, request.send()).await;
-        let output = match self.settle(Verb::Get, outcome) {
+        let deadline = tokio::time::Instant::now() + self.attempt_timeout;
+        let outcome = tokio::time::timeout_at(deadline, request.send()).await;
+        let output = match self.finish_attempt(Verb::Get, outcome) {
             Err(StoreError::OutOfRange { length, .. }) => {
-                return Err(StoreError::OutOfRange { asked: range.end, length });
+                return Err(StoreError::OutOfRange { requested: range.end, length });
             }
             other => other?,
         };
-        let body = tokio::time::timeout_at(limit, self.read_body(output, range)).await;
-        body.unwrap_or_else(|_| Err(StoreError::late(self.attempt_timeout)))
+        let body = tokio::time::timeout_at(deadline, self.read_body(output, range)).await;
+        body.unwrap_or_else(|_| Err(StoreError::timeout(self.attempt_timeout)))
     }
 
     async fn delete(&self, keys: Vec<ObjectKey>) -> Result<(), StoreError> {
-        if self.deletes_each.load(Ordering::Relaxed) {
+        if self.deletes_individually.load(Ordering::Relaxed) {
             return self.delete_each(keys).await;
         }
         let identifiers = keys.iter().map(|key| {
@@ -175,20 +175,20 @@ impl Client for S3Client {
             Ok(Err(error)) => error.raw_response().map(|response| response.status().as_u16()),
             Ok(Ok(_)) | Err(_) => None,
         };
-        let settled = self.settle(Verb::Delete, outcome);
-        if matches!(status, Some(400 | 405 | 501)) && matches!(settled, Err(StoreError::Refused { .. })) {
+        let result = self.finish_attempt(Verb::Delete, outcome);
+        if matches!(status, Some(400 | 405 | 501)) && matches!(result, Err(StoreError::Rejected { .. })) {
             self.delete_each(keys).await?;
             // Individual deletes succeeded, so the store rejected only the batch form.
-            self.deletes_each.store(true, Ordering::Relaxed);
+            self.deletes_individually.store(true, Ordering::Relaxed);
             return Ok(());
         }
-        let output = settled?;
+        let output = result?;
         let Some(error) = output.errors().iter().find(|error| error.code() != Some("NoSuchKey")) else { return Ok(()) };
         let text = format!("failed to delete an object: code {:?}, key {:?}", error.code(), error.key());
         match error.code() {
             // S3 checks the delete permission per key, so the request succeeds even if the permission is missing.
-            code @ Some("AccessDenied") => Err(classify(Failure { status: Some(403), code, text: &text })),
-            _ => Err(StoreError::Retry { why: text }),
+            code @ Some("AccessDenied") => Err(classify(HttpFailure { status: Some(403), code, text: &text })),
+            _ => Err(StoreError::Transient { reason: text }),
         }
     }
 
@@ -198,14 +198,14 @@ impl Client for S3Client {
         }
         let after = after.map(|key| key.as_str().to_owned());
         let request = self.client.list_objects_v2().prefix(prefix).set_start_after(after);
-        let mut mark = None;
+        let mut token = None;
         loop {
-            let output = self.page(request.clone().set_continuation_token(mark)).await?;
+            let output = self.page(request.clone().set_continuation_token(token)).await?;
             let objects: Vec<ListedObject> = listed(&output).collect();
             let more = if output.is_truncated() == Some(true) { More::Yes } else { More::No };
             // Skip empty pages, which the caller would mistake for the end of the listing.
-            mark = output.next_continuation_token.filter(|_| more == More::Yes && objects.is_empty());
-            if mark.is_none() {
+            token = output.next_continuation_token.filter(|_| more == More::Yes && objects.is_empty());
+            if token.is_none() {
                 return Ok(Listing { objects, more });
             }
         }
@@ -221,7 +221,7 @@ impl S3Client {
     async fn delete_each(&self, mut keys: Vec<ObjectKey>) -> Result<(), StoreError> {
         while !keys.is_empty() {
             let mut requests = JoinSet::new();
-            for key in keys.drain(..keys.len().min(DELETES_AT_ONCE)) {
+            for key in keys.drain(..keys.len().min(CONCURRENT_DELETES_MAX)) {
                 let client = self.clone();
                 requests.spawn(async move { client.delete_one(&key).await.map_err(|error| (key, error)) });
             }
@@ -243,15 +243,15 @@ impl S3Client {
     async fn delete_one(&self, key: &ObjectKey) -> Result<(), StoreError> {
         let attempt = self.client.delete_object().bucket(&self.bucket).key(key.as_str()).send();
         let outcome = tokio::time::timeout(self.attempt_timeout, attempt).await;
-        match self.settle(Verb::Delete, outcome) {
-            Ok(_) | Err(StoreError::Missing) => Ok(()),
+        match self.finish_attempt(Verb::Delete, outcome) {
+            Ok(_) | Err(StoreError::NotFound) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
     async fn list_directory(
         &self,
-        walks: &Walks<Walk>,
+        walks: &WalkCache<Walk>,
         prefix: &str,
         after: Option<ObjectKey>,
     ) -> Result<Listing, StoreError> {
@@ -261,80 +261,83 @@ impl S3Client {
         };
         let page = walk.page(self).await?;
         if let (More::Yes, Some(last)) = (page.more, page.objects.last()) {
-            walks.keep(prefix, &last.key, walk);
+            walks.insert(prefix, &last.key, walk);
         }
         Ok(page)
     }
 
     /// Lists one page of a directory's immediate children, starting at the continuation token if one is given.
-    pub(super) async fn part_of_folder(&self, folder: &str, mark: Option<String>) -> Result<Part, StoreError> {
-        let request = self.client.list_objects_v2().delimiter("/").set_continuation_token(mark);
-        let output = self.page(request.set_prefix(Some(folder.to_owned()).filter(|name| !name.is_empty()))).await?;
-        let folders = output.common_prefixes().iter().filter_map(|folder| folder.prefix().map(ToOwned::to_owned));
-        let children = folders.map(Child::Folder).chain(listed(&output).map(Child::Object)).collect();
+    pub(super) async fn list_children(&self, dir: &str, token: Option<String>) -> Result<ChildPage, StoreError> {
+        let request = self.client.list_objects_v2().delimiter("/").set_continuation_token(token);
+        let output = self.page(request.set_prefix(Some(dir.to_owned()).filter(|name| !name.is_empty()))).await?;
+        let dirs = output.common_prefixes().iter().filter_map(|dir| dir.prefix().map(ToOwned::to_owned));
+        let children = dirs.map(Child::Dir).chain(listed(&output).map(Child::Object)).collect();
         let next = output.next_continuation_token().filter(|_| output.is_truncated() == Some(true));
         Ok((children, next.map(ToOwned::to_owned)))
     }
 
     async fn page(&self, request: ListObjectsV2FluentBuilder) -> Result<ListObjectsV2Output, StoreError> {
         let outcome = tokio::time::timeout(self.attempt_timeout, request.bucket(&self.bucket).send()).await;
-        self.settle(Verb::List, outcome)
+        self.finish_attempt(Verb::List, outcome)
     }
 
-    async fn read_body(&self, output: GetObjectOutput, asked: Range<u64>) -> Result<Bytes, StoreError> {
+    async fn read_body(&self, output: GetObjectOutput, requested: Range<u64>) -> Result<Bytes, StoreError> {
         let content_length = output.content_length().and_then(|length| u64::try_from(length).ok());
-        let place = place_range(&asked, output.content_range(), content_length)?;
-        let wanted = usize_of(asked.end - asked.start)?;
-        let mut skip = usize_of(place.start)?;
-        let mut bytes = BytesMut::with_capacity(wanted);
+        let body_range = locate_range(&requested, output.content_range(), content_length)?;
+        let length = usize_of(requested.end - requested.start)?;
+        let mut skip = usize_of(body_range.start)?;
+        let mut bytes = BytesMut::with_capacity(length);
         let mut body = output.body;
-        while bytes.len() < wanted {
+        while bytes.len() < length {
             let Some(frame) = body.next().await else { break };
-            let frame = frame
-                .map_err(|error| StoreError::BadReply { why: format!("response body was interrupted: {error}") })?;
-            self.counters.received(u64::try_from(frame.len()).expect("usize fits u64"));
+            let frame = frame.map_err(|error| StoreError::InvalidResponse {
+                reason: format!("response body was interrupted: {error}"),
+            })?;
+            self.counters.record_received(u64::try_from(frame.len()).expect("usize fits u64"));
             let skipped = skip.min(frame.len());
             skip -= skipped;
             let rest = &frame[skipped..];
-            bytes.extend_from_slice(&rest[..rest.len().min(wanted - bytes.len())]);
+            bytes.extend_from_slice(&rest[..rest.len().min(length - bytes.len())]);
         }
-        if bytes.len() < wanted {
-            return Err(StoreError::BadReply { why: format!("received {} bytes for range {asked:?}", bytes.len()) });
+        if bytes.len() < length {
+            return Err(StoreError::InvalidResponse {
+                reason: format!("received {} bytes for range {requested:?}", bytes.len()),
+            });
         }
         Ok(bytes.freeze())
     }
 
     /// Counts the attempt and converts an SDK error into a [`StoreError`].
-    fn settle<T, E: ProvideErrorMetadata + std::error::Error + 'static>(
+    fn finish_attempt<T, E: ProvideErrorMetadata + std::error::Error + 'static>(
         &self,
         verb: Verb,
         outcome: Result<Result<T, SdkError<E, RawResponse>>, tokio::time::error::Elapsed>,
     ) -> Result<T, StoreError> {
         let error = match outcome {
             Ok(Ok(output)) => {
-                self.counters.attempt(verb, StatusClass::Success);
+                self.counters.record_attempt(verb, StatusClass::Success);
                 return Ok(output);
             }
             Ok(Err(error)) => error,
             Err(_) => {
-                self.counters.attempt(verb, StatusClass::Unanswered);
-                return Err(StoreError::late(self.attempt_timeout));
+                self.counters.record_attempt(verb, StatusClass::NoResponse);
+                return Err(StoreError::timeout(self.attempt_timeout));
             }
         };
-        if let Some(refused) = session_failure(&error) {
+        if let Some(session_error) = session_failure(&error) {
             // Session creation failed, so the request itself was never sent and is not counted.
-            self.keys_refused.note(refused.code());
-            let status = refused.raw_response().map(|response| response.status().as_u16());
-            let text = refused.message().map_or_else(|| causes(refused), ToOwned::to_owned);
-            return Err(classify(Failure { status, code: refused.code(), text: &text }));
+            self.credentials_rejected.observe(session_error.code());
+            let status = session_error.raw_response().map(|response| response.status().as_u16());
+            let text = session_error.message().map_or_else(|| error_chain(session_error), ToOwned::to_owned);
+            return Err(classify(HttpFailure { status, code: session_error.code(), text: &text }));
         }
         let response = error.raw_response();
         let status = response.map(|response| response.status().as_u16());
-        self.counters.attempt(verb, status.map_or(StatusClass::Unanswered, StatusClass::of));
+        self.counters.record_attempt(verb, status.map_or(StatusClass::NoResponse, StatusClass::of));
         let code = error.code();
-        self.keys_refused.note(code);
+        self.credentials_rejected.observe(code);
         if code == Some("RequestTimeTooSkewed") {
-            self.wrong_clock.call_once(|| {
+            self.clock_skew_warning.call_once(|| {
                 warn!(
                     "the local clock differs from the bucket's clock by several minutes; signing requests with \
                      the bucket's time from now on. Synchronize the local clock"
@@ -343,11 +346,11 @@ impl S3Client {
         }
         if status == Some(416) {
             let total = response.and_then(|response| response.headers().get("content-range"));
-            let length = total.and_then(length_of_unsatisfied);
-            return Err(StoreError::OutOfRange { asked: 0, length });
+            let length = total.and_then(parse_unsatisfied_range);
+            return Err(StoreError::OutOfRange { requested: 0, length });
         }
-        let text = error.message().map_or_else(|| causes(&error), ToOwned::to_owned);
-        Err(classify(Failure { status, code, text: &text }))
+        let text = error.message().map_or_else(|| error_chain(&error), ToOwned::to_owned);
+        Err(classify(HttpFailure { status, code, text: &text }))
     }
 }
 
@@ -368,7 +371,7 @@ fn session_failure<'a>(
     std::iter::successors(Some(error), |error| error.source()).find_map(|error| error.downcast_ref())
 }
 
-fn http_client(settings: &S3Settings) -> SharedHttpClient {
+fn http_client(settings: &S3Config) -> SharedHttpClient {
     if settings.url.endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://")) {
         connections(settings).build_http()
     } else {
@@ -376,15 +379,16 @@ fn http_client(settings: &S3Settings) -> SharedHttpClient {
     }
 }
 
-fn tls_client(settings: &S3Settings) -> SharedHttpClient {
+fn tls_client(settings: &S3Config) -> SharedHttpClient {
     connections(settings).tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https()
 }
 
 /// Returns a client builder that closes idle connections before the store does, which is after about 20 s.
-fn connections(settings: &S3Settings) -> Builder {
+fn connections(settings: &S3Config) -> Builder {
     Builder::new().pool_idle_timeout(settings.idle_timeout)
 }
 
 fn usize_of(value: u64) -> Result<usize, StoreError> {
-    usize::try_from(value).map_err(|_| StoreError::BadReply { why: format!("{value} bytes do not fit in memory") })
+    usize::try_from(value)
+        .map_err(|_| StoreError::InvalidResponse { reason: format!("{value} bytes do not fit in memory") })
 }

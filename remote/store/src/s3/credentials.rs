@@ -17,23 +17,23 @@ use aws_credential_types::provider::future;
 use aws_sdk_s3::config::{ProvideCredentials, Region, SharedHttpClient};
 use tokio::sync::Mutex;
 
-use crate::classify::causes;
+use crate::classify::error_chain;
 
 /// The reload interval for credentials without an expiry. It is also the minimum interval between reloads after a
 /// rejection, which protects the credential source from a request storm.
-const LOOKED_UP_AFTER: Duration = Duration::from_secs(30);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long before their expiry credentials are refreshed, so that they remain valid for the duration of a request.
-const RENEWED_BEFORE: Duration = Duration::from_secs(10);
+const REFRESH_MARGIN: Duration = Duration::from_secs(10);
 
 /// A shared flag that is set when the store rejects the current credentials.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Refused(Arc<AtomicBool>);
+pub(super) struct RejectionFlag(Arc<AtomicBool>);
 
-impl Refused {
+impl RejectionFlag {
     /// Sets the flag if the error code may indicate invalid credentials. This includes `AccessDenied`, which is
     /// returned when a role's sessions are revoked.
-    pub(super) fn note(&self, code: Option<&str>) {
+    pub(super) fn observe(&self, code: Option<&str>) {
         let may_be_keys = matches!(
             code,
             Some("ExpiredToken" | "InvalidToken" | "TokenRefreshRequired" | "InvalidAccessKeyId" | "AccessDenied")
@@ -46,65 +46,67 @@ impl Refused {
 
 /// A caching provider on top of the SDK's default credentials chain.
 #[derive(Debug)]
-pub(super) struct Search {
+pub(super) struct CachingProvider {
     region: Region,
     http: SharedHttpClient,
-    refused: Refused,
+    rejected: RejectionFlag,
     /// The cached credentials. Concurrent requests wait on this lock during a reload.
-    found: Mutex<Found>,
+    cache: Mutex<CachedCredentials>,
 }
 
 #[derive(Debug, Default)]
-struct Found {
-    keys: Option<Credentials>,
+struct CachedCredentials {
+    credentials: Option<Credentials>,
     /// The time of the last reload that was caused by a rejection.
     replaced_at: Option<Instant>,
 }
 
-impl Search {
+impl CachingProvider {
     /// Creates a provider. `http` must support TLS, because some credentials come from AWS STS.
-    pub(super) fn new(region: Region, http: SharedHttpClient, refused: Refused) -> Self {
-        Self { region, http, refused, found: Mutex::default() }
+    pub(super) fn new(region: Region, http: SharedHttpClient, rejected: RejectionFlag) -> Self {
+        Self { region, http, rejected, cache: Mutex::default() }
     }
 
-    async fn keys(&self) -> Result<Credentials, CredentialsError> {
-        let mut found = self.found.lock().await;
-        let is_long_ago = found.replaced_at.is_none_or(|replaced_at| replaced_at.elapsed() >= LOOKED_UP_AFTER);
-        let holds = |keys: &&Credentials| keys.expiry().is_some_and(|end| end > SystemTime::now() + RENEWED_BEFORE);
+    async fn credentials(&self) -> Result<Credentials, CredentialsError> {
+        let mut found = self.cache.lock().await;
+        let may_reload = found.replaced_at.is_none_or(|replaced_at| replaced_at.elapsed() >= RELOAD_INTERVAL);
+        let is_valid = |credentials: &&Credentials| {
+            credentials.expiry().is_some_and(|end| end > SystemTime::now() + REFRESH_MARGIN)
+        };
         // A rejection shortly after a reload may come from a request that was signed with the old credentials.
-        if self.refused.0.swap(false, Ordering::Relaxed) && is_long_ago {
+        if self.rejected.0.swap(false, Ordering::Relaxed) && may_reload {
             // Keep the cached credentials in case the reload fails, since the rejection may have been spurious.
             found.replaced_at = Some(Instant::now());
-        } else if let Some(keys) = found.keys.as_ref().filter(holds) {
-            return Ok(keys.clone());
+        } else if let Some(credentials) = found.credentials.as_ref().filter(is_valid) {
+            return Ok(credentials.clone());
         }
-        let keys = self.look_up().await?;
-        found.keys = Some(keys.clone());
-        Ok(keys)
+        let credentials = self.load().await?;
+        found.credentials = Some(credentials.clone());
+        Ok(credentials)
     }
 
-    async fn look_up(&self) -> Result<Credentials, CredentialsError> {
+    async fn load(&self) -> Result<Credentials, CredentialsError> {
         let config =
             ProviderConfig::without_region().with_region(Some(self.region.clone())).with_http_client(self.http.clone());
         let chain = DefaultCredentialsChain::builder().region(self.region.clone()).configure(config).build().await;
         let found = chain.provide_credentials().await;
-        let mut found = found.map_err(|why| CredentialsError::provider_error(no_keys(&why)))?;
-        found.expiry_mut().get_or_insert_with(|| SystemTime::now() + LOOKED_UP_AFTER);
+        let mut found = found.map_err(|error| CredentialsError::provider_error(no_credentials_message(&error)))?;
+        found.expiry_mut().get_or_insert_with(|| SystemTime::now() + RELOAD_INTERVAL);
         Ok(found)
     }
 }
 
-fn no_keys(why: &CredentialsError) -> String {
-    let places =
+fn no_credentials_message(error: &CredentialsError) -> String {
+    let advice =
         "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, configure a profile, or attach a role to this instance";
-    format!("no AWS credentials found for the bucket; {places}: {}", causes(why))
+    format!("no AWS credentials found for the bucket; {advice}: {}", error_chain(error))
 }
 
-impl ProvideCredentials for Search {
+impl ProvideCredentials for CachingProvider {
     fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
     where
         Self: 'a,
     {
-        future::ProvideCredentials::new(self.keys())
+        future::ProvideCredentials::new(self.credentials())
     }
 }

@@ -5,7 +5,7 @@
 //! request per 1,000 entries of every directory that may contain a matching key.
 
 use sakia_remote::key::ObjectKey;
-use sakia_remote::limits::{LIST_NAMES_MAX, WALK_NAMES_MAX};
+use sakia_remote::limits::{LIST_KEYS_MAX, WALK_KEYS_MAX};
 use sakia_remote::request::{ListedObject, Listing, More, StoreError};
 
 use super::client::S3Client;
@@ -15,28 +15,28 @@ use super::client::S3Client;
 pub(super) enum Child {
     Object(ListedObject),
     /// A subdirectory. Its name includes the trailing slash, so it sorts like the keys inside it.
-    Folder(String),
+    Dir(String),
 }
 
 impl Child {
     fn name(&self) -> &str {
         match self {
             Self::Object(object) => object.key.as_str(),
-            Self::Folder(name) => name,
+            Self::Dir(name) => name,
         }
     }
 }
 
 /// One page of a directory's children, and the continuation token if more follow.
-pub(super) type Part = (Vec<Child>, Option<String>);
+pub(super) type ChildPage = (Vec<Child>, Option<String>);
 
 /// A directory whose children have been read and sorted.
-struct Folder {
+struct OpenDir {
     name: String,
     /// The unvisited children in reverse order, so that the next one is last.
     children: Vec<Child>,
     /// If set, the children were truncated at this key and the directory must be read again for the rest.
-    cut_at: Option<String>,
+    truncated_at: Option<String>,
 }
 
 /// The state of a listing in progress.
@@ -44,7 +44,7 @@ pub(super) struct Walk {
     prefix: String,
     after: Option<String>,
     /// The stack of open directories, from the outermost to the current one.
-    open: Vec<Folder>,
+    open: Vec<OpenDir>,
 }
 
 impl Walk {
@@ -60,51 +60,51 @@ impl Walk {
     /// Returns the next page of keys in sorted order.
     pub(super) async fn page(&mut self, client: &S3Client) -> Result<Listing, StoreError> {
         let mut objects = Vec::new();
-        while objects.len() < LIST_NAMES_MAX {
-            let Some(folder) = self.open.last_mut() else { break };
-            match (folder.children.pop(), folder.cut_at.take()) {
-                (Some(child), cut_at) => {
-                    folder.cut_at = cut_at;
+        while objects.len() < LIST_KEYS_MAX {
+            let Some(dir) = self.open.last_mut() else { break };
+            match (dir.children.pop(), dir.truncated_at.take()) {
+                (Some(child), truncated_at) => {
+                    dir.truncated_at = truncated_at;
                     match child {
                         Child::Object(object) => objects.push(object),
-                        Child::Folder(name) => self.enter(client, name).await?,
+                        Child::Dir(name) => self.enter(client, name).await?,
                     }
                 }
-                (None, Some(cut_at)) => {
-                    let name = std::mem::take(&mut folder.name);
+                (None, Some(truncated_at)) => {
+                    let name = std::mem::take(&mut dir.name);
                     self.open.pop();
-                    self.after = Some(cut_at);
+                    self.after = Some(truncated_at);
                     self.enter(client, name).await?;
                 }
                 (None, None) => drop(self.open.pop()),
             }
         }
-        let is_over = self.open.iter().all(|folder| folder.children.is_empty() && folder.cut_at.is_none());
-        Ok(Listing { objects, more: if is_over { More::No } else { More::Yes } })
+        let is_complete = self.open.iter().all(|dir| dir.children.is_empty() && dir.truncated_at.is_none());
+        Ok(Listing { objects, more: if is_complete { More::No } else { More::Yes } })
     }
 
     async fn enter(&mut self, client: &S3Client, name: String) -> Result<(), StoreError> {
-        let (mut children, mut cut_at, mut mark) = (Vec::new(), None, None);
+        let (mut children, mut truncated_at, mut token) = (Vec::new(), None, None);
         loop {
-            let (part, next) = client.part_of_folder(&name, mark).await?;
-            children.extend(part.into_iter().filter(|child| self.may_hold(child)));
-            if children.len() > 2 * WALK_NAMES_MAX || next.is_none() {
-                cut_at = keep_first(&mut children, WALK_NAMES_MAX).or(cut_at);
+            let (part, next) = client.list_children(&name, token).await?;
+            children.extend(part.into_iter().filter(|child| self.may_match(child)));
+            if children.len() > 2 * WALK_KEYS_MAX || next.is_none() {
+                truncated_at = keep_first(&mut children, WALK_KEYS_MAX).or(truncated_at);
             }
             if next.is_none() {
                 break;
             }
-            mark = next;
+            token = next;
         }
         children.reverse();
-        self.open.push(Folder { name, children, cut_at });
+        self.open.push(OpenDir { name, children, truncated_at });
         Ok(())
     }
 
     /// Returns whether the child, or any key under it, can match the listing.
-    fn may_hold(&self, child: &Child) -> bool {
+    fn may_match(&self, child: &Child) -> bool {
         let name = child.name();
-        let is_above = |asked: &str| matches!(child, Child::Folder(_)) && asked.starts_with(name);
+        let is_above = |target: &str| matches!(child, Child::Dir(_)) && target.starts_with(name);
         let fits = name.starts_with(&self.prefix) || is_above(&self.prefix);
         fits && self.after.as_deref().is_none_or(|after| name > after || is_above(after))
     }
@@ -114,11 +114,11 @@ impl Walk {
 /// dropped children.
 fn keep_first(children: &mut Vec<Child>, count: usize) -> Option<String> {
     children.sort_unstable_by(|one, other| one.name().cmp(other.name()));
-    let is_cut = children.len() > count;
+    let is_truncated = children.len() > count;
     children.truncate(count);
-    children.last().filter(|_| is_cut).map(|last| match last {
+    children.last().filter(|_| is_truncated).map(|last| match last {
         Child::Object(object) => object.key.as_str().to_owned(),
-        Child::Folder(name) => format!("{name}{}", char::MAX),
+        Child::Dir(name) => format!("{name}{}", char::MAX),
     })
 }
 
@@ -130,8 +130,8 @@ mod tests {
         Child::Object(ListedObject { key: ObjectKey::new(name), length: 1, modified_ms: 0 })
     }
 
-    fn folder(name: &str) -> Child {
-        Child::Folder(name.to_owned())
+    fn dir(name: &str) -> Child {
+        Child::Dir(name.to_owned())
     }
 
     #[test]
@@ -141,22 +141,22 @@ mod tests {
             after: after.map(ToOwned::to_owned),
             open: Vec::new(),
         };
-        let held =
-            |walk: Walk, children: &[Child]| children.iter().map(|child| walk.may_hold(child)).collect::<Vec<_>>();
-        let children = [object("p/a"), folder("p/a/"), folder("p/b/"), object("p/bc"), folder("p/c/")];
-        assert_eq!(held(walk("p/", None), &children), [true; 5]);
-        assert_eq!(held(walk("p/b", None), &children), [false, false, true, true, false]);
-        assert_eq!(held(walk("p/b/x", None), &children), [false, false, true, false, false]);
-        assert_eq!(held(walk("p/", Some("p/b/7")), &children), [false, false, true, true, true]);
-        assert_eq!(held(walk("p/", Some("p/b~")), &children), [false, false, false, false, true]);
+        let matching =
+            |walk: Walk, children: &[Child]| children.iter().map(|child| walk.may_match(child)).collect::<Vec<_>>();
+        let children = [object("p/a"), dir("p/a/"), dir("p/b/"), object("p/bc"), dir("p/c/")];
+        assert_eq!(matching(walk("p/", None), &children), [true; 5]);
+        assert_eq!(matching(walk("p/b", None), &children), [false, false, true, true, false]);
+        assert_eq!(matching(walk("p/b/x", None), &children), [false, false, true, false, false]);
+        assert_eq!(matching(walk("p/", Some("p/b/7")), &children), [false, false, true, true, true]);
+        assert_eq!(matching(walk("p/", Some("p/b~")), &children), [false, false, false, false, true]);
     }
 
     #[test]
     fn truncated_directory_resumes_after_last_child_and_its_contents() {
-        let mut children = vec![object("d"), folder("c/"), object("a"), folder("b/")];
-        let cut_at = keep_first(&mut children, 3).expect("one child is dropped");
-        assert_eq!(children, [object("a"), folder("b/"), folder("c/")]);
-        assert!("c/zzz" < cut_at.as_str() && cut_at.as_str() < "d");
+        let mut children = vec![object("d"), dir("c/"), object("a"), dir("b/")];
+        let truncated_at = keep_first(&mut children, 3).expect("one child is dropped");
+        assert_eq!(children, [object("a"), dir("b/"), dir("c/")]);
+        assert!("c/zzz" < truncated_at.as_str() && truncated_at.as_str() < "d");
         assert_eq!(keep_first(&mut children, 3), None);
     }
 }

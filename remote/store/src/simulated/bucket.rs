@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use sakia_io::Moment;
+use sakia_io::Instant;
 use sakia_remote::key::ObjectKey;
-use sakia_remote::limits::{CONNECTION_IDLE_MAX, LIST_NAMES_MAX};
+use sakia_remote::limits::{CONNECTION_IDLE_MAX, LIST_KEYS_MAX};
 use sakia_remote::request::{CreateOnly, More, Put};
 
-use super::{Faults, Latency, ListedObject, Listing, Reach, Requests, StoreError, Verb};
+use super::{Availability, Faults, Latency, ListedObject, Listing, RequestCounts, StoreError, Verb};
 
 /// The extra latency of a stalled attempt.
 const STALL: Duration = Duration::from_secs(1);
@@ -28,12 +28,12 @@ pub(super) struct Object {
 #[derive(Default)]
 pub(super) struct Client {
     /// The start time of the client's most recent request.
-    asked_at: Option<Moment>,
+    last_request_at: Option<Instant>,
     /// The number of PUTs in flight.
     puts: usize,
     /// The peak number of PUTs in flight since this value was last read.
     puts_max: usize,
-    requests: BTreeMap<Verb, Requests>,
+    requests: BTreeMap<Verb, RequestCounts>,
 }
 
 impl Client {
@@ -41,7 +41,7 @@ impl Client {
         std::mem::replace(&mut self.puts_max, self.puts)
     }
 
-    pub(super) fn requests(&self, verb: Verb) -> Requests {
+    pub(super) fn requests(&self, verb: Verb) -> RequestCounts {
         self.requests.get(&verb).copied().unwrap_or_default()
     }
 }
@@ -54,17 +54,17 @@ pub(super) struct State {
     random: u64,
 }
 
-pub(super) struct BucketAnswer<T> {
+pub(super) struct BucketResponse<T> {
     pub(super) result: Result<T, StoreError>,
-    pub(super) reply_lost: bool,
+    pub(super) response_lost: bool,
 }
 
 /// Returns a copy of `bytes` with one bit flipped.
-fn turn(bytes: &Bytes, bit: u64) -> Bytes {
+fn flip_bit(bytes: &Bytes, bit: u64) -> Bytes {
     let bit = usize::try_from(bit % (super::length(bytes) * 8)).expect("inside these bytes");
-    let mut turned = BytesMut::from(&bytes[..]);
-    turned[bit / 8] ^= 1 << (bit % 8);
-    turned.freeze()
+    let mut flipped = BytesMut::from(&bytes[..]);
+    flipped[bit / 8] ^= 1 << (bit % 8);
+    flipped.freeze()
 }
 
 impl State {
@@ -87,25 +87,25 @@ impl State {
     }
 
     pub(super) fn draw_latency(&mut self, verb: Verb) -> Duration {
-        let usual = if verb == Verb::Put { self.latency.put } else { self.latency.get };
+        let base = if verb == Verb::Put { self.latency.put } else { self.latency.get };
         // Scale the base latency by a factor between 0.8 and 1.6, expressed in thousandths.
         let thousandths = u32::try_from(800 + self.draw() % 801).expect("below 1601");
         let stall = if self.hits(self.faults.stalls_per_mille) { STALL } else { Duration::ZERO };
-        usual * thousandths / 1000 + self.faults.slow + stall
+        base * thousandths / 1000 + self.faults.extra_latency + stall
     }
 
     /// Records the start of a request and returns the extra latency for connecting, if the client needs a new
     /// connection.
-    pub(super) fn begin(&mut self, client: &Arc<str>, verb: Verb, now: Moment) -> Duration {
+    pub(super) fn begin(&mut self, client: &Arc<str>, verb: Verb, now: Instant) -> Duration {
         let client = self.clients.entry(client.clone()).or_default();
         if verb == Verb::Put {
             client.puts += 1;
             client.puts_max = client.puts_max.max(client.puts);
         }
         client.requests.entry(verb).or_default().sent += 1;
-        let before = client.asked_at.replace(now);
+        let before = client.last_request_at.replace(now);
         let is_connected = before.is_some_and(|before| now - before < CONNECTION_IDLE_MAX);
-        if is_connected { Duration::ZERO } else { self.faults.connecting }
+        if is_connected { Duration::ZERO } else { self.faults.connect_latency }
     }
 
     /// Records the end of a request.
@@ -116,39 +116,39 @@ impl State {
     }
 
     /// Executes a request, subject to injected faults. Returns `None` if the request never reaches the bucket.
-    pub(super) fn answer<T>(
+    pub(super) fn execute<T>(
         &mut self,
         client: &str,
         verb: Verb,
         apply: impl FnOnce(&mut Self) -> Result<T, StoreError>,
-    ) -> Option<BucketAnswer<T>> {
-        if self.faults.reach == Reach::Down || self.faults.cut_clients.contains(client) {
+    ) -> Option<BucketResponse<T>> {
+        if self.faults.availability == Availability::Down || self.faults.partitioned_clients.contains(client) {
             return None;
         }
-        let refused = if self.faults.reach == Reach::Denied {
-            Some(StoreError::Refused { why: "403 AccessDenied".to_owned() })
+        let injected = if self.faults.availability == Availability::Denied {
+            Some(StoreError::Rejected { reason: "403 AccessDenied".to_owned() })
         } else if self.hits(self.faults.slow_downs_per_mille) {
-            Some(StoreError::Retry { why: "503 SlowDown".to_owned() })
+            Some(StoreError::Transient { reason: "503 SlowDown".to_owned() })
         } else {
             None
         };
-        if let Some(error) = refused {
-            return Some(BucketAnswer { result: Err(error), reply_lost: false });
+        if let Some(error) = injected {
+            return Some(BucketResponse { result: Err(error), response_lost: false });
         }
         let result = apply(self);
         if let Some(client) = self.clients.get_mut(client) {
-            client.requests.entry(verb).or_default().carried_out += 1;
+            client.requests.entry(verb).or_default().executed += 1;
         }
-        let reply_lost = verb == Verb::Put && self.loses_put_reply();
-        Some(BucketAnswer { result, reply_lost })
+        let response_lost = verb == Verb::Put && self.loses_put_response();
+        Some(BucketResponse { result, response_lost })
     }
 
-    fn loses_put_reply(&mut self) -> bool {
-        if self.faults.next_lost_put_replies > 0 {
-            self.faults.next_lost_put_replies -= 1;
+    fn loses_put_response(&mut self) -> bool {
+        if self.faults.next_lost_put_responses > 0 {
+            self.faults.next_lost_put_responses -= 1;
             return true;
         }
-        self.hits(self.faults.lost_put_replies_per_mille)
+        self.hits(self.faults.lost_put_responses_per_mille)
     }
 
     pub(super) fn put(&mut self, put: Put, modified_ms: i64) -> Result<(), StoreError> {
@@ -158,7 +158,7 @@ impl State {
                 return Err(StoreError::Conflict);
             }
             if self.objects.contains_key(&put.key) {
-                return Err(StoreError::Exists);
+                return Err(StoreError::AlreadyExists);
             }
         }
         // Copy the bytes, as a network would, so that the bucket never shares memory with a writer.
@@ -172,21 +172,21 @@ impl State {
 
     pub(super) fn get(&mut self, key: &ObjectKey, range: Range<u64>) -> Result<Bytes, StoreError> {
         if self.faults.hidden.contains(key) {
-            return Err(StoreError::Missing);
+            return Err(StoreError::NotFound);
         }
         let short = self.hits(self.faults.short_gets_per_mille);
-        let turned = self.hits(self.faults.turned_gets_per_mille).then(|| self.draw());
-        let object = &self.objects.get(key).ok_or(StoreError::Missing)?.bytes;
+        let flipped = self.hits(self.faults.corrupt_gets_per_mille).then(|| self.draw());
+        let object = &self.objects.get(key).ok_or(StoreError::NotFound)?.bytes;
         let length = super::length(object);
         if range.end > length {
-            return Err(StoreError::OutOfRange { asked: range.end, length: Some(length) });
+            return Err(StoreError::OutOfRange { requested: range.end, length: Some(length) });
         }
         if short {
-            return Err(StoreError::BadReply { why: "one byte short".to_owned() });
+            return Err(StoreError::InvalidResponse { reason: "one byte short".to_owned() });
         }
         let position = |at: u64| usize::try_from(at).expect("inside an object in memory");
-        let asked = object.slice(position(range.start)..position(range.end));
-        Ok(turned.map_or(asked.clone(), |bit| turn(&asked, bit)))
+        let requested = object.slice(position(range.start)..position(range.end));
+        Ok(flipped.map_or(requested.clone(), |bit| flip_bit(&requested, bit)))
     }
 
     pub(super) fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Listing {
@@ -198,7 +198,7 @@ impl State {
             .filter(|(key, _)| after.is_none_or(|after| *key > after));
         let objects: Vec<_> = names
             .by_ref()
-            .take(LIST_NAMES_MAX)
+            .take(LIST_KEYS_MAX)
             .map(|(key, object)| ListedObject {
                 key: key.clone(),
                 length: super::length(&object.bytes),

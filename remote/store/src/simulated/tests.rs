@@ -6,10 +6,10 @@ use sakia_remote::wal::get::open_object;
 use sakia_remote::wal::reference::ReferencedObject;
 
 use super::*;
-use crate::hedge::Hedge;
-use crate::probe::{Lack, ProbeError, Probed, probe};
+use crate::hedge::HedgePolicy;
+use crate::probe::{MissingCapability, ProbeError, ProbeReport, probe};
 use crate::retry::RetryPolicy;
-use crate::upload::{Again, Found, Settled, Unsettled, put_settled};
+use crate::upload::{ConflictingObject, PutError, PutOutcome, ResendReason, put_with_retry};
 
 /// Runs `future` in a simulation with `seed`, and returns its output and the simulated time that it took.
 fn run<T: 'static>(seed: u64, future: impl Future<Output = T> + 'static) -> (T, Duration) {
@@ -19,10 +19,10 @@ fn run<T: 'static>(seed: u64, future: impl Future<Output = T> + 'static) -> (T, 
     (value, world.now().as_duration())
 }
 
-async fn settle(store: &SimulatedStore, object: &FrozenObject, policy: RetryPolicy) -> Result<Settled, Unsettled> {
-    let hedge = std::cell::RefCell::new(Hedge::new(0));
-    let note = |again| assert_eq!(again, Again::Retried, "hedging is disabled");
-    put_settled(store, object, policy, &hedge, note).await
+async fn upload(store: &SimulatedStore, object: &FrozenObject, policy: RetryPolicy) -> Result<PutOutcome, PutError> {
+    let hedge = std::cell::RefCell::new(HedgePolicy::new(0));
+    let note = |again| assert_eq!(again, ResendReason::Retried, "hedging is disabled");
+    put_with_retry(store, object, policy, &hedge, note).await
 }
 
 fn sample(sequence: u64) -> FrozenObject {
@@ -39,16 +39,16 @@ fn puts_gets_lists_and_deletes_an_object() {
     let store = bucket.client("one");
     let ((), took) = run(1, async move {
         store.put(small("p/a", CreateOnly::Yes)).await.expect("created");
-        assert_eq!(store.put(small("p/a", CreateOnly::Yes)).await, Err(StoreError::Exists));
+        assert_eq!(store.put(small("p/a", CreateOnly::Yes)).await, Err(StoreError::AlreadyExists));
         store.put(small("p/a", CreateOnly::No)).await.expect("replaced");
         let key = ObjectKey::new("p/a");
         assert_eq!(store.get(&key, 1..3).await, Ok(Bytes::from_static(b"bc")));
-        let beyond = Err(StoreError::OutOfRange { asked: 5, length: Some(4) });
+        let beyond = Err(StoreError::OutOfRange { requested: 5, length: Some(4) });
         assert_eq!(store.get(&key, 0..5).await, beyond);
         let page = store.list("p/", None).await.expect("listed");
         assert_eq!((page.objects.len(), page.objects[0].length, page.more), (1, 4, More::No));
         store.delete(vec![key.clone(), ObjectKey::new("p/none")]).await.expect("deleted");
-        assert_eq!(store.get(&key, 0..1).await, Err(StoreError::Missing));
+        assert_eq!(store.get(&key, 0..1).await, Err(StoreError::NotFound));
     });
     assert!(took > Duration::from_millis(15), "{took:?}");
 }
@@ -59,10 +59,10 @@ fn corrupt_get_flips_one_bit_without_modifying_object() {
     let store = bucket.client("one");
     let (got, _) = run(3, async move {
         store.put(small("p/a", CreateOnly::Yes)).await.expect("created");
-        store.bucket.change_faults(|faults| faults.turned_gets_per_mille = 1000);
-        let turned = store.get(&ObjectKey::new("p/a"), 0..4).await.expect("the GET succeeds");
-        store.bucket.change_faults(|faults| faults.turned_gets_per_mille = 0);
-        (turned, store.get(&ObjectKey::new("p/a"), 0..4).await.expect("the GET succeeds"))
+        store.bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 1000);
+        let corrupt = store.get(&ObjectKey::new("p/a"), 0..4).await.expect("the GET succeeds");
+        store.bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 0);
+        (corrupt, store.get(&ObjectKey::new("p/a"), 0..4).await.expect("the GET succeeds"))
     });
     let differing: u32 = got.0.iter().zip(&got.1).map(|(one, other)| (one ^ other).count_ones()).sum();
     assert_eq!((differing, &got.1[..]), (1, &b"abcd"[..]));
@@ -97,8 +97,8 @@ fn request_is_counted_as_sent_then_executed_before_response_arrives() {
         world.spawn_client(&world.machine("one"), async move { store.put(small("p/a", CreateOnly::Yes)).await });
     let puts = || bucket.requests("one", Verb::Put);
     world.run_until(Duration::from_secs(1), |_| puts().sent == 1).expect("the PUT is sent");
-    assert_eq!((puts().carried_out, bucket.keys().len()), (0, 0));
-    world.run_until(Duration::from_secs(1), |_| puts().carried_out == 1).expect("the PUT is executed");
+    assert_eq!((puts().executed, bucket.keys().len()), (0, 0));
+    world.run_until(Duration::from_secs(1), |_| puts().executed == 1).expect("the PUT is executed");
     assert_eq!((bucket.keys().len(), putting.is_done()), (1, false));
     assert_eq!((bucket.requests("one", Verb::Get).sent, bucket.requests("other", Verb::Put).sent), (0, 0));
 }
@@ -126,8 +126,8 @@ fn uploaded_object_can_be_read_back() {
     let store = bucket.client("one");
     let object = sample(1);
     let frozen = object.clone();
-    let (settled, _) = run(1, async move { settle(&store, &frozen, RetryPolicy::default()).await });
-    assert_eq!(settled, Ok(Settled::Created));
+    let (outcome, _) = run(1, async move { upload(&store, &frozen, RetryPolicy::default()).await });
+    assert_eq!(outcome, Ok(PutOutcome::Created));
     let stored = bucket.object(object.key()).expect("the object exists");
     let reference = object.reference();
     let referenced = ReferencedObject { object: reference, get_end: reference.object_length, excluded: Vec::new() };
@@ -137,19 +137,19 @@ fn uploaded_object_can_be_read_back() {
 #[test]
 fn upload_recovers_from_lost_response_and_conflicts() {
     let bucket = SimulatedBucket::new(1);
-    bucket.change_faults(|faults| faults.next_lost_put_replies = 1);
+    bucket.change_faults(|faults| faults.next_lost_put_responses = 1);
     let store = bucket.client("one");
     let object = sample(1);
     let frozen = object.clone();
-    let (settled, _) = run(1, async move { settle(&store, &frozen, RetryPolicy::default()).await });
-    assert_eq!(settled, Ok(Settled::FoundOwn));
+    let (outcome, _) = run(1, async move { upload(&store, &frozen, RetryPolicy::default()).await });
+    assert_eq!(outcome, Ok(PutOutcome::AlreadyCreated));
     assert_eq!(bucket.keys(), [object.key().clone()]);
 
     let bucket = SimulatedBucket::new(1);
     bucket.change_faults(|faults| faults.next_conflicts = 2);
     let store = bucket.client("one");
-    let (settled, _) = run(1, async move { settle(&store, &object, RetryPolicy::default()).await });
-    assert_eq!(settled, Ok(Settled::Created));
+    let (outcome, _) = run(1, async move { upload(&store, &object, RetryPolicy::default()).await });
+    assert_eq!(outcome, Ok(PutOutcome::Created));
     assert_eq!(bucket.ledger().of(Verb::Put, StatusClass::ClientError), 2);
 }
 
@@ -158,17 +158,17 @@ fn one_corrupt_read_does_not_fence_the_writer() {
     for seed in 0..10 {
         let bucket = SimulatedBucket::new(seed);
         bucket.change_faults(|faults| {
-            faults.next_lost_put_replies = 1;
-            faults.turned_gets_per_mille = 1000;
+            faults.next_lost_put_responses = 1;
+            faults.corrupt_gets_per_mille = 1000;
         });
         let (store, world) = (bucket.client("one"), World::new(seed));
-        let settling =
-            world.spawn_client(&world.machine("one"), async move { settle(&store, &sample(1), patient()).await });
-        let gets = || bucket.requests("one", Verb::Get).carried_out;
+        let upload_task = world
+            .spawn_client(&world.machine("one"), async move { upload(&store, &sample(1), long_retry_policy()).await });
+        let gets = || bucket.requests("one", Verb::Get).executed;
         world.run_until(Duration::from_secs(60), |_| gets() == 1).expect("the head is read");
-        bucket.change_faults(|faults| faults.turned_gets_per_mille = 0);
-        world.run_until(Duration::from_secs(60), |_| settling.is_done()).expect("the upload completes");
-        assert_eq!(settling.take(), Some(Ok(Settled::FoundOwn)), "seed {seed}");
+        bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 0);
+        world.run_until(Duration::from_secs(60), |_| upload_task.is_done()).expect("the upload completes");
+        assert_eq!(upload_task.take(), Some(Ok(PutOutcome::AlreadyCreated)), "seed {seed}");
     }
 }
 
@@ -182,21 +182,21 @@ fn upload_is_fenced_by_another_writers_object() {
         let plan = sakia_remote::testing::plan(vec![range(key(1, 0), 0..5, 100), range(key(2, 0), 7..8, 50)]);
         FrozenObject::new(&sakia_remote::testing::space(), identity, plan)
     };
-    let strangers = [
-        (joined(&same_name), Found::Object(same_name.object_id())),
-        (Bytes::from_static(b"short"), Found::Foreign),
-        (Bytes::from(vec![7; 5000]), Found::Foreign),
+    let conflicts = [
+        (joined(&same_name), ConflictingObject::Object(same_name.object_id())),
+        (Bytes::from_static(b"short"), ConflictingObject::Foreign),
+        (Bytes::from(vec![7; 5000]), ConflictingObject::Foreign),
     ];
-    for (bytes, found) in strangers {
+    for (bytes, found) in conflicts {
         let bucket = SimulatedBucket::new(1);
         let (inner, mine) = (bucket.clone(), mine.clone());
-        let (key, stranger) = (mine.key().clone(), bytes.clone());
+        let (key, existing) = (mine.key().clone(), bytes.clone());
         let store = bucket.client("one");
-        let (settled, _) = run(1, async move {
-            inner.overwrite(&key, stranger);
-            settle(&store, &mine, RetryPolicy::default()).await
+        let (outcome, _) = run(1, async move {
+            inner.overwrite(&key, existing);
+            upload(&store, &mine, RetryPolicy::default()).await
         });
-        assert!(matches!(settled, Err(Unsettled::Fenced { found: f, .. }) if f == found), "{found:?}");
+        assert!(matches!(outcome, Err(PutError::Fenced { found: f, .. }) if f == found), "{found:?}");
         assert_eq!(bucket.object(&bucket.keys()[0]), Some(bytes));
     }
 }
@@ -204,10 +204,10 @@ fn upload_is_fenced_by_another_writers_object() {
 #[test]
 fn upload_to_unavailable_bucket_fails_within_deadline() {
     let bucket = SimulatedBucket::new(1);
-    bucket.change_faults(|faults| faults.reach = Reach::Down);
+    bucket.change_faults(|faults| faults.availability = Availability::Down);
     let store = bucket.client("one");
-    let (settled, took) = run(1, async move { settle(&store, &sample(1), RetryPolicy::default()).await });
-    assert!(matches!(settled, Err(Unsettled::GaveUp { .. })), "{settled:?}");
+    let (outcome, took) = run(1, async move { upload(&store, &sample(1), RetryPolicy::default()).await });
+    assert!(matches!(outcome, Err(PutError::RetriesExhausted { .. })), "{outcome:?}");
     assert!(took < Duration::from_secs(8), "{took:?}");
     assert_eq!(bucket.ledger().attempts(Verb::Put), 0, "the bucket processed no request");
 }
@@ -216,14 +216,14 @@ fn upload_to_unavailable_bucket_fails_within_deadline() {
 fn partitioned_client_does_not_affect_other_clients() {
     let bucket = SimulatedBucket::new(1);
     bucket.change_faults(|faults| {
-        faults.cut_clients.insert("one".to_owned());
+        faults.partitioned_clients.insert("one".to_owned());
     });
     let (one, two) = (bucket.client("one"), bucket.client("two"));
     run(1, async move {
         assert!(matches!(one.put(small("x", CreateOnly::No)).await, Err(StoreError::Unknown { .. })));
         two.put(small("x", CreateOnly::No)).await.expect("written");
         assert_eq!(two.counters().counts().of(Verb::Put, StatusClass::Success), 1);
-        assert_eq!(one.counters().counts().of(Verb::Put, StatusClass::Unanswered), 1);
+        assert_eq!(one.counters().counts().of(Verb::Put, StatusClass::NoResponse), 1);
     });
 }
 
@@ -233,7 +233,7 @@ fn ledger_count_is_between_client_responses_and_attempts() {
         let bucket = SimulatedBucket::new(seed);
         bucket.change_faults(|faults| {
             faults.slow_downs_per_mille = 200;
-            faults.lost_put_replies_per_mille = 200;
+            faults.lost_put_responses_per_mille = 200;
             faults.short_gets_per_mille = 200;
         });
         let store = bucket.client("one");
@@ -241,8 +241,8 @@ fn ledger_count_is_between_client_responses_and_attempts() {
         run(seed, async move {
             for sequence in 0..20 {
                 let object = sample(sequence);
-                let settled = settle(&store, &object, RetryPolicy { attempts_max: 100, ..patient() }).await;
-                settled.expect("retries overcome the injected faults");
+                let outcome = upload(&store, &object, RetryPolicy { attempts_max: 100, ..long_retry_policy() }).await;
+                outcome.expect("retries overcome the injected faults");
                 for _ in 0..3 {
                     // Only the request counts matter here, not the result.
                     let _ = store.get(object.key(), 0..10).await;
@@ -251,14 +251,14 @@ fn ledger_count_is_between_client_responses_and_attempts() {
         });
         let (sent, ledger) = (counters.counts(), bucket.ledger());
         for verb in Verb::ALL {
-            assert!(sent.answered(verb) <= ledger.attempts(verb), "seed {seed} {verb:?}");
+            assert!(sent.responses(verb) <= ledger.attempts(verb), "seed {seed} {verb:?}");
             assert!(ledger.attempts(verb) <= sent.attempts(verb), "seed {seed} {verb:?}");
         }
         assert_eq!(bucket.keys().len(), 20, "seed {seed}: each object is stored exactly once");
     }
 }
 
-fn patient() -> RetryPolicy {
+fn long_retry_policy() -> RetryPolicy {
     RetryPolicy { deadline: Duration::from_secs(500), ..RetryPolicy::default() }
 }
 
@@ -266,7 +266,7 @@ fn patient() -> RetryPolicy {
 fn same_seed_gives_same_latencies() {
     let time = |seed| {
         let store = SimulatedBucket::new(seed).client("one");
-        run(1, async move { settle(&store, &sample(1), RetryPolicy::default()).await }).1
+        run(1, async move { upload(&store, &sample(1), RetryPolicy::default()).await }).1
     };
     assert_eq!(time(5), time(5));
     assert_ne!(time(5), time(6));
@@ -278,7 +278,7 @@ fn hidden_object_is_not_found_and_corrupt_object_is_detected() {
     let store = bucket.client("one");
     let object = sample(1);
     run(1, async move {
-        settle(&store, &object, RetryPolicy::default()).await.expect("written");
+        upload(&store, &object, RetryPolicy::default()).await.expect("written");
         let reference = object.reference();
         let end = u64::from(reference.object_length);
         let mut bytes = bucket.object(object.key()).expect("the object exists").to_vec();
@@ -291,7 +291,7 @@ fn hidden_object_is_not_found_and_corrupt_object_is_detected() {
         bucket.change_faults(|faults| {
             faults.hidden.insert(key);
         });
-        assert_eq!(store.get(object.key(), 0..end).await, Err(StoreError::Missing));
+        assert_eq!(store.get(object.key(), 0..end).await, Err(StoreError::NotFound));
     });
 }
 
@@ -300,9 +300,9 @@ fn probe_measures_latency_and_removes_its_objects() {
     let bucket = SimulatedBucket::new(1);
     let store = bucket.client("one");
     let (probed, _) = run(1, async move { probe(&store, &ObjectKey::new("p/probe")).await });
-    let Probed { trips, lacks } = probed.expect("the bucket is healthy");
-    assert!(trips.put >= Duration::from_millis(4) && trips.get >= Duration::from_millis(3), "{trips:?}");
-    assert_eq!(lacks, []);
+    let ProbeReport { latency, missing } = probed.expect("the bucket is healthy");
+    assert!(latency.put >= Duration::from_millis(4) && latency.get >= Duration::from_millis(3), "{latency:?}");
+    assert_eq!(missing, []);
     assert!(bucket.keys().is_empty());
     let ledger = bucket.ledger();
     assert_eq!(Verb::ALL.map(|verb| ledger.attempts(verb)), [4, 4, 0, 1, 1]);
@@ -310,33 +310,33 @@ fn probe_measures_latency_and_removes_its_objects() {
 
 #[test]
 fn probe_reports_missing_capabilities_with_advice() {
-    let lacks = |flaw| {
+    let missing = |flaw| {
         let (probed, _) = run(1, async move {
             let store = Flawed { inner: SimulatedBucket::new(1).client("one"), flaw };
             probe(&store, &ObjectKey::new("p/probe")).await
         });
-        probed.expect("the store is available").lacks
+        probed.expect("the store is available").missing
     };
-    assert_eq!(lacks(Flaw::Overwrites), [Lack::CreateOnly]);
-    assert_eq!(lacks(Flaw::LooksFirst), [Lack::AtomicCreate { winners: 2 }]);
-    let told = [
+    assert_eq!(missing(Flaw::Overwrites), [MissingCapability::CreateOnly]);
+    assert_eq!(missing(Flaw::NonAtomicCreate), [MissingCapability::AtomicCreate { winners: 2 }]);
+    let cases = [
         (Flaw::WholeObjects, "Range header"),
         (Flaw::HidesNames, "permission to list"),
-        (Flaw::RefusesList, "permission to list"),
+        (Flaw::RejectsList, "permission to list"),
         (Flaw::KeepsObjects, "permission to delete"),
-        (Flaw::RefusesDelete, "permission to delete"),
+        (Flaw::RejectsDelete, "permission to delete"),
     ];
-    for (flaw, remedy) in told {
-        let lacks = lacks(flaw);
-        let [lack] = &lacks[..] else { panic!("{flaw:?}: {lacks:?}") };
-        assert!(lack.to_string().contains(remedy), "{flaw:?}: {lack}");
+    for (flaw, advice) in cases {
+        let missing = missing(flaw);
+        let [capability] = &missing[..] else { panic!("{flaw:?}: {missing:?}") };
+        assert!(capability.to_string().contains(advice), "{flaw:?}: {capability}");
     }
 }
 
 #[test]
 fn probe_of_unavailable_store_fails_without_reporting_capabilities() {
     let bucket = SimulatedBucket::new(1);
-    bucket.change_faults(|faults| faults.reach = Reach::Down);
+    bucket.change_faults(|faults| faults.availability = Availability::Down);
     let store = bucket.client("one");
     let (probed, _) = run(1, async move { probe(&store, &ObjectKey::new("p/probe")).await });
     assert!(matches!(probed, Err(ProbeError { step: "put", error: StoreError::Unknown { .. } })), "{probed:?}");
@@ -348,15 +348,15 @@ enum Flaw {
     /// Ignores the create-only condition.
     Overwrites,
     /// Checks for the key and then writes it in a separate step, as a proxy over a file system might.
-    LooksFirst,
+    NonAtomicCreate,
     /// Ignores the start of the requested range and reads from the beginning of the object.
     WholeObjects,
     /// Returns empty listings.
     HidesNames,
-    RefusesList,
+    RejectsList,
     /// Reports success for deletes without deleting anything.
     KeepsObjects,
-    RefusesDelete,
+    RejectsDelete,
 }
 
 struct Flawed {
@@ -364,19 +364,19 @@ struct Flawed {
     flaw: Flaw,
 }
 
-fn refused<T: 'static>() -> StoreFuture<T> {
-    Box::pin(std::future::ready(Err(StoreError::Refused { why: "403 AccessDenied".to_owned() })))
+fn rejected<T: 'static>() -> StoreFuture<T> {
+    Box::pin(std::future::ready(Err(StoreError::Rejected { reason: "403 AccessDenied".to_owned() })))
 }
 
 impl ObjectStore for Flawed {
     fn put(&self, put: Put) -> StoreFuture<()> {
         match self.flaw {
             Flaw::Overwrites => self.inner.put(Put { create_only: CreateOnly::No, ..put }),
-            Flaw::LooksFirst => {
+            Flaw::NonAtomicCreate => {
                 let store = self.inner.clone();
                 Box::pin(async move {
-                    if store.get(&put.key, 0..1).await != Err(StoreError::Missing) {
-                        return Err(StoreError::Exists);
+                    if store.get(&put.key, 0..1).await != Err(StoreError::NotFound) {
+                        return Err(StoreError::AlreadyExists);
                     }
                     store.put(Put { create_only: CreateOnly::No, ..put }).await
                 })
@@ -391,22 +391,22 @@ impl ObjectStore for Flawed {
     fn delete(&self, keys: Vec<ObjectKey>) -> StoreFuture<()> {
         match self.flaw {
             Flaw::KeepsObjects => Box::pin(std::future::ready(Ok(()))),
-            Flaw::RefusesDelete => refused(),
+            Flaw::RejectsDelete => rejected(),
             _ => self.inner.delete(keys),
         }
     }
     fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> StoreFuture<Listing> {
         match self.flaw {
             Flaw::HidesNames => self.inner.list("nothing", after),
-            Flaw::RefusesList => refused(),
+            Flaw::RejectsList => rejected(),
             _ => self.inner.list(prefix, after),
         }
     }
-    fn counting(&self, purpose: Purpose) -> Rc<dyn ObjectStore> {
-        let counters = self.inner.counters.counting(purpose);
+    fn with_purpose(&self, purpose: Purpose) -> Rc<dyn ObjectStore> {
+        let counters = self.inner.counters.with_purpose(purpose);
         Rc::new(Self { inner: SimulatedStore { counters, ..self.inner.clone() }, flaw: self.flaw })
     }
-    fn counters(&self) -> StoreCounters {
+    fn counters(&self) -> StoreMetrics {
         self.inner.counters()
     }
 }

@@ -16,26 +16,26 @@ use sakia_remote::cost::{StatusClass, Verb};
 use sakia_remote::key::ObjectKey;
 use sakia_remote::request::{CreateOnly, More, Put, StoreError};
 use sakia_remote::url::StorageUrl;
-use sakia_store::s3::{S3Credentials, S3Settings};
+use sakia_store::s3::{S3Config, S3Credentials};
 use sakia_store::{ObjectStore, ThreadedStore, s3};
 use serde_json::{Value, json};
 
-static NEXT_FOLDER: AtomicU32 = AtomicU32::new(0);
+static NEXT_DIR: AtomicU32 = AtomicU32::new(0);
 
 /// The name of an S3 Express directory bucket.
 const EXPRESS: &str = "sakia--use1-az1--x-s3";
 
 struct Server {
-    folder: PathBuf,
+    dir: PathBuf,
     bucket: Option<RunningBucket>,
 }
 
 impl Server {
     fn new() -> Self {
-        let number = NEXT_FOLDER.fetch_add(1, Ordering::Relaxed);
-        let folder = std::env::temp_dir().join(format!("sakia-s3-store-{}-{number}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&folder);
-        let mut server = Self { folder, bucket: None };
+        let number = NEXT_DIR.fetch_add(1, Ordering::Relaxed);
+        let dir = std::env::temp_dir().join(format!("sakia-s3-store-{}-{number}", std::process::id()));
+        let _ = std::fs::remove_dir_all(&dir);
+        let mut server = Self { dir, bucket: None };
         server.restart();
         server
     }
@@ -45,11 +45,11 @@ impl Server {
     }
 
     /// Starts or restarts the server with the given S3 Express session lifetime.
-    fn start(&mut self, session_lasts: Duration, listen: SocketAddr) {
+    fn start(&mut self, session_duration: Duration, listen: SocketAddr) {
         self.bucket = None;
-        let mut config = BucketConfig::new(self.folder.clone());
+        let mut config = BucketConfig::new(self.dir.clone());
         config.buckets.push(EXPRESS.to_owned());
-        (config.listen, config.session_lasts) = (listen, session_lasts);
+        (config.listen, config.session_duration) = (listen, session_duration);
         self.bucket = Some(start(config).expect("a free port and a writable directory"));
     }
 
@@ -57,7 +57,7 @@ impl Server {
         self.bucket.as_ref().expect("running").address().to_string()
     }
 
-    fn settings(&self) -> S3Settings {
+    fn config(&self) -> S3Config {
         let url = format!("s3://sakia-wal/p?endpoint=http://{}", self.address());
         let credentials = S3Credentials {
             access_key: "sakia".to_owned(),
@@ -65,20 +65,20 @@ impl Server {
             session_token: None,
         };
         let StorageUrl::S3(url) = StorageUrl::parse(&url).expect("valid") else { panic!("{url}") };
-        let mut settings = S3Settings::new(url, credentials);
-        settings.attempt_timeout = Duration::from_secs(2);
-        settings
+        let mut config = S3Config::new(url, credentials);
+        config.attempt_timeout = Duration::from_secs(2);
+        config
     }
 
     fn store(&self) -> ThreadedStore {
-        s3::open(&self.settings()).expect("threads start")
+        s3::open(&self.config()).expect("threads start")
     }
 
     /// Returns the client configuration for the directory bucket.
-    fn express(&self) -> S3Settings {
-        let mut settings = self.settings();
-        settings.url.bucket = EXPRESS.to_owned();
-        settings
+    fn express(&self) -> S3Config {
+        let mut config = self.config();
+        config.url.bucket = EXPRESS.to_owned();
+        config
     }
 
     /// Returns the number of sessions that clients have created.
@@ -89,9 +89,9 @@ impl Server {
     fn control(&self, request: &str) -> Value {
         let mut stream = TcpStream::connect(self.address()).expect("listening");
         stream.write_all(request.as_bytes()).expect("sent");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("response is readable");
-        let (_, body) = answer.split_once("\r\n\r\n").expect("a body");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("response is readable");
+        let (_, body) = response.split_once("\r\n\r\n").expect("a body");
         serde_json::from_str(body).expect("json")
     }
 
@@ -109,7 +109,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         self.bucket = None;
-        let _ = std::fs::remove_dir_all(&self.folder);
+        let _ = std::fs::remove_dir_all(&self.dir);
     }
 }
 
@@ -139,12 +139,12 @@ fn multi_buffer_put_supports_ranged_gets() {
         let length = u64::try_from(whole.len()).expect("fits");
         assert_eq!(store.get(&key("p/a"), 0..length).await.expect("read"), whole);
         assert_eq!(store.get(&key("p/a"), 99_990..200_020).await.expect("read"), whole.slice(99_990..200_020));
-        let beyond = Err(StoreError::OutOfRange { asked: length + 1, length: Some(length) });
+        let beyond = Err(StoreError::OutOfRange { requested: length + 1, length: Some(length) });
         assert_eq!(store.get(&key("p/a"), 10..length + 1).await, beyond, "a clamped range");
-        let behind = Err(StoreError::OutOfRange { asked: length + 9, length: Some(length) });
+        let behind = Err(StoreError::OutOfRange { requested: length + 9, length: Some(length) });
         assert_eq!(store.get(&key("p/a"), length + 5..length + 9).await, behind, "an unsatisfiable range");
-        assert_eq!(store.get(&key("p/none"), 0..1).await, Err(StoreError::Missing));
-        assert_eq!(store.put(put("p/a", &parts, CreateOnly::Yes)).await, Err(StoreError::Exists));
+        assert_eq!(store.get(&key("p/none"), 0..1).await, Err(StoreError::NotFound));
+        assert_eq!(store.put(put("p/a", &parts, CreateOnly::Yes)).await, Err(StoreError::AlreadyExists));
         store.put(put("p/a", &parts[..1], CreateOnly::No)).await.expect("replaced");
         assert_eq!(store.get(&key("p/a"), 0..100_000).await.expect("read"), parts[0]);
     });
@@ -153,9 +153,9 @@ fn multi_buffer_put_supports_ranged_gets() {
 #[test]
 fn put_supports_checksum_and_signed_payload() {
     let server = Server::new();
-    let mut settings = server.settings();
-    (settings.url.tells_checksum, settings.url.signs_payload) = (true, true);
-    let store = s3::open(&settings).expect("threads start");
+    let mut config = server.config();
+    (config.url.sends_checksum, config.url.signs_payload) = (true, true);
+    let store = s3::open(&config).expect("threads start");
     assert_eq!(wait(store.put(put("checked", &parts(), CreateOnly::Yes))), Ok(()));
     let whole = parts().concat();
     let length = u64::try_from(whole.len()).expect("usize fits u64");
@@ -189,7 +189,7 @@ fn exactly_one_concurrent_conditional_put_succeeds() {
             for result in results.into_iter().flatten() {
                 match result {
                     Ok(()) => wins += 1,
-                    Err(error) => assert_eq!(error, StoreError::Exists),
+                    Err(error) => assert_eq!(error, StoreError::AlreadyExists),
                 }
             }
             assert_eq!(wins, 1, "round {round}");
@@ -206,7 +206,7 @@ fn objects_survive_a_restart_of_the_server() {
     let store = server.store();
     wait(async {
         assert_eq!(store.get(&key("p/a/b"), 0..100_000).await.expect("read"), parts()[0]);
-        assert_eq!(store.put(put("p/a/b", &parts(), CreateOnly::Yes)).await, Err(StoreError::Exists));
+        assert_eq!(store.put(put("p/a/b", &parts(), CreateOnly::Yes)).await, Err(StoreError::AlreadyExists));
     });
 }
 
@@ -242,11 +242,11 @@ fn server_ledger_matches_client_metrics() {
             let _ = store.put(put(&name, &parts(), CreateOnly::Yes)).await;
             store.get(&key(&name), 0..1000).await.expect("read");
         }
-        assert_eq!(store.get(&key("p/none"), 0..1).await, Err(StoreError::Missing));
+        assert_eq!(store.get(&key("p/none"), 0..1).await, Err(StoreError::NotFound));
         store.list("p/", None).await.expect("listed");
         store.delete(vec![key("p/1"), key("p/2")]).await.expect("deleted");
         server.fault("error503");
-        assert!(matches!(store.get(&key("p/3"), 0..1).await, Err(StoreError::Retry { .. })));
+        assert!(matches!(store.get(&key("p/3"), 0..1).await, Err(StoreError::Transient { .. })));
         server.fault("none");
     });
     let (counts, ledger) = (store.counters().counts(), server.ledger());
@@ -277,13 +277,13 @@ fn request_to_hung_server_times_out_and_client_recovers() {
         let hung = store.get(&key("p/a"), 0..5).await;
         assert!(matches!(hung, Err(StoreError::Unknown { .. })), "{hung:?}");
         for verb in [Verb::Put, Verb::Get] {
-            assert_eq!(store.counters().counts().of(verb, StatusClass::Unanswered), 1, "{verb:?}");
+            assert_eq!(store.counters().counts().of(verb, StatusClass::NoResponse), 1, "{verb:?}");
         }
         server.fault("none");
         assert_eq!(store.get(&key("p/a"), 0..5).await.expect("read"), Bytes::from_static(&[0; 5]));
         // The timed-out PUT may or may not have been applied.
         let again = store.put(put("p/b", &parts(), CreateOnly::Yes)).await;
-        assert!(matches!(again, Ok(()) | Err(StoreError::Exists)), "{again:?}");
+        assert!(matches!(again, Ok(()) | Err(StoreError::AlreadyExists)), "{again:?}");
     });
 }
 
@@ -296,7 +296,7 @@ fn put_with_lost_response_is_applied() {
         let lost = store.put(put("p/a", &parts(), CreateOnly::Yes)).await;
         assert!(matches!(lost, Err(StoreError::Unknown { .. })), "{lost:?}");
         server.fault("none");
-        assert_eq!(store.put(put("p/a", &parts(), CreateOnly::Yes)).await, Err(StoreError::Exists));
+        assert_eq!(store.put(put("p/a", &parts(), CreateOnly::Yes)).await, Err(StoreError::AlreadyExists));
     });
 }
 
@@ -307,7 +307,7 @@ fn corruption_fault_flips_one_bit_in_every_third_get() {
     wait(async {
         store.put(put("p/a", &parts(), CreateOnly::Yes)).await.expect("created");
         let right = store.get(&key("p/a"), 0..1000).await.expect("read");
-        server.fault("spoil-get");
+        server.fault("corrupt-get");
         let mut places = std::collections::BTreeSet::new();
         for read in 1..=30 {
             let bytes = store.get(&key("p/a"), 0..1000).await.expect("read");
@@ -337,19 +337,19 @@ fn corruption_fault_flips_one_bit_in_every_third_get() {
 #[test]
 fn wrong_secret_or_bucket_is_rejected_not_missing() {
     let server = Server::new();
-    let mut settings = server.settings();
-    settings.credentials.as_mut().expect("keys are given").secret_key = "wrong".to_owned();
-    let store = s3::open(&settings).expect("threads start");
-    let refused = wait(store.get(&key("p/a"), 0..1));
+    let mut config = server.config();
+    config.credentials.as_mut().expect("keys are given").secret_key = "wrong".to_owned();
+    let store = s3::open(&config).expect("threads start");
+    let result = wait(store.get(&key("p/a"), 0..1));
     assert!(
-        matches!(&refused, Err(StoreError::Refused { why }) if why.contains("SignatureDoesNotMatch")),
-        "{refused:?}"
+        matches!(&result, Err(StoreError::Rejected { reason: why }) if why.contains("SignatureDoesNotMatch")),
+        "{result:?}"
     );
-    let mut settings = server.settings();
-    settings.url.bucket = "another-bucket".to_owned();
-    let store = s3::open(&settings).expect("threads start");
-    let refused = wait(store.get(&key("p/a"), 0..1));
-    assert!(matches!(&refused, Err(StoreError::Refused { why }) if why.contains("NoSuchBucket")), "{refused:?}");
+    let mut config = server.config();
+    config.url.bucket = "another-bucket".to_owned();
+    let store = s3::open(&config).expect("threads start");
+    let result = wait(store.get(&key("p/a"), 0..1));
+    assert!(matches!(&result, Err(StoreError::Rejected { reason: why }) if why.contains("NoSuchBucket")), "{result:?}");
 }
 
 #[test]
@@ -360,7 +360,7 @@ fn unreachable_server_yields_unknown_outcome() {
     server.bucket = None;
     let gone = wait(store.get(&key("p/a"), 0..1));
     assert!(matches!(gone, Err(StoreError::Unknown { .. })), "{gone:?}");
-    assert_eq!(store.counters().counts().of(Verb::Get, StatusClass::Unanswered), 1);
+    assert_eq!(store.counters().counts().of(Verb::Get, StatusClass::NoResponse), 1);
 }
 
 #[test]
@@ -417,12 +417,12 @@ fn express_session_survives_server_restart() {
 #[test]
 fn wrong_secret_fails_session_creation_and_sends_no_put() {
     let server = Server::new();
-    let mut settings = server.express();
-    settings.credentials.as_mut().expect("keys are given").secret_key = "wrong".to_owned();
-    let store = s3::open(&settings).expect("threads start");
-    let refused = wait(store.put(put("p/a", &parts(), CreateOnly::Yes)));
-    let is_told = |why: &str| why.contains("SignatureDoesNotMatch") && why.contains("AWS_SECRET_ACCESS_KEY");
-    assert!(matches!(&refused, Err(StoreError::Refused { why }) if is_told(why)), "{refused:?}");
+    let mut config = server.express();
+    config.credentials.as_mut().expect("keys are given").secret_key = "wrong".to_owned();
+    let store = s3::open(&config).expect("threads start");
+    let result = wait(store.put(put("p/a", &parts(), CreateOnly::Yes)));
+    let has_details = |why: &str| why.contains("SignatureDoesNotMatch") && why.contains("AWS_SECRET_ACCESS_KEY");
+    assert!(matches!(&result, Err(StoreError::Rejected { reason: why }) if has_details(why)), "{result:?}");
     assert_eq!(store.counters().counts().attempts(Verb::Put), 0);
     assert_eq!(server.ledger()["put"], json!({}));
 }

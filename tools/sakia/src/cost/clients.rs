@@ -12,38 +12,38 @@ use sakia_protocol::messages::describe_groups::DescribeGroupsRequest;
 use sakia_remote::cost::GIB;
 use serde_json::{Value, json};
 
-use super::page;
-use crate::Asking;
-use crate::failure::Failure;
-use crate::group::on_each_broker;
+use super::scrape;
+use crate::ConnectionArgs;
+use crate::error::CliError;
+use crate::group::for_each_broker;
 use crate::output::{print, row, table};
 
 const REQUESTS: &str = "kafka_server_remote_fetch_requests_total";
 
 /// Arguments of `sakia cost clients`.
 #[derive(Args)]
-pub(crate) struct ClientsArguments {
+pub(crate) struct ClientsArgs {
     /// Metrics URL of a broker; repeat for each broker
-    #[arg(long, default_values = page::OF_DEV, value_name = "URL")]
+    #[arg(long, default_values = scrape::DEV_URLS, value_name = "URL")]
     metrics: Vec<String>,
     /// Show one row per consumer group instead of per client and topic. A client that has left its group is attributed
     /// to it only if the client id contains the group, as Java's default ids do (consumer-GROUP-1)
     #[arg(long)]
     by_group: bool,
     #[command(flatten)]
-    asking: Asking,
+    connection: ConnectionArgs,
 }
 
 /// The tiered storage usage of one row.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
-struct Sums {
+struct Usage {
     requests: f64,
     errors: f64,
     bytes: f64,
     dollars: f64,
 }
 
-impl Sums {
+impl Usage {
     fn add(&mut self, other: &Self) {
         self.requests += other.requests;
         self.errors += other.errors;
@@ -52,7 +52,7 @@ impl Sums {
     }
 
     /// Returns the field that a metric family contributes to, if any.
-    fn counted_by(&mut self, family: &str) -> Option<&mut f64> {
+    fn field_for(&mut self, family: &str) -> Option<&mut f64> {
         match family {
             REQUESTS => Some(&mut self.requests),
             "kafka_server_remote_fetch_errors_total" => Some(&mut self.errors),
@@ -64,10 +64,10 @@ impl Sums {
 }
 
 /// A client id and a topic.
-type Reader = (String, String);
+type ClientTopic = (String, String);
 
 /// The key of a row: groups, client id and topic.
-type Name = [String; 3];
+type RowKey = [String; 3];
 
 /// The label of the row for clients without a group, with `--by-group`.
 const NO_GROUP: &str = "clients without a group";
@@ -81,23 +81,23 @@ struct Groups {
     /// All groups, including empty ones.
     names: BTreeSet<String>,
     /// The groups of each client id. Ids are sanitized like metric labels.
-    of_members: BTreeMap<String, BTreeSet<String>>,
+    by_client_id: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl Groups {
-    fn ask(asking: &Asking) -> Result<Self, Failure> {
+    fn describe(connection: &ConnectionArgs) -> Result<Self, CliError> {
         let mut found = Self::default();
-        on_each_broker(asking, |client, _, listed| {
+        for_each_broker(connection, |client, _, listed| {
             let groups: Vec<String> = listed.into_iter().map(|group| group.group_id).collect();
             if groups.is_empty() {
                 return Ok(());
             }
             found.names.extend(groups.iter().cloned());
-            let described = client.ask(&DescribeGroupsRequest { groups, ..Default::default() })?;
+            let described = client.call(&DescribeGroupsRequest { groups, ..Default::default() })?;
             for group in described.groups {
                 for member in group.members {
                     let name = label_value(Some(member.client_id.as_bytes())).into_owned();
-                    found.of_members.entry(name).or_default().insert(group.group_id.clone());
+                    found.by_client_id.entry(name).or_default().insert(group.group_id.clone());
                 }
             }
             Ok(())
@@ -107,8 +107,8 @@ impl Groups {
 
     /// Returns the group of a client, or an empty string if it is unknown. A client id that several groups use is
     /// attributed to all of them jointly.
-    fn of(&self, client: &str) -> String {
-        if let Some(groups) = self.of_members.get(client) {
+    fn group_of(&self, client: &str) -> String {
+        if let Some(groups) = self.by_client_id.get(client) {
             return groups.iter().cloned().collect::<Vec<_>>().join(", ");
         }
         let Some(rest) = client.strip_prefix(JAVA_PREFIX) else { return String::new() };
@@ -118,31 +118,31 @@ impl Groups {
     }
 }
 
-pub(crate) fn run(arguments: &ClientsArguments) -> Result<(), Failure> {
+pub(crate) fn run(args: &ClientsArgs) -> Result<(), CliError> {
     let mut read = BTreeMap::new();
-    for url in &arguments.metrics {
-        let page = page::read(url)?;
+    for url in &args.metrics {
+        let page = scrape::read(url)?;
         if !page.contains(REQUESTS) {
-            let why = "has no per-client metrics: set remote.log.metrics.cost.attribution.enabled=true";
-            return Err(Failure::refused(format!("{url} {why}")));
+            let reason = "has no per-client metrics: set remote.log.metrics.cost.attribution.enabled=true";
+            return Err(CliError::invalid(format!("{url} {reason}")));
         }
         add(&mut read, &page);
     }
-    let rows = by_price(read, &Groups::ask(&arguments.asking)?, arguments.by_group);
-    let mut total = Sums::default();
+    let rows = rows_by_cost(read, &Groups::describe(&args.connection)?, args.by_group);
+    let mut total = Usage::default();
     rows.iter().for_each(|(_, sums)| total.add(sums));
-    let brokers = arguments.asking.connect()?.metadata(None)?.brokers.len();
-    let left_out = brokers.saturating_sub(arguments.metrics.len());
-    let readers: Vec<Value> = rows.iter().map(value_of).collect();
+    let brokers = args.connection.connect()?.metadata(None)?.brokers.len();
+    let left_out = brokers.saturating_sub(args.metrics.len());
+    let readers: Vec<Value> = rows.iter().map(to_json).collect();
     let value = json!({ "readers": readers, "total_dollars": total.dollars, "brokers_left_out": left_out });
-    let lack = format!("{left_out} of {brokers} brokers are not included: pass the URL of each with --metrics\n");
-    print(arguments.asking.shown.form(), &value, || text_of(&rows, &total) + if left_out > 0 { &lack } else { "" })
+    let warning = format!("{left_out} of {brokers} brokers are not included: pass the URL of each with --metrics\n");
+    print(args.connection.output.format(), &value, || to_text(&rows, &total) + if left_out > 0 { &warning } else { "" })
 }
 
-fn add(read: &mut BTreeMap<Reader, Sums>, page: &str) {
-    for sample in page::samples(page) {
-        let mut one = Sums::default();
-        if let Some(count) = one.counted_by(sample.family) {
+fn add(read: &mut BTreeMap<ClientTopic, Usage>, page: &str) {
+    for sample in scrape::samples(page) {
+        let mut one = Usage::default();
+        if let Some(count) = one.field_for(sample.family) {
             *count = sample.value;
             let reader = (sample.label("client_id").to_owned(), sample.label("topic").to_owned());
             read.entry(reader).or_default().add(&one);
@@ -150,10 +150,10 @@ fn add(read: &mut BTreeMap<Reader, Sums>, page: &str) {
     }
 }
 
-fn by_price(read: BTreeMap<Reader, Sums>, groups: &Groups, by_group: bool) -> Vec<(Name, Sums)> {
-    let mut rows: BTreeMap<Name, Sums> = BTreeMap::new();
+fn rows_by_cost(read: BTreeMap<ClientTopic, Usage>, groups: &Groups, by_group: bool) -> Vec<(RowKey, Usage)> {
+    let mut rows: BTreeMap<RowKey, Usage> = BTreeMap::new();
     for ((client, topic), sums) in read {
-        let group = groups.of(&client);
+        let group = groups.group_of(&client);
         let name = if by_group { [group, String::new(), String::new()] } else { [group, client, topic] };
         rows.entry(name).or_default().add(&sums);
     }
@@ -162,7 +162,7 @@ fn by_price(read: BTreeMap<Reader, Sums>, groups: &Groups, by_group: bool) -> Ve
     rows
 }
 
-fn value_of(([group, client, topic], sums): &(Name, Sums)) -> Value {
+fn to_json(([group, client, topic], sums): &(RowKey, Usage)) -> Value {
     json!({
         "groups": group,
         "client_id": client,
@@ -174,13 +174,13 @@ fn value_of(([group, client, topic], sums): &(Name, Sums)) -> Value {
     })
 }
 
-fn text_of(rows: &[(Name, Sums)], total: &Sums) -> String {
+fn to_text(rows: &[(RowKey, Usage)], total: &Usage) -> String {
     let titles = ["requests", "errors", "GiB", "dollars"].map(|title| format!("{title:>12}"));
-    let cells = |[group, client, topic]: [&str; 3], sums: &Sums| {
-        let shown = |text: &str| if text.is_empty() { "–".to_owned() } else { text.escape_debug().to_string() };
+    let cells = |[group, client, topic]: [&str; 3], sums: &Usage| {
+        let display = |text: &str| if text.is_empty() { "–".to_owned() } else { text.escape_debug().to_string() };
         let (requests, errors) = (format!("{:>12.0}", sums.requests), format!("{:>12.0}", sums.errors));
         let (gib, dollars) = (format!("{:>12.3}", sums.bytes / GIB), format!("{:>12.6}", sums.dollars));
-        row([&shown(group), &shown(client), &shown(topic), &requests, &errors, &gib, &dollars])
+        row([&display(group), &display(client), &display(topic), &requests, &errors, &gib, &dollars])
     };
     let mut lines = vec![row([&"group", &"client", &"topic", &titles[0], &titles[1], &titles[2], &titles[3]])];
     lines.extend(rows.iter().map(|(name, sums)| match name.each_ref().map(String::as_str) {
@@ -207,15 +207,15 @@ mod tests {
         let mut read = BTreeMap::new();
         add(&mut read, page);
         add(&mut read, page);
-        let of_members = BTreeMap::from([("a".to_owned(), ["one", "two"].map(str::to_owned).into())]);
-        let groups = Groups { of_members, ..Groups::default() };
+        let by_client_id = BTreeMap::from([("a".to_owned(), ["one", "two"].map(str::to_owned).into())]);
+        let groups = Groups { by_client_id, ..Groups::default() };
         let name = |names: [&str; 3]| names.map(str::to_owned);
-        let rows = by_price(read.clone(), &groups, false);
+        let rows = rows_by_cost(read.clone(), &groups, false);
         let dollars: Vec<_> = rows.iter().map(|(name, sums)| (name.clone(), sums.dollars)).collect();
         let expected = [(["one, two", "a", "y"], 4.0), (["", "b", "x"], 2.0), (["one, two", "a", "x"], 1.0)];
         assert_eq!(dollars, expected.map(|(names, dollars)| (name(names), dollars)));
         assert_eq!((rows[1].1.errors, rows[2].1.requests), (4.0, 6.0));
-        let grouped = by_price(read, &groups, true);
+        let grouped = rows_by_cost(read, &groups, true);
         assert_eq!(
             grouped.iter().map(|(name, sums)| (name[0].as_str(), sums.dollars)).collect::<Vec<_>>(),
             [("one, two", 5.0), ("", 2.0)]
@@ -226,14 +226,14 @@ mod tests {
     fn departed_client_is_attributed_by_its_id_or_to_no_group() {
         let groups = Groups {
             names: ["a", "a-b", "c"].map(str::to_owned).into(),
-            of_members: BTreeMap::from([("consumer-a-1".to_owned(), ["c".to_owned()].into())]),
+            by_client_id: BTreeMap::from([("consumer-a-1".to_owned(), ["c".to_owned()].into())]),
         };
         let named = ["consumer-a-1", "consumer-a-2", "consumer-a-b-1", "consumer-gone-1", "consumer-a", "a-1"];
-        assert_eq!(named.map(|client| groups.of(client)), ["c", "a", "a-b", "", "", ""]);
-        let one = Sums { dollars: 1.0, ..Sums::default() };
+        assert_eq!(named.map(|client| groups.group_of(client)), ["c", "a", "a-b", "", "", ""]);
+        let one = Usage { dollars: 1.0, ..Usage::default() };
         let read = named.map(|client| ((client.to_owned(), "x".to_owned()), one)).into();
-        let rows = by_price(read, &groups, true);
-        let text = text_of(&rows, &one);
+        let rows = rows_by_cost(read, &groups, true);
+        let text = to_text(&rows, &one);
         assert!(
             text.lines().nth(1).is_some_and(|line| line.starts_with(NO_GROUP) && line.ends_with("3.000000")),
             "{text}"

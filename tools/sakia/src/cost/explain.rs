@@ -11,9 +11,9 @@ use clap::Args;
 use sakia_remote::cost::GIB;
 use serde_json::{Value, json};
 
-use super::page;
-use crate::Shown;
-use crate::failure::Failure;
+use super::scrape;
+use crate::OutputArgs;
+use crate::error::CliError;
 use crate::output::{print, row, table};
 
 const HOUR: f64 = 3600.0;
@@ -21,15 +21,15 @@ const MONTH_HOURS: f64 = 720.0;
 
 /// Arguments of `sakia cost explain`.
 #[derive(Args)]
-pub(crate) struct ExplainArguments {
+pub(crate) struct ExplainArgs {
     /// Metrics URL of a broker; repeat for each broker
-    #[arg(long, default_values = page::OF_DEV, value_name = "URL")]
+    #[arg(long, default_values = scrape::DEV_URLS, value_name = "URL")]
     metrics: Vec<String>,
     /// Seconds between the two scrapes; use more for a fluctuating load
     #[arg(long, default_value = "10", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
     #[command(flatten)]
-    shown: Shown,
+    output: OutputArgs,
 }
 
 /// The column that a metric family contributes to.
@@ -41,7 +41,7 @@ enum Column {
 }
 
 /// The metric families whose first label is the cause.
-const COUNTED: [(&str, Column); 9] = [
+const FAMILIES: [(&str, Column); 9] = [
     ("kafka_server_remote_wal_put_requests_total", Column::Requests),
     ("kafka_server_remote_wal_get_requests_total", Column::Requests),
     ("sakia_wal_head_requests_total", Column::Requests),
@@ -57,13 +57,13 @@ const PRICES: &str = "sakia_cost_prices";
 
 /// The usage of one cause.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
-struct Sums {
+struct CauseUsage {
     requests: f64,
     bytes: f64,
     dollars: f64,
 }
 
-impl Sums {
+impl CauseUsage {
     fn column(&mut self, column: Column) -> &mut f64 {
         match column {
             Column::Requests => &mut self.requests,
@@ -92,30 +92,30 @@ impl Sums {
 
 /// The cumulative usage of one broker.
 #[derive(Clone, PartialEq, Default, Debug)]
-struct Used {
-    causes: BTreeMap<String, Sums>,
+struct BrokerUsage {
+    causes: BTreeMap<String, CauseUsage>,
     prices: BTreeSet<String>,
 }
 
-impl Used {
+impl BrokerUsage {
     /// Adds the samples of a scrape in the Prometheus text format.
     fn add(&mut self, page: &str) {
-        for sample in page::samples(page) {
+        for sample in scrape::samples(page) {
             let Some((_, cause)) = sample.labels.first() else { continue };
             if sample.family == PRICES {
                 self.prices.insert(cause.to_string());
             }
-            if let Some((_, column)) = COUNTED.iter().find(|(family, _)| *family == sample.family) {
+            if let Some((_, column)) = FAMILIES.iter().find(|(family, _)| *family == sample.family) {
                 *self.causes.entry(cause.to_string()).or_default().column(*column) += sample.value;
             }
         }
     }
 
-    fn read(url: &str) -> Result<Self, Failure> {
-        let page = page::read(url)?;
+    fn read(url: &str) -> Result<Self, CliError> {
+        let page = scrape::read(url)?;
         if !page.contains(PRICES) {
-            let why = "has no cost metrics: it is not a broker, or remote.log.wal.storage.system.enable is not set";
-            return Err(Failure::refused(format!("{url} {why}")));
+            let reason = "has no cost metrics: it is not a broker, or remote.log.wal.storage.system.enable is not set";
+            return Err(CliError::invalid(format!("{url} {reason}")));
         }
         let mut used = Self::default();
         used.add(&page);
@@ -125,8 +125,8 @@ impl Used {
 
 /// Returns the hourly usage of all brokers, most expensive cause first. Returns `None` if a broker restarted between
 /// the scrapes, which the sum over all brokers would hide.
-fn rates(before: &[Used], after: &[Used], seconds: f64) -> Option<Vec<(String, Sums)>> {
-    let mut rates: BTreeMap<String, Sums> = BTreeMap::new();
+fn rates(before: &[BrokerUsage], after: &[BrokerUsage], seconds: f64) -> Option<Vec<(String, CauseUsage)>> {
+    let mut rates: BTreeMap<String, CauseUsage> = BTreeMap::new();
     for (before, after) in before.iter().zip(after) {
         for (cause, sums) in &after.causes {
             let rate = sums.per_hour(&before.causes.get(cause).copied().unwrap_or_default(), seconds)?;
@@ -138,28 +138,28 @@ fn rates(before: &[Used], after: &[Used], seconds: f64) -> Option<Vec<(String, S
     Some(rates)
 }
 
-pub(crate) fn run(arguments: &ExplainArguments) -> Result<(), Failure> {
-    let began = Instant::now();
-    let look = || arguments.metrics.iter().map(|url| Used::read(url)).collect::<Result<Vec<_>, _>>();
-    let before = look()?;
-    thread::sleep(Duration::from_secs(arguments.seconds));
-    let seconds = began.elapsed().as_secs_f64();
-    let after = look()?;
+pub(crate) fn run(args: &ExplainArgs) -> Result<(), CliError> {
+    let started = Instant::now();
+    let scrape = || args.metrics.iter().map(|url| BrokerUsage::read(url)).collect::<Result<Vec<_>, _>>();
+    let before = scrape()?;
+    thread::sleep(Duration::from_secs(args.seconds));
+    let seconds = started.elapsed().as_secs_f64();
+    let after = scrape()?;
     let rates = rates(&before, &after, seconds);
-    let mut rates = rates.ok_or_else(|| Failure::failed("a broker restarted during the measurement; try again"))?;
+    let mut rates = rates.ok_or_else(|| CliError::failed("a broker restarted during the measurement; try again"))?;
     let prices: BTreeSet<String> = after.into_iter().flat_map(|used| used.prices).collect();
-    let mut total = Sums::default();
+    let mut total = CauseUsage::default();
     rates.iter().for_each(|(_, rate)| total.add(rate));
     rates.push(("total".to_owned(), total));
     let value = json!({
         "seconds": seconds,
-        "rates": rates.iter().map(|(cause, rate)| value_of(cause, rate)).collect::<Vec<Value>>(),
+        "rates": rates.iter().map(|(cause, rate)| to_json(cause, rate)).collect::<Vec<Value>>(),
         "prices": prices,
     });
-    print(arguments.shown.form(), &value, || text_of(&rates, &prices))
+    print(args.output.format(), &value, || to_text(&rates, &prices))
 }
 
-fn value_of(cause: &str, rate: &Sums) -> Value {
+fn to_json(cause: &str, rate: &CauseUsage) -> Value {
     json!({
         "cause": cause,
         "requests_per_hour": rate.requests,
@@ -169,31 +169,31 @@ fn value_of(cause: &str, rate: &Sums) -> Value {
     })
 }
 
-fn text_of(rates: &[(String, Sums)], prices: &BTreeSet<String>) -> String {
+fn to_text(rates: &[(String, CauseUsage)], prices: &BTreeSet<String>) -> String {
     let titles = ["requests/hour", "GiB/hour", "dollars/hour", "dollars/month"].map(|title| format!("{title:>13}"));
     let mut rows = vec![row([&"cause", &titles[0], &titles[1], &titles[2], &titles[3], &"description"])];
     rows.extend(rates.iter().map(|(cause, rate)| {
         let requests = format!("{:>13.0}", rate.requests);
         let gib = format!("{:>13.3}", rate.bytes / GIB);
         let (hour, month) = (format!("{:>13.4}", rate.dollars), format!("{:>13.2}", rate.dollars * MONTH_HOURS));
-        row([cause, &requests, &gib, &hour, &month, &meaning(cause)])
+        row([cause, &requests, &gib, &hour, &month, &description(cause)])
     }));
     let prices = prices.iter().map(String::as_str).collect::<Vec<_>>().join("; ");
     format!("{}prices: {prices}\n", table(&rows))
 }
 
-fn meaning(cause: &str) -> &'static str {
+fn description(cause: &str) -> &'static str {
     match cause {
         "wal" => "uploading WAL objects",
         "follower" => "followers downloading WAL objects",
-        "search" => "recovering missing records from the remote WAL after a restart or failover",
+        "recovery" => "recovering missing records from the remote WAL after a restart or failover",
         "probe" => "checking the bucket at startup",
-        "sweep" => "listing and deleting expired WAL objects",
+        "gc" => "listing and deleting expired WAL objects",
         "warm" => "keeping connections to the bucket open",
         "tier" => "uploading and deleting segments in tiered storage",
         "tier_read" => "reading records from tiered storage",
-        "kept" => "storing WAL objects",
-        "tier_kept" => "storing segments in tiered storage",
+        "wal_storage" => "storing WAL objects",
+        "tiered_storage" => "storing segments in tiered storage",
         "control" => "cross-zone replica fetches, excluding records",
         "records" => "cross-zone direct replication: fallback, and topics without the remote WAL",
         _ => "",
@@ -216,8 +216,8 @@ mod tests {
         sakia_cost_dollars_total{cause=\"control\"} 2\n\
         sakia_cost_dollars_total{cause=\"wal\"} 1.5\n";
 
-    fn used(page: &str) -> Used {
-        let mut used = Used::default();
+    fn used(page: &str) -> BrokerUsage {
+        let mut used = BrokerUsage::default();
         used.add(page);
         used
     }
@@ -227,8 +227,8 @@ mod tests {
         let (before, after) = ([BEFORE, BEFORE].map(used), [AFTER, AFTER].map(used));
         assert_eq!(before[0].prices, BTreeSet::from(["a list, 2025-04".to_owned()]));
         let expected = [
-            ("control".to_owned(), Sums { requests: 0.0, bytes: 200.0, dollars: 4.0 }),
-            ("wal".to_owned(), Sums { requests: 20.0, bytes: 0.0, dollars: 2.0 }),
+            ("control".to_owned(), CauseUsage { requests: 0.0, bytes: 200.0, dollars: 4.0 }),
+            ("wal".to_owned(), CauseUsage { requests: 20.0, bytes: 0.0, dollars: 2.0 }),
         ];
         assert_eq!(rates(&before, &after, 3600.0).expect("no counter was reset"), expected);
         assert_eq!(rates(&after, &before, 3600.0), None, "the counters decreased");
@@ -243,16 +243,16 @@ mod tests {
 
     #[test]
     fn every_cost_cause_has_a_description() {
-        use sakia_remote::cost::{Cause, S3_STANDARD, Usage};
+        use sakia_remote::cost::{CostCategory, S3_STANDARD, Usage};
         let usage = Usage {
             requests: Default::default(),
             retention: Duration::from_secs(1),
-            confirming: Default::default(),
+            sequenced: Default::default(),
             control_bytes: 0,
             record_bytes: 0,
         };
-        let causes = S3_STANDARD.bill(&usage).into_iter().chain(S3_STANDARD.tier_bill(&usage.requests, 0.0));
+        let causes = S3_STANDARD.costs(&usage).into_iter().chain(S3_STANDARD.tiered_costs(&usage.requests, 0.0));
         let causes: Vec<_> = causes.collect();
-        assert!(causes.iter().all(|(cause, _): &(Cause, f64)| !meaning(cause.name()).is_empty()));
+        assert!(causes.iter().all(|(cause, _): &(CostCategory, f64)| !description(cause.name()).is_empty()));
     }
 }

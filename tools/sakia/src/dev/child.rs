@@ -10,35 +10,35 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-use super::DevArguments;
-use super::layout::{ACCESS_KEY, Layout, Member, SECRET_KEY};
-use crate::failure::Failure;
+use super::DevArgs;
+use super::layout::{ACCESS_KEY, ClusterProcess, Layout, SECRET_KEY};
+use crate::error::CliError;
 use crate::properties;
 
 /// The number of bytes read from the end of a log when its process fails to start.
 const TAIL_BYTES: u64 = 2000;
 
 pub(super) struct Process {
-    pub(super) member: Member,
+    pub(super) member: ClusterProcess,
     child: Child,
     /// The exit status, once the process has exited.
-    ended: Option<ExitStatus>,
+    exit_status: Option<ExitStatus>,
 }
 
 impl Process {
-    pub(super) fn start(member: Member, layout: &Layout, arguments: &DevArguments) -> Result<Self, Failure> {
+    pub(super) fn start(member: ClusterProcess, layout: &Layout, args: &DevArgs) -> Result<Self, CliError> {
         let name = member.name();
-        let failed = |error: std::io::Error| Failure::failed(format!("cannot start {name}: {error}"));
+        let failed = |error: std::io::Error| CliError::failed(format!("cannot start {name}: {error}"));
         let log = OpenOptions::new().create(true).append(true).open(layout.log_file(member)).map_err(failed)?;
         let mut command = Command::new(std::env::current_exe().map_err(failed)?);
         match member {
-            Member::Bucket => {
+            ClusterProcess::Bucket => {
                 // Use a subdirectory, because the given directory may contain other files.
-                let folder = arguments.bucket_data.as_ref().map(|named| named.join("sakia-bucket"));
-                command.arg("bucket").arg("--data").arg(folder.unwrap_or_else(|| layout.folder(member)));
+                let dir = args.bucket_data.as_ref().map(|named| named.join("sakia-bucket"));
+                command.arg("bucket").arg("--data").arg(dir.unwrap_or_else(|| layout.dir(member)));
                 command.args(["--port", &layout.port(member).to_string()]);
-                command.args(["--put-latency", &arguments.put_latency.to_string()]);
-                command.args(["--get-latency", &arguments.get_latency.to_string()]);
+                command.args(["--put-latency", &args.put_latency.to_string()]);
+                command.args(["--get-latency", &args.get_latency.to_string()]);
             }
             _ => {
                 command.arg("server").arg("--config").arg(layout.properties_file(member));
@@ -49,7 +49,7 @@ impl Process {
         // them.
         for (variable, _) in std::env::vars_os() {
             let text = variable.to_string_lossy();
-            if (text.starts_with("KAFKA_") || text.starts_with("SAKIA_")) && properties::is_setting(&text) {
+            if (text.starts_with("KAFKA_") || text.starts_with("SAKIA_")) && properties::is_config(&text) {
                 command.env_remove(&variable);
             }
         }
@@ -57,7 +57,7 @@ impl Process {
         command.env_remove("AWS_SESSION_TOKEN");
         command.stdin(Stdio::piped()).stdout(log.try_clone().map_err(failed)?).stderr(log).process_group(0);
         let child = command.spawn().map_err(failed)?;
-        Ok(Self { member, child, ended: None })
+        Ok(Self { member, child, exit_status: None })
     }
 
     pub(super) fn id(&self) -> u32 {
@@ -65,30 +65,30 @@ impl Process {
     }
 
     /// Returns the exit status the first time that the process is found to have exited.
-    pub(super) fn newly_ended(&mut self) -> Option<ExitStatus> {
-        if self.ended.is_some() {
+    pub(super) fn poll_exit(&mut self) -> Option<ExitStatus> {
+        if self.exit_status.is_some() {
             return None;
         }
-        self.ended = self.child.try_wait().unwrap_or(None);
-        self.ended
+        self.exit_status = self.child.try_wait().unwrap_or(None);
+        self.exit_status
     }
 
-    pub(super) fn has_ended(&mut self) -> bool {
-        let _ = self.newly_ended();
-        self.ended.is_some()
+    pub(super) fn has_exited(&mut self) -> bool {
+        let _ = self.poll_exit();
+        self.exit_status.is_some()
     }
 
     /// Requests a clean shutdown without waiting for it.
-    pub(super) fn ask_to_stop(&mut self) {
+    pub(super) fn request_shutdown(&mut self) {
         drop(self.child.stdin.take());
     }
 
     /// Sends SIGKILL and waits for the process to exit.
     pub(super) fn kill(&mut self) {
-        if !self.has_ended() {
+        if !self.has_exited() {
             // An error means that the process has just exited on its own.
             let _ = self.child.kill();
-            self.ended = self.child.wait().ok();
+            self.exit_status = self.child.wait().ok();
         }
     }
 }

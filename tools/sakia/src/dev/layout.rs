@@ -11,7 +11,7 @@
 
 use std::path::PathBuf;
 
-use crate::client::Bootstrap;
+use crate::client::BrokerAddress;
 use crate::properties::Properties;
 
 pub(super) const ACCESS_KEY: &str = "sakia";
@@ -22,13 +22,13 @@ pub(super) const PORT_SPAN: u16 = 844;
 
 /// A process of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Member {
+pub(super) enum ClusterProcess {
     Bucket,
     Controller,
     Broker(u16),
 }
 
-impl Member {
+impl ClusterProcess {
     /// All processes in startup order. They stop in reverse order.
     pub(super) const ALL: [Self; 4] = [Self::Bucket, Self::Controller, Self::Broker(1), Self::Broker(2)];
 
@@ -90,23 +90,23 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    pub(super) fn port(&self, member: Member) -> u16 {
+    pub(super) fn port(&self, member: ClusterProcess) -> u16 {
         self.port_base + member.port()
     }
 
-    pub(super) fn http_port(&self, member: Member) -> Option<u16> {
+    pub(super) fn http_port(&self, member: ClusterProcess) -> Option<u16> {
         member.http_port().map(|port| self.port_base + port)
     }
 
-    pub(super) fn address(&self, member: Member) -> Bootstrap {
-        Bootstrap::new("127.0.0.1", self.port(member))
+    pub(super) fn address(&self, member: ClusterProcess) -> BrokerAddress {
+        BrokerAddress::new("127.0.0.1", self.port(member))
     }
 
-    pub(super) fn folder(&self, member: Member) -> PathBuf {
+    pub(super) fn dir(&self, member: ClusterProcess) -> PathBuf {
         self.data.join(member.file_name())
     }
 
-    pub(super) fn properties_file(&self, member: Member) -> PathBuf {
+    pub(super) fn properties_file(&self, member: ClusterProcess) -> PathBuf {
         self.data.join(format!("{}.properties", member.file_name()))
     }
 
@@ -114,7 +114,7 @@ impl Layout {
         self.data.join("logs")
     }
 
-    pub(super) fn log_file(&self, member: Member) -> PathBuf {
+    pub(super) fn log_file(&self, member: ClusterProcess) -> PathBuf {
         self.logs().join(format!("{}.log", member.file_name()))
     }
 
@@ -123,16 +123,16 @@ impl Layout {
     }
 
     pub(super) fn storage_url(&self) -> String {
-        let port = self.port(Member::Bucket);
+        let port = self.port(ClusterProcess::Bucket);
         format!("s3://sakia-wal/dev?endpoint=http://127.0.0.1:{port}&region=us-east-1&path-style=true")
     }
 
     /// Returns the config of a broker or controller. The bucket has none.
-    pub(super) fn properties(&self, member: Member) -> Option<Properties> {
+    pub(super) fn properties(&self, member: ClusterProcess) -> Option<Properties> {
         let node = member.node()?;
         let port = self.port(member);
         let (role, listener) = match member {
-            Member::Controller => ("controller", format!("CONTROLLER://127.0.0.1:{port}")),
+            ClusterProcess::Controller => ("controller", format!("CONTROLLER://127.0.0.1:{port}")),
             _ => ("broker", format!("PLAINTEXT://127.0.0.1:{port}")),
         };
         let mut properties = self.cluster_properties();
@@ -141,7 +141,7 @@ impl Layout {
             ("node.id", node.to_string()),
             ("broker.rack", member.zone().expect("every node has a zone")),
             ("listeners", listener),
-            ("log.dirs", self.folder(member).display().to_string()),
+            ("log.dirs", self.dir(member).display().to_string()),
             ("http.port", self.http_port(member).expect("every node has an HTTP port").to_string()),
         ];
         properties.extend(own.map(|(key, value)| (key.to_owned(), value)));
@@ -150,7 +150,7 @@ impl Layout {
 
     /// Returns the configs that all nodes share.
     fn cluster_properties(&self) -> Properties {
-        let voters = format!("3@{}", self.address(Member::Controller));
+        let voters = format!("3@{}", self.address(ClusterProcess::Controller));
         let (url, partitions) = (self.storage_url(), self.partitions.to_string());
         let tier = url.replacen("/dev?", "/dev-tier?", 1);
         let texts: [(&str, &str); 19] = [
@@ -178,10 +178,10 @@ impl Layout {
     }
 
     /// Returns the paths that `--fresh` deletes.
-    pub(super) fn kept_between_runs(&self) -> Vec<PathBuf> {
+    pub(super) fn persistent_paths(&self) -> Vec<PathBuf> {
         let mut paths = vec![self.logs()];
-        for member in Member::ALL {
-            paths.extend([self.folder(member), self.properties_file(member)]);
+        for member in ClusterProcess::ALL {
+            paths.extend([self.dir(member), self.properties_file(member)]);
         }
         paths
     }
@@ -189,7 +189,7 @@ impl Layout {
 
 #[cfg(test)]
 mod tests {
-    use sakia_config::{Role, Settings};
+    use sakia_config::{BrokerConfig, ProcessRole};
 
     use super::*;
 
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn default_ports_are_the_conventional_ones() {
         let layout = layout();
-        let ports = Member::ALL.map(|member| (layout.port(member), layout.http_port(member)));
+        let ports = ClusterProcess::ALL.map(|member| (layout.port(member), layout.http_port(member)));
         assert_eq!(ports, [(9000, None), (9093, Some(9844)), (9092, Some(9644)), (9192, Some(9744))]);
         let highest = ports.into_iter().filter_map(|(_, http)| http).max();
         assert_eq!(highest, Some(PORT_BASE + PORT_SPAN));
@@ -208,20 +208,20 @@ mod tests {
 
     #[test]
     fn generated_configs_are_valid_and_produce_no_warnings() {
-        for member in Member::ALL {
+        for member in ClusterProcess::ALL {
             let Some(properties) = layout().properties(member) else { continue };
-            let (settings, warnings) = Settings::from_properties(&properties).expect("valid");
+            let (config, warnings) = BrokerConfig::from_properties(&properties).expect("valid");
             assert!(warnings.is_empty(), "{warnings:?}");
-            assert_eq!(settings.is(Role::Controller), member == Member::Controller);
-            assert_eq!(settings.rack, member.zone());
-            assert!(settings.wal.enabled && settings.replica.rack_aware);
+            assert_eq!(config.has_role(ProcessRole::Controller), member == ClusterProcess::Controller);
+            assert_eq!(config.rack, member.zone());
+            assert!(config.wal.enabled && config.replica.rack_aware);
         }
     }
 
     #[test]
     fn members_are_found_by_node() {
-        assert_eq!(Member::of_node(2), Some(Member::Broker(2)));
-        assert_eq!(Member::of_node(3), Some(Member::Controller));
-        assert_eq!(Member::of_node(4), None);
+        assert_eq!(ClusterProcess::of_node(2), Some(ClusterProcess::Broker(2)));
+        assert_eq!(ClusterProcess::of_node(3), Some(ClusterProcess::Controller));
+        assert_eq!(ClusterProcess::of_node(4), None);
     }
 }

@@ -4,9 +4,9 @@
 //! waits for that lock in the background. When it acquires the lock, the owner is shutting down, so it stops its own
 //! process too.
 
+mod banner;
 mod child;
-mod folder;
-mod greeting;
+mod data_dir;
 mod layout;
 mod round_trip;
 
@@ -20,29 +20,29 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use clap::Args;
-use sakia_config::Settings;
+use sakia_config::BrokerConfig;
 
 use self::child::Process;
-use self::layout::{Layout, Member, PORT_BASE, PORT_SPAN};
+use self::layout::{ClusterProcess, Layout, PORT_BASE, PORT_SPAN};
 use crate::client::Client;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::{output, properties, stop};
 
 /// The time limit for the cluster to become ready.
-const READY_WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval for polling processes and ports.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time limits for the stages of shutdown. Together they stay below 10 seconds.
-const BROKERS_STOP_WITHIN: Duration = Duration::from_secs(7);
-const OTHERS_STOP_WITHIN: Duration = Duration::from_secs(1);
+const BROKER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(7);
+const OTHER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for detecting a running process. A live local process responds well within it.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time limit for the kernel to release the ports of a killed process.
-const PORTS_FREE_WITHIN: Duration = Duration::from_secs(5);
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Arguments of `sakia dev`.
 #[derive(Args)]
-pub(crate) struct DevArguments {
+pub(crate) struct DevArgs {
     /// Directory for all data, configs and logs
     #[arg(long, default_value = "./sakia-dev-data", value_name = "DIR")]
     data: PathBuf,
@@ -73,79 +73,79 @@ pub(crate) struct DevArguments {
 }
 
 /// Runs the cluster, or one restarted process, until Ctrl-C.
-pub(crate) fn run(arguments: &DevArguments) -> Result<(), Failure> {
-    let data = absolute(&arguments.data)?;
-    let layout = Layout { data, port_base: arguments.port_base, partitions: arguments.partitions };
-    match arguments.restart {
-        Some(node) => restart(node, &layout, arguments),
-        None => whole_cluster(&layout, arguments),
+pub(crate) fn run(args: &DevArgs) -> Result<(), CliError> {
+    let data = absolute(&args.data)?;
+    let layout = Layout { data, port_base: args.port_base, partitions: args.partitions };
+    match args.restart {
+        Some(node) => restart(node, &layout, args),
+        None => run_cluster(&layout, args),
     }
 }
 
-fn absolute(path: &Path) -> Result<PathBuf, Failure> {
-    std::path::absolute(path).map_err(|error| Failure::refused(format!("{}: {error}", path.display())))
+fn absolute(path: &Path) -> Result<PathBuf, CliError> {
+    std::path::absolute(path).map_err(|error| CliError::invalid(format!("{}: {error}", path.display())))
 }
 
 /// An event that ends the main loop.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Word {
+enum StopEvent {
     Stop,
     /// The owner of the data directory is shutting down. Only `--restart` receives this.
-    OwnerEnded,
+    OwnerStopped,
 }
 
-fn whole_cluster(layout: &Layout, arguments: &DevArguments) -> Result<(), Failure> {
-    let files = property_files(layout, &arguments.overrides)?;
-    let lock = folder::take(layout)?;
-    sakia_io::preflight(std::slice::from_ref(&layout.data)).map_err(Failure::preflight)?;
-    Member::ALL
+fn run_cluster(layout: &Layout, args: &DevArgs) -> Result<(), CliError> {
+    let files = property_files(layout, &args.overrides)?;
+    let lock = data_dir::claim(layout)?;
+    sakia_io::preflight(std::slice::from_ref(&layout.data)).map_err(CliError::preflight)?;
+    ClusterProcess::ALL
         .iter()
-        .try_for_each(|member| ports_are_free(layout, *member))
-        .map_err(|why| Failure::refused(format!("{why}; --port-base moves all ports of this cluster")))?;
+        .try_for_each(|member| check_ports_free(layout, *member))
+        .map_err(|error| CliError::invalid(format!("{error}; --port-base moves all ports of this cluster")))?;
     // Delete data last, so that a start that fails its checks loses nothing.
-    if arguments.fresh {
-        folder::start_anew(layout)?;
+    if args.fresh {
+        data_dir::reset(layout)?;
     }
-    fs::create_dir_all(layout.logs()).map_err(Failure::refused)?;
+    fs::create_dir_all(layout.logs()).map_err(CliError::invalid)?;
     for (path, text) in files {
         fs::write(&path, text)
-            .map_err(|error| Failure::refused(format!("cannot write {}: {error}", path.display())))?;
+            .map_err(|error| CliError::invalid(format!("cannot write {}: {error}", path.display())))?;
     }
-    let (heard, words) = mpsc::channel();
-    stop::on_signal(heard, || Word::Stop).map_err(Failure::failed)?;
+    let (sender, events) = mpsc::channel();
+    stop::on_signal(sender, || StopEvent::Stop).map_err(CliError::failed)?;
     output::write("starting a bucket, a controller in az3 and brokers in az1 and az2\n")?;
     let mut processes = Vec::new();
-    let result = live(&mut processes, layout, arguments, &words);
+    let result = start_and_monitor(&mut processes, layout, args, &events);
     // Release the lock now, so that a restarted broker stops while the controller is still running.
     drop(lock);
     let stopped = stop_all(&mut processes, layout);
     result.and(stopped)
 }
 
-fn live(
+fn start_and_monitor(
     processes: &mut Vec<Process>,
     layout: &Layout,
-    arguments: &DevArguments,
-    words: &Receiver<Word>,
-) -> Result<(), Failure> {
-    for member in Member::ALL {
-        processes.push(Process::start(member, layout, arguments)?);
+    args: &DevArgs,
+    events: &Receiver<StopEvent>,
+) -> Result<(), CliError> {
+    for member in ClusterProcess::ALL {
+        processes.push(Process::start(member, layout, args)?);
     }
-    if wait_until_ready(processes, layout, words)? == Ready::Stopped {
+    if wait_until_ready(processes, layout, events)? == Ready::Stopped {
         return Ok(());
     }
     let round_trip = round_trip::measure(&layout.storage_url())?;
-    let pids: Vec<(Member, u32)> = processes.iter().map(|process| (process.member, process.id())).collect();
-    output::write(&greeting::text(layout, &pids, round_trip))?;
-    watch(processes, layout, words)
+    let pids: Vec<(ClusterProcess, u32)> = processes.iter().map(|process| (process.member, process.id())).collect();
+    output::write(&banner::text(layout, &pids, round_trip))?;
+    watch(processes, layout, events)
 }
 
-fn ports_are_free(layout: &Layout, member: Member) -> Result<(), Failure> {
+fn check_ports_free(layout: &Layout, member: ClusterProcess) -> Result<(), CliError> {
     let ports = [Some(layout.port(member)), layout.http_port(member)];
     for port in ports.into_iter().flatten() {
         if let Err(error) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
             let name = member.name();
-            return Err(Failure::refused(match error.kind() {
+            return Err(CliError::invalid(match error.kind() {
                 std::io::ErrorKind::AddrInUse => {
                     format!("port {port} is in use, by a running {name} or by another process")
                 }
@@ -157,12 +157,12 @@ fn ports_are_free(layout: &Layout, member: Member) -> Result<(), Failure> {
 }
 
 /// Generates and validates the config files. Returns the path and content of each.
-fn property_files(layout: &Layout, overrides: &[String]) -> Result<Vec<(PathBuf, String)>, Failure> {
+fn property_files(layout: &Layout, overrides: &[String]) -> Result<Vec<(PathBuf, String)>, CliError> {
     let mut files = Vec::new();
-    for member in Member::ALL {
+    for member in ClusterProcess::ALL {
         let Some(mut texts) = layout.properties(member) else { continue };
         properties::add_overrides(&mut texts, overrides)?;
-        Settings::from_properties(&texts).map_err(Failure::refused)?;
+        BrokerConfig::from_properties(&texts).map_err(CliError::invalid)?;
         files.push((layout.properties_file(member), properties::to_text(&texts)));
     }
     Ok(files)
@@ -175,87 +175,91 @@ enum Ready {
 }
 
 /// Waits until each broker reports both brokers as alive. Fails if a process exits in the meantime.
-fn wait_until_ready(processes: &mut [Process], layout: &Layout, words: &Receiver<Word>) -> Result<Ready, Failure> {
-    let deadline = Instant::now() + READY_WITHIN;
-    let brokers: Vec<Member> = Member::ALL.into_iter().filter(|member| member.is_broker()).collect();
+fn wait_until_ready(
+    processes: &mut [Process],
+    layout: &Layout,
+    events: &Receiver<StopEvent>,
+) -> Result<Ready, CliError> {
+    let deadline = Instant::now() + READY_TIMEOUT;
+    let brokers: Vec<ClusterProcess> = ClusterProcess::ALL.into_iter().filter(|member| member.is_broker()).collect();
     let mut missing = brokers.clone();
     while !missing.is_empty() {
-        if words.recv_timeout(LOOK_EVERY) == Ok(Word::Stop) {
+        if events.recv_timeout(POLL_INTERVAL) == Ok(StopEvent::Stop) {
             return Ok(Ready::Stopped);
         }
         for process in processes.iter_mut() {
-            must_run(process, layout)?;
+            ensure_running(process, layout)?;
         }
         missing.retain(|broker| live_brokers(layout, *broker) != Some(brokers.len()));
         if Instant::now() > deadline {
             let names: Vec<String> = missing.iter().map(|member| member.name()).collect();
             let (names, logs) = (names.join(" and "), layout.logs());
-            return Err(Failure::failed(format!("{names} did not become ready in time; see {}", logs.display())));
+            return Err(CliError::failed(format!("{names} did not become ready in time; see {}", logs.display())));
         }
     }
     Ok(Ready::Yes)
 }
 
 /// Returns an error with the end of the process's log if it has exited.
-fn must_run(process: &mut Process, layout: &Layout) -> Result<(), Failure> {
-    let Some(status) = process.newly_ended() else { return Ok(()) };
+fn ensure_running(process: &mut Process, layout: &Layout) -> Result<(), CliError> {
+    let Some(status) = process.poll_exit() else { return Ok(()) };
     let tail = child::tail(&layout.log_file(process.member));
-    Err(Failure::failed(format!("{} {}:\n{tail}", process.member.name(), child::describe(status))))
+    Err(CliError::failed(format!("{} {}:\n{tail}", process.member.name(), child::describe(status))))
 }
 
 /// Returns the number of live brokers that `broker` reports.
-fn live_brokers(layout: &Layout, broker: Member) -> Option<usize> {
-    let mut client = Client::connect_within(&layout.address(broker), Duration::from_secs(1)).ok()?;
-    client.metadata(Some(&[])).ok().map(|answer| answer.brokers.len())
+fn live_brokers(layout: &Layout, broker: ClusterProcess) -> Option<usize> {
+    let mut client = Client::connect_with_timeout(&layout.address(broker), Duration::from_secs(1)).ok()?;
+    client.metadata(Some(&[])).ok().map(|response| response.brokers.len())
 }
 
 /// Waits for Ctrl-C. Processes that exit in the meantime are reported but not restarted.
-fn watch(processes: &mut [Process], layout: &Layout, words: &Receiver<Word>) -> Result<(), Failure> {
+fn watch(processes: &mut [Process], layout: &Layout, events: &Receiver<StopEvent>) -> Result<(), CliError> {
     loop {
-        match words.recv_timeout(LOOK_EVERY) {
+        match events.recv_timeout(POLL_INTERVAL) {
             Ok(_) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
             Err(RecvTimeoutError::Timeout) => {}
         }
         for process in processes.iter_mut() {
-            let Some(status) = process.newly_ended() else { continue };
+            let Some(status) = process.poll_exit() else { continue };
             let (name, how) = (process.member.name(), child::describe(status));
-            let again = match process.member.node() {
-                Some(node) => format!("; restart it with: {}", greeting::restart_line(layout, node)),
+            let hint = match process.member.node() {
+                Some(node) => format!("; restart it with: {}", banner::restart_command(layout, node)),
                 None => "; restart `sakia dev`".to_owned(),
             };
-            output::write(&format!("{name} (pid {}) {how}{again}\n", process.id()))?;
+            output::write(&format!("{name} (pid {}) {how}{hint}\n", process.id()))?;
         }
     }
 }
 
 /// Stops the brokers while the controller and the bucket are still available, and then stops those two.
-fn stop_all(processes: &mut [Process], layout: &Layout) -> Result<(), Failure> {
+fn stop_all(processes: &mut [Process], layout: &Layout) -> Result<(), CliError> {
     let _ = output::write("\nstopping\n");
     let mut late = Vec::new();
-    let brokers_until = Instant::now() + BROKERS_STOP_WITHIN;
-    late.extend(stop_some(processes, |process| process.member.is_broker(), BROKERS_STOP_WITHIN));
-    wait_for_restarted(layout, Member::is_broker, brokers_until);
-    for member in [Member::Controller, Member::Bucket] {
-        late.extend(stop_some(processes, |process| process.member == member, OTHERS_STOP_WITHIN));
+    let brokers_until = Instant::now() + BROKER_SHUTDOWN_TIMEOUT;
+    late.extend(stop_selected(processes, |process| process.member.is_broker(), BROKER_SHUTDOWN_TIMEOUT));
+    wait_for_restarted(layout, ClusterProcess::is_broker, brokers_until);
+    for member in [ClusterProcess::Controller, ClusterProcess::Bucket] {
+        late.extend(stop_selected(processes, |process| process.member == member, OTHER_SHUTDOWN_TIMEOUT));
     }
-    let controller_until = Instant::now() + OTHERS_STOP_WITHIN;
-    wait_for_restarted(layout, |member| member == Member::Controller, controller_until);
+    let controller_until = Instant::now() + OTHER_SHUTDOWN_TIMEOUT;
+    wait_for_restarted(layout, |member| member == ClusterProcess::Controller, controller_until);
     if late.is_empty() {
         return output::write("stopped\n");
     }
-    Err(Failure::failed(format!("{} did not stop in time and was killed; the next start recovers", late.join(", "))))
+    Err(CliError::failed(format!("{} did not stop in time and was killed; the next start recovers", late.join(", "))))
 }
 
 /// Asks the selected processes to stop and waits for them. Returns the names of those that had to be killed.
-fn stop_some(processes: &mut [Process], chosen: impl Fn(&Process) -> bool, within: Duration) -> Vec<String> {
-    let deadline = Instant::now() + within;
-    let mut chosen: Vec<&mut Process> = processes.iter_mut().filter(|process| chosen(process)).collect();
-    chosen.iter_mut().for_each(|process| process.ask_to_stop());
-    while !chosen.iter_mut().all(|process| process.has_ended()) && Instant::now() < deadline {
-        thread::sleep(LOOK_EVERY);
+fn stop_selected(processes: &mut [Process], selected: impl Fn(&Process) -> bool, timeout: Duration) -> Vec<String> {
+    let deadline = Instant::now() + timeout;
+    let mut selected: Vec<&mut Process> = processes.iter_mut().filter(|process| selected(process)).collect();
+    selected.iter_mut().for_each(|process| process.request_shutdown());
+    while !selected.iter_mut().all(|process| process.has_exited()) && Instant::now() < deadline {
+        thread::sleep(POLL_INTERVAL);
     }
-    let late = chosen.iter_mut().filter_map(|process| {
-        let is_late = !process.has_ended();
+    let late = selected.iter_mut().filter_map(|process| {
+        let is_late = !process.has_exited();
         process.kill();
         is_late.then(|| process.member.name())
     });
@@ -263,82 +267,83 @@ fn stop_some(processes: &mut [Process], chosen: impl Fn(&Process) -> bool, withi
 }
 
 /// Waits for processes that a second terminal restarted. They stop on their own, and their ports show when.
-fn wait_for_restarted(layout: &Layout, chosen: impl Fn(Member) -> bool, until: Instant) {
-    let members: Vec<Member> = Member::ALL.into_iter().filter(|member| chosen(*member)).collect();
+fn wait_for_restarted(layout: &Layout, selected: impl Fn(ClusterProcess) -> bool, until: Instant) {
+    let members: Vec<ClusterProcess> = ClusterProcess::ALL.into_iter().filter(|member| selected(*member)).collect();
     wait_for_ports(layout, &members, until);
 }
 
 /// Waits until the ports of these processes are free, or until the deadline.
-fn wait_for_ports(layout: &Layout, members: &[Member], until: Instant) {
-    while members.iter().any(|member| ports_are_free(layout, *member).is_err()) && Instant::now() < until {
-        thread::sleep(LOOK_EVERY);
+fn wait_for_ports(layout: &Layout, members: &[ClusterProcess], until: Instant) {
+    while members.iter().any(|member| check_ports_free(layout, *member).is_err()) && Instant::now() < until {
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Restarts one process with the config file of the running cluster.
-fn restart(node: u16, layout: &Layout, arguments: &DevArguments) -> Result<(), Failure> {
-    let member = Member::of_node(node).ok_or_else(|| {
-        Failure::refused(format!("--restart {node}: the nodes are 1 and 2 (brokers) and 3 (controller)"))
+fn restart(node: u16, layout: &Layout, args: &DevArgs) -> Result<(), CliError> {
+    let member = ClusterProcess::of_node(node).ok_or_else(|| {
+        CliError::invalid(format!("--restart {node}: the nodes are 1 and 2 (brokers) and 3 (controller)"))
     })?;
     if !layout.properties_file(member).exists() {
-        let folder = layout.data.display();
-        return Err(Failure::refused(format!(
-            "{folder} is not a `sakia dev` directory; pass the running cluster's directory with --data, or \
+        let dir = layout.data.display();
+        return Err(CliError::invalid(format!(
+            "{dir} is not a `sakia dev` directory; pass the running cluster's directory with --data, or \
                  omit --restart"
         )));
     }
-    if Client::connect_within(&layout.address(member), ANSWERS_WITHIN).is_ok() {
+    if Client::connect_with_timeout(&layout.address(member), PROBE_TIMEOUT).is_ok() {
         let (name, port) = (member.name(), layout.port(member));
-        return Err(Failure::refused(format!("{name} is still running on port {port}; stop it first")));
+        return Err(CliError::invalid(format!("{name} is still running on port {port}; stop it first")));
     }
-    wait_for_ports(layout, &[member], Instant::now() + PORTS_FREE_WITHIN);
-    ports_are_free(layout, member)?;
-    let (heard, words) = mpsc::channel();
-    stop::on_signal(heard.clone(), || Word::Stop).map_err(Failure::failed)?;
-    stop_with_owner(layout, heard)?;
-    let mut processes = vec![Process::start(member, layout, arguments)?];
+    wait_for_ports(layout, &[member], Instant::now() + PORT_RELEASE_TIMEOUT);
+    check_ports_free(layout, member)?;
+    let (sender, events) = mpsc::channel();
+    stop::on_signal(sender.clone(), || StopEvent::Stop).map_err(CliError::failed)?;
+    stop_with_owner(layout, sender)?;
+    let mut processes = vec![Process::start(member, layout, args)?];
     let (name, pid) = (member.name(), processes[0].id());
     output::write(&format!("{name} restarted, pid {pid}; Ctrl-C here or in the first terminal stops it\n"))?;
-    let result = watch_one(&mut processes[0], layout, &words);
-    if matches!(result, Ok(Word::OwnerEnded)) && member == Member::Controller {
+    let result = watch_one(&mut processes[0], layout, &events);
+    if matches!(result, Ok(StopEvent::OwnerStopped)) && member == ClusterProcess::Controller {
         // The brokers need the controller to transfer their leaderships.
-        let brokers: Vec<Member> = Member::ALL.into_iter().filter(|member| member.is_broker()).collect();
-        wait_for_ports(layout, &brokers, Instant::now() + BROKERS_STOP_WITHIN);
+        let brokers: Vec<ClusterProcess> =
+            ClusterProcess::ALL.into_iter().filter(|member| member.is_broker()).collect();
+        wait_for_ports(layout, &brokers, Instant::now() + BROKER_SHUTDOWN_TIMEOUT);
     }
-    let late = stop_some(&mut processes, |_| true, BROKERS_STOP_WITHIN);
+    let late = stop_selected(&mut processes, |_| true, BROKER_SHUTDOWN_TIMEOUT);
     let _ = std::io::stdout().flush();
     match late.is_empty() {
         true => result.map(drop),
-        false => Err(Failure::failed(format!("{name} did not stop in time and was killed"))),
+        false => Err(CliError::failed(format!("{name} did not stop in time and was killed"))),
     }
 }
 
 /// Sends an event when the owner of the data directory shuts down.
-fn stop_with_owner(layout: &Layout, heard: mpsc::Sender<Word>) -> Result<(), Failure> {
-    let lock = File::open(layout.lock_file()).map_err(Failure::refused)?;
+fn stop_with_owner(layout: &Layout, sender: mpsc::Sender<StopEvent>) -> Result<(), CliError> {
+    let lock = File::open(layout.lock_file()).map_err(CliError::invalid)?;
     match lock.try_lock_shared() {
         Err(TryLockError::WouldBlock) => {}
-        _ => return Err(Failure::refused("the first terminal's `sakia dev` has exited; start it without --restart")),
+        _ => return Err(CliError::invalid("the first terminal's `sakia dev` has exited; start it without --restart")),
     }
     thread::Builder::new()
         .name("owner".to_owned())
         .spawn(move || {
             // An error also ends the wait, because there can be no owner without the lock.
             let _ = lock.lock_shared();
-            let _ = heard.send(Word::OwnerEnded);
+            let _ = sender.send(StopEvent::OwnerStopped);
         })
-        .map_err(Failure::failed)?;
+        .map_err(CliError::failed)?;
     Ok(())
 }
 
 /// Waits for a stop event. Fails if the process exits first.
-fn watch_one(process: &mut Process, layout: &Layout, words: &Receiver<Word>) -> Result<Word, Failure> {
+fn watch_one(process: &mut Process, layout: &Layout, events: &Receiver<StopEvent>) -> Result<StopEvent, CliError> {
     loop {
-        match words.recv_timeout(LOOK_EVERY) {
-            Ok(word) => return Ok(word),
-            Err(RecvTimeoutError::Disconnected) => return Ok(Word::Stop),
+        match events.recv_timeout(POLL_INTERVAL) {
+            Ok(event) => return Ok(event),
+            Err(RecvTimeoutError::Disconnected) => return Ok(StopEvent::Stop),
             Err(RecvTimeoutError::Timeout) => {}
         }
-        must_run(process, layout)?;
+        ensure_running(process, layout)?;
     }
 }

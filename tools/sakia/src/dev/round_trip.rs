@@ -11,7 +11,7 @@ use sakia_store::ObjectStore;
 use sakia_store::s3::S3Credentials;
 
 use super::layout::{ACCESS_KEY, SECRET_KEY};
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::store;
 
 /// The size of the probe object, which matches a WAL object under medium load.
@@ -27,21 +27,21 @@ pub(super) struct RoundTrip {
 }
 
 /// Writes, reads and deletes an object several times, and returns the median latencies.
-pub(super) fn measure(url: &str) -> Result<RoundTrip, Failure> {
+pub(super) fn measure(url: &str) -> Result<RoundTrip, CliError> {
     let credentials =
         S3Credentials { access_key: ACCESS_KEY.to_owned(), secret_key: SECRET_KEY.to_owned(), session_token: None };
-    let StorageUrl::S3(url) = StorageUrl::parse(url).map_err(Failure::failed)? else {
+    let StorageUrl::S3(url) = StorageUrl::parse(url).map_err(CliError::failed)? else {
         unreachable!("the development bucket has an S3 URL");
     };
     let bucket = store::open_s3(url, 1, credentials)?;
-    let rounds = store::on_a_shard(move || async move {
+    let rounds = store::block_on_shard(move || async move {
         let mut rounds = Vec::new();
         for _ in 0..ROUNDS {
             rounds.push(round(&bucket).await?);
         }
         Ok::<_, StoreError>(rounds)
     })?;
-    let rounds = rounds.map_err(|error| Failure::failed(format!("the bucket is not responding: {error}")))?;
+    let rounds = rounds.map_err(|error| CliError::failed(format!("the bucket is not responding: {error}")))?;
     let median = |one: fn(&RoundTrip) -> Duration| {
         let mut times: Vec<Duration> = rounds.iter().skip(1).map(one).collect();
         times.sort_unstable();

@@ -16,37 +16,39 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use sakia_engine::remote_wal::gc::incarnations::FORGOTTEN_KEPT;
-use sakia_engine::tiered_storage::patiently;
+use sakia_engine::remote_wal::gc::incarnations::ORPHAN_RETENTION;
+use sakia_engine::tiered_storage::with_retry;
 use sakia_protocol::epoch_cache::EpochCache;
-use sakia_protocol::ids::{BrokerId, Offset, PartitionKey, Uuid};
+use sakia_protocol::ids::{BrokerId, Offset, TopicIdPartition, Uuid};
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 use sakia_protocol::messages::metadata::MetadataResponse;
 use sakia_remote::StoreError;
 use sakia_remote::limits::DELETE_KEYS_MAX;
-use sakia_remote::tiered::event::{Subject, encode, place_of, produce_request};
-use sakia_remote::tiered::{SegmentChange, SegmentState, TIER_METADATA_TOPIC, TierEvent};
+use sakia_remote::tiered::event::{EventPartition, encode, metadata_partition_for, produce_request};
+use sakia_remote::tiered::{RemoteLogEvent, SegmentState, SegmentUpdate, TIER_METADATA_TOPIC};
 use sakia_store::ObjectStore;
 use sakia_store::pages::delete_all;
 use serde_json::json;
 
-use super::look::{Difference, LEFT_FOR, StoreArguments, What, look_at_store, still};
-use super::{Cluster, Tier, connect, leaders, read_again, read_once, row_of, since_1970, until_led};
-use crate::Asking;
+use super::inspect::{ABANDONED_AFTER, Difference, DifferenceKind, StoreArgs, inspect_store, retain_current};
+use super::{
+    ClusterSnapshot, TieredPartition, connect, find_partition, leaders, read_again, read_once, unix_time, with_retries,
+};
+use crate::ConnectionArgs;
 use crate::client::{Client, check};
 use crate::config::TOPIC;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::print;
-use crate::store::{on_a_shard, open};
+use crate::store::{block_on_shard, open};
 
 const WAL_ACK: &str = "remote.wal.ack";
 const COPY_DISABLE: &str = "remote.log.copy.disable";
 
 /// Arguments of `sakia tier repair`.
 #[derive(Args)]
-pub(crate) struct RepairArguments {
+pub(crate) struct RepairArgs {
     #[command(flatten)]
-    store: StoreArguments,
+    store: StoreArgs,
     /// Only show what would be done
     #[arg(long)]
     dry_run: bool,
@@ -54,43 +56,43 @@ pub(crate) struct RepairArguments {
     #[arg(long)]
     accept_loss: bool,
     #[command(flatten)]
-    asking: Asking,
+    connection: ConnectionArgs,
 }
 
 /// A segment to remove from the metadata.
-struct GivenUp<'a> {
-    tier: &'a Tier,
+struct DiscardedSegment<'a> {
+    tier: &'a TieredPartition,
     segment: Uuid,
     line: String,
 }
 
 /// The plan for the unreadable segments.
 #[derive(Default)]
-struct Plan<'a> {
-    given_up: Vec<GivenUp<'a>>,
+struct RepairPlan<'a> {
+    discarded: Vec<DiscardedSegment<'a>>,
     /// One message for each segment that cannot be repaired and is left unchanged.
     unreadable: Vec<String>,
 }
 
-pub(super) fn run(arguments: &RepairArguments) -> Result<(), Failure> {
-    let RepairArguments { store, dry_run, asking, .. } = arguments;
-    let begun = Instant::now();
-    let mut cluster = super::read(asking)?;
-    let differences = look_at_store(store, &mut cluster)?;
-    let looked_for = begun.elapsed();
-    let latest = until_led(|| read_again(asking, &cluster))?;
-    let differences = still(differences, &latest, looked_for);
-    let whole: BTreeSet<PartitionKey> =
-        latest.tiers.iter().filter(|tier| is_whole(tier)).map(|tier| tier.key).collect();
-    let (mut lines, unreadable) = give_up_broken(arguments, &differences)?;
+pub(super) fn run(args: &RepairArgs) -> Result<(), CliError> {
+    let RepairArgs { store, dry_run, connection, .. } = args;
+    let started = Instant::now();
+    let mut cluster = super::read(connection)?;
+    let differences = inspect_store(store, &mut cluster)?;
+    let elapsed = started.elapsed();
+    let latest = with_retries(|| read_again(connection, &cluster))?;
+    let differences = retain_current(differences, &latest, elapsed);
+    let complete: BTreeSet<TopicIdPartition> =
+        latest.tiers.iter().filter(|tier| has_complete_metadata(tier)).map(|tier| tier.key).collect();
+    let (mut lines, unreadable) = discard_unreadable(args, &differences)?;
     let left: Vec<Difference> =
-        differences.into_iter().filter(|difference| is_left_for_long(difference, &whole, looked_for)).collect();
+        differences.into_iter().filter(|difference| is_deletable(difference, &complete, elapsed)).collect();
     lines.extend(left.iter().map(|left| format!("{} belongs to no segment and is deleted", left.object)));
     if !dry_run {
         delete(&store.url, left)?;
     }
     let value = json!({ "done": !dry_run, "repairs": lines, "unreadable": unreadable });
-    print(asking.shown.form(), &value, || {
+    print(connection.output.format(), &value, || {
         let end = match (lines.is_empty(), dry_run) {
             (true, _) => "nothing to repair",
             (false, true) => "nothing was changed",
@@ -104,18 +106,15 @@ pub(super) fn run(arguments: &RepairArguments) -> Result<(), Failure> {
         return Ok(());
     }
     let what = "make a replica that has them the leader, or restore the objects, and run the repair again";
-    Err(Failure::failed(format!("{} segments cannot be read: {what}; --accept-loss discards them", unreadable.len())))
+    Err(CliError::failed(format!("{} segments cannot be read: {what}; --accept-loss discards them", unreadable.len())))
 }
 
 /// Discards the segments that can be repaired. Returns the messages for those and for the segments that remain
 /// unreadable.
-fn give_up_broken(
-    arguments: &RepairArguments,
-    differences: &[Difference],
-) -> Result<(Vec<String>, Vec<String>), Failure> {
+fn discard_unreadable(args: &RepairArgs, differences: &[Difference]) -> Result<(Vec<String>, Vec<String>), CliError> {
     let mut lines = Vec::new();
     loop {
-        if let Some(unreadable) = until_led(|| give_up(arguments, differences, &mut lines))? {
+        if let Some(unreadable) = with_retries(|| discard_pass(args, differences, &mut lines))? {
             return Ok((lines, unreadable));
         }
     }
@@ -123,59 +122,72 @@ fn give_up_broken(
 
 /// Runs one pass with fresh metadata, because the inspection may have taken hours. Returns `None` if another pass is
 /// needed, because the leaders may have uploaded more in the meantime.
-fn give_up(
-    arguments: &RepairArguments,
+fn discard_pass(
+    args: &RepairArgs,
     differences: &[Difference],
     lines: &mut Vec<String>,
-) -> Result<Option<Vec<String>>, Failure> {
-    let RepairArguments { dry_run, accept_loss, asking, .. } = arguments;
-    let cluster = read_once(asking)?;
-    let Plan { given_up, unreadable } = plan(&cluster, differences, *accept_loss);
-    if given_up.is_empty() {
+) -> Result<Option<Vec<String>>, CliError> {
+    let RepairArgs { dry_run, accept_loss, connection, .. } = args;
+    let cluster = read_once(connection)?;
+    let RepairPlan { discarded, unreadable } = plan(&cluster, differences, *accept_loss);
+    if discarded.is_empty() {
         return Ok(Some(unreadable));
     }
-    check_topics(&mut asking.connect()?, &given_up)?;
-    for given_up in given_up.iter().rev() {
+    check_topics(&mut connection.connect()?, &discarded)?;
+    for discarded in discarded.iter().rev() {
         if !dry_run {
-            tell(given_up, &cluster.metadata)?;
+            write_delete_event(discarded, &cluster.metadata)?;
         }
-        lines.push(given_up.line.clone());
+        lines.push(discarded.line.clone());
     }
     Ok(dry_run.then_some(unreadable))
 }
 
-fn plan<'a>(cluster: &'a Cluster, differences: &[Difference], accepts_loss: bool) -> Plan<'a> {
-    let mut broken: BTreeMap<PartitionKey, BTreeMap<Uuid, &Difference>> = BTreeMap::new();
+fn plan<'a>(cluster: &'a ClusterSnapshot, differences: &[Difference], accepts_loss: bool) -> RepairPlan<'a> {
+    let mut broken: BTreeMap<TopicIdPartition, BTreeMap<Uuid, &Difference>> = BTreeMap::new();
     for difference in differences {
-        if let What::Missing { segment } | What::Damaged { segment } | What::Unindexed { segment } = difference.what {
+        if let DifferenceKind::Missing { segment }
+        | DifferenceKind::Corrupt { segment }
+        | DifferenceKind::Unindexed { segment } = difference.kind
+        {
             broken.entry(difference.key).or_default().insert(segment, difference);
         }
     }
-    let (mut plan, none) = (Plan::default(), BTreeMap::new());
+    let (mut plan, none) = (RepairPlan::default(), BTreeMap::new());
     for tier in &cluster.tiers {
-        plan.add(tier, broken.get(&tier.key).unwrap_or(&none), accepts_loss, &others(&cluster.metadata, tier));
+        plan.add(tier, broken.get(&tier.key).unwrap_or(&none), accepts_loss, &other_replicas(&cluster.metadata, tier));
     }
     plan
 }
 
 /// Returns a hint that names the other replicas of a partition.
-fn others(metadata: &MetadataResponse, tier: &Tier) -> String {
-    let others = row_of(metadata, &tier.key).into_iter().flat_map(|(_, partition)| {
+fn other_replicas(metadata: &MetadataResponse, tier: &TieredPartition) -> String {
+    let other_replicas = find_partition(metadata, &tier.key).into_iter().flat_map(|(_, partition)| {
         partition.replica_nodes.iter().filter(|replica| **replica != partition.leader_id).map(ToString::to_string)
     });
-    let others: Vec<String> = others.collect();
-    if others.is_empty() { String::new() } else { format!(" (it may be on broker {})", others.join(" or ")) }
+    let other_replicas: Vec<String> = other_replicas.collect();
+    if other_replicas.is_empty() {
+        String::new()
+    } else {
+        format!(" (it may be on broker {})", other_replicas.join(" or "))
+    }
 }
 
-impl<'a> Plan<'a> {
+impl<'a> RepairPlan<'a> {
     /// Decides which segments of a partition to discard. This includes intact segments after a gap that the local log
     /// can fill, because the leader would not go back to the gap otherwise.
-    fn add(&mut self, tier: &'a Tier, broken: &BTreeMap<Uuid, &Difference>, accepts_loss: bool, others: &str) {
+    fn add(
+        &mut self,
+        tier: &'a TieredPartition,
+        broken: &BTreeMap<Uuid, &Difference>,
+        accepts_loss: bool,
+        other_replicas: &str,
+    ) {
         let start = tier.start.unwrap_or_default();
         // The remote log has no gaps in the local log's range up to this offset.
         let mut end = tier.start.zip(tier.local_start).map(|(start, local_start)| start.max(local_start));
         let mut is_copied_again = false;
-        let segments = tier.segments().into_iter().map(|tiered| &tiered.segment);
+        let segments = tier.segments().into_iter().map(|tiered| &tiered.metadata);
         // Segments below the log start offset do not matter, and the leader deletes them.
         for segment in segments.filter(|segment| segment.next.get() > start) {
             let (broken, base, next) = (broken.get(&segment.id), segment.base.get().max(start), segment.next.get());
@@ -189,56 +201,59 @@ impl<'a> Plan<'a> {
                 (broken, local_start) => {
                     end = end.map(|end| end.max(next));
                     if let Some(broken) = broken {
-                        let why = if local_start.is_some() {
+                        let reason = if local_start.is_some() {
                             "the leader does not have them"
                         } else {
                             "the partition has no leader"
                         };
-                        let line = format!("{broken}; offsets {base}..{next} cannot be read: {why}{others}");
+                        let line = format!("{broken}; offsets {base}..{next} cannot be read: {reason}{other_replicas}");
                         self.unreadable.push(line);
                     }
                     continue;
                 }
             };
             let line = format!("{}: offsets {base}..{until} {what}", tier.name());
-            self.given_up.push(GivenUp { tier, segment: segment.id, line });
+            self.discarded.push(DiscardedSegment { tier, segment: segment.id, line });
         }
     }
 }
 
 /// Returns whether the metadata covers every record below the local log start offset. A discarded segment cannot be
 /// distinguished from lost metadata, so it counts as a gap.
-fn is_whole(tier: &Tier) -> bool {
+fn has_complete_metadata(tier: &TieredPartition) -> bool {
     let starts = [tier.start, tier.local_start].map(|start| start.and_then(Offset::from_wire));
     let [Some(start), Some(local_start)] = starts else { return false };
-    tier.index.reach(start..local_start, &EpochCache::default()) >= local_start
+    tier.index.contiguous_end(start..local_start, &EpochCache::default()) >= local_start
 }
 
 /// Returns whether an object is old enough to delete. `complete` holds the partitions with complete metadata. The
 /// inspection took `elapsed`, and uploads may have begun during that time.
-fn is_left_for_long(difference: &Difference, whole: &BTreeSet<PartitionKey>, looked_for: Duration) -> bool {
-    match difference.what {
-        What::Left { age, .. } => age >= LEFT_FOR + looked_for && whole.contains(&difference.key),
+fn is_deletable(difference: &Difference, complete: &BTreeSet<TopicIdPartition>, elapsed: Duration) -> bool {
+    match difference.kind {
+        DifferenceKind::Orphan { age, .. } => age >= ABANDONED_AFTER + elapsed && complete.contains(&difference.key),
         // Brokers wait equally long, because the controller may have been restored from an old backup and may learn of
         // the topic again.
-        What::Forgotten { age, .. } => age >= FORGOTTEN_KEPT,
-        What::Missing { .. } | What::Damaged { .. } | What::Unindexed { .. } | What::Unfinished { .. } => false,
+        DifferenceKind::DeletedTopic { age, .. } => age >= ORPHAN_RETENTION,
+        DifferenceKind::Missing { .. }
+        | DifferenceKind::Corrupt { .. }
+        | DifferenceKind::Unindexed { .. }
+        | DifferenceKind::Unfinished { .. } => false,
     }
 }
 
 /// Rejects a repair that would leave records with a single copy, or lose more than the corrupt segments.
-fn check_topics(client: &mut Client, given_up: &[GivenUp<'_>]) -> Result<(), Failure> {
-    let topics: BTreeSet<&str> = given_up.iter().map(|given_up| given_up.tier.topic.as_str()).collect();
+fn check_topics(client: &mut Client, discarded: &[DiscardedSegment<'_>]) -> Result<(), CliError> {
+    let topics: BTreeSet<&str> = discarded.iter().map(|discarded| discarded.tier.topic.as_str()).collect();
     let resources = topics.into_iter().map(|topic| DescribeConfigsResource {
         resource_type: TOPIC,
         resource_name: topic.to_owned(),
         configuration_keys: Some(vec![WAL_ACK.to_owned(), COPY_DISABLE.to_owned()]),
     });
     let request = DescribeConfigsRequest { resources: resources.collect(), ..Default::default() };
-    for topic in client.ask(&request)?.results {
+    for topic in client.call(&request)?.results {
         check(topic.error_code, &format!("topic {}", topic.resource_name), topic.error_message.as_deref())?;
-        if let Some(why) = topic.configs.iter().find_map(|config| obstacle(&config.name, config.value.as_deref())) {
-            return Err(Failure::refused(format!("topic {} cannot be repaired while {why}", topic.resource_name)));
+        if let Some(reason) = topic.configs.iter().find_map(|config| obstacle(&config.name, config.value.as_deref())) {
+            return Err(CliError::invalid(format!("topic {} cannot be repaired while {reason}", topic.resource_name)));
         }
     }
     Ok(())
@@ -263,50 +278,50 @@ fn obstacle(name: &str, value: Option<&str>) -> Option<&'static str> {
 }
 
 /// Writes the event that starts a segment's deletion. The partition's leader does the rest.
-fn tell(given_up: &GivenUp<'_>, metadata: &MetadataResponse) -> Result<(), Failure> {
-    let GivenUp { tier, segment, .. } = given_up;
+fn write_delete_event(discarded: &DiscardedSegment<'_>, metadata: &MetadataResponse) -> Result<(), CliError> {
+    let DiscardedSegment { tier, segment, .. } = discarded;
     let partitions = leaders(metadata, TIER_METADATA_TOPIC);
-    let number = place_of(&tier.key, partitions.len());
+    let number = metadata_partition_for(&tier.key, partitions.len());
     let found = partitions.iter().find(|(partition, _)| *partition == number.get());
-    let (_, leader) = found.ok_or_else(|| Failure::failed(format!("{TIER_METADATA_TOPIC} is missing a partition")))?;
-    let broker = BrokerId::from_wire(*leader).ok_or_else(|| Failure::failed("a partition currently has no leader"))?;
-    let change = SegmentChange { id: *segment, state: SegmentState::DeleteStarted, copied: None, broker };
-    let subject = Subject { key: tier.key, topic: tier.topic.clone() };
-    let now_ms = i64::try_from(since_1970().as_millis()).unwrap_or(i64::MAX);
-    let value = encode(&subject, &TierEvent::Changed(change), now_ms).map_err(Failure::failed)?;
+    let (_, leader) = found.ok_or_else(|| CliError::failed(format!("{TIER_METADATA_TOPIC} is missing a partition")))?;
+    let broker = BrokerId::from_wire(*leader).ok_or_else(|| CliError::failed("a partition currently has no leader"))?;
+    let change = SegmentUpdate { id: *segment, state: SegmentState::DeleteStarted, copied: None, broker };
+    let subject = EventPartition { key: tier.key, topic: tier.topic.clone() };
+    let now_ms = i64::try_from(unix_time().as_millis()).unwrap_or(i64::MAX);
+    let value = encode(&subject, &RemoteLogEvent::SegmentUpdated(change), now_ms).map_err(CliError::failed)?;
     let request = produce_request(number, &value, now_ms, Duration::from_secs(10));
-    let answer = connect(metadata, *leader)?.produce_by_name(&request)?;
-    for row in answer.responses.iter().flat_map(|topic| &topic.partition_responses) {
+    let response = connect(metadata, *leader)?.produce_by_name(&request)?;
+    for row in response.responses.iter().flat_map(|topic| &topic.partition_responses) {
         check(row.error_code, &format!("writing to {TIER_METADATA_TOPIC}"), row.error_message.as_deref())?;
     }
     Ok(())
 }
 
-fn delete(url: &str, left: Vec<Difference>) -> Result<(), Failure> {
+fn delete(url: &str, left: Vec<Difference>) -> Result<(), CliError> {
     if left.is_empty() {
         return Ok(());
     }
     let store = open(url)?.store;
-    let deleted = on_a_shard(move || async move {
+    let deleted = block_on_shard(move || async move {
         let (partitions, single): (Vec<Difference>, Vec<Difference>) =
-            left.into_iter().partition(|left| matches!(left.what, What::Forgotten { .. }));
+            left.into_iter().partition(|left| matches!(left.kind, DifferenceKind::DeletedTopic { .. }));
         for partition in partitions {
-            patiently(async || delete_all(&store, partition.object.as_str()).await).await?;
+            with_retry(async || delete_all(&store, partition.object.as_str()).await).await?;
         }
         for some in single.chunks(DELETE_KEYS_MAX) {
-            patiently(async || store.delete(some.iter().map(|left| left.object.clone()).collect()).await).await?;
+            with_retry(async || store.delete(some.iter().map(|left| left.object.clone()).collect()).await).await?;
         }
         Ok(())
     })?;
-    deleted.map_err(|error: StoreError| Failure::failed(format!("failed to delete objects: {error}")))
+    deleted.map_err(|error: StoreError| CliError::failed(format!("failed to delete objects: {error}")))
 }
 
 #[cfg(test)]
 mod tests {
-    use sakia_engine::tiered_storage::TierIndex;
+    use sakia_engine::tiered_storage::SegmentCatalog;
     use sakia_protocol::ids::PartitionIndex;
     use sakia_remote::ObjectKey;
-    use sakia_remote::tiered::{Copied, TierSegment};
+    use sakia_remote::tiered::{CopiedSizes, RemoteSegmentMetadata};
 
     use super::*;
 
@@ -315,11 +330,11 @@ mod tests {
     }
 
     /// Returns a partition with three remote segments of ten records each, and a local log that starts at offset 10.
-    fn tier() -> Tier {
-        let (mut index, mut at) = (TierIndex::default(), Offset::ZERO);
+    fn tier() -> TieredPartition {
+        let (mut index, mut at) = (SegmentCatalog::default(), Offset::ZERO);
         for number in 0..3 {
             let base = i64::from(number) * 10;
-            let segment = TierSegment {
+            let segment = RemoteSegmentMetadata {
                 id: id(number),
                 base: Offset::new(base),
                 next: Offset::new(base + 10),
@@ -328,35 +343,35 @@ mod tests {
                 length: 9,
                 broker: BrokerId::new(1),
             };
-            let copied = Some(Copied { length: 9, contents_length: 9 });
+            let copied = Some(CopiedSizes { length: 9, manifest_length: 9 });
             let change =
-                SegmentChange { id: id(number), state: SegmentState::CopyFinished, copied, broker: BrokerId::new(1) };
-            for event in [TierEvent::Begun(segment), TierEvent::Changed(change)] {
-                index.take(at, &event, Duration::ZERO);
+                SegmentUpdate { id: id(number), state: SegmentState::CopyFinished, copied, broker: BrokerId::new(1) };
+            for event in [RemoteLogEvent::SegmentAdded(segment), RemoteLogEvent::SegmentUpdated(change)] {
+                index.apply(at, &event, Duration::ZERO);
                 at = at.next();
             }
         }
-        let key = PartitionKey { topic_id: id(9), partition: PartitionIndex::new(0) };
-        Tier { topic: "cold".to_owned(), key, index, start: Some(0), local_start: Some(10) }
+        let key = TopicIdPartition { topic_id: id(9), partition: PartitionIndex::new(0) };
+        TieredPartition { topic: "cold".to_owned(), key, index, start: Some(0), local_start: Some(10) }
     }
 
-    fn planned(tier: &Tier, broken: Option<u8>, accepts_loss: bool) -> (Vec<String>, Vec<String>) {
+    fn planned(tier: &TieredPartition, broken: Option<u8>, accepts_loss: bool) -> (Vec<String>, Vec<String>) {
         let object = ObjectKey::new("o");
         let differs = |segment| Difference {
             key: tier.key,
             partition: tier.name(),
             object: object.clone(),
-            what: What::Missing { segment },
+            kind: DifferenceKind::Missing { segment },
         };
         let found = broken.map(|broken| (id(broken), differs(id(broken))));
-        let mut plan = Plan::default();
+        let mut plan = RepairPlan::default();
         plan.add(
             tier,
             &found.iter().map(|(id, found)| (*id, found)).collect(),
             accepts_loss,
             " (it may be on broker 2)",
         );
-        (plan.given_up.into_iter().map(|given_up| given_up.line).collect(), plan.unreadable)
+        (plan.discarded.into_iter().map(|discarded| discarded.line).collect(), plan.unreadable)
     }
 
     #[test]
@@ -371,8 +386,8 @@ mod tests {
             assert_eq!(planned(&tier, Some(2), accepts_loss), (again(&["20..30"]), none()));
             assert_eq!(planned(&tier, Some(7), accepts_loss), (none(), none()));
         }
-        let (given_up, unreadable) = planned(&tier, Some(0), false);
-        assert!(given_up.is_empty() && unreadable[0].contains("offsets 0..10 cannot be read"), "{unreadable:?}");
+        let (discarded, unreadable) = planned(&tier, Some(0), false);
+        assert!(discarded.is_empty() && unreadable[0].contains("offsets 0..10 cannot be read"), "{unreadable:?}");
         assert!(unreadable[0].ends_with("the leader does not have them (it may be on broker 2)"), "{unreadable:?}");
         assert_eq!(planned(&tier, Some(0), true), (vec!["cold-0: offsets 0..10 are lost".to_owned()], none()));
         tier.local_start = Some(15);
@@ -395,9 +410,9 @@ mod tests {
     fn segments_after_a_fillable_gap_are_uploaded_again() {
         let mut tier = tier();
         let broker = BrokerId::new(1);
-        let change = SegmentChange { id: id(1), state: SegmentState::DeleteStarted, copied: None, broker };
-        tier.index.take(Offset::new(9), &TierEvent::Changed(change), Duration::ZERO);
-        let lines = |tier: &Tier| planned(tier, None, false).0;
+        let change = SegmentUpdate { id: id(1), state: SegmentState::DeleteStarted, copied: None, broker };
+        tier.index.apply(Offset::new(9), &RemoteLogEvent::SegmentUpdated(change), Duration::ZERO);
+        let lines = |tier: &TieredPartition| planned(tier, None, false).0;
         assert_eq!(lines(&tier), ["cold-0: offsets 20..30 will be uploaded again"]);
         tier.local_start = Some(20);
         assert!(lines(&tier).is_empty(), "no disk has them any more");
@@ -408,19 +423,19 @@ mod tests {
     #[test]
     fn metadata_is_incomplete_if_offsets_are_in_no_segment() {
         let mut tier = tier();
-        assert!(is_whole(&tier));
+        assert!(has_complete_metadata(&tier));
         tier.local_start = Some(40);
-        assert!(!is_whole(&tier), "no segment covers offsets 30..40");
+        assert!(!has_complete_metadata(&tier), "no segment covers offsets 30..40");
         tier.local_start = Some(30);
-        assert!(is_whole(&tier));
+        assert!(has_complete_metadata(&tier));
         let (id, broker) = (id(1), BrokerId::new(1));
-        let change = SegmentChange { id, state: SegmentState::DeleteStarted, copied: None, broker };
-        tier.index.take(Offset::new(9), &TierEvent::Changed(change), Duration::ZERO);
-        assert!(!is_whole(&tier));
+        let change = SegmentUpdate { id, state: SegmentState::DeleteStarted, copied: None, broker };
+        tier.index.apply(Offset::new(9), &RemoteLogEvent::SegmentUpdated(change), Duration::ZERO);
+        assert!(!has_complete_metadata(&tier));
         tier.start = Some(20);
-        assert!(is_whole(&tier), "the discarded segment is below the log start offset");
+        assert!(has_complete_metadata(&tier), "the discarded segment is below the log start offset");
         tier.start = None;
-        assert!(!is_whole(&tier), "the partition has no leader");
+        assert!(!has_complete_metadata(&tier), "the partition has no leader");
     }
 
     #[test]
@@ -432,20 +447,20 @@ mod tests {
     #[test]
     fn old_orphans_are_deleted_unless_they_may_be_the_only_copy() {
         let key = tier().key;
-        let goes = |what| {
-            let difference = Difference { key, partition: String::new(), object: ObjectKey::new("o"), what };
-            let looked_for = Duration::from_hours(2);
-            [BTreeSet::from([key]), BTreeSet::new()].map(|whole| is_left_for_long(&difference, &whole, looked_for))
+        let deletable = |what| {
+            let difference = Difference { key, partition: String::new(), object: ObjectKey::new("o"), kind: what };
+            let elapsed = Duration::from_hours(2);
+            [BTreeSet::from([key]), BTreeSet::new()].map(|complete| is_deletable(&difference, &complete, elapsed))
         };
         let old = |hours| Duration::from_hours(hours);
         assert_eq!(
-            goes(What::Left { segment: None, age: old(2) }),
+            deletable(DifferenceKind::Orphan { segment: None, age: old(2) }),
             [false, false],
             "the upload may have begun during the inspection"
         );
-        assert_eq!(goes(What::Left { segment: None, age: old(3) }), [true, false]);
-        let forgotten = |age| What::Forgotten { objects: 1, bytes: 1, age };
-        assert_eq!(goes(forgotten(old(6 * 24))), [false, false]);
-        assert_eq!(goes(forgotten(old(7 * 24))), [true, true]);
+        assert_eq!(deletable(DifferenceKind::Orphan { segment: None, age: old(3) }), [true, false]);
+        let forgotten = |age| DifferenceKind::DeletedTopic { objects: 1, bytes: 1, age };
+        assert_eq!(deletable(forgotten(old(6 * 24))), [false, false]);
+        assert_eq!(deletable(forgotten(old(7 * 24))), [true, true]);
     }
 }

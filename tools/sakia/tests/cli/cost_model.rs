@@ -4,14 +4,14 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
-fn model(words: &[&str]) -> Output {
+fn model(args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_sakia"));
-    command.args(["cost", "model", "--json"]).args(words).env_clear().output().expect("it runs")
+    command.args(["cost", "model", "--json"]).args(args).env_clear().output().expect("it runs")
 }
 
 /// Returns the monthly cost of 100 PUT requests per second, and the source of the prices.
-fn puts(words: &[&str]) -> (String, String) {
-    let output = model(words);
+fn puts(args: &[&str]) -> (String, String) {
+    let output = model(args);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let bill: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     let lines = bill["dollars_per_month"].as_array().expect("lines");
@@ -37,12 +37,12 @@ fn prices_come_from_the_config_and_overrides_take_precedence() {
 
 #[test]
 fn invalid_prices_and_conflicting_price_sources_are_rejected() {
-    let refused = |words: &[&str], why: &str| {
-        let output = model(words);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.code() == Some(2) && said.contains(why), "{said}");
+    let assert_rejected = |args: &[&str], reason: &str| {
+        let output = model(args);
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.code() == Some(2) && stderr.contains(reason), "{stderr}");
     };
-    refused(&["--override", "remote.wal.price.put.1000=1"], "`remote.wal.price.puts.1000`");
-    refused(&["--override", "remote.wal.price.puts.1000=cheap"], "must be a number");
-    refused(&["--store", "s3", "--override", "remote.wal.price.puts.1000=1"], "cannot be used with");
+    assert_rejected(&["--override", "remote.wal.price.put.1000=1"], "`remote.wal.price.puts.1000`");
+    assert_rejected(&["--override", "remote.wal.price.puts.1000=cheap"], "must be a non-negative number");
+    assert_rejected(&["--store", "s3", "--override", "remote.wal.price.puts.1000=1"], "cannot be used with");
 }

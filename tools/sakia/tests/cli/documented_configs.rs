@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
-use sakia_config::{Role, Settings};
+use sakia_config::{BrokerConfig, ProcessRole};
 
 fn page() -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/RUNNING.md");
@@ -18,9 +18,9 @@ fn blocks(page: &str) -> Vec<Vec<&str>> {
 }
 
 /// Runs `sakia` and returns its standard output.
-fn printed(words: &[&str]) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_sakia")).args(words).output().expect("it runs");
-    assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
+fn run_sakia(args: &[&str]) -> String {
+    let output = Command::new(env!("CARGO_BIN_EXE_sakia")).args(args).output().expect("it runs");
+    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).expect("it is text")
 }
 
@@ -34,25 +34,25 @@ fn example_config_files_are_valid() {
         }
         let pairs = file.iter().map(|line| line.split_once('=').expect("each line is key=value"));
         let texts: BTreeMap<String, String> = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
-        let (settings, warnings) = Settings::from_properties(&texts).expect("the config is valid");
+        let (settings, warnings) = BrokerConfig::from_properties(&texts).expect("the config is valid");
         assert!(warnings.is_empty(), "{warnings:?}");
         roles.push(settings.roles);
     }
-    assert_eq!(roles, [[Role::Controller], [Role::Broker]]);
+    assert_eq!(roles, [[ProcessRole::Controller], [ProcessRole::Broker]]);
 }
 
 #[test]
 fn example_commands_use_existing_options() {
-    let (page, settings) = (page(), printed(&["settings"]));
+    let (page, settings) = (page(), run_sakia(&["settings"]));
     let mut commands = 0;
     for line in blocks(&page).into_iter().flatten().filter_map(|line| line.strip_prefix("sakia ")) {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let verbs = words.iter().copied().take_while(|word| !word.starts_with('-')).take(2);
-        let help = printed(&verbs.chain(["--help"]).collect::<Vec<_>>());
-        for option in words.iter().copied().filter(|word| word.starts_with("--")) {
+        let args: Vec<&str> = line.split_whitespace().collect();
+        let verbs = args.iter().copied().take_while(|word| !word.starts_with('-')).take(2);
+        let help = run_sakia(&verbs.chain(["--help"]).collect::<Vec<_>>());
+        for option in args.iter().copied().filter(|word| word.starts_with("--")) {
             assert!(help.contains(option), "{line}: there is no {option}");
         }
-        let changed = words.iter().filter(|_| line.starts_with("config alter"));
+        let changed = args.iter().filter(|_| line.starts_with("config alter"));
         for (key, _) in changed.filter_map(|word| word.split_once('=')) {
             assert!(settings.contains(&format!("`{key}`")), "{line}: there is no {key}");
         }
@@ -63,19 +63,19 @@ fn example_commands_use_existing_options() {
 
 #[test]
 fn mentioned_configs_and_metrics_exist() {
-    let (page, settings, metrics) = (page(), printed(&["settings"]), printed(&["metrics"]));
+    let (page, settings, metrics) = (page(), run_sakia(&["settings"]), run_sakia(&["metrics"]));
     let mut names = 0;
     for quoted in page.split('`').skip(1).step_by(2) {
         let name = quoted.split(['=', '{']).next().unwrap_or_default();
         let is_of = |mark: char| {
             name.contains(mark) && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == mark)
         };
-        let place = match () {
+        let reference = match () {
             () if is_of('.') => &settings,
             () if is_of('_') => &metrics,
             () => continue,
         };
-        assert!(place.contains(&format!("`{name}`")), "there is no {name}");
+        assert!(reference.contains(&format!("`{name}`")), "there is no {name}");
         names += 1;
     }
     assert!(names > 20, "{names} names");

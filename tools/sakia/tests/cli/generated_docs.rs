@@ -5,10 +5,10 @@ use std::process::Command;
 
 #[test]
 fn generated_pages_match_the_code() {
-    for (name, word) in [("CONFIGURATION.md", "settings"), ("METRICS.md", "metrics")] {
+    for (name, subcommand) in [("CONFIGURATION.md", "settings"), ("METRICS.md", "metrics")] {
         let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(name);
         let text = std::fs::read_to_string(&page).unwrap_or_default();
-        let printed = Command::new(env!("CARGO_BIN_EXE_sakia")).arg(word).output().expect("the program starts");
+        let printed = Command::new(env!("CARGO_BIN_EXE_sakia")).arg(subcommand).output().expect("the program starts");
         assert!(text.as_bytes() == printed.stdout, "{} differs: run `cargo xtask docs`", page.display());
     }
 }

@@ -9,21 +9,21 @@ use std::thread;
 use std::time::Duration;
 
 /// Creates an empty directory for one test.
-fn folder(name: &str) -> PathBuf {
-    let folder = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name);
-    let _ = std::fs::remove_dir_all(&folder);
-    std::fs::create_dir_all(&folder).expect("the test directory is created");
-    folder
+fn test_dir(name: &str) -> PathBuf {
+    let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name);
+    let _ = std::fs::remove_dir_all(&dir);
+    std::fs::create_dir_all(&dir).expect("the test directory is created");
+    dir
 }
 
 /// Returns the command for a broker with a valid config and these overrides.
 fn server_command(name: &str, overrides: &[&str]) -> Command {
-    let folder = folder(name);
-    let config = folder.join("server.properties");
+    let dir = test_dir(name);
+    let config = dir.join("server.properties");
     let text = format!(
         "process.roles=broker\nnode.id=1\nlisteners=PLAINTEXT://127.0.0.1:0\nhttp.port=0\n\
          controller.quorum.voters=3@127.0.0.1:1\nlog.dirs={}\n",
-        folder.join("data").display()
+        dir.join("data").display()
     );
     std::fs::write(&config, text).expect("written");
     let mut command = Command::new(env!("CARGO_BIN_EXE_sakia"));
@@ -39,37 +39,37 @@ fn server(name: &str, overrides: &[&str]) -> Output {
     server_command(name, overrides).output().expect("it runs")
 }
 
-fn refused(output: &Output) -> String {
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(2), "{said}");
-    assert_eq!(said.lines().count(), 1, "one line: {said}");
-    said
+fn rejection_message(output: &Output) -> String {
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(2), "{stderr}");
+    assert_eq!(stderr.lines().count(), 1, "one line: {stderr}");
+    stderr
 }
 
 #[test]
 fn unknown_config_is_reported_with_the_nearest_key() {
-    let said = refused(&server("unknown", &["node.idd=1"]));
-    assert!(said.contains("node.idd") && said.contains("`node.id`"), "{said}");
+    let stderr = rejection_message(&server("unknown", &["node.idd=1"]));
+    assert!(stderr.contains("node.idd") && stderr.contains("`node.id`"), "{stderr}");
 }
 
 #[test]
 fn unsupported_config_is_rejected_with_the_reason() {
-    let said = refused(&server("refused", &["zookeeper.connect=localhost:2181"]));
-    assert!(said.contains("ZooKeeper"), "{said}");
+    let stderr = rejection_message(&server("refused", &["zookeeper.connect=localhost:2181"]));
+    assert!(stderr.contains("ZooKeeper"), "{stderr}");
 }
 
 #[test]
 fn port_in_use_is_reported() {
     let other = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let port = other.local_addr().expect("bound").port();
-    let said = refused(&server("port", &[&format!("listeners=PLAINTEXT://127.0.0.1:{port}")]));
-    assert!(said.contains(&port.to_string()), "{said}");
+    let stderr = rejection_message(&server("port", &[&format!("listeners=PLAINTEXT://127.0.0.1:{port}")]));
+    assert!(stderr.contains(&port.to_string()), "{stderr}");
 }
 
 #[test]
 fn unusable_log_directory_is_reported() {
-    let said = refused(&server("data", &["log.dirs=/proc/no/such"]));
-    assert!(said.contains("/proc/no/such"), "{said}");
+    let stderr = rejection_message(&server("data", &["log.dirs=/proc/no/such"]));
+    assert!(stderr.contains("/proc/no/such"), "{stderr}");
 }
 
 /// Credentials may become available later, so the broker starts and followers use direct replication until then.
@@ -82,29 +82,29 @@ fn missing_credentials_are_logged_with_the_remedy() {
     let mut command = server_command("keys", &settings);
     command.env("AWS_EC2_METADATA_DISABLED", "true").env("RUST_LOG", "info").stderr(Stdio::piped());
     let mut child = command.spawn().expect("it runs");
-    let said = BufReader::new(child.stderr.take().expect("it is piped"));
-    let (tell, told) = mpsc::channel();
+    let stderr = BufReader::new(child.stderr.take().expect("it is piped"));
+    let (sender, message) = mpsc::channel();
     thread::spawn(move || {
-        let mut lines = said.lines().map_while(Result::ok);
-        lines.find(|line| line.contains("no AWS credentials found for the bucket")).map(|line| tell.send(line))
+        let mut lines = stderr.lines().map_while(Result::ok);
+        lines.find(|line| line.contains("no AWS credentials found for the bucket")).map(|line| sender.send(line))
     });
-    let told = told.recv_timeout(Duration::from_secs(60));
+    let message = message.recv_timeout(Duration::from_secs(60));
     child.kill().expect("it lives");
     child.wait().expect("it has ended");
-    assert!(told.expect("it is said").contains("AWS_ACCESS_KEY_ID"));
+    assert!(message.expect("it is said").contains("AWS_ACCESS_KEY_ID"));
 }
 
 #[test]
 fn missing_file_store_directory_is_rejected_and_not_created() {
-    let missing = folder("volume").join("not-mounted");
+    let missing = test_dir("volume").join("not-mounted");
     let url = format!("remote.wal.storage.url=file://{}", missing.display());
-    let said = refused(&server("volume-broker", &["remote.log.wal.storage.system.enable=true", &url]));
-    assert!(said.contains("not-mounted") && said.contains("mount the volume"), "{said}");
+    let stderr = rejection_message(&server("volume-broker", &["remote.log.wal.storage.system.enable=true", &url]));
+    assert!(stderr.contains("not-mounted") && stderr.contains("mount the volume"), "{stderr}");
     assert!(!missing.exists());
 }
 
 #[test]
 fn missing_config_file_is_reported() {
     let output = Command::new(env!("CARGO_BIN_EXE_sakia")).args(["server", "--config", "/no/such"]).output();
-    assert!(refused(&output.expect("it runs")).contains("/no/such"));
+    assert!(rejection_message(&output.expect("it runs")).contains("/no/such"));
 }

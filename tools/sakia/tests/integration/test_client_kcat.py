@@ -75,7 +75,7 @@ def test_records_are_replicated_efficiently_through_the_remote_wal(sandbox):
 def test_cost_explain_adds_up(cluster):
     report = cluster.cli("cost", "explain", "--seconds=1", *cluster.metrics_args())
     rates = {rate["cause"]: rate["dollars_per_month"] for rate in report["rates"]}
-    assert {"wal", "follower", "kept", "control", "total"} <= rates.keys()
+    assert {"wal", "follower", "wal_storage", "control", "total"} <= rates.keys()
     total = rates.pop("total")
     assert total == pytest.approx(sum(rates.values()), rel=0, abs=1e-6)
     assert rates["control"] > 0, "replica fetch requests cross zones even when no records are produced"

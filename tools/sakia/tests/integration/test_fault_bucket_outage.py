@@ -123,7 +123,7 @@ def test_corrupt_get_responses_cause_fallback(cluster, producers):
     gets = "sakia_wal_object_gets_total"
     with assert_fallback_and_recovery(cluster, producers) as has_fallen_back:
         before = cluster.metric(gets)
-        with cluster.bucket_fault("spoil-get"):
+        with cluster.bucket_fault("corrupt-get"):
             wait_at_least(
                 OUTAGE_SECONDS / 2,
                 "30 GETs and a fallback",

@@ -244,7 +244,7 @@ def test_incorrect_range_responses_are_rejected(cluster, producer, fault):
 
 def test_incorrect_range_responses_were_counted_by_reason(cluster):
     failures = cluster.metric_by_label("sakia_wal_get_failures_total")
-    assert all(failures[reason] > 0 for reason in ("bad_reply", "damaged", "too_short")), failures
+    assert all(failures[reason] > 0 for reason in ("invalid_response", "corrupt", "truncated")), failures
 
 
 def test_missing_objects_are_not_polled(cluster, producer):

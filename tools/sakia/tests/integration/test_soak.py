@@ -174,7 +174,7 @@ def killed(cluster, nodes):
 
 def choose_fault(cluster, rng, may_kill):
     """Returns the description of a random fault, and a context manager that injects it."""
-    broker, mode = rng.choice(BROKERS), rng.choice(["hang", "error503", "lose-put-reply", "spoil-get"])
+    broker, mode = rng.choice(BROKERS), rng.choice(["hang", "error503", "lose-put-reply", "corrupt-get"])
     faults = [(f"pause broker {broker}", cluster.paused(broker)), (f"bucket {mode}", cluster.bucket_fault(mode))]
     if may_kill:
         faults += [

@@ -58,7 +58,8 @@ fn struct_sizes(text: &str) -> Vec<(&str, usize)> {
     let mut sizes = Vec::new();
     let mut lines = code_lines(text).map(|(_, code)| code);
     while let Some(line) = lines.next() {
-        let Some((_, rest)) = line.split_once("struct ").filter(|_| !line.starts_with(' ') && line.ends_with('{')) else {
+        let Some((_, rest)) = line.split_once("struct ").filter(|_| !line.starts_with(' ') && line.ends_with('{'))
+        else {
             continue;
         };
         let name = rest.split([' ', '<']).next().unwrap_or_default();
@@ -94,7 +95,9 @@ mod tests {
 
     #[test]
     fn oversized_structs_are_reported() {
-        let source = |name, fields| format!("//! Docs.\npub struct {name} {{\n{}}}\n", "    /// A.\n    a: u8,\n".repeat(fields));
+        let source = |name, fields| {
+            format!("//! Docs.\npub struct {name} {{\n{}}}\n", "    /// A.\n    a: u8,\n".repeat(fields))
+        };
         assert!(violations("engine/src/a.rs", &source("Broker", 20)).is_empty());
         assert_eq!(violations("engine/src/a.rs", &source("Broker", 21)).len(), 1);
         assert!(violations("engine/src/a.rs", &source("BrokerConfig", 21)).is_empty());

@@ -31,7 +31,7 @@ struct Layer {
     number: u64,
     before: BTreeMap<u64, Option<Block>>,
     len_before: u64,
-    forsaken: bool,
+    sync_failed: bool,
 }
 
 #[derive(Debug)]
@@ -78,7 +78,7 @@ impl FileImage {
             self.block_for_change(index)[start..start + piece].copy_from_slice(&bytes[done..done + piece]);
             done += piece;
         }
-        let end = position + wide(bytes.len());
+        let end = position + to_u64(bytes.len());
         self.len = self.len.max(end);
         self.last_write = position / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES);
     }
@@ -112,8 +112,8 @@ impl FileImage {
         let (covered, newer): (Vec<Layer>, Vec<Layer>) =
             std::mem::take(&mut self.layers).into_iter().partition(|layer| layer.number <= mark.0);
         let rewritten: BTreeSet<u64> =
-            covered.iter().filter(|layer| !layer.forsaken).flat_map(|layer| layer.before.keys().copied()).collect();
-        for mut layer in covered.into_iter().filter(|layer| layer.forsaken) {
+            covered.iter().filter(|layer| !layer.sync_failed).flat_map(|layer| layer.before.keys().copied()).collect();
+        for mut layer in covered.into_iter().filter(|layer| layer.sync_failed) {
             layer.before.retain(|index, _| !rewritten.contains(index));
             layer.len_before = layer.len_before.max(newer.first().map_or(0, |layer| layer.len_before));
             if !layer.before.is_empty() {
@@ -127,7 +127,7 @@ impl FileImage {
     /// Fails a sync. The data stays readable, but later syncs do not make it durable unless it is rewritten.
     pub(crate) fn fail_sync(&mut self, mark: SyncMark) {
         for layer in self.layers.iter_mut().filter(|layer| layer.number <= mark.0) {
-            layer.forsaken = true;
+            layer.sync_failed = true;
         }
     }
 
@@ -136,7 +136,7 @@ impl FileImage {
     pub(crate) fn lose_power(&mut self, random: &mut Random) {
         let changed: BTreeSet<u64> = self.layers.iter().flat_map(|layer| layer.before.keys().copied()).collect();
         for index in changed {
-            self.lose_block(index, random);
+            self.revert_block(index, random);
         }
         let lens: Vec<u64> = self.layers.iter().map(|layer| layer.len_before).chain([self.len]).collect();
         self.len = *random.pick(&lens);
@@ -146,9 +146,9 @@ impl FileImage {
         self.last_write = 0..0;
     }
 
-    fn lose_block(&mut self, index: u64, random: &mut Random) {
+    fn revert_block(&mut self, index: u64, random: &mut Random) {
         let newest = self.blocks.remove(&index);
-        let torn = newest.is_some() && self.last_write.contains(&index) && random.chance(1, 2);
+        let torn = newest.is_some() && self.last_write.contains(&index) && random.ratio(1, 2);
         let mut images: Vec<Option<Block>> = Vec::new();
         let older = self.layers.iter_mut().filter_map(|layer| layer.before.remove(&index));
         for image in older.chain([newest]) {
@@ -185,7 +185,7 @@ fn tear(older: Option<Block>, newer: Option<Block>, random: &mut Random) -> Bloc
     let mut block = older.unwrap_or_else(zeros);
     let newer = newer.unwrap_or_else(zeros);
     for (into, from) in block.chunks_mut(SECTOR).zip(newer.chunks(SECTOR)) {
-        if random.chance(1, 2) {
+        if random.ratio(1, 2) {
             into.copy_from_slice(from);
         }
     }
@@ -194,7 +194,7 @@ fn tear(older: Option<Block>, newer: Option<Block>, random: &mut Random) -> Bloc
 
 /// Picks the parts of an interrupted write that reached the file: none, all, a prefix or any subset of its blocks. The
 /// ranges are relative to the start of the write.
-pub(crate) fn parts_of_a_torn_write(position: u64, len: usize, random: &mut Random) -> Vec<Range<usize>> {
+pub(crate) fn torn_write_ranges(position: u64, len: usize, random: &mut Random) -> Vec<Range<usize>> {
     let mut parts = Vec::new();
     let mut start = 0;
     while start < len {
@@ -206,7 +206,7 @@ pub(crate) fn parts_of_a_torn_write(position: u64, len: usize, random: &mut Rand
     match random.below(4) {
         0 => {}
         1 => parts.truncate(random.index(parts.len() + 1)),
-        2 => parts.retain(|_| random.chance(1, 2)),
+        2 => parts.retain(|_| random.ratio(1, 2)),
         _ => parts.clear(),
     }
     parts
@@ -218,7 +218,7 @@ fn zeros() -> Block {
 
 /// Returns the block index and the offset within that block of byte `position + done`.
 fn locate(position: u64, done: usize) -> (u64, usize) {
-    let at = position + wide(done);
+    let at = position + to_u64(done);
     (at / BLOCK_BYTES, below(at % BLOCK_BYTES, BLOCK))
 }
 
@@ -226,7 +226,7 @@ fn below(value: u64, bound: usize) -> usize {
     usize::try_from(value).unwrap_or(usize::MAX).min(bound)
 }
 
-pub(crate) fn wide(len: usize) -> u64 {
+pub(crate) fn to_u64(len: usize) -> u64 {
     u64::try_from(len).expect("usize fits in u64")
 }
 
@@ -261,7 +261,7 @@ mod tests {
                     0 => {
                         let len = random.index(20_000);
                         model.resize(len, 0);
-                        image.set_len(wide(len));
+                        image.set_len(to_u64(len));
                     }
                     1 => sync(&mut image),
                     _ => {
@@ -270,7 +270,7 @@ mod tests {
                         random.fill(&mut bytes);
                         model.resize(model.len().max(position + len), 0);
                         model[position..position + len].copy_from_slice(&bytes);
-                        image.write(wide(position), &bytes);
+                        image.write(to_u64(position), &bytes);
                     }
                 }
                 assert!(contents(&image) == model, "seed {seed}");
@@ -289,7 +289,7 @@ mod tests {
             image.write(4096, &[2; 4096]);
             let mark = image.begin_sync();
             image.write(4096, &[3; 4096]);
-            if random.chance(1, 2) {
+            if random.ratio(1, 2) {
                 image.end_sync(mark);
             }
             image.lose_power(&mut random);
@@ -361,7 +361,7 @@ mod tests {
     fn torn_write_keeps_none_prefix_subset_or_all_blocks() {
         let mut seen = BTreeSet::new();
         for seed in 0..100 {
-            let parts = parts_of_a_torn_write(8192, 12_288, &mut Random::seeded(seed));
+            let parts = torn_write_ranges(8192, 12_288, &mut Random::seeded(seed));
             seen.insert(parts.iter().map(|part| part.start / BLOCK).collect::<Vec<_>>());
         }
         assert!(seen.contains(&vec![]) && seen.contains(&vec![0, 1, 2]) && seen.contains(&vec![0]));

@@ -2,11 +2,11 @@
 
 use super::*;
 
-fn open(disk: &mut Disk, path: &str) -> Node {
-    disk.open(Path::new(path), Absent::Create).unwrap()
+fn open(disk: &mut Disk, path: &str) -> Inode {
+    disk.open(Path::new(path), IfMissing::Create).unwrap()
 }
 
-fn sync(disk: &mut Disk, node: Node) -> io::Result<()> {
+fn sync(disk: &mut Disk, node: Inode) -> io::Result<()> {
     let mark = disk.begin_sync(node);
     disk.end_sync(node, mark)
 }
@@ -15,11 +15,11 @@ fn names(disk: &Disk, path: &str) -> Vec<String> {
     disk.list(Path::new(path)).unwrap().into_iter().map(|entry| entry.name).collect()
 }
 
-fn with_folder() -> Disk {
+fn disk_with_log_dir() -> Disk {
     let mut disk = Disk::new();
     disk.create_dir_all(Path::new("/data/log")).unwrap();
-    for folder in ["/", "/data"] {
-        let node = disk.find(Path::new(folder)).unwrap();
+    for dir in ["/", "/data"] {
+        let node = disk.find(Path::new(dir)).unwrap();
         sync(&mut disk, node).unwrap();
     }
     disk
@@ -27,7 +27,7 @@ fn with_folder() -> Disk {
 
 #[test]
 fn kill_keeps_unsynced_data_and_releases_locks() {
-    let mut disk = with_folder();
+    let mut disk = disk_with_log_dir();
     let file = open(&mut disk, "/data/log/0");
     disk.write(file, 0, b"bytes", &mut Random::seeded(1)).unwrap();
     assert!(disk.lock(file));
@@ -43,13 +43,13 @@ fn kill_keeps_unsynced_data_and_releases_locks() {
 
 #[test]
 fn power_loss_can_lose_new_file_unless_directory_was_synced() {
-    let survives = |sync_folder: bool, seed: u64| {
-        let mut disk = with_folder();
+    let survives = |sync_dir: bool, seed: u64| {
+        let mut disk = disk_with_log_dir();
         let file = open(&mut disk, "/data/log/0");
         sync(&mut disk, file).unwrap();
-        if sync_folder {
-            let folder = disk.find(Path::new("/data/log")).unwrap();
-            sync(&mut disk, folder).unwrap();
+        if sync_dir {
+            let dir = disk.find(Path::new("/data/log")).unwrap();
+            sync(&mut disk, dir).unwrap();
         }
         disk.lose_power(&mut Random::seeded(seed));
         !names(&disk, "/data/log").is_empty()
@@ -62,14 +62,14 @@ fn power_loss_can_lose_new_file_unless_directory_was_synced() {
 fn rename_is_atomic_across_power_loss() {
     let mut seen = BTreeSet::new();
     for seed in 0..30 {
-        let mut disk = with_folder();
+        let mut disk = disk_with_log_dir();
         let mut random = Random::seeded(seed);
-        let folder = disk.find(Path::new("/data/log")).unwrap();
+        let dir = disk.find(Path::new("/data/log")).unwrap();
         for (name, bytes) in [("/data/log/state", b"old"), ("/data/log/new", b"new")] {
             let file = open(&mut disk, name);
             disk.write(file, 0, bytes, &mut random).unwrap();
             sync(&mut disk, file).unwrap();
-            sync(&mut disk, folder).unwrap();
+            sync(&mut disk, dir).unwrap();
         }
         disk.rename(Path::new("/data/log/new"), Path::new("/data/log/state")).unwrap();
         disk.lose_power(&mut random);
@@ -84,25 +84,25 @@ fn rename_is_atomic_across_power_loss() {
 
 #[test]
 fn removed_file_is_readable_until_closed() {
-    let mut disk = with_folder();
+    let mut disk = disk_with_log_dir();
     let file = open(&mut disk, "/data/log/0");
     disk.write(file, 0, b"bytes", &mut Random::seeded(1)).unwrap();
     disk.remove_file(Path::new("/data/log/0")).unwrap();
-    let folder = disk.find(Path::new("/data/log")).unwrap();
-    sync(&mut disk, folder).unwrap();
-    disk.sweep();
+    let dir = disk.find(Path::new("/data/log")).unwrap();
+    sync(&mut disk, dir).unwrap();
+    disk.collect_garbage();
     assert_eq!(disk.read(file, 0, &mut [0; 5]).unwrap(), 5);
     disk.close(file);
-    disk.sweep();
+    disk.collect_garbage();
     assert!(disk.files.is_empty());
 }
 
 #[test]
 fn namespace_errors_match_posix() {
-    let mut disk = with_folder();
+    let mut disk = disk_with_log_dir();
     let code = |result: io::Result<()>| result.unwrap_err().raw_os_error().unwrap();
-    assert_eq!(code(disk.open(Path::new("/data/log/0"), Absent::Refuse).map(drop)), libc::ENOENT);
-    assert_eq!(code(disk.open(Path::new("/no/0"), Absent::Create).map(drop)), libc::ENOENT);
+    assert_eq!(code(disk.open(Path::new("/data/log/0"), IfMissing::Fail).map(drop)), libc::ENOENT);
+    assert_eq!(code(disk.open(Path::new("/no/0"), IfMissing::Create).map(drop)), libc::ENOENT);
     open(&mut disk, "/data/log/0");
     assert_eq!(code(disk.create_dir(Path::new("/data/log"))), libc::EEXIST);
     disk.create_dir(Path::new("/data/empty")).unwrap();
@@ -118,14 +118,14 @@ fn namespace_errors_match_posix() {
 
 #[test]
 fn write_fault_respects_path_filter_and_count() {
-    let mut disk = with_folder();
+    let mut disk = disk_with_log_dir();
     let mut random = Random::seeded(1);
     let (log, other) = (open(&mut disk, "/data/log/0"), open(&mut disk, "/data/other"));
-    disk.failing_writes = Some(Failing::next().on("log/").with(libc::ENOSPC));
+    disk.write_fault = Some(DiskFault::next().on("log/").with(libc::ENOSPC));
     disk.write(other, 0, b"x", &mut random).unwrap();
     assert_eq!(disk.write(log, 0, b"x", &mut random).unwrap_err().raw_os_error(), Some(libc::ENOSPC));
     disk.write(log, 0, b"x", &mut random).unwrap();
-    disk.failing_syncs = Some(Failing::next());
+    disk.sync_fault = Some(DiskFault::next());
     assert!(sync(&mut disk, log).is_err());
     assert!(sync(&mut disk, log).is_ok());
 }

@@ -12,9 +12,9 @@ use std::net::SocketAddr;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::moment::Moment;
+use crate::instant::Instant;
 use crate::sim::disk::image::os_error;
-use crate::sim::network::{Site, Waiter};
+use crate::sim::network::{MachineId, Waiter};
 
 /// The combined capacity of the send buffer, the receive buffer and the bytes in flight.
 pub(crate) const WINDOW_BYTES: usize = 512 * 1024;
@@ -42,20 +42,20 @@ impl Side {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Parcel {
+pub(crate) enum Packet {
     Bytes(Bytes),
     /// The sender has shut down its write half.
-    End,
+    Fin,
     Reset,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Dial {
+pub(crate) enum Handshake {
     /// The SYN is in flight or held back by a partitioned link.
-    Knocking,
+    SynSent,
     /// The listener's machine has accepted or refused the connection, and its response is in flight.
-    Answering(Result<(), i32>),
-    Answered(Result<(), i32>),
+    Responding(Result<(), i32>),
+    Completed(Result<(), i32>),
 }
 
 /// The inbound direction of one end of a connection.
@@ -63,25 +63,25 @@ pub(crate) enum Dial {
 pub(crate) struct Pipe {
     /// Packets in send order with their arrival times. `None` means held back, and all packets after a held one are
     /// also held.
-    pub(crate) travelling: VecDeque<(Option<Moment>, Parcel)>,
+    pub(crate) in_flight: VecDeque<(Option<Instant>, Packet)>,
     arrived: VecDeque<Bytes>,
     ended: bool,
     unread: usize,
-    pub(crate) last_arrival: Moment,
+    pub(crate) last_arrival: Instant,
 }
 
 #[derive(Debug)]
 pub(crate) struct End {
-    pub(crate) site: Site,
+    pub(crate) machine_id: MachineId,
     pub(crate) address: SocketAddr,
     pub(crate) inbound: Pipe,
     /// The `errno` that all further operations on this end fail with. Bytes that have already arrived can still be read
     /// first.
     pub(crate) broken: Option<i32>,
     pub(crate) closed: bool,
-    pub(crate) shut: bool,
+    pub(crate) write_shutdown: bool,
     /// The time since which this end's outgoing packets have been held back.
-    pub(crate) held_since: Option<Moment>,
+    pub(crate) held_since: Option<Instant>,
     pub(crate) readers: Vec<Waiter>,
     pub(crate) writers: Vec<Waiter>,
 }
@@ -89,12 +89,15 @@ pub(crate) struct End {
 #[derive(Debug)]
 pub(crate) struct Connection {
     ends: [End; 2],
-    pub(crate) dial: Dial,
+    pub(crate) handshake: Handshake,
 }
 
 impl Connection {
-    pub(crate) fn new(dialer: (Site, SocketAddr), acceptor: (Site, SocketAddr)) -> Connection {
-        Connection { ends: [dialer, acceptor].map(|(site, address)| End::new(site, address)), dial: Dial::Knocking }
+    pub(crate) fn new(dialer: (MachineId, SocketAddr), acceptor: (MachineId, SocketAddr)) -> Connection {
+        Connection {
+            ends: [dialer, acceptor].map(|(machine_id, address)| End::new(machine_id, address)),
+            handshake: Handshake::SynSent,
+        }
     }
 
     pub(crate) fn end(&self, side: Side) -> &End {
@@ -106,24 +109,24 @@ impl Connection {
     }
 
     /// Returns how many more bytes this side can send before its peer must read.
-    pub(crate) fn room(&self, side: Side) -> usize {
+    pub(crate) fn send_window(&self, side: Side) -> usize {
         WINDOW_BYTES.saturating_sub(self.end(side.other()).inbound.unread)
     }
 
-    pub(crate) fn is_forgotten(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.ends.iter().all(|end| end.closed)
     }
 }
 
 impl End {
-    fn new(site: Site, address: SocketAddr) -> End {
+    fn new(machine_id: MachineId, address: SocketAddr) -> End {
         End {
-            site,
+            machine_id,
             address,
             inbound: Pipe::default(),
             broken: None,
             closed: false,
-            shut: false,
+            write_shutdown: false,
             held_since: None,
             readers: Vec::new(),
             writers: Vec::new(),
@@ -159,21 +162,21 @@ impl End {
 }
 
 impl Pipe {
-    pub(crate) fn enter(&mut self, at: Option<Moment>, parcel: Parcel) {
-        if let Parcel::Bytes(bytes) = &parcel {
+    pub(crate) fn push(&mut self, at: Option<Instant>, packet: Packet) {
+        if let Packet::Bytes(bytes) = &packet {
             self.unread += bytes.len();
         }
         if let Some(at) = at {
             assert!(at >= self.last_arrival, "packets of a connection must arrive in order");
             self.last_arrival = at;
         }
-        self.travelling.push_back((at, parcel));
+        self.in_flight.push_back((at, packet));
     }
 
     /// Removes and returns the next packet if it is due at `now`.
-    pub(crate) fn take_due(&mut self, now: Moment) -> Option<Parcel> {
-        match self.travelling.front() {
-            Some((Some(at), _)) if *at <= now => self.travelling.pop_front().map(|(_, parcel)| parcel),
+    pub(crate) fn pop_due(&mut self, now: Instant) -> Option<Packet> {
+        match self.in_flight.front() {
+            Some((Some(at), _)) if *at <= now => self.in_flight.pop_front().map(|(_, packet)| packet),
             _ => None,
         }
     }
@@ -182,7 +185,7 @@ impl Pipe {
         self.arrived.push_back(bytes);
     }
 
-    pub(crate) fn arrive_end(&mut self) {
+    pub(crate) fn arrive_fin(&mut self) {
         self.ended = true;
     }
 
@@ -197,16 +200,16 @@ impl Pipe {
 
     /// Holds back all in-flight packets until the link heals, and returns whether there were any.
     pub(crate) fn hold(&mut self) -> bool {
-        for (at, _) in &mut self.travelling {
+        for (at, _) in &mut self.in_flight {
             *at = None;
         }
-        !self.travelling.is_empty()
+        !self.in_flight.is_empty()
     }
 
     /// Discards the held packets after the sender has timed out.
     pub(crate) fn discard_held(&mut self) {
-        while let Some((None, _)) = self.travelling.back() {
-            if let Some((_, Parcel::Bytes(bytes))) = self.travelling.pop_back() {
+        while let Some((None, _)) = self.in_flight.back() {
+            if let Some((_, Packet::Bytes(bytes))) = self.in_flight.pop_back() {
                 self.unread -= bytes.len();
             }
         }

@@ -4,14 +4,14 @@ use super::*;
 
 struct Net {
     network: Network,
-    now: Moment,
+    now: Instant,
     random: Random,
 }
 
-const A: Site = Site(0);
-const B: Site = Site(1);
+const A: MachineId = MachineId(0);
+const B: MachineId = MachineId(1);
 
-fn address(site: Site, port: u16) -> SocketAddr {
+fn address(site: MachineId, port: u16) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, u8::try_from(site.0 + 1).unwrap()], port))
 }
 
@@ -21,7 +21,7 @@ fn waiter() -> Waiter {
 
 impl Net {
     fn new(seed: u64) -> Net {
-        Net { network: Network::new(Random::seeded(seed)), now: Moment::START, random: Random::seeded(seed + 1) }
+        Net { network: Network::new(Random::seeded(seed)), now: Instant::START, random: Random::seeded(seed + 1) }
     }
 
     fn run(&mut self, duration: Duration) {
@@ -33,22 +33,22 @@ impl Net {
         self.now = end;
     }
 
-    fn connect(&mut self) -> (Port, Port) {
+    fn connect(&mut self) -> (Endpoint, Endpoint) {
         let (listener, _) = self.network.listen(B, address(B, 9092));
         let dialer = self.network.dial(self.now, (A, address(A, 0).ip()), (B, address(B, 9092)), waiter());
         self.run(Duration::from_millis(2));
-        assert_eq!(self.network.dialed(dialer).unwrap().unwrap(), address(B, 9092));
+        assert_eq!(self.network.dial_result(dialer).unwrap().unwrap(), address(B, 9092));
         let (acceptor, peer) = self.network.accept(listener, waiter()).unwrap();
         assert_eq!(peer.ip(), address(A, 0).ip());
         (dialer, acceptor)
     }
 
-    fn send(&mut self, port: Port, bytes: &[u8]) -> Option<io::Result<()>> {
+    fn send(&mut self, port: Endpoint, bytes: &[u8]) -> Option<io::Result<()>> {
         let mut parts = VecDeque::from([Bytes::copy_from_slice(bytes)]);
         self.network.send(self.now, port, &mut parts, waiter())
     }
 
-    fn receive(&mut self, port: Port) -> Option<Result<Vec<u8>, i32>> {
+    fn receive(&mut self, port: Endpoint) -> Option<Result<Vec<u8>, i32>> {
         let mut buffer = BytesMut::with_capacity(1 << 20);
         let received = self.network.receive(port, &mut buffer, waiter())?;
         Some(received.map(|_| buffer.to_vec()).map_err(|error| error.raw_os_error().unwrap()))
@@ -84,23 +84,23 @@ fn connect_is_refused_without_listener_and_waits_during_partition() {
     let mut net = Net::new(1);
     let refused = net.network.dial(net.now, (A, address(A, 0).ip()), (B, address(B, 1)), waiter());
     net.run(Duration::from_millis(2));
-    let error = net.network.dialed(refused).unwrap().unwrap_err();
+    let error = net.network.dial_result(refused).unwrap().unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
-    net.network.cut(net.now, B, A);
+    net.network.partition(net.now, B, A);
     net.network.listen(B, address(B, 2));
     let waiting = net.network.dial(net.now, (A, address(A, 0).ip()), (B, address(B, 2)), waiter());
     net.run(Duration::from_secs(1));
-    assert!(net.network.dialed(waiting).is_none());
+    assert!(net.network.dial_result(waiting).is_none());
     net.network.heal(net.now, B, A);
     net.run(Duration::from_millis(2));
-    assert!(net.network.dialed(waiting).unwrap().is_ok());
+    assert!(net.network.dial_result(waiting).unwrap().is_ok());
 }
 
 #[test]
 fn one_way_partition_holds_bytes_until_healed() {
     let mut net = Net::new(2);
     let (dialer, acceptor) = net.connect();
-    net.network.cut(net.now, A, B);
+    net.network.partition(net.now, A, B);
     net.send(dialer, b"held ").unwrap().unwrap();
     net.send(acceptor, b"passes").unwrap().unwrap();
     net.run(Duration::from_secs(4));
@@ -116,7 +116,7 @@ fn one_way_partition_holds_bytes_until_healed() {
 fn sender_times_out_during_partition_and_peer_is_reset_after_heal() {
     let mut net = Net::new(3);
     let (dialer, acceptor) = net.connect();
-    net.network.cut(net.now, A, B);
+    net.network.partition(net.now, A, B);
     net.send(dialer, b"lost").unwrap().unwrap();
     net.run(Duration::from_secs(61));
     assert_eq!(net.receive(dialer), Some(Err(libc::ETIMEDOUT)));
@@ -132,12 +132,12 @@ fn sender_times_out_during_partition_and_peer_is_reset_after_heal() {
 fn corruptor_affects_one_direction_until_healed() {
     let mut net = Net::new(4);
     let (dialer, acceptor) = net.connect();
-    let turn = |bytes: &Bytes| {
-        let mut turned = BytesMut::from(&bytes[..]);
-        turned[0] ^= 1;
-        Some(turned.freeze())
+    let flip_bit = |bytes: &Bytes| {
+        let mut flipped = BytesMut::from(&bytes[..]);
+        flipped[0] ^= 1;
+        Some(flipped.freeze())
     };
-    net.network.set_alter(A, B, Some(Box::new(turn)));
+    net.network.set_corruptor(A, B, Some(Box::new(flip_bit)));
     net.send(dialer, b"a");
     net.send(acceptor, b"a");
     net.run(Duration::from_millis(2));

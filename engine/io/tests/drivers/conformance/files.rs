@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use sakia_io::{Arena, BLOCK, BlockLease, ChunkWriter, Class, File, OpenOptions, fs, sleep, spawn};
+use sakia_io::{Arena, BLOCK, BlockLease, ChunkWriter, File, OpenOptions, TaskPriority, fs, sleep, spawn};
 
 use crate::conformance::test_env::TestEnv;
 
@@ -35,7 +35,7 @@ fn blocks_of(bytes: &[u8]) -> BlockLease {
 }
 
 /// Polls the future once, which submits its operation.
-async fn begin<F: Future>(future: std::pin::Pin<&mut F>) -> Option<F::Output> {
+async fn poll_once<F: Future>(future: std::pin::Pin<&mut F>) -> Option<F::Output> {
     let mut future = Some(future);
     std::future::poll_fn(move |cx| match future.take().unwrap().poll(cx) {
         Poll::Ready(output) => Poll::Ready(Some(output)),
@@ -44,7 +44,7 @@ async fn begin<F: Future>(future: std::pin::Pin<&mut F>) -> Option<F::Output> {
     .await
 }
 
-async fn written(path: &Path, bytes: &[u8]) -> File {
+async fn create_file_with(path: &Path, bytes: &[u8]) -> File {
     let file = File::open(path, NEW).await.unwrap();
     file.write_range(blocks_of(bytes), 0).await.unwrap();
     file
@@ -70,7 +70,7 @@ pub async fn file_reads_back_written_data(test_env: TestEnv) {
 
 pub async fn read_is_clamped_to_end_of_file(test_env: TestEnv) {
     let bytes = pattern(3 * BLOCK, 2);
-    let file = written(&test_env.dir.join("file"), &bytes).await;
+    let file = create_file_with(&test_env.dir.join("file"), &bytes).await;
     file.truncate(10_000).await.unwrap();
     assert_eq!(file.size().await.unwrap(), 10_000);
     assert!(file.read(0, 1 << 20).await.unwrap() == bytes[..10_000]);
@@ -82,7 +82,7 @@ pub async fn read_is_clamped_to_end_of_file(test_env: TestEnv) {
 
 pub async fn unaligned_reads_return_exact_bytes(test_env: TestEnv) {
     let bytes = pattern(40 * BLOCK, 3);
-    let file = written(&test_env.dir.join("file"), &bytes).await;
+    let file = create_file_with(&test_env.dir.join("file"), &bytes).await;
     let mut state = 5_u64;
     for _ in 0..300 {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -96,7 +96,7 @@ pub async fn unaligned_reads_return_exact_bytes(test_env: TestEnv) {
 
 pub async fn truncate_shrinks_and_zero_extends(test_env: TestEnv) {
     let bytes = pattern(2 * BLOCK, 4);
-    let file = written(&test_env.dir.join("file"), &bytes).await;
+    let file = create_file_with(&test_env.dir.join("file"), &bytes).await;
     file.truncate(100).await.unwrap();
     file.truncate(5_000).await.unwrap();
     let mut expected = bytes[..100].to_vec();
@@ -109,7 +109,7 @@ pub async fn truncate_shrinks_and_zero_extends(test_env: TestEnv) {
 }
 
 pub async fn allocate_does_not_change_size(test_env: TestEnv) {
-    let file = written(&test_env.dir.join("file"), &[1; BLOCK]).await;
+    let file = create_file_with(&test_env.dir.join("file"), &[1; BLOCK]).await;
     file.allocate(1 << 20).await.unwrap();
     assert_eq!(file.size().await.unwrap(), 4096);
     file.write_range(blocks_of(&[2; 2 * BLOCK]), 8192).await.unwrap();
@@ -122,7 +122,7 @@ pub async fn tail_block_is_rewritten_while_it_grows(test_env: TestEnv) {
     let file = File::open(&test_env.dir.join("segment"), NEW).await.unwrap();
     let mut writer = Arena::new(1 << 20).chunk(1 << 20).unwrap();
     let expected = pattern(900_000, 6);
-    let (mut appended, mut stored, mut round) = (0, 0, 0_usize);
+    let (mut appended, mut written, mut round) = (0, 0, 0_usize);
     let mut grown_in_flight = 0;
     let mut append = |writer: &mut ChunkWriter, appended: &mut usize| {
         round += 1;
@@ -131,9 +131,9 @@ pub async fn tail_block_is_rewritten_while_it_grows(test_env: TestEnv) {
         *appended += len;
         len
     };
-    while stored < expected.len() {
+    while written < expected.len() {
         append(&mut writer, &mut appended);
-        let (from, to) = (stored, appended);
+        let (from, to) = (written, appended);
         if from == to {
             continue;
         }
@@ -141,11 +141,11 @@ pub async fn tail_block_is_rewritten_while_it_grows(test_env: TestEnv) {
         let position = u64::try_from(blocks.start()).unwrap();
         let mut write = pin!(file.write_range(blocks, position));
         // Append to the last block while its write is in flight.
-        if begin(write.as_mut()).await.is_none() {
+        if poll_once(write.as_mut()).await.is_none() {
             grown_in_flight += append(&mut writer, &mut appended);
             write.await.unwrap();
         }
-        stored = to;
+        written = to;
         let read = file.read(u64::try_from(from).unwrap(), to - from).await.unwrap();
         assert!(read == expected[from..to], "bytes appended before the write must be on disk");
     }
@@ -165,7 +165,7 @@ pub async fn disjoint_writes_run_concurrently(test_env: TestEnv) {
         let blocks = writer.blocks(part * BLOCK..(part + 1) * BLOCK);
         let file = file.clone();
         let position = u64::try_from(part * BLOCK).unwrap();
-        tasks.push(spawn(Class::Foreground, async move { file.write_range(blocks, position).await }));
+        tasks.push(spawn(TaskPriority::Foreground, async move { file.write_range(blocks, position).await }));
     }
     for task in tasks {
         task.await.unwrap();
@@ -178,7 +178,7 @@ pub async fn dropped_write_keeps_memory_until_completion(test_env: TestEnv) {
     let writer = chunk_of(&[9; 4 * BLOCK]);
     {
         let mut write = pin!(file.write_range(writer.blocks(0..4 * BLOCK), 0));
-        assert!(begin(write.as_mut()).await.is_none(), "write must not complete on its first poll");
+        assert!(poll_once(write.as_mut()).await.is_none(), "write must not complete on its first poll");
     }
     assert!(writer.is_shared(), "the write keeps its memory until its completion");
     // A write to another range can proceed, and the dropped write eventually releases its memory.
@@ -202,7 +202,7 @@ pub async fn overlapping_write_panics(test_env: TestEnv) {
     };
     {
         let mut write = pin!(file.write_range(writer.blocks(0..2 * BLOCK), 40_960));
-        assert!(begin(write.as_mut()).await.is_none(), "write must not complete on its first poll");
+        assert!(poll_once(write.as_mut()).await.is_none(), "write must not complete on its first poll");
         assert!(overlaps(9, 2) && overlaps(11, 1) && overlaps(9, 4));
         assert!(!overlaps(9, 1) && !overlaps(12, 1), "adjacent blocks must be writable");
     }
@@ -215,11 +215,11 @@ pub async fn overlapping_write_panics(test_env: TestEnv) {
 
 pub async fn dropped_read_releases_memory(test_env: TestEnv) {
     let bytes = pattern(BLOCK, 8);
-    let file = written(&test_env.dir.join("file"), &bytes).await;
+    let file = create_file_with(&test_env.dir.join("file"), &bytes).await;
     for _ in 0..100 {
         {
             let mut read = pin!(file.read(0, BLOCK));
-            begin(read.as_mut()).await;
+            poll_once(read.as_mut()).await;
         }
         assert!(file.read(0, BLOCK).await.unwrap() == bytes[..]);
     }
@@ -229,7 +229,7 @@ pub async fn dropped_read_releases_memory(test_env: TestEnv) {
 pub async fn open_without_create_requires_existing_file(test_env: TestEnv) {
     let path = test_env.dir.join("file");
     assert_eq!(File::open(&path, READ).await.err().unwrap().kind(), io::ErrorKind::NotFound);
-    drop(written(&path, b"x").await);
+    drop(create_file_with(&path, b"x").await);
     File::open(&path, READ).await.unwrap();
     // Opening an existing file with `create` keeps its content.
     let file = File::open(&path, NEW).await.unwrap();
@@ -249,27 +249,27 @@ pub async fn closed_file_can_be_reopened(test_env: TestEnv) {
 }
 
 pub async fn entries_are_listed_renamed_and_removed(test_env: TestEnv) {
-    let folder = test_env.dir.join("a").join("b");
-    fs::create_dir_all(&folder).await.unwrap();
-    fs::create_dir_all(&folder).await.unwrap();
+    let dir = test_env.dir.join("a").join("b");
+    fs::create_dir_all(&dir).await.unwrap();
+    fs::create_dir_all(&dir).await.unwrap();
     for name in ["zz", "10", "9"] {
-        written(&folder.join(name), b"content").await.close().await.unwrap();
+        create_file_with(&dir.join(name), b"content").await.close().await.unwrap();
     }
-    fs::create_dir_all(&folder.join("c")).await.unwrap();
-    fs::sync_dir(&folder).await.unwrap();
+    fs::create_dir_all(&dir.join("c")).await.unwrap();
+    fs::sync_dir(&dir).await.unwrap();
     let names = |entries: Vec<fs::DirEntry>| entries.into_iter().map(|entry| entry.name).collect::<Vec<_>>();
-    let entries = fs::list_dir(&folder).await.unwrap();
+    let entries = fs::list_dir(&dir).await.unwrap();
     assert_eq!((entries[1].is_dir, entries[1].len, entries[2].is_dir, entries[2].len), (false, 4096, true, 0));
     assert_eq!(names(entries), ["10", "9", "c", "zz"]);
-    fs::rename(&folder.join("zz"), &folder.join("9")).await.unwrap();
-    fs::remove_file(&folder.join("10")).await.unwrap();
-    assert_eq!(names(fs::list_dir(&folder).await.unwrap()), ["9", "c"]);
-    assert!(fs::exists(&folder.join("9")).await.unwrap());
-    assert!(!fs::exists(&folder.join("10")).await.unwrap());
+    fs::rename(&dir.join("zz"), &dir.join("9")).await.unwrap();
+    fs::remove_file(&dir.join("10")).await.unwrap();
+    assert_eq!(names(fs::list_dir(&dir).await.unwrap()), ["9", "c"]);
+    assert!(fs::exists(&dir.join("9")).await.unwrap());
+    assert!(!fs::exists(&dir.join("10")).await.unwrap());
     fs::remove_dir_all(&test_env.dir.join("a")).await.unwrap();
-    assert!(!fs::exists(&folder).await.unwrap());
-    assert_eq!(fs::list_dir(&folder).await.unwrap_err().kind(), io::ErrorKind::NotFound);
-    assert_eq!(fs::remove_file(&folder.join("9")).await.unwrap_err().kind(), io::ErrorKind::NotFound);
+    assert!(!fs::exists(&dir).await.unwrap());
+    assert_eq!(fs::list_dir(&dir).await.unwrap_err().kind(), io::ErrorKind::NotFound);
+    assert_eq!(fs::remove_file(&dir.join("9")).await.unwrap_err().kind(), io::ErrorKind::NotFound);
 }
 
 pub async fn replace_file_replaces_whole_content(test_env: TestEnv) {

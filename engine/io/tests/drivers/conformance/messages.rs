@@ -7,13 +7,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{
-    Class, Closed, Reply, ShardSpec, Signal, TrySendError, mailbox, oneshot, sleep, spawn, timeout, yield_now,
+    Closed, OneshotSender, ShardSpec, Signal, TaskPriority, TrySendError, mailbox, oneshot, sleep, spawn, timeout,
+    yield_now,
 };
 
 use crate::conformance::test_env::TestEnv;
 
 /// Yields enough times for all ready tasks of the shard to run.
-async fn settle() {
+async fn run_ready_tasks() {
     for _ in 0..10 {
         yield_now().await;
     }
@@ -29,20 +30,20 @@ pub async fn full_mailbox_applies_backpressure(_test_env: TestEnv) {
     let tasks: Vec<_> = (2..6)
         .map(|value| {
             let (sender, sent) = (sender.clone(), Rc::clone(&sent));
-            spawn(Class::Foreground, async move {
+            spawn(TaskPriority::Foreground, async move {
                 sender.send(value).await.unwrap();
                 sent.set(sent.get() + 1);
             })
         })
         .collect();
-    settle().await;
+    run_ready_tasks().await;
     assert_eq!(sent.get(), 0, "senders must wait while the mailbox is full");
     assert_eq!(receiver.recv().await, Some(0));
-    settle().await;
+    run_ready_tasks().await;
     assert_eq!(sent.get(), 1, "one free slot admits one sender");
     assert_eq!(receiver.try_recv(), Some(1));
     assert_eq!(receiver.try_recv(), Some(2));
-    settle().await;
+    run_ready_tasks().await;
     for expected in 3..6 {
         assert_eq!(receiver.recv().await, Some(expected));
     }
@@ -58,7 +59,7 @@ pub async fn cancelled_send_wakes_next_sender(_test_env: TestEnv) {
     let mut tasks: Vec<_> = (1..4)
         .map(|value| {
             let sender = sender.clone();
-            spawn(Class::Foreground, async move { sender.send(value).await })
+            spawn(TaskPriority::Foreground, async move { sender.send(value).await })
         })
         .collect();
     yield_now().await;
@@ -76,7 +77,7 @@ pub async fn mailbox_closes_when_last_sender_drops(_test_env: TestEnv) {
     drop(sender);
     assert_eq!(receiver.recv().await, Some('a'));
     assert!(timeout(Duration::from_millis(1), receiver.recv()).await.is_err(), "one sender is left");
-    let ending = spawn(Class::Foreground, async move {
+    let ending = spawn(TaskPriority::Foreground, async move {
         sleep(Duration::from_millis(1)).await;
         drop(other);
     });
@@ -90,7 +91,7 @@ pub async fn send_to_closed_mailbox_returns_value(_test_env: TestEnv) {
     sender.try_send(String::from("lost")).unwrap();
     let waiting = {
         let sender = sender.clone();
-        spawn(Class::Foreground, async move { sender.send(String::from("b")).await })
+        spawn(TaskPriority::Foreground, async move { sender.send(String::from("b")).await })
     };
     yield_now().await;
     drop(receiver);
@@ -100,7 +101,7 @@ pub async fn send_to_closed_mailbox_returns_value(_test_env: TestEnv) {
 
 pub async fn recv_many_preserves_order(_test_env: TestEnv) {
     let (sender, mut receiver) = mailbox(100);
-    let sending = spawn(Class::Foreground, async move {
+    let sending = spawn(TaskPriority::Foreground, async move {
         for value in 0..1000_u32 {
             sender.send(value).await.unwrap();
         }
@@ -112,16 +113,16 @@ pub async fn recv_many_preserves_order(_test_env: TestEnv) {
 }
 
 pub async fn oneshot_resolves_to_value_or_none(_test_env: TestEnv) {
-    let (reply, answer) = oneshot();
-    reply.send(5).unwrap();
-    assert_eq!(answer.await, Some(5));
-    let (reply, answer) = oneshot::<u8>();
-    let dropping = spawn(Class::Foreground, async move { drop(reply) });
-    assert_eq!(answer.await, None);
+    let (response_tx, response_rx) = oneshot();
+    response_tx.send(5).unwrap();
+    assert_eq!(response_rx.await, Some(5));
+    let (response_tx, response_rx) = oneshot::<u8>();
+    let dropping = spawn(TaskPriority::Foreground, async move { drop(response_tx) });
+    assert_eq!(response_rx.await, None);
     dropping.await;
-    let (reply, answer) = oneshot();
-    drop(answer);
-    assert_eq!(reply.send(6), Err(6));
+    let (response_tx, response_rx) = oneshot();
+    drop(response_rx);
+    assert_eq!(response_tx.send(6), Err(6));
 }
 
 pub async fn signal_is_latched(_test_env: TestEnv) {
@@ -134,19 +135,19 @@ pub async fn signal_is_latched(_test_env: TestEnv) {
     assert!(timeout(Duration::from_millis(1), signal.wait()).await.is_err());
     let raising = {
         let signal = signal.clone();
-        spawn(Class::Foreground, async move { signal.raise() })
+        spawn(TaskPriority::Foreground, async move { signal.raise() })
     };
     signal.wait().await;
     raising.await;
 }
 
 pub async fn shards_communicate_via_mailbox_and_oneshot(test_env: TestEnv) {
-    let (sender, mut receiver) = mailbox::<(u64, Reply<u64>)>(4);
+    let (sender, mut receiver) = mailbox::<(u64, OneshotSender<u64>)>(4);
     let spec = ShardSpec { name: "other".into(), cpu: None };
     let main = move || -> Pin<Box<dyn Future<Output = ()>>> {
         Box::pin(async move {
-            while let Some((value, reply)) = receiver.recv().await {
-                reply.send(value * 2).unwrap();
+            while let Some((value, response_tx)) = receiver.recv().await {
+                response_tx.send(value * 2).unwrap();
             }
         })
     };
@@ -154,11 +155,11 @@ pub async fn shards_communicate_via_mailbox_and_oneshot(test_env: TestEnv) {
     let tasks: Vec<_> = (0..16_u64)
         .map(|task| {
             let sender = sender.clone();
-            spawn(Class::Foreground, async move {
+            spawn(TaskPriority::Foreground, async move {
                 for round in 0..200 {
-                    let (reply, answer) = oneshot();
-                    sender.send((task * 1000 + round, reply)).await.unwrap();
-                    assert_eq!(answer.await, Some((task * 1000 + round) * 2));
+                    let (response_tx, response_rx) = oneshot();
+                    sender.send((task * 1000 + round, response_tx)).await.unwrap();
+                    assert_eq!(response_rx.await, Some((task * 1000 + round) * 2));
                 }
             })
         })

@@ -8,7 +8,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use sakia_io::{Class, Listener, Stream, sleep, spawn, timeout, yield_now};
+use sakia_io::{Listener, Stream, TaskPriority, sleep, spawn, timeout, yield_now};
 
 use crate::conformance::test_env::TestEnv;
 
@@ -48,11 +48,9 @@ async fn echo(stream: Stream) {
 async fn pair(test_env: &TestEnv) -> (Listener, Stream, Stream) {
     let listener = Listener::bind(test_env.address).unwrap();
     let address = listener.local_addr();
-    let connect =
-        spawn(
-            Class::Foreground,
-            async move { Stream::connect(&address.ip().to_string(), address.port()).await.unwrap() },
-        );
+    let connect = spawn(TaskPriority::Foreground, async move {
+        Stream::connect(&address.ip().to_string(), address.port()).await.unwrap()
+    });
     let (server, _) = listener.accept().await.unwrap();
     (listener, connect.await, server)
 }
@@ -65,11 +63,11 @@ pub async fn echo_returns_every_byte(test_env: TestEnv) {
     let (listener, client, server) = pair(&test_env).await;
     assert_ne!(listener.local_addr().port(), 0);
     assert_eq!(client.peer(), listener.local_addr());
-    spawn(Class::Foreground, echo(server)).detach();
+    spawn(TaskPriority::Foreground, echo(server)).detach();
     let sent = bytes_of(3_000_000, 1);
     let writer = client.clone();
     let to_send = sent.clone();
-    let sending = spawn(Class::Foreground, async move {
+    let sending = spawn(TaskPriority::Foreground, async move {
         for part in 0..30 {
             writer.send(to_send.slice(part * 100_000..(part + 1) * 100_000)).await.unwrap();
         }
@@ -81,15 +79,15 @@ pub async fn echo_returns_every_byte(test_env: TestEnv) {
 pub async fn many_connections_echo_at_once(test_env: TestEnv) {
     let listener = Listener::bind(test_env.address).unwrap();
     let address = listener.local_addr();
-    let accepting = spawn(Class::Foreground, async move {
+    let accepting = spawn(TaskPriority::Foreground, async move {
         loop {
             let (stream, _) = listener.accept().await.unwrap();
-            spawn(Class::Foreground, echo(stream)).detach();
+            spawn(TaskPriority::Foreground, echo(stream)).detach();
         }
     });
     let mut clients = Vec::new();
     for number in 0..64 {
-        clients.push(spawn(Class::Foreground, async move {
+        clients.push(spawn(TaskPriority::Foreground, async move {
             let stream = Stream::connect(&address.ip().to_string(), address.port()).await.unwrap();
             for round in 0..20 {
                 let bytes = bytes_of(100 + number * 17, round);
@@ -107,7 +105,7 @@ pub async fn many_connections_echo_at_once(test_env: TestEnv) {
 pub async fn connect_resolves_host_name(test_env: TestEnv) {
     let listener = Listener::bind(test_env.address).unwrap();
     let port = listener.local_addr().port();
-    let connecting = spawn(Class::Foreground, Stream::connect(test_env.host, port));
+    let connecting = spawn(TaskPriority::Foreground, Stream::connect(test_env.host, port));
     let (server, _) = listener.accept().await.unwrap();
     let client = connecting.await.unwrap();
     client.send(Bytes::from_static(b"by name")).await.unwrap();
@@ -124,11 +122,11 @@ pub async fn two_listeners_share_an_address(test_env: TestEnv) {
     let accepting: Vec<_> = [first, second]
         .map(|listener| {
             let accepted = Rc::clone(&accepted);
-            spawn(Class::Foreground, async move {
+            spawn(TaskPriority::Foreground, async move {
                 loop {
                     let (stream, _) = listener.accept().await.unwrap();
                     accepted.set(accepted.get() + 1);
-                    spawn(Class::Foreground, echo(stream)).detach();
+                    spawn(TaskPriority::Foreground, echo(stream)).detach();
                 }
             })
         })
@@ -158,7 +156,7 @@ pub async fn vectored_send_preserves_order(test_env: TestEnv) {
     let (_listener, client, server) = pair(&test_env).await;
     let parts: Vec<Bytes> = (0..3000).map(|part| bytes_of([0, 1, 700, 3000][part % 4], part)).collect();
     let expected = parts.concat();
-    let sending = spawn(Class::Foreground, async move {
+    let sending = spawn(TaskPriority::Foreground, async move {
         client.send_all(parts).await.unwrap();
         client.send_all(vec![Bytes::new()]).await.unwrap();
         client.send(Bytes::from_static(b"end")).await.unwrap();
@@ -195,7 +193,7 @@ pub async fn connect_fails_without_listener(test_env: TestEnv) {
 pub async fn cancelled_receive_releases_stream(test_env: TestEnv) {
     let (_listener, client, server) = pair(&test_env).await;
     let reader = client.clone();
-    let reading = spawn(Class::Foreground, async move {
+    let reading = spawn(TaskPriority::Foreground, async move {
         let _never = reader.recv(BytesMut::with_capacity(100)).await;
         unreachable!("the peer sends nothing");
     });
@@ -211,7 +209,7 @@ pub async fn accept_is_cancel_safe(test_env: TestEnv) {
     let address = listener.local_addr();
     for round in 0..20_u8 {
         assert!(timeout(Duration::from_micros(100), listener.accept()).await.is_err());
-        let client = spawn(Class::Foreground, async move {
+        let client = spawn(TaskPriority::Foreground, async move {
             let stream = Stream::connect(&address.ip().to_string(), address.port()).await.unwrap();
             stream.send(Bytes::from(vec![round])).await.unwrap();
             receive_to_end(&stream).await
@@ -242,7 +240,7 @@ pub async fn concurrent_send_is_rejected(test_env: TestEnv) {
     assert!(begun, "send must stay pending while the peer is not reading");
     let second = client.send(Bytes::from_static(b"x")).await.unwrap_err();
     assert_eq!(second.kind(), io::ErrorKind::ResourceBusy);
-    let receiving = spawn(Class::Foreground, async move { receive_exactly(&server, 32 << 20).await });
+    let receiving = spawn(TaskPriority::Foreground, async move { receive_exactly(&server, 32 << 20).await });
     first.await.unwrap();
     assert!(receiving.await == large);
     client.send(Bytes::from_static(b"x")).await.unwrap();

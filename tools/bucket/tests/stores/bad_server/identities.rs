@@ -8,10 +8,10 @@ use std::process::Command;
 use bytes::Bytes;
 use sakia_remote::key::ObjectKey;
 use sakia_remote::url::StorageUrl;
-use sakia_store::s3::{S3Credentials, S3Settings};
+use sakia_store::s3::{S3Config, S3Credentials};
 use sakia_store::{ObjectStore, s3};
 
-use super::{StandIn, answer, error, wait};
+use super::{MockServer, error, response, wait};
 
 /// The variable that holds the store's endpoint. It is set only in the child process.
 const STORE: &str = "SAKIA_TEST_STORE";
@@ -19,16 +19,16 @@ const CLOSE: &str = "connection: close\r\n";
 const ENDS: &str = "2099-01-01T00:00:00Z";
 
 /// In the child process, reads an object and returns `true`. In the parent, returns `false`.
-fn has_read() -> bool {
-    has_read_after(0)
+fn read_if_child() -> bool {
+    read_if_child_after(0)
 }
 
 /// Like `read_if_child`, but first expects `failures` reads to fail.
-fn has_read_after(failures: usize) -> bool {
+fn read_if_child_after(failures: usize) -> bool {
     let Ok(at) = std::env::var(STORE) else { return false };
     let url = StorageUrl::parse(&format!("s3://bucket/p?endpoint={at}")).expect("valid");
     let StorageUrl::S3(url) = url else { panic!("{at} is not an S3 endpoint") };
-    let store = s3::open(&S3Settings::new(url, None::<S3Credentials>)).expect("threads start");
+    let store = s3::open(&S3Config::new(url, None::<S3Credentials>)).expect("threads start");
     let read = || wait(store.get(&ObjectKey::new("p/a"), 2..6));
     for _ in 0..failures {
         assert!(read().is_err());
@@ -40,10 +40,10 @@ fn has_read_after(failures: usize) -> bool {
 /// Runs `test` in a child process with only `variables` set, and returns the requests that the mock server received.
 ///
 /// `@` in a value is replaced by the mock server's URL. `responses` are served before the object itself.
-fn asked_by(test: &str, answers: &[String], variables: &[(&str, &str)]) -> Vec<String> {
-    let object = answer("206 P", &format!("{CLOSE}content-range: bytes 2-5/10\r\n"), "2345");
-    let stand_in = StandIn::new([answers, &[object]].concat());
-    let at = format!("http://{}", stand_in.address);
+fn requests_of_child(test: &str, responses: &[String], variables: &[(&str, &str)]) -> Vec<String> {
+    let object = response("206 P", &format!("{CLOSE}content-range: bytes 2-5/10\r\n"), "2345");
+    let server = MockServer::new([responses, &[object]].concat());
+    let at = format!("http://{}", server.address);
     let mut reading = Command::new(std::env::current_exe().expect("this test"));
     reading
         .args(["--exact", &format!("bad_server::identities::{test}")])
@@ -53,13 +53,13 @@ fn asked_by(test: &str, answers: &[String], variables: &[(&str, &str)]) -> Vec<S
     reading.envs(variables.iter().map(|(name, value)| (name, value.replace('@', &at))));
     let output = reading.output().expect("it runs");
     let has_run = String::from_utf8_lossy(&output.stdout).contains("1 passed");
-    assert!(output.status.success() && has_run, "{output:?}, after {:?}", stand_in.asked());
-    stand_in.asked()
+    assert!(output.status.success() && has_run, "{output:?}, after {:?}", server.requests());
+    server.requests()
 }
 
-fn keys_of(who: &str) -> String {
+fn credentials_response(who: &str) -> String {
     let keys = format!("\"AccessKeyId\":\"{who}\",\"SecretAccessKey\":\"secret\",\"Token\":\"token-of-{who}\"");
-    answer("200 OK", CLOSE, &format!("{{{keys},\"Expiration\":\"{ENDS}\"}}"))
+    response("200 OK", CLOSE, &format!("{{{keys},\"Expiration\":\"{ENDS}\"}}"))
 }
 
 fn assert_signed(request: &str, who: &str) {
@@ -69,31 +69,39 @@ fn assert_signed(request: &str, who: &str) {
 
 #[test]
 fn uses_container_credentials() {
-    if has_read() {
+    if read_if_child() {
         return;
     }
     let variables =
         [("AWS_CONTAINER_CREDENTIALS_FULL_URI", "@/keys"), ("AWS_CONTAINER_AUTHORIZATION_TOKEN", "of-the-pod")];
-    let asked = asked_by("uses_container_credentials", &[keys_of("container")], &variables);
-    assert!(asked[0].starts_with("get /keys ") && asked[0].contains("authorization: of-the-pod"), "{}", asked[0]);
-    assert_signed(&asked[1], "container");
+    let requests = requests_of_child("uses_container_credentials", &[credentials_response("container")], &variables);
+    assert!(
+        requests[0].starts_with("get /keys ") && requests[0].contains("authorization: of-the-pod"),
+        "{}",
+        requests[0]
+    );
+    assert_signed(&requests[1], "container");
 }
 
 #[test]
 fn uses_instance_metadata_credentials() {
-    if has_read() {
+    if read_if_child() {
         return;
     }
-    let session = answer("200 OK", &format!("{CLOSE}x-aws-ec2-metadata-token-ttl-seconds: 21600\r\n"), "a-session");
-    let answers = [session, answer("200 OK", CLOSE, "broker"), keys_of("instance")];
-    let asked = asked_by("uses_instance_metadata_credentials", &answers, &[("AWS_EC2_METADATA_SERVICE_ENDPOINT", "@")]);
-    assert!(asked[2].starts_with("get /latest/meta-data/iam/security-credentials/broker "), "{}", asked[2]);
-    assert_signed(&asked[3], "instance");
+    let session = response("200 OK", &format!("{CLOSE}x-aws-ec2-metadata-token-ttl-seconds: 21600\r\n"), "a-session");
+    let responses = [session, response("200 OK", CLOSE, "broker"), credentials_response("instance")];
+    let requests = requests_of_child(
+        "uses_instance_metadata_credentials",
+        &responses,
+        &[("AWS_EC2_METADATA_SERVICE_ENDPOINT", "@")],
+    );
+    assert!(requests[2].starts_with("get /latest/meta-data/iam/security-credentials/broker "), "{}", requests[2]);
+    assert_signed(&requests[3], "instance");
 }
 
 #[test]
 fn uses_web_identity_credentials() {
-    if has_read() {
+    if read_if_child() {
         return;
     }
     let token = concat!(env!("CARGO_TARGET_TMPDIR"), "/web-identity");
@@ -109,37 +117,38 @@ fn uses_web_identity_credentials() {
         ("AWS_ROLE_ARN", "arn:aws:iam::123456789012:role/broker"),
         ("AWS_ENDPOINT_URL_STS", "@"),
     ];
-    let asked = asked_by("uses_web_identity_credentials", &[answer("200 OK", CLOSE, &given)], &variables);
-    assert!(asked[0].starts_with("post / "), "{}", asked[0]);
-    assert_signed(&asked[1], "web");
+    let requests = requests_of_child("uses_web_identity_credentials", &[response("200 OK", CLOSE, &given)], &variables);
+    assert!(requests[0].starts_with("post / "), "{}", requests[0]);
+    assert_signed(&requests[1], "web");
 }
 
 /// The credentials are far from expiry. `AccessDenied` is what S3 returns for a revoked session.
 #[test]
 fn rejected_credentials_are_refreshed_immediately() {
-    if has_read_after(1) {
+    if read_if_child_after(1) {
         return;
     }
-    for refused in [error("400 B", CLOSE, "ExpiredToken"), error("403 F", CLOSE, "AccessDenied")] {
-        let answers = [keys_of("first"), refused, keys_of("second")];
+    for rejection in [error("400 B", CLOSE, "ExpiredToken"), error("403 F", CLOSE, "AccessDenied")] {
+        let responses = [credentials_response("first"), rejection, credentials_response("second")];
         let variables = [("AWS_CONTAINER_CREDENTIALS_FULL_URI", "@/keys")];
-        let asked = asked_by("rejected_credentials_are_refreshed_immediately", &answers, &variables);
-        assert_eq!(asked.len(), 4, "{asked:?}");
-        assert_signed(&asked[1], "first");
-        assert_signed(&asked[3], "second");
+        let requests = requests_of_child("rejected_credentials_are_refreshed_immediately", &responses, &variables);
+        assert_eq!(requests.len(), 4, "{requests:?}");
+        assert_signed(&requests[1], "first");
+        assert_signed(&requests[3], "second");
     }
 }
 
 /// The rejection may be spurious, and the credential provider must not be queried for every request.
 #[test]
 fn rejected_credentials_are_kept_if_refresh_fails() {
-    if has_read_after(2) {
+    if read_if_child_after(2) {
         return;
     }
-    let answers = [keys_of("first"), error("400 B", CLOSE, "ExpiredToken"), answer("404 N", CLOSE, "")];
+    let responses =
+        [credentials_response("first"), error("400 B", CLOSE, "ExpiredToken"), response("404 N", CLOSE, "")];
     let variables = [("AWS_CONTAINER_CREDENTIALS_FULL_URI", "@/keys")];
-    let asked = asked_by("rejected_credentials_are_kept_if_refresh_fails", &answers, &variables);
-    assert_eq!(asked.len(), 4, "{asked:?}");
-    assert!(asked[2].starts_with("get /keys "), "{}", asked[2]);
-    assert_signed(&asked[3], "first");
+    let requests = requests_of_child("rejected_credentials_are_kept_if_refresh_fails", &responses, &variables);
+    assert_eq!(requests.len(), 4, "{requests:?}");
+    assert!(requests[2].starts_with("get /keys "), "{}", requests[2]);
+    assert_signed(&requests[3], "first");
 }

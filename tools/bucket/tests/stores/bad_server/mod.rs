@@ -17,47 +17,47 @@ use sakia_remote::cost::{StatusClass, Verb};
 use sakia_remote::key::ObjectKey;
 use sakia_remote::request::{CreateOnly, More, Put, StoreError};
 use sakia_remote::url::StorageUrl;
-use sakia_store::s3::{S3Credentials, S3Settings};
+use sakia_store::s3::{S3Config, S3Credentials};
 use sakia_store::{ObjectStore, ThreadedStore, s3};
 
 const BODY: &str = "0123456789";
 
-struct StandIn {
+struct MockServer {
     address: SocketAddr,
-    asked: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
-impl StandIn {
+impl MockServer {
     /// Starts a server that sends the nth response to the nth request and then closes the connection. The last response
     /// repeats.
-    fn new(answers: Vec<String>) -> Self {
+    fn new(responses: Vec<String>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("bound");
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let seen = Arc::clone(&asked);
+        let received = Arc::new(Mutex::new(Vec::new()));
+        let seen = Arc::clone(&received);
         std::thread::spawn(move || {
             for (number, stream) in listener.incoming().enumerate() {
                 let Ok(mut stream) = stream else { return };
                 let Some(request) = read_request(&mut stream) else { continue };
                 seen.lock().expect("not poisoned").push(request);
-                let answer = answers.get(number).or(answers.last()).expect("at least one response is configured");
-                let _ = stream.write_all(answer.as_bytes());
+                let canned = responses.get(number).or(responses.last()).expect("at least one response is configured");
+                let _ = stream.write_all(canned.as_bytes());
             }
         });
-        Self { address, asked }
+        Self { address, requests: received }
     }
 
     fn store(&self) -> ThreadedStore {
         let url = format!("s3://bucket/p?endpoint=http://{}", self.address);
         let credentials = S3Credentials { access_key: "a".to_owned(), secret_key: "b".to_owned(), session_token: None };
         let StorageUrl::S3(url) = StorageUrl::parse(&url).expect("valid") else { panic!("{url}") };
-        let mut settings = S3Settings::new(url, credentials);
+        let mut settings = S3Config::new(url, credentials);
         settings.attempt_timeout = Duration::from_secs(1);
         s3::open(&settings).expect("threads start")
     }
 
-    fn asked(&self) -> Vec<String> {
-        self.asked.lock().expect("not poisoned").clone()
+    fn requests(&self) -> Vec<String> {
+        self.requests.lock().expect("not poisoned").clone()
     }
 }
 
@@ -83,12 +83,12 @@ fn read_request(stream: &mut TcpStream) -> Option<String> {
     Some(head)
 }
 
-fn answer(status: &str, headers: &str, body: &str) -> String {
+fn response(status: &str, headers: &str, body: &str) -> String {
     format!("HTTP/1.1 {status}\r\n{headers}content-length: {}\r\n\r\n{body}", body.len())
 }
 
 fn error(status: &str, headers: &str, code: &str) -> String {
-    answer(status, headers, &format!("<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>m</Message></Error>"))
+    response(status, headers, &format!("<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>m</Message></Error>"))
 }
 
 fn wait<T>(future: impl Future<Output = T>) -> T {
@@ -97,8 +97,8 @@ fn wait<T>(future: impl Future<Output = T>) -> T {
 
 /// Returns the result of a GET of `2..6` for one canned response.
 fn get(canned: String) -> Result<Bytes, StoreError> {
-    let stand_in = StandIn::new(vec![canned]);
-    wait(stand_in.store().get(&ObjectKey::new("p/a"), 2..6))
+    let server = MockServer::new(vec![canned]);
+    wait(server.store().get(&ObjectKey::new("p/a"), 2..6))
 }
 
 fn put() -> Put {
@@ -106,14 +106,14 @@ fn put() -> Put {
 }
 
 fn is_bad_reply(result: &Result<Bytes, StoreError>) -> bool {
-    matches!(result, Err(StoreError::BadReply { .. }))
+    matches!(result, Err(StoreError::InvalidResponse { .. }))
 }
 
 #[test]
 fn partial_and_full_responses_both_yield_requested_range() {
-    assert_eq!(get(answer("206 P", "content-range: bytes 2-5/10\r\n", "2345")), Ok(Bytes::from_static(b"2345")));
+    assert_eq!(get(response("206 P", "content-range: bytes 2-5/10\r\n", "2345")), Ok(Bytes::from_static(b"2345")));
     assert_eq!(
-        get(answer("200 OK", "", BODY)),
+        get(response("200 OK", "", BODY)),
         Ok(Bytes::from_static(b"2345")),
         "a full response is sliced to the range"
     );
@@ -121,14 +121,14 @@ fn partial_and_full_responses_both_yield_requested_range() {
 
 #[test]
 fn wrong_range_or_short_body_is_rejected() {
-    let shifted = get(answer("206 P", "content-range: bytes 3-6/10\r\n", "3456"));
+    let shifted = get(response("206 P", "content-range: bytes 3-6/10\r\n", "3456"));
     assert!(is_bad_reply(&shifted), "{shifted:?}");
-    let half = get(answer("206 P", "content-range: bytes 2-3/10\r\n", "23"));
+    let half = get(response("206 P", "content-range: bytes 2-3/10\r\n", "23"));
     assert!(is_bad_reply(&half), "{half:?}");
-    let lying = get(answer("206 P", "content-range: bytes 2-5/10\r\n", "23"));
+    let lying = get(response("206 P", "content-range: bytes 2-5/10\r\n", "23"));
     assert!(is_bad_reply(&lying), "{lying:?}");
-    let empty = get(answer("206 P", "", ""));
-    assert!(matches!(empty, Err(StoreError::OutOfRange { .. } | StoreError::BadReply { .. })), "{empty:?}");
+    let empty = get(response("206 P", "", ""));
+    assert!(matches!(empty, Err(StoreError::OutOfRange { .. } | StoreError::InvalidResponse { .. })), "{empty:?}");
 }
 
 #[test]
@@ -144,9 +144,9 @@ fn truncated_body_is_rejected() {
 #[test]
 fn out_of_range_error_reports_object_length() {
     let result = get(error("416 R", "content-range: bytes */3\r\n", "InvalidRange"));
-    assert_eq!(result, Err(StoreError::OutOfRange { asked: 6, length: Some(3) }));
-    let result = get(answer("206 P", "content-range: bytes 2-3/4\r\n", "23"));
-    assert_eq!(result, Err(StoreError::OutOfRange { asked: 6, length: Some(4) }));
+    assert_eq!(result, Err(StoreError::OutOfRange { requested: 6, length: Some(3) }));
+    let result = get(response("206 P", "content-range: bytes 2-3/4\r\n", "23"));
+    assert_eq!(result, Err(StoreError::OutOfRange { requested: 6, length: Some(4) }));
 }
 
 #[test]
@@ -164,8 +164,8 @@ fn put_responses_are_classified() {
         (String::new(), "Unknown"),
     ];
     for (canned, expected) in cases {
-        let stand_in = StandIn::new(vec![canned.clone()]);
-        let result = wait(stand_in.store().put(put())).expect_err("not a success");
+        let server = MockServer::new(vec![canned.clone()]);
+        let result = wait(server.store().put(put())).expect_err("not a success");
         let name = format!("{result:?}");
         assert!(name.starts_with(expected), "{canned:?}: {name}");
     }
@@ -173,119 +173,122 @@ fn put_responses_are_classified() {
 
 #[test]
 fn one_call_is_one_attempt() {
-    let stand_in = StandIn::new(vec![error("503 S", "connection: close\r\n", "SlowDown")]);
-    let store = stand_in.store();
+    let server = MockServer::new(vec![error("503 S", "connection: close\r\n", "SlowDown")]);
+    let store = server.store();
     for _ in 0..5 {
-        assert!(matches!(wait(store.put(put())), Err(StoreError::Retry { .. })));
+        assert!(matches!(wait(store.put(put())), Err(StoreError::Transient { .. })));
     }
-    assert_eq!(stand_in.asked().len(), 5, "the client library must not retry");
+    assert_eq!(server.requests().len(), 5, "the client library must not retry");
     assert_eq!(store.counters().counts().of(Verb::Put, StatusClass::ServerError), 5);
 }
 
 #[test]
 fn create_only_put_is_conditional_with_unsigned_payload_and_no_trailer() {
-    let stand_in = StandIn::new(vec![answer("200 OK", "etag: \"x\"\r\n", "")]);
-    wait(stand_in.store().put(put())).expect("created");
-    let asked = stand_in.asked().remove(0);
-    assert!(asked.contains("if-none-match: *"), "{asked}");
-    assert!(asked.contains("x-amz-content-sha256: unsigned-payload"), "{asked}");
-    assert!(asked.contains("content-length: 3"), "{asked}");
-    assert!(!asked.contains("aws-chunked") && !asked.contains("x-amz-trailer"), "{asked}");
+    let server = MockServer::new(vec![response("200 OK", "etag: \"x\"\r\n", "")]);
+    wait(server.store().put(put())).expect("created");
+    let received = server.requests().remove(0);
+    assert!(received.contains("if-none-match: *"), "{received}");
+    assert!(received.contains("x-amz-content-sha256: unsigned-payload"), "{received}");
+    assert!(received.contains("content-length: 3"), "{received}");
+    assert!(!received.contains("aws-chunked") && !received.contains("x-amz-trailer"), "{received}");
 }
 
 #[test]
 fn rejected_bulk_delete_falls_back_to_single_deletes() {
     let delete = |store: &ThreadedStore| wait(store.delete(["p/a", "p/b"].map(ObjectKey::new).to_vec()));
-    let refused = error("400 B", "connection: close\r\n", "MissingContentMD5");
-    let stand_in = StandIn::new(vec![refused, answer("204 N", "connection: close\r\n", "")]);
-    let store = stand_in.store();
+    let rejection = error("400 B", "connection: close\r\n", "MissingContentMD5");
+    let server = MockServer::new(vec![rejection, response("204 N", "connection: close\r\n", "")]);
+    let store = server.store();
     for _ in 0..2 {
         delete(&store).expect("both are deleted");
     }
-    let asked = stand_in.asked();
-    let verbs: Vec<_> = asked.iter().map(|head| head.split(' ').next().expect("a verb")).collect();
+    let received = server.requests();
+    let verbs: Vec<_> = received.iter().map(|head| head.split(' ').next().expect("a verb")).collect();
     assert_eq!(verbs, ["post", "delete", "delete", "delete", "delete"], "the fallback must be remembered");
     assert_eq!(store.counters().counts().attempts(Verb::Delete), 5);
-    let stand_in = StandIn::new(vec![error("403 F", "connection: close\r\n", "AccessDenied")]);
-    assert!(matches!(delete(&stand_in.store()), Err(StoreError::Refused { .. })));
-    assert_eq!(stand_in.asked().len(), 1, "access denied must not trigger the fallback");
+    let server = MockServer::new(vec![error("403 F", "connection: close\r\n", "AccessDenied")]);
+    assert!(matches!(delete(&server.store()), Err(StoreError::Rejected { .. })));
+    assert_eq!(server.requests().len(), 1, "access denied must not trigger the fallback");
 }
 
 #[test]
 fn single_delete_is_retried_and_failed_fallback_is_not_remembered() {
-    let ask = |answers: Vec<String>, calls: usize| {
-        let stand_in = StandIn::new(answers);
-        let store = stand_in.store();
+    let run_deletes = |responses: Vec<String>, calls: usize| {
+        let server = MockServer::new(responses);
+        let store = server.store();
         let delete = |_| wait(store.delete(["p/a", "p/b"].map(ObjectKey::new).to_vec())).is_ok();
         let deleted: Vec<bool> = (0..calls).map(delete).collect();
-        let asked = stand_in.asked();
-        let verbs: Vec<&str> = asked.iter().map(|head| head.split(' ').next().expect("a verb")).collect();
+        let received = server.requests();
+        let verbs: Vec<&str> = received.iter().map(|head| head.split(' ').next().expect("a verb")).collect();
         (deleted, verbs.join(" "))
     };
-    let refused = error("400 B", "connection: close\r\n", "InvalidRequest");
+    let rejection = error("400 B", "connection: close\r\n", "InvalidRequest");
     let busy = error("503 S", "connection: close\r\n", "SlowDown");
-    let gone = answer("204 N", "connection: close\r\n", "");
-    assert_eq!(ask(vec![refused.clone(), busy, gone], 1), (vec![true], "post delete delete delete".to_owned()));
+    let gone = response("204 N", "connection: close\r\n", "");
+    assert_eq!(
+        run_deletes(vec![rejection.clone(), busy, gone], 1),
+        (vec![true], "post delete delete delete".to_owned())
+    );
     let each_time = "post delete delete post delete delete";
-    assert_eq!(ask(vec![refused], 2), (vec![false, false], each_time.to_owned()));
+    assert_eq!(run_deletes(vec![rejection], 2), (vec![false, false], each_time.to_owned()));
 }
 
 #[test]
 fn per_key_errors_in_successful_bulk_delete_are_reported() {
     let delete = |code: &str| {
         let errors = format!("<Error><Key>p/a</Key><Code>{code}</Code><Message>m</Message></Error>");
-        let stand_in = StandIn::new(vec![answer("200 OK", "", &format!("<DeleteResult>{errors}</DeleteResult>"))]);
-        wait(stand_in.store().delete(["p/a", "p/b"].map(ObjectKey::new).to_vec()))
+        let server = MockServer::new(vec![response("200 OK", "", &format!("<DeleteResult>{errors}</DeleteResult>"))]);
+        wait(server.store().delete(["p/a", "p/b"].map(ObjectKey::new).to_vec()))
     };
     let denied = delete("AccessDenied");
-    assert!(matches!(denied, Err(StoreError::Refused { .. })), "access denied is not retriable: {denied:?}");
-    assert!(matches!(delete("InternalError"), Err(StoreError::Retry { .. })));
+    assert!(matches!(denied, Err(StoreError::Rejected { .. })), "access denied is not retriable: {denied:?}");
+    assert!(matches!(delete("InternalError"), Err(StoreError::Transient { .. })));
     assert_eq!(delete("NoSuchKey"), Ok(()));
 }
 
 /// Returns two listing pages: an empty but truncated one, and a final one with one key.
-fn pages_of_deleted_names() -> Vec<String> {
+fn pages_with_empty_first() -> Vec<String> {
     let page = |inside: &str| {
         let body = format!("<?xml version=\"1.0\"?><ListBucketResult>{inside}</ListBucketResult>");
-        answer("200 OK", "connection: close\r\n", &body)
+        response("200 OK", "connection: close\r\n", &body)
     };
-    let facts = "<LastModified>2026-01-02T03:04:05.000Z</LastModified><ETag>x</ETag><Size>3</Size>";
+    let metadata = "<LastModified>2026-01-02T03:04:05.000Z</LastModified><ETag>x</ETag><Size>3</Size>";
     vec![
         page("<IsTruncated>true</IsTruncated><NextContinuationToken>behind</NextContinuationToken>"),
-        page(&format!("<IsTruncated>false</IsTruncated><Contents><Key>p/b</Key>{facts}</Contents>")),
+        page(&format!("<IsTruncated>false</IsTruncated><Contents><Key>p/b</Key>{metadata}</Contents>")),
     ]
 }
 
-fn finds_what_follows_deleted_names(stand_in: &StandIn, store: &ThreadedStore) {
+fn assert_lists_past_empty_page(server: &MockServer, store: &ThreadedStore) {
     let listing = wait(store.list("p/", Some(&ObjectKey::new("p/a")))).expect("listed");
     let names: Vec<&str> = listing.objects.iter().map(|object| object.key.as_str()).collect();
     assert_eq!((names, listing.more), (vec!["p/b"], More::No));
-    let asked = stand_in.asked();
-    assert!(asked.len() == 2 && asked[1].contains("continuation-token=behind"), "{asked:?}");
+    let received = server.requests();
+    assert!(received.len() == 2 && received[1].contains("continuation-token=behind"), "{received:?}");
 }
 
 #[test]
 fn empty_page_does_not_end_listing() {
-    let stand_in = StandIn::new(pages_of_deleted_names());
-    finds_what_follows_deleted_names(&stand_in, &stand_in.store());
+    let server = MockServer::new(pages_with_empty_first());
+    assert_lists_past_empty_page(&server, &server.store());
 }
 
 #[test]
 fn clock_skew_is_corrected_after_one_rejection() {
     let skewed = error("403 F", "connection: close\r\ndate: Mon, 01 Jan 2035 10:00:00 GMT\r\n", "RequestTimeTooSkewed");
-    let stand_in = StandIn::new(vec![skewed, answer("200 OK", "etag: \"x\"\r\n", "")]);
-    let store = stand_in.store();
-    assert!(matches!(wait(store.put(put())), Err(StoreError::Retry { .. })));
+    let server = MockServer::new(vec![skewed, response("200 OK", "etag: \"x\"\r\n", "")]);
+    let store = server.store();
+    assert!(matches!(wait(store.put(put())), Err(StoreError::Transient { .. })));
     wait(store.put(put())).expect("signed with the store's time");
-    let asked = stand_in.asked();
-    assert!(asked[1].contains("x-amz-date: 20350101t"), "{}", asked[1]);
+    let received = server.requests();
+    assert!(received[1].contains("x-amz-date: 20350101t"), "{}", received[1]);
 }
 
 #[test]
 fn connections_closed_while_idle_do_not_delay_the_next_request() {
     // The responses imply keep-alive, but the mock server closes the connection anyway.
-    let stand_in = StandIn::new(vec![answer("200 OK", "etag: \"x\"\r\n", "")]);
-    let store = stand_in.store();
+    let server = MockServer::new(vec![response("200 OK", "etag: \"x\"\r\n", "")]);
+    let store = server.store();
     for _ in 0..5 {
         let started = Instant::now();
         // A reset that races with the request is an unknown outcome, which the caller may retry immediately.

@@ -34,12 +34,12 @@ async fn serve(listener: std::net::TcpListener) {
     let objects = Objects::default();
     while let Ok((stream, _)) = listener.accept().await {
         let objects = Arc::clone(&objects);
-        let service = hyper::service::service_fn(move |request| answer(Arc::clone(&objects), request));
+        let service = hyper::service::service_fn(move |request| handle(Arc::clone(&objects), request));
         tokio::spawn(hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     }
 }
 
-async fn answer(objects: Objects, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn handle(objects: Objects, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     let (head, body) = request.into_parts();
     let body = body.collect().await.expect("request body is complete").to_bytes();
     let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
@@ -56,19 +56,21 @@ async fn answer(objects: Objects, request: Request<Incoming>) -> Result<Response
         }
         (&Method::PUT, _) => {
             objects.insert(key.to_owned(), body);
-            facts(200).body(Full::default()).expect("valid")
+            response_builder(200).body(Full::default()).expect("valid")
         }
         (&Method::GET, _) => match objects.get(key) {
-            Some(object) => part(object, header("range").expect("brokers always send a Range header")),
+            Some(object) => range_response(object, header("range").expect("brokers always send a Range header")),
             None => error(404, "NoSuchKey"),
         },
-        (&Method::DELETE, _) if objects.remove(key).is_some() => facts(204).body(Full::default()).expect("valid"),
+        (&Method::DELETE, _) if objects.remove(key).is_some() => {
+            response_builder(204).body(Full::default()).expect("valid")
+        }
         (&Method::DELETE, _) => error(404, "NoSuchKey"),
         _ => error(405, "MethodNotAllowed"),
     })
 }
 
-fn part(object: &Bytes, range: &str) -> Response<Full<Bytes>> {
+fn range_response(object: &Bytes, range: &str) -> Response<Full<Bytes>> {
     let (first, last) = range.strip_prefix("bytes=").and_then(|range| range.split_once('-')).expect("a range");
     let (first, last): (usize, usize) = (first.parse().expect("a number"), last.parse().expect("a number"));
     let length = object.len();
@@ -76,8 +78,11 @@ fn part(object: &Bytes, range: &str) -> Response<Full<Bytes>> {
         return error(416, "InvalidRange");
     }
     let end = length.min(last + 1);
-    let told = format!("bytes {first}-{}/{length}", end - 1);
-    facts(206).header("content-range", told).body(Full::new(object.slice(first..end))).expect("valid")
+    let content_range = format!("bytes {first}-{}/{length}", end - 1);
+    response_builder(206)
+        .header("content-range", content_range)
+        .body(Full::new(object.slice(first..end)))
+        .expect("valid")
 }
 
 fn list(objects: &BTreeMap<String, Bytes>, query: &str) -> Response<Full<Bytes>> {
@@ -102,14 +107,14 @@ fn list(objects: &BTreeMap<String, Bytes>, query: &str) -> Response<Full<Bytes>>
         .collect();
     let more = found.next().map_or("", |_| "<NextContinuationToken>t</NextContinuationToken>");
     let body = format!("<?xml version='1.0' encoding='UTF-8'?><ListBucketResult>{page}{more}</ListBucketResult>");
-    facts(200).body(Full::from(body)).expect("valid")
+    response_builder(200).body(Full::from(body)).expect("valid")
 }
 
 const MODIFIED: &str = "2026-01-02T03:04:05.678Z";
 
-fn facts(status: u16) -> hyper::http::response::Builder {
-    let answer = Response::builder().status(status).header("etag", "\"1\"").header("x-goog-generation", "1");
-    answer.header("last-modified", "Fri, 02 Jan 2026 03:04:05 GMT")
+fn response_builder(status: u16) -> hyper::http::response::Builder {
+    let builder = Response::builder().status(status).header("etag", "\"1\"").header("x-goog-generation", "1");
+    builder.header("last-modified", "Fri, 02 Jan 2026 03:04:05 GMT")
 }
 
 fn error(status: u16, code: &str) -> Response<Full<Bytes>> {

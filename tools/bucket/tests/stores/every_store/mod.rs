@@ -14,17 +14,17 @@ use std::time::Duration;
 use sakia_bucket::{BucketConfig, start};
 use sakia_io::sim::World;
 use sakia_remote::url::{FileUrl, StorageUrl};
-use sakia_store::cloud::CloudSettings;
-use sakia_store::file::FileSettings;
-use sakia_store::s3::{S3Credentials, S3Settings};
+use sakia_store::cloud::CloudConfig;
+use sakia_store::file::FileStoreConfig;
+use sakia_store::s3::{S3Config, S3Credentials};
 use sakia_store::{ObjectStore, SimulatedBucket, cloud, file, s3};
 
 use suite::Clients;
 
 /// A temporary directory that is removed on drop.
-struct Folder(PathBuf);
+struct TempDir(PathBuf);
 
-impl Folder {
+impl TempDir {
     fn new(name: &str) -> Self {
         let path = std::env::temp_dir().join(format!("sakia-every-store-{}-{name}", std::process::id()));
         let _ = std::fs::remove_dir_all(&path);
@@ -33,7 +33,7 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for TempDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
@@ -68,8 +68,8 @@ fn s3_express_over_the_embedded_bucket_conforms() {
 }
 
 fn embedded_bucket_conforms(name: &str) {
-    let folder = Folder::new(name);
-    let mut config = BucketConfig::new(folder.0.clone());
+    let dir = TempDir::new(name);
+    let mut config = BucketConfig::new(dir.0.clone());
     config.buckets = vec![name.to_owned()];
     config.listen = ([127, 0, 0, 1], 0).into();
     config.put_latency = Duration::from_millis(1);
@@ -83,7 +83,7 @@ fn embedded_bucket_conforms(name: &str) {
             secret_key: "sakia-secret".to_owned(),
             session_token: None,
         };
-        s3::open(&S3Settings::new(url, credentials)).expect("threads start")
+        s3::open(&S3Config::new(url, credentials)).expect("threads start")
     };
     wait(conform(&open(), &open()));
 }
@@ -93,14 +93,14 @@ fn google_cloud_storage_conforms() {
     let service = google::start();
     let url = StorageUrl::parse(&format!("gs://{}/p?endpoint=http://{service}", google::BUCKET));
     let Ok(StorageUrl::Gs(url)) = url else { panic!("{url:?}") };
-    let open = || cloud::open_gs(&url, &CloudSettings::new(Vec::new())).expect("threads start");
+    let open = || cloud::open_gs(&url, &CloudConfig::new(Vec::new())).expect("threads start");
     wait(conform(&open(), &open()));
 }
 
 #[test]
 fn file_store_conforms() {
-    let folder = Folder::new("file");
-    let settings = FileSettings::new(FileUrl { folder: folder.0.clone() });
+    let dir = TempDir::new("file");
+    let settings = FileStoreConfig::new(FileUrl { dir: dir.0.clone() });
     let open = || file::open(&settings).expect("threads start");
     wait(conform(&open(), &open()));
 }

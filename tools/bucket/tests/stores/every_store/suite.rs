@@ -13,8 +13,8 @@ use sakia_remote::request::{CreateOnly, ListedObject, More, Put, StoreError};
 use sakia_store::{ObjectStore, StoreFuture};
 
 /// The number of keys in the listing test. It exceeds one page and is not a multiple of the page size.
-const NAMES: usize = 1203;
-const AT_ONCE: usize = 16;
+const KEY_COUNT: usize = 1203;
+const CONCURRENCY: usize = 16;
 const ROUNDS: usize = 10;
 
 /// Two clients of a bucket that has no keys under `prefix`.
@@ -28,10 +28,10 @@ impl Clients<'_> {
     /// Runs all checks and panics at the first failure.
     pub(crate) async fn conform(&self) {
         self.objects_are_read_in_ranges().await;
-        self.a_name_is_given_once().await;
+        self.create_only_put_rejects_existing_key().await;
         self.one_of_many_racing_creators_wins().await;
-        self.every_name_is_listed_once_and_in_order().await;
-        self.deleting_what_is_not_there_is_no_error().await;
+        self.keys_are_listed_once_in_order().await;
+        self.deleting_missing_keys_succeeds().await;
         self.every_call_is_one_attempt().await;
         self.everything_can_be_deleted().await;
     }
@@ -63,32 +63,34 @@ impl Clients<'_> {
         }
         assert_eq!(self.one.get(&key, 5..5).await, Ok(Bytes::new()), "empty range");
         for range in [0..length + 1, length - 1..length + 1, length..length + 1, length + 5..length + 9] {
-            let told = self.one.get(&key, range.clone()).await;
-            let Err(StoreError::OutOfRange { asked, length: known }) = told else { panic!("{range:?}: {told:?}") };
+            let result = self.one.get(&key, range.clone()).await;
+            let Err(StoreError::OutOfRange { requested: asked, length: known }) = result else {
+                panic!("{range:?}: {result:?}")
+            };
             assert_eq!((asked, known.unwrap_or(length)), (range.end, length), "{range:?}");
         }
-        assert_eq!(self.one.get(&self.key("ranges/none"), 0..1).await, Err(StoreError::Missing));
+        assert_eq!(self.one.get(&self.key("ranges/none"), 0..1).await, Err(StoreError::NotFound));
         assert_eq!(
             self.one.get(&self.key("ranges"), 0..1).await,
-            Err(StoreError::Missing),
+            Err(StoreError::NotFound),
             "a key prefix is not an object"
         );
     }
 
-    async fn a_name_is_given_once(&self) {
+    async fn create_only_put_rejects_existing_key(&self) {
         let (first, other) = ([bytes(1, 100)], [bytes(2, 200)]);
         self.one.put(self.put("once", &first, CreateOnly::Yes)).await.expect("created");
-        assert_eq!(self.two.put(self.put("once", &other, CreateOnly::Yes)).await, Err(StoreError::Exists));
+        assert_eq!(self.two.put(self.put("once", &other, CreateOnly::Yes)).await, Err(StoreError::AlreadyExists));
         assert_eq!(
             self.one.put(self.put("once", &first, CreateOnly::Yes)).await,
-            Err(StoreError::Exists),
+            Err(StoreError::AlreadyExists),
             "the original writer is rejected too"
         );
         assert_eq!(self.two.get(&self.key("once"), 0..100).await.expect("read"), first[0]);
         self.two.put(self.put("once", &other, CreateOnly::No)).await.expect("replaced");
         assert_eq!(self.one.get(&self.key("once"), 0..200).await.expect("read"), other[0]);
         self.one.delete(vec![self.key("once")]).await.expect("deleted");
-        assert_eq!(self.two.get(&self.key("once"), 0..1).await, Err(StoreError::Missing));
+        assert_eq!(self.two.get(&self.key("once"), 0..1).await, Err(StoreError::NotFound));
         self.two.put(self.put("once", &first, CreateOnly::Yes)).await.expect("free again");
     }
 
@@ -101,23 +103,25 @@ impl Clients<'_> {
                 store.put(self.put(&name, &body(creator), CreateOnly::Yes))
             });
             let mut winners = Vec::new();
-            for (creator, outcome) in (0..8u8).zip(all_at_once(creators.collect()).await) {
+            for (creator, outcome) in (0..8u8).zip(join_all(creators.collect()).await) {
                 match outcome {
                     Ok(()) => winners.push(creator),
-                    Err(error) => assert!(matches!(error, StoreError::Exists | StoreError::Conflict), "{error:?}"),
+                    Err(error) => {
+                        assert!(matches!(error, StoreError::AlreadyExists | StoreError::Conflict), "{error:?}")
+                    }
                 }
             }
             assert_eq!(winners.len(), 1, "round {round}: {winners:?}");
-            let stands = self.one.get(&self.key(&name), 0..50_000).await.expect("read");
-            assert_eq!(stands, body(winners[0])[0], "round {round}: object must hold the winner's data");
+            let content = self.one.get(&self.key(&name), 0..50_000).await.expect("read");
+            assert_eq!(content, body(winners[0])[0], "round {round}: object must hold the winner's data");
         }
     }
 
-    async fn every_name_is_listed_once_and_in_order(&self) {
-        let names: Vec<_> = (0..NAMES).map(|number| format!("list/{}/{number:05}", number % 3)).collect();
-        for names in names.chunks(AT_ONCE) {
+    async fn keys_are_listed_once_in_order(&self) {
+        let names: Vec<_> = (0..KEY_COUNT).map(|number| format!("list/{}/{number:05}", number % 3)).collect();
+        for names in names.chunks(CONCURRENCY) {
             let puts = names.iter().map(|name| self.one.put(self.put(name, &[bytes(7, 3)], CreateOnly::Yes)));
-            for outcome in all_at_once(puts.collect()).await {
+            for outcome in join_all(puts.collect()).await {
                 outcome.expect("created");
             }
         }
@@ -160,7 +164,7 @@ impl Clients<'_> {
         }
     }
 
-    async fn deleting_what_is_not_there_is_no_error(&self) {
+    async fn deleting_missing_keys_succeeds(&self) {
         self.one.put(self.put("gone/2", &[bytes(1, 1)], CreateOnly::Yes)).await.expect("created");
         let keys: Vec<_> = (0..4).map(|number| self.key(&format!("gone/{number}"))).collect();
         self.one.delete(keys.clone()).await.expect("deleted");
@@ -172,16 +176,19 @@ impl Clients<'_> {
     async fn every_call_is_one_attempt(&self) {
         let before = self.one.counters().counts();
         self.one.put(self.put("count", &[bytes(1, 10)], CreateOnly::Yes)).await.expect("created");
-        assert_eq!(self.one.put(self.put("count", &[bytes(1, 10)], CreateOnly::Yes)).await, Err(StoreError::Exists));
+        assert_eq!(
+            self.one.put(self.put("count", &[bytes(1, 10)], CreateOnly::Yes)).await,
+            Err(StoreError::AlreadyExists)
+        );
         self.one.get(&self.key("count"), 2..6).await.expect("read");
-        assert_eq!(self.one.get(&self.key("none"), 0..1).await, Err(StoreError::Missing));
+        assert_eq!(self.one.get(&self.key("none"), 0..1).await, Err(StoreError::NotFound));
         self.one.list(&self.key("count").to_string(), None).await.expect("listed");
         self.one.delete(vec![self.key("count"), self.key("none")]).await.expect("deleted");
         let since = self.one.counters().counts().since(&before);
         let attempts = Verb::ALL.map(|verb| since.attempts(verb));
         // Some stores need one DELETE request per key.
         assert!(matches!(attempts, [2, 2, 0, 1 | 2, 1]), "put, get, head, delete, list: {attempts:?}");
-        assert_eq!(Verb::ALL.map(|verb| since.answered(verb)), attempts, "every request got a response");
+        assert_eq!(Verb::ALL.map(|verb| since.responses(verb)), attempts, "every request got a response");
         assert_eq!((since.sent_bytes, since.received_bytes), (20, 4));
     }
 
@@ -199,7 +206,7 @@ impl Clients<'_> {
 async fn delete_many(store: &dyn ObjectStore, keys: &[ObjectKey]) {
     for _ in 0..4 {
         match store.delete(keys.to_vec()).await {
-            Err(StoreError::Unknown { .. } | StoreError::Retry { .. }) => {}
+            Err(StoreError::Unknown { .. } | StoreError::Transient { .. }) => {}
             outcome => return outcome.expect("deleted"),
         }
     }
@@ -211,7 +218,7 @@ fn bytes(byte: u8, length: usize) -> Bytes {
 }
 
 /// Polls all futures concurrently and returns their results in order.
-async fn all_at_once<T>(mut futures: Vec<StoreFuture<T>>) -> Vec<Result<T, StoreError>> {
+async fn join_all<T>(mut futures: Vec<StoreFuture<T>>) -> Vec<Result<T, StoreError>> {
     let mut outcomes: Vec<Option<Result<T, StoreError>>> = futures.iter().map(|_| None).collect();
     poll_fn(|context| {
         for (future, outcome) in futures.iter_mut().zip(&mut outcomes) {

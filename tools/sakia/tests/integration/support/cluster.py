@@ -267,7 +267,7 @@ class DevCluster(Cluster):
 
     @contextlib.contextmanager
     def bucket_fault(self, mode):
-        """Injects a fault into the embedded bucket: hang, error503, lose-put-reply or spoil-get."""
+        """Injects a fault into the embedded bucket: hang, error503, lose-put-reply or corrupt-get."""
         self._set_bucket_fault(mode)
         try:
             yield

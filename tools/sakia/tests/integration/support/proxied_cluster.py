@@ -45,7 +45,7 @@ class ProxiedCluster(EmbeddedBucketCluster):
                     billed = self.proxy.billed[node, verb] - self._billed_before_start[node, verb]
                     by_status = self.metric_by_label(metric, "status", [node])
                     sent = by_status.total()
-                    assert sent - by_status["unanswered"] <= billed <= sent, f"{verb} of broker {node}"
+                    assert sent - by_status["no_response"] <= billed <= sent, f"{verb} of broker {node}"
 
         # A broker counts a request that hangs only after it has timed out.
         eventually(check, 30)

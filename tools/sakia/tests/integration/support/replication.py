@@ -15,7 +15,7 @@ REQUEST_METRICS = {
     "list": "sakia_wal_list_requests_total",
 }
 # The `purpose` label of each kind of request under steady load, when no broker starts or recovers.
-STEADY_STATE_PURPOSES = {"put": "wal", "get": "follower", "delete": "sweep", "list": "sweep"}
+STEADY_STATE_PURPOSES = {"put": "wal", "get": "follower", "delete": "gc", "list": "gc"}
 # A broker that has been idle for ten seconds keeps its connection to the store open with a GET.
 KEEPALIVE_PURPOSE = "warm"
 FALLBACKS = "sakia_wal_fallbacks_total"
@@ -58,7 +58,7 @@ def _request_counts(cluster):
         expected = by_purpose[STEADY_STATE_PURPOSES[verb]] + by_purpose[KEEPALIVE_PURPOSE]
         counts[f"unexpected {verb}"] = counts[verb] - expected
     counts["objects"] = cluster.metric("sakia_wal_objects_total")
-    counts["multi-partition objects"] = cluster.metric("sakia_wal_objects_of_several_total")
+    counts["multi-partition objects"] = cluster.metric("sakia_wal_multi_partition_objects_total")
     counts["fallbacks"] = cluster.metric(FALLBACKS)
     ledger = cluster.ledger()
     return counts | {f"ledger {verb}": sum(ledger[verb].values()) for verb in REQUEST_METRICS}

@@ -1,0 +1,288 @@
+//! The controller's metrics, which cover the state of the cluster and of the Raft quorum.
+
+use std::time::Duration;
+
+use sakia_metadata::Image;
+use sakia_metrics::{Counter, Description, Gauge, Gauges, Histogram, LATENCY_MICROS, Registry, Unit};
+use sakia_protocol::ids::BrokerId;
+
+use crate::{CommitStats, Controller, ElectionStats};
+
+/// How long the metrics task waits for a new entry before it updates the metrics anyway.
+const IDLE_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The minimum interval between updates.
+const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The metrics of a controller process.
+pub(super) struct ControllerMetrics {
+    active: Gauge,
+    raft: RaftMetrics,
+    active_brokers: Gauge,
+    fenced_brokers: Gauge,
+    topics: Gauge,
+    partitions: Gauge,
+    offline_partitions: Gauge,
+    imbalance: Gauge,
+    applied_index: Gauge,
+    unclean_elections: Counter,
+    election_micros: Histogram,
+}
+
+impl ControllerMetrics {
+    pub(super) fn new(registry: &Registry) -> Self {
+        let gauge = |name: &'static str, kafka: &'static str, help: &'static str| {
+            registry.gauges(Description::new(name, help).kafka(kafka)).with(&[])
+        };
+        let elections = Description::new(
+            "kafka_controller_controllerstats_leaderelectionrateandtimems",
+            "Time from proposing a partition leader election to applying it, in milliseconds",
+        );
+        let elections = elections.kafka("kafka.controller:type=ControllerStats,name=LeaderElectionRateAndTimeMs");
+        Self {
+            election_micros: registry.quantiles(elections.unit(Unit::Thousandth), LATENCY_MICROS).with(&[]),
+            active: gauge(
+                "kafka_controller_kafkacontroller_activecontrollercount",
+                "kafka.controller:type=KafkaController,name=ActiveControllerCount",
+                "1 if this is the active controller, otherwise 0",
+            ),
+            raft: RaftMetrics::new(registry),
+            active_brokers: gauge(
+                "kafka_controller_kafkacontroller_activebrokercount",
+                "kafka.controller:type=KafkaController,name=ActiveBrokerCount",
+                "Registered brokers that are not fenced",
+            ),
+            fenced_brokers: gauge(
+                "kafka_controller_kafkacontroller_fencedbrokercount",
+                "kafka.controller:type=KafkaController,name=FencedBrokerCount",
+                "Registered brokers that are fenced",
+            ),
+            topics: gauge(
+                "kafka_controller_kafkacontroller_globaltopiccount",
+                "kafka.controller:type=KafkaController,name=GlobalTopicCount",
+                "Topics in the cluster",
+            ),
+            partitions: gauge(
+                "kafka_controller_kafkacontroller_globalpartitioncount",
+                "kafka.controller:type=KafkaController,name=GlobalPartitionCount",
+                "Partitions in the cluster",
+            ),
+            offline_partitions: gauge(
+                "kafka_controller_kafkacontroller_offlinepartitionscount",
+                "kafka.controller:type=KafkaController,name=OfflinePartitionsCount",
+                "Partitions that have no leader, or whose leader has not yet recovered its log from the remote WAL",
+            ),
+            imbalance: gauge(
+                "kafka_controller_kafkacontroller_preferredreplicaimbalancecount",
+                "kafka.controller:type=KafkaController,name=PreferredReplicaImbalanceCount",
+                "Partitions that are not led by their preferred replica",
+            ),
+            applied_index: gauge(
+                "kafka_controller_kafkacontroller_lastappliedrecordoffset",
+                "kafka.controller:type=KafkaController,name=LastAppliedRecordOffset",
+                "Index of the last applied entry in the metadata log",
+            ),
+            unclean_elections: registry
+                .counters(
+                    Description::new(
+                        "kafka_controller_controllerstats_uncleanleaderelections_total",
+                        "Elections of a leader that may be missing acknowledged records",
+                    )
+                    .kafka("kafka.controller:type=ControllerStats,name=UncleanLeaderElectionsPerSec"),
+                )
+                .with(&[]),
+        }
+    }
+
+    /// Updates the metrics from the controller's state until the future is dropped.
+    pub(super) async fn run(mut self, controller: Controller, node: BrokerId) {
+        let mut recorded = ElectionStats::default();
+        loop {
+            let elections = controller.elections();
+            self.record_elections(recorded, elections);
+            recorded = elections;
+            let image = controller.image();
+            self.update_from_image(&image);
+            self.active.set(i64::from(controller.is_active()));
+            self.raft.update(&controller, node);
+            sakia_io::sleep(MIN_UPDATE_INTERVAL).await;
+            controller.wait_for_entry_after(image.index, IDLE_UPDATE_INTERVAL).await;
+        }
+    }
+
+    /// Records the elections since the previous update. Each is recorded with their mean latency, because they usually
+    /// belong to one proposal.
+    fn record_elections(&self, before: ElectionStats, now: ElectionStats) {
+        self.unclean_elections.add(now.unclean - before.unclean);
+        let count = now.count - before.count;
+        if let Some(mean) = mean_micros(now.total_latency - before.total_latency, count) {
+            (0..count).for_each(|_| self.election_micros.record(mean));
+        }
+    }
+
+    fn update_from_image(&self, image: &Image) {
+        let number = |count: usize| i64::try_from(count).expect("metadata limits keep counts within i64");
+        let fenced = image.brokers.values().filter(|broker| broker.is_fenced()).count();
+        self.active_brokers.set(number(image.brokers.len() - fenced));
+        self.fenced_brokers.set(number(fenced));
+        self.topics.set(number(image.topics().len()));
+        let (mut partitions, mut offline, mut imbalance) = (0, 0, 0);
+        for (_, partition) in image.partitions() {
+            partitions += 1;
+            offline += usize::from(partition.is_offline());
+            imbalance += usize::from(partition.leader != partition.replicas.first().copied());
+        }
+        self.partitions.set(number(partitions));
+        self.offline_partitions.set(number(offline));
+        self.imbalance.set(number(imbalance));
+        self.applied_index.set(image.index.get());
+    }
+}
+
+/// Returns the mean in microseconds, or `None` if `count` is 0.
+fn mean_micros(latency: Duration, count: u64) -> Option<u64> {
+    latency.as_micros().checked_div(u128::from(count)).map(|mean| u64::try_from(mean).unwrap_or(u64::MAX))
+}
+
+/// A gauge that is exported under two names, which match Strimzi's and Confluent's JMX exporter rules.
+struct AliasedGauge([Gauge; 2]);
+
+impl AliasedGauge {
+    fn set(&self, value: i64) {
+        self.0.iter().for_each(|gauge| gauge.set(value));
+    }
+}
+
+/// The metrics of the Raft quorum.
+struct RaftMetrics {
+    leader: AliasedGauge,
+    term: AliasedGauge,
+    high_watermark: AliasedGauge,
+    log_end: AliasedGauge,
+    commit_micros: AliasedGauge,
+    state: Gauges,
+    last_state: &'static str,
+    last_commits: CommitStats,
+}
+
+const LEADER: &str = "leader";
+
+impl RaftMetrics {
+    fn new(registry: &Registry) -> Self {
+        let aliased = |names: [&'static str; 2], unit, kafka, help| {
+            AliasedGauge(
+                names.map(|name| registry.gauges(Description::new(name, help).unit(unit).kafka(kafka)).with(&[])),
+            )
+        };
+        let state = Description::new(
+            "kafka_server_raftmetrics_current_state",
+            "1 for this controller's Raft state: `leader`, `follower`, or `unattached` if no leader is known",
+        );
+        let state = state.labels(&["current_state"]).kafka("kafka.server:type=raft-metrics,name=current-state");
+        Self {
+            leader: aliased(
+                ["kafka_server_raftmetrics_current_leader", "kafka_server_raft_metrics_current_leader"],
+                Unit::One,
+                "kafka.server:type=raft-metrics,name=current-leader",
+                "The node.id of the Raft leader as known to this controller, or -1 if none is known",
+            ),
+            term: aliased(
+                ["kafka_server_raftmetrics_current_epoch", "kafka_server_raft_metrics_current_epoch"],
+                Unit::One,
+                "kafka.server:type=raft-metrics,name=current-epoch",
+                "The current Raft term",
+            ),
+            high_watermark: aliased(
+                ["kafka_server_raftmetrics_high_watermark", "kafka_server_raft_metrics_high_watermark"],
+                Unit::One,
+                "kafka.server:type=raft-metrics,name=high-watermark",
+                "The end offset of the metadata log entries that this controller has committed and applied",
+            ),
+            log_end: aliased(
+                ["kafka_server_raftmetrics_log_end_offset", "kafka_server_raft_metrics_log_end_offset"],
+                Unit::One,
+                "kafka.server:type=raft-metrics,name=log-end-offset",
+                "The end offset of this controller's metadata log",
+            ),
+            commit_micros: aliased(
+                ["kafka_server_raftmetrics_commit_latency_avg", "kafka_server_raft_metrics_commit_latency_avg"],
+                Unit::Thousandth,
+                "kafka.server:type=raft-metrics,name=commit-latency-avg",
+                "Mean commit latency of the most recent entries in milliseconds, or 0 if this controller is \
+                     not the leader",
+            ),
+            state: registry.gauges(state),
+            last_state: "",
+            last_commits: CommitStats::default(),
+        }
+    }
+
+    fn update(&mut self, controller: &Controller, node: BrokerId) {
+        let leadership = controller.leadership();
+        self.leader.set(i64::from(BrokerId::to_wire(leadership.leader)));
+        self.term.set(i64::try_from(leadership.term).expect("terms stay below 2^63"));
+        self.high_watermark.set(controller.commit_index().get() + 1);
+        // No voter is known to be ahead of this node, so the maximum is this node's own last index.
+        let last = controller.voters().into_iter().filter_map(|(_, last)| last).max();
+        self.log_end.set(last.map_or(0, |last| last.get() + 1));
+        self.set_state(match leadership.leader {
+            Some(leader) if leader == node => LEADER,
+            Some(_) => "follower",
+            None => "unattached",
+        });
+        self.update_commit_latency(controller.commits());
+    }
+
+    fn set_state(&mut self, state: &'static str) {
+        if state != self.last_state {
+            self.state.remove(&[self.last_state]);
+            self.state.with(&[state]).set(1);
+            self.last_state = state;
+        }
+    }
+
+    fn update_commit_latency(&mut self, commits: CommitStats) {
+        let CommitStats { count, total_latency: latency } = std::mem::replace(&mut self.last_commits, commits);
+        match mean_micros(commits.total_latency - latency, commits.count - count) {
+            _ if self.last_state != LEADER => self.commit_micros.set(0),
+            Some(mean) => self.commit_micros.set(i64::try_from(mean).unwrap_or(i64::MAX)),
+            None => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn raft_metrics_show_one_state_and_the_latest_commit_latency() {
+        let registry = Registry::new();
+        let mut raft = RaftMetrics::new(&registry);
+        let commits = |count, latency| CommitStats { count, total_latency: Duration::from_millis(latency) };
+        let mut scrape = |state, commits| {
+            raft.set_state(state);
+            raft.update_commit_latency(commits);
+            let mut page = String::new();
+            registry.render(&mut page);
+            let states = page.lines().filter(|line| line.contains("current_state=")).map(ToOwned::to_owned);
+            let latency =
+                page.lines().find_map(|line| line.strip_prefix("kafka_server_raftmetrics_commit_latency_avg "));
+            (states.collect::<Vec<_>>(), latency.map(ToOwned::to_owned))
+        };
+        let expected = |state: &str, latency: &str| {
+            (
+                vec![format!("kafka_server_raftmetrics_current_state{{current_state=\"{state}\"}} 1")],
+                Some(latency.to_owned()),
+            )
+        };
+        assert_eq!(scrape("unattached", commits(0, 0)), expected("unattached", "0"));
+        assert_eq!(scrape(LEADER, commits(2, 3)), expected(LEADER, "1.5"));
+        assert_eq!(
+            scrape(LEADER, commits(2, 3)),
+            expected(LEADER, "1.5"),
+            "the value is kept while nothing is committed"
+        );
+        assert_eq!(scrape("follower", commits(3, 9)), expected("follower", "0"));
+    }
+}

@@ -1,0 +1,133 @@
+//! The context of one coordinator call, and the appends that are in flight between calls.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use sakia_protocol::ids::Uuid;
+
+use super::offsets::PendingCommit;
+use super::records::GroupRecord;
+use super::request::{Append, AppendNumber, Clock, Effects, GroupConfig, GroupRequestBody, GroupResponse, Ticket};
+
+/// The action to take when an append finishes.
+#[derive(Clone, Debug)]
+pub(super) enum AppendCompletion {
+    /// Applies the assignment, which is keyed by member ID.
+    Assign { generation: i32, assignments: BTreeMap<String, bytes::Bytes> },
+    /// Completes the replacement of a static member.
+    Replace(Replacement),
+    /// Makes the offsets visible and responds to the commit.
+    Commit(PendingCommit),
+    /// Sends the prepared response, or an error response to the request if the append failed.
+    Respond { ticket: Ticket, response: GroupResponse, request: Box<GroupRequestBody> },
+    /// No request is waiting for the append.
+    Nothing,
+}
+
+/// The replacement of a static member that rejoined a stable group with a new member ID.
+#[derive(Clone, Debug)]
+pub(super) struct Replacement {
+    pub(super) ticket: Ticket,
+    pub(super) version: i16,
+    pub(super) generation: i32,
+    pub(super) instance_id: String,
+    pub(super) old_id: String,
+    pub(super) new_id: String,
+}
+
+/// The inputs and accumulated effects of one operation on a group.
+pub(super) struct GroupContext<'a> {
+    pub(super) clock: Clock,
+    pub(super) config: &'a GroupConfig,
+    pub(super) member_uuid: Uuid,
+    pub(super) effects: Effects,
+    pub(super) group_id: String,
+    pub(super) pending: &'a mut PendingAppends,
+}
+
+/// The appends that are in flight, each with its group and completion.
+#[derive(Debug, Default)]
+pub(super) struct PendingAppends {
+    next: u64,
+    appends: BTreeMap<AppendNumber, (String, AppendCompletion)>,
+}
+
+impl PendingAppends {
+    pub(super) fn take(&mut self, number: AppendNumber) -> Option<(String, AppendCompletion)> {
+        self.appends.remove(&number)
+    }
+
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = AppendCompletion> + use<> {
+        std::mem::take(&mut self.appends).into_values().map(|(_, completion)| completion)
+    }
+
+    /// Returns the group, topic and partition of every offset with a commit in flight.
+    pub(super) fn offsets(&self) -> BTreeSet<(String, String, i32)> {
+        let mut offsets = BTreeSet::new();
+        for (group_id, completion) in self.appends.values() {
+            if let AppendCompletion::Commit(commit) = completion {
+                let commits = commit.commits.iter();
+                offsets.extend(commits.map(|(topic, partition, _)| (group_id.clone(), topic.clone(), *partition)));
+            }
+        }
+        offsets
+    }
+
+    /// Removes the offsets that match `is_deleted` from in-flight commits, and returns them by group.
+    ///
+    /// The caller must write tombstones for them, because the commit records will still reach the log.
+    pub(super) fn discard_offsets(
+        &mut self,
+        is_deleted: impl Fn(&str, &str, i32) -> bool,
+    ) -> BTreeMap<String, Vec<(String, i32)>> {
+        let mut discarded: BTreeMap<String, Vec<(String, i32)>> = BTreeMap::new();
+        for (group_id, completion) in self.appends.values_mut() {
+            let AppendCompletion::Commit(commit) = completion else { continue };
+            let group_id = group_id.as_str();
+            let commits = std::mem::take(&mut commit.commits).into_iter();
+            let (deleted, kept): (Vec<_>, Vec<_>) =
+                commits.partition(|(topic, partition, _)| is_deleted(group_id, topic, *partition));
+            commit.commits = kept;
+            if !deleted.is_empty() {
+                let offsets = deleted.into_iter().map(|(topic, partition, _)| (topic, partition));
+                discarded.entry(group_id.to_owned()).or_default().extend(offsets);
+            }
+        }
+        discarded
+    }
+
+    /// Discards a deleted group's in-flight assignment.
+    ///
+    /// A new group with the same ID restarts its generations from zero and could otherwise adopt that assignment.
+    pub(super) fn discard_assignment(&mut self, group_id: &str) {
+        for (id, completion) in self.appends.values_mut() {
+            if id == group_id && matches!(completion, AppendCompletion::Assign { .. }) {
+                *completion = AppendCompletion::Nothing;
+            }
+        }
+    }
+
+    /// Returns whether the group has an append in flight.
+    pub(super) fn has_group(&self, group_id: &str) -> bool {
+        self.appends.values().any(|(id, _)| id == group_id)
+    }
+}
+
+impl GroupContext<'_> {
+    pub(super) fn now(&self) -> Duration {
+        self.clock.now
+    }
+
+    pub(super) fn respond(&mut self, ticket: Ticket, response: GroupResponse) {
+        self.effects.responses.push((ticket, response));
+    }
+
+    pub(super) fn append(&mut self, records: Vec<GroupRecord>, completion: AppendCompletion) -> AppendNumber {
+        assert!(!records.is_empty(), "an append must have at least one record");
+        let number = AppendNumber(self.pending.next);
+        self.pending.next += 1;
+        self.pending.appends.insert(number, (self.group_id.clone(), completion));
+        self.effects.appends.push(Append { number, records });
+        number
+    }
+}

@@ -1,0 +1,97 @@
+//! The blocking implementations of path-based file system calls. They run on the blocking pool.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+
+use crate::driver::{FsCall, FsResponse};
+use crate::file::OpenOptions;
+use crate::fs::{DirEntry, temp_path};
+
+use super::blocking_pool::{BlockingResult, OpenedFile};
+
+pub(super) fn open(path: &Path, options: OpenOptions) -> io::Result<OpenedFile> {
+    let mut std_options = fs::OpenOptions::new();
+    std_options.read(true).write(options.write || options.create).create(options.create);
+    if options.direct {
+        std_options.custom_flags(libc::O_DIRECT);
+    }
+    let file = std_options.open(path)?;
+    let metadata = file.metadata()?;
+    if metadata.is_dir() {
+        return Err(io::ErrorKind::IsADirectory.into());
+    }
+    let stable_writes = options.direct && needs_stable_writes(metadata.dev());
+    Ok(OpenedFile { fd: OwnedFd::from(file), stable_writes })
+}
+
+/// Returns whether the block device requires data to stay unchanged during a write. Unknown devices, such as network
+/// and overlay file systems, are assumed to require it.
+fn needs_stable_writes(device: u64) -> bool {
+    let (major, minor) = (libc::major(device), libc::minor(device));
+    let block = format!("/sys/dev/block/{major}:{minor}");
+    let candidates = ["queue/stable_writes", "../queue/stable_writes"];
+    let setting = candidates.iter().find_map(|name| fs::read_to_string(Path::new(&block).join(name)).ok());
+    setting.is_none_or(|text| text.trim() != "0")
+}
+
+pub(super) fn call(call: FsCall) -> BlockingResult {
+    let done = |result: io::Result<()>| BlockingResult::Fs(result.map(|()| FsResponse::Done));
+    match call {
+        FsCall::ReadFile(path) => BlockingResult::Fs(fs::read(path).map(FsResponse::Content)),
+        FsCall::ReplaceFile(path, content) => done(replace_file(&path, &content)),
+        FsCall::Rename { from, to } => done(fs::rename(from, to)),
+        FsCall::RemoveFile(path) => done(fs::remove_file(path)),
+        FsCall::RemoveDirAll(path) => done(fs::remove_dir_all(path)),
+        FsCall::CreateDirAll(path) => done(fs::create_dir_all(path)),
+        FsCall::ListDir(path) => BlockingResult::Fs(list_dir(&path).map(FsResponse::Entries)),
+        FsCall::SyncDir(path) => done(sync_dir(&path)),
+        FsCall::Exists(path) => BlockingResult::Fs(fs::exists(path).map(FsResponse::Exists)),
+        FsCall::Lock(dir) => BlockingResult::Locked(lock(&dir)),
+    }
+}
+
+fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
+    let temporary = temp_path(path);
+    let mut file = File::create(&temporary)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    drop(file);
+    fs::rename(&temporary, path)?;
+    sync_dir(path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")))
+}
+
+fn sync_dir(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+fn list_dir(path: &Path) -> io::Result<Vec<DirEntry>> {
+    let mut entries = Vec::new();
+    for entry in fs::read_dir(path)? {
+        let entry = entry?;
+        let name = entry.file_name().into_string();
+        let name = name.map_err(|name| io::Error::new(io::ErrorKind::InvalidData, format!("{name:?} is not UTF-8")))?;
+        match entry.metadata() {
+            Ok(metadata) => {
+                let is_dir = metadata.is_dir();
+                entries.push(DirEntry { name, is_dir, len: if is_dir { 0 } else { metadata.len() } });
+            }
+            // The entry was removed after it was listed.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    entries.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(entries)
+}
+
+fn lock(dir: &Path) -> io::Result<OwnedFd> {
+    let file = fs::OpenOptions::new().write(true).create(true).truncate(false).open(dir.join(".lock"))?;
+    match file.try_lock() {
+        Ok(()) => Ok(OwnedFd::from(file)),
+        Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}

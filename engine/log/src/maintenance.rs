@@ -1,0 +1,444 @@
+//! Log maintenance: time-based rolls, segment finalization, flushing, retention and shutdown.
+//!
+//! These operations run periodically or in the background after a roll, off the produce path. Finalizing a segment
+//! syncs it, writes its indexes, producer snapshot and epoch checkpoint, and advances the recovery point to its end.
+//!
+//! Everything below the recovery point is durable, including the state files needed to recover from there. A segment is
+//! deleted only after the next segment's file is durable. If a call is cancelled, the next call or the next startup
+//! rewrites the affected files.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use sakia_io::{File, fs, now};
+use sakia_protocol::epoch_cache::EPOCH_FILE;
+use sakia_protocol::ids::Offset;
+
+use crate::index::SegmentIndex;
+use crate::limits::{PRODUCER_EXPIRY_MS, PRODUCER_SNAPSHOTS_KEPT};
+use crate::reader::write_index;
+use crate::retention::{RetentionDecision, SegmentSummary, decide};
+use crate::segment::{FileKind, Position, Segment, SegmentStage};
+use crate::state::LogState;
+use crate::{DeletedRecords, Health, Log, LogConfig, LogError, snapshot};
+
+impl Log {
+    /// Rolls the active segment if it has exceeded `segment.ms` or `segment_open_max`, even if the log is idle.
+    ///
+    /// # Errors
+    /// [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
+    pub async fn roll_if_due(&self, now_ms: i64) -> Result<(), LogError> {
+        let LogConfig { roll, segment_open_max: open_max, .. } = self.0.config.get();
+        self.roll_if(now_ms, |active| active.is_roll_due(roll, now_ms) || active.is_open_beyond(open_max, now_ms)).await
+    }
+
+    /// Rolls the active segment if `is_due` holds, and trims it immediately because no further write may come to do so.
+    async fn roll_if(&self, now_ms: i64, is_due: impl FnOnce(&Segment) -> bool) -> Result<(), LogError> {
+        // Do not roll a closed log, because `close` has already chosen the active segment to sync and checkpoint.
+        self.check_open()?;
+        {
+            let mut state = self.0.state.borrow_mut();
+            if state.is_truncating || !is_due(state.active()) {
+                return Ok(());
+            }
+            state.roll(now_ms);
+        }
+        let _write_guard = self.0.write_lock.lock().await;
+        self.check_open()?;
+        self.trim_rolled_segments(self.log_end_offset()).await
+    }
+
+    /// Removes producers that have exceeded `producer.id.expiration.ms` and have not appended since the previous check.
+    /// Kafka runs this check every ten minutes.
+    pub fn expire_producers(&self, now_ms: i64) {
+        let mut state = self.0.state.borrow_mut();
+        let end = state.log_end_offset;
+        let recent = std::mem::replace(&mut state.last_expiration_offset, end);
+        state.producers.expire(now_ms, PRODUCER_EXPIRY_MS, recent);
+    }
+
+    /// Releases the tail chunks, files and cached indexes of a log that has had no appends for `idle`. Returns whether
+    /// the log now holds no chunks.
+    pub fn release_if_idle(&self, idle: Duration) -> bool {
+        let mut state = self.0.state.borrow_mut();
+        if state.written_offset < state.log_end_offset || state.is_truncating || now() - state.last_append < idle {
+            return state.tail.first().is_none();
+        }
+        let end = state.end();
+        state.tail.release(end);
+        state.active_mut().file = None;
+        while let Some(base) = state.open_finalized.pop_front() {
+            if let Some(segment) = state.segment_mut(base) {
+                segment.file = None;
+                segment.index = None;
+            }
+        }
+        true
+    }
+
+    /// Makes everything appended so far durable and returns the new recovery point.
+    ///
+    /// # Errors
+    /// [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
+    pub async fn flush(&self) -> Result<Offset, LogError> {
+        let _maintenance = self.0.maintenance_lock.lock().await;
+        self.check_open()?;
+        let (target, position, base, producers) = {
+            let state = self.0.state.borrow();
+            (state.log_end_offset, state.active().end, state.active().base, snapshot::encode(&state.producers))
+        };
+        // If the segment is rolled concurrently, write all of it before syncing it.
+        while self.written_offset() < self.0.state.borrow().next_segment(base).unwrap_or(target) {
+            self.write_once().await?;
+        }
+        {
+            // A segment rolled without a later write is not trimmed yet, and finalization would skip it.
+            let _write_guard = self.0.write_lock.lock().await;
+            self.trim_rolled_segments(target).await?;
+        }
+        self.finalize_trimmed_below(target).await?;
+        let still_active = self.0.state.borrow().active().base == base;
+        if still_active && self.recovery_point() < target {
+            let file = self.open_for_write(base).await?;
+            self.sync_file(&file, base).await?;
+            // The segment may have grown or been rolled during the sync, so persist only the synced part of its index.
+            let mut index = self.unfinalized_index(base);
+            index.truncate(position.get());
+            self.offline_on_error(write_index(&self.0.dir, base, &index).await)?;
+            self.write_state_files(target, producers).await?;
+        }
+        Ok(self.recovery_point())
+    }
+
+    /// Flushes the log if it has unsynced data and `flush.ms` has passed since the last sync.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Log::flush`].
+    pub async fn flush_if_due(&self) -> Result<(), LogError> {
+        let due = {
+            let state = self.0.state.borrow();
+            let age = self.0.config.get().flush_age;
+            state.synced_offset < state.written_offset && age.is_some_and(|age| now() - state.synced_at >= age)
+        };
+        if due {
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
+    /// Advances the log start offset, for DeleteRecords or to follow the leader. `to` must not exceed the written
+    /// offset. Segments are deleted by the next `apply_retention`.
+    pub fn advance_log_start_offset(&self, to: Offset) {
+        let mut state = self.0.state.borrow_mut();
+        assert!(to <= state.written_offset, "log start offset must not exceed the written offset");
+        if to > state.log_start_offset {
+            state.log_start_offset = to;
+        }
+    }
+
+    /// Deletes segments that have exceeded the retention limits and returns the log start offset.
+    ///
+    /// Segments with records at or above `below` are kept. The caller passes the high watermark, or the first offset
+    /// that is not yet in tiered storage.
+    ///
+    /// # Errors
+    /// [`LogError::Unreadable`] if an index that is needed for a segment's age cannot be read. [`LogError::Closed`] or
+    /// [`LogError::Offline`] if the log is closed or offline.
+    pub async fn apply_retention(&self, now_ms: i64, below: Offset) -> Result<Offset, LogError> {
+        // Capture the configuration for which the caller computed `below`, before any await.
+        let config = self.0.config.get();
+        let _maintenance = self.0.maintenance_lock.lock().await;
+        self.check_open()?;
+        if self.needs_backfill() && self.0.config.get().deleted_records == DeletedRecords::InTieredStorage {
+            // Deleting now would not advance the log start offset, and would only add to the records that need
+            // backfill.
+            return Ok(self.log_start_offset());
+        }
+        let LogConfig { retention, deletes_copied_only, .. } = self.0.config.get();
+        if deletes_copied_only {
+            // Only closed segments are uploaded, so an idle log must roll or its last records would never be deleted.
+            self.roll_if(now_ms, |active| active.is_older_than(retention.age, now_ms)).await?;
+        }
+        let decided = self.decide_retention(now_ms, below.min(self.written_offset())).await?;
+        if let Some(timestamp_ms) = decided.future {
+            let (topic, partition) = (&self.0.topic, self.0.key.partition);
+            tracing::warn!(
+                %topic,
+                %partition,
+                timestamp_ms,
+                "a future timestamp is blocking time-based retention of the oldest segment"
+            );
+        }
+        let mut segments = decided.segments;
+        if self.0.config.get().deleted_records == DeletedRecords::InTieredStorage {
+            // Delete only finalized segments. The epochs and producer state of the others are not persisted and could
+            // not be rebuilt.
+            let state = self.0.state.borrow();
+            segments = state
+                .segments
+                .iter()
+                .take(segments)
+                .take_while(|segment| segment.stage == SegmentStage::Finalized)
+                .count();
+        }
+        if segments > 0 {
+            self.delete_oldest(segments, now_ms, config).await?;
+        }
+        Ok(self.log_start_offset())
+    }
+
+    async fn decide_retention(&self, now_ms: i64, high_watermark: Offset) -> Result<RetentionDecision, LogError> {
+        loop {
+            let config = self.retention_config(now_ms);
+            let deletes_copied_only = self.0.config.get().deletes_copied_only;
+            let (decided, unknown) = {
+                let state = self.0.state.borrow();
+                let segment_summaries = segment_summaries(&state, deletes_copied_only);
+                let decided = decide(&segment_summaries, config, state.log_start_offset, high_watermark, now_ms);
+                let stops_at = state.segments.get(decided.segments);
+                let unknown = stops_at.filter(|segment| !segment.max_timestamp_known && config.age.is_some());
+                (decided, unknown.map(|segment| segment.base))
+            };
+            // Load the timestamp only for the segment at which the decision stopped.
+            match unknown {
+                Some(base) => self.max_timestamp_of(base).await?,
+                None => return Ok(decided),
+            };
+        }
+    }
+
+    async fn delete_oldest(&self, count: usize, now_ms: i64, config: LogConfig) -> Result<(), LogError> {
+        let _write_guard = self.0.write_lock.lock().await;
+        let next = {
+            let mut state = self.0.state.borrow_mut();
+            if count == state.segments.len() {
+                if state.written_offset < state.log_end_offset {
+                    return Ok(());
+                }
+                state.roll(now_ms);
+            }
+            state.segments[count].base
+        };
+        self.ensure_on_disk(next).await?;
+        if self.0.config.get() != config {
+            // The configuration changed, so these segments may now need to be uploaded first. Leave them to the next
+            // retention check.
+            return self.trim_rolled_segments(next).await;
+        }
+        let removed: Vec<Offset> = {
+            let mut state = self.0.state.borrow_mut();
+            assert!(next <= state.written_offset, "only fully written segments may be deleted");
+            state.recovery_point = state.recovery_point.max(next);
+            state.synced_offset = state.synced_offset.max(next);
+            match config.deleted_records {
+                DeletedRecords::Gone => {
+                    state.log_start_offset = state.log_start_offset.max(next);
+                    // Keep epochs from the first remaining segment on, because a crash can roll back the log start
+                    // offset to there.
+                    state.epochs.truncate_from_start(next);
+                }
+                DeletedRecords::InTieredStorage => {
+                    let start = state.log_start_offset.min(next);
+                    state.epochs.truncate_from_start(start);
+                }
+            }
+            state.open_finalized.retain(|base| *base >= next);
+            state.segments.drain(..count).map(|segment| segment.base).collect()
+        };
+        for base in removed {
+            tracing::info!(topic = %self.0.topic, partition = %self.0.key.partition, %base, "deleted segment");
+            self.offline_on_error(remove_segment(&self.0.dir, base).await)?;
+            // Sync after each deletion, oldest first. Otherwise a power loss could undo only some of them and leave a
+            // gap.
+            self.sync_dir().await?;
+        }
+        Ok(())
+    }
+
+    /// Closes the log cleanly: writes and syncs all data, trims the active segment and writes the state files.
+    ///
+    /// Afterwards, every operation except the accessors fails with [`LogError::Closed`].
+    ///
+    /// # Errors
+    /// [`LogError::Offline`] if the log is offline or the disk fails. The shutdown is then unclean.
+    pub async fn close(&self) -> Result<(), LogError> {
+        let _maintenance = self.0.maintenance_lock.lock().await;
+        self.check_open()?;
+        let write_guard = loop {
+            let write_guard = self.0.write_lock.lock().await;
+            while self.write_once_locked().await?.is_some() {}
+            if self.written_offset() == self.log_end_offset() {
+                break write_guard;
+            }
+        };
+        *self.0.health.borrow_mut() = Health::Closed;
+        self.0.changed.notify_all();
+        self.trim_rolled_segments(self.log_end_offset()).await?;
+        self.finalize_trimmed_below(self.log_end_offset()).await?;
+        drop(write_guard);
+        let (base, end, target) = {
+            let state = self.0.state.borrow();
+            (state.active().base, state.active().end, state.log_end_offset)
+        };
+        if end > Position::ZERO {
+            let file = self.open_for_write(base).await?;
+            file.truncate(end.in_file())
+                .await
+                .map_err(|error| self.fail("truncation", &self.segment_path(base), &error))?;
+            self.sync_file(&file, base).await?;
+            self.offline_on_error(write_index(&self.0.dir, base, &self.unfinalized_index(base)).await)?;
+        }
+        // A log that has never had records needs no state files.
+        if target > Offset::ZERO {
+            let producers = snapshot::encode(&self.0.state.borrow().producers);
+            self.write_state_files(target, producers).await?;
+        }
+        let mut state = self.0.state.borrow_mut();
+        for segment in &mut state.segments {
+            segment.file = None;
+        }
+        Ok(())
+    }
+
+    /// Finalizes all trimmed segments in the background, releasing the maintenance lock after each one.
+    pub(super) async fn finalize_trimmed_segments(&self) -> Result<(), LogError> {
+        loop {
+            let _maintenance = self.0.maintenance_lock.lock().await;
+            if *self.0.health.borrow() == Health::Closed || !self.finalize_next(Offset::new(i64::MAX)).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Finalizes all trimmed segments that start below `below`. The caller must hold the maintenance lock.
+    async fn finalize_trimmed_below(&self, below: Offset) -> Result<(), LogError> {
+        while self.finalize_next(below).await? {}
+        Ok(())
+    }
+
+    /// Finalizes the oldest trimmed segment that starts below `below`, and returns whether there was one.
+    async fn finalize_next(&self, below: Offset) -> Result<bool, LogError> {
+        let trimmed = {
+            let state = self.0.state.borrow();
+            let trimmed = state.segments.iter().take_while(|segment| segment.base < below).find_map(|segment| {
+                match &segment.stage {
+                    SegmentStage::Trimmed(producers) => Some((segment.base, producers.clone())),
+                    _ => None,
+                }
+            });
+            trimmed.map(|(base, producers)| (base, producers, state.next_segment(base)))
+        };
+        let Some((base, producers, next)) = trimmed else { return Ok(false) };
+        self.finalize_segment(base, next.expect("a trimmed segment is never the active one"), producers).await?;
+        Ok(true)
+    }
+
+    async fn finalize_segment(&self, base: Offset, next: Offset, producers: Vec<u8>) -> Result<(), LogError> {
+        let file = self.open_for_write(base).await?;
+        self.sync_file(&file, base).await?;
+        self.offline_on_error(write_index(&self.0.dir, base, &self.unfinalized_index(base)).await)?;
+        self.write_state_files(next, producers).await?;
+        if let Some(segment) = self.0.state.borrow_mut().segment_mut(base) {
+            segment.stage = SegmentStage::Finalized;
+        }
+        self.touch(base);
+        Ok(())
+    }
+
+    fn unfinalized_index(&self, base: Offset) -> SegmentIndex {
+        let state = self.0.state.borrow();
+        let index = state.segment(base).and_then(|segment| segment.index.clone());
+        index.expect("a segment keeps its index until it is finalized")
+    }
+
+    /// Writes the producer snapshot and epoch checkpoint for `end`, then advances the recovery point to it. All data
+    /// below `end` must already be synced.
+    async fn write_state_files(&self, end: Offset, producers: Vec<u8>) -> Result<(), LogError> {
+        let dir = &self.0.dir;
+        self.offline_on_error(fs::replace_file(&FileKind::Snapshot.path(dir, end), producers).await)?;
+        let epochs = self.0.state.borrow().epochs.encode();
+        self.offline_on_error(fs::replace_file(&dir.join(EPOCH_FILE), epochs).await)?;
+        self.mark_synced(end);
+        {
+            let mut state = self.0.state.borrow_mut();
+            assert!(end <= state.written_offset, "recovery point must not exceed the written offset");
+            state.recovery_point = state.recovery_point.max(end);
+        }
+        self.remove_old_snapshots(end).await
+    }
+
+    /// Deletes old producer snapshots. Keeps the newest ones at or below `end`, and those at segment boundaries, which
+    /// tiered storage uploads.
+    async fn remove_old_snapshots(&self, end: Offset) -> Result<(), LogError> {
+        let listed = self.offline_on_error(list_snapshots(&self.0.dir).await)?;
+        let below: Vec<Offset> = listed.into_iter().filter(|offset| *offset <= end).collect();
+        let old = below.len().saturating_sub(PRODUCER_SNAPSHOTS_KEPT);
+        for offset in &below[..old] {
+            if self.0.state.borrow().segment(*offset).is_none() {
+                self.offline_on_error(remove_if_exists(&FileKind::Snapshot.path(&self.0.dir, *offset)).await)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn sync_file(&self, file: &File, base: Offset) -> Result<(), LogError> {
+        let started = now();
+        file.sync().await.map_err(|error| self.fail("sync", &self.segment_path(base), &error))?;
+        if let Some(micros) = self.0.sync_micros.get() {
+            micros.record_time(now() - started);
+        }
+        match &*self.0.health.borrow() {
+            // The kernel reports a writeback error only once, so a concurrent or later sync can succeed although data
+            // was lost.
+            Health::Offline(cause) => Err(LogError::Offline(cause.clone())),
+            Health::Open | Health::Closed => Ok(()),
+        }
+    }
+
+    /// Takes the log offline if writing a state file or deleting a file failed, as for any other write (R6).
+    pub(super) fn offline_on_error<T>(&self, result: io::Result<T>) -> Result<T, LogError> {
+        result.map_err(|error| self.fail("write of a state file", &self.0.dir, &error))
+    }
+}
+
+/// Summarizes the segments for retention. A timestamp that has not been loaded counts as absent. Roll times are
+/// included only if segments are uploaded before deletion.
+fn segment_summaries(state: &LogState, deletes_copied_only: bool) -> Vec<SegmentSummary> {
+    let nexts = state.segments.iter().skip(1);
+    let nexts = nexts.map(|next| (next.base, deletes_copied_only.then_some(next.created_ms)));
+    let nexts = nexts.chain([(state.log_end_offset, None)]);
+    let segment_summaries = state.segments.iter().zip(nexts).map(|(segment, (next, rolled_ms))| SegmentSummary {
+        next,
+        rolled_ms,
+        bytes: segment.end.in_file(),
+        max_timestamp_ms: segment.max_timestamp.map(|max| max.timestamp_ms),
+    });
+    segment_summaries.collect()
+}
+
+/// Deletes a segment, its indexes and the producer snapshot at its base offset. Missing files are ignored.
+pub(super) async fn remove_segment(dir: &Path, base: Offset) -> io::Result<()> {
+    let sidecars = [FileKind::OffsetIndex, FileKind::TimeIndex, FileKind::TransactionIndex, FileKind::Snapshot];
+    for kind in [FileKind::Log].into_iter().chain(sidecars) {
+        remove_if_exists(&kind.path(dir, base)).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn remove_if_exists(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path).await {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Lists the offsets of the producer snapshots in a directory, in ascending order.
+pub(super) async fn list_snapshots(dir: &Path) -> io::Result<Vec<Offset>> {
+    let entries = fs::list_dir(dir).await?;
+    let parsed = entries.iter().filter_map(|entry| FileKind::parse(&entry.name));
+    let mut offsets: Vec<Offset> =
+        parsed.filter(|(_, kind)| *kind == FileKind::Snapshot).map(|(offset, _)| offset).collect();
+    offsets.sort_unstable();
+    Ok(offsets)
+}

@@ -1,0 +1,203 @@
+//! One connection to a peer, with its in-flight requests and the task that reads responses.
+//!
+//! Every request that is sent gets either a response or `Disconnected`. A closed connection is never reopened.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use sakia_io::sync::notify::Notify;
+use sakia_io::sync::select::either;
+use sakia_io::{Instant, OneshotSender, Stream, Task, TaskPriority, now, sleep_until, spawn, timeout};
+use sakia_protocol::header::LENGTH_BYTES;
+
+use super::{ConnectionFailure, IN_FLIGHT_MAX, QueuedRequest};
+use crate::connection::reserve_for_read;
+
+/// The initial read size. It doubles whenever a read fills the buffer.
+const RECEIVE_BYTES_MIN: usize = 4 << 10;
+
+/// The maximum read size.
+const RECEIVE_BYTES_MAX: usize = 1 << 20;
+
+/// How long a dropped client waits for the responses to its in-flight requests.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A connection to a peer. Dropping it closes the connection and cancels the reader task.
+pub(super) struct PeerConnection {
+    shared: Rc<Shared>,
+    _reader: Task<()>,
+}
+
+struct Shared {
+    stream: Stream,
+    max_response_bytes: usize,
+    in_flight: RefCell<BTreeMap<i32, InFlightRequest>>,
+    closed: Cell<bool>,
+    /// Notified when a response arrives or the connection closes.
+    slot_freed: Notify,
+    /// Notified when a request is sent or the connection closes, so that deadlines are checked again.
+    deadlines_changed: Notify,
+}
+
+struct InFlightRequest {
+    deadline: Instant,
+    reply: OneshotSender<Result<BytesMut, ConnectionFailure>>,
+}
+
+impl PeerConnection {
+    pub(super) fn new(stream: Stream, max_response_bytes: usize, class: TaskPriority) -> Self {
+        let shared = Rc::new(Shared {
+            stream,
+            max_response_bytes,
+            in_flight: RefCell::new(BTreeMap::new()),
+            closed: Cell::new(false),
+            slot_freed: Notify::default(),
+            deadlines_changed: Notify::default(),
+        });
+        let reader = spawn(class, shared.clone().run());
+        Self { shared, _reader: reader }
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.shared.closed.get()
+    }
+
+    /// Sends a request once the number of in-flight requests is below the limit.
+    pub(super) async fn send(&self, queued: QueuedRequest) {
+        let shared = &self.shared;
+        while shared.in_flight.borrow().len() >= IN_FLIGHT_MAX && !shared.closed.get() {
+            shared.slot_freed.wait().await;
+        }
+        if shared.closed.get() {
+            let _ = queued.reply.send(Err(ConnectionFailure::Unreachable(
+                "the connection was lost before the request was sent".to_owned(),
+            )));
+            return;
+        }
+        // The request timed out while it waited. Starting to send it now would leave a partial frame, which would close
+        // the connection for all other requests.
+        if now() >= queued.deadline {
+            return;
+        }
+        let QueuedRequest { correlation_id, parts, deadline, reply } = queued;
+        let earlier = shared.in_flight.borrow_mut().insert(correlation_id, InFlightRequest { deadline, reply });
+        assert!(earlier.is_none(), "correlation ID {correlation_id} is already in flight");
+        shared.deadlines_changed.notify();
+        // An incomplete send leaves the stream in the middle of a frame.
+        if !matches!(timeout(deadline - now(), shared.stream.send_all(parts)).await, Ok(Ok(()))) {
+            shared.close();
+        }
+    }
+
+    /// Waits up to `DRAIN_TIMEOUT` for all in-flight requests to complete.
+    pub(super) async fn drain(&self) {
+        let drained = async {
+            while !self.shared.in_flight.borrow().is_empty() && !self.is_closed() {
+                self.shared.slot_freed.wait().await;
+            }
+        };
+        let _ = timeout(DRAIN_TIMEOUT, drained).await;
+    }
+}
+
+impl Drop for PeerConnection {
+    fn drop(&mut self) {
+        self.shared.close();
+    }
+}
+
+impl Shared {
+    /// Reads responses until the connection fails or a request times out.
+    async fn run(self: Rc<Self>) {
+        either(self.read_responses(), self.watch_deadlines()).await;
+        self.close();
+        // Shut down explicitly, because the socket would otherwise stay open until its last handle is dropped.
+        let _ = self.stream.shutdown().await;
+    }
+
+    async fn read_responses(&self) {
+        let mut buffer = BytesMut::new();
+        let mut receive_bytes = RECEIVE_BYTES_MIN;
+        loop {
+            let needed = match self.frame_len(&buffer) {
+                Err(Closed) => return,
+                Ok(Some(len)) if buffer.len() >= len => {
+                    let frame = buffer.split_to(len);
+                    if self.complete_request(frame).is_err() {
+                        return;
+                    }
+                    continue;
+                }
+                Ok(Some(len)) => len - buffer.len(),
+                Ok(None) => LENGTH_BYTES,
+            };
+            reserve_for_read(&mut buffer, needed, receive_bytes);
+            let (received, filled) = self.stream.recv(buffer).await;
+            buffer = filled;
+            match received {
+                Ok(0) | Err(_) => return,
+                Ok(count) if count >= receive_bytes => receive_bytes = (receive_bytes * 2).min(RECEIVE_BYTES_MAX),
+                Ok(_) => receive_bytes = RECEIVE_BYTES_MIN,
+            }
+        }
+    }
+
+    /// Returns the size of the first frame, including its length prefix, once the prefix has been received.
+    fn frame_len(&self, buffer: &BytesMut) -> Result<Option<usize>, Closed> {
+        let Some(head) = buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
+        match usize::try_from(i32::from_be_bytes(*head)) {
+            Ok(len) if (4..=self.max_response_bytes).contains(&len) => Ok(Some(LENGTH_BYTES + len)),
+            _ => {
+                tracing::warn!(peer = %self.stream.peer(), "closing connection to peer: response size is out of range");
+                Err(Closed)
+            }
+        }
+    }
+
+    fn complete_request(&self, frame: BytesMut) -> Result<(), Closed> {
+        let head = frame.get(LENGTH_BYTES..LENGTH_BYTES + 4).and_then(|bytes| bytes.try_into().ok());
+        let correlation_id = i32::from_be_bytes(head.expect("a frame is long enough to contain a correlation ID"));
+        let Some(sent) = self.in_flight.borrow_mut().remove(&correlation_id) else {
+            if self.closed.get() {
+                return Err(Closed);
+            }
+            let peer = self.stream.peer();
+            tracing::warn!(%peer, correlation_id, "closing connection to peer: response has an unknown correlation ID");
+            return Err(Closed);
+        };
+        // The caller may have stopped waiting.
+        let _ = sent.reply.send(Ok(frame));
+        self.slot_freed.notify();
+        Ok(())
+    }
+
+    /// Returns when an in-flight request times out or the connection is closed.
+    async fn watch_deadlines(&self) {
+        while !self.closed.get() {
+            let earliest = self.in_flight.borrow().values().map(|sent| sent.deadline).min();
+            match earliest {
+                None => self.deadlines_changed.wait().await,
+                Some(deadline) if deadline <= now() => return,
+                Some(deadline) => {
+                    either(sleep_until(deadline), self.deadlines_changed.wait()).await;
+                }
+            }
+        }
+    }
+
+    fn close(&self) {
+        self.closed.set(true);
+        let sent = self.in_flight.take();
+        for (_, sent) in sent {
+            let _ = sent.reply.send(Err(ConnectionFailure::Disconnected));
+        }
+        self.slot_freed.notify();
+        self.deadlines_changed.notify();
+    }
+}
+
+/// The connection is no longer usable.
+struct Closed;

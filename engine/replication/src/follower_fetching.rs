@@ -1,0 +1,158 @@
+//! Follower fetching (KIP-392): the leader's choice of a preferred read replica, and how a follower responds to
+//! consumers.
+//!
+//! This module performs no I/O. A consumer never gets `OFFSET_OUT_OF_RANGE` because a follower lags, since it would
+//! reset its position. A follower never serves records above the high watermark that the current leader reported (R25).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use sakia_protocol::ids::{BrokerId, Offset};
+
+use super::leader::LeaderState;
+
+/// How long the leader serves a consumer that returned from a replica. librdkafka ignores redirects for this long.
+const STAY_ON_LEADER: Duration = Duration::from_mins(1);
+
+/// The number of redirected consumers tracked per partition. At the limit, the one with the lowest connection id is
+/// evicted and may be redirected again.
+const REDIRECTS_MAX: usize = 256;
+
+/// Selects the preferred read replica for a consumer, or returns `None` if the leader should serve it.
+///
+/// The replica must be alive, in the ISR and in the consumer's rack, and must have the fetch offset. Ties go to the
+/// highest end offset, and then to the lowest broker id.
+pub fn preferred_replica<'a>(
+    leader: &LeaderState,
+    consumer_rack: &str,
+    leader_rack: Option<&str>,
+    fetch_offset: Offset,
+    rack_of: impl Fn(BrokerId) -> Option<&'a str>,
+) -> Option<BrokerId> {
+    if consumer_rack.is_empty() || leader_rack == Some(consumer_rack) {
+        return None;
+    }
+    let fits = |broker: BrokerId, end: Offset, log_start: Option<Offset>| {
+        leader.isr().contains(&broker)
+            && rack_of(broker) == Some(consumer_rack)
+            && end >= fetch_offset
+            && log_start.is_none_or(|start| start <= fetch_offset)
+    };
+    let candidates = leader.followers().iter().filter(|follower| follower.live_epoch().is_some());
+    let ends = candidates.filter_map(|follower| Some((follower.broker, follower.end()?, follower.log_start())));
+    let fitting = ends.filter(|(broker, end, log_start)| fits(*broker, *end, *log_start));
+    fitting.min_by_key(|(broker, end, _)| (std::cmp::Reverse(*end), *broker)).map(|(broker, ..)| broker)
+}
+
+/// How a follower responds to a consumer fetch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FollowerRead {
+    /// Serve the records below the high watermark, if there are any.
+    Serve,
+    /// Return `OFFSET_NOT_AVAILABLE` (78), because the leader may have the offset.
+    NotAvailable,
+    /// Return `OFFSET_OUT_OF_RANGE` (1), because the offset is below the log start offset.
+    OutOfRange,
+}
+
+/// Decides how a follower responds to a consumer fetch at the given offset.
+#[must_use]
+pub fn follower_read(fetch_offset: Offset, log_start: Offset, high_watermark: Offset) -> FollowerRead {
+    if fetch_offset < log_start {
+        FollowerRead::OutOfRange
+    } else if fetch_offset <= high_watermark {
+        FollowerRead::Serve
+    } else {
+        FollowerRead::NotAvailable
+    }
+}
+
+/// Tracks the consumers that the leader redirected to a replica.
+///
+/// A consumer that keeps returning with the same offset could not be served there, for example because of corruption or
+/// a stalled disk. The leader then serves it, to break the redirect loop.
+#[derive(Default, Debug)]
+pub struct RedirectTracker(BTreeMap<u64, RedirectEntry>);
+
+#[derive(Debug)]
+struct RedirectEntry {
+    fetch_offset: Offset,
+    returned: ReturnState,
+}
+
+#[derive(Debug)]
+enum ReturnState {
+    No,
+    Once,
+    StaysUntil(Duration),
+}
+
+/// How the leader responds to a consumer that has a replica in its zone.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RedirectDecision {
+    /// Redirect the consumer to the replica.
+    Redirect,
+    /// Respond immediately without records. librdkafka sends one more fetch before it switches, and discards the
+    /// result.
+    RespondEmpty,
+    /// Serve the consumer from the leader.
+    Serve,
+}
+
+impl RedirectTracker {
+    /// Decides whether to redirect the consumer on connection `session` that fetches at the given offset.
+    pub fn decide(&mut self, session: u64, fetch_offset: Offset, now: Duration) -> RedirectDecision {
+        if let Some(sent) = self.0.get_mut(&session) {
+            match sent.returned {
+                ReturnState::StaysUntil(until) if now < until => return RedirectDecision::Serve,
+                ReturnState::No if sent.fetch_offset == fetch_offset => {
+                    sent.returned = ReturnState::Once;
+                    return RedirectDecision::RespondEmpty;
+                }
+                ReturnState::Once if sent.fetch_offset == fetch_offset => {
+                    sent.returned = ReturnState::StaysUntil(now + STAY_ON_LEADER);
+                    return RedirectDecision::Serve;
+                }
+                _ => {}
+            }
+        }
+        if self.0.len() >= REDIRECTS_MAX && !self.0.contains_key(&session) {
+            self.0.pop_first();
+        }
+        self.0.insert(session, RedirectEntry { fetch_offset, returned: ReturnState::No });
+        RedirectDecision::Redirect
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use RedirectDecision::{Redirect, RespondEmpty, Serve};
+
+    #[test]
+    fn consumer_returning_with_same_offset_stays_on_leader_for_a_minute() {
+        let mut sent = RedirectTracker::default();
+        let mut direct = |session, fetch_offset, second| {
+            sent.decide(session, Offset::new(fetch_offset), Duration::from_secs(second))
+        };
+        assert_eq!(direct(1, 5, 0), Redirect, "first fetch");
+        assert_eq!(direct(1, 5, 0), RespondEmpty, "the consumer may not have switched yet");
+        assert_eq!(direct(1, 9, 10), Redirect, "the replica served the consumer");
+        assert_eq!(direct(1, 9, 11), RespondEmpty);
+        assert_eq!(direct(1, 9, 11), Serve, "the replica did not serve the consumer");
+        assert_eq!(direct(2, 9, 11), Redirect, "another consumer");
+        assert_eq!(direct(1, 30, 70), Serve);
+        assert_eq!(direct(1, 30, 71), Redirect, "after a minute");
+        assert_eq!(direct(1, 30, 72), RespondEmpty);
+        assert_eq!(direct(1, 30, 72), Serve);
+    }
+
+    #[test]
+    fn redirect_tracking_is_bounded() {
+        let mut sent = RedirectTracker::default();
+        assert!((0..1000).all(|session| sent.decide(session, Offset::ZERO, Duration::ZERO) == Redirect));
+        assert_eq!(sent.0.len(), REDIRECTS_MAX);
+        assert_eq!(sent.decide(999, Offset::ZERO, Duration::ZERO), RespondEmpty);
+        assert_eq!(sent.decide(0, Offset::ZERO, Duration::ZERO), Redirect, "the entry was evicted");
+    }
+}

@@ -1,0 +1,178 @@
+//! Injects corruption into produced batches, stored WAL objects, GET responses and batches sent between brokers.
+//!
+//! Corrupt bytes must never reach a log, another object or a consumer, which `checks` and `history` verify. Random
+//! scenarios inject the same faults, except for corruption of stored objects. These tests also assert that the
+//! corruption was actually encountered.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use sakia_io::sim::{Corruptor, Random};
+use sakia_io::sleep;
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::batch::{BatchBuilder, Compression, HEADER_LEN, LENGTH_END, scan};
+use sakia_remote::ObjectKey;
+use tracing::debug;
+
+use crate::client::{KafkaClient, ProduceParams};
+use crate::history::{History, TopicPartition};
+use crate::producer::encode;
+use crate::scenario_builder::{Load, MinIsr, ScenarioBuilder};
+
+/// Position of a batch's magic byte, after the base offset, length and leader epoch.
+const MAGIC_AT: usize = LENGTH_END + 4;
+
+/// Interval between injected corruptions.
+const INTERVAL: Duration = Duration::from_millis(20);
+
+#[test]
+fn corrupt_produced_batches_are_rejected() {
+    let rejected = Rc::new(Cell::new(0));
+    let sent = rejected.clone();
+    ScenarioBuilder::new(2, MinIsr::Two).run_with_hook(21, move |run| {
+        let hosts = run.cluster.hosts();
+        for tp in run.partitions.clone() {
+            let (kafka, history, rejected) = (KafkaClient::new("damaging", &hosts), run.history.clone(), sent.clone());
+            let random = run.cluster.world.random();
+            let on_response = move |code| {
+                assert_eq!(code, ErrorCode::CorruptMessage);
+                rejected.set(rejected.get() + 1);
+            };
+            run.cluster.spawn_awaited(&run.history, produce_corrupt_batches(kafka, history, tp, random, on_response));
+        }
+    });
+    assert!(rejected.get() > 100, "only {} corrupt batches were rejected", rejected.get());
+}
+
+/// Produces batches with one flipped bit after the length field, and passes each error code to `on_response`.
+pub async fn produce_corrupt_batches(
+    kafka: Rc<KafkaClient>,
+    history: Rc<History>,
+    tp: TopicPartition,
+    mut random: Random,
+    on_response: impl Fn(ErrorCode),
+) {
+    while !history.should_stop.get() {
+        sleep(INTERVAL).await;
+        let found = kafka.partition(&tp.0, usize::try_from(tp.1).expect("index is not negative")).await;
+        let Some((id, leader)) = found.ok().and_then(|(id, view)| Some((id, view.leader?))) else {
+            let _ = kafka.refresh(&[&tp.0]).await;
+            continue;
+        };
+        let good = encode(BatchBuilder::new(Compression::None), &[Bytes::from_static(b"damaged:0 bytes")]);
+        let at = random_crc_covered_byte(good.len(), &mut random);
+        let records = flip_bit(&good, at, &mut random);
+        let produced = ProduceParams { topic: &tp.0, id, partition: tp.1, acks: -1, records: &records };
+        match kafka.produce(leader, produced).await {
+            Ok(response) => {
+                let code = ErrorCode::from_wire(response.error_code);
+                on_response(code);
+                if code == ErrorCode::CorruptMessage {
+                    continue;
+                }
+            }
+            Err(error) => debug!(?error, "request failed"),
+        }
+        let _ = kafka.refresh(&[&tp.0]).await;
+    }
+}
+
+/// Returns a network hook that corrupts `per_mille` of every 1,000 sends that contain a whole batch, and counts them in
+/// `count`. It flips a bit after the first batch's length field, so the framing stays intact.
+pub fn batch_corrupter(per_mille: u64, mut random: Random, count: Rc<Cell<u64>>) -> Corruptor {
+    Box::new(move |bytes| {
+        if !random.ratio(per_mille, 1000) {
+            return None;
+        }
+        let begins = |at: &usize| bytes[at + MAGIC_AT] == 2 && scan(&bytes[*at..]).next().is_some();
+        let begin = (0..bytes.len().saturating_sub(HEADER_LEN)).find(begins)?;
+        let len = scan(&bytes[begin..]).next().expect("batch was just found").bytes.len();
+        count.set(count.get() + 1);
+        Some(flip_bit(bytes, begin + random_crc_covered_byte(len, &mut random), &mut random))
+    })
+}
+
+/// Returns the position of a random byte in the batch's CRC or in the range that the CRC covers. This excludes the
+/// leader epoch, which the leader overwrites, and the magic byte, which it reads first.
+fn random_crc_covered_byte(len: usize, random: &mut Random) -> usize {
+    MAGIC_AT + 1 + random.index(len - MAGIC_AT - 1)
+}
+
+fn flip_bit(bytes: &Bytes, at: usize, random: &mut Random) -> Bytes {
+    let mut flipped = BytesMut::from(&bytes[..]);
+    flipped[at] ^= 1 << random.below(8);
+    flipped.freeze()
+}
+
+#[test]
+fn corrupt_stored_objects_trigger_fallback() {
+    let mut fallbacks = 0;
+    let mut corrupted = 0;
+    ScenarioBuilder::new(2, MinIsr::Two).load(Load { writers: 2, ..Load::default() }).run_with_hook(22, |run| {
+        let mut random = run.cluster.world.random();
+        for _ in 0..200 {
+            run.cluster.world.run_for(INTERVAL);
+            let keys = run.cluster.objects();
+            let newest =
+                keys.iter().filter(|key| !run.cluster.corrupted.contains(*key)).max_by_key(|key| sequence_of(key));
+            let Some(key) = newest.cloned() else { continue };
+            let Some(bytes) = run.cluster.bucket.object(&key) else { continue };
+            let at = random.index(bytes.len());
+            run.cluster.corrupted.insert(key.clone());
+            let (bucket, bytes) = (run.cluster.bucket.clone(), flip_bit(&bytes, at, &mut random));
+            let written = run.cluster.world.block_on(&run.cluster.client_machine, INTERVAL, async move {
+                bucket.overwrite(&key, bytes);
+            });
+            written.expect("task should complete immediately");
+        }
+        corrupted = run.cluster.corrupted.len();
+        fallbacks = run.cluster.metric("sakia_wal_fallbacks_total", "object_unreadable");
+    });
+    assert!(corrupted > 100, "only {corrupted} objects were corrupted");
+    assert!(fallbacks > 0, "no follower read a corrupt object");
+}
+
+#[test]
+fn corrupt_get_responses_are_retried_or_trigger_fallback() {
+    let mut fallbacks = 0;
+    let mut references = 0;
+    ScenarioBuilder::new(2, MinIsr::Two).load(Load { writers: 2, ..Load::default() }).run_with_hook(23, |run| {
+        run.cluster.bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 300);
+        run.cluster.world.run_for(INTERVAL * 200);
+        run.cluster.bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 0);
+        fallbacks = run.cluster.metric("sakia_wal_fallbacks_total", "object_unreadable");
+        references = run.cluster.metric("sakia_references_out_total", "");
+    });
+    assert!(fallbacks > 10, "only {fallbacks} objects were corrupt in both attempts");
+    assert!(references > 100, "only {references} references were sent; a corrupt read must not disable the remote WAL");
+}
+
+#[test]
+fn corrupt_replicated_batches_are_fetched_again() {
+    let flipped = Rc::new(Cell::new(0));
+    let load = Load { writers: 2, ..Load::default() };
+    let builder = ScenarioBuilder::new(2, MinIsr::Two).topic_config("remote.wal.storage.enable", "false").load(load);
+    builder.run_with_hook(24, |run| {
+        let brokers = [0, 1].map(|number| run.cluster.brokers[number].machine.clone());
+        for (from, to) in [(0, 1), (1, 0)] {
+            let alter = batch_corrupter(300, run.cluster.world.random(), flipped.clone());
+            run.cluster.world.network().corrupt_one_way(&brokers[from], &brokers[to], Some(alter));
+        }
+        run.cluster.world.run_for(INTERVAL * 200);
+        for (from, to) in [(0, 1), (1, 0)] {
+            run.cluster.world.network().corrupt_one_way(&brokers[from], &brokers[to], None);
+        }
+    });
+    assert!(flipped.get() > 10, "only {} batches were corrupted", flipped.get());
+}
+
+/// Returns the sequence number of a WAL object.
+fn sequence_of(key: &ObjectKey) -> u64 {
+    key.as_str()
+        .rsplit('/')
+        .next()
+        .and_then(|number| number.parse().ok())
+        .expect("key should end with a sequence number")
+}

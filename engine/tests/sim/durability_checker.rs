@@ -1,0 +1,80 @@
+//! Checks the brokers' disks at the moment when a producer receives an acknowledgement.
+//!
+//! Invariant (R1): acks=all succeeds only after `min.insync.replicas` replicas have written the batch, and acks=1 only
+//! after the leader has. Checking the disks directly detects a violation without the faults that would turn it into
+//! data loss. A simulated disk exposes a write once it has completed, which is also what survives a process kill.
+//!
+//! acks=1 is checked only if all leader changes are planned. Otherwise the record may have been truncated before the
+//! producer receives the response.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use sakia_io::now;
+use sakia_io::sim::Machine;
+use sakia_protocol::batch::{BatchHeader, for_each_record};
+
+use crate::cluster::LOG_DIR;
+use crate::history::{Acks, TopicPartition, record_name};
+
+/// Only one in this many acknowledgements is checked, because each check scans a segment from its start.
+const SAMPLE_INTERVAL: u64 = 32;
+
+/// Counts the disks that hold an acknowledged batch.
+pub struct DurabilityChecker {
+    disks: Vec<Machine>,
+    /// `min.insync.replicas` by topic, capped at the replication factor.
+    required: BTreeMap<String, usize>,
+    ack_count: Cell<u64>,
+}
+
+impl DurabilityChecker {
+    pub fn new(disks: Vec<Machine>, required: BTreeMap<String, usize>) -> Self {
+        Self { disks, required, ack_count: Cell::new(0) }
+    }
+
+    /// Checks an acknowledged batch. Finding its last value is enough, because logs are written in order.
+    pub fn on_ack(&self, tp: &TopicPartition, base: i64, values: &[Bytes], acks: Acks) {
+        let number = self.ack_count.get();
+        self.ack_count.set(number + 1);
+        let (Some(required), true) = (self.required.get(&tp.0), number.is_multiple_of(SAMPLE_INTERVAL)) else { return };
+        let Some(last) = values.last() else { return };
+        let required = if acks == Acks::All { *required } else { 1 };
+        let offset = base + i64::try_from(values.len()).expect("value fits the target type") - 1;
+        let holders = self.disks.iter().filter(|machine| disk_contains(machine, tp, offset, last)).count();
+        assert!(
+            holders >= required,
+            "{tp:?} at {offset} ({}) was acknowledged at {:?} but is stored on only {holders} of \
+                 {required} disks",
+            record_name(last),
+            now().as_duration()
+        );
+    }
+}
+
+/// Returns whether the machine's disk has `value` at `offset`.
+fn disk_contains(machine: &Machine, tp: &TopicPartition, offset: i64, value: &Bytes) -> bool {
+    let dir = format!("{LOG_DIR}/{}-{}", tp.0, tp.1);
+    let Ok(names) = machine.disk().list_dir(&dir) else { return false };
+    let base_of = |name: &String| name.strip_suffix(".log").and_then(|base| base.parse::<i64>().ok());
+    // File names are sorted and zero-padded, so they are in offset order.
+    let segment = names.iter().rfind(|name| base_of(name).is_some_and(|base| base <= offset));
+    let Some(segment) = segment else { return false };
+    let Ok(content) = machine.disk().content(format!("{dir}/{segment}")) else { return false };
+    let mut at = 0;
+    let batch = loop {
+        let Ok(header) = BatchHeader::parse(&content[at..]) else { return false };
+        let Some(batch) = content.get(at..at + header.len) else { return false };
+        if offset < header.next_offset().get() {
+            break batch;
+        }
+        at += header.len;
+    };
+    let mut is_present = false;
+    // A partially written batch does not count.
+    let read = for_each_record(batch, 64 << 20, |placed| {
+        is_present |= placed.offset.get() == offset && placed.record.value == Some(value);
+    });
+    read.is_ok() && is_present
+}

@@ -1,0 +1,272 @@
+//! Generates a random scenario from a seed: cluster size, topics, workloads and a few faults. This module performs no
+//! I/O.
+//!
+//! Faults are combined so that every acknowledged record must survive. Any number of processes may be killed at any
+//! time. A broker loses power at most once per run, only while all replicas are in sync, and only if every topic has
+//! `min.insync.replicas=2`.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use sakia_io::sim::Random;
+
+use crate::cluster::{ClusterSpec, TWO_BUCKETS};
+use crate::scenario::{Endpoint, Fault, RUN_DURATION, Scenario, Step, TIERED_TOPIC, Topic};
+
+/// Duration of a fault. Some end before the broker session expires, and others outlast the ISR shrink.
+const FAULT_DURATION: Range<Duration> = Duration::from_millis(100)..Duration::from_millis(2500);
+
+/// Broker configs that enable tiered storage and upload closed segments promptly.
+pub const TIERED_STORAGE_CONFIGS: [(&str, &str); 6] = [
+    ("remote.log.storage.system.enable", "true"),
+    ("remote.log.storage.url", "s3://sakia-cold/tier"),
+    ("remote.log.manager.task.interval.ms", "100"),
+    ("remote.log.metadata.topic.num.partitions", "2"),
+    ("remote.log.metadata.topic.replication.factor", "2"),
+    ("log.retention.check.interval.ms", "200"),
+];
+
+impl Scenario {
+    /// Generates a random scenario.
+    pub fn generate(random: &mut Random) -> Self {
+        let brokers = if random.ratio(17, 20) { 3 } else { 2 };
+        let mut spec = ClusterSpec {
+            controllers: 1,
+            brokers,
+            read_replicas: 0,
+            shards: if random.ratio(1, 3) { 2 } else { 1 },
+            configs: random_broker_configs(random),
+        };
+        let mut topics: Vec<Topic> =
+            (0..random.within(1..4)).map(|number| random_topic(number, brokers, random)).collect();
+        let mut steps = Vec::new();
+        let mut has_lost_power = false;
+        for _ in 0..random.within(3..7) {
+            let at = random.duration(&(Duration::from_millis(300)..RUN_DURATION));
+            let fault = random_fault(brokers, &mut has_lost_power, random);
+            let duration = random.duration(&FAULT_DURATION);
+            steps.push((at, Step::Inject(fault.clone())));
+            steps.push((at + duration, Step::Heal(fault)));
+        }
+        steps.sort_by_key(|(at, _)| *at);
+        if has_lost_power {
+            topics.iter_mut().for_each(Topic::set_min_isr_two);
+            // The broker default also covers `__consumer_offsets`.
+            spec.configs.push(("min.insync.replicas", "2".to_owned()));
+        }
+        let churn = random.ratio(1, 3).then(|| random.ratio(1, 2));
+        let commits = random.ratio(1, 3);
+        let damages = random.ratio(1, 4);
+        if random.ratio(1, 3) {
+            spec.controllers = 3;
+            steps.extend(random_controller_faults(random));
+            steps.sort_by_key(|(at, _)| *at);
+        }
+        if random.ratio(1, 2) {
+            topics.push(random_object_ack_topic(brokers, random));
+        }
+        let elects = random.ratio(1, 4);
+        if random.ratio(1, 3) {
+            spec.configs.push(("leader.imbalance.check.interval.seconds", "1".to_owned()));
+        }
+        let scenario = Self {
+            spec,
+            topics,
+            churn,
+            commits,
+            sends_corrupt_batches: damages,
+            runs_elections: elects,
+            ack_switch_topic: None,
+            is_planned: false,
+            steps,
+        };
+        let mut scenario = if random.ratio(1, 8) { scenario.with_clean_restarts_only(random) } else { scenario };
+        // Skip topics with one replica, because a power loss may lose what that replica alone acknowledged.
+        let by_objects = scenario.topics.iter().find(|topic| topic.uses_object_acks() && topic.replicas > 1);
+        scenario.ack_switch_topic = by_objects.filter(|_| random.ratio(1, 2)).map(|topic| topic.name.clone());
+        scenario
+    }
+
+    /// Enables tiered storage and adds a topic whose closed segments are uploaded promptly.
+    pub fn with_tier(mut self, random: &mut Random) -> Self {
+        self.spec.configs.extend(TIERED_STORAGE_CONFIGS.map(|(name, value)| (name, value.to_owned())));
+        if random.ratio(2, 3) && !self.spec.configs.iter().any(|(name, _)| *name == "remote.wal.retention.ms") {
+            // This makes garbage collection of sequenced WAL streams run twice as often.
+            self.spec.configs.push(("remote.wal.retention.ms", "1000".to_owned()));
+        }
+        let (wal, by_objects) = (random.ratio(2, 3), random.ratio(1, 2));
+        let configs =
+            [("remote.storage.enable", "true"), ("segment.bytes", "20000"), ("local.retention.bytes", "5000")];
+        let mut configs: Vec<_> = configs.map(|(name, value)| (name, value.to_owned())).into();
+        configs.push(("remote.wal.storage.enable", wal.to_string()));
+        if wal && by_objects {
+            configs.push(("remote.wal.ack", "object".to_owned()));
+        }
+        if wal && !self.is_planned && random.ratio(1, 3) {
+            self.ack_switch_topic = Some(TIERED_TOPIC.to_owned());
+        }
+        if let Some(required) = self.spec.configs.iter().find(|(name, _)| *name == "min.insync.replicas") {
+            configs.push(required.clone());
+        }
+        self.topics.push(Topic { name: TIERED_TOPIC.to_owned(), partitions: 1, replicas: 2, configs });
+        self
+    }
+
+    /// Replaces all faults with clean restarts of one broker at a time.
+    fn with_clean_restarts_only(mut self, random: &mut Random) -> Self {
+        self.spec.controllers = 1;
+        self.topics.iter_mut().for_each(Topic::set_min_isr_one);
+        self.spec.configs.retain(|(name, _)| *name != "min.insync.replicas");
+        self.steps.clear();
+        let mut at = random.duration(&(Duration::from_millis(300)..Duration::from_millis(1500)));
+        while at < RUN_DURATION {
+            let stop = Fault::StopCleanly(random.index(self.spec.brokers));
+            let starts = at + random.duration(&(Duration::from_millis(50)..Duration::from_millis(1500)));
+            self.steps.extend([(at, Step::Inject(stop.clone())), (starts, Step::Heal(stop))]);
+            at = starts + random.duration(&(Duration::from_millis(50)..Duration::from_millis(2500)));
+        }
+        (self.runs_elections, self.is_planned) = (true, true);
+        self
+    }
+}
+
+impl Topic {
+    /// Resets `min.insync.replicas` to 1. With 2, a leader that is alone in the ISR accepts acks=1 records that an
+    /// eligible leader replica lacks, and that replica may lead next (KIP-966).
+    fn set_min_isr_one(&mut self) {
+        self.configs.retain(|(name, _)| *name != "min.insync.replicas");
+    }
+
+    /// Sets `min.insync.replicas` to 2. With 1, as in Kafka, only the replica that was fenced last may lead. If it lost
+    /// power and the others died before the controller noticed, their records would be lost.
+    fn set_min_isr_two(&mut self) {
+        self.configs.retain(|(name, _)| *name != "min.insync.replicas");
+        self.configs.push(("min.insync.replicas", "2".to_owned()));
+    }
+}
+
+fn random_broker_configs(random: &mut Random) -> Vec<(&'static str, String)> {
+    let mut settings = Vec::new();
+    if random.ratio(1, 3) {
+        settings.push(("remote.wal.retention.ms", "2000".to_owned()));
+    }
+    if random.ratio(1, 4) {
+        settings.push(("remote.wal.log.manager.combiner.task.interval.ms", "2".to_owned()));
+    }
+    if random.ratio(1, 4) {
+        settings.push(("remote.wal.log.manager.combiner.thread.pool.size", "1".to_owned()));
+    }
+    if random.ratio(1, 6) {
+        settings.push(("remote.wal.log.manager.combiner.task.upload.bytes", "4096".to_owned()));
+    }
+    if random.ratio(1, 4) {
+        settings.push(("remote.wal.storage.url", TWO_BUCKETS.to_owned()));
+    }
+    settings
+}
+
+fn random_topic(number: u64, brokers: usize, random: &mut Random) -> Topic {
+    let mut configs = vec![("remote.wal.storage.enable", (!random.ratio(1, 3)).to_string())];
+    let replicas = if brokers == 3 && random.ratio(1, 2) { 3 } else { 2 };
+    if random.ratio(1, 2) {
+        configs.push(("min.insync.replicas", "2".to_owned()));
+    }
+    if random.ratio(1, 2) {
+        configs.push(("segment.bytes", random.pick(&["20000", "65536", "300000"]).to_string()));
+    }
+    if random.ratio(1, 4) {
+        configs.push(("flush.messages", "20".to_owned()));
+    }
+    if random.ratio(1, 3) {
+        configs.push(("remote.wal.compression.type", random.pick(&["lz4", "zstd"]).to_string()));
+    }
+    let partitions = i32::try_from(random.within(1..4)).expect("value fits the target type");
+    Topic { name: format!("topic-{number}"), partitions, replicas, configs }
+}
+
+/// Generates a topic with `remote.wal.ack=object`, which tolerates the loss of any disk.
+fn random_object_ack_topic(brokers: usize, random: &mut Random) -> Topic {
+    let mut configs = vec![("remote.wal.ack", "object".to_owned())];
+    if random.ratio(1, 3) {
+        configs.push(("segment.bytes", "20000".to_owned()));
+    }
+    if random.ratio(1, 4) {
+        configs.push(("remote.wal.compression.type", "zstd".to_owned()));
+    }
+    let replicas = i16::try_from(random.within(1..u64::try_from(brokers).expect("value fits the target type") + 1))
+        .expect("value fits the target type");
+    Topic { name: "in-objects".to_owned(), partitions: 2, replicas, configs }
+}
+
+/// Generates faults for a quorum of three controllers, in addition to those that `random_fault` generates for the first
+/// controller.
+fn random_controller_faults(random: &mut Random) -> Vec<(Duration, Step)> {
+    let mut steps = Vec::new();
+    for _ in 0..random.within(1..4) {
+        let fault = match random.index(6) {
+            0 | 1 => Fault::KillActiveController,
+            2 | 3 => Fault::IsolateActiveController,
+            4 => Fault::ControllerLosesPower(random.index(3)),
+            _ => Fault::KillController(random.index(3)),
+        };
+        let at = random.duration(&(Duration::from_millis(300)..RUN_DURATION));
+        let duration = random.duration(&FAULT_DURATION);
+        steps.push((at, Step::Inject(fault.clone())));
+        steps.push((at + duration, Step::Heal(fault)));
+    }
+    steps
+}
+
+fn random_fault(brokers: usize, has_lost_power: &mut bool, random: &mut Random) -> Fault {
+    let broker = random.index(brokers);
+    let endpoint = |random: &mut Random| match random.index(brokers + 2) {
+        0 => Endpoint::Controller,
+        1 => Endpoint::Clients,
+        number => Endpoint::Broker(number - 2),
+    };
+    let ms = |random: &mut Random, range: Range<u64>| Duration::from_millis(random.within(range));
+    match random.index(30) {
+        0..=4 => Fault::Kill(broker),
+        5 | 6 if !*has_lost_power => {
+            *has_lost_power = true;
+            Fault::LosePower(broker)
+        }
+        5..=7 => Fault::StopCleanly(broker),
+        8 => Fault::KillEverything,
+        9 => Fault::KillController(0),
+        10 => Fault::ControllerLosesPower(0),
+        11 => Fault::Disconnect(Endpoint::Broker(broker), endpoint(random)),
+        12 => Fault::DisconnectOneWay(Endpoint::Broker(broker), endpoint(random)),
+        13 => Fault::DisconnectOneWay(endpoint(random), Endpoint::Broker(broker)),
+        14 => {
+            let slow = ms(random, 5..300);
+            Fault::Delay(Endpoint::Broker(broker), endpoint(random), slow / 2..slow)
+        }
+        15 => Fault::BucketDown,
+        16 => Fault::BucketDownFor(broker),
+        17 => Fault::HideNext(broker, random.within(1..6)),
+        18 => match random.index(2) {
+            0 => Fault::LosePutReplies(u32::try_from(random.within(1..4)).expect("value fits the target type")),
+            _ => Fault::Conflicts(u32::try_from(random.within(1..4)).expect("value fits the target type")),
+        },
+        19 => Fault::SlowDowns(u32::try_from(random.within(100..900)).expect("value fits the target type")),
+        20 => Fault::ShortGets(u32::try_from(random.within(100..900)).expect("value fits the target type")),
+        21 => Fault::SlowBucket(ms(random, 20..800)),
+        22 => Fault::SlowDisk(broker, ms(random, 2..200)),
+        23 => Fault::FailWrite(broker),
+        24 => Fault::FailSync(broker),
+        25 => Fault::CorruptGets(u32::try_from(random.within(50..700)).expect("value fits the target type")),
+        26 => Fault::CorruptBatches(broker, (broker + 1 + random.index(brokers - 1)) % brokers, random.within(50..700)),
+        27 | 28 => Fault::Pause(broker),
+        _ => match random.index(2) {
+            0 => {
+                let by = i64::try_from(random.within(0..600_000)).expect("value fits the target type");
+                Fault::ClockJump(endpoint(random), by - 300_000)
+            }
+            _ => Fault::ClockDrift(
+                endpoint(random),
+                i64::try_from(random.within(0..200_000)).expect("value fits the target type") - 100_000,
+            ),
+        },
+    }
+}

@@ -1,0 +1,261 @@
+//! Checks during a run that all replicas agree below their high watermarks.
+//!
+//! Invariant: up to its high watermark, every replica's log is a prefix of one history per partition, with the same
+//! offsets, epochs and bytes. That history consists of the batches first seen below any replica's high watermark. It is
+//! also compared with what clients observed (`History::commit`).
+//!
+//! The checker uses the highest high watermark that each broker has exposed, either to a client or in its
+//! `replication-offset-checkpoint` file. The broker has written everything below it (R1), and those records stay
+//! committed, because `generator` never combines faults that may lose committed data. The value therefore never
+//! decreases, whatever the broker reports after a restart or as a new leader. A maximum over all brokers would be
+//! wrong, because a deposed leader has divergent records below it until it truncates.
+//!
+//! Special cases:
+//!
+//! - A power loss discards unsynced blocks, and earlier responses may still arrive afterwards. That disk may then end
+//!   below its high watermark, but its whole batches must still match. A failed sync alone loses nothing.
+//! - Retention advances the start of a log but does not change the history.
+//! - The WAL metadata topic is skipped. It has one replica, so a power loss may lose any part of it.
+//! - A recreated topic has a new ID and therefore a new history.
+//!
+//! Each check reads only new batches and the last batch of the previous check, which must not have been truncated.
+//! After a broker's process exits, its logs are read again from the start.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_io::now;
+use sakia_io::sim::Machine;
+use sakia_log::checkpoint::{HIGH_WATERMARK_FILE, OffsetCheckpoint, PARTITION_FILE};
+use sakia_protocol::batch::{StoredBatch, for_each_record, scan};
+
+use crate::cluster::LOG_DIR;
+use crate::history::{History, TopicPartition};
+
+/// Interval between checks.
+pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// This topic has a single replica, so there is nothing to compare.
+const WAL_METADATA_TOPIC: &str = "__remote_wal_log_metadata";
+
+/// The topic ID, as stored in the partition directory, and the partition index.
+type PartitionId = (Vec<u8>, i32);
+
+/// The brokers' disks and the batches seen on them so far.
+pub struct PrefixChecker {
+    disks: Vec<(i32, Machine)>,
+    /// Topics that exist for the whole run and whose records have values. Their records are also compared with the
+    /// client history.
+    permanent_topics: BTreeSet<String>,
+    /// The highest high watermark that each broker has returned to a client.
+    reported: RefCell<BTreeMap<(i32, TopicPartition), i64>>,
+    /// Brokers that may have lost unsynced data.
+    lost_power: RefCell<BTreeSet<i32>>,
+    replicas: RefCell<BTreeMap<(i32, TopicPartition), Cursor>>,
+    histories: RefCell<BTreeMap<PartitionId, BTreeMap<i64, CommittedBatch>>>,
+}
+
+/// A batch in the history of a partition.
+struct CommittedBatch {
+    bytes: Bytes,
+    next: i64,
+    /// The broker on whose disk the batch was first seen.
+    broker: i32,
+}
+
+/// The position up to which a replica has been checked.
+#[derive(Clone, Default)]
+struct Cursor {
+    topic: Vec<u8>,
+    segment: String,
+    position: u64,
+    /// The offset after the last checked batch, or `None` if there is none yet.
+    next: Option<i64>,
+    /// The last checked batch. It ends at `position`.
+    last: Bytes,
+}
+
+/// The replica being checked and its high watermark.
+struct CheckedReplica<'a> {
+    broker: i32,
+    tp: &'a TopicPartition,
+    high_watermark: i64,
+}
+
+impl PrefixChecker {
+    pub fn new(disks: Vec<(i32, Machine)>, permanent_topics: BTreeSet<String>) -> Self {
+        let (reported, lost_power, replicas, histories) = Default::default();
+        Self { disks, permanent_topics, reported, lost_power, replicas, histories }
+    }
+
+    /// Records a high watermark that a broker returned to a client.
+    pub fn on_high_watermark(&self, broker: i32, tp: &TopicPartition, high_watermark: i64) {
+        let mut reported = self.reported.borrow_mut();
+        let known = reported.entry((broker, tp.clone())).or_default();
+        *known = high_watermark.max(*known);
+    }
+
+    /// Makes the next check read the broker's logs from the start, because log recovery may change them.
+    pub fn rewind(&self, broker: i32) {
+        self.replicas.borrow_mut().retain(|(id, _), _| *id != broker);
+    }
+
+    /// Records that the broker may have lost unsynced data.
+    pub fn on_power_loss(&self, broker: i32) {
+        self.lost_power.borrow_mut().insert(broker);
+        self.rewind(broker);
+    }
+
+    /// Checks all logs again from the start.
+    pub fn check_from_start(&self, history: &History) {
+        self.disks.iter().for_each(|(broker, _)| self.rewind(*broker));
+        self.check(history);
+    }
+
+    /// Checks the batches that have fallen below a high watermark since the last call.
+    pub fn check(&self, history: &History) {
+        for (broker, machine) in &self.disks {
+            for (tp, high_watermark) in self.high_watermarks(*broker, machine) {
+                let known = self.replicas.borrow_mut().remove(&(*broker, tp.clone())).unwrap_or_default();
+                let replica = CheckedReplica { broker: *broker, tp: &tp, high_watermark };
+                self.assert_not_truncated(&replica, machine, &known);
+                let seen = if known.next < Some(high_watermark) {
+                    self.check_new_batches(&replica, machine, known, history)
+                } else {
+                    known
+                };
+                self.replicas.borrow_mut().insert((*broker, tp), seen);
+            }
+        }
+    }
+
+    /// Returns the highest high watermark that the broker has exposed for each partition.
+    fn high_watermarks(&self, broker: i32, machine: &Machine) -> BTreeMap<TopicPartition, i64> {
+        let file = machine.disk().content(format!("{LOG_DIR}/{HIGH_WATERMARK_FILE}"));
+        let entries = file.ok().and_then(|file| OffsetCheckpoint::decode(&file).ok()).unwrap_or_default().offsets;
+        let mut high_watermarks: BTreeMap<TopicPartition, i64> =
+            entries.into_iter().map(|((topic, partition), offset)| ((topic, partition.get()), offset.get())).collect();
+        for ((id, tp), reported) in &*self.reported.borrow() {
+            if *id == broker {
+                let high_watermark = high_watermarks.entry(tp.clone()).or_default();
+                *high_watermark = (*high_watermark).max(*reported);
+            }
+        }
+        high_watermarks.retain(|(topic, _), high_watermark| *high_watermark > 0 && topic != WAL_METADATA_TOPIC);
+        high_watermarks
+    }
+
+    /// Asserts that the last checked batch is unchanged if its segment still exists. Committed records must never be
+    /// truncated, even if they are fetched again afterwards.
+    fn assert_not_truncated(&self, replica: &CheckedReplica<'_>, machine: &Machine, known: &Cursor) {
+        let CheckedReplica { broker, tp, high_watermark } = replica;
+        let dir = format!("{LOG_DIR}/{}-{}", tp.0, tp.1);
+        let is_same_topic =
+            machine.disk().content(format!("{dir}/{PARTITION_FILE}")).is_ok_and(|topic| topic == known.topic);
+        if !is_same_topic || known.last.is_empty() || self.lost_power.borrow().contains(broker) {
+            return;
+        }
+        let length = u64::try_from(known.last.len()).expect("usize fits u64");
+        let Ok(found) = machine.disk().content_from(format!("{dir}/{}", known.segment), known.position - length) else {
+            return;
+        };
+        assert!(
+            found.starts_with(&known.last),
+            "{tp:?} on broker {broker} was truncated below its high watermark {high_watermark}: it ended at {:?}, at \
+                 {:?}",
+            known.next,
+            now().as_duration()
+        );
+    }
+
+    /// Checks the new batches below the high watermark and returns the new position.
+    fn check_new_batches(
+        &self,
+        replica: &CheckedReplica<'_>,
+        machine: &Machine,
+        known: Cursor,
+        history: &History,
+    ) -> Cursor {
+        let CheckedReplica { broker, tp, high_watermark } = replica;
+        let dir = format!("{LOG_DIR}/{}-{}", tp.0, tp.1);
+        let disk = machine.disk();
+        let may_be_incomplete = self.lost_power.borrow().contains(broker) || !self.permanent_topics.contains(&tp.0);
+        let Ok(topic) = disk.content(format!("{dir}/{PARTITION_FILE}")) else {
+            assert!(
+                may_be_incomplete,
+                "broker {broker} has no directory for {tp:?}, although its high watermark is {high_watermark}"
+            );
+            return known;
+        };
+        let mut names = disk.list_dir(&dir).expect("file or object should exist");
+        names.retain(|name| name.ends_with(".log"));
+        let segment_index = |seen: &Cursor| names.iter().position(|name| *name == seen.segment);
+        let mut seen = match known {
+            // Start over if the topic was recreated or the last checked segment was deleted.
+            known if known.topic != topic || segment_index(&known).is_none() => Cursor { topic, ..Cursor::default() },
+            known => known,
+        };
+        let mut position = seen.position;
+        for name in &names[segment_index(&seen).unwrap_or(0)..] {
+            let content = disk.content_from(format!("{dir}/{name}"), position).expect("file or object should exist");
+            for batch in scan(&content) {
+                let (base, next) = (batch.header.base_offset.get(), batch.header.next_offset().get());
+                let follows = seen.next.is_none_or(|end| end == base);
+                if next > *high_watermark || (!follows && may_be_incomplete) {
+                    return seen;
+                }
+                assert!(
+                    follows,
+                    "{tp:?} on broker {broker} has an offset gap {:?}..{base} below {high_watermark}",
+                    seen.next
+                );
+                self.compare(replica, &seen.topic, &batch, history);
+                let end = u64::try_from(batch.position + batch.bytes.len()).expect("usize fits u64");
+                let last = Bytes::copy_from_slice(batch.bytes);
+                seen = Cursor { segment: name.clone(), position: position + end, next: Some(next), last, ..seen };
+            }
+            position = 0;
+        }
+        // A log is empty after a read replica was reset, or after a follower fell behind the leader's log start offset.
+        let begins_at = names.last().and_then(|name| name.strip_suffix(".log")?.parse::<i64>().ok());
+        assert!(
+            seen.next.or(begins_at) >= Some(*high_watermark) || may_be_incomplete,
+            "{tp:?} on broker {broker} ends at {:?}, below its high watermark {high_watermark}, at {:?}",
+            seen.next,
+            now().as_duration()
+        );
+        seen
+    }
+
+    fn compare(&self, replica: &CheckedReplica<'_>, topic: &[u8], batch: &StoredBatch<'_>, history: &History) {
+        let CheckedReplica { broker, tp, high_watermark } = replica;
+        let (base, next) = (batch.header.base_offset.get(), batch.header.next_offset().get());
+        let mut histories = self.histories.borrow_mut();
+        let committed = histories.entry((topic.to_vec(), tp.1)).or_default();
+        let overlapping = committed.range(..next).next_back().filter(|(_, known)| known.next > base);
+        if let Some((found, known)) = overlapping {
+            assert!(
+                known.bytes == batch.bytes,
+                "{tp:?} differs on brokers {} and {broker} below the latter's high watermark {high_watermark}: \
+                     {found}..{} versus {base}..{next} in epoch {:?}, at {:?}",
+                known.broker,
+                known.next,
+                batch.header.leader_epoch,
+                now().as_duration()
+            );
+            return;
+        }
+        let bytes = Bytes::copy_from_slice(batch.bytes);
+        if self.permanent_topics.contains(&tp.0) {
+            let who = format!("the disk of broker {broker}");
+            let read = for_each_record(&bytes, 64 << 20, |placed| {
+                let value = Bytes::copy_from_slice(placed.record.value.expect("records should have a value"));
+                history.commit(tp, placed.offset.get(), &value, &who);
+            });
+            read.expect("scanned batch should be valid");
+        }
+        committed.insert(base, CommittedBatch { bytes, next, broker: *broker });
+    }
+}

@@ -1,0 +1,42 @@
+//! The error type of all commands. Its variant determines the exit code.
+
+use std::fmt;
+
+/// An error with a one-line message for the user.
+#[derive(Debug)]
+pub(crate) enum CliError {
+    /// The command did not start, because the configuration, the machine or the arguments are unsuitable. Exit code 2.
+    Invalid(String),
+    /// The command failed while running. Exit code 1.
+    Failed(String),
+}
+
+impl fmt::Display for CliError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Invalid(reason) | Self::Failed(reason)) = self;
+        f.write_str(reason)
+    }
+}
+
+impl CliError {
+    pub(crate) fn invalid(reason: impl fmt::Display) -> Self {
+        Self::Invalid(reason.to_string())
+    }
+
+    /// Converts a failed check of the machine's capabilities.
+    pub(crate) fn preflight(reason: sakia_io::PreflightError) -> Self {
+        if reason.is_permanent() { Self::invalid(reason) } else { Self::failed(reason) }
+    }
+
+    pub(crate) fn failed(reason: impl fmt::Display) -> Self {
+        Self::Failed(reason.to_string())
+    }
+
+    /// Combines several errors into one. Returns `Ok` if there are none.
+    pub(crate) fn combine(failures: &[Self]) -> Result<(), Self> {
+        if failures.is_empty() {
+            return Ok(());
+        }
+        Err(Self::failed(failures.iter().map(Self::to_string).collect::<Vec<_>>().join("; ")))
+    }
+}
