@@ -10,8 +10,6 @@
 //! ```
 //! Epochs and start offsets are strictly increasing. Each epoch ends at the start offset of the next entry.
 
-use crate::planted::{Planted, is_planted};
-
 use crate::ids::{LeaderEpoch, Offset};
 
 /// The maximum number of leader epoch cache entries. The oldest is evicted at the limit. A follower that requests an
@@ -48,7 +46,7 @@ impl EpochCache {
     /// checkpoint file needs to be rewritten.
     pub fn assign(&mut self, epoch: LeaderEpoch, start: Offset) -> Changed {
         if let Some(latest) = self.entries.last() {
-            if latest.epoch == epoch || (latest.epoch > epoch && is_planted(Planted::ApplyStaleFetch)) {
+            if latest.epoch == epoch {
                 return Changed::No;
             }
             assert!(latest.epoch < epoch, "leader epoch must not decrease: {epoch} after {}", latest.epoch);

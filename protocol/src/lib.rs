@@ -19,6 +19,5 @@ pub mod header;
 pub mod ids;
 pub mod list_offsets;
 pub mod messages;
-pub mod planted;
 pub mod produce_view;
 pub mod topic_ref;

@@ -14,7 +14,6 @@ use sakia_metadata::image::{
     BrokerImage, BrokerState, Image, IsrMember, LeaderRecovery, PartitionImage, TopicImage, WalAck, WalEpoch,
 };
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset};
-use sakia_protocol::planted::{Planted, is_planted};
 
 const MIN_INSYNC: &str = "min.insync.replicas";
 const UNCLEAN: &str = "unclean.leader.election.enable";
@@ -178,18 +177,12 @@ pub(crate) fn next_partition_state(
     if after == *before && !is_isr_proposal {
         return None;
     }
-    if after.leader != before.leader && !returns_in_its_epoch(before, &after) {
+    if after.leader != before.leader {
         after.leader_epoch = before.leader_epoch.next();
     }
     after.partition_epoch = before.partition_epoch.next();
     check_invariants(&after);
     Some(after)
-}
-
-/// A mistake for tests of the simulator, else never (Rule: R2).
-fn returns_in_its_epoch(before: &PartitionImage, after: &PartitionImage) -> bool {
-    let last = before.leader.or(before.last_known_leader);
-    is_planted(Planted::ReuseLeaderEpoch) && after.leader.is_none_or(|leader| Some(leader) == last)
 }
 
 /// Returns the state of a new partition, in which all active replicas are in sync and the first of them leads.

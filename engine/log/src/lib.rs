@@ -56,7 +56,6 @@ use sakia_io::{Arena, LogRateLimiter, now, wall_clock_ms};
 use sakia_metrics::Histogram;
 use sakia_protocol::batch::{BatchProducer, CheckedBatch, TimestampSource, TimestampType};
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
-use sakia_protocol::planted::{Planted, is_planted};
 
 pub use closed_segments::ClosedSegment;
 pub use error::is_resource_exhausted;
@@ -532,7 +531,7 @@ fn check_continues(state: &LogState, batches: &[u8], gap_policy: GapPolicy) -> R
             return Err(LogError::Rejected(ReplicaAppendError::UnexpectedOffset { base, end }));
         }
         let epoch = batch.header.leader_epoch;
-        if epoch.is_none() || (epoch < latest && !is_planted(Planted::ApplyStaleFetch)) {
+        if epoch.is_none() || epoch < latest {
             return Err(LogError::Rejected(ReplicaAppendError::InvalidEpoch { base, epoch, latest }));
         }
         latest = epoch;

@@ -15,7 +15,6 @@
 //! truncation.
 
 use sakia_protocol::ids::{Offset, OffsetDelta, ProducerEpoch, ProducerId};
-use sakia_protocol::planted::{Planted, is_planted};
 use smallvec::SmallVec;
 
 use crate::limits::{PRODUCER_IDS_MAX, PRODUCER_WINDOW_BATCHES};
@@ -51,7 +50,6 @@ pub fn encode(producers: &ProducerState) -> Vec<u8> {
     for (id, producer) in producers.iter() {
         let (last, earlier) =
             producer.window.split_last().map_or((None, &[][..]), |(last, earlier)| (Some(last), earlier));
-        let earlier = if is_planted(Planted::ForgetProducerBatches) { &[][..] } else { earlier };
         for batch in earlier {
             push_entry(&mut bytes, id, producer, Some(batch), batch.timestamp_ms);
         }

@@ -12,7 +12,6 @@ use sakia_io::{Arena, Instant, Lease};
 use sakia_protocol::batch::{BatchHeader, HEADER_LEN, headers, slice_crc};
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset};
-use sakia_protocol::planted::{Planted, is_planted};
 
 use crate::index::SegmentIndex;
 use crate::producers::ProducerState;
@@ -48,8 +47,7 @@ impl LeasedBatches {
         let mut len = 0;
         for batch in headers(batches) {
             let end = batch.position + batch.header.len;
-            let is_same_epoch =
-                batch.header.leader_epoch == Some(leader_epoch) || is_planted(Planted::SliceSpansEpochs);
+            let is_same_epoch = batch.header.leader_epoch == Some(leader_epoch);
             if !is_same_epoch || (len > 0 && end > bytes_max) {
                 break;
             }
@@ -124,7 +122,7 @@ impl LogState {
         body: &[u8],
         context: &AppendContext<'_>,
     ) -> Result<(), TailFull> {
-        assert!(!self.is_truncating || is_planted(Planted::ApplyStaleFetch), "cannot append during a truncation");
+        assert!(!self.is_truncating, "cannot append during a truncation");
         assert!(batch.base_offset >= self.log_end_offset, "batch must not start below the log end offset");
         assert_eq!(batch.len, HEADER_LEN + body.len(), "batch length must match its header");
         let epoch = batch.leader_epoch.expect("appended batch must have a leader epoch");

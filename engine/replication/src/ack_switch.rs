@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use sakia_metadata::image::WalAck;
 use sakia_protocol::ids::Offset;
-use sakia_protocol::planted::{Planted, is_planted};
 
 use super::leader::{IsrProposal, LeaderState, ProposalKind};
 
@@ -138,7 +137,6 @@ impl LeaderState {
         let is_due = match (switch.to, self.ack_rule()) {
             // The config change has not reached this leader yet.
             (_, AckRule::Objects { .. }) => false,
-            (WalAck::Object, _) if is_planted(Planted::SwitchAcksBeforeUpload) => true,
             (WalAck::Object, AckRule::Both { uploaded_offset }) => {
                 wal_epoch_start <= switch.log_start && uploaded_offset >= committed
             }

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, TopicIdPartition};
-use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::ObjectReference;
 use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence};
 
@@ -205,9 +204,8 @@ pub fn plan(fetch: &CheckedFetch, context: FetchPlanContext<'_>, budget: &mut Re
         return bytes(fetch.fetch_offset, written_offset, FallbackReason::FollowerRequested);
     }
     let epoch = context.leader.leader_epoch();
-    let any = is_planted(Planted::SkipIndexTruncation);
     let slices = context.index.references_from(context.key, from);
-    let slices = slices.take_while(|slice| slice.leader_epoch == epoch || any);
+    let slices = slices.take_while(|slice| slice.leader_epoch == epoch);
     let mut slices = slices.take(IN_FLIGHT_SLICES_MAX).peekable();
     if slices.peek().is_some() {
         let read_ahead_limit =
@@ -244,7 +242,7 @@ pub fn first_missing_object(fetch: &CheckedFetch, context: FetchPlanContext<'_>)
         SentStatus::InFlight { .. } | SentStatus::TimedOut => return None,
     }
     let first = context.index.references_from(context.key, fetch.fetch_offset).next()?;
-    let is_referenced = first.leader_epoch == context.leader.leader_epoch() || is_planted(Planted::SkipIndexTruncation);
+    let is_referenced = first.leader_epoch == context.leader.leader_epoch();
     is_referenced.then_some(first.object.sequence)
 }
 

@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
-use sakia_protocol::planted::{Planted, is_planted};
 
 use super::limits::{BUFFERED_BYTES_MAX, BUFFERED_SLICES_MAX};
 
@@ -167,9 +166,6 @@ impl FollowerState {
     /// records (R25).
     #[must_use]
     pub fn readable_end(&self) -> Option<Offset> {
-        if is_planted(Planted::ServeUncommitted) {
-            return Some(self.written_offset);
-        }
         self.reported_high_watermark.map(|reported_high_watermark| reported_high_watermark.min(self.written_offset))
     }
 
@@ -214,12 +210,10 @@ impl FollowerState {
     /// Decides whether a received slice is appended, buffered or dropped.
     pub fn offer(&mut self, slice: FetchedSlice) -> OfferResult {
         assert!(slice.base < slice.next, "slice must contain at least one record");
-        let any = is_planted(Planted::ApplyStaleFetch);
-        if slice.generation != self.generation && !any {
+        if slice.generation != self.generation {
             return OfferResult::Dropped(DropReason::Stale);
         }
-        let any_epoch = any || is_planted(Planted::SkipIndexTruncation);
-        if slice.slice_epoch.is_some_and(|epoch| epoch != self.leader_epoch) && !any_epoch {
+        if slice.slice_epoch.is_some_and(|epoch| epoch != self.leader_epoch) {
             return OfferResult::Dropped(DropReason::OtherEpoch);
         }
         if slice.next <= self.log_end_offset {

@@ -13,7 +13,6 @@
 use std::time::Duration;
 
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionEpoch};
-use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::wal::fetch_tags::FetchSequence;
 
 use super::ack_switch::{AckRule, AckSwitch};
@@ -452,9 +451,6 @@ impl LeaderState {
     /// Returns whether the high watermark must wait for this follower.
     fn gates_high_watermark(&self, follower: &FollowerProgress, now: Duration) -> bool {
         let broker = follower.broker;
-        if is_planted(Planted::IgnorePendingIsrMember) {
-            return self.isr.contains(&broker);
-        }
         let may_be_member =
             self.isr.contains(&broker) || self.pending.iter().any(|pending| pending.members.contains(&broker));
         let joins_soon =

@@ -11,7 +11,6 @@
 use std::time::Duration;
 
 use sakia_protocol::ids::{BrokerId, Offset};
-use sakia_protocol::planted::{Planted, is_planted};
 
 use super::leader::{IsrProposal, LeaderState, ProposalKind};
 use super::limits::{TRANSFER_CATCH_UP_TIMEOUT, TRANSFER_DRAIN_TIMEOUT, TRANSFER_LAG_MAX};
@@ -90,7 +89,7 @@ impl LeaderState {
         let has_all =
             || self.progress(transfer.to).and_then(FollowerProgress::end).is_some_and(|end| end >= log_end_offset);
         let is_committed = self.high_watermark() >= log_end_offset && has_all();
-        if !(is_committed || is_planted(Planted::TransferLeadershipEarly)) || self.is_isr_pending() {
+        if !is_committed || self.is_isr_pending() {
             return None;
         }
         let proposal = self.propose_with_current_isr(

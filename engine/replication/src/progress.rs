@@ -9,7 +9,6 @@
 use std::time::Duration;
 
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset};
-use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::wal::fetch_tags::FetchSequence;
 
 use super::fetch_plan::CheckedFetch;
@@ -117,7 +116,7 @@ impl FollowerProgress {
     #[must_use]
     pub fn live_epoch(&self) -> Option<BrokerEpoch> {
         let is_current = |registered: &BrokerEpoch| self.broker_epoch == Some(*registered);
-        self.registered.filter(|registered| is_current(registered) || is_planted(Planted::TrustStaleBrokerEpoch))
+        self.registered.filter(is_current)
     }
 
     /// Returns whether the follower is caught up now, or was at most `lag_max` ago.

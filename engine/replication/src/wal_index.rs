@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, TopicIdPartition};
-use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::ObjectReference;
 use sakia_remote::wal::object::SliceHeader;
 
@@ -191,7 +190,7 @@ impl WalIndex {
         let overlaps = |known: &IndexedSlice| known.base < slice.next && slice.base < known.next;
         if let Some(known) = before.filter(overlaps).or(after.filter(overlaps)) {
             assert!(
-                known.leader_epoch == slice.leader_epoch || is_planted(Planted::SkipIndexTruncation),
+                known.leader_epoch == slice.leader_epoch,
                 "indexed slice {}..{} survived a truncation: the log now has {}..{} in another epoch",
                 known.base,
                 known.next,

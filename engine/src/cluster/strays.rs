@@ -25,7 +25,6 @@ use sakia_log::checkpoint::MetadataCheckpoint;
 use sakia_log::log_dir::{PartitionDir, mark_stray, partitions, read_topic_id, strays};
 use sakia_metadata::Image;
 use sakia_protocol::ids::{MetadataIndex, TopicId, TopicIdPartition};
-use sakia_protocol::planted::{Planted, is_planted};
 use tracing::{error, warn};
 
 use super::context::ClusterContext;
@@ -52,7 +51,6 @@ enum ImageFreshness {
 
 fn image_freshness(checkpoint: Option<MetadataCheckpoint>, image: &Image) -> ImageFreshness {
     match checkpoint {
-        Some(_) if is_planted(Planted::DeleteDirsOnStaleImage) => ImageFreshness::UpToDate,
         None => ImageFreshness::Unknown,
         Some(seen) if seen.is_lost || seen.incarnation != image.incarnation || seen.index > image.index => {
             ImageFreshness::Stale

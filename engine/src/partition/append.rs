@@ -2,11 +2,10 @@
 
 use sakia_io::{OneshotReceiver, wall_clock_ms};
 use sakia_log::producers::ProducerError;
-use sakia_log::{AppendError, AppendKind, LogError, TailFull};
+use sakia_log::{AppendError, LogError, TailFull};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::CheckedBatch;
 use sakia_protocol::ids::Offset;
-use sakia_protocol::planted::{Planted, is_planted};
 use sakia_replication::AcksAllStatus;
 
 use super::delayed::{AckCondition, WaitOutcome};
@@ -67,9 +66,7 @@ impl Partition {
         leader.schedule_upload(self);
 
         let condition = match acks {
-            _ if appended.kind == AppendKind::Duplicate && is_planted(Planted::AckDuplicateEarly) => None,
             Acks::None => None,
-            Acks::Leader if is_planted(Planted::AckBeforeWrite) => None,
             Acks::Leader => Some(AckCondition::Written),
             Acks::All => Some(AckCondition::Committed),
         };

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use sakia_io::{OneshotReceiver, OneshotSender, Signal, oneshot};
 use sakia_protocol::ids::Offset;
-use sakia_protocol::planted::{Planted, is_planted};
 
 use super::messages::FetchWaiter;
 
@@ -114,10 +113,8 @@ impl DelayedOperations {
 
     /// Fails every waiting produce and wakes every fetch.
     pub(super) fn on_leadership_lost(&mut self) {
-        if !is_planted(Planted::CompleteStaleWaiter) {
-            self.written.fail_all();
-            self.committed.fail_all();
-        }
+        self.written.fail_all();
+        self.committed.fail_all();
         self.wake_fetches();
     }
 

@@ -13,7 +13,6 @@ use sakia_log::{GapPolicy, Log, LogError};
 use sakia_metadata::image::PartitionImage;
 use sakia_protocol::batch::{BatchHeader, ScanEnd, StoredBatch, check_replicated, headers};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
-use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::ObjectReference;
 use sakia_remote::wal::object::SliceHeader;
 use sakia_replication::follower::{BatchSpan, FollowerInit, SliceMismatch, first_needed};
@@ -106,7 +105,7 @@ impl Partition {
     pub(crate) fn on_fetch_result(self: &Rc<Self>, result: FollowerFetchResult) -> Option<BehindLeaderLog> {
         let mut follower = self.follower_mut()?;
         let is_current = result.generation == follower.state.generation() && follower.is_current(self);
-        if !is_current && !is_planted(Planted::ApplyStaleFetch) {
+        if !is_current {
             return None;
         }
         let truncation = match result.data {
@@ -338,8 +337,7 @@ impl Follower {
             // done.
             return;
         }
-        let fetch_offset =
-            if is_planted(Planted::FollowerReportsUnwritten) { state.log_end_offset() } else { state.written_offset() };
+        let fetch_offset = state.written_offset();
         let fetch_state = PartitionFetchState {
             key: partition.key,
             shard: partition.context.shard_id,

@@ -9,7 +9,6 @@ use std::time::Duration;
 use sakia_io::LogRateLimiter;
 use sakia_metadata::image::PartitionImage;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset};
-use sakia_protocol::planted::{Planted, is_planted};
 use sakia_replication::follower_fetching::RedirectTracker;
 use sakia_replication::read_replicas::ReadReplicaTracker;
 use sakia_replication::{LeaderInit, LeaderState, UploadProgress};
@@ -104,9 +103,7 @@ impl Leader {
     }
 
     pub(super) fn on_written(&mut self, partition: &Partition, written_offset: Offset) {
-        let counted =
-            if is_planted(Planted::LeaderCountsUnwritten) { partition.log.log_end_offset() } else { written_offset };
-        partition.advance_high_watermark(self.state.on_written(counted, clock()));
+        partition.advance_high_watermark(self.state.on_written(written_offset, clock()));
         // Followers that replicate through the remote WAL are woken when the object is published instead.
         let replicates_directly = self.upload.as_ref().is_none_or(UploadProgress::is_in_fallback);
         if replicates_directly && !self.state.followers().is_empty() {

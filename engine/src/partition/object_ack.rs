@@ -19,7 +19,6 @@ use sakia_log::{LeasedBatches, Log};
 use sakia_metadata::image::{PartitionImage, WalAck};
 use sakia_protocol::batch::{ScanEnd, scan};
 use sakia_protocol::ids::Offset;
-use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::wal::stream_checkpoint::LogState;
 use sakia_replication::{AckRule, AckSwitch, IndexedSlice, UploadProgress, UploadTarget, UploadTargetStatus};
 use tracing::info;
@@ -210,7 +209,7 @@ impl Leader {
             return QueueSpace::Blocked;
         };
         assert!(
-            lease.base == epoch.enqueued_end || is_planted(Planted::KeepDivergentTail),
+            lease.base == epoch.enqueued_end,
             "ranges of a WAL epoch must be contiguous: {} after {}",
             lease.base,
             epoch.enqueued_end
@@ -232,9 +231,7 @@ impl Leader {
     pub(super) fn on_sequenced_slice_durable(&mut self, partition: &Partition, slice: &IndexedSlice) {
         let Some(epoch) = &mut self.wal_epoch else { return };
         assert!(
-            slice.base == epoch.durable_end
-                || is_planted(Planted::AckObjectOutOfOrder)
-                || is_planted(Planted::KeepDivergentTail),
+            slice.base == epoch.durable_end,
             "slices of a WAL epoch must be published without gaps: {} after {}",
             slice.base,
             epoch.durable_end

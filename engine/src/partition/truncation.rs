@@ -10,7 +10,6 @@ use std::time::Duration;
 use sakia_io::{TaskPriority, sleep, spawn};
 use sakia_log::{LogError, LogReset};
 use sakia_protocol::ids::Offset;
-use sakia_protocol::planted::{Planted, is_planted};
 use tracing::{error, info, warn};
 
 use super::Partition;
@@ -122,10 +121,8 @@ impl Partition {
 
     fn on_truncated(&self, restart_offset: Option<Offset>, generation: u64) {
         let log_end_offset = self.log.log_end_offset();
-        if !is_planted(Planted::SkipIndexTruncation) {
-            let removed = self.context.wal_index.borrow_mut().truncate_from_end(self.key, log_end_offset);
-            self.context.wal_hooks.slices_discarded(removed);
-        }
+        let removed = self.context.wal_index.borrow_mut().truncate_from_end(self.key, log_end_offset);
+        self.context.wal_hooks.slices_discarded(removed);
         let Some(mut follower) = self.follower_mut().filter(|_| generation == self.generation.get()) else { return };
         match restart_offset {
             None => follower.state.on_truncated(log_end_offset, generation),

@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 
 use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta, TopicIdPartition};
 use sakia_protocol::messages::fetch::{FetchPartition, FetchTopic};
-use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::wal::fetch_tags::{FollowerFetchState, PartitionDelta, WatermarkUpdate};
 use sakia_replication::fetch_session::apply_offset_delta;
 
@@ -120,7 +119,7 @@ impl SessionEntry {
     /// That is unsafe before the leader has checked the log. A slice appended after a diverging tail would hide the
     /// divergence for good, because the last record would then have the leader's epoch.
     pub(super) fn accepts_slices(&self) -> bool {
-        self.is_confirmed || is_planted(Planted::SkipDivergenceCheck)
+        self.is_confirmed
     }
 
     fn change(&mut self, number: u32, entry: &FetchedPartition) -> Option<PartitionDelta> {

@@ -14,7 +14,6 @@ use sakia_log::producers::is_at_or_after;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::BatchProducer;
 use sakia_protocol::ids::{ProducerEpoch, ProducerId, TopicIdPartition};
-use sakia_protocol::planted::{Planted, is_planted};
 
 /// The maximum number of tracked producers per shard. Further producers may get `OUT_OF_ORDER_SEQUENCE_NUMBER`.
 const TRACKED_PRODUCERS_MAX: usize = 10_000;
@@ -52,8 +51,7 @@ impl ProducerOrderGuard {
         let BatchProducer { id, epoch, base_sequence: Some(sequence) } = producer? else { return None };
         let mut rejected = self.rejected.borrow_mut();
         let first = *rejected.get(&(key, id))?;
-        if is_planted(Planted::OvertakeRejectedBatch)
-            || first.epoch != epoch
+        if first.epoch != epoch
             || first.sequence == sequence
             || now >= first.until
             || is_in_log(BatchProducer { id, epoch, base_sequence: Some(first.sequence) })

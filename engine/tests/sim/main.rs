@@ -32,8 +32,8 @@
 //! | `prefix_checker` | Replicas agree below their high watermarks at all times. |
 //! | `checks` | After all faults are healed, no record is lost, duplicated or reordered. |
 //!
-//! The other modules contain tests; start with `smoke`. `seeds` runs the random scenarios, and `planted` uses mutation
-//! testing to verify that the checkers detect real bugs.
+//! The other modules contain tests; start with `smoke`. `seeds` runs the random scenarios, and the mutation tests
+//! in `../mutations` verify that the checkers detect real bugs.
 
 mod ack_switches;
 mod backfill;
@@ -64,8 +64,6 @@ mod object_ack;
 mod offset_commits;
 mod orphaned_streams;
 mod path_steps;
-#[cfg(feature = "planted")]
-mod planted;
 mod prefix_checker;
 mod producer;
 mod read_replicas;

@@ -14,7 +14,6 @@ use std::ops::Range;
 use bytes::Bytes;
 use sakia_protocol::batch::headers;
 use sakia_protocol::ids::{LeaderEpoch, Offset};
-use sakia_protocol::planted::{Planted, is_planted};
 
 use crate::wal::get::SliceBytes;
 
@@ -47,7 +46,7 @@ impl CommittedRange {
         let index = self.epochs.binary_search_by_key(&epoch, |(known, _)| *known).ok()?;
         let start = index.checked_sub(1).map_or(Offset::ZERO, |before| self.epochs[before].1);
         let ended = self.epochs[index].1;
-        let end = if is_planted(Planted::DirectReadUncommitted) { ended } else { ended.min(self.high_watermark) };
+        let end = ended.min(self.high_watermark);
         (start < end).then_some(start..end)
     }
 }

@@ -25,7 +25,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_protocol::batch::{Compression, crc};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, TopicIdPartition};
-use sakia_protocol::planted::{Planted, is_planted};
 use smallvec::{SmallVec, smallvec};
 
 use crate::limits::{OBJECT_BYTES_MAX, OBJECT_SLICES_MAX, QUEUE_BYTES_MAX, UPLOAD_BYTES};
@@ -202,8 +201,7 @@ impl Packer {
             "the checksum of a ready range must match its bytes"
         );
         let batches = batches::validate(&range.bytes, range.base, range.next, range.leader_epoch);
-        let fits = batches.is_ok() || is_planted(Planted::SliceSpansEpochs);
-        assert!(fits, "ready range {}..{} of {}: {batches:?}", range.base, range.next, range.key);
+        assert!(batches.is_ok(), "ready range {}..{} of {}: {batches:?}", range.base, range.next, range.key);
         let after = self.queued_bytes + range.bytes.len();
         let own = self.bytes_by_partition.get(&range.key).copied().unwrap_or(0);
         if after + own > self.config.queue_bytes_max && !self.queue.is_empty() {

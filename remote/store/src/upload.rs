@@ -9,7 +9,6 @@
 use std::cell::RefCell;
 
 use sakia_io::{now, random_u64, sleep};
-use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::request::StoreError;
 use sakia_remote::wal::frozen::FrozenObject;
 use sakia_remote::wal::object::{ObjectId, read_head};
@@ -101,13 +100,7 @@ pub async fn put_with_retry(
 ) -> Result<PutOutcome, PutError> {
     let mut retries = RetryState::new(policy, now().as_duration());
     loop {
-        let request = || {
-            let mut put = object.put();
-            if retries.failed() > 0 && is_planted(Planted::TruncatePutRetry) {
-                put.parts.pop();
-            }
-            store.put(put)
-        };
+        let request = || store.put(object.put());
         let (sent, outcome) = hedged(hedge, request, is_already_exists).await;
         if sent == HedgeOutcome::Twice {
             on_resend(ResendReason::Hedged);

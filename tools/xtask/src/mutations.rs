@@ -1,7 +1,7 @@
 //! Mutation tests: the proof that the simulator detects violations of the replication rules.
 //!
-//! `engine/tests/mutations.patch` adds known bugs to the production code, each behind a run-time switch, together with
-//! one simulator test per bug. The patch is only ever applied to a scratch copy of the working tree.
+//! The patch in `engine/tests/mutations` adds known bugs to the production code, each behind a run-time switch, and
+//! enables one simulator test per bug. It is only ever applied to a scratch copy of the working tree.
 
 use std::path::Path;
 use std::{fs, io};
@@ -9,7 +9,7 @@ use std::{fs, io};
 use crate::rust_tests::cargo_test;
 use crate::steps::{Step, Steps, root, target_dir};
 
-const PATCH: &str = "engine/tests/mutations.patch";
+const PATCH: &str = "engine/tests/mutations/mutations.patch";
 
 /// Returns `git apply` for the patch. One line of context suffices, so that nearby edits rarely invalidate it.
 fn git_apply() -> Step {
@@ -33,8 +33,8 @@ pub(crate) fn run(steps: &mut Steps) {
     // Git must not find the enclosing repository, or it would ignore the paths in the patch.
     let apply = git_apply().current_dir(&scratch).env("GIT_CEILING_DIRECTORIES", target_dir().display());
     if steps.run("apply mutations", apply) {
-        // The patch enables a cargo feature in the lowest crates, so the mutated artifacts never replace regular ones.
-        let tests = cargo_test().args(["--features", "sakia-engine/mutations", "--test", "sim"]);
+        // The patch enables a cargo feature in the lowest crate, so the mutated artifacts never replace regular ones.
+        let tests = cargo_test().args(["--features", "sakia-protocol/mutations", "--test", "sim"]);
         let tests = tests.args(["--", "mutations::", "--nocapture"]).env("CARGO_TARGET_DIR", target_dir().display());
         steps.tests("mutation tests", tests.current_dir(&scratch));
     }

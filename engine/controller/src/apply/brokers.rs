@@ -7,7 +7,6 @@ use sakia_metadata::event::{BrokerRegistered, BrokerRemoved, BrokerStateChanged,
 use sakia_metadata::image::{BrokerImage, BrokerState, Image, IsrMember, WalEpoch};
 use sakia_metadata::read_replica::is_read_replica;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, PartitionIndex};
-use sakia_protocol::planted::{Planted, is_planted};
 
 use super::update_partitions;
 use crate::command::{
@@ -120,8 +119,7 @@ pub(super) fn assign_metadata_partition(
 fn is_clean_restart(existing: &BrokerImage, command: &RegisterBroker) -> bool {
     let stopped = command.previous_broker_epoch == Some(existing.epoch);
     let same_boot = !existing.boot_id.is_zero() && existing.boot_id == command.boot_id;
-    (stopped || same_boot || is_planted(Planted::IgnoreUncleanShutdown))
-        && log_dirs_state(existing, command) == LogDirsState::Intact
+    (stopped || same_boot) && log_dirs_state(existing, command) == LogDirsState::Intact
 }
 
 fn log_dirs_state(existing: &BrokerImage, command: &RegisterBroker) -> LogDirsState {

@@ -11,7 +11,6 @@
 use sakia_metadata::event::{Event, StreamFloorSet};
 use sakia_metadata::image::{Image, LeaderRecovery, PartitionImage, WalAck, WalEpoch};
 use sakia_protocol::ids::{BrokerId, Offset};
-use sakia_protocol::planted::{Planted, is_planted};
 
 use super::Decision;
 use super::partitions::{check_epochs, decide_each, find_partition, partition_changed};
@@ -161,7 +160,7 @@ fn switch_one(image: &Image, broker: BrokerId, switch: &AckModeSwitch) -> Result
     match switch.to {
         WalAck::Object => {
             let covers = before.current_wal_epoch().is_some_and(|wal_epoch| wal_epoch.start <= switch.log_start);
-            if !covers && !is_planted(Planted::SwitchAcksBeforeUpload) {
+            if !covers {
                 return invalid("the remote WAL does not cover the log from its start offset");
             }
             // Records that retention deleted before they were uploaded are not in the WAL, so recovery must not expect

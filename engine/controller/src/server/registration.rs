@@ -7,7 +7,6 @@ use sakia_metadata::image::{ConfigResource, FeatureRange, Listener, SecurityProt
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Uuid};
 use sakia_protocol::messages::broker_registration::{BrokerRegistrationRequest, BrokerRegistrationResponse};
-use sakia_protocol::planted::{Planted, is_planted};
 use tracing::{error, info, warn};
 
 use super::{ControllerApi, random_uuid};
@@ -99,7 +98,7 @@ impl ControllerApi {
 
 /// Returns whether the metadata log is missing committed entries of its own incarnation.
 fn is_older_copy(image: &Image, incarnation: Uuid, seen: MetadataIndex) -> bool {
-    incarnation == image.incarnation && seen > image.index && !is_planted(Planted::DeleteDirsOnStaleImage)
+    incarnation == image.incarnation && seen > image.index
 }
 
 fn command(body: BrokerRegistrationRequest) -> Result<RegisterBroker, ErrorCode> {

@@ -18,7 +18,6 @@ use std::time::Duration;
 use sakia_io::{TaskPriority, now, oneshot, sleep, spawn};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::TopicIdPartition;
-use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
 use sakia_remote::limits::{DELETE_KEYS_MAX, LIST_KEYS_MAX};
 use sakia_remote::request::{CreateOnly, ListedObject, Listing, Put};
@@ -239,11 +238,6 @@ impl WalGc {
         let parse = |object: &&ListedObject| Some((space.parse_sequenced(*id, &object.key)?, object.length));
         let data: Vec<(u64, u64)> =
             objects.iter().filter(|object| object.length != SEAL_LENGTH).filter_map(parse).collect();
-        if is_planted(Planted::DeleteSealEarly) {
-            let seals = objects.iter().filter(|object| object.length == SEAL_LENGTH).map(|object| object.key.clone());
-            bucket.gc_store.delete(seals.collect()).await?;
-            return Ok(0);
-        }
         if !data.is_empty() {
             let deletable = self.deletable_prefix(stream, data).await?;
             return self.delete_objects(stream, &deletable).await.map(|()| deletable.len());

@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 use sakia_metadata::Image;
 use sakia_metadata::image::WalEpoch;
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
-use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::key::StreamId;
 
 use crate::remote_wal::messages::{CheckpointLogStates, ObjectSlices};
@@ -26,10 +25,8 @@ pub(crate) fn are_deletable(replicas: &ReplicaManager, slices: &ObjectSlices) ->
             has_epoch.then(|| record.replicas.contains(&replicas.config.node_id))
         };
         match replicas.with_image(is_replica) {
-            None if is_planted(Planted::DeleteWalOnStaleImage) => true,
             // The topic was deleted or the WAL epoch has expired, unless the image is too old to know either of them.
             None => replicas.with_image(|image| image.index >= slices.metadata_index),
-            Some(_) if is_planted(Planted::DeleteNeededObjects) => true,
             // A read replica cannot decide, because its log may start later than the leader's.
             Some(is_replica) => {
                 is_replica && replicas.partition(key).is_some_and(|partition| partition.wal_retained_from() >= *end)

@@ -21,7 +21,6 @@ use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck, WalEpoch};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset};
-use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::wal::epoch_scan::WalEpochScanResult;
 use sakia_remote::wal::scan::LocatedSlice;
 use sakia_remote::wal::stream_checkpoint::LogState;
@@ -525,9 +524,6 @@ impl EpochOpener<'_> {
 
     async fn truncate(&self, truncation: Truncation) -> Result<(), WalRecoveryError> {
         let (log, topic, key) = (self.partition.log(), self.partition.topic(), self.partition.key());
-        if matches!(truncation, Truncation::To(_)) && is_planted(Planted::KeepDivergentTail) {
-            return Ok(());
-        }
         info!(topic, partition = %key.partition, end = %log.log_end_offset(), %truncation, "truncating log to match the WAL");
         Ok(self.partition.truncate_for_recovery(truncation).await?)
     }

@@ -20,7 +20,6 @@ use std::time::Duration;
 
 use sakia_io::{Backoff, LogRateLimiter, OneshotSender, TaskPriority, now, sleep, spawn};
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
-use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::cost::SequencedWalUsage;
 use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
 use sakia_remote::wal::frozen::ObjectIdentity;
@@ -358,10 +357,6 @@ impl SequencedStream {
     fn pop_publishable(&self) -> Option<FrozenObject> {
         let mut open = self.open.borrow_mut();
         let open = open.as_mut()?;
-        if is_planted(Planted::AckObjectOutOfOrder) {
-            open.published = open.next.min(open.published + 1);
-            return open.unpublished.pop_first().map(|(_, object)| object);
-        }
         let object = open.unpublished.remove(&open.published)?;
         for slice in object.slices() {
             open.last_slices.insert(slice.header.key, LastSlice { object: open.published, end: slice.header.next });

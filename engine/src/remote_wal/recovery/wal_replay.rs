@@ -21,7 +21,6 @@ use sakia_config::PUTS_IN_FLIGHT_MAX;
 use sakia_io::{Backoff, Instant, TaskPriority, now, sleep, spawn, timeout, with_jitter};
 use sakia_metadata::image::WalEpoch;
 use sakia_protocol::ids::{Offset, TopicIdPartition, Uuid};
-use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::key::{KeySpace, ObjectLocation, StreamId};
 use sakia_remote::limits::LIST_KEYS_MAX;
 use sakia_remote::request::{CreateOnly, ListedObject, More, Put};
@@ -268,13 +267,7 @@ impl WalRecovery {
         }
         let entries = stream.list(covers..u64::MAX).await?;
         let mut from = first_seal_position(covers, &entries);
-        if is_planted(Planted::SealAtDeletedObject) {
-            from = 0;
-        }
         let width = u64::try_from(self.context.config.wal.max_puts_in_flight * 2).expect("a usize fits in a u64");
-        if is_planted(Planted::SealAboveGap) {
-            from = entries.last().map_or(covers, |last| last.number + 1 + width);
-        }
         loop {
             let start_seal =
                 |number| spawn(TaskPriority::Foreground, put_seal(stream.bucket.clone(), stream.object_key(number)));
@@ -464,8 +457,7 @@ fn plan_replays(request_index: usize, request: &ReplayRequest) -> Vec<(PassKey, 
     let mut replays: Vec<(PassKey, EpochReplay)> = Vec::new();
     for (epoch_index, epoch) in request.wal_epochs.iter().enumerate() {
         let end = epoch.end.or_else(|| request.wal_epochs.get(epoch_index + 1).map(|next| next.start));
-        let is_forgotten = epoch_index + 1 < request.wal_epochs.len() && is_planted(Planted::SkipEarlierWalEpochs);
-        if end.is_some_and(|end| end <= request.from) || is_forgotten {
+        if end.is_some_and(|end| end <= request.from) {
             continue;
         }
         let stream = StreamKey::of(epoch);
@@ -519,9 +511,6 @@ fn first_seal_position(covers: u64, entries: &[StreamEntry]) -> u64 {
 
 /// Returns the first of `numbers` that is absent from `entries`, which must be in ascending order.
 fn first_missing(mut numbers: Range<u64>, entries: &[StreamEntry]) -> Option<u64> {
-    if is_planted(Planted::SealAboveGap) || is_planted(Planted::SealAtDeletedObject) {
-        return None;
-    }
     let mut listed = entries.iter().map(|entry| entry.number);
     numbers.find(|number| listed.next() != Some(*number))
 }

@@ -3,16 +3,12 @@
 //! in the scenarios or the checkers.
 //!
 //! A production assertion does not count as detection. If an assertion or a second guard would stop the bug, the
-//! mutation disables that too (see `sakia_protocol::planted`).
+//! mutation disables that too (see `switch.rs`).
 //!
-//! Odd seeds run a scenario that targets the mutated code, and even seeds run a random scenario. The tests need the
-//! `planted` feature:
+//! Odd seeds run a scenario that targets the mutated code, and even seeds run a random scenario.
 //!
-//! ```text
-//! cargo test --release --workspace --features sakia-engine/planted --test sim planted
-//! ```
-//!
-//! Add `-- --nocapture` to print how many seeds each mutation needed.
+//! This file is not part of the normal build. `mutations.patch` adds it to the simulator tests, and
+//! `cargo xtask mutations` runs it.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -20,7 +16,7 @@ use std::panic::{self, AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, Once};
 
 use sakia_io::sim::Random;
-use sakia_protocol::planted::{Plant, Planted};
+use sakia_protocol::mutation::Mutation;
 
 use crate::direct_reads;
 use crate::leadership_transfer;
@@ -39,7 +35,7 @@ thread_local! {
 
 /// A mutation and the way it must be detected.
 struct MutationTest {
-    mutation: Planted,
+    mutation: Mutation,
     /// Fragments of the checker messages that count as detection.
     expected_failures: &'static [&'static str],
     /// The runs that exercise the mutated code.
@@ -73,7 +69,7 @@ impl MutationTest {
     fn failure(&self, seed: u64) -> Option<String> {
         IS_QUIET.set(true);
         let ended = catch_unwind(AssertUnwindSafe(|| {
-            let _plant = Plant::new(self.mutation);
+            let _guard = self.mutation.enable();
             self.run(seed);
         }));
         IS_QUIET.set(false);
@@ -106,7 +102,7 @@ impl MutationTest {
 
 /// Records how many seeds a mutation needed, and prints a table after the last mutation.
 #[expect(clippy::print_stderr, reason = "prints the summary table")]
-fn record_result(mutation: Planted, seeds: Option<u64>) {
+fn record_result(mutation: Mutation, seeds: Option<u64>) {
     static RESULTS: Mutex<BTreeMap<String, Option<u64>>> = Mutex::new(BTreeMap::new());
     let mut results = RESULTS.lock().expect("lock is not poisoned");
     results.insert(format!("{mutation:?}"), seeds);
@@ -149,11 +145,11 @@ const PRODUCERS_STALLED: &str = "producers did not finish";
 macro_rules! mutation_tests {
     ($($name:ident: $bug:ident within $seeds:literal seeds of $place:ident($runs:path), expected_failures $breaks:expr;)*) => {
         /// Number of mutation tests.
-        const MUTATION_COUNT: usize = [$(Planted::$bug),*].len();
+        const MUTATION_COUNT: usize = [$(Mutation::$bug),*].len();
 
         $(#[test]
         fn $name() {
-            let case = MutationTest { mutation: Planted::$bug, expected_failures: &$breaks, trigger: Trigger::$place($runs), seeds: $seeds };
+            let case = MutationTest { mutation: Mutation::$bug, expected_failures: &$breaks, trigger: Trigger::$place($runs), seeds: $seeds };
             case.assert_detected();
         })*
     };

@@ -4,12 +4,13 @@
 //! A mutation also disables any second guard or assertion that would stop it early, because the test must detect a
 //! violated invariant in client responses or on disk.
 //!
-//! Only tests enable the `planted` feature. Without it, `is_planted` is a constant `false` and the mutations are
-//! compiled out.
+//! This file is not part of the normal build. `mutations.patch` includes it as `sakia_protocol::mutation`.
+
+use std::cell::Cell;
 
 /// A mutation. Each variant cites the rule that it violates (docs/design/replication.md).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Planted {
+pub enum Mutation {
     /// R1: A follower reports its in-memory log end offset as written.
     FollowerReportsUnwritten,
     /// R1: A leader treats its in-memory log end offset as written.
@@ -78,48 +79,38 @@ pub enum Planted {
     SwitchAcksBeforeUpload,
 }
 
-#[cfg(feature = "planted")]
-mod switched_on {
-    use std::cell::Cell;
+thread_local! {
+    static ENABLED: Cell<Option<Mutation>> = const { Cell::new(None) };
+}
 
-    use super::Planted;
-
-    thread_local! {
-        static ENABLED: Cell<Option<Planted>> = const { Cell::new(None) };
-    }
-
-    /// Returns whether this mutation is enabled on the current thread.
+impl Mutation {
+    /// Returns whether this mutation is enabled on the current thread. A simulation runs on a single thread.
     #[must_use]
-    pub fn is_planted(mutation: Planted) -> bool {
-        ENABLED.get() == Some(mutation)
+    pub fn is_enabled(self) -> bool {
+        ENABLED.get() == Some(self)
     }
 
-    /// Enables a mutation on the current thread until it is dropped. A simulation runs on a single thread.
-    pub struct Plant(());
-
-    impl Plant {
-        /// Enables the mutation. Panics if another one is already enabled.
-        #[must_use]
-        pub fn new(mutation: Planted) -> Self {
-            assert_eq!(ENABLED.replace(Some(mutation)), None, "only one mutation can be enabled at a time");
-            Self(())
-        }
-    }
-
-    impl Drop for Plant {
-        fn drop(&mut self) {
-            ENABLED.set(None);
-        }
+    /// Enables this mutation on the current thread until the guard is dropped.
+    #[must_use]
+    pub fn enable(self) -> MutationGuard {
+        assert_eq!(ENABLED.replace(Some(self)), None, "only one mutation may be enabled at a time");
+        MutationGuard(())
     }
 }
 
-#[cfg(feature = "planted")]
-pub use switched_on::{Plant, is_planted};
+/// Disables the current mutation when it is dropped.
+pub struct MutationGuard(());
 
-/// Always returns `false`, because the `planted` feature is disabled.
-#[cfg(not(feature = "planted"))]
-#[inline(always)]
-#[must_use]
-pub const fn is_planted(_: Planted) -> bool {
-    false
+impl Drop for MutationGuard {
+    fn drop(&mut self) {
+        ENABLED.set(None);
+    }
+}
+
+/// Returns whether the named [`Mutation`] is enabled.
+#[macro_export]
+macro_rules! mutated {
+    ($name:ident) => {
+        $crate::mutation::Mutation::$name.is_enabled()
+    };
 }
