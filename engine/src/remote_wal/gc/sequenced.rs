@@ -415,7 +415,7 @@ mod tests {
                 while let Some(message) = shard.recv().await {
                     match message {
                         RemoteWalMessage::AreSlicesDeletable { slices, reply } => {
-                            drop(reply.send(is_free(slices.stream)))
+                            let _ = reply.send(is_free(slices.stream));
                         }
                         RemoteWalMessage::IsStreamSuperseded { reply, .. } => drop(reply.send(true)),
                         RemoteWalMessage::LogStates { reply } => drop(reply.send(CheckpointLogStates::new())),

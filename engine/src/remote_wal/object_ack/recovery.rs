@@ -185,6 +185,15 @@ impl EpochOpener<'_> {
         self.open_at(start).await
     }
 
+    /// Waits until the log is written up to `end`. Fails if the leadership ends first.
+    async fn wait_for_written_offset(&self, end: Offset) -> Result<(), WalRecoveryError> {
+        while self.partition.log().written_offset() < end {
+            self.check_still_opening()?;
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// Returns the base offset of the first batch that the WAL must hold.
     ///
     /// The log start offset may lie inside that batch. Records in tiered storage need not be in the WAL as well.
@@ -361,10 +370,7 @@ impl EpochOpener<'_> {
             self.truncate_to(end).await?;
         }
         // Consumers may already have read up to `end`, and only written records are served.
-        while log.written_offset() < end {
-            self.check_still_opening()?;
-            sleep(POLL_INTERVAL).await;
-        }
+        self.wait_for_written_offset(end).await?;
         log.advance_log_start_offset(log_start.min(log.written_offset()));
         match self.record.recovery {
             LeaderRecovery::Recovered => Ok(start),

@@ -16,6 +16,7 @@ const MODULES: &[&str] = &[
     "replica_manager",
     "cluster",
     "partition",
+    "metrics",
     "placement",
 ];
 
