@@ -98,8 +98,9 @@ impl Registration {
         self.epoch().filter(|epoch| self.renewal_epoch == Some(*epoch))
     }
 
+    /// Requests the renewal of `epoch`. A late request for an earlier epoch does not cancel one for a later epoch.
     pub(super) fn request_renewal(&mut self, epoch: BrokerEpoch) {
-        self.renewal_epoch = Some(epoch);
+        self.renewal_epoch = self.renewal_epoch.max(Some(epoch));
     }
 
     pub(super) fn on_log_lost(&mut self) {
@@ -162,6 +163,16 @@ mod tests {
             assert_eq!(registration.is_retiring(), is_retiring);
             assert_eq!(registration.epoch_to_renew().is_some(), is_retiring);
         }
+    }
+
+    #[test]
+    fn stale_renewal_request_does_not_cancel_the_current_one() {
+        let [stale, current] = [5, 9].map(BrokerEpoch::new);
+        let mut registration = Registration::new(Uuid::ZERO);
+        registration.on_registered(current);
+        registration.request_renewal(current);
+        registration.request_renewal(stale);
+        assert_eq!(registration.epoch_to_renew(), Some(current));
     }
 
     #[test]
