@@ -34,7 +34,7 @@ pub(crate) enum CostCommand {
 #[derive(Args)]
 pub(crate) struct ModelArgs {
     /// Reproduce the table in KIP-1176, with its workload and its prices
-    #[arg(long, conflicts_with_all = ["record_mib_per_second", "put_interval_ms", "followers", "shrinks_by", "disk_hours",
+    #[arg(long, conflicts_with_all = ["record_mib_per_second", "put_interval_ms", "followers", "compression_ratio", "disk_hours",
         "bucket_hours", "instance_hour", "disk_gib_month", "store", "config", "overrides"])]
     kip: bool,
     /// Produce throughput of the partitions that the broker leads
@@ -48,7 +48,7 @@ pub(crate) struct ModelArgs {
     followers: u32,
     /// Compression ratio of WAL objects, relative to the produced batches
     #[arg(long, default_value = "1", value_name = "TIMES", value_parser = positive)]
-    shrinks_by: f64,
+    compression_ratio: f64,
     /// Retention on the local disk
     #[arg(long, default_value = "24", value_name = "HOURS", value_parser = positive)]
     disk_hours: f64,
@@ -96,7 +96,7 @@ impl ModelArgs {
             records_gib_hour: self.record_mib_per_second * 3600.0 / 1024.0,
             followers: self.followers,
             puts_second: 1000.0 / self.put_interval_ms,
-            compression_ratio: self.shrinks_by,
+            compression_ratio: self.compression_ratio,
             disk_hours_classic: self.disk_hours,
             disk_hours: self.disk_hours,
             bucket_hours: self.bucket_hours,

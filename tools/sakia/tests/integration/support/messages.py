@@ -4,7 +4,7 @@
 DEV_READY_LINE = "ready"
 DEV_PID_PATTERN = r"(?m)^(?:broker|controller) (\d) .* pid (\d+)"
 DEV_RESTART_PID_PATTERN = r"pid (\d+)\D"
-DEV_BROKER_ALREADY_RUNNING = "broker 1 runs"
+DEV_BROKER_ALREADY_RUNNING = "broker 1 is still running"
 
 # Startup errors
 LOG_DIR_IN_USE = "in use"
@@ -17,16 +17,16 @@ BAD_CONNECTION_CLOSED = "closed a connection"
 # Broker log: object store
 OBJECT_STORE_LINE = "bucket"
 ADVICE_NO_SUCH_BUCKET = "create the bucket"
-ADVICE_ACCESS_DENIED = "give the keys the right"
+ADVICE_ACCESS_DENIED = "grant these credentials permission"
 ADVICE_CONDITIONAL_WRITES = "conditional writes"
-ADVICE_CLOCK_SKEW = "set the clock"
-STORE_IGNORES_IF_NONE_MATCH = "replaces an object"
+ADVICE_CLOCK_SKEW = "Synchronize the local clock"
+STORE_IGNORES_IF_NONE_MATCH = "overwrites existing objects"
 STORE_REJECTS_DELETES = "does not delete"
-WAL_GC_FAILED = "could not be deleted"
+WAL_GC_FAILED = "failed to delete old WAL objects"
 
 # Broker log: tiered storage
-FUTURE_TIMESTAMP_RETAINED = "slow store until then"
-INVALID_METADATA_EVENTS = "are no events"
+FUTURE_TIMESTAMP_RETAINED = "timestamp in the future"
+INVALID_METADATA_EVENTS = "records that are malformed"
 INVALID_METADATA_EVENTS_COUNT_PATTERN = r"records=(\d+)"
 
 # Admin API errors
@@ -34,14 +34,14 @@ OBJECT_ACK_UNSUPPORTED_BY_BROKER_1 = "broker 1 does not"
 DISABLE_TIERING_NEEDS_DELETE = "remote.log.delete.on.disable=true"
 
 # `sakia tier verify` and `sakia tier repair`
-VERIFY_CORRUPT = "is damaged"
-VERIFY_ORPHAN_OF_DELETED_TOPIC = "topic that is gone"
-REPAIR_WRONG_URL = "is this remote.log.storage.url"
-REPAIR_UPLOADED_AGAIN = "copied again"
+VERIFY_CORRUPT = "is corrupt"
+VERIFY_ORPHAN_OF_DELETED_TOPIC = "remains from a deleted topic"
+REPAIR_WRONG_URL = "check that the URL equals remote.log.storage.url"
+REPAIR_UPLOADED_AGAIN = "uploaded again"
 REPAIR_ONE_SEGMENT_UNREADABLE = "1 segments cannot be read"
 
 # `sakia-bench consume --direct --verify`
-BENCH_SOURCES_MATCH = "both give the same"
+BENCH_SOURCES_MATCH = "records from the bucket and the brokers match"
 BENCH_BUCKET_RECORDS_PATTERN = r"^bucket +(\d+) records"
 BENCH_RECORDS_FROM_BROKERS_PATTERN = r"(\d+) records were in no object"
-BENCH_WRONG_URL = "compare the URL"
+BENCH_WRONG_URL = "check that the URL matches"
