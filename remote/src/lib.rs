@@ -1,7 +1,7 @@
 //! The formats of everything that Sakia keeps in an object store, and the logic that plans reads, writes and deletions.
 //!
-//! [`wal`] covers the objects through which followers replicate, [`tiered`] the segments in tiered storage, and [`cost`]
-//! converts request counts to dollars. [`key`] names objects, and [`url`] parses the location of a bucket.
+//! [`wal`] covers the objects through which followers replicate, [`tiered`] the segments in tiered storage, and
+//! [`cost`] converts request counts to dollars. [`key`] names objects, and [`url`] parses the location of a bucket.
 //!
 //! This crate performs no I/O and uses no clock or randomness. The clients are in `sakia-store`.
 

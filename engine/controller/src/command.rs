@@ -5,8 +5,8 @@
 //! command.
 //!
 //! ```text
-//! magic u8 = 1 · command id u16 · version u16 · proposer's controller epoch i32 · its wall clock i64 (ms)
-//! body · crc32c u32 over all before it
+//! magic u8 = 1 · command id u16 · version u16 · proposer's controller epoch i32 · wall clock time i64 (ms)
+//! body · crc32c u32 over all preceding bytes
 //! ```
 
 use std::collections::BTreeMap;

@@ -293,7 +293,7 @@ impl Controller {
         })?;
         let CommitStats { count, total_latency: took } = self.0.commits.get();
         self.0.commits.set(CommitStats { count: count + 1, total_latency: took + (now() - started) });
-        let decision = response.data.result.expect("a command has an outcome")?;
+        let decision = response.data.result.expect("applied command should have a result")?;
         let index = MetadataIndex::new(i64::try_from(response.log_id.index).expect("log indexes stay below 2^63"));
         Ok(Committed { index, events: decision.events, rejected: decision.rejected })
     }

@@ -85,7 +85,7 @@ pub enum CommandError {
         reason: &'static str,
     },
     /// The replication factor exceeds the number of brokers, or no broker is active.
-    #[error("invalid replication factor: {known} brokers")]
+    #[error("invalid replication factor: {known} broker(s) are available")]
     InvalidReplicationFactor {
         /// The number of registered brokers, or 0 if none is active.
         known: usize,

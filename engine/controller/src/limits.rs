@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-/// Longest wait that the controller grants a broker.
+/// The maximum time that a broker's metadata stream request may wait for new events.
 pub const STREAM_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The maximum number of registered brokers.

@@ -91,7 +91,7 @@ fn replicas(order: &[BrokerRack], start: usize, number: usize, replication: usiz
     while chosen.len() < replication {
         let used = |rack: &String| chosen.iter().filter(|(_, other)| other == rack).count();
         let best = (0..candidates.len()).min_by_key(|&at| candidates.get(at).map(|(_, rack)| used(rack)));
-        chosen.push(candidates.remove(best.expect("replication is at most the number of brokers")));
+        chosen.push(candidates.remove(best.expect("replication factor should not exceed the number of brokers")));
     }
     chosen.into_iter().map(|(id, _)| *id).collect()
 }

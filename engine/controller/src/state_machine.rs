@@ -57,7 +57,7 @@ impl ElectionStats {
     fn add(&mut self, image: &Image, events: &[Event], total_latency: Duration) {
         let count = events.iter().filter(|event| is_election(image, event)).count();
         let unclean = events.iter().filter(|event| log_if_unclean(image, event)).count();
-        let number = |count: usize| u32::try_from(count).expect("bounded by the partitions of the cluster");
+        let number = |count: usize| u32::try_from(count).expect("partition count should fit in u32");
         self.count += u64::from(number(count));
         self.unclean += u64::from(number(unclean));
         self.total_latency += total_latency * number(count);

@@ -120,7 +120,7 @@ impl Coordinator {
             return Effects::respond(ticket, self.list(states));
         }
         let GroupRequest { client_id, client_host, member_uuid, body } = request;
-        let group_id = body.group_id().expect("every request but List names a group").to_owned();
+        let group_id = body.group_id().expect("every request except ListGroups should have a group ID").to_owned();
         match body {
             GroupRequestBody::Join { version, request } => {
                 self.join(JoinAttempt { ticket, version, client_id, client_host, request }, member_uuid, clock)
@@ -180,7 +180,7 @@ impl Coordinator {
 
     /// Handles a request that only members of an existing group may send.
     fn handle_member_request(&mut self, ticket: Ticket, body: GroupRequestBody, clock: Clock) -> Effects {
-        let group_id = body.group_id().expect("every request but List names a group").to_owned();
+        let group_id = body.group_id().expect("every request except ListGroups should have a group ID").to_owned();
         if !self.groups.contains_key(&group_id) {
             return Effects::respond(ticket, unknown_group(&body));
         }

@@ -36,7 +36,7 @@ impl Coordinators {
     pub fn on_elected(&mut self, partition: PartitionIndex) -> &mut Coordinator {
         let before = self.by_partition.insert(partition, Coordinator::new(self.config.clone()));
         assert!(before.is_none(), "partition {partition} of __consumer_offsets already has a coordinator");
-        self.by_partition.get_mut(&partition).expect("it was just inserted")
+        self.by_partition.get_mut(&partition).expect("coordinator was just inserted")
     }
 
     /// Returns the partition's coordinator, if this shard leads the partition.

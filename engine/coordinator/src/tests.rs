@@ -235,7 +235,7 @@ impl Harness {
         let mut coordinator = Coordinator::new(config);
         for record in &self.log {
             let (key, value) = (record.key().expect("short"), record.value().expect("short"));
-            coordinator.replay(&key, value.as_ref()).expect("it was just written");
+            coordinator.replay(&key, value.as_ref()).expect("record should be replayable");
         }
         coordinator.finish_loading(self.clock());
         self.coordinator = coordinator;

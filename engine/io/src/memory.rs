@@ -12,7 +12,10 @@
 //! - Memory returns to its arena, on any thread, once the writer, all leases and all in-flight operations have released
 //!   it.
 //! - The kernel writes only into a [`ReadBuffer`], which is not shared until the operation completes.
-#![expect(unsafe_code, reason = "chunks are read by the device and other threads while their tail grows")]
+#![expect(
+    unsafe_code,
+    reason = "the kernel and other threads read the filled part of a chunk while its owner appends to it"
+)]
 
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,9 +1,9 @@
 //! The in-memory tail of a log. Each batch is copied once into a chunk, which the disk writer, the combiner, followers
 //! and consumers then share.
 //! ```text
-//! segment bytes   ... 8192        12288        16384
-//! chunk           |c c c|own own own|own ...    |
-//!                  carried: the previous chunk's last partial block, copied so that the block can be rewritten
+//! segment position  8192                 12288      16384
+//! chunk             | carried | own data | own data | ...
+//! carried: the previous chunk's last partial block, copied so that the block can be rewritten
 //! ```
 //! Chunks start at block boundaries of the segment. When a batch does not fit, a new chunk starts at the last partial
 //! block, which costs an extra copy of up to one block. An idle log keeps only that partial block.

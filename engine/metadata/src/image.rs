@@ -5,7 +5,7 @@
 //! encodings.
 //!
 //! ```text
-//! magic "SKIM" · format version u16 = 1 · body (fields in the order of `Image`) · crc32c u32 over all before it
+//! magic "SKIM" · format version u16 = 1 · body (fields in the order of `Image`) · crc32c u32 over all preceding bytes
 //! ```
 //! This module performs no I/O.
 
@@ -347,7 +347,7 @@ impl Image {
             Event::PartitionChanged(event) => {
                 let topic = self.topic_mut(&event.key.topic_id);
                 let slot = topic.partitions.get_mut(event.key.partition.index());
-                slot.expect("only existing partitions change").clone_from(&event.partition);
+                slot.expect("changed partition should exist").clone_from(&event.partition);
             }
             Event::LeaderTransferRequested(_) => {}
             Event::ConfigsSet(event) => self.set_configs(event),
@@ -395,7 +395,7 @@ impl Image {
     }
 
     fn topic_mut(&mut self, id: &TopicId) -> &mut TopicImage {
-        Arc::make_mut(self.topics.get_mut(id).expect("events name existing topics"))
+        Arc::make_mut(self.topics.get_mut(id).expect("event should refer to an existing topic"))
     }
 
     fn set_configs(&mut self, event: &ConfigsSet) {
@@ -484,8 +484,8 @@ impl PartitionImage {
         self.current_wal_epoch().filter(|wal_epoch| self.wal_ack == WalAck::Object && wal_epoch.end.is_none())
     }
 
-    /// Whether the partition cannot serve clients: it has no leader, or it has `remote.wal.ack=object` and its leader has
-    /// not finished recovering the log from the remote WAL.
+    /// Whether the partition cannot serve clients: it has no leader, or it has `remote.wal.ack=object` and its leader
+    /// has not finished recovering the log from the remote WAL.
     #[must_use]
     pub fn is_offline(&self) -> bool {
         self.leader.is_none() || (self.wal_ack == WalAck::Object && self.current_wal_epoch().is_none())

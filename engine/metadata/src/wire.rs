@@ -96,7 +96,7 @@ pub fn take_exact<T: Wire>(bytes: &[u8]) -> Result<T, WireError> {
 }
 
 pub fn put_count(count: usize, out: &mut Vec<u8>) {
-    u32::try_from(count).expect("counts are bounded in limits.rs").put(out);
+    u32::try_from(count).expect("count should be within the metadata limits").put(out);
 }
 
 macro_rules! wire_numbers {

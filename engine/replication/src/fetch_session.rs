@@ -1,4 +1,5 @@
-//! The leader's side of an incremental replica fetch session. The wire format is defined in the `wal_tag` module.
+//! The leader's side of an incremental replica fetch session. The wire format is defined in
+//! `sakia_remote::wal::fetch_tags`.
 //!
 //! This module performs no I/O. A fetch that lists partitions starts a session ([`ReplicaFetchSession::begin`]), and
 //! later fetches carry only changes ([`ReplicaFetchSession::apply_changes`]). Every fetch reads all partitions in the

@@ -109,7 +109,7 @@ fn object(sequence: u64) -> ObjectReference {
 
 /// Returns the first slice of an object, starting at byte 200 with 10 bytes per record.
 fn slice(sequence: u64, base: i64, next: i64) -> IndexedSlice {
-    let len = u32::try_from(next - base).expect("a short slice") * 10;
+    let len = u32::try_from(next - base).expect("slice length should fit in u32") * 10;
     IndexedSlice {
         object: object(sequence),
         start: 200,

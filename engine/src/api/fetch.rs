@@ -236,7 +236,8 @@ async fn acquire_response_memory(context: &ApiContext, requested_bytes: usize, d
 /// Reads every partition once.
 ///
 /// Only the first partition with records may exceed the limits by one batch (KIP-74), so only the shard of the first
-/// partition is allowed to. If that yields no records at all, the first partition whose batch did not fit is read again.
+/// partition is allowed to. If that yields no records at all, the first partition whose batch did not fit is read
+/// again.
 async fn read_for_consumer(
     context: &ApiContext,
     plan: &FetchPlan,

@@ -140,8 +140,8 @@ impl ControllerClient {
     /// for later requests. The request itself is not retried.
     ///
     /// # Errors
-    /// Any error of [`Peer::call`]. [`RpcError::Disconnected`] is also returned if another request causes a failover,
-    /// because the previous controller may never respond.
+    /// Any error of [`PeerClient::call`]. [`RpcError::Disconnected`] is also returned if another request causes a
+    /// failover, because the previous controller may never respond.
     pub(super) async fn call<R>(
         &self,
         channel: Channel,

@@ -29,7 +29,7 @@ use super::{Partition, Truncation};
 /// The state of a follower in one leader epoch.
 pub(super) struct Follower {
     pub(super) state: FollowerState,
-    /// Downloaded slices that enter the WAL index once the log contains them (R8). At most [`WAITING_SLICES_MAX`].
+    /// Downloaded slices that enter the WAL index once the log contains them (R8). At most [`BUFFERED_SLICES_MAX`].
     unindexed: Vec<IndexedSlice>,
     /// A slice that did not fit in the log's tail memory. The append is retried after the next write.
     stalled: Option<(FetchedSlice, Source)>,

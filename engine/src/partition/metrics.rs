@@ -112,7 +112,7 @@ const BROKER_TOPIC: [(&str, &str, &str); 19] = [
 
 /// The metrics of partitions and of the replica manager.
 pub struct ReplicaMetrics {
-    /// In the order of `BROKER_TOPIC`.
+    /// The per-topic counter families, in the order of `BROKER_TOPIC`.
     broker_topic: [Counters; 19],
     wal_bytes_in: Counters,
     /// References to WAL slices that were sent to followers.
@@ -168,7 +168,7 @@ impl ReplicaMetrics {
     pub fn for_topic(&self, topic: &str) -> TopicMetrics {
         let mut counters = self.broker_topic.iter().map(|family| family.with(&[topic]));
         let mut next = || counters.next().expect("BROKER_TOPIC has one entry per counter");
-        // In the order of `BROKER_TOPIC`.
+        // The fields must be initialized in the order of `BROKER_TOPIC`.
         TopicMetrics {
             bytes_in: next(),
             bytes_out: next(),

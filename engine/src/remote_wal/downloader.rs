@@ -3,9 +3,9 @@
 //! Replica fetchers request the objects that their leaders reference. One task per object downloads it and sends its
 //! slices directly to the shards that own the partitions.
 //!
-//! Every delivered slice has passed the checks in `sakia_remote::wal::get`; the shard decides whether the slice continues
-//! its log. If an object cannot be read, the partitions that need it are notified and fall back to direct replication
-//! (R12).
+//! Every delivered slice has passed the checks in `sakia_remote::wal::get`; the shard decides whether the slice
+//! continues its log. If an object cannot be read, the partitions that need it are notified and fall back to direct
+//! replication (R12).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

@@ -501,7 +501,7 @@ async fn fetch_log_bounds(
         by_shard.entry(fetch_state.shard).or_default().push(fetch_result(fetch_state, data));
     }
     if unknown > 0 {
-        warn!(leader = %fetcher.leader, partitions = unknown, "the leader did not return log start and end offsets");
+        warn!(leader = %fetcher.leader, partitions = unknown, "failed to get the leader's log start and end offsets for out-of-range partitions");
     }
     by_shard
 }

@@ -184,7 +184,12 @@ fn last_leader_restores_lost_records_from_remote_wal() {
         cluster.start_broker(leader);
         cluster.world.run_for(Duration::from_secs(4));
         let found = checks::read_replica_log(&cluster.brokers[leader], &tp).expect("replica should have a log").bytes;
-        assert!(!contents.is_empty() && contents == found, "seed {seed}: {} of {} bytes", found.len(), contents.len());
+        assert!(
+            !contents.is_empty() && contents == found,
+            "seed {seed}: log differs: found {} bytes, expected {}",
+            found.len(),
+            contents.len()
+        );
     }
 }
 
@@ -201,7 +206,12 @@ fn unclean_leader_recovers_previous_leaders_records_from_remote_wal() {
         assert!(log(&cluster).len() < contents.len() / 2, "seed {seed}: the follower should have missed most records");
         assert_eq!(elect_unclean(&cluster, &tp), ErrorCode::None);
         cluster.world.run_for(Duration::from_secs(4));
-        assert!(log(&cluster) == contents, "seed {seed}: {} of {} bytes", log(&cluster).len(), contents.len());
+        assert!(
+            log(&cluster) == contents,
+            "seed {seed}: log differs: found {} bytes, expected {}",
+            log(&cluster).len(),
+            contents.len()
+        );
     }
 }
 

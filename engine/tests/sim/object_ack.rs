@@ -375,7 +375,11 @@ fn ambiguous_puts_block_acks_and_store_each_record_once() {
     cluster.world.run_for(ms(500));
     let before = acknowledged();
     cluster.world.run_for(ms(5000));
-    assert!(before > 100 && acknowledged() == before, "{before} records, and then {}", acknowledged());
+    assert!(
+        before > 100 && acknowledged() == before,
+        "acknowledgements should stop above 100 records: {before} before, {} after",
+        acknowledged()
+    );
     checks::finish(&mut cluster, &history, &[]);
     assert!(acknowledged() > before, "acknowledgements should resume");
     let stored: Vec<Range<i64>> = missing_objects::objects(&cluster).into_iter().map(|(offsets, _)| offsets).collect();

@@ -416,6 +416,11 @@ fn stray_directory_is_restored_when_its_topic_reappears() {
     for number in [0, 1] {
         assert_eq!(list_log_dir(&cluster, number, "late"), ["late-0"]);
         let read = checks::read_replica_log(&cluster.brokers[number], &late).expect("replica should have a log").bytes;
-        assert!(read == written, "broker {number}: {} bytes of {}", read.len(), written.len());
+        assert!(
+            read == written,
+            "log of broker {number} differs: found {} bytes, expected {}",
+            read.len(),
+            written.len()
+        );
     }
 }

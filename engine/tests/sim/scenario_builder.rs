@@ -1,8 +1,8 @@
 //! Builds hand-written scenarios. The test chooses the topic, workload and faults, and the seed only varies details
 //! such as timing.
 //!
-//! Use this for situations that random scenarios reach too rarely. For example, `../mutations` targets the code path of a
-//! mutation, and `clocks` and `corruption` target one kind of fault.
+//! Use this for situations that random scenarios reach too rarely. For example, `targeted_scenarios` targets the code
+//! path of a mutation, and `clocks` and `corruption` target one kind of fault.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Scenarios that target situations in which a bug in the replication protocol would lose, duplicate or reorder
 //! records.
 //!
-//! The seed only varies details such as timing. All scenarios must pass here, and `../mutations` runs them with one mutation
-//! at a time.
+//! The seed only varies details such as timing. All scenarios must pass here, and the mutation tests run them with one
+//! mutation at a time.
 
 use std::time::Duration;
 

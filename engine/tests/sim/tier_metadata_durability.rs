@@ -91,7 +91,8 @@ fn partition_that_cannot_recover_its_log_counts_as_offline() {
     let mut fixture = start_with_object_acks(1, "2");
     fixture.cluster.world.run_for(20 * SECOND);
     assert_eq!(offline(&fixture), (0, 0));
-    // The oldest WAL objects have been deleted, and this destroys all metadata of the segments that replaced them.
+    // The oldest records now exist only in tiered storage. Losing both disks destroys the metadata that locates their
+    // segments.
     fixture.cluster.lose_disk(0);
     fixture.cluster.lose_disk(1);
     fixture.cluster.start_missing();

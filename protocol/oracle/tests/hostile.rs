@@ -153,7 +153,7 @@ fn produce_view_does_not_allocate_per_partition() {
     };
     // The allowance covers the partition list doubling in capacity as it grows.
     let (few, many) = (allocations(10), allocations(10_000));
-    assert!(many <= few + 12, "{few} for ten partitions, {many} for ten thousand");
+    assert!(many <= few + 12, "{few} allocations for 10 partitions, but {many} for 10,000");
 }
 
 #[test]

@@ -186,7 +186,7 @@ impl Writer {
         match self.form {
             Form::Compact => self.length(len)?,
             Form::Plain => {
-                let len = len.map_or(-1, |len| i16::try_from(len).expect("checked against 32767 above"));
+                let len = len.map_or(-1, |len| i16::try_from(len).expect("string length was checked to fit in i16"));
                 self.i16(len);
             }
         }

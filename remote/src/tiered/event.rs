@@ -348,7 +348,7 @@ pub(crate) mod tests {
         let subject = EventPartition { key, topic: "cold".to_owned() };
         for (number, state) in (0..).zip(PartitionDeleteState::ALL) {
             let event = RemoteLogEvent::PartitionDeleted { state, broker: BrokerId::new(7) };
-            let mut value = encode(&subject, &event, 5).expect("a short name").to_vec();
+            let mut value = encode(&subject, &event, 5).expect("event should encode").to_vec();
             assert_eq!(decode(&value.clone().into()), Some((subject.clone(), event)));
             let at = value.len() - 2;
             assert_eq!(value[at], number);

@@ -19,6 +19,6 @@ pub const TIER_METADATA_TOPIC: &str = "__remote_log_metadata";
 
 /// The number of replicas that must hold an event of [`TIER_METADATA_TOPIC`] before it is committed.
 ///
-/// Brokers delete WAL objects and local segments once a committed event says that the records are in tiered storage. The
-/// event is then the only way to find those records, so it must survive the loss of a disk.
+/// Brokers delete WAL objects and local segments once a committed event says that the records are in tiered storage.
+/// The event is then the only way to find those records, so it must survive the loss of a disk.
 pub const TIER_METADATA_MIN_INSYNC_REPLICAS: usize = 2;

@@ -80,7 +80,7 @@ impl GcPlanner {
         if now_ms.saturating_sub(mark.newest_ms) <= self.retention_ms {
             return None;
         }
-        let bound = u64::try_from(DELETE_KEYS_MAX).expect("a small constant");
+        let bound = u64::try_from(DELETE_KEYS_MAX).expect("limit should fit in u64");
         let through = mark.sequences.end.min(mark.sequences.start + bound);
         let keys = (mark.sequences.start..through).map(|sequence| self.space.wal_object(self.stream, sequence));
         Some(Deletion { keys: keys.collect(), stream: self.stream, through })
@@ -267,7 +267,7 @@ mod tests {
         let mut planner = planner();
         planner.record_upload(1, 0);
         planner.record_upload(2, HOUR_MS);
-        planner.mark_deleted(&planner.next_expired(HOUR_MS + 1).expect("the first is due"));
+        planner.mark_deleted(&planner.next_expired(HOUR_MS + 1).expect("first object should be expired"));
         let late = listed(stream(1, 10), 0);
         let marked = ListedObject { key: planner.space.wal_object(stream(1, 10), 2), ..late };
         let orphans =
@@ -281,7 +281,10 @@ mod tests {
         let space = KeySpace::new("p", "i");
         let after = |last: StreamId| {
             let page = Listing { objects: vec![listed(last, 0)], more: More::Yes };
-            planner().plan_orphan_deletion(&page, &brokers(&[1, 2]), 0).next_after.expect("there is more")
+            planner()
+                .plan_orphan_deletion(&page, &brokers(&[1, 2]), 0)
+                .next_after
+                .expect("listing should have another page")
         };
         assert_eq!(after(stream(1, 9)), space.wal_object(stream(1, 9), 1), "an earlier epoch is not skipped");
         assert_eq!(after(stream(3, 9)), space.wal_object(stream(3, 9), 1), "an inactive broker is not skipped");
@@ -298,7 +301,7 @@ mod tests {
     fn elects_one_collector_that_is_stable_when_other_brokers_leave() {
         let space = KeySpace::new("p", "i");
         let all = brokers(&[1, 2, 3, 4, 5]);
-        let chosen = elect_collector(&space, &all).expect("one of five");
+        let chosen = elect_collector(&space, &all).expect("a collector should be elected");
         for gone in all.iter().filter(|broker| **broker != chosen) {
             let rest = all.iter().copied().filter(|broker| broker != gone).collect();
             assert_eq!(elect_collector(&space, &rest), Some(chosen));

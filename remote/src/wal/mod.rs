@@ -5,9 +5,9 @@
 //! object travels in the tagged fields of a replica fetch ([`fetch_tags`]), and the follower validates the downloaded
 //! bytes with [`get`].
 //!
-//! [`scan`] and [`epoch_scan`] find the records that a new leader is missing. [`seal`] and [`stream_checkpoint`] are the
-//! control objects of a sequenced WAL stream. [`gc`] plans deletions, and [`assembler`] rebuilds logs for clients that
-//! read the bucket directly.
+//! [`scan`] and [`epoch_scan`] find the records that a new leader is missing. [`seal`] and [`stream_checkpoint`] are
+//! the control objects of a sequenced WAL stream. [`gc`] plans deletions, and [`assembler`] rebuilds logs for clients
+//! that read the bucket directly.
 
 pub mod assembler;
 pub(crate) mod batches;

@@ -158,7 +158,7 @@ async fn probe_range_get(
     key: &ObjectKey,
     body: &Bytes,
 ) -> Result<Option<MissingCapability>, ProbeError> {
-    let to_index = |at: u64| usize::try_from(at).expect("a small constant");
+    let to_index = |at: u64| usize::try_from(at).expect("probe position should fit in usize");
     match store.get(key, PROBE_RANGE).await {
         Ok(part) if part == body[to_index(PROBE_RANGE.start)..to_index(PROBE_RANGE.end)] => Ok(None),
         Ok(part) => Ok(Some(MissingCapability::RangeGet {

@@ -180,7 +180,7 @@ impl SimulatedBucket {
 
 /// Returns the time of the bucket's clock, which is not affected by clock faults injected into machines.
 fn clock_ms() -> i64 {
-    WALL_CLOCK_START_MS + i64::try_from(now().as_duration().as_millis()).expect("simulated times are short")
+    WALL_CLOCK_START_MS + i64::try_from(now().as_duration().as_millis()).expect("simulated time should not overflow")
 }
 
 /// One client of a [`SimulatedBucket`].

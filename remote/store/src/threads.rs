@@ -145,7 +145,7 @@ async fn run<C: Client>(client: C, queue: flume::Receiver<(StoreMetrics, Request
             drop(permit);
         });
     }
-    let all = u32::try_from(STORE_IN_FLIGHT_MAX).expect("a small constant");
+    let all = u32::try_from(STORE_IN_FLIGHT_MAX).expect("limit should fit in u32");
     drop(permits.acquire_many(all).await);
 }
 

@@ -297,7 +297,7 @@ mod tests {
         let second = Disk::open(&dir.0, &["test".to_owned()]);
         assert_eq!(second.err().map(|error| error.kind()), Some(io::ErrorKind::WouldBlock));
         assert_eq!(
-            fs::read_dir(dir.0.join("tmp")).expect("it is there").count(),
+            fs::read_dir(dir.0.join("tmp")).expect("tmp directory should exist").count(),
             1,
             "the upload in progress must survive"
         );
@@ -379,9 +379,9 @@ mod tests {
             put(&disk, key, b"x", PutMode::CreateOnly).expect("written");
             fs::remove_file(dir.0.join("buckets/test/a").join(format!("={}", &key[2..]))).expect("there");
         }
-        assert!(disk.open_object("test", "a/1").expect("no failure of the disk").is_none());
+        assert!(disk.open_object("test", "a/1").expect("lookup should succeed").is_none());
         assert!(disk.entry("test", "a/1").is_none());
-        disk.delete("test", "a/2").expect("nothing to do");
+        disk.delete("test", "a/2").expect("deleting a missing object should succeed");
         assert!(disk.entry("test", "a/2").is_none());
     }
 
@@ -409,7 +409,7 @@ mod tests {
         put(&disk, "a/b/c", b"bytes", PutMode::CreateOnly).expect("written");
         let (mut file, _) = disk.open_object("test", "a/b/c").expect("readable").expect("there");
         disk.delete("test", "a/b/c").expect("deleted");
-        disk.delete("test", "a/b/c").expect("nothing to do");
+        disk.delete("test", "a/b/c").expect("deleting a missing object should succeed");
         assert_eq!(fs::read_dir(dir.0.join("buckets/test")).expect("there").count(), 0);
         let mut bytes = String::new();
         io::Read::read_to_string(&mut file, &mut bytes).expect("readable");

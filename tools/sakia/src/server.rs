@@ -189,7 +189,9 @@ fn wait(events: &Receiver<ServerEvent>, stop: impl Fn()) -> Result<(), CliError>
             }
             Err(_) => {
                 let seconds = SHUTDOWN_TIMEOUT.as_secs();
-                return Err(CliError::failed(format!("did not stop within {seconds} s; the next start recovers")));
+                return Err(CliError::failed(format!(
+                    "did not stop within {seconds} s; logs will be recovered on the next start"
+                )));
             }
         }
     }

@@ -16,12 +16,14 @@ pub(super) fn alter(image: &Image, command: &AlterPartition) -> Result<Decision,
     let AlterPartition { broker, broker_epoch, ref changes } = *command;
     image.broker_at(broker, broker_epoch).ok_or(CommandError::StaleBrokerEpoch { broker })?;
     let keys = changes.iter().map(|change| change.key);
-    Ok(decide_each(keys, |index| alter_one(image, command, changes.get(index).expect("one change per key"))))
+    Ok(decide_each(keys, |index| {
+        alter_one(image, command, changes.get(index).expect("index should be within the ISR changes"))
+    }))
 }
 
 pub(super) fn elect(image: &Image, command: &ElectLeaders) -> Decision {
     decide_each(command.partitions.iter().copied(), |index| {
-        let key = command.partitions.get(index).expect("one election per key");
+        let key = command.partitions.get(index).expect("index should be within the elections");
         elect_one(image, key, command.election)
     })
 }
@@ -30,7 +32,9 @@ pub(super) fn transfer_leadership(image: &Image, command: &TransferLeadership) -
     let TransferLeadership { broker, broker_epoch, ref partitions } = *command;
     image.broker_at(broker, broker_epoch).ok_or(CommandError::StaleBrokerEpoch { broker })?;
     let keys = partitions.iter().map(|transfer| transfer.key);
-    Ok(decide_each(keys, |index| transfer_one(image, broker, partitions.get(index).expect("one partition per key"))))
+    Ok(decide_each(keys, |index| {
+        transfer_one(image, broker, partitions.get(index).expect("index should be within the transfers"))
+    }))
 }
 
 /// Evaluates each item of a batch independently.

@@ -242,7 +242,7 @@ fn the_same_process_may_register_again_and_keeps_its_epoch() {
     let decision = cluster.apply(registration(1, 1)).unwrap();
     assert_eq!(decision.events.len(), 1);
     assert_eq!(cluster.epoch(1), epoch);
-    assert!(cluster.image.brokers[&id(1)].is_active(), "it stays unfenced");
+    assert!(cluster.image.brokers[&id(1)].is_active(), "broker should stay unfenced");
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn fencing_moves_every_leadership_in_replica_order_in_one_entry() {
     let mut cluster = Cluster::with_brokers(3);
     cluster.create(&[&[1, 3, 2], &[2, 1, 3], &[1, 2, 3]]);
     let decision = cluster.fence(1);
-    assert_eq!(decision.events.len(), 4, "the fence and three partitions");
+    assert_eq!(decision.events.len(), 4, "expected one fencing event and three partition changes");
     let leaders: Vec<_> = cluster.image.partitions().map(|(_, partition)| partition.leader).collect();
     assert_eq!(leaders, [Some(id(3)), Some(id(2)), Some(id(2))]);
     let epochs: Vec<_> = cluster.image.partitions().map(|(_, partition)| partition.leader_epoch.get()).collect();
@@ -402,7 +402,7 @@ fn elr_member_is_elected_after_unclean_restart_of_leader() {
     cluster.fence(2);
     cluster.unfence(2);
     cluster.restart(1, |_| {});
-    assert_eq!((cluster.isr(), cluster.leader()), (vec![2], Some(2)), "from the ELR");
+    assert_eq!((cluster.isr(), cluster.leader()), (vec![2], Some(2)), "leader should be elected from the ELR");
     assert_eq!(cluster.partition().recovery, LeaderRecovery::Recovered);
     assert_eq!(cluster.partition().elr, []);
 }
@@ -755,7 +755,11 @@ fn create_partitions_requires_current_partition_count() {
     cluster.apply(add(1, &[2, 1])).unwrap();
     assert_eq!(cluster.image.partition(&key(1)).unwrap().leader, Some(id(2)));
     assert_eq!(cluster.apply(add(1, &[2, 1])), Err(CommandError::InvalidPartitions));
-    assert_eq!(cluster.apply(add(2, &[2])).unwrap_err().code(), 39, "another replication factor");
+    assert_eq!(
+        cluster.apply(add(2, &[2])).unwrap_err().code(),
+        39,
+        "a different replication factor should be rejected"
+    );
 }
 
 #[test]

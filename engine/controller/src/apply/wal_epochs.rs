@@ -37,7 +37,9 @@ pub(super) fn switch(image: &Image, command: &SwitchAckMode) -> Result<Decision,
     let SwitchAckMode { broker, broker_epoch, ref switches } = *command;
     image.broker_at(broker, broker_epoch).ok_or(CommandError::StaleBrokerEpoch { broker })?;
     let keys = switches.iter().map(|switch| switch.key);
-    Ok(decide_each(keys, |index| switch_one(image, broker, switches.get(index).expect("one switch per key"))))
+    Ok(decide_each(keys, |index| {
+        switch_one(image, broker, switches.get(index).expect("index should be within the ack mode switches"))
+    }))
 }
 
 pub(super) fn reassign_offline(image: &Image, command: &ReassignOfflinePartitions) -> Decision {

@@ -214,7 +214,7 @@ fn broker_is_fenced_only_after_its_session_expires() {
             send_heartbeat(&controller, 2, two, TargetState::Active).await.unwrap();
             sleep(Duration::from_millis(500)).await;
         }
-        assert_eq!(state(1), BrokerState::Active, "2.5 s of 3 s");
+        assert_eq!(state(1), BrokerState::Active, "the 3 s session should still be valid after 2.5 s");
         for _ in 0..3 {
             send_heartbeat(&controller, 2, two, TargetState::Active).await.unwrap();
             sleep(Duration::from_millis(500)).await;

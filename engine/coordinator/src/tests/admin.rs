@@ -85,7 +85,7 @@ fn describe_shows_assignments_only_in_stable_group() {
     let described = describe(&mut harness, 5);
     assert_eq!((described.group_state.as_str(), described.protocol_type.as_str()), ("Stable", "consumer"));
     assert_eq!(described.protocol_data, "range");
-    let member = described.members.iter().find(|member| member.member_id == leader).expect("it is a member");
+    let member = described.members.iter().find(|member| member.member_id == leader).expect("leader should be a member");
     assert_eq!((&member.member_assignment[..], member.client_host.as_str()), (&b"one"[..], "/10.0.0.1"));
     assert_eq!(member.member_metadata, subscription(&["t"]));
     harness.join_new();

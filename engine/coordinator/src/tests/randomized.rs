@@ -148,7 +148,7 @@ impl RandomWorkload {
         assert!(group.generation() >= self.generation, "the generation decreased");
         self.generation = group.generation();
         for (instance, member_id) in &group.static_members {
-            let member = group.members.get(member_id).expect("a static member is a member");
+            let member = group.members.get(member_id).expect("static member should be in the group");
             assert_eq!(member.instance_id.as_ref(), Some(instance));
         }
         match group.state() {
@@ -195,7 +195,10 @@ impl RandomWorkload {
         let again = replayed.coordinator.group(GROUP);
         if let Some(kept) = kept.as_ref().filter(|kept| !kept.offsets.is_empty()) {
             let offsets: Vec<_> = kept.offsets.iter().collect();
-            assert_eq!(offsets, again.expect("it has offsets").offsets.iter().collect::<Vec<_>>());
+            assert_eq!(
+                offsets,
+                again.expect("group with offsets should be restored").offsets.iter().collect::<Vec<_>>()
+            );
         }
         self.harness.log = replayed.log;
     }

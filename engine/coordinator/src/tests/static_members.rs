@@ -29,7 +29,7 @@ fn restarted_static_member_rejoins_without_rebalance() {
     assert_eq!((error(&back), back.generation_id, &back.leader), (ErrorCode::None, 2, &first));
     assert_ne!(back.member_id, second);
     assert!(back.member_id.starts_with("i2-"));
-    assert_eq!(harness.heartbeat(&first, Some("i1"), 2), ErrorCode::None, "the other sees no rebalance");
+    assert_eq!(harness.heartbeat(&first, Some("i1"), 2), ErrorCode::None, "the other member should see no rebalance");
     let sync = harness.sync(&back.member_id, 2, &[]);
     assert_eq!(harness.expect_sync(sync).assignment, "two");
     assert_eq!(harness.heartbeat(&second, Some("i2"), 2), ErrorCode::FencedInstanceId);

@@ -418,7 +418,8 @@ fn outcome_word(outcome: &Outcome) -> u64 {
     }
 }
 
-/// The bytes of a write: those caught when it was pushed, or those there now.
+/// Returns the bytes that a write stores: the snapshot taken at submission if there is one, and otherwise the current
+/// contents of the buffer.
 pub(crate) fn bytes_to_write(written: Option<WriteSnapshot>, blocks: &BlockLease) -> Vec<u8> {
     written.map_or_else(|| blocks.copy_now(), |written| written.0)
 }

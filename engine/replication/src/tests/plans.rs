@@ -280,7 +280,10 @@ fn shards_share_the_object_limit_of_a_response() {
     }
     let mut budget = ResponseBudget::new(1 << 20).shared(15);
     let plan = case.handle_fetch_within(fetch(OTHER, (1, 1), 0), 1, &mut budget);
-    assert!(matches!(plan, FetchPlan::References(slices) if slices.len() == 64), "a sixteenth of 1024");
+    assert!(
+        matches!(plan, FetchPlan::References(slices) if slices.len() == 64),
+        "each of 15 shards should get 1/16 of the 1024 references"
+    );
 }
 
 #[test]

@@ -9,9 +9,9 @@ use std::cell::Cell;
 /// Identifies one of a broker's two WAL streams.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::remote_wal) enum StreamKind {
-    /// The stream of topics with `remote.wal.ack=replica`.
+    /// Carries the records of topics with `remote.wal.ack=replica`.
     Plain,
-    /// The stream of topics with `remote.wal.ack=object`.
+    /// Carries the records of topics with `remote.wal.ack=object`.
     Sequenced,
 }
 

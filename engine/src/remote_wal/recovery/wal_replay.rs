@@ -234,7 +234,7 @@ impl WalRecovery {
         };
         let mut below = pending.iter().filter_map(newest_of).max().map_or(0, |newest| newest + 1);
         while below > 0 && !pending.is_empty() {
-            let from = below.saturating_sub(u64::try_from(LIST_KEYS_MAX).expect("a small constant"));
+            let from = below.saturating_sub(u64::try_from(LIST_KEYS_MAX).expect("limit should fit in u64"));
             let page = stream.list(from..below).await?;
             let first = page.first().map_or(below, |entry| entry.number);
             let has_gap = sealed_at.is_some() && first > from.max(floor);
@@ -502,7 +502,7 @@ fn is_valid_prefix(epochs: &[WalEpoch], state: &LogState) -> bool {
 /// have existed and been deleted. A seal in its place would cut off acknowledged records and would not stop the writer.
 fn first_seal_position(covers: u64, entries: &[StreamEntry]) -> u64 {
     let objects = || entries.iter().filter(|entry| entry.length != SEAL_LENGTH).map(|entry| entry.number);
-    let window = u64::try_from(PUTS_IN_FLIGHT_MAX).expect("a small constant");
+    let window = u64::try_from(PUTS_IN_FLIGHT_MAX).expect("limit should fit in u64");
     let published = objects().next_back().map_or(covers, |newest| covers.max((newest + 1).saturating_sub(window)));
     let contiguous =
         objects().skip_while(|number| *number < published).zip(published..).take_while(|(number, next)| number == next);

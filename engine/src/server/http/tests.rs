@@ -47,7 +47,7 @@ impl TestServer {
                 }
                 let listener =
                     Listener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).expect("failed to bind a free port");
-                address_sender.send(listener.local_addr()).expect("the test waits");
+                address_sender.send(listener.local_addr()).expect("test should be waiting for the address");
                 serve_on(listener, registry, Rc::new(page));
                 stopped.wait().await;
             })

@@ -61,7 +61,7 @@ pub(super) struct BucketResponse<T> {
 
 /// Returns a copy of `bytes` with one bit flipped.
 fn flip_bit(bytes: &Bytes, bit: u64) -> Bytes {
-    let bit = usize::try_from(bit % (super::length(bytes) * 8)).expect("inside these bytes");
+    let bit = usize::try_from(bit % (super::length(bytes) * 8)).expect("bit index should fit in usize");
     let mut flipped = BytesMut::from(&bytes[..]);
     flipped[bit / 8] ^= 1 << (bit % 8);
     flipped.freeze()
@@ -182,9 +182,9 @@ impl State {
             return Err(StoreError::OutOfRange { requested: range.end, length: Some(length) });
         }
         if short {
-            return Err(StoreError::InvalidResponse { reason: "one byte short".to_owned() });
+            return Err(StoreError::InvalidResponse { reason: "response body is one byte too short".to_owned() });
         }
-        let position = |at: u64| usize::try_from(at).expect("inside an object in memory");
+        let position = |at: u64| usize::try_from(at).expect("object position should fit in usize");
         let requested = object.slice(position(range.start)..position(range.end));
         Ok(flipped.map_or(requested.clone(), |bit| flip_bit(&requested, bit)))
     }

@@ -338,7 +338,7 @@ fn corruption_fault_flips_one_bit_in_every_third_get() {
 fn wrong_secret_or_bucket_is_rejected_not_missing() {
     let server = Server::new();
     let mut config = server.config();
-    config.credentials.as_mut().expect("keys are given").secret_key = "wrong".to_owned();
+    config.credentials.as_mut().expect("credentials should be set").secret_key = "wrong".to_owned();
     let store = s3::open(&config).expect("threads start");
     let result = wait(store.get(&key("p/a"), 0..1));
     assert!(
@@ -418,7 +418,7 @@ fn express_session_survives_server_restart() {
 fn wrong_secret_fails_session_creation_and_sends_no_put() {
     let server = Server::new();
     let mut config = server.express();
-    config.credentials.as_mut().expect("keys are given").secret_key = "wrong".to_owned();
+    config.credentials.as_mut().expect("credentials should be set").secret_key = "wrong".to_owned();
     let store = s3::open(&config).expect("threads start");
     let result = wait(store.put(put("p/a", &parts(), CreateOnly::Yes)));
     let has_details = |why: &str| why.contains("SignatureDoesNotMatch") && why.contains("AWS_SECRET_ACCESS_KEY");

@@ -64,7 +64,7 @@ pub(crate) struct DevArgs {
     /// Minimum latency of a GET request, in milliseconds
     #[arg(long, default_value_t = 4, value_name = "MS")]
     get_latency: u64,
-    /// Base port, which the bucket listens on; the other ports are up to 844 above it
+    /// Port of the bucket; the brokers and the controller use fixed offsets from it, up to PORT+844
     #[arg(long, value_name = "PORT", default_value_t = PORT_BASE, value_parser = clap::value_parser!(u16).range(1024..=i64::from(u16::MAX - PORT_SPAN)))]
     port_base: u16,
     /// Override a config of the controller and the brokers for this run; may be repeated
@@ -247,7 +247,10 @@ fn stop_all(processes: &mut [Process], layout: &Layout) -> Result<(), CliError> 
     if late.is_empty() {
         return output::write("stopped\n");
     }
-    Err(CliError::failed(format!("{} did not stop in time and was killed; the next start recovers", late.join(", "))))
+    Err(CliError::failed(format!(
+        "{} did not stop in time and was killed; logs will be recovered on the next start",
+        late.join(", ")
+    )))
 }
 
 /// Asks the selected processes to stop and waits for them. Returns the names of those that had to be killed.

@@ -400,7 +400,7 @@ mod tests {
             length: 18,
             broker: BrokerId::new(1),
         };
-        let contents_length = u32::try_from(contents.encode().len()).expect("it is short");
+        let contents_length = u32::try_from(contents.encode().len()).expect("manifest length should fit in u32");
         let key = TopicIdPartition { topic_id: id(9), partition: PartitionIndex::new(0) };
         let finished = vec![RemoteSegment { metadata: segment, manifest_length: contents_length }];
         (KnownSegments { key, partition: "cold-0".to_owned(), finished, ids: BTreeSet::from([id(1), id(2)]) }, contents)

@@ -15,7 +15,8 @@ fn puts(args: &[&str]) -> (String, String) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let bill: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     let lines = bill["dollars_per_month"].as_array().expect("lines");
-    let puts = lines.iter().find(|line| line["name"] == "PUT requests").expect("a line of them");
+    let puts =
+        lines.iter().find(|line| line["name"] == "PUT requests").expect("bill should have a line for PUT requests");
     let dollars = puts["through_bucket"].as_f64().expect("a number");
     (format!("{dollars:.2}"), bill["prices"].as_str().expect("a text").to_owned())
 }
@@ -25,7 +26,7 @@ fn prices_come_from_the_config_and_overrides_take_precedence() {
     let file = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("prices.properties");
     let text = "node.id=1\nremote.wal.price.puts.1000=0.002\nremote.wal.price.source=our contract\n";
     std::fs::write(&file, text).expect("written");
-    let file = file.to_str().expect("a name of this test");
+    let file = file.to_str().expect("path should be UTF-8");
     assert_eq!(puts(&[]).0, "292.90");
     assert_eq!(puts(&["--config", file]), ("518.40".to_owned(), "our contract".to_owned()));
     let price = ["--override", "remote.wal.price.puts.1000=0.001"];

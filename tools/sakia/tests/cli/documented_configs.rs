@@ -8,7 +8,7 @@ use sakia_config::{BrokerConfig, ProcessRole};
 
 fn page() -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/RUNNING.md");
-    std::fs::read_to_string(path).expect("the page is there")
+    std::fs::read_to_string(path).expect("docs/RUNNING.md should be readable")
 }
 
 /// Returns the lines of each indented code block.
@@ -21,7 +21,7 @@ fn blocks(page: &str) -> Vec<Vec<&str>> {
 fn run_sakia(args: &[&str]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_sakia")).args(args).output().expect("it runs");
     assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).expect("it is text")
+    String::from_utf8(output.stdout).expect("output should be UTF-8")
 }
 
 #[test]

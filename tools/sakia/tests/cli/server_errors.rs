@@ -36,7 +36,7 @@ fn server_command(name: &str, overrides: &[&str]) -> Command {
 
 /// Runs a broker until it exits.
 fn server(name: &str, overrides: &[&str]) -> Output {
-    server_command(name, overrides).output().expect("it runs")
+    server_command(name, overrides).output().expect("server should start")
 }
 
 fn rejection_message(output: &Output) -> String {
@@ -81,17 +81,17 @@ fn missing_credentials_are_logged_with_the_remedy() {
     ];
     let mut command = server_command("keys", &settings);
     command.env("AWS_EC2_METADATA_DISABLED", "true").env("RUST_LOG", "info").stderr(Stdio::piped());
-    let mut child = command.spawn().expect("it runs");
-    let stderr = BufReader::new(child.stderr.take().expect("it is piped"));
+    let mut child = command.spawn().expect("server should start");
+    let stderr = BufReader::new(child.stderr.take().expect("stderr should be piped"));
     let (sender, message) = mpsc::channel();
     thread::spawn(move || {
         let mut lines = stderr.lines().map_while(Result::ok);
         lines.find(|line| line.contains("no AWS credentials found for the bucket")).map(|line| sender.send(line))
     });
     let message = message.recv_timeout(Duration::from_secs(60));
-    child.kill().expect("it lives");
-    child.wait().expect("it has ended");
-    assert!(message.expect("it is said").contains("AWS_ACCESS_KEY_ID"));
+    child.kill().expect("server should still be running");
+    child.wait().expect("server should exit");
+    assert!(message.expect("server should print the expected message").contains("AWS_ACCESS_KEY_ID"));
 }
 
 #[test]
@@ -106,5 +106,5 @@ fn missing_file_store_directory_is_rejected_and_not_created() {
 #[test]
 fn missing_config_file_is_reported() {
     let output = Command::new(env!("CARGO_BIN_EXE_sakia")).args(["server", "--config", "/no/such"]).output();
-    assert!(rejection_message(&output.expect("it runs")).contains("/no/such"));
+    assert!(rejection_message(&output.expect("server should start")).contains("/no/such"));
 }

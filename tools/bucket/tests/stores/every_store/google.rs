@@ -129,5 +129,5 @@ fn decode(text: &str) -> String {
         bytes.push(u8::from_str_radix(&piece[..2], 16).expect("two digits"));
         bytes.extend_from_slice(&piece.as_bytes()[2..]);
     }
-    String::from_utf8(bytes).expect("names are text")
+    String::from_utf8(bytes).expect("object name should be UTF-8")
 }
