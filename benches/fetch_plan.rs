@@ -116,8 +116,8 @@ fn leader_partition(number: i32, index: &mut WalIndex, epochs: &EpochCache) -> L
     upload.on_enqueued(Offset::new(RECORDS), NOW);
     index.open(key, 1);
     let held = LocalLogRange { local_start: Offset::ZERO, log_end_offset: Offset::new(RECORDS), epochs };
-    for (sequence, base) in (0..RECORDS).step_by(usize::try_from(SLICE).expect("small")).enumerate() {
-        let slice = slice(u64::try_from(sequence).expect("small"), number, base);
+    for (sequence, base) in (0..RECORDS).step_by(usize::try_from(SLICE).expect("should fit in usize")).enumerate() {
+        let slice = slice(u64::try_from(sequence).expect("should fit in u64"), number, base);
         let _ = index.insert(key, 1, slice, held, NOW);
         upload.on_published(slice.base, slice.next);
     }

@@ -27,7 +27,7 @@ const VERSION: i16 = 17;
 const GROWTH: OffsetDelta = OffsetDelta::new(3);
 
 fn main() {
-    let per = Throughput::Items(usize::try_from(PARTITIONS).expect("small"));
+    let per = Throughput::Items(usize::try_from(PARTITIONS).expect("should fit in usize"));
     let (frame, body_at) = request();
     let mut view = FetchView::new();
     time("fetch of 1000 partitions, full request", per, || {
@@ -63,7 +63,9 @@ fn request() -> (Bytes, usize) {
 
 fn encode_full_response() -> Vec<Bytes> {
     let mut writer = FetchResponseWriter::new(VERSION, FetchResponseStart::default(), 1).expect("response must encode");
-    writer.topic(TopicRef::Id(TOPIC), usize::try_from(PARTITIONS).expect("small")).expect("response must encode");
+    writer
+        .topic(TopicRef::Id(TOPIC), usize::try_from(PARTITIONS).expect("should fit in usize"))
+        .expect("response must encode");
     for index in 0..PARTITIONS {
         let row = FetchedPartition { index, high_watermark: Some(Offset::new(7)), ..FetchedPartition::default() };
         writer.partition(&row, []).expect("response must encode");

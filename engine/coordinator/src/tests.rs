@@ -32,9 +32,9 @@ fn ms(value: u64) -> Duration {
 /// Encodes a version 1 consumer subscription with no owned partitions.
 fn subscription(topics: &[&str]) -> Bytes {
     let mut bytes = vec![0, 1];
-    bytes.extend(i32::try_from(topics.len()).expect("few").to_be_bytes());
+    bytes.extend(i32::try_from(topics.len()).expect("should fit in i32").to_be_bytes());
     for topic in topics {
-        bytes.extend(i16::try_from(topic.len()).expect("short").to_be_bytes());
+        bytes.extend(i16::try_from(topic.len()).expect("should fit in i16").to_be_bytes());
         bytes.extend(topic.as_bytes());
     }
     bytes.extend([0xff; 4]);
@@ -69,7 +69,7 @@ impl Harness {
     }
 
     fn clock(&self) -> Clock {
-        Clock { now: ms(self.now), wall_ms: 1_000_000 + i64::try_from(self.now).expect("small") }
+        Clock { now: ms(self.now), wall_ms: 1_000_000 + i64::try_from(self.now).expect("should fit in i64") }
     }
 
     fn process(&mut self, effects: Effects) {
@@ -121,7 +121,7 @@ impl Harness {
     /// Advances the clock to `now`, firing each timer at its deadline.
     fn advance_to(&mut self, now: u64) {
         while let Some(next) = self.coordinator.next_deadline().filter(|next| *next <= ms(now)) {
-            self.now = self.now.max(u64::try_from(next.as_millis()).expect("small"));
+            self.now = self.now.max(u64::try_from(next.as_millis()).expect("should fit in u64"));
             let effects = self.coordinator.on_timer(self.clock());
             self.process(effects);
         }
@@ -234,7 +234,8 @@ impl Harness {
         let config = GroupConfig { initial_rebalance_delay: Duration::ZERO, ..GroupConfig::default() };
         let mut coordinator = Coordinator::new(config);
         for record in &self.log {
-            let (key, value) = (record.key().expect("short"), record.value().expect("short"));
+            let (key, value) =
+                (record.key().expect("record should encode"), record.value().expect("record should encode"));
             coordinator.replay(&key, value.as_ref()).expect("record should be replayable");
         }
         coordinator.finish_loading(self.clock());

@@ -133,6 +133,6 @@ impl TestRng {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        usize::try_from((self.0 >> 11) % u64::try_from(bound).expect("few sides")).expect("below sides")
+        usize::try_from((self.0 >> 11) % u64::try_from(bound).expect("should fit in u64")).expect("should fit in usize")
     }
 }

@@ -232,7 +232,7 @@ mod tests {
     fn marks_are_bounded_and_keep_the_earliest_time() {
         let mut upload = UploadProgress::new(at(0), FALLBACK);
         for step in 1..1000 {
-            upload.on_enqueued(at(step), ms(u64::try_from(step).expect("small") * 100));
+            upload.on_enqueued(at(step), ms(u64::try_from(step).expect("should fit in u64") * 100));
         }
         assert_eq!(upload.marks.len(), UPLOAD_MARKS_MAX);
         assert_eq!(upload.deadline(), Some(ms(1100)));

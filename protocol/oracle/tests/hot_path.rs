@@ -280,7 +280,7 @@ fn both_responses(random: &mut Random, version: i16) -> (Bytes, Bytes) {
         session_id: if version >= 7 { small(random) } else { 0 },
     };
     let topic_count = random.below(4);
-    let mut writer = FetchResponseWriter::new(version, start, topic_count).expect("small");
+    let mut writer = FetchResponseWriter::new(version, start, topic_count).expect("response should encode");
     let mut topics = Vec::new();
     for _ in 0..topic_count {
         let partition_count = random.below(4);
@@ -291,10 +291,10 @@ fn both_responses(random: &mut Random, version: i16) -> (Bytes, Bytes) {
         } else {
             (TopicRef::Id(topic_id), topic.with_topic_id(their_uuid(topic_id)))
         };
-        writer.topic(own, partition_count).expect("small");
+        writer.topic(own, partition_count).expect("response should encode");
         for _ in 0..partition_count {
             let (own, theirs, records) = partition_response(random, version, &aborted);
-            writer.partition(&own, records).expect("small");
+            writer.partition(&own, records).expect("response should encode");
             topic.partitions.push(theirs);
         }
         topics.push(topic);
@@ -314,20 +314,20 @@ fn both_responses(random: &mut Random, version: i16) -> (Bytes, Bytes) {
     if version >= 17 {
         // Compact nullable bytes are encoded as a varint of length + 1, followed by the bytes.
         let mut field = Vec::new();
-        let len = u16::try_from(private.len() + 1).expect("small");
+        let len = u16::try_from(private.len() + 1).expect("should fit in u16");
         if len < 128 {
             field.push(u8::try_from(len).expect("below 128"));
         } else {
             field.push(u8::try_from(len & 0x7f).expect("seven bits") | 0x80);
-            field.push(u8::try_from(len >> 7).expect("small"));
+            field.push(u8::try_from(len >> 7).expect("should fit in u8"));
         }
         field.extend_from_slice(&private);
         theirs = theirs.with_unknown_tagged_field(23_040, Bytes::from(field));
     }
     let header = ResponseHeader::default().with_correlation_id(start.correlation_id);
     let body = [encoded(&header, i16::from(version >= 12)), encoded(&theirs, version)].concat();
-    let length = i32::try_from(body.len()).expect("small").to_be_bytes();
-    let own = writer.finish(&[own], Some(&private)).expect("small").concat();
+    let length = i32::try_from(body.len()).expect("should fit in i32").to_be_bytes();
+    let own = writer.finish(&[own], Some(&private)).expect("response should encode").concat();
     (Bytes::from(own), Bytes::from([&length[..], &body].concat()))
 }
 
@@ -353,7 +353,7 @@ struct OwnedRecord {
 fn owned_records(random: &mut Random) -> Vec<OwnedRecord> {
     let count = 1 + random.below(20);
     let record = |index: usize| OwnedRecord {
-        timestamp_ms: NOW + i64::try_from(index).expect("small") * i64::from(small(random)),
+        timestamp_ms: NOW + i64::try_from(index).expect("should fit in i64") * i64::from(small(random)),
         key: random.one_in(2).then(|| blob(random)),
         value: (!random.one_in(5)).then(|| blob(random)),
         // `kafka-protocol` stores headers in a map, so the keys must be unique.
@@ -371,8 +371,8 @@ fn their_records(records: &[OwnedRecord], base: i64) -> Vec<Record> {
         producer_id: 500,
         producer_epoch: 3,
         timestamp_type: TimestampType::Creation,
-        offset: base + i64::try_from(index).expect("small"),
-        sequence: i32::try_from(index).expect("small"),
+        offset: base + i64::try_from(index).expect("should fit in i64"),
+        sequence: i32::try_from(index).expect("should fit in i32"),
         timestamp: record.timestamp_ms,
         key: record.key.clone(),
         value: record.value.clone(),

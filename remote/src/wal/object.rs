@@ -200,7 +200,7 @@ pub fn encode_head(head: &ObjectHead) -> Bytes {
     let manifest = rkyv::to_bytes::<rancor::Error>(&to_archive(head)).expect("serializing integers cannot fail");
     assert_eq!(
         manifest.len() + 32,
-        usize::try_from(length).expect("fits"),
+        usize::try_from(length).expect("should fit in usize"),
         "the manifest length must match head_length"
     );
 

@@ -122,7 +122,14 @@ mod tests {
             let found = list_all(&store, "a/").await.expect("listed");
             let bytes: u64 = found.iter().map(|object| object.length).sum();
             assert_eq!((found.len(), bytes, lists()), (2000, 4000, 2));
-            let newest = store.list("a/", None).await.expect("listed").objects.last().expect("some").modified_ms;
+            let newest = store
+                .list("a/", None)
+                .await
+                .expect("listed")
+                .objects
+                .last()
+                .expect("listing should not be empty")
+                .modified_ms;
             assert!(!is_older(&store, "a/", newest).await.expect("listed"));
             assert!(is_older(&store, "a/", newest + 1).await.expect("listed"));
             let before = lists();

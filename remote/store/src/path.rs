@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn no_key_escapes_the_root_directory() {
         for key in ["../x", "/etc/passwd", "a/../../b", ".", "a/./b", "a//b", "\0", "ü/ß"] {
-            let path = key_to_path(key).expect("short");
+            let path = key_to_path(key).expect("key should map to a path");
             assert!(path.is_relative(), "{key}");
             let normal = |c: std::path::Component| matches!(c, std::path::Component::Normal(_));
             assert!(path.components().all(normal), "{key}: {}", path.display());
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn paths_round_trip_to_keys() {
         for key in ["a", "a/b", "a/b/00000000000000000001", "a//b/", "=x/=y", "%25", "ü/.."] {
-            let path = key_to_path(key).expect("short");
+            let path = key_to_path(key).expect("key should map to a path");
             let mut parts = Vec::new();
             for component in path.components() {
                 match decode_component(component.as_os_str().to_str().expect("ascii")).expect("ours") {
@@ -111,7 +111,10 @@ mod tests {
 
     #[test]
     fn object_and_directory_may_share_a_name() {
-        assert_ne!(key_to_path("a").expect("short"), key_to_path("a/b").expect("short").parent().expect("a directory"));
+        assert_ne!(
+            key_to_path("a").expect("key should map to a path"),
+            key_to_path("a/b").expect("key should map to a path").parent().expect("a directory")
+        );
         assert_eq!(key_to_path(&"x".repeat(300)), None);
     }
 }

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::process::Command;
 
 fn run_expecting_failure(args: &[&str]) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_sakia-bench")).args(args).output().expect("it runs");
+    let output = Command::new(env!("CARGO_BIN_EXE_sakia-bench")).args(args).output().expect("command should start");
     assert_eq!(output.status.code(), Some(1), "{args:?}");
     assert!(output.stdout.is_empty(), "{args:?}");
     let stderr = String::from_utf8(output.stderr).expect("stderr is UTF-8");

@@ -349,8 +349,8 @@ mod tests {
         let disk = dir.open();
         let names: Vec<_> = disk.list("test", "", None, 10).expect("bucket").into_iter().map(|(key, _)| key).collect();
         assert_eq!(names, ["p", "p/wal/1"]);
-        assert_eq!(disk.entry("test", "p/wal/1").expect("there").length, 3);
-        assert_eq!(fs::read_dir(dir.0.join("tmp")).expect("there").count(), 0);
+        assert_eq!(disk.entry("test", "p/wal/1").expect("file should exist").length, 3);
+        assert_eq!(fs::read_dir(dir.0.join("tmp")).expect("file should exist").count(), 0);
         assert!(matches!(put(&disk, "p", b"x", PutMode::CreateOnly), Err(WriteError::Exists)));
     }
 
@@ -377,7 +377,7 @@ mod tests {
         let disk = dir.open();
         for key in ["a/1", "a/2"] {
             put(&disk, key, b"x", PutMode::CreateOnly).expect("written");
-            fs::remove_file(dir.0.join("buckets/test/a").join(format!("={}", &key[2..]))).expect("there");
+            fs::remove_file(dir.0.join("buckets/test/a").join(format!("={}", &key[2..]))).expect("file should exist");
         }
         assert!(disk.open_object("test", "a/1").expect("lookup should succeed").is_none());
         assert!(disk.entry("test", "a/1").is_none());
@@ -391,13 +391,13 @@ mod tests {
         let disk = dir.open();
         put(&disk, "a/1", b"x", PutMode::CreateOnly).expect("written");
         let file = dir.0.join("buckets/test/a/=1");
-        fs::remove_file(&file).expect("there");
+        fs::remove_file(&file).expect("file should exist");
         // Replace the file with a directory, which makes `remove_file` fail.
         fs::create_dir(&file).expect("made");
         for _ in 0..2 {
             assert!(disk.delete("test", "a/1").is_err());
         }
-        fs::remove_dir(&file).expect("there");
+        fs::remove_dir(&file).expect("file should exist");
         disk.delete("test", "a/1").expect("deleted");
         assert!(disk.entry("test", "a/1").is_none());
     }
@@ -407,10 +407,10 @@ mod tests {
         let dir = TempDir::new("delete");
         let disk = dir.open();
         put(&disk, "a/b/c", b"bytes", PutMode::CreateOnly).expect("written");
-        let (mut file, _) = disk.open_object("test", "a/b/c").expect("readable").expect("there");
+        let (mut file, _) = disk.open_object("test", "a/b/c").expect("readable").expect("file should exist");
         disk.delete("test", "a/b/c").expect("deleted");
         disk.delete("test", "a/b/c").expect("deleting a missing object should succeed");
-        assert_eq!(fs::read_dir(dir.0.join("buckets/test")).expect("there").count(), 0);
+        assert_eq!(fs::read_dir(dir.0.join("buckets/test")).expect("file should exist").count(), 0);
         let mut bytes = String::new();
         io::Read::read_to_string(&mut file, &mut bytes).expect("readable");
         assert_eq!(bytes, "bytes");

@@ -193,7 +193,7 @@ fn offsets_expire_after_retention() {
     let mut harness = Harness::new();
     commit(&mut harness, "", -1, 5);
     let mut with_retention = commit_request("", -1, vec![entry(1, 6, "")]);
-    with_retention.retention_time_ms = 10 * i64::try_from(day).expect("small");
+    with_retention.retention_time_ms = 10 * i64::try_from(day).expect("should fit in i64");
     let ticket = harness.send(GroupRequestBody::Commit(with_retention));
     codes(&mut harness, ticket);
     harness.restart();

@@ -50,7 +50,8 @@ impl RandomWorkload {
         self.seed ^= self.seed << 13;
         self.seed ^= self.seed >> 7;
         self.seed ^= self.seed << 17;
-        usize::try_from((self.seed >> 11) % u64::try_from(bound).expect("few")).expect("below sides")
+        usize::try_from((self.seed >> 11) % u64::try_from(bound).expect("should fit in u64"))
+            .expect("should fit in usize")
     }
 
     fn step(&mut self) {
@@ -69,7 +70,7 @@ impl RandomWorkload {
                 self.harness.leave(&member_id, instance.as_deref());
             }
             11 => {
-                let pause = u64::try_from(self.random_below(4000)).expect("small");
+                let pause = u64::try_from(self.random_below(4000)).expect("should fit in u64");
                 self.harness.advance_to(self.harness.now + pause);
             }
             _ => self.finish_append(),
@@ -107,8 +108,8 @@ impl RandomWorkload {
     fn commit(&mut self, number: usize) {
         let (member_id, _) = self.identity(number);
         let entry = OffsetCommitRequestPartition {
-            partition_index: i32::try_from(self.random_below(3)).expect("small"),
-            committed_offset: i64::try_from(self.random_below(100)).expect("small"),
+            partition_index: i32::try_from(self.random_below(3)).expect("should fit in i32"),
+            committed_offset: i64::try_from(self.random_below(100)).expect("should fit in i64"),
             ..Default::default()
         };
         let topic = OffsetCommitRequestTopic { name: "t".to_owned(), partitions: vec![entry], ..Default::default() };

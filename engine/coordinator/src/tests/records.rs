@@ -65,8 +65,8 @@ fn records_match_kafka_encoding_and_round_trip() {
         (group_record(), GROUP_KEY, GROUP_VALUE),
     ];
     for (record, key, value) in cases {
-        assert_eq!(record.key().expect("short"), key);
-        assert_eq!(record.value().expect("short").expect("a value"), value);
+        assert_eq!(record.key().expect("record should encode"), key);
+        assert_eq!(record.value().expect("record should encode").expect("a value"), value);
         assert_eq!(decode(key, value), Ok(Some(record)));
     }
 }

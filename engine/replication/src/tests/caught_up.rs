@@ -46,7 +46,7 @@ fn steady_load_keeps_remote_wal_follower_in_isr_unlike_kafka_rule() {
         longest_lag: ms(0),
     };
     for now in 1..=180_000_u64 {
-        let stored = i64::try_from(now).expect("small");
+        let stored = i64::try_from(now).expect("should fit in i64");
         run.leader.on_written(at(stored), ms(now));
         match now % 10 {
             // The follower finishes writing the object that was frozen 10 ms ago.
@@ -96,7 +96,7 @@ fn slow_follower_eventually_leaves_isr() {
     let mut dropped = None;
     for second in 1..=200_u64 {
         let now = ms(second * 1000);
-        let produced = i64::try_from(second).expect("small") * 1000;
+        let produced = i64::try_from(second).expect("should fit in i64") * 1000;
         leader.on_written(at(produced), now);
         let request = checked(fetch(OTHER, (1, second), produced / 2), &leader, produced);
         leader.on_follower_fetch(&request, now);

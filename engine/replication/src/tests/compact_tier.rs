@@ -41,7 +41,7 @@ impl Fixture {
                 continue;
             }
             let base = self.ends[number] + if rng.below(50) == 0 { 7 } else { 0 };
-            self.ends[number] = base + 1 + i64::try_from(rng.below(200)).expect("small");
+            self.ends[number] = base + 1 + i64::try_from(rng.below(200)).expect("should fit in i64");
             let slice = (partition(number), distinct(slice(sequence, base, self.ends[number])));
             if is_late { self.late.push(slice) } else { self.publish(slice) }
         }
@@ -85,12 +85,12 @@ impl Fixture {
 }
 
 fn partition(number: usize) -> TopicIdPartition {
-    TopicIdPartition { partition: PartitionIndex::new(i32::try_from(number).expect("a few")), ..key() }
+    TopicIdPartition { partition: PartitionIndex::new(i32::try_from(number).expect("should fit in i32")), ..key() }
 }
 
 /// Gives the slice's object a unique length and checksum, so that mixed-up objects are detected.
 fn distinct(slice: IndexedSlice) -> IndexedSlice {
-    let crc = u32::try_from(slice.object.sequence).expect("a few");
+    let crc = u32::try_from(slice.object.sequence).expect("should fit in u32");
     let object = ObjectReference { object_length: 100_000 + crc, manifest_crc32c: crc, ..slice.object };
     IndexedSlice { object, ..slice }
 }
@@ -106,7 +106,8 @@ fn compact_slices_match_model_for_any_publication_order() {
         for _ in 0..100 {
             let number = rng.below(PARTITIONS);
             let from = rng.below(usize::try_from(fixture.ends[number]).expect("positive") + 10);
-            let (found, expected) = fixture.compare_lookup(partition(number), i64::try_from(from).expect("small"));
+            let (found, expected) =
+                fixture.compare_lookup(partition(number), i64::try_from(from).expect("should fit in i64"));
             assert_eq!(found, expected, "seed {seed}, partition {number} from {from}");
         }
     }
@@ -121,7 +122,7 @@ fn truncated_slices_are_never_returned() {
         }
         fixture.publish_late();
         let truncated = partition(0);
-        let end = fixture.ends[0] / 2 + i64::try_from(rng.below(1000)).expect("small");
+        let end = fixture.ends[0] / 2 + i64::try_from(rng.below(1000)).expect("should fit in i64");
         fixture.index.truncate_from_end(truncated, at(end));
         fixture.published.retain(|(key, slice)| *key != truncated || slice.next <= at(end));
         fixture.ends[0] = end;
@@ -150,7 +151,7 @@ fn thousand_objects_of_hundred_partitions_fit_in_256_kib() {
         index.open(partition(number), 1);
     }
     for sequence in 0..2000 {
-        let base = i64::try_from(sequence).expect("small") * 10;
+        let base = i64::try_from(sequence).expect("should fit in i64") * 10;
         for number in 0..100 {
             index.insert(partition(number), 1, slice(sequence, base, base + 10), log_range, ms(0));
         }
@@ -170,7 +171,7 @@ fn compact_slices_expire_before_their_objects_are_deleted() {
     let mut index = WalIndex::new(ME, 4096);
     index.open(key(), 1);
     for second in 0..20 {
-        let base = i64::try_from(second).expect("small") * 10;
+        let base = i64::try_from(second).expect("should fit in i64") * 10;
         index.insert(key(), 1, slice(second, base, base + 10), log_range, ms(second * 1000));
     }
     assert_eq!(index.references_from(key(), at(0)).count(), 20);
@@ -188,7 +189,7 @@ fn compact_tier_keeps_only_objects_of_current_broker_epoch() {
     index.open(key(), 1);
     for (broker, sequences) in [(OTHER, 0..20), (ME, 20..40)] {
         for sequence in sequences {
-            let base = i64::try_from(sequence).expect("small") * 10;
+            let base = i64::try_from(sequence).expect("should fit in i64") * 10;
             let written = slice(sequence, base, base + 10);
             let object = ObjectReference { broker, ..written.object };
             index.insert(key(), 1, IndexedSlice { object, ..written }, log_range, ms(0));
@@ -196,7 +197,7 @@ fn compact_tier_keeps_only_objects_of_current_broker_epoch() {
     }
     assert_eq!(index.next_indexed_offset(key(), at(0)), Some(at(200)));
     for sequence in 40..60 {
-        let base = i64::try_from(sequence).expect("small") * 10;
+        let base = i64::try_from(sequence).expect("should fit in i64") * 10;
         let written = slice(sequence, base, base + 10);
         let object = ObjectReference { broker_epoch: BrokerEpoch::new(500), ..written.object };
         index.insert(key(), 1, IndexedSlice { object, ..written }, log_range, ms(0));

@@ -15,7 +15,7 @@ impl Log {
     }
 
     fn end(&self) -> i64 {
-        i64::try_from(self.0.len()).expect("short")
+        i64::try_from(self.0.len()).expect("should fit in i64")
     }
 
     fn common(&self, other: &Self) -> usize {
@@ -46,7 +46,7 @@ fn fetch_once(leader: &Log, follower: &mut Log, epoch: i32, epoch_start: i64, re
             let common = follower.common(leader);
             let truncated_len = truncation_offset(&follower.epochs(), at(follower.end()), diverging)
                 .expect("a diverging epoch always truncates");
-            let truncated_len = usize::try_from(truncated_len.get()).expect("short");
+            let truncated_len = usize::try_from(truncated_len.get()).expect("should fit in usize");
             assert!(truncated_len >= common, "truncated to {truncated_len}, but {common} records are common");
             follower.0.truncate(truncated_len);
             true

@@ -16,7 +16,7 @@ fn leader(rng: &mut TestRng) -> Case {
     case.upload().on_enqueued(at(END), ms(0));
     let (mut base, mut sequence) = (0, 0);
     while base < END {
-        let next = END.min(base + 1 + i64::try_from(rng.below(20)).expect("few"));
+        let next = END.min(base + 1 + i64::try_from(rng.below(20)).expect("should fit in i64"));
         if rng.below(4) == 0 {
             case.upload().on_published(at(base), at(next));
         } else {
@@ -44,7 +44,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(rng: &mut TestRng) -> Self {
-        let end = at(i64::try_from(rng.below(100)).expect("few"));
+        let end = at(i64::try_from(rng.below(100)).expect("should fit in i64"));
         let following = FollowerInit {
             leader: ME,
             leader_epoch: EPOCH,
@@ -78,7 +78,7 @@ impl Fixture {
             }
             FetchPlan::Direct { from, below, .. } => {
                 assert!(from <= end, "direct response starts at {from}, but the log ends at {end}");
-                let next = from.get() + 1 + i64::try_from(rng.below(40)).expect("few");
+                let next = from.get() + 1 + i64::try_from(rng.below(40)).expect("should fit in i64");
                 let next = next.min(below.get());
                 self.case.leader.on_response_sent(OTHER, request.place, (at(next), DeliveryMode::Direct), ms(self.now));
                 self.arrive(&SentRange { base: from.get(), next, by: DeliveryMode::Direct });
@@ -121,7 +121,7 @@ fn references_and_direct_fetches_interleave_at_any_offset() {
         while rig.follower.written_offset() < at(END) {
             steps += 1;
             assert!(steps < 3000, "seed {seed}: the follower is stuck at {}", rig.follower.written_offset());
-            rig.now += u64::try_from(rng.below(5)).expect("few");
+            rig.now += u64::try_from(rng.below(5)).expect("should fit in u64");
             match rng.below(12) {
                 0 => rig.session = (rig.session.0 + 1, 0),
                 1 if !rig.in_flight.is_empty() => {

@@ -62,8 +62,8 @@ fn reordered_and_duplicated_slices_are_appended_once() {
             };
             while let Some(slice) = next {
                 let end = log.len();
-                let from = usize::try_from(slice.base.get()).expect("small");
-                let to = usize::try_from(slice.next.get()).expect("small");
+                let from = usize::try_from(slice.base.get()).expect("should fit in usize");
+                let to = usize::try_from(slice.next.get()).expect("should fit in usize");
                 assert!(from <= end, "a gap, seed {seed}");
                 log.extend(end.max(from)..to);
                 follower.on_appended(slice.next);

@@ -78,7 +78,7 @@ fn oldest_slices_are_evicted_at_budget_despite_truncation() {
     let mut index = WalIndex::new(ME, 4096);
     index.open(key(), 1);
     for number in 0..1000 {
-        let base = i64::try_from(number).expect("small") * 10;
+        let base = i64::try_from(number).expect("should fit in i64") * 10;
         assert_eq!(insert(&mut index, slice(number, base, base + 10), 10_000), InsertResult::Inserted);
         if number == 500 {
             index.truncate_from_end(key(), at(5000));

@@ -222,7 +222,7 @@ fn first_object_over_budget_ends_response_for_all_partitions() {
     case.upload().on_enqueued(at(80), ms(0));
     // Each object has 100,000 bytes, so ten fit in the 1 MiB limit.
     for sequence in 0..20 {
-        let base = i64::try_from(sequence).expect("few") * 4;
+        let base = i64::try_from(sequence).expect("should fit in i64") * 4;
         case.publish(slice(sequence, base, base + 4));
     }
     let mut budget = ResponseBudget::new(1);
@@ -275,7 +275,7 @@ fn shards_share_the_object_limit_of_a_response() {
     let mut case = Case::new(100);
     case.upload().on_enqueued(at(100), ms(0));
     for base in 0..100 {
-        let slice = slice(u64::try_from(base).expect("few"), base, base + 1);
+        let slice = slice(u64::try_from(base).expect("should fit in u64"), base, base + 1);
         case.publish(IndexedSlice { object: ObjectReference { object_length: 300, ..slice.object }, ..slice });
     }
     let mut budget = ResponseBudget::new(1 << 20).shared(15);
@@ -318,7 +318,7 @@ fn gets_eighty_megabytes_in_parts(end: u32) {
     let mut case = Case::new(100);
     case.upload().on_enqueued(at(100), ms(0));
     for number in 0..10 {
-        case.publish(megabytes(number, i64::try_from(number).expect("few") * 10));
+        case.publish(megabytes(number, i64::try_from(number).expect("should fit in i64") * 10));
     }
     let (mut sent, mut stored) = (0, 0);
     for request in 1..40 {

@@ -218,10 +218,10 @@ impl ClusterModel {
     }
 
     fn step(&mut self) {
-        self.now += u64::try_from(self.rng.below(3)).expect("small") * 200;
+        self.now += u64::try_from(self.rng.below(3)).expect("should fit in u64") * 200;
         let now = ms(self.now);
         match self.rng.below(16) {
-            0 | 1 => self.appended += 1 + i64::try_from(self.rng.below(3)).expect("small"),
+            0 | 1 => self.appended += 1 + i64::try_from(self.rng.below(3)).expect("should fit in i64"),
             2 | 3 => {
                 self.leader.on_written(at(self.appended), now);
             }
@@ -242,8 +242,8 @@ impl ClusterModel {
     fn replicate(&mut self) {
         let broker = self.follower();
         let lag = usize::try_from(self.appended - self.followers[&broker].0).expect("not ahead");
-        let more = i64::try_from(self.rng.below(lag + 1)).expect("small");
-        self.followers.get_mut(&broker).expect("known").0 += more;
+        let more = i64::try_from(self.rng.below(lag + 1)).expect("should fit in i64");
+        self.followers.get_mut(&broker).expect("follower should exist").0 += more;
     }
 
     fn send_fetch(&mut self) {
@@ -335,11 +335,12 @@ impl ClusterModel {
         let unclean = self.rng.below(2) == 0;
         if unclean {
             let kept = self.followers[&broker].0;
-            let lost = i64::try_from(self.rng.below(usize::try_from(kept + 1).expect("positive"))).expect("small");
-            self.followers.get_mut(&broker).expect("known").0 -= lost;
+            let lost =
+                i64::try_from(self.rng.below(usize::try_from(kept + 1).expect("positive"))).expect("should fit in i64");
+            self.followers.get_mut(&broker).expect("follower should exist").0 -= lost;
             self.isr.retain(|member| *member != broker);
         }
-        let state = self.followers.get_mut(&broker).expect("known");
+        let state = self.followers.get_mut(&broker).expect("follower should exist");
         state.1 = BrokerEpoch::new(state.1.get() + 1000);
         let epoch = state.1;
         self.fenced.retain(|fenced| *fenced != broker);

@@ -71,7 +71,7 @@ impl Server {
     }
 
     fn store(&self) -> ThreadedStore {
-        s3::open(&self.config()).expect("threads start")
+        s3::open(&self.config()).expect("threads should start")
     }
 
     /// Returns the client configuration for the directory bucket.
@@ -114,7 +114,7 @@ impl Drop for Server {
 }
 
 fn wait<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime should start").block_on(future)
 }
 
 fn key(name: &str) -> ObjectKey {
@@ -136,7 +136,7 @@ fn multi_buffer_put_supports_ranged_gets() {
     let (parts, whole) = (parts(), Bytes::from(parts().concat()));
     wait(async {
         store.put(put("p/a", &parts, CreateOnly::Yes)).await.expect("created");
-        let length = u64::try_from(whole.len()).expect("fits");
+        let length = u64::try_from(whole.len()).expect("should fit in u64");
         assert_eq!(store.get(&key("p/a"), 0..length).await.expect("read"), whole);
         assert_eq!(store.get(&key("p/a"), 99_990..200_020).await.expect("read"), whole.slice(99_990..200_020));
         let beyond = Err(StoreError::OutOfRange { requested: length + 1, length: Some(length) });
@@ -155,7 +155,7 @@ fn put_supports_checksum_and_signed_payload() {
     let server = Server::new();
     let mut config = server.config();
     (config.url.sends_checksum, config.url.signs_payload) = (true, true);
-    let store = s3::open(&config).expect("threads start");
+    let store = s3::open(&config).expect("threads should start");
     assert_eq!(wait(store.put(put("checked", &parts(), CreateOnly::Yes))), Ok(()));
     let whole = parts().concat();
     let length = u64::try_from(whole.len()).expect("usize fits u64");
@@ -339,7 +339,7 @@ fn wrong_secret_or_bucket_is_rejected_not_missing() {
     let server = Server::new();
     let mut config = server.config();
     config.credentials.as_mut().expect("credentials should be set").secret_key = "wrong".to_owned();
-    let store = s3::open(&config).expect("threads start");
+    let store = s3::open(&config).expect("threads should start");
     let result = wait(store.get(&key("p/a"), 0..1));
     assert!(
         matches!(&result, Err(StoreError::Rejected { reason: why }) if why.contains("SignatureDoesNotMatch")),
@@ -347,7 +347,7 @@ fn wrong_secret_or_bucket_is_rejected_not_missing() {
     );
     let mut config = server.config();
     config.url.bucket = "another-bucket".to_owned();
-    let store = s3::open(&config).expect("threads start");
+    let store = s3::open(&config).expect("threads should start");
     let result = wait(store.get(&key("p/a"), 0..1));
     assert!(matches!(&result, Err(StoreError::Rejected { reason: why }) if why.contains("NoSuchBucket")), "{result:?}");
 }
@@ -383,7 +383,7 @@ fn express_session_is_reused_and_renewed_before_expiry() {
     let mut server = Server::new();
     // Clients renew a session ten seconds before it expires.
     server.start(Duration::from_millis(10_800), ([127, 0, 0, 1], 0).into());
-    let store = s3::open(&server.express()).expect("threads start");
+    let store = s3::open(&server.express()).expect("threads should start");
     wait(async {
         store.put(put("p/a", &parts(), CreateOnly::Yes)).await.expect("created");
         store.get(&key("p/a"), 0..5).await.expect("read");
@@ -402,7 +402,7 @@ fn express_session_is_reused_and_renewed_before_expiry() {
 #[test]
 fn express_session_survives_server_restart() {
     let mut server = Server::new();
-    let store = s3::open(&server.express()).expect("threads start");
+    let store = s3::open(&server.express()).expect("threads should start");
     wait(store.put(put("p/a", &parts(), CreateOnly::Yes))).expect("created");
     let address = server.bucket.as_ref().expect("running").address();
     server.start(Duration::from_mins(5), address);
@@ -419,7 +419,7 @@ fn wrong_secret_fails_session_creation_and_sends_no_put() {
     let server = Server::new();
     let mut config = server.express();
     config.credentials.as_mut().expect("credentials should be set").secret_key = "wrong".to_owned();
-    let store = s3::open(&config).expect("threads start");
+    let store = s3::open(&config).expect("threads should start");
     let result = wait(store.put(put("p/a", &parts(), CreateOnly::Yes)));
     let has_details = |why: &str| why.contains("SignatureDoesNotMatch") && why.contains("AWS_SECRET_ACCESS_KEY");
     assert!(matches!(&result, Err(StoreError::Rejected { reason: why }) if has_details(why)), "{result:?}");

@@ -544,6 +544,6 @@ mod tests {
                 timestamp.starts_with("cold-0: ") && timestamp.contains("4 objects, 0 MiB, the last written 0 h ago")
             );
         };
-        world.block_on(&machine, Duration::from_mins(1), inspection).expect("it ends");
+        world.block_on(&machine, Duration::from_mins(1), inspection).expect("inspection should finish");
     }
 }

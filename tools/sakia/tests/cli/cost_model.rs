@@ -6,7 +6,7 @@ use serde_json::Value;
 
 fn model(args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_sakia"));
-    command.args(["cost", "model", "--json"]).args(args).env_clear().output().expect("it runs")
+    command.args(["cost", "model", "--json"]).args(args).env_clear().output().expect("command should start")
 }
 
 /// Returns the monthly cost of 100 PUT requests per second, and the source of the prices.
@@ -14,7 +14,7 @@ fn puts(args: &[&str]) -> (String, String) {
     let output = model(args);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let bill: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-    let lines = bill["dollars_per_month"].as_array().expect("lines");
+    let lines = bill["dollars_per_month"].as_array().expect("bill should have a list of lines");
     let puts =
         lines.iter().find(|line| line["name"] == "PUT requests").expect("bill should have a line for PUT requests");
     let dollars = puts["through_bucket"].as_f64().expect("a number");

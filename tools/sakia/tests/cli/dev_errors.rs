@@ -17,7 +17,7 @@ fn test_dir(name: &str) -> PathBuf {
 }
 
 fn dev(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_sakia")).arg("dev").args(args).output().expect("it runs")
+    Command::new(env!("CARGO_BIN_EXE_sakia")).arg("dev").args(args).output().expect("command should start")
 }
 
 fn rejection_message(output: &Output) -> String {
@@ -69,7 +69,8 @@ fn foreign_data_directory_is_not_modified() {
         let stderr = rejection_message(&dev(&[args, &["--data", dir.to_str().expect("text")]].concat()));
         assert!(stderr.contains("did not create") && stderr.contains("--data"), "{stderr}");
     }
-    let names = std::fs::read_dir(&dir).expect("there").map(|entry| entry.expect("there").file_name());
+    let names =
+        std::fs::read_dir(&dir).expect("file should exist").map(|entry| entry.expect("file should exist").file_name());
     assert_eq!(names.collect::<Vec<_>>(), ["bucket"]);
 }
 

@@ -19,7 +19,7 @@ fn blocks(page: &str) -> Vec<Vec<&str>> {
 
 /// Runs `sakia` and returns its standard output.
 fn run_sakia(args: &[&str]) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_sakia")).args(args).output().expect("it runs");
+    let output = Command::new(env!("CARGO_BIN_EXE_sakia")).args(args).output().expect("command should start");
     assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).expect("output should be UTF-8")
 }

@@ -21,7 +21,7 @@ fn open(server: &MockServer, bucket: &str) -> ThreadedStore {
         StorageUrl::Az(url) => cloud::open_az(&url, &settings),
         other => panic!("{other}"),
     }
-    .expect("threads start")
+    .expect("threads should start")
 }
 
 /// Returns the result of a GET of `2..6` for one canned response, and checks that both clients agree.

@@ -28,7 +28,7 @@ fn read_if_child_after(failures: usize) -> bool {
     let Ok(at) = std::env::var(STORE) else { return false };
     let url = StorageUrl::parse(&format!("s3://bucket/p?endpoint={at}")).expect("valid");
     let StorageUrl::S3(url) = url else { panic!("{at} is not an S3 endpoint") };
-    let store = s3::open(&S3Config::new(url, None::<S3Credentials>)).expect("threads start");
+    let store = s3::open(&S3Config::new(url, None::<S3Credentials>)).expect("threads should start");
     let read = || wait(store.get(&ObjectKey::new("p/a"), 2..6));
     for _ in 0..failures {
         assert!(read().is_err());
@@ -51,7 +51,7 @@ fn requests_of_child(test: &str, responses: &[String], variables: &[(&str, &str)
         .env(STORE, &at)
         .env("HOME", "/nobody");
     reading.envs(variables.iter().map(|(name, value)| (name, value.replace('@', &at))));
-    let output = reading.output().expect("it runs");
+    let output = reading.output().expect("command should start");
     let has_run = String::from_utf8_lossy(&output.stdout).contains("1 passed");
     assert!(output.status.success() && has_run, "{output:?}, after {:?}", server.requests());
     server.requests()

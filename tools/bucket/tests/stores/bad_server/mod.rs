@@ -53,7 +53,7 @@ impl MockServer {
         let StorageUrl::S3(url) = StorageUrl::parse(&url).expect("valid") else { panic!("{url}") };
         let mut settings = S3Config::new(url, credentials);
         settings.attempt_timeout = Duration::from_secs(1);
-        s3::open(&settings).expect("threads start")
+        s3::open(&settings).expect("threads should start")
     }
 
     fn requests(&self) -> Vec<String> {
@@ -92,7 +92,7 @@ fn error(status: &str, headers: &str, code: &str) -> String {
 }
 
 fn wait<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime should start").block_on(future)
 }
 
 /// Returns the result of a GET of `2..6` for one canned response.

@@ -39,7 +39,7 @@ impl Drop for TempDir {
 }
 
 fn wait<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime should start").block_on(future)
 }
 
 async fn conform(one: &dyn ObjectStore, two: &dyn ObjectStore) {
@@ -82,7 +82,7 @@ fn embedded_bucket_conforms(name: &str) {
             secret_key: "sakia-secret".to_owned(),
             session_token: None,
         };
-        s3::open(&S3Config::new(url, credentials)).expect("threads start")
+        s3::open(&S3Config::new(url, credentials)).expect("threads should start")
     };
     wait(conform(&open(), &open()));
 }
@@ -92,7 +92,7 @@ fn google_cloud_storage_conforms() {
     let service = google::start();
     let url = StorageUrl::parse(&format!("gs://{}/p?endpoint=http://{service}", google::BUCKET));
     let Ok(StorageUrl::Gs(url)) = url else { panic!("{url:?}") };
-    let open = || cloud::open_gs(&url, &CloudConfig::new(Vec::new())).expect("threads start");
+    let open = || cloud::open_gs(&url, &CloudConfig::new(Vec::new())).expect("threads should start");
     wait(conform(&open(), &open()));
 }
 
@@ -100,6 +100,6 @@ fn google_cloud_storage_conforms() {
 fn file_store_conforms() {
     let dir = TempDir::new("file");
     let settings = FileStoreConfig::new(FileUrl { dir: dir.0.clone() });
-    let open = || file::open(&settings).expect("threads start");
+    let open = || file::open(&settings).expect("threads should start");
     wait(conform(&open(), &open()));
 }

@@ -50,14 +50,14 @@ impl Clients<'_> {
         let whole = Bytes::from(parts.concat());
         let key = self.key("ranges/a b+c,d");
         self.one.put(self.put("ranges/a b+c,d", &parts, CreateOnly::Yes)).await.expect("created");
-        let length = u64::try_from(whole.len()).expect("fits");
+        let length = u64::try_from(whole.len()).expect("should fit in u64");
         assert_eq!(
             self.two.get(&key, 0..length).await.expect("read"),
             whole,
             "visible to the other client immediately"
         );
         for range in [0..1, 69_999..70_002, length - 1..length] {
-            let place = |at| usize::try_from(at).expect("fits");
+            let place = |at| usize::try_from(at).expect("should fit in usize");
             let expected = whole.slice(place(range.start)..place(range.end));
             assert_eq!(self.one.get(&key, range.clone()).await.expect("read"), expected, "{range:?}");
         }
