@@ -261,7 +261,7 @@ pub enum OffsetQuery {
     /// ListOffsets for the latest offset, sent by a replica. It returns the written offset instead of the high
     /// watermark.
     LogEnd,
-    /// OffsetForLeaderEpoch.
+    /// OffsetForLeaderEpoch, which returns the end offset of `epoch`.
     EndOfEpoch { epoch: LeaderEpoch },
 }
 

@@ -399,7 +399,6 @@ fn broker_without_bucket_access_falls_back_and_recovers() {
     fixture.finish();
 }
 
-/// Case remote-wal-1.
 #[test]
 fn broker_starting_with_throttled_bucket_backs_off() {
     let mut fixture = Fixture::new(31);
@@ -418,7 +417,7 @@ fn broker_starting_with_throttled_bucket_backs_off() {
     fixture.finish();
 }
 
-/// Cases s3-2 and remote-wal-3: an object to which access is denied is not treated as missing.
+/// An object to which access is denied is not treated as missing.
 #[test]
 fn access_denied_backs_off_and_recovers() {
     // The short retention makes garbage collection run during the outage too.
@@ -444,7 +443,6 @@ fn access_denied_backs_off_and_recovers() {
     fixture.finish();
 }
 
-/// Case s3-3.
 #[test]
 fn stalled_upload_does_not_delay_other_uploads() {
     let mut fixture = Fixture::with(48, vec![("remote.wal.put.hedge.max.percent", "0".to_owned())]);
@@ -519,7 +517,6 @@ fn broker_uses_another_bucket_if_its_own_is_down_at_registration() {
     fixture.finish();
 }
 
-/// Case remote-wal-3.
 #[test]
 fn missing_object_falls_back_only_for_its_records() {
     let mut fixture = Fixture::new(15);

@@ -181,7 +181,7 @@ fn assert_unclean_recovery_from_missing_object(seed: u64) {
     );
 }
 
-/// Case remote-wal-3, with no other source for the records.
+/// A WAL object is missing, and there is no other source for its records.
 #[test]
 fn missing_object_blocks_partition_until_unclean_election() {
     for seed in sample_seeds(1..=3) {

@@ -310,7 +310,7 @@ fn single_replica_recovers_all_records_after_disk_loss() {
     }
 }
 
-/// Case remote-wal-1. The broker's only copy is in a bucket that throttles all requests for 90 seconds, and 30% of them
+/// The broker's only copy is in a bucket that throttles all requests for 90 seconds, and 30% of them
 /// for another minute.
 #[test]
 fn recovery_backs_off_from_throttled_bucket_and_serves_other_topics() {
@@ -359,7 +359,7 @@ fn recovery_backs_off_from_throttled_bucket_and_serves_other_topics() {
     checks::finish(&mut cluster, &history, &[]);
 }
 
-/// Case remote-wal-5. Every PUT succeeds, but its response is lost.
+/// Every PUT succeeds, but its response is lost.
 #[test]
 fn ambiguous_puts_block_acks_and_store_each_record_once() {
     let mut cluster = Cluster::started(11, &ClusterSpec::default());

@@ -27,7 +27,7 @@ fn foreign_objects(cluster: &Cluster, stream: &str, numbers: Range<u64>) -> Vec<
     numbers.filter(is_foreign).collect()
 }
 
-/// Case s3-1: the key of the broker's next object already holds different bytes.
+/// The key of the broker's next object already holds different bytes.
 #[test]
 fn foreign_object_in_stream_triggers_reregistration() {
     for seed in sample_seeds(1..=4) {

@@ -145,7 +145,6 @@ async fn fetch_topics(
     (bytes.collect(), now() - started_at)
 }
 
-/// Case tiering-5.
 #[test]
 fn remote_fetch_timeout_comes_from_broker_config_not_client() {
     let fixture = Fixture::new(1, 2, &[]);
@@ -160,7 +159,7 @@ fn remote_fetch_timeout_comes_from_broker_config_not_client() {
     }
 }
 
-/// Case tiering-5. Only the first topic needs tiered storage, which is unreachable.
+/// Only the first topic needs tiered storage, which is unreachable.
 #[test]
 fn fetch_returns_local_partitions_while_tiered_storage_is_down() {
     let fixture = Fixture::new(2, 2, &[]);
@@ -191,7 +190,7 @@ fn fetch_returns_local_partitions_while_tiered_storage_is_down() {
     }
 }
 
-/// Case remote-wal-4, applied to consumer reads from tiered storage.
+/// The store returns corrupt bytes for a consumer's read from tiered storage.
 #[test]
 fn corrupt_remote_read_is_retried_and_counted_as_error() {
     let fixture = Fixture::with_replicas(1, (2, 2), &[], &[("remote.fetch.max.wait.ms", "10000")]);
@@ -214,7 +213,7 @@ fn corrupt_remote_read_is_retried_and_counted_as_error() {
     assert_eq!(counted("errors"), 2);
 }
 
-/// Case s3-2. An object to which access is denied may still exist.
+/// An object to which access is denied may still exist.
 #[test]
 fn access_denied_is_retried_with_backoff() {
     let fixture = Fixture::new(1, 2, &[]);

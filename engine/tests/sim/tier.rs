@@ -396,7 +396,7 @@ fn follower_behind_local_log_start_resumes_after_tiered_offsets_and_can_lead() {
     }
 }
 
-/// Cases s3-2 and remote-wal-3: an object to which access is denied is not treated as missing. Otherwise the follower
+/// An object to which access is denied is not treated as missing. Otherwise the follower
 /// would continue without its leader epochs and producer state.
 #[test]
 fn follower_retries_denied_access_to_tiered_storage() {
@@ -678,7 +678,6 @@ fn throttled_store_receives_each_segment_once() {
     fixture.finish();
 }
 
-/// Case tiering-4.
 #[test]
 fn failed_copy_keeps_local_segment_and_is_logged_and_retried() {
     let mut fixture = Fixture::new(2, 2, &[]);

@@ -1,4 +1,4 @@
-//! Tiered segments with contents that brokers cannot produce yet (cases tiering-2 and tiering-3). Transactions are
+//! Tiered segments with contents that brokers cannot produce yet. Transactions are
 //! written directly into a local log, from which the leader uploads them. Offset gaps, as left by compaction, are
 //! written directly into tiered storage.
 
@@ -191,7 +191,7 @@ fn of_producer(number: usize, base_sequence: Option<i32>) -> BatchBuilder {
     BatchBuilder::new(Compression::None).producer(producer).transactional()
 }
 
-/// Case tiering-2. The last marker is in the local log, while its transaction's records are in tiered storage.
+/// The last marker is in the local log, while its transaction's records are in tiered storage.
 #[test]
 fn read_committed_filters_aborted_records_in_tiered_storage() {
     let mut fixture = Fixture::with_replicas(1, (2, 1), &[], &[]);
@@ -287,7 +287,7 @@ fn check_stable(fixture: &Fixture, log: &TxnLogBuilder, stable: i64) {
     assert!(at_stable.records.unwrap_or_default().is_empty());
 }
 
-/// Case tiering-1: returns the latest offset for a `READ_COMMITTED` consumer.
+/// Returns the latest offset for a `READ_COMMITTED` consumer.
 async fn latest_stable(kafka: &KafkaClient) -> i64 {
     let (_, view) = kafka.partition("cold", 0).await.expect("metadata should be available");
     let partitions = vec![ListOffsetsPartition { partition_index: 0, current_leader_epoch: -1, timestamp: LATEST }];
@@ -383,7 +383,7 @@ fn publish(
     gap
 }
 
-/// Case tiering-3. Every remote segment lacks its last batch. One range also has a segment from a deposed leader whose
+/// Every remote segment lacks its last batch. One range also has a segment from a deposed leader whose
 /// end diverges from the next leader's log.
 #[test]
 fn fetch_skips_offset_gap_at_end_of_remote_segment() {

@@ -1,5 +1,5 @@
 //! A leader is lost while its followers have different log end offsets. This is the example from KIP-1176, under
-//! Kafka's replication rules (case remote-wal-2).
+//! Kafka's replication rules.
 //!
 //! The tests hold a follower back by disconnecting it from the leader. A bucket fault would not work, because
 //! replication falls back to direct mode (R12).

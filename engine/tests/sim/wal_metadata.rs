@@ -132,7 +132,7 @@ fn wal_metadata_expires_with_wal_retention() {
     cluster.stop_clients(&history);
 }
 
-/// Case tiering-6: followers can trust the topic because only brokers write to it.
+/// Followers can trust the topic because only brokers write to it.
 #[test]
 fn clients_cannot_produce_to_wal_metadata_topic() {
     let cluster = Cluster::started(6, &ClusterSpec::default());

@@ -350,7 +350,7 @@ mod tests {
         let names: Vec<_> = disk.list("test", "", None, 10).expect("bucket").into_iter().map(|(key, _)| key).collect();
         assert_eq!(names, ["p", "p/wal/1"]);
         assert_eq!(disk.entry("test", "p/wal/1").expect("file should exist").length, 3);
-        assert_eq!(fs::read_dir(dir.0.join("tmp")).expect("file should exist").count(), 0);
+        assert_eq!(fs::read_dir(dir.0.join("tmp")).expect("directory should exist").count(), 0);
         assert!(matches!(put(&disk, "p", b"x", PutMode::CreateOnly), Err(WriteError::Exists)));
     }
 
@@ -397,7 +397,7 @@ mod tests {
         for _ in 0..2 {
             assert!(disk.delete("test", "a/1").is_err());
         }
-        fs::remove_dir(&file).expect("file should exist");
+        fs::remove_dir(&file).expect("directory should exist");
         disk.delete("test", "a/1").expect("deleted");
         assert!(disk.entry("test", "a/1").is_none());
     }
@@ -410,7 +410,7 @@ mod tests {
         let (mut file, _) = disk.open_object("test", "a/b/c").expect("readable").expect("file should exist");
         disk.delete("test", "a/b/c").expect("deleted");
         disk.delete("test", "a/b/c").expect("deleting a missing object should succeed");
-        assert_eq!(fs::read_dir(dir.0.join("buckets/test")).expect("file should exist").count(), 0);
+        assert_eq!(fs::read_dir(dir.0.join("buckets/test")).expect("directory should exist").count(), 0);
         let mut bytes = String::new();
         io::Read::read_to_string(&mut file, &mut bytes).expect("readable");
         assert_eq!(bytes, "bytes");

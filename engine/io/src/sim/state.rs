@@ -211,8 +211,6 @@ impl State {
         }
     }
 
-    // Operations.
-
     pub(crate) fn begin(&mut self, shard: usize, id: OpId, op: Op) {
         if !self.shards[shard].alive {
             return;
@@ -270,8 +268,6 @@ impl State {
             _ => None,
         }
     }
-
-    // Handles.
 
     pub(crate) fn add_resource(&mut self, shard: usize, resource: Resource) -> u64 {
         let shard = &mut self.shards[shard];

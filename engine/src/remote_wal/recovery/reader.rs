@@ -163,7 +163,6 @@ mod tests {
         spawn(TaskPriority::Background, stop_corrupting).detach();
     }
 
-    /// Regression test for fault case remote-wal-1.
     #[test]
     fn retries_back_off_exponentially() {
         let world = World::new(1);

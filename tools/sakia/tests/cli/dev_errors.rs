@@ -69,8 +69,9 @@ fn foreign_data_directory_is_not_modified() {
         let stderr = rejection_message(&dev(&[args, &["--data", dir.to_str().expect("text")]].concat()));
         assert!(stderr.contains("did not create") && stderr.contains("--data"), "{stderr}");
     }
-    let names =
-        std::fs::read_dir(&dir).expect("file should exist").map(|entry| entry.expect("file should exist").file_name());
+    let names = std::fs::read_dir(&dir)
+        .expect("directory should exist")
+        .map(|entry| entry.expect("entry should be readable").file_name());
     assert_eq!(names.collect::<Vec<_>>(), ["bucket"]);
 }
 
