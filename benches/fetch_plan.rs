@@ -65,7 +65,7 @@ fn plan_fetch(
         let fetch = ReplicaFetch {
             broker: FOLLOWER,
             broker_epoch: Some(BROKER_EPOCH),
-            place: FetchSequence { session: request, number: 1 },
+            sequence: FetchSequence { session: request, number: 1 },
             leader_epoch: Some(EPOCH),
             fetch_offset: end,
             last_fetched_epoch: Some(EPOCH),

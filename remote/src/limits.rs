@@ -72,7 +72,7 @@ pub const CONNECTION_IDLE_MAX: Duration = Duration::from_secs(15);
 
 /// The maximum number of concurrent blocking file system calls per store thread. A further call waits for up to the
 /// attempt timeout and then fails without having started.
-pub const FILE_CALLS_MAX: usize = 16;
+pub const CONCURRENT_FILE_CALLS_MAX: usize = 16;
 
 /// The number of directories that the file store remembers as synced. At the limit, the set is cleared and directories
 /// are synced again on their next use.
@@ -85,7 +85,8 @@ pub const WALK_KEYS_MAX: usize = 100_000;
 const _: () = assert!(UPLOAD_BYTES <= OBJECT_BYTES_MAX, "the upload threshold must not exceed the object size limit");
 const _: () = assert!(OBJECT_BYTES_MAX < QUEUE_BYTES_MAX, "the queue must hold at least one full object");
 const _: () = assert!(LIST_KEYS_MAX <= WALK_KEYS_MAX, "one walk must be able to fill a page");
-const _: () = assert!(FILE_CALLS_MAX <= STORE_IN_FLIGHT_MAX, "file calls must wait in their tasks, not in the queue");
+const _: () =
+    assert!(CONCURRENT_FILE_CALLS_MAX <= STORE_IN_FLIGHT_MAX, "file calls must wait in their tasks, not in the queue");
 const _: () = assert!(OBJECT_LENGTH_MAX <= 0xffff_ffff, "lengths in a reference are u32");
 
 /// The maximum number of slices that one WAL scan keeps. The slices with the highest offsets are dropped and found by

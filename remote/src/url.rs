@@ -109,16 +109,16 @@ fn split(rest: &str) -> Result<(String, String, &str), UrlError> {
 
 /// Validates a bucket, account or container name. `punctuation` lists the characters allowed besides lower-case letters
 /// and digits.
-fn check_name(what: &str, name: &str, punctuation: &[char]) -> Result<(), UrlError> {
+fn check_name(component: &str, name: &str, punctuation: &[char]) -> Result<(), UrlError> {
     if !(3..=63).contains(&name.len()) {
-        return Err(invalid(format!("{what} name {name:?} must have 3 to 63 characters")));
+        return Err(invalid(format!("{component} name {name:?} must have 3 to 63 characters")));
     }
     let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     if !name.chars().all(|c| plain(c) || punctuation.contains(&c)) || !name.starts_with(plain) || !name.ends_with(plain)
     {
         let punctuation: String = punctuation.iter().map(|character| format!(", '{character}'")).collect();
         return Err(invalid(format!(
-            "{what} name {name:?} may contain only lower-case letters, digits{punctuation}, and must begin and end \
+            "{component} name {name:?} may contain only lower-case letters, digits{punctuation}, and must begin and end \
                  with a letter or digit"
         )));
     }

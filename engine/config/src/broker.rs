@@ -287,7 +287,7 @@ pub(crate) mod tests {
         .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
         .collect();
         texts.extend(pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())));
-        BrokerConfig::from_properties(&texts).map(|(settings, _)| settings)
+        BrokerConfig::from_properties(&texts).map(|(config, _)| config)
     }
 
     #[test]
@@ -299,9 +299,9 @@ pub(crate) mod tests {
         let wild = [("listeners", "PLAINTEXT://:9092"), ("advertised.listeners", "PLAINTEXT://0.0.0.0:9092")];
         assert!(read(&wild).is_err());
         let named = [("listeners", "PLAINTEXT://:9092"), ("advertised.listeners", "PLAINTEXT://b1:19092")];
-        let settings = read(&named).expect("the config is valid");
+        let config = read(&named).expect("the config is valid");
         assert_eq!(
-            settings.advertised_listeners,
+            config.advertised_listeners,
             vec![Listener { name: "PLAINTEXT".into(), host: "b1".into(), port: 19092 }]
         );
     }
@@ -309,14 +309,14 @@ pub(crate) mod tests {
     #[test]
     fn port_zero_cannot_be_advertised_explicitly() {
         assert!(read(&[("advertised.listeners", "PLAINTEXT://b1:0")]).is_err());
-        let settings = read(&[("listeners", "PLAINTEXT://127.0.0.1:0")]).expect("the process chooses a port");
-        assert_eq!(settings.advertised_listeners, settings.listeners);
+        let config = read(&[("listeners", "PLAINTEXT://127.0.0.1:0")]).expect("the process chooses a port");
+        assert_eq!(config.advertised_listeners, config.listeners);
     }
 
     #[test]
     fn ipv6_listener_is_parsed() {
-        let settings = read(&[("listeners", "PLAINTEXT://[::1]:9092")]).expect("the config is valid");
-        assert_eq!(settings.listeners[0].host, "::1");
+        let config = read(&[("listeners", "PLAINTEXT://[::1]:9092")]).expect("the config is valid");
+        assert_eq!(config.listeners[0].host, "::1");
     }
 
     #[test]
@@ -386,8 +386,8 @@ pub(crate) mod tests {
             ("compression.type", "producer"),
             ("log.retention.hours", "24"),
         ];
-        let settings = read(&kafka).expect("the config is valid");
-        assert_eq!(settings.topic_defaults.retention, Some(Duration::from_hours(24)));
+        let config = read(&kafka).expect("the config is valid");
+        assert_eq!(config.topic_defaults.retention, Some(Duration::from_hours(24)));
         assert!(read(&[("compression.type", "gzip")]).is_err(), "ignoring the key would mislead the operator");
     }
 }

@@ -183,10 +183,10 @@ mod tests {
     fn quota_is_averaged_over_all_windows() {
         let name = |rest: &str| format!("remote.log.manager.copy.{rest}");
         let (rate, size) = (name("max.bytes.per.second"), name("quota.window.size.seconds"));
-        let settings = read(&[(&rate, "1000"), (&size, "2")]).expect("both values are in range");
+        let config = read(&[(&rate, "1000"), (&size, "2")]).expect("both values are in range");
         let expected = QuotaConfig { bytes_per_second: 1000, window: Duration::from_secs(22) };
-        assert_eq!(settings.tiered_storage.copy_quota, expected);
-        assert_eq!(settings.tiered_storage.fetch_quota.window, Duration::from_secs(11));
+        assert_eq!(config.tiered_storage.copy_quota, expected);
+        assert_eq!(config.tiered_storage.fetch_quota.window, Duration::from_secs(11));
         assert!(read(&[(&rate, "0")]).is_err());
     }
 

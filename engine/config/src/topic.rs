@@ -285,8 +285,8 @@ mod tests {
         defaults.local_retention = LocalRetention::Limit(Some(Duration::from_hours(2)));
         let pairs = [("remote.storage.enable", "true"), ("retention.ms", "3600000"), ("of.a.newer.version", "1")];
         let configs = pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let (settings, errors) = defaults.with_committed_overrides(&configs);
-        assert!(settings.remote_storage_enabled && settings.retention == Some(Duration::from_hours(1)), "{settings:?}");
+        let (config, errors) = defaults.with_committed_overrides(&configs);
+        assert!(config.remote_storage_enabled && config.retention == Some(Duration::from_hours(1)), "{config:?}");
         assert!(matches!(&errors[..], [ConfigError::UnknownKey { name, .. }] if name == "of.a.newer.version"));
         assert!(defaults.with_overrides(&configs).is_err());
     }
@@ -299,7 +299,7 @@ mod tests {
         };
         let on = ("remote.storage.enable", "true");
         assert!(with(false, &[on]).is_err());
-        assert!(with(true, &[on]).is_ok_and(|settings| settings.remote_storage_enabled));
+        assert!(with(true, &[on]).is_ok_and(|config| config.remote_storage_enabled));
         let (day, week) = (("retention.ms", "86400000"), ("local.retention.ms", "604800000"));
         assert!(with(true, &[on, day, week]).is_err());
         assert!(with(true, &[day, week]).is_ok(), "local retention is ignored without tiering");
@@ -312,7 +312,7 @@ mod tests {
         let read_only = ("remote.log.copy.disable", "true");
         assert!(
             with(true, &[on, read_only])
-                .is_ok_and(|settings| settings.remote_storage_enabled && !settings.is_remote_copy_enabled())
+                .is_ok_and(|config| config.remote_storage_enabled && !config.is_remote_copy_enabled())
         );
         assert!(with(true, &[on, read_only, ("local.retention.bytes", "50")]).is_err());
         let left = with(true, &[("remote.log.delete.on.disable", "true")])

@@ -491,7 +491,7 @@ impl Proposal {
         let (head, crc) = bytes.split_last_chunk::<4>().ok_or(malformed("command"))?;
         let (found, expected) = (crc32c::crc32c(head), u32::from_be_bytes(*crc));
         if found != expected {
-            return Err(WireError::Checksum { what: "command", found, expected });
+            return Err(WireError::Checksum { type_name: "command", found, expected });
         }
         let mut cursor = Cursor::new(head);
         if u8::take(&mut cursor)? != MAGIC {

@@ -291,8 +291,8 @@ impl Controller {
             RaftError::APIError(_) => ProposeError::Unknown,
             RaftError::Fatal(_) => ProposeError::Stopped,
         })?;
-        let CommitStats { count, total_latency: took } = self.0.commits.get();
-        self.0.commits.set(CommitStats { count: count + 1, total_latency: took + (now() - started) });
+        let CommitStats { count, total_latency: latency } = self.0.commits.get();
+        self.0.commits.set(CommitStats { count: count + 1, total_latency: latency + (now() - started) });
         let decision = response.data.result.expect("applied command should have a result")?;
         let index = MetadataIndex::new(i64::try_from(response.log_id.index).expect("log indexes stay below 2^63"));
         Ok(Committed { index, events: decision.events, rejected: decision.rejected })
@@ -448,7 +448,7 @@ async fn start_raft(
         election_timeout_max: milliseconds(config.election_timeout.end),
         heartbeat_interval: milliseconds(config.heartbeat_interval),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.entries_per_snapshot),
-        max_in_snapshot_log_to_keep: config.entries_kept,
+        max_in_snapshot_log_to_keep: config.retained_entries,
         enable_pre_vote: Some(true),
         // With several voters, a leader may have replicated entries that its own disk lost in a power failure. Resuming
         // the same term would write different entries at those indexes. A single voter commits only what it has synced.

@@ -103,10 +103,10 @@ pub enum CommandError {
         reason: &'static str,
     },
     /// The command would exceed one of the [`crate::limits`].
-    #[error("too many {what}; the limit is {max}")]
+    #[error("too many {resource}; the limit is {max}")]
     TooMany {
         /// The limited resource.
-        what: &'static str,
+        resource: &'static str,
         /// The limit.
         max: usize,
     },

@@ -44,11 +44,11 @@ pub const LOST_EPOCHS_MAX: i32 = 1 << 16;
 /// The maximum number of events cached for brokers. A broker that is further behind fetches the full image.
 pub const RECENT_EVENTS_MAX: usize = 10_000;
 /// The number of snapshots retained on disk.
-pub const SNAPSHOTS_KEPT: usize = 2;
+pub const RETAINED_SNAPSHOTS: usize = 2;
 /// The default number of log entries between snapshots.
 pub const ENTRIES_PER_SNAPSHOT: u64 = 20_000;
 /// The default number of entries retained below a snapshot, so that a slightly lagging voter needs no snapshot.
-pub const ENTRIES_KEPT: u64 = 5_000;
+pub const RETAINED_ENTRIES: u64 = 5_000;
 /// The maximum size of a metadata log record. A larger record indicates a bug or corruption.
 pub const LOG_RECORD_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The size at which a metadata log write stops accepting jobs. Remaining jobs go into the next write.

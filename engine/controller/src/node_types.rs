@@ -11,7 +11,7 @@ use sakia_metadata::event::Event;
 use sakia_protocol::ids::{BrokerId, ControllerEpoch, MetadataIndex};
 
 use crate::error::CommandError;
-use crate::limits::{ENTRIES_KEPT, ENTRIES_PER_SNAPSHOT};
+use crate::limits::{ENTRIES_PER_SNAPSHOT, RETAINED_ENTRIES};
 use crate::store::OpenLogError;
 
 /// The future of a call into Raft.
@@ -44,7 +44,7 @@ pub struct ControllerConfig {
     /// The number of log entries between snapshots.
     pub entries_per_snapshot: u64,
     /// The number of entries retained below a snapshot, so that a slightly lagging voter needs no snapshot.
-    pub entries_kept: u64,
+    pub retained_entries: u64,
 }
 
 impl ControllerConfig {
@@ -65,7 +65,7 @@ impl ControllerConfig {
             propose_timeout: Duration::from_secs(5),
             segment_bytes: 8 * 1024 * 1024,
             entries_per_snapshot: ENTRIES_PER_SNAPSHOT,
-            entries_kept: ENTRIES_KEPT,
+            retained_entries: RETAINED_ENTRIES,
         }
     }
 }

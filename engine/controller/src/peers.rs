@@ -3,6 +3,7 @@
 //! The broker crate implements [`Peers`] and delivers incoming messages to `Controller::handle_peer_message`.
 
 use std::future::Future;
+use std::io;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -25,6 +26,11 @@ pub enum PeerMessage {
     /// Asks a voter to take over Raft leadership.
     TransferLeader,
 }
+
+/// A message from another controller that cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to decode a message from another controller: {0}")]
+pub struct PeerDecodeError(pub(crate) ciborium::de::Error<io::Error>);
 
 /// A request that got no response. The peer may still have received it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

@@ -20,7 +20,11 @@ use crate::error::CommandError;
 ///
 /// # Errors
 /// [`CommandError::InvalidReplicationFactor`] if there are fewer brokers than replicas, or no broker is active.
-pub fn place(image: &Image, request: PlacementRequest, seed: u64) -> Result<Vec<Vec<BrokerId>>, CommandError> {
+pub fn assign_replicas(
+    image: &Image,
+    request: PlacementRequest,
+    seed: u64,
+) -> Result<Vec<Vec<BrokerId>>, CommandError> {
     let active = alternate_racks(image, seed, BrokerImage::is_active);
     let others = alternate_racks(image, seed, |broker| !broker.is_active());
     let live = active.len();
@@ -30,13 +34,13 @@ pub fn place(image: &Image, request: PlacementRequest, seed: u64) -> Result<Vec<
     }
     let start = remainder(seed, live);
     let indexes = request.first..request.first.saturating_add(request.count);
-    let place_one = |number: usize| {
+    let assign_partition = |number: usize| {
         let mut chosen = replicas(&active, start, number, request.replication.min(live));
         let missing = others.iter().cycle().skip(number % others.len().max(1)).take(request.replication - chosen.len());
         chosen.extend(missing.map(|(id, _)| *id));
         chosen
     };
-    Ok(indexes.map(place_one).collect())
+    Ok(indexes.map(assign_partition).collect())
 }
 
 /// Derives a placement seed from the topic's random ID.
@@ -146,7 +150,7 @@ mod tests {
     fn leaders_and_followers_are_spread_evenly() {
         let image = image(&[None; 5]);
         for seed in 0..50 {
-            let placed = place(&image, request(20, 3), seed).unwrap();
+            let placed = assign_replicas(&image, request(20, 3), seed).unwrap();
             assert_eq!(spread(placed.iter().map(|replicas| replicas[0])), (4, 4));
             let (least, most) = spread(placed.iter().flatten().copied());
             assert!(least >= 10 && most <= 14, "{least} to {most} of 12");
@@ -158,7 +162,7 @@ mod tests {
         let image = image(&[Some("a"), Some("a"), Some("b"), Some("b"), Some("c")]);
         let rack = |broker: &BrokerId| image.brokers[broker].rack.clone();
         for seed in 0..50 {
-            for replicas in place(&image, request(10, 3), seed).unwrap() {
+            for replicas in assign_replicas(&image, request(10, 3), seed).unwrap() {
                 let racks: std::collections::BTreeSet<_> = replicas.iter().map(rack).collect();
                 assert_eq!(racks.len(), 3, "{replicas:?}");
             }
@@ -168,7 +172,7 @@ mod tests {
     #[test]
     fn no_broker_holds_two_replicas_of_a_partition() {
         let image = image(&[Some("a"), Some("a"), Some("b"), None]);
-        for replicas in place(&image, request(30, 4), 7).unwrap() {
+        for replicas in assign_replicas(&image, request(30, 4), 7).unwrap() {
             assert_eq!(spread(replicas.into_iter()), (1, 1));
         }
     }
@@ -177,14 +181,14 @@ mod tests {
     fn fenced_brokers_come_last_and_lead_nothing() {
         let image = image(&[Some("a"), Some("fenced"), Some("b"), Some("fenced")]);
         let is_fenced = |broker: &BrokerId| [2, 4].contains(&broker.get());
-        let placed = place(&image, request(9, 2), 3).unwrap();
+        let placed = assign_replicas(&image, request(9, 2), 3).unwrap();
         assert!(!placed.iter().flatten().any(is_fenced), "two active brokers are enough");
-        let placed = place(&image, request(9, 3), 3).unwrap();
+        let placed = assign_replicas(&image, request(9, 3), 3).unwrap();
         assert!(placed.iter().all(|replicas| is_fenced(&replicas[2]) && !replicas[..2].iter().any(is_fenced)));
         let (least, most) = spread(placed.iter().map(|replicas| replicas[2]));
         assert!(least == 4 && most == 5, "{least} to {most} of 9");
-        assert_eq!(place(&image, request(1, 5), 3), Err(CommandError::InvalidReplicationFactor { known: 4 }));
-        assert!(place(&image, request(1, 0), 3).is_err());
+        assert_eq!(assign_replicas(&image, request(1, 5), 3), Err(CommandError::InvalidReplicationFactor { known: 4 }));
+        assert!(assign_replicas(&image, request(1, 0), 3).is_err());
     }
 
     #[test]
@@ -192,22 +196,22 @@ mod tests {
         let mut image = image(&[Some("a"), Some("b"), Some("c")]);
         let feature = (READ_REPLICA_FEATURE.to_owned(), FeatureRange { min: 1, max: 1 });
         image.brokers.get_mut(&BrokerId::new(3)).unwrap().features.extend([feature]);
-        let placed = place(&image, request(9, 2), 3).unwrap();
+        let placed = assign_replicas(&image, request(9, 2), 3).unwrap();
         assert!(!placed.iter().flatten().any(|broker| broker.get() == 3));
-        assert_eq!(place(&image, request(1, 3), 3), Err(CommandError::InvalidReplicationFactor { known: 2 }));
+        assert_eq!(assign_replicas(&image, request(1, 3), 3), Err(CommandError::InvalidReplicationFactor { known: 2 }));
     }
 
     #[test]
     fn placement_fails_without_active_broker() {
-        let rejected = place(&image(&[Some("fenced"); 2]), request(1, 1), 3);
+        let rejected = assign_replicas(&image(&[Some("fenced"); 2]), request(1, 1), 3);
         assert_eq!(rejected, Err(CommandError::InvalidReplicationFactor { known: 0 }));
     }
 
     #[test]
     fn added_partitions_continue_rotation() {
         let image = image(&[None; 4]);
-        let all = place(&image, request(9, 2), 11).unwrap();
-        let later = place(&image, PlacementRequest { first: 4, count: 5, replication: 2 }, 11).unwrap();
+        let all = assign_replicas(&image, request(9, 2), 11).unwrap();
+        let later = assign_replicas(&image, PlacementRequest { first: 4, count: 5, replication: 2 }, 11).unwrap();
         assert_eq!(all[4..], later);
     }
 }

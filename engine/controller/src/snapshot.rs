@@ -14,7 +14,7 @@ use sakia_io::fs;
 use sakia_metadata::image::Image;
 use sakia_metadata::wire::{Cursor, Wire, WireError, malformed};
 
-use crate::limits::SNAPSHOTS_KEPT;
+use crate::limits::RETAINED_SNAPSHOTS;
 use crate::raft_types::LogId;
 
 const MAGIC: [u8; 4] = *b"SKSN";
@@ -43,7 +43,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(SnapshotMeta, Image), WireError> {
     let (head, crc) = bytes.split_last_chunk::<4>().ok_or(malformed("snapshot"))?;
     let (found, expected) = (crc32c::crc32c(head), u32::from_be_bytes(*crc));
     if found != expected {
-        return Err(WireError::Checksum { what: "snapshot", found, expected });
+        return Err(WireError::Checksum { type_name: "snapshot", found, expected });
     }
     let mut input = Cursor::new(head);
     if input.bytes(4, "snapshot magic")? != MAGIC || u16::take(&mut input)? != FORMAT {
@@ -75,12 +75,12 @@ pub(crate) async fn remove_unfinished(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes a snapshot that covers the log up to `last`, then removes all but the newest `SNAPSHOTS_KEPT`.
+/// Writes a snapshot that covers the log up to `last`, then removes all but the newest `RETAINED_SNAPSHOTS`.
 pub(crate) async fn save(dir: &Path, last: Option<LogId>, bytes: Vec<u8>) -> io::Result<()> {
     let index = last.map_or(0, |id| id.index);
     fs::replace_file(&dir.join(format!("{PREFIX}{index:020}")), bytes).await?;
     let file_names = list_snapshots(dir).await?;
-    let surplus = file_names.len().saturating_sub(SNAPSHOTS_KEPT);
+    let surplus = file_names.len().saturating_sub(RETAINED_SNAPSHOTS);
     for name in file_names.iter().take(surplus) {
         match fs::remove_file(&dir.join(name)).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -141,7 +141,7 @@ mod tests {
             };
             assert_eq!(
                 world.block_on(&machine, Duration::from_secs(1), saving).unwrap(),
-                SNAPSHOTS_KEPT,
+                RETAINED_SNAPSHOTS,
                 "seed {seed}"
             );
         }

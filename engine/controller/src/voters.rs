@@ -8,6 +8,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::future::Future;
 use std::io;
 use std::rc::Rc;
@@ -19,7 +20,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{PEER_REQUEST_TIMEOUT, PEER_WARNING_INTERVAL};
-use crate::peers::{PeerMessage, Peers};
+use crate::peers::{PeerDecodeError, PeerError, PeerMessage, Peers};
 use crate::state_machine::StateMachine;
 use crate::voter_directories::{DirectoryId, VoterDirectories, VoterDirectoryStore};
 
@@ -52,6 +53,36 @@ pub(crate) enum PeerRejection {
     DirectoryReplaced(i32),
     #[error("failed to write to the controller's metadata log directory: {0}")]
     Disk(#[from] io::Error),
+}
+
+/// The reason why a valid message could not be applied to Raft.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HandlerError {
+    #[error("the controller has stopped")]
+    Stopped,
+    #[error("received a snapshot chunk out of order")]
+    SnapshotChunkOutOfOrder,
+}
+
+/// An error in a response. The wire format carries only the message text.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+#[serde(transparent)]
+#[error("{0}")]
+pub(crate) struct RemoteError(String);
+
+/// The reason why a call to another voter failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CallError {
+    #[error(transparent)]
+    Transport(#[from] PeerError),
+    #[error(transparent)]
+    Decode(#[from] PeerDecodeError),
+    /// This node rejected the response.
+    #[error(transparent)]
+    Rejected(#[from] PeerRejection),
+    /// The voter responded with an error.
+    #[error(transparent)]
+    Remote(#[from] RemoteError),
 }
 
 /// One node's view of the quorum.
@@ -96,43 +127,50 @@ impl Voters {
     /// Sends a Raft message to a voter and returns its response.
     ///
     /// # Errors
-    /// A description of the transport failure or rejection. Rejections are also logged, because they may need an
-    /// operator.
-    pub(crate) async fn call<Q, A>(&self, voter: BrokerId, message: PeerMessage, body: &Q) -> Result<A, String>
+    /// A [`CallError`] if the transport fails, the response cannot be decoded, or either side rejects the exchange.
+    /// Rejections are also logged, because they may need an operator.
+    pub(crate) async fn call<Q, A>(&self, voter: BrokerId, message: PeerMessage, body: &Q) -> Result<A, CallError>
     where
         Q: Serialize,
         A: DeserializeOwned,
     {
         let sent = self.peers.send(voter, message, self.encode_envelope(voter.get(), body), PEER_REQUEST_TIMEOUT).await;
-        let response: Envelope<Result<A, String>> = decode_envelope(&sent.map_err(|error| error.reason)?)?;
+        let response: Envelope<Result<A, RemoteError>> = decode_envelope(&sent?)?;
         if response.from != voter.get() {
             let rejection = PeerRejection::WrongAddress(voter.get(), response.from);
-            return Err(self.warn(voter, rejection.to_string()));
+            return Err(self.warn(voter, rejection).into());
         }
         if let Err(rejection) = self.validate(&response).await {
             if matches!(rejection, PeerRejection::DirectoryReplaced(_)) {
                 self.replaced.borrow_mut().insert(voter, response.directory);
             }
-            return Err(self.warn(voter, rejection.to_string()));
+            return Err(self.warn(voter, rejection).into());
         }
-        response.body.map_err(|reason| self.warn(voter, reason))
+        response.body.map_err(|error| self.warn(voter, error).into())
     }
 
     /// Validates a voter's message, passes it to `handler` and returns the encoded response.
     ///
     /// # Errors
-    /// A description of the problem if the message cannot be decoded.
-    pub(crate) async fn handle<Q, A, F>(&self, message: &[u8], handler: impl FnOnce(Q) -> F) -> Result<Bytes, String>
+    /// [`PeerDecodeError`] if the message cannot be decoded.
+    pub(crate) async fn handle<Q, A, F>(
+        &self,
+        message: &[u8],
+        handler: impl FnOnce(Q) -> F,
+    ) -> Result<Bytes, PeerDecodeError>
     where
         Q: DeserializeOwned,
         A: Serialize,
-        F: Future<Output = Result<A, String>>,
+        F: Future<Output = Result<A, HandlerError>>,
     {
         let request: Envelope<Q> = decode_envelope(message)?;
         let from = request.from;
         let response = match self.validate(&request).await {
-            Ok(()) => handler(request.body).await,
-            Err(rejection) => Err(self.warn(BrokerId::from_wire(from).unwrap_or(self.local_id), rejection.to_string())),
+            Ok(()) => handler(request.body).await.map_err(|error| RemoteError(error.to_string())),
+            Err(rejection) => {
+                let sender = BrokerId::from_wire(from).unwrap_or(self.local_id);
+                Err(RemoteError(self.warn(sender, rejection).to_string()))
+            }
         };
         Ok(self.encode_envelope(from, &response))
     }
@@ -178,7 +216,7 @@ impl Voters {
     }
 
     /// Logs a rate-limited warning about a voter and returns `reason`.
-    fn warn(&self, voter: BrokerId, reason: String) -> String {
+    fn warn<E: Display>(&self, voter: BrokerId, reason: E) -> E {
         // All senders that are not voters share one rate limit.
         let about = if self.ids.contains(&voter.get()) { voter } else { self.local_id };
         let mut last_warned = self.last_warned.borrow_mut();
@@ -190,7 +228,6 @@ impl Voters {
     }
 }
 
-fn decode_envelope<B: DeserializeOwned>(message: &[u8]) -> Result<Envelope<B>, String> {
-    ciborium::from_reader(message)
-        .map_err(|error| format!("failed to decode a message from another controller: {error}"))
+fn decode_envelope<B: DeserializeOwned>(message: &[u8]) -> Result<Envelope<B>, PeerDecodeError> {
+    ciborium::from_reader(message).map_err(PeerDecodeError)
 }

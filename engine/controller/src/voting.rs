@@ -16,33 +16,34 @@ use sakia_protocol::ids::{BrokerId, MetadataIndex};
 use crate::controller::Controller;
 use crate::limits::{ADMISSION_CHECK_INTERVAL, ADMISSION_TIMEOUT, LEADERSHIP_TRANSFER_TIMEOUT};
 use crate::node_types::{Leadership, RaftFuture};
-use crate::peers::PeerMessage;
+use crate::peers::{PeerDecodeError, PeerMessage};
 use crate::raft_types::{LogId, Quorum, node_id, raft_id};
 use crate::runtime::ShardInstant;
 use crate::snapshot_transfer::{ChunkOutcome, SnapshotChunk};
 use crate::state_machine::StateMachine;
 use crate::voter_directories::DirectoryId;
+use crate::voters::HandlerError;
 
 type Node = Raft<Quorum, StateMachine>;
 
-fn stopped(_: impl std::fmt::Display) -> String {
-    "the controller has stopped".to_owned()
+fn stopped(_: impl std::fmt::Display) -> HandlerError {
+    HandlerError::Stopped
 }
 
 impl Controller {
     /// Handles a message that another controller sent through its `Peers` transport, and returns the response.
     ///
     /// # Errors
-    /// A description of the problem if the message cannot be decoded.
+    /// [`PeerDecodeError`] if the message cannot be decoded.
     pub fn handle_peer_message<'a>(
         &'a self,
         message: PeerMessage,
         body: &'a [u8],
-    ) -> RaftFuture<'a, Result<Bytes, String>> {
+    ) -> RaftFuture<'a, Result<Bytes, PeerDecodeError>> {
         Box::pin(self.dispatch_to_raft(message, body))
     }
 
-    async fn dispatch_to_raft(&self, message: PeerMessage, body: &[u8]) -> Result<Bytes, String> {
+    async fn dispatch_to_raft(&self, message: PeerMessage, body: &[u8]) -> Result<Bytes, PeerDecodeError> {
         let (voters, raft) = (&self.0.voters, &self.0.raft);
         match message {
             PeerMessage::AppendEntries | PeerMessage::Heartbeat => {
@@ -62,12 +63,15 @@ impl Controller {
     }
 
     /// Adds a snapshot chunk. After the last chunk, installs the snapshot and returns Raft's response.
-    async fn receive_snapshot_chunk(&self, chunk: SnapshotChunk) -> Result<Option<SnapshotResponse<Quorum>>, String> {
+    async fn receive_snapshot_chunk(
+        &self,
+        chunk: SnapshotChunk,
+    ) -> Result<Option<SnapshotResponse<Quorum>>, HandlerError> {
         let (vote, meta) = (chunk.vote, chunk.meta.clone());
         let outcome = self.0.incoming.borrow_mut().add(chunk);
         match outcome {
             ChunkOutcome::Incomplete => Ok(None),
-            ChunkOutcome::OutOfOrder => Err("received a snapshot chunk out of order".to_owned()),
+            ChunkOutcome::OutOfOrder => Err(HandlerError::SnapshotChunkOutOfOrder),
             ChunkOutcome::Complete(bytes) => {
                 let snapshot = Snapshot { meta, snapshot: Bytes::from(bytes) };
                 self.0.raft.install_full_snapshot(vote, snapshot).await.map(Some).map_err(stopped)

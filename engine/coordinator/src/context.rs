@@ -85,9 +85,9 @@ impl PendingAppends {
             let AppendCompletion::Commit(commit) = completion else { continue };
             let group_id = group_id.as_str();
             let commits = std::mem::take(&mut commit.commits).into_iter();
-            let (deleted, kept): (Vec<_>, Vec<_>) =
+            let (deleted, retained): (Vec<_>, Vec<_>) =
                 commits.partition(|(topic, partition, _)| is_deleted(group_id, topic, *partition));
-            commit.commits = kept;
+            commit.commits = retained;
             if !deleted.is_empty() {
                 let offsets = deleted.into_iter().map(|(topic, partition, _)| (topic, partition));
                 discarded.entry(group_id.to_owned()).or_default().extend(offsets);

@@ -349,7 +349,7 @@ impl Core {
     // Timers.
 
     pub(crate) fn next_timer(&self) -> Option<Instant> {
-        self.timers.borrow().first_key_value().map(|((moment, _), _)| *moment)
+        self.timers.borrow().first_key_value().map(|((deadline, _), _)| *deadline)
     }
 
     /// Registers a timer and returns a sequence number. The deadline and the number together identify the timer.

@@ -8,7 +8,7 @@ use std::time::Duration;
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The maximum number of tracked keys. At the limit, messages with a new key are suppressed until an interval ends.
-const KEYS_MAX: usize = 16;
+const TRACKED_KEYS_MAX: usize = 16;
 
 /// Allows one log message per interval and key, and counts the occurrences in between.
 ///
@@ -38,9 +38,9 @@ impl<K: Ord> LogRateLimiter<K> {
     /// If a message is due, returns the number of occurrences since the previous message, including these.
     pub fn record_for(&self, key: K, count: usize, now: Duration) -> Option<u64> {
         let mut windows = self.windows.borrow_mut();
-        if windows.len() >= KEYS_MAX && !windows.contains_key(&key) {
+        if windows.len() >= TRACKED_KEYS_MAX && !windows.contains_key(&key) {
             windows.retain(|_, window| now < window.end);
-            if windows.len() >= KEYS_MAX {
+            if windows.len() >= TRACKED_KEYS_MAX {
                 return None;
             }
         }
@@ -84,7 +84,7 @@ mod tests {
     fn new_keys_are_suppressed_at_the_key_limit_until_an_interval_ends() {
         let limiter = LogRateLimiter::default();
         let logged = (0..100).filter_map(|key| limiter.record_for(key, 1, Duration::ZERO)).count();
-        assert_eq!(logged, KEYS_MAX);
+        assert_eq!(logged, TRACKED_KEYS_MAX);
         assert_eq!(limiter.record_for(99, 1, DEFAULT_INTERVAL), Some(1));
     }
 }

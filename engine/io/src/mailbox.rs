@@ -75,7 +75,7 @@ struct State<T> {
     /// Senders that are waiting for capacity, in FIFO order, each with its ticket.
     waiting: VecDeque<(u64, Waker)>,
     next_ticket: u64,
-    senders_gone: bool,
+    senders_dropped: bool,
     closed: bool,
 }
 
@@ -90,7 +90,7 @@ pub fn mailbox<T: Send + 'static>(capacity: usize) -> (Sender<T>, Receiver<T>) {
         receiver: None,
         waiting: VecDeque::new(),
         next_ticket: 0,
-        senders_gone: false,
+        senders_dropped: false,
         closed: false,
     };
     let shared = Arc::new(Shared { capacity, state: Mutex::new(state) });
@@ -188,8 +188,8 @@ impl<T: Send> Port<T> for Direct<T> {
         // A sender may proceed if it was woken (its ticket has left the wait list), or if it is new and no other sender
         // is waiting.
         let at = ticket.and_then(|ticket| state.waiting.iter().position(|(other, _)| *other == ticket));
-        let is_turn = if ticket.is_some() { at.is_none() } else { state.waiting.is_empty() };
-        if is_turn && state.values.len() < self.0.capacity {
+        let is_next_in_queue = if ticket.is_some() { at.is_none() } else { state.waiting.is_empty() };
+        if is_next_in_queue && state.values.len() < self.0.capacity {
             *ticket = None;
             self.0.put(state, value(), WakeReceiver::Yes);
             // More than one slot may have been freed, so pass the wakeup on.
@@ -235,7 +235,7 @@ impl<T> PortControl for Direct<T> {
 
 impl<T> Drop for Direct<T> {
     fn drop(&mut self) {
-        self.0.lock().senders_gone = true;
+        self.0.lock().senders_dropped = true;
         self.wake_receiver();
     }
 }
@@ -403,7 +403,7 @@ impl<T: Send> Receiver<T> {
         if let Some(taken) = take(&mut state.values) {
             return Poll::Ready(Some(taken));
         }
-        if state.senders_gone {
+        if state.senders_dropped {
             return Poll::Ready(None);
         }
         state.receiver = Some(cx.waker().clone());

@@ -178,14 +178,14 @@ impl Drop for PoolState {
 
 /// Maps `len` bytes aligned to `REGION`. `len` must be a multiple of `REGION`.
 fn map_region(len: usize) -> usize {
-    let whole = len + REGION;
-    let begin = map(whole);
+    let total_len = len + REGION;
+    let begin = map(total_len);
     let address = begin.next_multiple_of(REGION);
     if address > begin {
         unmap(begin, address - begin);
     }
-    if begin + whole > address + len {
-        unmap(address + len, begin + whole - (address + len));
+    if begin + total_len > address + len {
+        unmap(address + len, begin + total_len - (address + len));
     }
     // SAFETY: The range is exactly the mapping created above. If the call fails, the mapping just uses regular pages.
     unsafe { libc::madvise(std::ptr::with_exposed_provenance_mut(address), len, libc::MADV_HUGEPAGE) };

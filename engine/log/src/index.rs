@@ -165,11 +165,11 @@ impl SegmentIndex {
     ///
     /// The caller must re-add the batches from `last_entry` on, which span at most one index interval plus one batch.
     pub fn truncate(&mut self, position: u32) {
-        let kept = self.offsets.partition_point(|entry| entry.position < position);
-        self.offsets.truncate(kept);
+        let retained = self.offsets.partition_point(|entry| entry.position < position);
+        self.offsets.truncate(retained);
         let last = self.offsets.last().copied();
-        let kept_times = last.map_or(0, |last| self.times.partition_point(|entry| entry.relative <= last.relative));
-        self.times.truncate(kept_times);
+        let retained_times = last.map_or(0, |last| self.times.partition_point(|entry| entry.relative <= last.relative));
+        self.times.truncate(retained_times);
         self.max_timestamp = self.last_time_entry();
         self.bytes_since_entry = 0;
     }
@@ -391,14 +391,14 @@ mod tests {
 
     #[test]
     fn truncated_and_rescanned_index_equals_fresh_index() {
-        for kept in 0..40_i64 {
+        for retained in 0..40_i64 {
             let mut index = filled(40);
-            index.truncate(u32::try_from(kept * 1500).unwrap());
+            index.truncate(u32::try_from(retained * 1500).unwrap());
             let from = index.last_entry().map_or(0, |(_, position)| i64::from(position) / 1500);
-            for number in from..kept {
+            for number in from..retained {
                 index.add_if_absent(batch(number));
             }
-            assert_eq!(index, filled(kept), "{kept}");
+            assert_eq!(index, filled(retained), "{retained}");
         }
     }
 }

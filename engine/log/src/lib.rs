@@ -105,7 +105,7 @@ impl Default for LogConfig {
             timestamp_type: TimestampType::CreateTime,
             flush_messages: None,
             flush_age: None,
-            deleted_records: DeletedRecords::Gone,
+            deleted_records: DeletedRecords::Discarded,
             deletes_copied_only: false,
         }
     }
@@ -115,7 +115,7 @@ impl Default for LogConfig {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DeletedRecords {
     /// The records are gone. The log start offset is at or above the first segment's base offset.
-    Gone,
+    Discarded,
     /// The records are in tiered storage. The log start offset may be below the first local segment.
     InTieredStorage,
 }
@@ -386,12 +386,13 @@ impl Log {
     pub fn end_offset_for_epoch(&self, epoch: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
         let state = self.0.state.borrow();
         let latest = state.epochs.latest();
-        let begun = state.leader_epoch.filter(|begun| latest.is_none_or(|latest| latest.epoch < *begun));
-        if begun == Some(epoch) {
+        let started_epoch =
+            state.leader_epoch.filter(|started_epoch| latest.is_none_or(|latest| latest.epoch < *started_epoch));
+        if started_epoch == Some(epoch) {
             return Some((epoch, state.written_offset));
         }
         let (found, end) = match state.epochs.end_offset_for(epoch, state.written_offset) {
-            None if begun.is_some_and(|begun| epoch < begun) => {
+            None if started_epoch.is_some_and(|started_epoch| epoch < started_epoch) => {
                 (latest.map_or(epoch, |latest| latest.epoch), state.written_offset)
             }
             result => result?,
@@ -425,7 +426,10 @@ impl Log {
         self.check_open()?;
         let config = self.0.config.get();
         let mut state = self.0.state.borrow_mut();
-        assert!(state.leader_epoch.is_none_or(|begun| begun == epoch), "leader must append in the epoch that it began");
+        assert!(
+            state.leader_epoch.is_none_or(|started_epoch| started_epoch == epoch),
+            "leader must append in the epoch that it began"
+        );
         if batch.len() > usize::try_from(config.roll.bytes).unwrap_or(usize::MAX) {
             return Err(AppendError::TooLarge { bytes: batch.len(), segment_bytes: config.roll.bytes });
         }

@@ -12,7 +12,7 @@ pub const TAIL_CHUNK_BYTES_MAX: usize = 1024 * 1024;
 
 /// The number of full chunks kept in memory for readers that lag slightly. Beyond it, the oldest fully written chunk is
 /// released and its records are read from disk.
-pub const TAIL_CHUNKS_KEPT: usize = 1;
+pub const RETAINED_TAIL_CHUNKS: usize = 1;
 
 /// The maximum number of unwritten chunks per log. At the limit, appends fail with `AppendError::Busy`, which applies
 /// backpressure when the disk is slower than the producers.
@@ -39,7 +39,7 @@ pub const PRODUCER_EXPIRY_MS: i64 = 24 * 3600 * 1000;
 
 /// The number of recent producer snapshots kept in addition to those at segment base offsets. Older snapshots are
 /// deleted after a new one is written.
-pub const PRODUCER_SNAPSHOTS_KEPT: usize = 3;
+pub const RETAINED_PRODUCER_SNAPSHOTS: usize = 3;
 
 /// The read size for recovery and timestamp searches, and the read-ahead limit for fetches from disk.
 pub const SCAN_BYTES: usize = 1024 * 1024;
@@ -50,4 +50,4 @@ pub const BATCH_BYTES_MAX: usize = 128 * 1024 * 1024;
 
 const _: () = assert!(TAIL_CHUNK_BYTES_MIN.is_multiple_of(4096) && TAIL_CHUNK_BYTES_MAX.is_multiple_of(4096));
 const _: () = assert!(TAIL_CHUNK_BYTES_MIN <= TAIL_CHUNK_BYTES_MAX);
-const _: () = assert!(TAIL_CHUNKS_KEPT < TAIL_CHUNKS_UNWRITTEN_MAX);
+const _: () = assert!(RETAINED_TAIL_CHUNKS < TAIL_CHUNKS_UNWRITTEN_MAX);

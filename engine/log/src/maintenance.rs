@@ -16,7 +16,7 @@ use sakia_protocol::epoch_cache::EPOCH_FILE;
 use sakia_protocol::ids::Offset;
 
 use crate::index::SegmentIndex;
-use crate::limits::{PRODUCER_EXPIRY_MS, PRODUCER_SNAPSHOTS_KEPT};
+use crate::limits::{PRODUCER_EXPIRY_MS, RETAINED_PRODUCER_SNAPSHOTS};
 use crate::reader::write_index;
 use crate::retention::{RetentionDecision, SegmentSummary, decide};
 use crate::segment::{FileKind, Position, Segment, SegmentStage};
@@ -232,7 +232,7 @@ impl Log {
             state.recovery_point = state.recovery_point.max(next);
             state.synced_offset = state.synced_offset.max(next);
             match config.deleted_records {
-                DeletedRecords::Gone => {
+                DeletedRecords::Discarded => {
                     state.log_start_offset = state.log_start_offset.max(next);
                     // Keep epochs from the first remaining segment on, because a crash can roll back the log start
                     // offset to there.
@@ -373,7 +373,7 @@ impl Log {
     async fn remove_old_snapshots(&self, end: Offset) -> Result<(), LogError> {
         let listed = self.offline_on_error(list_snapshots(&self.0.dir).await)?;
         let below: Vec<Offset> = listed.into_iter().filter(|offset| *offset <= end).collect();
-        let old = below.len().saturating_sub(PRODUCER_SNAPSHOTS_KEPT);
+        let old = below.len().saturating_sub(RETAINED_PRODUCER_SNAPSHOTS);
         for offset in &below[..old] {
             if self.0.state.borrow().segment(*offset).is_none() {
                 self.offline_on_error(remove_if_exists(&FileKind::Snapshot.path(&self.0.dir, *offset)).await)?;

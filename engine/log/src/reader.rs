@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::{File, LogRateLimiter, OpenOptions, fs, now};
-use sakia_protocol::batch::{BatchHeader, HEADER_LEN};
+use sakia_protocol::batch::{BatchHeader, HEADER_LEN, HeaderError};
 use sakia_protocol::ids::Offset;
 
 use crate::index::{IndexError, SegmentIndex};
@@ -94,7 +94,16 @@ enum StopReason {
     /// The buffer ends inside the batch at position `at`, which needs at least `need` bytes.
     Torn { at: usize, need: usize },
     /// The data at position `at` is not a batch, or has offsets that do not belong there.
-    Corrupt { at: usize, reason: String },
+    Corrupt { at: usize, reason: InvalidHeader },
+}
+
+/// The reason why the bytes at a position in a segment are not the expected batch header.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+enum InvalidHeader {
+    #[error(transparent)]
+    Malformed(#[from] HeaderError),
+    #[error("batch has unexpected base offset {0}")]
+    UnexpectedBaseOffset(Offset),
 }
 
 impl Log {
@@ -218,7 +227,7 @@ impl Log {
             }
             let (corruption, reason) = match selection.stop {
                 StopReason::LimitReached => return Ok(Some((bytes, selection))),
-                StopReason::Corrupt { at: corrupt_at, reason } => (at.advance(corrupt_at), reason),
+                StopReason::Corrupt { at: corrupt_at, reason } => (at.advance(corrupt_at), reason.to_string()),
                 _ if bytes.len() < read_len => (at.advance(bytes.len()), "unexpected end of file".to_owned()),
                 // A corrupt length field points past the segment, possibly beyond the range of `Position`.
                 StopReason::Torn { at: torn, .. } if torn > limit.since(at) => {
@@ -360,7 +369,9 @@ impl Log {
             while let Some(rest) = bytes.get(taken..).filter(|rest| rest.len() >= HEADER_LEN) {
                 let batch = match parse_header_in_range(rest, &offsets) {
                     Ok(batch) => batch,
-                    Err(reason) => return Ok((index, Some(self.corruption_error(base, at.advance(taken), &reason)))),
+                    Err(reason) => {
+                        return Ok((index, Some(self.corruption_error(base, at.advance(taken), &reason.to_string()))));
+                    }
                 };
                 if batch.len > rest.len() {
                     len = len.max(batch.len);
@@ -511,10 +522,10 @@ fn select(bytes: &[u8], bounds: ReadBounds, offsets: &Range<Offset>) -> Selectio
 
 /// Parses the first batch header in `bytes` and checks that the batch is within `offsets`. The checksum does not cover
 /// the base offset, and a corrupt base offset would hide all later batches.
-fn parse_header_in_range(bytes: &[u8], offsets: &Range<Offset>) -> Result<BatchHeader, String> {
-    let batch = BatchHeader::parse(bytes).map_err(|error| error.to_string())?;
+fn parse_header_in_range(bytes: &[u8], offsets: &Range<Offset>) -> Result<BatchHeader, InvalidHeader> {
+    let batch = BatchHeader::parse(bytes)?;
     if batch.base_offset < offsets.start || batch.next_offset() > offsets.end {
-        return Err(format!("batch has unexpected base offset {}", batch.base_offset));
+        return Err(InvalidHeader::UnexpectedBaseOffset(batch.base_offset));
     }
     Ok(batch)
 }

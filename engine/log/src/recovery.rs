@@ -193,8 +193,8 @@ impl Recovery<'_> {
             return Ok(Some(format!("log ends at offset {end}, but previously reached at least {known}")));
         }
         let Some(verified) = verified else { return Ok(None) };
-        let kept = verified.first + verified.scanned.len();
-        if let Some((base, _)) = self.listing.segments[kept..].iter().find(|(_, len)| *len > 0) {
+        let retained = verified.first + verified.scanned.len();
+        if let Some((base, _)) = self.listing.segments[retained..].iter().find(|(_, len)| *len > 0) {
             return Ok(Some(format!("log ends at offset {end}, but a later segment exists at offset {base}")));
         }
         let last = verified.scanned.last().expect("at least one segment was scanned");
@@ -311,9 +311,9 @@ impl Recovery<'_> {
         let ScanStart { at: first, index } = self.scan_start(depth).await?;
         let resumed = index.last_entry().is_some();
         // A log under backfill cannot be replayed from its start, so its producer state must come from a snapshot.
-        let is_whole = first == 0 && !resumed && !self.listing.is_backfilling;
+        let is_full_scan = first == 0 && !resumed && !self.listing.is_backfilling;
         let known =
-            if is_whole { self.initial_producer_state().await? } else { self.snapshot_for(depth, first).await? };
+            if is_full_scan { self.initial_producer_state().await? } else { self.snapshot_for(depth, first).await? };
         let mut scanner = Scanner::new(self.dir, epochs, known);
         let mut scanned: Vec<ScannedSegment> = Vec::new();
         let mut index = Some(index);
@@ -443,8 +443,8 @@ impl Recovery<'_> {
     async fn apply_scan_result(self, mut verified: ScanResult) -> io::Result<LogState> {
         let first = verified.first;
         let active = verified.scanned.pop().expect("at least one segment was scanned");
-        let kept = first + verified.scanned.len() + 1;
-        for (base, _) in self.listing.segments[kept..].iter().rev() {
+        let retained = first + verified.scanned.len() + 1;
+        for (base, _) in self.listing.segments[retained..].iter().rev() {
             tracing::warn!(dir = %self.dir.display(), %base, "deleting segment beyond the recovered log end offset");
             remove_segment(self.dir, *base).await?;
         }
@@ -456,7 +456,7 @@ impl Recovery<'_> {
             );
             remove_if_exists(&FileKind::Snapshot.path(self.dir, *offset)).await?;
         }
-        if kept < self.listing.segments.len()
+        if retained < self.listing.segments.len()
             || self.listing.snapshots.last().is_some_and(|offset| *offset > verified.end)
         {
             // Make the deletions durable, so that these files cannot reappear after new records are appended.
@@ -530,7 +530,7 @@ impl Recovery<'_> {
         let first_timestamp_ms = first_timestamp(&active).await?;
         // Preserve the segment's age across restarts. Otherwise a broker that restarts often would never roll an idle
         // log.
-        let begun_ms = first_timestamp_ms.map_or(now_ms, |first_ms| first_ms.min(now_ms));
+        let created_ms = first_timestamp_ms.map_or(now_ms, |first_ms| first_ms.min(now_ms));
         segments.push_back(Segment {
             end: active.end,
             stage: SegmentStage::Active,
@@ -538,11 +538,11 @@ impl Recovery<'_> {
             first_timestamp_ms,
             index: Some(active.index),
             file: Some(active.file),
-            ..Segment::new(active.base, begun_ms)
+            ..Segment::new(active.base, created_ms)
         });
         let first = segments.front().map_or(active.base, |segment| segment.base);
         let start = match self.deleted_records {
-            DeletedRecords::Gone => self.info.log_start.map_or(first, |start| start.max(first)),
+            DeletedRecords::Discarded => self.info.log_start.map_or(first, |start| start.max(first)),
             // Without a checkpoint, the start of the oldest cached leader epoch is the best estimate of the log start
             // offset.
             DeletedRecords::InTieredStorage => {
@@ -595,11 +595,11 @@ impl Recovery<'_> {
             while position < segment.end {
                 let len = segment.end.since(position).min(SCAN_BYTES);
                 let bytes = segment.file.read(position.in_file(), len).await?;
-                let whole = bytes.len().next_multiple_of(BLOCK);
-                let mut chunk = arena.chunk(whole).map_err(io::Error::other)?;
-                let written = chunk.append_parts(&[&bytes, &[0; BLOCK][..whole - bytes.len()]]);
+                let aligned_len = bytes.len().next_multiple_of(BLOCK);
+                let mut chunk = arena.chunk(aligned_len).map_err(io::Error::other)?;
+                let written = chunk.append_parts(&[&bytes, &[0; BLOCK][..aligned_len - bytes.len()]]);
                 written.expect("chunk was allocated with this length");
-                segment.file.write_range(chunk.blocks(0..whole), position.in_file()).await?;
+                segment.file.write_range(chunk.blocks(0..aligned_len), position.in_file()).await?;
                 position = position.advance(len);
             }
         }
@@ -634,7 +634,7 @@ fn too_long(base: Offset, len: u64) -> io::Error {
 
 fn new_state(start: Offset, end: Offset, synced: Offset, segments: VecDeque<Segment>, partial: Vec<u8>) -> LogState {
     let active = segments.back().expect("a log has an active segment");
-    let stored_at = (active.base, active.end);
+    let written_position = (active.base, active.end);
     LogState {
         log_start_offset: start,
         recovery_point: synced.min(end),
@@ -643,7 +643,7 @@ fn new_state(start: Offset, end: Offset, synced: Offset, segments: VecDeque<Segm
         written_offset: end,
         last_reported_offset: end,
         log_end_offset: end,
-        written_position: stored_at,
+        written_position,
         segments,
         backfill_since_ms: None,
         tail: Tail::new(partial),
@@ -674,7 +674,7 @@ mod tests {
             dir: Path::new("/data"),
             topic: "orders",
             key: TopicIdPartition { topic_id: Uuid::ZERO, partition: PartitionIndex::new(0) },
-            deleted_records: DeletedRecords::Gone,
+            deleted_records: DeletedRecords::Discarded,
             info: RecoveryInfo {
                 last_shutdown: ShutdownKind::Killed,
                 is_assumed_intact: true,

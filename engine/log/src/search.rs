@@ -3,7 +3,7 @@
 //! The search picks a segment by its largest timestamp, consults the time index, scans the batches from there, and
 //! finally scans the records of one batch. Decompression is size-limited.
 
-use sakia_protocol::batch::{BatchRecords, headers};
+use sakia_protocol::batch::{BatchRecords, RecordsError, headers};
 use sakia_protocol::ids::Offset;
 
 use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES};
@@ -83,7 +83,7 @@ impl Log {
             }
             for piece in &read.bytes {
                 let found = search_batches(piece, timestamp_ms, self.log_start_offset());
-                if let Some(found) = found.map_err(|(batch, reason)| self.corrupt_batch_error(batch, reason))? {
+                if let Some(found) = found.map_err(|(batch, error)| self.corrupt_batch_error(batch, &error))? {
                     return Ok(Some(found));
                 }
             }
@@ -91,9 +91,9 @@ impl Log {
         }
     }
 
-    fn corrupt_batch_error(&self, batch: Offset, reason: String) -> LogError {
+    fn corrupt_batch_error(&self, batch: Offset, error: &RecordsError) -> LogError {
         let base = self.0.state.borrow().segment_at(batch).base;
-        LogError::Corrupt { file: self.segment_path(base), position: 0, reason }
+        LogError::Corrupt { file: self.segment_path(base), position: 0, reason: error.to_string() }
     }
 
     fn segment_bases(&self) -> Vec<Offset> {
@@ -125,20 +125,20 @@ pub fn search_batches(
     batches: &[u8],
     timestamp_ms: i64,
     start: Offset,
-) -> Result<Option<(i64, Offset)>, (Offset, String)> {
+) -> Result<Option<(i64, Offset)>, (Offset, RecordsError)> {
     for batch in headers(batches).filter(|batch| batch.header.max_timestamp_ms >= timestamp_ms) {
         let found = search_batch(batch.bytes, timestamp_ms, start);
-        if let Some(found) = found.map_err(|reason| (batch.header.base_offset, reason))? {
+        if let Some(found) = found.map_err(|error| (batch.header.base_offset, error))? {
             return Ok(Some(found));
         }
     }
     Ok(None)
 }
 
-fn search_batch(bytes: &[u8], timestamp_ms: i64, start: Offset) -> Result<Option<(i64, Offset)>, String> {
-    let records = BatchRecords::open(bytes, BATCH_BYTES_MAX).map_err(|error| error.to_string())?;
+fn search_batch(bytes: &[u8], timestamp_ms: i64, start: Offset) -> Result<Option<(i64, Offset)>, RecordsError> {
+    let records = BatchRecords::open(bytes, BATCH_BYTES_MAX)?;
     for record in records.iter() {
-        let record = record.map_err(|error| error.to_string())?;
+        let record = record?;
         if record.timestamp_ms >= timestamp_ms && record.offset >= start {
             return Ok(Some((record.timestamp_ms, record.offset)));
         }

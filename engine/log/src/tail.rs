@@ -18,7 +18,7 @@ use bytes::Bytes;
 use sakia_io::{Arena, ArenaFull, BLOCK, BlockLease, ChunkWriter, Instant};
 use sakia_protocol::ids::Offset;
 
-use crate::limits::{TAIL_CHUNK_BYTES_MAX, TAIL_CHUNK_BYTES_MIN, TAIL_CHUNKS_KEPT, TAIL_CHUNKS_UNWRITTEN_MAX};
+use crate::limits::{RETAINED_TAIL_CHUNKS, TAIL_CHUNK_BYTES_MAX, TAIL_CHUNK_BYTES_MIN, TAIL_CHUNKS_UNWRITTEN_MAX};
 use crate::segment::Position;
 
 /// If a chunk fills faster than this, the next one is twice as large.
@@ -171,7 +171,7 @@ impl Tail {
             "write must advance the chunk's written length"
         );
         chunk.written = write.filled;
-        while self.chunks.len() > 1 + TAIL_CHUNKS_KEPT {
+        while self.chunks.len() > 1 + RETAINED_TAIL_CHUNKS {
             let front = self.chunks.front().expect("tail has more than one chunk");
             if front.written < front.writer.filled() {
                 break;

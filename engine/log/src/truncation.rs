@@ -267,8 +267,8 @@ impl LogState {
         // This lowers the log start offset only if it was inside a removed batch.
         self.log_start_offset = self.log_start_offset.min(plan.end);
         self.tail.reset(plan.partial);
-        let kept = self.segments.partition_point(|segment| segment.base <= plan.segment);
-        let removed = self.segments.drain(kept..).map(|segment| segment.base).collect();
+        let retained = self.segments.partition_point(|segment| segment.base <= plan.segment);
+        let removed = self.segments.drain(retained..).map(|segment| segment.base).collect();
         let active = self.active_mut();
         active.stage = SegmentStage::Active;
         active.end = plan.position;

@@ -374,8 +374,8 @@ impl Image {
     /// never be sealed, so their floors are not needed.
     fn prune_stream_floors(&mut self, broker: BrokerId) {
         let current_epoch = self.brokers.get(&broker).map(|broker| broker.epoch);
-        let mut kept = std::mem::take(&mut self.stream_floors);
-        kept.retain(|stream, _| {
+        let mut retained = std::mem::take(&mut self.stream_floors);
+        retained.retain(|stream, _| {
             let is_last = |partition: &PartitionImage| {
                 partition
                     .wal_epochs
@@ -386,7 +386,7 @@ impl Image {
                 || Some(stream.1) == current_epoch
                 || self.partitions().any(|(_, partition)| is_last(partition))
         });
-        self.stream_floors = kept;
+        self.stream_floors = retained;
     }
 
     fn insert_topic(&mut self, topic: Arc<TopicImage>) {
@@ -431,10 +431,10 @@ impl Image {
         let (version, body) = body.split_first_chunk::<2>().ok_or(malformed("image"))?;
         let version = u16::from_be_bytes(*version);
         if version != FORMAT {
-            return Err(WireError::Unknown { what: "image", kind: 0, version });
+            return Err(WireError::Unknown { type_name: "image", kind: 0, version });
         }
         if found != expected {
-            return Err(WireError::Checksum { what: "image", found, expected });
+            return Err(WireError::Checksum { type_name: "image", found, expected });
         }
         take_exact(body)
     }

@@ -18,35 +18,35 @@ use sakia_protocol::ids::{
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// The kind or version is unknown, probably because a newer release wrote it.
-    #[error("unknown {what} {kind} version {version}")]
+    #[error("unknown {type_name} {kind} version {version}")]
     Unknown {
         /// The type being decoded, such as "command" or "event".
-        what: &'static str,
+        type_name: &'static str,
         /// The encoded kind.
         kind: u16,
         /// The encoded version.
         version: u16,
     },
     /// The checksum does not match.
-    #[error("checksum of {what} is {found:#x}, expected {expected:#x}")]
+    #[error("checksum of {type_name} is {found:#x}, expected {expected:#x}")]
     Checksum {
         /// The type being decoded, such as "command" or "image".
-        what: &'static str,
+        type_name: &'static str,
         /// The checksum computed from the bytes.
         found: u32,
         /// The checksum stored with the bytes.
         expected: u32,
     },
     /// The input is truncated, has trailing bytes or contains an out-of-range value.
-    #[error("malformed {what}")]
+    #[error("malformed {field}")]
     Malformed {
         /// The field or type being decoded.
-        what: &'static str,
+        field: &'static str,
     },
 }
 
-pub const fn malformed(what: &'static str) -> WireError {
-    WireError::Malformed { what }
+pub const fn malformed(field: &'static str) -> WireError {
+    WireError::Malformed { field }
 }
 
 /// A cursor over the bytes that remain to be decoded.
@@ -59,8 +59,8 @@ impl<'a> Cursor<'a> {
         Self { rest: bytes }
     }
 
-    pub fn bytes(&mut self, len: usize, what: &'static str) -> Result<&'a [u8], WireError> {
-        let (head, rest) = self.rest.split_at_checked(len).ok_or(malformed(what))?;
+    pub fn bytes(&mut self, len: usize, field: &'static str) -> Result<&'a [u8], WireError> {
+        let (head, rest) = self.rest.split_at_checked(len).ok_or(malformed(field))?;
         self.rest = rest;
         Ok(head)
     }
@@ -278,7 +278,7 @@ pub use wire_choice;
 /// Assigns a kind and version to each variant of an enum, and generates methods that encode and decode its body.
 #[macro_export]
 macro_rules! wire_kinds {
-    ($name:ident, $what:literal, { $($variant:ident = $kind:literal v $version:literal),* $(,)? }) => {
+    ($name:ident, $type_name:literal, { $($variant:ident = $kind:literal v $version:literal),* $(,)? }) => {
         impl $name {
             /// Returns the number that identifies the variant in the encoding.
             #[must_use]
@@ -305,7 +305,7 @@ macro_rules! wire_kinds {
             pub fn decode_body(kind: u16, version: u16, body: &[u8]) -> Result<Self, $crate::wire::WireError> {
                 match (kind, version) {
                     $( ($kind, $version) => $crate::wire::take_exact(body).map(Self::$variant), )*
-                    _ => Err($crate::wire::WireError::Unknown { what: $what, kind, version }),
+                    _ => Err($crate::wire::WireError::Unknown { type_name: $type_name, kind, version }),
                 }
             }
         }

@@ -4,12 +4,12 @@
 //! This module performs no I/O. Call [`CircuitBreaker::admit`] before each GET or PUT, and
 //! [`CircuitBreaker::succeeded`] or [`CircuitBreaker::failed`] after it.
 //!
-//! At most one probe is in flight. Probes are at most [`super::limits::BREAKER_OPEN_MAX`] apart, which bounds the time
+//! At most one probe is in flight. Probes are at most [`super::limits::BREAKER_OPEN_DURATION_MAX`] apart, which bounds the time
 //! to detect the end of an outage.
 
 use std::time::Duration;
 
-use super::limits::{BREAKER_FAILURES, BREAKER_OPEN_MAX, BREAKER_OPEN_MIN};
+use super::limits::{BREAKER_FAILURES, BREAKER_OPEN_DURATION_MAX, BREAKER_OPEN_MIN};
 
 /// The breaker's decision about a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -86,7 +86,7 @@ impl CircuitBreaker {
                 BreakerState::Open { until: now + BREAKER_OPEN_MIN, backoff: BREAKER_OPEN_MIN }
             }
             BreakerState::Probing { backoff } => {
-                let backoff = (backoff * 2).min(BREAKER_OPEN_MAX);
+                let backoff = (backoff * 2).min(BREAKER_OPEN_DURATION_MAX);
                 BreakerState::Open { until: now + backoff, backoff }
             }
             BreakerState::Open { until, backoff } => BreakerState::Open { until, backoff },

@@ -76,7 +76,7 @@ impl CompactObjects {
     }
 
     /// Returns the number of objects published before `before` or in the same second.
-    pub(super) fn older_than(&self, before: Duration) -> usize {
+    pub(super) fn count_older_than(&self, before: Duration) -> usize {
         self.entries.iter().take_while(|object| u64::from(object.seconds) <= before.as_secs()).count()
     }
 

@@ -32,7 +32,7 @@ pub struct ReplicaFetch {
     /// The broker epoch of the fetching broker.
     pub broker_epoch: Option<BrokerEpoch>,
     /// Orders this fetch relative to the follower's other fetches.
-    pub place: FetchSequence,
+    pub sequence: FetchSequence,
     /// The current leader epoch as known to the follower.
     pub leader_epoch: Option<LeaderEpoch>,
     /// The fetch offset, which is the follower's written offset (R1).

@@ -71,8 +71,8 @@ pub enum FetchSessionError {
     #[error("fetch {number} continues an unknown fetch session")]
     Unknown { number: u64 },
     /// A change refers to a partition entry that does not exist, or produces an invalid offset.
-    #[error("invalid change for fetch session entry {row}")]
-    InvalidChange { row: u32 },
+    #[error("invalid change for fetch session entry {index}")]
+    InvalidChange { index: u32 },
 }
 
 impl ReplicaFetchSession {
@@ -92,7 +92,7 @@ impl ReplicaFetchSession {
         }
         self.next = number.saturating_add(1);
         for change in changes {
-            let invalid = FetchSessionError::InvalidChange { row: change.index };
+            let invalid = FetchSessionError::InvalidChange { index: change.index };
             let row = usize::try_from(change.index).ok().and_then(|row| self.partitions.get_mut(row)).ok_or(invalid)?;
             row.end = apply_offset_delta(row.end, change.offset_delta).ok_or(invalid)?;
             row.state = change.state.unwrap_or(row.state);

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use super::limits::{GET_RETRY_MAX, GET_RETRY_MIN};
+use super::limits::{GET_RETRY_BACKOFF_MAX, GET_RETRY_MIN};
 
 /// The kind of failure of a GET.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,7 +47,7 @@ impl GetRetry {
 
     /// Returns the timeout for the next attempt: the time left until fallback, but always enough to receive a response.
     pub fn attempt_timeout(&self, at: FailureTime) -> Duration {
-        self.time_left(at).max(GET_RETRY_MAX)
+        self.time_left(at).max(GET_RETRY_BACKOFF_MAX)
     }
 
     fn time_left(&self, at: FailureTime) -> Duration {
@@ -56,7 +56,7 @@ impl GetRetry {
 
     /// Records a failure and decides whether to retry, given the current state of the bucket's circuit breaker.
     pub fn failed(&mut self, failure: GetFailure, breaker: BreakerView, at: FailureTime) -> RetryDecision {
-        let backoff = GET_RETRY_MIN.saturating_mul(1 << self.attempts.min(8)).min(GET_RETRY_MAX);
+        let backoff = GET_RETRY_MIN.saturating_mul(1 << self.attempts.min(8)).min(GET_RETRY_BACKOFF_MAX);
         self.attempts += 1;
         let again = RetryDecision::Retry { after: backoff };
         match failure {
@@ -121,7 +121,7 @@ mod tests {
         let mut retry = GetRetry::new(Duration::from_millis(500));
         assert_eq!(retry.attempt_timeout(at(700)), Duration::from_millis(800));
         assert!(matches!(retry.failed(GetFailure::Other, BreakerView::Closed, at(1499)), RetryDecision::Retry { .. }));
-        assert_eq!(retry.attempt_timeout(at(1490)), GET_RETRY_MAX);
+        assert_eq!(retry.attempt_timeout(at(1490)), GET_RETRY_BACKOFF_MAX);
         assert_eq!(retry.failed(GetFailure::Other, BreakerView::Closed, at(1500)), RetryDecision::Fallback);
     }
 

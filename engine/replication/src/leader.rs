@@ -18,7 +18,7 @@ use sakia_remote::wal::fetch_tags::FetchSequence;
 use super::ack_switch::{AckRule, AckSwitch};
 use super::fetch_plan::CheckedFetch;
 use super::leadership_transfer::{LeadershipTransfer, TransferState};
-use super::limits::{ISR_CONFIRM_AFTER, PENDING_ISR_MAX};
+use super::limits::{ISR_PROPOSAL_TIMEOUT, PENDING_ISR_MAX};
 use super::progress::{DeliveryMode, FetchOutcome, FollowerProgress, ProgressUpdate};
 
 /// The initial state of a leader in a new leader epoch.
@@ -267,12 +267,12 @@ impl LeaderState {
     pub fn on_response_sent(
         &mut self,
         broker: BrokerId,
-        place: FetchSequence,
+        fetch_sequence: FetchSequence,
         (next, by): (Offset, DeliveryMode),
         now: Duration,
     ) {
         let follower = self.followers.iter_mut().find(|follower| follower.broker == broker);
-        if let Some(follower) = follower.filter(|follower| follower.place() == Some(place)) {
+        if let Some(follower) = follower.filter(|follower| follower.fetch_sequence() == Some(fetch_sequence)) {
             follower.on_sent(next, by, now);
         }
     }
@@ -373,16 +373,16 @@ impl LeaderState {
     /// partition epoch shows whether it was applied.
     pub fn retry_isr_proposal(&mut self) -> Option<IsrProposal> {
         let candidates = self.pending.iter().enumerate().rev();
-        let (place, proposal) =
-            candidates.filter_map(|(place, pending)| Some((place, self.proposal(&pending.members)?))).next()?;
-        self.pending[place].sent += 1;
+        let (index, proposal) =
+            candidates.filter_map(|(index, pending)| Some((index, self.proposal(&pending.members)?))).next()?;
+        self.pending[index].sent += 1;
         Some(proposal)
     }
 
-    /// Proposes the unchanged ISR if a proposal has been unresolved for longer than [`ISR_CONFIRM_AFTER`]. This bumps
+    /// Proposes the unchanged ISR if a proposal has been unresolved for longer than [`ISR_PROPOSAL_TIMEOUT`]. This bumps
     /// the partition epoch, which resolves all pending proposals.
     pub fn maybe_bump_partition_epoch(&mut self, now: Duration) -> Option<IsrProposal> {
-        let overdue = self.pending.last().is_some_and(|last| now.saturating_sub(last.since) > ISR_CONFIRM_AFTER);
+        let overdue = self.pending.last().is_some_and(|last| now.saturating_sub(last.since) > ISR_PROPOSAL_TIMEOUT);
         if !overdue || self.pending.len() >= PENDING_ISR_MAX {
             return None;
         }

@@ -8,7 +8,7 @@ pub const PENDING_ISR_MAX: usize = 4;
 
 /// How long a proposal may stay unresolved before the leader bumps the partition epoch to resolve it. Until then, the
 /// high watermark waits for a joining replica that may have failed.
-pub const ISR_CONFIRM_AFTER: Duration = Duration::from_secs(2);
+pub const ISR_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A leadership transfer stops appends only when every in-sync replica was caught up at most this long ago.
 pub const TRANSFER_LAG_MAX: Duration = Duration::from_millis(300);
@@ -37,7 +37,7 @@ pub const UPLOAD_MARKS_MAX: usize = 64;
 
 /// How many objects a lagging follower may be referred to, counted from the first one that it needs. Later objects wait
 /// until it has written that one.
-pub const OBJECTS_AHEAD_MAX: usize = 128;
+pub const READ_AHEAD_OBJECTS_MAX: usize = 128;
 
 /// The total size of those objects. A single object may exceed it.
 pub const READ_AHEAD_BYTES: usize = 24 << 20;
@@ -76,18 +76,18 @@ pub const BREAKER_FAILURES: u32 = 5;
 pub const BREAKER_OPEN_MIN: Duration = Duration::from_millis(500);
 
 /// The longest time between probes, which bounds the time to recover after an outage.
-pub const BREAKER_OPEN_MAX: Duration = Duration::from_secs(5);
+pub const BREAKER_OPEN_DURATION_MAX: Duration = Duration::from_secs(5);
 
 /// The initial backoff before retrying a GET. It doubles after each attempt.
 pub const GET_RETRY_MIN: Duration = Duration::from_millis(20);
 
 /// The maximum backoff between attempts of a GET.
-pub const GET_RETRY_MAX: Duration = Duration::from_millis(250);
+pub const GET_RETRY_BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 const _: () = assert!(IN_FLIGHT_BYTES_MAX <= BUFFERED_BYTES_MAX / 2);
 const _: () = assert!(IN_FLIGHT_SLICES_MAX <= BUFFERED_SLICES_MAX / 2);
 // A partition with a slice in every object must be able to read as far ahead as the others.
-const _: () = assert!(OBJECTS_AHEAD_MAX <= IN_FLIGHT_SLICES_MAX);
+const _: () = assert!(READ_AHEAD_OBJECTS_MAX <= IN_FLIGHT_SLICES_MAX);
 const _: () = assert!(READ_AHEAD_BYTES < IN_FLIGHT_BYTES_MAX);
-const _: () = assert!(BREAKER_OPEN_MIN.as_millis() <= BREAKER_OPEN_MAX.as_millis());
-const _: () = assert!(GET_RETRY_MIN.as_millis() <= GET_RETRY_MAX.as_millis());
+const _: () = assert!(BREAKER_OPEN_MIN.as_millis() <= BREAKER_OPEN_DURATION_MAX.as_millis());
+const _: () = assert!(GET_RETRY_MIN.as_millis() <= GET_RETRY_BACKOFF_MAX.as_millis());

@@ -60,7 +60,7 @@ pub struct FollowerProgress {
     /// The follower's broker epoch in the cluster metadata, or `None` if it is fenced, shutting down or unregistered.
     pub registered: Option<BrokerEpoch>,
     broker_epoch: Option<BrokerEpoch>,
-    place: Option<FetchSequence>,
+    fetch_sequence: Option<FetchSequence>,
     end: Option<Offset>,
     log_start: Option<Offset>,
     mark: Option<CatchUpMark>,
@@ -78,7 +78,7 @@ impl FollowerProgress {
             broker,
             registered: None,
             broker_epoch: None,
-            place: None,
+            fetch_sequence: None,
             end: None,
             log_start: None,
             mark: None,
@@ -133,16 +133,17 @@ impl FollowerProgress {
             return ProgressUpdate::Stale;
         }
         let same_process = fetch.broker_epoch == self.broker_epoch;
-        if same_process && self.place.is_some_and(|seen| fetch.place < seen) {
+        if same_process && self.fetch_sequence.is_some_and(|seen| fetch.sequence < seen) {
             return ProgressUpdate::Stale;
         }
-        let same_session = same_process && self.place.is_some_and(|seen| seen.session == fetch.place.session);
+        let same_session =
+            same_process && self.fetch_sequence.is_some_and(|seen| seen.session == fetch.sequence.session);
         if !same_session {
             // Data sent in an earlier session may be lost, so resend from the new session's fetch offset.
             self.in_flight = None;
         }
         self.broker_epoch = fetch.broker_epoch;
-        self.place = Some(fetch.place);
+        self.fetch_sequence = Some(fetch.sequence);
         self.log_start = fetch.log_start;
         self.fallback_until = fetch.fallback_until;
         self.update_end(fetch.fetch_offset, now);
@@ -180,15 +181,15 @@ impl FollowerProgress {
         }
     }
 
-    pub(super) fn on_sent(&mut self, next: Offset, by: DeliveryMode, now: Duration) {
+    pub(super) fn on_sent(&mut self, next: Offset, mode: DeliveryMode, now: Duration) {
         // Sending more references does not restart the timer, so a stalled follower still falls back in time.
         let previous =
-            self.in_flight.filter(|previous| previous.mode == DeliveryMode::Reference && by == previous.mode);
-        self.in_flight = Some(InFlightRecords { next, mode: by, at: previous.map_or(now, |previous| previous.at) });
+            self.in_flight.filter(|previous| previous.mode == DeliveryMode::Reference && mode == previous.mode);
+        self.in_flight = Some(InFlightRecords { next, mode, at: previous.map_or(now, |previous| previous.at) });
     }
 
-    pub(super) fn place(&self) -> Option<FetchSequence> {
-        self.place
+    pub(super) fn fetch_sequence(&self) -> Option<FetchSequence> {
+        self.fetch_sequence
     }
 }
 

@@ -14,7 +14,7 @@
 use sakia_remote::ReferencedObject;
 use sakia_remote::key::SEQUENCED_BASE;
 
-use super::limits::{OBJECTS_AHEAD_MAX, READ_AHEAD_BYTES};
+use super::limits::{READ_AHEAD_BYTES, READ_AHEAD_OBJECTS_MAX};
 
 /// The highest object sequence number that may be referenced in each WAL stream.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -68,8 +68,8 @@ impl ReadAhead {
             let lowest = if first < SEQUENCED_BASE { &mut plain } else { &mut sequenced };
             *lowest = Some(lowest.map_or(first, |lowest: u64| lowest.min(first)));
         }
-        let fitting = READ_AHEAD_BYTES.checked_div(self.object_bytes).unwrap_or(OBJECTS_AHEAD_MAX);
-        let ahead = u64::try_from(fitting.clamp(1, OBJECTS_AHEAD_MAX)).expect("usize fits u64");
+        let fitting = READ_AHEAD_BYTES.checked_div(self.object_bytes).unwrap_or(READ_AHEAD_OBJECTS_MAX);
+        let ahead = u64::try_from(fitting.clamp(1, READ_AHEAD_OBJECTS_MAX)).expect("usize fits u64");
         let before = self.limit;
         for (lowest, limit) in [(plain, &mut self.limit.plain), (sequenced, &mut self.limit.sequenced)] {
             if let Some(first) = lowest {

@@ -39,11 +39,13 @@ impl ReadReplicaTracker {
     pub fn on_response_sent(
         &mut self,
         broker: BrokerId,
-        place: FetchSequence,
+        fetch_sequence: FetchSequence,
         (next, by): (Offset, DeliveryMode),
         now: Duration,
     ) {
-        if let Some(replica) = self.0.get_mut(&broker).filter(|replica| replica.place() == Some(place)) {
+        if let Some(replica) =
+            self.0.get_mut(&broker).filter(|replica| replica.fetch_sequence() == Some(fetch_sequence))
+        {
             replica.on_sent(next, by, now);
         }
     }
@@ -113,18 +115,18 @@ pub struct ReadReplicaLag {
 impl ReadReplicaLag {
     /// Returns whether consumers have waited too long for records below the given offset, because the leader is
     /// unreachable or this replica cannot keep up.
-    pub fn is_lagging(&mut self, readable_end: Option<Offset>, wanted: Offset, now: Duration) -> bool {
+    pub fn is_lagging(&mut self, readable_end: Option<Offset>, fetch_offset: Offset, now: Duration) -> bool {
         let is_missing = |offset: Offset| readable_end < Some(offset);
-        if !is_missing(wanted) {
+        if !is_missing(fetch_offset) {
             self.waiting_for = None;
             return false;
         }
         match self.waiting_for {
-            Some((offset, since)) if is_missing(offset) && offset <= wanted => {
+            Some((offset, since)) if is_missing(offset) && offset <= fetch_offset => {
                 now.saturating_sub(since) > READ_REPLICA_LAG_MAX
             }
             _ => {
-                self.waiting_for = Some((wanted, now));
+                self.waiting_for = Some((fetch_offset, now));
                 false
             }
         }

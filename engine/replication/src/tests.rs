@@ -79,7 +79,7 @@ fn fetch(broker: BrokerId, session: (u64, u64), end: i64) -> ReplicaFetch {
     ReplicaFetch {
         broker,
         broker_epoch: Some(registration(broker)),
-        place: FetchSequence { session: session.0, number: session.1 },
+        sequence: FetchSequence { session: session.0, number: session.1 },
         leader_epoch: Some(EPOCH),
         fetch_offset: at(end),
         last_fetched_epoch: (end > 0).then_some(EPOCH),

@@ -243,7 +243,7 @@ impl WalIndex {
         while self.arrivals.front().is_some_and(|oldest| oldest.at < before) {
             self.compact_oldest();
         }
-        let due = self.compact.older_than(before);
+        let due = self.compact.count_older_than(before);
         if due > 0 {
             self.evict(due);
         }

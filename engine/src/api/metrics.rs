@@ -179,12 +179,11 @@ impl RequestMetrics {
 
     /// Records a request and its times.
     pub fn record_time(&self, completed: &CompletedRequest) {
-        let CompletedRequest { total_time: took, local_time: local, remote_time: remote, send_time: sending, .. } =
-            completed;
+        let CompletedRequest { total_time, local_time: local, remote_time: remote, send_time, .. } = completed;
         self.requests.increment();
-        self.total_micros.record_time(*took);
-        let queued = took.saturating_sub(*local + *remote + *sending);
-        for (phase, time) in self.phase_micros.iter().zip([*local, *remote, queued, *sending]) {
+        self.total_micros.record_time(*total_time);
+        let queued = total_time.saturating_sub(*local + *remote + *send_time);
+        for (phase, time) in self.phase_micros.iter().zip([*local, *remote, queued, *send_time]) {
             phase.record_time(time);
         }
     }
@@ -203,15 +202,15 @@ mod tests {
     fn request_phases_add_up_to_total_time() {
         let registry = Registry::new();
         let ms = Duration::from_millis;
-        let (took, local, remote, sending, errors) = (ms(20), ms(2), ms(5), ms(1), BTreeMap::new());
+        let (total_time, local, remote, send_time, errors) = (ms(20), ms(2), ms(5), ms(1), BTreeMap::new());
         let (request, is_of_replica, received_bytes, sent_bytes) = (ApiKey::Fetch, false, 0, 0);
         let completed = CompletedRequest {
             api_key: request,
             is_from_follower: is_of_replica,
-            total_time: took,
+            total_time,
             local_time: local,
             remote_time: remote,
-            send_time: sending,
+            send_time,
             errors,
             received_bytes,
             sent_bytes,

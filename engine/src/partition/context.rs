@@ -118,7 +118,7 @@ impl PartitionContext {
             deleted_records: if topic.remote_storage_enabled {
                 DeletedRecords::InTieredStorage
             } else {
-                DeletedRecords::Gone
+                DeletedRecords::Discarded
             },
             deletes_copied_only: topic.is_remote_copy_enabled(),
             timestamp_type: topic.timestamp_type,

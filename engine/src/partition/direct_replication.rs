@@ -58,8 +58,8 @@ impl DirectReplication {
 
     /// Calls [`Self::leave`] for every follower that is no longer live.
     pub(super) fn retain_live(&mut self, is_live: impl Fn(&BrokerId) -> bool) {
-        let gone: Vec<BrokerId> = self.followers.iter().copied().filter(|follower| !is_live(follower)).collect();
-        gone.into_iter().for_each(|follower| self.leave(follower));
+        let offline: Vec<BrokerId> = self.followers.iter().copied().filter(|follower| !is_live(follower)).collect();
+        offline.into_iter().for_each(|follower| self.leave(follower));
     }
 
     /// Logs the episodes that have ended. Called periodically.

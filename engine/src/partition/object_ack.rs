@@ -107,11 +107,11 @@ impl WalEpochProgress {
 /// the topic config has the desired one.
 pub(super) fn ack_rule(wal_epoch: Option<WalEpochProgress>, record: &PartitionImage, config: &TopicConfig) -> AckRule {
     let Some(epoch) = wal_epoch.filter(|epoch| epoch.takes_appends()) else { return AckRule::Replicas };
-    let in_bucket = epoch.durable_end;
+    let uploaded_offset = epoch.durable_end;
     match (record.wal_ack, config.wal_ack) {
-        (WalAck::Object, WalAck::Object) => AckRule::Objects { uploaded_offset: in_bucket },
+        (WalAck::Object, WalAck::Object) => AckRule::Objects { uploaded_offset },
         (WalAck::Replica, _) if epoch.phase != Phase::Open => AckRule::Replicas,
-        _ => AckRule::Both { uploaded_offset: in_bucket },
+        _ => AckRule::Both { uploaded_offset },
     }
 }
 

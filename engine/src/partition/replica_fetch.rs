@@ -124,7 +124,7 @@ impl Partition {
                 result.references =
                     slices.iter().map(|slice| SliceReference { object: slice.object, end: slice.end }).collect();
             }
-            FetchPlan::Direct { from, below, reason: why } => {
+            FetchPlan::Direct { from, below, reason } => {
                 let remaining = usize::try_from(budget.bytes_left()).unwrap_or(usize::MAX);
                 let bytes_max =
                     read.bytes_max.min(remaining).min(self.context.config.replica.max_partition_fetch_bytes);
@@ -139,7 +139,7 @@ impl Partition {
                 budget.consume_bytes(len);
                 if len > 0 {
                     self.metrics.replication_bytes_out.add(len);
-                    self.on_records_sent(replica, records.next, why);
+                    self.on_records_sent(replica, records.next, reason);
                 }
                 result.data.records = records.bytes;
             }
@@ -156,7 +156,7 @@ impl Partition {
         let fetch = ReplicaFetch {
             broker: replica.broker,
             broker_epoch: replica.broker_epoch,
-            place: replica.position,
+            sequence: replica.position,
             leader_epoch: read.current_leader_epoch,
             fetch_offset: Offset::from_wire(read.fetch_offset).ok_or(Rejection::Error(ErrorCode::OffsetOutOfRange))?,
             last_fetched_epoch: read.last_fetched_epoch,

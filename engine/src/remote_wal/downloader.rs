@@ -182,12 +182,12 @@ impl Downloader {
         let mut by_shard: BTreeMap<usize, Vec<FollowerFetchResult>> = BTreeMap::new();
         let affected = request.recipients.iter().filter(|follower| follower.referenced == Referenced::Yes);
         for SliceRecipient { key, shard, generation, leader_epoch, .. } in affected.copied() {
-            let what = FetchedData::DownloadFailed { object: request.object.object, failure };
+            let data = FetchedData::DownloadFailed { object: request.object.object, failure };
             by_shard.entry(shard.index()).or_default().push(FollowerFetchResult {
                 key,
                 generation,
                 leader_epoch,
-                data: what,
+                data,
             });
         }
         self.send_to_shards(by_shard).await;

@@ -172,8 +172,13 @@ impl BackfillReader for RemoteWal {
         backfill::start(self, partition.clone());
     }
 
-    fn read_backfill(self: Rc<Self>, partition: &Rc<Partition>, row: usize, bounds: ReadBounds) -> ConsumerReadResult {
-        backfill::read(&self, partition, row, bounds)
+    fn read_backfill(
+        self: Rc<Self>,
+        partition: &Rc<Partition>,
+        request_index: usize,
+        bounds: ReadBounds,
+    ) -> ConsumerReadResult {
+        backfill::read(&self, partition, request_index, bounds)
     }
 }
 

@@ -29,7 +29,7 @@ pub(super) struct SessionEntry {
     pub(super) fetch_state: PartitionFetchState,
     is_backing_off: bool,
     /// Whether the leader has verified that this log is a prefix of its own. It sends no watermark update before that.
-    is_confirmed: bool,
+    is_log_verified: bool,
     /// The high watermark and log start offset that the leader last sent.
     pub(super) high_watermark: Offset,
     pub(super) log_start_offset: Offset,
@@ -41,7 +41,7 @@ impl ReplicaFetchSession {
         let session_entry = |entry: &FetchedPartition| SessionEntry {
             fetch_state: PartitionFetchState { fallback_until: None, ..entry.fetch_state.clone() },
             is_backing_off: false,
-            is_confirmed: false,
+            is_log_verified: false,
             high_watermark: Offset::ZERO,
             log_start_offset: Offset::ZERO,
         };
@@ -72,7 +72,7 @@ impl ReplicaFetchSession {
         let session_entry = self.entries.get_mut(usize::try_from(update.index).ok()?)?;
         session_entry.high_watermark = apply_offset_delta(session_entry.high_watermark, update.high_watermark)?;
         session_entry.log_start_offset = apply_offset_delta(session_entry.log_start_offset, update.log_start)?;
-        session_entry.is_confirmed = true;
+        session_entry.is_log_verified = true;
         Some(session_entry)
     }
 
@@ -119,18 +119,18 @@ impl SessionEntry {
     /// That is unsafe before the leader has checked the log. A slice appended after a diverging tail would hide the
     /// divergence for good, because the last record would then have the leader's epoch.
     pub(super) fn accepts_slices(&self) -> bool {
-        self.is_confirmed
+        self.is_log_verified
     }
 
     fn change(&mut self, number: u32, entry: &FetchedPartition) -> Option<PartitionDelta> {
         let current = &entry.fetch_state;
-        let growth = current
+        let offset_delta = current
             .fetch_offset
             .since(self.fetch_state.fetch_offset)
             .expect("the session matches the fetched partitions");
         let state = FollowerFetchState { is_paused: entry.backoff_until.is_some(), ..active_state(current) };
         let known = FollowerFetchState { is_paused: self.is_backing_off, ..active_state(&self.fetch_state) };
-        if growth == OffsetDelta::ZERO && state == known {
+        if offset_delta == OffsetDelta::ZERO && state == known {
             return None;
         }
         self.is_backing_off = state.is_paused;
@@ -138,7 +138,7 @@ impl SessionEntry {
         self.fetch_state.last_fetched_epoch = current.last_fetched_epoch;
         self.fetch_state.log_start_offset = current.log_start_offset;
         self.fetch_state.fallback_until = current.fallback_until;
-        Some(PartitionDelta { index: number, offset_delta: growth, state: (state != known).then_some(state) })
+        Some(PartitionDelta { index: number, offset_delta, state: (state != known).then_some(state) })
     }
 }
 
@@ -288,11 +288,12 @@ mod tests {
         let entries: BTreeMap<_, _> = (0..3).map(|number| entry(number, 1)).map(|e| (e.fetch_state.key, e)).collect();
         let mut follower = ReplicaFetchSession::new(&entries);
         let mut leader = LeaderSession::begin(received(&follower), 7);
-        let change = |index, growth| PartitionDelta { index, offset_delta: OffsetDelta::new(growth), state: None };
-        assert_eq!(leader.apply_changes(7, &[change(3, 1)]), Err(FetchSessionError::InvalidChange { row: 3 }));
+        let change =
+            |index, offset_delta| PartitionDelta { index, offset_delta: OffsetDelta::new(offset_delta), state: None };
+        assert_eq!(leader.apply_changes(7, &[change(3, 1)]), Err(FetchSessionError::InvalidChange { index: 3 }));
         assert_eq!(leader.apply_changes(9, &[]), Err(FetchSessionError::Unknown { number: 9 }), "a fetch was skipped");
         assert_eq!(leader.apply_changes(8, &[change(2, i64::MAX)]), Ok(()));
-        assert_eq!(leader.apply_changes(9, &[change(2, 1)]), Err(FetchSessionError::InvalidChange { row: 2 }));
+        assert_eq!(leader.apply_changes(9, &[change(2, 1)]), Err(FetchSessionError::InvalidChange { index: 2 }));
         let update =
             |index| WatermarkUpdate { index, high_watermark: OffsetDelta::new(i64::MAX), log_start: OffsetDelta::ZERO };
         assert!(follower.apply_update(&update(3)).is_none());

@@ -88,8 +88,8 @@ impl ReplicaManager {
         let Some(topic) = self.with_image(|image| image.topic(&key.topic_id).cloned()) else { return Ok(None) };
         if topic.is_tiered() && !self.context.remote_reader.is_set() {
             // The log would appear to start at its first local segment, and later leaders would adopt that offset.
-            let (file, what) = (self.log_dir.path.join(&topic.name), TIERED_STORAGE_DISABLED.to_owned());
-            return Err(LogError::Unreadable { file, reason: what });
+            let (file, reason) = (self.log_dir.path.join(&topic.name), TIERED_STORAGE_DISABLED.to_owned());
+            return Err(LogError::Unreadable { file, reason });
         }
         let config = self.metadata().topic_config(&topic);
         if let Some(partition) = self.partition(&key) {

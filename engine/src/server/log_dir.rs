@@ -191,11 +191,11 @@ fn checkpoints(state: &ShardCheckpoint, start: &LogDirState) -> Checkpoints {
             set(&mut files.high_watermarks, &key, high_watermark);
         }
     }
-    for row in &state.entries {
-        let key = (row.topic.clone(), row.partition);
-        set(&mut files.recovery_points, &key, Some(row.recovery_point));
-        set(&mut files.log_starts, &key, Some(row.log_start_offset));
-        set(&mut files.high_watermarks, &key, Some(row.high_watermark));
+    for entry in &state.entries {
+        let key = (entry.topic.clone(), entry.partition);
+        set(&mut files.recovery_points, &key, Some(entry.recovery_point));
+        set(&mut files.log_starts, &key, Some(entry.log_start_offset));
+        set(&mut files.high_watermarks, &key, Some(entry.high_watermark));
     }
     files
 }
@@ -226,14 +226,14 @@ mod tests {
     use sakia_log::log_dir::PartitionDir;
 
     fn state(is_complete: bool) -> ShardCheckpoint {
-        let row = CheckpointEntry {
+        let entry = CheckpointEntry {
             topic: "opened".to_owned(),
             partition: PartitionIndex::new(0),
             recovery_point: Offset::new(70),
             log_start_offset: Offset::new(10),
             high_watermark: Offset::new(80),
         };
-        ShardCheckpoint { entries: vec![row], is_complete }
+        ShardCheckpoint { entries: vec![entry], is_complete }
     }
 
     fn start() -> LogDirState {

@@ -21,7 +21,7 @@ const COMBINER_MAILBOX_CAPACITY: usize = 4096;
 
 /// Capacity of a shard's mailbox. Senders wait when it is full. Responses never pass through it.
 const SHARD_MAILBOX_CAPACITY: usize = 4096;
-const _: () = assert!(super::shard::MESSAGES_PER_TURN <= SHARD_MAILBOX_CAPACITY);
+const _: () = assert!(super::shard::MESSAGES_PER_YIELD <= SHARD_MAILBOX_CAPACITY);
 
 /// A message to one of a shard's services, or to the shard itself.
 pub(super) enum ShardMessage {

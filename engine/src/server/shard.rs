@@ -27,7 +27,7 @@ use crate::server::metrics::{BrokerMetrics, IdleSampler, ReportedState};
 use crate::tiered_storage::{TieredStorage, TieredStorageResources};
 
 /// The maximum number of messages that a shard handles before it yields to its other tasks.
-pub(super) const MESSAGES_PER_TURN: usize = 256;
+pub(super) const MESSAGES_PER_YIELD: usize = 256;
 
 /// Interval between updates of the gauges.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
@@ -193,7 +193,7 @@ pub(super) async fn run(start: ShardStart) {
     }
     let (mut inbox, mut messages) = (start.inbox, Vec::new());
     let mode = loop {
-        if inbox.recv_many(&mut messages, MESSAGES_PER_TURN).await == 0 {
+        if inbox.recv_many(&mut messages, MESSAGES_PER_YIELD).await == 0 {
             break StopMode::Immediate;
         }
         if let Some(mode) = messages.drain(..).find_map(|message| shard.dispatch(message)) {

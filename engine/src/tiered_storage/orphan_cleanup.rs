@@ -13,7 +13,7 @@ use sakia_io::{now, sleep};
 use sakia_remote::request::ListedObject;
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::ObjectStore;
-use sakia_store::pages::{Pages, clock_ms, delete_all, is_older};
+use sakia_store::pages::{Pages, clock_ms, delete_all, is_older_than};
 use tracing::{debug, info, warn};
 
 use super::TieredStorage;
@@ -99,7 +99,7 @@ async fn delete_unknown_topics(service: &TieredStorage) -> Result<(), StoreError
         };
         let prefix = space.topic_prefix(topic_id);
         if service.replicas.with_image(|image| image.topic(&topic_id).is_none())
-            && is_older(store, &prefix, orphan_cutoff_ms(store, &prefix).await?).await?
+            && is_older_than(store, &prefix, orphan_cutoff_ms(store, &prefix).await?).await?
         {
             warn!(topic = %topic_id, "deleting remote segments of an unknown topic that are older than 7 days");
             delete_all(store, &prefix).await?;

@@ -169,7 +169,7 @@ pub(super) struct Attribution {
     pub client_id: Option<Arc<str>>,
     pub topic: Arc<str>,
     /// The topic's remote fetch counters.
-    pub counters: RemoteReadMetrics,
+    pub topic_metrics: RemoteReadMetrics,
 }
 
 impl RemoteReadCache {
@@ -428,9 +428,9 @@ impl RemoteReadCache {
 
     /// Sends one GET and records it in the metrics as the store bills it. A corrupt response counts as an error.
     async fn get(&self, download: &Download) -> Result<EntryState, StoreError> {
-        let Attribution { client_id, topic, counters } = &download.attribution;
+        let Attribution { client_id, topic, topic_metrics } = &download.attribution;
         let client = self.costs.as_ref().zip(client_id.as_ref());
-        counters.requests.increment();
+        topic_metrics.requests.increment();
         if let Some((costs, client_id)) = client {
             costs.record_request(client_id, topic);
         }
@@ -448,8 +448,8 @@ impl RemoteReadCache {
         };
         let outcome = read.as_ref().map(|_| length);
         match outcome {
-            Ok(bytes) => counters.bytes.add(bytes),
-            Err(_) => counters.errors.increment(),
+            Ok(bytes) => topic_metrics.bytes.add(bytes),
+            Err(_) => topic_metrics.errors.increment(),
         }
         self.metrics.read_micros.record_time(latency);
         if let Some((costs, client_id)) = client {

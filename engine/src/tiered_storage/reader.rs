@@ -82,7 +82,7 @@ impl<'a> SegmentReader<'a> {
         let attribution = Attribution {
             client_id: cache.is_attribution_enabled().then(|| Arc::from(client_label)),
             topic: Arc::from(state.topic()),
-            counters: state.partition.metrics().remote_reads.clone(),
+            topic_metrics: state.partition.metrics().remote_reads.clone(),
         };
         Self { cache, state, attribution }
     }

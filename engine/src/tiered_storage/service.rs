@@ -194,7 +194,7 @@ impl TieredStorage {
 
     /// The clients of all shards share their request counters, so one shard reports for the broker.
     fn publish_cost(&self) {
-        let (requests, prices) = (self.store.counters(), &self.replicas.config.tiered_storage.prices);
+        let (requests, prices) = (self.store.metrics(), &self.replicas.config.tiered_storage.prices);
         #[expect(clippy::cast_precision_loss, reason = "a cost estimate does not need byte precision")]
         let stored_bytes = self.metrics.topics.bytes() as f64;
         self.byte_seconds.set(self.byte_seconds.get() + stored_bytes * METRICS_INTERVAL.as_secs_f64());

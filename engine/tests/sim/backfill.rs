@@ -33,9 +33,9 @@ struct Fixture {
 impl Fixture {
     /// Starts the cluster and produces a few thousand records over 20 seconds, spread over many objects.
     fn new(seed: u64) -> Self {
-        let settings = [("remote.wal.object.move.after.ms", "5000"), ("remote.wal.retention.ms", "2000")];
-        let settings = settings.map(|(name, value)| (name, value.to_owned())).to_vec();
-        let cluster = Cluster::started(seed, &ClusterSpec { brokers: 3, configs: settings, ..ClusterSpec::default() });
+        let configs = [("remote.wal.object.move.after.ms", "5000"), ("remote.wal.retention.ms", "2000")];
+        let configs = configs.map(|(name, value)| (name, value.to_owned())).to_vec();
+        let cluster = Cluster::started(seed, &ClusterSpec { brokers: 3, configs, ..ClusterSpec::default() });
         let kafka = KafkaClient::new("admin", &cluster.hosts());
         let configs = [("remote.wal.ack", "object"), ("segment.bytes", "50000")];
         let creating = async move { kafka.create_topic("orders", 1, 1, &configs).await };
@@ -207,8 +207,8 @@ fn objects_of_lost_leader_are_kept_until_their_records_are_deleted() {
 /// R21: Checkpoints describe only the logs that another broker may still take over.
 #[test]
 fn checkpoints_drop_deleted_partitions() {
-    let settings = vec![("remote.wal.retention.ms", "2000".to_owned())];
-    let cluster = Cluster::started(6, &ClusterSpec { brokers: 1, configs: settings, ..ClusterSpec::default() });
+    let configs = vec![("remote.wal.retention.ms", "2000".to_owned())];
+    let cluster = Cluster::started(6, &ClusterSpec { brokers: 1, configs, ..ClusterSpec::default() });
     let history = History::new();
     for (topic, records_max) in [("orders", u64::MAX), ("returns", 100)] {
         let kafka = KafkaClient::new(topic, &cluster.hosts());

@@ -167,7 +167,7 @@ impl Cluster {
         let node = &mut self.brokers[number];
         node.prepare_start(&self.world);
         let stores = clients(&self.buckets, &node.machine.name());
-        node.stores.push(stores[0].counters());
+        node.stores.push(stores[0].metrics());
         let capabilities = StoreCapabilities::default();
         capabilities.set(ObjectAckSupport::AllTopics);
         let tier = self.tier.client(&node.machine.name());
@@ -307,7 +307,7 @@ impl Cluster {
     /// Returns a client for each bucket, for use outside the brokers.
     pub fn bucket_readers(&mut self) -> Vec<Rc<dyn ObjectStore>> {
         let stores = clients(&self.buckets, "reader");
-        self.readers.push(stores[0].counters());
+        self.readers.push(stores[0].metrics());
         factory(stores)()
     }
 
@@ -341,12 +341,12 @@ pub struct RequestCounts {
 
 impl Node {
     fn new(world: &World, id: i32, name: &str, props: BTreeMap<String, String>) -> Self {
-        let (settings, _) = BrokerConfig::from_properties(&props).expect("simulator configuration should be valid");
+        let (configs, _) = BrokerConfig::from_properties(&props).expect("simulator configuration should be valid");
         Self {
             id,
             machine: world.machine(name),
             is_read_replica: false,
-            config: Arc::new(settings),
+            config: Arc::new(configs),
             running: None,
             registry: Registry::new(),
             stores: Vec::new(),
@@ -425,7 +425,7 @@ impl Spawner for NamingSpawner {
 /// Returns a client for each bucket. The clients share one set of metrics.
 fn clients(buckets: &[SimulatedBucket], name: &str) -> Vec<SimulatedStore> {
     let first = buckets[0].client(name);
-    let others = buckets[1..].iter().map(|bucket| bucket.client(name).share_counters_with(&first));
+    let others = buckets[1..].iter().map(|bucket| bucket.client(name).share_metrics_with(&first));
     std::iter::once(first.clone()).chain(others).collect()
 }
 

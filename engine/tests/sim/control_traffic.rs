@@ -45,8 +45,8 @@ pub async fn write_all(kafka: Rc<KafkaClient>, leader: i32, interval: Duration) 
 #[test]
 fn control_bytes_of_a_thousand_active_partitions_are_below_two_percent() {
     // Every partition is active, so all log tails must fit in memory.
-    let settings = vec![("memory.tail.bytes", (512 << 20).to_string())];
-    let cluster = Cluster::started(51, &ClusterSpec { configs: settings, ..ClusterSpec::default() });
+    let configs = vec![("memory.tail.bytes", (512 << 20).to_string())];
+    let cluster = Cluster::started(51, &ClusterSpec { configs, ..ClusterSpec::default() });
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic(TOPIC, PARTITIONS, 2, &[]).await };
     let created = cluster.world.block_on(&cluster.client_machine, Duration::from_secs(60), creating);

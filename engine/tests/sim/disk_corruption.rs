@@ -263,8 +263,8 @@ const GROUPS: i64 = 100;
 /// committed offset of each group after a restart.
 fn offsets_after_corruption(seed: u64, number: usize, byte: usize) -> Vec<i64> {
     let texts = [("offsets.topic.num.partitions", "1"), ("offsets.topic.replication.factor", "1")];
-    let settings = texts.map(|(name, value)| (name, value.to_owned())).into();
-    let mut cluster = Cluster::started(seed, &ClusterSpec { brokers: 1, configs: settings, ..ClusterSpec::default() });
+    let configs = texts.map(|(name, value)| (name, value.to_owned())).into();
+    let mut cluster = Cluster::started(seed, &ClusterSpec { brokers: 1, configs, ..ClusterSpec::default() });
     let kafka = KafkaClient::new("committing", &cluster.hosts());
     let tp = ("orders".to_owned(), 0);
     let committed = tp.clone();

@@ -130,8 +130,8 @@ fn follower_down_for_an_hour_fetches_only_oldest_records_directly() {
 #[test]
 fn catch_up_of_hundreds_of_partitions_uses_only_remote_wal() {
     // This index fits 7,700 uncompacted slice entries, which is 38 objects with a slice of every active partition.
-    let settings = vec![("memory.wal.index.bytes", (1 << 20).to_string())];
-    let cluster = Cluster::started(72, &ClusterSpec { configs: settings, ..ClusterSpec::default() });
+    let configs = vec![("memory.wal.index.bytes", (1 << 20).to_string())];
+    let cluster = Cluster::started(72, &ClusterSpec { configs, ..ClusterSpec::default() });
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic(control_traffic::TOPIC, 400, 2, &[]).await };
     cluster.world.block_on(&cluster.client_machine, TIMEOUT, creating).expect("topic creation timed out");

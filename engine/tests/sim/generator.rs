@@ -146,23 +146,23 @@ impl Topic {
 }
 
 fn random_broker_configs(random: &mut Random) -> Vec<(&'static str, String)> {
-    let mut settings = Vec::new();
+    let mut configs = Vec::new();
     if random.ratio(1, 3) {
-        settings.push(("remote.wal.retention.ms", "2000".to_owned()));
+        configs.push(("remote.wal.retention.ms", "2000".to_owned()));
     }
     if random.ratio(1, 4) {
-        settings.push(("remote.wal.log.manager.combiner.task.interval.ms", "2".to_owned()));
+        configs.push(("remote.wal.log.manager.combiner.task.interval.ms", "2".to_owned()));
     }
     if random.ratio(1, 4) {
-        settings.push(("remote.wal.log.manager.combiner.thread.pool.size", "1".to_owned()));
+        configs.push(("remote.wal.log.manager.combiner.thread.pool.size", "1".to_owned()));
     }
     if random.ratio(1, 6) {
-        settings.push(("remote.wal.log.manager.combiner.task.upload.bytes", "4096".to_owned()));
+        configs.push(("remote.wal.log.manager.combiner.task.upload.bytes", "4096".to_owned()));
     }
     if random.ratio(1, 4) {
-        settings.push(("remote.wal.storage.url", TWO_BUCKETS.to_owned()));
+        configs.push(("remote.wal.storage.url", TWO_BUCKETS.to_owned()));
     }
-    settings
+    configs
 }
 
 fn random_topic(number: u64, brokers: usize, random: &mut Random) -> Topic {

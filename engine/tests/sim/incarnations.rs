@@ -22,8 +22,8 @@ const HOUR: Duration = Duration::from_secs(3600);
 const SEVERAL_SCANS: Duration = Duration::from_secs(10);
 
 fn started(seed: u64) -> Cluster {
-    let settings = vec![("remote.wal.retention.ms", "2000".to_owned())];
-    Cluster::started(seed, &ClusterSpec { configs: settings, ..ClusterSpec::default() })
+    let configs = vec![("remote.wal.retention.ms", "2000".to_owned())];
+    Cluster::started(seed, &ClusterSpec { configs, ..ClusterSpec::default() })
 }
 
 fn create(cluster: &Cluster, topic: &'static str, ack: &'static str) {

@@ -18,9 +18,9 @@ const MINUTE: Duration = Duration::from_mins(1);
 
 /// Starts a cluster whose brokers roll segments and check retention often.
 fn start_cluster(extra: &[(&'static str, &str)]) -> Cluster {
-    let settings = TIERED_STORAGE_CONFIGS.iter().chain(&[("log.roll.ms", "1000")]).chain(extra);
-    let settings = settings.map(|(name, value)| (*name, (*value).to_owned())).collect();
-    Cluster::started(1, &ClusterSpec { configs: settings, ..ClusterSpec::default() })
+    let configs = TIERED_STORAGE_CONFIGS.iter().chain(&[("log.roll.ms", "1000")]).chain(extra);
+    let configs = configs.map(|(name, value)| (*name, (*value).to_owned())).collect();
+    Cluster::started(1, &ClusterSpec { configs, ..ClusterSpec::default() })
 }
 
 /// Commits an offset, rolls the segment with commits of another group, restarts all brokers and fetches the offset.

@@ -40,8 +40,8 @@ fn planned_transfer_loses_no_acks_1_records() {
 
 /// Creates a topic, restarts the first broker, and waits until all replicas are in sync again.
 fn after_a_restart(interval: &str) -> (Cluster, Vec<TopicPartition>) {
-    let settings = vec![("leader.imbalance.check.interval.seconds", interval.to_owned())];
-    let mut cluster = Cluster::started(7, &ClusterSpec { configs: settings, ..ClusterSpec::default() });
+    let configs = vec![("leader.imbalance.check.interval.seconds", interval.to_owned())];
+    let mut cluster = Cluster::started(7, &ClusterSpec { configs, ..ClusterSpec::default() });
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("orders", 6, 2, &[]).await };
     cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");

@@ -46,8 +46,8 @@ impl Fixture {
         Self::with(seed, Vec::new())
     }
 
-    fn with(seed: u64, settings: Vec<(&'static str, String)>) -> Self {
-        let cluster = Cluster::started(seed, &ClusterSpec { configs: settings, ..ClusterSpec::default() });
+    fn with(seed: u64, configs: Vec<(&'static str, String)>) -> Self {
+        let cluster = Cluster::started(seed, &ClusterSpec { configs, ..ClusterSpec::default() });
         let hosts = cluster.hosts();
         let created = cluster.world.block_on(&cluster.client_machine, TIMEOUT, async move {
             let kafka = KafkaClient::new("admin", &hosts);
@@ -186,9 +186,9 @@ fn steady_load_keeps_every_replica_in_sync() {
 }
 
 /// Returns the number of PUTs in ten seconds under load, and asserts that no partition is in fallback.
-fn puts_under(settings: Vec<(&'static str, String)>) -> u64 {
+fn puts_under(configs: Vec<(&'static str, String)>) -> u64 {
     const SECONDS: u32 = 10;
-    let mut fixture = Fixture::with(17, settings);
+    let mut fixture = Fixture::with(17, configs);
     fixture.write(1..4);
     // The rate limit for a budget takes effect after five seconds.
     fixture.run_in_sync(SECOND * 6);
@@ -570,8 +570,8 @@ fn unresponsive_bucket_does_not_block_producers() {
 
 #[test]
 fn wal_objects_expire_and_logs_keep_their_records() {
-    let settings = vec![("remote.wal.retention.ms", "2000".to_owned())];
-    let mut cluster = Cluster::started(41, &ClusterSpec { configs: settings, ..ClusterSpec::default() });
+    let configs = vec![("remote.wal.retention.ms", "2000".to_owned())];
+    let mut cluster = Cluster::started(41, &ClusterSpec { configs, ..ClusterSpec::default() });
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("aging", 1, 2, &[("min.insync.replicas", "2")]).await };
     cluster.world.block_on(&cluster.client_machine, TIMEOUT, creating).expect("topic creation timed out");
@@ -617,8 +617,8 @@ fn clock_jumps_do_not_affect_object_expiry() {
 
 #[test]
 fn objects_of_dead_broker_are_deleted_by_another() {
-    let settings = vec![("remote.wal.retention.ms", "2000".to_owned())];
-    let mut cluster = Cluster::started(43, &ClusterSpec { configs: settings, ..ClusterSpec::default() });
+    let configs = vec![("remote.wal.retention.ms", "2000".to_owned())];
+    let mut cluster = Cluster::started(43, &ClusterSpec { configs, ..ClusterSpec::default() });
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("left", 2, 2, &[]).await };
     cluster.world.block_on(&cluster.client_machine, TIMEOUT, creating).expect("topic creation timed out");

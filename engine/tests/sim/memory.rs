@@ -19,8 +19,8 @@ const PARTITIONS: i32 = 600;
 
 #[test]
 fn idle_log_tails_are_evicted_on_leader_and_follower() {
-    let settings = vec![("memory.tail.bytes", "16777216".to_owned())];
-    let cluster = Cluster::started(11, &ClusterSpec { configs: settings, ..ClusterSpec::default() });
+    let configs = vec![("memory.tail.bytes", "16777216".to_owned())];
+    let cluster = Cluster::started(11, &ClusterSpec { configs, ..ClusterSpec::default() });
     let hosts = cluster.hosts();
     let admin = KafkaClient::new("admin", &hosts);
     let creating = async move { admin.create_topic("wide", PARTITIONS, 2, &[("min.insync.replicas", "2")]).await };

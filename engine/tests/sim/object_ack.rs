@@ -402,8 +402,8 @@ fn ambiguous_puts_block_acks_and_store_each_record_once() {
 #[test]
 fn new_leader_recovers_from_bucket_of_another_zone() {
     for seed in sample_seeds(1..=4) {
-        let settings = vec![("remote.wal.storage.url", TWO_BUCKETS.to_owned())];
-        let mut cluster = Cluster::started(seed, &ClusterSpec { configs: settings, ..ClusterSpec::default() });
+        let configs = vec![("remote.wal.storage.url", TWO_BUCKETS.to_owned())];
+        let mut cluster = Cluster::started(seed, &ClusterSpec { configs, ..ClusterSpec::default() });
         let tp = create(&cluster, 2);
         let history = History::new();
         let writing = Workload { in_flight: 3, ..Workload::steady(&tp, "w0", Acks::All) };
@@ -436,11 +436,11 @@ fn new_leader_recovers_from_bucket_of_another_zone() {
 
 #[test]
 fn records_evicted_during_bucket_outage_are_uploaded_from_disk() {
-    let settings = vec![
+    let configs = vec![
         ("memory.tail.bytes", "16777216".to_owned()),
         ("remote.wal.log.manager.combiner.queue.size", "1048576".to_owned()),
     ];
-    let mut cluster = Cluster::started(7, &ClusterSpec { brokers: 1, configs: settings, ..ClusterSpec::default() });
+    let mut cluster = Cluster::started(7, &ClusterSpec { brokers: 1, configs, ..ClusterSpec::default() });
     let tp = create(&cluster, 1);
     let history = History::new();
     history.only_planned_transfers.set(true);
@@ -463,11 +463,11 @@ fn records_evicted_during_bucket_outage_are_uploaded_from_disk() {
 #[test]
 fn both_ack_modes_share_upload_slots_without_starvation() {
     for slots in [1_usize, 3] {
-        let settings = vec![
+        let configs = vec![
             ("remote.wal.log.manager.combiner.thread.pool.size", slots.to_string()),
             ("remote.wal.put.hedge.max.percent", "0".to_owned()),
         ];
-        let mut cluster = Cluster::started(8, &ClusterSpec { configs: settings, ..ClusterSpec::default() });
+        let mut cluster = Cluster::started(8, &ClusterSpec { configs, ..ClusterSpec::default() });
         let kafka = KafkaClient::new("admin", &cluster.hosts());
         let creating = async move {
             kafka.create_topic("by-replicas", 2, 2, &[("min.insync.replicas", "2")]).await;
@@ -526,12 +526,12 @@ pub fn count_objects(cluster: &Cluster, dir: &str) -> usize {
 #[test]
 pub fn lagging_replica_leads_after_retention_deleted_objects() {
     for seed in 1..=3 {
-        let settings = vec![
+        let configs = vec![
             ("remote.wal.retention.ms", "2000".to_owned()),
             ("log.retention.check.interval.ms", "500".to_owned()),
             ("log.segment.bytes", "1048576".to_owned()),
         ];
-        let mut cluster = Cluster::started(seed, &ClusterSpec { configs: settings, ..ClusterSpec::default() });
+        let mut cluster = Cluster::started(seed, &ClusterSpec { configs, ..ClusterSpec::default() });
         let kafka = KafkaClient::new("admin", &cluster.hosts());
         let configs = [("remote.wal.ack", "object"), ("retention.ms", "3000"), ("segment.ms", "1000")];
         let creating = async move { kafka.create_topic("orders", 1, 2, &configs).await };
@@ -571,9 +571,9 @@ pub fn lagging_replica_leads_after_retention_deleted_objects() {
 /// R22: On a slow object store, reading an object's header takes longer than the interval between uploads.
 #[test]
 fn garbage_collection_keeps_up_on_slow_bucket() {
-    let settings =
+    let configs =
         vec![("remote.wal.retention.ms", "2000".to_owned()), ("log.retention.check.interval.ms", "500".to_owned())];
-    let cluster = Cluster::started(9, &ClusterSpec { brokers: 1, configs: settings, ..ClusterSpec::default() });
+    let cluster = Cluster::started(9, &ClusterSpec { brokers: 1, configs, ..ClusterSpec::default() });
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let configs = [("remote.wal.ack", "object"), ("retention.ms", "3000"), ("segment.ms", "1000")];
     let creating = async move { kafka.create_topic("orders", 1, 1, &configs).await };
@@ -636,8 +636,8 @@ fn min_isr_applies_only_with_replica_acks() {
 #[test]
 fn partition_is_reassigned_when_its_only_replica_stays_down() {
     for seed in sample_seeds(1..=3) {
-        let settings = vec![("remote.wal.object.move.after.ms", "5000".to_owned())];
-        let mut cluster = Cluster::started(seed, &ClusterSpec { configs: settings, ..ClusterSpec::default() });
+        let configs = vec![("remote.wal.object.move.after.ms", "5000".to_owned())];
+        let mut cluster = Cluster::started(seed, &ClusterSpec { configs, ..ClusterSpec::default() });
         let tp = create(&cluster, 1);
         let crashed = checks::leader_of(&cluster, &tp);
         let history = History::new();

@@ -98,7 +98,7 @@ fn with_non_replica_collector(spec: &ClusterSpec, configs: &[(&'static str, &'st
     assert_eq!(fixtures.take(2).map(test).count(), 2, "about half of the seeds should qualify");
 }
 
-fn settings(pairs: &[(&'static str, &str)]) -> Vec<(&'static str, String)> {
+fn configs(pairs: &[(&'static str, &str)]) -> Vec<(&'static str, String)> {
     pairs.iter().map(|(name, value)| (*name, (*value).to_owned())).collect()
 }
 
@@ -106,8 +106,8 @@ fn settings(pairs: &[(&'static str, &str)]) -> Vec<(&'static str, String)> {
 /// topic.
 #[test]
 pub fn collector_with_stale_image_keeps_objects_of_new_topic() {
-    let settings = settings(&[("remote.wal.retention.ms", "1000")]);
-    let mut cluster = Cluster::started(1, &ClusterSpec { configs: settings, ..ClusterSpec::default() });
+    let configs = configs(&[("remote.wal.retention.ms", "1000")]);
+    let mut cluster = Cluster::started(1, &ClusterSpec { configs, ..ClusterSpec::default() });
     let (cleaner, writer) = (0, 1);
     cluster.crash_broker(writer, Crash::Kill);
     cluster.world.run_for(3 * SECOND);
@@ -130,12 +130,12 @@ pub fn collector_with_stale_image_keeps_objects_of_new_topic() {
 /// A read replica's log starts late, so its start offset says nothing about which objects the other replicas need.
 #[test]
 fn read_replica_retention_does_not_delete_needed_objects() {
-    let settings = settings(&[
+    let configs = configs(&[
         ("remote.wal.retention.ms", "1000"),
         ("remote.wal.read.replica.retention.ms", "1000"),
         ("log.retention.check.interval.ms", "300"),
     ]);
-    let spec = ClusterSpec { read_replicas: 1, configs: settings, ..ClusterSpec::default() };
+    let spec = ClusterSpec { read_replicas: 1, configs, ..ClusterSpec::default() };
     with_non_replica_collector(&spec, &[], |mut fixture| {
         fixture.cluster.lose_disk(fixture.leader);
         let last = fixture.history.with(&fixture.tp, |partition| partition.committed.keys().next_back().copied());
@@ -156,8 +156,8 @@ fn read_replica_retention_does_not_delete_needed_objects() {
 /// metadata.
 #[test]
 fn objects_of_lost_leader_expire_with_topic_retention() {
-    let settings = settings(&[("remote.wal.retention.ms", "1000"), ("log.retention.check.interval.ms", "500")]);
-    let spec = ClusterSpec { brokers: 3, configs: settings, ..ClusterSpec::default() };
+    let configs = configs(&[("remote.wal.retention.ms", "1000"), ("log.retention.check.interval.ms", "500")]);
+    let spec = ClusterSpec { brokers: 3, configs, ..ClusterSpec::default() };
     with_non_replica_collector(&spec, &[("retention.ms", "5000"), ("segment.ms", "1000")], |mut fixture| {
         fixture.cluster.lose_disk(fixture.leader);
         let written = fixture.remaining_objects();
@@ -169,8 +169,8 @@ fn objects_of_lost_leader_expire_with_topic_retention() {
 /// R16, R23: The old writer may only be paused, and must find its next sequence number sealed when it resumes.
 #[test]
 fn seals_are_deleted_after_one_day_of_bucket_time() {
-    let settings = settings(&[("remote.wal.retention.ms", "1000"), ("log.retention.check.interval.ms", "500")]);
-    let spec = ClusterSpec { brokers: 3, configs: settings, ..ClusterSpec::default() };
+    let configs = configs(&[("remote.wal.retention.ms", "1000"), ("log.retention.check.interval.ms", "500")]);
+    let spec = ClusterSpec { brokers: 3, configs, ..ClusterSpec::default() };
     let mut fixture = Fixture::new(1, &spec, &[("retention.ms", "5000"), ("segment.ms", "1000")]);
     fixture.cluster.lose_disk(fixture.leader);
     fixture.wait_until_gone();
@@ -189,8 +189,8 @@ fn seals_are_deleted_after_one_day_of_bucket_time() {
 
 /// Starts one broker with a continuously written topic that has object acks and a short retention.
 fn start_with_short_retention(seed: u64, segment_ms: &'static str) -> Cluster {
-    let settings = settings(&[("remote.wal.retention.ms", "1000"), ("log.retention.check.interval.ms", "500")]);
-    let cluster = Cluster::started(seed, &ClusterSpec { brokers: 1, configs: settings, ..ClusterSpec::default() });
+    let configs = configs(&[("remote.wal.retention.ms", "1000"), ("log.retention.check.interval.ms", "500")]);
+    let cluster = Cluster::started(seed, &ClusterSpec { brokers: 1, configs, ..ClusterSpec::default() });
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let configs = [("remote.wal.ack", "object"), ("retention.ms", "10000"), ("segment.ms", segment_ms)];
     let creating = async move { kafka.create_topic("orders", 1, 1, &configs).await };

@@ -231,8 +231,8 @@ fn read_replica_without_bucket_access_falls_back_to_direct_replication() {
 
 #[test]
 fn late_read_replica_skips_old_records() {
-    let settings = vec![("remote.wal.retention.ms", "2000".to_owned())];
-    let mut fixture = Fixture::new(7, ClusterSpec { configs: settings, ..ClusterSpec::default() });
+    let configs = vec![("remote.wal.retention.ms", "2000".to_owned())];
+    let mut fixture = Fixture::new(7, ClusterSpec { configs, ..ClusterSpec::default() });
     fixture.cluster.crash_broker(READ_REPLICA, Crash::Kill);
     fixture.write(|writing| Workload { value_bytes: 20_000..40_000, records_max: 600, ..writing });
     let history = fixture.history.clone();

@@ -80,7 +80,7 @@ impl Fixture {
         configs: &[(&'static str, &'static str)],
         broker_configs: &[(&'static str, &'static str)],
     ) -> Self {
-        let settings = [
+        let all_configs = [
             ("remote.log.storage.system.enable", "true"),
             ("remote.log.storage.url", "s3://sakia-cold/tier"),
             ("remote.log.manager.task.interval.ms", "500"),
@@ -90,9 +90,9 @@ impl Fixture {
             ("log.retention.check.interval.ms", "500"),
         ];
         let retained = |(name, _): &&(&str, &str)| !broker_configs.iter().any(|(other, _)| other == name);
-        let settings = settings.iter().filter(retained).chain(broker_configs);
-        let settings = settings.map(|(name, value)| (*name, (*value).to_owned())).collect();
-        let cluster = Cluster::started(seed, &ClusterSpec { brokers, configs: settings, ..ClusterSpec::default() });
+        let all_configs = all_configs.iter().filter(retained).chain(broker_configs);
+        let all_configs = all_configs.map(|(name, value)| (*name, (*value).to_owned())).collect();
+        let cluster = Cluster::started(seed, &ClusterSpec { brokers, configs: all_configs, ..ClusterSpec::default() });
         let usual = TIERED_TOPIC_CONFIGS.iter().filter(|(name, _)| !configs.iter().any(|(other, _)| other == name));
         let configs: Vec<(&'static str, &'static str)> = usual.chain(configs).copied().collect();
         let kafka = KafkaClient::new("admin", &cluster.hosts());
@@ -841,13 +841,13 @@ fn copying_resumes_after_segments_deleted_while_it_was_disabled() {
 
 #[test]
 fn copies_and_reads_respect_quotas() {
-    let settings = [
+    let configs = [
         ("remote.log.manager.copy.max.bytes.per.second", "10000"),
         ("remote.log.manager.copy.quota.window.num", "1"),
         ("remote.log.manager.fetch.max.bytes.per.second", "20000"),
         ("remote.log.manager.fetch.quota.window.num", "1"),
     ];
-    let mut fixture = Fixture::with(1, 2, &[], &settings);
+    let mut fixture = Fixture::with(1, 2, &[], &configs);
     fixture.wait_for_local_start(200);
     let (started_at, before) = (fixture.cluster.world.now(), fixture.cluster.tier.ledger());
     fixture.cluster.world.run_for(20 * SECOND);
@@ -875,9 +875,9 @@ fn copies_and_reads_respect_quotas() {
 /// The copy quota ensures that a segment is always waiting to be copied.
 #[test]
 fn retention_runs_despite_copy_backlog() {
-    let settings =
+    let configs =
         [("remote.log.manager.copy.max.bytes.per.second", "5000"), ("remote.log.manager.copy.quota.window.num", "1")];
-    let mut fixture = Fixture::with(1, 2, &[], &settings);
+    let mut fixture = Fixture::with(1, 2, &[], &configs);
     fixture.wait_for_local_start(100);
     fixture.cluster.world.run_for(10 * SECOND);
     assert_eq!(fixture.offset(EARLIEST), 0);
@@ -891,9 +891,9 @@ fn retention_runs_despite_copy_backlog() {
 /// R21, R22: The topic uses object acks, its old WAL objects are deleted, and no running broker has the log.
 #[test]
 fn empty_broker_leads_from_tiered_storage_and_remaining_wal() {
-    let settings = [("remote.wal.object.move.after.ms", "5000"), ("remote.wal.retention.ms", "2000")];
+    let configs = [("remote.wal.object.move.after.ms", "5000"), ("remote.wal.retention.ms", "2000")];
     for seed in sample_seeds(1..=3) {
-        let mut fixture = Fixture::with_replicas(seed, (3, 1), &[("remote.wal.ack", "object")], &settings);
+        let mut fixture = Fixture::with_replicas(seed, (3, 1), &[("remote.wal.ack", "object")], &configs);
         fixture.wait_for_local_start(300);
         fixture.cluster.world.run_for(10 * SECOND);
         let (written, kept) =
@@ -962,9 +962,9 @@ fn quiet_topic_does_not_block_wal_collection_of_busy_topic() {
 /// R17, R22: With object acks any replica may lead, even one that was down until the WAL objects it needs were deleted.
 #[test]
 fn long_offline_replica_leads_from_tiered_storage() {
-    let settings = [("remote.wal.retention.ms", "2000"), ("remote.log.metadata.topic.replication.factor", "3")];
+    let configs = [("remote.wal.retention.ms", "2000"), ("remote.log.metadata.topic.replication.factor", "3")];
     for seed in sample_seeds(1..=3) {
-        let mut fixture = Fixture::with_replicas(seed, (3, 2), &[("remote.wal.ack", "object")], &settings);
+        let mut fixture = Fixture::with_replicas(seed, (3, 2), &[("remote.wal.ack", "object")], &configs);
         for _ in 0..2 {
             let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
             let offline = checks::assigned(&fixture.cluster, &fixture.tp).into_iter().map(|node| node.id);
@@ -1024,9 +1024,9 @@ fn tiered_storage_outage_does_not_block_leadership() {
 /// R17: A new leader does not wait for records that retention has also deleted from tiered storage.
 #[test]
 fn tiered_storage_emptied_by_retention_does_not_block_leadership() {
-    let settings = [("remote.wal.object.move.after.ms", "5000"), ("remote.wal.retention.ms", "2000")];
+    let configs = [("remote.wal.object.move.after.ms", "5000"), ("remote.wal.retention.ms", "2000")];
     for seed in sample_seeds(1..=3) {
-        let mut fixture = Fixture::with_replicas(seed, (3, 1), &[("remote.wal.ack", "object")], &settings);
+        let mut fixture = Fixture::with_replicas(seed, (3, 1), &[("remote.wal.ack", "object")], &configs);
         fixture.wait_for_local_start(100);
         fixture.alter("local.retention.bytes", "-2");
         fixture.alter("retention.bytes", "1");

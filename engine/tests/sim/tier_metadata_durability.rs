@@ -19,9 +19,9 @@ const MINUTE: Duration = Duration::from_mins(1);
 /// Starts a cluster with a replica of the metadata topic on every broker, and a tiered topic with one replica and
 /// `remote.wal.ack=object`. Returns once segments have been tiered.
 fn start_with_object_acks(seed: u64, brokers: &'static str) -> Fixture {
-    let settings = [("remote.wal.retention.ms", "2000"), ("remote.log.metadata.topic.replication.factor", brokers)];
+    let configs = [("remote.wal.retention.ms", "2000"), ("remote.log.metadata.topic.replication.factor", brokers)];
     let brokers = brokers.parse().expect("value should be a number");
-    let fixture = Fixture::with_replicas(seed, (brokers, 1), &[("remote.wal.ack", "object")], &settings);
+    let fixture = Fixture::with_replicas(seed, (brokers, 1), &[("remote.wal.ack", "object")], &configs);
     fixture.wait_for_local_start(100);
     fixture
 }

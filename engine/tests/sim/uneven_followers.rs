@@ -29,8 +29,8 @@ struct Fixture {
 impl Fixture {
     fn new(seed: u64) -> Self {
         // Keep lagging replicas in the ISR.
-        let settings = vec![("replica.lag.time.max.ms", "60000".to_owned())];
-        let cluster = Cluster::started(seed, &ClusterSpec { brokers: 3, configs: settings, ..ClusterSpec::default() });
+        let configs = vec![("replica.lag.time.max.ms", "60000".to_owned())];
+        let cluster = Cluster::started(seed, &ClusterSpec { brokers: 3, configs, ..ClusterSpec::default() });
         let tp: TopicPartition = ("uneven".to_owned(), 0);
         let kafka = KafkaClient::new("admin", &cluster.hosts());
         let creating = async move { kafka.create_topic("uneven", 1, 3, &[]).await };

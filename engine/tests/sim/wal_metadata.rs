@@ -108,9 +108,9 @@ fn assert_all_reported_as_deleted(configs: &'static [(&str, &str)], remaining: f
 
 #[test]
 fn wal_metadata_expires_with_wal_retention() {
-    let settings = [("remote.wal.retention.ms", "2000"), ("log.retention.check.interval.ms", "500")];
-    let settings = settings.map(|(name, value)| (name, value.to_owned())).to_vec();
-    let cluster = Cluster::started(5, &ClusterSpec { configs: settings, ..ClusterSpec::default() });
+    let configs = [("remote.wal.retention.ms", "2000"), ("log.retention.check.interval.ms", "500")];
+    let configs = configs.map(|(name, value)| (name, value.to_owned())).to_vec();
+    let cluster = Cluster::started(5, &ClusterSpec { configs, ..ClusterSpec::default() });
     let tp = create_orders_topic(&cluster, &[]);
     let history = History::new();
     let writing = Workload::steady(&tp, "w0", Acks::All);

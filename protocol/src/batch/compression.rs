@@ -84,13 +84,13 @@ pub enum DecompressError {
 }
 
 /// Returns the decompressed size limit for `input_len` compressed bytes: 100 times the input plus 1 MiB, capped at
-/// `ceiling`.
+/// `limit`.
 ///
 /// Real records rarely compress by 100:1, whereas a decompression bomb reaches 10,000:1. The extra 1 MiB admits small,
 /// highly repetitive batches.
 #[must_use]
-pub fn output_len_max(input_len: usize, ceiling: usize) -> usize {
-    input_len.saturating_mul(100).saturating_add(1 << 20).min(ceiling)
+pub fn output_len_max(input_len: usize, limit: usize) -> usize {
+    input_len.saturating_mul(100).saturating_add(1 << 20).min(limit)
 }
 
 /// Decompresses `input` into a new buffer of at most `output_len_max` bytes.

@@ -7,12 +7,12 @@ use thiserror::Error;
 
 /// Describes where and why encoded records failed to parse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("{what} at byte {position}")]
+#[error("{reason} at byte {position}")]
 pub struct MalformedRecord {
     /// The byte position, relative to the record if the error is inside one and to the first record otherwise.
     pub position: usize,
     /// A description of the error.
-    pub what: &'static str,
+    pub reason: &'static str,
 }
 
 /// A forward-only read position in a byte slice.
@@ -35,8 +35,8 @@ impl<'a> Cursor<'a> {
         self.bytes.len() - self.position
     }
 
-    pub(super) fn error(&self, what: &'static str) -> MalformedRecord {
-        MalformedRecord { position: self.position, what }
+    pub(super) fn error(&self, reason: &'static str) -> MalformedRecord {
+        MalformedRecord { position: self.position, reason }
     }
 
     pub(super) fn take(&mut self, len: usize) -> Result<&'a [u8], MalformedRecord> {

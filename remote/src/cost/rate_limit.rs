@@ -17,7 +17,7 @@ const COST_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The longest delay that may accumulate from PUTs that were sent early (retries, or objects that could not wait). Any
 /// excess is dropped, so that an overload does not slow down the period after it.
-const DEBT_MAX: Duration = Duration::from_secs(1);
+const ACCUMULATED_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The interval between PUTs when the budget leaves nothing for them.
 const PUT_INTERVAL_MAX: Duration = Duration::from_secs(3600);
@@ -73,7 +73,7 @@ impl PutRateLimiter {
 
     /// Records a PUT attempt, including retries, and returns whether the limit can still be met.
     pub fn record_put(&mut self, now: Duration) -> LimitStatus {
-        let latest = now + self.put_interval.max(DEBT_MAX);
+        let latest = now + self.put_interval.max(ACCUMULATED_DELAY_MAX);
         let next_at = self.next_at.max(now) + self.put_interval;
         self.next_at = next_at.min(latest);
         if next_at > latest { LimitStatus::Exceeded } else { LimitStatus::Met }
@@ -149,7 +149,7 @@ mod tests {
         assert!((0..3).all(|_| limiter.record_put(Duration::ZERO) == LimitStatus::Met));
         assert_eq!(limiter.next_at(), 150 * MS);
         let beyond = (0..1000).filter(|_| limiter.record_put(Duration::ZERO) == LimitStatus::Exceeded).count();
-        assert_eq!((beyond, limiter.next_at()), (983, DEBT_MAX), "one second of debt covers twenty PUTs");
+        assert_eq!((beyond, limiter.next_at()), (983, ACCUMULATED_DELAY_MAX), "one second of debt covers twenty PUTs");
     }
 
     #[test]

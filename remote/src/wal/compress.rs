@@ -10,7 +10,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use sakia_protocol::batch::{Compression, compress, decompress};
+use sakia_protocol::batch::{Compression, DecompressError, compress, decompress};
 
 use crate::limits::{COMPRESSED_BYTES_MIN, OBJECT_BYTES_MAX};
 use crate::wal::batches;
@@ -48,20 +48,36 @@ fn is_eligible(slice: &PlannedSlice) -> bool {
         && slice.parts.iter().all(|part| batches::are_uncompressed(part))
 }
 
+/// The reason why a slice cannot be decompressed.
+#[derive(Debug, thiserror::Error)]
+pub enum DecompressSliceError {
+    /// The codec rejected the stored bytes.
+    #[error(transparent)]
+    Codec(#[from] DecompressError),
+    /// The decompressed length differs from the length in the slice header.
+    #[error("decompressed to {actual} bytes, expected {expected}")]
+    LengthMismatch {
+        /// The decompressed length, in bytes.
+        actual: usize,
+        /// The declared length, in bytes.
+        expected: usize,
+    },
+}
+
 /// Returns the record batches of a slice, decompressing them if necessary. An uncompressed slice is not copied.
 ///
 /// # Errors
-/// A description of the problem if `stored` cannot be decompressed or does not have the declared length afterwards.
-pub fn decompress_slice(header: &SliceHeader, stored: Bytes) -> Result<Bytes, String> {
+/// [`DecompressSliceError`] if `stored` cannot be decompressed or does not have the declared length afterwards.
+pub fn decompress_slice(header: &SliceHeader, stored: Bytes) -> Result<Bytes, DecompressSliceError> {
     if header.codec == Compression::None {
         return Ok(stored);
     }
     let length = usize::try_from(header.raw_length).expect("u32 fits usize");
-    let raw = decompress(header.codec, &stored, length).map_err(|error| error.to_string())?;
+    let raw = decompress(header.codec, &stored, length)?;
     if raw.len() == length {
         Ok(raw.into())
     } else {
-        Err(format!("decompressed to {} bytes, expected {length}", raw.len()))
+        Err(DecompressSliceError::LengthMismatch { actual: raw.len(), expected: length })
     }
 }
 

@@ -156,12 +156,12 @@ impl WalEpochScan {
     pub fn finish(mut self) -> WalEpochScanResult {
         let ScanRange { start, below, from } = self.range;
         let end = below.unwrap_or(self.end);
-        let wanted = from.max(start);
-        let mut at = wanted;
-        let mut begin = None;
+        let needed_from = from.max(start);
+        let mut at = needed_from;
+        let mut first_available = None;
         if self.are_older_deleted {
             let first = self.slices.first_key_value().map_or(end, |(base, _)| *base);
-            begin = Some(first).filter(|first| *first > at);
+            first_available = Some(first).filter(|first| *first > at);
             at = at.max(first.min(end));
         }
         let mut next = None;
@@ -173,17 +173,17 @@ impl WalEpochScan {
             at = at.max(slice.header.next);
         }
         let next = next.or_else(|| (at < end && self.dropped == 0).then_some(end));
-        let hole = next.map(|to| {
+        let gap = next.map(|to| {
             drop(self.slices.split_off(&at));
-            WalGap { from: if at > wanted { at } else { self.local_slice_end.unwrap_or(start) }, to }
+            WalGap { from: if at > needed_from { at } else { self.local_slice_end.unwrap_or(start) }, to }
         });
         WalEpochScanResult {
             checkpoint_state: None,
             end,
-            first_available: begin,
+            first_available,
             slices: self.slices.into_values().collect(),
             resume_points: self.resume_points,
-            gap: hole,
+            gap,
         }
     }
 }

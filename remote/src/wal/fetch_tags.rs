@@ -174,9 +174,9 @@ fn check_version(cursor: &mut Cursor<'_>) -> Result<(), WalTagError> {
     }
 }
 
-fn put_delta(out: &mut BytesMut, growth: OffsetDelta, follows: Follows) {
-    let growth = u64::try_from(growth.get()).expect("an offset delta is never negative");
-    put_uvarint(out, growth * 2 + u64::from(follows == Follows::More));
+fn put_delta(out: &mut BytesMut, offset_delta: OffsetDelta, follows: Follows) {
+    let offset_delta = u64::try_from(offset_delta.get()).expect("an offset delta is never negative");
+    put_uvarint(out, offset_delta * 2 + u64::from(follows == Follows::More));
 }
 
 /// Indicates whether more fields follow an encoded delta.
@@ -197,9 +197,9 @@ fn delta(value: u64, field: &'static str) -> Result<OffsetDelta, WalTagError> {
 
 impl PartitionDelta {
     fn decode(index: u32, cursor: &mut Cursor<'_>) -> Result<Self, WalTagError> {
-        let (growth, follows) = growth(cursor, "written offset")?;
+        let (offset_delta, follows) = growth(cursor, "written offset")?;
         let state = (follows == Follows::More).then(|| FollowerFetchState::decode(cursor)).transpose()?;
-        Ok(Self { index, offset_delta: growth, state })
+        Ok(Self { index, offset_delta, state })
     }
 }
 
@@ -287,13 +287,13 @@ impl WalResponse {
         };
         let count = cursor.count("objects", REFERENCE_LENGTH_MIN, RESPONSE_OBJECTS_MAX)?;
         let objects = (0..count).map(|_| ReferencedObject::decode(&mut cursor)).collect::<Result<Vec<_>, _>>()?;
-        let named = IndexSet::decode(&mut cursor, "referenced partitions")?;
+        let referenced = IndexSet::decode(&mut cursor, "referenced partitions")?;
         let indexes = IndexSet::decode(&mut cursor, "updated partitions")?;
         cursor.ensure_remaining("watermark updates", indexes.len(), 1)?;
         let updates =
             indexes.iter().map(|index| WatermarkUpdate::decode(index, &mut cursor)).collect::<Result<Vec<_>, _>>()?;
         cursor.finish()?;
-        Ok(Self { mode, objects, referenced: named, updates })
+        Ok(Self { mode, objects, referenced, updates })
     }
 }
 
@@ -304,7 +304,8 @@ mod tests {
     use sakia_protocol::ids::{BrokerEpoch, BrokerId};
 
     fn request() -> WalRequest {
-        let change = |index, growth, state| PartitionDelta { index, offset_delta: OffsetDelta::new(growth), state };
+        let change =
+            |index, offset_delta, state| PartitionDelta { index, offset_delta: OffsetDelta::new(offset_delta), state };
         let is_paused = FollowerFetchState {
             is_paused: true,
             last_epoch: Some(LeaderEpoch::new(9)),

@@ -118,14 +118,17 @@ impl GcPlanner {
     #[must_use]
     pub fn plan_orphan_deletion(&self, page: &Listing, active: &BTreeSet<BrokerId>, now_ms: i64) -> OrphanDeletion {
         let is_expired_orphan = |object: &&ListedObject| {
-            self.space.parse_wal_object(&object.key).is_some_and(|place| self.managed_prefix(place, active).is_none())
+            self.space
+                .parse_wal_object(&object.key)
+                .is_some_and(|location| self.managed_prefix(location, active).is_none())
                 && now_ms.saturating_sub(object.modified_ms) > self.retention_ms
         };
         let keys = page.objects.iter().filter(is_expired_orphan).map(|object| object.key.clone());
         let keys = keys.take(DELETE_KEYS_MAX).collect();
         let last = page.objects.last().filter(|_| page.more == More::Yes).map(|object| &object.key);
         let next_after = last.map(|key| {
-            let managed_prefix = self.space.parse_wal_object(key).and_then(|place| self.managed_prefix(place, active));
+            let managed_prefix =
+                self.space.parse_wal_object(key).and_then(|location| self.managed_prefix(location, active));
             managed_prefix.map_or_else(|| key.clone(), |prefix| ObjectKey::after_prefix(&prefix))
         });
         OrphanDeletion { keys, next_after }

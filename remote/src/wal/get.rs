@@ -42,10 +42,10 @@ pub enum GetError {
     #[error(transparent)]
     Head(#[from] ObjectError),
     /// The object is valid but does not match the reference.
-    #[error("object does not match its reference: {what} differs")]
+    #[error("object does not match its reference: {field} differs")]
     ReferenceMismatch {
         /// The field that differs.
-        what: &'static str,
+        field: &'static str,
     },
     /// The stored bytes of a slice do not match their checksum.
     #[error("slice {index} of {key} has checksum {found:#010x}, expected {expected:#010x}")]
@@ -70,14 +70,14 @@ pub enum GetError {
         reason: String,
     },
     /// The batches in a slice do not match the offsets or the leader epoch in the manifest.
-    #[error("slice {index} of {key} {what}")]
+    #[error("slice {index} of {key} {reason}")]
     Batches {
         /// The index of the slice in the manifest.
         index: usize,
         /// The partition that the slice belongs to.
         key: TopicIdPartition,
         /// A description of the mismatch.
-        what: &'static str,
+        reason: &'static str,
     },
 }
 
@@ -118,7 +118,7 @@ pub fn open_object(object: &ReferencedObject, bytes: &Bytes) -> Result<Vec<Slice
 
 /// Selects the slices of a downloaded object that a follower needs, without validating their contents.
 ///
-/// `wanted` returns the follower's position in a partition, or `None` to skip the partition. Excluded slices and slices
+/// `follower_position` returns the follower's position in a partition, or `None` to skip the partition. Excluded slices and slices
 /// that end after `get_end` are never selected.
 ///
 /// # Errors
@@ -127,9 +127,11 @@ pub fn open_object(object: &ReferencedObject, bytes: &Bytes) -> Result<Vec<Slice
 pub fn select_slices(
     object: &ReferencedObject,
     bytes: &Bytes,
-    wanted: impl Fn(&TopicIdPartition) -> Option<FollowerPosition>,
+    follower_position: impl Fn(&TopicIdPartition) -> Option<FollowerPosition>,
 ) -> Result<SelectedSlices, GetError> {
-    select(object, bytes, |slice| wanted(&slice.key).is_some_and(|wanted| wanted.accepts(slice)))
+    select(object, bytes, |slice| {
+        follower_position(&slice.key).is_some_and(|follower_position| follower_position.accepts(slice))
+    })
 }
 
 fn select(
@@ -165,7 +167,10 @@ fn check_identity(reference: &ObjectReference, head: &HeadView<'_>) -> Result<()
         (head.stream() == reference.stream(), "stream"),
         (head.sequence() == reference.sequence, "sequence"),
     ];
-    checks.iter().find(|(equal, _)| !equal).map_or(Ok(()), |(_, what)| Err(GetError::ReferenceMismatch { what }))
+    checks
+        .iter()
+        .find(|(equal, _)| !equal)
+        .map_or(Ok(()), |(_, reason)| Err(GetError::ReferenceMismatch { field: reason }))
 }
 
 fn extract_slice(index: usize, header: SliceHeader, bytes: &Bytes) -> Result<SliceBytes, GetError> {
@@ -184,12 +189,15 @@ pub fn check_slice(index: usize, header: SliceHeader, part: Bytes) -> Result<Sli
     if found != header.crc32c {
         return Err(GetError::SliceChecksum { index, key: header.key, found, expected: header.crc32c });
     }
-    let part =
-        decompress_slice(&header, part).map_err(|reason| GetError::Decompression { index, key: header.key, reason })?;
-    batches::validate(&part, header.base, header.next, header.leader_epoch).map_err(|what| GetError::Batches {
+    let part = decompress_slice(&header, part).map_err(|error| GetError::Decompression {
         index,
         key: header.key,
-        what,
+        reason: error.to_string(),
+    })?;
+    batches::validate(&part, header.base, header.next, header.leader_epoch).map_err(|reason| GetError::Batches {
+        index,
+        key: header.key,
+        reason,
     })?;
     Ok(SliceBytes { header, bytes: part })
 }

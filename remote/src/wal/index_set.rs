@@ -18,7 +18,7 @@ use crate::wal::wire::{Cursor, WalTagError, put_count, put_uvarint};
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct IndexSet {
     /// Ascending runs, separated by at least one index.
-    runs: Vec<Range<u32>>,
+    ranges: Vec<Range<u32>>,
 }
 
 impl IndexSet {
@@ -28,36 +28,36 @@ impl IndexSet {
     /// If the index is out of range or not greater than all indexes in the set.
     pub fn push(&mut self, index: u32) {
         assert!(index < SESSION_PARTITIONS_MAX, "session partition index is out of range");
-        match self.runs.last_mut() {
+        match self.ranges.last_mut() {
             Some(run) if run.end == index => run.end += 1,
             last => {
                 assert!(last.is_none_or(|run| run.end < index), "session partition indexes must be ascending");
-                self.runs.push(index..index + 1);
+                self.ranges.push(index..index + 1);
             }
         }
     }
 
     /// Iterates over the indexes in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
-        self.runs.iter().cloned().flatten()
+        self.ranges.iter().cloned().flatten()
     }
 
     /// Returns the number of indexes in the set.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.runs.iter().map(ExactSizeIterator::len).sum()
+        self.ranges.iter().map(ExactSizeIterator::len).sum()
     }
 
     /// Returns whether the set contains no index.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.runs.is_empty()
+        self.ranges.is_empty()
     }
 
     pub(crate) fn encode(&self, out: &mut BytesMut) {
-        put_count(out, self.runs.len());
+        put_count(out, self.ranges.len());
         let mut end = 0;
-        for run in &self.runs {
+        for run in &self.ranges {
             let skipped = u64::from(run.start - end) * 2;
             match run.end - run.start {
                 1 => put_uvarint(out, skipped),
@@ -73,20 +73,20 @@ impl IndexSet {
     pub(crate) fn decode(cursor: &mut Cursor<'_>, field: &'static str) -> Result<Self, WalTagError> {
         let bound = usize::try_from(SESSION_PARTITIONS_MAX).expect("18 bits fit");
         let count = cursor.count(field, 1, bound)?;
-        let mut runs: Vec<Range<u32>> = Vec::with_capacity(count);
+        let mut ranges: Vec<Range<u32>> = Vec::with_capacity(count);
         for _ in 0..count {
             let head = cursor.uvarint(field)?;
             let len = if head % 2 == 0 { 1 } else { cursor.uvarint(field)?.saturating_add(2) };
-            let before = runs.last().map_or(0, |run| run.end);
+            let before = ranges.last().map_or(0, |run| run.end);
             let start = (head / 2).saturating_add(u64::from(before));
             let end = start.saturating_add(len);
-            let touches = !runs.is_empty() && head < 2;
+            let touches = !ranges.is_empty() && head < 2;
             match (u32::try_from(start), u32::try_from(end)) {
-                (Ok(start), Ok(end)) if end <= SESSION_PARTITIONS_MAX && !touches => runs.push(start..end),
+                (Ok(start), Ok(end)) if end <= SESSION_PARTITIONS_MAX && !touches => ranges.push(start..end),
                 _ => return Err(WalTagError::Invalid { field }),
             }
         }
-        Ok(Self { runs })
+        Ok(Self { ranges })
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
     fn huge_run_is_rejected_or_decoded_without_expansion() {
         let last = SESSION_PARTITIONS_MAX - 1;
         let all = decoded(&encoded(&(0..=last).collect())).unwrap();
-        assert_eq!((all.runs.len(), all.iter().last()), (1, Some(last)));
+        assert_eq!((all.ranges.len(), all.iter().last()), (1, Some(last)));
         let beyond = [1, 1, 0xff, 0xff, 0xff, 0xff, 0x7f];
         assert_eq!(decoded(&beyond), Err(WalTagError::Invalid { field: "rows" }));
         let widest = [&[1][..], &[0xff; 9], &[1], &[0xff; 9], &[1]].concat();

@@ -133,18 +133,18 @@ pub enum ObjectError {
         object_length: u64,
     },
     /// The manifest is not a valid archive, or one of its fields is out of range.
-    #[error("invalid manifest: {what}")]
+    #[error("invalid manifest: {reason}")]
     Manifest {
         /// A description of the violation.
-        what: &'static str,
+        reason: &'static str,
     },
     /// A slice entry in the manifest is invalid.
-    #[error("invalid slice {index}: {what}")]
+    #[error("invalid slice {index}: {reason}")]
     Slice {
         /// The index of the slice in the manifest.
         index: usize,
         /// A description of the violation.
-        what: &'static str,
+        reason: &'static str,
     },
 }
 
@@ -309,7 +309,7 @@ pub fn read_head(bytes: &[u8]) -> Result<HeadView<'_>, ObjectError> {
         return Err(ObjectError::ManifestChecksum { found, expected: prelude.manifest_crc32c });
     }
     let manifest = rkyv::access::<ArchivedManifest, rancor::Error>(manifest)
-        .map_err(|_| ObjectError::Manifest { what: "not a valid version 1 archive" })?;
+        .map_err(|_| ObjectError::Manifest { reason: "not a valid version 1 archive" })?;
     let view = HeadView { prelude, manifest };
     view.check_fields()?;
     view.check_slices()?;
@@ -325,7 +325,7 @@ pub struct HeadView<'a> {
 
 impl HeadView<'_> {
     fn check_fields(&self) -> Result<(), ObjectError> {
-        let invalid = |what| Err(ObjectError::Manifest { what });
+        let invalid = |reason| Err(ObjectError::Manifest { reason });
         if self.manifest.broker.to_native() < 0 {
             return invalid("broker is negative");
         }
@@ -349,17 +349,17 @@ impl HeadView<'_> {
         let mut expanded = 0;
         for (index, slice) in self.manifest.slices.iter().enumerate() {
             check_slice(slice, position, self.prelude.object_length)
-                .map_err(|what| ObjectError::Slice { index, what })?;
+                .map_err(|reason| ObjectError::Slice { index, reason })?;
             position = slice.end.to_native();
             if codec(slice) != Some(Compression::None) {
                 expanded += u64::from(slice.raw_length.to_native());
             }
         }
         if usize::try_from(expanded).is_ok_and(|expanded| expanded > OBJECT_BYTES_MAX) {
-            return Err(ObjectError::Manifest { what: "decompressed slices would exceed the object size limit" });
+            return Err(ObjectError::Manifest { reason: "decompressed slices would exceed the object size limit" });
         }
         if position != self.prelude.object_length {
-            return Err(ObjectError::Manifest { what: "slices do not extend to the end of the object" });
+            return Err(ObjectError::Manifest { reason: "slices do not extend to the end of the object" });
         }
         Ok(())
     }
@@ -448,7 +448,7 @@ fn check_slice(slice: &ArchivedSlice, position: u64, object_length: u64) -> Resu
         (codec(slice).is_some(), "unsupported codec"),
         (has_valid_raw_length(slice, end.saturating_sub(start)), "raw length is inconsistent with the codec"),
     ];
-    rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, what)| Err(*what))
+    rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, reason)| Err(*reason))
 }
 
 /// Returns the codec of a slice, or `None` if the codec is not supported for slices.

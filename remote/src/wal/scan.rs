@@ -110,7 +110,7 @@ impl SliceScan {
         let epoch = first.header.leader_epoch;
         let mut next = Some((epoch, first.header.base));
         let mut chain = Vec::new();
-        while let Some(slice) = next.and_then(|place| self.slices.remove(&place)) {
+        while let Some(slice) = next.and_then(|position| self.slices.remove(&position)) {
             next = Some((epoch, slice.header.next));
             chain.push(slice);
         }

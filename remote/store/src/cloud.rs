@@ -67,7 +67,7 @@ impl CloudConfig {
 /// # Errors
 /// If the endpoint or the credential configuration is invalid, or a thread cannot be started.
 pub fn open_gs(url: &GsUrl, config: &CloudConfig) -> io::Result<ThreadedStore> {
-    ThreadedStore::start(config.threads, |counters| {
+    ThreadedStore::start(config.threads, |metrics| {
         let variables = config.options_for("GOOGLE_");
         let mut builder = variables.fold(GoogleCloudStorageBuilder::new(), |b, (key, value)| b.with_config(key, value));
         if url.service().starts_with("http://") {
@@ -80,7 +80,7 @@ pub fn open_gs(url: &GsUrl, config: &CloudConfig) -> io::Result<ThreadedStore> {
             .with_retry(no_retries())
             .with_http_connector(Connector::new(url.service(), config)?)
             .build()?;
-        Ok(CloudClient::new(store, Pagination::StartAfterKey, counters))
+        Ok(CloudClient::new(store, Pagination::StartAfterKey, metrics))
     })
 }
 
@@ -90,7 +90,7 @@ pub fn open_gs(url: &GsUrl, config: &CloudConfig) -> io::Result<ThreadedStore> {
 /// If the endpoint or the credential configuration is invalid, or a thread cannot be started.
 pub fn open_az(url: &AzUrl, config: &CloudConfig) -> io::Result<ThreadedStore> {
     let tokens = Arc::new(Mutex::new(PageTokenCache::default()));
-    ThreadedStore::start(config.threads, |counters| {
+    ThreadedStore::start(config.threads, |metrics| {
         let variables = config.options_for("AZURE_");
         let mut builder = variables.fold(MicrosoftAzureBuilder::new(), |b, (key, value)| b.with_config(key, value));
         if let Some((_, endpoint)) = config.variables.iter().find(|(name, _)| name == "IDENTITY_ENDPOINT") {
@@ -105,7 +105,7 @@ pub fn open_az(url: &AzUrl, config: &CloudConfig) -> io::Result<ThreadedStore> {
             .with_retry(no_retries())
             .with_http_connector(Connector::new(&url.service(), config)?)
             .build()?;
-        Ok(CloudClient::new(store, Pagination::ContinuationToken(Arc::clone(&tokens)), counters))
+        Ok(CloudClient::new(store, Pagination::ContinuationToken(Arc::clone(&tokens)), metrics))
     })
 }
 

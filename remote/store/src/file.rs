@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_remote::cost::{StatusClass, StoreMetrics, Verb};
 use sakia_remote::key::ObjectKey;
-use sakia_remote::limits::{ATTEMPT_TIMEOUT, FILE_CALLS_MAX};
+use sakia_remote::limits::{ATTEMPT_TIMEOUT, CONCURRENT_FILE_CALLS_MAX};
 use sakia_remote::request::{Listing, Put, StoreError};
 use sakia_remote::url::FileUrl;
 use tokio::sync::Semaphore;
@@ -54,12 +54,12 @@ impl FileStoreConfig {
 /// If the root does not exist, is not a directory or is not writable. The message includes advice for the operator.
 pub fn open(config: &FileStoreConfig) -> io::Result<ThreadedStore> {
     let volume = Arc::new(Volume::open(&config.dir)?);
-    ThreadedStore::start(config.threads, |counters| {
+    ThreadedStore::start(config.threads, |metrics| {
         Ok(FileClient {
             volume: Arc::clone(&volume),
-            calls: Arc::new(Semaphore::new(FILE_CALLS_MAX)),
+            calls: Arc::new(Semaphore::new(CONCURRENT_FILE_CALLS_MAX)),
             attempt_timeout: config.attempt_timeout,
-            counters,
+            metrics,
         })
     })
 }
@@ -70,7 +70,7 @@ struct FileClient {
     volume: Arc<Volume>,
     calls: Arc<Semaphore>,
     attempt_timeout: Duration,
-    counters: StoreMetrics,
+    metrics: StoreMetrics,
 }
 
 impl FileClient {
@@ -84,8 +84,9 @@ impl FileClient {
         let Ok(permit) = timeout_at(deadline, Arc::clone(&self.calls).acquire_owned()).await else {
             // The call never started, so it is not counted as an attempt.
             let dir = self.volume.dir().display();
-            let reason =
-                format!("{FILE_CALLS_MAX} file system calls are blocked on {dir}; check that the volume is responsive");
+            let reason = format!(
+                "{CONCURRENT_FILE_CALLS_MAX} file system calls are blocked on {dir}; check that the volume is responsive"
+            );
             return Err(StoreError::Transient { reason });
         };
         let permit = permit.expect("the semaphore is never closed");
@@ -96,28 +97,28 @@ impl FileClient {
             outcome
         });
         let Ok(outcome) = timeout_at(deadline, call).await else {
-            self.counters.record_attempt(verb, StatusClass::NoResponse);
+            self.metrics.record_attempt(verb, StatusClass::NoResponse);
             return Err(StoreError::timeout(self.attempt_timeout));
         };
         let outcome = outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
-        self.counters.record_attempt(verb, StatusClass::of_outcome(&outcome));
+        self.metrics.record_attempt(verb, StatusClass::of_outcome(&outcome));
         outcome
     }
 }
 
 impl Client for FileClient {
-    fn with_counters(&self, counters: StoreMetrics) -> Self {
-        Self { counters, ..self.clone() }
+    fn with_metrics(&self, metrics: StoreMetrics) -> Self {
+        Self { metrics, ..self.clone() }
     }
 
     async fn put(&self, put: Put) -> Result<(), StoreError> {
-        self.counters.record_sent(put.length());
+        self.metrics.record_sent(put.length());
         self.attempt(Verb::Put, move |volume| volume.put(&put)).await
     }
 
     async fn get(&self, key: ObjectKey, range: Range<u64>) -> Result<Bytes, StoreError> {
         let bytes = self.attempt(Verb::Get, move |volume| volume.get(&key, range)).await?;
-        self.counters.record_received(u64::try_from(bytes.len()).expect("usize fits u64"));
+        self.metrics.record_received(u64::try_from(bytes.len()).expect("usize fits u64"));
         Ok(bytes)
     }
 

@@ -77,5 +77,5 @@ pub trait ObjectStore {
     fn with_purpose(&self, purpose: Purpose) -> Rc<dyn ObjectStore>;
 
     /// Returns the request counters of this client, which cover all purposes.
-    fn counters(&self) -> StoreMetrics;
+    fn metrics(&self) -> StoreMetrics;
 }

@@ -75,7 +75,7 @@ pub fn open_all(urls: &str, threads: usize, variables: &[(String, String)]) -> R
             if first.prefix != opened.prefix {
                 return Err(OpenError::PrefixMismatch);
             }
-            opened.store = opened.store.share_counters_with(&first.store);
+            opened.store = opened.store.share_metrics_with(&first.store);
         }
         all.push(opened);
     }

@@ -55,14 +55,14 @@ pub async fn list_all(store: &dyn ObjectStore, prefix: &str) -> Result<Vec<Liste
     Ok(found)
 }
 
-/// Returns whether all objects under `prefix` were written before `than_ms`, according to the bucket's clock.
+/// Returns whether all objects under `prefix` were written before `cutoff_ms`, according to the bucket's clock.
 ///
 /// # Errors
 /// [`StoreError`] if a list request fails.
-pub async fn is_older(store: &dyn ObjectStore, prefix: &str, than_ms: i64) -> Result<bool, StoreError> {
+pub async fn is_older_than(store: &dyn ObjectStore, prefix: &str, cutoff_ms: i64) -> Result<bool, StoreError> {
     let mut pages = Pages::new(store, prefix);
     while let Some(page) = pages.next().await? {
-        if page.iter().any(|object| object.modified_ms >= than_ms) {
+        if page.iter().any(|object| object.modified_ms >= cutoff_ms) {
             return Ok(false);
         }
     }
@@ -118,7 +118,7 @@ mod tests {
             }
             bucket.overwrite(&ObjectKey::new("b/0"), Bytes::new());
             let store = bucket.client("one");
-            let lists = || store.counters().counts().attempts(Verb::List);
+            let lists = || store.metrics().counts().attempts(Verb::List);
             let found = list_all(&store, "a/").await.expect("listed");
             let bytes: u64 = found.iter().map(|object| object.length).sum();
             assert_eq!((found.len(), bytes, lists()), (2000, 4000, 2));
@@ -130,8 +130,8 @@ mod tests {
                 .last()
                 .expect("listing should not be empty")
                 .modified_ms;
-            assert!(!is_older(&store, "a/", newest).await.expect("listed"));
-            assert!(is_older(&store, "a/", newest + 1).await.expect("listed"));
+            assert!(!is_older_than(&store, "a/", newest).await.expect("listed"));
+            assert!(is_older_than(&store, "a/", newest + 1).await.expect("listed"));
             let before = lists();
             assert_eq!(delete_all(&store, "a/").await, Ok(2000));
             assert_eq!(lists(), before + 2);

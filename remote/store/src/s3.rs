@@ -84,5 +84,5 @@ impl S3Config {
 /// # Errors
 /// If a store thread or its runtime cannot be started.
 pub fn open(config: &S3Config) -> io::Result<ThreadedStore> {
-    ThreadedStore::start(config.threads, |counters| Ok(S3Client::new(config, counters)))
+    ThreadedStore::start(config.threads, |metrics| Ok(S3Client::new(config, metrics)))
 }

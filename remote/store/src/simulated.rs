@@ -118,7 +118,7 @@ impl SimulatedBucket {
     /// Creates a client. [`Faults::partitioned_clients`] refers to it by `name`.
     #[must_use]
     pub fn client(&self, name: &str) -> SimulatedStore {
-        SimulatedStore { bucket: self.clone(), name: Arc::from(name), counters: StoreMetrics::default() }
+        SimulatedStore { bucket: self.clone(), name: Arc::from(name), metrics: StoreMetrics::default() }
     }
 
     /// Modifies the injected faults.
@@ -188,14 +188,14 @@ fn clock_ms() -> i64 {
 pub struct SimulatedStore {
     bucket: SimulatedBucket,
     name: Arc<str>,
-    counters: StoreMetrics,
+    metrics: StoreMetrics,
 }
 
 impl SimulatedStore {
     /// Makes this client share the request counters of `other`.
     #[must_use]
-    pub fn share_counters_with(self, other: &Self) -> Self {
-        Self { counters: other.counters.clone(), ..self }
+    pub fn share_metrics_with(self, other: &Self) -> Self {
+        Self { metrics: other.metrics.clone(), ..self }
     }
 
     /// Simulates one attempt. `apply` executes the request atomically and produces its result.
@@ -237,7 +237,7 @@ struct AttemptGuard<'a> {
 
 impl Drop for AttemptGuard<'_> {
     fn drop(&mut self) {
-        self.store.counters.record_attempt(self.verb, self.class);
+        self.store.metrics.record_attempt(self.verb, self.class);
         self.store.bucket.lock().end(&self.store.name, self.verb);
     }
 }
@@ -247,7 +247,7 @@ impl ObjectStore for SimulatedStore {
         let store = self.clone();
         Box::pin(async move {
             let length = put.length();
-            let (sent, ledger) = (store.counters.clone(), store.bucket.ledger.clone());
+            let (sent, ledger) = (store.metrics.clone(), store.bucket.ledger.clone());
             sent.record_sent(length);
             let modified_ms = clock_ms();
             store
@@ -269,7 +269,7 @@ impl ObjectStore for SimulatedStore {
         }
         let (store, key) = (self.clone(), key.clone());
         Box::pin(async move {
-            let (received, ledger) = (store.counters.clone(), store.bucket.ledger.clone());
+            let (received, ledger) = (store.metrics.clone(), store.bucket.ledger.clone());
             let bytes = store
                 .attempt(Verb::Get, move |state| {
                     let outcome = state.get(&key, range);
@@ -301,11 +301,11 @@ impl ObjectStore for SimulatedStore {
     }
 
     fn with_purpose(&self, purpose: Purpose) -> Rc<dyn ObjectStore> {
-        Rc::new(Self { counters: self.counters.with_purpose(purpose), ..self.clone() })
+        Rc::new(Self { metrics: self.metrics.with_purpose(purpose), ..self.clone() })
     }
 
-    fn counters(&self) -> StoreMetrics {
-        self.counters.clone()
+    fn metrics(&self) -> StoreMetrics {
+        self.metrics.clone()
     }
 }
 

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use sakia_io::{OneshotSender, oneshot};
 use sakia_remote::cost::{Purpose, StoreMetrics};
 use sakia_remote::key::ObjectKey;
-use sakia_remote::limits::{DELETE_KEYS_MAX, FILE_CALLS_MAX, STORE_IN_FLIGHT_MAX, STORE_QUEUE_MAX};
+use sakia_remote::limits::{CONCURRENT_FILE_CALLS_MAX, DELETE_KEYS_MAX, STORE_IN_FLIGHT_MAX, STORE_QUEUE_MAX};
 use sakia_remote::request::{Listing, Put, StoreError};
 use tokio::sync::Semaphore;
 
@@ -25,8 +25,8 @@ use super::{ObjectStore, StoreFuture};
 
 /// A backend that executes single request attempts. Each task on a store thread gets its own clone.
 pub(super) trait Client: Send + 'static {
-    /// Returns a clone that records its requests in `counters`.
-    fn with_counters(&self, counters: StoreMetrics) -> Self;
+    /// Returns a clone that records its requests in `metrics`.
+    fn with_metrics(&self, metrics: StoreMetrics) -> Self;
 
     fn put(&self, put: Put) -> impl Future<Output = Result<(), StoreError>> + Send;
 
@@ -45,7 +45,7 @@ pub(super) trait Client: Send + 'static {
 #[derive(Clone)]
 pub struct ThreadedStore {
     queue: flume::Sender<(StoreMetrics, Request)>,
-    counters: StoreMetrics,
+    metrics: StoreMetrics,
 }
 
 impl ThreadedStore {
@@ -53,33 +53,33 @@ impl ThreadedStore {
     pub(super) fn start<C: Client>(threads: usize, make: impl Fn(StoreMetrics) -> io::Result<C>) -> io::Result<Self> {
         assert!(threads > 0, "at least one store thread is required");
         let (queue, requests) = flume::bounded(STORE_QUEUE_MAX);
-        let counters = StoreMetrics::default();
+        let metrics = StoreMetrics::default();
         for number in 0..threads {
             let mut builder = tokio::runtime::Builder::new_current_thread();
-            let runtime = builder.enable_all().max_blocking_threads(FILE_CALLS_MAX).build()?;
-            let (client, requests) = (make(counters.clone())?, requests.clone());
+            let runtime = builder.enable_all().max_blocking_threads(CONCURRENT_FILE_CALLS_MAX).build()?;
+            let (client, requests) = (make(metrics.clone())?, requests.clone());
             std::thread::Builder::new()
                 .name(format!("store-{number}"))
                 .spawn(move || runtime.block_on(run(client, requests)))?;
         }
-        Ok(Self { queue, counters })
+        Ok(Self { queue, metrics })
     }
 
     /// Returns a handle to the same store whose requests are attributed to `purpose`.
     #[must_use]
     pub fn with_purpose(&self, purpose: Purpose) -> Self {
-        Self { queue: self.queue.clone(), counters: self.counters.with_purpose(purpose) }
+        Self { queue: self.queue.clone(), metrics: self.metrics.with_purpose(purpose) }
     }
 
     /// Makes this store share the request counters of `other`.
     #[must_use]
-    pub(super) fn share_counters_with(self, other: &Self) -> Self {
-        Self { counters: other.counters.clone(), ..self }
+    pub(super) fn share_metrics_with(self, other: &Self) -> Self {
+        Self { metrics: other.metrics.clone(), ..self }
     }
 
     fn submit<T: Send + 'static>(&self, request: impl FnOnce(ResultSender<T>) -> Request) -> StoreFuture<T> {
         let (sender, receiver) = oneshot();
-        let request = (self.counters.clone(), request(sender));
+        let request = (self.metrics.clone(), request(sender));
         let queue = self.queue.clone();
         Box::pin(async move {
             let exited = || StoreError::Unknown { reason: "store thread has exited".to_owned(), timed_out: false };
@@ -117,8 +117,8 @@ impl ObjectStore for ThreadedStore {
         Rc::new(Self::with_purpose(self, purpose))
     }
 
-    fn counters(&self) -> StoreMetrics {
-        self.counters.clone()
+    fn metrics(&self) -> StoreMetrics {
+        self.metrics.clone()
     }
 }
 
@@ -138,8 +138,8 @@ async fn run<C: Client>(client: C, queue: flume::Receiver<(StoreMetrics, Request
     loop {
         // Acquire a permit before dequeuing, so that a busy thread leaves the request for another one.
         let permit = Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
-        let Ok((counters, request)) = queue.recv_async().await else { break };
-        let client = client.with_counters(counters);
+        let Ok((metrics, request)) = queue.recv_async().await else { break };
+        let client = client.with_metrics(metrics);
         tokio::spawn(async move {
             execute(client, request).await;
             drop(permit);

@@ -1,6 +1,6 @@
 //! Caches listings in progress, for stores that must read whole directories to return sorted keys.
 //!
-//! The cache holds up to [`WALKS_MAX`] walks and evicts the oldest first. On a miss, the caller starts a new walk.
+//! The cache holds up to [`CACHED_WALKS_MAX`] walks and evicts the oldest first. On a miss, the caller starts a new walk.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use sakia_remote::key::ObjectKey;
 
-const WALKS_MAX: usize = 4;
+const CACHED_WALKS_MAX: usize = 4;
 
 /// How long a cached walk remains usable before its keys are considered stale.
 const WALK_TTL: Duration = Duration::from_secs(60);
@@ -40,7 +40,7 @@ impl<W> WalkCache<W> {
 
     pub(super) fn insert(&self, prefix: &str, after: &ObjectKey, walk: W) {
         let mut entries = self.lock();
-        if entries.len() >= WALKS_MAX {
+        if entries.len() >= CACHED_WALKS_MAX {
             entries.pop_front();
         }
         entries.push_back(CachedWalk { prefix: prefix.to_owned(), after: after.clone(), at: Instant::now(), walk });

@@ -60,7 +60,7 @@ pub struct Consumer<'a> {
 /// Fails on a connection error or if a fetch returns an error code.
 pub fn consume(consumer: Consumer<'_>, topic: &str, end: i64) -> Result<Throughput, BenchError> {
     let mut client = Client::connect_as(consumer.client_id, consumer.leader.address)?;
-    let (began, mut bytes, mut next) = (Instant::now(), 0, 0);
+    let (started, mut bytes, mut next) = (Instant::now(), 0, 0);
     while next < end && !consumer.stop.load(Ordering::Relaxed) {
         let response = client.call(&fetch(topic, next))?;
         let partition = response.responses.into_iter().flat_map(|topic| topic.partitions).next();
@@ -74,7 +74,7 @@ pub fn consume(consumer: Consumer<'_>, topic: &str, end: i64) -> Result<Throughp
         next = headers(&records).last().map_or(next, |batch| batch.header.next_offset().get());
         thread::sleep(consumer.fetch_delay);
     }
-    Ok(Throughput { bytes, elapsed: began.elapsed() })
+    Ok(Throughput { bytes, elapsed: started.elapsed() })
 }
 
 /// The location of, and credentials for, the brokers' tiered storage.
@@ -120,7 +120,7 @@ async fn get_all(
         |key: &ObjectKey| key.as_str().contains(key_fragment) && !key.as_str().ends_with("/contents");
     let objects = list_all(&*store, prefix).await?.into_iter().filter(|object| is_record_object(&object.key));
     let left: Rc<RefCell<VecDeque<_>>> = Rc::new(RefCell::new(objects.collect()));
-    let began = now();
+    let started = now();
     let getters: Vec<_> = (0..concurrency)
         .map(|_| {
             let (store, left) = (store.clone(), left.clone());
@@ -137,5 +137,5 @@ async fn get_all(
     for getter in getters {
         bytes += getter.await?;
     }
-    Ok(Throughput { bytes, elapsed: now() - began })
+    Ok(Throughput { bytes, elapsed: now() - started })
 }

@@ -34,9 +34,9 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), BenchError> {
     let Some(url) = &arguments.direct else {
         return from_leaders(&logs).map(drop);
     };
-    let began = Instant::now();
+    let started = Instant::now();
     let read = from_bucket::read(url, &logs)?;
-    let elapsed = began.elapsed();
+    let elapsed = started.elapsed();
     check_not_truncated(&logs, &logs::describe_topic(&mut client, &arguments.topic)?)?;
     let content = combine(&read.contents);
     if content.records > 0 && read.from_brokers.records == content.records {
@@ -61,9 +61,9 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), BenchError> {
 }
 
 fn from_leaders(logs: &[PartitionLog]) -> Result<RecordDigest, BenchError> {
-    let began = Instant::now();
+    let started = Instant::now();
     let content = combine(&from_brokers::read(logs)?);
-    println!("brokers  {}", format_summary(&content, began.elapsed()));
+    println!("brokers  {}", format_summary(&content, started.elapsed()));
     Ok(content)
 }
 

@@ -23,7 +23,7 @@ use crate::from_brokers::read_range;
 use crate::logs::PartitionLog;
 
 /// The capacity of the queue of downloaded pieces. Downloading pauses while it is full.
-const QUEUE_MAX: usize = 64;
+const DOWNLOAD_QUEUE_CAPACITY: usize = 64;
 /// The number of threads of the object store client.
 const STORE_THREADS: usize = 1;
 
@@ -47,9 +47,9 @@ enum ReaderEvent {
 pub(crate) fn read(url: &str, logs: &[PartitionLog]) -> Result<DirectRead, BenchError> {
     let variables: Vec<(String, String)> = std::env::vars().collect();
     let buckets = open_all(url, STORE_THREADS, &variables).map_err(|error| BenchError::new(error.to_string()))?;
-    let (counters, prefix) = (buckets[0].store.counters(), buckets[0].prefix.clone());
+    let (store_metrics, prefix) = (buckets[0].store.metrics(), buckets[0].prefix.clone());
     let partitions: BTreeMap<TopicIdPartition, _> = logs.iter().map(|log| (log.key, log.committed.clone())).collect();
-    let (sender, pieces) = sync_channel(QUEUE_MAX);
+    let (sender, pieces) = sync_channel(DOWNLOAD_QUEUE_CAPACITY);
     let main = Box::new(move || {
         let reading: std::pin::Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move {
             let mut stores: Vec<Rc<dyn ObjectStore>> = Vec::new();
@@ -75,7 +75,7 @@ pub(crate) fn read(url: &str, logs: &[PartitionLog]) -> Result<DirectRead, Bench
     };
     done.map_err(|error| BenchError::with_context("failed to read the bucket", error))?;
     shard.join();
-    let counts = counters.counts();
+    let counts = store_metrics.counts();
     Ok(DirectRead {
         contents: collector.finish()?,
         from_brokers: collector.from_brokers,
@@ -119,7 +119,7 @@ impl<'a> PieceCollector<'a> {
     }
 
     fn finish(&self) -> Result<Vec<RecordDigest>, BenchError> {
-        let whole = |(log, (next, content)): (&PartitionLog, &(Offset, RecordDigest))| {
+        let is_complete = |(log, (next, content)): (&PartitionLog, &(Offset, RecordDigest))| {
             let end = log.committed.high_watermark;
             let missing = || {
                 BenchError::new(format!(
@@ -129,6 +129,6 @@ impl<'a> PieceCollector<'a> {
             };
             if *next >= end { Ok(*content) } else { Err(missing()) }
         };
-        self.logs.iter().zip(&self.read).map(whole).collect()
+        self.logs.iter().zip(&self.read).map(is_complete).collect()
     }
 }

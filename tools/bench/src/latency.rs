@@ -58,8 +58,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), BenchError> {
 }
 
 /// Converts an `--acks` value to its wire value.
-pub(crate) fn parse_acks(word: &str) -> i16 {
-    if word == "all" { -1 } else { 1 }
+pub(crate) fn parse_acks(text: &str) -> i16 {
+    if text == "all" { -1 } else { 1 }
 }
 
 /// Sorts `latencies` and formats their p50, p99 and maximum.

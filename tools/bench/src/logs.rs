@@ -43,9 +43,9 @@ pub(crate) fn describe_topic(client: &mut Client, topic: &str) -> Result<Vec<Par
     let mut clients: BTreeMap<i32, Client> = BTreeMap::new();
     let mut logs = Vec::new();
     for entry in &found.partitions {
-        let place = format!("{topic}-{}", entry.partition_index);
+        let partition_name = format!("{topic}-{}", entry.partition_index);
         let broker = metadata.brokers.iter().find(|broker| broker.node_id == entry.leader_id);
-        let broker = broker.ok_or_else(|| BenchError::new(format!("{place} has no leader")))?;
+        let broker = broker.ok_or_else(|| BenchError::new(format!("{partition_name} has no leader")))?;
         let leader = resolve_address(&broker.host, broker.port)?;
         let client = match clients.remove(&entry.leader_id) {
             Some(client) => client,
@@ -54,7 +54,7 @@ pub(crate) fn describe_topic(client: &mut Client, topic: &str) -> Result<Vec<Par
         let client = clients.entry(entry.leader_id).or_insert(client);
         let query = PartitionQuery { topic, partition: entry.partition_index, leader_epoch: entry.leader_epoch };
         let partition = PartitionIndex::from_wire(entry.partition_index)
-            .ok_or_else(|| BenchError::new(format!("{place} has an invalid partition index")))?;
+            .ok_or_else(|| BenchError::new(format!("{partition_name} has an invalid partition index")))?;
         let key = TopicIdPartition { topic_id: found.topic_id, partition };
         logs.push(PartitionLog { topic: topic.to_owned(), key, leader, committed: query.committed(client)? });
     }

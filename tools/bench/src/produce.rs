@@ -50,7 +50,7 @@ pub(crate) struct Arguments {
 pub(crate) fn run(arguments: &Arguments) -> Result<(), BenchError> {
     let logs = logs::describe_topic(&mut arguments.brokers.connect()?, &arguments.topic)?;
     let left = AtomicU64::new(arguments.records);
-    let began = Instant::now();
+    let started = Instant::now();
     let mut latencies = thread::scope(|scope| {
         let of_connections = logs.iter().cycle().take(usize::from(arguments.connections));
         let left = &left;
@@ -61,7 +61,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), BenchError> {
         }
         Ok::<_, BenchError>(all)
     })?;
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     let thousands = f64::from(u32::try_from(arguments.records / 1000).unwrap_or(u32::MAX));
     println!(
         "{} records of {} bytes in {seconds:.2} s: {:.1} MB/s, {:.1} thousand records/s",

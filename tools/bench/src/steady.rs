@@ -30,13 +30,13 @@ pub fn produce(leader: Leader, topic: &str, rate_mb: u32, stop: &AtomicBool) -> 
     let request = produce_request(topic, &[&letters(RECORD_BYTES)[..]; BATCH_RECORDS], 1);
     // 1 MB/s is one byte per microsecond.
     let interval = Duration::from_micros(u64::try_from(BATCH_BYTES).expect("usize fits u64")) / rate_mb;
-    let began = Instant::now();
-    let (mut due, mut bytes) = (began, 0);
+    let started = Instant::now();
+    let (mut due, mut bytes) = (started, 0);
     while !stop.load(Ordering::Relaxed) {
         thread::sleep(due.saturating_duration_since(Instant::now()));
         send(&mut client, &request)?;
         due += interval;
         bytes += BATCH_BYTES;
     }
-    Ok(Throughput { bytes, elapsed: began.elapsed() })
+    Ok(Throughput { bytes, elapsed: started.elapsed() })
 }

@@ -34,7 +34,7 @@ fn main() -> Result<(), String> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| error.to_string())?;
     runtime.block_on(Clients { one: &one, two: &two, prefix: &prefix }.conform());
-    let counts = one.counters().counts();
+    let counts = one.metrics().counts();
     println!("{url} passed the conformance suite; requests sent by the first client: {counts:?}");
     Ok(())
 }

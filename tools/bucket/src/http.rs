@@ -28,7 +28,7 @@ use crate::ledger::{Ledger, Verb};
 use crate::s3::Operations;
 
 /// The maximum body size of a control request, in bytes.
-const CONTROL_BODY_MAX: usize = 4096;
+const CONTROL_BODY_BYTES_MAX: usize = 4096;
 
 pub(crate) struct RequestHandler {
     s3: S3Service,
@@ -110,9 +110,9 @@ impl RequestHandler {
         if is_payload_unsigned(&head.headers) {
             return Ok(Request::from_parts(head, Body::from(body)));
         }
-        let whole = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
-        match is_signed_payload(&head.headers, &whole) {
-            true => Ok(Request::from_parts(head, Body::from(whole))),
+        let body_bytes = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
+        match is_signed_payload(&head.headers, &body_bytes) {
+            true => Ok(Request::from_parts(head, Body::from(body_bytes))),
             false => Err(AuthError {
                 status: StatusCode::BAD_REQUEST,
                 code: "XAmzContentSHA256Mismatch",
@@ -126,8 +126,8 @@ impl RequestHandler {
         let Some(number) = self.fault.next_corruption() else { return response };
         let (head, body) = response.into_parts();
         match body.collect().await {
-            Ok(whole) => {
-                let mut bytes = whole.to_bytes().to_vec();
+            Ok(body_bytes) => {
+                let mut bytes = body_bytes.to_bytes().to_vec();
                 flip_bit(&mut bytes, number);
                 Response::from_parts(head, Body::from(Bytes::from(bytes)))
             }
@@ -161,7 +161,7 @@ impl RequestHandler {
     }
 
     async fn switch_fault(&self, body: Incoming) -> Response<Body> {
-        let body = Limited::new(body, CONTROL_BODY_MAX).collect().await.map(http_body_util::Collected::to_bytes);
+        let body = Limited::new(body, CONTROL_BODY_BYTES_MAX).collect().await.map(http_body_util::Collected::to_bytes);
         let body: Bytes = body.unwrap_or_default();
         let mode = serde_json::from_slice::<Value>(&body).ok();
         let mode = mode.as_ref().and_then(|body| body.get("mode")).and_then(Value::as_str).and_then(Fault::parse);

@@ -6,6 +6,7 @@
 //!
 //! The output is deterministic. It does not depend on directory order or hash map iteration order.
 
+mod error;
 pub mod parse;
 mod render;
 pub mod schema;
@@ -15,6 +16,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+pub use error::{CodegenError, SchemaError};
 use schema::Api;
 
 /// A generated source file.
@@ -35,16 +37,16 @@ pub fn protocol_dir() -> PathBuf {
 /// Parses all schema files and returns them sorted by API key.
 ///
 /// # Errors
-/// A message with the path of the first file that cannot be read or parsed, and the line of a syntax error.
-pub fn read_schemas() -> Result<Vec<Api>, String> {
+/// [`CodegenError::Read`] or [`CodegenError::Schema`] for the first file that cannot be read or parsed.
+pub fn read_schemas() -> Result<Vec<Api>, CodegenError> {
     let dir = protocol_dir().join("schema");
-    let entries = fs::read_dir(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+    let entries = fs::read_dir(&dir).map_err(|source| CodegenError::Read { path: dir.clone(), source })?;
     let mut apis = Vec::new();
     for entry in entries {
-        let path = entry.map_err(|error| format!("{}: {error}", dir.display()))?.path();
+        let path = entry.map_err(|source| CodegenError::Read { path: dir.clone(), source })?.path();
         if path.extension().is_some_and(|extension| extension == "txt") {
-            let text = fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-            apis.push(parse::parse(&text).map_err(|error| format!("{}: {error}", path.display()))?);
+            let text = fs::read_to_string(&path).map_err(|source| CodegenError::Read { path: path.clone(), source })?;
+            apis.push(parse::parse(&text).map_err(|source| CodegenError::Schema { path, source })?);
         }
     }
     apis.sort_by_key(|api| api.key);
@@ -54,8 +56,8 @@ pub fn read_schemas() -> Result<Vec<Api>, String> {
 /// Generates the contents of all files in `protocol/src/messages` without writing them.
 ///
 /// # Errors
-/// A message if a schema file is invalid or rustfmt fails.
-pub fn generate() -> Result<Vec<SourceFile>, String> {
+/// A [`CodegenError`] if a schema file is unreadable or invalid, or rustfmt fails.
+pub fn generate() -> Result<Vec<SourceFile>, CodegenError> {
     let apis = read_schemas()?;
     let dir = protocol_dir().join("src/messages");
     let mut files = vec![SourceFile { path: dir.join("mod.rs"), text: run_rustfmt(&render::index(&apis))? }];
@@ -67,7 +69,7 @@ pub fn generate() -> Result<Vec<SourceFile>, String> {
 }
 
 /// Formats `source` with rustfmt, using the repository's configuration.
-fn run_rustfmt(source: &str) -> Result<String, String> {
+fn run_rustfmt(source: &str) -> Result<String, CodegenError> {
     let run = || -> io::Result<(bool, Vec<u8>)> {
         let config_path = protocol_dir().join("../rustfmt.toml");
         let mut rustfmt = Command::new("rustfmt")
@@ -82,8 +84,8 @@ fn run_rustfmt(source: &str) -> Result<String, String> {
         Ok((output.status.success(), output.stdout))
     };
     match run() {
-        Ok((true, stdout)) => String::from_utf8(stdout).map_err(|error| format!("rustfmt: {error}")),
-        Ok((false, _)) => Err(format!("rustfmt rejected the generated code:\n{source}")),
-        Err(error) => Err(format!("failed to run rustfmt: {error}")),
+        Ok((true, stdout)) => String::from_utf8(stdout).map_err(CodegenError::RustfmtOutput),
+        Ok((false, _)) => Err(CodegenError::RustfmtRejected(source.to_owned())),
+        Err(error) => Err(CodegenError::RunRustfmt(error)),
     }
 }

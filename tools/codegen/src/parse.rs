@@ -1,5 +1,6 @@
 //! Parses schema files. The `schema` module documents the notation.
 
+use crate::SchemaError;
 use crate::schema::{Api, Field, Fixed, Struct, Type, Versions};
 
 /// A non-empty schema line, split into its indentation depth, words and trailing comment.
@@ -13,8 +14,8 @@ struct Line<'a> {
 /// Parses the text of one schema file.
 ///
 /// # Errors
-/// A message that describes the first error and gives its line number or field name.
-pub fn parse(text: &str) -> Result<Api, String> {
+/// The first [`SchemaError`], with its line number or field name.
+pub fn parse(text: &str) -> Result<Api, SchemaError> {
     let mut comment = Vec::new();
     let mut lines = Vec::new();
     for (index, raw) in text.lines().enumerate() {
@@ -27,7 +28,7 @@ pub fn parse(text: &str) -> Result<Api, String> {
             comment.push(note.trim().to_owned());
         }
     }
-    let (head, rest) = lines.split_first().ok_or("schema file is empty")?;
+    let (head, rest) = lines.split_first().ok_or(SchemaError::Empty)?;
     let mut api = heading(head).ok_or_else(|| line_error(head, "expected `api Name key versions a-b flexible c`"))?;
     api.comment = comment;
     body(&mut api, rest)?;
@@ -35,8 +36,8 @@ pub fn parse(text: &str) -> Result<Api, String> {
     Ok(api)
 }
 
-fn line_error(line: &Line<'_>, what: &str) -> String {
-    format!("line {}: {what}", line.number)
+fn line_error(line: &Line<'_>, reason: &'static str) -> SchemaError {
+    SchemaError::Syntax { line: line.number, reason }
 }
 
 fn heading(line: &Line<'_>) -> Option<Api> {
@@ -60,7 +61,7 @@ fn range(word: &str) -> Option<Versions> {
     Some(Versions { first: first.parse().ok()?, last: last.parse().ok()? })
 }
 
-fn body(api: &mut Api, lines: &[Line<'_>]) -> Result<(), String> {
+fn body(api: &mut Api, lines: &[Line<'_>]) -> Result<(), SchemaError> {
     let mut at_line = 0;
     while let Some(line) = lines.get(at_line) {
         let name = match line.words[..] {
@@ -80,7 +81,7 @@ fn body(api: &mut Api, lines: &[Line<'_>]) -> Result<(), String> {
 }
 
 /// Parses the fields nested under line `head` into `part` and returns the index of the first line after them.
-fn fields(api: &mut Api, mut part: Struct, lines: &[Line<'_>], head: usize) -> Result<usize, String> {
+fn fields(api: &mut Api, mut part: Struct, lines: &[Line<'_>], head: usize) -> Result<usize, SchemaError> {
     let slot = api.structs.len();
     api.structs.push(part.clone());
     let mut next = head + 1;
@@ -161,25 +162,26 @@ fn kind_of(word: &str) -> Option<Type> {
 }
 
 /// Validates the constraints that span a whole schema file.
-fn check(api: &Api) -> Result<(), String> {
+fn check(api: &Api) -> Result<(), SchemaError> {
     let names: Vec<&str> = api.structs.iter().map(|part| part.name.as_str()).collect();
     for (index, part) in api.structs.iter().enumerate() {
         if names[..index].contains(&part.name.as_str()) {
-            return Err(format!("duplicate struct {}", part.name));
+            return Err(SchemaError::DuplicateStruct(part.name.clone()));
         }
         let mut above = None;
         for field in &part.fields {
+            let qualified_name = || format!("{}::{}", part.name, field.name);
             if let Type::Struct(name) = element(&field.kind)
                 && !names.contains(&name.as_str())
             {
-                return Err(format!("{}::{}: unknown struct {name}", part.name, field.name));
+                return Err(SchemaError::UnknownStruct { field: qualified_name(), name: name.clone() });
             }
             if let Some(tag) = field.tag {
                 if above.is_some_and(|above| tag <= above) {
-                    return Err(format!("{}::{}: tags must be in ascending order", part.name, field.name));
+                    return Err(SchemaError::TagOrder(qualified_name()));
                 }
                 if !api.is_flexible(field.versions.first) {
-                    return Err(format!("{}::{}: tagged field in a non-flexible version", part.name, field.name));
+                    return Err(SchemaError::TagInNonFlexibleVersion(qualified_name()));
                 }
                 above = Some(tag);
             }
@@ -187,7 +189,7 @@ fn check(api: &Api) -> Result<(), String> {
     }
     let sides = [format!("{}Request", api.name), format!("{}Response", api.name)];
     if names.len() < 2 || !sides.iter().all(|side| names.contains(&side.as_str())) {
-        return Err("schema must define a request and a response".to_owned());
+        return Err(SchemaError::MissingMessage);
     }
     Ok(())
 }
@@ -223,7 +225,7 @@ mod tests {
             ("code i16", "code Code", "AskResponse::code: unknown struct Code"),
             ("3-4 tag 0", "2-4 tag 0", "AskRequest::wait: tagged field in a non-flexible version"),
         ] {
-            assert_eq!(parse(&SCHEMA.replace(from, to)).unwrap_err(), error);
+            assert_eq!(parse(&SCHEMA.replace(from, to)).unwrap_err().to_string(), error);
         }
     }
 }

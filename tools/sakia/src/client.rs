@@ -98,7 +98,7 @@ impl Client {
         let request = ApiVersionsRequest { client_software_name: "sakia".into(), ..Default::default() };
         let response: ApiVersionsResponse = client.call_with_version(&request, 0)?;
         check(response.error_code, "ApiVersions", None)?;
-        client.versions = response.api_keys.iter().map(|row| (row.api_key, row.min_version, row.max_version)).collect();
+        client.versions = response.api_keys.iter().map(|api| (api.api_key, api.min_version, api.max_version)).collect();
         Ok(client)
     }
 

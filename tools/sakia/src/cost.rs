@@ -128,27 +128,27 @@ pub(crate) fn run(command: &CostCommand) -> Result<(), CliError> {
 
 fn predict(args: &ModelArgs) -> Result<(), CliError> {
     let (load, machine, prices) = args.inputs()?;
-    let bill = estimate(&load, &machine, &prices);
+    let monthly_cost = estimate(&load, &machine, &prices);
     let object_mib = load.records_gib_hour * 1024.0 / 3600.0 / load.puts_second / load.compression_ratio;
-    let total = bill.total();
+    let total = monthly_cost.total();
     let line =
         |line: &LineItem| json!({ "name": line.name, "between_zones": line.classic, "through_bucket": line.object });
     let value = json!({
-        "dollars_per_month": bill.lines.iter().map(line).collect::<Vec<Value>>(),
+        "dollars_per_month": monthly_cost.lines.iter().map(line).collect::<Vec<Value>>(),
         "total": line(&total),
-        "saving_percent": bill.saving_percent(),
+        "saving_percent": monthly_cost.saving_percent(),
         "object_mib": object_mib,
         "prices": prices.source,
     });
     print(args.output.format(), &value, || {
         let dollars = |dollars: f64| format!("{dollars:>16.2}");
         let mut rows = vec![row([&"dollars per broker and month", &"   between zones", &"through a bucket"])];
-        let output = bill.lines.iter().chain(std::iter::once(&total));
+        let output = monthly_cost.lines.iter().chain(std::iter::once(&total));
         rows.extend(output.map(|line| row([&line.name, &dollars(line.classic), &dollars(line.object)])));
         format!(
             "{}saving {:.1} %; objects of {object_mib:.2} MiB; prices: {}\n",
             table(&rows),
-            bill.saving_percent(),
+            monthly_cost.saving_percent(),
             prices.source
         )
     })

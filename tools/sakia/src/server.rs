@@ -222,11 +222,11 @@ struct PortLock {
 fn limit_connections(config: &mut BrokerConfig) -> Option<String> {
     let limit = sakia_io::open_files_limit()?;
     let available = usize::try_from(limit / 2).unwrap_or(usize::MAX);
-    let wanted = config.max_connections;
-    config.max_connections = wanted.min(available);
-    (wanted > available).then(|| {
+    let requested = config.max_connections;
+    config.max_connections = requested.min(available);
+    (requested > available).then(|| {
         format!(
-            "lowered max.connections from {wanted} to {available}: the open file limit is {limit} (`ulimit -n`, or \
+            "lowered max.connections from {requested} to {available}: the open file limit is {limit} (`ulimit -n`, or \
                  LimitNOFILE in systemd), and half of it is reserved for logs"
         )
     })

@@ -82,10 +82,10 @@ fn probe_one(bucket: usize, store: &ThreadedStore, prefix: &str) -> bool {
             probe(&store, &key).await
         });
         match probed {
-            Ok(Ok(ProbeReport { latency: trips, missing: lacks })) => {
-                info!(bucket, "bucket is reachable: PUT {:?}, GET {:?} for a small object", trips.put, trips.get);
-                lacks.iter().for_each(|missing| warn!(bucket, "{missing}"));
-                return lacks.iter().all(|missing| matches!(missing, MissingCapability::Delete { .. }));
+            Ok(Ok(ProbeReport { latency, missing })) => {
+                info!(bucket, "bucket is reachable: PUT {:?}, GET {:?} for a small object", latency.put, latency.get);
+                missing.iter().for_each(|missing| warn!(bucket, "{missing}"));
+                return missing.iter().all(|missing| matches!(missing, MissingCapability::Delete { .. }));
             }
             Ok(Err(error)) if last_error == error.to_string() => {}
             Ok(Err(error)) => {

@@ -48,9 +48,9 @@ fn fetch(key: &str, url: &str) -> Result<Vec<u8>, CliError> {
     let key = ObjectKey::new(&full_key(key, &opened.prefix));
     let name = key.to_string();
     let result = store::block_on_shard(move || async move {
-        let mut wanted = FIRST_READ_BYTES;
+        let mut read_len = FIRST_READ_BYTES;
         loop {
-            let end = u64::try_from(wanted).expect("usize fits u64");
+            let end = u64::try_from(read_len).expect("usize fits u64");
             let bytes = match opened.store.get(&key, 0..end).await {
                 Ok(bytes) => bytes,
                 // The object is shorter than the requested range.
@@ -60,7 +60,7 @@ fn fetch(key: &str, url: &str) -> Result<Vec<u8>, CliError> {
                 Err(error) => return Err(error),
             };
             match read_head(&bytes) {
-                Err(ObjectError::Truncated { got, needed }) if needed > got && needed != wanted => wanted = needed,
+                Err(ObjectError::Truncated { got, needed }) if needed > got && needed != read_len => read_len = needed,
                 _ => return Ok(bytes.to_vec()),
             }
         }

@@ -85,14 +85,14 @@ fn install_azurite(steps: &mut Steps) {
 /// Runs `install` unless `dir` was already installed from the current contents of `manifest`.
 fn install_once(steps: &mut Steps, name: &str, dir: &Path, manifest: &str, install: Step) -> bool {
     let stamp = dir.join("installed-from");
-    let wanted = fs::read(root().join(manifest)).unwrap_or_default();
-    if fs::read(&stamp).is_ok_and(|installed| installed == wanted) {
+    let expected = fs::read(root().join(manifest)).unwrap_or_default();
+    if fs::read(&stamp).is_ok_and(|installed| installed == expected) {
         return true;
     }
     let is_installed = steps.run(name, install);
     if is_installed {
         // Without the stamp, the next run only repeats the installation.
-        let _ = fs::write(stamp, wanted);
+        let _ = fs::write(stamp, expected);
     }
     is_installed
 }

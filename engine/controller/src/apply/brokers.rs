@@ -207,22 +207,22 @@ fn metadata_partition(image: &Image, broker: BrokerId) -> Option<Event> {
 fn check_bounds(image: &Image, command: &RegisterBroker) -> Result<(), CommandError> {
     let new = !image.brokers.contains_key(&command.broker);
     if new && image.brokers.len() >= BROKERS_MAX {
-        return Err(CommandError::TooMany { what: "brokers", max: BROKERS_MAX });
+        return Err(CommandError::TooMany { resource: "brokers", max: BROKERS_MAX });
     }
     let is_new_id = !image.metadata_partitions.contains_key(&command.broker);
     if is_new_id && image.metadata_partitions.len() >= BROKER_IDS_MAX {
-        return Err(CommandError::TooMany { what: "broker ids", max: BROKER_IDS_MAX });
+        return Err(CommandError::TooMany { resource: "broker ids", max: BROKER_IDS_MAX });
     }
     let items = [command.listeners.len(), command.log_dirs.len(), command.features.len()];
     if items.into_iter().any(|count| count > REGISTRATION_ITEMS_MAX) {
         return Err(CommandError::TooMany {
-            what: "listeners, log directories or features in a registration",
+            resource: "listeners, log directories or features in a registration",
             max: REGISTRATION_ITEMS_MAX,
         });
     }
     let hosts = command.listeners.iter().flat_map(|listener| [&listener.name, &listener.host]);
     if hosts.chain(&command.rack).chain(command.features.keys()).any(|text| text.len() > TEXT_BYTES_MAX) {
-        return Err(CommandError::TooMany { what: "bytes in a string", max: TEXT_BYTES_MAX });
+        return Err(CommandError::TooMany { resource: "bytes in a string", max: TEXT_BYTES_MAX });
     }
     Ok(())
 }

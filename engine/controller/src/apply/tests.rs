@@ -1071,7 +1071,7 @@ fn corrupt_proposal_and_unknown_version_are_rejected() {
     newer[4] = 9;
     newer.extend_from_slice(&crc32c::crc32c(&newer).to_be_bytes());
     let error = Proposal::decode(&newer).unwrap_err();
-    assert_eq!(error, sakia_metadata::WireError::Unknown { what: "command", kind: 8, version: 9 });
+    assert_eq!(error, sakia_metadata::WireError::Unknown { type_name: "command", kind: 8, version: 9 });
 }
 
 #[test]

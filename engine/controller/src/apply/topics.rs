@@ -88,10 +88,10 @@ fn collides(image: &Image, name: &str) -> bool {
 
 pub(super) fn check_configs(configs: &Configs) -> Result<(), CommandError> {
     if configs.len() > CONFIG_ENTRIES_MAX {
-        return Err(CommandError::TooMany { what: "configuration entries", max: CONFIG_ENTRIES_MAX });
+        return Err(CommandError::TooMany { resource: "configuration entries", max: CONFIG_ENTRIES_MAX });
     }
     if configs.iter().any(|(name, value)| name.len().max(value.len()) > TEXT_BYTES_MAX) {
-        return Err(CommandError::TooMany { what: "bytes in a string", max: TEXT_BYTES_MAX });
+        return Err(CommandError::TooMany { resource: "bytes in a string", max: TEXT_BYTES_MAX });
     }
     Ok(())
 }
@@ -111,14 +111,14 @@ fn new_partitions(
 ) -> Result<Vec<PartitionImage>, CommandError> {
     let added = assignments.len();
     if existing.saturating_add(added) > TOPIC_PARTITIONS_MAX {
-        return Err(CommandError::TooMany { what: "partitions in a topic", max: TOPIC_PARTITIONS_MAX });
+        return Err(CommandError::TooMany { resource: "partitions in a topic", max: TOPIC_PARTITIONS_MAX });
     }
     let total: usize = image.topics().map(|topic| topic.partitions.len()).sum();
     if total.saturating_add(added) > CLUSTER_PARTITIONS_MAX {
-        return Err(CommandError::TooMany { what: "partitions", max: CLUSTER_PARTITIONS_MAX });
+        return Err(CommandError::TooMany { resource: "partitions", max: CLUSTER_PARTITIONS_MAX });
     }
     if expected.replication > REPLICAS_MAX {
-        return Err(CommandError::TooMany { what: "replicas", max: REPLICAS_MAX });
+        return Err(CommandError::TooMany { resource: "replicas", max: REPLICAS_MAX });
     }
     let brokers = Brokers::current(image);
     assignments.iter().map(|replicas| new_partition(image, &brokers, replicas, expected)).collect()

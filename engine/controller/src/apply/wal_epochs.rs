@@ -111,7 +111,7 @@ fn open_one(image: &Image, command: &OpenWalEpoch, new: &NewWalEpoch) -> Result<
     });
     prune_wal_epochs(&mut partition.wal_epochs, new);
     if partition.wal_epochs.len() > WAL_EPOCHS_MAX {
-        return Err(CommandError::TooMany { what: "WAL epochs for one partition", max: WAL_EPOCHS_MAX });
+        return Err(CommandError::TooMany { resource: "WAL epochs for one partition", max: WAL_EPOCHS_MAX });
     }
     partition.partition_epoch = before.partition_epoch.next();
     Ok(Some(partition_changed(new.key, partition)))

@@ -18,7 +18,7 @@ use super::{ApiError, ControllerApi, command_error, duplicates, find_topic, inva
 use crate::CommandError;
 use crate::command::CreatePartitions;
 use crate::limits::TOPIC_PARTITIONS_MAX;
-use crate::placement::{PlacementRequest, place};
+use crate::placement::{PlacementRequest, assign_replicas};
 use crate::server::TOPICS_PER_REQUEST_MAX;
 
 impl ControllerApi {
@@ -72,7 +72,10 @@ fn build_command(image: &Image, topic: &CreatePartitionsTopic, seed: u64) -> Res
         return Err(ApiError::with_message(ErrorCode::InvalidPartitions, message));
     }
     if requested > TOPIC_PARTITIONS_MAX {
-        return Err(command_error(&CommandError::TooMany { what: "partitions per topic", max: TOPIC_PARTITIONS_MAX }));
+        return Err(command_error(&CommandError::TooMany {
+            resource: "partitions per topic",
+            max: TOPIC_PARTITIONS_MAX,
+        }));
     }
     let count = requested - current_count;
     let assignments: Vec<Vec<BrokerId>> = match &topic.assignments {
@@ -86,7 +89,7 @@ fn build_command(image: &Image, topic: &CreatePartitionsTopic, seed: u64) -> Res
         None => {
             let replication = existing.partitions.first().map_or(1, |partition| partition.replicas.len());
             let requested = PlacementRequest { first: current_count, count, replication };
-            place(image, requested, seed).map_err(|error| placement_error(requested, &error))?
+            assign_replicas(image, requested, seed).map_err(|error| placement_error(requested, &error))?
         }
     };
     if existing.wal_ack() == WalAck::Object {

@@ -26,7 +26,7 @@ use crate::CommandError;
 use crate::apply::check_topic_name;
 use crate::command::CreateTopic;
 use crate::limits::TOPIC_PARTITIONS_MAX;
-use crate::placement::{PlacementRequest, place};
+use crate::placement::{PlacementRequest, assign_replicas};
 use crate::server::TOPICS_PER_REQUEST_MAX;
 
 /// The lower bound on a request's timeout.
@@ -104,7 +104,7 @@ fn check_request_size(topics: &[CreatableTopic]) -> Result<(), ApiError> {
     let counts = topics.iter().map(|topic| usize::try_from(topic.num_partitions).unwrap_or(topic.assignments.len()));
     if counts.sum::<usize>() > TOPIC_PARTITIONS_MAX {
         return Err(command_error(&CommandError::TooMany {
-            what: "partitions in one request",
+            resource: "partitions in one request",
             max: TOPIC_PARTITIONS_MAX,
         }));
     }
@@ -129,7 +129,7 @@ fn plan_topic(
     TopicConfig::validate_overrides(&configs).map_err(|error| invalid_config(error.to_string()))?;
     let assignments = if topic.assignments.is_empty() {
         let request = placement_request(defaults, topic)?;
-        place(image, request, seed).map_err(|error| placement_error(request, &error))?
+        assign_replicas(image, request, seed).map_err(|error| placement_error(request, &error))?
     } else {
         manual_assignments(topic)?
     };
@@ -231,7 +231,10 @@ fn placement_request(defaults: &BrokerConfig, topic: &CreatableTopic) -> Result<
         reject(ErrorCode::InvalidPartitions, "number of partitions was set to an invalid non-positive value")
     })?;
     if count > TOPIC_PARTITIONS_MAX {
-        return Err(command_error(&CommandError::TooMany { what: "partitions per topic", max: TOPIC_PARTITIONS_MAX }));
+        return Err(command_error(&CommandError::TooMany {
+            resource: "partitions per topic",
+            max: TOPIC_PARTITIONS_MAX,
+        }));
     }
     let replication = replication.ok_or_else(|| {
         reject(ErrorCode::InvalidReplicationFactor, "replication factor was set to an invalid non-positive value")

@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 use super::ControllerApi;
 use crate::command::{OfflineReassignment, ReassignOfflinePartitions};
-use crate::placement::{PlacementRequest, place, seed};
+use crate::placement::{PlacementRequest, assign_replicas, seed};
 use crate::server::elect_leaders::ELECTIONS_PER_ENTRY_MAX;
 
 /// The maximum interval between checks for offline partitions.
@@ -74,9 +74,9 @@ fn recoverable_offline_partitions(image: &Image) -> impl Iterator<Item = TopicId
 /// Chooses a new leader for a partition: the first broker in placement order whose object stores support it.
 fn plan_reassignment(image: &Image, key: TopicIdPartition) -> Option<OfflineReassignment> {
     let record = image.partition(&key)?;
-    let wanted =
+    let request =
         PlacementRequest { first: key.partition.index(), count: image.active_brokers().count(), replication: 1 };
-    let candidates = place(image, wanted, seed(&key.topic_id)).ok()?;
+    let candidates = assign_replicas(image, request, seed(&key.topic_id)).ok()?;
     candidates.into_iter().flatten().find_map(|to| {
         let mut replicas = vec![to];
         replicas.extend(record.replicas.iter().copied().filter(|broker| *broker != to).take(record.replicas.len() - 1));

@@ -66,7 +66,7 @@ impl ControllerApi {
     pub(super) async fn handle_raft_message(&self, request: &Request, message: PeerMessage) -> Response {
         match self.controller.handle_peer_message(message, &request.body()).await {
             Ok(body) => respond(request, request.api_version, &RawBody(body)),
-            Err(reason) => Response::Close(reason),
+            Err(error) => Response::Close(error.to_string()),
         }
     }
 }

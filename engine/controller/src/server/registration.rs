@@ -44,12 +44,12 @@ impl ControllerApi {
         }
         let (incarnation, index) = (body.metadata_incarnation, MetadataIndex::from_wire(body.metadata_index));
         let command = command(body)?;
-        let is_older = |seen: &MetadataIndex| is_older_copy(&self.controller.image(), incarnation, *seen);
-        if index.is_some_and(|seen| is_older(&seen)) && !self.controller.verify_leadership().await {
+        let is_outdated = |seen: &MetadataIndex| is_outdated_image(&self.controller.image(), incarnation, *seen);
+        if index.is_some_and(|seen| is_outdated(&seen)) && !self.controller.verify_leadership().await {
             // Another controller has become the leader, and this one has not noticed yet.
             return Err(ErrorCode::NotController);
         }
-        if let Some(seen) = index.filter(is_older) {
+        if let Some(seen) = index.filter(is_outdated) {
             self.begin_incarnation(command.broker, seen).await.map_err(code)?;
         }
         self.publish_min_insync().await.map_err(code)?;
@@ -97,7 +97,7 @@ impl ControllerApi {
 }
 
 /// Returns whether the metadata log is missing committed entries of its own incarnation.
-fn is_older_copy(image: &Image, incarnation: Uuid, seen: MetadataIndex) -> bool {
+fn is_outdated_image(image: &Image, incarnation: Uuid, seen: MetadataIndex) -> bool {
     incarnation == image.incarnation && seen > image.index
 }
 
@@ -162,10 +162,10 @@ mod tests {
         let mut image = Image::default();
         image.advance(MetadataIndex::new(50));
         image.incarnation = Uuid::from_bytes([1; 16]);
-        assert!(is_older_copy(&image, image.incarnation, MetadataIndex::new(51)));
-        assert!(!is_older_copy(&image, image.incarnation, MetadataIndex::new(50)));
+        assert!(is_outdated_image(&image, image.incarnation, MetadataIndex::new(51)));
+        assert!(!is_outdated_image(&image, image.incarnation, MetadataIndex::new(50)));
         let other = Uuid::from_bytes([2; 16]);
-        assert!(!is_older_copy(&image, other, MetadataIndex::new(51)), "a new incarnation has already started");
+        assert!(!is_outdated_image(&image, other, MetadataIndex::new(51)), "a new incarnation has already started");
     }
 
     #[test]

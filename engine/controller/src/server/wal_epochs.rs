@@ -16,8 +16,8 @@ use crate::command::{NewWalEpoch, OpenWalEpoch, SetStreamFloor};
 impl ControllerApi {
     pub(super) async fn open_wal_epochs(&self, body: OpenWalEpochRequest) -> OpenWalEpochResponse {
         match self.try_open_wal_epochs(body).await {
-            Ok(run_error_codes) => {
-                OpenWalEpochResponse { error_code: ErrorCode::None.code(), wal_epoch_error_codes: run_error_codes }
+            Ok(wal_epoch_error_codes) => {
+                OpenWalEpochResponse { error_code: ErrorCode::None.code(), wal_epoch_error_codes }
             }
             Err(error_code) => OpenWalEpochResponse { error_code, wal_epoch_error_codes: Vec::new() },
         }

@@ -166,7 +166,7 @@ async fn close_last_segment(dir: &Path, last: &ReplayedSegment) -> io::Result<()
     if last.is_ended {
         return file.sync().await;
     }
-    end_segment(&file, &Arena::new(2 * BLOCK), last.rest_start, &last.rest).await
+    end_segment(&file, &Arena::new(2 * BLOCK), last.partial_block_start, &last.partial_block).await
 }
 
 impl RaftLogReader<Quorum> for LogStore {

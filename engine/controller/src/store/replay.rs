@@ -126,9 +126,9 @@ pub(crate) struct ReplayedSegment {
     /// The highest entry index in the segment.
     pub(crate) highest: Option<u64>,
     /// The valid bytes of the last partial block, which must be preserved when the end record is written there.
-    pub(crate) rest: Vec<u8>,
+    pub(crate) partial_block: Vec<u8>,
     /// The position at which that block starts.
-    pub(crate) rest_start: usize,
+    pub(crate) partial_block_start: usize,
     /// Whether the segment has its end record.
     pub(crate) is_ended: bool,
     /// The size of the torn write, from the last valid record to the last non-zero byte.
@@ -154,8 +154,14 @@ pub(crate) fn read_segment(
     segment_position: SegmentPosition,
     bytes: &[u8],
 ) -> Result<Option<ReplayedSegment>, ReplayError> {
-    let mut read =
-        ReplayedSegment { number, highest: None, rest: Vec::new(), rest_start: 0, is_ended: false, torn_bytes: 0 };
+    let mut read = ReplayedSegment {
+        number,
+        highest: None,
+        partial_block: Vec::new(),
+        partial_block_start: 0,
+        is_ended: false,
+        torn_bytes: 0,
+    };
     let mut end = 0;
     let mut position = 0;
     let mut is_first = true;
@@ -201,8 +207,8 @@ pub(crate) fn read_segment(
         contents.apply(record).map_err(corrupt)?;
         end = position;
     }
-    read.rest_start = end - end % BLOCK;
-    read.rest = bytes.get(read.rest_start..end).unwrap_or_default().to_vec();
+    read.partial_block_start = end - end % BLOCK;
+    read.partial_block = bytes.get(read.partial_block_start..end).unwrap_or_default().to_vec();
     read.torn_bytes = if read.is_ended { 0 } else { bytes.get(end..).map_or(0, len_without_padding) };
     Ok((!is_first).then_some(read))
 }
@@ -221,8 +227,8 @@ fn was_synced(bytes: &[u8], position: usize) -> bool {
 
 /// Returns the end position of the write whose mark is at `position`, or `None` if the mark is misplaced.
 fn end_of_write(mark: WriteMark, position: usize) -> Option<usize> {
-    let is_in_place = usize::try_from(mark.position) == Ok(position) && position.is_multiple_of(BLOCK);
-    position.checked_add(usize::try_from(mark.len).ok()?).filter(|_| is_in_place)
+    let is_at_marked_position = usize::try_from(mark.position) == Ok(position) && position.is_multiple_of(BLOCK);
+    position.checked_add(usize::try_from(mark.len).ok()?).filter(|_| is_at_marked_position)
 }
 
 /// Checks after replay that there is no gap between the purged entries and the first remaining entry.

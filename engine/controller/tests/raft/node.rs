@@ -136,7 +136,7 @@ fn metadata_directory_is_locked() {
 #[test]
 fn snapshots_bound_the_log_and_are_loaded_on_restart() {
     run(4, async {
-        let small = ControllerConfig { entries_per_snapshot: 50, entries_kept: 10, ..config() };
+        let small = ControllerConfig { entries_per_snapshot: 50, retained_entries: 10, ..config() };
         let controller = active_with(small.clone()).await;
         join(&controller, 1, 1).await;
         for number in 0..300 {
@@ -387,7 +387,7 @@ fn crash_run(seed: u64) -> u64 {
     for round in 0..5_u64 {
         let recorded = Rc::clone(&acknowledged);
         let client = world.spawn_client(&machine, async move {
-            let small = ControllerConfig { entries_per_snapshot: 40, entries_kept: 10, ..config() };
+            let small = ControllerConfig { entries_per_snapshot: 40, retained_entries: 10, ..config() };
             let controller = active_with(small).await;
             let image = controller.image();
             for number in recorded.borrow().iter() {

@@ -210,7 +210,7 @@ fn config(node: i32) -> ControllerConfig {
         session_timeout: Duration::from_secs(3600),
         segment_bytes: 256 * 1024,
         entries_per_snapshot: 100,
-        entries_kept: 20,
+        retained_entries: 20,
         propose_timeout: SECOND,
         ..ControllerConfig::new(BrokerId::new(node), PathBuf::from(METADATA_DIR))
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::memory::BLOCK;
 use crate::sim::disk::image::to_u64;
 use crate::sim::disk::{Disk, DiskFault, IfMissing};
-use crate::sim::disk_operations::read_whole;
+use crate::sim::disk_operations::read_file;
 use crate::sim::network::{Corruptor, MachineId};
 use crate::sim::state::State;
 use crate::sim::world::Machine;
@@ -113,7 +113,7 @@ impl DiskControl {
     /// # Errors
     /// Fails if `path` does not name a file.
     pub fn content(&self, path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
-        self.with(|disk| read_whole(disk, path.as_ref()))
+        self.with(|disk| read_file(disk, path.as_ref()))
     }
 
     /// Returns the contents of a file from `position` on, which are empty if the file is shorter.

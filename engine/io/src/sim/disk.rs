@@ -343,8 +343,8 @@ impl Disk {
     /// Simulates a power loss. A random prefix of the journal survives, and each unsynced block reverts to one of its
     /// versions since the last sync.
     pub(crate) fn lose_power(&mut self, random: &mut Random) {
-        let kept = random.index(self.journal.len() + 1);
-        for change in std::mem::take(&mut self.journal).into_iter().take(kept) {
+        let retained = random.index(self.journal.len() + 1);
+        for change in std::mem::take(&mut self.journal).into_iter().take(retained) {
             apply(&mut self.durable_dirs, &change);
         }
         self.dirs = self.durable_dirs.clone();

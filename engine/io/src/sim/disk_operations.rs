@@ -138,7 +138,7 @@ impl State {
             }
             2 => {
                 let disk = &mut self.machines[site.0].disk;
-                if write_whole(disk, &temp_path(&path), &content, &mut self.random).is_ok() {
+                if write_file(disk, &temp_path(&path), &content, &mut self.random).is_ok() {
                     drop(disk.rename(&temp_path(&path), &path));
                 }
             }
@@ -174,10 +174,10 @@ impl State {
         let site = self.shards[shard].machine_id;
         let disk = &mut self.machines[site.0].disk;
         match call {
-            FsCall::ReadFile(path) => return read_whole(disk, &path).map(FsResponse::Content),
+            FsCall::ReadFile(path) => return read_file(disk, &path).map(FsResponse::Content),
             FsCall::ReplaceFile(path, content) => {
                 let new = temp_path(&path);
-                write_whole(disk, &new, &content, &mut self.random)?;
+                write_file(disk, &new, &content, &mut self.random)?;
                 disk.rename(&new, &path)?;
                 sync_dir(disk, path.parent().unwrap_or(Path::new("/")))?;
             }
@@ -223,14 +223,14 @@ fn read(disk: &Disk, node: Inode, position: u64, mut buffer: ReadBuffer) -> io::
     Ok(buffer)
 }
 
-pub(crate) fn read_whole(disk: &mut Disk, path: &Path) -> io::Result<Vec<u8>> {
+pub(crate) fn read_file(disk: &mut Disk, path: &Path) -> io::Result<Vec<u8>> {
     let node = disk.find(path)?;
     let mut content = vec![0; usize::try_from(disk.len(node)).expect("simulated file fits in memory")];
     disk.read(node, 0, &mut content)?;
     Ok(content)
 }
 
-fn write_whole(disk: &mut Disk, path: &Path, content: &[u8], random: &mut Random) -> io::Result<()> {
+fn write_file(disk: &mut Disk, path: &Path, content: &[u8], random: &mut Random) -> io::Result<()> {
     let node = disk.open(path, IfMissing::Create)?;
     let result = disk.set_len(node, 0).and_then(|()| disk.write(node, 0, content, random)).and_then(|()| {
         let mark = disk.begin_sync(node);

@@ -315,11 +315,11 @@ impl State {
             return Vec::new();
         }
         let pending = std::mem::take(&mut self.shards[shard].pending);
-        let mut kept = Vec::new();
+        let mut retained = Vec::new();
         for (id, pending) in pending.into_iter().flatten() {
             match pending {
                 Pending::Disk { op: op @ Op::Blocking(_), .. } => {
-                    kept.push(Some((id, Pending::Disk { op, written: None, mark: None })));
+                    retained.push(Some((id, Pending::Disk { op, written: None, mark: None })));
                 }
                 disk @ Pending::Disk { .. } => {
                     let waiter = Waiter { shard, op: id };
@@ -327,7 +327,7 @@ impl State {
                     self.end_disk_operation(waiter);
                 }
                 Pending::Dial { port } => self.network.close(self.now, port),
-                waiting => kept.push(Some((id, waiting))),
+                waiting => retained.push(Some((id, waiting))),
             }
         }
         for number in 0..self.shards[shard].resources.len() {
@@ -340,7 +340,7 @@ impl State {
         ended.resources.clear();
         ended.completed.clear();
         self.retry_woken();
-        kept
+        retained
     }
 
     /// Kills all shards of a machine. The caller must release its borrow of the state before dropping the returned

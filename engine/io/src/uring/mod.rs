@@ -336,8 +336,8 @@ impl UringDriver {
         match wait {
             Wait::No => RingWait::No,
             Wait::Forever => RingWait::Forever,
-            Wait::Until(moment) => {
-                let rest = moment - self.now();
+            Wait::Until(deadline) => {
+                let rest = deadline - self.now();
                 if rest.is_zero() { RingWait::No } else { RingWait::AtMost(rest) }
             }
         }

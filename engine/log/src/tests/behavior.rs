@@ -867,7 +867,7 @@ fn missing_records_expire_with_the_first_deleted_segment() {
             (offset(5), true),
             "retention is deferred during backfill with tiered storage"
         );
-        let (start, needs_backfill) = retain(&log, by_size, DeletedRecords::Gone, now_ms).await;
+        let (start, needs_backfill) = retain(&log, by_size, DeletedRecords::Discarded, now_ms).await;
         assert!(
             start > offset(30) && start == log.first_segment_base_offset() && !needs_backfill && log.bytes() >= 20_000
         );
@@ -875,8 +875,8 @@ fn missing_records_expire_with_the_first_deleted_segment() {
         let by_age = RetentionConfig { bytes: None, age: Some(Duration::from_hours(1)) };
         let later_ms = now_ms + 2 * 3_600_000;
         // The local records have timestamps from 1970, but the missing ones may be newer.
-        assert_eq!(retain(&log, by_age, DeletedRecords::Gone, now_ms).await, (offset(5), true));
-        assert_eq!(retain(&log, by_age, DeletedRecords::Gone, later_ms).await, (offset(70), false));
+        assert_eq!(retain(&log, by_age, DeletedRecords::Discarded, now_ms).await, (offset(5), true));
+        assert_eq!(retain(&log, by_age, DeletedRecords::Discarded, later_ms).await, (offset(70), false));
     });
 }
 

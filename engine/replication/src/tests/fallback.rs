@@ -80,7 +80,12 @@ impl Fixture {
                 assert!(from <= end, "direct response starts at {from}, but the log ends at {end}");
                 let next = from.get() + 1 + i64::try_from(rng.below(40)).expect("should fit in i64");
                 let next = next.min(below.get());
-                self.case.leader.on_response_sent(OTHER, request.place, (at(next), DeliveryMode::Direct), ms(self.now));
+                self.case.leader.on_response_sent(
+                    OTHER,
+                    request.sequence,
+                    (at(next), DeliveryMode::Direct),
+                    ms(self.now),
+                );
                 self.arrive(&SentRange { base: from.get(), next, by: DeliveryMode::Direct });
             }
             FetchPlan::Empty { until } if self.in_flight.is_empty() => {

@@ -79,7 +79,7 @@ impl Case {
             FetchPlan::Empty { .. } => None,
         };
         if let Some(sent) = sent {
-            self.leader.on_response_sent(OTHER, request.place, sent, ms(now));
+            self.leader.on_response_sent(OTHER, request.sequence, sent, ms(now));
         }
         plan
     }
@@ -172,7 +172,7 @@ fn leader_honors_requested_fallback_and_then_resumes_references() {
     request.fallback_until = Some(at(10));
     assert_eq!(case.handle_fetch(request, 2), bytes(0, 30, FallbackReason::FollowerRequested));
     // The batches are in flight, so they are not sent again while the follower writes them.
-    request.place.number = 3;
+    request.sequence.number = 3;
     assert!(matches!(case.handle_fetch(request, 3), FetchPlan::Empty { until: Some(_) }));
     case.leader.on_written(at(40), ms(4));
     case.appended = 40;

@@ -44,7 +44,7 @@ use context::CombinerContext;
 use uploader::Uploader;
 
 /// The maximum number of messages that the combiner handles before it yields to its other tasks.
-const MESSAGES_PER_TURN: usize = 256;
+const MESSAGES_PER_YIELD: usize = 256;
 
 /// The arguments of [`run`] that are created outside the combiner thread.
 pub struct CombinerArgs {
@@ -82,7 +82,7 @@ pub async fn run(start: CombinerArgs, stores: Vec<Rc<dyn ObjectStore>>) {
     let downloader = Downloader::new(context.clone());
     let recovery = WalRecovery::new(context.clone(), uploader.sequenced.clone());
     let gc = WalGc::new(context.clone(), uploader.plain.clone(), uploader.sequenced.clone());
-    let cost_meter = CostMeter::new(context.clone(), uploader.clone(), stores[0].counters());
+    let cost_meter = CostMeter::new(context.clone(), uploader.clone(), stores[0].metrics());
 
     // Dropping the handles cancels the tasks.
     let mut tasks = gc.spawn_tasks();
@@ -107,7 +107,7 @@ impl Combiner {
     async fn serve(&self, inbox: &mut Receiver<CombinerMessage>) -> Option<OneshotSender<()>> {
         let mut messages = Vec::new();
         loop {
-            let event = either(self.uploader.writer.notify.wait(), inbox.recv_many(&mut messages, MESSAGES_PER_TURN));
+            let event = either(self.uploader.writer.notify.wait(), inbox.recv_many(&mut messages, MESSAGES_PER_YIELD));
             let event = match self.uploader.poll_timeout() {
                 Some(after) => timeout(after, event).await.unwrap_or(Either::Left(())),
                 None => event.await,
@@ -116,7 +116,7 @@ impl Combiner {
                 return None;
             }
             // Shards may enqueue ranges without waking this thread. Those ranges belong in the object that is due now.
-            while messages.len() < MESSAGES_PER_TURN
+            while messages.len() < MESSAGES_PER_YIELD
                 && let Some(message) = inbox.try_recv()
             {
                 messages.push(message);
@@ -140,12 +140,8 @@ impl Combiner {
             CombinerMessage::Replay(request) => self.recovery.enqueue_replay(request),
             CombinerMessage::Scan(request) => self.recovery.enqueue_scan(request),
             CombinerMessage::ReadSlice { slice, reply } => self.recovery.start_slice_read(slice, reply),
-            CombinerMessage::Cluster(CombinerUpdate::Registered {
-                broker_epoch,
-                incarnation,
-                lost_incarnation: remembered,
-            }) => {
-                let registration = self.context.register(broker_epoch, incarnation, remembered);
+            CombinerMessage::Cluster(CombinerUpdate::Registered { broker_epoch, incarnation, lost_incarnation }) => {
+                let registration = self.context.register(broker_epoch, incarnation, lost_incarnation);
                 self.uploader.restart_streams(registration);
             }
             CombinerMessage::Cluster(CombinerUpdate::ActiveBrokers(brokers)) => self.gc.set_active_brokers(brokers),

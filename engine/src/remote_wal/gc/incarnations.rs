@@ -20,7 +20,7 @@ use sakia_remote::key::{KeySpace, normalize_prefix};
 use sakia_remote::request::StoreError;
 use sakia_store::ObjectStore;
 use sakia_store::label::{LabelError, create_or_verify, modified_ms, renew};
-use sakia_store::pages::{Pages, delete_all, is_older};
+use sakia_store::pages::{Pages, delete_all, is_older_than};
 use tracing::{debug, info};
 
 use super::WalGc;
@@ -149,7 +149,7 @@ async fn list_other_incarnations(
 /// Deletes an incarnation's plain streams if they have expired. Returns the number of deleted objects.
 async fn delete_plain_streams(store: &dyn ObjectStore, space: &KeySpace, now_ms: i64) -> Result<usize, StoreError> {
     let prefix = space.wal_prefix();
-    if !is_older(store, &prefix, cutoff_ms(now_ms, PLAIN_STREAM_RETENTION)).await? {
+    if !is_older_than(store, &prefix, cutoff_ms(now_ms, PLAIN_STREAM_RETENTION)).await? {
         return Ok(0);
     }
     delete_all(store, &prefix).await
@@ -161,7 +161,7 @@ async fn delete_sequenced_streams(store: &dyn ObjectStore, space: &KeySpace, now
     let (streams, label, cutoff) =
         (space.sequenced_root(), space.label().to_string(), cutoff_ms(now_ms, ORPHAN_RETENTION));
     // The label is checked last, because a broker that returns in the meantime renews it.
-    if !is_older(store, &streams, cutoff).await? || !is_older(store, &label, cutoff).await? {
+    if !is_older_than(store, &streams, cutoff).await? || !is_older_than(store, &label, cutoff).await? {
         return Ok(0);
     }
     Ok(delete_all(store, &streams).await? + delete_all(store, &label).await?)

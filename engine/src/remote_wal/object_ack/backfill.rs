@@ -194,24 +194,25 @@ impl BackfillTask {
             self.partition.log().log_start_offset(),
             self.partition.log().first_segment_base_offset(),
         );
-        let runs = self
+        let wal_epochs = self
             .wal
             .replicas
             .with_image(|image| image.partition(&key).map(|record| wal_epochs_below(&record.wal_epochs, below)));
-        let reached = self.state.backfill.borrow().as_ref().and_then(|backfill| {
+        let resume_at = self.state.backfill.borrow().as_ref().and_then(|backfill| {
             let oldest_restored = backfill.oldest_restored.as_ref().filter(|slice| slice.header.base == below)?;
             Some(oldest_restored.object.key.clone())
         });
         let request = |reply| {
-            let (runs, part, missing) = (runs.unwrap_or_default(), ReplayRange::Newest, MissingDataPolicy::Backfill);
+            let (wal_epochs, part, on_missing) =
+                (wal_epochs.unwrap_or_default(), ReplayRange::Newest, MissingDataPolicy::Backfill);
             CombinerMessage::Replay(ReplayRequest {
                 key,
-                wal_epochs: runs,
+                wal_epochs,
                 floor: 0,
                 from,
                 range: part,
-                resume_at: reached,
-                on_missing: missing,
+                resume_at,
+                on_missing,
                 reply,
             })
         };
@@ -233,10 +234,10 @@ impl BackfillTask {
 pub(in crate::remote_wal) fn read(
     wal: &Rc<RemoteWal>,
     partition: &Rc<Partition>,
-    row: usize,
+    request_index: usize,
     mut bounds: ReadBounds,
 ) -> ConsumerReadResult {
-    let mut result = partition.empty_result(row, ReadStatus::Complete);
+    let mut result = partition.empty_result(request_index, ReadStatus::Complete);
     let state = wal.state(&partition.key());
     if let Some(state) = &state
         && let Some(backfill) = &*state.backfill.borrow()
@@ -290,12 +291,12 @@ fn fill_cache(wal: &Rc<RemoteWal>, state: Rc<PartitionWalState>, partition: &Rc<
 }
 
 /// Returns the WAL epochs as they would be if the log ended at `end`.
-pub(super) fn wal_epochs_below(runs: &[WalEpoch], end: Offset) -> Vec<WalEpoch> {
-    let mut runs: Vec<WalEpoch> = runs.iter().copied().filter(|run| run.start < end).collect();
-    if let Some(last) = runs.last_mut() {
+pub(super) fn wal_epochs_below(wal_epochs: &[WalEpoch], end: Offset) -> Vec<WalEpoch> {
+    let mut wal_epochs: Vec<WalEpoch> = wal_epochs.iter().copied().filter(|run| run.start < end).collect();
+    if let Some(last) = wal_epochs.last_mut() {
         last.end = Some(last.end.map_or(end, |known| known.min(end)));
     }
-    runs
+    wal_epochs
 }
 
 /// Reads consecutive slices concurrently, up to `end`, which must be a batch boundary.
@@ -346,8 +347,8 @@ mod tests {
             start: Offset::new(start),
             end: end.map(Offset::new),
         };
-        let runs = [run(0, Some(10)), run(10, None), run(30, None)];
-        let below = |end| wal_epochs_below(&runs, Offset::new(end));
+        let wal_epochs = [run(0, Some(10)), run(10, None), run(30, None)];
+        let below = |end| wal_epochs_below(&wal_epochs, Offset::new(end));
         assert_eq!(below(20), [run(0, Some(10)), run(10, Some(20))]);
         assert_eq!(below(10), [run(0, Some(10))]);
         assert_eq!(below(40)[2], run(30, Some(40)));

@@ -51,9 +51,9 @@ const REMOTE_METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// A leader starts where the previous WAL epoch ends in the object store. Records of an earlier leader epoch beyond
 /// that offset may have been kept or replaced.
-fn divergence_offset(runs: &[WalEpoch], last_epoch: Option<LeaderEpoch>, end: Offset) -> Offset {
+fn divergence_offset(wal_epochs: &[WalEpoch], last_epoch: Option<LeaderEpoch>, end: Offset) -> Offset {
     let Some(last_epoch) = last_epoch else { return end };
-    let later = runs.iter().find(|run| run.leader_epoch > last_epoch);
+    let later = wal_epochs.iter().find(|run| run.leader_epoch > last_epoch);
     later.map_or(end, |run| end.min(run.start))
 }
 
@@ -207,25 +207,29 @@ impl EpochOpener<'_> {
     /// Opens the WAL epoch at `start`. Waits until the broker has a sequenced WAL stream, which requires a reachable
     /// bucket.
     async fn open_at(&self, start: Offset) -> Result<(), WalRecoveryError> {
-        let place = self.stream_position().await?;
+        let position = self.stream_position().await?;
         self.state.is_epoch_pending.set(true);
-        let result = self.request_and_await_epoch(place, start).await;
+        let result = self.request_and_await_epoch(position, start).await;
         self.state.is_epoch_pending.set(false);
         result
     }
 
     /// Requests the WAL epoch and waits until it is in the metadata image. The leader must not close it before then.
-    async fn request_and_await_epoch(&self, place: WalStreamPosition, start: Offset) -> Result<(), WalRecoveryError> {
+    async fn request_and_await_epoch(
+        &self,
+        position: WalStreamPosition,
+        start: Offset,
+    ) -> Result<(), WalRecoveryError> {
         let log = self.partition.log();
         let run = NewWalEpoch {
             key: self.partition.key(),
             leader_epoch: self.record.leader_epoch,
-            first_object: place.first_object,
+            first_object: position.first_object,
             start,
             log_start: log.log_start_offset(),
             tiered_end_offset: self.partition.wal_retained_from(),
         };
-        match request_epoch(self.wal, place, run).await {
+        match request_epoch(self.wal, position, run).await {
             ErrorCode::None => {}
             code => return Err(WalRecoveryError::EpochRejected(code)),
         }
@@ -266,19 +270,20 @@ impl EpochOpener<'_> {
         before: Option<&LocatedSlice>,
     ) -> Result<WalEpochScanResult, WalRecoveryError> {
         let part = if self.can_start_from_checkpoint() { ReplayRange::SinceCheckpoint } else { ReplayRange::Oldest };
-        let runs = &self.record.wal_epochs;
-        let runs = before.map_or_else(|| runs.clone(), |slice| wal_epochs_below(runs, slice.header.base));
-        let reached = before.map(|slice| slice.object.key.clone());
+        let wal_epochs = &self.record.wal_epochs;
+        let wal_epochs =
+            before.map_or_else(|| wal_epochs.clone(), |slice| wal_epochs_below(wal_epochs, slice.header.base));
+        let resume_at = before.map(|slice| slice.object.key.clone());
         let request = |reply| {
-            let (key, floor, missing) = (self.partition.key(), self.stream_floor(), self.missing_object_policy());
+            let (key, floor, on_missing) = (self.partition.key(), self.stream_floor(), self.missing_object_policy());
             CombinerMessage::Replay(ReplayRequest {
                 key,
-                wal_epochs: runs,
+                wal_epochs,
                 floor,
                 from,
                 range: part,
-                resume_at: reached,
-                on_missing: missing,
+                resume_at,
+                on_missing,
                 reply,
             })
         };
@@ -613,13 +618,13 @@ mod tests {
             start: Offset::new(start),
             end: None,
         };
-        let runs = [run(0, 0), run(3, 10), run(5, 25)];
+        let wal_epochs = [run(0, 0), run(3, 10), run(5, 25)];
         let diverges_at =
-            |epoch: i32, end| divergence_offset(&runs, Some(LeaderEpoch::new(epoch)), Offset::new(end)).get();
+            |epoch: i32, end| divergence_offset(&wal_epochs, Some(LeaderEpoch::new(epoch)), Offset::new(end)).get();
         assert_eq!(diverges_at(0, 8), 8, "the log is only behind");
         assert_eq!(diverges_at(0, 14), 10, "another leader continued from offset 10");
         assert_eq!(diverges_at(3, 40), 25);
         assert_eq!(diverges_at(5, 40), 40, "records of the last leader epoch are kept");
-        assert_eq!(divergence_offset(&runs, None, Offset::new(7)), Offset::new(7), "an empty log");
+        assert_eq!(divergence_offset(&wal_epochs, None, Offset::new(7)), Offset::new(7), "an empty log");
     }
 }

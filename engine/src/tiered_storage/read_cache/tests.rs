@@ -57,7 +57,7 @@ impl Fixture {
             key,
             remote: RemoteSegment { metadata: segment, manifest_length: 0 },
             manifest: SegmentManifest { base, parts, epochs: Vec::new(), producers: Bytes::new(), aborted: Vec::new() },
-            attribution: Attribution { client_id: None, topic: Arc::from("cold"), counters },
+            attribution: Attribution { client_id: None, topic: Arc::from("cold"), topic_metrics: counters },
         }
     }
 
@@ -115,7 +115,7 @@ fn least_recently_used_part_is_evicted() {
         fixture.consume(0);
         fixture.read(2).await;
         assert_eq!(fixture.cached_parts(), [true, false, true]);
-        assert_eq!(fixture.attribution.counters.requests.value(), 3);
+        assert_eq!(fixture.attribution.topic_metrics.requests.value(), 3);
     });
 }
 
@@ -145,7 +145,7 @@ fn unread_parts_become_evictable_and_queue_is_bounded() {
         assert!(is_woken(&again, 3 * SOON).await);
         fixture.consume(2);
         assert!(fixture.cache.inner.borrow().queue.is_empty());
-        assert_eq!(fixture.attribution.counters.requests.value(), 3, "abandoned requests are not downloaded");
+        assert_eq!(fixture.attribution.topic_metrics.requests.value(), 3, "abandoned requests are not downloaded");
     });
 }
 
@@ -175,7 +175,7 @@ fn partly_read_part_stays_pinned_between_fetches() {
             fixture.consume_partly(1);
         }
         assert!(is_woken(&third, PARTIAL_READ_PIN_TIME + SOON).await, "the pins expire after the readers stop");
-        assert_eq!(fixture.attribution.counters.requests.value(), 3);
+        assert_eq!(fixture.attribution.topic_metrics.requests.value(), 3);
     });
 }
 

@@ -98,7 +98,7 @@ fn rejects_different_valid_object_under_same_key() {
     let requested = referenced(&object, 3);
     let mut bytes = joined(&other).to_vec();
     bytes.resize(usize::try_from(requested.get_end).unwrap(), 0);
-    assert_eq!(open_object(&requested, &bytes.into()), Err(GetError::ReferenceMismatch { what: "manifest checksum" }));
+    assert_eq!(open_object(&requested, &bytes.into()), Err(GetError::ReferenceMismatch { field: "manifest checksum" }));
 }
 
 fn sample_ranges() -> Vec<crate::wal::pack::ReadyRange> {

@@ -37,15 +37,15 @@ pub(super) enum Pagination {
 pub(super) struct CloudClient<S> {
     store: Arc<S>,
     pagination: Pagination,
-    counters: StoreMetrics,
+    metrics: StoreMetrics,
 }
 
 /// One page of objects, and the continuation token if more follow.
 type Page = (Vec<ListedObject>, Option<String>);
 
 impl<S: ObjectStore + PaginatedListStore> CloudClient<S> {
-    pub(super) fn new(store: S, pagination: Pagination, counters: StoreMetrics) -> Self {
-        Self { store: Arc::new(store), pagination, counters }
+    pub(super) fn new(store: S, pagination: Pagination, metrics: StoreMetrics) -> Self {
+        Self { store: Arc::new(store), pagination, metrics }
     }
 
     async fn attempt<T>(
@@ -53,7 +53,7 @@ impl<S: ObjectStore + PaginatedListStore> CloudClient<S> {
         verb: Verb,
         call: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T, StoreError> {
-        Attempt::new(verb, self.counters.clone()).run(call).await
+        Attempt::new(verb, self.metrics.clone()).run(call).await
     }
 
     async fn page(&self, prefix: &str, from: PaginatedListOptions) -> Result<Page, StoreError> {
@@ -92,13 +92,13 @@ impl<S: ObjectStore + PaginatedListStore> CloudClient<S> {
 }
 
 impl<S: ObjectStore + PaginatedListStore> Client for CloudClient<S> {
-    fn with_counters(&self, counters: StoreMetrics) -> Self {
-        Self { store: Arc::clone(&self.store), pagination: self.pagination.clone(), counters }
+    fn with_metrics(&self, metrics: StoreMetrics) -> Self {
+        Self { store: Arc::clone(&self.store), pagination: self.pagination.clone(), metrics }
     }
 
     async fn put(&self, put: Put) -> Result<(), StoreError> {
         let path = path_of(&put.key)?;
-        self.counters.record_sent(put.length());
+        self.metrics.record_sent(put.length());
         let mode = if put.create_only == CreateOnly::Yes { PutMode::Create } else { PutMode::Overwrite };
         let parts = put.parts.into_iter().filter(|part| !part.is_empty()).collect();
         self.attempt(Verb::Put, self.store.put_opts(&path, parts, PutOptions::from(mode))).await.map(drop)

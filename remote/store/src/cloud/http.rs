@@ -42,7 +42,7 @@ tokio::task_local! {
 /// One call into `object_store`, and the combined outcome of its HTTP requests.
 pub(super) struct Attempt {
     verb: Verb,
-    counters: StoreMetrics,
+    metrics: StoreMetrics,
     observed: Mutex<ObservedOutcome>,
 }
 
@@ -53,8 +53,8 @@ enum ObservedOutcome {
 }
 
 impl Attempt {
-    pub(super) fn new(verb: Verb, counters: StoreMetrics) -> Arc<Self> {
-        Arc::new(Self { verb, counters, observed: Mutex::new(ObservedOutcome::Nothing) })
+    pub(super) fn new(verb: Verb, metrics: StoreMetrics) -> Arc<Self> {
+        Arc::new(Self { verb, metrics, observed: Mutex::new(ObservedOutcome::Nothing) })
     }
 
     /// Runs a call into `object_store`. A failure observed at the HTTP layer overrides the result of the call.
@@ -100,7 +100,7 @@ struct RequestGuard {
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        self.attempt.counters.record_attempt(self.attempt.verb, self.class);
+        self.attempt.metrics.record_attempt(self.attempt.verb, self.class);
     }
 }
 
@@ -185,7 +185,7 @@ impl CountingHttpClient {
         let body = body.collect().await.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error))?.to_bytes();
         if let Some(guard) = guard.as_ref().filter(|guard| guard.attempt.verb == Verb::Get && head.status.is_success())
         {
-            guard.attempt.counters.record_received(u64::try_from(body.len()).expect("usize fits u64"));
+            guard.attempt.metrics.record_received(u64::try_from(body.len()).expect("usize fits u64"));
         }
         Ok((head, body))
     }

@@ -290,8 +290,8 @@ fn missing_root_directory_fails_with_operator_advice() {
 fn blocked_call_times_out_without_affecting_other_calls() {
     let dir = TempDir::new();
     let FileStoreConfig { threads, .. } = FileStoreConfig::new(FileUrl { dir: dir.0.clone() });
-    let settings = FileStoreConfig { dir: dir.0.clone(), threads, attempt_timeout: Duration::from_millis(200) };
-    let store = open(&settings).unwrap();
+    let config = FileStoreConfig { dir: dir.0.clone(), threads, attempt_timeout: Duration::from_millis(200) };
+    let store = open(&config).unwrap();
     // Opening a FIFO blocks until its other end is opened.
     let pipe = dir.0.join("=pipe");
     assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
@@ -306,7 +306,7 @@ fn blocked_call_times_out_without_affecting_other_calls() {
         store.list("p/", None).await.unwrap();
         store.delete(vec![key("p/1"), key("p/2")]).await.unwrap();
     });
-    let counts = store.counters().counts();
+    let counts = store.metrics().counts();
     assert_eq!(counts.of(Verb::Get, StatusClass::NoResponse), 1);
     assert_eq!((counts.of(Verb::Put, StatusClass::Success), counts.of(Verb::Put, StatusClass::ClientError)), (1, 1));
     assert_eq!((counts.attempts(Verb::Get), counts.attempts(Verb::List), counts.attempts(Verb::Delete)), (3, 1, 1));

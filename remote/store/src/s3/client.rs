@@ -61,49 +61,49 @@ pub(super) struct S3Client {
     /// The listings in progress. Only directory buckets need this cache.
     walks: Option<Arc<WalkCache<Walk>>>,
     attempt_timeout: Duration,
-    counters: StoreMetrics,
+    metrics: StoreMetrics,
     /// Ensures that the clock skew warning is logged only once.
     clock_skew_warning: Arc<Once>,
     credentials_rejected: identity::RejectionFlag,
 }
 
 impl S3Client {
-    pub(super) fn new(settings: &S3Config, counters: StoreMetrics) -> Self {
-        let timeouts = TimeoutConfig::builder().connect_timeout(settings.connect_timeout).build();
-        let region = Region::new(settings.url.region.clone());
-        let mut config = aws_sdk_s3::Config::builder()
+    pub(super) fn new(config: &S3Config, metrics: StoreMetrics) -> Self {
+        let timeouts = TimeoutConfig::builder().connect_timeout(config.connect_timeout).build();
+        let region = Region::new(config.url.region.clone());
+        let mut builder = aws_sdk_s3::Config::builder()
             .behavior_version(BehaviorVersion::latest())
             .region(region.clone())
-            .force_path_style(settings.url.addressing == Addressing::Path)
+            .force_path_style(config.url.addressing == Addressing::Path)
             .request_checksum_calculation(RequestChecksumCalculation::WhenRequired)
             .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
             .retry_config(RetryConfig::disabled())
             .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
             .timeout_config(timeouts)
-            .http_client(http_client(settings));
-        if let Some(endpoint) = &settings.url.endpoint {
-            config = config.endpoint_url(endpoint);
+            .http_client(http_client(config));
+        if let Some(endpoint) = &config.url.endpoint {
+            builder = builder.endpoint_url(endpoint);
         }
         let credentials_rejected = identity::RejectionFlag::default();
-        config = match settings.credentials.clone() {
+        builder = match config.credentials.clone() {
             Some(S3Credentials { access_key, secret_key, session_token }) => {
-                config.credentials_provider(Credentials::new(access_key, secret_key, session_token, None, "settings"))
+                builder.credentials_provider(Credentials::new(access_key, secret_key, session_token, None, "settings"))
             }
             None => {
                 // The provider has its own cache, which it invalidates when the store rejects the credentials.
-                let search = identity::CachingProvider::new(region, tls_client(settings), credentials_rejected.clone());
-                config.identity_cache(IdentityCache::no_cache()).credentials_provider(search)
+                let search = identity::CachingProvider::new(region, tls_client(config), credentials_rejected.clone());
+                builder.identity_cache(IdentityCache::no_cache()).credentials_provider(search)
             }
         };
         Self {
-            client: aws_sdk_s3::Client::from_conf(config.build()),
-            bucket: settings.url.bucket.clone(),
-            sends_checksum: settings.url.sends_checksum,
-            signs_payload: settings.url.signs_payload,
+            client: aws_sdk_s3::Client::from_conf(builder.build()),
+            bucket: config.url.bucket.clone(),
+            sends_checksum: config.url.sends_checksum,
+            signs_payload: config.url.signs_payload,
             deletes_individually: Arc::default(),
-            walks: settings.url.is_directory_bucket().then(Arc::default),
-            attempt_timeout: settings.attempt_timeout,
-            counters,
+            walks: config.url.is_directory_bucket().then(Arc::default),
+            attempt_timeout: config.attempt_timeout,
+            metrics,
             clock_skew_warning: Arc::new(Once::new()),
             credentials_rejected,
         }
@@ -111,8 +111,8 @@ impl S3Client {
 }
 
 impl Client for S3Client {
-    fn with_counters(&self, counters: StoreMetrics) -> Self {
-        Self { counters, ..self.clone() }
+    fn with_metrics(&self, metrics: StoreMetrics) -> Self {
+        Self { metrics, ..self.clone() }
     }
 
     async fn put(&self, put: Put) -> Result<(), StoreError> {
@@ -137,7 +137,7 @@ impl Client for S3Client {
         if put.create_only == CreateOnly::Yes {
             request = request.if_none_match("*");
         }
-        self.counters.record_sent(length);
+        self.metrics.record_sent(length);
         let request = request.customize();
         let request = if self.signs_payload { request } else { request.disable_payload_signing() };
         let outcome = tokio::time::timeout(self.attempt_timeout, request.send()).await;
@@ -293,7 +293,7 @@ impl S3Client {
             let frame = frame.map_err(|error| StoreError::InvalidResponse {
                 reason: format!("response body was interrupted: {error}"),
             })?;
-            self.counters.record_received(u64::try_from(frame.len()).expect("usize fits u64"));
+            self.metrics.record_received(u64::try_from(frame.len()).expect("usize fits u64"));
             let skipped = skip.min(frame.len());
             skip -= skipped;
             let rest = &frame[skipped..];
@@ -315,12 +315,12 @@ impl S3Client {
     ) -> Result<T, StoreError> {
         let error = match outcome {
             Ok(Ok(output)) => {
-                self.counters.record_attempt(verb, StatusClass::Success);
+                self.metrics.record_attempt(verb, StatusClass::Success);
                 return Ok(output);
             }
             Ok(Err(error)) => error,
             Err(_) => {
-                self.counters.record_attempt(verb, StatusClass::NoResponse);
+                self.metrics.record_attempt(verb, StatusClass::NoResponse);
                 return Err(StoreError::timeout(self.attempt_timeout));
             }
         };
@@ -333,7 +333,7 @@ impl S3Client {
         }
         let response = error.raw_response();
         let status = response.map(|response| response.status().as_u16());
-        self.counters.record_attempt(verb, status.map_or(StatusClass::NoResponse, StatusClass::of));
+        self.metrics.record_attempt(verb, status.map_or(StatusClass::NoResponse, StatusClass::of));
         let code = error.code();
         self.credentials_rejected.observe(code);
         if code == Some("RequestTimeTooSkewed") {
@@ -371,21 +371,21 @@ fn session_failure<'a>(
     std::iter::successors(Some(error), |error| error.source()).find_map(|error| error.downcast_ref())
 }
 
-fn http_client(settings: &S3Config) -> SharedHttpClient {
-    if settings.url.endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://")) {
-        connections(settings).build_http()
+fn http_client(config: &S3Config) -> SharedHttpClient {
+    if config.url.endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://")) {
+        connections(config).build_http()
     } else {
-        tls_client(settings)
+        tls_client(config)
     }
 }
 
-fn tls_client(settings: &S3Config) -> SharedHttpClient {
-    connections(settings).tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https()
+fn tls_client(config: &S3Config) -> SharedHttpClient {
+    connections(config).tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https()
 }
 
 /// Returns a client builder that closes idle connections before the store does, which is after about 20 s.
-fn connections(settings: &S3Config) -> Builder {
-    Builder::new().pool_idle_timeout(settings.idle_timeout)
+fn connections(config: &S3Config) -> Builder {
+    Builder::new().pool_idle_timeout(config.idle_timeout)
 }
 
 fn usize_of(value: u64) -> Result<usize, StoreError> {

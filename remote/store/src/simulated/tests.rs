@@ -222,8 +222,8 @@ fn partitioned_client_does_not_affect_other_clients() {
     run(1, async move {
         assert!(matches!(one.put(small("x", CreateOnly::No)).await, Err(StoreError::Unknown { .. })));
         two.put(small("x", CreateOnly::No)).await.expect("written");
-        assert_eq!(two.counters().counts().of(Verb::Put, StatusClass::Success), 1);
-        assert_eq!(one.counters().counts().of(Verb::Put, StatusClass::NoResponse), 1);
+        assert_eq!(two.metrics().counts().of(Verb::Put, StatusClass::Success), 1);
+        assert_eq!(one.metrics().counts().of(Verb::Put, StatusClass::NoResponse), 1);
     });
 }
 
@@ -237,7 +237,7 @@ fn ledger_count_is_between_client_responses_and_attempts() {
             faults.short_gets_per_mille = 200;
         });
         let store = bucket.client("one");
-        let counters = store.counters();
+        let metrics = store.metrics();
         run(seed, async move {
             for sequence in 0..20 {
                 let object = sample(sequence);
@@ -249,7 +249,7 @@ fn ledger_count_is_between_client_responses_and_attempts() {
                 }
             }
         });
-        let (sent, ledger) = (counters.counts(), bucket.ledger());
+        let (sent, ledger) = (metrics.counts(), bucket.ledger());
         for verb in Verb::ALL {
             assert!(sent.responses(verb) <= ledger.attempts(verb), "seed {seed} {verb:?}");
             assert!(ledger.attempts(verb) <= sent.attempts(verb), "seed {seed} {verb:?}");
@@ -403,10 +403,10 @@ impl ObjectStore for Flawed {
         }
     }
     fn with_purpose(&self, purpose: Purpose) -> Rc<dyn ObjectStore> {
-        let counters = self.inner.counters.with_purpose(purpose);
-        Rc::new(Self { inner: SimulatedStore { counters, ..self.inner.clone() }, flaw: self.flaw })
+        let metrics = self.inner.metrics.with_purpose(purpose);
+        Rc::new(Self { inner: SimulatedStore { metrics, ..self.inner.clone() }, flaw: self.flaw })
     }
-    fn counters(&self) -> StoreMetrics {
-        self.inner.counters()
+    fn metrics(&self) -> StoreMetrics {
+        self.inner.metrics()
     }
 }

@@ -249,7 +249,7 @@ fn server_ledger_matches_client_metrics() {
         assert!(matches!(store.get(&key("p/3"), 0..1).await, Err(StoreError::Transient { .. })));
         server.fault("none");
     });
-    let (counts, ledger) = (store.counters().counts(), server.ledger());
+    let (counts, ledger) = (store.metrics().counts(), server.ledger());
     for verb in Verb::ALL {
         for class in StatusClass::ALL {
             let billed = ledger[verb.name()][class.name()].as_u64().unwrap_or(0);
@@ -277,7 +277,7 @@ fn request_to_hung_server_times_out_and_client_recovers() {
         let hung = store.get(&key("p/a"), 0..5).await;
         assert!(matches!(hung, Err(StoreError::Unknown { .. })), "{hung:?}");
         for verb in [Verb::Put, Verb::Get] {
-            assert_eq!(store.counters().counts().of(verb, StatusClass::NoResponse), 1, "{verb:?}");
+            assert_eq!(store.metrics().counts().of(verb, StatusClass::NoResponse), 1, "{verb:?}");
         }
         server.fault("none");
         assert_eq!(store.get(&key("p/a"), 0..5).await.expect("read"), Bytes::from_static(&[0; 5]));
@@ -360,7 +360,7 @@ fn unreachable_server_yields_unknown_outcome() {
     server.bucket = None;
     let gone = wait(store.get(&key("p/a"), 0..1));
     assert!(matches!(gone, Err(StoreError::Unknown { .. })), "{gone:?}");
-    assert_eq!(store.counters().counts().of(Verb::Get, StatusClass::NoResponse), 1);
+    assert_eq!(store.metrics().counts().of(Verb::Get, StatusClass::NoResponse), 1);
 }
 
 #[test]
@@ -394,7 +394,7 @@ fn express_session_is_reused_and_renewed_before_expiry() {
             assert!(began.elapsed() < Duration::from_secs(10), "the session is not renewed");
         }
     });
-    let (counts, ledger) = (store.counters().counts(), server.ledger());
+    let (counts, ledger) = (store.metrics().counts(), server.ledger());
     assert_eq!(ledger["get"]["2xx"].as_u64(), Some(counts.of(Verb::Get, StatusClass::Success)), "{ledger}");
     assert_eq!(ledger["get"]["4xx"], Value::Null, "no request may use an expired session");
 }
@@ -423,6 +423,6 @@ fn wrong_secret_fails_session_creation_and_sends_no_put() {
     let result = wait(store.put(put("p/a", &parts(), CreateOnly::Yes)));
     let has_details = |why: &str| why.contains("SignatureDoesNotMatch") && why.contains("AWS_SECRET_ACCESS_KEY");
     assert!(matches!(&result, Err(StoreError::Rejected { reason: why }) if has_details(why)), "{result:?}");
-    assert_eq!(store.counters().counts().attempts(Verb::Put), 0);
+    assert_eq!(store.metrics().counts().attempts(Verb::Put), 0);
     assert_eq!(server.ledger()["put"], json!({}));
 }

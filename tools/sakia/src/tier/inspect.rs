@@ -268,7 +268,7 @@ impl Inspector {
         let segment = tiered.metadata.id;
         let is_present = |object: &ObjectKey, length: u32| {
             let found = listed.binary_search_by(|listed| listed.key.cmp(object));
-            found.is_ok_and(|place| listed[place].length == u64::from(length))
+            found.is_ok_and(|index| listed[index].length == u64::from(length))
         };
         let name = self.space.manifest(key, &tiered.metadata);
         let is_record = |object: &&ListedObject| {
@@ -311,8 +311,8 @@ impl Inspector {
                 let begin = |(name, part): &(ObjectKey, SegmentPart)| {
                     spawn(TaskPriority::Background, has_valid_checksum(self.store.clone(), name.clone(), *part))
                 };
-                let begun: Vec<Task<Result<bool, StoreError>>> = some.iter().map(begin).collect();
-                for (has_valid_checksum, (name, _)) in begun.into_iter().zip(some) {
+                let tasks: Vec<Task<Result<bool, StoreError>>> = some.iter().map(begin).collect();
+                for (has_valid_checksum, (name, _)) in tasks.into_iter().zip(some) {
                     if !has_valid_checksum.await? {
                         differences.push(
                             known.difference(name.clone(), DifferenceKind::Corrupt { segment: tiered.metadata.id }),
@@ -421,7 +421,7 @@ mod tests {
     fn changes_during_the_inspection_are_not_differences() {
         let (known, _) = segment();
         let (broker, mut index) = (BrokerId::new(1), SegmentCatalog::default());
-        let begun = |number, base| {
+        let tasks = |number, base| {
             let (id, base, next) = (id(number), Offset::new(base), Offset::new(base + 10));
             RemoteLogEvent::SegmentAdded(RemoteSegmentMetadata { id, base, next, ..known.finished[0].metadata.clone() })
         };
@@ -431,10 +431,10 @@ mod tests {
         let copied = Some(CopiedSizes { length: 18, manifest_length: 9 });
         let (long_ago, now) = (Duration::ZERO, unix_time());
         let events = [
-            (begun(1, 0), long_ago),
+            (tasks(1, 0), long_ago),
             (change(1, SegmentState::CopyFinished, copied), long_ago),
-            (begun(2, 10), long_ago),
-            (begun(4, 20), now),
+            (tasks(2, 10), long_ago),
+            (tasks(4, 20), now),
         ];
         for ((event, timestamp), at) in events.iter().zip(0..) {
             index.apply(Offset::new(at), event, *timestamp);

@@ -105,8 +105,11 @@ pub(super) fn run(args: &RepairArgs) -> Result<(), CliError> {
     if unreadable.is_empty() {
         return Ok(());
     }
-    let what = "make a replica that has them the leader, or restore the objects, and run the repair again";
-    Err(CliError::failed(format!("{} segments cannot be read: {what}; --accept-loss discards them", unreadable.len())))
+    let advice = "make a replica that has them the leader, or restore the objects, and run the repair again";
+    Err(CliError::failed(format!(
+        "{} segments cannot be read: {advice}; --accept-loss discards them",
+        unreadable.len()
+    )))
 }
 
 /// Discards the segments that can be repaired. Returns the messages for those and for the segments that remain
@@ -193,7 +196,7 @@ impl<'a> RepairPlan<'a> {
             let (broken, base, next) = (broken.get(&segment.id), segment.base.get().max(start), segment.next.get());
             is_copied_again |= broken.is_some() && tier.local_start.is_some_and(|local_start| local_start <= base);
             is_copied_again |= end.is_some_and(|end| end < base);
-            let (until, what) = match (broken, tier.local_start) {
+            let (until, advice) = match (broken, tier.local_start) {
                 _ if is_copied_again => (next, "will be uploaded again"),
                 // Without a leader, the contents of its disk are unknown. If the local log begins within this segment,
                 // the following segments come after a gap.
@@ -212,7 +215,7 @@ impl<'a> RepairPlan<'a> {
                     continue;
                 }
             };
-            let line = format!("{}: offsets {base}..{until} {what}", tier.name());
+            let line = format!("{}: offsets {base}..{until} {advice}", tier.name());
             self.discarded.push(DiscardedSegment { tier, segment: segment.id, line });
         }
     }
@@ -291,8 +294,8 @@ fn write_delete_event(discarded: &DiscardedSegment<'_>, metadata: &MetadataRespo
     let value = encode(&subject, &RemoteLogEvent::SegmentUpdated(change), now_ms).map_err(CliError::failed)?;
     let request = produce_request(number, &value, now_ms, Duration::from_secs(10));
     let response = connect(metadata, *leader)?.produce_by_name(&request)?;
-    for row in response.responses.iter().flat_map(|topic| &topic.partition_responses) {
-        check(row.error_code, &format!("writing to {TIER_METADATA_TOPIC}"), row.error_message.as_deref())?;
+    for entry in response.responses.iter().flat_map(|topic| &topic.partition_responses) {
+        check(entry.error_code, &format!("writing to {TIER_METADATA_TOPIC}"), entry.error_message.as_deref())?;
     }
     Ok(())
 }
@@ -447,8 +450,8 @@ mod tests {
     #[test]
     fn old_orphans_are_deleted_unless_they_may_be_the_only_copy() {
         let key = tier().key;
-        let deletable = |what| {
-            let difference = Difference { key, partition: String::new(), object: ObjectKey::new("o"), kind: what };
+        let deletable = |advice| {
+            let difference = Difference { key, partition: String::new(), object: ObjectKey::new("o"), kind: advice };
             let elapsed = Duration::from_hours(2);
             [BTreeSet::from([key]), BTreeSet::new()].map(|complete| is_deletable(&difference, &complete, elapsed))
         };

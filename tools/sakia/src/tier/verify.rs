@@ -100,8 +100,8 @@ fn gaps(tier: &TieredPartition) -> Vec<String> {
 fn overlaps(tier: &TieredPartition) -> Vec<String> {
     let segments = tier.segments();
     let mut messages = Vec::new();
-    for (place, first) in segments.iter().map(|tiered| &tiered.metadata).enumerate() {
-        let behind = segments[place + 1..].iter().map(|tiered| &tiered.metadata);
+    for (index, first) in segments.iter().map(|tiered| &tiered.metadata).enumerate() {
+        let behind = segments[index + 1..].iter().map(|tiered| &tiered.metadata);
         let within = behind.take_while(|second| second.base < first.next);
         // An offset is written once per leader epoch, and logs that agree at an offset agree on everything before it.
         let same = within.filter(|second| epoch_at(first, second.base) == epoch_at(second, second.base));
@@ -145,13 +145,14 @@ fn beyond(
 
 fn epoch_end(leader: &mut Client, tier: &TieredPartition, epoch: LeaderEpoch) -> Result<i64, CliError> {
     let partition = tier.key.partition.get();
-    let row = OffsetForLeaderPartition { partition, current_leader_epoch: -1, leader_epoch: epoch.get() };
-    let topics = vec![OffsetForLeaderTopic { topic: tier.topic.clone(), partitions: vec![row] }];
+    let entry = OffsetForLeaderPartition { partition, current_leader_epoch: -1, leader_epoch: epoch.get() };
+    let topics = vec![OffsetForLeaderTopic { topic: tier.topic.clone(), partitions: vec![entry] }];
     let response = leader.call(&OffsetForLeaderEpochRequest { replica_id: -1, topics })?;
-    let row = response.topics.into_iter().flat_map(|topic| topic.partitions).next();
-    let row = row.ok_or_else(|| CliError::failed(format!("the leader's response does not include {}", tier.name())))?;
-    check(row.error_code, &tier.name(), None)?;
-    Ok(row.end_offset)
+    let entry = response.topics.into_iter().flat_map(|topic| topic.partitions).next();
+    let entry =
+        entry.ok_or_else(|| CliError::failed(format!("the leader's response does not include {}", tier.name())))?;
+    check(entry.error_code, &tier.name(), None)?;
+    Ok(entry.end_offset)
 }
 
 #[cfg(test)]

@@ -75,11 +75,11 @@ fn unusable_log_directory_is_reported() {
 /// Credentials may become available later, so the broker starts and followers use direct replication until then.
 #[test]
 fn missing_credentials_are_logged_with_the_remedy() {
-    let settings = [
+    let configs = [
         "remote.log.wal.storage.system.enable=true",
         "remote.wal.storage.url=s3://some-bucket/prefix?endpoint=http://127.0.0.1:1",
     ];
-    let mut command = server_command("keys", &settings);
+    let mut command = server_command("keys", &configs);
     command.env("AWS_EC2_METADATA_DISABLED", "true").env("RUST_LOG", "info").stderr(Stdio::piped());
     let mut child = command.spawn().expect("server should start");
     let stderr = BufReader::new(child.stderr.take().expect("stderr should be piped"));

@@ -86,15 +86,15 @@ impl FileImage {
     /// Truncates the file or extends it with zeros.
     pub(crate) fn set_len(&mut self, len: u64) {
         if len < self.len {
-            let first_gone = len.div_ceil(BLOCK_BYTES);
-            let gone: Vec<u64> = self.blocks.range(first_gone..).map(|(index, _)| *index).collect();
-            for index in gone {
+            let first_removed = len.div_ceil(BLOCK_BYTES);
+            let removed: Vec<u64> = self.blocks.range(first_removed..).map(|(index, _)| *index).collect();
+            for index in removed {
                 let before = self.blocks.remove(&index);
                 self.top().before.entry(index).or_insert(before);
             }
-            let kept = below(len % BLOCK_BYTES, BLOCK);
-            if kept > 0 && self.blocks.contains_key(&(len / BLOCK_BYTES)) {
-                self.block_for_change(len / BLOCK_BYTES)[kept..].fill(0);
+            let retained = below(len % BLOCK_BYTES, BLOCK);
+            if retained > 0 && self.blocks.contains_key(&(len / BLOCK_BYTES)) {
+                self.block_for_change(len / BLOCK_BYTES)[retained..].fill(0);
             }
         }
         self.len = len;
@@ -150,21 +150,21 @@ impl FileImage {
         let newest = self.blocks.remove(&index);
         let torn = newest.is_some() && self.last_write.contains(&index) && random.ratio(1, 2);
         let mut images: Vec<Option<Block>> = Vec::new();
-        let older = self.layers.iter_mut().filter_map(|layer| layer.before.remove(&index));
-        for image in older.chain([newest]) {
+        let previous_versions = self.layers.iter_mut().filter_map(|layer| layer.before.remove(&index));
+        for image in previous_versions.chain([newest]) {
             // A truncated block is not freed until the truncation is durable, so it never reads back as zeros.
             if image.is_some() || images.iter().all(Option::is_none) {
                 images.push(image);
             }
         }
-        let kept = if torn {
+        let retained = if torn {
             let newest = images.pop().flatten();
-            let older = images.swap_remove(random.index(images.len()));
-            Some(tear(older, newest, random))
+            let previous_versions = images.swap_remove(random.index(images.len()));
+            Some(tear(previous_versions, newest, random))
         } else {
             images.swap_remove(random.index(images.len()))
         };
-        if let Some(block) = kept {
+        if let Some(block) = retained {
             self.blocks.insert(index, block);
         }
     }
@@ -181,8 +181,8 @@ impl FileImage {
 }
 
 /// Overlays a random subset of the sectors of `newer` on `older`.
-fn tear(older: Option<Block>, newer: Option<Block>, random: &mut Random) -> Block {
-    let mut block = older.unwrap_or_else(zeros);
+fn tear(previous_versions: Option<Block>, newer: Option<Block>, random: &mut Random) -> Block {
+    let mut block = previous_versions.unwrap_or_else(zeros);
     let newer = newer.unwrap_or_else(zeros);
     for (into, from) in block.chunks_mut(SECTOR).zip(newer.chunks(SECTOR)) {
         if random.ratio(1, 2) {

@@ -14,11 +14,11 @@ use super::{MockServer, assert_lists_past_empty_page, error, pages_with_empty_fi
 const OBJECT_HEADERS: &str = "etag: \"x\"\r\nlast-modified: Fri, 02 Jan 2026 03:04:05 GMT\r\n";
 
 fn open(server: &MockServer, bucket: &str) -> ThreadedStore {
-    let settings = CloudConfig::new(vec![("AZURE_STORAGE_ACCOUNT_KEY".to_owned(), "c2VjcmV0".to_owned())]);
+    let config = CloudConfig::new(vec![("AZURE_STORAGE_ACCOUNT_KEY".to_owned(), "c2VjcmV0".to_owned())]);
     let url = StorageUrl::parse(&format!("{bucket}/p?endpoint=http://{}", server.address));
     match url.expect("valid") {
-        StorageUrl::Gs(url) => cloud::open_gs(&url, &settings),
-        StorageUrl::Az(url) => cloud::open_az(&url, &settings),
+        StorageUrl::Gs(url) => cloud::open_gs(&url, &config),
+        StorageUrl::Az(url) => cloud::open_az(&url, &config),
         other => panic!("{other}"),
     }
     .expect("threads should start")
@@ -30,7 +30,7 @@ fn get(canned: &str) -> Result<Bytes, StoreError> {
         let server = MockServer::new(vec![canned.to_owned()]);
         let store = open(&server, bucket);
         let result = wait(store.get(&ObjectKey::new("p/a"), 2..6));
-        assert_eq!(store.counters().counts().attempts(Verb::Get), 1, "one call is one attempt");
+        assert_eq!(store.metrics().counts().attempts(Verb::Get), 1, "one call is one attempt");
         assert_eq!(server.requests().len(), 1, "the client library must not retry");
         result
     });
@@ -78,7 +78,7 @@ fn provider_specific_precondition_failures_map_to_exists() {
         let server = MockServer::new(vec![canned]);
         let store = open(&server, bucket);
         assert_eq!(wait(store.put(put())), Err(StoreError::AlreadyExists));
-        assert_eq!(store.counters().counts().of(Verb::Put, StatusClass::ClientError), 1);
+        assert_eq!(store.metrics().counts().of(Verb::Put, StatusClass::ClientError), 1);
         let request = server.requests().remove(0);
         assert!(request.contains(condition) && request.contains("content-length: 3"), "{request}");
     }

@@ -51,9 +51,9 @@ impl MockServer {
         let url = format!("s3://bucket/p?endpoint=http://{}", self.address);
         let credentials = S3Credentials { access_key: "a".to_owned(), secret_key: "b".to_owned(), session_token: None };
         let StorageUrl::S3(url) = StorageUrl::parse(&url).expect("valid") else { panic!("{url}") };
-        let mut settings = S3Config::new(url, credentials);
-        settings.attempt_timeout = Duration::from_secs(1);
-        s3::open(&settings).expect("threads should start")
+        let mut config = S3Config::new(url, credentials);
+        config.attempt_timeout = Duration::from_secs(1);
+        s3::open(&config).expect("threads should start")
     }
 
     fn requests(&self) -> Vec<String> {
@@ -179,7 +179,7 @@ fn one_call_is_one_attempt() {
         assert!(matches!(wait(store.put(put())), Err(StoreError::Transient { .. })));
     }
     assert_eq!(server.requests().len(), 5, "the client library must not retry");
-    assert_eq!(store.counters().counts().of(Verb::Put, StatusClass::ServerError), 5);
+    assert_eq!(store.metrics().counts().of(Verb::Put, StatusClass::ServerError), 5);
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn rejected_bulk_delete_falls_back_to_single_deletes() {
     let received = server.requests();
     let verbs: Vec<_> = received.iter().map(|head| head.split(' ').next().expect("a verb")).collect();
     assert_eq!(verbs, ["post", "delete", "delete", "delete", "delete"], "the fallback must be remembered");
-    assert_eq!(store.counters().counts().attempts(Verb::Delete), 5);
+    assert_eq!(store.metrics().counts().attempts(Verb::Delete), 5);
     let server = MockServer::new(vec![error("403 F", "connection: close\r\n", "AccessDenied")]);
     assert!(matches!(delete(&server.store()), Err(StoreError::Rejected { .. })));
     assert_eq!(server.requests().len(), 1, "access denied must not trigger the fallback");

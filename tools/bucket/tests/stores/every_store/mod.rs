@@ -99,7 +99,7 @@ fn google_cloud_storage_conforms() {
 #[test]
 fn file_store_conforms() {
     let dir = TempDir::new("file");
-    let settings = FileStoreConfig::new(FileUrl { dir: dir.0.clone() });
-    let open = || file::open(&settings).expect("threads should start");
+    let config = FileStoreConfig::new(FileUrl { dir: dir.0.clone() });
+    let open = || file::open(&config).expect("threads should start");
     wait(conform(&open(), &open()));
 }

@@ -174,7 +174,7 @@ impl Clients<'_> {
 
     /// Checks that the store never retries internally, because such requests would be billed but not counted.
     async fn every_call_is_one_attempt(&self) {
-        let before = self.one.counters().counts();
+        let before = self.one.metrics().counts();
         self.one.put(self.put("count", &[bytes(1, 10)], CreateOnly::Yes)).await.expect("created");
         assert_eq!(
             self.one.put(self.put("count", &[bytes(1, 10)], CreateOnly::Yes)).await,
@@ -184,7 +184,7 @@ impl Clients<'_> {
         assert_eq!(self.one.get(&self.key("none"), 0..1).await, Err(StoreError::NotFound));
         self.one.list(&self.key("count").to_string(), None).await.expect("listed");
         self.one.delete(vec![self.key("count"), self.key("none")]).await.expect("deleted");
-        let since = self.one.counters().counts().since(&before);
+        let since = self.one.metrics().counts().since(&before);
         let attempts = Verb::ALL.map(|verb| since.attempts(verb));
         // Some stores need one DELETE request per key.
         assert!(matches!(attempts, [2, 2, 0, 1 | 2, 1]), "put, get, head, delete, list: {attempts:?}");
