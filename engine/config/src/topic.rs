@@ -59,7 +59,8 @@ pub struct RetentionLimits {
 
 /// The effective configuration of a topic.
 ///
-/// Start from [`BrokerConfig::topic_defaults`]. The `Default` value is zeroed and does not hold the keys' defaults.
+/// Start from [`crate::BrokerConfig::topic_defaults`]. The `Default` value is zeroed and does not hold the keys'
+/// defaults.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TopicConfig {
     /// `cleanup.policy`.

@@ -2,7 +2,7 @@
 //!
 //! A *shard* is one single-threaded executor on top of one driver. The modules fit together as follows:
 //!
-//! - [`driver`] defines the interface to the environment. `uring` implements it for production and [`sim`] for
+//! - [`driver`] defines the interface to the environment. `uring` implements it for production and `sim` for
 //!   deterministic simulation.
 //! - `executor` schedules tasks, timers and I/O operations on either driver, and `shard` runs the executor.
 //! - `memory` provides aligned chunks and zero-copy leases.

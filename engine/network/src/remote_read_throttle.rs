@@ -4,7 +4,7 @@
 //! each visit could have to wait for a chunk of a remote response to be sent. The shard therefore pauses the throttle
 //! at each visit, and connections check it before each chunk.
 //!
-//! However heavy the traffic is, remote responses are paused for at most a third of the time, plus one [`BURST`]. This
+//! However heavy the traffic is, remote responses are paused for at most a third of the time, plus one `BURST`. This
 //! module performs no I/O.
 
 use std::cell::Cell;

@@ -379,8 +379,8 @@ impl LeaderState {
         Some(proposal)
     }
 
-    /// Proposes the unchanged ISR if a proposal has been unresolved for longer than [`ISR_PROPOSAL_TIMEOUT`]. This bumps
-    /// the partition epoch, which resolves all pending proposals.
+    /// Proposes the unchanged ISR if a proposal has been unresolved for longer than [`ISR_PROPOSAL_TIMEOUT`]. This
+    /// bumps the partition epoch, which resolves all pending proposals.
     pub fn maybe_bump_partition_epoch(&mut self, now: Duration) -> Option<IsrProposal> {
         let overdue = self.pending.last().is_some_and(|last| now.saturating_sub(last.since) > ISR_PROPOSAL_TIMEOUT);
         if !overdue || self.pending.len() >= PENDING_ISR_MAX {

@@ -1,7 +1,7 @@
 //! One replica of a partition: its log, its role and its delayed operations.
 //!
 //! A [`Partition`] lives on one shard and is never shared between threads. It calls nothing above this module. It hands
-//! work to higher layers through the queues of its [`PartitionContext`], and reaches tiered storage and the remote WAL
+//! work to higher layers through the queues of its `PartitionContext`, and reaches tiered storage and the remote WAL
 //! through the traits in `remote_reader` and `wal_hooks`.
 //!
 //! | concern | files |

@@ -135,7 +135,8 @@ impl ServerHandle {
 /// Starts a broker.
 ///
 /// # Errors
-/// Fails if the control thread cannot be started. Later errors are logged and end the process as [`Ended::Failed`].
+/// Fails if the control thread cannot be started. Later errors are logged and end the process as
+/// [`ExitReason::Failed`].
 pub fn start_broker(start: BrokerStart) -> io::Result<ServerHandle> {
     let stop = Signal::new();
     let failed = Arc::new(AtomicBool::new(false));
@@ -163,7 +164,7 @@ pub fn start_broker(start: BrokerStart) -> io::Result<ServerHandle> {
 ///
 /// # Errors
 /// Fails if the controller's thread cannot be started. Later errors are logged and end the process as
-/// [`Ended::Failed`].
+/// [`ExitReason::Failed`].
 pub fn start_controller(start: ControllerStart) -> io::Result<ServerHandle> {
     let stop = Signal::new();
     let failed = Arc::new(AtomicBool::new(false));

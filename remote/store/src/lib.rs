@@ -4,8 +4,8 @@
 //! store bills. Callers add retries ([`retry`]) and hedging ([`hedge`]), iterate over listings with [`pages`], and
 //! check a bucket with [`probe`] and [`label`].
 //!
-//! The [`simulated`] store is always available. The `s3`, `file` and `cloud` (GCS and Azure) stores are enabled by the
-//! features of the same names and run on dedicated store threads. The `open` module selects one by URL.
+//! The `simulated` store is enabled by the `sim` feature. The `s3`, `file` and `cloud` (GCS and Azure) stores are
+//! enabled by the features of the same names and run on dedicated store threads. The `open` module selects one by URL.
 
 pub mod classify;
 #[cfg(feature = "cloud")]
