@@ -4,8 +4,8 @@
 //! This module performs no I/O. Call [`CircuitBreaker::admit`] before each GET or PUT, and
 //! [`CircuitBreaker::succeeded`] or [`CircuitBreaker::failed`] after it.
 //!
-//! At most one probe is in flight. Probes are at most [`super::limits::BREAKER_OPEN_DURATION_MAX`] apart, which bounds the time
-//! to detect the end of an outage.
+//! At most one probe is in flight. Probes are at most [`super::limits::BREAKER_OPEN_DURATION_MAX`] apart, which bounds
+//! the time to detect the end of an outage.
 
 use std::time::Duration;
 

@@ -118,8 +118,8 @@ pub fn open_object(object: &ReferencedObject, bytes: &Bytes) -> Result<Vec<Slice
 
 /// Selects the slices of a downloaded object that a follower needs, without validating their contents.
 ///
-/// `follower_position` returns the follower's position in a partition, or `None` to skip the partition. Excluded slices and slices
-/// that end after `get_end` are never selected.
+/// `follower_position` returns the follower's position in a partition, or `None` to skip the partition. Excluded slices
+/// and slices that end after `get_end` are never selected.
 ///
 /// # Errors
 /// [`GetError::Length`] if `bytes` is not exactly the requested range, [`GetError::Head`] if the head is invalid, and

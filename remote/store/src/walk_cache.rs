@@ -1,6 +1,7 @@
 //! Caches listings in progress, for stores that must read whole directories to return sorted keys.
 //!
-//! The cache holds up to [`CACHED_WALKS_MAX`] walks and evicts the oldest first. On a miss, the caller starts a new walk.
+//! The cache holds up to [`CACHED_WALKS_MAX`] walks and evicts the oldest first. On a miss, the caller starts a new
+//! walk.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
