@@ -3,7 +3,7 @@
 //! A broker runs one thread per shard, a control thread and, if the remote WAL is enabled, a combiner thread. Each
 //! partition belongs to one shard, and threads communicate only through bounded mailboxes.
 //!
-//! The modules form layers, and a module depends only on its own layer and on those below it:
+//! The modules form layers. A module uses only lower layers and the modules that follow it in its own layer:
 //!
 //! | layer | modules | responsibility |
 //! | --- | --- | --- |
@@ -12,7 +12,7 @@
 //! | 3 | `remote_wal`, `tiered_storage`, `replica_fetcher`, `coordinators` | the services of a shard |
 //! | 2 | `replica_manager`, `cluster` | a shard's partitions; the broker's session with the controller |
 //! | 1 | `partition` | one replica: its log, role and delayed operations |
-//! | 0 | `placement`, `metrics` | the assignment of partitions to shards; shared metric helpers |
+//! | 0 | `metrics`, `placement` | shared metric helpers; the assignment of partitions to shards |
 //!
 //! A lower layer reaches a higher one only through a queue or a trait that it owns.
 //!

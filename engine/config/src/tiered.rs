@@ -133,7 +133,7 @@ mod tests {
             ("remote.log.price.puts.1000", "0.5"),
             ("remote.log.price.gets.1000", "0.25"),
             ("remote.log.price.read.gib", "0.09"),
-            ("remote.log.price.kept.gib.month", "0.01"),
+            ("remote.log.price.storage.gib.month", "0.01"),
         ];
         let dollars = |prices: &Prices| [prices.puts_1000, prices.gets_1000, prices.read_gib, prices.storage_gib_month];
         assert_eq!(dollars(&read(&[]).unwrap().tiered_storage.prices), [0.005, 0.0004, 0.0, 0.023]);

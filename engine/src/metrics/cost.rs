@@ -49,7 +49,7 @@ impl CostMetrics {
         );
         let window = Description::new(
             "sakia_wal_window_seconds",
-            "Effective batching window of WAL uploads under continuous load.",
+            "Interval between WAL uploads under load, after the PUT rate limit and the budget are applied.",
         );
         let over_limit = Description::new(
             "sakia_wal_puts_over_limit_total",

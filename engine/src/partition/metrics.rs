@@ -208,8 +208,8 @@ impl ReplicaMetrics {
                     "sakia_wal_fallbacks_total",
                     "Fallbacks to direct replication, by reason: the bucket was slow or unavailable \
                          (`upload_late`), or the follower was behind the WAL index (`behind`), could not read an \
-                         object (`object_unreadable`, `follower_requested`), made no progress (`no_progress`) or accepts no \
-                         references (`no_references`).",
+                         object (`object_unreadable`, `follower_requested`), made no progress (`no_progress`) or \
+                         accepts no references (`no_references`).",
                 )
                 .labels(&["reason"]),
             ),

@@ -52,7 +52,7 @@ impl RemoteWalMetrics {
             queued_bytes: by_stream("sakia_wal_queued_bytes", "Record bytes waiting to be uploaded to the remote WAL."),
             queued_ranges: by_stream(
                 "sakia_wal_queued_ranges",
-                "Partition ranges waiting to be uploaded to the remote WAL.",
+                "Contiguous ranges of record batches that are waiting to be uploaded.",
             ),
             objects: counter("sakia_wal_objects_total", "WAL objects uploaded."),
             multi_partition_objects: counter(

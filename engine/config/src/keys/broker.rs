@@ -648,7 +648,7 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "The price of reading one GiB from the remote WAL.",
     ),
     key(
-        "remote.wal.price.kept.gib.month",
+        "remote.wal.price.storage.gib.month",
         ConfigType::Dollars,
         "0.11",
         Effect::Set(|c, v| c.wal.prices.storage_gib_month = v.dollars()),
@@ -843,7 +843,7 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "The price of 1,000 PUT or LIST requests to tiered storage.",
     ),
     key(
-        "remote.log.price.kept.gib.month",
+        "remote.log.price.storage.gib.month",
         ConfigType::Dollars,
         "0.023",
         Effect::Set(|c, v| c.tiered_storage.prices.storage_gib_month = v.dollars()),
