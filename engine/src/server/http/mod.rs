@@ -135,8 +135,8 @@ impl HttpHandler {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
             let mut response = text_response(
                 StatusCode::METHOD_NOT_ALLOWED,
+                "text/plain; charset=utf-8",
                 "method not allowed; use GET or HEAD\n",
-                "only GET and HEAD\n",
             );
             response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return response;

@@ -77,6 +77,7 @@ TIERED_CONFIG = {
     "segment.bytes": 5_000,
     "segment.ms": 10**15,
 }
+REMOTE_LOG_METADATA_PARTITIONS = 50
 DOLLARS_PER_BYTE = 0.00000000009
 
 
@@ -263,12 +264,16 @@ def test_alert_metrics_follow_a_broker_failure(cluster, tiered_topics):
     wait_for_full_isrs(cluster)
     cluster.kill(2)
     wait_for("under-replicated partitions", lambda: cluster.metric(UNDER_REPLICATED, [1]) > 0, 30)
-    shrinks, at_min_isr, under_min_isr = (
-        cluster.metric(REPLICA_MANAGER + name, [1])
-        for name in ("isrshrinks_total", "atminisrpartitioncount", "underminisrpartitioncount")
+    shrinks, at_min_isr = (
+        cluster.metric(REPLICA_MANAGER + name, [1]) for name in ("isrshrinks_total", "atminisrpartitioncount")
     )
     assert shrinks + at_min_isr > 0
-    assert under_min_isr == 0, "min.insync.replicas is 1"
+    # Only __remote_log_metadata needs two in-sync replicas. For all other topics, min.insync.replicas is 1.
+    wait_for(
+        "exactly the metadata partitions to be under their minimum ISR",
+        lambda: cluster.metric(REPLICA_MANAGER + "underminisrpartitioncount", [1]) == REMOTE_LOG_METADATA_PARTITIONS,
+        30,
+    )
     wait_for(
         "the unreplicated partition to go offline", lambda: cluster.metric(OFFLINE_PARTITIONS, [CONTROLLER]) > 0, 30
     )

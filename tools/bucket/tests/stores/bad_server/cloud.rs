@@ -58,9 +58,9 @@ fn errors_are_classified_and_include_remedy() {
     let get_error = |status: &str, code: &str| get(&error(status, "", code)).expect_err("not a success");
     assert_eq!(get_error("404 N", "NoSuchKey"), StoreError::NotFound);
     for (status, code, expected, part) in [
-        ("404 N", "ContainerNotFound", "Refused", "create the bucket"),
-        ("403 F", "AuthenticationFailed", "Refused", "AZURE_STORAGE_ACCOUNT_KEY"),
-        ("503 S", "ServerBusy", "Retry", "503 ServerBusy"),
+        ("404 N", "ContainerNotFound", "Rejected", "create the bucket"),
+        ("403 F", "AuthenticationFailed", "Rejected", "AZURE_STORAGE_ACCOUNT_KEY"),
+        ("503 S", "ServerBusy", "Transient", "503 ServerBusy"),
         ("500 I", "OperationTimedOut", "Unknown", "500"),
     ] {
         let error = get_error(status, code);

@@ -153,13 +153,13 @@ fn out_of_range_error_reports_object_length() {
 fn put_responses_are_classified() {
     let cases = [
         (error("409 C", "", "ConditionalRequestConflict"), "Conflict"),
-        (error("412 P", "", "PreconditionFailed"), "Exists"),
-        (error("400 B", "", "RequestTimeout"), "Retry"),
-        (error("400 B", "", "ExpiredToken"), "Retry"),
-        (error("403 F", "", "AccessDenied"), "Refused"),
-        (error("503 S", "", "SlowDown"), "Retry"),
+        (error("412 P", "", "PreconditionFailed"), "AlreadyExists"),
+        (error("400 B", "", "RequestTimeout"), "Transient"),
+        (error("400 B", "", "ExpiredToken"), "Transient"),
+        (error("403 F", "", "AccessDenied"), "Rejected"),
+        (error("503 S", "", "SlowDown"), "Transient"),
         (error("500 I", "", "InternalError"), "Unknown"),
-        (error("501 N", "", "NotImplemented"), "Refused"),
+        (error("501 N", "", "NotImplemented"), "Rejected"),
         ("HTTP/1.1 garbage\r\n\r\n".to_owned(), "Unknown"),
         (String::new(), "Unknown"),
     ];
