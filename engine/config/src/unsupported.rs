@@ -34,7 +34,13 @@ impl UnsupportedKeys {
     /// Returns the outcome of setting a key, or `None` if the key is not listed.
     pub(crate) fn classify(&self, name: &str, value: &str) -> Option<Verdict> {
         if self.plugin_prefixes.iter().any(|prefix| name.starts_with(prefix)) {
-            return Some(Verdict::Ignored(PLUGIN_KEY_REASON));
+            let requires_security =
+                name.ends_with(".security.protocol") && !value.trim().eq_ignore_ascii_case("PLAINTEXT");
+            return Some(if requires_security {
+                Verdict::Rejected("Brokers connect to each other without TLS or SASL.")
+            } else {
+                Verdict::Ignored(PLUGIN_KEY_REASON)
+            });
         }
         if let Some((reason, _)) = self.ignored.iter().find(|(_, names)| names.contains(&name)) {
             return Some(Verdict::Ignored(reason));
@@ -558,6 +564,17 @@ mod tests {
                     "{name} must be either supported or unsupported"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn plugin_key_that_requires_tls_or_sasl_is_rejected() {
+        for client in ["common.client", "producer", "consumer"] {
+            let key = format!("rlmm.config.remote.log.metadata.{client}.security.protocol");
+            let classify = |value| UNSUPPORTED_BROKER_KEYS.classify(&key, value);
+            assert!(matches!(classify("SSL"), Some(Verdict::Rejected(_))), "{key}");
+            assert!(matches!(classify("SASL_PLAINTEXT"), Some(Verdict::Rejected(_))), "{key}");
+            assert!(matches!(classify("PLAINTEXT"), Some(Verdict::Ignored(_))), "{key}");
         }
     }
 
