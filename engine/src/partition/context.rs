@@ -52,8 +52,8 @@ pub(crate) struct PartitionContext {
     pub(crate) wal_hooks: WalHooks,
 
     /// Shared because a bucket outage affects every partition at once. The key is the reason for entering direct
-    /// replication, or `None` for leaving it.
-    pub(super) direct_replication_log_limiter: LogRateLimiter<Option<&'static str>>,
+    /// replication.
+    pub(super) direct_replication_log_limiter: LogRateLimiter<&'static str>,
     last_generation: Cell<u64>,
 }
 

@@ -24,6 +24,8 @@ pub(super) struct DirectReplication {
     /// Counts the partition in the fallback gauge while `followers` is not empty.
     gauge: Option<GaugeGuard>,
     episodes: Episodes,
+    /// The followers whose current episode was logged at info level. Its end is logged at the same level.
+    reported: BTreeSet<BrokerId>,
 }
 
 impl DirectReplication {
@@ -37,8 +39,9 @@ impl DirectReplication {
         self.gauge.get_or_insert_with(|| GaugeGuard::new(&context.metrics.fallback_partitions));
         if self.episodes.begin(follower) {
             let (topic, partition) = (&partition.topic, partition.key.partition);
-            match context.direct_replication_log_limiter.record_for(Some(reason), 1, clock()) {
+            match context.direct_replication_log_limiter.record_for(reason, 1, clock()) {
                 Some(occurrences) => {
+                    self.reported.insert(follower);
                     info!(%topic, %partition, %follower, reason, occurrences, "follower entered direct replication");
                 }
                 None => debug!(%topic, %partition, %follower, reason, "follower entered direct replication"),
@@ -64,14 +67,12 @@ impl DirectReplication {
 
     /// Logs the episodes that have ended. Called periodically.
     pub(super) fn log_ended_episodes(&mut self, partition: &Partition, now: Duration) {
-        let limiter = &partition.context.direct_replication_log_limiter;
         let (topic, partition) = (&partition.topic, partition.key.partition);
         for follower in self.episodes.take_ended(now) {
-            match limiter.record_for(None, 1, now) {
-                Some(occurrences) => {
-                    info!(%topic, %partition, %follower, occurrences, "follower left direct replication")
-                }
-                None => debug!(%topic, %partition, %follower, "follower left direct replication"),
+            if self.reported.remove(&follower) {
+                info!(%topic, %partition, %follower, "follower left direct replication");
+            } else {
+                debug!(%topic, %partition, %follower, "follower left direct replication");
             }
         }
     }

@@ -85,8 +85,8 @@ impl Partition {
             high_watermark: self.high_watermark.get(),
         });
         self.high_watermark.set(state.high_watermark());
-        info!(
-            topic = %self.topic,
+        log_state_change!(
+            &self.topic,
             partition = %self.key.partition,
             %leader,
             %leader_epoch,

@@ -74,10 +74,10 @@ impl Leader {
         let (topic, partition, isr) = (&partition.topic, partition.key.partition, self.state.isr());
         let (removed, added) = (difference(&previous, isr), difference(isr, &previous));
         if !removed.is_empty() {
-            info!(%topic, %partition, ?removed, isr = ?broker_ids(isr), %partition_epoch, "shrank ISR");
+            log_state_change!(topic, %partition, ?removed, isr = ?broker_ids(isr), %partition_epoch, "shrank ISR");
         }
         if !added.is_empty() {
-            info!(%topic, %partition, ?added, isr = ?broker_ids(isr), %partition_epoch, "expanded ISR");
+            log_state_change!(topic, %partition, ?added, isr = ?broker_ids(isr), %partition_epoch, "expanded ISR");
         }
         high_watermark
     }

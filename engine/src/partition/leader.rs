@@ -141,8 +141,8 @@ impl Partition {
         // This may lower the high watermark to the written offset. A stale one must not acknowledge new records.
         self.high_watermark.set(leader.state.high_watermark());
         leader.schedule_wal_epoch_backlog(self);
-        info!(
-            topic = %self.topic,
+        log_state_change!(
+            &self.topic,
             partition = %self.key.partition,
             leader_epoch = %record.leader_epoch,
             log_end_offset = %self.log.log_end_offset(),

@@ -19,6 +19,20 @@
 //! - The role is never borrowed across an `.await`. Methods of `Leader` and `Follower` run while it is borrowed, so
 //!   they use only those parts of the partition that do not depend on the role.
 
+/// Logs a change of a partition's role or ISR. The first argument is the topic name.
+///
+/// Internal topics are logged at debug level, because their dozens of partitions change together and would drown out
+/// the others. The controller logs a summary that includes them.
+macro_rules! log_state_change {
+    ($topic:expr, $($fields:tt)+) => {
+        if sakia_config::internal_topics::is_internal($topic) {
+            tracing::debug!(topic = %$topic, $($fields)+);
+        } else {
+            tracing::info!(topic = %$topic, $($fields)+);
+        }
+    };
+}
+
 pub(crate) mod aborted_transactions;
 mod append;
 pub(crate) mod bucket_state;
