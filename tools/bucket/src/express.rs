@@ -269,8 +269,8 @@ mod tests {
         assert_eq!(authenticate(&request(address, keys, None), 0), Err("AccessDenied"), "no session");
         assert_eq!(
             authenticate(&request(address, ("key", "secret"), None), 0),
-            Err("long-term credentials"),
-            "lasting keys"
+            Err("AccessDenied"),
+            "long-term credentials"
         );
         let longer = session.token.replacen("300000", "900000", 1);
         assert_ne!(longer, session.token);
