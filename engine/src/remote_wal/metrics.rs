@@ -17,7 +17,7 @@ const LATENCY_BOUNDS_MICROS: &[u64] = &[
 pub struct RemoteWalMetrics {
     /// Record bytes that are waiting to be uploaded, by stream.
     pub queued_bytes: Gauges,
-    /// Partition ranges that are waiting to be uploaded, by stream.
+    /// Contiguous ranges of record batches that are waiting to be uploaded, by stream.
     pub queued_ranges: Gauges,
     /// Objects uploaded.
     pub objects: Counter,
