@@ -38,6 +38,7 @@ mod task_metrics;
 
 pub use cost_attribution::{ClientCostMetrics, CostAttribution};
 pub use metrics::TieredStorageMetrics;
+pub use orphan_cleanup::ORPHAN_RETENTION;
 pub use prefetch::PREFETCH_PARTS;
 pub use retry::with_retry;
 pub use segment_catalog::{ApplyOutcome, RemoteSegment, SegmentCatalog, matching_end_offset};

@@ -21,7 +21,7 @@ use super::error::TieringError;
 use super::leader_task::LeaderTask;
 
 /// The minimum age of an orphaned object before it is deleted. Stray log directories are kept for as long.
-const ORPHAN_RETENTION: Duration = Duration::from_hours(7 * 24);
+pub const ORPHAN_RETENTION: Duration = Duration::from_hours(7 * 24);
 
 /// The interval between scans, which is long because listings cost money. The first scan runs soon after an election.
 const SCAN_INTERVAL: Duration = Duration::from_hours(24);

@@ -30,7 +30,7 @@ use crate::remote_wal::messages::RemoteWalMessage;
 
 /// How long objects that may be the only copy of their records are kept after their label was last renewed. Stray
 /// partition directories are kept equally long, so that an operator can inspect what was lost.
-pub const ORPHAN_RETENTION: Duration = Duration::from_hours(7 * 24);
+const ORPHAN_RETENTION: Duration = Duration::from_hours(7 * 24);
 
 /// How long the plain streams of another incarnation are kept after their newest object was written.
 const PLAIN_STREAM_RETENTION: Duration = Duration::from_hours(24);

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use sakia_engine::remote_wal::gc::incarnations::ORPHAN_RETENTION;
+use sakia_engine::tiered_storage::ORPHAN_RETENTION;
 use sakia_engine::tiered_storage::with_retry;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{BrokerId, Offset, TopicIdPartition, Uuid};
