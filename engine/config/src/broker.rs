@@ -9,8 +9,8 @@ use sakia_protocol::ids::BrokerId;
 use crate::keys::Effect;
 use crate::values::{invalid, missing};
 use crate::{
-    BROKER_KEYS, ConfigError, ConfigKey, ConfigValues, ConfigWarning, Listener, TOPIC_KEYS, TieredStorageConfig,
-    TopicConfig, Voter, WalConfig, tiered, wal,
+    BROKER_KEYS, ConfigError, ConfigKey, ConfigValues, ConfigWarning, HostResources, Listener, MemoryConfig,
+    TOPIC_KEYS, TieredStorageConfig, TopicConfig, Voter, WalConfig, tiered, wal,
 };
 
 /// A value of `process.roles`.
@@ -81,16 +81,16 @@ pub struct BrokerConfig {
     pub http_address: Option<(String, u16)>,
     /// `metrics.partitions.enable`.
     pub partition_metrics_enabled: bool,
+    /// The resources from which the defaults of the thread counts and the memory budget were derived.
+    pub host: HostResources,
     /// The number of shards.
     pub shards: usize,
     /// The CPU of each shard. It is empty if shards are not pinned.
     pub shard_cpus: Vec<usize>,
     /// The CPU of the combiner thread, if it is pinned.
     pub combiner_cpu: Option<usize>,
-    /// `memory.tail.bytes`, which all shards share.
-    pub tail_bytes: usize,
-    /// `memory.wal.index.bytes`, which all shards share.
-    pub wal_index_bytes: usize,
+    /// The memory budget and its pools.
+    pub memory: MemoryConfig,
     /// `auto.create.topics.enable`.
     pub auto_create_topics: bool,
     /// `num.partitions`.
@@ -126,13 +126,24 @@ pub struct BrokerConfig {
 }
 
 impl BrokerConfig {
-    /// Builds the config from the contents of `server.properties`. Also returns a warning for each ignored key.
+    /// Like [`BrokerConfig::for_host`] with [`HostResources::REFERENCE`], so the result is the same on every machine.
     ///
     /// # Errors
     /// Returns the first key that is unknown, unsupported, missing or invalid.
     pub fn from_properties(properties: &BTreeMap<String, String>) -> Result<(Self, Vec<ConfigWarning>), ConfigError> {
+        Self::for_host(HostResources::REFERENCE, properties)
+    }
+
+    /// Builds the config from the contents of `server.properties`. Also returns a warning for each ignored key.
+    ///
+    /// # Errors
+    /// Returns the first key that is unknown, unsupported, missing or invalid.
+    pub fn for_host(
+        host: HostResources,
+        properties: &BTreeMap<String, String>,
+    ) -> Result<(Self, Vec<ConfigWarning>), ConfigError> {
         let (values, warnings) = ConfigValues::validate(properties)?;
-        let config = Self::from_keys(BROKER_KEYS.iter(), &values)?;
+        let config = Self::from_keys(BROKER_KEYS.iter(), &values, host)?;
         wal::validate(&config.wal, &values)?;
         tiered::validate(&config)?;
         Ok((config, warnings))
@@ -148,6 +159,7 @@ impl BrokerConfig {
     pub(crate) fn from_keys(
         keys: impl Iterator<Item = &'static ConfigKey>,
         values: &ConfigValues,
+        host: HostResources,
     ) -> Result<Self, ConfigError> {
         let mut config = Self {
             roles: Vec::new(),
@@ -160,11 +172,11 @@ impl BrokerConfig {
             log_dir: PathBuf::new(),
             http_address: None,
             partition_metrics_enabled: false,
+            host,
             shards: 0,
             shard_cpus: Vec::new(),
             combiner_cpu: None,
-            tail_bytes: 0,
-            wal_index_bytes: 0,
+            memory: MemoryConfig::default(),
             auto_create_topics: false,
             default_partitions: 0,
             default_replication_factor: 0,
@@ -277,6 +289,10 @@ pub(crate) mod tests {
     use super::*;
 
     pub(crate) fn read(pairs: &[(&str, &str)]) -> Result<BrokerConfig, ConfigError> {
+        read_on(HostResources::REFERENCE, pairs)
+    }
+
+    pub(crate) fn read_on(host: HostResources, pairs: &[(&str, &str)]) -> Result<BrokerConfig, ConfigError> {
         let mut texts: BTreeMap<String, String> = [
             ("node.id", "1"),
             ("log.dirs", "/data"),
@@ -287,7 +303,7 @@ pub(crate) mod tests {
         .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
         .collect();
         texts.extend(pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())));
-        BrokerConfig::from_properties(&texts).map(|(config, _)| config)
+        BrokerConfig::for_host(host, &texts).map(|(config, _)| config)
     }
 
     #[test]

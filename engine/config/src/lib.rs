@@ -14,9 +14,11 @@
 //! This crate performs no I/O.
 
 mod broker;
+mod host;
 pub mod internal_topics;
 mod keys;
 mod listeners;
+mod memory;
 mod reference;
 mod tiered;
 mod topic;
@@ -26,8 +28,10 @@ mod voters;
 mod wal;
 
 pub use broker::{BrokerConfig, ProcessRole};
+pub use host::HostResources;
 pub use keys::{BROKER_KEYS, ConfigKey, ConfigType, TOPIC_KEYS, find_key};
 pub use listeners::Listener;
+pub use memory::MemoryConfig;
 pub use reference::reference_markdown;
 pub use tiered::{QuotaConfig, TieredStorageConfig};
 pub use topic::{CleanupPolicy, LocalRetention, RetentionLimits, TopicConfig};

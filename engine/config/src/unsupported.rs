@@ -313,7 +313,7 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
         ),
         (
             "In-flight requests have a fixed limit per connection.",
-            &["max.request.partition.size.limit", "queued.max.request.bytes", "queued.max.requests"],
+            &["max.request.partition.size.limit", "queued.max.requests"],
         ),
         ("Only followers use fetch sessions.", &["max.incremental.fetch.session.cache.slots"]),
         (

@@ -157,6 +157,11 @@ impl<'a> Value<'a> {
         self.integer()
     }
 
+    /// Returns `None` if a key without a default is not set, or if its value is not positive.
+    pub(crate) fn optional_usize(self) -> Option<usize> {
+        (!self.0.is_empty() && self.i64() > 0).then(|| self.usize())
+    }
+
     pub(crate) fn millis(self) -> Duration {
         Duration::from_millis(self.u64())
     }

@@ -7,7 +7,7 @@ use sakia_remote::cost::rate_limit::PutRateLimitConfig;
 use sakia_remote::url::zones;
 
 use crate::values::{invalid, missing};
-use crate::{BROKER_KEYS, BrokerConfig, ConfigError, ConfigValues};
+use crate::{BROKER_KEYS, BrokerConfig, ConfigError, ConfigValues, HostResources};
 
 /// The upper bound of `remote.wal.log.manager.combiner.thread.pool.size`.
 ///
@@ -69,7 +69,8 @@ impl WalConfig {
 #[must_use]
 pub fn prices(values: &ConfigValues) -> Prices {
     let keys = BROKER_KEYS.iter().filter(|key| key.name.starts_with(PRICE_KEY_PREFIX));
-    BrokerConfig::from_keys(keys, values).expect("price keys need no further validation").wal.prices
+    let config = BrokerConfig::from_keys(keys, values, HostResources::REFERENCE);
+    config.expect("price keys need no further validation").wal.prices
 }
 
 /// Checks the constraints between remote WAL keys.

@@ -14,6 +14,7 @@ mod cost;
 mod dev;
 mod error;
 mod group;
+mod host;
 mod lag;
 mod log_dump;
 mod output;

@@ -29,7 +29,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::error::CliError;
 use crate::stop::Input;
-use crate::{process_metrics, properties, stop, store};
+use crate::{host, process_metrics, properties, stop, store};
 
 /// The time limit for a clean shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -80,6 +80,9 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
     let running = start(&config)?;
     let stopper = running.stop_signal();
     info!("{}", startup_message(&config));
+    if config.has_role(ProcessRole::Broker) {
+        log_memory_budget(&config);
+    }
     if let Some(warning) = lowered {
         warn!("{warning}");
     }
@@ -92,7 +95,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
 
 fn read_config(args: &ServerArgs) -> Result<BrokerConfig, CliError> {
     let texts = properties::read(Some(&args.config), &args.overrides)?;
-    let (config, warnings) = BrokerConfig::from_properties(&texts).map_err(CliError::invalid)?;
+    let (config, warnings) = BrokerConfig::for_host(host::detect(), &texts).map_err(CliError::invalid)?;
     for warning in warnings {
         warn!("config `{}` has no effect: {}", warning.name, warning.reason);
     }
@@ -160,6 +163,24 @@ fn startup_message(config: &BrokerConfig) -> String {
         parts.push(format!("http://{host}:{port}/"));
     }
     parts.join(", ")
+}
+
+/// Logs the division of the memory budget, and warns if the pools exceed the budget or the available memory.
+fn log_memory_budget(config: &BrokerConfig) {
+    let (memory, available_mib) = (&config.memory, config.host.memory_bytes >> 20);
+    info!(available_mib, "memory budget is {memory}");
+    let (pools_mib, budget_mib) = (memory.total_bytes() >> 20, memory.budget_bytes >> 20);
+    if pools_mib > available_mib {
+        warn!(
+            pools_mib,
+            available_mib, "the memory pools exceed the available memory; lower memory.budget.bytes or a pool's size"
+        );
+    } else if pools_mib > budget_mib {
+        warn!(
+            pools_mib,
+            budget_mib, "the memory pools exceed the budget; raise memory.budget.bytes or lower a pool's size"
+        );
+    }
 }
 
 /// An event that the main thread waits for.

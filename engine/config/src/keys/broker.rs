@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use super::{ConfigKey, ConfigType, Effect, I32, I64, TIMESTAMP_TYPES, WAL_CODECS, bytes, int, key, ms};
+use crate::host::{self, SHARDS_MAX, STORE_THREADS_MAX};
+use crate::memory::{self, BUDGET_BYTES_MIN, MemoryConfig};
 use crate::{PUTS_IN_FLIGHT_MAX, broker, listeners, tiered, voters, wal};
 
 /// The supported keys of `server.properties`, in the order in which they are applied.
@@ -111,13 +113,86 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::Set(|c, v| c.partition_metrics_enabled = v.is_true()),
         "Whether `/metrics` includes the size, segment count, offsets and replication state of each partition.",
     ),
-    // Threads and memory
+    // Memory
+    key(
+        "memory.budget.bytes",
+        bytes(BUDGET_BYTES_MIN as i64, 1 << 44),
+        "",
+        Effect::Set(|c, v| {
+            c.memory = MemoryConfig::divide(v.optional_usize().unwrap_or_else(|| memory::default_budget(c.host)));
+        }),
+        "The memory for a broker's buffers and caches. The following keys each default to a share of it. The default \
+         is a quarter of the machine's memory or of the cgroup's limit, whichever is lower. Below 4 GiB, it is half \
+         of that memory, up to 1 GiB.",
+    ),
+    key(
+        "memory.tail.bytes",
+        bytes(16 << 20, 1 << 40),
+        "",
+        Effect::Set(|c, v| c.memory.tail_bytes = v.optional_usize().unwrap_or(c.memory.tail_bytes)),
+        "The total memory of all shards for buffering the most recent records of their logs. The default is 40% of \
+         `memory.budget.bytes`.",
+    ),
+    key(
+        "queued.max.request.bytes",
+        bytes(-1, 1 << 40),
+        "-1",
+        Effect::Set(|c, v| c.memory.request_bytes = v.optional_usize().unwrap_or(c.memory.request_bytes)),
+        "The total memory for requests that are being received or handled. At the limit, the broker stops reading \
+         from sockets. -1 and 0, which mean unlimited in Kafka, select 10% of `memory.budget.bytes`.",
+    ),
+    key(
+        "memory.response.bytes",
+        bytes(1 << 20, 1 << 40),
+        "",
+        Effect::Set(|c, v| c.memory.response_bytes = v.optional_usize().unwrap_or(c.memory.response_bytes)),
+        "The total memory for records in responses to consumers. At the limit, fetches return fewer records. The \
+         default is 15% of `memory.budget.bytes`.",
+    ),
+    key(
+        "memory.read.cache.bytes",
+        bytes(1 << 20, 1 << 40),
+        "",
+        Effect::Set(|c, v| c.memory.read_cache_bytes = v.optional_usize().unwrap_or(c.memory.read_cache_bytes)),
+        "The total memory for caching records that were read from local segments. The default is 10% of \
+         `memory.budget.bytes`.",
+    ),
+    key(
+        "memory.wal.index.bytes",
+        bytes(1 << 20, 1 << 40),
+        "",
+        Effect::Set(|c, v| c.memory.wal_index_bytes = v.optional_usize().unwrap_or(c.memory.wal_index_bytes)),
+        "The total memory of all shards for the WAL index, in which leaders track uploaded WAL objects. A follower \
+         that is further behind than the index reaches uses direct replication. At 100 objects per second, 64 MiB \
+         covers an hour if every object has records of 100 partitions, or 7 minutes with 1,000 partitions. The \
+         default is 5% of `memory.budget.bytes`.",
+    ),
+    key(
+        "memory.wal.download.bytes",
+        bytes(1 << 20, 1 << 40),
+        "",
+        Effect::Set(|c, v| c.memory.wal_download_bytes = v.optional_usize().unwrap_or(c.memory.wal_download_bytes)),
+        "The total memory for WAL objects that followers are downloading. At the limit, followers delay their \
+         fetches. The default is 10% of `memory.budget.bytes`.",
+    ),
+    key(
+        "memory.tiered.cache.bytes",
+        bytes(1 << 20, 1 << 40),
+        "",
+        Effect::Set(|c, v| c.memory.tiered_cache_bytes = v.optional_usize().unwrap_or(c.memory.tiered_cache_bytes)),
+        "The total memory for caching records that were read from tiered storage. The default is 10% of \
+         `memory.budget.bytes`.",
+    ),
+    // Threads
     key(
         "shards",
-        int(1, 64),
-        "1",
-        Effect::Set(|c, v| c.shards = v.usize()),
-        "The number of shards. Each shard is a thread that owns a share of the broker's connections and partitions.",
+        int(1, SHARDS_MAX as i64),
+        "",
+        Effect::Parse(host::parse_shards),
+        "The number of shards. Each shard is a thread that owns a share of the broker's connections and partitions. \
+         The default is the number of CPUs that the process may use (affinity and cgroup quota), less a quarter of \
+         them if the remote WAL or tiered storage is enabled and less an eighth otherwise, with at most one shard \
+         per 256 MiB of `memory.budget.bytes`. If `shard.cpus` is set, the default is the length of that list.",
     ),
     key(
         "shard.cpus",
@@ -132,22 +207,6 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "",
         Effect::Parse(broker::parse_combiner_cpu),
         "The CPU to pin the combiner thread to, which uploads WAL objects. By default, it is not pinned.",
-    ),
-    key(
-        "memory.tail.bytes",
-        bytes(16 << 20, 1 << 40),
-        "536870912",
-        Effect::Set(|c, v| c.tail_bytes = v.usize()),
-        "The total memory of all shards for buffering the most recent records of their logs.",
-    ),
-    key(
-        "memory.wal.index.bytes",
-        bytes(1 << 20, 1 << 40),
-        "67108864",
-        Effect::Set(|c, v| c.wal_index_bytes = v.usize()),
-        "The total memory of all shards for the WAL index, in which leaders track uploaded WAL objects. A follower \
-         that is further behind than the index reaches uses direct replication. At 100 objects per second, 64 MiB \
-         covers an hour if every object has records of 100 partitions, or 7 minutes with 1,000 partitions.",
     ),
     // Topic creation and topic defaults
     key(
@@ -479,10 +538,11 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
     ),
     key(
         "remote.wal.store.threads",
-        int(1, 16),
-        "1",
-        Effect::Set(|c, v| c.wal.store_threads = v.usize()),
-        "The number of threads in the client of each object store.",
+        int(1, STORE_THREADS_MAX as i64),
+        "",
+        Effect::Set(|c, v| c.wal.store_threads = v.optional_usize().unwrap_or(host::default_store_threads(c.host))),
+        "The number of threads in the client of each object store. The default is a quarter of the CPUs that the \
+         process may use.",
     ),
     key(
         "remote.wal.put.hedge.max.percent",
@@ -524,10 +584,10 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
     key(
         "remote.wal.log.manager.combiner.queue.size",
         bytes(1 << 20, 1 << 40),
-        "134217728",
-        Effect::Set(|c, v| c.wal.queue_bytes = v.usize()),
+        "",
+        Effect::Set(|c, v| c.wal.queue_bytes = v.optional_usize().unwrap_or(c.memory.default_upload_queue_bytes())),
         "The maximum number of bytes that wait to be uploaded. At the limit, followers fall back to direct \
-         replication.",
+         replication. These bytes count towards `memory.tail.bytes`. The default is 10% of `memory.budget.bytes`.",
     ),
     key(
         "remote.wal.fallback.after.ms",

@@ -153,7 +153,7 @@ impl Layout {
         let voters = format!("3@{}", self.address(ClusterProcess::Controller));
         let (url, partitions) = (self.storage_url(), self.partitions.to_string());
         let tier = url.replacen("/dev?", "/dev-tier?", 1);
-        let texts: [(&str, &str); 19] = [
+        let texts: [(&str, &str); 20] = [
             ("controller.quorum.voters", &voters),
             ("controller.listener.names", "CONTROLLER"),
             ("num.partitions", &partitions),
@@ -163,7 +163,9 @@ impl Layout {
             ("broker.session.timeout.ms", "3000"),
             ("group.initial.rebalance.delay.ms", "0"),
             ("replica.selector.class", "org.apache.kafka.common.replica.RackAwareReplicaSelector"),
+            // The defaults assume that a broker has the machine to itself.
             ("shards", "1"),
+            ("memory.budget.bytes", "1073741824"),
             ("remote.log.wal.storage.system.enable", "true"),
             ("log.remote.wal.storage.enable", "true"),
             ("remote.wal.storage.url", &url),

@@ -36,6 +36,7 @@ def start_lone_broker(sandbox, config):
         "node.id": 1,
         "listeners": "PLAINTEXT://127.0.0.1:0",
         "http.port": 0,
+        "shards": 1,
         "controller.quorum.voters": "3@127.0.0.1:1",
         "log.dirs": directory / "data",
     }
@@ -85,13 +86,14 @@ def test_invalid_config_value_is_rejected(sandbox):
         ("auto.create.topics.enable", "yes"),
         ("log.cleanup.policy", "compact"),
         ("log.dirs", "/tmp/a,/tmp/b"),
-        ("shard.cpus", "0,1,2"),
+        ("memory.budget.bytes", "1"),
         ("shard.cpus", "first"),
         ("http.port", "70000"),
         ("zookeeper.connect", "localhost:2181"),
         ("broker.id", "1"),
     ):
         assert_rejected(sandbox, {key: value}, key)
+    assert_rejected(sandbox, {"shards": 1, "shard.cpus": "0,1,2"}, "shard.cpus")
 
 
 def test_unreachable_advertised_address_is_rejected(sandbox):

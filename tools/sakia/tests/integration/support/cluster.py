@@ -379,6 +379,7 @@ class RemoteWalCluster(ServerCluster):
             "group.initial.rebalance.delay.ms": 0,
             "replica.selector.class": "org.apache.kafka.common.replica.RackAwareReplicaSelector",
             "shards": 1,
+            "memory.budget.bytes": 1280 << 20,
             "remote.log.wal.storage.system.enable": "true",
             "log.remote.wal.storage.enable": "true",
             "remote.wal.storage.url": self.wal_url(node),

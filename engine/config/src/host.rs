@@ -1,0 +1,94 @@
+//! The resources of the machine, and the thread counts that are derived from them.
+//!
+//! This crate performs no I/O, so the caller detects the resources and passes them in.
+
+use crate::values::invalid;
+use crate::{BrokerConfig, ConfigError, ConfigValues};
+
+/// The upper bound of `shards`.
+pub(crate) const SHARDS_MAX: u8 = 64;
+
+/// The upper bound of `remote.wal.store.threads`.
+pub(crate) const STORE_THREADS_MAX: u8 = 16;
+
+/// By default, there is at most one shard for this much of the memory budget. Shards divide every pool among
+/// themselves, so a container with a memory limit but no CPU limit would otherwise get many shards with tiny pools.
+const BUDGET_BYTES_PER_SHARD_MIN: usize = 256 << 20;
+
+/// The CPUs and the memory that a process may use.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct HostResources {
+    /// The number of CPUs in the affinity mask or the cgroup's quota, whichever is lower. It is at least 1.
+    pub cpus: usize,
+    /// The physical memory or the cgroup's memory limit, whichever is lower.
+    pub memory_bytes: usize,
+}
+
+impl HostResources {
+    /// A fixed machine for tests, the simulator and tools, whose results must not depend on where they run.
+    pub const REFERENCE: Self = Self { cpus: 1, memory_bytes: 5 << 30 };
+}
+
+/// Sets the number of shards. The memory budget must be set already.
+pub(crate) fn parse_shards(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
+    let pinned = values.list("shard.cpus").count();
+    if pinned > SHARDS_MAX.into() {
+        let expected = format!("must list at most {SHARDS_MAX} CPUs");
+        return Err(invalid("shard.cpus", values.text("shard.cpus"), &expected));
+    }
+    let store_keys = ["remote.log.wal.storage.system.enable", "remote.log.storage.system.enable"];
+    let has_store = store_keys.iter().any(|name| values.get(name).is_true());
+    config.shards = match values.get("shards").optional_usize() {
+        Some(shards) => shards,
+        None if pinned > 0 => pinned,
+        None => default_shards(config.host.cpus, config.memory.budget_bytes, has_store),
+    };
+    Ok(())
+}
+
+/// Leaves a quarter of the CPUs to the store threads and the combiner. Without an object store, it leaves an eighth to
+/// the control thread and the kernel's I/O workers.
+fn default_shards(cpus: usize, budget_bytes: usize, has_store: bool) -> usize {
+    let reserved = if has_store { cpus / 4 } else { cpus / 8 };
+    (cpus - reserved).min(budget_bytes / BUDGET_BYTES_PER_SHARD_MIN).clamp(1, SHARDS_MAX.into())
+}
+
+/// Returns the default of `remote.wal.store.threads`: the CPUs that [`default_shards`] leaves to them.
+pub(crate) fn default_store_threads(host: HostResources) -> usize {
+    (host.cpus / 4).clamp(1, STORE_THREADS_MAX.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::tests::read_on;
+
+    const WAL: [(&str, &str); 2] =
+        [("remote.log.wal.storage.system.enable", "true"), ("remote.wal.storage.url", "s3://bucket/wal")];
+
+    fn threads(cpus: usize, memory_gib: usize, pairs: &[(&str, &str)]) -> (usize, usize) {
+        let config = read_on(HostResources { cpus, memory_bytes: memory_gib << 30 }, pairs).unwrap();
+        (config.shards, config.wal.store_threads)
+    }
+
+    #[test]
+    fn default_thread_counts_follow_the_cpus() {
+        let cpus = [1, 2, 4, 16, 64, 192];
+        assert_eq!(cpus.map(|cpus| threads(cpus, 512, &[]).0), [1, 2, 4, 14, 56, 64]);
+        assert_eq!(cpus.map(|cpus| threads(cpus, 512, &WAL)), [(1, 1), (2, 1), (3, 1), (12, 4), (48, 16), (64, 16)]);
+    }
+
+    #[test]
+    fn small_memory_budget_limits_the_default_number_of_shards() {
+        assert_eq!(threads(64, 1, &[]).0, 2);
+        assert_eq!(threads(64, 512, &[("memory.budget.bytes", "134217728")]).0, 1);
+    }
+
+    #[test]
+    fn configured_thread_counts_override_the_defaults() {
+        assert_eq!(threads(16, 1, &[("shards", "20"), ("remote.wal.store.threads", "2")]), (20, 2));
+        assert_eq!(threads(16, 64, &[("shard.cpus", "4,5,6")]).0, 3);
+        assert!(read_on(HostResources::REFERENCE, &[("shards", "2"), ("shard.cpus", "4,5,6")]).is_err());
+        assert!(read_on(HostResources::REFERENCE, &[("shard.cpus", &"0,".repeat(65))]).is_err());
+    }
+}
