@@ -11,7 +11,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use sakia_io::{File, fs, now};
+use sakia_io::{File, Instant, fs, now};
 use sakia_protocol::epoch_cache::EPOCH_FILE;
 use sakia_protocol::ids::Offset;
 
@@ -29,8 +29,17 @@ impl Log {
     /// # Errors
     /// [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
     pub async fn roll_if_due(&self, now_ms: i64) -> Result<(), LogError> {
-        let LogConfig { roll, segment_open_max: open_max, .. } = self.0.config.get();
-        self.roll_if(now_ms, |active| active.is_roll_due(roll, now_ms) || active.is_open_beyond(open_max, now_ms)).await
+        let is_due = self.roll_deadline_ms().is_some_and(|deadline_ms| deadline_ms <= now_ms);
+        self.roll_if(now_ms, |_| is_due).await
+    }
+
+    /// Returns the wall clock time (ms) from which [`Self::roll_if_due`] rolls the active segment. Returns `None` if
+    /// that segment is empty, during a truncation, and if the log is closed or offline.
+    #[must_use]
+    pub fn roll_deadline_ms(&self) -> Option<i64> {
+        let (state, config) = (self.0.state.borrow(), self.0.config.get());
+        let deadline_ms = state.active().roll_deadline_ms(config.roll, config.segment_open_max)?;
+        (!state.is_truncating && self.check_open().is_ok()).then_some(deadline_ms)
     }
 
     /// Rolls the active segment if `is_due` holds, and trims it immediately because no further write may come to do so.
@@ -109,6 +118,14 @@ impl Log {
             self.write_state_files(target, producers).await?;
         }
         Ok(self.recovery_point())
+    }
+
+    /// Returns the time from which [`Self::flush_if_due`] flushes the log. Returns `None` if `flush.ms` is not set, if
+    /// all written records are synced, and if the log is closed or offline.
+    #[must_use]
+    pub fn flush_deadline(&self) -> Option<Instant> {
+        let (age, state) = (self.0.config.get().flush_age?, self.0.state.borrow());
+        (state.synced_offset < state.written_offset && self.check_open().is_ok()).then(|| state.synced_at + age)
     }
 
     /// Flushes the log if it has unsynced data and `flush.ms` has passed since the last sync.

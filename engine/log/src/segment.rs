@@ -168,16 +168,16 @@ impl Segment {
         too_long || spread > i64::from(i32::MAX) || waited_ms > millis(config.age)
     }
 
-    /// Returns whether an idle segment has exceeded `segment.ms`. A recently created segment never has, or a log that
-    /// receives old timestamps would roll at every check.
-    pub(super) fn is_roll_due(&self, config: RollConfig, now_ms: i64) -> bool {
+    /// Returns the first time (ms) at which the segment has exceeded `segment.ms` or has been open for longer than
+    /// `open_max`, or `None` if it is empty.
+    ///
+    /// `segment.ms` counts from the segment's creation at the earliest, or a log that receives old timestamps would
+    /// roll at every check.
+    pub(super) fn roll_deadline_ms(&self, config: RollConfig, open_max: Option<Duration>) -> Option<i64> {
         let since_ms = self.first_timestamp_ms.unwrap_or(self.created_ms).max(self.created_ms);
-        self.end != Position::ZERO && now_ms.saturating_sub(since_ms) > millis(config.age)
-    }
-
-    /// Returns whether the segment is non-empty and was created more than `limit` ago.
-    pub(super) fn is_open_beyond(&self, limit: Option<Duration>, now_ms: i64) -> bool {
-        self.end != Position::ZERO && limit.is_some_and(|limit| now_ms.saturating_sub(self.created_ms) > millis(limit))
+        let by_age = since_ms.saturating_add(millis(config.age));
+        let by_open_time = open_max.map_or(i64::MAX, |limit| self.created_ms.saturating_add(millis(limit)));
+        (self.end != Position::ZERO).then(|| by_age.min(by_open_time).saturating_add(1))
     }
 
     /// Returns whether all records are older than `age`. If the largest timestamp is in the future, the segment's

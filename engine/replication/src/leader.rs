@@ -314,6 +314,26 @@ impl LeaderState {
         self.maybe_advance_high_watermark(now)
     }
 
+    /// Returns the earliest time after which the passing of time alone may change the ISR, the high watermark or a
+    /// leadership transfer. A time that is not after `now` means that the caller should keep polling.
+    ///
+    /// A follower that has every written record has no deadline. As in Kafka, it stays in the ISR until it is fenced.
+    #[must_use]
+    pub fn next_deadline(&self, now: Duration) -> Option<Duration> {
+        let is_behind = |follower: &&FollowerProgress| follower.end().is_none_or(|end| end < self.written_offset);
+        let lag_deadlines = self.followers.iter().filter(is_behind).filter_map(|follower| {
+            let expiry = follower.last_caught_up().map(|time| time.saturating_add(self.lag_max));
+            if self.isr.contains(&follower.broker) {
+                expiry.or(Some(now))
+            } else {
+                // The high watermark waits for an ISR candidate until then.
+                expiry.filter(|expiry| *expiry >= now)
+            }
+        });
+        let proposal_deadline = self.pending.last().map(|last| last.since + ISR_PROPOSAL_TIMEOUT);
+        lag_deadlines.chain(proposal_deadline).chain(self.transfer.map(|_| now)).min()
+    }
+
     /// Returns whether an acks=all append is allowed. If not, it fails with `NOT_ENOUGH_REPLICAS` (19).
     #[must_use]
     pub fn has_enough_replicas(&self) -> bool {
@@ -345,7 +365,7 @@ impl LeaderState {
         let stays = |broker: &BrokerId| {
             *broker == self.me || self.progress(*broker).is_some_and(|f| f.is_caught_up(written_offset, now, lag_max))
         };
-        // Avoid allocating in the common case, because this runs ten times a second for each partition.
+        // Avoid allocating in the common case, because this runs ten times a second for each busy partition.
         if self.isr.iter().all(stays) {
             return None;
         }

@@ -18,6 +18,7 @@ use sakia_replication::{IsrProposal, WalIndex};
 use tracing::{error, warn};
 
 use super::fetcher_updates::FetcherUpdateQueue;
+use super::maintenance::MaintenanceQueue;
 use super::metadata_cache::MetadataCache;
 use super::metrics::ReplicaMetrics;
 use super::outgoing::OutgoingQueue;
@@ -45,6 +46,8 @@ pub(crate) struct PartitionContext {
     pub(crate) fetcher_updates: FetcherUpdateQueue,
     /// Drained by the replica manager. Each leader has at most `PENDING_ISR_MAX` proposals outstanding.
     pub(crate) isr_proposals: OutgoingQueue<(TopicIdPartition, IsrProposal)>,
+    /// Drained by the replica manager.
+    pub(crate) maintenance: MaintenanceQueue,
 
     /// Implemented by the tiered storage service.
     pub(crate) remote_reader: RemoteReaderSlot,
@@ -79,6 +82,7 @@ impl PartitionContext {
             uploads,
             fetcher_updates: FetcherUpdateQueue::default(),
             isr_proposals: OutgoingQueue::default(),
+            maintenance: MaintenanceQueue::default(),
             remote_reader: RemoteReaderSlot::default(),
             wal_hooks: WalHooks::default(),
             direct_replication_log_limiter: LogRateLimiter::default(),

@@ -65,7 +65,12 @@ impl DirectReplication {
         offline.into_iter().for_each(|follower| self.leave(follower));
     }
 
-    /// Logs the episodes that have ended. Called periodically.
+    /// Returns the time at which the next episode ends, unless its follower needs records again.
+    pub(super) fn next_episode_end(&self) -> Option<Duration> {
+        self.episodes.0.values().flatten().min().map(|since| *since + STABLE_PERIOD)
+    }
+
+    /// Logs the episodes that have ended.
     pub(super) fn log_ended_episodes(&mut self, partition: &Partition, now: Duration) {
         let (topic, partition) = (&partition.topic, partition.key.partition);
         for follower in self.episodes.take_ended(now) {

@@ -94,7 +94,7 @@ impl Partition {
             high_watermark = %state.high_watermark(),
             "became follower"
         );
-        self.role.borrow_mut().enter(Role::Follower(Box::new(Follower::new(state))));
+        self.role_mut().enter(Role::Follower(Box::new(Follower::new(state))));
         self.update_fetcher();
     }
 
@@ -305,6 +305,10 @@ impl Follower {
         );
         self.state.request_fallback();
         self.restart_fetch_session(partition);
+    }
+
+    pub(super) fn has_stalled_append(&self) -> bool {
+        self.stalled.is_some()
     }
 
     /// Retries an append that ran out of tail memory.

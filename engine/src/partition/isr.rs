@@ -36,8 +36,7 @@ impl Leader {
         }
     }
 
-    /// Proposes removing the followers that lag, or else repeats a proposal whose outcome is unknown. Called
-    /// periodically.
+    /// Proposes removing the followers that lag, or else repeats a proposal whose outcome is unknown.
     pub(super) fn maybe_shrink_isr(&mut self, partition: &Partition, now: Duration) {
         if let Some(proposal) = self.state.maybe_shrink_isr(now) {
             partition.context.metrics.replication.isr_shrinks.increment();

@@ -1,4 +1,4 @@
-//! The leader role: its state, how a leadership starts, and its periodic work.
+//! The leader role: its state, how a leadership starts, and its work that depends on time.
 //!
 //! The leader's duties have their own files: `append`, `upload`, `object_ack`, `replica_fetch`, `isr` and
 //! `leadership_transfer`.
@@ -24,7 +24,7 @@ use super::{Partition, clock};
 pub(super) struct Leader {
     /// The ISR, the followers' progress and the high watermark.
     pub(super) state: LeaderState,
-    /// Set when the outcome of an ISR proposal is unknown. The next maintenance pass sends it again.
+    /// Set when the outcome of an ISR proposal is unknown. The next maintenance visit sends it again.
     pub(super) must_retry_proposal: bool,
     pub(super) isr_log_limiter: LogRateLimiter,
 
@@ -121,6 +121,18 @@ impl Leader {
         self.schedule_wal_epoch_backlog(partition);
         self.abandon_overdue_uploads(partition, now);
     }
+
+    /// Returns the earliest time at which [`Self::run_maintenance`] or a switch of the ack mode may have something to
+    /// do if nothing else changes, or `None` if there is no such time.
+    pub(super) fn next_deadline(&self, partition: &Partition, now: Duration) -> Option<Duration> {
+        let deadlines = [
+            (self.must_retry_proposal || self.has_pending_object_ack_work(partition)).then_some(now),
+            self.state.next_deadline(now),
+            self.upload.as_ref().and_then(UploadProgress::deadline),
+            self.direct_replication.next_episode_end(),
+        ];
+        deadlines.into_iter().flatten().min()
+    }
 }
 
 impl Partition {
@@ -151,7 +163,7 @@ impl Partition {
             isr = ?broker_ids(leader.state.isr()),
             "became leader"
         );
-        self.role.borrow_mut().enter(Role::Leader(Box::new(leader)));
+        self.role_mut().enter(Role::Leader(Box::new(leader)));
         self.wake_fetches();
     }
 

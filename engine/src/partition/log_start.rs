@@ -61,6 +61,7 @@ impl Partition {
     /// Advances the log start offset and wakes replica fetches, so that followers learn about it.
     pub(crate) fn advance_log_start(&self, offset: Offset) {
         self.log.advance_log_start_offset(offset);
+        self.mark_changed();
         self.wake_replica_fetches();
     }
 

@@ -267,6 +267,7 @@ pub struct ReplicationMetrics {
     pub isr_shrinks: Counter,
     pub isr_expands: Counter,
     pub failed_isr_updates: Counter,
+    pub maintenance_visits: Counter,
     /// Per partition if `metrics.partitions.enable` is set. Otherwise a subset is reported per topic and shard.
     pub per_partition: PartitionGauges,
 }
@@ -286,6 +287,11 @@ impl ReplicationMetrics {
             "kafka_server_replicafetchermanager_maxlag",
             "kafka.server:type=ReplicaFetcherManager,name=MaxLag,clientId=Replica",
             "Largest number of committed records that a replica on this broker is missing.",
+        );
+        let visits = Description::new(
+            "sakia_partition_maintenance_visits_total",
+            "Checks of a partition for work that depends on time. A busy partition is checked ten times a second, \
+                 and an idle one once a minute.",
         );
         let syncs = Description::new(
             "kafka_log_logflushstats_logflushrateandtimems",
@@ -342,6 +348,7 @@ impl ReplicationMetrics {
                 "kafka.server:type=ReplicaManager,name=FailedIsrUpdatesPerSec",
                 "Proposed ISR changes that the controller rejected.",
             ),
+            maintenance_visits: registry.counters(visits).with(&[]),
             per_partition: PartitionGauges::new(registry),
         }
     }
@@ -411,12 +418,12 @@ pub struct LeaderStats {
 }
 
 impl LeaderStats {
-    /// Adds the values of another partition.
-    pub fn add(&mut self, other: Self) {
-        self.replicas += other.replicas;
-        self.at_min_isr += other.at_min_isr;
-        self.under_min_isr += other.under_min_isr;
-        self.under_replicated += other.under_replicated;
+    /// Replaces one partition's contribution to this sum.
+    pub fn replace(&mut self, old: Self, new: Self) {
+        self.replicas += new.replicas - old.replicas;
+        self.at_min_isr += new.at_min_isr - old.at_min_isr;
+        self.under_min_isr += new.under_min_isr - old.under_min_isr;
+        self.under_replicated += new.under_replicated - old.under_replicated;
     }
 }
 
@@ -505,7 +512,8 @@ mod tests {
         let registry = Registry::new();
         let partitions = PartitionGauges::new(&registry);
         let mut leader = LeaderStats { replicas: 3, at_min_isr: 1, under_min_isr: 0, under_replicated: 1 };
-        leader.add(LeaderStats { replicas: 3, at_min_isr: 0, under_min_isr: 1, under_replicated: 1 });
+        let added = LeaderStats { replicas: 3, at_min_isr: 0, under_min_isr: 1, under_replicated: 1 };
+        leader.replace(LeaderStats::default(), added);
         partitions.set_leader("orders", "shard-0", leader);
         let labels = "{topic=\"orders\",partition=\"shard-0\"}";
         let expected = [("atminisr", 1), ("replicascount", 6), ("underminisr", 1), ("underreplicated", 2)]

@@ -11,6 +11,7 @@
 //! | upload to the remote WAL | `upload`, `upload_queue`, `object_ack` |
 //! | serving followers | `replica_fetch`, `isr`, `direct_replication`, `leadership_transfer` |
 //! | serving clients | `read`, `read_replica`, `last_stable_offset`, `offset_query`, `log_start` |
+//! | deadlines | `maintenance` |
 //!
 //! # Invariants
 //! - One writer task per partition drives the log's writes, and `on_written` performs everything that a write enables.
@@ -46,6 +47,7 @@ mod last_stable_offset;
 mod leader;
 mod leadership_transfer;
 mod log_start;
+mod maintenance;
 pub mod messages;
 mod metadata_cache;
 pub mod metrics;
@@ -68,6 +70,7 @@ pub(crate) use append::PendingAppend;
 pub(crate) use context::{LogDirHandle, PartitionContext};
 pub(crate) use follower::{BehindLeaderLog, ReplicationError};
 pub(crate) use isr::ProposalOutcome;
+pub(crate) use maintenance::VisitReason;
 pub(crate) use metadata_cache::MetadataCache;
 pub(crate) use read::read_error_code;
 pub use read_replica::has_read_replicas;
@@ -87,6 +90,7 @@ use sakia_replication::wal_index::LocalLogRange;
 use delayed::DelayedOperations;
 use follower::Follower;
 use leader::Leader;
+use maintenance::MaintenanceState;
 use messages::FetcherMessage;
 use metrics::TopicMetrics;
 use role::Role;
@@ -106,6 +110,7 @@ pub struct Partition {
     generation: Cell<u64>,
     role: RefCell<Role>,
     delayed: RefCell<DelayedOperations>,
+    maintenance: MaintenanceState,
     /// The log start offset in the checkpoint file, while a higher one is being checkpointed. That may outlast a role.
     checkpointed_log_start: Cell<Option<Offset>>,
     /// Set once the log is closed or has failed. Nothing is written afterwards.
@@ -135,6 +140,7 @@ impl Partition {
             generation: Cell::new(0),
             role: RefCell::new(Role::Offline),
             delayed: RefCell::default(),
+            maintenance: MaintenanceState::default(),
             checkpointed_log_start: Cell::new(None),
             has_writer_stopped: Cell::new(false),
             metrics: context.metrics.for_topic(topic),
@@ -202,21 +208,11 @@ impl Partition {
         self.prepare_tiering_config_change(&config);
         let min_insync = config.min_insync_replicas;
         self.config.replace(config);
+        self.mark_changed();
         if let Some(mut leader) = self.leader_mut() {
             self.advance_high_watermark(leader.state.set_min_insync(min_insync, clock()));
             leader.start_or_stop_uploads(self);
         }
-    }
-
-    /// Performs the work that depends on time. The replica manager calls this several times a second.
-    pub(crate) fn run_maintenance(self: &Rc<Self>) {
-        if let Some(mut follower) = self.follower_mut() {
-            follower.retry_stalled_append(self);
-        }
-        if let Some(mut leader) = self.leader_mut() {
-            leader.run_maintenance(self, clock());
-        }
-        self.maybe_switch_ack_mode();
     }
 
     /// Stops leading or following, because the partition has no leader or this broker is fenced or stopping.
@@ -245,12 +241,18 @@ impl Partition {
         self.delayed.borrow_mut().wake_replica_fetches();
     }
 
+    /// Borrows the role in order to change it. Any such change may create a deadline, so it schedules maintenance.
+    fn role_mut(&self) -> RefMut<'_, Role> {
+        self.mark_changed();
+        self.role.borrow_mut()
+    }
+
     fn leader(&self) -> Option<Ref<'_, Leader>> {
         Ref::filter_map(self.role.borrow(), Role::leader).ok()
     }
 
     fn leader_mut(&self) -> Option<RefMut<'_, Leader>> {
-        RefMut::filter_map(self.role.borrow_mut(), Role::leader_mut).ok()
+        RefMut::filter_map(self.role_mut(), Role::leader_mut).ok()
     }
 
     fn follower(&self) -> Option<Ref<'_, Follower>> {
@@ -258,13 +260,13 @@ impl Partition {
     }
 
     fn follower_mut(&self) -> Option<RefMut<'_, Follower>> {
-        RefMut::filter_map(self.role.borrow_mut(), Role::follower_mut).ok()
+        RefMut::filter_map(self.role_mut(), Role::follower_mut).ok()
     }
 
     /// Drops the leader or follower state and fails the delayed operations. Returns the slices that a follower had
     /// downloaded but not indexed.
     fn step_down(&self) -> Vec<IndexedSlice> {
-        let follower = self.role.borrow_mut().step_down();
+        let follower = self.role_mut().step_down();
         let unindexed = follower.map_or_else(Vec::new, |mut follower| {
             let unfollow = FetcherMessage::Unfollow { key: self.key, generation: follower.state.generation() };
             self.context.fetcher_updates.push(follower.state.leader(), unfollow);
@@ -278,6 +280,7 @@ impl Partition {
     fn begin_generation(&self) -> u64 {
         let generation = self.context.next_generation();
         self.generation.set(generation);
+        self.mark_changed();
         self.context.wal_index.borrow_mut().open(self.key, generation);
         generation
     }
@@ -292,7 +295,7 @@ impl Partition {
         };
         // R6: nothing may be acknowledged after a failed write.
         self.has_writer_stopped.set(true);
-        self.role.borrow_mut().step_down();
+        self.role_mut().step_down();
         self.delayed.borrow_mut().on_leadership_lost();
         self.context.log_dir.report_error(self.key, &error);
     }
@@ -300,6 +303,7 @@ impl Partition {
     /// Completes acks=1 produces, advances the high watermark, and lets a follower fetch from the new offset.
     fn on_written(self: &Rc<Self>, written_offset: Offset) {
         self.delayed.borrow_mut().on_written(written_offset);
+        self.schedule_flush();
         if let Some(mut leader) = self.leader_mut() {
             return leader.on_written(self, written_offset);
         }

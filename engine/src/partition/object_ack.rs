@@ -62,7 +62,7 @@ enum Phase {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QueueSpace {
     Available,
-    /// Uploading resumes when an object is durable, or at the next maintenance pass.
+    /// Uploading resumes when an object is durable, or at the next maintenance visit.
     Blocked,
 }
 
@@ -119,6 +119,18 @@ impl Leader {
     /// Returns the size of this partition's ranges that the bucket has yet to acknowledge.
     pub(super) fn bytes_awaiting_bucket(&self) -> usize {
         self.wal_epoch.map_or(0, |epoch| epoch.bytes_in_flight)
+    }
+
+    /// Returns whether the ack mode is being switched, or the WAL epoch has records that are not in the bucket yet.
+    pub(super) fn has_pending_object_ack_work(&self, partition: &Partition) -> bool {
+        match partition.config.borrow().wal_ack {
+            WalAck::Replica => self.wal_epoch.is_some(),
+            WalAck::Object => {
+                let is_uploaded = |epoch: WalEpochProgress| epoch.durable_end >= partition.log.log_end_offset();
+                self.state.ack_rule().waits_for_replicas()
+                    || !self.wal_epoch.is_some_and(|epoch| epoch.phase == Phase::Open && is_uploaded(epoch))
+            }
+        }
     }
 
     /// Schedules an upload if the WAL epoch has records that could not be enqueued earlier.

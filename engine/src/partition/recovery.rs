@@ -23,12 +23,12 @@ impl Partition {
     /// No recovery or truncation may be in progress.
     pub(crate) fn begin_recovery(&self) {
         self.go_offline();
-        self.role.borrow_mut().enter(Role::Recovering);
+        self.role_mut().enter(Role::Recovering);
     }
 
     /// Allows the partition to take a role again.
     pub(crate) fn end_recovery(&self) {
-        self.role.borrow_mut().end_recovery();
+        self.role_mut().end_recovery();
     }
 
     /// Returns whether the log is being recovered from the remote WAL.

@@ -63,7 +63,7 @@ impl Partition {
         drop(follower);
 
         let generation = self.begin_generation();
-        self.role.borrow_mut().begin_truncation();
+        self.role_mut().begin_truncation();
         let partition = self.clone();
         spawn(TaskPriority::Foreground, async move {
             match partition.run_truncation(truncation, generation).await {
@@ -82,14 +82,14 @@ impl Partition {
     /// # Errors
     /// Returns the log's error, or [`LogError::Closed`] if the broker stops before the checkpoint is written.
     pub(crate) async fn truncate_for_recovery(&self, truncation: Truncation) -> Result<(), LogError> {
-        self.role.borrow_mut().begin_truncation();
+        self.role_mut().begin_truncation();
         self.run_truncation(truncation, self.generation.get()).await
     }
 
     /// Waits until no truncation is in progress.
     pub(crate) async fn wait_for_truncation(&self) {
         loop {
-            let Some(ended) = self.role.borrow_mut().watch_truncation() else { return };
+            let Some(ended) = self.role_mut().watch_truncation() else { return };
             ended.await;
         }
     }
@@ -101,7 +101,7 @@ impl Partition {
         if result.is_ok() {
             self.on_truncated(restart_offset, generation);
         }
-        self.role.borrow_mut().end_truncation();
+        self.role_mut().end_truncation();
         result
     }
 

@@ -1,78 +1,158 @@
 //! Publishes the gauges that describe a shard's partitions.
+//!
+//! The sums per shard and per topic are updated incrementally: only partitions that have changed are read again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
-use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
+use sakia_io::yield_to_io;
+use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
 
-use super::ReplicaManager;
+use super::{PARTITIONS_PER_YIELD, ReplicaManager};
 use crate::metrics::to_gauge_value;
 use crate::partition::Partition;
 use crate::partition::metrics::{LeaderStats, LogStats};
 
+/// What one partition contributes to the gauges, or the sum over several partitions.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+struct Totals {
+    bytes: i64,
+    leaders: i64,
+    offline: i64,
+    leader: LeaderStats,
+}
+
+impl Totals {
+    fn of(partition: &Partition) -> Self {
+        Self {
+            bytes: i64::try_from(partition.log().bytes()).unwrap_or(i64::MAX),
+            leaders: i64::from(partition.is_leader()),
+            offline: i64::from(partition.log().is_offline() || partition.is_recovering()),
+            leader: leader_stats(partition),
+        }
+    }
+
+    /// Replaces one partition's contribution to this sum.
+    fn replace(&mut self, old: Self, new: Self) {
+        self.bytes += new.bytes - old.bytes;
+        self.leaders += new.leaders - old.leaders;
+        self.offline += new.offline - old.offline;
+        self.leader.replace(old.leader, new.leader);
+    }
+}
+
+/// The sums behind a shard's gauges. Each collection has at most one entry per open partition.
+#[derive(Default)]
+pub(super) struct GaugeState {
+    /// The partitions that may have changed since they were last published.
+    stale: BTreeSet<TopicIdPartition>,
+    partitions: BTreeMap<TopicIdPartition, Totals>,
+    topics: BTreeMap<TopicId, Totals>,
+    shard: Totals,
+    /// The lag of each replica that has one.
+    lags: BTreeMap<TopicIdPartition, i64>,
+}
+
+impl GaugeState {
+    fn set(&mut self, key: TopicIdPartition, totals: Totals, lag: i64) {
+        let old = self.partitions.insert(key, totals).unwrap_or_default();
+        self.topics.entry(key.topic_id).or_default().replace(old, totals);
+        self.shard.replace(old, totals);
+        if lag > 0 {
+            self.lags.insert(key, lag);
+        } else {
+            self.lags.remove(&key);
+        }
+    }
+
+    /// Removes a partition, and its topic if it was the last one on this shard.
+    fn remove(&mut self, key: TopicIdPartition) {
+        self.set(key, Totals::default(), 0);
+        self.partitions.remove(&key);
+        self.stale.remove(&key);
+        let first = TopicIdPartition { partition: PartitionIndex::new(0), ..key };
+        if self.partitions.range(first..).next().is_none_or(|(next, _)| next.topic_id != key.topic_id) {
+            self.topics.remove(&key.topic_id);
+        }
+    }
+}
+
 impl ReplicaManager {
-    /// Publishes all gauges. The server calls this periodically.
-    pub(crate) fn publish_metrics(&self) {
+    /// Has the next call of [`Self::publish_metrics`] read an open partition again.
+    pub(super) fn invalidate_gauges(&self, key: TopicIdPartition) {
+        self.gauges.borrow_mut().stale.insert(key);
+    }
+
+    /// Publishes the gauges of the partitions that have changed, and the sums. The server calls this periodically.
+    pub(crate) async fn publish_metrics(&self) {
+        let stale: Vec<TopicIdPartition> = std::mem::take(&mut self.gauges.borrow_mut().stale).into_iter().collect();
+        for keys in stale.chunks(PARTITIONS_PER_YIELD) {
+            keys.chunk_by(|a, b| a.topic_id == b.topic_id).for_each(|keys| self.publish_partitions_of_topic(keys));
+            yield_to_io().await;
+        }
         self.publish_role_gauges();
-        let (partitions, metrics) = (self.partitions.borrow(), &self.metrics.replication);
-        let max_lag = partitions.values().map(|partition| partition.lag()).max().unwrap_or(0);
+        let metrics = &self.metrics.replication;
+        let max_lag = self.gauges.borrow().lags.values().copied().max().unwrap_or(0);
         metrics.max_lag.with(&[&self.id.index().to_string()]).set(max_lag);
         if self.id.index() == 0 {
             metrics.offline_log_dirs.set(i64::from(self.log_dir.has_failed.load(Ordering::Relaxed)));
         }
-        if self.config.partition_metrics_enabled {
-            for partition in partitions.values() {
+    }
+
+    fn publish_partitions_of_topic(&self, keys: &[TopicIdPartition]) {
+        let (gauges, mut last) = (&self.metrics.replication.per_partition, None);
+        for partition in keys.iter().filter_map(|key| self.partition(key)) {
+            self.update_totals(&partition);
+            if self.config.partition_metrics_enabled {
                 let label = partition.key().partition.to_string();
-                metrics.per_partition.set(partition.topic(), &label, &log_stats(partition));
-                metrics.per_partition.set_leader(partition.topic(), &label, leader_stats(partition));
+                gauges.set(partition.topic(), &label, &log_stats(&partition));
+                gauges.set_leader(partition.topic(), &label, leader_stats(&partition));
             }
+            last = Some(partition);
+        }
+        if let Some(partition) = last {
+            self.publish_topic(&partition);
+        }
+    }
+
+    /// Reads a partition's contribution to the sums again.
+    pub(super) fn update_totals(&self, partition: &Partition) {
+        self.gauges.borrow_mut().set(partition.key(), Totals::of(partition), partition.lag());
+    }
+
+    /// Publishes the sums of a partition's topic, or removes their series if the shard has none of its partitions left.
+    fn publish_topic(&self, partition: &Partition) {
+        if self.config.partition_metrics_enabled {
             return;
         }
-        let mut topics: BTreeMap<&str, (i64, LeaderStats)> = BTreeMap::new();
-        for partition in partitions.values() {
-            let (bytes, stats) = topics.entry(partition.topic()).or_default();
-            *bytes = bytes.saturating_add_unsigned(partition.log().bytes());
-            stats.add(leader_stats(partition));
-        }
-        let label = self.aggregate_label();
-        for (topic, (bytes, stats)) in topics {
-            metrics.per_partition.set_bytes(topic, &label, bytes);
-            metrics.per_partition.set_leader(topic, &label, stats);
+        let (gauges, label) = (&self.metrics.replication.per_partition, format!("shard-{}", self.id.index()));
+        match self.gauges.borrow().topics.get(&partition.key().topic_id) {
+            Some(totals) => {
+                gauges.set_bytes(partition.topic(), &label, totals.bytes);
+                gauges.set_leader(partition.topic(), &label, totals.leader);
+            }
+            None => gauges.remove(partition.topic(), &label),
         }
     }
 
     /// Publishes the gauges that change with roles. This also runs after each reconciliation.
     pub(super) fn publish_role_gauges(&self) {
         let (partitions, metrics) = (self.partitions.borrow(), &self.metrics.replication);
-        let (mut leaders, mut totals) = (0, LeaderStats::default());
-        let mut offline = self.reconcile_queue.count_failed(|key| !partitions.contains_key(key));
-        for partition in partitions.values() {
-            leaders += i64::from(partition.is_leader());
-            totals.add(leader_stats(partition));
-            offline += usize::from(partition.log().is_offline() || partition.is_recovering());
-        }
-        let shard = self.id.index().to_string();
+        let unopened = self.reconcile_queue.count_failed(|key| !partitions.contains_key(key));
+        let (shard, totals) = (self.id.index().to_string(), self.gauges.borrow().shard);
         metrics.partitions.with(&[&shard]).set(to_gauge_value(partitions.len()));
-        metrics.leaders.with(&[&shard]).set(leaders);
-        metrics.under_replicated.with(&[&shard]).set(totals.under_replicated);
-        metrics.under_min_isr.with(&[&shard]).set(totals.under_min_isr);
-        metrics.at_min_isr.with(&[&shard]).set(totals.at_min_isr);
-        metrics.offline.with(&[&shard]).set(to_gauge_value(offline));
+        metrics.leaders.with(&[&shard]).set(totals.leaders);
+        metrics.under_replicated.with(&[&shard]).set(totals.leader.under_replicated);
+        metrics.under_min_isr.with(&[&shard]).set(totals.leader.under_min_isr);
+        metrics.at_min_isr.with(&[&shard]).set(totals.leader.at_min_isr);
+        metrics.offline.with(&[&shard]).set(totals.offline + to_gauge_value(unopened));
     }
 
     /// Removes the series of a removed partition, and those of its topic if it was the last one on this shard.
     pub(super) fn remove_gauges(&self, partition: &Partition) {
-        let (key, gauges) = (partition.key(), &self.metrics.replication.per_partition);
-        gauges.remove(partition.topic(), &key.partition.to_string());
-        let first = TopicIdPartition { partition: PartitionIndex::new(0), ..key };
-        if self.partitions.borrow().range(first..).next().is_none_or(|(next, _)| next.topic_id != key.topic_id) {
-            gauges.remove(partition.topic(), &self.aggregate_label());
-        }
-    }
-
-    /// Returns the `partition` label for the sum of a topic's partitions on this shard.
-    fn aggregate_label(&self) -> String {
-        format!("shard-{}", self.id.index())
+        self.gauges.borrow_mut().remove(partition.key());
+        self.metrics.replication.per_partition.remove(partition.topic(), &partition.key().partition.to_string());
+        self.publish_topic(partition);
     }
 }
 
@@ -94,4 +174,34 @@ fn leader_stats(partition: &Partition) -> LeaderStats {
         under_min_isr: i64::from(status.spare_replicas.is_some_and(|spare| spare < 0)),
         under_replicated: i64::from(status.in_sync_replicas < status.replicas),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_protocol::ids::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn sums_follow_changes_and_removals() {
+        let key = |topic, index| TopicIdPartition {
+            topic_id: Uuid::from_bytes([topic; 16]),
+            partition: PartitionIndex::new(index),
+        };
+        let led = |bytes, under_replicated| {
+            let leader = LeaderStats { replicas: 2, under_replicated, ..LeaderStats::default() };
+            Totals { bytes, leaders: 1, offline: 0, leader }
+        };
+        let mut state = GaugeState::default();
+        state.set(key(1, 0), led(10, 1), 0);
+        state.set(key(1, 1), led(20, 1), 7);
+        state.set(key(2, 0), led(40, 1), 0);
+        state.set(key(1, 0), led(15, 0), 0);
+        assert_eq!((state.shard.bytes, state.shard.leaders, state.shard.leader.under_replicated), (75, 3, 2));
+        state.remove(key(1, 1));
+        assert_eq!(state.topics[&key(1, 0).topic_id], led(15, 0));
+        assert!(state.lags.is_empty());
+        state.remove(key(1, 0));
+        assert_eq!((state.shard, state.topics.len()), (led(40, 1), 1));
+    }
 }

@@ -179,6 +179,7 @@ impl ReplicaManager {
         deleted.map_err(|error| LogError::Offline(format!("failed to delete {}: {error}", dir.name())))?;
         // The partition stays in the map until now, so that its directory counts as in use.
         self.partitions.borrow_mut().remove(&key);
+        partition.cancel_maintenance();
         self.remove_gauges(&partition);
         self.listeners.notify(|listener| listener.on_partition_removed(&partition));
         self.log_dir.deleted_dirs.fetch_add(1, Ordering::AcqRel);

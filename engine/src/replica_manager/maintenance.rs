@@ -1,78 +1,107 @@
-//! Periodic work on a shard's partitions: ISR and upload deadlines, segment rolls, flushes and retention.
+//! The background tasks that maintain a shard's partitions.
+//!
+//! ISR and upload deadlines, segment rolls and flushes are driven by the shard's maintenance queue, which holds only
+//! the partitions that have changed or have a deadline (see `partition::maintenance`). Retention and a rare sweep are
+//! the only tasks that visit every partition. All of them yield regularly, so that they do not delay requests.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{now, sleep, wall_clock_ms};
+use sakia_io::{TaskPriority, now, sleep, spawn, wall_clock_ms, yield_to_io};
 use sakia_log::LogError;
+use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::limits::REFERENCE_READ_MAX;
 
 use super::ReplicaManager;
-use crate::partition::Partition;
+use crate::partition::{Partition, VisitReason};
 
-/// How often ISRs and uploads are checked. This is well below both the fallback delay and `replica.lag.time.max.ms`.
-const REPLICA_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The number of partitions that a background task visits before it yields to the shard's requests.
+pub(crate) const PARTITIONS_PER_YIELD: usize = 128;
 
-/// How often logs are checked for a due roll or flush, unless the retention check interval is shorter.
-const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often every partition is visited even if it has no deadline. Segments roll by the wall clock, so this bounds the
+/// delay of a roll after that clock has jumped forward.
+const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 
-/// A log that has had no appends for this long releases its tail memory.
-const TAIL_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The minimum time between two expirations of the WAL index. Each of them may visit all of the index's partitions.
+const WAL_INDEX_EXPIRY_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 impl ReplicaManager {
-    pub(super) async fn run_replica_maintenance_loop(self: Rc<Self>) {
+    /// Spawns the maintenance tasks, which run for as long as the shard does.
+    pub(super) fn start_maintenance(self: &Rc<Self>) {
+        spawn(TaskPriority::Background, self.clone().run_maintenance_loop()).detach();
+        spawn(TaskPriority::Background, self.clone().run_sweep_loop()).detach();
+        spawn(TaskPriority::Background, self.clone().run_wal_index_expiry_loop()).detach();
+        spawn(TaskPriority::Background, self.clone().run_retention_loop()).detach();
+    }
+
+    async fn run_maintenance_loop(self: Rc<Self>) {
         loop {
-            sleep(REPLICA_CHECK_INTERVAL).await;
-            for partition in self.partitions() {
-                if partition.log().is_backfilling() && partition.is_leader() {
-                    self.context.wal_hooks.start_backfill(&partition);
-                }
-                partition.run_maintenance();
+            for due in self.context.maintenance.take_due().await.chunks(PARTITIONS_PER_YIELD) {
+                self.visit(due.iter().copied());
+                yield_to_io().await;
             }
-            self.expire_wal_index();
+        }
+    }
+
+    async fn run_sweep_loop(self: Rc<Self>) {
+        loop {
+            sleep(SWEEP_INTERVAL).await;
+            for keys in self.open_keys().chunks(PARTITIONS_PER_YIELD) {
+                self.visit(keys.iter().map(|key| (*key, VisitReason::Sweep)));
+                yield_to_io().await;
+            }
+        }
+    }
+
+    fn visit(&self, due: impl ExactSizeIterator<Item = (TopicIdPartition, VisitReason)>) {
+        self.metrics.replication.maintenance_visits.add(u64::try_from(due.len()).unwrap_or(u64::MAX));
+        for (key, reason) in due {
+            if let Some(partition) = self.partition(&key) {
+                partition.run_maintenance(reason);
+                self.invalidate_gauges(key);
+            }
         }
     }
 
     /// Removes slices from the WAL index early enough that a follower can still read their objects.
-    fn expire_wal_index(&self) {
+    async fn run_wal_index_expiry_loop(self: Rc<Self>) {
         let retention = self.config.wal.retention;
-        let max_age = retention - REFERENCE_READ_MAX.min(retention / 2);
-        if let Some(cutoff) = now().as_duration().checked_sub(max_age) {
-            self.context.wal_index.borrow_mut().expire(cutoff);
+        let time_to_read = REFERENCE_READ_MAX.min(retention / 2);
+        let max_age = retention - time_to_read;
+        loop {
+            sleep(WAL_INDEX_EXPIRY_INTERVAL_MIN.max(time_to_read / 64)).await;
+            if let Some(cutoff) = now().as_duration().checked_sub(max_age) {
+                self.context.wal_index.borrow_mut().expire(cutoff);
+            }
         }
     }
 
-    pub(super) async fn run_log_maintenance_loop(self: Rc<Self>) {
-        let interval = self.config.retention_check_interval.min(LOG_CHECK_INTERVAL);
-        let mut since_retention = Duration::ZERO;
+    async fn run_retention_loop(self: Rc<Self>) {
         loop {
-            sleep(interval).await;
-            since_retention += interval;
-            let is_retention_due = since_retention >= self.config.retention_check_interval;
-            for partition in self.partitions() {
-                // The partition may have been removed while an earlier one was being maintained.
-                let is_open = self.partition(&partition.key()).is_some_and(|open| Rc::ptr_eq(&open, &partition));
-                if is_open && let Err(error) = maintain_log(&partition, is_retention_due).await {
-                    self.context.log_dir.report_error(partition.key(), &error);
+            sleep(self.config.retention_check_interval).await;
+            for keys in self.open_keys().chunks(PARTITIONS_PER_YIELD) {
+                // Each partition is looked up in its turn, because it may have been removed in the meantime.
+                for partition in keys.iter().filter_map(|key| self.partition(key)) {
+                    if let Err(error) = apply_retention(&partition).await {
+                        self.context.log_dir.report_error(partition.key(), &error);
+                    }
                 }
+                yield_to_io().await;
             }
-            if is_retention_due {
-                since_retention = Duration::ZERO;
-                self.listeners.notify(|listener| listener.on_retention_applied());
-            }
+            self.listeners.notify(|listener| listener.on_retention_applied());
         }
     }
 }
 
-async fn maintain_log(partition: &Partition, is_retention_due: bool) -> Result<(), LogError> {
+async fn apply_retention(partition: &Partition) -> Result<(), LogError> {
     let log = partition.log();
-    log.roll_if_due(wall_clock_ms()).await?;
-    log.flush_if_due().await?;
-    log.release_if_idle(TAIL_IDLE_TIMEOUT);
-    if is_retention_due {
-        log.expire_producers(wall_clock_ms());
-        log.apply_retention(wall_clock_ms(), partition.local_deletion_limit()).await?;
-        partition.on_retention_applied();
+    let extent = || (log.first_segment_base_offset(), log.segments());
+    let before = extent();
+    log.expire_producers(wall_clock_ms());
+    log.apply_retention(wall_clock_ms(), partition.local_deletion_limit()).await?;
+    partition.on_retention_applied();
+    if extent() != before {
+        partition.mark_changed();
     }
     Ok(())
 }

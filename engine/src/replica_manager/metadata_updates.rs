@@ -84,7 +84,7 @@ impl ReplicaManager {
         self.with_image(|image| image.partitions().map(|(key, _)| key).collect())
     }
 
-    fn open_keys(&self) -> Vec<TopicIdPartition> {
+    pub(super) fn open_keys(&self) -> Vec<TopicIdPartition> {
         self.partitions.borrow().keys().copied().collect()
     }
 

@@ -6,7 +6,7 @@
 //! | replication | `follower`, `isr_proposals` |
 //! | role changes | `metadata_updates`, `reconcile`, `reconcile_queue`, `listener` |
 //! | opening and deleting logs | `log_dir` |
-//! | periodic work and shutdown | `maintenance`, `gauges`, `checkpoint`, `shutdown` |
+//! | background work and shutdown | `maintenance`, `gauges`, `checkpoint`, `shutdown` |
 //!
 //! A shard owns all of this state. Nothing here is locked, and no `RefCell` borrow is held across an `.await`.
 
@@ -29,6 +29,7 @@ mod shutdown;
 
 pub use listener::ReplicaListener;
 pub use log_dir::LogDirState;
+pub(crate) use maintenance::PARTITIONS_PER_YIELD;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -47,6 +48,7 @@ use crate::partition::metrics::ReplicaMetrics;
 use crate::partition::upload_queue::UploadQueue;
 use crate::partition::{LogDirHandle, MetadataCache, Partition, PartitionContext};
 use crate::placement::{Placement, ShardId};
+use gauges::GaugeState;
 use listener::Listeners;
 use messages::ReplicaMessage;
 use producer_order::ProducerOrderGuard;
@@ -84,6 +86,7 @@ pub struct ReplicaManager {
     producer_order: ProducerOrderGuard,
     cold_read_permits: Rc<Semaphore>,
     listeners: Listeners,
+    gauges: RefCell<GaugeState>,
 }
 
 impl ReplicaManager {
@@ -111,6 +114,7 @@ impl ReplicaManager {
             producer_order: ProducerOrderGuard::default(),
             cold_read_permits: Semaphore::new(fetch::COLD_READS_MAX),
             listeners: Listeners::default(),
+            gauges: RefCell::default(),
         })
     }
 
@@ -123,8 +127,7 @@ impl ReplicaManager {
         )
         .detach();
         spawn(TaskPriority::Foreground, self.clone().run_isr_proposal_loop()).detach();
-        spawn(TaskPriority::Background, self.clone().run_replica_maintenance_loop()).detach();
-        spawn(TaskPriority::Background, self.clone().run_log_maintenance_loop()).detach();
+        self.start_maintenance();
     }
 
     /// Registers a listener. The caller keeps it alive.

@@ -114,6 +114,9 @@ impl ReplicaManager {
             Ok(()) => self.reconcile_queue.clear_failures(&key),
             Err(error) => self.on_reconcile_failed(key, &error),
         }
+        if let Some(partition) = self.partition(&key) {
+            self.update_totals(&partition);
+        }
         self.reconcile_queue.finish(&key);
         self.notify_released();
         self.reconcile_queue.wake();

@@ -125,7 +125,7 @@ impl Shard {
         let (metrics, shard) = (&self.metrics.server, self.replicas.id.index());
         let (label, mut idle) = (shard.to_string(), IdleSampler::new());
         loop {
-            self.replicas.publish_metrics();
+            self.replicas.publish_metrics().await;
             self.coordinators.publish_metrics(&self.metrics.coordinators, &label);
             metrics.set_mailbox_size(&label, self.mailbox.len());
             if let Some(ratio) = idle.sample() {

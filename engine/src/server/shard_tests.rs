@@ -2,6 +2,7 @@
 //!
 //! They cover role changes during other operations, recreated topics, ISR changes, request validation and metrics.
 
+mod maintenance;
 mod wal_epochs;
 
 use std::cell::{Cell, RefCell};

@@ -17,7 +17,11 @@ use crate::partition::Partition;
 
 /// The [`TieredPartition`]s of a shard.
 #[derive(Default)]
-pub(super) struct TieredPartitions(RefCell<BTreeMap<TopicIdPartition, Rc<TieredPartition>>>);
+pub(super) struct TieredPartitions {
+    all: RefCell<BTreeMap<TopicIdPartition, Rc<TieredPartition>>>,
+    /// The partitions that have, or may still have, remote segments. The background tasks visit only these.
+    tiered: RefCell<BTreeMap<TopicIdPartition, Rc<TieredPartition>>>,
+}
 
 impl TieredPartitions {
     pub(super) fn insert(&self, partition: &Rc<Partition>) {
@@ -28,26 +32,32 @@ impl TieredPartitions {
             last_orphan_scan: Cell::default(),
             published_stats: Cell::default(),
         };
-        self.0.borrow_mut().insert(partition.key(), Rc::new(state));
+        self.all.borrow_mut().insert(partition.key(), Rc::new(state));
+        self.on_config_applied(partition);
+    }
+
+    /// Records whether the partition uses tiered storage under its current config.
+    pub(super) fn on_config_applied(&self, partition: &Partition) {
+        match self.get(partition).filter(|_| partition.uses_tiered_storage()) {
+            Some(state) => self.tiered.borrow_mut().insert(partition.key(), state),
+            None => self.tiered.borrow_mut().remove(&partition.key()),
+        };
     }
 
     pub(super) fn remove(&self, partition: &Partition) -> Option<Rc<TieredPartition>> {
-        self.0.borrow_mut().remove(&partition.key())
+        self.tiered.borrow_mut().remove(&partition.key());
+        self.all.borrow_mut().remove(&partition.key())
     }
 
     /// Returns the partition's state, or `None` if it was removed. A task that outlives its partition never sees the
     /// state of a later replica with the same ID.
     pub(super) fn get(&self, partition: &Partition) -> Option<Rc<TieredPartition>> {
-        self.0.borrow().get(&partition.key()).filter(|state| std::ptr::eq(&*state.partition, partition)).cloned()
-    }
-
-    pub(super) fn all(&self) -> Vec<Rc<TieredPartition>> {
-        self.0.borrow().values().cloned().collect()
+        self.all.borrow().get(&partition.key()).filter(|state| std::ptr::eq(&*state.partition, partition)).cloned()
     }
 
     /// Returns the partitions that have, or may still have, remote segments.
     pub(super) fn using_tiered_storage(&self) -> Vec<Rc<TieredPartition>> {
-        self.0.borrow().values().filter(|state| state.partition.uses_tiered_storage()).cloned().collect()
+        self.tiered.borrow().values().cloned().collect()
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_io::sync::semaphore::Semaphore;
-use sakia_io::{TaskPriority, now, sleep, spawn, timeout};
+use sakia_io::{TaskPriority, now, sleep, spawn, timeout, yield_to_io};
 use sakia_metrics::GaugeGuard;
 use sakia_network::remote_read_throttle::RemoteReadThrottle;
 use sakia_protocol::api::error::ErrorCode;
@@ -29,7 +29,7 @@ use crate::partition::Partition;
 use crate::partition::remote_reader::{
     ReadBounds, RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader,
 };
-use crate::replica_manager::{ReplicaListener, ReplicaManager};
+use crate::replica_manager::{PARTITIONS_PER_YIELD, ReplicaListener, ReplicaManager};
 
 /// The capacity of the read cache, summed over all shards of a broker.
 const READ_CACHE_BYTES: usize = 256 << 20;
@@ -130,12 +130,16 @@ impl TieredStorage {
     async fn run_task_scheduler(self: Rc<Self>) {
         loop {
             sleep(self.replicas.config.tiered_storage.task_interval).await;
-            for state in self.partitions.all() {
-                if state.partition.uses_tiered_storage() {
-                    LeaderTask::maybe_spawn(&self, &state);
+            for states in self.partitions.using_tiered_storage().chunks(PARTITIONS_PER_YIELD) {
+                // A partition may have been removed or reconfigured while this task had yielded.
+                let is_current = |state: &&Rc<TieredPartition>| {
+                    state.partition.uses_tiered_storage() && self.partitions.get(&state.partition).is_some()
+                };
+                for state in states.iter().filter(is_current) {
+                    LeaderTask::maybe_spawn(&self, state);
+                    self.publish_stats(state, state.stats());
                 }
-                // This also clears the gauges of a partition whose tiering was disabled since the previous pass.
-                self.publish_stats(&state, state.stats());
+                yield_to_io().await;
             }
         }
     }
@@ -209,6 +213,14 @@ impl ReplicaListener for TieredStorage {
     /// Creates the tiering state of a partition that was just opened.
     fn on_partition_added(self: Rc<Self>, partition: &Rc<Partition>) {
         self.partitions.insert(partition);
+    }
+
+    /// Clears the gauges of a partition that no longer uses tiered storage, because the tasks no longer visit it.
+    fn on_config_applied(self: Rc<Self>, partition: &Rc<Partition>) {
+        self.partitions.on_config_applied(partition);
+        if let Some(state) = self.partitions.get(partition).filter(|_| !partition.uses_tiered_storage()) {
+            self.publish_stats(&state, None);
+        }
     }
 
     /// Drops the tiering state of a partition that still has its role. If its topic was deleted and this broker is the

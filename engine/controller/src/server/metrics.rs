@@ -96,13 +96,16 @@ impl ControllerMetrics {
 
     /// Updates the metrics from the controller's state until the future is dropped.
     pub(super) async fn run(mut self, controller: Controller, node: BrokerId) {
-        let mut recorded = ElectionStats::default();
+        let (mut recorded, mut published_index) = (ElectionStats::default(), None);
         loop {
             let elections = controller.elections();
             self.record_elections(recorded, elections);
             recorded = elections;
             let image = controller.image();
-            self.update_from_image(&image);
+            // Counting visits every partition, so an unchanged image is not counted again.
+            if published_index.replace(image.index) != Some(image.index) {
+                self.update_from_image(&image);
+            }
             self.active.set(i64::from(controller.is_active()));
             self.raft.update(&controller, node);
             sakia_io::sleep(MIN_UPDATE_INTERVAL).await;

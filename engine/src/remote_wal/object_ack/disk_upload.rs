@@ -2,7 +2,7 @@
 //!
 //! One task per partition reads the records from disk, one range at a time, and hands them to the partition, which
 //! enqueues them in offset order. The task stops when the upload queue is full or a read fails. The partition's
-//! periodic maintenance starts it again.
+//! next maintenance visit starts it again.
 
 use std::fmt::Display;
 use std::rc::Rc;
@@ -52,7 +52,7 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>)
     .detach();
 }
 
-/// Logs a failed read. The read is retried on every maintenance pass, so the message is rate-limited.
+/// Logs a failed read. The read is retried on every maintenance visit, so the message is rate-limited.
 fn read_failed(state: &PartitionWalState, partition: &Partition, error: &dyn Display) -> QueueSpace {
     if let Some(failures) = state.disk_read_errors.record(1, now().as_duration()) {
         error!(
