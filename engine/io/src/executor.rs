@@ -360,10 +360,10 @@ impl Core {
         number
     }
 
-    pub(crate) fn update_timer_waker(&self, deadline: Instant, number: u64, waker: &Waker) {
-        if let Some(registered) = self.timers.borrow_mut().get_mut(&(deadline, number)) {
-            registered.clone_from(waker);
-        }
+    /// Replaces the waker of a timer. Returns `false` if the timer has already fired.
+    pub(crate) fn update_timer_waker(&self, deadline: Instant, number: u64, waker: &Waker) -> bool {
+        let mut timers = self.timers.borrow_mut();
+        timers.get_mut(&(deadline, number)).map(|registered| registered.clone_from(waker)).is_some()
     }
 
     pub(crate) fn remove_timer(&self, deadline: Instant, number: u64) {

@@ -14,6 +14,7 @@ use crate::driver::{Handle, InFlightGuard, Op, Outcome};
 use crate::executor::current;
 use crate::limits::ACCEPT_BACKOFF;
 use crate::operation::{Operation, submit};
+use crate::sync::select::{Either, either};
 use crate::time::sleep;
 
 /// A TCP listener that belongs to the current shard.
@@ -94,6 +95,13 @@ fn is_connection_error(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::ConnectionAborted || error.raw_os_error().is_some_and(|code| codes.contains(&code))
 }
 
+fn received(outcome: Outcome) -> (io::Result<usize>, BytesMut) {
+    match outcome {
+        Outcome::Received(result, buffer) => (result, buffer),
+        _ => unreachable!("receive must complete with Outcome::Received"),
+    }
+}
+
 /// A TCP connection that belongs to the current shard.
 ///
 /// Clones share the socket, so one task can read while another writes. The socket is closed after the last clone is
@@ -130,11 +138,28 @@ impl Stream {
     /// # Panics
     /// Panics if `buffer` has no spare capacity.
     pub async fn recv(&self, buffer: BytesMut) -> (io::Result<usize>, BytesMut) {
-        assert!(buffer.capacity() > buffer.len(), "receive buffer has no spare capacity");
-        match submit(Op::Recv { stream: self.handle.clone(), buffer }).await {
-            Outcome::Received(result, buffer) => (result, buffer),
-            _ => unreachable!("receive must complete with Outcome::Received"),
+        received(self.submit_recv(buffer).await)
+    }
+
+    /// Like [`Stream::recv`], but stops waiting when `stop` completes. It then returns the buffer with an `Interrupted`
+    /// error, or with the bytes that arrived in the meantime. No data is lost, so the stream remains usable.
+    ///
+    /// # Panics
+    /// Panics if `buffer` has no spare capacity.
+    pub async fn recv_until(&self, buffer: BytesMut, stop: impl Future<Output = ()>) -> (io::Result<usize>, BytesMut) {
+        let mut receive = self.submit_recv(buffer);
+        match either(&mut receive, stop).await {
+            Either::Left(outcome) => received(outcome),
+            Either::Right(()) => {
+                receive.request_cancel();
+                received(receive.await)
+            }
         }
+    }
+
+    fn submit_recv(&self, buffer: BytesMut) -> Operation {
+        assert!(buffer.capacity() > buffer.len(), "receive buffer has no spare capacity");
+        submit(Op::Recv { stream: self.handle.clone(), buffer })
     }
 
     /// Sends all of `bytes`.

@@ -31,6 +31,13 @@ pub(crate) fn submit(op: Op) -> Operation {
     Operation { core, id: Some(id) }
 }
 
+impl Operation {
+    /// Asks the driver to cancel the operation. The future still completes, with the operation's buffers.
+    pub(crate) fn request_cancel(&self) {
+        self.core.cancel(self.id.expect("operation cancelled after completion"));
+    }
+}
+
 impl Future for Operation {
     type Output = Outcome;
 

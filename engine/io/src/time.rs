@@ -79,31 +79,21 @@ pub fn sleep_until(deadline: Instant) -> Sleep {
     Sleep { deadline, timer: None }
 }
 
-impl Sleep {
-    fn remove(&mut self) {
-        if let Some(timer) = self.timer.take()
-            && let Some(core) = try_current()
-            && core.id() == timer.core
-        {
-            core.remove_timer(self.deadline, timer.number);
-        }
-    }
-}
-
 impl Future for Sleep {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let core = current();
-        if core.now() >= self.deadline {
-            self.remove();
-            return Poll::Ready(());
-        }
         match &self.timer {
+            // A registered timer is fired by the executor, so polling it again needs no clock read.
             Some(timer) => {
                 assert_eq!(timer.core, core.id(), "Sleep was moved to another shard after its first poll");
-                core.update_timer_waker(self.deadline, timer.number, cx.waker());
+                if !core.update_timer_waker(self.deadline, timer.number, cx.waker()) {
+                    self.timer = None;
+                    return Poll::Ready(());
+                }
             }
+            None if core.now() >= self.deadline => return Poll::Ready(()),
             None => {
                 let number = core.add_timer(self.deadline, cx.waker().clone());
                 self.timer = Some(Timer { core: core.id(), number });
@@ -115,7 +105,12 @@ impl Future for Sleep {
 
 impl Drop for Sleep {
     fn drop(&mut self) {
-        self.remove();
+        if let Some(timer) = self.timer.take()
+            && let Some(core) = try_current()
+            && core.id() == timer.core
+        {
+            core.remove_timer(self.deadline, timer.number);
+        }
     }
 }
 
@@ -125,16 +120,18 @@ pub struct Elapsed;
 
 /// Runs `future` with a time limit. If the future is ready when the deadline passes, its output wins.
 ///
+/// The time counts from the first poll that leaves `future` pending, so a future that is ready costs no clock read.
+///
 /// # Errors
 /// [`Elapsed`] if the deadline passes first. The future is then dropped, which cancels its in-flight operation.
 pub async fn timeout<F: Future>(duration: Duration, future: F) -> Result<F::Output, Elapsed> {
     let mut future = pin!(future);
-    let mut sleep = pin!(sleep(duration));
+    let mut timer = None;
     std::future::poll_fn(|cx| {
         if let Poll::Ready(output) = future.as_mut().poll(cx) {
             return Poll::Ready(Ok(output));
         }
-        sleep.as_mut().poll(cx).map(|()| Err(Elapsed))
+        Pin::new(timer.get_or_insert_with(|| sleep(duration))).poll(cx).map(|()| Err(Elapsed))
     })
     .await
 }

@@ -9,8 +9,9 @@ use sakia_io::{Listener, Stream, TaskPriority, sleep, spawn};
 use tracing::warn;
 
 use crate::close_log::CloseLog;
-use crate::connection::{ConnectionLimits, RequestHandler, serve};
+use crate::connection::{Connection, ConnectionLimits, RequestHandler, serve};
 use crate::metrics::SocketMetrics;
+use crate::request_memory::RequestMemory;
 
 /// The delay after a failed accept, which keeps a persistent error from occupying the shard.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
@@ -19,6 +20,8 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
 pub struct AcceptorConfig {
     /// The limits of each connection.
     pub limits: ConnectionLimits,
+    /// The memory budget for the requests of all shards.
+    pub request_memory: RequestMemory,
     /// New connections are closed while `open_connections` is at this limit.
     pub max_connections: usize,
     /// The number of open connections on all shards.
@@ -72,7 +75,8 @@ impl<H: RequestHandler> Acceptor<H> {
         let acceptor = self.clone();
         spawn(TaskPriority::Foreground, async move {
             let Self { handler, config, close_log } = &*acceptor;
-            serve(stream, connection_id, handler.clone(), config.limits, close_log.clone()).await;
+            serve(Connection::new(stream, connection_id, config.limits), handler, &config.request_memory, close_log)
+                .await;
             config.open_connections.fetch_sub(1, Ordering::Relaxed);
             if let Some(metrics) = &config.metrics {
                 metrics.open.add(-1);

@@ -1,9 +1,9 @@
 //! The network layer that brokers and controllers share.
 //!
 //! An [`acceptor`] accepts connections and enforces the connection limit. Each [`connection`] splits its byte stream
-//! into requests, passes them to a request handler and sends the responses in request order. Responses that were read
-//! from tiered storage are paced by the [`remote_read_throttle`]. [`peer`] is the client that sends requests to other
-//! brokers and controllers.
+//! into requests, passes them to a request handler and sends the responses in request order. Its receive buffers count
+//! against the [`request_memory`] budget. Responses that were read from tiered storage are paced by the
+//! [`remote_read_throttle`]. [`peer`] is the client that sends requests to other brokers and controllers.
 //!
 //! This crate understands frames and request headers. It knows nothing about partitions or replication.
 
@@ -13,3 +13,4 @@ pub mod connection;
 pub mod metrics;
 pub mod peer;
 pub mod remote_read_throttle;
+pub mod request_memory;

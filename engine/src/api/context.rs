@@ -7,7 +7,7 @@ use sakia_io::Sender;
 use sakia_io::sync::semaphore::Semaphore;
 use sakia_network::remote_read_throttle::RemoteReadThrottle;
 
-use super::fetch::{CONSUMER_RESPONSE_BYTES, CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN};
+use super::fetch::CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN;
 use super::metrics::ApiMetrics;
 use crate::cluster::messages::ControlMessage;
 use crate::coordinators::CoordinatorRuntime;
@@ -26,7 +26,11 @@ pub struct ApiContext {
     pub(super) has_tiered_storage: bool,
     /// Delays responses served from an object store while the shard handles produce or replication traffic.
     pub(super) remote_read_throttle: Rc<RemoteReadThrottle>,
-    /// Bounds the record bytes in this shard's fetch responses to consumers.
+    /// Bounds the record bytes in this shard's fetch responses to consumers, while they are being read or sent.
+    ///
+    /// Kafka needs no such budget because it sends from the page cache. Grants shrink as the budget runs low. When it
+    /// is exhausted, a fetch waits up to its `max_wait_ms` and then returns a single batch, so that slow clients cannot
+    /// starve healthy ones. Memory use is therefore bounded by `memory.response.bytes` plus one batch per connection.
     pub(super) response_memory: Rc<Semaphore>,
     /// Serializes the pauses of produce requests that are slow to validate, which limits their combined CPU share.
     pub(super) slow_validation_permit: Rc<Semaphore>,
@@ -41,7 +45,7 @@ impl ApiContext {
         metrics: Arc<ApiMetrics>,
         tiered: Option<&TieredStorage>,
     ) -> Self {
-        let response_bytes = CONSUMER_RESPONSE_BYTES / replicas.placement.shard_count();
+        let response_bytes = replicas.config.memory.response_bytes / replicas.placement.shard_count();
         Self {
             config: replicas.config.clone(),
             replicas,

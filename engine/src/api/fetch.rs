@@ -35,19 +35,12 @@ use crate::replica_manager::messages::{ConsumerFetchRequest, ReplicaMessage};
 /// The upper bound on a consumer's `max_wait_ms`.
 const FETCH_WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// The minimum share of `CONSUMER_RESPONSE_BYTES` per shard. A broker with many shards can therefore exceed the total.
-pub(super) const CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN: usize = 32 << 20;
+/// The minimum share of `memory.response.bytes` per shard.
+pub(super) const CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN: usize = 1 << 20;
 
 /// The smallest memory grant for a fetch that cannot get all it requested. If less is available, the fetch waits.
 const MEMORY_GRANT_BYTES_MIN: usize = 256 << 10;
 const _: () = assert!(MEMORY_GRANT_BYTES_MIN <= CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN / 4);
-
-/// The broker-wide memory budget for record bytes in consumer fetch responses that are being read or sent.
-///
-/// Kafka needs no such budget because it sends from the page cache. Grants shrink as the budget runs low. When it is
-/// exhausted, a fetch waits up to its `max_wait_ms` and then returns a single batch, so that slow clients cannot starve
-/// healthy ones. Memory use is therefore bounded by this budget plus one batch per connection.
-pub(super) const CONSUMER_RESPONSE_BYTES: usize = 256 << 20;
 
 /// The upper bound on a consumer's `max_bytes`, which is the default of Kafka's broker config `fetch.max.bytes`. A
 /// response can exceed it by one batch.
@@ -74,7 +67,11 @@ pub(super) struct FetchPlanTopic {
     pub(super) partitions: Vec<(usize, i32)>,
 }
 
-pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::ConnectionState) -> LocalFuture<Response> {
+pub(super) fn start(
+    context: Rc<ApiContext>,
+    mut request: Request,
+    state: super::ConnectionState,
+) -> LocalFuture<Response> {
     Box::pin(async move {
         let mut view = FetchView::new();
         if let Err(error) = view.decode(&request.frame, request.body_start, request.api_version) {
@@ -96,6 +93,8 @@ pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::Con
             None => {
                 plan_reads(&context, &view, &mut plan);
                 let rack = Some(view.rack_id()).filter(|rack| !rack.is_empty()).map(Arc::from);
+                drop(view);
+                request.release_frame();
                 handle_consumer_fetch(context, request, plan, rack).await
             }
         }

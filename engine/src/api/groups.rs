@@ -39,7 +39,7 @@ pub(super) async fn start(context: Rc<ApiContext>, request: Request) -> LocalFut
     Box::pin(handle(context, request))
 }
 
-async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
+async fn handle(context: Rc<ApiContext>, mut request: Request) -> Response {
     let version = request.api_version;
     let body = match request.api_key {
         ApiKey::JoinGroup => {
@@ -62,6 +62,7 @@ async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
         Ok(body) => body,
         Err(close) => return close,
     };
+    request.release_frame();
     match call_coordinator(&context, &request, body).await {
         GroupResponse::Join(body) => respond(&request, &body),
         GroupResponse::Sync(body) => respond(&request, &body),
@@ -105,7 +106,7 @@ async fn call_coordinator_at(
         return body.error_response(ErrorCode::NotCoordinator);
     }
     let group_request = GroupRequest {
-        client_id: request.client_id.clone().unwrap_or_default(),
+        client_id: request.client_id.as_deref().unwrap_or_default().to_owned(),
         client_host: format!("/{}", request.peer.ip()),
         member_uuid: Uuid::from_bytes(random_bytes()),
         body,
@@ -117,11 +118,12 @@ async fn call_coordinator_at(
     request.wait_for(response).await.unwrap_or(rejected)
 }
 
-async fn handle_offset_commit(context: Rc<ApiContext>, request: Request) -> Response {
+async fn handle_offset_commit(context: Rc<ApiContext>, mut request: Request) -> Response {
     let mut body: OffsetCommitRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
+    request.release_frame();
     let unknown = context.replicas.with_image(|image| remove_unknown_partitions(image, &mut body));
     let GroupResponse::Commit(mut response) =
         call_coordinator(&context, &request, GroupRequestBody::Commit(body)).await

@@ -47,7 +47,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         isolation: if body.isolation_level == 1 { Isolation::ReadCommitted } else { Isolation::ReadUncommitted },
         remote: RemoteLookupParams {
             timeout: request_timeout.unwrap_or(context.config.tiered_storage.list_offsets_timeout),
-            client_id: context.has_tiered_storage.then(|| request.client_id.clone()).flatten(),
+            client_id: request.client_id.as_deref().filter(|_| context.has_tiered_storage).map(str::to_owned),
         },
     };
     let mut response = ListOffsetsResponse::default();

@@ -117,9 +117,12 @@ type ConnectionState = Rc<RefCell<ReplicaFetchSession>>;
 impl RequestHandler for BrokerApi {
     type ConnectionState = ConnectionState;
 
-    fn start(self: Rc<Self>, request: Request, state: &ConnectionState) -> LocalFuture<LocalFuture<Response>> {
-        let context = self.context.clone();
-        Box::pin(start(context, request, state.clone()))
+    fn start(
+        self: &Rc<Self>,
+        request: Request,
+        state: &ConnectionState,
+    ) -> impl Future<Output = LocalFuture<Response>> {
+        start(self.context.clone(), request, state.clone())
     }
 
     fn on_request_completed(&self, completed: &CompletedRequest) {

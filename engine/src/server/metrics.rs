@@ -51,6 +51,8 @@ pub(super) enum ReportedState {
 /// The broker's state and the load of its shards.
 pub(super) struct ServerMetrics {
     state: Gauge,
+    /// The bytes that are reserved from the request memory budget.
+    request_memory_used: Gauge,
     /// Messages in each shard's mailbox.
     mailbox_size: Gauges,
     /// Each shard's idle ratio in millionths: averaged under both of Kafka's names, and per shard under Sakia's.
@@ -68,6 +70,11 @@ impl ServerMetrics {
             "Messages waiting in the shard's mailbox, including requests.",
         );
         let queue = queue.labels(&["shard"]).kafka("kafka.network:type=RequestChannel,name=RequestQueueSize");
+        let request_memory = Description::new(
+            "kafka_network_socketserver_memorypoolused",
+            "Bytes of `queued.max.request.bytes` that are reserved for receive buffers.",
+        );
+        let request_memory = request_memory.kafka("kafka.network:type=SocketServer,name=MemoryPoolUsed");
         let idle = |name| {
             let help = "Fraction of the last second for which shards were idle, from 0 to 1.";
             Description::new(name, help).labels(&["shard"]).unit(Unit::Millionth)
@@ -75,6 +82,7 @@ impl ServerMetrics {
         let idle_together = |name, kafka| registry.gauges(idle(name).aggregation(Aggregation::Mean).kafka(kafka));
         Self {
             state: registry.gauges(state.kafka("kafka.server:type=KafkaServer,name=BrokerState")).with(&[]),
+            request_memory_used: registry.gauges(request_memory).with(&[]),
             mailbox_size: registry.gauges(queue),
             idle: [
                 idle_together(
@@ -92,6 +100,10 @@ impl ServerMetrics {
 
     pub(super) fn set_state(&self, state: ReportedState) {
         self.state.set(state as i64);
+    }
+
+    pub(super) fn set_request_memory_used(&self, bytes: usize) {
+        self.request_memory_used.set(to_gauge_value(bytes));
     }
 
     pub(super) fn set_mailbox_size(&self, shard: &str, messages: usize) {

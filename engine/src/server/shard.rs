@@ -10,6 +10,7 @@ use sakia_config::BrokerConfig;
 use sakia_io::{Listener, OneshotSender, Receiver, Sender, Signal, TaskPriority, sleep, spawn};
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
 use sakia_network::connection::ConnectionLimits;
+use sakia_network::request_memory::RequestMemory;
 use tracing::error;
 
 use super::mailboxes::{Mailboxes, ShardMessage};
@@ -54,6 +55,8 @@ pub(super) struct ShardStart {
     pub next_connection_id: Arc<AtomicU64>,
     /// The number of open connections on all shards.
     pub open_connections: Arc<AtomicUsize>,
+    /// The memory budget for the requests of all shards.
+    pub request_memory: RequestMemory,
     /// `None` if tiered storage is disabled.
     pub tier: Option<TieredStorageResources>,
 }
@@ -68,6 +71,7 @@ struct Shard {
     metrics: Arc<BrokerMetrics>,
     /// This shard's own mailbox, for reporting its size.
     mailbox: Sender<ShardMessage>,
+    request_memory: RequestMemory,
 }
 
 impl Shard {
@@ -103,7 +107,16 @@ impl Shard {
             Rc::new(CoordinatorRuntime::new(replicas.clone(), mailboxes.to_shards(ShardMessage::Coordinator)));
         replicas.add_listener(&coordinators);
         let (metrics, mailbox) = (start.metrics.clone(), mailboxes.shards[start.id.index()].clone());
-        Self { replicas, remote_wal, tiered, fetchers, coordinators, metrics, mailbox }
+        Self {
+            replicas,
+            remote_wal,
+            tiered,
+            fetchers,
+            coordinators,
+            metrics,
+            mailbox,
+            request_memory: start.request_memory.clone(),
+        }
     }
 
     /// Spawns the tasks that run for as long as the shard does.
@@ -132,6 +145,7 @@ impl Shard {
                 metrics.set_idle_ratio(&label, ratio);
             }
             if shard == 0 {
+                metrics.set_request_memory_used(self.request_memory.used_bytes());
                 metrics.set_state(match self.replicas.metadata().unfenced_broker_epoch() {
                     _ if self.replicas.is_shutting_down() => ReportedState::ShuttingDown,
                     Some(_) => ReportedState::Running,
@@ -176,6 +190,7 @@ pub(super) async fn run(start: ShardStart) {
             max_request_bytes: config.max_request_bytes,
             idle_timeout: config.connection_idle_timeout,
         },
+        request_memory: start.request_memory,
         max_connections: config.max_connections,
         open_connections: start.open_connections,
         next_connection_id: start.next_connection_id,

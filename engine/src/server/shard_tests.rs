@@ -31,6 +31,7 @@ use sakia_metadata::image::{
 use sakia_metadata::{Event, Image};
 use sakia_metrics::{Description, Registry};
 use sakia_network::peer::{PeerAddress, PeerClient, RpcError};
+use sakia_network::request_memory::RequestMemory;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request as WireRequest};
 use sakia_protocol::batch::{BatchBuilder, CheckedBatch, Compression, NewRecord, TimestampSource};
@@ -156,6 +157,7 @@ impl Harness {
                 bucket: BucketState::default(),
                 next_connection_id: Arc::new(AtomicU64::new(1)),
                 open_connections: Arc::new(AtomicUsize::new(0)),
+                request_memory: RequestMemory::new(128 << 20),
                 tier: None,
             };
             let spec = ShardSpec { name: format!("shard-{number}"), cpu: None };

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use sakia_config::BrokerConfig;
 use sakia_io::{OneshotSender, Receiver, Sender, ShardHandle, ShardMain, ShardSpec, Signal, Spawner, oneshot, timeout};
+use sakia_network::request_memory::RequestMemory;
 use tracing::warn;
 
 use super::error::ServerError;
@@ -68,6 +69,7 @@ impl Threads<'_> {
     ) -> Result<(), ServerError> {
         let next_connection_id = Arc::new(AtomicU64::new(1));
         let open_connections = Arc::new(AtomicUsize::new(0));
+        let request_memory = RequestMemory::new(self.config.memory.request_bytes);
         for (number, inbox) in shards.into_iter().enumerate() {
             let start = ShardStart {
                 id: ShardId::new(number),
@@ -83,6 +85,7 @@ impl Threads<'_> {
                 bucket: self.bucket.clone(),
                 next_connection_id: next_connection_id.clone(),
                 open_connections: open_connections.clone(),
+                request_memory: request_memory.clone(),
                 tier: resources.tier.clone(),
             };
             let cpu = self.config.shard_cpus.get(number).copied();

@@ -44,6 +44,7 @@ use sakia_metadata::{Event, Image};
 use sakia_metrics::Registry;
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
 use sakia_network::connection::{ConnectionLimits, LocalFuture, Request, RequestHandler, Response};
+use sakia_network::request_memory::RequestMemory;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request as WireRequest};
 use sakia_protocol::codec::{Encode, decode_exact, decode_leading};
@@ -204,6 +205,7 @@ fn listen(api: Rc<ControllerApi>, addresses: Vec<SocketAddr>) -> Result<Vec<Task
     };
     let config = AcceptorConfig {
         limits,
+        request_memory: RequestMemory::new(api.config.memory.request_bytes),
         max_connections: CONTROLLER_CONNECTIONS_MAX,
         open_connections: Arc::default(),
         next_connection_id: Arc::default(),
@@ -228,11 +230,10 @@ struct ControllerApi {
 impl RequestHandler for ControllerApi {
     type ConnectionState = ();
 
-    fn start(self: Rc<Self>, request: Request, (): &()) -> LocalFuture<LocalFuture<Response>> {
+    async fn start(self: &Rc<Self>, request: Request, (): &()) -> LocalFuture<Response> {
         // Each request runs in its own task, so one that waits for a commit does not delay the connection's next
         // request.
-        let response: LocalFuture<Response> = Box::pin(spawn(TaskPriority::Foreground, self.handle(request)));
-        Box::pin(ready(response))
+        Box::pin(spawn(TaskPriority::Foreground, self.clone().handle(request)))
     }
 }
 

@@ -3,6 +3,5 @@
 pub mod backoff;
 pub mod local_mutex;
 pub mod notify;
-pub mod queue;
 pub mod select;
 pub mod semaphore;

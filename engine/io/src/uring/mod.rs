@@ -51,6 +51,8 @@ struct OpenFd {
     fd: OwnedFd,
     /// Whether the device checksums in-flight data, so that a block must not change during a write.
     stable_writes: bool,
+    /// Whether the latest receive emptied the socket, so that an immediate attempt to read would probably be wasted.
+    is_drained: bool,
 }
 
 struct PendingConnect {
@@ -86,7 +88,7 @@ impl UringDriver {
             self.open.resize_with(number + 1, || None);
         }
         assert!(self.open[number].is_none(), "descriptor is already registered");
-        self.open[number] = Some(OpenFd { fd, stable_writes });
+        self.open[number] = Some(OpenFd { fd, stable_writes, is_drained: false });
         u64::try_from(number).expect("descriptor fits in u64")
     }
 
@@ -123,7 +125,7 @@ impl UringDriver {
                 self.ring.start(id, Job::Read { fd, file, buffer, position });
             }
             Op::Write { file, mut blocks, position, in_flight } => {
-                let OpenFd { fd, stable_writes } = self.opened(&file);
+                let OpenFd { fd, stable_writes, .. } = self.opened(&file);
                 let bounce = stable_writes.then(|| blocks.take_last_block(&self.bounce_arena));
                 let source = WriteBuffers::new(blocks, bounce);
                 self.ring.start(id, Job::Write { fd: fd.as_raw_fd(), file, source, position, in_flight });
@@ -155,8 +157,9 @@ impl UringDriver {
                 }
             }
             Op::Recv { stream, buffer } => {
-                let fd = self.fd(&stream);
-                self.ring.start(id, Job::Recv { fd, _handle: stream, buffer });
+                // A buffer that holds part of a message is likely to find the rest at once.
+                let (fd, poll_first) = (self.fd(&stream), self.opened(&stream).is_drained && buffer.is_empty());
+                self.ring.start(id, Job::Recv { fd, _handle: stream, buffer, poll_first });
             }
             Op::Send { stream, parts, in_flight } => {
                 let fd = self.fd(&stream);
@@ -227,10 +230,12 @@ impl UringDriver {
             }
             Job::Accept { address, .. } => self.accept_done(id, &address, result),
             Job::Connect { socket, peer, .. } => self.connect_done(id, socket, peer, result),
-            Job::Recv { mut buffer, .. } => {
+            Job::Recv { fd, mut buffer, .. } => {
                 if let Ok(count) = result {
                     ring::advance_recv(&mut buffer, count);
                 }
+                let open = self.open[slot(fd)].as_mut().expect("the job kept the socket open");
+                open.is_drained = buffer.len() < buffer.capacity();
                 self.finish(id, Outcome::Received(result, buffer));
             }
         }

@@ -33,6 +33,9 @@ const IGNORED: u64 = INTERNAL | 3 << 32;
 /// The `user_data` of a wakeup message that failed. The low 32 bits identify the target shard.
 const WAKE_FAILED: u64 = INTERNAL | 4 << 32;
 
+/// Makes a receive wait for the socket to become readable before it first tries to read.
+const IORING_RECVSEND_POLL_FIRST: u16 = 1;
+
 /// An operation submitted to the kernel, together with the buffers and the handle that it must keep alive.
 pub(super) enum Job {
     Read { fd: RawFd, file: Handle, buffer: ReadBuffer, position: u64 },
@@ -42,7 +45,7 @@ pub(super) enum Job {
     Close { fd: RawFd },
     Accept { fd: RawFd, _handle: Handle, address: Box<RawAddress> },
     Connect { socket: OwnedFd, address: Box<RawAddress>, peer: SocketAddr },
-    Recv { fd: RawFd, _handle: Handle, buffer: BytesMut },
+    Recv { fd: RawFd, _handle: Handle, buffer: BytesMut, poll_first: bool },
     Send { fd: RawFd, stream: Handle, rest: SendBuffers, in_flight: InFlightGuard },
 }
 
@@ -95,14 +98,13 @@ impl WriteBuffers {
 pub(super) struct SendBuffers {
     parts: VecDeque<Bytes>,
     vectors: Vec<libc::iovec>,
-    header: Box<libc::msghdr>,
+    /// It is allocated only for a send of several parts.
+    header: Option<Box<libc::msghdr>>,
 }
 
 impl SendBuffers {
     pub(super) fn new(parts: Vec<Bytes>) -> SendBuffers {
-        // SAFETY: An all-zero `msghdr` is a valid empty header.
-        let header = unsafe { std::mem::zeroed() };
-        SendBuffers { parts: parts.into(), vectors: Vec::new(), header: Box::new(header) }
+        SendBuffers { parts: parts.into(), vectors: Vec::new(), header: None }
     }
 
     /// Discards the `count` bytes that were sent and returns whether the send is complete.
@@ -129,9 +131,11 @@ impl SendBuffers {
         self.vectors.clear();
         let vector = |part: &Bytes| libc::iovec { iov_base: part.as_ptr().cast_mut().cast(), iov_len: part.len() };
         self.vectors.extend(self.parts.iter().take(SEND_PARTS_MAX).map(vector));
-        self.header.msg_iov = self.vectors.as_mut_ptr();
-        self.header.msg_iovlen = self.vectors.len();
-        opcode::SendMsg::new(fd, &raw const *self.header).flags(flags.cast_unsigned()).build()
+        // SAFETY: An all-zero `msghdr` is a valid empty header.
+        let header = self.header.get_or_insert_with(|| Box::new(unsafe { std::mem::zeroed() }));
+        header.msg_iov = self.vectors.as_mut_ptr();
+        header.msg_iovlen = self.vectors.len();
+        opcode::SendMsg::new(fd, &raw const **header).flags(flags.cast_unsigned()).build()
     }
 }
 
@@ -443,10 +447,11 @@ fn entry_of(job: &mut Job) -> squeue::Entry {
         Job::Connect { socket, address, .. } => {
             opcode::Connect::new(Fd(socket.as_raw_fd()), (&raw const address.storage).cast(), address.len).build()
         }
-        Job::Recv { fd, buffer, .. } => {
+        Job::Recv { fd, buffer, poll_first, .. } => {
             let spare = buffer.spare_capacity_mut();
             let len = u32::try_from(spare.len()).unwrap_or(u32::MAX);
-            opcode::Recv::new(Fd(*fd), spare.as_mut_ptr().cast(), len).build()
+            let flags = if *poll_first { IORING_RECVSEND_POLL_FIRST } else { 0 };
+            opcode::Recv::new(Fd(*fd), spare.as_mut_ptr().cast(), len).ioprio(flags).build()
         }
         Job::Send { fd, rest, .. } => rest.entry(Fd(*fd)),
     }

@@ -64,6 +64,7 @@ mod on_streams {
         cancelled_receive_releases_stream
         accept_is_cancel_safe
         receive_can_time_out
+        interrupted_receive_returns_its_buffer_and_loses_nothing
         concurrent_send_is_rejected
     );
 }

@@ -1,109 +1,279 @@
-//! Splits a connection's byte stream into length-prefixed frames.
+//! Splits a connection's byte stream into length-prefixed frames, within the request memory budget.
 //!
-//! No memory is allocated for a frame until its length has been validated.
+//! Frames are slices of the receive buffer, which is one of three kinds:
+//!
+//! | Buffer | Size | Used |
+//! | --- | --- | --- |
+//! | Base | `BASE_BUFFER_BYTES`, outside the budget | For small requests, and while the connection is idle or waits |
+//! | Read-ahead | Several requests | By a busy producer, if the budget has plenty of memory left |
+//! | Single-frame | One request | Otherwise. The connection stops reading until the budget grants it. |
+//!
+//! Base and read-ahead buffers are reused once all their frames have been dropped. Nothing is reserved for a frame
+//! until its length has been validated and the peer has sent enough to fill the base buffer.
 
-use std::pin::pin;
-use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use sakia_io::{Stream, now, timeout};
+use sakia_io::{Instant, Sleep, now, sleep_until};
 use sakia_protocol::header::LENGTH_BYTES;
 
-use super::{ConnectionLimits, ReadEnd, ResponseQueue};
+use super::{Connection, ReadEnd};
+use crate::request_memory::{REGULAR_REQUEST_BYTES_MAX, RequestClass, RequestMemory, Reservation};
 
-/// The largest read size of a busy connection.
-pub const RECEIVE_BYTES_MAX: usize = 256 << 10;
-const _: () = assert!(RECEIVE_BYTES_MIN <= RECEIVE_BYTES_MAX);
+/// The size of the buffer that a connection may always have.
+pub(super) const BASE_BUFFER_BYTES: usize = 4 << 10;
 
-/// The initial read size. It is small so that idle connections use little memory.
-pub const RECEIVE_BYTES_MIN: usize = 4 << 10;
+/// The size of a connection's first read-ahead buffer, and the unit to which larger ones are rounded up.
+const READ_AHEAD_BYTES_MIN: usize = 64 << 10;
 
-/// Reads request frames from a stream.
-pub(super) struct FrameReader {
-    stream: Stream,
-    responses: Rc<ResponseQueue>,
-    buffer: BytesMut,
-    /// The size of the next read. It doubles whenever a read fills the buffer.
-    read_bytes: usize,
+/// The size of later read-ahead buffers, unless a frame needs more.
+const READ_AHEAD_BYTES_MAX: usize = 256 << 10;
+
+/// A buffer with less free space than this is not used for the start of a new frame.
+const READ_BYTES_MIN: usize = 512;
+
+/// How often a connection that holds reserved memory checks that it is still using it.
+const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// While other connections wait for memory, a connection is closed if it neither completes its frame nor receives
+/// `PROGRESS_BYTES_MIN` within this many check intervals.
+const STALLED_CHECKS_MAX: u32 = 10;
+const PROGRESS_BYTES_MIN: usize = 256 << 10;
+
+/// A receive buffer together with its share of the budget.
+#[derive(Default)]
+struct ReceiveBuffer {
+    /// The bytes that have been received and are not part of a returned frame.
+    bytes: BytesMut,
+    /// The size of the allocation, of which `bytes` is the end.
+    allocated_bytes: usize,
+    /// `None` for the base buffer.
+    reservation: Option<Arc<Reservation>>,
+    is_single_frame: bool,
 }
 
-impl FrameReader {
-    pub(super) fn new(stream: &Stream, responses: &Rc<ResponseQueue>) -> Self {
-        let (stream, responses) = (stream.clone(), responses.clone());
-        Self { stream, responses, buffer: BytesMut::new(), read_bytes: RECEIVE_BYTES_MIN }
+impl ReceiveBuffer {
+    /// Moves the received bytes to a new allocation.
+    fn reallocate(&mut self, allocated_bytes: usize, reservation: Option<Reservation>) {
+        let mut bytes = BytesMut::with_capacity(allocated_bytes);
+        bytes.extend_from_slice(&self.bytes);
+        *self = Self { bytes, allocated_bytes, reservation: reservation.map(Arc::new), is_single_frame: false };
     }
 
-    /// Returns the next frame without its length prefix. Nothing is copied unless a frame spans two buffers, in which
-    /// case its first part is copied once.
-    pub(super) async fn next(&mut self, limits: ConnectionLimits) -> Result<Bytes, ReadEnd> {
-        loop {
-            if let Some(len) = self.frame_len(limits)? {
-                let frame_bytes = LENGTH_BYTES + len;
-                if self.buffer.len() >= frame_bytes {
-                    self.buffer.advance(LENGTH_BYTES);
-                    return Ok(split_frame(&mut self.buffer, len));
-                }
-                self.receive(frame_bytes - self.buffer.len(), limits).await?;
-            } else {
-                self.receive(LENGTH_BYTES - self.buffer.len(), limits).await?;
-            }
+    /// Returns to a base buffer if the received bytes fit into one.
+    fn shrink(&mut self) {
+        if self.bytes.len() <= BASE_BUFFER_BYTES {
+            self.reallocate(BASE_BUFFER_BYTES, None);
         }
     }
 
-    fn frame_len(&self, limits: ConnectionLimits) -> Result<Option<usize>, ReadEnd> {
-        let Some(head) = self.buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
-        let len = i32::from_be_bytes(*head);
-        match usize::try_from(len) {
-            Ok(len) if (8..=limits.max_request_bytes).contains(&len) => Ok(Some(len)),
-            _ => Err(ReadEnd::InvalidRequest(format!("{}; frame length {len}", describe_foreign_protocol(head)))),
+    /// Tries to make room for `needed` bytes without allocating. If no frame refers to the allocation any more, the
+    /// next read goes to its start, which is likely to be in the CPU's cache.
+    fn try_reuse(&mut self, needed: usize) -> bool {
+        let len = self.bytes.len();
+        needed <= self.allocated_bytes
+            && (self.bytes.try_reclaim(self.allocated_bytes - len)
+                || self.bytes.capacity() >= needed.max(len + READ_BYTES_MIN))
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes.len() == self.bytes.capacity()
+    }
+
+    /// Removes the first frame, which must be complete, and returns it without its length prefix.
+    fn split_frame(&mut self, frame_bytes: usize) -> Bytes {
+        self.bytes.advance(LENGTH_BYTES);
+        let bytes = self.bytes.split_to(frame_bytes - LENGTH_BYTES);
+        let Some(reservation) = self.reservation.clone() else { return bytes.freeze() };
+        if self.is_single_frame {
+            self.shrink();
+        }
+        Bytes::from_owner(ReservedFrame { bytes, _reservation: reservation })
+    }
+}
+
+/// A frame that keeps the reservation of its buffer alive.
+struct ReservedFrame {
+    bytes: BytesMut,
+    _reservation: Arc<Reservation>,
+}
+
+impl AsRef<[u8]> for ReservedFrame {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// Tracks whether a connection makes use of the memory that it has reserved.
+struct Progress {
+    next_check_at: Instant,
+    /// Completes at `next_check_at`. It is kept between reads, so that they do not register a timer each.
+    timer: Sleep,
+    bytes_since_check: usize,
+    bytes_since_progress: usize,
+    checks_since_progress: u32,
+}
+
+impl Progress {
+    fn new(now: Instant) -> Self {
+        let next_check_at = now + PROGRESS_CHECK_INTERVAL;
+        let timer = sleep_until(next_check_at);
+        Self { next_check_at, timer, bytes_since_check: 0, bytes_since_progress: 0, checks_since_progress: 0 }
+    }
+
+    fn record_read(&mut self, bytes: usize) {
+        self.bytes_since_check += bytes;
+        self.bytes_since_progress += bytes;
+        if self.bytes_since_progress >= PROGRESS_BYTES_MIN {
+            self.record_progress();
         }
     }
 
-    async fn receive(&mut self, needed: usize, limits: ConnectionLimits) -> Result<(), ReadEnd> {
-        let mut buffer = std::mem::take(&mut self.buffer);
-        reserve_for_read(&mut buffer, needed, self.read_bytes);
-        let capacity = buffer.capacity() - buffer.len();
-        let mut receiving = pin!(self.stream.recv(buffer));
-        let mut idle_since = now();
-        let (result, buffer) = loop {
-            let remaining = limits.idle_timeout.saturating_sub(now() - idle_since);
-            if let Ok(received) = timeout(remaining, receiving.as_mut()).await {
-                break received;
+    fn record_progress(&mut self) {
+        (self.bytes_since_progress, self.checks_since_progress) = (0, 0);
+    }
+
+    /// Starts the next check interval and returns the number of bytes that were received in the previous one.
+    fn start_interval(&mut self, now: Instant) -> usize {
+        self.next_check_at = now + PROGRESS_CHECK_INTERVAL;
+        self.timer = sleep_until(self.next_check_at);
+        self.checks_since_progress += 1;
+        std::mem::take(&mut self.bytes_since_check)
+    }
+}
+
+/// Reads request frames from a connection.
+pub(super) struct FrameReader<'a> {
+    connection: &'a Connection,
+    memory: &'a RequestMemory,
+    buffer: ReceiveBuffer,
+    /// The class of the latest frame whose API key has been received.
+    class: RequestClass,
+    last_read_bytes: usize,
+    last_read_at: Instant,
+    progress: Progress,
+}
+
+impl<'a> FrameReader<'a> {
+    pub(super) fn new(connection: &'a Connection, memory: &'a RequestMemory) -> Self {
+        let now = now();
+        Self {
+            connection,
+            memory,
+            buffer: ReceiveBuffer::default(),
+            class: RequestClass::Other,
+            last_read_bytes: 0,
+            last_read_at: now,
+            progress: Progress::new(now),
+        }
+    }
+
+    /// Returns the size of the next frame, including its length prefix.
+    pub(super) async fn next_frame_bytes(&mut self) -> Result<usize, ReadEnd> {
+        let head = loop {
+            match self.buffer.bytes.first_chunk::<LENGTH_BYTES>() {
+                Some(head) => break *head,
+                None => self.receive(LENGTH_BYTES).await?,
             }
-            // A peer that is reading a response is not idle, however long that takes.
-            let last_sent_at = self.responses.last_sent_at.get();
-            if last_sent_at <= idle_since {
-                return Err(ReadEnd::Disconnected);
-            }
-            idle_since = last_sent_at;
         };
-        self.buffer = buffer;
-        match result {
-            Ok(0) | Err(_) => Err(ReadEnd::Disconnected),
-            Ok(count) => {
-                let full = count >= capacity.min(self.read_bytes);
-                self.read_bytes =
-                    if full { (self.read_bytes * 2).min(RECEIVE_BYTES_MAX) } else { RECEIVE_BYTES_MIN.max(count) };
-                Ok(())
-            }
+        let len = i32::from_be_bytes(head);
+        match usize::try_from(len) {
+            Ok(len) if (8..=self.connection.limits.max_request_bytes).contains(&len) => Ok(LENGTH_BYTES + len),
+            _ => Err(ReadEnd::Rejected(format!("{}; frame length {len}", describe_foreign_protocol(&head)))),
         }
     }
-}
 
-/// Reserves space for the `needed` bytes of the current frame and for a read of `read_bytes`. A partly received large
-/// frame is never moved just to make space for the data after it.
-pub(crate) fn reserve_for_read(buffer: &mut BytesMut, needed: usize, read_bytes: usize) {
-    buffer.reserve(if buffer.len() > read_bytes { needed } else { needed.max(read_bytes) });
-}
-
-/// Removes the first frame from `buffer`. A large frame takes its allocation with it, because the connection would
-/// otherwise reuse that allocation and hold it even while idle.
-fn split_frame(buffer: &mut BytesMut, len: usize) -> Bytes {
-    let frame = buffer.split_to(len).freeze();
-    if len > RECEIVE_BYTES_MAX {
-        *buffer = BytesMut::from(&buffer[..]);
+    /// Reads the frame whose size [`Self::next_frame_bytes`] has returned. Returns it without its length prefix,
+    /// together with the time at which its last byte was received.
+    pub(super) async fn read_frame(&mut self, frame_bytes: usize) -> Result<(Bytes, Instant), ReadEnd> {
+        loop {
+            if let Some(api_key) = self.buffer.bytes[LENGTH_BYTES..].first_chunk() {
+                self.class = RequestClass::of(i16::from_be_bytes(*api_key), frame_bytes);
+            }
+            if self.buffer.bytes.len() >= frame_bytes {
+                self.progress.record_progress();
+                return Ok((self.buffer.split_frame(frame_bytes), self.last_read_at));
+            }
+            self.receive(frame_bytes).await?;
+        }
     }
-    frame
+
+    /// Reads from the socket once, with the goal of buffering `needed` bytes. It may return without new bytes.
+    async fn receive(&mut self, needed: usize) -> Result<(), ReadEnd> {
+        if !self.try_make_room(needed) {
+            // The extra space lets the last read fetch the start of the next frame too.
+            let bytes = needed + BASE_BUFFER_BYTES;
+            let reservation = self.memory.reserve(self.class, bytes).await;
+            self.buffer.reallocate(bytes, Some(reservation));
+            self.buffer.is_single_frame = true;
+            self.progress.record_progress();
+        }
+        let (stream, bytes) = (&self.connection.stream, std::mem::take(&mut self.buffer.bytes));
+        let is_reserved = self.buffer.reservation.is_some();
+        let (result, bytes) = match is_reserved {
+            true => stream.recv_until(bytes, &mut self.progress.timer).await,
+            false => stream.recv(bytes).await,
+        };
+        self.buffer.bytes = bytes;
+        let now = now();
+        match result {
+            Ok(count @ 1..) => {
+                (self.last_read_bytes, self.last_read_at) = (count, now);
+                self.progress.record_read(count);
+                self.connection.last_active_at.set(now);
+            }
+            Err(error) if is_reserved && error.kind() == std::io::ErrorKind::Interrupted => {}
+            Ok(_) | Err(_) => return Err(ReadEnd::Disconnected),
+        }
+        if is_reserved && now >= self.progress.next_check_at { self.check_progress(needed, now) } else { Ok(()) }
+    }
+
+    /// Prepares the buffer for a read without waiting. Returns `false` if the frame needs a buffer of its own.
+    fn try_make_room(&mut self, needed: usize) -> bool {
+        let buffer = &mut self.buffer;
+        if buffer.bytes.len() >= LENGTH_BYTES && buffer.bytes.capacity() >= needed {
+            return true;
+        }
+        let (is_full, is_base) = (buffer.is_full(), buffer.reservation.is_none());
+        // The class is still that of the previous frame if the API key has not been received yet.
+        let is_regular_produce = self.class == RequestClass::Produce && needed <= REGULAR_REQUEST_BYTES_MAX;
+        let wants_read_ahead = is_regular_produce && (is_full || !is_base);
+        let is_outgrown = wants_read_ahead
+            && is_full
+            && self.last_read_bytes > buffer.allocated_bytes / 2
+            && buffer.allocated_bytes < READ_AHEAD_BYTES_MAX;
+        if !is_outgrown && buffer.try_reuse(needed) {
+            return true;
+        }
+        if wants_read_ahead {
+            let preferred = if is_base { READ_AHEAD_BYTES_MIN } else { READ_AHEAD_BYTES_MAX };
+            let bytes = preferred.max((needed + BASE_BUFFER_BYTES).next_multiple_of(READ_AHEAD_BYTES_MIN));
+            if let Some(reservation) = self.memory.try_reserve_read_ahead(bytes) {
+                buffer.reallocate(bytes, Some(reservation));
+                return true;
+            }
+        }
+        buffer.shrink();
+        buffer.bytes.len() < BASE_BUFFER_BYTES
+    }
+
+    /// Gives up a read-ahead buffer that is barely used, and rejects a peer that blocks others with a stalled frame.
+    fn check_progress(&mut self, needed: usize, now: Instant) -> Result<(), ReadEnd> {
+        let is_quiet = self.progress.start_interval(now) < READ_AHEAD_BYTES_MIN;
+        if is_quiet && self.buffer.bytes.len() < BASE_BUFFER_BYTES {
+            self.buffer.shrink();
+        }
+        let received = self.buffer.bytes.len();
+        let is_stalled = received < needed && self.progress.checks_since_progress > STALLED_CHECKS_MAX;
+        if is_stalled && self.buffer.reservation.as_deref().is_some_and(Reservation::has_waiters) {
+            return Err(ReadEnd::Rejected(format!(
+                "the client stalled after {received} of the {needed} bytes of a request while other connections were \
+                 waiting for request memory (queued.max.request.bytes)"
+            )));
+        }
+        Ok(())
+    }
 }
 
 /// Guesses the protocol of a peer whose first bytes are not a valid frame length.
@@ -112,43 +282,5 @@ fn describe_foreign_protocol(head: &[u8; LENGTH_BYTES]) -> &'static str {
         b"GET " | b"POST" | b"PUT " | b"HEAD" | b"OPTI" => "HTTP request on a Kafka listener",
         [0x16, 0x03, ..] => "TLS handshake on a PLAINTEXT listener",
         _ => "not a Kafka request",
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns the buffer's capacity after a frame of `len` bytes was dropped and the next read was prepared.
-    fn capacity_after(len: usize) -> usize {
-        let mut buffer = BytesMut::with_capacity(len + 3);
-        buffer.resize(len, 7);
-        buffer.extend_from_slice(&[1, 2, 3]);
-        let frame = split_frame(&mut buffer, len);
-        assert!(frame.len() == len && frame.iter().all(|byte| *byte == 7), "the frame is complete");
-        drop(frame);
-        buffer.reserve(RECEIVE_BYTES_MIN);
-        assert_eq!(buffer[..], [1, 2, 3], "the start of the next frame is retained");
-        buffer.capacity()
-    }
-
-    #[test]
-    fn connection_releases_the_memory_of_a_large_frame() {
-        assert!(capacity_after(16 << 20) <= 2 * RECEIVE_BYTES_MIN, "capacity is {} bytes", capacity_after(16 << 20));
-        assert!(capacity_after(RECEIVE_BYTES_MAX) >= RECEIVE_BYTES_MAX, "a buffer of normal size is reused");
-    }
-
-    #[test]
-    fn large_frame_is_not_moved_while_it_is_received() {
-        const LENGTH: usize = 3 << 20;
-        let mut buffer = BytesMut::from(&[7_u8; LENGTH_BYTES][..]);
-        reserve_for_read(&mut buffer, LENGTH - LENGTH_BYTES, RECEIVE_BYTES_MIN);
-        let allocation = (buffer.as_ptr(), buffer.capacity());
-        while buffer.len() < LENGTH {
-            let missing = LENGTH - buffer.len();
-            reserve_for_read(&mut buffer, missing, RECEIVE_BYTES_MAX);
-            assert_eq!((buffer.as_ptr(), buffer.capacity()), allocation, "with {} bytes", buffer.len());
-            buffer.resize(LENGTH.min(buffer.len() + 100_000), 7);
-        }
     }
 }

@@ -14,7 +14,6 @@ use sakia_io::{Instant, OneshotSender, Stream, Task, TaskPriority, now, sleep_un
 use sakia_protocol::header::LENGTH_BYTES;
 
 use super::{ConnectionFailure, IN_FLIGHT_MAX, QueuedRequest};
-use crate::connection::reserve_for_read;
 
 /// The initial read size. It doubles whenever a read fills the buffer.
 const RECEIVE_BYTES_MIN: usize = 4 << 10;
@@ -201,3 +200,28 @@ impl Shared {
 
 /// The connection is no longer usable.
 struct Closed;
+
+/// Reserves space for the `needed` bytes of the current frame and for a read of `read_bytes`. A partly received large
+/// frame is never moved just to make space for the data after it.
+fn reserve_for_read(buffer: &mut BytesMut, needed: usize, read_bytes: usize) {
+    buffer.reserve(if buffer.len() > read_bytes { needed } else { needed.max(read_bytes) });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_frame_is_not_moved_while_it_is_received() {
+        const LENGTH: usize = 3 << 20;
+        let mut buffer = BytesMut::from(&[7_u8; LENGTH_BYTES][..]);
+        reserve_for_read(&mut buffer, LENGTH - LENGTH_BYTES, RECEIVE_BYTES_MIN);
+        let allocation = (buffer.as_ptr(), buffer.capacity());
+        while buffer.len() < LENGTH {
+            let missing = LENGTH - buffer.len();
+            reserve_for_read(&mut buffer, missing, 256 << 10);
+            assert_eq!((buffer.as_ptr(), buffer.capacity()), allocation, "with {} bytes", buffer.len());
+            buffer.resize(LENGTH.min(buffer.len() + 100_000), 7);
+        }
+    }
+}

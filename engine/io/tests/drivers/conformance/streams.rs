@@ -245,3 +245,14 @@ pub async fn concurrent_send_is_rejected(test_env: TestEnv) {
     assert!(receiving.await == large);
     client.send(Bytes::from_static(b"x")).await.unwrap();
 }
+
+pub async fn interrupted_receive_returns_its_buffer_and_loses_nothing(test_env: TestEnv) {
+    let (_listener, client, server) = pair(&test_env).await;
+    let mut buffer = BytesMut::with_capacity(16);
+    buffer.extend_from_slice(b"ab");
+    let (received, buffer) = server.recv_until(buffer, sleep(Duration::from_millis(5))).await;
+    assert_eq!(received.unwrap_err().kind(), io::ErrorKind::Interrupted);
+    client.send(Bytes::from_static(b"c")).await.unwrap();
+    let (received, buffer) = server.recv_until(buffer, std::future::pending()).await;
+    assert_eq!((received.unwrap(), &buffer[..]), (1, &b"abc"[..]));
+}

@@ -1,0 +1,236 @@
+//! Sends a connection's responses in request order.
+//!
+//! The responses to consecutive produce requests that are complete at the same time share one send. A response that
+//! holds a memory permit is sent in chunks, so that a client that stops reading can be detected.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_io::sync::semaphore::Permit;
+use sakia_io::{Elapsed, Instant, now, sleep_until, timeout, yield_to_io};
+use sakia_protocol::api::ApiKey;
+
+use super::{CompletedRequest, Connection, InFlightRequest, RequestHandler, Response, SendPriority};
+
+/// A client that accepts no chunk of a response for this long is disconnected if other requests are waiting for the
+/// memory that the response holds. Otherwise the limit is `connections.max.idle.ms`, as in Kafka, because a consumer
+/// may be busy processing earlier records.
+const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The chunk size for responses read from tiered storage. The shard does nothing else while the kernel copies a chunk,
+/// so this bounds the delay that such responses add to produce and replication traffic.
+const REMOTE_SEND_CHUNK_BYTES: usize = 64 << 10;
+
+/// The number of bytes of a consumer's fetch response that are passed to the socket at once.
+pub(super) const SEND_CHUNK_BYTES: usize = 256 << 10;
+
+/// No further response is added to a send that has reached this size.
+const COMBINED_SEND_BYTES_MAX: usize = 64 << 10;
+
+/// Why the writer stopped.
+enum WriteEnd {
+    /// The connection failed. This is not logged.
+    Disconnected,
+    /// The connection is closed, and the reason is logged.
+    Rejected(String),
+}
+
+/// Sends responses until the connection must be closed, and returns the reason if it is to be logged. It also returns
+/// once the connection is draining and all responses have been sent.
+pub(super) async fn write_responses(connection: &Connection, handler: &impl RequestHandler) -> Option<String> {
+    let mut writer = ResponseWriter { connection, handler, buffers: Vec::new(), unsent: Vec::new(), free_since: now() };
+    loop {
+        match writer.write_next().await {
+            Ok(()) => {}
+            Err(WriteEnd::Disconnected) => return None,
+            Err(WriteEnd::Rejected(reason)) => return Some(reason),
+        }
+    }
+}
+
+struct ResponseWriter<'a, H> {
+    connection: &'a Connection,
+    handler: &'a H,
+    /// The buffers of the next send.
+    buffers: Vec<Bytes>,
+    /// The requests that the next send completes, each with the size of its response.
+    unsent: Vec<(InFlightRequest, usize)>,
+    /// When the previous send completed.
+    free_since: Instant,
+}
+
+impl<H: RequestHandler> ResponseWriter<'_, H> {
+    /// Waits for the next response and sends it, together with any that can be combined with it.
+    async fn write_next(&mut self) -> Result<(), WriteEnd> {
+        let connection = self.connection;
+        let mut next = poll_fn(|cx| match connection.poll_response(cx, |_| true) {
+            Poll::Pending if connection.is_drained() => Poll::Ready(Err(WriteEnd::Disconnected)),
+            next => next.map(Ok),
+        })
+        .await?;
+        let (ready_at, mut bytes) = (now(), 0);
+        loop {
+            let (request, response) = next;
+            let length = response.length();
+            match response {
+                Response::Frame(buffers) if self.buffers.is_empty() => self.buffers = buffers,
+                Response::Frame(buffers) => self.buffers.extend(buffers),
+                Response::NoResponse => {}
+                Response::BudgetedFrame(buffers, permit, priority) => {
+                    self.flush(ready_at).await?;
+                    send_in_chunks(connection, buffers, &priority, &permit).await?;
+                }
+                Response::Close(reason) => {
+                    self.flush(ready_at).await?;
+                    return Err(WriteEnd::Rejected(reason));
+                }
+            }
+            self.unsent.push((request, length));
+            bytes += length;
+            // A produce request has done its work when it was started, so polling it only collects the result. Any
+            // other request would begin its work, and could then hold resources while the send keeps it from running.
+            let may_combine = |key| key == ApiKey::Produce && bytes < COMBINED_SEND_BYTES_MAX;
+            match poll_fn(|cx| Poll::Ready(connection.poll_response(cx, may_combine))).await {
+                Poll::Ready(ready) => next = ready,
+                Poll::Pending => return self.flush(ready_at).await,
+            }
+        }
+    }
+
+    /// Sends the collected buffers and reports their requests as completed.
+    async fn flush(&mut self, ready_at: Instant) -> Result<(), WriteEnd> {
+        if self.unsent.is_empty() {
+            return Ok(());
+        }
+        let buffers = std::mem::take(&mut self.buffers);
+        self.connection.stream.send_all(buffers).await.map_err(|_| WriteEnd::Disconnected)?;
+        let sent_at = now();
+        for (InFlightRequest { api_key, bytes, arrived_at, stats }, length) in self.unsent.drain(..) {
+            let remote_time = stats.remote_time.get();
+            self.handler.on_request_completed(&CompletedRequest {
+                api_key,
+                is_from_follower: stats.is_from_follower.get(),
+                total_time: sent_at - arrived_at,
+                local_time: (ready_at - arrived_at.max(self.free_since)).saturating_sub(remote_time),
+                remote_time,
+                send_time: sent_at - ready_at,
+                errors: stats.errors.take(),
+                received_bytes: u64::try_from(bytes).expect("usize fits in u64"),
+                sent_bytes: u64::try_from(length).expect("usize fits in u64"),
+            });
+            self.connection.recycle_stats(stats);
+        }
+        self.free_since = sent_at;
+        self.connection.last_active_at.set(sent_at);
+        Ok(())
+    }
+}
+
+impl Connection {
+    /// Polls the response of the oldest request if `may_poll` accepts its API key, and dequeues it when it is ready.
+    ///
+    /// No waker is registered while the queue is empty, because the reader runs earlier in the same task.
+    fn poll_response(
+        &self,
+        cx: &mut Context<'_>,
+        may_poll: impl FnOnce(ApiKey) -> bool,
+    ) -> Poll<(InFlightRequest, Response)> {
+        // Only the connection's own task uses the queue, so the response cannot reach it while it is borrowed.
+        let mut queue = self.in_flight.borrow_mut();
+        let Some(oldest) = queue.front_mut().filter(|oldest| may_poll(oldest.request.api_key)) else {
+            return Poll::Pending;
+        };
+        oldest.queued_guard = None;
+        let response = std::task::ready!(oldest.response.as_mut().poll(cx));
+        let request = queue.pop_front().expect("the oldest request was just polled").request;
+        self.in_flight_bytes.set(self.in_flight_bytes.get() - request.bytes);
+        if let Some(reader) = self.blocked_reader.take() {
+            reader.wake();
+        }
+        Poll::Ready((request, response))
+    }
+
+    fn is_drained(&self) -> bool {
+        self.is_draining.get() && self.in_flight.borrow().is_empty()
+    }
+}
+
+/// Sends a response that holds a memory permit, one chunk at a time.
+///
+/// The send is abandoned if the client accepts no chunk for the idle timeout, or for `SEND_STALL_TIMEOUT` while other
+/// requests wait for the memory. The stream is then in the middle of a frame, so the caller must close it.
+async fn send_in_chunks(
+    connection: &Connection,
+    buffers: Vec<Bytes>,
+    priority: &SendPriority,
+    permit: &Permit,
+) -> Result<(), WriteEnd> {
+    let idle_timeout = connection.limits.idle_timeout;
+    let chunk_bytes =
+        if matches!(priority, SendPriority::Throttled(_)) { REMOTE_SEND_CHUNK_BYTES } else { SEND_CHUNK_BYTES };
+    for chunk in chunks(buffers, chunk_bytes) {
+        if let SendPriority::Throttled(others) = priority {
+            yield_to_io().await;
+            while let Some(until) = others.paused_until(now()) {
+                sleep_until(until).await;
+                yield_to_io().await;
+            }
+        }
+        let mut sending = pin!(connection.stream.send_all(chunk));
+        let started_at = now();
+        let sent = loop {
+            match timeout(SEND_STALL_TIMEOUT.min(idle_timeout), sending.as_mut()).await {
+                Ok(sent) => break sent,
+                Err(Elapsed) => {
+                    let stalled = now() - started_at;
+                    if permit.has_waiters() || stalled >= idle_timeout {
+                        let reason = format!("the client did not read its response for {} s", stalled.as_secs());
+                        return Err(WriteEnd::Rejected(reason));
+                    }
+                }
+            }
+        };
+        sent.map_err(|_| WriteEnd::Disconnected)?;
+        connection.last_active_at.set(now());
+    }
+    Ok(())
+}
+
+/// Splits and merges buffers into chunks of at most `chunk_bytes`, without copying.
+fn chunks(buffers: Vec<Bytes>, chunk_bytes: usize) -> impl Iterator<Item = Vec<Bytes>> {
+    let mut buffers = buffers.into_iter();
+    let mut remainder = Bytes::new();
+    std::iter::from_fn(move || {
+        let mut chunk = Vec::new();
+        let mut capacity = chunk_bytes;
+        while capacity > 0 {
+            if remainder.is_empty() {
+                let Some(buffer) = buffers.next() else { break };
+                remainder = buffer;
+            }
+            let part = remainder.split_to(remainder.len().min(capacity));
+            capacity -= part.len();
+            chunk.push(part);
+        }
+        (!chunk.is_empty()).then_some(chunk)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chunks_preserve_the_bytes_and_respect_the_size_limit() {
+        let large: Vec<u8> = (0..3 * SEND_CHUNK_BYTES + 5).map(|n| u8::try_from(n % 251).unwrap()).collect();
+        let buffers = vec![Bytes::from_static(b"head"), Bytes::new(), Bytes::from(large), Bytes::from_static(b"tail")];
+        let expected = buffers.concat();
+        let chunks: Vec<Vec<u8>> = chunks(buffers, SEND_CHUNK_BYTES).map(|chunk| chunk.concat()).collect();
+        assert!(chunks.iter().all(|chunk| (1..=SEND_CHUNK_BYTES).contains(&chunk.len())));
+        assert_eq!(chunks.len(), 4);
+        assert_eq!(chunks.concat(), expected);
+    }
+}

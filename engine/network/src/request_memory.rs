@@ -1,0 +1,207 @@
+//! The memory budget for the requests of a whole process (`queued.max.request.bytes`).
+//!
+//! A connection reserves a receive buffer here before it allocates it, and does not read its socket while it waits. The
+//! reservation lasts until the connection has given up the buffer and every slice of it has been dropped, on whichever
+//! shard that happens. The lock is therefore taken per buffer, not per request. A connection reuses its buffer where it
+//! can, and requests that fit its base buffer need no reservation at all.
+//!
+//! The budget is split into one pool per [`RequestClass`], so that one kind of traffic cannot block another. As in
+//! Kafka, a pool grants a reservation of any size while it is not exhausted. A request that is larger than its pool
+//! therefore still succeeds, and a pool exceeds its capacity by at most one request.
+//!
+//! # Invariants
+//! - Waiters are served in FIFO order, and a pool has waiters only while it is exhausted.
+//! - A connection that waits holds no reservation other than a read-ahead buffer, and those take at most half of a
+//!   pool. Waiting connections can therefore never hold all the memory that they are waiting for.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use sakia_io::{OneshotSender, oneshot};
+use sakia_protocol::api::ApiKey;
+
+/// Requests above this size are [`RequestClass::Large`]. It is twice the default `max.request.size` of Kafka's clients.
+pub(crate) const REGULAR_REQUEST_BYTES_MAX: usize = 2 << 20;
+
+/// Selects the pool from which a request's memory is reserved.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum RequestClass {
+    /// Produce requests of regular size. They get half of the budget.
+    Produce,
+    /// All other requests of regular size. They get an eighth of the budget, so that replica fetches and heartbeats are
+    /// read even while producers wait.
+    Other,
+    /// Requests of any type above `REGULAR_REQUEST_BYTES_MAX`. They get the remaining three eighths.
+    Large,
+}
+
+impl RequestClass {
+    /// Classifies a request by the API key and the size of its frame.
+    pub(crate) fn of(api_key: i16, frame_bytes: usize) -> Self {
+        if frame_bytes > REGULAR_REQUEST_BYTES_MAX {
+            Self::Large
+        } else if api_key == ApiKey::Produce.key() {
+            Self::Produce
+        } else {
+            Self::Other
+        }
+    }
+}
+
+/// The request memory budget. Clones share it, across threads.
+#[derive(Clone)]
+pub struct RequestMemory {
+    produce: Arc<Pool>,
+    other: Arc<Pool>,
+    large: Arc<Pool>,
+}
+
+impl RequestMemory {
+    /// Creates a budget of `capacity_bytes`, which may be less than the size of one request.
+    #[must_use]
+    pub fn new(capacity_bytes: usize) -> Self {
+        let pool = |eighths: usize| {
+            Arc::new(Pool { capacity_bytes: (capacity_bytes / 8 * eighths).max(1), state: Mutex::default() })
+        };
+        Self { produce: pool(4), other: pool(1), large: pool(3) }
+    }
+
+    /// Returns the number of bytes that are reserved.
+    #[must_use]
+    pub fn used_bytes(&self) -> usize {
+        [&self.produce, &self.other, &self.large].iter().map(|pool| pool.lock().used_bytes).sum()
+    }
+
+    /// Reserves `bytes`, waiting while the pool of `class` is exhausted. This method is cancel safe.
+    pub(crate) async fn reserve(&self, class: RequestClass, bytes: usize) -> Reservation {
+        let pool = match class {
+            RequestClass::Produce => &self.produce,
+            RequestClass::Other => &self.other,
+            RequestClass::Large => &self.large,
+        };
+        let granted = {
+            let mut state = pool.lock();
+            if state.used_bytes < pool.capacity_bytes {
+                return pool.grant(&mut state, bytes);
+            }
+            // Cancelled waiters are removed before the queue grows, so the number of connections bounds its size.
+            if state.waiters.len() == state.waiters.capacity() {
+                state.waiters.retain(|waiter| !waiter.grant.is_closed());
+            }
+            let (grant, granted) = oneshot();
+            state.waiters.push_back(Waiter { bytes, grant });
+            granted
+        };
+        granted.await.expect("the pool outlives its waiters")
+    }
+
+    /// Reserves a producer's read-ahead buffer, unless more than half of the pool would then be in use.
+    pub(crate) fn try_reserve_read_ahead(&self, bytes: usize) -> Option<Reservation> {
+        let mut state = self.produce.lock();
+        (state.used_bytes + bytes <= self.produce.capacity_bytes / 2).then(|| self.produce.grant(&mut state, bytes))
+    }
+}
+
+struct Pool {
+    capacity_bytes: usize,
+    state: Mutex<PoolState>,
+}
+
+#[derive(Default)]
+struct PoolState {
+    used_bytes: usize,
+    waiters: VecDeque<Waiter>,
+}
+
+struct Waiter {
+    bytes: usize,
+    grant: OneshotSender<Reservation>,
+}
+
+impl Pool {
+    fn lock(&self) -> MutexGuard<'_, PoolState> {
+        // No caller code runs under this lock, so poisoning is ignored.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn grant(self: &Arc<Self>, state: &mut PoolState, bytes: usize) -> Reservation {
+        state.used_bytes += bytes;
+        Reservation { pool: self.clone(), bytes }
+    }
+
+    fn release(self: &Arc<Self>, bytes: usize) {
+        let mut grants = Vec::new();
+        let mut state = self.lock();
+        state.used_bytes -= bytes;
+        while state.used_bytes < self.capacity_bytes
+            && let Some(waiter) = state.waiters.pop_front()
+        {
+            if !waiter.grant.is_closed() {
+                grants.push((waiter.grant, self.grant(&mut state, waiter.bytes)));
+            }
+        }
+        // A waiter may still be cancelled. Its reservation is then dropped, which takes the lock again.
+        drop(state);
+        for (grant, reservation) in grants {
+            let _ = grant.send(reservation);
+        }
+    }
+}
+
+/// Bytes of a [`RequestMemory`], which are released when the reservation is dropped on any thread.
+pub(crate) struct Reservation {
+    pool: Arc<Pool>,
+    bytes: usize,
+}
+
+impl Reservation {
+    /// Returns whether any connection is waiting for the pool of this reservation.
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.pool.lock().waiters.iter().any(|waiter| !waiter.grant.is_closed())
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.pool.release(self.bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::{Pin, pin};
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+
+    fn poll(future: Pin<&mut impl Future<Output = Reservation>>) -> Option<Reservation> {
+        match future.poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(reservation) => Some(reservation),
+            Poll::Pending => None,
+        }
+    }
+
+    #[test]
+    fn exhausted_pool_serves_waiters_in_order_and_skips_cancelled_ones() {
+        let memory = RequestMemory::new(800);
+        let reserve = |bytes| Box::pin(memory.reserve(RequestClass::Large, bytes));
+        let oversized = poll(reserve(5000).as_mut()).expect("a request may be larger than the whole budget");
+        let mut waiters = [100, 300, 1].map(reserve);
+        assert!(waiters.iter_mut().all(|waiter| poll(waiter.as_mut()).is_none()) && oversized.has_waiters());
+        let [cancelled, mut second, mut third] = waiters;
+        drop((cancelled, oversized));
+        assert!(poll(third.as_mut()).is_none(), "the second waiter has exhausted the pool");
+        drop(poll(second.as_mut()).unwrap());
+        assert_eq!(memory.used_bytes(), 1);
+        drop(third);
+        assert_eq!(memory.used_bytes(), 0, "a grant that was never claimed is released");
+    }
+
+    #[test]
+    fn read_ahead_buffers_cannot_exhaust_the_pool() {
+        let memory = RequestMemory::new(800);
+        let buffers: Vec<_> = std::iter::from_fn(|| memory.try_reserve_read_ahead(50)).collect();
+        assert_eq!(buffers.len(), 4);
+        assert!(poll(pin!(memory.reserve(RequestClass::Produce, 1000))).is_some());
+    }
+}
