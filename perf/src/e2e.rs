@@ -99,7 +99,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), BenchError> {
     let ((before, latencies, after), direct) = measured?;
     let achieved_rate = achieved_rate.transpose()?.map(Throughput::rate_mb);
     let consumed = Quantiles::from_latencies(&latencies.consumed);
-    let measurements = to_measurements(consumed, &before, &after);
+    let measurements = to_measurements(consumed, direct, &before, &after);
     let mean_overhead = mean_overhead_ms(&latencies.consumed, &metrics::difference(&before.metrics, &after.metrics));
     print(arguments, &measurements, consumed, achieved_rate);
     println!("mean overhead over store PUT + GET: {mean_overhead:.2} ms");
@@ -203,7 +203,7 @@ fn mean_overhead_ms(consumed: &[Duration], totals: &MetricTotals) -> f64 {
     ((consumed.iter().sum::<Duration>() / count).as_secs_f64() - store) * 1000.0
 }
 
-fn to_measurements(consumed: Quantiles, before: &Snapshot, after: &Snapshot) -> Vec<Measurement> {
+fn to_measurements(consumed: Quantiles, direct: Quantiles, before: &Snapshot, after: &Snapshot) -> Vec<Measurement> {
     let totals = metrics::difference(&before.metrics, &after.metrics);
     let total = |name: &str| totals.get(name).copied().unwrap_or_default();
     let (puts, gets) = (after.puts.since(&before.puts), after.gets.since(&before.gets));
@@ -211,7 +211,12 @@ fn to_measurements(consumed: Quantiles, before: &Snapshot, after: &Snapshot) -> 
     let seconds = (after.at - before.at).as_secs_f64();
     let at_most = |name, value, unit, target| Measurement { name, value, unit, target: Target::AtMost(target) };
     vec![
-        at_most("p50 overhead over store PUT + GET", consumed.p50_ms - store(0.5), "ms", WINDOW_MS / 2.0 + 1.0),
+        at_most(
+            "p50 overhead over store and direct replication",
+            consumed.p50_ms - store(0.5) - direct.p50_ms,
+            "ms",
+            WINDOW_MS / 2.0 + 1.0,
+        ),
         at_most("p99 overhead over store PUT + GET", consumed.p99_ms - store(0.99), "ms", WINDOW_MS + 3.0),
         at_most(
             "leader combiner and store thread CPU",

@@ -22,6 +22,10 @@ generates it from the `.jsonl` files in this directory. Absolute numbers depend 
 run. Read [the limitations](../README.md#limitations) before you quote a ratio to Apache Kafka.
 ";
 
+/// A measurement of older `e2e` runs. Its target no longer applies, because it did not allow for the latency of direct
+/// replication.
+const RETIRED_MEASUREMENT: &str = "p50 overhead over store PUT + GET";
+
 /// Regenerates the report in `dir` from the result files there.
 pub(crate) fn write(dir: &Path) -> Result<(), BenchError> {
     let path = dir.join(FILE_NAME);
@@ -90,13 +94,17 @@ fn render_run(scenario: &str, lines: &[&Value]) -> String {
         format!("```{table}```\n\n{}", measurements.unwrap_or_default())
     } else {
         let costs = line["monthly_costs"].as_array().map(|costs| cost_table(costs) + "\n");
-        let measurements = line["measurements"]
-            .as_object()
-            .filter(|measurements| !measurements.is_empty())
-            .map(measurement::to_markdown);
+        let mut measurements = line["measurements"].as_object().cloned().unwrap_or_default();
+        let retired = measurements.remove(RETIRED_MEASUREMENT).and_then(|retired| retired["measured"].as_f64());
+        let retired = retired.map(|p50| {
+            format!(
+                "\n{RETIRED_MEASUREMENT}: {p50:.2} ms. This run predates the [current target](../README.md#latency).\n"
+            )
+        });
+        let measurements = (!measurements.is_empty()).then(|| measurement::to_markdown(&measurements));
         let direct = line["direct_replication_ms"]["p50"].as_f64();
         let direct = direct.map(|p50| format!("\nDirect replication under the same load: p50 {p50:.2} ms.\n"));
-        costs.into_iter().chain(measurements).chain(direct).collect()
+        costs.into_iter().chain(measurements).chain(retired).chain(direct).collect()
     };
     format!(
         "\n`{command}`, {} at commit {}, {} cores of {}\n\n{}\n",

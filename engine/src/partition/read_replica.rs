@@ -6,6 +6,7 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 
 use sakia_config::TopicConfig;
+use sakia_config::internal_topics::is_internal;
 use sakia_metadata::image::{TopicImage, WalAck};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Offset};
@@ -22,7 +23,7 @@ use super::{Partition, PartitionContext, clock};
 #[must_use]
 pub fn has_read_replicas(topic: &TopicImage, config: &TopicConfig) -> bool {
     let replicas = topic.partitions.first().map_or(0, |partition| partition.replicas.len());
-    config.wal_ack == WalAck::Object || (config.remote_wal_enabled && replicas > 1)
+    config.wal_ack == WalAck::Object || (config.remote_wal_enabled && replicas > 1 && !is_internal(&topic.name))
 }
 
 impl Leader {

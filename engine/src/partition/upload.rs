@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use sakia_config::internal_topics::WAL_METADATA_TOPIC;
+use sakia_config::internal_topics::is_internal;
 use sakia_log::LeasedBatches;
 use sakia_metadata::image::WalAck;
 use sakia_remote::wal::pack::ReadyRange;
@@ -84,12 +84,12 @@ impl Partition {
         self.should_upload(self.leader().and_then(|leader| leader.wal_epoch), replicas)
     }
 
-    /// A partition without followers needs no objects unless the bucket acknowledges its writes. The WAL metadata topic
-    /// describes objects and is never stored in one (R24).
+    /// A partition without followers needs no objects unless the bucket acknowledges its writes. Neither does an
+    /// internal topic, whose few small records would each cost a PUT on an otherwise idle broker (R24, R26).
     pub(super) fn should_upload(&self, wal_epoch: Option<WalEpochProgress>, replicas: usize) -> bool {
         let config = self.config.borrow();
         let for_acks = wal_epoch.is_some_and(WalEpochProgress::takes_appends) || config.wal_ack == WalAck::Object;
-        let for_replication = config.remote_wal_enabled && replicas > 1 && self.topic != WAL_METADATA_TOPIC;
+        let for_replication = config.remote_wal_enabled && replicas > 1 && !is_internal(&self.topic);
         self.context.uploads.is_enabled() && (for_acks || for_replication)
     }
 

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{Instant, Sender, TaskPriority, TrySendError, now, sleep, spawn};
+use sakia_remote::wal::pack::window::BurstDetector;
 
 use super::messages::{CombinerMessage, UploadBatch};
 use super::object_ack::disk_upload;
@@ -41,6 +42,7 @@ async fn run_send_loop(wal: Rc<RemoteWal>, combiner: Sender<CombinerMessage>) {
         stream,
         wake_interval: config.upload_interval / 4 * 3,
         wake_bytes: config.upload_bytes / wal.replicas.placement.shard_count(),
+        bursts: BurstDetector::new(config.upload_interval),
         last_wake: None,
         bytes_since_wake: 0,
     };
@@ -55,14 +57,17 @@ async fn run_send_loop(wal: Rc<RemoteWal>, combiner: Sender<CombinerMessage>) {
 
 /// Sends the ranges of one stream, and wakes the combiner thread only when that is necessary.
 ///
-/// The combiner has to be woken for the first range of an upload interval, and when the ranges may fill an object. It
-/// finds the other ranges in its mailbox when the interval ends.
+/// The combiner has to be woken for the first range of an upload interval, when the ranges may fill an object, and for
+/// every range of a burst, whose end makes an object due. It finds the other ranges in its mailbox when the interval
+/// ends.
 struct StreamSender {
     stream: UploadStream,
     /// For this long after being woken, the combiner is certain to check its mailbox again by itself.
     wake_interval: Duration,
     /// This shard's share of the bytes that fill an object.
     wake_bytes: usize,
+    /// If this shard's traffic is continuous, then so is the broker's.
+    bursts: BurstDetector,
     last_wake: Option<Instant>,
     bytes_since_wake: usize,
 }
@@ -75,7 +80,9 @@ impl StreamSender {
             return true;
         }
         let bytes = self.bytes_since_wake + ranges.iter().map(|range| range.bytes.len()).sum::<usize>();
-        let is_silent = self.is_combiner_due_to_check(sent_at) && bytes < self.wake_bytes;
+        self.bursts.record(ranges.len(), sent_at.as_duration());
+        let is_silent =
+            self.bursts.is_continuous() && self.is_combiner_due_to_check(sent_at) && bytes < self.wake_bytes;
         let ranges = UploadBatch { ranges, at: sent_at.as_duration() };
         let message = match self.stream {
             UploadStream::BestEffort => CombinerMessage::Upload(ranges),

@@ -7,12 +7,13 @@ use sakia_protocol::batch::{BatchHeader, Compression};
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 
 /// Checks that `bytes` contains only whole batches of leader epoch `epoch`, with ascending offsets that span
-/// `base..next`.
+/// `base..next`. Returns the number of batches.
 ///
 /// Compaction may leave offset gaps between batches, but never at either end of the range.
-pub(crate) fn validate(bytes: &[u8], base: Offset, next: Offset, epoch: LeaderEpoch) -> Result<(), &'static str> {
+pub(crate) fn validate(bytes: &[u8], base: Offset, next: Offset, epoch: LeaderEpoch) -> Result<usize, &'static str> {
     let mut rest = bytes;
     let mut expected = base;
+    let mut count = 0;
     while !rest.is_empty() {
         let batch = BatchHeader::parse(rest).map_err(|_| "contains an invalid batch header")?;
         if batch.leader_epoch != Some(epoch) {
@@ -23,9 +24,10 @@ pub(crate) fn validate(bytes: &[u8], base: Offset, next: Offset, epoch: LeaderEp
             return Err("contains a batch with an unexpected base offset");
         }
         expected = batch.next_offset();
+        count += 1;
         rest = rest.get(batch.len..).ok_or("ends with a truncated batch")?;
     }
-    if expected == next { Ok(()) } else { Err("does not end at the expected offset") }
+    if expected == next { Ok(count) } else { Err("does not end at the expected offset") }
 }
 
 /// Returns whether all batches in `bytes` are uncompressed.
@@ -44,14 +46,14 @@ mod tests {
     use super::*;
     use crate::testing::batch;
 
-    fn validate_range(bytes: &[u8], range: std::ops::Range<i64>) -> Result<(), &'static str> {
+    fn validate_range(bytes: &[u8], range: std::ops::Range<i64>) -> Result<usize, &'static str> {
         validate(bytes, Offset::new(range.start), Offset::new(range.end), LeaderEpoch::new(4))
     }
 
     #[test]
     fn accepts_whole_batches_of_one_epoch_with_offset_gaps() {
         let bytes = [batch(10, 5, 4, 20), batch(15, 1, 4, 0), batch(20, 2, 4, 7)].concat();
-        assert_eq!(validate_range(&bytes, 10..22), Ok(()));
+        assert_eq!(validate_range(&bytes, 10..22), Ok(3));
     }
 
     #[test]

@@ -3,9 +3,8 @@
 //! Shards enqueue [`ReadyRange`]s, and the [`Packer`] groups them into a [`FrozenPlan`]. It reads batch headers but
 //! never records, and performs no I/O.
 //!
-//! - An object is due when `upload_bytes` are queued or its window of length `interval` ends. Windows follow each other
-//!   as long as each one has data, so data waits for half a window on average. After an empty window, the next one
-//!   starts with its first byte, so an idle broker uploads nothing.
+//! - An object is due when `upload_bytes` are queued, when its window of length `interval` ends, or earlier if waiting
+//!   is unlikely to add records (see [`window`]). An idle broker uploads nothing.
 //! - An object is frozen only when a PUT slot is free. Until then it keeps growing (R26).
 //! - While the PUT rate limit delays uploads ([`Packer::delay_until`]), the object grows until it is full or its oldest
 //!   range has waited for `delay_max`.
@@ -17,6 +16,7 @@
 //!   together.
 
 mod merge;
+pub mod window;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -29,6 +29,7 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::limits::{OBJECT_BYTES_MAX, OBJECT_SLICES_MAX, QUEUE_BYTES_MAX, UPLOAD_BYTES};
 use crate::wal::batches;
+use window::BatchingWindow;
 
 /// The IDs of a partition's followers, in ascending order.
 pub type BrokerSet = SmallVec<[BrokerId; 2]>;
@@ -169,8 +170,7 @@ pub struct Packer {
     bytes_by_partition: BTreeMap<TopicIdPartition, usize>,
     latest: Duration,
     delayed_until: Duration,
-    /// The time at which the previous object was frozen.
-    frozen_at: Option<Duration>,
+    window: BatchingWindow,
 }
 
 impl Packer {
@@ -185,7 +185,8 @@ impl Packer {
         assert!(config.object_bytes_max <= config.queue_bytes_max, "object_bytes_max must not exceed queue_bytes_max");
         let (queue, bytes_by_partition) = (VecDeque::new(), BTreeMap::new());
         let (latest, delayed_until) = (Duration::ZERO, Duration::ZERO);
-        Self { config, queue, queued_bytes: 0, bytes_by_partition, latest, delayed_until, frozen_at: None }
+        let window = BatchingWindow::new(config.interval);
+        Self { config, queue, queued_bytes: 0, bytes_by_partition, latest, delayed_until, window }
     }
 
     /// Enqueues a range, unless the queue is full or the partition already uses as much of it as would remain free.
@@ -209,6 +210,7 @@ impl Packer {
         }
         self.latest = self.latest.max(now);
         range.offered_at = self.latest;
+        self.window.on_enqueued(batches.unwrap_or(1), self.latest);
         range.followers.sort_unstable();
         self.queued_bytes = after;
         *self.bytes_by_partition.entry(range.key).or_default() += range.bytes.len();
@@ -224,15 +226,9 @@ impl Packer {
             // The object is full, so waiting would not save a PUT.
             return Some(Duration::ZERO);
         }
-        let due = if self.queued_bytes >= self.config.upload_bytes { oldest } else { self.window_end(oldest) };
+        let due = if self.queued_bytes >= self.config.upload_bytes { oldest } else { self.window.due_at(oldest) };
         let delayed = self.delayed_until.min(oldest + self.config.delay_max);
         Some(due.max(delayed).saturating_sub(now))
-    }
-
-    /// Returns the end of the window whose first range was enqueued at `first`.
-    fn window_end(&self, first: Duration) -> Duration {
-        let interval = self.config.interval;
-        self.frozen_at.filter(|frozen| (*frozen..*frozen + interval).contains(&first)).unwrap_or(first) + interval
     }
 
     /// Dequeues the next object if one is due and a PUT slot is free.
@@ -241,7 +237,10 @@ impl Packer {
             return None;
         }
         let oldest_at = self.queue.front()?.offered_at;
-        self.frozen_at = Some(now);
+        self.window.on_frozen(now);
+        if self.queued_bytes < self.config.upload_bytes {
+            self.window.take_token(now);
+        }
         let ranges = self.take_oldest();
         let bytes = ranges.iter().map(|range| range.bytes.len()).sum::<usize>();
         let slices = merge::slices(ranges);

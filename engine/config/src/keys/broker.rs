@@ -564,8 +564,9 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         ms(1, 1000),
         "10",
         Effect::Set(|c, v| c.wal.upload_interval = v.millis()),
-        "The interval between WAL object uploads. After an idle period, it starts with the first record. It must be \
-         at most a quarter of `remote.wal.fallback.after.ms`.",
+        "The interval between WAL object uploads under continuous load. An object is uploaded earlier when producers \
+         pause, as long as the average interval is not shorter. It must be at most a quarter of \
+         `remote.wal.fallback.after.ms`.",
     ),
     key(
         "remote.wal.log.manager.combiner.task.upload.bytes",

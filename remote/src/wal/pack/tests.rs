@@ -30,33 +30,36 @@ fn empty_queue_is_never_due() {
 }
 
 #[test]
-fn object_is_due_one_interval_after_first_byte() {
+fn object_is_due_at_the_end_of_a_burst() {
     let mut packer = packer();
     offer(&mut packer, sized(0, 0, 100), 50 * MS);
-    offer(&mut packer, sized(0, 1, 100), 58 * MS);
-    assert_eq!(packer.due(58 * MS), Some(2 * MS));
-    assert!(packer.freeze(59 * MS, 4).is_none());
-    let plan = packer.freeze(60 * MS, 4).expect("due");
+    offer(&mut packer, sized(0, 1, 100), 50 * MS + MS / 2);
+    assert_eq!(packer.due(51 * MS), Some(MS / 2));
+    assert!(packer.freeze(51 * MS, 4).is_none());
+    let plan = packer.freeze(52 * MS, 4).expect("due");
     assert_eq!((plan.oldest_at, plan.bytes), (50 * MS, 200));
     assert_eq!(packer.due(60 * MS), None);
     assert_eq!(packer.queued_bytes(), 0);
 }
 
 #[test]
-fn windows_are_consecutive_until_one_is_empty() {
+fn only_objects_below_the_upload_threshold_use_up_the_early_uploads() {
     let mut packer = packer();
-    for (offset, (comes, leaves)) in (0..).zip([(50, 60), (67, 70), (71, 80), (90, 100), (113, 123)]) {
-        offer(&mut packer, sized(0, offset, 100), comes * MS);
-        assert_eq!(packer.due(comes * MS), Some((leaves - comes) * MS));
-        assert!(packer.freeze(leaves * MS, 1).is_some());
-    }
+    let mut wait = |offset, length| {
+        offer(&mut packer, sized(0, offset, length), Duration::ZERO);
+        let due = packer.due(Duration::ZERO).expect("a range is queued");
+        assert!(packer.freeze(due, 1).is_some());
+        due
+    };
+    assert!((0..10).all(|offset| wait(offset, 1000).is_zero()));
+    assert_eq!([10, 11, 12, 13, 14].map(|offset| wait(offset, 100)), [MS, MS, MS, MS, 10 * MS]);
 }
 
 #[test]
 fn object_is_due_early_at_upload_threshold() {
     let mut packer = packer();
     offer(&mut packer, sized(0, 0, 999), Duration::ZERO);
-    assert_eq!(packer.due(Duration::ZERO), Some(10 * MS));
+    assert_eq!(packer.due(Duration::ZERO), Some(MS));
     offer(&mut packer, sized(1, 0, 61), Duration::ZERO);
     assert_eq!(packer.due(Duration::ZERO), Some(Duration::ZERO));
     assert_eq!(packer.freeze(Duration::ZERO, 1).expect("due").bytes, 1060);
@@ -220,5 +223,5 @@ fn delayed_object_grows_until_full_or_max_delay() {
     assert_eq!(packer.freeze(10 * MS, 4).expect("a full object is not delayed").bytes, 3000);
     packer.delay_until(Duration::ZERO);
     offer(&mut packer, sized(0, 3, 500), 20 * MS);
-    assert_eq!(packer.due(20 * MS), Some(10 * MS));
+    assert_eq!(packer.due(20 * MS), Some(MS));
 }
