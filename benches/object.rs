@@ -121,6 +121,7 @@ fn range(partition: i32, base: i64, value_bytes: usize) -> ReadyRange {
         compression: Compression::None,
         bytes,
         followers: [BrokerId::new(2)].into_iter().collect(),
+        cross_zone_followers: None,
         shard: 0,
         offered_at: Duration::ZERO,
     }

@@ -35,6 +35,7 @@ pub fn range(key: TopicIdPartition, offsets: std::ops::Range<i64>, body: usize) 
         compression: Compression::None,
         bytes,
         followers: [BrokerId::new(2)].into_iter().collect(),
+        cross_zone_followers: None,
         shard: 0,
         offered_at: Duration::ZERO,
     }

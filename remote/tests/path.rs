@@ -107,6 +107,7 @@ fn next_range(partition: &Partition, random: &mut Random) -> ReadyRange {
         compression: Compression::None,
         bytes: bytes.into(),
         followers: partition.followers.iter().map(|broker| BrokerId::new(*broker)).collect(),
+        cross_zone_followers: None,
         shard: 0,
         offered_at: Duration::ZERO,
     }

@@ -89,6 +89,8 @@ pub struct TopicConfig {
     pub timestamp_after_max_ms: i64,
     /// `remote.wal.storage.enable`.
     pub remote_wal_enabled: bool,
+    /// `remote.wal.adaptive.enable`.
+    pub wal_adaptive: bool,
     /// `remote.wal.ack`.
     pub wal_ack: WalAck,
     /// `remote.wal.compression.type`.

@@ -132,6 +132,8 @@ pub enum FallbackReason {
     UploadLate,
     /// The follower received references but made no progress within the fallback time.
     NoProgress,
+    /// The records were not uploaded because direct replication is cheaper (`remote.wal.adaptive.enable`).
+    Adaptive,
 }
 
 /// The planned response for one partition.
@@ -309,14 +311,15 @@ fn without_references(
     if upload.is_in_fallback() {
         return bytes(from, below(), FallbackReason::UploadLate);
     }
+    let gap_reason = if upload.is_bypassed(from) { FallbackReason::Adaptive } else { FallbackReason::Behind };
     match upload.wait_until(from) {
         Some(until) if context.now < until => FetchPlan::Empty { until: Some(until) },
         Some(_) => bytes(from, below(), FallbackReason::UploadLate),
         // Nothing is appended at this offset yet, or it will be enqueued for upload at the end of this event loop
         // iteration.
         None if from >= upload.enqueued_end() => FetchPlan::Empty { until: None },
-        None if from < upload.in_flight() => bytes(from, below().min(upload.in_flight()), FallbackReason::Behind),
-        None => bytes(from, below(), FallbackReason::Behind),
+        None if from < upload.in_flight() => bytes(from, below().min(upload.in_flight()), gap_reason),
+        None => bytes(from, below(), gap_reason),
     }
 }
 

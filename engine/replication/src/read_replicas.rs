@@ -29,6 +29,12 @@ impl ReadReplicaTracker {
         replica.on_fetch(fetch, written_offset, now);
     }
 
+    /// Returns whether no read replica follows the partition.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns the progress of the read replica on `broker`.
     #[must_use]
     pub fn progress(&self, broker: BrokerId) -> Option<&FollowerProgress> {

@@ -36,6 +36,8 @@ pub struct UploadProgress {
     /// Set after a failed or timed-out upload, to the offset at which uploads resumed. A successful upload from there
     /// on clears it.
     fallback_from: Option<Offset>,
+    /// The end of the last records that were not uploaded because direct replication was cheaper.
+    bypassed_end: Option<Offset>,
 }
 
 impl UploadProgress {
@@ -49,6 +51,7 @@ impl UploadProgress {
             marks: VecDeque::new(),
             finished_early: Vec::new(),
             fallback_from: None,
+            bypassed_end: None,
         }
     }
 
@@ -67,7 +70,13 @@ impl UploadProgress {
     /// Returns whether followers use direct replication until an upload succeeds again.
     #[must_use]
     pub fn is_in_fallback(&self) -> bool {
-        self.fallback_from.is_some()
+        self.fallback_from.is_some() && self.bypassed_end != Some(self.enqueued_end)
+    }
+
+    /// Returns whether `offset` precedes the end of the records that were last passed to [`Self::bypass_to`].
+    #[must_use]
+    pub fn is_bypassed(&self, offset: Offset) -> bool {
+        self.bypassed_end.is_some_and(|end| offset < end)
     }
 
     /// Records that all records below `next` have been enqueued with the combiner.
@@ -162,6 +171,14 @@ impl UploadProgress {
         }
     }
 
+    /// Skips to the given offset because direct replication is cheaper. No upload follows that could end a fallback, so
+    /// this ends it.
+    pub fn bypass_to(&mut self, offset: Offset) {
+        self.skip_to(offset);
+        self.bypassed_end = Some(offset);
+        self.fallback_from = None;
+    }
+
     /// Returns the time at which the upload of `offset` times out, or `None` if it is not pending.
     #[must_use]
     pub fn wait_until(&self, offset: Offset) -> Option<Duration> {
@@ -248,6 +265,19 @@ mod tests {
         upload.on_published(at(10), at(20));
         assert_eq!(upload.in_flight(), at(50));
         assert_eq!(upload.deadline(), Some(ms(1500)));
+    }
+
+    #[test]
+    fn bypass_is_no_fallback_even_if_an_earlier_upload_fails() {
+        let mut upload = UploadProgress::new(at(0), FALLBACK);
+        upload.on_enqueued(at(10), ms(0));
+        upload.bypass_to(at(20));
+        assert_eq!((upload.wait_until(at(5)), upload.wait_until(at(15))), (Some(ms(1000)), None));
+        upload.on_failed(at(0), at(10));
+        assert!(!upload.is_in_fallback() && upload.is_bypassed(at(19)) && !upload.is_bypassed(at(20)));
+        upload.bypass_to(at(30));
+        upload.on_enqueued(at(40), ms(100));
+        assert!(!upload.is_in_fallback());
     }
 
     #[test]

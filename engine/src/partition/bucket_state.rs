@@ -1,5 +1,5 @@
-//! State that the combiner shares with the shards through atomics: which buckets are readable, and how many bytes wait
-//! for the sequenced stream.
+//! State that the combiner shares with the shards through atomics: which buckets are readable, how many bytes wait
+//! for the sequenced stream, and whether adaptive topics are uploaded.
 //!
 //! While the circuit breaker for a leader's bucket is open, fetchers request direct replication (R12). Once a probe is
 //! due they request references again, and the first download is the probe.
@@ -19,6 +19,7 @@ pub struct BucketState {
     /// The bytes that are enqueued for the sequenced stream and not yet durable.
     pub(crate) reserved_bytes: Arc<AtomicUsize>,
     pub(crate) is_used: Arc<AtomicBool>,
+    uploads_adaptive_topics: Arc<AtomicBool>,
 }
 
 impl BucketState {
@@ -44,6 +45,15 @@ impl BucketState {
     /// Returns whether any partition has used the remote WAL since the process started.
     pub(crate) fn is_used(&self) -> bool {
         self.is_used.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_uploads_adaptive_topics(&self, is_uploading: bool) {
+        self.uploads_adaptive_topics.store(is_uploading, Ordering::Relaxed);
+    }
+
+    /// Returns whether the remote WAL is currently the cheaper path for topics with `remote.wal.adaptive.enable`.
+    pub(crate) fn uploads_adaptive_topics(&self) -> bool {
+        self.uploads_adaptive_topics.load(Ordering::Relaxed)
     }
 
     /// Reserves `bytes` of the sequenced stream's budget of `bytes_max`. Always succeeds if nothing else is reserved.

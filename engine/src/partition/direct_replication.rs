@@ -3,6 +3,9 @@
 //! While a failing bucket is being probed, a follower alternates between references and records every few milliseconds.
 //! The metrics count every fallback. The log reports only the start of an episode and, once references have worked for
 //! [`STABLE_PERIOD`], its end.
+//!
+//! Direct replication that was chosen because it is cheaper is no sign of trouble. It is counted once per episode, and
+//! never in the gauge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,6 +26,8 @@ pub(super) struct DirectReplication {
     followers: BTreeSet<BrokerId>,
     /// Counts the partition in the fallback gauge while `followers` is not empty.
     gauge: Option<GaugeGuard>,
+    /// The followers that have received records because that is cheaper, and no reference since.
+    adaptive: BTreeSet<BrokerId>,
     episodes: Episodes,
     /// The followers whose current episode was logged at info level. Its end is logged at the same level.
     reported: BTreeSet<BrokerId>,
@@ -31,12 +36,19 @@ pub(super) struct DirectReplication {
 impl DirectReplication {
     /// Records that `follower` was sent records instead of references.
     pub(super) fn enter(&mut self, partition: &Partition, follower: BrokerId, reason: FallbackReason) {
-        if !self.followers.insert(follower) {
+        let context = &partition.context;
+        let is_new = if reason == FallbackReason::Adaptive {
+            self.end_fallback(follower);
+            self.adaptive.insert(follower)
+        } else {
+            self.gauge.get_or_insert_with(|| GaugeGuard::new(&context.metrics.fallback_partitions));
+            self.followers.insert(follower)
+        };
+        if !is_new {
             return;
         }
-        let (context, reason) = (&partition.context, reason_label(reason));
+        let reason = reason_label(reason);
         context.metrics.fallbacks.with(&[reason]).increment();
-        self.gauge.get_or_insert_with(|| GaugeGuard::new(&context.metrics.fallback_partitions));
         if self.episodes.begin(follower) {
             let (topic, partition) = (&partition.topic, partition.key.partition);
             match context.direct_replication_log_limiter.record_for(reason, 1, clock()) {
@@ -49,19 +61,33 @@ impl DirectReplication {
         }
     }
 
-    /// Records that `follower` was sent references, has caught up, or is no longer live.
+    /// Records that `follower` was sent references or is no longer live.
     pub(super) fn leave(&mut self, follower: BrokerId) {
-        if self.followers.remove(&follower) {
+        if self.end_fallback(follower) | self.adaptive.remove(&follower) {
             self.episodes.pause(follower, clock());
-            if self.followers.is_empty() {
-                self.gauge = None;
-            }
         }
+    }
+
+    /// Records that `follower` has caught up, which ends a fallback but says nothing about the cheaper path.
+    pub(super) fn on_caught_up(&mut self, follower: BrokerId) {
+        if self.end_fallback(follower) && !self.adaptive.contains(&follower) {
+            self.episodes.pause(follower, clock());
+        }
+    }
+
+    /// Returns whether the follower was in a fallback.
+    fn end_fallback(&mut self, follower: BrokerId) -> bool {
+        let was_in_fallback = self.followers.remove(&follower);
+        if self.followers.is_empty() {
+            self.gauge = None;
+        }
+        was_in_fallback
     }
 
     /// Calls [`Self::leave`] for every follower that is no longer live.
     pub(super) fn retain_live(&mut self, is_live: impl Fn(&BrokerId) -> bool) {
-        let offline: Vec<BrokerId> = self.followers.iter().copied().filter(|follower| !is_live(follower)).collect();
+        let offline: Vec<BrokerId> =
+            self.followers.union(&self.adaptive).copied().filter(|follower| !is_live(follower)).collect();
         offline.into_iter().for_each(|follower| self.leave(follower));
     }
 
@@ -112,6 +138,7 @@ fn reason_label(reason: FallbackReason) -> &'static str {
         FallbackReason::Behind => "behind",
         FallbackReason::UploadLate => "upload_late",
         FallbackReason::NoProgress => "no_progress",
+        FallbackReason::Adaptive => "adaptive",
     }
 }
 

@@ -103,9 +103,11 @@ impl Leader {
     }
 
     pub(super) fn on_written(&mut self, partition: &Partition, written_offset: Offset) {
+        let first_written = self.state.written_offset();
         partition.advance_high_watermark(self.state.on_written(written_offset, clock()));
         // Followers that replicate through the remote WAL are woken when the object is published instead.
-        let replicates_directly = self.upload.as_ref().is_none_or(UploadProgress::is_in_fallback);
+        let replicates_directly =
+            self.upload.as_ref().is_none_or(|upload| upload.is_in_fallback() || upload.is_bypassed(first_written));
         if replicates_directly && !self.state.followers().is_empty() {
             partition.wake_replica_fetches();
         }

@@ -150,6 +150,14 @@ impl MetadataCache {
         })
     }
 
+    /// Counts the unfenced brokers among `brokers` that may be in another zone, which includes those without a rack.
+    pub(crate) fn count_possibly_in_other_zone(&self, brokers: impl Iterator<Item = BrokerId>) -> usize {
+        let is_remote = |broker: &&BrokerImage| {
+            broker.state != BrokerState::Fenced && (broker.rack.is_none() || broker.rack != self.config.rack)
+        };
+        self.with_image(|image| brokers.filter_map(|id| image.brokers.get(&id)).filter(is_remote).count())
+    }
+
     /// Returns the id, host, port and rack of each distinct registered broker in `brokers`.
     pub(crate) fn endpoints(&self, mut brokers: Vec<BrokerId>) -> Vec<(BrokerId, String, u16, Option<String>)> {
         brokers.sort_unstable();

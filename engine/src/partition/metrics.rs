@@ -209,7 +209,8 @@ impl ReplicaMetrics {
                     "Fallbacks to direct replication, by reason: the bucket was slow or unavailable \
                          (`upload_late`), or the follower was behind the WAL index (`behind`), could not read an \
                          object (`object_unreadable`, `follower_requested`), made no progress (`no_progress`) or \
-                         accepts no references (`no_references`).",
+                         accepts no references (`no_references`). `adaptive` is no failure: direct replication was \
+                         cheaper.",
                 )
                 .labels(&["reason"]),
             ),

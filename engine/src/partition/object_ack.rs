@@ -235,7 +235,7 @@ impl Leader {
         if let Some(upload) = self.upload.as_mut().filter(|upload| upload.enqueued_end() < lease.next) {
             upload.on_enqueued(lease.next, clock());
         }
-        partition.push_range(UploadStream::Sequenced, &self.state, lease);
+        self.push_range(partition, UploadStream::Sequenced, lease);
         QueueSpace::Available
     }
 

@@ -70,17 +70,16 @@ impl Leader {
             now,
         };
         let plan = plan(&checked, situation, budget);
-        let uses_remote_wal = match plan {
-            FetchPlan::References(_) => true,
-            FetchPlan::Empty { .. } => {
-                fetch.wants == FetchPreference::References
+        match plan {
+            FetchPlan::References(_) => self.direct_replication.leave(replica.broker),
+            FetchPlan::Empty { .. }
+                if fetch.wants == FetchPreference::References
                     && fetch.fetch_offset >= self.state.written_offset()
-                    && self.upload.as_ref().is_some_and(|upload| !upload.is_in_fallback())
+                    && self.upload.as_ref().is_some_and(|upload| !upload.is_in_fallback()) =>
+            {
+                self.direct_replication.on_caught_up(replica.broker);
             }
-            FetchPlan::Direct { .. } => false,
-        };
-        if uses_remote_wal {
-            self.direct_replication.leave(replica.broker);
+            FetchPlan::Empty { .. } | FetchPlan::Direct { .. } => {}
         }
         Ok(PlannedFetch { plan, first_missing_object: first_missing_object(&checked, situation) })
     }

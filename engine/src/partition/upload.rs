@@ -8,9 +8,10 @@ use std::time::Duration;
 use sakia_config::internal_topics::is_internal;
 use sakia_log::LeasedBatches;
 use sakia_metadata::image::WalAck;
+use sakia_remote::cost::adaptive::LoadSample;
 use sakia_remote::wal::pack::ReadyRange;
+use sakia_replication::UploadProgress;
 use sakia_replication::upload::UploadTimedOut;
-use sakia_replication::{LeaderState, UploadProgress};
 
 use super::direct_replication::DirectReplication;
 use super::leader::Leader;
@@ -65,16 +66,68 @@ impl Leader {
         }
     }
 
+    /// Returns the number of followers to which direct replication costs money, or `None` if the partition is uploaded
+    /// regardless of cost. Object acknowledgement and read replicas need every record in the bucket.
+    fn cross_zone_followers(&self, partition: &Partition) -> Option<usize> {
+        let config = partition.config.borrow();
+        let needs_bucket =
+            config.wal_ack == WalAck::Object || self.wal_epoch.is_some() || !self.read_replicas.is_empty();
+        let followers = self.state.followers().iter().map(|follower| follower.broker);
+        (config.wal_adaptive && !needs_bucket)
+            .then(|| partition.context.metadata.count_possibly_in_other_zone(followers))
+    }
+
     fn enqueue_best_effort(&mut self, partition: &Partition) {
-        let (Some(upload), log) = (&mut self.upload, &partition.log) else { return };
-        while let Some(lease) = log.lease(upload.enqueued_end(), UPLOAD_RANGE_BYTES_MAX) {
-            upload.on_enqueued(lease.next, clock());
-            partition.push_range(UploadStream::BestEffort, &self.state, lease);
+        let (log, context) = (&partition.log, &partition.context);
+        let bypass = self.cross_zone_followers(partition).filter(|_| !context.uploads.bucket.uploads_adaptive_topics());
+        while let Some(upload) = &mut self.upload
+            && let Some(lease) = log.lease(upload.enqueued_end(), UPLOAD_RANGE_BYTES_MAX)
+        {
+            let Some(cross_zone) = bypass else {
+                upload.on_enqueued(lease.next, clock());
+                self.push_range(partition, UploadStream::BestEffort, lease);
+                continue;
+            };
+            upload.bypass_to(lease.next);
+            let (followers, interval) = (self.state.followers().len(), context.config.wal.upload_interval);
+            context.uploads.record_bypassed(LoadSample::new(
+                lease.bytes.len(),
+                followers,
+                cross_zone,
+                interval,
+                clock(),
+            ));
+            // Records that are not written yet wake the fetches when they are.
+            if lease.base < self.state.written_offset() {
+                partition.wake_replica_fetches();
+            }
         }
+        let Some(upload) = &mut self.upload else { return };
         if upload.enqueued_end() < log.log_end_offset() {
             // The records have left memory. They are never uploaded, and followers receive them directly (R12).
             upload.skip_to(log.log_end_offset());
+            partition.wake_replica_fetches();
         }
+    }
+
+    pub(super) fn push_range(&self, partition: &Partition, stream: UploadStream, lease: LeasedBatches) {
+        let range = ReadyRange {
+            key: partition.key,
+            leader_epoch: lease.leader_epoch,
+            generation: self.state.generation(),
+            base: lease.base,
+            next: lease.next,
+            max_timestamp_ms: lease.max_timestamp_ms,
+            crc32c: lease.crc32c,
+            log_start: partition.log.log_start_offset(),
+            bytes: lease.bytes,
+            compression: partition.config.borrow().wal_compression,
+            followers: self.state.followers().iter().map(|follower| follower.broker).collect(),
+            cross_zone_followers: self.cross_zone_followers(partition),
+            shard: partition.context.shard_id.index(),
+            offered_at: clock(),
+        };
+        partition.context.uploads.push_range(stream, range);
     }
 }
 
@@ -116,25 +169,6 @@ impl Partition {
         }
         leader.enqueue_best_effort(self);
         backlog
-    }
-
-    pub(super) fn push_range(&self, stream: UploadStream, leader: &LeaderState, lease: LeasedBatches) {
-        let range = ReadyRange {
-            key: self.key,
-            leader_epoch: lease.leader_epoch,
-            generation: leader.generation(),
-            base: lease.base,
-            next: lease.next,
-            max_timestamp_ms: lease.max_timestamp_ms,
-            crc32c: lease.crc32c,
-            log_start: self.log.log_start_offset(),
-            bytes: lease.bytes,
-            compression: self.config.borrow().wal_compression,
-            followers: leader.followers().iter().map(|follower| follower.broker).collect(),
-            shard: self.context.shard_id.index(),
-            offered_at: clock(),
-        };
-        self.context.uploads.push_range(stream, range);
     }
 
     /// Handles a slice that is durable in the bucket. Followers may now be sent a reference to it.

@@ -6,10 +6,11 @@
 //!
 //! A leader is scheduled at most once. A range is a lease on the log's tail, so tail memory bounds the queued ranges.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use sakia_io::sync::notify::Notify;
 use sakia_protocol::ids::TopicIdPartition;
+use sakia_remote::cost::adaptive::LoadSample;
 use sakia_remote::wal::pack::ReadyRange;
 
 use super::bucket_state::BucketState;
@@ -31,6 +32,9 @@ pub(crate) struct UploadQueue {
     pub(crate) scheduled: OutgoingQueue<TopicIdPartition>,
     best_effort: RefCell<Vec<ReadyRange>>,
     sequenced: RefCell<Vec<ReadyRange>>,
+    /// The records of adaptive topics that bypassed the remote WAL in the current sampling period.
+    current_sample: RefCell<LoadSample>,
+    ended_sample: Cell<Option<LoadSample>>,
     range_pushed: Notify,
 }
 
@@ -43,6 +47,8 @@ impl UploadQueue {
             scheduled: OutgoingQueue::default(),
             best_effort: RefCell::default(),
             sequenced: RefCell::default(),
+            current_sample: RefCell::default(),
+            ended_sample: Cell::default(),
             range_pushed: Notify::default(),
         }
     }
@@ -57,7 +63,20 @@ impl UploadQueue {
         self.range_pushed.notify();
     }
 
-    /// Waits until a range has been pushed since the previous call.
+    /// Records a range that is not uploaded because direct replication is cheaper.
+    pub(super) fn record_bypassed(&self, range: LoadSample) {
+        if let Some(ended) = self.current_sample.borrow_mut().merge(range) {
+            self.ended_sample.set(Some(ended));
+            self.range_pushed.notify();
+        }
+    }
+
+    /// Removes the sample of the last sampling period that has ended.
+    pub(crate) fn take_sample(&self) -> Option<LoadSample> {
+        self.ended_sample.take()
+    }
+
+    /// Waits until a range has been pushed or a sampling period has ended since the previous call.
     pub(crate) async fn wait_for_ranges(&self) {
         self.range_pushed.wait().await;
     }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use sakia_io::OneshotSender;
 use sakia_metadata::image::WalEpoch;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, TopicIdPartition, Uuid};
+use sakia_remote::cost::adaptive::LoadSample;
 use sakia_remote::key::StreamId;
 use sakia_remote::wal::epoch_scan::WalEpochScanResult;
 use sakia_remote::wal::get::GetError;
@@ -50,6 +51,8 @@ pub enum CombinerMessage {
     Upload(UploadBatch),
     /// Uploads ranges to the sequenced stream, which publishes them in order. Ranges outside a WAL epoch are dropped.
     UploadSequenced(UploadBatch),
+    /// Reports the records of adaptive topics that a shard has replicated directly.
+    DirectLoad(LoadSample),
     /// Downloads each object once and sends its slices to the shards that own their partitions.
     Download(Vec<DownloadRequest>),
     /// Finds the slices that continue the log of an uncleanly elected leader (R20).

@@ -1,6 +1,6 @@
 //! Metrics of WAL uploads and downloads.
 
-use sakia_metrics::{Counter, Counters, Description, Gauges, Histogram, Registry, Unit};
+use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Histogram, Registry, Unit};
 
 use crate::metrics::cost::CostMetrics;
 
@@ -24,6 +24,9 @@ pub struct RemoteWalMetrics {
     /// Uploaded objects with slices of more than one partition.
     pub multi_partition_objects: Counter,
     pub object_bytes: Counter,
+    /// 1 while adaptive topics are uploaded, and 0 while they are replicated directly.
+    pub adaptive_uploading: Gauge,
+    pub adaptive_switches: Counter,
     /// Records that could not be written to the WAL metadata topic.
     pub metadata_records_dropped: Counter,
     /// Successful downloads for followers.
@@ -60,6 +63,17 @@ impl RemoteWalMetrics {
                 "Uploaded WAL objects that contain more than one partition.",
             ),
             object_bytes: counter("sakia_wal_object_bytes_total", "Total size of the uploaded WAL objects."),
+            adaptive_uploading: registry
+                .gauges(Description::new(
+                    "sakia_wal_adaptive_uploading",
+                    "1 while topics with `remote.wal.adaptive.enable` use the remote WAL, and 0 while direct \
+                     replication is cheaper.",
+                ))
+                .with(&[]),
+            adaptive_switches: counter(
+                "sakia_wal_adaptive_switches_total",
+                "Switches of adaptive topics between the remote WAL and direct replication.",
+            ),
             metadata_records_dropped: counter(
                 "sakia_wal_metadata_dropped_total",
                 "WAL metadata records that could not be written to __remote_wal_log_metadata.",

@@ -49,6 +49,10 @@ async fn run_send_loop(wal: Rc<RemoteWal>, combiner: Sender<CombinerMessage>) {
     let (mut best_effort, mut sequenced) = (sender(UploadStream::BestEffort), sender(UploadStream::Sequenced));
     loop {
         queue.wait_for_ranges().await;
+        if let Some(sample) = queue.take_sample() {
+            // A lost sample only makes one estimate less accurate.
+            let _ = combiner.try_send(CombinerMessage::DirectLoad(sample));
+        }
         while [best_effort.try_send(queue, &combiner), sequenced.try_send(queue, &combiner)].contains(&false) {
             sleep(RETRY_DELAY).await;
         }

@@ -84,7 +84,25 @@ impl Scenario {
         // Skip topics with one replica, because a power loss may lose what that replica alone acknowledged.
         let by_objects = scenario.topics.iter().find(|topic| topic.uses_object_acks() && topic.replicas > 1);
         scenario.ack_switch_topic = by_objects.filter(|_| random.ratio(1, 2)).map(|topic| topic.name.clone());
+        if random.ratio(1, 4) {
+            scenario.enable_adaptive_replication(random);
+        }
         scenario
+    }
+
+    /// Makes most topics adaptive, at prices that put the break-even size within the range of the workloads' objects.
+    /// Short windows shorten the backoff, so that a broker can switch several times in one run.
+    fn enable_adaptive_replication(&mut self, random: &mut Random) {
+        let configs = [
+            ("remote.wal.adaptive.enable", "true"),
+            ("remote.wal.price.puts.1000", *random.pick(&["0.000003", "0.00001", "0.00003"])),
+            ("remote.wal.price.gets.1000", "0"),
+            ("remote.wal.log.manager.combiner.task.interval.ms", *random.pick(&["1", "2", "10"])),
+        ];
+        self.spec.configs.extend(configs.map(|(name, value)| (name, value.to_owned())));
+        for topic in self.topics.iter_mut().filter(|_| random.ratio(1, 4)) {
+            topic.configs.push(("remote.wal.adaptive.enable", "false".to_owned()));
+        }
     }
 
     /// Enables tiered storage and adds a topic whose closed segments are uploaded promptly.

@@ -86,4 +86,5 @@ mod trace;
 mod uneven_followers;
 mod wal_checker;
 mod wal_cleanup;
+mod wal_low_load;
 mod wal_metadata;

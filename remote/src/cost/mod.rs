@@ -1,11 +1,13 @@
 //! Converts request and byte counts into estimated costs in US dollars.
 //!
 //! [`Prices::costs`] prices a broker's [`Usage`]. The result is exported as metrics and feeds the monthly budget of the
-//! PUT rate limiter. The [`model`] module estimates the cost of a hypothetical workload.
+//! PUT rate limiter. The [`model`] module estimates the cost of a hypothetical workload, and [`adaptive`] chooses
+//! between the remote WAL and direct replication by cost.
 //!
 //! Counts are exact, so prices are the only source of error. Prices vary by region and over time, so they are
 //! configurable and each price list records its source and date.
 
+pub mod adaptive;
 pub mod model;
 pub mod rate_limit;
 pub mod request_metrics;

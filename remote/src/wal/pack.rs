@@ -59,6 +59,9 @@ pub struct ReadyRange {
     pub compression: Compression,
     /// The followers that replicate the partition.
     pub followers: BrokerSet,
+    /// The number of followers to which direct replication would cost money, or `None` if the records are uploaded
+    /// regardless of cost.
+    pub cross_zone_followers: Option<usize>,
     /// The shard that owns the partition.
     pub shard: usize,
     /// The time at which the range was enqueued. [`Packer::offer`] sets it and ensures that it never decreases along
@@ -135,6 +138,9 @@ pub struct PlannedSlice {
     pub raw_length: u64,
     /// The followers that replicate the partition.
     pub followers: BrokerSet,
+    /// The number of followers to which direct replication would cost money, or `None` if the records are uploaded
+    /// regardless of cost.
+    pub cross_zone_followers: Option<usize>,
     /// The shard that owns the partition.
     pub shard: usize,
 }

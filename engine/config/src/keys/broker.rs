@@ -523,6 +523,14 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "Whether topics use the remote WAL by default.",
     ),
     key(
+        "remote.wal.adaptive.enable",
+        ConfigType::Boolean,
+        "false",
+        Effect::TopicDefault,
+        "Whether topics by default use the remote WAL only while that is cheaper than direct replication. This is \
+         recommended.",
+    ),
+    key(
         "remote.wal.storage.url",
         ConfigType::String,
         "",

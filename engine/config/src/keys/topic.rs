@@ -111,6 +111,15 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
          `remote.log.wal.storage.system.enable` on the brokers. It has no effect on internal topics.",
     ),
     key(
+        "remote.wal.adaptive.enable",
+        ConfigType::Boolean,
+        "remote.wal.adaptive.enable",
+        Effect::Topic { set: |c, v| c.wal_adaptive = v.is_true(), get: |c| c.wal_adaptive.to_string() },
+        "Whether the topic uses the remote WAL only while that is cheaper than direct replication at the \
+         `remote.wal.price.*` prices. This has no effect with `remote.wal.ack=object`, or while a read replica \
+         follows the topic.",
+    ),
+    key(
         "remote.wal.ack",
         ConfigType::OneOf(&["replica", "object"]),
         "",

@@ -13,6 +13,7 @@
 //!
 //! The components share a `CombinerContext`, which holds the buckets and the broker's registration.
 
+mod adaptive;
 pub(super) mod bucket;
 mod bucket_selection;
 pub(super) mod context;
@@ -133,6 +134,7 @@ impl Combiner {
         match message {
             CombinerMessage::Upload(batch) => self.uploader.enqueue_plain(batch),
             CombinerMessage::UploadSequenced(batch) => self.uploader.enqueue_sequenced(batch),
+            CombinerMessage::DirectLoad(sample) => self.uploader.plain.on_direct_load(sample),
             CombinerMessage::BeginWalEpoch { key, generation, reply } => {
                 self.uploader.sequenced.begin_wal_epoch(key, generation, reply);
             }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::{LogRateLimiter, TaskPriority, now, spawn};
+use sakia_remote::cost::adaptive::LoadSample;
 use sakia_remote::key::{KeySpace, StreamId};
 use sakia_remote::wal::frozen::ObjectIdentity;
 use sakia_remote::wal::gc::GcPlanner;
@@ -23,6 +24,7 @@ use sakia_replication::Admission;
 use sakia_store::upload::PutError;
 use tracing::{error, warn};
 
+use super::adaptive::AdaptiveReplication;
 use super::bucket::Bucket;
 use super::context::CombinerContext;
 use super::object_writer::{ObjectWriter, freeze};
@@ -40,6 +42,7 @@ pub(in crate::remote_wal) struct PlainStream {
     context: Rc<CombinerContext>,
     writer: Rc<ObjectWriter>,
     packer: RefCell<Packer>,
+    adaptive: AdaptiveReplication,
     /// `None` until a bucket is selected, and after the stream was fenced.
     open: RefCell<Option<OpenStream>>,
     expiry_log: LogRateLimiter,
@@ -59,6 +62,7 @@ struct OpenStream {
 impl PlainStream {
     pub(super) fn new(context: Rc<CombinerContext>, writer: Rc<ObjectWriter>, config: PackerConfig) -> Rc<Self> {
         Rc::new(Self {
+            adaptive: AdaptiveReplication::new(context.clone()),
             context,
             writer,
             packer: RefCell::new(Packer::new(config)),
@@ -113,6 +117,15 @@ impl PlainStream {
             }
         }
         self.return_ranges(rejected);
+    }
+
+    /// Considers uploading the adaptive topics that `sample` describes, provided that the stream is open.
+    pub(super) fn on_direct_load(&self, sample: LoadSample) {
+        let wal = &self.context.config.wal;
+        let put_interval = self.writer.rate_limiter.borrow().window(wal.upload_interval).min(wal.max_upload_delay());
+        if self.open.borrow().is_some() {
+            self.adaptive.on_sample(sample, put_interval);
+        }
     }
 
     /// Returns the ranges that have waited for `remote.wal.fallback.after.ms` to their shards (R12).
@@ -170,6 +183,7 @@ impl PlainStream {
         }
         let plan = packer.freeze(at, self.writer.slots.available())?;
         self.writer.record_attempt(at);
+        self.adaptive.on_object(&plan);
         Some(plan)
     }
 

@@ -37,6 +37,7 @@ pub fn range_at(base: Offset) -> ReadyRange {
         bytes,
         compression: Compression::None,
         followers: BrokerSet::new(),
+        cross_zone_followers: None,
         shard: 0,
         offered_at: Duration::ZERO,
     }

@@ -50,6 +50,7 @@ fn append(last: &mut PlannedSlice, range: ReadyRange) {
     last.raw_length = last.length;
     last.configured_codec = range.compression;
     last.followers = range.followers;
+    last.cross_zone_followers = range.cross_zone_followers;
     last.parts.push(range.bytes);
 }
 
@@ -69,6 +70,7 @@ fn slice(range: ReadyRange) -> PlannedSlice {
         codec: Compression::None,
         parts: smallvec![range.bytes],
         followers: range.followers,
+        cross_zone_followers: range.cross_zone_followers,
         shard: range.shard,
     }
 }

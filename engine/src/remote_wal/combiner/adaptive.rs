@@ -1,0 +1,58 @@
+//! Runs the broker's [`AdaptivePolicy`] and publishes its decisions to the shards, the metrics and the log.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::now;
+use sakia_remote::cost::adaptive::{AdaptiveConfig, AdaptivePolicy, CostComparison, LoadSample, ModeSwitch};
+use sakia_remote::wal::pack::FrozenPlan;
+use tracing::info;
+
+use super::context::CombinerContext;
+
+/// Decides whether the topics with `remote.wal.adaptive.enable` that this broker leads are uploaded.
+pub(super) struct AdaptiveReplication {
+    context: Rc<CombinerContext>,
+    policy: RefCell<AdaptivePolicy>,
+}
+
+impl AdaptiveReplication {
+    pub fn new(context: Rc<CombinerContext>) -> Self {
+        let wal = &context.config.wal;
+        let policy = AdaptivePolicy::new(AdaptiveConfig {
+            prices: wal.prices.clone(),
+            retention: wal.retention,
+            interval: wal.upload_interval,
+            upload_bytes: wal.upload_bytes,
+        });
+        Self { context, policy: RefCell::new(policy) }
+    }
+
+    /// Takes a shard's sample. `put_interval` is the interval between PUTs that the rate limit enforces.
+    pub fn on_sample(&self, sample: LoadSample, put_interval: Duration) {
+        self.apply(self.policy.borrow_mut().on_sample(sample, put_interval, now().as_duration()));
+    }
+
+    pub fn on_object(&self, plan: &FrozenPlan) {
+        self.apply(self.policy.borrow_mut().on_object(&plan.slices, now().as_duration()));
+    }
+
+    fn apply(&self, switch: Option<ModeSwitch>) {
+        let ratio = |costs: CostComparison| format!("{:.2}", costs.remote_wal / costs.direct);
+        let is_uploading = match switch {
+            None => return,
+            Some(ModeSwitch::ToRemoteWal(costs)) => {
+                info!(estimated_cost_ratio = %ratio(costs), "adaptive topics switched to the remote WAL");
+                true
+            }
+            Some(ModeSwitch::ToDirect(costs, backoff)) => {
+                info!(measured_cost_ratio = %ratio(costs), ?backoff, "adaptive topics switched to direct replication");
+                false
+            }
+        };
+        self.context.bucket_state.set_uploads_adaptive_topics(is_uploading);
+        self.context.metrics.adaptive_uploading.set(i64::from(is_uploading));
+        self.context.metrics.adaptive_switches.increment();
+    }
+}

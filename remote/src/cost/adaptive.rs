@@ -1,0 +1,404 @@
+//! Chooses between the remote WAL and direct replication by cost, for topics with `remote.wal.adaptive.enable`.
+//!
+//! Objects are shared by all partitions of a broker, so there is one decision per broker. Its two directions rest on
+//! different evidence, because the load depends on the mode: a producer that waits for its acknowledgements is fast
+//! with direct replication, and fills only small objects once it has to wait for the bucket.
+//!
+//! - While replication is direct, [`LoadSample`]s give an *estimate* of the objects that the load would make. A
+//!   favorable estimate starts the uploads.
+//! - While the broker uploads, it prices the objects that it *really* makes. It stops as soon as they no longer save
+//!   money, and then ignores the estimates for a time that doubles with each short-lived attempt.
+//!
+//! The caller supplies the time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use sakia_protocol::ids::BrokerId;
+
+use super::{GIB, MONTH_SECONDS, Prices, to_f64};
+use crate::wal::pack::PlannedSlice;
+
+/// The number of windows in a sampling period, which is the width of [`LoadSample::windows`].
+const PERIOD_WINDOWS: u32 = u64::BITS;
+
+/// Uploads start if their estimated cost is below this share of the cost of direct replication.
+const START_COST_RATIO: f64 = 0.8;
+
+/// Uploads stop if their measured cost exceeds this share of the cost of direct replication. The margin covers retries,
+/// hedged requests and WAL metadata records, and avoids paying the bucket's latency for a negligible saving.
+const STOP_COST_RATIO: f64 = 0.9;
+
+/// The number of objects after which uploads are first judged.
+const TRIAL_OBJECTS: u32 = 16;
+
+/// The number of objects after which an attempt counts as a success, which resets the backoff.
+const SUCCESS_OBJECTS: u32 = 1024;
+
+/// The factor by which each object reduces the weight of all earlier ones. About 128 objects make up the average.
+const DECAY: f64 = 1.0 - 1.0 / 128.0;
+
+/// The bounds of the backoff, in sampling periods. With 10 ms windows, they are 10 seconds and 5.5 minutes.
+const BACKOFF_PERIODS_MIN: u32 = 16;
+const BACKOFF_PERIODS_MAX: u32 = 512;
+
+/// The settings of an [`AdaptivePolicy`].
+#[derive(Clone, Debug)]
+pub struct AdaptiveConfig {
+    /// The prices of the bucket and of cross-zone traffic.
+    pub prices: Prices,
+    /// How long objects are stored.
+    pub retention: Duration,
+    /// The length of a batching window.
+    pub interval: Duration,
+    /// The size at which an object is uploaded before its window ends.
+    pub upload_bytes: usize,
+}
+
+/// The records of adaptive topics that were replicated directly in one sampling period.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct LoadSample {
+    /// The number of the period, counted from the origin of the monotonic clock.
+    period: u64,
+    /// One bit for each window of the period that had records.
+    windows: u64,
+    bytes: u64,
+    /// The bytes multiplied by their number of followers.
+    follower_bytes: u64,
+    /// The bytes multiplied by their number of followers in other zones.
+    cross_zone_bytes: u64,
+    /// The objects that the broker uploaded for other topics, and that these records could have shared.
+    shared_objects: u64,
+}
+
+impl LoadSample {
+    /// Describes `bytes` of one partition that were appended at `at`. `interval` is the length of a window.
+    #[must_use]
+    pub fn new(bytes: usize, followers: usize, cross_zone_followers: usize, interval: Duration, at: Duration) -> Self {
+        let window = window_number(interval, at);
+        let times = |count: usize| u64::try_from(bytes * count).expect("usize fits u64");
+        Self {
+            period: window / u64::from(PERIOD_WINDOWS),
+            windows: 1 << (window % u64::from(PERIOD_WINDOWS)),
+            bytes: times(1),
+            follower_bytes: times(followers),
+            cross_zone_bytes: times(cross_zone_followers),
+            shared_objects: 0,
+        }
+    }
+
+    /// Adds `other` to this sample. If `other` belongs to another period, it replaces this sample, which is returned
+    /// unless it is empty.
+    pub fn merge(&mut self, other: Self) -> Option<Self> {
+        if other.period != self.period {
+            return Some(std::mem::replace(self, other)).filter(|previous| previous.bytes > 0);
+        }
+        self.windows |= other.windows;
+        self.bytes += other.bytes;
+        self.follower_bytes += other.follower_bytes;
+        self.cross_zone_bytes += other.cross_zone_bytes;
+        self.shared_objects += other.shared_objects;
+        None
+    }
+}
+
+fn window_number(interval: Duration, at: Duration) -> u64 {
+    u64::try_from(at.as_nanos() / interval.as_nanos()).expect("a window lasts at least a millisecond")
+}
+
+/// What the same records cost on each path, in dollars.
+#[derive(Clone, Copy, PartialEq, Default, Debug)]
+pub struct CostComparison {
+    /// The cost of replicating them through the remote WAL.
+    pub remote_wal: f64,
+    /// The cost of replicating them directly.
+    pub direct: f64,
+}
+
+/// A change of the mode, with the comparison that caused it.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub enum ModeSwitch {
+    /// Adaptive topics are uploaded from now on.
+    ToRemoteWal(CostComparison),
+    /// Adaptive topics are replicated directly for at least this long.
+    ToDirect(CostComparison, Duration),
+}
+
+/// The billable quantities that adaptive topics add when they are uploaded.
+struct BucketUsage {
+    puts: f64,
+    gets: f64,
+    written_bytes: f64,
+    read_bytes: f64,
+}
+
+#[derive(Debug)]
+enum Mode {
+    Direct {
+        /// Samples of earlier periods are ignored, because their period was already judged or lies in the backoff.
+        first_period: u64,
+        /// The samples of the periods for which shards may still report. There are at most three.
+        samples: BTreeMap<u64, LoadSample>,
+    },
+    RemoteWal {
+        objects: u32,
+        /// The sums over these objects, with decaying weights.
+        costs: CostComparison,
+    },
+}
+
+/// Decides how a broker replicates its adaptive topics. It starts with direct replication.
+#[derive(Debug)]
+pub struct AdaptivePolicy {
+    config: AdaptiveConfig,
+    mode: Mode,
+    /// The length of the next backoff, in sampling periods.
+    backoff_periods: u32,
+}
+
+impl AdaptivePolicy {
+    /// Creates a policy that replicates directly.
+    #[must_use]
+    pub fn new(config: AdaptiveConfig) -> Self {
+        let mode = Mode::Direct { first_period: 0, samples: BTreeMap::new() };
+        Self { config, mode, backoff_periods: BACKOFF_PERIODS_MIN }
+    }
+
+    /// Takes a shard's sample of a period that has ended. `put_interval` is the shortest average interval between PUTs
+    /// that the rate limit allows.
+    pub fn on_sample(&mut self, sample: LoadSample, put_interval: Duration, now: Duration) -> Option<ModeSwitch> {
+        let complete = self.add_sample(sample, now);
+        let mut estimates = complete.iter().map(|sample| self.estimate(sample, put_interval));
+        let estimate = estimates.rfind(|costs| costs.remote_wal < START_COST_RATIO * costs.direct)?;
+        self.mode = Mode::RemoteWal { objects: 0, costs: CostComparison::default() };
+        Some(ModeSwitch::ToRemoteWal(estimate))
+    }
+
+    /// Takes the slices of an object of the plain stream that is about to be uploaded.
+    pub fn on_object(&mut self, slices: &[PlannedSlice], now: Duration) -> Option<ModeSwitch> {
+        let period = self.period_at(now);
+        let (objects, costs) = match &mut self.mode {
+            Mode::Direct { samples, .. } => {
+                samples.retain(|sampled, _| *sampled + 2 >= period);
+                samples.entry(period).or_insert(LoadSample { period, ..LoadSample::default() }).shared_objects += 1;
+                return None;
+            }
+            Mode::RemoteWal { objects, costs } => (objects, costs),
+        };
+        let measured = self.config.measure(slices)?;
+        *objects = objects.saturating_add(1);
+        costs.remote_wal = costs.remote_wal * DECAY + measured.remote_wal;
+        costs.direct = costs.direct * DECAY + measured.direct;
+        if *objects < TRIAL_OBJECTS || costs.remote_wal <= STOP_COST_RATIO * costs.direct {
+            return None;
+        }
+        let backoff = if *objects >= SUCCESS_OBJECTS { BACKOFF_PERIODS_MIN } else { self.backoff_periods };
+        let switch = ModeSwitch::ToDirect(*costs, self.config.interval * PERIOD_WINDOWS * backoff);
+        self.backoff_periods = (backoff * 2).min(BACKOFF_PERIODS_MAX);
+        self.mode = Mode::Direct { first_period: period + u64::from(backoff), samples: BTreeMap::new() };
+        Some(switch)
+    }
+
+    /// Stores a sample and returns the samples that are complete. A shard reports a period with its first record after
+    /// it, so the shards get one more period to report.
+    fn add_sample(&mut self, sample: LoadSample, now: Duration) -> Vec<LoadSample> {
+        let incomplete = self.period_at(now).saturating_sub(1);
+        let Mode::Direct { first_period, samples } = &mut self.mode else { return Vec::new() };
+        samples
+            .entry(sample.period)
+            .or_insert(LoadSample { period: sample.period, ..LoadSample::default() })
+            .merge(sample);
+        let complete = samples.extract_if(..incomplete, |_, _| true).map(|(_, sample)| sample);
+        let complete: Vec<_> = complete.filter(|sample| sample.period >= *first_period && sample.bytes > 0).collect();
+        if let Some(last) = complete.last() {
+            *first_period = last.period + 1;
+        }
+        complete
+    }
+
+    fn period_at(&self, now: Duration) -> u64 {
+        window_number(self.config.interval, now) / u64::from(PERIOD_WINDOWS)
+    }
+
+    /// Estimates the costs of a sample. It assumes that an object has as many readers as a partition has followers.
+    fn estimate(&self, sample: &LoadSample, put_interval: Duration) -> CostComparison {
+        let AdaptiveConfig { interval, upload_bytes, ref prices, .. } = self.config;
+        let (bytes, follower_bytes) = (to_f64(sample.bytes), to_f64(sample.follower_bytes));
+        let full_objects = bytes / to_f64(u64::try_from(upload_bytes).expect("usize fits u64"));
+        let mut objects = f64::from(sample.windows.count_ones()).max(full_objects);
+        if put_interval > interval {
+            objects = objects.min((interval * PERIOD_WINDOWS).div_duration_f64(put_interval));
+        }
+        let usage = BucketUsage {
+            puts: (objects - to_f64(sample.shared_objects)).max(0.0),
+            gets: objects * follower_bytes / bytes,
+            written_bytes: bytes,
+            read_bytes: follower_bytes,
+        };
+        CostComparison { remote_wal: self.config.price(&usage), direct: prices.cross_zone(sample.cross_zone_bytes) }
+    }
+}
+
+impl AdaptiveConfig {
+    /// Prices the adaptive slices of an object before compression, or returns `None` if it has none.
+    ///
+    /// The PUT is free if other topics need the object anyway. A follower reads the object up to its last slice.
+    fn measure(&self, slices: &[PlannedSlice]) -> Option<CostComparison> {
+        let (mut end, mut bytes, mut cross_zone_bytes) = (0, 0, 0);
+        let mut read_bytes: BTreeMap<BrokerId, u64> = BTreeMap::new();
+        for slice in slices {
+            end += slice.raw_length;
+            let Some(followers) = slice.cross_zone_followers else { continue };
+            bytes += slice.raw_length;
+            cross_zone_bytes += slice.raw_length * u64::try_from(followers).expect("usize fits u64");
+            read_bytes.extend(slice.followers.iter().map(|follower| (*follower, bytes)));
+        }
+        let usage = BucketUsage {
+            puts: if bytes == end { 1.0 } else { 0.0 },
+            gets: to_f64(u64::try_from(read_bytes.len()).expect("usize fits u64")),
+            written_bytes: to_f64(bytes),
+            read_bytes: to_f64(read_bytes.values().sum()),
+        };
+        let direct = self.prices.cross_zone(cross_zone_bytes);
+        (bytes > 0).then(|| CostComparison { remote_wal: self.price(&usage), direct })
+    }
+
+    fn price(&self, usage: &BucketUsage) -> f64 {
+        let prices = &self.prices;
+        let storage_gib = prices.storage_gib_month * self.retention.as_secs_f64() / MONTH_SECONDS;
+        (usage.puts * prices.puts_1000 + usage.gets * prices.gets_1000) / 1000.0
+            + (usage.written_bytes * (prices.written_gib + storage_gib) + usage.read_bytes * prices.read_gib) / GIB
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cost::{S3_EXPRESS_ONE_ZONE, S3_STANDARD};
+    use crate::testing::{followed_by, key, plan, range};
+
+    const INTERVAL: Duration = Duration::from_millis(10);
+
+    fn config(prices: Prices) -> AdaptiveConfig {
+        AdaptiveConfig { prices, retention: Duration::from_hours(1), interval: INTERVAL, upload_bytes: 512 << 10 }
+    }
+
+    fn slice(bytes: u64, followers: &[i32], cross_zone_followers: Option<usize>) -> PlannedSlice {
+        let slice = plan(vec![followed_by(range(key(1, 0), 0..1, 0), followers)]).slices.remove(0);
+        PlannedSlice { raw_length: bytes, cross_zone_followers, ..slice }
+    }
+
+    /// A broker with one shard and one follower in another zone.
+    struct Broker {
+        policy: AdaptivePolicy,
+        sample: LoadSample,
+        put_interval: Duration,
+        has_other_topic: bool,
+        now: Duration,
+        switches: Vec<Duration>,
+    }
+
+    impl Broker {
+        fn new() -> Self {
+            Self {
+                policy: AdaptivePolicy::new(config(S3_EXPRESS_ONE_ZONE)),
+                sample: LoadSample::default(),
+                put_interval: Duration::ZERO,
+                has_other_topic: false,
+                now: Duration::ZERO,
+                switches: Vec::new(),
+            }
+        }
+
+        fn is_uploading(&self) -> bool {
+            matches!(self.policy.mode, Mode::RemoteWal { .. })
+        }
+
+        /// Appends `direct` or `uploaded` bytes, depending on the mode, `count` times at intervals of `gap`.
+        fn run(&mut self, count: u32, gap: Duration, direct: usize, uploaded: u64) {
+            let (adaptive, other) = (slice(uploaded, &[2], Some(1)), slice(100, &[2], None));
+            for _ in 0..count {
+                self.now += gap;
+                let slices = [(self.is_uploading(), &adaptive), (self.has_other_topic, &other)];
+                let slices: Vec<_> =
+                    slices.iter().filter(|(is_in, _)| *is_in).map(|(_, slice)| (*slice).clone()).collect();
+                let sample = (!self.is_uploading()).then(|| LoadSample::new(direct, 1, 1, INTERVAL, self.now));
+                let mut switch = if slices.is_empty() { None } else { self.policy.on_object(&slices, self.now) };
+                if let Some(ended) = sample.and_then(|sample| self.sample.merge(sample)) {
+                    switch = self.policy.on_sample(ended, self.put_interval, self.now);
+                }
+                self.switches.extend(switch.map(|_| self.now));
+            }
+        }
+    }
+
+    #[test]
+    fn break_even_size_follows_the_prices_and_the_followers() {
+        let break_even = |prices: Prices, followers: &[i32], cross_zone| {
+            let config = config(prices);
+            (1..1000).find(|kilobytes| {
+                let costs = config.measure(&[slice(kilobytes * 1000, followers, Some(cross_zone))]).unwrap();
+                costs.remote_wal < costs.direct
+            })
+        };
+        assert_eq!(break_even(S3_EXPRESS_ONE_ZONE, &[2], 1), Some(78));
+        assert_eq!(break_even(S3_EXPRESS_ONE_ZONE, &[2, 3], 2), Some(37));
+        assert_eq!(break_even(S3_EXPRESS_ONE_ZONE, &[2, 3], 1), Some(83));
+        assert_eq!(break_even(S3_EXPRESS_ONE_ZONE, &[2], 0), None);
+        assert_eq!(break_even(S3_STANDARD, &[2], 1), Some(291));
+    }
+
+    #[test]
+    fn load_between_the_thresholds_keeps_either_mode() {
+        let mut broker = Broker::new();
+        for (bytes, is_uploading, switches) in
+            [(95_000, false, 0), (110_000, true, 1), (95_000, true, 1), (80_000, false, 2), (95_000, false, 2)]
+        {
+            broker.run(5000, INTERVAL, bytes, u64::try_from(bytes).unwrap());
+            assert_eq!((broker.is_uploading(), broker.switches.len()), (is_uploading, switches), "{bytes}");
+        }
+    }
+
+    #[test]
+    fn producer_that_slows_down_for_the_bucket_is_tried_ever_more_rarely() {
+        let mut broker = Broker::new();
+        broker.run(150_000, INTERVAL, 700_000, 5 * 16_384);
+        let trials: Vec<_> = broker.switches.chunks_exact(2).collect();
+        assert!(trials.iter().all(|trial| trial[1] - trial[0] == INTERVAL * TRIAL_OBJECTS));
+        let pauses: Vec<_> = trials.windows(2).map(|pair| (pair[1][0] - pair[0][1]).as_secs()).collect();
+        assert_eq!(pauses, [11, 21, 42, 83, 164, 328, 328, 328]);
+
+        broker.run(40_000, INTERVAL, 700_000, 700_000);
+        broker.switches.clear();
+        broker.run(2000, INTERVAL, 700_000, 5 * 16_384);
+        assert_eq!((broker.switches[1] - broker.switches[0]).as_secs(), 11, "a success resets the backoff");
+    }
+
+    #[test]
+    fn rare_large_batches_are_uploaded_although_the_rate_is_low() {
+        let mut broker = Broker::new();
+        broker.run(100, Duration::from_secs(5), 500_000, 500_000);
+        assert_eq!(broker.switches, [Duration::from_secs(10)]);
+    }
+
+    #[test]
+    fn small_load_is_uploaded_if_other_topics_or_the_rate_limit_save_its_puts() {
+        let mut sharing = Broker { has_other_topic: true, ..Broker::new() };
+        sharing.run(2000, INTERVAL, 10_000, 10_000);
+        let mut limited = Broker { put_interval: INTERVAL * 20, ..Broker::new() };
+        limited.run(2000, INTERVAL, 10_000, 200_000);
+        assert_eq!([sharing.switches.len(), limited.switches.len()], [1, 1]);
+        sharing.has_other_topic = false;
+        sharing.run(20, INTERVAL, 10_000, 10_000);
+        assert!(!sharing.is_uploading());
+    }
+
+    #[test]
+    fn samples_of_several_shards_share_their_windows() {
+        let mut policy = AdaptivePolicy::new(config(S3_EXPRESS_ONE_ZONE));
+        let period = INTERVAL * PERIOD_WINDOWS;
+        let sample = |at| LoadSample::new(30_000, 1, 1, INTERVAL, at);
+        assert!((0..4).all(|_| policy.on_sample(sample(Duration::ZERO), Duration::ZERO, period).is_none()));
+        assert!(policy.on_sample(sample(period), Duration::ZERO, period * 2).is_some());
+    }
+}
