@@ -124,6 +124,14 @@ impl CompactObjects {
     }
 }
 
+/// Shrinks a queue that is less than a quarter full. The index's budget counts only entries, so a partition that was once
+/// busy must not keep the memory of its peak.
+pub(super) fn release_spare_capacity<T>(queue: &mut VecDeque<T>) {
+    if queue.len() < queue.capacity().div_ceil(4) {
+        queue.shrink_to(queue.len() * 2);
+    }
+}
+
 /// The compactly encoded slices of one partition.
 #[derive(Default, Debug)]
 pub(super) struct CompactSlices {
@@ -171,7 +179,13 @@ impl CompactSlices {
         while self.blocks.front().is_some_and(|first| first.last < objects.first) {
             self.blocks.pop_front();
         }
+        release_spare_capacity(&mut self.blocks);
         self.blocks.len()
+    }
+
+    #[cfg(test)]
+    pub(super) fn capacity(&self) -> usize {
+        self.blocks.capacity()
     }
 
     /// Removes every block that extends past `end`. Dropping whole blocks is safe, because slices of a past leader

@@ -20,7 +20,7 @@ use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, TopicIdPartition};
 use sakia_remote::ObjectReference;
 use sakia_remote::wal::object::SliceHeader;
 
-use super::compact_slices::{CompactObjects, CompactSlices};
+use super::compact_slices::{CompactObjects, CompactSlices, release_spare_capacity};
 use super::limits::EXACT_SLICES_DIVISOR;
 
 /// One partition's records in one WAL object. For a slice from the compact tier, the byte range covers all record data
@@ -218,6 +218,7 @@ impl WalIndex {
             for entry in partition.slices.drain(..=position) {
                 partition.compact.insert(&entry.slice, &mut self.compact, oldest.at);
             }
+            release_spare_capacity(&mut partition.slices);
         }
     }
 
@@ -291,5 +292,13 @@ impl WalIndex {
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.arrivals.len() * SLICE_BYTES + self.compact.bytes()
+    }
+}
+
+#[cfg(test)]
+impl WalIndex {
+    /// Returns the number of exact slices and compact blocks for which a partition has memory allocated.
+    pub(super) fn capacity(&self, key: TopicIdPartition) -> usize {
+        self.partitions[&key].slices.capacity() + self.partitions[&key].compact.capacity()
     }
 }

@@ -325,6 +325,10 @@ impl Follower {
         for slice in self.unindexed.extract_if(.., |slice| slice.next <= log_end_offset) {
             partition.index_slice(partition.generation.get(), slice);
         }
+        if self.unindexed.is_empty() {
+            // Catching up may have grown the list, and an idle partition must not keep that memory.
+            self.unindexed.shrink_to(4);
+        }
     }
 
     /// Makes the leader resend everything after the written offset. Within a session, it sends each record only once.

@@ -34,6 +34,17 @@ fn slices_published_out_of_order_are_returned_in_order() {
 }
 
 #[test]
+fn partition_keeps_no_memory_after_its_slices_have_expired() {
+    let mut index = opened();
+    for (sequence, base) in (1..=5_000).zip((0..).step_by(10)) {
+        assert_eq!(insert(&mut index, slice(sequence, base, base + 10), base + 10), InsertResult::Inserted);
+    }
+    assert!(index.capacity(key()) > 500);
+    index.expire(ms(3_600_000));
+    assert_eq!(index.capacity(key()), 0);
+}
+
+#[test]
 fn lookup_stops_at_a_gap() {
     let mut index = opened();
     insert(&mut index, slice(1, 0, 10), 40);
