@@ -15,7 +15,7 @@ use bytes::Bytes;
 use crate::driver::{Handle, InFlightGuard, Op, Outcome};
 use crate::executor::current;
 use crate::limits::READ_BYTES_MAX;
-use crate::memory::{BLOCK, BlockLease, ReadBuffer};
+use crate::memory::{BLOCK, BlockLease, ReadBuffer, covering_len, offset_in_block};
 use crate::operation::submit;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -111,9 +111,17 @@ impl File {
         if len == 0 {
             return Ok(Bytes::new());
         }
-        let skip = usize::try_from(position % BLOCK_U64).expect("offset within a block fits in usize");
-        let cover = (skip + len).next_multiple_of(BLOCK);
-        let buffer = ReadBuffer::new(&current().read_arena, cover);
+        let buffer = ReadBuffer::new(&current().read_arena, covering_len(position, len));
+        self.read_into(buffer, position, len).await
+    }
+
+    /// Like [`Self::read`], but into a buffer that [`ReadBuffer::for_range`] allocated for this range.
+    ///
+    /// # Errors
+    /// Returns the OS error if the read fails.
+    pub async fn read_into(&self, buffer: ReadBuffer, position: u64, len: usize) -> io::Result<Bytes> {
+        assert_eq!((buffer.filled(), buffer.capacity()), (0, covering_len(position, len)), "buffer must fit the range");
+        let skip = offset_in_block(position);
         let start = position - position % BLOCK_U64;
         match submit(Op::Read { file: self.handle.clone(), buffer, position: start }).await {
             Outcome::Read(buffer) => {

@@ -431,6 +431,17 @@ impl BlockLease {
     }
 }
 
+/// Returns the distance of a file position from the start of its block.
+pub(crate) fn offset_in_block(position: u64) -> usize {
+    let block = u64::try_from(BLOCK).expect("block size fits in u64");
+    usize::try_from(position % block).expect("offset within a block fits in usize")
+}
+
+/// Returns the size of the whole blocks that cover `len` bytes at a file position.
+pub(crate) fn covering_len(position: u64, len: usize) -> usize {
+    (offset_in_block(position) + len).next_multiple_of(BLOCK)
+}
+
 /// An aligned buffer that one read fills and that can then be frozen and shared.
 pub struct ReadBuffer {
     memory: Memory,
@@ -444,6 +455,20 @@ impl ReadBuffer {
         assert!(len > 0 && len.is_multiple_of(BLOCK), "read length {len} is not a positive multiple of the block size");
         let memory = Memory::from_pool(&arena.0, len).unwrap_or_else(|_| Memory::unbudgeted(len));
         ReadBuffer { memory, filled: 0 }
+    }
+
+    /// Allocates the whole blocks that cover `len` bytes at file position `position`, for `File::read_into`.
+    ///
+    /// # Errors
+    /// [`ArenaFull`] if the allocation would exceed the budget.
+    pub fn for_range(arena: &Arena, position: u64, len: usize) -> Result<ReadBuffer, ArenaFull> {
+        assert!(len > 0, "read must not be empty");
+        Ok(ReadBuffer { memory: Memory::from_pool(&arena.0, covering_len(position, len))?, filled: 0 })
+    }
+
+    /// Returns how many bytes the buffer counts against an arena's budget.
+    pub fn allocated_bytes(&self) -> usize {
+        allocation_size(self.memory.len)
     }
 
     pub fn capacity(&self) -> usize {

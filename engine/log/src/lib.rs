@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | Segment files | `segment`, `index` |
 //! | Append path | `state`, `tail`, `writer` |
-//! | Read path | `reader`, `search`, `salvage` |
+//! | Read path | `reader`, `segment_reader`, `read_cache`, `search`, `salvage` |
 //! | Leader epochs and idempotence | `epochs`, `producers`, `snapshot` |
 //! | Flush, deletion and truncation | `maintenance`, `retention`, `truncation` |
 //! | Tiered storage and remote WAL | `closed_segments`, `backfill` |
@@ -31,6 +31,7 @@ pub mod limits;
 pub mod log_dir;
 mod maintenance;
 pub mod producers;
+mod read_cache;
 mod reader;
 mod recovery;
 pub mod retention;
@@ -38,6 +39,7 @@ mod salvage;
 mod scan;
 mod search;
 pub mod segment;
+mod segment_reader;
 pub mod snapshot;
 mod state;
 mod tail;
@@ -60,6 +62,7 @@ use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 pub use closed_segments::ClosedSegment;
 pub use error::is_resource_exhausted;
 pub use error::{AppendError, LogError, ReplicaAppendError};
+pub use read_cache::{ReadCache, ReadCacheMetrics, ReaderKind};
 pub use reader::{AtLeastOne, LogRead};
 pub use search::{TimestampQuery, search_batches};
 pub use state::LeasedBatches;
@@ -70,6 +73,7 @@ use producers::SequenceCheck;
 use retention::RetentionConfig;
 use sakia_io::sync::local_mutex::{BroadcastNotify, LocalMutex};
 use segment::RollConfig;
+use segment_reader::DiskReads;
 use state::{AppendContext, LogState};
 use walk::walk;
 
@@ -209,6 +213,7 @@ struct Inner {
     /// Held while syncing, writing state files, or adding and removing segments. Acquire it before `write_lock`.
     maintenance_lock: LocalMutex,
     is_finalizing: Cell<bool>,
+    disk_reads: DiskReads,
     corruption_log_limiter: LogRateLimiter<(Offset, u32)>,
     /// The histogram for sync latency, if one has been set.
     sync_micros: OnceCell<Histogram>,
@@ -244,6 +249,7 @@ impl Log {
             write_lock: LocalMutex::default(),
             maintenance_lock: LocalMutex::default(),
             is_finalizing: Cell::new(false),
+            disk_reads: DiskReads::default(),
             corruption_log_limiter: reader::corruption_log_limiter(),
             sync_micros: OnceCell::new(),
         })))

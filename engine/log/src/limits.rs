@@ -41,8 +41,26 @@ pub const PRODUCER_EXPIRY_MS: i64 = 24 * 3600 * 1000;
 /// deleted after a new one is written.
 pub const RETAINED_PRODUCER_SNAPSHOTS: usize = 3;
 
-/// The read size for recovery and timestamp searches, and the read-ahead limit for fetches from disk.
+/// The read size for recovery and timestamp searches.
 pub const SCAN_BYTES: usize = 1024 * 1024;
+
+/// The bytes that a disk read adds to its size limit: an index interval to reach the first batch, and another to reach
+/// the index entry after the last.
+pub const INDEX_SEARCH_BYTES: usize = 2 * 4096;
+
+/// The size of the largest disk read for a fetch, unless a single batch is larger. Rounded out to whole blocks, it fits
+/// in a buffer of 1 MiB.
+pub const EXTENT_BYTES_MAX: usize = 1024 * 1024 - 2 * 4096;
+
+/// The minimum distance that is read ahead of a sequential reader, so that small fetches share one disk read.
+pub const READ_AHEAD_BYTES_MIN: usize = 256 * 1024;
+
+/// The maximum distance that is read ahead of a sequential reader.
+pub const READ_AHEAD_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// The number of sequential readers per log whose positions are remembered. The least recently used is forgotten, and
+/// that reader's next read uses the index and has no read-ahead.
+pub const CURSORS_MAX: usize = 32;
 
 /// The largest batch size that recovery accepts. A larger length field indicates corruption, because this limit exceeds
 /// every allowed `max.message.bytes`.

@@ -263,6 +263,7 @@ impl Log {
             state.open_finalized.retain(|base| *base >= next);
             state.segments.drain(..count).map(|segment| segment.base).collect()
         };
+        self.0.disk_reads.invalidate_below(next);
         for base in removed {
             tracing::info!(topic = %self.0.topic, partition = %self.0.key.partition, %base, "deleted segment");
             self.offline_on_error(remove_segment(&self.0.dir, base).await)?;
@@ -290,6 +291,7 @@ impl Log {
             }
         };
         *self.0.health.borrow_mut() = Health::Closed;
+        self.0.disk_reads.invalidate_all();
         self.0.changed.notify_all();
         self.trim_rolled_segments(self.log_end_offset()).await?;
         self.finalize_trimmed_below(self.log_end_offset()).await?;

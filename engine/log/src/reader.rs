@@ -1,7 +1,7 @@
 //! The read path, which returns whole batches from the in-memory tail or from disk.
 //!
 //! A read starts at the batch that contains the requested offset, or at the next batch if compaction left a gap. Tail
-//! reads lease the chunk without copying. Disk reads take one index lookup and one read per step.
+//! reads lease the chunk without copying. `segment_reader` supplies the bytes of segment files.
 //!
 //! Nothing at or above the written offset is returned (R1), and a read that overlaps a truncation is restarted.
 //! Corruption affects only nearby offsets: earlier batches are still returned, and reading resumes at the next index
@@ -18,8 +18,10 @@ use sakia_protocol::batch::{BatchHeader, HEADER_LEN, HeaderError};
 use sakia_protocol::ids::Offset;
 
 use crate::index::{IndexError, SegmentIndex};
-use crate::limits::{INDEX_INTERVAL_BYTES, OPEN_FINALIZED_SEGMENTS_MAX, SCAN_BYTES};
+use crate::limits::{OPEN_FINALIZED_SEGMENTS_MAX, SCAN_BYTES};
+use crate::read_cache::{ReaderKind, SegmentVersion};
 use crate::segment::{FileKind, Position, SegmentStage, indexed};
+use crate::segment_reader::{Cursor, SegmentReader};
 use crate::state::LogState;
 use crate::{Log, LogError};
 
@@ -78,6 +80,24 @@ struct ReadBounds {
     at_least_one: AtLeastOne,
 }
 
+impl ReadBounds {
+    /// Returns whether a batch of `len` bytes may be added after `taken` bytes.
+    fn has_space_for(&self, taken: usize, len: usize) -> bool {
+        taken + len <= self.bytes_max || (taken == 0 && self.at_least_one == AtLeastOne::Yes)
+    }
+}
+
+/// How one attempt of a read uses the disk.
+#[derive(Clone, Copy, Debug)]
+struct DiskAccess {
+    /// The client that the read serves, or `None` if the read bypasses the cache.
+    reader: Option<ReaderKind>,
+    /// The log's truncation count when the attempt began.
+    truncations: u64,
+    /// The size limit of the whole read, if it continues an earlier one.
+    sequential_bytes: Option<usize>,
+}
+
 #[derive(PartialEq, Eq, Debug)]
 struct Selection {
     range: Range<usize>,
@@ -112,6 +132,8 @@ impl Log {
     ///
     /// `at_least_one` decides whether an oversized first batch is returned. A read at the end of the log is empty.
     ///
+    /// This method bypasses the read cache. It is for the broker's own scans, which read their data once.
+    ///
     /// # Errors
     /// - [`LogError::OutOfRange`] if `from` is below the log start offset or above the log end offset.
     /// - [`LogError::InTieredStorage`] if `from` is below the first local segment.
@@ -124,23 +146,43 @@ impl Log {
         bytes_max: usize,
         at_least_one: AtLeastOne,
     ) -> Result<LogRead, LogError> {
+        self.read_for(None, ReadBounds { from, below, bytes_max, at_least_one }).await
+    }
+
+    /// Like [`Self::read`], but for a client: disk reads go through the shard's read cache, are limited in number, and
+    /// run ahead of a sequential reader.
+    ///
+    /// # Errors
+    /// The same as [`Self::read`].
+    pub async fn read_cached(
+        &self,
+        reader: ReaderKind,
+        from: Offset,
+        below: Offset,
+        bytes_max: usize,
+        at_least_one: AtLeastOne,
+    ) -> Result<LogRead, LogError> {
+        self.read_for(Some(reader), ReadBounds { from, below, bytes_max, at_least_one }).await
+    }
+
+    async fn read_for(&self, reader: Option<ReaderKind>, bounds: ReadBounds) -> Result<LogRead, LogError> {
         loop {
-            let truncations = self.0.state.borrow().truncations;
-            let bounds = ReadBounds { from, below, bytes_max, at_least_one };
-            if let Some(read) = self.read_once(bounds, truncations).await? {
+            if let Some(read) = self.read_once(reader, bounds).await? {
                 return Ok(read);
             }
         }
     }
 
-    /// Returns whether a read from this offset would go to disk.
+    /// Returns whether a read from this offset would start in a segment file rather than in the tail.
     #[must_use]
     pub fn is_cold(&self, from: Offset) -> bool {
         from < self.written_offset() && !self.0.state.borrow().tail.contains(from)
     }
 
-    /// Attempts a read. Returns `None` if the log was truncated concurrently.
-    async fn read_once(&self, mut bounds: ReadBounds, truncations: u64) -> Result<Option<LogRead>, LogError> {
+    /// Attempts a read. Returns `None` if the log was truncated, or a segment deleted, while it was being read.
+    async fn read_once(&self, reader: Option<ReaderKind>, mut bounds: ReadBounds) -> Result<Option<LogRead>, LogError> {
+        let truncations = self.0.state.borrow().truncations;
+        let mut access = DiskAccess { reader, truncations, sequential_bytes: None };
         let mut read = LogRead { bytes: Vec::new(), next: bounds.from };
         // If a segment ends in an offset gap, the read continues in the next segment with the same start offset.
         let mut segment = None;
@@ -159,8 +201,13 @@ impl Log {
                     (bytes, selection)
                 }
                 Source::Disk { segment: base } => {
-                    let found = self.read_segment(base, bounds).await;
-                    if self.0.state.borrow().truncations != truncations {
+                    if read.is_empty() && self.0.disk_reads.cursor_at(bounds.from, truncations).is_some() {
+                        access.sequential_bytes = Some(bounds.bytes_max);
+                    }
+                    // Boxing keeps the state of a disk read out of every future that only reads the tail.
+                    let found = Box::pin(self.read_segment(base, bounds, access)).await;
+                    let is_deleted = self.0.state.borrow().segment(base).is_none();
+                    if is_deleted || self.0.state.borrow().truncations != truncations {
                         return Ok(None);
                     }
                     let found = match found {
@@ -196,77 +243,99 @@ impl Log {
     }
 
     /// Reads batches from one segment file. Returns `None` if no batch in it ends after the requested offset.
-    async fn read_segment(&self, base: Offset, bounds: ReadBounds) -> Result<Option<(Bytes, Selection)>, LogError> {
-        let file = self.open_for_read(base).await?;
-        let (start, limit, offsets) = {
-            let state = self.0.state.borrow();
-            let index = state.segment(base).and_then(|segment| segment.index.as_ref());
-            let start = index.map_or(0, |index| index.position_before(bounds.from));
-            let end = state.next_segment(base).unwrap_or(state.log_end_offset);
-            (Position::new(start), state.written_end(base), base..end)
-        };
-        if start >= limit {
-            return Ok(None);
+    async fn read_segment(
+        &self,
+        base: Offset,
+        bounds: ReadBounds,
+        access: DiskAccess,
+    ) -> Result<Option<(Bytes, Selection)>, LogError> {
+        let version = SegmentVersion { truncations: access.truncations, base };
+        let cursor = self.0.disk_reads.cursor_at(bounds.from, access.truncations);
+        let cursor = cursor.filter(|cursor| cursor.segment == version);
+        if cursor.and_then(|cursor| cursor.batch_len).is_some_and(|len| !bounds.has_space_for(0, len)) {
+            let nothing = Selection { range: 0..0, next: bounds.from, stop: StopReason::LimitReached };
+            return Ok(Some((Bytes::new(), nothing)));
         }
-        let ahead = usize::try_from(INDEX_INTERVAL_BYTES).expect("u32 fits in usize") * 2;
-        let mut at = start;
-        let mut len = bounds.bytes_max.min(SCAN_BYTES).saturating_add(ahead);
+        let segment = SegmentReader::open(self, version, access.reader).await?;
+        let offsets = {
+            let state = self.0.state.borrow();
+            base..state.next_segment(base).unwrap_or(state.log_end_offset)
+        };
+        let Some((at, bytes, selection)) = self.find_batches(&segment, cursor, bounds, &offsets).await? else {
+            return Ok(None);
+        };
+        if !selection.range.is_empty() {
+            let (position, offset) = (at.advance(selection.range.end), selection.next);
+            // A corrupt length leads to a position that is not a batch boundary, so a cursor needs a valid header.
+            let rest = &bytes[selection.range.end..];
+            let next_batch = parse_header_in_range(rest, &(offset..offsets.end)).ok();
+            let batch_len = next_batch.map(|batch| batch.len).filter(|len| *len <= segment.limit().since(position));
+            let is_boundary = batch_len.is_some() || rest.is_empty();
+            let next = is_boundary.then_some(Cursor { segment: version, offset, position, batch_len });
+            segment.mark_used(bounds.from, at..position, next);
+            if let (Some(next), Some(fetch_bytes)) = (next, access.sequential_bytes) {
+                segment.read_ahead(next, fetch_bytes);
+            }
+        }
+        Ok(Some((bytes, selection)))
+    }
+
+    /// Searches a segment for the first batches of a read, from the cursor or else from the index. Returns the buffer
+    /// that contains them, with its position. `offsets` is the segment's range, which starts at its base offset.
+    async fn find_batches(
+        &self,
+        segment: &SegmentReader<'_>,
+        cursor: Option<Cursor>,
+        bounds: ReadBounds,
+        offsets: &Range<Offset>,
+    ) -> Result<Option<(Position, Bytes, Selection)>, LogError> {
+        let (base, limit) = (offsets.start, segment.limit());
+        let mut at = cursor.map_or_else(|| segment.position_before(bounds.from), |cursor| cursor.position);
+        let mut needed = cursor.and_then(|cursor| cursor.batch_len).unwrap_or(HEADER_LEN);
         // Corruption that was skipped. The batch after it is usable only if it starts at or below the requested offset.
         let mut skipped_corruption: Option<(Position, String)> = None;
-        loop {
-            let read_len = len.min(limit.since(at));
-            let bytes = file.read(at.in_file(), read_len).await.map_err(|error| self.read_error(base, &error))?;
+        while at < limit {
+            let bytes = segment.read(at, needed, bounds.bytes_max).await;
+            let bytes = bytes.map_err(|error| self.read_error(base, &error))?;
             if let Some((corruption, reason)) = skipped_corruption.take()
                 && !BatchHeader::parse(&bytes).is_ok_and(|batch| batch.base_offset <= bounds.from)
             {
                 return Err(self.corruption_error(base, corruption, &reason));
             }
-            let selection = select(&bytes, bounds, &offsets);
+            let selection = select(&bytes, bounds, offsets);
             if !selection.range.is_empty() {
-                return Ok(Some((bytes, selection)));
+                return Ok(Some((at, bytes, selection)));
             }
+            let left = limit.since(at);
             let (corruption, reason) = match selection.stop {
-                StopReason::LimitReached => return Ok(Some((bytes, selection))),
+                StopReason::LimitReached => return Ok(Some((at, bytes, selection))),
                 StopReason::Corrupt { at: corrupt_at, reason } => (at.advance(corrupt_at), reason.to_string()),
-                _ if bytes.len() < read_len => (at.advance(bytes.len()), "unexpected end of file".to_owned()),
+                _ if bytes.len() < needed.min(left) => (at.advance(bytes.len()), "unexpected end of file".to_owned()),
                 // A corrupt length field points past the segment, possibly beyond the range of `Position`.
-                StopReason::Torn { at: torn, .. } if torn > limit.since(at) => {
+                StopReason::Torn { at: torn, .. } if torn > left => {
                     (at, "batch extends past the end of the segment".to_owned())
                 }
-                // The batch is not fully in the buffer, so read again from its start.
-                StopReason::Torn { at: torn, need } => {
-                    let next = at.advance(torn);
-                    if next == limit {
-                        return Ok(None);
-                    }
-                    if next.in_file() + u64::try_from(need).unwrap_or(u64::MAX) <= limit.in_file() {
-                        len = need.max(len);
-                        at = next;
-                        continue;
-                    }
-                    (next, "batch extends past the end of the segment".to_owned())
+                // The batch is not fully in the buffer, so continue at its start.
+                StopReason::Torn { at: torn, need } if torn == left || need <= left - torn => {
+                    (at, needed) = (at.advance(torn), need);
+                    continue;
+                }
+                StopReason::Torn { at: torn, .. } => {
+                    (at.advance(torn), "batch extends past the end of the segment".to_owned())
                 }
                 StopReason::Exhausted => {
-                    at = at.advance(bytes.len());
-                    if at >= limit {
-                        return Ok(None);
-                    }
+                    (at, needed) = (at.advance(bytes.len()), HEADER_LEN);
                     continue;
                 }
             };
-            match self.index_entry_after(base, corruption).filter(|next| *next < limit) {
-                Some(next) => at = next,
+            segment.discard(corruption);
+            match segment.index_entry_after(corruption) {
+                Some(next) => (at, needed) = (next, HEADER_LEN),
                 None => return Err(self.corruption_error(base, corruption, &reason)),
             }
             skipped_corruption = Some((corruption, reason));
         }
-    }
-
-    /// Returns the first indexed batch position after `position`.
-    fn index_entry_after(&self, base: Offset, position: Position) -> Option<Position> {
-        let state = self.0.state.borrow();
-        let index = state.segment(base)?.index.as_ref()?;
-        index.position_after(position.get()).map(Position::new)
+        Ok(None)
     }
 
     pub(super) async fn read_bytes(
@@ -289,9 +358,14 @@ impl Log {
             Some(file) => file,
             None => self.open_segment(base).await?,
         };
-        let indexed = self.0.state.borrow().segment(base).is_some_and(|segment| segment.index.is_some());
-        if !indexed {
-            self.load_index(base, &file).await?;
+        let is_indexed = || self.0.state.borrow().segment(base).is_some_and(|segment| segment.index.is_some());
+        if !is_indexed() {
+            let _loading = self.0.disk_reads.index_lock.lock().await;
+            // The segment may have been deleted, or its index loaded, during the wait.
+            self.file_of(base)?;
+            if !is_indexed() {
+                self.load_index(base, &file).await?;
+            }
         }
         self.touch(base);
         Ok(file)
@@ -505,9 +579,7 @@ fn select(bytes: &[u8], bounds: ReadBounds, offsets: &Range<Offset>) -> Selectio
             taken = at..at;
             continue;
         }
-        let fits = taken.len() + batch.len <= bounds.bytes_max;
-        let allowed = fits || (taken.is_empty() && bounds.at_least_one == AtLeastOne::Yes);
-        if batch.next_offset() > bounds.below || !allowed {
+        if batch.next_offset() > bounds.below || !bounds.has_space_for(taken.len(), batch.len) {
             break StopReason::LimitReached;
         }
         if batch.len > rest.len() {

@@ -87,6 +87,7 @@ impl Log {
         };
         let (base, position, end) = (plan.segment, plan.position, plan.end);
         let removed = self.0.state.borrow_mut().truncate(plan);
+        self.0.disk_reads.invalidate_all();
         self.truncate_files(base, position, end, &removed).await?;
         guard.end();
         Ok(())
@@ -119,6 +120,7 @@ impl Log {
             state.reset(&reset, now_ms);
             old
         };
+        self.0.disk_reads.invalidate_all();
         self.remove_snapshots_from(Offset::ZERO).await?;
         if let Some(producers) = &reset.producers {
             let path = FileKind::Snapshot.path(&self.0.dir, at);

@@ -3,6 +3,7 @@
 //! The context holds no strong reference to a partition or to a service, and it cannot look up a partition.
 
 use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,7 +12,7 @@ use sakia_config::{BrokerConfig, RetentionLimits, TopicConfig};
 use sakia_io::{LogRateLimiter, OneshotSender, Sender, Signal, oneshot};
 use sakia_log::retention::RetentionConfig;
 use sakia_log::segment::RollConfig;
-use sakia_log::{DeletedRecords, LogConfig, LogError};
+use sakia_log::{DeletedRecords, LogConfig, LogError, ReadCache};
 use sakia_metadata::image::WalAck;
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::{IsrProposal, WalIndex};
@@ -37,6 +38,7 @@ pub(crate) struct PartitionContext {
     pub(crate) lifecycle: Lifecycle,
     pub(crate) log_dir: LogDirHandle,
     pub(crate) tail_memory: TailMemory,
+    pub(super) read_cache: Rc<ReadCache>,
     /// The locations of recent slices in WAL objects, from which leaders hand out references (R8).
     pub(crate) wal_index: RefCell<WalIndex>,
 
@@ -71,6 +73,7 @@ impl PartitionContext {
         uploads: UploadQueue,
     ) -> Self {
         let shard_count = placement.shard_count();
+        let read_cache = ReadCache::new(config.memory.read_cache_bytes / shard_count, metrics.read_cache.clone());
         Self {
             shard_id,
             metrics,
@@ -78,6 +81,7 @@ impl PartitionContext {
             lifecycle: Lifecycle::default(),
             log_dir,
             tail_memory: TailMemory::new(config.memory.tail_bytes / shard_count),
+            read_cache,
             wal_index: RefCell::new(WalIndex::new(config.node_id, config.memory.wal_index_bytes / shard_count)),
             uploads,
             fetcher_updates: FetcherUpdateQueue::default(),

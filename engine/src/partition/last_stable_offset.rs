@@ -5,7 +5,7 @@
 //! file never reads tiered storage.
 
 use sakia_log::limits::SCAN_BYTES;
-use sakia_log::{AtLeastOne, LogError, LogRead};
+use sakia_log::{AtLeastOne, LogError, LogRead, ReaderKind};
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::ids::Offset;
 use sakia_remote::tiered::AbortedTxn;
@@ -51,7 +51,9 @@ impl Partition {
         mut offset: Offset,
     ) -> Result<Option<Vec<AbortedTxn>>, LogError> {
         while transactions.has_open_transactions() {
-            let records = self.log.read(offset, self.readable_end(), SCAN_BYTES, AtLeastOne::Yes).await?;
+            let below = self.readable_end();
+            let records =
+                self.log.read_cached(ReaderKind::Consumer, offset, below, SCAN_BYTES, AtLeastOne::Yes).await?;
             if records.is_empty() {
                 return Ok(None);
             }

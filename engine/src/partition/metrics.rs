@@ -1,5 +1,6 @@
 //! Metrics of topics, partitions and replicas, with the names that Kafka uses where it has the same metric.
 
+use sakia_log::ReadCacheMetrics;
 use sakia_metrics::{
     Aggregation, Counter, Counters, Description, Gauge, Gauges, Histogram, LATENCY_MICROS, Registry, Unit,
 };
@@ -124,6 +125,7 @@ pub struct ReplicaMetrics {
     /// Roles, ISR changes and replica lag.
     pub replication: ReplicationMetrics,
     pub read_replica: ReadReplicaMetrics,
+    pub read_cache: ReadCacheMetrics,
     /// Produce requests that are waiting for replicas or for the object store.
     pub delayed_produces: Gauge,
 }
@@ -220,6 +222,7 @@ impl ReplicaMetrics {
             ),
             replication: ReplicationMetrics::new(registry),
             read_replica: ReadReplicaMetrics::new(registry),
+            read_cache: ReadCacheMetrics::new(registry),
             delayed_produces: purgatory_size(registry, "Produce"),
         }
     }

@@ -130,6 +130,7 @@ impl Partition {
         checkpointed_high_watermark: Offset,
     ) -> Rc<Self> {
         log.set_sync_histogram(context.metrics.replication.sync_micros.clone());
+        log.set_read_cache(&context.read_cache);
         let high_watermark = checkpointed_high_watermark.max(log.log_start_offset()).min(log.written_offset());
         let partition = Rc::new(Self {
             key,

@@ -5,7 +5,8 @@
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use sakia_log::{AtLeastOne, LogError, LogRead};
+use sakia_io::Task;
+use sakia_log::{AtLeastOne, LogError, LogRead, ReaderKind};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
@@ -83,6 +84,20 @@ impl Partition {
         Continue(ReadBounds { from: fetch_offset, below, bytes_max, at_least_one })
     }
 
+    /// Returns whether a consumer's read is valid and starts in a local segment file.
+    pub(crate) fn is_cold_read(&self, read: &PartitionRead) -> bool {
+        Offset::from_wire(read.fetch_offset).is_some_and(|offset| {
+            self.log.is_cold(offset)
+                && self.check_leader_epoch(read.current_leader_epoch).is_ok()
+                && (self.log.local_log_start_offset()..self.readable_end()).contains(&offset)
+        })
+    }
+
+    /// Starts the disk reads for a consumer's read. See [`sakia_log::Log::prefetch`].
+    pub(crate) fn prefetch(&self, read: &PartitionRead, bytes_max: usize) -> Option<Task<()>> {
+        self.log.prefetch(Offset::from_wire(read.fetch_offset)?, bytes_max)
+    }
+
     /// Reads records for a consumer from the local log.
     pub(crate) async fn read_local(
         &self,
@@ -90,7 +105,8 @@ impl Partition {
         consumer: &ConsumerFetchParams,
         bounds: ReadBounds,
     ) -> ConsumerReadResult {
-        let result = match self.log.read(bounds.from, bounds.below, bounds.bytes_max, bounds.at_least_one).await {
+        let ReadBounds { from, below, bytes_max, at_least_one } = bounds;
+        let result = match self.log.read_cached(ReaderKind::Consumer, from, below, bytes_max, at_least_one).await {
             Ok(records) if consumer.isolation == Isolation::ReadCommitted => {
                 self.read_committed(read.request_index, records).await
             }

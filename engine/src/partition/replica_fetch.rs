@@ -1,6 +1,6 @@
 //! The leader's handling of a follower's fetch: record the follower's progress, then send it references or records.
 
-use sakia_log::AtLeastOne;
+use sakia_log::{AtLeastOne, ReaderKind};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
 use sakia_remote::wal::fetch_tags::FetchPreference;
@@ -130,10 +130,13 @@ impl Partition {
                 let at_least_one = if budget.is_empty() { AtLeastOne::Yes } else { AtLeastOne::No };
                 // The follower may be missing the batch inside which this log now starts.
                 let from = from.max(self.log.local_log_start_offset());
-                let records = match self.log.read(from, below, bytes_max, at_least_one).await {
-                    Ok(records) => records,
-                    Err(error) => return FetchPartitionData::error(read.request_index, read_error_code(&error)).into(),
-                };
+                let records =
+                    match self.log.read_cached(ReaderKind::Follower, from, below, bytes_max, at_least_one).await {
+                        Ok(records) => records,
+                        Err(error) => {
+                            return FetchPartitionData::error(read.request_index, read_error_code(&error)).into();
+                        }
+                    };
                 let len = u64::try_from(records.len()).unwrap_or(u64::MAX);
                 budget.consume_bytes(len);
                 if len > 0 {

@@ -12,27 +12,28 @@ use sakia_replication::ResponseBudget;
 
 use super::ReplicaManager;
 use super::messages::{ConsumerFetchRequest, ReplicaFetchRequest};
+use super::prefetch::PrefetchWindow;
 use crate::partition::Partition;
 use crate::partition::messages::{
     ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus,
 };
 use crate::partition::remote_reader::{ReadBounds, RemoteRead};
 
-/// The maximum number of concurrent consumer reads from cold segments per shard. Further reads wait, so that lagging
-/// consumers cannot starve appends and replica fetches of disk bandwidth.
-pub(super) const COLD_READS_MAX: usize = 8;
-
 impl ReplicaManager {
     pub(super) async fn fetch_for_consumer(self: Rc<Self>, request: ConsumerFetchRequest) {
         let ConsumerFetchRequest { reads, mut bytes_max, mut at_least_one, consumer, waiter, reply } = request;
         let mut results = Vec::with_capacity(reads.len());
-        for read in &reads {
+        let mut prefetches = PrefetchWindow::default();
+        for (index, read) in reads.iter().enumerate() {
             let Some(partition) = self.partition(&read.key) else {
                 results.push(self.context.fetch_error(read, ErrorCode::NotLeaderOrFollower).into());
                 continue;
             };
             if let Some(waiter) = &waiter {
                 partition.add_consumer_waiter(waiter.clone());
+            }
+            if partition.is_cold_read(read) {
+                prefetches.advance_to(index, &reads, bytes_max, &self).await;
             }
             let limit = read.bytes_max.min(bytes_max);
             let result = self.read_for_consumer(&partition, read, &consumer, limit, at_least_one).await;
@@ -74,10 +75,6 @@ impl ReplicaManager {
         at_least_one: AtLeastOne,
     ) -> ConsumerReadResult {
         let log = partition.log();
-        // The permit is acquired first, so that the plan is still valid when the read starts.
-        let is_cold = Offset::from_wire(read.fetch_offset)
-            .is_some_and(|offset| offset >= log.local_log_start_offset() && log.is_cold(offset));
-        let _permit = if is_cold { Some(self.cold_read_permits.acquire_one().await) } else { None };
         let mut bounds = match partition.plan_consumer_read(read, consumer, bytes_max, at_least_one) {
             ControlFlow::Continue(bounds) => bounds,
             ControlFlow::Break(result) => return result,

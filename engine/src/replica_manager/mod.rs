@@ -2,7 +2,7 @@
 //!
 //! | concern | files |
 //! | --- | --- |
-//! | requests | `messages`, `dispatch`, `append`, `producer_order`, `fetch` |
+//! | requests | `messages`, `dispatch`, `append`, `producer_order`, `fetch`, `prefetch` |
 //! | replication | `follower`, `isr_proposals` |
 //! | role changes | `metadata_updates`, `reconcile`, `reconcile_queue`, `listener` |
 //! | opening and deleting logs | `log_dir` |
@@ -22,6 +22,7 @@ mod log_dir;
 mod maintenance;
 pub mod messages;
 mod metadata_updates;
+mod prefetch;
 mod producer_order;
 mod reconcile;
 mod reconcile_queue;
@@ -37,7 +38,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use sakia_config::BrokerConfig;
-use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{OneshotSender, Sender, Signal, TaskPriority, spawn};
 use sakia_metadata::Image;
 use sakia_protocol::ids::TopicIdPartition;
@@ -84,7 +84,6 @@ pub struct ReplicaManager {
     log_dir: LogDirState,
     reconcile_queue: ReconcileQueue,
     producer_order: ProducerOrderGuard,
-    cold_read_permits: Rc<Semaphore>,
     listeners: Listeners,
     gauges: RefCell<GaugeState>,
 }
@@ -112,7 +111,6 @@ impl ReplicaManager {
             log_dir,
             reconcile_queue: ReconcileQueue::default(),
             producer_order: ProducerOrderGuard::default(),
-            cold_read_permits: Semaphore::new(fetch::COLD_READS_MAX),
             listeners: Listeners::default(),
             gauges: RefCell::default(),
         })

@@ -1266,6 +1266,65 @@ fn request_with_more_topics_than_cluster_limit_is_not_forwarded_to_controller() 
 }
 
 #[test]
+fn cold_partitions_of_a_fetch_are_read_concurrently_within_the_response_limit() {
+    const LATENCY: Duration = Duration::from_millis(20);
+    let harness = Harness::new(2, LogDirState::new("/data".into()));
+    let (broker, disk) = (harness.broker.clone(), harness.machine.disk());
+    let keys: Vec<_> = (1..=8).map(|number| partition_on_shard(1, number)).collect();
+    harness.run(async move {
+        let mut created = Vec::new();
+        for (number, key) in keys.iter().enumerate() {
+            let dir = format!("/data/topic{number}-0");
+            sakia_io::fs::create_dir_all(dir.as_ref()).await.unwrap();
+            let content = (0..40).flat_map(|number| leader_batch(500, number * 500, 0)).collect();
+            sakia_io::fs::replace_file(format!("{dir}/00000000000000000000.log").as_ref(), content).await.unwrap();
+            let (name, partitions) =
+                (format!("topic{number}"), vec![partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER])]);
+            let topic = TopicImage { id: key.topic_id, name, configs: BTreeMap::default(), partitions };
+            created.push(Event::from(TopicCreated { topic: Arc::new(topic) }));
+        }
+        broker.send_image(&[1], &created).await;
+        for key in &keys {
+            broker.produce(*key, 1, Acks::All).await.expect("produce failed");
+        }
+        let batch_len = leader_batch(500, 0, 0).len();
+        let read = |(request_index, key): (usize, &TopicIdPartition)| PartitionRead {
+            request_index,
+            key: *key,
+            fetch_offset: 0,
+            current_leader_epoch: None,
+            last_fetched_epoch: None,
+            log_start_offset: None,
+            bytes_max: 10 * batch_len,
+            fallback_until: None,
+        };
+        let (reply, response) = oneshot();
+        let request = ConsumerFetchRequest {
+            reads: keys.iter().enumerate().map(read).collect(),
+            bytes_max: 55 * batch_len,
+            at_least_one: AtLeastOne::Yes,
+            consumer: ConsumerFetchParams {
+                connection_id: 1,
+                rack: None,
+                client_id: None,
+                isolation: Isolation::default(),
+            },
+            waiter: None,
+            reply,
+        };
+        disk.slow(LATENCY);
+        disk.take_read_counts();
+        let started = now();
+        broker.send(1, ReplicaMessage::ConsumerFetch(request)).await;
+        let results = response.await.expect("the shard stopped");
+        let batches: Vec<_> = results.iter().map(|result| result.data.record_bytes() / batch_len).collect();
+        assert_eq!(batches, [10, 10, 10, 10, 10, 5, 0, 0]);
+        assert!(now() - started < 3 * LATENCY, "the fetch took {:?}", now() - started);
+        assert_eq!(disk.take_read_counts().operations, 6);
+    });
+}
+
+#[test]
 fn corrupt_follower_redirects_consumers_and_corrupt_leader_returns_error() {
     let mut harness = Harness::new(1, LogDirState::new("/data".into()));
     let (broker, mut fetchers) = (harness.broker.clone(), harness.stub_inboxes.remove(0));

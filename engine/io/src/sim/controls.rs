@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crate::memory::BLOCK;
 use crate::sim::disk::image::to_u64;
-use crate::sim::disk::{Disk, DiskFault, IfMissing};
+use crate::sim::disk::{Disk, DiskFault, DiskReadCounts, IfMissing};
 use crate::sim::disk_operations::read_file;
 use crate::sim::network::{Corruptor, MachineId};
 use crate::sim::state::State;
@@ -106,6 +106,11 @@ impl DiskControl {
             disk.sync_fault = None;
             disk.extra_latency = Duration::ZERO;
         });
+    }
+
+    /// Returns the reads that have completed since the previous call.
+    pub fn take_read_counts(&self) -> DiskReadCounts {
+        self.with(|disk| std::mem::take(&mut disk.reads))
     }
 
     /// Returns the current contents of a file, including unsynced data.

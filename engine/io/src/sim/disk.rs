@@ -50,6 +50,14 @@ struct JournalEntry {
     sets: Option<(Inode, String, Inode)>,
 }
 
+/// The completed reads of open files on a disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DiskReadCounts {
+    pub operations: usize,
+    /// The requested bytes, in whole blocks.
+    pub bytes: usize,
+}
+
 /// A disk fault that fails the next `times` operations on paths that contain `path_contains`.
 #[derive(Clone, Debug)]
 pub struct DiskFault {
@@ -98,6 +106,7 @@ pub(crate) struct Disk {
     pub(crate) bad_blocks: BTreeSet<(Inode, u64)>,
     /// Extra latency added to every operation.
     pub(crate) extra_latency: Duration,
+    pub(crate) reads: DiskReadCounts,
 }
 
 impl Disk {
@@ -116,6 +125,7 @@ impl Disk {
             sync_fault: None,
             bad_blocks: BTreeSet::new(),
             extra_latency: Duration::ZERO,
+            reads: DiskReadCounts::default(),
         }
     }
 

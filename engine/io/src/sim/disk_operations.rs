@@ -205,7 +205,9 @@ impl State {
     }
 }
 
-fn read(disk: &Disk, node: Inode, position: u64, mut buffer: ReadBuffer) -> io::Result<ReadBuffer> {
+fn read(disk: &mut Disk, node: Inode, position: u64, mut buffer: ReadBuffer) -> io::Result<ReadBuffer> {
+    disk.reads.operations += 1;
+    disk.reads.bytes += buffer.capacity();
     let mut block = [0; BLOCK];
     let mut at = position;
     while buffer.filled() < buffer.capacity() {

@@ -9,7 +9,7 @@ use super::harness::{
     PARTITION_DIR, TestMachine, append, batch, closed, crashed, epoch, key, offset, open, outline, produced, read_all,
     shared, small_segments, wait_until_written,
 };
-use crate::{AtLeastOne, Log, LogError, RecoveryInfo, ShutdownKind, TimestampQuery};
+use crate::{AtLeastOne, Log, LogError, ReaderKind, RecoveryInfo, ShutdownKind, TimestampQuery};
 
 /// The observable state of a log, which a restart must preserve.
 struct ObservedState {
@@ -336,7 +336,7 @@ fn unconfirmed_log_start_offset_beyond_log_end_is_ignored() {
 async fn unreadable_offsets(log: &Log) -> Vec<i64> {
     let mut unreadable = Vec::new();
     for from in log.log_start_offset().get()..log.written_offset().get() {
-        match log.read(offset(from), log.written_offset(), 5000, AtLeastOne::Yes).await {
+        match log.read_cached(ReaderKind::Consumer, offset(from), log.written_offset(), 5000, AtLeastOne::Yes).await {
             Ok(read) => {
                 let first = outline(&read.bytes[0])[0];
                 assert!((first.0..first.1).contains(&from), "read from {from} returned {first:?}");

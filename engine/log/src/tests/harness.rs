@@ -9,13 +9,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::sim::{Machine, World};
 use sakia_io::{Arena, TaskPriority, spawn};
+use sakia_metrics::Registry;
 use sakia_protocol::batch::{
     BatchBuilder, BatchProducer, CheckedBatch, Compression, NewRecord, TimestampSource, headers,
 };
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, ProducerEpoch, ProducerId, TopicIdPartition, Uuid};
 
 use crate::segment::RollConfig;
-use crate::{AtLeastOne, Log, LogConfig, LogError, RecoveryInfo, ShutdownKind};
+use crate::{
+    AtLeastOne, Log, LogConfig, LogError, ReadCache, ReadCacheMetrics, ReaderKind, RecoveryInfo, ShutdownKind,
+};
 
 pub(super) const LIMIT: Duration = Duration::from_secs(3600);
 pub(super) const PARTITION_DIR: &str = "/data/orders-0";
@@ -79,9 +82,20 @@ pub(super) async fn open(config: LogConfig, recovery_info: RecoveryInfo) -> Log 
     open_in(Path::new(PARTITION_DIR), config, recovery_info).await
 }
 
-/// Opens the log and starts its writer task.
 pub(super) async fn open_in(dir: &Path, config: LogConfig, recovery_info: RecoveryInfo) -> Log {
+    let cache = ReadCache::new(8 << 20, ReadCacheMetrics::new(&Registry::new()));
+    open_with_cache(dir, config, recovery_info, &cache).await
+}
+
+/// Opens the log and starts its writer task.
+pub(super) async fn open_with_cache(
+    dir: &Path,
+    config: LogConfig,
+    recovery_info: RecoveryInfo,
+    cache: &Rc<ReadCache>,
+) -> Log {
     let log = Log::open(dir, "orders", key(), config, Arena::new(64 << 20), recovery_info).await.unwrap();
+    log.set_read_cache(cache);
     let writer = log.clone();
     spawn(TaskPriority::Foreground, async move {
         loop {
@@ -115,7 +129,8 @@ pub(super) async fn read_all(log: &Log) -> Vec<u8> {
     let mut all = Vec::new();
     let mut from = log.log_start_offset();
     while from < log.written_offset() {
-        let read = log.read(from, log.written_offset(), 5000, AtLeastOne::Yes).await.unwrap();
+        let read =
+            log.read_cached(ReaderKind::Consumer, from, log.written_offset(), 5000, AtLeastOne::Yes).await.unwrap();
         assert!(!read.is_empty(), "empty read at {from}, below the written offset {}", log.written_offset());
         read.bytes.iter().for_each(|piece| all.extend_from_slice(piece));
         from = read.next;

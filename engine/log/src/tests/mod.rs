@@ -1,9 +1,11 @@
 //! Tests of complete logs, in the simulator and on io_uring.
 //!
 //! `behavior` tests individual rules, `model` compares the log with a reference model, `crash` stops the machine at
-//! every step, `corruption` corrupts files, and `uring` uses a real file system. `harness` has the shared fixtures.
+//! every step, `corruption` corrupts files, `cached_reads` counts disk reads, and `uring` uses a real file system.
+//! `harness` has the shared fixtures.
 
 mod behavior;
+mod cached_reads;
 mod corruption;
 mod crash;
 mod harness;

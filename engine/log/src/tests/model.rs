@@ -8,7 +8,7 @@ use sakia_protocol::ids::{LeaderEpoch, Offset};
 
 use super::harness::{TestMachine, batch, closed, open, read_all, replicated, small_segments, wait_until_written};
 use crate::retention::RetentionConfig;
-use crate::{AtLeastOne, GapPolicy, Log, LogConfig, LogError, RecoveryInfo};
+use crate::{AtLeastOne, GapPolicy, Log, LogConfig, LogError, ReaderKind, RecoveryInfo};
 
 #[derive(Default)]
 struct Model {
@@ -167,6 +167,12 @@ async fn read(log: &Log, model: &Model, random: &mut Random) {
     let (bytes, next) = model.read(from, below.min(stored), bytes_max, at_least_one);
     assert!(read.bytes.concat() == bytes, "from {from} below {below} max {bytes_max}");
     assert_eq!(read.next, next);
+    // The second cached read continues the first, and so starts at a cursor.
+    for from in [from, next] {
+        let read = log.read_cached(ReaderKind::Consumer, from, below.min(stored), bytes_max, at_least_one).await;
+        let read = read.unwrap();
+        assert!((read.bytes.concat(), read.next) == model.read(from, below.min(stored), bytes_max, at_least_one));
+    }
 }
 
 fn pick(random: &mut Random, from: Offset, below: Offset) -> Offset {
