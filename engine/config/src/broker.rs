@@ -75,8 +75,8 @@ pub struct BrokerConfig {
     pub controller_listeners: Vec<Listener>,
     /// The members of the controller quorum.
     pub voters: Vec<Voter>,
-    /// `log.dirs`.
-    pub log_dir: PathBuf,
+    /// `log.dirs`, which has at least one entry. A controller has exactly one.
+    pub log_dirs: Vec<PathBuf>,
     /// The host and port of `/metrics` and the status page, or `None` if they are disabled.
     pub http_address: Option<(String, u16)>,
     /// `metrics.partitions.enable`.
@@ -169,7 +169,7 @@ impl BrokerConfig {
             advertised_listeners: Vec::new(),
             controller_listeners: Vec::new(),
             voters: Vec::new(),
-            log_dir: PathBuf::new(),
+            log_dirs: Vec::new(),
             http_address: None,
             partition_metrics_enabled: false,
             host,
@@ -233,14 +233,25 @@ pub(crate) fn parse_node_id(config: &mut BrokerConfig, values: &ConfigValues) ->
     Ok(())
 }
 
-pub(crate) fn parse_log_dir(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
+pub(crate) fn parse_log_dirs(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     const KEY: &str = "log.dirs";
-    let mut dirs = values.list(KEY);
-    let dir = dirs.next().ok_or_else(|| missing(KEY, "set it to the log directory, such as `/var/lib/sakia`"))?;
-    if dirs.next().is_some() {
-        return Err(invalid(KEY, values.text(KEY), "only one log directory is supported"));
+    /// The controller accepts no more directories in a registration.
+    const LOG_DIRS_MAX: usize = 64;
+    let dirs: Vec<PathBuf> = values.list(KEY).map(PathBuf::from).collect();
+    let reject = |reason| Err(invalid(KEY, values.text(KEY), reason));
+    if dirs.is_empty() {
+        return Err(missing(KEY, "set it to the log directory, such as `/var/lib/sakia`"));
     }
-    config.log_dir = PathBuf::from(dir);
+    if dirs.len() > 1 && config.has_role(ProcessRole::Controller) {
+        return reject("a controller has only one log directory");
+    }
+    if dirs.len() > LOG_DIRS_MAX {
+        return reject("at most 64 log directories are supported");
+    }
+    if dirs.iter().any(|dir| dirs.iter().filter(|other| other.starts_with(dir)).count() > 1) {
+        return reject("a log directory is listed twice or is inside another one");
+    }
+    config.log_dirs = dirs;
     Ok(())
 }
 

@@ -347,10 +347,8 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
         ),
         ("Brokers connect to each other through the first client listener.", &["inter.broker.listener.name"]),
         ("Listeners never wait for an authorizer, because there is none.", &["early.start.listeners"]),
-        (
-            "Only one log directory is supported, and the broker exits if it fails.",
-            &["log.dir.failure.timeout.ms", "num.replica.alter.log.dirs.threads"],
-        ),
+        ("A broker reports a failed log directory until the controller responds.", &["log.dir.failure.timeout.ms"]),
+        ("Replicas cannot be moved between log directories.", &["num.replica.alter.log.dirs.threads"]),
         ("A clean shutdown always transfers leadership to other brokers.", &["controlled.shutdown.enable"]),
         (
             "A broker retries its registration indefinitely.",
@@ -507,7 +505,7 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
         ),
         ("The controller quorum is static.", &[("controller.quorum.auto.join.enable", "false")]),
         (
-            "Only one log directory is supported. Use `log.dirs`.",
+            "Directories cannot be cordoned, and a controller keeps its metadata log in `log.dirs`.",
             &[("cordoned.log.dirs", ""), ("metadata.log.dir", "")],
         ),
         (

@@ -11,7 +11,9 @@
 
 use std::collections::BTreeMap;
 
-use sakia_metadata::image::{ConfigResource, Configs, FeatureRange, IsrMember, LeaderRecovery, Listener, WalAck};
+use sakia_metadata::image::{
+    BrokerImage, ConfigResource, Configs, FeatureRange, IsrMember, LeaderRecovery, Listener, WalAck,
+};
 use sakia_metadata::wire::{Cursor, Wire, WireError, malformed, wire_choice, wire_kinds, wire_struct};
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, ControllerEpoch, LeaderEpoch, Offset, PartitionEpoch, PartitionIndex, TopicId,
@@ -74,6 +76,8 @@ pub enum Command {
     SwitchAckMode(SwitchAckMode),
     /// Reassigns object-acknowledged partitions that have no live replica.
     ReassignOfflinePartitions(ReassignOfflinePartitions),
+    /// Records that some of a broker's replicas are offline or have lost their logs.
+    FailReplicas(FailReplicas),
 }
 
 /// Activates a controller and increments the controller epoch.
@@ -107,7 +111,7 @@ pub struct RegisterBroker {
     pub previous_broker_epoch: Option<BrokerEpoch>,
     /// The kernel boot ID, or zero if it is unknown.
     pub boot_id: Uuid,
-    /// The IDs of the broker's log directories.
+    /// The IDs of the broker's log directories, with zero for a directory that could not be read.
     pub log_dirs: Vec<Uuid>,
     /// The broker's rack, usually its availability zone.
     pub rack: Option<String>,
@@ -115,6 +119,13 @@ pub struct RegisterBroker {
     pub listeners: Vec<Listener>,
     /// The feature levels that the broker supports.
     pub features: BTreeMap<String, FeatureRange>,
+}
+
+impl RegisterBroker {
+    /// Returns whether the process has one of the log directories of an earlier registration.
+    pub(crate) fn shares_log_dir_with(&self, earlier: &BrokerImage) -> bool {
+        self.log_dirs.iter().any(|log_dir| !log_dir.is_zero() && earlier.log_dirs.contains(log_dir))
+    }
 }
 
 /// Fences a broker and moves its leaderships in the same log entry.
@@ -406,6 +417,62 @@ pub struct OfflineReassignment {
     pub replicas: Vec<BrokerId>,
 }
 
+/// Records that some of a broker's replicas are offline or have lost their logs (R3, R6).
+///
+/// Each replica is accepted or rejected independently.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FailReplicas {
+    /// The broker that hosts the replicas.
+    pub broker: BrokerId,
+    /// The broker's current epoch.
+    pub broker_epoch: BrokerEpoch,
+    /// One entry per partition.
+    pub replicas: Vec<FailedReplica>,
+}
+
+/// The failure of one replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FailedReplica {
+    /// The partition that the replica belongs to.
+    pub key: TopicIdPartition,
+    /// The partition epoch on which the report is based. It keeps a delayed report from affecting a replica that has
+    /// caught up since.
+    pub partition_epoch: PartitionEpoch,
+    /// What happened to the replica.
+    pub failure: ReplicaFailure,
+}
+
+/// Why a replica can no longer be relied on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplicaFailure {
+    /// The replica's log directory has failed. The log may return when the broker restarts.
+    Offline,
+    /// The replica's log is in none of the broker's log directories. The broker is about to create an empty one.
+    Lost,
+}
+
+impl ReplicaFailure {
+    /// Returns the failure's encoding in `AlterPartition` requests.
+    #[must_use]
+    pub const fn number(self) -> i8 {
+        match self {
+            Self::Offline => 1,
+            Self::Lost => 2,
+        }
+    }
+
+    /// Decodes the result of [`ReplicaFailure::number`].
+    #[must_use]
+    pub const fn from_number(number: i8) -> Option<Self> {
+        match number {
+            1 => Some(Self::Offline),
+            2 => Some(Self::Lost),
+            _ => None,
+        }
+    }
+}
+
+wire_choice!(ReplicaFailure { Offline = 1, Lost = 2 });
 wire_choice!(ElectionType { Preferred = 0, Unclean = 1 });
 wire_choice!(ConfigOperation { Set = 0, Delete = 1, Append = 2, Subtract = 3 });
 wire_struct!(ConfigChange { name, operation, value });
@@ -441,6 +508,8 @@ wire_struct!(AckModeSwitch { key, leader_epoch, partition_epoch, to, log_start }
 wire_struct!(SwitchAckMode { broker, broker_epoch, switches });
 wire_struct!(OfflineReassignment { key, partition_epoch, replicas });
 wire_struct!(ReassignOfflinePartitions { partitions });
+wire_struct!(FailedReplica { key, partition_epoch, failure });
+wire_struct!(FailReplicas { broker, broker_epoch, replicas });
 wire_struct!(SetStreamFloor { broker, broker_epoch, floor });
 wire_struct!(OpenWalEpoch { broker, broker_epoch, incarnation, bucket, wal_epochs });
 
@@ -465,6 +534,7 @@ wire_kinds!(Command, "command", {
     SetStreamFloor = 18 v 1,
     SwitchAckMode = 19 v 1,
     ReassignOfflinePartitions = 20 v 1,
+    FailReplicas = 21 v 1,
 });
 
 impl Proposal {

@@ -115,7 +115,7 @@ impl Controller {
 
     /// Registers a broker process and fences the previous process with the same ID.
     ///
-    /// The previous process counts as dead if its session has expired or if the new process holds the locks on all of
+    /// The previous process counts as dead if its session has expired or if the new process holds the lock on one of
     /// its log directories.
     ///
     /// # Errors
@@ -126,7 +126,7 @@ impl Controller {
         if let Some(other) = image.brokers.get(&broker).filter(|known| known.incarnation != incarnation) {
             let broker_epoch = other.epoch;
             let may_be_alive = self.0.sessions.borrow().is_alive(broker, broker_epoch, now().as_duration());
-            if may_be_alive && !has_locked_log_dirs_of(&command, other) {
+            if may_be_alive && !has_locked_log_dir_of(&command, other) {
                 return Err(CommandError::DuplicateRegistration { broker }.into());
             }
             if !other.is_fenced() {
@@ -398,14 +398,13 @@ impl Controller {
     }
 }
 
-/// Returns whether the new process has locked all log directories of `other` within the same kernel boot.
+/// Returns whether the new process has locked a log directory of `other` within the same kernel boot.
 ///
 /// If so, `other` must have exited. If it is still alive because a directory was copied, it is fenced as if its session
 /// had expired.
-fn has_locked_log_dirs_of(command: &RegisterBroker, other: &BrokerImage) -> bool {
+fn has_locked_log_dir_of(command: &RegisterBroker, other: &BrokerImage) -> bool {
     let same_boot = !other.boot_id.is_zero() && other.boot_id == command.boot_id;
-    let all = other.log_dirs.iter().all(|log_dir| command.log_dirs.contains(log_dir));
-    same_boot && !other.log_dirs.is_empty() && all
+    same_boot && command.shares_log_dir_with(other)
 }
 
 /// Creates the directory and syncs all of its ancestors, so that a power loss cannot remove the whole log.

@@ -6,7 +6,7 @@
 //! # Invariants
 //! - The leader is an ISR member, and is an active broker when it is elected.
 //! - The leader epoch increases with every change of leader, and the partition epoch with every change.
-//! - The ISR and the ELR are disjoint.
+//! - The ISR and the ELR are disjoint, and contain no offline replica.
 
 use std::collections::BTreeMap;
 
@@ -64,6 +64,11 @@ impl<'a> Brokers<'a> {
             _ => None,
         }
     }
+
+    /// Like [`Self::candidate`], but also requires that the broker's replica of `partition` is not offline.
+    pub(crate) fn candidate_for(&self, partition: &PartitionImage, broker: BrokerId) -> Option<IsrMember> {
+        self.candidate(broker).filter(|_| !partition.offline_replicas.contains(&broker))
+    }
 }
 
 /// The topic configuration that affects elections.
@@ -98,9 +103,9 @@ pub(crate) fn affects_elr(config: &str) -> bool {
 /// The state of a restarted broker's log directories.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LogDirsState {
-    /// All previous log directories are present.
+    /// Some previous log directory is present or may return. The broker itself reports the replicas that it is missing.
     Intact,
-    /// At least one log directory was replaced, and its data is lost.
+    /// The logs are lost.
     Replaced,
 }
 
@@ -110,6 +115,9 @@ pub(crate) enum PartitionTrigger {
     BrokersChanged { without: Option<BrokerId> },
     /// A broker restarted and may have lost records. It leaves the ISR and the ELR even as the last member (R3).
     UncleanRestart { broker: BrokerId, log_dirs: LogDirsState },
+    /// A replica's log directory has failed, and its latest writes may be lost. It leaves the ISR and the ELR even as
+    /// the last member, and is not elected again in this broker epoch (R6).
+    ReplicaOffline { broker: BrokerId },
     /// A broker restarted cleanly. If it is the last ISR member, it stays in the ISR with its new broker epoch.
     CleanRestart { member: IsrMember },
     /// The leader proposed this ISR, which has already been validated.
@@ -150,9 +158,17 @@ pub(crate) fn next_partition_state(
         }
         PartitionTrigger::UncleanRestart { broker, log_dirs } => {
             after.isr.retain(|member| member.broker != broker);
+            after.offline_replicas.retain(|offline| *offline != broker);
             unclean_broker = Some(broker);
             if log_dirs == LogDirsState::Replaced && !after.wiped_replicas.contains(&broker) {
                 after.wiped_replicas.push(broker);
+            }
+        }
+        PartitionTrigger::ReplicaOffline { broker } => {
+            after.isr.retain(|member| member.broker != broker);
+            unclean_broker = Some(broker);
+            if !after.offline_replicas.contains(&broker) {
+                after.offline_replicas.push(broker);
             }
         }
         PartitionTrigger::CleanRestart { member } => {
@@ -203,6 +219,7 @@ pub(crate) fn initial_partition_state(
         partition_epoch: sakia_protocol::ids::PartitionEpoch::ZERO,
         recovery: LeaderRecovery::Recovered,
         wiped_replicas: Vec::new(),
+        offline_replicas: Vec::new(),
         wal_epochs: Vec::new(),
         wal_ack,
         log_start: Offset::ZERO,
@@ -244,7 +261,8 @@ fn elect(
         after.leader = Some(leader);
         return;
     }
-    let live = |broker: &BrokerId| brokers.candidate(*broker);
+    let offline = after.offline_replicas.clone();
+    let live = |broker: &BrokerId| brokers.candidate(*broker).filter(|_| !offline.contains(broker));
     if before.wal_ack == WalAck::Object {
         let intact = after.replicas.iter().filter(|broker| !after.wiped_replicas.contains(broker)).find_map(live);
         let member = intact.or_else(|| after.replicas.iter().find_map(live));
@@ -287,7 +305,7 @@ fn unclean_leader(
     brokers: &Brokers<'_>,
     rules: ElectionConfig,
 ) -> Option<IsrMember> {
-    let live = |broker: &BrokerId| brokers.candidate(*broker);
+    let live = |broker: &BrokerId| brokers.candidate_for(after, *broker);
     let is_intact = |broker: &&BrokerId| !after.wiped_replicas.contains(broker);
     let intact = || after.replicas.iter().filter(is_intact).find_map(live);
     let any = || after.replicas.iter().find_map(live);
@@ -326,6 +344,8 @@ fn last_known_leader(
 fn check_invariants(partition: &PartitionImage) {
     assert!(partition.leader.is_none_or(|leader| partition.in_isr(leader)), "the leader must be in the ISR");
     assert!(!partition.elr.iter().any(|broker| partition.in_isr(*broker)), "the ISR and the ELR must be disjoint");
+    let is_eligible = |broker: &BrokerId| partition.is_eligible(*broker);
+    assert!(!partition.offline_replicas.iter().any(is_eligible), "an offline replica must not be eligible");
     let replicas = &partition.replicas;
     assert!(partition.isr.iter().all(|member| replicas.contains(&member.broker)), "every ISR member must be a replica");
 }

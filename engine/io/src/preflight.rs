@@ -80,6 +80,8 @@ fn is_direct_io_unsupported(error: &io::Error) -> bool {
 
 /// Checks the host and each log directory, creating directories that do not exist. Call this before starting any shard.
 ///
+/// A directory on a failed drive is accepted if another one is usable, because the broker can run without it.
+///
 /// # Errors
 /// Returns the first check that failed.
 pub fn preflight(log_dirs: &[PathBuf]) -> Result<(), PreflightError> {
@@ -92,7 +94,14 @@ pub fn preflight(log_dirs: &[PathBuf]) -> Result<(), PreflightError> {
         Some(limit) if limit < OPEN_FILES_MIN => return Err(PreflightError::OpenFileLimitTooLow { limit }),
         _ => {}
     }
-    log_dirs.iter().try_for_each(|dir| check_log_dir(dir))
+    let mut unusable = Vec::new();
+    for dir in log_dirs {
+        match check_log_dir(dir) {
+            Err(error @ PreflightError::LogDirUnusable { .. }) => unusable.push(error),
+            checked => checked?,
+        }
+    }
+    if unusable.len() < log_dirs.len() { Ok(()) } else { unusable.into_iter().next().map_or(Ok(()), Err) }
 }
 
 /// Returns the process's limit on open file descriptors, or `None` if it is unlimited or unknown.

@@ -510,6 +510,14 @@ impl Log {
         matches!(&*self.0.health.borrow(), Health::Offline(_))
     }
 
+    /// Takes the log offline because its log directory has failed. Nothing more is written to it (R6).
+    pub fn take_offline(&self) {
+        if self.check_open().is_ok() {
+            *self.0.health.borrow_mut() = Health::Offline("another operation in the directory failed".to_owned());
+            self.0.changed.notify_all();
+        }
+    }
+
     fn check_open(&self) -> Result<(), LogError> {
         match &*self.0.health.borrow() {
             Health::Open => Ok(()),

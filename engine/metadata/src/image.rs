@@ -68,7 +68,7 @@ pub struct BrokerImage {
     pub incarnation: Uuid,
     /// The kernel boot ID, or zero if it is unknown (R3).
     pub boot_id: Uuid,
-    /// The IDs of the broker's log directories. An ID that is missing after a restart indicates data loss (R3).
+    /// The IDs of the broker's log directories, with zero for a directory that could not be read (R3).
     pub log_dirs: Vec<Uuid>,
     /// The broker's rack, usually its availability zone.
     pub rack: Option<String>,
@@ -173,8 +173,11 @@ pub struct PartitionImage {
     pub partition_epoch: PartitionEpoch,
     /// Whether the leader is recovering from an unclean election.
     pub recovery: LeaderRecovery,
-    /// The replicas that lost a log directory since they were last in sync. They are assumed to have no records.
+    /// The replicas that lost their log since they were last in sync. They are assumed to have no records.
     pub wiped_replicas: Vec<BrokerId>,
+    /// The replicas whose log directory has failed. They cannot be elected or join the ISR until their broker obtains
+    /// a new broker epoch (R6).
+    pub offline_replicas: Vec<BrokerId>,
     /// The WAL epochs that locate the records in the object store, oldest first (R14). The list is empty if the
     /// partition relies only on its replicas.
     pub wal_epochs: Vec<WalEpoch>,
@@ -601,7 +604,10 @@ const OBJECT_ACK: u8 = 0x20;
 /// A flag in the `recovery` byte which indicates that `log_start` follows, after `wal_epochs`.
 const HAS_LOG_START: u8 = 0x10;
 
-const FLAGS: u8 = HAS_WIPED_REPLICAS | HAS_WAL_EPOCHS | OBJECT_ACK | HAS_LOG_START;
+/// A flag in the `recovery` byte which indicates that `offline_replicas` follows, after `log_start`.
+const HAS_OFFLINE_REPLICAS: u8 = 0x08;
+
+const FLAGS: u8 = HAS_WIPED_REPLICAS | HAS_WAL_EPOCHS | OBJECT_ACK | HAS_LOG_START | HAS_OFFLINE_REPLICAS;
 
 impl Wire for PartitionImage {
     fn put(&self, out: &mut Vec<u8>) {
@@ -617,8 +623,9 @@ impl Wire for PartitionImage {
         let wal_epochs = if self.wal_epochs.is_empty() { 0 } else { HAS_WAL_EPOCHS };
         let objects = if self.wal_ack == WalAck::Object { OBJECT_ACK } else { 0 };
         let log_start = if self.log_start == Offset::ZERO { 0 } else { HAS_LOG_START };
+        let offline_replicas = if self.offline_replicas.is_empty() { 0 } else { HAS_OFFLINE_REPLICAS };
         *out.last_mut().expect("the recovery byte was just written") |=
-            wiped_replicas | wal_epochs | objects | log_start;
+            wiped_replicas | wal_epochs | objects | log_start | offline_replicas;
         if wiped_replicas != 0 {
             self.wiped_replicas.put(out);
         }
@@ -627,6 +634,9 @@ impl Wire for PartitionImage {
         }
         if log_start != 0 {
             self.log_start.put(out);
+        }
+        if offline_replicas != 0 {
+            self.offline_replicas.put(out);
         }
     }
     fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
@@ -640,6 +650,7 @@ impl Wire for PartitionImage {
             partition_epoch: Wire::take(input)?,
             recovery: LeaderRecovery::Recovered,
             wiped_replicas: Vec::new(),
+            offline_replicas: Vec::new(),
             wal_epochs: Vec::new(),
             wal_ack: WalAck::Replica,
             log_start: Offset::ZERO,
@@ -665,6 +676,12 @@ impl Wire for PartitionImage {
             partition.log_start = Wire::take(input)?;
             if partition.log_start == Offset::ZERO {
                 return Err(malformed("log start"));
+            }
+        }
+        if byte & HAS_OFFLINE_REPLICAS != 0 {
+            partition.offline_replicas = Wire::take(input)?;
+            if partition.offline_replicas.is_empty() {
+                return Err(malformed("offline replicas"));
             }
         }
         Ok(partition)

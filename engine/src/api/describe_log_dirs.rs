@@ -5,12 +5,14 @@ use std::rc::Rc;
 
 use sakia_io::oneshot;
 use sakia_network::connection::{Request, Response};
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_log_dirs::{
     DescribableLogDirTopic, DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse,
     DescribeLogDirsResult, DescribeLogDirsTopic,
 };
 
 use super::{ApiContext, decode, respond};
+use crate::partition::log_dir::LogDirState;
 use crate::placement::ShardId;
 use crate::replica_manager::messages::{LogSize, ReplicaMessage};
 
@@ -20,14 +22,15 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         Err(close) => return close,
     };
     let requested = body.topics.map(group_by_topic);
-    let mut topics: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
-    for LogSize { topic, partition, bytes, lag } in collect_log_sizes(&context).await {
+    let log_dirs = context.replicas.log_dirs.all();
+    let mut topics_by_dir = vec![PartitionsByTopic::new(); log_dirs.len()];
+    for LogSize { log_dir, topic, partition, bytes, lag } in collect_log_sizes(&context).await {
         let partition_index = partition.get();
         let is_requested = |requested: &RequestedPartitions| {
             requested.get(&topic).is_some_and(|indexes| indexes.contains(&partition_index))
         };
         if requested.as_ref().is_none_or(is_requested) {
-            topics.entry(topic).or_default().push(DescribeLogDirsPartition {
+            topics_by_dir[log_dir].entry(topic).or_default().push(DescribeLogDirsPartition {
                 partition_index,
                 partition_size: i64::try_from(bytes).unwrap_or(i64::MAX),
                 offset_lag: lag,
@@ -35,16 +38,23 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
             });
         }
     }
+    let results = log_dirs.iter().zip(topics_by_dir).map(|(log_dir, topics)| describe(log_dir, topics)).collect();
+    respond(&request, &DescribeLogDirsResponse { results, ..DescribeLogDirsResponse::default() })
+}
+
+type PartitionsByTopic = BTreeMap<String, Vec<DescribeLogDirsPartition>>;
+
+/// Describes one directory. As in Kafka, a failed directory has an error and no partitions.
+fn describe(log_dir: &LogDirState, topics: PartitionsByTopic) -> DescribeLogDirsResult {
+    let result = DescribeLogDirsResult { log_dir: log_dir.path.display().to_string(), ..Default::default() };
+    if log_dir.has_failed() {
+        return DescribeLogDirsResult { error_code: ErrorCode::KafkaStorageError.code(), ..result };
+    }
     let topics = topics.into_iter().map(|(name, mut partitions)| {
         partitions.sort_unstable_by_key(|entry| entry.partition_index);
         DescribeLogDirsTopic { name, partitions }
     });
-    let log_dir = DescribeLogDirsResult {
-        log_dir: context.config.log_dir.display().to_string(),
-        topics: topics.collect(),
-        ..DescribeLogDirsResult::default()
-    };
-    respond(&request, &DescribeLogDirsResponse { results: vec![log_dir], ..DescribeLogDirsResponse::default() })
+    DescribeLogDirsResult { topics: topics.collect(), ..result }
 }
 
 /// The requested partitions, grouped by topic so that a long topic name is not copied for each partition.

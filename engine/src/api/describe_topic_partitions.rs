@@ -107,7 +107,12 @@ fn describe_partition(
         isr_nodes: partition.isr.iter().map(|member| member.broker.get()).collect(),
         eligible_leader_replicas: Some(ids(&partition.elr)),
         last_known_elr: Some(partition.last_known_leader.iter().map(|id| id.get()).collect()),
-        offline_replicas: partition.replicas.iter().filter(|id| !is_alive(image, id)).map(|id| id.get()).collect(),
+        offline_replicas: partition
+            .replicas
+            .iter()
+            .filter(|id| !is_alive(image, id) || partition.offline_replicas.contains(id))
+            .map(|id| id.get())
+            .collect(),
     }
 }
 
@@ -135,6 +140,7 @@ mod tests {
                 partition_epoch: PartitionEpoch::new(0),
                 recovery: LeaderRecovery::Recovered,
                 wiped_replicas: Vec::new(),
+                offline_replicas: Vec::new(),
                 wal_epochs: Vec::new(),
                 wal_ack: sakia_metadata::image::WalAck::Replica,
                 log_start: Offset::ZERO,

@@ -325,6 +325,7 @@ mod tests {
             partition_epoch: PartitionEpoch::ZERO,
             recovery: LeaderRecovery::Recovered,
             wiped_replicas: Vec::new(),
+            offline_replicas: Vec::new(),
             wal_epochs: Vec::new(),
             wal_ack: WalAck::Replica,
             log_start: Offset::ZERO,

@@ -155,7 +155,12 @@ fn describe_partition(image: &Image, partition: &PartitionImage, index: i32) -> 
         leader_epoch: partition.leader_epoch.get(),
         replica_nodes: partition.replicas.iter().map(|id| id.get()).collect(),
         isr_nodes: partition.isr.iter().map(|member| member.broker.get()).collect(),
-        offline_replicas: partition.replicas.iter().filter(|id| !is_alive(image, id)).map(|id| id.get()).collect(),
+        offline_replicas: partition
+            .replicas
+            .iter()
+            .filter(|id| !is_alive(image, id) || partition.offline_replicas.contains(id))
+            .map(|id| id.get())
+            .collect(),
     }
 }
 

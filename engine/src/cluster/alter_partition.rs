@@ -10,8 +10,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::OneshotSender;
+use sakia_controller::command::FailedReplica;
 use sakia_io::sync::notify::Notify;
+use sakia_io::{OneshotSender, TaskPriority, spawn};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, PartitionIndex, TopicIdPartition};
 use sakia_protocol::messages::alter_partition::{
@@ -91,6 +92,25 @@ impl AlterPartitionManager {
     /// Queues proposals for the next request. `reply` receives an error code for each partition.
     pub(super) fn submit(&self, proposals: Vec<(TopicIdPartition, IsrProposal)>, reply: ResultSender) {
         self.queue.push(proposals, reply);
+    }
+
+    /// Reports failed replicas in requests of their own. The shard repeats the report until the metadata shows it, and
+    /// has only one in flight.
+    pub(super) fn fail_replicas(&self, epoch: BrokerEpoch, replicas: Vec<FailedReplica>, reply: OneshotSender<()>) {
+        let context = self.context.clone();
+        spawn(TaskPriority::Foreground, async move {
+            for chunk in replicas.chunks(PARTITIONS_PER_REQUEST_MAX) {
+                let request = build_failure_request(context.broker_id(), epoch, chunk);
+                if let Err(error) =
+                    context.controller.call(Channel::Internal, &request, 3, ALTER_PARTITION_TIMEOUT).await
+                {
+                    debug!(%error, replicas = replicas.len(), "failed to report failed replicas to the controller");
+                    break;
+                }
+            }
+            let _ = reply.send(());
+        })
+        .detach();
     }
 
     /// Sends queued proposals until the task is dropped.
@@ -175,9 +195,25 @@ fn build_request(
                 }
                 ProposalKind::Isr | ProposalKind::Leader(_) => AckSwitch::default(),
             },
+            replica_failure: 0,
         });
     }
     AlterPartitionRequest { broker_id: broker.get(), broker_epoch: epoch.get(), topics }
+}
+
+/// Builds a version 3 request that reports failed replicas, which must be ordered by topic.
+fn build_failure_request(broker: BrokerId, epoch: BrokerEpoch, replicas: &[FailedReplica]) -> AlterPartitionRequest {
+    let partition = |replica: &FailedReplica| PartitionData {
+        partition_index: replica.key.partition.get(),
+        partition_epoch: replica.partition_epoch.get(),
+        replica_failure: replica.failure.number(),
+        ..PartitionData::default()
+    };
+    let topics = replicas.chunk_by(|left, right| left.key.topic_id == right.key.topic_id).map(|replicas| TopicData {
+        topic_id: replicas[0].key.topic_id,
+        partitions: replicas.iter().map(partition).collect(),
+    });
+    AlterPartitionRequest { broker_id: broker.get(), broker_epoch: epoch.get(), topics: topics.collect() }
 }
 
 fn partition_error(response: &AlterPartitionResponse, key: &TopicIdPartition) -> ErrorCode {

@@ -1,7 +1,6 @@
 //! State that the components on the control thread share.
 
 use std::cell::{Cell, RefCell};
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -9,20 +8,20 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use sakia_config::BrokerConfig;
 use sakia_io::Sender;
 use sakia_metadata::Image;
-use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Uuid};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex};
 
 use super::controller_client::ControllerClient;
 use super::messages::ClusterUpdate;
 use super::registration::Registration;
+use crate::partition::log_dir::LogDirs;
 
 /// The broker's identity, its view of the cluster, and its connections to the controller and the shards.
 pub(super) struct ClusterContext {
     pub(super) config: Arc<BrokerConfig>,
     pub(super) controller: ControllerClient,
-    pub(super) log_dir: PathBuf,
-    pub(super) directory_id: Uuid,
-    /// The cluster that the log directory belongs to. For a new directory, the metadata listener sets it from the first
-    /// image.
+    pub(super) log_dirs: Arc<LogDirs>,
+    /// The cluster that the log directories belong to. If all of them are new, the metadata listener sets it from the
+    /// first image.
     pub(super) cluster_id: RefCell<Option<String>>,
     /// The broker's registration. Only `BrokerLifecycle` changes it.
     pub(super) registration: Cell<Registration>,

@@ -1,8 +1,5 @@
 //! Errors of the control thread.
 
-use std::io;
-use std::path::PathBuf;
-
 use sakia_metadata::WireError;
 use sakia_network::peer::RpcError;
 use sakia_protocol::api::error::ErrorCode;
@@ -45,8 +42,6 @@ pub(super) enum FatalError {
          remote.log.storage.url, or first delete all topics with remote.storage.enable=true"
     )]
     TieredStorageDisabled { topic: String },
-    #[error("failed to write meta.properties in {}: {source}", log_dir.display())]
-    WriteMetaProperties { log_dir: PathBuf, source: io::Error },
-    #[error("failed to access log directory {}: {source}", log_dir.display())]
-    LogDir { log_dir: PathBuf, source: io::Error },
+    #[error("all log directories have failed")]
+    AllLogDirsFailed,
 }

@@ -7,14 +7,12 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Instant, Signal, now, random_bytes, sleep, with_jitter};
-use sakia_log::checkpoint::MetadataCheckpoint;
 use sakia_metadata::READ_REPLICA_FEATURE;
 use sakia_metadata::image::BrokerState;
 use sakia_metadata::store_capability::OBJECT_ACK_FEATURE;
@@ -30,6 +28,7 @@ use super::controller_client::Channel;
 use super::error::{FatalError, RequestError};
 use super::registration::Registration;
 use super::store_capabilities::StoreCapabilities;
+use super::strays::{has_outdated_log_dir, latest_checkpoint};
 
 /// How long a controlled shutdown waits for the controller to move leadership away. After that the broker stops anyway,
 /// and the partitions that it led have no leader until its session expires.
@@ -98,7 +97,6 @@ pub(super) struct LifecycleParams {
     pub(super) previous_broker_epoch: Option<BrokerEpoch>,
     pub(super) boot_id: Option<String>,
     pub(super) store_capabilities: StoreCapabilities,
-    pub(super) unclean_from: Arc<AtomicI64>,
     pub(super) failure: Signal,
 }
 
@@ -109,8 +107,6 @@ pub(super) struct BrokerLifecycle {
     process_state: Cell<ProcessState>,
     /// The store capability level in the last registration request.
     advertised_capability_level: Cell<i16>,
-    /// The metadata checkpoint that was in the log directory when the process started.
-    startup_checkpoint: Cell<Option<MetadataCheckpoint>>,
     /// The broker epoch that the log currently shows as unfenced. It prevents duplicate messages after re-registering.
     logged_unfenced_epoch: Cell<Option<BrokerEpoch>>,
     /// Interrupts the registration and heartbeat loops when the broker starts to stop, fails or retires its epoch.
@@ -130,7 +126,6 @@ impl BrokerLifecycle {
             params,
             process_state: Cell::new(ProcessState::Running),
             advertised_capability_level: Cell::new(0),
-            startup_checkpoint: Cell::new(None),
             logged_unfenced_epoch: Cell::new(None),
             state_changed: Notify::default(),
             registered: Notify::default(),
@@ -177,8 +172,8 @@ impl BrokerLifecycle {
     /// as an unclean restart (R3).
     pub(super) fn report_log_loss(&self, epoch: BrokerEpoch) {
         let registration = self.context.registration.get();
-        let is_known =
-            self.params.unclean_from.load(Ordering::Acquire) <= epoch.get() || registration.has_unreported_log_loss();
+        let is_known = self.context.log_dirs.first_unclean_broker_epoch.load(Ordering::Acquire) <= epoch.get()
+            || registration.has_unreported_log_loss();
         // A shard that reported the loss for an earlier epoch reports it again for the current one.
         if !is_known && registration.epoch() == Some(epoch) {
             self.update_registration(Registration::on_log_lost);
@@ -223,16 +218,17 @@ impl BrokerLifecycle {
     /// Registers the broker and sends heartbeats. Returns when the broker may shut down.
     pub(super) async fn run(&self) {
         let broker = self.context.broker_id();
-        match MetadataCheckpoint::read(&self.context.log_dir).await {
-            Ok(checkpoint) => self.startup_checkpoint.set(checkpoint),
-            Err(source) => self.fail(&FatalError::LogDir { log_dir: self.context.log_dir.clone(), source }),
+        if self.params.previous_broker_epoch.is_none() && has_outdated_log_dir(&self.context.log_dirs) {
+            // The boot ID vouches only for the directories that the previous process used (R3).
+            warn!(%broker, "the previous process did not use every log directory; registering as an unclean restart");
+            self.update_registration(Registration::on_log_lost);
         }
         while let Some(epoch) = self.register().await {
             let registration = self.context.registration.get();
             // The controller treats only a new epoch as an unclean restart. If it returned the existing epoch, the log
             // loss is reported by a later registration.
             if registration.has_unreported_log_loss() && registration.last_epoch() != Some(epoch) {
-                self.params.unclean_from.store(epoch.get(), Ordering::Release);
+                self.context.log_dirs.first_unclean_broker_epoch.store(epoch.get(), Ordering::Release);
                 self.update_registration(Registration::on_log_loss_reported);
                 // Register the same incarnation once more, so that the controller learns the boot ID.
                 continue;
@@ -340,7 +336,7 @@ impl BrokerLifecycle {
             features: self.advertise_features(),
             rack: config.rack.clone(),
             is_migrating_zk_broker: false,
-            log_dirs: vec![self.context.directory_id],
+            log_dirs: self.context.log_dirs.all().iter().map(|dir| dir.at_startup.directory_id).collect(),
             previous_broker_epoch: BrokerEpoch::to_wire(previous_epoch.filter(|_| may_be_clean)),
             boot_id: self.params.boot_id.clone().filter(|_| may_be_clean),
             metadata_incarnation,
@@ -364,13 +360,13 @@ impl BrokerLifecycle {
     }
 
     /// Returns the cluster incarnation and index of the latest metadata that this broker has seen. Until the first
-    /// image arrives, they come from the checkpoint in the log directory.
+    /// image arrives, they come from the checkpoints in the log directories.
     fn latest_metadata_position(&self) -> (Uuid, Option<MetadataIndex>) {
         let image = self.context.image.borrow();
         if !image.cluster_id.is_empty() {
             return (image.incarnation, Some(image.index));
         }
-        let checkpoint = self.startup_checkpoint.get();
+        let checkpoint = latest_checkpoint(&self.context.log_dirs);
         checkpoint.map_or((Uuid::ZERO, None), |checkpoint| (checkpoint.incarnation, Some(checkpoint.index)))
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_controller::command::NewWalEpoch;
+use sakia_controller::command::{FailedReplica, NewWalEpoch};
 use sakia_io::OneshotSender;
 use sakia_metadata::{Event, Image};
 use sakia_protocol::api::error::ErrorCode;
@@ -60,6 +60,12 @@ pub enum ControlMessage {
     /// Reports that a log has lost data although `broker_epoch` was registered as a clean restart. The broker registers
     /// again as an unclean restart (R3).
     LogLost { broker_epoch: BrokerEpoch },
+    /// Reports replicas that are offline or lost, and responds when the attempt has ended. Accepted reports arrive as
+    /// metadata events.
+    FailReplicas { broker_epoch: BrokerEpoch, replicas: Vec<FailedReplica>, reply: OneshotSender<()> },
+    /// Reports that a leader with an open WAL epoch cannot continue. The broker obtains a new epoch, so that a successor
+    /// can seal the stream (R15).
+    AbandonWalEpoch { broker_epoch: BrokerEpoch },
     /// Requests an unused producer ID.
     GenerateProducerId { reply: OneshotSender<Result<i64, ErrorCode>> },
     /// Performs a controlled shutdown, and responds when it has completed or timed out.

@@ -29,6 +29,7 @@ use super::error::{FatalError, RequestError};
 use super::lifecycle::BrokerLifecycle;
 use super::messages::{ClusterUpdate, CombinerUpdate};
 use super::strays::StrayCleaner;
+use crate::partition::log_dir::LogDirOrigin;
 
 /// How long the controller may hold a MetadataStream request while there is no new metadata.
 const FETCH_MAX_WAIT: Duration = Duration::from_secs(2);
@@ -216,19 +217,28 @@ impl MetadataListener {
         if has_incarnation_changed || cluster_id.as_ref().is_some_and(|id| *id != image.cluster_id) {
             return Err(FatalError::InconsistentClusterId);
         }
-        if cluster_id.is_none() {
-            let properties = MetaProperties {
-                node: context.broker_id(),
-                role: LogDirRole::Broker,
-                cluster: image.cluster_id.clone(),
-                directory: context.directory_id,
-            };
+        if context.image.borrow().cluster_id.is_empty() {
             // This precedes the first write by a shard, so that a log directory with data always names its owner.
-            let result = properties.write(&context.log_dir).await;
-            result.map_err(|source| FatalError::WriteMetaProperties { log_dir: context.log_dir.clone(), source })?;
+            self.write_identities(&image.cluster_id).await;
             *context.cluster_id.borrow_mut() = Some(image.cluster_id.clone());
         }
         Ok(())
+    }
+
+    /// Writes `meta.properties` in each new log directory.
+    async fn write_identities(&self, cluster_id: &str) {
+        let log_dirs = &self.context.log_dirs;
+        for dir in log_dirs.online().filter(|dir| dir.at_startup.origin == LogDirOrigin::New) {
+            let properties = MetaProperties {
+                node: self.context.broker_id(),
+                role: LogDirRole::Broker,
+                cluster: cluster_id.to_owned(),
+                directory: dir.at_startup.directory_id,
+            };
+            if let Err(error) = properties.write(&dir.path).await {
+                log_dirs.fail(dir, &format_args!("failed to write meta.properties: {error}"));
+            }
+        }
     }
 
     /// Checks that no other process has registered with this broker's ID since `epoch`. The leaderships in the image

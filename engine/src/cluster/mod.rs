@@ -40,7 +40,6 @@ mod wal_epochs;
 mod wal_metadata_topic;
 
 use std::cell::{Cell, RefCell};
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
@@ -51,6 +50,7 @@ use sakia_io::{OneshotSender, Receiver, Sender, Signal, TaskPriority, random_byt
 use sakia_metadata::Image;
 use sakia_protocol::ids::{BrokerEpoch, Uuid};
 
+use crate::partition::log_dir::LogDirs;
 use alter_partition::AlterPartitionManager;
 use auto_create::AutoTopicCreator;
 use context::ClusterContext;
@@ -83,19 +83,14 @@ pub struct ClusterParams {
     pub applied_indexes: Arc<[Arc<AtomicI64>]>,
     /// Updated with the last metadata index that was published to the shards. The combiner records it in manifests.
     pub metadata_index: Arc<AtomicI64>,
-    /// The log directory. `meta.properties` is written there as soon as the cluster ID is known.
-    pub log_dir: PathBuf,
-    /// The `directory.id` of the log directory.
-    pub directory_id: Uuid,
-    /// The `cluster.id` of the log directory, or `None` if the directory is new.
+    /// The log directories. A new one gets its `meta.properties` as soon as the cluster ID is known.
+    pub log_dirs: Arc<LogDirs>,
+    /// The `cluster.id` of the log directories, or `None` if all of them are new.
     pub cluster_id: Option<String>,
     /// The broker epoch of the previous process, if that process shut down cleanly (R3).
     pub previous_broker_epoch: Option<BrokerEpoch>,
     /// The operating system's boot ID, or `None` if it is unavailable.
     pub boot_id: Option<String>,
-    /// Updated with the broker epoch of the registration that reported lost log data as an unclean restart (R3).
-    /// Shards may repair such logs from this epoch on.
-    pub unclean_from: Arc<AtomicI64>,
     /// Raised when the broker hits a fatal error. The error has been logged by then.
     pub failure: Signal,
     /// The result of the object store probe, which the broker advertises as a feature when it registers.
@@ -117,8 +112,7 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
     let context = Rc::new(ClusterContext {
         controller: ControllerClient::new(&params.config),
         config: params.config,
-        log_dir: params.log_dir,
-        directory_id: params.directory_id,
+        log_dirs: params.log_dirs,
         cluster_id: RefCell::new(params.cluster_id),
         registration: Cell::new(Registration::new(Uuid::from_bytes(random_bytes()))),
         image: params.image,
@@ -129,7 +123,6 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
         previous_broker_epoch: params.previous_broker_epoch,
         boot_id: params.boot_id,
         store_capabilities: params.store_capabilities,
-        unclean_from: params.unclean_from,
         failure: params.failure,
     };
     let lifecycle = Rc::new(BrokerLifecycle::new(context.clone(), lifecycle_params));
@@ -196,7 +189,12 @@ impl Dispatcher {
             }
             ControlMessage::Forward { frame, timeout, reply } => self.forwarder.forward(frame, timeout, reply),
             ControlMessage::AutoCreateTopics { names, reply } => self.topic_creator.submit(names, reply),
-            ControlMessage::StreamFenced { broker_epoch } => self.lifecycle.request_renewal(broker_epoch),
+            ControlMessage::FailReplicas { broker_epoch, replicas, reply } => {
+                self.alter_partition.fail_replicas(broker_epoch, replicas, reply);
+            }
+            ControlMessage::StreamFenced { broker_epoch } | ControlMessage::AbandonWalEpoch { broker_epoch } => {
+                self.lifecycle.request_renewal(broker_epoch);
+            }
             ControlMessage::LogLost { broker_epoch } => self.lifecycle.report_log_loss(broker_epoch),
             ControlMessage::GenerateProducerId { reply } => self.producer_ids.generate(reply),
             ControlMessage::Shutdown { reply } => {

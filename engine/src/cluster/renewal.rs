@@ -1,9 +1,10 @@
 //! Obtains a new broker epoch without restarting the process.
 //!
-//! The broker needs a new epoch in two cases:
+//! The broker needs a new epoch in three cases:
 //!
 //! - Its sequenced WAL stream has been fenced. Object keys contain the broker epoch, so a new stream needs a new one
 //!   (R13).
+//! - The log directory of a leader with an open WAL epoch has failed (R15).
 //! - A log is missing data that the controller believes it has (R3).
 //!
 //! A renewal works like a controlled shutdown. The shards stop accepting produce requests until their followers have

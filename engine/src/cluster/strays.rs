@@ -4,8 +4,8 @@
 //! deleted a week later. If a partition turns out to be assigned after all, its shard restores the directory.
 //!
 //! A directory is marked as stray only if the image is at least as recent as the log directory (R22). The
-//! `metadata-seen` checkpoint records how recent the log directory is. It is written before a shard learns of a new
-//! partition or becomes leader in a new epoch.
+//! `metadata-seen` checkpoint records how recent the log directory is. It is written to every log directory
+//! before a shard learns of a new partition or becomes leader in a new epoch.
 //!
 //! A controller that is behind the checkpoint was restored from an old copy, so topics that it does not know may still
 //! hold live data. In that case nothing is marked or deleted, even after its log has grown past the checkpoint. The
@@ -15,14 +15,15 @@
 
 use std::cell::Cell;
 use std::io;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_config::BrokerConfig;
 use sakia_io::sync::notify::Notify;
 use sakia_io::{fs, sleep, wall_clock_ms};
-use sakia_log::checkpoint::MetadataCheckpoint;
-use sakia_log::log_dir::{PartitionDir, mark_stray, partitions, read_topic_id, strays};
+use sakia_log::checkpoint::{METADATA_SEEN_FILE, MetadataCheckpoint};
+use sakia_log::log_dir::{PartitionDir, mark_stray, strays};
 use sakia_metadata::Image;
 use sakia_protocol::ids::{MetadataIndex, TopicId, TopicIdPartition};
 use tracing::{error, warn};
@@ -30,6 +31,7 @@ use tracing::{error, warn};
 use super::context::ClusterContext;
 use super::error::FatalError;
 use crate::partition::has_read_replicas;
+use crate::partition::log_dir::{LogDirState, LogDirs};
 
 /// The interval between checks for expired stray directories.
 const STRAY_CHECK_INTERVAL: Duration = Duration::from_hours(1);
@@ -57,6 +59,20 @@ fn image_freshness(checkpoint: Option<MetadataCheckpoint>, image: &Image) -> Ima
         }
         Some(_) => ImageFreshness::UpToDate,
     }
+}
+
+/// Returns the most recent of the metadata checkpoints that the log directories held at startup.
+pub(super) fn latest_checkpoint(log_dirs: &LogDirs) -> Option<MetadataCheckpoint> {
+    let checkpoints = log_dirs.all().iter().filter_map(|dir| dir.at_startup.metadata_checkpoint);
+    checkpoints.max_by_key(|checkpoint| (checkpoint.is_lost, checkpoint.index))
+}
+
+/// Returns whether a log directory has missed metadata that another one has seen, because it was offline or not in
+/// `log.dirs`. Its logs may then be older than the controller assumes.
+pub(super) fn has_outdated_log_dir(log_dirs: &LogDirs) -> bool {
+    let latest = latest_checkpoint(log_dirs);
+    let mut contents = log_dirs.all().iter().map(|dir| &dir.at_startup);
+    contents.any(|dir| !dir.partitions.is_empty() && dir.metadata_checkpoint != latest)
 }
 
 /// Returns whether the partition in `dir` has been deleted or is no longer assigned to this broker.
@@ -102,17 +118,21 @@ impl StrayCleaner {
     /// advance the checkpoint, because they can contain topics for which no event was received.
     ///
     /// # Errors
-    /// [`FatalError::LogDir`] if the log directory cannot be read or written.
+    /// [`FatalError::AllLogDirsFailed`] if no log directory can be written.
     pub(super) async fn on_image(&self, image: &Image) -> Result<(), FatalError> {
         if self.checkpoint.get().is_some() {
             return self.advance_checkpoint(image.index).await;
         }
-        let previous =
-            MetadataCheckpoint::read(&self.context.log_dir).await.map_err(|error| self.log_dir_error(error))?;
+        let log_dirs = &self.context.log_dirs;
+        let previous = latest_checkpoint(log_dirs);
         let current = MetadataCheckpoint { incarnation: image.incarnation, index: image.index, is_lost: false };
         let checkpoint = match image_freshness(previous, image) {
             ImageFreshness::UpToDate => {
-                self.mark_strays(image).await.map_err(|error| self.log_dir_error(error))?;
+                for log_dir in log_dirs.online() {
+                    if let Err(error) = self.mark_strays(log_dir, image).await {
+                        log_dirs.fail(log_dir, &format_args!("failed to rename a stray partition directory: {error}"));
+                    }
+                }
                 current
             }
             ImageFreshness::Unknown => current,
@@ -132,7 +152,7 @@ impl StrayCleaner {
     /// Records on disk that metadata up to `index` is about to be published to the shards.
     ///
     /// # Errors
-    /// [`FatalError::LogDir`] if the checkpoint cannot be written.
+    /// [`FatalError::AllLogDirsFailed`] if no log directory can be written.
     pub(super) async fn advance_checkpoint(&self, index: MetadataIndex) -> Result<(), FatalError> {
         match self.checkpoint.get() {
             Some(current) if current.index < index => {
@@ -144,26 +164,25 @@ impl StrayCleaner {
     }
 
     async fn write_checkpoint(&self, checkpoint: MetadataCheckpoint) -> Result<(), FatalError> {
-        checkpoint.write(&self.context.log_dir).await.map_err(|error| self.log_dir_error(error))?;
+        let log_dirs = &self.context.log_dirs;
+        for log_dir in log_dirs.online() {
+            if let Err(error) = checkpoint.write(&log_dir.path).await {
+                log_dirs.fail(log_dir, &format_args!("failed to write {METADATA_SEEN_FILE}: {error}"));
+            }
+        }
         self.checkpoint.set(Some(checkpoint));
-        Ok(())
+        log_dirs.online().next().map(drop).ok_or(FatalError::AllLogDirsFailed)
     }
 
-    fn log_dir_error(&self, source: io::Error) -> FatalError {
-        FatalError::LogDir { log_dir: self.context.log_dir.clone(), source }
-    }
-
-    async fn mark_strays(&self, image: &Image) -> io::Result<()> {
-        let log_dir = &self.context.log_dir;
-        for dir in partitions(log_dir).await? {
-            let Some(topic_id) = read_topic_id(&log_dir.join(dir.name())).await? else { continue };
-            if is_stray(image, &self.context.config, &dir, topic_id) {
+    async fn mark_strays(&self, log_dir: &LogDirState, image: &Image) -> io::Result<()> {
+        for (dir, &topic_id) in &log_dir.at_startup.topic_ids {
+            if is_stray(image, &self.context.config, dir, topic_id) {
                 let retention_days = STRAY_RETENTION.as_secs() / 86_400;
                 warn!(
                     dir = dir.name(), %topic_id, retention_days,
                     "marking partition as stray because it is not assigned to this broker"
                 );
-                mark_stray(log_dir, &dir, wall_clock_ms()).await?;
+                mark_stray(&log_dir.path, dir, wall_clock_ms()).await?;
             }
         }
         Ok(())
@@ -175,23 +194,23 @@ impl StrayCleaner {
         self.initialized.wait().await;
         loop {
             // Nothing is deleted after the controller has lost metadata, because the topics may still be restored.
-            if self.checkpoint.get().is_some_and(|checkpoint| !checkpoint.is_lost)
-                && let Err(error) = self.delete_strays_before(wall_clock_ms() - retention_ms).await
-            {
-                warn!(%error, "failed to delete stray partition directories");
+            let is_lost = self.checkpoint.get().is_none_or(|checkpoint| checkpoint.is_lost);
+            for log_dir in self.context.log_dirs.online().filter(|_| !is_lost) {
+                if let Err(error) = delete_strays_before(&log_dir.path, wall_clock_ms() - retention_ms).await {
+                    warn!(log_dir = %log_dir.path.display(), %error, "failed to delete stray partition directories");
+                }
             }
             sleep(STRAY_CHECK_INTERVAL).await;
         }
     }
+}
 
-    async fn delete_strays_before(&self, cutoff_ms: i64) -> io::Result<()> {
-        let log_dir = &self.context.log_dir;
-        for stray in strays(log_dir).await?.into_iter().filter(|stray| stray.since_ms <= cutoff_ms) {
-            warn!(dir = stray.name, "deleting expired stray partition directory");
-            fs::remove_dir_all(&log_dir.join(&stray.name)).await?;
-        }
-        Ok(())
+async fn delete_strays_before(log_dir: &Path, cutoff_ms: i64) -> io::Result<()> {
+    for stray in strays(log_dir).await?.into_iter().filter(|stray| stray.since_ms <= cutoff_ms) {
+        warn!(dir = stray.name, "deleting expired stray partition directory");
+        fs::remove_dir_all(&log_dir.join(&stray.name)).await?;
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -118,7 +118,8 @@ impl Partition {
         (reached < offset).then(|| self.delayed.borrow_mut().watch_offset(condition, offset))
     }
 
-    fn not_leader_error(&self) -> ErrorCode {
+    /// Returns the error for a request that this replica cannot serve in its current role.
+    pub(super) fn not_leader_error(&self) -> ErrorCode {
         if self.log.is_offline() { ErrorCode::KafkaStorageError } else { ErrorCode::NotLeaderOrFollower }
     }
 }

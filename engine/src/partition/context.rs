@@ -5,18 +5,16 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use sakia_config::{BrokerConfig, RetentionLimits, TopicConfig};
-use sakia_io::{LogRateLimiter, OneshotSender, Sender, Signal, oneshot};
+use sakia_io::LogRateLimiter;
 use sakia_log::retention::RetentionConfig;
 use sakia_log::segment::RollConfig;
-use sakia_log::{DeletedRecords, LogConfig, LogError, ReadCache};
+use sakia_log::{DeletedRecords, LogConfig, ReadCache};
 use sakia_metadata::image::WalAck;
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::{IsrProposal, WalIndex};
-use tracing::{error, warn};
 
 use super::fetcher_updates::FetcherUpdateQueue;
 use super::maintenance::MaintenanceQueue;
@@ -36,7 +34,6 @@ pub(crate) struct PartitionContext {
     pub(super) metrics: Arc<ReplicaMetrics>,
     pub(crate) metadata: MetadataCache,
     pub(crate) lifecycle: Lifecycle,
-    pub(crate) log_dir: LogDirHandle,
     pub(crate) tail_memory: TailMemory,
     pub(super) read_cache: Rc<ReadCache>,
     /// The locations of recent slices in WAL objects, from which leaders hand out references (R8).
@@ -69,7 +66,6 @@ impl PartitionContext {
         placement: Placement,
         config: Arc<BrokerConfig>,
         metrics: Arc<ReplicaMetrics>,
-        log_dir: LogDirHandle,
         uploads: UploadQueue,
     ) -> Self {
         let shard_count = placement.shard_count();
@@ -79,7 +75,6 @@ impl PartitionContext {
             metrics,
             metadata: MetadataCache::new(config.clone()),
             lifecycle: Lifecycle::default(),
-            log_dir,
             tail_memory: TailMemory::new(config.memory.tail_bytes / shard_count),
             read_cache,
             wal_index: RefCell::new(WalIndex::new(config.node_id, config.memory.wal_index_bytes / shard_count)),
@@ -166,37 +161,5 @@ impl Lifecycle {
 
     pub(crate) fn begin_stop(&self) {
         self.is_stopping.set(true);
-    }
-}
-
-/// A shard's connection to the task that owns the log directory and its checkpoint files.
-pub(crate) struct LogDirHandle {
-    /// Requests that the checkpoint files be written.
-    pub(crate) checkpoint_requests: Sender<OneshotSender<()>>,
-    /// Set when a write or sync in the directory has failed. Shared by all shards.
-    pub(crate) has_failed: Arc<AtomicBool>,
-    /// Stops the process when raised.
-    pub(crate) fatal_error: Signal,
-}
-
-impl LogDirHandle {
-    /// Writes the checkpoint files now. Returns `false` if the process stops first.
-    pub(crate) async fn write_checkpoint(&self) -> bool {
-        let (reply, written) = oneshot();
-        self.checkpoint_requests.send(reply).await.is_ok() && written.await.is_some()
-    }
-
-    /// Reports a log error, and stops the process if the directory has failed (R6). A broker has only one log
-    /// directory, so it could serve nothing anyway.
-    pub(crate) fn report_error(&self, key: TopicIdPartition, error: &LogError) {
-        match error {
-            LogError::Closed => {}
-            LogError::Offline(reason) => {
-                error!(partition = %key, %reason, "log directory failed; stopping the broker");
-                self.has_failed.store(true, Ordering::Relaxed);
-                self.fatal_error.raise();
-            }
-            _ => warn!(partition = %key, %error, "log operation failed"),
-        }
     }
 }

@@ -68,7 +68,12 @@ impl Leader {
             generation,
             replicas: record.replicas.clone(),
             isr: isr_members(record),
-            live: context.metadata.live_brokers().into_iter().collect(),
+            live: context
+                .metadata
+                .live_brokers()
+                .into_iter()
+                .filter(|(broker, _)| !record.offline_replicas.contains(broker))
+                .collect(),
             min_insync: partition.config.borrow().min_insync_replicas,
             lag_max: context.config.replica.max_lag,
             high_watermark: partition.high_watermark.get().min(log.written_offset()),
@@ -91,6 +96,10 @@ impl Leader {
 
     /// Applies a new partition record with the same leader epoch.
     fn update(&mut self, partition: &Partition, record: &PartitionImage) {
+        // An offline replica cannot rejoin the ISR, so the high watermark must not wait for it (R11).
+        for broker in &record.offline_replicas {
+            self.state.on_broker_change(*broker, None);
+        }
         let after_isr_change = self.update_isr(partition, record);
         self.wal_epoch = WalEpochProgress::reconcile(self.wal_epoch, record);
         let rule = ack_rule(self.wal_epoch, record, &partition.config.borrow());
@@ -176,7 +185,8 @@ impl Partition {
         leader.direct_replication.retain_live(|broker| live.contains_key(broker));
         let followers: Vec<BrokerId> = leader.state.followers().iter().map(|follower| follower.broker).collect();
         for broker in followers {
-            leader.state.on_broker_change(broker, live.get(&broker).copied());
+            let is_offline = self.context.metadata.is_replica_offline(&self.key, broker);
+            leader.state.on_broker_change(broker, live.get(&broker).copied().filter(|_| !is_offline));
         }
     }
 

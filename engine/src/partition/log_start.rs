@@ -41,7 +41,7 @@ impl Partition {
             self.advance_log_start(offset);
         }
         // Checkpoint even if the offset did not move, because a concurrent request may just have moved it.
-        if !self.context.log_dir.write_checkpoint().await {
+        if !self.log_dir.write_checkpoint().await {
             return Err(PartitionError::code(ErrorCode::KafkaStorageError));
         }
         let replicated = async {
@@ -86,7 +86,7 @@ impl Partition {
     async fn checkpoint_log_start(self: Rc<Self>) {
         loop {
             let log_start = self.log.log_start_offset();
-            if !self.context.log_dir.write_checkpoint().await {
+            if !self.log_dir.write_checkpoint().await {
                 return;
             }
             if self.log.log_start_offset() == log_start {

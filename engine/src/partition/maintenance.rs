@@ -242,7 +242,7 @@ impl Partition {
 
     async fn finish_log_task(&self, result: Result<(), LogError>, is_running: &Cell<bool>) {
         if let Err(error) = &result {
-            self.context.log_dir.report_error(self.key, error);
+            self.log_dir.report_error(self.key, error);
         }
         sleep(if result.is_ok() { LOG_TASK_INTERVAL_MIN } else { LOG_TASK_RETRY_DELAY }).await;
         is_running.set(false);

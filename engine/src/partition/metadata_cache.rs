@@ -180,6 +180,11 @@ impl MetadataCache {
         })
     }
 
+    /// Returns whether the log directory of `broker`'s replica has failed.
+    pub(crate) fn is_replica_offline(&self, key: &TopicIdPartition, broker: BrokerId) -> bool {
+        self.with_image(|image| image.partition(key).is_some_and(|record| record.offline_replicas.contains(&broker)))
+    }
+
     /// Returns whether the controller may assume that the local replica has every acknowledged record.
     pub(crate) fn is_eligible_leader(&self, key: &TopicIdPartition) -> bool {
         self.with_image(|image| image.partition(key).is_none_or(|record| record.is_eligible(self.config.node_id)))

@@ -284,7 +284,7 @@ impl ReplicationMetrics {
         let rate = |name, kafka, help| registry.counters(Description::new(name, help).kafka(kafka)).with(&[]);
         let offline_log_dirs = Description::new(
             "kafka_log_logmanager_offlinelogdirectorycount",
-            "1 if the log directory has failed, which stops the broker.",
+            "Number of log directories that have failed. The broker stops when all of them have.",
         );
         let offline_log_dirs = offline_log_dirs.kafka("kafka.log:type=LogManager,name=OfflineLogDirectoryCount");
         let max_lag = summed_over_shards(

@@ -12,6 +12,7 @@
 //! | serving followers | `replica_fetch`, `isr`, `direct_replication`, `leadership_transfer` |
 //! | serving clients | `read`, `read_replica`, `last_stable_offset`, `offset_query`, `log_start` |
 //! | deadlines | `maintenance` |
+//! | shared with other partitions | `context`, `log_dir` |
 //!
 //! # Invariants
 //! - One writer task per partition drives the log's writes, and `on_written` performs everything that a write enables.
@@ -46,6 +47,7 @@ mod isr;
 mod last_stable_offset;
 mod leader;
 mod leadership_transfer;
+pub mod log_dir;
 mod log_start;
 mod maintenance;
 pub mod messages;
@@ -67,7 +69,7 @@ pub(crate) mod upload_queue;
 pub(crate) mod wal_hooks;
 
 pub(crate) use append::PendingAppend;
-pub(crate) use context::{LogDirHandle, PartitionContext};
+pub(crate) use context::PartitionContext;
 pub(crate) use follower::{BehindLeaderLog, ReplicationError};
 pub(crate) use isr::ProposalOutcome;
 pub(crate) use maintenance::VisitReason;
@@ -90,6 +92,7 @@ use sakia_replication::wal_index::LocalLogRange;
 use delayed::DelayedOperations;
 use follower::Follower;
 use leader::Leader;
+use log_dir::LogDirHandle;
 use maintenance::MaintenanceState;
 use messages::FetcherMessage;
 use metrics::TopicMetrics;
@@ -104,6 +107,7 @@ pub struct Partition {
     key: TopicIdPartition,
     topic: String,
     log: Log,
+    log_dir: Rc<LogDirHandle>,
     config: RefCell<Rc<TopicConfig>>,
     /// Outlives roles: a new leader or follower starts from it.
     high_watermark: Cell<Offset>,
@@ -124,18 +128,21 @@ impl Partition {
     pub(crate) fn new(
         context: Rc<PartitionContext>,
         key: TopicIdPartition,
-        topic: &str,
         config: Rc<TopicConfig>,
         log: Log,
+        log_dir: Rc<LogDirHandle>,
         checkpointed_high_watermark: Offset,
     ) -> Rc<Self> {
+        let topic = log.topic().to_owned();
         log.set_sync_histogram(context.metrics.replication.sync_micros.clone());
         log.set_read_cache(&context.read_cache);
         let high_watermark = checkpointed_high_watermark.max(log.log_start_offset()).min(log.written_offset());
         let partition = Rc::new(Self {
             key,
-            topic: topic.to_owned(),
+            metrics: context.metrics.for_topic(&topic),
+            topic,
             log,
+            log_dir,
             config: RefCell::new(config),
             high_watermark: Cell::new(high_watermark),
             generation: Cell::new(0),
@@ -144,7 +151,6 @@ impl Partition {
             maintenance: MaintenanceState::default(),
             checkpointed_log_start: Cell::new(None),
             has_writer_stopped: Cell::new(false),
-            metrics: context.metrics.for_topic(topic),
             context,
         });
         partition.begin_generation();
@@ -169,6 +175,11 @@ impl Partition {
     #[must_use]
     pub fn log(&self) -> &Log {
         &self.log
+    }
+
+    /// Returns the log directory that holds the log.
+    pub(crate) fn log_dir(&self) -> &LogDirHandle {
+        &self.log_dir
     }
 
     /// Returns the topic's current config.
@@ -298,7 +309,7 @@ impl Partition {
         self.has_writer_stopped.set(true);
         self.role_mut().step_down();
         self.delayed.borrow_mut().on_leadership_lost();
-        self.context.log_dir.report_error(self.key, &error);
+        self.log_dir.report_error(self.key, &error);
     }
 
     /// Completes acks=1 produces, advances the high watermark, and lets a follower fetch from the new offset.

@@ -184,7 +184,7 @@ impl Partition {
     /// Compares a client's `current_leader_epoch` with the epoch of this replica (KIP-320).
     pub(super) fn check_leader_epoch(&self, requested: Option<LeaderEpoch>) -> Result<(), ErrorCode> {
         let current = self.leader_epoch().or_else(|| Some(self.follower()?.state.leader_epoch()));
-        let current = current.ok_or(ErrorCode::NotLeaderOrFollower)?;
+        let current = current.ok_or_else(|| self.not_leader_error())?;
         match requested {
             Some(requested) if requested < current => Err(ErrorCode::FencedLeaderEpoch),
             Some(requested) if requested > current => Err(ErrorCode::UnknownLeaderEpoch),

@@ -69,7 +69,7 @@ impl Partition {
             match partition.run_truncation(truncation, generation).await {
                 Ok(()) => {}
                 Err(error @ (LogError::Closed | LogError::Offline(_))) => {
-                    partition.context.log_dir.report_error(partition.key, &error);
+                    partition.log_dir.report_error(partition.key, &error);
                 }
                 Err(error) => partition.replace_corrupt_log(generation, &error).await,
             }
@@ -116,7 +116,7 @@ impl Partition {
             .set(self.high_watermark.get().min(self.log.log_end_offset()).max(self.log.log_start_offset()));
         // The next startup validates the log against the checkpointed high watermark and recovery point, so the lowered
         // values must be on disk before anything is appended.
-        if self.context.log_dir.write_checkpoint().await { Ok(()) } else { Err(LogError::Closed) }
+        if self.log_dir.write_checkpoint().await { Ok(()) } else { Err(LogError::Closed) }
     }
 
     fn on_truncated(&self, restart_offset: Option<Offset>, generation: u64) {

@@ -49,7 +49,7 @@ impl ReplicaManager {
         if let Some(code) = self.producer_order.check(*key, producer, now(), is_in_log) {
             return Err(error(code));
         }
-        let result = partition.ok_or_else(|| error(ErrorCode::NotLeaderOrFollower)).and_then(|partition| {
+        let result = partition.ok_or_else(|| error(self.missing_partition_error(key))).and_then(|partition| {
             let metrics = partition.metrics();
             metrics.produce_requests.increment();
             let append =

@@ -1,18 +1,28 @@
 //! Snapshots of a shard's logs, for the checkpoint files and for DescribeLogDirs.
 
+use std::rc::Rc;
+
 use super::ReplicaManager;
 use super::messages::{CheckpointEntry, LogSize, ShardCheckpoint};
+use crate::partition::Partition;
 
 impl ReplicaManager {
-    /// Writes the checkpoint files now. Returns `false` if the process stops first.
-    pub(crate) async fn write_checkpoint(&self) -> bool {
-        self.context.log_dir.write_checkpoint().await
+    /// Writes the checkpoint files that cover `partitions`. Returns `false` if a directory fails or the process stops.
+    pub(crate) async fn write_checkpoints(&self, partitions: &[Rc<Partition>]) -> bool {
+        for log_dir in &self.log_dir_handles {
+            let is_needed = partitions.iter().any(|partition| partition.log_dir().index == log_dir.index);
+            if is_needed && !log_dir.write_checkpoint().await {
+                return false;
+            }
+        }
+        true
     }
 
-    /// Returns this shard's entries for the checkpoint files.
-    pub(crate) fn checkpoint_state(&self) -> ShardCheckpoint {
+    /// Returns this shard's entries for the checkpoint files of the directory at position `log_dir` of `log.dirs`.
+    pub(crate) fn checkpoint_state(&self, log_dir: usize) -> ShardCheckpoint {
         let partitions = self.partitions.borrow();
-        let entries = partitions.values().map(|partition| CheckpointEntry {
+        let in_dir = partitions.values().filter(|partition| partition.log_dir().index == log_dir);
+        let entries = in_dir.map(|partition| CheckpointEntry {
             topic: partition.topic().to_owned(),
             partition: partition.key().partition,
             recovery_point: partition.log().recovery_point(),
@@ -25,6 +35,7 @@ impl ReplicaManager {
     pub(super) fn log_sizes(&self) -> Vec<LogSize> {
         let partitions = self.partitions.borrow();
         let sizes = partitions.values().map(|partition| LogSize {
+            log_dir: partition.log_dir().index,
             topic: partition.topic().to_owned(),
             partition: partition.key().partition,
             bytes: partition.log().bytes(),

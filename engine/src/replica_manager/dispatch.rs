@@ -11,6 +11,7 @@ use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
 
 use super::ReplicaManager;
 use super::messages::ReplicaMessage;
+use crate::partition::Partition;
 use crate::partition::messages::{OffsetQuery, OffsetQueryResult, PartitionError};
 use crate::placement::ShardId;
 
@@ -57,23 +58,27 @@ impl ReplicaManager {
             }
             ReplicaMessage::FetchResults(results) => self.apply_fetch_results(results),
             ReplicaMessage::QueryOffset { key, current_leader_epoch, query, reply } => {
-                let partition = self.partition(&key);
+                let partition = self.partition_or_error(&key);
                 respond_later(reply, async move {
-                    let Some(partition) = partition else { return OffsetQueryResult::Error(not_leader()) };
-                    partition.query_offset(current_leader_epoch, query).await
+                    match partition {
+                        Ok(partition) => partition.query_offset(current_leader_epoch, query).await,
+                        Err(error) => OffsetQueryResult::Error(error),
+                    }
                 });
             }
             ReplicaMessage::DeleteRecords { key, offset: before, max_wait: limit, reply } => {
-                let partition = self.partition(&key);
-                respond_later(
-                    reply,
-                    async move { partition.ok_or_else(not_leader)?.delete_records(before, limit).await },
-                );
+                let partition = self.partition_or_error(&key);
+                respond_later(reply, async move { partition?.delete_records(before, limit).await });
             }
             ReplicaMessage::Release { key, reply } => self.notify_when_released(key, reply),
-            ReplicaMessage::Checkpoint { reply } => drop(reply.send(self.checkpoint_state())),
+            ReplicaMessage::LogDirFailed => self.on_log_dir_failed(),
+            ReplicaMessage::Checkpoint { log_dir, reply } => drop(reply.send(self.checkpoint_state(log_dir))),
             ReplicaMessage::LogSizes { reply } => drop(reply.send(self.log_sizes())),
         }
+    }
+
+    fn partition_or_error(&self, key: &TopicIdPartition) -> Result<Rc<Partition>, PartitionError> {
+        self.partition(key).ok_or_else(|| PartitionError::code(self.missing_partition_error(key)))
     }
 
     /// Records that the shard is handling produce or replication traffic, which takes priority over tiered reads.

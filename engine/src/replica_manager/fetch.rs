@@ -26,7 +26,7 @@ impl ReplicaManager {
         let mut prefetches = PrefetchWindow::default();
         for (index, read) in reads.iter().enumerate() {
             let Some(partition) = self.partition(&read.key) else {
-                results.push(self.context.fetch_error(read, ErrorCode::NotLeaderOrFollower).into());
+                results.push(self.context.fetch_error(read, self.missing_partition_error(&read.key)).into());
                 continue;
             };
             if let Some(waiter) = &waiter {
@@ -55,7 +55,7 @@ impl ReplicaManager {
         let mut results = Vec::with_capacity(reads.len());
         for read in &reads {
             let Some(partition) = self.partition(&read.key) else {
-                results.push(self.context.fetch_error(read, ErrorCode::NotLeaderOrFollower).into());
+                results.push(self.context.fetch_error(read, self.missing_partition_error(&read.key)).into());
                 continue;
             };
             let result = partition.read_for_replica(read, &replica, waiter.as_ref(), &mut budget).await;

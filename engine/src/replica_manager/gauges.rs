@@ -3,7 +3,6 @@
 //! The sums per shard and per topic are updated incrementally: only partitions that have changed are read again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
 
 use sakia_io::yield_to_io;
 use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
@@ -95,7 +94,7 @@ impl ReplicaManager {
         let max_lag = self.gauges.borrow().lags.values().copied().max().unwrap_or(0);
         metrics.max_lag.with(&[&self.id.index().to_string()]).set(max_lag);
         if self.id.index() == 0 {
-            metrics.offline_log_dirs.set(i64::from(self.log_dir.has_failed.load(Ordering::Relaxed)));
+            metrics.offline_log_dirs.set(to_gauge_value(self.log_dirs.all().len() - self.log_dirs.online().count()));
         }
     }
 
@@ -138,7 +137,9 @@ impl ReplicaManager {
     /// Publishes the gauges that change with roles. This also runs after each reconciliation.
     pub(super) fn publish_role_gauges(&self) {
         let (partitions, metrics) = (self.partitions.borrow(), &self.metrics.replication);
-        let unopened = self.reconcile_queue.count_failed(|key| !partitions.contains_key(key));
+        let is_closed = |key: &TopicIdPartition| !partitions.contains_key(key);
+        let unopened = self.reconcile_queue.count_failed(is_closed)
+            + self.locations.offline().into_iter().filter(is_closed).count();
         let (shard, totals) = (self.id.index().to_string(), self.gauges.borrow().shard);
         metrics.partitions.with(&[&shard]).set(to_gauge_value(partitions.len()));
         metrics.leaders.with(&[&shard]).set(totals.leaders);

@@ -27,7 +27,7 @@ pub trait ReplicaListener {
     /// The partition is about to be stopped and deleted. It still has its role.
     fn on_partition_removing(self: Rc<Self>, _partition: &Rc<Partition>) {}
 
-    /// The partition's directory was deleted, and the replica manager no longer has the partition.
+    /// The replica manager no longer has the partition, because it was deleted or its log directory has failed.
     fn on_partition_removed(self: Rc<Self>, _partition: &Rc<Partition>) {}
 
     /// Retention was applied to all partitions of the shard, so their log start offsets may have advanced.

@@ -83,7 +83,7 @@ impl ReplicaManager {
                 // Each partition is looked up in its turn, because it may have been removed in the meantime.
                 for partition in keys.iter().filter_map(|key| self.partition(key)) {
                     if let Err(error) = apply_retention(&partition).await {
-                        self.context.log_dir.report_error(partition.key(), &error);
+                        partition.log_dir().report_error(partition.key(), &error);
                     }
                 }
                 yield_to_io().await;

@@ -34,8 +34,10 @@ pub enum ReplicaMessage {
     FetchResults(Vec<FollowerFetchResult>),
     /// Waits until this shard no longer uses the partition's directory, so that another shard can open a log in it.
     Release { key: TopicIdPartition, reply: OneshotSender<()> },
-    /// Returns this shard's entries for the checkpoint files.
-    Checkpoint { reply: OneshotSender<ShardCheckpoint> },
+    /// Takes the replicas offline whose log directory has failed.
+    LogDirFailed,
+    /// Returns this shard's entries for the checkpoint files of the directory at position `log_dir` of `log.dirs`.
+    Checkpoint { log_dir: usize, reply: OneshotSender<ShardCheckpoint> },
     /// Returns the sizes of this shard's logs.
     LogSizes { reply: OneshotSender<Vec<LogSize>> },
     /// Advances the log start offset of a leader partition to `before`, or to the high watermark if `None`. Responds
@@ -102,7 +104,7 @@ pub struct ReplicaFetchRequest {
     pub reply: OneshotSender<Vec<ReplicaReadResult>>,
 }
 
-/// One shard's contribution to the checkpoint files.
+/// One shard's contribution to the checkpoint files of one log directory.
 #[derive(Clone, Default, Debug)]
 pub struct ShardCheckpoint {
     /// One entry per open log.
@@ -126,6 +128,8 @@ pub struct CheckpointEntry {
 /// One log's entry in a DescribeLogDirs response.
 #[derive(Clone, Debug)]
 pub struct LogSize {
+    /// The position of the log's directory in `log.dirs`.
+    pub log_dir: usize,
     pub topic: String,
     pub partition: PartitionIndex,
     /// The total size of the log's segments.

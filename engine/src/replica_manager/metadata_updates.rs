@@ -4,6 +4,7 @@
 
 use std::rc::Rc;
 
+use sakia_log::log_dir::PartitionDir;
 use sakia_metadata::image::ConfigResource;
 use sakia_metadata::{Event, Image};
 use sakia_protocol::ids::{MetadataIndex, TopicIdPartition};
@@ -23,13 +24,27 @@ impl ReplicaManager {
     }
 
     fn apply_image(&self, index: MetadataIndex, image: &Image) {
+        let is_first = self.metadata().index().is_none();
         let previous = self.metadata().replace_image(index, image.clone());
+        if is_first {
+            self.locate_existing_logs(image);
+        }
         for topic in previous.topics().filter(|topic| image.topic(&topic.id).is_none()) {
             self.listeners.notify(|listener| listener.on_topic_deleted(&topic.name));
         }
-        self.queue_owned(self.keys_in_image().into_iter().chain(self.open_keys()));
+        self.queue_owned(self.keys_in_image().into_iter().chain(self.locations.keys()));
         self.on_brokers_changed();
         self.reconcile_queue.wake();
+    }
+
+    /// Looks for the logs of the replicas in the first image. Only those can have been written by an earlier process.
+    fn locate_existing_logs(&self, image: &Image) {
+        for topic in image.topics() {
+            for key in topic.keys().filter(|key| self.placement.owner(key) == self.id && self.is_assigned(key)) {
+                let name = PartitionDir { topic: topic.name.clone(), partition: key.partition };
+                self.locations.locate_existing(key, &name);
+            }
+        }
     }
 
     fn apply_delta(&self, index: MetadataIndex, events: &[Event]) {

@@ -7,6 +7,8 @@
 //! | role changes | `metadata_updates`, `reconcile`, `reconcile_queue`, `listener` |
 //! | opening and deleting logs | `log_dir` |
 //! | background work and shutdown | `maintenance`, `gauges`, `checkpoint`, `shutdown` |
+//! | opening and deleting logs | `log_dir`, `log_locations`, `replica_failures` |
+//! | periodic work and shutdown | `maintenance`, `gauges`, `checkpoint`, `shutdown` |
 //!
 //! A shard owns all of this state. Nothing here is locked, and no `RefCell` borrow is held across an `.await`.
 
@@ -19,6 +21,7 @@ mod gauges;
 mod isr_proposals;
 mod listener;
 mod log_dir;
+mod log_locations;
 mod maintenance;
 pub mod messages;
 mod metadata_updates;
@@ -26,10 +29,10 @@ mod prefetch;
 mod producer_order;
 mod reconcile;
 mod reconcile_queue;
+mod replica_failures;
 mod shutdown;
 
 pub use listener::ReplicaListener;
-pub use log_dir::LogDirState;
 pub(crate) use maintenance::PARTITIONS_PER_YIELD;
 
 use std::cell::RefCell;
@@ -38,21 +41,24 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use sakia_config::BrokerConfig;
-use sakia_io::{OneshotSender, Sender, Signal, TaskPriority, spawn};
+use sakia_io::{OneshotSender, Sender, TaskPriority, spawn};
 use sakia_metadata::Image;
 use sakia_protocol::ids::TopicIdPartition;
 
 use crate::cluster::messages::ControlMessage;
+use crate::partition::log_dir::{LogDirHandle, LogDirs};
 use crate::partition::messages::FetcherUpdate;
 use crate::partition::metrics::ReplicaMetrics;
 use crate::partition::upload_queue::UploadQueue;
-use crate::partition::{LogDirHandle, MetadataCache, Partition, PartitionContext};
+use crate::partition::{MetadataCache, Partition, PartitionContext};
 use crate::placement::{Placement, ShardId};
 use gauges::GaugeState;
 use listener::Listeners;
+use log_locations::LogLocations;
 use messages::ReplicaMessage;
 use producer_order::ProducerOrderGuard;
 use reconcile_queue::ReconcileQueue;
+use replica_failures::UnreportedFailures;
 
 /// What a [`ReplicaManager`] is created from.
 pub(crate) struct ReplicaManagerOptions {
@@ -62,11 +68,9 @@ pub(crate) struct ReplicaManagerOptions {
     /// The replica managers of all shards, by shard number.
     pub(crate) shards: Arc<[Sender<ReplicaMessage>]>,
     pub(crate) control: Sender<ControlMessage>,
-    pub(crate) log_dir: LogDirState,
-    /// Requests that the checkpoint files be written.
-    pub(crate) checkpoint_requests: Sender<OneshotSender<()>>,
-    /// Stops the process when raised.
-    pub(crate) fatal_error: Signal,
+    pub(crate) log_dirs: Arc<LogDirs>,
+    /// For each log directory, requests that its checkpoint files be written.
+    pub(crate) checkpoint_requests: Vec<Sender<OneshotSender<()>>>,
     pub(crate) uploads: UploadQueue,
 }
 
@@ -81,7 +85,11 @@ pub struct ReplicaManager {
     pub(crate) control: Sender<ControlMessage>,
     context: Rc<PartitionContext>,
     partitions: RefCell<BTreeMap<TopicIdPartition, Rc<Partition>>>,
-    log_dir: LogDirState,
+    pub(crate) log_dirs: Arc<LogDirs>,
+    /// One handle per entry of `log_dirs`.
+    log_dir_handles: Vec<Rc<LogDirHandle>>,
+    locations: LogLocations,
+    unreported_failures: UnreportedFailures,
     reconcile_queue: ReconcileQueue,
     producer_order: ProducerOrderGuard,
     listeners: Listeners,
@@ -91,14 +99,12 @@ pub struct ReplicaManager {
 impl ReplicaManager {
     /// Creates a replica manager without partitions. They are opened when the first metadata image arrives.
     pub(crate) fn new(options: ReplicaManagerOptions) -> Rc<Self> {
-        let ReplicaManagerOptions { id, config, metrics, shards, control, log_dir, uploads, .. } = options;
+        let ReplicaManagerOptions { id, config, metrics, shards, control, log_dirs, checkpoint_requests, uploads } =
+            options;
         let placement = Placement::new(shards.len());
-        let log_dir_handle = LogDirHandle {
-            checkpoint_requests: options.checkpoint_requests,
-            has_failed: log_dir.has_failed.clone(),
-            fatal_error: options.fatal_error,
-        };
-        let context = PartitionContext::new(id, placement, config.clone(), metrics.clone(), log_dir_handle, uploads);
+        let handle = |(index, requests)| Rc::new(LogDirHandle::new(index, log_dirs.clone(), requests));
+        let log_dir_handles = checkpoint_requests.into_iter().enumerate().map(handle).collect();
+        let context = PartitionContext::new(id, placement, config.clone(), metrics.clone(), uploads);
         Rc::new(Self {
             id,
             config,
@@ -108,7 +114,10 @@ impl ReplicaManager {
             control,
             context: Rc::new(context),
             partitions: RefCell::default(),
-            log_dir,
+            log_dir_handles,
+            locations: LogLocations::new(log_dirs.clone()),
+            log_dirs,
+            unreported_failures: UnreportedFailures::default(),
             reconcile_queue: ReconcileQueue::default(),
             producer_order: ProducerOrderGuard::default(),
             listeners: Listeners::default(),
@@ -126,6 +135,7 @@ impl ReplicaManager {
         .detach();
         spawn(TaskPriority::Foreground, self.clone().run_isr_proposal_loop()).detach();
         self.start_maintenance();
+        spawn(TaskPriority::Foreground, self.clone().run_failure_report_loop()).detach();
     }
 
     /// Registers a listener. The caller keeps it alive.

@@ -59,7 +59,8 @@ impl ReplicaManager {
                     return;
                 }
             } else if queue.is_idle() {
-                if let Some(index) = self.metadata().index().filter(|_| !queue.has_data_loss()) {
+                let is_reported = !queue.has_data_loss() && self.unreported_failures.is_empty();
+                if let Some(index) = self.metadata().index().filter(|_| is_reported) {
                     queue.set_caught_up();
                     applied_index.store(index.get(), Ordering::Release);
                 }
@@ -100,8 +101,13 @@ impl ReplicaManager {
     }
 
     async fn reconcile(self: Rc<Self>, key: TopicIdPartition) {
+        let has_failed = self.check_replica_failure(key);
         let result = match self.target_role(&key) {
             TargetRole::Removed => self.remove_partition(key).await,
+            _ if has_failed => {
+                self.close_offline_partition(key).await;
+                Ok(())
+            }
             TargetRole::Offline => {
                 self.make_offline(key);
                 Ok(())
@@ -170,16 +176,15 @@ impl ReplicaManager {
         if self.context.lifecycle.is_stopping() {
             return;
         }
+        if self.locations.failure(&key).is_some() {
+            // The next attempt closes the replica and reports it as offline.
+            return self.queue_reconcile(key);
+        }
         let topic = self.with_image(|image| image.topic(&key.topic_id).map(|topic| topic.name.clone()));
         let (topic, partition) = (topic.unwrap_or_else(|| key.topic_id.to_string()), key.partition);
         let (attempts, retry_in) = self.reconcile_queue.record_failure(key);
-        match error {
-            LogError::Offline(_) => {
-                error!(topic, %partition, %error, "failed to open or remove partition");
-                return self.context.log_dir.report_error(key, error);
-            }
-            LogError::DataLoss { .. } => self.report_data_loss(key),
-            _ => {}
+        if matches!(error, LogError::DataLoss { .. }) {
+            self.report_data_loss(key);
         }
         error!(topic, %partition, attempts, ?retry_in, %error, "failed to open or remove partition; retrying");
         let manager = self.clone();
@@ -201,6 +206,11 @@ impl ReplicaManager {
             // If the mailbox is full, the next attempt reports the loss again.
             let _ = self.control.try_send(ControlMessage::LogLost { broker_epoch });
         }
+    }
+
+    /// Returns whether the metadata assigns a replica or a read replica of the partition to this broker.
+    pub(super) fn is_assigned(&self, key: &TopicIdPartition) -> bool {
+        !matches!(self.target_role(key), TargetRole::Removed)
     }
 
     fn target_role(&self, key: &TopicIdPartition) -> TargetRole {

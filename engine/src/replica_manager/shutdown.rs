@@ -50,7 +50,7 @@ impl ReplicaManager {
             partition.go_offline();
         }
         let mut tasks =
-            partitions.into_iter().map(|partition| spawn(TaskPriority::Foreground, self.clone().close_log(partition)));
+            partitions.into_iter().map(|partition| spawn(TaskPriority::Foreground, Self::close_log(partition)));
         let mut closing = VecDeque::new();
         loop {
             closing.extend(tasks.by_ref().take(CONCURRENT_CLOSES_MAX - closing.len()));
@@ -60,10 +60,13 @@ impl ReplicaManager {
     }
 
     /// A log that fails to close may have lost writes, so the shutdown then does not count as clean (R6).
-    async fn close_log(self: Rc<Self>, partition: Rc<Partition>) {
+    async fn close_log(partition: Rc<Partition>) {
+        if partition.log_dir().state().has_failed() {
+            return partition.log().take_offline();
+        }
         partition.wait_for_truncation().await;
         if let Err(error) = partition.log().close().await {
-            self.context.log_dir.report_error(partition.key(), &error);
+            partition.log_dir().report_error(partition.key(), &error);
         }
     }
 }

@@ -2,14 +2,13 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::AtomicI64;
 
 use sakia_config::BrokerConfig;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{OneshotSender, Receiver, Signal, TaskPriority, mailbox, oneshot, spawn, timeout};
-use sakia_log::log_dir::LogDir;
 use sakia_metrics::Registry;
-use tracing::{error, info, warn};
+use tracing::{info, warn};
 
 use crate::cluster;
 use crate::cluster::messages::ControlMessage;
@@ -19,6 +18,7 @@ use crate::remote_wal::messages::CombinerMessage;
 use crate::server::error::ServerError;
 use crate::server::http::StatusPage;
 use crate::server::log_dir::{BrokerLogDir, MAX_CHECKPOINT_REQUESTS};
+use crate::server::log_dirs;
 use crate::server::mailboxes::{Mailboxes, ShardMessage};
 use crate::server::metrics::BrokerMetrics;
 use crate::server::threads::{
@@ -30,13 +30,21 @@ use crate::tiered_storage::TieredStorageResources;
 /// Runs the broker until `stop` is raised or a fatal error occurs.
 pub(super) async fn run_broker(start: BrokerStart, stop: Signal, handles: ThreadHandles) -> Result<(), ServerError> {
     let BrokerStart { config, spawner, store, registry, prefix, store_capabilities, tier } = start;
-    let log_dir = BrokerLogDir::open(&config).await?;
+    let failure = Signal::new();
+    let log_dirs = log_dirs::open(&config, failure.clone()).await?;
     let listen = socket_addresses(&config.listeners)?;
     let (mailboxes, inboxes) = Mailboxes::new(config.shards, store.is_some());
-    let (checkpoint, checkpoints) = mailbox::<OneshotSender<()>>(MAX_CHECKPOINT_REQUESTS);
+    let (checkpoint, checkpoints): (Vec<_>, Vec<_>) =
+        config.log_dirs.iter().map(|_| mailbox::<OneshotSender<()>>(MAX_CHECKPOINT_REQUESTS)).unzip();
+    // A directory that could not be opened serves no checkpoint requests.
+    let is_locked = |index| log_dirs.locked.iter().any(|log_dir| log_dir.index == index);
+    let checkpoints: Vec<_> = checkpoints
+        .into_iter()
+        .enumerate()
+        .filter_map(|(index, requests)| is_locked(index).then_some(requests))
+        .collect();
     let applied: Arc<[Arc<AtomicI64>]> = (0..config.shards).map(|_| Arc::new(AtomicI64::new(-1))).collect();
     let metadata_index = Arc::new(AtomicI64::new(-1));
-    let failure = Signal::new();
     let control = ClusterParams {
         config: config.clone(),
         inbox: inboxes.control,
@@ -44,12 +52,10 @@ pub(super) async fn run_broker(start: BrokerStart, stop: Signal, handles: Thread
         combiner: mailboxes.to_combiner(CombinerMessage::Cluster),
         applied_indexes: applied.clone(),
         metadata_index: metadata_index.clone(),
-        log_dir: config.log_dir.clone(),
-        directory_id: log_dir.directory,
-        cluster_id: log_dir.cluster_id.clone(),
-        previous_broker_epoch: log_dir.previous_epoch(),
-        boot_id: log_dir.boot_id(),
-        unclean_from: log_dir.state.first_unclean_broker_epoch.clone(),
+        log_dirs: log_dirs.shared.clone(),
+        cluster_id: log_dirs.cluster_id,
+        previous_broker_epoch: log_dirs.previous_epoch,
+        boot_id: log_dirs.boot_id,
         failure: failure.clone(),
         store_capabilities,
         image: Rc::default(),
@@ -66,9 +72,8 @@ pub(super) async fn run_broker(start: BrokerStart, stop: Signal, handles: Thread
         failure: &failure,
         handles: &handles,
     };
-    let log_dir_state = log_dir.state.clone();
     let shard_resources =
-        ShardResources { log_dir: log_dir_state.clone(), checkpoint, listen, applied_metadata_indexes: applied, tier };
+        ShardResources { log_dirs: log_dirs.shared, checkpoint, listen, applied_metadata_indexes: applied, tier };
     let bucket = store.map(|store| CombinerResources { store, prefix, metadata_index });
     let result = match threads.start(inboxes.shards, &shard_resources, inboxes.combiner, bucket) {
         Ok(()) => {
@@ -79,8 +84,7 @@ pub(super) async fn run_broker(start: BrokerStart, stop: Signal, handles: Thread
                 mailboxes: mailboxes.clone(),
                 failure: failure.clone(),
                 stop,
-                log_dir,
-                checkpoints,
+                log_dirs: log_dirs.locked.iter().cloned().zip(checkpoints).collect(),
             };
             run_until_stopped(running, control, registry).await
         }
@@ -88,10 +92,8 @@ pub(super) async fn run_broker(start: BrokerStart, stop: Signal, handles: Thread
     };
     if result.is_err() {
         halt(&mailboxes).await;
-        if log_dir_state.has_failed.load(Ordering::Relaxed)
-            && let Err(error) = LogDir::write_failure_marker(&log_dir_state.path).await
-        {
-            error!(%error, "failed to record the disk failure in the log directory");
+        for log_dir in &log_dirs.locked {
+            log_dir.record_failure().await;
         }
     }
     result
@@ -103,8 +105,8 @@ struct RunningBroker {
     mailboxes: Mailboxes,
     failure: Signal,
     stop: Signal,
-    log_dir: BrokerLogDir,
-    checkpoints: Receiver<OneshotSender<()>>,
+    /// The locked log directories, each with the requests for its checkpoints.
+    log_dirs: Vec<(Rc<BrokerLogDir>, Receiver<OneshotSender<()>>)>,
 }
 
 async fn run_until_stopped(
@@ -112,23 +114,18 @@ async fn run_until_stopped(
     control: ClusterParams,
     registry: Registry,
 ) -> Result<(), ServerError> {
-    let RunningBroker { config, mailboxes, failure, stop, log_dir, checkpoints } = running;
-    let log_dir = Rc::new(log_dir);
+    let RunningBroker { config, mailboxes, failure, stop, log_dirs } = running;
     if let Some((host, port)) = config.http_address.clone() {
         let (config, image) = (config.clone(), control.image.clone());
         let status: Rc<dyn Fn() -> StatusPage> = Rc::new(move || StatusPage::for_broker(&config, &image.borrow()));
         serve_http(&host, port, registry, status)?;
     }
     let interval = config.replica.checkpoint_interval;
-    let checkpoint_task = spawn(
-        TaskPriority::Foreground,
-        log_dir.clone().run_checkpoint_loop(
-            interval,
-            mailboxes.to_shards(ShardMessage::Replica),
-            failure.clone(),
-            checkpoints,
-        ),
-    );
+    let start_task = |(log_dir, requests): (Rc<BrokerLogDir>, _)| {
+        let task = log_dir.clone().run(interval, mailboxes.to_shards(ShardMessage::Replica), requests);
+        (log_dir, spawn(TaskPriority::Foreground, task))
+    };
+    let log_dir_tasks: Vec<_> = log_dirs.into_iter().map(start_task).collect();
     let broker = spawn(TaskPriority::Foreground, cluster::run(control));
     if let Either::Left(()) = either(failure.wait(), stop.wait()).await {
         return Err(ServerError::Fatal);
@@ -145,14 +142,25 @@ async fn run_until_stopped(
         warn!("timed out waiting for the controller to complete the controlled shutdown");
     }
     let broker_epoch = timeout(SHUTDOWN_TIMEOUT, broker).await.map_or(None, |stopped| stopped.broker_epoch);
-    let is_loop_stopped = log_dir.stop_checkpoint_loop(checkpoint_task).await;
-    let state = stop_shards(&mailboxes).await.filter(|_| is_loop_stopped);
+    let mut log_dirs = Vec::new();
+    for (log_dir, task) in log_dir_tasks {
+        let is_loop_stopped = log_dir.stop_checkpoint_loop(task).await;
+        log_dirs.push((log_dir, is_loop_stopped));
+    }
+    let mut states = stop_shards(&mailboxes, config.log_dirs.len()).await;
     stop_combiner(&mailboxes).await;
-    if log_dir.state.has_failed.load(Ordering::Relaxed) {
+    if log_dirs.iter().all(|(log_dir, _)| log_dir.state().has_failed()) {
         return Err(ServerError::LogDirFailed);
     }
-    if let Err(error) = log_dir.close(state, broker_epoch).await {
-        warn!(%error, "failed to record the clean shutdown; the next start will recover the logs");
+    for (log_dir, is_loop_stopped) in log_dirs {
+        let state =
+            states.as_mut().filter(|_| is_loop_stopped).map(|states| std::mem::take(&mut states[log_dir.index]));
+        if log_dir.state().has_failed() {
+            log_dir.record_failure().await;
+        } else if let Err(error) = log_dir.close(state, broker_epoch).await {
+            let log_dir = log_dir.state().path.display();
+            warn!(%log_dir, %error, "failed to record the clean shutdown; the next start will recover the logs");
+        }
     }
     info!("stopped");
     Ok(())

@@ -15,8 +15,9 @@ use crate::server::{ControllerStart, serve_http};
 
 /// Runs the controller until `stop` is raised or a fatal error occurs.
 pub(super) async fn run_controller(start: ControllerStart, stop: Signal) -> Result<(), ServerError> {
-    let identity = log_dir_identity::check(&start.config, LogDirRole::Controller).await?;
-    let _lock = log_dir::lock(&start.config.log_dir).await?;
+    let path = &start.config.log_dirs[0];
+    let identity = log_dir_identity::check(path, start.config.node_id, LogDirRole::Controller).await?;
+    let _lock = log_dir::lock(path).await?;
     let running_controller: Rc<RefCell<Option<Controller>>> = Rc::default();
     if let Some((host, port)) = start.config.http_address.clone() {
         let status: Rc<dyn Fn() -> StatusPage> = {

@@ -10,7 +10,7 @@ use sakia_protocol::ids::BrokerId;
 /// Why a process failed to start or had to stop.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ServerError {
-    #[error("log directory {} is in use by another process", path.display())]
+    #[error("log directory {} is in use by another process, or is listed twice in log.dirs", path.display())]
     LogDirLocked { path: PathBuf },
     #[error("failed to open log directory {}: {source}", path.display())]
     OpenLogDir { path: PathBuf, source: io::Error },
@@ -23,7 +23,20 @@ pub(super) enum ServerError {
         path.display(), owner_role.name(), role.name()
     )]
     LogDirOfOtherNode { path: PathBuf, owner: BrokerId, owner_role: LogDirRole, node: BrokerId, role: LogDirRole },
-    #[error("the log directory failed before all logs were closed; see the preceding error")]
+    #[error(
+        "log directories {} and {} have the same directory.id, so they are the same directory or copies of each \
+         other; remove one of them from log.dirs",
+        first.display(), second.display()
+    )]
+    DuplicateLogDir { first: PathBuf, second: PathBuf },
+    #[error("log directories {} and {} belong to different clusters", first.display(), second.display())]
+    LogDirsOfDifferentClusters { first: PathBuf, second: PathBuf },
+    #[error(
+        "partition {partition} has a log in both {} and {}; remove the outdated one",
+        first.display(), second.display()
+    )]
+    DuplicatePartition { partition: String, first: PathBuf, second: PathBuf },
+    #[error("every log directory failed before all logs were closed; see the preceding error")]
     LogDirFailed,
     #[error("listener {listener}: `{host}` is not an IP address; put host names in advertised.listeners")]
     InvalidListenerHost { listener: String, host: String },

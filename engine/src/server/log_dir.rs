@@ -1,4 +1,4 @@
-//! A broker's log directory: its lock, its checkpoint files and the clean shutdown marker.
+//! One of a broker's log directories: its lock, its checkpoint files and the clean shutdown marker.
 //!
 //! The directory is locked before any other thread starts. The checkpoint files are rewritten periodically, and the
 //! marker is written last during shutdown.
@@ -7,7 +7,7 @@
 //! - Until every log has been opened, the checkpoint files keep their previous entries for the unopened logs.
 //! - The marker is written only if every log was closed cleanly, by this process or by an earlier one.
 
-use std::collections::BTreeMap;
+use std::cell::Cell;
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
@@ -15,19 +15,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use sakia_config::BrokerConfig;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{OneshotSender, Receiver, Sender, Signal, Task, oneshot, random_bytes, sleep, timeout};
-use sakia_log::checkpoint::{LogDirRole, OffsetCheckpoint};
+use sakia_io::{OneshotSender, Receiver, Sender, Signal, Task, oneshot, sleep, timeout};
+use sakia_log::checkpoint::OffsetCheckpoint;
 use sakia_log::log_dir::{Checkpoints, LogDir};
-use sakia_log::{RecoveryInfo, is_resource_exhausted, log_dir};
-use sakia_protocol::ids::{BrokerEpoch, Offset, PartitionIndex, Uuid};
-use tracing::{error, warn};
+use sakia_log::{RecoveryInfo, is_resource_exhausted};
+use sakia_protocol::ids::{BrokerEpoch, Offset, PartitionIndex};
+use tracing::warn;
 
 use super::error::ServerError;
-use super::log_dir_identity;
 use crate::cluster;
-use crate::replica_manager::LogDirState;
+use crate::partition::log_dir::{LogDirState, LogDirs};
 use crate::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};
 use crate::server::SHUTDOWN_TIMEOUT;
 
@@ -40,38 +38,51 @@ const CHECKPOINT_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// A locked log directory.
 pub(super) struct BrokerLogDir {
     dir: LogDir,
-    /// The state that is shared with the shards.
-    pub(super) state: LogDirState,
-    /// `directory.id`.
-    pub(super) directory: Uuid,
-    /// `cluster.id`, or `None` for a new directory.
-    pub(super) cluster_id: Option<String>,
+    /// The position of the directory in `log.dirs`.
+    pub(super) index: usize,
+    dirs: Arc<LogDirs>,
     /// Raised to stop the checkpoint loop.
     closing: Signal,
+    has_recorded_failure: Cell<bool>,
 }
 
 impl BrokerLogDir {
-    /// Checks the identity of the log directory, locks it, and reads its checkpoint files.
-    pub(super) async fn open(config: &BrokerConfig) -> Result<Self, ServerError> {
-        let unreadable = |source| ServerError::ReadLogDir { path: config.log_dir.clone(), source };
-        let identity = log_dir_identity::check(config, LogDirRole::Broker).await?;
-        let dir = lock(&config.log_dir).await?;
-        let state = read_state(&dir).await.map_err(unreadable)?;
-        let (directory, cluster_id) = match identity {
-            Some(identity) => (identity.directory, Some(identity.cluster)),
-            None => (Uuid::from_bytes(random_bytes()), None),
-        };
-        Ok(Self { dir, state, directory, cluster_id, closing: Signal::new() })
+    pub(super) fn new(dir: LogDir, index: usize, dirs: Arc<LogDirs>) -> Self {
+        Self { dir, index, dirs, closing: Signal::new(), has_recorded_failure: Cell::new(false) }
     }
 
-    /// Returns the kernel's boot id.
-    pub(super) fn boot_id(&self) -> Option<String> {
-        self.dir.boot().map(|boot| boot.as_str().to_owned())
+    /// Returns the state that is shared with the shards.
+    pub(super) fn state(&self) -> &LogDirState {
+        &self.dirs.all()[self.index]
     }
 
-    /// Returns the broker epoch in the clean shutdown marker (R3).
-    pub(super) fn previous_epoch(&self) -> Option<BrokerEpoch> {
-        self.dir.clean_shutdown().and_then(|mark| mark.broker_epoch)
+    /// Writes checkpoints until the directory fails or is closed. After a failure, makes the shards take the
+    /// directory's partitions offline.
+    pub(super) async fn run(
+        self: Rc<Self>,
+        interval: Duration,
+        shards: Arc<[Sender<ReplicaMessage>]>,
+        requests: Receiver<OneshotSender<()>>,
+    ) {
+        either(self.state().wait_for_failure(), self.run_checkpoint_loop(interval, &shards, requests)).await;
+        if self.state().has_failed() {
+            for shard in shards.iter() {
+                let _ = shard.send(ReplicaMessage::LogDirFailed).await;
+            }
+            self.record_failure().await;
+        }
+    }
+
+    /// Leaves the failure marker in a directory that has failed, if the drive still accepts it (R6).
+    pub(super) async fn record_failure(&self) {
+        if self.state().has_failed() && !self.has_recorded_failure.get() {
+            match LogDir::write_failure_marker(self.dir.path()).await {
+                Ok(()) => self.has_recorded_failure.set(true),
+                Err(error) => {
+                    warn!(log_dir = %self.dir.path().display(), %error, "failed to record the failure in the log directory");
+                }
+            }
+        }
     }
 
     /// Writes the final checkpoints and then the clean shutdown marker. Writes nothing if `state` is `None`, which
@@ -82,17 +93,18 @@ impl BrokerLogDir {
         if state.is_complete {
             self.dir.clear_failure_marker().await?;
         } else if self.dir.clean_shutdown().is_none() {
-            if !self.state.partitions.is_empty() {
+            if !self.state().at_startup.partitions.is_empty() {
                 warn!("some logs were not opened before shutdown; the next start will recover them");
             }
             return Ok(());
         }
         // A process that never registered has changed nothing, so the previous marker's epoch is still valid.
-        cluster::write_clean_shutdown_marker(self.dir.path(), epoch.or(self.previous_epoch())).await
+        let previous_epoch = self.dir.clean_shutdown().and_then(|marker| marker.broker_epoch);
+        cluster::write_clean_shutdown_marker(self.dir.path(), epoch.or(previous_epoch)).await
     }
 
     async fn write_checkpoints(&self, state: &ShardCheckpoint) -> io::Result<()> {
-        self.dir.write_checkpoints(&checkpoints(state, &self.state)).await
+        self.dir.write_checkpoints(&checkpoints(state, self.state())).await
     }
 
     /// Writes the checkpoint files every `interval` and on request, until a shard stops or
@@ -100,11 +112,10 @@ impl BrokerLogDir {
     ///
     /// A shard requests a checkpoint after truncating a log, because the recovery point must not be above the records
     /// that it writes next.
-    pub(super) async fn run_checkpoint_loop(
-        self: Rc<Self>,
+    async fn run_checkpoint_loop(
+        &self,
         interval: Duration,
-        shards: Arc<[Sender<ReplicaMessage>]>,
-        failure: Signal,
+        shards: &[Sender<ReplicaMessage>],
         mut requests: Receiver<OneshotSender<()>>,
     ) {
         let mut replies = Vec::new();
@@ -115,8 +126,8 @@ impl BrokerLogDir {
                     let more = requests.recv_many(&mut replies, MAX_CHECKPOINT_REQUESTS);
                     let _ = timeout(interval, more).await;
                 }
-                let deleted = self.state.deleted_dirs.load(Ordering::Acquire);
-                Some((deleted, collect_checkpoints(&shards).await?))
+                let deleted = self.state().deleted_dirs.load(Ordering::Acquire);
+                Some((deleted, collect_checkpoints(shards, self.index).await?))
             };
             let Either::Left(Some((deleted, state))) = either(due, self.closing.wait()).await else { return };
             if let Err(error) = self.write_checkpoints(&state).await {
@@ -127,12 +138,9 @@ impl BrokerLogDir {
                     continue;
                 }
                 // A log truncated below its checkpointed recovery point must not accept writes again.
-                error!(%error, "the log directory failed: cannot write the checkpoint files");
-                self.state.has_failed.store(true, Ordering::Relaxed);
-                failure.raise();
-                return;
+                return self.dirs.fail(self.state(), &format_args!("failed to write the checkpoint files: {error}"));
             }
-            self.state.deleted_dirs_checkpointed.store(deleted, Ordering::Release);
+            self.state().deleted_dirs_checkpointed.store(deleted, Ordering::Release);
             for reply in replies.drain(..) {
                 // The requester may have changed its role and stopped waiting.
                 let _ = reply.send(());
@@ -163,11 +171,11 @@ pub(super) async fn lock(path: &Path) -> Result<LogDir, ServerError> {
 }
 
 /// Collects the checkpoint entries of all shards. Returns `None` if a shard has stopped.
-async fn collect_checkpoints(shards: &[Sender<ReplicaMessage>]) -> Option<ShardCheckpoint> {
+async fn collect_checkpoints(shards: &[Sender<ReplicaMessage>], log_dir: usize) -> Option<ShardCheckpoint> {
     let mut merged = ShardCheckpoint { entries: Vec::new(), is_complete: true };
     for shard in shards {
         let (reply, response) = oneshot();
-        shard.send(ReplicaMessage::Checkpoint { reply }).await.ok()?;
+        shard.send(ReplicaMessage::Checkpoint { log_dir, reply }).await.ok()?;
         merge_checkpoint(&mut merged, response.await?);
     }
     Some(merged)
@@ -183,7 +191,7 @@ pub(super) fn merge_checkpoint(merged: &mut ShardCheckpoint, more: ShardCheckpoi
 fn checkpoints(state: &ShardCheckpoint, start: &LogDirState) -> Checkpoints {
     let mut files = Checkpoints::default();
     if !state.is_complete {
-        for (dir, opening) in start.partitions.iter() {
+        for (dir, opening) in &start.at_startup.partitions {
             let RecoveryInfo { recovery_point, log_start, high_watermark, .. } = *opening;
             let key = (dir.topic.clone(), dir.partition);
             set(&mut files.recovery_points, &key, recovery_point);
@@ -206,22 +214,13 @@ fn set(file: &mut OffsetCheckpoint, key: &(String, PartitionIndex), offset: Opti
     }
 }
 
-async fn read_state(dir: &LogDir) -> io::Result<LogDirState> {
-    let mut partitions = BTreeMap::new();
-    for partition in log_dir::partitions(dir.path()).await? {
-        let opening = dir.recovery_info(&partition);
-        partitions.insert(partition, opening);
-    }
-    let strays = log_dir::strays(dir.path()).await?.into();
-    Ok(LogDirState { partitions: Arc::new(partitions), strays, ..LogDirState::new(dir.path().to_owned()) })
-}
-
 #[cfg(test)]
 mod tests {
     use sakia_io::sim::{DiskFault, World};
     use sakia_io::{Sender, TaskPriority, mailbox, spawn};
 
     use super::*;
+    use crate::partition::log_dir::LogDirContents;
     use crate::replica_manager::messages::CheckpointEntry;
     use sakia_log::log_dir::PartitionDir;
 
@@ -245,7 +244,8 @@ mod tests {
         };
         let dir = |topic: &str| PartitionDir { topic: topic.to_owned(), partition: PartitionIndex::new(0) };
         let partitions = ["opened", "waiting"].map(|topic| (dir(topic), opening));
-        LogDirState { partitions: Arc::new(partitions.into()), ..LogDirState::new("/data".into()) }
+        let contents = LogDirContents { partitions: partitions.into(), ..LogDirContents::default() };
+        LogDirState::with_contents("/data".into(), contents)
     }
 
     #[test]
@@ -266,21 +266,17 @@ mod tests {
     /// Starts a checkpoint loop that writes only on request, with one shard that responds immediately.
     async fn start_checkpoint_loop() -> (Rc<BrokerLogDir>, Task<()>, Sender<OneshotSender<()>>) {
         let dir = lock(Path::new("/data")).await.unwrap();
-        let closing = Signal::new();
-        let log_dir = Rc::new(BrokerLogDir { dir, state: start(), directory: Uuid::ZERO, cluster_id: None, closing });
+        let log_dir = Rc::new(BrokerLogDir::new(dir, 0, LogDirs::new(vec![start()], Signal::new())));
         let (shard, mut inbox) = mailbox(1);
         let responder = async move {
-            while let Some(ReplicaMessage::Checkpoint { reply }) = inbox.recv().await {
+            while let Some(ReplicaMessage::Checkpoint { reply, .. }) = inbox.recv().await {
                 let _ = reply.send(state(true));
             }
         };
         spawn(TaskPriority::Foreground, responder).detach();
         let (requester, requests) = mailbox(1);
         let hour = Duration::from_hours(1);
-        let checkpoint_task = spawn(
-            TaskPriority::Foreground,
-            log_dir.clone().run_checkpoint_loop(hour, [shard].into(), Signal::new(), requests),
-        );
+        let checkpoint_task = spawn(TaskPriority::Foreground, log_dir.clone().run(hour, [shard].into(), requests));
         (log_dir, checkpoint_task, requester)
     }
 

@@ -5,6 +5,7 @@
 //! the file is recognized by its metadata log.
 
 use std::cell::RefCell;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use sakia_controller::Controller;
 use sakia_controller::server::METADATA_LOG_DIR;
 use sakia_io::{fs, random_bytes, sleep};
 use sakia_log::checkpoint::{LogDirRole, MetaProperties};
-use sakia_protocol::ids::Uuid;
+use sakia_protocol::ids::{BrokerId, Uuid};
 use tracing::warn;
 
 use super::error::ServerError;
@@ -23,22 +24,21 @@ use super::error::ServerError;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Checks that the log directory belongs to this node and role, and returns its identity if it has one.
-pub(super) async fn check(config: &BrokerConfig, role: LogDirRole) -> Result<Option<MetaProperties>, ServerError> {
-    let dir = &config.log_dir;
-    let unreadable = |source| ServerError::ReadLogDir { path: dir.clone(), source };
+pub(super) async fn check(dir: &Path, node: BrokerId, role: LogDirRole) -> Result<Option<MetaProperties>, ServerError> {
+    let unreadable = |source| ServerError::ReadLogDir { path: dir.to_owned(), source };
     let Some(identity) = MetaProperties::read(dir).await.map_err(unreadable)? else {
         let has_metadata_log = fs::exists(&dir.join(METADATA_LOG_DIR)).await.map_err(unreadable)?;
         if has_metadata_log && role == LogDirRole::Broker {
-            return Err(ServerError::LogDirOfController { path: dir.clone() });
+            return Err(ServerError::LogDirOfController { path: dir.to_owned() });
         }
         return Ok(None);
     };
-    if identity.node != config.node_id || identity.role != role {
+    if identity.node != node || identity.role != role {
         return Err(ServerError::LogDirOfOtherNode {
-            path: dir.clone(),
+            path: dir.to_owned(),
             owner: identity.node,
             owner_role: identity.role,
-            node: config.node_id,
+            node,
             role,
         });
     }
@@ -62,7 +62,7 @@ pub(super) async fn write_controller_identity(
     };
     let directory = Uuid::from_bytes(random_bytes());
     let identity = MetaProperties { node: config.node_id, role: LogDirRole::Controller, cluster, directory };
-    if let Err(error) = identity.write(&config.log_dir).await {
-        warn!(log_dir = %config.log_dir.display(), %error, "failed to write meta.properties");
+    if let Err(error) = identity.write(&config.log_dirs[0]).await {
+        warn!(log_dir = %config.log_dirs[0].display(), %error, "failed to write meta.properties");
     }
 }

@@ -30,9 +30,9 @@ pub(super) enum ShardMessage {
     RemoteWal(RemoteWalMessage),
     Fetcher(FetcherUpdate),
     Coordinator(CoordinatorRequest),
-    /// Flushes and closes all logs, responds with the shard's entries for the checkpoint files, and stops the shard.
+    /// Flushes and closes all logs, responds with the checkpoint entries for each log directory, and stops the shard.
     Stop {
-        reply: OneshotSender<ShardCheckpoint>,
+        reply: OneshotSender<Vec<ShardCheckpoint>>,
     },
     /// Stops the shard immediately after a fatal error, so that it acknowledges nothing more (R6).
     Halt,

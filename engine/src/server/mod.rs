@@ -1,13 +1,13 @@
 //! Starts, connects and stops the threads of a broker or controller process.
 //!
 //! `sakia server` and the simulator call [`start_broker`] or [`start_controller`]. The first thread is the control
-//! thread. In a broker it locks the log directory and starts the shards and the combiner. A clean shutdown has four
+//! thread. In a broker it locks the log directories and starts the shards and the combiner. A clean shutdown has four
 //! steps, in an order that loses no records:
 //!
 //! 1. The controller moves leadership to other brokers.
 //! 2. The shards flush and close their logs.
 //! 3. The combiner finishes its requests in flight.
-//! 4. The clean shutdown marker is written.
+//! 4. The clean shutdown marker is written in each log directory.
 //!
 //! The marker is removed before anything is written, and is written again only after every log is closed. After a fatal
 //! error all threads stop immediately.
@@ -18,6 +18,7 @@ mod error;
 pub mod http;
 mod log_dir;
 mod log_dir_identity;
+mod log_dirs;
 mod mailboxes;
 pub mod metrics;
 pub mod metrics_reference;

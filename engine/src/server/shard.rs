@@ -17,13 +17,14 @@ use super::mailboxes::{Mailboxes, ShardMessage};
 use crate::api::{ApiContext, BrokerApi};
 use crate::coordinators::CoordinatorRuntime;
 use crate::partition::bucket_state::BucketState;
+use crate::partition::log_dir::LogDirs;
 use crate::partition::upload_queue::UploadQueue;
 use crate::placement::ShardId;
 use crate::remote_wal::messages::CombinerMessage;
 use crate::remote_wal::{RemoteWal, upload_queue};
 use crate::replica_fetcher::ReplicaFetcherManager;
 use crate::replica_manager::messages::ShardCheckpoint;
-use crate::replica_manager::{LogDirState, ReplicaManager, ReplicaManagerOptions};
+use crate::replica_manager::{ReplicaManager, ReplicaManagerOptions};
 use crate::server::metrics::{BrokerMetrics, IdleSampler, ReportedState};
 use crate::tiered_storage::{TieredStorage, TieredStorageResources};
 
@@ -40,11 +41,11 @@ pub(super) struct ShardStart {
     pub inbox: Receiver<ShardMessage>,
     pub mailboxes: Mailboxes,
     pub metrics: Arc<BrokerMetrics>,
-    pub log_dir: LogDirState,
+    pub log_dirs: Arc<LogDirs>,
     /// The addresses to listen on. Every shard binds all of them.
     pub listen: Vec<SocketAddr>,
-    /// Requests an immediate write of the checkpoint files.
-    pub checkpoint: Sender<OneshotSender<()>>,
+    /// For each log directory, requests an immediate write of its checkpoint files.
+    pub checkpoint: Vec<Sender<OneshotSender<()>>>,
     /// Where the shard publishes the index of the last metadata that it has applied.
     pub applied_metadata_index: Arc<AtomicI64>,
     /// Raised after an error that must stop the broker.
@@ -84,9 +85,8 @@ impl Shard {
             metrics: start.metrics.replicas.clone(),
             shards: mailboxes.to_shards(ShardMessage::Replica),
             control: mailboxes.control.clone(),
-            log_dir: start.log_dir.clone(),
+            log_dirs: start.log_dirs.clone(),
             checkpoint_requests: start.checkpoint.clone(),
-            fatal_error: start.failure.clone(),
             uploads: UploadQueue::new(mailboxes.combiner.is_some(), start.bucket.clone()),
         });
         let tiered = start.tier.as_ref().map(|shared| TieredStorage::new(replicas.clone(), shared));
@@ -217,14 +217,15 @@ pub(super) async fn run(start: ShardStart) {
     };
     if let StopMode::Clean(reply) = mode {
         shard.replicas.close(reconciling).await;
-        let _ = reply.send(shard.replicas.checkpoint_state());
+        let log_dirs = 0..start.log_dirs.all().len();
+        let _ = reply.send(log_dirs.map(|log_dir| shard.replicas.checkpoint_state(log_dir)).collect());
     }
 }
 
 /// How a shard stops.
 enum StopMode {
     /// The shard closes its logs and responds with its final checkpoint entries.
-    Clean(OneshotSender<ShardCheckpoint>),
+    Clean(OneshotSender<Vec<ShardCheckpoint>>),
     /// The shard stops without closing its logs, as in a crash.
     Immediate,
 }

@@ -66,13 +66,13 @@ use sakia_replication::read_ahead::ReadAheadLimit;
 use super::mailboxes::{Mailboxes, ShardMessage};
 use crate::cluster::messages::{ClusterUpdate, ControlMessage};
 use crate::partition::bucket_state::BucketState;
+use crate::partition::log_dir::{LogDirContents, LogDirState, LogDirs};
 use crate::partition::messages::{
     Acks, ConsumerFetchParams, FetchPartitionData, FetchedData, FetcherMessage, FetcherUpdate, FollowerFetchResult,
     PartitionError, PartitionFetchState, PartitionRead, ProduceAck, ReplicaFetchParams,
 };
 use crate::placement::{Placement, ShardId};
 use crate::remote_wal::messages::CombinerMessage;
-use crate::replica_manager::LogDirState;
 use crate::replica_manager::messages::{
     AppendBatch, AppendRequest, ConsumerFetchRequest, ReplicaFetchRequest, ReplicaMessage, ShardCheckpoint,
 };
@@ -137,6 +137,7 @@ impl Harness {
         let mailboxes = Mailboxes { shards: senders.into(), combiner, control };
         let (checkpoint, mut checkpoints) = mailbox::<OneshotSender<()>>(16);
         let failure = Signal::new();
+        let log_dirs = LogDirs::new(vec![log_dir], failure.clone());
         let config = Arc::new(test_config());
         let registry = Registry::new();
         let metrics = Arc::new(BrokerMetrics::new(&registry));
@@ -149,9 +150,9 @@ impl Harness {
                 inbox,
                 mailboxes: mailboxes.clone(),
                 metrics: metrics.clone(),
-                log_dir: log_dir.clone(),
+                log_dirs: log_dirs.clone(),
                 listen: vec![SocketAddr::from(([0, 0, 0, 0], PORT))],
-                checkpoint: checkpoint.clone(),
+                checkpoint: vec![checkpoint.clone()],
                 applied_metadata_index: applied[number].clone(),
                 failure: failure.clone(),
                 bucket: BucketState::default(),
@@ -170,7 +171,7 @@ impl Harness {
             sakia_io::fs::create_dir_all("/data".as_ref()).await.unwrap();
             while let Some(written) = checkpoints.recv().await.filter(|_| !stopping.get()) {
                 let (reply, state) = oneshot();
-                if last.send(ReplicaMessage::Checkpoint { reply }.into()).await.is_ok()
+                if last.send(ReplicaMessage::Checkpoint { log_dir: 0, reply }.into()).await.is_ok()
                     && let Some(state) = state.await
                 {
                     file.replace(state);
@@ -240,6 +241,7 @@ fn partition_image(leader: BrokerId, leader_epoch: i32, partition_epoch: i32, is
         isr: isr.iter().map(member).collect(),
         elr: Vec::new(),
         wiped_replicas: Vec::new(),
+        offline_replicas: Vec::new(),
         wal_epochs: Vec::new(),
         wal_ack: WalAck::Replica,
         log_start: Offset::ZERO,
@@ -600,12 +602,12 @@ fn failed_log_open_is_retried_while_other_logs_are_served() {
         sleep(Duration::from_secs(3)).await;
         assert!(applied.load(Ordering::Acquire) >= 0, "one unopened log must not block broker startup");
         let (reply, state) = oneshot();
-        broker.send(1, ReplicaMessage::Checkpoint { reply }).await;
+        broker.send(1, ReplicaMessage::Checkpoint { log_dir: 0, reply }).await;
         assert!(!state.await.unwrap().is_complete, "the unopened log must keep its checkpoint entry");
         disk.heal();
         broker.produce(bad, 2, Acks::All).await.expect("produce failed");
         let (reply, state) = oneshot();
-        broker.send(1, ReplicaMessage::Checkpoint { reply }).await;
+        broker.send(1, ReplicaMessage::Checkpoint { log_dir: 0, reply }).await;
         assert!(state.await.unwrap().is_complete);
     });
     assert!(!harness.broker.failure.is_raised(), "the log directory must not be marked as failed");
@@ -858,8 +860,8 @@ fn new_topic_ignores_checkpoints_of_earlier_topic_with_same_name() {
         ..RecoveryInfo::default()
     };
     let log_dir = PartitionDir { topic: TOPIC.to_owned(), partition: PartitionIndex::new(0) };
-    let partitions = Arc::new([(log_dir, opening)].into());
-    let harness = Harness::new(2, LogDirState { partitions, ..LogDirState::new("/data".into()) });
+    let contents = LogDirContents { partitions: [(log_dir, opening)].into(), ..LogDirContents::default() };
+    let harness = Harness::new(2, LogDirState::with_contents("/data".into(), contents));
     let broker = harness.broker.clone();
     let key = partition_on_shard(1, 1);
     harness.run(async move {

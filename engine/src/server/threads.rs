@@ -16,11 +16,11 @@ use super::log_dir::merge_checkpoint;
 use super::mailboxes::{Mailboxes, ShardMessage};
 use super::{StoreFactory, shard};
 use crate::partition::bucket_state::BucketState;
+use crate::partition::log_dir::LogDirs;
 use crate::placement::ShardId;
 use crate::remote_wal::combiner;
 use crate::remote_wal::combiner::CombinerArgs;
 use crate::remote_wal::messages::CombinerMessage;
-use crate::replica_manager::LogDirState;
 use crate::replica_manager::messages::ShardCheckpoint;
 use crate::server::SHUTDOWN_TIMEOUT;
 use crate::server::metrics::BrokerMetrics;
@@ -43,8 +43,8 @@ pub(super) struct Threads<'a> {
 
 /// The state that only the shards need.
 pub(super) struct ShardResources {
-    pub(super) log_dir: LogDirState,
-    pub(super) checkpoint: Sender<OneshotSender<()>>,
+    pub(super) log_dirs: Arc<LogDirs>,
+    pub(super) checkpoint: Vec<Sender<OneshotSender<()>>>,
     pub(super) listen: Vec<SocketAddr>,
     pub(super) applied_metadata_indexes: Arc<[Arc<AtomicI64>]>,
     pub(super) tier: Option<TieredStorageResources>,
@@ -77,7 +77,7 @@ impl Threads<'_> {
                 inbox,
                 mailboxes: self.mailboxes.clone(),
                 metrics: self.metrics.clone(),
-                log_dir: resources.log_dir.clone(),
+                log_dirs: resources.log_dirs.clone(),
                 checkpoint: resources.checkpoint.clone(),
                 listen: resources.listen.clone(),
                 applied_metadata_index: resources.applied_metadata_indexes[number].clone(),
@@ -124,12 +124,12 @@ impl Threads<'_> {
     }
 }
 
-/// Stops all shards in parallel and returns their final checkpoint entries.
+/// Stops all shards in parallel and returns their final checkpoint entries for each of the log directories.
 ///
 /// Returns `None` if a shard does not stop in time. The next start then recovers the logs.
-pub(super) async fn stop_shards(mailboxes: &Mailboxes) -> Option<ShardCheckpoint> {
+pub(super) async fn stop_shards(mailboxes: &Mailboxes, log_dirs: usize) -> Option<Vec<ShardCheckpoint>> {
     let mut responses = Vec::new();
-    let mut merged = ShardCheckpoint { entries: Vec::new(), is_complete: true };
+    let mut merged = vec![ShardCheckpoint { entries: Vec::new(), is_complete: true }; log_dirs];
     let stopping = timeout(SHUTDOWN_TIMEOUT, async {
         for shard in mailboxes.shards.iter() {
             let (reply, response) = oneshot();
@@ -137,7 +137,7 @@ pub(super) async fn stop_shards(mailboxes: &Mailboxes) -> Option<ShardCheckpoint
             responses.push(response);
         }
         for response in responses {
-            merge_checkpoint(&mut merged, response.await?);
+            merged.iter_mut().zip(response.await?).for_each(|(merged, more)| merge_checkpoint(merged, more));
         }
         Some(())
     });

@@ -56,7 +56,7 @@ pub(super) async fn delete_expired_segments(task: &LeaderTask) -> Result<(), Tie
             && (is_disabled || remote.metadata.next <= log.log_start_offset() || is_diverged(remote))
     };
     let expired: Vec<_> = state.catalog.borrow().readable().filter(is_expired).cloned().collect();
-    if !expired.is_empty() && !task.service.replicas.write_checkpoint().await {
+    if !expired.is_empty() && !state.partition.log_dir().write_checkpoint().await {
         return Err(TieringError::Checkpoint);
     }
     for remote in expired {

@@ -75,7 +75,8 @@ impl TieredStorage {
         let client = (store.open)();
         let cache_bytes = (READ_CACHE_BYTES / shards).max(MIN_READ_CACHE_BYTES_PER_SHARD);
         let index_bytes = config.tiered_storage.index_cache_bytes / u64::try_from(shards).expect("usize fits in u64");
-        let index_cache = RemoteIndexCache::new(&config.log_dir, index_bytes);
+        let cache_dir = replicas.log_dirs.online().next().map_or(&config.log_dirs[0], |log_dir| &log_dir.path);
+        let index_cache = RemoteIndexCache::new(cache_dir, index_bytes);
         let read_client = client.with_purpose(Purpose::TierRead);
         let partitions = Rc::new(TieredPartitions::default());
         let service = Rc::new(Self {

@@ -27,7 +27,7 @@ use sakia_remote::{ObjectReference, ReferencedObject};
 use sakia_store::SimulatedBucket;
 
 use crate::client::KafkaClient;
-use crate::cluster::{Cluster, LOG_DIR, Node, is_label};
+use crate::cluster::{Cluster, Node, is_label};
 use crate::consumer::{Consumer, FetchSource};
 use crate::history::{Acks, History, PartitionHistory, TopicPartition, record_name, writer_and_number};
 use crate::scenario::TIERED_TOPIC;
@@ -282,7 +282,7 @@ fn wait_for_replicas(cluster: &Cluster, tp: &TopicPartition) -> Vec<(i32, Replic
 
 /// Reads a replica's log from its disk. Returns `None` if the partition directory does not exist.
 pub fn read_replica_log(node: &Node, tp: &TopicPartition) -> Option<ReplicaLog> {
-    let dir = format!("{LOG_DIR}/{}-{}", tp.0, tp.1);
+    let dir = node.partition_dir(tp)?;
     let disk = node.machine.disk();
     let names = disk.list_dir(&dir).ok()?;
     let mut replica = ReplicaLog { bytes: Vec::new(), start: 0, end: 0, values: BTreeMap::new(), incomplete: None };

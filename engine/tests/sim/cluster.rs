@@ -25,7 +25,7 @@ use sakia_store::simulated::Latency;
 use sakia_store::{ObjectStore, SimulatedBucket, SimulatedStore};
 
 use crate::client::KafkaClient;
-use crate::history::History;
+use crate::history::{History, TopicPartition};
 
 /// Node ID of the first controller. Further controllers have consecutive IDs.
 const FIRST_CONTROLLER_ID: i32 = 9;
@@ -387,6 +387,17 @@ impl Node {
         if crash == Crash::PowerLoss {
             self.is_booted = false;
         }
+    }
+
+    /// Sets `log.dirs` for the node's next process.
+    pub fn set_log_dirs(&mut self, log_dirs: &[&str]) {
+        Arc::make_mut(&mut self.config).log_dirs = log_dirs.iter().map(Into::into).collect();
+    }
+
+    /// Returns the path of a partition's directory, or `None` if no configured log directory has it.
+    pub fn partition_dir(&self, (topic, partition): &TopicPartition) -> Option<String> {
+        let mut paths = self.config.log_dirs.iter().map(|dir| format!("{}/{topic}-{partition}", dir.display()));
+        paths.find(|path| self.machine.disk().list_dir(path).is_ok())
     }
 
     /// Returns whether the process has exited or failed on its own.

@@ -58,6 +58,7 @@ mod incarnations;
 mod internal_topic_retention;
 mod leadership_transfer;
 mod liveness;
+mod log_dirs;
 mod memory;
 mod missing_objects;
 mod object_ack;

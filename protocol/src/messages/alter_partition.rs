@@ -94,6 +94,10 @@ pub struct PartitionData {
     ///
     /// Present from version 3, tagged field 23045.
     pub ack_switch: AckSwitch,
+    /// Sakia extension: reports that the sender's replica is offline (1) or has lost its log (2).
+    ///
+    /// Present from version 3, tagged field 23046.
+    pub replica_failure: i8,
 }
 
 impl Decode for PartitionData {
@@ -109,11 +113,13 @@ impl Decode for PartitionData {
             partition_epoch: r.i32()?,
             leadership_transfer: LeadershipTransfer::default(),
             ack_switch: AckSwitch::default(),
+            replica_failure: 0,
         };
         r.tagged(|tag, r| {
             match tag {
                 23044 if version >= 3 => out.leadership_transfer = LeadershipTransfer::decode(r, version)?,
                 23045 if version >= 3 => out.ack_switch = AckSwitch::decode(r, version)?,
+                23046 if version >= 3 => out.replica_failure = r.i8()?,
                 _ => return Ok(Tagged::Unknown),
             }
             Ok(Tagged::Known)
@@ -140,6 +146,12 @@ impl Encode for PartitionData {
             }
             if version >= 3 && self.ack_switch != AckSwitch::default() {
                 tags.field(23045, |w| self.ack_switch.encode(w, version))?;
+            }
+            if version >= 3 && self.replica_failure != 0 {
+                tags.field(23046, |w| {
+                    w.i8(self.replica_failure);
+                    Ok(())
+                })?;
             }
             Ok(())
         })?;

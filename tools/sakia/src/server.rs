@@ -67,7 +67,7 @@ pub(crate) fn init_logging() {
 pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
     init_logging();
     let mut config = read_config(args)?;
-    sakia_io::preflight(std::slice::from_ref(&config.log_dir)).map_err(CliError::preflight)?;
+    sakia_io::preflight(&config.log_dirs).map_err(CliError::preflight)?;
     let lowered = limit_connections(&mut config);
     choose_ports(&mut config)?;
     let config = Arc::new(config);
@@ -158,7 +158,7 @@ fn startup_message(config: &BrokerConfig) -> String {
     for listener in config.listeners.iter().chain(&config.controller_listeners) {
         parts.push(format!("{}://{}:{}", listener.name, listener.host, listener.port));
     }
-    parts.push(format!("log directory {}", config.log_dir.display()));
+    parts.extend(config.log_dirs.iter().map(|dir| format!("log directory {}", dir.display())));
     if let Some((host, port)) = &config.http_address {
         parts.push(format!("http://{host}:{port}/"));
     }

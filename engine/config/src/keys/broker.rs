@@ -81,8 +81,9 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "log.dirs",
         ConfigType::List,
         "",
-        Effect::Parse(broker::parse_log_dir),
-        "The directory in which this process stores its data. Only one directory is supported. Required.",
+        Effect::Parse(broker::parse_log_dirs),
+        "The directories in which this process stores its data, one per drive. A broker spreads its partitions over \
+         them. A controller has only one. Required.",
     ),
     key(
         "log.dir",

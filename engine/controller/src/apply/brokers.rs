@@ -6,7 +6,7 @@
 use sakia_metadata::event::{BrokerRegistered, BrokerRemoved, BrokerStateChanged, Event, MetadataPartitionAssigned};
 use sakia_metadata::image::{BrokerImage, BrokerState, Image, IsrMember, WalEpoch};
 use sakia_metadata::read_replica::is_read_replica;
-use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, PartitionIndex};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, PartitionIndex, Uuid};
 
 use super::update_partitions;
 use crate::command::{
@@ -48,6 +48,10 @@ pub(super) fn register(
     events.extend(update_partitions(image, &brokers, |_, partition| {
         let broker = command.broker;
         match log_dirs {
+            // An offline replica is never eligible. The new process reports it again if its directory is still offline.
+            LogDirsState::Intact if partition.offline_replicas.contains(&broker) => {
+                Some(PartitionTrigger::UncleanRestart { broker, log_dirs })
+            }
             LogDirsState::Intact if !partition.is_eligible(broker) => None,
             LogDirsState::Intact if clean => Some(PartitionTrigger::CleanRestart { member }),
             // A replica outside the ISR is also marked as wiped, so that an unclean election does not prefer it.
@@ -115,15 +119,17 @@ pub(super) fn assign_metadata_partition(
 /// Returns whether the broker still has every record that it wrote before it restarted (R3).
 ///
 /// That is the case after a clean shutdown, and after a crash within the same kernel boot, because completed writes
-/// outlive the process. Both cases require all previous log directories to be present.
+/// outlive the process. Both cases vouch only for the logs that the broker still has. While it is fenced, it reports
+/// the others with `FailReplicas`.
 fn is_clean_restart(existing: &BrokerImage, command: &RegisterBroker) -> bool {
     let stopped = command.previous_broker_epoch == Some(existing.epoch);
     let same_boot = !existing.boot_id.is_zero() && existing.boot_id == command.boot_id;
-    (stopped || same_boot) && log_dirs_state(existing, command) == LogDirsState::Intact
+    (stopped || same_boot) && (existing.log_dirs.is_empty() || command.shares_log_dir_with(existing))
 }
 
 fn log_dirs_state(existing: &BrokerImage, command: &RegisterBroker) -> LogDirsState {
-    match existing.log_dirs.iter().all(|log_dir| command.log_dirs.contains(log_dir)) {
+    let has_unreadable_dir = command.log_dirs.contains(&Uuid::ZERO);
+    match existing.log_dirs.is_empty() || has_unreadable_dir || command.shares_log_dir_with(existing) {
         true => LogDirsState::Intact,
         false => LogDirsState::Replaced,
     }

@@ -72,6 +72,7 @@ pub fn decide(image: &Image, index: MetadataIndex, command: &Command) -> Result<
         Command::AlterPartition(command) => partitions::alter(image, command),
         Command::ElectLeaders(command) => Ok(partitions::elect(image, command)),
         Command::TransferLeadership(command) => partitions::transfer_leadership(image, command),
+        Command::FailReplicas(command) => partitions::fail_replicas(image, command),
         Command::OpenWalEpoch(command) => wal_epochs::open(image, command),
         Command::ReassignOfflinePartitions(command) => Ok(wal_epochs::reassign_offline(image, command)),
         Command::SwitchAckMode(command) => wal_epochs::switch(image, command),

@@ -1,15 +1,19 @@
-//! Per-partition commands: ISR changes and leadership transfers by the leader, and requested leader elections.
+//! Per-partition commands: ISR changes and leadership transfers by the leader, replica failures, and requested
+//! leader elections.
 //!
 //! `AlterPartition` is validated with Kafka's checks, in Kafka's order, including KIP-903. This module performs no I/O.
 
 use sakia_metadata::event::{Event, LeaderTransferRequested, PartitionChanged};
-use sakia_metadata::image::{Image, LeaderRecovery, PartitionImage, TopicImage};
+use sakia_metadata::image::{BrokerImage, Image, LeaderRecovery, PartitionImage, TopicImage};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, PartitionEpoch, TopicIdPartition};
 
 use super::Decision;
 use super::wal_epochs::force_unclean_recovery;
-use crate::command::{AlterPartition, ElectLeaders, ElectionType, IsrChange, LeadershipTransfer, TransferLeadership};
-use crate::election::{Brokers, ElectionConfig, PartitionTrigger, UncleanElection, next_partition_state};
+use crate::command::{
+    AlterPartition, ElectLeaders, ElectionType, FailReplicas, FailedReplica, IsrChange, LeadershipTransfer,
+    ReplicaFailure, TransferLeadership,
+};
+use crate::election::{Brokers, ElectionConfig, LogDirsState, PartitionTrigger, UncleanElection, next_partition_state};
 use crate::error::CommandError;
 
 pub(super) fn alter(image: &Image, command: &AlterPartition) -> Result<Decision, CommandError> {
@@ -35,6 +39,13 @@ pub(super) fn transfer_leadership(image: &Image, command: &TransferLeadership) -
     Ok(decide_each(keys, |index| {
         transfer_one(image, broker, partitions.get(index).expect("index should be within the transfers"))
     }))
+}
+
+pub(super) fn fail_replicas(image: &Image, command: &FailReplicas) -> Result<Decision, CommandError> {
+    let FailReplicas { broker, broker_epoch, ref replicas } = *command;
+    image.broker_at(broker, broker_epoch).ok_or(CommandError::StaleBrokerEpoch { broker })?;
+    let keys = replicas.iter().map(|replica| replica.key);
+    Ok(decide_each(keys, |index| fail_one(image, broker, replicas.get(index).expect("one replica per key"))))
 }
 
 /// Evaluates each item of a batch independently.
@@ -89,6 +100,26 @@ fn transfer_one(image: &Image, broker: BrokerId, transfer: &LeadershipTransfer) 
     Ok(after.map(|partition| partition_changed(key, partition)))
 }
 
+fn fail_one(image: &Image, broker: BrokerId, replica: &FailedReplica) -> Result<Option<Event>, CommandError> {
+    let (topic, before) = find_partition(image, &replica.key)?;
+    if replica.partition_epoch != before.partition_epoch {
+        return Err(CommandError::InvalidUpdateVersion);
+    }
+    if !before.replicas.contains(&broker) {
+        return Err(CommandError::InvalidRequest { reason: "the sender is not a replica" });
+    }
+    if before.leader == Some(broker) && before.unsealed_wal_epoch().is_some() {
+        // A successor has to seal the stream, which is possible only after its broker epoch is fenced (R15).
+        return Err(CommandError::InvalidRequest { reason: "the sender has an open WAL epoch" });
+    }
+    let trigger = match replica.failure {
+        ReplicaFailure::Offline => PartitionTrigger::ReplicaOffline { broker },
+        ReplicaFailure::Lost => PartitionTrigger::UncleanRestart { broker, log_dirs: LogDirsState::Replaced },
+    };
+    let after = next_partition_state(before, trigger, &Brokers::current(image), ElectionConfig::of(image, topic));
+    Ok(after.map(|partition| partition_changed(replica.key, partition)))
+}
+
 /// Checks that the sender is the leader and has seen the current partition state.
 pub(super) fn check_epochs(
     sender: BrokerId,
@@ -135,8 +166,9 @@ fn check_isr(
             return invalid("the ISR of a recovering leader must contain only the leader");
         }
     }
-    let eligible =
-        |broker, epoch| image.broker_at(broker, epoch).is_some_and(sakia_metadata::image::BrokerImage::is_active);
+    let eligible = |broker, epoch| {
+        image.broker_at(broker, epoch).is_some_and(BrokerImage::is_active) && !before.offline_replicas.contains(&broker)
+    };
     match change.isr.iter().find(|member| !eligible(member.broker, member.broker_epoch)) {
         Some(member) => Err(CommandError::IneligibleReplica { broker: member.broker }),
         None => Ok(()),

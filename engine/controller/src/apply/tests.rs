@@ -425,6 +425,62 @@ fn unclean(before: &PartitionImage, cluster: &Cluster) -> bool {
     crate::election::is_unclean(before, cluster.partition())
 }
 
+/// Builds the report that the broker would send about its replica of partition 0.
+fn replica_failure(cluster: &Cluster, broker: i32, failure: ReplicaFailure) -> FailReplicas {
+    let replica = FailedReplica { key: key(0), partition_epoch: cluster.partition().partition_epoch, failure };
+    FailReplicas { broker: id(broker), broker_epoch: cluster.epoch(broker), replicas: vec![replica] }
+}
+
+#[test]
+fn offline_replica_loses_leadership_and_stays_out_of_the_isr_until_its_broker_restarts() {
+    let mut cluster = Cluster::with_brokers(2);
+    cluster.create(&[&[1, 2], &[1, 2]]);
+    cluster.apply(replica_failure(&cluster, 1, ReplicaFailure::Offline)).unwrap();
+    assert_eq!((cluster.isr(), cluster.leader()), (vec![2], Some(2)));
+    assert_eq!(cluster.image.partition(&key(1)).unwrap().leader, Some(id(1)), "other partitions are unaffected");
+    assert_eq!(Image::decode(&cluster.image.encode()).unwrap(), cluster.image);
+    let rejected = cluster.apply(cluster.change(&[2, 1])).unwrap().rejected;
+    assert_eq!(rejected, [(0, CommandError::IneligibleReplica { broker: id(1) })]);
+    cluster.restart(1, |_| {});
+    cluster.unfence(1);
+    cluster.apply(cluster.change(&[2, 1])).unwrap();
+    assert_eq!(cluster.isr(), [2, 1]);
+}
+
+#[test]
+fn partition_waits_for_its_last_isr_member_while_that_replica_is_offline() {
+    let mut cluster = Cluster::with_brokers(2);
+    cluster.create(&[&[1, 2]]);
+    cluster.apply(cluster.change(&[1])).unwrap();
+    cluster.apply(replica_failure(&cluster, 1, ReplicaFailure::Offline)).unwrap();
+    assert_eq!((cluster.isr(), cluster.leader()), (vec![], None));
+    cluster.restart(1, |_| {});
+    cluster.unfence(1);
+    assert_eq!((cluster.leader(), cluster.partition().recovery), (Some(1), LeaderRecovery::Recovering));
+}
+
+#[test]
+fn losing_one_of_several_log_dirs_wipes_only_the_reported_replicas() {
+    let mut cluster = Cluster::with_brokers(2);
+    let (kept, lost) = (Uuid::from_bytes([200; 16]), Uuid::from_bytes([201; 16]));
+    cluster.restart(1, |command| command.log_dirs = vec![kept, lost]);
+    cluster.unfence(1);
+    cluster.create(&[&[1, 2], &[1, 2]]);
+    cluster.fence(2);
+    let previous_epoch = cluster.epoch(1);
+    cluster
+        .restart(1, |command| (command.log_dirs, command.previous_broker_epoch) = (vec![kept], Some(previous_epoch)));
+    let report = replica_failure(&cluster, 1, ReplicaFailure::Lost);
+    cluster.apply(report.clone()).unwrap();
+    cluster.unfence(1);
+    assert_eq!((cluster.leader(), &cluster.partition().wiped_replicas[..]), (None, &[id(1)][..]));
+    let other = cluster.image.partition(&key(1)).unwrap();
+    assert_eq!((other.leader, other.recovery), (Some(id(1)), LeaderRecovery::Recovered));
+    cluster.unfence(2);
+    cluster.apply(cluster.change(&[2, 1])).unwrap();
+    assert_eq!(cluster.apply(report).unwrap().rejected, [(0, CommandError::InvalidUpdateVersion)], "a delayed copy");
+}
+
 #[test]
 fn intact_replica_is_preferred_over_wiped_last_leader() {
     let mut cluster = with_both_replicas_fenced();

@@ -207,12 +207,13 @@ fn reassign_one(image: &Image, reassignment: &OfflineReassignment) -> Result<Opt
     let is_replica =
         |broker: &&BrokerId| image.brokers.get(broker).is_some_and(|registration| !registration.is_read_replica());
     let first = reassignment.replicas.first().filter(is_replica);
-    let leader = first.and_then(|&first| Brokers::current(image).candidate(first)).ok_or(unknown)?;
+    let leader = first.and_then(|&first| Brokers::current(image).candidate_for(before, first)).ok_or(unknown)?;
     let mut partition = before.clone();
     partition.replicas.clone_from(&reassignment.replicas);
     partition.isr = vec![leader];
     partition.elr.clear();
     partition.wiped_replicas.retain(|broker| *broker != leader.broker && reassignment.replicas.contains(broker));
+    partition.offline_replicas.retain(|broker| reassignment.replicas.contains(broker));
     partition.last_known_leader = None;
     partition.leader = Some(leader.broker);
     partition.leader_epoch = before.leader_epoch.next();

@@ -1,5 +1,5 @@
 //! Handles AlterPartition, with which a leader changes the ISR, transfers leadership to another ISR member (R15) or
-//! switches the acknowledgement mode (R19).
+//! switches the acknowledgement mode (R19). Any replica also uses it to report that it has failed (R3, R6).
 //!
 //! All epochs are checked in log order, when the command is applied (KIP-903).
 
@@ -15,7 +15,10 @@ use sakia_protocol::messages::alter_partition::{
 use tracing::debug;
 
 use super::ControllerApi;
-use crate::command::{AckModeSwitch, AlterPartition, IsrChange, LeadershipTransfer, SwitchAckMode, TransferLeadership};
+use crate::command::{
+    AckModeSwitch, AlterPartition, FailReplicas, FailedReplica, IsrChange, LeadershipTransfer, ReplicaFailure,
+    SwitchAckMode, TransferLeadership,
+};
 use crate::{Command, ProposeError};
 
 /// A partition index from the request, with the requested change or the reason that it is invalid.
@@ -30,6 +33,8 @@ enum RequestedChange {
     LeaderTransfer(usize),
     /// A switch of the acknowledgement mode.
     AckMode(usize),
+    /// A failure of the sender's replica.
+    ReplicaFailure(usize),
 }
 
 impl ControllerApi {
@@ -48,12 +53,17 @@ impl ControllerApi {
         let mut changes: Vec<IsrChange> = Vec::new();
         let mut partitions: Vec<LeadershipTransfer> = Vec::new();
         let mut switches: Vec<AckModeSwitch> = Vec::new();
+        let mut replicas: Vec<FailedReplica> = Vec::new();
         let mut topics: Vec<(TopicId, Vec<PartitionEntry>)> = Vec::new();
         for topic in body.topics {
             let mut entries = Vec::new();
             for entry in topic.partitions {
                 let requested = change(&before, topic.topic_id, &entry, version).map(|change| {
                     let IsrChange { key, leader_epoch, partition_epoch, .. } = change;
+                    if let Some(failure) = ReplicaFailure::from_number(entry.replica_failure) {
+                        replicas.push(FailedReplica { key, partition_epoch, failure });
+                        return RequestedChange::ReplicaFailure(replicas.len() - 1);
+                    }
                     if let Some((to, end)) = parse_leader_transfer(&entry) {
                         partitions.push(LeadershipTransfer { key, leader_epoch, partition_epoch, end, to });
                         return RequestedChange::LeaderTransfer(partitions.len() - 1);
@@ -80,6 +90,9 @@ impl ControllerApi {
         rejected.extend(self.propose_entries(transfer, transfer_count, RequestedChange::LeaderTransfer).await);
         let switch = SwitchAckMode { broker, broker_epoch, switches };
         rejected.extend(self.propose_entries(switch, switch_count, RequestedChange::AckMode).await);
+        let failure_count = replicas.len();
+        let failures = FailReplicas { broker, broker_epoch, replicas };
+        rejected.extend(self.propose_entries(failures, failure_count, RequestedChange::ReplicaFailure).await);
         let after = self.controller.image();
         let result = |topic_id: TopicId, (number, change): PartitionEntry| {
             let code = match change {

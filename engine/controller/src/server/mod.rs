@@ -151,7 +151,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
     let config = ControllerConfig {
         session_timeout: process_config.session_timeout,
         voters: process_config.voters.iter().map(|voter| voter.id).collect(),
-        ..ControllerConfig::new(process_config.node_id, process_config.log_dir.join(METADATA_LOG_DIR))
+        ..ControllerConfig::new(process_config.node_id, process_config.log_dirs[0].join(METADATA_LOG_DIR))
     };
     if config.voters.len().is_multiple_of(2) {
         warn!(

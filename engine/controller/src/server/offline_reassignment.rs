@@ -77,7 +77,7 @@ fn plan_reassignment(image: &Image, key: TopicIdPartition) -> Option<OfflineReas
     let request =
         PlacementRequest { first: key.partition.index(), count: image.active_brokers().count(), replication: 1 };
     let candidates = assign_replicas(image, request, seed(&key.topic_id)).ok()?;
-    candidates.into_iter().flatten().find_map(|to| {
+    candidates.into_iter().flatten().filter(|to| !record.offline_replicas.contains(to)).find_map(|to| {
         let mut replicas = vec![to];
         replicas.extend(record.replicas.iter().copied().filter(|broker| *broker != to).take(record.replicas.len() - 1));
         // Only the new replica is checked. The others passed the check when they were assigned, and one that crashed
@@ -132,6 +132,7 @@ mod tests {
             partition_epoch: PartitionEpoch::ZERO,
             recovery: LeaderRecovery::Recovered,
             wiped_replicas: Vec::new(),
+            offline_replicas: Vec::new(),
             wal_epochs: Vec::new(),
             wal_ack: WalAck::Object,
             log_start: Offset::ZERO,

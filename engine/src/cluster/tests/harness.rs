@@ -14,7 +14,7 @@ use sakia_controller::server as controller;
 use sakia_controller::server::ControllerProcess;
 use sakia_io::sim::{Crash, Machine, World};
 use sakia_io::{Receiver, Sender, ShardMain, ShardSpec, Signal, TaskPriority, fs, mailbox, oneshot, spawn};
-use sakia_log::checkpoint::{CleanShutdownMarker, MetaProperties};
+use sakia_log::checkpoint::{CleanShutdownMarker, MetaProperties, MetadataCheckpoint};
 use sakia_metadata::image::{BrokerState, PartitionImage};
 use sakia_metadata::{Event, Image};
 use sakia_metrics::Registry;
@@ -27,6 +27,7 @@ use crate::cluster as broker;
 use crate::cluster::messages::{ClusterUpdate, CombinerUpdate, ControlMessage};
 use crate::cluster::store_capabilities::StoreCapabilities;
 use crate::cluster::{ClusterExit, ClusterParams};
+use crate::partition::log_dir::{LogDirContents, LogDirOrigin, LogDirState, LogDirs};
 
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
@@ -297,7 +298,12 @@ async fn run_broker(config: Arc<BrokerConfig>, inbox: Receiver<ControlMessage>, 
     fs::create_dir_all(&log_dir).await.unwrap();
     let clean_stop = CleanShutdownMarker::take(&log_dir).await.unwrap();
     let identity = MetaProperties::read(&log_dir).await.unwrap();
-    let directory = identity.as_ref().map_or_else(random_uuid, |identity| identity.directory);
+    let contents = LogDirContents {
+        origin: if identity.is_some() { LogDirOrigin::Existing } else { LogDirOrigin::New },
+        directory_id: identity.as_ref().map_or_else(random_uuid, |identity| identity.directory),
+        metadata_checkpoint: MetadataCheckpoint::read(&log_dir).await.unwrap(),
+        ..LogDirContents::default()
+    };
     let (shards, inboxes): (Vec<_>, Vec<_>) = (0..SHARDS).map(|_| mailbox::<ClusterUpdate>(4)).unzip();
     let (combiner, combiner_inbox) = mailbox::<CombinerUpdate>(4);
     let applied: Vec<Arc<AtomicI64>> = (0..SHARDS).map(|_| Arc::new(AtomicI64::new(-1))).collect();
@@ -315,12 +321,10 @@ async fn run_broker(config: Arc<BrokerConfig>, inbox: Receiver<ControlMessage>, 
         combiner: Some(combiner),
         applied_indexes: applied.into(),
         metadata_index: process.metadata_index,
-        log_dir: log_dir.clone(),
-        directory_id: directory,
+        log_dirs: LogDirs::new(vec![LogDirState::with_contents(log_dir.clone(), contents)], process.failure.clone()),
         cluster_id: identity.map(|identity| identity.cluster),
         previous_broker_epoch: clean_stop.and_then(|marker| marker.broker_epoch),
         boot_id: Some(boot_id(address)),
-        unclean_from: Arc::new(AtomicI64::new(i64::MAX)),
         failure: process.failure,
         store_capabilities: process.store_capabilities,
         image: Rc::new(RefCell::new(Image::default())),

@@ -85,7 +85,7 @@ def test_invalid_config_value_is_rejected(sandbox):
         ("log.segment.bytes", "1"),
         ("auto.create.topics.enable", "yes"),
         ("log.cleanup.policy", "compact"),
-        ("log.dirs", "/tmp/a,/tmp/b"),
+        ("log.dirs", "/tmp/a,/tmp/a/"),
         ("memory.budget.bytes", "1"),
         ("shard.cpus", "first"),
         ("http.port", "70000"),

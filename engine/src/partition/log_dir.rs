@@ -1,0 +1,183 @@
+//! The broker's log directories: the state that all threads share, and each shard's handle to a directory.
+//!
+//! A directory that has failed stays offline until the process exits (R6). The broker stops when none is left.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+
+use sakia_io::{OneshotSender, Sender, Signal, oneshot};
+use sakia_log::checkpoint::MetadataCheckpoint;
+use sakia_log::log_dir::{PartitionDir, StrayDir};
+use sakia_log::{LogError, RecoveryInfo};
+use sakia_protocol::ids::{TopicId, TopicIdPartition, Uuid};
+use tracing::{error, warn};
+
+/// What a log directory was when the process started.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum LogDirOrigin {
+    /// The directory had no `meta.properties`.
+    #[default]
+    New,
+    /// An earlier process of this broker has used the directory.
+    Existing,
+    /// The directory could not be opened, so its contents are unknown.
+    Unreadable,
+}
+
+/// The contents of a log directory when the process started.
+#[derive(Default)]
+pub struct LogDirContents {
+    pub origin: LogDirOrigin,
+    /// `directory.id`, or zero if the directory is unreadable.
+    pub directory_id: Uuid,
+    /// The contents of `metadata-seen`.
+    pub metadata_checkpoint: Option<MetadataCheckpoint>,
+    /// How to recover each partition directory.
+    pub partitions: BTreeMap<PartitionDir, RecoveryInfo>,
+    /// The topic id of each partition directory that has a valid `partition.metadata`.
+    pub topic_ids: BTreeMap<PartitionDir, TopicId>,
+    /// The directories that an earlier process marked as stray, by topic id.
+    pub strays: BTreeMap<TopicId, Vec<StrayDir>>,
+}
+
+impl LogDirContents {
+    /// Returns the stray directory that holds a partition's log.
+    pub(crate) fn stray(&self, dir: &PartitionDir, topic_id: TopicId) -> Option<&StrayDir> {
+        self.strays.get(&topic_id)?.iter().find(|stray| stray.belongs_to(dir))
+    }
+}
+
+/// The state that all threads share about one log directory.
+pub struct LogDirState {
+    pub path: PathBuf,
+    pub at_startup: LogDirContents,
+    /// The number of partitions that the shards have assigned to the directory.
+    pub(crate) partition_count: AtomicUsize,
+    /// The number of partition directories that have been deleted.
+    pub(crate) deleted_dirs: AtomicU64,
+    /// How many of the deleted directories no longer have entries in the checkpoint files.
+    pub(crate) deleted_dirs_checkpointed: AtomicU64,
+    has_failed: AtomicBool,
+    /// Wakes the control thread when the directory has failed.
+    failed: Signal,
+}
+
+impl LogDirState {
+    /// Returns the state of a new log directory.
+    #[must_use]
+    pub fn new(path: PathBuf) -> Self {
+        Self::with_contents(path, LogDirContents::default())
+    }
+
+    /// Returns the state of a log directory that has just been read.
+    #[must_use]
+    pub fn with_contents(path: PathBuf, at_startup: LogDirContents) -> Self {
+        Self {
+            path,
+            has_failed: AtomicBool::new(at_startup.origin == LogDirOrigin::Unreadable),
+            at_startup,
+            partition_count: AtomicUsize::new(0),
+            // The checkpoint files of the previous process may have entries for directories that no longer exist.
+            deleted_dirs: AtomicU64::new(1),
+            deleted_dirs_checkpointed: AtomicU64::new(0),
+            failed: Signal::new(),
+        }
+    }
+
+    /// Returns whether the directory is offline.
+    pub fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::SeqCst)
+    }
+
+    /// Waits until the directory has failed. Only one task may wait.
+    pub(crate) async fn wait_for_failure(&self) {
+        while !self.has_failed() {
+            self.failed.wait().await;
+        }
+    }
+}
+
+/// All log directories of the broker, in the order of `log.dirs`.
+pub struct LogDirs {
+    dirs: Vec<LogDirState>,
+    /// The first broker epoch in which the controller knows that logs may have lost records. Shards may repair such
+    /// logs from this epoch on (R3).
+    pub(crate) first_unclean_broker_epoch: AtomicI64,
+    /// Stops the process when raised.
+    fatal_error: Signal,
+}
+
+impl LogDirs {
+    /// Combines the directories. `fatal_error` is raised when the last of them fails.
+    #[must_use]
+    pub fn new(dirs: Vec<LogDirState>, fatal_error: Signal) -> Arc<Self> {
+        Arc::new(Self { dirs, first_unclean_broker_epoch: AtomicI64::new(i64::MAX), fatal_error })
+    }
+
+    /// Returns all directories, including the failed ones.
+    pub fn all(&self) -> &[LogDirState] {
+        &self.dirs
+    }
+
+    /// Returns the directories that have not failed.
+    pub fn online(&self) -> impl Iterator<Item = &LogDirState> {
+        self.dirs.iter().filter(|dir| !dir.has_failed())
+    }
+
+    /// Takes one of the directories offline, and stops the process if it was the last one (R6).
+    pub(crate) fn fail(&self, dir: &LogDirState, reason: &dyn Display) {
+        if dir.has_failed.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        let log_dir = dir.path.display();
+        if self.online().next().is_none() {
+            error!(%log_dir, %reason, "log directory failed; stopping the broker");
+            self.fatal_error.raise();
+        } else {
+            error!(
+                %log_dir, %reason,
+                "log directory failed; its partitions are offline until the drive is repaired or replaced and the \
+                 broker is restarted"
+            );
+        }
+        dir.failed.raise();
+    }
+}
+
+/// What the partitions of one shard in one log directory share.
+pub(crate) struct LogDirHandle {
+    /// The position of the directory in `log.dirs`.
+    pub(crate) index: usize,
+    dirs: Arc<LogDirs>,
+    /// Requests that the directory's checkpoint files be written.
+    checkpoint_requests: Sender<OneshotSender<()>>,
+}
+
+impl LogDirHandle {
+    pub(crate) fn new(index: usize, dirs: Arc<LogDirs>, checkpoint_requests: Sender<OneshotSender<()>>) -> Self {
+        Self { index, dirs, checkpoint_requests }
+    }
+
+    /// Returns the state that all threads share about the directory.
+    pub(crate) fn state(&self) -> &LogDirState {
+        &self.dirs.all()[self.index]
+    }
+
+    /// Writes the checkpoint files now. Returns `false` if the directory fails or the process stops first.
+    pub(crate) async fn write_checkpoint(&self) -> bool {
+        let (reply, written) = oneshot();
+        self.checkpoint_requests.send(reply).await.is_ok() && written.await.is_some()
+    }
+
+    /// Reports a log error, and takes the directory offline if a write or sync has failed (R6).
+    pub(crate) fn report_error(&self, key: TopicIdPartition, error: &LogError) {
+        match error {
+            LogError::Closed => {}
+            LogError::Offline(reason) => self.dirs.fail(self.state(), reason),
+            _ => warn!(partition = %key, %error, "log operation failed"),
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! Which log directory holds each of a shard's replicas. This module performs no I/O.
+//!
+//! The controller does not know the locations. The broker therefore finds out by itself which replicas a failed or
+//! missing directory affects, and `replica_failures` reports them. A replica that was assigned to this broker before
+//! the process started gets an empty log only after the controller has recorded that its log is lost (R3).
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use sakia_controller::command::ReplicaFailure;
+use sakia_log::log_dir::PartitionDir;
+use sakia_protocol::ids::TopicIdPartition;
+
+use crate::partition::log_dir::{LogDirOrigin, LogDirState, LogDirs};
+
+/// Where the log of a replica is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Location {
+    /// The log is in the directory at this position of `log.dirs`, or is being created there.
+    Dir(usize),
+    /// The log was not found, but may be in a directory that could not be read.
+    Unknown,
+    /// The log is in no directory.
+    Lost,
+}
+
+/// The locations of one shard's replicas.
+pub(super) struct LogLocations {
+    dirs: Arc<LogDirs>,
+    locations: RefCell<BTreeMap<TopicIdPartition, Location>>,
+    /// The number of this shard's replicas in each directory.
+    counts: RefCell<Vec<usize>>,
+}
+
+impl LogLocations {
+    pub(super) fn new(dirs: Arc<LogDirs>) -> Self {
+        Self { locations: RefCell::default(), counts: RefCell::new(vec![0; dirs.all().len()]), dirs }
+    }
+
+    /// Looks for the log of a replica that was assigned to this broker before the process started.
+    pub(super) fn locate_existing(&self, key: TopicIdPartition, name: &PartitionDir) {
+        let has_dir = |origin| self.dirs.all().iter().any(|dir| dir.at_startup.origin == origin);
+        let location = match self.find(key, name) {
+            Some(index) => Location::Dir(index),
+            None if has_dir(LogDirOrigin::Unreadable) => Location::Unknown,
+            None if has_dir(LogDirOrigin::Existing) => Location::Lost,
+            // The controller saw from the registration that every directory is new.
+            None => return,
+        };
+        self.insert(key, location);
+    }
+
+    /// Returns the directory of a replica without a failure, and chooses one if the replica has no log yet.
+    pub(super) fn assign(&self, key: TopicIdPartition, name: &PartitionDir) -> usize {
+        self.dir_of(&key).unwrap_or_else(|| {
+            let index = self.find(key, name).unwrap_or_else(|| self.least_used());
+            self.insert(key, Location::Dir(index));
+            index
+        })
+    }
+
+    /// Forgets a replica's location.
+    pub(super) fn remove(&self, key: &TopicIdPartition) {
+        if let Some(Location::Dir(index)) = self.locations.borrow_mut().remove(key) {
+            self.counts.borrow_mut()[index] -= 1;
+            self.dirs.all()[index].partition_count.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns why a replica's log cannot be opened, or `None` if it can.
+    pub(super) fn failure(&self, key: &TopicIdPartition) -> Option<ReplicaFailure> {
+        self.failure_at(*self.locations.borrow().get(key)?)
+    }
+
+    /// Returns the replicas that are offline because of a failed directory.
+    pub(super) fn offline(&self) -> Vec<TopicIdPartition> {
+        if !self.dirs.all().iter().any(LogDirState::has_failed) {
+            return Vec::new();
+        }
+        let locations = self.locations.borrow();
+        let offline = locations.iter().filter(|(_, at)| self.failure_at(**at) == Some(ReplicaFailure::Offline));
+        offline.map(|(key, _)| *key).collect()
+    }
+
+    /// Returns every replica that has a location.
+    pub(super) fn keys(&self) -> Vec<TopicIdPartition> {
+        self.locations.borrow().keys().copied().collect()
+    }
+
+    fn failure_at(&self, location: Location) -> Option<ReplicaFailure> {
+        match location {
+            Location::Dir(index) => self.dirs.all()[index].has_failed().then_some(ReplicaFailure::Offline),
+            Location::Unknown => Some(ReplicaFailure::Offline),
+            Location::Lost => Some(ReplicaFailure::Lost),
+        }
+    }
+
+    fn dir_of(&self, key: &TopicIdPartition) -> Option<usize> {
+        if let Some(Location::Dir(index)) = self.locations.borrow().get(key) { Some(*index) } else { None }
+    }
+
+    fn insert(&self, key: TopicIdPartition, location: Location) {
+        self.locations.borrow_mut().insert(key, location);
+        if let Location::Dir(index) = location {
+            self.counts.borrow_mut()[index] += 1;
+            self.dirs.all()[index].partition_count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the directory that held a partition's log at startup. A partition directory without a topic id is taken
+    /// to belong to the topic of its name.
+    fn find(&self, key: TopicIdPartition, name: &PartitionDir) -> Option<usize> {
+        let contents = || self.dirs.all().iter().map(|dir| &dir.at_startup);
+        contents()
+            .position(|dir| dir.topic_ids.get(name) == Some(&key.topic_id))
+            .or_else(|| {
+                contents().position(|dir| dir.partitions.contains_key(name) && !dir.topic_ids.contains_key(name))
+            })
+            .or_else(|| contents().position(|dir| dir.stray(name, key.topic_id).is_some()))
+    }
+
+    /// Returns the usable directory with the fewest partitions of this shard, so that every shard writes to every
+    /// drive. Among those, it returns the one with the fewest partitions of all shards.
+    fn least_used(&self) -> usize {
+        let counts = self.counts.borrow();
+        let usage = |(index, dir): &(usize, &LogDirState)| {
+            (dir.has_failed(), counts[*index], dir.partition_count.load(Ordering::Relaxed))
+        };
+        self.dirs.all().iter().enumerate().min_by_key(usage).expect("a broker has a log directory").0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_io::Signal;
+    use sakia_log::RecoveryInfo;
+    use sakia_protocol::ids::{PartitionIndex, Uuid};
+
+    use super::*;
+    use crate::partition::log_dir::LogDirContents;
+
+    fn replica(topic: u8, partition: i32) -> (TopicIdPartition, PartitionDir) {
+        let partition = PartitionIndex::new(partition);
+        let key = TopicIdPartition { topic_id: Uuid::from_bytes([topic; 16]), partition };
+        (key, PartitionDir { topic: "orders".to_owned(), partition })
+    }
+
+    fn dir(origin: LogDirOrigin, replicas: &[(TopicIdPartition, PartitionDir)]) -> LogDirState {
+        let contents = LogDirContents {
+            origin,
+            partitions: replicas.iter().map(|(_, name)| (name.clone(), RecoveryInfo::default())).collect(),
+            topic_ids: replicas.iter().map(|(key, name)| (name.clone(), key.topic_id)).collect(),
+            ..LogDirContents::default()
+        };
+        LogDirState::with_contents("/data".into(), contents)
+    }
+
+    #[test]
+    fn new_replicas_are_spread_over_the_usable_directories_of_each_shard() {
+        let origins = [LogDirOrigin::New, LogDirOrigin::Unreadable, LogDirOrigin::New];
+        let dirs = LogDirs::new(origins.map(|origin| dir(origin, &[])).into(), Signal::new());
+        let shards = [LogLocations::new(dirs.clone()), LogLocations::new(dirs)];
+        let assign = |(shard, partition): (usize, i32)| {
+            let (key, name) = replica(1, partition);
+            shards[shard].assign(key, &name)
+        };
+        assert_eq!([(0, 0), (1, 1), (1, 2), (0, 3), (0, 0)].map(assign), [0, 2, 0, 2, 0]);
+    }
+
+    #[test]
+    fn missing_log_is_lost_only_if_every_directory_could_be_read() {
+        let (deleted, current, missing) = (replica(1, 0), replica(2, 0), replica(2, 1));
+        for (origin, failure) in
+            [(LogDirOrigin::New, ReplicaFailure::Lost), (LogDirOrigin::Unreadable, ReplicaFailure::Offline)]
+        {
+            let existing = |replica: &(_, _)| dir(LogDirOrigin::Existing, std::slice::from_ref(replica));
+            let dirs = vec![existing(&deleted), existing(&current), dir(origin, &[])];
+            let locations = LogLocations::new(LogDirs::new(dirs, Signal::new()));
+            locations.locate_existing(current.0, &current.1);
+            locations.locate_existing(missing.0, &missing.1);
+            assert_eq!((locations.failure(&current.0), locations.assign(current.0, &current.1)), (None, 1));
+            assert_eq!(locations.failure(&missing.0), Some(failure));
+        }
+    }
+}

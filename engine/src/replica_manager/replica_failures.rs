@@ -1,0 +1,121 @@
+//! Takes the replicas of a failed log directory offline, and reports offline and lost replicas to the controller.
+//!
+//! A failure is reported until the metadata shows it. Until then the shard reports no metadata as applied, so a broker
+//! that has just registered stays fenced and cannot be elected for a replica that it does not have (R3, R6).
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_controller::command::{FailedReplica, ReplicaFailure};
+use sakia_io::sync::notify::Notify;
+use sakia_io::{oneshot, sleep};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::TopicIdPartition;
+use tracing::warn;
+
+use super::ReplicaManager;
+use crate::cluster::messages::ControlMessage;
+
+/// How long the shard waits for its reports to appear in the metadata before it repeats them.
+const REPORT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The failures that the metadata does not show yet, with at most one per replica.
+#[derive(Default)]
+pub(super) struct UnreportedFailures {
+    replicas: RefCell<BTreeMap<TopicIdPartition, ReplicaFailure>>,
+    added: Notify,
+}
+
+impl UnreportedFailures {
+    pub(super) fn is_empty(&self) -> bool {
+        self.replicas.borrow().is_empty()
+    }
+}
+
+impl ReplicaManager {
+    /// Stops the replicas of a directory that has just failed, and queues them to be closed and reported.
+    pub(super) fn on_log_dir_failed(&self) {
+        for key in self.locations.offline() {
+            if let Some(partition) = self.partition(&key) {
+                partition.log().take_offline();
+                partition.go_offline();
+            }
+            self.request_reconcile(key);
+        }
+    }
+
+    /// Returns the error for a request to a partition that is not open on this shard.
+    pub(crate) fn missing_partition_error(&self, key: &TopicIdPartition) -> ErrorCode {
+        match self.locations.failure(key) {
+            Some(ReplicaFailure::Offline) => ErrorCode::KafkaStorageError,
+            Some(ReplicaFailure::Lost) | None => ErrorCode::NotLeaderOrFollower,
+        }
+    }
+
+    /// Returns whether a replica's log must not be opened, and keeps its failure queued until the metadata shows it.
+    pub(super) fn check_replica_failure(&self, key: TopicIdPartition) -> bool {
+        let Some(failure) = self.locations.failure(&key) else { return false };
+        let node_id = self.config.node_id;
+        let is_unreported = self.with_image(|image| {
+            // The controller relies neither on a read replica nor on a replica that it has removed.
+            let record = image.partition(&key).filter(|record| record.replicas.contains(&node_id));
+            record.is_some_and(|record| match failure {
+                ReplicaFailure::Offline => !record.offline_replicas.contains(&node_id),
+                ReplicaFailure::Lost => !record.wiped_replicas.contains(&node_id),
+            })
+        });
+        let mut unreported = self.unreported_failures.replicas.borrow_mut();
+        if is_unreported {
+            if unreported.insert(key, failure).is_none() && failure == ReplicaFailure::Lost {
+                warn!(partition = %key, "found no log for an assigned replica; it will start with an empty one");
+            }
+            self.unreported_failures.added.notify();
+            return true;
+        }
+        unreported.remove(&key);
+        if failure == ReplicaFailure::Lost {
+            self.locations.remove(&key);
+        }
+        failure == ReplicaFailure::Offline
+    }
+
+    /// Sends the unreported failures to the controller, with one report in flight.
+    pub(super) async fn run_failure_report_loop(self: Rc<Self>) {
+        let mut renewed_epoch = None;
+        loop {
+            while self.unreported_failures.is_empty() {
+                self.unreported_failures.added.wait().await;
+            }
+            if let Some(broker_epoch) = self.metadata().broker_epoch() {
+                let (replicas, has_open_wal_epoch) = self.failure_report();
+                if has_open_wal_epoch && renewed_epoch.replace(broker_epoch) != Some(broker_epoch) {
+                    let _ = self.control.send(ControlMessage::AbandonWalEpoch { broker_epoch }).await;
+                }
+                let (reply, response) = oneshot();
+                if self.control.send(ControlMessage::FailReplicas { broker_epoch, replicas, reply }).await.is_ok() {
+                    response.await;
+                }
+            }
+            sleep(REPORT_RETRY_DELAY).await;
+        }
+    }
+
+    /// Returns the failures that the controller can accept, and whether others were left out because this broker leads
+    /// them in an open WAL epoch. Such a leadership ends only with the broker epoch (R15).
+    fn failure_report(&self) -> (Vec<FailedReplica>, bool) {
+        let (mut replicas, mut has_open_wal_epoch) = (Vec::new(), false);
+        self.with_image(|image| {
+            for (&key, &failure) in self.unreported_failures.replicas.borrow().iter() {
+                let Some(record) = image.partition(&key) else { continue };
+                if record.leader == Some(self.config.node_id) && record.unsealed_wal_epoch().is_some() {
+                    has_open_wal_epoch = true;
+                } else {
+                    replicas.push(FailedReplica { key, partition_epoch: record.partition_epoch, failure });
+                }
+            }
+        });
+        (replicas, has_open_wal_epoch)
+    }
+}

@@ -1,0 +1,168 @@
+//! Opens the log directories of a broker, and checks that they fit together.
+//!
+//! A directory that cannot be read starts out offline, and the broker runs with the others. A configuration mistake,
+//! such as a directory that is locked or belongs to another node, stops the start.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use sakia_config::BrokerConfig;
+use sakia_io::{Signal, random_bytes};
+use sakia_log::checkpoint::{LogDirRole, MetaProperties, MetadataCheckpoint};
+use sakia_log::log_dir::{self, LogDir};
+use sakia_protocol::ids::{BrokerEpoch, Uuid};
+use tracing::{error, warn};
+
+use super::error::ServerError;
+use super::log_dir::{BrokerLogDir, lock};
+use super::log_dir_identity;
+use crate::partition::log_dir::{LogDirContents, LogDirOrigin, LogDirState, LogDirs};
+
+/// The log directories of a broker that is starting.
+pub(super) struct OpenedLogDirs {
+    /// The state that is shared with the shards. It includes the directories that could not be opened.
+    pub(super) shared: Arc<LogDirs>,
+    /// The directories that this process has locked.
+    pub(super) locked: Vec<Rc<BrokerLogDir>>,
+    /// `cluster.id`, or `None` if every directory is new.
+    pub(super) cluster_id: Option<String>,
+    /// The kernel's boot id.
+    pub(super) boot_id: Option<String>,
+    /// The broker epoch that shut down cleanly, if every directory in use has its clean shutdown marker (R3).
+    pub(super) previous_epoch: Option<BrokerEpoch>,
+}
+
+/// Checks the identities of the log directories, locks them and reads their contents. `fatal_error` is raised when the
+/// last directory fails later on.
+pub(super) async fn open(config: &BrokerConfig, fatal_error: Signal) -> Result<OpenedLogDirs, ServerError> {
+    let mut identities = Vec::new();
+    for path in &config.log_dirs {
+        identities.push(log_dir_identity::check(path, config.node_id, LogDirRole::Broker).await);
+    }
+    let cluster_id = check_identities(config, &identities)?;
+    let mut locked = Vec::new();
+    let states = match read_all(config, identities, &mut locked).await {
+        Ok(states) => states,
+        Err(error) => {
+            restore_clean_shutdown_markers(&locked).await;
+            return Err(error);
+        }
+    };
+    let boot_id = locked.iter().find_map(|(_, dir)| dir.boot()).map(|boot| boot.as_str().to_owned());
+    let is_in_use = |dir: &LogDirContents| dir.origin == LogDirOrigin::Existing || !dir.partitions.is_empty();
+    let in_use = locked.iter().filter(|(index, _)| is_in_use(&states[*index].at_startup));
+    let epochs = in_use.map(|(_, dir)| dir.clean_shutdown().and_then(|marker| marker.broker_epoch));
+    let previous_epoch = epochs.reduce(|left, right| left.filter(|_| left == right)).flatten();
+    let shared = LogDirs::new(states, fatal_error);
+    let locked = locked.into_iter().map(|(index, dir)| Rc::new(BrokerLogDir::new(dir, index, shared.clone())));
+    Ok(OpenedLogDirs { locked: locked.collect(), shared, cluster_id, boot_id, previous_epoch })
+}
+
+type Identity = Result<Option<MetaProperties>, ServerError>;
+
+/// Checks that the directories are distinct and belong to one cluster, and returns its id.
+fn check_identities(config: &BrokerConfig, identities: &[Identity]) -> Result<Option<String>, ServerError> {
+    let paths = config.log_dirs.iter().zip(identities);
+    let known: Vec<_> = paths.filter_map(|(path, identity)| Some((path, identity.as_ref().ok()?.as_ref()?))).collect();
+    for (position, (path, identity)) in known.iter().enumerate() {
+        for (other_path, other) in &known[..position] {
+            let (first, second) = ((*other_path).clone(), (*path).clone());
+            if identity.directory == other.directory {
+                return Err(ServerError::DuplicateLogDir { first, second });
+            }
+            if identity.cluster != other.cluster {
+                return Err(ServerError::LogDirsOfDifferentClusters { first, second });
+            }
+        }
+    }
+    Ok(known.first().map(|(_, identity)| identity.cluster.clone()))
+}
+
+/// Returns the state of every directory, and adds those that it locks to `locked`, with their positions.
+async fn read_all(
+    config: &BrokerConfig,
+    identities: Vec<Identity>,
+    locked: &mut Vec<(usize, LogDir)>,
+) -> Result<Vec<LogDirState>, ServerError> {
+    let (mut states, mut failures) = (Vec::new(), Vec::new());
+    for (index, (path, identity)) in config.log_dirs.iter().zip(identities).enumerate() {
+        let contents = match open_one(path, identity).await {
+            Ok((dir, contents)) => {
+                locked.push((index, dir));
+                contents
+            }
+            Err(error @ (ServerError::OpenLogDir { .. } | ServerError::ReadLogDir { .. })) => {
+                failures.push(error);
+                LogDirContents { origin: LogDirOrigin::Unreadable, ..LogDirContents::default() }
+            }
+            Err(error) => return Err(error),
+        };
+        states.push(LogDirState::with_contents(path.clone(), contents));
+    }
+    let fatal = if locked.is_empty() { failures.pop() } else { None };
+    for reason in failures {
+        error!(%reason, "log directory failed; its partitions are offline until it is repaired or removed from log.dirs");
+    }
+    fatal.map_or(Ok(()), Err)?;
+    check_duplicate_partitions(&states)?;
+    Ok(states)
+}
+
+async fn open_one(path: &Path, identity: Identity) -> Result<(LogDir, LogDirContents), ServerError> {
+    let identity = identity?;
+    let dir = lock(path).await?;
+    let contents = read_contents(&dir, identity).await;
+    Ok((dir, contents.map_err(|source| ServerError::ReadLogDir { path: path.to_owned(), source })?))
+}
+
+async fn read_contents(dir: &LogDir, identity: Option<MetaProperties>) -> io::Result<LogDirContents> {
+    let path = dir.path();
+    let (origin, directory_id) = match identity {
+        Some(identity) => (LogDirOrigin::Existing, identity.directory),
+        None => (LogDirOrigin::New, Uuid::from_bytes(random_bytes())),
+    };
+    let metadata_checkpoint = MetadataCheckpoint::read(path).await?;
+    let mut contents = LogDirContents { origin, directory_id, metadata_checkpoint, ..LogDirContents::default() };
+    for partition in log_dir::partitions(path).await? {
+        if let Some(topic_id) = log_dir::read_topic_id(&path.join(partition.name())).await? {
+            contents.topic_ids.insert(partition.clone(), topic_id);
+        }
+        let recovery_info = dir.recovery_info(&partition);
+        contents.partitions.insert(partition, recovery_info);
+    }
+    for stray in log_dir::strays(path).await? {
+        if let Some(topic_id) = log_dir::read_topic_id(&path.join(&stray.name)).await? {
+            contents.strays.entry(topic_id).or_default().push(stray);
+        }
+    }
+    Ok(contents)
+}
+
+/// Checks that no partition has a log in two directories. Equal names with different topic ids are no conflict, because
+/// one of the topics has been deleted.
+fn check_duplicate_partitions(states: &[LogDirState]) -> Result<(), ServerError> {
+    let mut owners = BTreeMap::new();
+    for state in states {
+        for name in state.at_startup.partitions.keys() {
+            if let Some(first) = owners.insert((name, state.at_startup.topic_ids.get(name)), &state.path) {
+                let (partition, first, second) = (name.name(), first.clone(), state.path.clone());
+                return Err(ServerError::DuplicatePartition { partition, first, second });
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Puts back the markers that opening the directories removed, so that a rejected start does not count as a crash.
+async fn restore_clean_shutdown_markers(locked: &[(usize, LogDir)]) {
+    for (_, dir) in locked {
+        if let Some(marker) = dir.clean_shutdown()
+            && let Err(error) = marker.write(dir.path()).await
+        {
+            warn!(log_dir = %dir.path().display(), %error, "failed to restore the clean shutdown marker");
+        }
+    }
+}
