@@ -63,8 +63,8 @@ pub enum ControlMessage {
     /// Reports replicas that are offline or lost, and responds when the attempt has ended. Accepted reports arrive as
     /// metadata events.
     FailReplicas { broker_epoch: BrokerEpoch, replicas: Vec<FailedReplica>, reply: OneshotSender<()> },
-    /// Reports that a leader with an open WAL epoch cannot continue. The broker obtains a new epoch, so that a successor
-    /// can seal the stream (R15).
+    /// Reports that a leader with an open WAL epoch cannot continue. The broker obtains a new epoch, so that a
+    /// successor can seal the stream (R15).
     AbandonWalEpoch { broker_epoch: BrokerEpoch },
     /// Requests an unused producer ID.
     GenerateProducerId { reply: OneshotSender<Result<i64, ErrorCode>> },

@@ -79,7 +79,8 @@ impl BrokerLogDir {
             match LogDir::write_failure_marker(self.dir.path()).await {
                 Ok(()) => self.has_recorded_failure.set(true),
                 Err(error) => {
-                    warn!(log_dir = %self.dir.path().display(), %error, "failed to record the failure in the log directory");
+                    let log_dir = self.dir.path().display();
+                    warn!(%log_dir, %error, "failed to record the failure in the log directory");
                 }
             }
         }

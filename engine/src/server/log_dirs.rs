@@ -104,7 +104,10 @@ async fn read_all(
     }
     let fatal = if locked.is_empty() { failures.pop() } else { None };
     for reason in failures {
-        error!(%reason, "log directory failed; its partitions are offline until it is repaired or removed from log.dirs");
+        error!(
+            %reason,
+            "log directory failed; its partitions are offline until it is repaired or removed from log.dirs"
+        );
     }
     fatal.map_or(Ok(()), Err)?;
     check_duplicate_partitions(&states)?;
