@@ -6,6 +6,8 @@
 //!
 //! - Recording never fails and costs one atomic addition, or two for a histogram. It takes no lock, except that a
 //!   [precise](Description::precise) histogram has its own lock, which a scrape holds while copying it.
+//! - Code that runs for every request or batch uses a [`LocalCounter`] or [`LocalHistogram`] instead. Such a handle
+//!   belongs to one shard and needs no atomic addition. Only its first update takes a lock.
 //! - Looking up a handle takes the lock of the family. A scrape holds that lock while it reads values, but never while
 //!   it formats text.
 //! - A scrape does not modify or reset any series.
@@ -14,6 +16,7 @@
 
 mod gauge_guard;
 mod label;
+mod local;
 mod registry;
 mod series;
 mod summary;
@@ -22,6 +25,7 @@ mod window;
 
 pub use gauge_guard::GaugeGuard;
 pub use label::{LABEL_BYTES_MAX, NONE, OTHER, label_value};
+pub use local::{LocalCounter, LocalGauge, LocalHistogram};
 pub use registry::{Aggregation, Counters, Description, FamilyInfo, Gauges, Histograms, Registry, SERIES_MAX};
 pub use series::{Counter, Gauge, Histogram, LATENCY_MICROS, STORE_MICROS, Unit};
 pub use summary::WINDOW_TICKS;

@@ -4,12 +4,13 @@
 //! that shards that update different series do not suffer from false sharing.
 
 use std::fmt::{self, Write};
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use aligned::{A64, Aligned};
 
+use crate::local::{Cells, Summand};
 use crate::window::SlidingWindow;
 
 /// The scale of recorded values relative to the exported unit. Values are recorded as integers, while Prometheus
@@ -65,11 +66,11 @@ pub const STORE_MICROS: &[u64] = &[
 
 /// A monotonically increasing counter. Clones update the same series.
 #[derive(Clone, Debug)]
-pub struct Counter(pub(crate) Arc<Aligned<A64, AtomicU64>>);
+pub struct Counter(pub(crate) Arc<Aligned<A64, Cells<AtomicU64>>>);
 
 impl Counter {
     pub(crate) fn new() -> Self {
-        Self(Arc::new(Aligned(AtomicU64::new(0))))
+        Self(Arc::new(Aligned(Cells::default())))
     }
 
     /// Adds 1 to the counter.
@@ -79,39 +80,41 @@ impl Counter {
 
     /// Adds `amount` to the counter.
     pub fn add(&self, amount: u64) {
-        self.0.fetch_add(amount, Ordering::Relaxed);
+        self.0.shared.fetch_add(amount, Ordering::Relaxed);
     }
 
     /// Returns the current total.
     #[must_use]
     pub fn value(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
+        self.0.sum_into(AtomicU64::new(0)).into_inner()
     }
 }
 
 /// A value that can increase and decrease. Clones update the same series.
+///
+/// It is stored in two's complement, so that wrapping additions work as they do for a counter.
 #[derive(Clone, Debug)]
-pub struct Gauge(pub(crate) Arc<Aligned<A64, AtomicI64>>);
+pub struct Gauge(pub(crate) Arc<Aligned<A64, Cells<AtomicU64>>>);
 
 impl Gauge {
     pub(crate) fn new() -> Self {
-        Self(Arc::new(Aligned(AtomicI64::new(0))))
+        Self(Arc::new(Aligned(Cells::default())))
     }
 
     /// Sets the gauge to `value`.
     pub fn set(&self, value: i64) {
-        self.0.store(value, Ordering::Relaxed);
+        self.0.shared.store(value.cast_unsigned(), Ordering::Relaxed);
     }
 
     /// Adds `amount`, which may be negative, to the gauge.
     pub fn add(&self, amount: i64) {
-        self.0.fetch_add(amount, Ordering::Relaxed);
+        self.0.shared.fetch_add(amount.cast_unsigned(), Ordering::Relaxed);
     }
 
     /// Returns the current value.
     #[must_use]
     pub fn value(&self) -> i64 {
-        self.0.load(Ordering::Relaxed)
+        self.0.sum_into(AtomicU64::new(0)).into_inner().cast_signed()
     }
 }
 
@@ -129,12 +132,47 @@ pub(crate) type HistogramState = Aligned<A64, Buckets>;
 #[derive(Debug)]
 pub(crate) struct Buckets {
     /// The inclusive upper bounds of the buckets (Prometheus `le`), in ascending order.
-    bounds: &'static [u64],
-    /// [`SUB_BUCKETS`] counts per bucket, followed by the count of values above the highest bound.
-    counts: Box<[AtomicU64]>,
-    sum: AtomicU64,
+    pub(crate) bounds: &'static [u64],
+    pub(crate) cells: Cells<Counts>,
     /// The sliding window of recent observations. Only precise series have one.
     window: Option<Box<Mutex<SlidingWindow>>>,
+}
+
+/// The observations of a histogram, or of one of its local handles.
+#[derive(Debug)]
+pub(crate) struct Counts {
+    /// [`SUB_BUCKETS`] counts per bucket, followed by the count of values above the highest bound.
+    sub_buckets: Box<[AtomicU64]>,
+    pub(crate) sum: AtomicU64,
+}
+
+impl Counts {
+    pub(crate) fn new(bounds: &[u64]) -> Self {
+        let sub_buckets = (0..=bounds.len() * SUB_BUCKETS).map(|_| AtomicU64::new(0)).collect();
+        Self { sub_buckets, sum: AtomicU64::new(0) }
+    }
+
+    /// Returns the count of the sub-bucket that contains `value`.
+    pub(crate) fn sub_bucket_of(&self, bounds: &[u64], value: u64) -> &AtomicU64 {
+        let bucket = bounds.partition_point(|&bound| bound < value);
+        let sub_bucket = bounds.get(bucket).map_or(0, |bound| {
+            let from = lower_bound(bounds, bucket);
+            let sub_bucket = ((value - from) * SUB_BUCKETS_U64).div_ceil(bound - from).saturating_sub(1);
+            usize::try_from(sub_bucket).expect("sub-bucket index is small")
+        });
+        &self.sub_buckets[bucket * SUB_BUCKETS + sub_bucket]
+    }
+}
+
+impl Summand for Counts {
+    fn add_to(&self, total: &Self) {
+        self.sub_buckets.iter().zip(&total.sub_buckets).for_each(|(count, total)| count.add_to(total));
+        self.sum.add_to(&total.sum);
+    }
+}
+
+pub(crate) fn to_micros(elapsed: Duration) -> u64 {
+    u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX)
 }
 
 /// A point-in-time copy of a histogram.
@@ -165,21 +203,14 @@ fn lower_bound(bounds: &[u64], bucket: usize) -> u64 {
 impl Histogram {
     pub(crate) fn new(bounds: &'static [u64], window: Option<SlidingWindow>) -> Self {
         let window = window.map(|window| Box::new(Mutex::new(window)));
-        let counts = (0..=bounds.len() * SUB_BUCKETS).map(|_| AtomicU64::new(0)).collect();
-        Self(Arc::new(Aligned(Buckets { bounds, counts, sum: AtomicU64::new(0), window })))
+        Self(Arc::new(Aligned(Buckets { bounds, cells: Cells::new(Counts::new(bounds)), window })))
     }
 
     /// Records one observation.
     pub fn record(&self, value: u64) {
-        let bounds = self.0.bounds;
-        let bucket = bounds.partition_point(|&bound| bound < value);
-        let sub_bucket = bounds.get(bucket).map_or(0, |bound| {
-            let from = lower_bound(bounds, bucket);
-            let sub_bucket = ((value - from) * SUB_BUCKETS_U64).div_ceil(bound - from).saturating_sub(1);
-            usize::try_from(sub_bucket).expect("sub-bucket index is small")
-        });
-        self.0.counts[bucket * SUB_BUCKETS + sub_bucket].fetch_add(1, Ordering::Relaxed);
-        self.0.sum.fetch_add(value, Ordering::Relaxed);
+        let (bounds, counts) = (self.0.bounds, &self.0.cells.shared);
+        counts.sub_bucket_of(bounds, value).fetch_add(1, Ordering::Relaxed);
+        counts.sum.fetch_add(value, Ordering::Relaxed);
         if let Some((mut window, highest)) = self.window().zip(bounds.last()) {
             window.record(value.min(*highest));
         }
@@ -187,19 +218,23 @@ impl Histogram {
 
     /// Records a duration in microseconds.
     pub fn record_time(&self, elapsed: Duration) {
-        self.record(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
+        self.record(to_micros(elapsed));
     }
 
     /// Returns the total number of observations.
     #[must_use]
     pub fn count(&self) -> u64 {
-        self.0.counts.iter().map(|count| count.load(Ordering::Relaxed)).sum()
+        self.totals().sub_buckets.into_iter().map(AtomicU64::into_inner).sum()
     }
 
     /// Returns the sum of all observations.
     #[must_use]
     pub fn sum(&self) -> u64 {
-        self.0.sum.load(Ordering::Relaxed)
+        self.totals().sum.into_inner()
+    }
+
+    fn totals(&self) -> Counts {
+        self.0.cells.sum_into(Counts::new(self.0.bounds))
     }
 
     pub(crate) fn window(&self) -> Option<MutexGuard<'_, SlidingWindow>> {
@@ -207,25 +242,18 @@ impl Histogram {
     }
 
     pub(crate) fn snapshot(&self) -> Snapshot {
-        let mut below = 0;
-        let cumulative = self.0.counts.iter().map(|count| {
+        let (totals, mut below) = (self.totals(), 0);
+        let cumulative = totals.sub_buckets.iter().map(|count| {
             below += count.load(Ordering::Relaxed);
             below
         });
-        Snapshot { cumulative: cumulative.collect(), sum: self.sum() }
+        Snapshot { cumulative: cumulative.collect(), sum: totals.sum.into_inner() }
     }
 
     /// Adds all observations of `other`, which must have the same bounds, to this histogram.
     pub(crate) fn merge(&self, other: &Self) {
         assert_eq!(self.0.bounds, other.0.bounds, "histograms must have the same bounds");
-        for (mine, theirs) in self.0.counts.iter().zip(&other.0.counts) {
-            let count = theirs.load(Ordering::Relaxed);
-            // Most sub-buckets are empty, so skip the atomic addition for them.
-            if count > 0 {
-                mine.fetch_add(count, Ordering::Relaxed);
-            }
-        }
-        self.0.sum.fetch_add(other.sum(), Ordering::Relaxed);
+        other.totals().add_to(&self.0.cells.shared);
         if let Some((mut mine, theirs)) = self.window().zip(other.window()) {
             mine.merge(&theirs);
         }

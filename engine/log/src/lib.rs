@@ -461,6 +461,11 @@ impl Log {
         Ok(LogAppendInfo { base, next, log_append_time_ms: broker_time(now_ms), kind: AppendKind::New })
     }
 
+    /// Waits until an append that failed with [`AppendError::Busy`] is worth retrying. It may fail again.
+    pub async fn wait_for_space(&self) {
+        sakia_io::sleep(Duration::from_millis(5)).await;
+    }
+
     /// Appends replicated batches and returns the new log end offset. The caller must have verified their checksums.
     ///
     /// If buffer space runs out midway, only a prefix is appended, and the caller must retry with the rest.

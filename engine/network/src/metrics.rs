@@ -1,6 +1,6 @@
 //! Connection and byte counts, exported under the names of Kafka's socket server metrics.
 
-use sakia_metrics::{Counter, Description, Gauge, Registry};
+use sakia_metrics::{Counter, Description, Gauge, LocalCounter, Registry};
 
 use crate::connection::CompletedRequest;
 
@@ -46,6 +46,23 @@ impl SocketMetrics {
         }
     }
 
+    /// Returns the handles with which one shard counts its traffic.
+    #[must_use]
+    pub fn traffic(&self) -> SocketTraffic {
+        SocketTraffic {
+            received_bytes: self.received_bytes.clone().local(),
+            sent_bytes: self.sent_bytes.clone().local(),
+        }
+    }
+}
+
+/// One shard's handles to the byte counters of [`SocketMetrics`].
+pub struct SocketTraffic {
+    received_bytes: LocalCounter,
+    sent_bytes: LocalCounter,
+}
+
+impl SocketTraffic {
     /// Records the sizes of a request and its response.
     pub fn record(&self, request: &CompletedRequest) {
         self.received_bytes.add(request.received_bytes);

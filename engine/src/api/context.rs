@@ -1,11 +1,13 @@
 //! The services and per-shard state that request handlers share.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use sakia_io::Sender;
 use sakia_io::sync::semaphore::Semaphore;
 use sakia_network::remote_read_throttle::RemoteReadThrottle;
+use sakia_protocol::produce_view::ProduceView;
 
 use super::fetch::CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN;
 use super::metrics::ApiMetrics;
@@ -34,6 +36,8 @@ pub struct ApiContext {
     pub(super) response_memory: Rc<Semaphore>,
     /// Serializes the pauses of produce requests that are slow to validate, which limits their combined CPU share.
     pub(super) slow_validation_permit: Rc<Semaphore>,
+    /// An empty view whose allocations the next produce request reuses.
+    pub(super) spare_produce_view: Cell<ProduceView>,
 }
 
 impl ApiContext {
@@ -56,6 +60,7 @@ impl ApiContext {
             remote_read_throttle: tiered.map(TieredStorage::throttle).unwrap_or_default(),
             response_memory: Semaphore::new(response_bytes.max(CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN)),
             slow_validation_permit: Semaphore::new(1),
+            spare_produce_view: Cell::default(),
         }
     }
 }

@@ -5,7 +5,8 @@
 //! would hide the latency of consumers.
 
 use sakia_metrics::{
-    Counter, Counters, Description, Gauge, Gauges, Histogram, Histograms, LATENCY_MICROS, Registry, Unit,
+    Counter, Counters, Description, Gauge, Gauges, Histograms, LATENCY_MICROS, LocalCounter, LocalHistogram, Registry,
+    Unit,
 };
 use sakia_network::connection::CompletedRequest;
 use sakia_network::metrics::SocketMetrics;
@@ -101,13 +102,13 @@ pub(super) struct RequestFamilies {
     phase_micros: [Histograms; 4],
 }
 
-/// The metric series of one request type.
+/// One shard's handles to the metric series of one request type.
 pub(super) struct RequestMetrics {
     name: &'static str,
-    requests: Counter,
+    requests: LocalCounter,
     errors: Counters,
-    total_micros: Histogram,
-    phase_micros: [Histogram; 4],
+    total_micros: LocalHistogram,
+    phase_micros: [LocalHistogram; 4],
 }
 
 impl RequestFamilies {
@@ -160,10 +161,10 @@ impl RequestFamilies {
     pub fn for_request(&self, name: &'static str) -> RequestMetrics {
         RequestMetrics {
             name,
-            requests: self.requests.with(&[name]),
+            requests: self.requests.with(&[name]).local(),
             errors: self.errors.clone(),
-            total_micros: self.total_micros.with(&[name]),
-            phase_micros: self.phase_micros.each_ref().map(|family| family.with(&[name])),
+            total_micros: self.total_micros.with(&[name]).local(),
+            phase_micros: self.phase_micros.each_ref().map(|family| family.with(&[name]).local()),
         }
     }
 }

@@ -32,9 +32,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use sakia_controller::server::FORWARDED_APIS;
+use sakia_metadata::Image;
 use sakia_metadata::image::TopicImage;
 use sakia_metrics::{Gauge, GaugeGuard};
 use sakia_network::connection::{CompletedRequest, LocalFuture, Request, RequestHandler, Response};
+use sakia_network::metrics::SocketTraffic;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::{Decode, Encode, decode_leading};
@@ -95,6 +97,7 @@ pub struct BrokerApi {
     fetch_metrics: [RequestMetrics; 2],
     /// The number of responses on this shard that are queued behind earlier responses.
     queued_responses: Gauge,
+    traffic: SocketTraffic,
 }
 
 impl BrokerApi {
@@ -105,7 +108,8 @@ impl BrokerApi {
         let request_metrics = names.map(|name| context.metrics.requests.for_request(name)).collect();
         let fetch_metrics = ["FetchConsumer", "FetchFollower"].map(|name| context.metrics.requests.for_request(name));
         let queued_responses = context.metrics.response_queue_size.with(&[&context.replicas.id.index().to_string()]);
-        Rc::new(Self { context, request_metrics, fetch_metrics, queued_responses })
+        let traffic = context.metrics.sockets.traffic();
+        Rc::new(Self { context, request_metrics, fetch_metrics, queued_responses, traffic })
     }
 }
 
@@ -131,7 +135,7 @@ impl RequestHandler for BrokerApi {
         if completed.api_key == ApiKey::Fetch {
             self.fetch_metrics[usize::from(completed.is_from_follower)].record_time(completed);
         }
-        self.context.metrics.sockets.record(completed);
+        self.traffic.record(completed);
     }
 
     fn track_queued_response(&self) -> Option<GaugeGuard> {
@@ -207,10 +211,15 @@ fn deduplicate_by<T, K: Ord>(mut items: Vec<T>, name: impl Fn(&T) -> K) -> Vec<T
 
 /// Looks up a topic by the name or id in a request.
 fn resolve_topic(context: &ApiContext, topic: TopicRef<'_>) -> Result<Arc<TopicImage>, ErrorCode> {
-    context.replicas.with_image(|image| match topic {
-        TopicRef::Name(name) => image.topic_named(name).cloned().ok_or(ErrorCode::UnknownTopicOrPartition),
-        TopicRef::Id(id) => image.topic(&id).cloned().ok_or(ErrorCode::UnknownTopicId),
-    })
+    context.replicas.with_image(|image| find_topic(image, topic).cloned())
+}
+
+/// Like [`resolve_topic`], but borrows the topic. This avoids updating a reference count that all shards share.
+fn find_topic<'a>(image: &'a Image, topic: TopicRef<'_>) -> Result<&'a Arc<TopicImage>, ErrorCode> {
+    match topic {
+        TopicRef::Name(name) => image.topic_named(name).ok_or(ErrorCode::UnknownTopicOrPartition),
+        TopicRef::Id(id) => image.topic(&id).ok_or(ErrorCode::UnknownTopicId),
+    }
 }
 
 /// Checks that a partition index from a request exists in the topic.

@@ -2,40 +2,41 @@
 //!
 //! The handler decodes the frame into a borrowed `ProduceView` and validates each batch once: its framing, its CRC and
 //! its records. It then sends one append request to each shard that owns a partition, and builds the response from the
-//! results. Record bytes are never copied.
+//! results. Record bytes are never copied, and the frame is released as soon as its batches have been appended.
 //!
 //! Batches from one connection reach their shards in request order, because the append requests are dispatched before
 //! the next request is read. A rejected batch writes nothing and does not affect the other batches of the request.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_config::TopicConfig;
 use sakia_io::{Instant, OneshotReceiver, now, oneshot, sleep, wall_clock_ms};
-use sakia_metadata::image::{TopicImage, WalAck};
+use sakia_metadata::image::WalAck;
 use sakia_network::connection::{LocalFuture, Request, Response};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::batch::{BatchError, CheckLimits, CheckedBatch, NullKeys, RawBatch, TimestampRule, TimestampType};
-use sakia_protocol::ids::{BrokerId, LeaderEpoch, TopicIdPartition};
+use sakia_protocol::batch::{
+    BatchError, CheckLimits, CheckedBatch, Compression, NullKeys, RawBatch, TimestampRule, TimestampType,
+};
+use sakia_protocol::ids::{BrokerId, LeaderEpoch, PartitionIndex, TopicId, TopicIdPartition};
 use sakia_protocol::messages::produce::{
     BatchIndexAndErrorMessage, LeaderIdAndEpoch, NodeEndpoint, PartitionProduceResponse, ProduceResponse,
     TopicProduceResponse,
 };
 use sakia_protocol::produce_view::{PRODUCE_VERSIONS, ProduceView};
 use sakia_protocol::topic_ref::TopicRef;
+use smallvec::SmallVec;
 
 use super::metadata::INTERNAL_TOPICS;
-use super::{ApiContext, log_trailing_bytes, name_and_id, ready, resolve_partition, resolve_topic, respond};
+use super::{ApiContext, find_topic, log_trailing_bytes, name_and_id, ready, respond};
 use crate::partition::DECOMPRESSED_BYTES_MAX;
 use crate::partition::messages::{Acks, PartitionError, ProduceAck};
 use crate::placement::ShardId;
 use crate::replica_manager::messages::{AppendBatch, AppendRequest, AppendResult, ReplicaMessage};
 
 /// Validation that runs this long without yielding is throttled. Only unusual batches reach it: a megabyte of small
-/// records takes about 5 ms.
+/// records takes a few milliseconds.
 ///
 /// The request then sleeps for as long as it ran. Such requests sleep one at a time on each shard, so together they use
 /// at most half of its CPU time.
@@ -45,23 +46,39 @@ const _: () = assert!(VALIDATION_TIME_SLICE.as_millis() < SLOW_VALIDATION_THRESH
 /// How long a request may validate batches before it yields to the shard's other tasks.
 const VALIDATION_TIME_SLICE: Duration = Duration::from_millis(2);
 
-/// One partition entry of the response.
-struct PartitionEntry {
-    topic_index: usize,
-    index: i32,
-    outcome: Option<Result<ProduceAck, PartitionError>>,
-}
+/// How many bytes of uncompressed batches are validated between two readings of the clock. They take well under a
+/// millisecond.
+const VALIDATION_CLOCK_INTERVAL_BYTES: usize = 64 << 10;
+
+/// The maximum number of batches per shard for which memory is reserved before they are known to be valid.
+const RESERVED_BATCHES_MAX: usize = 1024;
 
 /// The state of a dispatched produce request that is needed to build its response.
 struct PendingProduce {
-    topics: Vec<TopicProduceResponse>,
-    entries: Vec<PartitionEntry>,
-    appends: Vec<OneshotReceiver<Vec<AppendResult>>>,
     acks: Acks,
+    /// The response. The entry of a dispatched batch has `NOT_LEADER_OR_FOLLOWER` until its result arrives, because a
+    /// stopping shard returns no results.
+    topics: Vec<TopicProduceResponse>,
+    /// The request index of each topic's first partition entry.
+    topic_starts: SmallVec<[usize; 4]>,
+    /// The leaders that the response refers to (KIP-951).
+    leaders: Vec<BrokerId>,
+    appends: SmallVec<[OneshotReceiver<Vec<AppendResult>>; 4]>,
+}
+
+impl PendingProduce {
+    fn set_outcome(&mut self, request_index: usize, outcome: Result<ProduceAck, PartitionError>) {
+        if let Err(PartitionError { current_leader: Some((leader, _)), .. }) = &outcome {
+            self.leaders.push(*leader);
+        }
+        let topic = self.topic_starts.partition_point(|start| *start <= request_index) - 1;
+        let entry = &mut self.topics[topic].partition_responses[request_index - self.topic_starts[topic]];
+        *entry = partition_response(entry.index, outcome);
+    }
 }
 
 /// Validates the batches, dispatches them to their shards, and returns a future that resolves to the response.
-pub(super) async fn start(context: Rc<ApiContext>, request: Request) -> LocalFuture<Response> {
+pub(super) async fn start(context: Rc<ApiContext>, mut request: Request) -> LocalFuture<Response> {
     if !PRODUCE_VERSIONS.contains(&request.api_version) {
         let reason = format!(
             "Produce version {} is not supported; it is advertised only for compatibility with old clients",
@@ -69,60 +86,70 @@ pub(super) async fn start(context: Rc<ApiContext>, request: Request) -> LocalFut
         );
         return ready(Response::Close(reason));
     }
-    let mut view = ProduceView::new();
+    let mut view = context.spare_produce_view.take();
     if let Err(error) = view.decode(&request.frame, request.body_start, request.api_version) {
         let reason = format!("invalid Produce request version {}: {error}", request.api_version);
         return ready(Response::Close(reason));
     }
     log_trailing_bytes(&request, view.trailing());
-    let pending = dispatch_batches(&context, &view, &request).await;
-    Box::pin(async move { await_response(context, request, pending).await })
+    let pending = dispatch_batches(&context, &view, request.api_version).await;
+    view.clear();
+    context.spare_produce_view.set(view);
+    request.release_frame();
+    Box::pin(await_response(context, request, pending))
 }
 
-async fn dispatch_batches(context: &ApiContext, view: &ProduceView, request: &Request) -> PendingProduce {
-    let acks = view.acks();
-    let timeout = Duration::from_millis(u64::try_from(view.timeout_ms()).unwrap_or(0));
+async fn dispatch_batches(context: &ApiContext, view: &ProduceView, version: i16) -> PendingProduce {
     let mut pending = PendingProduce {
-        topics: Vec::new(),
-        entries: Vec::new(),
-        appends: Vec::new(),
-        acks: acks.unwrap_or(Acks::Leader),
+        acks: view.acks().unwrap_or(Acks::Leader),
+        topics: Vec::with_capacity(view.topics().len()),
+        topic_starts: SmallVec::new(),
+        leaders: Vec::new(),
+        appends: SmallVec::new(),
     };
-    let mut by_shard: BTreeMap<ShardId, Vec<AppendBatch>> = BTreeMap::new();
-    let mut pacer = ValidationPacer::new(context);
+    let placement = context.replicas.placement;
+    let reserved_batches = view.partition_count().div_ceil(placement.shard_count()).min(RESERVED_BATCHES_MAX);
+    let mut by_shard: SmallVec<[(ShardId, Vec<AppendBatch>); 4]> = SmallVec::new();
+    let (mut pacer, mut topic_start) = (ValidationPacer::new(context), 0);
     for topic in view.topics() {
-        let validator = TopicValidator::new(context, topic.topic(), view);
-        let topic_index = pending.topics.len();
+        let validator = TopicValidator::new(context, topic.topic(), view, version);
         let (name, topic_id) = name_and_id(topic.topic());
-        pending.topics.push(TopicProduceResponse { name, topic_id, ..TopicProduceResponse::default() });
-        for partition in topic.partitions() {
-            let entry_index = pending.entries.len();
-            pacer.maybe_pause().await;
-            let checked =
-                validator.validate(context, partition.index(), &partition.records(), (acks, request.api_version));
-            let outcome = match checked {
+        let not_leader = |index| partition_response(index, Err(PartitionError::code(ErrorCode::NotLeaderOrFollower)));
+        let partition_responses = topic.partitions().map(|partition| not_leader(partition.index())).collect();
+        pending.topics.push(TopicProduceResponse { name, topic_id, partition_responses });
+        pending.topic_starts.push(topic_start);
+        for (request_index, partition) in (topic_start..).zip(topic.partitions()) {
+            if pacer.is_check_due() {
+                pacer.maybe_pause().await;
+            }
+            let validator = validator.as_ref().map_err(Clone::clone);
+            let checked = validator.and_then(|topic| topic.validate(context, partition.index(), &partition.records()));
+            pacer.record(checked.as_ref().ok().map(|(_, batch)| batch));
+            match checked {
                 Ok((key, batch)) => {
-                    by_shard.entry(context.replicas.placement.owner(&key)).or_default().push(AppendBatch {
-                        request_index: entry_index,
-                        key,
-                        batch,
+                    let owner = placement.owner(&key);
+                    let slot = by_shard.binary_search_by_key(&owner, |(shard, _)| *shard).unwrap_or_else(|slot| {
+                        by_shard.insert(slot, (owner, Vec::with_capacity(reserved_batches)));
+                        slot
                     });
-                    None
+                    by_shard[slot].1.push(AppendBatch { request_index, key, batch });
                 }
-                Err(error) => Some(Err(error)),
-            };
-            pending.entries.push(PartitionEntry { topic_index, index: partition.index(), outcome });
+                Err(error) => pending.set_outcome(request_index, Err(error)),
+            }
         }
+        topic_start += topic.partitions().len();
     }
+    let timeout = Duration::from_millis(u64::try_from(view.timeout_ms()).unwrap_or(0));
     for (owner, batches) in by_shard {
         let (reply, receiver) = oneshot();
-        let acks = pending.acks;
-        let message = ReplicaMessage::Produce(AppendRequest { batches, acks, timeout, reply });
+        let message = ReplicaMessage::Produce(AppendRequest { batches, acks: pending.acks, timeout, reply });
         if context.replicas.deliver(owner, message).await {
             pending.appends.push(receiver);
         }
     }
-    pacer.maybe_pause().await;
+    if pacer.is_check_due() {
+        pacer.maybe_pause().await;
+    }
     pending
 }
 
@@ -132,17 +159,31 @@ async fn dispatch_batches(context: &ApiContext, view: &ProduceView, request: &Re
 struct ValidationPacer<'a> {
     context: &'a ApiContext,
     slice_start: Instant,
+    /// The bytes that were validated since the clock was last read.
+    unchecked_bytes: usize,
 }
 
 impl<'a> ValidationPacer<'a> {
     fn new(context: &'a ApiContext) -> Self {
-        Self { context, slice_start: now() }
+        Self { context, slice_start: now(), unchecked_bytes: 0 }
     }
 
-    /// Pauses if the request has used up its time slice. Call this between validations and after the last one.
+    /// Accounts for one validation. The size of a compressed or rejected (`None`) batch does not bound its cost.
+    fn record(&mut self, batch: Option<&CheckedBatch>) {
+        let uncompressed = batch.filter(|batch| batch.header().attributes.compression() == Some(Compression::None));
+        self.unchecked_bytes += uncompressed.map_or(VALIDATION_CLOCK_INTERVAL_BYTES, CheckedBatch::len);
+    }
+
+    /// Returns whether [`Self::maybe_pause`] must be called. Check this between validations and after the last one.
+    fn is_check_due(&self) -> bool {
+        self.unchecked_bytes >= VALIDATION_CLOCK_INTERVAL_BYTES
+    }
+
+    /// Pauses if the request has used up its time slice.
     ///
     /// Even the short pause is a sleep, because a task that only yields can run again before the shard polls for I/O.
     async fn maybe_pause(&mut self) {
+        self.unchecked_bytes = 0;
         let elapsed = now() - self.slice_start;
         if elapsed >= SLOW_VALIDATION_THRESHOLD {
             let _permit = self.context.slow_validation_permit.acquire_one().await;
@@ -156,21 +197,42 @@ impl<'a> ValidationPacer<'a> {
     }
 }
 
-/// Validates the batches of one topic. It holds the topic and its config, or the error that rejects all of its batches.
+/// Validates the batches of one topic in a request.
 struct TopicValidator {
-    topic: Result<(Arc<TopicImage>, Rc<TopicConfig>), PartitionError>,
+    topic_id: TopicId,
+    partition_count: usize,
+    is_internal: bool,
+    min_insync_replicas: usize,
+    limits: CheckLimits,
+    /// `None` if the request's `acks` is invalid.
+    acks: Option<Acks>,
+    version: i16,
 }
 
 impl TopicValidator {
-    fn new(context: &ApiContext, requested: TopicRef<'_>, view: &ProduceView) -> Self {
+    /// Returns the validator, or the error that rejects all batches of the topic.
+    fn new(
+        context: &ApiContext,
+        requested: TopicRef<'_>,
+        view: &ProduceView,
+        version: i16,
+    ) -> Result<Self, PartitionError> {
         if view.transactional_id().is_some() {
-            return Self { topic: Err(transactions_unsupported()) };
+            return Err(transactions_unsupported());
         }
-        let topic = resolve_topic(context, requested).map_err(PartitionError::code).map(|topic| {
-            let config = context.replicas.metadata().topic_config(&topic);
-            (topic, config)
-        });
-        Self { topic }
+        context.replicas.with_image(|image| {
+            let topic = find_topic(image, requested).map_err(PartitionError::code)?;
+            let config = context.replicas.metadata().topic_config(topic);
+            Ok(Self {
+                topic_id: topic.id,
+                partition_count: topic.partitions.len(),
+                is_internal: INTERNAL_TOPICS.contains(&topic.name.as_str()),
+                min_insync_replicas: config.min_insync_replicas,
+                limits: validation_limits(&config),
+                acks: view.acks(),
+                version,
+            })
+        })
     }
 
     /// Validates one partition's batch. The checks run in Kafka's order (`KafkaApis`, `ReplicaManager`, `Partition`,
@@ -180,39 +242,41 @@ impl TopicValidator {
         context: &ApiContext,
         index: i32,
         records: &Bytes,
-        (acks, version): (Option<Acks>, i16),
     ) -> Result<(TopicIdPartition, CheckedBatch), PartitionError> {
-        let (topic, config) = self.topic.as_ref().map_err(Clone::clone)?;
-        let key = resolve_partition(topic, index).map_err(PartitionError::code)?;
-        let batch = RawBatch::new(records).framed(version).map_err(invalid_batch_error)?;
-        let acks = acks.ok_or_else(|| PartitionError::code(ErrorCode::InvalidRequiredAcks))?;
-        if INTERNAL_TOPICS.contains(&topic.name.as_str()) {
+        let partition = PartitionIndex::from_wire(index).filter(|partition| partition.index() < self.partition_count);
+        let partition = partition.ok_or_else(|| PartitionError::code(ErrorCode::UnknownTopicOrPartition))?;
+        let key = TopicIdPartition { topic_id: self.topic_id, partition };
+        let batch = RawBatch::new(records).framed(self.version).map_err(invalid_batch_error)?;
+        if self.acks.is_none() {
+            return Err(PartitionError::code(ErrorCode::InvalidRequiredAcks));
+        }
+        if self.is_internal {
             let message = "Cannot append to an internal topic.";
             return Err(PartitionError::with_message(ErrorCode::InvalidTopicException, message));
         }
-        let image = &topic.partitions[key.partition.index()];
-        let batch = batch.check(&validation_limits(config)).map_err(|error| {
-            // The owning shard decides whether a valid batch can be appended. Leadership and ISR size are checked here
-            // only because their errors take precedence over that of an invalid batch.
-            let needs_replica_acks = image.wal_ack == WalAck::Replica;
-            if image.leader != Some(context.config.node_id) {
-                PartitionError {
-                    current_leader: context.replicas.metadata().leader_of(&key),
-                    ..PartitionError::code(ErrorCode::NotLeaderOrFollower)
-                }
-            } else if acks == Acks::All
-                && needs_replica_acks
-                && image.isr.len() < config.min_insync_replicas.min(image.replicas.len())
-            {
-                PartitionError::code(ErrorCode::NotEnoughReplicas)
-            } else {
-                invalid_batch_error(error)
-            }
-        })?;
+        let batch = batch
+            .check(&self.limits)
+            .map_err(|error| self.partition_error(context, &key).unwrap_or_else(|| invalid_batch_error(error)))?;
         if batch.header().attributes.is_transactional() {
             return Err(transactions_unsupported());
         }
         Ok((key, batch))
+    }
+
+    /// Returns the error about leadership or ISR size that takes precedence over that of an invalid batch. For a valid
+    /// batch, the owning shard makes these checks.
+    fn partition_error(&self, context: &ApiContext, key: &TopicIdPartition) -> Option<PartitionError> {
+        context.replicas.with_image(|image| {
+            let Some(record) = image.partition(key).filter(|record| record.leader == Some(context.config.node_id))
+            else {
+                let current_leader = context.replicas.metadata().leader_of(key);
+                return Some(PartitionError { current_leader, ..PartitionError::code(ErrorCode::NotLeaderOrFollower) });
+            };
+            let has_too_few_replicas = self.acks == Some(Acks::All)
+                && record.wal_ack == WalAck::Replica
+                && record.isr.len() < self.min_insync_replicas.min(record.replicas.len());
+            has_too_few_replicas.then(|| PartitionError::code(ErrorCode::NotEnoughReplicas))
+        })
     }
 }
 
@@ -247,40 +311,27 @@ fn validation_limits(config: &TopicConfig) -> CheckLimits {
 }
 
 async fn await_response(context: Rc<ApiContext>, request: Request, mut pending: PendingProduce) -> Response {
-    for receiver in pending.appends {
+    for receiver in std::mem::take(&mut pending.appends) {
         let results = match pending.acks {
             Acks::All => request.wait_for(receiver).await,
             Acks::None | Acks::Leader => receiver.await,
         };
-        // A stopping shard returns no results. Its entries keep no outcome and get `NOT_LEADER_OR_FOLLOWER` below.
         for result in results.unwrap_or_default() {
-            pending.entries[result.request_index].outcome = Some(result.outcome);
+            pending.set_outcome(result.request_index, result.outcome);
         }
     }
     if pending.acks == Acks::None {
-        return complete_without_response(&pending.entries);
+        return complete_without_response(&pending.topics);
     }
-    let mut response = ProduceResponse { responses: pending.topics, ..ProduceResponse::default() };
-    let mut leaders: Vec<BrokerId> = Vec::new();
-    for entry in pending.entries {
-        let outcome = entry.outcome.unwrap_or_else(|| Err(PartitionError::code(ErrorCode::NotLeaderOrFollower)));
-        if let Err(PartitionError { current_leader: Some((leader, _)), .. }) = &outcome {
-            leaders.push(*leader);
-        }
-        response.responses[entry.topic_index].partition_responses.push(partition_response(entry.index, outcome));
-    }
-    response.node_endpoints = endpoints(&context, leaders);
-    respond(&request, &response)
+    let node_endpoints = endpoints(&context, pending.leaders);
+    respond(&request, &ProduceResponse { responses: pending.topics, throttle_time_ms: 0, node_endpoints })
 }
 
 /// Completes an `acks=0` request, which has no response. As in Kafka, an error closes the connection, because that is
 /// the only way to notify the client.
-fn complete_without_response(entries: &[PartitionEntry]) -> Response {
-    let failed = entries.iter().find_map(|entry| match &entry.outcome {
-        Some(Err(error)) => Some(error.code),
-        _ => None,
-    });
-    match failed {
+fn complete_without_response(topics: &[TopicProduceResponse]) -> Response {
+    let entries = topics.iter().flat_map(|topic| &topic.partition_responses);
+    match entries.map(|entry| ErrorCode::from_wire(entry.error_code)).find(|code| *code != ErrorCode::None) {
         None => Response::NoResponse,
         Some(code) => Response::Close(format!("produce request with acks=0 failed: {}", code.name())),
     }

@@ -23,14 +23,17 @@ use sakia_coordinator::coordinators::Coordinators;
 use sakia_coordinator::limits::RETENTION_CHECK_INTERVAL;
 use sakia_coordinator::{Append, Clock, Effects, GroupConfig, GroupRecord, GroupRequest, GroupResponse, Ticket};
 use sakia_io::sync::notify::Notify;
-use sakia_io::{OneshotSender, Sender, TaskPriority, now, sleep, spawn, timeout, wall_clock_ms};
+use sakia_io::{
+    OneshotReceiver, OneshotSender, Sender, TaskPriority, now, oneshot, sleep, spawn, timeout, wall_clock_ms,
+};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, CheckedBatch, Compression, NewRecord};
 use sakia_protocol::ids::{LeaderEpoch, PartitionIndex, TopicIdPartition};
 use tracing::debug;
 
-use super::partition::{Partition, PendingAppend};
+use super::partition::Partition;
 use crate::partition::messages::{Acks, PartitionError};
+use crate::replica_manager::messages::{AppendBatch, AppendRequest, AppendResult};
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
 use metrics::CoordinatorMetrics;
 
@@ -172,7 +175,7 @@ impl CoordinatorRuntime {
         self.deadline_changed.notify();
     }
 
-    /// Appends immediately, which preserves the order of appends, and waits for the commit in a separate task.
+    /// Submits the append immediately, which preserves the order of appends, and waits for the commit in a separate task.
     fn append(self: &Rc<Self>, key: TopicIdPartition, append: Append) {
         let Some(epoch) = self.leader_epochs.borrow().get(&key).copied() else { return };
         let number = append.number;
@@ -181,10 +184,9 @@ impl CoordinatorRuntime {
         spawn(TaskPriority::Foreground, async move {
             let result = match appended {
                 Err(error) => Err(error.code),
-                Ok((partition, pending)) => match timeout(COMMIT_TIMEOUT, partition.wait_for_acks(pending)).await {
-                    Ok(outcome) => outcome.map(drop).map_err(|error| error.code),
-                    Err(_) => Err(ErrorCode::RequestTimedOut),
-                },
+                Ok(response) => response.await.map_or(Err(ErrorCode::NotCoordinator), |results| {
+                    results.into_iter().try_for_each(|result| result.outcome.map(drop).map_err(|error| error.code))
+                }),
             };
             if let Err(code) = result {
                 debug!(partition = %key.partition, code = code.name(), "failed to commit group records");
@@ -235,28 +237,24 @@ impl CoordinatorRuntime {
     }
 }
 
-/// Appends the records to the partition's log and returns the pending append of the last batch, which commits last.
+/// Appends the records to the partition's log, after waiting for space if necessary. The returned future resolves when
+/// they are committed or [`COMMIT_TIMEOUT`] has passed.
 fn append_to_log(
     replicas: &Rc<ReplicaManager>,
     key: TopicIdPartition,
     append: &Append,
-) -> Result<(Rc<Partition>, PendingAppend), PartitionError> {
-    let partition = replicas.partition(&key).ok_or_else(|| PartitionError::code(ErrorCode::NotCoordinator))?;
-    let (last, others) = build_batches(&append.records, wall_clock_ms())?;
-    for batch in others {
-        partition.append_as_leader(&batch, Acks::All)?;
-    }
-    let pending = partition.append_as_leader(&last, Acks::All)?;
-    Ok((partition, pending))
+) -> Result<OneshotReceiver<Vec<AppendResult>>, PartitionError> {
+    let batches = build_batches(&append.records, wall_clock_ms())?.into_iter().enumerate();
+    let batches = batches.map(|(request_index, batch)| AppendBatch { request_index, key, batch }).collect();
+    let (reply, response) = oneshot();
+    replicas.append_records(AppendRequest { batches, acks: Acks::All, timeout: COMMIT_TIMEOUT, reply });
+    Ok(response)
 }
 
-/// Encodes records into batches. Returns the last batch and the batches before it.
-fn build_batches(
-    records: &[GroupRecord],
-    timestamp_ms: i64,
-) -> Result<(CheckedBatch, Vec<CheckedBatch>), PartitionError> {
+/// Encodes records into one or more batches.
+fn build_batches(records: &[GroupRecord], timestamp_ms: i64) -> Result<Vec<CheckedBatch>, PartitionError> {
     let encode_failed = |error| PartitionError::with_message(ErrorCode::UnknownServerError, format!("{error}"));
-    let (mut batch, mut full) = (BatchBuilder::new(Compression::None), Vec::new());
+    let (mut batch, mut batches) = (BatchBuilder::new(Compression::None), Vec::new());
     for record in records {
         let key = record.key().map_err(encode_failed)?;
         let value = record.value().map_err(encode_failed)?;
@@ -265,11 +263,12 @@ fn build_batches(
             return Err(PartitionError::code(ErrorCode::MessageTooLarge));
         }
         if batch.records_len() + len > MAX_BATCH_BYTES {
-            full.push(std::mem::replace(&mut batch, BatchBuilder::new(Compression::None)).build());
+            batches.push(std::mem::replace(&mut batch, BatchBuilder::new(Compression::None)).build());
         }
         batch.push(NewRecord { timestamp_ms, key: Some(&key), value: value.as_deref(), headers: &[] });
     }
-    Ok((batch.build(), full))
+    batches.push(batch.build());
+    Ok(batches)
 }
 
 fn clock() -> Clock {
@@ -309,8 +308,8 @@ mod tests {
     fn large_append_is_split_and_oversized_record_is_rejected() {
         let record = group_of(Bytes::from(vec![7; MAX_BATCH_BYTES / 4]));
         let records: Vec<GroupRecord> = std::iter::repeat_n(record, 10).collect();
-        let (last, others) = build_batches(&records, 1000).unwrap();
-        let counts = others.iter().chain([&last]).map(|batch| batch.header().record_count);
+        let batches = build_batches(&records, 1000).unwrap();
+        let counts = batches.iter().map(|batch| batch.header().record_count);
         assert_eq!(counts.collect::<Vec<_>>(), [3, 3, 3, 1]);
         let too_large = group_of(Bytes::from(vec![7; MAX_BATCH_BYTES]));
         let error = build_batches(&[too_large], 1000).map(drop).unwrap_err();

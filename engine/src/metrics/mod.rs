@@ -26,8 +26,8 @@ pub(crate) const fn summed_over_shards(name: &'static str, kafka: &'static str, 
 pub(crate) fn purgatory_size(registry: &Registry, operation: &str) -> Gauge {
     let purgatory = Description::new(
         "kafka_server_delayedoperationpurgatory_purgatorysize",
-        "Delayed requests. `Produce` waits for replicas or the WAL bucket, `Fetch` for records, and \
-             `RemoteFetch` and `RemoteListOffsets` for tiered storage.",
+        "Delayed requests. `Produce` waits for replicas, the WAL bucket or space in a log, `Fetch` for records, \
+         and `RemoteFetch` and `RemoteListOffsets` for tiered storage.",
     );
     let purgatory = registry.gauges(
         purgatory

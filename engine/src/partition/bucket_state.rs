@@ -18,6 +18,8 @@ pub struct BucketState {
     pub(crate) breaker_open_until: Arc<[AtomicU64; BUCKETS_MAX]>,
     /// The bytes that are enqueued for the sequenced stream and not yet durable.
     pub(crate) reserved_bytes: Arc<AtomicUsize>,
+    /// The number of reservations that have been released, which shows whether the sequenced stream makes progress.
+    pub(super) releases: Arc<AtomicU64>,
     pub(crate) is_used: Arc<AtomicBool>,
     uploads_adaptive_topics: Arc<AtomicBool>,
 }
@@ -73,6 +75,7 @@ impl BucketState {
     pub(crate) fn release(&self, bytes: usize) {
         let before = self.reserved_bytes.fetch_sub(bytes, Ordering::Relaxed);
         assert!(before >= bytes, "cannot release more bytes than were reserved");
+        self.releases.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns whether a partition with `own` reserved bytes may reserve more.

@@ -1,12 +1,14 @@
 //! Delayed operations: produce requests that wait for an offset, and fetches that wait for a change.
 //!
-//! Each waiter is notified at most once. If the partition is dropped first, a waiting produce sees a closed channel.
+//! Each waiter is notified at most once.
 
 use std::collections::BTreeMap;
 
-use sakia_io::{OneshotReceiver, OneshotSender, Signal, oneshot};
+use sakia_io::Signal;
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
 
+use super::ack_waiters::{AckWaiter, AckWaiters};
 use super::messages::FetchWaiter;
 
 /// The maximum number of consumer fetches, and of replica fetches, that one partition tracks. A further fetch is not
@@ -20,43 +22,6 @@ pub(super) enum AckCondition {
     Written,
     /// The high watermark has passed the batch (acks=all).
     Committed,
-}
-
-/// How the wait for an offset ended.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum WaitOutcome {
-    Reached,
-    /// The replica stopped leading before the offset was reached.
-    LeadershipLost,
-}
-
-/// Waiters ordered by the offset that they wait for.
-#[derive(Default)]
-struct OffsetWaiters {
-    /// Distinguishes waiters for the same offset.
-    last_id: u64,
-    waiters: BTreeMap<(Offset, u64), OneshotSender<WaitOutcome>>,
-}
-
-impl OffsetWaiters {
-    fn add(&mut self, offset: Offset) -> OneshotReceiver<WaitOutcome> {
-        let (sender, receiver) = oneshot();
-        self.last_id += 1;
-        self.waiters.insert((offset, self.last_id), sender);
-        receiver
-    }
-
-    fn complete_up_to(&mut self, offset: Offset) {
-        while let Some(entry) = self.waiters.first_entry().filter(|entry| entry.key().0 <= offset) {
-            let _ = entry.remove().send(WaitOutcome::Reached);
-        }
-    }
-
-    fn fail_all(&mut self) {
-        while let Some((_, sender)) = self.waiters.pop_first() {
-            let _ = sender.send(WaitOutcome::LeadershipLost);
-        }
-    }
 }
 
 /// Waiting fetches by connection. A connection's next fetch replaces the entry of its previous one.
@@ -80,17 +45,17 @@ impl FetchWaiters {
 /// The delayed operations of one partition.
 #[derive(Default)]
 pub(super) struct DelayedOperations {
-    written: OffsetWaiters,
-    committed: OffsetWaiters,
+    written: AckWaiters,
+    committed: AckWaiters,
     consumer_fetches: FetchWaiters,
     replica_fetches: FetchWaiters,
 }
 
 impl DelayedOperations {
-    pub(super) fn watch_offset(&mut self, condition: AckCondition, offset: Offset) -> OneshotReceiver<WaitOutcome> {
+    pub(super) fn watch_offset(&mut self, condition: AckCondition, offset: Offset, waiter: AckWaiter) {
         match condition {
-            AckCondition::Written => self.written.add(offset),
-            AckCondition::Committed => self.committed.add(offset),
+            AckCondition::Written => self.written.add(offset, waiter),
+            AckCondition::Committed => self.committed.add(offset, waiter),
         }
     }
 
@@ -111,10 +76,10 @@ impl DelayedOperations {
         self.wake_fetches();
     }
 
-    /// Fails every waiting produce and wakes every fetch.
-    pub(super) fn on_leadership_lost(&mut self) {
-        self.written.fail_all();
-        self.committed.fail_all();
+    /// Fails every waiting produce with `error` and wakes every fetch.
+    pub(super) fn on_leadership_lost(&mut self, error: ErrorCode) {
+        self.written.fail_all(error);
+        self.committed.fail_all(error);
         self.wake_fetches();
     }
 

@@ -30,6 +30,8 @@ const ERROR_MESSAGE_BYTES_MAX: usize = 1024;
 pub struct ProduceAck {
     /// The offset of the batch's first record.
     pub base_offset: Offset,
+    /// The offset after the batch's last record.
+    pub end_offset: Offset,
     /// The timestamp that the leader assigned, if the topic uses `LogAppendTime`.
     pub log_append_time_ms: Option<i64>,
     pub log_start_offset: Offset,

@@ -2,7 +2,7 @@
 
 use sakia_log::ReadCacheMetrics;
 use sakia_metrics::{
-    Aggregation, Counter, Counters, Description, Gauge, Gauges, Histogram, LATENCY_MICROS, Registry, Unit,
+    Aggregation, Counter, Counters, Description, Gauge, Gauges, Histogram, LATENCY_MICROS, LocalCounter, Registry, Unit,
 };
 
 use crate::metrics::{per_topic, purgatory_size, summed_over_shards};
@@ -132,16 +132,16 @@ pub struct ReplicaMetrics {
 
 /// The counters of one topic. Each partition keeps its own handles, so counting takes no lock.
 pub struct TopicMetrics {
-    pub bytes_in: Counter,
-    pub bytes_out: Counter,
-    pub replication_bytes_out: Counter,
-    pub replication_bytes_in: Counter,
-    pub messages_in: Counter,
+    pub bytes_in: LocalCounter,
+    pub bytes_out: LocalCounter,
+    pub replication_bytes_out: LocalCounter,
+    pub replication_bytes_in: LocalCounter,
+    pub messages_in: LocalCounter,
     /// Counts batches, not requests.
-    pub produce_requests: Counter,
+    pub produce_requests: LocalCounter,
     pub failed_produce_requests: Counter,
     /// Counts partition reads, not requests.
-    pub fetch_requests: Counter,
+    pub fetch_requests: LocalCounter,
     pub failed_fetch_requests: Counter,
     pub remote_reads: RemoteReadMetrics,
     pub remote_copy_bytes: Counter,
@@ -153,7 +153,7 @@ pub struct TopicMetrics {
     pub aux_state_requests: Counter,
     pub aux_state_errors: Counter,
     /// Bytes received from the remote WAL.
-    pub wal_bytes_in: Counter,
+    pub wal_bytes_in: LocalCounter,
 }
 
 /// One topic's counters for GET requests to tiered storage.
@@ -172,14 +172,14 @@ impl ReplicaMetrics {
         let mut next = || counters.next().expect("BROKER_TOPIC has one entry per counter");
         // The fields must be initialized in the order of `BROKER_TOPIC`.
         TopicMetrics {
-            bytes_in: next(),
-            bytes_out: next(),
-            replication_bytes_out: next(),
-            replication_bytes_in: next(),
-            messages_in: next(),
-            produce_requests: next(),
+            bytes_in: next().local(),
+            bytes_out: next().local(),
+            replication_bytes_out: next().local(),
+            replication_bytes_in: next().local(),
+            messages_in: next().local(),
+            produce_requests: next().local(),
             failed_produce_requests: next(),
-            fetch_requests: next(),
+            fetch_requests: next().local(),
             failed_fetch_requests: next(),
             remote_reads: RemoteReadMetrics { bytes: next(), requests: next(), errors: next() },
             remote_copy_bytes: next(),
@@ -189,7 +189,7 @@ impl ReplicaMetrics {
             remote_delete_errors: next(),
             aux_state_requests: next(),
             aux_state_errors: next(),
-            wal_bytes_in: self.wal_bytes_in.with(&[topic]),
+            wal_bytes_in: self.wal_bytes_in.with(&[topic]).local(),
         }
     }
 

@@ -7,7 +7,7 @@
 //! | concern | files |
 //! | --- | --- |
 //! | roles and transitions | `role`, `leader`, `follower`, `truncation`, `recovery` |
-//! | produce | `append`, `delayed` |
+//! | produce | `append`, `ack_waiters`, `delayed` |
 //! | upload to the remote WAL | `upload`, `upload_queue`, `object_ack` |
 //! | serving followers | `replica_fetch`, `isr`, `direct_replication`, `leadership_transfer` |
 //! | serving clients | `read`, `read_replica`, `last_stable_offset`, `offset_query`, `log_start` |
@@ -36,6 +36,7 @@ macro_rules! log_state_change {
 }
 
 pub(crate) mod aborted_transactions;
+mod ack_waiters;
 mod append;
 pub(crate) mod bucket_state;
 mod context;
@@ -68,7 +69,8 @@ pub(crate) mod upload;
 pub(crate) mod upload_queue;
 pub(crate) mod wal_hooks;
 
-pub(crate) use append::PendingAppend;
+pub(crate) use ack_waiters::AckListener;
+pub(crate) use append::{Backpressure, LeaderAppendError};
 pub(crate) use context::PartitionContext;
 pub(crate) use follower::{BehindLeaderLog, ReplicationError};
 pub(crate) use isr::ProposalOutcome;
@@ -284,7 +286,7 @@ impl Partition {
             self.context.fetcher_updates.push(follower.state.leader(), unfollow);
             follower.discard_pending()
         });
-        self.delayed.borrow_mut().on_leadership_lost();
+        self.delayed.borrow_mut().on_leadership_lost(self.not_leader_error());
         unindexed
     }
 
@@ -308,7 +310,7 @@ impl Partition {
         // R6: nothing may be acknowledged after a failed write.
         self.has_writer_stopped.set(true);
         self.role_mut().step_down();
-        self.delayed.borrow_mut().on_leadership_lost();
+        self.delayed.borrow_mut().on_leadership_lost(self.not_leader_error());
         self.log_dir.report_error(self.key, &error);
     }
 

@@ -330,8 +330,8 @@ impl Partition {
         QueueSpace::Available
     }
 
-    /// Enqueues batches that were read from disk. They fill at most half of the upload queue, so that they never cause
-    /// an acks=all write to be rejected.
+    /// Enqueues batches that were read from disk. They fill at most half of the upload queue, so that they never block
+    /// an acks=all write.
     ///
     /// # Errors
     /// Returns how the scan ended if a buffer does not consist of whole, valid batches.

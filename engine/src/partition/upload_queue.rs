@@ -7,7 +7,10 @@
 //! A leader is scheduled at most once. A range is a lease on the log's tail, so tail memory bounds the queued ranges.
 
 use std::cell::{Cell, RefCell};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+use sakia_io::Instant;
 use sakia_io::sync::notify::Notify;
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_remote::cost::adaptive::LoadSample;
@@ -36,6 +39,8 @@ pub(crate) struct UploadQueue {
     current_sample: RefCell<LoadSample>,
     ended_sample: Cell<Option<LoadSample>>,
     range_pushed: Notify,
+    /// The number of released reservations that `stalled_for` last saw, and when it first saw that number.
+    last_progress: Cell<Option<(u64, Instant)>>,
 }
 
 impl UploadQueue {
@@ -50,12 +55,21 @@ impl UploadQueue {
             current_sample: RefCell::default(),
             ended_sample: Cell::default(),
             range_pushed: Notify::default(),
+            last_progress: Cell::new(None),
         }
     }
 
     /// Returns whether the broker has a remote WAL.
     pub(crate) fn is_enabled(&self) -> bool {
         self.is_enabled
+    }
+
+    /// Returns for how long the sequenced stream is known to have made no progress. Call this only while it is full.
+    pub(super) fn stalled_for(&self, now: Instant) -> Duration {
+        let releases = self.bucket.releases.load(Ordering::Relaxed);
+        let since = self.last_progress.get().filter(|(seen, _)| *seen == releases).map_or(now, |(_, since)| since);
+        self.last_progress.set(Some((releases, since)));
+        now - since
     }
 
     pub(super) fn push_range(&self, stream: UploadStream, range: ReadyRange) {

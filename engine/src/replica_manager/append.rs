@@ -1,61 +1,168 @@
 //! Appends the batches of a produce request to this shard's leader partitions.
+//!
+//! A batch is appended at once unless its partition has no space for it. It is then *blocked*: it waits in a queue of
+//! that partition, and so do all later batches for the partition, which preserves their order. Other partitions are not
+//! affected. A blocked batch keeps its request's memory, so the queues are bounded by the memory for requests, and the
+//! broker stops reading from sockets when they have used it up.
+//!
+//! A batch that is still blocked when its request times out is never appended.
 
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
+use std::time::Duration;
 
-use sakia_io::{TaskPriority, now, spawn, timeout};
-use sakia_metrics::GaugeGuard;
+use sakia_io::{TaskPriority, now, spawn, timeout, wall_clock_ms};
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::batch::CheckedBatch;
+use sakia_protocol::ids::TopicIdPartition;
 
 use super::ReplicaManager;
-use super::messages::{AppendBatch, AppendRequest, AppendResult};
+use super::delayed_produce::DelayedProduce;
+use super::messages::{AppendBatch, AppendRequest};
 use crate::partition::messages::{Acks, PartitionError};
-use crate::partition::{Partition, PendingAppend};
+use crate::partition::{AckListener, Backpressure, LeaderAppendError, Partition};
+
+/// How often a queue of blocked batches is checked for expired requests and for the end of the leadership.
+const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Batch `index` of a request, before it is appended.
+struct PendingBatch {
+    produce: Rc<DelayedProduce>,
+    index: usize,
+    key: TopicIdPartition,
+    batch: CheckedBatch,
+}
+
+struct BlockedBatch {
+    pending: PendingBatch,
+    /// The partition's generation when the batch arrived. A later leader must not append the batch (R7).
+    generation: u64,
+}
+
+/// The blocked batches of each partition that has any. Every queue has a task, which removes it when it is empty.
+#[derive(Default)]
+pub(super) struct BlockedBatches(RefCell<BTreeMap<TopicIdPartition, VecDeque<BlockedBatch>>>);
 
 impl ReplicaManager {
-    /// Appends all batches before it returns, which preserves the order of requests. A task then waits for the
-    /// acknowledgements and responds.
-    pub(super) fn append_records(&self, request: AppendRequest) {
-        let AppendRequest { batches, acks, timeout: max_wait, reply } = request;
-        let appends: Vec<_> =
-            batches.into_iter().map(|batch| (batch.request_index, self.append_batch(&batch, acks))).collect();
-        let waiting = (acks == Acks::All).then(|| GaugeGuard::new(&self.metrics.delayed_produces));
-        spawn(TaskPriority::Foreground, async move {
-            let deadline = now() + max_wait;
-            let mut results = Vec::with_capacity(appends.len());
-            for (request_index, append) in appends {
-                let outcome = match append {
-                    Err(error) => Err(error),
-                    Ok((partition, append)) if acks == Acks::All => {
-                        timeout(deadline - now(), partition.wait_for_acks(append))
-                            .await
-                            .unwrap_or_else(|_| Err(PartitionError::code(ErrorCode::RequestTimedOut)))
-                    }
-                    Ok((partition, append)) => partition.wait_for_acks(append).await,
-                };
-                results.push(AppendResult { request_index, outcome });
-            }
-            drop(waiting);
-            let _ = reply.send(results);
-        })
-        .detach();
+    /// Appends or queues all batches before it returns, which preserves the order of requests. The response is sent
+    /// when all batches are acknowledged or rejected, or when the request times out.
+    pub(crate) fn append_records(self: &Rc<Self>, request: AppendRequest) {
+        let AppendRequest { batches, acks, timeout, reply } = request;
+        let (produce, now_ms) = (self.produce_purgatory.begin(&batches, acks, timeout, reply), wall_clock_ms());
+        for (index, AppendBatch { key, batch, .. }) in batches.into_iter().enumerate() {
+            self.append_or_block(PendingBatch { produce: produce.clone(), index, key, batch }, now_ms);
+        }
+        // As in Kafka, the timeout does not apply to the leader's own write.
+        if acks == Acks::All {
+            produce.start_timer();
+        }
     }
 
-    fn append_batch(&self, batch: &AppendBatch, acks: Acks) -> Result<(Rc<Partition>, PendingAppend), PartitionError> {
-        let AppendBatch { key, batch, .. } = batch;
-        let error =
-            |code| PartitionError { current_leader: self.metadata().leader_of(key), ..PartitionError::code(code) };
-        let (producer, partition) = (batch.header().producer, self.partition(key));
-        let is_in_log = |batch| partition.as_ref().is_some_and(|partition| partition.log().has_sequence(batch));
-        if let Some(code) = self.producer_order.check(*key, producer, now(), is_in_log) {
-            return Err(error(code));
+    fn append_or_block(self: &Rc<Self>, pending: PendingBatch, now_ms: i64) {
+        let key = pending.key;
+        let Some(partition) = self.partition(&key) else { return self.reject_as_not_leader(&pending) };
+        partition.metrics().produce_requests.increment();
+        let is_blocked = self.blocked_batches.0.borrow().contains_key(&key);
+        if !is_blocked {
+            if self.try_append(&partition, &pending, now_ms).is_ok() {
+                return;
+            }
+            spawn(TaskPriority::Foreground, self.clone().append_blocked_batches(key)).detach();
         }
-        let result = partition.ok_or_else(|| error(self.missing_partition_error(key))).and_then(|partition| {
-            let metrics = partition.metrics();
-            metrics.produce_requests.increment();
-            let append =
-                partition.append_as_leader(batch, acks).inspect_err(|_| metrics.failed_produce_requests.increment())?;
-            Ok((partition, append))
-        });
-        result.inspect_err(|error| self.producer_order.record_rejection(*key, producer, error.code, now()))
+        pending.produce.start_timer();
+        let blocked = BlockedBatch { pending, generation: partition.generation() };
+        self.blocked_batches.0.borrow_mut().entry(key).or_default().push_back(blocked);
+    }
+
+    /// Appends or rejects a batch, unless it has to wait.
+    fn try_append(&self, partition: &Partition, pending: &PendingBatch, now_ms: i64) -> Result<(), Backpressure> {
+        if self.reject_if_out_of_order(partition, pending) {
+            return Ok(());
+        }
+        let PendingBatch { produce, index, batch, .. } = pending;
+        match partition.append_as_leader(batch, produce.acks, now_ms) {
+            Ok(ack) => partition.notify_when_acknowledged(ack, produce.acks, produce.clone(), *index),
+            Err(LeaderAppendError::Rejected(error)) => {
+                partition.metrics().failed_produce_requests.increment();
+                self.reject(pending, error);
+            }
+            Err(LeaderAppendError::Blocked(cause)) => return Err(cause),
+        }
+        Ok(())
+    }
+
+    /// Appends a partition's blocked batches as space becomes available, until none is left.
+    async fn append_blocked_batches(self: Rc<Self>, key: TopicIdPartition) {
+        let mut last_check = now();
+        loop {
+            let mut queue = self.blocked_batches.0.borrow_mut().remove(&key).expect("only this task removes the queue");
+            let Some(partition) = self.partition(&key) else {
+                return queue.iter().for_each(|blocked| self.reject_as_not_leader(&blocked.pending));
+            };
+            if now() - last_check >= BLOCKED_CHECK_INTERVAL {
+                last_check = now();
+                queue.retain(|blocked| {
+                    !self.reject_if_stale(&partition, blocked)
+                        && !self.reject_if_out_of_order(&partition, &blocked.pending)
+                });
+            }
+            let Err(cause) = self.append_from_queue(&partition, &mut queue) else { return };
+            self.blocked_batches.0.borrow_mut().insert(key, queue);
+            let _ = timeout(BLOCKED_CHECK_INTERVAL, partition.wait_for_space(cause)).await;
+        }
+    }
+
+    /// Appends or rejects batches from the front of the queue, until it is empty or a batch has to wait.
+    fn append_from_queue(&self, partition: &Partition, queue: &mut VecDeque<BlockedBatch>) -> Result<(), Backpressure> {
+        let now_ms = wall_clock_ms();
+        while let Some(blocked) = queue.front() {
+            if !self.reject_if_stale(partition, blocked) {
+                self.try_append(partition, &blocked.pending, now_ms)?;
+            }
+            queue.pop_front();
+        }
+        Ok(())
+    }
+
+    /// Rejects a blocked batch if its request has timed out or the leadership has ended. Returns whether it did.
+    fn reject_if_stale(&self, partition: &Partition, blocked: &BlockedBatch) -> bool {
+        let pending = &blocked.pending;
+        if pending.produce.has_expired() {
+            self.reject(pending, PartitionError::code(ErrorCode::RequestTimedOut));
+        } else if blocked.generation != partition.generation() {
+            self.reject_as_not_leader(pending);
+        } else {
+            return false;
+        }
+        partition.metrics().failed_produce_requests.increment();
+        true
+    }
+
+    /// Rejects a batch if an earlier batch of its producer was rejected and is still missing. Returns whether it did.
+    ///
+    /// Batches must be checked in the order of their arrival, because the retry of that batch ends the rejections.
+    fn reject_if_out_of_order(&self, partition: &Partition, pending: &PendingBatch) -> bool {
+        if self.producer_order.is_empty() {
+            return false;
+        }
+        let (producer, is_in_log) = (pending.batch.header().producer, |batch| partition.log().has_sequence(batch));
+        let Some(code) = self.producer_order.check(pending.key, producer, now(), is_in_log) else { return false };
+        pending.produce.set_result(pending.index, Err(self.error_with_leader(&pending.key, code)));
+        true
+    }
+
+    /// Rejects a batch whose leader replica is not on this shard, or no longer is.
+    fn reject_as_not_leader(&self, pending: &PendingBatch) {
+        self.reject(pending, self.error_with_leader(&pending.key, self.missing_partition_error(&pending.key)));
+    }
+
+    fn reject(&self, pending: &PendingBatch, error: PartitionError) {
+        self.producer_order.record_rejection(pending.key, pending.batch.header().producer, error.code, now());
+        pending.produce.set_result(pending.index, Err(error));
+    }
+
+    fn error_with_leader(&self, key: &TopicIdPartition, code: ErrorCode) -> PartitionError {
+        PartitionError { current_leader: self.metadata().leader_of(key), ..PartitionError::code(code) }
     }
 }

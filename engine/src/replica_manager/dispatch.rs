@@ -1,7 +1,7 @@
 //! Routes requests to the shard that owns a partition, and from there to their handlers.
 //!
 //! [`ReplicaManager::handle`] never waits. It first does everything that must happen in message order, such as
-//! appending, and then spawns a task for the rest.
+//! appending, and leaves the rest to other tasks.
 
 use std::rc::Rc;
 

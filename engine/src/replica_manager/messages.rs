@@ -55,7 +55,7 @@ pub struct AppendRequest {
     /// The batches, in request order.
     pub batches: Vec<AppendBatch>,
     pub acks: Acks,
-    /// The maximum time to wait for acks=all.
+    /// The maximum time to wait for space in the logs, and for acks=all.
     pub timeout: Duration,
     /// Receives one result per batch, in order. This also applies to acks=0, where an error closes the connection.
     pub reply: OneshotSender<Vec<AppendResult>>,
@@ -73,6 +73,7 @@ pub struct AppendBatch {
 pub struct AppendResult {
     /// The index of the partition entry in the request.
     pub request_index: usize,
+    pub key: TopicIdPartition,
     pub outcome: Result<ProduceAck, PartitionError>,
 }
 

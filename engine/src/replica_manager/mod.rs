@@ -2,7 +2,7 @@
 //!
 //! | concern | files |
 //! | --- | --- |
-//! | requests | `messages`, `dispatch`, `append`, `producer_order`, `fetch`, `prefetch` |
+//! | requests | `messages`, `dispatch`, `append`, `delayed_produce`, `producer_order`, `fetch`, `prefetch` |
 //! | replication | `follower`, `isr_proposals` |
 //! | role changes | `metadata_updates`, `reconcile`, `reconcile_queue`, `listener` |
 //! | opening and deleting logs | `log_dir` |
@@ -14,6 +14,7 @@
 
 mod append;
 mod checkpoint;
+mod delayed_produce;
 mod dispatch;
 mod fetch;
 mod follower;
@@ -25,6 +26,7 @@ mod log_locations;
 mod maintenance;
 pub mod messages;
 mod metadata_updates;
+mod partition_map;
 mod prefetch;
 mod producer_order;
 mod reconcile;
@@ -36,7 +38,6 @@ pub use listener::ReplicaListener;
 pub(crate) use maintenance::PARTITIONS_PER_YIELD;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -52,10 +53,13 @@ use crate::partition::metrics::ReplicaMetrics;
 use crate::partition::upload_queue::UploadQueue;
 use crate::partition::{MetadataCache, Partition, PartitionContext};
 use crate::placement::{Placement, ShardId};
+use append::BlockedBatches;
+use delayed_produce::ProducePurgatory;
 use gauges::GaugeState;
 use listener::Listeners;
 use log_locations::LogLocations;
 use messages::ReplicaMessage;
+use partition_map::PartitionMap;
 use producer_order::ProducerOrderGuard;
 use reconcile_queue::ReconcileQueue;
 use replica_failures::UnreportedFailures;
@@ -84,7 +88,7 @@ pub struct ReplicaManager {
     pub(crate) shards: Arc<[Sender<ReplicaMessage>]>,
     pub(crate) control: Sender<ControlMessage>,
     context: Rc<PartitionContext>,
-    partitions: RefCell<BTreeMap<TopicIdPartition, Rc<Partition>>>,
+    partitions: RefCell<PartitionMap>,
     pub(crate) log_dirs: Arc<LogDirs>,
     /// One handle per entry of `log_dirs`.
     log_dir_handles: Vec<Rc<LogDirHandle>>,
@@ -92,6 +96,8 @@ pub struct ReplicaManager {
     unreported_failures: UnreportedFailures,
     reconcile_queue: ReconcileQueue,
     producer_order: ProducerOrderGuard,
+    blocked_batches: BlockedBatches,
+    produce_purgatory: Rc<ProducePurgatory>,
     listeners: Listeners,
     gauges: RefCell<GaugeState>,
 }
@@ -105,6 +111,7 @@ impl ReplicaManager {
         let handle = |(index, requests)| Rc::new(LogDirHandle::new(index, log_dirs.clone(), requests));
         let log_dir_handles = checkpoint_requests.into_iter().enumerate().map(handle).collect();
         let context = PartitionContext::new(id, placement, config.clone(), metrics.clone(), uploads);
+        let produce_purgatory = ProducePurgatory::new(metrics.delayed_produces.clone());
         Rc::new(Self {
             id,
             config,
@@ -120,6 +127,8 @@ impl ReplicaManager {
             unreported_failures: UnreportedFailures::default(),
             reconcile_queue: ReconcileQueue::default(),
             producer_order: ProducerOrderGuard::default(),
+            blocked_batches: BlockedBatches::default(),
+            produce_purgatory,
             listeners: Listeners::default(),
             gauges: RefCell::default(),
         })
@@ -133,6 +142,7 @@ impl ReplicaManager {
             async move { context.fetcher_updates.run_send_loop(fetchers, placement).await },
         )
         .detach();
+        spawn(TaskPriority::Foreground, self.clone().run_produce_purgatory()).detach();
         spawn(TaskPriority::Foreground, self.clone().run_isr_proposal_loop()).detach();
         self.start_maintenance();
         spawn(TaskPriority::Foreground, self.clone().run_failure_report_loop()).detach();

@@ -5,7 +5,7 @@
 //! epoch, which duplicates the first batch if an earlier leader had appended it. Later batches are therefore rejected
 //! with the same error until the first one is retried, but for no longer than [`RETRY_WINDOW`].
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -35,9 +35,16 @@ struct RejectedBatch {
 #[derive(Default)]
 pub(super) struct ProducerOrderGuard {
     rejected: RefCell<BTreeMap<(TopicIdPartition, ProducerId), RejectedBatch>>,
+    /// When the newest entry expires. Entries of producers that have moved to another leader are removed then.
+    all_expire_at: Cell<Instant>,
 }
 
 impl ProducerOrderGuard {
+    /// Returns whether no producer is tracked, in which case no batch needs to be checked.
+    pub(super) fn is_empty(&self) -> bool {
+        self.rejected.borrow().is_empty()
+    }
+
     /// Returns the error with which an earlier batch of this producer was rejected, if that batch is still missing.
     ///
     /// `is_in_log` reports whether the log has since received that batch from another leader.
@@ -48,8 +55,11 @@ impl ProducerOrderGuard {
         now: Instant,
         is_in_log: impl FnOnce(BatchProducer) -> bool,
     ) -> Option<ErrorCode> {
-        let BatchProducer { id, epoch, base_sequence: Some(sequence) } = producer? else { return None };
         let mut rejected = self.rejected.borrow_mut();
+        if now >= self.all_expire_at.get() {
+            rejected.clear();
+        }
+        let BatchProducer { id, epoch, base_sequence: Some(sequence) } = producer? else { return None };
         let first = *rejected.get(&(key, id))?;
         if first.epoch != epoch
             || first.sequence == sequence
@@ -86,13 +96,20 @@ impl ProducerOrderGuard {
         }
         if rejected.len() < TRACKED_PRODUCERS_MAX {
             rejected.insert((key, id), RejectedBatch { epoch, sequence, code, until: now + RETRY_WINDOW });
+            self.all_expire_at.set(now + RETRY_WINDOW);
         }
     }
 }
 
 /// Returns whether a client retries the same batch after this error.
 fn is_retriable(code: ErrorCode) -> bool {
-    matches!(code, ErrorCode::NotLeaderOrFollower | ErrorCode::NotEnoughReplicas | ErrorCode::KafkaStorageError)
+    matches!(
+        code,
+        ErrorCode::NotLeaderOrFollower
+            | ErrorCode::NotEnoughReplicas
+            | ErrorCode::KafkaStorageError
+            | ErrorCode::RequestTimedOut
+    )
 }
 
 #[cfg(test)]

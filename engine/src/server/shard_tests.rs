@@ -2,6 +2,7 @@
 //!
 //! They cover role changes during other operations, recreated topics, ISR changes, request validation and metrics.
 
+mod backpressure;
 mod maintenance;
 mod wal_epochs;
 
@@ -129,6 +130,15 @@ impl Harness {
 
     /// Like [`Self::new`], but with an optional mailbox for a combiner that the test stubs.
     fn with_combiner(combiner: Option<Sender<CombinerMessage>>, real_shards: usize, log_dir: LogDirState) -> Self {
+        Self::with_config(test_config(), combiner, real_shards, log_dir)
+    }
+
+    fn with_config(
+        config: BrokerConfig,
+        combiner: Option<Sender<CombinerMessage>>,
+        real_shards: usize,
+        log_dir: LogDirState,
+    ) -> Self {
         let world = World::new(7);
         let machine = world.machine("broker");
         world.machine("other");
@@ -138,7 +148,7 @@ impl Harness {
         let (checkpoint, mut checkpoints) = mailbox::<OneshotSender<()>>(16);
         let failure = Signal::new();
         let log_dirs = LogDirs::new(vec![log_dir], failure.clone());
-        let config = Arc::new(test_config());
+        let config = Arc::new(config);
         let registry = Registry::new();
         let metrics = Arc::new(BrokerMetrics::new(&registry));
         let applied: Vec<_> = (0..real_shards).map(|_| Arc::new(AtomicI64::new(-1))).collect();

@@ -1,16 +1,20 @@
 //! Tests of `remote.wal.ack=object` (R14 to R18): acknowledged records survive the loss of every disk.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
 use sakia_io::sim::{Crash, Random, sample_seeds};
+use sakia_io::{TaskPriority, spawn};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_remote::ObjectKey;
 use sakia_remote::cost::Verb;
 use sakia_remote::key::SEQUENCED_BASE;
 use sakia_remote::wal::seal::is_seal;
 use sakia_store::SimulatedBucket;
 
-use crate::client::KafkaClient;
+use crate::client::{KafkaClient, ProduceParams};
 use crate::cluster::{Cluster, ClusterSpec, TWO_BUCKETS};
 use crate::history::{Acks, History, TopicPartition};
 use crate::producer::Workload;
@@ -457,6 +461,42 @@ fn records_evicted_during_bucket_outage_are_uploaded_from_disk() {
     cluster.world.run_for(Duration::from_secs(12));
     cluster.bucket.change_faults(|faults| faults.availability = sakia_store::simulated::Availability::Up);
     checks::finish(&mut cluster, &history, &[]);
+}
+
+/// Covers R18.
+#[test]
+fn full_upload_queue_delays_writes_unless_the_bucket_is_unavailable() {
+    let configs = vec![("remote.wal.log.manager.combiner.queue.size", "1048576".to_owned())];
+    let cluster = Cluster::started(7, &ClusterSpec { brokers: 1, configs, ..ClusterSpec::default() });
+    let tp = create(&cluster, 1);
+    // Sends three times the size of the queue at once, and returns the distinct error codes.
+    let write_concurrently = || {
+        let (hosts, tp) = (cluster.hosts(), tp.clone());
+        let write = move |_| {
+            let (kafka, (topic, partition)) = (KafkaClient::new("writer", &hosts), tp.clone());
+            spawn(TaskPriority::Foreground, async move {
+                let records = producer::encode(BatchBuilder::new(Compression::None), &[vec![7; 256 << 10].into()]);
+                let (id, view) = kafka.partition(&topic, 0).await.expect("metadata should be available");
+                let batch = ProduceParams { topic: &topic, id, partition, acks: -1, records: &records };
+                let response = kafka.produce(view.leader.expect("partition should have a leader"), batch).await;
+                ErrorCode::from_wire(response.expect("request should complete").error_code)
+            })
+        };
+        let writing = async move {
+            let mut codes = BTreeSet::new();
+            for writer in (0..12).map(write).collect::<Vec<_>>() {
+                codes.insert(writer.await);
+            }
+            codes
+        };
+        cluster.world.block_on(&cluster.client_machine, MINUTE, writing).expect("writes timed out")
+    };
+    cluster.world.run_for(Duration::from_secs(2));
+    cluster.bucket.change_faults(|faults| faults.extra_latency = ms(50));
+    assert_eq!(write_concurrently(), [ErrorCode::None].into());
+    cluster.bucket.change_faults(|faults| faults.availability = sakia_store::simulated::Availability::Down);
+    write_concurrently();
+    assert_eq!(write_concurrently(), [ErrorCode::NotEnoughReplicas].into());
 }
 
 /// Covers R26.

@@ -85,7 +85,7 @@ pub(crate) fn append(wal: &RemoteWal, key: TopicIdPartition, records: &[WalMetad
         batch.push(NewRecord { timestamp_ms, key: Some(&key), value: Some(&value), headers: &[] });
     }
     let appended = replicas.partition(&key).is_some_and(|partition| {
-        batch.record_count() > 0 && partition.append_as_leader(&batch.build(), Acks::None).is_ok()
+        batch.record_count() > 0 && partition.append_as_leader(&batch.build(), Acks::None, timestamp_ms).is_ok()
     });
     if !appended {
         wal.metrics.metadata_records_dropped.add(u64::try_from(records.len()).unwrap_or(u64::MAX));
