@@ -57,7 +57,7 @@ pub const PAGE_TOKENS_MAX: usize = 256;
 /// deletion but never advances it.
 pub const AGE_MARKS_MAX: usize = 65_536;
 
-/// The capacity of the request queue of the store threads. Callers wait when it is full.
+/// The capacity of the request queue of each store thread. Callers wait when it is full.
 pub const STORE_QUEUE_MAX: usize = 256;
 
 /// The maximum number of in-flight requests per store thread. Further requests stay in the queue.

@@ -40,10 +40,10 @@ impl MemoryConfig {
             budget_bytes,
             tail_bytes: percent(40),
             request_bytes: percent(10),
-            response_bytes: percent(15),
+            response_bytes: percent(20),
             read_cache_bytes: percent(10),
             wal_index_bytes: percent(5),
-            wal_download_bytes: percent(10),
+            wal_download_bytes: percent(5),
             tiered_cache_bytes: percent(10),
         }
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sakia_remote::cost::Prices;
 use sakia_remote::cost::rate_limit::PutRateLimitConfig;
+use sakia_remote::limits::OBJECT_BYTES_MAX;
 use sakia_remote::url::zones;
 
 use crate::values::{invalid, missing};
@@ -13,6 +14,9 @@ use crate::{BROKER_KEYS, BrokerConfig, ConfigError, ConfigValues, HostResources}
 ///
 /// WAL recovery relies on it: in a sequenced WAL stream, fewer than this many objects follow the first missing one.
 pub const PUTS_IN_FLIGHT_MAX: i64 = 64;
+
+/// The number of concurrent uploads at low load, unless a fixed number is configured.
+const BASE_PUTS_IN_FLIGHT: usize = 4;
 
 const PRICE_KEY_PREFIX: &str = "remote.wal.price.";
 
@@ -35,7 +39,9 @@ pub struct WalConfig {
     pub upload_interval: Duration,
     /// The size at which a WAL object is uploaded early.
     pub upload_bytes: usize,
-    /// The maximum number of concurrent uploads.
+    /// The number of concurrent uploads that are allowed at any load.
+    pub base_puts_in_flight: usize,
+    /// The number of concurrent uploads that are allowed under high load. It is at least `base_puts_in_flight`.
     pub max_puts_in_flight: usize,
     /// The maximum number of bytes that wait to be uploaded.
     pub queue_bytes: usize,
@@ -94,6 +100,16 @@ pub(crate) fn parse_url(config: &mut BrokerConfig, values: &ConfigValues) -> Res
     Ok(())
 }
 
+/// Sets the range of concurrent uploads. By default, full objects in all of them take no more memory than the queue.
+pub(crate) fn parse_puts_in_flight(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
+    let fixed = values.get("remote.wal.log.manager.combiner.thread.pool.size").optional_usize();
+    let limit = usize::try_from(PUTS_IN_FLIGHT_MAX).expect("the limit is positive");
+    let full_objects = config.wal.queue_bytes / OBJECT_BYTES_MAX;
+    config.wal.base_puts_in_flight = fixed.unwrap_or(BASE_PUTS_IN_FLIGHT);
+    config.wal.max_puts_in_flight = fixed.unwrap_or(full_objects.clamp(BASE_PUTS_IN_FLIGHT, limit));
+    Ok(())
+}
+
 pub(crate) fn parse_read_replica(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     if !values.get("remote.wal.read.replica.enable").is_true() {
         return Ok(());
@@ -146,6 +162,15 @@ mod tests {
         let all = [&bucket[..], &[("broker.rack", "az3"), ("remote.wal.read.replica.retention.ms", "5000")]].concat();
         assert_eq!(read(&all).expect("the config is valid").wal.read_replica_retention, Some(Duration::from_secs(5)));
         assert_eq!(read(&all[1..]).expect("the config is valid").wal.read_replica_retention, None);
+    }
+
+    #[test]
+    fn concurrent_uploads_are_bounded_by_memory_unless_their_number_is_fixed() {
+        let range = |pair| read(&[pair]).map(|c| (c.wal.base_puts_in_flight, c.wal.max_puts_in_flight)).unwrap();
+        assert_eq!(range(("memory.budget.bytes", "134217728")), (4, 4));
+        assert_eq!(range(("memory.budget.bytes", "1073741824")), (4, 12));
+        assert_eq!(range(("memory.budget.bytes", "68719476736")), (4, 64));
+        assert_eq!(range(("remote.wal.log.manager.combiner.thread.pool.size", "20")), (20, 20));
     }
 
     #[test]

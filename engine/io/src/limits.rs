@@ -26,9 +26,9 @@ pub const LISTEN_BACKLOG: i32 = 1024;
 /// How long to back off from accepting when the process is out of file descriptors. Clients wait in the backlog.
 pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The size of the process-wide blocking pool, and of the separate DNS resolver pool. Calls queue when all threads are
-/// busy. Each call belongs to a task, so the number of tasks bounds the queue.
-pub const BLOCKING_THREADS: usize = 4;
+/// The process-wide blocking pool and the separate DNS resolver pool each have one thread per CPU, but at least this
+/// many. Calls queue when all threads are busy. Each call belongs to a task, so the number of tasks bounds the queue.
+pub const BLOCKING_THREADS_MIN: usize = 4;
 
 /// The size of each shard's arena for disk reads. When it is exhausted, each read allocates its own buffer.
 pub const READ_ARENA_BYTES: usize = 32 << 20;

@@ -197,6 +197,21 @@ impl Drop for AbortOnPanic {
 mod tests {
     use super::*;
 
+    #[test]
+    fn blocking_calls_of_a_pinned_shard_may_use_all_cpus() {
+        fn allowed_cpus() -> String {
+            let status = std::fs::read_to_string("/proc/thread-self/status").unwrap();
+            status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).unwrap().trim().to_owned()
+        }
+        let all = allowed_cpus();
+        let first = all.split(['-', ',']).next().unwrap().to_owned();
+        let spec = ShardSpec { name: "pinned".to_owned(), cpu: Some(first.parse().unwrap()) };
+        let (sender, receiver) = mpsc::channel();
+        let main = move || async move { sender.send((allowed_cpus(), crate::blocking(allowed_cpus).await)).unwrap() };
+        let _shard = ThreadSpawner.start(spec, Box::new(move || Box::pin(main()))).unwrap();
+        assert_eq!(receiver.recv().unwrap(), (first, all));
+    }
+
     /// Returns the current thread's scheduling policy, field 41 of `stat` in proc(5).
     fn policy() -> i32 {
         let line = std::fs::read_to_string("/proc/thread-self/stat").unwrap();

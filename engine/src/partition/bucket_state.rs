@@ -1,5 +1,5 @@
 //! State that the combiner shares with the shards through atomics: which buckets are readable, how many bytes wait
-//! for the sequenced stream, and whether adaptive topics are uploaded.
+//! for the sequenced stream or are being downloaded, and whether adaptive topics are uploaded.
 //!
 //! While the circuit breaker for a leader's bucket is open, fetchers request direct replication (R12). Once a probe is
 //! due they request references again, and the first download is the probe.
@@ -20,6 +20,8 @@ pub struct BucketState {
     pub(crate) reserved_bytes: Arc<AtomicUsize>,
     /// The number of reservations that have been released, which shows whether the sequenced stream makes progress.
     pub(super) releases: Arc<AtomicU64>,
+    /// The bytes of WAL objects that the replica fetchers have requested and not yet received.
+    pub(crate) download_bytes: Arc<AtomicU64>,
     pub(crate) is_used: Arc<AtomicBool>,
     uploads_adaptive_topics: Arc<AtomicBool>,
 }

@@ -3,28 +3,29 @@
 //! Replica fetchers request the objects that their leaders reference. One task per object downloads it and sends its
 //! slices directly to the shards that own the partitions.
 //!
-//! Every delivered slice has passed the checks in `sakia_remote::wal::get`; the shard decides whether the slice
-//! continues its log. If an object cannot be read, the partitions that need it are notified and fall back to direct
-//! replication (R12).
+//! The combiner thread reads only the object's manifest. Each shard verifies its own slices (`downloaded_slices`), so
+//! the work per byte scales with the shards. If an object cannot be read, the partitions that need it are notified and
+//! fall back to direct replication (R12).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{LogRateLimiter, TaskPriority, blocking, now, sleep, spawn, timeout};
+use sakia_io::{LogRateLimiter, TaskPriority, mailbox, now, sleep, spawn, timeout};
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_remote::StoreError;
-use sakia_remote::wal::get::{FollowerPosition, GetError, SliceBytes, select_slices};
+use sakia_remote::wal::get::{FollowerPosition, GetError, SelectedSlices, select_slices};
 use sakia_replication::get_retry::{BreakerView, FailureTime};
 use sakia_replication::{Admission, GetFailure, GetRetry, RetryDecision};
 use sakia_store::hedged::{HedgeOutcome, hedged};
 use tracing::warn;
 
 use super::combiner::context::CombinerContext;
+use super::downloaded_slices::DownloadedSlices;
 use crate::partition::messages::{FetchedData, FollowerFetchResult};
 use crate::remote_wal::messages::RemoteWalMessage;
-use crate::replica_fetcher::download::{DownloadRequest, LONG_SLICE_BYTES, Referenced, SliceRecipient};
+use crate::replica_fetcher::download::{DownloadRequest, Referenced, SliceRecipient};
 
 /// The failure of one download attempt.
 #[derive(Debug, thiserror::Error)]
@@ -82,10 +83,7 @@ impl Downloader {
         let bucket = self.context.bucket(request.object.object.bucket).ok();
         loop {
             let attempt_timeout = retry.attempt_timeout(self.failure_time());
-            let error = match self.try_download(&request, attempt_timeout).await {
-                Ok(slices) => return self.deliver(&request, slices).await,
-                Err(error) => error,
-            };
+            let Err(error) = self.try_download(&request, attempt_timeout).await else { return };
             self.context.metrics.get_failures.with(&[error.metric_label()]).increment();
             let is_breaker_open = bucket.is_none_or(|bucket| bucket.is_breaker_open());
             let breaker = if is_breaker_open { BreakerView::Open } else { BreakerView::Closed };
@@ -109,12 +107,8 @@ impl Downloader {
         FailureTime { now: now().as_duration(), fallback_after: self.context.config.wal.fallback_after }
     }
 
-    /// Sends one GET, hedged if it is slow, and returns the validated slices that were requested.
-    async fn try_download(
-        &self,
-        request: &DownloadRequest,
-        attempt_timeout: Duration,
-    ) -> Result<Vec<SliceBytes>, DownloadError> {
+    /// Sends one GET, hedged if it is slow, and delivers the slices that were requested.
+    async fn try_download(&self, request: &DownloadRequest, attempt_timeout: Duration) -> Result<(), DownloadError> {
         let metrics = &self.context.metrics;
         let unavailable = |reason: &str| DownloadError::Store(StoreError::Transient { reason: reason.to_owned() });
         let space = self.context.space().ok_or_else(|| unavailable("the broker is not registered"))?;
@@ -147,34 +141,21 @@ impl Downloader {
                 .map(|slice| FollowerPosition { from: slice.written_offset, epoch: slice.leader_epoch })
         };
         let selected = select_slices(&request.object, &bytes, position)?;
-        let slices = match selected.decompressed_bytes() {
-            0 => selected.open(),
-            decompressed_bytes => {
-                request.permit.grow_to(length + decompressed_bytes);
-                blocking(move || selected.open()).await
-            }
-        };
-        Ok(slices?)
+        request.permit.grow_to(length + selected.decompressed_bytes());
+        Ok(self.deliver(request, selected).await?)
     }
 
-    /// Sends slices to their shards. Partitions that have only small slices go first, so that their writes do not wait
-    /// behind those of a busy partition. The slices of each partition keep their order.
-    async fn deliver(&self, request: &DownloadRequest, mut slices: Vec<SliceBytes>) {
-        let large = slices.iter().filter(|slice| u64::from(slice.header.raw_length) >= LONG_SLICE_BYTES);
-        let busy: BTreeSet<TopicIdPartition> = large.map(|slice| slice.header.key).collect();
-        slices.sort_by_key(|slice| busy.contains(&slice.header.key));
-        let mut by_shard: BTreeMap<usize, Vec<FollowerFetchResult>> = BTreeMap::new();
-        for slice in slices {
-            let header = slice.header;
-            let Some(follower) = request.recipient(&header.key) else { continue };
-            by_shard.entry(follower.shard.index()).or_default().push(FollowerFetchResult {
-                key: header.key,
-                generation: follower.generation,
-                leader_epoch: follower.leader_epoch,
-                data: FetchedData::Slice { object: request.object.object, header, bytes: slice.bytes },
-            });
+    /// Sends slices to their shards, and waits until all shards have verified them or one has found corruption.
+    ///
+    /// The retry after corruption delivers the slices of all shards again. Followers ignore those that they have.
+    async fn deliver(&self, request: &DownloadRequest, selected: SelectedSlices) -> Result<(), GetError> {
+        let (errors, mut first_error) = mailbox(1);
+        for (shard, slices) in selected.group_by(|slice| Some(request.recipient(&slice.key)?.shard)) {
+            let slices = DownloadedSlices::new(request, slices, errors.clone());
+            let _ = self.context.shards[shard.index()].send(RemoteWalMessage::Downloaded(slices)).await;
         }
-        self.send_to_shards(by_shard).await;
+        drop(errors);
+        first_error.recv().await.map_or(Ok(()), Err)
     }
 
     /// Notifies the partitions for which the leader referenced the object. Other partitions are not affected.
@@ -190,12 +171,8 @@ impl Downloader {
                 data,
             });
         }
-        self.send_to_shards(by_shard).await;
-    }
-
-    async fn send_to_shards(&self, by_shard: BTreeMap<usize, Vec<FollowerFetchResult>>) {
         for (shard, results) in by_shard {
-            let _ = self.context.shards[shard].send(RemoteWalMessage::Downloaded(results)).await;
+            let _ = self.context.shards[shard].send(RemoteWalMessage::DownloadFailed(results)).await;
         }
     }
 }

@@ -18,6 +18,7 @@ use sakia_remote::{ObjectKey, StoreError};
 
 use crate::cluster::messages::{CombinerUpdate, WalStreamPosition};
 use crate::partition::messages::{FailedUpload, FollowerFetchResult, PublishedSlice};
+use crate::remote_wal::downloaded_slices::DownloadedSlices;
 use crate::remote_wal::recovery::WalReadError;
 use crate::replica_fetcher::download::DownloadRequest;
 
@@ -27,8 +28,10 @@ pub enum RemoteWalMessage {
     Published(Vec<PublishedSlice>),
     /// These ranges will not be uploaded, and their leases were released.
     Returned(Vec<FailedUpload>),
-    /// Downloaded slices, or download failures, for follower partitions.
-    Downloaded(Vec<FollowerFetchResult>),
+    /// Downloaded slices for follower partitions, which the shard must verify.
+    Downloaded(DownloadedSlices),
+    /// These follower partitions need an object that could not be downloaded.
+    DownloadFailed(Vec<FollowerFetchResult>),
     /// Records for the WAL metadata topic, in sequence order. Sent to shard 0.
     MetadataRecords(Vec<WalMetadataRecord>),
     /// The same records, forwarded to the shard that owns this broker's partition of the WAL metadata topic.

@@ -9,6 +9,7 @@
 //! | `upload_queue` | shard | sends the ranges that leaders have enqueued to the combiner thread |
 //! | [`combiner`] | combiner thread | packs ranges into WAL objects and uploads them |
 //! | `downloader` | combiner thread | downloads WAL objects for followers |
+//! | [`downloaded_slices`] | shard | verifies downloaded slices and passes them to the followers |
 //! | [`object_ack`] | both | `remote.wal.ack=object`: the sequenced stream, leader recovery and backfill |
 //! | `unclean_recovery` | shard | restores uploaded records after an unclean election |
 //! | `slice_reader` | shard | reads slices for recovery and backfill |
@@ -19,6 +20,7 @@
 
 pub mod combiner;
 mod cost_meter;
+pub mod downloaded_slices;
 mod downloader;
 pub mod gc;
 pub mod messages;

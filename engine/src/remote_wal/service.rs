@@ -107,7 +107,8 @@ impl RemoteWal {
                     }
                 }
             }
-            RemoteWalMessage::Downloaded(slices) => replicas.handle(ReplicaMessage::FetchResults(slices)),
+            RemoteWalMessage::Downloaded(slices) => slices.verify_and_deliver(replicas),
+            RemoteWalMessage::DownloadFailed(results) => replicas.handle(ReplicaMessage::FetchResults(results)),
             RemoteWalMessage::MetadataRecords(records) => writer::submit(self, records),
             RemoteWalMessage::AppendMetadataRecords { key, records: objects } => writer::append(self, key, &objects),
             RemoteWalMessage::AreSlicesDeletable { slices, reply } => {

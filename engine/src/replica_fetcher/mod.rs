@@ -127,7 +127,10 @@ impl ReplicaFetcherManager {
                 entries: RefCell::default(),
                 state_changed: Notify::default(),
                 needs_new_session: Cell::new(false),
-                budget: DownloadBudget::default(),
+                budget: DownloadBudget::new(
+                    self.replicas.context().uploads.bucket.download_bytes.clone(),
+                    self.replicas.config.memory.wal_download_bytes,
+                ),
                 bucket: Cell::new(None),
                 sessions_started: Cell::new(0),
                 fetches_sent: Cell::new(0),

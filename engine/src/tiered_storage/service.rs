@@ -31,15 +31,12 @@ use crate::partition::remote_reader::{
 };
 use crate::replica_manager::{PARTITIONS_PER_YIELD, ReplicaListener, ReplicaManager};
 
-/// The capacity of the read cache, summed over all shards of a broker.
-const READ_CACHE_BYTES: usize = 256 << 20;
+/// The minimum capacity of one shard's read cache, which applies if its share of `memory.tiered.cache.bytes` is less.
+const MIN_READ_CACHE_BYTES_PER_SHARD: usize = 24 << 20;
 
-/// The minimum capacity of one shard's read cache.
-const MIN_READ_CACHE_BYTES_PER_SHARD: usize = 64 << 20;
-
-// The cache must have space for the prefetched parts of two sequential readers.
+// The cache must have space for the part that a sequential reader is at and for its prefetched parts.
 const _: () =
-    assert!(MIN_READ_CACHE_BYTES_PER_SHARD >= 2 * (super::PREFETCH_PARTS + 1) * sakia_remote::limits::TIER_PART_BYTES);
+    assert!(MIN_READ_CACHE_BYTES_PER_SHARD > (super::PREFETCH_PARTS + 1) * sakia_remote::limits::TIER_PART_BYTES);
 
 /// The number of remote timestamp lookups that a shard runs at once. Each one takes cache space from consumers.
 const MAX_CONCURRENT_LOOKUPS: usize = 4;
@@ -73,7 +70,7 @@ impl TieredStorage {
         let TieredStorageResources { store, costs, copy_quota, fetch_quota, metrics } = shared.clone();
         let (config, shards) = (replicas.config.clone(), replicas.placement.shard_count());
         let client = (store.open)();
-        let cache_bytes = (READ_CACHE_BYTES / shards).max(MIN_READ_CACHE_BYTES_PER_SHARD);
+        let cache_bytes = (config.memory.tiered_cache_bytes / shards).max(MIN_READ_CACHE_BYTES_PER_SHARD);
         let index_bytes = config.tiered_storage.index_cache_bytes / u64::try_from(shards).expect("usize fits in u64");
         let cache_dir = replicas.log_dirs.online().next().map_or(&config.log_dirs[0], |log_dir| &log_dir.path);
         let index_cache = RemoteIndexCache::new(cache_dir, index_bytes);

@@ -355,6 +355,11 @@ impl Node {
         }
     }
 
+    /// Sets the number of shards for the next start.
+    pub fn set_shards(&mut self, shards: usize) {
+        Arc::make_mut(&mut self.config).shards = shards;
+    }
+
     /// Boots the machine if necessary and resets the metrics for a new process.
     fn prepare_start(&mut self, world: &World) {
         assert!(self.running.is_none(), "a process is already running on this node");

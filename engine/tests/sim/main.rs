@@ -74,6 +74,7 @@ mod remote_wal_toggle;
 mod scenario;
 mod scenario_builder;
 mod seeds;
+mod shards;
 mod smoke;
 mod targeted_scenarios;
 mod tier;

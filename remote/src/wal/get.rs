@@ -7,6 +7,8 @@
 //! offsets and leader epoch in the manifest (R5, R9, R12). The shard that owns the partition checks that the slice is
 //! contiguous with its log.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use sakia_protocol::batch::{Compression, crc};
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
@@ -96,6 +98,23 @@ impl SelectedSlices {
     pub fn decompressed_bytes(&self) -> u64 {
         let compressed = self.slices.iter().filter(|(_, slice)| slice.codec != Compression::None);
         compressed.map(|(_, slice)| u64::from(slice.raw_length)).sum()
+    }
+
+    /// Returns the manifest entries of the slices, in the order in which [`Self::open`] returns the slices.
+    pub fn headers(&self) -> impl Iterator<Item = &SliceHeader> {
+        self.slices.iter().map(|(_, header)| header)
+    }
+
+    /// Divides the slices into groups that can be opened independently. The slices of a group keep their order, and
+    /// slices for which `group_of` returns `None` are dropped.
+    pub fn group_by<K: Ord>(self, group_of: impl Fn(&SliceHeader) -> Option<K>) -> BTreeMap<K, Self> {
+        let mut groups = BTreeMap::new();
+        for (index, header) in self.slices {
+            let Some(key) = group_of(&header) else { continue };
+            let group = groups.entry(key).or_insert_with(|| Self { bytes: self.bytes.clone(), slices: Vec::new() });
+            group.slices.push((index, header));
+        }
+        groups
     }
 
     /// Validates the slices and decompresses them if necessary. Uncompressed slices share the download buffer.

@@ -34,6 +34,8 @@ pub struct CloudConfig {
     pub variables: Vec<(String, String)>,
     /// The number of store threads (`remote.wal.store.threads`), at least 1.
     pub threads: usize,
+    /// The prefix of the names of the store threads.
+    pub thread_name: String,
     /// The timeout for establishing a connection.
     pub connect_timeout: Duration,
     /// The timeout for one attempt, including its body.
@@ -49,6 +51,7 @@ impl CloudConfig {
         Self {
             variables,
             threads: 1,
+            thread_name: "store".to_owned(),
             connect_timeout: Duration::from_secs(1),
             attempt_timeout: ATTEMPT_TIMEOUT,
             idle_timeout: CONNECTION_IDLE_MAX,
@@ -67,7 +70,7 @@ impl CloudConfig {
 /// # Errors
 /// If the endpoint or the credential configuration is invalid, or a thread cannot be started.
 pub fn open_gs(url: &GsUrl, config: &CloudConfig) -> io::Result<ThreadedStore> {
-    ThreadedStore::start(config.threads, |metrics| {
+    ThreadedStore::start(&config.thread_name, config.threads, |metrics| {
         let variables = config.options_for("GOOGLE_");
         let mut builder = variables.fold(GoogleCloudStorageBuilder::new(), |b, (key, value)| b.with_config(key, value));
         if url.service().starts_with("http://") {
@@ -90,7 +93,7 @@ pub fn open_gs(url: &GsUrl, config: &CloudConfig) -> io::Result<ThreadedStore> {
 /// If the endpoint or the credential configuration is invalid, or a thread cannot be started.
 pub fn open_az(url: &AzUrl, config: &CloudConfig) -> io::Result<ThreadedStore> {
     let tokens = Arc::new(Mutex::new(PageTokenCache::default()));
-    ThreadedStore::start(config.threads, |metrics| {
+    ThreadedStore::start(&config.thread_name, config.threads, |metrics| {
         let variables = config.options_for("AZURE_");
         let mut builder = variables.fold(MicrosoftAzureBuilder::new(), |b, (key, value)| b.with_config(key, value));
         if let Some((_, endpoint)) = config.variables.iter().find(|(name, _)| name == "IDENTITY_ENDPOINT") {

@@ -36,6 +36,8 @@ pub struct FileStoreConfig {
     pub dir: PathBuf,
     /// The number of store threads (`remote.wal.store.threads`), at least 1.
     pub threads: usize,
+    /// The prefix of the names of the store threads.
+    pub thread_name: String,
     /// The timeout for one attempt. If the volume hangs for longer, the outcome is reported as unknown.
     pub attempt_timeout: Duration,
 }
@@ -44,7 +46,7 @@ impl FileStoreConfig {
     /// Returns the defaults: one thread and a 4 s attempt timeout.
     #[must_use]
     pub fn new(url: FileUrl) -> Self {
-        Self { dir: url.dir, threads: 1, attempt_timeout: ATTEMPT_TIMEOUT }
+        Self { dir: url.dir, threads: 1, thread_name: "store".to_owned(), attempt_timeout: ATTEMPT_TIMEOUT }
     }
 }
 
@@ -54,7 +56,7 @@ impl FileStoreConfig {
 /// If the root does not exist, is not a directory or is not writable. The message includes advice for the operator.
 pub fn open(config: &FileStoreConfig) -> io::Result<ThreadedStore> {
     let volume = Arc::new(Volume::open(&config.dir)?);
-    ThreadedStore::start(config.threads, |metrics| {
+    ThreadedStore::start(&config.thread_name, config.threads, |metrics| {
         Ok(FileClient {
             volume: Arc::clone(&volume),
             calls: Arc::new(Semaphore::new(CONCURRENT_FILE_CALLS_MAX)),

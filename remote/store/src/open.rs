@@ -35,7 +35,8 @@ pub enum OpenError {
     Store(#[from] io::Error),
 }
 
-/// Opens the store at `url` with `threads` store threads. `variables` contains the process environment.
+/// Opens the store at `url` with `threads` store threads whose names start with `thread_name`. `variables` contains the
+/// process environment.
 ///
 /// No request is sent yet, but the directory of a file store is checked.
 ///
@@ -43,22 +44,26 @@ pub enum OpenError {
 /// [`OpenError::Url`] if the URL is invalid, or [`OpenError::Store`] if the store cannot be initialized.
 pub fn open(
     url: &str,
+    thread_name: String,
     threads: usize,
     attempt_timeout: Duration,
     variables: Vec<(String, String)>,
 ) -> Result<OpenedStore, OpenError> {
     let url = StorageUrl::parse(url)?;
     let (prefix, is_zonal) = (url.prefix().to_owned(), url.is_zonal());
-    let cloud_config = |variables| CloudConfig { threads, attempt_timeout, ..CloudConfig::new(variables) };
+    let cloud_config =
+        |thread_name, variables| CloudConfig { threads, thread_name, attempt_timeout, ..CloudConfig::new(variables) };
     let store = match url {
         StorageUrl::S3(url) => {
             let variable = |name: &str| variables.iter().find(|(set, _)| set == name).map(|(_, value)| value.clone());
             let credentials = S3Credentials::from_environment(variable);
-            s3::open(&S3Config { threads, attempt_timeout, ..S3Config::new(url, credentials) })
+            s3::open(&S3Config { threads, thread_name, attempt_timeout, ..S3Config::new(url, credentials) })
         }
-        StorageUrl::Gs(url) => cloud::open_gs(&url, &cloud_config(variables)),
-        StorageUrl::Az(url) => cloud::open_az(&url, &cloud_config(variables)),
-        StorageUrl::File(url) => file::open(&FileStoreConfig { threads, attempt_timeout, ..FileStoreConfig::new(url) }),
+        StorageUrl::Gs(url) => cloud::open_gs(&url, &cloud_config(thread_name, variables)),
+        StorageUrl::Az(url) => cloud::open_az(&url, &cloud_config(thread_name, variables)),
+        StorageUrl::File(url) => {
+            file::open(&FileStoreConfig { threads, thread_name, attempt_timeout, ..FileStoreConfig::new(url) })
+        }
     };
     Ok(OpenedStore { store: store?, prefix, is_zonal })
 }
@@ -70,7 +75,8 @@ pub fn open(
 pub fn open_all(urls: &str, threads: usize, variables: &[(String, String)]) -> Result<Vec<OpenedStore>, OpenError> {
     let mut all: Vec<OpenedStore> = Vec::new();
     for bucket in zones::split(urls)? {
-        let mut opened = open(bucket.url, threads, ATTEMPT_TIMEOUT, variables.to_vec())?;
+        let mut opened =
+            open(bucket.url, format!("store-wal{}", all.len()), threads, ATTEMPT_TIMEOUT, variables.to_vec())?;
         if let Some(first) = all.first() {
             if first.prefix != opened.prefix {
                 return Err(OpenError::PrefixMismatch);

@@ -56,6 +56,8 @@ pub struct S3Config {
     pub credentials: Option<S3Credentials>,
     /// The number of store threads (`remote.wal.store.threads`), at least 1.
     pub threads: usize,
+    /// The prefix of the names of the store threads.
+    pub thread_name: String,
     /// The timeout for establishing a connection.
     pub connect_timeout: Duration,
     /// The timeout for one attempt, including its body.
@@ -72,6 +74,7 @@ impl S3Config {
             url,
             credentials: credentials.into(),
             threads: 1,
+            thread_name: "store".to_owned(),
             connect_timeout: Duration::from_secs(1),
             attempt_timeout: ATTEMPT_TIMEOUT,
             idle_timeout: CONNECTION_IDLE_MAX,
@@ -84,5 +87,5 @@ impl S3Config {
 /// # Errors
 /// If a store thread or its runtime cannot be started.
 pub fn open(config: &S3Config) -> io::Result<ThreadedStore> {
-    ThreadedStore::start(config.threads, |metrics| Ok(S3Client::new(config, metrics)))
+    ThreadedStore::start(&config.thread_name, config.threads, |metrics| Ok(S3Client::new(config, metrics)))
 }

@@ -17,6 +17,7 @@ mod s3;
 
 use std::io;
 use std::net::SocketAddr;
+use std::num::NonZero;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -27,6 +28,9 @@ use tokio::sync::oneshot;
 
 use crate::disk::Disk;
 use crate::http::RequestHandler;
+
+/// The maximum number of threads that serve connections. There is at most one per CPU.
+const WORKERS_MAX: usize = 8;
 
 /// The configuration of a bucket server.
 #[derive(Clone, Debug)]
@@ -111,18 +115,15 @@ pub fn run(config: BucketConfig) -> Result<(), BucketError> {
 pub fn start(config: BucketConfig) -> Result<RunningBucket, BucketError> {
     let bucket = BoundServer::open(config)?;
     let address = bucket.address;
-    let (stop_sender, stop) = oneshot::channel();
-    let thread = std::thread::Builder::new().name("bucket".to_owned()).spawn(move || bucket.serve(stop));
-    let thread = thread.map_err(BucketError::Runtime)?;
-    Ok(RunningBucket { address, stop: Some(stop_sender), thread: Some(thread) })
+    let thread = StoppableThread::spawn("bucket".to_owned(), move |stop| bucket.serve(stop));
+    Ok(RunningBucket { address, _thread: thread.map_err(BucketError::Runtime)? })
 }
 
 /// A handle to a bucket server on a background thread. Dropping it stops the server.
 #[derive(Debug)]
 pub struct RunningBucket {
     address: SocketAddr,
-    stop: Option<oneshot::Sender<()>>,
-    thread: Option<JoinHandle<()>>,
+    _thread: StoppableThread,
 }
 
 impl RunningBucket {
@@ -133,10 +134,24 @@ impl RunningBucket {
     }
 }
 
-impl Drop for RunningBucket {
-    /// Closes all connections and joins the server thread.
+/// A thread that is told to stop and then joined when this value is dropped.
+#[derive(Debug)]
+struct StoppableThread {
+    stop: Option<oneshot::Sender<()>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl StoppableThread {
+    fn spawn(name: String, run: impl FnOnce(oneshot::Receiver<()>) + Send + 'static) -> io::Result<Self> {
+        let (stop, stopped) = oneshot::channel();
+        let thread = std::thread::Builder::new().name(name).spawn(move || run(stopped))?;
+        Ok(Self { stop: Some(stop), thread: Some(thread) })
+    }
+}
+
+impl Drop for StoppableThread {
     fn drop(&mut self) {
-        // The send fails only if the server has already stopped.
+        // The send fails only if the thread has already stopped.
         let _ = self.stop.take().map(|stop| stop.send(()));
         let _ = self.thread.take().map(JoinHandle::join);
     }
@@ -146,7 +161,23 @@ struct BoundServer {
     listener: std::net::TcpListener,
     address: SocketAddr,
     runtime: tokio::runtime::Runtime,
+    workers: Vec<Worker>,
     handler: Arc<RequestHandler>,
+}
+
+/// A thread that serves connections. Dropping it closes them and joins the thread.
+struct Worker {
+    runtime: tokio::runtime::Handle,
+    _thread: StoppableThread,
+}
+
+impl Worker {
+    fn start(number: usize) -> io::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let handle = runtime.handle().clone();
+        let thread = StoppableThread::spawn(format!("bucket-{number}"), move |stop| drop(runtime.block_on(stop)))?;
+        Ok(Self { runtime: handle, _thread: thread })
+    }
 }
 
 impl BoundServer {
@@ -160,26 +191,31 @@ impl BoundServer {
         let disk = disk.map_err(|error| BucketError::Data { dir: config.data.clone(), error })?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(BucketError::Runtime)?;
-        Ok(Self { listener, address, runtime, handler: Arc::new(RequestHandler::new(&config, disk)) })
+        let count = std::thread::available_parallelism().map_or(1, NonZero::get).min(WORKERS_MAX);
+        let workers = (0..count).map(Worker::start).collect::<io::Result<_>>().map_err(BucketError::Runtime)?;
+        Ok(Self { listener, address, runtime, workers, handler: Arc::new(RequestHandler::new(&config, disk)) })
     }
 
     /// Serves until `stop` fires, then drops all open connections.
     fn serve(self, stop: oneshot::Receiver<()>) {
-        let Self { listener, runtime, handler, .. } = self;
+        let Self { listener, runtime, workers, handler, .. } = self;
+        let runtimes = workers.iter().map(|worker| worker.runtime.clone()).collect();
         runtime.block_on(async move {
             let listener =
                 tokio::net::TcpListener::from_std(listener).expect("called inside a Tokio runtime with I/O enabled");
-            tokio::spawn(accept(listener, handler));
+            tokio::spawn(accept(listener, runtimes, handler));
             // This also completes if the sender is dropped.
             let _ = stop.await;
         });
+        drop((runtime, workers));
     }
 }
 
-async fn accept(listener: tokio::net::TcpListener, handler: Arc<RequestHandler>) {
-    loop {
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
+/// Accepts connections and assigns them to the workers in turn.
+async fn accept(listener: tokio::net::TcpListener, workers: Vec<tokio::runtime::Handle>, handler: Arc<RequestHandler>) {
+    for worker in workers.iter().cycle() {
+        let stream = match listener.accept().await.and_then(|(stream, _)| stream.into_std()) {
+            Ok(stream) => stream,
             Err(error) => {
                 tracing::warn!(%error, "bucket server failed to accept a connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -189,7 +225,11 @@ async fn accept(listener: tokio::net::TcpListener, handler: Arc<RequestHandler>)
         // Disable Nagle's algorithm, so that small responses are not delayed.
         let _ = stream.set_nodelay(true);
         let handler = Arc::clone(&handler);
-        tokio::spawn(async move {
+        worker.spawn(async move {
+            let stream = match tokio::net::TcpStream::from_std(stream) {
+                Ok(stream) => stream,
+                Err(error) => return tracing::warn!(%error, "bucket server failed to register a connection"),
+            };
             let service =
                 hyper::service::service_fn(move |request| RequestHandler::handle(Arc::clone(&handler), request));
             let connection = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service);

@@ -70,7 +70,9 @@ impl S3 for Operations {
         if let Some(mut body) = input.body {
             while let Some(bytes) = next(&mut body).await {
                 let bytes = bytes.map_err(|error| s3_error!(IncompleteBody, "{error}"))?;
-                crc = crc32c::crc32c_append(crc, &bytes);
+                if input.checksum_crc32c.is_some() {
+                    crc = crc32c::crc32c_append(crc, &bytes);
+                }
                 object.write(&bytes).map_err(disk_error)?;
             }
         }
@@ -370,13 +372,15 @@ impl Stream for FileStream {
         if self.remaining == 0 {
             return Poll::Ready(None);
         }
-        let length = usize::try_from(self.remaining.min(READ_LENGTH)).expect("at most READ_LENGTH");
-        let mut bytes = vec![0; length];
-        if let Err(error) = self.file.read_exact(&mut bytes) {
+        let length = self.remaining.min(READ_LENGTH);
+        // Unlike `read_exact`, `read_to_end` does not need a zeroed buffer.
+        let mut bytes = Vec::with_capacity(usize::try_from(length).expect("at most READ_LENGTH"));
+        let read = (&self.file).take(length).read_to_end(&mut bytes);
+        if !read.as_ref().is_ok_and(|read| u64::try_from(*read) == Ok(length)) {
             self.remaining = 0;
-            return Poll::Ready(Some(Err(error)));
+            return Poll::Ready(Some(Err(read.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()))));
         }
-        self.remaining -= u64::try_from(length).expect("usize fits u64");
+        self.remaining -= length;
         Poll::Ready(Some(Ok(bytes.into())))
     }
 }

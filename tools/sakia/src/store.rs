@@ -31,14 +31,15 @@ const TOOL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Opens one bucket for an admin command.
 pub(crate) fn open(url: &str) -> Result<OpenedStore, CliError> {
-    open::open(url, 1, TOOL_ATTEMPT_TIMEOUT, variables()).map_err(CliError::invalid)
+    open::open(url, "store".to_owned(), 1, TOOL_ATTEMPT_TIMEOUT, variables()).map_err(CliError::invalid)
 }
 
 /// Opens a broker's tiered storage.
 pub(crate) fn open_tier(
     BrokerConfig { tiered_storage: tier, wal, .. }: &BrokerConfig,
 ) -> Result<OpenedStore, CliError> {
-    open::open(&tier.url, wal.store_threads, tier.request_timeout, variables()).map_err(CliError::invalid)
+    open::open(&tier.url, "store-tier".to_owned(), wal.store_threads, tier.request_timeout, variables())
+        .map_err(CliError::invalid)
 }
 
 /// Opens the buckets in `remote.wal.storage.url`, in the order of their indexes.

@@ -148,7 +148,7 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "",
         Effect::Set(|c, v| c.memory.response_bytes = v.optional_usize().unwrap_or(c.memory.response_bytes)),
         "The total memory for records in responses to consumers. At the limit, fetches return fewer records. The \
-         default is 15% of `memory.budget.bytes`.",
+         default is 20% of `memory.budget.bytes`.",
     ),
     key(
         "memory.read.cache.bytes",
@@ -174,15 +174,15 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "",
         Effect::Set(|c, v| c.memory.wal_download_bytes = v.optional_usize().unwrap_or(c.memory.wal_download_bytes)),
         "The total memory for WAL objects that followers are downloading. At the limit, followers delay their \
-         fetches. The default is 10% of `memory.budget.bytes`.",
+         fetches. The default is 5% of `memory.budget.bytes`.",
     ),
     key(
         "memory.tiered.cache.bytes",
         bytes(1 << 20, 1 << 40),
         "",
         Effect::Set(|c, v| c.memory.tiered_cache_bytes = v.optional_usize().unwrap_or(c.memory.tiered_cache_bytes)),
-        "The total memory for caching records that were read from tiered storage. The default is 10% of \
-         `memory.budget.bytes`.",
+        "The total memory for caching records that were read from tiered storage. Each shard gets at least 24 MiB. \
+         The default is 10% of `memory.budget.bytes`.",
     ),
     // Threads
     key(
@@ -585,19 +585,20 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "The size at which a WAL object is uploaded without waiting for the end of the interval.",
     ),
     key(
-        "remote.wal.log.manager.combiner.thread.pool.size",
-        int(1, PUTS_IN_FLIGHT_MAX),
-        "4",
-        Effect::Set(|c, v| c.wal.max_puts_in_flight = v.usize()),
-        "The maximum number of concurrent WAL object uploads, across all topics.",
-    ),
-    key(
         "remote.wal.log.manager.combiner.queue.size",
         bytes(1 << 20, 1 << 40),
         "",
         Effect::Set(|c, v| c.wal.queue_bytes = v.optional_usize().unwrap_or(c.memory.default_upload_queue_bytes())),
         "The maximum number of bytes that wait to be uploaded. At the limit, followers fall back to direct \
          replication. These bytes count towards `memory.tail.bytes`. The default is 10% of `memory.budget.bytes`.",
+    ),
+    key(
+        "remote.wal.log.manager.combiner.thread.pool.size",
+        int(1, PUTS_IN_FLIGHT_MAX),
+        "",
+        Effect::Parse(wal::parse_puts_in_flight),
+        "A fixed limit on concurrent WAL object uploads, across all topics. By default, the limit is 4 and rises \
+         with the load, up to one upload per 8 MiB of `remote.wal.log.manager.combiner.queue.size` and at most 64.",
     ),
     key(
         "remote.wal.fallback.after.ms",

@@ -3,20 +3,38 @@
 //! A driver queues a call with its operation ID. A pool thread runs the call, puts the result in the driver's inbox and
 //! signals the driver's eventfd.
 //!
-//! Threads start on demand, up to `limits::BLOCKING_THREADS` per pool, and never exit. DNS lookups have their own pool,
-//! so a slow name server cannot delay other calls.
+//! Threads start on demand, up to [`MAX_THREADS`] per pool, and never exit. They may run on all CPUs of the process,
+//! even if the thread that started them is pinned. DNS lookups have their own pool, so a slow name server cannot delay
+//! other calls.
 
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Write};
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::num::NonZero;
 use std::os::fd::OwnedFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
 
 use crate::driver::{FsResponse, OpId};
-use crate::limits::BLOCKING_THREADS;
+use crate::limits::BLOCKING_THREADS_MIN;
+
+/// The size of a pool: one thread per CPU, so that compression and checksums scale with the machine.
+pub(super) static MAX_THREADS: LazyLock<usize> = LazyLock::new(|| {
+    // The calling thread may be pinned to one CPU, so another thread counts them.
+    let counting = std::thread::Builder::new().spawn(|| {
+        unpin();
+        std::thread::available_parallelism().map_or(1, NonZero::get)
+    });
+    counting.ok().and_then(|thread| thread.join().ok()).unwrap_or(1).max(BLOCKING_THREADS_MIN)
+});
+
+fn unpin() {
+    if let Err(error) = super::ring::use_process_cpus() {
+        tracing::debug!(%error, "failed to reset the CPU affinity of a blocking pool thread");
+    }
+}
 
 /// The result of a blocking call. Descriptors are owned, so an unclaimed result closes them.
 pub(super) enum BlockingResult {
@@ -149,7 +167,7 @@ impl BlockingPool {
 
     fn submit(&'static self, call: Call) {
         let mut calls = lock(&self.calls);
-        if calls.idle <= calls.queue.len() && calls.threads < BLOCKING_THREADS {
+        if calls.idle <= calls.queue.len() && calls.threads < *MAX_THREADS {
             let name = format!("{}-{}", self.name, calls.threads);
             match std::thread::Builder::new().name(name).spawn(move || self.work()) {
                 Ok(_) => calls.threads += 1,
@@ -168,6 +186,7 @@ impl BlockingPool {
     }
 
     fn work(&self) {
+        unpin();
         loop {
             self.next_call().run();
         }

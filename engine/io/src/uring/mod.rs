@@ -495,7 +495,6 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::limits::BLOCKING_THREADS;
 
     fn connect() -> Op {
         Op::Connect { host: "localhost".to_owned(), port: 1 }
@@ -514,7 +513,7 @@ mod tests {
         let mut driver = UringDriver::new().unwrap();
         let gate = Arc::new(Mutex::new(()));
         let closed = gate.lock().unwrap();
-        for slot in 1..=u32::try_from(BLOCKING_THREADS).unwrap() {
+        for slot in 1..=u32::try_from(*blocking_pool::MAX_THREADS).unwrap() {
             let gate = Arc::clone(&gate);
             let wait = move || {
                 let _open = gate.lock().unwrap();

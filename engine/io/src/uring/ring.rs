@@ -552,6 +552,16 @@ pub(crate) fn pin_to_cpu(cpu: usize) -> io::Result<()> {
     })
 }
 
+/// Gives the calling thread the CPU affinity of the process's main thread, which is never pinned.
+pub(super) fn use_process_cpus() -> io::Result<()> {
+    // SAFETY: An all-zero `cpu_set_t` is the empty set.
+    let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
+    // SAFETY: `set` outlives the call and has the given size.
+    check(unsafe { libc::sched_getaffinity(libc::getpid(), size_of_val(&set), &raw mut set) })?;
+    // SAFETY: `set` outlives the call and has the given size.
+    check(unsafe { libc::sched_setaffinity(0, size_of_val(&set), &raw const set) })
+}
+
 /// Switches the calling thread, and the threads that it spawns, to `SCHED_BATCH` with a long time slice.
 ///
 /// These threads never preempt others when they wake. Since Linux 6.12, threads with a shorter slice also preempt them.

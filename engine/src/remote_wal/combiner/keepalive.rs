@@ -5,8 +5,8 @@
 //! CPU for the TLS handshake and, on S3 Express, a new session. To avoid that, the broker reads the three-byte label of
 //! a bucket whenever the bucket has been idle for ten seconds.
 //!
-//! With one store thread this adds at most 259,200 GET requests per bucket and month, which cost $0.01 on S3 Express
-//! and $0.10 on S3 Standard. Nothing is sent until a partition on this broker uses the remote WAL.
+//! This adds at most 259,200 GET requests per bucket and month, which cost $0.01 on S3 Express and $0.10 on S3
+//! Standard. Nothing is sent until a partition on this broker uses the remote WAL.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -30,11 +30,8 @@ pub(super) async fn run(context: Rc<CombinerContext>, bucket: Rc<Bucket>) {
             continue;
         }
         if let Some(space) = context.space().filter(|_| context.bucket_state.is_used()) {
-            // Each store thread has its own connections, and the thread that has waited longest takes the next request.
-            for _ in 0..context.config.wal.store_threads {
-                // An error response keeps the connection open just as well.
-                let _ = bucket.keepalive_store.get(&space.label(), 0..LABEL_LENGTH).await;
-            }
+            // At low load, the same store thread takes every request. An error response keeps its connection open too.
+            let _ = bucket.keepalive_store.get(&space.label(), 0..LABEL_LENGTH).await;
         }
         bucket.last_used_at.set(now());
     }

@@ -41,7 +41,7 @@ pub(in crate::remote_wal) struct ObjectWriter {
 impl ObjectWriter {
     pub(super) fn new(context: Rc<CombinerContext>) -> Rc<Self> {
         Rc::new(Self {
-            slots: PutSlots::new(context.config.wal.max_puts_in_flight),
+            slots: PutSlots::new(context.config.wal.base_puts_in_flight, context.config.wal.max_puts_in_flight),
             rate_limiter: RefCell::new(PutRateLimiter::new(context.config.wal.put_limit)),
             notify: Notify::default(),
             rate_limit_log: LogRateLimiter::default(),

@@ -2,9 +2,17 @@
 //!
 //! A free slot is offered first to the stream that holds fewer slots and, on a tie, to the stream that did not get the
 //! previous one. Neither stream therefore waits for more than one upload of the other, and a stream with slow uploads
-//! keeps at most half of the slots while the other has objects to upload. This module performs no I/O.
+//! keeps at most half of the slots while the other has objects to upload.
+//!
+//! The number of slots follows the backlog: each slot above the base number needs a larger object than the one before.
+//! Under rising load, the size and the number of the objects in flight therefore grow together. A fixed number of slots
+//! would either limit the throughput or pay for many small objects. This module performs no I/O.
 
 use std::cell::Cell;
+
+/// With `n` uploads in flight, another one needs a backlog of `n` times this size. With 64 slots, that is a full
+/// object.
+const BACKLOG_BYTES_PER_UPLOAD: usize = 128 << 10;
 
 /// Identifies one of a broker's two WAL streams.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -17,19 +25,37 @@ pub(in crate::remote_wal) enum StreamKind {
 
 /// Counts the uploads that each stream has in flight.
 pub(in crate::remote_wal) struct PutSlots {
-    capacity: usize,
+    base_capacity: usize,
+    max_capacity: usize,
+    capacity: Cell<usize>,
     plain: Cell<usize>,
     sequenced: Cell<usize>,
     last_acquired_by: Cell<StreamKind>,
 }
 
 impl PutSlots {
-    pub fn new(capacity: usize) -> Self {
-        Self { capacity, plain: Cell::new(0), sequenced: Cell::new(0), last_acquired_by: Cell::new(StreamKind::Plain) }
+    pub fn new(base_capacity: usize, max_capacity: usize) -> Self {
+        Self {
+            base_capacity,
+            max_capacity,
+            capacity: Cell::new(base_capacity),
+            plain: Cell::new(0),
+            sequenced: Cell::new(0),
+            last_acquired_by: Cell::new(StreamKind::Plain),
+        }
+    }
+
+    /// Adjusts the number of slots to the bytes that wait for an upload. Uploads in flight are not affected.
+    pub fn set_backlog(&self, bytes: usize) {
+        self.capacity.set((bytes / BACKLOG_BYTES_PER_UPLOAD + 1).clamp(self.base_capacity, self.max_capacity));
+    }
+
+    pub fn capacity(&self) -> usize {
+        self.capacity.get()
     }
 
     pub fn available(&self) -> usize {
-        self.capacity - self.plain.get() - self.sequenced.get()
+        self.capacity().saturating_sub(self.plain.get() + self.sequenced.get())
     }
 
     pub fn in_use(&self, stream: StreamKind) -> usize {
@@ -78,7 +104,7 @@ mod tests {
 
     #[test]
     fn streams_alternate_on_a_single_slot() {
-        let slots = PutSlots::new(1);
+        let slots = PutSlots::new(1, 1);
         let order: Vec<StreamKind> = (0..4)
             .map(|_| {
                 let stream = slots.priority_order()[0];
@@ -91,8 +117,22 @@ mod tests {
     }
 
     #[test]
+    fn slots_follow_the_backlog_within_their_bounds() {
+        let slots = PutSlots::new(4, 16);
+        let in_flight = [0, (512 << 10) - 1, 512 << 10, 1 << 20, 100 << 20].map(|backlog| {
+            slots.set_backlog(backlog);
+            fill(&slots);
+            slots.in_use(StreamKind::Plain) + slots.in_use(StreamKind::Sequenced)
+        });
+        assert_eq!(in_flight, [4, 4, 5, 9, 16]);
+        slots.set_backlog(0);
+        slots.release(StreamKind::Plain);
+        assert_eq!(slots.available(), 0, "the uploads above the base number are not replaced");
+    }
+
+    #[test]
     fn stream_holding_all_slots_yields_half_to_the_other() {
-        let slots = PutSlots::new(4);
+        let slots = PutSlots::new(4, 4);
         (0..4).for_each(|_| slots.acquire(StreamKind::Sequenced));
         for _ in 0..2 {
             slots.release(StreamKind::Sequenced);

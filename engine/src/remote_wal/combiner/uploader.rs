@@ -97,7 +97,12 @@ impl Uploader {
             StreamKind::Sequenced => self.sequenced.maybe_start_upload(),
         };
         let slots = &self.writer.slots;
-        while slots.available() > 0 && slots.priority_order().into_iter().any(start_upload) {}
+        loop {
+            slots.set_backlog(self.plain.packer().queued_bytes().max(self.sequenced.packer().queued_bytes()));
+            if slots.available() == 0 || !slots.priority_order().into_iter().any(start_upload) {
+                return;
+            }
+        }
     }
 
     /// Returns the time until [`Self::poll`] must be called even if no message or notification arrives.

@@ -9,7 +9,7 @@
 //! # Invariants
 //! - An object is published only after all objects before it.
 //! - An upload is retried until it succeeds or the stream is closed. It delays all later objects, of which there are
-//!   fewer than `combiner.thread.pool.size`, but it releases its PUT slot during each backoff.
+//!   fewer than the most PUT slots that a broker can have, but it releases its slot during each backoff.
 //! - Only ranges that belong to a WAL epoch of the open stream are accepted.
 
 use std::cell::{Cell, Ref, RefCell};
@@ -287,7 +287,7 @@ impl SequencedStream {
     /// Sealing relies on this window: a writer is never further ahead than its number of PUT slots.
     fn remaining_window(&self, open: &OpenStream) -> usize {
         let unpublished = usize::try_from(open.next - open.published).expect("bounded by the number of PUT slots");
-        self.context.config.wal.max_puts_in_flight.saturating_sub(unpublished)
+        self.writer.slots.capacity().saturating_sub(unpublished)
     }
 
     /// Uploads one object. If its retries are exhausted, the upload backs off and then waits for a PUT slot again.

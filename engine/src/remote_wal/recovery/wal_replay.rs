@@ -259,15 +259,16 @@ impl WalRecovery {
     /// Seals the stream of a fenced writer (R16), and returns the number of the lowest seal, which is the end of the
     /// stream.
     ///
-    /// The writer may still be alive, and it can be as many objects ahead as it has PUT slots. Each round therefore
-    /// seals twice that many positions concurrently, so that the writer cannot outrun the seals.
+    /// The writer may still be alive, and it can be as many objects ahead as it has PUT slots. The first round seals
+    /// twice the base number of slots concurrently. Each further round seals twice as many positions, up to twice the
+    /// most slots that a writer can have, so that the writer cannot outrun the seals.
     async fn seal_stream(&self, stream: &StreamLocation, covers: u64) -> Result<u64, WalReadError> {
         if self.own_stream.is_writing_to(stream) {
             return Err(WalReadError::StreamStillOpen);
         }
         let entries = stream.list(covers..u64::MAX).await?;
         let mut from = first_seal_position(covers, &entries);
-        let width = u64::try_from(self.context.config.wal.max_puts_in_flight * 2).expect("a usize fits in a u64");
+        let mut width = u64::try_from(self.context.config.wal.base_puts_in_flight * 2).expect("a usize fits in a u64");
         loop {
             let start_seal =
                 |number| spawn(TaskPriority::Foreground, put_seal(stream.bucket.clone(), stream.object_key(number)));
@@ -283,6 +284,7 @@ impl WalRecovery {
                 return Ok(end);
             }
             from += width;
+            width = 2 * width.min(PUTS_IN_FLIGHT_MAX.unsigned_abs());
         }
     }
 }

@@ -289,8 +289,8 @@ fn missing_root_directory_fails_with_operator_advice() {
 #[test]
 fn blocked_call_times_out_without_affecting_other_calls() {
     let dir = TempDir::new();
-    let FileStoreConfig { threads, .. } = FileStoreConfig::new(FileUrl { dir: dir.0.clone() });
-    let config = FileStoreConfig { dir: dir.0.clone(), threads, attempt_timeout: Duration::from_millis(200) };
+    let defaults = FileStoreConfig::new(FileUrl { dir: dir.0.clone() });
+    let config = FileStoreConfig { attempt_timeout: Duration::from_millis(200), ..defaults };
     let store = open(&config).unwrap();
     // Opening a FIFO blocks until its other end is opened.
     let pipe = dir.0.join("=pipe");

@@ -1,4 +1,5 @@
-//! An HTTP request body that streams several shared buffers without concatenating or copying them.
+//! An HTTP request body that streams several shared buffers without concatenating them. Only small buffers are
+//! copied.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -6,8 +7,15 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use aws_sdk_s3::primitives::SdkBody;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use http_body::{Body, Frame, SizeHint};
+
+/// Adjacent buffers below this size are copied into one frame. The HTTP client writes at most 16 frames per system call,
+/// so an object with many small slices would otherwise be sent in many small TCP segments.
+const SMALL_PART_BYTES: usize = 8 << 10;
+
+/// The maximum size of such a frame.
+const COPIED_FRAME_BYTES_MAX: usize = 64 << 10;
 
 /// Creates a body that the SDK can recreate if it sends the request again.
 pub(super) fn shared_body(parts: Vec<Bytes>) -> SdkBody {
@@ -24,6 +32,29 @@ struct SharedBody {
     remaining: u64,
 }
 
+impl SharedBody {
+    fn next_frame(&mut self) -> Option<Bytes> {
+        let rest = &self.parts[self.next..];
+        let (mut count, mut length) = (0, 0);
+        for part in rest.iter().take_while(|part| part.len() < SMALL_PART_BYTES) {
+            if length + part.len() > COPIED_FRAME_BYTES_MAX {
+                break;
+            }
+            (count, length) = (count + 1, length + part.len());
+        }
+        let frame = if count <= 1 {
+            rest.first()?.clone()
+        } else {
+            let mut frame = BytesMut::with_capacity(length);
+            rest[..count].iter().for_each(|part| frame.extend_from_slice(part));
+            frame.freeze()
+        };
+        self.next += count.max(1);
+        self.remaining -= u64::try_from(frame.len()).expect("usize fits u64");
+        Some(frame)
+    }
+}
+
 impl Body for SharedBody {
     type Data = Bytes;
     type Error = Infallible;
@@ -32,10 +63,7 @@ impl Body for SharedBody {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
-        let Some(part) = self.parts.get(self.next).cloned() else { return Poll::Ready(None) };
-        self.next += 1;
-        self.remaining -= u64::try_from(part.len()).expect("usize fits u64");
-        Poll::Ready(Some(Ok(Frame::data(part))))
+        Poll::Ready(self.next_frame().map(|frame| Ok(Frame::data(frame))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -44,5 +72,24 @@ impl Body for SharedBody {
 
     fn size_hint(&self) -> SizeHint {
         SizeHint::with_exact(self.remaining)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_parts_are_combined_and_large_parts_are_shared() {
+        let lengths = [1000; 70].into_iter().chain([SMALL_PART_BYTES, 5, 100_000, 7, 9]);
+        let parts: Vec<Bytes> = (0..).zip(lengths).map(|(fill, length)| vec![fill; length].into()).collect();
+        let expected = parts.concat();
+        let remaining = u64::try_from(expected.len()).unwrap();
+        let mut body = SharedBody { parts: parts.clone().into(), next: 0, remaining };
+        let frames: Vec<Bytes> = std::iter::from_fn(|| body.next_frame()).collect();
+        assert_eq!(frames.iter().map(Bytes::len).collect::<Vec<_>>(), [65_000, 5000, 8192, 5, 100_000, 16]);
+        assert_eq!(frames.concat(), expected);
+        assert_eq!(frames[4].as_ptr(), parts[72].as_ptr());
+        assert!(body.is_end_stream() && body.remaining == 0);
     }
 }
