@@ -10,8 +10,8 @@ use aws_sdk_s3::primitives::SdkBody;
 use bytes::{Bytes, BytesMut};
 use http_body::{Body, Frame, SizeHint};
 
-/// Adjacent buffers below this size are copied into one frame. The HTTP client writes at most 16 frames per system call,
-/// so an object with many small slices would otherwise be sent in many small TCP segments.
+/// Adjacent buffers below this size are copied into one frame. The HTTP client writes at most 16 frames per system
+/// call, so an object with many small slices would otherwise be sent in many small TCP segments.
 const SMALL_PART_BYTES: usize = 8 << 10;
 
 /// The maximum size of such a frame.
