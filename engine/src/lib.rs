@@ -9,7 +9,7 @@
 //! | --- | --- | --- |
 //! | 5 | `server` | threads, wiring, shutdown and HTTP |
 //! | 4 | `api` | one handler per Kafka request |
-//! | 3 | `remote_wal`, `tiered_storage`, `replica_fetcher`, `coordinators` | the services of a shard |
+//! | 3 | `remote_wal`, `tiered_storage`, `replica_fetcher`, `coordinators`, `fetch_session` | a shard's services |
 //! | 2 | `replica_manager`, `cluster` | a shard's partitions; the broker's session with the controller |
 //! | 1 | `partition` | one replica: its log, role and delayed operations |
 //! | 0 | `metrics`, `placement` | shared metric helpers; the assignment of partitions to shards |
@@ -23,6 +23,7 @@
 mod api;
 pub mod cluster;
 mod coordinators;
+mod fetch_session;
 mod metrics;
 pub mod partition;
 mod placement;

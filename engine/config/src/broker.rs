@@ -109,6 +109,8 @@ pub struct BrokerConfig {
     pub connection_idle_timeout: Duration,
     /// `max.connections`.
     pub max_connections: usize,
+    /// `max.incremental.fetch.session.cache.slots`.
+    pub fetch_session_cache_slots: usize,
     /// `log.retention.check.interval.ms`.
     pub retention_check_interval: Duration,
     /// The replication config.
@@ -186,6 +188,7 @@ impl BrokerConfig {
             max_request_bytes: 0,
             connection_idle_timeout: Duration::ZERO,
             max_connections: 0,
+            fetch_session_cache_slots: 0,
             retention_check_interval: Duration::ZERO,
             replica: ReplicaConfig::default(),
             groups: GroupConfig::default(),

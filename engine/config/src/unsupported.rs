@@ -315,7 +315,6 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             "In-flight requests have a fixed limit per connection.",
             &["max.request.partition.size.limit", "queued.max.requests"],
         ),
-        ("Only followers use fetch sessions.", &["max.incremental.fetch.session.cache.slots"]),
         (
             "Delayed operations are removed when they complete, so there is nothing to purge.",
             &[

@@ -2,8 +2,8 @@
 //! `sakia_remote::wal::fetch_tags`.
 //!
 //! This module performs no I/O. A fetch that lists partitions starts a session ([`ReplicaFetchSession::begin`]), and
-//! later fetches carry only changes ([`ReplicaFetchSession::apply_changes`]). Every fetch reads all partitions in the
-//! session, and the response reports only watermarks that changed ([`ReplicaFetchSession::watermark_update`]).
+//! later fetches carry only changes ([`ReplicaFetchSession::apply_changes`]). The response reports only watermarks that
+//! changed ([`ReplicaFetchSession::watermark_update`]).
 //!
 //! Fetches on a connection are handled in order, so the session always reflects the current fetch. A response omits a
 //! high watermark or log start offset only if an earlier response in the session carried it.

@@ -19,7 +19,7 @@ use super::ack_switch::{AckRule, AckSwitch};
 use super::fetch_plan::CheckedFetch;
 use super::leadership_transfer::{LeadershipTransfer, TransferState};
 use super::limits::{ISR_PROPOSAL_TIMEOUT, PENDING_ISR_MAX};
-use super::progress::{DeliveryMode, FetchOutcome, FollowerProgress, ProgressUpdate};
+use super::progress::{DeliveryMode, FetchOutcome, FollowerProgress, ProgressUpdate, SessionClock};
 
 /// The initial state of a leader in a new leader epoch.
 #[derive(Clone, Debug)]
@@ -215,6 +215,9 @@ impl LeaderState {
             "leader's written offset must not decrease: {written_offset} after {}",
             self.written_offset
         );
+        for follower in &mut self.followers {
+            follower.on_leader_write(self.written_offset, now);
+        }
         self.written_offset = written_offset;
         self.maybe_advance_high_watermark(now)
     }
@@ -259,6 +262,13 @@ impl LeaderState {
             ProgressUpdate::Accepted => {
                 FetchOutcome::Accepted { high_watermark: self.maybe_advance_high_watermark(now) }
             }
+        }
+    }
+
+    /// Records the fetch session in which a follower's fetch was just accepted.
+    pub fn set_follower_session(&mut self, broker: BrokerId, clock: &SessionClock) {
+        if let Some(follower) = self.followers.iter_mut().find(|follower| follower.broker == broker) {
+            follower.set_session(clock);
         }
     }
 

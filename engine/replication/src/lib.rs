@@ -49,7 +49,7 @@ pub use follower::{FetchedSlice, FollowerState, OfferResult};
 pub use get_retry::{GetFailure, GetRetry, RetryDecision};
 pub use leader::{AcksAllStatus, IsrProposal, LeaderInit, LeaderState, ProposalKind};
 pub use leadership_transfer::LeadershipTransfer;
-pub use progress::{DeliveryMode, FetchOutcome, FollowerProgress};
+pub use progress::{DeliveryMode, FetchOutcome, FollowerProgress, SessionClock};
 pub use read_ahead::ReadAhead;
 pub use upload::UploadProgress;
 pub use wal_index::{IndexedSlice, WalIndex};

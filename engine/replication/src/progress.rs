@@ -6,6 +6,8 @@
 //! The broker epoch and fetch session never go backwards, so a reordered fetch or one from a dead process is ignored
 //! (R11). The last caught-up time is never later than a time at which the follower really was caught up (R10).
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset};
@@ -52,6 +54,23 @@ struct CatchUpMark {
     time: Duration,
 }
 
+/// The time at which a follower last fetched in one fetch session. Clones share it.
+///
+/// A fetch does not read idle partitions, but it still shows that their fetch offsets are unchanged (R10).
+#[derive(Clone, Default, Debug)]
+pub struct SessionClock(Arc<AtomicU64>);
+
+impl SessionClock {
+    /// Records that the follower is fetching at `now`.
+    pub fn record_fetch(&self, now: Duration) {
+        self.0.store(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    fn last_fetch(&self) -> Duration {
+        Duration::from_nanos(self.0.load(Ordering::Relaxed))
+    }
+}
+
 /// The progress of one follower in the current leader epoch.
 #[derive(Clone, Debug)]
 pub struct FollowerProgress {
@@ -61,6 +80,8 @@ pub struct FollowerProgress {
     pub registered: Option<BrokerEpoch>,
     broker_epoch: Option<BrokerEpoch>,
     fetch_sequence: Option<FetchSequence>,
+    /// The clock of the session that reported `end`.
+    session: Option<SessionClock>,
     end: Option<Offset>,
     log_start: Option<Offset>,
     mark: Option<CatchUpMark>,
@@ -79,6 +100,7 @@ impl FollowerProgress {
             registered: None,
             broker_epoch: None,
             fetch_sequence: None,
+            session: None,
             end: None,
             log_start: None,
             mark: None,
@@ -100,7 +122,8 @@ impl FollowerProgress {
         self.log_start
     }
 
-    /// Returns the last time at which the follower is known to have had everything that the leader had written.
+    /// Returns the last time at which the follower is known to have had everything that the leader had written. The
+    /// value is not kept up to date while the follower has everything.
     #[must_use]
     pub fn last_caught_up(&self) -> Option<Duration> {
         self.last_caught_up
@@ -149,6 +172,21 @@ impl FollowerProgress {
         self.update_end(fetch.fetch_offset, now);
         self.update_caught_up(fetch.fetch_offset, written_offset, now);
         ProgressUpdate::Accepted
+    }
+
+    /// Records the session of the fetch that was just applied.
+    pub(super) fn set_session(&mut self, clock: &SessionClock) {
+        if !self.session.as_ref().is_some_and(|known| Arc::ptr_eq(&known.0, &clock.0)) {
+            self.session = Some(clock.clone());
+        }
+    }
+
+    /// Records that the leader's written offset advances from `previous`. A follower that had everything until now was
+    /// caught up at the last fetch of its session, whether or not that fetch read this partition (R10).
+    pub(super) fn on_leader_write(&mut self, previous: Offset, now: Duration) {
+        if let Some(session) = self.session.as_ref().filter(|_| self.end.is_some_and(|end| end >= previous)) {
+            self.last_caught_up = self.last_caught_up.max(Some(session.last_fetch().min(now)));
+        }
     }
 
     fn update_end(&mut self, end: Offset, now: Duration) {

@@ -15,7 +15,7 @@ use sakia_remote::wal::fetch_tags::FetchSequence;
 
 use super::fetch_plan::CheckedFetch;
 use super::limits::{READ_REPLICA_DIRECT_BYTES_MAX, READ_REPLICA_LAG_MAX};
-use super::progress::{DeliveryMode, FollowerProgress};
+use super::progress::{DeliveryMode, FollowerProgress, ProgressUpdate, SessionClock};
 
 /// The leader's view of a partition's read replicas. It has at most one entry per registered broker.
 #[derive(Default, Debug)]
@@ -23,10 +23,17 @@ pub struct ReadReplicaTracker(BTreeMap<BrokerId, FollowerProgress>);
 
 impl ReadReplicaTracker {
     /// Updates a read replica's progress from its fetch. Stale fetches are ignored.
-    pub fn on_fetch(&mut self, fetch: &CheckedFetch, written_offset: Offset, now: Duration) {
+    pub fn on_fetch(&mut self, fetch: &CheckedFetch, session: &SessionClock, written_offset: Offset, now: Duration) {
         let broker = fetch.fetch().broker;
         let replica = self.0.entry(broker).or_insert_with(|| FollowerProgress::unknown(broker, None));
-        replica.on_fetch(fetch, written_offset, now);
+        if replica.on_fetch(fetch, written_offset, now) == ProgressUpdate::Accepted {
+            replica.set_session(session);
+        }
+    }
+
+    /// Records that the leader's written offset advances from `previous`.
+    pub fn on_leader_write(&mut self, previous: Offset, now: Duration) {
+        self.0.values_mut().for_each(|replica| replica.on_leader_write(previous, now));
     }
 
     /// Returns whether no read replica follows the partition.

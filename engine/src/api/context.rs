@@ -1,6 +1,6 @@
 //! The services and per-shard state that request handlers share.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -13,6 +13,7 @@ use super::fetch::CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN;
 use super::metrics::ApiMetrics;
 use crate::cluster::messages::ControlMessage;
 use crate::coordinators::CoordinatorRuntime;
+use crate::fetch_session::FetchSessionCache;
 use crate::replica_manager::ReplicaManager;
 use crate::tiered_storage::TieredStorage;
 use sakia_config::BrokerConfig;
@@ -25,6 +26,7 @@ pub struct ApiContext {
     /// The control thread, which forwards requests to the controller.
     pub(super) control: Sender<ControlMessage>,
     pub(super) metrics: Arc<ApiMetrics>,
+    pub(super) fetch_sessions: RefCell<FetchSessionCache>,
     pub(super) has_tiered_storage: bool,
     /// Delays responses served from an object store while the shard handles produce or replication traffic.
     pub(super) remote_read_throttle: Rc<RemoteReadThrottle>,
@@ -50,12 +52,15 @@ impl ApiContext {
         tiered: Option<&TieredStorage>,
     ) -> Self {
         let response_bytes = replicas.config.memory.response_bytes / replicas.placement.shard_count();
+        let slots = replicas.config.fetch_session_cache_slots;
+        let fetch_sessions = FetchSessionCache::new(slots, replicas.id, replicas.placement, &metrics.fetch_sessions);
         Self {
             config: replicas.config.clone(),
             replicas,
             coordinators,
             control,
             metrics,
+            fetch_sessions: RefCell::new(fetch_sessions),
             has_tiered_storage: tiered.is_some(),
             remote_read_throttle: tiered.map(TieredStorage::throttle).unwrap_or_default(),
             response_memory: Semaphore::new(response_bytes.max(CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN)),

@@ -1,19 +1,17 @@
 //! Handles Fetch requests from consumers, and passes those from followers to `replica_fetch`.
 //!
-//! The handler decodes the frame into a borrowed `FetchView` and sends one read request to each shard that owns a
-//! requested partition. It reads again whenever one of the partitions changes, until it has enough bytes or the
-//! deadline passes. The response refers to the log's own buffers, so record bytes are never copied.
-//!
-//! Incremental fetch sessions are not supported for consumers. Every response has session id 0, so each request lists
-//! all of its partitions.
+//! The handler decodes the frame into a borrowed `FetchView` and applies it to the consumer's fetch session (KIP-227).
+//! Each attempt sends one read request to each shard that owns a changed partition. The handler makes another attempt
+//! whenever a partition changes, until it has enough bytes or the deadline passes. The response refers to the log's own
+//! buffers, so record bytes are never copied.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_io::sync::semaphore::Permit;
-use sakia_io::{Elapsed, Instant, OneshotSender, Signal, now, oneshot, timeout};
+use sakia_io::{Elapsed, Instant, OneshotSender, now, oneshot, random_u64, timeout};
 use sakia_log::AtLeastOne;
 use sakia_metrics::GaugeGuard;
 use sakia_network::connection::{LocalFuture, Request, Response, SendPriority};
@@ -22,12 +20,12 @@ use sakia_protocol::fetch_response::{
     CurrentLeader, DivergingEpoch, FetchResponseStart, FetchResponseWriter, FetchedPartition, NodeEndpoint,
 };
 use sakia_protocol::fetch_view::{FetchView, Isolation};
-use sakia_protocol::ids::TopicId;
-use sakia_protocol::topic_ref::TopicRef;
 
-use super::{ApiContext, name_and_id, replica_fetch, resolve_partition, resolve_topic};
+use super::{ApiContext, replica_fetch, resolve_partition, resolve_topic};
+use crate::fetch_session::{ConsumerSession, FetchKind, NO_SESSION_ID, ResponsePartition};
+use crate::partition::FetchWaiter;
 use crate::partition::messages::{
-    ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, FetchWaiter, PartitionRead, ReadStatus,
+    ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus,
 };
 use crate::placement::ShardId;
 use crate::replica_manager::messages::{ConsumerFetchRequest, ReplicaMessage};
@@ -46,32 +44,45 @@ const _: () = assert!(MEMORY_GRANT_BYTES_MIN <= CONSUMER_RESPONSE_BYTES_PER_SHAR
 /// response can exceed it by one batch.
 const FETCH_BYTES_MAX: usize = 55 << 20;
 
-/// The limits and partitions of a decoded Fetch request.
-pub(super) struct FetchPlan {
-    pub(super) topics: Vec<FetchPlanTopic>,
-    /// The reads of the partitions that exist, in request order.
-    pub(super) reads: Vec<PartitionRead>,
-    /// The error entries of partitions that were rejected without a read.
-    pub(super) failed: Vec<FetchPartitionData>,
+/// The size and time limits of a Fetch request.
+#[derive(Clone, Copy)]
+pub(super) struct FetchLimits {
     pub(super) bytes_max: usize,
-    pub(super) bytes_min: usize,
+    bytes_min: usize,
     pub(super) deadline: Instant,
+}
+
+impl FetchLimits {
+    fn new(view: &FetchView) -> Self {
+        let wait = Duration::from_millis(u64::try_from(view.max_wait_ms()).unwrap_or(0)).min(FETCH_WAIT_MAX);
+        let bytes_max = usize::try_from(view.max_bytes()).unwrap_or(0);
+        Self {
+            bytes_max: if view.replica().is_some() { bytes_max } else { bytes_max.min(FETCH_BYTES_MAX) },
+            bytes_min: usize::try_from(view.min_bytes()).unwrap_or(0),
+            deadline: now() + wait,
+        }
+    }
+}
+
+/// The contents of a Fetch response.
+pub(super) struct FetchResponseBody<'a> {
+    pub(super) error: ErrorCode,
+    pub(super) session_id: i32,
     pub(super) isolation: Isolation,
+    pub(super) partitions: Vec<ResponsePartition>,
+    /// The remote WAL field of a response to a follower.
+    pub(super) private_field: Option<&'a [u8]>,
 }
 
-/// One topic of the response. Each partition is a pair of its request index and the partition index that the client
-/// sent.
-pub(super) struct FetchPlanTopic {
-    pub(super) name: String,
-    pub(super) id: TopicId,
-    pub(super) partitions: Vec<(usize, i32)>,
+impl FetchResponseBody<'_> {
+    /// Returns a successful response that belongs to no cached session.
+    pub(super) fn new(partitions: Vec<ResponsePartition>) -> Self {
+        let (error, isolation) = (ErrorCode::None, Isolation::ReadUncommitted);
+        Self { error, session_id: NO_SESSION_ID, isolation, partitions, private_field: None }
+    }
 }
 
-pub(super) fn start(
-    context: Rc<ApiContext>,
-    mut request: Request,
-    state: super::ConnectionState,
-) -> LocalFuture<Response> {
+pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::ConnectionState) -> LocalFuture<Response> {
     Box::pin(async move {
         let mut view = FetchView::new();
         if let Err(error) = view.decode(&request.frame, request.body_start, request.api_version) {
@@ -84,110 +95,91 @@ pub(super) fn start(
             ));
         }
         super::log_trailing_bytes(&request, view.trailing());
-        let mut plan = plan_with_limits(&view);
+        let limits = FetchLimits::new(&view);
         match view.replica() {
             Some(replica) => {
                 request.stats.mark_from_follower();
-                replica_fetch::handle(context, request, &state, &view, replica, plan).await
+                replica_fetch::handle(context, request, &state, &view, replica, limits).await
             }
-            None => {
-                plan_reads(&context, &view, &mut plan);
-                let rack = Some(view.rack_id()).filter(|rack| !rack.is_empty()).map(Arc::from);
-                drop(view);
-                request.release_frame();
-                handle_consumer_fetch(context, request, plan, rack).await
-            }
+            None => handle_consumer_fetch(&context, request, view, limits).await,
         }
     })
 }
 
-/// Returns a plan with the request's limits and no partitions yet.
-fn plan_with_limits(view: &FetchView) -> FetchPlan {
-    let wait = Duration::from_millis(u64::try_from(view.max_wait_ms()).unwrap_or(0)).min(FETCH_WAIT_MAX);
-    let bytes_max = usize::try_from(view.max_bytes()).unwrap_or(0);
-    FetchPlan {
-        topics: Vec::new(),
-        reads: Vec::new(),
-        failed: Vec::new(),
-        bytes_max: if view.replica().is_some() { bytes_max } else { bytes_max.min(FETCH_BYTES_MAX) },
-        bytes_min: usize::try_from(view.min_bytes()).unwrap_or(0),
-        deadline: now() + wait,
-        isolation: view.isolation(),
-    }
-}
-
-fn plan_reads(context: &ApiContext, view: &FetchView, plan: &mut FetchPlan) {
-    let mut request_index = 0;
-    let mut seen = BTreeSet::new();
-    for topic in view.topics() {
-        let resolved = resolve_topic(context, topic.topic);
-        let (name, id) = name_and_id(topic.topic);
-        let mut partitions = Vec::with_capacity(topic.partitions.len());
-        for partition in topic.partitions {
-            let topic = resolved.as_ref().map_err(|code| *code);
-            let key = topic.and_then(|topic| resolve_partition(topic, partition.index));
-            // As in Kafka, a duplicate partition gets no entry of its own. Otherwise a delayed fetch would read every
-            // duplicate each time it wakes.
-            if key.is_ok_and(|key| !seen.insert(key)) {
-                continue;
-            }
-            partitions.push((request_index, partition.index));
-            match key {
-                Ok(key) => plan.reads.push(PartitionRead {
-                    request_index,
-                    key,
-                    fetch_offset: partition.fetch_offset,
-                    current_leader_epoch: partition.current_leader_epoch,
-                    last_fetched_epoch: partition.last_fetched_epoch,
-                    log_start_offset: partition.log_start_offset,
-                    bytes_max: usize::try_from(partition.partition_max_bytes).unwrap_or(0),
-                    fallback_until: None,
-                }),
-                Err(code) => plan.failed.push(FetchPartitionData::error(request_index, code)),
-            }
-            request_index += 1;
+async fn handle_consumer_fetch(
+    context: &ApiContext,
+    mut request: Request,
+    view: FetchView,
+    limits: FetchLimits,
+) -> Response {
+    let begun = context.fetch_sessions.borrow_mut().begin_fetch(&view, request.api_version, now());
+    let isolation = view.isolation();
+    drop(view);
+    request.release_frame();
+    let request = &request;
+    let (kind, mut session) = match begun {
+        Ok(begun) => begun,
+        Err(error) => {
+            let body = FetchResponseBody { error, ..FetchResponseBody::new(Vec::new()) };
+            return encode_fetch_response(context, request, body);
         }
-        plan.topics.push(FetchPlanTopic { name, id, partitions });
+    };
+    // The client id is needed only to attribute the cost of tiered storage reads.
+    let client_id = request.client_id.as_deref().filter(|_| context.has_tiered_storage).map(Arc::from);
+    let params =
+        ConsumerFetchParams { connection_id: request.connection_id, rack: session.rack(), client_id, isolation };
+    let (results, permit) = wait_for_records(context, request, limits, &params, kind, &mut session).await;
+    let priority = if results.iter().any(|result| result.status == ReadStatus::FromTieredStorage) {
+        SendPriority::Throttled(context.remote_read_throttle.clone())
+    } else {
+        SendPriority::Normal
+    };
+    let partitions = session.complete(results);
+    let session_id = context.fetch_sessions.borrow_mut().end_fetch(kind, session, now(), random_u64);
+    let body = FetchResponseBody { session_id, isolation, ..FetchResponseBody::new(partitions) };
+    match encode_fetch_response(context, request, body) {
+        Response::Frame(pieces) => Response::BudgetedFrame(pieces, permit, priority),
+        other => other,
     }
 }
 
-/// Serves a consumer's fetch by reading until `min_bytes` are available, a partition fails or the deadline passes.
+/// Reads until `min_bytes` are available, a partition fails or the deadline passes. Returns the results of the last
+/// attempt and the memory that they hold.
 ///
 /// Response memory is acquired before each read and released before waiting, so an idle consumer holds none. Once a
 /// partition needs a remote read, the broker's remote fetch timeout replaces the client's deadline, and the response is
 /// sent when the remote read completes even if it is below `min_bytes` (KIP-1018).
-async fn handle_consumer_fetch(
-    context: Rc<ApiContext>,
-    request: Request,
-    mut plan: FetchPlan,
-    rack: Option<Arc<str>>,
-) -> Response {
-    // The client id is needed only to attribute the cost of tiered storage reads.
-    let client_id = request.client_id.as_deref().filter(|_| context.has_tiered_storage).map(Arc::from);
-    let params =
-        ConsumerFetchParams { connection_id: request.connection_id, rack, client_id, isolation: plan.isolation };
+async fn wait_for_records(
+    context: &ApiContext,
+    request: &Request,
+    mut limits: FetchLimits,
+    params: &ConsumerFetchParams,
+    kind: FetchKind,
+    session: &mut ConsumerSession,
+) -> (Vec<ConsumerReadResult>, Permit) {
     let mut needs_remote_read = false;
-    let max_bytes = plan.bytes_max;
-    let requested_bytes =
-        plan.reads.iter().fold(0, |sum: usize, read| sum.saturating_add(read.bytes_max)).min(max_bytes);
     loop {
-        let mut permit = acquire_response_memory(&context, requested_bytes, plan.deadline).await;
+        let (reads, rejected) =
+            session.take_reads(|topic, index| resolve_partition(&*resolve_topic(context, topic)?, index));
+        let requested_bytes =
+            reads.iter().fold(0, |sum: usize, read| sum.saturating_add(read.bytes_max)).min(limits.bytes_max);
+        let mut permit = acquire_response_memory(context, requested_bytes, limits.deadline).await;
         let is_memory_limited = permit.amount() < requested_bytes;
-        plan.bytes_max = if is_memory_limited { permit.amount() } else { max_bytes };
-        let waiter = Signal::new();
-        let expired = now() >= plan.deadline;
-        let registration =
-            (!expired).then(|| FetchWaiter { connection_id: request.connection_id, signal: waiter.clone() });
-        let results = read_for_consumer(&context, &plan, &params, registration).await;
+        let bytes_max = if is_memory_limited { permit.amount() } else { limits.bytes_max };
+        let expired = now() >= limits.deadline;
+        let waiter = (!expired || kind != FetchKind::Sessionless).then_some(&session.waiter);
+        let mut results = read_for_consumer(context, &reads, bytes_max, params, waiter).await;
+        results.extend(rejected);
         let bytes: usize = results.iter().map(|result| result.data.record_bytes()).sum();
-        let failed = !plan.failed.is_empty() || results.iter().any(ConsumerReadResult::must_respond_now);
+        let failed = results.iter().any(ConsumerReadResult::must_respond_now);
         let is_remote_read_pending = !failed && results.iter().any(|result| result.status == ReadStatus::RemotePending);
         if is_remote_read_pending && !needs_remote_read {
             needs_remote_read = true;
-            plan.deadline = now() + context.config.tiered_storage.max_fetch_wait;
+            limits.deadline = now() + context.config.tiered_storage.max_fetch_wait;
             if expired {
-                // The client's deadline had passed, so no waiter was registered. Read again to register one under the
-                // new deadline.
+                // The client's deadline had passed, so the reads may not have subscribed. Repeat them under the new one.
+                session.waiter.mark(reads.iter().map(|read| read.request_index));
+                session.defer(results);
                 continue;
             }
         } else if is_remote_read_pending && expired {
@@ -197,26 +189,18 @@ async fn handle_consumer_fetch(
         // Waiting cannot help to reach `min_bytes` if the memory grant was too small. A completed remote read is also
         // returned at once.
         let is_complete = is_memory_limited || (needs_remote_read && !is_remote_read_pending);
-        if expired || failed || bytes >= plan.bytes_min || (is_complete && bytes > 0) {
-            let priority = if results.iter().any(|result| result.status == ReadStatus::FromTieredStorage) {
-                SendPriority::Throttled(context.remote_read_throttle.clone())
-            } else {
-                SendPriority::Normal
-            };
-            let entries = results.into_iter().map(|result| result.data).collect();
-            return match encode_fetch_response(&context, &request, &plan, entries, None) {
-                Response::Frame(pieces) => Response::BudgetedFrame(pieces, permit, priority),
-                other => other,
-            };
+        if expired || failed || session.is_empty() || bytes >= limits.bytes_min || (is_complete && bytes > 0) {
+            return (results, permit);
         }
-        drop((results, permit));
+        session.defer(results);
+        drop(permit);
         let metrics = &context.metrics;
         let _delayed_guard = GaugeGuard::new(if is_remote_read_pending {
             &metrics.delayed_remote_fetches
         } else {
             &metrics.delayed_fetches
         });
-        let _ = request.wait_for(timeout(plan.deadline - now(), waiter.wait())).await;
+        let _ = request.wait_for(timeout(limits.deadline - now(), session.waiter.wait())).await;
     }
 }
 
@@ -232,136 +216,137 @@ async fn acquire_response_memory(context: &ApiContext, requested_bytes: usize, d
     }
 }
 
-/// Reads every partition once.
+/// Performs the reads of one attempt.
 ///
 /// Only the first partition with records may exceed the limits by one batch (KIP-74), so only the shard of the first
 /// partition is allowed to. If that yields no records at all, the first partition whose batch did not fit is read
 /// again.
 async fn read_for_consumer(
     context: &ApiContext,
-    plan: &FetchPlan,
+    reads: &[PartitionRead],
+    bytes_max: usize,
     consumer: &ConsumerFetchParams,
-    waiter: Option<FetchWaiter>,
+    waiter: Option<&FetchWaiter>,
 ) -> Vec<ConsumerReadResult> {
     let request = |reads, bytes_max, at_least_one, waiter, reply| {
         let consumer = consumer.clone();
         ReplicaMessage::ConsumerFetch(ConsumerFetchRequest { reads, bytes_max, at_least_one, consumer, waiter, reply })
     };
-    let mut results = read_on_shards(context, &plan.reads, plan.bytes_max, |reads, bytes_max, reply| {
-        let has_first_read = reads[0].request_index == plan.reads[0].request_index;
-        let at_least_one = if has_first_read { AtLeastOne::Yes } else { AtLeastOne::No };
-        request(reads, bytes_max, at_least_one, waiter.clone(), reply)
-    })
-    .await;
+    let mut results: Vec<ConsumerReadResult> =
+        read_on_shards(context, reads, bytes_max, |shard_reads, share, reply| {
+            let has_first_read = shard_reads[0].request_index == reads[0].request_index;
+            let at_least_one = if has_first_read { AtLeastOne::Yes } else { AtLeastOne::No };
+            request(shard_reads, share, at_least_one, waiter.cloned(), reply)
+        })
+        .await;
     if results.iter().all(|result| result.data.records.is_empty())
-        && let Some(index) = first_withheld(&results)
-        && let Some(read) = plan.reads.iter().find(|read| read.request_index == results[index].data.request_index)
+        && let Some((read, position)) = first_withheld(reads, &results)
     {
-        let (reply, response) = oneshot();
-        let request = request(vec![read.clone()], plan.bytes_max, AtLeastOne::Yes, None, reply);
-        if context.replicas.deliver(context.replicas.placement.owner(&read.key), request).await {
-            results.splice(index..=index, response.await.unwrap_or_default());
-        }
+        let retried = read_on_shards(context, std::slice::from_ref(read), bytes_max, |reads, bytes_max, reply| {
+            request(reads, bytes_max, AtLeastOne::Yes, None, reply)
+        });
+        results.splice(position..=position, retried.await);
     }
     results
 }
 
-/// Returns the index of the withheld result that comes first in the request.
-fn first_withheld(results: &[ConsumerReadResult]) -> Option<usize> {
+/// Returns the first read whose records were withheld, and the position of its result.
+fn first_withheld<'a>(
+    reads: &'a [PartitionRead],
+    results: &[ConsumerReadResult],
+) -> Option<(&'a PartitionRead, usize)> {
     let withheld = results.iter().enumerate().filter(|(_, result)| result.status == ReadStatus::Withheld);
-    withheld.min_by_key(|(_, result)| result.data.request_index).map(|(index, _)| index)
+    let positions: BTreeMap<_, _> = withheld.map(|(position, result)| (result.data.request_index, position)).collect();
+    reads.iter().find_map(|read| Some((read, *positions.get(&read.request_index)?)))
 }
 
-/// Sends each shard a request for its reads, with an equal share of `bytes_max`, and collects the results. A shard that
-/// is stopping contributes none.
-pub(super) async fn read_on_shards<T: Send>(
+/// Sends each shard a request for its reads, with an equal share of `bytes_max`, and returns one result per read. The
+/// reads of a shard that is stopping fail with `NOT_LEADER_OR_FOLLOWER`.
+pub(super) async fn read_on_shards<T: Send + From<FetchPartitionData>>(
     context: &ApiContext,
     reads: &[PartitionRead],
     bytes_max: usize,
     request: impl Fn(Vec<PartitionRead>, usize, OneshotSender<Vec<T>>) -> ReplicaMessage,
 ) -> Vec<T> {
+    let owner_of = |read: &PartitionRead| context.replicas.placement.owner(&read.key);
     let mut by_shard: BTreeMap<ShardId, Vec<PartitionRead>> = BTreeMap::new();
     for read in reads {
-        by_shard.entry(context.replicas.placement.owner(&read.key)).or_default().push(read.clone());
+        by_shard.entry(owner_of(read)).or_default().push(read.clone());
     }
     let share = bytes_max / by_shard.len().max(1);
     let mut responses = Vec::with_capacity(by_shard.len());
     for (owner, reads) in by_shard {
         let (reply, response) = oneshot();
-        if context.replicas.deliver(owner, request(reads, share, reply)).await {
-            responses.push(response);
-        }
+        let is_delivered = context.replicas.deliver(owner, request(reads, share, reply)).await;
+        responses.push((owner, is_delivered.then_some(response)));
     }
     let mut results = Vec::with_capacity(reads.len());
-    for response in responses {
-        results.extend(response.await.unwrap_or_default());
+    for (owner, response) in responses {
+        if let Some(response) = response
+            && let Some(shard_results) = response.await
+        {
+            results.extend(shard_results);
+        } else {
+            let failed = reads.iter().filter(|read| owner_of(read) == owner);
+            let error =
+                |read: &PartitionRead| FetchPartitionData::error(read.request_index, ErrorCode::NotLeaderOrFollower);
+            results.extend(failed.map(error).map(T::from));
+        }
     }
     results
 }
 
-/// Encodes the response. A partition without a result, because its shard is stopping, gets `NOT_LEADER_OR_FOLLOWER`.
-pub(super) fn encode_fetch_response(
-    context: &ApiContext,
-    request: &Request,
-    plan: &FetchPlan,
-    mut results: Vec<FetchPartitionData>,
-    private_field: Option<&[u8]>,
-) -> Response {
-    results.extend(plan.failed.iter().cloned());
-    results.sort_unstable_by_key(|result| result.request_index);
-    let leaders: Vec<_> = results.iter().filter_map(|result| Some(result.current_leader?.0)).collect();
+/// Encodes a response, with the addresses of the leaders that it names (KIP-951).
+pub(super) fn encode_fetch_response(context: &ApiContext, request: &Request, body: FetchResponseBody<'_>) -> Response {
+    let leaders: Vec<_> = body.partitions.iter().filter_map(|entry| Some(entry.data.current_leader?.0)).collect();
     let addresses = context.replicas.metadata().endpoints(leaders);
     let endpoints: Vec<NodeEndpoint<'_>> = addresses
         .iter()
         .map(|(id, host, port, rack)| NodeEndpoint { id: *id, host, port: *port, rack: rack.as_deref() })
         .collect();
-    match encode_partitions(request, plan, results, &endpoints, private_field) {
+    match encode_body(request, body, &endpoints) {
         Ok(pieces) => Response::Frame(pieces),
         Err(error) => Response::Close(format!("failed to encode the Fetch response: {error}")),
     }
 }
 
-/// Encodes the topics and partitions of the response. `results` must be sorted by request index.
-fn encode_partitions(
+/// Encodes the partitions in order. As in Kafka, only adjacent partitions of a topic share a topic entry.
+fn encode_body(
     request: &Request,
-    plan: &FetchPlan,
-    results: Vec<FetchPartitionData>,
+    mut body: FetchResponseBody<'_>,
     endpoints: &[NodeEndpoint<'_>],
-    private_field: Option<&[u8]>,
 ) -> Result<Vec<bytes::Bytes>, sakia_protocol::codec::WireError> {
+    request.stats.record_error(body.error.code());
     let start = FetchResponseStart {
         correlation_id: request.correlation_id,
         throttle_time_ms: 0,
-        error_code: ErrorCode::None.code(),
-        session_id: 0,
+        error_code: body.error.code(),
+        session_id: body.session_id,
     };
-    let mut results = results.into_iter().peekable();
-    let mut writer = FetchResponseWriter::new(request.api_version, start, plan.topics.len())?;
-    for topic in &plan.topics {
-        let topic_ref = if request.api_version >= 13 { TopicRef::Id(topic.id) } else { TopicRef::Name(&topic.name) };
-        writer.topic(topic_ref, topic.partitions.len())?;
-        for (request_index, index) in &topic.partitions {
-            let result = results.next_if(|result| result.request_index == *request_index);
-            let result =
-                result.unwrap_or_else(|| FetchPartitionData::error(*request_index, ErrorCode::NotLeaderOrFollower));
-            request.stats.record_error(result.error.code());
+    let is_same_topic = |one: &ResponsePartition, next: &ResponsePartition| one.topic == next.topic;
+    let topic_count = body.partitions.chunk_by(is_same_topic).count();
+    let mut writer = FetchResponseWriter::new(request.api_version, start, topic_count)?;
+    for entries in body.partitions.chunk_by_mut(is_same_topic) {
+        writer.topic(entries[0].topic.as_topic_ref(), entries.len())?;
+        for ResponsePartition { partition: index, data, .. } in entries {
+            request.stats.record_error(data.error.code());
             let partition = FetchedPartition {
                 index: *index,
-                error_code: result.error.code(),
-                high_watermark: result.high_watermark,
-                last_stable_offset: result.last_stable_offset,
-                log_start_offset: result.log_start_offset,
-                aborted_transactions: (plan.isolation == Isolation::ReadCommitted)
-                    .then_some(&result.aborted_transactions),
-                preferred_read_replica: result.preferred_replica,
-                diverging_epoch: result.diverging_epoch.map(|(epoch, end_offset)| DivergingEpoch { epoch, end_offset }),
-                current_leader: result
+                error_code: data.error.code(),
+                high_watermark: data.high_watermark,
+                last_stable_offset: data.last_stable_offset,
+                log_start_offset: data.log_start_offset,
+                aborted_transactions: (body.isolation == Isolation::ReadCommitted)
+                    .then_some(&data.aborted_transactions),
+                preferred_read_replica: data.preferred_replica,
+                diverging_epoch: data.diverging_epoch.map(|(epoch, end_offset)| DivergingEpoch { epoch, end_offset }),
+                current_leader: data
                     .current_leader
                     .map(|(leader, leader_epoch)| CurrentLeader { leader_id: Some(leader), leader_epoch }),
                 snapshot_id: None,
             };
-            writer.partition(&partition, result.records)?;
+            writer.partition(&partition, std::mem::take(&mut data.records))?;
         }
     }
-    writer.finish(endpoints, private_field)
+    writer.finish(endpoints, body.private_field)
 }

@@ -11,6 +11,7 @@ use sakia_metrics::{
 use sakia_network::connection::CompletedRequest;
 use sakia_network::metrics::SocketMetrics;
 
+use crate::fetch_session::FetchSessionMetrics;
 use crate::metrics::cost::CostMetrics;
 use crate::metrics::{purgatory_size, replication_control_bytes_out};
 
@@ -53,6 +54,7 @@ pub struct ApiMetrics {
     pub(super) delayed_remote_fetches: Gauge,
     /// Counts the fetches that timed out while they waited for records from an object store.
     pub(super) expired_remote_fetches: Counter,
+    pub(super) fetch_sessions: FetchSessionMetrics,
     /// Counts the bytes of fetch responses to followers, excluding records.
     pub(super) replication_control_bytes_out: Counter,
     /// Counts the traffic with followers in other zones.
@@ -88,6 +90,7 @@ impl ApiMetrics {
                     .kafka("kafka.server:type=DelayedRemoteFetchMetrics,name=ExpiresPerSec"),
                 )
                 .with(&[]),
+            fetch_sessions: FetchSessionMetrics::new(registry),
             replication_control_bytes_out: replication_control_bytes_out(registry),
             cost: CostMetrics::new(registry),
         }

@@ -43,10 +43,10 @@ use sakia_protocol::codec::{Decode, Encode, decode_leading};
 use sakia_protocol::header::encode_response;
 use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
 use sakia_protocol::topic_ref::TopicRef;
-use sakia_replication::fetch_session::ReplicaFetchSession;
 use tracing::debug;
 
 use crate::api::metrics::RequestMetrics;
+use crate::fetch_session::ReplicaSession;
 use errors::ErrorCodes;
 
 pub use context::ApiContext;
@@ -116,7 +116,7 @@ impl BrokerApi {
 /// The fetch session of the follower at the other end of a connection. It stays empty on a client's connection.
 ///
 /// The fetch handler takes the session out while it serves a request and puts it back afterwards.
-type ConnectionState = Rc<RefCell<ReplicaFetchSession>>;
+type ConnectionState = Rc<RefCell<ReplicaSession>>;
 
 impl RequestHandler for BrokerApi {
     type ConnectionState = ConnectionState;

@@ -1,9 +1,9 @@
 //! Handles a follower's Fetch request. The response carries references to WAL objects if the remote WAL is available,
 //! and record bytes otherwise.
 //!
-//! The handler applies the request to the connection's fetch session and sends the reads to the owning shards, which
-//! update the follower's state and decide what to send (R9-R11). It then gathers the object references and watermark
-//! updates of all partitions into Sakia's private tagged field of the response.
+//! The handler applies the request to the connection's fetch session and sends the reads of the changed partitions to
+//! the owning shards, which update the follower's state and decide what to send (R9-R11). It then gathers the object
+//! references and watermark updates into Sakia's private tagged field of the response.
 //!
 //! A fetch is delayed until a partition has data, a high watermark update has been pending for 5 ms, the maximum wait
 //! expires, or the follower's next fetch arrives with newer log end offsets.
@@ -13,9 +13,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Instant, Signal, now, sleep_until};
+use sakia_io::{now, sleep_until};
 use sakia_network::connection::{Request, Response};
-use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::{FetchReplica, FetchView};
 use sakia_protocol::ids::{Offset, PartitionIndex, TopicIdPartition};
 use sakia_protocol::topic_ref::TopicRef;
@@ -25,10 +24,9 @@ use sakia_replication::fetch_session::{FetchSessionError, ReplicaFetchSession, S
 use sakia_replication::read_ahead::{LimitChange, ReadAheadLimit};
 
 use super::ApiContext;
-use super::fetch::{FetchPlan, FetchPlanTopic, encode_fetch_response, read_on_shards};
-use crate::partition::messages::{
-    FetchPartitionData, FetchWaiter, PartitionRead, ReplicaFetchParams, ReplicaReadResult,
-};
+use super::fetch::{FetchLimits, FetchResponseBody, encode_fetch_response, read_on_shards};
+use crate::fetch_session::{ReplicaSession, ResponsePartition, SessionTopic};
+use crate::partition::messages::{ReplicaFetchParams, ReplicaReadResult};
 use crate::replica_manager::messages::{ReplicaFetchRequest, ReplicaMessage};
 
 /// How long a fetch is delayed when there is nothing to send but a new high watermark (R9).
@@ -53,27 +51,28 @@ pub(super) async fn handle(
     state: &super::ConnectionState,
     view: &FetchView,
     replica: FetchReplica,
-    mut plan: FetchPlan,
+    limits: FetchLimits,
 ) -> Response {
     let mut session = state.take();
-    let wal_request = match update_session(view, &mut session) {
+    let wal_request = match update_session(view, replica, &mut session) {
         Ok(wal_request) => wal_request,
         Err(error) => return Response::Close(format!("invalid Fetch request from replica {}: {error}", replica.id)),
     };
-    plan.reads = plan_session_reads(&session, plan.bytes_max);
     let params = ReplicaFetchParams {
         broker: replica.id,
         broker_epoch: replica.epoch,
         position: wal_request.sequence,
         wants: wal_request.wants,
         read_ahead_limit: ReadAheadLimit::default(),
+        session: session.clock.clone(),
     };
-    let results = wait_for_results(&context, &request, &plan, &mut session, params).await;
+    let results = wait_for_results(&context, &request, limits, &mut session, params).await;
     let records: usize = results.iter().map(|result| result.data.record_bytes()).sum();
-    let (results, wal_response) = split_results(&mut session, &plan.reads, results);
-    plan.topics = group_by_topic(&session, &results);
+    let (partitions, wal_response) = split_results(&mut session.state, results);
     state.replace(session);
-    let response = encode_fetch_response(&context, &request, &plan, results, Some(&wal_response.encode()));
+    let private_field = wal_response.encode();
+    let body = FetchResponseBody { private_field: Some(&private_field), ..FetchResponseBody::new(partitions) };
+    let response = encode_fetch_response(&context, &request, body);
     if let Response::Frame(pieces) = &response {
         let response_bytes: usize = pieces.iter().map(bytes::Bytes::len).sum();
         let control_bytes = u64::try_from(response_bytes.saturating_sub(records)).unwrap_or(0);
@@ -89,16 +88,20 @@ pub(super) async fn handle(
 
 /// Applies the request's per-partition state to the fetch session and returns the decoded remote WAL field. A request
 /// that lists partitions starts a new session.
-fn update_session(view: &FetchView, session: &mut ReplicaFetchSession) -> Result<WalRequest, InvalidReplicaFetch> {
+fn update_session(
+    view: &FetchView,
+    replica: FetchReplica,
+    session: &mut ReplicaSession,
+) -> Result<WalRequest, InvalidReplicaFetch> {
     let field = view.private_field().ok_or(InvalidReplicaFetch::MissingWalField)?;
     let wal_request = WalRequest::decode(&field)?;
     if view.partition_count() > 0 {
-        *session = ReplicaFetchSession::begin(
+        *session = ReplicaSession::begin(
             initial_session_entries(view).ok_or(InvalidReplicaFetch::InvalidPartitionEntry)?,
             wal_request.sequence.number,
         );
     }
-    session.apply_changes(wal_request.sequence.number, &wal_request.changes)?;
+    session.apply(replica, &wal_request)?;
     Ok(wal_request)
 }
 
@@ -126,46 +129,37 @@ fn initial_session_entries(view: &FetchView) -> Option<Vec<SessionPartition>> {
     Some(entries)
 }
 
-/// Returns a read for each partition of the session that is not paused.
-fn plan_session_reads(session: &ReplicaFetchSession, bytes_max: usize) -> Vec<PartitionRead> {
-    let entries = session.partitions().iter().enumerate().filter(|(_, session_entry)| !session_entry.state.is_paused);
-    entries
-        .map(|(index, session_entry)| PartitionRead {
-            request_index: index,
-            key: session_entry.key,
-            fetch_offset: session_entry.end.get(),
-            current_leader_epoch: session_entry.leader_epoch,
-            last_fetched_epoch: session_entry.state.last_epoch,
-            log_start_offset: session_entry.state.log_start,
-            bytes_max,
-            fallback_until: session_entry.state.fallback_until,
-        })
-        .collect()
-}
-
+/// Reads the changed partitions until the response is due. Returns the latest result of each partition that may have
+/// something to report, in ascending order of index.
 async fn wait_for_results(
     context: &ApiContext,
     request: &Request,
-    plan: &FetchPlan,
-    session: &mut ReplicaFetchSession,
-    replica: ReplicaFetchParams,
+    limits: FetchLimits,
+    session: &mut ReplicaSession,
+    mut replica: ReplicaFetchParams,
 ) -> Vec<ReplicaReadResult> {
-    let mut deadline = plan.deadline;
+    let mut deadline = limits.deadline;
+    let mut results = Vec::new();
     loop {
-        let read_ahead_limit = session.read_ahead.limit();
-        let waiter = Signal::new();
         let is_last_attempt = now() >= deadline || request.next_request_arrived.is_raised();
-        let registration =
-            (!is_last_attempt).then(|| FetchWaiter { connection_id: request.connection_id, signal: waiter.clone() });
-        let results: Vec<ReplicaReadResult> =
-            read_on_shards(context, &plan.reads, plan.bytes_max, |reads, bytes_max, reply| {
-                let (replica, waiter) =
-                    (ReplicaFetchParams { read_ahead_limit, ..replica.clone() }, registration.clone());
+        replica.read_ahead_limit = session.state.read_ahead.limit();
+        let reads = session.take_reads(limits.bytes_max, now());
+        let mut latest: Vec<ReplicaReadResult> =
+            read_on_shards(context, &reads, limits.bytes_max, |reads, bytes_max, reply| {
+                let (replica, waiter) = (replica.clone(), session.waiter.clone());
                 ReplicaMessage::ReplicaFetch(ReplicaFetchRequest { reads, bytes_max, replica, waiter, reply })
             })
             .await;
-        let reach = session.read_ahead.update(results.iter().filter_map(|result| result.first_missing_object));
-        if results.iter().any(ReplicaReadResult::must_respond_now) {
+        session.on_results(&latest);
+        let reach = session.state.read_ahead.update(latest.iter().filter_map(|result| result.first_missing_object));
+        let must_respond = latest.iter().any(ReplicaReadResult::must_respond_now);
+        latest.retain(|result| result.must_respond_now() || has_watermark_update(&session.state, result));
+        // Later results go first, so that they survive the removal of duplicates.
+        latest.append(&mut results);
+        results = latest;
+        results.sort_by_cached_key(|result| result.data.request_index);
+        results.dedup_by_key(|result| result.data.request_index);
+        if must_respond {
             return results;
         }
         if reach == LimitChange::Raised {
@@ -174,37 +168,31 @@ async fn wait_for_results(
         if is_last_attempt {
             return results;
         }
-        let has_watermark_update = |ReplicaReadResult { data, .. }: &ReplicaReadResult| {
-            let offsets = data.high_watermark.zip(data.log_start_offset);
-            offsets.is_some_and(|(high_watermark, log_start)| {
-                session.needs_update(data.request_index, high_watermark, log_start)
-            })
-        };
-        if results.iter().any(has_watermark_update) {
+        if !results.is_empty() {
             deadline = deadline.min(now() + HIGH_WATERMARK_UPDATE_DELAY);
         }
-        let retry_at = results.iter().filter_map(|result| result.retry_at).min().map(Instant::from_duration);
-        let until = retry_at.map_or(deadline, |retry_at| retry_at.min(deadline)).max(now());
-        let woken = either(sleep_until(until), either(waiter.wait(), request.next_request_arrived.wait()));
+        let until = session.next_timer().map_or(deadline, |timer| timer.min(deadline)).max(now());
+        let woken = either(sleep_until(until), either(session.waiter.wait(), request.next_request_arrived.wait()));
         match request.wait_for(woken).await {
-            // The follower's next fetch has arrived and will read again. These results are still current, because any
-            // change would have woken this fetch.
+            // The follower's next fetch has arrived, and it reads whatever has changed since the last attempt.
             Either::Right(Either::Right(())) => return results,
             Either::Left(()) | Either::Right(Either::Left(())) => {}
         }
     }
 }
 
-/// Splits the results into standard partition entries and the private tagged field, which carries object references and
-/// watermark updates.
-///
-/// A read without a result, because its shard is stopping, gets `NOT_LEADER_OR_FOLLOWER`.
+fn has_watermark_update(session: &ReplicaFetchSession, ReplicaReadResult { data, .. }: &ReplicaReadResult) -> bool {
+    let offsets = data.high_watermark.zip(data.log_start_offset);
+    offsets
+        .is_some_and(|(high_watermark, log_start)| session.needs_update(data.request_index, high_watermark, log_start))
+}
+
+/// Splits the results, which must be sorted by index, into standard partition entries and the private tagged field,
+/// which carries object references and watermark updates.
 fn split_results(
     session: &mut ReplicaFetchSession,
-    reads: &[PartitionRead],
-    mut results: Vec<ReplicaReadResult>,
-) -> (Vec<FetchPartitionData>, WalResponse) {
-    results.sort_unstable_by_key(|result| result.data.request_index);
+    results: Vec<ReplicaReadResult>,
+) -> (Vec<ResponsePartition>, WalResponse) {
     let mut wal_response = WalResponse {
         mode: ResponseMode::References,
         objects: referenced_objects(&results),
@@ -212,46 +200,29 @@ fn split_results(
         updates: Vec::new(),
     };
     session.read_ahead.on_referenced(&wal_response.objects);
-    let mut results = results.into_iter().peekable();
     let mut entries = Vec::new();
-    for read in reads {
-        let result = results.next_if(|result| result.data.request_index == read.request_index);
-        let result = result
-            .unwrap_or_else(|| FetchPartitionData::error(read.request_index, ErrorCode::NotLeaderOrFollower).into());
+    for result in results {
+        let index = result.data.request_index;
         if !result.references.is_empty() {
-            wal_response
-                .referenced
-                .push(u32::try_from(read.request_index).expect("a request's partition count fits in u32"));
+            wal_response.referenced.push(u32::try_from(index).expect("a request's partition count fits in u32"));
         }
         // Send no watermarks to a follower whose log has diverged, because the leader's high watermark does not apply
         // to that log.
         if let (Some(high_watermark), Some(log_start), None) =
             (result.data.high_watermark, result.data.log_start_offset, result.data.diverging_epoch)
         {
-            wal_response.updates.extend(session.watermark_update(read.request_index, high_watermark, log_start));
+            wal_response.updates.extend(session.watermark_update(index, high_watermark, log_start));
         }
         if !result.data.records.is_empty() {
             wal_response.mode = ResponseMode::Fallback;
         }
         if result.needs_partition_entry() {
-            entries.push(result.data);
+            let TopicIdPartition { topic_id, partition } = session.partitions()[index].key;
+            let (topic, partition) = (SessionTopic::Id(topic_id), partition.get());
+            entries.push(ResponsePartition { topic, partition, data: result.data });
         }
     }
     (entries, wal_response)
-}
-
-/// Groups the partition entries of the response by topic.
-fn group_by_topic(session: &ReplicaFetchSession, results: &[FetchPartitionData]) -> Vec<FetchPlanTopic> {
-    let mut topics: Vec<FetchPlanTopic> = Vec::new();
-    for result in results {
-        let TopicIdPartition { topic_id, partition } = session.partitions()[result.request_index].key;
-        let entry = (result.request_index, partition.get());
-        match topics.last_mut().filter(|topic| topic.id == topic_id) {
-            Some(topic) => topic.partitions.push(entry),
-            None => topics.push(FetchPlanTopic { name: String::new(), id: topic_id, partitions: vec![entry] }),
-        }
-    }
-    topics
 }
 
 /// Returns each referenced WAL object once, in stream order, with the end position of the last slice that the follower

@@ -1,19 +1,12 @@
 //! Delayed operations: produce requests that wait for an offset, and fetches that wait for a change.
 //!
-//! Each waiter is notified at most once.
+//! Each produce is notified at most once.
 
-use std::collections::BTreeMap;
-
-use sakia_io::Signal;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
 
 use super::ack_waiters::{AckWaiter, AckWaiters};
-use super::messages::FetchWaiter;
-
-/// The maximum number of consumer fetches, and of replica fetches, that one partition tracks. A further fetch is not
-/// woken by changes, and reads again after `fetch.max.wait.ms`.
-const FETCH_WAITERS_MAX: usize = 4096;
+use super::fetch_waiter::FetchSubscribers;
 
 /// The condition under which a produced batch is acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,31 +17,13 @@ pub(super) enum AckCondition {
     Committed,
 }
 
-/// Waiting fetches by connection. A connection's next fetch replaces the entry of its previous one.
-#[derive(Default)]
-struct FetchWaiters(BTreeMap<u64, Signal>);
-
-impl FetchWaiters {
-    /// Registers a fetch unless the limit is reached. No waiter is evicted, because the fetches of an idle partition
-    /// would then keep waking each other.
-    fn add(&mut self, waiter: FetchWaiter) {
-        if self.0.len() < FETCH_WAITERS_MAX || self.0.contains_key(&waiter.connection_id) {
-            self.0.insert(waiter.connection_id, waiter.signal);
-        }
-    }
-
-    fn wake_all(&mut self) {
-        std::mem::take(&mut self.0).values().for_each(Signal::raise);
-    }
-}
-
 /// The delayed operations of one partition.
 #[derive(Default)]
 pub(super) struct DelayedOperations {
     written: AckWaiters,
     committed: AckWaiters,
-    consumer_fetches: FetchWaiters,
-    replica_fetches: FetchWaiters,
+    pub(super) consumer_fetches: FetchSubscribers,
+    pub(super) replica_fetches: FetchSubscribers,
 }
 
 impl DelayedOperations {
@@ -57,14 +32,6 @@ impl DelayedOperations {
             AckCondition::Written => self.written.add(offset, waiter),
             AckCondition::Committed => self.committed.add(offset, waiter),
         }
-    }
-
-    pub(super) fn add_consumer_fetch(&mut self, waiter: FetchWaiter) {
-        self.consumer_fetches.add(waiter);
-    }
-
-    pub(super) fn add_replica_fetch(&mut self, waiter: FetchWaiter) {
-        self.replica_fetches.add(waiter);
     }
 
     pub(super) fn on_written(&mut self, written_offset: Offset) {
@@ -83,7 +50,7 @@ impl DelayedOperations {
         self.wake_fetches();
     }
 
-    /// Wakes consumer and replica fetches. Each reads again and registers again if it still has to wait.
+    /// Wakes consumer and replica fetches. Each reads the partition again.
     pub(super) fn wake_fetches(&mut self) {
         self.consumer_fetches.wake_all();
         self.wake_replica_fetches();
@@ -92,28 +59,9 @@ impl DelayedOperations {
     pub(super) fn wake_replica_fetches(&mut self) {
         self.replica_fetches.wake_all();
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn waiter(session: usize) -> FetchWaiter {
-        FetchWaiter { connection_id: session.try_into().unwrap(), signal: Signal::new() }
-    }
-
-    #[test]
-    fn fetch_beyond_the_limit_is_not_registered_and_evicts_no_waiter() {
-        let mut delayed = DelayedOperations::default();
-        let waiters: Vec<FetchWaiter> = (0..=FETCH_WAITERS_MAX).map(waiter).collect();
-        for waiter in &waiters {
-            delayed.add_consumer_fetch(waiter.clone());
-        }
-        assert!(waiters.iter().all(|waiter| !waiter.signal.is_raised()), "the partition is idle");
-        let replacement = waiter(3);
-        delayed.add_consumer_fetch(replacement.clone());
-        delayed.wake_fetches();
-        let woken = waiters.iter().filter(|waiter| waiter.signal.is_raised()).count();
-        assert_eq!((woken, replacement.signal.is_raised()), (FETCH_WAITERS_MAX - 1, true));
+    pub(super) fn mark_fetches(&mut self) {
+        self.consumer_fetches.mark_all();
+        self.replica_fetches.mark_all();
     }
 }

@@ -183,6 +183,9 @@ impl Follower {
         partition.advance_high_watermark(self.state.on_leader_watermarks(high_watermark, log_start_offset));
         if self.state.readable_end() > readable_end {
             partition.wake_fetches();
+        } else if partition.context.is_read_replica() {
+            // Consumers return to the leader if the committed records do not arrive in time.
+            partition.mark_fetches();
         }
     }
 

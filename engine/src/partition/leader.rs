@@ -109,16 +109,21 @@ impl Leader {
         partition.advance_high_watermark(self.state.set_ack_rule(rule, clock()).or(after_isr_change));
         self.start_or_stop_uploads(partition);
         self.schedule_wal_epoch_backlog(partition);
+        // A follower that was removed from the ISR may rejoin it, and consumers may have a new preferred replica.
+        partition.mark_fetches();
     }
 
     pub(super) fn on_written(&mut self, partition: &Partition, written_offset: Offset) {
         let first_written = self.state.written_offset();
+        self.read_replicas.on_leader_write(first_written, clock());
         partition.advance_high_watermark(self.state.on_written(written_offset, clock()));
         // Followers that replicate through the remote WAL are woken when the object is published instead.
         let replicates_directly =
             self.upload.as_ref().is_none_or(|upload| upload.is_in_fallback() || upload.is_bypassed(first_written));
         if replicates_directly && !self.state.followers().is_empty() {
             partition.wake_replica_fetches();
+        } else {
+            partition.delayed.borrow_mut().replica_fetches.mark_all();
         }
     }
 
@@ -188,6 +193,7 @@ impl Partition {
             let is_offline = self.context.metadata.is_replica_offline(&self.key, broker);
             leader.state.on_broker_change(broker, live.get(&broker).copied().filter(|_| !is_offline));
         }
+        self.mark_fetches();
     }
 
     /// Returns whether this replica is the leader.

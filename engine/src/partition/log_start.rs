@@ -62,6 +62,7 @@ impl Partition {
     pub(crate) fn advance_log_start(&self, offset: Offset) {
         self.log.advance_log_start_offset(offset);
         self.mark_changed();
+        self.mark_fetches();
         self.wake_replica_fetches();
     }
 
@@ -76,6 +77,7 @@ impl Partition {
         let target = leader_log_start.map(|offset| offset.min(self.high_watermark.get()));
         let Some(target) = target.filter(|target| *target > previous) else { return };
         self.log.advance_log_start_offset(target);
+        self.mark_fetches();
         if self.checkpointed_log_start.get().is_none() {
             self.checkpointed_log_start.set(Some(previous));
             spawn(TaskPriority::Foreground, self.clone().checkpoint_log_start()).detach();

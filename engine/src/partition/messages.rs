@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Lease, Signal};
+use sakia_io::Lease;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::fetch_view::Isolation;
@@ -15,7 +15,7 @@ use sakia_remote::ObjectReference;
 use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence};
 use sakia_remote::wal::object::SliceHeader;
 use sakia_replication::read_ahead::ReadAheadLimit;
-use sakia_replication::{GetFailure, IndexedSlice};
+use sakia_replication::{GetFailure, IndexedSlice, SessionClock};
 
 use crate::placement::ShardId;
 
@@ -65,15 +65,6 @@ impl PartitionError {
     }
 }
 
-/// A fetch that waits for a partition to change.
-#[derive(Clone)]
-pub struct FetchWaiter {
-    /// The id of the fetch's connection.
-    pub connection_id: u64,
-    /// Raised when the fetch should read again.
-    pub signal: Signal,
-}
-
 /// The parameters of a consumer's fetch that apply to all of its partitions.
 #[derive(Clone, Debug)]
 pub struct ConsumerFetchParams {
@@ -99,12 +90,14 @@ pub struct ReplicaFetchParams {
     pub wants: FetchPreference,
     /// The last WAL object for which lagging partitions may be sent references.
     pub read_ahead_limit: ReadAheadLimit,
+    /// The clock of the fetch session.
+    pub session: SessionClock,
 }
 
 /// One partition entry of a fetch request.
 #[derive(Clone, Debug)]
 pub struct PartitionRead {
-    /// The index of the entry in the request.
+    /// The index of the partition in the fetch session.
     pub request_index: usize,
     pub key: TopicIdPartition,
     /// The fetch offset as it was received, which may be invalid.
@@ -124,7 +117,7 @@ pub struct PartitionRead {
 /// The part of a read's result that goes into the partition's entry of a Fetch response.
 #[derive(Clone, Debug)]
 pub struct FetchPartitionData {
-    /// The index of the partition entry in the request.
+    /// The index of the partition in the fetch session.
     pub request_index: usize,
     /// With any code other than `NONE`, the three offsets are `None`, which is -1 on the wire.
     pub error: ErrorCode,
@@ -180,6 +173,9 @@ pub struct ConsumerReadResult {
 pub enum ReadStatus {
     /// The result contains what was available locally, which may be nothing.
     Complete,
+    /// The consumer has everything that it may read. Reading again returns the same until the partition reports a
+    /// change.
+    CaughtUp,
     /// The records come from tiered storage, so the response is sent with a lower priority.
     FromTieredStorage,
     /// There are records, but their first batch exceeds the size limit.
@@ -215,8 +211,19 @@ pub struct ReplicaReadResult {
     pub references: Vec<SliceReference>,
     /// The sequence number of the first WAL object with records that a lagging follower is missing.
     pub first_missing_object: Option<u64>,
-    /// The monotonic time at which a waiting fetch must read again, even if it is not woken.
-    pub retry_at: Option<Duration>,
+    pub next_read: NextRead,
+}
+
+/// When a follower's fetch session must read a partition again if neither the partition nor the follower reports a
+/// change.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NextRead {
+    /// Only after a change, because the follower has everything.
+    OnChange,
+    /// At this monotonic time, because a decision depends on it.
+    At(Duration),
+    /// In the session's next attempt, because the read failed or left records behind.
+    NextAttempt,
 }
 
 impl ReplicaReadResult {
@@ -235,7 +242,7 @@ impl ReplicaReadResult {
 
 impl From<FetchPartitionData> for ReplicaReadResult {
     fn from(data: FetchPartitionData) -> Self {
-        Self { data, references: Vec::new(), first_missing_object: None, retry_at: None }
+        Self { data, references: Vec::new(), first_missing_object: None, next_read: NextRead::NextAttempt }
     }
 }
 

@@ -9,6 +9,7 @@
 //! | roles and transitions | `role`, `leader`, `follower`, `truncation`, `recovery` |
 //! | produce | `append`, `ack_waiters`, `delayed` |
 //! | upload to the remote WAL | `upload`, `upload_queue`, `object_ack` |
+//! | notifying fetches | `fetch_waiter` |
 //! | serving followers | `replica_fetch`, `isr`, `direct_replication`, `leadership_transfer` |
 //! | serving clients | `read`, `read_replica`, `last_stable_offset`, `offset_query`, `log_start` |
 //! | deadlines | `maintenance` |
@@ -18,6 +19,7 @@
 //! - One writer task per partition drives the log's writes, and `on_written` performs everything that a write enables.
 //! - Every role change and every follower truncation starts a new generation. An asynchronous result carries the
 //!   generation in which it was requested, and is dropped if that generation has ended (R7).
+//! - Fetches do not poll. Whatever changes the result of a fetch must wake or mark the fetches of the partition.
 //! - The role is never borrowed across an `.await`. Methods of `Leader` and `Follower` run while it is borrowed, so
 //!   they use only those parts of the partition that do not depend on the role.
 
@@ -42,6 +44,7 @@ pub(crate) mod bucket_state;
 mod context;
 mod delayed;
 mod direct_replication;
+mod fetch_waiter;
 mod fetcher_updates;
 mod follower;
 mod isr;
@@ -72,6 +75,7 @@ pub(crate) mod wal_hooks;
 pub(crate) use ack_waiters::AckListener;
 pub(crate) use append::{Backpressure, LeaderAppendError};
 pub(crate) use context::PartitionContext;
+pub use fetch_waiter::FetchWaiter;
 pub(crate) use follower::{BehindLeaderLog, ReplicationError};
 pub(crate) use isr::ProposalOutcome;
 pub(crate) use maintenance::VisitReason;
@@ -259,6 +263,11 @@ impl Partition {
     fn role_mut(&self) -> RefMut<'_, Role> {
         self.mark_changed();
         self.role.borrow_mut()
+    }
+
+    /// Makes consumer and replica fetches read this partition in their next attempt, without waking them.
+    pub(crate) fn mark_fetches(&self) {
+        self.delayed.borrow_mut().mark_fetches();
     }
 
     fn leader(&self) -> Option<Ref<'_, Leader>> {

@@ -13,11 +13,9 @@ use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
 use sakia_replication::follower_fetching::{FollowerRead, RedirectDecision, follower_read, preferred_replica};
 
 use super::leader::Leader;
-use super::messages::{
-    ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, FetchWaiter, PartitionRead, ReadStatus,
-};
+use super::messages::{ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus};
 use super::remote_reader::ReadBounds;
-use super::{Partition, PartitionContext, clock};
+use super::{FetchWaiter, Partition, PartitionContext, clock};
 
 impl PartitionContext {
     /// Returns a fetch error that names the partition's current leader (KIP-951).
@@ -41,9 +39,9 @@ impl Leader {
 }
 
 impl Partition {
-    /// Registers a consumer fetch to be woken by the next change.
-    pub(crate) fn add_consumer_waiter(&self, waiter: FetchWaiter) {
-        self.delayed.borrow_mut().add_consumer_fetch(waiter);
+    /// Reports the next change to a consumer's fetch. This must precede the read, so that no change is missed.
+    pub(crate) fn add_consumer_waiter(&self, waiter: &FetchWaiter, request_index: usize) {
+        self.delayed.borrow_mut().consumer_fetches.subscribe(waiter, request_index);
     }
 
     /// Validates a consumer's read. Continues with the range to read, or breaks with a result that needs no records.
@@ -76,7 +74,7 @@ impl Partition {
         }
         let below = self.visible_end(self.readable_end(), consumer.isolation);
         if fetch_offset >= below {
-            return Break(self.empty_fetch_data(read.request_index).into());
+            return Break(self.empty_result(read.request_index, ReadStatus::CaughtUp));
         }
         if bytes_max == 0 && at_least_one == AtLeastOne::No {
             return Break(self.empty_result(read.request_index, ReadStatus::Withheld));

@@ -15,7 +15,7 @@ use tracing::info;
 
 use super::follower::Follower;
 use super::leader::Leader;
-use super::messages::{ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead};
+use super::messages::{ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus};
 use super::{Partition, PartitionContext, clock};
 
 /// Returns whether read replicas follow a topic. They follow only topics that are uploaded to the remote WAL, because
@@ -75,6 +75,7 @@ impl Follower {
     pub(super) fn on_leader_unavailable(&mut self, partition: &Partition) {
         if partition.context.is_read_replica() {
             self.state.on_leader_unreachable();
+            partition.mark_fetches();
         }
     }
 }
@@ -104,7 +105,9 @@ impl Partition {
                     .reported_high_watermark()
                     .map_or(fetch_offset, |committed| committed.max(fetch_offset));
                 if !follower.read_replica.is_lagging(readable_end, target, clock()) {
-                    return Break(self.empty_fetch_data(read.request_index).into());
+                    // While records are missing, the fetch must read again to notice that the wait has become too long.
+                    let status = if readable_end < Some(target) { ReadStatus::Complete } else { ReadStatus::CaughtUp };
+                    return Break(self.empty_result(read.request_index, status));
                 }
                 "behind"
             }

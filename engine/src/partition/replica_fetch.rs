@@ -1,23 +1,31 @@
 //! The leader's handling of a follower's fetch: record the follower's progress, then send it references or records.
 
+use std::time::Duration;
+
 use sakia_log::{AtLeastOne, ReaderKind};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::Offset;
+use sakia_protocol::ids::{BrokerId, Offset};
 use sakia_remote::wal::fetch_tags::FetchPreference;
 use sakia_replication::fetch_plan::{FetchPlanContext, check_fetch, first_missing_object, plan};
 use sakia_replication::{
-    DeliveryMode, FallbackReason, FetchOutcome, FetchPlan, LeaderLog, ReplicaFetch, ReplicaFetchError, ResponseBudget,
+    DeliveryMode, FallbackReason, FetchOutcome, FetchPlan, FollowerProgress, LeaderLog, ReplicaFetch,
+    ReplicaFetchError, ResponseBudget,
 };
 
 use super::leader::Leader;
 use super::messages::{
-    FetchPartitionData, FetchWaiter, PartitionRead, ReplicaFetchParams, ReplicaReadResult, SliceReference,
+    FetchPartitionData, NextRead, PartitionRead, ReplicaFetchParams, ReplicaReadResult, SliceReference,
 };
 use super::read::read_error_code;
-use super::{Partition, clock};
+use super::{FetchWaiter, Partition, clock};
+
+/// How often a partition is read without having changed, while its follower is missing records or is not in the ISR.
+/// Among other things, this repeats an ISR expansion that the controller has rejected.
+const UNSETTLED_READ_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What to send to a follower.
 struct PlannedFetch {
+    fetch_offset: Offset,
     plan: FetchPlan,
     first_missing_object: Option<u64>,
 }
@@ -48,10 +56,13 @@ impl Leader {
         });
         let checked = checked.map_err(Rejection::Invalid)?;
         match self.state.on_follower_fetch(&checked, now) {
-            FetchOutcome::Accepted { high_watermark } => partition.advance_high_watermark(high_watermark),
+            FetchOutcome::Accepted { high_watermark } => {
+                self.state.set_follower_session(replica.broker, &replica.session);
+                partition.advance_high_watermark(high_watermark);
+            }
             FetchOutcome::Stale => {}
             FetchOutcome::NotAReplica if context.metadata.is_read_replica(replica.broker, replica.broker_epoch) => {
-                self.read_replicas.on_fetch(&checked, self.state.written_offset(), now);
+                self.read_replicas.on_fetch(&checked, &replica.session, self.state.written_offset(), now);
             }
             FetchOutcome::NotAReplica => return Err(Rejection::Error(ErrorCode::UnknownTopicOrPartition)),
         }
@@ -81,7 +92,35 @@ impl Leader {
             }
             FetchPlan::Empty { .. } | FetchPlan::Direct { .. } => {}
         }
-        Ok(PlannedFetch { plan, first_missing_object: first_missing_object(&checked, situation) })
+        let first_missing_object = first_missing_object(&checked, situation);
+        Ok(PlannedFetch { fetch_offset: fetch.fetch_offset, plan, first_missing_object })
+    }
+
+    /// Decides when a follower that has been served must be served again. `replan_at` is the deadline of its plan.
+    fn next_replica_read(
+        &self,
+        partition: &Partition,
+        broker: BrokerId,
+        fetch_offset: Offset,
+        replan_at: Option<Duration>,
+    ) -> NextRead {
+        let (context, log_end_offset) = (&partition.context, partition.log.log_end_offset());
+        let follower = self.state.progress(broker);
+        let may_join_isr = follower.is_some() && !self.state.isr().contains(&broker);
+        if fetch_offset >= log_end_offset && !may_join_isr {
+            return NextRead::OnChange;
+        }
+        let in_flight = follower.or_else(|| self.read_replicas.progress(broker)).and_then(FollowerProgress::in_flight);
+        let sent_end = in_flight.map_or(fetch_offset, |in_flight| in_flight.next.max(fetch_offset));
+        if sent_end < log_end_offset
+            && context.wal_index.borrow().references_from(partition.key, sent_end).next().is_some()
+        {
+            // The size of the response or the read-ahead limit has held these slices back.
+            return NextRead::NextAttempt;
+        }
+        let (now, fallback_at) = (clock(), in_flight.map(|in_flight| in_flight.at + context.config.wal.fallback_after));
+        let deadlines = [replan_at, fallback_at].into_iter().flatten().filter(|deadline| *deadline > now);
+        NextRead::At(deadlines.fold(now + UNSETTLED_READ_INTERVAL, Duration::min))
     }
 
     /// Records that the response covers everything below `end`, so that it is not sent again in this fetch session.
@@ -100,21 +139,21 @@ impl Partition {
         &self,
         read: &PartitionRead,
         replica: &ReplicaFetchParams,
-        waiter: Option<&FetchWaiter>,
+        waiter: &FetchWaiter,
         budget: &mut ResponseBudget,
     ) -> ReplicaReadResult {
+        // The result reflects the changes that this fetch makes, such as a new high watermark, so they do not wake it.
+        self.delayed.borrow_mut().replica_fetches.suspend(waiter);
         let planned = self.plan_replica_fetch(read, replica, budget);
-        // The waiter is registered afterwards, so that the changes made by this fetch do not wake it.
-        if let Some(waiter) = waiter {
-            self.delayed.borrow_mut().add_replica_fetch(waiter.clone());
-        }
-        let PlannedFetch { plan, first_missing_object } = match planned {
+        self.delayed.borrow_mut().replica_fetches.subscribe(waiter, read.request_index);
+        let PlannedFetch { fetch_offset, plan, first_missing_object } = match planned {
             Ok(planned) => planned,
             Err(rejection) => return self.reject_replica_fetch(read, rejection).into(),
         };
         let mut result = ReplicaReadResult { first_missing_object, ..self.empty_fetch_data(read.request_index).into() };
+        let mut replan_at = None;
         match plan {
-            FetchPlan::Empty { until } => result.retry_at = until,
+            FetchPlan::Empty { until } => replan_at = until,
             FetchPlan::References(slices) => {
                 self.context.metrics.references_out.add(u64::try_from(slices.len()).unwrap_or(u64::MAX));
                 if let (Some(last), Some(mut leader)) = (slices.last(), self.leader_mut()) {
@@ -139,12 +178,18 @@ impl Partition {
                     };
                 let len = u64::try_from(records.len()).unwrap_or(u64::MAX);
                 budget.consume_bytes(len);
-                if len > 0 {
-                    self.metrics.replication_bytes_out.add(len);
-                    self.on_records_sent(replica, records.next, reason);
+                if len == 0 {
+                    // The first batch does not fit in this response.
+                    return result;
                 }
+                self.metrics.replication_bytes_out.add(len);
+                self.on_records_sent(replica, records.next, reason);
                 result.data.records = records.bytes;
             }
+        }
+        // Every attempt reads the lagging partitions, because the read-ahead limit depends on all of them.
+        if let Some(leader) = self.leader().filter(|_| first_missing_object.is_none()) {
+            result.next_read = leader.next_replica_read(self, replica.broker, fetch_offset, replan_at);
         }
         result
     }

@@ -114,12 +114,14 @@ impl Partition {
         // This applies even if the role has ended, because the next role starts from this high watermark.
         self.high_watermark
             .set(self.high_watermark.get().min(self.log.log_end_offset()).max(self.log.log_start_offset()));
+        self.mark_fetches();
         // The next startup validates the log against the checkpointed high watermark and recovery point, so the lowered
         // values must be on disk before anything is appended.
         if self.log_dir.write_checkpoint().await { Ok(()) } else { Err(LogError::Closed) }
     }
 
     fn on_truncated(&self, restart_offset: Option<Offset>, generation: u64) {
+        self.mark_fetches();
         let log_end_offset = self.log.log_end_offset();
         let removed = self.context.wal_index.borrow_mut().truncate_from_end(self.key, log_end_offset);
         self.context.wal_hooks.slices_discarded(removed);

@@ -34,7 +34,7 @@ struct Delivery {
 impl DownloadedSlices {
     /// Every slice must have a recipient in `request`.
     pub(super) fn new(request: &DownloadRequest, slices: SelectedSlices, errors: Sender<GetError>) -> Self {
-        let recipient = |key| *request.recipient(key).expect("only slices with a recipient are selected");
+        let recipient = |key| request.recipient(key).expect("only slices with a recipient are selected");
         let recipients = slices.headers().map(|slice| recipient(&slice.key)).collect();
         Self { slices, delivery: Delivery { object: request.object.object, recipients, errors } }
     }

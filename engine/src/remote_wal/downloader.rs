@@ -25,7 +25,7 @@ use super::combiner::context::CombinerContext;
 use super::downloaded_slices::DownloadedSlices;
 use crate::partition::messages::{FetchedData, FollowerFetchResult};
 use crate::remote_wal::messages::RemoteWalMessage;
-use crate::replica_fetcher::download::{DownloadRequest, Referenced, SliceRecipient};
+use crate::replica_fetcher::download::{DownloadRequest, SliceRecipient};
 
 /// The failure of one download attempt.
 #[derive(Debug, thiserror::Error)]
@@ -161,8 +161,7 @@ impl Downloader {
     /// Notifies the partitions for which the leader referenced the object. Other partitions are not affected.
     async fn report_failure(&self, request: &DownloadRequest, failure: GetFailure) {
         let mut by_shard: BTreeMap<usize, Vec<FollowerFetchResult>> = BTreeMap::new();
-        let affected = request.recipients.iter().filter(|follower| follower.referenced == Referenced::Yes);
-        for SliceRecipient { key, shard, generation, leader_epoch, .. } in affected.copied() {
+        for SliceRecipient { key, shard, generation, leader_epoch, .. } in request.referenced.iter().copied() {
             let data = FetchedData::DownloadFailed { object: request.object.object, failure };
             by_shard.entry(shard.index()).or_default().push(FollowerFetchResult {
                 key,

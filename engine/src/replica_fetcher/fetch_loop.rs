@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Backoff, Instant, Task, TaskPriority, now, sleep, sleep_until, spawn, timeout, with_jitter};
+use sakia_io::{Instant, Task, TaskPriority, now, sleep, sleep_until, spawn, timeout, with_jitter};
 use sakia_network::peer::{PEER_RESPONSE_BYTES_MAX, PeerAddress, PeerClient, RpcError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
@@ -24,12 +24,12 @@ use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRe
 use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence, WalRequest, WalResponse, WalTagError};
 use tracing::{debug, info, warn};
 
-use super::download::LONG_SLICE_BYTES;
-use super::fetch_session::{ReplicaFetchSession, SessionEntry};
-use super::{FetchedPartition, Fetcher};
+use super::Fetcher;
+use super::download::{DownloadRequest, LONG_SLICE_BYTES, SessionRecipient, SliceRecipient};
+use super::fetch_session::ReplicaFetchSession;
+use super::partitions::{FetchedPartition, INITIAL_PARTITION_BACKOFF};
 use crate::partition::messages::{FetchedData, FollowerFetchResult, PartitionFetchState};
 use crate::placement::ShardId;
-use crate::replica_fetcher::download::{DownloadRequest, Referenced, SliceRecipient};
 use crate::replica_manager::ReplicaManager;
 use crate::replica_manager::messages::ReplicaMessage;
 
@@ -49,11 +49,6 @@ const REPORT_LINGER: Duration = Duration::from_micros(60);
 
 /// The longest that reporting is delayed after the first write finishes.
 const MAX_REPORT_DELAY: Duration = Duration::from_micros(300);
-
-/// The initial backoff of a partition whose fetch failed, usually because one of the two brokers has stale metadata. It
-/// doubles with each failure and is reset by an update from the partition.
-const INITIAL_PARTITION_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_PARTITION_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The delay before reconnecting, including jitter.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
@@ -75,16 +70,11 @@ struct LeaderConnection {
     in_flight: VecDeque<InFlightFetch>,
 }
 
-/// Returns the initial backoff of a partition whose fetch fails.
-pub(super) fn partition_backoff() -> Backoff {
-    Backoff::new(INITIAL_PARTITION_BACKOFF, MAX_PARTITION_BACKOFF)
-}
-
 /// Fetches from the leader for as long as the shard runs.
 pub(super) async fn run(replicas: Rc<ReplicaManager>, fetcher: Rc<Fetcher>) {
     let mut unreachable_since: Option<Instant> = None;
     loop {
-        if fetcher.entries.borrow().is_empty() {
+        if fetcher.partitions.borrow().is_empty() {
             unreachable_since = None;
             fetcher.state_changed.wait().await;
             continue;
@@ -176,7 +166,7 @@ async fn run_session(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer:
             fetcher.budget.wait_for_capacity().await;
             match send_fetch(replicas, fetcher, &mut connection) {
                 Sent::Yes => {}
-                Sent::Nothing if fetcher.entries.borrow().is_empty() => return SessionEnd::Idle,
+                Sent::Nothing if fetcher.partitions.borrow().is_empty() => return SessionEnd::Idle,
                 Sent::Nothing => {
                     let _ = timeout(INITIAL_PARTITION_BACKOFF, fetcher.state_changed.wait()).await;
                     continue;
@@ -212,7 +202,7 @@ async fn run_session(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer:
             }
             Either::Right(_) => {
                 let until = now() + MAX_REPORT_DELAY;
-                while expects_more_updates(fetcher, &connection.session)
+                while fetcher.partitions.borrow().expects_more_updates()
                     && now() < until
                     && timeout(REPORT_LINGER, fetcher.state_changed.wait()).await.is_ok()
                 {}
@@ -225,25 +215,10 @@ async fn run_session(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer:
 
 /// Waits until the earliest backoff ends.
 async fn wait_for_backoff(fetcher: &Fetcher) {
-    let first = fetcher.entries.borrow().values().filter_map(|entry| entry.backoff_until).min();
+    let first = fetcher.partitions.borrow().next_backoff_end();
     match first {
         Some(until) => sleep_until(until).await,
         None => pending().await,
-    }
-}
-
-/// Returns whether more updates are imminent: a write is pending, or the set of partitions is changing.
-fn expects_more_updates(fetcher: &Fetcher, session: &RefCell<ReplicaFetchSession>) -> bool {
-    let entries = fetcher.entries.borrow();
-    entries.values().any(|entry| entry.fetch_state.has_pending_write) || !session.borrow().matches(&entries)
-}
-
-/// Notes that records are being delivered to a partition, which sends an update once it has written them.
-fn expect_write(fetcher: &Fetcher, key: &TopicIdPartition, generation: u64) {
-    if let Some(entry) = fetcher.entries.borrow_mut().get_mut(key)
-        && entry.fetch_state.generation == generation
-    {
-        entry.fetch_state.has_pending_write = true;
     }
 }
 
@@ -259,13 +234,10 @@ enum Sent {
 /// Sends nothing if all partitions are backing off, if a fetch in flight already reports the same state, or if this
 /// broker is not registered, because the leader accepts replica state only with a broker epoch (R11).
 fn send_fetch(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, connection: &mut LeaderConnection) -> Sent {
-    let at = now();
-    let mut entries = fetcher.entries.borrow_mut();
-    for entry in entries.values_mut() {
-        entry.backoff_until = entry.backoff_until.filter(|until| at < *until);
-    }
+    let mut partitions = fetcher.partitions.borrow_mut();
+    partitions.end_backoffs(now());
     let Some(replica_epoch) = replicas.metadata().broker_epoch() else { return Sent::Nothing };
-    if entries.values().all(|entry| entry.backoff_until.is_some()) {
+    if !partitions.has_active_partition() {
         return Sent::Nothing;
     }
     let config = &replicas.config.replica;
@@ -273,12 +245,12 @@ fn send_fetch(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, connection: 
     // partition. The leader limits direct replication by its own `replica.fetch.max.bytes`.
     let bytes_max = i32::try_from(config.max_response_bytes).unwrap_or(i32::MAX);
     let mut topics = Vec::new();
-    if !connection.session.borrow().matches(&entries) {
-        let session = ReplicaFetchSession::new(&entries);
+    if !connection.session.borrow().matches(&partitions) {
+        let session = ReplicaFetchSession::new(&mut partitions);
         topics = session.topics(bytes_max);
         connection.session = Rc::new(RefCell::new(session));
     }
-    let changes = connection.session.borrow_mut().changes(&entries);
+    let changes = connection.session.borrow_mut().changes(&mut partitions);
     if topics.is_empty() && changes.is_empty() && !connection.in_flight.is_empty() {
         return Sent::Nothing;
     }
@@ -373,7 +345,7 @@ async fn deliver(replicas: &Rc<ReplicaManager>, by_shard: BTreeMap<ShardId, Vec<
 /// Notifies all partitions that the leader is unavailable. The next session resends their high watermarks.
 async fn notify_leader_unavailable(replicas: &Rc<ReplicaManager>, fetcher: &Fetcher) {
     let mut by_shard: BTreeMap<ShardId, Vec<FollowerFetchResult>> = BTreeMap::new();
-    for FetchedPartition { fetch_state, .. } in fetcher.entries.borrow().values() {
+    for FetchedPartition { fetch_state, .. } in fetcher.partitions.borrow().iter() {
         by_shard.entry(fetch_state.shard).or_default().push(fetch_result(fetch_state, FetchedData::LeaderUnavailable));
     }
     deliver(replicas, by_shard).await;
@@ -401,46 +373,32 @@ fn partition_result(
         return Some(FetchedData::Diverging { epoch, end });
     }
     let records = entry.records?;
-    expect_write(fetcher, &fetch_state.key, fetch_state.generation);
+    fetcher.partitions.borrow_mut().expect_write(&fetch_state.key, fetch_state.generation);
     // The high watermark and log start offset arrive in the remote WAL field instead.
     Some(FetchedData::Records(records))
 }
 
 /// Leaves a partition out of the next fetches until its backoff ends or its generation changes.
 fn back_off(fetcher: &Fetcher, fetch_state: &PartitionFetchState) {
-    if let Some(entry) = fetcher.entries.borrow_mut().get_mut(&fetch_state.key)
-        && entry.fetch_state.generation == fetch_state.generation
-    {
-        entry.backoff_until = Some(now() + entry.backoff.next_delay());
-    }
+    fetcher.partitions.borrow_mut().back_off(fetch_state.key, fetch_state.generation, now());
 }
 
 /// Requests one download per referenced object. Any partition whose log the leader has checked may take a slice of it.
 async fn request_downloads(fetcher: &Fetcher, session: &RefCell<ReplicaFetchSession>, wal: WalResponse) {
     let (Some(downloads), Some(newest)) = (&fetcher.downloads, wal.objects.last()) else { return };
     fetcher.bucket.set(Some(newest.object.bucket));
-    let mut referenced = wal.referenced.iter().peekable();
-    let recipients: Arc<[SliceRecipient]> = (0..)
-        .zip(session.borrow().entries())
-        .filter(|(_, entry)| entry.accepts_slices())
-        .map(|(number, SessionEntry { fetch_state, .. })| SliceRecipient {
-            key: fetch_state.key,
-            shard: fetch_state.shard,
-            generation: fetch_state.generation,
-            leader_epoch: fetch_state.leader_epoch,
-            written_offset: fetch_state.fetch_offset,
-            referenced: if referenced.next_if_eq(&number).is_some() { Referenced::Yes } else { Referenced::No },
-        })
-        .collect();
-    let referenced = recipients.iter().filter(|slice| slice.referenced == Referenced::Yes);
+    let recipients = session.borrow().recipients();
+    let referenced = wal.referenced.iter().map_while(|index| recipients.get(usize::try_from(index).ok()?));
+    let referenced: Arc<[SliceRecipient]> = referenced.filter_map(SessionRecipient::current).collect();
     let bytes: u64 = wal.objects.iter().map(|object| u64::from(object.get_end)).sum();
     // The offsets of many short slices are reported in one fetch, and those of long slices as each is written.
-    if bytes < LONG_SLICE_BYTES * u64::try_from(referenced.clone().count()).expect("usize fits u64") {
-        referenced.for_each(|slice| expect_write(fetcher, &slice.key, slice.generation));
+    if bytes < LONG_SLICE_BYTES * u64::try_from(referenced.len()).expect("usize fits u64") {
+        let mut partitions = fetcher.partitions.borrow_mut();
+        referenced.iter().for_each(|slice| partitions.expect_write(&slice.key, slice.generation));
     }
     let objects = wal.objects.into_iter().map(|object| {
         let permit = fetcher.budget.acquire(u64::from(object.get_end));
-        DownloadRequest { object, recipients: recipients.clone(), permit }
+        DownloadRequest { object, recipients: recipients.clone(), referenced: referenced.clone(), permit }
     });
     let _ = downloads.send(objects.collect()).await;
 }

@@ -6,14 +6,15 @@
 //! Invariant: an entry keeps its generation and leader epoch for the whole session, so a response always applies to the
 //! state that requested it (R7). A partition stays in the session while it is backing off.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta, TopicIdPartition};
 use sakia_protocol::messages::fetch::{FetchPartition, FetchTopic};
 use sakia_remote::wal::fetch_tags::{FollowerFetchState, PartitionDelta, WatermarkUpdate};
 use sakia_replication::fetch_session::apply_offset_delta;
 
-use super::FetchedPartition;
+use super::download::SessionRecipient;
+use super::partitions::{FetchedPartition, FetchedPartitions};
 use crate::partition::messages::PartitionFetchState;
 
 /// The partitions of a session, as the leader knows them. An empty session matches no set of fetched partitions.
@@ -21,6 +22,8 @@ use crate::partition::messages::PartitionFetchState;
 pub(super) struct ReplicaFetchSession {
     /// The entries, sorted by partition.
     entries: Vec<SessionEntry>,
+    /// The same partitions as the downloader sees them.
+    recipients: Arc<[SessionRecipient]>,
 }
 
 /// One partition of a session.
@@ -28,8 +31,6 @@ pub(super) struct SessionEntry {
     /// The state that was last sent to the leader.
     pub(super) fetch_state: PartitionFetchState,
     is_backing_off: bool,
-    /// Whether the leader has verified that this log is a prefix of its own. It sends no watermark update before that.
-    is_log_verified: bool,
     /// The high watermark and log start offset that the leader last sent.
     pub(super) high_watermark: Offset,
     pub(super) log_start_offset: Offset,
@@ -37,54 +38,58 @@ pub(super) struct SessionEntry {
 
 impl ReplicaFetchSession {
     /// Starts a session with the state that the standard partition entries of a Fetch request can express.
-    pub(super) fn new(entries: &BTreeMap<TopicIdPartition, FetchedPartition>) -> Self {
+    pub(super) fn new(partitions: &mut FetchedPartitions) -> Self {
+        partitions.on_full_fetch();
         let session_entry = |entry: &FetchedPartition| SessionEntry {
             fetch_state: PartitionFetchState { fallback_until: None, ..entry.fetch_state.clone() },
             is_backing_off: false,
-            is_log_verified: false,
             high_watermark: Offset::ZERO,
             log_start_offset: Offset::ZERO,
         };
-        Self { entries: entries.values().map(session_entry).collect() }
+        Self {
+            entries: partitions.iter().map(session_entry).collect(),
+            recipients: partitions.iter().map(|entry| SessionRecipient::new(&entry.fetch_state)).collect(),
+        }
     }
 
     /// Returns whether the session can continue: the partitions, generations and leader epochs are unchanged, and no
     /// fetch offset has decreased.
-    pub(super) fn matches(&self, entries: &BTreeMap<TopicIdPartition, FetchedPartition>) -> bool {
-        let same = |(session_entry, entry): (&SessionEntry, &FetchedPartition)| {
-            let (known, current) = (&session_entry.fetch_state, &entry.fetch_state);
-            known.key == current.key
-                && known.generation == current.generation
-                && known.leader_epoch == current.leader_epoch
-                && known.fetch_offset <= current.fetch_offset
-        };
-        self.entries.len() == entries.len() && self.entries.iter().zip(entries.values()).all(same)
+    pub(super) fn matches(&self, partitions: &FetchedPartitions) -> bool {
+        !self.entries.is_empty() && !partitions.needs_full_fetch()
     }
 
     /// Returns the changes since the last fetch and marks them as sent. The caller must send them or end the session.
-    pub(super) fn changes(&mut self, entries: &BTreeMap<TopicIdPartition, FetchedPartition>) -> Vec<PartitionDelta> {
-        let pairs = (0..).zip(self.entries.iter_mut().zip(entries.values()));
-        pairs.filter_map(|(number, (session_entry, entry))| session_entry.change(number, entry)).collect()
+    pub(super) fn changes(&mut self, partitions: &mut FetchedPartitions) -> Vec<PartitionDelta> {
+        let change = |entry: &FetchedPartition| {
+            let index = self.index_of(&entry.fetch_state.key).expect("the session matches the fetched partitions");
+            self.recipients[index].on_written(entry.fetch_state.fetch_offset);
+            self.entries[index].change(u32::try_from(index).expect("a session's partition count fits in u32"), entry)
+        };
+        partitions.take_changed().filter_map(change).collect()
     }
 
     /// Applies a watermark update. Returns `None` if it refers to an unknown entry or overflows an offset.
     pub(super) fn apply_update(&mut self, update: &WatermarkUpdate) -> Option<&SessionEntry> {
-        let session_entry = self.entries.get_mut(usize::try_from(update.index).ok()?)?;
+        let index = usize::try_from(update.index).ok()?;
+        let session_entry = self.entries.get_mut(index)?;
         session_entry.high_watermark = apply_offset_delta(session_entry.high_watermark, update.high_watermark)?;
         session_entry.log_start_offset = apply_offset_delta(session_entry.log_start_offset, update.log_start)?;
-        session_entry.is_log_verified = true;
+        self.recipients[index].on_log_verified();
         Some(session_entry)
     }
 
-    /// Returns the entries in session order.
-    pub(super) fn entries(&self) -> &[SessionEntry] {
-        &self.entries
+    /// Returns the partitions that may take slices of downloaded objects, in session order.
+    pub(super) fn recipients(&self) -> Arc<[SessionRecipient]> {
+        self.recipients.clone()
     }
 
     /// Returns the fetch state of a partition in the session.
     pub(super) fn find(&self, key: &TopicIdPartition) -> Option<&PartitionFetchState> {
-        let index = self.entries.binary_search_by_key(key, |session_entry| session_entry.fetch_state.key).ok()?;
-        Some(&self.entries[index].fetch_state)
+        Some(&self.entries[self.index_of(key)?].fetch_state)
+    }
+
+    fn index_of(&self, key: &TopicIdPartition) -> Option<usize> {
+        self.entries.binary_search_by_key(key, |session_entry| session_entry.fetch_state.key).ok()
     }
 
     /// Returns the partition entries of the session's first Fetch request.
@@ -114,14 +119,6 @@ impl ReplicaFetchSession {
 }
 
 impl SessionEntry {
-    /// Returns whether this partition may take slices from objects that were referenced for other partitions.
-    ///
-    /// That is unsafe before the leader has checked the log. A slice appended after a diverging tail would hide the
-    /// divergence for good, because the last record would then have the leader's epoch.
-    pub(super) fn accepts_slices(&self) -> bool {
-        self.is_log_verified
-    }
-
     fn change(&mut self, number: u32, entry: &FetchedPartition) -> Option<PartitionDelta> {
         let current = &entry.fetch_state;
         let offset_delta = current
@@ -154,20 +151,21 @@ fn active_state(fetch_state: &PartitionFetchState) -> FollowerFetchState {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use sakia_io::Instant;
     use sakia_io::sim::Random;
     use sakia_protocol::ids::{PartitionIndex, Uuid};
 
     use super::*;
     use crate::placement::ShardId;
-    use crate::replica_fetcher::fetch_loop::partition_backoff;
     use sakia_replication::fetch_session::{FetchSessionError, ReplicaFetchSession as LeaderSession, SessionPartition};
 
-    fn entry(number: i32, generation: u64) -> FetchedPartition {
+    fn entry(number: i32, generation: u64) -> PartitionFetchState {
         let topic = u8::try_from(number / 4).expect("the test uses few topics");
         let key =
             TopicIdPartition { topic_id: Uuid::from_bytes([topic; 16]), partition: PartitionIndex::new(number % 4) };
-        let fetch_state = PartitionFetchState {
+        PartitionFetchState {
             key,
             shard: ShardId::new(0),
             generation,
@@ -177,8 +175,7 @@ mod tests {
             log_start_offset: Offset::ZERO,
             fallback_until: None,
             has_pending_write: false,
-        };
-        FetchedPartition { fetch_state, backoff_until: None, backoff: partition_backoff() }
+        }
     }
 
     /// Decodes the first request's partition entries as the leader does.
@@ -205,55 +202,53 @@ mod tests {
     }
 
     /// Applies a random change to one of a few partitions.
-    fn mutate(entries: &mut BTreeMap<TopicIdPartition, FetchedPartition>, random: &mut Random) {
+    fn mutate(entries: &mut FetchedPartitions, random: &mut Random) {
         let number = i32::try_from(random.within(0..12)).expect("the number fits in i32");
         let fresh = entry(number, random.within(0..1 << 40));
-        let key = fresh.fetch_state.key;
-        let Some(entry) = entries.get_mut(&key) else {
-            entries.insert(key, fresh);
-            return;
-        };
-        let fetch_state = &mut entry.fetch_state;
+        let known = entries.iter().map(|entry| entry.fetch_state.clone()).find(|known| known.key == fresh.key);
+        let Some(mut fetch_state) = known else { return entries.follow(fresh) };
+        let (key, generation) = (fetch_state.key, fetch_state.generation);
         let above = |offset: Offset, by| offset.advance(OffsetDelta::new(by));
         match random.within(0..20) {
-            0 => drop(entries.remove(&key)),
-            1 => *entry = fresh,
+            0 => return entries.unfollow(&key, generation),
+            1 => fetch_state = fresh,
             2 => fetch_state.leader_epoch = LeaderEpoch::new(fetch_state.leader_epoch.get() + 1),
             3 => fetch_state.last_fetched_epoch = Some(fetch_state.leader_epoch),
             4 => fetch_state.log_start_offset = fetch_state.fetch_offset,
             5 => fetch_state.fallback_until = Some(above(fetch_state.fetch_offset, 7)),
             6 => fetch_state.fallback_until = None,
-            7 => entry.backoff_until = Some(Instant::from_duration(std::time::Duration::from_millis(50))),
-            8 => entry.backoff_until = None,
+            7 => return entries.back_off(key, generation, Instant::from_duration(Duration::ZERO)),
+            8 => return entries.end_backoffs(Instant::from_duration(Duration::from_secs(9))),
+            9 => return entries.expect_write(&key, generation),
+            10 => fetch_state.has_pending_write = !fetch_state.has_pending_write,
             _ => {
-                fetch_state.fetch_offset = above(
-                    fetch_state.fetch_offset,
-                    i64::try_from(random.within(0..300)).expect("the delta fits in i64"),
-                )
+                let delta = i64::try_from(random.within(0..300)).expect("the delta fits in i64");
+                fetch_state.fetch_offset = above(fetch_state.fetch_offset, delta);
             }
         }
+        entries.follow(fetch_state);
     }
 
     #[test]
     fn leader_and_follower_agree_after_random_changes() {
         for seed in 0..300 {
             let mut random = Random::seeded(seed);
-            let mut entries = BTreeMap::new();
+            let mut entries = FetchedPartitions::default();
             let (mut follower, mut leader) = (ReplicaFetchSession::default(), LeaderSession::default());
             for number in 1..60 {
                 mutate(&mut entries, &mut random);
                 if !follower.matches(&entries) {
-                    follower = ReplicaFetchSession::new(&entries);
+                    follower = ReplicaFetchSession::new(&mut entries);
                     leader = LeaderSession::begin(received(&follower), number);
                 }
-                let changes = follower.changes(&entries);
-                assert!(follower.changes(&entries).is_empty(), "a change is sent only once");
+                let changes = follower.changes(&mut entries);
+                assert!(follower.changes(&mut entries).is_empty(), "a change is sent only once");
                 if entries.is_empty() {
                     assert_eq!(leader.apply_changes(number, &changes), Err(FetchSessionError::Unknown { number }));
                     continue;
                 }
                 leader.apply_changes(number, &changes).expect("the leader accepts the changes");
-                for (session_entry, entry) in leader.partitions().iter().zip(entries.values()) {
+                for (session_entry, entry) in leader.partitions().iter().zip(entries.iter()) {
                     let is_paused = entry.backoff_until.is_some();
                     assert_eq!(
                         (session_entry.key, session_entry.end),
@@ -267,7 +262,12 @@ mod tests {
                         "seed {seed}"
                     );
                 }
-                for index in 0..entries.len() {
+                let is_writing = entries.iter().any(|entry| entry.fetch_state.has_pending_write);
+                assert_eq!(entries.expects_more_updates(), is_writing, "seed {seed}");
+                let first_backoff_end = entries.iter().filter_map(|entry| entry.backoff_until).min();
+                assert_eq!(entries.next_backoff_end(), first_backoff_end, "seed {seed}");
+                assert_eq!(leader.partitions().len(), entries.iter().count(), "seed {seed}");
+                for index in 0..leader.partitions().len() {
                     let committed = leader.partitions()[index].end;
                     let start = leader.partitions()[index].state.log_start.expect("the log start offset was sent");
                     let is_stale = leader.needs_update(index, committed, start);
@@ -285,8 +285,9 @@ mod tests {
 
     #[test]
     fn changes_that_do_not_match_the_session_are_rejected() {
-        let entries: BTreeMap<_, _> = (0..3).map(|number| entry(number, 1)).map(|e| (e.fetch_state.key, e)).collect();
-        let mut follower = ReplicaFetchSession::new(&entries);
+        let mut entries = FetchedPartitions::default();
+        (0..3).for_each(|number| entries.follow(entry(number, 1)));
+        let mut follower = ReplicaFetchSession::new(&mut entries);
         let mut leader = LeaderSession::begin(received(&follower), 7);
         let change =
             |index, offset_delta| PartitionDelta { index, offset_delta: OffsetDelta::new(offset_delta), state: None };

@@ -12,13 +12,14 @@ pub mod download;
 mod download_budget;
 mod fetch_loop;
 mod fetch_session;
+mod partitions;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use sakia_io::sync::notify::Notify;
-use sakia_io::{Backoff, Instant, Sender, TaskPriority, spawn};
+use sakia_io::{Sender, TaskPriority, spawn};
 use sakia_metrics::Counter;
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 
@@ -27,6 +28,7 @@ use crate::replica_manager::{ReplicaListener, ReplicaManager};
 use download::DownloadRequest;
 use download_budget::DownloadBudget;
 pub use download_budget::DownloadPermit;
+use partitions::FetchedPartitions;
 
 /// Runs the replica fetchers of one shard, one per leader broker.
 pub struct ReplicaFetcherManager {
@@ -38,19 +40,12 @@ pub struct ReplicaFetcherManager {
     by_leader: RefCell<BTreeMap<BrokerId, Rc<Fetcher>>>,
 }
 
-/// A partition that a fetcher fetches, and its backoff after errors.
-struct FetchedPartition {
-    fetch_state: PartitionFetchState,
-    backoff_until: Option<Instant>,
-    backoff: Backoff,
-}
-
 /// Fetches from one leader broker.
 struct Fetcher {
     leader: BrokerId,
     downloads: Option<Sender<Vec<DownloadRequest>>>,
     sent_bytes: Counter,
-    entries: RefCell<BTreeMap<TopicIdPartition, FetchedPartition>>,
+    partitions: RefCell<FetchedPartitions>,
     /// Notified when a partition's fetch state or the leader's address may have changed.
     state_changed: Notify,
     /// Set when a follower has dropped references, which the leader sends again only in a new session.
@@ -90,28 +85,8 @@ impl ReplicaFetcherManager {
     pub fn handle(&self, FetcherUpdate { leader, message }: FetcherUpdate) {
         let fetcher = self.fetcher_for(leader);
         match message {
-            FetcherMessage::Follow(fetch_state) => {
-                let mut entries = fetcher.entries.borrow_mut();
-                let known = entries.get(&fetch_state.key);
-                if known.is_some_and(|known| known.fetch_state.generation > fetch_state.generation) {
-                    return;
-                }
-                // A new generation ends the backoff, because the failed fetch belonged to the previous one.
-                let backoff_until = known.and_then(|known| {
-                    let same = known.fetch_state.generation == fetch_state.generation;
-                    known.backoff_until.filter(|_| same)
-                });
-                entries.insert(
-                    fetch_state.key,
-                    FetchedPartition { fetch_state, backoff_until, backoff: fetch_loop::partition_backoff() },
-                );
-            }
-            FetcherMessage::Unfollow { key, generation } => {
-                let mut entries = fetcher.entries.borrow_mut();
-                if entries.get(&key).is_some_and(|known| known.fetch_state.generation <= generation) {
-                    entries.remove(&key);
-                }
-            }
+            FetcherMessage::Follow(fetch_state) => fetcher.partitions.borrow_mut().follow(fetch_state),
+            FetcherMessage::Unfollow { key, generation } => fetcher.partitions.borrow_mut().unfollow(&key, generation),
             FetcherMessage::NewSession => fetcher.needs_new_session.set(true),
         }
         fetcher.state_changed.notify();
@@ -124,7 +99,7 @@ impl ReplicaFetcherManager {
                 leader,
                 downloads: self.downloads.clone(),
                 sent_bytes: self.sent_bytes.clone(),
-                entries: RefCell::default(),
+                partitions: RefCell::default(),
                 state_changed: Notify::default(),
                 needs_new_session: Cell::new(false),
                 budget: DownloadBudget::new(

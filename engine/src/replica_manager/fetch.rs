@@ -1,6 +1,6 @@
 //! Reads this shard's partitions for one attempt of a consumer's or a follower's fetch.
 //!
-//! Nothing here waits for new records. A fetch that wants to wait passes a waiter, and reads again when it is woken.
+//! Nothing here waits for new records. Each read subscribes the fetch's waiter to the partition's next change.
 
 use std::ops::ControlFlow;
 use std::rc::Rc;
@@ -30,7 +30,7 @@ impl ReplicaManager {
                 continue;
             };
             if let Some(waiter) = &waiter {
-                partition.add_consumer_waiter(waiter.clone());
+                partition.add_consumer_waiter(waiter, read.request_index);
             }
             if partition.is_cold_read(read) {
                 prefetches.advance_to(index, &reads, bytes_max, &self).await;
@@ -58,7 +58,7 @@ impl ReplicaManager {
                 results.push(self.context.fetch_error(read, self.missing_partition_error(&read.key)).into());
                 continue;
             };
-            let result = partition.read_for_replica(read, &replica, waiter.as_ref(), &mut budget).await;
+            let result = partition.read_for_replica(read, &replica, &waiter, &mut budget).await;
             count_fetch(&partition, &result.data);
             results.push(result);
         }

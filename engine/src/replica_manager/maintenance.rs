@@ -98,7 +98,13 @@ async fn apply_retention(partition: &Partition) -> Result<(), LogError> {
     let extent = || (log.first_segment_base_offset(), log.segments());
     let before = extent();
     log.expire_producers(wall_clock_ms());
-    log.apply_retention(wall_clock_ms(), partition.local_deletion_limit()).await?;
+    let log_start_offset = log.log_start_offset();
+    let applied = log.apply_retention(wall_clock_ms(), partition.local_deletion_limit()).await;
+    // A pass that fails may still have deleted segments.
+    if log.log_start_offset() != log_start_offset {
+        partition.mark_fetches();
+    }
+    applied?;
     partition.on_retention_applied();
     if extent() != before {
         partition.mark_changed();

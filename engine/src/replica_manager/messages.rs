@@ -10,9 +10,10 @@ use sakia_log::AtLeastOne;
 use sakia_protocol::batch::CheckedBatch;
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
 
+use crate::partition::FetchWaiter;
 use crate::partition::messages::{
-    Acks, ConsumerFetchParams, ConsumerReadResult, FetchWaiter, FollowerFetchResult, OffsetQuery, OffsetQueryResult,
-    PartitionError, PartitionRead, ProduceAck, ReplicaFetchParams, ReplicaReadResult,
+    Acks, ConsumerFetchParams, ConsumerReadResult, FollowerFetchResult, OffsetQuery, OffsetQueryResult, PartitionError,
+    PartitionRead, ProduceAck, ReplicaFetchParams, ReplicaReadResult,
 };
 
 /// A request to the replica manager of the shard that owns the partitions concerned.
@@ -79,14 +80,14 @@ pub struct AppendResult {
 
 /// The reads of one consumer fetch that belong to one shard.
 pub struct ConsumerFetchRequest {
-    /// The reads, in request order.
+    /// The reads, in the order in which they may use the size limit.
     pub reads: Vec<PartitionRead>,
     /// The limit on the records of all reads together.
     pub bytes_max: usize,
     /// Whether the first batch is returned even if it exceeds the limits (KIP-74).
     pub at_least_one: AtLeastOne,
     pub consumer: ConsumerFetchParams,
-    /// Woken when one of the partitions changes, or `None` if the fetch will not wait.
+    /// Learns of the next change of each partition. `None` if the fetch has no session and will not wait.
     pub waiter: Option<FetchWaiter>,
     /// Receives one result per read, in order.
     pub reply: OneshotSender<Vec<ConsumerReadResult>>,
@@ -94,13 +95,13 @@ pub struct ConsumerFetchRequest {
 
 /// The reads of one replica fetch that belong to one shard.
 pub struct ReplicaFetchRequest {
-    /// The reads, in request order.
+    /// The reads, in the order in which they may use the size limit.
     pub reads: Vec<PartitionRead>,
     /// The limit on the records of all reads together. The first batch may exceed it.
     pub bytes_max: usize,
     pub replica: ReplicaFetchParams,
-    /// Woken when one of the partitions changes, or `None` if the fetch will not wait.
-    pub waiter: Option<FetchWaiter>,
+    /// Learns of the next change of each partition.
+    pub waiter: FetchWaiter,
     /// Receives one result per read, in order.
     pub reply: OneshotSender<Vec<ReplicaReadResult>>,
 }

@@ -379,7 +379,7 @@ impl TestBroker {
             }
             Reader::Replica(replica) => {
                 let (reply, response) = oneshot();
-                let request = ReplicaFetchRequest { reads, bytes_max, replica, waiter: None, reply };
+                let request = ReplicaFetchRequest { reads, bytes_max, replica, waiter: Default::default(), reply };
                 self.send(shard, ReplicaMessage::ReplicaFetch(request)).await;
                 response.await.expect("the shard stopped").remove(0).data
             }
@@ -443,6 +443,7 @@ fn replica(number: u64) -> Reader {
         position: FetchSequence { session: 1, number },
         wants: FetchPreference::Bytes,
         read_ahead_limit: ReadAheadLimit::default(),
+        session: Default::default(),
     })
 }
 
@@ -1451,7 +1452,7 @@ fn follower_fetch(key: TopicIdPartition, number: u64, growth: i64) -> FetchReque
 }
 
 #[test]
-fn follower_fetch_rereads_only_on_change_or_timeout() {
+fn follower_fetch_reads_a_partition_only_when_it_has_changed() {
     let harness = Harness::new(2, LogDirState::new("/data".into()));
     let (broker, registry, key) = (harness.broker.clone(), harness.registry.clone(), partition_on_shard(1, 1));
     harness.run(async move {
@@ -1480,14 +1481,14 @@ fn follower_fetch_rereads_only_on_change_or_timeout() {
         fetch(1, 0).await;
         let before = read_count();
         fetch(2, 1).await;
-        assert_eq!(read_count() - before, 2, "expected one read on arrival and one on timeout");
+        assert_eq!(read_count() - before, 1, "expected one read for the new fetch offset");
         let before = read_count();
         let waiting = fetch(3, 0);
         sleep(Duration::from_millis(20)).await;
         let _next = fetch(4, 0);
         waiting.await;
         sleep(Duration::from_millis(20)).await;
-        assert_eq!(read_count() - before, 2, "expected one read per fetch");
+        assert_eq!(read_count() - before, 0, "neither fetch should read the idle partition");
     });
 }
 

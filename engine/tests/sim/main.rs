@@ -51,6 +51,7 @@ mod disk_corruption;
 mod durability_checker;
 mod elections;
 mod failover_matrix;
+mod fetch_sessions;
 mod follower_catch_up;
 mod generator;
 mod history;

@@ -507,6 +507,13 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::Set(|c, v| c.max_connections = v.usize()),
         "The maximum number of open connections to this broker.",
     ),
+    key(
+        "max.incremental.fetch.session.cache.slots",
+        int(0, I32),
+        "1000",
+        Effect::Set(|c, v| c.fetch_session_cache_slots = v.usize()),
+        "The maximum number of consumer fetch sessions, divided evenly among the shards. Followers need no slot.",
+    ),
     // Remote WAL (KIP-1176)
     key(
         "remote.log.wal.storage.system.enable",

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::*;
+use crate::SessionClock;
 
 /// Simulates a steady load of one record per millisecond. An object is frozen every 10 ms and takes 5 ms to upload, 4
 /// ms to download and 1 ms to write. The follower fetches after each response and each write.
@@ -87,6 +88,21 @@ fn caught_up_follower_stays_in_isr_while_idle() {
     let request = checked(fetch(OTHER, (1, 1), 100), &leader, 100);
     leader.on_follower_fetch(&request, ms(10));
     assert_eq!(leader.maybe_shrink_isr(ms(3_600_000)), None);
+}
+
+#[test]
+fn idle_follower_was_caught_up_at_the_last_fetch_of_its_session() {
+    let (mut leader, session) = (LeaderState::new(leadership(&[OTHER], 100), ms(0)), SessionClock::default());
+    let request = checked(fetch(OTHER, (1, 1), 100), &leader, 100);
+    leader.on_follower_fetch(&request, ms(10));
+    leader.set_follower_session(OTHER, &session);
+    session.record_fetch(ms(3_600_000));
+    leader.on_written(at(101), ms(3_600_400));
+    // Later fetches do not count, because the follower no longer has everything.
+    session.record_fetch(ms(3_620_000));
+    leader.on_written(at(102), ms(3_620_000));
+    assert_eq!(leader.maybe_shrink_isr(ms(3_630_000)), None);
+    assert!(leader.maybe_shrink_isr(ms(3_630_001)).is_some());
 }
 
 #[test]

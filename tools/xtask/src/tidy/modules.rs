@@ -13,6 +13,7 @@ const MODULES: &[&str] = &[
     "tiered_storage",
     "replica_fetcher",
     "coordinators",
+    "fetch_session",
     "replica_manager",
     "cluster",
     "partition",

@@ -1,0 +1,261 @@
+//! Tests of the sessions and their cache, with the results of reads supplied by hand.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_io::Instant;
+use sakia_metrics::Registry;
+use sakia_protocol::api::ApiKey;
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::codec::Reader;
+use sakia_protocol::fetch_view::{FetchReplica, FetchView};
+use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, encode_request};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset, OffsetDelta, PartitionIndex, TopicIdPartition, Uuid};
+use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, ForgottenTopic};
+use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence, FollowerFetchState, PartitionDelta, WalRequest};
+use sakia_replication::fetch_session::SessionPartition;
+
+use super::cache::{EVICTION_AGE, next_epoch};
+use super::*;
+use crate::partition::messages::{ConsumerReadResult, NextRead, PartitionRead, ReadStatus, ReplicaReadResult};
+use crate::placement::{Placement, ShardId};
+
+const TOPIC: Uuid = Uuid::from_bytes([7; 16]);
+
+fn key(partition: i32) -> TopicIdPartition {
+    TopicIdPartition { topic_id: TOPIC, partition: PartitionIndex::new(partition) }
+}
+
+fn data(read: &PartitionRead, high_watermark: i64, has_records: bool) -> FetchPartitionData {
+    FetchPartitionData {
+        high_watermark: Some(Offset::new(high_watermark)),
+        log_start_offset: Some(Offset::ZERO),
+        records: has_records.then(|| Bytes::from_static(b"batch")).into_iter().collect(),
+        ..FetchPartitionData::error(read.request_index, ErrorCode::None)
+    }
+}
+
+fn caught_up(read: &PartitionRead) -> ConsumerReadResult {
+    ConsumerReadResult { data: data(read, 0, false), status: ReadStatus::CaughtUp }
+}
+
+fn request(session_id: i32, session_epoch: i32, partitions: Range<i32>) -> FetchRequest {
+    let partitions = partitions.map(|partition| FetchPartition { partition, ..FetchPartition::default() }).collect();
+    let topics = vec![FetchTopic { topic: "orders".to_owned(), topic_id: TOPIC, partitions }];
+    FetchRequest { session_id, session_epoch, topics, ..FetchRequest::default() }
+}
+
+fn forgetting(partitions: &[i32], request: FetchRequest) -> FetchRequest {
+    let forgotten = ForgottenTopic { topic: "orders".to_owned(), topic_id: TOPIC, partitions: partitions.to_vec() };
+    FetchRequest { forgotten_topics_data: vec![forgotten], ..request }
+}
+
+/// The session id of a response, the partitions that were read for it, and those that it lists.
+#[derive(Debug)]
+struct Fetched {
+    id: i32,
+    read: Vec<i32>,
+    listed: Vec<i32>,
+}
+
+struct Broker {
+    cache: FetchSessionCache,
+    registry: Registry,
+    version: i16,
+    now: Duration,
+    last_id: u64,
+}
+
+impl Broker {
+    fn new(slots: usize) -> Self {
+        let registry = Registry::new();
+        let metrics = FetchSessionMetrics::new(&registry);
+        let cache = FetchSessionCache::new(slots, ShardId::new(0), Placement::new(1), &metrics);
+        Self { cache, registry, version: 15, now: Duration::ZERO, last_id: 0 }
+    }
+
+    fn begin(&mut self, request: &FetchRequest) -> Result<(FetchKind, ConsumerSession), ErrorCode> {
+        let header =
+            RequestHeader { api_key: ApiKey::Fetch, api_version: self.version, correlation_id: 1, client_id: None };
+        let frame = encode_request(&header, request).unwrap().slice(LENGTH_BYTES..);
+        let (mut reader, mut view) = (Reader::new(&frame), FetchView::new());
+        RequestHeader::decode(&mut reader).unwrap();
+        view.decode(&frame, reader.position(), self.version).unwrap();
+        self.cache.begin_fetch(&view, self.version, Instant::from_duration(self.now))
+    }
+
+    fn fetch_with(
+        &mut self,
+        request: &FetchRequest,
+        result: impl FnMut(&PartitionRead) -> ConsumerReadResult,
+    ) -> Result<Fetched, ErrorCode> {
+        let (kind, mut session) = self.begin(request)?;
+        let (reads, _) = session.take_reads(|_, partition| Ok(key(partition)));
+        let listed = session.complete(reads.iter().map(result).collect()).iter().map(|entry| entry.partition).collect();
+        let id = self.cache.end_fetch(kind, session, Instant::from_duration(self.now), || {
+            self.last_id += 1;
+            self.last_id << 33
+        });
+        Ok(Fetched { id, read: reads.iter().map(|read| read.key.partition.get()).collect(), listed })
+    }
+
+    fn fetch(&mut self, request: &FetchRequest) -> Result<Fetched, ErrorCode> {
+        self.fetch_with(request, caught_up)
+    }
+
+    /// Asks for a session with this many partitions, and returns its id.
+    fn open(&mut self, partitions: i32) -> i32 {
+        self.fetch(&request(0, 0, 0..partitions)).unwrap().id
+    }
+
+    fn resume(&mut self, id: i32, epoch: i32) -> Result<i32, ErrorCode> {
+        Ok(self.fetch(&request(id, epoch, 0..0))?.id)
+    }
+
+    /// Returns the numbers of sessions, cached partitions and evictions.
+    fn metrics(&self) -> [u64; 3] {
+        let mut scrape = String::new();
+        self.registry.render(&mut scrape);
+        ["numincrementalfetchsessions", "numincrementalfetchpartitionscached", "incrementalfetchsessionevictions_total"]
+            .map(|name| {
+                let prefix = format!("kafka_server_fetchsessioncache_{name} ");
+                scrape.lines().find_map(|line| line.strip_prefix(&prefix)).unwrap().parse().unwrap()
+            })
+    }
+}
+
+#[test]
+fn incremental_response_lists_only_new_and_changed_partitions() {
+    let mut broker = Broker::new(1);
+    let Fetched { id, listed, .. } = broker.fetch(&request(0, 0, 0..3)).unwrap();
+    assert_eq!(listed, [0, 1, 2]);
+    let fetched = broker.fetch(&request(id, 1, 2..4)).unwrap();
+    assert_eq!((fetched.id, fetched.read, fetched.listed), (id, vec![2, 3], vec![3]));
+
+    let failing =
+        |read: &PartitionRead| FetchPartitionData::error(read.request_index, ErrorCode::OffsetOutOfRange).into();
+    assert_eq!(broker.fetch_with(&request(id, 2, 0..2), failing).unwrap().listed, [0, 1]);
+    assert_eq!(broker.fetch_with(&request(id, 3, 0..0), failing).unwrap().listed, [0, 1], "an error is repeated");
+    assert_eq!(broker.fetch(&forgetting(&[0], request(id, 4, 0..0))).unwrap().listed, [1], "so is its end");
+    assert!(broker.fetch(&request(id, 5, 0..0)).unwrap().read.is_empty());
+
+    let committed = FetchRequest { isolation_level: 1, ..request(id, 6, 0..0) };
+    assert_eq!(broker.fetch(&committed).unwrap().read, [1, 2, 3], "the isolation level affects every partition");
+    assert_eq!(broker.metrics(), [1, 3, 0]);
+    assert_eq!(broker.fetch(&forgetting(&[1, 2, 3], request(id, 7, 0..0))).unwrap().id, NO_SESSION_ID);
+    assert_eq!(broker.metrics(), [0, 0, 0]);
+}
+
+#[test]
+fn partitions_take_turns_when_a_response_holds_only_one() {
+    let mut broker = Broker::new(1);
+    let id = broker.open(3);
+    let served = [1, 2, 3, 4].map(|epoch| {
+        let mut is_full = false;
+        let fetched = broker.fetch_with(&request(id, epoch, if epoch == 1 { 0..3 } else { 0..0 }), |read| {
+            let fits = !std::mem::replace(&mut is_full, true);
+            ConsumerReadResult {
+                data: data(read, 9, fits),
+                status: if fits { ReadStatus::Complete } else { ReadStatus::Withheld },
+            }
+        });
+        fetched.unwrap().read[0]
+    });
+    assert_eq!(served, [0, 1, 2, 0]);
+}
+
+#[test]
+fn request_that_does_not_continue_its_session_is_rejected() {
+    let mut broker = Broker::new(9);
+    assert_eq!(broker.fetch(&request(0, -1, 0..1)).unwrap().id, NO_SESSION_ID);
+    let id = broker.open(1);
+    assert_eq!(broker.resume(id + 1, 1), Err(ErrorCode::FetchSessionIdNotFound));
+    assert_eq!(broker.resume(id, 2), Err(ErrorCode::InvalidFetchSessionEpoch));
+    broker.version = 12;
+    assert_eq!(broker.resume(id, 1), Err(ErrorCode::FetchSessionTopicIdError));
+    broker.version = 15;
+    assert_eq!(broker.resume(id, 1), Ok(id), "the session survives rejected requests");
+    assert_eq!(broker.resume(id, 1), Err(ErrorCode::InvalidFetchSessionEpoch), "a request is not served twice");
+
+    drop(broker.begin(&request(id, 2, 0..0)).unwrap());
+    assert_eq!(broker.resume(id, 3), Err(ErrorCode::InvalidFetchSessionEpoch), "the previous response was lost");
+    let next = broker.fetch(&request(id, 0, 0..1)).unwrap().id;
+    assert_eq!(broker.resume(id, 3), Err(ErrorCode::FetchSessionIdNotFound), "a full request closes the session");
+    assert_eq!(broker.fetch(&request(next, -1, 0..0)).unwrap().id, NO_SESSION_ID);
+    assert_eq!(broker.metrics(), [0, 0, 0]);
+    assert_eq!(next_epoch(i32::MAX), 1);
+}
+
+#[test]
+fn full_cache_evicts_unused_sessions_and_old_smaller_ones() {
+    let mut broker = Broker::new(2);
+    let (unused, small) = (broker.open(50), broker.open(2));
+    broker.now = EVICTION_AGE;
+    broker.resume(small, 1).unwrap();
+    assert_eq!(broker.open(100), NO_SESSION_ID, "both sessions are recent");
+
+    broker.now += Duration::from_millis(1);
+    broker.resume(small, 2).unwrap();
+    let recent = broker.open(1);
+    assert_eq!(broker.resume(unused, 1), Err(ErrorCode::FetchSessionIdNotFound));
+    assert_eq!(broker.open(2), NO_SESSION_ID, "a session of the same size evicts nothing");
+    assert_ne!(broker.open(3), NO_SESSION_ID);
+    assert_eq!(broker.resume(small, 3), Err(ErrorCode::FetchSessionIdNotFound));
+    assert_eq!(broker.resume(recent, 1), Ok(recent));
+    assert_eq!(broker.metrics(), [2, 4, 2]);
+    assert_eq!(Broker::new(0).open(1), NO_SESSION_ID);
+}
+
+#[test]
+fn cached_partitions_are_bounded() {
+    let mut broker = Broker::new(9);
+    broker.cache.partitions_max = 10;
+    let (first, second) = (broker.open(6), broker.open(3));
+    assert_eq!(broker.open(2), NO_SESSION_ID);
+    assert_eq!(broker.fetch(&request(second, 1, 3..4)).unwrap().id, second);
+    assert_eq!(broker.fetch(&request(second, 2, 4..5)).unwrap_err(), ErrorCode::FetchSessionIdNotFound);
+    broker.now = EVICTION_AGE * 2;
+    assert_ne!(broker.open(10), NO_SESSION_ID);
+    assert_eq!(broker.resume(first, 1), Err(ErrorCode::FetchSessionIdNotFound));
+    assert_eq!(broker.metrics(), [1, 10, 2]);
+
+    let (mut broker, mut oversized) = (Broker::new(9), request(0, 0, 0..1));
+    (broker.version, oversized.topics[0].topic) = (12, "x".repeat(250));
+    assert_eq!(broker.fetch(&oversized).unwrap().id, NO_SESSION_ID);
+}
+
+#[test]
+fn replica_session_reads_updated_unfinished_and_due_partitions() {
+    let partition = |index| SessionPartition::new(key(index), None, Offset::ZERO, FollowerFetchState::default());
+    let (mut session, mut number) = (ReplicaSession::begin((0..5).map(partition).collect(), 1), 0);
+    // Partition 1 has a deadline. Partitions 2 and 3 have more records than fit, and the first to be read is served.
+    let mut fetch = |broker_epoch, changes: &[(u32, bool)], second| {
+        number += 1;
+        let change = |&(index, is_paused)| {
+            let state = Some(FollowerFetchState { is_paused, ..FollowerFetchState::default() });
+            PartitionDelta { index, offset_delta: OffsetDelta::ZERO, state }
+        };
+        let (sequence, wants) = (FetchSequence { session: 1, number }, FetchPreference::Bytes);
+        let replica = FetchReplica { id: BrokerId::new(2), epoch: Some(BrokerEpoch::new(broker_epoch)) };
+        session.apply(replica, &WalRequest { sequence, wants, changes: changes.iter().map(change).collect() }).unwrap();
+        let reads = session.take_reads(1, Instant::from_duration(Duration::from_secs(second)));
+        let mut is_full = false;
+        let result = |read: &PartitionRead| {
+            let (next_read, has_records) = match read.request_index {
+                1 => (NextRead::At(Duration::from_secs(second + 5)), false),
+                2 | 3 => (NextRead::NextAttempt, !std::mem::replace(&mut is_full, true)),
+                _ => (NextRead::OnChange, false),
+            };
+            ReplicaReadResult { next_read, ..data(read, 0, has_records).into() }
+        };
+        session.on_results(&reads.iter().map(result).collect::<Vec<_>>());
+        reads.iter().map(|read| read.request_index).collect::<Vec<_>>()
+    };
+    assert_eq!(fetch(1, &[], 0), [0, 1, 2, 3, 4]);
+    assert_eq!(fetch(1, &[], 1), [3, 2]);
+    assert_eq!(fetch(1, &[(4, false)], 2), [4, 2, 3]);
+    assert_eq!(fetch(1, &[(2, true), (3, true)], 5), [1]);
+    assert_eq!(fetch(1, &[(2, false)], 6), [2]);
+    assert_eq!(fetch(2, &[], 7), [0, 1, 4, 2], "every partition must learn of a new broker epoch");
+}

@@ -1,0 +1,153 @@
+//! The partitions that one fetcher fetches, and what has changed about them since its last fetch.
+//!
+//! This module performs no I/O. Nothing that runs once per fetch visits a partition that has not changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use sakia_io::{Backoff, Instant};
+use sakia_protocol::ids::TopicIdPartition;
+
+use crate::partition::messages::PartitionFetchState;
+
+/// The initial backoff of a partition whose fetch failed, usually because one of the two brokers has stale metadata. It
+/// doubles with each failure and is reset by an update from the partition.
+pub(super) const INITIAL_PARTITION_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_PARTITION_BACKOFF: Duration = Duration::from_secs(1);
+
+/// A partition that a fetcher fetches, and its backoff after errors.
+pub(super) struct FetchedPartition {
+    pub(super) fetch_state: PartitionFetchState,
+    pub(super) backoff_until: Option<Instant>,
+    backoff: Backoff,
+}
+
+/// The partitions of one fetcher.
+#[derive(Default)]
+pub(super) struct FetchedPartitions {
+    entries: BTreeMap<TopicIdPartition, FetchedPartition>,
+    /// The partitions whose state may differ from what the leader was last sent.
+    changed: BTreeSet<TopicIdPartition>,
+    /// The `backoff_until` times of all entries.
+    backoffs: BTreeSet<(Instant, TopicIdPartition)>,
+    /// The number of entries with `has_pending_write`.
+    pending_writes: usize,
+    /// Set by a change that an incremental fetch cannot express.
+    needs_full_fetch: bool,
+}
+
+impl FetchedPartitions {
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Iterates over all partitions in ascending order.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &FetchedPartition> {
+        self.entries.values()
+    }
+
+    /// Adds a partition or replaces its state, unless the state belongs to an earlier generation.
+    pub(super) fn follow(&mut self, fetch_state: PartitionFetchState) {
+        let (key, backoff) = (fetch_state.key, Backoff::new(INITIAL_PARTITION_BACKOFF, MAX_PARTITION_BACKOFF));
+        let has_pending_write = fetch_state.has_pending_write;
+        match self.entries.get_mut(&key) {
+            Some(entry) if entry.fetch_state.generation > fetch_state.generation => return,
+            Some(entry) if entry.fetch_state.generation == fetch_state.generation => {
+                let previous = std::mem::replace(&mut entry.fetch_state, fetch_state);
+                entry.backoff = backoff;
+                self.pending_writes -= usize::from(previous.has_pending_write);
+                self.needs_full_fetch |= previous.leader_epoch != entry.fetch_state.leader_epoch
+                    || previous.fetch_offset > entry.fetch_state.fetch_offset;
+            }
+            // A new generation ends the backoff, because the failed fetch belonged to the previous one.
+            _ => {
+                self.remove(&key);
+                self.entries.insert(key, FetchedPartition { fetch_state, backoff_until: None, backoff });
+                self.needs_full_fetch = true;
+            }
+        }
+        self.pending_writes += usize::from(has_pending_write);
+        self.changed.insert(key);
+    }
+
+    /// Removes a partition, unless it has been followed in a later generation.
+    pub(super) fn unfollow(&mut self, key: &TopicIdPartition, generation: u64) {
+        if self.entries.get(key).is_some_and(|entry| entry.fetch_state.generation <= generation) {
+            self.remove(key);
+        }
+    }
+
+    fn remove(&mut self, key: &TopicIdPartition) {
+        let Some(entry) = self.entries.remove(key) else { return };
+        if let Some(until) = entry.backoff_until {
+            self.backoffs.remove(&(until, *key));
+        }
+        self.pending_writes -= usize::from(entry.fetch_state.has_pending_write);
+        self.changed.remove(key);
+        self.needs_full_fetch = true;
+    }
+
+    /// Notes that records are being delivered to a partition, which sends an update once it has written them.
+    pub(super) fn expect_write(&mut self, key: &TopicIdPartition, generation: u64) {
+        if let Some(entry) = self.entries.get_mut(key).filter(|entry| entry.fetch_state.generation == generation) {
+            self.pending_writes += usize::from(!std::mem::replace(&mut entry.fetch_state.has_pending_write, true));
+        }
+    }
+
+    /// Returns whether more updates are imminent: a write is pending, or the set of partitions is changing.
+    pub(super) fn expects_more_updates(&self) -> bool {
+        self.pending_writes > 0 || self.needs_full_fetch
+    }
+
+    /// Pauses a partition until its backoff ends or its generation changes.
+    pub(super) fn back_off(&mut self, key: TopicIdPartition, generation: u64, now: Instant) {
+        let Some(entry) = self.entries.get_mut(&key).filter(|entry| entry.fetch_state.generation == generation) else {
+            return;
+        };
+        let until = now + entry.backoff.next_delay();
+        if let Some(previous) = entry.backoff_until.replace(until) {
+            self.backoffs.remove(&(previous, key));
+        }
+        self.backoffs.insert((until, key));
+        self.changed.insert(key);
+    }
+
+    /// Returns the time at which the earliest backoff ends.
+    pub(super) fn next_backoff_end(&self) -> Option<Instant> {
+        self.backoffs.first().map(|(until, _)| *until)
+    }
+
+    /// Resumes the partitions whose backoff has ended.
+    pub(super) fn end_backoffs(&mut self, now: Instant) {
+        while let Some(&(_, key)) = self.backoffs.first().filter(|(until, _)| *until <= now) {
+            self.backoffs.pop_first();
+            self.entries.get_mut(&key).expect("a removed partition has no backoff").backoff_until = None;
+            self.changed.insert(key);
+        }
+    }
+
+    /// Returns whether at least one partition is not backing off.
+    pub(super) fn has_active_partition(&self) -> bool {
+        self.backoffs.len() < self.entries.len()
+    }
+
+    /// Returns whether a partition was added or removed, or has changed its generation or leader epoch or lowered its
+    /// fetch offset, since the last call of [`Self::on_full_fetch`].
+    pub(super) fn needs_full_fetch(&self) -> bool {
+        self.needs_full_fetch
+    }
+
+    /// Records the start of a session. All partitions count as changed, because the standard partition entries of its
+    /// first fetch express only part of their state.
+    pub(super) fn on_full_fetch(&mut self) {
+        self.needs_full_fetch = false;
+        self.changed = self.entries.keys().copied().collect();
+    }
+
+    /// Returns the partitions that have changed since the last call, in ascending order.
+    pub(super) fn take_changed(&mut self) -> impl Iterator<Item = &FetchedPartition> {
+        let changed = std::mem::take(&mut self.changed);
+        let entries = &self.entries;
+        changed.into_iter().map(move |key| &entries[&key])
+    }
+}
