@@ -61,6 +61,10 @@ impl Fixture {
         let kafka = KafkaClient::new(writer, &self.cluster.hosts());
         let topic = self.tp.0.clone();
         let writing = async move {
+            // The first bootstrap host may be the broker that has crashed.
+            while kafka.refresh(&[&topic]).await.is_err() {
+                sleep(Duration::from_millis(50)).await;
+            }
             for offset in offsets {
                 let records = encode(BatchBuilder::new(Compression::None), &[value(writer, offset)]);
                 let (id, view) = kafka.partition(&topic, 0).await.expect("metadata should be available");
