@@ -177,7 +177,7 @@ async fn wait_for_records(
             needs_remote_read = true;
             limits.deadline = now() + context.config.tiered_storage.max_fetch_wait;
             if expired {
-                // The client's deadline had passed, so the reads may not have subscribed. Repeat them under the new one.
+                // The client's deadline had passed, so the reads may not have subscribed. Repeat them.
                 session.waiter.mark(reads.iter().map(|read| read.request_index));
                 session.defer(results);
                 continue;

@@ -1,9 +1,10 @@
 //! Fetch sessions, which make the cost of a fetch proportional to the partitions that changed (KIP-227).
 //!
 //! A session remembers the partitions of a follower or a consumer, their fetch offsets, and the watermarks that were
-//! last sent for them. It has one [`FetchWaiter`](crate::partition::FetchWaiter), which holds the set of partitions that
-//! the next attempt of a fetch has to read. A partition enters that set when a request updates it, when it changes, and
-//! when its last read left something to do. An idle partition is never read. See `docs/design/fetch-sessions.md`.
+//! last sent for them. It has one [`FetchWaiter`](crate::partition::FetchWaiter), which holds the set of partitions
+//! that the next attempt of a fetch has to read. A partition enters that set when a request updates it, when it
+//! changes, and when its last read left something to do. An idle partition is never read. See
+//! `docs/design/fetch-sessions.md`.
 //!
 //! | file | contents |
 //! | --- | --- |
