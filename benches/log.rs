@@ -1,15 +1,17 @@
-//! Benchmarks log appends on io_uring with direct I/O, singly and in groups. It measures both the append to the
-//! in-memory tail and the time until the data is written to disk.
+//! Benchmarks log appends on io_uring, singly and in groups. It measures both the append to the
+//! in-memory tail and the time until the data is written to the journal or the segment.
 //!
 //! `SAKIA_BENCH_DIR` selects the directory, and thus the disk. The default is Cargo's target directory.
 
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use sakia_benches::{Throughput, print, summarize};
-use sakia_io::{Arena, ShardSpec, Spawner, ThreadSpawner, fs};
+use sakia_io::{ShardSpec, Spawner, ThreadSpawner, fs};
 use sakia_log::segment::FileKind;
-use sakia_log::{Log, LogConfig, RecoveryInfo};
+use sakia_log::{Journal, Log, LogConfig, LogMetrics, LogResources, OpenFiles, RecoveryInfo, TailMemory};
+use sakia_metrics::Registry;
 use sakia_protocol::batch::{BatchBuilder, CheckedBatch, Compression, NewRecord};
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition, Uuid};
 
@@ -32,11 +34,11 @@ async fn run_all(dir: PathBuf) {
         for group in [1, 16] {
             let log = open(&dir.join(format!("{records}-{group}"))).await;
             bench_group(&log, label, &batch, group).await;
+            log.close().await.expect("failed to close the log");
             assert!(
                 log.bytes() > 0 && FileKind::Log.path(log.dir(), Offset::ZERO).exists(),
                 "the segment must exist on disk"
             );
-            log.close().await.expect("failed to close the log");
         }
     }
     fs::remove_dir_all(&dir).await.expect("failed to remove the benchmark directory");
@@ -52,9 +54,7 @@ async fn bench_group(log: &Log, label: &str, batch: &CheckedBatch, group: usize)
             log.append_as_leader(batch, LeaderEpoch::new(1), 1_000_000).expect("failed to append");
         }
         let appended = begin.elapsed();
-        while log.written_offset() < log.log_end_offset() {
-            log.write_next().await.expect("failed to write");
-        }
+        log.wait_until_written().await.expect("failed to write");
         appends.push(nanos_per_batch(appended, group));
         totals.push(nanos_per_batch(begin.elapsed(), group));
     }
@@ -69,7 +69,13 @@ fn nanos_per_batch(total: Duration, group: usize) -> f64 {
 
 async fn open(dir: &std::path::Path) -> Log {
     let key = TopicIdPartition { topic_id: Uuid::from_bytes([7; 16]), partition: PartitionIndex::ZERO };
-    let log = Log::open(dir, "bench", key, LogConfig::default(), Arena::new(ARENA_BYTES), RecoveryInfo::default());
+    let log_dir = dir.parent().expect("a partition directory has a parent");
+    let resources = LogResources {
+        memory: Rc::new(TailMemory::new(ARENA_BYTES)),
+        open_files: Rc::new(OpenFiles::new(16)),
+        journal: Journal::start(log_dir, 128 << 20, LogMetrics::new(&Registry::new())),
+    };
+    let log = Log::open(dir, "bench", key, LogConfig::default(), resources, RecoveryInfo::default());
     let log = log.await.expect("failed to open the log");
     log.begin_epoch(LeaderEpoch::new(1));
     log

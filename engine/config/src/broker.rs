@@ -111,6 +111,8 @@ pub struct BrokerConfig {
     pub max_connections: usize,
     /// `max.incremental.fetch.session.cache.slots`.
     pub fetch_session_cache_slots: usize,
+    /// `log.journal.bytes`.
+    pub journal_bytes: usize,
     /// `log.retention.check.interval.ms`.
     pub retention_check_interval: Duration,
     /// The replication config.
@@ -189,6 +191,7 @@ impl BrokerConfig {
             connection_idle_timeout: Duration::ZERO,
             max_connections: 0,
             fetch_session_cache_slots: 0,
+            journal_bytes: 0,
             retention_check_interval: Duration::ZERO,
             replica: ReplicaConfig::default(),
             groups: GroupConfig::default(),

@@ -120,6 +120,8 @@ pub enum Op {
     /// Writes all of `blocks` or fails. A failed or cancelled write may have written any subset of the data. Completes
     /// with `Done`.
     Write { file: Handle, blocks: BlockLease, position: u64, in_flight: InFlightGuard },
+    /// Writes all of `bytes` to the page cache or fails, like `Write` but without alignment. Completes with `Done`.
+    WriteBuffered { file: Handle, bytes: Bytes, position: u64 },
     /// Makes the data and file size of all previously completed writes durable. Completes with `Done`.
     Sync { file: Handle },
     /// Sets the file length. Completes with `Done`.

@@ -94,6 +94,17 @@ impl File {
         expect_done(submit(Op::Write { file: self.handle.clone(), blocks, position, in_flight }).await)
     }
 
+    /// Writes all of `bytes` at any `position` through the page cache. The file must not be open for direct I/O.
+    ///
+    /// Once the write has completed, the data survives a crash of the process. If the write fails or the future is
+    /// dropped, any subset of the data may have been written.
+    ///
+    /// # Errors
+    /// Returns the OS error, for example `ENOSPC` or `EIO`.
+    pub async fn write_buffered(&self, bytes: Bytes, position: u64) -> io::Result<()> {
+        expect_done(submit(Op::WriteBuffered { file: self.handle.clone(), bytes, position }).await)
+    }
+
     fn reserve(&self, range: Range<u64>) -> InFlightGuard {
         let mut writes = self.writes.borrow_mut();
         let other = writes.iter().find(|other| other.start < range.end && range.start < other.end);

@@ -336,6 +336,13 @@ impl ChunkWriter {
         }
     }
 
+    /// Returns the filled bytes.
+    pub fn as_slice(&self) -> &[u8] {
+        let filled = self.filled();
+        // SAFETY: The bytes below `filled` are initialized and never change. `self` keeps the memory alive.
+        unsafe { std::slice::from_raw_parts(self.chunk.memory.at(&(0..filled)), filled) }
+    }
+
     /// Returns a zero-copy view of filled bytes. The lease keeps the chunk's memory alive.
     pub fn lease(&self, range: Range<usize>) -> Lease {
         assert!(range.start <= range.end && range.end <= self.filled(), "{range:?} is not filled yet");

@@ -103,6 +103,10 @@ impl Log {
         self.check_open()?;
         let (index, end) = build_index(&batches, self.first_segment_base_offset())?;
         let base = index.base();
+        // The journal may have entries of a deleted segment with the same base offset and a different length.
+        let write_guard = self.0.write_lock.lock().await;
+        self.fence_journal().await?;
+        drop(write_guard);
         let content = blocking(move || {
             let mut content = Vec::with_capacity(batches.iter().map(Bytes::len).sum());
             batches.iter().for_each(|piece| content.extend_from_slice(piece));

@@ -1,12 +1,15 @@
 //! The partition log, which stores a partition's record batches on the local disk.
 //!
-//! An append copies a validated batch once into the in-memory tail, and the writer writes the tail to disk in whole
-//! blocks. The combiner leases the same memory for upload. Consumers and followers read from the tail or from disk.
+//! An append copies a validated batch into the in-memory tail. The shard's journal commits the new batches of all logs
+//! with one write, and the tail is written to the segment later, in large direct writes. The combiner leases the same
+//! memory for upload. Consumers and followers read from the tail or from disk.
 //!
 //! | Area | Modules |
 //! | --- | --- |
 //! | Segment files | `segment`, `index` |
-//! | Append path | `state`, `tail`, `writer` |
+//! | Append path | `state`, `tail`, `tail_memory` |
+//! | Group commit | `commit`, `journal` |
+//! | Segment writes | `writer`, `write_queue`, `open_files` |
 //! | Read path | `reader`, `segment_reader`, `read_cache`, `search`, `salvage` |
 //! | Leader epochs and idempotence | `epochs`, `producers`, `snapshot` |
 //! | Flush, deletion and truncation | `maintenance`, `retention`, `truncation` |
@@ -15,8 +18,8 @@
 //! | Log directories | `log_dir`, `checkpoint` |
 //!
 //! # Invariants
-//! - A log has two end offsets: `log_end_offset` in memory and `written_offset` on disk. Only written offsets are
-//!   reported outside the broker (R1).
+//! - A log has two end offsets: `log_end_offset` in memory and `written_offset` in the journal or the segments.
+//!   Only written offsets are reported outside the broker (R1).
 //! - The bytes of a batch never change once it is appended (R5).
 //! - After a write or sync fails, every later operation fails (R6).
 //! - After a process crash, the recovered log has every written batch. After a power loss, it has every batch below the
@@ -25,11 +28,15 @@
 mod backfill;
 pub mod checkpoint;
 mod closed_segments;
+mod commit;
 mod error;
 pub mod index;
+mod journal;
 pub mod limits;
 pub mod log_dir;
 mod maintenance;
+mod metrics;
+mod open_files;
 pub mod producers;
 mod read_cache;
 mod reader;
@@ -43,30 +50,35 @@ mod segment_reader;
 pub mod snapshot;
 mod state;
 mod tail;
+mod tail_memory;
 #[cfg(test)]
 mod tests;
 mod truncation;
 mod walk;
+mod write_queue;
 mod writer;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use sakia_io::{Arena, LogRateLimiter, now, wall_clock_ms};
-use sakia_metrics::Histogram;
-use sakia_protocol::batch::{BatchProducer, CheckedBatch, TimestampSource, TimestampType};
+use sakia_io::{Instant, LogRateLimiter, now, wall_clock_ms};
+use sakia_protocol::batch::{BatchHeader, BatchProducer, CheckedBatch, HEADER_LEN, TimestampSource, TimestampType};
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 
 pub use closed_segments::ClosedSegment;
 pub use error::is_resource_exhausted;
 pub use error::{AppendError, LogError, ReplicaAppendError};
+pub use journal::Journal;
+pub use metrics::LogMetrics;
+pub use open_files::OpenFiles;
 pub use read_cache::{ReadCache, ReadCacheMetrics, ReaderKind};
 pub use reader::{AtLeastOne, LogRead};
 pub use search::{TimestampQuery, search_batches};
 pub use state::LeasedBatches;
 pub use tail::TailFull;
+pub use tail_memory::TailMemory;
 pub use truncation::LogReset;
 
 use producers::SequenceCheck;
@@ -194,19 +206,49 @@ enum Health {
     Offline(String),
 }
 
+/// What a log shares with other logs of its shard.
+#[derive(Clone)]
+pub struct LogResources {
+    /// The shard's memory for tails.
+    pub memory: Rc<TailMemory>,
+    /// The shard's open segment files.
+    pub open_files: Rc<OpenFiles>,
+    /// The shard's journal in the log directory that contains the log.
+    pub journal: Rc<Journal>,
+}
+
+/// Receives the events of one log. No state of the log is borrowed during a call, so the listener may use the log.
+pub trait LogListener {
+    /// The written offset has advanced. This is not reported during a truncation.
+    fn on_written(self: Rc<Self>, written_offset: Offset);
+
+    /// A write or sync has failed, and the log is offline (R6).
+    fn on_failed(self: Rc<Self>, error: &LogError);
+}
+
 /// A handle to a partition's log. Clones share the same log, which is confined to its owning shard (`!Send`).
 #[derive(Clone)]
 pub struct Log(Rc<Inner>);
+
+/// A reference from shared resources to a log, which does not keep the log alive.
+struct WeakLog(Weak<Inner>);
+
+impl WeakLog {
+    fn upgrade(&self) -> Option<Log> {
+        self.0.upgrade().map(Log)
+    }
+}
 
 struct Inner {
     dir: PathBuf,
     topic: String,
     key: TopicIdPartition,
-    arena: Arena,
+    resources: LogResources,
+    listener: OnceCell<Weak<dyn LogListener>>,
     config: Cell<LogConfig>,
     state: RefCell<LogState>,
     health: RefCell<Health>,
-    /// Wakes the writer task after an append, after a completed write, and when the log closes.
+    /// Notified after a completed commit or write, and when the log closes or fails.
     changed: BroadcastNotify,
     /// Held during a write or truncation, that is, while the end of the log changes on disk.
     write_lock: LocalMutex,
@@ -215,8 +257,17 @@ struct Inner {
     is_finalizing: Cell<bool>,
     disk_reads: DiskReads,
     corruption_log_limiter: LogRateLimiter<(Offset, u32)>,
-    /// The histogram for sync latency, if one has been set.
-    sync_micros: OnceCell<Histogram>,
+    /// Since when the log has held tail memory or files, or `None` if it holds neither.
+    active_since: Cell<Option<Instant>>,
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        // The log's pins end with it, but the journal may have the only copy of its newest records.
+        if *self.health.get_mut() != Health::Closed {
+            self.resources.journal.keep_all_records();
+        }
+    }
 }
 
 impl Log {
@@ -233,15 +284,21 @@ impl Log {
         topic: &str,
         key: TopicIdPartition,
         config: LogConfig,
-        arena: Arena,
+        resources: LogResources,
         recovery_info: RecoveryInfo,
     ) -> Result<Self, LogError> {
+        if resources.journal.may_have_entries_of(key) {
+            let failed = |error| LogError::from_open_error(dir, &error);
+            recovery::create_dir_durably(dir).await.map_err(failed)?;
+            resources.journal.fence().write(dir).await.map_err(failed)?;
+        }
         let state = recovery::recover(dir, topic, key, config.deleted_records, recovery_info).await?;
         Ok(Self(Rc::new(Inner {
             dir: dir.to_owned(),
             topic: topic.to_owned(),
             key,
-            arena,
+            resources,
+            listener: OnceCell::new(),
             config: Cell::new(config),
             state: RefCell::new(state),
             health: RefCell::new(Health::Open),
@@ -251,14 +308,13 @@ impl Log {
             is_finalizing: Cell::new(false),
             disk_reads: DiskReads::default(),
             corruption_log_limiter: reader::corruption_log_limiter(),
-            sync_micros: OnceCell::new(),
+            active_since: Cell::new(None),
         })))
     }
 
-    /// Sets the histogram that records segment sync latency in microseconds.
-    pub fn set_sync_histogram(&self, micros: Histogram) {
-        // Only the first call takes effect.
-        let _ = self.0.sync_micros.set(micros);
+    /// Sets the listener. Only the first call takes effect.
+    pub fn set_listener(&self, listener: Weak<dyn LogListener>) {
+        let _ = self.0.listener.set(listener);
     }
 
     /// Returns the topic id and partition index.
@@ -311,11 +367,11 @@ impl Log {
         self.0.state.borrow().log_end_offset
     }
 
-    /// Returns the offset after the last record written to disk, though not necessarily synced. Only records below it
-    /// may be served or reported (R1).
+    /// Returns the offset after the last record that survives a process crash, because it is in the journal or in its
+    /// segment. Only records below it may be served or reported (R1).
     #[must_use]
     pub fn written_offset(&self) -> Offset {
-        self.0.state.borrow().written_offset
+        self.0.state.borrow().written.offset
     }
 
     /// Returns the offset below which the log survives a power loss. It is saved in `recovery-point-offset-checkpoint`.
@@ -395,15 +451,15 @@ impl Log {
         let started_epoch =
             state.leader_epoch.filter(|started_epoch| latest.is_none_or(|latest| latest.epoch < *started_epoch));
         if started_epoch == Some(epoch) {
-            return Some((epoch, state.written_offset));
+            return Some((epoch, state.written.offset));
         }
-        let (found, end) = match state.epochs.end_offset_for(epoch, state.written_offset) {
+        let (found, end) = match state.epochs.end_offset_for(epoch, state.written.offset) {
             None if started_epoch.is_some_and(|started_epoch| epoch < started_epoch) => {
-                (latest.map_or(epoch, |latest| latest.epoch), state.written_offset)
+                (latest.map_or(epoch, |latest| latest.epoch), state.written.offset)
             }
             result => result?,
         };
-        Some((found, end.min(state.written_offset)))
+        Some((found, end.min(state.written.offset)))
     }
 
     /// Starts leadership in `epoch`. The epoch is added to the leader epoch cache on its first append.
@@ -431,7 +487,7 @@ impl Log {
     ) -> Result<LogAppendInfo, AppendError> {
         self.check_open()?;
         let config = self.0.config.get();
-        let mut state = self.0.state.borrow_mut();
+        let state = self.0.state.borrow();
         assert!(
             state.leader_epoch.is_none_or(|started_epoch| started_epoch == epoch),
             "leader must append in the epoch that it began"
@@ -453,17 +509,13 @@ impl Log {
         let time = broker_time(now_ms).map_or(TimestampSource::FromRecords, TimestampSource::AppendedAt);
         let base = state.log_end_offset;
         let placed = batch.place(base, epoch, time);
-        let context = AppendContext { arena: &self.0.arena, roll: config.roll, now_ms, now: now() };
-        state.append(placed.header(), placed.header_bytes(), placed.body(), &context).map_err(AppendError::Busy)?;
-        let next = state.log_end_offset;
         drop(state);
-        self.0.changed.notify_all();
+        let context = AppendContext { memory: &self.0.resources.memory, roll: config.roll, now_ms, now: now() };
+        let appended = self.append(placed.header(), placed.header_bytes(), placed.body(), &context);
+        self.on_appended();
+        appended.map_err(AppendError::Busy)?;
+        let next = self.log_end_offset();
         Ok(LogAppendInfo { base, next, log_append_time_ms: broker_time(now_ms), kind: AppendKind::New })
-    }
-
-    /// Waits until an append that failed with [`AppendError::Busy`] is worth retrying. It may fail again.
-    pub async fn wait_for_space(&self) {
-        sakia_io::sleep(Duration::from_millis(5)).await;
     }
 
     /// Appends replicated batches and returns the new log end offset. The caller must have verified their checksums.
@@ -479,20 +531,41 @@ impl Log {
         let mut state = self.0.state.borrow_mut();
         check_continues(&state, batches, gap_policy)?;
         state.leader_epoch = None;
-        let roll = self.0.config.get().roll;
-        let context = AppendContext { arena: &self.0.arena, roll, now_ms: wall_clock_ms(), now: now() };
         let before = state.log_end_offset;
-        for batch in walk(batches) {
-            match state.append(&batch.header, batch.head, batch.body, &context) {
-                Ok(()) => {}
-                Err(full) if state.log_end_offset == before => return Err(LogError::Busy(full.to_string())),
-                Err(_) => break,
+        drop(state);
+        let (memory, roll) = (&self.0.resources.memory, self.0.config.get().roll);
+        let context = AppendContext { memory, roll, now_ms: wall_clock_ms(), now: now() };
+        let appended = walk(batches).try_for_each(|batch| self.append(&batch.header, batch.head, batch.body, &context));
+        self.on_appended();
+        match appended {
+            Err(full) if self.log_end_offset() == before => Err(LogError::Busy(full.to_string())),
+            _ => Ok(self.log_end_offset()),
+        }
+    }
+
+    /// Copies a batch into the tail, reclaiming memory from the shard's logs if necessary.
+    fn append(
+        &self,
+        batch: &BatchHeader,
+        head: &[u8; HEADER_LEN],
+        body: &[u8],
+        context: &AppendContext<'_>,
+    ) -> Result<(), TailFull> {
+        loop {
+            let appended = self.0.state.borrow_mut().append(batch, head, body, context);
+            let may_fit = matches!(&appended, Err(TailFull::Memory(full)) if full.requested <= full.budget);
+            if !may_fit || !context.memory.reclaim() {
+                return appended;
             }
         }
-        let end = state.log_end_offset;
-        drop(state);
-        self.0.changed.notify_all();
-        Ok(end)
+    }
+
+    /// Schedules the work that follows an append. Even a failed append may have rolled the segment.
+    fn on_appended(&self) {
+        self.mark_active();
+        self.cache_full_chunks();
+        self.schedule_commit();
+        self.schedule_write();
     }
 
     /// Leases in-memory batches starting at the batch boundary `from`, up to `bytes_max` but at least one batch (see
@@ -523,6 +596,14 @@ impl Log {
         }
     }
 
+    fn downgrade(&self) -> WeakLog {
+        WeakLog(Rc::downgrade(&self.0))
+    }
+
+    fn listener(&self) -> Option<Rc<dyn LogListener>> {
+        self.0.listener.get()?.upgrade()
+    }
+
     fn check_open(&self) -> Result<(), LogError> {
         match &*self.0.health.borrow() {
             Health::Open => Ok(()),
@@ -538,7 +619,11 @@ impl Log {
         tracing::error!(topic = %self.0.topic, partition = %self.0.key.partition, %cause, "log is offline");
         *self.0.health.borrow_mut() = Health::Offline(cause.clone());
         self.0.changed.notify_all();
-        LogError::Offline(cause)
+        let error = LogError::Offline(cause);
+        if let Some(listener) = self.listener() {
+            listener.on_failed(&error);
+        }
+        error
     }
 }
 

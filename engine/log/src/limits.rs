@@ -3,16 +3,38 @@
 //! Each constant documents its rationale and the behaviour at the limit. Relations between them are checked at compile
 //! time.
 
-/// The minimum tail chunk size. Every active partition holds a chunk, so 1,000 active partitions use 64 MiB.
-pub const TAIL_CHUNK_BYTES_MIN: usize = 64 * 1024;
+/// The minimum tail chunk size. Every active partition holds a chunk, so 20,000 slow partitions use 160 MiB.
+pub const TAIL_CHUNK_BYTES_MIN: usize = 8 * 1024;
 
-/// The size up to which tail chunks grow. A larger batch gets a chunk of its own size. A write covers at most one
-/// chunk, so larger chunks would only delay the acknowledgement of their first batch.
+/// The size up to which tail chunks grow. A larger batch gets a chunk of its own size. A segment write covers at most
+/// one chunk, and larger writes would be no more efficient.
 pub const TAIL_CHUNK_BYTES_MAX: usize = 1024 * 1024;
 
-/// The number of full chunks kept in memory for readers that lag slightly. Beyond it, the oldest fully written chunk is
-/// released and its records are read from disk.
-pub const RETAINED_TAIL_CHUNKS: usize = 1;
+/// The most memory per shard for chunks that are already in their segments, from which readers that lag slightly are
+/// served. The cache also takes at most a quarter of the tail memory. Evicted records are read from disk.
+pub const RECENT_CHUNKS_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// The number of files into which a journal is divided. While all of them are needed, appends bypass the journal.
+pub const JOURNAL_FILES_MAX: usize = 16;
+
+/// The number of needed journal files beyond which logs write their partly filled chunks to free the oldest file.
+pub const JOURNAL_FILES_BEFORE_WRITE_BEHIND: usize = 12;
+
+/// The size at which a journal record takes no further logs. Those go into the next record.
+pub const JOURNAL_RECORD_BYTES: usize = 1024 * 1024;
+
+/// The number of uncommitted bytes from which a log bypasses the journal. Copying more would cost more CPU time than a
+/// direct write does.
+pub const JOURNAL_BYPASS_BYTES: usize = 256 * 1024;
+
+/// The number of closed logs that a journal remembers. At the limit, every log writes a fence when it is opened.
+pub const JOURNAL_CLOSED_LOGS_MAX: usize = 16_384;
+
+/// The number of logs into which a journal is replayed at once.
+pub const JOURNAL_REPLAY_CONCURRENCY: usize = 32;
+
+/// The maximum number of segment writes in flight per shard and log directory. Further logs wait in a queue.
+pub const SEGMENT_WRITES_IN_FLIGHT_MAX: usize = 16;
 
 /// The maximum number of unwritten chunks per log. At the limit, appends fail with `AppendError::Busy`, which applies
 /// backpressure when the disk is slower than the producers.
@@ -68,4 +90,4 @@ pub const BATCH_BYTES_MAX: usize = 128 * 1024 * 1024;
 
 const _: () = assert!(TAIL_CHUNK_BYTES_MIN.is_multiple_of(4096) && TAIL_CHUNK_BYTES_MAX.is_multiple_of(4096));
 const _: () = assert!(TAIL_CHUNK_BYTES_MIN <= TAIL_CHUNK_BYTES_MAX);
-const _: () = assert!(RETAINED_TAIL_CHUNKS < TAIL_CHUNKS_UNWRITTEN_MAX);
+const _: () = assert!(JOURNAL_FILES_BEFORE_WRITE_BEHIND < JOURNAL_FILES_MAX);

@@ -20,7 +20,7 @@ use crate::checkpoint::{
     RECOVERY_POINT_FILE, decode_topic_id, read_or_warn,
 };
 use crate::recovery::create_dir_durably;
-use crate::{RecoveryInfo, ShutdownKind};
+use crate::{RecoveryInfo, ShutdownKind, journal};
 
 /// The longest topic name that Kafka allows. Names of deleted and stray directories are shortened to this length.
 const TOPIC_LEN_MAX: usize = 249;
@@ -105,8 +105,8 @@ pub struct LogDir {
 impl LogDir {
     /// Opens and locks the log directory, creating it if necessary.
     ///
-    /// This removes the clean shutdown marker, records the current boot id, completes interrupted deletions and reads
-    /// the offset checkpoints.
+    /// This removes the clean shutdown marker, completes interrupted deletions, replays the journals, records the
+    /// current boot id and reads the offset checkpoints.
     ///
     /// # Errors
     /// `WouldBlock` if another process holds the lock, or any other I/O error if the disk fails.
@@ -119,13 +119,15 @@ impl LogDir {
         let clean_shutdown = CleanShutdownMarker::take(path).await?;
         let boot = BootId::current().await;
         let last_boot = BootId::read(path).await?;
-        if let Some(boot) = boot.as_ref().filter(|boot| last_boot.as_ref() != Some(*boot)) {
-            boot.write(path).await?;
-        }
+        let same_boot = boot.is_some() && boot == last_boot;
         for entry in fs::list_dir(path).await? {
             if entry.is_dir && entry.name.ends_with(DELETE_SUFFIX) {
                 fs::remove_dir_all(&path.join(&entry.name)).await?;
             }
+        }
+        journal::replay(path, if same_boot { ShutdownKind::Killed } else { ShutdownKind::Crashed }).await?;
+        if let Some(boot) = boot.as_ref().filter(|_| !same_boot) {
+            boot.write(path).await?;
         }
         Ok(Self {
             recovery_points: OffsetCheckpoint::read(&path.join(RECOVERY_POINT_FILE)).await?,
@@ -135,7 +137,7 @@ impl LogDir {
             path: path.to_owned(),
             _lock: lock,
             clean_shutdown,
-            same_boot: boot.is_some() && boot == last_boot,
+            same_boot,
             boot,
         })
     }
@@ -283,8 +285,16 @@ pub struct Checkpoints {
 /// # Errors
 /// Returns an I/O error if the disk fails. The next startup removes what remains of a renamed directory.
 pub async fn delete_partition(log_dir: &Path, partition: &PartitionDir, unique: u64) -> io::Result<()> {
-    let to = suffixed_name(partition, unique, DELETE_SUFFIX);
-    if rename(log_dir, &partition.name(), &to).await? {
+    rename_and_remove(log_dir, &partition.name(), &suffixed_name(partition, unique, DELETE_SUFFIX)).await
+}
+
+/// Removes a directory whose name is never used again. A crash leaves either all of it or nothing under that name.
+pub(crate) async fn delete_dir(log_dir: &Path, name: &str) -> io::Result<()> {
+    rename_and_remove(log_dir, name, &format!("{name}{DELETE_SUFFIX}")).await
+}
+
+async fn rename_and_remove(log_dir: &Path, name: &str, to: &str) -> io::Result<()> {
+    if rename(log_dir, name, to).await? {
         fs::remove_dir_all(&log_dir.join(to)).await?;
     }
     Ok(())

@@ -9,7 +9,6 @@
 
 use std::io;
 use std::path::Path;
-use std::time::Duration;
 
 use sakia_io::{File, Instant, fs, now};
 use sakia_protocol::epoch_cache::EPOCH_FILE;
@@ -42,7 +41,7 @@ impl Log {
         (!state.is_truncating && self.check_open().is_ok()).then_some(deadline_ms)
     }
 
-    /// Rolls the active segment if `is_due` holds, and trims it immediately because no further write may come to do so.
+    /// Rolls the active segment if `is_due` holds, and writes and trims it now because no further write may come to do so.
     async fn roll_if(&self, now_ms: i64, is_due: impl FnOnce(&Segment) -> bool) -> Result<(), LogError> {
         // Do not roll a closed log, because `close` has already chosen the active segment to sync and checkpoint.
         self.check_open()?;
@@ -55,7 +54,9 @@ impl Log {
         }
         let _write_guard = self.0.write_lock.lock().await;
         self.check_open()?;
-        self.trim_rolled_segments(self.log_end_offset()).await
+        let active = self.0.state.borrow().active().base;
+        self.write_segments_locked(active).await?;
+        self.trim_rolled_segments(active).await
     }
 
     /// Removes producers that have exceeded `producer.id.expiration.ms` and have not appended since the previous check.
@@ -65,25 +66,6 @@ impl Log {
         let end = state.log_end_offset;
         let recent = std::mem::replace(&mut state.last_expiration_offset, end);
         state.producers.expire(now_ms, PRODUCER_EXPIRY_MS, recent);
-    }
-
-    /// Releases the tail chunks, files and cached indexes of a log that has had no appends for `idle`. Returns whether
-    /// the log now holds no chunks.
-    pub fn release_if_idle(&self, idle: Duration) -> bool {
-        let mut state = self.0.state.borrow_mut();
-        if state.written_offset < state.log_end_offset || state.is_truncating || now() - state.last_append < idle {
-            return state.tail.first().is_none();
-        }
-        let end = state.end();
-        state.tail.release(end);
-        state.active_mut().file = None;
-        while let Some(base) = state.open_finalized.pop_front() {
-            if let Some(segment) = state.segment_mut(base) {
-                segment.file = None;
-                segment.index = None;
-            }
-        }
-        true
     }
 
     /// Makes everything appended so far durable and returns the new recovery point.
@@ -97,13 +79,14 @@ impl Log {
             let state = self.0.state.borrow();
             (state.log_end_offset, state.active().end, state.active().base, snapshot::encode(&state.producers))
         };
-        // If the segment is rolled concurrently, write all of it before syncing it.
-        while self.written_offset() < self.0.state.borrow().next_segment(base).unwrap_or(target) {
-            self.write_once().await?;
-        }
         {
-            // A segment rolled without a later write is not trimmed yet, and finalization would skip it.
             let _write_guard = self.0.write_lock.lock().await;
+            // If the segment is rolled concurrently, write all of it before syncing it.
+            let end = || self.0.state.borrow().next_segment(base).unwrap_or(target);
+            while self.file_offset() < end() {
+                self.write_segments_locked(end()).await?;
+            }
+            // A segment rolled without a later write is not trimmed yet, and finalization would skip it.
             self.trim_rolled_segments(target).await?;
         }
         self.finalize_trimmed_below(target).await?;
@@ -125,10 +108,11 @@ impl Log {
     #[must_use]
     pub fn flush_deadline(&self) -> Option<Instant> {
         let (age, state) = (self.0.config.get().flush_age?, self.0.state.borrow());
-        (state.synced_offset < state.written_offset && self.check_open().is_ok()).then(|| state.synced_at + age)
+        (state.synced_offset < state.written.offset && self.check_open().is_ok()).then(|| state.synced_at + age)
     }
 
-    /// Flushes the log if it has unsynced data and `flush.ms` has passed since the last sync.
+    /// Makes the written records durable if `flush.ms` has passed since the last sync. Concurrent calls for the logs of
+    /// one journal share a sync.
     ///
     /// # Errors
     /// Returns the same errors as [`Log::flush`].
@@ -136,9 +120,9 @@ impl Log {
         let due = {
             let state = self.0.state.borrow();
             let age = self.0.config.get().flush_age;
-            state.synced_offset < state.written_offset && age.is_some_and(|age| now() - state.synced_at >= age)
+            state.synced_offset < state.written.offset && age.is_some_and(|age| now() - state.synced_at >= age)
         };
-        if due {
+        if due && !self.sync_through_journal().await? {
             self.flush().await?;
         }
         Ok(())
@@ -148,7 +132,7 @@ impl Log {
     /// offset. Segments are deleted by the next `apply_retention`.
     pub fn advance_log_start_offset(&self, to: Offset) {
         let mut state = self.0.state.borrow_mut();
-        assert!(to <= state.written_offset, "log start offset must not exceed the written offset");
+        assert!(to <= state.written.offset, "log start offset must not exceed the written offset");
         if to > state.log_start_offset {
             state.log_start_offset = to;
         }
@@ -226,17 +210,24 @@ impl Log {
     }
 
     async fn delete_oldest(&self, count: usize, now_ms: i64, config: LogConfig) -> Result<(), LogError> {
+        let last_end = || self.0.state.borrow().segments[count - 1].end;
+        let expired_end = last_end();
         let _write_guard = self.0.write_lock.lock().await;
+        if last_end() != expired_end {
+            // The active segment has received records that are not expired.
+            return Ok(());
+        }
         let next = {
             let mut state = self.0.state.borrow_mut();
             if count == state.segments.len() {
-                if state.written_offset < state.log_end_offset {
+                if state.written.offset < state.log_end_offset {
                     return Ok(());
                 }
                 state.roll(now_ms);
             }
             state.segments[count].base
         };
+        self.write_segments_locked(next).await?;
         self.ensure_on_disk(next).await?;
         if self.0.config.get() != config {
             // The configuration changed, so these segments may now need to be uploaded first. Leave them to the next
@@ -245,9 +236,10 @@ impl Log {
         }
         let removed: Vec<Offset> = {
             let mut state = self.0.state.borrow_mut();
-            assert!(next <= state.written_offset, "only fully written segments may be deleted");
+            assert!(next <= state.file.end.offset, "only fully written segments may be deleted");
             state.recovery_point = state.recovery_point.max(next);
             state.synced_offset = state.synced_offset.max(next);
+            state.file.synced_offset = state.file.synced_offset.max(next);
             match config.deleted_records {
                 DeletedRecords::Discarded => {
                     state.log_start_offset = state.log_start_offset.max(next);
@@ -283,13 +275,14 @@ impl Log {
     pub async fn close(&self) -> Result<(), LogError> {
         let _maintenance = self.0.maintenance_lock.lock().await;
         self.check_open()?;
-        let write_guard = loop {
-            let write_guard = self.0.write_lock.lock().await;
-            while self.write_once_locked().await?.is_some() {}
-            if self.written_offset() == self.log_end_offset() {
-                break write_guard;
-            }
-        };
+        let write_guard = self.0.write_lock.lock().await;
+        while self.file_offset() < self.log_end_offset() {
+            self.write_segments_locked(self.log_end_offset()).await?;
+        }
+        self.check_open()?;
+        if self.0.state.borrow().journal.has_entries {
+            self.0.resources.journal.on_log_closed(self.0.key);
+        }
         *self.0.health.borrow_mut() = Health::Closed;
         self.0.disk_reads.invalidate_all();
         self.0.changed.notify_all();
@@ -381,7 +374,7 @@ impl Log {
         self.mark_synced(end);
         {
             let mut state = self.0.state.borrow_mut();
-            assert!(end <= state.written_offset, "recovery point must not exceed the written offset");
+            assert!(end <= state.file.end.offset, "recovery point must not exceed the segment files");
             state.recovery_point = state.recovery_point.max(end);
         }
         self.remove_old_snapshots(end).await
@@ -404,9 +397,7 @@ impl Log {
     pub(super) async fn sync_file(&self, file: &File, base: Offset) -> Result<(), LogError> {
         let started = now();
         file.sync().await.map_err(|error| self.fail("sync", &self.segment_path(base), &error))?;
-        if let Some(micros) = self.0.sync_micros.get() {
-            micros.record_time(now() - started);
-        }
+        self.0.resources.journal.metrics.sync_micros.record_time(now() - started);
         match &*self.0.health.borrow() {
             // The kernel reports a writeback error only once, so a concurrent or later sync can succeed although data
             // was lost.

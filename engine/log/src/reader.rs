@@ -385,11 +385,7 @@ impl Log {
         let options = OpenOptions { create: false, direct: true, write: true };
         let opened =
             File::open(&self.segment_path(base), options).await.map_err(|error| self.read_error(base, &error))?;
-        let mut state = self.0.state.borrow_mut();
-        if let Some(segment) = state.segment_mut(base) {
-            return Ok(segment.file.get_or_insert(opened).clone());
-        }
-        Ok(opened)
+        Ok(self.keep_open(base, opened))
     }
 
     /// Loads the indexes of a finalized segment, rebuilding them if they are missing or corrupt.

@@ -1,7 +1,8 @@
 //! Log recovery, which rebuilds a log's in-memory state from its partition directory.
 //!
-//! Recovery lists the directory, chooses where to start validating, scans from there (`scan`), truncates any invalid
-//! suffix, rebuilds the producer state, and loads the last partial block.
+//! The journal has been replayed into the segments by then. Recovery lists the directory, chooses where to start
+//! validating, scans from there (`scan`), truncates any invalid suffix, rebuilds the producer state, and loads the last
+//! partial block.
 //!
 //! After a clean shutdown only the end of the log is scanned. After a crash everything after the recovery point is
 //! validated. The log ends at the first torn or invalid batch, and later segments are deleted. Corrupt state files are
@@ -24,27 +25,33 @@ use sakia_protocol::ids::{Offset, TopicIdPartition};
 
 use crate::backfill::{BACKFILL_FILE, read_backfill_marker};
 use crate::checkpoint::{LOG_START_FILE, PARTITION_FILE, decode_topic_id, encode_topic_id, read_or_warn};
+use crate::commit::JournalState;
 use crate::index::SegmentIndex;
+use crate::journal::RECORDS_LOST_FILE;
 use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES, TAIL_CHUNK_BYTES_MAX};
 use crate::maintenance::{remove_if_exists, remove_segment};
 use crate::producers::ProducerState;
 use crate::reader::{read_index, write_index};
 use crate::scan::{ProducerReplay, ScanStop, ScannedSegment, Scanner, replay_headers};
 use crate::segment::{FileKind, Position, Segment, SegmentStage};
-use crate::state::LogState;
+use crate::state::{LogPosition, LogState};
 use crate::tail::Tail;
+use crate::writer::FileProgress;
 use crate::{DeletedRecords, LogError, RecoveryInfo, ShutdownKind, snapshot};
 
 const BLOCK_BYTES: u64 = 4096;
 const _: () = assert!(sakia_io::BLOCK == 4096);
 
 /// The segments and snapshots in a partition directory, sorted by offset.
+#[derive(Default)]
 struct DirListing {
     /// The base offset and file size of each segment.
     segments: Vec<(Offset, u64)>,
     snapshots: Vec<Offset>,
     /// Whether the backfill marker is present.
     is_backfilling: bool,
+    /// Whether the replay of the journal was incomplete.
+    may_have_lost_records: bool,
 }
 
 /// How much of the log is validated. If a state file contradicts the log, recovery retries at the next depth.
@@ -138,7 +145,7 @@ async fn check_topic(dir: &Path, key: TopicIdPartition) -> Result<(), LogError> 
 
 /// Lists segments and snapshots, and removes temporary files and orphaned indexes left by a crash.
 async fn list_partition_dir(dir: &Path) -> io::Result<DirListing> {
-    let mut found = DirListing { segments: Vec::new(), snapshots: Vec::new(), is_backfilling: false };
+    let mut found = DirListing::default();
     let mut indexes = Vec::new();
     for entry in fs::list_dir(dir).await? {
         let name = entry.name.as_str();
@@ -146,6 +153,7 @@ async fn list_partition_dir(dir: &Path) -> io::Result<DirListing> {
             Some((base, FileKind::Log)) => found.segments.push((base, entry.len)),
             Some((offset, FileKind::Snapshot)) => found.snapshots.push(offset),
             Some((base, _)) => indexes.push((base, entry.name)),
+            None if name == RECORDS_LOST_FILE => found.may_have_lost_records = true,
             None if name == BACKFILL_FILE => found.is_backfilling = true,
             None if [fs::TEMP_FILE_SUFFIX, ".deleted", ".cleaned", ".swap"]
                 .iter()
@@ -176,6 +184,9 @@ impl Recovery<'_> {
         if let Some(reason) = self.detect_data_loss(verified.as_ref()).await.map_err(failed)? {
             return Err(LogError::DataLoss { dir: self.dir.to_owned(), reason });
         }
+        if self.listing.may_have_lost_records {
+            remove_if_exists(&self.dir.join(RECORDS_LOST_FILE)).await.map_err(failed)?;
+        }
         let dir = self.dir;
         self.build_state(verified).await.map_err(|error| LogError::from_open_error(dir, &error))
     }
@@ -183,6 +194,9 @@ impl Recovery<'_> {
     /// Describes data loss that the last shutdown cannot explain, or returns `None` if there is no evidence of any
     /// (R3). A process crash interrupts at most one write, which covers one tail chunk.
     async fn detect_data_loss(&self, verified: Option<&ScanResult>) -> io::Result<Option<String>> {
+        if self.listing.may_have_lost_records && self.info.is_assumed_intact {
+            return Ok(Some("the journal could not be replayed completely".to_owned()));
+        }
         if self.info.last_shutdown == ShutdownKind::Crashed || !self.info.is_assumed_intact {
             return Ok(None);
         }
@@ -263,13 +277,12 @@ impl Recovery<'_> {
     /// Creates an empty log at `start`. Unless `start` is 0, the segment file is created now, so that the offset is
     /// durable.
     async fn create_empty(&self, start: Offset) -> io::Result<LogState> {
-        let mut segment = Segment::new(start, wall_clock_ms());
+        let segment = Segment::new(start, wall_clock_ms());
         if start > Offset::ZERO {
             let file = self.open(start, Create::Yes).await?;
             file.truncate(0).await?;
             file.sync().await?;
             fs::sync_dir(self.dir).await?;
-            segment.file = Some(file);
         }
         Ok(new_state(start, start, start, [segment].into(), Vec::new()))
     }
@@ -537,7 +550,6 @@ impl Recovery<'_> {
             max_timestamp: active.index.max_timestamp(),
             first_timestamp_ms,
             index: Some(active.index),
-            file: Some(active.file),
             ..Segment::new(active.base, created_ms)
         });
         let first = segments.front().map_or(active.base, |segment| segment.base);
@@ -555,7 +567,7 @@ impl Recovery<'_> {
         state.epochs.truncate_from_start(start.min(first));
         state.producers = verified.producers;
         state.producers.remove_below(start);
-        tracing::debug!(topic = self.topic, partition = %self.key.partition, %start, end = %state.written_offset, "log opened");
+        tracing::debug!(topic = self.topic, partition = %self.key.partition, %start, end = %state.written.offset, "log opened");
         Ok(state)
     }
 
@@ -634,16 +646,16 @@ fn too_long(base: Offset, len: u64) -> io::Error {
 
 fn new_state(start: Offset, end: Offset, synced: Offset, segments: VecDeque<Segment>, partial: Vec<u8>) -> LogState {
     let active = segments.back().expect("a log has an active segment");
-    let written_position = (active.base, active.end);
+    let written = LogPosition { segment: active.base, position: active.end, offset: end };
     LogState {
         log_start_offset: start,
         recovery_point: synced.min(end),
         synced_offset: synced.min(end),
         synced_at: now(),
-        written_offset: end,
-        last_reported_offset: end,
+        written,
         log_end_offset: end,
-        written_position,
+        file: FileProgress::new(written, synced.min(end)),
+        journal: JournalState::new(end),
         segments,
         backfill_since_ms: None,
         tail: Tail::new(partial),
@@ -680,7 +692,7 @@ mod tests {
                 is_assumed_intact: true,
                 ..RecoveryInfo::default()
             },
-            listing: DirListing { segments, snapshots: Vec::new(), is_backfilling: false },
+            listing: DirListing { segments, ..DirListing::default() },
         }
     }
 

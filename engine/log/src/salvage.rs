@@ -36,7 +36,7 @@ impl Log {
             let segment = state.segment_at(from);
             let begin = segment.index.as_ref().map_or(0, |index| index.position_before(from));
             let next =
-                state.next_segment(segment.base).map_or(state.written_offset, |next| next.min(state.written_offset));
+                state.next_segment(segment.base).map_or(state.file.end.offset, |next| next.min(state.file.end.offset));
             (segment.base, Position::new(begin), state.written_end(segment.base), next)
         };
         let path = self.segment_path(base);

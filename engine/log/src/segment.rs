@@ -60,6 +60,13 @@ impl Position {
         Self::new(self.0.checked_add(len).expect("a segment is below 2 GiB"))
     }
 
+    /// Returns the position `len` bytes earlier.
+    #[must_use]
+    pub fn rewind(self, len: usize) -> Self {
+        let earlier = u32::try_from(len).ok().and_then(|len| self.0.checked_sub(len));
+        Self(earlier.expect("position must not precede the start of the segment"))
+    }
+
     /// Returns the number of bytes between `earlier` and this position.
     #[must_use]
     pub fn since(self, earlier: Self) -> usize {

@@ -3,21 +3,24 @@
 //! No operation awaits, so other tasks never observe a partial update. An append copies the batch once, and allocates
 //! only for a new chunk, a roll or index growth.
 //!
-//! The offsets satisfy `recovery_point <= synced_offset <= written_offset <= log_end_offset` and `log_start_offset <=
-//! written_offset`. Segments are sorted by base offset, and the last one is active.
+//! The offsets satisfy `recovery_point <= file.end <= written <= log_end_offset` and `log_start_offset <= written`.
+//! Segments are sorted by base offset, and the last one is active.
 
 use std::collections::VecDeque;
 
-use sakia_io::{Arena, Instant, Lease};
+use sakia_io::{Instant, Lease};
 use sakia_protocol::batch::{BatchHeader, HEADER_LEN, headers, slice_crc};
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 
+use crate::commit::JournalState;
 use crate::index::SegmentIndex;
 use crate::producers::ProducerState;
 use crate::segment::{Position, RollConfig, Segment, SegmentStage};
 use crate::snapshot;
-use crate::tail::{AppendPosition, Tail, TailFull};
+use crate::tail::{Tail, TailFull};
+use crate::tail_memory::TailMemory;
+use crate::writer::FileProgress;
 
 /// Whole batches of one leader epoch, leased to the combiner for upload without copying.
 #[derive(Debug, Clone)]
@@ -61,19 +64,29 @@ impl LeasedBatches {
     }
 }
 
+/// A boundary between two batches.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct LogPosition {
+    /// The base offset of the segment.
+    pub(super) segment: Offset,
+    /// The byte position in the segment.
+    pub(super) position: Position,
+    /// The offset after the preceding batch.
+    pub(super) offset: Offset,
+}
+
 pub(super) struct LogState {
     pub(super) log_start_offset: Offset,
     pub(super) recovery_point: Offset,
-    /// The offset below which segment data was synced, at time `synced_at`. State files may lag behind it.
+    /// The offset below which the batches were synced, in the segments or in the journal, at time `synced_at`. State
+    /// files may lag behind it.
     pub(super) synced_offset: Offset,
     pub(super) synced_at: Instant,
-    pub(super) written_offset: Offset,
-    /// The last written offset that `write_next` returned. A flush also advances the written offset, and that must be
-    /// reported too.
-    pub(super) last_reported_offset: Offset,
+    /// The end of the batches that survive a process crash, in the segments or in the journal.
+    pub(super) written: LogPosition,
     pub(super) log_end_offset: Offset,
-    /// The segment base offset and byte position that correspond to `written_offset`.
-    pub(super) written_position: (Offset, Position),
+    pub(super) file: FileProgress,
+    pub(super) journal: JournalState,
     pub(super) segments: VecDeque<Segment>,
     /// The time (ms) at which the current backfill began, if one is in progress.
     pub(super) backfill_since_ms: Option<i64>,
@@ -92,9 +105,9 @@ pub(super) struct LogState {
     pub(super) last_append: Instant,
 }
 
-/// The allocator, roll limits and current time for an append.
+/// The memory, roll limits and current time for an append.
 pub(super) struct AppendContext<'a> {
-    pub(super) arena: &'a Arena,
+    pub(super) memory: &'a TailMemory,
     pub(super) roll: RollConfig,
     pub(super) now_ms: i64,
     pub(super) now: Instant,
@@ -109,9 +122,9 @@ impl LogState {
         self.segments.back_mut().expect("a log has an active segment")
     }
 
-    pub(super) fn end(&self) -> AppendPosition {
+    pub(super) fn end(&self) -> LogPosition {
         let active = self.active();
-        AppendPosition { segment: active.base, position: active.end, offset: self.log_end_offset }
+        LogPosition { segment: active.base, position: active.end, offset: self.log_end_offset }
     }
 
     /// Appends one batch, given as its final header and its body.
@@ -130,14 +143,13 @@ impl LogState {
             self.roll(context.now_ms);
         }
         let end = self.end();
-        self.tail.reserve(context.arena, end, batch.len, context.now)?;
+        self.tail.reserve(context.memory, end, batch.len, context.now)?;
         self.tail.append(head, body, end, batch.next_offset());
         let _ = self.epochs.assign(epoch, batch.base_offset);
         self.active_mut().add(batch);
         self.producers.record(batch);
         self.log_end_offset = batch.next_offset();
         self.last_append = context.now;
-        assert!(self.written_offset <= self.log_end_offset, "written offset must not exceed the log end offset");
         Ok(())
     }
 
@@ -203,14 +215,24 @@ impl LogState {
         self.segments.get(found).map(|segment| segment.base)
     }
 
-    /// Returns the position up to which a segment's batches have been written to disk.
+    /// Returns the position up to which a segment's batches are in its file. Later batches are in the tail.
     pub(super) fn written_end(&self, base: Offset) -> Position {
-        let (segment, position) = self.written_position;
+        let LogPosition { segment, position, .. } = self.file.end;
         match base.cmp(&segment) {
             std::cmp::Ordering::Less => self.segment(base).map_or(Position::ZERO, |segment| segment.end),
             std::cmp::Ordering::Equal => position,
             std::cmp::Ordering::Greater => Position::ZERO,
         }
+    }
+
+    /// Releases the tail's chunks. Returns `false` if some of their batches are not in the segment files yet.
+    pub(super) fn try_release_tail(&mut self) -> bool {
+        if self.file.end.offset < self.log_end_offset || self.is_truncating {
+            return false;
+        }
+        let end = self.end();
+        self.tail.release(end);
+        true
     }
 
     /// Returns whether the log has no batches. This usually stops at the first segment.

@@ -1,5 +1,5 @@
-//! The in-memory tail of a log. Each batch is copied once into a chunk, which the disk writer, the combiner, followers
-//! and consumers then share.
+//! The in-memory tail of a log. Each batch is copied once into a chunk, which the journal, the segment writer, the
+//! combiner, followers and consumers then share.
 //! ```text
 //! segment position  8192                 12288      16384
 //! chunk             | carried | own data | own data | ...
@@ -9,20 +9,23 @@
 //! block, which costs an extra copy of up to one block. An idle log keeps only that partial block.
 //!
 //! Filled bytes of a chunk never change, and a released or truncated chunk stays valid while it is leased (R5). Chunks
-//! are contiguous, and each chunk's own data starts at a batch boundary.
+//! are contiguous, and each chunk's own data starts at a batch boundary. In this module, *written* means written to the
+//! segment file.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Arena, ArenaFull, BLOCK, BlockLease, ChunkWriter, Instant};
+use sakia_io::{ArenaFull, BLOCK, BlockLease, ChunkWriter, Instant};
 use sakia_protocol::ids::Offset;
 
-use crate::limits::{RETAINED_TAIL_CHUNKS, TAIL_CHUNK_BYTES_MAX, TAIL_CHUNK_BYTES_MIN, TAIL_CHUNKS_UNWRITTEN_MAX};
+use crate::limits::{TAIL_CHUNK_BYTES_MAX, TAIL_CHUNK_BYTES_MIN, TAIL_CHUNKS_UNWRITTEN_MAX};
 use crate::segment::Position;
+use crate::state::LogPosition;
+use crate::tail_memory::TailMemory;
 
 /// If a chunk fills faster than this, the next one is twice as large.
-const FILLED_FAST: Duration = Duration::from_millis(250);
+const FILLED_FAST: Duration = Duration::from_millis(500);
 /// If a chunk takes longer than this to fill, the next one is half as large.
 const FILLED_SLOWLY: Duration = Duration::from_secs(2);
 
@@ -35,17 +38,6 @@ pub enum TailFull {
     /// Too many chunks are waiting to be written to disk.
     #[error("{0} tail chunks are waiting to be written")]
     Unwritten(usize),
-}
-
-/// The location at which the next batch will be appended.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct AppendPosition {
-    /// The base offset of the active segment.
-    pub(super) segment: Offset,
-    /// The byte position in the active segment.
-    pub(super) position: Position,
-    /// The log end offset.
-    pub(super) offset: Offset,
 }
 
 struct TailChunk {
@@ -64,16 +56,22 @@ struct TailChunk {
     writer: ChunkWriter,
 }
 
+impl TailChunk {
+    fn is_written(&self) -> bool {
+        self.written == self.writer.filled()
+    }
+
+    fn end(&self) -> LogPosition {
+        LogPosition { segment: self.segment, position: self.position.advance(self.writer.filled()), offset: self.next }
+    }
+}
+
 /// One disk write, which covers all unwritten blocks of one chunk.
 pub(super) struct PendingWrite {
-    pub(super) segment: Offset,
     /// The file position of the first block.
     pub(super) position: u64,
-    /// The segment position after the last batch in this write.
-    pub(super) end: Position,
-    /// The written offset once this write completes.
-    pub(super) next: Offset,
-    first: Offset,
+    /// The end of the last batch in this write.
+    pub(super) end: LogPosition,
     filled: usize,
 }
 
@@ -87,6 +85,8 @@ pub(super) struct ChunkView {
 
 pub(super) struct Tail {
     chunks: VecDeque<TailChunk>,
+    /// The number of leading chunks that belong to the shard's cache. They are full and written.
+    cached: usize,
     /// The last partial block, kept only while there are no chunks.
     partial: Vec<u8>,
     chunk_len: usize,
@@ -96,29 +96,35 @@ impl Tail {
     /// Creates a tail without chunks. `partial` holds the active segment's last partial block.
     pub(super) fn new(partial: Vec<u8>) -> Self {
         assert!(partial.len() < BLOCK, "partial block must be shorter than a block");
-        Self { chunks: VecDeque::new(), partial, chunk_len: TAIL_CHUNK_BYTES_MIN }
+        Self { chunks: VecDeque::new(), cached: 0, partial, chunk_len: TAIL_CHUNK_BYTES_MIN }
     }
 
     /// Ensures that `len` bytes can be appended at `end`, allocating a new chunk if necessary.
     pub(super) fn reserve(
         &mut self,
-        arena: &Arena,
-        end: AppendPosition,
+        memory: &TailMemory,
+        end: LogPosition,
         len: usize,
         now: Instant,
     ) -> Result<(), TailFull> {
         if self.last_of(end.segment).is_some_and(|chunk| chunk.writer.remaining() >= len) {
             return Ok(());
         }
-        let unwritten = self.chunks.iter().filter(|chunk| chunk.written < chunk.writer.filled()).count();
+        let unwritten = self.chunks.len() - self.first_unwritten();
         if unwritten >= TAIL_CHUNKS_UNWRITTEN_MAX {
             return Err(TailFull::Unwritten(unwritten));
         }
         let carried = self.carried(end);
         let needed = (carried.len() + len).next_multiple_of(BLOCK);
-        let preferred_len =
-            self.chunks.back().map_or(self.chunk_len, |last| next_chunk_len(self.chunk_len, now - last.created_at));
-        // Under memory pressure, fall back to the smallest chunk that fits rather than reject the batch.
+        let preferred_len = match self.chunks.back() {
+            Some(_) if memory.is_under_pressure() => (self.chunk_len / 2).max(TAIL_CHUNK_BYTES_MIN),
+            Some(last) => next_chunk_len(last.writer.capacity().min(TAIL_CHUNK_BYTES_MAX), now - last.created_at),
+            None => self.chunk_len,
+        };
+        // The arena rounds sizes up to a power of two, so the chunk might as well use that space.
+        let needed = if needed < TAIL_CHUNK_BYTES_MAX { needed.next_power_of_two() } else { needed };
+        // If memory is exhausted, fall back to the smallest chunk that fits rather than reject the batch.
+        let arena = &memory.arena;
         let mut writer = arena.chunk(preferred_len.max(needed)).or_else(|_| arena.chunk(needed))?;
         writer.append(&carried).expect("a chunk holds at least a block");
         self.chunk_len = preferred_len;
@@ -137,7 +143,7 @@ impl Tail {
     }
 
     /// Copies a batch's header and body to the end of the tail. The caller must call `reserve` first.
-    pub(super) fn append(&mut self, head: &[u8], body: &[u8], end: AppendPosition, next: Offset) {
+    pub(super) fn append(&mut self, head: &[u8], body: &[u8], end: LogPosition, next: Offset) {
         let chunk = self.chunks.back_mut().expect("space was reserved");
         assert_eq!(chunk.segment, end.segment, "the last chunk belongs to the active segment");
         assert_eq!(chunk.position.advance(chunk.writer.filled()), end.position, "batches must be contiguous");
@@ -146,37 +152,57 @@ impl Tail {
         chunk.next = next;
     }
 
-    /// Returns the next write, for the oldest unwritten data, or `None` if everything is on disk.
+    /// Returns the batches after `from`, with their end, for each chunk that has any.
+    pub(super) fn batches_after(&self, from: LogPosition) -> impl Iterator<Item = (LogPosition, &[u8])> {
+        let first = self.chunks.partition_point(|chunk| chunk.next <= from.offset);
+        self.chunks.range(first..).map(move |chunk| {
+            let start = if chunk.first < from.offset { from.position.since(chunk.position) } else { chunk.carried };
+            (chunk.end(), &chunk.writer.as_slice()[start..])
+        })
+    }
+
+    /// Returns the next write, for the oldest unwritten data, or `None` if everything is written.
     pub(super) fn next_write(&self) -> Option<(PendingWrite, BlockLease)> {
-        let chunk = self.chunks.iter().find(|chunk| chunk.written < chunk.writer.filled())?;
+        let chunk = self.chunks.get(self.first_unwritten())?;
         let filled = chunk.writer.filled();
         let start = chunk.written / BLOCK * BLOCK;
-        let write = PendingWrite {
-            segment: chunk.segment,
-            position: chunk.position.advance(start).in_file(),
-            end: chunk.position.advance(filled),
-            next: chunk.next,
-            first: chunk.first,
-            filled,
-        };
+        let write = PendingWrite { position: chunk.position.advance(start).in_file(), end: chunk.end(), filled };
         Some((write, chunk.writer.blocks(start..filled)))
     }
 
-    /// Marks a write as completed and releases old chunks that are fully written.
+    /// Marks the write that `next_write` returned as completed.
     pub(super) fn complete(&mut self, write: &PendingWrite) {
-        let chunk = self.chunks.iter_mut().find(|chunk| chunk.first == write.first && chunk.segment == write.segment);
-        let chunk = chunk.expect("chunk must be retained while it is being written");
+        let index = self.first_unwritten();
+        let chunk = &mut self.chunks[index];
         assert!(
-            chunk.written < write.filled && write.filled <= chunk.writer.filled(),
-            "write must advance the chunk's written length"
+            chunk.segment == write.end.segment && chunk.position.advance(write.filled) == write.end.position,
+            "chunk must be retained while it is being written"
         );
+        assert!(chunk.written < write.filled, "write must advance the chunk's written length");
         chunk.written = write.filled;
-        while self.chunks.len() > 1 + RETAINED_TAIL_CHUNKS {
-            let front = self.chunks.front().expect("tail has more than one chunk");
-            if front.written < front.writer.filled() {
-                break;
-            }
-            self.chunks.pop_front();
+    }
+
+    /// Returns the end offset of the oldest chunk with unwritten data, if that chunk will receive no more batches.
+    pub(super) fn unwritten_full_chunk_end(&self, active_segment: Offset) -> Option<Offset> {
+        let index = self.first_unwritten();
+        let chunk = self.chunks.get(index)?;
+        (index + 1 < self.chunks.len() || chunk.segment != active_segment).then_some(chunk.next)
+    }
+
+    /// Assigns the next chunk to the cache if it is written and is not the last. Returns its end offset and size.
+    pub(super) fn take_cacheable(&mut self) -> Option<(Offset, usize)> {
+        let chunk = self.chunks.get(self.cached).filter(|chunk| chunk.is_written())?;
+        if self.cached + 1 == self.chunks.len() {
+            return None;
+        }
+        self.cached += 1;
+        Some((chunk.next, chunk.writer.capacity()))
+    }
+
+    /// Releases the cached chunks that end at or below `offset`.
+    pub(super) fn evict_below(&mut self, offset: Offset) {
+        while self.cached > 0 && self.chunks.pop_front_if(|chunk| chunk.next <= offset).is_some() {
+            self.cached -= 1;
         }
     }
 
@@ -201,7 +227,7 @@ impl Tail {
     }
 
     /// Releases all chunks and keeps only the last partial block. All data must have been written.
-    pub(super) fn release(&mut self, end: AppendPosition) {
+    pub(super) fn release(&mut self, end: LogPosition) {
         if self.chunks.is_empty() {
             return;
         }
@@ -217,7 +243,12 @@ impl Tail {
 
     fn chunk_with(&self, offset: Offset) -> Option<&TailChunk> {
         self.first().filter(|first| *first <= offset)?;
-        self.chunks.iter().find(|chunk| offset < chunk.next)
+        self.chunks.get(self.chunks.partition_point(|chunk| chunk.next <= offset))
+    }
+
+    /// Returns the index of the oldest chunk with unwritten data, or the number of chunks if there is none.
+    fn first_unwritten(&self) -> usize {
+        self.cached + self.chunks.range(self.cached..).take_while(|chunk| chunk.is_written()).count()
     }
 
     fn last_of(&self, segment: Offset) -> Option<&TailChunk> {
@@ -225,7 +256,7 @@ impl Tail {
     }
 
     /// Returns the contents of the partial block that precedes `end`.
-    fn carried(&self, end: AppendPosition) -> Bytes {
+    fn carried(&self, end: LogPosition) -> Bytes {
         let len = end.position.in_block();
         match self.last_of(end.segment) {
             Some(chunk) => {

@@ -1,9 +1,9 @@
 //! Log truncation, used when a follower's log has diverged from its leader's (R5).
 //!
-//! Truncation runs between two fetches. It waits for the write in flight, reads what the shorter log needs from disk
-//! (the truncation position, the last partial block and the producer state), switches the in-memory state in one step,
-//! and then updates the files. Segments are deleted newest first, so a crash leaves a prefix of the log and never a
-//! gap.
+//! Truncation runs between two fetches. It writes the tail to the segments and fences off the log's journal entries,
+//! reads what the shorter log needs from disk (the truncation position, the last partial block and the producer state),
+//! switches the in-memory state in one step, and then updates the files. Segments are deleted newest first, so a crash
+//! leaves a prefix of the log and never a gap.
 //!
 //! Leased memory is never modified: later appends go to a new chunk. Appending during a truncation is an assertion
 //! failure, and cancelling a truncation takes the log offline.
@@ -21,7 +21,7 @@ use crate::limits::SCAN_BYTES;
 use crate::maintenance::{list_snapshots, remove_if_exists, remove_segment};
 use crate::producers::ProducerState;
 use crate::segment::{FileKind, Position, Segment, SegmentStage, indexed};
-use crate::state::LogState;
+use crate::state::{LogPosition, LogState};
 use crate::walk::walk;
 use crate::{AtLeastOne, Health, Log, LogError, snapshot};
 
@@ -73,11 +73,8 @@ impl Log {
         if to >= self.log_end_offset() {
             return Ok(());
         }
-        // Write buffered records below `to` first, so that the truncation can be planned from the disk alone.
-        while self.written_offset() < to {
-            self.write_once_locked().await?;
-        }
         let guard = TruncationGuard::begin(self);
+        self.fence_journal().await?;
         let plan = match self.plan_truncation(to).await {
             Ok(plan) => plan,
             Err(error) => {
@@ -113,6 +110,7 @@ impl Log {
         let _write_guard = self.0.write_lock.lock().await;
         self.check_open()?;
         let guard = TruncationGuard::begin(self);
+        self.fence_journal().await?;
         let now_ms = sakia_io::wall_clock_ms();
         let old: Vec<Offset> = {
             let mut state = self.0.state.borrow_mut();
@@ -262,7 +260,7 @@ impl LogState {
     /// Applies a truncation to the in-memory state and returns the base offsets of the removed segments.
     fn truncate(&mut self, plan: TruncationPlan) -> Vec<Offset> {
         assert!(
-            plan.segment <= plan.end && plan.end <= self.written_offset,
+            plan.segment <= plan.end && plan.end <= self.written.offset,
             "truncation offset must be within the written log"
         );
         self.truncations += 1;
@@ -282,7 +280,7 @@ impl LogState {
         }
         self.epochs.truncate_from_end(plan.end);
         self.producers = plan.producers;
-        self.set_end_offsets(plan.end, (plan.segment, plan.position));
+        self.set_end(LogPosition { segment: plan.segment, position: plan.position, offset: plan.end });
         removed
     }
 
@@ -296,14 +294,16 @@ impl LogState {
         self.log_start_offset = reset.start;
         self.recovery_point = at;
         self.synced_offset = at;
-        self.set_end_offsets(at, (at, Position::ZERO));
+        self.file.synced_offset = at;
+        self.set_end(LogPosition { segment: at, position: Position::ZERO, offset: at });
     }
 
-    fn set_end_offsets(&mut self, end: Offset, at: (Offset, Position)) {
-        self.written_offset = end;
-        self.last_reported_offset = end;
+    fn set_end(&mut self, position: LogPosition) {
+        let end = position.offset;
+        self.written = position;
         self.log_end_offset = end;
-        self.written_position = at;
+        self.file.reset(position);
+        self.journal.reset(end);
         self.recovery_point = self.recovery_point.min(end);
         self.synced_offset = self.synced_offset.min(end);
         self.last_expiration_offset = self.last_expiration_offset.min(end);

@@ -1,115 +1,177 @@
-//! Writes the tail to disk. Each write covers all unwritten data of one chunk.
+//! Writes the tail to the segment files with direct I/O. Each write covers all unwritten data of one chunk.
 //!
-//! Batches that arrive during a write are grouped into the next one. A completed write advances the written offset,
-//! which releases waiting responses. A rolled segment is trimmed after its last write and finalized in the background.
+//! Normally the journal has already committed the batches, and a chunk is written once it is full. A chunk is written
+//! earlier if its batches bypass the journal, or if the journal, the tail memory or a flush needs it. A rolled segment
+//! is trimmed after its last write and finalized in the background.
 //!
 //! At most one write per log is in flight, so writes to the same block never race. Rewriting a block never changes the
-//! bytes already written (R5). Cancelling `write_next` during a write takes the log offline, because the outcome is
-//! unknown.
+//! bytes already written (R5). Cancelling a write takes the log offline, because the outcome is unknown.
 
 use std::cell::Cell;
-use std::io;
 
-use sakia_io::{File, OpenOptions, TaskPriority, now, spawn};
+use sakia_io::{File, OpenOptions, TaskPriority, fs, now, spawn};
 use sakia_protocol::ids::Offset;
 
+use crate::open_files::retry_while_exhausted;
 use crate::segment::SegmentStage;
-use crate::tail::PendingWrite;
-use crate::{Health, Log, LogError};
+use crate::state::{LogPosition, LogState};
+use crate::write_queue::WritePriority;
+use crate::{Health, Log, LogConfig, LogError};
 
-impl Log {
-    /// Waits for unwritten data, performs one write and returns the new written offset. It also returns if a flush
-    /// advanced the written offset. The partition's single writer task calls this in a loop.
-    ///
-    /// # Errors
-    /// [`LogError::Closed`] if the log was closed, which ends the task. [`LogError::Offline`] if a write or sync failed
-    /// (R6).
-    pub async fn write_next(&self) -> Result<Offset, LogError> {
-        loop {
-            let seen = self.0.changed.version();
-            self.check_open()?;
-            self.write_once().await?;
-            if let Some(written_offset) = self.take_unreported_offset() {
-                return Ok(written_offset);
-            }
-            self.0.changed.changed_since(seen).await;
-        }
+/// How much of a log is in its segment files, and how much has to be.
+pub(super) struct FileProgress {
+    /// The end of the batches in the files. Later batches are in the tail.
+    pub(super) end: LogPosition,
+    /// The offset below which the files are synced.
+    pub(super) synced_offset: Offset,
+    /// The batches below this offset are written without waiting for their chunk to fill.
+    pub(super) write_target: Offset,
+    /// The files are synced once they reach this offset.
+    pub(super) sync_target: Offset,
+    /// Whether the log is in the write queue or with one of its workers.
+    is_scheduled: bool,
+}
+
+impl FileProgress {
+    pub(super) fn new(end: LogPosition, synced_offset: Offset) -> Self {
+        Self { end, synced_offset, write_target: Offset::ZERO, sync_target: Offset::ZERO, is_scheduled: false }
     }
 
-    /// Returns the written offset if it has changed since the previous call.
-    fn take_unreported_offset(&self) -> Option<Offset> {
-        let mut state = self.0.state.borrow_mut();
-        let written_offset = state.written_offset;
-        (std::mem::replace(&mut state.last_reported_offset, written_offset) != written_offset).then_some(written_offset)
+    /// Starts over after a truncation to `end`.
+    pub(super) fn reset(&mut self, end: LogPosition) {
+        *self = Self { is_scheduled: self.is_scheduled, ..Self::new(end, self.synced_offset.min(end.offset)) };
     }
 
-    /// Performs one write if there is unwritten data.
-    pub(super) async fn write_once(&self) -> Result<Option<Offset>, LogError> {
-        if self.written_offset() == self.log_end_offset() {
-            return Ok(None);
-        }
-        let _write_guard = self.0.write_lock.lock().await;
-        self.write_once_locked().await
+    fn is_sync_due(&self) -> bool {
+        self.synced_offset < self.sync_target && self.sync_target <= self.end.offset
     }
+}
 
-    pub(super) async fn write_once_locked(&self) -> Result<Option<Offset>, LogError> {
-        self.check_open()?;
-        let write = self.0.state.borrow().tail.next_write();
-        let Some((write, blocks)) = write else { return Ok(None) };
-        self.trim_rolled_segments(write.segment).await?;
-        let file = self.open_for_write(write.segment).await?;
-        let next = write.next;
-        let cancel_guard = WriteCancelGuard { log: self, done: Cell::new(false) };
-        let written = file.write_range(blocks, write.position).await;
-        cancel_guard.done.set(true);
-        written.map_err(|error| self.fail("write", &self.segment_path(write.segment), &error))?;
-        if self.must_sync_before(next) {
-            self.sync_preceding_segments(write.segment).await?;
-            self.sync_file(&file, write.segment).await?;
-            self.mark_synced(next);
-        }
-        self.complete(&write);
-        // If this write completed a rolled segment, trim it now instead of at the next write.
-        self.trim_rolled_segments(write.next).await?;
-        Ok(Some(next))
-    }
-
-    fn complete(&self, write: &PendingWrite) {
-        let mut state = self.0.state.borrow_mut();
-        state.tail.complete(write);
-        assert!(
-            state.written_offset <= write.next && write.next <= state.log_end_offset,
-            "written offset must advance and not exceed the log end offset"
-        );
-        state.written_offset = write.next;
-        state.written_position = (write.segment, write.end);
-        drop(state);
-        self.0.changed.notify_all();
+impl LogState {
+    fn is_write_due(&self) -> bool {
+        let full_chunk_end = || self.tail.unwritten_full_chunk_end(self.active().base);
+        self.file.end.offset < self.file.write_target || full_chunk_end().is_some_and(|end| end <= self.written.offset)
     }
 
     /// Returns whether writing up to `next` reaches the `flush.messages` limit of unsynced records.
-    fn must_sync_before(&self, next: Offset) -> bool {
-        let Some(messages) = self.0.config.get().flush_messages else { return false };
-        let unsynced = next.since(self.0.state.borrow().synced_offset).map_or(0, |delta| delta.get());
-        u64::try_from(unsynced).is_ok_and(|unsynced| unsynced >= messages)
+    pub(super) fn reaches_flush_messages(&self, next: Offset, config: &LogConfig) -> bool {
+        let unsynced = next.since(self.synced_offset).and_then(|delta| u64::try_from(delta.get()).ok());
+        config.flush_messages.zip(unsynced).is_some_and(|(limit, unsynced)| unsynced >= limit)
+    }
+}
+
+impl Log {
+    /// Puts the log in the write queue if a write or sync is due.
+    pub(super) fn schedule_write(&self) {
+        let mut state = self.0.state.borrow_mut();
+        if !state.file.is_scheduled && (state.is_write_due() || state.file.is_sync_due()) && self.check_open().is_ok() {
+            state.file.is_scheduled = true;
+            let is_bypassing = state.file.write_target > state.written.offset;
+            let priority = if is_bypassing { WritePriority::Commit } else { WritePriority::WriteBehind };
+            self.0.resources.journal.write_queue.push(self, priority);
+        }
     }
 
-    /// Syncs earlier unfinalized segments and the directory, which a segment's first sync needs in order to be durable.
-    /// The caller must hold the write lock.
-    async fn sync_preceding_segments(&self, segment: Offset) -> Result<(), LogError> {
-        let unsynced: Vec<Offset> = {
+    /// Performs one write or sync for the write queue, and queues the log again if more is due.
+    pub(super) async fn run_scheduled_write(&self) {
+        let write_guard = self.0.write_lock.lock().await;
+        let (is_sync_due, is_write_due) = {
             let state = self.0.state.borrow();
-            if state.synced_offset > segment {
-                return Ok(());
-            }
-            let before = state.segments.iter().take_while(|before| before.base < segment);
-            before.filter(|before| before.stage != SegmentStage::Finalized).map(|before| before.base).collect()
+            (state.file.is_sync_due(), state.is_write_due())
         };
-        for base in unsynced {
+        // A failure takes the log offline, which reports it to the listener.
+        if is_sync_due && self.check_open().is_ok() {
+            let _ = self.sync_segments().await;
+        } else if is_write_due {
+            let _ = self.write_chunk().await;
+        }
+        drop(write_guard);
+        self.0.state.borrow_mut().file.is_scheduled = false;
+        self.schedule_write();
+    }
+
+    /// Writes the batches below `end` to the segment files. The caller must hold the write lock.
+    pub(super) async fn write_segments_locked(&self, end: Offset) -> Result<(), LogError> {
+        while self.file_offset() < end {
+            self.write_chunk().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the offset after the last batch in the segment files.
+    pub(super) fn file_offset(&self) -> Offset {
+        self.0.state.borrow().file.end.offset
+    }
+
+    /// Writes the oldest chunk that has unwritten data, which must exist. The caller must hold the write lock.
+    async fn write_chunk(&self) -> Result<(), LogError> {
+        self.check_open()?;
+        let (write, blocks) = self.0.state.borrow().tail.next_write().expect("the tail has unwritten data");
+        let end = write.end;
+        self.trim_rolled_segments(end.segment).await?;
+        let file = self.open_for_write(end.segment).await?;
+        let metrics = &self.0.resources.journal.metrics;
+        metrics.segment_writes.increment();
+        metrics.segment_bytes.add(u64::try_from(blocks.len()).expect("usize fits in u64"));
+        let cancel_guard = WriteCancelGuard { log: self, done: Cell::new(false) };
+        let written = file.write_range(blocks, write.position).await;
+        cancel_guard.done.set(true);
+        written.map_err(|error| self.fail("write", &self.segment_path(end.segment), &error))?;
+        let needs_sync = {
+            let state = self.0.state.borrow();
+            end.offset > state.written.offset && state.reaches_flush_messages(end.offset, &self.0.config.get())
+        };
+        if needs_sync {
+            self.sync_segments_up_to(end).await?;
+        }
+        let has_advanced = {
+            let mut state = self.0.state.borrow_mut();
+            state.tail.complete(&write);
+            state.file.end = end;
+            state.advance_written(end, false)
+        };
+        self.cache_full_chunks();
+        self.on_progress(has_advanced);
+        // If this write completed a rolled segment, trim it now instead of at the next write.
+        self.trim_rolled_segments(end.offset).await
+    }
+
+    /// Hands the chunks that are full and written to the cache of recent batches, which decides when they are freed.
+    pub(super) fn cache_full_chunks(&self) {
+        loop {
+            let Some((next, bytes)) = self.0.state.borrow_mut().tail.take_cacheable() else { return };
+            self.0.resources.memory.cache(self, next, bytes);
+        }
+    }
+
+    /// Syncs everything that is in the segment files. The caller must hold the write lock.
+    pub(super) async fn sync_segments(&self) -> Result<(), LogError> {
+        let end = self.0.state.borrow().file.end;
+        self.sync_segments_up_to(end).await
+    }
+
+    async fn sync_segments_up_to(&self, end: LogPosition) -> Result<(), LogError> {
+        let (synced_offset, unsynced) = {
+            let state = self.0.state.borrow();
+            let synced_offset = state.file.synced_offset;
+            let newest_first = state.segments.iter().rev().skip_while(|segment| segment.base > end.segment);
+            let unsynced = newest_first.take_while(|segment| segment.stage != SegmentStage::Finalized);
+            (synced_offset, unsynced.map(|segment| segment.base).collect::<Vec<_>>())
+        };
+        if synced_offset >= end.offset {
+            return Ok(());
+        }
+        // The first sync of a segment must include the segments before it and the directory.
+        let is_first_sync = synced_offset <= end.segment;
+        for base in unsynced.into_iter().rev().filter(|base| is_first_sync || *base == end.segment) {
             let file = self.open_for_write(base).await?;
             self.sync_file(&file, base).await?;
         }
-        self.sync_dir().await
+        if is_first_sync {
+            self.sync_dir().await?;
+        }
+        self.mark_synced(end.offset);
+        Ok(())
     }
 
     /// Trims the fully written, rolled segments that start below `below`, and schedules their finalization. The caller
@@ -132,6 +194,10 @@ impl Log {
             file.truncate(end.in_file())
                 .await
                 .map_err(|error| self.fail("truncation", &self.segment_path(base), &error))?;
+            if base == Offset::ZERO {
+                // If a power loss kept only the second segment's file, replay would take the first one for deleted.
+                self.sync_dir().await?;
+            }
             if let Some(segment) = self.0.state.borrow_mut().segment_mut(base)
                 && let SegmentStage::Rolled(at_roll) = segment.stage.clone()
             {
@@ -161,11 +227,9 @@ impl Log {
             return Ok(file);
         }
         let path = self.segment_path(base);
-        let opened = File::open(&path, OpenOptions { create: true, direct: true, write: true }).await;
-        let opened = opened.map_err(|error| self.fail("open", &path, &error))?;
-        let mut state = self.0.state.borrow_mut();
-        let segment = state.segment_mut(base).expect("a segment with unwritten data must not be removed");
-        Ok(segment.file.get_or_insert(opened).clone())
+        let options = OpenOptions { create: true, direct: true, write: true };
+        let opened = retry_while_exhausted(&path, || File::open(&path, options)).await;
+        Ok(self.keep_open(base, opened.map_err(|error| self.fail("open", &path, &error))?))
     }
 
     /// Creates a segment's file and makes its directory entry durable, so that earlier segments can be deleted safely.
@@ -174,15 +238,16 @@ impl Log {
         self.sync_dir().await
     }
 
-    /// Records that everything below `end` has just been synced.
+    /// Records that the segment files have just been synced below `end`.
     pub(super) fn mark_synced(&self, end: Offset) {
         let mut state = self.0.state.borrow_mut();
+        state.file.synced_offset = state.file.synced_offset.max(end);
         state.synced_offset = state.synced_offset.max(end);
         state.synced_at = now();
     }
 
     pub(super) async fn sync_dir(&self) -> Result<(), LogError> {
-        let synced: io::Result<()> = sakia_io::fs::sync_dir(&self.0.dir).await;
+        let synced = retry_while_exhausted(&self.0.dir, || fs::sync_dir(&self.0.dir)).await;
         synced.map_err(|error| self.fail("sync", &self.0.dir, &error))
     }
 }

@@ -95,12 +95,7 @@ impl Partition {
         };
         leader.check_append(acks, &self.context)?;
 
-        let append = || self.log.append_as_leader(batch, leader.state.leader_epoch(), now_ms);
-        let appended = match append() {
-            Err(AppendError::Busy(TailFull::Memory(_))) if self.context.tail_memory.reclaim() => append(),
-            result => result,
-        };
-        let appended = appended?;
+        let appended = self.log.append_as_leader(batch, leader.state.leader_epoch(), now_ms)?;
         self.metrics.bytes_in.add(u64::try_from(batch.len()).unwrap_or(u64::MAX));
         self.metrics.messages_in.add(u64::from(batch.header().record_count));
         leader.schedule_upload(self);

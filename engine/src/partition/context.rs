@@ -11,21 +11,24 @@ use sakia_config::{BrokerConfig, RetentionLimits, TopicConfig};
 use sakia_io::LogRateLimiter;
 use sakia_log::retention::RetentionConfig;
 use sakia_log::segment::RollConfig;
-use sakia_log::{DeletedRecords, LogConfig, ReadCache};
+use sakia_log::{DeletedRecords, LogConfig, LogResources, OpenFiles, ReadCache, TailMemory};
 use sakia_metadata::image::WalAck;
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::{IsrProposal, WalIndex};
 
 use super::fetcher_updates::FetcherUpdateQueue;
+use super::log_dir::LogDirHandle;
 use super::maintenance::MaintenanceQueue;
 use super::metadata_cache::MetadataCache;
 use super::metrics::ReplicaMetrics;
 use super::outgoing::OutgoingQueue;
 use super::remote_reader::RemoteReaderSlot;
-use super::tail_memory::TailMemory;
 use super::upload_queue::UploadQueue;
 use super::wal_hooks::WalHooks;
 use crate::placement::{Placement, ShardId};
+
+/// The number of open segment files if the process has no limit on descriptors.
+const OPEN_SEGMENTS_DEFAULT: usize = 1 << 19;
 
 /// What the partitions of one shard share.
 pub(crate) struct PartitionContext {
@@ -34,7 +37,8 @@ pub(crate) struct PartitionContext {
     pub(super) metrics: Arc<ReplicaMetrics>,
     pub(crate) metadata: MetadataCache,
     pub(crate) lifecycle: Lifecycle,
-    pub(crate) tail_memory: TailMemory,
+    tail_memory: Rc<TailMemory>,
+    open_files: Rc<OpenFiles>,
     pub(super) read_cache: Rc<ReadCache>,
     /// The locations of recent slices in WAL objects, from which leaders hand out references (R8).
     pub(crate) wal_index: RefCell<WalIndex>,
@@ -75,7 +79,8 @@ impl PartitionContext {
             metrics,
             metadata: MetadataCache::new(config.clone()),
             lifecycle: Lifecycle::default(),
-            tail_memory: TailMemory::new(config.memory.tail_bytes / shard_count),
+            tail_memory: Rc::new(TailMemory::new(config.memory.tail_bytes / shard_count)),
+            open_files: Rc::new(OpenFiles::new(open_segments_max() / shard_count)),
             read_cache,
             wal_index: RefCell::new(WalIndex::new(config.node_id, config.memory.wal_index_bytes / shard_count)),
             uploads,
@@ -99,6 +104,12 @@ impl PartitionContext {
     /// Returns whether this broker is a read replica.
     pub(crate) fn is_read_replica(&self) -> bool {
         self.config.wal.read_replica_retention.is_some()
+    }
+
+    /// Returns what a log in `log_dir` shares with the shard's other logs.
+    pub(crate) fn log_resources(&self, log_dir: &LogDirHandle) -> LogResources {
+        let (memory, open_files) = (self.tail_memory.clone(), self.open_files.clone());
+        LogResources { memory, open_files, journal: log_dir.journal.clone() }
     }
 
     /// Derives the config of a local log from that of its topic.
@@ -129,6 +140,12 @@ impl PartitionContext {
             flush_age: (topic.flush_interval != Duration::from_millis(never)).then_some(topic.flush_interval),
         }
     }
+}
+
+/// Returns how many segment files the broker keeps open. The other half of its descriptors is left to connections,
+/// journals and operations in flight.
+fn open_segments_max() -> usize {
+    sakia_io::open_files_limit().and_then(|limit| usize::try_from(limit / 2).ok()).unwrap_or(OPEN_SEGMENTS_DEFAULT)
 }
 
 /// Whether the shard is giving up its leaderships or stopping.

@@ -291,7 +291,7 @@ impl Follower {
             if log_end_offset >= slice.next {
                 let Some(next) = self.state.take_ready() else { return };
                 (slice, source) = (next, Source::RemoteWal);
-            } else if !partition.context.tail_memory.reclaim() {
+            } else {
                 self.stalled = Some((slice, source));
                 return;
             }

@@ -5,13 +5,14 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
 use sakia_io::{OneshotSender, Sender, Signal, oneshot};
 use sakia_log::checkpoint::MetadataCheckpoint;
 use sakia_log::log_dir::{PartitionDir, StrayDir};
-use sakia_log::{LogError, RecoveryInfo};
+use sakia_log::{Journal, LogError, RecoveryInfo};
 use sakia_protocol::ids::{TopicId, TopicIdPartition, Uuid};
 use tracing::{error, warn};
 
@@ -151,14 +152,20 @@ impl LogDirs {
 pub(crate) struct LogDirHandle {
     /// The position of the directory in `log.dirs`.
     pub(crate) index: usize,
+    pub(crate) journal: Rc<Journal>,
     dirs: Arc<LogDirs>,
     /// Requests that the directory's checkpoint files be written.
     checkpoint_requests: Sender<OneshotSender<()>>,
 }
 
 impl LogDirHandle {
-    pub(crate) fn new(index: usize, dirs: Arc<LogDirs>, checkpoint_requests: Sender<OneshotSender<()>>) -> Self {
-        Self { index, dirs, checkpoint_requests }
+    pub(crate) fn new(
+        index: usize,
+        journal: Rc<Journal>,
+        dirs: Arc<LogDirs>,
+        checkpoint_requests: Sender<OneshotSender<()>>,
+    ) -> Self {
+        Self { index, journal, dirs, checkpoint_requests }
     }
 
     /// Returns the state that all threads share about the directory.

@@ -1,9 +1,7 @@
 //! Metrics of topics, partitions and replicas, with the names that Kafka uses where it has the same metric.
 
-use sakia_log::ReadCacheMetrics;
-use sakia_metrics::{
-    Aggregation, Counter, Counters, Description, Gauge, Gauges, Histogram, LATENCY_MICROS, LocalCounter, Registry, Unit,
-};
+use sakia_log::{LogMetrics, ReadCacheMetrics};
+use sakia_metrics::{Aggregation, Counter, Counters, Description, Gauge, Gauges, LocalCounter, Registry};
 
 use crate::metrics::{per_topic, purgatory_size, summed_over_shards};
 
@@ -126,6 +124,8 @@ pub struct ReplicaMetrics {
     pub replication: ReplicationMetrics,
     pub read_replica: ReadReplicaMetrics,
     pub read_cache: ReadCacheMetrics,
+    /// Journal and segment writes.
+    pub log: LogMetrics,
     /// Produce requests that are waiting for replicas or for the object store.
     pub delayed_produces: Gauge,
 }
@@ -223,6 +223,7 @@ impl ReplicaMetrics {
             replication: ReplicationMetrics::new(registry),
             read_replica: ReadReplicaMetrics::new(registry),
             read_cache: ReadCacheMetrics::new(registry),
+            log: LogMetrics::new(registry),
             delayed_produces: purgatory_size(registry, "Produce"),
         }
     }
@@ -266,7 +267,6 @@ pub struct ReplicationMetrics {
     pub at_min_isr: Gauges,
     pub offline: Gauges,
     pub offline_log_dirs: Gauge,
-    pub sync_micros: Histogram,
     pub max_lag: Gauges,
     pub isr_shrinks: Counter,
     pub isr_expands: Counter,
@@ -297,12 +297,6 @@ impl ReplicationMetrics {
             "Checks of a partition for work that depends on time. A busy partition is checked ten times a second, \
                  and an idle one once a minute.",
         );
-        let syncs = Description::new(
-            "kafka_log_logflushstats_logflushrateandtimems",
-            "Time to sync a segment, in milliseconds. Segments are synced when they roll, and as \
-                 `flush.messages` and `flush.ms` require.",
-        );
-        let syncs = syncs.unit(Unit::Thousandth).kafka("kafka.log:type=LogFlushStats,name=LogFlushRateAndTimeMs");
         Self {
             leaders: by_shard(
                 "kafka_server_replicamanager_leadercount",
@@ -335,7 +329,6 @@ impl ReplicationMetrics {
                 "Replicas whose log has failed, cannot be opened, or is still being recovered from the remote WAL.",
             ),
             offline_log_dirs: registry.gauges(offline_log_dirs).with(&[]),
-            sync_micros: registry.quantiles(syncs, LATENCY_MICROS).with(&[]),
             max_lag: registry.gauges(max_lag.aggregation(Aggregation::Max)),
             isr_shrinks: rate(
                 "kafka_server_replicamanager_isrshrinks_total",

@@ -16,7 +16,7 @@
 //! | shared with other partitions | `context`, `log_dir` |
 //!
 //! # Invariants
-//! - One writer task per partition drives the log's writes, and `on_written` performs everything that a write enables.
+//! - The log reports each completed write to `on_written`, which performs everything that the write enables.
 //! - Every role change and every follower truncation starts a new generation. An asynchronous result carries the
 //!   generation in which it was requested, and is dropped if that generation has ended (R7).
 //! - Fetches do not poll. Whatever changes the result of a fetch must wake or mark the fetches of the partition.
@@ -66,7 +66,6 @@ pub(crate) mod recovery;
 pub(crate) mod remote_reader;
 mod replica_fetch;
 mod role;
-mod tail_memory;
 mod truncation;
 pub(crate) mod upload;
 pub(crate) mod upload_queue;
@@ -89,8 +88,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_config::TopicConfig;
-use sakia_io::{TaskPriority, now, spawn};
-use sakia_log::Log;
+use sakia_io::now;
+use sakia_log::{Log, LogError, LogListener};
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_replication::IndexedSlice;
 use sakia_replication::wal_index::LocalLogRange;
@@ -123,14 +122,12 @@ pub struct Partition {
     maintenance: MaintenanceState,
     /// The log start offset in the checkpoint file, while a higher one is being checkpointed. That may outlast a role.
     checkpointed_log_start: Cell<Option<Offset>>,
-    /// Set once the log is closed or has failed. Nothing is written afterwards.
-    has_writer_stopped: Cell<bool>,
     metrics: TopicMetrics,
     context: Rc<PartitionContext>,
 }
 
 impl Partition {
-    /// Creates an offline partition over an open log and starts its writer task.
+    /// Creates an offline partition over an open log.
     pub(crate) fn new(
         context: Rc<PartitionContext>,
         key: TopicIdPartition,
@@ -140,7 +137,6 @@ impl Partition {
         checkpointed_high_watermark: Offset,
     ) -> Rc<Self> {
         let topic = log.topic().to_owned();
-        log.set_sync_histogram(context.metrics.replication.sync_micros.clone());
         log.set_read_cache(&context.read_cache);
         let high_watermark = checkpointed_high_watermark.max(log.log_start_offset()).min(log.written_offset());
         let partition = Rc::new(Self {
@@ -156,12 +152,10 @@ impl Partition {
             delayed: RefCell::default(),
             maintenance: MaintenanceState::default(),
             checkpointed_log_start: Cell::new(None),
-            has_writer_stopped: Cell::new(false),
             context,
         });
         partition.begin_generation();
-        partition.context.tail_memory.register(&partition);
-        spawn(TaskPriority::Foreground, partition.clone().run_writer()).detach();
+        partition.log.set_listener(Rc::<Self>::downgrade(&partition));
         partition
     }
 
@@ -246,7 +240,6 @@ impl Partition {
         self.step_down();
         self.begin_generation();
         self.context.wal_index.borrow_mut().close(self.key);
-        self.context.tail_memory.deregister(&self.key);
     }
 
     /// Wakes the consumer and replica fetches that wait on this partition.
@@ -308,35 +301,6 @@ impl Partition {
         generation
     }
 
-    /// Writes appended batches, with one write in flight, until the log is closed or fails.
-    async fn run_writer(self: Rc<Self>) {
-        let error = loop {
-            match self.log.write_next().await {
-                Ok(written_offset) => self.on_written(written_offset),
-                Err(error) => break error,
-            }
-        };
-        // R6: nothing may be acknowledged after a failed write.
-        self.has_writer_stopped.set(true);
-        self.role_mut().step_down();
-        self.delayed.borrow_mut().on_leadership_lost(self.not_leader_error());
-        self.log_dir.report_error(self.key, &error);
-    }
-
-    /// Completes acks=1 produces, advances the high watermark, and lets a follower fetch from the new offset.
-    fn on_written(self: &Rc<Self>, written_offset: Offset) {
-        self.delayed.borrow_mut().on_written(written_offset);
-        self.schedule_flush();
-        if let Some(mut leader) = self.leader_mut() {
-            return leader.on_written(self, written_offset);
-        }
-        let Some(mut follower) = self.follower_mut() else { return };
-        follower.on_written(self, written_offset);
-        drop(follower);
-        self.maybe_follow_leader_log_start();
-        self.update_fetcher();
-    }
-
     /// Publishes a high watermark that the leader or follower state has reached. `None` means that it did not advance.
     fn advance_high_watermark(&self, high_watermark: Option<Offset>) {
         if let Some(high_watermark) = high_watermark {
@@ -355,6 +319,29 @@ impl Partition {
             };
             self.context.wal_index.borrow_mut().insert(self.key, generation, slice, log, clock());
         });
+    }
+}
+
+impl LogListener for Partition {
+    /// Completes acks=1 produces, advances the high watermark, and lets a follower fetch from the new offset.
+    fn on_written(self: Rc<Self>, written_offset: Offset) {
+        self.delayed.borrow_mut().on_written(written_offset);
+        self.schedule_flush();
+        if let Some(mut leader) = self.leader_mut() {
+            return leader.on_written(&self, written_offset);
+        }
+        let Some(mut follower) = self.follower_mut() else { return };
+        follower.on_written(&self, written_offset);
+        drop(follower);
+        self.maybe_follow_leader_log_start();
+        self.update_fetcher();
+    }
+
+    /// Nothing may be acknowledged after a failed write (R6).
+    fn on_failed(self: Rc<Self>, error: &LogError) {
+        self.role_mut().step_down();
+        self.delayed.borrow_mut().on_leadership_lost(self.not_leader_error());
+        self.log_dir.report_error(self.key, error);
     }
 }
 

@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::sleep;
 use sakia_log::GapPolicy;
 use sakia_protocol::ids::LeaderEpoch;
 
@@ -14,8 +13,8 @@ use super::follower::{Source, missing_batches};
 use super::role::Role;
 use super::{Partition, ReplicationError};
 
-/// How often recovery checks whether the log's writer has made progress.
-pub(crate) const WRITE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long recovery waits before it retries an append for which the log had no space.
+pub(crate) const APPEND_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Partition {
     /// Leaves the current role. No other role begins until [`Self::end_recovery`] is called.
@@ -36,11 +35,10 @@ impl Partition {
         self.role.borrow().is_recovering()
     }
 
-    /// Waits until the batches that an earlier role left in memory are written, or until the writer has stopped.
+    /// Waits until the batches that an earlier role left in memory are written, or until the log is closed or offline.
     pub(crate) async fn wait_until_written(&self) {
-        while self.log.written_offset() < self.log.log_end_offset() && !self.has_writer_stopped.get() {
-            sleep(WRITE_POLL_INTERVAL).await;
-        }
+        // A failure is reported through the log's listener.
+        let _ = self.log.wait_until_written().await;
     }
 
     /// Appends the batches of a WAL slice that the log does not contain yet, as far as memory allows.

@@ -16,7 +16,7 @@ use sakia_remote::wal::epoch_scan::WalGap;
 use sakia_remote::wal::object::SliceHeader;
 use sakia_remote::wal::scan::LocatedSlice;
 
-use crate::partition::recovery::WRITE_POLL_INTERVAL;
+use crate::partition::recovery::APPEND_RETRY_INTERVAL;
 use crate::partition::{Partition, ReplicationError};
 use crate::remote_wal::messages::{CombinerMessage, SliceReadError};
 use crate::remote_wal::recovery::WalReadError;
@@ -151,7 +151,7 @@ async fn append_slice(
             return Ok(());
         }
         match partition.append_recovered(bytes, header.leader_epoch) {
-            Err(ReplicationError::Log(LogError::Busy(_))) => sleep(WRITE_POLL_INTERVAL).await,
+            Err(ReplicationError::Log(LogError::Busy(_))) => sleep(APPEND_RETRY_INTERVAL).await,
             result => result?,
         }
     }

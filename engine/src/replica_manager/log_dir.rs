@@ -102,8 +102,11 @@ impl ReplicaManager {
                 None
             }
         };
-        let (config, arena) = (self.context.log_config(config), self.context.tail_memory.arena().clone());
-        let log = Log::open(&path, &dir.topic, key, config, arena, recovery_info.unwrap_or_default()).await?;
+        let (config, resources) = (self.context.log_config(config), self.context.log_resources(handle));
+        // No checkpoint applies to a directory without this topic's id, but the journal may have left it incomplete.
+        let is_assumed_intact = self.recovery_info(log_dir, dir, key).is_assumed_intact;
+        let info = recovery_info.unwrap_or(RecoveryInfo { is_assumed_intact, ..RecoveryInfo::default() });
+        let log = Log::open(&path, &dir.topic, key, config, resources, info).await?;
         Ok((log, recovery_info))
     }
 

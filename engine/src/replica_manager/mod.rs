@@ -43,6 +43,7 @@ use std::sync::Arc;
 
 use sakia_config::BrokerConfig;
 use sakia_io::{OneshotSender, Sender, TaskPriority, spawn};
+use sakia_log::Journal;
 use sakia_metadata::Image;
 use sakia_protocol::ids::TopicIdPartition;
 
@@ -108,7 +109,10 @@ impl ReplicaManager {
         let ReplicaManagerOptions { id, config, metrics, shards, control, log_dirs, checkpoint_requests, uploads } =
             options;
         let placement = Placement::new(shards.len());
-        let handle = |(index, requests)| Rc::new(LogDirHandle::new(index, log_dirs.clone(), requests));
+        let handle = |(index, requests): (usize, _)| {
+            let journal = Journal::start(&log_dirs.all()[index].path, config.journal_bytes, metrics.log.clone());
+            Rc::new(LogDirHandle::new(index, journal, log_dirs.clone(), requests))
+        };
         let log_dir_handles = checkpoint_requests.into_iter().enumerate().map(handle).collect();
         let context = PartitionContext::new(id, placement, config.clone(), metrics.clone(), uploads);
         let produce_purgatory = ProducePurgatory::new(metrics.delayed_produces.clone());

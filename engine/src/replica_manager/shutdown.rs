@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use sakia_io::{OneshotSender, Task, TaskPriority, spawn};
+use tracing::warn;
 
 use super::ReplicaManager;
 use crate::partition::Partition;
@@ -38,7 +39,8 @@ impl ReplicaManager {
         .detach();
     }
 
-    /// Takes every partition offline and closes its log, which writes everything that was appended.
+    /// Takes every partition offline and closes its log, which writes everything that was appended to the segments.
+    /// The journals are then no longer needed.
     pub(crate) async fn close(self: &Rc<Self>, reconcile_loop: Task<()>) {
         self.context.lifecycle.begin_stop();
         self.reconcile_queue.drop_release_waiters();
@@ -54,8 +56,14 @@ impl ReplicaManager {
         let mut closing = VecDeque::new();
         loop {
             closing.extend(tasks.by_ref().take(CONCURRENT_CLOSES_MAX - closing.len()));
-            let Some(oldest) = closing.pop_front() else { return };
+            let Some(oldest) = closing.pop_front() else { break };
             oldest.await;
+        }
+        for log_dir in self.log_dir_handles.iter().filter(|log_dir| !log_dir.state().has_failed()) {
+            if let Err(error) = log_dir.journal.close().await {
+                let log_dir = log_dir.state().path.display();
+                warn!(%log_dir, %error, "failed to remove the journal; the next start will remove it");
+            }
         }
     }
 

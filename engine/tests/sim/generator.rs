@@ -87,6 +87,10 @@ impl Scenario {
         if random.ratio(1, 4) {
             scenario.enable_adaptive_replication(random);
         }
+        // A small journal reuses its files and fills up within one run.
+        if random.ratio(1, 2) {
+            scenario.spec.configs.push(("log.journal.bytes", "65536".to_owned()));
+        }
         scenario
     }
 

@@ -249,6 +249,15 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "The maximum size of a record batch.",
     ),
     key(
+        "log.journal.bytes",
+        bytes(64 << 10, 1 << 32),
+        "134217728",
+        Effect::Set(|c, v| c.journal_bytes = v.usize()),
+        "The size of each shard's journal in each log directory. The journal holds small batches until they are \
+         written to their segments. A larger journal gives larger segment writes if many partitions are active, but \
+         takes more page cache, and more time to replay after a crash.",
+    ),
+    key(
         "log.segment.bytes",
         bytes(1 << 20, I32),
         "1073741824",

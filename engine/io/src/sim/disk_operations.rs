@@ -24,7 +24,7 @@ impl State {
         let times = &self.times;
         let latency = match &op {
             Op::Read { .. } | Op::Fs(FsCall::ReadFile(_)) => &times.disk_read,
-            Op::Write { .. } => &times.disk_write,
+            Op::Write { .. } | Op::WriteBuffered { .. } => &times.disk_write,
             Op::Sync { .. } | Op::Fs(FsCall::SyncDir(_) | FsCall::ReplaceFile(..)) => &times.disk_sync,
             Op::Blocking(_) => &times.blocking,
             _ => &times.disk_metadata,
@@ -66,6 +66,10 @@ impl State {
                 drop(in_flight);
                 ("write", Outcome::Done(done))
             }
+            Op::WriteBuffered { file, bytes, position } => {
+                let (node, writable) = self.file(shard, &file);
+                ("write", Outcome::Done(writable.and_then(|()| self.write(shard, node, position, &bytes))))
+            }
             Op::Sync { file } => {
                 let (node, _) = self.file(shard, &file);
                 ("sync", Outcome::Done(self.disk(shard).end_sync(node, mark)))
@@ -101,6 +105,10 @@ impl State {
                 let Resource::File { node, writable: true } = self.resource(shard, file) else { return };
                 let bytes = bytes_to_write(result.take(), blocks);
                 self.machines[site.0].disk.write_torn(node, *position, &bytes, &mut self.random);
+            }
+            Op::WriteBuffered { file, bytes, position } => {
+                let Resource::File { node, writable: true } = self.resource(shard, file) else { return };
+                self.machines[site.0].disk.write_torn(node, *position, bytes, &mut self.random);
             }
             Op::Truncate { file, len } if self.random.ratio(1, 2) => {
                 let Resource::File { node, writable: true } = self.resource(shard, file) else { return };

@@ -130,6 +130,9 @@ impl UringDriver {
                 let source = WriteBuffers::new(blocks, bounce);
                 self.ring.start(id, Job::Write { fd: fd.as_raw_fd(), file, source, position, in_flight });
             }
+            Op::WriteBuffered { file, bytes, position } => {
+                self.ring.start(id, Job::WriteBuffered { fd: self.fd(&file), file, rest: bytes, position });
+            }
             Op::Sync { file } => self.ring.start(id, Job::Sync { fd: self.fd(&file), _handle: file }),
             Op::Allocate { file, len } => self.ring.start(id, Job::Allocate { fd: self.fd(&file), _handle: file, len }),
             Op::Truncate { file, len } => match self.opened(&file).fd.try_clone() {
@@ -218,6 +221,16 @@ impl UringDriver {
                     other => self.finish(id, Outcome::Done(other.map(drop))),
                 }
             }
+            Job::WriteBuffered { fd, file, rest, position } => match result {
+                Ok(count) if count < rest.len() => match require_progress(count, 1) {
+                    Ok(()) => {
+                        let position = position + u64::try_from(count).expect("length fits in u64");
+                        self.ring.start(id, Job::WriteBuffered { fd, file, rest: rest.slice(count..), position });
+                    }
+                    Err(error) => self.finish(id, Outcome::Done(Err(error))),
+                },
+                other => self.finish(id, Outcome::Done(other.map(drop))),
+            },
             Job::Send { fd, stream, mut rest, in_flight } => {
                 match result.and_then(|count| require_progress(count, 1).map(|()| rest.advance(count))) {
                     Ok(false) if self.is_cancelled(id) => self.finish(id, Outcome::Done(Err(cancelled()))),
@@ -377,7 +390,9 @@ impl Driver for UringDriver {
                 };
                 blocking_pool::submit(&self.inbox, id, OnShutdown::Detach, run);
             }
-            Op::Size { .. } | Op::Read { .. } | Op::Write { .. } => self.push_file_op(id, op),
+            Op::Size { .. } | Op::Read { .. } | Op::Write { .. } | Op::WriteBuffered { .. } => {
+                self.push_file_op(id, op)
+            }
             Op::Sync { .. } | Op::Truncate { .. } | Op::Allocate { .. } => self.push_file_op(id, op),
             Op::Accept { .. } | Op::Connect { .. } | Op::Recv { .. } => self.push_stream_op(id, op),
             Op::Send { .. } | Op::Shutdown { .. } => self.push_stream_op(id, op),

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sim::Crash;
-use sakia_io::{Arena, TaskPriority, spawn, wall_clock_ms};
+use sakia_io::{TaskPriority, spawn, wall_clock_ms};
 use sakia_protocol::batch::{
     BatchBuilder, BatchHeader, Compression, NewRecord, ScanEnd, TimestampType, check_replicated, scan,
 };
 use sakia_protocol::epoch_cache::EpochCache;
-use sakia_protocol::ids::{LeaderEpoch, Offset};
+use sakia_protocol::ids::Offset;
 
 use super::harness::{
     PARTITION_DIR, TestMachine, append, batch, closed, crashed, epoch, key, offset, open, open_in, outline, produced,
-    read_all, replicated, shared, small_segments, wait_until_written,
+    read_all, release, replicated, resources, shared, small_segments, wait_until_written,
 };
 use crate::index::OFFSET_ENTRY_BYTES;
 use crate::limits::SCAN_BYTES;
@@ -119,14 +119,13 @@ fn rolled_segment_is_trimmed_and_has_index_and_snapshot_files() {
 fn segments_rolled_before_the_first_write_are_all_trimmed() {
     let site = TestMachine::new(53);
     site.run(async {
-        let arena = Arena::new(64 << 20);
-        let log = Log::open(PARTITION_DIR.as_ref(), "orders", key(), small_segments(), arena, closed()).await.unwrap();
+        let resources = resources(64 << 20);
+        let log =
+            Log::open(PARTITION_DIR.as_ref(), "orders", key(), small_segments(), resources, closed()).await.unwrap();
         for number in 0..30 {
             log.append_as_leader(&batch(1, 1777, number), epoch(0), 0).unwrap();
         }
-        while log.written_offset() < log.log_end_offset() {
-            log.write_next().await.unwrap();
-        }
+        wait_until_written(&log).await;
         log.flush().await.unwrap();
     });
     let names = site.names();
@@ -328,6 +327,7 @@ fn size_retention_deletes_oldest_segments_and_their_files() {
             Err(LogError::OutOfRange { .. })
         ));
         assert_eq!(outline(&read_all(&log).await)[0].0, start.get());
+        release(&log).await;
         let first = format!("{start:020}.log");
         let names: Vec<String> =
             sakia_io::fs::list_dir(PARTITION_DIR.as_ref()).await.unwrap().into_iter().map(|entry| entry.name).collect();
@@ -480,7 +480,7 @@ fn follower_append_must_continue_the_log() {
             let read = log.read(offset(requested), offset(10), 10_000, AtLeastOne::Yes).await.unwrap();
             assert_eq!(outline(&read.bytes.concat()), vec![(8, 10, 3)], "read from offset {requested} in the gap");
         }
-        log.release_if_idle(Duration::ZERO);
+        release(&log).await;
         let read = log.read(offset(6), offset(10), 10_000, AtLeastOne::Yes).await.unwrap();
         assert_eq!(outline(&read.bytes.concat()), vec![(8, 10, 3)], "read from disk");
     });
@@ -533,68 +533,35 @@ fn unwritten_records_can_be_leased_but_not_read() {
 }
 
 #[test]
-fn appends_during_a_write_are_grouped_into_the_next_write() {
-    TestMachine::new(13).run(async {
-        let log = Log::open(PARTITION_DIR.as_ref(), "orders", key(), small_segments(), Arena::new(1 << 20), closed())
-            .await
-            .unwrap();
-        log.append_as_leader(&batch(1, 100, 0), epoch(0), 0).unwrap();
-        let writes = shared(Vec::new());
-        let (writer, seen) = (log.clone(), std::rc::Rc::clone(&writes));
-        let task = spawn(TaskPriority::Foreground, async move {
-            loop {
-                let stored = writer.write_next().await.unwrap();
-                seen.borrow_mut().push(stored.get());
-            }
-        });
-        sakia_io::yield_now().await;
-        for number in 0..9 {
-            log.append_as_leader(&batch(1, 100, number), epoch(0), 0).unwrap();
-        }
-        wait_until_written(&log).await;
-        sakia_io::yield_now().await;
-        assert!(writes.borrow().ends_with(&[10]) && writes.borrow().len() <= 2, "{:?}", writes.borrow());
-        drop(task);
-    });
-}
-
-#[test]
 fn cancelled_write_takes_the_log_offline() {
-    TestMachine::new(14).run(async {
-        let log = Log::open(PARTITION_DIR.as_ref(), "orders", key(), small_segments(), Arena::new(1 << 20), closed())
-            .await
-            .unwrap();
-        append_without_writer(&log);
-        // The timeouts cancel either opening the file or the write itself. Neither may advance the written offset.
-        for micros in [1, 30, 200, 2000] {
-            let _ = sakia_io::timeout(Duration::from_micros(micros), log.write_next()).await;
-        }
-        let open = log.append_as_leader(&batch(1, 10, 0), epoch(0), 0);
-        assert!(open.is_err() || log.written_offset() == offset(1), "{open:?} {}", log.written_offset());
+    let outcomes = [1, 30, 100, 200, 300, 500, 2000].map(|micros| {
+        TestMachine::new(14).run(async move {
+            let log = open(small_segments(), closed()).await;
+            append(&log, &batch(1, 10, 0)).await;
+            let _write_guard = log.0.write_lock.lock().await;
+            log.open_for_write(Offset::ZERO).await.unwrap();
+            let write = log.write_segments_locked(offset(1));
+            let is_cancelled = sakia_io::timeout(Duration::from_micros(micros), write).await.is_err();
+            assert_eq!(log.is_offline(), is_cancelled);
+            is_cancelled
+        })
     });
-}
-
-fn append_without_writer(log: &Log) {
-    log.append_as_leader(&batch(1, 10, 0), LeaderEpoch::ZERO, 0).unwrap();
+    assert!(outcomes.contains(&true));
 }
 
 #[test]
 fn idle_log_releases_chunks_and_resumes_in_the_same_block() {
     TestMachine::new(15).run(async {
-        let arena = Arena::new(1 << 20);
-        let log = Log::open(PARTITION_DIR.as_ref(), "orders", key(), small_segments(), arena.clone(), closed())
-            .await
-            .unwrap();
+        let log = open(small_segments(), closed()).await;
+        let memory = log.0.resources.memory.clone();
         for number in 0..3 {
-            append_without_writer(&log);
-            log.write_next().await.unwrap();
-            assert!(arena.in_use() > 0);
-            assert!(!log.release_if_idle(Duration::from_secs(5)), "not idle yet");
-            let last = log.written_offset().previous().unwrap();
-            assert!(!log.is_cold(last));
+            let last = append(&log, &batch(1, 10, 0)).await;
             sakia_io::sleep(Duration::from_secs(5)).await;
-            assert!(log.release_if_idle(Duration::from_secs(5)));
-            assert_eq!((arena.in_use(), log.is_cold(last)), (0, true));
+            assert_eq!(log.file_offset(), log.log_end_offset(), "a quiet log writes its segment");
+            assert!(memory.in_use() > 0 && !log.is_cold(last), "not idle yet");
+            sakia_io::sleep(Duration::from_secs(7)).await;
+            assert_eq!((memory.in_use(), log.is_cold(last)), (0, true));
+            assert!(log.0.state.borrow().active().file.is_none());
             assert_eq!(outline(&read_all(&log).await).len(), number + 1);
         }
     });
@@ -603,11 +570,11 @@ fn idle_log_releases_chunks_and_resumes_in_the_same_block() {
 #[test]
 fn append_fails_without_memory_and_succeeds_after_release() {
     TestMachine::new(16).run(async {
-        let arena = Arena::new(64 * 1024);
-        let log = Log::open(PARTITION_DIR.as_ref(), "orders", key(), small_segments(), arena.clone(), closed())
+        let resources = resources(64 * 1024);
+        let log = Log::open(PARTITION_DIR.as_ref(), "orders", key(), small_segments(), resources.clone(), closed())
             .await
             .unwrap();
-        let hoard = arena.chunk(64 * 1024).unwrap();
+        let hoard = resources.memory.arena.chunk(64 * 1024).unwrap();
         let rejected = log.append_as_leader(&batch(1, 10, 0), epoch(0), 0);
         assert!(matches!(rejected, Err(AppendError::Busy(_))));
         let bytes = replicated(&batch(1, 10, 0), offset(0), epoch(0));
@@ -623,14 +590,16 @@ fn flush_syncs_segment_rolled_by_a_rejected_append() {
     for seed in 0..20 {
         let site = TestMachine::new(seed);
         let point = site.run(async {
-            let arena = Arena::new(64 * 1024);
-            let log =
-                Log::open(PARTITION_DIR.as_ref(), "orders", key(), small_segments(), arena, closed()).await.unwrap();
+            let log = open(small_segments(), closed()).await;
             for number in 0..5 {
                 log.append_as_leader(&batch(1, 3000, number), epoch(0), 0).unwrap();
-                log.write_next().await.unwrap();
+                log.wait_until_written().await.unwrap();
             }
-            // This batch needs a new chunk in the next segment, but the first chunk holds all the memory.
+            // This batch needs a new chunk in the next segment, but no memory is left.
+            let _leases = [0, 2, 4].map(|from| log.lease(offset(from), 1));
+            let arena = &log.0.resources.memory.arena;
+            let _hoard: Vec<_> =
+                [1 << 20, 4096].iter().flat_map(|len| std::iter::from_fn(|| arena.chunk(*len).ok())).collect();
             let rejected = log.append_as_leader(&batch(1, 3000, 5), epoch(0), 0);
             assert!(matches!(rejected, Err(AppendError::Busy(_))));
             assert_eq!(log.segments(), 2);
@@ -651,7 +620,7 @@ fn flush_covers_segment_rolled_before_it_is_written() {
         let roll = RollConfig { bytes: 100_000, ..small_segments().roll };
         let config = LogConfig { roll, ..small_segments() };
         let log =
-            Log::open(PARTITION_DIR.as_ref(), "orders", key(), config, Arena::new(1 << 20), closed()).await.unwrap();
+            Log::open(PARTITION_DIR.as_ref(), "orders", key(), config, resources(1 << 20), closed()).await.unwrap();
         log.append_as_leader(&batch(1, 3000, 0), epoch(0), 0).unwrap();
         let busy = log.0.write_lock.lock().await;
         let flushed = log.clone();
@@ -727,7 +696,7 @@ fn closed_log_allows_accessors_and_rejects_operations() {
         assert!(matches!(log.flush().await, Err(LogError::Closed)));
         assert!(matches!(log.roll_if_due(i64::MAX).await, Err(LogError::Closed)));
         assert_eq!(log.segments(), 1, "a closed log does not roll");
-        assert!(matches!(log.write_next().await, Err(LogError::Closed)));
+        assert!(matches!(log.wait_until_written().await, Err(LogError::Closed)));
         assert!(matches!(log.read(offset(0), offset(2), 1, AtLeastOne::Yes).await, Err(LogError::Closed)));
         let rejected = log.append_as_leader(&batch(2, 10, 0), epoch(0), 0);
         assert!(matches!(rejected, Err(AppendError::Log(LogError::Closed))));
@@ -1029,17 +998,23 @@ fn log_dir_is_locked_lists_partitions_and_restores_checkpoints() {
 }
 
 #[test]
-fn writer_reports_offset_written_by_flush() {
-    TestMachine::new(40).run(async {
-        let arena = Arena::new(64 << 20);
-        let log = Log::open(std::path::Path::new(PARTITION_DIR), "orders", key(), small_segments(), arena, closed())
-            .await
-            .unwrap();
-        log.append_as_leader(&batch(3, 50, 0), epoch(0), 0).unwrap();
-        log.flush().await.unwrap();
-        let reported = sakia_io::timeout(Duration::from_secs(1), log.write_next()).await;
-        assert_eq!(reported.expect("the written offset advanced").unwrap(), offset(3));
-        let silent = sakia_io::timeout(Duration::from_secs(1), log.write_next()).await;
-        assert!(silent.is_err(), "each written offset is reported once");
-    });
+fn listener_receives_each_written_offset_once() {
+    struct Offsets(std::cell::RefCell<Vec<Offset>>);
+    impl crate::LogListener for Offsets {
+        fn on_written(self: std::rc::Rc<Self>, written_offset: Offset) {
+            self.0.borrow_mut().push(written_offset);
+        }
+        fn on_failed(self: std::rc::Rc<Self>, _: &LogError) {}
+    }
+    for seed in 0..10 {
+        TestMachine::new(seed).run(async {
+            let (log, offsets) = (open(small_segments(), closed()).await, std::rc::Rc::new(Offsets(Vec::new().into())));
+            log.set_listener(std::rc::Rc::<Offsets>::downgrade(&offsets));
+            // The journal and the flush race to write the batch.
+            log.append_as_leader(&batch(3, 50, 0), epoch(0), 0).unwrap();
+            log.flush().await.unwrap();
+            sakia_io::sleep(Duration::from_secs(1)).await;
+            assert_eq!(*offsets.0.borrow(), [offset(3)]);
+        });
+    }
 }

@@ -11,7 +11,7 @@ use sakia_io::{Task, TaskPriority, now, sleep, spawn};
 use sakia_metrics::Registry;
 use sakia_protocol::ids::Offset;
 
-use super::harness::{TestMachine, append, batch, closed, offset, open_with_cache, outline};
+use super::harness::{TestMachine, append, batch, closed, offset, open_with_cache, outline, release};
 use crate::read_cache::{CONSUMED_BYTES_MAX, DISK_READS_MAX, EXPIRY_INTERVAL, LogCache};
 use crate::segment::RollConfig;
 use crate::{AtLeastOne, DeletedRecords, Log, LogConfig, LogError, LogRead, ReadCache, ReadCacheMetrics, ReaderKind};
@@ -277,10 +277,7 @@ fn truncation_and_reset_during_read_ahead_never_expose_old_records() {
                     append(&log, &batch(2, 3000, 7)).await;
                 }
                 let end = log.written_offset().get();
-                while log.memory_start().is_some() {
-                    log.release_if_idle(Duration::ZERO);
-                    sleep(LATENCY).await;
-                }
+                release(&log).await;
                 let bytes = consume(&log, 0..end, 20 * KIB).await;
                 assert_eq!(outline(&bytes).last().unwrap().1, end);
                 assert!(fixture.disk.content(segment_path(0)).unwrap().starts_with(&bytes), "{is_reset} {delay}");

@@ -1,7 +1,6 @@
 //! Corruption tests: a corrupt file must neither prevent startup nor be trusted.
 
 use bytes::Bytes;
-use sakia_io::Arena;
 use sakia_protocol::batch::{StoredBatch, TimestampSource, headers};
 use sakia_protocol::ids::{Offset, ProducerId};
 
@@ -241,9 +240,15 @@ fn reported_data_loss(site: &TestMachine, recovery_info: RecoveryInfo) -> Option
     let before = files();
     let reason = site.run(async move {
         let recovery_info = RecoveryInfo { is_assumed_intact: true, ..recovery_info };
-        let opened =
-            Log::open(PARTITION_DIR.as_ref(), "orders", key(), small_segments(), Arena::new(64 << 20), recovery_info)
-                .await;
+        let opened = Log::open(
+            PARTITION_DIR.as_ref(),
+            "orders",
+            key(),
+            small_segments(),
+            super::harness::resources(64 << 20),
+            recovery_info,
+        )
+        .await;
         match opened {
             Ok(log) => {
                 log.close().await.unwrap();
@@ -589,9 +594,10 @@ fn dir_of_another_topic_is_not_opened() {
         crate::checkpoint::encode_topic_id(sakia_protocol::ids::Uuid::from_bytes([1; 16])),
     );
     site.run(async {
-        let (key, arena) = (super::harness::key(), sakia_io::Arena::new(1 << 20));
+        let (key, resources) = (super::harness::key(), super::harness::resources(1 << 20));
         let opened =
-            Log::open(super::harness::PARTITION_DIR.as_ref(), "orders", key, small_segments(), arena, closed()).await;
+            Log::open(super::harness::PARTITION_DIR.as_ref(), "orders", key, small_segments(), resources, closed())
+                .await;
         assert!(matches!(opened.err(), Some(crate::LogError::TopicIdMismatch { .. })));
     });
 }

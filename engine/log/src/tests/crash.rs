@@ -4,21 +4,22 @@
 //! After a kill, the log must have every written record. After a power loss, it must have everything below the recovery
 //! point. In both cases it must be a prefix of what was appended, with the epochs and producer state of that prefix.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sim::{Crash, DiskFault, Random};
-use sakia_io::{Arena, TaskPriority, spawn};
+use sakia_io::{TaskPriority, spawn};
 use sakia_protocol::batch::headers;
 use sakia_protocol::ids::{LeaderEpoch, Offset, ProducerId};
 
 use super::harness::{
-    PARTITION_DIR, Shared, TestMachine, append, batch, crashed, key, open, outline, produced, read_all, replicated,
-    shared, small_segments, wait_until_written,
+    Shared, TestMachine, append, batch, crashed, open, outline, produced, read_all, release, replicated, shared,
+    small_segments, wait_until_written,
 };
 use crate::producers::ProducerState;
-use crate::{GapPolicy, Log, LogError, RecoveryInfo, ShutdownKind};
+use crate::{GapPolicy, Log, LogError, LogListener, RecoveryInfo, ShutdownKind};
 
 /// Every appended batch that has not been truncated, with its `(base, next, epoch)`.
 #[derive(Clone, Default)]
@@ -69,7 +70,21 @@ impl History {
     }
 }
 
-/// Opens the log with a writer task that records the written offset in the ledger.
+impl LogListener for RefCell<Ledger> {
+    fn on_written(self: Rc<Self>, written_offset: Offset) {
+        let mut ledger = self.borrow_mut();
+        // Records written while a truncation waits to begin are about to be removed.
+        if ledger.before_truncation.is_none() {
+            ledger.written = ledger.written.max(written_offset.get());
+        }
+    }
+
+    fn on_failed(self: Rc<Self>, error: &LogError) {
+        panic!("unexpected failure: {error}");
+    }
+}
+
+/// Opens the log with a listener that records the written offset in the ledger.
 async fn open_watched(ledger: &Shared<Ledger>) -> Log {
     let recovery_info = {
         let ledger = ledger.borrow();
@@ -82,20 +97,8 @@ async fn open_watched(ledger: &Shared<Ledger>) -> Log {
             is_assumed_intact: true,
         }
     };
-    let log = Log::open(PARTITION_DIR.as_ref(), "orders", key(), small_segments(), Arena::new(64 << 20), recovery_info)
-        .await
-        .unwrap();
-    let (writer, ledger) = (log.clone(), Rc::clone(ledger));
-    spawn(TaskPriority::Foreground, async move {
-        while let Ok(stored) = writer.write_next().await {
-            let mut ledger = ledger.borrow_mut();
-            // Records written during a truncation are about to be removed.
-            if ledger.before_truncation.is_none() {
-                ledger.written = ledger.written.max(stored.get());
-            }
-        }
-    })
-    .detach();
+    let log = open(small_segments(), recovery_info).await;
+    log.set_listener(Rc::<RefCell<Ledger>>::downgrade(ledger));
     log
 }
 
@@ -145,9 +148,7 @@ async fn step(log: &Log, ledger: &Shared<Ledger>, random: &mut Random) {
             ledger.borrow_mut().start = to;
             log.apply_retention(0, log.written_offset()).await.unwrap();
         }
-        14 => {
-            log.release_if_idle(Duration::ZERO);
-        }
+        14 => release(log).await,
         _ => sakia_io::sleep(Duration::from_micros(random.below(2000))).await,
     }
 }
@@ -337,7 +338,7 @@ fn failed_write_or_sync_takes_log_offline_and_keeps_written_records() {
                 assert!(result.is_err(), "the log goes offline");
                 disk.heal();
                 let stored = log.written_offset();
-                assert!(matches!(log.write_next().await, Err(LogError::Offline(_))));
+                assert!(matches!(log.wait_until_written().await, Err(LogError::Offline(_))));
                 assert!(matches!(log.flush().await, Err(LogError::Offline(_))));
                 assert!(matches!(log.truncate(Offset::ZERO).await, Err(LogError::Offline(_))));
                 assert!(matches!(log.close().await, Err(LogError::Offline(_))));

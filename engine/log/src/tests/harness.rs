@@ -1,4 +1,4 @@
-//! Shared fixtures for log tests: batch builders, a simulated machine, and a log with its writer task.
+//! Shared fixtures for log tests: batch builders, a simulated machine, and a log with its journal.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sim::{Machine, World};
-use sakia_io::{Arena, TaskPriority, spawn};
 use sakia_metrics::Registry;
 use sakia_protocol::batch::{
     BatchBuilder, BatchProducer, CheckedBatch, Compression, NewRecord, TimestampSource, headers,
@@ -17,10 +16,12 @@ use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, ProducerEpoch, Pr
 
 use crate::segment::RollConfig;
 use crate::{
-    AtLeastOne, Log, LogConfig, LogError, ReadCache, ReadCacheMetrics, ReaderKind, RecoveryInfo, ShutdownKind,
+    AtLeastOne, Journal, Log, LogConfig, LogMetrics, LogResources, OpenFiles, ReadCache, ReadCacheMetrics, ReaderKind,
+    RecoveryInfo, ShutdownKind, TailMemory,
 };
 
 pub(super) const LIMIT: Duration = Duration::from_secs(3600);
+pub(super) const JOURNAL_BYTES: usize = 128 << 10;
 pub(super) const PARTITION_DIR: &str = "/data/orders-0";
 
 pub(super) fn offset(value: i64) -> Offset {
@@ -87,34 +88,43 @@ pub(super) async fn open_in(dir: &Path, config: LogConfig, recovery_info: Recove
     open_with_cache(dir, config, recovery_info, &cache).await
 }
 
-/// Opens the log and starts its writer task.
+/// Returns resources with a new journal in `log_dir`. The journal is small, so that tests reuse its files.
+pub(super) fn resources_in(log_dir: &Path, memory_bytes: usize) -> LogResources {
+    LogResources {
+        memory: Rc::new(TailMemory::new(memory_bytes)),
+        open_files: Rc::new(OpenFiles::new(8)),
+        journal: Journal::start(log_dir, JOURNAL_BYTES, LogMetrics::new(&Registry::new())),
+    }
+}
+
+pub(super) fn resources(memory_bytes: usize) -> LogResources {
+    resources_in(Path::new("/data"), memory_bytes)
+}
+
+/// Writes the tail to the segments and releases it, so that reads go to disk.
+pub(super) async fn release(log: &Log) {
+    let _write_guard = log.0.write_lock.lock().await;
+    log.write_segments_locked(log.log_end_offset()).await.unwrap();
+    assert!(log.try_release());
+}
+
+/// Replays the journals as a starting broker does, and opens the log.
 pub(super) async fn open_with_cache(
     dir: &Path,
     config: LogConfig,
     recovery_info: RecoveryInfo,
     cache: &Rc<ReadCache>,
 ) -> Log {
-    let log = Log::open(dir, "orders", key(), config, Arena::new(64 << 20), recovery_info).await.unwrap();
+    let log_dir = dir.parent().unwrap();
+    crate::journal::replay(log_dir, recovery_info.last_shutdown).await.unwrap();
+    let log = Log::open(dir, "orders", key(), config, resources_in(log_dir, 64 << 20), recovery_info).await.unwrap();
     log.set_read_cache(cache);
-    let writer = log.clone();
-    spawn(TaskPriority::Foreground, async move {
-        loop {
-            match writer.write_next().await {
-                Ok(_) => {}
-                Err(LogError::Closed | LogError::Offline(_)) => break,
-                Err(error) => panic!("unexpected writer error: {error}"),
-            }
-        }
-    })
-    .detach();
     log
 }
 
 /// Waits until all appended records are written.
 pub(super) async fn wait_until_written(log: &Log) {
-    while log.written_offset() < log.log_end_offset() {
-        sakia_io::sleep(Duration::from_micros(50)).await;
-    }
+    log.wait_until_written().await.unwrap();
 }
 
 /// Appends as the leader of the latest epoch, waits for the write, and returns the base offset.

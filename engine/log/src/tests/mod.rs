@@ -2,12 +2,13 @@
 //!
 //! `behavior` tests individual rules, `model` compares the log with a reference model, `crash` stops the machine at
 //! every step, `corruption` corrupts files, `cached_reads` counts disk reads, and `uring` uses a real file system.
-//! `harness` has the shared fixtures.
+//! `journal` tests group commit and replay with several logs. `harness` has the shared fixtures.
 
 mod behavior;
 mod cached_reads;
 mod corruption;
 mod crash;
 mod harness;
+mod journal;
 mod model;
 mod uring;

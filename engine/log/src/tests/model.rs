@@ -86,7 +86,7 @@ async fn step(log: &mut Log, model: &mut Model, random: &mut Random, config: Log
         }
         15 => {
             wait_until_written(log).await;
-            log.release_if_idle(std::time::Duration::ZERO);
+            super::harness::release(log).await;
             assert_eq!(log.memory_start(), None);
         }
         16 => advance_start(log, model, random).await,

@@ -37,7 +37,7 @@ async fn exercise(dir: PathBuf) {
     }
     let all = read_all(&log).await;
     let end = log.written_offset();
-    log.release_if_idle(std::time::Duration::ZERO);
+    super::harness::release(&log).await;
     assert!(read_all(&log).await == all, "disk reads must match tail reads");
     // Simulate a kill by reopening the files without closing the log. Flush first, because a killed process would have
     // no background work running.

@@ -1,0 +1,264 @@
+//! The format of journal files. This module performs no I/O.
+//!
+//! A file is a sequence of records, one per group commit. Integers are big-endian.
+//! ```text
+//! record  journal_id u64 | crc32c u32 | version u8 | length u32 | sequence u64 | first_live u64 | entries
+//! entry   topic_id [16] | partition i32 | segment i64 | position u32 | is_durable u8
+//!         | topic_length u8 | batches_length u32 | topic | batches
+//! ```
+//! `length` is the size of the entries, and the checksum covers everything after itself. Files are overwritten in place,
+//! so the records of an earlier use can follow the current ones. `first_live` tells them apart.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use sakia_protocol::batch::crc::crc32c;
+use sakia_protocol::ids::{Offset, PartitionIndex, TopicIdPartition, Uuid};
+
+use crate::segment::Position;
+
+const VERSION: u8 = 0;
+const HEADER_BYTES: usize = 33;
+const CRC_START: usize = 8;
+const CRC_END: usize = 12;
+
+/// Identifies the journal of one shard in one log directory, for the lifetime of one process.
+///
+/// The ID also marks the start of each record. It is random and never leaves the broker, so a producer cannot send data
+/// that passes for a record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct JournalId(pub(super) u64);
+
+impl JournalId {
+    const DIR_PREFIX: &str = "journal.";
+
+    /// Returns the name of the journal's directory.
+    pub(super) fn dir_name(self) -> String {
+        format!("{}{:016x}", Self::DIR_PREFIX, self.0)
+    }
+
+    /// Parses the name of a journal's directory. Returns `None` for any other name.
+    pub(super) fn from_dir_name(name: &str) -> Option<Self> {
+        let id = Self(u64::from_str_radix(name.strip_prefix(Self::DIR_PREFIX)?, 16).ok()?);
+        (id.dir_name() == name).then_some(id)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct RecordHeader {
+    pub(super) journal: JournalId,
+    /// The number of the record. It increases by one with each record, across files.
+    pub(super) sequence: u64,
+    /// The sequence of the oldest record that is still needed. The batches of earlier records are in their segments.
+    pub(super) first_live: u64,
+}
+
+/// States that a segment contains `batches` at `position`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Entry<'a> {
+    pub(crate) key: TopicIdPartition,
+    pub(crate) topic: &'a str,
+    /// The base offset of the segment.
+    pub(crate) segment: Offset,
+    pub(crate) position: Position,
+    /// Whether a sync of the journal may stand in for a sync of the segment. The segment must then be synced before the
+    /// entry is discarded.
+    pub(crate) is_durable: bool,
+    pub(crate) batches: &'a [u8],
+}
+
+/// Encodes one record at a time. The buffer is reused once the previous record has been dropped.
+#[derive(Default)]
+pub(crate) struct RecordBuilder {
+    buffer: BytesMut,
+}
+
+impl RecordBuilder {
+    /// Returns the size of the record so far, which is 0 until the first entry is added.
+    pub(super) fn len(&self) -> usize {
+        self.buffer.len()
+    }
+
+    pub(crate) fn add(&mut self, entry: &Entry<'_>) {
+        self.reserve_header();
+        let buffer = &mut self.buffer;
+        buffer.put_slice(entry.key.topic_id.as_bytes());
+        buffer.put_i32(entry.key.partition.get());
+        buffer.put_i64(entry.segment.get());
+        buffer.put_u32(entry.position.get());
+        buffer.put_u8(entry.is_durable.into());
+        buffer.put_u8(u8::try_from(entry.topic.len()).expect("a topic name has at most 249 bytes"));
+        buffer.put_u32(u32::try_from(entry.batches.len()).expect("an entry is smaller than a segment"));
+        buffer.put_slice(entry.topic.as_bytes());
+        buffer.put_slice(entry.batches);
+    }
+
+    /// Completes the record and begins the next one.
+    pub(super) fn finish(&mut self, header: RecordHeader) -> Bytes {
+        self.reserve_header();
+        let length = u32::try_from(self.buffer.len() - HEADER_BYTES).expect("a record is smaller than a segment");
+        let mut fields = &mut self.buffer[..HEADER_BYTES];
+        fields.put_u64(header.journal.0);
+        fields.put_u32(0);
+        fields.put_u8(VERSION);
+        fields.put_u32(length);
+        fields.put_u64(header.sequence);
+        fields.put_u64(header.first_live);
+        let crc = crc32c(&self.buffer[CRC_END..]);
+        self.buffer[CRC_START..CRC_END].copy_from_slice(&crc.to_be_bytes());
+        self.buffer.split().freeze()
+    }
+
+    fn reserve_header(&mut self) {
+        if self.buffer.is_empty() {
+            // Return to the start of the allocation, which is still in the CPU cache. Requesting more than the
+            // remaining capacity is what makes `BytesMut` do so.
+            let _ = self.buffer.try_reclaim(self.buffer.capacity() + 1);
+            self.buffer.put_bytes(0, HEADER_BYTES);
+        }
+    }
+}
+
+/// A record with a valid checksum.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Record {
+    pub(super) header: RecordHeader,
+    version: u8,
+    pub(super) body: Bytes,
+}
+
+/// A record has a valid checksum but cannot be decoded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "journal record of version {0} cannot be decoded; start the version of Sakia that wrote it and stop it cleanly"
+)]
+pub(super) struct UnsupportedRecord(u8);
+
+impl Record {
+    /// Decodes the entries.
+    pub(super) fn entries(&self) -> Result<Vec<Entry<'_>>, UnsupportedRecord> {
+        let unsupported = UnsupportedRecord(self.version);
+        if self.version != VERSION {
+            return Err(unsupported);
+        }
+        let (mut rest, mut entries) = (&self.body[..], Vec::new());
+        while !rest.is_empty() {
+            entries.push(decode_entry(&mut rest).ok_or(unsupported)?);
+        }
+        Ok(entries)
+    }
+}
+
+/// Returns the valid records in a file. Torn and corrupt data is skipped.
+pub(super) fn valid_records(file: &Bytes, journal: JournalId) -> Vec<Record> {
+    let marker = journal.0.to_be_bytes();
+    let (mut at, mut records) = (0, Vec::new());
+    while let Some(skipped) = file[at..].windows(marker.len()).position(|window| window == marker) {
+        at += skipped;
+        match decode_record(&file.slice(at..)) {
+            Some(record) => {
+                at += HEADER_BYTES + record.body.len();
+                records.push(record);
+            }
+            None => at += 1,
+        }
+    }
+    records
+}
+
+fn decode_record(bytes: &Bytes) -> Option<Record> {
+    let mut fields = bytes.get(..HEADER_BYTES)?;
+    let (journal, crc, version) = (JournalId(fields.get_u64()), fields.get_u32(), fields.get_u8());
+    let end = HEADER_BYTES + usize::try_from(fields.get_u32()).ok()?;
+    let header = RecordHeader { journal, sequence: fields.get_u64(), first_live: fields.get_u64() };
+    (crc32c(bytes.get(CRC_END..end)?) == crc).then(|| Record { header, version, body: bytes.slice(HEADER_BYTES..end) })
+}
+
+fn decode_entry<'a>(rest: &mut &'a [u8]) -> Option<Entry<'a>> {
+    let topic_id = Uuid::from_bytes(rest.try_get_u128().ok()?.to_be_bytes());
+    let partition = PartitionIndex::from_wire(rest.try_get_i32().ok()?)?;
+    let segment = Offset::from_wire(rest.try_get_i64().ok()?)?;
+    let position = Position::from_len(rest.try_get_u32().ok()?.into())?;
+    let is_durable = rest.try_get_u8().ok()? != 0;
+    let topic_len = usize::from(rest.try_get_u8().ok()?);
+    let batches_len = usize::try_from(rest.try_get_u32().ok()?).ok()?;
+    let topic = std::str::from_utf8(rest.split_off(..topic_len)?).ok()?;
+    let batches = rest.split_off(..batches_len)?;
+    Some(Entry { key: TopicIdPartition { topic_id, partition }, topic, segment, position, is_durable, batches })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const JOURNAL: JournalId = JournalId(0x0102_0304_0506_0708);
+
+    fn entry(batches: &[u8]) -> Entry<'_> {
+        let key = TopicIdPartition { topic_id: Uuid::from_bytes([7; 16]), partition: PartitionIndex::new(3) };
+        Entry { key, topic: "t", segment: Offset::new(9), position: Position::new(300), is_durable: true, batches }
+    }
+
+    fn record(sequence: u64, entries: &[Entry<'_>]) -> Bytes {
+        let mut builder = RecordBuilder::default();
+        entries.iter().for_each(|entry| builder.add(entry));
+        builder.finish(RecordHeader { journal: JOURNAL, sequence, first_live: 2 })
+    }
+
+    fn sequences(file: Vec<u8>) -> Vec<u64> {
+        valid_records(&file.into(), JOURNAL).iter().map(|record| record.header.sequence).collect()
+    }
+
+    #[test]
+    fn record_has_the_documented_layout() {
+        let checked: &[&[u8]] = &[
+            &[0, 0, 0, 0, 42],
+            &[0, 0, 0, 0, 0, 0, 0, 5],
+            &[0, 0, 0, 0, 0, 0, 0, 2],
+            &[7; 16],
+            &[0, 0, 0, 3],
+            &[0, 0, 0, 0, 0, 0, 0, 9],
+            &[0, 0, 1, 44],
+            &[1, 1, 0, 0, 0, 3],
+            b"tabc",
+        ];
+        let checked = checked.concat();
+        let expected = [&[1, 2, 3, 4, 5, 6, 7, 8], &crc32c::crc32c(&checked).to_be_bytes()[..], &checked].concat();
+        assert_eq!(record(5, &[entry(b"abc")]), expected);
+    }
+
+    #[test]
+    fn records_round_trip() {
+        let entries = [entry(b"abc"), Entry { is_durable: false, topic: "orders", ..entry(&[1; 5000]) }];
+        let records = valid_records(&[record(5, &entries), record(6, &[])].concat().into(), JOURNAL);
+        assert_eq!(records[0].header, RecordHeader { journal: JOURNAL, sequence: 5, first_live: 2 });
+        assert_eq!(records[0].entries().unwrap(), entries);
+        assert_eq!((records.len(), records[1].entries().unwrap().len()), (2, 0));
+    }
+
+    #[test]
+    fn corruption_of_any_byte_affects_only_its_record() {
+        let records = [5, 6, 7].map(|sequence| record(sequence, &[entry(b"abc")]));
+        let len = records[0].len();
+        for at in len..2 * len {
+            let mut file = records.concat();
+            file[at] ^= 0x40;
+            assert_eq!(sequences(file), [5, 7], "byte {at}");
+            assert_eq!(sequences(records.concat()[..at].to_vec()), [5], "torn at byte {at}");
+        }
+    }
+
+    #[test]
+    fn record_of_another_version_is_an_error() {
+        let mut file = record(5, &[]).to_vec();
+        file[CRC_END] = 1;
+        let crc = crc32c(&file[CRC_END..]);
+        file[CRC_START..CRC_END].copy_from_slice(&crc.to_be_bytes());
+        assert_eq!(valid_records(&file.into(), JOURNAL)[0].entries(), Err(UnsupportedRecord(1)));
+    }
+
+    #[test]
+    fn directory_name_round_trips() {
+        assert_eq!(JournalId::from_dir_name("journal.0102030405060708"), Some(JOURNAL));
+        for name in ["journal.0102030405060708-delete", "journal.1", "journal.a-0", "orders-0"] {
+            assert_eq!(JournalId::from_dir_name(name), None, "{name}");
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! The memory that the tails of a shard's logs share.
+//!
+//! A chunk is needed until it has been written to its segment. It then stays in a cache of recent batches, from which
+//! all readers that lag slightly are served. The cache evicts the chunk that was written first.
+//!
+//! A log that holds chunks or open files is *active*. A sweep visits only the active logs. It writes the last chunk of
+//! a log that has gone quiet, and later releases everything that the log holds.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::sync::select::either;
+use sakia_io::{Arena, Instant, TaskPriority, now, sleep, spawn};
+use sakia_protocol::ids::Offset;
+
+use crate::limits::RECENT_CHUNKS_BYTES_MAX;
+use crate::{Log, WeakLog};
+
+/// How often the active logs are visited. A log without appends for this long writes its last chunk.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A log that has not been used for this long releases its memory and files.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often exhausted memory is checked again. Leases are dropped on other threads, without a notification.
+const RETRY_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The number of active logs that one attempt to reclaim memory asks to give up their tails.
+const RECLAIM_LOGS: usize = 256;
+
+/// The tail memory of one shard.
+pub struct TailMemory {
+    pub(super) arena: Arena,
+    capacity_bytes: usize,
+    /// The active logs, each at most once.
+    active: RefCell<VecDeque<WeakLog>>,
+    is_sweeping: Cell<bool>,
+    /// The cached chunks, oldest first. An entry may outlive its chunk.
+    cached: RefCell<VecDeque<CachedChunk>>,
+    cached_bytes: Cell<usize>,
+    last_reclaim: Cell<Option<Instant>>,
+}
+
+struct CachedChunk {
+    log: WeakLog,
+    /// The offset after the chunk's last batch.
+    next: Offset,
+    bytes: usize,
+}
+
+impl TailMemory {
+    /// Creates the memory for one shard's tails.
+    #[must_use]
+    pub fn new(capacity_bytes: usize) -> Self {
+        Self {
+            arena: Arena::new(capacity_bytes),
+            capacity_bytes,
+            active: RefCell::default(),
+            is_sweeping: Cell::new(false),
+            cached: RefCell::default(),
+            cached_bytes: Cell::new(0),
+            last_reclaim: Cell::new(None),
+        }
+    }
+
+    /// Returns the number of bytes in use, including chunks that only leases keep alive.
+    pub(super) fn in_use(&self) -> usize {
+        self.arena.in_use()
+    }
+
+    /// Returns whether memory is scarce, in which case chunks shrink and the cache gives way.
+    pub(super) fn is_under_pressure(&self) -> bool {
+        self.in_use() > self.capacity_bytes / 4 * 3
+    }
+
+    /// Adds a full chunk to the cache after it has been written to its segment.
+    pub(super) fn cache(&self, log: &Log, next: Offset, bytes: usize) {
+        self.cached.borrow_mut().push_back(CachedChunk { log: log.downgrade(), next, bytes });
+        self.cached_bytes.set(self.cached_bytes.get() + bytes);
+        let limit = RECENT_CHUNKS_BYTES_MAX.min(self.capacity_bytes / 4);
+        while (self.cached_bytes.get() > limit || self.is_under_pressure()) && self.evict_oldest() {}
+    }
+
+    /// Returns `false` if the cache is empty.
+    fn evict_oldest(&self) -> bool {
+        let Some(oldest) = self.cached.borrow_mut().pop_front() else { return false };
+        self.cached_bytes.set(self.cached_bytes.get() - oldest.bytes);
+        if let Some(log) = oldest.log.upgrade() {
+            log.0.state.borrow_mut().tail.evict_below(oldest.next);
+        }
+        true
+    }
+
+    /// Frees memory after an allocation has failed. Returns whether the allocation is worth retrying immediately.
+    ///
+    /// Once the cache is empty, the active logs take turns to give up their tails. Most of them must write first.
+    pub(super) fn reclaim(&self) -> bool {
+        if self.evict_oldest() {
+            return true;
+        }
+        let now = now();
+        if self.last_reclaim.get().is_some_and(|last| now - last < RETRY_INTERVAL) {
+            return false;
+        }
+        self.last_reclaim.set(Some(now));
+        let in_use = self.in_use();
+        let mut active = self.active.borrow_mut();
+        let count = active.len().min(RECLAIM_LOGS);
+        for log in active.iter().take(count).filter_map(WeakLog::upgrade) {
+            if !log.0.state.borrow_mut().try_release_tail() {
+                log.write_behind_all();
+            }
+        }
+        active.rotate_left(count);
+        self.in_use() < in_use
+    }
+
+    async fn run_sweep_loop(self: Rc<Self>) {
+        while !self.active.borrow().is_empty() {
+            sleep(SWEEP_INTERVAL).await;
+            let now = now();
+            self.active.borrow_mut().retain(|log| log.upgrade().is_some_and(|log| log.sweep(now)));
+        }
+        self.is_sweeping.set(false);
+    }
+}
+
+impl Log {
+    /// Waits until an append that failed with `Busy` is worth retrying. It may fail again.
+    pub async fn wait_for_space(&self) {
+        either(self.0.changed.changed_since(self.0.changed.version()), sleep(RETRY_INTERVAL)).await;
+    }
+
+    /// Registers the log for the sweep, because it holds a chunk or a file.
+    pub(super) fn mark_active(&self) {
+        if self.0.active_since.get().is_some() {
+            return;
+        }
+        self.0.active_since.set(Some(now()));
+        let memory = &self.0.resources.memory;
+        memory.active.borrow_mut().push_back(self.downgrade());
+        if !memory.is_sweeping.replace(true) {
+            spawn(TaskPriority::Background, memory.clone().run_sweep_loop()).detach();
+        }
+    }
+
+    /// Returns whether the log remains active.
+    fn sweep(&self, now: Instant) -> bool {
+        let last_append = self.0.state.borrow().last_append;
+        if now - last_append < SWEEP_INTERVAL {
+            return true;
+        }
+        if self.check_open().is_err() {
+            return false;
+        }
+        self.write_behind_all();
+        let last_use = self.0.active_since.get().map_or(last_append, |since| since.max(last_append));
+        if now - last_use >= IDLE_TIMEOUT && self.try_release() {
+            self.0.active_since.set(None);
+            return false;
+        }
+        true
+    }
+
+    /// Schedules the write of all written batches, even if their chunk is not full.
+    fn write_behind_all(&self) {
+        let mut state = self.0.state.borrow_mut();
+        state.file.write_target = state.file.write_target.max(state.written.offset);
+        drop(state);
+        self.schedule_write();
+    }
+
+    /// Releases the tail, the files and the cached indexes. Returns `false` if batches are not in the segment yet.
+    pub(super) fn try_release(&self) -> bool {
+        let mut state = self.0.state.borrow_mut();
+        if !state.try_release_tail() {
+            return false;
+        }
+        state.active_mut().file = None;
+        for base in std::mem::take(&mut state.open_finalized) {
+            if let Some(segment) = state.segment_mut(base) {
+                segment.file = None;
+                segment.index = None;
+            }
+        }
+        true
+    }
+}

@@ -1,0 +1,367 @@
+//! Tests of group commit, write-behind and replay, with several logs that share a journal.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use sakia_io::sim::{Crash, DiskFault};
+use sakia_io::{TaskPriority, spawn};
+use sakia_protocol::ids::{Offset, PartitionIndex, TopicIdPartition, Uuid};
+
+use super::harness::{
+    JOURNAL_BYTES, TestMachine, append, batch, closed, epoch, key, offset, read_all, resources, shared, small_segments,
+    wait_until_written,
+};
+use crate::journal::replay;
+use crate::log_dir::{PartitionDir, delete_partition};
+use crate::{AppendError, Journal, Log, LogConfig, LogError, LogResources, RecoveryInfo, ShutdownKind};
+
+const MEMORY: usize = 64 << 20;
+
+fn dir(partition: i32) -> PathBuf {
+    format!("/data/orders-{partition}").into()
+}
+
+fn key_of(partition: i32) -> TopicIdPartition {
+    TopicIdPartition { partition: PartitionIndex::new(partition), ..key() }
+}
+
+async fn open_logs(count: i32, config: LogConfig, resources: &LogResources, info: RecoveryInfo) -> Vec<Log> {
+    let mut logs = Vec::new();
+    for partition in 0..count {
+        let (dir, key) = (dir(partition), key_of(partition));
+        logs.push(Log::open(&dir, "orders", key, config, resources.clone(), info).await.unwrap());
+    }
+    logs
+}
+
+async fn open_one(config: LogConfig) -> Log {
+    open_logs(1, config, &resources(MEMORY), closed()).await.remove(0)
+}
+
+/// Appends one batch to each log at the same time, and waits until all are written.
+async fn append_to_all(logs: &[Log], value_len: usize, number: i64) {
+    let batch = batch(1, value_len, number);
+    for log in logs {
+        while let Err(error) = log.append_as_leader(&batch, epoch(0), 0) {
+            assert!(matches!(error, AppendError::Busy(_)), "{error}");
+            log.wait_for_space().await;
+        }
+    }
+    for log in logs {
+        wait_until_written(log).await;
+    }
+}
+
+fn recovery_info(crash: Crash) -> RecoveryInfo {
+    let last_shutdown = if crash == Crash::Kill { ShutdownKind::Killed } else { ShutdownKind::Crashed };
+    RecoveryInfo { last_shutdown, is_assumed_intact: true, ..RecoveryInfo::default() }
+}
+
+fn restart(site: &TestMachine, crash: Crash) {
+    site.machine.crash(crash);
+    site.machine.power_on();
+    site.run(replay(Path::new("/data"), recovery_info(crash).last_shutdown)).unwrap();
+    assert_eq!(journal_files(site), Vec::<String>::new());
+}
+
+/// Restarts the machine and returns the end offset and the content of each log.
+fn recover(site: &TestMachine, crash: Crash, count: i32) -> Vec<(Offset, Vec<u8>)> {
+    restart(site, crash);
+    site.run(async move {
+        let mut contents = Vec::new();
+        for log in open_logs(count, LogConfig::default(), &resources(MEMORY), recovery_info(crash)).await {
+            contents.push((log.written_offset(), read_all(&log).await));
+        }
+        contents
+    })
+}
+
+fn journal_files(site: &TestMachine) -> Vec<String> {
+    let disk = site.machine.disk();
+    let dirs = disk.list_dir("/data").unwrap().into_iter().filter(|name| name.starts_with("journal."));
+    let files =
+        |dir| disk.list_dir(format!("/data/{dir}")).unwrap().into_iter().map(move |name| format!("/data/{dir}/{name}"));
+    dirs.flat_map(files).collect()
+}
+
+#[test]
+fn concurrent_appends_share_one_journal_write_and_no_segment_write() {
+    TestMachine::new(1).run(async {
+        let resources = resources(MEMORY);
+        let logs = open_logs(20, LogConfig::default(), &resources, closed()).await;
+        append_to_all(&logs, 100, 0).await;
+        let metrics = &resources.journal.metrics;
+        assert_eq!((metrics.journal_writes.value(), metrics.segment_writes.value()), (1, 0));
+    });
+}
+
+#[test]
+fn segments_are_written_in_large_writes_and_large_batches_bypass_the_journal() {
+    TestMachine::new(2).run(async {
+        let resources = resources(MEMORY);
+        let metrics = resources.journal.metrics.clone();
+        let journal = Journal::start(Path::new("/data"), 16 << 20, metrics.clone());
+        let logs = open_logs(1, LogConfig::default(), &LogResources { journal, ..resources }, closed()).await;
+        for number in 0..500 {
+            append_to_all(&logs, 2000, number).await;
+        }
+        assert!((1..=8).contains(&metrics.segment_writes.value()), "{} writes", metrics.segment_writes.value());
+        let journal_bytes = metrics.journal_bytes.value();
+        append_to_all(&logs, 300_000, 0).await;
+        assert_eq!((metrics.journal_bytes.value(), logs[0].file_offset()), (journal_bytes, offset(501)));
+    });
+}
+
+/// Runs a load that reuses journal files and rolls segments, and stops it after every few disk operations.
+fn crash_at_each_step(config: LogConfig, crash: Crash) {
+    for operations in (1..700).step_by(7) {
+        let site = TestMachine::new(operations);
+        let opened = shared(Vec::new());
+        let (logs, until) = (opened.clone(), site.world.operations() + operations);
+        let _client = site.world.spawn_client(&site.machine, async move {
+            let opened = open_logs(3, config, &resources(MEMORY), closed()).await;
+            for number in 0.. {
+                append_to_all(&opened, if number % 17 == 16 { 9000 } else { 1500 }, number).await;
+                *logs.borrow_mut() = opened.iter().map(Log::written_offset).collect();
+            }
+        });
+        site.world.run_until(Duration::from_secs(60), |world| world.operations() >= until).unwrap();
+        let written = opened.take();
+        for ((recovered, _), written) in recover(&site, crash, 3).into_iter().zip(written) {
+            assert!(recovered >= written, "{crash:?} after {operations} operations: {recovered} of {written}");
+        }
+    }
+}
+
+#[test]
+fn kill_loses_no_written_record_of_any_log() {
+    crash_at_each_step(small_segments(), Crash::Kill);
+    crash_at_each_step(LogConfig::default(), Crash::Kill);
+}
+
+#[test]
+fn power_loss_loses_no_record_that_flush_messages_has_synced() {
+    crash_at_each_step(LogConfig { flush_messages: Some(1), ..small_segments() }, Crash::PowerLoss);
+    crash_at_each_step(LogConfig { flush_messages: Some(1), ..LogConfig::default() }, Crash::PowerLoss);
+}
+
+#[test]
+fn flush_messages_and_flush_ms_sync_only_the_journal() {
+    let by_count = LogConfig { flush_messages: Some(1), ..LogConfig::default() };
+    let by_age = LogConfig { flush_age: Some(Duration::from_millis(5)), ..LogConfig::default() };
+    for config in [by_count, by_age] {
+        let site = TestMachine::new(3);
+        let disk = site.machine.disk();
+        site.run(async move {
+            let logs = open_logs(20, config, &resources(MEMORY), closed()).await;
+            let (latency, started) = (Duration::from_millis(50), sakia_io::now());
+            disk.slow(latency);
+            disk.fail_syncs(DiskFault::all().on("orders"));
+            append_to_all(&logs, 100, 0).await;
+            let flush = |log: Log| spawn(TaskPriority::Foreground, async move { log.flush_if_due().await });
+            for flush in logs.iter().cloned().map(flush).collect::<Vec<_>>() {
+                flush.await.unwrap();
+            }
+            assert!(sakia_io::now() - started < 8 * latency, "the logs share one sync");
+            disk.heal();
+        });
+        assert!(recover(&site, Crash::PowerLoss, 20).iter().all(|(end, _)| *end == offset(1)));
+    }
+}
+
+#[test]
+fn journal_stays_bounded_while_the_disk_is_slow_and_memory_is_short() {
+    let site = TestMachine::new(4);
+    let disk = site.machine.disk();
+    site.run(async move {
+        let resources = resources(256 << 10);
+        let logs = open_logs(40, LogConfig::default(), &resources, closed()).await;
+        disk.slow(Duration::from_millis(1));
+        for number in 0..30 {
+            append_to_all(&logs, 1000, number).await;
+        }
+        let open_files = logs.iter().filter(|log| log.0.state.borrow().active().file.is_some()).count();
+        assert!((1..=8).contains(&open_files), "{open_files} open files");
+    });
+    let bytes: usize = journal_files(&site).iter().map(|path| site.machine.disk().content(path).unwrap().len()).sum();
+    assert!(bytes <= JOURNAL_BYTES + JOURNAL_BYTES / 4, "{bytes} bytes");
+    assert!(recover(&site, Crash::Kill, 40).iter().all(|(end, _)| *end == offset(30)));
+}
+
+#[test]
+fn clean_stop_leaves_no_journal() {
+    let site = TestMachine::new(5);
+    site.run(async {
+        let log = open_one(LogConfig::default()).await;
+        append(&log, &batch(2, 100, 0)).await;
+        log.close().await.unwrap();
+        log.0.resources.journal.close().await.unwrap();
+    });
+    assert_eq!(site.machine.disk().list_dir("/data").unwrap(), ["orders-0"]);
+}
+
+#[test]
+fn journal_is_kept_if_a_log_failed_to_write_its_segment() {
+    let site = TestMachine::new(6);
+    let disk = site.machine.disk();
+    site.run(async move {
+        let log = open_one(LogConfig::default()).await;
+        append(&log, &batch(2, 100, 0)).await;
+        disk.fail_writes(DiskFault::next().on(".log"));
+        assert!(matches!(log.close().await, Err(LogError::Offline(_))));
+        // Another log continues, and writes enough to reuse every file.
+        let resources = log.0.resources.clone();
+        drop(log);
+        let other =
+            Log::open(&dir(1), "orders", key_of(1), small_segments(), resources.clone(), closed()).await.unwrap();
+        for number in 0..100 {
+            append(&other, &batch(1, 2000, number)).await;
+        }
+        other.close().await.unwrap();
+        resources.journal.close().await.unwrap();
+    });
+    assert_eq!(recover(&site, Crash::Kill, 1)[0].0, offset(2));
+}
+
+#[test]
+fn retention_keeps_a_record_that_is_committed_while_it_waits() {
+    TestMachine::new(13).run(async {
+        let log = open_one(LogConfig::default()).await;
+        append(&log, &batch(1, 100, 0)).await;
+        let (now_ms, write_guard, expiring) = (sakia_io::wall_clock_ms(), log.0.write_lock.lock().await, log.clone());
+        let retention =
+            spawn(TaskPriority::Foreground, async move { expiring.apply_retention(now_ms, offset(1)).await });
+        sakia_io::sleep(Duration::from_millis(1)).await;
+        // The batch has no timestamp, so it does not roll the segment.
+        append(&log, &batch(1, 100, -1)).await;
+        drop(write_guard);
+        assert!(retention.await.unwrap() <= offset(1));
+    });
+}
+
+#[test]
+fn failed_journal_write_takes_its_logs_offline() {
+    let site = TestMachine::new(7);
+    let disk = site.machine.disk();
+    site.run(async move {
+        let logs = open_logs(2, LogConfig::default(), &resources(MEMORY), closed()).await;
+        append_to_all(&logs, 100, 0).await;
+        disk.fail_writes(DiskFault::next().on(".journal"));
+        for log in &logs {
+            log.append_as_leader(&batch(1, 100, 0), epoch(0), 0).unwrap();
+            assert!(matches!(log.wait_until_written().await, Err(LogError::Offline(_))));
+            assert_eq!(log.written_offset(), offset(1));
+        }
+    });
+}
+
+#[test]
+fn replay_does_not_restore_truncated_records() {
+    for (is_reset, crash) in [(false, Crash::Kill), (true, Crash::Kill), (false, Crash::PowerLoss)] {
+        let site = TestMachine::new(8);
+        let expected = site.run(async move {
+            let log = open_one(LogConfig { flush_messages: Some(1), ..LogConfig::default() }).await;
+            for number in 0..6 {
+                append(&log, &batch(1, 300, number)).await;
+            }
+            if is_reset { log.truncate_fully_and_start_at(offset(0)).await } else { log.truncate(offset(2)).await }
+                .unwrap();
+            append(&log, &batch(1, 300, 77)).await;
+            (log.written_offset(), read_all(&log).await)
+        });
+        assert!(recover(&site, crash, 1) == [expected], "{is_reset} {crash:?}");
+    }
+}
+
+#[test]
+fn replay_does_not_restore_segments_that_retention_has_deleted() {
+    let site = TestMachine::new(9);
+    let first = site.run(async {
+        let log = open_one(small_segments()).await;
+        for number in 0..20 {
+            append(&log, &batch(1, 1777, number)).await;
+        }
+        log.advance_log_start_offset(offset(17));
+        log.apply_retention(0, log.written_offset()).await.unwrap();
+        log.first_segment_base_offset()
+    });
+    restart(&site, Crash::Kill);
+    let segments: Vec<_> = site.names().into_iter().filter(|name| name.ends_with(".log")).collect();
+    assert_eq!(segments, [format!("{:020}.log", first.get())]);
+}
+
+#[test]
+fn replay_does_not_restore_a_deleted_partition() {
+    // The directory stays absent, is taken by another topic, or is taken by a new replica of the same partition.
+    for successor in [None, Some(TopicIdPartition { topic_id: Uuid::from_bytes([8; 16]), ..key() }), Some(key())] {
+        let site = TestMachine::new(10);
+        site.run(async move {
+            let log = open_one(LogConfig::default()).await;
+            append(&log, &batch(2, 100, 0)).await;
+            log.close().await.unwrap();
+            delete_partition(Path::new("/data"), &PartitionDir::parse("orders-0").unwrap(), 1).await.unwrap();
+            if let Some(key) = successor {
+                Log::open(&dir(0), "orders", key, LogConfig::default(), log.0.resources.clone(), closed())
+                    .await
+                    .unwrap();
+            }
+        });
+        restart(&site, Crash::Kill);
+        let names = site.machine.disk().list_dir(dir(0)).ok();
+        assert_eq!(names.is_some(), successor.is_some());
+        assert!(!names.unwrap_or_default().iter().any(|name| name.ends_with(".log")), "{successor:?}");
+    }
+}
+
+#[test]
+fn journals_of_several_shards_replay_into_one() {
+    let site = TestMachine::new(11);
+    site.run(async {
+        for partition in 0..3 {
+            let (dir, config) = (dir(partition), LogConfig::default());
+            let log = Log::open(&dir, "orders", key_of(partition), config, resources(MEMORY), closed()).await.unwrap();
+            append(&log, &batch(2, 100, 0)).await;
+        }
+    });
+    assert_eq!(journal_files(&site).len(), 3);
+    assert!(recover(&site, Crash::Kill, 3).iter().all(|(end, _)| *end == offset(2)));
+}
+
+/// Commits five records of equal size, and then overwrites one byte of the record with this index.
+fn corrupt_record(index: usize) -> TestMachine {
+    let site = TestMachine::new(12);
+    site.run(async {
+        let log = open_one(LogConfig::default()).await;
+        for number in 0..5 {
+            append(&log, &batch(1, 300, number)).await;
+        }
+    });
+    let (disk, path) = (site.machine.disk(), journal_files(&site).remove(0));
+    let position = disk.content(&path).unwrap().len() / 5 * index + 20;
+    disk.corrupt(&path, u64::try_from(position).unwrap(), &[0xff]).unwrap();
+    site
+}
+
+#[test]
+fn replay_stops_at_a_torn_final_record() {
+    assert_eq!(recover(&corrupt_record(4), Crash::Kill, 1)[0].0, offset(4));
+}
+
+#[test]
+fn corrupt_record_is_reported_as_data_loss_until_the_controller_knows() {
+    for index in 0..4 {
+        let site = corrupt_record(index);
+        // The report survives a second restart, although the journal is gone by then.
+        restart(&site, Crash::Kill);
+        restart(&site, Crash::Kill);
+        site.run(async move {
+            let (dir, config, info) = (dir(0), LogConfig::default(), recovery_info(Crash::Kill));
+            let opened = Log::open(&dir, "orders", key(), config, resources(MEMORY), info).await;
+            assert!(matches!(opened.err(), Some(LogError::DataLoss { .. })), "record {index}");
+            let logs =
+                open_logs(1, config, &resources(MEMORY), RecoveryInfo { is_assumed_intact: false, ..info }).await;
+            assert_eq!(logs[0].written_offset().get(), i64::try_from(index).unwrap());
+            open_logs(1, config, &resources(MEMORY), info).await;
+        });
+    }
+}

@@ -1,0 +1,63 @@
+//! Schedules the segment writes of one shard in one log directory, and bounds how many are in flight.
+//!
+//! A log has no task of its own. It enters the queue when a write is due, and one of a few workers performs that write.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use sakia_io::{TaskPriority, spawn};
+
+use crate::limits::SEGMENT_WRITES_IN_FLIGHT_MAX;
+use crate::{Log, WeakLog};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum WritePriority {
+    /// Producers are waiting for the write, because their batches bypass the journal.
+    Commit,
+    /// The write only frees memory and journal space.
+    WriteBehind,
+}
+
+#[derive(Default)]
+pub(super) struct WriteQueue(RefCell<QueueState>);
+
+/// Each log is in at most one of the queues, or with a worker.
+#[derive(Default)]
+struct QueueState {
+    commits: VecDeque<WeakLog>,
+    write_behind: VecDeque<WeakLog>,
+    /// The two queues take turns, so that a commit does not wait for a long backlog and the backlog still shrinks.
+    is_write_behind_next: bool,
+    workers: usize,
+}
+
+impl WriteQueue {
+    pub(super) fn push(self: &Rc<Self>, log: &Log, priority: WritePriority) {
+        let mut state = self.0.borrow_mut();
+        match priority {
+            WritePriority::Commit => state.commits.push_back(log.downgrade()),
+            WritePriority::WriteBehind => state.write_behind.push_back(log.downgrade()),
+        }
+        if state.workers < SEGMENT_WRITES_IN_FLIGHT_MAX {
+            state.workers += 1;
+            spawn(TaskPriority::Foreground, self.clone().run_worker()).detach();
+        }
+    }
+
+    async fn run_worker(self: Rc<Self>) {
+        while let Some(log) = self.pop() {
+            if let Some(log) = log.upgrade() {
+                log.run_scheduled_write().await;
+            }
+        }
+        self.0.borrow_mut().workers -= 1;
+    }
+
+    fn pop(&self) -> Option<WeakLog> {
+        let QueueState { commits, write_behind, is_write_behind_next, .. } = &mut *self.0.borrow_mut();
+        let (first, second) = if *is_write_behind_next { (write_behind, commits) } else { (commits, write_behind) };
+        *is_write_behind_next = !*is_write_behind_next;
+        first.pop_front().or_else(|| second.pop_front())
+    }
+}
