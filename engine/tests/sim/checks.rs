@@ -286,8 +286,11 @@ pub fn read_replica_log(node: &Node, tp: &TopicPartition) -> Option<ReplicaLog> 
     let disk = node.machine.disk();
     let names = disk.list_dir(&dir).ok()?;
     let mut replica = ReplicaLog { bytes: Vec::new(), start: 0, end: 0, values: BTreeMap::new(), incomplete: None };
-    for name in names.iter().filter(|name| name.ends_with(".log")) {
-        let content = disk.content(format!("{dir}/{name}")).expect("file or object should exist");
+    let (log_dir, partition_dir) = dir.rsplit_once('/')?;
+    let journals = crate::stored_log::Journals::read(&node.machine, log_dir);
+    let log = journals.log(partition_dir)?;
+    for name in &log.segments {
+        let content = log.content_from(name, 0);
         let mut batches = scan(&content);
         for batch in batches.by_ref() {
             if replica.bytes.is_empty() {

@@ -476,6 +476,8 @@ fn properties(pairs: &[(&str, &str)], spec: &ClusterSpec) -> BTreeMap<String, St
 pub const TWO_BUCKETS: &str = "az1=s3://sakia-az1/wal,az2=s3://sakia-az2/wal";
 
 const DEFAULT_CONFIGS: &[(&str, &str)] = &[
+    // The checkers read the whole journal, so it is kept small.
+    ("log.journal.bytes", "524288"),
     ("broker.session.timeout.ms", "1000"),
     ("broker.heartbeat.interval.ms", "200"),
     ("min.insync.replicas", "1"),

@@ -17,6 +17,7 @@ use sakia_protocol::batch::{BatchHeader, for_each_record};
 
 use crate::cluster::LOG_DIR;
 use crate::history::{Acks, TopicPartition, record_name};
+use crate::stored_log::Journals;
 
 /// Only one in this many acknowledgements is checked, because each check scans a segment from its start.
 const SAMPLE_INTERVAL: u64 = 32;
@@ -55,13 +56,13 @@ impl DurabilityChecker {
 
 /// Returns whether the machine's disk has `value` at `offset`.
 fn disk_contains(machine: &Machine, tp: &TopicPartition, offset: i64, value: &Bytes) -> bool {
-    let dir = format!("{LOG_DIR}/{}-{}", tp.0, tp.1);
-    let Ok(names) = machine.disk().list_dir(&dir) else { return false };
+    let journals = Journals::read(machine, LOG_DIR);
+    let Some(log) = journals.log(&format!("{}-{}", tp.0, tp.1)) else { return false };
     let base_of = |name: &String| name.strip_suffix(".log").and_then(|base| base.parse::<i64>().ok());
     // File names are sorted and zero-padded, so they are in offset order.
-    let segment = names.iter().rfind(|name| base_of(name).is_some_and(|base| base <= offset));
+    let segment = log.segments.iter().rfind(|name| base_of(name).is_some_and(|base| base <= offset));
     let Some(segment) = segment else { return false };
-    let Ok(content) = machine.disk().content(format!("{dir}/{segment}")) else { return false };
+    let content = log.content_from(segment, 0);
     let mut at = 0;
     let batch = loop {
         let Ok(header) = BatchHeader::parse(&content[at..]) else { return false };

@@ -77,6 +77,7 @@ mod scenario_builder;
 mod seeds;
 mod shards;
 mod smoke;
+mod stored_log;
 mod targeted_scenarios;
 mod tier;
 mod tier_crafted_segments;

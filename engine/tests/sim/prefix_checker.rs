@@ -33,6 +33,7 @@ use sakia_protocol::batch::{StoredBatch, for_each_record, scan};
 
 use crate::cluster::LOG_DIR;
 use crate::history::{History, TopicPartition};
+use crate::stored_log::{Journals, StoredLog};
 
 /// Interval between checks.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -82,6 +83,8 @@ struct CheckedReplica<'a> {
     broker: i32,
     tp: &'a TopicPartition,
     high_watermark: i64,
+    /// `None` if the partition directory does not exist.
+    log: Option<StoredLog<'a>>,
 }
 
 impl PrefixChecker {
@@ -117,9 +120,11 @@ impl PrefixChecker {
     /// Checks the batches that have fallen below a high watermark since the last call.
     pub fn check(&self, history: &History) {
         for (broker, machine) in &self.disks {
+            let journals = Journals::read(machine, LOG_DIR);
             for (tp, high_watermark) in self.high_watermarks(*broker, machine) {
                 let known = self.replicas.borrow_mut().remove(&(*broker, tp.clone())).unwrap_or_default();
-                let replica = CheckedReplica { broker: *broker, tp: &tp, high_watermark };
+                let log = journals.log(&format!("{}-{}", tp.0, tp.1));
+                let replica = CheckedReplica { broker: *broker, tp: &tp, high_watermark, log };
                 self.assert_not_truncated(&replica, machine, &known);
                 let seen = if known.next < Some(high_watermark) {
                     self.check_new_batches(&replica, machine, known, history)
@@ -150,7 +155,7 @@ impl PrefixChecker {
     /// Asserts that the last checked batch is unchanged if its segment still exists. Committed records must never be
     /// truncated, even if they are fetched again afterwards.
     fn assert_not_truncated(&self, replica: &CheckedReplica<'_>, machine: &Machine, known: &Cursor) {
-        let CheckedReplica { broker, tp, high_watermark } = replica;
+        let CheckedReplica { broker, tp, high_watermark, log } = replica;
         let dir = format!("{LOG_DIR}/{}-{}", tp.0, tp.1);
         let is_same_topic =
             machine.disk().content(format!("{dir}/{PARTITION_FILE}")).is_ok_and(|topic| topic == known.topic);
@@ -158,9 +163,8 @@ impl PrefixChecker {
             return;
         }
         let length = u64::try_from(known.last.len()).expect("usize fits u64");
-        let Ok(found) = machine.disk().content_from(format!("{dir}/{}", known.segment), known.position - length) else {
-            return;
-        };
+        let Some(log) = log.as_ref().filter(|log| log.segments.contains(&known.segment)) else { return };
+        let found = log.content_from(&known.segment, known.position - length);
         assert!(
             found.starts_with(&known.last),
             "{tp:?} on broker {broker} was truncated below its high watermark {high_watermark}: it ended at {:?}, at \
@@ -178,19 +182,18 @@ impl PrefixChecker {
         known: Cursor,
         history: &History,
     ) -> Cursor {
-        let CheckedReplica { broker, tp, high_watermark } = replica;
+        let CheckedReplica { broker, tp, high_watermark, log } = replica;
         let dir = format!("{LOG_DIR}/{}-{}", tp.0, tp.1);
         let disk = machine.disk();
         let may_be_incomplete = self.lost_power.borrow().contains(broker) || !self.permanent_topics.contains(&tp.0);
-        let Ok(topic) = disk.content(format!("{dir}/{PARTITION_FILE}")) else {
+        let (Ok(topic), Some(log)) = (disk.content(format!("{dir}/{PARTITION_FILE}")), log) else {
             assert!(
                 may_be_incomplete,
                 "broker {broker} has no directory for {tp:?}, although its high watermark is {high_watermark}"
             );
             return known;
         };
-        let mut names = disk.list_dir(&dir).expect("file or object should exist");
-        names.retain(|name| name.ends_with(".log"));
+        let names = &log.segments;
         let segment_index = |seen: &Cursor| names.iter().position(|name| *name == seen.segment);
         let mut seen = match known {
             // Start over if the topic was recreated or the last checked segment was deleted.
@@ -199,7 +202,7 @@ impl PrefixChecker {
         };
         let mut position = seen.position;
         for name in &names[segment_index(&seen).unwrap_or(0)..] {
-            let content = disk.content_from(format!("{dir}/{name}"), position).expect("file or object should exist");
+            let content = log.content_from(name, position);
             for batch in scan(&content) {
                 let (base, next) = (batch.header.base_offset.get(), batch.header.next_offset().get());
                 let follows = seen.next.is_none_or(|end| end == base);
@@ -230,7 +233,7 @@ impl PrefixChecker {
     }
 
     fn compare(&self, replica: &CheckedReplica<'_>, topic: &[u8], batch: &StoredBatch<'_>, history: &History) {
-        let CheckedReplica { broker, tp, high_watermark } = replica;
+        let CheckedReplica { broker, tp, high_watermark, .. } = replica;
         let (base, next) = (batch.header.base_offset.get(), batch.header.next_offset().get());
         let mut histories = self.histories.borrow_mut();
         let committed = histories.entry((topic.to_vec(), tp.1)).or_default();

@@ -454,7 +454,8 @@ impl Simulation {
             Fault::SlowBucket(by) => cluster.bucket.change_faults(|f| f.extra_latency = *by),
             Fault::SlowDisk(number, by) => cluster.brokers[*number].machine.disk().slow(*by),
             Fault::FailWrite(number) => {
-                cluster.brokers[*number].machine.disk().fail_writes(DiskFault::next().on(".log"));
+                let files = if number.is_multiple_of(2) { ".journal" } else { ".log" };
+                cluster.brokers[*number].machine.disk().fail_writes(DiskFault::next().on(files));
             }
             Fault::FailSync(number) => {
                 // A failed sync may discard written data, so counting disks is no longer valid.

@@ -1,0 +1,118 @@
+//! Reads a replica's segments as they would be after a process kill: the files, overlaid with the journal's entries.
+//!
+//! The journal is decoded from the description in `docs/design/formats.md`, without the broker's code, so that a fault
+//! in that code cannot hide itself from the checkers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::{Buf, Bytes};
+use sakia_io::sim::Machine;
+use sakia_log::checkpoint::{PARTITION_FILE, decode_topic_id};
+
+const RECORD_HEADER_BYTES: usize = 33;
+
+/// The live entries of all journals in one log directory, by partition directory name.
+pub struct Journals {
+    machine: Machine,
+    log_dir: String,
+    entries: BTreeMap<String, Vec<Entry>>,
+}
+
+struct Entry {
+    journal: String,
+    sequence: u64,
+    topic_id: Bytes,
+    segment: String,
+    position: usize,
+    batches: Bytes,
+}
+
+/// The segments of one replica.
+pub struct StoredLog<'a> {
+    machine: &'a Machine,
+    dir: String,
+    entries: Vec<&'a Entry>,
+    /// The names of the segment files, in offset order. A segment may exist only in the journal.
+    pub segments: Vec<String>,
+}
+
+impl Journals {
+    pub fn read(machine: &Machine, log_dir: &str) -> Self {
+        let disk = machine.disk();
+        let mut entries: BTreeMap<String, Vec<Entry>> = BTreeMap::new();
+        let names = disk.list_dir(log_dir).unwrap_or_default();
+        for journal in names.iter().filter(|name| name.starts_with("journal.") && !name.contains('-')) {
+            let dir = format!("{log_dir}/{journal}");
+            let files = disk.list_dir(&dir).unwrap_or_default();
+            let contents = files.iter().filter_map(|file| disk.content(format!("{dir}/{file}")).ok());
+            let records: Vec<_> = contents.flat_map(|content| records(content.into())).collect();
+            let first_live = records.iter().map(|(_, first_live, _)| *first_live).max().unwrap_or(0);
+            for (sequence, _, mut body) in records.into_iter().filter(|(sequence, ..)| *sequence >= first_live) {
+                while body.has_remaining() {
+                    let (partition_dir, entry) = decode_entry(journal, sequence, &mut body);
+                    entries.entry(partition_dir).or_default().push(entry);
+                }
+            }
+        }
+        Self { machine: machine.clone(), log_dir: log_dir.to_owned(), entries }
+    }
+
+    /// Returns the log in the partition directory with this name, or `None` if the directory does not exist.
+    pub fn log(&self, name: &str) -> Option<StoredLog<'_>> {
+        let (disk, dir) = (self.machine.disk(), format!("{}/{name}", self.log_dir));
+        let files = disk.list_dir(&dir).ok()?;
+        let mut segments: BTreeSet<String> = files.into_iter().filter(|name| name.ends_with(".log")).collect();
+        let topic_id = disk.content(format!("{dir}/{PARTITION_FILE}")).ok().and_then(|file| decode_topic_id(&file).ok());
+        let fence = String::from_utf8(disk.content(format!("{dir}/journal-fence")).unwrap_or_default()).ok()?;
+        let fence: Vec<&str> = fence.lines().collect();
+        let is_replayed = |entry: &&Entry| {
+            let is_fenced = matches!(fence[..], [_, journal, sequence]
+                if journal == entry.journal && Some(entry.sequence) < sequence.parse().ok());
+            let is_deleted = segments.first().is_some_and(|first| entry.segment < *first);
+            topic_id.is_some_and(|id| entry.topic_id == id.as_bytes()[..]) && !is_fenced && !is_deleted
+        };
+        let entries: Vec<&Entry> = self.entries.get(name).into_iter().flatten().filter(is_replayed).collect();
+        segments.extend(entries.iter().map(|entry| entry.segment.clone()));
+        Some(StoredLog { machine: &self.machine, dir, entries, segments: segments.into_iter().collect() })
+    }
+}
+
+impl StoredLog<'_> {
+    /// Returns the content of a segment from `position` on.
+    pub fn content_from(&self, segment: &str, position: u64) -> Vec<u8> {
+        let mut content = self.machine.disk().content_from(format!("{}/{segment}", self.dir), position).unwrap_or_default();
+        let from = usize::try_from(position).expect("a segment is below 2 GiB");
+        for entry in self.entries.iter().filter(|entry| entry.segment == segment) {
+            let Some(batches) = entry.batches.get(from.saturating_sub(entry.position)..) else { continue };
+            let start = entry.position.saturating_sub(from);
+            content.resize(content.len().max(start + batches.len()), 0);
+            content[start..start + batches.len()].copy_from_slice(batches);
+        }
+        content
+    }
+}
+
+/// Returns the sequence, the first live sequence and the body of each record up to the first invalid one.
+fn records(mut file: Bytes) -> Vec<(u64, u64, Bytes)> {
+    let mut records = Vec::new();
+    while let Some(mut header) = file.get(8..RECORD_HEADER_BYTES) {
+        let (crc, _version) = (header.get_u32(), header.get_u8());
+        let end = RECORD_HEADER_BYTES + usize::try_from(header.get_u32()).expect("u32 fits in usize");
+        let (sequence, first_live) = (header.get_u64(), header.get_u64());
+        if file.get(12..end).is_none_or(|checked| crc32c::crc32c(checked) != crc) {
+            break;
+        }
+        records.push((sequence, first_live, file.split_to(end).slice(RECORD_HEADER_BYTES..)));
+    }
+    records
+}
+
+fn decode_entry(journal: &str, sequence: u64, body: &mut Bytes) -> (String, Entry) {
+    let length = |length: u32| usize::try_from(length).expect("u32 fits in usize");
+    let (topic_id, partition) = (body.split_to(16), body.get_i32());
+    let (segment, position, _is_durable) = (format!("{:020}.log", body.get_i64()), length(body.get_u32()), body.get_u8());
+    let (topic_length, batches_length) = (usize::from(body.get_u8()), length(body.get_u32()));
+    let partition_dir = format!("{}-{partition}", String::from_utf8_lossy(&body.split_to(topic_length)));
+    let batches = body.split_to(batches_length);
+    (partition_dir, Entry { journal: journal.to_owned(), sequence, topic_id, segment, position, batches })
+}
