@@ -19,6 +19,7 @@ use sakia_io::sim::Random;
 use sakia_protocol::mutation::Mutation;
 
 use crate::direct_reads;
+use crate::journal;
 use crate::leadership_transfer;
 use crate::object_ack;
 use crate::orphaned_streams;
@@ -275,4 +276,16 @@ mutation_tests! {
     detects_directory_deletion_on_stale_image:
         DeleteDirsOnStaleImage within 1 seeds of Test(recovery::controller_restore_from_old_backup_keeps_directories),
         expected_failures ["a stale metadata image must not remove directories"];
+
+    detects_skipped_journal_replay:
+        SkipJournalReplay within 1 seeds of Test(journal::acknowledged_records_survive_kill_of_all_brokers),
+        expected_failures [COMMITTED_AS, RECORD_LOST];
+
+    detects_replay_below_journal_fence:
+        ReplayBelowFence within 1 seeds of Test(journal::replay_does_not_overwrite_replacement_that_bypassed_journal),
+        expected_failures [DIFFERS, TWO_VALUES, COMMITTED_AS, RECORD_LOST];
+
+    detects_ignored_journal_corruption:
+        IgnoreJournalCorruption within 1 seeds of Test(journal::corrupt_journal_of_killed_leader_loses_no_acknowledged_records),
+        expected_failures [DIFFERS, COMMITTED_AS, RECORD_LOST];
 }

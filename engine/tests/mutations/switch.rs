@@ -77,6 +77,12 @@ pub enum Mutation {
     SkipEarlierWalEpochs,
     /// R19: A switch to object acks takes effect immediately, before the remote WAL holds the existing log.
     SwitchAcksBeforeUpload,
+    /// R1: Startup deletes the journal without writing its entries to the segments.
+    SkipJournalReplay,
+    /// R5: Replay ignores the journal fence, and writes the entries of batches that the log has truncated.
+    ReplayBelowFence,
+    /// R3: Replay does not report missing journal records, so the broker registers as if it had lost nothing.
+    IgnoreJournalCorruption,
 }
 
 thread_local! {

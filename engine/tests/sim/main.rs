@@ -57,6 +57,7 @@ mod generator;
 mod history;
 mod incarnations;
 mod internal_topic_retention;
+mod journal;
 mod leadership_transfer;
 mod liveness;
 mod log_dirs;
