@@ -102,12 +102,14 @@ impl ReplicaSession {
                 self.schedules[index].last_served = self.attempts;
             }
             let read_at = match result.next_read {
-                NextRead::At(time) => Some(Instant::from_duration(time)),
+                NextRead::At(time) | NextRead::NextAttemptBy(time) => Some(Instant::from_duration(time)),
                 NextRead::OnChange | NextRead::NextAttempt => None,
             };
             self.set_timer(index, read_at);
         }
-        let unfinished = results.iter().filter(|result| result.next_read == NextRead::NextAttempt);
+        let unfinished = results
+            .iter()
+            .filter(|result| matches!(result.next_read, NextRead::NextAttempt | NextRead::NextAttemptBy(_)));
         self.waiter.mark(unfinished.map(|result| result.data.request_index));
     }
 

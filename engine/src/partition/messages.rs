@@ -224,6 +224,8 @@ pub enum NextRead {
     At(Duration),
     /// In the session's next attempt, because the read failed or left records behind.
     NextAttempt,
+    /// In the next attempt, which must take place by this time.
+    NextAttemptBy(Duration),
 }
 
 impl ReplicaReadResult {

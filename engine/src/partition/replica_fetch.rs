@@ -120,7 +120,16 @@ impl Leader {
         }
         let (now, fallback_at) = (clock(), in_flight.map(|in_flight| in_flight.at + context.config.wal.fallback_after));
         let deadlines = [replan_at, fallback_at].into_iter().flatten().filter(|deadline| *deadline > now);
-        NextRead::At(deadlines.fold(now + UNSETTLED_READ_INTERVAL, Duration::min))
+        let read_at = deadlines.fold(now + UNSETTLED_READ_INTERVAL, Duration::min);
+        // The shards learn of a new object one after the other, and the first wakes the fetch. A read queues behind the
+        // notification on this shard, so that one response has all slices and the follower sends one GET (R26).
+        let awaits_upload =
+            sent_end < log_end_offset && self.upload.as_ref().is_some_and(|upload| !upload.is_in_fallback());
+        if awaits_upload && context.config.shards > 1 {
+            NextRead::NextAttemptBy(read_at)
+        } else {
+            NextRead::At(read_at)
+        }
     }
 
     /// Records that the response covers everything below `end`, so that it is not sent again in this fetch session.

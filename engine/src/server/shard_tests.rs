@@ -545,7 +545,8 @@ fn replica_corrupt_below_truncation_point_resets_only_when_not_electable() {
             broker.replicate_records(&fetch_state, leader_batch(5, base, 0), 5).await;
             fetch_state = wait_until_written(&mut fetchers, at(base + 5)).await;
         }
-        // Corrupt the length field of the first batch.
+        // Wait until the batches have left the tail, and corrupt the length field of the first one.
+        sleep(Duration::from_secs(15)).await;
         disk.corrupt("/data/orders-0/00000000000000000000.log", 8, &[0xff; 4]).unwrap();
         broker.replicate(&fetch_state, FetchedData::Diverging { epoch: epoch(0), end: at(5) }).await;
         let fetch_result = timeout(Duration::from_secs(70), next_fetch_state(&mut fetchers)).await;
@@ -848,7 +849,9 @@ fn recreate(next: usize, number: u8) {
     });
     harness.world.run_for(Duration::from_secs(3));
     let disk = harness.machine.disk();
-    assert_eq!(disk.list_dir("/data").unwrap(), ["orders-0"]);
+    let mut names = disk.list_dir("/data").unwrap();
+    names.retain(|name| !name.starts_with("journal."));
+    assert_eq!(names, ["orders-0"]);
     let topic_id = decode_topic_id(&disk.content("/data/orders-0/partition.metadata").unwrap()).unwrap();
     assert_eq!(topic_id, new.topic_id);
     assert!(!harness.broker.failure.is_raised());

@@ -39,12 +39,13 @@ fn write(cluster: &Cluster, history: &Rc<History>, tp: &TopicPartition, writer: 
     cluster.spawn_awaited(history, running);
 }
 
-/// Modifies a file in the log directory of a broker that is down. The journal is replayed first, so that the segments
-/// are complete and the next start cannot repair them.
+/// Modifies a file in the log directory of a broker that is down. Before a segment is modified, the journal is replayed,
+/// so that the segment is complete and the next start cannot repair it.
 pub fn modify_file(cluster: &Cluster, number: usize, name: &str, modify: impl FnOnce(&mut Vec<u8>)) {
     let machine = &cluster.brokers[number].machine;
     machine.power_on();
-    if machine.disk().list_dir(LOG_DIR).is_ok_and(|names| names.iter().any(|name| name.starts_with("journal."))) {
+    let names = machine.disk().list_dir(LOG_DIR).unwrap_or_default();
+    if name.ends_with(".log") && names.iter().any(|name| name.starts_with("journal.")) {
         let replaying = async { sakia_log::log_dir::LogDir::open(LOG_DIR.as_ref()).await.map(drop) };
         cluster.world.block_on(machine, MINUTE, replaying).expect("replay timed out").expect("replay should succeed");
     }

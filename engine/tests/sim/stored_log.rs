@@ -62,7 +62,8 @@ impl Journals {
         let (disk, dir) = (self.machine.disk(), format!("{}/{name}", self.log_dir));
         let files = disk.list_dir(&dir).ok()?;
         let mut segments: BTreeSet<String> = files.into_iter().filter(|name| name.ends_with(".log")).collect();
-        let topic_id = disk.content(format!("{dir}/{PARTITION_FILE}")).ok().and_then(|file| decode_topic_id(&file).ok());
+        let topic_id =
+            disk.content(format!("{dir}/{PARTITION_FILE}")).ok().and_then(|file| decode_topic_id(&file).ok());
         let fence = String::from_utf8(disk.content(format!("{dir}/journal-fence")).unwrap_or_default()).ok()?;
         let fence: Vec<&str> = fence.lines().collect();
         let is_replayed = |entry: &&Entry| {
@@ -80,7 +81,8 @@ impl Journals {
 impl StoredLog<'_> {
     /// Returns the content of a segment from `position` on.
     pub fn content_from(&self, segment: &str, position: u64) -> Vec<u8> {
-        let mut content = self.machine.disk().content_from(format!("{}/{segment}", self.dir), position).unwrap_or_default();
+        let mut content =
+            self.machine.disk().content_from(format!("{}/{segment}", self.dir), position).unwrap_or_default();
         let from = usize::try_from(position).expect("a segment is below 2 GiB");
         for entry in self.entries.iter().filter(|entry| entry.segment == segment) {
             let Some(batches) = entry.batches.get(from.saturating_sub(entry.position)..) else { continue };
@@ -110,7 +112,8 @@ fn records(mut file: Bytes) -> Vec<(u64, u64, Bytes)> {
 fn decode_entry(journal: &str, sequence: u64, body: &mut Bytes) -> (String, Entry) {
     let length = |length: u32| usize::try_from(length).expect("u32 fits in usize");
     let (topic_id, partition) = (body.split_to(16), body.get_i32());
-    let (segment, position, _is_durable) = (format!("{:020}.log", body.get_i64()), length(body.get_u32()), body.get_u8());
+    let (segment, position, _is_durable) =
+        (format!("{:020}.log", body.get_i64()), length(body.get_u32()), body.get_u8());
     let (topic_length, batches_length) = (usize::from(body.get_u8()), length(body.get_u32()));
     let partition_dir = format!("{}-{partition}", String::from_utf8_lossy(&body.split_to(topic_length)));
     let batches = body.split_to(batches_length);

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, IntoRawFd, OwnedFd, RawFd};
+use std::os::unix::fs::FileExt;
 use std::sync::{Arc, OnceLock};
 use std::time::{Instant as StdInstant, SystemTime, UNIX_EPOCH};
 
@@ -131,7 +132,11 @@ impl UringDriver {
                 self.ring.start(id, Job::Write { fd: fd.as_raw_fd(), file, source, position, in_flight });
             }
             Op::WriteBuffered { file, bytes, position } => {
-                self.ring.start(id, Job::WriteBuffered { fd: self.fd(&file), file, rest: bytes, position });
+                // The write is normally just a copy into cached pages. On ext4, io_uring would pass it to a worker
+                // thread, which costs a third of the broker's throughput with small batches.
+                let written =
+                    ring::with_file(self.opened(&file).fd.as_fd(), |file| file.write_all_at(&bytes, position));
+                self.finish(id, Outcome::Done(written));
             }
             Op::Sync { file } => self.ring.start(id, Job::Sync { fd: self.fd(&file), _handle: file }),
             Op::Allocate { file, len } => self.ring.start(id, Job::Allocate { fd: self.fd(&file), _handle: file, len }),
@@ -221,16 +226,6 @@ impl UringDriver {
                     other => self.finish(id, Outcome::Done(other.map(drop))),
                 }
             }
-            Job::WriteBuffered { fd, file, rest, position } => match result {
-                Ok(count) if count < rest.len() => match require_progress(count, 1) {
-                    Ok(()) => {
-                        let position = position + u64::try_from(count).expect("length fits in u64");
-                        self.ring.start(id, Job::WriteBuffered { fd, file, rest: rest.slice(count..), position });
-                    }
-                    Err(error) => self.finish(id, Outcome::Done(Err(error))),
-                },
-                other => self.finish(id, Outcome::Done(other.map(drop))),
-            },
             Job::Send { fd, stream, mut rest, in_flight } => {
                 match result.and_then(|count| require_progress(count, 1).map(|()| rest.advance(count))) {
                     Ok(false) if self.is_cancelled(id) => self.finish(id, Outcome::Done(Err(cancelled()))),

@@ -40,7 +40,6 @@ const IORING_RECVSEND_POLL_FIRST: u16 = 1;
 pub(super) enum Job {
     Read { fd: RawFd, file: Handle, buffer: ReadBuffer, position: u64 },
     Write { fd: RawFd, file: Handle, source: WriteBuffers, position: u64, in_flight: InFlightGuard },
-    WriteBuffered { fd: RawFd, file: Handle, rest: Bytes, position: u64 },
     Sync { fd: RawFd, _handle: Handle },
     Allocate { fd: RawFd, _handle: Handle, len: u64 },
     Close { fd: RawFd },
@@ -437,10 +436,6 @@ fn entry_of(job: &mut Job) -> squeue::Entry {
             let at = *position + u64::try_from(source.written).expect("length fits in u64");
             let (vectors, count) = source.vectors();
             opcode::Writev::new(Fd(*fd), vectors, count).offset(at).build()
-        }
-        Job::WriteBuffered { fd, rest, position, .. } => {
-            let len = u32::try_from(rest.len()).unwrap_or(u32::MAX);
-            opcode::Write::new(Fd(*fd), rest.as_ptr(), len).offset(*position).build()
         }
         Job::Sync { fd, .. } => opcode::Fsync::new(Fd(*fd)).flags(FsyncFlags::DATASYNC).build(),
         Job::Allocate { fd, len, .. } => opcode::Fallocate::new(Fd(*fd), *len).mode(libc::FALLOC_FL_KEEP_SIZE).build(),
