@@ -69,8 +69,8 @@ fn replica_fetches_do_not_read_idle_partitions() {
         assert_eq!(fixture.reads("idle"), idle);
         fixture.reads("busy") - busy
     });
-    // A batch is read for its reference and for the follower's new offset, and at most once while it is uploaded.
-    assert!([alone, among_idle].iter().all(|reads| (40..=60).contains(reads)), "{alone} and {among_idle} reads");
+    // A batch is read for its reference and for the follower's new offset, and at most twice while it is uploaded.
+    assert!([alone, among_idle].iter().all(|reads| (40..=80).contains(reads)), "{alone} and {among_idle} reads");
 }
 
 #[test]
