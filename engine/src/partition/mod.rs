@@ -339,8 +339,8 @@ impl LogListener for Partition {
 
     /// Nothing may be acknowledged after a failed write (R6).
     fn on_failed(self: Rc<Self>, error: &LogError) {
-        self.role_mut().step_down();
-        self.delayed.borrow_mut().on_leadership_lost(self.not_leader_error());
+        self.go_offline();
+        self.mark_changed();
         self.log_dir.report_error(self.key, error);
     }
 }
