@@ -5,10 +5,11 @@ import json
 import re
 import signal
 import struct
+import time
 
 import pytest
 
-from support.cluster import BROKERS, CommandError
+from support.cluster import BROKERS, WRITE_BEHIND_DELAY, CommandError
 from support.wait import eventually, wait_for
 
 pytestmark = pytest.mark.slow
@@ -129,8 +130,10 @@ def keyed_topic(cluster, tool):
 
 @pytest.fixture(scope="module")
 def segmented_topic(cluster, tool):
-    """A single partition that contains LARGE_LINES."""
-    return create_segmented_topic(cluster, tool)
+    """A single partition that contains LARGE_LINES, all of which are in the segment files."""
+    topic = create_segmented_topic(cluster, tool)
+    time.sleep(WRITE_BEHIND_DELAY)
+    return topic
 
 
 @pytest.fixture

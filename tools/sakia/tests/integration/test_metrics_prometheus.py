@@ -117,9 +117,8 @@ def tiered_topics(cluster):
         for _ in range(count):
             producer.produce(topic, value=os.urandom(4_000), partition=0)
     assert producer.flush(60) == 0
-    timeout = scaled(60, gate=180)
-    for topic, (replicas, _) in topics.items():
-        wait_for(f"{topic} to be tiered", lambda: len(cluster.segments(replicas[0], topic)) == 1, timeout)
+    leaders = [(replicas[0], topic, 0) for topic, (replicas, _) in topics.items()]
+    cluster.wait_until_segments_are_deleted(leaders, scaled(60, gate=180))
 
 
 @pytest.fixture(scope="module")

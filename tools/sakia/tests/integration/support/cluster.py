@@ -12,6 +12,7 @@ import re
 import signal
 import subprocess
 import tempfile
+import time
 import urllib.request
 from pathlib import Path
 
@@ -22,6 +23,8 @@ from support.protocol.client import Connection
 from support.scale import latency_bound
 from support.wait import wait_for
 
+# The time in seconds after its last append by which a log has written all its records to its segment files.
+WRITE_BEHIND_DELAY = 2.5
 BROKERS = (1, 2)
 CONTROLLER = 3
 BUCKET = "sakia-wal"
@@ -206,8 +209,19 @@ class Cluster:
         return self.data_dir / f"broker-{node}"
 
     def segments(self, node, topic, partition=0):
-        """Returns the segment files of a replica, oldest first."""
+        """Returns the segment files of a replica, oldest first. The active segment is written behind, so its file may
+        be incomplete or missing until WRITE_BEHIND_DELAY after the last append."""
         return sorted(path for path in (self.log_dir(node) / f"{topic}-{partition}").iterdir() if path.suffix == ".log")
+
+    def wait_until_segments_are_deleted(self, replicas, timeout):
+        """Waits until each (node, topic, partition) has only its active segment. No producer may be running."""
+        complete_at = time.monotonic() + WRITE_BEHIND_DELAY
+        for replica in replicas:
+            wait_for(
+                f"replica {replica} to have only its active segment",
+                lambda: time.monotonic() >= complete_at and len(self.segments(*replica)) == 1,
+                timeout,
+            )
 
     def log_end_offsets(self, node, topic, partitions=1):
         """Returns the log end offsets of one broker. Requires `metrics.partitions.enable=true`."""

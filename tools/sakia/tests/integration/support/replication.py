@@ -115,4 +115,4 @@ def assert_served_by_broker_2(cluster, topic, expected_bytes):
 def assert_segments_rolled(cluster, topic, partitions):
     for node in BROKERS:
         for partition in range(partitions):
-            assert len(cluster.segments(node, topic, partition)) >= 3
+            wait_for("three segment files", lambda: len(cluster.segments(node, topic, partition)) >= 3, 10)

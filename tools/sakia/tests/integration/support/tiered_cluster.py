@@ -134,11 +134,7 @@ class TieredCluster(ProxiedCluster):
 
     def wait_until_tiered(self, topic, partition=0, node=1):
         """Waits until only the active segment is left on a broker's disk."""
-        wait_for(
-            f"{topic}-{partition} to be tiered on broker {node}",
-            lambda: len(self.segments(node, topic, partition)) == 1,
-            60,
-        )
+        self.wait_until_segments_are_deleted([(node, topic, partition)], 60)
 
 
 class InstrumentedConsumer:
