@@ -277,7 +277,8 @@ class BackgroundTraffic:
 
     def _consume(self):
         with self.broker.connect() as client:
-            while not (self.stop.is_set() and self.consumed >= self.produced):
+            # The count is final only when the producer has exited, because a request may be in flight at the stop.
+            while self.threads[0].is_alive() or self.consumed < self.produced:
                 entry = client.fetch(self.topic, self.consumed, max_wait=200)
                 assert entry["error"] == 0, f"fetch {self.consumed}: error {entry['error']}"
                 for batch in batches.decode_batches(entry["records"]):
