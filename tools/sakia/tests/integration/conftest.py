@@ -24,6 +24,8 @@ def pytest_addoption(parser):
     group.addoption("--soak-minutes", type=float, metavar="N", help="run only the soak test, for N minutes")
     group.addoption("--soak-cases", action="store_true", help="run only the storage fault scenarios, for over an hour")
     group.addoption("--seed", type=int, help="seed for randomized faults and fuzzing")
+    group.addoption("--kafka", metavar="HOST:PORT", help="use this single-node Apache Kafka instead of starting one")
+    group.addoption("--scenarios", metavar="REGEX", help="run only the differential scenarios whose names match")
 
 
 def pytest_configure(config):

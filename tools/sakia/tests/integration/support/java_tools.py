@@ -27,6 +27,16 @@ JAVA = [
 JAVA_VARIABLES = {"LC_ALL": "C.UTF-8", "JAVA_TOOL_OPTIONS": ""}
 
 
+def require_kafka_jars():
+    for program in ("java", "javac"):
+        require_program(program, "apt-get install default-jdk-headless")
+    if not (KAFKA_LIBS / TOOLS_JAR).exists():
+        missing_prerequisite(
+            f"{TOOLS_JAR} is missing: apt-get install maven; mvn -f {JAVA_DIR / 'pom.xml'} "
+            f"dependency:copy-dependencies -DoutputDirectory={KAFKA_LIBS}"
+        )
+
+
 def _class_name(tool):
     return tool if tool.startswith(("org.", "kafka.")) else f"org.apache.kafka.tools.{tool}"
 
@@ -35,13 +45,7 @@ class KafkaTools:
     """Runs one tool at a time. A tool is named by its class, relative to `org.apache.kafka.tools` or in full."""
 
     def __init__(self, sandbox):
-        for program in ("java", "javac"):
-            require_program(program, "apt-get install default-jdk-headless")
-        if not (KAFKA_LIBS / TOOLS_JAR).exists():
-            missing_prerequisite(
-                f"{TOOLS_JAR} is missing: apt-get install maven; mvn -f {JAVA_DIR / 'pom.xml'} "
-                f"dependency:copy-dependencies -DoutputDirectory={KAFKA_LIBS}"
-            )
+        require_kafka_jars()
         self.sandbox = sandbox
         self.call_dir = sandbox.path / "kafka-tool-call"
         self.call_dir.mkdir()

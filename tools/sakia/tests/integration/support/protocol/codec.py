@@ -26,11 +26,12 @@ class Field(NamedTuple):
     """One field of a message."""
 
     name: str
-    kind: str  # The name of a scalar type, or "array".
-    items: object  # For an array: the fields of its struct, or the name of its scalar type.
+    kind: str  # The name of a scalar type, "array" or "struct".
+    items: object  # The fields of a struct or of an array's struct, or the name of an array's scalar type.
     nullable: bool
     default: object
     versions: range
+    tag: int | None = None
 
 
 def parse_schema(text):
@@ -90,12 +91,15 @@ def uvarint(number):
 
 def encode(schema, values, version, flexible):
     """Encodes a message. Fields that are missing from `values` get their default."""
-    out = []
+    out, tags = [], dict(values.get("tags", {}))
     for field in schema:
         if version in field.versions:
-            out.append(_encode_field(field, values.get(field.name, field.default), version, flexible))
+            value = values.get(field.name, field.default)
+            if field.tag is None:
+                out.append(_encode_field(field, value, version, flexible))
+            elif value != field.default:
+                tags[field.tag] = _encode_field(field, value, version, flexible)
     if flexible:
-        tags = values.get("tags", {})
         out.append(uvarint(len(tags)))
         for tag, content in sorted(tags.items()):
             out.append(uvarint(tag) + uvarint(len(content)) + content)
@@ -103,6 +107,10 @@ def encode(schema, values, version, flexible):
 
 
 def _encode_field(field, value, version, flexible):
+    if field.kind == "struct":
+        if value is None:
+            return b"\xff"
+        return (b"\1" if field.nullable else b"") + encode(field.items, value, version, flexible)
     if field.kind != "array":
         return _encode_scalar(field.kind, value, flexible)
     if value is None:
@@ -175,17 +183,23 @@ class Reader:
 
 
 def decode(schema, reader, version, flexible):
-    """Decodes a message into a dictionary."""
-    values = {}
-    for field in schema:
-        if version in field.versions:
-            values[field.name] = _decode_field(field, reader, version, flexible)
+    """Decodes a message into a dictionary. Tagged fields that the schema does not declare are returned as `tags`."""
+    fields = [field for field in schema if version in field.versions]
+    values = {field.name: _decode_field(field, reader, version, flexible) for field in fields if field.tag is None}
     if flexible:
-        values["tags"] = reader.tags()
+        tags = values["tags"] = reader.tags()
+        for field in fields:
+            if field.tag in tags:
+                values[field.name] = _decode_field(field, Reader(tags.pop(field.tag)), version, flexible)
+            elif field.tag is not None:
+                values[field.name] = field.default
     return values
 
 
 def _decode_field(field, reader, version, flexible):
+    if field.kind == "struct":
+        is_null = field.nullable and reader.fixed(">b") < 0
+        return None if is_null else decode(field.items, reader, version, flexible)
     if field.kind != "array":
         return _decode_scalar(field, field.kind, reader, flexible)
     count = reader.uvarint() - 1 if flexible else reader.fixed(">i")

@@ -1,0 +1,61 @@
+"""Compares Sakia's responses with those of Apache Kafka. differential/README.md explains how to add cases."""
+
+import re
+
+import pytest
+
+from differential.compare import describe
+from differential.registry import load_areas
+from differential.runner import Runner, SingleBrokerCluster, advertised_versions
+from support.environment import REPOSITORY
+from support.kafka_broker import KafkaBroker
+
+AREAS = load_areas()
+
+
+@pytest.fixture(scope="module")
+def sakia_address(module_sandbox):
+    return SingleBrokerCluster(module_sandbox).start_all().address(1)
+
+
+@pytest.fixture(scope="module")
+def runner(module_sandbox, sakia_address, request):
+    return Runner(request.config.option.kafka or KafkaBroker(module_sandbox).address, sakia_address)
+
+
+def test_every_deliberate_difference_is_documented():
+    page = (REPOSITORY / "docs/COMPATIBILITY.md").read_text()
+    documented = set(re.findall(r"(?m)^\|.*\| `([a-z0-9-]+)` \|$", page))
+    assert {entry.name for area in AREAS.values() for entry in area.deliberate_differences} == documented
+
+
+@pytest.mark.full
+def test_every_advertised_version_has_a_scenario(sakia_address):
+    advertised = advertised_versions(sakia_address)
+    missing = {(api, version) for api, versions in advertised.items() for version in versions}
+    for area in AREAS.values():
+        for scenario in area.scenarios:
+            missing -= {(scenario.api, version) for version in scenario.versions(advertised)}
+    assert not sorted(missing)
+
+
+@pytest.mark.full
+@pytest.mark.slow
+@pytest.mark.parametrize("name", AREAS)
+def test_responses_match_kafka(name, runner, request):
+    area, pattern, responses_before = AREAS[name], request.config.option.scenarios, runner.responses
+    differences = [
+        difference
+        for scenario in area.scenarios
+        for version in scenario.versions(runner.advertised)
+        if re.search(pattern or "", f"{scenario.function.__name__} v{version}")
+        for difference in runner.run(scenario, version)
+    ]
+    print(f"{name}: compared {runner.responses - responses_before} responses")
+
+    accepted = [entry for other in AREAS.values() for entry in other.deliberate_differences]
+    unexpected = [found for found in differences if not any(entry.matches(found) for entry in accepted)]
+    if unexpected:
+        pytest.fail(describe(unexpected), pytrace=False)
+    obsolete = [entry for entry in area.deliberate_differences if not any(map(entry.matches, differences))]
+    assert pattern or not obsolete, f"these deliberate differences no longer occur: {obsolete}"
