@@ -21,3 +21,4 @@ pub mod list_offsets;
 pub mod messages;
 pub mod produce_view;
 pub mod topic_ref;
+pub mod transaction;

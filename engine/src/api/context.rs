@@ -12,7 +12,7 @@ use sakia_protocol::produce_view::ProduceView;
 use super::fetch::CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN;
 use super::metrics::ApiMetrics;
 use crate::cluster::messages::ControlMessage;
-use crate::coordinators::CoordinatorRuntime;
+use crate::coordinators::group::GroupRuntime;
 use crate::fetch_session::{FetchSessionCache, ReplicaSessionRegistry};
 use crate::replica_manager::ReplicaManager;
 use crate::tiered_storage::TieredStorage;
@@ -22,7 +22,7 @@ use sakia_config::BrokerConfig;
 pub struct ApiContext {
     pub(super) config: Arc<BrokerConfig>,
     pub(super) replicas: Rc<ReplicaManager>,
-    pub(super) coordinators: Rc<CoordinatorRuntime>,
+    pub(super) groups: Rc<GroupRuntime>,
     /// The control thread, which forwards requests to the controller.
     pub(super) control: Sender<ControlMessage>,
     pub(super) metrics: Arc<ApiMetrics>,
@@ -48,7 +48,7 @@ impl ApiContext {
     #[must_use]
     pub fn new(
         replicas: Rc<ReplicaManager>,
-        coordinators: Rc<CoordinatorRuntime>,
+        groups: Rc<GroupRuntime>,
         control: Sender<ControlMessage>,
         metrics: Arc<ApiMetrics>,
         tiered: Option<&TieredStorage>,
@@ -60,7 +60,7 @@ impl ApiContext {
         Self {
             config: replicas.config.clone(),
             replicas,
-            coordinators,
+            groups,
             control,
             metrics,
             fetch_sessions: RefCell::new(fetch_sessions),

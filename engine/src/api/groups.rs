@@ -6,8 +6,8 @@
 use std::rc::Rc;
 
 use sakia_config::internal_topics::OFFSETS_TOPIC;
-use sakia_coordinator::limits::GROUP_ID_BYTES_MAX;
-use sakia_coordinator::{GroupRequest, GroupRequestBody, GroupResponse, matching_states};
+use sakia_coordinator::group::limits::GROUP_ID_BYTES_MAX;
+use sakia_coordinator::group::{GroupRequest, GroupRequestBody, GroupResponse, matching_states};
 use sakia_io::{oneshot, random_bytes};
 use sakia_metadata::Image;
 use sakia_network::connection::{LocalFuture, Request, Response};
@@ -112,7 +112,7 @@ async fn call_coordinator_at(
         body,
     };
     let (reply, response) = oneshot();
-    if !context.coordinators.deliver(CoordinatorRequest { key, request: group_request, reply }).await {
+    if !context.groups.deliver(CoordinatorRequest { key, request: group_request, reply }).await {
         return rejected;
     }
     request.wait_for(response).await.unwrap_or(rejected)

@@ -1,9 +1,7 @@
-//! Loads a group coordinator by replaying its partition of the offsets topic.
+//! Loads a coordinator by replaying its partition.
 //!
-//! Corruption loses only the commits in the corrupt batches. Kafka's classic coordinator skips everything after them,
-//! and its new coordinator rejects all groups of the partition until leadership moves.
-//!
-//! Invariant: records are replayed only into the coordinator of the leader epoch for which they were read.
+//! Corruption loses only the records in the corrupt batches. Kafka's classic group coordinator skips everything after
+//! them, and its new coordinator rejects all groups of the partition until leadership moves.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -11,18 +9,19 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_config::internal_topics::OFFSETS_TOPIC;
-use sakia_io::sleep;
+use sakia_coordinator::StateMachine;
+use sakia_io::{now, sleep};
 use sakia_log::{AtLeastOne, LogError, LogRead};
 use sakia_protocol::batch::{ScanEnd, StoredBatch, for_each_record, headers, scan};
-use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta};
-use tracing::{debug, error, info, warn};
+use sakia_protocol::ids::{Offset, OffsetDelta};
+use sakia_protocol::transaction::TxnMarker;
+use tracing::{error, info, warn};
 
-use super::{CoordinatorRuntime, clock};
+use super::runtime::{CoordinatorHost, CoordinatorId, CoordinatorRuntime};
 use crate::partition::DECOMPRESSED_BYTES_MAX;
 use crate::partition::{Partition, read_error_code};
 
-/// The maximum bytes per read of the offsets topic.
+/// The maximum bytes per read.
 const REPLAY_BYTES: usize = 1 << 20;
 
 /// Delay before a failed read is retried.
@@ -35,37 +34,35 @@ const MAX_FAILED_READS: u32 = 30;
 /// How long a finished load waits for further loads before the summary is logged.
 const SUMMARY_DELAY: Duration = Duration::from_secs(1);
 
-/// Replays the partition into its coordinator, which then starts serving requests.
-pub(super) async fn load(runtime: Rc<CoordinatorRuntime>, partition: Rc<Partition>, epoch: LeaderEpoch) {
-    let log = partition.log();
-    let (mut from, end) = (log.log_start_offset(), log.log_end_offset());
+/// The interval at which a load checks whether the appends that it waits for have finished.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Replays the partition into an empty coordinator, which then starts serving requests. Stops if the coordinator is
+/// superseded.
+pub(super) async fn load<H: CoordinatorHost>(
+    runtime: Rc<CoordinatorRuntime<H>>,
+    partition: Rc<Partition>,
+    id: CoordinatorId,
+    coordinator: H::Machine,
+) {
     runtime.loads.start();
-    let loader = Loader { runtime, partition: partition.clone(), epoch };
-    let (mut skipped, mut failed_reads) = (SkippedOffsets::default(), 0);
-    while from < end {
-        let below = log.written_offset().min(end);
-        if from >= below {
-            // The last records that this replica appended as a follower are still being written.
-            sleep(Duration::from_millis(1)).await;
-        } else {
-            match loader.replay_next(from..below, skipped, failed_reads).await {
-                Ok(reached) => ((from, skipped), failed_reads) = (reached, 0),
-                Err(error) => {
-                    let code = read_error_code(&error).name();
-                    warn!(partition = %partition.key(), code, %error, "failed to read the offsets topic; retrying");
-                    failed_reads += 1;
-                    sleep(READ_RETRY_BACKOFF).await;
-                }
-            }
-        }
-        if !loader.is_current() {
-            break;
-        }
+    // The appends of the previous coordinator that wait for space must not enter the log after the replay.
+    while runtime.is_current(id) && runtime.replicas.has_blocked_batches(&partition.key()) {
+        sleep(POLL_INTERVAL).await;
     }
-    if loader.is_current() {
-        loader.finish(skipped);
+    let (started, end) = (now(), partition.log().log_end_offset());
+    let mut loader = Loader { partition: &partition, coordinator, skipped: SkippedOffsets::default(), records: 0 };
+    loader.replay_below(end, || runtime.is_current(id)).await;
+    let elapsed = now() - started;
+    while H::LOAD_WAITS_FOR_COMMIT && runtime.is_current(id) && partition.high_watermark() < end {
+        sleep(POLL_INTERVAL).await;
     }
-    loader.runtime.loads.finish().await;
+    if runtime.is_current(id) {
+        loader.skipped.log(&partition);
+        runtime.loads.record(loader.records, elapsed);
+        runtime.finish_loading(id, loader.coordinator);
+    }
+    runtime.loads.finish(H::TOPIC).await;
 }
 
 /// Combines the loads that finish close together into one log message, because a broker loads dozens of partitions
@@ -73,8 +70,8 @@ pub(super) async fn load(runtime: Rc<CoordinatorRuntime>, partition: Rc<Partitio
 #[derive(Default)]
 pub(super) struct LoadSummary {
     in_flight: Cell<usize>,
-    /// The partitions and groups that were loaded since the last message.
-    loaded: Cell<(usize, usize)>,
+    /// The partitions and records that were loaded since the last message, and the time of the slowest replay.
+    loaded: Cell<(usize, u64, Duration)>,
 }
 
 impl LoadSummary {
@@ -82,101 +79,105 @@ impl LoadSummary {
         self.in_flight.set(self.in_flight.get() + 1);
     }
 
-    fn record(&self, groups: usize) {
-        let (partitions, earlier_groups) = self.loaded.get();
-        self.loaded.set((partitions + 1, earlier_groups + groups));
+    fn record(&self, records: u64, elapsed: Duration) {
+        let (partitions, earlier_records, slowest) = self.loaded.get();
+        self.loaded.set((partitions + 1, earlier_records + records, slowest.max(elapsed)));
     }
 
     /// Ends a load. The last one to end logs the summary.
-    async fn finish(&self) {
+    async fn finish(&self, topic: &str) {
         sleep(SUMMARY_DELAY).await;
         self.in_flight.set(self.in_flight.get() - 1);
         if self.in_flight.get() == 0
-            && let (partitions @ 1.., groups) = self.loaded.take()
+            && let (partitions @ 1.., records, slowest) = self.loaded.take()
         {
-            info!(partitions, groups, "loaded group coordinators");
+            info!(topic, partitions, records, ?slowest, "loaded coordinators");
         }
     }
 }
 
-struct Loader {
-    runtime: Rc<CoordinatorRuntime>,
-    partition: Rc<Partition>,
-    epoch: LeaderEpoch,
+struct Loader<'a, M> {
+    partition: &'a Partition,
+    coordinator: M,
+    skipped: SkippedOffsets,
+    /// The number of records replayed so far.
+    records: u64,
 }
 
-impl Loader {
-    fn is_current(&self) -> bool {
-        self.runtime.is_leader_in(self.partition.key(), self.epoch)
+impl<M: StateMachine> Loader<'_, M> {
+    /// Replays the log up to `end`, for as long as `is_current` holds.
+    async fn replay_below(&mut self, end: Offset, is_current: impl Fn() -> bool) {
+        let log = self.partition.log();
+        let (mut from, mut failed_reads) = (log.log_start_offset(), 0);
+        while from < end && is_current() {
+            let below = log.written_offset().min(end);
+            if from >= below {
+                // The last records that this replica appended as a follower are still being written.
+                sleep(Duration::from_millis(1)).await;
+                continue;
+            }
+            match self.replay_next(from..below, failed_reads).await {
+                Ok(reached) => (from, failed_reads) = (reached, 0),
+                Err(error) => {
+                    let (topic, partition) = (self.partition.topic(), self.partition.key().partition);
+                    let code = read_error_code(&error).name();
+                    warn!(topic, %partition, code, %error, "failed to read the coordinator's log; retrying");
+                    failed_reads += 1;
+                    sleep(READ_RETRY_BACKOFF).await;
+                }
+            }
+        }
     }
 
-    /// Replays the next batches. Returns the offset to continue from and the offsets skipped so far.
-    async fn replay_next(
-        &self,
-        range: Range<Offset>,
-        skipped: SkippedOffsets,
-        failed_reads: u32,
-    ) -> Result<(Offset, SkippedOffsets), LogError> {
+    /// Replays the next batches. Returns the offset to continue from.
+    async fn replay_next(&mut self, range: Range<Offset>, failed_reads: u32) -> Result<Offset, LogError> {
         let from = range.start;
         match self.partition.log().read(from, range.end, REPLAY_BYTES, AtLeastOne::Yes).await {
             Ok(read) if is_valid(&read) => {
-                read.bytes.iter().flat_map(|piece| headers(piece)).for_each(|batch| self.replay(batch.bytes));
-                Ok((read.next, skipped))
+                read.bytes.iter().flat_map(|piece| headers(piece)).for_each(|batch| self.replay(&batch));
+                Ok(read.next)
             }
-            Err(LogError::OutOfRange { start, .. }) if start > from => Ok((start, skipped)),
-            Ok(_) | Err(LogError::Corrupt { .. }) => self.salvage(from, skipped).await,
-            Err(LogError::Unreadable { .. }) if failed_reads >= MAX_FAILED_READS => self.salvage(from, skipped).await,
+            Err(LogError::OutOfRange { start, .. }) if start > from => Ok(start),
+            Ok(_) | Err(LogError::Corrupt { .. }) => self.salvage(from).await,
+            Err(LogError::Unreadable { .. }) if failed_reads >= MAX_FAILED_READS => self.salvage(from).await,
             Err(error) => Err(error),
         }
     }
 
     /// Replays the valid batches of a corrupt segment.
-    async fn salvage(&self, from: Offset, mut skipped: SkippedOffsets) -> Result<(Offset, SkippedOffsets), LogError> {
-        let mut reached = from;
+    async fn salvage(&mut self, from: Offset) -> Result<Offset, LogError> {
+        let (partition, mut reached) = (self.partition, from);
         let replay = |batch: StoredBatch<'_>| {
-            skipped.add(reached..batch.header.base_offset);
+            self.skipped.add(reached..batch.header.base_offset);
             reached = batch.header.next_offset();
-            self.replay(batch.bytes);
+            self.replay(&batch);
         };
-        let next = self.partition.log().salvage_batches(from, replay).await?;
-        skipped.add(reached..next);
-        Ok((next, skipped))
+        let next = partition.log().salvage_batches(from, replay).await?;
+        self.skipped.add(reached..next);
+        Ok(next)
     }
 
-    /// Replays one batch, unless the leader epoch has changed. The new epoch's coordinator may already be serving
-    /// requests.
-    fn replay(&self, batch: &[u8]) {
-        let index = self.partition.key().partition;
-        let mut coordinators = self.runtime.coordinators.borrow_mut();
-        let Some(coordinator) = coordinators.get_mut(index).filter(|_| self.is_current()) else { return };
-        let read = for_each_record(batch, DECOMPRESSED_BYTES_MAX, |placed| {
-            let Some(key) = placed.record.key else { return };
+    fn replay(&mut self, batch: &StoredBatch<'_>) {
+        if batch.header.attributes.is_control() {
+            return TxnMarker::from_batch(batch.bytes).into_iter().for_each(|one| self.coordinator.replay_marker(one));
+        }
+        let (topic, partition) = (self.partition.topic(), self.partition.key().partition);
+        let producer = batch.header.producer.filter(|_| batch.header.attributes.is_transactional());
+        let read = for_each_record(batch.bytes, DECOMPRESSED_BYTES_MAX, |placed| {
+            let Some(key) = placed.record.key.map(Bytes::copy_from_slice) else { return };
             let value = placed.record.value.map(Bytes::copy_from_slice);
-            if let Err(error) = coordinator.replay(&Bytes::copy_from_slice(key), value.as_ref()) {
-                warn!(
-                    partition = %index, offset = %placed.offset, %error,
-                    "skipping an invalid record in the offsets topic"
-                );
+            self.records += 1;
+            if let Err(error) = self.coordinator.replay(&key, value.as_ref(), producer.map(|producer| producer.id)) {
+                warn!(topic, %partition, offset = %placed.offset, %error, "skipping an invalid coordinator record");
             }
         });
         if let Err(error) = read {
-            warn!(partition = %index, %error, "skipping an invalid batch in the offsets topic");
+            warn!(topic, %partition, %error, "skipping an invalid batch of coordinator records");
         }
-    }
-
-    fn finish(&self, skipped: SkippedOffsets) {
-        skipped.log(&self.partition);
-        let (runtime, index) = (&self.runtime, self.partition.key().partition);
-        if let Some(coordinator) = runtime.coordinators.borrow_mut().get_mut(index) {
-            coordinator.finish_loading(clock());
-            debug!(partition = %index, groups = coordinator.len(), "loaded group coordinator");
-            runtime.loads.record(coordinator.len());
-        }
-        runtime.deadline_changed.notify();
     }
 }
 
-/// Returns whether all batches pass their CRC check, so that a corrupt commit is never replayed.
+/// Returns whether all batches pass their CRC check, so that a corrupt record is never replayed.
 fn is_valid(read: &LogRead) -> bool {
     !read.is_empty() && read.bytes.iter().all(|piece| scan(piece).finish() == ScanEnd::Complete)
 }
@@ -201,14 +202,15 @@ impl SkippedOffsets {
     fn log(self, partition: &Partition) {
         let Some((first, next)) = self.bounds else { return };
         error!(
-            topic = OFFSETS_TOPIC,
+            topic = partition.topic(),
             partition = %partition.key().partition,
             records = self.count,
             from = %first,
             below = %next,
             dir = %partition.log().dir().display(),
-            "skipped corrupt records in the offsets topic; the affected groups resume from their earlier commits. If \
-             another replica is in sync, stop this broker, delete the partition's directory and restart the broker"
+            "skipped corrupt coordinator records; the affected groups or transactions resume from their earlier \
+             state. If another replica is in sync, stop this broker, delete the partition's directory and \
+             restart the broker"
         );
     }
 }

@@ -65,6 +65,11 @@ impl ReplicaManager {
         }
     }
 
+    /// Returns whether batches for the partition are waiting for space in its log.
+    pub(crate) fn has_blocked_batches(&self, key: &TopicIdPartition) -> bool {
+        self.blocked_batches.contains(key)
+    }
+
     fn append_or_block(self: &Rc<Self>, pending: PendingBatch, now_ms: i64) {
         let key = pending.key;
         let Some(partition) = self.partition(&key) else { return self.reject_as_not_leader(&pending) };

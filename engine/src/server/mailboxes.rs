@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use sakia_coordinator::group::GroupCoordinator;
 use sakia_io::{OneshotSender, Receiver, Sender, mailbox};
 
 use crate::cluster::messages::{ClusterUpdate, ControlMessage};
@@ -29,7 +30,7 @@ pub(super) enum ShardMessage {
     Cluster(ClusterUpdate),
     RemoteWal(RemoteWalMessage),
     Fetcher(FetcherUpdate),
-    Coordinator(CoordinatorRequest),
+    Group(CoordinatorRequest<GroupCoordinator>),
     /// Flushes and closes all logs, responds with the checkpoint entries for each log directory, and stops the shard.
     Stop {
         reply: OneshotSender<Vec<ShardCheckpoint>>,

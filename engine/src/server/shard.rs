@@ -16,7 +16,7 @@ use tracing::error;
 
 use super::mailboxes::{Mailboxes, ShardMessage};
 use crate::api::{ApiContext, BrokerApi};
-use crate::coordinators::CoordinatorRuntime;
+use crate::coordinators::group::{GroupHost, GroupRuntime};
 use crate::partition::bucket_state::BucketState;
 use crate::partition::log_dir::LogDirs;
 use crate::partition::upload_queue::UploadQueue;
@@ -70,7 +70,7 @@ struct Shard {
     remote_wal: Rc<RemoteWal>,
     tiered: Option<Rc<TieredStorage>>,
     fetchers: Rc<ReplicaFetcherManager>,
-    coordinators: Rc<CoordinatorRuntime>,
+    groups: Rc<GroupRuntime>,
     api: Rc<ApiContext>,
     metrics: Arc<BrokerMetrics>,
     /// This shard's own mailbox, for reporting its size.
@@ -108,12 +108,15 @@ impl Shard {
             start.metrics.fetcher_sent_bytes.clone(),
         ));
         replicas.add_listener(&fetchers);
-        let coordinators =
-            Rc::new(CoordinatorRuntime::new(replicas.clone(), mailboxes.to_shards(ShardMessage::Coordinator)));
-        replicas.add_listener(&coordinators);
+        let groups = Rc::new(GroupRuntime::new(
+            GroupHost::new(&replicas.config),
+            replicas.clone(),
+            mailboxes.to_shards(ShardMessage::Group),
+        ));
+        replicas.add_listener(&groups);
         let api = Rc::new(ApiContext::new(
             replicas.clone(),
-            coordinators.clone(),
+            groups.clone(),
             mailboxes.control.clone(),
             start.metrics.api.clone(),
             tiered.as_deref(),
@@ -124,7 +127,7 @@ impl Shard {
             remote_wal,
             tiered,
             fetchers,
-            coordinators,
+            groups,
             api,
             metrics,
             mailbox,
@@ -139,8 +142,8 @@ impl Shard {
         if let Some(combiner) = &mailboxes.combiner {
             upload_queue::start(&self.remote_wal, combiner.clone());
         }
-        spawn(TaskPriority::Foreground, self.coordinators.clone().run_timer_loop()).detach();
-        spawn(TaskPriority::Background, self.coordinators.clone().run_offset_expiration_loop()).detach();
+        spawn(TaskPriority::Foreground, self.groups.clone().run_timer_loop()).detach();
+        spawn(TaskPriority::Background, self.groups.clone().run_offset_expiration_loop()).detach();
         spawn(TaskPriority::Background, self.clone().run_metrics_loop()).detach();
         if let Some(tiered) = &self.tiered {
             tiered.start();
@@ -153,7 +156,7 @@ impl Shard {
         let (label, mut previous) = (shard.to_string(), TimeSample::take());
         loop {
             self.replicas.publish_metrics().await;
-            self.coordinators.publish_metrics(&self.metrics.coordinators, &label);
+            self.groups.publish_metrics(&self.metrics.coordinators, &label);
             metrics.set_mailbox_size(&label, self.mailbox.len());
             let sample = TimeSample::take();
             let times = sample.since(&std::mem::replace(&mut previous, sample));
@@ -205,7 +208,7 @@ impl Shard {
             ShardMessage::Cluster(update) => self.replicas.apply_cluster_update(update),
             ShardMessage::RemoteWal(message) => self.remote_wal.handle(message),
             ShardMessage::Fetcher(update) => self.fetchers.handle(update),
-            ShardMessage::Coordinator(request) => self.coordinators.handle(request),
+            ShardMessage::Group(request) => self.groups.handle(request),
             ShardMessage::Stop { reply } => return Some(StopMode::Clean(reply)),
             ShardMessage::Halt => return Some(StopMode::Immediate),
         }

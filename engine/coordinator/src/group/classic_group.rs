@@ -26,7 +26,8 @@ use super::limits::EMPTY_JOIN_BACKOFF;
 use super::member::{Member, WaitingJoin};
 use super::offsets::Offsets;
 use super::records::{GroupMetadata, GroupRecord, MemberMetadata};
-use super::request::{GroupResponse, Ticket, join_error_response};
+use super::request::{GroupResponse, join_error_response};
+use crate::Ticket;
 
 /// The states of a classic group, named as in Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -18,10 +18,11 @@ use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestPro
 use sakia_protocol::messages::leave_group::{LeaveGroupRequest, MemberIdentity};
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment, SyncGroupResponse};
 
-use super::coordinator::Coordinator;
-use super::group::{Group, State};
+use super::classic_group::{Group, State};
+use super::coordinator::GroupCoordinator;
 use super::records::GroupRecord;
-use super::request::{Append, Clock, Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse, Ticket};
+use super::request::{Append, Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse};
+use crate::{Clock, CoordinatorRecord, StateMachine, Ticket};
 
 const GROUP: &str = "g";
 
@@ -49,7 +50,7 @@ fn protocols(names: &[&str]) -> Vec<JoinGroupRequestProtocol> {
 
 /// A coordinator with an in-memory log. Appends commit immediately unless the test pauses them.
 struct Harness {
-    coordinator: Coordinator,
+    coordinator: GroupCoordinator,
     now: u64,
     ticket: u64,
     log: Vec<GroupRecord>,
@@ -63,7 +64,7 @@ impl Harness {
     }
 
     fn with(config: GroupConfig) -> Self {
-        let mut coordinator = Coordinator::new(config);
+        let mut coordinator = GroupCoordinator::new(config);
         coordinator.finish_loading(Clock { now: Duration::ZERO, wall_ms: 1_000_000 });
         Self { coordinator, now: 0, ticket: 0, log: Vec::new(), paused: None, responses: Vec::new() }
     }
@@ -232,11 +233,11 @@ impl Harness {
     /// Replaces the coordinator with a new one that replays the log.
     fn restart(&mut self) {
         let config = GroupConfig { initial_rebalance_delay: Duration::ZERO, ..GroupConfig::default() };
-        let mut coordinator = Coordinator::new(config);
+        let mut coordinator = GroupCoordinator::new(config);
         for record in &self.log {
             let (key, value) =
                 (record.key().expect("record should encode"), record.value().expect("record should encode"));
-            coordinator.replay(&key, value.as_ref()).expect("record should be replayable");
+            coordinator.replay(&key, value.as_ref(), None).expect("record should be replayable");
         }
         coordinator.finish_loading(self.clock());
         self.coordinator = coordinator;

@@ -1,63 +1,53 @@
 //! The group coordinator for one partition of `__consumer_offsets`.
 //!
-//! The partition's leader loads it with [`Coordinator::replay`] and [`Coordinator::finish_loading`]. The caller then
-//! drives it with requests ([`Coordinator::handle`]), append results ([`Coordinator::append_finished`]) and timers
-//! ([`Coordinator::on_timer`]). When leadership is lost, [`Coordinator::resign`] fails all pending requests.
-//!
 //! Each ticket gets exactly one response, and a group with no state is removed. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::Uuid;
+use sakia_protocol::ids::{ProducerId, Uuid};
 use sakia_protocol::messages::heartbeat::HeartbeatResponse;
 use sakia_protocol::messages::join_group::JoinGroupRequestProtocol;
 use sakia_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse, MemberIdentity, MemberResponse};
 use sakia_protocol::messages::offset_commit::OffsetCommitRequest;
 
+use super::classic_group::{Group, State, fail_waiting_requests};
 use super::context::{AppendCompletion, GroupContext, PendingAppends};
-use super::group::{Group, State, fail_waiting_requests};
 use super::join::JoinAttempt;
 use super::limits::GROUPS_MAX;
 use super::member::Member;
 use super::offsets;
-use super::records::{GroupMetadata, GroupRecord, RecordError};
+use super::records::{GroupMetadata, GroupRecord};
 use super::request::{
-    AppendNumber, Clock, Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse, Ticket,
-    commit_error_response, join_error_response,
+    Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse, commit_error_response, join_error_response,
 };
+use crate::{AppendNumber, Clock, RecordError, StateMachine, Ticket};
 
 /// The state of all groups that map to one partition.
 #[derive(Debug)]
-pub struct Coordinator {
+pub struct GroupCoordinator {
     config: GroupConfig,
     pub(super) groups: BTreeMap<String, Group>,
     /// The next timer of each group. A timer may fire before the group's deadline, but never after it.
     timers: BTreeSet<(Duration, String)>,
     pub(super) pending: PendingAppends,
-    is_loading: bool,
 }
 
-impl Coordinator {
-    /// Creates a coordinator in the loading state.
+impl GroupCoordinator {
+    /// Creates a coordinator without groups.
     #[must_use]
     pub fn new(config: GroupConfig) -> Self {
         let (groups, timers) = (BTreeMap::new(), BTreeSet::new());
-        Self { config, groups, timers, pending: PendingAppends::default(), is_loading: true }
+        Self { config, groups, timers, pending: PendingAppends::default() }
     }
 
     /// Looks up a group by ID.
     #[must_use]
     pub fn group(&self, group_id: &str) -> Option<&Group> {
         self.groups.get(group_id)
-    }
-
-    /// Returns whether the partition's log is still being replayed.
-    #[must_use]
-    pub fn is_loading(&self) -> bool {
-        self.is_loading
     }
 
     /// Returns the number of groups.
@@ -72,70 +62,11 @@ impl Coordinator {
         self.groups.is_empty()
     }
 
-    /// Replays one record. Records must be replayed in log order, before [`Self::finish_loading`].
-    ///
-    /// # Errors
-    /// A [`RecordError`] if the record cannot be decoded. The record is skipped, so that one corrupt record does not
-    /// make all groups unavailable.
-    pub fn replay(&mut self, key: &Bytes, value: Option<&Bytes>) -> Result<(), RecordError> {
-        assert!(self.is_loading, "records must be replayed before loading finishes");
-        match GroupRecord::decode(key, value)? {
-            None => {}
-            Some(GroupRecord::Offset { group_id, topic, partition, committed }) => {
-                let group = self.groups.entry(group_id).or_insert_with(|| Group::new(0));
-                match committed {
-                    Some(committed) => group.offsets.insert(topic, partition, committed),
-                    None => group.offsets.remove(&topic, partition),
-                }
-            }
-            Some(GroupRecord::Group { group_id, state }) => {
-                let persisted = self.groups.remove(&group_id).map(|group| group.offsets).unwrap_or_default();
-                let mut group = state.map_or_else(|| Group::new(0), restore_group);
-                group.offsets = persisted;
-                self.groups.insert(group_id, group);
-            }
-        }
-        Ok(())
-    }
-
-    /// Finishes loading and starts accepting requests. Every member gets a full session timeout.
-    pub fn finish_loading(&mut self, clock: Clock) {
-        self.is_loading = false;
-        self.groups.retain(|_, group| !group.is_unused());
-        for (group_id, group) in &mut self.groups {
-            for member in group.members.values_mut() {
-                member.touch(clock.now);
-            }
-            group.timer = group.next_deadline();
-            self.timers.extend(group.timer.map(|timer| (timer, group_id.clone())));
-        }
-    }
-
-    /// Handles a request. The response is in the effects of this call or of a later one.
-    pub fn handle(&mut self, ticket: Ticket, request: GroupRequest, clock: Clock) -> Effects {
-        if self.is_loading {
-            return Effects::respond(ticket, request.body.error_response(ErrorCode::CoordinatorLoadInProgress));
-        }
-        if let GroupRequestBody::List { states } = &request.body {
-            return Effects::respond(ticket, self.list(states));
-        }
-        let GroupRequest { client_id, client_host, member_uuid, body } = request;
-        let group_id = body.group_id().expect("every request except ListGroups should have a group ID").to_owned();
-        match body {
-            GroupRequestBody::Join { version, request } => {
-                self.join(JoinAttempt { ticket, version, client_id, client_host, request }, member_uuid, clock)
-            }
-            GroupRequestBody::Commit(request) => self.commit(ticket, request, clock),
-            GroupRequestBody::FetchOffsets(request) => {
-                let offsets = self.groups.get(&group_id).map(|group| &group.offsets);
-                Effects::respond(ticket, GroupResponse::FetchOffsets(offsets::fetch(offsets, &request)))
-            }
-            GroupRequestBody::Describe { version, .. } => Effects::respond(ticket, self.describe(&group_id, version)),
-            body @ (GroupRequestBody::Delete { .. } | GroupRequestBody::DeleteOffsets(_)) => {
-                self.delete(ticket, body, clock)
-            }
-            body => self.handle_member_request(ticket, body, clock),
-        }
+    /// Returns the number of groups in each state, in the order of [`State::ALL`], and the number of committed offsets.
+    #[must_use]
+    pub fn count(&self) -> ([usize; 4], usize) {
+        let in_state = State::ALL.map(|state| self.groups.values().filter(|group| group.state() == state).count());
+        (in_state, self.groups.values().map(|group| group.offsets.len()).sum())
     }
 
     fn join(&mut self, join_request: JoinAttempt, member_uuid: Uuid, clock: Clock) -> Effects {
@@ -199,73 +130,6 @@ impl Coordinator {
         })
     }
 
-    /// Completes an append whose records were committed or failed to commit.
-    pub fn append_finished(&mut self, number: AppendNumber, result: Result<(), ErrorCode>, clock: Clock) -> Effects {
-        let Some((group_id, completion)) = self.pending.take(number) else { return Effects::default() };
-        if !self.groups.contains_key(&group_id) {
-            // The group was deleted in the meantime, and its tombstones follow these records in the log.
-            return complete_without_group(completion, result);
-        }
-        self.with_group(&group_id, Uuid::ZERO, clock, |group, context| match completion {
-            AppendCompletion::Assign { generation, assignments } => {
-                group.complete_assignment(generation, assignments, result.map_err(group_error), context);
-            }
-            AppendCompletion::Replace(completion) => {
-                group.complete_replacement(completion, result.map_err(group_error), context)
-            }
-            AppendCompletion::Commit(completion) => {
-                group.complete_commit(completion, result.map_err(commit_error), context)
-            }
-            AppendCompletion::Respond { ticket, response, request } => {
-                let response = result.map_or_else(|error| request.error_response(group_error(error)), |()| response);
-                context.respond(ticket, response);
-            }
-            AppendCompletion::Nothing => {}
-        })
-    }
-
-    /// Returns the earliest time at which [`Self::on_timer`] must be called.
-    #[must_use]
-    pub fn next_deadline(&self) -> Option<Duration> {
-        self.timers.first().map(|(timer, _)| *timer)
-    }
-
-    /// Fires all timers that are due.
-    pub fn on_timer(&mut self, clock: Clock) -> Effects {
-        let mut effects = Effects::default();
-        // Each group runs at most once per call, even if it schedules another timer for the current time.
-        let later = self.timers.split_off(&(clock.now + Duration::from_nanos(1), String::new()));
-        for (_, group_id) in std::mem::replace(&mut self.timers, later) {
-            if let Some(group) = self.groups.get_mut(&group_id) {
-                group.timer = None;
-                let more = self.with_group(&group_id, Uuid::ZERO, clock, Group::on_timer);
-                effects.responses.extend(more.responses);
-                effects.appends.extend(more.appends);
-            }
-        }
-        effects
-    }
-
-    /// Shuts down after leadership is lost, and fails all pending requests with `NOT_COORDINATOR`.
-    pub fn resign(mut self) -> Effects {
-        let mut effects = Effects::default();
-        let completions: Vec<AppendCompletion> = self.pending.take_all().collect();
-        for completion in completions {
-            effects.responses.extend(complete_without_group(completion, Err(ErrorCode::NotCoordinator)).responses);
-        }
-        let mut pending = PendingAppends::default();
-        for (group_id, group) in std::mem::take(&mut self.groups) {
-            let clock = Clock { now: Duration::ZERO, wall_ms: 0 };
-            let mut context = new_context(&self.config, &mut pending, group_id, Uuid::ZERO, clock);
-            for (member_id, member) in group.members {
-                let waiting = (member.waiting_join, member.waiting_sync);
-                fail_waiting_requests(&member_id, waiting, ErrorCode::NotCoordinator, &mut context);
-            }
-            effects.responses.extend(context.effects.responses);
-        }
-        effects
-    }
-
     /// Runs `operation` on an existing group, then reschedules its timer or removes the group if it has no state.
     pub(super) fn with_group(
         &mut self,
@@ -298,6 +162,133 @@ impl Coordinator {
 
     pub(super) fn config(&self) -> &GroupConfig {
         &self.config
+    }
+}
+
+impl StateMachine for GroupCoordinator {
+    type Request = GroupRequest;
+    type Response = GroupResponse;
+    type Record = GroupRecord;
+    type Command = Infallible;
+
+    fn error_response(request: &GroupRequest, error: ErrorCode) -> GroupResponse {
+        request.body.error_response(error)
+    }
+
+    fn replay(&mut self, key: &Bytes, value: Option<&Bytes>, _: Option<ProducerId>) -> Result<(), RecordError> {
+        match GroupRecord::decode(key, value)? {
+            None => {}
+            Some(GroupRecord::Offset { group_id, topic, partition, committed }) => {
+                let group = self.groups.entry(group_id).or_insert_with(|| Group::new(0));
+                match committed {
+                    Some(committed) => group.offsets.insert(topic, partition, committed),
+                    None => group.offsets.remove(&topic, partition),
+                }
+            }
+            Some(GroupRecord::Group { group_id, state }) => {
+                let persisted = self.groups.remove(&group_id).map(|group| group.offsets).unwrap_or_default();
+                let mut group = state.map_or_else(|| Group::new(0), restore_group);
+                group.offsets = persisted;
+                self.groups.insert(group_id, group);
+            }
+        }
+        Ok(())
+    }
+
+    /// Every member gets a full session timeout.
+    fn finish_loading(&mut self, clock: Clock) -> Effects {
+        self.groups.retain(|_, group| !group.is_unused());
+        for (group_id, group) in &mut self.groups {
+            for member in group.members.values_mut() {
+                member.touch(clock.now);
+            }
+            group.timer = group.next_deadline();
+            self.timers.extend(group.timer.map(|timer| (timer, group_id.clone())));
+        }
+        Effects::default()
+    }
+
+    fn handle(&mut self, ticket: Ticket, request: GroupRequest, clock: Clock) -> Effects {
+        if let GroupRequestBody::List { states } = &request.body {
+            return Effects::respond(ticket, self.list(states));
+        }
+        let GroupRequest { client_id, client_host, member_uuid, body } = request;
+        let group_id = body.group_id().expect("every request except ListGroups should have a group ID").to_owned();
+        match body {
+            GroupRequestBody::Join { version, request } => {
+                self.join(JoinAttempt { ticket, version, client_id, client_host, request }, member_uuid, clock)
+            }
+            GroupRequestBody::Commit(request) => self.commit(ticket, request, clock),
+            GroupRequestBody::FetchOffsets(request) => {
+                let offsets = self.groups.get(&group_id).map(|group| &group.offsets);
+                Effects::respond(ticket, GroupResponse::FetchOffsets(offsets::fetch(offsets, &request)))
+            }
+            GroupRequestBody::Describe { version, .. } => Effects::respond(ticket, self.describe(&group_id, version)),
+            body @ (GroupRequestBody::Delete { .. } | GroupRequestBody::DeleteOffsets(_)) => {
+                self.delete(ticket, body, clock)
+            }
+            body => self.handle_member_request(ticket, body, clock),
+        }
+    }
+
+    fn append_finished(&mut self, number: AppendNumber, result: Result<(), ErrorCode>, clock: Clock) -> Effects {
+        let Some((group_id, completion)) = self.pending.take(number) else { return Effects::default() };
+        if !self.groups.contains_key(&group_id) {
+            // The group was deleted in the meantime, and its tombstones follow these records in the log.
+            return complete_without_group(completion, result);
+        }
+        self.with_group(&group_id, Uuid::ZERO, clock, |group, context| match completion {
+            AppendCompletion::Assign { generation, assignments } => {
+                group.complete_assignment(generation, assignments, result.map_err(group_error), context);
+            }
+            AppendCompletion::Replace(completion) => {
+                group.complete_replacement(completion, result.map_err(group_error), context)
+            }
+            AppendCompletion::Commit(completion) => {
+                group.complete_commit(completion, result.map_err(commit_error), context)
+            }
+            AppendCompletion::Respond { ticket, response, request } => {
+                let response = result.map_or_else(|error| request.error_response(group_error(error)), |()| response);
+                context.respond(ticket, response);
+            }
+            AppendCompletion::Nothing => {}
+        })
+    }
+
+    fn next_deadline(&self) -> Option<Duration> {
+        self.timers.first().map(|(timer, _)| *timer)
+    }
+
+    fn on_timer(&mut self, clock: Clock) -> Effects {
+        let mut effects = Effects::default();
+        // Each group runs at most once per call, even if it schedules another timer for the current time.
+        let later = self.timers.split_off(&(clock.now + Duration::from_nanos(1), String::new()));
+        for (_, group_id) in std::mem::replace(&mut self.timers, later) {
+            if let Some(group) = self.groups.get_mut(&group_id) {
+                group.timer = None;
+                effects.extend(self.with_group(&group_id, Uuid::ZERO, clock, Group::on_timer));
+            }
+        }
+        effects
+    }
+
+    fn resign(mut self) -> Effects {
+        let mut effects = Effects::default();
+        let completions: Vec<AppendCompletion> = self.pending.take_all().collect();
+        for completion in completions {
+            effects.responses.extend(complete_without_group(completion, Err(ErrorCode::NotCoordinator)).responses);
+        }
+        let mut pending = PendingAppends::default();
+        for (group_id, group) in std::mem::take(&mut self.groups) {
+            let clock = Clock { now: Duration::ZERO, wall_ms: 0 };
+            let mut context = new_context(&self.config, &mut pending, group_id, Uuid::ZERO, clock);
+            for (member_id, member) in group.members {
+                let waiting = (member.waiting_join, member.waiting_sync);
+                fail_waiting_requests(&member_id, waiting, ErrorCode::NotCoordinator, &mut context);
+            }
+            effects.responses.extend(context.effects.responses);
+        }
+        effects
     }
 }
 

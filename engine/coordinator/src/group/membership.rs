@@ -6,8 +6,8 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::heartbeat::HeartbeatRequest;
 use sakia_protocol::messages::leave_group::MemberIdentity;
 
+use super::classic_group::{Group, State};
 use super::context::GroupContext;
-use super::group::{Group, State};
 
 impl Group {
     /// Handles a `Heartbeat` request.

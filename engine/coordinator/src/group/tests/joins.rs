@@ -1,7 +1,7 @@
 //! Tests for `JoinGroup` and the join phase of a rebalance.
 
 use super::*;
-use crate::limits::PROTOCOLS_MAX;
+use crate::group::limits::PROTOCOLS_MAX;
 
 #[test]
 fn from_version_4_a_new_member_first_gets_an_id() {
@@ -184,16 +184,14 @@ fn most_preferred_common_protocol_is_selected() {
 }
 
 #[test]
-fn joins_fail_while_loading_and_after_resigning() {
+fn waiting_join_fails_when_the_coordinator_resigns() {
     let mut harness = Harness::new();
     harness.stable_pair();
     let waiting = harness.join_new();
-    let coordinator = std::mem::replace(&mut harness.coordinator, Coordinator::new(GroupConfig::default()));
+    let coordinator = std::mem::replace(&mut harness.coordinator, GroupCoordinator::new(GroupConfig::default()));
     let effects = coordinator.resign();
     harness.process(effects);
     assert_eq!(error(&harness.expect_join(waiting)), ErrorCode::NotCoordinator);
-    let early = harness.join_new();
-    assert_eq!(error(&harness.expect_join(early)), ErrorCode::CoordinatorLoadInProgress);
 }
 
 #[test]

@@ -24,6 +24,7 @@ use sakia_protocol::codec::{Form, Reader, WireError, Writer};
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 
 use super::offsets::CommittedOffset;
+use crate::{CoordinatorRecord, RecordError};
 
 const OFFSET_KEY_VERSION: i16 = 1;
 const GROUP_KEY_VERSION: i16 = 2;
@@ -78,26 +79,8 @@ pub struct MemberMetadata {
     pub assignment: Bytes,
 }
 
-/// The reason why a record cannot be decoded.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum RecordError {
-    /// The value has an unknown version, probably because a newer broker wrote it.
-    #[error("unsupported value version {version} in __consumer_offsets record")]
-    Version { version: i16 },
-    /// The bytes do not match the schema of their version.
-    #[error("corrupt __consumer_offsets record: {0}")]
-    Corrupt(#[from] WireError),
-    /// A field is out of range.
-    #[error("invalid {field} {value} in __consumer_offsets record")]
-    Invalid { field: &'static str, value: i64 },
-}
-
-impl GroupRecord {
-    /// Encodes the record's key.
-    ///
-    /// # Errors
-    /// A [`WireError`] if the group ID or topic name is too long for the format.
-    pub fn key(&self) -> Result<Bytes, WireError> {
+impl CoordinatorRecord for GroupRecord {
+    fn key(&self) -> Result<Bytes, WireError> {
         let mut w = Writer::new();
         match self {
             Self::Offset { group_id, topic, partition, .. } => {
@@ -114,11 +97,7 @@ impl GroupRecord {
         Ok(w.into_bytes())
     }
 
-    /// Encodes the record's value, which is `None` for a tombstone.
-    ///
-    /// # Errors
-    /// A [`WireError`] if a field is too long for the format.
-    pub fn value(&self) -> Result<Option<Bytes>, WireError> {
+    fn value(&self) -> Result<Option<Bytes>, WireError> {
         let mut w = Writer::new();
         match self {
             Self::Offset { committed: Some(committed), .. } => write_offset(&mut w, committed)?,
@@ -127,7 +106,9 @@ impl GroupRecord {
         }
         Ok(Some(w.into_bytes()))
     }
+}
 
+impl GroupRecord {
     /// Decodes a record. Returns `None` for record types that classic groups do not use.
     ///
     /// # Errors

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_protocol::messages::join_group::{JoinGroupRequestProtocol, JoinGroupResponseMember};
 
-use super::request::Ticket;
 use super::subscription;
+use crate::Ticket;
 
 /// A pending `JoinGroup` request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -9,7 +9,7 @@ use sakia_protocol::messages::offset_delete::{
 };
 
 use super::*;
-use crate::matching_states;
+use crate::group::matching_states;
 
 fn commit(harness: &mut Harness, topic: &str, member_id: &str, generation: i32) {
     let ticket = send_commit(harness, topic, member_id, generation);

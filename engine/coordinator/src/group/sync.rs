@@ -8,9 +8,10 @@ use bytes::Bytes;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 
+use super::classic_group::{Group, State, sync_error_response};
 use super::context::{AppendCompletion, GroupContext};
-use super::group::{Group, State, sync_error_response};
-use super::request::{GroupResponse, Ticket};
+use super::request::GroupResponse;
+use crate::Ticket;
 
 impl Group {
     /// Handles a `SyncGroup` request.

@@ -16,11 +16,12 @@ use sakia_protocol::messages::offset_fetch::{
     OffsetFetchResponseTopics,
 };
 
+use super::classic_group::{Group, State};
 use super::context::{AppendCompletion, GroupContext};
-use super::group::{Group, State};
 use super::limits::OFFSETS_PER_GROUP_MAX;
 use super::records::GroupRecord;
-use super::request::{GroupResponse, Ticket, commit_error_response};
+use super::request::{GroupResponse, commit_error_response};
+use crate::Ticket;
 
 /// A committed offset with its metadata.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -10,11 +10,12 @@ use sakia_protocol::messages::offset_delete::{
     OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
 };
 
+use super::classic_group::{DEAD, Group, State};
 use super::context::AppendCompletion;
-use super::coordinator::Coordinator;
-use super::group::{DEAD, Group, State};
+use super::coordinator::GroupCoordinator;
 use super::records::GroupRecord;
-use super::request::{Clock, Effects, GroupRequestBody, GroupResponse, Ticket};
+use super::request::{Effects, GroupRequestBody, GroupResponse};
+use crate::{Clock, Ticket};
 
 /// Kafka's name for the only group type that is supported.
 const CLASSIC: &str = "classic";
@@ -34,7 +35,7 @@ pub fn matching_states(states: &[String], types: &[String]) -> Vec<State> {
     State::ALL.into_iter().filter(|state| matches(states, state.name())).collect()
 }
 
-impl Coordinator {
+impl GroupCoordinator {
     pub(super) fn describe(&self, group_id: &str, version: i16) -> GroupResponse {
         let Some(group) = self.groups.get(group_id) else {
             // Since version 6, describing an unknown group is an error.

@@ -221,7 +221,7 @@ fn random_operations_keep_invariants_and_get_one_response_each() {
                 }
             }
             let coordinator =
-                std::mem::replace(&mut workload.harness.coordinator, Coordinator::new(GroupConfig::default()));
+                std::mem::replace(&mut workload.harness.coordinator, GroupCoordinator::new(GroupConfig::default()));
             let effects = coordinator.resign();
             workload.harness.responses.extend(effects.responses);
             workload.check_responses();

@@ -1,8 +1,4 @@
 //! The inputs and outputs of a group coordinator.
-//!
-//! The caller identifies each request with a [`Ticket`], and each ticket gets exactly one response, either immediately
-//! or from a later call. The caller writes the records of an [`Append`] to `__consumer_offsets` with `acks=all` and
-//! reports the result to [`super::Coordinator::append_finished`].
 
 use std::time::Duration;
 
@@ -20,12 +16,8 @@ use sakia_protocol::messages::offset_delete::{OffsetDeleteRequest, OffsetDeleteR
 use sakia_protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponseGroup};
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 
-use super::group::State;
+use super::classic_group::State;
 use super::records::GroupRecord;
-
-/// A caller-chosen ID that matches a response to its request.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Ticket(pub u64);
 
 /// A request for one group or, in the case of `List`, for all groups of a coordinator.
 #[derive(Clone, Debug)]
@@ -171,15 +163,6 @@ pub(super) fn commit_error_response(request: &OffsetCommitRequest, error: ErrorC
     OffsetCommitResponse { topics: topics.collect(), ..Default::default() }
 }
 
-/// The current time, which the caller supplies.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Clock {
-    /// The monotonic time since the broker started, which is used for deadlines.
-    pub now: Duration,
-    /// The milliseconds since the Unix epoch, which are used in records and for offset retention.
-    pub wall_ms: i64,
-}
-
 /// The configuration that all of a broker's coordinators share.
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
@@ -210,38 +193,8 @@ impl Default for GroupConfig {
     }
 }
 
-/// The sequence number of an append within its coordinator. Appends must be written to the log in this order.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct AppendNumber(pub u64);
+/// A write to `__consumer_offsets`.
+pub type Append = crate::Append<GroupRecord>;
 
-/// Records to write to the coordinator's partition as one batch.
-#[derive(Clone, PartialEq, Debug)]
-pub struct Append {
-    /// The number with which the caller reports the result.
-    pub number: AppendNumber,
-    /// The records, of which there is at least one.
-    pub records: Vec<GroupRecord>,
-}
-
-/// The actions that the caller must perform after a call.
-#[derive(Clone, PartialEq, Debug, Default)]
-pub struct Effects {
-    /// The responses to send.
-    pub responses: Vec<(Ticket, GroupResponse)>,
-    /// The records to write.
-    pub appends: Vec<Append>,
-}
-
-impl Effects {
-    /// Returns effects that consist of a single response.
-    #[must_use]
-    pub fn respond(ticket: Ticket, response: GroupResponse) -> Self {
-        Self { responses: vec![(ticket, response)], appends: Vec::new() }
-    }
-
-    /// Returns whether there are no responses and no appends.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.responses.is_empty() && self.appends.is_empty()
-    }
-}
+/// The actions that the runtime must perform after a call to a group coordinator.
+pub type Effects = crate::Effects<super::GroupCoordinator>;

@@ -3,8 +3,9 @@
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 
 use super::super::offsets::CommittedOffset;
-use super::super::records::{GroupMetadata, MemberMetadata, RecordError};
+use super::super::records::{GroupMetadata, MemberMetadata};
 use super::*;
+use crate::RecordError;
 
 fn offset_record(expires_ms: Option<i64>) -> GroupRecord {
     GroupRecord::Offset {

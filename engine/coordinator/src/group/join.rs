@@ -10,11 +10,12 @@ use bytes::Bytes;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse};
 
+use super::classic_group::{Group, State, fail_waiting_requests};
 use super::context::{AppendCompletion, GroupContext, Replacement};
-use super::group::{Group, State, fail_waiting_requests};
 use super::limits::{MEMBER_ID_PREFIX_BYTES_MAX, MEMBERS_MAX, NEW_MEMBER_JOIN_TIMEOUT, PROTOCOLS_MAX};
 use super::member::{Member, WaitingJoin};
-use super::request::{GroupResponse, Ticket, join_error_response};
+use super::request::{GroupResponse, join_error_response};
+use crate::Ticket;
 
 /// A `JoinGroup` request with the details of its connection.
 pub(super) struct JoinAttempt {

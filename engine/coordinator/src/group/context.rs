@@ -7,7 +7,8 @@ use sakia_protocol::ids::Uuid;
 
 use super::offsets::PendingCommit;
 use super::records::GroupRecord;
-use super::request::{Append, AppendNumber, Clock, Effects, GroupConfig, GroupRequestBody, GroupResponse, Ticket};
+use super::request::{Append, Effects, GroupConfig, GroupRequestBody, GroupResponse};
+use crate::{AppendKind, AppendNumber, Clock, Ticket};
 
 /// The action to take when an append finishes.
 #[derive(Clone, Debug)]
@@ -127,7 +128,7 @@ impl GroupContext<'_> {
         let number = AppendNumber(self.pending.next);
         self.pending.next += 1;
         self.pending.appends.insert(number, (self.group_id.clone(), completion));
-        self.effects.appends.push(Append { number, records });
+        self.effects.appends.push(Append { number, kind: AppendKind::Plain, records });
         number
     }
 }
