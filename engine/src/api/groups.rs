@@ -90,7 +90,7 @@ async fn call_coordinator(context: &ApiContext, request: &Request, body: GroupRe
 fn is_valid_group_id(body: &GroupRequestBody, group: &str) -> bool {
     let allows_empty = matches!(
         body,
-        GroupRequestBody::Commit(_) | GroupRequestBody::FetchOffsets(_) | GroupRequestBody::Describe { .. }
+        GroupRequestBody::Commit { .. } | GroupRequestBody::FetchOffsets(_) | GroupRequestBody::Describe { .. }
     );
     group.len() <= GROUP_ID_BYTES_MAX && (allows_empty || !group.is_empty())
 }
@@ -126,7 +126,8 @@ async fn handle_offset_commit(context: Rc<ApiContext>, mut request: Request) -> 
     request.release_frame();
     let unknown = context.replicas.with_image(|image| remove_unknown_partitions(image, &mut body));
     let GroupResponse::Commit(mut response) =
-        call_coordinator(&context, &request, GroupRequestBody::Commit(body)).await
+        call_coordinator(&context, &request, GroupRequestBody::Commit { version: request.api_version, request: body })
+            .await
     else {
         return Response::Close("the group coordinator returned a response of the wrong type".to_owned());
     };
@@ -301,7 +302,7 @@ mod tests {
     #[test]
     fn group_id_length_is_limited() {
         let (commit, delete) = (
-            GroupRequestBody::Commit(OffsetCommitRequest::default()),
+            GroupRequestBody::Commit { version: 8, request: OffsetCommitRequest::default() },
             GroupRequestBody::Delete { group_id: String::new() },
         );
         assert!(is_valid_group_id(&commit, "") && !is_valid_group_id(&delete, ""));

@@ -4,21 +4,18 @@ use std::collections::BTreeSet;
 
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Uuid;
-use sakia_protocol::messages::describe_groups::{DescribedGroup, DescribedGroupMember};
-use sakia_protocol::messages::list_groups::ListedGroup;
+use sakia_protocol::messages::describe_groups::DescribedGroup;
 use sakia_protocol::messages::offset_delete::{
     OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
 };
 
-use super::classic_group::{DEAD, Group, State};
+use super::classic::{DEAD, State};
 use super::context::AppendCompletion;
 use super::coordinator::GroupCoordinator;
+use super::membership::{CLASSIC, Group};
 use super::records::GroupRecord;
 use super::request::{Effects, GroupRequestBody, GroupResponse};
 use crate::{Clock, Ticket};
-
-/// Kafka's name for the only group type that is supported.
-const CLASSIC: &str = "classic";
 
 /// Resolves the state and type filters of a `ListGroups` request to the matching states.
 ///
@@ -48,34 +45,12 @@ impl GroupCoordinator {
                 ..Default::default()
             });
         };
-        let protocol = group.protocol.as_ref().filter(|_| group.state == State::Stable);
-        let members = group.members.iter().map(|(id, member)| DescribedGroupMember {
-            member_id: id.clone(),
-            group_instance_id: member.instance_id.clone(),
-            client_id: member.client_id.clone(),
-            client_host: member.client_host.clone(),
-            // Metadata and assignments are consistent with each other only in a stable group.
-            member_metadata: protocol.map(|protocol| member.metadata(protocol)).unwrap_or_default(),
-            member_assignment: protocol.map(|_| member.assignment.clone()).unwrap_or_default(),
-        });
-        GroupResponse::Describe(DescribedGroup {
-            group_id: group_id.to_owned(),
-            group_state: group.state.name().to_owned(),
-            protocol_type: group.protocol_type.clone().unwrap_or_default(),
-            protocol_data: protocol.cloned().unwrap_or_default(),
-            members: members.collect(),
-            ..Default::default()
-        })
+        GroupResponse::Describe(group.membership.describe(group_id))
     }
 
     pub(super) fn list(&self, states: &[State]) -> GroupResponse {
-        let matching = self.groups.iter().filter(|(_, group)| states.contains(&group.state));
-        let groups = matching.map(|(id, group)| ListedGroup {
-            group_id: id.clone(),
-            protocol_type: group.protocol_type.clone().unwrap_or_default(),
-            group_state: group.state.name().to_owned(),
-            group_type: CLASSIC.to_owned(),
-        });
+        let matching = self.groups.iter().filter(|(_, group)| states.contains(&group.membership.state()));
+        let groups = matching.map(|(id, group)| group.membership.listed(id));
         GroupResponse::List { error: ErrorCode::None, groups: groups.collect() }
     }
 
@@ -90,7 +65,7 @@ impl GroupCoordinator {
                 let validated = validate_offset_delete(group, &request);
                 self.delete_offsets(ticket, request, validated, clock)
             }
-            body if group.state != State::Empty || !group.pending_members.is_empty() => {
+            body if !group.membership.is_empty() => {
                 Effects::respond(ticket, body.error_response(ErrorCode::NonEmptyGroup))
             }
             body => {
@@ -99,7 +74,7 @@ impl GroupCoordinator {
                 let stored = group.offsets.iter().map(|(topic, partition, _)| (topic.to_owned(), partition));
                 let all = stored.chain(in_flight.into_values().flatten()).collect();
                 let mut records = tombstones(&group_id, all);
-                records.push(GroupRecord::Group { group_id: group_id.clone(), state: None });
+                records.extend(group.membership.tombstones(&group_id));
                 let completion = AppendCompletion::Respond {
                     ticket,
                     response: GroupResponse::Delete(ErrorCode::None),
@@ -168,10 +143,10 @@ impl GroupCoordinator {
             // Skip offsets with a commit in flight, because their tombstones would follow that commit in the log.
             removed.retain(|(topic, partition)| !in_flight.contains(&(group_id.clone(), topic.clone(), *partition)));
             let mut records = remove_offsets(group, &group_id, removed);
-            let is_unused = group.state == State::Empty && group.pending_members.is_empty() && group.offsets.is_empty();
+            let is_unused = group.membership.is_empty() && group.offsets.is_empty();
             let is_unused = is_unused && !self.pending.has_group(&group_id);
             if is_unused {
-                records.push(GroupRecord::Group { group_id: group_id.clone(), state: None });
+                records.extend(group.membership.tombstones(&group_id));
             }
             if !records.is_empty() {
                 let more = self.with_group(&group_id, Uuid::ZERO, clock, |_, context| {
@@ -224,10 +199,7 @@ fn tombstones(group_id: &str, offsets: Vec<(String, i32)>) -> Vec<GroupRecord> {
 
 /// Determines which offsets may be deleted. A group with members keeps the offsets of its subscribed topics.
 fn validate_offset_delete(group: &Group, request: &OffsetDeleteRequest) -> Result<OffsetDeleteResponse, ErrorCode> {
-    let subscribed = match group.state {
-        State::Empty => BTreeSet::new(),
-        _ => group.subscribed_topics().ok_or(ErrorCode::NonEmptyGroup)?,
-    };
+    let subscribed = group.membership.subscribed_topics().ok_or(ErrorCode::NonEmptyGroup)?;
     let topics = request.topics.iter().map(|topic| {
         let is_subscribed = subscribed.contains(&topic.name);
         let error = if is_subscribed { ErrorCode::GroupSubscribedToTopic } else { ErrorCode::None };

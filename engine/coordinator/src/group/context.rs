@@ -27,7 +27,7 @@ pub(super) enum AppendCompletion {
 
 /// The replacement of a static member that rejoined a stable group with a new member ID.
 #[derive(Clone, Debug)]
-pub(super) struct Replacement {
+pub(crate) struct Replacement {
     pub(super) ticket: Ticket,
     pub(super) version: i16,
     pub(super) generation: i32,
@@ -37,7 +37,7 @@ pub(super) struct Replacement {
 }
 
 /// The inputs and accumulated effects of one operation on a group.
-pub(super) struct GroupContext<'a> {
+pub(crate) struct GroupContext<'a> {
     pub(super) clock: Clock,
     pub(super) config: &'a GroupConfig,
     pub(super) member_uuid: Uuid,

@@ -10,17 +10,16 @@ use bytes::Bytes;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{ProducerId, Uuid};
 use sakia_protocol::messages::heartbeat::HeartbeatResponse;
-use sakia_protocol::messages::join_group::JoinGroupRequestProtocol;
 use sakia_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse, MemberIdentity, MemberResponse};
 use sakia_protocol::messages::offset_commit::OffsetCommitRequest;
 
-use super::classic_group::{Group, State, fail_waiting_requests};
+use super::classic::join::JoinAttempt;
+use super::classic::{ClassicGroup, State};
 use super::context::{AppendCompletion, GroupContext, PendingAppends};
-use super::join::JoinAttempt;
 use super::limits::GROUPS_MAX;
-use super::member::Member;
+use super::membership::{Group, Membership};
 use super::offsets;
-use super::records::{GroupMetadata, GroupRecord};
+use super::records::GroupRecord;
 use super::request::{
     Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse, commit_error_response, join_error_response,
 };
@@ -65,7 +64,8 @@ impl GroupCoordinator {
     /// Returns the number of groups in each state, in the order of [`State::ALL`], and the number of committed offsets.
     #[must_use]
     pub fn count(&self) -> ([usize; 4], usize) {
-        let in_state = State::ALL.map(|state| self.groups.values().filter(|group| group.state() == state).count());
+        let in_state =
+            State::ALL.map(|state| self.groups.values().filter(|group| group.membership.state() == state).count());
         (in_state, self.groups.values().map(|group| group.offsets.len()).sum())
     }
 
@@ -90,10 +90,13 @@ impl GroupCoordinator {
             return Effects::respond(join_request.ticket, GroupResponse::Join(response));
         }
         self.groups.entry(group_id.clone()).or_insert_with(|| Group::new(clock.wall_ms));
-        self.with_group(&group_id, member_uuid, clock, |group, context| group.join(join_request, context))
+        self.with_group(&group_id, member_uuid, clock, |group, context| {
+            let Membership::Classic(group) = &mut group.membership;
+            group.join(join_request, context);
+        })
     }
 
-    fn commit(&mut self, ticket: Ticket, request: OffsetCommitRequest, clock: Clock) -> Effects {
+    fn commit(&mut self, ticket: Ticket, version: i16, request: OffsetCommitRequest, clock: Clock) -> Effects {
         let group_id = request.group_id.clone();
         if !self.groups.contains_key(&group_id) {
             let error = if request.generation_id_or_member_epoch >= 0 {
@@ -106,7 +109,7 @@ impl GroupCoordinator {
             }
             self.groups.insert(group_id.clone(), Group::new(clock.wall_ms));
         }
-        self.with_group(&group_id, Uuid::ZERO, clock, |group, context| group.commit(ticket, request, context))
+        self.with_group(&group_id, Uuid::ZERO, clock, |group, context| group.commit(ticket, version, request, context))
     }
 
     /// Handles a request that only members of an existing group may send.
@@ -115,18 +118,23 @@ impl GroupCoordinator {
         if !self.groups.contains_key(&group_id) {
             return Effects::respond(ticket, unknown_group(&body));
         }
-        self.with_group(&group_id, Uuid::ZERO, clock, |group, context| match body {
-            GroupRequestBody::Sync(request) => group.sync(ticket, request, context),
-            GroupRequestBody::Heartbeat(request) => {
-                let error_code = group.heartbeat(&request, context).code();
-                context
-                    .respond(ticket, GroupResponse::Heartbeat(HeartbeatResponse { error_code, ..Default::default() }));
+        self.with_group(&group_id, Uuid::ZERO, clock, |group, context| {
+            let Membership::Classic(group) = &mut group.membership;
+            match body {
+                GroupRequestBody::Sync(request) => group.sync(ticket, request, context),
+                GroupRequestBody::Heartbeat(request) => {
+                    let error_code = group.heartbeat(&request, context).code();
+                    context.respond(
+                        ticket,
+                        GroupResponse::Heartbeat(HeartbeatResponse { error_code, ..Default::default() }),
+                    );
+                }
+                GroupRequestBody::Leave { version, request } => {
+                    let response = leave(group, version, &request, context);
+                    context.respond(ticket, GroupResponse::Leave(response));
+                }
+                other => context.respond(ticket, other.error_response(ErrorCode::InvalidRequest)),
             }
-            GroupRequestBody::Leave { version, request } => {
-                let response = leave(group, version, &request, context);
-                context.respond(ticket, GroupResponse::Leave(response));
-            }
-            other => context.respond(ticket, other.error_response(ErrorCode::InvalidRequest)),
         })
     }
 
@@ -144,7 +152,7 @@ impl GroupCoordinator {
         let effects = context.effects;
         if group.is_unused() && !self.pending.has_group(group_id) {
             self.remove_group(group_id);
-        } else if let Some(deadline) = group.next_deadline()
+        } else if let Some(deadline) = group.membership.next_deadline()
             && group.timer.is_none_or(|timer| deadline < timer)
         {
             let earlier = group.timer.replace(deadline);
@@ -186,10 +194,9 @@ impl StateMachine for GroupCoordinator {
                 }
             }
             Some(GroupRecord::Group { group_id, state }) => {
-                let persisted = self.groups.remove(&group_id).map(|group| group.offsets).unwrap_or_default();
-                let mut group = state.map_or_else(|| Group::new(0), restore_group);
-                group.offsets = persisted;
-                self.groups.insert(group_id, group);
+                let group = self.groups.entry(group_id).or_insert_with(|| Group::new(0));
+                group.membership =
+                    Membership::Classic(state.map_or_else(|| ClassicGroup::new(0), ClassicGroup::restore));
             }
         }
         Ok(())
@@ -199,10 +206,9 @@ impl StateMachine for GroupCoordinator {
     fn finish_loading(&mut self, clock: Clock) -> Effects {
         self.groups.retain(|_, group| !group.is_unused());
         for (group_id, group) in &mut self.groups {
-            for member in group.members.values_mut() {
-                member.touch(clock.now);
-            }
-            group.timer = group.next_deadline();
+            let Membership::Classic(classic) = &mut group.membership;
+            classic.renew_sessions(clock.now);
+            group.timer = group.membership.next_deadline();
             self.timers.extend(group.timer.map(|timer| (timer, group_id.clone())));
         }
         Effects::default()
@@ -218,9 +224,15 @@ impl StateMachine for GroupCoordinator {
             GroupRequestBody::Join { version, request } => {
                 self.join(JoinAttempt { ticket, version, client_id, client_host, request }, member_uuid, clock)
             }
-            GroupRequestBody::Commit(request) => self.commit(ticket, request, clock),
+            GroupRequestBody::Commit { version, request } => self.commit(ticket, version, request, clock),
             GroupRequestBody::FetchOffsets(request) => {
-                let offsets = self.groups.get(&group_id).map(|group| &group.offsets);
+                let group = self.groups.get(&group_id);
+                let validate =
+                    |group: &Group| group.membership.validate_fetch(request.member_id.as_deref(), request.member_epoch);
+                if let Some(Err(error)) = group.map(validate) {
+                    return Effects::respond(ticket, GroupRequestBody::FetchOffsets(request).error_response(error));
+                }
+                let offsets = group.map(|group| &group.offsets);
                 Effects::respond(ticket, GroupResponse::FetchOffsets(offsets::fetch(offsets, &request)))
             }
             GroupRequestBody::Describe { version, .. } => Effects::respond(ticket, self.describe(&group_id, version)),
@@ -239,9 +251,11 @@ impl StateMachine for GroupCoordinator {
         }
         self.with_group(&group_id, Uuid::ZERO, clock, |group, context| match completion {
             AppendCompletion::Assign { generation, assignments } => {
+                let Membership::Classic(group) = &mut group.membership;
                 group.complete_assignment(generation, assignments, result.map_err(group_error), context);
             }
             AppendCompletion::Replace(completion) => {
+                let Membership::Classic(group) = &mut group.membership;
                 group.complete_replacement(completion, result.map_err(group_error), context)
             }
             AppendCompletion::Commit(completion) => {
@@ -266,7 +280,9 @@ impl StateMachine for GroupCoordinator {
         for (_, group_id) in std::mem::replace(&mut self.timers, later) {
             if let Some(group) = self.groups.get_mut(&group_id) {
                 group.timer = None;
-                effects.extend(self.with_group(&group_id, Uuid::ZERO, clock, Group::on_timer));
+                effects.extend(
+                    self.with_group(&group_id, Uuid::ZERO, clock, |group, context| group.membership.on_timer(context)),
+                );
             }
         }
         effects
@@ -282,10 +298,8 @@ impl StateMachine for GroupCoordinator {
         for (group_id, group) in std::mem::take(&mut self.groups) {
             let clock = Clock { now: Duration::ZERO, wall_ms: 0 };
             let mut context = new_context(&self.config, &mut pending, group_id, Uuid::ZERO, clock);
-            for (member_id, member) in group.members {
-                let waiting = (member.waiting_join, member.waiting_sync);
-                fail_waiting_requests(&member_id, waiting, ErrorCode::NotCoordinator, &mut context);
-            }
+            let Membership::Classic(mut group) = group.membership;
+            group.fail_requests(ErrorCode::NotCoordinator, &mut context);
             effects.responses.extend(context.effects.responses);
         }
         effects
@@ -300,42 +314,6 @@ pub(super) fn new_context<'a>(
     clock: Clock,
 ) -> GroupContext<'a> {
     GroupContext { clock, config, member_uuid, effects: Effects::default(), group_id, pending }
-}
-
-/// Restores a group from its record. The group is stable if it has members, and empty otherwise.
-fn restore_group(persisted: GroupMetadata) -> Group {
-    let mut group = Group::new(persisted.state_since_ms.unwrap_or(0));
-    group.generation = persisted.generation;
-    group.protocol_type = Some(persisted.protocol_type).filter(|protocol_type| !protocol_type.is_empty());
-    group.leader = persisted.leader.filter(|leader| persisted.members.iter().any(|member| member.member_id == *leader));
-    group.state = if persisted.members.is_empty() { State::Empty } else { State::Stable };
-    for member in persisted.members {
-        group.last_member_order += 1;
-        if let Some(instance) = &member.instance_id {
-            group.static_members.insert(instance.clone(), member.member_id.clone());
-        }
-        let protocols = persisted
-            .protocol
-            .iter()
-            .map(|name| JoinGroupRequestProtocol { name: name.clone(), metadata: member.subscription.clone() });
-        let restored_member = Member {
-            order: group.last_member_order,
-            instance_id: member.instance_id,
-            client_id: member.client_id,
-            client_host: member.client_host,
-            rebalance_timeout: member.rebalance_timeout,
-            session_timeout: member.session_timeout,
-            protocols: protocols.collect(),
-            assignment: member.assignment,
-            deadline: None,
-            waiting_join: None,
-            waiting_sync: None,
-            synced: true,
-        };
-        group.members.insert(member.member_id, restored_member);
-    }
-    group.protocol = persisted.protocol;
-    group
 }
 
 fn unknown_group(body: &GroupRequestBody) -> GroupResponse {
@@ -358,7 +336,7 @@ fn leave_member_response(identity: &MemberIdentity, error: ErrorCode) -> MemberR
 }
 
 fn leave(
-    group: &mut Group,
+    group: &mut ClassicGroup,
     version: i16,
     request: &LeaveGroupRequest,
     context: &mut GroupContext<'_>,

@@ -1,96 +1,183 @@
-//! Handles `Heartbeat`, `LeaveGroup` and the expiry of sessions and rebalance timeouts.
+//! A group, which consists of committed offsets and a membership.
+//!
+//! The offsets do not depend on the protocol that the members use. [`Membership`] answers the questions that they do
+//! have: who may commit and fetch, and which offsets are still in use.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::messages::heartbeat::HeartbeatRequest;
-use sakia_protocol::messages::leave_group::MemberIdentity;
+use sakia_protocol::messages::describe_groups::DescribedGroup;
+use sakia_protocol::messages::list_groups::ListedGroup;
 
-use super::classic_group::{Group, State};
+use super::classic::{ClassicGroup, State};
 use super::context::GroupContext;
+use super::offsets::Offsets;
+use super::records::GroupRecord;
+
+/// Kafka's name for the type of a classic group.
+pub(super) const CLASSIC: &str = "classic";
+
+/// The state of one group ID.
+#[derive(Clone, Debug)]
+pub struct Group {
+    pub(super) offsets: Offsets,
+    pub(super) membership: Membership,
+    /// The time of the timer that the coordinator has scheduled for this group.
+    pub(super) timer: Option<Duration>,
+}
+
+/// The members of a group and the protocol that coordinates them.
+#[derive(Clone, Debug)]
+pub(super) enum Membership {
+    /// The group uses `JoinGroup` and `SyncGroup`, or it only stores offsets.
+    Classic(ClassicGroup),
+}
+
+/// The sender of an offset commit.
+#[derive(Clone, Copy, Debug)]
+pub struct Committer<'a> {
+    /// The member ID, which is empty for a client that is not a member.
+    pub member_id: &'a str,
+    /// The `group.instance.id` of a static member.
+    pub instance_id: Option<&'a str>,
+    /// The generation or member epoch, which is negative for a client that is not a member.
+    pub generation: i32,
+    /// The request that carries the commit.
+    pub api: CommitApi,
+}
+
+/// The requests that commit offsets.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CommitApi {
+    /// `OffsetCommit`.
+    OffsetCommit { version: i16 },
+    /// `TxnOffsetCommit`.
+    TxnOffsetCommit,
+}
+
+/// Determines when the retention period of a group's offsets starts.
+#[derive(Debug)]
+pub(crate) enum OffsetExpiry {
+    /// All offsets may be in use.
+    Never,
+    /// The period starts with the commit, and offsets of subscribed topics do not expire.
+    SinceCommit { subscribed: BTreeSet<String> },
+    /// The period starts with the commit or when the last member left, whichever is later.
+    SinceEmpty { empty_since_ms: i64 },
+}
+
+impl OffsetExpiry {
+    /// Returns the start of an offset's retention period, or `None` if the offset does not expire.
+    pub(super) fn retained_since(&self, topic: &str, committed_ms: i64) -> Option<i64> {
+        match self {
+            Self::Never => None,
+            Self::SinceCommit { subscribed } => (!subscribed.contains(topic)).then_some(committed_ms),
+            Self::SinceEmpty { empty_since_ms } => Some(committed_ms.max(*empty_since_ms)),
+        }
+    }
+}
 
 impl Group {
-    /// Handles a `Heartbeat` request.
-    pub(super) fn heartbeat(&mut self, request: &HeartbeatRequest, context: &GroupContext<'_>) -> ErrorCode {
-        if let Err(error) = self.check_member(&request.member_id, request.group_instance_id.as_deref()) {
-            return error;
-        }
-        if request.generation_id != self.generation {
-            return ErrorCode::IllegalGeneration;
-        }
-        self.touch(&request.member_id, context.now());
-        match self.state {
-            State::Empty => ErrorCode::UnknownMemberId,
-            State::PreparingRebalance => ErrorCode::RebalanceInProgress,
-            State::CompletingRebalance | State::Stable => ErrorCode::None,
+    /// Creates a classic group without members or offsets.
+    pub(super) fn new(wall_ms: i64) -> Self {
+        Self { offsets: Offsets::default(), membership: Membership::Classic(ClassicGroup::new(wall_ms)), timer: None }
+    }
+
+    /// Returns the membership if the group is a classic group.
+    #[must_use]
+    pub fn classic(&self) -> Option<&ClassicGroup> {
+        let Membership::Classic(group) = &self.membership;
+        Some(group)
+    }
+
+    /// Returns whether the group has no state and no records, so that it can be removed without tombstones.
+    pub(super) fn is_unused(&self) -> bool {
+        self.offsets.is_empty() && self.classic().is_some_and(ClassicGroup::is_unused)
+    }
+}
+
+impl Membership {
+    pub(super) fn state(&self) -> State {
+        match self {
+            Self::Classic(group) => group.state,
         }
     }
 
-    /// Renews a member's session after any request, unless the member has a pending `JoinGroup` or `SyncGroup`.
-    pub(super) fn touch(&mut self, member_id: &str, now: Duration) {
-        if let Some(member) = self.members.get_mut(member_id)
-            && member.waiting_join.is_none()
-            && member.waiting_sync.is_none()
-        {
-            member.touch(now);
+    /// Returns whether there are neither members nor pending members.
+    pub(super) fn is_empty(&self) -> bool {
+        match self {
+            Self::Classic(group) => group.state == State::Empty && group.pending_members.is_empty(),
         }
     }
 
-    /// Removes a member that is identified by its member ID or, if it is static, by its instance ID alone.
-    pub(super) fn leave(&mut self, identity: &MemberIdentity, context: &mut GroupContext<'_>) -> ErrorCode {
-        let instance_id = identity.group_instance_id.as_deref();
-        let member_id = match instance_id {
-            Some(instance) if identity.member_id.is_empty() => match self.static_members.get(instance) {
-                Some(member_id) => member_id.clone(),
-                None => return ErrorCode::UnknownMemberId,
-            },
-            _ => identity.member_id.clone(),
-        };
-        if instance_id.is_none() && self.pending_members.remove(&member_id).is_some() {
-            self.complete_if_all_joined(context);
-            return ErrorCode::None;
+    /// Checks that the sender may commit offsets for the partitions, which are pairs of topic name and index.
+    pub(super) fn validate_commit<'a>(
+        &mut self,
+        committer: &Committer<'_>,
+        _partitions: impl Iterator<Item = (&'a str, i32)>,
+        context: &GroupContext<'_>,
+    ) -> Result<(), ErrorCode> {
+        match self {
+            Self::Classic(group) => group.validate_commit(committer, context.now()),
         }
-        if let Err(error) = self.check_member(&member_id, instance_id) {
-            return error;
-        }
-        self.remove_member(&member_id, ErrorCode::UnknownMemberId, context);
-        self.after_removal(context);
-        ErrorCode::None
     }
 
-    /// Removes expired members and pending members, and handles the join and sync timeouts.
+    /// Checks that the sender may fetch offsets.
+    pub(super) fn validate_fetch(&self, _member_id: Option<&str>, _member_epoch: i32) -> Result<(), ErrorCode> {
+        match self {
+            Self::Classic(_) => Ok(()),
+        }
+    }
+
+    /// Returns the topics that the members subscribe to, or `None` if they are unknown.
+    pub(super) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
+        match self {
+            Self::Classic(group) => group.subscribed_topics(),
+        }
+    }
+
+    pub(super) fn offset_expiry(&self) -> OffsetExpiry {
+        match self {
+            Self::Classic(group) => group.offset_expiry(),
+        }
+    }
+
+    /// Returns the tombstones of all records that store the membership.
+    pub(super) fn tombstones(&self, group_id: &str) -> Vec<GroupRecord> {
+        match self {
+            Self::Classic(_) => vec![GroupRecord::Group { group_id: group_id.to_owned(), state: None }],
+        }
+    }
+
+    /// Builds the group's entry in a `DescribeGroups` response.
+    pub(super) fn describe(&self, group_id: &str) -> DescribedGroup {
+        match self {
+            Self::Classic(group) => group.describe(group_id),
+        }
+    }
+
+    /// Builds the group's entry in a `ListGroups` response.
+    pub(super) fn listed(&self, group_id: &str) -> ListedGroup {
+        let Self::Classic(group) = self;
+        ListedGroup {
+            group_id: group_id.to_owned(),
+            protocol_type: group.protocol_type.clone().unwrap_or_default(),
+            group_state: group.state.name().to_owned(),
+            group_type: CLASSIC.to_owned(),
+        }
+    }
+
+    /// Returns the earliest time at which [`Self::on_timer`] must be called.
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
+        match self {
+            Self::Classic(group) => group.next_deadline(),
+        }
+    }
+
     pub(super) fn on_timer(&mut self, context: &mut GroupContext<'_>) {
-        let now = context.now();
-        let pending_count = self.pending_members.len();
-        self.pending_members.retain(|_, until| now < *until);
-        let is_expired = |deadline: Option<Duration>| deadline.is_some_and(|deadline| deadline <= now);
-        let expired: Vec<String> =
-            self.members.iter().filter(|(_, m)| is_expired(m.deadline)).map(|(id, _)| id.clone()).collect();
-        for member_id in &expired {
-            self.remove_member(member_id, ErrorCode::UnknownMemberId, context);
-        }
-        if !expired.is_empty() {
-            self.after_removal(context);
-        } else if self.pending_members.len() < pending_count {
-            self.complete_if_all_joined(context);
-        }
-        if self.join_phase.is_some_and(|join_phase| join_phase.deadline <= now) {
-            self.on_join_timeout(context);
-        }
-        if is_expired(self.sync_deadline) {
-            self.remove_unsynced_members(context);
-        }
-    }
-
-    /// Removes the members that never sent `SyncGroup`, because their partitions are not being consumed.
-    fn remove_unsynced_members(&mut self, context: &mut GroupContext<'_>) {
-        self.sync_deadline = None;
-        let expired: Vec<String> = self.members.iter().filter(|(_, m)| !m.synced).map(|(id, _)| id.clone()).collect();
-        for member_id in &expired {
-            self.remove_member(member_id, ErrorCode::UnknownMemberId, context);
-        }
-        if !expired.is_empty() {
-            self.after_removal(context);
+        match self {
+            Self::Classic(group) => group.on_timer(context),
         }
     }
 }

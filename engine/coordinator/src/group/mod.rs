@@ -3,18 +3,15 @@
 //! A [`GroupCoordinator`] owns the groups of one partition of `__consumer_offsets` and stores them as [`records`].
 
 mod admin;
-pub mod classic_group;
+pub mod classic;
 mod context;
 pub mod coordinator;
-mod join;
 pub mod limits;
-mod member;
-mod membership;
+pub mod membership;
 pub mod offsets;
 pub mod records;
 pub mod request;
 mod subscription;
-mod sync;
 
 #[cfg(test)]
 mod tests;

@@ -16,9 +16,9 @@ use sakia_protocol::messages::offset_fetch::{
     OffsetFetchResponseTopics,
 };
 
-use super::classic_group::{Group, State};
 use super::context::{AppendCompletion, GroupContext};
 use super::limits::OFFSETS_PER_GROUP_MAX;
+use super::membership::{CommitApi, Committer, Group};
 use super::records::GroupRecord;
 use super::request::{GroupResponse, commit_error_response};
 use crate::Ticket;
@@ -103,37 +103,30 @@ impl Offsets {
 }
 
 impl Group {
-    /// Checks that the sender may commit: either it is a current member, or the group is empty and it sent no
-    /// generation.
-    fn check_commit(&self, request: &OffsetCommitRequest) -> Result<(), ErrorCode> {
-        let generation = request.generation_id_or_member_epoch;
-        let has_member_identity = !request.member_id.is_empty() || request.group_instance_id.is_some();
-        if generation < 0 && self.state == State::Empty {
-            return Ok(());
-        }
-        if generation < 0 && !has_member_identity {
-            return Err(ErrorCode::UnknownMemberId);
-        }
-        self.check_member(&request.member_id, request.group_instance_id.as_deref())?;
-        if generation != self.generation {
-            return Err(ErrorCode::IllegalGeneration);
-        }
-        // This generation has no assignment yet, so the offsets must belong to the previous one.
-        if self.state == State::CompletingRebalance {
-            return Err(ErrorCode::RebalanceInProgress);
-        }
-        Ok(())
-    }
-
     /// Handles an `OffsetCommit` request by writing all valid offsets in one append.
-    pub(super) fn commit(&mut self, ticket: Ticket, request: OffsetCommitRequest, context: &mut GroupContext<'_>) {
+    pub(super) fn commit(
+        &mut self,
+        ticket: Ticket,
+        version: i16,
+        request: OffsetCommitRequest,
+        context: &mut GroupContext<'_>,
+    ) {
         let count: usize = request.topics.iter().map(|topic| topic.partitions.len()).sum();
         let rejection = (count > OFFSETS_PER_GROUP_MAX).then_some(ErrorCode::InvalidCommitOffsetSize);
-        if let Some(error) = self.check_commit(&request).err().or(rejection) {
+        let committer = Committer {
+            member_id: &request.member_id,
+            instance_id: request.group_instance_id.as_deref(),
+            generation: request.generation_id_or_member_epoch,
+            api: CommitApi::OffsetCommit { version },
+        };
+        let partitions = request
+            .topics
+            .iter()
+            .flat_map(|topic| topic.partitions.iter().map(|entry| (topic.name.as_str(), entry.partition_index)));
+        if let Some(error) = self.membership.validate_commit(&committer, partitions, context).err().or(rejection) {
             context.respond(ticket, GroupResponse::Commit(commit_error_response(&request, error)));
             return;
         }
-        self.touch(&request.member_id, context.now());
         let retention = u64::try_from(request.retention_time_ms).ok().map(Duration::from_millis);
         let mut commits = Vec::new();
         let topics = request.topics.iter().map(|topic| {
@@ -206,32 +199,18 @@ impl Group {
         context.respond(pending.ticket, GroupResponse::Commit(response));
     }
 
-    /// Returns the topics that the members subscribe to, or `None` if any subscription cannot be decoded.
-    pub(super) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
-        let protocol = self.protocol.as_ref()?;
-        let topics: Option<Vec<Vec<String>>> = self.members.values().map(|member| member.topics(protocol)).collect();
-        Some(topics?.into_iter().flatten().collect())
-    }
-
     /// Returns the offsets that have expired.
     ///
     /// An offset expires at the time that its client set, or else when the retention period has passed since it was
     /// committed and since the group became empty. Offsets of subscribed topics never expire.
     pub(super) fn expired_offsets(&self, wall_ms: i64, retention: Duration) -> Vec<(String, i32)> {
         let retention_ms = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
-        let is_simple = self.protocol_type.is_none();
-        let subscribed_topics = (self.state != State::Empty).then(|| self.subscribed_topics());
-        let expired = self.offsets.iter().filter(|(topic, _, committed)| {
-            if let Some(expires_ms) = committed.expires_ms {
-                return self.members.is_empty() && expires_ms <= wall_ms;
-            }
-            let since_ms = match &subscribed_topics {
-                None if is_simple => committed.committed_ms,
-                None => committed.committed_ms.max(self.state_since_ms),
-                Some(Some(topics)) if !topics.contains(*topic) && self.state == State::Stable => committed.committed_ms,
-                Some(_) => return false,
-            };
-            wall_ms.saturating_sub(since_ms) >= retention_ms
+        let expiry = self.membership.offset_expiry();
+        let expired = self.offsets.iter().filter(|(topic, _, committed)| match committed.expires_ms {
+            Some(expires_ms) => self.membership.is_empty() && expires_ms <= wall_ms,
+            None => expiry
+                .retained_since(topic, committed.committed_ms)
+                .is_some_and(|since_ms| wall_ms.saturating_sub(since_ms) >= retention_ms),
         });
         expired.map(|(topic, partition, _)| (topic.to_owned(), partition)).collect()
     }

@@ -16,7 +16,7 @@ use sakia_protocol::messages::offset_delete::{OffsetDeleteRequest, OffsetDeleteR
 use sakia_protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponseGroup};
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 
-use super::classic_group::State;
+use super::classic::State;
 use super::records::GroupRecord;
 
 /// A request for one group or, in the case of `List`, for all groups of a coordinator.
@@ -44,7 +44,7 @@ pub enum GroupRequestBody {
     /// Removes a member from the group or, since version 3, a list of members.
     Leave { version: i16, request: LeaveGroupRequest },
     /// Commits offsets. Topics must be resolved to names, and topic IDs are echoed in the response.
-    Commit(OffsetCommitRequest),
+    Commit { version: i16, request: OffsetCommitRequest },
     /// Fetches the committed offsets of one group.
     FetchOffsets(OffsetFetchRequestGroup),
     /// Describes one group.
@@ -91,7 +91,7 @@ impl GroupRequestBody {
             Self::Sync(request) => &request.group_id,
             Self::Heartbeat(request) => &request.group_id,
             Self::Leave { request, .. } => &request.group_id,
-            Self::Commit(request) => &request.group_id,
+            Self::Commit { request, .. } => &request.group_id,
             Self::FetchOffsets(request) => &request.group_id,
             Self::Describe { group_id, .. } | Self::Delete { group_id } => group_id,
             Self::List { .. } => return None,
@@ -110,7 +110,7 @@ impl GroupRequestBody {
             Self::Sync(_) => GroupResponse::Sync(SyncGroupResponse { error_code, ..Default::default() }),
             Self::Heartbeat(_) => GroupResponse::Heartbeat(HeartbeatResponse { error_code, ..Default::default() }),
             Self::Leave { version, request } => GroupResponse::Leave(leave_error_response(*version, request, error)),
-            Self::Commit(request) => GroupResponse::Commit(commit_error_response(request, error)),
+            Self::Commit { request, .. } => GroupResponse::Commit(commit_error_response(request, error)),
             Self::FetchOffsets(request) => GroupResponse::FetchOffsets(OffsetFetchResponseGroup {
                 group_id: request.group_id.clone(),
                 error_code,

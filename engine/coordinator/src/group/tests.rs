@@ -18,8 +18,9 @@ use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestPro
 use sakia_protocol::messages::leave_group::{LeaveGroupRequest, MemberIdentity};
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment, SyncGroupResponse};
 
-use super::classic_group::{Group, State};
+use super::classic::{ClassicGroup, State};
 use super::coordinator::GroupCoordinator;
+use super::membership::Group;
 use super::records::GroupRecord;
 use super::request::{Append, Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse};
 use crate::{Clock, CoordinatorRecord, StateMachine, Ticket};
@@ -133,8 +134,12 @@ impl Harness {
         self.coordinator.group(GROUP).expect("the group exists")
     }
 
+    fn classic(&self) -> &ClassicGroup {
+        self.group().classic().expect("the group is a classic group")
+    }
+
     fn state(&self) -> (State, i32) {
-        (self.group().state(), self.group().generation())
+        (self.classic().state(), self.classic().generation())
     }
 
     fn join_with(&mut self, version: i16, request: JoinGroupRequest) -> Ticket {

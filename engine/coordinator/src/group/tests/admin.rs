@@ -19,13 +19,16 @@ fn commit(harness: &mut Harness, topic: &str, member_id: &str, generation: i32) 
 fn send_commit(harness: &mut Harness, topic: &str, member_id: &str, generation: i32) -> Ticket {
     let entry = OffsetCommitRequestPartition { committed_offset: 1, ..Default::default() };
     let entries = OffsetCommitRequestTopic { name: topic.to_owned(), partitions: vec![entry], ..Default::default() };
-    harness.send(GroupRequestBody::Commit(OffsetCommitRequest {
-        group_id: GROUP.to_owned(),
-        generation_id_or_member_epoch: generation,
-        member_id: member_id.to_owned(),
-        topics: vec![entries],
-        ..Default::default()
-    }))
+    harness.send(GroupRequestBody::Commit {
+        version: 8,
+        request: OffsetCommitRequest {
+            group_id: GROUP.to_owned(),
+            generation_id_or_member_epoch: generation,
+            member_id: member_id.to_owned(),
+            topics: vec![entries],
+            ..Default::default()
+        },
+    })
 }
 
 fn describe(harness: &mut Harness, version: i16) -> DescribedGroup {
@@ -132,12 +135,15 @@ fn in_flight_commit_does_not_restore_deleted_group() {
     harness.pause_appends();
     let entry = OffsetCommitRequestPartition { committed_offset: 7, ..Default::default() };
     let entries = OffsetCommitRequestTopic { name: "t".to_owned(), partitions: vec![entry], ..Default::default() };
-    let late = harness.send(GroupRequestBody::Commit(OffsetCommitRequest {
-        group_id: GROUP.to_owned(),
-        generation_id_or_member_epoch: -1,
-        topics: vec![entries],
-        ..Default::default()
-    }));
+    let late = harness.send(GroupRequestBody::Commit {
+        version: 8,
+        request: OffsetCommitRequest {
+            group_id: GROUP.to_owned(),
+            generation_id_or_member_epoch: -1,
+            topics: vec![entries],
+            ..Default::default()
+        },
+    });
     let deleted = harness.send(GroupRequestBody::Delete { group_id: GROUP.to_owned() });
     harness.resume_appends(Ok(()));
     assert!(harness.take_response(late).is_some());
@@ -229,7 +235,10 @@ fn bulk_offset_delete_scales_with_large_in_flight_commit() {
     let entries =
         OffsetCommitRequestTopic { name: "t".to_owned(), partitions: partitions.collect(), ..Default::default() };
     let (group_id, topics) = (GROUP.to_owned(), vec![entries]);
-    harness.send(GroupRequestBody::Commit(OffsetCommitRequest { group_id, topics, ..Default::default() }));
+    harness.send(GroupRequestBody::Commit {
+        version: 8,
+        request: OffsetCommitRequest { group_id, topics, ..Default::default() },
+    });
     let partitions = (0..MANY).map(|partition_index| OffsetDeleteRequestPartition { partition_index });
     let topics = vec![OffsetDeleteRequestTopic { name: "t".to_owned(), partitions: partitions.collect() }];
     harness.send(GroupRequestBody::DeleteOffsets(OffsetDeleteRequest { group_id: GROUP.to_owned(), topics }));

@@ -44,8 +44,10 @@ fn codes(harness: &mut Harness, ticket: Ticket) -> Vec<(i32, ErrorCode)> {
 }
 
 fn commit(harness: &mut Harness, member_id: &str, generation: i32, offset: i64) -> ErrorCode {
-    let ticket =
-        harness.send(GroupRequestBody::Commit(commit_request(member_id, generation, vec![entry(0, offset, "")])));
+    let ticket = harness.send(GroupRequestBody::Commit {
+        version: 8,
+        request: commit_request(member_id, generation, vec![entry(0, offset, "")]),
+    });
     let codes = codes(harness, ticket);
     assert_eq!(codes.len(), 1);
     codes[0].1
@@ -134,7 +136,7 @@ fn oversized_metadata_fails_only_its_partition() {
     let mut harness = Harness::new();
     let (fits, exceeds) = ("x".repeat(OFFSET_METADATA_BYTES_MAX), "x".repeat(OFFSET_METADATA_BYTES_MAX + 1));
     let entries = vec![entry(0, 1, &fits), entry(1, 2, &exceeds), entry(2, 3, "")];
-    let ticket = harness.send(GroupRequestBody::Commit(commit_request("", -1, entries)));
+    let ticket = harness.send(GroupRequestBody::Commit { version: 8, request: commit_request("", -1, entries) });
     let expected = [(0, ErrorCode::None), (1, ErrorCode::OffsetMetadataTooLarge), (2, ErrorCode::None)];
     assert_eq!(codes(&mut harness, ticket), expected);
     let fetched = fetch(&mut harness, Some(vec![0, 1, 2]));
@@ -148,11 +150,10 @@ fn oversized_metadata_fails_only_its_partition() {
 #[test]
 fn commit_with_too_many_partitions_is_rejected() {
     let mut harness = Harness::new();
-    let ticket = harness.send(GroupRequestBody::Commit(commit_request(
-        "",
-        -1,
-        vec![entry(0, 1, ""); OFFSETS_PER_GROUP_MAX + 1],
-    )));
+    let ticket = harness.send(GroupRequestBody::Commit {
+        version: 8,
+        request: commit_request("", -1, vec![entry(0, 1, ""); OFFSETS_PER_GROUP_MAX + 1]),
+    });
     assert!(codes(&mut harness, ticket).iter().all(|(_, code)| *code == ErrorCode::InvalidCommitOffsetSize));
     assert!(harness.coordinator.is_empty() && harness.log.is_empty());
 }
@@ -162,14 +163,16 @@ fn offset_is_visible_only_after_successful_append() {
     let mut harness = Harness::new();
     commit(&mut harness, "", -1, 5);
     harness.pause_appends();
-    let ticket = harness.send(GroupRequestBody::Commit(commit_request("", -1, vec![entry(0, 9, "")])));
+    let ticket =
+        harness.send(GroupRequestBody::Commit { version: 8, request: commit_request("", -1, vec![entry(0, 9, "")]) });
     assert!(harness.is_pending(ticket));
     assert_eq!(offset(&mut harness), 5);
     harness.resume_appends(Err(ErrorCode::RequestTimedOut));
     assert_eq!(codes(&mut harness, ticket), [(0, ErrorCode::CoordinatorNotAvailable)]);
     assert_eq!(offset(&mut harness), 5);
     harness.pause_appends();
-    let ticket = harness.send(GroupRequestBody::Commit(commit_request("", -1, vec![entry(0, 9, "")])));
+    let ticket =
+        harness.send(GroupRequestBody::Commit { version: 8, request: commit_request("", -1, vec![entry(0, 9, "")]) });
     harness.resume_appends(Ok(()));
     assert_eq!(codes(&mut harness, ticket), [(0, ErrorCode::None)]);
     harness.restart();
@@ -180,7 +183,8 @@ fn offset_is_visible_only_after_successful_append() {
 fn failed_first_commit_creates_no_group() {
     let mut harness = Harness::new();
     harness.pause_appends();
-    let ticket = harness.send(GroupRequestBody::Commit(commit_request("", -1, vec![entry(0, 9, "")])));
+    let ticket =
+        harness.send(GroupRequestBody::Commit { version: 8, request: commit_request("", -1, vec![entry(0, 9, "")]) });
     assert_eq!(harness.coordinator.len(), 1);
     harness.resume_appends(Err(ErrorCode::NotLeaderOrFollower));
     assert_eq!(codes(&mut harness, ticket), [(0, ErrorCode::NotCoordinator)]);
@@ -194,7 +198,7 @@ fn offsets_expire_after_retention() {
     commit(&mut harness, "", -1, 5);
     let mut with_retention = commit_request("", -1, vec![entry(1, 6, "")]);
     with_retention.retention_time_ms = 10 * i64::try_from(day).expect("should fit in i64");
-    let ticket = harness.send(GroupRequestBody::Commit(with_retention));
+    let ticket = harness.send(GroupRequestBody::Commit { version: 8, request: with_retention });
     codes(&mut harness, ticket);
     harness.restart();
     harness.advance_to(7 * day - 1);
@@ -221,7 +225,7 @@ fn offsets_of_a_live_group_are_kept_while_their_topic_is_subscribed() {
     commit(&mut harness, &leader, 2, 5);
     let mut foreign = commit_request(&leader, 2, vec![entry(0, 6, "")]);
     foreign.topics[0].name = "u".to_owned();
-    let ticket = harness.send(GroupRequestBody::Commit(foreign));
+    let ticket = harness.send(GroupRequestBody::Commit { version: 8, request: foreign });
     codes(&mut harness, ticket);
     harness.now = 8 * day;
     let effects = harness.coordinator.expire_offsets(harness.clock());

@@ -91,7 +91,7 @@ fn new_member_triggers_rebalance_that_removes_absent_members() {
     let (third, again) = (harness.expect_join(third), harness.expect_join(again));
     assert_eq!((third.generation_id, again.generation_id), (3, 3));
     assert_eq!(again.leader, other, "the oldest rejoined member is the leader");
-    assert_eq!(harness.group().size(), 2);
+    assert_eq!(harness.classic().size(), 2);
     assert_eq!(harness.heartbeat(&leader, None, 2), ErrorCode::UnknownMemberId);
 }
 

@@ -113,13 +113,16 @@ impl RandomWorkload {
             ..Default::default()
         };
         let topic = OffsetCommitRequestTopic { name: "t".to_owned(), partitions: vec![entry], ..Default::default() };
-        let ticket = self.harness.send(GroupRequestBody::Commit(OffsetCommitRequest {
-            group_id: GROUP.to_owned(),
-            generation_id_or_member_epoch: self.clients[number].generation,
-            member_id,
-            topics: vec![topic],
-            ..Default::default()
-        }));
+        let ticket = self.harness.send(GroupRequestBody::Commit {
+            version: 8,
+            request: OffsetCommitRequest {
+                group_id: GROUP.to_owned(),
+                generation_id_or_member_epoch: self.clients[number].generation,
+                member_id,
+                topics: vec![topic],
+                ..Default::default()
+            },
+        });
         self.open.insert(ticket, number);
     }
 
@@ -142,7 +145,7 @@ impl RandomWorkload {
                 self.joined(number, response);
             }
         }
-        let Some(group) = self.harness.coordinator.group(GROUP) else {
+        let Some(group) = self.harness.coordinator.group(GROUP).and_then(Group::classic) else {
             self.generation = 0;
             return;
         };
@@ -214,8 +217,9 @@ fn random_operations_keep_invariants_and_get_one_response_each() {
             let mut stable = 0;
             for step in 0..500 {
                 workload.step();
-                stable +=
-                    usize::from(workload.harness.coordinator.group(GROUP).is_some_and(|g| g.state() == State::Stable));
+                stable += usize::from(
+                    workload.harness.coordinator.group(GROUP).is_some_and(|g| g.membership.state() == State::Stable),
+                );
                 if step % 100 == 99 {
                     workload.compare_with_replay();
                 }

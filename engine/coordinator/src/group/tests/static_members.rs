@@ -109,7 +109,7 @@ fn second_join_with_same_instance_id_fences_first() {
     let two = harness.join_static("", "i3");
     assert_eq!(error(&harness.expect_join(one)), ErrorCode::FencedInstanceId);
     assert!(harness.is_pending(two));
-    assert_eq!(harness.group().size(), 3);
+    assert_eq!(harness.classic().size(), 3);
     harness.join_static(&first, "i1");
     harness.join_static("", "i2");
     assert_eq!(error(&harness.expect_join(two)), ErrorCode::None);
@@ -151,7 +151,7 @@ fn absent_static_member_is_removed_when_session_expires() {
     let again = harness.join_static(&first, "i1");
     assert!(harness.is_pending(again), "the rebalance waits for i2");
     harness.advance_to(9_999);
-    assert_eq!(harness.group().size(), 2);
+    assert_eq!(harness.classic().size(), 2);
     harness.advance_to(10_000);
     let again = harness.expect_join(again);
     assert_eq!((again.generation_id, again.members.len()), (3, 1), "i2 is removed");
@@ -186,5 +186,5 @@ fn static_members_leave_by_instance_id_alone() {
     pair(&mut harness);
     assert_eq!(harness.leave("", Some("i9")), ErrorCode::UnknownMemberId);
     assert_eq!(harness.leave("", Some("i2")), ErrorCode::None);
-    assert_eq!(harness.group().size(), 1);
+    assert_eq!(harness.classic().size(), 1);
 }

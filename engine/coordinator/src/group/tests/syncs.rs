@@ -109,7 +109,7 @@ fn members_that_never_fetch_their_assignment_are_dropped() {
         }
     }
     assert_eq!(harness.state(), (State::PreparingRebalance, 3));
-    assert_eq!(harness.group().size(), 2, "the member that did not sync is removed");
+    assert_eq!(harness.classic().size(), 2, "the member that did not sync is removed");
 }
 
 #[test]
@@ -182,5 +182,5 @@ fn dynamic_members_survive_coordinator_restart() {
         assert_eq!(harness.expect_sync(sync).assignment, part);
     }
     harness.advance_to(10_000);
-    assert_eq!(harness.group().size(), 0, "restored sessions expire after one timeout");
+    assert_eq!(harness.classic().size(), 0, "restored sessions expire after one timeout");
 }

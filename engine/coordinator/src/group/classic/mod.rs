@@ -13,21 +13,27 @@
 //! - Each completed join phase increments the generation, and requests for another generation are rejected.
 //! - Each entry of `static_members` refers to an existing member that has that instance ID.
 
+mod admin;
+mod heartbeat;
+pub(super) mod join;
+pub(super) mod member;
+mod offsets;
+mod sync;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::messages::join_group::JoinGroupResponse;
+use sakia_protocol::messages::join_group::{JoinGroupRequestProtocol, JoinGroupResponse};
 use sakia_protocol::messages::sync_group::SyncGroupResponse;
 
-use super::context::{AppendCompletion, GroupContext};
-use super::limits::EMPTY_JOIN_BACKOFF;
-use super::member::{Member, WaitingJoin};
-use super::offsets::Offsets;
-use super::records::{GroupMetadata, GroupRecord, MemberMetadata};
-use super::request::{GroupResponse, join_error_response};
+use self::member::{Member, WaitingJoin};
 use crate::Ticket;
+use crate::group::context::{AppendCompletion, GroupContext};
+use crate::group::limits::EMPTY_JOIN_BACKOFF;
+use crate::group::records::{GroupMetadata, GroupRecord, MemberMetadata};
+use crate::group::request::{GroupResponse, join_error_response};
 
 /// The states of a classic group, named as in Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -63,46 +69,43 @@ pub const DEAD: &str = "Dead";
 
 /// The join phase of a rebalance, in which the group waits for its members to rejoin.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct JoinPhase {
-    pub(super) deadline: Duration,
+pub(crate) struct JoinPhase {
+    pub(crate) deadline: Duration,
     /// Set for the first rebalance of an empty group, which waits for `group.initial.rebalance.delay.ms` and extends
     /// the wait while new members arrive.
-    pub(super) initial_delay: Option<InitialDelay>,
+    pub(crate) initial_delay: Option<InitialDelay>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct InitialDelay {
+pub(crate) struct InitialDelay {
     /// The time by which the delay can still be extended.
-    pub(super) remaining: Duration,
-    pub(super) has_new_member: bool,
+    pub(crate) remaining: Duration,
+    pub(crate) has_new_member: bool,
 }
 
 /// A classic consumer group.
 #[derive(Clone, Debug)]
-pub struct Group {
-    pub(super) state: State,
-    pub(super) generation: i32,
-    pub(super) protocol_type: Option<String>,
-    pub(super) protocol: Option<String>,
-    pub(super) leader: Option<String>,
-    pub(super) members: BTreeMap<String, Member>,
-    pub(super) static_members: BTreeMap<String, String>,
+pub struct ClassicGroup {
+    pub(crate) state: State,
+    pub(crate) generation: i32,
+    pub(crate) protocol_type: Option<String>,
+    pub(crate) protocol: Option<String>,
+    pub(crate) leader: Option<String>,
+    pub(crate) members: BTreeMap<String, Member>,
+    pub(crate) static_members: BTreeMap<String, String>,
     /// The member IDs that were issued but have not joined yet, each with its expiry time.
-    pub(super) pending_members: BTreeMap<String, Duration>,
-    pub(super) last_member_order: u64,
-    pub(super) join_phase: Option<JoinPhase>,
+    pub(crate) pending_members: BTreeMap<String, Duration>,
+    pub(crate) last_member_order: u64,
+    pub(crate) join_phase: Option<JoinPhase>,
     /// The time by which every member must have sent `SyncGroup`.
-    pub(super) sync_deadline: Option<Duration>,
+    pub(crate) sync_deadline: Option<Duration>,
     /// Whether this generation's assignment is being written to the log.
-    pub(super) is_storing: bool,
-    pub(super) state_since_ms: i64,
-    pub(super) offsets: Offsets,
-    /// The time of the timer that the coordinator has scheduled for this group.
-    pub(super) timer: Option<Duration>,
+    pub(crate) is_storing: bool,
+    pub(crate) state_since_ms: i64,
 }
 
-impl Group {
-    pub(super) fn new(wall_ms: i64) -> Self {
+impl ClassicGroup {
+    pub(crate) fn new(wall_ms: i64) -> Self {
         Self {
             state: State::Empty,
             generation: 0,
@@ -117,8 +120,55 @@ impl Group {
             sync_deadline: None,
             is_storing: false,
             state_since_ms: wall_ms,
-            offsets: Offsets::default(),
-            timer: None,
+        }
+    }
+
+    /// Restores a group from its record. The group is stable if it has members, and empty otherwise.
+    pub(crate) fn restore(persisted: GroupMetadata) -> Self {
+        let mut group = Self::new(persisted.state_since_ms.unwrap_or(0));
+        group.generation = persisted.generation;
+        group.protocol_type = Some(persisted.protocol_type).filter(|protocol_type| !protocol_type.is_empty());
+        group.leader =
+            persisted.leader.filter(|leader| persisted.members.iter().any(|member| member.member_id == *leader));
+        group.state = if persisted.members.is_empty() { State::Empty } else { State::Stable };
+        for member in persisted.members {
+            group.last_member_order += 1;
+            if let Some(instance) = &member.instance_id {
+                group.static_members.insert(instance.clone(), member.member_id.clone());
+            }
+            let protocols = persisted
+                .protocol
+                .iter()
+                .map(|name| JoinGroupRequestProtocol { name: name.clone(), metadata: member.subscription.clone() });
+            let restored_member = Member {
+                order: group.last_member_order,
+                instance_id: member.instance_id,
+                client_id: member.client_id,
+                client_host: member.client_host,
+                rebalance_timeout: member.rebalance_timeout,
+                session_timeout: member.session_timeout,
+                protocols: protocols.collect(),
+                assignment: member.assignment,
+                deadline: None,
+                waiting_join: None,
+                waiting_sync: None,
+                synced: true,
+            };
+            group.members.insert(member.member_id, restored_member);
+        }
+        group.protocol = persisted.protocol;
+        group
+    }
+
+    /// Gives every member a full session timeout.
+    pub(crate) fn renew_sessions(&mut self, now: Duration) {
+        self.members.values_mut().for_each(|member| member.touch(now));
+    }
+
+    /// Fails every pending `JoinGroup` and `SyncGroup` request with `error`, before the group is discarded.
+    pub(crate) fn fail_requests(&mut self, error: ErrorCode, context: &mut GroupContext<'_>) {
+        for (member_id, member) in &mut self.members {
+            fail_waiting_requests(member_id, (member.waiting_join.take(), member.waiting_sync.take()), error, context);
         }
     }
 
@@ -140,18 +190,18 @@ impl Group {
         self.members.len()
     }
 
-    /// Returns whether the group has no members, pending members, offsets or past generations, and can be removed.
-    pub(super) fn is_unused(&self) -> bool {
-        self.state == State::Empty && self.generation == 0 && self.pending_members.is_empty() && self.offsets.is_empty()
+    /// Returns whether the group has no members, pending members or past generations.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.state == State::Empty && self.generation == 0 && self.pending_members.is_empty()
     }
 
-    pub(super) fn set_state(&mut self, state: State, context: &GroupContext<'_>) {
+    pub(crate) fn set_state(&mut self, state: State, context: &GroupContext<'_>) {
         self.state = state;
         self.state_since_ms = context.clock.wall_ms;
     }
 
     /// Returns the earliest time at which [`Self::on_timer`] must be called.
-    pub(super) fn next_deadline(&self) -> Option<Duration> {
+    pub(crate) fn next_deadline(&self) -> Option<Duration> {
         let members = self.members.values().filter_map(|member| member.deadline);
         let pending_members = self.pending_members.values().copied();
         let phase_deadlines =
@@ -160,12 +210,12 @@ impl Group {
     }
 
     /// Returns the longest rebalance timeout of any member.
-    pub(super) fn rebalance_timeout(&self) -> Duration {
+    pub(crate) fn rebalance_timeout(&self) -> Duration {
         self.members.values().map(|member| member.rebalance_timeout).max().unwrap_or_default()
     }
 
     /// Checks that the member exists and, if it is static, that it currently owns its instance ID (KIP-345).
-    pub(super) fn check_member(&self, member_id: &str, instance_id: Option<&str>) -> Result<(), ErrorCode> {
+    pub(crate) fn check_member(&self, member_id: &str, instance_id: Option<&str>) -> Result<(), ErrorCode> {
         if let Some(instance) = instance_id {
             match self.static_members.get(instance) {
                 None => return Err(ErrorCode::UnknownMemberId),
@@ -177,7 +227,7 @@ impl Group {
     }
 
     /// Starts a rebalance unless one is already in its join phase. All members must rejoin.
-    pub(super) fn prepare_rebalance(&mut self, context: &mut GroupContext<'_>) {
+    pub(crate) fn prepare_rebalance(&mut self, context: &mut GroupContext<'_>) {
         if self.state != State::PreparingRebalance {
             self.fail_syncs(ErrorCode::RebalanceInProgress, context);
             self.is_storing = false;
@@ -200,7 +250,7 @@ impl Group {
     }
 
     /// Completes the join phase if all members have rejoined and there are no pending members or initial delay.
-    pub(super) fn complete_if_all_joined(&mut self, context: &mut GroupContext<'_>) {
+    pub(crate) fn complete_if_all_joined(&mut self, context: &mut GroupContext<'_>) {
         let is_in_initial_delay =
             self.join_phase.is_some_and(|join_phase| join_phase.initial_delay.is_some()) && !self.members.is_empty();
         let all_joined = self.members.values().all(|member| member.waiting_join.is_some());
@@ -214,7 +264,7 @@ impl Group {
     }
 
     /// Handles the join phase's timeout by extending the initial delay or completing the phase.
-    pub(super) fn on_join_timeout(&mut self, context: &mut GroupContext<'_>) {
+    pub(crate) fn on_join_timeout(&mut self, context: &mut GroupContext<'_>) {
         let Some(join_phase) = self.join_phase.as_mut() else { return };
         if let Some(initial_delay) = join_phase
             .initial_delay
@@ -280,7 +330,7 @@ impl Group {
     ///
     /// Each member votes for its most preferred protocol among those that all members support. The leader's preference
     /// breaks ties.
-    pub(super) fn select_protocol(&self) -> Option<String> {
+    pub(crate) fn select_protocol(&self) -> Option<String> {
         let is_common = |name: &&String| self.members.values().all(|member| member.supports(name));
         let candidates = self.members.values().next()?.protocols.iter().map(|supported| &supported.name);
         let common: BTreeSet<&String> = candidates.filter(is_common).collect();
@@ -316,7 +366,7 @@ impl Group {
     }
 
     /// Builds the `JoinGroup` response for a member of the current generation. Only the leader gets the member list.
-    pub(super) fn join_response(&self, member_id: &str, version: i16) -> JoinGroupResponse {
+    pub(crate) fn join_response(&self, member_id: &str, version: i16) -> JoinGroupResponse {
         let protocol = self.protocol.clone().unwrap_or_default();
         let is_leader = self.leader.as_deref() == Some(member_id);
         let members =
@@ -333,7 +383,7 @@ impl Group {
     }
 
     /// Fails all pending `SyncGroup` requests with `error`.
-    pub(super) fn fail_syncs(&mut self, error: ErrorCode, context: &mut GroupContext<'_>) {
+    pub(crate) fn fail_syncs(&mut self, error: ErrorCode, context: &mut GroupContext<'_>) {
         for member in self.members.values_mut() {
             if let Some(ticket) = member.waiting_sync.take() {
                 member.touch(context.now());
@@ -344,7 +394,7 @@ impl Group {
 
     /// Removes a member and fails its pending requests with `reason`. The caller must then call
     /// [`Self::after_removal`].
-    pub(super) fn remove_member(&mut self, member_id: &str, reason: ErrorCode, context: &mut GroupContext<'_>) {
+    pub(crate) fn remove_member(&mut self, member_id: &str, reason: ErrorCode, context: &mut GroupContext<'_>) {
         let Some(member) = self.members.remove(member_id) else { return };
         fail_waiting_requests(member_id, (member.waiting_join, member.waiting_sync), reason, context);
         if let Some(instance) = &member.instance_id {
@@ -356,7 +406,7 @@ impl Group {
     }
 
     /// Starts a rebalance after members were removed, or completes the join phase if they were the last ones missing.
-    pub(super) fn after_removal(&mut self, context: &mut GroupContext<'_>) {
+    pub(crate) fn after_removal(&mut self, context: &mut GroupContext<'_>) {
         match self.state {
             State::Stable | State::CompletingRebalance => self.prepare_rebalance(context),
             State::PreparingRebalance => self.complete_if_all_joined(context),
@@ -365,7 +415,7 @@ impl Group {
     }
 
     /// Builds the group's metadata record. If `assignments` is given, it replaces the members' current assignments.
-    pub(super) fn record(&self, group_id: &str, assignments: Option<&BTreeMap<String, Bytes>>) -> GroupRecord {
+    pub(crate) fn record(&self, group_id: &str, assignments: Option<&BTreeMap<String, Bytes>>) -> GroupRecord {
         let protocol = self.protocol.clone().unwrap_or_default();
         let members = self.members.iter().map(|(id, member)| MemberMetadata {
             member_id: id.clone(),
@@ -395,12 +445,12 @@ impl Group {
 }
 
 /// Builds a `SyncGroup` error response.
-pub(super) fn sync_error_response(error: ErrorCode) -> GroupResponse {
+pub(crate) fn sync_error_response(error: ErrorCode) -> GroupResponse {
     GroupResponse::Sync(SyncGroupResponse { error_code: error.code(), ..Default::default() })
 }
 
 /// Fails a member's pending `JoinGroup` and `SyncGroup` requests with `reason`.
-pub(super) fn fail_waiting_requests(
+pub(crate) fn fail_waiting_requests(
     member_id: &str,
     (join, sync): (Option<WaitingJoin>, Option<Ticket>),
     reason: ErrorCode,

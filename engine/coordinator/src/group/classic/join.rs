@@ -10,20 +10,20 @@ use bytes::Bytes;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse};
 
-use super::classic_group::{Group, State, fail_waiting_requests};
-use super::context::{AppendCompletion, GroupContext, Replacement};
-use super::limits::{MEMBER_ID_PREFIX_BYTES_MAX, MEMBERS_MAX, NEW_MEMBER_JOIN_TIMEOUT, PROTOCOLS_MAX};
 use super::member::{Member, WaitingJoin};
-use super::request::{GroupResponse, join_error_response};
+use super::{ClassicGroup, State, fail_waiting_requests};
 use crate::Ticket;
+use crate::group::context::{AppendCompletion, GroupContext, Replacement};
+use crate::group::limits::{MEMBER_ID_PREFIX_BYTES_MAX, MEMBERS_MAX, NEW_MEMBER_JOIN_TIMEOUT, PROTOCOLS_MAX};
+use crate::group::request::{GroupResponse, join_error_response};
 
 /// A `JoinGroup` request with the details of its connection.
-pub(super) struct JoinAttempt {
-    pub(super) ticket: Ticket,
-    pub(super) version: i16,
-    pub(super) client_id: String,
-    pub(super) client_host: String,
-    pub(super) request: JoinGroupRequest,
+pub(crate) struct JoinAttempt {
+    pub(crate) ticket: Ticket,
+    pub(crate) version: i16,
+    pub(crate) client_id: String,
+    pub(crate) client_host: String,
+    pub(crate) request: JoinGroupRequest,
 }
 
 impl JoinAttempt {
@@ -43,7 +43,7 @@ impl JoinAttempt {
         WaitingJoin { ticket: self.ticket, version: self.version }
     }
 
-    pub(super) fn reject(&self, error: ErrorCode, context: &mut GroupContext<'_>) {
+    pub(crate) fn reject(&self, error: ErrorCode, context: &mut GroupContext<'_>) {
         let response = join_error_response(self.version, self.request.member_id.clone(), error);
         context.respond(self.ticket, GroupResponse::Join(response));
     }
@@ -67,9 +67,9 @@ fn millis(value: i32) -> Duration {
     Duration::from_millis(u64::try_from(value).unwrap_or(0))
 }
 
-impl Group {
+impl ClassicGroup {
     /// Handles a `JoinGroup` request.
-    pub(super) fn join(&mut self, attempt: JoinAttempt, context: &mut GroupContext<'_>) {
+    pub(crate) fn join(&mut self, attempt: JoinAttempt, context: &mut GroupContext<'_>) {
         if !self.has_capacity(&attempt, context) {
             attempt.reject(ErrorCode::GroupMaxSizeReached, context);
         } else if !self.supports_protocols(&attempt.request) {
@@ -253,7 +253,7 @@ impl Group {
     }
 
     /// Completes a static member's replacement after the write of its new member ID succeeded or failed.
-    pub(super) fn complete_replacement(
+    pub(crate) fn complete_replacement(
         &mut self,
         replacement: Replacement,
         result: Result<(), ErrorCode>,

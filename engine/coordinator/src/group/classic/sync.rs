@@ -8,14 +8,14 @@ use bytes::Bytes;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 
-use super::classic_group::{Group, State, sync_error_response};
-use super::context::{AppendCompletion, GroupContext};
-use super::request::GroupResponse;
+use super::{ClassicGroup, State, sync_error_response};
 use crate::Ticket;
+use crate::group::context::{AppendCompletion, GroupContext};
+use crate::group::request::GroupResponse;
 
-impl Group {
+impl ClassicGroup {
     /// Handles a `SyncGroup` request.
-    pub(super) fn sync(&mut self, ticket: Ticket, request: SyncGroupRequest, context: &mut GroupContext<'_>) {
+    pub(crate) fn sync(&mut self, ticket: Ticket, request: SyncGroupRequest, context: &mut GroupContext<'_>) {
         if let Err(error) = self.check_sync(&request) {
             context.respond(ticket, sync_error_response(error));
             return;
@@ -66,7 +66,7 @@ impl Group {
     }
 
     /// Completes a generation's assignment after its write succeeded or failed.
-    pub(super) fn complete_assignment(
+    pub(crate) fn complete_assignment(
         &mut self,
         generation: i32,
         mut assignments: BTreeMap<String, Bytes>,

@@ -1,0 +1,96 @@
+//! Handles `Heartbeat`, `LeaveGroup` and the expiry of sessions and rebalance timeouts.
+
+use std::time::Duration;
+
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::messages::heartbeat::HeartbeatRequest;
+use sakia_protocol::messages::leave_group::MemberIdentity;
+
+use super::{ClassicGroup, State};
+use crate::group::context::GroupContext;
+
+impl ClassicGroup {
+    /// Handles a `Heartbeat` request.
+    pub(crate) fn heartbeat(&mut self, request: &HeartbeatRequest, context: &GroupContext<'_>) -> ErrorCode {
+        if let Err(error) = self.check_member(&request.member_id, request.group_instance_id.as_deref()) {
+            return error;
+        }
+        if request.generation_id != self.generation {
+            return ErrorCode::IllegalGeneration;
+        }
+        self.touch(&request.member_id, context.now());
+        match self.state {
+            State::Empty => ErrorCode::UnknownMemberId,
+            State::PreparingRebalance => ErrorCode::RebalanceInProgress,
+            State::CompletingRebalance | State::Stable => ErrorCode::None,
+        }
+    }
+
+    /// Renews a member's session after any request, unless the member has a pending `JoinGroup` or `SyncGroup`.
+    pub(crate) fn touch(&mut self, member_id: &str, now: Duration) {
+        if let Some(member) = self.members.get_mut(member_id)
+            && member.waiting_join.is_none()
+            && member.waiting_sync.is_none()
+        {
+            member.touch(now);
+        }
+    }
+
+    /// Removes a member that is identified by its member ID or, if it is static, by its instance ID alone.
+    pub(crate) fn leave(&mut self, identity: &MemberIdentity, context: &mut GroupContext<'_>) -> ErrorCode {
+        let instance_id = identity.group_instance_id.as_deref();
+        let member_id = match instance_id {
+            Some(instance) if identity.member_id.is_empty() => match self.static_members.get(instance) {
+                Some(member_id) => member_id.clone(),
+                None => return ErrorCode::UnknownMemberId,
+            },
+            _ => identity.member_id.clone(),
+        };
+        if instance_id.is_none() && self.pending_members.remove(&member_id).is_some() {
+            self.complete_if_all_joined(context);
+            return ErrorCode::None;
+        }
+        if let Err(error) = self.check_member(&member_id, instance_id) {
+            return error;
+        }
+        self.remove_member(&member_id, ErrorCode::UnknownMemberId, context);
+        self.after_removal(context);
+        ErrorCode::None
+    }
+
+    /// Removes expired members and pending members, and handles the join and sync timeouts.
+    pub(crate) fn on_timer(&mut self, context: &mut GroupContext<'_>) {
+        let now = context.now();
+        let pending_count = self.pending_members.len();
+        self.pending_members.retain(|_, until| now < *until);
+        let is_expired = |deadline: Option<Duration>| deadline.is_some_and(|deadline| deadline <= now);
+        let expired: Vec<String> =
+            self.members.iter().filter(|(_, m)| is_expired(m.deadline)).map(|(id, _)| id.clone()).collect();
+        for member_id in &expired {
+            self.remove_member(member_id, ErrorCode::UnknownMemberId, context);
+        }
+        if !expired.is_empty() {
+            self.after_removal(context);
+        } else if self.pending_members.len() < pending_count {
+            self.complete_if_all_joined(context);
+        }
+        if self.join_phase.is_some_and(|join_phase| join_phase.deadline <= now) {
+            self.on_join_timeout(context);
+        }
+        if is_expired(self.sync_deadline) {
+            self.remove_unsynced_members(context);
+        }
+    }
+
+    /// Removes the members that never sent `SyncGroup`, because their partitions are not being consumed.
+    fn remove_unsynced_members(&mut self, context: &mut GroupContext<'_>) {
+        self.sync_deadline = None;
+        let expired: Vec<String> = self.members.iter().filter(|(_, m)| !m.synced).map(|(id, _)| id.clone()).collect();
+        for member_id in &expired {
+            self.remove_member(member_id, ErrorCode::UnknownMemberId, context);
+        }
+        if !expired.is_empty() {
+            self.after_removal(context);
+        }
+    }
+}
