@@ -9,6 +9,7 @@
 pub mod group;
 pub mod partition;
 pub mod state_machine;
+pub mod transaction;
 
 pub use partition::partition_for;
 pub use state_machine::{

@@ -1,0 +1,112 @@
+//! DescribeTransactions and ListTransactions (KIP-664), with the filters by duration (KIP-994) and pattern (KIP-1152).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use regex_lite::{Regex, RegexBuilder};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::messages::describe_transactions::{self, TopicData};
+use sakia_protocol::messages::list_transactions::{ListTransactionsRequest, ListedTransaction};
+
+use super::metadata::{TransactionMetadata, TransactionState};
+
+/// The maximum size of a compiled pattern, which bounds the time to match it against each byte of an ID. A larger
+/// pattern gets `INVALID_REGULAR_EXPRESSION`.
+const PATTERN_BYTES_MAX: usize = 64 << 10;
+
+/// The states that Kafka accepts in a filter, although it never lists a transaction in them.
+const TRANSIENT_STATE_NAMES: [&str; 2] = ["Dead", "PrepareEpochFence"];
+
+/// The filters of a ListTransactions request. Clones share them, because every partition's coordinator gets one.
+#[derive(Clone, Debug)]
+pub struct ListFilter(Arc<Conditions>);
+
+#[derive(Debug)]
+struct Conditions {
+    /// The states to list, or `None` for all. It is empty if the request names only unknown states.
+    states: Option<Vec<TransactionState>>,
+    unknown_states: Vec<String>,
+    /// The producer IDs to list. An empty set lists all.
+    producer_ids: BTreeSet<i64>,
+    older_than_ms: Option<i64>,
+    pattern: Option<Regex>,
+}
+
+impl ListFilter {
+    /// Prepares the filters of `request`.
+    ///
+    /// # Errors
+    /// `INVALID_REGULAR_EXPRESSION` if the pattern is malformed or too large.
+    pub fn new(request: &ListTransactionsRequest) -> Result<Self, ErrorCode> {
+        let mut names: BTreeSet<&str> = request.state_filters.iter().map(String::as_str).collect();
+        let states = (!names.is_empty())
+            .then(|| TransactionState::ALL.into_iter().filter(|state| names.remove(state.name())).collect());
+        names.retain(|name| !TRANSIENT_STATE_NAMES.contains(name));
+        let pattern = request.transactional_id_pattern.as_deref().filter(|pattern| !pattern.is_empty());
+        Ok(Self(Arc::new(Conditions {
+            states,
+            unknown_states: names.into_iter().map(str::to_owned).collect(),
+            producer_ids: request.producer_id_filters.iter().copied().collect(),
+            older_than_ms: Some(request.duration_filter).filter(|duration_ms| *duration_ms >= 0),
+            pattern: pattern.map(compile_full_match).transpose()?,
+        })))
+    }
+
+    /// Returns the state filters that name no state.
+    #[must_use]
+    pub fn unknown_states(&self) -> &[String] {
+        &self.0.unknown_states
+    }
+
+    /// Returns the entry of a transactional ID in the response, if the ID passes all filters.
+    pub(super) fn list(&self, id: &str, metadata: &TransactionMetadata, now_ms: i64) -> Option<ListedTransaction> {
+        let Conditions { states, producer_ids, older_than_ms, pattern, .. } = &*self.0;
+        let producer_id = metadata.producer.id.get();
+        let is_listed = states.as_ref().is_none_or(|states| states.contains(&metadata.state))
+            && (producer_ids.is_empty() || producer_ids.contains(&producer_id))
+            && older_than_ms.is_none_or(|duration_ms| now_ms.saturating_sub(metadata.started_ms) > duration_ms)
+            && pattern.as_ref().is_none_or(|pattern| pattern.is_match(id));
+        is_listed.then(|| ListedTransaction {
+            transactional_id: id.to_owned(),
+            producer_id,
+            transaction_state: metadata.state.name().to_owned(),
+        })
+    }
+}
+
+fn compile_full_match(pattern: &str) -> Result<Regex, ErrorCode> {
+    let compile = |pattern: &str| {
+        RegexBuilder::new(pattern)
+            .size_limit(PATTERN_BYTES_MAX)
+            .build()
+            .map_err(|_| ErrorCode::InvalidRegularExpression)
+    };
+    // The enclosing group would make a malformed pattern such as `a)(b` valid.
+    compile(pattern)?;
+    compile(&format!(r"\A(?:{pattern})\z"))
+}
+
+pub(super) fn describe(id: &str, metadata: &TransactionMetadata) -> describe_transactions::TransactionState {
+    let topics = metadata.partitions.by_topic().iter().map(|(topic, partitions)| TopicData {
+        topic: topic.clone(),
+        partitions: partitions.iter().copied().collect(),
+    });
+    describe_transactions::TransactionState {
+        error_code: ErrorCode::None.code(),
+        transactional_id: id.to_owned(),
+        transaction_state: metadata.state.name().to_owned(),
+        transaction_timeout_ms: metadata.timeout_ms,
+        transaction_start_time_ms: metadata.started_ms,
+        producer_id: metadata.producer.id.get(),
+        producer_epoch: metadata.producer.epoch.get(),
+        topics: topics.collect(),
+    }
+}
+
+pub(super) fn describe_error(id: &str, error: ErrorCode) -> describe_transactions::TransactionState {
+    describe_transactions::TransactionState {
+        error_code: error.code(),
+        transactional_id: id.to_owned(),
+        ..Default::default()
+    }
+}
