@@ -44,7 +44,7 @@ use tracing::debug;
 
 use crate::history::TopicPartition;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const PORT: u16 = 9092;
 
 /// The reason a request failed.
@@ -71,6 +71,21 @@ impl From<RpcError> for ClientError {
     fn from(error: RpcError) -> Self {
         Self::NoResponse(error)
     }
+}
+
+/// The kind of coordinator to find. The discriminant is the key type of FindCoordinator.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum CoordinatorType {
+    Group = 0,
+    Transaction = 1,
+}
+
+/// The `isolation.level` of a consumer. The discriminant is its value in requests.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum IsolationLevel {
+    ReadUncommitted = 0,
+    #[allow(dead_code)]
+    ReadCommitted = 1,
 }
 
 /// The cached metadata of a partition.
@@ -320,10 +335,15 @@ impl KafkaClient {
 
     /// Finds the group's coordinator and returns the connection to it.
     async fn coordinator(&self, group: &str) -> Result<Rc<PeerClient>, ClientError> {
-        let request = FindCoordinatorRequest { key: group.to_owned(), ..FindCoordinatorRequest::default() };
+        self.find_coordinator(CoordinatorType::Group, group).await
+    }
+
+    /// Finds the coordinator of a group ID or a transactional ID, and returns the connection to it.
+    pub async fn find_coordinator(&self, kind: CoordinatorType, key: &str) -> Result<Rc<PeerClient>, ClientError> {
+        let request = FindCoordinatorRequest { key: key.to_owned(), key_type: kind as i8, ..Default::default() };
         let response = self.any_peer().call(&request, 3, REQUEST_TIMEOUT).await?;
         check_error_code(response.error_code)?;
-        debug!(group, host = response.host, "coordinator");
+        debug!(key, host = response.host, "coordinator");
         Ok(self.peer_at(&response.host))
     }
 
@@ -351,13 +371,24 @@ impl KafkaClient {
 
     /// Returns the group's committed offset, or -1 if it has none.
     pub async fn committed(&self, group: &str, tp: &TopicPartition) -> Result<i64, ClientError> {
+        self.fetch_offset(group, tp, false).await
+    }
+
+    /// Like [`Self::committed`]. With `require_stable`, it fails while a transaction has a pending offset.
+    pub async fn fetch_offset(
+        &self,
+        group: &str,
+        tp: &TopicPartition,
+        require_stable: bool,
+    ) -> Result<i64, ClientError> {
         let topic = OffsetFetchRequestTopic { name: tp.0.clone(), partition_indexes: vec![tp.1] };
         let request = OffsetFetchRequest {
             group_id: group.to_owned(),
             topics: Some(vec![topic]),
+            require_stable,
             ..OffsetFetchRequest::default()
         };
-        let response = self.coordinator(group).await?.call(&request, 5, REQUEST_TIMEOUT).await?;
+        let response = self.coordinator(group).await?.call(&request, 7, REQUEST_TIMEOUT).await?;
         check_error_code(response.error_code)?;
         let entry = &response.topics[0].partitions[0];
         check_error_code(entry.error_code)?;
@@ -403,6 +434,16 @@ impl KafkaClient {
 
     /// Fetches one partition from a broker.
     pub async fn fetch(&self, from: i32, read: FetchParams<'_>) -> Result<PartitionData, ClientError> {
+        self.fetch_with_isolation(from, read, IsolationLevel::ReadUncommitted).await
+    }
+
+    /// Like [`Self::fetch`], with an isolation level. The response still contains the records of aborted transactions.
+    pub async fn fetch_with_isolation(
+        &self,
+        from: i32,
+        read: FetchParams<'_>,
+        isolation: IsolationLevel,
+    ) -> Result<PartitionData, ClientError> {
         let partition = FetchPartition {
             partition: read.partition,
             current_leader_epoch: read.leader_epoch,
@@ -412,6 +453,7 @@ impl KafkaClient {
         };
         let request = FetchRequest {
             replica_id: -1,
+            isolation_level: isolation as i8,
             max_wait_ms: 100,
             min_bytes: 1,
             max_bytes: 1 << 20,
@@ -456,6 +498,17 @@ impl KafkaClient {
 
     /// Sends ListOffsets to the leader. Timestamp -1 requests the high watermark, and -2 the log start offset.
     pub async fn offset(&self, topic: &str, partition: usize, timestamp: i64) -> Result<i64, ClientError> {
+        self.offset_with_isolation(topic, partition, timestamp, IsolationLevel::ReadUncommitted).await
+    }
+
+    /// Like [`Self::offset`]. With `read_committed`, timestamp -1 requests the last stable offset.
+    pub async fn offset_with_isolation(
+        &self,
+        topic: &str,
+        partition: usize,
+        timestamp: i64,
+        isolation: IsolationLevel,
+    ) -> Result<i64, ClientError> {
         let (_, view) = self.partition(topic, partition).await?;
         let entry = ListOffsetsPartition {
             partition_index: i32::try_from(partition).expect("value fits the target type"),
@@ -463,7 +516,8 @@ impl KafkaClient {
             timestamp,
         };
         let topics = vec![ListOffsetsTopic { name: topic.to_owned(), partitions: vec![entry] }];
-        let request = ListOffsetsRequest { replica_id: -1, topics, ..ListOffsetsRequest::default() };
+        let request =
+            ListOffsetsRequest { replica_id: -1, isolation_level: isolation as i8, topics, ..Default::default() };
         let leader = self.peer(view.leader.ok_or(ClientError::NoLeader)?)?;
         let response = leader.call(&request, 11, REQUEST_TIMEOUT).await?;
         let entry = &response.topics[0].partitions[0];

@@ -14,7 +14,7 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `cluster` | Starts, stops and crashes brokers and controllers. |
-//! | `client` | A minimal Kafka client. |
+//! | `client`, `txn_client` | A minimal Kafka client, and a transactional producer on top of it. |
 //! | `producer`, `consumer` | The main workload. Both report their results to `history`. |
 //! | `topic_churn`, `topic_creator`, `offset_commits`, `elections`, `ack_switches`, `shard_moves` | Background load. |
 //! | `scenario` | Runs a workload with a timeline of faults. |
@@ -90,6 +90,8 @@ mod tier_steps;
 mod topic_churn;
 mod topic_creator;
 mod trace;
+#[allow(dead_code)]
+mod txn_client;
 mod uneven_followers;
 mod wal_checker;
 mod wal_cleanup;

@@ -249,7 +249,7 @@ impl Producer {
 }
 
 /// Returns whether a client should refresh its metadata and retry after `code`.
-fn is_retriable(code: ErrorCode) -> bool {
+pub fn is_retriable(code: ErrorCode) -> bool {
     matches!(
         code,
         ErrorCode::NetworkException
