@@ -58,6 +58,29 @@ pub struct GroupConfig {
     pub max_group_size: usize,
 }
 
+/// The configuration of transactions.
+#[derive(Clone, Debug, Default)]
+pub struct TransactionConfig {
+    /// `transaction.state.log.num.partitions`.
+    pub partitions: usize,
+    /// `transaction.state.log.replication.factor`.
+    pub replication_factor: usize,
+    /// `transaction.state.log.min.isr`.
+    pub min_insync_replicas: usize,
+    /// `transaction.state.log.segment.bytes`.
+    pub segment_bytes: u64,
+    /// `transaction.max.timeout.ms`.
+    pub max_timeout: Duration,
+    /// `transactional.id.expiration.ms`.
+    pub id_expiration: Duration,
+    /// `transaction.partition.verification.enable`.
+    pub verification_enabled: bool,
+    /// `add.partitions.to.txn.retry.backoff.ms`.
+    pub add_partitions_backoff: Duration,
+    /// `add.partitions.to.txn.retry.backoff.max.ms`.
+    pub add_partitions_backoff_max: Duration,
+}
+
 /// The configuration of a broker or controller process. It does not change while the process runs.
 #[derive(Clone, Debug)]
 pub struct BrokerConfig {
@@ -123,6 +146,8 @@ pub struct BrokerConfig {
     pub replica: ReplicaConfig,
     /// The group coordinator config.
     pub groups: GroupConfig,
+    /// The transaction config.
+    pub transactions: TransactionConfig,
     /// The remote WAL config.
     pub wal: WalConfig,
     /// The tiered storage config.
@@ -201,6 +226,7 @@ impl BrokerConfig {
             retention_check_interval: Duration::ZERO,
             replica: ReplicaConfig::default(),
             groups: GroupConfig::default(),
+            transactions: TransactionConfig::default(),
             wal: WalConfig::default(),
             tiered_storage: TieredStorageConfig::default(),
             topic_defaults: TopicConfig::default(),

@@ -5,17 +5,26 @@ use sakia_remote::tiered::TIER_METADATA_TOPIC;
 /// The topic that stores consumer groups and their committed offsets.
 pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
+/// The topic that stores the state of transactions.
+pub const TRANSACTION_STATE_TOPIC: &str = "__transaction_state";
+
 /// The topic that describes uploaded WAL objects for tools and other readers (R24).
 pub const WAL_METADATA_TOPIC: &str = "__remote_wal_log_metadata";
+
+/// Returns whether the topic stores the state of coordinators, which replay it from the start.
+#[must_use]
+pub fn is_coordinator_topic(name: &str) -> bool {
+    name == OFFSETS_TOPIC || name == TRANSACTION_STATE_TOPIC
+}
 
 /// Returns whether the topic is internal. Clients cannot delete an internal topic.
 #[must_use]
 pub fn is_internal(name: &str) -> bool {
-    name == OFFSETS_TOPIC || name == WAL_METADATA_TOPIC || name == TIER_METADATA_TOPIC
+    is_coordinator_topic(name) || name == WAL_METADATA_TOPIC || name == TIER_METADATA_TOPIC
 }
 
 /// Returns whether the topic's partition count cannot change, because it determines which partition holds a given key.
 #[must_use]
 pub fn has_fixed_partitions(name: &str) -> bool {
-    name == OFFSETS_TOPIC || name == TIER_METADATA_TOPIC
+    is_coordinator_topic(name) || name == TIER_METADATA_TOPIC
 }

@@ -75,20 +75,11 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
     plugin_prefixes: &["rsm.config.", "rlmm.config."],
     ignored: &[
         (
-            "Transactions are not supported yet.",
+            "Transactions time out and expire at their own deadlines, and the coordinator's read size is fixed.",
             &[
-                "add.partitions.to.txn.retry.backoff.max.ms",
-                "add.partitions.to.txn.retry.backoff.ms",
                 "transaction.abort.timed.out.transaction.cleanup.interval.ms",
-                "transaction.max.timeout.ms",
-                "transaction.partition.verification.enable",
                 "transaction.remove.expired.transaction.cleanup.interval.ms",
                 "transaction.state.log.load.buffer.size",
-                "transaction.state.log.min.isr",
-                "transaction.state.log.num.partitions",
-                "transaction.state.log.replication.factor",
-                "transaction.state.log.segment.bytes",
-                "transactional.id.expiration.ms",
             ],
         ),
         (
@@ -486,7 +477,7 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             ],
         ),
         ("Quotas are not supported yet.", &[("client.quota.callback.class", "")]),
-        ("Transactions are not supported yet.", &[("transaction.two.phase.commit.enable", "false")]),
+        ("Two-phase commit is not supported.", &[("transaction.two.phase.commit.enable", "false")]),
         (
             "Java classes cannot be loaded.",
             &[("alter.config.policy.class.name", ""), ("config.providers", ""), ("create.topic.policy.class.name", "")],

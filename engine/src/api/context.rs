@@ -13,6 +13,7 @@ use super::fetch::CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN;
 use super::metrics::ApiMetrics;
 use crate::cluster::messages::ControlMessage;
 use crate::coordinators::group::GroupRuntime;
+use crate::coordinators::transaction::{TransactionClient, TransactionRuntime};
 use crate::fetch_session::{FetchSessionCache, ReplicaSessionRegistry};
 use crate::replica_manager::ReplicaManager;
 use crate::tiered_storage::TieredStorage;
@@ -23,6 +24,8 @@ pub struct ApiContext {
     pub(super) config: Arc<BrokerConfig>,
     pub(super) replicas: Rc<ReplicaManager>,
     pub(super) groups: Rc<GroupRuntime>,
+    pub(super) transactions: Rc<TransactionRuntime>,
+    pub(super) txn_client: TransactionClient,
     /// The control thread, which forwards requests to the controller.
     pub(super) control: Sender<ControlMessage>,
     pub(super) metrics: Arc<ApiMetrics>,
@@ -49,6 +52,7 @@ impl ApiContext {
     pub fn new(
         replicas: Rc<ReplicaManager>,
         groups: Rc<GroupRuntime>,
+        transactions: Rc<TransactionRuntime>,
         control: Sender<ControlMessage>,
         metrics: Arc<ApiMetrics>,
         tiered: Option<&TieredStorage>,
@@ -59,8 +63,10 @@ impl ApiContext {
             FetchSessionCache::new(slots, replicas.id, replicas.placement.shard_count(), &metrics.fetch_sessions);
         Self {
             config: replicas.config.clone(),
+            txn_client: TransactionClient::new(replicas.clone()),
             replicas,
             groups,
+            transactions,
             control,
             metrics,
             fetch_sessions: RefCell::new(fetch_sessions),

@@ -33,6 +33,13 @@ macro_rules! errors {
 }
 
 errors! {
+    add_offsets_to_txn { AddOffsetsToTxnResponse: error_code; }
+    add_partitions_to_txn {
+        AddPartitionsToTxnResponse: error_code results_by_transaction results_by_topic_v3_and_below;
+        AddPartitionsToTxnResult: topic_results;
+        AddPartitionsToTxnTopicResult: results_by_partition;
+        AddPartitionsToTxnPartitionResult: partition_error_code;
+    }
     api_versions { ApiVersionsResponse: error_code; }
     create_partitions { CreatePartitionsResponse: results; CreatePartitionsTopicResult: error_code; }
     create_topics { CreateTopicsResponse: topics; CreatableTopicResult: error_code; }
@@ -53,11 +60,13 @@ errors! {
         DescribeTopicPartitionsResponseTopic: error_code partitions;
         DescribeTopicPartitionsResponsePartition: error_code;
     }
+    describe_transactions { DescribeTransactionsResponse: transaction_states; TransactionState: error_code; }
     elect_leaders {
         ElectLeadersResponse: error_code replica_election_results;
         ReplicaElectionResult: partition_result;
         PartitionResult: error_code;
     }
+    end_txn { EndTxnResponse: error_code; }
     find_coordinator { FindCoordinatorResponse: error_code coordinators; Coordinator: error_code; }
     heartbeat { HeartbeatResponse: error_code; }
     incremental_alter_configs {
@@ -75,6 +84,7 @@ errors! {
         ListOffsetsTopicResponse: partitions;
         ListOffsetsPartitionResponse: error_code;
     }
+    list_transactions { ListTransactionsResponse: error_code; }
     metadata {
         MetadataResponse: error_code topics;
         MetadataResponseTopic: error_code partitions;

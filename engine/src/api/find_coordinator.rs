@@ -1,9 +1,8 @@
-//! Handles FindCoordinator. A group's coordinator is the leader of the group's `__consumer_offsets` partition.
+//! Handles FindCoordinator. A coordinator is the leader of the key's partition of an internal topic.
 
 use std::rc::Rc;
 
-use sakia_config::internal_topics::OFFSETS_TOPIC;
-use sakia_coordinator::partition_for;
+use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC};
 use sakia_io::oneshot;
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
@@ -12,6 +11,7 @@ use sakia_protocol::messages::find_coordinator::{Coordinator, FindCoordinatorReq
 
 use super::{ApiContext, decode, deduplicate_by, respond};
 use crate::cluster::messages::ControlMessage;
+use crate::coordinators::coordinator_partition;
 
 /// Kafka's coordinator key types are 0 for a group, 1 for a transaction and 2 for a share group.
 const KEY_GROUP: i8 = 0;
@@ -42,21 +42,17 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
 }
 
 async fn find_coordinator(context: &ApiContext, key: String, key_type: i8) -> Coordinator {
-    match key_type {
-        KEY_GROUP => {}
-        // Return a fatal error, because clients would retry a retriable one forever.
-        KEY_TRANSACTION => {
-            return error_entry(key, ErrorCode::TransactionalIdAuthorizationFailed, "Transactions are not supported.");
-        }
-        _ => return error_entry(key, ErrorCode::InvalidRequest, "Only group coordinators are supported."),
-    }
-    if key.is_empty() {
-        return error_entry(key, ErrorCode::InvalidGroupId, "The group id must not be empty.");
-    }
-    let Some(partition) = offsets_partition(context, &key).await else {
-        let message = "The offsets topic does not exist yet. If this persists, check that there are at least \
-             offsets.topic.replication.factor brokers.";
-        return error_entry(key, ErrorCode::CoordinatorNotAvailable, message);
+    let (topic, replication_factor_key) = match key_type {
+        KEY_GROUP => (OFFSETS_TOPIC, "offsets.topic.replication.factor"),
+        KEY_TRANSACTION => (TRANSACTION_STATE_TOPIC, "transaction.state.log.replication.factor"),
+        _ => return error_entry(key, ErrorCode::InvalidRequest, "Share coordinators are not supported."),
+    };
+    let Some(partition) = find_or_create_partition(context, topic, &key).await else {
+        let message = format!(
+            "{topic} does not exist yet. If this persists, check that there are at least {replication_factor_key} \
+             brokers."
+        );
+        return error_entry(key, ErrorCode::CoordinatorNotAvailable, &message);
     };
     let leader = context.replicas.metadata().leader_of(&partition).map(|(leader, _)| leader);
     let address = leader.and_then(|leader| context.replicas.metadata().endpoints(vec![leader]).pop());
@@ -69,7 +65,7 @@ async fn find_coordinator(context: &ApiContext, key: String, key_type: i8) -> Co
             error_code: ErrorCode::None.code(),
             error_message: None,
         },
-        None => error_entry(key, ErrorCode::CoordinatorNotAvailable, "The group's offsets partition has no leader."),
+        None => error_entry(key, ErrorCode::CoordinatorNotAvailable, "The coordinator's partition has no leader."),
     }
 }
 
@@ -87,18 +83,16 @@ fn error_entry(key: String, code: ErrorCode, message: &str) -> Coordinator {
 /// Returns the `__consumer_offsets` partition that stores a group, creating the topic if it does not exist. Returns
 /// `None` if the topic is not available yet.
 pub(super) async fn offsets_partition(context: &ApiContext, group: &str) -> Option<TopicIdPartition> {
-    let lookup = || {
-        context.replicas.with_image(|image| {
-            let topic = image.topic_named(OFFSETS_TOPIC)?;
-            let partition = partition_for(group, i32::try_from(topic.partitions.len()).ok()?);
-            Some(TopicIdPartition { topic_id: topic.id, partition })
-        })
-    };
+    find_or_create_partition(context, OFFSETS_TOPIC, group).await
+}
+
+async fn find_or_create_partition(context: &ApiContext, topic: &str, key: &str) -> Option<TopicIdPartition> {
+    let lookup = || context.replicas.with_image(|image| coordinator_partition(image, topic, key));
     if let Some(found) = lookup() {
         return Some(found);
     }
     let (reply, receiver) = oneshot();
-    let message = ControlMessage::AutoCreateTopics { names: vec![OFFSETS_TOPIC.to_owned()], reply };
+    let message = ControlMessage::AutoCreateTopics { names: vec![topic.to_owned()], reply };
     context.control.send(message).await.ok()?;
     receiver.await?;
     lookup()

@@ -32,7 +32,7 @@ use sakia_protocol::messages::sync_group::SyncGroupRequest;
 
 use super::find_coordinator::offsets_partition;
 use super::{ApiContext, decode, deduplicate_by, respond};
-use crate::coordinators::CoordinatorRequest;
+use crate::coordinators::{CoordinatorRequest, led_partitions};
 
 /// Starts a group request. Requests from one connection reach their coordinator in order.
 pub(super) async fn start(context: Rc<ApiContext>, request: Request) -> LocalFuture<Response> {
@@ -202,18 +202,10 @@ async fn handle_list_groups(context: Rc<ApiContext>, request: Request) -> Respon
         Ok(body) => body,
         Err(close) => return close,
     };
-    let led_partitions: Vec<TopicIdPartition> = context.replicas.with_image(|image| {
-        let node_id = context.config.node_id;
-        let topic = image.topic_named(OFFSETS_TOPIC);
-        let entries = topic.iter().flat_map(|topic| topic.partitions.iter().zip(0..).map(|(p, n)| (topic.id, p, n)));
-        entries
-            .filter(|(_, partition, _)| partition.leader == Some(node_id))
-            .map(|(topic_id, _, n)| TopicIdPartition { topic_id, partition: PartitionIndex::new(n) })
-            .collect()
-    });
+    let led = context.replicas.with_image(|image| led_partitions(image, OFFSETS_TOPIC, context.config.node_id));
     let mut response = ListGroupsResponse::default();
     let states = matching_states(&body.states_filter, &body.types_filter);
-    for key in led_partitions {
+    for key in led {
         let group_request = GroupRequestBody::List { states: states.clone() };
         if let GroupResponse::List { error, groups } = call_coordinator_at(&context, &request, key, group_request).await
         {

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use sakia_config::internal_topics::{OFFSETS_TOPIC, WAL_METADATA_TOPIC};
+use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC};
 use sakia_io::oneshot;
 use sakia_metadata::Image;
 use sakia_metadata::image::{BrokerState, PartitionImage, TopicImage};
@@ -27,7 +27,7 @@ use crate::partition::has_read_replicas;
 const AUTHORIZED_OPERATIONS_OMITTED: i32 = i32::MIN;
 
 /// The topics that only brokers may write to. Metadata responses mark them as internal.
-pub(crate) const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, WAL_METADATA_TOPIC];
+pub(crate) const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC];
 
 pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
     let body: MetadataRequest = match decode(&request) {

@@ -18,7 +18,6 @@ mod fetch;
 mod find_coordinator;
 mod forward;
 mod groups;
-mod init_producer_id;
 mod list_offsets;
 mod metadata;
 pub mod metrics;
@@ -26,6 +25,7 @@ mod offset_for_leader_epoch;
 mod placement;
 mod produce;
 mod replica_fetch;
+mod transactions;
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -75,6 +75,9 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::DeleteRecords, 0, 2),
     (ApiKey::InitProducerId, 0, 5),
     (ApiKey::OffsetForLeaderEpoch, 2, 4),
+    (ApiKey::AddPartitionsToTxn, 0, 5),
+    (ApiKey::AddOffsetsToTxn, 0, 4),
+    (ApiKey::EndTxn, 0, 5),
     (ApiKey::DescribeConfigs, 1, 4),
     (ApiKey::DescribeLogDirs, 1, 5),
     (ApiKey::CreatePartitions, 0, 3),
@@ -84,6 +87,8 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::OffsetDelete, 0, 0),
     (ApiKey::DescribeQuorum, 0, 2),
     (ApiKey::DescribeCluster, 0, 2),
+    (ApiKey::DescribeTransactions, 0, 0),
+    (ApiKey::ListTransactions, 0, 2),
     (ApiKey::DescribeTopicPartitions, 0, 0),
 ];
 
@@ -168,7 +173,12 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::Metadata => Box::pin(metadata::handle(context, request)),
         ApiKey::FindCoordinator => Box::pin(find_coordinator::handle(context, request)),
         key if FORWARDED_APIS.contains(&key) => Box::pin(forward::handle(context, request)),
-        ApiKey::InitProducerId => Box::pin(init_producer_id::handle(context, request)),
+        ApiKey::InitProducerId => Box::pin(transactions::init_producer_id(context, request)),
+        ApiKey::AddPartitionsToTxn => transactions::start_add_partitions(context, request).await,
+        ApiKey::AddOffsetsToTxn => Box::pin(transactions::add_offsets(context, request)),
+        ApiKey::EndTxn => Box::pin(transactions::end_txn(context, request)),
+        ApiKey::DescribeTransactions => Box::pin(transactions::describe(context, request)),
+        ApiKey::ListTransactions => Box::pin(transactions::list(context, request)),
         ApiKey::OffsetForLeaderEpoch => Box::pin(offset_for_leader_epoch::handle(context, request)),
         ApiKey::DescribeConfigs => Box::pin(describe_configs::handle(context, request)),
         ApiKey::DeleteRecords => Box::pin(delete_records::handle(context, request)),

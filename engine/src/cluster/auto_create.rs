@@ -2,13 +2,13 @@
 //!
 //! The response is sent after all shards of this broker have the topic, so that the client's next request finds it.
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_config::BrokerConfig;
-use sakia_config::internal_topics::{OFFSETS_TOPIC, is_internal};
+use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, is_coordinator_topic, is_internal};
 use sakia_controller::apply::check_topic_name;
 use sakia_controller::limits::TOPIC_PARTITIONS_MAX;
 use sakia_io::{Instant, OneshotSender, TaskPriority, now, sleep, spawn, timeout};
@@ -39,14 +39,14 @@ type TopicResults = Vec<(String, ErrorCode)>;
 pub(super) struct AutoTopicCreator {
     context: Rc<ClusterContext>,
     in_flight: InFlightLimit,
-    /// The result of the last attempt to create `__consumer_offsets`.
-    last_offsets_topic_result: Cell<ErrorCode>,
+    /// The result of the last attempt to create each coordinator topic.
+    last_results: RefCell<BTreeMap<String, ErrorCode>>,
 }
 
 impl AutoTopicCreator {
     pub(super) fn new(context: Rc<ClusterContext>) -> Self {
         let in_flight = InFlightLimit::new(IN_FLIGHT_MAX);
-        Self { context, in_flight, last_offsets_topic_result: Cell::new(ErrorCode::None) }
+        Self { context, in_flight, last_results: RefCell::default() }
     }
 
     /// Starts creating those of the topics that do not exist. `reply` receives a result for every distinct name.
@@ -85,7 +85,7 @@ impl AutoTopicCreator {
             let timeout_ms = i32::try_from(AUTO_CREATE_TIMEOUT.as_millis()).expect("the timeout fits in an i32");
             let request = CreateTopicsRequest { topics: topics.to_vec(), timeout_ms, validate_only: false };
             let results = self.send_request(&request, deadline).await;
-            self.log_offsets_topic_failure(&results);
+            self.log_coordinator_topic_failures(&results);
             codes.extend(results);
         }
         let created = codes.iter().filter(|(_, code)| **code == ErrorCode::None).map(|(name, _)| name);
@@ -115,17 +115,23 @@ impl AutoTopicCreator {
         }
     }
 
-    /// Logs why `__consumer_offsets` cannot be created, because few clients report the reason. Clients keep retrying,
-    /// so the message is logged only when the error code changes.
-    fn log_offsets_topic_failure(&self, results: &[(String, ErrorCode)]) {
-        let Some((_, code)) = results.iter().find(|(name, _)| name == OFFSETS_TOPIC) else { return };
-        let is_repeated = self.last_offsets_topic_result.replace(*code) == *code;
-        if !is_repeated && !matches!(code, ErrorCode::None | ErrorCode::LeaderNotAvailable) {
-            warn!(
-                code = code.name(),
-                "failed to create {OFFSETS_TOPIC}, so consumer groups are unavailable; check that \
-                 offsets.topic.replication.factor does not exceed the number of brokers"
-            );
+    /// Logs why a coordinator topic cannot be created, because few clients report the reason. Clients keep retrying, so
+    /// the message is logged only when the error code changes.
+    fn log_coordinator_topic_failures(&self, results: &[(String, ErrorCode)]) {
+        for (name, code) in results {
+            let (feature, key) = match name.as_str() {
+                OFFSETS_TOPIC => ("consumer groups", "offsets.topic.replication.factor"),
+                TRANSACTION_STATE_TOPIC => ("transactions", "transaction.state.log.replication.factor"),
+                _ => continue,
+            };
+            let is_repeated = self.last_results.borrow_mut().insert(name.clone(), *code) == Some(*code);
+            if !is_repeated && !matches!(code, ErrorCode::None | ErrorCode::LeaderNotAvailable) {
+                warn!(
+                    code = code.name(),
+                    "failed to create {name}, so {feature} are unavailable; check that {key} does not exceed the \
+                     number of brokers"
+                );
+            }
         }
     }
 
@@ -148,7 +154,8 @@ impl AutoTopicCreator {
 
 /// Returns the error code for a topic name that must not be created automatically, or `ErrorCode::None`.
 fn validate_name(name: &str, config: &BrokerConfig) -> ErrorCode {
-    let is_created_on_demand = name == OFFSETS_TOPIC || (name == TIER_METADATA_TOPIC && config.tiered_storage.enabled);
+    let is_created_on_demand =
+        is_coordinator_topic(name) || (name == TIER_METADATA_TOPIC && config.tiered_storage.enabled);
     match check_topic_name(name) {
         Err(error) => ErrorCode::from_wire(error.code()),
         Ok(()) if is_internal(name) && !is_created_on_demand => ErrorCode::UnknownTopicOrPartition,
@@ -180,6 +187,7 @@ fn creatable_topic(name: &str, config: &BrokerConfig) -> CreatableTopic {
     let tier = &config.tiered_storage;
     let (partitions, replicas, retention) = match name {
         OFFSETS_TOPIC => (config.groups.partitions, config.groups.replication_factor, None),
+        TRANSACTION_STATE_TOPIC => (config.transactions.partitions, config.transactions.replication_factor, None),
         TIER_METADATA_TOPIC => (tier.metadata_partitions, tier.metadata_replicas, tier.metadata_retention),
         _ => return base,
     };
@@ -191,6 +199,11 @@ fn creatable_topic(name: &str, config: &BrokerConfig) -> CreatableTopic {
     if name == TIER_METADATA_TOPIC && replicas >= TIER_METADATA_MIN_INSYNC_REPLICAS {
         // Leaders enforce this minimum in any case. The controller needs it to track eligible leader replicas.
         configs.push(entry("min.insync.replicas", &TIER_METADATA_MIN_INSYNC_REPLICAS.to_string()));
+    }
+    if name == TRANSACTION_STATE_TOPIC {
+        configs.push(entry("min.insync.replicas", &config.transactions.min_insync_replicas.to_string()));
+        configs.push(entry("segment.bytes", &config.transactions.segment_bytes.to_string()));
+        configs.push(entry("unclean.leader.election.enable", "false"));
     }
     CreatableTopic {
         num_partitions: i32::try_from(partitions).expect("the config value is range-checked"),

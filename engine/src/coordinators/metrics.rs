@@ -1,15 +1,17 @@
-//! Metrics of the group coordinators.
+//! Metrics of the coordinators.
 
 use sakia_metrics::{Gauges, Registry};
 
 use crate::metrics::{summed_over_shards, to_gauge_value};
 
-/// Numbers of groups and committed offsets. Each shard sets its own part.
+/// Numbers of groups, committed offsets and transactions. Each shard sets its own part.
 pub struct CoordinatorMetrics {
     /// Groups by state: `Empty`, `PreparingRebalance`, `CompletingRebalance` and `Stable`.
     in_state: [Gauges; 4],
     groups: Gauges,
     offsets: Gauges,
+    transactional_ids: Gauges,
+    open_transactions: Gauges,
 }
 
 impl CoordinatorMetrics {
@@ -50,7 +52,18 @@ impl CoordinatorMetrics {
                 "kafka.coordinator.group:type=GroupMetadataManager,name=NumOffsets",
                 "Committed offsets of the groups coordinated by this broker.",
             ),
+            transactional_ids: gauges("sakia_transactional_ids", "", "Transactional IDs coordinated by this broker."),
+            open_transactions: gauges(
+                "sakia_open_transactions",
+                "",
+                "Transactions coordinated by this broker that have begun and are not complete.",
+            ),
         }
+    }
+
+    pub(super) fn publish_transactions(&self, shard: &str, ids: usize, open: usize) {
+        self.transactional_ids.with(&[shard]).set(to_gauge_value(ids));
+        self.open_transactions.with(&[shard]).set(to_gauge_value(open));
     }
 
     pub(super) fn publish(&self, shard: &str, groups_by_state: [usize; 4], offsets: usize) {

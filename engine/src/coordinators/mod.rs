@@ -8,6 +8,25 @@ pub mod group;
 mod loading;
 pub mod metrics;
 mod runtime;
+pub mod transaction;
 mod writer;
 
+use sakia_coordinator::partition_for;
+use sakia_metadata::Image;
+use sakia_protocol::ids::{BrokerId, PartitionIndex, TopicIdPartition};
+
 pub use runtime::CoordinatorRequest;
+
+/// Returns the partition of a coordinator topic that stores a group or transactional ID, if the topic exists.
+pub(crate) fn coordinator_partition(image: &Image, topic: &str, key: &str) -> Option<TopicIdPartition> {
+    let topic = image.topic_named(topic)?;
+    let partition = partition_for(key, i32::try_from(topic.partitions.len()).ok()?);
+    Some(TopicIdPartition { topic_id: topic.id, partition })
+}
+
+/// Returns the partitions of a coordinator topic that a broker leads.
+pub(crate) fn led_partitions(image: &Image, topic: &str, broker: BrokerId) -> Vec<TopicIdPartition> {
+    let Some(topic) = image.topic_named(topic) else { return Vec::new() };
+    let led = topic.partitions.iter().zip(0..).filter(|(partition, _)| partition.leader == Some(broker));
+    led.map(|(_, index)| TopicIdPartition { topic_id: topic.id, partition: PartitionIndex::new(index) }).collect()
+}

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sakia_config::internal_topics::{OFFSETS_TOPIC, WAL_METADATA_TOPIC};
+use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC};
 use sakia_config::{BrokerConfig, CleanupPolicy, TopicConfig};
 use sakia_io::Signal;
 use sakia_metadata::image::{BrokerImage, BrokerState, TopicImage};
@@ -94,7 +94,9 @@ impl MetadataCache {
             // WAL metadata records are useful only as long as the objects that they describe exist.
             WAL_METADATA_TOPIC => defaults.with_retention(self.config.wal.retention),
             // Kafka compacts this topic, so retention configs are accepted but never delete committed offsets.
-            OFFSETS_TOPIC => TopicConfig { cleanup_policy: CleanupPolicy::Retain, ..defaults.clone() },
+            OFFSETS_TOPIC | TRANSACTION_STATE_TOPIC => {
+                TopicConfig { cleanup_policy: CleanupPolicy::Retain, ..defaults.clone() }
+            }
             // Remote segments cannot be found without their events, so only the topic's own config may expire them.
             TIER_METADATA_TOPIC => TopicConfig { retention: None, retention_bytes: None, ..defaults.clone() },
             _ => defaults.clone(),

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use sakia_coordinator::group::GroupCoordinator;
+use sakia_coordinator::transaction::TransactionCoordinator;
 use sakia_io::{OneshotSender, Receiver, Sender, mailbox};
 
 use crate::cluster::messages::{ClusterUpdate, ControlMessage};
@@ -31,6 +32,7 @@ pub(super) enum ShardMessage {
     RemoteWal(RemoteWalMessage),
     Fetcher(FetcherUpdate),
     Group(CoordinatorRequest<GroupCoordinator>),
+    Transaction(CoordinatorRequest<TransactionCoordinator>),
     /// Flushes and closes all logs, responds with the checkpoint entries for each log directory, and stops the shard.
     Stop {
         reply: OneshotSender<Vec<ShardCheckpoint>>,

@@ -17,6 +17,7 @@ use tracing::error;
 use super::mailboxes::{Mailboxes, ShardMessage};
 use crate::api::{ApiContext, BrokerApi};
 use crate::coordinators::group::{GroupHost, GroupRuntime};
+use crate::coordinators::transaction::{TransactionHost, TransactionRuntime};
 use crate::partition::bucket_state::BucketState;
 use crate::partition::log_dir::LogDirs;
 use crate::partition::upload_queue::UploadQueue;
@@ -71,6 +72,7 @@ struct Shard {
     tiered: Option<Rc<TieredStorage>>,
     fetchers: Rc<ReplicaFetcherManager>,
     groups: Rc<GroupRuntime>,
+    transactions: Rc<TransactionRuntime>,
     api: Rc<ApiContext>,
     metrics: Arc<BrokerMetrics>,
     /// This shard's own mailbox, for reporting its size.
@@ -114,9 +116,16 @@ impl Shard {
             mailboxes.to_shards(ShardMessage::Group),
         ));
         replicas.add_listener(&groups);
+        let transactions = Rc::new(TransactionRuntime::new(
+            TransactionHost::new(&replicas.config),
+            replicas.clone(),
+            mailboxes.to_shards(ShardMessage::Transaction),
+        ));
+        replicas.add_listener(&transactions);
         let api = Rc::new(ApiContext::new(
             replicas.clone(),
             groups.clone(),
+            transactions.clone(),
             mailboxes.control.clone(),
             start.metrics.api.clone(),
             tiered.as_deref(),
@@ -128,6 +137,7 @@ impl Shard {
             tiered,
             fetchers,
             groups,
+            transactions,
             api,
             metrics,
             mailbox,
@@ -143,6 +153,7 @@ impl Shard {
             upload_queue::start(&self.remote_wal, combiner.clone());
         }
         spawn(TaskPriority::Foreground, self.groups.clone().run_timer_loop()).detach();
+        spawn(TaskPriority::Foreground, self.transactions.clone().run_timer_loop()).detach();
         spawn(TaskPriority::Background, self.groups.clone().run_offset_expiration_loop()).detach();
         spawn(TaskPriority::Background, self.clone().run_metrics_loop()).detach();
         if let Some(tiered) = &self.tiered {
@@ -157,6 +168,7 @@ impl Shard {
         loop {
             self.replicas.publish_metrics().await;
             self.groups.publish_metrics(&self.metrics.coordinators, &label);
+            self.transactions.publish_metrics(&self.metrics.coordinators, &label);
             metrics.set_mailbox_size(&label, self.mailbox.len());
             let sample = TimeSample::take();
             let times = sample.since(&std::mem::replace(&mut previous, sample));
@@ -209,6 +221,7 @@ impl Shard {
             ShardMessage::RemoteWal(message) => self.remote_wal.handle(message),
             ShardMessage::Fetcher(update) => self.fetchers.handle(update),
             ShardMessage::Group(request) => self.groups.handle(request),
+            ShardMessage::Transaction(request) => self.transactions.handle(request),
             ShardMessage::Stop { reply } => return Some(StopMode::Clean(reply)),
             ShardMessage::Halt => return Some(StopMode::Immediate),
         }

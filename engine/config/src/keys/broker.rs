@@ -464,6 +464,71 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
     ),
     // Consumer groups
     key(
+        "transaction.state.log.num.partitions",
+        int(1, 1000),
+        "50",
+        Effect::Set(|c, v| c.transactions.partitions = v.usize()),
+        "The number of partitions of `__transaction_state`.",
+    ),
+    key(
+        "transaction.state.log.replication.factor",
+        int(1, 100),
+        "3",
+        Effect::Set(|c, v| c.transactions.replication_factor = v.usize()),
+        "The replication factor of `__transaction_state`. With fewer brokers, the topic is not created and \
+         transactions do not work.",
+    ),
+    key(
+        "transaction.state.log.min.isr",
+        int(1, I32),
+        "2",
+        Effect::Set(|c, v| c.transactions.min_insync_replicas = v.usize()),
+        "The `min.insync.replicas` with which `__transaction_state` is created.",
+    ),
+    key(
+        "transaction.state.log.segment.bytes",
+        bytes(1 << 20, I32),
+        "104857600",
+        Effect::Set(|c, v| c.transactions.segment_bytes = v.u64()),
+        "The `segment.bytes` with which `__transaction_state` is created. Smaller segments are compacted sooner.",
+    ),
+    key(
+        "transaction.max.timeout.ms",
+        ms(1, I32),
+        "900000",
+        Effect::Set(|c, v| c.transactions.max_timeout = v.millis()),
+        "The longest `transaction.timeout.ms` that a producer may request.",
+    ),
+    key(
+        "transactional.id.expiration.ms",
+        ms(1, I32),
+        "604800000",
+        Effect::Set(|c, v| c.transactions.id_expiration = v.millis()),
+        "How long the coordinator remembers a transactional ID that has no transactions.",
+    ),
+    key(
+        "transaction.partition.verification.enable",
+        ConfigType::Boolean,
+        "true",
+        Effect::Set(|c, v| c.transactions.verification_enabled = v.is_true()),
+        "Whether a leader checks that a producer with the first transaction protocol has added the partition to its \
+         transaction. Without the check, a delayed batch can leave a transaction open forever.",
+    ),
+    key(
+        "add.partitions.to.txn.retry.backoff.ms",
+        ms(1, I32),
+        "20",
+        Effect::Set(|c, v| c.transactions.add_partitions_backoff = v.millis()),
+        "The delay before a leader tries again to add a partition while the producer's previous transaction completes.",
+    ),
+    key(
+        "add.partitions.to.txn.retry.backoff.max.ms",
+        ms(0, I32),
+        "100",
+        Effect::Set(|c, v| c.transactions.add_partitions_backoff_max = v.millis()),
+        "How long a leader repeats such attempts before it returns `CONCURRENT_TRANSACTIONS` to the producer.",
+    ),
+    key(
         "offsets.topic.num.partitions",
         int(1, 1000),
         "50",

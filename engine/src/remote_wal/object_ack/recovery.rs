@@ -12,7 +12,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_config::internal_topics::OFFSETS_TOPIC;
+use sakia_config::internal_topics::is_coordinator_topic;
 use sakia_controller::command::NewWalEpoch;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Backoff, TaskPriority, now, oneshot, sleep, spawn};
@@ -244,14 +244,14 @@ impl EpochOpener<'_> {
     /// Returns whether the log may start at a WAL checkpoint and backfill the older records later.
     ///
     /// This is not allowed with other replicas, which would also miss those records and might be elected. Neither is it
-    /// for the offsets topic, which a coordinator reads from the start.
+    /// for a topic that a coordinator replays from the start.
     fn can_start_from_checkpoint(&self) -> bool {
         let (log, topic) = (self.partition.log(), self.partition.topic());
         log.bytes() == 0
             && self.record.replicas.len() == 1
             && self.record.recovery == LeaderRecovery::Recovered
             && !self.partition.uses_tiered_storage()
-            && topic != OFFSETS_TOPIC
+            && !is_coordinator_topic(topic)
     }
 
     fn missing_object_policy(&self) -> MissingDataPolicy {

@@ -154,12 +154,15 @@ impl Layout {
         let voters = format!("3@{}", self.address(ClusterProcess::Controller));
         let (url, partitions) = (self.storage_url(), self.partitions.to_string());
         let tier = url.replacen("/dev?", "/dev-tier?", 1);
-        let texts: [(&str, &str); 20] = [
+        let texts: [(&str, &str); 23] = [
             ("controller.quorum.voters", &voters),
             ("controller.listener.names", "CONTROLLER"),
             ("num.partitions", &partitions),
             ("default.replication.factor", "2"),
             ("offsets.topic.replication.factor", "2"),
+            ("transaction.state.log.num.partitions", "4"),
+            ("transaction.state.log.replication.factor", "2"),
+            ("transaction.state.log.min.isr", "1"),
             ("min.insync.replicas", "1"),
             ("broker.session.timeout.ms", "3000"),
             ("group.initial.rebalance.delay.ms", "0"),

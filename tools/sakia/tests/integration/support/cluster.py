@@ -327,6 +327,9 @@ class ServerCluster(Cluster):
             "controller.quorum.voters": ",".join(f"{voter}@{self.address(voter)}" for voter in self.controllers),
             "controller.listener.names": "CONTROLLER",
             "offsets.topic.replication.factor": 2,
+            "transaction.state.log.num.partitions": 4,
+            "transaction.state.log.replication.factor": 2,
+            "transaction.state.log.min.isr": 1,
             "broker.session.timeout.ms": 3000,
             **self.config,
         }

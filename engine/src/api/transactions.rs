@@ -1,0 +1,333 @@
+//! Handles the requests for transaction coordinators by routing each to the shard that owns the transactional ID's
+//! partition of `__transaction_state`.
+//!
+//! The requests are InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, EndTxn, DescribeTransactions and
+//! ListTransactions.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, is_internal};
+use sakia_coordinator::StateMachine;
+use sakia_coordinator::transaction::{ListFilter, TransactionCoordinator, TransactionRequest, TransactionResponse};
+use sakia_io::oneshot;
+use sakia_metadata::Image;
+use sakia_network::connection::{LocalFuture, Request, Response};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::{ProducerEpoch, ProducerId, TopicIdPartition};
+use sakia_protocol::messages::add_offsets_to_txn::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse};
+use sakia_protocol::messages::add_partitions_to_txn::{
+    AddPartitionsToTxnPartitionResult, AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, AddPartitionsToTxnResult,
+    AddPartitionsToTxnTopicResult, AddPartitionsToTxnTransaction,
+};
+use sakia_protocol::messages::describe_transactions::{DescribeTransactionsRequest, DescribeTransactionsResponse};
+use sakia_protocol::messages::end_txn::{EndTxnRequest, EndTxnResponse};
+use sakia_protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
+use sakia_protocol::messages::list_transactions::{ListTransactionsRequest, ListTransactionsResponse};
+use sakia_protocol::transaction::{TransactionVersion, TxnProducer, TxnResult};
+
+use super::find_coordinator::offsets_partition;
+use super::{ApiContext, decode, ready, resolve_partition, respond};
+use crate::cluster::messages::ControlMessage;
+use crate::coordinators::transaction::group_by_topic;
+use crate::coordinators::{CoordinatorRequest, coordinator_partition, led_partitions};
+
+/// The first version of AddPartitionsToTxn that brokers send. It can have several transactions.
+const ADD_PARTITIONS_BROKER_VERSION: i16 = 4;
+
+/// The maximum number of partitions in a DescribeTransactions response, which a request that repeats a transactional
+/// ID could otherwise make arbitrarily large. At the limit, the connection is closed.
+const DESCRIBED_PARTITIONS_MAX: usize = 1 << 22;
+
+/// Handles InitProducerId. A producer without a transactional ID just gets an unused producer ID.
+pub(super) async fn init_producer_id(context: Rc<ApiContext>, request: Request) -> Response {
+    let body: InitProducerIdRequest = match decode(&request) {
+        Ok(body) => body,
+        Err(close) => return close,
+    };
+    let result = request.wait_for(init_producer(&context, body)).await;
+    let (error_code, producer_id, producer_epoch) = producer_fields(result, request.api_version >= 4);
+    respond(&request, &InitProducerIdResponse { error_code, producer_id, producer_epoch, ..Default::default() })
+}
+
+async fn init_producer(context: &ApiContext, body: InitProducerIdRequest) -> Result<TxnProducer, ErrorCode> {
+    if (body.producer_id == -1) != (body.producer_epoch == -1) {
+        return Err(ErrorCode::InvalidRequest);
+    }
+    let unused_producer_id = generate_producer_id(context).await?;
+    let Some(transactional_id) = body.transactional_id else {
+        return Ok(TxnProducer { id: ProducerId::new(unused_producer_id), epoch: ProducerEpoch::new(0) });
+    };
+    let key = partition_of(context, &transactional_id)?;
+    let request = TransactionRequest::InitProducerId {
+        transactional_id,
+        timeout_ms: body.transaction_timeout_ms,
+        expected: TxnProducer::from_wire(body.producer_id, body.producer_epoch),
+        unused_producer_id,
+    };
+    call_for_producer(context, key, request).await
+}
+
+/// Handles EndTxn.
+pub(super) async fn end_txn(context: Rc<ApiContext>, request: Request) -> Response {
+    let body: EndTxnRequest = match decode(&request) {
+        Ok(body) => body,
+        Err(close) => return close,
+    };
+    let version = if request.api_version >= 5 { TransactionVersion::V2 } else { TransactionVersion::V1 };
+    let result = request.wait_for(end_transaction(&context, body, version)).await;
+    let (error_code, producer_id, producer_epoch) = producer_fields(result, request.api_version >= 2);
+    respond(&request, &EndTxnResponse { error_code, producer_id, producer_epoch, ..Default::default() })
+}
+
+async fn end_transaction(
+    context: &ApiContext,
+    body: EndTxnRequest,
+    version: TransactionVersion,
+) -> Result<TxnProducer, ErrorCode> {
+    let key = partition_of(context, &body.transactional_id)?;
+    let producer = producer_of(body.producer_id, body.producer_epoch)?;
+    let is_epoch_exhausted = body.producer_epoch >= i16::MAX - 1;
+    let unused_producer_id = if is_epoch_exhausted { Some(generate_producer_id(context).await?) } else { None };
+    let (transactional_id, result) = (body.transactional_id, TxnResult::from_committed(body.committed));
+    let request = TransactionRequest::EndTxn { transactional_id, producer, result, version, unused_producer_id };
+    call_for_producer(context, key, request).await
+}
+
+/// Handles AddOffsetsToTxn, which adds the group's partition of `__consumer_offsets` to the transaction.
+pub(super) async fn add_offsets(context: Rc<ApiContext>, request: Request) -> Response {
+    let body: AddOffsetsToTxnRequest = match decode(&request) {
+        Ok(body) => body,
+        Err(close) => return close,
+    };
+    let code = match offsets_partition(&context, &body.group_id).await {
+        Some(key) => {
+            let transaction = AddPartitionsToTxnTransaction {
+                transactional_id: body.transactional_id,
+                producer_id: body.producer_id,
+                producer_epoch: body.producer_epoch,
+                ..Default::default()
+            };
+            let partitions = vec![(OFFSETS_TOPIC.to_owned(), key.partition.get())];
+            request.wait_for(submit_partitions(&context, &transaction, partitions, TransactionVersion::V1).await).await
+                [0]
+        }
+        None => ErrorCode::CoordinatorNotAvailable,
+    };
+    let error_code = wire_code(code, request.api_version >= 2);
+    respond(&request, &AddOffsetsToTxnResponse { error_code, ..Default::default() })
+}
+
+/// Starts AddPartitionsToTxn. The coordinators get the request before the next one is read, so that the requests that
+/// a broker pipelines for different producers are processed concurrently.
+pub(super) async fn start_add_partitions(context: Rc<ApiContext>, request: Request) -> LocalFuture<Response> {
+    let body: AddPartitionsToTxnRequest = match decode(&request) {
+        Ok(body) => body,
+        Err(close) => return ready(close),
+    };
+    let is_from_broker = request.api_version >= ADD_PARTITIONS_BROKER_VERSION;
+    let (transactions, version) = if is_from_broker {
+        (body.transactions, TransactionVersion::V2)
+    } else {
+        let only = AddPartitionsToTxnTransaction {
+            transactional_id: body.v3_and_below_transactional_id,
+            producer_id: body.v3_and_below_producer_id,
+            producer_epoch: body.v3_and_below_producer_epoch,
+            verify_only: false,
+            topics: body.v3_and_below_topics,
+        };
+        (vec![only], TransactionVersion::V1)
+    };
+    let mut pending = Vec::with_capacity(transactions.len());
+    for transaction in transactions {
+        let partitions = distinct_partitions(&transaction);
+        let codes = match context.replicas.with_image(|image| check_partitions(image, &partitions, is_from_broker)) {
+            Ok(()) => submit_partitions(&context, &transaction, partitions.clone(), version).await,
+            Err(codes) => Box::pin(std::future::ready(codes)),
+        };
+        pending.push((transaction.transactional_id, partitions, codes));
+    }
+    Box::pin(async move {
+        let mut response = AddPartitionsToTxnResponse::default();
+        for (transactional_id, partitions, codes) in pending {
+            let topic_results = topic_results(partitions, request.wait_for(codes).await, request.api_version >= 2);
+            if is_from_broker {
+                response.results_by_transaction.push(AddPartitionsToTxnResult { transactional_id, topic_results });
+            } else {
+                response.results_by_topic_v3_and_below = topic_results;
+            }
+        }
+        respond(&request, &response)
+    })
+}
+
+fn distinct_partitions(transaction: &AddPartitionsToTxnTransaction) -> Vec<(String, i32)> {
+    let topics = transaction.topics.iter();
+    let partitions = topics.flat_map(|topic| topic.partitions.iter().map(|index| (&topic.name, *index)));
+    partitions.collect::<BTreeSet<_>>().into_iter().map(|(topic, index)| (topic.clone(), index)).collect()
+}
+
+/// Checks that all partitions exist and that a client may write to them. Otherwise none is added, and the error has one
+/// code per partition.
+fn check_partitions(image: &Image, partitions: &[(String, i32)], is_from_broker: bool) -> Result<(), Vec<ErrorCode>> {
+    let code = |(name, index): &(String, i32)| match image.topic_named(name) {
+        _ if !is_from_broker && is_internal(name) => ErrorCode::TopicAuthorizationFailed,
+        Some(topic) if resolve_partition(topic, *index).is_ok() => ErrorCode::OperationNotAttempted,
+        _ => ErrorCode::UnknownTopicOrPartition,
+    };
+    let codes: Vec<ErrorCode> = partitions.iter().map(code).collect();
+    if codes.iter().all(|code| *code == ErrorCode::OperationNotAttempted) { Ok(()) } else { Err(codes) }
+}
+
+/// Passes an addition or verification to the coordinator. The returned future yields one code per partition.
+async fn submit_partitions(
+    context: &ApiContext,
+    transaction: &AddPartitionsToTxnTransaction,
+    partitions: Vec<(String, i32)>,
+    version: TransactionVersion,
+) -> LocalFuture<Vec<ErrorCode>> {
+    let (transactional_id, count) = (transaction.transactional_id.clone(), partitions.len());
+    let producer = producer_of(transaction.producer_id, transaction.producer_epoch);
+    let (key, producer) = match (partition_of(context, &transactional_id), producer) {
+        (Ok(key), Ok(producer)) => (key, producer),
+        (Err(code), _) | (_, Err(code)) => return Box::pin(std::future::ready(vec![code; count])),
+    };
+    let request = match transaction.verify_only {
+        true => TransactionRequest::VerifyPartitions { transactional_id, producer, partitions },
+        false => TransactionRequest::AddPartitions { transactional_id, producer, partitions, version },
+    };
+    let response = submit(context, key, request).await;
+    Box::pin(async move {
+        match response.await {
+            Some(TransactionResponse::Partitions(codes)) => codes,
+            _ => vec![ErrorCode::NotCoordinator; count],
+        }
+    })
+}
+
+fn topic_results(
+    partitions: Vec<(String, i32)>,
+    codes: Vec<ErrorCode>,
+    knows_producer_fenced: bool,
+) -> Vec<AddPartitionsToTxnTopicResult> {
+    let results = partitions.into_iter().zip(codes).map(|((topic, partition_index), code)| {
+        let partition_error_code = wire_code(code, knows_producer_fenced);
+        (topic, AddPartitionsToTxnPartitionResult { partition_index, partition_error_code })
+    });
+    let topic = |(name, results_by_partition)| AddPartitionsToTxnTopicResult { name, results_by_partition };
+    group_by_topic(results).map(topic).collect()
+}
+
+/// Handles DescribeTransactions.
+pub(super) async fn describe(context: Rc<ApiContext>, request: Request) -> Response {
+    let body: DescribeTransactionsRequest = match decode(&request) {
+        Ok(body) => body,
+        Err(close) => return close,
+    };
+    let (mut response, mut partitions) = (DescribeTransactionsResponse::default(), 0);
+    for transactional_id in body.transactional_ids {
+        let key = partition_of(&context, &transactional_id);
+        let describe = TransactionRequest::Describe { transactional_id };
+        let described = match key {
+            Ok(key) => submit(&context, key, describe).await.await,
+            Err(code) => Some(TransactionCoordinator::error_response(&describe, code)),
+        };
+        let Some(TransactionResponse::Describe(state)) = described else { return stopping() };
+        partitions += state.topics.iter().map(|topic| topic.partitions.len()).sum::<usize>();
+        if partitions > DESCRIBED_PARTITIONS_MAX {
+            return Response::Close("the DescribeTransactions response would be too large".to_owned());
+        }
+        response.transaction_states.push(state);
+    }
+    respond(&request, &response)
+}
+
+/// Handles ListTransactions by querying every coordinator on this broker. Clients send the request to every broker.
+pub(super) async fn list(context: Rc<ApiContext>, request: Request) -> Response {
+    let body: ListTransactionsRequest = match decode(&request) {
+        Ok(body) => body,
+        Err(close) => return close,
+    };
+    let failed = |code: ErrorCode| ListTransactionsResponse { error_code: code.code(), ..Default::default() };
+    let filter = match ListFilter::new(&body) {
+        Ok(filter) => filter,
+        Err(code) => return respond(&request, &failed(code)),
+    };
+    let mut response =
+        ListTransactionsResponse { unknown_state_filters: filter.unknown_states().to_vec(), ..Default::default() };
+    let node_id = context.config.node_id;
+    for key in context.replicas.with_image(|image| led_partitions(image, TRANSACTION_STATE_TOPIC, node_id)) {
+        match submit(&context, key, TransactionRequest::List(filter.clone())).await.await {
+            Some(TransactionResponse::List(Ok(listed))) => response.transaction_states.extend(listed),
+            // The image already names this broker as the leader, so the coordinator is about to be loaded.
+            Some(_) => return respond(&request, &failed(ErrorCode::CoordinatorLoadInProgress)),
+            None => return stopping(),
+        }
+    }
+    respond(&request, &response)
+}
+
+fn stopping() -> Response {
+    Response::Close("the broker is shutting down".to_owned())
+}
+
+/// Passes a request to the coordinator's shard. The returned future yields `None` if that shard has stopped.
+async fn submit(
+    context: &ApiContext,
+    key: TopicIdPartition,
+    request: TransactionRequest,
+) -> impl Future<Output = Option<TransactionResponse>> + use<> {
+    let (reply, response) = oneshot();
+    context.transactions.deliver(CoordinatorRequest { key, request, reply }).await;
+    response
+}
+
+async fn call_for_producer(
+    context: &ApiContext,
+    key: TopicIdPartition,
+    request: TransactionRequest,
+) -> Result<TxnProducer, ErrorCode> {
+    match submit(context, key, request).await.await {
+        Some(TransactionResponse::Producer(result)) => result,
+        _ => Err(ErrorCode::NotCoordinator),
+    }
+}
+
+/// Returns the partition of a transactional ID. Only FindCoordinator creates the topic.
+fn partition_of(context: &ApiContext, transactional_id: &str) -> Result<TopicIdPartition, ErrorCode> {
+    if transactional_id.is_empty() {
+        return Err(ErrorCode::InvalidRequest);
+    }
+    let key =
+        context.replicas.with_image(|image| coordinator_partition(image, TRANSACTION_STATE_TOPIC, transactional_id));
+    key.ok_or(ErrorCode::NotCoordinator)
+}
+
+/// Converts the producer in a request. A negative value cannot match what the coordinator has.
+fn producer_of(id: i64, epoch: i16) -> Result<TxnProducer, ErrorCode> {
+    let mismatch = if id < 0 { ErrorCode::InvalidProducerIdMapping } else { ErrorCode::ProducerFenced };
+    TxnProducer::from_wire(id, epoch).ok_or(mismatch)
+}
+
+/// Returns the error code, producer ID and producer epoch of a response.
+fn producer_fields(result: Result<TxnProducer, ErrorCode>, knows_producer_fenced: bool) -> (i16, i64, i16) {
+    match result {
+        Ok(producer) => (ErrorCode::None.code(), producer.id.get(), producer.epoch.get()),
+        Err(code) => (wire_code(code, knows_producer_fenced), -1, -1),
+    }
+}
+
+/// Clients from before KIP-588 recognize that they are fenced only by `INVALID_PRODUCER_EPOCH`.
+fn wire_code(code: ErrorCode, knows_producer_fenced: bool) -> i16 {
+    match code {
+        ErrorCode::ProducerFenced if !knows_producer_fenced => ErrorCode::InvalidProducerEpoch.code(),
+        code => code.code(),
+    }
+}
+
+async fn generate_producer_id(context: &ApiContext) -> Result<i64, ErrorCode> {
+    let (reply, receiver) = oneshot();
+    let unavailable = ErrorCode::CoordinatorNotAvailable;
+    context.control.send(ControlMessage::GenerateProducerId { reply }).await.map_err(|_| unavailable)?;
+    receiver.await.ok_or(unavailable)?
+}
