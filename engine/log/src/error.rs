@@ -27,7 +27,7 @@ pub enum AppendError {
     /// The write buffer is full. Retry after pending writes complete or memory is released.
     #[error("no buffer space for the batch: {0}")]
     Busy(TailFull),
-    /// The batch failed producer state validation (error code 45, 47 or 48).
+    /// The batch failed producer state validation.
     #[error(transparent)]
     Producer(#[from] ProducerError),
     /// The batch is larger than a segment. Maps to `RECORD_LIST_TOO_LARGE` (18).
@@ -67,6 +67,9 @@ pub enum LogError {
         /// The first offset on the local disk.
         local_start: Offset,
     },
+    /// The aborted transactions of a range are unknown until all earlier records have been backfilled.
+    #[error("the transaction index cannot be built before the backfill has finished")]
+    AwaitingBackfill,
     /// Replicated batches do not continue this log. None of them was appended.
     #[error("replicated batches do not continue the log: {0}")]
     Rejected(ReplicaAppendError),

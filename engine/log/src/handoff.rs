@@ -13,6 +13,7 @@ use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 use crate::producers::ProducerState;
 use crate::recovery::new_state;
 use crate::segment::Segment;
+use crate::transactions::UnreplicatedTxns;
 use crate::{Log, LogConfig, LogResources};
 
 /// A log that belongs to no shard. All of its batches are in its segment files.
@@ -32,6 +33,7 @@ pub struct DetachedLog {
     epochs: EpochCache,
     leader_epoch: Option<LeaderEpoch>,
     producers: ProducerState,
+    unreplicated: UnreplicatedTxns,
     last_expiration_offset: Offset,
 }
 
@@ -84,6 +86,7 @@ impl Log {
                 epochs: state.epochs.clone(),
                 leader_epoch: state.leader_epoch,
                 producers: state.producers.clone(),
+                unreplicated: state.unreplicated.clone(),
                 last_expiration_offset: state.last_expiration_offset,
             }
         };
@@ -108,6 +111,7 @@ impl DetachedLog {
         state.epochs = self.epochs;
         state.leader_epoch = self.leader_epoch;
         state.producers = self.producers;
+        state.unreplicated = self.unreplicated;
         state.last_expiration_offset = self.last_expiration_offset;
         Log::from_state(self.dir, self.topic, self.key, self.config, resources, state)
     }

@@ -11,7 +11,8 @@
 //! | Group commit | `commit`, `journal` |
 //! | Segment writes | `writer`, `write_queue`, `open_files` |
 //! | Read path | `reader`, `segment_reader`, `read_cache`, `search`, `salvage` |
-//! | Leader epochs and idempotence | `epochs`, `producers`, `snapshot` |
+//! | Idempotence | `producers`, `snapshot`, `replay` |
+//! | Transactions | `transactions`, `txn_index`, `aborted` |
 //! | Flush, deletion and truncation | `maintenance`, `retention`, `truncation` |
 //! | Tiered storage and remote WAL | `closed_segments`, `backfill` |
 //! | Moving between shards | `handoff` |
@@ -27,6 +28,7 @@
 //! - After a process crash, the recovered log has every written batch. After a power loss, it has every batch below the
 //!   recovery point. It never contains a batch that was not appended.
 
+mod aborted;
 mod backfill;
 pub mod checkpoint;
 mod closed_segments;
@@ -45,6 +47,7 @@ pub mod producers;
 mod read_cache;
 mod reader;
 mod recovery;
+mod replay;
 pub mod retention;
 mod salvage;
 mod scan;
@@ -57,7 +60,9 @@ mod tail;
 mod tail_memory;
 #[cfg(test)]
 mod tests;
+mod transactions;
 mod truncation;
+pub mod txn_index;
 mod walk;
 mod write_queue;
 mod writer;
@@ -84,7 +89,9 @@ pub use search::{TimestampQuery, search_batches};
 pub use state::LeasedBatches;
 pub use tail::TailFull;
 pub use tail_memory::TailMemory;
+pub use transactions::{AppendOrigin, has_transactional_batch};
 pub use truncation::LogReset;
+pub use txn_index::AbortedTxn;
 
 use producers::SequenceCheck;
 use retention::RetentionConfig;
@@ -259,6 +266,8 @@ struct Inner {
     write_lock: LocalMutex,
     /// Held while syncing, writing state files, or adding and removing segments. Acquire it before `write_lock`.
     maintenance_lock: LocalMutex,
+    /// Held while a transaction index is loaded or rebuilt, so that concurrent readers do that only once.
+    txn_index_lock: LocalMutex,
     is_finalizing: Cell<bool>,
     disk_reads: DiskReads,
     corruption_log_limiter: LogRateLimiter<(Offset, u32)>,
@@ -322,6 +331,7 @@ impl Log {
             changed: BroadcastNotify::default(),
             write_lock: LocalMutex::default(),
             maintenance_lock: LocalMutex::default(),
+            txn_index_lock: LocalMutex::default(),
             is_finalizing: Cell::new(false),
             disk_reads: DiskReads::default(),
             corruption_log_limiter: reader::corruption_log_limiter(),
@@ -421,12 +431,6 @@ impl Log {
         self.0.state.borrow().tail.first()
     }
 
-    /// Returns the first offset of the oldest open transaction.
-    #[must_use]
-    pub fn first_open_transaction(&self) -> Option<Offset> {
-        self.0.state.borrow().producers.first_open_transaction()
-    }
-
     /// Serializes the producer state at the log end offset in the snapshot file format.
     #[must_use]
     pub fn producer_snapshot(&self) -> Vec<u8> {
@@ -489,7 +493,8 @@ impl Log {
         state.leader_epoch = Some(epoch);
     }
 
-    /// Appends a producer's batch in leader epoch `epoch`.
+    /// Appends a producer's batch in leader epoch `epoch`. A transactional batch or a marker must first pass
+    /// [`Self::check_origin`].
     ///
     /// This only copies the batch into the tail. The caller must delay the produce response at least until
     /// `written_offset` reaches the returned `next`.

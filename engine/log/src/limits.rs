@@ -52,9 +52,20 @@ pub const OPEN_FINALIZED_SEGMENTS_MAX: usize = 8;
 /// `max.in.flight.requests.per.connection` of an idempotent producer.
 pub const PRODUCER_WINDOW_BATCHES: usize = 5;
 
-/// The maximum number of producer ids per partition. At the limit, the least recently active eighth is evicted. An
-/// evicted producer is treated as unknown, so its next batch is accepted with any sequence number.
+/// The maximum number of producer ids per partition. At the limit, the least recently active eighth is evicted, except
+/// for producers with an open transaction. An evicted producer is treated as unknown, so its next batch is accepted
+/// with any sequence number.
 pub const PRODUCER_IDS_MAX: usize = 65_536;
+
+/// The maximum number of open transactions per partition. At the limit, the leader rejects the first batch of another.
+pub const OPEN_TRANSACTIONS_MAX: usize = PRODUCER_IDS_MAX / 2;
+
+/// The number of ended transactions that a log tracks until the high watermark passes their markers. At the limit, the
+/// newest entry is extended instead, so the last stable offset advances later than it could.
+pub const UNREPLICATED_TXNS_MAX: usize = 4096;
+
+/// The number of aborted transactions at which a segment is rolled, which bounds its transaction index to 2 MiB.
+pub const SEGMENT_ABORTED_TXNS_MAX: usize = 65_536;
 
 /// How long the state of an idle producer is retained. This is Kafka's default for `producer.id.expiration.ms` and the
 /// only supported value. An expired producer is treated as unknown.

@@ -99,6 +99,7 @@ impl Log {
             let mut index = self.unfinalized_index(base);
             index.truncate(position.get());
             self.offline_on_error(write_index(&self.0.dir, base, &index).await)?;
+            self.write_txn_index(base).await?;
             self.write_state_files(target, producers).await?;
         }
         Ok(self.recovery_point())
@@ -338,6 +339,7 @@ impl Log {
                 .map_err(|error| self.fail("truncation", &self.segment_path(base), &error))?;
             self.sync_file(&file, base).await?;
             self.offline_on_error(write_index(&self.0.dir, base, &self.unfinalized_index(base)).await)?;
+            self.write_txn_index(base).await?;
         }
         // A log that has never had records needs no state files.
         if target > Offset::ZERO {
@@ -385,6 +387,7 @@ impl Log {
         let file = self.open_for_write(base).await?;
         self.sync_file(&file, base).await?;
         self.offline_on_error(write_index(&self.0.dir, base, &self.unfinalized_index(base)).await)?;
+        self.write_txn_index(base).await?;
         self.write_state_files(next, producers).await?;
         if let Some(segment) = self.0.state.borrow_mut().segment_mut(base) {
             segment.stage = SegmentStage::Finalized;

@@ -1,7 +1,7 @@
-//! Producer state of a partition: sequence validation and duplicate detection for idempotent producers.
+//! Producer state of a partition: sequence validation, duplicate detection and open transactions.
 //!
 //! This module performs no I/O. A batch is checked before it is copied into the tail and recorded afterwards. The state
-//! is rebuilt from a snapshot (see `snapshot`) and the batch headers after it, so it always equals the result of
+//! is rebuilt from a snapshot (see `snapshot`) and the batches after it, so it always equals the result of
 //! replaying the log.
 //!
 //! The rules are the same as in Kafka:
@@ -9,17 +9,22 @@
 //!   (R4).
 //! - A batch with an older producer epoch is fenced.
 //! - Sequence numbers are consecutive within an epoch and wrap from 2^31-1 to 0. A new epoch starts at 0.
-//! - An unknown producer may start at any sequence number.
+//! - An unknown producer may start at any sequence number, except in a transaction of version 2.
+//! - A transaction is open from its producer's first transactional batch until that producer's next marker. In between,
+//!   the producer may write only transactional batches, and it is neither expired nor evicted.
+//! - A marker with an older producer epoch or coordinator epoch is fenced.
 //!
 //! The state holds at most `PRODUCER_IDS_MAX` producers, each with at most five batches, oldest first.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use sakia_protocol::batch::{BatchHeader, BatchProducer};
 use sakia_protocol::ids::{Offset, OffsetDelta, ProducerEpoch, ProducerId};
+use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, TxnResult};
 use smallvec::SmallVec;
 
-use crate::limits::{PRODUCER_IDS_MAX, PRODUCER_WINDOW_BATCHES};
+use crate::limits::{OPEN_TRANSACTIONS_MAX, PRODUCER_IDS_MAX, PRODUCER_WINDOW_BATCHES};
+use crate::txn_index::AbortedTxn;
 
 /// Metadata of an appended batch, retained for duplicate detection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -66,12 +71,14 @@ pub struct ProducerEntry {
     pub coordinator_epoch: i32,
     /// The first offset of the producer's open transaction, if any.
     pub open_transaction: Option<Offset>,
+    /// The offset of the last marker. Snapshots omit it, because it is needed only within one leader epoch.
+    pub last_marker: Option<Offset>,
 }
 
 impl ProducerEntry {
     fn new(epoch: ProducerEpoch) -> Self {
         let window = SmallVec::new();
-        Self { epoch, window, last_timestamp_ms: -1, coordinator_epoch: -1, open_transaction: None }
+        Self { epoch, window, last_timestamp_ms: -1, coordinator_epoch: -1, open_transaction: None, last_marker: None }
     }
 
     fn update_epoch(&mut self, epoch: ProducerEpoch) {
@@ -83,6 +90,25 @@ impl ProducerEntry {
 
     fn last_offset(&self) -> Option<Offset> {
         self.window.last().map(|batch| batch.last_offset)
+    }
+}
+
+/// A transaction that a marker has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CompletedTxn {
+    producer_id: ProducerId,
+    pub(super) first: Offset,
+    pub(super) marker: Offset,
+    /// The offset below which every transaction has now ended.
+    pub(super) last_stable: Offset,
+    is_aborted: bool,
+}
+
+impl CompletedTxn {
+    /// Returns the entry for the transaction index if the transaction was aborted.
+    pub(super) fn as_aborted(&self) -> Option<AbortedTxn> {
+        let Self { producer_id, first, marker, last_stable, is_aborted } = *self;
+        is_aborted.then_some(AbortedTxn { producer_id, first, marker, last_stable })
     }
 }
 
@@ -99,7 +125,7 @@ pub enum SequenceCheck {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProducerError {
     /// The producer epoch is outdated. Maps to `INVALID_PRODUCER_EPOCH` (47).
-    #[error("producer {id} epoch {epoch} is older than the current epoch {newest}")]
+    #[error("producer {id} epoch {epoch} is fenced by epoch {newest}")]
     Fenced {
         /// The producer that sent the batch.
         id: ProducerId,
@@ -124,6 +150,21 @@ pub enum ProducerError {
         /// The producer that sent the batch.
         id: ProducerId,
     },
+    /// The transaction of a batch is not open, and is not known to include the partition. Maps to `INVALID_TXN_STATE`
+    /// (48). The message is Kafka's.
+    #[error("Record was not part of an ongoing transaction")]
+    NotInTransaction,
+    /// A marker comes from an earlier transaction coordinator. Maps to `TRANSACTION_COORDINATOR_FENCED` (52).
+    #[error("coordinator epoch {epoch} is older than the current epoch {newest}")]
+    CoordinatorFenced {
+        /// The coordinator epoch in the marker.
+        epoch: i32,
+        /// The latest coordinator epoch seen for this producer.
+        newest: i32,
+    },
+    /// The batch would open one transaction too many. Maps to `THROTTLING_QUOTA_EXCEEDED` (89), which is retriable.
+    #[error("the partition has {OPEN_TRANSACTIONS_MAX} open transactions; retry when one of them has ended")]
+    TooManyTransactions,
 }
 
 /// Sequence numbers range from 0 to 2^31-1 and then wrap around.
@@ -133,8 +174,8 @@ const SEQUENCES: i64 = 1 << 31;
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct ProducerState {
     entries: BTreeMap<ProducerId, ProducerEntry>,
-    /// The first offsets of open transactions, kept sorted because every fetch needs the smallest.
-    open: BTreeSet<Offset>,
+    /// The producers with an open transaction by its first offset, because every fetch needs the smallest.
+    open: BTreeMap<Offset, ProducerId>,
 }
 
 impl ProducerState {
@@ -143,26 +184,83 @@ impl ProducerState {
     /// # Errors
     /// Returns a [`ProducerError`] if the batch must be rejected.
     pub fn check(&self, batch: &BatchHeader) -> Result<SequenceCheck, ProducerError> {
-        let Some(BatchProducer { id, epoch, base_sequence: Some(sequence) }) = batch.producer else {
-            return Ok(SequenceCheck::Append);
-        };
-        let Some(known) = self.entries.get(&id) else { return Ok(SequenceCheck::Append) };
-        if epoch < known.epoch {
+        let Some(BatchProducer { id, epoch, base_sequence }) = batch.producer else { return Ok(SequenceCheck::Append) };
+        let known = self.unfenced(id, epoch)?;
+        if let (Some(known), Some(sequence)) = (known, base_sequence) {
+            let window = if epoch == known.epoch { &known.window[..] } else { &[] };
+            let last_sequence = last_sequence(sequence, batch.last_offset_delta);
+            let repeated =
+                |old: &&BatchMetadata| old.first_sequence() == sequence && old.last_sequence == last_sequence;
+            if let Some(original) = window.iter().find(repeated) {
+                return Ok(SequenceCheck::Duplicate(*original));
+            }
+            check_sequence(id, sequence, window.last().map_or(0, |last| last_sequence_next(last.last_sequence)))?;
+        }
+        let is_open = known.is_some_and(|known| known.open_transaction.is_some());
+        match (is_open, batch.attributes.is_transactional()) {
+            (true, false) => Err(ProducerError::InsideTransaction { id }),
+            (false, true) if self.open.len() >= OPEN_TRANSACTIONS_MAX && !batch.attributes.is_control() => {
+                Err(ProducerError::TooManyTransactions)
+            }
+            _ => Ok(SequenceCheck::Append),
+        }
+    }
+
+    /// Returns whether the producer has an open transaction in this epoch.
+    ///
+    /// # Errors
+    /// [`ProducerError::Fenced`] if the producer has a later epoch.
+    pub fn has_open_transaction(&self, producer: TxnProducer) -> Result<bool, ProducerError> {
+        let known = self.unfenced(producer.id, producer.epoch)?;
+        Ok(known.is_some_and(|known| known.epoch == producer.epoch && known.open_transaction.is_some()))
+    }
+
+    /// Checks that a transactional batch continues an open transaction, or begins one that the coordinator has confirmed
+    /// since the log ended at `verified_at` and that has not ended in the meantime (KIP-890).
+    pub(super) fn check_verified(
+        &self,
+        producer: BatchProducer,
+        verified_at: Option<Offset>,
+        version: TransactionVersion,
+    ) -> Result<(), ProducerError> {
+        let BatchProducer { id, epoch, base_sequence } = producer;
+        if self.has_open_transaction(TxnProducer { id, epoch })? {
+            return Ok(());
+        }
+        let known = self.entries.get(&id);
+        if verified_at.is_none() || known.and_then(|known| known.last_marker) >= verified_at {
+            return Err(ProducerError::NotInTransaction);
+        }
+        match base_sequence {
+            // Every transaction of this version has its own epoch, so its first batch cannot have expired.
+            Some(sequence) if version == TransactionVersion::V2 && known.is_none() => check_sequence(id, sequence, 0),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks a marker's producer epoch and coordinator epoch.
+    pub(super) fn check_marker(&self, marker: &TxnMarker, version: TransactionVersion) -> Result<(), ProducerError> {
+        let TxnProducer { id, epoch } = marker.producer;
+        let Some(known) = self.unfenced(id, epoch)? else { return Ok(()) };
+        // A marker of version 2 is one epoch ahead of its transaction, so one in the epoch of the open transaction is a
+        // late copy of the previous marker (KIP-1228). The largest epoch is exempt, because it cannot be bumped.
+        let is_late = epoch == known.epoch && known.open_transaction.is_some() && epoch.get() < i16::MAX;
+        if version == TransactionVersion::V2 && is_late {
             return Err(ProducerError::Fenced { id, epoch, newest: known.epoch });
         }
-        if epoch > known.epoch {
-            return check_sequence(id, sequence, 0);
+        if marker.coordinator_epoch < known.coordinator_epoch {
+            let (epoch, newest) = (marker.coordinator_epoch, known.coordinator_epoch);
+            return Err(ProducerError::CoordinatorFenced { epoch, newest });
         }
-        let last_sequence = last_sequence(sequence, batch.last_offset_delta);
-        let repeated = |old: &&BatchMetadata| old.first_sequence() == sequence && old.last_sequence == last_sequence;
-        if let Some(original) = known.window.iter().find(repeated) {
-            return Ok(SequenceCheck::Duplicate(*original));
+        Ok(())
+    }
+
+    /// Returns the state of a producer, unless it has a later epoch than `epoch`.
+    fn unfenced(&self, id: ProducerId, epoch: ProducerEpoch) -> Result<Option<&ProducerEntry>, ProducerError> {
+        match self.entries.get(&id) {
+            Some(known) if epoch < known.epoch => Err(ProducerError::Fenced { id, epoch, newest: known.epoch }),
+            known => Ok(known),
         }
-        if known.open_transaction.is_some() && !batch.attributes.is_transactional() {
-            return Err(ProducerError::InsideTransaction { id });
-        }
-        let expected = known.window.last().map_or(0, |last| last_sequence_next(last.last_sequence));
-        check_sequence(id, sequence, expected)
     }
 
     /// Returns whether this base sequence, or a later one, has been recorded for the producer in the same epoch.
@@ -173,18 +271,35 @@ impl ProducerState {
         last.zip(producer.base_sequence).is_some_and(|(last, sequence)| is_at_or_after(last, sequence))
     }
 
-    /// Records an appended batch with its final offsets. Replicated and replayed batches are recorded without
-    /// validation, because the log is authoritative.
-    pub fn record(&mut self, batch: &BatchHeader) {
-        let Some(producer) = batch.producer else { return };
-        if batch.attributes.is_control() {
-            self.record_marker(batch, producer);
-            return;
-        }
-        let Some(sequence) = producer.base_sequence else { return };
+    /// Records an appended batch with its final offsets, and returns the transaction that it ends. `marker` is the
+    /// record of a control batch, unless compaction has removed it.
+    ///
+    /// Replicated and replayed batches are recorded without validation, because the log is authoritative.
+    pub fn record(&mut self, batch: &BatchHeader, marker: Option<TxnMarker>) -> Option<CompletedTxn> {
+        let producer = batch.producer?;
         self.evict_if_full(producer.id);
         let entry = self.entries.entry(producer.id).or_insert_with(|| ProducerEntry::new(producer.epoch));
         entry.update_epoch(producer.epoch);
+        entry.last_timestamp_ms = batch.max_timestamp_ms;
+        if batch.attributes.is_control() {
+            entry.last_marker = Some(batch.base_offset);
+            entry.coordinator_epoch = marker.map_or(entry.coordinator_epoch, |marker| marker.coordinator_epoch);
+            let first = entry.open_transaction.take()?;
+            self.open.remove(&first);
+            return Some(CompletedTxn {
+                producer_id: producer.id,
+                first,
+                marker: batch.base_offset,
+                last_stable: self.stable_end(batch.next_offset()),
+                is_aborted: marker.is_some_and(|marker| marker.result == TxnResult::Abort),
+            });
+        }
+        if batch.attributes.is_transactional() && entry.open_transaction.is_none() {
+            entry.open_transaction = Some(batch.base_offset);
+            self.open.insert(batch.base_offset, producer.id);
+        }
+        // The batches that a coordinator writes for a producer have no sequence numbers.
+        let sequence = producer.base_sequence?;
         if let Some(last) = entry.last_offset() {
             assert!(last < batch.base_offset, "producer batches must be recorded in log order");
         }
@@ -197,20 +312,7 @@ impl ProducerState {
             offset_delta: batch.last_offset_delta,
             timestamp_ms: batch.max_timestamp_ms,
         });
-        entry.last_timestamp_ms = batch.max_timestamp_ms;
-        if batch.attributes.is_transactional() {
-            self.open.insert(*entry.open_transaction.get_or_insert(batch.base_offset));
-        }
-    }
-
-    fn record_marker(&mut self, batch: &BatchHeader, producer: BatchProducer) {
-        self.evict_if_full(producer.id);
-        let entry = self.entries.entry(producer.id).or_insert_with(|| ProducerEntry::new(producer.epoch));
-        entry.update_epoch(producer.epoch);
-        if let Some(first) = entry.open_transaction.take() {
-            self.open.remove(&first);
-        }
-        entry.last_timestamp_ms = batch.max_timestamp_ms;
+        None
     }
 
     /// Removes producers whose last record is older than `after_ms` and that have no open transaction.
@@ -238,7 +340,18 @@ impl ProducerState {
     /// Returns the first offset of the oldest open transaction, which is an upper bound for the last stable offset.
     #[must_use]
     pub fn first_open_transaction(&self) -> Option<Offset> {
-        self.open.first().copied()
+        self.open.keys().next().copied()
+    }
+
+    /// Returns the producer of the oldest open transaction.
+    #[must_use]
+    pub fn oldest_open_producer(&self) -> Option<&ProducerEntry> {
+        self.entries.get(self.open.values().next()?)
+    }
+
+    /// Returns the offset below which every transaction has ended, given that the log ends at `end`.
+    pub(super) fn stable_end(&self, end: Offset) -> Offset {
+        self.first_open_transaction().unwrap_or(end)
     }
 
     /// Returns the state of one producer.
@@ -274,7 +387,7 @@ impl ProducerState {
             }
             producer.window.insert_many(0, before.window);
         }
-        self.open.extend(producer.open_transaction);
+        self.open.extend(producer.open_transaction.map(|first| (first, id)));
         self.entries.insert(id, producer);
         true
     }
@@ -293,8 +406,9 @@ impl ProducerState {
         if self.entries.len() < PRODUCER_IDS_MAX || self.entries.contains_key(&new_id) {
             return;
         }
+        let evictable = self.entries.iter().filter(|(_, producer)| producer.open_transaction.is_none());
         let mut by_age: Vec<(i64, ProducerId)> =
-            self.entries.iter().map(|(id, producer)| (producer.last_timestamp_ms, *id)).collect();
+            evictable.map(|(id, producer)| (producer.last_timestamp_ms, *id)).collect();
         by_age.sort_unstable();
         for (_, id) in by_age.iter().take(PRODUCER_IDS_MAX / 8) {
             self.remove(*id);
@@ -302,12 +416,8 @@ impl ProducerState {
     }
 }
 
-fn check_sequence(id: ProducerId, sequence: i32, expected: i32) -> Result<SequenceCheck, ProducerError> {
-    if sequence == expected {
-        Ok(SequenceCheck::Append)
-    } else {
-        Err(ProducerError::OutOfOrder { id, sequence, expected })
-    }
+fn check_sequence(id: ProducerId, sequence: i32, expected: i32) -> Result<(), ProducerError> {
+    if sequence == expected { Ok(()) } else { Err(ProducerError::OutOfOrder { id, sequence, expected }) }
 }
 
 fn last_sequence(first: i32, offset_delta: OffsetDelta) -> i32 {
@@ -355,7 +465,7 @@ mod tests {
     fn ten() -> ProducerState {
         let mut producers = ProducerState::default();
         for number in 0..10 {
-            producers.record(&batch(5, 3, number * 10, 10, 1000 + i64::from(number) * 10));
+            producers.record(&batch(5, 3, number * 10, 10, 1000 + i64::from(number) * 10), None);
         }
         producers
     }
@@ -365,7 +475,9 @@ mod tests {
             Ok(_) => 0,
             Err(ProducerError::OutOfOrder { .. }) => 45,
             Err(ProducerError::Fenced { .. }) => 47,
-            Err(ProducerError::InsideTransaction { .. }) => 48,
+            Err(ProducerError::InsideTransaction { .. } | ProducerError::NotInTransaction) => 48,
+            Err(ProducerError::CoordinatorFenced { .. }) => 52,
+            Err(ProducerError::TooManyTransactions) => 89,
         }
     }
 
@@ -415,12 +527,12 @@ mod tests {
     #[test]
     fn sequence_numbers_wrap_to_zero() {
         let mut producers = ProducerState::default();
-        producers.record(&batch(5, 0, i32::MAX - 4, 5, 10));
+        producers.record(&batch(5, 0, i32::MAX - 4, 5, 10), None);
         assert_eq!(code(producers.check(&batch(5, 0, 0, 1, 0))), 0);
         assert_eq!(code(producers.check(&batch(5, 0, i32::MAX, 1, 0))), 45);
 
         let mut inside = ProducerState::default();
-        inside.record(&batch(5, 0, i32::MAX - 1, 5, 10));
+        inside.record(&batch(5, 0, i32::MAX - 1, 5, 10), None);
         assert_eq!(code(inside.check(&batch(5, 0, 3, 1, 0))), 0);
         let again = inside.check(&batch(5, 0, i32::MAX - 1, 5, 0)).unwrap();
         assert!(matches!(again, SequenceCheck::Duplicate(original) if original.base() == Offset::new(10)));
@@ -429,7 +541,7 @@ mod tests {
     #[test]
     fn epoch_bump_clears_retained_batches() {
         let mut producers = ten();
-        producers.record(&batch(5, 4, 0, 10, 1100));
+        producers.record(&batch(5, 4, 0, 10, 1100), None);
         assert_eq!(code(producers.check(&batch(5, 4, 90, 10, 0))), 45);
         assert_eq!(code(producers.check(&batch(5, 4, 10, 1, 0))), 0);
         assert_eq!(code(producers.check(&batch(5, 3, 90, 10, 0))), 47);
@@ -440,16 +552,35 @@ mod tests {
         let mut producers = ProducerState::default();
         let mut first = batch(5, 0, 0, 1, 10);
         first.attributes = first.attributes.with_transactional();
-        producers.record(&first);
+        producers.record(&first, None);
         assert_eq!(producers.first_open_transaction(), Some(Offset::new(10)));
         assert_eq!(code(producers.check(&batch(5, 0, 1, 1, 0))), 48);
 
         let mut marker = batch(5, 0, 0, 1, 11);
         marker.attributes = marker.attributes.with_transactional().with_control();
         marker.producer = marker.producer.map(|producer| BatchProducer { base_sequence: None, ..producer });
-        producers.record(&marker);
+        producers.record(&marker, None);
         assert_eq!(producers.first_open_transaction(), None);
         assert_eq!(code(producers.check(&batch(5, 0, 1, 1, 0))), 0);
+    }
+
+    #[test]
+    fn open_transactions_are_bounded_and_never_expired_or_evicted() {
+        let transactional = |id: i64| {
+            let header = batch(id, 0, 0, 1, id);
+            BatchHeader { attributes: header.attributes.with_transactional(), ..header }
+        };
+        let mut producers = ProducerState::default();
+        let (open, bound) = (i64::try_from(OPEN_TRANSACTIONS_MAX).unwrap(), i64::try_from(PRODUCER_IDS_MAX).unwrap());
+        for id in 0..=bound {
+            producers.record(&if id < open { transactional(id) } else { batch(id, 0, 0, 1, id) }, None);
+        }
+        assert!(producers.len() < PRODUCER_IDS_MAX);
+        assert_eq!(code(producers.check(&transactional(bound + 1))), 89);
+        assert_eq!(code(producers.check(&transactional(0))), 0);
+        producers.expire(i64::MAX, 1, Offset::new(i64::MAX));
+        producers.remove_below(Offset::new(i64::MAX));
+        assert_eq!((producers.len(), producers.first_open_transaction()), (OPEN_TRANSACTIONS_MAX, Some(Offset::ZERO)));
     }
 
     #[test]
@@ -476,7 +607,7 @@ mod tests {
         let mut producers = ProducerState::default();
         let bound = i64::try_from(PRODUCER_IDS_MAX).unwrap();
         for id in 0..=bound {
-            producers.record(&batch(id, 0, 0, 1, id));
+            producers.record(&batch(id, 0, 0, 1, id), None);
         }
         assert!(producers.len() <= PRODUCER_IDS_MAX);
         assert!(producers.producer(ProducerId::new(0)).is_none());

@@ -23,6 +23,7 @@ use sakia_protocol::batch::{BatchHeader, HEADER_LEN};
 use sakia_protocol::epoch_cache::{EPOCH_FILE, EpochCache};
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 
+use crate::aborted::read_or_remove;
 use crate::backfill::{BACKFILL_FILE, read_backfill_marker};
 use crate::checkpoint::{LOG_START_FILE, PARTITION_FILE, decode_topic_id, encode_topic_id, read_or_warn};
 use crate::commit::JournalState;
@@ -32,12 +33,15 @@ use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES, TAIL_CHUNK_BYTES_MAX};
 use crate::maintenance::{remove_if_exists, remove_segment};
 use crate::producers::ProducerState;
 use crate::reader::{read_index, write_index};
-use crate::scan::{ProducerReplay, ScanStop, ScannedSegment, Scanner, replay_headers};
+use crate::replay::{Replay, read_snapshot};
+use crate::scan::{ProducerReplay, ScanStop, ScannedSegment, Scanner, replay_batches};
 use crate::segment::{FileKind, Position, Segment, SegmentStage};
 use crate::state::{LogPosition, LogState};
 use crate::tail::Tail;
+use crate::transactions::UnreplicatedTxns;
+use crate::txn_index::TxnIndex;
 use crate::writer::FileProgress;
-use crate::{DeletedRecords, LogError, RecoveryInfo, ShutdownKind, snapshot};
+use crate::{DeletedRecords, LogError, RecoveryInfo, ShutdownKind};
 
 const BLOCK_BYTES: u64 = 4096;
 const _: () = assert!(sakia_io::BLOCK == 4096);
@@ -48,6 +52,8 @@ struct DirListing {
     /// The base offset and file size of each segment.
     segments: Vec<(Offset, u64)>,
     snapshots: Vec<Offset>,
+    /// The base offsets of the segments that have a transaction index.
+    txn_indexes: Vec<Offset>,
     /// Whether the backfill marker is present.
     is_backfilling: bool,
     /// Whether the replay of the journal was incomplete.
@@ -80,7 +86,7 @@ struct ScanResult {
     scanned: Vec<ScannedSegment>,
     end: Offset,
     epochs: EpochCache,
-    producers: ProducerState,
+    replay: Replay,
 }
 
 struct Recovery<'a> {
@@ -152,7 +158,10 @@ async fn list_partition_dir(dir: &Path) -> io::Result<DirListing> {
         match FileKind::parse(name) {
             Some((base, FileKind::Log)) => found.segments.push((base, entry.len)),
             Some((offset, FileKind::Snapshot)) => found.snapshots.push(offset),
-            Some((base, _)) => indexes.push((base, entry.name)),
+            Some((base, kind)) => {
+                found.txn_indexes.extend((kind == FileKind::TransactionIndex).then_some(base));
+                indexes.push((base, entry.name));
+            }
             None if name == RECORDS_LOST_FILE => found.may_have_lost_records = true,
             None if name == BACKFILL_FILE => found.is_backfilling = true,
             None if [fs::TEMP_FILE_SUFFIX, ".deleted", ".cleaned", ".swap"]
@@ -166,6 +175,7 @@ async fn list_partition_dir(dir: &Path) -> io::Result<DirListing> {
     }
     found.segments.sort_unstable();
     found.snapshots.sort_unstable();
+    found.txn_indexes.sort_unstable();
     for (base, name) in indexes {
         if found.segments.binary_search_by_key(&base, |(base, _)| *base).is_err() {
             remove_if_exists(&dir.join(name)).await?;
@@ -297,6 +307,7 @@ impl Recovery<'_> {
         for offset in &self.listing.snapshots {
             remove_if_exists(&FileKind::Snapshot.path(self.dir, *offset)).await?;
         }
+        remove_if_exists(&FileKind::TransactionIndex.path(self.dir, start)).await?;
         remove_if_exists(&self.dir.join(EPOCH_FILE)).await
     }
 
@@ -351,11 +362,11 @@ impl Recovery<'_> {
         }
         let last = scanned.last().expect("at least one segment was scanned");
         let end = scanner.end().unwrap_or(last.base).max(last.base);
-        let producers = match scanner.producers(end) {
-            Some(producers) => producers.clone(),
+        let replay = match scanner.replay(end) {
+            Some(replay) => replay.clone(),
             None => self.replay(&scanned, scanner.begin().unwrap_or(end)..end).await?,
         };
-        Ok(Some(ScanResult { first, scanned, end, epochs: scanner.into_epochs(end), producers }))
+        Ok(Some(ScanResult { first, scanned, end, epochs: scanner.into_epochs(end), replay }))
     }
 
     /// Chooses the segment and index entry at which the scan starts.
@@ -404,8 +415,8 @@ impl Recovery<'_> {
         for offset in
             self.listing.snapshots.iter().rev().filter(|offset| newest.is_none_or(|newest| **offset <= newest))
         {
-            if let Some(producers) = self.read_snapshot(*offset).await? {
-                return Ok(ProducerReplay::Snapshot(*offset, producers));
+            if let Some(producers) = read_snapshot(self.dir, *offset).await? {
+                return Ok(ProducerReplay::Snapshot(Replay::new(*offset, producers)));
             }
         }
         Ok(ProducerReplay::Unavailable)
@@ -417,28 +428,24 @@ impl Recovery<'_> {
         let base = self.listing.segments[0].0;
         let is_there = self.deleted_records == DeletedRecords::InTieredStorage
             && self.listing.snapshots.binary_search(&base).is_ok();
-        let read = if is_there { self.read_snapshot(base).await? } else { None };
+        let read = if is_there { read_snapshot(self.dir, base).await? } else { None };
         Ok(read.map_or_else(
-            || ProducerReplay::FromStart(ProducerState::default()),
-            |producers| ProducerReplay::Snapshot(base, producers),
+            || ProducerReplay::FromStart(Replay::from_start(base)),
+            |producers| ProducerReplay::Snapshot(Replay::new(base, producers)),
         ))
-    }
-
-    async fn read_snapshot(&self, offset: Offset) -> io::Result<Option<ProducerState>> {
-        read_or_warn(&FileKind::Snapshot.path(self.dir, offset), |bytes| snapshot::decode(bytes, offset)).await
     }
 
     /// Rebuilds the producer state up to `range.end`, starting from a snapshot at or below `range.start` or else from
     /// the first segment.
-    async fn replay(&self, scanned: &[ScannedSegment], range: Range<Offset>) -> io::Result<ProducerState> {
-        let mut from = self.listing.segments[0].0;
-        let mut producers = ProducerState::default();
+    async fn replay(&self, scanned: &[ScannedSegment], range: Range<Offset>) -> io::Result<Replay> {
+        let mut replay = Replay::from_start(self.listing.segments[0].0);
         for offset in self.listing.snapshots.iter().rev().filter(|offset| **offset <= range.start) {
-            if let Some(read) = self.read_snapshot(*offset).await? {
-                (from, producers) = (*offset, read);
+            if let Some(read) = read_snapshot(self.dir, *offset).await? {
+                replay = Replay::new(*offset, read);
                 break;
             }
         }
+        let from = replay.from;
         for (at, (base, len)) in self.listing.segments.iter().enumerate().filter(|(_, (base, _))| *base < range.end) {
             let next = self.listing.segments.get(at + 1).map_or(range.end, |(next, _)| range.end.min(*next));
             if next <= from {
@@ -447,9 +454,9 @@ impl Recovery<'_> {
             let end = scanned.iter().find(|segment| segment.base == *base).map(|segment| segment.end);
             let end = end.or_else(|| Position::from_len(*len)).ok_or_else(|| too_long(*base, *len))?;
             let file = self.open(*base, Create::No).await?;
-            replay_headers(&file, Position::ZERO..end, from.max(*base)..next, &mut producers).await?;
+            replay_batches(&file, Position::ZERO..end, from.max(*base)..next, &mut replay).await?;
         }
-        Ok(producers)
+        Ok(replay)
     }
 
     /// Repairs the files to match the scan result and builds the log state.
@@ -511,11 +518,22 @@ impl Recovery<'_> {
         self.finish(verified, active, segments, synced, now_ms).await
     }
 
-    /// Writes the snapshots and epoch checkpoint that are needed before the recovery point can advance to the active
-    /// segment.
+    /// Returns the transaction index of the scanned segment with `offsets`.
+    async fn txn_index(&self, replay: &Replay, offsets: Range<Offset>) -> io::Result<TxnIndex> {
+        let has_file = self.listing.txn_indexes.binary_search(&offsets.start).is_ok();
+        let file = if has_file { read_or_remove(self.dir, offsets.start).await? } else { None };
+        Ok(replay.txn_index(offsets, file))
+    }
+
+    /// Writes the transaction indexes, snapshots and epoch checkpoint that are needed before the recovery point can
+    /// advance to the active segment.
     async fn write_state_files(&self, verified: &ScanResult, active: Offset) -> io::Result<()> {
         let ends = verified.scanned.iter().skip(1).map(|segment| segment.base).chain([active]);
         for (closed_segment, end) in verified.scanned.iter().zip(ends) {
+            let base = closed_segment.base;
+            if let Some(contents) = self.txn_index(&verified.replay, base..end).await?.file_contents(base) {
+                fs::replace_file(&FileKind::TransactionIndex.path(self.dir, base), contents).await?;
+            }
             if let Some(snapshot) = &closed_segment.snapshot_at_end {
                 fs::replace_file(&FileKind::Snapshot.path(self.dir, end), snapshot.clone()).await?;
             }
@@ -550,6 +568,7 @@ impl Recovery<'_> {
             max_timestamp: active.index.max_timestamp(),
             first_timestamp_ms,
             index: Some(active.index),
+            txn_index: self.txn_index(&verified.replay, active.base..verified.end).await?,
             ..Segment::new(active.base, created_ms)
         });
         let first = segments.front().map_or(active.base, |segment| segment.base);
@@ -565,7 +584,8 @@ impl Recovery<'_> {
         let mut state = new_state(start, verified.end, synced, segments, partial);
         state.epochs = verified.epochs;
         state.epochs.truncate_from_start(start.min(first));
-        state.producers = verified.producers;
+        state.unreplicated = verified.replay.unreplicated;
+        state.producers = verified.replay.producers;
         state.producers.remove_below(start);
         let end = state.written.offset;
         tracing::debug!(topic = self.topic, partition = %self.key.partition, %start, %end, "log opened");
@@ -669,6 +689,7 @@ pub(super) fn new_state(
         epochs: EpochCache::default(),
         leader_epoch: None,
         producers: ProducerState::default(),
+        unreplicated: UnreplicatedTxns::default(),
         last_expiration_offset: end,
         open_finalized: VecDeque::new(),
         truncations: 0,
@@ -719,8 +740,8 @@ mod tests {
                 snapshot_at_end: None,
             });
         }
-        let (epochs, producers) = (EpochCache::default(), ProducerState::default());
-        ScanResult { first: 0, scanned, end: Offset::new(1), epochs, producers }
+        let (epochs, replay) = (EpochCache::default(), Replay::from_start(Offset::ZERO));
+        ScanResult { first: 0, scanned, end: Offset::new(1), epochs, replay }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use sakia_protocol::ids::Offset;
 
 use crate::index::SegmentIndex;
 use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES};
-use crate::producers::ProducerState;
+use crate::replay::Replay;
 use crate::segment::{FileKind, Position, indexed};
 use crate::snapshot;
 use crate::walk::walk;
@@ -49,9 +49,9 @@ pub(super) struct ScannedSegment {
 /// The starting point from which the scan rebuilds the producer state.
 pub(super) enum ProducerReplay {
     /// The scan starts at the beginning of the log and replays every batch.
-    FromStart(ProducerState),
-    /// The scan starts from a snapshot at this offset and replays the batches after it.
-    Snapshot(Offset, ProducerState),
+    FromStart(Replay),
+    /// The scan starts from a snapshot and replays the batches after it.
+    Snapshot(Replay),
     /// No valid snapshot is available.
     Unavailable,
 }
@@ -146,7 +146,7 @@ impl<'a> Scanner<'a> {
                 return (taken, Err(ScanStop::StateMismatch));
             }
             index.add_if_absent(found);
-            self.record_batch(header);
+            self.record_batch(header, batch.bytes);
             *batches += 1;
             taken += header.len;
         }
@@ -168,31 +168,32 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    fn record_batch(&mut self, batch: &BatchHeader) {
+    fn record_batch(&mut self, batch: &BatchHeader, bytes: &[u8]) {
         self.begin.get_or_insert(batch.base_offset);
         self.end = Some(batch.next_offset());
         let epoch = batch.leader_epoch.expect("leader epoch was validated");
         let _ = self.epochs.assign(epoch, batch.base_offset);
         match &mut self.known {
-            ProducerReplay::FromStart(producers) => producers.record(batch),
-            ProducerReplay::Snapshot(offset, producers) if batch.base_offset >= *offset => producers.record(batch),
+            ProducerReplay::FromStart(replay) => replay.record(batch, bytes),
+            ProducerReplay::Snapshot(replay) if batch.base_offset >= replay.from => replay.record(batch, bytes),
             ProducerReplay::Snapshot(..) | ProducerReplay::Unavailable => {}
         }
     }
 
     /// Serializes the producer state at `end`, the scan's current offset.
     pub(super) fn snapshot(&self, end: Offset) -> Option<Vec<u8>> {
-        self.producers(end).map(snapshot::encode)
+        self.replay(end).map(|replay| snapshot::encode(&replay.producers))
     }
 
-    /// Returns the producer state at `end`, or `None` if the snapshot and the scanned batches do not cover the log up
-    /// to there.
-    pub(super) fn producers(&self, end: Offset) -> Option<&ProducerState> {
+    /// Returns the replay up to `end`, or `None` if the snapshot and the scanned batches do not cover the log up to
+    /// there.
+    pub(super) fn replay(&self, end: Offset) -> Option<&Replay> {
         match &self.known {
-            ProducerReplay::FromStart(producers) => Some(producers),
-            ProducerReplay::Snapshot(offset, producers) => {
-                let meets = *offset == end || self.begin.is_some_and(|begin| begin <= *offset && *offset <= end);
-                meets.then_some(producers)
+            ProducerReplay::FromStart(replay) => Some(replay),
+            ProducerReplay::Snapshot(replay) => {
+                let from = replay.from;
+                let meets = from == end || self.begin.is_some_and(|begin| begin <= from && from <= end);
+                meets.then_some(replay)
             }
             ProducerReplay::Unavailable => None,
         }
@@ -216,14 +217,14 @@ impl<'a> Scanner<'a> {
     }
 }
 
-/// Updates the producer state from the headers of the batches in `part` whose offsets are in `range`.
+/// Replays the batches in `part` whose offsets are in `range`.
 ///
 /// `part` must start at a batch boundary. Checksums are not verified, so batches with out-of-order offsets are skipped.
-pub(super) async fn replay_headers(
+pub(super) async fn replay_batches(
     file: &File,
     part: Range<Position>,
     mut range: Range<Offset>,
-    producers: &mut ProducerState,
+    replay: &mut Replay,
 ) -> io::Result<()> {
     let mut at = part.start;
     let mut read_len = SCAN_BYTES;
@@ -233,7 +234,7 @@ pub(super) async fn replay_headers(
         for batch in batches.by_ref() {
             let next = batch.header.next_offset();
             if range.contains(&batch.header.base_offset) && next <= range.end {
-                producers.record(&batch.header);
+                replay.record(&batch.header, &bytes[batch.position..]);
                 range.start = next;
             }
         }

@@ -14,6 +14,7 @@ use sakia_protocol::batch::BatchHeader;
 use sakia_protocol::ids::Offset;
 
 use crate::index::{IndexedBatch, MaxTimestamp, SegmentIndex};
+use crate::txn_index::{TxnIndex, UNBOUNDED};
 
 /// A byte position in a segment. It is below 2^31, so that it fits in an index entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -118,6 +119,7 @@ pub(super) struct Segment<F = File> {
     pub(super) stage: SegmentStage,
     /// Loaded until the segment is finalized, and afterwards only while it is open for reading.
     pub(super) index: Option<SegmentIndex>,
+    pub(super) txn_index: TxnIndex,
     /// The largest timestamp. Valid only if `max_timestamp_known` is set, which requires loading the index once.
     pub(super) max_timestamp: Option<MaxTimestamp>,
     pub(super) max_timestamp_known: bool,
@@ -136,6 +138,7 @@ impl<F> Segment<F> {
             end: self.end,
             stage: self.stage.clone(),
             index: self.index.clone(),
+            txn_index: self.txn_index.clone(),
             max_timestamp: self.max_timestamp,
             max_timestamp_known: self.max_timestamp_known,
             first_timestamp_ms: self.first_timestamp_ms,
@@ -153,6 +156,7 @@ impl Segment {
             end: Position::ZERO,
             stage: SegmentStage::Active,
             index: Some(SegmentIndex::new(base)),
+            txn_index: TxnIndex::starting_at(base),
             max_timestamp: None,
             max_timestamp_known: true,
             first_timestamp_ms: None,
@@ -163,7 +167,14 @@ impl Segment {
 
     /// Creates the entry for a finalized segment that already exists on disk.
     pub(super) fn existing(base: Offset, end: Position, now_ms: i64) -> Self {
-        Self { end, stage: SegmentStage::Finalized, index: None, max_timestamp_known: false, ..Self::new(base, now_ms) }
+        Self {
+            end,
+            stage: SegmentStage::Finalized,
+            index: None,
+            txn_index: TxnIndex::starting_at(UNBOUNDED),
+            max_timestamp_known: false,
+            ..Self::new(base, now_ms)
+        }
     }
 
     /// Updates the index and size for a batch appended to the segment.
@@ -178,7 +189,8 @@ impl Segment {
         self.max_timestamp = self.index.as_ref().and_then(SegmentIndex::max_timestamp);
     }
 
-    /// Returns whether the segment must be rolled before appending `batch`, by the same rules as in Kafka.
+    /// Returns whether the segment must be rolled before appending `batch`, by the same rules as in Kafka. A
+    /// full transaction index also rolls it.
     pub(super) fn should_roll(&self, batch: &BatchHeader, config: RollConfig, now_ms: i64) -> bool {
         if self.end == Position::ZERO {
             return false;
@@ -190,7 +202,7 @@ impl Segment {
             Some(first) if batch.max_timestamp_ms >= 0 => batch.max_timestamp_ms.saturating_sub(first),
             _ => now_ms.saturating_sub(self.created_ms),
         };
-        too_long || spread > i64::from(i32::MAX) || waited_ms > millis(config.age)
+        too_long || self.txn_index.is_full() || spread > i64::from(i32::MAX) || waited_ms > millis(config.age)
     }
 
     /// Returns the first time (ms) at which the segment has exceeded `segment.ms` or has been open for longer than

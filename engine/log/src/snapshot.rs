@@ -129,7 +129,17 @@ fn decode_entry(entry: &[u8; ENTRY_BYTES]) -> Option<(ProducerId, ProducerEntry)
     }
     let coordinator_epoch = i32::from_be_bytes(field(entry, 34));
     let open_transaction = Offset::from_wire(i64::from_be_bytes(field(entry, 38)));
-    Some((id, ProducerEntry { epoch, window, last_timestamp_ms: timestamp_ms, coordinator_epoch, open_transaction }))
+    Some((
+        id,
+        ProducerEntry {
+            epoch,
+            window,
+            last_timestamp_ms: timestamp_ms,
+            coordinator_epoch,
+            open_transaction,
+            last_marker: None,
+        },
+    ))
 }
 
 fn field<const N: usize>(entry: &[u8; ENTRY_BYTES], at: usize) -> [u8; N] {
@@ -157,6 +167,7 @@ mod tests {
                 last_timestamp_ms: 1_700_000_000_000,
                 coordinator_epoch: -1,
                 open_transaction: (id > 0).then_some(Offset::new(100)),
+                last_marker: None,
             };
             assert!(producers.restore(ProducerId::new(id), producer));
         }
@@ -179,6 +190,7 @@ mod tests {
                 last_timestamp_ms: i64::from(number),
                 coordinator_epoch: -1,
                 open_transaction: None,
+                last_marker: None,
             };
             producers.restore(ProducerId::new(7), producer);
         }

@@ -12,6 +12,7 @@ use sakia_io::{Instant, Lease};
 use sakia_protocol::batch::{BatchHeader, HEADER_LEN, headers, slice_crc};
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset};
+use sakia_protocol::transaction::TxnMarker;
 
 use crate::commit::JournalState;
 use crate::index::SegmentIndex;
@@ -20,6 +21,7 @@ use crate::segment::{Position, RollConfig, Segment, SegmentStage};
 use crate::snapshot;
 use crate::tail::{Tail, TailFull};
 use crate::tail_memory::TailMemory;
+use crate::transactions::UnreplicatedTxns;
 use crate::writer::FileProgress;
 
 /// Whole batches of one leader epoch, leased to the combiner for upload without copying.
@@ -95,6 +97,7 @@ pub(super) struct LogState {
     /// The epoch in which this broker leads. It may have no records yet.
     pub(super) leader_epoch: Option<LeaderEpoch>,
     pub(super) producers: ProducerState,
+    pub(super) unreplicated: UnreplicatedTxns,
     /// The log end offset at the last producer expiration check.
     pub(super) last_expiration_offset: Offset,
     /// The finalized segments with an open file or loaded index and their last use, least recently used first.
@@ -149,20 +152,34 @@ impl LogState {
         self.tail.append(head, body, end, batch.next_offset());
         let _ = self.epochs.assign(epoch, batch.base_offset);
         self.active_mut().add(batch);
-        self.producers.record(batch);
+        self.record_producer(batch, head, body);
         self.log_end_offset = batch.next_offset();
         self.last_append = context.now;
         Ok(())
+    }
+
+    /// Updates the producer state and the transaction index for an appended batch.
+    fn record_producer(&mut self, batch: &BatchHeader, head: &[u8], body: &[u8]) {
+        let marker = batch.attributes.is_control().then(|| TxnMarker::from_batch(&[head, body].concat())).flatten();
+        if let Some(completed) = self.producers.record(batch, marker) {
+            self.unreplicated.add(&completed);
+            self.active_mut().txn_index.entries.extend(completed.as_aborted());
+        }
+        if batch.attributes.is_transactional() || self.producers.first_open_transaction().is_some() {
+            self.active_mut().txn_index.needs_file = true;
+        }
     }
 
     /// Closes the active segment and starts a new one at the log end offset.
     pub(super) fn roll(&mut self, now_ms: i64) {
         let next = Segment::new(self.log_end_offset, now_ms);
         let at_roll = snapshot::encode(&self.producers);
+        let stable_end = self.producers.stable_end(next.base);
         let active = self.active_mut();
         assert!(active.end > Position::ZERO && active.base < next.base, "cannot roll an empty segment");
         assert_eq!(active.stage, SegmentStage::Active, "the last segment is the active one");
         active.stage = SegmentStage::Rolled(at_roll);
+        active.txn_index.stable_end = Some(stable_end);
         self.segments.push_back(next);
     }
 
@@ -205,13 +222,14 @@ impl LogState {
         self.segments.get_mut(at)
     }
 
-    /// Drops the file and the index of the least recently used finalized segment.
+    /// Drops the file and the indexes of the least recently used finalized segment.
     pub(super) fn close_least_recently_used(&mut self) {
         if let Some((base, _)) = self.open_finalized.pop_front()
             && let Some(segment) = self.segment_mut(base)
         {
             segment.file = None;
             segment.index = None;
+            segment.txn_index.unload();
         }
     }
 

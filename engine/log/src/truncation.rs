@@ -15,15 +15,15 @@ use sakia_protocol::batch::BatchHeader;
 use sakia_protocol::epoch_cache::{EPOCH_FILE, EpochCache};
 use sakia_protocol::ids::Offset;
 
-use crate::checkpoint::read_or_warn;
 use crate::index::SegmentIndex;
 use crate::limits::SCAN_BYTES;
 use crate::maintenance::{list_snapshots, remove_if_exists, remove_segment};
 use crate::producers::ProducerState;
 use crate::segment::{FileKind, Position, Segment, SegmentStage, indexed};
 use crate::state::{LogPosition, LogState};
+use crate::txn_index::TxnIndex;
 use crate::walk::walk;
-use crate::{AtLeastOne, Health, Log, LogError, snapshot};
+use crate::{Health, Log, LogError, snapshot};
 
 /// The state with which a log restarts after all its local records are discarded.
 #[derive(Clone)]
@@ -38,12 +38,13 @@ pub struct LogReset {
     pub producers: Option<ProducerState>,
 }
 
-/// The log's end position, index, last partial block and producer state after a truncation.
+/// The log's end position, indexes, last partial block and producer state after a truncation.
 struct TruncationPlan {
     segment: Offset,
     position: Position,
     end: Offset,
     index: SegmentIndex,
+    txn_index: TxnIndex,
     partial: Vec<u8>,
     producers: ProducerState,
 }
@@ -140,6 +141,7 @@ impl Log {
     async fn reset_files(&self, reset: &LogReset, old: Vec<Offset>) -> Result<(), LogError> {
         let at = reset.at;
         self.remove_snapshots_from(Offset::ZERO).await?;
+        self.offline_on_error(remove_if_exists(&FileKind::TransactionIndex.path(&self.0.dir, at)).await)?;
         if let Some(producers) = &reset.producers {
             let path = FileKind::Snapshot.path(&self.0.dir, at);
             self.offline_on_error(fs::replace_file(&path, snapshot::encode(producers)).await)?;
@@ -169,7 +171,8 @@ impl Log {
         let block = position.block();
         let partial = self.read_bytes(&file, segment, block, position.since(block)).await?.to_vec();
         let producers = self.producers_at(end).await?;
-        Ok(TruncationPlan { segment, position, end, index, partial, producers })
+        let txn_index = self.truncated_txn_index(segment, end).await?;
+        Ok(TruncationPlan { segment, position, end, index, txn_index, partial, producers })
     }
 
     /// Returns the truncated segment's index and length, and the new log end offset.
@@ -208,36 +211,6 @@ impl Log {
             at = at.advance(batches.position());
         }
         Ok((index, limit, to))
-    }
-
-    /// Rebuilds the producer state at offset `end` from the latest usable snapshot and the batches after it.
-    pub(super) async fn producers_at(&self, end: Offset) -> Result<ProducerState, LogError> {
-        let start = self.local_log_start_offset();
-        let listed = self.offline_on_error(list_snapshots(&self.0.dir).await)?;
-        let mut from = start;
-        let mut producers = ProducerState::default();
-        for offset in listed.into_iter().rev().filter(|offset| *offset <= end && *offset >= start) {
-            let path = FileKind::Snapshot.path(&self.0.dir, offset);
-            if let Some(read) =
-                self.offline_on_error(read_or_warn(&path, |bytes| snapshot::decode(bytes, offset)).await)?
-            {
-                (from, producers) = (offset, read);
-                break;
-            }
-        }
-        while from < end {
-            let read = self.read(from, end, SCAN_BYTES, AtLeastOne::Yes).await?;
-            if read.is_empty() {
-                break;
-            }
-            for piece in &read.bytes {
-                walk(piece)
-                    .filter(|batch| batch.header.base_offset >= from)
-                    .for_each(|batch| producers.record(&batch.header));
-            }
-            from = read.next;
-        }
-        Ok(producers)
     }
 
     async fn truncate_files(
@@ -293,11 +266,13 @@ impl LogState {
         active.max_timestamp = plan.index.max_timestamp();
         active.max_timestamp_known = true;
         active.index = Some(plan.index);
+        active.txn_index = plan.txn_index;
         if plan.position == Position::ZERO {
             active.first_timestamp_ms = None;
         }
         self.epochs.truncate_from_end(plan.end);
         self.producers = plan.producers;
+        self.unreplicated.truncate(plan.end);
         self.set_end(LogPosition { segment: plan.segment, position: plan.position, offset: plan.end });
         removed
     }
@@ -309,6 +284,7 @@ impl LogState {
         self.segments = [Segment::new(at, now_ms)].into();
         self.epochs = reset.epochs.clone();
         self.producers = reset.producers.clone().unwrap_or_default();
+        self.unreplicated.truncate(Offset::ZERO);
         self.log_start_offset = reset.start;
         self.recovery_point = at;
         self.synced_offset = at;

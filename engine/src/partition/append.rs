@@ -194,13 +194,21 @@ impl From<AppendError> for LeaderAppendError {
                 return Self::Rejected(PartitionError::with_message(ErrorCode::MessageTooLarge, message));
             }
             AppendError::Busy(_) => return Self::Blocked(Backpressure::Log),
-            AppendError::Producer(ProducerError::Fenced { .. }) => ErrorCode::InvalidProducerEpoch,
-            AppendError::Producer(ProducerError::OutOfOrder { .. }) => ErrorCode::OutOfOrderSequenceNumber,
-            AppendError::Producer(ProducerError::InsideTransaction { .. }) => ErrorCode::InvalidTxnState,
+            AppendError::Producer(error) => producer_error_code(error),
             AppendError::TooLarge { .. } => ErrorCode::RecordListTooLarge,
             AppendError::Log(LogError::Closed) => ErrorCode::NotLeaderOrFollower,
             AppendError::Log(_) => ErrorCode::KafkaStorageError,
         };
         Self::Rejected(PartitionError::with_message(code, error.to_string()))
+    }
+}
+
+pub(super) fn producer_error_code(error: &ProducerError) -> ErrorCode {
+    match error {
+        ProducerError::Fenced { .. } => ErrorCode::InvalidProducerEpoch,
+        ProducerError::OutOfOrder { .. } => ErrorCode::OutOfOrderSequenceNumber,
+        ProducerError::InsideTransaction { .. } | ProducerError::NotInTransaction => ErrorCode::InvalidTxnState,
+        ProducerError::CoordinatorFenced { .. } => ErrorCode::TransactionCoordinatorFenced,
+        ProducerError::TooManyTransactions => ErrorCode::ThrottlingQuotaExceeded,
     }
 }

@@ -11,7 +11,7 @@
 //! | upload to the remote WAL | `upload`, `upload_queue`, `object_ack` |
 //! | notifying fetches | `fetch_waiter` |
 //! | serving followers | `replica_fetch`, `isr`, `direct_replication`, `leadership_transfer` |
-//! | serving clients | `read`, `read_replica`, `last_stable_offset`, `offset_query`, `log_start` |
+//! | serving clients | `read`, `read_replica`, `transactions`, `offset_query`, `log_start` |
 //! | moving to another shard | `handoff` |
 //! | deadlines | `maintenance` |
 //! | shared with other partitions | `context`, `log_dir` |
@@ -38,7 +38,6 @@ macro_rules! log_state_change {
     };
 }
 
-pub(crate) mod aborted_transactions;
 mod ack_waiters;
 mod append;
 pub(crate) mod bucket_state;
@@ -50,7 +49,6 @@ mod fetcher_updates;
 mod follower;
 mod handoff;
 mod isr;
-mod last_stable_offset;
 mod leader;
 mod leadership_transfer;
 pub mod log_dir;
@@ -68,6 +66,7 @@ pub(crate) mod recovery;
 pub(crate) mod remote_reader;
 mod replica_fetch;
 mod role;
+mod transactions;
 mod truncation;
 pub(crate) mod upload;
 pub(crate) mod upload_queue;
@@ -311,6 +310,7 @@ impl Partition {
     fn advance_high_watermark(&self, high_watermark: Option<Offset>) {
         if let Some(high_watermark) = high_watermark {
             self.high_watermark.set(self.high_watermark.get().max(high_watermark));
+            self.log.on_high_watermark(high_watermark);
             self.delayed.borrow_mut().on_high_watermark(high_watermark);
         }
     }

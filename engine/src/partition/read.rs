@@ -104,16 +104,19 @@ impl Partition {
         bounds: ReadBounds,
     ) -> ConsumerReadResult {
         let ReadBounds { from, below, bytes_max, at_least_one } = bounds;
-        let result = match self.log.read_cached(ReaderKind::Consumer, from, below, bytes_max, at_least_one).await {
-            Ok(records) if consumer.isolation == Isolation::ReadCommitted => {
-                self.read_committed(read.request_index, records).await
+        let result = match consumer.isolation {
+            Isolation::ReadCommitted => self.read_committed(read.request_index, bounds).await,
+            Isolation::ReadUncommitted => {
+                let records = self.log.read_cached(ReaderKind::Consumer, from, below, bytes_max, at_least_one).await;
+                records.map(|records| self.records_result(read.request_index, records))
             }
-            result => result.map(|records| self.records_result(read.request_index, records)),
         };
         match result {
             Ok(result) => result,
             // The local segment has just been deleted. The next attempt reads it from tiered storage.
             Err(LogError::InTieredStorage { .. }) => self.empty_result(read.request_index, ReadStatus::RemotePending),
+            // The end of the backfill wakes the fetch.
+            Err(LogError::AwaitingBackfill) => self.empty_result(read.request_index, ReadStatus::RemotePending),
             // A read replica may delete a segment, or reset its log, during a read.
             Err(_) if self.context.is_read_replica() => {
                 self.redirect_from_read_replica(read, consumer, "unreadable").into()
@@ -143,7 +146,7 @@ impl Partition {
     pub(crate) fn empty_fetch_data(&self, request_index: usize) -> FetchPartitionData {
         FetchPartitionData {
             high_watermark: Some(self.high_watermark.get()),
-            last_stable_offset: Some(self.last_stable_offset(self.high_watermark.get())),
+            last_stable_offset: Some(self.last_stable_offset()),
             log_start_offset: Some(self.log.log_start_offset()),
             ..FetchPartitionData::error(request_index, ErrorCode::None)
         }
@@ -175,7 +178,7 @@ impl Partition {
     pub(super) fn visible_end(&self, high_watermark: Offset, isolation: Isolation) -> Offset {
         match isolation {
             Isolation::ReadUncommitted => high_watermark,
-            Isolation::ReadCommitted => self.last_stable_offset(high_watermark),
+            Isolation::ReadCommitted => self.log.last_stable_offset(high_watermark),
         }
     }
 

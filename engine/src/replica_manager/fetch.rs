@@ -5,8 +5,9 @@
 use std::ops::ControlFlow;
 use std::rc::Rc;
 
-use sakia_log::AtLeastOne;
+use sakia_log::{AtLeastOne, has_transactional_batch};
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::Offset;
 use sakia_replication::ResponseBudget;
 
@@ -84,7 +85,7 @@ impl ReplicaManager {
         };
         if bounds.from < log.local_log_start_offset() {
             if log.needs_backfill() {
-                return self.context.wal_hooks.read_backfill(partition, read.request_index, bounds);
+                return self.read_backfill(partition, read.request_index, consumer.isolation, bounds);
             }
             match read_tiered(partition, read.request_index, consumer, bounds) {
                 ControlFlow::Continue(local_offset) => bounds.from = local_offset,
@@ -92,6 +93,23 @@ impl ReplicaManager {
             }
         }
         partition.read_local(read, consumer, bounds).await
+    }
+
+    /// Reads records that are not backfilled yet from the remote WAL. The WAL has no transaction index, so a
+    /// `read_committed` consumer that reaches a transaction waits until the backfill has finished.
+    fn read_backfill(
+        &self,
+        partition: &Rc<Partition>,
+        request_index: usize,
+        isolation: Isolation,
+        bounds: ReadBounds,
+    ) -> ConsumerReadResult {
+        let result = self.context.wal_hooks.read_backfill(partition, request_index, bounds);
+        let has_transactions = || result.data.records.iter().any(|batches| has_transactional_batch(batches));
+        if isolation == Isolation::ReadCommitted && has_transactions() {
+            return partition.empty_result(request_index, ReadStatus::RemotePending);
+        }
+        result
     }
 }
 

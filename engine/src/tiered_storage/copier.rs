@@ -11,13 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::{blocking, now, random_bytes, sleep, wall_clock_ms};
 use sakia_log::retention::is_far_ahead;
-use sakia_log::{AtLeastOne, ClosedSegment};
+use sakia_log::{AtLeastOne, ClosedSegment, has_transactional_batch};
 use sakia_protocol::batch::{ScanEnd, crc, headers, scan};
 use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use sakia_remote::limits::TIER_PART_BYTES;
 use sakia_remote::request::{CreateOnly, Put};
 use sakia_remote::tiered::{
-    CopiedSizes, RemoteLogEvent, RemoteSegmentMetadata, SegmentManifest, SegmentPart, SegmentState,
+    AbortedTxn, CopiedSizes, RemoteLogEvent, RemoteSegmentMetadata, SegmentManifest, SegmentPart, SegmentState,
 };
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::ObjectStore;
@@ -28,7 +28,6 @@ use super::error::TieringError;
 use super::leader_task::LeaderTask;
 use super::partitions::TieredPartition;
 use super::with_retry;
-use crate::partition::aborted_transactions::AbortedTransactionCollector;
 
 /// The maximum number of remote segments of one partition. At the limit, copying stops and a warning is logged.
 const MAX_SEGMENTS_PER_PARTITION: usize = 1 << 20;
@@ -41,7 +40,7 @@ struct UploadedParts {
     parts: Vec<SegmentPart>,
     /// The size of each uploaded object.
     objects: BTreeMap<ObjectKey, u64>,
-    transactions: AbortedTransactionCollector,
+    has_transactions: bool,
 }
 
 /// Copies the next closed segment. Returns `false` if there is none.
@@ -63,7 +62,7 @@ fn next_segment(state: &TieredPartition) -> Option<(ClosedSegment, Offset)> {
         return None;
     }
     let from = state.first_uncopied_offset();
-    let last_stable = state.partition.last_stable_offset(state.partition.high_watermark());
+    let last_stable = state.partition.last_stable_offset();
     state.log().next_closed_segment(from, last_stable).map(|segment| (segment, from.max(segment.base)))
 }
 
@@ -87,9 +86,13 @@ async fn copy_segment(task: &LeaderTask, closed: ClosedSegment, base: Offset) ->
     };
     service.metadata_topic.publish(state, &RemoteLogEvent::SegmentAdded(segment.clone())).await?;
     check_contiguous(state, copied_before)?;
-    let UploadedParts { parts, mut objects, transactions } = upload_parts(task, &segment).await?;
-    let aborted =
-        state.partition.find_aborted(transactions, closed.next).await?.ok_or(TieringError::OpenTransaction)?;
+    let UploadedParts { parts, mut objects, has_transactions } = upload_parts(task, &segment).await?;
+    // The manifest also lists the transactions whose markers are in later segments, so a read needs no other index.
+    let aborted = if has_transactions { log.aborted_transactions(base..closed.next).await? } else { Vec::new() };
+    let aborted = aborted
+        .iter()
+        .map(|txn| AbortedTxn { producer_id: txn.producer_id, first: txn.first, marker: txn.marker })
+        .collect();
     let producers = log.snapshot_at(closed.next).await?;
     let length = parts.iter().map(|part| part.length).sum();
     let manifest = SegmentManifest { base, parts, epochs, producers, aborted }.encode();
@@ -129,7 +132,7 @@ fn check_contiguous(state: &TieredPartition, copied_before: Option<Offset>) -> R
 async fn upload_parts(task: &LeaderTask, segment: &RemoteSegmentMetadata) -> Result<UploadedParts, TieringError> {
     let LeaderTask { service, state, .. } = task;
     let (mut parts, mut objects, mut offset) = (Vec::new(), BTreeMap::new(), segment.base);
-    let mut transactions = AbortedTransactionCollector::new(segment.next);
+    let mut has_transactions = false;
     while offset < segment.next {
         wait_for_quota(task).await?;
         let read = state.log().read(offset, segment.next, TIER_PART_BYTES, AtLeastOne::Yes).await?;
@@ -138,14 +141,13 @@ async fn upload_parts(task: &LeaderTask, segment: &RemoteSegmentMetadata) -> Res
             break;
         }
         let next = read.next;
-        let (part, chunks, updated) = blocking(move || {
-            let part = validate_part(&read.bytes, next);
-            read.bytes.iter().for_each(|chunk| transactions.add_batches(chunk));
-            (part, read.bytes, transactions)
+        let (part, is_transactional, chunks) = blocking(move || {
+            let is_transactional = read.bytes.iter().any(|chunk| has_transactional_batch(chunk));
+            (validate_part(&read.bytes, next), is_transactional, read.bytes)
         })
         .await;
         let part = part.map_err(TieringError::CorruptSegment)?;
-        transactions = updated;
+        has_transactions |= is_transactional;
         let key = service.key_space().part(&state.key(), segment, parts.len());
         objects.insert(key.clone(), u64::from(part.length));
         service.copy_quota.record(usize::try_from(part.length).expect("u32 fits in usize"), now().as_duration());
@@ -156,7 +158,7 @@ async fn upload_parts(task: &LeaderTask, segment: &RemoteSegmentMetadata) -> Res
     if parts.is_empty() {
         return Err(TieringError::EmptySegment);
     }
-    Ok(UploadedParts { parts, objects, transactions })
+    Ok(UploadedParts { parts, objects, has_transactions })
 }
 
 async fn wait_for_quota(task: &LeaderTask) -> Result<(), TieringError> {

@@ -11,8 +11,6 @@ pub(super) enum TieringError {
     NotLeader,
     #[error("the partition has reached the limit of {0} remote segments; increase segment.bytes")]
     TooManySegments(usize),
-    #[error("the marker of a transaction in the segment is not committed yet")]
-    OpenTransaction,
     #[error("another broker or tool copied or deleted remote segments during the copy")]
     ConcurrentChange,
     #[error("the segment was copied, but another broker or tool has deleted it")]

@@ -779,7 +779,9 @@ fn backfill_restores_earlier_records_across_restart() {
     site.run(async move {
         let log = open(small_segments(), closed()).await;
         let (epochs, mut producers) = (EpochCache::of(&[(1, 0)]), ProducerState::default());
-        older().iter().for_each(|batch| producers.record(&BatchHeader::parse(batch).unwrap()));
+        for batch in older() {
+            producers.record(&BatchHeader::parse(&batch).unwrap(), None);
+        }
         log.begin_backfill(offset(5)).await.unwrap();
         log.reset(LogReset { at: offset(30), start: offset(5), epochs, producers: Some(producers) }).await.unwrap();
         append(&log, &produced(3, 0, 0, 10)).await;

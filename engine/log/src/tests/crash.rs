@@ -201,7 +201,9 @@ async fn truncate(log: &Log, ledger: &Shared<Ledger>, random: &mut Random) {
 fn replay_producers(history: &History) -> ProducerState {
     let mut producers = ProducerState::default();
     for (_, bytes) in &history.0 {
-        headers(bytes).for_each(|batch| producers.record(&batch.header));
+        for batch in headers(bytes) {
+            producers.record(&batch.header, None);
+        }
     }
     producers
 }
