@@ -23,6 +23,9 @@ mod metadata;
 mod records;
 mod request;
 
+#[cfg(test)]
+mod tests;
+
 pub use admin::ListFilter;
 pub use coordinator::TransactionCoordinator;
 pub use metadata::{TransactionMetadata, TransactionPartitions, TransactionState};
