@@ -46,6 +46,8 @@ pub struct GroupConfig {
     pub partitions: usize,
     /// `offsets.topic.replication.factor`.
     pub replication_factor: usize,
+    /// `offsets.topic.segment.bytes`.
+    pub segment_bytes: u64,
     /// `offsets.retention.minutes`.
     pub offsets_retention: Duration,
     /// `group.initial.rebalance.delay.ms`.
@@ -179,6 +181,7 @@ impl BrokerConfig {
         let config = Self::from_keys(BROKER_KEYS.iter(), &values, host)?;
         wal::validate(&config.wal, &values)?;
         tiered::validate(&config)?;
+        config.topic_defaults.compaction.validate("log.cleaner.")?;
         Ok((config, warnings))
     }
 

@@ -15,6 +15,7 @@
 //! This crate performs no I/O.
 
 mod broker;
+mod compaction;
 mod cpu;
 mod host;
 pub mod internal_topics;
@@ -31,6 +32,7 @@ mod voters;
 mod wal;
 
 pub use broker::{BrokerConfig, ProcessRole};
+pub use compaction::{CleanupPolicy, TopicCompactionConfig};
 pub use cpu::{Cpu, CpuLayout, CpuList, CpuListError, CpuTopology, LayoutWarning, ShardCpus};
 pub use host::HostResources;
 pub use keys::{BROKER_KEYS, ConfigKey, ConfigType, TOPIC_KEYS, find_key};
@@ -38,7 +40,7 @@ pub use listeners::Listener;
 pub use memory::MemoryConfig;
 pub use reference::reference_markdown;
 pub use tiered::{QuotaConfig, TieredStorageConfig};
-pub use topic::{CleanupPolicy, LocalRetention, RetentionLimits, TopicConfig};
+pub use topic::{LocalRetention, RetentionLimits, TopicConfig};
 pub use values::{ConfigError, ConfigValues, ConfigWarning};
 pub use voters::Voter;
 pub use wal::{PUTS_IN_FLIGHT_MAX, WalConfig, prices};

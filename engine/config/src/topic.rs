@@ -9,24 +9,13 @@ use sakia_protocol::batch::{Compression, TimestampType};
 use crate::keys::Effect;
 use crate::unsupported::{UNSUPPORTED_TOPIC_KEYS, Verdict};
 use crate::values::{Value, closest_name, invalid, validate_value};
-use crate::{ConfigError, ConfigKey, ConfigType, TOPIC_KEYS, find_key};
+use crate::{CleanupPolicy, ConfigError, ConfigKey, ConfigType, TOPIC_KEYS, TopicCompactionConfig, find_key};
 
 /// The number of segments per retention period in [`TopicConfig::with_retention`]. Only whole segments are deleted.
 const SEGMENTS_PER_RETENTION: u32 = 6;
 
 /// The shortest roll interval that [`TopicConfig::with_retention`] uses.
 const MIN_SEGMENT_AGE: Duration = Duration::from_secs(1);
-
-/// The policy for removing old records.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum CleanupPolicy {
-    /// Records are deleted by age, by size, or when the log start offset advances.
-    #[default]
-    Delete,
-    /// Records are never deleted by age or size. `__consumer_offsets` uses this policy in place of compaction, and it
-    /// cannot be configured.
-    Retain,
-}
 
 /// A limit on the age or size of the data that a tiered topic keeps on local disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -65,6 +54,8 @@ pub struct RetentionLimits {
 pub struct TopicConfig {
     /// `cleanup.policy`.
     pub cleanup_policy: CleanupPolicy,
+    /// The keys of log compaction.
+    pub compaction: TopicCompactionConfig,
     /// `retention.ms`. `None` means unlimited.
     pub retention: Option<Duration>,
     /// `retention.bytes`. `None` means unlimited.
@@ -117,6 +108,7 @@ impl TopicConfig {
     pub fn with_overrides(&self, overrides: &BTreeMap<String, String>) -> Result<Self, ConfigError> {
         let (config, errors) = self.with_committed_overrides(overrides);
         errors.into_iter().next().map_or(Ok(()), Err)?;
+        config.validate_compaction()?;
         config.validate_tiering()?;
         Ok(config)
     }
@@ -143,22 +135,34 @@ impl TopicConfig {
         self.remote_storage_enabled && !self.remote_copy_disabled
     }
 
+    /// Returns whether the log cleaner compacts the topic. The controller rejects compaction together with tiered
+    /// storage or `remote.wal.ack=object`, but this broker's default policy may differ from the controller's.
+    #[must_use]
+    pub fn is_compacted(&self) -> bool {
+        self.cleanup_policy.has_compact() && !self.remote_storage_enabled && self.wal_ack == WalAck::Replica
+    }
+
+    /// Returns the retention limits of the whole log, which apply only if `cleanup.policy` contains `delete`.
+    #[must_use]
+    pub fn retention_limits(&self) -> RetentionLimits {
+        match self.cleanup_policy.has_delete() {
+            true => RetentionLimits { bytes: self.retention_bytes, age: self.retention },
+            false => RetentionLimits { bytes: None, age: None },
+        }
+    }
+
     /// Returns the retention limits for local segments.
     ///
     /// `local.retention.*` applies only while segments are copied to tiered storage. Otherwise the local segments are
     /// the only copy, so the total limits apply regardless of this broker's defaults.
     #[must_use]
     pub fn local_retention_limits(&self) -> RetentionLimits {
-        if self.cleanup_policy == CleanupPolicy::Retain {
-            return RetentionLimits { bytes: None, age: None };
-        }
-        let Self { retention: age, retention_bytes: bytes, .. } = *self;
         match self.is_remote_copy_enabled() {
             true => RetentionLimits {
-                bytes: self.local_retention_bytes.resolve(bytes),
-                age: self.local_retention.resolve(age),
+                bytes: self.local_retention_bytes.resolve(self.retention_bytes),
+                age: self.local_retention.resolve(self.retention),
             },
-            false => RetentionLimits { bytes, age },
+            false => self.retention_limits(),
         }
     }
 
@@ -210,6 +214,21 @@ impl TopicConfig {
         };
         self.apply(key, validate_value(key, value)?);
         Ok(())
+    }
+
+    /// Checks the compaction lags, and that a compacted topic keeps its only copies in local segments.
+    fn validate_compaction(&self) -> Result<(), ConfigError> {
+        self.compaction.validate("")?;
+        let conflict = match (self.remote_storage_enabled, self.wal_ack) {
+            _ if !self.cleanup_policy.has_compact() => return Ok(()),
+            (false, WalAck::Replica) => return Ok(()),
+            (true, _) => "a topic with remote.storage.enable=true cannot be compacted; use `delete` or an empty list",
+            (false, WalAck::Object) => {
+                "a topic with remote.wal.ack=object cannot be compacted, because its WAL objects could never be \
+                 deleted; set remote.wal.ack=replica"
+            }
+        };
+        Err(invalid("cleanup.policy", self.cleanup_policy.name(), conflict))
     }
 
     /// Checks that tiered storage is available to a tiered topic and that local retention is within total retention.
@@ -275,7 +294,7 @@ mod tests {
     fn ignored_key_changes_nothing_and_plugin_key_is_rejected() {
         let with =
             |name: &str, value: &str| defaults().with_overrides(&BTreeMap::from([(name.to_owned(), value.to_owned())]));
-        assert_eq!(with("min.cleanable.dirty.ratio", "0.1"), Ok(defaults()));
+        assert_eq!(with("preallocate", "false"), Ok(defaults()));
         assert!(
             matches!(with("rsm.config.url", "x"), Err(ConfigError::UnknownKey { .. })),
             "plugin keys are valid only for brokers"
@@ -342,9 +361,44 @@ mod tests {
         assert_eq!([retention_of(&[on, read_only]), retention_of(&[])], [total, total]);
     }
 
+    fn with_pairs(pairs: &[(&str, &str)]) -> Result<TopicConfig, ConfigError> {
+        let configs = pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        TopicConfig { tiered_storage_available: true, ..defaults() }.with_overrides(&configs.collect())
+    }
+
     #[test]
-    fn compaction_is_rejected() {
-        let configs = BTreeMap::from([("cleanup.policy".to_owned(), "compact".to_owned())]);
-        assert!(defaults().with_overrides(&configs).is_err());
+    fn cleanup_policy_is_parsed_and_described_as_in_kafka() {
+        let described = |list| with_pairs(&[("cleanup.policy", list)]).ok()?.describe("cleanup.policy");
+        for (list, expected) in [(" ", ""), ("compact,compact", "compact"), ("delete , compact", "delete,compact")] {
+            assert_eq!(described(list).as_deref(), Some(expected));
+        }
+        assert_eq!(["compact,", ",", "COMPACT", "none"].map(described), [None, None, None, None]);
+    }
+
+    #[test]
+    fn retention_applies_only_if_the_policy_contains_delete() {
+        let age = |list| with_pairs(&[("cleanup.policy", list)]).unwrap().local_retention_limits().age;
+        let week = Some(Duration::from_hours(7 * 24));
+        assert_eq!(["delete", "compact,delete", "compact", ""].map(age), [week, week, None, None]);
+    }
+
+    #[test]
+    fn compaction_conflicts_with_tiered_storage_and_object_acknowledgement() {
+        for other in [("remote.storage.enable", "true"), ("remote.wal.ack", "object")] {
+            let is_valid = |list| with_pairs(&[("cleanup.policy", list), other]).is_ok();
+            assert_eq!(["compact", "delete,compact", "delete", ""].map(is_valid), [false, false, true, true]);
+        }
+        assert!(with_pairs(&[("min.compaction.lag.ms", "5"), ("max.compaction.lag.ms", "5")]).is_ok());
+        assert!(with_pairs(&[("min.compaction.lag.ms", "5"), ("max.compaction.lag.ms", "4")]).is_err());
+    }
+
+    #[test]
+    fn dirty_ratio_is_described_as_a_java_double() {
+        let key = "min.cleanable.dirty.ratio";
+        let described = |ratio| with_pairs(&[(key, ratio)]).ok()?.describe(key);
+        for (ratio, expected) in [("1", "1.0"), ("0", "0.0"), ("0.010", "0.01"), ("1e-5", "1.0E-5")] {
+            assert_eq!(described(ratio).as_deref(), Some(expected));
+        }
+        assert_eq!(["1.1", "-0.1", "NaN", "half"].map(described), [None, None, None, None]);
     }
 }

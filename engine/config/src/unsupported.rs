@@ -161,14 +161,10 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             &[
                 "log.cleaner.backoff.ms",
                 "log.cleaner.dedupe.buffer.size",
-                "log.cleaner.delete.retention.ms",
                 "log.cleaner.enable",
                 "log.cleaner.io.buffer.load.factor",
                 "log.cleaner.io.buffer.size",
                 "log.cleaner.io.max.bytes.per.second",
-                "log.cleaner.max.compaction.lag.ms",
-                "log.cleaner.min.cleanable.ratio",
-                "log.cleaner.min.compaction.lag.ms",
                 "log.cleaner.threads",
             ],
         ),
@@ -326,13 +322,12 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             &["log.flush.offset.checkpoint.interval.ms", "log.flush.start.offset.checkpoint.interval.ms"],
         ),
         (
-            "`__consumer_offsets` uses the topic defaults without retention, and its timeouts are fixed.",
+            "`__consumer_offsets` is not compressed, and its buffers and timeouts are fixed.",
             &[
                 "offsets.commit.timeout.ms",
                 "offsets.load.buffer.size",
                 "offsets.retention.check.interval.ms",
                 "offsets.topic.compression.codec",
-                "offsets.topic.segment.bytes",
             ],
         ),
         ("Brokers connect to each other through the first client listener.", &["inter.broker.listener.name"]),
@@ -513,10 +508,6 @@ pub(crate) static UNSUPPORTED_TOPIC_KEYS: UnsupportedKeys = UnsupportedKeys {
         (
             "Batches are always stored as they were produced.",
             &["compression.gzip.level", "compression.lz4.level", "compression.zstd.level"],
-        ),
-        (
-            "Compaction is not supported yet.",
-            &["delete.retention.ms", "max.compaction.lag.ms", "min.cleanable.dirty.ratio", "min.compaction.lag.ms"],
         ),
         ("The index interval is fixed at Kafka's default of 4096 bytes.", &["index.interval.bytes"]),
         ("A deleted segment remains readable until its readers finish.", &["file.delete.delay.ms"]),

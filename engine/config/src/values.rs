@@ -136,7 +136,7 @@ impl<'a> Value<'a> {
         self.0.eq_ignore_ascii_case("true")
     }
 
-    pub(crate) fn dollars(self) -> f64 {
+    pub(crate) fn f64(self) -> f64 {
         self.0.parse().expect("the value was validated as a number")
     }
 
@@ -238,6 +238,16 @@ pub(crate) fn validate_value<'a>(key: &ConfigKey, value: &'a str) -> Result<Valu
         ConfigType::Boolean => reject("must be true or false"),
         ConfigType::OneOf(allowed) if allowed.contains(&value) => valid,
         ConfigType::OneOf(allowed) => reject(&format!("must be one of: {}", allowed.join(", "))),
+        ConfigType::ListOf(allowed) => {
+            match value.is_empty() || value.split(',').all(|item| allowed.contains(&item.trim())) {
+                true => valid,
+                false => reject(&format!("must be a comma-separated list of: {}", allowed.join(", "))),
+            }
+        }
+        ConfigType::Double { min, max } if value.parse().is_ok_and(|number: f64| (min..=max).contains(&number)) => {
+            valid
+        }
+        ConfigType::Double { min, max } => reject(&format!("must be a number between {min:?} and {max:?}")),
         ConfigType::Dollars if value.parse().is_ok_and(|dollars: f64| dollars.is_finite() && dollars >= 0.0) => valid,
         ConfigType::Dollars => reject("must be a non-negative number"),
         ConfigType::IntegerOrAuto { min, max } => {

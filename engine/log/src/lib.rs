@@ -31,6 +31,7 @@
 mod aborted;
 mod backfill;
 pub mod checkpoint;
+pub mod cleaner;
 mod closed_segments;
 mod commit;
 mod disk_full;
@@ -93,6 +94,7 @@ pub use transactions::{AppendOrigin, has_transactional_batch};
 pub use truncation::LogReset;
 pub use txn_index::AbortedTxn;
 
+use cleaner::CompactionConfig;
 use producers::SequenceCheck;
 use retention::RetentionConfig;
 use sakia_io::sync::local_mutex::{BroadcastNotify, LocalMutex};
@@ -102,7 +104,7 @@ use state::{AppendContext, LogState};
 use walk::walk;
 
 /// The configuration of one log. Every value can be changed while the log is open, with `Log::update_config`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Debug)]
 pub struct LogConfig {
     /// The segment roll limits, `segment.bytes` and `segment.ms`.
     pub roll: RollConfig,
@@ -110,6 +112,8 @@ pub struct LogConfig {
     pub segment_open_max: Option<Duration>,
     /// The retention limits, `retention.bytes` and `retention.ms`.
     pub retention: RetentionConfig,
+    /// The compaction settings, or `None` if the log is not compacted.
+    pub compaction: Option<CompactionConfig>,
     /// The topic's `message.timestamp.type`.
     pub timestamp_type: TimestampType,
     /// `flush.messages`: the log is synced when this many written records are unsynced. `None` disables the limit.
@@ -130,6 +134,7 @@ impl Default for LogConfig {
             roll: RollConfig { bytes: 1 << 30, age: Duration::from_hours(7 * 24) },
             segment_open_max: None,
             retention: RetentionConfig { bytes: None, age: Some(Duration::from_hours(7 * 24)) },
+            compaction: None,
             timestamp_type: TimestampType::CreateTime,
             flush_messages: None,
             flush_age: None,

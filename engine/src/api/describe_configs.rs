@@ -115,7 +115,7 @@ fn config_type(kind: ConfigType) -> i8 {
         ConfigType::Boolean => 1,
         ConfigType::String | ConfigType::OneOf(_) | ConfigType::IntegerOrAuto { .. } => 2,
         ConfigType::Integer { .. } | ConfigType::Milliseconds { .. } | ConfigType::Bytes { .. } => 5,
-        ConfigType::Dollars => 6,
-        ConfigType::List => 7,
+        ConfigType::Double { .. } | ConfigType::Dollars => 6,
+        ConfigType::List | ConfigType::ListOf(_) => 7,
     }
 }

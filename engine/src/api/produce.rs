@@ -314,7 +314,7 @@ fn validation_limits(config: &TopicConfig) -> CheckLimits {
         batch_bytes_max: config.max_batch_bytes,
         decompressed_bytes_max: DECOMPRESSED_BYTES_MAX,
         timestamps,
-        null_keys: NullKeys::Allowed,
+        null_keys: if config.cleanup_policy.has_compact() { NullKeys::Rejected } else { NullKeys::Allowed },
     }
 }
 

@@ -185,26 +185,36 @@ fn creatable_topic(name: &str, config: &BrokerConfig) -> CreatableTopic {
         ..CreatableTopic::default()
     };
     let tier = &config.tiered_storage;
-    let (partitions, replicas, retention) = match name {
-        OFFSETS_TOPIC => (config.groups.partitions, config.groups.replication_factor, None),
-        TRANSACTION_STATE_TOPIC => (config.transactions.partitions, config.transactions.replication_factor, None),
-        TIER_METADATA_TOPIC => (tier.metadata_partitions, tier.metadata_replicas, tier.metadata_retention),
+    let entry = |name: &str, value: &str| CreatableTopicConfig { name: name.to_owned(), value: Some(value.to_owned()) };
+    let compacted = |segment_bytes: u64| {
+        let segment_bytes = entry("segment.bytes", &segment_bytes.to_string());
+        vec![entry("cleanup.policy", "compact"), entry("compression.type", "producer"), segment_bytes]
+    };
+    let (partitions, replicas, configs) = match name {
+        OFFSETS_TOPIC => {
+            (config.groups.partitions, config.groups.replication_factor, compacted(config.groups.segment_bytes))
+        }
+        TRANSACTION_STATE_TOPIC => {
+            let transactions = &config.transactions;
+            let mut configs = compacted(transactions.segment_bytes);
+            configs.push(entry("min.insync.replicas", &transactions.min_insync_replicas.to_string()));
+            configs.push(entry("unclean.leader.election.enable", "false"));
+            (transactions.partitions, transactions.replication_factor, configs)
+        }
+        TIER_METADATA_TOPIC => {
+            // The topic is replayed from the start and is not compacted. Deleting records would lose remote segment
+            // metadata, so retention is unlimited by default.
+            let retention_ms =
+                tier.metadata_retention.map_or_else(|| "-1".to_owned(), |age| age.as_millis().to_string());
+            let mut configs = vec![entry("retention.ms", &retention_ms), entry("retention.bytes", "-1")];
+            if tier.metadata_replicas >= TIER_METADATA_MIN_INSYNC_REPLICAS {
+                // Leaders enforce this minimum in any case. The controller needs it to track eligible leader replicas.
+                configs.push(entry("min.insync.replicas", &TIER_METADATA_MIN_INSYNC_REPLICAS.to_string()));
+            }
+            (tier.metadata_partitions, tier.metadata_replicas, configs)
+        }
         _ => return base,
     };
-    let entry = |name: &str, value: &str| CreatableTopicConfig { name: name.to_owned(), value: Some(value.to_owned()) };
-    // Both topics are replayed from the start and are not compacted. Deleting records would lose committed offsets or
-    // remote segment metadata, so retention is unlimited by default.
-    let retention_ms = retention.map_or_else(|| "-1".to_owned(), |retention| retention.as_millis().to_string());
-    let mut configs = vec![entry("retention.ms", &retention_ms), entry("retention.bytes", "-1")];
-    if name == TIER_METADATA_TOPIC && replicas >= TIER_METADATA_MIN_INSYNC_REPLICAS {
-        // Leaders enforce this minimum in any case. The controller needs it to track eligible leader replicas.
-        configs.push(entry("min.insync.replicas", &TIER_METADATA_MIN_INSYNC_REPLICAS.to_string()));
-    }
-    if name == TRANSACTION_STATE_TOPIC {
-        configs.push(entry("min.insync.replicas", &config.transactions.min_insync_replicas.to_string()));
-        configs.push(entry("segment.bytes", &config.transactions.segment_bytes.to_string()));
-        configs.push(entry("unclean.leader.election.enable", "false"));
-    }
     CreatableTopic {
         num_partitions: i32::try_from(partitions).expect("the config value is range-checked"),
         replication_factor: i16::try_from(replicas).expect("the config value is range-checked"),
@@ -229,13 +239,14 @@ mod tests {
         ];
         let properties = properties.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let (config, _) = BrokerConfig::from_properties(&properties).expect("the config is valid");
-        let partitions_and_retention = |name: &str| {
+        let partitions_and = |key: &str, name: &str| {
             let topic = creatable_topic(name, &config);
-            let entry = topic.configs.iter().find(|entry| entry.name == "retention.ms").expect("retention.ms is set");
+            let entry = topic.configs.iter().find(|entry| entry.name == key).expect("the key is set");
             (topic.num_partitions, entry.value.clone().unwrap_or_default())
         };
-        assert_eq!(partitions_and_retention(TIER_METADATA_TOPIC), (50, "5000".to_owned()));
-        assert_eq!(partitions_and_retention(OFFSETS_TOPIC), (50, "-1".to_owned()));
+        assert_eq!(partitions_and("retention.ms", TIER_METADATA_TOPIC), (50, "5000".to_owned()));
+        assert_eq!(partitions_and("cleanup.policy", OFFSETS_TOPIC), (50, "compact".to_owned()));
+        assert_eq!(partitions_and("segment.bytes", OFFSETS_TOPIC), (50, "104857600".to_owned()));
         assert_eq!(creatable_topic(TIER_METADATA_TOPIC, &config).replication_factor, 2);
     }
 }

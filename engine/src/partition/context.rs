@@ -7,8 +7,9 @@ use std::rc::Rc;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use sakia_config::{BrokerConfig, RetentionLimits, TopicConfig};
+use sakia_config::{BrokerConfig, RetentionLimits, TopicCompactionConfig, TopicConfig};
 use sakia_io::LogRateLimiter;
+use sakia_log::cleaner::CompactionConfig;
 use sakia_log::retention::RetentionConfig;
 use sakia_log::segment::RollConfig;
 use sakia_log::{DeletedRecords, LogConfig, LogResources, OpenFiles, ReadCache, TailMemory};
@@ -134,6 +135,12 @@ impl PartitionContext {
             retention.age = Some(retention.age.map_or(read_replica_retention, |age| age.min(read_replica_retention)));
             segment_age = segment_age.min(read_replica_retention / 2);
         }
+        let compaction = topic.is_compacted().then(|| {
+            let TopicCompactionConfig { delete_retention, min_dirty_ratio, min_lag, max_lag } = topic.compaction;
+            // The active segment is never compacted.
+            segment_age = segment_age.min(max_lag);
+            CompactionConfig { delete_retention, min_dirty_ratio, min_lag, max_lag }
+        });
         // WAL objects are deleted in order, and only closed segments are copied to tiered storage. A single record in
         // the active segment of a quiet partition would therefore pin every later object (R22).
         let pins_wal_objects = topic.wal_ack == WalAck::Object && topic.is_remote_copy_enabled();
@@ -142,6 +149,7 @@ impl PartitionContext {
             roll: RollConfig { bytes: u32::try_from(topic.segment_bytes).unwrap_or(u32::MAX), age: segment_age },
             segment_open_max: pins_wal_objects.then_some(self.config.wal.retention),
             retention,
+            compaction,
             deleted_records: if topic.remote_storage_enabled {
                 DeletedRecords::InTieredStorage
             } else {

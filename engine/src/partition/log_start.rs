@@ -7,6 +7,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_config::CleanupPolicy;
 use sakia_io::{TaskPriority, sleep, spawn, timeout};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
@@ -24,7 +25,8 @@ impl Partition {
     /// which is the smallest log start offset of all live replicas, once it has reached that offset.
     ///
     /// # Errors
-    /// Fails if this replica is not the leader, if `offset` is above the high watermark, or after `max_wait`.
+    /// Fails if this replica is not the leader, if the topic is only compacted, if `offset` is above the high
+    /// watermark, or after `max_wait`.
     pub(crate) async fn delete_records(
         self: &Rc<Self>,
         offset: Option<Offset>,
@@ -32,6 +34,9 @@ impl Partition {
     ) -> Result<Offset, PartitionError> {
         let not_leader = || PartitionError::code(ErrorCode::NotLeaderOrFollower);
         let high_watermark = self.leader().ok_or_else(not_leader)?.state.high_watermark();
+        if self.config.borrow().cleanup_policy == CleanupPolicy::Compact {
+            return Err(PartitionError::code(ErrorCode::PolicyViolation));
+        }
         let offset = offset.unwrap_or(high_watermark);
         if offset > high_watermark {
             return Err(PartitionError::code(ErrorCode::OffsetOutOfRange));

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC};
+use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC, is_internal};
 use sakia_config::{BrokerConfig, CleanupPolicy, TopicConfig};
 use sakia_io::Signal;
 use sakia_metadata::image::{BrokerImage, BrokerState, TopicImage};
@@ -89,17 +89,22 @@ impl MetadataCache {
     }
 
     fn resolve_topic_config(&self, topic: &TopicImage) -> TopicConfig {
-        let defaults = &self.config.topic_defaults;
+        let mut defaults = self.config.topic_defaults.clone();
+        if is_internal(&topic.name) {
+            // `log.cleanup.policy` must not compact the metadata topics, whose records are not keyed for it.
+            defaults.cleanup_policy = CleanupPolicy::Delete;
+        }
+        let compacted =
+            |segment_bytes| TopicConfig { cleanup_policy: CleanupPolicy::Compact, segment_bytes, ..defaults.clone() };
         let defaults = match topic.name.as_str() {
             // WAL metadata records are useful only as long as the objects that they describe exist.
             WAL_METADATA_TOPIC => defaults.with_retention(self.config.wal.retention),
-            // Kafka compacts this topic, so retention configs are accepted but never delete committed offsets.
-            OFFSETS_TOPIC | TRANSACTION_STATE_TOPIC => {
-                TopicConfig { cleanup_policy: CleanupPolicy::Retain, ..defaults.clone() }
-            }
+            // These are the topics' own configs too, unless an earlier version or an operator has created them.
+            OFFSETS_TOPIC => compacted(self.config.groups.segment_bytes),
+            TRANSACTION_STATE_TOPIC => compacted(self.config.transactions.segment_bytes),
             // Remote segments cannot be found without their events, so only the topic's own config may expire them.
-            TIER_METADATA_TOPIC => TopicConfig { retention: None, retention_bytes: None, ..defaults.clone() },
-            _ => defaults.clone(),
+            TIER_METADATA_TOPIC => TopicConfig { retention: None, retention_bytes: None, ..defaults },
+            _ => defaults,
         };
         // The controller validated every override, so any that is rejected here was written by a newer version.
         let (mut config, rejected) = defaults.with_committed_overrides(&topic.configs);

@@ -7,6 +7,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_config::RetentionLimits;
 use sakia_io::{Backoff, TaskPriority, now, sleep, spawn, wall_clock_ms};
 use sakia_log::retention::RetentionConfig;
 use sakia_remote::tiered::SegmentState;
@@ -35,7 +36,8 @@ pub(super) async fn delete_expired_segments(task: &LeaderTask) -> Result<(), Tie
     let (log, config) = (state.log(), state.partition.config());
     let extent =
         LogExtent { start: log.log_start_offset(), uncopied_bytes: log.bytes_from(state.first_uncopied_offset()) };
-    let limits = RetentionConfig { bytes: config.retention_bytes, age: config.retention };
+    let RetentionLimits { bytes, age } = config.retention_limits();
+    let limits = RetentionConfig { bytes, age };
     let mut start = log_start_after_retention(&state.readable_segments(), limits, extent, wall_clock_ms());
     if state.has_scanned_as_leader() && state.is_deleted_below(log.local_log_start_offset()) {
         // All remote segments are gone already, for example after `sakia tier repair`.

@@ -58,6 +58,7 @@ const COMPRESSION_BITS: i16 = 0b111;
 const LOG_APPEND_TIME: i16 = 1 << 3;
 const TRANSACTIONAL: i16 = 1 << 4;
 const CONTROL: i16 = 1 << 5;
+const DELETE_HORIZON: i16 = 1 << 6;
 
 /// An error from parsing a batch header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -186,6 +187,11 @@ impl Attributes {
     pub fn with_control(self) -> Self {
         Self(self.0 | CONTROL)
     }
+
+    /// Returns a copy with the flag set that makes the base timestamp a delete horizon.
+    pub(super) fn with_delete_horizon(self) -> Self {
+        Self(self.0 | DELETE_HORIZON)
+    }
 }
 
 /// The header fields that identify a batch from an idempotent producer.
@@ -271,6 +277,13 @@ impl BatchHeader {
     #[must_use]
     pub fn next_offset(&self) -> Offset {
         self.last_offset().next()
+    }
+
+    /// Returns the time (ms) from which compaction may remove the batch's tombstones or its marker, if compaction has
+    /// set one (KIP-534). It is stored in place of the base timestamp.
+    #[must_use]
+    pub fn delete_horizon_ms(&self) -> Option<i64> {
+        (self.attributes.0 & DELETE_HORIZON != 0).then_some(self.base_timestamp_ms)
     }
 
     /// Encodes the header. The `crc` field is written as is and not recomputed.

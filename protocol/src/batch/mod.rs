@@ -8,8 +8,8 @@
 //! 4. [`PlacedBatch`] has been assigned a base offset and a leader epoch.
 //!
 //! Stored batches are verified with [`scan()`] during recovery and with [`check_replicated`] on followers.
-//! [`BatchBuilder`] creates batches and [`BatchRecords`] decodes their records. The `header` module documents the byte
-//! layout. This module performs no I/O.
+//! [`BatchBuilder`] creates batches and [`BatchRecords`] decodes their records and rewrites them for compaction. The
+//! `header` module documents the byte layout. This module performs no I/O.
 
 mod build;
 mod check;
@@ -24,6 +24,7 @@ mod placed;
 mod record;
 mod record_parser;
 mod records;
+mod rewrite;
 mod scan;
 mod snappy;
 #[cfg(test)]
@@ -42,4 +43,5 @@ pub use header::{
 pub use placed::{CheckedBatch, PlacedBatch, TimestampSource};
 pub use record::{Header, Headers, HeadersIter, Record};
 pub use records::{BatchRecords, PlacedRecord, RecordsError, RecordsIter, for_each_record};
+pub use rewrite::{RecordSelection, write_empty_batch};
 pub use scan::{ReplicatedBatches, Scan, ScanEnd, StoredBatch, check_replicated, headers, scan, slice_crc};

@@ -40,7 +40,7 @@ pub enum RecordsError {
 #[derive(Debug)]
 pub struct BatchRecords<'a> {
     header: BatchHeader,
-    body: Cow<'a, [u8]>,
+    pub(super) body: Cow<'a, [u8]>,
 }
 
 impl<'a> BatchRecords<'a> {
@@ -103,6 +103,11 @@ pub struct RecordsIter<'a> {
 }
 
 impl<'a> RecordsIter<'a> {
+    /// Returns the position of the next record in the decompressed body.
+    pub(super) fn position(&self) -> usize {
+        self.cursor.position()
+    }
+
     fn read(&mut self) -> Result<PlacedRecord<'a>, MalformedRecord> {
         let record = Record::read(&mut self.cursor)?;
         if self.remaining == 0 {

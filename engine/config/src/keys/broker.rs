@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use super::{ConfigKey, ConfigType, Effect, I32, I64, TIMESTAMP_TYPES, WAL_CODECS, bytes, int, key, ms};
+use super::{
+    CLEANUP_POLICIES, ConfigKey, ConfigType, Effect, I32, I64, RATIO, TIMESTAMP_TYPES, WAL_CODECS, bytes, int, key, ms,
+};
 use crate::host::{self, SHARDS_MAX, STORE_THREADS_MAX};
 use crate::memory::{self, BUDGET_BYTES_MIN, MemoryConfig};
 use crate::{PUTS_IN_FLIGHT_MAX, broker, cpu, listeners, tiered, voters, wal};
@@ -368,12 +370,41 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::TopicDefault,
         "How far a record's timestamp may be ahead of the broker's clock.",
     ),
+    // Log compaction
     key(
         "log.cleanup.policy",
-        ConfigType::OneOf(&["delete"]),
+        CLEANUP_POLICIES,
         "delete",
-        Effect::Fixed,
-        "The cleanup policy. Compaction is not supported yet.",
+        Effect::TopicDefault,
+        "How old records are removed: by age and size (`delete`), by key (`compact`), or both.",
+    ),
+    key(
+        "log.cleaner.delete.retention.ms",
+        ms(0, I64),
+        "86400000",
+        Effect::TopicDefault,
+        "How long compaction retains a tombstone or a transaction marker after it has removed the records before it.",
+    ),
+    key(
+        "log.cleaner.min.cleanable.ratio",
+        RATIO,
+        "0.5",
+        Effect::TopicDefault,
+        "The share of uncompacted bytes above which a log is compacted.",
+    ),
+    key(
+        "log.cleaner.min.compaction.lag.ms",
+        ms(0, I64),
+        "0",
+        Effect::TopicDefault,
+        "How long a record remains uncompacted at least.",
+    ),
+    key(
+        "log.cleaner.max.compaction.lag.ms",
+        ms(1, I64),
+        "9223372036854775807",
+        Effect::TopicDefault,
+        "The age of a record at which its segment is rolled and its log is compacted, whatever the dirty ratio.",
     ),
     // Replication and leader election
     key(
@@ -542,6 +573,14 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::Set(|c, v| c.groups.replication_factor = v.usize()),
         "The replication factor of `__consumer_offsets`. With fewer brokers, the topic is not created and consumer \
          groups do not work.",
+    ),
+    key(
+        "offsets.topic.segment.bytes",
+        bytes(1, I32),
+        "104857600",
+        Effect::Set(|c, v| c.groups.segment_bytes = v.u64()),
+        "The segment size of `__consumer_offsets`. The active segment is never compacted, so smaller segments make \
+         group coordinators load faster.",
     ),
     key(
         "offsets.retention.minutes",
@@ -778,7 +817,7 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "remote.wal.monthly.budget.usd",
         ConfigType::Dollars,
         "0",
-        Effect::Set(|c, v| c.wal.put_limit.dollars_month_max = Some(v.dollars()).filter(|budget| *budget > 0.0)),
+        Effect::Set(|c, v| c.wal.put_limit.dollars_month_max = Some(v.f64()).filter(|budget| *budget > 0.0)),
         "This broker's budget for a month of 720 hours, as calculated by `sakia cost explain` but excluding tiered \
          storage. The budget is spread evenly over time and enforced in the same way as `remote.wal.put.rate.max`. \
          0 means unlimited.",
@@ -794,42 +833,42 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "remote.wal.price.puts.1000",
         ConfigType::Dollars,
         "0.00113",
-        Effect::Set(|c, v| c.wal.prices.puts_1000 = v.dollars()),
+        Effect::Set(|c, v| c.wal.prices.puts_1000 = v.f64()),
         "The price of 1,000 PUT or LIST requests to the remote WAL.",
     ),
     key(
         "remote.wal.price.gets.1000",
         ConfigType::Dollars,
         "0.00003",
-        Effect::Set(|c, v| c.wal.prices.gets_1000 = v.dollars()),
+        Effect::Set(|c, v| c.wal.prices.gets_1000 = v.f64()),
         "The price of 1,000 GET requests to the remote WAL.",
     ),
     key(
         "remote.wal.price.written.gib",
         ConfigType::Dollars,
         "0.0032",
-        Effect::Set(|c, v| c.wal.prices.written_gib = v.dollars()),
+        Effect::Set(|c, v| c.wal.prices.written_gib = v.f64()),
         "The price of writing one GiB to the remote WAL.",
     ),
     key(
         "remote.wal.price.read.gib",
         ConfigType::Dollars,
         "0.0006",
-        Effect::Set(|c, v| c.wal.prices.read_gib = v.dollars()),
+        Effect::Set(|c, v| c.wal.prices.read_gib = v.f64()),
         "The price of reading one GiB from the remote WAL.",
     ),
     key(
         "remote.wal.price.storage.gib.month",
         ConfigType::Dollars,
         "0.11",
-        Effect::Set(|c, v| c.wal.prices.storage_gib_month = v.dollars()),
+        Effect::Set(|c, v| c.wal.prices.storage_gib_month = v.f64()),
         "The price of storing one GiB in the remote WAL for a month.",
     ),
     key(
         "remote.wal.price.cross.zone.gib",
         ConfigType::Dollars,
         "0.02",
-        Effect::Set(|c, v| c.wal.prices.cross_zone_gib = v.dollars()),
+        Effect::Set(|c, v| c.wal.prices.cross_zone_gib = v.f64()),
         "The price of transferring one GiB between zones, including the charges for both sender and receiver.",
     ),
     // Tiered storage (KIP-405)
@@ -996,28 +1035,28 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "remote.log.price.gets.1000",
         ConfigType::Dollars,
         "0.0004",
-        Effect::Set(|c, v| c.tiered_storage.prices.gets_1000 = v.dollars()),
+        Effect::Set(|c, v| c.tiered_storage.prices.gets_1000 = v.f64()),
         "The price of 1,000 GET requests to tiered storage.",
     ),
     key(
         "remote.log.price.read.gib",
         ConfigType::Dollars,
         "0",
-        Effect::Set(|c, v| c.tiered_storage.prices.read_gib = v.dollars()),
+        Effect::Set(|c, v| c.tiered_storage.prices.read_gib = v.f64()),
         "The price of reading one GiB from tiered storage. This is free within an AWS region.",
     ),
     key(
         "remote.log.price.puts.1000",
         ConfigType::Dollars,
         "0.005",
-        Effect::Set(|c, v| c.tiered_storage.prices.puts_1000 = v.dollars()),
+        Effect::Set(|c, v| c.tiered_storage.prices.puts_1000 = v.f64()),
         "The price of 1,000 PUT or LIST requests to tiered storage.",
     ),
     key(
         "remote.log.price.storage.gib.month",
         ConfigType::Dollars,
         "0.023",
-        Effect::Set(|c, v| c.tiered_storage.prices.storage_gib_month = v.dollars()),
+        Effect::Set(|c, v| c.tiered_storage.prices.storage_gib_month = v.f64()),
         "The price of storing one GiB in tiered storage for a month.",
     ),
     key(

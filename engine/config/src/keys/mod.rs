@@ -6,7 +6,7 @@ mod tests;
 mod topic;
 
 use crate::values::Value;
-use crate::{BrokerConfig, ConfigError, ConfigValues, TopicConfig};
+use crate::{BrokerConfig, CleanupPolicy, ConfigError, ConfigValues, TopicConfig};
 pub use broker::BROKER_KEYS;
 pub use topic::TOPIC_KEYS;
 
@@ -21,6 +21,8 @@ pub enum ConfigType {
     Milliseconds { min: i64, max: i64 },
     /// A size in bytes. The value of a broker key may have a unit, which is resolved when the properties are validated.
     Bytes { min: i64, max: i64 },
+    /// A decimal number.
+    Double { min: f64, max: f64 },
     /// A non-negative decimal amount of US dollars.
     Dollars,
     /// `true` or `false`, in any letter case.
@@ -29,6 +31,8 @@ pub enum ConfigType {
     String,
     /// A comma-separated list of strings.
     List,
+    /// A comma-separated list of the given strings, which may be empty.
+    ListOf(&'static [&'static str]),
     /// One of the given strings.
     OneOf(&'static [&'static str]),
 }
@@ -99,5 +103,7 @@ const fn bytes(min: i64, max: i64) -> ConfigType {
 const I32: i64 = i32::MAX as i64;
 const I64: i64 = i64::MAX;
 
+const RATIO: ConfigType = ConfigType::Double { min: 0.0, max: 1.0 };
+const CLEANUP_POLICIES: ConfigType = ConfigType::ListOf(CleanupPolicy::ITEMS);
 const TIMESTAMP_TYPES: ConfigType = ConfigType::OneOf(&["CreateTime", "LogAppendTime"]);
 const WAL_CODECS: ConfigType = ConfigType::OneOf(&["none", "lz4", "zstd"]);

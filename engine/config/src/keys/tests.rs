@@ -44,10 +44,11 @@ fn sample_values(kind: ConfigType) -> Vec<String> {
             vec![min.to_string(), max.to_string()]
         }
         ConfigType::IntegerOrAuto { min, max } => vec![min.to_string(), max.to_string()],
+        ConfigType::Double { min, .. } => vec![(min + 0.25).to_string()],
         ConfigType::Dollars => strings(&["7.5"]),
         ConfigType::Boolean => strings(&["true", "false"]),
         ConfigType::String | ConfigType::List => strings(&["other", "PLAINTEXT"]),
-        ConfigType::OneOf(values) => strings(values),
+        ConfigType::OneOf(values) | ConfigType::ListOf(values) => strings(values),
     }
 }
 

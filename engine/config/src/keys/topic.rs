@@ -3,18 +3,66 @@
 use sakia_metadata::image::WalAck;
 use sakia_protocol::batch::{Compression, TimestampType};
 
-use super::{ConfigKey, ConfigType, Effect, I32, I64, TIMESTAMP_TYPES, WAL_CODECS, bytes, int, key, ms};
-use crate::LocalRetention;
+use super::{
+    CLEANUP_POLICIES, ConfigKey, ConfigType, Effect, I32, I64, RATIO, TIMESTAMP_TYPES, WAL_CODECS, bytes, int, key, ms,
+};
 use crate::values::Value;
+use crate::{CleanupPolicy, LocalRetention};
 
 /// The supported topic keys. Where a key has a default, it is the name of the broker key that supplies the value.
 pub static TOPIC_KEYS: &[ConfigKey] = &[
     key(
         "cleanup.policy",
-        ConfigType::OneOf(&["delete"]),
+        CLEANUP_POLICIES,
         "log.cleanup.policy",
-        Effect::Fixed,
-        "The cleanup policy. Compaction is not supported yet.",
+        Effect::Topic {
+            set: |c, v| c.cleanup_policy = CleanupPolicy::from_list(v.text()),
+            get: |c| c.cleanup_policy.name().to_owned(),
+        },
+        "How old records are removed. `delete` applies `retention.ms` and `retention.bytes`, and `compact` retains \
+         the latest record of each key. An empty list retains all records. `compact` cannot be combined with \
+         `remote.storage.enable` or `remote.wal.ack=object`.",
+    ),
+    key(
+        "delete.retention.ms",
+        ms(0, I64),
+        "log.cleaner.delete.retention.ms",
+        Effect::Topic {
+            set: |c, v| c.compaction.delete_retention = v.millis(),
+            get: |c| c.compaction.delete_retention.as_millis().to_string(),
+        },
+        "How long compaction retains a tombstone or a transaction marker after it has removed the records before it. \
+         A consumer or a replica that takes longer to read the log can miss deletions.",
+    ),
+    key(
+        "min.cleanable.dirty.ratio",
+        RATIO,
+        "log.cleaner.min.cleanable.ratio",
+        Effect::Topic {
+            set: |c, v| c.compaction.min_dirty_ratio = v.f64(),
+            get: |c| format_ratio(c.compaction.min_dirty_ratio),
+        },
+        "The share of uncompacted bytes above which a log is compacted.",
+    ),
+    key(
+        "min.compaction.lag.ms",
+        ms(0, I64),
+        "log.cleaner.min.compaction.lag.ms",
+        Effect::Topic {
+            set: |c, v| c.compaction.min_lag = v.millis(),
+            get: |c| c.compaction.min_lag.as_millis().to_string(),
+        },
+        "How long a record remains uncompacted at least.",
+    ),
+    key(
+        "max.compaction.lag.ms",
+        ms(1, I64),
+        "log.cleaner.max.compaction.lag.ms",
+        Effect::Topic {
+            set: |c, v| c.compaction.max_lag = v.millis(),
+            get: |c| c.compaction.max_lag.as_millis().to_string(),
+        },
+        "The age of a record at which its segment is rolled and its log is compacted, whatever the dirty ratio.",
     ),
     key(
         "retention.ms",
@@ -224,6 +272,15 @@ fn format_local<T>(local: LocalRetention<T>, number: fn(T) -> u128) -> String {
 /// Formats a limit, with -1 for unlimited.
 fn format_limit(limit: Option<impl ToString>) -> String {
     limit.map_or_else(|| "-1".to_owned(), |limit| limit.to_string())
+}
+
+/// Formats a ratio as Java's `Double.toString` does, which uses scientific notation below 0.001.
+fn format_ratio(ratio: f64) -> String {
+    if ratio == 0.0 || ratio >= 1e-3 {
+        return format!("{ratio:?}");
+    }
+    let scientific = format!("{ratio:E}");
+    if scientific.contains('.') { scientific } else { scientific.replace('E', ".0E") }
 }
 
 fn parse_timestamp_type(value: Value<'_>) -> TimestampType {

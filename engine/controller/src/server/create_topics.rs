@@ -390,7 +390,7 @@ mod tests {
             configs: vec![CreatableTopicConfig { name: name.to_owned(), value: value.map(str::to_owned) }],
             ..topic("t")
         };
-        assert_eq!(code(&with("cleanup.policy", Some("compact"))), ErrorCode::InvalidConfig);
+        assert_eq!(code(&with("cleanup.policy", Some("shrink"))), ErrorCode::InvalidConfig);
         assert_eq!(code(&with("retention.mss", Some("1"))), ErrorCode::InvalidConfig);
         assert_eq!(code(&with("retention.ms", None)), ErrorCode::InvalidConfig);
     }

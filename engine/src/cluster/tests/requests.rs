@@ -217,7 +217,7 @@ fn topic_config_can_be_altered_only_to_valid_values() {
     assert_eq!(alter(&cluster, "retention.ms", 0, Some("60000")), ErrorCode::None);
     cluster.run_until(|| known().as_deref() == Some("60000"));
     for (name, value) in
-        [("retention.ms", "soon"), ("retention.mss", "1"), ("cleanup.policy", "compact"), ("min.insync.replicas", "0")]
+        [("retention.ms", "soon"), ("retention.mss", "1"), ("cleanup.policy", "shrink"), ("min.insync.replicas", "0")]
     {
         assert_eq!(alter(&cluster, name, 0, Some(value)), ErrorCode::InvalidConfig, "{name}={value}");
     }

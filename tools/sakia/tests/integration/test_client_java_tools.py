@@ -183,7 +183,7 @@ def test_describe_and_alter_topic_config(tool, segmented_topic):
     wait_for("the new retention.ms", lambda: "retention.ms=123456789" in configs("--describe"), 10)
     configs("--alter", "--delete-config", "retention.ms")
     with pytest.raises(CommandError, match="InvalidConfigurationException"):
-        configs("--alter", "--add-config", "cleanup.policy=compact")
+        configs("--alter", "--add-config", "cleanup.policy=shrink")
 
 
 def test_console_consumer_in_the_zone_of_broker_2(cluster, kafka_tools, keyed_topic):

@@ -18,7 +18,6 @@ from support.protocol.client import CLOSED, LATEST, TIMED_OUT, encode_request
 from support.protocol.codec import uvarint
 from support.protocol.errors import (
     CORRUPT_MESSAGE,
-    INVALID_CONFIG,
     INVALID_RECORD,
     INVALID_REQUIRED_ACKS,
     INVALID_TIMESTAMP,
@@ -382,16 +381,6 @@ def batch_of_size(length):
         if len(data) == length:
             return data
     raise AssertionError(length)
-
-
-def test_compacted_topics_are_rejected(broker):
-    """Compaction is not implemented, and a topic that is silently never compacted would be worse than an error."""
-    with broker.connect() as client:
-        for policy in ("compact", "compact,delete"):
-            error, message = client.create_topic(
-                f"{broker.prefix}-compacted", [broker.nodes], {"cleanup.policy": policy}
-            )
-            assert error == INVALID_CONFIG and message, f"{policy}: {error} {message}"
 
 
 def test_produce_to_unknown_partition_is_rejected(broker):

@@ -84,7 +84,7 @@ def test_invalid_config_value_is_rejected(sandbox):
         ("num.partitions", "0"),
         ("log.segment.bytes", "1"),
         ("auto.create.topics.enable", "yes"),
-        ("log.cleanup.policy", "compact"),
+        ("log.cleanup.policy", "shrink"),
         ("log.dirs", "/tmp/a,/tmp/a/"),
         ("memory.budget.bytes", "1"),
         ("shard.cpus", "first"),
