@@ -113,7 +113,7 @@ fn attribute_get(costs: &CostAttribution, client: &str) {
 fn large_broker_registry() -> Registry {
     let registry = Registry::new();
     let counters = BrokerMetrics::new(&registry).replicas;
-    let stats = LogStats { bytes: 1 << 33, segments: 9, start: 1 << 30, end: 1 << 40 };
+    let stats = LogStats { bytes: 1 << 33, segments: 9, start: 1 << 30, end: 1 << 40, last_stable_lag: 0 };
     for topic in 0..2_000 {
         let topic = format!("a-topic-with-a-usual-name-{topic}");
         counters.for_topic(&topic).bytes_in.add(1 << 40);

@@ -54,6 +54,7 @@ errors! {
     describe_configs { DescribeConfigsResponse: results; DescribeConfigsResult: error_code; }
     describe_groups { DescribeGroupsResponse: groups; DescribedGroup: error_code; }
     describe_log_dirs { DescribeLogDirsResponse: error_code results; DescribeLogDirsResult: error_code; }
+    describe_producers { DescribeProducersResponse: topics; TopicResponse: partitions; PartitionResponse: error_code; }
     describe_quorum { DescribeQuorumResponse: error_code; }
     describe_topic_partitions {
         DescribeTopicPartitionsResponse: topics;
@@ -119,4 +120,10 @@ errors! {
         PartitionProduceResponse: error_code;
     }
     sync_group { SyncGroupResponse: error_code; }
+    write_txn_markers {
+        WriteTxnMarkersResponse: markers;
+        WritableTxnMarkerResult: topics;
+        WritableTxnMarkerTopicResult: partitions;
+        WritableTxnMarkerPartitionResult: error_code;
+    }
 }

@@ -12,6 +12,7 @@ mod delete_records;
 mod describe_cluster;
 mod describe_configs;
 mod describe_log_dirs;
+mod describe_producers;
 mod describe_topic_partitions;
 mod errors;
 mod fetch;
@@ -26,6 +27,8 @@ mod placement;
 mod produce;
 mod replica_fetch;
 mod transactions;
+mod txn_verification;
+mod write_txn_markers;
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -78,6 +81,7 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::AddPartitionsToTxn, 0, 5),
     (ApiKey::AddOffsetsToTxn, 0, 4),
     (ApiKey::EndTxn, 0, 5),
+    (ApiKey::WriteTxnMarkers, 1, 2),
     (ApiKey::DescribeConfigs, 1, 4),
     (ApiKey::DescribeLogDirs, 1, 5),
     (ApiKey::CreatePartitions, 0, 3),
@@ -87,6 +91,7 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::OffsetDelete, 0, 0),
     (ApiKey::DescribeQuorum, 0, 2),
     (ApiKey::DescribeCluster, 0, 2),
+    (ApiKey::DescribeProducers, 0, 0),
     (ApiKey::DescribeTransactions, 0, 0),
     (ApiKey::ListTransactions, 0, 2),
     (ApiKey::DescribeTopicPartitions, 0, 0),
@@ -177,6 +182,8 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::AddPartitionsToTxn => transactions::start_add_partitions(context, request).await,
         ApiKey::AddOffsetsToTxn => Box::pin(transactions::add_offsets(context, request)),
         ApiKey::EndTxn => Box::pin(transactions::end_txn(context, request)),
+        ApiKey::WriteTxnMarkers => write_txn_markers::start(context, request).await,
+        ApiKey::DescribeProducers => Box::pin(describe_producers::handle(context, request)),
         ApiKey::DescribeTransactions => Box::pin(transactions::describe(context, request)),
         ApiKey::ListTransactions => Box::pin(transactions::list(context, request)),
         ApiKey::OffsetForLeaderEpoch => Box::pin(offset_for_leader_epoch::handle(context, request)),

@@ -6,6 +6,7 @@
 //!
 //! Batches from one connection reach their shards in request order, because the append requests are dispatched before
 //! the next request is read. A rejected batch writes nothing and does not affect the other batches of the request.
+//! The wait for the transaction coordinator also precedes the next request, so it delays only the same connection.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_config::TopicConfig;
 use sakia_io::{Instant, OneshotReceiver, now, oneshot, sleep, wall_clock_ms};
+use sakia_log::AppendOrigin;
 use sakia_metadata::image::WalAck;
 use sakia_network::connection::{LocalFuture, Request, Response};
 use sakia_protocol::api::error::ErrorCode;
@@ -29,6 +31,7 @@ use sakia_protocol::topic_ref::TopicRef;
 use smallvec::SmallVec;
 
 use super::metadata::INTERNAL_TOPICS;
+use super::txn_verification::ProduceVerification;
 use super::{ApiContext, find_topic, log_trailing_bytes, name_and_id, ready, respond};
 use crate::partition::DECOMPRESSED_BYTES_MAX;
 use crate::partition::messages::{Acks, PartitionError, ProduceAck};
@@ -75,6 +78,12 @@ impl PendingProduce {
         let entry = &mut self.topics[topic].partition_responses[request_index - self.topic_starts[topic]];
         *entry = partition_response(entry.index, outcome);
     }
+
+    fn reject_all(&mut self, code: ErrorCode) {
+        for entry in self.topics.iter_mut().flat_map(|topic| &mut topic.partition_responses) {
+            *entry = partition_response(entry.index, Err(PartitionError::code(code)));
+        }
+    }
 }
 
 /// Validates the batches, dispatches them to their shards, and returns a future that resolves to the response.
@@ -92,14 +101,26 @@ pub(super) async fn start(context: Rc<ApiContext>, mut request: Request) -> Loca
         return ready(Response::Close(reason));
     }
     log_trailing_bytes(&request, view.trailing());
-    let pending = dispatch_batches(&context, &view, request.api_version).await;
+    let verification = match view.transactional_id() {
+        // Boxing keeps this future out of the state of every other request.
+        Some(id) => Box::pin(request.wait_for(ProduceVerification::run(&context, id, &view, request.api_version)))
+            .await
+            .map(Some),
+        None => Ok(None),
+    };
+    let pending = dispatch_batches(&context, &view, request.api_version, verification).await;
     view.clear();
     context.spare_produce_view.set(view);
     request.release_frame();
     Box::pin(await_response(context, request, pending))
 }
 
-async fn dispatch_batches(context: &ApiContext, view: &ProduceView, version: i16) -> PendingProduce {
+async fn dispatch_batches(
+    context: &ApiContext,
+    view: &ProduceView,
+    version: i16,
+    verification: Result<Option<ProduceVerification>, ErrorCode>,
+) -> PendingProduce {
     let mut pending = PendingProduce {
         acks: view.acks().unwrap_or(Acks::Leader),
         topics: Vec::with_capacity(view.topics().len()),
@@ -107,6 +128,7 @@ async fn dispatch_batches(context: &ApiContext, view: &ProduceView, version: i16
         leaders: Vec::new(),
         appends: SmallVec::new(),
     };
+    let (mut request_error, verification) = (verification.as_ref().err().copied(), verification.ok().flatten());
     let placement = &context.replicas.placement;
     let _route = placement.enter(Access::Append, |key| includes_partition(context, view, key)).await;
     let reserved_batches = view.partition_count().div_ceil(placement.shard_count()).min(RESERVED_BATCHES_MAX);
@@ -124,21 +146,30 @@ async fn dispatch_batches(context: &ApiContext, view: &ProduceView, version: i16
                 pacer.maybe_pause().await;
             }
             let validator = validator.as_ref().map_err(Clone::clone);
-            let checked = validator.and_then(|topic| topic.validate(context, partition.index(), &partition.records()));
-            pacer.record(checked.as_ref().ok().map(|(_, batch)| batch));
+            let checked = validator.and_then(|topic| {
+                topic.validate(context, partition.index(), &partition.records(), verification.as_ref())
+            });
+            pacer.record(checked.as_ref().ok().map(|(_, batch, _)| batch));
             match checked {
-                Ok((key, batch)) => {
+                Ok((key, batch, origin)) => {
                     let owner = placement.owner(&key);
                     let slot = by_shard.binary_search_by_key(&owner, |(shard, _)| *shard).unwrap_or_else(|slot| {
                         by_shard.insert(slot, (owner, Vec::with_capacity(reserved_batches)));
                         slot
                     });
-                    by_shard[slot].1.push(AppendBatch { request_index, key, batch });
+                    by_shard[slot].1.push(AppendBatch { request_index, key, batch, origin });
+                }
+                Err(error) if error.code == ErrorCode::TransactionalIdAuthorizationFailed => {
+                    request_error = Some(error.code)
                 }
                 Err(error) => pending.set_outcome(request_index, Err(error)),
             }
         }
         topic_start += topic.partitions().len();
+    }
+    if let Some(code) = request_error {
+        by_shard.clear();
+        pending.reject_all(code);
     }
     let timeout = Duration::from_millis(u64::try_from(view.timeout_ms()).unwrap_or(0));
     for (owner, batches) in by_shard {
@@ -225,9 +256,6 @@ impl TopicValidator {
         view: &ProduceView,
         version: i16,
     ) -> Result<Self, PartitionError> {
-        if view.transactional_id().is_some() {
-            return Err(transactions_unsupported());
-        }
         context.replicas.with_image(|image| {
             let topic = find_topic(image, requested).map_err(PartitionError::code)?;
             let config = context.replicas.metadata().topic_config(topic);
@@ -250,11 +278,13 @@ impl TopicValidator {
         context: &ApiContext,
         index: i32,
         records: &Bytes,
-    ) -> Result<(TopicIdPartition, CheckedBatch), PartitionError> {
+        verification: Option<&ProduceVerification>,
+    ) -> Result<(TopicIdPartition, CheckedBatch, AppendOrigin), PartitionError> {
         let partition = PartitionIndex::from_wire(index).filter(|partition| partition.index() < self.partition_count);
         let partition = partition.ok_or_else(|| PartitionError::code(ErrorCode::UnknownTopicOrPartition))?;
         let key = TopicIdPartition { topic_id: self.topic_id, partition };
         let batch = RawBatch::new(records).framed(self.version).map_err(invalid_batch_error)?;
+        let txn_origin = verification.map(|verification| verification.origin(&key)).transpose()?;
         if self.acks.is_none() {
             return Err(PartitionError::code(ErrorCode::InvalidRequiredAcks));
         }
@@ -265,10 +295,12 @@ impl TopicValidator {
         let batch = batch
             .check(&self.limits)
             .map_err(|error| self.partition_error(context, &key).unwrap_or_else(|| invalid_batch_error(error)))?;
-        if batch.header().attributes.is_transactional() {
-            return Err(transactions_unsupported());
+        if !batch.header().attributes.is_transactional() {
+            return Ok((key, batch, AppendOrigin::NonTransactional));
         }
-        Ok((key, batch))
+        // Without a transactional ID, nothing would ever commit or abort the batch. Kafka rejects the whole request.
+        let origin = txn_origin.ok_or_else(|| PartitionError::code(ErrorCode::TransactionalIdAuthorizationFailed))?;
+        Ok((key, batch, origin))
     }
 
     /// Returns the error about leadership or ISR size that takes precedence over that of an invalid batch. For a valid
@@ -286,12 +318,6 @@ impl TopicValidator {
             has_too_few_replicas.then(|| PartitionError::code(ErrorCode::NotEnoughReplicas))
         })
     }
-}
-
-/// Returns the error that Kafka gives a transactional batch without a transactional id. Such a batch must be rejected
-/// because nothing would ever commit or abort it.
-fn transactions_unsupported() -> PartitionError {
-    PartitionError::with_message(ErrorCode::TransactionalIdAuthorizationFailed, "Transactions are not supported.")
 }
 
 fn invalid_batch_error(error: BatchError) -> PartitionError {

@@ -6,9 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_coordinator::{Append, AppendKind, CoordinatorRecord};
 use sakia_io::{oneshot, wall_clock_ms};
+use sakia_log::AppendOrigin;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, BatchProducer, CheckedBatch, Compression, NewRecord};
 use sakia_protocol::ids::TopicIdPartition;
+use sakia_protocol::transaction::TransactionVersion;
 
 use crate::partition::messages::Acks;
 use crate::replica_manager::ReplicaManager;
@@ -29,9 +31,17 @@ pub(super) fn append_to_log<R: CoordinatorRecord>(
     key: TopicIdPartition,
     append: &Append<R>,
 ) -> impl Future<Output = Result<(), ErrorCode>> + use<R> {
+    let origin = match append.kind {
+        AppendKind::Plain => AppendOrigin::NonTransactional,
+        // The versions differ only in their rules for sequence numbers, which these batches do not have.
+        AppendKind::Transactional { guard, .. } => {
+            AppendOrigin::Transactional { guard, version: TransactionVersion::V1 }
+        }
+        AppendKind::Marker { version, .. } => AppendOrigin::Marker(version),
+    };
     let submitted = build_batches(&append.records, append.kind, wall_clock_ms()).map(|batches| {
         let batches = batches.into_iter().enumerate();
-        let batches = batches.map(|(request_index, batch)| AppendBatch { request_index, key, batch }).collect();
+        let batches = batches.map(|(request_index, batch)| AppendBatch { request_index, key, batch, origin }).collect();
         let (reply, response) = oneshot();
         replicas.append_records(AppendRequest { batches, acks: Acks::All, timeout: COMMIT_TIMEOUT, reply });
         response
@@ -51,7 +61,7 @@ fn build_batches(
     let empty = match kind {
         AppendKind::Plain => BatchBuilder::new(Compression::None),
         AppendKind::Transactional { producer, .. } => BatchBuilder::new(Compression::None)
-            .producer(BatchProducer { id: producer.id, epoch: producer.epoch, base_sequence: Some(0) })
+            .producer(BatchProducer { id: producer.id, epoch: producer.epoch, base_sequence: None })
             .transactional(),
         AppendKind::Marker { marker, .. } => return Ok(vec![marker.to_batch(timestamp_ms)]),
     };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use sakia_config::internal_topics::is_internal;
 use sakia_io::{OneshotReceiver, now, oneshot, sleep};
 use sakia_log::producers::ProducerError;
-use sakia_log::{AppendError, LogError, TailFull};
+use sakia_log::{AppendError, AppendOrigin, LogError, TailFull};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::CheckedBatch;
 use sakia_protocol::ids::Offset;
@@ -86,6 +86,7 @@ impl Partition {
     pub(crate) fn append_as_leader(
         &self,
         batch: &CheckedBatch,
+        origin: AppendOrigin,
         acks: Acks,
         now_ms: i64,
     ) -> Result<ProduceAck, LeaderAppendError> {
@@ -103,6 +104,7 @@ impl Partition {
             )));
         }
 
+        self.check_origin(batch, origin, leader.state.leader_epoch()).map_err(AppendError::Producer)?;
         let appended = self.log.append_as_leader(batch, leader.state.leader_epoch(), now_ms)?;
         self.metrics.bytes_in.add(u64::try_from(batch.len()).unwrap_or(u64::MAX));
         self.add_work(batch.len());

@@ -275,6 +275,7 @@ pub struct ReplicationMetrics {
     pub under_replicated: Gauges,
     pub under_min_isr: Gauges,
     pub at_min_isr: Gauges,
+    pub late_transactions: Gauges,
     pub offline: Gauges,
     pub offline_log_dirs: Gauge,
     pub full_log_dirs: Gauge,
@@ -335,6 +336,12 @@ impl ReplicationMetrics {
                 "kafka_server_replicamanager_atminisrpartitioncount",
                 "kafka.server:type=ReplicaManager,name=AtMinIsrPartitionCount",
                 "Leader partitions with exactly as many in-sync replicas as acks=all requires.",
+            ),
+            late_transactions: by_shard(
+                "kafka_server_replicamanager_partitionswithlatetransactionscount",
+                "kafka.server:type=ReplicaManager,name=PartitionsWithLateTransactionsCount",
+                "Leader partitions whose oldest open transaction has had no write for five minutes longer than \
+                 `transaction.max.timeout.ms`. `kafka-transactions find-hanging` lists such transactions.",
             ),
             offline: by_shard(
                 "kafka_server_replicamanager_offlinereplicacount",
@@ -399,6 +406,7 @@ pub struct PartitionGauges {
     segments: Gauges,
     start: Gauges,
     end: Gauges,
+    last_stable_lag: Gauges,
     /// In the order of the fields of [`LeaderStats`].
     leader: [Gauges; 4],
 }
@@ -412,6 +420,8 @@ pub struct LogStats {
     pub start: i64,
     /// The written offset.
     pub end: i64,
+    /// The high watermark minus the last stable offset.
+    pub last_stable_lag: i64,
 }
 
 /// The replication health of one leader partition, or the sum over several. Dashboards also discover topic names from
@@ -466,16 +476,22 @@ impl PartitionGauges {
                 "kafka.log:type=Log,name=LogEndOffset,topic=*,partition=*",
                 "Offset after the last written record of a partition.",
             ),
+            last_stable_lag: single(
+                "kafka_cluster_partition_laststableoffsetlag",
+                "kafka.cluster:type=Partition,name=LastStableOffsetLag,topic=*,partition=*",
+                "Offsets below the high watermark that open transactions hide from read_committed consumers.",
+            ),
             leader: LEADER_GAUGES.map(|(name, kafka, help)| single(name, kafka, help)),
         }
     }
 
-    fn each(&self, stats: &LogStats) -> [(&Gauges, i64); 4] {
+    fn each(&self, stats: &LogStats) -> [(&Gauges, i64); 5] {
         [
             (&self.bytes, stats.bytes),
             (&self.segments, stats.segments),
             (&self.start, stats.start),
             (&self.end, stats.end),
+            (&self.last_stable_lag, stats.last_stable_lag),
         ]
     }
 

@@ -13,6 +13,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{TaskPriority, now, spawn, timeout, wall_clock_ms};
+use sakia_log::AppendOrigin;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::CheckedBatch;
 use sakia_protocol::ids::TopicIdPartition;
@@ -32,6 +33,7 @@ struct PendingBatch {
     index: usize,
     key: TopicIdPartition,
     batch: CheckedBatch,
+    origin: AppendOrigin,
 }
 
 struct BlockedBatch {
@@ -56,8 +58,8 @@ impl ReplicaManager {
     pub(crate) fn append_records(self: &Rc<Self>, request: AppendRequest) {
         let AppendRequest { batches, acks, timeout, reply } = request;
         let (produce, now_ms) = (self.produce_purgatory.begin(&batches, acks, timeout, reply), wall_clock_ms());
-        for (index, AppendBatch { key, batch, .. }) in batches.into_iter().enumerate() {
-            self.append_or_block(PendingBatch { produce: produce.clone(), index, key, batch }, now_ms);
+        for (index, AppendBatch { key, batch, origin, .. }) in batches.into_iter().enumerate() {
+            self.append_or_block(PendingBatch { produce: produce.clone(), index, key, batch, origin }, now_ms);
         }
         // As in Kafka, the timeout does not apply to the leader's own write.
         if acks == Acks::All {
@@ -91,8 +93,8 @@ impl ReplicaManager {
         if self.reject_if_out_of_order(partition, pending) {
             return Ok(());
         }
-        let PendingBatch { produce, index, batch, .. } = pending;
-        match partition.append_as_leader(batch, produce.acks, now_ms) {
+        let PendingBatch { produce, index, batch, origin, .. } = pending;
+        match partition.append_as_leader(batch, *origin, produce.acks, now_ms) {
             Ok(ack) => partition.notify_when_acknowledged(ack, produce.acks, produce.clone(), *index),
             Err(LeaderAppendError::Rejected(error)) => {
                 partition.metrics().failed_produce_requests.increment();
@@ -173,7 +175,7 @@ impl ReplicaManager {
         pending.produce.set_result(pending.index, Err(error));
     }
 
-    fn error_with_leader(&self, key: &TopicIdPartition, code: ErrorCode) -> PartitionError {
+    pub(super) fn error_with_leader(&self, key: &TopicIdPartition, code: ErrorCode) -> PartitionError {
         PartitionError { current_leader: self.metadata().leader_of(key), ..PartitionError::code(code) }
     }
 }

@@ -79,6 +79,11 @@ impl ReplicaManager {
         }
         match message {
             ReplicaMessage::Produce(request) => self.append_records(request),
+            ReplicaMessage::BeginVerification { batches, reply } => {
+                drop(reply.send(batches.into_iter().map(|batch| self.begin_local_verification(batch)).collect()));
+            }
+            ReplicaMessage::VerificationFailed { batch, code } => self.on_verification_failed(batch, code),
+            ReplicaMessage::DescribeProducers { key, reply } => drop(reply.send(self.describe_producers(&key))),
             ReplicaMessage::ConsumerFetch(request) => {
                 spawn(TaskPriority::Foreground, self.clone().fetch_for_consumer(request)).detach()
             }

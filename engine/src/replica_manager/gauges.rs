@@ -3,14 +3,18 @@
 //! The sums per shard and per topic are updated incrementally: only partitions that have changed are read again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use sakia_io::yield_to_io;
+use sakia_io::{wall_clock_ms, yield_to_io};
 use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
 
 use super::{PARTITIONS_PER_YIELD, ReplicaManager};
 use crate::metrics::to_gauge_value;
 use crate::partition::Partition;
 use crate::partition::metrics::{LeaderStats, LogStats};
+
+/// How long after the largest timeout an open transaction counts as late. This is Kafka's value.
+const LATE_TRANSACTION_MARGIN: Duration = Duration::from_mins(5);
 
 /// What one partition contributes to the gauges, or the sum over several partitions.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -50,6 +54,8 @@ pub(super) struct GaugeState {
     shard: Totals,
     /// The lag of each replica that has one.
     lags: BTreeMap<TopicIdPartition, i64>,
+    /// For each leader with an open transaction, the timestamp (ms) of the last write of its oldest one.
+    open_transactions: BTreeMap<TopicIdPartition, i64>,
 }
 
 impl GaugeState {
@@ -69,6 +75,7 @@ impl GaugeState {
         self.set(key, Totals::default(), 0);
         self.partitions.remove(&key);
         self.stale.remove(&key);
+        self.open_transactions.remove(&key);
         let first = TopicIdPartition { partition: PartitionIndex::new(0), ..key };
         if self.partitions.range(first..).next().is_none_or(|(next, _)| next.topic_id != key.topic_id) {
             self.topics.remove(&key.topic_id);
@@ -93,12 +100,20 @@ impl ReplicaManager {
         let metrics = &self.metrics.replication;
         let max_lag = self.gauges.borrow().lags.values().copied().max().unwrap_or(0);
         metrics.max_lag.with(&[&self.id.index().to_string()]).set(max_lag);
+        metrics.late_transactions.with(&[&self.id.index().to_string()]).set(self.count_late_transactions());
         if self.id.index() == 0 {
             metrics.offline_log_dirs.set(to_gauge_value(self.log_dirs.all().len() - self.log_dirs.online().count()));
             metrics
                 .full_log_dirs
                 .set(to_gauge_value(self.log_dirs.online().filter(|dir| dir.full.is_raised()).count()));
         }
+    }
+
+    fn count_late_transactions(&self) -> i64 {
+        let limit = self.config.transactions.max_timeout + LATE_TRANSACTION_MARGIN;
+        let late_before_ms = wall_clock_ms().saturating_sub(i64::try_from(limit.as_millis()).unwrap_or(i64::MAX));
+        let gauges = self.gauges.borrow();
+        to_gauge_value(gauges.open_transactions.values().filter(|ms| (1..late_before_ms).contains(*ms)).count())
     }
 
     /// Returns the number of open partitions, and how many of them were leaders when they were last read.
@@ -124,7 +139,14 @@ impl ReplicaManager {
 
     /// Reads a partition's contribution to the sums again.
     pub(super) fn update_totals(&self, partition: &Partition) {
-        self.gauges.borrow_mut().set(partition.key(), Totals::of(partition), partition.lag());
+        let mut gauges = self.gauges.borrow_mut();
+        gauges.set(partition.key(), Totals::of(partition), partition.lag());
+        let oldest_ms =
+            partition.log().with_producers(|producers| Some(producers.oldest_open_producer()?.last_timestamp_ms));
+        match oldest_ms.filter(|_| partition.is_leader()) {
+            Some(timestamp_ms) => gauges.open_transactions.insert(partition.key(), timestamp_ms),
+            None => gauges.open_transactions.remove(&partition.key()),
+        };
     }
 
     /// Publishes the sums of a partition's topic, or removes their series if the shard has none of its partitions left.
@@ -172,6 +194,7 @@ fn log_stats(partition: &Partition) -> LogStats {
         segments: to_gauge_value(log.segments()),
         start: log.log_start_offset().get(),
         end: log.written_offset().get(),
+        last_stable_lag: partition.high_watermark().get() - partition.last_stable_offset().get(),
     }
 }
 

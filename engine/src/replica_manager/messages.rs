@@ -6,9 +6,12 @@
 use std::time::Duration;
 
 use sakia_io::OneshotSender;
-use sakia_log::AtLeastOne;
-use sakia_protocol::batch::CheckedBatch;
+use sakia_log::{AppendOrigin, AtLeastOne};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::batch::{BatchProducer, CheckedBatch};
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
+use sakia_protocol::messages::describe_producers::ProducerState;
+use sakia_protocol::transaction::VerificationGuard;
 
 use crate::cluster::placement::messages::PartitionWork;
 use crate::partition::FetchWaiter;
@@ -21,6 +24,12 @@ use crate::partition::messages::{
 pub enum ReplicaMessage {
     /// Appends batches to leader partitions.
     Produce(AppendRequest),
+    /// Finds the batches that the transaction coordinator must verify. Responds with one result per batch, in order.
+    BeginVerification { batches: Vec<TxnBatch>, reply: OneshotSender<Vec<VerificationResult>> },
+    /// Reports that a batch failed verification, so that its producer's later batches cannot overtake its retry.
+    VerificationFailed { batch: TxnBatch, code: ErrorCode },
+    /// Lists the producers of a partition.
+    DescribeProducers { key: TopicIdPartition, reply: OneshotSender<Result<Vec<ProducerState>, ErrorCode>> },
     /// Reads for a consumer.
     ConsumerFetch(ConsumerFetchRequest),
     /// Reads for a follower.
@@ -71,7 +80,18 @@ pub struct AppendBatch {
     pub request_index: usize,
     pub key: TopicIdPartition,
     pub batch: CheckedBatch,
+    pub origin: AppendOrigin,
 }
+
+/// A transactional batch that has not been dispatched yet.
+#[derive(Clone, Copy, Debug)]
+pub struct TxnBatch {
+    pub key: TopicIdPartition,
+    pub producer: BatchProducer,
+}
+
+/// The guard with which a transactional batch may be appended, or `None` if the batch needs no verification.
+pub type VerificationResult = Result<Option<VerificationGuard>, PartitionError>;
 
 /// The result of appending one batch.
 pub struct AppendResult {

@@ -33,6 +33,7 @@ mod reconcile;
 mod reconcile_queue;
 mod replica_failures;
 mod shutdown;
+mod transactions;
 
 pub use listener::ReplicaListener;
 pub(crate) use maintenance::PARTITIONS_PER_YIELD;

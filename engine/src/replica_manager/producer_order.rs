@@ -114,6 +114,8 @@ fn is_retriable(code: ErrorCode) -> bool {
             | ErrorCode::NotEnoughReplicas
             | ErrorCode::KafkaStorageError
             | ErrorCode::RequestTimedOut
+            | ErrorCode::ConcurrentTransactions
+            | ErrorCode::ThrottlingQuotaExceeded
     )
 }
 

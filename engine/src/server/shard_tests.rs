@@ -334,7 +334,8 @@ impl TestBroker {
         let shard = Placement::new(2).owner(&key).index();
         loop {
             let (reply, response) = oneshot();
-            let batches = vec![AppendBatch { request_index: 0, key, batch: batch(records) }];
+            let batches =
+                vec![AppendBatch { request_index: 0, key, batch: batch(records), origin: Default::default() }];
             let request = AppendRequest { batches, acks, timeout: Duration::from_millis(500), reply };
             self.send(shard, ReplicaMessage::Produce(request)).await;
             let outcome = response.await.expect("the shard stopped").remove(0).outcome;
@@ -901,7 +902,7 @@ fn leadership_transfer_rejects_appends_and_completes_when_followers_catch_up() {
         let (reply, mut transferred) = oneshot();
         broker.send(1, ClusterUpdate::PauseAndDrain { reply }).await;
         let (reply, response) = oneshot();
-        let batches = vec![AppendBatch { request_index: 0, key, batch: batch(1) }];
+        let batches = vec![AppendBatch { request_index: 0, key, batch: batch(1), origin: Default::default() }];
         let request = AppendRequest { batches, acks: Acks::Leader, timeout: Duration::from_secs(1), reply };
         broker.send(1, ReplicaMessage::Produce(request)).await;
         let rejected =
@@ -1051,7 +1052,9 @@ fn acks_all_fails_if_isr_shrinks_below_minimum_after_append() {
         broker.produce(late, 1, Acks::Leader).await.expect("produce failed");
         // Both partitions are in one request, so the response for `key` waits for `late`.
         let (reply, response) = oneshot();
-        let batches = [late, key].map(|key| AppendBatch { request_index: 0, key, batch: batch(2) }).into();
+        let batches = [late, key]
+            .map(|key| AppendBatch { request_index: 0, key, batch: batch(2), origin: Default::default() })
+            .into();
         let request = AppendRequest { batches, acks: Acks::All, timeout: Duration::from_secs(10), reply };
         broker.send(1, ReplicaMessage::Produce(request)).await;
         let mut number = 1;
@@ -1084,7 +1087,7 @@ fn disk_failure_raises_failure_signal_and_halt_stops_shards() {
         broker.produce(key, 2, Acks::All).await.expect("produce failed");
         disk.fail_writes(sakia_io::sim::DiskFault::all());
         let (reply, response) = oneshot();
-        let batches = vec![AppendBatch { request_index: 0, key, batch: batch(1) }];
+        let batches = vec![AppendBatch { request_index: 0, key, batch: batch(1), origin: Default::default() }];
         let request = AppendRequest { batches, acks: Acks::Leader, timeout: Duration::from_secs(1), reply };
         broker.send(1, ReplicaMessage::Produce(request)).await;
         broker.failure.wait().await;

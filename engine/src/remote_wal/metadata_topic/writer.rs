@@ -16,6 +16,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 use sakia_io::{TrySendError, wall_clock_ms};
+use sakia_log::AppendOrigin;
 use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord};
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::IndexedSlice;
@@ -85,7 +86,10 @@ pub(crate) fn append(wal: &RemoteWal, key: TopicIdPartition, records: &[WalMetad
         batch.push(NewRecord { timestamp_ms, key: Some(&key), value: Some(&value), headers: &[] });
     }
     let appended = replicas.partition(&key).is_some_and(|partition| {
-        batch.record_count() > 0 && partition.append_as_leader(&batch.build(), Acks::None, timestamp_ms).is_ok()
+        batch.record_count() > 0
+            && partition
+                .append_as_leader(&batch.build(), AppendOrigin::NonTransactional, Acks::None, timestamp_ms)
+                .is_ok()
     });
     if !appended {
         wal.metrics.metadata_records_dropped.add(u64::try_from(records.len()).unwrap_or(u64::MAX));

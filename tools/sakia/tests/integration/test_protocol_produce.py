@@ -465,12 +465,11 @@ def test_acks_0_gets_no_response(broker):
         assert client.end_offset(topic) == 4, "records were appended"
 
 
-def test_transactional_requests_are_rejected(broker):
+def test_only_transactional_batches_need_a_transactional_id(broker):
     with broker.connect() as client:
-        entry = client.produce(broker.topic, batches.valid_batch(), transactional_id="t")
-        assert entry["error"] == TRANSACTIONAL_ID_AUTHORIZATION_FAILED, entry
-        response = client.call("InitProducerId", 4, transactional_id="t")
-        assert response["error"] == TRANSACTIONAL_ID_AUTHORIZATION_FAILED and response["producer"] == -1, response
+        for transactional_id in ("", "t"):
+            entry = client.produce(broker.topic, batches.valid_batch(), transactional_id=transactional_id)
+            assert entry["error"] == 0, entry
         end = client.end_offset(broker.topic)
         entry = client.produce(
             broker.topic, batches.valid_batch(attributes=batches.TRANSACTIONAL, producer=7, epoch=0, sequence=0)

@@ -1,0 +1,66 @@
+//! Handles DescribeProducers, which lists the idempotent and transactional producers that a replica knows (KIP-664).
+
+use std::rc::Rc;
+
+use sakia_controller::apply::check_topic_name;
+use sakia_io::oneshot;
+use sakia_network::connection::{Request, Response};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::TopicIdPartition;
+use sakia_protocol::messages::describe_producers::{
+    DescribeProducersRequest, DescribeProducersResponse, PartitionResponse, ProducerState, TopicResponse,
+};
+use sakia_protocol::topic_ref::TopicRef;
+
+use super::{ApiContext, decode, resolve_partition, resolve_topic, respond};
+use crate::replica_manager::messages::ReplicaMessage;
+
+/// The maximum number of producers in a response, which a request that repeats a partition could otherwise make
+/// arbitrarily large. At the limit, the connection is closed.
+const DESCRIBED_PRODUCERS_MAX: usize = 1 << 21;
+
+pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
+    let body: DescribeProducersRequest = match decode(&request) {
+        Ok(body) => body,
+        Err(close) => return close,
+    };
+    let (mut topics, mut described) = (Vec::with_capacity(body.topics.len()), 0);
+    for entry in body.topics {
+        let topic = match check_topic_name(&entry.name) {
+            Ok(()) => resolve_topic(&context, TopicRef::Name(&entry.name))
+                .map_err(|code| (code, "This server does not host this topic-partition.")),
+            Err(_) => Err((ErrorCode::InvalidTopicException, "The topic name is invalid.")),
+        };
+        let mut partitions = Vec::with_capacity(entry.partition_indexes.len());
+        for partition_index in entry.partition_indexes {
+            let key =
+                topic.as_ref().map_err(|(code, _)| *code).and_then(|topic| resolve_partition(topic, partition_index));
+            let producers = match key {
+                Ok(key) => describe(&context, key).await,
+                Err(code) => Err(code),
+            };
+            described += producers.as_ref().map_or(0, Vec::len);
+            if described > DESCRIBED_PRODUCERS_MAX {
+                let reason = format!(
+                    "the response would list over {DESCRIBED_PRODUCERS_MAX} producers; describe fewer partitions"
+                );
+                return Response::Close(reason);
+            }
+            partitions.push(PartitionResponse {
+                partition_index,
+                error_code: producers.as_ref().err().map_or(0, |code| code.code()),
+                error_message: topic.as_ref().err().map(|(_, message)| (*message).to_owned()),
+                active_producers: producers.unwrap_or_default(),
+            });
+        }
+        topics.push(TopicResponse { name: entry.name, partitions });
+    }
+    respond(&request, &DescribeProducersResponse { throttle_time_ms: 0, topics })
+}
+
+async fn describe(context: &ApiContext, key: TopicIdPartition) -> Result<Vec<ProducerState>, ErrorCode> {
+    let (reply, response) = oneshot();
+    let is_delivered = context.replicas.deliver_to_owner(key, ReplicaMessage::DescribeProducers { key, reply }).await;
+    let result = if is_delivered { response.await } else { None };
+    result.unwrap_or(Err(ErrorCode::NotLeaderOrFollower))
+}

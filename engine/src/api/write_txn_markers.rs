@@ -1,0 +1,155 @@
+//! Handles WriteTxnMarkers, with which a transaction coordinator ends transactions on the partitions that this broker
+//! leads. `kafka-transactions abort` sends it too.
+//!
+//! The markers are dispatched before the connection's next request is read, so pipelined requests wait for replication
+//! concurrently.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_config::internal_topics::{OFFSETS_TOPIC, is_internal};
+use sakia_io::{OneshotReceiver, oneshot, wall_clock_ms};
+use sakia_log::AppendOrigin;
+use sakia_network::connection::{LocalFuture, Request, Response};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::TopicIdPartition;
+use sakia_protocol::messages::write_txn_markers::{
+    WritableTxnMarker, WritableTxnMarkerPartitionResult, WritableTxnMarkerResult, WritableTxnMarkerTopicResult,
+    WriteTxnMarkersRequest, WriteTxnMarkersResponse,
+};
+use sakia_protocol::topic_ref::TopicRef;
+use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, TxnResult};
+
+use super::{ApiContext, decode, ready, resolve_partition, resolve_topic, respond};
+use crate::partition::messages::Acks;
+use crate::placement::{Access, ShardId};
+use crate::replica_manager::messages::{AppendBatch, AppendRequest, AppendResult, ReplicaMessage};
+
+/// How long a marker may take to be committed. The coordinator then sends it again.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The result for one partition of one marker.
+struct Entry {
+    producer_id: i64,
+    topic: Rc<str>,
+    partition: i32,
+    code: ErrorCode,
+}
+
+/// A marker for a partition of this broker.
+struct MarkerWrite {
+    /// The position of the write's [`Entry`].
+    request_index: usize,
+    key: TopicIdPartition,
+    marker: TxnMarker,
+    version: TransactionVersion,
+}
+
+/// Dispatches the markers to their shards, and returns a future that resolves to the response.
+pub(super) async fn start(context: Rc<ApiContext>, mut request: Request) -> LocalFuture<Response> {
+    let body: WriteTxnMarkersRequest = match decode(&request) {
+        Ok(body) => body,
+        Err(close) => return ready(close),
+    };
+    request.release_frame();
+    let (mut entries, mut writes) = (Vec::new(), Vec::new());
+    for marker in &body.markers {
+        plan_writes(&context, marker, &mut entries, &mut writes);
+    }
+    let appends = append_markers(&context, writes).await;
+    Box::pin(async move {
+        for receiver in appends {
+            for result in request.wait_for(receiver).await.unwrap_or_default() {
+                entries[result.request_index].code =
+                    result.outcome.map_or_else(|error| error.code, |_| ErrorCode::None);
+            }
+        }
+        respond(&request, &to_response(entries))
+    })
+}
+
+/// Adds an entry for each distinct partition of a marker, and a write for each one that is valid.
+fn plan_writes(
+    context: &ApiContext,
+    wire: &WritableTxnMarker,
+    entries: &mut Vec<Entry>,
+    writes: &mut Vec<MarkerWrite>,
+) {
+    let result = TxnResult::from_committed(wire.transaction_result);
+    let marker = TxnProducer::from_wire(wire.producer_id, wire.producer_epoch).map(|producer| TxnMarker {
+        producer,
+        result,
+        coordinator_epoch: wire.coordinator_epoch,
+    });
+    let version = if wire.transaction_version >= 2 { TransactionVersion::V2 } else { TransactionVersion::V1 };
+    let mut seen = BTreeSet::new();
+    for topic in &wire.topics {
+        let name: Rc<str> = Rc::from(topic.name.as_str());
+        for &partition in topic.partition_indexes.iter().filter(|index| seen.insert((&topic.name, **index))) {
+            let code = match (resolve_local_partition(context, &name, partition), marker) {
+                (Err(code), _) => code,
+                (Ok(_), None) => ErrorCode::UnknownServerError,
+                (Ok(key), Some(marker)) => {
+                    writes.push(MarkerWrite { request_index: entries.len(), key, marker, version });
+                    // This remains the result if the shard stops.
+                    ErrorCode::NotLeaderOrFollower
+                }
+            };
+            entries.push(Entry { producer_id: wire.producer_id, topic: name.clone(), partition, code });
+        }
+    }
+}
+
+/// Finds a partition that can have transactions. As in Kafka, one without a replica on this broker is unknown.
+fn resolve_local_partition(context: &ApiContext, topic: &str, index: i32) -> Result<TopicIdPartition, ErrorCode> {
+    let topic = resolve_topic(context, TopicRef::Name(topic))?;
+    let key = resolve_partition(&topic, index)?;
+    if !topic.partitions[key.partition.index()].replicas.contains(&context.config.node_id) {
+        return Err(ErrorCode::UnknownTopicOrPartition);
+    }
+    if is_internal(&topic.name) && topic.name != OFFSETS_TOPIC {
+        return Err(ErrorCode::InvalidTopicException);
+    }
+    Ok(key)
+}
+
+/// Sends one append request to each shard that owns a partition.
+async fn append_markers(context: &ApiContext, writes: Vec<MarkerWrite>) -> Vec<OneshotReceiver<Vec<AppendResult>>> {
+    let placement = &context.replicas.placement;
+    let _route = placement.enter(Access::Append, |key| writes.iter().any(|write| write.key == *key)).await;
+    let (mut by_shard, now_ms) = (BTreeMap::<ShardId, Vec<AppendBatch>>::new(), wall_clock_ms());
+    for MarkerWrite { request_index, key, marker, version } in writes {
+        let (batch, origin) = (marker.to_batch(now_ms), AppendOrigin::Marker(version));
+        by_shard.entry(placement.owner(&key)).or_default().push(AppendBatch { request_index, key, batch, origin });
+    }
+    let mut appends = Vec::with_capacity(by_shard.len());
+    for (owner, batches) in by_shard {
+        let (reply, receiver) = oneshot();
+        let append = AppendRequest { batches, acks: Acks::All, timeout: COMMIT_TIMEOUT, reply };
+        if context.replicas.deliver(owner, ReplicaMessage::Produce(append)).await {
+            appends.push(receiver);
+        }
+    }
+    appends
+}
+
+/// Groups the results by producer and topic. As in Kafka, the last result for a producer's partition counts.
+fn to_response(entries: Vec<Entry>) -> WriteTxnMarkersResponse {
+    let mut grouped: BTreeMap<i64, BTreeMap<Rc<str>, BTreeMap<i32, ErrorCode>>> = BTreeMap::new();
+    for Entry { producer_id, topic, partition, code } in entries {
+        grouped.entry(producer_id).or_default().entry(topic).or_default().insert(partition, code);
+    }
+    let partition = |(partition_index, code): (i32, ErrorCode)| WritableTxnMarkerPartitionResult {
+        partition_index,
+        error_code: code.code(),
+    };
+    let markers = grouped.into_iter().map(|(producer_id, topics)| {
+        let topics = topics.into_iter().map(|(name, partitions)| WritableTxnMarkerTopicResult {
+            name: name.as_ref().to_owned(),
+            partitions: partitions.into_iter().map(partition).collect(),
+        });
+        WritableTxnMarkerResult { producer_id, topics: topics.collect() }
+    });
+    WriteTxnMarkersResponse { markers: markers.collect() }
+}
