@@ -9,8 +9,9 @@ use sakia_protocol::ids::BrokerId;
 use crate::keys::Effect;
 use crate::values::{invalid, missing};
 use crate::{
-    BROKER_KEYS, ConfigError, ConfigKey, ConfigValues, ConfigWarning, HostResources, Listener, MemoryConfig, ShardCpus,
-    TOPIC_KEYS, TieredStorageConfig, TopicConfig, Voter, WalConfig, tiered, wal,
+    BROKER_KEYS, ConfigError, ConfigKey, ConfigValues, ConfigWarning, ConsumerGroupConfig, HostResources, Listener,
+    MemoryConfig, ShardCpus, TOPIC_KEYS, TieredStorageConfig, TopicConfig, Voter, WalConfig, consumer_group, tiered,
+    wal,
 };
 
 /// A value of `process.roles`.
@@ -58,6 +59,8 @@ pub struct GroupConfig {
     pub max_session_timeout: Duration,
     /// `group.max.size`.
     pub max_group_size: usize,
+    /// The config of a consumer group (KIP-848) that has no overrides.
+    pub consumer: ConsumerGroupConfig,
 }
 
 /// The configuration of transactions.
@@ -126,6 +129,8 @@ pub struct BrokerConfig {
     pub session_timeout: Duration,
     /// `leader.imbalance.check.interval.seconds`, or `None` if automatic leader rebalancing is disabled.
     pub leader_rebalance_interval: Option<Duration>,
+    /// `unclean.leader.election.enable`.
+    pub unclean_election_enabled: bool,
     /// `broker.heartbeat.interval.ms`.
     pub heartbeat_interval: Duration,
     /// `socket.request.max.bytes`.
@@ -156,7 +161,7 @@ pub struct BrokerConfig {
     pub tiered_storage: TieredStorageConfig,
     /// The config of a topic that has no overrides.
     pub topic_defaults: TopicConfig,
-    /// The raw values of the keys that were set, directly or through a synonym.
+    /// The raw values of the keys that were set.
     pub properties: BTreeMap<String, String>,
 }
 
@@ -182,6 +187,7 @@ impl BrokerConfig {
         wal::validate(&config.wal, &values)?;
         tiered::validate(&config)?;
         config.topic_defaults.compaction.validate("log.cleaner.")?;
+        consumer_group::validate(&config.groups.consumer)?;
         Ok((config, warnings))
     }
 
@@ -218,6 +224,7 @@ impl BrokerConfig {
             default_replication_factor: 0,
             session_timeout: Duration::ZERO,
             leader_rebalance_interval: None,
+            unclean_election_enabled: false,
             heartbeat_interval: Duration::ZERO,
             max_request_bytes: 0,
             connection_idle_timeout: Duration::ZERO,
@@ -244,7 +251,13 @@ impl BrokerConfig {
                     let topic_key = TOPIC_KEYS.iter().find(|topic_key| topic_key.default == key.name);
                     config.topic_defaults.apply(topic_key.expect("a topic key names this key as its default"), value);
                 }
-                Effect::ParsedWith(_) | Effect::Synonym { .. } | Effect::Topic { .. } | Effect::Fixed => {}
+                Effect::ParsedWith(_)
+                | Effect::Synonym { .. }
+                | Effect::Topic { .. }
+                | Effect::Group { .. }
+                | Effect::Controller
+                | Effect::None
+                | Effect::Fixed => {}
             }
         }
         Ok(config)
@@ -321,6 +334,10 @@ pub(crate) fn parse_heartbeat_interval(config: &mut BrokerConfig, values: &Confi
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
+
+    pub(crate) fn configs(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+    }
 
     pub(crate) fn read(pairs: &[(&str, &str)]) -> Result<BrokerConfig, ConfigError> {
         read_on(HostResources::REFERENCE, pairs)

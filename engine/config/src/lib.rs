@@ -1,13 +1,13 @@
-//! The configuration of brokers, controllers and topics.
+//! The configuration of brokers, controllers, topics and consumer groups.
 //!
-//! Every supported key is declared once, in `keys/broker.rs` or `keys/topic.rs`, with its type, bounds, default,
-//! documentation and the field that it sets. Validation, DescribeConfigs and `docs/CONFIGURATION.md` all use these
-//! declarations. Kafka keys that Sakia does not implement are listed in `unsupported`, where each is either ignored or
-//! rejected. Any other key is rejected as unknown.
+//! Every supported key is declared once, in `keys`, with its type, bounds, default, documentation and the field that it
+//! sets. Validation, `describe` and `docs/CONFIGURATION.md` all use these declarations. Kafka keys that Sakia does not
+//! implement are listed in `unsupported`, where each is either ignored or rejected. Any other key is rejected as
+//! unknown.
 //!
 //! At startup, `values` validates the contents of `server.properties`, and [`BrokerConfig`] is built from the result. A
-//! [`TopicConfig`] is a topic's overrides applied to the broker's defaults. `cpu` assigns the broker's threads to the
-//! CPUs of a machine.
+//! [`TopicConfig`] is a topic's overrides applied to the broker's defaults, and a [`ConsumerGroupConfig`] is the same
+//! for a group. `cpu` assigns the broker's threads to the CPUs of a machine.
 //!
 //! To add a key, declare it, add its field to the config struct and run `cargo xtask docs`. The tests in `keys` fail if
 //! a key does not change the typed config, or if no production code reads a field.
@@ -16,7 +16,9 @@
 
 mod broker;
 mod compaction;
+mod consumer_group;
 mod cpu;
+mod describe;
 mod host;
 pub mod internal_topics;
 mod keys;
@@ -33,9 +35,13 @@ mod wal;
 
 pub use broker::{BrokerConfig, ProcessRole};
 pub use compaction::{CleanupPolicy, TopicCompactionConfig};
+pub use consumer_group::{AssignorKind, ConsumerGroupConfig, MigrationPolicy};
 pub use cpu::{Cpu, CpuLayout, CpuList, CpuListError, CpuTopology, LayoutWarning, ShardCpus};
+pub use describe::{ConfigDescriber, ConfigEntry, ConfigSource, ConfigSynonym, ResourceType, ValueType};
 pub use host::HostResources;
-pub use keys::{BROKER_KEYS, ConfigKey, ConfigType, TOPIC_KEYS, find_key};
+pub use keys::{
+    BROKER_KEYS, ConfigKey, ConfigType, GROUP_KEYS, MIN_INSYNC_REPLICAS, TOPIC_KEYS, UNCLEAN_ELECTION, find_key,
+};
 pub use listeners::Listener;
 pub use memory::MemoryConfig;
 pub use reference::reference_markdown;

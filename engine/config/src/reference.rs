@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use crate::unsupported::{UNSUPPORTED_BROKER_KEYS, UNSUPPORTED_TOPIC_KEYS};
-use crate::{BROKER_KEYS, ConfigType, TOPIC_KEYS};
+use crate::{BROKER_KEYS, ConfigType, GROUP_KEYS, TOPIC_KEYS};
 
 const HEADER: &str = "\
 # Configuration
@@ -22,8 +22,10 @@ powers of 1,000, and `Ki`, `Mi`, `Gi` and `Ti` are powers of 1,024. A trailing `
 #[must_use]
 pub fn reference_markdown() -> String {
     let mut page = String::from(HEADER);
-    let broker = ("Broker and controller (`server.properties`)", BROKER_KEYS, &UNSUPPORTED_BROKER_KEYS);
-    for (title, keys, unsupported) in [broker, ("Topic", TOPIC_KEYS, &UNSUPPORTED_TOPIC_KEYS)] {
+    let broker = ("Broker and controller (`server.properties`)", BROKER_KEYS, Some(&UNSUPPORTED_BROKER_KEYS));
+    for (title, keys, unsupported) in
+        [broker, ("Topic", TOPIC_KEYS, Some(&UNSUPPORTED_TOPIC_KEYS)), ("Consumer group", GROUP_KEYS, None)]
+    {
         let _ = write!(page, "\n## {title}\n\n| Key | Type | Default | Description |\n| --- | --- | --- | --- |\n");
         for key in keys {
             let default = if key.default.is_empty() { "–".to_owned() } else { format!("`{}`", key.default) };
@@ -35,15 +37,19 @@ pub fn reference_markdown() -> String {
                 key.documentation
             );
         }
-        let _ = write!(page, "\n{}", unsupported.markdown());
+        if let Some(unsupported) = unsupported {
+            let _ = write!(page, "\n{}", unsupported.markdown());
+        }
     }
     page
 }
 
 /// Describes a type and its valid values. Upper bounds that only reflect the size of an integer type are omitted.
 fn describe(kind: ConfigType) -> String {
-    let range = |unit: &str, min: i64, max: i64| {
-        if max >= i64::from(i32::MAX) { format!("{unit}, at least {min}") } else { format!("{unit}, {min} to {max}") }
+    let range = |unit: &str, min: i64, max: i64| match (min, max) {
+        (i64::MIN, _) => unit.to_owned(),
+        _ if max >= i64::from(i32::MAX) => format!("{unit}, at least {min}"),
+        _ => format!("{unit}, {min} to {max}"),
     };
     match kind {
         ConfigType::Integer { min, max } => range("integer", min, max),
@@ -57,6 +63,7 @@ fn describe(kind: ConfigType) -> String {
         ConfigType::Boolean => "boolean".to_owned(),
         ConfigType::String => "string".to_owned(),
         ConfigType::List => "list".to_owned(),
+        ConfigType::ReplicaList => "`*` or list of `partition:broker`".to_owned(),
         ConfigType::OneOf(values) => {
             let values = values.iter().filter(|value| !value.is_empty()).map(|value| format!("`{value}`"));
             values.collect::<Vec<_>>().join(" or ")

@@ -62,8 +62,16 @@ pub struct TopicConfig {
     pub retention_bytes: Option<u64>,
     /// `segment.bytes`.
     pub segment_bytes: u64,
+    /// `internal.segment.bytes`.
+    pub internal_segment_bytes: Option<u64>,
     /// `segment.ms`.
     pub segment_age: Duration,
+    /// `segment.jitter.ms`.
+    pub segment_jitter: Duration,
+    /// `segment.index.bytes`.
+    pub max_index_bytes: u32,
+    /// `index.interval.bytes`.
+    pub index_interval_bytes: u32,
     /// `max.message.bytes`.
     pub max_batch_bytes: usize,
     /// `min.insync.replicas`.
@@ -129,6 +137,12 @@ impl TopicConfig {
         Self { retention: Some(age), segment_age: (age / SEGMENTS_PER_RETENTION).max(MIN_SEGMENT_AGE), ..self.clone() }
     }
 
+    /// Returns the size at which a segment is rolled.
+    #[must_use]
+    pub fn max_segment_bytes(&self) -> u64 {
+        self.internal_segment_bytes.unwrap_or(self.segment_bytes)
+    }
+
     /// Returns whether closed segments are copied to tiered storage.
     #[must_use]
     pub fn is_remote_copy_enabled(&self) -> bool {
@@ -185,11 +199,12 @@ impl TopicConfig {
         Ok(())
     }
 
-    /// Formats the value of a key for DescribeConfigs. Returns `None` if the key is not a supported topic key.
+    /// Formats the value of a key. Returns `None` if this config holds no value for the key.
     #[must_use]
     pub fn describe(&self, name: &str) -> Option<String> {
         let key = find_key(TOPIC_KEYS, name)?;
         match (key.effect, key.config_type) {
+            _ if name == "internal.segment.bytes" && self.internal_segment_bytes.is_none() => None,
             (Effect::Topic { get, .. }, _) => Some(get(self)),
             (Effect::Fixed, ConfigType::OneOf([value])) => Some((*value).to_owned()),
             _ => None,
@@ -267,7 +282,9 @@ fn exceeds<T: PartialOrd>(local: Option<T>, total: Option<T>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ConfigDescriber;
     use crate::broker::BrokerConfig;
+    use crate::broker::tests::read;
 
     fn defaults() -> TopicConfig {
         let texts = [
@@ -283,10 +300,9 @@ mod tests {
     #[test]
     fn every_topic_key_can_be_set_to_its_described_value() {
         let defaults = defaults();
-        for key in TOPIC_KEYS {
-            let text = defaults.describe(key.name).expect(key.name);
-            let configs = BTreeMap::from([(key.name.to_owned(), text)]);
-            assert_eq!(defaults.with_overrides(&configs).expect(key.name), defaults, "{}", key.name);
+        for entry in ConfigDescriber::new(&read(&[]).unwrap(), None).topic(&BTreeMap::new(), &defaults) {
+            let configs = BTreeMap::from([(entry.name.to_owned(), entry.value.expect(entry.name))]);
+            assert_eq!(defaults.with_overrides(&configs).expect(entry.name), defaults, "{}", entry.name);
         }
     }
 

@@ -45,11 +45,14 @@ impl UnsupportedKeys {
         if let Some((reason, _)) = self.ignored.iter().find(|(_, names)| names.contains(&name)) {
             return Some(Verdict::Ignored(reason));
         }
-        self.rejected.iter().find_map(|(reason, keys)| {
-            let (_, default) = keys.iter().find(|(known, _)| *known == name)?;
-            let is_default = value.trim().eq_ignore_ascii_case(default);
-            Some(if is_default { Verdict::MatchesBehavior } else { Verdict::Rejected(reason) })
-        })
+        let (default, reason) = self.fixed_value(name)?;
+        let is_default = value.trim().eq_ignore_ascii_case(default);
+        Some(if is_default { Verdict::MatchesBehavior } else { Verdict::Rejected(reason) })
+    }
+
+    /// Returns the only accepted value of a rejected key, and the reason.
+    pub(crate) fn fixed_value(&self, name: &str) -> Option<(&'static str, &'static str)> {
+        self.rejected.iter().find_map(|(reason, keys)| Some((keys.iter().find(|key| key.0 == name)?.1, *reason)))
     }
 
     /// Renders the keys as a table for `docs/CONFIGURATION.md`.
@@ -124,23 +127,11 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
                 "share.fetch.purgatory.purge.interval.requests",
             ],
         ),
+        ("Regular expressions are evaluated again when topics change.", &["group.consumer.regex.refresh.interval.ms"]),
+        ("The classic and consumer protocols are always enabled.", &["group.coordinator.rebalance.protocols"]),
         (
-            "Only the classic consumer group protocol is supported.",
+            "Streams groups are not supported yet.",
             &[
-                "group.consumer.assignment.interval.ms",
-                "group.consumer.assignors",
-                "group.consumer.heartbeat.interval.ms",
-                "group.consumer.max.assignment.interval.ms",
-                "group.consumer.max.heartbeat.interval.ms",
-                "group.consumer.max.session.timeout.ms",
-                "group.consumer.max.size",
-                "group.consumer.migration.policy",
-                "group.consumer.min.assignment.interval.ms",
-                "group.consumer.min.heartbeat.interval.ms",
-                "group.consumer.min.session.timeout.ms",
-                "group.consumer.regex.refresh.interval.ms",
-                "group.consumer.session.timeout.ms",
-                "group.coordinator.rebalance.protocols",
                 "group.streams.assignment.interval.ms",
                 "group.streams.heartbeat.interval.ms",
                 "group.streams.initial.rebalance.delay.ms",
@@ -311,12 +302,6 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             ],
         ),
         ("The fetch response limit is fixed at 55 MiB.", &["fetch.max.bytes"]),
-        ("The index interval is fixed at Kafka's default of 4096 bytes.", &["log.index.interval.bytes"]),
-        ("A deleted segment remains readable until its readers finish.", &["log.segment.delete.delay.ms"]),
-        (
-            "Segments and indexes are not preallocated, and segments roll without jitter.",
-            &["log.index.size.max.bytes", "log.preallocate", "log.roll.jitter.hours", "log.roll.jitter.ms"],
-        ),
         (
             "Recovery points are saved when a segment rolls and at shutdown.",
             &["log.flush.offset.checkpoint.interval.ms", "log.flush.start.offset.checkpoint.interval.ms"],
@@ -509,18 +494,8 @@ pub(crate) static UNSUPPORTED_TOPIC_KEYS: UnsupportedKeys = UnsupportedKeys {
             "Batches are always stored as they were produced.",
             &["compression.gzip.level", "compression.lz4.level", "compression.zstd.level"],
         ),
-        ("The index interval is fixed at Kafka's default of 4096 bytes.", &["index.interval.bytes"]),
-        ("A deleted segment remains readable until its readers finish.", &["file.delete.delay.ms"]),
-        (
-            "Segments and indexes are not preallocated, and segments roll without jitter.",
-            &["preallocate", "segment.index.bytes", "segment.jitter.ms"],
-        ),
-        ("This key is internal to Apache Kafka.", &["internal.segment.bytes"]),
     ],
-    rejected: &[(
-        "Quotas are not supported yet.",
-        &[("follower.replication.throttled.replicas", ""), ("leader.replication.throttled.replicas", "")],
-    )],
+    rejected: &[],
 };
 
 #[cfg(test)]
@@ -536,7 +511,7 @@ mod tests {
             [(broker, BROKER_KEYS, &UNSUPPORTED_BROKER_KEYS), (topic, TOPIC_KEYS, &UNSUPPORTED_TOPIC_KEYS)]
         {
             assert!(names.lines().count() > 30, "the key list is incomplete");
-            for name in names.lines() {
+            for name in names.lines().filter_map(|line| line.split(' ').next()) {
                 let is_supported = find_key(table, name).is_some();
                 assert!(
                     is_supported != unsupported.classify(name, "").is_some(),

@@ -56,7 +56,10 @@ pub struct ConfigWarning {
 
 /// The properties of a process, after their names, types and ranges have been validated. Sizes are plain numbers.
 pub struct ConfigValues {
+    /// The keys that were set.
     properties: BTreeMap<String, String>,
+    /// The values that the other keys take from their synonyms.
+    inherited: BTreeMap<&'static str, String>,
 }
 
 impl ConfigValues {
@@ -88,10 +91,13 @@ impl ConfigValues {
                 }
             }
         }
-        Ok((Self { properties: resolve_synonyms(&converted) }, warnings))
+        for (name, value) in converted.clone() {
+            converted.entry(canonical_name(&name).to_owned()).or_insert(value);
+        }
+        Ok((Self { inherited: resolve_synonyms(&converted), properties: converted }, warnings))
     }
 
-    /// Returns the keys that were set, directly or through a synonym.
+    /// Returns the keys that were set.
     pub(crate) fn properties(&self) -> &BTreeMap<String, String> {
         &self.properties
     }
@@ -99,7 +105,7 @@ impl ConfigValues {
     /// Returns the value of a key, or its default if it is not set.
     pub(crate) fn get(&self, name: &str) -> Value<'_> {
         let key = find_key(BROKER_KEYS, name).expect("only declared keys are read");
-        Value(self.properties.get(name).map_or(key.default, |value| value.trim()))
+        Value(self.properties.get(name).or_else(|| self.inherited.get(name)).map_or(key.default, |value| value.trim()))
     }
 
     /// Returns the value or default of a key as a string, which is empty if there is neither.
@@ -196,21 +202,20 @@ fn is_plugin_key(properties: &BTreeMap<String, String>, name: &str) -> bool {
     prefixes.map(|(_, prefix)| prefix.trim()).any(|prefix| !prefix.is_empty() && name.starts_with(prefix))
 }
 
-/// Copies the values of prefixed keys and synonyms to their canonical keys, unless those are set.
-fn resolve_synonyms(properties: &BTreeMap<String, String>) -> BTreeMap<String, String> {
-    let mut resolved = properties.clone();
-    for (name, value) in properties {
-        resolved.entry(canonical_name(name).to_owned()).or_insert_with(|| value.clone());
-    }
+/// Returns the value that each key takes from the first of its synonyms that is set or has a default.
+fn resolve_synonyms(properties: &BTreeMap<String, String>) -> BTreeMap<&'static str, String> {
+    let mut inherited = BTreeMap::new();
     for key in BROKER_KEYS {
-        let (Effect::Synonym { of, scale }, Some(value)) = (key.effect, properties.get(key.name)) else { continue };
-        resolved.entry(of.to_owned()).or_insert_with(|| match scale {
-            1 => value.clone(),
+        let Effect::Synonym { of, scale } = key.effect else { continue };
+        let default = (!key.default.is_empty()).then_some(key.default);
+        let Some(value) = properties.get(key.name).map(String::as_str).or(default) else { continue };
+        inherited.entry(of).or_insert_with(|| match scale {
+            1 => value.to_owned(),
             // -1 means unlimited in every unit.
             _ => Value(value.trim()).i64().saturating_mul(scale).max(-1).to_string(),
         });
     }
-    resolved
+    inherited
 }
 
 /// Checks the value of a broker key and returns it. A size with a unit is converted to a number of bytes.
@@ -230,10 +235,12 @@ fn validate_property(key: &ConfigKey, value: &str) -> Result<String, ConfigError
 /// Checks a value against the type and range of its key. As in Kafka, a size must be a plain number.
 pub(crate) fn validate_value<'a>(key: &ConfigKey, value: &'a str) -> Result<Value<'a>, ConfigError> {
     let reject = |expected: &str| Err(invalid(key.name, value, expected));
-    let value = value.trim();
+    let value = value.trim_ascii();
     let valid = Ok(Value(value));
     match key.config_type {
         ConfigType::String | ConfigType::List => valid,
+        ConfigType::ReplicaList if is_replica_list(value) => valid,
+        ConfigType::ReplicaList => reject("must be `*` or a list of partition:broker pairs, such as `0:1,0:2`"),
         ConfigType::Boolean if value.eq_ignore_ascii_case("true") || value.eq_ignore_ascii_case("false") => valid,
         ConfigType::Boolean => reject("must be true or false"),
         ConfigType::OneOf(allowed) if allowed.contains(&value) => valid,
@@ -265,6 +272,14 @@ pub(crate) fn validate_value<'a>(key: &ConfigKey, value: &'a str) -> Result<Valu
             }
         }
     }
+}
+
+/// Returns whether the value is `*` or a list of `partition:broker` pairs. As in Kafka, empty items are ignored.
+fn is_replica_list(value: &str) -> bool {
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_pair = |item: &str| item.split_once(':').is_some_and(|(left, right)| is_number(left) && is_number(right));
+    let items = || value.split(',').map(str::trim_ascii).filter(|item| !item.is_empty());
+    items().eq(["*"]) || items().all(is_pair)
 }
 
 /// Returns the key with the smallest edit distance to `name`, or an empty string if none is a plausible correction.
@@ -301,7 +316,7 @@ fn edit_distance(left: &str, right: &str) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::TOPIC_KEYS;
+    use crate::{GROUP_KEYS, TOPIC_KEYS};
 
     fn texts(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect()
@@ -320,6 +335,16 @@ mod tests {
         assert!(ConfigValues::validate(&texts(&[("num.partitions", "0")])).is_err());
         assert!(ConfigValues::validate(&texts(&[("num.partitions", "three")])).is_err());
         assert!(ConfigValues::validate(&texts(&[("auto.create.topics.enable", "yes")])).is_err());
+    }
+
+    #[test]
+    fn replica_list_is_a_wildcard_or_pairs_of_numbers() {
+        for value in ["", "*", "0:1", " 0:1 , 12:3,"] {
+            assert!(is_replica_list(value), "{value}");
+        }
+        for value in ["0", "0:", "0:1:2", "-1:1", "0:1,*", "*,*", "0 : 1"] {
+            assert!(!is_replica_list(value), "{value}");
+        }
     }
 
     #[test]
@@ -399,7 +424,7 @@ mod tests {
         for key in BROKER_KEYS.iter().filter(|s| !s.default.is_empty()) {
             validate_value(key, key.default).expect(key.name);
         }
-        for key in TOPIC_KEYS.iter().filter(|s| !s.default.is_empty()) {
+        for key in TOPIC_KEYS.iter().chain(GROUP_KEYS).filter(|s| !s.default.is_empty()) {
             assert!(find_key(BROKER_KEYS, key.default).is_some(), "{}", key.name);
         }
     }

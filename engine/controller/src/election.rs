@@ -10,13 +10,11 @@
 
 use std::collections::BTreeMap;
 
+use sakia_config::{MIN_INSYNC_REPLICAS, UNCLEAN_ELECTION};
 use sakia_metadata::image::{
     BrokerImage, BrokerState, Image, IsrMember, LeaderRecovery, PartitionImage, TopicImage, WalAck, WalEpoch,
 };
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset};
-
-const MIN_INSYNC: &str = "min.insync.replicas";
-const UNCLEAN: &str = "unclean.leader.election.enable";
 
 /// A view of the brokers that includes the change made by the entry being applied.
 #[derive(Clone)]
@@ -88,16 +86,18 @@ pub(crate) enum UncleanElection {
 impl ElectionConfig {
     /// Resolves each value from the topic override, then the dynamic cluster default, then Kafka's default.
     pub(crate) fn of(image: &Image, topic: &TopicImage) -> Self {
-        let min_insync = image.topic_config(topic, MIN_INSYNC).and_then(|text| text.trim().parse().ok()).unwrap_or(1);
-        let allowed = image.topic_config(topic, UNCLEAN).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"));
+        let min_insync =
+            image.topic_config(topic, MIN_INSYNC_REPLICAS).and_then(|text| text.trim().parse().ok()).unwrap_or(1);
+        let allowed =
+            image.topic_config(topic, UNCLEAN_ELECTION).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"));
         let unclean = if allowed { UncleanElection::Enabled } else { UncleanElection::Disabled };
         Self { min_insync, unclean }
     }
 }
 
-/// Returns whether the configuration key affects ELR membership.
-pub(crate) fn affects_elr(config: &str) -> bool {
-    config == MIN_INSYNC
+/// Returns whether the configuration key affects elections or ELR membership.
+pub(crate) fn affects_elections(config: &str) -> bool {
+    config == MIN_INSYNC_REPLICAS || config == UNCLEAN_ELECTION
 }
 
 /// The state of a restarted broker's log directories.

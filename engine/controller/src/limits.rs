@@ -26,6 +26,9 @@ pub const WAL_EPOCHS_MAX: usize = 1_000;
 pub const REPLICAS_MAX: usize = 32;
 /// The maximum number of configuration overrides per resource.
 pub const CONFIG_ENTRIES_MAX: usize = 500;
+/// The maximum total size of the configuration overrides of all groups, each counted with its group ID. That is enough
+/// for about 50,000 overrides. They outlive their groups, so only an administrator can free the space.
+pub const GROUP_CONFIG_BYTES_MAX: usize = 4 << 20;
 /// The maximum size in bytes of a configuration key or value, host name or rack.
 pub const TEXT_BYTES_MAX: usize = 32 * 1024;
 /// The maximum number of listeners, log directories or features in a registration.

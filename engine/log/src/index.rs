@@ -13,7 +13,7 @@
 
 use sakia_protocol::ids::Offset;
 
-use crate::limits::INDEX_INTERVAL_BYTES;
+use crate::limits::{INDEX_BYTES_MAX, INDEX_INTERVAL_BYTES};
 
 /// The size of an offset index entry.
 pub const OFFSET_ENTRY_BYTES: usize = 8;
@@ -22,6 +22,31 @@ pub const TIME_ENTRY_BYTES: usize = 12;
 
 /// An empty offset index is rebuilt if its segment is larger than this.
 const UNINDEXED_BYTES_MAX: u32 = 64 * 1024;
+
+/// The density and the size limit of the active segment's indexes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct IndexConfig {
+    interval_bytes: u32,
+    max_bytes: u32,
+}
+
+impl IndexConfig {
+    /// Converts `index.interval.bytes` and `segment.index.bytes`.
+    ///
+    /// An interval above [`INDEX_INTERVAL_BYTES`] raises the size limit in proportion instead, so that the index is
+    /// full at about the same segment size as in Kafka.
+    #[must_use]
+    pub fn new(interval_bytes: u32, max_bytes: u32) -> Self {
+        let max_bytes = max_bytes.saturating_mul(interval_bytes.div_ceil(INDEX_INTERVAL_BYTES).max(1));
+        Self { interval_bytes: interval_bytes.min(INDEX_INTERVAL_BYTES), max_bytes: max_bytes.min(INDEX_BYTES_MAX) }
+    }
+}
+
+impl Default for IndexConfig {
+    fn default() -> Self {
+        Self::new(INDEX_INTERVAL_BYTES, INDEX_BYTES_MAX)
+    }
+}
 
 /// The fields of a batch that are needed to index it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -98,14 +123,27 @@ impl SegmentIndex {
         self.base
     }
 
+    /// Returns whether either index has reached its size limit. As in Kafka, the time index reserves its last entry for
+    /// the largest timestamp.
+    #[must_use]
+    pub fn is_full(&self, config: IndexConfig) -> bool {
+        let max_bytes = usize::try_from(config.max_bytes).expect("u32 fits in usize");
+        self.offsets.len() >= max_bytes / OFFSET_ENTRY_BYTES || self.times.len() + 1 >= max_bytes / TIME_ENTRY_BYTES
+    }
+
+    /// Indexes the next batch with the default interval, which is used whenever an index is rebuilt.
+    pub fn add(&mut self, batch: IndexedBatch) {
+        self.add_with(batch, IndexConfig::default());
+    }
+
     /// Indexes the next batch. As in Kafka, an entry is added once more than the index interval has been appended since
     /// the previous entry.
-    pub fn add(&mut self, batch: IndexedBatch) {
+    pub fn add_with(&mut self, batch: IndexedBatch, config: IndexConfig) {
         if batch.max_timestamp_ms >= 0 && self.max_timestamp.is_none_or(|max| batch.max_timestamp_ms > max.timestamp_ms)
         {
             self.max_timestamp = Some(MaxTimestamp { timestamp_ms: batch.max_timestamp_ms, offset: batch.last });
         }
-        if self.bytes_since_entry > INDEX_INTERVAL_BYTES {
+        if self.bytes_since_entry > config.interval_bytes {
             let entry = OffsetEntry { relative: self.relative(batch.last), position: batch.position };
             if let Some(last) = self.offsets.last() {
                 assert!(last.relative < entry.relative, "offsets must increase within a segment");

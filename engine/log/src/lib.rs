@@ -95,6 +95,7 @@ pub use truncation::LogReset;
 pub use txn_index::AbortedTxn;
 
 use cleaner::CompactionConfig;
+use index::IndexConfig;
 use producers::SequenceCheck;
 use retention::RetentionConfig;
 use sakia_io::sync::local_mutex::{BroadcastNotify, LocalMutex};
@@ -108,6 +109,8 @@ use walk::walk;
 pub struct LogConfig {
     /// The segment roll limits, `segment.bytes` and `segment.ms`.
     pub roll: RollConfig,
+    /// The limits of the indexes, `index.interval.bytes` and `segment.index.bytes`.
+    pub index: IndexConfig,
     /// A non-empty segment is rolled at the first check after it has been open this long, regardless of its timestamps.
     pub segment_open_max: Option<Duration>,
     /// The retention limits, `retention.bytes` and `retention.ms`.
@@ -132,6 +135,7 @@ impl Default for LogConfig {
     fn default() -> Self {
         Self {
             roll: RollConfig { bytes: 1 << 30, age: Duration::from_hours(7 * 24) },
+            index: IndexConfig::default(),
             segment_open_max: None,
             retention: RetentionConfig { bytes: None, age: Some(Duration::from_hours(7 * 24)) },
             compaction: None,
@@ -540,6 +544,7 @@ impl Log {
         let context = AppendContext {
             memory: &self.0.resources.memory,
             roll: config.roll,
+            index: config.index,
             now_ms,
             now: now(),
             is_replicated: false,
@@ -566,8 +571,8 @@ impl Log {
         state.leader_epoch = None;
         let before = state.log_end_offset;
         drop(state);
-        let (memory, roll) = (&self.0.resources.memory, self.0.config.get().roll);
-        let context = AppendContext { memory, roll, now_ms: wall_clock_ms(), now: now(), is_replicated: true };
+        let (memory, LogConfig { roll, index, .. }) = (&self.0.resources.memory, self.0.config.get());
+        let context = AppendContext { memory, roll, index, now_ms: wall_clock_ms(), now: now(), is_replicated: true };
         let appended = walk(batches).try_for_each(|batch| self.append(&batch.header, batch.head, batch.body, &context));
         self.on_appended();
         match appended {

@@ -40,8 +40,13 @@ pub const SEGMENT_WRITES_IN_FLIGHT_MAX: usize = 16;
 /// backpressure when the disk is slower than the producers.
 pub const TAIL_CHUNKS_UNWRITTEN_MAX: usize = 16;
 
-/// The number of log bytes between sparse index entries (Kafka's `index.interval.bytes`).
+/// The largest number of log bytes between sparse index entries, and the default of `index.interval.bytes`. Disk reads
+/// end at index entries, so a sparser index would make them imprecise.
 pub const INDEX_INTERVAL_BYTES: u32 = 4096;
+
+/// The largest size of an index, and the default of `segment.index.bytes`. It bounds the memory of an active segment's
+/// indexes. At the limit, the segment is rolled.
+pub const INDEX_BYTES_MAX: u32 = 10 * 1024 * 1024;
 
 /// The number of closed segments per log whose file and index stay open. The least recently used is evicted, so this
 /// many readers in different segments do not make each other reload indexes. A segment that is no longer read is closed
@@ -97,8 +102,12 @@ pub const READ_AHEAD_BYTES_MAX: usize = 8 * 1024 * 1024;
 pub const CURSORS_MAX: usize = 32;
 
 /// The largest batch size that recovery accepts. A larger length field indicates corruption, because this limit exceeds
-/// every allowed `max.message.bytes`.
+/// [`PRODUCED_BATCH_BYTES_MAX`].
 pub const BATCH_BYTES_MAX: usize = 128 * 1024 * 1024;
+
+/// The largest batch that a producer may append, regardless of `max.message.bytes`. The batch must fit in a response to
+/// a follower, together with the entries of the other partitions.
+pub const PRODUCED_BATCH_BYTES_MAX: usize = 120 * 1024 * 1024;
 
 const _: () = assert!(TAIL_CHUNK_BYTES_MIN.is_multiple_of(4096) && TAIL_CHUNK_BYTES_MAX.is_multiple_of(4096));
 const _: () = assert!(TAIL_CHUNK_BYTES_MIN <= TAIL_CHUNK_BYTES_MAX);

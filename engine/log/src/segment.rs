@@ -13,7 +13,7 @@ use sakia_io::{BLOCK, File};
 use sakia_protocol::batch::BatchHeader;
 use sakia_protocol::ids::Offset;
 
-use crate::index::{IndexedBatch, MaxTimestamp, SegmentIndex};
+use crate::index::{IndexConfig, IndexedBatch, MaxTimestamp, SegmentIndex};
 use crate::txn_index::{TxnIndex, UNBOUNDED};
 
 /// A byte position in a segment. It is below 2^31, so that it fits in an index entry.
@@ -178,10 +178,10 @@ impl Segment {
     }
 
     /// Updates the index and size for a batch appended to the segment.
-    pub(super) fn add(&mut self, batch: &BatchHeader) {
+    pub(super) fn add(&mut self, batch: &BatchHeader, config: IndexConfig) {
         assert!(self.base <= batch.base_offset, "batch must not start below the segment's base offset");
         let indexed = indexed(batch, self.end);
-        self.index.as_mut().expect("an active segment has its index in memory").add(indexed);
+        self.index.as_mut().expect("an active segment has its index in memory").add_with(indexed, config);
         if self.end == Position::ZERO && batch.max_timestamp_ms >= 0 {
             self.first_timestamp_ms = Some(batch.max_timestamp_ms);
         }
@@ -203,6 +203,11 @@ impl Segment {
             _ => now_ms.saturating_sub(self.created_ms),
         };
         too_long || self.txn_index.is_full() || spread > i64::from(i32::MAX) || waited_ms > millis(config.age)
+    }
+
+    /// Returns whether the segment must be rolled because it has batches and one of its indexes is full.
+    pub(super) fn has_full_index(&self, config: IndexConfig) -> bool {
+        self.end != Position::ZERO && self.index.as_ref().is_some_and(|index| index.is_full(config))
     }
 
     /// Returns the first time (ms) at which the segment has exceeded `segment.ms` or has been open for longer than

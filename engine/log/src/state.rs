@@ -15,7 +15,7 @@ use sakia_protocol::ids::{LeaderEpoch, Offset};
 use sakia_protocol::transaction::TxnMarker;
 
 use crate::commit::JournalState;
-use crate::index::SegmentIndex;
+use crate::index::{IndexConfig, SegmentIndex};
 use crate::producers::ProducerState;
 use crate::segment::{Position, RollConfig, Segment, SegmentStage};
 use crate::snapshot;
@@ -112,6 +112,7 @@ pub(super) struct LogState {
 pub(super) struct AppendContext<'a> {
     pub(super) memory: &'a TailMemory,
     pub(super) roll: RollConfig,
+    pub(super) index: IndexConfig,
     pub(super) now_ms: i64,
     pub(super) now: Instant,
     /// Whether a leader has already accepted the batch, so that it cannot be rejected for its size.
@@ -144,14 +145,15 @@ impl LogState {
         assert!(batch.base_offset >= self.log_end_offset, "batch must not start below the log end offset");
         assert_eq!(batch.len, HEADER_LEN + body.len(), "batch length must match its header");
         let epoch = batch.leader_epoch.expect("appended batch must have a leader epoch");
-        if self.active().should_roll(batch, context.roll, context.now_ms) {
+        let active = self.active();
+        if active.should_roll(batch, context.roll, context.now_ms) || active.has_full_index(context.index) {
             self.roll(context.now_ms);
         }
         let end = self.end();
         self.tail.reserve(context, end, batch.len)?;
         self.tail.append(head, body, end, batch.next_offset());
         let _ = self.epochs.assign(epoch, batch.base_offset);
-        self.active_mut().add(batch);
+        self.active_mut().add(batch, context.index);
         self.record_producer(batch, head, body);
         self.log_end_offset = batch.next_offset();
         self.last_append = context.now;

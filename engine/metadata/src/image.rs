@@ -311,6 +311,20 @@ impl Image {
         topic.configs.get(name).or_else(cluster).map(String::as_str)
     }
 
+    /// Returns the config overrides of a group, or `None` if it has none.
+    #[must_use]
+    pub fn group_configs(&self, group_id: &str) -> Option<&Configs> {
+        self.configs.get(&ConfigResource::Group(group_id.to_owned()))
+    }
+
+    /// Returns the groups that have config overrides, ordered by group ID.
+    pub fn configured_groups(&self) -> impl Iterator<Item = (&str, &Configs)> {
+        self.configs.iter().filter_map(|(resource, configs)| match resource {
+            ConfigResource::Group(group_id) => Some((group_id.as_str(), configs)),
+            _ => None,
+        })
+    }
+
     /// Applies one event of the log entry at `index`. An entry can have several events.
     ///
     /// # Panics

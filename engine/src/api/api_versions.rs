@@ -1,4 +1,4 @@
-//! Handles ApiVersions, which lists the APIs and versions that this broker supports.
+//! Handles ApiVersions, which lists the APIs, versions and feature levels that this broker supports.
 //!
 //! Unlike other requests, it gets a response even if its version is unsupported. This module performs no I/O.
 
@@ -6,9 +6,24 @@ use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::header::encode_response;
-use sakia_protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
+use sakia_protocol::messages::api_versions::{
+    ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeatureKey, SupportedFeatureKey,
+};
 
 use super::{SUPPORTED, decode, respond};
+
+/// Each feature (KIP-584) with its lowest supported level and its finalized level, which is also the highest.
+const FEATURES: &[(&str, i16, i16)] = &[
+    ("eligible.leader.replicas.version", 0, 1),
+    ("group.version", 0, 1),
+    // This is 4.3-IV0. Sakia has its own metadata format, but tools derive the Kafka release from this level.
+    ("metadata.version", 30, 30),
+    ("transaction.version", 0, 2),
+];
+
+/// The epoch of the finalized levels. Clients ignore levels unless their epoch exceeds the last one that they saw, so
+/// it must increase whenever `FEATURES` changes.
+const FEATURES_EPOCH: i64 = 1;
 
 pub(super) fn handle(request: &Request) -> Response {
     let (_, min, max) = supported_range(ApiKey::ApiVersions);
@@ -16,9 +31,41 @@ pub(super) fn handle(request: &Request) -> Response {
         return unsupported_version_response(request);
     }
     match decode::<ApiVersionsRequest>(request) {
-        Ok(_) => respond(request, &build_response(SUPPORTED.iter().copied(), ErrorCode::None)),
+        Ok(body) => respond(request, &describe_broker(&body, request.api_version)),
         Err(close) => close,
     }
+}
+
+fn describe_broker(body: &ApiVersionsRequest, version: i16) -> ApiVersionsResponse {
+    if version >= 3 && !(is_valid_label(&body.client_software_name) && is_valid_label(&body.client_software_version)) {
+        return build_response(std::iter::empty(), ErrorCode::InvalidRequest);
+    }
+    // Clients that send version 3 fail on a supported range that starts at 0 (KAFKA-17011).
+    let supported = FEATURES.iter().filter(|(_, min, _)| version >= 4 || *min > 0);
+    ApiVersionsResponse {
+        supported_features: supported
+            .map(|&(name, min, max)| SupportedFeatureKey { name: name.to_owned(), min_version: min, max_version: max })
+            .collect(),
+        finalized_features_epoch: FEATURES_EPOCH,
+        finalized_features: FEATURES
+            .iter()
+            .map(|&(name, _, level)| FinalizedFeatureKey {
+                name: name.to_owned(),
+                max_version_level: level,
+                min_version_level: level,
+            })
+            .collect(),
+        ..build_response(SUPPORTED.iter().copied(), ErrorCode::None)
+    }
+}
+
+/// Returns whether a client's software name or version consists of letters and digits, with `-` and `.` only between
+/// them (KIP-511).
+fn is_valid_label(label: &str) -> bool {
+    let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
+    label.starts_with(is_alphanumeric)
+        && label.ends_with(is_alphanumeric)
+        && label.chars().all(|c| is_alphanumeric(c) || c == '-' || c == '.')
 }
 
 fn supported_range(key: ApiKey) -> (ApiKey, i16, i16) {
@@ -42,5 +89,34 @@ fn build_response(apis: impl Iterator<Item = (ApiKey, i16, i16)>, error: ErrorCo
             .map(|(key, min, max)| ApiVersion { api_key: key.key(), min_version: min, max_version: max })
             .collect(),
         ..ApiVersionsResponse::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn response(name: &str, version: i16) -> ApiVersionsResponse {
+        let (client_software_name, client_software_version) = (name.to_owned(), "1.0".to_owned());
+        describe_broker(&ApiVersionsRequest { client_software_name, client_software_version }, version)
+    }
+
+    #[test]
+    fn version_3_has_all_finalized_levels_but_no_supported_range_that_starts_at_zero() {
+        let (old, new) = (response("client", 3), response("client", 4));
+        assert_eq!((old.supported_features.len(), new.supported_features.len()), (1, 4));
+        assert!(old.supported_features.iter().all(|feature| feature.min_version > 0));
+        assert!(old.finalized_features_epoch >= 0);
+        let transactions = old.finalized_features.iter().find(|feature| feature.name == "transaction.version");
+        assert_eq!(transactions.map(|feature| feature.max_version_level), Some(2));
+    }
+
+    #[test]
+    fn invalid_software_name_is_rejected_from_version_3() {
+        for name in ["", "a b", "-a", "a.", "a_b", "é"] {
+            assert_eq!(response(name, 3).error_code, ErrorCode::InvalidRequest.code(), "{name}");
+            assert_eq!(response(name, 2).error_code, 0, "{name}");
+        }
+        assert_eq!(response("apache-kafka-java.4", 3).error_code, 0);
     }
 }

@@ -1,121 +1,141 @@
-//! Handles DescribeConfigs, which returns topic and broker configs with the source of each value.
+//! Handles DescribeConfigs, which returns the configs of topics, groups and brokers with the source of each value.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use sakia_config::{BROKER_KEYS, ConfigKey, ConfigType, TOPIC_KEYS, find_key};
+use sakia_config::{ConfigDescriber, ConfigEntry, ConfigSource, ConfigSynonym, ResourceType, ValueType};
+use sakia_controller::apply::check_topic_name;
+use sakia_metadata::image::ConfigResource;
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_configs::{
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse,
-    DescribeConfigsResult,
+    DescribeConfigsResult, DescribeConfigsSynonym,
 };
+use tracing::level_filters::LevelFilter;
 
-use super::{ApiContext, decode, deduplicate_by, respond};
+use super::{ApiContext, decode, respond};
 
-// Kafka's codes for resource types and config sources.
-const RESOURCE_TOPIC: i8 = 2;
-const RESOURCE_BROKER: i8 = 4;
-const SOURCE_TOPIC: i8 = 1;
-const SOURCE_STATIC_BROKER: i8 = 4;
-const SOURCE_DEFAULT: i8 = 5;
+/// The maximum number of configs that one request can describe, apart from those of distinct topics.
+///
+/// A request can repeat a resource or invent any number of groups, and would otherwise cause a response that is
+/// thousands of times larger. Further resources get `INVALID_REQUEST`.
+const EXTRA_CONFIGS_MAX: usize = 30_000;
+
+type Described = Result<Vec<ConfigEntry>, (ErrorCode, String)>;
 
 pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
     let body: DescribeConfigsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
-    let resources = deduplicate_by(body.resources, |resource| (resource.resource_type, resource.resource_name.clone()));
-    let results = resources.into_iter().map(|resource| describe(&context, resource)).collect();
+    let describer = context
+        .replicas
+        .with_image(|image| ConfigDescriber::new(&context.config, image.configs.get(&ConfigResource::Cluster)));
+    // As in Kafka, one unknown type fails the whole request.
+    let has_unknown_type = body.resources.iter().any(|it| ResourceType::from_wire(it.resource_type).is_none());
+    let (mut topics, mut extra_configs) = (BTreeSet::new(), 0);
+    let mut results = Vec::with_capacity(body.resources.len());
+    for resource in &body.resources {
+        let name = resource.resource_name.as_str();
+        let described = match ResourceType::from_wire(resource.resource_type).filter(|_| !has_unknown_type) {
+            None => invalid_request("The request contains an unknown resource type."),
+            Some(ResourceType::Topic) if topics.insert(name) => describe_topic(&context, &describer, name),
+            Some(_) if extra_configs >= EXTRA_CONFIGS_MAX => {
+                invalid_request("The request describes too many configs. Split it into several requests.")
+            }
+            Some(resource_type) => {
+                describe(&context, &describer, resource_type, name).inspect(|entries| extra_configs += entries.len())
+            }
+        };
+        results.push(build_result(&body, resource, described));
+    }
     respond(&request, &DescribeConfigsResponse { results, ..DescribeConfigsResponse::default() })
 }
 
-fn describe(context: &ApiContext, resource: DescribeConfigsResource) -> DescribeConfigsResult {
-    let entries = match resource.resource_type {
-        RESOURCE_TOPIC => topic_entries(context, &resource),
-        RESOURCE_BROKER => broker_entries(context, &resource),
-        other => Err((ErrorCode::InvalidRequest, format!("Unsupported resource type {other}."))),
+fn describe(
+    context: &ApiContext,
+    describer: &ConfigDescriber<'_>,
+    resource_type: ResourceType,
+    name: &str,
+) -> Described {
+    let node_id = context.config.node_id;
+    match resource_type {
+        ResourceType::Topic => describe_topic(context, describer, name),
+        ResourceType::Group if name.is_empty() => invalid_request("The group name must not be empty."),
+        ResourceType::Group => Ok(context.replicas.with_image(|image| describer.group(image.group_configs(name)))),
+        ResourceType::Broker if name.is_empty() => Ok(describer.cluster()),
+        ResourceType::Broker | ResourceType::BrokerLogger if name.parse() != Ok(node_id.get()) => {
+            invalid_request(&format!("This is broker {node_id}. Send the request to the broker that it names."))
+        }
+        ResourceType::Broker => Ok(describer.broker()),
+        ResourceType::BrokerLogger => Ok(vec![root_logger()]),
+        ResourceType::ClientMetrics => invalid_request("Client metrics subscriptions (KIP-714) are not supported."),
+    }
+}
+
+fn describe_topic(context: &ApiContext, describer: &ConfigDescriber<'_>, name: &str) -> Described {
+    check_topic_name(name).map_err(|error| (ErrorCode::InvalidTopicException, error.to_string()))?;
+    let topic = context.replicas.with_image(|image| image.topic_named(name).cloned());
+    // As in Kafka, this error has an empty message.
+    let topic = topic.ok_or((ErrorCode::UnknownTopicOrPartition, String::new()))?;
+    Ok(describer.topic(&topic.configs, &context.replicas.metadata().topic_config(&topic)))
+}
+
+/// Describes the most verbose level that the broker logs.
+fn root_logger() -> ConfigEntry {
+    ConfigEntry {
+        name: "root",
+        value: Some(LevelFilter::current().to_string().to_ascii_uppercase()),
+        source: ConfigSource::BrokerLogger,
+        value_type: ValueType::Unknown,
+        synonyms: Vec::new(),
+        documentation: "",
+    }
+}
+
+fn invalid_request(message: &str) -> Described {
+    Err((ErrorCode::InvalidRequest, message.to_owned()))
+}
+
+fn build_result(
+    request: &DescribeConfigsRequest,
+    resource: &DescribeConfigsResource,
+    described: Described,
+) -> DescribeConfigsResult {
+    let (error, message, mut entries) = match described {
+        Ok(entries) => (ErrorCode::None, String::new(), entries),
+        Err((error, message)) => (error, message, Vec::new()),
     };
-    let (error_code, error_message, configs) = match entries {
-        Ok(entries) => (ErrorCode::None, None, entries),
-        Err((code, message)) => (code, Some(message), Vec::new()),
+    // An empty list selects all keys, as a null list does.
+    if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
+        let keys: BTreeSet<&str> = keys.iter().map(String::as_str).collect();
+        entries.retain(|entry| keys.contains(entry.name));
+    }
+    // The configs of a broker can be changed only in `server.properties`.
+    let resource_type = ResourceType::from_wire(resource.resource_type);
+    let read_only = matches!(resource_type, Some(ResourceType::Broker | ResourceType::BrokerLogger));
+    let synonym = |ConfigSynonym { name, value, source }| DescribeConfigsSynonym {
+        name: name.to_owned(),
+        value: Some(value),
+        source: source.to_wire(),
+    };
+    let config = |entry: ConfigEntry| DescribeConfigsResourceResult {
+        name: entry.name.to_owned(),
+        value: entry.value,
+        read_only,
+        config_source: entry.source.to_wire(),
+        is_sensitive: false,
+        synonyms: entry.synonyms.into_iter().filter(|_| request.include_synonyms).map(synonym).collect(),
+        config_type: entry.value_type.to_wire(),
+        documentation: (request.include_documentation || entry.documentation.is_empty())
+            .then(|| entry.documentation.to_owned()),
     };
     DescribeConfigsResult {
-        error_code: error_code.code(),
-        error_message,
+        error_code: error.code(),
+        error_message: Some(message),
         resource_type: resource.resource_type,
-        resource_name: resource.resource_name,
-        configs,
-    }
-}
-
-type ConfigEntriesResult = Result<Vec<DescribeConfigsResourceResult>, (ErrorCode, String)>;
-
-fn topic_entries(context: &ApiContext, resource: &DescribeConfigsResource) -> ConfigEntriesResult {
-    let name = &resource.resource_name;
-    let topic = context.replicas.with_image(|image| image.topic_named(name).cloned());
-    let topic = topic.ok_or_else(|| (ErrorCode::UnknownTopicOrPartition, format!("Topic {name} does not exist.")))?;
-    let config = context.replicas.metadata().topic_config(&topic);
-    let requested = TOPIC_KEYS.iter().filter(|definition| is_requested(resource, definition.name));
-    let supported = requested.filter_map(|definition| {
-        let source = if topic.configs.contains_key(definition.name) { SOURCE_TOPIC } else { SOURCE_DEFAULT };
-        let value = config.describe(definition.name)?;
-        Some(DescribeConfigsResourceResult { read_only: false, ..config_entry(definition, value, source) })
-    });
-    // Also return topic overrides that Sakia ignores, because tools that set a key expect to read it back.
-    let unknown_overrides =
-        topic.configs.iter().filter(|(name, _)| is_requested(resource, name) && find_key(TOPIC_KEYS, name).is_none());
-    let ignored = unknown_overrides.map(|(name, value)| DescribeConfigsResourceResult {
-        name: name.clone(),
-        value: Some(value.clone()),
-        config_source: SOURCE_TOPIC,
-        documentation: Some("Sakia accepts this config but ignores it.".to_owned()),
-        ..DescribeConfigsResourceResult::default()
-    });
-    Ok(supported.chain(ignored).collect())
-}
-
-fn broker_entries(context: &ApiContext, resource: &DescribeConfigsResource) -> ConfigEntriesResult {
-    let node_id = context.config.node_id.to_string();
-    if !resource.resource_name.is_empty() && resource.resource_name != node_id {
-        let message = format!(
-            "Cannot describe the configs of broker {} on this broker. Send the request to that broker.",
-            resource.resource_name
-        );
-        return Err((ErrorCode::InvalidRequest, message));
-    }
-    let requested = BROKER_KEYS.iter().filter(|definition| is_requested(resource, definition.name));
-    Ok(requested
-        .map(|definition| match context.config.properties.get(definition.name) {
-            Some(text) => config_entry(definition, text.clone(), SOURCE_STATIC_BROKER),
-            None => config_entry(definition, definition.default.to_owned(), SOURCE_DEFAULT),
-        })
-        .collect())
-}
-
-fn is_requested(resource: &DescribeConfigsResource, name: &str) -> bool {
-    resource.configuration_keys.as_ref().is_none_or(|keys| keys.iter().any(|key| key == name))
-}
-
-/// Builds a read-only config entry. Broker configs come from the config file and cannot be altered through the API.
-fn config_entry(definition: &ConfigKey, value: String, source: i8) -> DescribeConfigsResourceResult {
-    DescribeConfigsResourceResult {
-        name: definition.name.to_owned(),
-        value: Some(value),
-        read_only: true,
-        config_source: source,
-        is_sensitive: false,
-        synonyms: Vec::new(),
-        config_type: config_type(definition.config_type),
-        documentation: Some(definition.documentation.to_owned()),
-    }
-}
-
-fn config_type(kind: ConfigType) -> i8 {
-    match kind {
-        ConfigType::Boolean => 1,
-        ConfigType::String | ConfigType::OneOf(_) | ConfigType::IntegerOrAuto { .. } => 2,
-        ConfigType::Integer { .. } | ConfigType::Milliseconds { .. } | ConfigType::Bytes { .. } => 5,
-        ConfigType::Double { .. } | ConfigType::Dollars => 6,
-        ConfigType::List | ConfigType::ListOf(_) => 7,
+        resource_name: resource.resource_name.clone(),
+        configs: entries.into_iter().map(config).collect(),
     }
 }

@@ -40,6 +40,7 @@ errors! {
         AddPartitionsToTxnTopicResult: results_by_partition;
         AddPartitionsToTxnPartitionResult: partition_error_code;
     }
+    alter_configs { AlterConfigsResponse: responses; AlterConfigsResourceResponse: error_code; }
     api_versions { ApiVersionsResponse: error_code; }
     create_partitions { CreatePartitionsResponse: results; CreatePartitionsTopicResult: error_code; }
     create_topics { CreateTopicsResponse: topics; CreatableTopicResult: error_code; }
@@ -79,6 +80,7 @@ errors! {
     move_partition { MovePartitionResponse: error_code; }
     join_group { JoinGroupResponse: error_code; }
     leave_group { LeaveGroupResponse: error_code members; MemberResponse: error_code; }
+    list_config_resources { ListConfigResourcesResponse: error_code; }
     list_groups { ListGroupsResponse: error_code; }
     list_offsets {
         ListOffsetsResponse: topics;

@@ -12,6 +12,7 @@ use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Uuid;
+use sakia_protocol::messages::alter_configs::{self, AlterConfigsRequest, AlterConfigsResponse};
 use sakia_protocol::messages::create_partitions::{
     CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopicResult,
 };
@@ -86,6 +87,7 @@ enum ForwardedRequest {
     CreatePartitions(CreatePartitionsRequest),
     DescribeQuorum(DescribeQuorumRequest),
     ElectLeaders(ElectLeadersRequest),
+    AlterConfigs(AlterConfigsRequest),
     IncrementalAlterConfigs(IncrementalAlterConfigsRequest),
 }
 
@@ -97,6 +99,7 @@ impl ForwardedRequest {
             ApiKey::CreatePartitions => Ok(Self::CreatePartitions(decode(request)?)),
             ApiKey::DescribeQuorum => Ok(Self::DescribeQuorum(decode(request)?)),
             ApiKey::ElectLeaders => Ok(Self::ElectLeaders(decode(request)?)),
+            ApiKey::AlterConfigs => Ok(Self::AlterConfigs(decode(request)?)),
             ApiKey::IncrementalAlterConfigs => Ok(Self::IncrementalAlterConfigs(decode(request)?)),
             other => Err(Response::Close(format!("{} requests cannot be forwarded to the controller", other.name()))),
         }
@@ -112,6 +115,7 @@ impl ForwardedRequest {
             Self::ElectLeaders(request) => {
                 request.topic_partitions.iter().flatten().map(|topic| topic.partitions.len()).sum()
             }
+            Self::AlterConfigs(request) => request.resources.len(),
             Self::IncrementalAlterConfigs(request) => request.resources.len(),
         }
     }
@@ -124,7 +128,7 @@ impl ForwardedRequest {
             Self::CreatePartitions(request) => request.timeout_ms,
             Self::ElectLeaders(request) => request.timeout_ms,
             // These requests have no timeout field. Clients wait 30 seconds by default.
-            Self::IncrementalAlterConfigs(_) | Self::DescribeQuorum(_) => 30_000,
+            Self::AlterConfigs(_) | Self::IncrementalAlterConfigs(_) | Self::DescribeQuorum(_) => 30_000,
         };
         let requested = Duration::from_millis(u64::try_from(requested).unwrap_or(0));
         // The lower bound is needed because some clients send 0 and apply a timeout of their own.
@@ -175,6 +179,17 @@ impl ForwardedRequest {
                 let topics = requested.topic_partitions.unwrap_or_default();
                 let replica_election_results = topics.into_iter().map(topic).collect();
                 respond(request, &ElectLeadersResponse { throttle_time_ms: 0, error_code, replica_election_results })
+            }
+            Self::AlterConfigs(requested) => {
+                let entry =
+                    |resource: alter_configs::AlterConfigsResource| alter_configs::AlterConfigsResourceResponse {
+                        error_code,
+                        error_message: error_message(),
+                        resource_type: resource.resource_type,
+                        resource_name: resource.resource_name,
+                    };
+                let responses = requested.resources.into_iter().map(entry).collect();
+                respond(request, &AlterConfigsResponse { throttle_time_ms: 0, responses })
             }
             Self::IncrementalAlterConfigs(requested) => {
                 let entry = |resource: AlterConfigsResource| AlterConfigsResourceResponse {

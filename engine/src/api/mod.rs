@@ -19,6 +19,7 @@ mod fetch;
 mod find_coordinator;
 mod forward;
 mod groups;
+mod list_config_resources;
 mod list_offsets;
 mod metadata;
 pub mod metrics;
@@ -83,6 +84,7 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::EndTxn, 0, 5),
     (ApiKey::WriteTxnMarkers, 1, 2),
     (ApiKey::DescribeConfigs, 1, 4),
+    (ApiKey::AlterConfigs, 0, 2),
     (ApiKey::DescribeLogDirs, 1, 5),
     (ApiKey::CreatePartitions, 0, 3),
     (ApiKey::ElectLeaders, 0, 2),
@@ -94,6 +96,7 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::DescribeProducers, 0, 0),
     (ApiKey::DescribeTransactions, 0, 0),
     (ApiKey::ListTransactions, 0, 2),
+    (ApiKey::ListConfigResources, 0, 1),
     (ApiKey::DescribeTopicPartitions, 0, 0),
 ];
 
@@ -188,6 +191,7 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::ListTransactions => Box::pin(transactions::list(context, request)),
         ApiKey::OffsetForLeaderEpoch => Box::pin(offset_for_leader_epoch::handle(context, request)),
         ApiKey::DescribeConfigs => Box::pin(describe_configs::handle(context, request)),
+        ApiKey::ListConfigResources => ready(list_config_resources::handle(&context, &request)),
         ApiKey::DeleteRecords => Box::pin(delete_records::handle(context, request)),
         ApiKey::DescribeLogDirs => Box::pin(describe_log_dirs::handle(context, request)),
         ApiKey::DescribeCluster => Box::pin(describe_cluster::handle(context, request)),

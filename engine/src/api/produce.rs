@@ -337,7 +337,7 @@ fn validation_limits(config: &TopicConfig) -> CheckLimits {
         }
     };
     CheckLimits {
-        batch_bytes_max: config.max_batch_bytes,
+        batch_bytes_max: config.max_batch_bytes.min(sakia_log::limits::PRODUCED_BATCH_BYTES_MAX),
         decompressed_bytes_max: DECOMPRESSED_BYTES_MAX,
         timestamps,
         null_keys: if config.cleanup_policy.has_compact() { NullKeys::Rejected } else { NullKeys::Allowed },

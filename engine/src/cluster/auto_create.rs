@@ -187,7 +187,9 @@ fn creatable_topic(name: &str, config: &BrokerConfig) -> CreatableTopic {
     let tier = &config.tiered_storage;
     let entry = |name: &str, value: &str| CreatableTopicConfig { name: name.to_owned(), value: Some(value.to_owned()) };
     let compacted = |segment_bytes: u64| {
-        let segment_bytes = entry("segment.bytes", &segment_bytes.to_string());
+        // The broker keys allow sizes below the minimum of `segment.bytes`.
+        let key = if segment_bytes < 1 << 20 { "internal.segment.bytes" } else { "segment.bytes" };
+        let segment_bytes = entry(key, &segment_bytes.to_string());
         vec![entry("cleanup.policy", "compact"), entry("compression.type", "producer"), segment_bytes]
     };
     let (partitions, replicas, configs) = match name {
@@ -207,6 +209,8 @@ fn creatable_topic(name: &str, config: &BrokerConfig) -> CreatableTopic {
             let retention_ms =
                 tier.metadata_retention.map_or_else(|| "-1".to_owned(), |age| age.as_millis().to_string());
             let mut configs = vec![entry("retention.ms", &retention_ms), entry("retention.bytes", "-1")];
+            // Other copies of the records are deleted once their segments are described here, so no event may be lost.
+            configs.push(entry("unclean.leader.election.enable", "false"));
             if tier.metadata_replicas >= TIER_METADATA_MIN_INSYNC_REPLICAS {
                 // Leaders enforce this minimum in any case. The controller needs it to track eligible leader replicas.
                 configs.push(entry("min.insync.replicas", &TIER_METADATA_MIN_INSYNC_REPLICAS.to_string()));

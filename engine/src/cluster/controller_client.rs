@@ -18,6 +18,7 @@ use sakia_protocol::api::{ApiKey, Request};
 use sakia_protocol::codec::{Decode, Reader, decode_exact};
 use sakia_protocol::header::{LENGTH_BYTES, decode_response_header};
 use sakia_protocol::messages::allocate_producer_ids::AllocateProducerIdsResponse;
+use sakia_protocol::messages::alter_configs::AlterConfigsResponse;
 use sakia_protocol::messages::alter_partition::AlterPartitionResponse;
 use sakia_protocol::messages::broker_heartbeat::BrokerHeartbeatResponse;
 use sakia_protocol::messages::broker_registration::BrokerRegistrationResponse;
@@ -245,6 +246,7 @@ impl_controller_response! {
     CreateTopicsResponse of topics;
     DeleteTopicsResponse of responses;
     CreatePartitionsResponse of results;
+    AlterConfigsResponse of responses;
     IncrementalAlterConfigsResponse of responses;
 }
 
@@ -273,6 +275,7 @@ fn is_not_controller_frame([k0, k1, v0, v1]: [u8; 4], frame: &Bytes) -> Option<b
         ApiKey::CreatePartitions => read::<CreatePartitionsResponse>(&body, version),
         ApiKey::DescribeQuorum => read::<DescribeQuorumResponse>(&body, version),
         ApiKey::ElectLeaders => read::<ElectLeadersResponse>(&body, version),
+        ApiKey::AlterConfigs => read::<AlterConfigsResponse>(&body, version),
         ApiKey::IncrementalAlterConfigs => read::<IncrementalAlterConfigsResponse>(&body, version),
         _ => None,
     }

@@ -36,7 +36,7 @@ mod renewal;
 pub mod store_capabilities;
 mod strays;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod wal_epochs;
 mod wal_metadata_topic;
 

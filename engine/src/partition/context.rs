@@ -10,6 +10,7 @@ use std::time::Duration;
 use sakia_config::{BrokerConfig, RetentionLimits, TopicCompactionConfig, TopicConfig};
 use sakia_io::LogRateLimiter;
 use sakia_log::cleaner::CompactionConfig;
+use sakia_log::index::IndexConfig;
 use sakia_log::retention::RetentionConfig;
 use sakia_log::segment::RollConfig;
 use sakia_log::{DeletedRecords, LogConfig, LogResources, OpenFiles, ReadCache, TailMemory};
@@ -129,7 +130,7 @@ impl PartitionContext {
     /// Derives the config of a local log from that of its topic.
     pub(crate) fn log_config(&self, topic: &TopicConfig) -> LogConfig {
         let RetentionLimits { bytes, age } = topic.local_retention_limits();
-        let (mut retention, mut segment_age) = (RetentionConfig { bytes, age }, topic.segment_age);
+        let (mut retention, mut segment_age) = (RetentionConfig { bytes, age }, jittered_segment_age(topic));
         if let Some(read_replica_retention) = self.config.wal.read_replica_retention {
             // A read replica keeps records only briefly, so its segments must roll in time to be deleted.
             retention.age = Some(retention.age.map_or(read_replica_retention, |age| age.min(read_replica_retention)));
@@ -146,7 +147,8 @@ impl PartitionContext {
         let pins_wal_objects = topic.wal_ack == WalAck::Object && topic.is_remote_copy_enabled();
         let never = i64::MAX.unsigned_abs();
         LogConfig {
-            roll: RollConfig { bytes: u32::try_from(topic.segment_bytes).unwrap_or(u32::MAX), age: segment_age },
+            roll: RollConfig { bytes: u32::try_from(topic.max_segment_bytes()).unwrap_or(u32::MAX), age: segment_age },
+            index: IndexConfig::new(topic.index_interval_bytes, topic.max_index_bytes),
             segment_open_max: pins_wal_objects.then_some(self.config.wal.retention),
             retention,
             compaction,
@@ -160,6 +162,14 @@ impl PartitionContext {
             flush_messages: (topic.flush_messages != never).then_some(topic.flush_messages),
             flush_age: (topic.flush_interval != Duration::from_millis(never)).then_some(topic.flush_interval),
         }
+    }
+}
+
+/// Returns `segment.ms` less a random part of `segment.jitter.ms`. As in Kafka, the result is positive.
+fn jittered_segment_age(topic: &TopicConfig) -> Duration {
+    match u64::try_from(topic.segment_jitter.min(topic.segment_age).as_millis()) {
+        Ok(jitter_ms @ 1..) => topic.segment_age - Duration::from_millis(sakia_io::random_u64() % jitter_ms),
+        _ => topic.segment_age,
     }
 }
 
@@ -200,5 +210,27 @@ impl Lifecycle {
 
     pub(crate) fn begin_stop(&self) {
         self.is_stopping.set(true);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use sakia_io::sim::World;
+
+    use super::*;
+
+    #[test]
+    fn jitter_shortens_the_segment_age_by_less_than_both_configs() {
+        let world = World::new(1);
+        let ages = |age_ms, jitter_ms| {
+            let (segment_age, segment_jitter) = (Duration::from_millis(age_ms), Duration::from_millis(jitter_ms));
+            let topic = TopicConfig { segment_age, segment_jitter, ..TopicConfig::default() };
+            (0..100).map(|_| jittered_segment_age(&topic).as_millis()).collect::<BTreeSet<_>>()
+        };
+        let drawing = async move { [ages(10, 0), ages(10, 3), ages(2, 1000)] };
+        let drawn = world.block_on(&world.machine("broker"), Duration::from_secs(1), drawing).unwrap();
+        assert_eq!(drawn, [[10].into(), [8, 9, 10].into(), [1, 2].into()]);
     }
 }

@@ -87,7 +87,8 @@ impl ReplicaManager {
             Event::PartitionChanged(event) => vec![event.key],
             Event::ConfigsSet(event) => match &event.resource {
                 ConfigResource::Topic(id) => keys_of(id),
-                _ => self.open_keys(),
+                ConfigResource::Cluster | ConfigResource::Broker(_) => self.open_keys(),
+                ConfigResource::Group(_) => Vec::new(),
             },
             // A broker leads only while it is registered and unfenced.
             Event::BrokerRegistered(event) if event.broker == self.config.node_id => self.keys_in_image(),

@@ -1179,7 +1179,7 @@ fn duplicate_partition_in_fetch_list_offsets_or_delete_records_is_processed_once
 }
 
 #[test]
-fn duplicate_topic_in_metadata_or_describe_configs_is_described_once() {
+fn repeated_topic_in_metadata_or_describe_configs_causes_a_bounded_response() {
     let harness = Harness::new(1, LogDirState::new("/data".into()));
     let broker = harness.broker.clone();
     harness.run(async move {
@@ -1191,8 +1191,38 @@ fn duplicate_topic_in_metadata_or_describe_configs_is_described_once() {
         assert_eq!(peer.call(&request, 12, limit).await.unwrap().topics.len(), 1);
         let resource_name = TOPIC.to_owned();
         let resource = DescribeConfigsResource { resource_type: 2, resource_name, configuration_keys: None };
-        let request = DescribeConfigsRequest { resources: vec![resource; 3], ..DescribeConfigsRequest::default() };
-        assert_eq!(peer.call(&request, 4, limit).await.unwrap().results.len(), 1);
+        let request = DescribeConfigsRequest { resources: vec![resource; 1500], ..DescribeConfigsRequest::default() };
+        let results = peer.call(&request, 4, limit).await.unwrap().results;
+        assert!(results[1] == results[0] && !results[0].configs.is_empty(), "Kafka describes a repeated topic again");
+        assert_eq!((results[1499].error_code, results[1499].configs.len()), (ErrorCode::InvalidRequest.code(), 0));
+    });
+}
+
+#[test]
+fn describe_configs_selects_keys_and_rejects_resources_as_kafka_does() {
+    let harness = Harness::new(1, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
+    harness.run(async move {
+        broker.send_image(&[1], &[]).await;
+        let describe = async |resources: &[(i8, &str)], keys: &[&str]| {
+            let resource = |&(resource_type, name): &(i8, &str)| DescribeConfigsResource {
+                resource_type,
+                resource_name: name.to_owned(),
+                configuration_keys: Some(keys.iter().map(|key| (*key).to_owned()).collect()),
+            };
+            let resources = resources.iter().map(resource).collect();
+            let request = DescribeConfigsRequest { resources, ..DescribeConfigsRequest::default() };
+            let results = client().call(&request, 4, Duration::from_secs(5)).await.unwrap().results;
+            let configs = results.iter().flat_map(|result| &result.configs);
+            assert!(configs.clone().all(|config| config.synonyms.is_empty()), "synonyms were not requested");
+            results.iter().map(|result| (result.error_code, result.configs.len())).collect::<Vec<_>>()
+        };
+        let own_id = LOCAL_BROKER.to_string();
+        assert_eq!(describe(&[(32, "g"), (4, ""), (8, &own_id)], &[]).await, [(0, 3), (0, 1), (0, 1)]);
+        assert_eq!(describe(&[(4, &own_id)], &["log.retention.hours", "unknown"]).await, [(0, 1)]);
+        let rejected = describe(&[(2, "a b"), (2, ""), (2, "absent"), (32, ""), (4, "77")], &[]).await;
+        assert_eq!(rejected, [(17, 0), (17, 0), (3, 0), (42, 0), (42, 0)]);
+        assert_eq!(describe(&[(32, "g"), (77, "x")], &[]).await, [(42, 0), (42, 0)]);
     });
 }
 

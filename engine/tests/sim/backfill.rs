@@ -37,7 +37,7 @@ impl Fixture {
         let configs = configs.map(|(name, value)| (name, value.to_owned())).to_vec();
         let cluster = Cluster::started(seed, &ClusterSpec { brokers: 3, configs, ..ClusterSpec::default() });
         let kafka = KafkaClient::new("admin", &cluster.hosts());
-        let configs = [("remote.wal.ack", "object"), ("segment.bytes", "50000")];
+        let configs = [("remote.wal.ack", "object"), ("internal.segment.bytes", "50000")];
         let creating = async move { kafka.create_topic("orders", 1, 1, &configs).await };
         cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
         let fixture = Self { cluster, history: History::new(), tp: ("orders".to_owned(), 0) };

@@ -362,6 +362,11 @@ impl Node {
         Arc::make_mut(&mut self.config).shards = shards;
     }
 
+    /// Sets `unclean.leader.election.enable` for the next start.
+    pub fn enable_unclean_elections(&mut self) {
+        Arc::make_mut(&mut self.config).unclean_election_enabled = true;
+    }
+
     /// Boots the machine if necessary and resets the metrics for a new process.
     fn prepare_start(&mut self, world: &World) {
         assert!(self.running.is_none(), "a process is already running on this node");

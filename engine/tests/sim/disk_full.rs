@@ -39,7 +39,9 @@ impl Fixture {
         cluster.start_missing();
         cluster.world.run_for(3 * SECOND);
         let (history, tp) = (History::new(), ("orders".to_owned(), 0));
-        admin(&cluster, async |kafka| kafka.create_topic("orders", 1, 2, &[("segment.bytes", "262144")]).await);
+        admin(&cluster, async |kafka| {
+            kafka.create_topic("orders", 1, 2, &[("internal.segment.bytes", "262144")]).await
+        });
         let workload = Workload { value_bytes: 3000..5000, ..Workload::steady(&tp, "writer", Acks::All) };
         let kafka = KafkaClient::new("writer", &cluster.hosts());
         cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), workload, cluster.world.random()));

@@ -160,7 +160,7 @@ fn objects_are_collected_before_failover(
     let builder = builder
         .broker_config("remote.wal.retention.ms", "1000")
         .broker_config("log.retention.check.interval.ms", "300")
-        .topic_config("segment.bytes", "20000")
+        .topic_config("internal.segment.bytes", "20000")
         .during(outage, &Fault::Kill(replica));
     builder.during(dies..dies + random.within(100..1500), &Fault::Kill(1 - replica))
 }

@@ -118,7 +118,7 @@ impl Scenario {
         }
         let (wal, by_objects) = (random.ratio(2, 3), random.ratio(1, 2));
         let configs =
-            [("remote.storage.enable", "true"), ("segment.bytes", "20000"), ("local.retention.bytes", "5000")];
+            [("remote.storage.enable", "true"), ("internal.segment.bytes", "20000"), ("local.retention.bytes", "5000")];
         let mut configs: Vec<_> = configs.map(|(name, value)| (name, value.to_owned())).into();
         configs.push(("remote.wal.storage.enable", wal.to_string()));
         if wal && by_objects {
@@ -194,7 +194,7 @@ fn random_topic(number: u64, brokers: usize, random: &mut Random) -> Topic {
         configs.push(("min.insync.replicas", "2".to_owned()));
     }
     if random.ratio(1, 2) {
-        configs.push(("segment.bytes", random.pick(&["20000", "65536", "300000"]).to_string()));
+        configs.push(("internal.segment.bytes", random.pick(&["20000", "65536", "300000"]).to_string()));
     }
     if random.ratio(1, 4) {
         configs.push(("flush.messages", "20".to_owned()));
@@ -210,7 +210,7 @@ fn random_topic(number: u64, brokers: usize, random: &mut Random) -> Topic {
 fn random_object_ack_topic(brokers: usize, random: &mut Random) -> Topic {
     let mut configs = vec![("remote.wal.ack", "object".to_owned())];
     if random.ratio(1, 3) {
-        configs.push(("segment.bytes", "20000".to_owned()));
+        configs.push(("internal.segment.bytes", "20000".to_owned()));
     }
     if random.ratio(1, 4) {
         configs.push(("remote.wal.compression.type", "zstd".to_owned()));

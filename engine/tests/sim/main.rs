@@ -88,6 +88,7 @@ mod tier_events;
 mod tier_metadata_durability;
 mod tier_steps;
 mod topic_churn;
+mod topic_configs;
 mod topic_creator;
 mod trace;
 #[allow(dead_code)]

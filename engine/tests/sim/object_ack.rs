@@ -208,7 +208,7 @@ pub fn failover_during_bucket_outage(random: &mut Random) -> ScenarioBuilder {
 pub fn full_restart_with_pending_uploads(random: &mut Random) -> ScenarioBuilder {
     let at = random.within(1000..2000);
     let mut builder = with_object_acks(2)
-        .topic_config("segment.bytes", "16384")
+        .topic_config("internal.segment.bytes", "16384")
         .load(Load { writers: 2, leader_writers: 2, in_flight: 5, value_bytes: 200..2000, ..Load::default() })
         .during(at..at + 1500, &Fault::BucketDown);
     for broker in 0..2 {

@@ -130,7 +130,7 @@ pub fn random_faults(random: &mut Random) -> ScenarioBuilder {
     }
     if random.ratio(1, 3) {
         builder = builder
-            .topic_config("segment.bytes", "20000")
+            .topic_config("internal.segment.bytes", "20000")
             .broker_config("remote.wal.read.replica.retention.ms", "1000");
         builder = builder.broker_config("log.retention.check.interval.ms", "300");
     }

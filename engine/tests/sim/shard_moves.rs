@@ -115,7 +115,7 @@ fn leaders_and_followers_of_a_new_topic_are_spread_evenly() {
 #[test]
 fn moves_under_load_pause_briefly_and_fail_no_request() {
     let modes: [&[(&str, &str)]; 4] = [
-        &[("segment.bytes", "20000")],
+        &[("internal.segment.bytes", "20000")],
         &[("remote.wal.storage.enable", "false")],
         &[("remote.wal.ack", "object")],
         &[("flush.messages", "1")],

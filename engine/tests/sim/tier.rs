@@ -34,7 +34,7 @@ const MINUTE: Duration = Duration::from_mins(1);
 
 /// Topic configs for small segments, two of which are retained locally.
 pub const TIERED_TOPIC_CONFIGS: &[(&str, &str)] =
-    &[("remote.storage.enable", "true"), ("segment.bytes", "20000"), ("local.retention.bytes", "40000")];
+    &[("remote.storage.enable", "true"), ("internal.segment.bytes", "20000"), ("local.retention.bytes", "40000")];
 
 /// A cluster with tiered storage and a continuously written topic named `cold`.
 pub struct Fixture {
@@ -917,7 +917,7 @@ fn empty_broker_leads_from_tiered_storage_and_remaining_wal() {
 #[test]
 fn quiet_topic_does_not_block_wal_collection_of_busy_topic() {
     // Each segment waits for two replicated metadata events, so tiering keeps up only if segments are large enough.
-    let configs = [("remote.wal.ack", "object"), ("segment.bytes", "60000")];
+    let configs = [("remote.wal.ack", "object"), ("internal.segment.bytes", "60000")];
     let fixture = Fixture::with_replicas(1, (2, 1), &configs, &[("remote.wal.retention.ms", "2000")]);
     let busy_leader = fixture.cluster.brokers[checks::leader_of(&fixture.cluster, &fixture.tp)].id;
     let kafka = KafkaClient::new("quiet", &fixture.cluster.hosts());

@@ -232,7 +232,7 @@ fn copying_continues_after_restart_when_oldest_events_are_deleted() {
     let partitions: Vec<TopicPartition> = (0..2).map(|partition| (TIER_METADATA_TOPIC.to_owned(), partition)).collect();
     let kafka = KafkaClient::new("altering", &fixture.cluster.hosts());
     let deleting = async move {
-        kafka.alter_topic(TIER_METADATA_TOPIC, "segment.bytes", "2000").await;
+        kafka.alter_topic(TIER_METADATA_TOPIC, "internal.segment.bytes", "2000").await;
         kafka.alter_topic(TIER_METADATA_TOPIC, "retention.bytes", "1").await;
     };
     fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, deleting).expect("config change timed out");

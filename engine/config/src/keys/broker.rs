@@ -7,7 +7,7 @@ use super::{
 };
 use crate::host::{self, SHARDS_MAX, STORE_THREADS_MAX};
 use crate::memory::{self, BUDGET_BYTES_MIN, MemoryConfig};
-use crate::{PUTS_IN_FLIGHT_MAX, broker, cpu, listeners, tiered, voters, wal};
+use crate::{PUTS_IN_FLIGHT_MAX, broker, consumer_group, cpu, listeners, tiered, voters, wal};
 
 /// The supported keys of `server.properties`, in the order in which they are applied.
 pub static BROKER_KEYS: &[ConfigKey] = &[
@@ -241,7 +241,7 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
     ),
     key(
         "min.insync.replicas",
-        int(1, 100),
+        int(1, I32),
         "1",
         Effect::TopicDefault,
         "The minimum number of in-sync replicas for a write with `acks=all` to succeed. Use the same value on \
@@ -249,10 +249,11 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
     ),
     key(
         "message.max.bytes",
-        bytes(61, 64 << 20),
+        bytes(0, I32),
         "1048588",
         Effect::TopicDefault,
-        "The maximum size of a record batch.",
+        "The maximum size of a record batch. A batch must also fit in `socket.request.max.bytes`, and may never \
+         exceed 120 MiB.",
     ),
     key(
         "shard.balance.enable",
@@ -285,18 +286,62 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::TopicDefault,
         "The size at which a log segment is rolled.",
     ),
-    key("log.roll.ms", ms(1, I64), "604800000", Effect::TopicDefault, "The age at which a log segment is rolled."),
+    key("log.roll.ms", ms(1, I64), "", Effect::TopicDefault, "The age at which a log segment is rolled."),
     key(
         "log.roll.hours",
         int(1, I32),
-        "",
+        "168",
         Effect::Synonym { of: "log.roll.ms", scale: 3_600_000 },
         "The age in hours at which a log segment is rolled. Used if `log.roll.ms` is not set.",
     ),
     key(
+        "log.roll.jitter.ms",
+        ms(0, I64),
+        "",
+        Effect::TopicDefault,
+        "The maximum random time that is subtracted from the age at which a log segment is rolled.",
+    ),
+    key(
+        "log.roll.jitter.hours",
+        int(0, I32),
+        "0",
+        Effect::Synonym { of: "log.roll.jitter.ms", scale: 3_600_000 },
+        "The maximum jitter in hours. Used if `log.roll.jitter.ms` is not set.",
+    ),
+    key(
+        "log.index.size.max.bytes",
+        bytes(4, I32),
+        "10485760",
+        Effect::TopicDefault,
+        "The size of a segment's offset index or time index at which the segment is rolled. Values above 10 MiB act \
+         as 10 MiB, because the indexes of the active segment are kept in memory.",
+    ),
+    key(
+        "log.index.interval.bytes",
+        bytes(0, I32),
+        "4096",
+        Effect::TopicDefault,
+        "The number of log bytes between two index entries. Sakia adds an entry at least every 4,096 bytes, because \
+         it plans disk reads with the index. The additional entries do not count towards `log.index.size.max.bytes`.",
+    ),
+    key(
+        "log.segment.delete.delay.ms",
+        ms(0, I64),
+        "60000",
+        Effect::None,
+        "This has no effect, because a deleted segment remains readable until its readers finish.",
+    ),
+    key(
+        "log.preallocate",
+        ConfigType::Boolean,
+        "false",
+        Effect::None,
+        "This has no effect, because the journal is preallocated instead, and segments are written in large blocks.",
+    ),
+    key(
         "log.retention.ms",
         ms(-1, I64),
-        "604800000",
+        "",
         Effect::TopicDefault,
         "How long records are retained. -1 disables the time limit.",
     ),
@@ -310,7 +355,7 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
     key(
         "log.retention.hours",
         int(-1, I32),
-        "",
+        "168",
         Effect::Synonym { of: "log.retention.ms", scale: 3_600_000 },
         "The retention time in hours. Used if neither `log.retention.ms` nor `log.retention.minutes` is set.",
     ),
@@ -337,15 +382,15 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
     ),
     key(
         "log.flush.interval.ms",
-        ms(1, I64),
-        "9223372036854775807",
+        ms(0, I64),
+        "",
         Effect::TopicDefault,
         "The time after which written records are synced to disk.",
     ),
     key(
         "log.flush.scheduler.interval.ms",
         ms(1, I64),
-        "",
+        "9223372036854775807",
         Effect::Synonym { of: "log.flush.interval.ms", scale: 1 },
         "Used if `log.flush.interval.ms` is not set.",
     ),
@@ -456,10 +501,11 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
     ),
     key(
         "unclean.leader.election.enable",
-        ConfigType::OneOf(&["false"]),
+        ConfigType::Boolean,
         "false",
-        Effect::Fixed,
-        "Whether an out-of-sync replica may be elected leader automatically. This cannot be enabled yet.",
+        Effect::Set(|c, v| c.unclean_election_enabled = v.is_true()),
+        "Whether the controller by default elects an out-of-sync replica when no in-sync or eligible replica is \
+         available. **Acknowledged records can then be lost.** Set this on controllers.",
     ),
     key(
         "auto.leader.rebalance.enable",
@@ -616,6 +662,91 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "10000",
         Effect::Set(|c, v| c.groups.max_group_size = v.usize()),
         "The maximum number of members in a group.",
+    ),
+    key(
+        "group.consumer.session.timeout.ms",
+        ms(1, I32),
+        "45000",
+        Effect::Set(|c, v| c.groups.consumer.session_timeout = v.millis()),
+        "How long the coordinator waits for a heartbeat before it removes a member of a consumer group (KIP-848).",
+    ),
+    key(
+        "group.consumer.min.session.timeout.ms",
+        ms(1, I32),
+        "45000",
+        Effect::Set(|c, v| c.groups.consumer.session_timeout_range.min = v.millis()),
+        "The minimum session timeout of a consumer group. Set this on brokers and controllers.",
+    ),
+    key(
+        "group.consumer.max.session.timeout.ms",
+        ms(1, I32),
+        "60000",
+        Effect::Set(|c, v| c.groups.consumer.session_timeout_range.max = v.millis()),
+        "The maximum session timeout of a consumer group. Set this on brokers and controllers.",
+    ),
+    key(
+        "group.consumer.heartbeat.interval.ms",
+        ms(1, I32),
+        "5000",
+        Effect::Set(|c, v| c.groups.consumer.heartbeat_interval = v.millis()),
+        "How often the members of a consumer group send heartbeats.",
+    ),
+    key(
+        "group.consumer.min.heartbeat.interval.ms",
+        ms(1, I32),
+        "5000",
+        Effect::Set(|c, v| c.groups.consumer.heartbeat_interval_range.min = v.millis()),
+        "The minimum heartbeat interval of a consumer group. Set this on brokers and controllers.",
+    ),
+    key(
+        "group.consumer.max.heartbeat.interval.ms",
+        ms(1, I32),
+        "15000",
+        Effect::Set(|c, v| c.groups.consumer.heartbeat_interval_range.max = v.millis()),
+        "The maximum heartbeat interval of a consumer group. Set this on brokers and controllers.",
+    ),
+    key(
+        "group.consumer.assignment.interval.ms",
+        ms(0, I32),
+        "1000",
+        Effect::Set(|c, v| c.groups.consumer.assignment_interval = v.millis()),
+        "The minimum time between two computations of a consumer group's target assignment.",
+    ),
+    key(
+        "group.consumer.min.assignment.interval.ms",
+        ms(0, I32),
+        "0",
+        Effect::Set(|c, v| c.groups.consumer.assignment_interval_range.min = v.millis()),
+        "The minimum assignment interval of a consumer group. Set this on brokers and controllers.",
+    ),
+    key(
+        "group.consumer.max.assignment.interval.ms",
+        ms(0, I32),
+        "15000",
+        Effect::Set(|c, v| c.groups.consumer.assignment_interval_range.max = v.millis()),
+        "The maximum assignment interval of a consumer group. Set this on brokers and controllers.",
+    ),
+    key(
+        "group.consumer.max.size",
+        int(1, I32),
+        "10000",
+        Effect::Set(|c, v| c.groups.consumer.max_size = v.usize()),
+        "The maximum number of members in a consumer group.",
+    ),
+    key(
+        "group.consumer.assignors",
+        ConfigType::List,
+        "uniform,range",
+        Effect::Parse(consumer_group::parse_assignors),
+        "The server-side assignors that members can select: `uniform`, `range` or both. The first one is the default.",
+    ),
+    key(
+        "group.consumer.migration.policy",
+        ConfigType::String,
+        "bidirectional",
+        Effect::Parse(consumer_group::parse_migration_policy),
+        "Whether a classic group with members may become a consumer group (`upgrade`), the reverse (`downgrade`), \
+         both (`bidirectional`) or neither (`disabled`).",
     ),
     // Connections
     key(

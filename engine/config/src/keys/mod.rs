@@ -1,14 +1,23 @@
 //! The declarations of all supported config keys.
 
 mod broker;
+mod group;
 #[cfg(test)]
 mod tests;
 mod topic;
 
+use crate::consumer_group::Setting;
 use crate::values::Value;
-use crate::{BrokerConfig, CleanupPolicy, ConfigError, ConfigValues, TopicConfig};
+use crate::{BrokerConfig, CleanupPolicy, ConfigError, ConfigValues, ConsumerGroupConfig, TopicConfig};
 pub use broker::BROKER_KEYS;
+pub use group::GROUP_KEYS;
 pub use topic::TOPIC_KEYS;
+
+/// The name of the topic and broker key that sets the minimum size of the ISR.
+pub const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
+
+/// The name of the topic and broker key that enables automatic unclean leader elections.
+pub const UNCLEAN_ELECTION: &str = "unclean.leader.election.enable";
 
 /// The type and the valid values of a config key. All bounds are inclusive.
 #[derive(Clone, Copy, Debug)]
@@ -33,6 +42,8 @@ pub enum ConfigType {
     List,
     /// A comma-separated list of the given strings, which may be empty.
     ListOf(&'static [&'static str]),
+    /// `*`, or a comma-separated list of `partition:broker` pairs.
+    ReplicaList,
     /// One of the given strings.
     OneOf(&'static [&'static str]),
 }
@@ -44,8 +55,8 @@ pub struct ConfigKey {
     pub name: &'static str,
     /// The type and the valid values.
     pub config_type: ConfigType,
-    /// The default value of a broker key, or the name of the broker key that supplies the default of a topic key. It is
-    /// empty if there is none.
+    /// The default value of a broker key, or the name of the broker key that supplies the default of a topic or group
+    /// key. It is empty if there is none.
     pub default: &'static str,
     /// The description in `docs/CONFIGURATION.md` and in DescribeConfigs responses.
     pub documentation: &'static str,
@@ -68,11 +79,17 @@ pub(crate) enum Effect {
     TopicDefault,
     /// `set` stores the value in a topic config, and `get` formats it for DescribeConfigs.
     Topic { set: fn(&mut TopicConfig, Value<'_>), get: fn(&TopicConfig) -> String },
+    /// `setting` selects the field of a consumer group's config that the key overrides.
+    Group { setting: fn(&mut ConsumerGroupConfig) -> Setting<'_> },
+    /// The controller reads the value from the metadata image.
+    Controller,
+    /// The value is validated and described, but Sakia's design has nothing that it could change.
+    None,
     /// Only one value is valid, so there is nothing to store.
     Fixed,
 }
 
-/// Looks up a key in [`BROKER_KEYS`] or [`TOPIC_KEYS`].
+/// Looks up a key in [`BROKER_KEYS`], [`TOPIC_KEYS`] or [`GROUP_KEYS`].
 #[must_use]
 pub fn find_key(keys: &'static [ConfigKey], name: &str) -> Option<&'static ConfigKey> {
     keys.iter().find(|key| key.name == name)

@@ -49,6 +49,7 @@ fn sample_values(kind: ConfigType) -> Vec<String> {
         ConfigType::Boolean => strings(&["true", "false"]),
         ConfigType::String | ConfigType::List => strings(&["other", "PLAINTEXT"]),
         ConfigType::OneOf(values) | ConfigType::ListOf(values) => strings(values),
+        ConfigType::ReplicaList => strings(&["*", "0:1"]),
     }
 }
 
@@ -57,7 +58,7 @@ fn every_broker_key_changes_the_typed_config() {
     for base in [MINIMAL, ALTERNATIVE] {
         BrokerConfig::from_properties(&properties(base)).expect("the base config is valid");
     }
-    for key in BROKER_KEYS.iter().filter(|key| !matches!(key.effect, Effect::Fixed)) {
+    for key in BROKER_KEYS.iter().filter(|key| !matches!(key.effect, Effect::Fixed | Effect::None)) {
         let changes = |base: &[(&str, &str)]| {
             let with = |value: &str| typed_fields(&[base, &[(key.name, value)]].concat());
             sample_values(key.config_type).iter().any(|value| with(value) != typed_fields(base))
@@ -69,9 +70,11 @@ fn every_broker_key_changes_the_typed_config() {
 #[test]
 fn every_topic_key_stores_the_value_that_it_describes() {
     let defaults = BrokerConfig::from_properties(&properties(MINIMAL)).unwrap().0.topic_defaults;
-    for key in TOPIC_KEYS {
+    for key in TOPIC_KEYS.iter().filter(|key| !matches!(key.effect, Effect::Controller | Effect::None)) {
         for value in sample_values(key.config_type) {
             let (config, errors) = defaults.with_committed_overrides(&properties(&[(key.name, &value)]));
+            // Every negative limit is stored as unlimited.
+            let value = if value == i64::MIN.to_string() { "-1".to_owned() } else { value };
             assert_eq!((config.describe(key.name), errors), (Some(value), Vec::new()), "{}", key.name);
         }
     }
@@ -116,7 +119,7 @@ fn production_code_reads_every_config_field() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let (mut config, mut users) = (String::new(), String::new());
     read_production_code(&root.join("engine/config/src"), &mut config);
-    for dir in ["engine/src", "engine/controller/src/server", "tools/sakia/src"] {
+    for dir in ["engine/src", "engine/coordinator/src", "engine/controller/src/server", "tools/sakia/src"] {
         read_production_code(&root.join(dir), &mut users);
     }
     let is_separator = |c: char| !c.is_alphanumeric() && c != '_';

@@ -6,6 +6,7 @@ use sakia_protocol::batch::{Compression, TimestampType};
 use super::{
     CLEANUP_POLICIES, ConfigKey, ConfigType, Effect, I32, I64, RATIO, TIMESTAMP_TYPES, WAL_CODECS, bytes, int, key, ms,
 };
+use crate::describe::format_double;
 use crate::values::Value;
 use crate::{CleanupPolicy, LocalRetention};
 
@@ -40,7 +41,7 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
         "log.cleaner.min.cleanable.ratio",
         Effect::Topic {
             set: |c, v| c.compaction.min_dirty_ratio = v.f64(),
-            get: |c| format_ratio(c.compaction.min_dirty_ratio),
+            get: |c| format_double(c.compaction.min_dirty_ratio),
         },
         "The share of uncompacted bytes above which a log is compacted.",
     ),
@@ -76,14 +77,15 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
     ),
     key(
         "retention.bytes",
-        bytes(-1, I64),
+        bytes(i64::MIN, I64),
         "log.retention.bytes",
         Effect::Topic { set: |c, v| c.retention_bytes = v.optional_u64(), get: |c| format_limit(c.retention_bytes) },
-        "The size of a partition above which its oldest segments are deleted. -1 disables the size limit.",
+        "The size of a partition above which its oldest segments are deleted. A negative value disables the size \
+         limit.",
     ),
     key(
         "segment.bytes",
-        bytes(14, I32),
+        bytes(1 << 20, I32),
         "log.segment.bytes",
         Effect::Topic { set: |c, v| c.segment_bytes = v.u64(), get: |c| c.segment_bytes.to_string() },
         "The size at which a log segment is rolled.",
@@ -96,15 +98,64 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
         "The age at which a log segment is rolled.",
     ),
     key(
+        "internal.segment.bytes",
+        bytes(1, I32),
+        "",
+        Effect::Topic {
+            set: |c, v| c.internal_segment_bytes = Some(v.u64()),
+            get: |c| c.max_segment_bytes().to_string(),
+        },
+        "Overrides `segment.bytes` and may be below its minimum. As in Kafka, this key is meant for tests.",
+    ),
+    key(
+        "segment.jitter.ms",
+        ms(0, I64),
+        "log.roll.jitter.ms",
+        Effect::Topic { set: |c, v| c.segment_jitter = v.millis(), get: |c| c.segment_jitter.as_millis().to_string() },
+        "The maximum random time that each replica subtracts from `segment.ms`, so that partitions do not roll \
+         together.",
+    ),
+    key(
+        "segment.index.bytes",
+        bytes(4, I32),
+        "log.index.size.max.bytes",
+        Effect::Topic { set: |c, v| c.max_index_bytes = v.u32(), get: |c| c.max_index_bytes.to_string() },
+        "The size of a segment's offset index or time index at which the segment is rolled. Values above 10 MiB act \
+         as 10 MiB, because the indexes of the active segment are kept in memory.",
+    ),
+    key(
+        "index.interval.bytes",
+        bytes(0, I32),
+        "log.index.interval.bytes",
+        Effect::Topic { set: |c, v| c.index_interval_bytes = v.u32(), get: |c| c.index_interval_bytes.to_string() },
+        "The number of log bytes between two index entries. Sakia adds an entry at least every 4,096 bytes, because \
+         it plans disk reads with the index. The additional entries do not count towards `segment.index.bytes`.",
+    ),
+    key(
+        "file.delete.delay.ms",
+        ms(0, I64),
+        "log.segment.delete.delay.ms",
+        Effect::None,
+        "This has no effect, because a deleted segment remains readable until its readers finish.",
+    ),
+    key(
+        "preallocate",
+        ConfigType::Boolean,
+        "log.preallocate",
+        Effect::None,
+        "This has no effect, because the journal is preallocated instead, and segments are written in large blocks.",
+    ),
+    key(
         "max.message.bytes",
-        bytes(61, 64 << 20),
+        bytes(0, I32),
         "message.max.bytes",
         Effect::Topic { set: |c, v| c.max_batch_bytes = v.usize(), get: |c| c.max_batch_bytes.to_string() },
-        "The maximum size of a record batch.",
+        "The maximum size of a record batch. A batch must also fit in `socket.request.max.bytes`, and may never \
+         exceed 120 MiB.",
     ),
     key(
         "min.insync.replicas",
-        int(1, 100),
+        int(1, I32),
         "min.insync.replicas",
         Effect::Topic { set: |c, v| c.min_insync_replicas = v.usize(), get: |c| c.min_insync_replicas.to_string() },
         "The minimum number of in-sync replicas for a write with `acks=all` to succeed.",
@@ -118,7 +169,7 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
     ),
     key(
         "flush.ms",
-        ms(1, I64),
+        ms(0, I64),
         "log.flush.interval.ms",
         Effect::Topic { set: |c, v| c.flush_interval = v.millis(), get: |c| c.flush_interval.as_millis().to_string() },
         "The time after which written records are synced to disk.",
@@ -248,10 +299,28 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
     ),
     key(
         "unclean.leader.election.enable",
-        ConfigType::OneOf(&["false"]),
+        ConfigType::Boolean,
+        "unclean.leader.election.enable",
+        Effect::Controller,
+        "Whether the controller elects an out-of-sync replica when no in-sync or eligible replica is available. The \
+         new leader first recovers what it can from the remote WAL, but **acknowledged records can be lost**. With \
+         `remote.wal.ack=object`, any replica is elected without loss regardless of this key.",
+    ),
+    key(
+        "leader.replication.throttled.replicas",
+        ConfigType::ReplicaList,
         "",
-        Effect::Fixed,
-        "Whether an out-of-sync replica may be elected leader automatically. This cannot be enabled yet.",
+        Effect::None,
+        "The leader replicas to throttle. As in Kafka, this has no effect without a throttle rate, which is a dynamic \
+         broker config and cannot be set yet.",
+    ),
+    key(
+        "follower.replication.throttled.replicas",
+        ConfigType::ReplicaList,
+        "",
+        Effect::None,
+        "The follower replicas to throttle. As in Kafka, this has no effect without a throttle rate, which is a \
+         dynamic broker config and cannot be set yet.",
     ),
 ];
 
@@ -272,15 +341,6 @@ fn format_local<T>(local: LocalRetention<T>, number: fn(T) -> u128) -> String {
 /// Formats a limit, with -1 for unlimited.
 fn format_limit(limit: Option<impl ToString>) -> String {
     limit.map_or_else(|| "-1".to_owned(), |limit| limit.to_string())
-}
-
-/// Formats a ratio as Java's `Double.toString` does, which uses scientific notation below 0.001.
-fn format_ratio(ratio: f64) -> String {
-    if ratio == 0.0 || ratio >= 1e-3 {
-        return format!("{ratio:?}");
-    }
-    let scientific = format!("{ratio:E}");
-    if scientific.contains('.') { scientific } else { scientific.replace('E', ".0E") }
 }
 
 fn parse_timestamp_type(value: Value<'_>) -> TimestampType {

@@ -2,18 +2,23 @@
 //!
 //! Incremental operations are resolved here, in log order, so that concurrent operations both take effect. A change of
 //! `min.insync.replicas` updates the eligible leader replicas (ELR) in the same entry. Otherwise a stale ELR could
-//! elect a replica that is missing acknowledged records. This module performs no I/O.
+//! elect a replica that is missing acknowledged records. Enabling unclean elections elects leaders for offline
+//! partitions in the same entry. This module performs no I/O.
 
 use std::collections::BTreeSet;
 
+use sakia_config::MIN_INSYNC_REPLICAS;
 use sakia_metadata::event::{ConfigsSet, Event, PartitionChanged};
-use sakia_metadata::image::{ConfigResource, Configs, Image};
+use sakia_metadata::image::{ConfigResource, Configs, Image, PartitionImage};
 use sakia_protocol::ids::TopicId;
 
 use super::topics::check_configs;
 use crate::command::{ConfigChange, ConfigOperation, SetConfigs};
-use crate::election::{Brokers, ElectionConfig, PartitionTrigger, affects_elr, next_partition_state};
+use crate::election::{
+    Brokers, ElectionConfig, PartitionTrigger, UncleanElection, affects_elections, next_partition_state,
+};
 use crate::error::CommandError;
+use crate::limits::GROUP_CONFIG_BYTES_MAX;
 
 pub(super) fn set(image: &Image, command: &SetConfigs) -> Result<Vec<Event>, CommandError> {
     let SetConfigs { ref resource, ref changes } = *command;
@@ -24,14 +29,11 @@ pub(super) fn set(image: &Image, command: &SetConfigs) -> Result<Vec<Event>, Com
         other => image.configs.get(other),
     };
     let current = current.unwrap_or(&empty);
-    let mut next = current.clone();
-    for change in changes {
-        match resolve(current, change) {
-            Some(value) => next.insert(change.name.clone(), value),
-            None => next.remove(&change.name),
-        };
-    }
+    let next = apply_changes(current, changes);
     check_configs(&next)?;
+    if let ConfigResource::Group(group_id) = resource {
+        check_group_capacity(image, group_id, current, &next)?;
+    }
     let changed = |name: &&String| current.get(*name) != next.get(*name);
     let names: BTreeSet<&String> = changes.iter().map(|change| &change.name).filter(changed).collect();
     if names.is_empty() {
@@ -40,10 +42,10 @@ pub(super) fn set(image: &Image, command: &SetConfigs) -> Result<Vec<Event>, Com
     let mut events = Vec::new();
     let changes = names.iter().map(|&name| (name.clone(), next.get(name).cloned())).collect();
     let set = Event::ConfigsSet(ConfigsSet { resource: resource.clone(), changes });
-    let affects = names.iter().any(|name| affects_elr(name));
+    let affects = names.iter().any(|name| affects_elections(name));
     events.push(set);
     if affects {
-        events.extend(update_elrs(image, resource, &events));
+        events.extend(update_partitions(image, resource, &events));
     }
     Ok(events)
 }
@@ -54,7 +56,7 @@ fn check(image: &Image, resource: &ConfigResource, changes: &[ConfigChange]) -> 
             return Err(CommandError::UnknownTopicId { topic_id: *id });
         }
         // The ELR is only correct if the controller and the leader use the same value.
-        ConfigResource::Broker(_) if changes.iter().any(|change| affects_elr(&change.name)) => {
+        ConfigResource::Broker(_) if changes.iter().any(|change| change.name == MIN_INSYNC_REPLICAS) => {
             return Err(CommandError::InvalidConfig {
                 reason: "min.insync.replicas cannot be set for an individual broker",
             });
@@ -66,12 +68,37 @@ fn check(image: &Image, resource: &ConfigResource, changes: &[ConfigChange]) -> 
         if !names.insert(&change.name) {
             return Err(CommandError::InvalidRequest { reason: "duplicate configuration key" });
         }
-        let positive = change.value.trim().parse::<u16>().is_ok_and(|number| number > 0);
-        if affects_elr(&change.name) && change.operation != ConfigOperation::Delete && !positive {
+        let positive = change.value.trim().parse::<u32>().is_ok_and(|number| number > 0);
+        if change.name == MIN_INSYNC_REPLICAS && change.operation != ConfigOperation::Delete && !positive {
             return Err(CommandError::InvalidConfig { reason: "min.insync.replicas must be a positive number" });
         }
     }
     Ok(())
+}
+
+/// Enforces [`GROUP_CONFIG_BYTES_MAX`]. A change that needs no additional space is always allowed.
+fn check_group_capacity(image: &Image, group_id: &str, current: &Configs, next: &Configs) -> Result<(), CommandError> {
+    let bytes = |group_id: &str, configs: &Configs| -> usize {
+        configs.iter().map(|(name, value)| group_id.len() + name.len() + value.len()).sum()
+    };
+    let added = bytes(group_id, next).saturating_sub(bytes(group_id, current));
+    let used: usize = image.configured_groups().map(|(group_id, configs)| bytes(group_id, configs)).sum();
+    if added > 0 && used + added > GROUP_CONFIG_BYTES_MAX {
+        return Err(CommandError::TooMany { resource: "bytes of group configs", max: GROUP_CONFIG_BYTES_MAX });
+    }
+    Ok(())
+}
+
+/// Returns the configuration that results from the changes.
+pub(crate) fn apply_changes(current: &Configs, changes: &[ConfigChange]) -> Configs {
+    let mut next = current.clone();
+    for change in changes {
+        match resolve(current, change) {
+            Some(value) => next.insert(change.name.clone(), value),
+            None => next.remove(&change.name),
+        };
+    }
+    next
 }
 
 fn resolve(current: &Configs, change: &ConfigChange) -> Option<String> {
@@ -100,7 +127,8 @@ fn resolve(current: &Configs, change: &ConfigChange) -> Option<String> {
     }
 }
 
-fn update_elrs(image: &Image, resource: &ConfigResource, set: &[Event]) -> Vec<Event> {
+/// Applies the new election config to the partitions that have an ELR or can now have an unclean election.
+fn update_partitions(image: &Image, resource: &ConfigResource, set: &[Event]) -> Vec<Event> {
     let mut next = image.clone();
     for event in set {
         next.apply(image.index, event);
@@ -113,7 +141,10 @@ fn update_elrs(image: &Image, resource: &ConfigResource, set: &[Event]) -> Vec<E
     let mut events = Vec::new();
     for topic in next.topics().filter(|topic| is_affected(&topic.id)) {
         let rules = ElectionConfig::of(&next, topic);
-        for (key, before) in topic.keys().zip(&topic.partitions).filter(|(_, before)| !before.elr.is_empty()) {
+        let may_change = |partition: &PartitionImage| {
+            !partition.elr.is_empty() || (partition.leader.is_none() && rules.unclean == UncleanElection::Enabled)
+        };
+        for (key, before) in topic.keys().zip(&topic.partitions).filter(|(_, before)| may_change(before)) {
             let after = next_partition_state(before, PartitionTrigger::ConfigChanged, &brokers, rules);
             events.extend(after.map(|partition| Event::PartitionChanged(PartitionChanged { key, partition })));
         }

@@ -11,6 +11,7 @@ mod partitions;
 mod topics;
 mod wal_epochs;
 
+pub(crate) use configs::apply_changes;
 pub use topics::check_topic_name;
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use sakia_config::UNCLEAN_ELECTION;
 use sakia_metadata::event::{Event, LeaderTransferRequested};
 use sakia_metadata::image::*;
 use sakia_metadata::read_replica::READ_REPLICA_FEATURE;
@@ -14,7 +15,7 @@ use sakia_protocol::ids::{
 use super::{Decision, decide};
 use crate::command::*;
 use crate::error::CommandError;
-use crate::limits::PRODUCER_ID_BLOCK;
+use crate::limits::{GROUP_CONFIG_BYTES_MAX, PRODUCER_ID_BLOCK, TEXT_BYTES_MAX};
 
 mod wal_epochs;
 
@@ -605,6 +606,67 @@ fn unclean_election_is_immediate_when_enabled() {
     cluster.fence(1);
     assert_eq!((cluster.leader(), cluster.isr()), (Some(2), vec![2]));
     assert_eq!(cluster.partition().recovery, LeaderRecovery::Recovering);
+}
+
+fn set_config(resource: ConfigResource, name: &str, value: &str) -> SetConfigs {
+    let change = ConfigChange { name: name.to_owned(), operation: ConfigOperation::Set, value: value.to_owned() };
+    SetConfigs { resource, changes: vec![change] }
+}
+
+#[test]
+fn enabling_unclean_elections_elects_a_leader_for_an_offline_partition() {
+    for resource in [ConfigResource::Topic(topic_id(1)), ConfigResource::Cluster] {
+        let mut cluster = Cluster::with_brokers(2);
+        cluster.create(&[&[1, 2]]);
+        cluster.fence(2);
+        cluster.unfence(2);
+        cluster.fence(1);
+        cluster.apply(set_config(resource.clone(), UNCLEAN_ELECTION, "false")).unwrap();
+        assert_eq!(cluster.leader(), None);
+        let before = cluster.partition().clone();
+        cluster.apply(set_config(resource, UNCLEAN_ELECTION, " TRUE")).unwrap();
+        assert_eq!((cluster.leader(), cluster.partition().recovery), (Some(2), LeaderRecovery::Recovering));
+        assert!(unclean(&before, &cluster));
+    }
+}
+
+#[test]
+fn topic_can_opt_out_of_the_cluster_default_for_unclean_elections() {
+    let mut cluster = Cluster::with_brokers(2);
+    cluster.create_with(&[&[1, 2]], &[(UNCLEAN_ELECTION, "false")]);
+    cluster.apply(set_config(ConfigResource::Cluster, UNCLEAN_ELECTION, "true")).unwrap();
+    cluster.fence(2);
+    cluster.unfence(2);
+    cluster.fence(1);
+    assert_eq!(cluster.leader(), None);
+}
+
+#[test]
+fn eligible_replica_takes_precedence_over_an_unclean_election() {
+    let mut cluster = Cluster::with_brokers(3);
+    cluster.create_with(&[&[1, 2, 3]], &[(UNCLEAN_ELECTION, "true"), ("min.insync.replicas", "2")]);
+    for broker in [2, 3] {
+        cluster.fence(broker);
+        cluster.unfence(broker);
+    }
+    assert_eq!(cluster.partition().elr, [id(3)]);
+    cluster.fence(1);
+    assert_eq!((cluster.leader(), cluster.partition().recovery), (Some(3), LeaderRecovery::Recovered));
+}
+
+#[test]
+fn group_configs_are_bounded_and_can_always_shrink() {
+    let mut cluster = Cluster::with_brokers(1);
+    let value = "1".repeat(TEXT_BYTES_MAX);
+    let mut set = |group: usize, value: &str| {
+        cluster.apply(set_config(ConfigResource::Group(group.to_string()), "key", value)).map(drop)
+    };
+    let full = GROUP_CONFIG_BYTES_MAX / TEXT_BYTES_MAX - 1;
+    (0..full).for_each(|group| set(group, &value).unwrap());
+    assert!(matches!(set(full, &value), Err(CommandError::TooMany { .. })));
+    set(0, "1").unwrap();
+    set(full, &value).unwrap();
+    assert_eq!(Image::decode(&cluster.image.encode()).unwrap().group_configs("0").unwrap()["key"], "1");
 }
 
 #[test]

@@ -1,14 +1,16 @@
-//! Handles IncrementalAlterConfigs for topics. Broker configs can be changed only in `server.properties`.
+//! Handles AlterConfigs and IncrementalAlterConfigs for topics and groups. Broker configs can be changed only in
+//! `server.properties`.
 //!
-//! The changes take effect in log order, when the command is applied. This handler checks beforehand that the resulting
-//! topic config would be valid.
+//! This handler checks that the resulting config is valid, with Kafka's checks in Kafka's order. It alters one resource
+//! at a time, because two changes that are valid separately may be invalid together.
 
-use std::collections::BTreeSet;
-
-use sakia_config::{BrokerConfig, ConfigType, TOPIC_KEYS, TopicConfig, find_key};
-use sakia_metadata::image::{ConfigResource, Configs, PartitionImage, WalAck};
-use sakia_metadata::{Event, Image};
+use sakia_config::{BROKER_KEYS, BrokerConfig, ResourceType, TOPIC_KEYS, TopicConfig, ValueType, find_key};
+use sakia_io::yield_now;
+use sakia_metadata::Image;
+use sakia_metadata::image::{ConfigResource, Configs, PartitionImage, TopicImage, WalAck};
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::BrokerId;
+use sakia_protocol::messages::alter_configs::{self, AlterConfigsRequest, AlterConfigsResponse};
 use sakia_protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterConfigsResourceResponse, AlterableConfig, IncrementalAlterConfigsRequest,
     IncrementalAlterConfigsResponse,
@@ -18,49 +20,97 @@ use tracing::info;
 use super::create_topics::{
     check_brokers_support_object_ack, check_object_ack_allowed, check_object_ack_is_tiered, check_tiering_allowed,
 };
-use super::{ApiError, ControllerApi, duplicates, find_topic, invalid_config, invalid_request, propose_error};
+use super::{
+    ApiError, ControllerApi, TOPICS_PER_REQUEST_MAX, command_error, duplicates, find_topic, invalid_config,
+    invalid_request, propose_error,
+};
+use crate::apply::{apply_changes, check_topic_name};
 use crate::command::{ConfigChange, ConfigOperation, SetConfigs};
 use crate::limits::CONFIG_ENTRIES_MAX;
-use crate::server::TOPICS_PER_REQUEST_MAX;
 
-/// Kafka's config resource types.
-const RESOURCE_TOPIC: i8 = 2;
-const RESOURCE_BROKER: i8 = 4;
+// Kafka's IDs of the operations.
+const SET: i8 = 0;
+const DELETE: i8 = 1;
+const APPEND: i8 = 2;
+const SUBTRACT: i8 = 3;
+
+/// What happens to the overrides that a request does not mention.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OtherKeys {
+    /// They stay, as in IncrementalAlterConfigs.
+    Kept,
+    /// They are removed, as in AlterConfigs.
+    Deleted,
+}
 
 impl ControllerApi {
-    pub(super) async fn alter_configs(&self, body: IncrementalAlterConfigsRequest) -> IncrementalAlterConfigsResponse {
-        let IncrementalAlterConfigsRequest { resources, validate_only } = body;
-        let active = self.wait_until_active().await.map_err(|error| propose_error(&error));
-        let too_many = resources.len() > TOPICS_PER_REQUEST_MAX;
-        let duplicated = duplicates(resources.iter().map(resource_key));
-        let mut responded = BTreeSet::new();
-        let mut responses = Vec::with_capacity(resources.len());
-        for resource in resources {
-            let name = resource_key(&resource);
-            let altered = match &active {
-                Err(rejection) => Err(rejection.clone()),
-                Ok(()) if too_many => Err(invalid_request("too many resources in one request")),
-                Ok(()) if duplicated.contains(&name) => Err(invalid_request("duplicate resource in request")),
-                Ok(()) => self.alter(&resource, validate_only).await,
-            };
-            if responded.insert(name) {
-                responses.push(result(resource, altered));
-            }
-        }
+    pub(super) async fn incremental_alter_configs(
+        &self,
+        body: IncrementalAlterConfigsRequest,
+    ) -> IncrementalAlterConfigsResponse {
+        let responses = self.alter_resources(body.resources, OtherKeys::Kept, body.validate_only).await;
         IncrementalAlterConfigsResponse { throttle_time_ms: 0, responses }
     }
 
-    async fn alter(&self, resource: &AlterConfigsResource, validate_only: bool) -> Result<(), ApiError> {
-        let image = self.controller.image();
-        let command = build_command(&image, resource)?;
-        let events = self.dry_run_events(&command.clone().into()).map_err(|error| super::command_error(&error))?;
-        validate_resulting_config(&self.config, &image, &command.resource, &events)?;
-        if validate_only {
+    pub(super) async fn alter_configs(&self, body: AlterConfigsRequest) -> AlterConfigsResponse {
+        let set =
+            |alter_configs::AlterableConfig { name, value }| AlterableConfig { name, config_operation: SET, value };
+        let resource = |alter_configs::AlterConfigsResource { resource_type, resource_name, configs }| {
+            AlterConfigsResource { resource_type, resource_name, configs: configs.into_iter().map(set).collect() }
+        };
+        let response = |AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name }| {
+            alter_configs::AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name }
+        };
+        let resources = body.resources.into_iter().map(resource).collect();
+        let responses = self.alter_resources(resources, OtherKeys::Deleted, body.validate_only).await;
+        AlterConfigsResponse { throttle_time_ms: 0, responses: responses.into_iter().map(response).collect() }
+    }
+
+    async fn alter_resources(
+        &self,
+        resources: Vec<AlterConfigsResource>,
+        other_keys: OtherKeys,
+        validate_only: bool,
+    ) -> Vec<AlterConfigsResourceResponse> {
+        let active = self.wait_until_active().await.map_err(|error| propose_error(&error));
+        let too_many = resources.len() > TOPICS_PER_REQUEST_MAX;
+        let duplicated = duplicates(resources.iter().map(resource_key));
+        let mut responses = Vec::with_capacity(resources.len());
+        for resource in resources {
+            // An unchanged resource never waits, so yield to keep a large request from delaying broker heartbeats.
+            yield_now().await;
+            let altered = match &active {
+                Err(rejection) => Err(rejection.clone()),
+                Ok(()) if too_many => Err(invalid_request("too many resources in one request")),
+                Ok(()) if duplicated.contains(&resource_key(&resource)) => {
+                    Err(invalid_request("duplicate resource in request"))
+                }
+                Ok(()) => self.alter(&resource, other_keys, validate_only).await,
+            };
+            responses.push(result(resource, altered));
+        }
+        responses
+    }
+
+    async fn alter(
+        &self,
+        resource: &AlterConfigsResource,
+        other_keys: OtherKeys,
+        validate_only: bool,
+    ) -> Result<(), ApiError> {
+        let _guard = self.alter_configs_lock.lock().await;
+        let planned = plan(&self.config, &self.controller.image(), resource, other_keys)?;
+        let Some(command) = planned else { return Ok(()) };
+        let events = self.dry_run_events(&command.clone().into()).map_err(|error| command_error(&error))?;
+        // MirrorMaker periodically sends the unchanged configs of all its topics. They stay out of the log, but only a
+        // controller that still leads the quorum can know that nothing changes.
+        if validate_only || (events.is_empty() && self.controller.verify_leadership().await) {
             return Ok(());
         }
+        let target = if matches!(command.resource, ConfigResource::Group(_)) { "group" } else { "topic" };
         let changes = command.changes.len();
         self.propose(command).await?;
-        info!(topic = resource.resource_name, changes, "altered topic config");
+        info!(name = resource.resource_name, changes, "altered {target} config");
         Ok(())
     }
 }
@@ -69,67 +119,134 @@ fn resource_key(resource: &AlterConfigsResource) -> (i8, String) {
     (resource.resource_type, resource.resource_name.clone())
 }
 
-/// Converts one resource of the request into a command.
-fn build_command(image: &Image, resource: &AlterConfigsResource) -> Result<SetConfigs, ApiError> {
-    let name = &resource.resource_name;
-    match resource.resource_type {
-        RESOURCE_TOPIC => {}
-        RESOURCE_BROKER => {
-            return Err(invalid_request(
-                "broker configs cannot be altered dynamically; edit server.properties and restart the broker",
-            ));
-        }
-        other => return Err(invalid_request(&format!("unsupported resource type {other}"))),
-    }
-    let topic = find_topic(image, name)?;
-    if resource.configs.len() > CONFIG_ENTRIES_MAX {
-        return Err(invalid_request("too many config entries in one request"));
-    }
-    let changes = resource.configs.iter().map(parse_change).collect::<Result<_, _>>()?;
-    Ok(SetConfigs { resource: ConfigResource::Topic(topic.id), changes })
-}
-
-fn parse_change(config: &AlterableConfig) -> Result<ConfigChange, ApiError> {
-    let name = config.name.clone();
-    let operation = match config.config_operation {
-        0 => ConfigOperation::Set,
-        1 => ConfigOperation::Delete,
-        2 => ConfigOperation::Append,
-        3 => ConfigOperation::Subtract,
-        other => return Err(invalid_request(&format!("unknown config operation {other} for {name}"))),
-    };
-    let is_list = find_key(TOPIC_KEYS, &name).is_some_and(|key| matches!(key.config_type, ConfigType::List));
-    if matches!(operation, ConfigOperation::Append | ConfigOperation::Subtract) && !is_list {
-        return Err(invalid_config(format!("cannot append to or subtract from {name}, because it is not a list")));
-    }
-    let value = match (&config.value, operation) {
-        (_, ConfigOperation::Delete) => String::new(),
-        (Some(value), _) => value.clone(),
-        (None, _) => return Err(invalid_request(&format!("null value not supported for {name}"))),
-    };
-    Ok(ConfigChange { name, operation, value })
-}
-
-/// Validates the topic config that `events` would produce. Unknown keys can only be deleted.
-fn validate_resulting_config(
+/// Validates one resource of the request and converts it into a command. Returns `None` if there is nothing to do.
+fn plan(
     defaults: &BrokerConfig,
     image: &Image,
-    resource: &ConfigResource,
-    events: &[Event],
-) -> Result<(), ApiError> {
-    let ConfigResource::Topic(id) = resource else { return Ok(()) };
-    let mut next = image.topic(id).map_or_else(Configs::new, |topic| topic.configs.clone());
-    for event in events {
-        if let Event::ConfigsSet(set) = event {
-            set.apply_to(&mut next);
+    resource: &AlterConfigsResource,
+    other_keys: OtherKeys,
+) -> Result<Option<SetConfigs>, ApiError> {
+    let AlterConfigsResource { resource_name: name, configs, .. } = resource;
+    check_entries(configs)?;
+    let none = Configs::new();
+    match ResourceType::from_wire(resource.resource_type) {
+        Some(ResourceType::Topic | ResourceType::Group) if name.is_empty() => Err(invalid_request(
+            "the resource name is empty; set the defaults of topics and groups in server.properties",
+        )),
+        Some(ResourceType::Topic) => {
+            let current = image.topic_named(name).map_or(&none, |topic| &topic.configs);
+            let changes = parse_changes(configs, current, other_keys, topic_list_default)?;
+            check_topic_name(name).map_err(|error| command_error(&error))?;
+            let next = apply_changes(current, &changes);
+            TopicConfig::validate_overrides(&next).map_err(|error| invalid_config(error.to_string()))?;
+            let config =
+                defaults.topic_defaults.with_overrides(&next).map_err(|error| invalid_config(error.to_string()))?;
+            let topic = find_topic(image, name)?;
+            check_transition(defaults, image, topic, &config)?;
+            Ok(Some(SetConfigs { resource: ConfigResource::Topic(topic.id), changes }))
         }
+        Some(ResourceType::Group) => {
+            let current = image.group_configs(name).unwrap_or(&none);
+            let changes = parse_changes(configs, current, other_keys, |_| None)?;
+            let validated = defaults.groups.consumer.validate_overrides(&apply_changes(current, &changes));
+            validated.map_err(|error| invalid_config(error.to_string()))?;
+            Ok(Some(SetConfigs { resource: ConfigResource::Group(name.clone()), changes }))
+        }
+        Some(ResourceType::BrokerLogger) => {
+            Err(invalid_request("log levels cannot be altered dynamically; set RUST_LOG and restart the broker"))
+        }
+        Some(ResourceType::Broker) => {
+            let broker = name.parse().ok().and_then(BrokerId::from_wire);
+            if !name.is_empty() && !broker.is_some_and(|broker| image.brokers.contains_key(&broker)) {
+                return Err(invalid_request(&format!("`{name}` is not the ID of a registered broker")));
+            }
+            let message = "broker configs cannot be altered dynamically; edit server.properties and restart the broker";
+            if configs.is_empty() { Ok(None) } else { Err(invalid_request(message)) }
+        }
+        Some(ResourceType::ClientMetrics) => {
+            Err(invalid_request("client metrics subscriptions (KIP-714) are not supported"))
+        }
+        None => Err(invalid_request(&format!("unknown resource type {}", resource.resource_type))),
     }
-    TopicConfig::validate_overrides(&next).map_err(|error| invalid_config(error.to_string()))?;
-    let config = defaults.topic_defaults.with_overrides(&next).map_err(|error| invalid_config(error.to_string()))?;
-    if let Some(topic) = image.topic(id).filter(|topic| config.remote_storage_enabled && !topic.is_tiered()) {
+}
+
+/// Checks the rules that apply to every resource type.
+fn check_entries(configs: &[AlterableConfig]) -> Result<(), ApiError> {
+    if configs.len() > CONFIG_ENTRIES_MAX {
+        return Err(invalid_request("too many config entries in one request"));
+    }
+    if let Some(name) = duplicates(configs.iter().map(|config| &config.name)).first() {
+        return Err(invalid_request(&format!("duplicate config key {name}")));
+    }
+    match configs.iter().find(|config| config.value.is_none() && config.config_operation != DELETE) {
+        Some(config) => Err(invalid_request(&format!("null value not supported for {}", config.name))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the value from which APPEND and SUBTRACT start if the topic has no override, or `None` if the key is not a
+/// list. As in Kafka, it is the default of the key, regardless of `server.properties`.
+fn topic_list_default(name: &str) -> Option<&'static str> {
+    let key = find_key(TOPIC_KEYS, name).filter(|key| ValueType::of(key) == ValueType::List)?;
+    Some(find_key(BROKER_KEYS, key.default).map_or("", |broker_key| broker_key.default))
+}
+
+fn parse_changes(
+    configs: &[AlterableConfig],
+    current: &Configs,
+    other_keys: OtherKeys,
+    list_default: fn(&str) -> Option<&'static str>,
+) -> Result<Vec<ConfigChange>, ApiError> {
+    let mut changes = Vec::with_capacity(configs.len());
+    for config in configs {
+        let (name, value) = (config.name.clone(), config.value.clone().unwrap_or_default());
+        let operation = match config.config_operation {
+            SET => ConfigOperation::Set,
+            DELETE => ConfigOperation::Delete,
+            APPEND => ConfigOperation::Append,
+            SUBTRACT => ConfigOperation::Subtract,
+            other => return Err(invalid_request(&format!("unknown config operation {other} for {name}"))),
+        };
+        changes.push(match operation {
+            ConfigOperation::Set => ConfigChange { name, operation, value },
+            ConfigOperation::Delete => deletion(name),
+            ConfigOperation::Append | ConfigOperation::Subtract => {
+                let message = || format!("cannot append to or subtract from {name}, because it is not a list");
+                let default = list_default(&name).ok_or_else(|| invalid_config(message()))?;
+                let change = ConfigChange { name, operation, value };
+                if current.contains_key(&change.name) { change } else { applied_to_default(change, default) }
+            }
+        });
+    }
+    if other_keys == OtherKeys::Deleted {
+        let others = current.keys().filter(|name| configs.iter().all(|config| config.name != **name));
+        changes.extend(others.cloned().map(deletion));
+    }
+    Ok(changes)
+}
+
+fn deletion(name: String) -> ConfigChange {
+    ConfigChange { name, operation: ConfigOperation::Delete, value: String::new() }
+}
+
+/// Turns a list operation on a key without an override into `Set`, because the metadata log knows no defaults.
+fn applied_to_default(change: ConfigChange, default: &str) -> ConfigChange {
+    let before = Configs::from([(change.name.clone(), default.to_owned())]);
+    let value = apply_changes(&before, std::slice::from_ref(&change)).remove(&change.name).unwrap_or_default();
+    ConfigChange { operation: ConfigOperation::Set, value, ..change }
+}
+
+/// Checks that an existing topic can change to `config`.
+fn check_transition(
+    defaults: &BrokerConfig,
+    image: &Image,
+    topic: &TopicImage,
+    config: &TopicConfig,
+) -> Result<(), ApiError> {
+    if config.remote_storage_enabled && !topic.is_tiered() {
         check_tiering_allowed(&topic.name)?;
     }
-    if let Some(topic) = image.topic(id).filter(|topic| topic.is_tiered() && !config.remote_storage_enabled) {
+    if topic.is_tiered() && !config.remote_storage_enabled {
         if !config.remote_delete_on_disable {
             let message = "disabling remote.storage.enable deletes the topic's remote segments; set \
                  remote.log.delete.on.disable=true as well";
@@ -143,15 +260,12 @@ fn validate_resulting_config(
             return Err(invalid_config(message));
         }
     }
-    match image.topic(id).filter(|topic| config.wal_ack == WalAck::Object && topic.wal_ack() == WalAck::Replica) {
-        Some(topic) => {
-            check_object_ack_allowed(&topic.name)?;
-            let assignments = topic.partitions.iter().map(|partition| &partition.replicas);
-            check_brokers_support_object_ack(image, assignments)?;
-            check_object_ack_is_tiered(&config, &defaults.wal)
-        }
-        None => Ok(()),
+    if config.wal_ack == WalAck::Object && topic.wal_ack() == WalAck::Replica {
+        check_object_ack_allowed(&topic.name)?;
+        check_brokers_support_object_ack(image, topic.partitions.iter().map(|partition| &partition.replicas))?;
+        check_object_ack_is_tiered(config, &defaults.wal)?;
     }
+    Ok(())
 }
 
 fn result(resource: AlterConfigsResource, altered: Result<(), ApiError>) -> AlterConfigsResourceResponse {
@@ -169,34 +283,98 @@ fn result(resource: AlterConfigsResource, altered: Result<(), ApiError>) -> Alte
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use sakia_metadata::event::TopicCreated;
+    use sakia_protocol::ids::{MetadataIndex, Uuid};
+
     use super::*;
+    use crate::server::create_topics::tests::broker_config;
 
-    fn config(name: &str, config_operation: i8, value: Option<&str>) -> AlterableConfig {
-        AlterableConfig { name: name.to_owned(), config_operation, value: value.map(str::to_owned) }
+    const THROTTLED: &str = "leader.replication.throttled.replicas";
+
+    type Entry<'a> = (&'a str, i8, Option<&'a str>);
+
+    /// Plans a request against an image in which the topic `orders` has the overrides `retention.ms=1` and
+    /// `THROTTLED=0:1`. Returns the resulting overrides of that topic, or those that a group would get.
+    fn alter(
+        resource_type: ResourceType,
+        name: &str,
+        entries: &[Entry<'_>],
+        other_keys: OtherKeys,
+    ) -> Result<String, ErrorCode> {
+        let current: Configs = [("retention.ms".into(), "1".into()), (THROTTLED.into(), "0:1".into())].into();
+        let id = Uuid::from_bytes([1; 16]);
+        let topic = TopicImage { id, name: "orders".to_owned(), configs: current.clone(), partitions: Vec::new() };
+        let mut image = Image::default();
+        image.apply(MetadataIndex::new(1), &TopicCreated { topic: Arc::new(topic) }.into());
+        let config = |&(name, config_operation, value): &Entry<'_>| AlterableConfig {
+            name: name.to_owned(),
+            config_operation,
+            value: value.map(str::to_owned),
+        };
+        let configs = entries.iter().map(config).collect();
+        let resource =
+            AlterConfigsResource { resource_type: resource_type.to_wire(), resource_name: name.to_owned(), configs };
+        let command = plan(&broker_config(), &image, &resource, other_keys).map_err(|error| error.code)?;
+        let current = if resource_type == ResourceType::Topic { current } else { Configs::new() };
+        let next = apply_changes(&current, &command.map(|command| command.changes).unwrap_or_default());
+        Ok(next.into_values().collect::<Vec<_>>().join(" "))
+    }
+
+    fn alter_orders(entries: &[Entry<'_>]) -> Result<String, ErrorCode> {
+        alter(ResourceType::Topic, "orders", entries, OtherKeys::Kept)
     }
 
     #[test]
-    fn config_operations_are_decoded_and_append_requires_a_list() {
-        let code = |config: AlterableConfig| {
-            parse_change(&config).map_or_else(|rejection| rejection.code, |_| ErrorCode::None)
-        };
-        assert_eq!(code(config("retention.ms", 0, Some("1"))), ErrorCode::None);
-        assert_eq!(code(config("retention.ms", 1, None)), ErrorCode::None);
-        assert_eq!(code(config("retention.ms", 0, None)), ErrorCode::InvalidRequest);
-        assert_eq!(code(config("retention.ms", 2, Some("1"))), ErrorCode::InvalidConfig);
-        assert_eq!(code(config("retention.ms", 9, Some("1"))), ErrorCode::InvalidRequest);
+    fn operations_change_only_their_keys() {
+        assert_eq!(alter_orders(&[("retention.ms", SET, Some("2"))]).unwrap(), "0:1 2");
+        assert_eq!(alter_orders(&[("retention.ms", DELETE, None), ("unknown", DELETE, Some("x"))]).unwrap(), "0:1");
+        assert_eq!(alter_orders(&[(THROTTLED, APPEND, Some("0:1,1:2"))]).unwrap(), "0:1,1:2 1");
+        assert_eq!(alter_orders(&[(THROTTLED, SUBTRACT, Some("0:1"))]).unwrap(), " 1");
+        assert_eq!(alter_orders(&[("preallocate", SET, Some("FALSE"))]).unwrap(), "0:1 FALSE 1");
     }
 
     #[test]
-    fn only_existing_topics_can_be_altered() {
-        let resource = |resource_type, name: &str| AlterConfigsResource {
-            resource_type,
-            resource_name: name.to_owned(),
-            configs: vec![config("retention.ms", 0, Some("1"))],
-        };
-        let code = |resource| build_command(&Image::default(), &resource).map_or_else(|r| r.code, |_| ErrorCode::None);
-        assert_eq!(code(resource(RESOURCE_TOPIC, "orders")), ErrorCode::UnknownTopicOrPartition);
-        assert_eq!(code(resource(RESOURCE_BROKER, "1")), ErrorCode::InvalidRequest);
-        assert_eq!(code(resource(77, "x")), ErrorCode::InvalidRequest);
+    fn list_without_an_override_starts_from_the_default() {
+        assert_eq!(alter_orders(&[("cleanup.policy", APPEND, Some(""))]).unwrap(), "delete 0:1 1");
+        let follower = ("follower.replication.throttled.replicas", APPEND, Some("3:4"));
+        assert_eq!(alter_orders(&[follower]).unwrap(), "3:4 0:1 1");
+    }
+
+    #[test]
+    fn legacy_request_deletes_the_other_overrides() {
+        let replace = |entries| alter(ResourceType::Topic, "orders", entries, OtherKeys::Deleted).unwrap();
+        assert_eq!(replace(&[("flush.ms", SET, Some("7"))]), "7");
+        assert_eq!(replace(&[]), "");
+    }
+
+    #[test]
+    fn invalid_entries_get_kafkas_error_codes() {
+        let set = ("retention.ms", SET, Some("1"));
+        for entries in [&[("retention.ms", SET, None)][..], &[set, set], &[("retention.ms", 9, Some("1"))]] {
+            assert_eq!(alter_orders(entries), Err(ErrorCode::InvalidRequest), "{entries:?}");
+        }
+        for entry in [("retention.ms", APPEND, Some("1")), (THROTTLED, APPEND, Some("*")), ("x", SET, Some("1"))] {
+            assert_eq!(alter_orders(&[entry]), Err(ErrorCode::InvalidConfig), "{entry:?}");
+        }
+    }
+
+    #[test]
+    fn resource_is_checked_in_kafkas_order() {
+        let (valid, unknown) = ([("retention.ms", SET, Some("1"))], [("x", SET, Some("1"))]);
+        for (resource_type, name, entries, code) in [
+            (ResourceType::Topic, "", &valid, ErrorCode::InvalidRequest),
+            (ResourceType::Topic, "a b", &unknown, ErrorCode::InvalidTopicException),
+            (ResourceType::Topic, "absent", &unknown, ErrorCode::InvalidConfig),
+            (ResourceType::Topic, "absent", &valid, ErrorCode::UnknownTopicOrPartition),
+            (ResourceType::Group, "", &valid, ErrorCode::InvalidRequest),
+            (ResourceType::Group, "g", &valid, ErrorCode::InvalidConfig),
+            (ResourceType::Broker, "", &valid, ErrorCode::InvalidRequest),
+        ] {
+            assert_eq!(alter(resource_type, name, entries, OtherKeys::Kept), Err(code), "{resource_type:?} {name}");
+        }
+        let session = [("consumer.session.timeout.ms", SET, Some("50000"))];
+        assert_eq!(alter(ResourceType::Group, "any group", &session, OtherKeys::Kept).unwrap(), "50000");
     }
 }

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use sakia_config::internal_topics::{WAL_METADATA_TOPIC, is_internal};
-use sakia_config::{BrokerConfig, ConfigKey, TOPIC_KEYS, TopicConfig, WalConfig};
+use sakia_config::{BrokerConfig, ConfigDescriber, ConfigEntry, TopicConfig, WalConfig};
 use sakia_io::{now, random_u64, yield_now};
 use sakia_metadata::Image;
-use sakia_metadata::image::{Configs, WalAck};
+use sakia_metadata::image::{ConfigResource, Configs, WalAck};
 use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, required_level};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Uuid};
@@ -32,11 +32,6 @@ use crate::server::TOPICS_PER_REQUEST_MAX;
 /// The lower bound on a request's timeout.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
-/// Kafka's config sources.
-const SOURCE_TOPIC: i8 = 1;
-const SOURCE_STATIC_BROKER: i8 = 4;
-const SOURCE_DEFAULT: i8 = 5;
-
 /// A validated topic that is ready to be created.
 #[derive(Debug)]
 struct TopicPlan {
@@ -51,6 +46,8 @@ impl ControllerApi {
         let active = active.and_then(|()| check_request_size(&topics));
         let deadline = now() + Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0)).max(TIMEOUT_MIN);
         let duplicated = duplicates(topics.iter().map(|topic| topic.name.clone()));
+        let describer =
+            ConfigDescriber::new(&self.config, self.controller.image().configs.get(&ConfigResource::Cluster));
         let mut responded = BTreeSet::new();
         let mut results = Vec::with_capacity(topics.len());
         for topic in topics {
@@ -67,7 +64,7 @@ impl ControllerApi {
             if responded.insert(topic.name.clone()) {
                 let id = created.as_ref().map_or(Uuid::ZERO, |plan| plan.command.topic_id);
                 let topic_id = if validate_only { Uuid::ZERO } else { id };
-                results.push(CreatableTopicResult { topic_id, ..result(&self.config, topic.name, created) });
+                results.push(CreatableTopicResult { topic_id, ..result(&describer, topic.name, created) });
             }
         }
         CreateTopicsResponse { throttle_time_ms: 0, topics: results }
@@ -288,7 +285,7 @@ pub(super) fn parse_broker_ids(ids: &[i32]) -> Result<Vec<BrokerId>, ApiError> {
     ids.iter().map(read).collect()
 }
 
-fn result(defaults: &BrokerConfig, name: String, created: Result<TopicPlan, ApiError>) -> CreatableTopicResult {
+fn result(describer: &ConfigDescriber<'_>, name: String, created: Result<TopicPlan, ApiError>) -> CreatableTopicResult {
     match created {
         Ok(TopicPlan { command, config: effective }) => {
             let replication = command.assignments.first().map_or(0, Vec::len);
@@ -296,7 +293,7 @@ fn result(defaults: &BrokerConfig, name: String, created: Result<TopicPlan, ApiE
                 name,
                 num_partitions: i32::try_from(command.assignments.len()).expect("bounded by TOPIC_PARTITIONS_MAX"),
                 replication_factor: i16::try_from(replication).expect("bounded by REPLICAS_MAX"),
-                configs: Some(describe_configs(defaults, &effective, &command.configs)),
+                configs: Some(describe_configs(describer, &effective, &command.configs)),
                 ..CreatableTopicResult::default()
             }
         }
@@ -312,29 +309,28 @@ fn result(defaults: &BrokerConfig, name: String, created: Result<TopicPlan, ApiE
 
 /// Lists every config of the new topic with the source of its value.
 fn describe_configs(
-    defaults: &BrokerConfig,
+    describer: &ConfigDescriber<'_>,
     effective: &TopicConfig,
     overrides: &Configs,
 ) -> Vec<CreatableTopicConfigs> {
-    let entry = |key: &ConfigKey| {
-        let config_source = match () {
-            () if overrides.contains_key(key.name) => SOURCE_TOPIC,
-            () if defaults.properties.contains_key(key.default) => SOURCE_STATIC_BROKER,
-            () => SOURCE_DEFAULT,
-        };
-        let (name, value) = (key.name.to_owned(), Some(effective.describe(key.name)?));
-        Some(CreatableTopicConfigs { name, value, read_only: false, config_source, is_sensitive: false })
+    let convert = |ConfigEntry { name, value, source, .. }| CreatableTopicConfigs {
+        name: name.to_owned(),
+        value,
+        read_only: false,
+        config_source: source.to_wire(),
+        is_sensitive: false,
     };
-    TOPIC_KEYS.iter().filter_map(entry).collect()
+    describer.new_topic(overrides, effective).into_iter().map(convert).collect()
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
+    use sakia_config::ConfigSource;
     use sakia_protocol::messages::create_topics::{CreatableReplicaAssignment, CreatableTopicConfig};
 
     use super::*;
 
-    fn broker_config() -> BrokerConfig {
+    pub(in crate::server) fn broker_config() -> BrokerConfig {
         let properties = [
             ("process.roles", "controller"),
             ("node.id", "3"),
@@ -427,11 +423,14 @@ mod tests {
     fn response_lists_the_source_of_each_config() {
         let configs = BTreeMap::from([("segment.bytes".to_owned(), "2097152".to_owned())]);
         let effective = broker_config();
-        let entries =
-            describe_configs(&effective, &effective.topic_defaults.with_overrides(&configs).unwrap(), &configs);
+        let entries = describe_configs(
+            &ConfigDescriber::new(&effective, None),
+            &effective.topic_defaults.with_overrides(&configs).unwrap(),
+            &configs,
+        );
         let source = |name: &str| entries.iter().find(|entry| entry.name == name).map(|entry| entry.config_source);
-        assert_eq!(source("segment.bytes"), Some(SOURCE_TOPIC));
-        assert_eq!(source("retention.ms"), Some(SOURCE_STATIC_BROKER));
-        assert_eq!(source("flush.ms"), Some(SOURCE_DEFAULT));
+        assert_eq!(source("segment.bytes"), Some(ConfigSource::Topic.to_wire()));
+        assert_eq!(source("retention.ms"), Some(ConfigSource::StaticBroker.to_wire()));
+        assert_eq!(source("flush.ms"), Some(ConfigSource::Default.to_wire()));
     }
 }

@@ -13,6 +13,7 @@
 
 mod alter_configs;
 mod alter_partition;
+mod cluster_defaults;
 mod create_partitions;
 mod create_topics;
 mod delete_topics;
@@ -37,6 +38,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_config::BrokerConfig;
+use sakia_io::sync::local_mutex::LocalMutex;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Listener, Signal, Task, TaskPriority, random_bytes, spawn, timeout};
 use sakia_metadata::image::TopicImage;
@@ -62,12 +64,13 @@ use metrics::ControllerMetrics;
 use peers::VoterTransport;
 
 /// The client requests that brokers forward to the controller unchanged.
-pub const FORWARDED_APIS: [ApiKey; 6] = [
+pub const FORWARDED_APIS: [ApiKey; 7] = [
     ApiKey::CreateTopics,
     ApiKey::DeleteTopics,
     ApiKey::CreatePartitions,
     ApiKey::DescribeQuorum,
     ApiKey::ElectLeaders,
+    ApiKey::AlterConfigs,
     ApiKey::IncrementalAlterConfigs,
 ];
 
@@ -87,6 +90,7 @@ pub const SUPPORTED_APIS: &[(ApiKey, i16, i16)] = &[
     (ApiKey::DeleteTopics, 1, 6),
     (ApiKey::CreatePartitions, 0, 3),
     (ApiKey::ElectLeaders, 0, 2),
+    (ApiKey::AlterConfigs, 0, 2),
     (ApiKey::IncrementalAlterConfigs, 0, 1),
     (ApiKey::DescribeQuorum, 0, 2),
     (ApiKey::AlterPartition, 2, 3),
@@ -165,11 +169,16 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
     let metrics_task = spawn(TaskPriority::Background, gauges.run(controller.clone(), process_config.node_id));
     let (balance_interval, move_after) =
         (process_config.leader_rebalance_interval, process_config.wal.offline_reassignment_delay);
-    let api = Rc::new(ControllerApi { controller: controller.clone(), config: process_config });
+    let api = Rc::new(ControllerApi {
+        controller: controller.clone(),
+        config: process_config,
+        alter_configs_lock: LocalMutex::default(),
+    });
     let rebalance_task = balance_interval
         .map(|interval| spawn(TaskPriority::Background, api.clone().run_leader_rebalance_loop(interval)));
     let reassignment_task =
         move_after.map(|after| spawn(TaskPriority::Background, api.clone().run_offline_reassignment_loop(after)));
+    let defaults_task = spawn(TaskPriority::Background, api.clone().run_cluster_defaults_loop());
     let result = match listen(api, addresses) {
         Ok(accept_tasks) => {
             let result = match either(stop.wait(), controller.failed()).await {
@@ -181,7 +190,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
         }
         Err(error) => Err(error),
     };
-    drop((metrics_task, rebalance_task, reassignment_task));
+    drop((metrics_task, rebalance_task, reassignment_task, defaults_task));
     running_controller.borrow_mut().take();
     controller.shutdown().await;
     result
@@ -225,6 +234,8 @@ fn listen(api: Rc<ControllerApi>, addresses: Vec<SocketAddr>) -> Result<Vec<Task
 struct ControllerApi {
     controller: Controller,
     config: Arc<BrokerConfig>,
+    /// Held from the validation of a config change until the change has been applied.
+    alter_configs_lock: LocalMutex,
 }
 
 impl RequestHandler for ControllerApi {
@@ -270,7 +281,10 @@ impl ControllerApi {
             ApiKey::CreatePartitions => decode_and_handle(&request, |body| self.create_partitions(body)).await,
             ApiKey::ElectLeaders => decode_and_handle(&request, |body| self.elect_leaders(body)).await,
             ApiKey::DescribeQuorum => decode_and_handle(&request, |body| self.describe_quorum(body)).await,
-            ApiKey::IncrementalAlterConfigs => decode_and_handle(&request, |body| self.alter_configs(body)).await,
+            ApiKey::AlterConfigs => decode_and_handle(&request, |body| self.alter_configs(body)).await,
+            ApiKey::IncrementalAlterConfigs => {
+                decode_and_handle(&request, |body| self.incremental_alter_configs(body)).await
+            }
             _ => handle_unsupported(&request),
         }
     }

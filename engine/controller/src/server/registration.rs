@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use sakia_metadata::Image;
-use sakia_metadata::image::{ConfigResource, FeatureRange, Listener, SecurityProtocol};
+use sakia_metadata::image::{FeatureRange, Listener, SecurityProtocol};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Uuid};
 use sakia_protocol::messages::broker_registration::{BrokerRegistrationRequest, BrokerRegistrationResponse};
@@ -11,9 +11,7 @@ use tracing::{error, info, warn};
 
 use super::{ControllerApi, random_uuid};
 use crate::ProposeError;
-use crate::command::{BeginIncarnation, ConfigChange, ConfigOperation, RegisterBroker, SetConfigs};
-
-const MIN_INSYNC: &str = "min.insync.replicas";
+use crate::command::{BeginIncarnation, RegisterBroker};
 
 impl ControllerApi {
     pub(super) async fn register_broker(&self, body: BrokerRegistrationRequest) -> BrokerRegistrationResponse {
@@ -52,7 +50,7 @@ impl ControllerApi {
         if let Some(seen) = index.filter(is_outdated) {
             self.begin_incarnation(command.broker, seen).await.map_err(code)?;
         }
-        self.publish_min_insync().await.map_err(code)?;
+        self.publish_cluster_defaults().await.map_err(code)?;
         self.controller.register(command).await.map_err(code)
     }
 
@@ -75,24 +73,6 @@ impl ControllerApi {
             Err(_) if self.controller.image().incarnation != image.incarnation => Ok(()),
             Err(error) => Err(error),
         }
-    }
-
-    /// Writes this controller's `min.insync.replicas` to the metadata log as the cluster default.
-    ///
-    /// Elections use the value in the log, so it must be there before the first topic is created, which cannot happen
-    /// before the first registration. `server.properties` is the only source of the cluster default.
-    async fn publish_min_insync(&self) -> Result<(), ProposeError> {
-        let configured = self.config.topic_defaults.min_insync_replicas;
-        let image = self.controller.image();
-        let current = image.configs.get(&ConfigResource::Cluster).and_then(|configs| configs.get(MIN_INSYNC));
-        let is_known = current.map_or(configured == 1, |text| *text == configured.to_string());
-        if is_known {
-            return Ok(());
-        }
-        info!(value = configured, "setting the cluster default of min.insync.replicas");
-        let (name, value) = (MIN_INSYNC.to_owned(), configured.to_string());
-        let changes = vec![ConfigChange { name, operation: ConfigOperation::Set, value }];
-        self.controller.propose(SetConfigs { resource: ConfigResource::Cluster, changes }).await.map(|_| ())
     }
 }
 

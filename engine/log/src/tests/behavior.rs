@@ -15,7 +15,7 @@ use super::harness::{
     PARTITION_DIR, TestMachine, append, batch, closed, crashed, epoch, key, offset, open, open_in, outline, produced,
     read_all, release, replicated, resources, shared, small_segments, wait_until_written,
 };
-use crate::index::OFFSET_ENTRY_BYTES;
+use crate::index::{IndexConfig, OFFSET_ENTRY_BYTES};
 use crate::limits::SCAN_BYTES;
 use crate::producers::{ProducerError, ProducerState};
 use crate::retention::RetentionConfig;
@@ -159,6 +159,22 @@ fn segment_rolls_when_timestamps_span_segment_ms() {
         append(&log, &batch(1, 10, 5)).await;
         assert_eq!(outline(&read_all(&log).await).len(), 7);
     });
+}
+
+#[test]
+fn segment_rolls_when_an_index_is_full() {
+    // 48 bytes hold three time entries and the reserved one. The first batch of a segment never gets an entry.
+    for (interval_bytes, value_len, segments) in [(0, 10, 3), (4096, 10, 1), (4096, 4096, 3), (8192, 4096, 2)] {
+        TestMachine::new(5).run(async move {
+            let log =
+                open(LogConfig { index: IndexConfig::new(interval_bytes, 48), ..LogConfig::default() }, closed()).await;
+            for timestamp_ms in 1..=12 {
+                append(&log, &batch(1, value_len, timestamp_ms)).await;
+            }
+            assert_eq!(log.segments(), segments, "interval {interval_bytes}, values of {value_len} bytes");
+            assert_eq!(outline(&read_all(&log).await).len(), 12);
+        });
+    }
 }
 
 #[test]

@@ -222,7 +222,7 @@ impl BackfillTask {
 
     /// Returns the newest missing slices that fit into one segment, or `None` if another scan is needed.
     fn next_segment(&self) -> Option<Vec<LocatedSlice>> {
-        let segment_bytes = usize::try_from(self.partition.config().segment_bytes).unwrap_or(usize::MAX);
+        let segment_bytes = usize::try_from(self.partition.config().max_segment_bytes()).unwrap_or(usize::MAX);
         let backfill = self.state.backfill.borrow();
         let slices = &backfill.as_ref()?.slices;
         let count = Backfill::count_within(slices.iter().rev(), segment_bytes.min(MAX_SEGMENT_BYTES));

@@ -47,7 +47,7 @@ from support.wait import eventually, sleep_until, wait_for
 pytestmark = [pytest.mark.timed, pytest.mark.slow, pytest.mark.soak_case]
 
 # Each batch of one record becomes a segment, regardless of its timestamp.
-SEGMENT_PER_RECORD = {"remote.storage.enable": "true", "segment.bytes": 5_000, "segment.ms": 10**15, "retention.ms": -1}
+SEGMENT_PER_RECORD = {"remote.storage.enable": "true", "internal.segment.bytes": 5_000, "segment.ms": 10**15, "retention.ms": -1}
 NO_LOCAL_RETENTION = {"remote.storage.enable": "true", "local.retention.bytes": 1}
 
 # The assignment and configuration of each topic.
@@ -59,7 +59,7 @@ TOPICS = {
     "failing": ([[1, 2]], {**SEGMENT_PER_RECORD, "retention.bytes": 28_000}),
     "large": ([[1, 2]], {**NO_LOCAL_RETENTION, "segment.bytes": 8 << 20}),
     # Each partition is read by a different client.
-    "shared": ([[1, 2]] * 3, {**NO_LOCAL_RETENTION, "segment.bytes": 50_000}),
+    "shared": ([[1, 2]] * 3, {**NO_LOCAL_RETENTION, "internal.segment.bytes": 50_000}),
     TINY_SEGMENTS_TOPIC: ([[2]], {**SEGMENT_PER_RECORD, **NO_LOCAL_RETENTION}),
     "delayed": ([[1, 2]], {**SEGMENT_PER_RECORD, **NO_LOCAL_RETENTION}),
     # The timestamp of its first record is ten years in the future.

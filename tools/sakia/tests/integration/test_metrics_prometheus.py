@@ -74,7 +74,7 @@ UNREPLICATED, UNREPLICATED_RECORDS = "unreplicated", 40
 TIERED_CONFIG = {
     "remote.storage.enable": "true",
     "local.retention.bytes": 1,
-    "segment.bytes": 5_000,
+    "internal.segment.bytes": 5_000,
     "segment.ms": 10**15,
 }
 REMOTE_LOG_METADATA_PARTITIONS = 50

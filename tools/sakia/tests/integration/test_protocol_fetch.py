@@ -253,7 +253,7 @@ def test_fetch_below_log_start_is_out_of_range(any_broker):
         described = client.call("DescribeConfigs", 4, resources=[{"type": 4, "name": "1", "keys": keys}])
         check_interval_ms = int(described["results"][0]["configs"][0]["value"])
         assert check_interval_ms <= 5000
-        topic = broker.new_topic("start", configs={"segment.bytes": 30_000, "retention.bytes": 60_000})
+        topic = broker.new_topic("start", configs={"internal.segment.bytes": 30_000, "retention.bytes": 60_000})
         for _ in range(20):
             assert client.produce(topic, batches.valid_batch(5, value=bytes(2000)))["error"] == 0
         start = wait_for(

@@ -368,7 +368,7 @@ def test_batch_size_is_limited_by_topic_config(broker):
             checker.assert_rejected("a batch of 1001", batch_of_size(1001), {MESSAGE_TOO_LARGE}, version)
             checker.assert_accepted("a batch of 1000", batch_of_size(1000), version)
 
-        segments = broker.new_topic("small-segments", configs={"segment.bytes": 1000})
+        segments = broker.new_topic("small-segments", configs={"internal.segment.bytes": 1000})
         checker = ProduceChecker(client, segments)
         checker.assert_rejected("a batch above a segment", batch_of_size(1001), {RECORD_LIST_TOO_LARGE}, 9)
         checker.assert_accepted("a batch of a segment", batch_of_size(1000))

@@ -249,6 +249,18 @@ fn stream_floor_is_monotonic_frozen_by_fencing_and_removed_with_last_wal_epoch()
 }
 
 #[test]
+fn automatic_unclean_election_never_skips_wal_objects() {
+    let mut cluster = with_object_topic();
+    cluster.open(0);
+    cluster.fence(2);
+    cluster.fence(1);
+    cluster.apply(set_config(ConfigResource::Cluster, UNCLEAN_ELECTION, "true")).unwrap();
+    cluster.unfence(2);
+    cluster.apply(set_config(ConfigResource::Topic(topic_id(1)), UNCLEAN_ELECTION, "true")).unwrap();
+    assert_eq!((cluster.leader(), cluster.partition().recovery), (Some(2), LeaderRecovery::Recovered));
+}
+
+#[test]
 fn unclean_election_lets_recovering_leader_skip_missing_wal_objects() {
     let mut cluster = with_object_topic();
     let elect = |cluster: &mut Cluster| {

@@ -107,6 +107,9 @@ _DEFINITIONS = [
      "resources:[type:i8 name:str keys:[str]?] synonyms:bool@1- documentation:bool@3-",
      "throttle:i32 results:[error:i16 message:str? type:i8 name:str configs:[name:str value:str? read_only:bool"
      " source:i8@1- sensitive:bool synonyms:[name:str value:str? source:i8]@1- type:i8@3- documentation:str?@3-]]"),
+    (33, "AlterConfigs", 2,
+     "resources:[type:i8 name:str configs:[name:str value:str?]] validate_only:bool",
+     "throttle:i32 results:[error:i16 message:str? type:i8 name:str]"),
     (35, "DescribeLogDirs", 2,
      "topics:[name:str partitions:[i32]]?",
      "throttle:i32 error:i16@3- results:[error:i16 directory:str topics:[name:str partitions:[index:i32 size:i64"
@@ -136,6 +139,9 @@ _DEFINITIONS = [
      "operations:bool endpoint_type:i8=1@1- fenced:bool@2-",
      "throttle:i32 error:i16 message:str? endpoint_type:i8@1- cluster:str controller:i32 brokers:[id:i32 host:str"
      " port:i32 rack:str? fenced:bool@2-] operations:i32"),
+    (74, "ListConfigResources", 0,
+     "types:[i8]@1-",
+     "throttle:i32 error:i16 resources:[name:str type:i8@1-]"),
     # A null cursor is encoded as one byte. The tests send no cursor, and their responses are too small to have one.
     (75, "DescribeTopicPartitions", 0,
      "topics:[name:str] limit:i32=2000 cursor:i8=-1",

@@ -118,6 +118,7 @@ def small_request(broker, name, version):
                 {"type": BROKER_RESOURCE, "name": str(broker.nodes[0])},
             ]
         },
+        "AlterConfigs": lambda: {"validate_only": True, "resources": [{"type": TOPIC_RESOURCE, "name": broker.topic}]},
         "CreatePartitions": lambda: {"validate_only": True, "topics": [{"name": broker.topic, "count": 2}]},
         "DeleteGroups": lambda: {"groups": [group + "-absent"]},
         "DescribeQuorum": lambda: {"topics": [{"name": "__cluster_metadata", "partitions": [{"index": 0}]}]},

@@ -1,0 +1,285 @@
+//! The typed configuration of consumer groups (KIP-848), which is the broker's defaults plus a group's overrides.
+
+use std::time::Duration;
+
+use sakia_metadata::image::Configs;
+
+use crate::keys::Effect;
+use crate::values::{closest_name, invalid, validate_value};
+use crate::{BrokerConfig, ConfigError, ConfigValues, GROUP_KEYS, find_key};
+
+/// The prefixes of Kafka's keys for the group types that Sakia does not implement.
+const UNSUPPORTED_PREFIXES: [&str; 2] = ["share.", "streams."];
+
+/// A server-side assignor.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AssignorKind {
+    /// Spreads the partitions of all topics evenly, and moves as few of them as possible.
+    Uniform,
+    /// Gives each member a contiguous range of each topic's partitions.
+    Range,
+}
+
+impl AssignorKind {
+    /// Returns the name by which members select the assignor.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Uniform => "uniform",
+            Self::Range => "range",
+        }
+    }
+
+    /// Parses an item of `group.consumer.assignors`, which is a name or the name of Kafka's class.
+    fn parse(text: &str) -> Option<Self> {
+        match text {
+            "uniform" | "org.apache.kafka.coordinator.group.assignor.UniformAssignor" => Some(Self::Uniform),
+            "range" | "org.apache.kafka.coordinator.group.assignor.RangeAssignor" => Some(Self::Range),
+            _ => None,
+        }
+    }
+}
+
+/// The directions in which a group that has members may change its protocol.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum MigrationPolicy {
+    /// Both directions are allowed.
+    #[default]
+    Bidirectional,
+    /// A classic group may become a consumer group.
+    Upgrade,
+    /// A consumer group may become a classic group.
+    Downgrade,
+    /// Neither direction is allowed.
+    Disabled,
+}
+
+impl MigrationPolicy {
+    /// Returns whether a classic group may become a consumer group.
+    #[must_use]
+    pub const fn allows_upgrade(self) -> bool {
+        matches!(self, Self::Bidirectional | Self::Upgrade)
+    }
+
+    /// Returns whether a consumer group may become a classic group.
+    #[must_use]
+    pub const fn allows_downgrade(self) -> bool {
+        matches!(self, Self::Bidirectional | Self::Downgrade)
+    }
+}
+
+/// The inclusive bounds of a duration that a group can override.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct DurationRange {
+    pub(crate) min: Duration,
+    pub(crate) max: Duration,
+}
+
+/// The effective configuration of a consumer group. The `Default` value holds the defaults of the broker keys.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ConsumerGroupConfig {
+    /// `group.consumer.session.timeout.ms`.
+    pub session_timeout: Duration,
+    /// `group.consumer.heartbeat.interval.ms`.
+    pub heartbeat_interval: Duration,
+    /// `group.consumer.assignment.interval.ms`.
+    pub assignment_interval: Duration,
+    /// `group.consumer.max.size`.
+    pub max_size: usize,
+    /// `group.consumer.assignors`, which has at least one entry. The first one is the default.
+    pub assignors: Vec<AssignorKind>,
+    /// `group.consumer.migration.policy`.
+    pub migration_policy: MigrationPolicy,
+    pub(crate) session_timeout_range: DurationRange,
+    pub(crate) heartbeat_interval_range: DurationRange,
+    pub(crate) assignment_interval_range: DurationRange,
+}
+
+impl Default for ConsumerGroupConfig {
+    fn default() -> Self {
+        let seconds = |min, max| DurationRange { min: Duration::from_secs(min), max: Duration::from_secs(max) };
+        Self {
+            session_timeout: Duration::from_secs(45),
+            heartbeat_interval: Duration::from_secs(5),
+            assignment_interval: Duration::from_secs(1),
+            max_size: 10_000,
+            assignors: vec![AssignorKind::Uniform, AssignorKind::Range],
+            migration_policy: MigrationPolicy::Bidirectional,
+            session_timeout_range: seconds(45, 60),
+            heartbeat_interval_range: seconds(5, 15),
+            assignment_interval_range: seconds(0, 15),
+        }
+    }
+}
+
+impl ConsumerGroupConfig {
+    /// Returns this config with a group's committed overrides applied.
+    ///
+    /// The controller validated them against its own bounds. As in Kafka, a value outside this broker's bounds is
+    /// replaced by the nearest bound. Overrides that this version does not know are skipped.
+    #[must_use]
+    pub fn with_overrides(&self, overrides: &Configs) -> Self {
+        let mut config = self.clone();
+        for (name, value) in overrides {
+            if let Ok((requested, (setting, range))) = config.setting_for(name, value) {
+                *setting = requested.clamp(range.min, range.max);
+            }
+        }
+        config
+    }
+
+    /// Checks the overrides that a client wants a group to have.
+    ///
+    /// # Errors
+    /// Returns the first key that is unknown, unsupported or invalid. Clients receive `INVALID_CONFIG`.
+    pub fn validate_overrides(&self, overrides: &Configs) -> Result<(), ConfigError> {
+        let mut config = self.clone();
+        for (name, value) in overrides {
+            let (requested, (setting, range)) = config.setting_for(name, value)?;
+            check_within(name, requested, range)?;
+            *setting = requested;
+        }
+        config.check_heartbeat_interval("consumer.heartbeat.interval.ms")
+    }
+
+    /// Returns whether a group with this many members accepts no further member.
+    #[must_use]
+    pub fn is_full(&self, members: usize) -> bool {
+        members >= self.max_size
+    }
+
+    /// Returns the enabled assignor with the given name.
+    #[must_use]
+    pub fn assignor_named(&self, name: &str) -> Option<AssignorKind> {
+        self.assignors.iter().copied().find(|assignor| assignor.name() == name)
+    }
+
+    /// Parses an override, and returns its value together with the field that it sets.
+    fn setting_for(&mut self, name: &str, value: &str) -> Result<(Duration, Setting<'_>), ConfigError> {
+        let Some(key) = find_key(GROUP_KEYS, name) else {
+            let name = name.to_owned();
+            return Err(if UNSUPPORTED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+                ConfigError::UnsupportedKey { name, reason: "Share groups and streams groups are not supported yet." }
+            } else {
+                ConfigError::UnknownKey { nearest: closest_name(GROUP_KEYS, &name), name }
+            });
+        };
+        let Effect::Group { setting } = key.effect else { unreachable!("every group key sets a duration") };
+        Ok((validate_value(key, value)?.millis(), setting(self)))
+    }
+
+    fn check_heartbeat_interval(&self, name: &str) -> Result<(), ConfigError> {
+        if self.heartbeat_interval < self.session_timeout {
+            return Ok(());
+        }
+        let expected = format!("must be less than the session timeout of {} ms", self.session_timeout.as_millis());
+        Err(invalid(name, &self.heartbeat_interval.as_millis().to_string(), &expected))
+    }
+}
+
+/// A field that a group can override, and its bounds.
+pub(crate) type Setting<'a> = (&'a mut Duration, &'a DurationRange);
+
+/// Checks the value of a group key, or of the broker key that supplies its default, against the broker's bounds.
+fn check_within(name: &str, value: Duration, range: &DurationRange) -> Result<(), ConfigError> {
+    if (range.min..=range.max).contains(&value) {
+        return Ok(());
+    }
+    let suffix = name.trim_start_matches("group.").trim_start_matches("consumer.");
+    let (min, max) = (range.min.as_millis(), range.max.as_millis());
+    let expected =
+        format!("must be between group.consumer.min.{suffix} ({min}) and group.consumer.max.{suffix} ({max})");
+    Err(invalid(name, &value.as_millis().to_string(), &expected))
+}
+
+/// Checks that the broker's defaults are within its own bounds, which also ensures that no range is empty.
+pub(crate) fn validate(defaults: &ConsumerGroupConfig) -> Result<(), ConfigError> {
+    let mut config = defaults.clone();
+    for key in GROUP_KEYS {
+        if let Effect::Group { setting } = key.effect {
+            let (value, range) = setting(&mut config);
+            check_within(key.default, *value, range)?;
+        }
+    }
+    defaults.check_heartbeat_interval("group.consumer.heartbeat.interval.ms")
+}
+
+pub(crate) fn parse_assignors(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
+    const KEY: &str = "group.consumer.assignors";
+    let assignors: Option<Vec<_>> = values.list(KEY).map(AssignorKind::parse).collect();
+    let expected = "must list `uniform`, `range` or both, because Java classes cannot be loaded";
+    config.groups.consumer.assignors =
+        assignors.filter(|assignors| !assignors.is_empty()).ok_or_else(|| invalid(KEY, values.text(KEY), expected))?;
+    Ok(())
+}
+
+pub(crate) fn parse_migration_policy(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
+    const KEY: &str = "group.consumer.migration.policy";
+    let value = values.get(KEY);
+    config.groups.consumer.migration_policy = match value.text().to_ascii_lowercase().as_str() {
+        "bidirectional" => MigrationPolicy::Bidirectional,
+        "upgrade" => MigrationPolicy::Upgrade,
+        "downgrade" => MigrationPolicy::Downgrade,
+        "disabled" => MigrationPolicy::Disabled,
+        _ => return Err(invalid(KEY, value.text(), "must be one of: bidirectional, upgrade, downgrade, disabled")),
+    };
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::tests::{configs, read};
+
+    const SESSION: &str = "consumer.session.timeout.ms";
+    const HEARTBEAT: &str = "consumer.heartbeat.interval.ms";
+
+    #[test]
+    fn default_value_holds_the_defaults_of_the_keys() {
+        assert_eq!(read(&[]).unwrap().groups.consumer, ConsumerGroupConfig::default());
+    }
+
+    #[test]
+    fn overrides_must_be_known_and_within_the_brokers_bounds() {
+        let validate = |name, value| ConsumerGroupConfig::default().validate_overrides(&configs(&[(name, value)]));
+        for (name, value) in [(SESSION, "45000"), (SESSION, " 60000"), ("consumer.assignment.interval.ms", "0")] {
+            assert_eq!(validate(name, value), Ok(()));
+        }
+        for (name, value) in [(SESSION, "44999"), (SESSION, "60001"), (HEARTBEAT, "15001"), (HEARTBEAT, "soon")] {
+            assert!(matches!(validate(name, value), Err(ConfigError::InvalidValue { .. })), "{name}={value}");
+        }
+        assert!(matches!(validate("share.isolation.level", "x"), Err(ConfigError::UnsupportedKey { .. })));
+        let misspelled = validate("consumer.session.timeout", "50000");
+        assert!(matches!(misspelled, Err(ConfigError::UnknownKey { nearest: SESSION, .. })));
+    }
+
+    #[test]
+    fn heartbeat_interval_must_be_below_the_session_timeout() {
+        let defaults = read(&[("group.consumer.min.session.timeout.ms", "1000")]).unwrap().groups.consumer;
+        assert!(defaults.validate_overrides(&configs(&[(SESSION, "5001")])).is_ok());
+        assert!(defaults.validate_overrides(&configs(&[(SESSION, "5000")])).is_err());
+    }
+
+    #[test]
+    fn committed_overrides_are_clamped_and_unknown_ones_are_skipped() {
+        let overrides = configs(&[(SESSION, "90000"), (HEARTBEAT, "6000"), ("of.a.newer.version", "1")]);
+        let config = ConsumerGroupConfig::default().with_overrides(&overrides);
+        assert_eq!((config.session_timeout.as_secs(), config.heartbeat_interval.as_secs()), (60, 6));
+    }
+
+    #[test]
+    fn broker_keys_are_validated_together() {
+        for pair in [
+            ("group.consumer.session.timeout.ms", "1000"),
+            ("group.consumer.max.heartbeat.interval.ms", "1000"),
+            ("group.consumer.assignors", ""),
+            ("group.consumer.assignors", "uniform,com.example.Assignor"),
+            ("group.consumer.migration.policy", "sideways"),
+        ] {
+            assert!(read(&[pair]).is_err(), "{pair:?}");
+        }
+        let assignors = ("group.consumer.assignors", "org.apache.kafka.coordinator.group.assignor.RangeAssignor");
+        let config = read(&[assignors, ("group.consumer.migration.policy", "UPGRADE")]).unwrap().groups.consumer;
+        assert_eq!((config.assignors, config.migration_policy), (vec![AssignorKind::Range], MigrationPolicy::Upgrade));
+    }
+}

@@ -1,0 +1,462 @@
+//! Describes the configs of topics, groups and brokers as Kafka does in DescribeConfigs and CreateTopics.
+//!
+//! Each entry has the effective value and its *synonyms*, which are all settings that could supply the value, in order
+//! of precedence. The first synonym determines the source of the entry.
+
+use sakia_metadata::image::Configs;
+
+use crate::keys::{Effect, MIN_INSYNC_REPLICAS};
+use crate::unsupported::UNSUPPORTED_BROKER_KEYS;
+use crate::{BROKER_KEYS, BrokerConfig, ConfigKey, ConfigType, GROUP_KEYS, TOPIC_KEYS, TopicConfig, find_key};
+
+/// The keys whose type in Kafka does not follow from their declaration in Sakia.
+const TYPE_EXCEPTIONS: &[(&str, ValueType)] = &[
+    ("leader.imbalance.check.interval.seconds", ValueType::Long),
+    ("listener.security.protocol.map", ValueType::String),
+    ("offsets.topic.replication.factor", ValueType::Short),
+    ("transaction.state.log.replication.factor", ValueType::Short),
+];
+
+/// The unsupported broker keys that tools read to learn how the cluster behaves. Each has only one valid value.
+const FIXED_BROKER_KEYS: &[(&str, ValueType)] = &[
+    ("authorizer.class.name", ValueType::String),
+    ("delete.topic.enable", ValueType::Boolean),
+    ("offset.metadata.max.bytes", ValueType::Int),
+    ("producer.id.expiration.ms", ValueType::Int),
+];
+
+/// The kinds of resources that have configs in Kafka.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ResourceType {
+    /// A topic.
+    Topic,
+    /// A broker, or the defaults of all brokers if the name is empty.
+    Broker,
+    /// The log levels of a broker.
+    BrokerLogger,
+    /// A subscription to client metrics (KIP-714).
+    ClientMetrics,
+    /// A group.
+    Group,
+}
+
+impl ResourceType {
+    /// All types, in the order in which Kafka lists their resources.
+    pub const ALL: [Self; 5] = [Self::Group, Self::ClientMetrics, Self::BrokerLogger, Self::Broker, Self::Topic];
+
+    /// Returns Kafka's ID of the type.
+    #[must_use]
+    pub const fn to_wire(self) -> i8 {
+        match self {
+            Self::Topic => 2,
+            Self::Broker => 4,
+            Self::BrokerLogger => 8,
+            Self::ClientMetrics => 16,
+            Self::Group => 32,
+        }
+    }
+
+    /// Returns the type with the given ID.
+    #[must_use]
+    pub fn from_wire(id: i8) -> Option<Self> {
+        Self::ALL.into_iter().find(|resource_type| resource_type.to_wire() == id)
+    }
+}
+
+/// Where the value of a config comes from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ConfigSource {
+    /// An override of the topic.
+    Topic,
+    /// A cluster default in the metadata log.
+    DynamicDefault,
+    /// `server.properties`.
+    StaticBroker,
+    /// The default of the key.
+    Default,
+    /// The broker's log filter.
+    BrokerLogger,
+    /// An override of the group.
+    Group,
+}
+
+impl ConfigSource {
+    /// Returns Kafka's ID of the source.
+    #[must_use]
+    pub const fn to_wire(self) -> i8 {
+        match self {
+            Self::Topic => 1,
+            Self::DynamicDefault => 3,
+            Self::StaticBroker => 4,
+            Self::Default => 5,
+            Self::BrokerLogger => 6,
+            Self::Group => 8,
+        }
+    }
+}
+
+/// The type of a config as clients see it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ValueType {
+    /// The type is not declared.
+    Unknown,
+    /// `true` or `false`.
+    Boolean,
+    /// A string.
+    String,
+    /// A 32-bit integer.
+    Int,
+    /// A 16-bit integer.
+    Short,
+    /// A 64-bit integer.
+    Long,
+    /// A floating-point number.
+    Double,
+    /// A comma-separated list.
+    List,
+}
+
+impl ValueType {
+    /// Returns the type of a key. An integer is an `Int` if its range allows that.
+    #[must_use]
+    pub fn of(key: &ConfigKey) -> Self {
+        if let Some((_, exception)) = TYPE_EXCEPTIONS.iter().find(|(name, _)| *name == key.name) {
+            return *exception;
+        }
+        match key.config_type {
+            ConfigType::Boolean => Self::Boolean,
+            ConfigType::String | ConfigType::OneOf(_) | ConfigType::IntegerOrAuto { .. } => Self::String,
+            ConfigType::Integer { max, .. } | ConfigType::Milliseconds { max, .. } | ConfigType::Bytes { max, .. } => {
+                if i32::try_from(max).is_ok() {
+                    Self::Int
+                } else {
+                    Self::Long
+                }
+            }
+            ConfigType::Double { .. } | ConfigType::Dollars => Self::Double,
+            ConfigType::List | ConfigType::ListOf(_) | ConfigType::ReplicaList => Self::List,
+        }
+    }
+
+    /// Returns Kafka's ID of the type.
+    #[must_use]
+    pub const fn to_wire(self) -> i8 {
+        match self {
+            Self::Unknown => 0,
+            Self::Boolean => 1,
+            Self::String => 2,
+            Self::Int => 3,
+            Self::Short => 4,
+            Self::Long => 5,
+            Self::Double => 6,
+            Self::List => 7,
+        }
+    }
+
+    /// Formats a valid value as Kafka does after it has parsed it.
+    fn normalize(self, value: &str) -> String {
+        let value = value.trim();
+        let normalized = match self {
+            Self::Boolean => Some(value.to_ascii_lowercase()),
+            Self::Int | Self::Short | Self::Long => value.parse().ok().map(|number: i64| number.to_string()),
+            Self::Double => value.parse().ok().map(format_double),
+            Self::List => {
+                let mut seen = std::collections::BTreeSet::new();
+                let items: Vec<&str> = value.split(',').map(str::trim).filter(|item| seen.insert(*item)).collect();
+                Some(items.join(","))
+            }
+            Self::String | Self::Unknown => None,
+        };
+        normalized.unwrap_or_else(|| value.to_owned())
+    }
+}
+
+/// Formats a number like Java's `Double.toString`.
+pub(crate) fn format_double(number: f64) -> String {
+    if number == 0.0 || (1e-3..1e7).contains(&number.abs()) {
+        return format!("{number:?}");
+    }
+    let scientific = format!("{number:E}");
+    if scientific.contains('.') { scientific } else { scientific.replace('E', ".0E") }
+}
+
+/// A setting that supplies the value of a config, unless an earlier synonym does.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ConfigSynonym {
+    /// The name of the key that is set.
+    pub name: &'static str,
+    /// The value of that key.
+    pub value: String,
+    /// Where that key is set.
+    pub source: ConfigSource,
+}
+
+/// The description of one config of a resource.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ConfigEntry {
+    /// The name of the key.
+    pub name: &'static str,
+    /// The effective value, or `None` if the key is not set and has no default.
+    pub value: Option<String>,
+    /// Where the value comes from.
+    pub source: ConfigSource,
+    /// The type of the value.
+    pub value_type: ValueType,
+    /// The settings that could supply the value, in order of precedence.
+    pub synonyms: Vec<ConfigSynonym>,
+    /// The description of the key.
+    pub documentation: &'static str,
+}
+
+impl ConfigEntry {
+    fn new(key: &ConfigKey, value: Option<&str>, synonyms: Vec<ConfigSynonym>) -> Self {
+        let value_type = ValueType::of(key);
+        let source = synonyms.first().map_or(ConfigSource::Default, |synonym| synonym.source);
+        let value = value.map(|value| value_type.normalize(value));
+        Self { name: key.name, value, source, value_type, synonyms, documentation: key.documentation }
+    }
+}
+
+/// Describes resources with the defaults of one broker or controller.
+pub struct ConfigDescriber<'a> {
+    config: &'a BrokerConfig,
+    cluster_defaults: Configs,
+}
+
+impl<'a> ConfigDescriber<'a> {
+    /// Creates a describer. `cluster_defaults` are those in the metadata log.
+    #[must_use]
+    pub fn new(config: &'a BrokerConfig, cluster_defaults: Option<&Configs>) -> Self {
+        let mut cluster_defaults = cluster_defaults.cloned().unwrap_or_default();
+        // A Kafka cluster with eligible leader replicas always has this default. Sakia's log omits it while it is 1.
+        let min_insync = || config.topic_defaults.min_insync_replicas.to_string();
+        cluster_defaults.entry(MIN_INSYNC_REPLICAS.to_owned()).or_insert_with(min_insync);
+        Self { config, cluster_defaults }
+    }
+
+    /// Describes a topic that has the given overrides and effective config.
+    #[must_use]
+    pub fn topic(&self, overrides: &Configs, effective: &TopicConfig) -> Vec<ConfigEntry> {
+        let describe = |key: &'static ConfigKey| {
+            let inherited = match (self.cluster_defaults.get(key.default), key.effect) {
+                (Some(value), _) => Some(value.clone()),
+                (None, Effect::None | Effect::Controller) => Some(self.broker_value(key.default).to_owned()),
+                (None, _) => effective.describe(key.name),
+            };
+            // An internal key has no default, and is listed only if it is set.
+            let value = overrides.get(key.name).cloned().or(inherited)?;
+            Some(self.inheriting_entry(key, &value, overrides.contains_key(key.name).then_some(ConfigSource::Topic)))
+        };
+        TOPIC_KEYS.iter().filter_map(describe).collect()
+    }
+
+    /// Describes a new topic for CreateTopics. Unlike DescribeConfigs, that response repeats the overrides as they were
+    /// given, and recognizes a default that `server.properties` sets in another unit.
+    #[must_use]
+    pub fn new_topic(&self, overrides: &Configs, effective: &TopicConfig) -> Vec<ConfigEntry> {
+        let mut entries = self.topic(overrides, effective);
+        for entry in &mut entries {
+            let default = find_key(TOPIC_KEYS, entry.name).map_or("", |key| key.default);
+            let is_set = |key: &&ConfigKey| self.config.properties.contains_key(key.name);
+            if let Some(value) = overrides.get(entry.name) {
+                entry.value = Some(value.clone());
+            } else if entry.source == ConfigSource::Default && keys_for_setting(default).iter().any(is_set) {
+                entry.source = ConfigSource::StaticBroker;
+            }
+        }
+        entries.sort_by_key(|entry| entry.name);
+        entries
+    }
+
+    /// Describes a group that has the given overrides. The group does not have to exist.
+    #[must_use]
+    pub fn group(&self, overrides: Option<&Configs>) -> Vec<ConfigEntry> {
+        let describe = |key: &'static ConfigKey| match overrides.and_then(|overrides| overrides.get(key.name)) {
+            Some(value) => self.inheriting_entry(key, value, Some(ConfigSource::Group)),
+            None => self.inheriting_entry(key, self.broker_value(key.default), None),
+        };
+        GROUP_KEYS.iter().map(describe).collect()
+    }
+
+    /// Describes this broker.
+    #[must_use]
+    pub fn broker(&self) -> Vec<ConfigEntry> {
+        let supported = BROKER_KEYS.iter().map(|key| {
+            let synonyms = self.broker_synonyms(key.name);
+            let value = synonyms.first().map(|synonym| synonym.value.clone());
+            ConfigEntry::new(key, value.as_deref(), synonyms)
+        });
+        let fixed = FIXED_BROKER_KEYS.iter().filter_map(|&(name, value_type)| {
+            let (value, documentation) = UNSUPPORTED_BROKER_KEYS.fixed_value(name)?;
+            let (value, source) = (value.to_owned(), ConfigSource::Default);
+            let synonyms = vec![ConfigSynonym { name, value: value.clone(), source }];
+            Some(ConfigEntry { name, value: Some(value), source, value_type, synonyms, documentation })
+        });
+        supported.chain(fixed).collect()
+    }
+
+    /// Describes the dynamic defaults of all brokers.
+    #[must_use]
+    pub fn cluster(&self) -> Vec<ConfigEntry> {
+        let mut entries = self.broker();
+        entries.retain(|entry| entry.source == ConfigSource::DynamicDefault);
+        entries.iter_mut().for_each(|entry| entry.synonyms.truncate(1));
+        entries
+    }
+
+    /// Builds the entry of a topic or group key. `override_source` is set if `value` is the resource's own.
+    fn inheriting_entry(&self, key: &ConfigKey, value: &str, override_source: Option<ConfigSource>) -> ConfigEntry {
+        let own = override_source.map(|source| ConfigSynonym {
+            name: key.name,
+            value: ValueType::of(key).normalize(value),
+            source,
+        });
+        ConfigEntry::new(key, Some(value), own.into_iter().chain(self.broker_synonyms(key.default)).collect())
+    }
+
+    /// Returns the static value or the default of a broker key, which is empty if there is neither.
+    fn broker_value(&self, name: &str) -> &str {
+        let default = || find_key(BROKER_KEYS, name).map_or("", |key| key.default);
+        self.config.properties.get(name).map_or_else(default, String::as_str)
+    }
+
+    /// Returns the synonyms of a broker key. As in Kafka, the list starts at the first setting of the key itself, so it
+    /// is empty for `log.retention.ms` if only `log.retention.hours` has a value.
+    fn broker_synonyms(&self, name: &str) -> Vec<ConfigSynonym> {
+        let keys = keys_for_setting(name);
+        let mut synonyms = Vec::new();
+        for source in [ConfigSource::DynamicDefault, ConfigSource::StaticBroker, ConfigSource::Default] {
+            for key in &keys {
+                let value = match source {
+                    ConfigSource::DynamicDefault => self.cluster_defaults.get(key.name).cloned(),
+                    ConfigSource::StaticBroker => self.config.properties.get(key.name).cloned(),
+                    _ => (!key.default.is_empty()).then(|| key.default.to_owned()),
+                };
+                synonyms.extend(value.map(|value| ConfigSynonym { name: key.name, value, source }));
+            }
+        }
+        synonyms.into_iter().skip_while(|synonym| synonym.name != name).collect()
+    }
+}
+
+/// Returns the broker key `name` and the keys that hold the same setting in other units, in order of precedence.
+fn keys_for_setting(name: &str) -> Vec<&'static ConfigKey> {
+    let setting = |key: &ConfigKey| match key.effect {
+        Effect::Synonym { of, scale } if scale != 1 => of,
+        _ => key.name,
+    };
+    let Some(wanted) = find_key(BROKER_KEYS, name).map(setting) else { return Vec::new() };
+    BROKER_KEYS.iter().filter(|key| setting(key) == wanted).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::tests::{configs, read};
+
+    /// Formats an entry as its value and source, followed by its synonyms.
+    fn summary(entries: &[ConfigEntry], name: &str) -> String {
+        let entry = entries.iter().find(|entry| entry.name == name).expect(name);
+        let synonyms = entry.synonyms.iter().map(|it| format!(", {}={} {:?}", it.name, it.value, it.source));
+        format!("{} {:?}{}", entry.value.as_deref().unwrap_or("null"), entry.source, synonyms.collect::<String>())
+    }
+
+    fn topic(properties: &[(&str, &str)], overrides: &[(&str, &str)]) -> Vec<ConfigEntry> {
+        let (config, overrides) = (read(properties).unwrap(), configs(overrides));
+        let effective = config.topic_defaults.with_overrides(&overrides).unwrap();
+        ConfigDescriber::new(&config, None).topic(&overrides, &effective)
+    }
+
+    #[test]
+    fn topic_keys_have_kafkas_types_defaults_and_ranges() {
+        let (entries, defaults) = (topic(&[], &[]), read(&[]).unwrap().topic_defaults);
+        // The columns are the name, the type, the default and the minimum of an integer that has no maximum.
+        for line in include_str!("../testdata/kafka-4.3.1-topic.txt").lines() {
+            let [name, value_type, default, min] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
+            let Some(key) = find_key(TOPIC_KEYS, name) else { continue };
+            assert_eq!(format!("{:?}", ValueType::of(key)), value_type, "{name}");
+            let described = entries.iter().find(|entry| entry.name == name).and_then(|entry| entry.value.as_deref());
+            assert_eq!(described.unwrap_or("null"), default.trim_matches('"'), "{name}");
+            let Ok(min) = min.parse::<i128>() else { continue };
+            let max = if value_type == "Int" { i128::from(i32::MAX) } else { i128::from(i64::MAX) };
+            for (value, is_valid) in [(min - 1, false), (min, true), (max, true), (max + 1, false)] {
+                let (_, errors) = defaults.with_committed_overrides(&configs(&[(name, &value.to_string())]));
+                assert_eq!(errors.is_empty(), is_valid, "{name}={value}");
+            }
+        }
+    }
+
+    #[test]
+    fn topic_entry_lists_every_setting_that_could_supply_its_value() {
+        let entries =
+            topic(&[("message.max.bytes", "2000"), ("log.preallocate", "true")], &[("max.message.bytes", "7")]);
+        assert_eq!(
+            summary(&entries, "max.message.bytes"),
+            "7 Topic, max.message.bytes=7 Topic, message.max.bytes=2000 StaticBroker, message.max.bytes=1048588 Default"
+        );
+        assert_eq!(
+            summary(&entries, "preallocate"),
+            "true StaticBroker, log.preallocate=true StaticBroker, log.preallocate=false Default"
+        );
+        assert_eq!(
+            summary(&entries, "min.insync.replicas"),
+            "1 DynamicDefault, min.insync.replicas=1 DynamicDefault, min.insync.replicas=1 Default"
+        );
+        assert_eq!(summary(&entries, "retention.ms"), "604800000 Default");
+    }
+
+    #[test]
+    fn values_are_normalized() {
+        for (name, value, expected) in [
+            ("retention.ms", " +0100\n", "100"),
+            ("retention.bytes", "-5", "-5"),
+            ("preallocate", "TRUE", "true"),
+            ("leader.replication.throttled.replicas", " 0:1 , 1:2", "0:1,1:2"),
+        ] {
+            assert!(summary(&topic(&[], &[(name, value)]), name).starts_with(&format!("{expected} Topic")), "{name}");
+        }
+        for (number, expected) in [(1.0, "1.0"), (0.0, "0.0"), (1e-4, "1.0E-4"), (f64::MAX, "1.7976931348623157E308")] {
+            assert_eq!(format_double(number), expected);
+        }
+    }
+
+    #[test]
+    fn broker_reports_each_time_unit_separately() {
+        let describe =
+            |properties, name| summary(&ConfigDescriber::new(&read(properties).unwrap(), None).broker(), name);
+        assert_eq!(describe(&[], "log.retention.hours"), "168 Default, log.retention.hours=168 Default");
+        assert_eq!(describe(&[("log.retention.hours", "2")], "log.retention.ms"), "null Default");
+        assert_eq!(
+            describe(&[("log.roll.ms", "5")], "log.roll.ms"),
+            "5 StaticBroker, log.roll.ms=5 StaticBroker, log.roll.hours=168 Default"
+        );
+        assert_eq!(describe(&[], "delete.topic.enable"), "true Default, delete.topic.enable=true Default");
+    }
+
+    #[test]
+    fn new_topic_repeats_overrides_and_recognizes_defaults_in_other_units() {
+        let (config, overrides) = (read(&[("log.retention.hours", "1")]).unwrap(), configs(&[("flush.ms", " 5")]));
+        let effective = config.topic_defaults.with_overrides(&overrides).unwrap();
+        let entries = ConfigDescriber::new(&config, None).new_topic(&overrides, &effective);
+        assert_eq!(summary(&entries, "retention.ms"), "3600000 StaticBroker");
+        assert!(summary(&entries, "flush.ms").starts_with(" 5 Topic"));
+        assert!(summary(&entries, "segment.bytes").starts_with("1073741824 Default"));
+    }
+
+    #[test]
+    fn cluster_lists_only_dynamic_defaults_and_group_inherits_from_the_broker() {
+        let (config, published) = (read(&[]).unwrap(), configs(&[(MIN_INSYNC_REPLICAS, "2")]));
+        let describer = ConfigDescriber::new(&config, Some(&published));
+        assert_eq!(describer.cluster().len(), 1);
+        assert_eq!(
+            summary(&describer.cluster(), MIN_INSYNC_REPLICAS),
+            "2 DynamicDefault, min.insync.replicas=2 DynamicDefault"
+        );
+        let group = describer.group(Some(&configs(&[("consumer.session.timeout.ms", "50000")])));
+        assert!(summary(&group, "consumer.session.timeout.ms").starts_with("50000 Group"));
+        assert_eq!(
+            summary(&group, "consumer.heartbeat.interval.ms"),
+            "5000 Default, group.consumer.heartbeat.interval.ms=5000 Default"
+        );
+    }
+}
