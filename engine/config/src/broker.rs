@@ -51,6 +51,10 @@ pub struct GroupConfig {
     pub segment_bytes: u64,
     /// `offsets.retention.minutes`.
     pub offsets_retention: Duration,
+    /// `offsets.retention.check.interval.ms`.
+    pub offsets_retention_check_interval: Duration,
+    /// `offset.metadata.max.bytes`.
+    pub max_offset_metadata_bytes: usize,
     /// `group.initial.rebalance.delay.ms`.
     pub initial_rebalance_delay: Duration,
     /// `group.min.session.timeout.ms`.

@@ -311,7 +311,6 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             &[
                 "offsets.commit.timeout.ms",
                 "offsets.load.buffer.size",
-                "offsets.retention.check.interval.ms",
                 "offsets.topic.compression.codec",
             ],
         ),
@@ -478,10 +477,7 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             "Directories cannot be cordoned, and a controller keeps its metadata log in `log.dirs`.",
             &[("cordoned.log.dirs", ""), ("metadata.log.dir", "")],
         ),
-        (
-            "The value is fixed at Kafka's default.",
-            &[("offset.metadata.max.bytes", "4096"), ("producer.id.expiration.ms", "86400000")],
-        ),
+        ("The value is fixed at Kafka's default.", &[("producer.id.expiration.ms", "86400000")]),
         ("ZooKeeper is not supported. Use `controller.quorum.voters`.", &[("zookeeper.connect", "")]),
     ],
 };

@@ -122,6 +122,11 @@ errors! {
         PartitionProduceResponse: error_code;
     }
     sync_group { SyncGroupResponse: error_code; }
+    txn_offset_commit {
+        TxnOffsetCommitResponse: topics;
+        TxnOffsetCommitResponseTopic: partitions;
+        TxnOffsetCommitResponsePartition: error_code;
+    }
     write_txn_markers {
         WriteTxnMarkersResponse: markers;
         WritableTxnMarkerResult: topics;

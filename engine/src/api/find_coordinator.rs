@@ -9,7 +9,8 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 use sakia_protocol::messages::find_coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
 
-use super::{ApiContext, decode, deduplicate_by, respond};
+use super::repeats::respond_to_each;
+use super::{ApiContext, decode, respond};
 use crate::cluster::messages::ControlMessage;
 use crate::coordinators::coordinator_partition;
 
@@ -17,22 +18,31 @@ use crate::coordinators::coordinator_partition;
 const KEY_GROUP: i8 = 0;
 const KEY_TRANSACTION: i8 = 1;
 
+/// The error messages start with Kafka's default text for their code.
+const NOT_AVAILABLE: &str = "The coordinator is not available.";
+const INVALID_KEY_TYPE: &str = "This most likely occurs because of a request being malformed by the client library or \
+     the message was sent to an incompatible broker. See the broker logs for more details. Only group and transaction \
+     coordinators are supported.";
+
 pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
     let body: FindCoordinatorRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
     if request.api_version >= 4 {
-        let mut coordinators = Vec::with_capacity(body.coordinator_keys.len());
-        for key in deduplicate_by(body.coordinator_keys, String::clone) {
-            coordinators.push(find_coordinator(&context, key, body.key_type).await);
-        }
+        let find = |key| find_coordinator(&context, key, body.key_type);
+        let coordinators = respond_to_each(body.coordinator_keys, request.api_version, String::clone, find).await;
         return respond(&request, &FindCoordinatorResponse { coordinators, ..FindCoordinatorResponse::default() });
     }
     let found = find_coordinator(&context, body.key, body.key_type).await;
     let response = FindCoordinatorResponse {
         error_code: found.error_code,
-        error_message: found.error_message,
+        // In these versions Kafka also has a message for success.
+        error_message: if found.error_code == 0 {
+            Some(ErrorCode::None.name().to_owned())
+        } else {
+            found.error_message
+        },
         node_id: found.node_id,
         host: found.host,
         port: found.port,
@@ -45,12 +55,12 @@ async fn find_coordinator(context: &ApiContext, key: String, key_type: i8) -> Co
     let (topic, replication_factor_key) = match key_type {
         KEY_GROUP => (OFFSETS_TOPIC, "offsets.topic.replication.factor"),
         KEY_TRANSACTION => (TRANSACTION_STATE_TOPIC, "transaction.state.log.replication.factor"),
-        _ => return error_entry(key, ErrorCode::InvalidRequest, "Share coordinators are not supported."),
+        _ => return error_entry(key, ErrorCode::InvalidRequest, INVALID_KEY_TYPE),
     };
     let Some(partition) = find_or_create_partition(context, topic, &key).await else {
         let message = format!(
-            "{topic} does not exist yet. If this persists, check that there are at least {replication_factor_key} \
-             brokers."
+            "{NOT_AVAILABLE} {topic} does not exist yet. If this persists, check that there are at least \
+             {replication_factor_key} brokers."
         );
         return error_entry(key, ErrorCode::CoordinatorNotAvailable, &message);
     };
@@ -63,9 +73,13 @@ async fn find_coordinator(context: &ApiContext, key: String, key_type: i8) -> Co
             host,
             port: i32::from(port),
             error_code: ErrorCode::None.code(),
-            error_message: None,
+            error_message: Some(String::new()),
         },
-        None => error_entry(key, ErrorCode::CoordinatorNotAvailable, "The coordinator's partition has no leader."),
+        None => error_entry(
+            key,
+            ErrorCode::CoordinatorNotAvailable,
+            &format!("{NOT_AVAILABLE} Its partition has no leader."),
+        ),
     }
 }
 

@@ -1,7 +1,6 @@
 //! Handles consumer group requests by routing each to the shard that owns the group's `__consumer_offsets` partition.
 //!
-//! The requests are JoinGroup, SyncGroup, Heartbeat, LeaveGroup, OffsetCommit, OffsetFetch, OffsetDelete,
-//! DescribeGroups, ListGroups and DeleteGroups.
+//! The requests are JoinGroup, SyncGroup, Heartbeat, LeaveGroup, DescribeGroups, ListGroups and DeleteGroups.
 
 use std::rc::Rc;
 
@@ -9,30 +8,26 @@ use sakia_config::internal_topics::OFFSETS_TOPIC;
 use sakia_coordinator::group::limits::GROUP_ID_BYTES_MAX;
 use sakia_coordinator::group::{GroupRequest, GroupRequestBody, GroupResponse, matching_states};
 use sakia_io::{oneshot, random_bytes};
-use sakia_metadata::Image;
 use sakia_network::connection::{LocalFuture, Request, Response};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{PartitionIndex, TopicIdPartition, Uuid};
+use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_protocol::messages::delete_groups::{DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse};
 use sakia_protocol::messages::describe_groups::{DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup};
 use sakia_protocol::messages::heartbeat::HeartbeatRequest;
 use sakia_protocol::messages::join_group::JoinGroupRequest;
 use sakia_protocol::messages::leave_group::LeaveGroupRequest;
 use sakia_protocol::messages::list_groups::{ListGroupsRequest, ListGroupsResponse};
-use sakia_protocol::messages::offset_commit::{
-    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitResponsePartition,
-};
-use sakia_protocol::messages::offset_delete::OffsetDeleteRequest;
-use sakia_protocol::messages::offset_fetch::{
-    OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchRequestTopics, OffsetFetchResponse,
-    OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponseTopic,
-};
-use sakia_protocol::messages::sync_group::SyncGroupRequest;
+use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 
 use super::find_coordinator::offsets_partition;
+use super::repeats::respond_to_each;
 use super::{ApiContext, decode, deduplicate_by, respond};
 use crate::coordinators::{CoordinatorRequest, led_partitions};
+
+/// The operations on a group, as a bit set of Kafka's ACL operation codes: READ, DELETE, DESCRIBE, DESCRIBE_CONFIGS and
+/// ALTER_CONFIGS. Without an authorizer, every client may perform all of them.
+pub(super) const GROUP_OPERATIONS: i32 = 1 << 3 | 1 << 6 | 1 << 8 | 1 << 10 | 1 << 11;
 
 /// Starts a group request. Requests from one connection reach their coordinator in order.
 pub(super) async fn start(context: Rc<ApiContext>, request: Request) -> LocalFuture<Response> {
@@ -50,12 +45,9 @@ async fn handle(context: Rc<ApiContext>, mut request: Request) -> Response {
         ApiKey::LeaveGroup => {
             decode::<LeaveGroupRequest>(&request).map(|request| GroupRequestBody::Leave { version, request })
         }
-        ApiKey::OffsetCommit => return handle_offset_commit(context, request).await,
-        ApiKey::OffsetFetch => return handle_offset_fetch(context, request).await,
         ApiKey::DescribeGroups => return handle_describe_groups(context, request).await,
         ApiKey::ListGroups => return handle_list_groups(context, request).await,
         ApiKey::DeleteGroups => return handle_delete_groups(context, request).await,
-        ApiKey::OffsetDelete => decode::<OffsetDeleteRequest>(&request).map(GroupRequestBody::DeleteOffsets),
         other => return Response::Close(format!("{} requests are not supported", other.name())),
     };
     let body = match body {
@@ -63,39 +55,58 @@ async fn handle(context: Rc<ApiContext>, mut request: Request) -> Response {
         Err(close) => return close,
     };
     request.release_frame();
+    if let GroupRequestBody::Sync(SyncGroupRequest { protocol_type, protocol_name, .. }) = &body
+        && version >= 5
+        && (protocol_type.is_none() || protocol_name.is_none())
+    {
+        let error_code = ErrorCode::InconsistentGroupProtocol.code();
+        return respond(&request, &SyncGroupResponse { error_code, ..Default::default() });
+    }
     match call_coordinator(&context, &request, body).await {
         GroupResponse::Join(body) => respond(&request, &body),
         GroupResponse::Sync(body) => respond(&request, &body),
         GroupResponse::Heartbeat(body) => respond(&request, &body),
         GroupResponse::Leave(body) => respond(&request, &body),
-        GroupResponse::DeleteOffsets(body) => respond(&request, &body),
         _ => Response::Close("the group coordinator returned a response of the wrong type".to_owned()),
     }
 }
 
 /// Validates the group id, sends the request to the group's coordinator and waits for the response.
-async fn call_coordinator(context: &ApiContext, request: &Request, body: GroupRequestBody) -> GroupResponse {
-    let group = body.group_id().unwrap_or_default().to_owned();
-    if !is_valid_group_id(&body, &group) {
-        return body.error_response(ErrorCode::InvalidGroupId);
-    }
-    match offsets_partition(context, &group).await {
-        Some(key) => call_coordinator_at(context, request, key, body).await,
-        None => body.error_response(ErrorCode::CoordinatorNotAvailable),
+pub(super) async fn call_coordinator(context: &ApiContext, request: &Request, body: GroupRequestBody) -> GroupResponse {
+    match locate_coordinator(context, body.group_id().unwrap_or_default(), allows_empty_group_id(&body)).await {
+        Ok(key) => call_coordinator_at(context, request, key, body).await,
+        Err(error) => body.error_response(error),
     }
 }
 
-/// Returns whether `group` is a valid group id for this request. As in Kafka, the empty id is allowed for committing
-/// offsets, fetching offsets and describing a group.
-fn is_valid_group_id(body: &GroupRequestBody, group: &str) -> bool {
-    let allows_empty = matches!(
+/// Validates a group id and returns the group's partition of `__consumer_offsets`.
+pub(super) async fn locate_coordinator(
+    context: &ApiContext,
+    group: &str,
+    allows_empty: bool,
+) -> Result<TopicIdPartition, ErrorCode> {
+    if !is_valid_group_id(group, allows_empty) {
+        return Err(ErrorCode::InvalidGroupId);
+    }
+    offsets_partition(context, group).await.ok_or(ErrorCode::CoordinatorNotAvailable)
+}
+
+/// As in Kafka, the group with the empty id can store offsets, and can be described and deleted.
+fn allows_empty_group_id(body: &GroupRequestBody) -> bool {
+    matches!(
         body,
-        GroupRequestBody::Commit { .. } | GroupRequestBody::FetchOffsets(_) | GroupRequestBody::Describe { .. }
-    );
+        GroupRequestBody::Commit { .. }
+            | GroupRequestBody::FetchOffsets { .. }
+            | GroupRequestBody::Describe { .. }
+            | GroupRequestBody::Delete { .. }
+    )
+}
+
+fn is_valid_group_id(group: &str, allows_empty: bool) -> bool {
     group.len() <= GROUP_ID_BYTES_MAX && (allows_empty || !group.is_empty())
 }
 
-async fn call_coordinator_at(
+pub(super) async fn call_coordinator_at(
     context: &ApiContext,
     request: &Request,
     key: TopicIdPartition,
@@ -118,67 +129,30 @@ async fn call_coordinator_at(
     request.wait_for(response).await.unwrap_or(rejected)
 }
 
-async fn handle_offset_commit(context: Rc<ApiContext>, mut request: Request) -> Response {
-    let mut body: OffsetCommitRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
-    request.release_frame();
-    let unknown = context.replicas.with_image(|image| remove_unknown_partitions(image, &mut body));
-    let GroupResponse::Commit(mut response) =
-        call_coordinator(&context, &request, GroupRequestBody::Commit { version: request.api_version, request: body })
-            .await
-    else {
-        return Response::Close("the group coordinator returned a response of the wrong type".to_owned());
-    };
-    // The coordinator preserves the order of topics. Merge the errors into its entries, because some clients read only
-    // the last entry of a topic that appears twice.
-    for (topic, unknown) in response.topics.iter_mut().zip(unknown) {
-        topic.partitions.extend(unknown);
-    }
-    respond(&request, &response)
-}
-
-/// Removes nonexistent partitions from a commit and returns their error entries, one list per topic of the request.
-///
-/// Otherwise a consumer that outlives its topic could commit an offset that its group would later apply to a new topic
-/// with the same name.
-fn remove_unknown_partitions(
-    image: &Image,
-    request: &mut OffsetCommitRequest,
-) -> Vec<Vec<OffsetCommitResponsePartition>> {
-    let error_code = ErrorCode::UnknownTopicOrPartition.code();
-    let rejected = |entry: OffsetCommitRequestPartition| OffsetCommitResponsePartition {
-        partition_index: entry.partition_index,
-        error_code,
-    };
-    let mut by_topic = Vec::with_capacity(request.topics.len());
-    for topic in &mut request.topics {
-        let count = image.topic_named(&topic.name).map_or(0, |topic| topic.partitions.len());
-        let exists = |entry: &OffsetCommitRequestPartition| {
-            PartitionIndex::from_wire(entry.partition_index).is_some_and(|partition| partition.index() < count)
-        };
-        let entries = std::mem::take(&mut topic.partitions).into_iter();
-        let (known, unknown): (Vec<_>, Vec<_>) = entries.partition(exists);
-        topic.partitions = known;
-        by_topic.push(unknown.into_iter().map(rejected).collect());
-    }
-    by_topic
-}
-
 async fn handle_describe_groups(context: Rc<ApiContext>, request: Request) -> Response {
     let body: DescribeGroupsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
-    let mut groups: Vec<DescribedGroup> = Vec::with_capacity(body.groups.len());
-    for group_id in deduplicate_by(body.groups, String::clone) {
-        let group_request = GroupRequestBody::Describe { version: request.api_version, group_id };
-        if let GroupResponse::Describe(group) = call_coordinator(&context, &request, group_request).await {
-            groups.push(group);
-        }
-    }
+    let describe = |group_id| describe_group(&context, &request, group_id, body.include_authorized_operations);
+    let groups = respond_to_each(body.groups, request.api_version, String::clone, describe).await;
     respond(&request, &DescribeGroupsResponse { groups, ..DescribeGroupsResponse::default() })
+}
+
+async fn describe_group(
+    context: &ApiContext,
+    request: &Request,
+    group_id: String,
+    includes_operations: bool,
+) -> DescribedGroup {
+    let body = GroupRequestBody::Describe { version: request.api_version, group_id };
+    match call_coordinator(context, request, body).await {
+        GroupResponse::Describe(group) if includes_operations && group.error_code == ErrorCode::None.code() => {
+            DescribedGroup { authorized_operations: GROUP_OPERATIONS, ..group }
+        }
+        GroupResponse::Describe(group) => group,
+        other => unreachable!("unexpected response to DescribeGroups: {other:?}"),
+    }
 }
 
 async fn handle_delete_groups(context: Rc<ApiContext>, request: Request) -> Response {
@@ -187,7 +161,7 @@ async fn handle_delete_groups(context: Rc<ApiContext>, request: Request) -> Resp
         Err(close) => return close,
     };
     let mut results = Vec::with_capacity(body.groups_names.len());
-    for group_id in body.groups_names {
+    for group_id in deduplicate_by(body.groups_names, String::clone) {
         let response =
             call_coordinator(&context, &request, GroupRequestBody::Delete { group_id: group_id.clone() }).await;
         let GroupResponse::Delete(error) = response else { continue };
@@ -210,7 +184,9 @@ async fn handle_list_groups(context: Rc<ApiContext>, request: Request) -> Respon
         if let GroupResponse::List { error, groups } = call_coordinator_at(&context, &request, key, group_request).await
         {
             if error != ErrorCode::None {
-                response.error_code = error.code();
+                // A leader change is in progress. Admin clients retry this code, but not NOT_COORDINATOR.
+                let error_code = ErrorCode::CoordinatorLoadInProgress.code();
+                return respond(&request, &ListGroupsResponse { error_code, ..Default::default() });
             }
             response.groups.extend(groups);
         }
@@ -218,129 +194,24 @@ async fn handle_list_groups(context: Rc<ApiContext>, request: Request) -> Respon
     respond(&request, &response)
 }
 
-/// Handles OffsetFetch. Since version 8 a request lists several groups, and earlier versions have one group in the
-/// top-level fields.
-async fn handle_offset_fetch(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: OffsetFetchRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
-    if request.api_version >= 8 {
-        let mut groups = Vec::with_capacity(body.groups.len());
-        for group in deduplicate_by(body.groups, |group| group.group_id.clone()) {
-            groups.push(fetch_group_offsets(&context, &request, group).await);
-        }
-        return respond(&request, &OffsetFetchResponse { groups, ..OffsetFetchResponse::default() });
-    }
-    let topics = body.topics.map(|topics| {
-        let topics = topics.into_iter().map(|topic| OffsetFetchRequestTopics {
-            name: topic.name,
-            partition_indexes: topic.partition_indexes,
-            ..OffsetFetchRequestTopics::default()
-        });
-        topics.collect()
-    });
-    let group = OffsetFetchRequestGroup { group_id: body.group_id, topics, ..OffsetFetchRequestGroup::default() };
-    let fetched = fetch_group_offsets(&context, &request, group).await;
-    respond(&request, &single_group_response(fetched))
-}
-
-async fn fetch_group_offsets(
-    context: &ApiContext,
-    request: &Request,
-    group: OffsetFetchRequestGroup,
-) -> OffsetFetchResponseGroup {
-    let group_id = group.group_id.clone();
-    match call_coordinator(context, request, GroupRequestBody::FetchOffsets(group)).await {
-        GroupResponse::FetchOffsets(fetched) => fetched,
-        _ => OffsetFetchResponseGroup {
-            group_id,
-            error_code: ErrorCode::UnknownServerError.code(),
-            ..OffsetFetchResponseGroup::default()
-        },
-    }
-}
-
-/// Converts one group's result to the response format used before version 8.
-fn single_group_response(group: OffsetFetchResponseGroup) -> OffsetFetchResponse {
-    let topics = group.topics.into_iter().map(|topic| OffsetFetchResponseTopic {
-        name: topic.name,
-        partitions: topic
-            .partitions
-            .into_iter()
-            .map(|partition| OffsetFetchResponsePartition {
-                partition_index: partition.partition_index,
-                committed_offset: partition.committed_offset,
-                committed_leader_epoch: partition.committed_leader_epoch,
-                metadata: partition.metadata,
-                error_code: partition.error_code,
-            })
-            .collect(),
-    });
-    OffsetFetchResponse { topics: topics.collect(), error_code: group.error_code, ..OffsetFetchResponse::default() }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use sakia_metadata::event::TopicCreated;
-    use sakia_metadata::image::{Configs, LeaderRecovery, PartitionImage, TopicImage, WalAck};
-    use sakia_protocol::ids::{LeaderEpoch, MetadataIndex, Offset, PartitionEpoch};
-    use sakia_protocol::messages::offset_commit::OffsetCommitRequestTopic;
-
     use super::*;
 
     #[test]
     fn group_id_length_is_limited() {
-        let (commit, delete) = (
-            GroupRequestBody::Commit { version: 8, request: OffsetCommitRequest::default() },
-            GroupRequestBody::Delete { group_id: String::new() },
-        );
-        assert!(is_valid_group_id(&commit, "") && !is_valid_group_id(&delete, ""));
+        assert!(is_valid_group_id("", true) && !is_valid_group_id("", false));
         for (len, is_valid) in [(1, true), (GROUP_ID_BYTES_MAX, true), (GROUP_ID_BYTES_MAX + 1, false)] {
             assert_eq!(
-                [is_valid_group_id(&commit, &"g".repeat(len)), is_valid_group_id(&delete, &"g".repeat(len))],
+                [true, false].map(|allows_empty| is_valid_group_id(&"g".repeat(len), allows_empty)),
                 [is_valid; 2]
             );
         }
     }
 
     #[test]
-    fn commit_rejects_unknown_partitions_and_keeps_the_others() {
-        let partition = PartitionImage {
-            replicas: Vec::new(),
-            isr: Vec::new(),
-            elr: Vec::new(),
-            last_known_leader: None,
-            leader: None,
-            leader_epoch: LeaderEpoch::ZERO,
-            partition_epoch: PartitionEpoch::ZERO,
-            recovery: LeaderRecovery::Recovered,
-            wiped_replicas: Vec::new(),
-            offline_replicas: Vec::new(),
-            wal_epochs: Vec::new(),
-            wal_ack: WalAck::Replica,
-            log_start: Offset::ZERO,
-        };
-        let (id, partitions) = (Uuid::from_bytes([7; 16]), vec![partition; 2]);
-        let topic = Arc::new(TopicImage { id, name: "orders".to_owned(), configs: Configs::new(), partitions });
-        let mut image = Image::default();
-        image.apply(MetadataIndex::new(1), &TopicCreated { topic }.into());
-        let entry = |partition_index| OffsetCommitRequestPartition { partition_index, ..Default::default() };
-        let entries = |name: &str, numbers: &[i32]| OffsetCommitRequestTopic {
-            name: name.to_owned(),
-            partitions: numbers.iter().copied().map(entry).collect(),
-            ..Default::default()
-        };
-        let topics = vec![entries("orders", &[-1, 0, 1, 2]), entries("gone", &[0])];
-        let mut request = OffsetCommitRequest { topics, ..Default::default() };
-        let unknown = remove_unknown_partitions(&image, &mut request);
-        assert_eq!(request.topics, [entries("orders", &[0, 1]), entries("gone", &[])]);
-        let rejected = |entries: Vec<OffsetCommitResponsePartition>| -> Vec<(i32, i16)> {
-            entries.into_iter().map(|entry| (entry.partition_index, entry.error_code)).collect()
-        };
-        let unknown: Vec<_> = unknown.into_iter().map(rejected).collect();
-        assert_eq!(unknown, [vec![(-1, 3), (2, 3)], vec![(0, 3)]], "expected one list per topic, in request order");
+    fn group_with_the_empty_id_can_be_deleted_but_has_no_members() {
+        assert!(allows_empty_group_id(&GroupRequestBody::Delete { group_id: String::new() }));
+        assert!(!allows_empty_group_id(&GroupRequestBody::Heartbeat(HeartbeatRequest::default())));
     }
 }

@@ -24,8 +24,10 @@ mod list_offsets;
 mod metadata;
 pub mod metrics;
 mod offset_for_leader_epoch;
+mod offsets;
 mod placement;
 mod produce;
+mod repeats;
 mod replica_fetch;
 mod transactions;
 mod txn_verification;
@@ -64,8 +66,8 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::Fetch, 4, 18),
     (ApiKey::ListOffsets, 1, 11),
     (ApiKey::Metadata, 0, 13),
-    (ApiKey::OffsetCommit, 2, 9),
-    (ApiKey::OffsetFetch, 1, 9),
+    (ApiKey::OffsetCommit, 2, 10),
+    (ApiKey::OffsetFetch, 1, 10),
     (ApiKey::FindCoordinator, 0, 6),
     (ApiKey::JoinGroup, 0, 9),
     (ApiKey::Heartbeat, 0, 4),
@@ -179,6 +181,9 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::Fetch => fetch::start(context, request, state),
         ApiKey::ListOffsets => Box::pin(list_offsets::handle(context, request)),
         ApiKey::Metadata => Box::pin(metadata::handle(context, request)),
+        ApiKey::OffsetCommit => Box::pin(offsets::handle_commit(context, request)),
+        ApiKey::OffsetFetch => Box::pin(offsets::handle_fetch(context, request)),
+        ApiKey::OffsetDelete => Box::pin(offsets::handle_delete(context, request)),
         ApiKey::FindCoordinator => Box::pin(find_coordinator::handle(context, request)),
         key if FORWARDED_APIS.contains(&key) => Box::pin(forward::handle(context, request)),
         ApiKey::InitProducerId => Box::pin(transactions::init_producer_id(context, request)),

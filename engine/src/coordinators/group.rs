@@ -5,7 +5,6 @@ use std::rc::Rc;
 
 use sakia_config::BrokerConfig;
 use sakia_config::internal_topics::OFFSETS_TOPIC;
-use sakia_coordinator::group::limits::RETENTION_CHECK_INTERVAL;
 use sakia_coordinator::group::{GroupConfig, GroupCoordinator};
 use sakia_io::sleep;
 use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
@@ -33,7 +32,7 @@ impl GroupHost {
             session_timeout_max: groups.max_session_timeout,
             group_size_max: groups.max_group_size,
             offsets_retention: groups.offsets_retention,
-            ..GroupConfig::default()
+            offset_metadata_bytes_max: groups.max_offset_metadata_bytes,
         };
         Self { config }
     }
@@ -75,7 +74,7 @@ impl GroupRuntime {
     /// Periodically expires committed offsets that are past their retention.
     pub(crate) async fn run_offset_expiration_loop(self: Rc<Self>) {
         loop {
-            sleep(RETENTION_CHECK_INTERVAL).await;
+            sleep(self.replicas.config.groups.offsets_retention_check_interval).await;
             self.update_all(GroupCoordinator::expire_offsets);
         }
     }

@@ -229,7 +229,7 @@ impl Client {
         // Versions below 8 take one group and later ones take a list. The encoder writes only the field that applies.
         let query = OffsetFetchRequestGroup { group_id: group.to_owned(), ..Default::default() };
         let request = OffsetFetchRequest { group_id: group.to_owned(), groups: vec![query], ..Default::default() };
-        let response = self.call(&request)?;
+        let response = self.call_with_topic_names(&request)?;
         let resource = format!("offsets of group {group}");
         check(response.error_code, &resource, None)?;
         let mut offsets = BTreeMap::new();

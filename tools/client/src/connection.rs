@@ -111,7 +111,7 @@ impl Client {
         self.call_with_version(request, version)
     }
 
-    /// Sends a Produce or Fetch request with the highest common version that identifies topics by name.
+    /// Sends a request with the highest common version that identifies topics by name.
     ///
     /// # Errors
     /// Fails like [`Self::call`].

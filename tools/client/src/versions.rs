@@ -7,8 +7,14 @@ use sakia_protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, Api
 
 use crate::{ClientError, check};
 
-/// The last version of Produce and of Fetch that identifies topics by name instead of by id.
-const LAST_VERSION_WITH_TOPIC_NAMES: i16 = 12;
+/// Returns the last version of an API that identifies topics by name instead of by id.
+fn last_version_with_topic_names(api: ApiKey) -> i16 {
+    match api {
+        ApiKey::Produce | ApiKey::Fetch => 12,
+        ApiKey::OffsetCommit | ApiKey::OffsetFetch => 9,
+        _ => i16::MAX,
+    }
+}
 
 /// The API versions that one broker supports.
 #[derive(Clone, Debug, Default)]
@@ -39,9 +45,9 @@ impl ApiVersions {
         self.highest_in(api, 0..=i16::MAX)
     }
 
-    /// Returns the highest common version of Produce or Fetch that identifies topics by name.
+    /// Returns the highest common version of an API that identifies topics by name.
     pub fn highest_with_topic_names(&self, api: ApiKey) -> Option<i16> {
-        self.highest_in(api, 0..=LAST_VERSION_WITH_TOPIC_NAMES)
+        self.highest_in(api, 0..=last_version_with_topic_names(api))
     }
 
     /// Returns the highest version of an API that both sides support and that lies in `usable`.

@@ -636,6 +636,20 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "How long the committed offsets of an empty group are retained.",
     ),
     key(
+        "offsets.retention.check.interval.ms",
+        ms(1, I64),
+        "600000",
+        Effect::Set(|c, v| c.groups.offsets_retention_check_interval = v.millis()),
+        "How often the group coordinator deletes expired offsets and unused groups.",
+    ),
+    key(
+        "offset.metadata.max.bytes",
+        int(0, I32),
+        "4096",
+        Effect::Set(|c, v| c.groups.max_offset_metadata_bytes = v.usize()),
+        "The maximum length of the metadata of a committed offset.",
+    ),
+    key(
         "group.initial.rebalance.delay.ms",
         ms(0, 600_000),
         "3000",

@@ -9,7 +9,7 @@ use sakia_protocol::messages::offset_delete::{
     OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
 };
 
-use super::classic::{DEAD, State};
+use super::classic::{ClassicGroup, DEAD, State};
 use super::context::AppendCompletion;
 use super::coordinator::GroupCoordinator;
 use super::membership::{CLASSIC, Group};
@@ -39,7 +39,7 @@ impl GroupCoordinator {
             let error = if version >= 6 { ErrorCode::GroupIdNotFound } else { ErrorCode::None };
             return GroupResponse::Describe(DescribedGroup {
                 error_code: error.code(),
-                error_message: (version >= 6).then(|| format!("group {group_id} not found")),
+                error_message: (version >= 6).then(|| format!("Group {group_id} not found.")),
                 group_id: group_id.to_owned(),
                 group_state: DEAD.to_owned(),
                 ..Default::default()
@@ -65,13 +65,16 @@ impl GroupCoordinator {
                 let validated = validate_offset_delete(group, &request);
                 self.delete_offsets(ticket, request, validated, clock)
             }
-            body if !group.membership.is_empty() => {
+            // The pending members of a classic group do not prevent its deletion.
+            body if !group.membership.is_empty()
+                && group.classic().is_none_or(|group| group.state() != State::Empty) =>
+            {
                 Effects::respond(ticket, body.error_response(ErrorCode::NonEmptyGroup))
             }
             body => {
                 self.pending.discard_assignment(&group_id);
                 let in_flight = self.pending.discard_offsets(|id, _, _| id == group_id);
-                let stored = group.offsets.iter().map(|(topic, partition, _)| (topic.to_owned(), partition));
+                let stored = group.offsets.partitions().map(|(topic, partition)| (topic.to_owned(), partition));
                 let all = stored.chain(in_flight.into_values().flatten()).collect();
                 let mut records = tombstones(&group_id, all);
                 records.extend(group.membership.tombstones(&group_id));
@@ -109,7 +112,7 @@ impl GroupCoordinator {
         let deletable =
             entries.filter(|(_, entry)| entry.error_code == 0).map(|(topic, entry)| (topic, entry.partition_index));
         let deletable: BTreeSet<(&str, i32)> = deletable.collect();
-        let stored = deletable.iter().filter(|(topic, partition)| group.offsets.get(topic, *partition).is_some());
+        let stored = deletable.iter().filter(|(topic, partition)| group.offsets.contains(topic, *partition));
         let mut removed: Vec<(String, i32)> =
             stored.map(|(topic, partition)| ((*topic).to_owned(), *partition)).collect();
         let in_flight = self
@@ -161,14 +164,14 @@ impl GroupCoordinator {
         effects
     }
 
-    /// Deletes the committed offsets of a deleted topic from all groups.
+    /// Deletes the committed and pending offsets of a deleted topic from all groups.
     pub fn on_topic_deleted(&mut self, topic: &str, clock: Clock) -> Effects {
         let mut in_flight = self.pending.discard_offsets(|_, name, _| name == topic);
         let mut effects = Effects::default();
         for group_id in self.groups.keys().cloned().collect::<Vec<_>>() {
             let group = self.groups.get_mut(&group_id).expect("the ID came from the group map");
-            let of_topic = group.offsets.iter().filter(|(name, ..)| *name == topic);
-            let stored = of_topic.map(|(name, partition, _)| (name.to_owned(), partition));
+            let of_topic = group.offsets.partitions().filter(|(name, _)| *name == topic);
+            let stored = of_topic.map(|(name, partition)| (name.to_owned(), partition));
             let removed: Vec<(String, i32)> = stored.chain(in_flight.remove(&group_id).unwrap_or_default()).collect();
             if removed.is_empty() {
                 continue;
@@ -197,11 +200,15 @@ fn tombstones(group_id: &str, offsets: Vec<(String, i32)>) -> Vec<GroupRecord> {
     offsets.into_iter().map(tombstone).collect()
 }
 
-/// Determines which offsets may be deleted. A group with members keeps the offsets of its subscribed topics.
+/// Determines which offsets may be deleted. A group with members keeps the offsets of its subscribed topics, or all
+/// offsets if its subscriptions are unknown.
 fn validate_offset_delete(group: &Group, request: &OffsetDeleteRequest) -> Result<OffsetDeleteResponse, ErrorCode> {
-    let subscribed = group.membership.subscribed_topics().ok_or(ErrorCode::NonEmptyGroup)?;
+    if group.classic().is_some_and(ClassicGroup::has_non_consumer_members) {
+        return Err(ErrorCode::NonEmptyGroup);
+    }
+    let subscribed = group.membership.subscribed_topics();
     let topics = request.topics.iter().map(|topic| {
-        let is_subscribed = subscribed.contains(&topic.name);
+        let is_subscribed = subscribed.as_ref().is_none_or(|topics| topics.contains(&topic.name));
         let error = if is_subscribed { ErrorCode::GroupSubscribedToTopic } else { ErrorCode::None };
         let partitions = topic.partitions.iter().map(|entry| OffsetDeleteResponsePartition {
             partition_index: entry.partition_index,

@@ -54,6 +54,23 @@ pub(super) struct PendingAppends {
 }
 
 impl PendingAppends {
+    /// Returns a number that is higher than all earlier ones.
+    pub(super) fn next_number(&mut self) -> AppendNumber {
+        self.next += 1;
+        AppendNumber(self.next)
+    }
+
+    /// Returns the offset commits in flight that precede `number`, in log order and each with its group.
+    pub(super) fn commits_before(
+        &mut self,
+        number: AppendNumber,
+    ) -> impl DoubleEndedIterator<Item = (&str, &mut PendingCommit)> {
+        self.appends.range_mut(..number).filter_map(|(_, (group_id, completion))| match completion {
+            AppendCompletion::Commit(commit) => Some((group_id.as_str(), commit)),
+            _ => None,
+        })
+    }
+
     pub(super) fn take(&mut self, number: AppendNumber) -> Option<(String, AppendCompletion)> {
         self.appends.remove(&number)
     }
@@ -124,11 +141,19 @@ impl GroupContext<'_> {
     }
 
     pub(super) fn append(&mut self, records: Vec<GroupRecord>, completion: AppendCompletion) -> AppendNumber {
+        self.append_as(AppendKind::Plain, records, completion)
+    }
+
+    pub(super) fn append_as(
+        &mut self,
+        kind: AppendKind,
+        records: Vec<GroupRecord>,
+        completion: AppendCompletion,
+    ) -> AppendNumber {
         assert!(!records.is_empty(), "an append must have at least one record");
-        let number = AppendNumber(self.pending.next);
-        self.pending.next += 1;
+        let number = self.pending.next_number();
         self.pending.appends.insert(number, (self.group_id.clone(), completion));
-        self.effects.appends.push(Append { number, kind: AppendKind::Plain, records });
+        self.effects.appends.push(Append { number, kind, records });
         number
     }
 }

@@ -11,19 +11,17 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{ProducerId, Uuid};
 use sakia_protocol::messages::heartbeat::HeartbeatResponse;
 use sakia_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse, MemberIdentity, MemberResponse};
-use sakia_protocol::messages::offset_commit::OffsetCommitRequest;
+use sakia_protocol::transaction::TxnMarker;
 
 use super::classic::join::JoinAttempt;
 use super::classic::{ClassicGroup, State};
 use super::context::{AppendCompletion, GroupContext, PendingAppends};
 use super::limits::GROUPS_MAX;
-use super::membership::{Group, Membership};
-use super::offsets;
+use super::membership::{CommitApi, Group, Membership};
+use super::offsets::{OffsetQuery, OpenTransactions};
 use super::records::GroupRecord;
-use super::request::{
-    Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse, commit_error_response, join_error_response,
-};
-use crate::{AppendNumber, Clock, RecordError, StateMachine, Ticket};
+use super::request::{Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse, join_error_response};
+use crate::{AppendKind, AppendNumber, Clock, RecordError, StateMachine, Ticket};
 
 /// The state of all groups that map to one partition.
 #[derive(Debug)]
@@ -33,6 +31,7 @@ pub struct GroupCoordinator {
     /// The next timer of each group. A timer may fire before the group's deadline, but never after it.
     timers: BTreeSet<(Duration, String)>,
     pub(super) pending: PendingAppends,
+    pub(super) transactions: OpenTransactions,
 }
 
 impl GroupCoordinator {
@@ -40,7 +39,7 @@ impl GroupCoordinator {
     #[must_use]
     pub fn new(config: GroupConfig) -> Self {
         let (groups, timers) = (BTreeMap::new(), BTreeSet::new());
-        Self { config, groups, timers, pending: PendingAppends::default() }
+        Self { config, groups, timers, pending: PendingAppends::default(), transactions: OpenTransactions::default() }
     }
 
     /// Looks up a group by ID.
@@ -96,25 +95,9 @@ impl GroupCoordinator {
         })
     }
 
-    fn commit(&mut self, ticket: Ticket, version: i16, request: OffsetCommitRequest, clock: Clock) -> Effects {
-        let group_id = request.group_id.clone();
-        if !self.groups.contains_key(&group_id) {
-            let error = if request.generation_id_or_member_epoch >= 0 {
-                Some(ErrorCode::IllegalGeneration)
-            } else {
-                (self.groups.len() >= GROUPS_MAX).then_some(ErrorCode::CoordinatorNotAvailable)
-            };
-            if let Some(error) = error {
-                return Effects::respond(ticket, GroupResponse::Commit(commit_error_response(&request, error)));
-            }
-            self.groups.insert(group_id.clone(), Group::new(clock.wall_ms));
-        }
-        self.with_group(&group_id, Uuid::ZERO, clock, |group, context| group.commit(ticket, version, request, context))
-    }
-
     /// Handles a request that only members of an existing group may send.
     fn handle_member_request(&mut self, ticket: Ticket, body: GroupRequestBody, clock: Clock) -> Effects {
-        let group_id = body.group_id().expect("every request except ListGroups should have a group ID").to_owned();
+        let group_id = body.group_id().expect("the request should concern one group").to_owned();
         if !self.groups.contains_key(&group_id) {
             return Effects::respond(ticket, unknown_group(&body));
         }
@@ -183,15 +166,16 @@ impl StateMachine for GroupCoordinator {
         request.body.error_response(error)
     }
 
-    fn replay(&mut self, key: &Bytes, value: Option<&Bytes>, _: Option<ProducerId>) -> Result<(), RecordError> {
+    fn replay(
+        &mut self,
+        key: &Bytes,
+        value: Option<&Bytes>,
+        transaction: Option<ProducerId>,
+    ) -> Result<(), RecordError> {
         match GroupRecord::decode(key, value)? {
             None => {}
             Some(GroupRecord::Offset { group_id, topic, partition, committed }) => {
-                let group = self.groups.entry(group_id).or_insert_with(|| Group::new(0));
-                match committed {
-                    Some(committed) => group.offsets.insert(topic, partition, committed),
-                    None => group.offsets.remove(&topic, partition),
-                }
+                self.replay_offset(&group_id, (topic, partition), committed, transaction);
             }
             Some(GroupRecord::Group { group_id, state }) => {
                 let group = self.groups.entry(group_id).or_insert_with(|| Group::new(0));
@@ -200,6 +184,11 @@ impl StateMachine for GroupCoordinator {
             }
         }
         Ok(())
+    }
+
+    fn replay_marker(&mut self, marker: TxnMarker) {
+        let position = self.pending.next_number();
+        self.apply_marker(marker, position);
     }
 
     /// Every member gets a full session timeout.
@@ -218,22 +207,24 @@ impl StateMachine for GroupCoordinator {
         if let GroupRequestBody::List { states } = &request.body {
             return Effects::respond(ticket, self.list(states));
         }
+        if let GroupRequestBody::CompleteTxn { marker, version } = request.body {
+            return self.write_marker(ticket, marker, version);
+        }
         let GroupRequest { client_id, client_host, member_uuid, body } = request;
-        let group_id = body.group_id().expect("every request except ListGroups should have a group ID").to_owned();
+        let group_id = body.group_id().expect("the request should concern one group").to_owned();
         match body {
             GroupRequestBody::Join { version, request } => {
                 self.join(JoinAttempt { ticket, version, client_id, client_host, request }, member_uuid, clock)
             }
-            GroupRequestBody::Commit { version, request } => self.commit(ticket, version, request, clock),
-            GroupRequestBody::FetchOffsets(request) => {
-                let group = self.groups.get(&group_id);
-                let validate =
-                    |group: &Group| group.membership.validate_fetch(request.member_id.as_deref(), request.member_epoch);
-                if let Some(Err(error)) = group.map(validate) {
-                    return Effects::respond(ticket, GroupRequestBody::FetchOffsets(request).error_response(error));
-                }
-                let offsets = group.map(|group| &group.offsets);
-                Effects::respond(ticket, GroupResponse::FetchOffsets(offsets::fetch(offsets, &request)))
+            GroupRequestBody::Commit { version, request } => {
+                self.commit(ticket, &request, CommitApi::OffsetCommit { version }, AppendKind::Plain, clock)
+            }
+            GroupRequestBody::TxnCommit { producer, guard, request } => {
+                let kind = AppendKind::Transactional { producer, guard };
+                self.commit(ticket, &request, CommitApi::TxnOffsetCommit, kind, clock)
+            }
+            GroupRequestBody::FetchOffsets { request, require_stable } => {
+                self.fetch_offsets(OffsetQuery { ticket, request, require_stable })
             }
             GroupRequestBody::Describe { version, .. } => Effects::respond(ticket, self.describe(&group_id, version)),
             body @ (GroupRequestBody::Delete { .. } | GroupRequestBody::DeleteOffsets(_)) => {
@@ -244,7 +235,12 @@ impl StateMachine for GroupCoordinator {
     }
 
     fn append_finished(&mut self, number: AppendNumber, result: Result<(), ErrorCode>, clock: Clock) -> Effects {
-        let Some((group_id, completion)) = self.pending.take(number) else { return Effects::default() };
+        let Some((group_id, completion)) = self.pending.take(number) else {
+            return self.complete_marker(number, result);
+        };
+        if let AppendCompletion::Commit(commit) = completion {
+            return self.complete_commit(&group_id, number, commit, result);
+        }
         if !self.groups.contains_key(&group_id) {
             // The group was deleted in the meantime, and its tombstones follow these records in the log.
             return complete_without_group(completion, result);
@@ -258,14 +254,11 @@ impl StateMachine for GroupCoordinator {
                 let Membership::Classic(group) = &mut group.membership;
                 group.complete_replacement(completion, result.map_err(group_error), context)
             }
-            AppendCompletion::Commit(completion) => {
-                group.complete_commit(completion, result.map_err(commit_error), context)
-            }
             AppendCompletion::Respond { ticket, response, request } => {
                 let response = result.map_or_else(|error| request.error_response(group_error(error)), |()| response);
                 context.respond(ticket, response);
             }
-            AppendCompletion::Nothing => {}
+            AppendCompletion::Commit(_) | AppendCompletion::Nothing => {}
         })
     }
 
@@ -290,6 +283,7 @@ impl StateMachine for GroupCoordinator {
 
     fn resign(mut self) -> Effects {
         let mut effects = Effects::default();
+        effects.responses.extend(self.transactions.fail_markers());
         let completions: Vec<AppendCompletion> = self.pending.take_all().collect();
         for completion in completions {
             effects.responses.extend(complete_without_group(completion, Err(ErrorCode::NotCoordinator)).responses);
@@ -342,12 +336,13 @@ fn leave(
     context: &mut GroupContext<'_>,
 ) -> LeaveGroupResponse {
     if version >= 3 {
+        let errors = group.leave(&request.members, context);
         let members =
-            request.members.iter().map(|identity| leave_member_response(identity, group.leave(identity, context)));
+            request.members.iter().zip(errors).map(|(identity, error)| leave_member_response(identity, error));
         return LeaveGroupResponse { members: members.collect(), ..Default::default() };
     }
     let identity = MemberIdentity { member_id: request.member_id.clone(), ..Default::default() };
-    LeaveGroupResponse { error_code: group.leave(&identity, context).code(), ..Default::default() }
+    LeaveGroupResponse { error_code: group.leave(&[identity], context)[0].code(), ..Default::default() }
 }
 
 /// Builds the response for a finished append whose group no longer exists.
@@ -361,12 +356,7 @@ fn complete_without_group(completion: AppendCompletion, result: Result<(), Error
                 GroupResponse::Join(join_error_response(completion.version, completion.new_id, error)),
             )
         }
-        (AppendCompletion::Commit(completion), Ok(())) => {
-            Effects::respond(completion.ticket, GroupResponse::Commit(completion.response))
-        }
-        (AppendCompletion::Commit(completion), Err(error)) => {
-            Effects::respond(completion.ticket, GroupResponse::Commit(completion.error_response(commit_error(error))))
-        }
+        (AppendCompletion::Commit(commit), result) => commit.respond(result),
         (AppendCompletion::Respond { ticket, response, .. }, Ok(())) => Effects::respond(ticket, response),
         (AppendCompletion::Respond { ticket, request, .. }, Err(error)) => {
             Effects::respond(ticket, request.error_response(group_error(error)))
@@ -374,8 +364,9 @@ fn complete_without_group(completion: AppendCompletion, result: Result<(), Error
     }
 }
 
-/// Maps the error from writing a group record to the error that the client receives.
-fn group_error(error: ErrorCode) -> ErrorCode {
+/// Maps the error from writing a record, or from verifying a transaction, to the error that the client receives.
+#[must_use]
+pub fn group_error(error: ErrorCode) -> ErrorCode {
     match error {
         ErrorCode::NotLeaderOrFollower | ErrorCode::KafkaStorageError | ErrorCode::NotCoordinator => {
             ErrorCode::NotCoordinator
@@ -385,14 +376,8 @@ fn group_error(error: ErrorCode) -> ErrorCode {
         | ErrorCode::NotEnoughReplicas
         | ErrorCode::NotEnoughReplicasAfterAppend
         | ErrorCode::UnknownTopicOrPartition => ErrorCode::CoordinatorNotAvailable,
+        // Clients retry this code without looking up the coordinator again.
+        ErrorCode::NetworkException => ErrorCode::CoordinatorLoadInProgress,
         other => other,
-    }
-}
-
-/// Maps the error from writing offsets to the error that the client receives.
-fn commit_error(error: ErrorCode) -> ErrorCode {
-    match error {
-        ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge => ErrorCode::InvalidCommitOffsetSize,
-        other => group_error(other),
     }
 }

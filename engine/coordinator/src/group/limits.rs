@@ -24,6 +24,16 @@ pub const GROUP_ID_BYTES_MAX: usize = 1024;
 /// Further partitions get `INVALID_COMMIT_OFFSET_SIZE`, as does a whole commit that has more partitions than this.
 pub const OFFSETS_PER_GROUP_MAX: usize = 200_000;
 
+/// The maximum number of offsets in open transactions per `__consumer_offsets` partition.
+///
+/// Further transactional commits get `COORDINATOR_NOT_AVAILABLE`, which clients retry.
+pub const PENDING_OFFSETS_MAX: usize = 2 * OFFSETS_PER_GROUP_MAX;
+
+/// How many entries of an `OffsetFetch` response may repeat a partition of the same group.
+///
+/// Further repetitions are omitted, because each can turn four bytes of the request into kilobytes.
+pub const REPEATED_PARTITIONS_MAX: usize = 100;
+
 /// The default of `offset.metadata.max.bytes`. Larger metadata gets `OFFSET_METADATA_TOO_LARGE`.
 pub const OFFSET_METADATA_BYTES_MAX: usize = 4096;
 
@@ -32,9 +42,6 @@ pub const NEW_MEMBER_JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The maximum number of bytes of a client ID or instance ID that become the prefix of a member ID.
 pub const MEMBER_ID_PREFIX_BYTES_MAX: usize = 255;
-
-/// The interval between checks for expired offsets, which is Kafka's default for `offsets.retention.check.interval.ms`.
-pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The minimum duration of a join phase that follows one in which no member rejoined.
 pub const EMPTY_JOIN_BACKOFF: Duration = Duration::from_secs(1);

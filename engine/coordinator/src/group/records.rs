@@ -13,15 +13,15 @@
 //!              client id string · client host string · [1+] rebalance timeout i32 · session timeout i32 ·
 //!              subscription bytes · assignment bytes }
 //! ```
-//! Version 4 of both values has the same fields in compact form. Sakia writes version 3, or version 1 for an offset
-//! with a client-specified expiry. Other key versions belong to newer group types and are skipped. A null value is a
-//! tombstone.
+//! Version 4 of both values has the same fields in compact form, and an offset has its topic ID as tagged field 0.
+//! Like Kafka, Sakia writes groups in version 3 and offsets in version 4, or in version 1 if the client has specified
+//! an expiry. Other key versions belong to newer group types and are skipped. A null value is a tombstone.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_protocol::codec::{Form, Reader, WireError, Writer};
-use sakia_protocol::ids::{LeaderEpoch, Offset};
+use sakia_protocol::codec::{Form, Reader, Tagged, WireError, Writer};
+use sakia_protocol::ids::TopicId;
 
 use super::offsets::CommittedOffset;
 use crate::{CoordinatorRecord, RecordError};
@@ -31,6 +31,7 @@ const GROUP_KEY_VERSION: i16 = 2;
 const VALUE_VERSION: i16 = 3;
 const EXPIRING_OFFSET_VERSION: i16 = 1;
 const COMPACT_VERSION: i16 = 4;
+const TOPIC_ID_TAG: u32 = 0;
 
 /// A record of `__consumer_offsets`.
 #[derive(Clone, PartialEq, Debug)]
@@ -131,18 +132,28 @@ impl GroupRecord {
 }
 
 fn write_offset(w: &mut Writer, committed: &CommittedOffset) -> Result<(), WireError> {
-    let version = if committed.expires_ms.is_some() { EXPIRING_OFFSET_VERSION } else { VALUE_VERSION };
+    let version = if committed.expires_ms.is_some() { EXPIRING_OFFSET_VERSION } else { COMPACT_VERSION };
     w.i16(version);
-    w.i64(committed.offset.get());
+    w.set_form(Form::of(version, COMPACT_VERSION));
+    w.i64(committed.offset);
     if version >= 3 {
-        w.i32(LeaderEpoch::to_wire(committed.leader_epoch));
+        w.i32(committed.leader_epoch);
     }
     w.string(&committed.metadata)?;
     w.i64(committed.committed_ms);
     if let Some(expires_ms) = committed.expires_ms {
         w.i64(expires_ms);
+        return Ok(());
     }
-    Ok(())
+    w.tagged(|tags| {
+        if committed.topic_id.is_zero() {
+            return Ok(());
+        }
+        tags.field(TOPIC_ID_TAG, |w| {
+            w.uuid(committed.topic_id);
+            Ok(())
+        })
+    })
 }
 
 fn read_version(r: &mut Reader<'_>) -> Result<i16, RecordError> {
@@ -157,15 +168,21 @@ fn read_version(r: &mut Reader<'_>) -> Result<i16, RecordError> {
 fn read_offset(value: &Bytes) -> Result<CommittedOffset, RecordError> {
     let mut r = Reader::new(value);
     let version = read_version(&mut r)?;
-    let offset = r.i64()?;
-    let committed = CommittedOffset {
-        offset: Offset::from_wire(offset).ok_or(RecordError::Invalid { field: "offset", value: offset })?,
-        leader_epoch: if version >= 3 { LeaderEpoch::from_wire(r.i32()?) } else { None },
+    let mut committed = CommittedOffset {
+        offset: r.i64()?,
+        leader_epoch: if version >= 3 { r.i32()? } else { -1 },
         metadata: r.string()?,
         committed_ms: r.i64()?,
-        expires_ms: if version == 1 { Some(r.i64()?).filter(|expires_ms| *expires_ms >= 0) } else { None },
+        expires_ms: if version == 1 { Some(r.i64()?).filter(|expires_ms| *expires_ms != -1) } else { None },
+        topic_id: TopicId::ZERO,
     };
-    r.skip_tagged()?;
+    r.tagged(|tag, r| {
+        if tag != TOPIC_ID_TAG {
+            return Ok(Tagged::Unknown);
+        }
+        committed.topic_id = r.uuid()?;
+        Ok(Tagged::Known)
+    })?;
     r.end()?;
     Ok(committed)
 }

@@ -7,7 +7,7 @@ use sakia_protocol::ids::Uuid;
 use sakia_protocol::messages::describe_groups::DescribedGroup;
 use sakia_protocol::messages::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
-use sakia_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse, MemberResponse};
+use sakia_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse};
 use sakia_protocol::messages::list_groups::ListedGroup;
 use sakia_protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponsePartition, OffsetCommitResponseTopic,
@@ -15,11 +15,12 @@ use sakia_protocol::messages::offset_commit::{
 use sakia_protocol::messages::offset_delete::{OffsetDeleteRequest, OffsetDeleteResponse};
 use sakia_protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponseGroup};
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
+use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, VerificationGuard};
 
 use super::classic::State;
 use super::records::GroupRecord;
 
-/// A request for one group or, in the case of `List`, for all groups of a coordinator.
+/// A request for one group or, in the case of `List` and `CompleteTxn`, for all groups of a coordinator.
 #[derive(Clone, Debug)]
 pub struct GroupRequest {
     /// The client ID of the connection, or an empty string.
@@ -43,10 +44,14 @@ pub enum GroupRequestBody {
     Heartbeat(HeartbeatRequest),
     /// Removes a member from the group or, since version 3, a list of members.
     Leave { version: i16, request: LeaveGroupRequest },
-    /// Commits offsets. Topics must be resolved to names, and topic IDs are echoed in the response.
+    /// Commits offsets. Every topic must have both its name and its ID.
     Commit { version: i16, request: OffsetCommitRequest },
-    /// Fetches the committed offsets of one group.
-    FetchOffsets(OffsetFetchRequestGroup),
+    /// Like `Commit`, but the offsets become visible only when the producer's transaction is committed.
+    TxnCommit { producer: TxnProducer, guard: Option<VerificationGuard>, request: OffsetCommitRequest },
+    /// Writes a transaction marker, and commits or discards the transaction's offsets.
+    CompleteTxn { marker: TxnMarker, version: TransactionVersion },
+    /// Fetches the committed offsets of one group. Every topic must have its name.
+    FetchOffsets { request: OffsetFetchRequestGroup, require_stable: bool },
     /// Describes one group.
     Describe { version: i16, group_id: String },
     /// Lists this coordinator's groups that are in one of the given states.
@@ -68,8 +73,10 @@ pub enum GroupResponse {
     Heartbeat(HeartbeatResponse),
     /// The response to `LeaveGroup`.
     Leave(LeaveGroupResponse),
-    /// The response to `OffsetCommit`.
+    /// The response to `OffsetCommit` or `TxnOffsetCommit`.
     Commit(OffsetCommitResponse),
+    /// One partition's result in a `WriteTxnMarkers` response.
+    CompleteTxn(ErrorCode),
     /// One group's part of an `OffsetFetch` response.
     FetchOffsets(OffsetFetchResponseGroup),
     /// One group's part of a `DescribeGroups` response.
@@ -83,7 +90,7 @@ pub enum GroupResponse {
 }
 
 impl GroupRequestBody {
-    /// Returns the request's group ID, or `None` for `List`.
+    /// Returns the request's group ID, or `None` if it concerns all groups.
     #[must_use]
     pub fn group_id(&self) -> Option<&str> {
         Some(match self {
@@ -91,10 +98,10 @@ impl GroupRequestBody {
             Self::Sync(request) => &request.group_id,
             Self::Heartbeat(request) => &request.group_id,
             Self::Leave { request, .. } => &request.group_id,
-            Self::Commit { request, .. } => &request.group_id,
-            Self::FetchOffsets(request) => &request.group_id,
+            Self::Commit { request, .. } | Self::TxnCommit { request, .. } => &request.group_id,
+            Self::FetchOffsets { request, .. } => &request.group_id,
             Self::Describe { group_id, .. } | Self::Delete { group_id } => group_id,
-            Self::List { .. } => return None,
+            Self::List { .. } | Self::CompleteTxn { .. } => return None,
             Self::DeleteOffsets(request) => &request.group_id,
         })
     }
@@ -105,13 +112,21 @@ impl GroupRequestBody {
         let error_code = error.code();
         match self {
             Self::Join { version, request } => {
-                GroupResponse::Join(join_error_response(*version, request.member_id.clone(), error))
+                let member_id = if error == ErrorCode::InvalidGroupId { &request.member_id } else { "" };
+                GroupResponse::Join(join_error_response(*version, member_id.to_owned(), error))
             }
             Self::Sync(_) => GroupResponse::Sync(SyncGroupResponse { error_code, ..Default::default() }),
+            // The member gets a full session timeout after the load, so it has no reason to look for the coordinator.
+            Self::Heartbeat(_) if error == ErrorCode::CoordinatorLoadInProgress => {
+                GroupResponse::Heartbeat(HeartbeatResponse::default())
+            }
             Self::Heartbeat(_) => GroupResponse::Heartbeat(HeartbeatResponse { error_code, ..Default::default() }),
-            Self::Leave { version, request } => GroupResponse::Leave(leave_error_response(*version, request, error)),
-            Self::Commit { request, .. } => GroupResponse::Commit(commit_error_response(request, error)),
-            Self::FetchOffsets(request) => GroupResponse::FetchOffsets(OffsetFetchResponseGroup {
+            Self::Leave { .. } => GroupResponse::Leave(LeaveGroupResponse { error_code, ..Default::default() }),
+            Self::CompleteTxn { .. } => GroupResponse::CompleteTxn(error),
+            Self::Commit { request, .. } | Self::TxnCommit { request, .. } => {
+                GroupResponse::Commit(commit_error_response(request, error))
+            }
+            Self::FetchOffsets { request, .. } => GroupResponse::FetchOffsets(OffsetFetchResponseGroup {
                 group_id: request.group_id.clone(),
                 error_code,
                 ..Default::default()
@@ -138,17 +153,9 @@ pub(super) fn join_error_response(version: i16, member_id: String, error: ErrorC
     }
 }
 
-fn leave_error_response(version: i16, request: &LeaveGroupRequest, error: ErrorCode) -> LeaveGroupResponse {
-    let members = request.members.iter().filter(|_| version >= 3).map(|member| MemberResponse {
-        member_id: member.member_id.clone(),
-        group_instance_id: member.group_instance_id.clone(),
-        error_code: error.code(),
-    });
-    LeaveGroupResponse { error_code: error.code(), members: members.collect(), ..Default::default() }
-}
-
 /// Builds an `OffsetCommit` response that fails every partition with `error`.
-pub(super) fn commit_error_response(request: &OffsetCommitRequest, error: ErrorCode) -> OffsetCommitResponse {
+#[must_use]
+pub fn commit_error_response(request: &OffsetCommitRequest, error: ErrorCode) -> OffsetCommitResponse {
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| OffsetCommitResponsePartition {
             partition_index: partition.partition_index,

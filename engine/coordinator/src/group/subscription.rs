@@ -1,7 +1,8 @@
 //! Extracts the subscribed topics from a member's protocol metadata.
 //!
-//! Every version of Kafka's `ConsumerProtocolSubscription` starts with `version i16 · topics: count i32, strings`.
-//! Metadata that cannot be decoded is not an error, because other protocol types use other formats.
+//! Every version of Kafka's `ConsumerProtocolSubscription` starts with `version i16 · topics: count i32, strings ·
+//! user data bytes or null`. Metadata that cannot be decoded is not an error, because other protocol types use other
+//! formats.
 
 use bytes::Bytes;
 use sakia_protocol::codec::{Reader, WireError};
@@ -18,7 +19,9 @@ fn read(metadata: &Bytes) -> Result<Vec<String>, WireError> {
     let mut reader = Reader::new(metadata);
     reader.i16()?;
     let count = reader.count(2)?;
-    (0..count).map(|_| reader.string()).collect()
+    let topics = (0..count).map(|_| reader.string()).collect::<Result<_, _>>()?;
+    reader.nullable_bytes()?;
+    Ok(topics)
 }
 
 #[cfg(test)]
@@ -29,6 +32,7 @@ mod tests {
     fn topics_are_read_sorted_and_other_bytes_are_not_an_error() {
         let metadata = Bytes::from_static(b"\x00\x01\x00\x00\x00\x02\x00\x01b\x00\x01a\xff\xff\xff\xff");
         assert_eq!(topics(&metadata), Some(vec!["a".to_owned(), "b".to_owned()]));
+        assert_eq!(topics(&metadata.slice(..12)), None, "the user data is missing");
         assert_eq!(topics(&Bytes::from_static(b"\x00")), None);
         assert_eq!(topics(&Bytes::from_static(b"\x00\x01\x7f\xff\xff\xff")), None);
     }

@@ -5,8 +5,10 @@ mod commits;
 mod joins;
 mod randomized;
 mod records;
+mod responses;
 mod static_members;
 mod syncs;
+mod transactions;
 
 use std::time::Duration;
 
@@ -23,7 +25,7 @@ use super::coordinator::GroupCoordinator;
 use super::membership::Group;
 use super::records::GroupRecord;
 use super::request::{Append, Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse};
-use crate::{Clock, CoordinatorRecord, StateMachine, Ticket};
+use crate::{AppendKind, Clock, CoordinatorRecord, StateMachine, Ticket};
 
 const GROUP: &str = "g";
 
@@ -54,7 +56,7 @@ struct Harness {
     coordinator: GroupCoordinator,
     now: u64,
     ticket: u64,
-    log: Vec<GroupRecord>,
+    log: Vec<Append>,
     paused: Option<Vec<Append>>,
     responses: Vec<(Ticket, GroupResponse)>,
 }
@@ -86,7 +88,7 @@ impl Harness {
 
     fn finish(&mut self, append: Append, result: Result<(), ErrorCode>) {
         if result.is_ok() {
-            self.log.extend(append.records);
+            self.log.push(append.clone());
         }
         let effects = self.coordinator.append_finished(append.number, result, self.clock());
         self.process(effects);
@@ -239,10 +241,20 @@ impl Harness {
     fn restart(&mut self) {
         let config = GroupConfig { initial_rebalance_delay: Duration::ZERO, ..GroupConfig::default() };
         let mut coordinator = GroupCoordinator::new(config);
-        for record in &self.log {
-            let (key, value) =
-                (record.key().expect("record should encode"), record.value().expect("record should encode"));
-            coordinator.replay(&key, value.as_ref(), None).expect("record should be replayable");
+        for append in &self.log {
+            let transaction = match append.kind {
+                AppendKind::Plain => None,
+                AppendKind::Transactional { producer, .. } => Some(producer.id),
+                AppendKind::Marker { marker, .. } => {
+                    coordinator.replay_marker(marker);
+                    continue;
+                }
+            };
+            for record in &append.records {
+                let (key, value) =
+                    (record.key().expect("record should encode"), record.value().expect("record should encode"));
+                coordinator.replay(&key, value.as_ref(), transaction).expect("record should be replayable");
+            }
         }
         coordinator.finish_loading(self.clock());
         self.coordinator = coordinator;

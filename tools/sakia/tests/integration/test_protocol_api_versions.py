@@ -19,6 +19,7 @@ RESPONSE_TIME = latency_bound(2.0)
 # The error codes that Kafka returns for the sample requests, which name unknown topics, groups and members.
 EXPECTED_ERRORS = {
     "DeleteTopics": {errors.UNKNOWN_TOPIC_OR_PARTITION},
+    "TxnOffsetCommit": {errors.UNKNOWN_TOPIC_OR_PARTITION},
     "DeleteGroups": {errors.GROUP_ID_NOT_FOUND},
     "DescribeGroups": {errors.NONE, errors.GROUP_ID_NOT_FOUND},
     "JoinGroup": {errors.NONE, errors.MEMBER_ID_REQUIRED},

@@ -36,8 +36,20 @@ impl ClassicGroup {
         }
     }
 
+    /// Removes the members in one rebalance, and returns the result for each.
+    pub(crate) fn leave(&mut self, identities: &[MemberIdentity], context: &mut GroupContext<'_>) -> Vec<ErrorCode> {
+        let size = self.members.len();
+        let errors = identities.iter().map(|identity| self.remove_identity(identity, context)).collect();
+        if self.members.len() < size {
+            self.after_removal(context);
+        } else {
+            self.complete_if_all_joined(context);
+        }
+        errors
+    }
+
     /// Removes a member that is identified by its member ID or, if it is static, by its instance ID alone.
-    pub(crate) fn leave(&mut self, identity: &MemberIdentity, context: &mut GroupContext<'_>) -> ErrorCode {
+    fn remove_identity(&mut self, identity: &MemberIdentity, context: &mut GroupContext<'_>) -> ErrorCode {
         let instance_id = identity.group_instance_id.as_deref();
         let member_id = match instance_id {
             Some(instance) if identity.member_id.is_empty() => match self.static_members.get(instance) {
@@ -46,15 +58,13 @@ impl ClassicGroup {
             },
             _ => identity.member_id.clone(),
         };
-        if instance_id.is_none() && self.pending_members.remove(&member_id).is_some() {
-            self.complete_if_all_joined(context);
+        if self.pending_members.remove(&member_id).is_some() {
             return ErrorCode::None;
         }
         if let Err(error) = self.check_member(&member_id, instance_id) {
             return error;
         }
         self.remove_member(&member_id, ErrorCode::UnknownMemberId, context);
-        self.after_removal(context);
         ErrorCode::None
     }
 

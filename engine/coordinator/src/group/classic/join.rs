@@ -44,14 +44,16 @@ impl JoinAttempt {
     }
 
     pub(crate) fn reject(&self, error: ErrorCode, context: &mut GroupContext<'_>) {
-        let response = join_error_response(self.version, self.request.member_id.clone(), error);
+        let member_id = if error == ErrorCode::GroupMaxSizeReached { "" } else { &self.request.member_id };
+        let response = join_error_response(self.version, member_id.to_owned(), error);
         context.respond(self.ticket, GroupResponse::Join(response));
     }
 
     fn new_member_id(&self, context: &GroupContext<'_>) -> String {
         let prefix = self.request.group_instance_id.as_ref().unwrap_or(&self.client_id);
         let len = prefix.floor_char_boundary(MEMBER_ID_PREFIX_BYTES_MAX);
-        format!("{}-{}", &prefix[..len], context.member_uuid)
+        let hex = format!("{:032x}", u128::from_be_bytes(*context.member_uuid.as_bytes()));
+        [&prefix[..len], &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
     }
 }
 

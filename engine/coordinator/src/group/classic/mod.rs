@@ -377,7 +377,7 @@ impl ClassicGroup {
             leader: self.leader.clone().unwrap_or_default(),
             member_id: member_id.to_owned(),
             members: members.collect(),
-            protocol_name: Some(protocol),
+            protocol_name: Some(protocol).filter(|name| version < 7 || !name.is_empty()),
             ..Default::default()
         }
     }
@@ -457,6 +457,7 @@ pub(crate) fn fail_waiting_requests(
     context: &mut GroupContext<'_>,
 ) {
     if let Some(join) = join {
+        let member_id = if reason == ErrorCode::UnknownMemberId { "" } else { member_id };
         context
             .respond(join.ticket, GroupResponse::Join(join_error_response(join.version, member_id.to_owned(), reason)));
     }

@@ -43,7 +43,8 @@ impl ClassicGroup {
         if request.generation_id != self.generation {
             return Err(ErrorCode::IllegalGeneration);
         }
-        let differs = |requested: &Option<String>, own: &Option<String>| requested.is_some() && requested != own;
+        let differs =
+            |requested: &Option<String>, own: &Option<String>| requested.is_some() && own.is_some() && requested != own;
         if differs(&request.protocol_type, &self.protocol_type) || differs(&request.protocol_name, &self.protocol) {
             return Err(ErrorCode::InconsistentGroupProtocol);
         }

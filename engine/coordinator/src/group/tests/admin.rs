@@ -48,7 +48,7 @@ fn listed(harness: &mut Harness, states: &[&str], types: &[&str]) -> Vec<String>
     }
 }
 
-fn delete(harness: &mut Harness) -> ErrorCode {
+pub(super) fn delete(harness: &mut Harness) -> ErrorCode {
     let ticket = harness.send(GroupRequestBody::Delete { group_id: GROUP.to_owned() });
     match harness.take_response(ticket) {
         Some(GroupResponse::Delete(error)) => error,
@@ -56,7 +56,7 @@ fn delete(harness: &mut Harness) -> ErrorCode {
     }
 }
 
-fn delete_offset(harness: &mut Harness, topic: &str) -> (ErrorCode, Option<ErrorCode>) {
+pub(super) fn delete_offset(harness: &mut Harness, topic: &str) -> (ErrorCode, Option<ErrorCode>) {
     let entries = vec![OffsetDeleteRequestPartition { partition_index: 0 }];
     let topics = vec![OffsetDeleteRequestTopic { name: topic.to_owned(), partitions: entries }];
     let ticket =
@@ -162,6 +162,20 @@ fn offsets_of_subscribed_topics_cannot_be_deleted() {
     assert_eq!(delete_offset(&mut harness, "t"), (ErrorCode::None, Some(ErrorCode::GroupSubscribedToTopic)));
     assert_eq!(delete_offset(&mut harness, "u"), (ErrorCode::None, Some(ErrorCode::None)));
     assert_eq!(harness.group().offsets.len(), 1);
+}
+
+#[test]
+fn offset_delete_depends_on_the_protocol_type_if_subscriptions_are_unknown() {
+    let subscribed = (ErrorCode::None, Some(ErrorCode::GroupSubscribedToTopic));
+    for (protocol_type, metadata, expected) in
+        [("consumer", Bytes::new(), subscribed), ("connect", subscription(&["t"]), (ErrorCode::NonEmptyGroup, None))]
+    {
+        let mut harness = Harness::new();
+        let mut request = JoinGroupRequest { protocol_type: protocol_type.to_owned(), ..join_request("", None) };
+        request.protocols[0].metadata = metadata;
+        harness.join_with(3, request);
+        assert_eq!(delete_offset(&mut harness, "u"), expected);
+    }
 }
 
 #[test]

@@ -7,10 +7,10 @@ use sakia_protocol::messages::offset_fetch::{
     OffsetFetchRequestGroup, OffsetFetchRequestTopics, OffsetFetchResponsePartitions,
 };
 
-use super::super::limits::{OFFSET_METADATA_BYTES_MAX, OFFSETS_PER_GROUP_MAX};
+use super::super::limits::{OFFSET_METADATA_BYTES_MAX, OFFSETS_PER_GROUP_MAX, REPEATED_PARTITIONS_MAX};
 use super::*;
 
-fn entry(partition: i32, offset: i64, metadata: &str) -> OffsetCommitRequestPartition {
+pub(super) fn entry(partition: i32, offset: i64, metadata: &str) -> OffsetCommitRequestPartition {
     OffsetCommitRequestPartition {
         partition_index: partition,
         committed_offset: offset,
@@ -19,7 +19,7 @@ fn entry(partition: i32, offset: i64, metadata: &str) -> OffsetCommitRequestPart
     }
 }
 
-fn commit_request(
+pub(super) fn commit_request(
     member_id: &str,
     generation: i32,
     partitions: Vec<OffsetCommitRequestPartition>,
@@ -33,7 +33,7 @@ fn commit_request(
     }
 }
 
-fn codes(harness: &mut Harness, ticket: Ticket) -> Vec<(i32, ErrorCode)> {
+pub(super) fn codes(harness: &mut Harness, ticket: Ticket) -> Vec<(i32, ErrorCode)> {
     match harness.take_response(ticket) {
         Some(GroupResponse::Commit(response)) => {
             let entries = response.topics.iter().flat_map(|topic| &topic.partitions);
@@ -43,7 +43,7 @@ fn codes(harness: &mut Harness, ticket: Ticket) -> Vec<(i32, ErrorCode)> {
     }
 }
 
-fn commit(harness: &mut Harness, member_id: &str, generation: i32, offset: i64) -> ErrorCode {
+pub(super) fn commit(harness: &mut Harness, member_id: &str, generation: i32, offset: i64) -> ErrorCode {
     let ticket = harness.send(GroupRequestBody::Commit {
         version: 8,
         request: commit_request(member_id, generation, vec![entry(0, offset, "")]),
@@ -53,12 +53,12 @@ fn commit(harness: &mut Harness, member_id: &str, generation: i32, offset: i64) 
     codes[0].1
 }
 
-fn fetch(harness: &mut Harness, topics: Option<Vec<i32>>) -> Vec<OffsetFetchResponsePartitions> {
+pub(super) fn fetch(harness: &mut Harness, topics: Option<Vec<i32>>) -> Vec<OffsetFetchResponsePartitions> {
     let topics = topics.map(|partition_indexes| {
         vec![OffsetFetchRequestTopics { name: "t".to_owned(), partition_indexes, ..Default::default() }]
     });
     let request = OffsetFetchRequestGroup { group_id: GROUP.to_owned(), topics, ..Default::default() };
-    let ticket = harness.send(GroupRequestBody::FetchOffsets(request));
+    let ticket = harness.send(GroupRequestBody::FetchOffsets { request, require_stable: false });
     match harness.take_response(ticket) {
         Some(GroupResponse::FetchOffsets(response)) => {
             assert_eq!(response.error_code, 0);
@@ -68,17 +68,72 @@ fn fetch(harness: &mut Harness, topics: Option<Vec<i32>>) -> Vec<OffsetFetchResp
     }
 }
 
-fn offset(harness: &mut Harness) -> i64 {
+pub(super) fn offset(harness: &mut Harness) -> i64 {
     fetch(harness, Some(vec![0]))[0].committed_offset
 }
 
 #[test]
-fn offset_fetch_deduplicates_partitions() {
+fn offset_fetch_repeats_partitions_up_to_a_limit() {
     let mut harness = Harness::new();
     assert_eq!(commit(&mut harness, "", -1, 5), ErrorCode::None);
     let offsets: Vec<i64> =
         fetch(&mut harness, Some(vec![0, 1, 0])).iter().map(|entry| entry.committed_offset).collect();
-    assert_eq!(offsets, [5, -1]);
+    assert_eq!(offsets, [5, -1, 5]);
+    let fetched = fetch(&mut harness, Some([vec![0; 10 * REPEATED_PARTITIONS_MAX], vec![1]].concat()));
+    assert_eq!(fetched.len(), REPEATED_PARTITIONS_MAX + 2);
+    assert_eq!(fetched.last().map(|entry| entry.partition_index), Some(1));
+}
+
+#[test]
+fn negative_offsets_and_epochs_are_stored() {
+    let mut harness = Harness::new();
+    for (committed_offset, committed_leader_epoch) in [(5, 0), (-1, -1), (-2, -2), (i64::MIN, i32::MIN)] {
+        let entries = vec![OffsetCommitRequestPartition { committed_leader_epoch, ..entry(0, committed_offset, "m") }];
+        let ticket = harness.send(GroupRequestBody::Commit { version: 8, request: commit_request("", -1, entries) });
+        assert_eq!(codes(&mut harness, ticket), [(0, ErrorCode::None)]);
+        harness.restart();
+        let fetched = &fetch(&mut harness, None)[0];
+        assert_eq!(
+            (fetched.committed_offset, fetched.committed_leader_epoch),
+            (committed_offset, committed_leader_epoch)
+        );
+    }
+}
+
+#[test]
+fn member_of_unknown_group_gets_group_id_not_found_since_version_9() {
+    let mut harness = Harness::new();
+    for (version, error) in [(8, ErrorCode::IllegalGeneration), (9, ErrorCode::GroupIdNotFound)] {
+        let request = commit_request("who", 0, vec![entry(0, 1, "")]);
+        let ticket = harness.send(GroupRequestBody::Commit { version, request });
+        assert_eq!(codes(&mut harness, ticket), [(0, error)]);
+    }
+}
+
+#[test]
+fn metadata_is_limited_in_utf16_code_units() {
+    let mut harness = Harness::with(GroupConfig { offset_metadata_bytes_max: 2, ..GroupConfig::default() });
+    let request = commit_request("", -1, vec![entry(0, 1, "é✓"), entry(1, 1, "a\u{1f600}")]);
+    let ticket = harness.send(GroupRequestBody::Commit { version: 8, request });
+    assert_eq!(codes(&mut harness, ticket), [(0, ErrorCode::None), (1, ErrorCode::OffsetMetadataTooLarge)]);
+}
+
+#[test]
+fn fetch_by_topic_id_ignores_offset_of_earlier_topic_with_the_same_name() {
+    let mut harness = Harness::new();
+    let (old_id, new_id) = (Uuid::from_bytes([1; 16]), Uuid::from_bytes([2; 16]));
+    let mut request = commit_request("", -1, vec![entry(0, 5, "")]);
+    request.topics[0].topic_id = old_id;
+    harness.send(GroupRequestBody::Commit { version: 10, request });
+    harness.restart();
+    for (topic_id, expected) in [(old_id, 5), (new_id, -1), (Uuid::ZERO, 5)] {
+        let topics =
+            Some(vec![OffsetFetchRequestTopics { name: "t".to_owned(), topic_id, partition_indexes: vec![0] }]);
+        let request = OffsetFetchRequestGroup { group_id: GROUP.to_owned(), topics, ..Default::default() };
+        let ticket = harness.send(GroupRequestBody::FetchOffsets { request, require_stable: false });
+        let Some(GroupResponse::FetchOffsets(response)) = harness.take_response(ticket) else { panic!("no response") };
+        assert_eq!(response.topics[0].partitions[0].committed_offset, expected);
+    }
 }
 
 #[test]

@@ -1,7 +1,5 @@
 //! Tests for the encoding of `__consumer_offsets` records.
 
-use sakia_protocol::ids::{LeaderEpoch, Offset};
-
 use super::super::offsets::CommittedOffset;
 use super::super::records::{GroupMetadata, MemberMetadata};
 use super::*;
@@ -13,11 +11,12 @@ fn offset_record(expires_ms: Option<i64>) -> GroupRecord {
         topic: "to".to_owned(),
         partition: 3,
         committed: Some(CommittedOffset {
-            offset: Offset::new(0x0102),
-            leader_epoch: if expires_ms.is_none() { Some(LeaderEpoch::new(5)) } else { None },
+            offset: 0x0102,
+            leader_epoch: if expires_ms.is_none() { 5 } else { -1 },
             metadata: "m".to_owned(),
             committed_ms: 0x0a0b,
             expires_ms,
+            topic_id: Uuid::ZERO,
         }),
     }
 }
@@ -47,7 +46,9 @@ fn group_record() -> GroupRecord {
 }
 
 const OFFSET_KEY: &[u8] = b"\0\x01\0\x01g\0\x02to\0\0\0\x03";
-const OFFSET_VALUE: &[u8] = b"\0\x03\0\0\0\0\0\0\x01\x02\0\0\0\x05\0\x01m\0\0\0\0\0\0\x0a\x0b";
+const OFFSET_VALUE: &[u8] = b"\0\x04\0\0\0\0\0\0\x01\x02\0\0\0\x05\x02m\0\0\0\0\0\0\x0a\x0b\0";
+const TOPIC_ID_VALUE: &[u8] = b"\0\x04\xff\xff\xff\xff\xff\xff\xff\xfe\0\0\0\x05\x02m\0\0\0\0\0\0\x0a\x0b\
+\x01\0\x10topic-identifier";
 const EXPIRING_VALUE: &[u8] = b"\0\x01\0\0\0\0\0\0\x01\x02\0\x01m\0\0\0\0\0\0\x0a\x0b\0\0\0\0\0\0\x0c\x0d";
 const GROUP_KEY: &[u8] = b"\0\x02\0\x01g";
 const GROUP_VALUE: &[u8] = b"\0\x03\0\x08consumer\0\0\0\x09\0\x05range\0\x03i-1\0\0\0\0\0\0\0\x07\0\0\0\x02\
@@ -60,7 +61,12 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Option<GroupRecord>, RecordError> 
 
 #[test]
 fn records_match_kafka_encoding_and_round_trip() {
+    let mut with_topic_id = offset_record(None);
+    if let GroupRecord::Offset { committed: Some(committed), .. } = &mut with_topic_id {
+        (committed.offset, committed.topic_id) = (-2, Uuid::from_bytes(*b"topic-identifier"));
+    }
     let cases = [
+        (with_topic_id, OFFSET_KEY, TOPIC_ID_VALUE),
         (offset_record(None), OFFSET_KEY, OFFSET_VALUE),
         (offset_record(Some(0x0c0d)), OFFSET_KEY, EXPIRING_VALUE),
         (group_record(), GROUP_KEY, GROUP_VALUE),
@@ -73,19 +79,19 @@ fn records_match_kafka_encoding_and_round_trip() {
 }
 
 #[test]
-fn older_and_compact_values_are_read() {
+fn older_values_are_read() {
     let key = b"\0\0\0\x01g\0\x02to\0\0\0\x03";
     let mut expected = offset_record(None);
     if let GroupRecord::Offset { committed: Some(committed), .. } = &mut expected {
-        committed.leader_epoch = None;
+        committed.leader_epoch = -1;
     }
     for version in [0_u8, 2] {
         let mut value = b"\0\0\0\0\0\0\0\0\x01\x02\0\x01m\0\0\0\0\0\0\x0a\x0b".to_vec();
         value[1] = version;
         assert_eq!(decode(key, &value), Ok(Some(expected.clone())), "version {version}");
     }
-    let compact = b"\0\x04\0\0\0\0\0\0\x01\x02\0\0\0\x05\x02m\0\0\0\0\0\0\x0a\x0b\0";
-    assert_eq!(decode(OFFSET_KEY, compact), Ok(Some(offset_record(None))));
+    let version_3 = b"\0\x03\0\0\0\0\0\0\x01\x02\0\0\0\x05\0\x01m\0\0\0\0\0\0\x0a\x0b";
+    assert_eq!(decode(OFFSET_KEY, version_3), Ok(Some(offset_record(None))));
     let oldest =
         b"\0\0\0\x08consumer\0\0\0\x09\xff\xff\xff\xff\0\0\0\x01\0\x01m\0\x01c\0\x02/h\0\0\x02\0\0\0\0\0\0\0\0\0";
     match decode(GROUP_KEY, oldest) {
@@ -108,7 +114,7 @@ fn tombstones_are_decoded_and_unknown_record_types_skipped() {
 
 #[test]
 fn corrupt_records_return_errors_without_panicking() {
-    for (key, value) in [(OFFSET_KEY, OFFSET_VALUE), (OFFSET_KEY, EXPIRING_VALUE), (GROUP_KEY, GROUP_VALUE)] {
+    for (key, value) in [(OFFSET_KEY, TOPIC_ID_VALUE), (OFFSET_KEY, EXPIRING_VALUE), (GROUP_KEY, GROUP_VALUE)] {
         for len in 0..value.len() {
             assert!(decode(key, &value[..len]).is_err(), "value truncated at {len}");
         }

@@ -48,15 +48,15 @@ _DEFINITIONS = [
      " leader_epoch:i32@7- replicas:[i32] isr:[i32] offline:[i32]@5-] operations:i32@8-] operations:i32@8-10"
      " error:i16@13-"),
     (8, "OffsetCommit", 8,
-     "group:str generation:i32=-1@1- member:str@1- instance:str?@7- retention:i64=-1@2-4 topics:[name:str"
-     " partitions:[index:i32 offset:i64 leader_epoch:i32=-1@6- metadata:str?]]",
-     "throttle:i32@3- topics:[name:str partitions:[index:i32 error:i16]]"),
+     "group:str generation:i32=-1@1- member:str@1- instance:str?@7- retention:i64=-1@2-4 topics:[name:str@-9"
+     " id:uuid@10- partitions:[index:i32 offset:i64 leader_epoch:i32=-1@6- metadata:str?]]",
+     "throttle:i32@3- topics:[name:str@-9 id:uuid@10- partitions:[index:i32 error:i16]]"),
     (9, "OffsetFetch", 6,
      "group:str@-7 topics:[name:str partitions:[i32]]?@-7 groups:[group:str member:str?@9- member_epoch:i32=-1@9-"
-     " topics:[name:str partitions:[i32]]?]@8- stable:bool@7-",
+     " topics:[name:str@-9 id:uuid@10- partitions:[i32]]?]@8- stable:bool@7-",
      "throttle:i32@3- topics:[name:str partitions:[index:i32 offset:i64 leader_epoch:i32@5- metadata:str?"
-     " error:i16]]@-7 error:i16@2-7 groups:[group:str topics:[name:str partitions:[index:i32 offset:i64"
-     " leader_epoch:i32 metadata:str? error:i16]] error:i16]@8-"),
+     " error:i16]]@-7 error:i16@2-7 groups:[group:str topics:[name:str@-9 id:uuid@10- partitions:[index:i32"
+     " offset:i64 leader_epoch:i32 metadata:str? error:i16]] error:i16]@8-"),
     (10, "FindCoordinator", 3,
      "key:str@-3 key_type:i8@1- keys:[str]@4-",
      "throttle:i32@1- error:i16@-3 message:str?@1-3 node:i32@-3 host:str@-3 port:i32@-3 coordinators:[key:str"
@@ -103,6 +103,10 @@ _DEFINITIONS = [
     (23, "OffsetForLeaderEpoch", 4,
      "replica:i32=-1@3- topics:[name:str partitions:[index:i32 leader_epoch:i32=-1@2- requested_epoch:i32]]",
      "throttle:i32@2- topics:[name:str partitions:[error:i16 index:i32 leader_epoch:i32@1- end:i64]]"),
+    (28, "TxnOffsetCommit", 3,
+     "transactional_id:str group:str producer:i64 epoch:i16 generation:i32=-1@3- member:str@3- instance:str?@3-"
+     " topics:[name:str partitions:[index:i32 offset:i64 leader_epoch:i32=-1@2- metadata:str?]]",
+     "throttle:i32 topics:[name:str partitions:[index:i32 error:i16]]"),
     (32, "DescribeConfigs", 4,
      "resources:[type:i8 name:str keys:[str]?] synonyms:bool@1- documentation:bool@3-",
      "throttle:i32 results:[error:i16 message:str? type:i8 name:str configs:[name:str value:str? read_only:bool"

@@ -44,8 +44,8 @@ def advertised_versions(client):
     return {entry["key"]: (entry["min"], entry["max"]) for entry in response["apis"]}
 
 
-def topic_key(broker, version):
-    return {"id": broker.topic_id} if version >= 13 else {"name": broker.topic}
+def topic_key(broker, version, ids_since=13):
+    return {"id": broker.topic_id} if version >= ids_since else {"name": broker.topic}
 
 
 def local_group(broker, purpose):
@@ -70,6 +70,9 @@ def small_request(broker, name, version):
     def entries(**entry):
         return [{"name": broker.topic, "partitions": [{"index": 0, **entry}]}]
 
+    def offsets_topic():
+        return topic_key(broker, version, ids_since=10)
+
     group = local_group(broker, f"joined-{time.monotonic_ns()}" if name == "JoinGroup" else "group")
     requests = {
         "Produce": lambda: {
@@ -82,11 +85,19 @@ def small_request(broker, name, version):
         },
         "ListOffsets": lambda: {"topics": entries(timestamp=-1)},
         "Metadata": lambda: {"topics": [{"name": broker.topic}]},
-        "OffsetCommit": lambda: {"group": group, "topics": entries(offset=0, metadata="")},
+        "OffsetCommit": lambda: {
+            "group": group,
+            "topics": [{**offsets_topic(), "partitions": [{"index": 0, "offset": 0, "metadata": ""}]}],
+        },
+        "TxnOffsetCommit": lambda: {
+            "transactional_id": f"{broker.prefix}-absent",
+            "group": group,
+            "topics": [{"name": f"{broker.prefix}-absent", "partitions": [{"index": 0, "offset": 0, "metadata": ""}]}],
+        },
         "OffsetFetch": lambda: {
             "group": group,
             "topics": [{"name": broker.topic, "partitions": [0]}],
-            "groups": [{"group": group, "topics": [{"name": broker.topic, "partitions": [0]}]}],
+            "groups": [{"group": group, "topics": [{**offsets_topic(), "partitions": [0]}]}],
         },
         "FindCoordinator": lambda: {"key": group, "keys": [group]},
         "JoinGroup": lambda: {

@@ -1,0 +1,194 @@
+//! The committed offsets of a group.
+//!
+//! An offset becomes visible only when its record is committed to the log. Until then, fetches return the previous
+//! offset. An offset that is part of a transaction then remains pending until the transaction's marker is committed.
+//!
+//! # Invariants
+//! - Of the records of one partition that are not pending or aborted, the last one in the log determines the offset.
+//!   The position of a marker is irrelevant, so compaction does not change the result of a replay.
+//! - A tombstone removes the partition's committed offset and its pending offsets.
+
+mod commit;
+mod fetch;
+mod transaction;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use sakia_protocol::ids::{ProducerId, TopicId};
+use sakia_protocol::transaction::TxnResult;
+
+use super::limits::OFFSETS_PER_GROUP_MAX;
+use super::membership::Group;
+use crate::AppendNumber;
+
+pub(super) use commit::PendingCommit;
+pub(super) use fetch::OffsetQuery;
+pub(super) use transaction::OpenTransactions;
+
+/// A committed offset with its metadata. The client's values are stored without interpretation, even if negative.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CommittedOffset {
+    /// The offset of the next record to consume.
+    pub offset: i64,
+    /// The leader epoch of the last consumed record, or -1.
+    pub leader_epoch: i32,
+    /// The client's opaque metadata.
+    pub metadata: String,
+    /// The commit time in milliseconds since the Unix epoch.
+    pub committed_ms: i64,
+    /// The expiry time, if the client set a retention time (`OffsetCommit` up to version 4).
+    pub expires_ms: Option<i64>,
+    /// The ID that the topic had at the time of the commit, or zero if the record does not store it.
+    pub topic_id: TopicId,
+}
+
+/// An offset and the place of its record in the log.
+#[derive(Clone, Debug)]
+struct LoggedOffset {
+    value: CommittedOffset,
+    /// Replayed records are numbered like appends, so a higher number always means a later record.
+    position: AppendNumber,
+}
+
+/// The offsets of one partition, of which there is at least one.
+#[derive(Clone, Debug, Default)]
+struct PartitionOffsets {
+    committed: Option<LoggedOffset>,
+    /// The latest offset of each open transaction.
+    pending: BTreeMap<ProducerId, LoggedOffset>,
+}
+
+impl PartitionOffsets {
+    fn committed(&self) -> Option<&CommittedOffset> {
+        self.committed.as_ref().map(|logged| &logged.value)
+    }
+
+    /// Makes `offset` the committed offset unless that has a later record.
+    fn commit(&mut self, offset: LoggedOffset) {
+        if self.committed.as_ref().is_none_or(|committed| committed.position <= offset.position) {
+            self.committed = Some(offset);
+        }
+    }
+}
+
+/// The committed and pending offsets of one group, by topic and partition.
+#[derive(Clone, Debug, Default)]
+pub struct Offsets {
+    topics: BTreeMap<String, BTreeMap<i32, PartitionOffsets>>,
+    count: usize,
+}
+
+impl Offsets {
+    /// Returns whether there are neither committed nor pending offsets.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    /// Returns the number of partitions with a committed or pending offset.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.count
+    }
+
+    /// Returns the committed offset of a partition.
+    #[must_use]
+    pub fn get(&self, topic: &str, partition: i32) -> Option<&CommittedOffset> {
+        self.partition(topic, partition)?.committed()
+    }
+
+    /// Returns the topic, partition and value of every committed offset.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, i32, &CommittedOffset)> {
+        self.entries().filter_map(|(topic, partition, offsets)| Some((topic, partition, offsets.committed()?)))
+    }
+
+    /// Returns whether a partition has a committed or pending offset.
+    pub(super) fn contains(&self, topic: &str, partition: i32) -> bool {
+        self.partition(topic, partition).is_some()
+    }
+
+    /// Returns the partitions that have a committed or pending offset.
+    pub(super) fn partitions(&self) -> impl Iterator<Item = (&str, i32)> {
+        self.entries().map(|(topic, partition, _)| (topic, partition))
+    }
+
+    /// Applies a tombstone.
+    pub(super) fn remove(&mut self, topic: &str, partition: i32) {
+        let Some(partitions) = self.topics.get_mut(topic) else { return };
+        if partitions.remove(&partition).is_some() {
+            self.count -= 1;
+        }
+        if partitions.is_empty() {
+            self.topics.remove(topic);
+        }
+    }
+
+    /// Applies an offset record, which is pending if it is part of a transaction.
+    fn insert(&mut self, topic: String, partition: i32, offset: LoggedOffset, transaction: Option<ProducerId>) {
+        let offsets = self.topics.entry(topic).or_default().entry(partition).or_insert_with(|| {
+            self.count += 1;
+            PartitionOffsets::default()
+        });
+        let Some(producer) = transaction else { return offsets.commit(offset) };
+        if offsets.pending.get(&producer).is_none_or(|pending| pending.position <= offset.position) {
+            offsets.pending.insert(producer, offset);
+        }
+    }
+
+    /// Applies the marker at `position` to a producer's pending offset. Returns `false` if that offset follows the
+    /// marker and therefore remains pending.
+    fn apply_marker(
+        &mut self,
+        (topic, partition): (&str, i32),
+        producer: ProducerId,
+        result: TxnResult,
+        position: AppendNumber,
+    ) -> bool {
+        let Some(offsets) = self.topics.get_mut(topic).and_then(|partitions| partitions.get_mut(&partition)) else {
+            return true;
+        };
+        if offsets.pending.get(&producer).is_some_and(|pending| pending.position > position) {
+            return false;
+        }
+        if let (Some(offset), TxnResult::Commit) = (offsets.pending.remove(&producer), result) {
+            offsets.commit(offset);
+        }
+        if offsets.committed.is_none() && offsets.pending.is_empty() {
+            self.remove(topic, partition);
+        }
+        true
+    }
+
+    fn partition(&self, topic: &str, partition: i32) -> Option<&PartitionOffsets> {
+        self.topics.get(topic)?.get(&partition)
+    }
+
+    fn entries(&self) -> impl Iterator<Item = (&str, i32, &PartitionOffsets)> {
+        self.topics.iter().flat_map(|(topic, partitions)| {
+            partitions.iter().map(|(partition, offsets)| (topic.as_str(), *partition, offsets))
+        })
+    }
+
+    fn has_capacity_for(&self, topic: &str, partition: i32) -> bool {
+        self.count < OFFSETS_PER_GROUP_MAX || self.contains(topic, partition)
+    }
+}
+
+impl Group {
+    /// Returns the offsets that have expired.
+    ///
+    /// An offset expires at the time that its client set, or else at the end of the retention period. It does not
+    /// expire while members may use it or while its partition has a pending offset.
+    pub(super) fn expired_offsets(&self, wall_ms: i64, retention: Duration) -> Vec<(String, i32)> {
+        let retention_ms = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
+        let expiry = self.membership.offset_expiry();
+        let expired = self.offsets.entries().filter_map(|(topic, partition, offsets)| {
+            let committed = offsets.committed().filter(|_| offsets.pending.is_empty())?;
+            let since_ms = expiry.retained_since(topic, committed.committed_ms)?;
+            let expires_ms = committed.expires_ms.unwrap_or(since_ms.saturating_add(retention_ms));
+            (expires_ms <= wall_ms).then(|| (topic.to_owned(), partition))
+        });
+        expired.collect()
+    }
+}

@@ -1,0 +1,92 @@
+//! Ends transactions by writing their markers, and then commits or discards their pending offsets.
+//!
+//! The partition fences producers and transaction coordinators, so a marker takes effect only after its append has
+//! succeeded. After a failure the offsets remain pending, even though the marker may be in the log, until the
+//! transaction coordinator sends it again. A repeated marker finds no pending offsets and has no effect.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::ProducerId;
+use sakia_protocol::transaction::{TransactionVersion, TxnMarker};
+
+use crate::group::coordinator::GroupCoordinator;
+use crate::group::limits::PENDING_OFFSETS_MAX;
+use crate::group::request::{Append, Effects, GroupResponse};
+use crate::{AppendKind, AppendNumber, Ticket};
+
+/// A group, topic and partition.
+type OffsetKey = (String, String, i32);
+
+/// The transactions that have offsets in the coordinator's partition.
+#[derive(Debug, Default)]
+pub(crate) struct OpenTransactions {
+    /// Where each producer has pending offsets. A key remains until the marker even if its offset is deleted.
+    keys: BTreeMap<ProducerId, BTreeSet<OffsetKey>>,
+    key_count: usize,
+    /// The markers that are being written, each with the request that waits for it.
+    markers: BTreeMap<AppendNumber, (Ticket, TxnMarker)>,
+}
+
+impl OpenTransactions {
+    pub(super) fn has_capacity_for(&self, offsets: usize) -> bool {
+        self.key_count + offsets <= PENDING_OFFSETS_MAX
+    }
+
+    pub(super) fn insert(&mut self, producer: ProducerId, group_id: &str, topic: &str, partition: i32) {
+        let key = (group_id.to_owned(), topic.to_owned(), partition);
+        self.key_count += usize::from(self.keys.entry(producer).or_default().insert(key));
+    }
+
+    fn take(&mut self, producer: ProducerId) -> BTreeSet<OffsetKey> {
+        let keys = self.keys.remove(&producer).unwrap_or_default();
+        self.key_count -= keys.len();
+        keys
+    }
+
+    /// Returns the responses that fail all markers in flight with `NOT_COORDINATOR`.
+    pub(crate) fn fail_markers(&self) -> impl Iterator<Item = (Ticket, GroupResponse)> {
+        self.markers.values().map(|(ticket, _)| (*ticket, GroupResponse::CompleteTxn(ErrorCode::NotCoordinator)))
+    }
+}
+
+impl GroupCoordinator {
+    /// Writes a marker. The partition needs it to close the transaction even if there are no pending offsets.
+    pub(crate) fn write_marker(&mut self, ticket: Ticket, marker: TxnMarker, version: TransactionVersion) -> Effects {
+        let number = self.pending.next_number();
+        self.transactions.markers.insert(number, (ticket, marker));
+        let append = Append { number, kind: AppendKind::Marker { marker, version }, records: Vec::new() };
+        Effects { appends: vec![append], ..Effects::default() }
+    }
+
+    /// Completes the append of a marker.
+    pub(crate) fn complete_marker(&mut self, number: AppendNumber, result: Result<(), ErrorCode>) -> Effects {
+        let Some((ticket, marker)) = self.transactions.markers.remove(&number) else { return Effects::default() };
+        if result.is_ok() {
+            for group_id in self.apply_marker(marker, number) {
+                self.remove_group_if_unused(&group_id);
+            }
+        }
+        Effects::respond(ticket, GroupResponse::CompleteTxn(result.err().unwrap_or(ErrorCode::None)))
+    }
+
+    /// Commits or discards the producer's offsets that precede `position` in the log, and returns their groups.
+    pub(crate) fn apply_marker(&mut self, marker: TxnMarker, position: AppendNumber) -> BTreeSet<String> {
+        let producer = marker.producer.id;
+        // The runtime can report appends that were committed together in any order.
+        for (_, commit) in self.pending.commits_before(position) {
+            if commit.transaction == Some(producer) {
+                commit.result.get_or_insert(marker.result);
+            }
+        }
+        let mut group_ids = BTreeSet::new();
+        for (group_id, topic, partition) in self.transactions.take(producer) {
+            let Some(group) = self.groups.get_mut(&group_id) else { continue };
+            if !group.offsets.apply_marker((&topic, partition), producer, marker.result, position) {
+                self.transactions.insert(producer, &group_id, &topic, partition);
+            }
+            group_ids.insert(group_id);
+        }
+        group_ids
+    }
+}

@@ -1,0 +1,55 @@
+//! Bounds the part of a response that answers repeated entries of a request.
+//!
+//! Kafka responds to each occurrence of a name. One short name can produce megabytes, so a small request could
+//! otherwise exhaust the broker's memory.
+
+use std::collections::BTreeSet;
+
+use sakia_protocol::codec::{Encode, Writer};
+
+/// The encoded size of repeated entries after which a response omits further ones.
+const REPEATED_BYTES_MAX: usize = 1 << 20;
+
+/// Builds the response entry of each request entry in order. The first entry with a given key is never omitted.
+pub(super) async fn respond_to_each<T, K: Ord, R: Encode, F: Future<Output = R>>(
+    entries: Vec<T>,
+    version: i16,
+    key: impl Fn(&T) -> K,
+    respond: impl Fn(T) -> F,
+) -> Vec<R> {
+    let (mut seen, mut repeated, mut responses) = (BTreeSet::new(), Writer::new(), Vec::new());
+    for entry in entries {
+        let is_repeated = !seen.insert(key(&entry));
+        if is_repeated && repeated.len() >= REPEATED_BYTES_MAX {
+            continue;
+        }
+        let response = respond(entry).await;
+        if !is_repeated || response.encode(&mut repeated, version).is_ok() {
+            responses.push(response);
+        }
+    }
+    responses
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::{Context, Poll, Waker};
+
+    use sakia_protocol::messages::describe_groups::DescribedGroup;
+
+    use super::*;
+
+    #[test]
+    fn repeated_entries_get_responses_until_they_reach_the_limit() {
+        const BYTES: usize = REPEATED_BYTES_MAX / 64;
+        let names = [vec!["a"; 1000], vec!["b", "b"]].concat();
+        let describe = |name: &str| {
+            let (group_id, protocol_data) = (name.to_owned(), "x".repeat(BYTES));
+            std::future::ready(DescribedGroup { group_id, protocol_data, ..Default::default() })
+        };
+        let responding = std::pin::pin!(respond_to_each(names, 0, |name| *name, describe));
+        let Poll::Ready(groups) = responding.poll(&mut Context::from_waker(Waker::noop())) else { panic!("pending") };
+        let ids: Vec<&str> = groups.iter().map(|group| group.group_id.as_str()).collect();
+        assert_eq!(ids, [vec!["a"; 65], vec!["b"]].concat());
+    }
+}
