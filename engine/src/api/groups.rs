@@ -112,21 +112,31 @@ pub(super) async fn call_coordinator_at(
     key: TopicIdPartition,
     body: GroupRequestBody,
 ) -> GroupResponse {
-    let rejected = body.error_response(ErrorCode::CoordinatorNotAvailable);
-    if context.replicas.metadata().leader_of(&key).is_none_or(|(leader, _)| leader != context.config.node_id) {
-        return body.error_response(ErrorCode::NotCoordinator);
+    request.wait_for(send_to_coordinator(context, request, key, body).await).await
+}
+
+/// Delivers a request to the coordinator of a partition, and returns a future that resolves to the response.
+pub(super) async fn send_to_coordinator(
+    context: &ApiContext,
+    request: &Request,
+    key: TopicIdPartition,
+    body: GroupRequestBody,
+) -> impl Future<Output = GroupResponse> + use<> {
+    let leader = context.replicas.metadata().leader_of(&key).map(|(leader, _)| leader);
+    let is_leader = leader == Some(context.config.node_id);
+    let error = if is_leader { ErrorCode::CoordinatorNotAvailable } else { ErrorCode::NotCoordinator };
+    let (rejected, (reply, response)) = (body.error_response(error), oneshot());
+    if is_leader {
+        let group_request = GroupRequest {
+            client_id: request.client_id.as_deref().unwrap_or_default().to_owned(),
+            client_host: format!("/{}", request.peer.ip()),
+            member_uuid: Uuid::from_bytes(random_bytes()),
+            body,
+        };
+        context.groups.deliver(CoordinatorRequest { key, request: group_request, reply }).await;
     }
-    let group_request = GroupRequest {
-        client_id: request.client_id.as_deref().unwrap_or_default().to_owned(),
-        client_host: format!("/{}", request.peer.ip()),
-        member_uuid: Uuid::from_bytes(random_bytes()),
-        body,
-    };
-    let (reply, response) = oneshot();
-    if !context.groups.deliver(CoordinatorRequest { key, request: group_request, reply }).await {
-        return rejected;
-    }
-    request.wait_for(response).await.unwrap_or(rejected)
+    // If the request was not delivered, `reply` has been dropped by the time that this future is polled.
+    async move { response.await.unwrap_or(rejected) }
 }
 
 async fn handle_describe_groups(context: Rc<ApiContext>, request: Request) -> Response {

@@ -30,6 +30,7 @@ mod produce;
 mod repeats;
 mod replica_fetch;
 mod transactions;
+mod txn_offset_commit;
 mod txn_verification;
 mod write_txn_markers;
 
@@ -85,6 +86,7 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::AddOffsetsToTxn, 0, 4),
     (ApiKey::EndTxn, 0, 5),
     (ApiKey::WriteTxnMarkers, 1, 2),
+    (ApiKey::TxnOffsetCommit, 0, 5),
     (ApiKey::DescribeConfigs, 1, 4),
     (ApiKey::AlterConfigs, 0, 2),
     (ApiKey::DescribeLogDirs, 1, 5),
@@ -182,6 +184,7 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::ListOffsets => Box::pin(list_offsets::handle(context, request)),
         ApiKey::Metadata => Box::pin(metadata::handle(context, request)),
         ApiKey::OffsetCommit => Box::pin(offsets::handle_commit(context, request)),
+        ApiKey::TxnOffsetCommit => Box::pin(txn_offset_commit::handle(context, request)),
         ApiKey::OffsetFetch => Box::pin(offsets::handle_fetch(context, request)),
         ApiKey::OffsetDelete => Box::pin(offsets::handle_delete(context, request)),
         ApiKey::FindCoordinator => Box::pin(find_coordinator::handle(context, request)),

@@ -28,7 +28,7 @@ use sakia_protocol::messages::offset_fetch::{
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker};
 
-use super::groups::{call_coordinator, call_coordinator_at};
+use super::groups::{call_coordinator, send_to_coordinator};
 use super::repeats::respond_to_each;
 use super::{ApiContext, decode, find_topic, resolve_partition, respond};
 
@@ -52,22 +52,24 @@ pub(super) async fn handle_commit(context: Rc<ApiContext>, mut request: Request)
 }
 
 /// Writes a marker to a partition of `__consumer_offsets` through its group coordinator, which then commits or discards
-/// the transaction's offsets.
-#[expect(dead_code, reason = "WriteTxnMarkers is not handled yet")]
+/// the transaction's offsets. Returns a future that resolves to the result.
 pub(super) async fn complete_transaction(
     context: &ApiContext,
     request: &Request,
     key: TopicIdPartition,
     marker: TxnMarker,
     version: TransactionVersion,
-) -> ErrorCode {
-    match call_coordinator_at(context, request, key, GroupRequestBody::CompleteTxn { marker, version }).await {
-        // A transaction coordinator expects the errors of a partition leader, and retries this one.
-        GroupResponse::CompleteTxn(
-            ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable | ErrorCode::CoordinatorLoadInProgress,
-        ) => ErrorCode::NotLeaderOrFollower,
-        GroupResponse::CompleteTxn(error) => error,
-        other => unreachable!("unexpected response to a marker: {other:?}"),
+) -> impl Future<Output = ErrorCode> + use<> {
+    let response = send_to_coordinator(context, request, key, GroupRequestBody::CompleteTxn { marker, version }).await;
+    async move {
+        match response.await {
+            // A transaction coordinator expects the errors of a partition leader, and retries this one.
+            GroupResponse::CompleteTxn(
+                ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable | ErrorCode::CoordinatorLoadInProgress,
+            ) => ErrorCode::NotLeaderOrFollower,
+            GroupResponse::CompleteTxn(error) => error,
+            other => unreachable!("unexpected response to a marker: {other:?}"),
+        }
     }
 }
 

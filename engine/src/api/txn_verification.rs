@@ -65,7 +65,6 @@ impl ProduceVerification {
 ///
 /// # Errors
 /// Returns the unconverted error code of the transaction coordinator or the partition.
-#[expect(dead_code, reason = "TxnOffsetCommit is not handled yet")]
 pub(super) async fn verify_partition(
     context: &ApiContext,
     transactional_id: &str,

@@ -21,6 +21,7 @@ use sakia_protocol::messages::write_txn_markers::{
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, TxnResult};
 
+use super::offsets::complete_transaction;
 use super::{ApiContext, decode, ready, resolve_partition, resolve_topic, respond};
 use crate::partition::messages::Acks;
 use crate::placement::{Access, ShardId};
@@ -57,8 +58,17 @@ pub(super) async fn start(context: Rc<ApiContext>, mut request: Request) -> Loca
     for marker in &body.markers {
         plan_writes(&context, marker, &mut entries, &mut writes);
     }
+    let (offset_writes, writes): (Vec<_>, _) =
+        writes.into_iter().partition(|write| &*entries[write.request_index].topic == OFFSETS_TOPIC);
     let appends = append_markers(&context, writes).await;
+    let mut completions = Vec::with_capacity(offset_writes.len());
+    for MarkerWrite { request_index, key, marker, version } in offset_writes {
+        completions.push((request_index, complete_transaction(&context, &request, key, marker, version).await));
+    }
     Box::pin(async move {
+        for (request_index, completion) in completions {
+            entries[request_index].code = request.wait_for(completion).await;
+        }
         for receiver in appends {
             for result in request.wait_for(receiver).await.unwrap_or_default() {
                 entries[result.request_index].code =

@@ -1,0 +1,125 @@
+//! Handles TxnOffsetCommit, which is an offset commit that takes effect when the producer's transaction is committed.
+//!
+//! As for Produce, the transaction coordinator must know the partition before anything is written to it. Otherwise no
+//! marker would follow, and the offsets would remain pending forever.
+
+use std::rc::Rc;
+
+use sakia_coordinator::group::GroupRequestBody;
+use sakia_coordinator::group::coordinator::group_error;
+use sakia_coordinator::group::request::commit_error_response;
+use sakia_network::connection::{Request, Response};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::{TopicId, TopicIdPartition};
+use sakia_protocol::messages::offset_commit::{
+    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponsePartition,
+    OffsetCommitResponseTopic,
+};
+use sakia_protocol::messages::txn_offset_commit::{
+    TxnOffsetCommitRequest, TxnOffsetCommitResponse, TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
+};
+use sakia_protocol::transaction::{TxnProducer, VerificationGuard};
+
+use super::groups::{call_coordinator_at, locate_coordinator};
+use super::offsets::{committed_topics, merge_commit, resolve_commit};
+use super::txn_verification::verify_partition;
+use super::{ApiContext, decode, respond};
+
+/// The first version whose clients understand `TRANSACTION_ABORTABLE`.
+const ABORTABLE_VERSION: i16 = 4;
+
+/// The first version that adds the offsets partition to the transaction (KIP-890).
+const TRANSACTION_V2_VERSION: i16 = 5;
+
+pub(super) async fn handle(context: Rc<ApiContext>, mut request: Request) -> Response {
+    let mut txn: TxnOffsetCommitRequest = match decode(&request) {
+        Ok(body) => body,
+        Err(close) => return close,
+    };
+    request.release_frame();
+    let mut body = take_commit(&mut txn);
+    let unknown = context.replicas.with_image(|image| resolve_commit(image, &mut body, false));
+    let mut committed = Vec::new();
+    if !body.topics.is_empty() {
+        committed = match verify_transaction(&context, &txn, request.api_version).await {
+            Ok((key, producer, guard)) => {
+                let body = GroupRequestBody::TxnCommit { producer, guard, request: body };
+                committed_topics(call_coordinator_at(&context, &request, key, body).await)
+            }
+            Err(error) => commit_error_response(&body, error).topics,
+        };
+    }
+    respond(&request, &txn_commit_response(merge_commit(unknown, committed), request.api_version))
+}
+
+/// Checks that the group's partition is part of the producer's transaction, or adds it.
+async fn verify_transaction(
+    context: &ApiContext,
+    txn: &TxnOffsetCommitRequest,
+    version: i16,
+) -> Result<(TopicIdPartition, TxnProducer, Option<VerificationGuard>), ErrorCode> {
+    let key = locate_coordinator(context, &txn.group_id, false).await?;
+    let invalid =
+        if txn.producer_id < 0 { ErrorCode::InvalidProducerIdMapping } else { ErrorCode::InvalidProducerEpoch };
+    let producer = TxnProducer::from_wire(txn.producer_id, txn.producer_epoch).ok_or(invalid)?;
+    let verify_only = version < TRANSACTION_V2_VERSION;
+    let guard = verify_partition(context, &txn.transactional_id, producer, key, verify_only).await;
+    Ok((key, producer, guard.map_err(group_error)?))
+}
+
+/// Moves the member and the offsets of a transactional commit into an ordinary one.
+fn take_commit(txn: &mut TxnOffsetCommitRequest) -> OffsetCommitRequest {
+    let topics = std::mem::take(&mut txn.topics).into_iter().map(|topic| {
+        let partitions = topic.partitions.into_iter().map(|entry| OffsetCommitRequestPartition {
+            partition_index: entry.partition_index,
+            committed_offset: entry.committed_offset,
+            committed_leader_epoch: entry.committed_leader_epoch,
+            committed_metadata: entry.committed_metadata,
+        });
+        OffsetCommitRequestTopic { name: topic.name, topic_id: TopicId::ZERO, partitions: partitions.collect() }
+    });
+    OffsetCommitRequest {
+        group_id: txn.group_id.clone(),
+        generation_id_or_member_epoch: txn.generation_id,
+        member_id: std::mem::take(&mut txn.member_id),
+        group_instance_id: txn.group_instance_id.take(),
+        topics: topics.collect(),
+        ..Default::default()
+    }
+}
+
+fn txn_commit_response(topics: Vec<OffsetCommitResponseTopic>, version: i16) -> TxnOffsetCommitResponse {
+    let convert = |entry: OffsetCommitResponsePartition| {
+        let error_code = downgrade_error(ErrorCode::from_wire(entry.error_code), version).code();
+        TxnOffsetCommitResponsePartition { partition_index: entry.partition_index, error_code }
+    };
+    let topics = topics.into_iter().map(|topic| TxnOffsetCommitResponseTopic {
+        name: topic.name,
+        partitions: topic.partitions.into_iter().map(convert).collect(),
+    });
+    TxnOffsetCommitResponse { topics: topics.collect(), ..Default::default() }
+}
+
+/// Replaces the errors that the clients of a version do not handle.
+fn downgrade_error(error: ErrorCode, version: i16) -> ErrorCode {
+    match error {
+        // Old Java producers treat this code as fatal (KAFKA-7296).
+        ErrorCode::CoordinatorLoadInProgress if version < 2 => ErrorCode::CoordinatorNotAvailable,
+        ErrorCode::TransactionAbortable if version < ABORTABLE_VERSION => ErrorCode::InvalidTxnState,
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn verification_errors_are_converted_by_version() {
+        let codes = |error| [1, 2, 3, 4, 5].map(|version| downgrade_error(group_error(error), version).code());
+        assert_eq!(codes(ErrorCode::NetworkException), [15, 14, 14, 14, 14]);
+        assert_eq!(codes(ErrorCode::TransactionAbortable), [48, 48, 48, 120, 120]);
+        assert_eq!(codes(ErrorCode::NotLeaderOrFollower), [16; 5]);
+        assert_eq!(codes(ErrorCode::InvalidProducerEpoch), [47; 5]);
+    }
+}
