@@ -133,7 +133,7 @@ impl Log {
         Ok(())
     }
 
-    /// Reads the index of a finalized segment. Returns `None` if its file, or the snapshot at its end, is unusable.
+    /// Reads the index of a finalized segment. Returns `None` if its file is missing or corrupt.
     async fn read_txn_index(&self, missing: &MissingIndex) -> io::Result<Option<TxnIndex>> {
         if !missing.is_finalized {
             return Ok(None);
@@ -147,7 +147,7 @@ impl Log {
         if stable_end.is_none() {
             stable_end = read_snapshot(&self.0.dir, end).await?.map(|producers| producers.stable_end(end));
         }
-        Ok(stable_end.is_some().then(|| TxnIndex { stable_end, ..TxnIndex::complete(base, entries) }))
+        Ok(Some(TxnIndex { stable_end, ..TxnIndex::complete(base, entries) }))
     }
 
     /// Replays the missing part of a segment, starting from the producer state at its base offset.

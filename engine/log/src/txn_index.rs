@@ -93,7 +93,7 @@ pub(super) struct TxnIndex {
     /// Whether the index is written to a file, because the segment overlaps a transaction or already has the file.
     pub(super) needs_file: bool,
     /// The offset below which every transaction ends in this segment or an earlier one. It is `None` for the active
-    /// segment, and for an index that has never been loaded.
+    /// segment, and if the producer state at the end of the segment is unknown.
     pub(super) stable_end: Option<Offset>,
 }
 

@@ -58,7 +58,11 @@ impl ReplicaManager {
         });
         guard.map_err(|code| {
             self.on_verification_failed(batch, code);
-            self.error_with_leader(&key, code)
+            if code == ErrorCode::NotLeaderOrFollower {
+                self.error_with_leader(&key, code)
+            } else {
+                PartitionError::code(code)
+            }
         })
     }
 

@@ -70,6 +70,7 @@ mod orphaned_streams;
 mod path_steps;
 mod prefix_checker;
 mod producer;
+mod read_committed;
 mod read_replicas;
 mod recovery;
 mod remote_reads;

@@ -1,6 +1,5 @@
-//! Tiered segments with contents that brokers cannot produce yet. Transactions are
-//! written directly into a local log, from which the leader uploads them. Offset gaps, as left by compaction, are
-//! written directly into tiered storage.
+//! Tiered segments with crafted contents. Transactions are written directly into a local log without transaction
+//! indexes, from which the leader uploads them. Offset gaps are written directly into tiered storage.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

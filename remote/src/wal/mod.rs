@@ -7,7 +7,7 @@
 //!
 //! [`scan`] and [`epoch_scan`] find the records that a new leader is missing. [`seal`] and [`stream_checkpoint`] are
 //! the control objects of a sequenced WAL stream. [`gc`] plans deletions, and [`assembler`] rebuilds logs for clients
-//! that read the bucket directly.
+//! that read the bucket directly. [`read_committed`] hides open and aborted transactions from them.
 
 pub mod assembler;
 pub(crate) mod batches;
@@ -20,6 +20,7 @@ pub mod get;
 pub mod index_set;
 pub mod object;
 pub mod pack;
+pub mod read_committed;
 pub mod reference;
 pub mod scan;
 pub mod seal;

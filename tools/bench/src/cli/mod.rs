@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use sakia_client::BrokerAddress;
+use sakia_protocol::fetch_view::Isolation;
 
 use self::progress::Progress;
 use crate::error::BenchError;
@@ -112,6 +113,9 @@ pub struct ConsumeArgs {
     #[arg(long, value_name = "URL")]
     #[arg(conflicts_with_all = ["json", "duration", "warmup", "consumers", "group", "from", "client-rack"])]
     direct: Option<String>,
+    /// With --direct, count only the records that a consumer with `isolation.level=read_committed` receives
+    #[arg(long, requires = "direct")]
+    read_committed: bool,
 }
 
 /// Runs a subcommand of `sakia bench`.
@@ -122,8 +126,10 @@ pub fn run(command: BenchCommand) -> Result<(), BenchError> {
     match command {
         BenchCommand::Produce(args) => measure(&args.run, Mode::Produce, args.p99),
         BenchCommand::E2e(args) => measure(&args.run, Mode::EndToEnd, args.p99),
-        BenchCommand::Consume(ConsumeArgs { run, direct: None }) => measure(&run, Mode::Consume, None),
-        BenchCommand::Consume(ConsumeArgs { run, direct: Some(url) }) => read_bucket(&run, &url),
+        BenchCommand::Consume(ConsumeArgs { run, direct: None, .. }) => measure(&run, Mode::Consume, None),
+        BenchCommand::Consume(ConsumeArgs { run, direct: Some(url), read_committed }) => {
+            read_bucket(&run, &url, read_committed)
+        }
         BenchCommand::Report(args) => report::run(&args),
         BenchCommand::Workloads { name: Some(name) } => print(bundled::find(&name)?.text),
         BenchCommand::Workloads { name: None } => print(&list_workloads()),
@@ -152,7 +158,8 @@ fn measure(args: &RunArgs, mode: Mode, find_max: Option<Duration>) -> Result<(),
     Ok(())
 }
 
-fn read_bucket(args: &RunArgs, url: &str) -> Result<(), BenchError> {
+fn read_bucket(args: &RunArgs, url: &str, read_committed: bool) -> Result<(), BenchError> {
+    let isolation = if read_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted };
     let mut options = args.resolve(Mode::Consume, None)?;
     let compares = std::mem::take(&mut options.workload.verify);
     let buckets = direct::open(url)?;
@@ -165,7 +172,7 @@ fn read_bucket(args: &RunArgs, url: &str) -> Result<(), BenchError> {
             }
         })?
     };
-    direct::run(buckets, &options, &setup.topics.names, compares, print)
+    direct::run(buckets, &options, &setup.topics.names, isolation, compares, print)
 }
 
 impl RunArgs {

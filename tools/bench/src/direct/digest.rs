@@ -3,14 +3,19 @@
 //! Every batch is validated. The hash covers only batch headers, which include the offsets and the CRC of the records.
 
 use bytes::Bytes;
-use sakia_protocol::batch::{HEADER_LEN, ScanEnd, scan};
+use sakia_protocol::batch::{BatchHeader, HEADER_LEN, ScanEnd, scan};
+use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::Offset;
+use sakia_remote::wal::read_committed::ReadCommittedFilter;
 
 use crate::error::BenchError;
 
 /// The 64-bit FNV-1a offset basis.
 const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
+
+/// The most bytes of one partition that wait for the end of a transaction. At the limit, the read fails.
+const UNSTABLE_BYTES_MAX: usize = 64 << 20;
 
 /// The record count, byte count and hash of one or more partitions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,7 +31,18 @@ impl Default for RecordDigest {
     }
 }
 
-impl RecordDigest {
+/// Computes the digest of the records of one partition that are visible at an isolation level.
+pub(super) struct PartitionDigest {
+    pub(super) digest: RecordDigest,
+    filter: Option<ReadCommittedFilter>,
+}
+
+impl PartitionDigest {
+    pub(super) fn new(isolation: Isolation) -> Self {
+        let filter = (isolation == Isolation::ReadCommitted).then(|| ReadCommittedFilter::new(UNSTABLE_BYTES_MAX));
+        Self { digest: RecordDigest::default(), filter }
+    }
+
     /// Adds the batches that end after `from` and at or before `below`, and returns the offset after the last one.
     pub(super) fn add_batches(&mut self, batches: &Bytes, from: Offset, below: Offset) -> Result<Offset, BenchError> {
         let mut scanned = scan(batches);
@@ -40,15 +56,26 @@ impl RecordDigest {
                 return Ok(next);
             }
             next = after;
-            self.records += u64::from(batch.header.record_count);
-            self.bytes += u64::try_from(batch.bytes.len()).expect("usize fits u64");
-            self.mix(&batch.bytes[..HEADER_LEN]);
+            match &mut self.filter {
+                Some(filter) => filter
+                    .add_batches(batch.bytes, |visible| self.digest.add_batch(visible))
+                    .map_err(|error| BenchError::new(error.to_string()))?,
+                None => self.digest.add_batch(batch.bytes),
+            }
         }
         match scanned.finish() {
             // A fetch response may end with a partial batch.
             ScanEnd::Complete | ScanEnd::Torn { .. } => Ok(next),
             end => Err(BenchError::with_context(format!("after offset {next}"), end)),
         }
+    }
+}
+
+impl RecordDigest {
+    fn add_batch(&mut self, batch: &[u8]) {
+        self.records += u64::from(BatchHeader::parse(batch).expect("the batch was validated").record_count);
+        self.bytes += u64::try_from(batch.len()).expect("usize fits u64");
+        self.mix(&batch[..HEADER_LEN]);
     }
 
     /// Combines two digests. The hash depends on the order, so callers combine partitions in partition order.
@@ -83,11 +110,11 @@ mod tests {
     }
 
     fn content(batches: &[Bytes], below: i64) -> (RecordDigest, i64) {
-        let mut content = RecordDigest::default();
+        let mut content = PartitionDigest::new(Isolation::ReadUncommitted);
         let next = batches.iter().fold(Offset::ZERO, |next, bytes| {
             content.add_batches(bytes, next, Offset::new(below)).expect("batches are valid")
         });
-        (content, next.get())
+        (content.digest, next.get())
     }
 
     #[test]
@@ -106,6 +133,10 @@ mod tests {
         let mut bytes = log(&["a", "b"]).to_vec();
         let last = bytes.len() - 1;
         bytes[last] ^= 1;
-        assert!(RecordDigest::default().add_batches(&bytes.into(), Offset::ZERO, Offset::new(2)).is_err());
+        assert!(
+            PartitionDigest::new(Isolation::ReadUncommitted)
+                .add_batches(&bytes.into(), Offset::ZERO, Offset::new(2))
+                .is_err()
+        );
     }
 }

@@ -9,11 +9,12 @@ use std::thread;
 use bytes::Bytes;
 use sakia_client::Client;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::Offset;
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 
 use super::check_interrupt;
-use super::digest::RecordDigest;
+use super::digest::{PartitionDigest, RecordDigest};
 use super::logs::PartitionLog;
 use crate::error::BenchError;
 
@@ -23,7 +24,11 @@ const FETCH_WAIT_MS: i32 = 500;
 const FETCH_BYTES: i32 = 8 << 20;
 
 /// Reads every partition up to its high watermark and returns the digests in the order of `logs`.
-pub(super) fn read(logs: &[PartitionLog], interrupt: &AtomicBool) -> Result<Vec<RecordDigest>, BenchError> {
+pub(super) fn read(
+    logs: &[PartitionLog],
+    isolation: Isolation,
+    interrupt: &AtomicBool,
+) -> Result<Vec<RecordDigest>, BenchError> {
     let left: Mutex<VecDeque<usize>> = Mutex::new((0..logs.len()).collect());
     let next = || left.lock().expect("lock is not poisoned").pop_front();
     let read_some = || {
@@ -31,9 +36,9 @@ pub(super) fn read(logs: &[PartitionLog], interrupt: &AtomicBool) -> Result<Vec<
         while let Some(number) = next() {
             let log = &logs[number];
             let mut client = Client::connect(&log.leader)?;
-            let mut content = RecordDigest::default();
+            let mut content = PartitionDigest::new(isolation);
             read_range(&mut client, log, log.committed.start..log.committed.high_watermark, &mut content, interrupt)?;
-            read.push((number, content));
+            read.push((number, content.digest));
         }
         Ok::<_, BenchError>(read)
     };
@@ -54,7 +59,7 @@ pub(super) fn read_range(
     client: &mut Client,
     log: &PartitionLog,
     offsets: Range<Offset>,
-    content: &mut RecordDigest,
+    content: &mut PartitionDigest,
     interrupt: &AtomicBool,
 ) -> Result<(), BenchError> {
     let mut next = offsets.start;

@@ -11,6 +11,7 @@ use std::sync::mpsc::sync_channel;
 
 use sakia_client::Client;
 use sakia_io::{ShardSpec, Spawner, ThreadSpawner};
+use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_remote::cost::Verb;
 use sakia_remote::request::StoreError;
@@ -19,7 +20,7 @@ use sakia_store::open::{OpenedStore, open_all};
 use sakia_store::{ObjectStore, direct};
 
 use super::check_interrupt;
-use super::digest::RecordDigest;
+use super::digest::{PartitionDigest, RecordDigest};
 use super::from_brokers::read_range;
 use super::logs::PartitionLog;
 use crate::error::BenchError;
@@ -55,6 +56,7 @@ pub(crate) fn open(url: &str) -> Result<Vec<OpenedStore>, BenchError> {
 pub(super) fn read(
     buckets: Vec<OpenedStore>,
     logs: &[PartitionLog],
+    isolation: Isolation,
     interrupt: &AtomicBool,
 ) -> Result<DirectRead, BenchError> {
     let (store_metrics, prefix) = (buckets[0].store.metrics(), buckets[0].prefix.clone());
@@ -76,7 +78,7 @@ pub(super) fn read(
     let spec = ShardSpec { name: "direct".to_owned(), cpu: None };
     let shard =
         ThreadSpawner.start(spec, main).map_err(|error| BenchError::with_context("failed to start shard", error))?;
-    let mut collector = PieceCollector::new(logs);
+    let mut collector = PieceCollector::new(logs, isolation);
     let done = loop {
         match pieces.recv().map_err(|_| BenchError::new("the download shard exited without a result"))? {
             ReaderEvent::Piece(key, piece) => collector.add_piece(key, piece, interrupt)?,
@@ -98,13 +100,13 @@ pub(super) fn read(
 struct PieceCollector<'a> {
     logs: &'a [PartitionLog],
     /// The next expected offset and the digest of each partition.
-    read: Vec<(Offset, RecordDigest)>,
+    read: Vec<(Offset, PartitionDigest)>,
     from_brokers: RecordDigest,
 }
 
 impl<'a> PieceCollector<'a> {
-    fn new(logs: &'a [PartitionLog]) -> Self {
-        let read = logs.iter().map(|log| (log.committed.start, RecordDigest::default())).collect();
+    fn new(logs: &'a [PartitionLog], isolation: Isolation) -> Self {
+        let read = logs.iter().map(|log| (log.committed.start, PartitionDigest::new(isolation))).collect();
         Self { logs, read, from_brokers: RecordDigest::default() }
     }
 
@@ -124,18 +126,18 @@ impl<'a> PieceCollector<'a> {
                 *next = content.add_batches(&batches, *next, log.committed.high_watermark)?
             }
             DirectReadItem::Gap(offsets) => {
-                let before = *content;
+                let before = content.digest;
                 *next = offsets.end;
                 read_range(&mut Client::connect(&log.leader)?, log, offsets, content, interrupt)?;
-                self.from_brokers.records += content.records - before.records;
-                self.from_brokers.bytes += content.bytes - before.bytes;
+                self.from_brokers.records += content.digest.records - before.records;
+                self.from_brokers.bytes += content.digest.bytes - before.bytes;
             }
         }
         Ok(())
     }
 
     fn finish(&self) -> Result<Vec<RecordDigest>, BenchError> {
-        let is_complete = |(log, (next, content)): (&PartitionLog, &(Offset, RecordDigest))| {
+        let is_complete = |(log, (next, content)): (&PartitionLog, &(Offset, PartitionDigest))| {
             let end = log.committed.high_watermark;
             let missing = || {
                 BenchError::new(format!(
@@ -143,7 +145,7 @@ impl<'a> PieceCollector<'a> {
                     log.topic, log.key.partition
                 ))
             };
-            if *next >= end { Ok(*content) } else { Err(missing()) }
+            if *next >= end { Ok(content.digest) } else { Err(missing()) }
         };
         self.logs.iter().zip(&self.read).map(is_complete).collect()
     }

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use sakia_client::Client;
+use sakia_protocol::fetch_view::Isolation;
 use sakia_store::open::OpenedStore;
 
 use self::digest::RecordDigest;
@@ -27,13 +28,14 @@ pub(crate) fn run(
     buckets: Vec<OpenedStore>,
     options: &RunOptions,
     topics: &[String],
+    isolation: Isolation,
     compares: bool,
     print: impl Fn(&str) -> Result<(), BenchError>,
 ) -> Result<(), BenchError> {
     let mut client = Client::connect_any(&options.bootstrap)?;
     let logs = logs::describe(&mut client, topics)?;
     let started = Instant::now();
-    let read = from_bucket::read(buckets, &logs, &options.interrupt)?;
+    let read = from_bucket::read(buckets, &logs, isolation, &options.interrupt)?;
     let elapsed = started.elapsed();
     check_not_truncated(&logs, &logs::describe(&mut client, topics)?)?;
     let content = combine(&read.contents);
@@ -55,7 +57,7 @@ pub(crate) fn run(
         return Ok(());
     }
     let started = Instant::now();
-    let from_leaders = combine(&from_brokers::read(&logs, &options.interrupt)?);
+    let from_leaders = combine(&from_brokers::read(&logs, isolation, &options.interrupt)?);
     print(&format!("brokers  {}\n", format_summary(&from_leaders, started.elapsed())))?;
     if from_leaders != content {
         return Err(BenchError::new("records from the bucket and the brokers differ"));
