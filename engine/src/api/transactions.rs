@@ -303,10 +303,9 @@ fn partition_of(context: &ApiContext, transactional_id: &str) -> Result<TopicIdP
     key.ok_or(ErrorCode::NotCoordinator)
 }
 
-/// Converts the producer in a request. A negative value cannot match what the coordinator has.
+/// Converts the producer in a request. A negative epoch becomes one that the coordinator never issues.
 fn producer_of(id: i64, epoch: i16) -> Result<TxnProducer, ErrorCode> {
-    let mismatch = if id < 0 { ErrorCode::InvalidProducerIdMapping } else { ErrorCode::ProducerFenced };
-    TxnProducer::from_wire(id, epoch).ok_or(mismatch)
+    TxnProducer::from_wire(id, if epoch < 0 { i16::MAX } else { epoch }).ok_or(ErrorCode::InvalidProducerIdMapping)
 }
 
 /// Returns the error code, producer ID and producer epoch of a response.

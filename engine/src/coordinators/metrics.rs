@@ -1,6 +1,6 @@
 //! Metrics of the coordinators.
 
-use sakia_metrics::{Gauges, Registry};
+use sakia_metrics::{Aggregation, Description, Gauges, Registry};
 
 use crate::metrics::{summed_over_shards, to_gauge_value};
 
@@ -19,6 +19,9 @@ impl CoordinatorMetrics {
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
         let gauges = |name, kafka, help| registry.gauges(summed_over_shards(name, kafka, help));
+        let own_gauges = |name, help| {
+            registry.gauges(Description::new(name, help).labels(&["shard"]).aggregation(Aggregation::Sum))
+        };
         Self {
             in_state: [
                 gauges(
@@ -52,10 +55,8 @@ impl CoordinatorMetrics {
                 "kafka.coordinator.group:type=GroupMetadataManager,name=NumOffsets",
                 "Committed offsets of the groups coordinated by this broker.",
             ),
-            transactional_ids: gauges("sakia_transactional_ids", "", "Transactional IDs coordinated by this broker."),
-            open_transactions: gauges(
-                "sakia_open_transactions",
-                "",
+            transactional_ids: own_gauges("sakia_transactional_ids", "Transactional IDs coordinated by this broker."),
+            open_transactions: own_gauges("sakia_open_transactions",
                 "Transactions coordinated by this broker that have begun and are not complete.",
             ),
         }

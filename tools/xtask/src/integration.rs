@@ -1,6 +1,6 @@
 //! Runs the pytest suite in `tools/sakia/tests/integration`: real Kafka clients against the release binaries.
 //!
-//! The Python environment, Kafka's jars and Azurite are installed below the target directory. A test whose system
+//! The Python environment, Kafka's jars and the npm packages are installed below the target directory. A test whose system
 //! package is missing is skipped and names that package. In CI, a skipped test fails instead.
 
 use std::path::{Path, PathBuf};
@@ -47,7 +47,7 @@ fn prepare(steps: &mut Steps, tier: Tier) -> bool {
         steps.skip("install Kafka's tools", "install the system packages maven and default-jdk-headless");
     }
     if tier == Tier::Full {
-        install_azurite(steps);
+        install_npm_packages(steps);
     }
     // This is the command that users run. It also replaces the test builds of the binaries in target/release.
     let is_built = steps.run("build binaries", cargo(["build", "--release"]));
@@ -68,16 +68,17 @@ fn install_python_packages(steps: &mut Steps) -> bool {
     install_once(steps, "install Python packages", &virtualenv(), REQUIREMENTS, pip)
 }
 
-/// Installs Azurite, an emulator of Azure Blob Storage.
-fn install_azurite(steps: &mut Steps) {
-    if node_bin_dir().join("azurite-blob").exists() {
+/// Installs Azurite, an emulator of Azure Blob Storage, and the client kafkajs.
+fn install_npm_packages(steps: &mut Steps) {
+    let prefix = target_dir().join("node");
+    if ["azurite", "kafkajs"].iter().all(|package| prefix.join("node_modules").join(package).exists()) {
         return;
     }
     if Step::new("npm").arg("--version").succeeds() {
-        let npm = Step::new("npm").args(["install", "--no-audit", "--no-fund", "--loglevel=error", "azurite"]);
-        steps.run("install Azurite", npm.arg("--prefix").arg(target_dir().join("node")));
+        let npm = Step::new("npm").args(["install", "--no-audit", "--no-fund", "--loglevel=error"]);
+        steps.run("install npm packages", npm.args(["azurite", "kafkajs@2.2.4", "--prefix"]).arg(prefix));
     } else {
-        steps.skip("install Azurite", "install the system packages nodejs and npm");
+        steps.skip("install npm packages", "install the system packages nodejs and npm");
     }
 }
 

@@ -65,8 +65,7 @@ def run_binary(name, *args, variables=None, timeout=120):
 
 def spawn_server(sandbox, name, config, variables):
     """Starts `sakia server`, which shuts down cleanly when its standard input is closed."""
-    path = sandbox.path / f"{name}.properties"
-    path.write_text("".join(f"{key}={value}\n" for key, value in config.items()))
+    path = sandbox.write_properties(name, config)
     return sandbox.spawn(name, [binary("sakia"), "server", "--config", path, "--input", "watched"], variables)
 
 

@@ -41,6 +41,13 @@ def _class_name(tool):
     return tool if tool.startswith(("org.", "kafka.")) else f"org.apache.kafka.tools.{tool}"
 
 
+def spawn_java(sandbox, main_class, *args, variables=None):
+    """Starts a class of Apache Kafka, or a Java source file, in a JVM of its own."""
+    require_kafka_jars()
+    name = str(main_class).removesuffix(".java").replace("/", ".").rsplit(".", 1)[-1]
+    return sandbox.spawn(name, [*JAVA, main_class, *args], JAVA_VARIABLES | (variables or {}), subprocess.DEVNULL)
+
+
 class KafkaTools:
     """Runs one tool at a time. A tool is named by its class, relative to `org.apache.kafka.tools` or in full."""
 
@@ -79,4 +86,4 @@ class KafkaTools:
 
     def spawn(self, tool, *args):
         """Starts a tool that runs until it is stopped, in a JVM of its own."""
-        return self.sandbox.spawn(tool, [*JAVA, _class_name(tool), *args], JAVA_VARIABLES, stdout=subprocess.DEVNULL)
+        return spawn_java(self.sandbox, _class_name(tool), *args)

@@ -33,8 +33,7 @@ class KafkaBroker:
             "group.initial.rebalance.delay.ms": 0,
             **(config or {}),
         }
-        properties = sandbox.path / f"kafka-{port}.properties"
-        properties.write_text("".join(f"{key}={value}\n" for key, value in config.items()))
+        properties = sandbox.write_properties(f"kafka-{port}", config)
         run_java("kafka.tools.StorageTool", "format", "--cluster-id", CLUSTER_ID, "--config", properties)
         # The last -Xmx option wins. The log cleaner alone allocates 128 MiB.
         self.process = sandbox.spawn(f"kafka-{port}", [*JAVA, "-Xmx1g", "kafka.Kafka", properties], JAVA_VARIABLES)

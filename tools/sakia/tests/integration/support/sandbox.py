@@ -42,6 +42,12 @@ class Sandbox(contextlib.ExitStack):
         """Returns the first port of a block of 1,000."""
         return self.enter(reserve_port_block())
 
+    def write_properties(self, name, config):
+        """Writes NAME.properties and returns its path."""
+        path = self.path / f"{name}.properties"
+        path.write_text("".join(f"{key}={value}\n" for key, value in config.items()))
+        return path
+
     def spawn(self, name, command, variables=None, stdout=None):
         """Starts a process that logs to logs/NAME.log and is killed when the sandbox closes."""
         process = ChildProcess(command, self.path / "logs" / f"{name}.log", variables, stdout)

@@ -1,0 +1,128 @@
+"""Kafka Streams with `exactly_once_v2`: a word count and a windowed count across crashes and a loss of local state."""
+
+import collections
+import itertools
+import random
+import threading
+import time
+
+import pytest
+from confluent_kafka import Producer, TopicPartition
+
+from support.cluster import BROKERS
+from support.confluent import open_consumer, poll_until
+from support.java_tools import JAVA_DIR, spawn_java
+from support.scale import scaled
+from support.wait import wait_for
+
+pytestmark = pytest.mark.slow
+
+PARTITIONS = 2
+WORDS = [f"word{n}" for n in range(20)]
+WINDOW_MS = 60_000
+OUTPUT_TOPICS = ["word-counts", "window-counts"]
+CHANGELOG = "counts-KSTREAM-AGGREGATE-STATE-STORE-0000000003-changelog"
+PROGRESS_TIMEOUT = 180
+
+STREAMS_CONFIG = {
+    "application.id": "counts",
+    "processing.guarantee": "exactly_once_v2",
+    "replication.factor": 2,
+    # Without a cache, every word causes an update, so a record that is lost or repeated shows in the output.
+    "statestore.cache.max.bytes": 0,
+    "consumer.session.timeout.ms": 6000,
+    "consumer.heartbeat.interval.ms": 500,
+    # The changelogs are compacted during the test.
+    "topic.segment.ms": 1000,
+    "topic.min.cleanable.dirty.ratio": 0.01,
+}
+
+
+class CountChecker:
+    """Produces lines, and checks that the committed counts of each key are exactly 1, 2, 3 and so on."""
+
+    def __init__(self, cluster, consumer, seed):
+        self.producer = Producer({"bootstrap.servers": cluster.bootstrap, "enable.idempotence": True, "log_level": 0})
+        self.consumer = consumer
+        self.random = random.Random(seed)
+        self.expected, self.seen = collections.Counter(), collections.Counter()
+        self.start_ms = int(time.time() * 1000) - 10 * WINDOW_MS
+
+    def produce_line(self):
+        words = self.random.choices(WORDS, k=5)
+        timestamp = self.start_ms + self.random.randrange(5 * WINDOW_MS)
+        self.producer.produce("lines", " ".join(words), partition=timestamp % PARTITIONS, timestamp=timestamp)
+        self.expected.update([*words, *(f"{word}@{timestamp - timestamp % WINDOW_MS}" for word in words)])
+
+    def produce_until(self, stop):
+        while not stop.wait(0.01):
+            self.produce_line()
+
+    def check_output(self):
+        for message in self.consumer.consume(10_000, timeout=0.2):
+            assert not message.error()
+            key = message.key().decode()
+            self.seen[key] += 1
+            assert int(message.value()) == self.seen[key], f"{key} at offset {message.offset()}"
+
+    def wait_for_progress(self, application):
+        """Waits until the words of all lines that have been produced so far are counted."""
+        target = collections.Counter(dict(self.expected))
+
+        def has_caught_up():
+            application.assert_running()
+            self.check_output()
+            return self.seen >= target
+
+        wait_for("the counts to catch up", has_caught_up, PROGRESS_TIMEOUT)
+
+
+def first_offset(cluster, topic):
+    """Returns the offset of the first record that is left in partition 0."""
+    with open_consumer(cluster.bootstrap, "first") as consumer:
+        consumer.assign([TopicPartition(topic, 0, 0)])
+        return next(poll_until(consumer, lambda: False, 30)).offset()
+
+
+def test_counts_are_exact_across_crashes_and_state_is_restored(sandbox):
+    cluster = sandbox.dev_cluster({"log.cleaner.backoff.ms": 500})
+    for topic in ["lines", *OUTPUT_TOPICS]:
+        cluster.create_topic(topic, PARTITIONS)
+    instances = itertools.count()
+
+    def start_without_state():
+        name = f"streams-{next(instances)}"
+        config = {**STREAMS_CONFIG, "bootstrap.servers": cluster.bootstrap, "state.dir": sandbox.path / name}
+        args = [f"{key}={value}" for key, value in config.items()]
+        # RocksDB unpacks its library, and a killed JVM does not delete it.
+        variables = {"ROCKSDB_SHAREDLIB_DIR": str(sandbox.path)}
+        return spawn_java(sandbox, JAVA_DIR / "StreamsCounts.java", *args, variables=variables)
+
+    application = start_without_state()
+    consumer = sandbox.enter(open_consumer(cluster.bootstrap, "checker", {"isolation.level": "read_committed"}))
+    consumer.assign([TopicPartition(topic, n, 0) for topic in OUTPUT_TOPICS for n in range(PARTITIONS)])
+    checker = CountChecker(cluster, consumer, sandbox.seed)
+    checker.produce_line()
+    checker.wait_for_progress(application)
+
+    stop = threading.Event()
+    producing = threading.Thread(target=checker.produce_until, args=[stop])
+    producing.start()
+    sandbox.callback(stop.set)
+    for broker in scaled(BROKERS * 2, gate=BROKERS[:1]):
+        time.sleep(1)
+        cluster.kill(broker)
+        time.sleep(1)
+        checker.wait_for_progress(application)
+        cluster.restart(broker)
+        cluster.wait_for_isr(cluster.admin("topic", "list"))
+
+    wait_for("the changelog to be compacted", lambda: first_offset(cluster, CHANGELOG) > 0, 60)
+    application.kill()
+    application = start_without_state()
+    time.sleep(1)
+    stop.set()
+    producing.join()
+    assert checker.producer.flush(60) == 0
+    checker.wait_for_progress(application)
+    assert checker.seen == checker.expected

@@ -1,0 +1,47 @@
+"""Runs franz-go's own test suite, in the version that ../go/go.mod pins."""
+
+import json
+import re
+import subprocess
+
+import pytest
+
+from support.environment import REPOSITORY, child_environment, require_program
+
+pytestmark = [pytest.mark.full, pytest.mark.serial, pytest.mark.timeout(1500)]
+
+# The reasons for which the suite may skip a test. docs/COMPATIBILITY.md lists them too.
+EXPECTED_SKIP = re.compile("does not support share groups|skipping SCRAM|skipping OAUTHBEARER")
+
+
+def test_franz_go_suite_passes(sandbox):
+    require_program("go", "install Go 1.26 or later")
+    cluster = sandbox.dev_cluster()
+    variables = {"KGO_SEEDS": cluster.bootstrap, "KGO_TEST_RF": "2", "KGO_TEST_RECORDS": "50000"}
+    result = subprocess.run(
+        [
+            "go",
+            "test",
+            "-json",
+            "-count=1",
+            "-vet=off",
+            "-parallel=8",
+            "-timeout=20m",
+            "github.com/twmb/franz-go/pkg/kgo",
+        ],
+        cwd=REPOSITORY / "tools/sakia/tests/go",
+        capture_output=True,
+        text=True,
+        env=child_environment(variables),
+    )
+    output, outcomes = {}, {"pass": [], "skip": [], "fail": []}
+    for event in map(json.loads, result.stdout.splitlines()):
+        test = event.get("Test", "")
+        output.setdefault(test, []).append(event.get("Output", ""))
+        outcomes.get(event["Action"], []).append(test)
+    print({outcome: len(tests) for outcome, tests in outcomes.items()})
+
+    assert result.returncode == 0, result.stderr + "".join("".join(output[test][-30:]) for test in outcomes["fail"])
+    assert [test for test in outcomes["skip"] if not EXPECTED_SKIP.search("".join(output[test]))] == []
+    for prefix in ("TestTxnEtl/", "TestGroupETL/"):
+        assert any(test.startswith(prefix) and "848" in test for test in outcomes["pass"]), f"{prefix} did not run"
