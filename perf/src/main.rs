@@ -22,7 +22,7 @@ use clap::{Parser, Subcommand};
 use sakia_bench::error::BenchError;
 
 use crate::options::{Options, repository, target_dir};
-use crate::scenarios::{attribution, behind, compare, cost, e2e, tier};
+use crate::scenarios::{attribution, behind, compaction, compare, cost, e2e, offsets, tier, transactions};
 
 /// Benchmark whole clusters on this machine, which should be otherwise idle
 #[derive(Parser)]
@@ -48,6 +48,12 @@ enum Scenario {
     Tier,
     /// Measure the CPU overhead of cost attribution (KIP-1267)
     Attribution,
+    /// Compare the CPU time that Sakia and Apache Kafka need to compact 1 GB
+    Compaction,
+    /// Compare the CPU time that Sakia and Apache Kafka need for transactional producers
+    Transactions,
+    /// Measure how the load time of a group coordinator depends on the number of past commits
+    Offsets,
 }
 
 fn main() -> ExitCode {
@@ -69,6 +75,9 @@ fn run(Cli { scenario, options }: &Cli) -> Result<(), BenchError> {
         Scenario::Behind => ("behind", behind::run(options)?),
         Scenario::Tier => ("tier", tier::run(options)?),
         Scenario::Attribution => ("attribution", attribution::run(options)?),
+        Scenario::Compaction => return compaction::run(options),
+        Scenario::Transactions => return transactions::run(options),
+        Scenario::Offsets => return offsets::run(options),
     };
     if options.no_save {
         return Ok(());

@@ -121,6 +121,7 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
         let loaded = match self.partitions.borrow().get(&key) {
             Some(LedPartition { id, coordinator: Some(_), .. }) => Ok(*id),
             Some(_) => Err(ErrorCode::CoordinatorLoadInProgress),
+            None if self.is_about_to_lead(key) => Err(ErrorCode::CoordinatorLoadInProgress),
             None => Err(ErrorCode::NotCoordinator),
         };
         match loaded {
@@ -133,6 +134,14 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
                 let _ = reply.send(H::Machine::error_response(&request, error));
             }
         }
+    }
+
+    /// Returns whether the metadata names this broker as the leader of a partition whose log is still being opened.
+    ///
+    /// FindCoordinator already directs clients here, and librdkafka's admin client crashes on `NOT_COORDINATOR`.
+    fn is_about_to_lead(&self, key: TopicIdPartition) -> bool {
+        let leader = self.replicas.metadata().leader_of(&key).map(|(leader, _)| leader);
+        leader == Some(self.replicas.config.node_id) && self.replicas.partition(&key).is_none()
     }
 
     /// Starts loading the coordinator if the partition belongs to the host's topic and the epoch is new.

@@ -26,14 +26,14 @@ const CLUSTER_ID: &str = "c2FraWEtcGVyZi1rYWZrYQ";
 pub(super) const CONFIGS: &str = "log.initial.task.delay.ms=0\nlog.segment.delete.delay.ms=100\n";
 
 /// A directory with the jars of Apache Kafka.
-pub(super) struct KafkaJars {
+pub(crate) struct KafkaJars {
     dir: PathBuf,
     pub(super) version: String,
 }
 
 impl KafkaJars {
     /// Uses the jars in `dir`. If there are none, Maven first downloads those that the integration tests use.
-    pub(super) fn find_or_download(dir: PathBuf) -> Result<Self, BenchError> {
+    pub(crate) fn find_or_download(dir: PathBuf) -> Result<Self, BenchError> {
         if broker_version(&dir).is_none() {
             println!("downloading Apache Kafka to {}", dir.display());
             let pom = repository().join("tools/sakia/tests/java/pom.xml");
@@ -54,7 +54,8 @@ impl KafkaJars {
         Ok(command)
     }
 
-    fn java(&self) -> Command {
+    /// Returns a `java` command with the jars on its class path.
+    pub(crate) fn java(&self) -> Command {
         let log_config = repository().join("tools/sakia/tests/java/log4j2.xml");
         let mut command = Command::new("java");
         command.arg(format!("-Dlog4j2.configurationFile={}", log_config.display())).arg("-cp").arg(self.dir.join("*"));

@@ -14,7 +14,7 @@ use std::time::Duration;
 use sakia_bench::error::BenchError;
 use sakia_client::{BrokerAddress, Client};
 
-use self::kafka::KafkaJars;
+pub(crate) use self::kafka::KafkaJars;
 pub(crate) use self::topic::Topic;
 use crate::cpu::{self, CpuSets};
 use crate::options::Options;
@@ -67,6 +67,11 @@ impl ClusterSpec {
             bucket_get_latency: Some(Duration::from_millis(4)),
             configs: configs.iter().map(|&line| line.to_owned()).collect(),
         }
+    }
+
+    /// Describes brokers of either product that replicate directly.
+    pub(crate) fn without_bucket(product: Product, brokers: usize, configs: &[&str]) -> Self {
+        Self { product, brokers, bucket_get_latency: None, ..Self::sakia(configs) }
     }
 }
 

@@ -9,7 +9,10 @@ use std::time::Duration;
 
 use sakia_bench::error::BenchError;
 use sakia_bench::workload::TopicSpec;
-use sakia_client::NewTopic;
+use sakia_client::{NewTopic, check};
+use sakia_protocol::messages::incremental_alter_configs::{
+    AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
+};
 use sakia_protocol::messages::metadata::MetadataResponsePartition;
 
 use super::Cluster;
@@ -24,6 +27,10 @@ pub(crate) struct Topic {
 }
 
 impl Topic {
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Returns the name as the list that the client's methods take.
     pub(crate) fn names(&self) -> &[String] {
         slice::from_ref(&self.name)
@@ -60,16 +67,28 @@ impl Cluster {
             configs: topic.configs.clone().into_iter().collect(),
         })?;
         wait_until("the topic's replicas exist", || {
-            let has_dirs = self.replica_dirs(&topic).len() == usize::from(partitions) * self.brokers.len();
+            let has_dirs = self.replica_dirs(&topic.name).len() == usize::from(partitions) * self.brokers.len();
             Ok(has_dirs && client.wait_for_leaders(topic.names(), Duration::ZERO).is_ok())
         })?;
         Ok(topic)
     }
 
+    /// Sets one config of a topic.
+    pub(crate) fn set_topic_config(&self, topic: &str, name: &str, value: &str) -> Result<(), BenchError> {
+        const TOPIC_RESOURCE: i8 = 2;
+        let configs =
+            vec![AlterableConfig { name: name.to_owned(), config_operation: 0, value: Some(value.to_owned()) }];
+        let resources =
+            vec![AlterConfigsResource { resource_type: TOPIC_RESOURCE, resource_name: topic.to_owned(), configs }];
+        let response = self.client()?.call(&IncrementalAlterConfigsRequest { resources, validate_only: false })?;
+        let mut results = response.responses.iter();
+        Ok(results.try_for_each(|result| check(result.error_code, topic, result.error_message.as_deref()))?)
+    }
+
     /// Deletes a topic, and waits until its disk space is free.
     pub(crate) fn delete_topic(&self, topic: &Topic) -> Result<(), BenchError> {
         self.client()?.delete_topics(topic.names())?;
-        wait_until("the topic's directories are deleted", || Ok(self.replica_dirs(topic).is_empty()))
+        wait_until("the topic's directories are deleted", || Ok(self.replica_dirs(&topic.name).is_empty()))
     }
 
     /// Returns the leader and the replicas of the topic's first partition.
@@ -88,17 +107,27 @@ impl Cluster {
     /// Evicts a topic's segments from the page cache, so that the next reader gets them from the disk.
     pub(crate) fn evict_from_page_cache(&self, topic: &Topic) -> Result<(), BenchError> {
         sync()?;
-        let files = self.replica_dirs(topic).into_iter().flat_map(|dir| list_dir(&dir));
-        for segment in files.filter(|file| file.extension().is_some_and(|extension| extension == "log")) {
+        for segment in self.segments(&topic.name) {
             let input = format!("if={}", segment.display());
             output_of(Command::new("dd").args([&input, "iflag=nocache", "count=0"]))?;
         }
         Ok(())
     }
 
+    /// Returns the size of a topic's segments on all brokers, in MB.
+    pub(crate) fn segment_megabytes(&self, topic: &str) -> f64 {
+        let kilobytes = self.segments(topic).filter_map(|file| u32::try_from(file.metadata().ok()?.len() / 1000).ok());
+        kilobytes.map(f64::from).sum::<f64>() / 1000.0
+    }
+
+    fn segments(&self, topic: &str) -> impl Iterator<Item = PathBuf> {
+        let files = self.replica_dirs(topic).into_iter().flat_map(|dir| list_dir(&dir));
+        files.filter(|file| file.extension().is_some_and(|extension| extension == "log"))
+    }
+
     /// Returns the topic's directories on all brokers, including those that are being deleted.
-    fn replica_dirs(&self, topic: &Topic) -> Vec<PathBuf> {
-        let prefix = format!("{}-", topic.name);
+    fn replica_dirs(&self, topic: &str) -> Vec<PathBuf> {
+        let prefix = format!("{topic}-");
         let dirs = self.brokers.iter().flat_map(|broker| list_dir(&broker.log_dir));
         dirs.filter(|dir| dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix))).collect()
     }

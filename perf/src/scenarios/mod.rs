@@ -2,7 +2,10 @@
 
 pub(crate) mod attribution;
 pub(crate) mod behind;
+pub(crate) mod compaction;
 pub(crate) mod compare;
 pub(crate) mod cost;
 pub(crate) mod e2e;
+pub(crate) mod offsets;
 pub(crate) mod tier;
+pub(crate) mod transactions;
