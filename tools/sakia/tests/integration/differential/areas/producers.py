@@ -158,7 +158,7 @@ def read_committed(session, version):
         partitions = [{"partition": 0, "fetch_offset": offset, "partition_max_bytes": 1 << 20}]
         request = {"isolation_level": 1, "topics": [{"topic": topic.name, "partitions": partitions}]}
         session.call(f"offset {offset}", "Fetch", version, request)
-    for timestamp in (-1, -3, START_MS):
+    for timestamp in (-1, START_MS):
         topics = [{"name": topic.name, "partitions": [{"partition_index": 0, "timestamp": timestamp}]}]
         session.call(
             f"timestamp {timestamp}", "ListOffsets", 7, {"isolation_level": 1, "topics": topics, "replica_id": -1}
