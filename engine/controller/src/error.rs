@@ -5,6 +5,8 @@
 use sakia_protocol::ids::{BrokerId, TopicId};
 
 /// The reason why a command was rejected. Variants are grouped by how the sender should react.
+///
+/// The messages reach clients. Where Kafka sends the default text of an error code, the message starts with that text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     // The sender should retry later or on another controller.
@@ -18,10 +20,10 @@ pub enum CommandError {
         broker: BrokerId,
     },
     /// The preferred replica is not in sync or not active.
-    #[error("preferred leader is not available")]
+    #[error("The preferred leader was not available.")]
     PreferredLeaderNotAvailable,
     /// No replica can be elected.
-    #[error("no eligible leader is available")]
+    #[error("Eligible topic partition leaders are not available.")]
     EligibleLeadersNotAvailable,
     /// A member of the proposed ISR is fenced, is shutting down or has a different broker epoch.
     #[error("broker {broker} is not eligible to join the ISR")]
@@ -50,16 +52,16 @@ pub enum CommandError {
     #[error("partition epoch is stale")]
     InvalidUpdateVersion,
     /// No topic has this ID.
-    #[error("unknown topic id {topic_id}")]
+    #[error("This server does not host this topic ID. The ID is {topic_id}.")]
     UnknownTopicId {
         /// The unknown topic ID.
         topic_id: TopicId,
     },
     /// The topic has no such partition.
-    #[error("unknown partition")]
+    #[error("This server does not host this topic-partition.")]
     UnknownPartition,
     /// The partition already has a suitable leader.
-    #[error("no election needed")]
+    #[error("Leader election not needed for topic partition.")]
     ElectionNotNeeded,
 
     // The request is invalid and should not be retried.

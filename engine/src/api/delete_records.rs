@@ -2,7 +2,6 @@
 //!
 //! As in Kafka, the response is sent once every live replica has advanced its log start offset.
 
-use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
 
 use super::metadata::INTERNAL_TOPICS;
+use super::partition_entries::{MergedEntry, merge_entries};
 use super::{ApiContext, decode, resolve_partition, resolve_topic, respond};
 use crate::partition::messages::PartitionError;
 use crate::replica_manager::messages::ReplicaMessage;
@@ -38,19 +38,17 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
     let max_wait = Duration::from_millis(u64::try_from(body.timeout_ms).unwrap_or(0)).min(MAX_TIMEOUT);
     // Start all deletions before waiting for any, so that they run concurrently.
     let mut pending: Vec<(String, Vec<(i32, PendingDeletion)>)> = Vec::new();
-    let mut seen = BTreeSet::new();
-    for topic in body.topics {
-        let mut deletions = Vec::with_capacity(topic.partitions.len());
-        for partition in &topic.partitions {
-            let deletion = match resolve_deletable_partition(&context, &topic.name, partition.partition_index) {
-                // Reject duplicate partitions, because each entry can hold a delayed operation for minutes.
-                Ok(key) if !seen.insert(key) => Err(ErrorCode::InvalidRequest),
-                Ok(key) => start_deletion(&context, key, partition.offset, max_wait).await,
+    let requested = body.topics.into_iter().map(|topic| (topic.name, topic.partitions));
+    for (name, partitions) in merge_entries(requested, |partition| partition.partition_index) {
+        let mut deletions = Vec::with_capacity(partitions.len());
+        for MergedEntry { entry, .. } in partitions {
+            let deletion = match resolve_deletable_partition(&context, &name, entry.partition_index) {
+                Ok(key) => start_deletion(&context, key, entry.offset, max_wait).await,
                 Err(code) => Err(code),
             };
-            deletions.push((partition.partition_index, deletion));
+            deletions.push((entry.partition_index, deletion));
         }
-        pending.push((topic.name, deletions));
+        pending.push((name, deletions));
     }
     let mut topics = Vec::with_capacity(pending.len());
     for (name, deletions) in pending {
@@ -76,11 +74,11 @@ fn resolve_deletable_partition(
     topic: &str,
     partition: i32,
 ) -> Result<TopicIdPartition, ErrorCode> {
+    let key = resolve_partition(&*resolve_topic(context, TopicRef::Name(topic))?, partition)?;
     if INTERNAL_TOPICS.contains(&topic) || topic == TIER_METADATA_TOPIC {
         return Err(ErrorCode::InvalidTopicException);
     }
-    let topic = resolve_topic(context, TopicRef::Name(topic))?;
-    resolve_partition(&topic, partition)
+    Ok(key)
 }
 
 /// Asks the shard that owns the partition to delete the records before `offset`.

@@ -9,25 +9,28 @@ use sakia_protocol::messages::describe_cluster::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
 };
 
+use super::authorized_operations::{CLUSTER, if_requested};
 use super::{ApiContext, decode, metadata, respond};
 
-const AUTHORIZED_OPERATIONS_OMITTED: i32 = i32::MIN;
-/// Kafka's endpoint type for brokers. Type 2 means controllers.
+/// Kafka's endpoint types.
 const ENDPOINT_BROKERS: i8 = 1;
+const ENDPOINT_CONTROLLERS: i8 = 2;
 
 pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
     let body: DescribeClusterRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
-    if request.api_version >= 1 && body.endpoint_type != ENDPOINT_BROKERS {
-        let response = DescribeClusterResponse {
-            error_code: ErrorCode::MismatchedEndpointType.code(),
-            error_message: Some(
+    if body.endpoint_type != ENDPOINT_BROKERS {
+        let (error, message) = match body.endpoint_type {
+            ENDPOINT_CONTROLLERS => (
+                ErrorCode::MismatchedEndpointType,
                 "This is a broker endpoint. Send the request to a controller to describe controllers.".to_owned(),
             ),
-            ..DescribeClusterResponse::default()
+            other => (ErrorCode::UnsupportedEndpointType, format!("Unsupported endpoint type {other}.")),
         };
+        let response =
+            DescribeClusterResponse { error_code: error.code(), error_message: Some(message), ..Default::default() };
         return respond(&request, &response);
     }
     let response = context.replicas.with_image(|image| DescribeClusterResponse {
@@ -49,7 +52,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
                 })
             })
             .collect(),
-        cluster_authorized_operations: AUTHORIZED_OPERATIONS_OMITTED,
+        cluster_authorized_operations: if_requested(body.include_cluster_authorized_operations, CLUSTER),
         ..DescribeClusterResponse::default()
     });
     respond(&request, &response)

@@ -13,11 +13,11 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::describe_topic_partitions::{
     Cursor, DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse, DescribeTopicPartitionsResponsePartition,
-    DescribeTopicPartitionsResponseTopic,
+    DescribeTopicPartitionsResponseTopic, TopicRequest,
 };
 
 use super::metadata::{INTERNAL_TOPICS, live_leader, offline_replicas};
-use super::{ApiContext, decode, respond};
+use super::{ApiContext, authorized_operations, decode, missing_topic_error, respond};
 
 /// The maximum number of partitions in one response, which is Kafka's default. The client requests the rest with the
 /// returned cursor.
@@ -28,8 +28,34 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         Ok(body) => body,
         Err(close) => return close,
     };
-    let response = context.replicas.with_image(|image| build_page(image, &body));
+    if !has_valid_cursor(&body) {
+        let entry = |topic: &TopicRequest| topic_error(&topic.name, ErrorCode::InvalidRequest);
+        let topics = body.topics.iter().map(entry).collect();
+        return respond(&request, &DescribeTopicPartitionsResponse { topics, ..Default::default() });
+    }
+    let mut response = context.replicas.with_image(|image| build_page(image, &body));
+    // The request has no flag for this field, so Kafka always fills it in.
+    for topic in &mut response.topics {
+        topic.topic_authorized_operations = authorized_operations::TOPIC;
+    }
     respond(&request, &response)
+}
+
+/// Returns whether the cursor, if there is one, points into the requested topics.
+fn has_valid_cursor(body: &DescribeTopicPartitionsRequest) -> bool {
+    body.cursor.as_ref().is_none_or(|cursor| {
+        cursor.partition_index >= 0
+            && (body.topics.is_empty() || body.topics.iter().any(|topic| topic.name == cursor.topic_name))
+    })
+}
+
+fn topic_error(name: &str, error: ErrorCode) -> DescribeTopicPartitionsResponseTopic {
+    DescribeTopicPartitionsResponseTopic {
+        error_code: error.code(),
+        name: Some(name.to_owned()),
+        is_internal: INTERNAL_TOPICS.contains(&name),
+        ..DescribeTopicPartitionsResponseTopic::default()
+    }
 }
 
 /// Builds the page that starts at the request's cursor and holds up to the requested number of partitions. Topics are
@@ -52,11 +78,7 @@ fn build_page(image: &Image, body: &DescribeTopicPartitionsRequest) -> DescribeT
             break;
         }
         let Some(topic) = image.topic_named(name) else {
-            response.topics.push(DescribeTopicPartitionsResponseTopic {
-                error_code: ErrorCode::UnknownTopicOrPartition.code(),
-                name: Some((*name).to_owned()),
-                ..DescribeTopicPartitionsResponseTopic::default()
-            });
+            response.topics.push(topic_error(name, missing_topic_error(name)));
             continue;
         };
         let entries = topic.partitions.iter().zip(0..).skip(first).take(remaining);
@@ -118,7 +140,6 @@ mod tests {
     use sakia_metadata::event::TopicCreated;
     use sakia_metadata::image::{Configs, LeaderRecovery};
     use sakia_protocol::ids::{LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, Uuid};
-    use sakia_protocol::messages::describe_topic_partitions::TopicRequest;
 
     use super::*;
 
@@ -168,6 +189,17 @@ mod tests {
                 return pages;
             }
         }
+    }
+
+    #[test]
+    fn cursor_must_point_into_the_requested_topics() {
+        let is_valid = |names: &[&str], partition_index| {
+            let topics = names.iter().map(|name| TopicRequest { name: (*name).to_owned() }).collect();
+            let cursor = Some(Cursor { topic_name: "b".to_owned(), partition_index });
+            has_valid_cursor(&DescribeTopicPartitionsRequest { topics, response_partition_limit: 1, cursor })
+        };
+        assert!(is_valid(&[], 0) && is_valid(&["a", "b"], 7));
+        assert!(!is_valid(&[], -1) && !is_valid(&["a", "c"], 0));
     }
 
     #[test]

@@ -44,6 +44,12 @@ const _: () = assert!(MEMORY_GRANT_BYTES_MIN <= CONSUMER_RESPONSE_BYTES_PER_SHAR
 /// response can exceed it by one batch.
 const FETCH_BYTES_MAX: usize = 55 << 20;
 
+/// The first version whose clients know that they can retry `KAFKA_STORAGE_ERROR`.
+const STORAGE_ERROR_FROM: i16 = 6;
+
+/// The first version in which an error names the current leader (KIP-951).
+const CURRENT_LEADER_FROM: i16 = 16;
+
 /// The size and time limits of a Fetch request.
 #[derive(Clone, Copy)]
 pub(super) struct FetchLimits {
@@ -56,11 +62,9 @@ impl FetchLimits {
     fn new(view: &FetchView) -> Self {
         let wait = Duration::from_millis(u64::try_from(view.max_wait_ms()).unwrap_or(0)).min(FETCH_WAIT_MAX);
         let bytes_max = usize::try_from(view.max_bytes()).unwrap_or(0);
-        Self {
-            bytes_max: if view.replica().is_some() { bytes_max } else { bytes_max.min(FETCH_BYTES_MAX) },
-            bytes_min: usize::try_from(view.min_bytes()).unwrap_or(0),
-            deadline: now() + wait,
-        }
+        let bytes_max = if view.replica().is_some() { bytes_max } else { bytes_max.min(FETCH_BYTES_MAX) };
+        let bytes_min = usize::try_from(view.min_bytes()).unwrap_or(0).min(bytes_max);
+        Self { bytes_max, bytes_min, deadline: now() + wait }
     }
 }
 
@@ -134,7 +138,9 @@ async fn handle_consumer_fetch(
     } else {
         SendPriority::Normal
     };
-    let partitions = session.complete(results);
+    let mut partitions = session.complete(results);
+    // Kafka lists the partitions that do not exist last.
+    partitions.sort_by_key(|entry| is_unknown_partition(entry.data.error));
     let session_id = context.fetch_sessions.borrow_mut().end_fetch(kind, session, now(), random_u64);
     let body = FetchResponseBody { session_id, isolation, ..FetchResponseBody::new(partitions) };
     match encode_fetch_response(context, request, body) {
@@ -147,8 +153,15 @@ async fn handle_consumer_fetch(
     }
 }
 
+fn is_unknown_partition(error: ErrorCode) -> bool {
+    matches!(error, ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId)
+}
+
 /// Reads until `min_bytes` are available, a partition fails or the deadline passes. Returns the results of the last
 /// attempt and the memory that they hold.
+///
+/// As in Kafka, a partition that is unknown from the start does not end the wait for the others. Otherwise the
+/// consumers of a deleted topic would fetch in a busy loop.
 ///
 /// Response memory is acquired before each read and released before waiting, so an idle consumer holds none. Once a
 /// partition needs a remote read, the broker's remote fetch timeout replaces the client's deadline, and the response is
@@ -162,6 +175,7 @@ async fn wait_for_records(
     session: &mut ConsumerSession,
 ) -> (Vec<ConsumerReadResult>, Permit) {
     let mut needs_remote_read = false;
+    let mut initially_unknown = None;
     loop {
         let (reads, rejected) =
             session.take_reads(|topic, index| resolve_partition(&*resolve_topic(context, topic)?, index));
@@ -173,9 +187,11 @@ async fn wait_for_records(
         let expired = now() >= limits.deadline;
         let waiter = (!expired || kind != FetchKind::Sessionless).then_some(&session.waiter);
         let mut results = read_for_consumer(context, &reads, bytes_max, params, waiter).await;
+        let failed = results.iter().any(ConsumerReadResult::must_respond_now)
+            || rejected.len() == session.len()
+            || rejected.len() > *initially_unknown.get_or_insert(rejected.len());
         results.extend(rejected);
         let bytes: usize = results.iter().map(|result| result.data.record_bytes()).sum();
-        let failed = results.iter().any(ConsumerReadResult::must_respond_now);
         let is_remote_read_pending = !failed && results.iter().any(|result| result.status == ReadStatus::RemotePending);
         if is_remote_read_pending && !needs_remote_read {
             needs_remote_read = true;
@@ -193,7 +209,7 @@ async fn wait_for_records(
         // Waiting cannot help to reach `min_bytes` if the memory grant was too small. A completed remote read is also
         // returned at once.
         let is_complete = is_memory_limited || (needs_remote_read && !is_remote_read_pending);
-        if expired || failed || session.is_empty() || bytes >= limits.bytes_min || (is_complete && bytes > 0) {
+        if expired || failed || bytes >= limits.bytes_min || (is_complete && bytes > 0) {
             return (results, permit);
         }
         session.defer(results);
@@ -316,6 +332,12 @@ pub(super) fn encode_fetch_response(context: &ApiContext, request: &Request, bod
     }
 }
 
+/// Returns whether Kafka sends a list of aborted transactions, which may be empty, rather than null.
+fn lists_aborted_transactions(data: &FetchPartitionData, isolation: Isolation) -> bool {
+    let was_read = data.error.is_none() && data.preferred_replica.is_none() && data.diverging_epoch.is_none();
+    is_unknown_partition(data.error) || (was_read && isolation == Isolation::ReadCommitted)
+}
+
 /// Encodes the partitions in order. As in Kafka, only adjacent partitions of a topic share a topic entry.
 fn encode_body(
     request: &Request,
@@ -335,19 +357,26 @@ fn encode_body(
     for entries in body.partitions.chunk_by_mut(is_same_topic) {
         writer.topic(entries[0].topic.as_topic_ref(), entries.len())?;
         for ResponsePartition { partition: index, data, .. } in entries {
-            request.stats.record_error(data.error.code());
+            let error = match data.error {
+                ErrorCode::KafkaStorageError if request.api_version < STORAGE_ERROR_FROM => {
+                    ErrorCode::NotLeaderOrFollower
+                }
+                error => error,
+            };
+            request.stats.record_error(error.code());
             let partition = FetchedPartition {
                 index: *index,
-                error_code: data.error.code(),
+                error_code: error.code(),
                 high_watermark: data.high_watermark,
                 last_stable_offset: data.last_stable_offset,
                 log_start_offset: data.log_start_offset,
-                aborted_transactions: (body.isolation == Isolation::ReadCommitted)
+                aborted_transactions: lists_aborted_transactions(data, body.isolation)
                     .then_some(&data.aborted_transactions),
                 preferred_read_replica: data.preferred_replica,
                 diverging_epoch: data.diverging_epoch.map(|(epoch, end_offset)| DivergingEpoch { epoch, end_offset }),
                 current_leader: data
                     .current_leader
+                    .filter(|_| request.api_version >= CURRENT_LEADER_FROM)
                     .map(|(leader, leader_epoch)| CurrentLeader { leader_id: Some(leader), leader_epoch }),
                 snapshot_id: None,
             };

@@ -1,6 +1,6 @@
 //! Handles ListOffsets, which looks up an offset by timestamp or by one of Kafka's special timestamp values.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use sakia_io::{TaskPriority, spawn};
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::Isolation;
-use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
+use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 use sakia_protocol::list_offsets::{
     EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, LATEST, LATEST_TIERED, MAX_TIMESTAMP,
 };
@@ -16,13 +16,21 @@ use sakia_protocol::messages::list_offsets::{
     ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse,
     ListOffsetsTopicResponse,
 };
+use sakia_protocol::topic_ref::TopicRef;
 
-use super::{ApiContext, decode, respond};
+use super::offset_for_leader_epoch::parse_current_leader_epoch;
+use super::partition_entries::{MergedEntry, merge_entries};
+use super::{ApiContext, decode, resolve_partition, resolve_topic, respond};
 use crate::partition::messages::{OffsetQuery, OffsetQueryResult, RemoteLookupParams};
 
 /// The maximum number of a topic's partitions that one request queries concurrently. Each query is a task, and a
 /// request can list millions of partitions. At the limit, the next query waits for the oldest one.
 const CONCURRENT_QUERIES_MAX: usize = 1000;
+
+const CONSUMER_REPLICA_ID: i32 = -1;
+
+/// The first version whose clients know that they can retry `OFFSET_NOT_AVAILABLE` (KIP-207).
+const OFFSET_NOT_AVAILABLE_FROM: i16 = 5;
 
 /// Returns the lowest special timestamp value that a request version supports.
 fn min_special_timestamp(version: i16) -> i64 {
@@ -43,7 +51,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
     let request_timeout = u64::try_from(body.timeout_ms).ok().filter(|ms| *ms > 0).map(Duration::from_millis);
     let params = ListOffsetsParams {
         version: request.api_version,
-        replica: BrokerId::from_wire(body.replica_id),
+        is_from_consumer: body.replica_id == CONSUMER_REPLICA_ID,
         isolation: if body.isolation_level == 1 { Isolation::ReadCommitted } else { Isolation::ReadUncommitted },
         remote: RemoteLookupParams {
             timeout: request_timeout.unwrap_or(context.config.tiered_storage.list_offsets_timeout),
@@ -51,22 +59,22 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         },
     };
     let mut response = ListOffsetsResponse::default();
-    let mut seen = BTreeSet::new();
-    for topic in body.topics {
-        let topic_id = context.replicas.with_image(|image| image.topic_named(&topic.name).map(|topic| topic.id));
-        let queries = topic.partitions.into_iter().map(|partition| {
-            let index = PartitionIndex::from_wire(partition.partition_index);
-            let key = topic_id.zip(index).map(|(topic_id, partition)| TopicIdPartition { topic_id, partition });
-            // As in Kafka, reject duplicate partitions. Each entry can cause a search through the log.
-            let key = match key {
-                Some(key) if !seen.insert(key) => Err(ErrorCode::InvalidRequest),
-                key => key.ok_or(ErrorCode::UnknownTopicOrPartition),
+    let requested = body.topics.into_iter().map(|topic| (topic.name, topic.partitions));
+    for (name, partitions) in merge_entries(requested, |partition| partition.partition_index) {
+        let topic = resolve_topic(&context, TopicRef::Name(&name));
+        let queries = partitions.into_iter().map(|MergedEntry { entry, is_duplicated }| {
+            let key = if is_duplicated {
+                Err(ErrorCode::InvalidRequest)
+            } else if entry.timestamp < min_special_timestamp(params.version) {
+                Err(ErrorCode::UnsupportedVersion)
+            } else {
+                topic.clone().and_then(|topic| resolve_partition(&topic, entry.partition_index))
             };
-            list_partition_offset(context.clone(), key, partition, params.clone())
+            list_partition_offset(context.clone(), key, entry, params.clone())
         });
         // Query the partitions concurrently, because a lookup in tiered storage is slow.
         let partitions = run_concurrently(queries, CONCURRENT_QUERIES_MAX).await;
-        response.topics.push(ListOffsetsTopicResponse { name: topic.name, partitions });
+        response.topics.push(ListOffsetsTopicResponse { name, partitions });
     }
     respond(&request, &response)
 }
@@ -96,7 +104,7 @@ where
 #[derive(Clone)]
 struct ListOffsetsParams {
     version: i16,
-    replica: Option<BrokerId>,
+    is_from_consumer: bool,
     isolation: Isolation,
     remote: RemoteLookupParams,
 }
@@ -107,19 +115,16 @@ async fn list_partition_offset(
     partition: ListOffsetsPartition,
     params: ListOffsetsParams,
 ) -> ListOffsetsPartitionResponse {
-    let key = match key {
-        Ok(key) => key,
+    let (key, epoch) = match key.and_then(|key| Ok((key, parse_current_leader_epoch(partition.current_leader_epoch)?)))
+    {
+        Ok(parsed) => parsed,
         Err(error) => return error_entry(&partition, error),
     };
-    if partition.timestamp < min_special_timestamp(params.version) {
-        return error_entry(&partition, ErrorCode::UnsupportedVersion);
-    }
     let query = match partition.timestamp {
-        // For a replica, the latest offset is the log end offset rather than the high watermark.
-        LATEST if params.replica.is_some() => OffsetQuery::LogEnd,
+        // For a replica or a debugging tool, the latest offset is the log end offset rather than the high watermark.
+        LATEST if !params.is_from_consumer => OffsetQuery::LogEnd,
         timestamp => OffsetQuery::ByTimestamp { timestamp, isolation: params.isolation, remote: params.remote },
     };
-    let epoch = LeaderEpoch::from_wire(partition.current_leader_epoch);
     match context.replicas.query_offset(key, epoch, query).await {
         OffsetQueryResult::Offset { timestamp, offset, epoch } => ListOffsetsPartitionResponse {
             partition_index: partition.partition_index,
@@ -128,6 +133,11 @@ async fn list_partition_offset(
             offset: Offset::to_wire(offset),
             leader_epoch: LeaderEpoch::to_wire(epoch),
         },
+        OffsetQueryResult::Error(error)
+            if error.code == ErrorCode::OffsetNotAvailable && params.version < OFFSET_NOT_AVAILABLE_FROM =>
+        {
+            error_entry(&partition, ErrorCode::LeaderNotAvailable)
+        }
         OffsetQueryResult::Error(error) => error_entry(&partition, error.code),
         OffsetQueryResult::Epoch(_) => unreachable!("an offset query returned an epoch result"),
     }

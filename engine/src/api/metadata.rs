@@ -13,18 +13,19 @@ use sakia_metadata::Image;
 use sakia_metadata::image::{BrokerState, PartitionImage, TopicImage};
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{BrokerId, Uuid};
+use sakia_protocol::ids::{BrokerId, TopicId};
 use sakia_protocol::messages::metadata::{
     MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponsePartition,
     MetadataResponseTopic,
 };
 
-use super::{ApiContext, decode, deduplicate_by, respond};
+use super::authorized_operations::{CLUSTER, TOPIC, if_requested};
+use super::{ApiContext, decode, deduplicate_by, missing_topic_error, respond};
 use crate::cluster::messages::ControlMessage;
 use crate::partition::has_read_replicas;
 
-/// The value of an authorized operations field that was not requested.
-const AUTHORIZED_OPERATIONS_OMITTED: i32 = i32::MIN;
+/// The first version in which a request can select topics by id. The two before it have the field but reject its use.
+const TOPIC_IDS_FROM: i16 = 12;
 
 /// The topics that only brokers may write to. Metadata responses mark them as internal.
 pub(crate) const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC];
@@ -34,56 +35,65 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         Ok(body) => body,
         Err(close) => return close,
     };
-    let requested = requested_topics(body.topics, request.api_version);
+    let Some(requested) = requested_topics(body.topics.as_deref(), request.api_version) else {
+        return respond(&request, &invalid_request_response(body.topics.unwrap_or_default()));
+    };
     let creation_errors = match &requested {
-        RequestedTopics::Listed(topics) if body.allow_auto_topic_creation => create_missing(&context, topics).await,
+        RequestedTopics::Names(names) if body.allow_auto_topic_creation => create_missing(&context, names).await,
         _ => BTreeMap::new(),
     };
-    let response = context.replicas.with_image(|image| {
-        let topics = match &requested {
-            RequestedTopics::All => {
-                image.topics_by_name().map(|topic| describe_topic(&context, image, topic)).collect()
-            }
-            RequestedTopics::Listed(topics) => {
-                topics.iter().map(|topic| describe_requested_topic(&context, image, topic, &creation_errors)).collect()
-            }
-        };
-        MetadataResponse {
-            brokers: brokers(image),
-            cluster_id: Some(image.cluster_id.clone()),
-            controller_id: advertised_controller_id(&context, image),
-            topics,
-            cluster_authorized_operations: AUTHORIZED_OPERATIONS_OMITTED,
-            ..MetadataResponse::default()
-        }
+    let mut response = context.replicas.with_image(|image| MetadataResponse {
+        brokers: brokers(image),
+        cluster_id: Some(image.cluster_id.clone()),
+        controller_id: advertised_controller_id(&context, image),
+        topics: describe_requested_topics(&context, image, &requested, &creation_errors),
+        cluster_authorized_operations: if_requested(body.include_cluster_authorized_operations, CLUSTER),
+        ..MetadataResponse::default()
     });
+    for topic in response.topics.iter_mut().filter(|topic| topic.name.is_some()) {
+        topic.topic_authorized_operations = if_requested(body.include_topic_authorized_operations, TOPIC);
+    }
     respond(&request, &response)
 }
 
-enum RequestedTopics {
+/// The topics that a request selects, without duplicates.
+enum RequestedTopics<'a> {
     All,
-    Listed(Vec<MetadataRequestTopic>),
+    Names(Vec<&'a str>),
+    Ids(Vec<TopicId>),
 }
 
-/// Interprets the request's topic list. In version 0, which has no null list, an empty list means all topics. In later
-/// versions it means none.
-fn requested_topics(topics: Option<Vec<MetadataRequestTopic>>, version: i16) -> RequestedTopics {
-    match topics {
-        None => RequestedTopics::All,
-        Some(topics) if topics.is_empty() && version == 0 => RequestedTopics::All,
-        Some(topics) => RequestedTopics::Listed(deduplicate_by(topics, |topic| (topic.name.clone(), topic.topic_id))),
+/// Interprets the request's topic list, or returns `None` if it is invalid.
+///
+/// In version 0, which has no null list, an empty list means all topics. In later versions it means none. If any entry
+/// has an id, all names are ignored, because the Java admin client sends an empty name with each id.
+fn requested_topics(topics: Option<&[MetadataRequestTopic]>, version: i16) -> Option<RequestedTopics<'_>> {
+    let Some(topics) = topics.filter(|topics| version > 0 || !topics.is_empty()) else {
+        return Some(RequestedTopics::All);
+    };
+    let ids: Vec<TopicId> = topics.iter().map(|topic| topic.topic_id).filter(|id| !id.is_zero()).collect();
+    if !ids.is_empty() {
+        return (version >= TOPIC_IDS_FROM).then(|| RequestedTopics::Ids(deduplicate_by(ids, |id| *id)));
     }
+    let names: Vec<&str> = topics.iter().map(|topic| topic.name.as_deref()).collect::<Option<_>>()?;
+    Some(RequestedTopics::Names(deduplicate_by(names, |name| *name)))
+}
+
+fn invalid_request_response(topics: Vec<MetadataRequestTopic>) -> MetadataResponse {
+    let error = ErrorCode::InvalidRequest;
+    let entry = |topic: MetadataRequestTopic| topic_error(Some(topic.name.unwrap_or_default()), topic.topic_id, error);
+    let topics = topics.into_iter().map(entry).collect();
+    MetadataResponse { topics, error_code: error.code(), ..MetadataResponse::default() }
 }
 
 /// Asks the controller to auto-create the requested topics that do not exist. Returns the error of each topic that
 /// could not be created.
-async fn create_missing(context: &ApiContext, topics: &[MetadataRequestTopic]) -> BTreeMap<String, ErrorCode> {
+async fn create_missing(context: &ApiContext, names: &[&str]) -> BTreeMap<String, ErrorCode> {
     if !context.config.auto_create_topics {
         return BTreeMap::new();
     }
     let missing: Vec<String> = context.replicas.with_image(|image| {
-        let names = topics.iter().filter_map(|topic| topic.name.as_deref());
-        names.filter(|name| image.topic_named(name).is_none()).map(str::to_owned).collect()
+        names.iter().copied().filter(|name| image.topic_named(name).is_none()).map(str::to_owned).collect()
     });
     if missing.is_empty() {
         return BTreeMap::new();
@@ -96,33 +106,33 @@ async fn create_missing(context: &ApiContext, topics: &[MetadataRequestTopic]) -
     receiver.await.unwrap_or_default().into_iter().filter(|(_, error)| *error != ErrorCode::None).collect()
 }
 
-fn describe_requested_topic(
+fn describe_requested_topics(
     context: &ApiContext,
     image: &Image,
-    requested: &MetadataRequestTopic,
+    requested: &RequestedTopics<'_>,
     creation_errors: &BTreeMap<String, ErrorCode>,
-) -> MetadataResponseTopic {
-    if let Some(name) = &requested.name {
-        if let Some(topic) = image.topic_named(name) {
-            return describe_topic(context, image, topic);
-        }
-        let error = creation_errors.get(name).copied().unwrap_or(ErrorCode::UnknownTopicOrPartition);
-        return topic_error(Some(name.clone()), Uuid::ZERO, error);
-    }
-    match image.topic(&requested.topic_id) {
+) -> Vec<MetadataResponseTopic> {
+    let by_name = |name: &&str| match image.topic_named(name) {
         Some(topic) => describe_topic(context, image, topic),
-        None => topic_error(None, requested.topic_id, ErrorCode::UnknownTopicId),
+        None => {
+            let error = creation_errors.get(*name).copied().unwrap_or_else(|| missing_topic_error(name));
+            let is_internal = INTERNAL_TOPICS.contains(name);
+            MetadataResponseTopic { is_internal, ..topic_error(Some((*name).to_owned()), TopicId::ZERO, error) }
+        }
+    };
+    let by_id = |id: &TopicId| match image.topic(id) {
+        Some(topic) => describe_topic(context, image, topic),
+        None => topic_error(None, *id, ErrorCode::UnknownTopicId),
+    };
+    match requested {
+        RequestedTopics::All => image.topics_by_name().map(|topic| describe_topic(context, image, topic)).collect(),
+        RequestedTopics::Names(names) => names.iter().map(by_name).collect(),
+        RequestedTopics::Ids(ids) => ids.iter().map(by_id).collect(),
     }
 }
 
-fn topic_error(name: Option<String>, topic_id: Uuid, error: ErrorCode) -> MetadataResponseTopic {
-    MetadataResponseTopic {
-        error_code: error.code(),
-        name,
-        topic_id,
-        topic_authorized_operations: AUTHORIZED_OPERATIONS_OMITTED,
-        ..MetadataResponseTopic::default()
-    }
+fn topic_error(name: Option<String>, topic_id: TopicId, error: ErrorCode) -> MetadataResponseTopic {
+    MetadataResponseTopic { error_code: error.code(), name, topic_id, ..MetadataResponseTopic::default() }
 }
 
 fn describe_topic(context: &ApiContext, image: &Image, topic: &TopicImage) -> MetadataResponseTopic {
@@ -142,7 +152,7 @@ fn describe_topic(context: &ApiContext, image: &Image, topic: &TopicImage) -> Me
         topic_id: topic.id,
         is_internal: INTERNAL_TOPICS.contains(&topic.name.as_str()),
         partitions: entries.collect(),
-        topic_authorized_operations: AUTHORIZED_OPERATIONS_OMITTED,
+        ..MetadataResponseTopic::default()
     }
 }
 

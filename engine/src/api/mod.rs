@@ -7,6 +7,7 @@
 //! Produce versions noted at `SUPPORTED`.
 
 mod api_versions;
+mod authorized_operations;
 mod context;
 mod delete_records;
 mod describe_cluster;
@@ -25,6 +26,7 @@ mod metadata;
 pub mod metrics;
 mod offset_for_leader_epoch;
 mod offsets;
+mod partition_entries;
 mod placement;
 mod produce;
 mod repeats;
@@ -38,6 +40,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use sakia_controller::apply::check_topic_name;
 use sakia_controller::server::FORWARDED_APIS;
 use sakia_metadata::Image;
 use sakia_metadata::image::TopicImage;
@@ -243,6 +246,14 @@ fn deduplicate_by<T, K: Ord>(mut items: Vec<T>, name: impl Fn(&T) -> K) -> Vec<T
     let mut seen = BTreeSet::new();
     items.retain(|item| seen.insert(name(item)));
     items
+}
+
+/// Returns the error for a topic name that no topic has. Clients retry an unknown name, but not an illegal one.
+fn missing_topic_error(name: &str) -> ErrorCode {
+    match check_topic_name(name) {
+        Ok(()) => ErrorCode::UnknownTopicOrPartition,
+        Err(_) => ErrorCode::InvalidTopicException,
+    }
 }
 
 /// Looks up a topic by the name or id in a request.

@@ -6,13 +6,14 @@ use std::rc::Rc;
 
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
+use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 use sakia_protocol::messages::offset_for_leader_epoch::{
     EpochEndOffset, OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, OffsetForLeaderPartition,
     OffsetForLeaderTopicResult,
 };
+use sakia_protocol::topic_ref::TopicRef;
 
-use super::{ApiContext, decode, respond};
+use super::{ApiContext, decode, resolve_partition, resolve_topic, respond};
 use crate::partition::messages::{OffsetQuery, OffsetQueryResult};
 
 pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
@@ -22,14 +23,12 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
     };
     let mut response = OffsetForLeaderEpochResponse::default();
     for topic in body.topics {
-        let topic_id = context.replicas.with_image(|image| image.topic_named(&topic.topic).map(|topic| topic.id));
+        let found = resolve_topic(&context, TopicRef::Name(&topic.topic));
         let mut entries = Vec::with_capacity(topic.partitions.len());
         for partition in &topic.partitions {
-            let entry = match (topic_id, PartitionIndex::from_wire(partition.partition)) {
-                (Some(topic_id), Some(index)) => {
-                    query_epoch_end(&context, TopicIdPartition { topic_id, partition: index }, partition).await
-                }
-                _ => response_entry(partition, ErrorCode::UnknownTopicOrPartition, None),
+            let entry = match found.clone().and_then(|topic| resolve_partition(&topic, partition.partition)) {
+                Ok(key) => query_epoch_end(&context, key, partition).await,
+                Err(error) => response_entry(partition, error, None),
             };
             entries.push(entry);
         }
@@ -38,15 +37,21 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
     respond(&request, &response)
 }
 
+/// Converts the leader epoch that a client believes to be current. Only -1 means that it knows none.
+pub(super) fn parse_current_leader_epoch(epoch: i32) -> Result<Option<LeaderEpoch>, ErrorCode> {
+    if epoch < -1 { Err(ErrorCode::FencedLeaderEpoch) } else { Ok(LeaderEpoch::from_wire(epoch)) }
+}
+
 async fn query_epoch_end(
     context: &ApiContext,
     key: TopicIdPartition,
     requested: &OffsetForLeaderPartition,
 ) -> EpochEndOffset {
-    let Some(epoch) = LeaderEpoch::from_wire(requested.leader_epoch) else {
-        return response_entry(requested, ErrorCode::None, None);
+    let current = match parse_current_leader_epoch(requested.current_leader_epoch) {
+        Ok(current) => current,
+        Err(error) => return response_entry(requested, error, None),
     };
-    let current = LeaderEpoch::from_wire(requested.current_leader_epoch);
+    let epoch = LeaderEpoch::from_wire(requested.leader_epoch);
     match context.replicas.query_offset(key, current, OffsetQuery::EndOfEpoch { epoch }).await {
         OffsetQueryResult::Epoch(epoch_end) => response_entry(requested, ErrorCode::None, epoch_end),
         OffsetQueryResult::Error(error) => response_entry(requested, error.code, None),

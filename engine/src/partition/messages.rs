@@ -274,8 +274,8 @@ pub enum OffsetQuery {
     /// ListOffsets for the latest offset, sent by a replica. It returns the written offset instead of the high
     /// watermark.
     LogEnd,
-    /// OffsetForLeaderEpoch, which returns the end offset of `epoch`.
-    EndOfEpoch { epoch: LeaderEpoch },
+    /// OffsetForLeaderEpoch, which returns the end offset of `epoch`. Without one, only the leader is validated.
+    EndOfEpoch { epoch: Option<LeaderEpoch> },
 }
 
 /// The result of an offset lookup.

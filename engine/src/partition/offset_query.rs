@@ -26,7 +26,9 @@ impl Partition {
             return error(code);
         }
         let (timestamp, isolation, search) = match query {
-            OffsetQuery::EndOfEpoch { epoch } => return OffsetQueryResult::Epoch(self.log.end_offset_for_epoch(epoch)),
+            OffsetQuery::EndOfEpoch { epoch } => {
+                return OffsetQueryResult::Epoch(epoch.and_then(|epoch| self.log.end_offset_for_epoch(epoch)));
+            }
             OffsetQuery::LogEnd => return self.offset_result(None, Some(self.log.written_offset())),
             OffsetQuery::ByTimestamp { timestamp, isolation, remote: search } => (timestamp, isolation, search),
         };
@@ -52,15 +54,18 @@ impl Partition {
         self.offset_result(None, offset)
     }
 
-    /// Fails until the high watermark has reached the start of the leader epoch, because it may be below the one that
-    /// the previous leader reported (KIP-207).
+    /// Returns whether the high watermark is below the start of the leader epoch. It may then be below the one that the
+    /// previous leader reported, so results that depend on it must wait (KIP-207).
+    fn is_high_watermark_stale(&self) -> bool {
+        self.leader().is_some_and(|leader| leader.state.high_watermark() < leader.state.epoch_start())
+    }
+
     fn latest_offset(&self, isolation: Isolation) -> OffsetQueryResult {
-        let Some(leader) = self.leader() else { return error(ErrorCode::NotLeaderOrFollower) };
-        let high_watermark = leader.state.high_watermark();
-        if high_watermark < leader.state.epoch_start() {
+        if self.is_high_watermark_stale() {
             return error(ErrorCode::OffsetNotAvailable);
         }
-        let offset = Some(self.visible_end(high_watermark, isolation));
+        let Some(leader) = self.leader() else { return error(ErrorCode::NotLeaderOrFollower) };
+        let offset = Some(self.visible_end(leader.state.high_watermark(), isolation));
         OffsetQueryResult::Offset { timestamp: None, offset, epoch: Some(leader.state.leader_epoch()) }
     }
 
@@ -75,7 +80,8 @@ impl Partition {
             return error(ErrorCode::OffsetNotAvailable);
         }
         // The local log is searched first, so that a segment that is deleted meanwhile is found in tiered storage.
-        let local = self.log.offset_for_timestamp(query, self.visible_end(self.high_watermark.get(), isolation)).await;
+        let below = self.visible_end(self.high_watermark.get(), isolation);
+        let local = self.log.offset_for_timestamp(query, below).await;
         let min_remote_timestamp_ms = match (query, &local) {
             (TimestampQuery::At(timestamp_ms), _) => Some(timestamp_ms),
             // A remote record with the same timestamp comes first and wins.
@@ -92,10 +98,14 @@ impl Partition {
         };
         match (remote, local) {
             (Err(code), _) => error(code),
-            (Ok(Some((timestamp, offset))), _) | (Ok(None), Ok(Some((timestamp, offset)))) => {
+            // The high watermark of a new leader can be below records that its predecessor has copied.
+            (Ok(Some((timestamp, offset))), _) | (Ok(None), Ok(Some((timestamp, offset)))) if offset < below => {
                 self.offset_result(Some(timestamp), Some(offset))
             }
-            (Ok(None), Ok(None)) => self.offset_result(None, None),
+            (Ok(Some(_)), _) | (Ok(None), Ok(_)) if self.is_high_watermark_stale() => {
+                error(ErrorCode::OffsetNotAvailable)
+            }
+            (Ok(Some(_)), _) | (Ok(None), Ok(_)) => self.offset_result(None, None),
             (Ok(None), Err(error)) => {
                 OffsetQueryResult::Error(PartitionError::with_message(read_error_code(&error), error.to_string()))
             }
@@ -103,7 +113,12 @@ impl Partition {
     }
 
     fn offset_result(&self, timestamp: Option<i64>, offset: Option<Offset>) -> OffsetQueryResult {
-        OffsetQueryResult::Offset { timestamp, offset, epoch: offset.and_then(|offset| self.log.epoch_at(offset)) }
+        // The next record will have the current epoch.
+        let epoch = offset.and_then(|offset| match offset >= self.log.written_offset() {
+            true => self.leader_epoch(),
+            false => self.log.epoch_at(offset),
+        });
+        OffsetQueryResult::Offset { timestamp, offset, epoch }
     }
 }
 

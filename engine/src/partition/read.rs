@@ -18,10 +18,11 @@ use super::remote_reader::ReadBounds;
 use super::{FetchWaiter, Partition, PartitionContext, clock};
 
 impl PartitionContext {
-    /// Returns a fetch error that names the partition's current leader (KIP-951).
+    /// Returns a fetch error. If the client's metadata is stale, it names the partition's current leader (KIP-951).
     pub(crate) fn fetch_error(&self, read: &PartitionRead, code: ErrorCode) -> FetchPartitionData {
+        let is_stale = matches!(code, ErrorCode::NotLeaderOrFollower | ErrorCode::FencedLeaderEpoch);
         FetchPartitionData {
-            current_leader: self.metadata.leader_of(&read.key),
+            current_leader: self.metadata.leader_of(&read.key).filter(|_| is_stale),
             ..FetchPartitionData::error(read.request_index, code)
         }
     }
@@ -66,9 +67,7 @@ impl Partition {
         };
         self.check_preferred_replica(read, consumer, fetch_offset)?;
         self.check_read_replica_has(read, consumer, fetch_offset)?;
-        if let diverging_epoch @ Some(_) = self.diverging_epoch(read, fetch_offset) {
-            return Break(FetchPartitionData { diverging_epoch, ..self.empty_fetch_data(read.request_index) }.into());
-        }
+        self.check_last_fetched_epoch(read, fetch_offset)?;
         if let Err(code) = self.check_fetch_offset(fetch_offset) {
             return Break(self.context.fetch_error(read, code).into());
         }
@@ -227,11 +226,17 @@ impl Partition {
         }
     }
 
-    /// Returns where the leader's log diverges from what a consumer with a `last_fetched_epoch` has read (KIP-595).
-    fn diverging_epoch(&self, read: &PartitionRead, fetch_offset: Offset) -> Option<(LeaderEpoch, Offset)> {
-        let last_epoch =
-            read.last_fetched_epoch.filter(|_| self.is_leader() && fetch_offset >= self.log.log_start_offset())?;
-        self.log.end_offset_for_epoch(last_epoch).filter(|(epoch, end)| *epoch < last_epoch || *end < fetch_offset)
+    /// Breaks if the leader's log diverges from what a consumer with a `last_fetched_epoch` has read (KIP-595).
+    fn check_last_fetched_epoch(&self, read: &PartitionRead, fetch_offset: Offset) -> ControlFlow<ConsumerReadResult> {
+        let is_comparable = || self.is_leader() && fetch_offset >= self.log.log_start_offset();
+        let Some(last_epoch) = read.last_fetched_epoch.filter(|_| is_comparable()) else { return Continue(()) };
+        match self.log.end_offset_for_epoch(last_epoch) {
+            None => Break(FetchPartitionData::error(read.request_index, ErrorCode::OffsetOutOfRange).into()),
+            diverging_epoch @ Some((epoch, end)) if epoch < last_epoch || end < fetch_offset => {
+                Break(FetchPartitionData { diverging_epoch, ..self.empty_fetch_data(read.request_index) }.into())
+            }
+            Some(_) => Continue(()),
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use sakia_protocol::messages::create_partitions::{
 use tracing::info;
 
 use super::create_topics::{check_brokers_support_object_ack, parse_broker_ids, placement_error};
-use super::{ApiError, ControllerApi, command_error, duplicates, find_topic, invalid_request, propose_error};
+use super::{ApiError, ControllerApi, command_error, duplicates, invalid_request, propose_error};
 use crate::CommandError;
 use crate::command::CreatePartitions;
 use crate::limits::TOPIC_PARTITIONS_MAX;
@@ -60,7 +60,7 @@ impl ControllerApi {
 /// Converts one topic of the request into a command, and assigns replicas unless the client did.
 fn build_command(image: &Image, topic: &CreatePartitionsTopic, seed: u64) -> Result<CreatePartitions, ApiError> {
     let name = &topic.name;
-    let existing = find_topic(image, name)?;
+    let existing = image.topic_named(name).ok_or(ApiError::code(ErrorCode::UnknownTopicOrPartition))?;
     if has_fixed_partitions(name) {
         return Err(invalid_request("the partition count of this internal topic cannot be changed"));
     }

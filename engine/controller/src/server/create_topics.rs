@@ -19,6 +19,7 @@ use sakia_protocol::messages::create_topics::{
 };
 use tracing::info;
 
+use super::describe_quorum::METADATA_TOPIC;
 use super::{
     ApiError, ControllerApi, command_error, duplicates, invalid_config, invalid_request, propose_error, random_uuid,
 };
@@ -62,9 +63,7 @@ impl ControllerApi {
                 Ok(()) => self.create_topic(&topic).await,
             };
             if responded.insert(topic.name.clone()) {
-                let id = created.as_ref().map_or(Uuid::ZERO, |plan| plan.command.topic_id);
-                let topic_id = if validate_only { Uuid::ZERO } else { id };
-                results.push(CreatableTopicResult { topic_id, ..result(&describer, topic.name, created) });
+                results.push(result(&describer, topic.name, created));
             }
         }
         CreateTopicsResponse { throttle_time_ms: 0, topics: results }
@@ -98,7 +97,10 @@ fn check_request_size(topics: &[CreatableTopic]) -> Result<(), ApiError> {
     if topics.len() > TOPICS_PER_REQUEST_MAX {
         return Err(invalid_request("too many topics in one request"));
     }
-    let counts = topics.iter().map(|topic| usize::try_from(topic.num_partitions).unwrap_or(topic.assignments.len()));
+    let counts = topics.iter().map(|topic| match topic.assignments.len() {
+        0 => usize::try_from(topic.num_partitions).unwrap_or(0),
+        assigned => assigned,
+    });
     if counts.sum::<usize>() > TOPIC_PARTITIONS_MAX {
         return Err(command_error(&CommandError::TooMany {
             resource: "partitions in one request",
@@ -117,6 +119,9 @@ fn plan_topic(
     seed: u64,
 ) -> Result<TopicPlan, ApiError> {
     check_topic_name(&topic.name).map_err(|error| command_error(&error))?;
+    if topic.name == METADATA_TOPIC {
+        return Err(invalid_request("this name is reserved for the metadata log"));
+    }
     if image.topic_named(&topic.name).is_some() {
         return Err(command_error(&CommandError::TopicExists { name: topic.name.clone() }));
     }
@@ -291,6 +296,7 @@ fn result(describer: &ConfigDescriber<'_>, name: String, created: Result<TopicPl
             let replication = command.assignments.first().map_or(0, Vec::len);
             CreatableTopicResult {
                 name,
+                topic_id: command.topic_id,
                 num_partitions: i32::try_from(command.assignments.len()).expect("bounded by TOPIC_PARTITIONS_MAX"),
                 replication_factor: i16::try_from(replication).expect("bounded by REPLICAS_MAX"),
                 configs: Some(describe_configs(describer, &effective, &command.configs)),
@@ -382,6 +388,7 @@ pub(super) mod tests {
     fn invalid_names_and_configs_are_rejected() {
         assert_eq!(code(&topic("")), ErrorCode::InvalidTopicException);
         assert_eq!(code(&topic("a b")), ErrorCode::InvalidTopicException);
+        assert_eq!(code(&topic("__cluster_metadata")), ErrorCode::InvalidRequest);
         let with = |name: &str, value: Option<&str>| CreatableTopic {
             configs: vec![CreatableTopicConfig { name: name.to_owned(), value: value.map(str::to_owned) }],
             ..topic("t")

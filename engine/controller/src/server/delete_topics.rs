@@ -11,10 +11,13 @@ use sakia_protocol::messages::delete_topics::{
 };
 use tracing::info;
 
-use super::{ApiError, ControllerApi, command_error, find_topic, invalid_request, propose_error};
+use super::{ApiError, ControllerApi, command_error, duplicates, invalid_request, propose_error};
 use crate::CommandError;
 use crate::command::DeleteTopic;
 use crate::server::TOPICS_PER_REQUEST_MAX;
+
+/// The ID and name of a topic, or the reason why it is not deleted.
+type Resolved = Result<(TopicId, String), ApiError>;
 
 impl ControllerApi {
     pub(super) async fn delete_topics(&self, body: DeleteTopicsRequest, version: i16) -> DeleteTopicsResponse {
@@ -24,21 +27,21 @@ impl ControllerApi {
             _ => body.topics,
         };
         let active = self.wait_until_active().await.map_err(|error| propose_error(&error));
-        let too_many = topics.len() > TOPICS_PER_REQUEST_MAX;
-        let mut seen = BTreeSet::new();
-        let mut responses = Vec::with_capacity(topics.len());
-        for topic in topics {
-            let resolved = match &active {
-                Err(rejection) => Err(rejection.clone()),
-                Ok(()) if too_many => Err(invalid_request("too many topics in one request")),
-                Ok(()) => resolve_topic(&self.controller.image(), &topic),
-            };
+        let active = active.and_then(|()| match topics.len() > TOPICS_PER_REQUEST_MAX {
+            true => Err(invalid_request("too many topics in one request")),
+            false => Ok(()),
+        });
+        let planned = match active {
+            Ok(()) => plan_deletions(&self.controller.image(), topics),
+            Err(rejection) => topics.into_iter().map(|topic| (topic, Err(rejection.clone()))).collect(),
+        };
+        let mut responses = Vec::with_capacity(planned.len());
+        for (topic, resolved) in planned {
             let deleted = match resolved {
-                Ok((id, name)) if seen.insert(id) => match self.delete_topic(id, &name).await {
+                Ok((id, name)) => match self.delete_topic(id, &name).await {
                     Ok(()) => Ok((id, name)),
                     Err(rejection) => Err(map_unknown_topic_id(&topic, rejection)),
                 },
-                Ok(_) => Err(invalid_request("duplicate topic in request")),
                 Err(rejection) => Err(rejection),
             };
             responses.push(result(topic, deleted));
@@ -53,10 +56,39 @@ impl ControllerApi {
     }
 }
 
+/// Resolves the entries of a request. As in Kafka, a name or an ID that is repeated gets one entry with an error, and
+/// so does a topic that is requested both by name and by ID.
+fn plan_deletions(image: &Image, topics: Vec<DeleteTopicState>) -> Vec<(DeleteTopicState, Resolved)> {
+    let key = |topic: &DeleteTopicState| (topic.name.clone(), topic.topic_id);
+    let is_well_formed = |topic: &DeleteTopicState| topic.name.is_some() == topic.topic_id.is_zero();
+    let duplicated = duplicates(topics.iter().filter(|topic| is_well_formed(topic)).map(key));
+    let requested: BTreeSet<_> = topics.iter().map(key).collect();
+    let is_requested_once = |key| requested.contains(&key) && !duplicated.contains(&key);
+    let (mut responded, mut planned) = (BTreeSet::new(), Vec::new());
+    for topic in topics {
+        if duplicated.contains(&key(&topic)) {
+            if responded.insert(key(&topic)) {
+                planned.push((topic, Err(invalid_request("duplicate topic in request"))));
+            }
+            continue;
+        }
+        match resolve_topic(image, &topic) {
+            Ok((topic_id, _)) if topic.name.is_some() && requested.contains(&(None, topic_id)) => {
+                let rejection = invalid_request("the topic is requested both by name and by ID");
+                planned.push((DeleteTopicState { topic_id, ..topic }, Err(rejection)));
+            }
+            // The entry with the name reports the error.
+            Ok((_, name)) if topic.name.is_none() && is_requested_once((Some(name.clone()), Uuid::ZERO)) => {}
+            resolved => planned.push((topic, resolved)),
+        }
+    }
+    planned
+}
+
 /// Returns the ID and name of the requested topic if it exists and may be deleted.
-fn resolve_topic(image: &Image, topic: &DeleteTopicState) -> Result<(TopicId, String), ApiError> {
+fn resolve_topic(image: &Image, topic: &DeleteTopicState) -> Resolved {
     let resolved = match (&topic.name, topic.topic_id.is_zero()) {
-        (Some(name), true) => find_topic(image, name)?,
+        (Some(name), true) => image.topic_named(name).ok_or_else(unknown_topic)?,
         (None, false) => {
             let topic_id = topic.topic_id;
             image.topic(&topic_id).ok_or_else(|| command_error(&CommandError::UnknownTopicId { topic_id }))?
@@ -72,15 +104,14 @@ fn resolve_topic(image: &Image, topic: &DeleteTopicState) -> Result<(TopicId, St
 
 /// Reports a concurrently deleted topic as `UNKNOWN_TOPIC_OR_PARTITION` if the client identified it by name.
 fn map_unknown_topic_id(topic: &DeleteTopicState, rejection: ApiError) -> ApiError {
-    match &topic.name {
-        Some(name) if rejection.code == ErrorCode::UnknownTopicId => {
-            ApiError::with_message(ErrorCode::UnknownTopicOrPartition, format!("no topic is named {name}"))
-        }
-        _ => rejection,
-    }
+    if topic.name.is_some() && rejection.code == ErrorCode::UnknownTopicId { unknown_topic() } else { rejection }
 }
 
-fn result(topic: DeleteTopicState, deleted: Result<(TopicId, String), ApiError>) -> DeletableTopicResult {
+fn unknown_topic() -> ApiError {
+    command_error(&CommandError::UnknownPartition)
+}
+
+fn result(topic: DeleteTopicState, deleted: Resolved) -> DeletableTopicResult {
     match deleted {
         Ok((topic_id, name)) => {
             DeletableTopicResult { name: Some(name), topic_id, error_code: ErrorCode::None.code(), error_message: None }

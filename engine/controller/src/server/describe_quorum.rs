@@ -9,9 +9,10 @@ use sakia_protocol::messages::describe_quorum::{
 };
 
 use super::ControllerApi;
+use crate::CommandError;
 
 /// Kafka's topic name for the metadata log, whose only partition is 0.
-const METADATA_TOPIC: &str = "__cluster_metadata";
+pub(super) const METADATA_TOPIC: &str = "__cluster_metadata";
 
 const UNKNOWN: i64 = -1;
 
@@ -28,12 +29,14 @@ impl ControllerApi {
                 false => PartitionResult {
                     partition_index: partition.partition_index,
                     error_code: ErrorCode::UnknownTopicOrPartition.code(),
+                    error_message: Some(CommandError::UnknownPartition.to_string()),
                     ..PartitionResult::default()
                 },
             });
             TopicResult { partitions: partitions.collect(), topic_name: topic.topic_name }
         });
-        DescribeQuorumResponse { topics: topics.collect(), nodes: self.nodes(), ..DescribeQuorumResponse::default() }
+        let nodes = if is_known { self.nodes() } else { Vec::new() };
+        DescribeQuorumResponse { error_code: 0, error_message: Some(String::new()), topics: topics.collect(), nodes }
     }
 
     fn quorum(&self) -> PartitionResult {
@@ -43,10 +46,11 @@ impl ControllerApi {
             replica_id: node.get(),
             replica_directory_id: Uuid::ZERO,
             log_end_offset: last.map_or(UNKNOWN, end_offset),
-            last_fetch_timestamp: UNKNOWN,
+            last_fetch_timestamp: if leadership.leader == Some(node) { wall_clock_ms() } else { UNKNOWN },
             last_caught_up_timestamp: if last >= Some(committed) { wall_clock_ms() } else { UNKNOWN },
         };
         PartitionResult {
+            error_message: Some(String::new()),
             leader_id: BrokerId::to_wire(leadership.leader),
             leader_epoch: i32::try_from(leadership.term).unwrap_or(i32::MAX),
             high_watermark: end_offset(committed),

@@ -4,7 +4,7 @@
 //! An unclean election chooses any live replica for a partition that has no eligible one. The behavior follows Kafka's
 //! `ReplicationControlManager`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -34,12 +34,10 @@ const REBALANCE_BATCH_DELAY: Duration = Duration::from_secs(1);
 pub(super) const ELECTIONS_PER_ENTRY_MAX: usize = 1_000;
 const _: () = assert!(ELECTIONS_PER_ENTRY_MAX < crate::limits::RECENT_EVENTS_MAX);
 
-/// One partition of a request and the outcome of its election.
-struct PartitionElection {
-    /// Shared by all partitions of a topic, because a request can combine a long name with very many partitions.
-    topic: Rc<str>,
-    partition: i32,
-    outcome: Result<TopicIdPartition, ApiError>,
+/// One topic entry of a request, and the outcome of the election of each of its partitions.
+struct TopicElections {
+    topic: String,
+    partitions: Vec<(i32, Result<TopicIdPartition, ApiError>)>,
 }
 
 impl ControllerApi {
@@ -63,7 +61,7 @@ impl ControllerApi {
         }
     }
 
-    async fn try_elect_leaders(&self, body: &ElectLeadersRequest) -> Result<Vec<PartitionElection>, ApiError> {
+    async fn try_elect_leaders(&self, body: &ElectLeadersRequest) -> Result<Vec<TopicElections>, ApiError> {
         let election = match body.election_type {
             0 => ElectionType::Preferred,
             1 => ElectionType::Unclean,
@@ -79,27 +77,27 @@ impl ControllerApi {
             Some(topics) => requested_elections(topics, |topic, partition| resolve_partition(&image, topic, partition)),
             None => elections_for_all_partitions(&image),
         };
-        let mut transfer: BTreeMap<TopicIdPartition, LeaderTransferRequested> = BTreeMap::new();
-        let mut named: Vec<&mut PartitionElection> =
-            elections.iter_mut().filter(|entry| entry.outcome.is_ok()).collect();
-        for elections in named.chunks_mut(ELECTIONS_PER_ENTRY_MAX) {
-            let keys = elections.iter().filter_map(|entry| entry.outcome.as_ref().ok().copied()).collect();
-            let (requested, rejected) = self.elect(election, keys).await?;
+        // A partition that is listed twice is elected once, and both entries report the outcome.
+        let outcomes = elections.iter().flat_map(|topic| &topic.partitions);
+        let keys: BTreeSet<_> = outcomes.filter_map(|(_, outcome)| outcome.as_ref().ok().copied()).collect();
+        let (mut transfer, mut errors) = (BTreeMap::new(), BTreeMap::new());
+        for keys in Vec::from_iter(keys).chunks(ELECTIONS_PER_ENTRY_MAX) {
+            let (requested, rejected) = self.elect(election, keys.to_vec()).await?;
             transfer.extend(requested.into_iter().map(|requested| (requested.key, requested)));
-            for (index, error) in rejected {
-                elections[index].outcome = Err(map_unknown_topic_id(&error));
-            }
+            errors.extend(rejected.iter().map(|(index, error)| (keys[*index], map_unknown_topic_id(error))));
         }
         self.wait_for_transfers(&transfer, deadline).await;
         let image = self.controller.image();
-        for entry in &mut elections {
-            let requested = entry.outcome.as_ref().ok().and_then(|key| transfer.get(key));
-            if let Some(Err(rejection)) = requested.map(|transfer| check_transferred(&image, transfer)) {
-                entry.outcome = Err(rejection);
-            }
+        let failed =
+            transfer.iter().filter_map(|(key, transfer)| Some((*key, check_transferred(&image, transfer).err()?)));
+        errors.extend(failed);
+        for topic in &mut elections {
+            topic.partitions.retain_mut(|(_, outcome)| {
+                let Some(error) = outcome.as_ref().ok().and_then(|key| errors.get(key)) else { return true };
+                *outcome = Err(error.clone());
+                !(is_for_all && error.code == ErrorCode::ElectionNotNeeded)
+            });
         }
-        let is_not_needed = |entry: &PartitionElection| matches!(&entry.outcome, Err(error) if error.code == ErrorCode::ElectionNotNeeded);
-        elections.retain(|entry| !(is_for_all && is_not_needed(entry)));
         Ok(elections)
     }
 
@@ -202,45 +200,32 @@ fn resolve_partition(image: &Image, topic: &str, partition: i32) -> Result<Topic
 fn requested_elections(
     topics: &[TopicPartitions],
     outcome: impl Fn(&str, i32) -> Result<TopicIdPartition, ApiError>,
-) -> Vec<PartitionElection> {
-    let mut elections = Vec::new();
-    for TopicPartitions { topic, partitions } in topics {
-        let name: Rc<str> = topic.as_str().into();
-        let entry = |partition: &i32| PartitionElection {
-            topic: name.clone(),
-            partition: *partition,
-            outcome: outcome(topic, *partition),
-        };
-        elections.extend(partitions.iter().map(entry));
-    }
-    elections
+) -> Vec<TopicElections> {
+    let entry = |TopicPartitions { topic, partitions }: &TopicPartitions| TopicElections {
+        topic: topic.clone(),
+        partitions: partitions.iter().map(|partition| (*partition, outcome(topic, *partition))).collect(),
+    };
+    topics.iter().map(entry).collect()
 }
 
-fn elections_for_all_partitions(image: &Image) -> Vec<PartitionElection> {
-    let mut elections = Vec::new();
-    for topic in image.topics_by_name() {
-        let name: Rc<str> = topic.name.as_str().into();
-        elections.extend(topic.keys().map(|key| PartitionElection {
-            topic: name.clone(),
-            partition: key.partition.get(),
-            outcome: Ok(key),
-        }));
-    }
-    elections
+fn elections_for_all_partitions(image: &Image) -> Vec<TopicElections> {
+    let entries = image.topics_by_name().map(|topic| TopicElections {
+        topic: topic.name.clone(),
+        partitions: topic.keys().map(|key| (key.partition.get(), Ok(key))).collect(),
+    });
+    entries.collect()
 }
 
-fn results(elections: Vec<PartitionElection>) -> Vec<ReplicaElectionResult> {
-    let mut results: Vec<ReplicaElectionResult> = Vec::new();
-    for PartitionElection { topic, partition, outcome } in elections {
-        let (code, error_message) =
-            outcome.map_or_else(|error| (error.code, error.message), |_| (ErrorCode::None, None));
-        let result = PartitionResult { partition_id: partition, error_code: code.code(), error_message };
-        match results.last_mut().filter(|last| *last.topic == *topic) {
-            Some(last) => last.partition_result.push(result),
-            None => results.push(ReplicaElectionResult { topic: topic.to_string(), partition_result: vec![result] }),
-        }
-    }
-    results
+fn results(elections: Vec<TopicElections>) -> Vec<ReplicaElectionResult> {
+    let partition = |(partition_id, outcome): (i32, Result<_, ApiError>)| {
+        let ApiError { code, message } = outcome.err().unwrap_or(ApiError::code(ErrorCode::None));
+        PartitionResult { partition_id, error_code: code.code(), error_message: message }
+    };
+    let topic = |TopicElections { topic, partitions }| ReplicaElectionResult {
+        topic,
+        partition_result: partitions.into_iter().map(partition).collect(),
+    };
+    elections.into_iter().map(topic).collect()
 }
 
 #[cfg(test)]
@@ -253,7 +238,6 @@ mod tests {
         let elections = requested_elections(&[requested], |topic, partition| {
             resolve_partition(&Image::default(), topic, partition)
         });
-        assert_eq!(Rc::strong_count(&elections[0].topic), 100);
         let results = results(elections);
         assert_eq!((results.len(), results[0].topic.len(), results[0].partition_result.len()), (1, 32_000, 100));
         let first = &results[0].partition_result[0];

@@ -174,15 +174,16 @@ fn client_request_is_forwarded_to_the_controller_unchanged() {
 /// An error message that quotes such a name must be truncated. Otherwise the response could not be encoded, and the
 /// controller would close the connection that all of the broker's forwarded requests share.
 #[test]
-fn error_for_a_topic_name_of_maximum_length_can_be_encoded() {
+fn error_for_a_config_name_of_maximum_length_can_be_encoded() {
     let cluster = Cluster::new(12);
     let (one, _two) = cluster.two_brokers();
     let name = "ä".repeat(STRING_BYTES_MAX / 2);
-    let topics = vec![CreatePartitionsTopic { name, count: 5, assignments: None }];
-    let request = CreatePartitionsRequest { topics, timeout_ms: 1000, validate_only: false };
-    let result = forward(&cluster, &one, 3, &request).results.remove(0);
-    assert_eq!(result.error_code, ErrorCode::UnknownTopicOrPartition.code());
-    assert!(result.error_message.is_some_and(|message| message.starts_with("unknown topic ää")));
+    let configs = vec![CreatableTopicConfig { name, value: None }];
+    let topics = vec![CreatableTopic { configs, ..default_topic("t") }];
+    let request = CreateTopicsRequest { topics, timeout_ms: 1000, validate_only: false };
+    let result = forward(&cluster, &one, 7, &request).topics.remove(0);
+    assert_eq!(result.error_code, ErrorCode::InvalidConfig.code());
+    assert!(result.error_message.is_some_and(|message| message.contains("ää")));
 }
 
 /// Alters one config of the topic `orders`.

@@ -16,10 +16,16 @@ pytestmark = pytest.mark.timed
 
 RESPONSE_TIME = latency_bound(2.0)
 
-# The error codes that Kafka returns for the sample requests, which name unknown topics, groups and members.
+# The error codes that Kafka returns for the sample requests, which name unknown topics, groups and members, or
+# have an empty transactional ID.
 EXPECTED_ERRORS = {
     "DeleteTopics": {errors.UNKNOWN_TOPIC_OR_PARTITION},
     "TxnOffsetCommit": {errors.UNKNOWN_TOPIC_OR_PARTITION},
+    "AddPartitionsToTxn": {errors.NONE, errors.UNKNOWN_TOPIC_OR_PARTITION},
+    "WriteTxnMarkers": {errors.UNKNOWN_TOPIC_OR_PARTITION},
+    "AddOffsetsToTxn": {errors.INVALID_REQUEST},
+    "EndTxn": {errors.INVALID_REQUEST},
+    "DescribeTransactions": {errors.INVALID_REQUEST},
     "DeleteGroups": {errors.GROUP_ID_NOT_FOUND},
     "DescribeGroups": {errors.NONE, errors.GROUP_ID_NOT_FOUND},
     "JoinGroup": {errors.NONE, errors.MEMBER_ID_REQUIRED},

@@ -219,6 +219,23 @@ def test_fetch_waits_until_data_arrives_or_max_wait_expires(broker):
         assert time.monotonic() - started < 5, "a record woke the fetch too late"
 
 
+def test_unknown_partition_is_listed_last_and_does_not_end_the_wait(broker):
+    topic = broker.new_topic("partly-unknown")
+    with broker.connect() as client:
+        started = time.monotonic()
+        response = client.fetch_all({topic: partition_entries(2)[::-1]}, max_wait=200)
+        assert time.monotonic() - started > 0.15
+        found = [(entry["index"], entry["error"], entry["aborted"]) for entry in response.values()]
+        assert found == [(0, errors.NONE, None), (1, errors.UNKNOWN_TOPIC_OR_PARTITION, [])]
+
+
+def test_fetch_does_not_wait_for_more_than_max_bytes(broker):
+    topic = broker.new_topic("minimum")
+    with broker.connect() as client:
+        size = fill(client, topic, 1, size=100)
+        assert len(client.fetch(topic, 0, max_wait=60_000, min_bytes=MIB, max_bytes=size)["records"]) == size
+
+
 def is_out_of_range(entry):
     return (
         entry["error"] == errors.OFFSET_OUT_OF_RANGE
@@ -290,7 +307,13 @@ def test_fetch_rejects_unknown_partitions_and_wrong_leader_epochs(broker):
             5,
         )
         assert entry["error"] == errors.NOT_LEADER_OR_FOLLOWER, f"a broker without a replica: {entry}"
-        assert 0 in entry["tags"] or 1 in entry["tags"], "the response does not name the current leader"
+        assert not entry["tags"], "only version 16 and later name the current leader"
+        entry = follower.fetch(follower.describe_topic(unreplicated)["id"], 0, version=16)
+        assert 1 in entry["tags"], "the response does not name the current leader"
+        entry = client.fetch(broker.topic_id, 10**9, version=16, isolation=1)
+        assert (entry["error"], entry["aborted"], entry["tags"]) == (errors.OFFSET_OUT_OF_RANGE, None, {})
+        requested = [{"index": 0, "offset": 0, "max_bytes": 1000, "last_epoch": 1000}]
+        assert is_out_of_range(client.fetch_all({broker.topic: requested}, 12)[broker.topic, 0])
         epoch = client.describe_topic(broker.topic)["partitions"][0]["leader_epoch"]
         for client_epoch, error in (
             (epoch, errors.NONE),

@@ -53,13 +53,34 @@ def test_metadata_looks_up_topics_by_id(broker):
                 f"v{version}, unknown id: {entry}"
             )
             client.metadata([])
-    for version in (10, 11):
-        # Lookup by ID was added in version 12. Earlier versions may reject a null name, but must not crash or hang.
-        with broker.connect() as client:
-            client.send(encode_request("Metadata", version, 3, topics=[{"id": topic_id, "name": None}]))
-            assert client.receive(RESPONSE_TIME) is not TIMED_OUT, (
-                f"version {version} with a null name: no response and no close"
+            # The Java admin client sends an empty name with an ID. Names are ignored if any entry has an ID.
+            topics = [{"id": topic_id, "name": ""}, {"name": "ignored"}, {"id": topic_id, "name": None}]
+            entries = client.call("Metadata", version, topics=topics)["topics"]
+            assert [(entry["error"], entry["name"]) for entry in entries] == [(0, broker.topic)]
+        for version in (10, 11):
+            for topic in ({"id": topic_id, "name": ""}, {"id": b"\x09" * 16, "name": None}, {"name": None}):
+                entry = client.call("Metadata", version, topics=[topic])["topics"][0]
+                assert (entry["error"], entry["name"]) == (errors.INVALID_REQUEST, ""), f"v{version}: {topic}"
+
+
+def test_authorized_operations_are_listed_on_request(broker):
+    topic_operations, cluster_operations, omitted = 3576, 8096, -(2**31)
+    with broker.connect() as client:
+        for is_requested in (True, False):
+            response = client.metadata(
+                [broker.topic], 10, cluster_operations=is_requested, topic_operations=is_requested
             )
+            cluster = client.call("DescribeCluster", 2, operations=is_requested)
+            found = (response["topics"][0]["operations"], response["operations"], cluster["operations"])
+            assert found == ((topic_operations, *[cluster_operations] * 2) if is_requested else (omitted,) * 3)
+        response = client.call("DescribeTopicPartitions", 0, topics=[{"name": broker.topic}])
+        assert response["topics"][0]["operations"] == topic_operations
+
+
+def test_describe_cluster_rejects_other_endpoint_types(broker):
+    with broker.connect() as client:
+        codes = [client.call("DescribeCluster", 2, endpoint_type=kind)["error"] for kind in (2, 3)]
+        assert codes == [errors.MISMATCHED_ENDPOINT_TYPE, errors.UNSUPPORTED_ENDPOINT_TYPE]
 
 
 def test_metadata_creates_topics_only_if_allowed_and_valid(broker):
@@ -71,8 +92,10 @@ def test_metadata_creates_topics_only_if_allowed_and_valid(broker):
         names = [entry["name"] for entry in client.metadata(None)["topics"]]
         assert absent not in names, "the topic was created"
         for invalid_name in ("", "a/b", "..", "x" * 250, "white space", "\0"):
-            entry = client.metadata([invalid_name], 12, auto_create=True)["topics"][0]
-            assert entry["error"] == errors.INVALID_TOPIC_EXCEPTION, f"name {invalid_name!r}: error {entry['error']}"
+            responses = [client.metadata([invalid_name], 12, auto_create=allowed) for allowed in (True, False)]
+            responses.append(client.call("DescribeTopicPartitions", 0, topics=[{"name": invalid_name}]))
+            codes = {response["topics"][0]["error"] for response in responses}
+            assert codes == {errors.INVALID_TOPIC_EXCEPTION}, f"name {invalid_name!r}"
 
 
 def test_advertised_addresses_match_the_listeners(broker):
@@ -141,3 +164,44 @@ def test_list_offsets_resolves_timestamps_and_special_values(broker):
     with broker.connect(broker.follower_address) as follower:
         entry = follower.list_offset(topic, LATEST)
         assert entry["error"] == errors.NOT_LEADER_OR_FOLLOWER, f"ListOffsets at a follower: {entry}"
+
+
+def test_offset_lookups_report_and_validate_leader_epochs(broker):
+    topic = broker.new_topic("epochs")
+    with broker.connect() as client:
+        entry = client.list_offset(topic, EARLIEST)
+        assert (entry["offset"], entry["leader_epoch"]) == (0, 0), "an empty log starts in the current epoch"
+        for index, current, error in (
+            (0, -2, errors.FENCED_LEADER_EPOCH),
+            (0, 1, errors.UNKNOWN_LEADER_EPOCH),
+            (7, 0, errors.UNKNOWN_TOPIC_OR_PARTITION),
+        ):
+            entries = [{"index": index, "leader_epoch": current, "timestamp": LATEST, "requested_epoch": -1}]
+            for api in ("ListOffsets", "OffsetForLeaderEpoch"):
+                response = client.call(api, 4, topics=[{"name": topic, "partitions": entries}])
+                assert response["topics"][0]["partitions"][0]["error"] == error, f"{api}: {entries}"
+
+
+def test_repeated_entries_are_treated_as_in_kafka(broker):
+    topic = broker.new_topic("repeated")
+    with broker.connect() as client:
+        client.produce(topic, batches.valid_batch(3))
+        topics = [{"name": topic, "partitions": [{"offset": offset, "timestamp": LATEST}]} for offset in (2, 1)]
+
+        def partitions(api, version, field):
+            entries = client.call(api, version, topics=topics)["topics"]
+            return [[partition[field] for partition in entry["partitions"]] for entry in entries]
+
+        assert partitions("ListOffsets", 7, "error") == [[errors.INVALID_REQUEST]]
+        assert partitions("DeleteRecords", 2, "low_watermark") == [[1]], "the last entry applies"
+
+        elections = [{"name": topic, "partitions": indexes} for indexes in ([0, 0], [], [0])]
+        results = client.call("ElectLeaders", 2, topics=elections)["results"]
+        codes = [[partition["error"] for partition in result["partitions"]] for result in results]
+        assert codes == [[errors.ELECTION_NOT_NEEDED] * 2, [], [errors.ELECTION_NOT_NEEDED]]
+
+        by_name, by_id = {"name": topic}, {"id": client.describe_topic(topic)["id"]}
+        for deletions in ([by_name, by_name], [by_id, by_id], [by_id, by_name]):
+            results = client.call("DeleteTopics", 6, topics=deletions)["topics"]
+            assert [result["error"] for result in results] == [errors.INVALID_REQUEST], deletions
+        assert client.delete_topics(topic) == [errors.NONE], "the topic was not deleted before"

@@ -98,7 +98,7 @@ def describe(differences):
     classes = collections.defaultdict(list)
     for difference in differences:
         values = (_shorten(difference.kafka, 100), _shorten(difference.sakia, 100))
-        classes[difference.api, difference.field, *values].append(difference)
+        classes[(difference.api, difference.field, *values)].append(difference)
     lines = []
     for (api, field, kafka, sakia), members in sorted(classes.items()):
         lines.append(f"\n{api} {field or '(outcome)'}: Kafka {kafka}, Sakia {sakia} ({len(members)} times)")

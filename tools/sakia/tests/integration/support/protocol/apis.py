@@ -103,6 +103,21 @@ _DEFINITIONS = [
     (23, "OffsetForLeaderEpoch", 4,
      "replica:i32=-1@3- topics:[name:str partitions:[index:i32 leader_epoch:i32=-1@2- requested_epoch:i32]]",
      "throttle:i32@2- topics:[name:str partitions:[error:i16 index:i32 leader_epoch:i32@1- end:i64]]"),
+    (24, "AddPartitionsToTxn", 3,
+     "transactions:[transactional_id:str producer:i64 epoch:i16 verify_only:bool topics:[name:str partitions:[i32]]]@4-"
+     " transactional_id:str@-3 producer:i64@-3 epoch:i16@-3 topics:[name:str partitions:[i32]]@-3",
+     "throttle:i32 error:i16@4- transactions:[transactional_id:str topics:[name:str partitions:[index:i32"
+     " error:i16]]]@4- topics:[name:str partitions:[index:i32 error:i16]]@-3"),
+    (25, "AddOffsetsToTxn", 3,
+     "transactional_id:str producer:i64 epoch:i16 group:str",
+     "throttle:i32 error:i16"),
+    (26, "EndTxn", 3,
+     "transactional_id:str producer:i64 epoch:i16 committed:bool",
+     "throttle:i32 error:i16 producer:i64@5- epoch:i16@5-"),
+    (27, "WriteTxnMarkers", 1,
+     "markers:[producer:i64 epoch:i16 committed:bool topics:[name:str partitions:[i32]] coordinator_epoch:i32"
+     " transaction_version:i8@2-]",
+     "markers:[producer:i64 topics:[name:str partitions:[index:i32 error:i16]]]"),
     (28, "TxnOffsetCommit", 3,
      "transactional_id:str group:str producer:i64 epoch:i16 generation:i32=-1@3- member:str@3- instance:str?@3-"
      " topics:[name:str partitions:[index:i32 offset:i64 leader_epoch:i32=-1@2- metadata:str?]]",
@@ -143,6 +158,17 @@ _DEFINITIONS = [
      "operations:bool endpoint_type:i8=1@1- fenced:bool@2-",
      "throttle:i32 error:i16 message:str? endpoint_type:i8@1- cluster:str controller:i32 brokers:[id:i32 host:str"
      " port:i32 rack:str? fenced:bool@2-] operations:i32"),
+    (61, "DescribeProducers", 0,
+     "topics:[name:str partitions:[i32]]",
+     "throttle:i32 topics:[name:str partitions:[index:i32 error:i16 message:str? producers:[producer:i64 epoch:i32"
+     " sequence:i32 timestamp:i64 coordinator_epoch:i32 transaction_start:i64]]]"),
+    (65, "DescribeTransactions", 0,
+     "transactional_ids:[str]",
+     "throttle:i32 transactions:[error:i16 transactional_id:str state:str timeout:i32 start:i64 producer:i64"
+     " epoch:i16 topics:[name:str partitions:[i32]]]"),
+    (66, "ListTransactions", 0,
+     "states:[str] producers:[i64] duration:i64=-1@1- pattern:str?@2-",
+     "throttle:i32 error:i16 unknown_states:[str] transactions:[transactional_id:str producer:i64 state:str]"),
     (74, "ListConfigResources", 0,
      "types:[i8]@1-",
      "throttle:i32 error:i16 resources:[name:str type:i8@1-]"),

@@ -73,6 +73,8 @@ def small_request(broker, name, version):
     def offsets_topic():
         return topic_key(broker, version, ids_since=10)
 
+    absent_topics = [{"name": f"{broker.prefix}-absent", "partitions": [0]}]
+    transaction = {"transactional_id": f"{broker.prefix}-absent", "topics": absent_topics}
     group = local_group(broker, f"joined-{time.monotonic_ns()}" if name == "JoinGroup" else "group")
     requests = {
         "Produce": lambda: {
@@ -94,6 +96,10 @@ def small_request(broker, name, version):
             "group": group,
             "topics": [{"name": f"{broker.prefix}-absent", "partitions": [{"index": 0, "offset": 0, "metadata": ""}]}],
         },
+        "AddPartitionsToTxn": lambda: {**transaction, "transactions": [transaction]},
+        "WriteTxnMarkers": lambda: {"markers": [{"topics": absent_topics}]},
+        "DescribeProducers": lambda: {"topics": [{"name": broker.topic, "partitions": [0]}]},
+        "DescribeTransactions": lambda: {"transactional_ids": [""]},
         "OffsetFetch": lambda: {
             "group": group,
             "topics": [{"name": broker.topic, "partitions": [0]}],
