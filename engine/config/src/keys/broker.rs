@@ -644,7 +644,7 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
     ),
     key(
         "offset.metadata.max.bytes",
-        int(0, I32),
+        bytes(0, I32),
         "4096",
         Effect::Set(|c, v| c.groups.max_offset_metadata_bytes = v.usize()),
         "The maximum length of the metadata of a committed offset.",

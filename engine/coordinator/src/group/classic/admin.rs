@@ -5,6 +5,7 @@ use sakia_protocol::messages::describe_groups::{DescribedGroup, DescribedGroupMe
 use super::{ClassicGroup, State};
 
 impl ClassicGroup {
+    /// As in Kafka, a rebalancing group has no protocol or metadata, and its members have their previous assignments.
     pub(crate) fn describe(&self, group_id: &str) -> DescribedGroup {
         let protocol = self.protocol.as_ref().filter(|_| self.state == State::Stable);
         let members = self.members.iter().map(|(id, member)| DescribedGroupMember {
@@ -12,9 +13,8 @@ impl ClassicGroup {
             group_instance_id: member.instance_id.clone(),
             client_id: member.client_id.clone(),
             client_host: member.client_host.clone(),
-            // Metadata and assignments are consistent with each other only in a stable self.
             member_metadata: protocol.map(|protocol| member.metadata(protocol)).unwrap_or_default(),
-            member_assignment: protocol.map(|_| member.assignment.clone()).unwrap_or_default(),
+            member_assignment: member.assignment.clone(),
         });
         DescribedGroup {
             group_id: group_id.to_owned(),

@@ -228,6 +228,10 @@ impl ClassicGroup {
 
     /// Starts a rebalance unless one is already in its join phase. All members must rejoin.
     pub(crate) fn prepare_rebalance(&mut self, context: &mut GroupContext<'_>) {
+        if self.state == State::CompletingRebalance {
+            // This generation ends without an assignment.
+            self.members.values_mut().for_each(|member| member.assignment = Bytes::new());
+        }
         if self.state != State::PreparingRebalance {
             self.fail_syncs(ErrorCode::RebalanceInProgress, context);
             self.is_storing = false;

@@ -82,9 +82,9 @@ fn unknown_group_is_dead_and_an_error_since_version_6() {
 }
 
 #[test]
-fn describe_shows_assignments_only_in_stable_group() {
+fn describe_shows_metadata_only_in_stable_group_and_assignments_until_a_generation_has_none() {
     let mut harness = Harness::new();
-    let (leader, _) = harness.stable_pair();
+    let (leader, other) = harness.stable_pair();
     let described = describe(&mut harness, 5);
     assert_eq!((described.group_state.as_str(), described.protocol_type.as_str()), ("Stable", "consumer"));
     assert_eq!(described.protocol_data, "range");
@@ -94,7 +94,16 @@ fn describe_shows_assignments_only_in_stable_group() {
     harness.join_new();
     let described = describe(&mut harness, 5);
     assert_eq!((described.group_state.as_str(), described.protocol_data.as_str()), ("PreparingRebalance", ""));
-    assert!(described.members.iter().all(|member| member.member_assignment.is_empty()));
+    assert!(described.members.iter().all(|member| member.member_metadata.is_empty()));
+    let assigned = |harness: &mut Harness| {
+        describe(harness, 5).members.iter().filter(|member| !member.member_assignment.is_empty()).count()
+    };
+    assert_eq!(assigned(&mut harness), 2);
+    harness.join(&leader);
+    harness.join(&other);
+    assert_eq!((assigned(&mut harness), harness.state()), (2, (State::CompletingRebalance, 3)));
+    harness.join_new();
+    assert_eq!(assigned(&mut harness), 0);
 }
 
 #[test]
