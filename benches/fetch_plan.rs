@@ -85,6 +85,7 @@ fn plan_fetch(
             leader: &partition.leader,
             follower: partition.leader.progress(FOLLOWER),
             upload: Some(&partition.upload),
+            compacted_end: Offset::ZERO,
             index,
             bytes_max: 1 << 20,
             read_ahead_limit: ReadAheadLimit::ALL,

@@ -9,9 +9,9 @@ use sakia_protocol::ids::BrokerId;
 use crate::keys::Effect;
 use crate::values::{invalid, missing};
 use crate::{
-    BROKER_KEYS, ConfigError, ConfigKey, ConfigValues, ConfigWarning, ConsumerGroupConfig, HostResources, Listener,
-    MemoryConfig, ShardCpus, TOPIC_KEYS, TieredStorageConfig, TopicConfig, Voter, WalConfig, consumer_group, tiered,
-    wal,
+    BROKER_KEYS, CleanerConfig, ConfigError, ConfigKey, ConfigValues, ConfigWarning, ConsumerGroupConfig,
+    HostResources, Listener, MemoryConfig, ShardCpus, TOPIC_KEYS, TieredStorageConfig, TopicConfig, Voter, WalConfig,
+    consumer_group, tiered, wal,
 };
 
 /// A value of `process.roles`.
@@ -153,6 +153,8 @@ pub struct BrokerConfig {
     pub shard_balance_interval: Duration,
     /// `log.retention.check.interval.ms`.
     pub retention_check_interval: Duration,
+    /// The log cleaner config.
+    pub cleaner: CleanerConfig,
     /// The replication config.
     pub replica: ReplicaConfig,
     /// The group coordinator config.
@@ -238,6 +240,7 @@ impl BrokerConfig {
             shard_balance_enabled: false,
             shard_balance_interval: Duration::ZERO,
             retention_check_interval: Duration::ZERO,
+            cleaner: CleanerConfig::default(),
             replica: ReplicaConfig::default(),
             groups: GroupConfig::default(),
             transactions: TransactionConfig::default(),

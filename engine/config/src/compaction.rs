@@ -87,3 +87,14 @@ impl TopicCompactionConfig {
         Ok(())
     }
 }
+
+/// The configuration of a broker's log cleaner. The limits are for all shards together.
+#[derive(Clone, Debug, Default)]
+pub struct CleanerConfig {
+    /// `log.cleaner.backoff.ms`.
+    pub backoff: Duration,
+    /// `log.cleaner.dedupe.buffer.size`.
+    pub key_map_bytes: usize,
+    /// `log.cleaner.io.max.bytes.per.second`.
+    pub max_bytes_per_second: f64,
+}

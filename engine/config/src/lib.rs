@@ -34,7 +34,7 @@ mod voters;
 mod wal;
 
 pub use broker::{BrokerConfig, ProcessRole};
-pub use compaction::{CleanupPolicy, TopicCompactionConfig};
+pub use compaction::{CleanerConfig, CleanupPolicy, TopicCompactionConfig};
 pub use consumer_group::{AssignorKind, ConsumerGroupConfig, MigrationPolicy};
 pub use cpu::{Cpu, CpuLayout, CpuList, CpuListError, CpuTopology, LayoutWarning, ShardCpus};
 pub use describe::{ConfigDescriber, ConfigEntry, ConfigSource, ConfigSynonym, ResourceType, ValueType};

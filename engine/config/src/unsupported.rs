@@ -148,16 +148,8 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             ],
         ),
         (
-            "Compaction is not supported yet.",
-            &[
-                "log.cleaner.backoff.ms",
-                "log.cleaner.dedupe.buffer.size",
-                "log.cleaner.enable",
-                "log.cleaner.io.buffer.load.factor",
-                "log.cleaner.io.buffer.size",
-                "log.cleaner.io.max.bytes.per.second",
-                "log.cleaner.threads",
-            ],
+            "Each shard compacts its own partitions, with fixed buffers.",
+            &["log.cleaner.io.buffer.load.factor", "log.cleaner.io.buffer.size", "log.cleaner.threads"],
         ),
         (
             "Tiered storage is built in. Select the store with `remote.log.storage.url`.",
@@ -308,11 +300,7 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
         ),
         (
             "`__consumer_offsets` is not compressed, and its buffers and timeouts are fixed.",
-            &[
-                "offsets.commit.timeout.ms",
-                "offsets.load.buffer.size",
-                "offsets.topic.compression.codec",
-            ],
+            &["offsets.commit.timeout.ms", "offsets.load.buffer.size", "offsets.topic.compression.codec"],
         ),
         ("Brokers connect to each other through the first client listener.", &["inter.broker.listener.name"]),
         ("Listeners never wait for an authorizer, because there is none.", &["early.start.listeners"]),
@@ -349,6 +337,7 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
         ),
     ],
     rejected: &[
+        ("The internal topics depend on compaction.", &[("log.cleaner.enable", "true")]),
         (
             "TLS is not supported yet.",
             &[
@@ -485,12 +474,10 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
 /// The unsupported topic keys.
 pub(crate) static UNSUPPORTED_TOPIC_KEYS: UnsupportedKeys = UnsupportedKeys {
     plugin_prefixes: &[],
-    ignored: &[
-        (
-            "Batches are always stored as they were produced.",
-            &["compression.gzip.level", "compression.lz4.level", "compression.zstd.level"],
-        ),
-    ],
+    ignored: &[(
+        "Batches are always stored as they were produced.",
+        &["compression.gzip.level", "compression.lz4.level", "compression.zstd.level"],
+    )],
     rejected: &[],
 };
 

@@ -27,7 +27,7 @@ struct MissingIndex {
     offsets: Range<Offset>,
     /// Whether the segment is finalized, in which case `offsets` covers all of it.
     is_finalized: bool,
-    truncations: u64,
+    rewrites: u64,
 }
 
 impl LogState {
@@ -39,7 +39,7 @@ impl LogState {
         }
         let next = self.next_segment(segment.base).filter(|_| segment.stage == SegmentStage::Finalized);
         let offsets = segment.base..next.unwrap_or(segment.txn_index.start);
-        Some(MissingIndex { offsets, is_finalized: next.is_some(), truncations: self.truncations })
+        Some(MissingIndex { offsets, is_finalized: next.is_some(), rewrites: self.rewrites() })
     }
 }
 
@@ -57,13 +57,13 @@ impl Log {
         at_least_one: AtLeastOne,
     ) -> Result<(LogRead, Vec<AbortedTxn>), LogError> {
         loop {
-            let truncations = self.0.state.borrow().truncations;
+            let rewrites = self.0.state.borrow().rewrites();
             let read = self.read_cached(ReaderKind::Consumer, from, below, bytes_max, at_least_one).await?;
             if !read.bytes.iter().any(|batches| has_transactional_batch(batches)) {
                 return Ok((read, Vec::new()));
             }
             let aborted = self.aborted_transactions(from..read.next).await?;
-            if self.0.state.borrow().truncations == truncations {
+            if self.0.state.borrow().rewrites() == rewrites {
                 return Ok((read, aborted));
             }
         }
@@ -81,12 +81,12 @@ impl Log {
     /// - [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
     pub async fn aborted_transactions(&self, range: Range<Offset>) -> Result<Vec<AbortedTxn>, LogError> {
         let (mut found, mut from) = (Vec::new(), range.start);
-        let mut truncations = self.0.state.borrow().truncations;
+        let mut rewrites = self.0.state.borrow().rewrites();
         loop {
             self.check_open()?;
             {
                 let state = self.0.state.borrow();
-                if std::mem::replace(&mut truncations, state.truncations) != state.truncations {
+                if std::mem::replace(&mut rewrites, state.rewrites()) != state.rewrites() {
                     (found, from) = (Vec::new(), range.start);
                 }
                 let (start, local_start) = (state.log_start_offset, state.segment_at(Offset::ZERO).base);

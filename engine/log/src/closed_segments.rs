@@ -34,7 +34,8 @@ impl Log {
         let nexts = state.segments.iter().skip(1).map(|segment| segment.base);
         let mut closed = state.segments.iter().zip(nexts);
         let (segment, next) = closed.find(|(_, next)| *next > from)?;
-        let is_ready = segment.stage == SegmentStage::Finalized && next <= below;
+        // A pass that began before the topic was tiered may still replace the segment.
+        let is_ready = segment.stage == SegmentStage::Finalized && next <= below && !self.0.is_cleaning.get();
         is_ready.then_some(ClosedSegment { base: segment.base, next, bytes: segment.end.get() })
     }
 

@@ -10,6 +10,7 @@ use sakia_io::Instant;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 
+use crate::cleaner::CleanerState;
 use crate::producers::ProducerState;
 use crate::recovery::new_state;
 use crate::segment::Segment;
@@ -35,13 +36,17 @@ pub struct DetachedLog {
     producers: ProducerState,
     unreplicated: UnreplicatedTxns,
     last_expiration_offset: Offset,
+    cleaner: CleanerState,
 }
 
 impl Log {
-    /// Returns whether the log is open, and no flush, finalization, deletion or truncation is in progress.
+    /// Returns whether the log is open, and no flush, finalization, deletion, truncation or cleaning is in progress.
     #[must_use]
     pub fn is_maintenance_idle(&self) -> bool {
-        self.check_open().is_ok() && !self.0.maintenance_lock.is_locked() && !self.0.is_finalizing.get()
+        self.check_open().is_ok()
+            && !self.0.maintenance_lock.is_locked()
+            && !self.0.is_finalizing.get()
+            && !self.0.is_cleaning.get()
     }
 
     /// Schedules the writes that must precede [`Self::detach`], and returns whether the log is ready for it. Call this
@@ -88,6 +93,7 @@ impl Log {
                 producers: state.producers.clone(),
                 unreplicated: state.unreplicated.clone(),
                 last_expiration_offset: state.last_expiration_offset,
+                cleaner: state.cleaner,
             }
         };
         self.mark_closed();
@@ -113,6 +119,7 @@ impl DetachedLog {
         state.producers = self.producers;
         state.unreplicated = self.unreplicated;
         state.last_expiration_offset = self.last_expiration_offset;
+        state.cleaner = self.cleaner;
         Log::from_state(self.dir, self.topic, self.key, self.config, resources, state)
     }
 }

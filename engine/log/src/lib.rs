@@ -14,6 +14,7 @@
 //! | Idempotence | `producers`, `snapshot`, `replay` |
 //! | Transactions | `transactions`, `txn_index`, `aborted` |
 //! | Flush, deletion and truncation | `maintenance`, `retention`, `truncation` |
+//! | Compaction | `cleaner` |
 //! | Tiered storage and remote WAL | `closed_segments`, `backfill` |
 //! | Moving between shards | `handoff` |
 //! | Startup | `recovery`, `scan` |
@@ -22,7 +23,7 @@
 //! # Invariants
 //! - A log has two end offsets: `log_end_offset` in memory and `written_offset` in the journal or the segments.
 //!   Only written offsets are reported outside the broker (R1).
-//! - The bytes of a batch never change once it is appended (R5).
+//! - The bytes of a batch never change once it is appended (R5). The cleaner writes new files instead.
 //! - After a write or sync fails, every later operation fails (R6). The exception is a write that finds the disk full:
 //!   any operation that writes can fail with [`LogError::DiskFull`], and can then be repeated.
 //! - After a process crash, the recovered log has every written batch. After a power loss, it has every batch below the
@@ -278,10 +279,12 @@ struct Inner {
     /// Held while a transaction index is loaded or rebuilt, so that concurrent readers do that only once.
     txn_index_lock: LocalMutex,
     is_finalizing: Cell<bool>,
+    is_cleaning: Cell<bool>,
     disk_reads: DiskReads,
     corruption_log_limiter: LogRateLimiter<(Offset, u32)>,
     /// Since when the log has held tail memory or files, or `None` if it holds neither.
     active_since: Cell<Option<Instant>>,
+    last_append: Cell<Instant>,
 }
 
 impl Drop for Inner {
@@ -342,9 +345,11 @@ impl Log {
             maintenance_lock: LocalMutex::default(),
             txn_index_lock: LocalMutex::default(),
             is_finalizing: Cell::new(false),
+            is_cleaning: Cell::new(false),
             disk_reads: DiskReads::default(),
             corruption_log_limiter: reader::corruption_log_limiter(),
             active_since: Cell::new(None),
+            last_append: Cell::new(now()),
         }))
     }
 
@@ -594,7 +599,7 @@ impl Log {
             let may_fit = matches!(&appended, Err(TailFull::Memory(full)) if full.requested <= full.budget)
                 || matches!(appended, Err(TailFull::Overflow));
             if !may_fit || !context.memory.reclaim() {
-                return appended;
+                return appended.inspect(|()| self.0.last_append.set(context.now));
             }
         }
     }

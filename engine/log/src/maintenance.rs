@@ -38,6 +38,9 @@ impl Log {
     pub fn roll_deadline_ms(&self) -> Option<i64> {
         let (state, config) = (self.0.state.borrow(), self.0.config.get());
         let deadline_ms = state.active().roll_deadline_ms(config.roll, config.segment_open_max)?;
+        // After `segment.bytes` was lowered, compaction must not have to wait for the next append.
+        let is_oversized = config.compaction.is_some() && state.active().end.get() > config.roll.bytes;
+        let deadline_ms = if is_oversized { 0 } else { deadline_ms };
         (!state.is_truncating && self.check_open().is_ok()).then_some(deadline_ms)
     }
 

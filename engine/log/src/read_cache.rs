@@ -9,8 +9,8 @@
 //! - The extents of a segment do not overlap, and contain only bytes that were in the file and cannot change (R5).
 //! - Every buffer comes from the cache's arena. The capacity therefore also bounds the buffers of evicted extents that
 //!   responses still refer to. A reader that finds no memory reads without the cache.
-//! - A key contains the log's truncation count, so a read that overlaps a truncation cannot insert stale bytes where a
-//!   later read would find them.
+//! - A key contains the log's number of rewrites, so a read that overlaps a truncation or a swap of the cleaner cannot
+//!   insert stale bytes where a later read would find them.
 //! - A failed or short disk read is never cached.
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -91,8 +91,8 @@ impl ReadCacheMetrics {
 /// Identifies the contents of a segment within its log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct SegmentVersion {
-    /// The log's truncation count when the read began.
-    pub(super) truncations: u64,
+    /// The log's number of rewrites when the read began.
+    pub(super) rewrites: u64,
     pub(super) base: Offset,
 }
 
@@ -426,7 +426,7 @@ impl LogCache {
 
     /// Removes the extents of the segments that `is_removed` selects.
     pub(super) fn remove_segments(&self, is_removed: impl Fn(SegmentVersion) -> bool) {
-        let first = self.key(SegmentVersion { truncations: 0, base: Offset::ZERO }, Position::ZERO);
+        let first = self.key(SegmentVersion { rewrites: 0, base: Offset::ZERO }, Position::ZERO);
         self.cache.remove_where(first..ExtentKey { log: self.log + 1, ..first }, |key, _| is_removed(key.segment));
     }
 

@@ -3,9 +3,9 @@
 //! A read starts at the batch that contains the requested offset, or at the next batch if compaction left a gap. Tail
 //! reads lease the chunk without copying. `segment_reader` supplies the bytes of segment files.
 //!
-//! Nothing at or above the written offset is returned (R1), and a read that overlaps a truncation is restarted.
-//! Corruption affects only nearby offsets: earlier batches are still returned, and reading resumes at the next index
-//! entry. Cancelling a read is safe and at most leaves a file open.
+//! Nothing at or above the written offset is returned (R1), and a read that overlaps a truncation or a swap of
+//! the cleaner is restarted. Corruption affects only nearby offsets: earlier batches are still returned, and reading
+//! resumes at the next index entry. Cancelling a read is safe and at most leaves a file open.
 
 use std::io;
 use std::ops::Range;
@@ -92,8 +92,8 @@ impl ReadBounds {
 struct DiskAccess {
     /// The client that the read serves, or `None` if the read bypasses the cache.
     reader: Option<ReaderKind>,
-    /// The log's truncation count when the attempt began.
-    truncations: u64,
+    /// The log's number of rewrites when the attempt began.
+    rewrites: u64,
     /// The size limit of the whole read, if it continues an earlier one.
     sequential_bytes: Option<usize>,
 }
@@ -119,7 +119,7 @@ enum StopReason {
 
 /// The reason why the bytes at a position in a segment are not the expected batch header.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-enum InvalidHeader {
+pub(super) enum InvalidHeader {
     #[error(transparent)]
     Malformed(#[from] HeaderError),
     #[error("batch has unexpected base offset {0}")]
@@ -179,10 +179,10 @@ impl Log {
         from < self.written_offset() && !self.0.state.borrow().tail.contains(from)
     }
 
-    /// Attempts a read. Returns `None` if the log was truncated, or a segment deleted, while it was being read.
+    /// Attempts a read. Returns `None` if the log was truncated, or a segment deleted or replaced, in the meantime.
     async fn read_once(&self, reader: Option<ReaderKind>, mut bounds: ReadBounds) -> Result<Option<LogRead>, LogError> {
-        let truncations = self.0.state.borrow().truncations;
-        let mut access = DiskAccess { reader, truncations, sequential_bytes: None };
+        let rewrites = self.0.state.borrow().rewrites();
+        let mut access = DiskAccess { reader, rewrites, sequential_bytes: None };
         let mut read = LogRead { bytes: Vec::new(), next: bounds.from };
         // If a segment ends in an offset gap, the read continues in the next segment with the same start offset.
         let mut segment = None;
@@ -201,13 +201,13 @@ impl Log {
                     (bytes, selection)
                 }
                 Source::Disk { segment: base } => {
-                    if read.is_empty() && self.0.disk_reads.cursor_at(bounds.from, truncations).is_some() {
+                    if read.is_empty() && self.0.disk_reads.cursor_at(bounds.from, rewrites).is_some() {
                         access.sequential_bytes = Some(bounds.bytes_max);
                     }
                     // Boxing keeps the state of a disk read out of every future that only reads the tail.
                     let found = Box::pin(self.read_segment(base, bounds, access)).await;
                     let is_deleted = self.0.state.borrow().segment(base).is_none();
-                    if is_deleted || self.0.state.borrow().truncations != truncations {
+                    if is_deleted || self.0.state.borrow().rewrites() != rewrites {
                         return Ok(None);
                     }
                     let found = match found {
@@ -249,8 +249,8 @@ impl Log {
         bounds: ReadBounds,
         access: DiskAccess,
     ) -> Result<Option<(Bytes, Selection)>, LogError> {
-        let version = SegmentVersion { truncations: access.truncations, base };
-        let cursor = self.0.disk_reads.cursor_at(bounds.from, access.truncations);
+        let version = SegmentVersion { rewrites: access.rewrites, base };
+        let cursor = self.0.disk_reads.cursor_at(bounds.from, access.rewrites);
         let cursor = cursor.filter(|cursor| cursor.segment == version);
         if cursor.and_then(|cursor| cursor.batch_len).is_some_and(|len| !bounds.has_space_for(0, len)) {
             let nothing = Selection { range: 0..0, next: bounds.from, stop: StopReason::LimitReached };
@@ -354,19 +354,22 @@ impl Log {
 
     /// Returns a segment's open file and ensures that its index is loaded.
     pub(super) async fn open_for_read(&self, base: Offset) -> Result<File, LogError> {
-        let file = match self.file_of(base)? {
+        let file = match self.file_if_open(base) {
             Some(file) => file,
-            None => self.open_segment(base).await?,
-        };
-        let is_indexed = || self.0.state.borrow().segment(base).is_some_and(|segment| segment.index.is_some());
-        if !is_indexed() {
-            let _loading = self.0.disk_reads.index_lock.lock().await;
-            // The segment may have been deleted, or its index loaded, during the wait.
-            self.file_of(base)?;
-            if !is_indexed() {
-                self.load_index(base, &file).await?;
+            None => {
+                let _opening = self.0.disk_reads.open_lock.lock().await;
+                let file = match self.file_of(base)? {
+                    Some(file) => file,
+                    None => self.open_segment(base).await?,
+                };
+                // The segment may have been deleted while it was opened.
+                self.file_of(base)?;
+                if self.0.state.borrow().segment(base).is_some_and(|segment| segment.index.is_none()) {
+                    self.load_index(base, &file).await?;
+                }
+                file
             }
-        }
+        };
         self.touch(base);
         Ok(file)
     }
@@ -477,7 +480,7 @@ impl Log {
         FileKind::Log.path(&self.0.dir, base)
     }
 
-    fn read_error(&self, base: Offset, error: &io::Error) -> LogError {
+    pub(super) fn read_error(&self, base: Offset, error: &io::Error) -> LogError {
         LogError::Unreadable { file: self.segment_path(base), reason: error.to_string() }
     }
 
@@ -586,7 +589,7 @@ fn select(bytes: &[u8], bounds: ReadBounds, offsets: &Range<Offset>) -> Selectio
 
 /// Parses the first batch header in `bytes` and checks that the batch is within `offsets`. The checksum does not cover
 /// the base offset, and a corrupt base offset would hide all later batches.
-fn parse_header_in_range(bytes: &[u8], offsets: &Range<Offset>) -> Result<BatchHeader, InvalidHeader> {
+pub(super) fn parse_header_in_range(bytes: &[u8], offsets: &Range<Offset>) -> Result<BatchHeader, InvalidHeader> {
     let batch = BatchHeader::parse(bytes)?;
     if batch.base_offset < offsets.start || batch.next_offset() > offsets.end {
         return Err(InvalidHeader::UnexpectedBaseOffset(batch.base_offset));

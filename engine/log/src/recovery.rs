@@ -26,6 +26,9 @@ use sakia_protocol::ids::{Offset, TopicIdPartition};
 use crate::aborted::read_or_remove;
 use crate::backfill::{BACKFILL_FILE, read_backfill_marker};
 use crate::checkpoint::{LOG_START_FILE, PARTITION_FILE, decode_topic_id, encode_topic_id, read_or_warn};
+use crate::cleaner::CleanerState;
+use crate::cleaner::checkpoint::{CLEANER_CHECKPOINT_FILE, read_first_dirty};
+use crate::cleaner::swap::{complete_swap, parse_swap_name};
 use crate::commit::JournalState;
 use crate::index::SegmentIndex;
 use crate::journal::RECORDS_LOST_FILE;
@@ -54,6 +57,7 @@ struct DirListing {
     snapshots: Vec<Offset>,
     /// The base offsets of the segments that have a transaction index.
     txn_indexes: Vec<Offset>,
+    has_cleaner_checkpoint: bool,
     /// Whether the backfill marker is present.
     is_backfilling: bool,
     /// Whether the replay of the journal was incomplete.
@@ -118,8 +122,13 @@ pub(super) async fn recover(
         info.log_start = info.log_start.max(Some(start));
         (deleted_records, backfill_since_ms) = (DeletedRecords::InTieredStorage, Some(since_ms));
     }
+    let has_cleaner_checkpoint = found.has_cleaner_checkpoint;
     let recovery = Recovery { dir, topic, key, deleted_records, info, listing: found };
-    Ok(LogState { backfill_since_ms, ..recovery.run().await? })
+    let mut state = LogState { backfill_since_ms, ..recovery.run().await? };
+    if has_cleaner_checkpoint {
+        state.cleaner.first_dirty = read_first_dirty(dir, state.log_end_offset).await.map_err(failed)?;
+    }
+    Ok(state)
 }
 
 /// Creates a directory and syncs its parent. Otherwise a power loss could remove the directory along with the files
@@ -149,11 +158,18 @@ async fn check_topic(dir: &Path, key: TopicIdPartition) -> Result<(), LogError> 
     }
 }
 
-/// Lists segments and snapshots, and removes temporary files and orphaned indexes left by a crash.
+/// Lists segments and snapshots. After a crash, this completes a swap of the cleaner, and removes temporary files and
+/// orphaned indexes.
 async fn list_partition_dir(dir: &Path) -> io::Result<DirListing> {
     let mut found = DirListing::default();
     let mut indexes = Vec::new();
-    for entry in fs::list_dir(dir).await? {
+    let mut entries = fs::list_dir(dir).await?;
+    while let Some(offsets) = entries.iter().find_map(|entry| parse_swap_name(&entry.name)) {
+        tracing::info!(dir = %dir.display(), from = %offsets.start, to = %offsets.end, "completing a segment swap");
+        complete_swap(dir, &offsets).await?;
+        entries = fs::list_dir(dir).await?;
+    }
+    for entry in entries {
         let name = entry.name.as_str();
         match FileKind::parse(name) {
             Some((base, FileKind::Log)) => found.segments.push((base, entry.len)),
@@ -163,6 +179,7 @@ async fn list_partition_dir(dir: &Path) -> io::Result<DirListing> {
                 indexes.push((base, entry.name));
             }
             None if name == RECORDS_LOST_FILE => found.may_have_lost_records = true,
+            None if name == CLEANER_CHECKPOINT_FILE => found.has_cleaner_checkpoint = true,
             None if name == BACKFILL_FILE => found.is_backfilling = true,
             None if [fs::TEMP_FILE_SUFFIX, ".deleted", ".cleaned", ".swap"]
                 .iter()
@@ -343,6 +360,7 @@ impl Recovery<'_> {
         let mut index = Some(index);
         for (base, len) in &self.listing.segments[first..] {
             // A gap between segments means lost data, so the segments after it are not part of a valid prefix.
+            // The cleaner never removes the last batch of a segment.
             if scanned.last().is_some_and(|last| scanner.end().unwrap_or(last.base) != *base) {
                 break;
             }
@@ -692,9 +710,9 @@ pub(super) fn new_state(
         unreplicated: UnreplicatedTxns::default(),
         last_expiration_offset: end,
         open_finalized: VecDeque::new(),
+        cleaner: CleanerState::new(),
         truncations: 0,
         is_truncating: false,
-        last_append: now(),
     }
 }
 

@@ -30,6 +30,7 @@ impl Log {
         from: Offset,
         mut on_batch: impl FnMut(StoredBatch<'_>),
     ) -> Result<Offset, LogError> {
+        let opening = self.0.disk_reads.open_lock.lock().await;
         self.check_open()?;
         let (base, mut at, limit, next) = {
             let state = self.0.state.borrow();
@@ -47,6 +48,7 @@ impl Log {
             // The file cannot be opened, so there is nothing to salvage.
             Err(_) => return Ok(next),
         };
+        drop(opening);
         let (mut offsets, mut len) = (base..next, SCAN_BYTES);
         while at < limit {
             let read_len = len.min(limit.since(at));

@@ -3,6 +3,8 @@
 //! The search picks a segment by its largest timestamp, consults the time index, scans the batches from there, and
 //! finally scans the records of one batch. Decompression is size-limited.
 
+use std::cmp::Reverse;
+
 use sakia_protocol::batch::{BatchRecords, RecordsError, headers};
 use sakia_protocol::ids::Offset;
 
@@ -28,9 +30,16 @@ impl Log {
         query: TimestampQuery,
         below: Offset,
     ) -> Result<Option<(i64, Offset)>, LogError> {
-        match query {
-            TimestampQuery::At(timestamp_ms) => self.first_at_or_after(timestamp_ms, below).await,
-            TimestampQuery::Max => self.find_max_timestamp(below).await,
+        loop {
+            let swaps = self.0.state.borrow().cleaner.swaps;
+            let found = match query {
+                TimestampQuery::At(timestamp_ms) => self.first_at_or_after(timestamp_ms, below).await,
+                TimestampQuery::Max => self.find_max_timestamp(below).await,
+            };
+            // A swap can move the matching record into a segment that the search has already passed.
+            if self.0.state.borrow().cleaner.swaps == swaps {
+                return found;
+            }
         }
     }
 
@@ -66,7 +75,32 @@ impl Log {
             let max = state.segment(base).and_then(|segment| segment.max_timestamp);
             max.map_or(base, |max| max.offset)
         };
-        self.scan_for(from.max(self.log_start_offset()), max_ms, below).await
+        let from = from.max(self.log_start_offset());
+        if let Some(found) = self.scan_for(from, max_ms, below).await? {
+            return Ok(Some(found));
+        }
+        // A batch that compaction has emptied keeps its timestamp, which then hides that of the remaining records.
+        let batch = self.read(from, below, 0, AtLeastOne::Yes).await?;
+        let is_emptied =
+            batch.bytes.iter().flat_map(|piece| headers(piece)).any(|batch| batch.header.record_count == 0);
+        if is_emptied { self.scan_for_max_timestamp(below).await } else { Ok(None) }
+    }
+
+    /// Finds the first record with the largest timestamp by reading the whole log.
+    async fn scan_for_max_timestamp(&self, below: Offset) -> Result<Option<(i64, Offset)>, LogError> {
+        let (mut from, mut max) = (self.local_log_start_offset(), None);
+        loop {
+            let read = self.read(from, below, SCAN_BYTES, AtLeastOne::Yes).await?;
+            if read.is_empty() {
+                break;
+            }
+            let batches = read.bytes.iter().flat_map(|piece| headers(piece)).map(|batch| batch.header);
+            let with_records = batches.filter(|batch| batch.record_count > 0 && batch.max_timestamp_ms >= 0);
+            max = max.max(with_records.map(|batch| (batch.max_timestamp_ms, Reverse(batch.base_offset))).max());
+            from = read.next;
+        }
+        let Some((max_ms, Reverse(base))) = max else { return Ok(None) };
+        self.scan_for(base.max(self.log_start_offset()), max_ms, below).await
     }
 
     /// Finds the first record in `from..below` with a timestamp at or after `timestamp_ms`.

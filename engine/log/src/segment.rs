@@ -2,7 +2,7 @@
 //!
 //! A segment is *active* while batches are appended to it. After it is rolled, its file is trimmed, because direct
 //! writes pad the last block with zeros. It is then synced, its index files are written, and it is *finalized*. A
-//! finalized segment is immutable, and its index is in memory only while it is being read.
+//! finalized segment is immutable, although the cleaner may replace it. Its index is in memory only while it is read.
 //!
 //! `end` is always at a batch boundary. A segment's offsets range from its base offset up to that of the next segment.
 
@@ -241,7 +241,7 @@ pub(super) fn indexed(batch: &BatchHeader, position: Position) -> IndexedBatch {
     }
 }
 
-fn millis(age: Duration) -> i64 {
+pub(super) fn millis(age: Duration) -> i64 {
     i64::try_from(age.as_millis()).unwrap_or(i64::MAX)
 }
 

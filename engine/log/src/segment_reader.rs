@@ -42,14 +42,15 @@ pub(super) struct DiskReads {
     cache: OnceCell<LogCache>,
     /// At most one cursor per offset, with the time at which it was left, oldest first.
     cursors: RefCell<VecDeque<(Cursor, Instant)>>,
-    /// Held while an index is loaded, so that concurrent readers load or rebuild it once.
-    pub(super) index_lock: LocalMutex,
+    /// Held while a segment is opened and its index is loaded. Concurrent readers therefore load or rebuild an index
+    /// once, and the cleaner can replace files without a reader pairing an old one with a new one.
+    pub(super) open_lock: LocalMutex,
 }
 
 impl DiskReads {
-    /// Returns the cursor at `offset`, unless the log has been truncated since it was left.
-    pub(super) fn cursor_at(&self, offset: Offset, truncations: u64) -> Option<Cursor> {
-        let is_match = |cursor: &Cursor| cursor.offset == offset && cursor.segment.truncations == truncations;
+    /// Returns the cursor at `offset`, unless the log has been rewritten since it was left.
+    pub(super) fn cursor_at(&self, offset: Offset, rewrites: u64) -> Option<Cursor> {
+        let is_match = |cursor: &Cursor| cursor.offset == offset && cursor.segment.rewrites == rewrites;
         self.cursors.borrow().iter().rev().map(|(cursor, _)| *cursor).find(is_match)
     }
 
@@ -69,7 +70,7 @@ impl DiskReads {
         cursors.push_back((to, now()));
     }
 
-    /// Drops all cursors and cached data, because the log was truncated or closed.
+    /// Drops all cursors and cached data, because the log was truncated, cleaned or closed.
     pub(super) fn invalidate_all(&self) {
         self.invalidate(|_| true);
     }
@@ -104,7 +105,7 @@ impl Log {
         }
         let version = {
             let state = self.0.state.borrow();
-            SegmentVersion { truncations: state.truncations, base: state.segment_at(from).base }
+            SegmentVersion { rewrites: state.rewrites(), base: state.segment_at(from).base }
         };
         let reader = Some(ReaderKind::Consumer);
         if let Some(file) = self.file_if_open(version.base) {
@@ -120,7 +121,7 @@ impl Log {
     }
 
     /// Returns a segment's file if it can be read without opening it or loading its index.
-    fn file_if_open(&self, base: Offset) -> Option<File> {
+    pub(super) fn file_if_open(&self, base: Offset) -> Option<File> {
         self.0.state.borrow().segment(base).filter(|segment| segment.index.is_some())?.file.clone()
     }
 }
@@ -153,6 +154,10 @@ impl<'a> SegmentReader<'a> {
         };
         log.check_open()?;
         let file = log.open_for_read(version.base).await?;
+        if log.0.state.borrow().rewrites() != version.rewrites {
+            let reason = "the segment was rewritten while it was being opened".to_owned();
+            return Err(LogError::Unreadable { file: log.segment_path(version.base), reason });
+        }
         Ok(Self::new(log, version, file, reader))
     }
 
@@ -261,7 +266,7 @@ impl<'a> SegmentReader<'a> {
 
     fn prefetch(&self, from: Offset, bytes_max: usize) {
         let version = self.segment.version;
-        let cursor = self.log.0.disk_reads.cursor_at(from, version.truncations);
+        let cursor = self.log.0.disk_reads.cursor_at(from, version.rewrites);
         let start = match cursor.filter(|cursor| cursor.segment == version) {
             Some(cursor) if cursor.batch_len.is_some_and(|len| len > bytes_max) => return,
             Some(cursor) => cursor.position,

@@ -14,6 +14,7 @@ use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 use sakia_protocol::transaction::TxnMarker;
 
+use crate::cleaner::CleanerState;
 use crate::commit::JournalState;
 use crate::index::{IndexConfig, SegmentIndex};
 use crate::producers::ProducerState;
@@ -102,10 +103,10 @@ pub(super) struct LogState {
     pub(super) last_expiration_offset: Offset,
     /// The finalized segments with an open file or loaded index and their last use, least recently used first.
     pub(super) open_finalized: VecDeque<(Offset, Instant)>,
-    /// Counts truncations. A read is retried if this changes while it is in progress.
+    pub(super) cleaner: CleanerState,
+    /// Counts truncations.
     pub(super) truncations: u64,
     pub(super) is_truncating: bool,
-    pub(super) last_append: Instant,
 }
 
 /// The memory, roll limits and current time for an append.
@@ -126,6 +127,12 @@ impl LogState {
 
     pub(super) fn active_mut(&mut self) -> &mut Segment {
         self.segments.back_mut().expect("a log has an active segment")
+    }
+
+    /// Returns how often batches in the segment files have been replaced, by a truncation or by the cleaner. A read is
+    /// repeated if this changes while it is in progress.
+    pub(super) fn rewrites(&self) -> u64 {
+        self.truncations + self.cleaner.swaps
     }
 
     pub(super) fn end(&self) -> LogPosition {
@@ -155,8 +162,10 @@ impl LogState {
         let _ = self.epochs.assign(epoch, batch.base_offset);
         self.active_mut().add(batch, context.index);
         self.record_producer(batch, head, body);
+        if batch.base_offset > self.log_end_offset {
+            self.cleaner.last_gap_end = batch.base_offset;
+        }
         self.log_end_offset = batch.next_offset();
-        self.last_append = context.now;
         Ok(())
     }
 

@@ -214,6 +214,14 @@ impl Tail {
         }
     }
 
+    /// Releases all chunks that end at or below `offset`, which must be the end of a finalized segment.
+    pub(super) fn discard_below(&mut self, offset: Offset) {
+        while let Some(chunk) = self.chunks.pop_front_if(|chunk| chunk.next <= offset) {
+            assert!(chunk.is_written(), "cannot discard an unwritten chunk");
+            self.cached = self.cached.saturating_sub(1);
+        }
+    }
+
     /// Returns the first offset that is in memory.
     pub(super) fn first(&self) -> Option<Offset> {
         self.chunks.front().map(|chunk| chunk.first)

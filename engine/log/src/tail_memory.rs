@@ -174,7 +174,7 @@ impl Log {
     /// Returns whether the log remains active.
     fn sweep(&self, now: Instant) -> bool {
         self.close_idle_segments(now);
-        let last_append = self.0.state.borrow().last_append;
+        let last_append = self.0.last_append.get();
         if now - last_append < SWEEP_INTERVAL {
             return true;
         }

@@ -140,6 +140,7 @@ impl Log {
     /// Replaces the segments at the base offsets `old` with an empty one.
     async fn reset_files(&self, reset: &LogReset, old: Vec<Offset>) -> Result<(), LogError> {
         let at = reset.at;
+        self.truncate_cleaner_state(Offset::ZERO).await?;
         self.remove_snapshots_from(Offset::ZERO).await?;
         self.offline_on_error(remove_if_exists(&FileKind::TransactionIndex.path(&self.0.dir, at)).await)?;
         if let Some(producers) = &reset.producers {
@@ -175,7 +176,8 @@ impl Log {
         Ok(TruncationPlan { segment, position, end, index, txn_index, partial, producers })
     }
 
-    /// Returns the truncated segment's index and length, and the new log end offset.
+    /// Returns the truncated segment's index and length, and the new log end offset. That is the end of the last
+    /// remaining batch even if `to` is in a gap, because recovery could not restore any other.
     async fn find_truncation_point(
         &self,
         segment: Offset,
@@ -190,15 +192,16 @@ impl Log {
         // Keep the index entry itself, because its batch ends below the truncation offset.
         index.truncate(index.position_before(to.previous().unwrap_or(Offset::ZERO)).saturating_add(1));
         let mut at = index.last_entry().map_or(Position::ZERO, |(_, position)| Position::new(position));
-        let mut len = SCAN_BYTES;
+        let (mut end, mut len) = (segment, SCAN_BYTES);
         while at < limit {
             let bytes = self.read_bytes(&file, segment, at, len.min(limit.since(at))).await?;
             let mut batches = walk(&bytes);
             for batch in batches.by_ref() {
                 let here = at.advance(batch.position);
                 if batch.header.next_offset() > to {
-                    return Ok((index, here, batch.header.base_offset.min(to)));
+                    return Ok((index, here, end));
                 }
+                end = batch.header.next_offset();
                 index.add_if_absent(indexed(&batch.header, here));
             }
             if batches.position() == 0 {
@@ -210,7 +213,7 @@ impl Log {
             }
             at = at.advance(batches.position());
         }
-        Ok((index, limit, to))
+        Ok((index, limit, end))
     }
 
     async fn truncate_files(
@@ -220,6 +223,7 @@ impl Log {
         end: Offset,
         removed: &[Offset],
     ) -> Result<(), LogError> {
+        self.truncate_cleaner_state(end).await?;
         self.remove_snapshots_from(end.next()).await?;
         for base in removed.iter().rev() {
             self.offline_on_error(remove_segment(&self.0.dir, *base).await)?;

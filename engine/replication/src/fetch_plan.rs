@@ -134,6 +134,8 @@ pub enum FallbackReason {
     NoProgress,
     /// The records were not uploaded because direct replication is cheaper (`remote.wal.adaptive.enable`).
     Adaptive,
+    /// Compaction has processed the offset, so the WAL objects no longer match the log.
+    Compacted,
 }
 
 /// The planned response for one partition.
@@ -158,6 +160,8 @@ pub struct FetchPlanContext<'a> {
     pub follower: Option<&'a FollowerProgress>,
     /// The partition's upload progress, or `None` if it does not use the remote WAL.
     pub upload: Option<&'a UploadProgress>,
+    /// The offset below which the leader's log is compacted. No references are sent for earlier offsets (R9).
+    pub compacted_end: Offset,
     /// This shard's WAL index.
     pub index: &'a WalIndex,
     /// The size limit for the objects in a response, and for this partition's slices in them.
@@ -177,12 +181,14 @@ pub fn plan(fetch: &CheckedFetch, context: FetchPlanContext<'_>, budget: &mut Re
     let fetch = fetch.fetch();
     let written_offset = context.leader.written_offset();
     let Some(progress) = context.follower else { return FetchPlan::Empty { until: None } };
-    let Some(upload) = context.upload.filter(|_| fetch.wants == FetchPreference::References) else {
+    let is_compacted = fetch.fetch_offset < context.compacted_end;
+    let Some(upload) = context.upload.filter(|_| fetch.wants == FetchPreference::References && !is_compacted) else {
+        let reason = if is_compacted { FallbackReason::Compacted } else { FallbackReason::NoReferences };
         return match sent_status(fetch.fetch_offset, progress, context) {
             // The follower fetched again before writing the previous batches. Resending them would double the traffic.
             SentStatus::InFlight { by: DeliveryMode::Direct, until, .. } => FetchPlan::Empty { until: Some(until) },
             SentStatus::InFlight { .. } | SentStatus::Nothing | SentStatus::TimedOut => {
-                bytes(fetch.fetch_offset, written_offset, FallbackReason::NoReferences)
+                bytes(fetch.fetch_offset, written_offset, reason)
             }
         };
     };
@@ -234,7 +240,8 @@ fn is_behind(progress: &FollowerProgress, context: FetchPlanContext<'_>) -> bool
 pub fn first_missing_object(fetch: &CheckedFetch, context: FetchPlanContext<'_>) -> Option<u64> {
     let fetch = fetch.fetch();
     let progress = context.follower.filter(|progress| is_behind(progress, context))?;
-    if context.upload.is_none() || fetch.wants == FetchPreference::Bytes || requires_direct(fetch) {
+    let is_compacted = fetch.fetch_offset < context.compacted_end;
+    if context.upload.is_none() || fetch.wants == FetchPreference::Bytes || requires_direct(fetch) || is_compacted {
         return None;
     }
     match sent_status(fetch.fetch_offset, progress, context) {

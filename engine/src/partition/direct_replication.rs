@@ -139,6 +139,7 @@ fn reason_label(reason: FallbackReason) -> &'static str {
         FallbackReason::UploadLate => "upload_late",
         FallbackReason::NoProgress => "no_progress",
         FallbackReason::Adaptive => "adaptive",
+        FallbackReason::Compacted => "compacted",
     }
 }
 

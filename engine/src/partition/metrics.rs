@@ -1,5 +1,6 @@
 //! Metrics of topics, partitions and replicas, with the names that Kafka uses where it has the same metric.
 
+use sakia_log::cleaner::CleanerMetrics;
 use sakia_log::{LogMetrics, ReadCacheMetrics};
 use sakia_metrics::{Aggregation, Counter, Counters, Description, Gauge, Gauges, LocalCounter, Registry};
 
@@ -124,6 +125,7 @@ pub struct ReplicaMetrics {
     pub replication: ReplicationMetrics,
     pub read_replica: ReadReplicaMetrics,
     pub read_cache: ReadCacheMetrics,
+    pub cleaner: CleanerMetrics,
     /// Journal and segment writes.
     pub log: LogMetrics,
     /// Produce requests that are waiting for replicas or for the object store.
@@ -213,8 +215,8 @@ impl ReplicaMetrics {
                     "Fallbacks to direct replication, by reason: the bucket was slow or unavailable \
                          (`upload_late`), or the follower was behind the WAL index (`behind`), could not read an \
                          object (`object_unreadable`, `follower_requested`), made no progress (`no_progress`) or \
-                         accepts no references (`no_references`). `adaptive` is no failure: direct replication was \
-                         cheaper.",
+                         accepts no references (`no_references`). `adaptive` and `compacted` are no failures: direct \
+                         replication was cheaper, or the follower needed offsets that have been compacted.",
                 )
                 .labels(&["reason"]),
             ),
@@ -225,6 +227,7 @@ impl ReplicaMetrics {
             replication: ReplicationMetrics::new(registry),
             read_replica: ReadReplicaMetrics::new(registry),
             read_cache: ReadCacheMetrics::new(registry),
+            cleaner: CleanerMetrics::new(registry),
             log: LogMetrics::new(registry),
             delayed_produces: purgatory_size(registry, "Produce"),
             partition_requests: registry.counters(

@@ -97,9 +97,9 @@ impl WalEpochProgress {
         self.phase == Phase::Closing
     }
 
-    /// Returns whether the next record to enqueue is only on disk, or has been deleted.
+    /// Returns whether the next record to enqueue is only on disk, has been deleted, or may precede a gap.
     fn is_next_record_cold(self, log: &Log) -> bool {
-        self.enqueued_end < log.local_log_start_offset() || log.is_cold(self.enqueued_end)
+        self.enqueued_end < log.local_log_start_offset().max(log.compacted_end()) || log.is_cold(self.enqueued_end)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sakia_log::{AtLeastOne, ReaderKind};
+use sakia_log::{AtLeastOne, LogRead, ReaderKind};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Offset};
 use sakia_remote::wal::fetch_tags::FetchPreference;
@@ -74,6 +74,7 @@ impl Leader {
             leader: &self.state,
             follower: self.state.progress(replica.broker).or_else(|| self.read_replicas.progress(replica.broker)),
             upload: self.upload.as_ref(),
+            compacted_end: log.compacted_end(),
             index: &context.wal_index.borrow(),
             bytes_max: u64::try_from(read.bytes_max).unwrap_or(u64::MAX),
             read_ahead_limit: replica.read_ahead_limit,
@@ -178,13 +179,17 @@ impl Partition {
                 let at_least_one = if budget.is_empty() { AtLeastOne::Yes } else { AtLeastOne::No };
                 // The follower may be missing the batch inside which this log now starts.
                 let from = from.max(self.log.local_log_start_offset());
-                let records =
-                    match self.log.read_cached(ReaderKind::Follower, from, below, bytes_max, at_least_one).await {
-                        Ok(records) => records,
-                        Err(error) => {
-                            return FetchPartitionData::error(read.request_index, read_error_code(&error)).into();
-                        }
-                    };
+                let read_below =
+                    |below| self.log.read_cached(ReaderKind::Follower, from, below, bytes_max, at_least_one);
+                let mut records = read_below(below).await;
+                // The range is empty if it lies in a gap that an earlier leader's compaction has left.
+                if records.as_ref().is_ok_and(LogRead::is_empty) && at_least_one == AtLeastOne::Yes {
+                    records = read_below(self.log.written_offset()).await;
+                }
+                let records = match records {
+                    Ok(records) => records,
+                    Err(error) => return FetchPartitionData::error(read.request_index, read_error_code(&error)).into(),
+                };
                 let len = u64::try_from(records.len()).unwrap_or(u64::MAX);
                 budget.consume_bytes(len);
                 if len == 0 {

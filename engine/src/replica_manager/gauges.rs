@@ -97,6 +97,7 @@ impl ReplicaManager {
             yield_to_io().await;
         }
         self.publish_role_gauges();
+        self.publish_cleaner_gauges();
         let metrics = &self.metrics.replication;
         let max_lag = self.gauges.borrow().lags.values().copied().max().unwrap_or(0);
         metrics.max_lag.with(&[&self.id.index().to_string()]).set(max_lag);

@@ -32,6 +32,7 @@ impl ReplicaManager {
         spawn(TaskPriority::Background, self.clone().run_sweep_loop()).detach();
         spawn(TaskPriority::Background, self.clone().run_wal_index_expiry_loop()).detach();
         spawn(TaskPriority::Background, self.clone().run_retention_loop()).detach();
+        spawn(TaskPriority::Background, self.clone().run_cleaner_loop()).detach();
     }
 
     async fn run_maintenance_loop(self: Rc<Self>) {
@@ -58,6 +59,7 @@ impl ReplicaManager {
         for (key, reason) in due {
             if let Some(partition) = self.partition(&key) {
                 partition.run_maintenance(reason);
+                self.cleaner.offer(&partition);
                 self.invalidate_gauges(key);
             }
         }

@@ -7,12 +7,13 @@
 //! | role changes | `metadata_updates`, `reconcile`, `reconcile_queue`, `listener` |
 //! | moving partitions between shards | `moves` |
 //! | opening and deleting logs | `log_dir`, `log_locations`, `replica_failures` |
-//! | periodic work and shutdown | `maintenance`, `gauges`, `checkpoint`, `shutdown` |
+//! | periodic work and shutdown | `maintenance`, `cleaner`, `gauges`, `checkpoint`, `shutdown` |
 //!
 //! A shard owns all of this state. Nothing here is locked, and no `RefCell` borrow is held across an `.await`.
 
 mod append;
 mod checkpoint;
+mod cleaner;
 mod delayed_produce;
 mod dispatch;
 mod fetch;
@@ -56,6 +57,7 @@ use crate::partition::upload_queue::UploadQueue;
 use crate::partition::{MetadataCache, Partition, PartitionContext};
 use crate::placement::{Placement, Router, ShardId};
 use append::BlockedBatches;
+use cleaner::CleanerQueue;
 use delayed_produce::ProducePurgatory;
 use dispatch::RouteMetrics;
 use gauges::GaugeState;
@@ -102,6 +104,7 @@ pub struct ReplicaManager {
     blocked_batches: BlockedBatches,
     produce_purgatory: Rc<ProducePurgatory>,
     listeners: Listeners,
+    cleaner: CleanerQueue,
     gauges: RefCell<GaugeState>,
     routes: RouteMetrics,
 }
@@ -145,6 +148,7 @@ impl ReplicaManager {
             blocked_batches: BlockedBatches::default(),
             produce_purgatory,
             listeners: Listeners::default(),
+            cleaner: CleanerQueue::default(),
             gauges: RefCell::default(),
             routes,
         })

@@ -41,6 +41,7 @@ mod checks;
 mod client;
 mod clocks;
 mod cluster;
+mod compaction;
 mod consumer;
 mod control_traffic;
 mod controllers;

@@ -451,6 +451,29 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::TopicDefault,
         "The age of a record at which its segment is rolled and its log is compacted, whatever the dirty ratio.",
     ),
+    key(
+        "log.cleaner.backoff.ms",
+        ms(0, I64),
+        "15000",
+        Effect::Set(|c, v| c.cleaner.backoff = v.millis()),
+        "How long the log cleaner waits when no log is due for compaction.",
+    ),
+    key(
+        "log.cleaner.dedupe.buffer.size",
+        bytes(1, I64),
+        "134217728",
+        Effect::Set(|c, v| c.cleaner.key_map_bytes = v.usize()),
+        "The most memory for the log cleaner's key maps, which is divided among the shards. A key takes about 27 \
+         bytes, and a log with more new keys than fit is compacted in several passes. The memory is allocated only \
+         during a pass and is not part of `memory.budget.bytes`.",
+    ),
+    key(
+        "log.cleaner.io.max.bytes.per.second",
+        ConfigType::Double { min: 1.0, max: f64::MAX },
+        "1.7976931348623157E308",
+        Effect::Set(|c, v| c.cleaner.max_bytes_per_second = v.f64()),
+        "The limit on the sum of the log cleaner's read and write rates, which is divided among the shards.",
+    ),
     // Replication and leader election
     key(
         "replica.lag.time.max.ms",

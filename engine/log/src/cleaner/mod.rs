@@ -1,6 +1,44 @@
 //! Log compaction, which removes the records that a later record with the same key has superseded.
+//!
+//! A *pass* maps the keys of the *dirty* records, which no pass has seen yet, to their latest offsets. It then copies
+//! the segments from the start of the log without the superseded records, and swaps each copy in. See
+//! docs/design/compaction.md.
+//!
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | `cleanable` | Which segments may be cleaned, and whether that is due |
+//! | `pass` | The steps of a pass, and when it is abandoned |
+//! | `key_map`, `filter` | Which records and batches are retained; no I/O |
+//! | `segment_io`, `throttle` | Sequential reads and writes of segment files, and their rate |
+//! | `swap`, `checkpoint` | The crash-safe replacement of segments, and the first dirty offset |
+//! | `metrics` | Kafka's metrics of the log cleaner |
+//!
+//! # Invariants
+//! - Only finalized segments below the last stable offset are cleaned, so a record is removed only for one that is
+//!   committed and durable.
+//! - A retained batch keeps its offset range and its leader epoch, and a retained record keeps its offset.
+//! - Every segment still ends at the base offset of the next one, and every leader epoch still begins with a batch.
+//!   Recovery and replication can therefore tell compaction from loss.
+
+pub(crate) mod checkpoint;
+mod cleanable;
+mod filter;
+mod key_map;
+mod metrics;
+mod pass;
+mod segment_io;
+pub(crate) mod swap;
+mod throttle;
 
 use std::time::Duration;
+
+use sakia_protocol::ids::Offset;
+
+pub use cleanable::Cleanable;
+pub use metrics::CleanerMetrics;
+pub use pass::{CleanError, Cleaner, CleanerStats};
+
+use crate::Log;
 
 /// The compaction settings of one log.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -13,4 +51,41 @@ pub struct CompactionConfig {
     pub min_lag: Duration,
     /// `max.compaction.lag.ms`: a log with an older dirty record is cleaned whatever its dirty ratio.
     pub max_lag: Duration,
+}
+
+/// How far a log has been compacted.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CleanerState {
+    /// The first offset that no pass has seen. Each key has at most one record below it.
+    pub(crate) first_dirty: Offset,
+    /// The base offset of the last batch that was replicated after a gap since the log was opened.
+    pub(crate) last_gap_end: Offset,
+    /// The number of swaps since the log was opened.
+    pub(crate) swaps: u64,
+}
+
+impl CleanerState {
+    /// Returns the state of a log that is entirely dirty.
+    pub(crate) fn new() -> Self {
+        Self { first_dirty: Offset::ZERO, last_gap_end: Offset::ZERO, swaps: 0 }
+    }
+}
+
+impl Log {
+    /// Returns whether the log is compacted and has dirty records outside its active segment. This takes constant time.
+    #[must_use]
+    pub fn has_dirty_segments(&self) -> bool {
+        let state = self.0.state.borrow();
+        self.0.config.get().compaction.is_some()
+            && state.segments.len() > 1
+            && state.cleaner.first_dirty < state.active().base
+    }
+
+    /// Returns the offset below which compaction is known to have processed the log, here or on a leader from which
+    /// this replica has replicated it.
+    #[must_use]
+    pub fn compacted_end(&self) -> Offset {
+        let cleaner = self.0.state.borrow().cleaner;
+        cleaner.first_dirty.max(cleaner.last_gap_end)
+    }
 }

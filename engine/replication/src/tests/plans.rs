@@ -16,6 +16,7 @@ pub(super) struct Case {
     upload: Option<UploadProgress>,
     index: WalIndex,
     appended: i64,
+    compacted_end: i64,
     /// The read-ahead limit for a lagging follower.
     pub(super) read_ahead_limit: u64,
 }
@@ -29,6 +30,7 @@ impl Case {
             upload: Some(UploadProgress::new(Offset::ZERO, FALLBACK)),
             index,
             appended: stored,
+            compacted_end: 0,
             read_ahead_limit: u64::MAX,
         }
     }
@@ -61,6 +63,7 @@ impl Case {
             leader: &self.leader,
             follower: self.leader.progress(OTHER),
             upload: self.upload.as_ref(),
+            compacted_end: at(self.compacted_end),
             index: &self.index,
             bytes_max: 1 << 20,
             read_ahead_limit: ReadAheadLimit { plain: self.read_ahead_limit, ..ReadAheadLimit::default() },
@@ -119,6 +122,18 @@ fn further_references_do_not_delay_fallback_for_stalled_follower() {
     case.publish(slice(2, 10, 20));
     assert_eq!(case.handle_fetch(fetch(OTHER, (1, 2), 0), 600), FetchPlan::References(vec![slice(2, 10, 20)]));
     assert_eq!(case.handle_fetch(fetch(OTHER, (1, 3), 0), 1001), bytes(0, 20, FallbackReason::NoProgress));
+}
+
+#[test]
+fn compacted_offsets_are_sent_directly_although_they_are_in_the_index() {
+    let mut case = Case::new(20);
+    case.upload().on_enqueued(at(20), ms(0));
+    case.publish(slice(1, 0, 10));
+    case.publish(slice(2, 10, 20));
+    case.compacted_end = 10;
+    assert_eq!(case.first_missing(fetch(OTHER, (1, 1), 0), 5000), None);
+    assert_eq!(case.handle_fetch(fetch(OTHER, (1, 2), 0), 5000), bytes(0, 20, FallbackReason::Compacted));
+    assert_eq!(case.handle_fetch(fetch(OTHER, (2, 1), 10), 5001), FetchPlan::References(vec![slice(2, 10, 20)]));
 }
 
 #[test]

@@ -8,13 +8,18 @@ use std::fmt::Display;
 use std::rc::Rc;
 
 use sakia_io::{TaskPriority, now, spawn};
-use sakia_log::AtLeastOne;
+use sakia_log::{AtLeastOne, LogRead};
+use sakia_protocol::batch::headers;
+use sakia_protocol::ids::Offset;
 use tracing::error;
 
 use crate::partition::Partition;
 use crate::partition::object_ack::QueueSpace;
 use crate::partition::upload::UPLOAD_RANGE_BYTES_MAX;
 use crate::remote_wal::service::{PartitionWalState, RemoteWal};
+
+const GAP_ERROR: &str = "compaction has left gaps in the log, so it stays with remote.wal.ack=replica until retention \
+                         has deleted those segments from the local disk";
 
 /// Starts the upload task of a partition, unless it is already running.
 pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>) {
@@ -34,6 +39,7 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>)
                 continue;
             }
             space = match read {
+                Ok(read) if has_gap(from, &read) => read_failed(&state, &partition, &GAP_ERROR),
                 Ok(read) => match partition.skip_deleted_records(read.base().unwrap_or(from)) {
                     QueueSpace::Available if read.is_empty() && next == from => QueueSpace::Blocked,
                     QueueSpace::Available => partition
@@ -50,6 +56,12 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>)
         }
     })
     .detach();
+}
+
+/// Returns whether a read from `from` skips offsets. A WAL epoch must have every one.
+fn has_gap(mut from: Offset, read: &LogRead) -> bool {
+    let mut batches = read.bytes.iter().flat_map(|piece| headers(piece));
+    batches.any(|batch| batch.header.base_offset > std::mem::replace(&mut from, batch.header.next_offset()))
 }
 
 /// Logs a failed read. The read is retried on every maintenance visit, so the message is rate-limited.

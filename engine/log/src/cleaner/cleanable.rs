@@ -1,0 +1,136 @@
+//! Determines which segments of a log may be cleaned, and whether cleaning them is due. The rules are Kafka's.
+
+use std::time::Duration;
+
+use sakia_protocol::batch::{BatchHeader, HEADER_LEN};
+use sakia_protocol::ids::Offset;
+
+use super::CompactionConfig;
+use crate::segment::{Position, SegmentStage, millis};
+use crate::{Log, LogError};
+
+/// A finalized segment as it was when the log was examined.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SegmentSpan {
+    pub(super) base: Offset,
+    /// The base offset of the next segment.
+    pub(super) next: Offset,
+    pub(super) len: Position,
+    /// The time (ms) at which the next segment was created. It stands in for missing timestamps.
+    rolled_ms: i64,
+}
+
+/// The segments that a pass would clean, of which at least one is dirty.
+#[derive(Clone, Debug)]
+pub struct Cleanable {
+    pub(super) config: CompactionConfig,
+    pub(super) truncations: u64,
+    pub(super) first_dirty: Offset,
+    /// The segments from the start of the log.
+    pub(super) segments: Vec<SegmentSpan>,
+    /// How long ago the oldest dirty record exceeded `max.compaction.lag.ms`, or zero if it has not.
+    pub overdue: Duration,
+}
+
+impl Cleanable {
+    /// Returns the segments that have dirty records.
+    pub(super) fn dirty_segments(&self) -> &[SegmentSpan] {
+        &self.segments[self.segments.partition_point(|segment| segment.next <= self.first_dirty)..]
+    }
+
+    /// Returns the size of the dirty segments.
+    #[must_use]
+    pub fn dirty_bytes(&self) -> u64 {
+        self.dirty_segments().iter().map(|segment| segment.len.in_file()).sum()
+    }
+
+    /// Returns the dirty ratio as a whole percentage.
+    #[must_use]
+    pub fn dirty_percent(&self) -> u64 {
+        100 * self.dirty_bytes() / self.segments.iter().map(|segment| segment.len.in_file()).sum::<u64>().max(1)
+    }
+
+    /// Returns the share of the dirty segments in the size of all that would be cleaned.
+    fn dirty_ratio(&self) -> f64 {
+        let bytes = |segments: &[SegmentSpan]| segments.iter().map(|segment| f64::from(segment.len.get())).sum::<f64>();
+        bytes(self.dirty_segments()) / bytes(&self.segments).max(1.0)
+    }
+
+    /// Returns whether the log has exceeded `min.cleanable.dirty.ratio` or `max.compaction.lag.ms`.
+    #[must_use]
+    pub fn is_due(&self) -> bool {
+        self.dirty_ratio() > self.config.min_dirty_ratio || !self.overdue.is_zero()
+    }
+}
+
+impl Log {
+    /// Returns the finalized segments that end at or below `last_stable_offset` and are older than
+    /// `min.compaction.lag.ms`. Returns `None` if none of them is dirty, or if the log is not compacted.
+    ///
+    /// # Errors
+    /// [`LogError::Unreadable`] or [`LogError::Corrupt`] if the timestamps of a segment cannot be read.
+    pub async fn find_cleanable(&self, last_stable_offset: Offset, now_ms: i64) -> Result<Option<Cleanable>, LogError> {
+        let config = self.0.config.get().compaction.filter(|_| self.check_open().is_ok() && !self.is_backfilling());
+        let Some(config) = config else { return Ok(None) };
+        let mut cleanable = {
+            let state = self.0.state.borrow();
+            let closed = state.segments.iter().zip(state.segments.iter().skip(1));
+            let segments = closed
+                .take_while(|(segment, next)| {
+                    segment.stage == SegmentStage::Finalized && next.base <= last_stable_offset
+                })
+                .map(|(segment, next)| SegmentSpan {
+                    base: segment.base,
+                    next: next.base,
+                    len: segment.end,
+                    rolled_ms: next.created_ms,
+                });
+            let (truncations, first_dirty) = (state.truncations, state.cleaner.first_dirty);
+            Cleanable { config, truncations, first_dirty, segments: segments.collect(), overdue: Duration::ZERO }
+        };
+        match self.apply_lags(&mut cleanable, now_ms).await {
+            Ok(()) => Ok((!cleanable.dirty_segments().is_empty()).then_some(cleanable)),
+            // Retention or a truncation has removed a segment in the meantime.
+            Err(LogError::OutOfRange { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Excludes the segments that are too young, and determines how overdue the others are. With the default lags, this
+    /// reads nothing.
+    async fn apply_lags(&self, cleanable: &mut Cleanable, now_ms: i64) -> Result<(), LogError> {
+        let CompactionConfig { min_lag, max_lag, .. } = cleanable.config;
+        let overdue_before_ms = now_ms.saturating_sub(millis(max_lag));
+        for at in cleanable.segments.len() - cleanable.dirty_segments().len()..cleanable.segments.len() {
+            let segment = cleanable.segments[at];
+            if !min_lag.is_zero() {
+                let newest_ms = self.max_timestamp_of(segment.base).await?.unwrap_or(segment.rolled_ms);
+                if newest_ms > now_ms.saturating_sub(millis(min_lag)) {
+                    cleanable.segments.truncate(at);
+                    break;
+                }
+            }
+            if overdue_before_ms > 0 {
+                let overdue_ms = overdue_before_ms.saturating_sub(self.first_timestamp_of(segment).await?);
+                cleanable.overdue = cleanable.overdue.max(Duration::from_millis(overdue_ms.max(0).cast_unsigned()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the timestamp (ms) of a segment's first batch, which is read only once.
+    async fn first_timestamp_of(&self, span: SegmentSpan) -> Result<i64, LogError> {
+        if let Some(known_ms) = self.0.state.borrow().segment(span.base).and_then(|segment| segment.first_timestamp_ms)
+        {
+            return Ok(known_ms);
+        }
+        let file = self.open_for_read(span.base).await?;
+        let head = self.read_bytes(&file, span.base, Position::ZERO, HEADER_LEN).await?;
+        let first_ms = BatchHeader::parse(&head).ok().map(|batch| batch.max_timestamp_ms).filter(|ms| *ms >= 0);
+        let first_ms = first_ms.unwrap_or(span.rolled_ms);
+        if let Some(segment) = self.0.state.borrow_mut().segment_mut(span.base) {
+            segment.first_timestamp_ms = Some(first_ms);
+        }
+        Ok(first_ms)
+    }
+}

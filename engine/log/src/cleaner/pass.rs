@@ -1,0 +1,315 @@
+//! One pass over a log: map the keys, clean each group of segments, and advance the checkpoint.
+//!
+//! A pass holds no lock while it reads and copies. It is abandoned if the log is truncated or closed, if retention
+//! deletes a segment that it needs, or if the topic is no longer compacted. Groups are swapped in offset order, so the
+//! log is valid after any number of them: a tombstone or a marker is never removed before the records that precede it.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use sakia_io::{blocking, now, random_bytes, sleep_until, wall_clock_ms, yield_to_io};
+use sakia_protocol::batch::{ScanEnd, scan};
+use sakia_protocol::ids::Offset;
+
+use super::checkpoint::{self, CLEANER_CHECKPOINT_FILE};
+use super::cleanable::{Cleanable, SegmentSpan};
+use super::filter::{
+    AbortedTxns, ActiveProducers, BatchFilter, BatchVisitor, CleanedSegment, InvalidBatch, KeyCollector,
+};
+use super::key_map::KeyMap;
+use super::segment_io::{SegmentScanner, SegmentWriter, Step};
+use super::swap::cleaned_path;
+use super::throttle::Throttle;
+use crate::segment::{FileKind, Position, millis};
+use crate::{Log, LogError};
+
+/// How often a throttled pass checks whether it has been interrupted.
+const INTERRUPTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The reason that a pass did not finish. The log has lost nothing, and may be partly cleaned.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum CleanError {
+    /// The log has changed in a way that invalidates the pass. Another pass can begin at once.
+    #[error("the log was truncated, deleted, closed or reconfigured")]
+    Interrupted,
+    /// A segment is corrupt or unreadable, the disk is full, or the log has gone offline.
+    #[error(transparent)]
+    Log(#[from] LogError),
+}
+
+/// The result of a pass.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CleanerStats {
+    /// The new first dirty offset. It is inside the cleanable segments if the key map was full.
+    pub first_dirty: Offset,
+    /// The size of the cleaned segments before the pass.
+    pub bytes_before: u64,
+    /// Their size after it.
+    pub bytes_after: u64,
+    /// How full the key map was.
+    pub key_map_percent: usize,
+}
+
+/// Cleans logs, one at a time. It holds no buffers between passes.
+pub struct Cleaner {
+    key_map_bytes: usize,
+    throttle: Throttle,
+}
+
+impl Cleaner {
+    /// Creates a cleaner with limits on the size of its key map and on the sum of its read and write rates.
+    #[must_use]
+    pub fn new(key_map_bytes: usize, bytes_per_second: f64) -> Self {
+        Self { key_map_bytes, throttle: Throttle::new(bytes_per_second) }
+    }
+
+    /// Runs one pass over the segments that [`Log::find_cleanable`] has returned since the previous pass.
+    ///
+    /// The future may be dropped only if the log is not used afterwards, because a swap may be in progress.
+    ///
+    /// # Errors
+    /// Returns a [`CleanError`] if the pass was abandoned.
+    pub async fn clean(&mut self, log: &Log, cleanable: &Cleanable) -> Result<CleanerStats, CleanError> {
+        let _cleaning = CleaningGuard::new(&log.0.is_cleaning);
+        let needs_from = cleanable.dirty_segments()[0].base;
+        let mut pass = Pass { log, cleanable, throttle: &mut self.throttle, needs_from, is_journal_fenced: false };
+        match pass.run(self.key_map_bytes).await {
+            // Whatever has interrupted the pass can also have made a file operation fail.
+            Err(CleanError::Log(_)) if !log.is_offline() && pass.check().is_err() => Err(CleanError::Interrupted),
+            result => result,
+        }
+    }
+}
+
+/// Marks a log as being cleaned.
+struct CleaningGuard<'a>(&'a Cell<bool>);
+
+impl<'a> CleaningGuard<'a> {
+    fn new(is_cleaning: &'a Cell<bool>) -> Self {
+        assert!(!is_cleaning.replace(true), "a log has at most one pass in progress");
+        Self(is_cleaning)
+    }
+}
+
+impl Drop for CleaningGuard<'_> {
+    fn drop(&mut self) {
+        self.0.set(false);
+    }
+}
+
+struct Pass<'a> {
+    log: &'a Log,
+    cleanable: &'a Cleanable,
+    throttle: &'a mut Throttle,
+    /// The base offset of the first segment that the current step of the pass needs.
+    needs_from: Offset,
+    is_journal_fenced: bool,
+}
+
+/// A segment that is being visited.
+struct Visit<'a> {
+    scanner: SegmentScanner<'a>,
+    span: SegmentSpan,
+    has_aborted_txns: bool,
+}
+
+impl<'a> Pass<'a> {
+    async fn run(&mut self, key_map_bytes: usize) -> Result<CleanerStats, CleanError> {
+        self.check()?;
+        let (log, cleanable) = (self.log, self.cleanable);
+        let collected = self.collect_keys(key_map_bytes).await?;
+        let (first_dirty, key_map_percent) = (collected.offsets.end, collected.utilization_percent());
+        let mut stats = CleanerStats { first_dirty, bytes_before: 0, bytes_after: 0, key_map_percent };
+
+        let now_ms = wall_clock_ms();
+        let new_horizon_ms = now_ms.saturating_add(millis(cleanable.config.delete_retention));
+        let active = log.with_producers(ActiveProducers::of);
+        let mut filter = Box::new(BatchFilter::new(*collected, active, now_ms, new_horizon_ms));
+        let local_start = log.first_segment_base_offset();
+        let count_below = |offset| cleanable.segments.partition_point(|segment| segment.base < offset);
+        let mut segments =
+            cleanable.segments.get(count_below(local_start)..count_below(first_dirty)).unwrap_or_default();
+        while !segments.is_empty() {
+            let group;
+            (group, segments) = segments.split_at(group_len(segments, log.0.config.get().roll.bytes));
+            filter = self.clean_group(filter, group, &mut stats).await?;
+        }
+
+        let _maintenance = log.0.maintenance_lock.lock().await;
+        self.check()?;
+        let written = checkpoint::write(&log.0.dir, first_dirty).await;
+        // The file can have the new offset even after an error, and a truncation must then delete it.
+        log.0.state.borrow_mut().cleaner.first_dirty = first_dirty;
+        written.map_err(|error| log.on_cleaner_error(&log.0.dir.join(CLEANER_CHECKPOINT_FILE), &error))?;
+        Ok(stats)
+    }
+
+    /// Fails if the pass has to be abandoned.
+    fn check(&self) -> Result<(), CleanError> {
+        let log = self.log;
+        let is_valid = log.check_open().is_ok()
+            && log.0.state.borrow().truncations == self.cleanable.truncations
+            && log.0.config.get().compaction.is_some()
+            && log.first_segment_base_offset() <= self.needs_from;
+        if is_valid { Ok(()) } else { Err(CleanError::Interrupted) }
+    }
+
+    async fn collect_keys(&mut self, key_map_bytes: usize) -> Result<Box<KeyCollector>, CleanError> {
+        let dirty = self.cleanable.dirty_segments();
+        let offsets = self.cleanable.first_dirty.max(dirty[0].base)..dirty[dirty.len() - 1].next;
+        let keys = KeyMap::new(key_map_bytes, offsets.start, &random_bytes());
+        let mut collector = Box::new(KeyCollector::new(keys, offsets));
+        for span in dirty {
+            self.needs_from = span.base;
+            let mut visit = self.begin_visit(*span).await?;
+            while let Some(step) = self.next_step(&mut visit).await? {
+                collector = self.process(collector, &mut visit, step).await?;
+                if collector.offsets.end < visit.scanner.next_offset {
+                    return Ok(collector);
+                }
+            }
+        }
+        Ok(collector)
+    }
+
+    /// Replaces consecutive segments with one that has their retained batches.
+    async fn clean_group(
+        &mut self,
+        mut filter: Box<BatchFilter>,
+        group: &[SegmentSpan],
+        stats: &mut CleanerStats,
+    ) -> Result<Box<BatchFilter>, CleanError> {
+        let offsets = group[0].base..group[group.len() - 1].next;
+        self.needs_from = offsets.start;
+        filter.segment = CleanedSegment::new(offsets.clone());
+        let replace = async {
+            let mut filter = self.copy_group(filter, group).await?;
+            let cleaned = std::mem::replace(&mut filter.segment, CleanedSegment::new(offsets.clone()));
+            stats.bytes_before += group.iter().map(|segment| segment.len.in_file()).sum::<u64>();
+            stats.bytes_after += cleaned.len.in_file();
+            let is_swapped = cleaned.is_changed || group.len() > 1;
+            if is_swapped {
+                self.swap(cleaned).await?;
+            }
+            Ok((filter, is_swapped))
+        };
+        let result: Result<_, CleanError> = replace.await;
+        if !matches!(result, Ok((_, true))) {
+            self.log.discard_cleaned(offsets.start).await?;
+        }
+        result.map(|(filter, _)| filter)
+    }
+
+    /// Writes the retained batches of a group to the `.cleaned` file.
+    async fn copy_group(
+        &mut self,
+        mut filter: Box<BatchFilter>,
+        group: &[SegmentSpan],
+    ) -> Result<Box<BatchFilter>, CleanError> {
+        let log = self.log;
+        let path = cleaned_path(&log.0.dir, group[0].base, FileKind::Log);
+        let failed = |error| log.on_cleaner_error(&path, &error);
+        let mut writer = {
+            // The lock keeps the directory from being deleted, and reused by another log, while the file is created.
+            let _maintenance = log.0.maintenance_lock.lock().await;
+            self.check()?;
+            SegmentWriter::create(&path).await.map_err(failed)?
+        };
+        for span in group {
+            let mut visit = self.begin_visit(*span).await?;
+            while let Some(step) = self.next_step(&mut visit).await? {
+                filter = self.process(filter, &mut visit, step).await?;
+                self.throttle(filter.output.len()).await?;
+                writer.write(&filter.output).await.map_err(failed)?;
+                filter.output.clear();
+            }
+        }
+        if filter.segment.is_changed || group.len() > 1 {
+            writer.finish().await.map_err(failed)?;
+        }
+        Ok(filter)
+    }
+
+    async fn swap(&mut self, cleaned: CleanedSegment) -> Result<(), CleanError> {
+        let _maintenance = self.log.0.maintenance_lock.lock().await;
+        self.check()?;
+        if !self.is_journal_fenced {
+            // Replay would write the journal's batches of the old segments into the new ones.
+            let _write_guard = self.log.0.write_lock.lock().await;
+            self.log.fence_journal().await?;
+            self.is_journal_fenced = true;
+        }
+        Ok(self.log.swap(cleaned).await?)
+    }
+
+    async fn begin_visit(&self, span: SegmentSpan) -> Result<Visit<'a>, CleanError> {
+        Ok(Visit { scanner: SegmentScanner::open(self.log, span).await?, span, has_aborted_txns: false })
+    }
+
+    /// Returns the next batches of a segment, or `None` at its end.
+    async fn next_step(&mut self, visit: &mut Visit<'_>) -> Result<Option<Step>, CleanError> {
+        loop {
+            if let Some(step) = visit.scanner.take_step()? {
+                return Ok(Some(step));
+            }
+            let Some(len) = visit.scanner.next_read_len()? else { return Ok(None) };
+            self.throttle(len).await?;
+            visit.scanner.read(len).await?;
+            self.check()?;
+        }
+    }
+
+    /// Passes the batches of a step to a visitor. The time that compressed batches take has no useful bound, so they
+    /// are processed on the blocking pool.
+    async fn process<V: BatchVisitor>(
+        &self,
+        mut visitor: Box<V>,
+        visit: &mut Visit<'_>,
+        step: Step,
+    ) -> Result<Box<V>, CleanError> {
+        if step.has_transactional && !std::mem::replace(&mut visit.has_aborted_txns, true) {
+            let aborted = self.log.aborted_transactions(visit.span.base..visit.span.next).await?;
+            visitor.set_aborted(AbortedTxns::new(aborted));
+        }
+        let result = if step.has_compressed {
+            blocking(move || visit_step(visitor, &step)).await
+        } else {
+            yield_to_io().await;
+            visit_step(visitor, &step)
+        };
+        result.map_err(|(position, error)| visit.scanner.corruption(position, &error.to_string()).into())
+    }
+
+    /// Waits until `bytes` may be read or written.
+    async fn throttle(&mut self, bytes: usize) -> Result<(), CleanError> {
+        let start = self.throttle.reserve(bytes, now());
+        while now() < start {
+            sleep_until(start.min(now() + INTERRUPTION_CHECK_INTERVAL)).await;
+            self.check()?;
+        }
+        self.check()
+    }
+}
+
+/// Verifies the CRC of each batch before the visitor sees it, so that a corrupt batch never gets a new CRC.
+fn visit_step<V: BatchVisitor>(mut visitor: Box<V>, step: &Step) -> Result<Box<V>, (Position, InvalidBatch)> {
+    let mut batches = scan(&step.batches);
+    for batch in batches.by_ref() {
+        visitor.visit(&batch).map_err(|error| (step.position.advance(batch.position), error))?;
+    }
+    match batches.finish() {
+        ScanEnd::Complete => Ok(visitor),
+        end => Err((step.position.advance(batches.position()), end.into())),
+    }
+}
+
+/// Returns how many of the leading segments are merged into one: at least one, and as many as fit in `segment_bytes`
+/// before they are cleaned and have offsets that fit in one index.
+fn group_len(segments: &[SegmentSpan], segment_bytes: u32) -> usize {
+    let mut bytes = 0;
+    let fits = |segment: &&SegmentSpan| {
+        bytes += segment.len.in_file();
+        bytes <= u64::from(segment_bytes) && segment.next.get() - segments[0].base.get() <= i64::from(i32::MAX)
+    };
+    segments.iter().take_while(fits).count().max(1)
+}

@@ -1,0 +1,177 @@
+//! A shard's log cleaner, which compacts its dirty logs one at a time. See docs/design/compaction.md.
+//!
+//! A partition becomes a *candidate* when a maintenance visit finds that its log has a dirty closed segment, and stops
+//! being one when it has none. Only candidates are examined, so other partitions cost the cleaner nothing.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::sync::notify::Notify;
+use sakia_io::{Backoff, Instant, now, sleep, wall_clock_ms, yield_to_io};
+use sakia_log::LogError;
+use sakia_log::cleaner::{CleanError, Cleanable, Cleaner, CleanerStats};
+use sakia_metadata::image::WalAck;
+use sakia_metrics::Gauges;
+use sakia_protocol::ids::TopicIdPartition;
+use tracing::{debug, info, warn};
+
+use super::{PARTITIONS_PER_YIELD, ReplicaManager};
+use crate::partition::Partition;
+
+/// The shortest wait between two rounds that find nothing to clean, whatever `log.cleaner.backoff.ms` is.
+const BACKOFF_MIN: Duration = Duration::from_millis(1);
+
+/// The bounds of the delay before a failed pass is repeated. It doubles with each failure, because a corrupt segment
+/// stays corrupt until retention deletes it or the replica is replaced.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_hours(1);
+
+/// The partitions that the cleaner examines. A partition has at most one entry.
+#[derive(Default)]
+pub(super) struct CleanerQueue {
+    /// Each candidate with the failure of its last pass.
+    candidates: RefCell<BTreeMap<TopicIdPartition, Option<Failure>>>,
+    added: Notify,
+    /// When the candidates were last examined, or `None` while there are none.
+    examined_at: Cell<Option<Instant>>,
+}
+
+#[derive(Clone, Copy)]
+struct Failure {
+    backoff: Backoff,
+    retry_at: Instant,
+    dirty_bytes: u64,
+}
+
+impl CleanerQueue {
+    /// Makes the partition a candidate if it has something to clean.
+    pub(super) fn offer(&self, partition: &Partition) {
+        if partition.log().has_dirty_segments() {
+            self.candidates.borrow_mut().entry(partition.key()).or_default();
+            self.added.notify();
+        }
+    }
+}
+
+impl ReplicaManager {
+    pub(super) async fn run_cleaner_loop(self: Rc<Self>) {
+        let (config, shards) = (&self.config.cleaner, self.shards.len());
+        let bytes_per_second = config.max_bytes_per_second / f64::from(u32::try_from(shards).unwrap_or(u32::MAX));
+        let mut cleaner = Cleaner::new(config.key_map_bytes / shards, bytes_per_second);
+        loop {
+            let mut has_cleaned = false;
+            for key in self.find_due_logs().await {
+                has_cleaned |= self.clean(&mut cleaner, key).await;
+            }
+            if self.cleaner.candidates.borrow().is_empty() {
+                self.cleaner.examined_at.set(None);
+                self.cleaner.added.wait().await;
+            } else if !has_cleaned {
+                sleep(config.backoff.max(BACKOFF_MIN)).await;
+            }
+        }
+    }
+
+    /// Examines the candidates, and returns those that are due for a pass, dirtiest first.
+    async fn find_due_logs(&self) -> Vec<TopicIdPartition> {
+        self.cleaner.examined_at.set(Some(now()));
+        let keys: Vec<TopicIdPartition> = self.cleaner.candidates.borrow().keys().copied().collect();
+        let (mut due, mut dirty_percent, mut overdue) = (Vec::new(), 0, Duration::ZERO);
+        for keys in keys.chunks(PARTITIONS_PER_YIELD) {
+            for key in keys {
+                let Some((_, cleanable)) = self.find_cleanable(*key).await else { continue };
+                dirty_percent = dirty_percent.max(cleanable.dirty_percent());
+                overdue = overdue.max(cleanable.overdue);
+                if cleanable.is_due() {
+                    due.push((cleanable.dirty_percent(), *key));
+                }
+            }
+            yield_to_io().await;
+        }
+        self.set_cleaner_gauge(&self.metrics.cleaner.dirty_percent, dirty_percent);
+        self.set_cleaner_gauge(&self.metrics.cleaner.compaction_delay_secs, overdue.as_secs());
+        due.sort_unstable();
+        due.into_iter().rev().map(|(_, key)| key).collect()
+    }
+
+    /// Returns what may be cleaned of a candidate now. Removes a candidate that has nothing left to clean.
+    async fn find_cleanable(&self, key: TopicIdPartition) -> Option<(Rc<Partition>, Cleanable)> {
+        let Some(partition) = self.partition(&key).filter(|partition| partition.log().has_dirty_segments()) else {
+            self.cleaner.candidates.borrow_mut().remove(&key);
+            return None;
+        };
+        let failure = self.cleaner.candidates.borrow().get(&key).copied().flatten();
+        // The bucket must have an exact copy of the log until the switch to `remote.wal.ack=replica` is complete.
+        let has_wal_epoch = self.with_image(|image| {
+            let record = image.partition(&key);
+            record.is_some_and(|record| record.wal_ack == WalAck::Object || record.current_wal_epoch().is_some())
+        });
+        if has_wal_epoch || self.is_shutting_down() || failure.is_some_and(|failure| now() < failure.retry_at) {
+            return None;
+        }
+        let found = partition.log().find_cleanable(partition.last_stable_offset(), wall_clock_ms()).await;
+        let cleanable = found.inspect_err(|error| self.on_cleaning_failed(&partition, 0, error)).ok()??;
+        Some((partition, cleanable))
+    }
+
+    /// Runs a pass over a log that is still due for one, and returns whether it has finished.
+    async fn clean(&self, cleaner: &mut Cleaner, key: TopicIdPartition) -> bool {
+        let found = self.find_cleanable(key).await;
+        let Some((partition, cleanable)) = found.filter(|(_, cleanable)| cleanable.is_due()) else { return false };
+        let started = now();
+        let result = cleaner.clean(partition.log(), &cleanable).await;
+        // Even an abandoned pass may have changed the size of the log.
+        partition.mark_changed();
+        match &result {
+            Ok(stats) => self.on_cleaned(&partition, stats, now() - started),
+            Err(CleanError::Interrupted) => debug!(partition = %key, "compaction was interrupted"),
+            Err(CleanError::Log(error)) => self.on_cleaning_failed(&partition, cleanable.dirty_bytes(), error),
+        }
+        result.is_ok()
+    }
+
+    fn on_cleaned(&self, partition: &Partition, stats: &CleanerStats, elapsed: Duration) {
+        let &CleanerStats { first_dirty, bytes_before, bytes_after, key_map_percent } = stats;
+        self.cleaner.candidates.borrow_mut().insert(partition.key(), None);
+        let metrics = &self.metrics.cleaner;
+        metrics.passes.increment();
+        metrics.removed_bytes.add(bytes_before.saturating_sub(bytes_after));
+        self.set_cleaner_gauge(&metrics.buffer_utilization_percent, key_map_percent);
+        self.set_cleaner_gauge(&metrics.recopy_percent, 100 * bytes_after / bytes_before.max(1));
+        self.set_cleaner_gauge(&metrics.clean_time_secs, elapsed.as_secs());
+        let (topic, partition) = (partition.topic(), partition.key().partition);
+        info!(topic, %partition, %first_dirty, bytes_before, bytes_after, key_map_percent, ?elapsed, "compacted log");
+    }
+
+    /// Postpones the next pass. If the failure has taken the log offline, the log has already reported that.
+    fn on_cleaning_failed(&self, partition: &Partition, dirty_bytes: u64, error: &LogError) {
+        let mut candidates = self.cleaner.candidates.borrow_mut();
+        let failure = candidates.entry(partition.key()).or_default();
+        let mut backoff = failure.map_or(Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX), |failure| failure.backoff);
+        let retry_in = backoff.next_delay();
+        *failure = Some(Failure { backoff, retry_at: now() + retry_in, dirty_bytes });
+        warn!(
+            topic = partition.topic(),
+            partition = %partition.key().partition,
+            %error,
+            ?retry_in,
+            "failed to compact log, which keeps growing; free disk space, or replace the replica if it is corrupt"
+        );
+    }
+
+    /// Publishes the gauges that change between passes.
+    pub(super) fn publish_cleaner_gauges(&self) {
+        let (metrics, candidates) = (&self.metrics.cleaner, self.cleaner.candidates.borrow());
+        let failures = || candidates.values().flatten();
+        self.set_cleaner_gauge(&metrics.uncleanable_partitions, failures().count());
+        self.set_cleaner_gauge(&metrics.uncleanable_bytes, failures().map(|failure| failure.dirty_bytes).sum::<u64>());
+        let since_examined = self.cleaner.examined_at.get().map_or(Duration::ZERO, |at| now() - at);
+        self.set_cleaner_gauge(&metrics.time_since_last_run_ms, since_examined.as_millis());
+    }
+
+    fn set_cleaner_gauge(&self, gauges: &Gauges, value: impl TryInto<i64>) {
+        gauges.with(&[&self.id.index().to_string()]).set(value.try_into().unwrap_or(i64::MAX));
+    }
+}
