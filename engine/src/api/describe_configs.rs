@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use sakia_config::{ConfigDescriber, ConfigEntry, ConfigSource, ConfigSynonym, ResourceType, ValueType};
 use sakia_controller::apply::check_topic_name;
+use sakia_io::yield_now;
 use sakia_metadata::image::ConfigResource;
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
@@ -22,6 +23,14 @@ use super::{ApiContext, decode, respond};
 /// thousands of times larger. Further resources get `INVALID_REQUEST`.
 const EXTRA_CONFIGS_MAX: usize = 30_000;
 
+/// The number of resources after which the handler lets other tasks run, because tools describe all topics at once.
+const RESOURCES_PER_YIELD: usize = 8;
+
+/// The message starts with Kafka's default text for `INVALID_REQUEST`.
+const UNKNOWN_TYPE: &str = "This most likely occurs because of a request being malformed by the client library or the \
+     message was sent to an incompatible broker. See the broker logs for more details. The request contains an unknown \
+     resource type.";
+
 type Described = Result<Vec<ConfigEntry>, (ErrorCode, String)>;
 
 pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
@@ -36,10 +45,13 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
     let has_unknown_type = body.resources.iter().any(|it| ResourceType::from_wire(it.resource_type).is_none());
     let (mut topics, mut extra_configs) = (BTreeSet::new(), 0);
     let mut results = Vec::with_capacity(body.resources.len());
-    for resource in &body.resources {
+    for (index, resource) in body.resources.iter().enumerate() {
+        if index % RESOURCES_PER_YIELD == RESOURCES_PER_YIELD - 1 {
+            yield_now().await;
+        }
         let name = resource.resource_name.as_str();
         let described = match ResourceType::from_wire(resource.resource_type).filter(|_| !has_unknown_type) {
-            None => invalid_request("The request contains an unknown resource type."),
+            None => invalid_request(UNKNOWN_TYPE),
             Some(ResourceType::Topic) if topics.insert(name) => describe_topic(&context, &describer, name),
             Some(_) if extra_configs >= EXTRA_CONFIGS_MAX => {
                 invalid_request("The request describes too many configs. Split it into several requests.")

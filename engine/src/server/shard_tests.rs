@@ -1190,7 +1190,8 @@ fn repeated_topic_in_metadata_or_describe_configs_causes_a_bounded_response() {
         let request = MetadataRequest { topics: Some(vec![topic; 3]), ..MetadataRequest::default() };
         assert_eq!(peer.call(&request, 12, limit).await.unwrap().topics.len(), 1);
         let resource_name = TOPIC.to_owned();
-        let resource = DescribeConfigsResource { resource_type: 2, resource_name, configuration_keys: None };
+        let configuration_keys = Some(vec!["retention.ms".to_owned()]);
+        let resource = DescribeConfigsResource { resource_type: 2, resource_name, configuration_keys };
         let request = DescribeConfigsRequest { resources: vec![resource; 1500], ..DescribeConfigsRequest::default() };
         let results = peer.call(&request, 4, limit).await.unwrap().results;
         assert!(results[1] == results[0] && !results[0].configs.is_empty(), "Kafka describes a repeated topic again");

@@ -24,8 +24,9 @@ fn admin<T: 'static>(cluster: &Cluster, task: impl AsyncFnOnce(&KafkaClient) -> 
 
 /// Appends one record to the topic `orders` and returns its offset.
 fn send(cluster: &Cluster, value: &'static str) -> i64 {
-    let records = encode(BatchBuilder::new(Compression::None), &[Bytes::from(value)]);
-    admin(cluster, async move |kafka| kafka.send("orders", &records).await)
+    admin(cluster, async move |kafka| {
+        kafka.send("orders", &encode(BatchBuilder::new(Compression::None), &[Bytes::from(value)])).await
+    })
 }
 
 fn has_leader(cluster: &Cluster) -> bool {
@@ -62,6 +63,8 @@ fn assert_unclean_election_after(enable: impl FnOnce(&mut Cluster)) {
 
     enable(&mut cluster);
     assert_eq!(send(&cluster, "after the election"), 1);
+    cluster.world.run_for(Duration::from_secs(2));
+    assert_eq!(cluster.controllers[0].metric("kafka_controller_controllerstats_uncleanleaderelections_total", ""), 1);
     cluster.start_broker(leader);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     cluster.world.run_for(Duration::from_secs(3));
@@ -69,7 +72,6 @@ fn assert_unclean_election_after(enable: impl FnOnce(&mut Cluster)) {
         checks::read_replica_log(&cluster.brokers[number], &tp).expect("replica should have a log").bytes
     });
     assert!(!first.is_empty() && first == second, "the former leader must truncate the lost record");
-    assert_eq!(cluster.controllers[0].metric("kafka_controller_controllerstats_uncleanleaderelections_total", ""), 1);
 }
 
 #[test]

@@ -336,7 +336,7 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         ConfigType::Boolean,
         "false",
         Effect::None,
-        "This has no effect, because the journal is preallocated instead, and segments are written in large blocks.",
+        "This has no effect, because small writes go to reused journal files, and segments grow in large writes.",
     ),
     key(
         "log.retention.ms",

@@ -143,7 +143,7 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
         ConfigType::Boolean,
         "log.preallocate",
         Effect::None,
-        "This has no effect, because the journal is preallocated instead, and segments are written in large blocks.",
+        "This has no effect, because small writes go to reused journal files, and segments grow in large writes.",
     ),
     key(
         "max.message.bytes",

@@ -329,7 +329,7 @@ fn internal_topics_cannot_be_tiered() {
     let offsets = "__consumer_offsets";
     cluster.auto_create(&one, &[offsets, "orders"]);
     assert_eq!(set(&cluster, "orders", &[("remote.storage.enable", "true")]).0, ErrorCode::None);
-    let (code, message) = set(&cluster, offsets, &[("remote.storage.enable", "true")]);
+    let (code, message) = set(&cluster, offsets, &[("remote.storage.enable", "true"), ("cleanup.policy", "delete")]);
     assert!(code == ErrorCode::InvalidConfig && message.contains("internal topic"), "{message}");
     let config = CreatableTopicConfig { name: "remote.storage.enable".to_owned(), value: Some("true".to_owned()) };
     let created =

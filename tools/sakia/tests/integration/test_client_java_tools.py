@@ -186,6 +186,22 @@ def test_describe_and_alter_topic_config(tool, segmented_topic):
         configs("--alter", "--add-config", "cleanup.policy=shrink")
 
 
+def test_describe_and_alter_group_config(tool):
+    def configs(*args):
+        return tool(CONFIG_COMMAND, "--entity-type", "groups", *args)
+
+    configs("--entity-name", "configured", "--alter", "--add-config", "consumer.session.timeout.ms=50000")
+    # Without a name, the tool finds the group with ListConfigResources.
+    wait_for("the group's config", lambda: "consumer.session.timeout.ms=50000" in configs("--describe"), 10)
+
+
+def test_describe_features(tool):
+    finalized = dict(re.findall(r"Feature: (\S+).*FinalizedVersionLevel: (\S+)", tool("FeatureCommand", "describe")))
+    assert (
+        finalized.items() >= {"transaction.version": "2", "group.version": "1", "metadata.version": "4.3-IV0"}.items()
+    )
+
+
 def test_console_consumer_in_the_zone_of_broker_2(cluster, kafka_tools, keyed_topic):
     tool = kafka_tools.connected_to(cluster.address(2))
     assert_keyed_lines(consume_lines(tool, keyed_topic, len(KEYED_LINES), "--command-property", "client.rack=az2"))

@@ -47,7 +47,12 @@ from support.wait import eventually, sleep_until, wait_for
 pytestmark = [pytest.mark.timed, pytest.mark.slow, pytest.mark.soak_case]
 
 # Each batch of one record becomes a segment, regardless of its timestamp.
-SEGMENT_PER_RECORD = {"remote.storage.enable": "true", "internal.segment.bytes": 5_000, "segment.ms": 10**15, "retention.ms": -1}
+SEGMENT_PER_RECORD = {
+    "remote.storage.enable": "true",
+    "internal.segment.bytes": 5_000,
+    "segment.ms": 10**15,
+    "retention.ms": -1,
+}
 NO_LOCAL_RETENTION = {"remote.storage.enable": "true", "local.retention.bytes": 1}
 
 # The assignment and configuration of each topic.
