@@ -18,7 +18,7 @@ use sakia_protocol::ids::{ProducerEpoch, ProducerId, TopicIdPartition};
 use sakia_protocol::messages::add_offsets_to_txn::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse};
 use sakia_protocol::messages::add_partitions_to_txn::{
     AddPartitionsToTxnPartitionResult, AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, AddPartitionsToTxnResult,
-    AddPartitionsToTxnTopicResult, AddPartitionsToTxnTransaction,
+    AddPartitionsToTxnTopic, AddPartitionsToTxnTopicResult, AddPartitionsToTxnTransaction,
 };
 use sakia_protocol::messages::describe_transactions::{DescribeTransactionsRequest, DescribeTransactionsResponse};
 use sakia_protocol::messages::end_txn::{EndTxnRequest, EndTxnResponse};
@@ -38,6 +38,9 @@ const ADD_PARTITIONS_BROKER_VERSION: i16 = 4;
 /// The maximum number of partitions in a DescribeTransactions response, which a request that repeats a transactional
 /// ID could otherwise make arbitrarily large. At the limit, the connection is closed.
 const DESCRIBED_PARTITIONS_MAX: usize = 1 << 22;
+
+/// Stands for a negative producer ID or epoch in InitProducerId. No transactional ID ever has this producer.
+const UNKNOWN_PRODUCER: TxnProducer = TxnProducer { id: ProducerId::new(i64::MAX), epoch: ProducerEpoch::new(0) };
 
 /// Handles InitProducerId. A producer without a transactional ID just gets an unused producer ID.
 pub(super) async fn init_producer_id(context: Rc<ApiContext>, request: Request) -> Response {
@@ -62,7 +65,8 @@ async fn init_producer(context: &ApiContext, body: InitProducerIdRequest) -> Res
     let request = TransactionRequest::InitProducerId {
         transactional_id,
         timeout_ms: body.transaction_timeout_ms,
-        expected: TxnProducer::from_wire(body.producer_id, body.producer_epoch),
+        expected: (body.producer_id != -1)
+            .then(|| TxnProducer::from_wire(body.producer_id, body.producer_epoch).unwrap_or(UNKNOWN_PRODUCER)),
         unused_producer_id,
     };
     call_for_producer(context, key, request).await
@@ -141,16 +145,24 @@ pub(super) async fn start_add_partitions(context: Rc<ApiContext>, request: Reque
     let mut pending = Vec::with_capacity(transactions.len());
     for transaction in transactions {
         let partitions = distinct_partitions(&transaction);
-        let codes = match context.replicas.with_image(|image| check_partitions(image, &partitions, is_from_broker)) {
+        let checked = context.replicas.with_image(|image| check_partitions(image, &partitions, is_from_broker));
+        let is_added = checked.is_ok() && !transaction.verify_only;
+        let codes = match checked {
             Ok(()) => submit_partitions(&context, &transaction, partitions.clone(), version).await,
             Err(codes) => Box::pin(std::future::ready(codes)),
         };
-        pending.push((transaction.transactional_id, partitions, codes));
+        pending.push((transaction, is_added, partitions, codes));
     }
     Box::pin(async move {
         let mut response = AddPartitionsToTxnResponse::default();
-        for (transactional_id, partitions, codes) in pending {
-            let topic_results = topic_results(partitions, request.wait_for(codes).await, request.api_version >= 2);
+        for (AddPartitionsToTxnTransaction { transactional_id, topics, .. }, is_added, partitions, codes) in pending {
+            let codes = request.wait_for(codes).await;
+            let codes: Vec<i16> = codes.into_iter().map(|code| wire_code(code, request.api_version >= 2)).collect();
+            // An addition has one result, which Kafka reports for every entry of the request, even a repeated one.
+            let topic_results = match is_added {
+                true => results_for_entries(topics, codes.first().copied().unwrap_or_default()),
+                false => results_for_partitions(partitions, codes),
+            };
             if is_from_broker {
                 response.results_by_transaction.push(AddPartitionsToTxnResult { transactional_id, topic_results });
             } else {
@@ -205,13 +217,20 @@ async fn submit_partitions(
     })
 }
 
-fn topic_results(
-    partitions: Vec<(String, i32)>,
-    codes: Vec<ErrorCode>,
-    knows_producer_fenced: bool,
+fn results_for_entries(
+    topics: Vec<AddPartitionsToTxnTopic>,
+    partition_error_code: i16,
 ) -> Vec<AddPartitionsToTxnTopicResult> {
-    let results = partitions.into_iter().zip(codes).map(|((topic, partition_index), code)| {
-        let partition_error_code = wire_code(code, knows_producer_fenced);
+    let partition = |partition_index| AddPartitionsToTxnPartitionResult { partition_index, partition_error_code };
+    let topic = |AddPartitionsToTxnTopic { name, partitions }| AddPartitionsToTxnTopicResult {
+        name,
+        results_by_partition: partitions.into_iter().map(partition).collect(),
+    };
+    topics.into_iter().map(topic).collect()
+}
+
+fn results_for_partitions(partitions: Vec<(String, i32)>, codes: Vec<i16>) -> Vec<AddPartitionsToTxnTopicResult> {
+    let results = partitions.into_iter().zip(codes).map(|((topic, partition_index), partition_error_code)| {
         (topic, AddPartitionsToTxnPartitionResult { partition_index, partition_error_code })
     });
     let topic = |(name, results_by_partition)| AddPartitionsToTxnTopicResult { name, results_by_partition };

@@ -175,7 +175,9 @@ impl ReplicaManager {
         pending.produce.set_result(pending.index, Err(error));
     }
 
+    /// Returns an error that names the current leader if it sends the producer to another broker (KIP-951).
     pub(super) fn error_with_leader(&self, key: &TopicIdPartition, code: ErrorCode) -> PartitionError {
-        PartitionError { current_leader: self.metadata().leader_of(key), ..PartitionError::code(code) }
+        let current_leader = self.metadata().leader_of(key).filter(|_| code == ErrorCode::NotLeaderOrFollower);
+        PartitionError { current_leader, ..PartitionError::code(code) }
     }
 }

@@ -1166,15 +1166,14 @@ fn duplicate_partition_in_fetch_list_offsets_or_delete_records_is_processed_once
         let topics = vec![ListOffsetsTopic { name: TOPIC.to_owned(), partitions }];
         let request = ListOffsetsRequest { replica_id: -1, topics, ..ListOffsetsRequest::default() };
         let entries = peer.call(&request, 7, limit).await.unwrap().topics.remove(0).partitions;
-        assert_eq!([entries[0].error_code, entries[1].error_code], [0, ErrorCode::InvalidRequest.code()]);
+        assert_eq!((entries.len(), entries[0].error_code), (1, ErrorCode::InvalidRequest.code()));
 
         let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: 0 }; 2];
         let topics = vec![DeleteRecordsTopic { name: TOPIC.to_owned(), partitions }];
         let request = DeleteRecordsRequest { topics, timeout_ms: 1000 };
         let entries = peer.call(&request, 2, limit).await.unwrap().topics.remove(0).partitions;
-        // The first entry waits for the other replica, which never fetches.
+        assert_eq!(entries.len(), 1);
         assert_ne!(entries[0].error_code, ErrorCode::InvalidRequest.code());
-        assert_eq!(entries[1].error_code, ErrorCode::InvalidRequest.code());
     });
 }
 

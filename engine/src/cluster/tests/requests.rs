@@ -365,7 +365,7 @@ fn topics_are_validated_created_expanded_and_deleted() {
         CreateTopicsRequest { topics: vec![default_topic("t")], timeout_ms: 1000, validate_only: true },
         7,
     );
-    assert_eq!((validated.topics[0].error_code, validated.topics[0].topic_id), (0, Uuid::ZERO));
+    assert_eq!((validated.topics[0].error_code, validated.topics[0].topic_id.is_zero()), (0, false));
     let response =
         cluster.create_topics(vec![default_topic("t"), default_topic("u"), default_topic("u"), default_topic("a.b")]);
     let codes: Vec<(&str, i16)> =
