@@ -13,6 +13,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use divan::Bencher;
 use divan::counter::{BytesCount, ItemsCount};
+use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{ShardMain, ShardSpec, Spawner, ThreadSpawner, fs};
 use sakia_log::segment::FileKind;
 use sakia_log::{
@@ -149,6 +150,7 @@ async fn open(dir: &Path) -> Log {
     let resources = LogResources {
         memory: Rc::new(TailMemory::new(ARENA_BYTES)),
         open_files: Rc::new(OpenFiles::new(16)),
+        search_permit: Semaphore::new(1),
         journal: Journal::start(
             log_dir,
             128 << 20,

@@ -139,6 +139,8 @@ pub struct BrokerConfig {
     pub heartbeat_interval: Duration,
     /// `socket.request.max.bytes`.
     pub max_request_bytes: usize,
+    /// `message.max.decompressed.bytes`.
+    pub max_decompressed_bytes: usize,
     /// `connections.max.idle.ms`.
     pub connection_idle_timeout: Duration,
     /// `max.connections`.
@@ -193,6 +195,7 @@ impl BrokerConfig {
         wal::validate(&config.wal, &values)?;
         tiered::validate(&config)?;
         config.topic_defaults.compaction.validate("log.cleaner.")?;
+        config.topic_defaults.compression.validate()?;
         consumer_group::validate(&config.groups.consumer)?;
         Ok((config, warnings))
     }
@@ -233,6 +236,7 @@ impl BrokerConfig {
             unclean_election_enabled: false,
             heartbeat_interval: Duration::ZERO,
             max_request_bytes: 0,
+            max_decompressed_bytes: 0,
             connection_idle_timeout: Duration::ZERO,
             max_connections: 0,
             fetch_session_cache_slots: 0,
@@ -263,8 +267,7 @@ impl BrokerConfig {
                 | Effect::Topic { .. }
                 | Effect::Group { .. }
                 | Effect::Controller
-                | Effect::None
-                | Effect::Fixed => {}
+                | Effect::None => {}
             }
         }
         Ok(config)
@@ -462,6 +465,6 @@ pub(crate) mod tests {
         ];
         let config = read(&kafka).expect("the config is valid");
         assert_eq!(config.topic_defaults.retention, Some(Duration::from_hours(24)));
-        assert!(read(&[("compression.type", "gzip")]).is_err(), "ignoring the key would mislead the operator");
+        assert!(read(&[("delete.topic.enable", "false")]).is_err(), "ignoring the key would mislead the operator");
     }
 }

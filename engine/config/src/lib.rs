@@ -16,6 +16,7 @@
 
 mod broker;
 mod compaction;
+mod compression;
 mod consumer_group;
 mod cpu;
 mod describe;
@@ -35,6 +36,7 @@ mod wal;
 
 pub use broker::{BrokerConfig, ProcessRole};
 pub use compaction::{CleanerConfig, CleanupPolicy, TopicCompactionConfig};
+pub use compression::TopicCompressionConfig;
 pub use consumer_group::{AssignorKind, ConsumerGroupConfig, MigrationPolicy};
 pub use cpu::{Cpu, CpuLayout, CpuList, CpuListError, CpuTopology, LayoutWarning, ShardCpus};
 pub use describe::{ConfigDescriber, ConfigEntry, ConfigSource, ConfigSynonym, ResourceType, ValueType};

@@ -7,9 +7,10 @@ use sakia_metadata::image::WalAck;
 use sakia_protocol::batch::{Compression, TimestampType};
 
 use crate::keys::Effect;
-use crate::unsupported::{UNSUPPORTED_TOPIC_KEYS, Verdict};
 use crate::values::{Value, closest_name, invalid, validate_value};
-use crate::{CleanupPolicy, ConfigError, ConfigKey, ConfigType, TOPIC_KEYS, TopicCompactionConfig, find_key};
+use crate::{
+    CleanupPolicy, ConfigError, ConfigKey, TOPIC_KEYS, TopicCompactionConfig, TopicCompressionConfig, find_key,
+};
 
 /// The number of segments per retention period in [`TopicConfig::with_retention`]. Only whole segments are deleted.
 const SEGMENTS_PER_RETENTION: u32 = 6;
@@ -56,6 +57,8 @@ pub struct TopicConfig {
     pub cleanup_policy: CleanupPolicy,
     /// The keys of log compaction.
     pub compaction: TopicCompactionConfig,
+    /// `compression.type` and the levels.
+    pub compression: TopicCompressionConfig,
     /// `retention.ms`. `None` means unlimited.
     pub retention: Option<Duration>,
     /// `retention.bytes`. `None` means unlimited.
@@ -112,11 +115,12 @@ impl TopicConfig {
     /// Returns this config with a topic's overrides applied.
     ///
     /// # Errors
-    /// Returns the first key that is unknown, unsupported or invalid. Clients receive `INVALID_CONFIG`.
+    /// Returns the first key that is unknown or invalid. Clients receive `INVALID_CONFIG`.
     pub fn with_overrides(&self, overrides: &BTreeMap<String, String>) -> Result<Self, ConfigError> {
         let (config, errors) = self.with_committed_overrides(overrides);
         errors.into_iter().next().map_or(Ok(()), Err)?;
         config.validate_compaction()?;
+        config.compression.validate()?;
         config.validate_tiering()?;
         Ok(config)
     }
@@ -203,10 +207,9 @@ impl TopicConfig {
     #[must_use]
     pub fn describe(&self, name: &str) -> Option<String> {
         let key = find_key(TOPIC_KEYS, name)?;
-        match (key.effect, key.config_type) {
+        match key.effect {
             _ if name == "internal.segment.bytes" && self.internal_segment_bytes.is_none() => None,
-            (Effect::Topic { get, .. }, _) => Some(get(self)),
-            (Effect::Fixed, ConfigType::OneOf([value])) => Some((*value).to_owned()),
+            Effect::Topic { get, .. } => Some(get(self)),
             _ => None,
         }
     }
@@ -221,11 +224,7 @@ impl TopicConfig {
     /// Validates and stores one override.
     fn set(&mut self, name: &str, value: &str) -> Result<(), ConfigError> {
         let Some(key) = find_key(TOPIC_KEYS, name) else {
-            return match UNSUPPORTED_TOPIC_KEYS.classify(name, value) {
-                Some(Verdict::MatchesBehavior | Verdict::Ignored(_)) => Ok(()),
-                Some(Verdict::Rejected(reason)) => Err(ConfigError::UnsupportedKey { name: name.to_owned(), reason }),
-                None => Err(ConfigError::UnknownKey { name: name.to_owned(), nearest: closest_name(TOPIC_KEYS, name) }),
-            };
+            return Err(ConfigError::UnknownKey { name: name.to_owned(), nearest: closest_name(TOPIC_KEYS, name) });
         };
         self.apply(key, validate_value(key, value)?);
         Ok(())
@@ -389,6 +388,23 @@ mod tests {
             assert_eq!(described(list).as_deref(), Some(expected));
         }
         assert_eq!(["compact,", ",", "COMPACT", "none"].map(described), [None, None, None, None]);
+    }
+
+    #[test]
+    fn compression_type_selects_the_level_of_its_codec() {
+        let target = |name| {
+            let levels =
+                [("compression.gzip.level", "2"), ("compression.zstd.level", "-5"), ("compression.type", name)];
+            with_pairs(&levels).unwrap().compression.target().map(|target| (target.codec.name(), target.level))
+        };
+        assert_eq!(target("producer"), None);
+        for (name, level) in [("uncompressed", 0), ("gzip", 2), ("snappy", 0), ("lz4", 9), ("zstd", -5)] {
+            assert_eq!(target(name), Some((name, level)));
+        }
+        for invalid in [("compression.type", "none"), ("compression.gzip.level", "0"), ("compression.lz4.level", "18")]
+        {
+            assert!(with_pairs(&[invalid]).is_err(), "{invalid:?}");
+        }
     }
 
     #[test]

@@ -198,10 +198,6 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             ],
         ),
         (
-            "Batches are always stored as they were produced.",
-            &["compression.gzip.level", "compression.lz4.level", "compression.zstd.level"],
-        ),
-        (
             "This key applies only to Kafka with ZooKeeper. Any leader imbalance is corrected.",
             &["leader.imbalance.per.broker.percentage"],
         ),
@@ -451,7 +447,6 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             &[("alter.config.policy.class.name", ""), ("config.providers", ""), ("create.topic.policy.class.name", "")],
         ),
         ("Use `node.id`.", &[("broker.id", "-1")]),
-        ("Batches are always stored as they were produced.", &[("compression.type", "producer")]),
         ("Topic deletion cannot be disabled.", &[("delete.topic.enable", "true")]),
         (
             "The only connection limit is `max.connections`.",
@@ -471,16 +466,6 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
     ],
 };
 
-/// The unsupported topic keys.
-pub(crate) static UNSUPPORTED_TOPIC_KEYS: UnsupportedKeys = UnsupportedKeys {
-    plugin_prefixes: &[],
-    ignored: &[(
-        "Batches are always stored as they were produced.",
-        &["compression.gzip.level", "compression.lz4.level", "compression.zstd.level"],
-    )],
-    rejected: &[],
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -490,17 +475,16 @@ mod tests {
     fn every_kafka_key_is_either_supported_or_listed_as_unsupported() {
         let broker = include_str!("../testdata/kafka-4.3.1-broker.txt");
         let topic = include_str!("../testdata/kafka-4.3.1-topic.txt");
-        for (names, table, unsupported) in
-            [(broker, BROKER_KEYS, &UNSUPPORTED_BROKER_KEYS), (topic, TOPIC_KEYS, &UNSUPPORTED_TOPIC_KEYS)]
-        {
-            assert!(names.lines().count() > 30, "the key list is incomplete");
-            for name in names.lines().filter_map(|line| line.split(' ').next()) {
-                let is_supported = find_key(table, name).is_some();
-                assert!(
-                    is_supported != unsupported.classify(name, "").is_some(),
-                    "{name} must be either supported or unsupported"
-                );
-            }
+        assert!(broker.lines().count() > 30 && topic.lines().count() > 30, "a key list is incomplete");
+        for name in broker.lines().filter_map(|line| line.split(' ').next()) {
+            let is_supported = find_key(BROKER_KEYS, name).is_some();
+            assert!(
+                is_supported != UNSUPPORTED_BROKER_KEYS.classify(name, "").is_some(),
+                "{name} must be either supported or unsupported"
+            );
+        }
+        for name in topic.lines().filter_map(|line| line.split(' ').next()) {
+            assert!(find_key(TOPIC_KEYS, name).is_some(), "{name} must be supported");
         }
     }
 

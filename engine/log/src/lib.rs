@@ -74,6 +74,7 @@ use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{Instant, LogRateLimiter, now, wall_clock_ms};
 use sakia_protocol::batch::{BatchHeader, BatchProducer, CheckedBatch, HEADER_LEN, TimestampSource, TimestampType};
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
@@ -87,7 +88,7 @@ pub use metrics::LogMetrics;
 pub use open_files::OpenFiles;
 pub use read_cache::{ReadCache, ReadCacheMetrics, ReaderKind};
 pub use reader::{AtLeastOne, LogRead};
-pub use search::{TimestampQuery, search_batches};
+pub use search::TimestampQuery;
 pub use state::LeasedBatches;
 pub use tail::TailFull;
 pub use tail_memory::TailMemory;
@@ -197,7 +198,8 @@ pub struct LogAppendInfo {
     /// The offset after the batch's last record. The produce response waits until the log is written or replicated up
     /// to this offset (R4).
     pub next: Offset,
-    /// The timestamp (ms) assigned to the records, if the topic uses `LogAppendTime`.
+    /// The timestamp (ms) assigned to the records if the topic uses `LogAppendTime`, or the largest timestamp of a
+    /// duplicate's original.
     pub log_append_time_ms: Option<i64>,
     /// Whether the batch was appended or detected as a duplicate.
     pub kind: AppendKind,
@@ -237,6 +239,8 @@ pub struct LogResources {
     pub open_files: Rc<OpenFiles>,
     /// The shard's journal in the log directory that contains the log.
     pub journal: Rc<Journal>,
+    /// Limits the shard's timestamp searches that decompress a large batch on the blocking pool.
+    pub search_permit: Rc<Semaphore>,
 }
 
 /// Receives the events of one log. No state of the log is borrowed during a call, so the listener may use the log.
@@ -534,7 +538,8 @@ impl Log {
         let broker_time =
             |timestamp_ms| (config.timestamp_type == TimestampType::LogAppendTime).then_some(timestamp_ms);
         if let SequenceCheck::Duplicate(original) = state.producers.check(batch.header())? {
-            let log_append_time_ms = broker_time(original.timestamp_ms);
+            // Kafka reports the original's largest timestamp even if the producer assigned it.
+            let log_append_time_ms = Some(original.timestamp_ms);
             return Ok(LogAppendInfo {
                 base: original.base(),
                 next: original.next(),

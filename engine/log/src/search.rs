@@ -1,14 +1,18 @@
 //! Offset lookup by timestamp, for ListOffsets.
 //!
 //! The search picks a segment by its largest timestamp, consults the time index, scans the batches from there, and
-//! finally scans the records of one batch. Decompression is size-limited.
+//! finally scans the records of one batch. A batch that decompresses to several megabytes is scanned on the blocking
+//! pool.
 
 use std::cmp::Reverse;
 
-use sakia_protocol::batch::{BatchRecords, RecordsError, headers};
+use sakia_io::blocking;
+use sakia_protocol::batch::{
+    DECOMPRESSED_BYTES_MAX, DecompressError, INLINE_DECOMPRESSION_BYTES_MAX, RecordsError, find_record, headers,
+};
 use sakia_protocol::ids::Offset;
 
-use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES};
+use crate::limits::SCAN_BYTES;
 use crate::{AtLeastOne, Log, LogError};
 
 /// The record that a timestamp search looks for.
@@ -116,7 +120,7 @@ impl Log {
                 return Ok(None);
             }
             for piece in &read.bytes {
-                let found = search_batches(piece, timestamp_ms, self.log_start_offset());
+                let found = self.search_batches(piece, timestamp_ms).await;
                 if let Some(found) = found.map_err(|(batch, error)| self.corrupt_batch_error(batch, &error))? {
                     return Ok(Some(found));
                 }
@@ -148,34 +152,29 @@ impl Log {
         let state = self.0.state.borrow();
         Ok(state.segment(base).and_then(|segment| segment.max_timestamp).map(|max| max.timestamp_ms))
     }
-}
 
-/// Returns the timestamp (ms) and offset of the first record in `batches` at or after both `timestamp_ms` and offset
-/// `start`.
-///
-/// # Errors
-/// Returns the base offset of a batch that cannot be decoded, and the reason.
-pub fn search_batches(
-    batches: &[u8],
-    timestamp_ms: i64,
-    start: Offset,
-) -> Result<Option<(i64, Offset)>, (Offset, RecordsError)> {
-    for batch in headers(batches).filter(|batch| batch.header.max_timestamp_ms >= timestamp_ms) {
-        let found = search_batch(batch.bytes, timestamp_ms, start);
-        if let Some(found) = found.map_err(|error| (batch.header.base_offset, error))? {
-            return Ok(Some(found));
+    /// Returns the timestamp (ms) and offset of the first record in `batches` at or after both `timestamp_ms` and the
+    /// log start offset.
+    ///
+    /// # Errors
+    /// Returns the base offset of a batch that cannot be decoded, and the reason.
+    pub async fn search_batches(
+        &self,
+        batches: &[u8],
+        timestamp_ms: i64,
+    ) -> Result<Option<(i64, Offset)>, (Offset, RecordsError)> {
+        let start = self.log_start_offset();
+        for batch in headers(batches).filter(|batch| batch.header.max_timestamp_ms >= timestamp_ms) {
+            let mut found = find_record(batch.bytes, INLINE_DECOMPRESSION_BYTES_MAX, timestamp_ms, start);
+            if matches!(found, Err(RecordsError::Decompress(DecompressError::TooLarge { .. }))) {
+                let _permit = self.0.resources.search_permit.acquire_one().await;
+                let bytes = batch.bytes.to_vec();
+                found = blocking(move || find_record(&bytes, DECOMPRESSED_BYTES_MAX, timestamp_ms, start)).await;
+            }
+            if let Some(found) = found.map_err(|error| (batch.header.base_offset, error))? {
+                return Ok(Some(found));
+            }
         }
+        Ok(None)
     }
-    Ok(None)
-}
-
-fn search_batch(bytes: &[u8], timestamp_ms: i64, start: Offset) -> Result<Option<(i64, Offset)>, RecordsError> {
-    let records = BatchRecords::open(bytes, BATCH_BYTES_MAX)?;
-    for record in records.iter() {
-        let record = record?;
-        if record.timestamp_ms >= timestamp_ms && record.offset >= start {
-            return Ok(Some((record.timestamp_ms, record.offset)));
-        }
-    }
-    Ok(None)
 }

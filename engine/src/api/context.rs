@@ -11,6 +11,7 @@ use sakia_protocol::produce_view::ProduceView;
 
 use super::fetch::CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN;
 use super::metrics::ApiMetrics;
+use super::produce_validation::ValidationResources;
 use crate::cluster::messages::ControlMessage;
 use crate::coordinators::group::GroupRuntime;
 use crate::coordinators::transaction::{TransactionClient, TransactionRuntime};
@@ -41,8 +42,7 @@ pub struct ApiContext {
     /// starve healthy ones. Memory use is therefore bounded by `memory.response.bytes` plus, per connection, one batch
     /// and the metadata of one response.
     pub(super) response_memory: Rc<Semaphore>,
-    /// Serializes the pauses of produce requests that are slow to validate, which limits their combined CPU share.
-    pub(super) slow_validation_permit: Rc<Semaphore>,
+    pub(super) validation: ValidationResources,
     /// An empty view whose allocations the next produce request reuses.
     pub(super) spare_produce_view: Cell<ProduceView>,
 }
@@ -74,7 +74,7 @@ impl ApiContext {
             has_tiered_storage: tiered.is_some(),
             remote_read_throttle: tiered.map(TieredStorage::throttle).unwrap_or_default(),
             response_memory: Semaphore::new(response_bytes.max(CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN)),
-            slow_validation_permit: Semaphore::new(1),
+            validation: ValidationResources::new(),
             spare_produce_view: Cell::default(),
         }
     }

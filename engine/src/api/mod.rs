@@ -29,6 +29,7 @@ mod offsets;
 mod partition_entries;
 mod placement;
 mod produce;
+mod produce_validation;
 mod repeats;
 mod replica_fetch;
 mod transactions;

@@ -2,26 +2,25 @@
 //!
 //! The handler decodes the frame into a borrowed `ProduceView` and validates each batch once: its framing, its CRC and
 //! its records. It then sends one append request to each shard that owns a partition, and builds the response from the
-//! results. Record bytes are never copied, and the frame is released as soon as its batches have been appended.
+//! results. Record bytes are copied only if the batch must be converted, and the frame is released as soon as its
+//! batches have been appended.
 //!
 //! Batches from one connection reach their shards in request order, because the append requests are dispatched before
 //! the next request is read. A rejected batch writes nothing and does not affect the other batches of the request.
 //! The wait for the transaction coordinator also precedes the next request, so it delays only the same connection.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_config::TopicConfig;
-use sakia_io::{Instant, OneshotReceiver, now, oneshot, sleep, wall_clock_ms};
+use sakia_io::{OneshotReceiver, oneshot};
 use sakia_log::AppendOrigin;
 use sakia_metadata::image::WalAck;
 use sakia_network::connection::{LocalFuture, Request, Response};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::batch::{
-    BatchError, CheckLimits, CheckedBatch, Compression, NullKeys, RawBatch, TimestampRule, TimestampType,
-};
-use sakia_protocol::ids::{BrokerId, LeaderEpoch, PartitionIndex, TopicId, TopicIdPartition};
+use sakia_protocol::batch::{BatchError, CheckedBatch, FramedBatch, RawBatch};
+use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionIndex, TopicId, TopicIdPartition};
 use sakia_protocol::messages::produce::{
     BatchIndexAndErrorMessage, LeaderIdAndEpoch, NodeEndpoint, PartitionProduceResponse, ProduceResponse,
     TopicProduceResponse,
@@ -31,27 +30,12 @@ use sakia_protocol::topic_ref::TopicRef;
 use smallvec::SmallVec;
 
 use super::metadata::INTERNAL_TOPICS;
+use super::produce_validation::{BatchRules, BatchValidator, Validation};
 use super::txn_verification::ProduceVerification;
 use super::{ApiContext, find_topic, log_trailing_bytes, name_and_id, ready, respond};
-use crate::partition::DECOMPRESSED_BYTES_MAX;
-use crate::partition::messages::{Acks, PartitionError, ProduceAck};
+use crate::partition::messages::{Acks, OffsetQuery, OffsetQueryResult, PartitionError, ProduceAck};
 use crate::placement::{Access, ShardId};
 use crate::replica_manager::messages::{AppendBatch, AppendRequest, AppendResult, ReplicaMessage};
-
-/// Validation that runs this long without yielding is throttled. Only unusual batches reach it: a megabyte of small
-/// records takes a few milliseconds.
-///
-/// The request then sleeps for as long as it ran. Such requests sleep one at a time on each shard, so together they use
-/// at most half of its CPU time.
-const SLOW_VALIDATION_THRESHOLD: Duration = Duration::from_millis(20);
-const _: () = assert!(VALIDATION_TIME_SLICE.as_millis() < SLOW_VALIDATION_THRESHOLD.as_millis());
-
-/// How long a request may validate batches before it yields to the shard's other tasks.
-const VALIDATION_TIME_SLICE: Duration = Duration::from_millis(2);
-
-/// How many bytes of uncompressed batches are validated between two readings of the clock. They take well under a
-/// millisecond.
-const VALIDATION_CLOCK_INTERVAL_BYTES: usize = 64 << 10;
 
 /// The maximum number of batches per shard for which memory is reserved before they are known to be valid.
 const RESERVED_BATCHES_MAX: usize = 1024;
@@ -67,6 +51,8 @@ struct PendingProduce {
     /// The leaders that the response refers to (KIP-951).
     leaders: Vec<BrokerId>,
     appends: SmallVec<[OneshotReceiver<Vec<AppendResult>>; 4]>,
+    /// The request indexes and partitions of the errors that are reported with the log start offset.
+    needs_log_start: Vec<(usize, TopicIdPartition)>,
 }
 
 impl PendingProduce {
@@ -74,14 +60,82 @@ impl PendingProduce {
         if let Err(PartitionError { current_leader: Some((leader, _)), .. }) = &outcome {
             self.leaders.push(*leader);
         }
-        let topic = self.topic_starts.partition_point(|start| *start <= request_index) - 1;
-        let entry = &mut self.topics[topic].partition_responses[request_index - self.topic_starts[topic]];
+        let entry = self.entry_mut(request_index);
         *entry = partition_response(entry.index, outcome);
+    }
+
+    /// Sets the outcome of a batch that got as far as the checks of the partition and its log.
+    fn set_append_outcome(
+        &mut self,
+        request_index: usize,
+        key: TopicIdPartition,
+        outcome: Result<ProduceAck, PartitionError>,
+    ) {
+        if outcome.as_ref().is_err_and(|error| reports_log_start(error.code)) {
+            self.needs_log_start.push((request_index, key));
+        }
+        self.set_outcome(request_index, outcome);
+    }
+
+    fn entry_mut(&mut self, request_index: usize) -> &mut PartitionProduceResponse {
+        let topic = self.topic_starts.partition_point(|start| *start <= request_index) - 1;
+        &mut self.topics[topic].partition_responses[request_index - self.topic_starts[topic]]
     }
 
     fn reject_all(&mut self, code: ErrorCode) {
         for entry in self.topics.iter_mut().flat_map(|topic| &mut topic.partition_responses) {
             *entry = partition_response(entry.index, Err(PartitionError::code(code)));
+        }
+    }
+}
+
+/// Collects the valid batches of a request by shard.
+struct Dispatcher<'a> {
+    context: &'a ApiContext,
+    timeout: Duration,
+    /// The number of batches that each shard is expected to get.
+    reserved_batches: usize,
+    by_shard: SmallVec<[(ShardId, Vec<AppendBatch>); 4]>,
+    /// The error that rejects the whole request.
+    request_error: Option<ErrorCode>,
+}
+
+impl Dispatcher<'_> {
+    fn push(
+        &mut self,
+        request_index: usize,
+        key: TopicIdPartition,
+        batch: CheckedBatch,
+        txn_origin: Option<AppendOrigin>,
+    ) {
+        let origin = match txn_origin {
+            _ if !batch.header().attributes.is_transactional() => AppendOrigin::NonTransactional,
+            Some(origin) => origin,
+            // Without a transactional ID, nothing would ever commit or abort the batch.
+            None => {
+                self.request_error.get_or_insert(ErrorCode::TransactionalIdAuthorizationFailed);
+                return;
+            }
+        };
+        let owner = self.context.replicas.placement.owner(&key);
+        let slot = self.by_shard.binary_search_by_key(&owner, |(shard, _)| *shard).unwrap_or_else(|slot| {
+            self.by_shard.insert(slot, (owner, Vec::with_capacity(self.reserved_batches)));
+            slot
+        });
+        self.by_shard[slot].1.push(AppendBatch { request_index, key, batch, origin });
+    }
+
+    /// Sends the collected batches to their shards, or drops them if the request is rejected.
+    async fn send(&mut self, pending: &mut PendingProduce) {
+        if self.request_error.is_some() {
+            self.by_shard.clear();
+        }
+        for (owner, batches) in std::mem::take(&mut self.by_shard) {
+            let (reply, receiver) = oneshot();
+            let request = AppendRequest { batches, acks: pending.acks, timeout: self.timeout, reply };
+            if self.context.replicas.deliver(owner, ReplicaMessage::Produce(request)).await {
+                pending.appends.push(receiver);
+            }
         }
     }
 }
@@ -127,60 +181,64 @@ async fn dispatch_batches(
         topic_starts: SmallVec::new(),
         leaders: Vec::new(),
         appends: SmallVec::new(),
+        needs_log_start: Vec::new(),
     };
-    let (mut request_error, verification) = (verification.as_ref().err().copied(), verification.ok().flatten());
+    let (request_error, verification) = (verification.as_ref().err().copied(), verification.ok().flatten());
     let placement = &context.replicas.placement;
     let _route = placement.enter(Access::Append, |key| includes_partition(context, view, key)).await;
-    let reserved_batches = view.partition_count().div_ceil(placement.shard_count()).min(RESERVED_BATCHES_MAX);
-    let mut by_shard: SmallVec<[(ShardId, Vec<AppendBatch>); 4]> = SmallVec::new();
-    let (mut pacer, mut topic_start) = (ValidationPacer::new(context), 0);
+    let mut dispatcher = Dispatcher {
+        context,
+        timeout: Duration::from_millis(u64::try_from(view.timeout_ms()).unwrap_or(0)),
+        reserved_batches: view.partition_count().div_ceil(placement.shard_count()).min(RESERVED_BATCHES_MAX),
+        by_shard: SmallVec::new(),
+        request_error,
+    };
+    let (mut validator, mut topic_start) = (BatchValidator::new(&context.validation), 0);
     for topic in view.topics() {
-        let validator = TopicValidator::new(context, topic.topic(), view, version);
+        let target = TargetTopic::new(context, topic.topic(), view, version);
         let (name, topic_id) = name_and_id(topic.topic());
         let not_leader = |index| partition_response(index, Err(PartitionError::code(ErrorCode::NotLeaderOrFollower)));
         let partition_responses = topic.partitions().map(|partition| not_leader(partition.index())).collect();
         pending.topics.push(TopicProduceResponse { name, topic_id, partition_responses });
         pending.topic_starts.push(topic_start);
         for (request_index, partition) in (topic_start..).zip(topic.partitions()) {
-            if pacer.is_check_due() {
-                pacer.maybe_pause().await;
+            if validator.is_check_due() {
+                validator.maybe_pause().await;
             }
-            let validator = validator.as_ref().map_err(Clone::clone);
-            let checked = validator.and_then(|topic| {
-                topic.validate(context, partition.index(), &partition.records(), verification.as_ref())
+            let admitted = target.as_ref().map_err(Clone::clone).and_then(|target| {
+                Ok((target, target.admit(context, partition.index(), &partition.records(), verification.as_ref())?))
             });
-            pacer.record(checked.as_ref().ok().map(|(_, batch, _)| batch));
+            let (target, (key, batch, txn_origin)) = match admitted {
+                Ok(admitted) => admitted,
+                Err(error) => {
+                    validator.record_unknown_cost();
+                    pending.set_outcome(request_index, Err(error));
+                    continue;
+                }
+            };
+            let checked = match validator.start(batch, &target.rules) {
+                Validation::Done(checked) => checked,
+                Validation::Deferred(work) => {
+                    Box::pin(validator.finish(work, target.rules, async || dispatcher.send(&mut pending).await)).await
+                }
+            };
             match checked {
-                Ok((key, batch, origin)) => {
-                    let owner = placement.owner(&key);
-                    let slot = by_shard.binary_search_by_key(&owner, |(shard, _)| *shard).unwrap_or_else(|slot| {
-                        by_shard.insert(slot, (owner, Vec::with_capacity(reserved_batches)));
-                        slot
-                    });
-                    by_shard[slot].1.push(AppendBatch { request_index, key, batch, origin });
+                Ok(batch) => dispatcher.push(request_index, key, batch, txn_origin),
+                Err(error) => {
+                    let error = target.partition_error(context, &key).unwrap_or_else(|| reject(context, &key, error));
+                    pending.set_append_outcome(request_index, key, Err(error));
                 }
-                Err(error) if error.code == ErrorCode::TransactionalIdAuthorizationFailed => {
-                    request_error = Some(error.code)
-                }
-                Err(error) => pending.set_outcome(request_index, Err(error)),
             }
         }
         topic_start += topic.partitions().len();
     }
-    if let Some(code) = request_error {
-        by_shard.clear();
+    if let Some(code) = dispatcher.request_error {
+        pending.needs_log_start.clear();
         pending.reject_all(code);
     }
-    let timeout = Duration::from_millis(u64::try_from(view.timeout_ms()).unwrap_or(0));
-    for (owner, batches) in by_shard {
-        let (reply, receiver) = oneshot();
-        let message = ReplicaMessage::Produce(AppendRequest { batches, acks: pending.acks, timeout, reply });
-        if context.replicas.deliver(owner, message).await {
-            pending.appends.push(receiver);
-        }
-    }
-    if pacer.is_check_due() {
-        pacer.maybe_pause().await;
+    dispatcher.send(&mut pending).await;
+    if validator.is_check_due() {
+        validator.maybe_pause().await;
     }
     pending
 }
@@ -192,64 +250,20 @@ fn includes_partition(context: &ApiContext, view: &ProduceView, key: &TopicIdPar
     topics.any(|topic| topic.partitions().any(|partition| partition.index() == key.partition.get()))
 }
 
-/// Lets the shard's other tasks run between the batch validations of a slow request.
-///
-/// Pausing does not reorder batches, because the connection does not start its next request in the meantime.
-struct ValidationPacer<'a> {
-    context: &'a ApiContext,
-    slice_start: Instant,
-    /// The bytes that were validated since the clock was last read.
-    unchecked_bytes: usize,
-}
-
-impl<'a> ValidationPacer<'a> {
-    fn new(context: &'a ApiContext) -> Self {
-        Self { context, slice_start: now(), unchecked_bytes: 0 }
-    }
-
-    /// Accounts for one validation. The size of a compressed or rejected (`None`) batch does not bound its cost.
-    fn record(&mut self, batch: Option<&CheckedBatch>) {
-        let uncompressed = batch.filter(|batch| batch.header().attributes.compression() == Some(Compression::None));
-        self.unchecked_bytes += uncompressed.map_or(VALIDATION_CLOCK_INTERVAL_BYTES, CheckedBatch::len);
-    }
-
-    /// Returns whether [`Self::maybe_pause`] must be called. Check this between validations and after the last one.
-    fn is_check_due(&self) -> bool {
-        self.unchecked_bytes >= VALIDATION_CLOCK_INTERVAL_BYTES
-    }
-
-    /// Pauses if the request has used up its time slice.
-    ///
-    /// Even the short pause is a sleep, because a task that only yields can run again before the shard polls for I/O.
-    async fn maybe_pause(&mut self) {
-        self.unchecked_bytes = 0;
-        let elapsed = now() - self.slice_start;
-        if elapsed >= SLOW_VALIDATION_THRESHOLD {
-            let _permit = self.context.slow_validation_permit.acquire_one().await;
-            sleep(elapsed).await;
-        } else if elapsed >= VALIDATION_TIME_SLICE {
-            sleep(Duration::from_nanos(1)).await;
-        } else {
-            return;
-        }
-        self.slice_start = now();
-    }
-}
-
-/// Validates the batches of one topic in a request.
-struct TopicValidator {
+/// A topic to which a request produces.
+struct TargetTopic {
     topic_id: TopicId,
     partition_count: usize,
     is_internal: bool,
     min_insync_replicas: usize,
-    limits: CheckLimits,
+    rules: BatchRules,
     /// `None` if the request's `acks` is invalid.
     acks: Option<Acks>,
     version: i16,
 }
 
-impl TopicValidator {
-    /// Returns the validator, or the error that rejects all batches of the topic.
+impl TargetTopic {
+    /// Returns the topic, or the error that rejects all batches of the topic.
     fn new(
         context: &ApiContext,
         requested: TopicRef<'_>,
@@ -264,43 +278,35 @@ impl TopicValidator {
                 partition_count: topic.partitions.len(),
                 is_internal: INTERNAL_TOPICS.contains(&topic.name.as_str()),
                 min_insync_replicas: config.min_insync_replicas,
-                limits: validation_limits(&config),
+                rules: BatchRules::new(&context.config, &config),
                 acks: view.acks(),
                 version,
             })
         })
     }
 
-    /// Validates one partition's batch. The checks run in Kafka's order (`KafkaApis`, `ReplicaManager`, `Partition`,
-    /// then the log), so that a request with several faults gets the same error code.
-    fn validate(
+    /// Runs the checks that precede the validation of a batch's contents, and returns the origin that the batch has if
+    /// it is transactional. The checks run in Kafka's order (`KafkaApis`, `ReplicaManager`, `Partition`, then the log),
+    /// so that a request with several faults gets the same error code.
+    fn admit(
         &self,
         context: &ApiContext,
         index: i32,
         records: &Bytes,
         verification: Option<&ProduceVerification>,
-    ) -> Result<(TopicIdPartition, CheckedBatch, AppendOrigin), PartitionError> {
+    ) -> Result<(TopicIdPartition, FramedBatch, Option<AppendOrigin>), PartitionError> {
         let partition = PartitionIndex::from_wire(index).filter(|partition| partition.index() < self.partition_count);
         let partition = partition.ok_or_else(|| PartitionError::code(ErrorCode::UnknownTopicOrPartition))?;
         let key = TopicIdPartition { topic_id: self.topic_id, partition };
-        let batch = RawBatch::new(records).framed(self.version).map_err(invalid_batch_error)?;
+        let batch = RawBatch::new(records).framed(self.version).map_err(|error| reject(context, &key, error))?;
         let txn_origin = verification.map(|verification| verification.origin(&key)).transpose()?;
         if self.acks.is_none() {
             return Err(PartitionError::code(ErrorCode::InvalidRequiredAcks));
         }
         if self.is_internal {
-            let message = "Cannot append to an internal topic.";
-            return Err(PartitionError::with_message(ErrorCode::InvalidTopicException, message));
+            return Err(PartitionError::code(ErrorCode::InvalidTopicException));
         }
-        let batch = batch
-            .check(&self.limits)
-            .map_err(|error| self.partition_error(context, &key).unwrap_or_else(|| invalid_batch_error(error)))?;
-        if !batch.header().attributes.is_transactional() {
-            return Ok((key, batch, AppendOrigin::NonTransactional));
-        }
-        // Without a transactional ID, nothing would ever commit or abort the batch. Kafka rejects the whole request.
-        let origin = txn_origin.ok_or_else(|| PartitionError::code(ErrorCode::TransactionalIdAuthorizationFailed))?;
-        Ok((key, batch, origin))
+        Ok((key, batch, txn_origin))
     }
 
     /// Returns the error about leadership or ISR size that takes precedence over that of an invalid batch. For a valid
@@ -320,27 +326,39 @@ impl TopicValidator {
     }
 }
 
-fn invalid_batch_error(error: BatchError) -> PartitionError {
-    PartitionError {
-        code: error.code,
-        message: Some(error.message.into_owned()),
-        record_errors: error.records.into_iter().map(|fault| (fault.batch_index, Some(fault.message))).collect(),
-        current_leader: None,
-    }
+fn reject(context: &ApiContext, key: &TopicIdPartition, error: BatchError) -> PartitionError {
+    context.replicas.with_image(|image| {
+        let topic = image.topic(&key.topic_id).map_or("", |topic| &topic.name);
+        context.validation.reject(topic, key.partition.get(), error)
+    })
 }
 
-fn validation_limits(config: &TopicConfig) -> CheckLimits {
-    let timestamps = match config.timestamp_type {
-        TimestampType::LogAppendTime => TimestampRule::Replaced,
-        TimestampType::CreateTime => {
-            TimestampRule::within(wall_clock_ms(), config.timestamp_before_max_ms, config.timestamp_after_max_ms)
-        }
-    };
-    CheckLimits {
-        batch_bytes_max: config.max_batch_bytes.min(sakia_log::limits::PRODUCED_BATCH_BYTES_MAX),
-        decompressed_bytes_max: DECOMPRESSED_BYTES_MAX,
-        timestamps,
-        null_keys: if config.cleanup_policy.has_compact() { NullKeys::Rejected } else { NullKeys::Allowed },
+/// Returns whether Kafka reports the log start offset when a partition rejects a batch with this code.
+fn reports_log_start(code: ErrorCode) -> bool {
+    matches!(
+        code,
+        ErrorCode::InvalidRecord
+            | ErrorCode::InvalidTimestamp
+            | ErrorCode::NotEnoughReplicas
+            | ErrorCode::OutOfOrderSequenceNumber
+            | ErrorCode::InvalidProducerEpoch
+            | ErrorCode::InvalidTxnState
+    )
+}
+
+/// Adds the log start offsets to the errors that report them.
+async fn add_log_start_offsets(context: &ApiContext, pending: &mut PendingProduce) {
+    let mut offsets = BTreeMap::new();
+    for (request_index, key) in std::mem::take(&mut pending.needs_log_start) {
+        let offset = match offsets.get(&key) {
+            Some(offset) => *offset,
+            None => match context.replicas.query_offset(key, None, OffsetQuery::LogStart).await {
+                OffsetQueryResult::Offset { offset, .. } => offset,
+                OffsetQueryResult::Epoch(_) | OffsetQueryResult::Error(_) => None,
+            },
+        };
+        offsets.insert(key, offset);
+        pending.entry_mut(request_index).log_start_offset = Offset::to_wire(offset);
     }
 }
 
@@ -351,12 +369,16 @@ async fn await_response(context: Rc<ApiContext>, request: Request, mut pending: 
             Acks::None | Acks::Leader => receiver.await,
         };
         for result in results.unwrap_or_default() {
-            pending.set_outcome(result.request_index, result.outcome);
+            pending.set_append_outcome(result.request_index, result.key, result.outcome);
         }
     }
     if pending.acks == Acks::None {
         return complete_without_response(&pending.topics);
     }
+    if !pending.needs_log_start.is_empty() {
+        Box::pin(add_log_start_offsets(&context, &mut pending)).await;
+    }
+    pending.topics.retain(|topic| !topic.partition_responses.is_empty());
     let node_endpoints = endpoints(&context, pending.leaders);
     respond(&request, &ProduceResponse { responses: pending.topics, throttle_time_ms: 0, node_endpoints })
 }

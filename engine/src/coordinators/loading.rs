@@ -12,13 +12,12 @@ use bytes::Bytes;
 use sakia_coordinator::StateMachine;
 use sakia_io::{now, sleep};
 use sakia_log::{AtLeastOne, LogError, LogRead};
-use sakia_protocol::batch::{ScanEnd, StoredBatch, for_each_record, headers, scan};
+use sakia_protocol::batch::{DECOMPRESSED_BYTES_MAX, ScanEnd, StoredBatch, for_each_record, headers, scan};
 use sakia_protocol::ids::{Offset, OffsetDelta};
 use sakia_protocol::transaction::TxnMarker;
 use tracing::{error, info, warn};
 
 use super::runtime::{CoordinatorHost, CoordinatorId, CoordinatorRuntime};
-use crate::partition::DECOMPRESSED_BYTES_MAX;
 use crate::partition::{Partition, read_error_code};
 
 /// The maximum bytes per read.

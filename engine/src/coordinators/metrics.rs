@@ -19,9 +19,8 @@ impl CoordinatorMetrics {
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
         let gauges = |name, kafka, help| registry.gauges(summed_over_shards(name, kafka, help));
-        let own_gauges = |name, help| {
-            registry.gauges(Description::new(name, help).labels(&["shard"]).aggregation(Aggregation::Sum))
-        };
+        let own_gauges =
+            |name, help| registry.gauges(Description::new(name, help).labels(&["shard"]).aggregation(Aggregation::Sum));
         Self {
             in_state: [
                 gauges(
@@ -56,7 +55,8 @@ impl CoordinatorMetrics {
                 "Committed offsets of the groups coordinated by this broker.",
             ),
             transactional_ids: own_gauges("sakia_transactional_ids", "Transactional IDs coordinated by this broker."),
-            open_transactions: own_gauges("sakia_open_transactions",
+            open_transactions: own_gauges(
+                "sakia_open_transactions",
                 "Transactions coordinated by this broker that have begun and are not complete.",
             ),
         }

@@ -155,6 +155,13 @@ impl Partition {
         }
     }
 
+    /// Returns whether this replica is a leader whose own write commits a record, without followers or the bucket.
+    pub(crate) fn commits_locally(&self) -> bool {
+        self.leader().is_some_and(|leader| {
+            leader.state.followers().is_empty() && leader.state.ack_rule().uploaded_offset().is_none()
+        })
+    }
+
     /// Returns whether the ISR has shrunk below `min.insync.replicas` since a batch was committed.
     pub(crate) fn has_too_few_replicas_for(&self, ack: &ProduceAck) -> bool {
         self.leader().is_some_and(|leader| leader.state.acks_all(ack.end_offset) == AcksAllStatus::NotEnoughReplicas)
@@ -196,8 +203,13 @@ impl From<AppendError> for LeaderAppendError {
                 return Self::Rejected(PartitionError::with_message(ErrorCode::MessageTooLarge, message));
             }
             AppendError::Busy(_) => return Self::Blocked(Backpressure::Log),
-            AppendError::Producer(error) => producer_error_code(error),
-            AppendError::TooLarge { .. } => ErrorCode::RecordListTooLarge,
+            // Kafka sends no message with these errors.
+            AppendError::Producer(reason) if !matches!(reason, ProducerError::TooManyTransactions) => {
+                tracing::debug!(%reason, "rejected a batch because of its producer's state");
+                return producer_error_code(reason).into();
+            }
+            AppendError::TooLarge { .. } => return ErrorCode::RecordListTooLarge.into(),
+            AppendError::Producer(reason) => producer_error_code(reason),
             AppendError::Log(LogError::Closed) => ErrorCode::NotLeaderOrFollower,
             AppendError::Log(_) => ErrorCode::KafkaStorageError,
         };

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use sakia_config::{BrokerConfig, RetentionLimits, TopicCompactionConfig, TopicConfig};
 use sakia_io::LogRateLimiter;
+use sakia_io::sync::semaphore::Semaphore;
 use sakia_log::cleaner::CompactionConfig;
 use sakia_log::index::IndexConfig;
 use sakia_log::retention::RetentionConfig;
@@ -41,6 +42,7 @@ pub(crate) struct PartitionContext {
     pub(crate) lifecycle: Lifecycle,
     tail_memory: Rc<TailMemory>,
     open_files: Rc<OpenFiles>,
+    search_permit: Rc<Semaphore>,
     pub(super) read_cache: Rc<ReadCache>,
     /// The locations of recent slices in WAL objects, from which leaders hand out references (R8).
     pub(crate) wal_index: RefCell<WalIndex>,
@@ -82,6 +84,7 @@ impl PartitionContext {
             lifecycle: Lifecycle::default(),
             tail_memory: Rc::new(TailMemory::new(config.memory.tail_bytes / shard_count)),
             open_files: Rc::new(OpenFiles::new(open_segments_max() / shard_count)),
+            search_permit: Semaphore::new(1),
             read_cache,
             wal_index: RefCell::new(WalIndex::new(config.node_id, config.memory.wal_index_bytes / shard_count)),
             uploads,
@@ -124,7 +127,7 @@ impl PartitionContext {
     /// Returns what a log in `log_dir` shares with the shard's other logs.
     pub(crate) fn log_resources(&self, log_dir: &LogDirHandle) -> LogResources {
         let (memory, open_files) = (self.tail_memory.clone(), self.open_files.clone());
-        LogResources { memory, open_files, journal: log_dir.journal.clone() }
+        LogResources { memory, open_files, journal: log_dir.journal.clone(), search_permit: self.search_permit.clone() }
     }
 
     /// Derives the config of a local log from that of its topic.

@@ -32,7 +32,7 @@ pub struct ProduceAck {
     pub base_offset: Offset,
     /// The offset after the batch's last record.
     pub end_offset: Offset,
-    /// The timestamp that the leader assigned, if the topic uses `LogAppendTime`.
+    /// The timestamp that the leader assigned, if the topic uses `LogAppendTime`, or that of a duplicate's original.
     pub log_append_time_ms: Option<i64>,
     pub log_start_offset: Offset,
 }
@@ -274,6 +274,8 @@ pub enum OffsetQuery {
     /// ListOffsets for the latest offset, sent by a replica. It returns the written offset instead of the high
     /// watermark.
     LogEnd,
+    /// The log start offset, for the response to a rejected batch.
+    LogStart,
     /// OffsetForLeaderEpoch, which returns the end offset of `epoch`. Without one, only the leader is validated.
     EndOfEpoch { epoch: Option<LeaderEpoch> },
 }

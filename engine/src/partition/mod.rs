@@ -105,10 +105,6 @@ use messages::FetcherMessage;
 use metrics::TopicMetrics;
 use role::Role;
 
-/// The maximum decompressed size of one produced batch. A larger batch is rejected, so that a compression bomb cannot
-/// exhaust memory.
-pub const DECOMPRESSED_BYTES_MAX: usize = 64 << 20;
-
 /// The local replica of one partition.
 pub struct Partition {
     key: TopicIdPartition,

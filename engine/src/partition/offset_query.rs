@@ -29,6 +29,7 @@ impl Partition {
             OffsetQuery::EndOfEpoch { epoch } => {
                 return OffsetQueryResult::Epoch(epoch.and_then(|epoch| self.log.end_offset_for_epoch(epoch)));
             }
+            OffsetQuery::LogStart => return self.offset_result(None, Some(self.log.log_start_offset())),
             OffsetQuery::LogEnd => return self.offset_result(None, Some(self.log.written_offset())),
             OffsetQuery::ByTimestamp { timestamp, isolation, remote: search } => (timestamp, isolation, search),
         };

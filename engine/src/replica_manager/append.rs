@@ -57,12 +57,14 @@ impl ReplicaManager {
     /// when all batches are acknowledged or rejected, or when the request times out.
     pub(crate) fn append_records(self: &Rc<Self>, request: AppendRequest) {
         let AppendRequest { batches, acks, timeout, reply } = request;
+        // As in Kafka, the timeout does not apply to the leader's own write.
+        let is_local = |batch: &AppendBatch| self.partition(&batch.key).is_some_and(|found| found.commits_locally());
+        let needs_timer = acks == Acks::All && !batches.iter().all(is_local);
         let (produce, now_ms) = (self.produce_purgatory.begin(&batches, acks, timeout, reply), wall_clock_ms());
         for (index, AppendBatch { key, batch, origin, .. }) in batches.into_iter().enumerate() {
             self.append_or_block(PendingBatch { produce: produce.clone(), index, key, batch, origin }, now_ms);
         }
-        // As in Kafka, the timeout does not apply to the leader's own write.
-        if acks == Acks::All {
+        if needs_timer {
             produce.start_timer();
         }
     }

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use sakia_io::{Backoff, TaskPriority, now, oneshot, sleep, spawn, timeout, wall_clock_ms};
 use sakia_network::peer::{PEER_RESPONSE_BYTES_MAX, PeerAddress, PeerClient};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::batch::{check_replicated, for_each_record, headers};
+use sakia_protocol::batch::{DECOMPRESSED_BYTES_MAX, check_replicated, for_each_record, headers};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
 use sakia_protocol::list_offsets::EARLIEST;
 use sakia_protocol::messages::fetch::{EpochEndOffset, FetchPartition, FetchRequest, FetchTopic, PartitionData};
@@ -34,7 +34,6 @@ use super::index_cache::RemoteIndexCache;
 use super::partitions::{TieredPartition, TieredPartitions};
 use super::segment_catalog::ApplyOutcome;
 use crate::cluster::messages::ControlMessage;
-use crate::partition::DECOMPRESSED_BYTES_MAX;
 use crate::replica_manager::ReplicaManager;
 
 /// API versions that identify topics by name.

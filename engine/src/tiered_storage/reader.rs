@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::sleep;
 use sakia_io::sync::semaphore::Semaphore;
-use sakia_log::{AtLeastOne, LogReset, TimestampQuery, search_batches, snapshot};
+use sakia_log::{AtLeastOne, LogReset, TimestampQuery, snapshot};
 use sakia_metrics::label_value;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::epoch_cache::EpochCache;
@@ -250,7 +250,7 @@ impl<'a> SegmentReader<'a> {
             let location = PartLocation { key, remote, manifest: &manifest, number };
             let bytes = wait_for_download(|| self.cache.part(location, &self.attribution, self.waker())).await?;
             self.cache.release_part(remote.metadata.id, number);
-            let found = search_batches(&bytes, timestamp_ms, self.state.log().log_start_offset());
+            let found = self.state.log().search_batches(&bytes, timestamp_ms).await;
             if let Some(found) = found.map_err(|_| ErrorCode::CorruptMessage)? {
                 return Ok(Some(found));
             }

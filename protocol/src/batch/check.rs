@@ -1,20 +1,18 @@
 //! Validates the untrusted record batch of a Produce request before it is appended.
 //!
 //! The order of the checks and their error codes follow Kafka (`ProduceRequest.validateRecords`, then `UnifiedLog`,
-//! then `LogValidator`). Unlike Kafka, Sakia also rejects non-consecutive offset deltas, trailing bytes that do not
-//! form a batch, lengths below -1, timestamps that overflow 64 bits, and batches in which the client set
-//! `LogAppendTime`. For a corrupt compressed stream or an unknown codec, it returns a specific error code where Kafka
-//! returns `UNKNOWN_SERVER_ERROR`.
+//! then `LogValidator`). docs/COMPATIBILITY.md lists the malformed batches that only Sakia rejects.
 //!
-//! A [`CheckedBatch`] is created only by [`FramedBatch::check`] or by the batch builder. It contains exactly one batch
-//! with a valid CRC and `record_count` well-formed records at offsets `0..record_count`.
+//! A [`CheckedBatch`] is created only by validation, by a [`Conversion`] or by the batch builder. It contains exactly
+//! one batch with a valid CRC and `record_count` well-formed records at offsets `0..record_count`.
 //!
 //! Validation makes one pass for the CRC and one over the records (about 20 ns per record). It neither copies nor
 //! allocates unless the batch is compressed.
 
 use bytes::Bytes;
 
-use super::compression::{Compression, Decompressor, output_len_max};
+use super::compression::{Compression, CompressionLevel, Decompressor};
+use super::conversion::Conversion;
 use super::crc;
 use super::error::BatchError;
 use super::header::{
@@ -72,9 +70,9 @@ impl TimestampRule {
 /// The limits against which a produced batch is validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckLimits {
-    /// The maximum size of the batch as sent (`max.message.bytes`).
+    /// The maximum size of the batch, both as sent and as stored (`max.message.bytes`).
     pub batch_bytes_max: usize,
-    /// The upper limit on the decompressed size of a batch. See [`output_len_max`].
+    /// The maximum size of the records of a compressed batch after decompression.
     pub decompressed_bytes_max: usize,
     /// The range of accepted record timestamps.
     pub timestamps: TimestampRule,
@@ -106,8 +104,15 @@ impl<'a> RawBatch<'a> {
     /// # Errors
     /// A [`BatchError`] with Kafka's error code for the first check that fails.
     pub fn framed(self, produce_version: i16) -> Result<FramedBatch, BatchError> {
-        let (header, end) = single_batch(self.bytes)?;
-        let zstd = Attributes::from_bits(read_i16(header, at::ATTRIBUTES)).compression() == Some(Compression::Zstd);
+        let none = || BatchError::invalid("produce request must contain one complete record batch per partition");
+        let end = complete_batch_len(self.bytes).map_err(|error| BatchError { is_message_sent: true, ..error })?;
+        let end = end.ok_or_else(none)?;
+        let magic = self.bytes[at::MAGIC];
+        if magic != 2 {
+            return Err(BatchError::invalid(format!("produce request must use magic 2, but uses magic {magic}")));
+        }
+        let attributes = i16::from_be_bytes([self.bytes[at::ATTRIBUTES], self.bytes[at::ATTRIBUTES + 1]]);
+        let zstd = Attributes::from_bits(attributes).compression() == Some(Compression::Zstd);
         if zstd && produce_version < ZSTD_SINCE {
             return Err(BatchError::new(
                 ErrorCode::UnsupportedCompressionType,
@@ -117,7 +122,15 @@ impl<'a> RawBatch<'a> {
                 ),
             ));
         }
-        Ok(FramedBatch { bytes: self.bytes.slice(..end), header: *header, trailing_bytes: self.bytes.len() - end })
+        // As in Kafka, trailing bytes that do not form a complete batch are dropped.
+        if complete_batch_len(&self.bytes[end..])?.is_some() {
+            return Err(BatchError::invalid(
+                "produce request must not contain more than one record batch per partition",
+            ));
+        }
+        let too_short = || BatchError::corrupt(format!("batch of {end} bytes is smaller than a batch header"));
+        let header = *self.bytes[..end].first_chunk().ok_or_else(too_short)?;
+        Ok(FramedBatch { bytes: self.bytes.slice(..end), header })
     }
 }
 
@@ -126,18 +139,47 @@ impl<'a> RawBatch<'a> {
 pub struct FramedBatch {
     bytes: Bytes,
     header: [u8; HEADER_LEN],
-    /// The number of bytes that follow the batch in the field without forming another batch.
-    trailing_bytes: usize,
+}
+
+/// A batch that has passed validation.
+#[derive(Debug)]
+pub enum ValidatedBatch {
+    /// The records can be stored as they are.
+    Unchanged(CheckedBatch),
+    /// The records must be encoded again.
+    Convert(Conversion),
 }
 
 impl FramedBatch {
-    /// Runs the remaining checks on a client batch, in the same order as Kafka's log.
+    /// Validates the batch for a topic that keeps the producer's codec, and converts it if necessary.
+    ///
+    /// # Errors
+    /// The errors of [`Self::validate`] and [`Conversion::run`].
+    pub fn check(self, limits: &CheckLimits) -> Result<CheckedBatch, BatchError> {
+        match self.validate(limits, None)? {
+            ValidatedBatch::Unchanged(batch) => Ok(batch),
+            ValidatedBatch::Convert(conversion) => conversion.run(),
+        }
+    }
+
+    /// Returns whether the records are compressed, or have an unknown codec.
+    #[must_use]
+    pub fn is_compressed(&self) -> bool {
+        Attributes::from_bits(read_i16(&self.header, at::ATTRIBUTES)).compression() != Some(Compression::None)
+    }
+
+    /// Runs the remaining checks on a client batch, in the same order as Kafka's log. `target` is the topic's codec, or
+    /// `None` if the topic keeps that of the producer. As in Kafka, a batch that already has the codec keeps its level.
     ///
     /// # Errors
     /// A [`BatchError`] with Kafka's error code for the first check that fails. Errors in individual records are
     /// collected in [`BatchError::records`].
-    pub fn check(self, limits: &CheckLimits) -> Result<CheckedBatch, BatchError> {
-        let Self { bytes, header, trailing_bytes } = &self;
+    pub fn validate(
+        self,
+        limits: &CheckLimits,
+        target: Option<CompressionLevel>,
+    ) -> Result<ValidatedBatch, BatchError> {
+        let Self { bytes, header } = &self;
         let base_offset = read_i64(header, at::BASE_OFFSET);
         if base_offset != 0 {
             return Err(BatchError::invalid(format!(
@@ -150,10 +192,6 @@ impl FramedBatch {
             return Err(BatchError::new(ErrorCode::MessageTooLarge, message));
         }
         check_crc(header, bytes)?;
-        if *trailing_bytes > 0 {
-            // Kafka silently drops trailing bytes, and with them data that the client believes it has written.
-            return Err(BatchError::invalid(format!("found {trailing_bytes} trailing bytes after the record batch")));
-        }
         let attributes = Attributes::from_bits(read_i16(header, at::ATTRIBUTES));
         let compression = known_compression(attributes)?;
         check_count(header)?;
@@ -163,35 +201,20 @@ impl FramedBatch {
         check_producer(header)?;
         let header = BatchHeader::parse(bytes).map_err(|error| BatchError::invalid(error.to_string()))?;
         let body = &bytes[HEADER_LEN..];
-        let max_timestamp_ms = if compression == Compression::None {
+        let records = if compression == Compression::None {
             validate_records(SliceSource::new(body), &header, limits)?
         } else {
-            let bound = output_len_max(bytes.len(), limits.decompressed_bytes_max);
-            let stream = Decompressor::new(compression, body, bound)
+            let stream = Decompressor::new(compression, body, limits.decompressed_bytes_max)
                 .map_err(|e| to_batch_error(RecordParseError::Stream(e), 0))?;
             validate_records(DecompressingSource::new(stream), &header, limits)?
         };
-        Ok(CheckedBatch::new(self.bytes, header, max_timestamp_ms))
+        if records.has_consecutive_offsets && target.is_none_or(|target| target.codec == compression) {
+            return Ok(ValidatedBatch::Unchanged(CheckedBatch::new(self.bytes, header, records.max_timestamp_ms)));
+        }
+        let target = target.unwrap_or(CompressionLevel::default_for(compression));
+        let batch_bytes_max = limits.batch_bytes_max;
+        Ok(ValidatedBatch::Convert(Conversion { bytes: self.bytes, header, records, target, batch_bytes_max }))
     }
-}
-
-/// Returns the header and end position of the only batch in the field, which must be a v2 batch.
-fn single_batch(bytes: &Bytes) -> Result<(&[u8; HEADER_LEN], usize), BatchError> {
-    let none = || BatchError::invalid("produce request must contain one complete record batch per partition");
-    let end = complete_batch_len(bytes)?.ok_or_else(none)?;
-    if bytes[at::MAGIC] != 2 {
-        return Err(BatchError::invalid(format!(
-            "produce request must use magic 2, but uses magic {}",
-            bytes[at::MAGIC]
-        )));
-    }
-    if complete_batch_len(&bytes[end..])?.is_some() {
-        return Err(BatchError::invalid("produce request must not contain more than one record batch per partition"));
-    }
-    let header = bytes[..end].first_chunk();
-    let header =
-        header.ok_or_else(|| BatchError::corrupt(format!("batch of {end} bytes is smaller than a batch header")))?;
-    Ok((header, end))
 }
 
 /// Returns the length of the batch at the start of `bytes`, or `None` if the batch is incomplete.

@@ -1,9 +1,9 @@
 //! Compression and size-limited decompression for the four record batch codecs.
 //!
-//! Compressed input is untrusted. A size declared in the stream is accepted only up to the limit from
-//! [`output_len_max`], and output is produced in chunks until that limit is reached. In addition to the output, gzip
-//! and zstd need memory for a window (zstd reserves up to 128 MiB of address space but touches only the bytes it
-//! produces), LZ4 for two blocks of at most 4 MiB, and Snappy for one block.
+//! Compressed input is untrusted. A size declared in the stream is accepted only up to the caller's limit, and output
+//! is produced in chunks until that limit is reached. In addition to the output, gzip and zstd need memory for a window
+//! (zstd reserves up to 128 MiB of address space but touches only the bytes it produces), LZ4 for two blocks of at most
+//! 4 MiB, and Snappy for one block.
 
 use std::io::{self, Read, Write};
 
@@ -12,6 +12,20 @@ use thiserror::Error;
 use super::gzip::GzipMembers;
 use super::lz4_frame::Lz4Frame;
 use super::snappy::SnappyBlocks;
+
+/// The limit with which stored batches are decompressed. Only corrupt data reaches it.
+///
+/// It does not depend on the config, because a batch must stay readable after `message.max.decompressed.bytes` has been
+/// lowered. It is three times the maximum of that key, because new offset deltas and a delete horizon enlarge records.
+pub const DECOMPRESSED_BYTES_MAX: usize = 3 << 30;
+
+/// The amount of output up to which a latency-sensitive thread decompresses a batch itself. That takes a few
+/// milliseconds for ordinary records. The size of the input says nothing about the cost.
+pub const INLINE_DECOMPRESSION_BYTES_MAX: usize = 4 << 20;
+
+/// The highest zstd level that is not one of the "ultra" levels, and the base-2 logarithm of its window size.
+const ZSTD_REGULAR_LEVEL_MAX: i32 = 19;
+const ZSTD_WINDOW_LOG_MAX: u32 = 23;
 
 /// The compression codec of a record batch.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -64,6 +78,59 @@ impl Compression {
     }
 }
 
+/// A codec and the level at which it compresses.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CompressionLevel {
+    /// The codec.
+    pub codec: Compression,
+    /// The level, with the meaning and range of Kafka's `compression.<codec>.level`. Snappy has no levels.
+    pub level: i32,
+}
+
+impl CompressionLevel {
+    /// Returns the codec at Kafka's default level.
+    #[must_use]
+    pub const fn default_for(codec: Compression) -> Self {
+        let level = match codec {
+            Compression::None | Compression::Snappy => 0,
+            Compression::Gzip => -1,
+            Compression::Lz4 => super::lz4_frame::FAST_LEVEL,
+            Compression::Zstd => zstd::DEFAULT_COMPRESSION_LEVEL,
+        };
+        Self { codec, level }
+    }
+
+    /// Compresses the `input_len` bytes that `write_input` writes into `output`, without collecting them in memory.
+    pub(super) fn compress_stream(
+        self,
+        input_len: usize,
+        output: &mut dyn Write,
+        write_input: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<()> {
+        match self.codec {
+            Compression::None => write_input(output),
+            Compression::Gzip => {
+                let level = u32::try_from(self.level).map(flate2::Compression::new).unwrap_or_default();
+                let mut encoder = flate2::write::GzEncoder::new(output, level);
+                write_input(&mut encoder)?;
+                encoder.finish().map(drop)
+            }
+            Compression::Snappy => super::snappy::compress_stream(output, write_input),
+            Compression::Lz4 => super::lz4_frame::compress_stream(self.level, output, write_input),
+            Compression::Zstd => {
+                let mut encoder = zstd::stream::write::Encoder::new(output, self.level)?;
+                // zstd sizes its tables by the input and the window. Without either limit, level 22 takes 700 MiB.
+                encoder.set_pledged_src_size(u64::try_from(input_len).ok())?;
+                if self.level > ZSTD_REGULAR_LEVEL_MAX {
+                    encoder.window_log(ZSTD_WINDOW_LOG_MAX)?;
+                }
+                write_input(&mut encoder)?;
+                encoder.finish().map(drop)
+            }
+        }
+    }
+}
+
 /// An error from decompressing a batch.
 #[derive(Debug, Error)]
 pub enum DecompressError {
@@ -81,16 +148,6 @@ pub enum DecompressError {
         /// The error message from the decoder.
         reason: String,
     },
-}
-
-/// Returns the decompressed size limit for `input_len` compressed bytes: 100 times the input plus 1 MiB, capped at
-/// `limit`.
-///
-/// Real records rarely compress by 100:1, whereas a decompression bomb reaches 10,000:1. The extra 1 MiB admits small,
-/// highly repetitive batches.
-#[must_use]
-pub fn output_len_max(input_len: usize, limit: usize) -> usize {
-    input_len.saturating_mul(100).saturating_add(1 << 20).min(limit)
 }
 
 /// Decompresses `input` into a new buffer of at most `output_len_max` bytes.
@@ -115,21 +172,11 @@ pub fn decompress(codec: Compression, input: &[u8], output_len_max: usize) -> Re
 /// Compresses `input` at the codec's default level.
 #[must_use]
 pub fn compress(codec: Compression, input: &[u8]) -> Vec<u8> {
-    write_compressed(codec, input).expect("writing to memory does not fail")
-}
-
-fn write_compressed(codec: Compression, input: &[u8]) -> io::Result<Vec<u8>> {
-    match codec {
-        Compression::None => Ok(input.to_vec()),
-        Compression::Gzip => {
-            let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
-            encoder.write_all(input)?;
-            encoder.finish()
-        }
-        Compression::Snappy => super::snappy::compress(input),
-        Compression::Lz4 => super::lz4_frame::compress(input),
-        Compression::Zstd => zstd::stream::encode_all(input, zstd::DEFAULT_COMPRESSION_LEVEL),
-    }
+    let mut output = Vec::new();
+    CompressionLevel::default_for(codec)
+        .compress_stream(input.len(), &mut output, |encoder| encoder.write_all(input))
+        .expect("writing to memory does not fail");
+    output
 }
 
 /// A streaming decompressor that yields its output in chunks and enforces a size limit.
@@ -186,6 +233,11 @@ impl<'a> Decompressor<'a> {
     pub(super) fn consume(&mut self, len: usize) {
         self.used += len;
         assert!(self.used <= self.filled, "consumed more bytes than were decompressed");
+    }
+
+    /// Returns the number of output bytes that have been consumed.
+    pub(super) fn position(&self) -> usize {
+        self.produced - (self.filled - self.used)
     }
 
     fn produce(&mut self) -> Result<usize, DecompressError> {
@@ -276,9 +328,23 @@ mod tests {
     }
 
     #[test]
-    fn output_limit_grows_with_input_up_to_cap() {
-        assert_eq!(output_len_max(10, 64 << 20), 1000 + (1 << 20));
-        assert_eq!(output_len_max(10 << 20, 64 << 20), 64 << 20);
-        assert_eq!(output_len_max(usize::MAX, usize::MAX), usize::MAX);
+    fn higher_level_produces_smaller_output() {
+        let input: Vec<u8> =
+            (0..5000u64).flat_map(|n| format!("user {} of {}; ", n * n % 97, n % 89).into_bytes()).collect();
+        // As in Kafka, LZ4's default level 9 selects the fast compressor.
+        for (codec, levels) in
+            [(Compression::Gzip, &[1, 9][..]), (Compression::Lz4, &[9, 4, 17]), (Compression::Zstd, &[-131_072, 1, 22])]
+        {
+            let sizes = levels.iter().map(|&level| {
+                let mut output = Vec::new();
+                CompressionLevel { codec, level }
+                    .compress_stream(input.len(), &mut output, |to| to.write_all(&input))
+                    .unwrap();
+                assert_eq!(decompress(codec, &output, input.len()).unwrap(), input, "{codec:?} {level}");
+                output.len()
+            });
+            let sizes: Vec<usize> = sizes.collect();
+            assert!(sizes.is_sorted_by(|low, high| low > high), "{codec:?}: {sizes:?}");
+        }
     }
 }

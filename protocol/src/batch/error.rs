@@ -22,11 +22,17 @@ pub struct BatchError {
     /// The error code: `CORRUPT_MESSAGE` (the client may retry), `MESSAGE_TOO_LARGE` (the client may split the batch),
     /// or one of the non-retriable codes `INVALID_TIMESTAMP`, `UNSUPPORTED_COMPRESSION_TYPE` and `INVALID_RECORD`.
     pub code: ErrorCode,
-    /// The text for the `error_message` field of the response.
+    /// A description of the fault.
     pub message: Cow<'static, str>,
-    /// Up to [`RECORD_ERRORS_MAX`] errors of individual records, in batch order. Empty if the error concerns the whole
-    /// batch.
+    /// Up to [`RECORD_ERRORS_MAX`] records that violate a rule of the topic, in batch order. Empty if the batch was
+    /// rejected for another reason.
     pub records: Vec<RecordValidationError>,
+    /// Whether validation stopped at the limit on the decompressed size. The batch may be valid under a higher limit.
+    pub exceeds_decompression_limit: bool,
+    /// Whether the response includes the message. Kafka sends one only with record errors, and for a first batch whose
+    /// length or magic is impossible. The decompression limit gets one too, because its error code alone would point to
+    /// `max.message.bytes`.
+    pub is_message_sent: bool,
 }
 
 /// The maximum number of record errors reported per batch, so that a malicious batch cannot cause a large response.
@@ -34,7 +40,13 @@ pub const RECORD_ERRORS_MAX: usize = 100;
 
 impl BatchError {
     pub(super) fn new(code: ErrorCode, message: impl Into<Cow<'static, str>>) -> Self {
-        Self { code, message: message.into(), records: Vec::new() }
+        Self {
+            code,
+            message: message.into(),
+            records: Vec::new(),
+            exceeds_decompression_limit: false,
+            is_message_sent: false,
+        }
     }
 
     pub(super) fn corrupt(message: impl Into<Cow<'static, str>>) -> Self {

@@ -28,6 +28,11 @@ const CONTENT_CHECKSUM: u8 = 1 << 2;
 const RESERVED_OR_DICTIONARY: u8 = 0b11;
 const UNCOMPRESSED_BLOCK: u32 = 1 << 31;
 
+/// Kafka's default level, which selects the fast compressor. Every other level selects LZ4 HC at that level.
+pub(super) const FAST_LEVEL: i32 = 9;
+/// The lowest level at which liblz4's frame encoder uses LZ4 HC.
+const HC_LEVEL_MIN: u32 = 2;
+
 /// A decoder for exactly one LZ4 frame.
 pub(super) struct Lz4Frame<'a> {
     reader: FrameDecoder<&'a [u8]>,
@@ -111,16 +116,32 @@ fn skip(bytes: &[u8], len: usize) -> Result<&[u8], &'static str> {
     bytes.get(len..).ok_or("truncated frame")
 }
 
-pub(super) fn compress(input: &[u8]) -> io::Result<Vec<u8>> {
-    let frame = FrameInfo::new().block_mode(BlockMode::Independent).block_size(BlockSize::Max64KB);
-    let mut encoder = FrameEncoder::with_frame_info(frame, Vec::new());
-    encoder.write_all(input)?;
-    encoder.finish().map_err(io::Error::other)
+/// Writes the bytes that `write_input` produces as one frame with the options of Kafka's writer.
+pub(super) fn compress_stream(
+    level: i32,
+    output: &mut dyn Write,
+    write_input: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<()> {
+    if level == FAST_LEVEL {
+        let frame = FrameInfo::new().block_mode(BlockMode::Independent).block_size(BlockSize::Max64KB);
+        let mut encoder = FrameEncoder::with_frame_info(frame, output);
+        write_input(&mut encoder)?;
+        return encoder.finish().map(drop).map_err(io::Error::other);
+    }
+    let mut encoder = lz4::EncoderBuilder::new()
+        .level(level.unsigned_abs().max(HC_LEVEL_MIN))
+        .block_mode(lz4::BlockMode::Independent)
+        .block_size(lz4::BlockSize::Max64KB)
+        .block_checksum(lz4::liblz4::BlockChecksum::NoBlockChecksum)
+        .checksum(lz4::ContentChecksum::NoChecksum)
+        .build(output)?;
+    write_input(&mut encoder)?;
+    encoder.finish().1
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::compression::{Compression, DecompressError, decompress};
+    use super::super::compression::{Compression, DecompressError, compress, decompress};
     use super::*;
 
     /// The header size of a frame written by `compress`.
@@ -158,20 +179,20 @@ mod tests {
     fn trailing_bytes_and_second_frame_are_rejected() {
         let second = frame(FrameInfo::new().block_mode(BlockMode::Independent), b"second");
         for tail in [&second[..], &[0], &[0; 64]] {
-            let packed = [&compress(b"first").unwrap(), tail].concat();
+            let packed = [&compress(Compression::Lz4, b"first"), tail].concat();
             assert!(decompress(Compression::Lz4, &packed, 1 << 20).is_err());
         }
     }
 
     #[test]
     fn frame_without_end_mark_is_rejected() {
-        let packed = compress(b"whole").unwrap();
+        let packed = compress(Compression::Lz4, b"whole");
         assert!(decompress(Compression::Lz4, &packed[..packed.len() - 4], 1 << 20).is_err());
     }
 
     #[test]
     fn data_after_empty_block_is_rejected() {
-        let packed = compress(b"whole").unwrap();
+        let packed = compress(Compression::Lz4, b"whole");
         let (blocks, end_mark) = packed.split_at(packed.len() - 4);
         // The two cases are a compressed block with one empty token and an uncompressed block of length zero.
         for empty in [&[1, 0, 0, 0, 0][..], &[0, 0, 0, 0x80]] {

@@ -4,7 +4,8 @@
 //!
 //! 1. [`RawBatch`] holds the bytes that the client sent.
 //! 2. [`FramedBatch`] is known to be exactly one batch with a complete header.
-//! 3. [`CheckedBatch`] has passed all of Kafka's checks.
+//! 3. [`CheckedBatch`] has passed all of Kafka's checks. If the batch needs another codec or new offset deltas, it is a
+//!    [`Conversion`] first.
 //! 4. [`PlacedBatch`] has been assigned a base offset and a leader epoch.
 //!
 //! Stored batches are verified with [`scan()`] during recovery and with [`check_replicated`] on followers.
@@ -14,6 +15,7 @@
 mod build;
 mod check;
 mod compression;
+mod conversion;
 pub mod crc;
 mod cursor;
 mod error;
@@ -32,8 +34,12 @@ mod tests;
 mod validate;
 
 pub use build::{BatchBuilder, NewRecord};
-pub use check::{CheckLimits, FramedBatch, NullKeys, RawBatch, TimestampRule};
-pub use compression::{Compression, DecompressError, compress, decompress, output_len_max};
+pub use check::{CheckLimits, FramedBatch, NullKeys, RawBatch, TimestampRule, ValidatedBatch};
+pub use compression::{
+    Compression, CompressionLevel, DECOMPRESSED_BYTES_MAX, DecompressError, INLINE_DECOMPRESSION_BYTES_MAX, compress,
+    decompress,
+};
+pub use conversion::Conversion;
 pub use cursor::MalformedRecord;
 pub use error::{BatchError, RECORD_ERRORS_MAX, RecordValidationError};
 pub use header::{
@@ -42,6 +48,6 @@ pub use header::{
 };
 pub use placed::{CheckedBatch, PlacedBatch, TimestampSource};
 pub use record::{Header, Headers, HeadersIter, Record};
-pub use records::{BatchRecords, PlacedRecord, RecordsError, RecordsIter, for_each_record};
+pub use records::{BatchRecords, PlacedRecord, RecordsError, RecordsIter, find_record, for_each_record};
 pub use rewrite::{RecordSelection, write_empty_batch};
 pub use scan::{ReplicatedBatches, Scan, ScanEnd, StoredBatch, check_replicated, headers, scan, slice_crc};

@@ -35,13 +35,13 @@ impl CheckedBatch {
         Self { bytes, header, max_timestamp_ms }
     }
 
-    /// Returns the batch as the client sent it.
+    /// Returns the batch before it is placed.
     #[must_use]
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// Returns the header as the client sent it.
+    /// Returns the header before the batch is placed.
     #[must_use]
     pub fn header(&self) -> &BatchHeader {
         &self.header
@@ -65,6 +65,21 @@ impl CheckedBatch {
     #[must_use]
     pub fn max_timestamp_ms(&self) -> i64 {
         self.max_timestamp_ms
+    }
+
+    /// Ties `guard` to the batch's memory. It is dropped together with the last reference to the bytes, on any thread.
+    #[must_use]
+    pub fn with_guard(self, guard: impl Send + 'static) -> Self {
+        struct Guarded<G> {
+            bytes: Bytes,
+            _guard: G,
+        }
+        impl<G> AsRef<[u8]> for Guarded<G> {
+            fn as_ref(&self) -> &[u8] {
+                &self.bytes
+            }
+        }
+        Self { bytes: Bytes::from_owner(Guarded { bytes: self.bytes, _guard: guard }), ..self }
     }
 
     /// Returns the batch as it will be stored, with base offset `base` and leader epoch `epoch`.

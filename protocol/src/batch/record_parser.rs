@@ -46,6 +46,8 @@ pub(super) trait RecordSource {
     fn skip(&mut self, len: usize) -> Result<(), RecordParseError>;
     /// Checks that no bytes follow the last record.
     fn finish(&mut self) -> Result<(), RecordParseError>;
+    /// Returns the number of bytes that have been read or skipped.
+    fn position(&self) -> usize;
 }
 
 /// The fields of a record that validation needs.
@@ -164,6 +166,10 @@ impl RecordSource for SliceSource<'_> {
     fn finish(&mut self) -> Result<(), RecordParseError> {
         if self.position == self.bytes.len() { Ok(()) } else { Err(RecordParseError::TrailingBytes) }
     }
+
+    fn position(&self) -> usize {
+        self.position
+    }
 }
 
 impl SliceSource<'_> {
@@ -244,5 +250,9 @@ impl RecordSource for DecompressingSource<'_> {
 
     fn finish(&mut self) -> Result<(), RecordParseError> {
         if self.fill()?.is_empty() { Ok(()) } else { Err(RecordParseError::TrailingBytes) }
+    }
+
+    fn position(&self) -> usize {
+        self.stream.position()
     }
 }

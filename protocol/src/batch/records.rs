@@ -2,16 +2,17 @@
 //! tests.
 //!
 //! The CRC is not verified here, because it was checked when the batch was appended. An uncompressed batch is read in
-//! place. A compressed batch is decompressed in full into one size-limited buffer.
+//! place. [`BatchRecords`] decompresses a batch in full into one size-limited buffer, and [`find_record`] in chunks.
 
 use std::borrow::Cow;
 
 use thiserror::Error;
 
-use super::compression::{Compression, DecompressError, decompress};
+use super::compression::{Compression, DecompressError, Decompressor, decompress};
 use super::cursor::{Cursor, MalformedRecord};
 use super::header::{BatchHeader, HEADER_LEN, HeaderError, TimestampType};
 use super::record::Record;
+use super::record_parser::{DecompressingSource, RecordParseError, RecordSource, SliceSource, parse_record};
 use crate::ids::Offset;
 
 /// An error from reading the records of a batch.
@@ -47,18 +48,19 @@ impl<'a> BatchRecords<'a> {
     /// Parses and decompresses the batch at the start of `bytes`, ignoring any bytes after it. The CRC is not verified.
     ///
     /// # Errors
-    /// A [`RecordsError`] if the batch is truncated, has an invalid header, fails to decompress, or decompresses to
-    /// more than `output_len_max` bytes.
+    /// A [`RecordsError`] if the batch is truncated, has an invalid header, fails to decompress, decompresses to more
+    /// than `output_len_max` bytes, or has a body although it has no records.
     pub fn open(bytes: &'a [u8], output_len_max: usize) -> Result<Self, RecordsError> {
-        let header = BatchHeader::parse(bytes)?;
-        let batch = bytes.get(..header.len).ok_or(RecordsError::Torn { have: bytes.len(), need: header.len })?;
-        let body = &batch[HEADER_LEN..];
+        let (header, body) = split_batch(bytes)?;
         let body = match header.compression() {
             Compression::None => Cow::Borrowed(body),
-            // Compaction can leave a batch without records, and such a batch has no compressed stream.
-            _ if header.record_count == 0 => Cow::Borrowed(&[][..]),
+            // Compaction can leave a batch without records, and such a batch needs no compressed stream.
+            _ if header.record_count == 0 && body.is_empty() => Cow::Borrowed(body),
             codec => Cow::Owned(decompress(codec, body, output_len_max)?),
         };
+        if header.record_count == 0 {
+            Cursor::new(&body).finish()?;
+        }
         Ok(Self { header, body })
     }
 
@@ -113,17 +115,8 @@ impl<'a> RecordsIter<'a> {
         if self.remaining == 0 {
             self.cursor.finish()?;
         }
-        let offset = self.header.base_offset.get().checked_add(i64::from(record.offset_delta));
-        let offset =
-            offset.and_then(Offset::from_wire).ok_or_else(|| self.cursor.error("record offset is out of range"))?;
-        if record.offset_delta < 0 || offset > self.header.last_offset() {
-            return Err(self.cursor.error("offset delta is outside the batch"));
-        }
-        let timestamp_ms = match self.header.attributes.timestamp_type() {
-            TimestampType::LogAppendTime => Some(self.header.max_timestamp_ms),
-            TimestampType::CreateTime => self.header.base_timestamp_ms.checked_add(record.timestamp_delta),
-        };
-        let timestamp_ms = timestamp_ms.ok_or_else(|| self.cursor.error("timestamp overflows 64 bits"))?;
+        let (offset, timestamp_ms) = resolve_deltas(self.header, record.offset_delta, record.timestamp_delta)
+            .map_err(|reason| self.cursor.error(reason))?;
         Ok(PlacedRecord { offset, timestamp_ms, record })
     }
 }
@@ -139,6 +132,77 @@ impl<'a> Iterator for RecordsIter<'a> {
         }
         Some(item.map_err(RecordsError::Malformed))
     }
+}
+
+/// Returns the header and the encoded records of the batch at the start of `bytes`.
+fn split_batch(bytes: &[u8]) -> Result<(BatchHeader, &[u8]), RecordsError> {
+    let header = BatchHeader::parse(bytes)?;
+    let batch = bytes.get(..header.len).ok_or(RecordsError::Torn { have: bytes.len(), need: header.len })?;
+    Ok((header, &batch[HEADER_LEN..]))
+}
+
+/// Returns the offset and the timestamp (ms) of a record.
+#[inline]
+fn resolve_deltas(
+    header: &BatchHeader,
+    offset_delta: i32,
+    timestamp_delta: i64,
+) -> Result<(Offset, i64), &'static str> {
+    let offset = header.base_offset.get().checked_add(i64::from(offset_delta));
+    let offset = offset.and_then(Offset::from_wire).ok_or("record offset is out of range")?;
+    if offset_delta < 0 || offset > header.last_offset() {
+        return Err("offset delta is outside the batch");
+    }
+    let timestamp_ms = match header.attributes.timestamp_type() {
+        TimestampType::LogAppendTime => Some(header.max_timestamp_ms),
+        TimestampType::CreateTime => header.base_timestamp_ms.checked_add(timestamp_delta),
+    };
+    Ok((offset, timestamp_ms.ok_or("timestamp overflows 64 bits")?))
+}
+
+/// Returns the timestamp (ms) and offset of the first record that is at or after both `timestamp_ms` and `start`, in
+/// the batch at the start of `bytes`. The decompressed records are never all in memory.
+///
+/// # Errors
+/// A [`RecordsError`] if the batch is malformed or exceeds `output_len_max` before such a record.
+pub fn find_record(
+    bytes: &[u8],
+    output_len_max: usize,
+    timestamp_ms: i64,
+    start: Offset,
+) -> Result<Option<(i64, Offset)>, RecordsError> {
+    let (header, body) = split_batch(bytes)?;
+    match header.compression() {
+        _ if header.record_count == 0 => Ok(None),
+        Compression::None => find_in(SliceSource::new(body), &header, timestamp_ms, start),
+        codec => {
+            let source = DecompressingSource::new(Decompressor::new(codec, body, output_len_max)?);
+            find_in(source, &header, timestamp_ms, start)
+        }
+    }
+}
+
+fn find_in(
+    mut source: impl RecordSource,
+    header: &BatchHeader,
+    min_timestamp_ms: i64,
+    start: Offset,
+) -> Result<Option<(i64, Offset)>, RecordsError> {
+    for _ in 0..header.record_count {
+        let position = source.position();
+        let malformed = |reason| RecordsError::Malformed(MalformedRecord { position, reason });
+        let record = parse_record(&mut source).map_err(|error| match error {
+            RecordParseError::TooLarge(error) | RecordParseError::Stream(error) => RecordsError::Decompress(error),
+            RecordParseError::EndOfBatch | RecordParseError::TrailingBytes => malformed("unexpected end of input"),
+            RecordParseError::Record(reason) => malformed(reason),
+        })?;
+        let (offset, timestamp_ms) =
+            resolve_deltas(header, record.offset_delta, record.timestamp_delta).map_err(malformed)?;
+        if timestamp_ms >= min_timestamp_ms && offset >= start {
+            return Ok(Some((timestamp_ms, offset)));
+        }
+    }
+    Ok(None)
 }
 
 /// Calls `each` for every record of the batches in `bytes`, skipping control batches.

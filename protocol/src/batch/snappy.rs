@@ -8,7 +8,7 @@
 //! ```
 //! All fields are big-endian. Input that does not start with the magic bytes is treated as one raw block.
 
-use std::io;
+use std::io::{self, BufWriter, Write};
 
 use super::compression::DecompressError;
 
@@ -16,8 +16,10 @@ const MAGIC: [u8; 8] = *b"\x82SNAPPY\0";
 const HEADER_LEN: usize = 16;
 /// The lowest framing version that the Java library accepts.
 const VERSION_MIN: i32 = 1;
-/// The uncompressed size of the blocks that `compress` writes. It matches the Java library.
+/// The uncompressed size of the blocks that are written. It matches the Java library.
 const BLOCK_LEN: usize = 32 << 10;
+/// A bound on the compression ratio of a valid block. The most efficient element encodes 64 bytes in three.
+const RATIO_MAX: usize = 22;
 
 /// A decoder that decompresses a Snappy stream one block at a time.
 pub(super) struct SnappyBlocks<'a> {
@@ -53,6 +55,9 @@ impl<'a> SnappyBlocks<'a> {
             if len > len_max {
                 return Err(DecompressError::TooLarge { output_len_max: len_max });
             }
+            if len / RATIO_MAX > block.len() {
+                return Err(corrupt("block is too short for its declared length"));
+            }
             output.resize(len.max(output.len()), 0);
             let len = snap::raw::Decoder::new()
                 .decompress(block, &mut output[..len])
@@ -87,24 +92,43 @@ fn corrupt(reason: &str) -> DecompressError {
     DecompressError::Corrupt { codec: "snappy", reason: reason.to_owned() }
 }
 
-pub(super) fn compress(input: &[u8]) -> io::Result<Vec<u8>> {
-    let mut output = Vec::with_capacity(HEADER_LEN + input.len() / 2);
-    output.extend_from_slice(&MAGIC);
-    output.extend_from_slice(&1i32.to_be_bytes());
-    output.extend_from_slice(&1i32.to_be_bytes());
-    let mut encoder = snap::raw::Encoder::new();
-    for block in input.chunks(BLOCK_LEN) {
-        let packed = encoder.compress_vec(block).map_err(io::Error::other)?;
+/// Writes the bytes that `write_input` produces in xerial framing.
+pub(super) fn compress_stream(
+    output: &mut dyn Write,
+    write_input: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<()> {
+    output.write_all(&MAGIC)?;
+    output.write_all(&1i32.to_be_bytes())?;
+    output.write_all(&1i32.to_be_bytes())?;
+    let mut blocks = BufWriter::with_capacity(BLOCK_LEN, BlockWriter { output, encoder: snap::raw::Encoder::new() });
+    write_input(&mut blocks)?;
+    blocks.flush()
+}
+
+/// Compresses each write into one block.
+struct BlockWriter<'a> {
+    output: &'a mut dyn Write,
+    encoder: snap::raw::Encoder,
+}
+
+impl Write for BlockWriter<'_> {
+    fn write(&mut self, input: &[u8]) -> io::Result<usize> {
+        let block = &input[..input.len().min(BLOCK_LEN)];
+        let packed = self.encoder.compress_vec(block).map_err(io::Error::other)?;
         let len = i32::try_from(packed.len()).expect("a compressed 32 KiB block fits in an i32 length");
-        output.extend_from_slice(&len.to_be_bytes());
-        output.extend_from_slice(&packed);
+        self.output.write_all(&len.to_be_bytes())?;
+        self.output.write_all(&packed)?;
+        Ok(block.len())
     }
-    Ok(output)
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::compression::{Compression, DecompressError, decompress};
+    use super::super::compression::{Compression, DecompressError, compress, decompress};
     use super::*;
 
     #[test]
@@ -121,9 +145,11 @@ mod tests {
         let mut output = Vec::new();
         let result = SnappyBlocks::new(&raw).next_block(&mut output, 1 << 20);
         assert!(matches!(result, Err(DecompressError::TooLarge { .. })));
+        let result = SnappyBlocks::new(&raw).next_block(&mut output, usize::MAX);
+        assert!(matches!(result, Err(DecompressError::Corrupt { .. })));
         assert_eq!(output.capacity(), 0);
 
-        let mut framed = compress(&[]).unwrap();
+        let mut framed = compress(Compression::Snappy, &[]);
         framed.extend_from_slice(&7i32.to_be_bytes());
         framed.extend_from_slice(&raw);
         assert!(matches!(decompress(Compression::Snappy, &framed, 1 << 20), Err(DecompressError::TooLarge { .. })));
@@ -132,7 +158,7 @@ mod tests {
     #[test]
     fn invalid_block_lengths_are_rejected() {
         for len in [-1, i32::MIN, 1, i32::MAX] {
-            let mut framed = compress(&[]).unwrap();
+            let mut framed = compress(Compression::Snappy, &[]);
             framed.extend_from_slice(&len.to_be_bytes());
             assert!(matches!(decompress(Compression::Snappy, &framed, 1 << 20), Err(DecompressError::Corrupt { .. })));
         }
@@ -141,7 +167,7 @@ mod tests {
     #[test]
     fn framing_versions_unsupported_by_java_are_rejected() {
         for (version, is_read) in [(i32::MIN, false), (0, false), (1, true), (2, true)] {
-            let mut framed = compress(b"value").unwrap();
+            let mut framed = compress(Compression::Snappy, b"value");
             framed[MAGIC.len()..][..4].copy_from_slice(&version.to_be_bytes());
             assert_eq!(decompress(Compression::Snappy, &framed, 1 << 20).is_ok(), is_read, "version {version}");
         }

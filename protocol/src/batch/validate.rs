@@ -3,7 +3,7 @@
 //! A malformed record rejects the batch immediately. A record that only violates a topic rule is noted and validation
 //! continues, so that the response can list all such records. The batch is then rejected at the end.
 
-use super::check::{CheckLimits, NullKeys};
+use super::check::{CheckLimits, NullKeys, TimestampRule};
 use super::error::{BatchError, RECORD_ERRORS_MAX, RecordValidationError};
 use super::header::{BatchHeader, NO_TIMESTAMP_MS, TimestampType};
 use super::record_parser::{RecordParseError, RecordSource, RecordSummary, parse_record};
@@ -17,27 +17,38 @@ enum RuleViolation {
     Timestamp(i64),
 }
 
-/// Validates all records and returns their largest timestamp, or -1 if no record has one.
+/// The properties of a batch's records that validation has determined.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ValidRecords {
+    /// The largest timestamp, or -1 if no record has one.
+    pub(super) max_timestamp_ms: i64,
+    /// The size of the records after decompression.
+    pub(super) len: usize,
+    /// Whether the offset delta of every record equals its index.
+    pub(super) has_consecutive_offsets: bool,
+}
+
+/// Validates all records of a batch.
 pub(super) fn validate_records<S: RecordSource>(
     mut source: S,
     header: &BatchHeader,
     limits: &CheckLimits,
-) -> Result<i64, BatchError> {
-    let mut max_timestamp_ms = NO_TIMESTAMP_MS;
+) -> Result<ValidRecords, BatchError> {
+    let (mut max_timestamp_ms, mut has_consecutive_offsets) = (NO_TIMESTAMP_MS, true);
     let mut violations = RuleViolations::default();
     for index in 0..header.record_count {
         let shape = parse_record(&mut source).map_err(|parse_error| to_batch_error(parse_error, index))?;
-        if i64::from(shape.offset_delta) != i64::from(index) {
-            let message = format!("offset delta is {}, expected {index}", shape.offset_delta);
-            return Err(invalid_record(index, &message));
-        }
+        has_consecutive_offsets &= i64::from(shape.offset_delta) == i64::from(index);
         match validate_record(&shape, header, limits) {
             Ok(timestamp_ms) => max_timestamp_ms = max_timestamp_ms.max(timestamp_ms),
             Err(violation) => violations.add(index, &violation),
         }
     }
     source.finish().map_err(|parse_error| to_batch_error(parse_error, header.record_count))?;
-    if violations.count == 0 { Ok(max_timestamp_ms) } else { Err(violations.into_error()) }
+    if violations.count > 0 {
+        return Err(violations.into_error());
+    }
+    Ok(ValidRecords { max_timestamp_ms, len: source.position(), has_consecutive_offsets })
 }
 
 /// Checks one record against the topic's rules and returns its timestamp. As in Kafka, the key is checked first.
@@ -46,7 +57,14 @@ fn validate_record(shape: &RecordSummary, header: &BatchHeader, limits: &CheckLi
         return Err(RuleViolation::NullKey);
     }
     if header.attributes.timestamp_type() == TimestampType::LogAppendTime {
-        return Err(RuleViolation::LogAppendTime);
+        // Kafka accepts this flag only on a `CreateTime` topic, where it checks the batch's timestamp and then clears
+        // the flag. Consumers then see the record's own timestamp, so that must be valid too.
+        if limits.timestamps == TimestampRule::Replaced || header.max_timestamp_ms == NO_TIMESTAMP_MS {
+            return Err(RuleViolation::LogAppendTime);
+        }
+        if !limits.timestamps.allows(header.max_timestamp_ms) {
+            return Err(RuleViolation::Timestamp(header.max_timestamp_ms));
+        }
     }
     let timestamp_ms = header.base_timestamp_ms.checked_add(shape.timestamp_delta).ok_or(RuleViolation::Overflow)?;
     if limits.timestamps.allows(timestamp_ms) { Ok(timestamp_ms) } else { Err(RuleViolation::Timestamp(timestamp_ms)) }
@@ -79,7 +97,7 @@ impl RuleViolations {
             let message = format!("{} records have been rejected, see record errors", self.count).into();
             (ErrorCode::InvalidRecord, message)
         };
-        BatchError { code, message, records: self.records }
+        BatchError { code, message, records: self.records, exceeds_decompression_limit: false, is_message_sent: true }
     }
 }
 
@@ -97,18 +115,16 @@ impl RuleViolation {
 /// Converts a parse error in the record at `index` into the error for the batch.
 pub(super) fn to_batch_error(parse_error: RecordParseError, index: u32) -> BatchError {
     match parse_error {
-        RecordParseError::TooLarge(error) => BatchError::new(ErrorCode::MessageTooLarge, error.to_string()),
+        RecordParseError::TooLarge(error) => BatchError {
+            exceeds_decompression_limit: true,
+            is_message_sent: true,
+            ..BatchError::new(ErrorCode::MessageTooLarge, error.to_string())
+        },
         RecordParseError::Stream(error) => BatchError::invalid(error.to_string()),
         RecordParseError::EndOfBatch => BatchError::invalid(format!("batch is truncated in record {index}")),
         RecordParseError::TrailingBytes => BatchError::invalid("unexpected bytes after the last record"),
-        RecordParseError::Record(reason) => invalid_record(index, reason),
+        RecordParseError::Record(reason) => BatchError::invalid(format!("record {index}: {reason}")),
     }
-}
-
-fn invalid_record(index: u32, reason: &str) -> BatchError {
-    let mut error = BatchError::invalid(format!("record {index}: {reason}"));
-    error.records.push(record_error(index, reason.to_owned()));
-    error
 }
 
 fn record_error(index: u32, message: String) -> RecordValidationError {

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::{
-    CLEANUP_POLICIES, ConfigKey, ConfigType, Effect, I32, I64, RATIO, TIMESTAMP_TYPES, WAL_CODECS, bytes, int, key, ms,
+    CLEANUP_POLICIES, COMPRESSION_TYPES, ConfigKey, ConfigType, Effect, GZIP_LEVELS, I32, I64, LZ4_LEVELS, RATIO,
+    TIMESTAMP_TYPES, WAL_CODECS, ZSTD_LEVELS, bytes, int, key, ms,
 };
 use crate::host::{self, SHARDS_MAX, STORE_THREADS_MAX};
 use crate::memory::{self, BUDGET_BYTES_MIN, MemoryConfig};
@@ -254,6 +255,45 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::TopicDefault,
         "The maximum size of a record batch. A batch must also fit in `socket.request.max.bytes`, and may never \
          exceed 120 MiB.",
+    ),
+    key(
+        "message.max.decompressed.bytes",
+        bytes(1024, 1 << 30),
+        "268435456",
+        Effect::Set(|c, v| c.max_decompressed_bytes = v.usize()),
+        "The maximum size of the records in a produced batch after decompression, which protects against \
+         decompression bombs. A larger batch gets `MESSAGE_TOO_LARGE`. Stored batches remain readable if this is \
+         lowered.",
+    ),
+    key(
+        "compression.type",
+        COMPRESSION_TYPES,
+        "producer",
+        Effect::TopicDefault,
+        "The codec with which batches are stored. `producer` keeps the codec of each batch. With any other value, the \
+         leader recompresses batches that have a different codec.",
+    ),
+    key(
+        "compression.gzip.level",
+        GZIP_LEVELS,
+        "-1",
+        Effect::TopicDefault,
+        "The level for recompressing with gzip, from 1 to 9. -1 selects level 6.",
+    ),
+    key(
+        "compression.lz4.level",
+        LZ4_LEVELS,
+        "9",
+        Effect::TopicDefault,
+        "The level for recompressing with LZ4. As in Kafka, 9 selects the fast compressor, and every other value \
+         selects the much slower LZ4 HC at that level.",
+    ),
+    key(
+        "compression.zstd.level",
+        ZSTD_LEVELS,
+        "3",
+        Effect::TopicDefault,
+        "The level for recompressing with Zstandard. Levels above 19 use a window of at most 8 MiB.",
     ),
     key(
         "shard.balance.enable",

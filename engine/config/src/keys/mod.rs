@@ -85,8 +85,6 @@ pub(crate) enum Effect {
     Controller,
     /// The value is validated and described, but Sakia's design has nothing that it could change.
     None,
-    /// Only one value is valid, so there is nothing to store.
-    Fixed,
 }
 
 /// Looks up a key in [`BROKER_KEYS`], [`TOPIC_KEYS`] or [`GROUP_KEYS`].
@@ -123,4 +121,8 @@ const I64: i64 = i64::MAX;
 const RATIO: ConfigType = ConfigType::Double { min: 0.0, max: 1.0 };
 const CLEANUP_POLICIES: ConfigType = ConfigType::ListOf(CleanupPolicy::ITEMS);
 const TIMESTAMP_TYPES: ConfigType = ConfigType::OneOf(&["CreateTime", "LogAppendTime"]);
+const COMPRESSION_TYPES: ConfigType = ConfigType::OneOf(&["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"]);
+const GZIP_LEVELS: ConfigType = int(-1, 9);
+const LZ4_LEVELS: ConfigType = int(1, 17);
+const ZSTD_LEVELS: ConfigType = int(-131_072, 22);
 const WAL_CODECS: ConfigType = ConfigType::OneOf(&["none", "lz4", "zstd"]);

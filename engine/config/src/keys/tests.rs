@@ -58,7 +58,7 @@ fn every_broker_key_changes_the_typed_config() {
     for base in [MINIMAL, ALTERNATIVE] {
         BrokerConfig::from_properties(&properties(base)).expect("the base config is valid");
     }
-    for key in BROKER_KEYS.iter().filter(|key| !matches!(key.effect, Effect::Fixed | Effect::None)) {
+    for key in BROKER_KEYS.iter().filter(|key| !matches!(key.effect, Effect::None)) {
         let changes = |base: &[(&str, &str)]| {
             let with = |value: &str| typed_fields(&[base, &[(key.name, value)]].concat());
             sample_values(key.config_type).iter().any(|value| with(value) != typed_fields(base))
@@ -84,7 +84,6 @@ fn every_topic_key_stores_the_value_that_it_describes() {
 fn effects_are_consistent_with_their_declarations() {
     for key in BROKER_KEYS.iter().chain(TOPIC_KEYS) {
         let is_consistent = match key.effect {
-            Effect::Fixed => matches!(key.config_type, ConfigType::OneOf([_])),
             Effect::ParsedWith(name) => {
                 find_key(BROKER_KEYS, name).is_some_and(|key| matches!(key.effect, Effect::Parse(_)))
             }

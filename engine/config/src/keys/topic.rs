@@ -4,7 +4,8 @@ use sakia_metadata::image::WalAck;
 use sakia_protocol::batch::{Compression, TimestampType};
 
 use super::{
-    CLEANUP_POLICIES, ConfigKey, ConfigType, Effect, I32, I64, RATIO, TIMESTAMP_TYPES, WAL_CODECS, bytes, int, key, ms,
+    CLEANUP_POLICIES, COMPRESSION_TYPES, ConfigKey, ConfigType, Effect, GZIP_LEVELS, I32, I64, LZ4_LEVELS, RATIO,
+    TIMESTAMP_TYPES, WAL_CODECS, ZSTD_LEVELS, bytes, int, key, ms,
 };
 use crate::describe::format_double;
 use crate::values::Value;
@@ -232,8 +233,11 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
         "remote.wal.compression.type",
         WAL_CODECS,
         "remote.wal.compression.type",
-        Effect::Topic { set: |c, v| c.wal_compression = parse_codec(v), get: |c| format_codec(c.wal_compression) },
-        "The compression codec for records in WAL objects. Logs always store batches as they were produced.",
+        Effect::Topic {
+            set: |c, v| c.wal_compression = find_codec(v).unwrap_or_default(),
+            get: |c| format_codec(c.wal_compression),
+        },
+        "The compression codec for records in WAL objects. It does not affect how logs store batches.",
     ),
     key(
         "remote.storage.enable",
@@ -292,10 +296,45 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
     ),
     key(
         "compression.type",
-        ConfigType::OneOf(&["producer"]),
-        "",
-        Effect::Fixed,
-        "The compression of the log. Batches are always stored as they were produced.",
+        COMPRESSION_TYPES,
+        "compression.type",
+        Effect::Topic {
+            set: |c, v| c.compression.codec = find_codec(v),
+            get: |c| c.compression.codec.map_or("producer", Compression::name).to_owned(),
+        },
+        "The codec with which batches are stored. `producer` keeps the codec of each batch. With any other value, the \
+         leader recompresses batches that have a different codec.",
+    ),
+    key(
+        "compression.gzip.level",
+        GZIP_LEVELS,
+        "compression.gzip.level",
+        Effect::Topic {
+            set: |c, v| c.compression.gzip_level = v.integer(),
+            get: |c| c.compression.gzip_level.to_string(),
+        },
+        "The level for recompressing with gzip, from 1 to 9. -1 selects level 6.",
+    ),
+    key(
+        "compression.lz4.level",
+        LZ4_LEVELS,
+        "compression.lz4.level",
+        Effect::Topic {
+            set: |c, v| c.compression.lz4_level = v.integer(),
+            get: |c| c.compression.lz4_level.to_string(),
+        },
+        "The level for recompressing with LZ4. As in Kafka, 9 selects the fast compressor, and every other value \
+         selects the much slower LZ4 HC at that level.",
+    ),
+    key(
+        "compression.zstd.level",
+        ZSTD_LEVELS,
+        "compression.zstd.level",
+        Effect::Topic {
+            set: |c, v| c.compression.zstd_level = v.integer(),
+            get: |c| c.compression.zstd_level.to_string(),
+        },
+        "The level for recompressing with Zstandard. Levels above 19 use a window of at most 8 MiB.",
     ),
     key(
         "unclean.leader.election.enable",
@@ -347,8 +386,8 @@ fn parse_timestamp_type(value: Value<'_>) -> TimestampType {
     if value.text() == "LogAppendTime" { TimestampType::LogAppendTime } else { TimestampType::CreateTime }
 }
 
-fn parse_codec(value: Value<'_>) -> Compression {
-    Compression::ALL.into_iter().find(|codec| codec.name() == value.text()).unwrap_or(Compression::None)
+fn find_codec(value: Value<'_>) -> Option<Compression> {
+    Compression::ALL.into_iter().find(|codec| codec.name() == value.text())
 }
 
 fn format_codec(codec: Compression) -> String {

@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use sakia_protocol::batch::{
-    BatchHeader, BatchRecords, RecordSelection, RecordsError, ScanEnd, StoredBatch, write_empty_batch,
+    BatchHeader, BatchRecords, DECOMPRESSED_BYTES_MAX, RecordSelection, RecordsError, ScanEnd, StoredBatch,
+    write_empty_batch,
 };
 use sakia_protocol::ids::{LeaderEpoch, Offset, ProducerId};
 
@@ -22,9 +23,6 @@ use crate::index::SegmentIndex;
 use crate::limits::BATCH_BYTES_MAX;
 use crate::producers::ProducerState;
 use crate::segment::{Position, indexed};
-
-/// The limit on the decompressed size of a batch. The leader has already enforced the configured one.
-const DECOMPRESSED_BYTES_MAX: usize = 1 << 31;
 
 /// The reason that a batch cannot be cleaned.
 #[derive(Debug, thiserror::Error)]

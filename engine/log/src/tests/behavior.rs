@@ -433,6 +433,22 @@ fn busy_writer_does_not_starve_retention_or_flush() {
 }
 
 #[test]
+fn timestamp_search_reads_batches_of_any_decompressed_size() {
+    TestMachine::new(9).run(async {
+        let log = open(LogConfig::default(), closed()).await;
+        let (mut builder, zeros) = (BatchBuilder::new(Compression::Zstd), vec![0; 3 << 20]);
+        for timestamp_ms in 0..4 {
+            builder.push(NewRecord { timestamp_ms, value: Some(&zeros), ..NewRecord::default() });
+        }
+        append(&log, &builder.build()).await;
+        for number in 0..4 {
+            let found = log.offset_for_timestamp(TimestampQuery::At(number), log.written_offset()).await.unwrap();
+            assert_eq!(found, Some((number, offset(number))));
+        }
+    });
+}
+
+#[test]
 fn timestamp_search_finds_records_inside_batches_for_all_codecs() {
     TestMachine::new(9).run(async {
         let log = open(small_segments(), closed()).await;

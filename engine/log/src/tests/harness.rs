@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sim::{Machine, World};
+use sakia_io::sync::semaphore::Semaphore;
 use sakia_metrics::Registry;
 use sakia_protocol::batch::{
     BatchBuilder, BatchProducer, CheckedBatch, Compression, NewRecord, TimestampSource, headers,
@@ -93,6 +94,7 @@ pub(super) fn resources_in(log_dir: &Path, memory_bytes: usize) -> LogResources 
     LogResources {
         memory: Rc::new(TailMemory::new(memory_bytes)),
         open_files: Rc::new(OpenFiles::new(8)),
+        search_permit: Semaphore::new(1),
         journal: Journal::start(
             log_dir,
             JOURNAL_BYTES,

@@ -76,6 +76,28 @@ fn batch_emptied_by_compaction_keeps_its_offsets() {
 }
 
 #[test]
+fn batch_without_records_must_have_an_empty_body() {
+    for codec in Compression::ALL {
+        let without_records =
+            |body: &[u8]| edited(&batch_with_body(codec, 3, body), |b| set(b, at::RECORD_COUNT, [0; 4]));
+        assert_eq!(BatchRecords::open(&without_records(&[]), 1 << 20).unwrap().iter().count(), 0);
+        let hiding = without_records(&plain()[HEADER_LEN..]);
+        assert!(matches!(BatchRecords::open(&hiding, 1 << 20), Err(RecordsError::Malformed(_))), "{codec:?}");
+    }
+}
+
+#[test]
+fn find_record_applies_both_bounds() {
+    for codec in Compression::ALL {
+        let batch = three_records(BatchBuilder::new(codec));
+        let find = |timestamp_ms, start| find_record(batch.bytes(), 1 << 20, timestamp_ms, Offset::new(start)).unwrap();
+        assert_eq!(find(NOW + 1, 0), Some((NOW + 5, Offset::new(1))));
+        assert_eq!(find(NOW, 2), Some((NOW + 9, Offset::new(2))));
+        assert_eq!(find(NOW + 10, 0), None);
+    }
+}
+
+#[test]
 fn corrupt_record_ends_iteration_with_error() {
     let batch = plain();
     for position in HEADER_LEN..batch.len() {

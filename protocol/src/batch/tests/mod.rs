@@ -1,9 +1,10 @@
 //! Record batch tests and their shared helpers.
 //!
-//! `produce_validation` covers the validation of client batches, `stored` offset assignment and scanning, `contents`
-//! record encoding and decoding, and `golden` batches captured from a real client.
+//! `produce_validation` covers the validation of client batches, `conversion` their recompression, `stored` offset
+//! assignment and scanning, `contents` record encoding and decoding, and `golden` batches captured from a real client.
 
 mod contents;
+mod conversion;
 mod golden;
 mod produce_validation;
 mod stored;

@@ -54,14 +54,16 @@ fn missing_or_truncated_batch_is_invalid() {
 fn more_than_one_batch_is_invalid() {
     let two = [plain(), plain()].concat();
     assert_eq!(rejected(&Bytes::from(two)).code, ErrorCode::InvalidRecord);
+    for rest in [&[0], &plain()[..plain().len() - 1]] {
+        let checked = check(&Bytes::from([&plain()[..], rest].concat()), &LIMITS);
+        assert_eq!(checked.expect("an incomplete batch is dropped").bytes(), &plain());
+    }
     let with_trailing = |rest: &[u8]| rejected(&Bytes::from([&plain()[..], rest].concat())).code;
-    assert_eq!(with_trailing(&[0]), ErrorCode::InvalidRecord);
-    assert_eq!(with_trailing(&plain()[..plain().len() - 1]), ErrorCode::InvalidRecord, "truncated second batch");
     // Trailing bytes that look like the start of a batch are first validated as a batch.
     assert_eq!(with_trailing(&[0; 12]), ErrorCode::CorruptMessage);
     let unknown = edited(&plain(), |b| b[at::MAGIC] = 3);
     assert_eq!(with_trailing(&unknown), ErrorCode::CorruptMessage);
-    // A length field that is too small causes a CRC mismatch, which takes precedence over the trailing bytes.
+    // A length field that is too small causes a CRC mismatch.
     let short = i32::try_from(plain().len() - LENGTH_END - 1).unwrap().to_be_bytes();
     let mut bytes = plain().to_vec();
     set(&mut bytes, at::LENGTH, short);
@@ -211,10 +213,18 @@ fn missing_timestamp_is_accepted_and_overflow_is_rejected() {
 }
 
 #[test]
-fn log_append_time_from_client_is_rejected() {
-    let bytes = edited(&plain(), |b| b[at::ATTRIBUTES + 1] |= 0b1000);
-    for timestamps in [LIMITS.timestamps, TimestampRule::Replaced] {
-        let error = rejected_with_limits(&bytes, &CheckLimits { timestamps, ..LIMITS });
+fn log_append_time_from_client_needs_a_valid_timestamp_and_a_create_time_topic() {
+    let with_max = |max_timestamp_ms: i64| {
+        edited(&plain(), |b| {
+            b[at::ATTRIBUTES + 1] |= 0b1000;
+            set(b, at::MAX_TIMESTAMP, max_timestamp_ms.to_be_bytes());
+        })
+    };
+    assert_eq!(check(&with_max(NOW), &LIMITS).expect("valid batch").max_timestamp_ms(), NOW + 9);
+    for (max_timestamp_ms, timestamps) in
+        [(NOW, TimestampRule::Replaced), (-1, LIMITS.timestamps), (0, LIMITS.timestamps)]
+    {
+        let error = rejected_with_limits(&with_max(max_timestamp_ms), &CheckLimits { timestamps, ..LIMITS });
         assert_eq!(error.code, ErrorCode::InvalidTimestamp);
         assert_eq!(error.records.len(), 3);
     }
@@ -244,20 +254,6 @@ fn record_count_mismatch_is_invalid() {
 }
 
 #[test]
-fn offset_deltas_must_be_consecutive_from_zero() {
-    for codec in Compression::ALL {
-        for deltas in [[1, 1], [0, 0], [0, 2], [1, 0]] {
-            let body = deltas.map(|delta| record(delta, NULL_A)).concat();
-            assert_eq!(
-                rejected(&batch_with_body(codec, 2, &body)).code,
-                ErrorCode::InvalidRecord,
-                "{codec:?} {deltas:?}"
-            );
-        }
-    }
-}
-
-#[test]
 fn malformed_records_are_invalid() {
     let bodies: [(&str, Vec<u8>); 13] = [
         ("negative record length", vec![0x01]),
@@ -277,7 +273,7 @@ fn malformed_records_are_invalid() {
     for codec in Compression::ALL {
         for (fault, body) in &bodies {
             let error = rejected(&batch_with_body(codec, 1, body));
-            assert_eq!(error.code, ErrorCode::InvalidRecord, "{codec:?}, {fault}: {error}");
+            assert_eq!((error.code, error.records.len()), (ErrorCode::InvalidRecord, 0), "{codec:?}, {fault}: {error}");
         }
     }
 }
@@ -301,19 +297,16 @@ fn random_record_bytes_do_not_panic() {
 }
 
 #[test]
-fn decompression_bomb_and_oversized_declared_length_are_too_large() {
-    // A 16 MiB value of zeros far exceeds the limit of 100 times the compressed size plus 1 MiB.
+fn decompressed_size_has_an_absolute_limit() {
     let mut builder = BatchBuilder::new(Compression::None);
-    builder.push(NewRecord { timestamp_ms: NOW, value: Some(&vec![0; 16 << 20]), ..NewRecord::default() });
+    builder.push(NewRecord { timestamp_ms: NOW, value: Some(&vec![0; 2 << 20]), ..NewRecord::default() });
     let body = builder.build().bytes().slice(HEADER_LEN..);
-    for codec in [Compression::Gzip, Compression::Lz4, Compression::Zstd] {
-        let bomb = batch_with_body(codec, 1, &body);
-        assert!(bomb.len() < 100_000, "{codec:?}");
-        assert_eq!(rejected(&bomb).code, ErrorCode::MessageTooLarge, "{codec:?}");
+    for codec in [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd] {
+        let batch = batch_with_body(codec, 1, &body);
+        assert!(check(&batch, &CheckLimits { decompressed_bytes_max: body.len(), ..LIMITS }).is_ok(), "{codec:?}");
+        let error = rejected_with_limits(&batch, &CheckLimits { decompressed_bytes_max: body.len() - 1, ..LIMITS });
+        assert_eq!((error.code, error.exceeds_decompression_limit), (ErrorCode::MessageTooLarge, true), "{codec:?}");
     }
-    let snappy = batch_with_body(Compression::Snappy, 1, &body);
-    let ceiling = CheckLimits { decompressed_bytes_max: 1 << 20, ..LIMITS };
-    assert_eq!(rejected_with_limits(&snappy, &ceiling).code, ErrorCode::MessageTooLarge);
     // This raw Snappy block declares an uncompressed size of 4 GiB.
     let mut stated = batch_with_body(Compression::Snappy, 1, b"").to_vec();
     stated.truncate(HEADER_LEN);

@@ -4,7 +4,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from support import confluent, replication
-from support.records import total_value_bytes
+from support.records import RecordVerifier, total_value_bytes
 from support.replication import CLIENT_RECORDS
 from support.wait import eventually
 
@@ -66,3 +66,18 @@ def test_rack_aware_group_consumes_from_its_zone(cluster):
     with replication.assert_served_by_broker_2(cluster, TOPIC, total_value_bytes(CLIENT_RECORDS)):
         confluent.consume_and_commit(cluster, TOPIC, CLIENT_RECORDS, "from-az2", rack="az2")
     assert "from-az2" in [group["group"] for group in cluster.admin("group", "list", node=1)]
+
+
+@pytest.mark.parametrize(
+    ("codec", "levels"),
+    [("gzip", {}), ("snappy", {}), ("lz4", {}), ("lz4", {"compression.lz4.level": 3}), ("zstd", {})],
+    ids=["gzip", "snappy", "lz4", "lz4-hc", "zstd"],
+)
+def test_batches_that_the_broker_compressed_are_readable(cluster, request, codec, levels):
+    topic = f"recompressed-{request.node.callspec.id}"
+    confluent.create_topic(cluster, topic, config={"compression.type": codec, **levels})
+    confluent.produce(cluster, topic, 1000)
+    verifier = RecordVerifier(1000)
+    for message in confluent.read_topic(cluster, topic):
+        verifier.add(message.partition(), message.offset(), message.key(), message.value(), message.headers())
+    verifier.assert_complete(confluent.PARTITIONS)

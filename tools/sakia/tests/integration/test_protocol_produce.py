@@ -75,8 +75,6 @@ INVALID_HEADERS = {
     "header_truncated": lambda: (three_records()[:40], {INVALID_RECORD}),
     "last_byte_missing": lambda: (three_records()[:-1], {INVALID_RECORD}),
     "two_batches": lambda: (three_records() + three_records(), {INVALID_RECORD}),
-    # Kafka silently drops a truncated batch that follows a complete one. Sakia rejects the whole request.
-    "half_a_batch_after_the_batch": lambda: (three_records() + three_records()[:-1], {INVALID_RECORD}),
     "bytes_after_the_batch": lambda: (three_records() + b"\0" * 20, {CORRUPT_MESSAGE}),
     "magic_0": lambda: (three_records(magic=0), {INVALID_RECORD}),
     "magic_1": lambda: (three_records(magic=1), {INVALID_RECORD}),
@@ -132,16 +130,16 @@ INVALID_RECORDS = {
         batch([record(0, headers=varint(1) + nullable(b"a") + varint(99))]),
         {INVALID_RECORD},
     ),
-    # Kafka reassigns such offsets. Sakia rejects the batch.
-    "offset_out_of_order": lambda: (batch([record(0), record(2), record(1)]), {INVALID_RECORD}),
-    "offset_twice": lambda: (batch([record(0), record(0), record(2)]), {INVALID_RECORD}),
     "timestamp_two_hours_ahead": lambda: (
         batch([record(0), record(1, timestamp=2 * HOUR_MS), record(2)]),
         {INVALID_TIMESTAMP},
     ),
     "timestamp_max_i64": lambda: (batch([record(0)], timestamp=2**63 - 1), {INVALID_TIMESTAMP}),
     "timestamp_beyond_64_bits": lambda: (batch([record(0, timestamp=2**62)], timestamp=2**63 - 1), {INVALID_TIMESTAMP}),
-    "client_sets_log_append_time": lambda: (three_records(attributes=batches.LOG_APPEND_TIME), {INVALID_TIMESTAMP}),
+    "log_append_time_without_timestamp": lambda: (
+        three_records(attributes=batches.LOG_APPEND_TIME, max_timestamp=-1),
+        {INVALID_TIMESTAMP},
+    ),
 }
 
 
@@ -167,7 +165,6 @@ INVALID_COMPRESSION = {
     "gzip_of_nothing": compressed_case(lambda _: b"", batches.GZIP),
     "gzip_that_is_zlib": compressed_case(zlib.compress, batches.GZIP),
     "gzip_that_is_plain": compressed_case(lambda data: data, batches.GZIP),
-    "gzip_offsets_out_of_order": compressed_case(lambda _: gzipped(record(0) + record(2) + record(1)), batches.GZIP),
     "gzip_headers_2_billion": compressed_case(
         lambda _: gzipped(record(0, headers=varint(2**31 - 1))), batches.GZIP, count=1, last_delta=0
     ),
@@ -232,6 +229,78 @@ def test_invalid_batches_are_rejected(broker, cases, versions):
                     checker.assert_rejected(case, records, codes, version)
 
         assert_log_is_valid(client, topic)
+
+
+def test_batches_that_kafka_tolerates_are_stored_as_valid_batches(broker):
+    topic = broker.new_topic("tolerated")
+    with broker.connect() as client:
+        checker = ProduceChecker(client, topic)
+        for case, records in {
+            "half a batch after the batch": three_records() + three_records()[:-1],
+            "offset deltas out of order": batch([record(0), record(2), record(1)]),
+            "equal offset deltas": batch([record(0)] * 3, compress=gzipped, attributes=batches.GZIP),
+            "LogAppendTime flag": three_records(attributes=batches.LOG_APPEND_TIME),
+        }.items():
+            checker.assert_accepted(case, records)
+        assert checker.end_offset == 12
+        assert_log_is_valid(client, topic)
+
+
+def test_errors_have_the_fields_that_kafka_sends(broker):
+    """Few errors come with a message, and only some checks of the log report the log start offset."""
+    topic = broker.new_topic("fields", configs={"max.message.bytes": 1000})
+    with broker.connect() as client:
+        first = three_records(producer=7, epoch=1, sequence=0)
+        assert client.produce(topic, first)["append_time"] == -1
+        assert client.produce(topic, first)["append_time"] == batches.decode_batches(first)[0]["max_ms"]
+        for records, log_start, has_record_errors in [
+            (b"", -1, False),
+            (three_records(crc=1), -1, False),
+            (batch_of_size(1001), -1, False),
+            (three_records(base_offset=1), 0, False),
+            (batch([varint(0)]), 0, False),
+            (three_records(timestamp=now_ms() + 2 * HOUR_MS), 0, True),
+            (three_records(producer=7, epoch=1, sequence=9), 0, False),
+            (three_records(producer=7, epoch=0, sequence=3), 0, False),
+        ]:
+            entry = client.produce(topic, records)
+            found = (entry["log_start"], entry["message"] is not None, bool(entry["record_errors"]))
+            assert entry["error"] and found == (log_start, has_record_errors, has_record_errors), entry
+        assert client.produce(topic, three_records(magic=3))["message"]
+        assert client.call("Produce", 9, topics=[{"name": topic, "partitions": []}])["topics"] == []
+
+
+def test_decompressed_size_has_an_absolute_limit(broker):
+    topic = broker.new_topic("zeros")
+    with broker.connect(timeout=60) as client, broker.process.memory_growth_below(48):
+        checker, start_ms = ProduceChecker(client, topic), now_ms()
+        for offset, mebibytes in enumerate((2, 255)):
+            checker.assert_accepted(mebibytes, batches.zeros_batch(mebibytes << 20, timestamp=start_ms + offset))
+            assert client.list_offset(topic, start_ms + offset)["offset"] == offset
+        entry = checker.assert_rejected("257 MiB", batches.zeros_batch(257 << 20), {MESSAGE_TOO_LARGE}, 9)
+        assert "message.max.decompressed.bytes" in entry["message"]
+
+
+def test_batches_are_recompressed_with_the_codec_of_the_topic(broker):
+    with broker.connect() as client:
+        for target, name in enumerate(["uncompressed", "gzip", "snappy", "lz4", "zstd"]):
+            topic = broker.new_topic(name, configs={"compression.type": name, "max.message.bytes": 10_000})
+            for codec, compress in batches.COMPRESSORS.items():
+                sent = three_records(compress=compress, attributes=codec, producer=7, epoch=0, sequence=3 * codec)
+                assert [client.produce(topic, sent)["base"] for _ in range(2)] == [3 * codec] * 2, name
+            stored = batches.decode_batches(client.fetch(topic, 0)["records"])
+            assert [(one["attributes"], one["sequence"]) for one in stored] == [(target, 3 * n) for n in range(5)]
+            error = client.produce(topic, batches.zeros_batch(1 << 20))["error"]
+            assert error == (MESSAGE_TOO_LARGE if name in ("uncompressed", "snappy") else 0), name
+
+
+def test_request_that_grows_beyond_the_conversion_memory_is_stored_in_order(broker):
+    topic = broker.new_topic("growth", configs={"compression.type": "uncompressed"})
+    sent = [batches.zeros_batch(1_000_000, producer=7, epoch=0, sequence=number) for number in range(40)]
+    with broker.connect(timeout=60) as client:
+        entries = [{"index": 0, "records": records} for records in sent]
+        response = client.call("Produce", 9, acks=1, timeout=60_000, topics=[{"name": topic, "partitions": entries}])
+        assert [entry["base"] for entry in response["topics"][0]["partitions"]] == list(range(40))
 
 
 def test_compressed_batches_are_stored_unchanged(broker):
@@ -443,6 +512,14 @@ def test_invalid_acks_are_rejected(broker):
                 checker.assert_rejected(
                     f"acks={acks}", batches.valid_batch(), {INVALID_REQUIRED_ACKS}, version, acks=acks
                 )
+
+
+def test_timeout_does_not_apply_to_the_write_of_the_only_replica(broker):
+    topic = f"{broker.prefix}-alone"
+    with broker.connect() as client:
+        assert client.create_topic(topic, [broker.nodes[:1]])[0] == 0
+        wait_for("the leader", lambda: client.produce(topic, three_records())["error"] == 0, 15)
+        assert [client.produce(topic, three_records(), timeout=timeout)["error"] for timeout in (0, -1)] == [0, 0]
 
 
 def test_acks_0_gets_no_response(broker):

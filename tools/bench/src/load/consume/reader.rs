@@ -3,12 +3,13 @@
 use std::collections::HashMap;
 
 use sakia_protocol::batch::crc::crc32c;
-use sakia_protocol::batch::{BatchHeader, BatchRecords, CRC_START, Compression, HEADER_LEN, RecordsError};
+use sakia_protocol::batch::{
+    BatchHeader, BatchRecords, CRC_START, Compression, DECOMPRESSED_BYTES_MAX, HEADER_LEN, RecordsError,
+};
 
 use crate::load::to_u64;
 use crate::load::verify::Ledger;
 
-const DECOMPRESSED_BYTES_MAX: usize = 256 << 20;
 const KNOWN_BODIES_MAX: usize = 1 << 14;
 
 /// A number of records and the size of their keys and values.

@@ -9,7 +9,7 @@ import gzip
 import struct
 import time
 
-from support.protocol.codec import DecodeError, Reader
+from support.protocol.codec import DecodeError, Reader, uvarint
 
 HEADER = struct.Struct(">qiibIhiqqqhii")
 LENGTH_END, CRC_END = 12, 21
@@ -115,6 +115,40 @@ def valid_batch(count=3, value=b"value", **fields):
 
 def gzipped(data):
     return gzip.compress(data, 1)
+
+
+def snappy_literal(data):
+    """Encodes `data` as a raw Snappy block of one literal."""
+    return uvarint(len(data)) + b"\xfc" + struct.pack("<I", len(data) - 1) + data
+
+
+def lz4_stored(data):
+    """Encodes at most 64 KiB as an LZ4 frame of one uncompressed block."""
+    return bytes.fromhex("04224d18604082") + struct.pack("<I", len(data) | 1 << 31) + data + bytes(4)
+
+
+def zstd_frame(*parts):
+    """Encodes a Zstandard frame. A part is at most 128 KiB of bytes, or the length of a run of zeros."""
+    blocks, limit = [], 128 << 10
+    for part in parts:
+        if isinstance(part, bytes):
+            blocks.append((len(part) << 3, part))
+        else:
+            blocks += [(min(limit, part - start) << 3 | 2, b"\0") for start in range(0, part, limit)]
+    blocks[-1] = (blocks[-1][0] | 1, blocks[-1][1])
+    return bytes.fromhex("28b52ffd0038") + b"".join(header.to_bytes(3, "little") + body for header, body in blocks)
+
+
+# A function for each codec that produces a valid stream without a third-party package.
+COMPRESSORS = {0: bytes, GZIP: gzipped, SNAPPY: snappy_literal, LZ4: lz4_stored, ZSTD: zstd_frame}
+
+
+def zeros_batch(value_bytes, **fields):
+    """Encodes a small zstd batch of one record whose value consists of `value_bytes` zeros."""
+    head = bytes(3) + nullable(b"key") + varint(value_bytes)
+    # The last zero is the number of headers.
+    payload = zstd_frame(varint(len(head) + value_bytes + 1) + head, value_bytes + 1)
+    return batch(payload, count=1, attributes=ZSTD, **fields)
 
 
 def with_valid_crc(data):

@@ -1,0 +1,257 @@
+//! Validates produced batches and converts them to their topic's codec, without stalling the shard.
+//!
+//! An ordinary batch is validated at once. The size of a compressed batch does not bound its cost, so validation starts
+//! with a low limit on the decompressed size, and is repeated on the blocking pool if the batch reaches that limit. All
+//! but small conversions run there too. See docs/design/compression.md.
+//!
+//! Waiting does not reorder batches, because the connection does not start its next request in the meantime.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_config::{BrokerConfig, TopicConfig};
+use sakia_io::sync::semaphore::Semaphore;
+use sakia_io::{Instant, LogRateLimiter, TaskPriority, blocking, now, oneshot, sleep, spawn, wall_clock_ms};
+use sakia_log::limits::PRODUCED_BATCH_BYTES_MAX;
+use sakia_protocol::batch::{
+    BatchError, CheckLimits, CheckedBatch, CompressionLevel, Conversion, FramedBatch, INLINE_DECOMPRESSION_BYTES_MAX,
+    NullKeys, TimestampRule, TimestampType, ValidatedBatch,
+};
+
+use crate::partition::messages::PartitionError;
+
+/// Validation that runs this long without yielding is throttled. Only unusual batches reach it: a megabyte of small
+/// records takes a few milliseconds.
+///
+/// The request then sleeps for as long as it ran. Such requests sleep one at a time on each shard, so together they use
+/// at most half of its CPU time.
+const SLOW_VALIDATION_THRESHOLD: Duration = Duration::from_millis(20);
+const _: () = assert!(VALIDATION_TIME_SLICE.as_millis() < SLOW_VALIDATION_THRESHOLD.as_millis());
+
+/// How long a request may validate batches before it yields to the shard's other tasks.
+const VALIDATION_TIME_SLICE: Duration = Duration::from_millis(2);
+
+/// How many bytes of uncompressed batches are validated between two readings of the clock. They take well under a
+/// millisecond.
+const VALIDATION_CLOCK_INTERVAL_BYTES: usize = 64 << 10;
+
+/// The uncompressed size up to which the shard converts a batch itself. That takes about as long as one time slice with
+/// gzip, and much less with the other codecs.
+const INLINE_CONVERSION_BYTES_MAX: usize = 64 << 10;
+
+/// The memory per shard for converted batches that have not been appended yet. At the limit, requests that need a
+/// conversion wait. A larger batch waits until it is the only one.
+const CONVERTED_BYTES_MAX: usize = 16 << 20;
+
+/// The state that the produce requests of one shard share.
+pub(super) struct ValidationResources {
+    /// Serializes the pauses of requests that are slow to validate, which limits their combined CPU share.
+    pause_permit: Rc<Semaphore>,
+    /// Allows one call on the blocking pool, which bounds the memory of the codecs and the delay of other calls.
+    blocking_permit: Rc<Semaphore>,
+    converted_memory: Rc<Semaphore>,
+    rejection_log_limiter: LogRateLimiter,
+}
+
+impl ValidationResources {
+    pub(super) fn new() -> Self {
+        Self {
+            pause_permit: Semaphore::new(1),
+            blocking_permit: Semaphore::new(1),
+            converted_memory: Semaphore::new(CONVERTED_BYTES_MAX),
+            rejection_log_limiter: LogRateLimiter::default(),
+        }
+    }
+
+    /// Logs why a batch is invalid, and returns the error for the response.
+    pub(super) fn reject(&self, topic: &str, partition: i32, error: BatchError) -> PartitionError {
+        let mut reason = error.message.into_owned();
+        if error.exceeds_decompression_limit {
+            reason += "; send smaller batches, or raise message.max.decompressed.bytes on the broker";
+        }
+        if let Some(count) = self.rejection_log_limiter.record(1, now().as_duration()) {
+            tracing::info!(
+                topic,
+                partition,
+                error = error.code.name(),
+                reason,
+                count,
+                "rejected an invalid record batch"
+            );
+        }
+        PartitionError {
+            message: error.is_message_sent.then_some(reason),
+            record_errors: error.records.into_iter().map(|fault| (fault.batch_index, Some(fault.message))).collect(),
+            ..PartitionError::code(error.code)
+        }
+    }
+
+    async fn run_blocking<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> T {
+        let permit = self.blocking_permit.acquire_one().await;
+        let (sender, result) = oneshot();
+        // The call continues if the connection closes, so a separate task holds the permit.
+        spawn(TaskPriority::Foreground, async move {
+            let _ = sender.send(blocking(call).await);
+            drop(permit);
+        })
+        .detach();
+        result.await.expect("the task runs for as long as the shard")
+    }
+}
+
+/// The requirements of one topic for its batches.
+#[derive(Clone, Copy)]
+pub(super) struct BatchRules {
+    limits: CheckLimits,
+    /// `None` if the topic keeps the producer's codec.
+    target: Option<CompressionLevel>,
+}
+
+impl BatchRules {
+    pub(super) fn new(broker: &BrokerConfig, topic: &TopicConfig) -> Self {
+        let timestamps = match topic.timestamp_type {
+            TimestampType::LogAppendTime => TimestampRule::Replaced,
+            TimestampType::CreateTime => {
+                TimestampRule::within(wall_clock_ms(), topic.timestamp_before_max_ms, topic.timestamp_after_max_ms)
+            }
+        };
+        let limits = CheckLimits {
+            batch_bytes_max: topic.max_batch_bytes.min(PRODUCED_BATCH_BYTES_MAX),
+            decompressed_bytes_max: broker.max_decompressed_bytes,
+            timestamps,
+            null_keys: if topic.cleanup_policy.has_compact() { NullKeys::Rejected } else { NullKeys::Allowed },
+        };
+        Self { limits, target: topic.compression.target() }
+    }
+}
+
+/// The result of [`BatchValidator::start`].
+pub(super) enum Validation {
+    Done(Result<CheckedBatch, BatchError>),
+    /// The batch must be passed to [`BatchValidator::finish`].
+    Deferred(DeferredWork),
+}
+
+/// The work on a batch that may have to wait.
+pub(super) enum DeferredWork {
+    Validate(FramedBatch),
+    Convert(Conversion),
+}
+
+/// Validates the batches of one request, and lets the shard's other tasks run in between.
+pub(super) struct BatchValidator<'a> {
+    resources: &'a ValidationResources,
+    slice_start: Instant,
+    /// The bytes that were validated since the clock was last read.
+    unchecked_bytes: usize,
+}
+
+impl<'a> BatchValidator<'a> {
+    pub(super) fn new(resources: &'a ValidationResources) -> Self {
+        Self { resources, slice_start: now(), unchecked_bytes: 0 }
+    }
+
+    /// Validates a batch as far as that is possible without waiting.
+    pub(super) fn start(&mut self, batch: FramedBatch, rules: &BatchRules) -> Validation {
+        let validated = if batch.is_compressed() {
+            self.record_unknown_cost();
+            let decompressed_bytes_max = rules.limits.decompressed_bytes_max.min(INLINE_DECOMPRESSION_BYTES_MAX);
+            match batch.clone().validate(&CheckLimits { decompressed_bytes_max, ..rules.limits }, rules.target) {
+                Err(error) if error.exceeds_decompression_limit => {
+                    return Validation::Deferred(DeferredWork::Validate(batch));
+                }
+                validated => validated,
+            }
+        } else {
+            batch.validate(&rules.limits, rules.target)
+        };
+        match validated {
+            Ok(ValidatedBatch::Unchanged(batch)) => {
+                self.unchecked_bytes += batch.len();
+                Validation::Done(Ok(batch))
+            }
+            Ok(ValidatedBatch::Convert(conversion)) => Validation::Deferred(DeferredWork::Convert(conversion)),
+            Err(error) => {
+                self.record_unknown_cost();
+                Validation::Done(Err(error))
+            }
+        }
+    }
+
+    /// Completes deferred work. Before it waits for memory, it calls `dispatch`, which must send the request's earlier
+    /// batches to their shards. They may hold the memory themselves.
+    pub(super) async fn finish(
+        &mut self,
+        work: DeferredWork,
+        rules: BatchRules,
+        dispatch: impl AsyncFnOnce(),
+    ) -> Result<CheckedBatch, BatchError> {
+        self.record_unknown_cost();
+        let resources = self.resources;
+        let conversion = match work {
+            DeferredWork::Convert(conversion) => conversion,
+            DeferredWork::Validate(batch) => {
+                let validation = resources.run_blocking(move || batch.validate(&rules.limits, rules.target));
+                match self.wait_for(validation).await? {
+                    ValidatedBatch::Unchanged(batch) => return Ok(batch),
+                    ValidatedBatch::Convert(conversion) => conversion,
+                }
+            }
+        };
+        let memory = &resources.converted_memory;
+        let estimate = conversion.uncompressed_len().min(rules.limits.batch_bytes_max);
+        if memory.has_waiters() || memory.acquired() + estimate > CONVERTED_BYTES_MAX {
+            self.wait_for(dispatch()).await;
+        }
+        let mut permit = self.wait_for(memory.acquire(estimate, estimate)).await;
+        let batch = if conversion.uncompressed_len() <= INLINE_CONVERSION_BYTES_MAX {
+            conversion.run()?
+        } else {
+            self.wait_for(resources.run_blocking(move || conversion.run())).await?
+        };
+        permit.resize(batch.len());
+        // Another shard may drop the batch, but only this one can release the permit.
+        let (guard, dropped) = oneshot::<()>();
+        spawn(TaskPriority::Foreground, async move {
+            dropped.await;
+            drop(permit);
+        })
+        .detach();
+        Ok(batch.with_guard(guard))
+    }
+
+    /// Accounts for work whose cost does not follow from a size, such as that on a compressed or rejected batch.
+    pub(super) fn record_unknown_cost(&mut self) {
+        self.unchecked_bytes += VALIDATION_CLOCK_INTERVAL_BYTES;
+    }
+
+    /// Returns whether [`Self::maybe_pause`] must be called. Check this between validations and after the last one.
+    pub(super) fn is_check_due(&self) -> bool {
+        self.unchecked_bytes >= VALIDATION_CLOCK_INTERVAL_BYTES
+    }
+
+    /// Pauses if the request has used up its time slice.
+    ///
+    /// Even the short pause is a sleep, because a task that only yields can run again before the shard polls for I/O.
+    pub(super) async fn maybe_pause(&mut self) {
+        self.unchecked_bytes = 0;
+        let elapsed = now() - self.slice_start;
+        if elapsed >= SLOW_VALIDATION_THRESHOLD {
+            let _permit = self.resources.pause_permit.acquire_one().await;
+            sleep(elapsed).await;
+        } else if elapsed >= VALIDATION_TIME_SLICE {
+            sleep(Duration::from_nanos(1)).await;
+        } else {
+            return;
+        }
+        self.slice_start = now();
+    }
+
+    /// Waits for `future` without counting the wait towards the time slice.
+    async fn wait_for<T>(&mut self, future: impl Future<Output = T>) -> T {
+        let start = now();
+        let output = future.await;
+        self.slice_start = self.slice_start + (now() - start);
+        output
+    }
+}
