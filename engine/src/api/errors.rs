@@ -42,6 +42,8 @@ errors! {
     }
     alter_configs { AlterConfigsResponse: responses; AlterConfigsResourceResponse: error_code; }
     api_versions { ApiVersionsResponse: error_code; }
+    consumer_group_describe { ConsumerGroupDescribeResponse: groups; DescribedGroup: error_code; }
+    consumer_group_heartbeat { ConsumerGroupHeartbeatResponse: error_code; }
     create_partitions { CreatePartitionsResponse: results; CreatePartitionsTopicResult: error_code; }
     create_topics { CreateTopicsResponse: topics; CreatableTopicResult: error_code; }
     delete_groups { DeleteGroupsResponse: results; DeletableGroupResult: error_code; }

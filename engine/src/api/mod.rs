@@ -8,6 +8,7 @@
 
 mod api_versions;
 mod authorized_operations;
+mod consumer_groups;
 mod context;
 mod delete_records;
 mod describe_cluster;
@@ -104,6 +105,8 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::DescribeProducers, 0, 0),
     (ApiKey::DescribeTransactions, 0, 0),
     (ApiKey::ListTransactions, 0, 2),
+    (ApiKey::ConsumerGroupHeartbeat, 0, 1),
+    (ApiKey::ConsumerGroupDescribe, 0, 1),
     (ApiKey::ListConfigResources, 0, 1),
     (ApiKey::DescribeTopicPartitions, 0, 0),
 ];
@@ -208,6 +211,8 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::DescribeLogDirs => Box::pin(describe_log_dirs::handle(context, request)),
         ApiKey::DescribeCluster => Box::pin(describe_cluster::handle(context, request)),
         ApiKey::DescribeTopicPartitions => Box::pin(describe_topic_partitions::handle(context, request)),
+        ApiKey::ConsumerGroupHeartbeat => Box::pin(consumer_groups::heartbeat(context, request)),
+        ApiKey::ConsumerGroupDescribe => Box::pin(consumer_groups::describe(context, request)),
         ApiKey::DescribePlacement => Box::pin(placement::describe(context, request)),
         ApiKey::MovePartition => Box::pin(placement::move_partition(context, request)),
         _ => groups::start(context, request).await,

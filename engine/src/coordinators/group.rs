@@ -1,18 +1,23 @@
 //! Hosts the group coordinators, which store their state in `__consumer_offsets`.
 
-use std::convert::Infallible;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use sakia_config::BrokerConfig;
+use sakia_config::AssignorKind;
 use sakia_config::internal_topics::OFFSETS_TOPIC;
-use sakia_coordinator::group::{GroupConfig, GroupCoordinator};
+use sakia_coordinator::Effects;
+use sakia_coordinator::group::consumer::ConsumerEvent;
+use sakia_coordinator::group::consumer::assignor::Assignor;
+use sakia_coordinator::group::consumer::metadata::{ConsumerConfig, MetadataSource, TopicMetadata};
+use sakia_coordinator::group::{GroupConfig, GroupCoordinator, GroupCounts};
 use sakia_io::sleep;
-use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
+use sakia_protocol::ids::{LeaderEpoch, TopicId, TopicIdPartition};
+use tracing::info;
 
 use super::metrics::CoordinatorMetrics;
 use super::runtime::{CoordinatorHost, CoordinatorId, CoordinatorRuntime};
 use crate::partition::Partition;
-use crate::replica_manager::ReplicaListener;
+use crate::replica_manager::{ReplicaListener, ReplicaManager};
 
 /// The runtime of a shard's group coordinators.
 pub type GroupRuntime = CoordinatorRuntime<GroupHost>;
@@ -20,12 +25,16 @@ pub type GroupRuntime = CoordinatorRuntime<GroupHost>;
 /// What the group coordinators of a shard share.
 pub struct GroupHost {
     config: GroupConfig,
+    metadata: Rc<ImageMetadata>,
+    /// The epochs that consumer groups have started since the metrics were last published.
+    rebalances: Cell<u64>,
+    published: RefCell<GroupCounts>,
 }
 
 impl GroupHost {
     #[must_use]
-    pub fn new(config: &BrokerConfig) -> Self {
-        let groups = &config.groups;
+    pub fn new(replicas: &Rc<ReplicaManager>) -> Self {
+        let groups = &replicas.config.groups;
         let config = GroupConfig {
             initial_rebalance_delay: groups.initial_rebalance_delay,
             session_timeout_min: groups.min_session_timeout,
@@ -34,7 +43,53 @@ impl GroupHost {
             offsets_retention: groups.offsets_retention,
             offset_metadata_bytes_max: groups.max_offset_metadata_bytes,
         };
-        Self { config }
+        let assignors = groups.consumer.assignors.iter().map(|kind| match kind {
+            AssignorKind::Uniform => Assignor::Uniform,
+            AssignorKind::Range => Assignor::Range,
+        });
+        let metadata = Rc::new(ImageMetadata { replicas: replicas.clone(), assignors: assignors.collect() });
+        Self { config, metadata, rebalances: Cell::new(0), published: RefCell::default() }
+    }
+}
+
+/// Gives consumer groups the topics and group configs of the shard's metadata image.
+struct ImageMetadata {
+    replicas: Rc<ReplicaManager>,
+    assignors: Rc<[Assignor]>,
+}
+
+impl MetadataSource for ImageMetadata {
+    fn topic(&self, name: &str) -> Option<TopicMetadata> {
+        self.replicas.with_image(|image| {
+            let topic = image.topic_named(name)?;
+            Some(TopicMetadata { id: topic.id, partitions: i32::try_from(topic.partitions.len()).ok()? })
+        })
+    }
+
+    fn topic_name(&self, id: TopicId) -> Option<String> {
+        self.replicas.with_image(|image| image.topic(&id).map(|topic| topic.name.clone()))
+    }
+
+    fn topic_names(&self, predicate: &dyn Fn(&str) -> bool) -> Vec<String> {
+        self.replicas.with_image(|image| {
+            image.topics().map(|topic| &topic.name).filter(|name| predicate(name)).cloned().collect()
+        })
+    }
+
+    fn consumer_config(&self, group_id: &str) -> ConsumerConfig {
+        let defaults = &self.replicas.config.groups.consumer;
+        let overridden =
+            self.replicas.with_image(|image| Some(defaults.with_overrides(image.group_configs(group_id)?)));
+        let config = overridden.as_ref().unwrap_or(defaults);
+        ConsumerConfig {
+            session_timeout: config.session_timeout,
+            heartbeat_interval: config.heartbeat_interval,
+            assignment_interval: config.assignment_interval,
+            max_size: config.max_size,
+            assignors: self.assignors.clone(),
+            allows_upgrade: config.migration_policy.allows_upgrade(),
+            allows_downgrade: config.migration_policy.allows_downgrade(),
+        }
     }
 }
 
@@ -47,11 +102,19 @@ impl CoordinatorHost for GroupHost {
     const LOAD_WAITS_FOR_COMMIT: bool = false;
 
     fn new_coordinator(&self, _epoch: LeaderEpoch) -> GroupCoordinator {
-        GroupCoordinator::new(self.config.clone())
+        GroupCoordinator::new(self.config.clone(), self.metadata.clone())
     }
 
-    fn execute(_runtime: &Rc<GroupRuntime>, _coordinator: CoordinatorId, command: Infallible) {
-        match command {}
+    fn execute(runtime: &Rc<GroupRuntime>, _coordinator: CoordinatorId, event: ConsumerEvent) {
+        match event {
+            ConsumerEvent::Rebalanced => runtime.host.rebalances.update(|count| count + 1),
+            ConsumerEvent::MemberTimedOut { group_id, member_id, timeout } => {
+                info!(group = ?group_id, member = ?member_id, "removed a group member after its {timeout} timeout");
+            }
+            ConsumerEvent::Converted { group_id, group_type } => {
+                info!(group = ?group_id, "converted a group to a {group_type} group")
+            }
+        }
     }
 }
 
@@ -62,6 +125,14 @@ impl ReplicaListener for GroupRuntime {
 
     fn on_resign_leadership(self: Rc<Self>, key: TopicIdPartition) {
         self.resign(key);
+    }
+
+    /// A coordinator that is still loading reads the topics when it finishes.
+    fn on_topic_changed(self: Rc<Self>, topic: &str) {
+        self.update_all(|coordinator, _| {
+            coordinator.on_topic_changed(topic);
+            Effects::default()
+        });
     }
 
     /// A coordinator that is still loading keeps the topic's offsets until they expire.
@@ -79,14 +150,11 @@ impl GroupRuntime {
         }
     }
 
-    /// Updates this shard's gauges. `shard` is the label value.
+    /// Updates this shard's metrics. `shard` is the label value.
     pub(crate) fn publish_metrics(&self, metrics: &CoordinatorMetrics, shard: &str) {
-        let (mut groups_by_state, mut offsets) = ([0; 4], 0);
-        self.for_each(|coordinator| {
-            let (groups, more_offsets) = coordinator.count();
-            groups_by_state.iter_mut().zip(groups).for_each(|(total, count)| *total += count);
-            offsets += more_offsets;
-        });
-        metrics.publish(shard, groups_by_state, offsets);
+        let mut counts = GroupCounts::default();
+        self.for_each(|coordinator| coordinator.count(&mut counts));
+        metrics.publish_groups(shard, &counts, &self.host.published.borrow(), self.host.rebalances.take());
+        self.host.published.replace(counts);
     }
 }

@@ -1,14 +1,19 @@
 //! Metrics of the coordinators.
 
-use sakia_metrics::{Aggregation, Description, Gauges, Registry};
+use sakia_coordinator::group::classic::State;
+use sakia_coordinator::group::{GroupCounts, GroupState};
+use sakia_metrics::{Aggregation, Counter, Description, Gauges, Registry};
 
 use crate::metrics::{summed_over_shards, to_gauge_value};
 
 /// Numbers of groups, committed offsets and transactions. Each shard sets its own part.
 pub struct CoordinatorMetrics {
-    /// Groups by state: `Empty`, `PreparingRebalance`, `CompletingRebalance` and `Stable`.
+    /// Classic groups by state: `Empty`, `PreparingRebalance`, `CompletingRebalance` and `Stable`.
     in_state: [Gauges; 4],
     groups: Gauges,
+    by_protocol: Gauges,
+    consumer_groups: Gauges,
+    consumer_rebalances: Counter,
     offsets: Gauges,
     transactional_ids: Gauges,
     open_transactions: Gauges,
@@ -26,29 +31,54 @@ impl CoordinatorMetrics {
                 gauges(
                     "kafka_coordinator_group_groupmetadatamanager_numgroupsempty",
                     "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroupsEmpty",
-                    "Groups without members.",
+                    "Classic groups without members.",
                 ),
                 gauges(
                     "kafka_coordinator_group_groupmetadatamanager_numgroupspreparingrebalance",
                     "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroupsPreparingRebalance",
-                    "Groups waiting for their members to join.",
+                    "Classic groups waiting for their members to join.",
                 ),
                 gauges(
                     "kafka_coordinator_group_groupmetadatamanager_numgroupscompletingrebalance",
                     "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroupsCompletingRebalance",
-                    "Groups waiting for the group leader's assignment.",
+                    "Classic groups waiting for the group leader's assignment.",
                 ),
                 gauges(
                     "kafka_coordinator_group_groupmetadatamanager_numgroupsstable",
                     "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroupsStable",
-                    "Groups whose members all have an assignment.",
+                    "Classic groups whose members all have an assignment.",
                 ),
             ],
             groups: gauges(
                 "kafka_coordinator_group_groupmetadatamanager_numgroups",
                 "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroups",
-                "Groups coordinated by this broker.",
+                "Classic groups coordinated by this broker.",
             ),
+            by_protocol: registry.gauges(
+                Description::new(
+                    "kafka_server_group_coordinator_metrics_group_count",
+                    "Groups coordinated by this broker, by protocol: `classic` or `consumer`.",
+                )
+                .kafka("kafka.server:type=group-coordinator-metrics,name=group-count")
+                .labels(&["protocol"]),
+            ),
+            consumer_groups: registry.gauges(
+                Description::new(
+                    "kafka_server_group_coordinator_metrics_consumer_group_count",
+                    "Consumer groups (KIP-848) by state: `empty`, `assigning`, `reconciling` or `stable`.",
+                )
+                .kafka("kafka.server:type=group-coordinator-metrics,name=consumer-group-count")
+                .labels(&["state"]),
+            ),
+            consumer_rebalances: registry
+                .counters(
+                    Description::new(
+                        "kafka_server_group_coordinator_metrics_consumer_group_rebalance_total",
+                        "Group epochs that consumer groups (KIP-848) have started.",
+                    )
+                    .kafka("kafka.server:type=group-coordinator-metrics,name=consumer-group-rebalance-count"),
+                )
+                .with(&[]),
             offsets: gauges(
                 "kafka_coordinator_group_groupmetadatamanager_numoffsets",
                 "kafka.coordinator.group:type=GroupMetadataManager,name=NumOffsets",
@@ -67,11 +97,22 @@ impl CoordinatorMetrics {
         self.open_transactions.with(&[shard]).set(to_gauge_value(open));
     }
 
-    pub(super) fn publish(&self, shard: &str, groups_by_state: [usize; 4], offsets: usize) {
-        for (gauges, count) in self.in_state.iter().zip(groups_by_state) {
-            gauges.with(&[shard]).set(to_gauge_value(count));
+    /// The gauges with labels are shared by all shards, so each shard adds the change since its `previous` counts.
+    pub(super) fn publish_groups(&self, shard: &str, counts: &GroupCounts, previous: &GroupCounts, rebalances: u64) {
+        let count = |counts: &GroupCounts, state| to_gauge_value(counts.by_state.get(&state).copied().unwrap_or(0));
+        let classic = State::ALL.map(|state| count(counts, GroupState::Classic(state)));
+        for (gauges, count) in self.in_state.iter().zip(classic) {
+            gauges.with(&[shard]).set(count);
         }
-        self.groups.with(&[shard]).set(to_gauge_value(groups_by_state.iter().sum()));
-        self.offsets.with(&[shard]).set(to_gauge_value(offsets));
+        self.groups.with(&[shard]).set(classic.iter().sum());
+        self.offsets.with(&[shard]).set(to_gauge_value(counts.offsets));
+        for state in GroupState::all() {
+            let change = count(counts, state) - count(previous, state);
+            self.by_protocol.with(&[state.group_type()]).add(change);
+            if let GroupState::Consumer(_) = state {
+                self.consumer_groups.with(&[&state.name().to_ascii_lowercase()]).add(change);
+            }
+        }
+        self.consumer_rebalances.add(rebalances);
     }
 }

@@ -39,6 +39,9 @@ pub trait ReplicaListener {
     /// Retention was applied to all partitions of the shard, so their log start offsets may have advanced.
     fn on_retention_applied(self: Rc<Self>) {}
 
+    /// The topic was created, extended or deleted.
+    fn on_topic_changed(self: Rc<Self>, _topic: &str) {}
+
     /// The topic was removed from the metadata image.
     fn on_topic_deleted(self: Rc<Self>, _topic: &str) {}
 

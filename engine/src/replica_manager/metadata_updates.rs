@@ -32,6 +32,12 @@ impl ReplicaManager {
         }
         for topic in previous.topics().filter(|topic| image.topic(&topic.id).is_none()) {
             self.listeners.notify(|listener| listener.on_topic_deleted(&topic.name));
+            self.on_topic_changed(&topic.name);
+        }
+        for topic in image.topics() {
+            if previous.topic(&topic.id).is_none_or(|known| known.partitions.len() != topic.partitions.len()) {
+                self.on_topic_changed(&topic.name);
+            }
         }
         self.queue_owned(self.keys_in_image().into_iter().chain(self.locations.keys()));
         self.on_brokers_changed();
@@ -54,7 +60,16 @@ impl ReplicaManager {
             let affected_before = self.affected_partitions(event);
             self.metadata().apply(index, event);
             match event {
-                Event::TopicDeleted(event) => self.listeners.notify(|listener| listener.on_topic_deleted(&event.name)),
+                Event::TopicCreated(event) => self.on_topic_changed(&event.topic.name),
+                Event::PartitionsAdded(event) => {
+                    if let Some(topic) = self.with_image(|image| image.topic(&event.topic_id).cloned()) {
+                        self.on_topic_changed(&topic.name);
+                    }
+                }
+                Event::TopicDeleted(event) => {
+                    self.listeners.notify(|listener| listener.on_topic_deleted(&event.name));
+                    self.on_topic_changed(&event.name);
+                }
                 Event::LeaderTransferRequested(request) => {
                     if let Some(partition) = self.partition(&request.key) {
                         partition.transfer_leadership(request);
@@ -69,6 +84,10 @@ impl ReplicaManager {
         }
         self.metadata().set_index(index);
         self.reconcile_queue.wake();
+    }
+
+    fn on_topic_changed(&self, topic: &str) {
+        self.listeners.notify(|listener| listener.on_topic_changed(topic));
     }
 
     /// Queues those of `keys` that belong to this shard.

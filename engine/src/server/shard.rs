@@ -111,7 +111,7 @@ impl Shard {
         ));
         replicas.add_listener(&fetchers);
         let groups = Rc::new(GroupRuntime::new(
-            GroupHost::new(&replicas.config),
+            GroupHost::new(&replicas),
             replicas.clone(),
             mailboxes.to_shards(ShardMessage::Group),
         ));

@@ -43,6 +43,7 @@ mod clocks;
 mod cluster;
 mod compaction;
 mod consumer;
+mod consumer_groups;
 mod control_traffic;
 mod controllers;
 mod corruption;

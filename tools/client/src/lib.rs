@@ -13,6 +13,7 @@ mod admin;
 mod connection;
 mod error;
 mod framing;
+mod groups;
 pub mod metrics;
 #[cfg(test)]
 mod test_broker;
@@ -23,4 +24,5 @@ pub use admin::{NewTopic, PartitionOffsets};
 pub use connection::Client;
 pub use error::{ClientError, check};
 pub use framing::{FrameError, decode_response, encode_request, response_length};
+pub use groups::{GroupDescription, MemberDescription};
 pub use versions::ApiVersions;

@@ -1,8 +1,7 @@
 //! `sakia group`: lists and describes consumer groups.
 
 use clap::Subcommand;
-use sakia_client::{BrokerAddress, Client, check};
-use sakia_protocol::messages::describe_groups::{DescribeGroupsRequest, DescribedGroup};
+use sakia_client::{BrokerAddress, Client, GroupDescription, check};
 use sakia_protocol::messages::list_groups::{ListGroupsRequest, ListedGroup};
 use serde_json::{Value, json};
 
@@ -61,6 +60,7 @@ fn list_groups(connection: &ConnectionArgs) -> Result<(), CliError> {
         .map(|(group, broker)| {
             json!({
                 "group": group.group_id,
+                "type": group.group_type,
                 "state": group.group_state,
                 "protocol_type": group.protocol_type,
                 "coordinator": broker,
@@ -68,10 +68,10 @@ fn list_groups(connection: &ConnectionArgs) -> Result<(), CliError> {
         })
         .collect();
     print(connection.output.format(), &json!(value), || {
-        let mut rows = vec![row([&"group", &"state", &"protocol type", &"coordinator"])];
-        let cells = groups
-            .iter()
-            .map(|(group, broker)| row([&group.group_id, &group.group_state, &group.protocol_type, broker]));
+        let mut rows = vec![row([&"group", &"type", &"state", &"protocol type", &"coordinator"])];
+        let cells = groups.iter().map(|(group, broker)| {
+            row([&group.group_id, &group.group_type, &group.group_state, &group.protocol_type, broker])
+        });
         rows.extend(cells);
         table(&rows)
     })
@@ -79,47 +79,46 @@ fn list_groups(connection: &ConnectionArgs) -> Result<(), CliError> {
 
 fn describe(group: &str, connection: &ConnectionArgs) -> Result<(), CliError> {
     let address = connection.connect()?.find_coordinator(group)?;
-    let request = DescribeGroupsRequest { groups: vec![group.to_owned()], ..Default::default() };
     let mut client = Client::connect(&address)?;
-    let response = client.call(&request)?;
-    let found =
-        response.groups.first().ok_or_else(|| CliError::failed(format!("group {group}: the response is empty")))?;
-    check(found.error_code, &format!("group {group}"), found.error_message.as_deref())?;
+    let missing = || CliError::failed(format!("group {group} does not exist; `sakia group list` shows the groups"));
+    let found = &client.describe_group(group)?.ok_or_else(missing)?;
     let lags = lag::fetch(found, &mut client)?;
     print(connection.output.format(), &to_json(found, &address, &lags), || to_text(found, &address, &lags))
 }
 
-fn to_json(group: &DescribedGroup, coordinator: &BrokerAddress, lags: &[PartitionLag]) -> Value {
+fn to_json(group: &GroupDescription, coordinator: &BrokerAddress, lags: &[PartitionLag]) -> Value {
     let members = group.members.iter().map(|member| {
         json!({
             "member": member.member_id,
-            "instance": member.group_instance_id,
+            "instance": member.instance_id,
             "client": member.client_id,
             "host": member.client_host,
         })
     });
     json!({
         "group": group.group_id,
-        "state": group.group_state,
+        "type": group.group_type,
+        "state": group.state,
         "protocol_type": group.protocol_type,
-        "protocol": group.protocol_data,
+        "protocol": group.assignor,
         "coordinator": coordinator.to_string(),
         "members": members.collect::<Vec<_>>(),
         "partitions": lag::to_json(lags),
     })
 }
 
-fn to_text(group: &DescribedGroup, coordinator: &BrokerAddress, lags: &[PartitionLag]) -> String {
+fn to_text(group: &GroupDescription, coordinator: &BrokerAddress, lags: &[PartitionLag]) -> String {
     let mut rows = vec![row([&"member", &"instance", &"client", &"host"])];
     rows.extend(group.members.iter().map(|member| {
-        let instance = or_none(member.group_instance_id.as_deref());
+        let instance = or_none(member.instance_id.as_deref());
         row([&member.member_id, &instance, &member.client_id, &member.client_host])
     }));
-    let protocol = if group.protocol_data.is_empty() { "none" } else { &group.protocol_data };
+    let protocol = if group.assignor.is_empty() { "none" } else { &group.assignor };
     format!(
-        "group {}: {}, assignor {protocol}, coordinator {coordinator}\n{}\n{}",
+        "group {}: {}, type {}, assignor {protocol}, coordinator {coordinator}\n{}\n{}",
         group.group_id,
-        group.group_state,
+        group.state,
+        group.group_type,
         table(&rows),
         lag::to_text(lags)
     )

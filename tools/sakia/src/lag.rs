@@ -2,11 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
-use sakia_client::{BrokerAddress, Client};
-use sakia_protocol::codec::{Reader, WireError};
+use sakia_client::{BrokerAddress, Client, GroupDescription};
 use sakia_protocol::list_offsets::LATEST;
-use sakia_protocol::messages::describe_groups::DescribedGroup;
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use serde_json::{Value, json};
 
@@ -37,7 +34,7 @@ impl PartitionLag {
 }
 
 /// Fetches the committed offsets and log end offsets for a described group.
-pub(crate) fn fetch(group: &DescribedGroup, coordinator: &mut Client) -> Result<Vec<PartitionLag>, CliError> {
+pub(crate) fn fetch(group: &GroupDescription, coordinator: &mut Client) -> Result<Vec<PartitionLag>, CliError> {
     let committed = coordinator.committed_offsets(&group.group_id)?;
     let assignees = assignees(group);
     let partitions: BTreeSet<&TopicPartition> = committed.keys().chain(assignees.keys()).collect();
@@ -52,31 +49,12 @@ pub(crate) fn fetch(group: &DescribedGroup, coordinator: &mut Client) -> Result<
     Ok(partitions.iter().map(lag).collect())
 }
 
-/// Returns the member that each partition is assigned to. Assignments of other protocols fail to decode and are
-/// skipped.
-fn assignees(group: &DescribedGroup) -> BTreeMap<TopicPartition, String> {
-    let mut assignees = BTreeMap::new();
-    for member in &group.members {
-        for topic_partition in assignment(&member.member_assignment).unwrap_or_default() {
-            assignees.insert(topic_partition, member.member_id.clone());
-        }
-    }
-    assignees
-}
-
-/// Decodes a ConsumerProtocolAssignment. Every version begins with an `i16` version and an array of topics, each with a
-/// name and an array of `i32` partitions.
-fn assignment(bytes: &Bytes) -> Result<Vec<TopicPartition>, WireError> {
-    let mut reader = Reader::new(bytes);
-    reader.i16()?;
-    let mut partitions = Vec::new();
-    for _ in 0..reader.count(6)? {
-        let topic = reader.string()?;
-        for _ in 0..reader.count(4)? {
-            partitions.push((topic.clone(), reader.i32()?));
-        }
-    }
-    Ok(partitions)
+/// Returns the member that each partition is assigned to.
+fn assignees(group: &GroupDescription) -> BTreeMap<TopicPartition, String> {
+    let members = group.members.iter();
+    members
+        .flat_map(|member| member.partitions.iter().map(|partition| (partition.clone(), member.member_id.clone())))
+        .collect()
 }
 
 /// Fetches the log end offset of each partition from its leader.
@@ -149,24 +127,7 @@ pub(crate) fn to_text(lags: &[PartitionLag]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use sakia_protocol::messages::describe_groups::DescribedGroupMember;
-
     use super::*;
-
-    const ASSIGNED: &[u8] = b"\x00\x03\x00\x00\x00\x02\x00\x01a\x00\x00\x00\x02\x00\x00\x00\x00\x00\x00\x00\x05\x00\x01b\x00\x00\x00\x00\xff\xff\xff\xff";
-
-    #[test]
-    fn undecodable_assignments_are_skipped() {
-        let member = |id: &str, bytes: &'static [u8]| DescribedGroupMember {
-            member_id: id.to_owned(),
-            member_assignment: Bytes::from_static(bytes),
-            ..Default::default()
-        };
-        let members = vec![member("one", ASSIGNED), member("two", b"\x00\x00\x7f\xff\xff\xff"), member("three", b"")];
-        let group = DescribedGroup { members, ..Default::default() };
-        let expected = [(("a".to_owned(), 0), "one".to_owned()), (("a".to_owned(), 5), "one".to_owned())];
-        assert_eq!(assignees(&group), expected.into());
-    }
 
     #[test]
     fn lag_is_unknown_if_either_offset_is_unknown() {

@@ -12,7 +12,7 @@ use sakia_protocol::messages::offset_delete::{
 use super::classic::{ClassicGroup, DEAD, State};
 use super::context::AppendCompletion;
 use super::coordinator::GroupCoordinator;
-use super::membership::{CLASSIC, Group};
+use super::membership::{Group, GroupState};
 use super::records::GroupRecord;
 use super::request::{Effects, GroupRequestBody, GroupResponse};
 use crate::{Clock, Ticket};
@@ -22,33 +22,33 @@ use crate::{Clock, Ticket};
 /// Names are case-insensitive, and an empty filter matches everything. The filters are resolved once, because both the
 /// number of names and the number of groups can be large.
 #[must_use]
-pub fn matching_states(states: &[String], types: &[String]) -> Vec<State> {
-    let matches = |names: &[String], name: &str| {
-        names.is_empty() || names.iter().any(|matches| matches.eq_ignore_ascii_case(name))
+pub fn matching_states(states: &[String], types: &[String]) -> Vec<GroupState> {
+    let matches = |state: &GroupState| {
+        (states.is_empty() || states.iter().any(|name| name.trim_ascii().eq_ignore_ascii_case(state.name())))
+            && (types.is_empty() || types.iter().any(|name| name.eq_ignore_ascii_case(state.group_type())))
     };
-    if !matches(types, CLASSIC) {
-        return Vec::new();
-    }
-    State::ALL.into_iter().filter(|state| matches(states, state.name())).collect()
+    GroupState::all().filter(matches).collect()
 }
 
 impl GroupCoordinator {
     pub(super) fn describe(&self, group_id: &str, version: i16) -> GroupResponse {
-        let Some(group) = self.groups.get(group_id) else {
+        let group = self.groups.get(group_id);
+        let Some(group) = group.and_then(Group::classic) else {
+            let problem = if group.is_some() { "is not a classic group" } else { "not found" };
             // Since version 6, describing an unknown group is an error.
             let error = if version >= 6 { ErrorCode::GroupIdNotFound } else { ErrorCode::None };
             return GroupResponse::Describe(DescribedGroup {
                 error_code: error.code(),
-                error_message: (version >= 6).then(|| format!("Group {group_id} not found.")),
+                error_message: (version >= 6).then(|| format!("Group {group_id} {problem}.")),
                 group_id: group_id.to_owned(),
                 group_state: DEAD.to_owned(),
                 ..Default::default()
             });
         };
-        GroupResponse::Describe(group.membership.describe(group_id))
+        GroupResponse::Describe(group.describe(group_id))
     }
 
-    pub(super) fn list(&self, states: &[State]) -> GroupResponse {
+    pub(super) fn list(&self, states: &[GroupState]) -> GroupResponse {
         let matching = self.groups.iter().filter(|(_, group)| states.contains(&group.membership.state()));
         let groups = matching.map(|(id, group)| group.membership.listed(id));
         GroupResponse::List { error: ErrorCode::None, groups: groups.collect() }

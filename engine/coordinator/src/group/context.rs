@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use sakia_protocol::ids::Uuid;
 
+use super::consumer::dispatch::ConsumerCompletion;
+use super::consumer::metadata::TopicCatalog;
 use super::offsets::PendingCommit;
 use super::records::GroupRecord;
 use super::request::{Append, Effects, GroupConfig, GroupRequestBody, GroupResponse};
@@ -21,6 +23,8 @@ pub(super) enum AppendCompletion {
     Commit(PendingCommit),
     /// Sends the prepared response, or an error response to the request if the append failed.
     Respond { ticket: Ticket, response: GroupResponse, request: Box<GroupRequestBody> },
+    /// Continues the requests that wait for a consumer group.
+    Consumer(ConsumerCompletion),
     /// No request is waiting for the append.
     Nothing,
 }
@@ -40,6 +44,7 @@ pub(crate) struct Replacement {
 pub(crate) struct GroupContext<'a> {
     pub(super) clock: Clock,
     pub(super) config: &'a GroupConfig,
+    pub(super) topics: &'a TopicCatalog,
     pub(super) member_uuid: Uuid,
     pub(super) effects: Effects,
     pub(super) group_id: String,
@@ -73,6 +78,10 @@ impl PendingAppends {
 
     pub(super) fn take(&mut self, number: AppendNumber) -> Option<(String, AppendCompletion)> {
         self.appends.remove(&number)
+    }
+
+    pub(super) fn get_mut(&mut self, number: AppendNumber) -> Option<&mut AppendCompletion> {
+        self.appends.get_mut(&number).map(|(_, completion)| completion)
     }
 
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = AppendCompletion> + use<> {

@@ -3,7 +3,7 @@
 //! Each ticket gets exactly one response, and a group with no state is removed. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,33 +13,59 @@ use sakia_protocol::messages::heartbeat::HeartbeatResponse;
 use sakia_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse, MemberIdentity, MemberResponse};
 use sakia_protocol::transaction::TxnMarker;
 
+use super::classic::ClassicGroup;
 use super::classic::join::JoinAttempt;
-use super::classic::{ClassicGroup, State};
+use super::consumer::ConsumerEvent;
+use super::consumer::dispatch::Barrier;
+use super::consumer::loading::ReplayedGroups;
+use super::consumer::metadata::{MetadataSource, TopicCatalog};
 use super::context::{AppendCompletion, GroupContext, PendingAppends};
 use super::limits::GROUPS_MAX;
-use super::membership::{CommitApi, Group, Membership};
+use super::membership::{CommitApi, Group, GroupState, Membership};
 use super::offsets::{OffsetQuery, OpenTransactions};
 use super::records::GroupRecord;
 use super::request::{Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse, join_error_response};
 use crate::{AppendKind, AppendNumber, Clock, RecordError, StateMachine, Ticket};
 
+/// The numbers of groups and committed offsets.
+#[derive(Debug, Default)]
+pub struct GroupCounts {
+    /// The number of groups in each state that has any.
+    pub by_state: BTreeMap<GroupState, usize>,
+    /// The number of committed offsets.
+    pub offsets: usize,
+}
+
 /// The state of all groups that map to one partition.
 #[derive(Debug)]
 pub struct GroupCoordinator {
-    config: GroupConfig,
+    pub(super) config: GroupConfig,
+    pub(super) topics: TopicCatalog,
     pub(super) groups: BTreeMap<String, Group>,
     /// The next timer of each group. A timer may fire before the group's deadline, but never after it.
     timers: BTreeSet<(Duration, String)>,
     pub(super) pending: PendingAppends,
     pub(super) transactions: OpenTransactions,
+    /// The consumer groups while the log is replayed.
+    replayed: ReplayedGroups,
+    pub(super) barrier: Barrier,
 }
 
 impl GroupCoordinator {
     /// Creates a coordinator without groups.
     #[must_use]
-    pub fn new(config: GroupConfig) -> Self {
+    pub fn new(config: GroupConfig, metadata: Rc<dyn MetadataSource>) -> Self {
         let (groups, timers) = (BTreeMap::new(), BTreeSet::new());
-        Self { config, groups, timers, pending: PendingAppends::default(), transactions: OpenTransactions::default() }
+        Self {
+            config,
+            topics: TopicCatalog::new(metadata),
+            groups,
+            timers,
+            pending: PendingAppends::default(),
+            transactions: OpenTransactions::default(),
+            replayed: ReplayedGroups::default(),
+            barrier: Barrier::Needed,
+        }
     }
 
     /// Looks up a group by ID.
@@ -60,22 +86,25 @@ impl GroupCoordinator {
         self.groups.is_empty()
     }
 
-    /// Returns the number of groups in each state, in the order of [`State::ALL`], and the number of committed offsets.
-    #[must_use]
-    pub fn count(&self) -> ([usize; 4], usize) {
-        let in_state =
-            State::ALL.map(|state| self.groups.values().filter(|group| group.membership.state() == state).count());
-        (in_state, self.groups.values().map(|group| group.offsets.len()).sum())
+    /// Adds this coordinator's groups and committed offsets to `counts`.
+    pub fn count(&self, counts: &mut GroupCounts) {
+        for group in self.groups.values() {
+            *counts.by_state.entry(group.membership.state()).or_default() += 1;
+            counts.offsets += group.offsets.len();
+        }
+    }
+
+    /// Notes that a topic was created, extended or deleted. Consumer groups react at their next heartbeat.
+    pub fn on_topic_changed(&mut self, topic: &str) {
+        self.topics.note_change(topic);
     }
 
     fn join(&mut self, join_request: JoinAttempt, member_uuid: Uuid, clock: Clock) -> Effects {
         let group_id = join_request.request.group_id.clone();
-        let session = Duration::from_millis(u64::try_from(join_request.request.session_timeout_ms).unwrap_or(0));
-        let allowed = self.config.session_timeout_min..=self.config.session_timeout_max;
         let exists = self.groups.contains_key(&group_id);
         let rejection = if group_id.is_empty() {
             Some(ErrorCode::InvalidGroupId)
-        } else if !allowed.contains(&session) {
+        } else if !self.config.allows_session_timeout(join_request.request.session_timeout_ms) {
             Some(ErrorCode::InvalidSessionTimeout)
         } else if !exists && !join_request.request.member_id.is_empty() {
             Some(ErrorCode::UnknownMemberId)
@@ -90,8 +119,7 @@ impl GroupCoordinator {
         }
         self.groups.entry(group_id.clone()).or_insert_with(|| Group::new(clock.wall_ms));
         self.with_group(&group_id, member_uuid, clock, |group, context| {
-            let Membership::Classic(group) = &mut group.membership;
-            group.join(join_request, context);
+            group.expect_classic().join(join_request, context)
         })
     }
 
@@ -102,7 +130,7 @@ impl GroupCoordinator {
             return Effects::respond(ticket, unknown_group(&body));
         }
         self.with_group(&group_id, Uuid::ZERO, clock, |group, context| {
-            let Membership::Classic(group) = &mut group.membership;
+            let group = group.expect_classic();
             match body {
                 GroupRequestBody::Sync(request) => group.sync(ticket, request, context),
                 GroupRequestBody::Heartbeat(request) => {
@@ -129,7 +157,8 @@ impl GroupCoordinator {
         clock: Clock,
         operation: impl FnOnce(&mut Group, &mut GroupContext<'_>),
     ) -> Effects {
-        let mut context = new_context(&self.config, &mut self.pending, group_id.to_owned(), member_uuid, clock);
+        let mut context =
+            new_context(&self.config, &self.topics, &mut self.pending, group_id.to_owned(), member_uuid, clock);
         let group = self.groups.get_mut(group_id).expect("the caller checked that the group exists");
         operation(group, &mut context);
         let effects = context.effects;
@@ -160,7 +189,7 @@ impl StateMachine for GroupCoordinator {
     type Request = GroupRequest;
     type Response = GroupResponse;
     type Record = GroupRecord;
-    type Command = Infallible;
+    type Command = ConsumerEvent;
 
     fn error_response(request: &GroupRequest, error: ErrorCode) -> GroupResponse {
         request.body.error_response(error)
@@ -174,6 +203,7 @@ impl StateMachine for GroupCoordinator {
     ) -> Result<(), RecordError> {
         match GroupRecord::decode(key, value)? {
             None => {}
+            Some(GroupRecord::Consumer { group_id, record }) => self.replayed.replay(group_id, record),
             Some(GroupRecord::Offset { group_id, topic, partition, committed }) => {
                 self.replay_offset(&group_id, (topic, partition), committed, transaction);
             }
@@ -193,10 +223,18 @@ impl StateMachine for GroupCoordinator {
 
     /// Every member gets a full session timeout.
     fn finish_loading(&mut self, clock: Clock) -> Effects {
+        for (group_id, consumer) in std::mem::take(&mut self.replayed).finish(&self.topics, clock) {
+            let group = self.groups.entry(group_id).or_insert_with(|| Group::new(0));
+            // Records of both types exist only if tombstones were lost. The type that has members is the later one.
+            if !consumer.is_empty() || group.membership.is_empty() {
+                group.membership = Membership::Consumer(consumer);
+            }
+        }
         self.groups.retain(|_, group| !group.is_unused());
         for (group_id, group) in &mut self.groups {
-            let Membership::Classic(classic) = &mut group.membership;
-            classic.renew_sessions(clock.now);
+            if let Membership::Classic(classic) = &mut group.membership {
+                classic.resume(clock.now);
+            }
             group.timer = group.membership.next_deadline();
             self.timers.extend(group.timer.map(|timer| (timer, group_id.clone())));
         }
@@ -209,6 +247,9 @@ impl StateMachine for GroupCoordinator {
         }
         if let GroupRequestBody::CompleteTxn { marker, version } = request.body {
             return self.write_marker(ticket, marker, version);
+        }
+        if self.is_consumer_request(&request.body) {
+            return self.handle_consumer_request(ticket, request, clock);
         }
         let GroupRequest { client_id, client_host, member_uuid, body } = request;
         let group_id = body.group_id().expect("the request should concern one group").to_owned();
@@ -241,24 +282,27 @@ impl StateMachine for GroupCoordinator {
         if let AppendCompletion::Commit(commit) = completion {
             return self.complete_commit(&group_id, number, commit, result);
         }
-        if !self.groups.contains_key(&group_id) {
-            // The group was deleted in the meantime, and its tombstones follow these records in the log.
+        if let AppendCompletion::Consumer(completion) = completion {
+            return self.complete_consumer_append(completion, result.map_err(group_error), clock);
+        }
+        if self.groups.get(&group_id).and_then(Group::classic).is_none() {
+            // The classic group has been deleted or converted, and its tombstones follow these records in the log.
             return complete_without_group(completion, result);
         }
         self.with_group(&group_id, Uuid::ZERO, clock, |group, context| match completion {
             AppendCompletion::Assign { generation, assignments } => {
-                let Membership::Classic(group) = &mut group.membership;
+                let group = group.expect_classic();
                 group.complete_assignment(generation, assignments, result.map_err(group_error), context);
             }
             AppendCompletion::Replace(completion) => {
-                let Membership::Classic(group) = &mut group.membership;
+                let group = group.expect_classic();
                 group.complete_replacement(completion, result.map_err(group_error), context)
             }
             AppendCompletion::Respond { ticket, response, request } => {
                 let response = result.map_or_else(|error| request.error_response(group_error(error)), |()| response);
                 context.respond(ticket, response);
             }
-            AppendCompletion::Commit(_) | AppendCompletion::Nothing => {}
+            AppendCompletion::Commit(_) | AppendCompletion::Consumer(_) | AppendCompletion::Nothing => {}
         })
     }
 
@@ -291,9 +335,10 @@ impl StateMachine for GroupCoordinator {
         let mut pending = PendingAppends::default();
         for (group_id, group) in std::mem::take(&mut self.groups) {
             let clock = Clock { now: Duration::ZERO, wall_ms: 0 };
-            let mut context = new_context(&self.config, &mut pending, group_id, Uuid::ZERO, clock);
-            let Membership::Classic(mut group) = group.membership;
-            group.fail_requests(ErrorCode::NotCoordinator, &mut context);
+            let mut context = new_context(&self.config, &self.topics, &mut pending, group_id, Uuid::ZERO, clock);
+            if let Membership::Classic(mut group) = group.membership {
+                group.fail_requests(ErrorCode::NotCoordinator, &mut context);
+            }
             effects.responses.extend(context.effects.responses);
         }
         effects
@@ -302,12 +347,13 @@ impl StateMachine for GroupCoordinator {
 
 pub(super) fn new_context<'a>(
     config: &'a GroupConfig,
+    topics: &'a TopicCatalog,
     pending: &'a mut PendingAppends,
     group_id: String,
     member_uuid: Uuid,
     clock: Clock,
 ) -> GroupContext<'a> {
-    GroupContext { clock, config, member_uuid, effects: Effects::default(), group_id, pending }
+    GroupContext { clock, config, topics, member_uuid, effects: Effects::default(), group_id, pending }
 }
 
 fn unknown_group(body: &GroupRequestBody) -> GroupResponse {
@@ -345,7 +391,8 @@ fn leave(
     LeaveGroupResponse { error_code: group.leave(&[identity], context)[0].code(), ..Default::default() }
 }
 
-/// Builds the response for a finished append whose group no longer exists.
+/// Builds the response for a finished append whose classic group no longer exists, or whose coordinator has
+/// resigned.
 fn complete_without_group(completion: AppendCompletion, result: Result<(), ErrorCode>) -> Effects {
     match (completion, result) {
         (AppendCompletion::Assign { .. } | AppendCompletion::Nothing, _) => Effects::default(),
@@ -355,6 +402,9 @@ fn complete_without_group(completion: AppendCompletion, result: Result<(), Error
                 completion.ticket,
                 GroupResponse::Join(join_error_response(completion.version, completion.new_id, error)),
             )
+        }
+        (AppendCompletion::Consumer(completion), result) => {
+            completion.fail(result.err().unwrap_or(ErrorCode::NotCoordinator))
         }
         (AppendCompletion::Commit(commit), result) => commit.respond(result),
         (AppendCompletion::Respond { ticket, response, .. }, Ok(())) => Effects::respond(ticket, response),

@@ -45,3 +45,17 @@ pub const MEMBER_ID_PREFIX_BYTES_MAX: usize = 255;
 
 /// The minimum duration of a join phase that follows one in which no member rejoined.
 pub const EMPTY_JOIN_BACKOFF: Duration = Duration::from_secs(1);
+
+/// The maximum size of a member ID, instance ID or assignor name in a consumer group, so that an error message can
+/// quote several. A longer one gets `INVALID_REQUEST`.
+pub const CONSUMER_ID_BYTES_MAX: usize = 4096;
+
+/// The maximum size of the subscription of a consumer group's member, which must fit into one record.
+pub const MEMBER_METADATA_BYTES_MAX: usize = 4 << 20;
+
+/// The maximum size of the members of a consumer group that becomes a classic group, which is stored in one record. A
+/// larger group stays a consumer group.
+pub const DOWNGRADE_BYTES_MAX: usize = 8 << 20;
+
+/// The maximum size of a compiled regular expression. A larger one gets `INVALID_REGULAR_EXPRESSION`.
+pub const REGEX_BYTES_MAX: usize = 256 << 10;

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::messages::describe_groups::DescribedGroup;
 use sakia_protocol::messages::list_groups::ListedGroup;
 
 use super::classic::{ClassicGroup, State};
+use super::consumer::{CONSUMER, ConsumerGroup, ConsumerState, dispatch};
 use super::context::GroupContext;
 use super::offsets::Offsets;
 use super::records::GroupRecord;
@@ -29,9 +29,45 @@ pub struct Group {
 
 /// The members of a group and the protocol that coordinates them.
 #[derive(Clone, Debug)]
-pub(super) enum Membership {
+pub(crate) enum Membership {
     /// The group uses `JoinGroup` and `SyncGroup`, or it only stores offsets.
     Classic(ClassicGroup),
+    /// The group uses `ConsumerGroupHeartbeat` (KIP-848). It may also have classic members.
+    Consumer(ConsumerGroup),
+}
+
+/// The type and the state of a group.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum GroupState {
+    /// The state of a classic group.
+    Classic(State),
+    /// The state of a consumer group.
+    Consumer(ConsumerState),
+}
+
+impl GroupState {
+    /// Returns all states of both types of group.
+    pub fn all() -> impl Iterator<Item = Self> {
+        State::ALL.map(Self::Classic).into_iter().chain(ConsumerState::ALL.map(Self::Consumer))
+    }
+
+    /// Returns Kafka's name for the state.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Classic(state) => state.name(),
+            Self::Consumer(state) => state.name(),
+        }
+    }
+
+    /// Returns Kafka's name for the type of group.
+    #[must_use]
+    pub fn group_type(self) -> &'static str {
+        match self {
+            Self::Classic(_) => CLASSIC,
+            Self::Consumer(_) => CONSUMER,
+        }
+    }
 }
 
 /// The sender of an offset commit.
@@ -87,8 +123,26 @@ impl Group {
     /// Returns the membership if the group is a classic group.
     #[must_use]
     pub fn classic(&self) -> Option<&ClassicGroup> {
-        let Membership::Classic(group) = &self.membership;
-        Some(group)
+        match &self.membership {
+            Membership::Classic(group) => Some(group),
+            Membership::Consumer(_) => None,
+        }
+    }
+
+    /// Returns the membership if the group is a consumer group.
+    #[must_use]
+    pub fn consumer(&self) -> Option<&ConsumerGroup> {
+        match &self.membership {
+            Membership::Classic(_) => None,
+            Membership::Consumer(group) => Some(group),
+        }
+    }
+
+    pub(super) fn expect_classic(&mut self) -> &mut ClassicGroup {
+        match &mut self.membership {
+            Membership::Classic(group) => group,
+            Membership::Consumer(_) => unreachable!("the caller checked that the group is a classic group"),
+        }
     }
 
     /// Returns whether the group has no state and no records, so that it can be removed without tombstones.
@@ -98,9 +152,10 @@ impl Group {
 }
 
 impl Membership {
-    pub(super) fn state(&self) -> State {
+    pub(super) fn state(&self) -> GroupState {
         match self {
-            Self::Classic(group) => group.state,
+            Self::Classic(group) => GroupState::Classic(group.state),
+            Self::Consumer(group) => GroupState::Consumer(group.state()),
         }
     }
 
@@ -108,6 +163,7 @@ impl Membership {
     pub(super) fn is_empty(&self) -> bool {
         match self {
             Self::Classic(group) => group.state == State::Empty && group.pending_members.is_empty(),
+            Self::Consumer(group) => group.is_empty(),
         }
     }
 
@@ -115,18 +171,20 @@ impl Membership {
     pub(super) fn validate_commit<'a>(
         &mut self,
         committer: &Committer<'_>,
-        _partitions: impl Iterator<Item = (&'a str, i32)>,
+        partitions: impl Iterator<Item = (&'a str, i32)>,
         context: &GroupContext<'_>,
     ) -> Result<(), ErrorCode> {
         match self {
             Self::Classic(group) => group.validate_commit(committer, context.now()),
+            Self::Consumer(group) => group.validate_commit(committer, partitions, context.topics),
         }
     }
 
     /// Checks that the sender may fetch offsets.
-    pub(super) fn validate_fetch(&self, _member_id: Option<&str>, _member_epoch: i32) -> Result<(), ErrorCode> {
+    pub(super) fn validate_fetch(&self, member_id: Option<&str>, member_epoch: i32) -> Result<(), ErrorCode> {
         match self {
             Self::Classic(_) => Ok(()),
+            Self::Consumer(group) => group.validate_fetch(member_id, member_epoch),
         }
     }
 
@@ -134,12 +192,14 @@ impl Membership {
     pub(super) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
         match self {
             Self::Classic(group) => group.subscribed_topics(),
+            Self::Consumer(group) => Some(group.subscribed_topics()),
         }
     }
 
     pub(super) fn offset_expiry(&self) -> OffsetExpiry {
         match self {
             Self::Classic(group) => group.offset_expiry(),
+            Self::Consumer(group) => OffsetExpiry::SinceCommit { subscribed: group.subscribed_topics() },
         }
     }
 
@@ -147,24 +207,22 @@ impl Membership {
     pub(super) fn tombstones(&self, group_id: &str) -> Vec<GroupRecord> {
         match self {
             Self::Classic(_) => vec![GroupRecord::Group { group_id: group_id.to_owned(), state: None }],
-        }
-    }
-
-    /// Builds the group's entry in a `DescribeGroups` response.
-    pub(super) fn describe(&self, group_id: &str) -> DescribedGroup {
-        match self {
-            Self::Classic(group) => group.describe(group_id),
+            Self::Consumer(group) => group.tombstones(group_id),
         }
     }
 
     /// Builds the group's entry in a `ListGroups` response.
     pub(super) fn listed(&self, group_id: &str) -> ListedGroup {
-        let Self::Classic(group) = self;
+        let protocol_type = match self {
+            Self::Classic(group) => group.protocol_type.clone().unwrap_or_default(),
+            Self::Consumer(_) => CONSUMER.to_owned(),
+        };
+        let state = self.state();
         ListedGroup {
             group_id: group_id.to_owned(),
-            protocol_type: group.protocol_type.clone().unwrap_or_default(),
-            group_state: group.state.name().to_owned(),
-            group_type: CLASSIC.to_owned(),
+            protocol_type,
+            group_state: state.name().to_owned(),
+            group_type: state.group_type().to_owned(),
         }
     }
 
@@ -172,12 +230,14 @@ impl Membership {
     pub(super) fn next_deadline(&self) -> Option<Duration> {
         match self {
             Self::Classic(group) => group.next_deadline(),
+            Self::Consumer(group) => group.next_deadline(),
         }
     }
 
     pub(super) fn on_timer(&mut self, context: &mut GroupContext<'_>) {
         match self {
             Self::Classic(group) => group.on_timer(context),
+            Self::Consumer(_) => dispatch::on_timer(self, context),
         }
     }
 }

@@ -4,6 +4,7 @@
 
 mod admin;
 pub mod classic;
+pub mod consumer;
 mod context;
 pub mod coordinator;
 pub mod limits;
@@ -17,6 +18,7 @@ mod subscription;
 mod tests;
 
 pub use admin::matching_states;
-pub use coordinator::GroupCoordinator;
+pub use coordinator::{GroupCoordinator, GroupCounts};
+pub use membership::GroupState;
 pub use records::GroupRecord;
 pub use request::{GroupConfig, GroupRequest, GroupRequestBody, GroupResponse};

@@ -15,7 +15,8 @@
 //! ```
 //! Version 4 of both values has the same fields in compact form, and an offset has its topic ID as tagged field 0.
 //! Like Kafka, Sakia writes groups in version 3 and offsets in version 4, or in version 1 if the client has specified
-//! an expiry. Other key versions belong to newer group types and are skipped. A null value is a tombstone.
+//! an expiry. A null value is a tombstone. The records of consumer groups are described in
+//! [`super::consumer::records`], and those of other group types are skipped.
 
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use bytes::Bytes;
 use sakia_protocol::codec::{Form, Reader, Tagged, WireError, Writer};
 use sakia_protocol::ids::TopicId;
 
+use super::consumer::records::ConsumerRecord;
 use super::offsets::CommittedOffset;
 use crate::{CoordinatorRecord, RecordError};
 
@@ -40,6 +42,8 @@ pub enum GroupRecord {
     Offset { group_id: String, topic: String, partition: i32, committed: Option<CommittedOffset> },
     /// The metadata of a group, or its tombstone if `state` is `None`.
     Group { group_id: String, state: Option<GroupMetadata> },
+    /// A record of a consumer group.
+    Consumer { group_id: String, record: ConsumerRecord },
 }
 
 /// The persistent metadata of a group.
@@ -90,6 +94,7 @@ impl CoordinatorRecord for GroupRecord {
                 w.string(topic)?;
                 w.i32(*partition);
             }
+            Self::Consumer { group_id, record } => record.write_key(group_id, &mut w)?,
             Self::Group { group_id, .. } => {
                 w.i16(GROUP_KEY_VERSION);
                 w.string(group_id)?;
@@ -102,6 +107,7 @@ impl CoordinatorRecord for GroupRecord {
         let mut w = Writer::new();
         match self {
             Self::Offset { committed: Some(committed), .. } => write_offset(&mut w, committed)?,
+            Self::Consumer { record, .. } => return record.value(),
             Self::Group { state: Some(state), .. } => write_group(&mut w, state)?,
             Self::Offset { committed: None, .. } | Self::Group { state: None, .. } => return Ok(None),
         }
@@ -110,7 +116,7 @@ impl CoordinatorRecord for GroupRecord {
 }
 
 impl GroupRecord {
-    /// Decodes a record. Returns `None` for record types that classic groups do not use.
+    /// Decodes a record. Returns `None` for record types that Sakia does not use.
     ///
     /// # Errors
     /// A [`RecordError`] if the record is corrupt or has an unsupported version.
@@ -124,7 +130,10 @@ impl GroupRecord {
                 committed: value.map(read_offset).transpose()?,
             },
             GROUP_KEY_VERSION => Self::Group { group_id: r.string()?, state: value.map(read_group).transpose()? },
-            _ => return Ok(None),
+            key_type => match ConsumerRecord::decode(key_type, &mut r, value)? {
+                Some((group_id, record)) => Self::Consumer { group_id, record },
+                None => return Ok(None),
+            },
         };
         r.end()?;
         Ok(Some(record))

@@ -4,6 +4,10 @@ use std::time::Duration;
 
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Uuid;
+use sakia_protocol::messages::consumer_group_describe;
+use sakia_protocol::messages::consumer_group_heartbeat::{
+    ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
+};
 use sakia_protocol::messages::describe_groups::DescribedGroup;
 use sakia_protocol::messages::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
@@ -17,7 +21,7 @@ use sakia_protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetc
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, VerificationGuard};
 
-use super::classic::State;
+use super::membership::GroupState;
 use super::records::GroupRecord;
 
 /// A request for one group or, in the case of `List` and `CompleteTxn`, for all groups of a coordinator.
@@ -52,10 +56,14 @@ pub enum GroupRequestBody {
     CompleteTxn { marker: TxnMarker, version: TransactionVersion },
     /// Fetches the committed offsets of one group. Every topic must have its name.
     FetchOffsets { request: OffsetFetchRequestGroup, require_stable: bool },
-    /// Describes one group.
+    /// Joins, stays in or leaves a consumer group. It must have passed [`super::consumer::validate_heartbeat`].
+    ConsumerHeartbeat(ConsumerGroupHeartbeatRequest),
+    /// Describes one consumer group.
+    ConsumerDescribe { group_id: String },
+    /// Describes one classic group.
     Describe { version: i16, group_id: String },
     /// Lists this coordinator's groups that are in one of the given states.
-    List { states: Vec<State> },
+    List { states: Vec<GroupState> },
     /// Deletes one group.
     Delete { group_id: String },
     /// Deletes committed offsets of one group.
@@ -79,6 +87,10 @@ pub enum GroupResponse {
     CompleteTxn(ErrorCode),
     /// One group's part of an `OffsetFetch` response.
     FetchOffsets(OffsetFetchResponseGroup),
+    /// The response to `ConsumerGroupHeartbeat`.
+    ConsumerHeartbeat(ConsumerGroupHeartbeatResponse),
+    /// One group's part of a `ConsumerGroupDescribe` response.
+    ConsumerDescribe(consumer_group_describe::DescribedGroup),
     /// One group's part of a `DescribeGroups` response.
     Describe(DescribedGroup),
     /// One coordinator's part of a `ListGroups` response.
@@ -100,7 +112,10 @@ impl GroupRequestBody {
             Self::Leave { request, .. } => &request.group_id,
             Self::Commit { request, .. } | Self::TxnCommit { request, .. } => &request.group_id,
             Self::FetchOffsets { request, .. } => &request.group_id,
-            Self::Describe { group_id, .. } | Self::Delete { group_id } => group_id,
+            Self::ConsumerHeartbeat(request) => &request.group_id,
+            Self::Describe { group_id, .. } | Self::ConsumerDescribe { group_id } | Self::Delete { group_id } => {
+                group_id
+            }
             Self::List { .. } | Self::CompleteTxn { .. } => return None,
             Self::DeleteOffsets(request) => &request.group_id,
         })
@@ -133,6 +148,16 @@ impl GroupRequestBody {
             }),
             Self::Describe { group_id, .. } => {
                 GroupResponse::Describe(DescribedGroup { error_code, group_id: group_id.clone(), ..Default::default() })
+            }
+            Self::ConsumerHeartbeat(_) => {
+                GroupResponse::ConsumerHeartbeat(ConsumerGroupHeartbeatResponse { error_code, ..Default::default() })
+            }
+            Self::ConsumerDescribe { group_id } => {
+                GroupResponse::ConsumerDescribe(consumer_group_describe::DescribedGroup {
+                    error_code,
+                    group_id: group_id.clone(),
+                    ..Default::default()
+                })
             }
             Self::List { .. } => GroupResponse::List { error, groups: Vec::new() },
             Self::Delete { .. } => GroupResponse::Delete(error),
@@ -185,6 +210,14 @@ pub struct GroupConfig {
     pub offset_metadata_bytes_max: usize,
     /// How long unused offsets are retained (`offsets.retention.minutes`).
     pub offsets_retention: Duration,
+}
+
+impl GroupConfig {
+    /// Returns whether a classic member may ask for the session timeout.
+    pub(super) fn allows_session_timeout(&self, timeout_ms: i32) -> bool {
+        let timeout = Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0));
+        (self.session_timeout_min..=self.session_timeout_max).contains(&timeout)
+    }
 }
 
 impl Default for GroupConfig {

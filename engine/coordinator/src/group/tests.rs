@@ -2,6 +2,7 @@
 
 mod admin;
 mod commits;
+mod consumer;
 mod joins;
 mod randomized;
 mod records;
@@ -10,6 +11,7 @@ mod static_members;
 mod syncs;
 mod transactions;
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,9 +22,11 @@ use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestPro
 use sakia_protocol::messages::leave_group::{LeaveGroupRequest, MemberIdentity};
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment, SyncGroupResponse};
 
+use self::consumer::FakeMetadata;
 use super::classic::{ClassicGroup, State};
+use super::consumer::ConsumerEvent;
 use super::coordinator::GroupCoordinator;
-use super::membership::Group;
+use super::membership::{Group, GroupState};
 use super::records::GroupRecord;
 use super::request::{Append, Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse};
 use crate::{AppendKind, Clock, CoordinatorRecord, StateMachine, Ticket};
@@ -51,9 +55,28 @@ fn protocols(names: &[&str]) -> Vec<JoinGroupRequestProtocol> {
     names.iter().map(protocol).collect()
 }
 
+/// A xorshift generator, so that a seed reproduces a randomized test.
+pub(super) struct Random(u64);
+
+impl Random {
+    pub(super) fn new(seed: u64) -> Self {
+        Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
+    }
+
+    pub(super) fn below(&mut self, bound: usize) -> usize {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        usize::try_from((self.0 >> 11) % u64::try_from(bound).expect("should fit in u64")).expect("should fit in usize")
+    }
+}
+
 /// A coordinator with an in-memory log. Appends commit immediately unless the test pauses them.
 struct Harness {
     coordinator: GroupCoordinator,
+    metadata: Rc<FakeMetadata>,
+    needs_reload: bool,
+    events: Vec<ConsumerEvent>,
     now: u64,
     ticket: u64,
     log: Vec<Append>,
@@ -67,9 +90,20 @@ impl Harness {
     }
 
     fn with(config: GroupConfig) -> Self {
-        let mut coordinator = GroupCoordinator::new(config);
+        let metadata = FakeMetadata::new();
+        let mut coordinator = GroupCoordinator::new(config, metadata.clone());
         coordinator.finish_loading(Clock { now: Duration::ZERO, wall_ms: 1_000_000 });
-        Self { coordinator, now: 0, ticket: 0, log: Vec::new(), paused: None, responses: Vec::new() }
+        Self {
+            coordinator,
+            metadata,
+            needs_reload: false,
+            events: Vec::new(),
+            now: 0,
+            ticket: 0,
+            log: Vec::new(),
+            paused: None,
+            responses: Vec::new(),
+        }
     }
 
     fn clock(&self) -> Clock {
@@ -78,6 +112,8 @@ impl Harness {
 
     fn process(&mut self, effects: Effects) {
         self.responses.extend(effects.responses);
+        self.events.extend(effects.commands);
+        self.needs_reload |= effects.reload;
         for append in effects.appends {
             match &mut self.paused {
                 Some(paused) => paused.push(append),
@@ -240,7 +276,8 @@ impl Harness {
     /// Replaces the coordinator with a new one that replays the log.
     fn restart(&mut self) {
         let config = GroupConfig { initial_rebalance_delay: Duration::ZERO, ..GroupConfig::default() };
-        let mut coordinator = GroupCoordinator::new(config);
+        let mut coordinator = GroupCoordinator::new(config, self.metadata.clone());
+        self.needs_reload = false;
         for append in &self.log {
             let transaction = match append.kind {
                 AppendKind::Plain => None,

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use sakia_client::{BrokerAddress, Client, ClientError, check};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::delete_groups::DeleteGroupsRequest;
-use sakia_protocol::messages::describe_groups::DescribeGroupsRequest;
 
 use crate::error::BenchError;
 
@@ -25,12 +24,7 @@ impl Group {
     /// Fails if the group has members or committed offsets.
     pub(super) fn claim(addresses: &[BrokerAddress], name: &str) -> Result<Self, BenchError> {
         let (members, offsets) = on_coordinator(addresses, name, |coordinator| {
-            let request = DescribeGroupsRequest { groups: vec![name.to_owned()], ..Default::default() };
-            let mut members = 0;
-            for group in coordinator.call(&request)?.groups {
-                check_unless_absent(group.error_code, name)?;
-                members += group.members.len();
-            }
+            let members = coordinator.describe_group(name)?.map_or(0, |group| group.members.len());
             Ok((members, coordinator.committed_offsets(name)?))
         })?;
         let usage = match offsets.keys().next() {

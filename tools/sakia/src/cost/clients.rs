@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::Args;
 use sakia_client::metrics::samples;
 use sakia_metrics::label_value;
-use sakia_protocol::messages::describe_groups::DescribeGroupsRequest;
 use sakia_remote::cost::GIB;
 use serde_json::{Value, json};
 
@@ -89,17 +88,12 @@ impl Groups {
     fn describe(connection: &ConnectionArgs) -> Result<Self, CliError> {
         let mut found = Self::default();
         for_each_broker(connection, |client, _, listed| {
-            let groups: Vec<String> = listed.into_iter().map(|group| group.group_id).collect();
-            if groups.is_empty() {
-                return Ok(());
-            }
-            found.names.extend(groups.iter().cloned());
-            let described = client.call(&DescribeGroupsRequest { groups, ..Default::default() })?;
-            for group in described.groups {
-                for member in group.members {
+            for group_id in listed.into_iter().map(|group| group.group_id) {
+                for member in client.describe_group(&group_id)?.into_iter().flat_map(|group| group.members) {
                     let name = label_value(Some(member.client_id.as_bytes())).into_owned();
-                    found.by_client_id.entry(name).or_default().insert(group.group_id.clone());
+                    found.by_client_id.entry(name).or_default().insert(group_id.clone());
                 }
+                found.names.insert(group_id);
             }
             Ok(())
         })?;

@@ -28,6 +28,8 @@ EXPECTED_ERRORS = {
     "DescribeTransactions": {errors.INVALID_REQUEST},
     "DeleteGroups": {errors.GROUP_ID_NOT_FOUND},
     "DescribeGroups": {errors.NONE, errors.GROUP_ID_NOT_FOUND},
+    "ConsumerGroupHeartbeat": {errors.GROUP_ID_NOT_FOUND},
+    "ConsumerGroupDescribe": {errors.GROUP_ID_NOT_FOUND},
     "JoinGroup": {errors.NONE, errors.MEMBER_ID_REQUIRED},
     "Heartbeat": {errors.UNKNOWN_MEMBER_ID},
     "LeaveGroup": {errors.NONE, errors.UNKNOWN_MEMBER_ID},

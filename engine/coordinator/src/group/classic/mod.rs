@@ -36,7 +36,7 @@ use crate::group::records::{GroupMetadata, GroupRecord, MemberMetadata};
 use crate::group::request::{GroupResponse, join_error_response};
 
 /// The states of a classic group, named as in Kafka.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum State {
     /// The group has no members, but may have committed offsets.
     Empty,
@@ -160,9 +160,14 @@ impl ClassicGroup {
         group
     }
 
-    /// Gives every member a full session timeout.
-    pub(crate) fn renew_sessions(&mut self, now: Duration) {
+    /// Starts serving a restored group. Every member gets a full session timeout. Members without a leader were
+    /// converted from a consumer group in the middle of a rebalance, so they must rejoin.
+    pub(crate) fn resume(&mut self, now: Duration) {
         self.members.values_mut().for_each(|member| member.touch(now));
+        if self.leader.is_none() && !self.members.is_empty() {
+            self.state = State::PreparingRebalance;
+            self.join_phase = Some(JoinPhase { deadline: now + self.rebalance_timeout(), initial_delay: None });
+        }
     }
 
     /// Fails every pending `JoinGroup` and `SyncGroup` request with `error`, before the group is discarded.

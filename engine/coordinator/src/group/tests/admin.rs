@@ -110,7 +110,10 @@ fn describe_shows_metadata_only_in_stable_group_and_assignments_until_a_generati
 fn large_state_filter_resolves_to_distinct_states() {
     let mut names = vec!["nonsense".to_owned(); 1000];
     names.extend(["stable", "Stable", "EMPTY"].map(str::to_owned));
-    assert_eq!(matching_states(&names, &[]), [State::Empty, State::Stable]);
+    assert_eq!(
+        matching_states(&names, &["classic".to_owned()]),
+        [State::Empty, State::Stable].map(GroupState::Classic)
+    );
 }
 
 #[test]

@@ -17,7 +17,7 @@ struct Client {
 
 struct RandomWorkload {
     harness: Harness,
-    seed: u64,
+    random: Random,
     clients: Vec<Client>,
     open: BTreeMap<Ticket, usize>,
     responded: BTreeSet<Ticket>,
@@ -37,7 +37,7 @@ impl RandomWorkload {
         harness.pause_appends();
         Self {
             harness,
-            seed: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
+            random: Random::new(seed),
             clients: (0..5).map(client).collect(),
             open: BTreeMap::new(),
             responded: BTreeSet::new(),
@@ -46,17 +46,9 @@ impl RandomWorkload {
         }
     }
 
-    fn random_below(&mut self, bound: usize) -> usize {
-        self.seed ^= self.seed << 13;
-        self.seed ^= self.seed >> 7;
-        self.seed ^= self.seed << 17;
-        usize::try_from((self.seed >> 11) % u64::try_from(bound).expect("should fit in u64"))
-            .expect("should fit in usize")
-    }
-
     fn step(&mut self) {
-        let number = self.random_below(self.clients.len());
-        match self.random_below(14) {
+        let number = self.random.below(self.clients.len());
+        match self.random.below(14) {
             0..=3 => self.join(number),
             4..=6 => self.sync(number),
             7 => self.heartbeat(number),
@@ -65,12 +57,12 @@ impl RandomWorkload {
                 // A restarted client has lost its member ID.
                 self.clients[number].member_id.clear();
             }
-            10 if self.random_below(3) == 0 => {
+            10 if self.random.below(3) == 0 => {
                 let (member_id, instance) = self.identity(number);
                 self.harness.leave(&member_id, instance.as_deref());
             }
             11 => {
-                let pause = u64::try_from(self.random_below(4000)).expect("should fit in u64");
+                let pause = u64::try_from(self.random.below(4000)).expect("should fit in u64");
                 self.harness.advance_to(self.harness.now + pause);
             }
             _ => self.finish_append(),
@@ -108,8 +100,8 @@ impl RandomWorkload {
     fn commit(&mut self, number: usize) {
         let (member_id, _) = self.identity(number);
         let entry = OffsetCommitRequestPartition {
-            partition_index: i32::try_from(self.random_below(3)).expect("should fit in i32"),
-            committed_offset: i64::try_from(self.random_below(100)).expect("should fit in i64"),
+            partition_index: i32::try_from(self.random.below(3)).expect("should fit in i32"),
+            committed_offset: i64::try_from(self.random.below(100)).expect("should fit in i64"),
             ..Default::default()
         };
         let topic = OffsetCommitRequestTopic { name: "t".to_owned(), partitions: vec![entry], ..Default::default() };
@@ -133,7 +125,7 @@ impl RandomWorkload {
             return;
         }
         let append = self.waiting.remove(0);
-        let result = if self.random_below(10) == 0 { Err(ErrorCode::NotEnoughReplicas) } else { Ok(()) };
+        let result = if self.random.below(10) == 0 { Err(ErrorCode::NotEnoughReplicas) } else { Ok(()) };
         self.harness.finish(append, result);
     }
 
@@ -218,14 +210,20 @@ fn random_operations_keep_invariants_and_get_one_response_each() {
             for step in 0..500 {
                 workload.step();
                 stable += usize::from(
-                    workload.harness.coordinator.group(GROUP).is_some_and(|g| g.membership.state() == State::Stable),
+                    workload
+                        .harness
+                        .coordinator
+                        .group(GROUP)
+                        .is_some_and(|g| g.membership.state() == GroupState::Classic(State::Stable)),
                 );
                 if step % 100 == 99 {
                     workload.compare_with_replay();
                 }
             }
-            let coordinator =
-                std::mem::replace(&mut workload.harness.coordinator, GroupCoordinator::new(GroupConfig::default()));
+            let coordinator = std::mem::replace(
+                &mut workload.harness.coordinator,
+                GroupCoordinator::new(GroupConfig::default(), FakeMetadata::new()),
+            );
             let effects = coordinator.resign();
             workload.harness.responses.extend(effects.responses);
             workload.check_responses();

@@ -184,7 +184,8 @@ fn resignation_fails_commits_markers_and_waiting_fetches() {
     harness.pause_appends();
     let (commit, fetch) = (harness.send_txn_commit(1, 9), harness.send_stable_fetch());
     let marker = harness.send_marker(1, Commit);
-    let coordinator = std::mem::replace(&mut harness.coordinator, GroupCoordinator::new(GroupConfig::default()));
+    let coordinator =
+        std::mem::replace(&mut harness.coordinator, GroupCoordinator::new(GroupConfig::default(), FakeMetadata::new()));
     harness.process(coordinator.resign());
     assert_eq!(codes(&mut harness, commit), [(0, ErrorCode::NotCoordinator)]);
     assert_eq!(harness.expect_offset(fetch), Err(ErrorCode::NotCoordinator));

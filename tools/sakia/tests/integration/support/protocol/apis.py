@@ -169,6 +169,16 @@ _DEFINITIONS = [
     (66, "ListTransactions", 0,
      "states:[str] producers:[i64] duration:i64=-1@1- pattern:str?@2-",
      "throttle:i32 error:i16 unknown_states:[str] transactions:[transactional_id:str producer:i64 state:str]"),
+    # The nullable assignment is a marker byte and, unless that is -1, a struct. The tests' heartbeats get none.
+    (68, "ConsumerGroupHeartbeat", 0,
+     "group:str member:str epoch:i32 instance:str? rack:str? rebalance:i32=-1 topics:[str]? regex:str?@1-"
+     " assignor:str? owned:[id:uuid partitions:[i32]]?",
+     "throttle:i32 error:i16 message:str? member:str? epoch:i32 interval:i32 assignment:i8"),
+    # The tests describe no group that has members.
+    (69, "ConsumerGroupDescribe", 0,
+     "groups:[str] operations:bool",
+     "throttle:i32 groups:[error:i16 message:str? group:str state:str epoch:i32 assignment_epoch:i32 assignor:str"
+     " members:[id:str] operations:i32]"),
     (74, "ListConfigResources", 0,
      "types:[i8]@1-",
      "throttle:i32 error:i16 resources:[name:str type:i8@1-]"),

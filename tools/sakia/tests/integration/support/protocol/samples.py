@@ -137,6 +137,8 @@ def small_request(broker, name, version):
         },
         "AlterConfigs": lambda: {"validate_only": True, "resources": [{"type": TOPIC_RESOURCE, "name": broker.topic}]},
         "CreatePartitions": lambda: {"validate_only": True, "topics": [{"name": broker.topic, "count": 2}]},
+        "ConsumerGroupHeartbeat": lambda: {"group": group, "member": "unknown-member", "epoch": 1},
+        "ConsumerGroupDescribe": lambda: {"groups": [group]},
         "DeleteGroups": lambda: {"groups": [group + "-absent"]},
         "DescribeQuorum": lambda: {"topics": [{"name": "__cluster_metadata", "partitions": [{"index": 0}]}]},
         "DescribeTopicPartitions": lambda: {"topics": [{"name": broker.topic}]},

@@ -1,0 +1,105 @@
+//! The cluster metadata and the configs that consumer groups depend on.
+//!
+//! A change of a topic is only noted here, in constant time. Each group catches up with the noted changes at its next
+//! heartbeat, so a group without members costs nothing, and a regular expression is matched only against changes.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
+
+use super::assignor::Assignor;
+
+/// The number of topic changes that are remembered. A group that has missed more reads all topics again.
+pub(crate) const TOPIC_CHANGES_MAX: usize = 4096;
+
+/// The host's current view of the cluster.
+///
+/// The host calls [`crate::group::GroupCoordinator::on_topic_changed`] after a topic was created, extended or deleted.
+pub trait MetadataSource {
+    /// Looks up a topic by name.
+    fn topic(&self, name: &str) -> Option<TopicMetadata>;
+
+    /// Returns the name of a topic.
+    fn topic_name(&self, id: TopicId) -> Option<String>;
+
+    /// Returns the names of all topics that satisfy `predicate`.
+    fn topic_names(&self, predicate: &dyn Fn(&str) -> bool) -> Vec<String>;
+
+    /// Returns the broker's config for consumer groups with the overrides of one group.
+    fn consumer_config(&self, group_id: &str) -> ConsumerConfig;
+}
+
+/// What an assignment needs to know about a topic.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct TopicMetadata {
+    /// The topic's ID.
+    pub id: TopicId,
+    /// The number of partitions.
+    pub partitions: i32,
+}
+
+/// The effective config of one consumer group.
+#[derive(Clone, Debug)]
+pub struct ConsumerConfig {
+    /// The time without a heartbeat after which a member is removed (`consumer.session.timeout.ms`).
+    pub session_timeout: Duration,
+    /// The interval at which members are told to send heartbeats (`consumer.heartbeat.interval.ms`).
+    pub heartbeat_interval: Duration,
+    /// The least time between two target assignments (`consumer.assignment.interval.ms`).
+    pub assignment_interval: Duration,
+    /// The maximum number of members (`group.consumer.max.size`).
+    pub max_size: usize,
+    /// The assignors that members may ask for. The first is the default (`group.consumer.assignors`).
+    pub assignors: Rc<[Assignor]>,
+    /// Whether a classic group with members may become a consumer group (`group.consumer.migration.policy`).
+    pub allows_upgrade: bool,
+    /// Whether a consumer group with members may become a classic group (`group.consumer.migration.policy`).
+    pub allows_downgrade: bool,
+}
+
+/// A [`MetadataSource`] and the names of the topics that changed most recently.
+pub(crate) struct TopicCatalog {
+    pub(super) source: Rc<dyn MetadataSource>,
+    changed: VecDeque<String>,
+    /// The number of changes so far.
+    version: u64,
+}
+
+impl TopicCatalog {
+    pub(crate) fn new(source: Rc<dyn MetadataSource>) -> Self {
+        Self { source, changed: VecDeque::new(), version: 0 }
+    }
+
+    pub(crate) fn note_change(&mut self, topic: &str) {
+        if self.changed.len() == TOPIC_CHANGES_MAX {
+            self.changed.pop_front();
+        }
+        self.changed.push_back(topic.to_owned());
+        self.version += 1;
+    }
+
+    pub(super) fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Returns the topics that changed after `version`, or `None` if they are no longer remembered.
+    pub(super) fn changes_since(&self, version: u64) -> Option<impl Iterator<Item = &String>> {
+        let count = usize::try_from(self.version - version).ok()?;
+        Some(self.changed.range(self.changed.len().checked_sub(count)?..))
+    }
+
+    /// Looks up a partition by topic name and index.
+    pub(super) fn partition(&self, topic: &str, index: i32) -> Option<TopicIdPartition> {
+        let topic = self.source.topic(topic).filter(|topic| index < topic.partitions)?;
+        Some(TopicIdPartition { topic_id: topic.id, partition: PartitionIndex::from_wire(index)? })
+    }
+}
+
+impl fmt::Debug for TopicCatalog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TopicCatalog").field("version", &self.version).finish_non_exhaustive()
+    }
+}

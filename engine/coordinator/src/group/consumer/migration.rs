@@ -1,0 +1,159 @@
+//! Converts a group between the classic and the consumer protocol while it has members.
+//!
+//! A classic group is upgraded when the first member of the consumer protocol joins, and a consumer group is downgraded
+//! when the last one has gone. Members keep their IDs and partitions, and generations continue as epochs. The
+//! tombstones of the old group and the records of the new one are in the same append.
+
+use bytes::Bytes;
+use sakia_protocol::api::error::ErrorCode;
+
+use super::classic_members::protocol_bytes;
+use super::classic_protocol::{read_assignment, read_subscription, write_assignment};
+use super::member::{
+    AssignedPartitions, ClassicMetadata, ConsumerMember, ConsumerMetadata, CurrentAssignment, MemberState, Partitions,
+};
+use super::{CONSUMER, ConsumerEvent, ConsumerGroup, ConsumerState, Rejection, Update};
+use crate::group::classic::member::Member;
+use crate::group::classic::{ClassicGroup, State};
+use crate::group::context::GroupContext;
+use crate::group::limits::{DOWNGRADE_BYTES_MAX, MEMBER_METADATA_BYTES_MAX};
+use crate::group::membership::CLASSIC;
+use crate::group::records::{GroupMetadata, GroupRecord, MemberMetadata};
+
+/// Builds the consumer group that would replace a classic group.
+pub(super) fn upgraded(classic: &ClassicGroup, update: &Update<'_>) -> Result<ConsumerGroup, Rejection> {
+    if classic.members.is_empty() {
+        return Ok(ConsumerGroup::new(0));
+    }
+    let reject = |reason: &str| {
+        let message = format!("Cannot upgrade classic group {} to consumer group because {reason}", update.group_id);
+        Rejection::new(ErrorCode::GroupIdNotFound, message)
+    };
+    if !update.config.allows_upgrade {
+        return Err(reject("online upgrade is disabled."));
+    }
+    if classic.protocol_type.as_deref() != Some(CONSUMER) {
+        return Err(reject("the group does not use the consumer embedded protocol."));
+    }
+    if classic.members.len() > update.max_size() {
+        return Err(reject("the group size exceeds the consumer group maximum size."));
+    }
+    let mut group = ConsumerGroup::new(classic.generation);
+    for (member_id, member) in &classic.members {
+        let member = upgraded_member(member, classic, update).map_err(reject)?;
+        group.insert_member(member_id.clone(), member, update.topics);
+    }
+    group.subscriptions.refresh(update.topics);
+    group.metadata_hash = Some(group.subscriptions.hash()).filter(|_| classic.state == State::Stable);
+    group.verify_target();
+    Ok(group)
+}
+
+fn upgraded_member(member: &Member, group: &ClassicGroup, update: &Update<'_>) -> Result<ConsumerMember, &'static str> {
+    const MALFORMED: &str = "the embedded consumer protocol is malformed.";
+    let (partitions, has_user_data) = read_assignment(&member.assignment, update.topics).map_err(|_| MALFORMED)?;
+    if has_user_data {
+        return Err(
+            "an unsupported custom assignor is in use. Please refer to the documentation or switch to a default \
+                    assignor before re-attempting the upgrade.",
+        );
+    }
+    if protocol_bytes(&member.protocols) > MEMBER_METADATA_BYTES_MAX {
+        return Err("the subscription of a member is too large.");
+    }
+    // A group in its first rebalance has not selected a protocol yet.
+    let selected = member.protocols.iter().find(|protocol| Some(&protocol.name) == group.protocol.as_ref());
+    let protocol = selected.or(member.protocols.first()).ok_or(MALFORMED)?;
+    let subscription = read_subscription(&protocol.metadata, update.topics).map_err(|_| MALFORMED)?;
+    let metadata = ConsumerMetadata {
+        instance_id: member.instance_id.clone(),
+        rack_id: subscription.rack_id,
+        client_id: member.client_id.clone(),
+        client_host: member.client_host.clone(),
+        topics: subscription.topics,
+        rebalance_timeout_ms: i32::try_from(member.rebalance_timeout.as_millis()).unwrap_or(i32::MAX),
+        classic: Some(ClassicMetadata { session_timeout: member.session_timeout, protocols: member.protocols.clone() }),
+        ..Default::default()
+    };
+    let epoch = group.generation;
+    let assigned = partitions.iter().map(|partition| (*partition, epoch)).collect();
+    // A cooperative member may still consume what its latest assignment took away. It joins again once it has stopped.
+    let revoking: AssignedPartitions = subscription.owned.difference(&partitions).map(|key| (*key, epoch)).collect();
+    let state = if revoking.is_empty() { MemberState::Stable } else { MemberState::UnrevokedPartitions };
+    let current = CurrentAssignment { epoch, previous_epoch: epoch, state, assigned, revoking };
+    let mut upgraded = ConsumerMember { metadata, current, target: partitions, ..Default::default() };
+    upgraded.renew_session(update.clock.now, update.config.session_timeout);
+    Ok(upgraded)
+}
+
+/// Ends a classic group and writes the consumer group that replaces it.
+pub(super) fn upgrade(
+    classic: &mut ClassicGroup,
+    group: &ConsumerGroup,
+    update: &mut Update<'_>,
+    context: &mut GroupContext<'_>,
+) {
+    classic.fail_requests(ErrorCode::RebalanceInProgress, context);
+    context.pending.discard_assignment(&update.group_id);
+    if !classic.is_unused() {
+        update.records.push(GroupRecord::Group { group_id: update.group_id.clone(), state: None });
+    }
+    update.write(group.epoch_record());
+    update.write(group.assignment_epoch_record());
+    group.members.iter().flat_map(|(id, member)| member.records(id)).for_each(|record| update.write(record));
+    if !group.is_empty() {
+        update.events.push(ConsumerEvent::Converted { group_id: update.group_id.clone(), group_type: CONSUMER });
+    }
+}
+
+/// Writes and returns the classic group that replaces a consumer group, if all members are classic and the config
+/// allows it.
+pub(super) fn downgrade(group: &ConsumerGroup, update: &mut Update<'_>, max_size: usize) -> Option<ClassicGroup> {
+    if !update.config.allows_downgrade || !(1..=max_size).contains(&group.members.len()) {
+        return None;
+    }
+    let members = group.members.iter().map(|(member_id, ConsumerMember { metadata, .. })| {
+        Some(MemberMetadata {
+            session_timeout: metadata.classic.as_ref()?.session_timeout,
+            member_id: member_id.clone(),
+            instance_id: metadata.instance_id.clone(),
+            client_id: metadata.client_id.clone(),
+            client_host: metadata.client_host.clone(),
+            rebalance_timeout: metadata.rebalance_timeout(),
+            subscription: Bytes::new(),
+            assignment: Bytes::new(),
+        })
+    });
+    // An unfinished reconciliation continues as a classic rebalance. Such a group is stored without a leader, which
+    // tells a coordinator that loads it to rebalance as well.
+    let is_stable = group.state() == ConsumerState::Stable;
+    let mut classic = ClassicGroup::restore(GroupMetadata {
+        protocol_type: CONSUMER.to_owned(),
+        generation: group.assignment_epoch,
+        protocol: None,
+        leader: group.members.keys().next().filter(|_| is_stable).cloned(),
+        state_since_ms: Some(update.clock.wall_ms),
+        members: members.collect::<Option<_>>()?,
+    });
+    for (member, consumer) in classic.members.values_mut().zip(group.members.values()) {
+        member.protocols = consumer.metadata.classic.as_ref()?.protocols.clone();
+    }
+    let protocol = classic.select_protocol()?;
+    let mut record_bytes = 0;
+    for (member, consumer) in classic.members.values_mut().zip(group.members.values()) {
+        // The stored assignment is what the member may be consuming, so that another upgrade finds the true owners.
+        let owned: Partitions = consumer.current.owned().copied().collect();
+        let subscription = member.metadata(&protocol);
+        member.assignment = write_assignment(&owned, &subscription, update.topics);
+        record_bytes += member.client_id.len() + subscription.len() + member.assignment.len();
+    }
+    if record_bytes > DOWNGRADE_BYTES_MAX {
+        return None;
+    }
+    classic.protocol = Some(protocol);
+    update.records.extend(group.tombstones(&update.group_id));
+    update.records.push(classic.record(&update.group_id, None));
+    update.events.push(ConsumerEvent::Converted { group_id: update.group_id.clone(), group_type: CLASSIC });
+    classic.resume(update.clock.now);
+    Some(classic)
+}

@@ -1,0 +1,176 @@
+//! Tests for `ConsumerGroupHeartbeat`: validation, reconciliation, timeouts, static members and subscriptions.
+
+use super::*;
+use crate::group::consumer::metadata::TOPIC_CHANGES_MAX;
+use crate::group::consumer::validate_heartbeat;
+
+type Request = ConsumerGroupHeartbeatRequest;
+
+fn matching(pattern: &str, request: Request) -> Request {
+    Request { subscribed_topic_names: None, subscribed_topic_regex: Some(pattern.to_owned()), ..request }
+}
+
+#[test]
+fn invalid_requests_are_rejected_with_their_reason() {
+    let cases = [
+        (joining(" "), "MemberId can't"),
+        (Request { group_id: String::new(), ..joining("a") }, "GroupId"),
+        (as_instance("", joining("a")), "InstanceId can't be empty"),
+        (Request { rack_id: Some(String::new()), ..joining("a") }, "RackId"),
+        (Request { rebalance_timeout_ms: -1, ..joining("a") }, "RebalanceTimeoutMs"),
+        (Request { topic_partitions: None, ..joining("a") }, "TopicPartitions"),
+        (owning("a", 0, &[1]), "TopicPartitions"),
+        (Request { subscribed_topic_names: None, ..joining("a") }, "Either"),
+        (heartbeat("a", -2), "InstanceId can't be null"),
+        (heartbeat("a", -3), "MemberEpoch"),
+        (joining(&"a".repeat(20_000)), "MemberId, InstanceId"),
+        (
+            Request { subscribed_topic_names: Some(vec!["t".repeat(249); 20_000]), ..joining("a") },
+            "SubscribedTopicNames",
+        ),
+    ];
+    for (request, reason) in cases {
+        let rejection = validate_heartbeat(&request, 1).unwrap_err();
+        assert!(rejection.code == ErrorCode::InvalidRequest && rejection.message.starts_with(reason), "{rejection:?}");
+    }
+    assert_eq!(validate_heartbeat(&joining(""), 0), Ok(()));
+    assert_eq!(Harness::new().consumer_heartbeat(joining("")).member_id.unwrap().len(), 22);
+}
+
+#[test]
+fn rejected_first_member_leaves_no_group() {
+    let mut harness = Harness::new();
+    assert_eq!(harness.rejected(heartbeat("a", 1)), ErrorCode::GroupIdNotFound);
+    let sticky = Request { server_assignor: Some("sticky".to_owned()), ..joining("a") };
+    assert_eq!(harness.rejected(sticky), ErrorCode::UnsupportedAssignor);
+    for pattern in ["[", "a)|(b", "(a{1000}){1000}"] {
+        assert_eq!(harness.rejected(matching(pattern, joining("a"))), ErrorCode::InvalidRegularExpression, "{pattern}");
+    }
+    assert!(harness.coordinator.is_empty() && harness.compacted_log().is_empty());
+}
+
+#[test]
+fn partition_moves_only_after_its_owner_has_revoked_it() {
+    let mut harness = Harness::new();
+    harness.accepted(joining("a"));
+    harness.accepted(joining("b"));
+    assert_eq!(harness.accepted(heartbeat("a", 2)), (2, Some(vec![0, 1])));
+    for request in [heartbeat("a", 2), owning("a", 2, &[0, 1, 3])] {
+        assert_eq!(harness.accepted(request).0, 2);
+        assert_eq!(harness.accepted(heartbeat("b", 3)), (3, None));
+    }
+    let group = harness.describe_consumer_group();
+    assert_eq!(group.group_state, "Reconciling");
+    assert_eq!(group.members[0].assignment.topic_partitions[0].partitions, [0, 1, 2, 3]);
+    assert_eq!(group.members[0].target_assignment.topic_partitions[0].partitions, [0, 1]);
+    assert_eq!(harness.accepted(owning("a", 2, &[0, 1])).0, 3);
+    assert_eq!(harness.accepted(heartbeat("b", 3)), (3, Some(vec![2, 3])));
+    assert_eq!(harness.describe_consumer_group().group_state, "Stable");
+    let appends = harness.log.len();
+    assert_eq!(harness.accepted(owning("b", 3, &[2, 3])), (3, Some(vec![2, 3])));
+    assert_eq!(harness.log.len(), appends, "a stable member writes nothing");
+}
+
+#[test]
+fn previous_epoch_is_accepted_only_with_a_subset_of_the_assignment() {
+    let mut harness = Harness::stable_consumers();
+    for request in [heartbeat("a", 4), heartbeat("a", 2), owning("a", 2, &[0, 2]), owning("a", 1, &[0])] {
+        assert_eq!(harness.rejected(request), ErrorCode::FencedMemberEpoch);
+    }
+    assert_eq!(harness.accepted(owning("a", 2, &[0])), (3, Some(vec![0, 1])));
+    assert_eq!(harness.accepted(joining("a")), (3, Some(vec![0, 1])), "a fenced member joins again");
+    assert_eq!(harness.rejected(heartbeat("c", 3)), ErrorCode::UnknownMemberId);
+}
+
+#[test]
+fn member_is_removed_when_its_session_or_its_revocation_times_out() {
+    let mut harness = Harness::stable_consumers();
+    harness.advance_to(44_999);
+    assert_eq!(harness.accepted(heartbeat("a", 3)), (3, None));
+    harness.advance_to(45_000);
+    assert_eq!(harness.accepted(heartbeat("a", 3)), (4, Some(vec![0, 1, 2, 3])));
+    harness.accepted(joining("c"));
+    assert_eq!(harness.accepted(heartbeat("a", 4)), (4, Some(vec![0, 1])));
+    harness.advance_to(74_999);
+    assert_eq!(harness.accepted(heartbeat("a", 4)), (4, None));
+    harness.advance_to(75_000);
+    assert_eq!(harness.rejected(heartbeat("a", 4)), ErrorCode::UnknownMemberId);
+    assert_eq!(harness.accepted(heartbeat("c", 5)), (6, Some(vec![0, 1, 2, 3])));
+}
+
+#[test]
+fn group_config_sets_the_size_and_the_intervals() {
+    let mut harness = Harness::new();
+    let config =
+        ConsumerConfig { max_size: 2, assignment_interval: ms(1000), ..harness.metadata.consumer_config(GROUP) };
+    harness.metadata.config.replace(config);
+    assert_eq!(harness.consumer_heartbeat(joining("a")).heartbeat_interval_ms, 5000);
+    assert_eq!(harness.accepted(joining("b")), (2, Some(vec![])));
+    assert_eq!(harness.rejected(joining("c")), ErrorCode::GroupMaxSizeReached);
+    harness.advance_to(999);
+    assert_eq!(harness.accepted(heartbeat("a", 2)), (2, None));
+    assert_eq!(harness.describe_consumer_group().group_state, "Assigning");
+    let unsubscribed = Request { subscribed_topic_names: Some(Vec::new()), ..heartbeat("a", 2) };
+    assert_eq!(harness.accepted(unsubscribed), (2, Some(vec![])), "unsubscribing does not wait for a target");
+    harness.advance_to(1000);
+    assert_eq!(harness.accepted(heartbeat("b", 2)), (4, None));
+}
+
+#[test]
+fn most_requested_assignor_is_used() {
+    let mut harness = Harness::stable_consumers();
+    assert_eq!(harness.describe_consumer_group().assignor_name, "uniform");
+    harness.accepted(Request { server_assignor: Some("range".to_owned()), ..joining("0") });
+    let group = harness.describe_consumer_group();
+    assert_eq!(group.assignor_name, "range");
+    assert_eq!(group.members[0].target_assignment.topic_partitions[0].partitions, [0, 1]);
+}
+
+#[test]
+fn static_member_is_replaced_without_a_rebalance_after_it_has_left() {
+    let mut harness = Harness::new();
+    harness.accepted(as_instance("i", joining("a")));
+    assert_eq!(harness.accepted(as_instance("i", joining("a"))).0, 2, "the response to the join was lost");
+    assert_eq!(harness.rejected(as_instance("i", joining("b"))), ErrorCode::UnreleasedInstanceId);
+    assert_eq!(harness.rejected(as_instance("j", heartbeat("a", 2))), ErrorCode::UnknownMemberId);
+    assert_eq!(harness.accepted(as_instance("i", heartbeat("a", -2))), (-2, None));
+    harness.restart();
+    assert_eq!(harness.accepted(as_instance("i", joining("b"))), (2, Some(vec![0, 1, 2, 3])));
+    assert_eq!(harness.rejected(as_instance("i", heartbeat("a", 2))), ErrorCode::FencedInstanceId);
+    assert_eq!(harness.accepted(as_instance("i", heartbeat("b", -1))), (-1, None));
+    assert_eq!(harness.describe_consumer_group().group_state, "Empty");
+}
+
+#[test]
+fn group_follows_its_topic_when_it_grows_and_is_deleted_and_recreated() {
+    let mut harness = Harness::new();
+    harness.accepted(joining("a"));
+    harness.set_topic("other", 9, 1);
+    assert_eq!(harness.accepted(heartbeat("a", 2)), (2, None));
+    harness.set_topic("t", 1, 5);
+    assert_eq!(harness.accepted(heartbeat("a", 2)), (3, Some(vec![0, 1, 2, 3, 4])));
+    harness.set_topic("t", 1, 0);
+    assert_eq!(harness.accepted(heartbeat("a", 3)), (3, Some(vec![])));
+    assert_eq!(harness.accepted(owning("a", 3, &[])).0, 4);
+    harness.set_topic("t", 2, 1);
+    harness.restart();
+    assert_eq!(harness.accepted(heartbeat("a", 4)), (5, Some(vec![0])));
+}
+
+#[test]
+fn regex_matches_whole_names_and_is_applied_only_to_changed_topics() {
+    let mut harness = Harness::new();
+    harness.set_topic("u-1", 2, 1);
+    harness.set_topic("xu-2", 3, 1);
+    harness.set_topic("tt", 4, 1);
+    assert_eq!(harness.accepted(matching(r"t|u-\d", joining("a"))), (2, Some(vec![0, 1, 2, 3, 0])));
+    harness.set_topic("u-2", 5, 2);
+    assert_eq!(harness.accepted(heartbeat("a", 2)), (3, Some(vec![0, 1, 2, 3, 0, 0, 1])));
+    assert_eq!(harness.metadata.scans.get(), 1);
+    harness.set_topic("u-3", 6, 1);
+    (0..TOPIC_CHANGES_MAX).for_each(|_| harness.set_topic("other", 9, 1));
+    assert_eq!(harness.accepted(heartbeat("a", 3)), (4, Some(vec![0, 1, 2, 3, 0, 0, 1, 0])));
+    harness.restart();
+    assert_eq!(harness.accepted(heartbeat("a", 4)), (4, None));
+    assert_eq!(harness.accepted(matching("", heartbeat("a", 4))), (4, Some(vec![])));
+}

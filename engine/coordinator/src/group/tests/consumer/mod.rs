@@ -1,0 +1,193 @@
+//! Tests for consumer groups (KIP-848), and the helpers that they share.
+
+mod heartbeats;
+mod migration;
+mod offsets;
+mod randomized;
+mod storage;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+
+use sakia_protocol::codec::{Reader, Writer};
+use sakia_protocol::ids::TopicId;
+use sakia_protocol::messages::consumer_group_describe::DescribedGroup;
+use sakia_protocol::messages::consumer_group_heartbeat::{
+    ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicPartitions,
+};
+
+use super::*;
+use crate::group::consumer::assignor::Assignor;
+use crate::group::consumer::metadata::{ConsumerConfig, MetadataSource, TopicMetadata};
+
+/// The ID of the topic `t`, which has four partitions at first.
+const TOPIC_ID: TopicId = Uuid::from_bytes([1; 16]);
+
+/// Topics and a config that tests can change.
+pub(super) struct FakeMetadata {
+    topics: RefCell<BTreeMap<String, TopicMetadata>>,
+    config: RefCell<ConsumerConfig>,
+    /// How often all topics were read.
+    scans: Cell<usize>,
+}
+
+impl FakeMetadata {
+    pub(super) fn new() -> Rc<Self> {
+        let config = ConsumerConfig {
+            session_timeout: ms(45_000),
+            heartbeat_interval: ms(5000),
+            assignment_interval: Duration::ZERO,
+            max_size: usize::MAX,
+            assignors: Rc::new([Assignor::Uniform, Assignor::Range]),
+            allows_upgrade: true,
+            allows_downgrade: true,
+        };
+        let topics = BTreeMap::from([("t".to_owned(), TopicMetadata { id: TOPIC_ID, partitions: 4 })]);
+        Rc::new(Self { topics: RefCell::new(topics), config: RefCell::new(config), scans: Cell::new(0) })
+    }
+}
+
+impl MetadataSource for FakeMetadata {
+    fn topic(&self, name: &str) -> Option<TopicMetadata> {
+        self.topics.borrow().get(name).copied()
+    }
+
+    fn topic_name(&self, id: TopicId) -> Option<String> {
+        self.topics.borrow().iter().find(|(_, topic)| topic.id == id).map(|(name, _)| name.clone())
+    }
+
+    fn topic_names(&self, predicate: &dyn Fn(&str) -> bool) -> Vec<String> {
+        self.scans.set(self.scans.get() + 1);
+        self.topics.borrow().keys().filter(|name| predicate(name)).cloned().collect()
+    }
+
+    fn consumer_config(&self, _group_id: &str) -> ConsumerConfig {
+        self.config.borrow().clone()
+    }
+}
+
+/// A heartbeat that reports no changes.
+fn heartbeat(member_id: &str, member_epoch: i32) -> ConsumerGroupHeartbeatRequest {
+    let (group_id, member_id) = (GROUP.to_owned(), member_id.to_owned());
+    ConsumerGroupHeartbeatRequest { group_id, member_id, member_epoch, ..Default::default() }
+}
+
+/// A heartbeat with all fields, of a member that subscribes to `t` and owns some of its partitions.
+fn owning(member_id: &str, member_epoch: i32, partitions: &[i32]) -> ConsumerGroupHeartbeatRequest {
+    let owned =
+        (!partitions.is_empty()).then(|| TopicPartitions { topic_id: TOPIC_ID, partitions: partitions.to_vec() });
+    ConsumerGroupHeartbeatRequest {
+        rebalance_timeout_ms: 30_000,
+        subscribed_topic_names: Some(vec!["t".to_owned()]),
+        topic_partitions: Some(owned.into_iter().collect()),
+        ..heartbeat(member_id, member_epoch)
+    }
+}
+
+fn joining(member_id: &str) -> ConsumerGroupHeartbeatRequest {
+    owning(member_id, 0, &[])
+}
+
+fn as_instance(instance_id: &str, request: ConsumerGroupHeartbeatRequest) -> ConsumerGroupHeartbeatRequest {
+    ConsumerGroupHeartbeatRequest { instance_id: Some(instance_id.to_owned()), ..request }
+}
+
+/// Writes the partitions of `t` as a classic consumer does.
+fn write_partitions(w: &mut Writer, partitions: &[i32]) {
+    w.i32(1);
+    w.string("t").unwrap();
+    w.array(partitions, 0).unwrap();
+}
+
+fn read_partitions(r: &mut Reader<'_>) -> Vec<i32> {
+    (0..r.i32().unwrap()).flat_map(|_| r.string().and_then(|_| r.array::<i32>(0)).unwrap()).collect()
+}
+
+/// The `JoinGroup` request of a classic consumer of `t` that keeps some partitions during the rebalance.
+fn classic_joining(member_id: &str, instance: Option<&str>, owned: &[i32]) -> JoinGroupRequest {
+    let mut w = Writer::new();
+    w.i16(1);
+    w.array(&["t".to_owned()], 0).unwrap();
+    w.nullable_bytes(None).unwrap();
+    write_partitions(&mut w, owned);
+    let protocols = vec![JoinGroupRequestProtocol { name: "range".to_owned(), metadata: w.into_bytes() }];
+    JoinGroupRequest { protocols, ..join_request(member_id, instance) }
+}
+
+fn classic_assignment(member_id: &str, partitions: &[i32], user_data: Option<&[u8]>) -> SyncGroupRequestAssignment {
+    let mut w = Writer::new();
+    w.i16(1);
+    write_partitions(&mut w, partitions);
+    w.nullable_bytes(user_data).unwrap();
+    SyncGroupRequestAssignment { member_id: member_id.to_owned(), assignment: w.into_bytes() }
+}
+
+fn assigned_partitions(response: &SyncGroupResponse) -> Vec<i32> {
+    let mut r = Reader::new(&response.assignment);
+    r.i16().map(|_| read_partitions(&mut r)).unwrap_or_default()
+}
+
+impl Harness {
+    fn consumer_heartbeat(&mut self, request: ConsumerGroupHeartbeatRequest) -> ConsumerGroupHeartbeatResponse {
+        let ticket = self.send(GroupRequestBody::ConsumerHeartbeat(request));
+        self.expect_consumer_heartbeat(ticket)
+    }
+
+    fn expect_consumer_heartbeat(&mut self, ticket: Ticket) -> ConsumerGroupHeartbeatResponse {
+        match self.take_response(ticket) {
+            Some(GroupResponse::ConsumerHeartbeat(response)) => response,
+            other => panic!("expected a ConsumerGroupHeartbeat response, got {other:?}"),
+        }
+    }
+
+    /// Sends a heartbeat that must succeed. Returns the member epoch and the indexes of the assigned partitions.
+    fn accepted(&mut self, request: ConsumerGroupHeartbeatRequest) -> (i32, Option<Vec<i32>>) {
+        let response = self.consumer_heartbeat(request);
+        assert_eq!(response.error_code, 0, "{response:?}");
+        let topics = response.assignment.map(|assignment| assignment.topic_partitions.into_iter());
+        (response.member_epoch, topics.map(|topics| topics.flat_map(|topic| topic.partitions).collect()))
+    }
+
+    fn rejected(&mut self, request: ConsumerGroupHeartbeatRequest) -> ErrorCode {
+        ErrorCode::from_wire(self.consumer_heartbeat(request).error_code)
+    }
+
+    fn describe_consumer_group(&mut self) -> DescribedGroup {
+        let ticket = self.send(GroupRequestBody::ConsumerDescribe { group_id: GROUP.to_owned() });
+        match self.take_response(ticket) {
+            Some(GroupResponse::ConsumerDescribe(group)) => group,
+            other => panic!("expected a ConsumerGroupDescribe response, got {other:?}"),
+        }
+    }
+
+    /// Creates, extends or, with no partitions, deletes a topic. Every byte of its ID is `id`.
+    fn set_topic(&mut self, name: &str, id: u8, partitions: i32) {
+        self.metadata.topics.borrow_mut().remove(name);
+        let topic =
+            (partitions > 0).then(|| (name.to_owned(), TopicMetadata { id: Uuid::from_bytes([id; 16]), partitions }));
+        self.metadata.topics.borrow_mut().extend(topic);
+        self.coordinator.on_topic_changed(name);
+    }
+
+    /// Forms a stable group in epoch 3, in which `a` owns partitions 0 and 1, and `b` owns 2 and 3.
+    fn stable_consumers() -> Self {
+        let mut harness = Self::new();
+        assert_eq!(harness.accepted(joining("a")), (2, Some(vec![0, 1, 2, 3])));
+        assert_eq!(harness.accepted(joining("b")), (3, Some(vec![])));
+        assert_eq!(harness.accepted(heartbeat("a", 2)), (2, Some(vec![0, 1])));
+        assert_eq!(harness.accepted(owning("a", 2, &[0, 1])), (3, Some(vec![0, 1])));
+        assert_eq!(harness.accepted(heartbeat("b", 3)), (3, Some(vec![2, 3])));
+        harness
+    }
+
+    /// Returns the last record of each key that is not a tombstone.
+    fn compacted_log(&self) -> Vec<GroupRecord> {
+        let records = self.log.iter().flat_map(|append| &append.records);
+        let latest: BTreeMap<Bytes, &GroupRecord> = records.map(|record| (record.key().unwrap(), record)).collect();
+        latest.into_values().filter(|record| record.value().unwrap().is_some()).cloned().collect()
+    }
+
+    fn replace_log(&mut self, records: Vec<GroupRecord>) {
+        self.log = vec![Append { number: crate::AppendNumber(0), kind: AppendKind::Plain, records }];
+    }
+}
