@@ -11,9 +11,9 @@ use sakia_protocol::messages::consumer_group_describe::{
 };
 use sakia_protocol::messages::consumer_group_heartbeat::ConsumerGroupHeartbeatRequest;
 
-use super::groups::{GROUP_OPERATIONS, call_coordinator};
+use super::groups::call_coordinator;
 use super::repeats::respond_to_each;
-use super::{ApiContext, decode, respond};
+use super::{ApiContext, authorized_operations, decode, respond};
 
 pub(super) async fn heartbeat(context: Rc<ApiContext>, mut request: Request) -> Response {
     let body: ConsumerGroupHeartbeatRequest = match decode(&request) {
@@ -48,7 +48,7 @@ async fn describe_group(
 ) -> DescribedGroup {
     match call_coordinator(context, request, GroupRequestBody::ConsumerDescribe { group_id }).await {
         GroupResponse::ConsumerDescribe(group) if includes_operations && group.error_code == ErrorCode::None.code() => {
-            DescribedGroup { authorized_operations: GROUP_OPERATIONS, ..group }
+            DescribedGroup { authorized_operations: authorized_operations::GROUP, ..group }
         }
         GroupResponse::ConsumerDescribe(group) => group,
         other => unreachable!("unexpected response to ConsumerGroupDescribe: {other:?}"),

@@ -22,12 +22,8 @@ use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 
 use super::find_coordinator::offsets_partition;
 use super::repeats::respond_to_each;
-use super::{ApiContext, decode, deduplicate_by, respond};
+use super::{ApiContext, authorized_operations, decode, deduplicate_by, respond};
 use crate::coordinators::{CoordinatorRequest, led_partitions};
-
-/// The operations on a group, as a bit set of Kafka's ACL operation codes: READ, DELETE, DESCRIBE, DESCRIBE_CONFIGS and
-/// ALTER_CONFIGS. Without an authorizer, every client may perform all of them.
-pub(super) const GROUP_OPERATIONS: i32 = 1 << 3 | 1 << 6 | 1 << 8 | 1 << 10 | 1 << 11;
 
 /// Starts a group request. Requests from one connection reach their coordinator in order.
 pub(super) async fn start(context: Rc<ApiContext>, request: Request) -> LocalFuture<Response> {
@@ -158,7 +154,7 @@ async fn describe_group(
     let body = GroupRequestBody::Describe { version: request.api_version, group_id };
     match call_coordinator(context, request, body).await {
         GroupResponse::Describe(group) if includes_operations && group.error_code == ErrorCode::None.code() => {
-            DescribedGroup { authorized_operations: GROUP_OPERATIONS, ..group }
+            DescribedGroup { authorized_operations: authorized_operations::GROUP, ..group }
         }
         GroupResponse::Describe(group) => group,
         other => unreachable!("unexpected response to DescribeGroups: {other:?}"),
