@@ -228,6 +228,11 @@ fn validate_property(key: &ConfigKey, value: &str) -> Result<String, ConfigError
             }
             Err(expected) => Err(invalid(key.name, value, expected)),
         },
+        // Kafka declares a rate in bytes per second as a double.
+        ConfigType::Double { .. } if key.name.contains("bytes") && value.trim().parse::<f64>().is_err() => {
+            let bytes = size::parse(value.trim()).map_err(|expected| invalid(key.name, value, expected))?;
+            validate_property(key, &bytes.to_string())
+        }
         _ => validate_value(key, value).map(|_| value.to_owned()),
     }
 }
@@ -349,7 +354,10 @@ mod tests {
 
     #[test]
     fn every_broker_size_accepts_a_unit_and_is_stored_as_a_plain_number() {
-        for key in BROKER_KEYS {
+        let rate = "log.cleaner.io.max.bytes.per.second";
+        assert_eq!(ConfigValues::validate(&texts(&[(rate, "2KiB")])).expect(rate).0.properties()[rate], "2048");
+        assert!(ConfigValues::validate(&texts(&[(rate, "0KiB")])).is_err());
+        for key in BROKER_KEYS.iter().filter(|key| key.name != rate) {
             let ConfigType::Bytes { min, max } = key.config_type else {
                 assert!(!key.name.contains("bytes"), "{} must be declared as a size", key.name);
                 continue;

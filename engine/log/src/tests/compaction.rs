@@ -423,6 +423,29 @@ fn aborted_records_go_first_and_their_marker_later() {
 }
 
 #[test]
+fn stale_recovery_point_does_not_reopen_a_transaction_whose_marker_is_gone() {
+    TestMachine::new(1).run(async {
+        let log = open(config(), crashed()).await;
+        // These batches keep their segments, and the snapshots at their ends, from being merged away.
+        let large = |key| format!("{key}={}", "v".repeat(1860));
+        append_segment(&log, &[&large("x")]).await;
+        append_in(&log, 0, &keyed_with(from_producer(1, None).transactional(), "a=1", 1000)).await;
+        append_segment(&log, &[&large("y")]).await;
+        append_in(&log, 0, &marker(1, TxnResult::Abort)).await;
+        (0..2).for_each(|_| log.expire_producers(i64::MAX));
+        for _ in 0..3 {
+            append_segment(&log, &["c=1"]).await;
+            clean(&log).await;
+            sleep(2 * SECOND).await;
+        }
+        assert!(log.segments() > 3 && !describe(&log).await.contains('!'));
+        log.close().await.unwrap();
+        let log = open(config(), RecoveryInfo { recovery_point: Some(offset(3)), ..crashed() }).await;
+        assert_eq!(log.last_stable_offset(log.written_offset()), log.written_offset());
+    });
+}
+
+#[test]
 fn batches_of_a_producer_are_kept_until_it_expires() {
     TestMachine::new(1).run(async {
         let log = open(config(), crashed()).await;
