@@ -83,8 +83,14 @@ impl PendingProduce {
     }
 
     fn reject_all(&mut self, code: ErrorCode) {
+        let error = match code {
+            ErrorCode::InvalidProducerIdMapping => {
+                PartitionError::with_message(code, "The transactional batches have different producer IDs or epochs.")
+            }
+            _ => PartitionError::code(code),
+        };
         for entry in self.topics.iter_mut().flat_map(|topic| &mut topic.partition_responses) {
-            *entry = partition_response(entry.index, Err(PartitionError::code(code)));
+            *entry = partition_response(entry.index, Err(error.clone()));
         }
     }
 }
