@@ -18,15 +18,8 @@ listing("ListGroups", "groups")
 TIMEOUT_MS = 120_000
 COORDINATOR_ERRORS = (14, 15, 16)
 
-area.deliberate(
-    "regex-resolved-at-once",
-    HEARTBEAT,
-    "member_epoch",
-    case="by regex",
-    kafka=1,
-    sakia=2,
-)
-area.deliberate("static-member-rejoins", HEARTBEAT, ".*", case="static member: member_epoch=0")
+area.deliberate("regex-resolved-at-once", HEARTBEAT, "member_epoch", case="by regex", kafka=1, sakia=2)
+area.deliberate("static-member-rejoins", HEARTBEAT, ".*", case="static member joins again")
 
 
 def new_group(session):
@@ -100,6 +93,12 @@ def stay_and_leave(session, version):
     values = {"subscribed_topic_names": [], "subscribed_topic_regex": ["["]}
     session.vary("member", HEARTBEAT, version, lambda: joined(session, topic), values)
     session.vary("static member", HEARTBEAT, version, lambda: joined(session, topic, instance_id="i"), values)
+    group_id = joined(session, topic, instance_id="i")["group_id"]
+    session.call("static member joins again", HEARTBEAT, version, heartbeat(group_id, topic, instance_id="i"))
+    successor = heartbeat(group_id, topic, "b", instance_id="i")
+    session.call("instance is in use", HEARTBEAT, version, successor)
+    session.call("static member leaves", HEARTBEAT, version, heartbeat(group_id, topic, epoch=-2, instance_id="i"))
+    session.call("successor joins", HEARTBEAT, version, successor)
 
 
 @area.scenario(DESCRIBE)
