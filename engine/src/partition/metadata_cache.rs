@@ -111,6 +111,12 @@ impl MetadataCache {
         for error in rejected {
             warn!(topic = topic.name, %error, "ignoring a topic config that this broker does not support");
         }
+        if config.cleanup_policy.has_compact() && !config.is_compacted() {
+            warn!(
+                topic = topic.name,
+                "not compacting a topic that uses tiered storage or remote.wal.ack=object; disable that to compact it"
+            );
+        }
         // Leaders must acknowledge by the same value that the controller uses for elections.
         let min_insync = self.with_image(|image| image.topic_config(topic, "min.insync.replicas")?.parse().ok());
         config.min_insync_replicas = min_insync.unwrap_or(config.min_insync_replicas);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{LogRateLimiter, Sender};
 use sakia_metadata::image::PartitionImage;
-use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
+use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 use sakia_replication::IndexedSlice;
 
 use super::gc::shard_queries;
@@ -56,6 +56,8 @@ pub(super) struct PartitionWalState {
     pub(super) is_epoch_pending: Cell<bool>,
     /// Whether a task is reading records from disk in order to upload them.
     pub(super) is_uploading_from_disk: Cell<bool>,
+    /// The generation and offset of the last read that found a gap. Repeating that read would find it again.
+    pub(super) gap_read: Cell<Option<(u64, Offset)>>,
     /// Limits the log messages about failures of those reads.
     pub(super) disk_read_errors: LogRateLimiter,
     /// The leader epoch for which unclean recovery has finished.

@@ -31,8 +31,6 @@ pub(super) enum InvalidBatch {
     Scan(#[from] ScanEnd),
     #[error(transparent)]
     Records(#[from] RecordsError),
-    #[error("the rewritten batch would exceed the maximum size of a batch or a segment")]
-    TooLarge,
 }
 
 /// Processes the batches of a log in order. It can move to another thread while it does.
@@ -129,12 +127,16 @@ pub(super) struct CleanedSegment {
     pub(super) aborted: Vec<AbortedTxn>,
     /// Whether any batch was dropped or rewritten.
     pub(super) is_changed: bool,
+    /// The number of bytes by which the batches may still grow in total.
+    spare_bytes: usize,
 }
 
 impl CleanedSegment {
-    pub(super) fn new(offsets: Range<Offset>) -> Self {
+    /// Starts the replacement for segments that have `offsets` and a total size of `original_bytes`.
+    pub(super) fn new(offsets: Range<Offset>, original_bytes: usize) -> Self {
+        let spare_bytes = Position::MAX.since(Position::ZERO).saturating_sub(original_bytes);
         let index = SegmentIndex::new(offsets.start);
-        Self { next: offsets.end, len: Position::ZERO, index, aborted: Vec::new(), is_changed: false }
+        Self { next: offsets.end, len: Position::ZERO, index, aborted: Vec::new(), is_changed: false, spare_bytes }
     }
 }
 
@@ -180,7 +182,7 @@ impl BatchFilter {
             in_transaction: BTreeSet::new(),
             last_epoch: None,
             selection: RecordSelection::default(),
-            segment: CleanedSegment::new(collected.offsets),
+            segment: CleanedSegment::new(collected.offsets, 0),
             output: Vec::new(),
         }
     }
@@ -242,6 +244,17 @@ impl BatchFilter {
         Ok(if is_recent { self.write_empty(header, *header) } else { Outcome::Obsolete })
     }
 
+    /// Reserves space for a rewritten batch, which a delete horizon or another compression level can make larger than
+    /// the original. Returns `false` if the batch or its segment would become too large.
+    fn try_reserve(&mut self, rewritten: &BatchHeader, original: &BatchHeader) -> bool {
+        let growth = rewritten.len.saturating_sub(original.len);
+        let fits = rewritten.len <= BATCH_BYTES_MAX && growth <= self.segment.spare_bytes;
+        if fits {
+            self.segment.spare_bytes = self.segment.spare_bytes + original.len - rewritten.len;
+        }
+        fits
+    }
+
     /// Replaces the batch with the header `old` by an empty one with the header fields of `new`.
     fn write_empty(&mut self, old: &BatchHeader, new: BatchHeader) -> Outcome {
         if old.record_count == 0 && old.producer == new.producer {
@@ -259,6 +272,7 @@ impl BatchVisitor for BatchFilter {
     fn visit(&mut self, batch: &StoredBatch<'_>) -> Result<(), InvalidBatch> {
         let header = &batch.header;
         let begins_epoch = std::mem::replace(&mut self.last_epoch, header.leader_epoch) != header.leader_epoch;
+        let output_start = self.output.len();
         let mut outcome = match header.attributes.is_control() {
             _ if header.base_offset >= self.mapped_end => Outcome::Unchanged,
             true => self.filter_marker(batch)?,
@@ -267,6 +281,12 @@ impl BatchVisitor for BatchFilter {
         if matches!(outcome, Outcome::Obsolete) && (begins_epoch || header.next_offset() == self.segment.next) {
             // Without its producer, the batch neither opens a transaction nor revives a producer on another replica.
             outcome = self.write_empty(header, BatchHeader { producer: None, ..*header });
+        }
+        if let Outcome::Rewritten(rewritten) = outcome
+            && !self.try_reserve(&rewritten, header)
+        {
+            self.output.truncate(output_start);
+            outcome = Outcome::Unchanged;
         }
         self.segment.is_changed |= !matches!(outcome, Outcome::Unchanged);
         let retained = match outcome {
@@ -277,14 +297,34 @@ impl BatchVisitor for BatchFilter {
                 *header
             }
         };
-        if retained.len > BATCH_BYTES_MAX.min(Position::MAX.since(self.segment.len)) {
-            return Err(InvalidBatch::TooLarge);
-        }
         self.segment.index.add(indexed(&retained, self.segment.len));
         self.segment.len = self.segment.len.advance(retained.len);
         if retained.attributes.is_control() {
             self.segment.aborted.extend(self.aborted.find(&retained));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource, headers};
+
+    use super::*;
+
+    #[test]
+    fn batch_is_copied_if_a_delete_horizon_would_overflow_its_segment() {
+        let mut builder = BatchBuilder::new(Compression::None);
+        builder.push(NewRecord { timestamp_ms: 0, key: Some(b"k"), value: None, headers: &[] });
+        let batch = builder.build().place(Offset::ZERO, LeaderEpoch::ZERO, TimestampSource::FromRecords).to_bytes();
+        let offsets = Offset::ZERO..Offset::new(1);
+        for (original_bytes, is_rewritten) in [(batch.len(), true), (Position::MAX.since(Position::ZERO), false)] {
+            let collected = KeyCollector::new(KeyMap::new(1, Offset::ZERO, &[0; 16]), offsets.clone());
+            let active = ActiveProducers::of(&ProducerState::default());
+            let mut filter = BatchFilter::new(collected, active, 0, 86_400_000);
+            filter.segment = CleanedSegment::new(offsets.clone(), original_bytes);
+            filter.visit(&headers(&batch).next().unwrap()).unwrap();
+            assert_eq!((filter.output != batch, filter.segment.is_changed), (is_rewritten, is_rewritten));
+        }
     }
 }

@@ -58,7 +58,7 @@ pub struct CompactionConfig {
 pub(crate) struct CleanerState {
     /// The first offset that no pass has seen. Each key has at most one record below it.
     pub(crate) first_dirty: Offset,
-    /// The base offset of the last batch that was replicated after a gap since the log was opened.
+    /// The end of the last gap that a swap or replication may have left since the log was opened.
     pub(crate) last_gap_end: Offset,
     /// The number of swaps since the log was opened.
     pub(crate) swaps: u64,

@@ -26,6 +26,9 @@ use crate::{Log, LogError};
 /// How often a throttled pass checks whether it has been interrupted.
 const INTERRUPTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The capacity that the output buffer keeps after a batch that was very large once it was decompressed.
+const OUTPUT_BYTES_RETAINED: usize = 4 << 20;
+
 /// The reason that a pass did not finish. The log has lost nothing, and may be partly cleaned.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CleanError {
@@ -181,10 +184,11 @@ impl<'a> Pass<'a> {
     ) -> Result<Box<BatchFilter>, CleanError> {
         let offsets = group[0].base..group[group.len() - 1].next;
         self.needs_from = offsets.start;
-        filter.segment = CleanedSegment::new(offsets.clone());
+        let original_bytes = group.iter().map(|segment| segment.len.since(Position::ZERO)).sum();
+        filter.segment = CleanedSegment::new(offsets.clone(), original_bytes);
         let replace = async {
             let mut filter = self.copy_group(filter, group).await?;
-            let cleaned = std::mem::replace(&mut filter.segment, CleanedSegment::new(offsets.clone()));
+            let cleaned = std::mem::replace(&mut filter.segment, CleanedSegment::new(offsets.clone(), 0));
             stats.bytes_before += group.iter().map(|segment| segment.len.in_file()).sum::<u64>();
             stats.bytes_after += cleaned.len.in_file();
             let is_swapped = cleaned.is_changed || group.len() > 1;
@@ -222,6 +226,7 @@ impl<'a> Pass<'a> {
                 self.throttle(filter.output.len()).await?;
                 writer.write(&filter.output).await.map_err(failed)?;
                 filter.output.clear();
+                filter.output.shrink_to(OUTPUT_BYTES_RETAINED);
             }
         }
         if filter.segment.is_changed || group.len() > 1 {

@@ -140,6 +140,8 @@ impl LogState {
                 *position = LogPosition { segment: next, position: Position::ZERO, offset: next };
             }
         }
+        // The pass may never finish and advance the first dirty offset.
+        self.cleaner.last_gap_end = self.cleaner.last_gap_end.max(next);
         self.cleaner.swaps += 1;
     }
 }

@@ -649,3 +649,22 @@ fn corrupt_batch_stops_the_pass_and_is_not_rewritten() {
         });
     }
 }
+
+#[test]
+fn segments_that_a_failed_pass_has_replaced_count_as_compacted() {
+    let site = TestMachine::new(1);
+    let disk = site.machine.disk();
+    site.run(async move {
+        let log = open(config(), crashed()).await;
+        append_segment(&log, &["a=1", "b=1"]).await;
+        append_segment(&log, &["c=1", "d=1"]).await;
+        // No two segments fit into one, so that each is a group of its own.
+        let single = LogConfig { roll: RollConfig { bytes: 200, ..config().roll }, ..config() };
+        log.update_config(single);
+        clean(&log).await;
+        append_segment(&log, &["a=2"]).await;
+        disk.corrupt(TestMachine::path("00000000000000000002.log"), 66, &[0x10]).unwrap();
+        assert!(matches!(try_clean(&log, unlimited()).await, Some(Err(_))));
+        assert_eq!(log.0.state.borrow().cleaner.last_gap_end, Offset::new(2));
+    });
+}

@@ -34,12 +34,19 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>)
         while space == QueueSpace::Available && partition.generation() == generation {
             let Some(next) = partition.next_cold_upload_offset() else { break };
             let from = next.max(log.local_log_start_offset());
+            if state.gap_read.get() == Some((generation, from)) {
+                space = read_failed(&state, &partition, &GAP_ERROR);
+                break;
+            }
             let read = log.read(from, log.written_offset(), UPLOAD_RANGE_BYTES_MAX, AtLeastOne::Yes).await;
             if partition.generation() != generation || partition.next_upload_offset() != Some(next) {
                 continue;
             }
             space = match read {
-                Ok(read) if has_gap(from, &read) => read_failed(&state, &partition, &GAP_ERROR),
+                Ok(read) if has_gap(from, &read) => {
+                    state.gap_read.set(Some((generation, from)));
+                    continue;
+                }
                 Ok(read) => match partition.skip_deleted_records(read.base().unwrap_or(from)) {
                     QueueSpace::Available if read.is_empty() && next == from => QueueSpace::Blocked,
                     QueueSpace::Available => partition
