@@ -29,7 +29,6 @@ def test_every_deliberate_difference_is_documented():
     assert {entry.name for area in AREAS.values() for entry in area.deliberate_differences} == documented
 
 
-@pytest.mark.full
 def test_every_advertised_version_has_a_scenario(sakia_address):
     advertised = advertised_versions(sakia_address)
     missing = {(api, version) for api, versions in advertised.items() for version in versions}
