@@ -8,6 +8,7 @@
 
 pub mod group;
 pub mod partition;
+mod pattern;
 pub mod state_machine;
 pub mod transaction;
 

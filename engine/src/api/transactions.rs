@@ -4,7 +4,7 @@
 //! The requests are InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, EndTxn, DescribeTransactions and
 //! ListTransactions.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, is_internal};
@@ -29,7 +29,6 @@ use sakia_protocol::transaction::{TransactionVersion, TxnProducer, TxnResult};
 use super::find_coordinator::offsets_partition;
 use super::{ApiContext, decode, ready, resolve_partition, respond};
 use crate::cluster::messages::ControlMessage;
-use crate::coordinators::transaction::group_by_topic;
 use crate::coordinators::{CoordinatorRequest, coordinator_partition, led_partitions};
 
 /// The first version of AddPartitionsToTxn that brokers send. It can have several transactions.
@@ -144,24 +143,24 @@ pub(super) async fn start_add_partitions(context: Rc<ApiContext>, request: Reque
     };
     let mut pending = Vec::with_capacity(transactions.len());
     for transaction in transactions {
-        let partitions = distinct_partitions(&transaction);
-        let checked = context.replicas.with_image(|image| check_partitions(image, &partitions, is_from_broker));
+        let distinct = distinct_partitions(&transaction.topics);
+        let checked = context.replicas.with_image(|image| check_partitions(image, &distinct, is_from_broker));
         let is_added = checked.is_ok() && !transaction.verify_only;
         let codes = match checked {
-            Ok(()) => submit_partitions(&context, &transaction, partitions.clone(), version).await,
+            Ok(partitions) => submit_partitions(&context, &transaction, partitions, version).await,
             Err(codes) => Box::pin(std::future::ready(codes)),
         };
-        pending.push((transaction, is_added, partitions, codes));
+        pending.push((transaction, is_added, distinct, codes));
     }
     Box::pin(async move {
         let mut response = AddPartitionsToTxnResponse::default();
-        for (AddPartitionsToTxnTransaction { transactional_id, topics, .. }, is_added, partitions, codes) in pending {
+        for (AddPartitionsToTxnTransaction { transactional_id, topics, .. }, is_added, distinct, codes) in pending {
             let codes = request.wait_for(codes).await;
             let codes: Vec<i16> = codes.into_iter().map(|code| wire_code(code, request.api_version >= 2)).collect();
             // An addition has one result, which Kafka reports for every entry of the request, even a repeated one.
             let topic_results = match is_added {
-                true => results_for_entries(topics, codes.first().copied().unwrap_or_default()),
-                false => results_for_partitions(partitions, codes),
+                true => topic_results(topics, std::iter::repeat(codes.first().copied().unwrap_or_default())),
+                false => topic_results(distinct, codes.into_iter()),
             };
             if is_from_broker {
                 response.results_by_transaction.push(AddPartitionsToTxnResult { transactional_id, topic_results });
@@ -173,22 +172,43 @@ pub(super) async fn start_add_partitions(context: Rc<ApiContext>, request: Reque
     })
 }
 
-fn distinct_partitions(transaction: &AddPartitionsToTxnTransaction) -> Vec<(String, i32)> {
-    let topics = transaction.topics.iter();
-    let partitions = topics.flat_map(|topic| topic.partitions.iter().map(|index| (&topic.name, *index)));
-    partitions.collect::<BTreeSet<_>>().into_iter().map(|(topic, index)| (topic.clone(), index)).collect()
+/// Sorts the topics and their partitions, and removes repetitions. A name can be long, so it is neither copied nor
+/// compared for each partition.
+fn distinct_partitions(topics: &[AddPartitionsToTxnTopic]) -> Vec<AddPartitionsToTxnTopic> {
+    let mut by_name: BTreeMap<&str, BTreeSet<i32>> = BTreeMap::new();
+    for topic in topics.iter().filter(|topic| !topic.partitions.is_empty()) {
+        by_name.entry(&topic.name).or_default().extend(&topic.partitions);
+    }
+    let topic = |(name, indexes): (&str, BTreeSet<i32>)| AddPartitionsToTxnTopic {
+        name: name.to_owned(),
+        partitions: indexes.into_iter().collect(),
+    };
+    by_name.into_iter().map(topic).collect()
 }
 
-/// Checks that all partitions exist and that a client may write to them. Otherwise none is added, and the error has one
-/// code per partition.
-fn check_partitions(image: &Image, partitions: &[(String, i32)], is_from_broker: bool) -> Result<(), Vec<ErrorCode>> {
-    let code = |(name, index): &(String, i32)| match image.topic_named(name) {
-        _ if !is_from_broker && is_internal(name) => ErrorCode::TopicAuthorizationFailed,
-        Some(topic) if resolve_partition(topic, *index).is_ok() => ErrorCode::OperationNotAttempted,
-        _ => ErrorCode::UnknownTopicOrPartition,
-    };
-    let codes: Vec<ErrorCode> = partitions.iter().map(code).collect();
-    if codes.iter().all(|code| *code == ErrorCode::OperationNotAttempted) { Ok(()) } else { Err(codes) }
+/// Lists the partitions if all of them exist and the sender may add them. Otherwise none is added, and the error has
+/// one code per partition.
+///
+/// `__consumer_offsets` is the only internal topic that accepts markers, and only a broker may name it.
+fn check_partitions(
+    image: &Image,
+    topics: &[AddPartitionsToTxnTopic],
+    is_from_broker: bool,
+) -> Result<Vec<(String, i32)>, Vec<ErrorCode>> {
+    let mut codes = Vec::new();
+    for AddPartitionsToTxnTopic { name, partitions } in topics {
+        let is_allowed = !is_internal(name) || (is_from_broker && name == OFFSETS_TOPIC);
+        let found = image.topic_named(name);
+        codes.extend(partitions.iter().map(|index| match found {
+            _ if !is_allowed => ErrorCode::TopicAuthorizationFailed,
+            Some(topic) if resolve_partition(topic, *index).is_ok() => ErrorCode::OperationNotAttempted,
+            _ => ErrorCode::UnknownTopicOrPartition,
+        }));
+    }
+    if codes.iter().any(|code| *code != ErrorCode::OperationNotAttempted) {
+        return Err(codes);
+    }
+    Ok(topics.iter().flat_map(|topic| topic.partitions.iter().map(|index| (topic.name.clone(), *index))).collect())
 }
 
 /// Passes an addition or verification to the coordinator. The returned future yields one code per partition.
@@ -217,24 +237,20 @@ async fn submit_partitions(
     })
 }
 
-fn results_for_entries(
+/// Gives each partition the next of `codes`.
+fn topic_results(
     topics: Vec<AddPartitionsToTxnTopic>,
-    partition_error_code: i16,
+    mut codes: impl Iterator<Item = i16>,
 ) -> Vec<AddPartitionsToTxnTopicResult> {
-    let partition = |partition_index| AddPartitionsToTxnPartitionResult { partition_index, partition_error_code };
+    let partition = |(partition_index, partition_error_code)| AddPartitionsToTxnPartitionResult {
+        partition_index,
+        partition_error_code,
+    };
     let topic = |AddPartitionsToTxnTopic { name, partitions }| AddPartitionsToTxnTopicResult {
         name,
-        results_by_partition: partitions.into_iter().map(partition).collect(),
+        results_by_partition: partitions.into_iter().zip(&mut codes).map(partition).collect(),
     };
     topics.into_iter().map(topic).collect()
-}
-
-fn results_for_partitions(partitions: Vec<(String, i32)>, codes: Vec<i16>) -> Vec<AddPartitionsToTxnTopicResult> {
-    let results = partitions.into_iter().zip(codes).map(|((topic, partition_index), partition_error_code)| {
-        (topic, AddPartitionsToTxnPartitionResult { partition_index, partition_error_code })
-    });
-    let topic = |(name, results_by_partition)| AddPartitionsToTxnTopicResult { name, results_by_partition };
-    group_by_topic(results).map(topic).collect()
 }
 
 /// Handles DescribeTransactions.
@@ -348,4 +364,37 @@ async fn generate_producer_id(context: &ApiContext) -> Result<i64, ErrorCode> {
     let unavailable = ErrorCode::CoordinatorNotAvailable;
     context.control.send(ControlMessage::GenerateProducerId { reply }).await.map_err(|_| unavailable)?;
     receiver.await.ok_or(unavailable)?
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_config::internal_topics::WAL_METADATA_TOPIC;
+
+    use super::*;
+
+    fn topic(name: &str, partitions: impl IntoIterator<Item = i32>) -> AddPartitionsToTxnTopic {
+        AddPartitionsToTxnTopic { name: name.to_owned(), partitions: partitions.into_iter().collect() }
+    }
+
+    #[test]
+    fn rejected_partitions_are_reported_once_under_one_copy_of_their_name() {
+        let long = "x".repeat(32_000);
+        let topics = [topic(&long, 0..50_000), topic("empty", []), topic(OFFSETS_TOPIC, [1, 1]), topic(&long, [7, -1])];
+        let distinct = distinct_partitions(&topics);
+        assert!(distinct == [topic(OFFSETS_TOPIC, [1]), topic(&long, -1..50_000)]);
+        let codes = check_partitions(&Image::default(), &distinct, false).unwrap_err();
+        let results = topic_results(distinct, codes.into_iter().map(|code| code.code()));
+        let summary = results.iter().map(|topic| &topic.results_by_partition);
+        let summary: Vec<_> = summary.map(|results| (results.len(), results[0].partition_error_code)).collect();
+        assert_eq!(summary, [(1, 29), (50_001, 3)]);
+    }
+
+    #[test]
+    fn broker_may_add_no_internal_topic_other_than_the_offsets_topic() {
+        let check = |name| check_partitions(&Image::default(), &[topic(name, [0])], true);
+        for name in [TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC] {
+            assert_eq!(check(name), Err(vec![ErrorCode::TopicAuthorizationFailed]));
+        }
+        assert_eq!(check(OFFSETS_TOPIC), Err(vec![ErrorCode::UnknownTopicOrPartition]));
+    }
 }

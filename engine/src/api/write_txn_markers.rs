@@ -11,6 +11,7 @@ use std::time::Duration;
 use sakia_config::internal_topics::{OFFSETS_TOPIC, is_internal};
 use sakia_io::{OneshotReceiver, oneshot, wall_clock_ms};
 use sakia_log::AppendOrigin;
+use sakia_metadata::image::TopicImage;
 use sakia_network::connection::{LocalFuture, Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::TopicIdPartition;
@@ -75,7 +76,7 @@ pub(super) async fn start(context: Rc<ApiContext>, mut request: Request) -> Loca
                     result.outcome.map_or_else(|error| error.code, |_| ErrorCode::None);
             }
         }
-        respond(&request, &to_response(entries))
+        respond(&request, &to_response(&entries))
     })
 }
 
@@ -93,11 +94,14 @@ fn plan_writes(
         coordinator_epoch: wire.coordinator_epoch,
     });
     let version = if wire.transaction_version >= 2 { TransactionVersion::V2 } else { TransactionVersion::V1 };
-    let mut seen = BTreeSet::new();
+    // A name can be long, so it is not looked up for each partition.
+    let mut seen: BTreeMap<&str, BTreeSet<i32>> = BTreeMap::new();
     for topic in &wire.topics {
         let name: Rc<str> = Rc::from(topic.name.as_str());
-        for &partition in topic.partition_indexes.iter().filter(|index| seen.insert((&topic.name, **index))) {
-            let code = match (resolve_local_partition(context, &name, partition), marker) {
+        let (found, seen) = (resolve_topic(context, TopicRef::Name(&name)), seen.entry(&topic.name).or_default());
+        for &partition in topic.partition_indexes.iter().filter(|index| seen.insert(**index)) {
+            let found = found.as_ref().map_err(|code| *code);
+            let code = match (found.and_then(|topic| resolve_local_partition(context, topic, partition)), marker) {
                 (Err(code), _) => code,
                 (Ok(_), None) => ErrorCode::UnknownServerError,
                 (Ok(key), Some(marker)) => {
@@ -112,9 +116,12 @@ fn plan_writes(
 }
 
 /// Finds a partition that can have transactions. As in Kafka, one without a replica on this broker is unknown.
-fn resolve_local_partition(context: &ApiContext, topic: &str, index: i32) -> Result<TopicIdPartition, ErrorCode> {
-    let topic = resolve_topic(context, TopicRef::Name(topic))?;
-    let key = resolve_partition(&topic, index)?;
+fn resolve_local_partition(
+    context: &ApiContext,
+    topic: &TopicImage,
+    index: i32,
+) -> Result<TopicIdPartition, ErrorCode> {
+    let key = resolve_partition(topic, index)?;
     if !topic.partitions[key.partition.index()].replicas.contains(&context.config.node_id) {
         return Err(ErrorCode::UnknownTopicOrPartition);
     }
@@ -145,10 +152,11 @@ async fn append_markers(context: &ApiContext, writes: Vec<MarkerWrite>) -> Vec<O
 }
 
 /// Groups the results by producer and topic. As in Kafka, the last result for a producer's partition counts.
-fn to_response(entries: Vec<Entry>) -> WriteTxnMarkersResponse {
+fn to_response(entries: &[Entry]) -> WriteTxnMarkersResponse {
     let mut grouped: BTreeMap<i64, BTreeMap<Rc<str>, BTreeMap<i32, ErrorCode>>> = BTreeMap::new();
-    for Entry { producer_id, topic, partition, code } in entries {
-        grouped.entry(producer_id).or_default().entry(topic).or_default().insert(partition, code);
+    for run in entries.chunk_by(|a, b| a.producer_id == b.producer_id && Rc::ptr_eq(&a.topic, &b.topic)) {
+        let codes = grouped.entry(run[0].producer_id).or_default().entry(run[0].topic.clone()).or_default();
+        codes.extend(run.iter().map(|entry| (entry.partition, entry.code)));
     }
     let partition = |(partition_index, code): (i32, ErrorCode)| WritableTxnMarkerPartitionResult {
         partition_index,

@@ -135,7 +135,7 @@ impl ReplicaListener for GroupRuntime {
         });
     }
 
-    /// A coordinator that is still loading keeps the topic's offsets until they expire.
+    /// A coordinator that is still loading deletes the topic's offsets when it finishes.
     fn on_topic_deleted(self: Rc<Self>, topic: &str) {
         self.update_all(|coordinator, clock| coordinator.on_topic_deleted(topic, clock));
     }

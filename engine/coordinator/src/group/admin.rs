@@ -12,6 +12,7 @@ use sakia_protocol::messages::offset_delete::{
 use super::classic::{ClassicGroup, DEAD, State};
 use super::context::AppendCompletion;
 use super::coordinator::GroupCoordinator;
+use super::limits::UNKNOWN_TOPIC_GRACE_MS;
 use super::membership::{Group, GroupState};
 use super::records::GroupRecord;
 use super::request::{Effects, GroupRequestBody, GroupResponse};
@@ -56,6 +57,10 @@ impl GroupCoordinator {
 
     /// Deletes an empty group, or some of a group's offsets.
     pub(super) fn delete(&mut self, ticket: Ticket, body: GroupRequestBody, clock: Clock) -> Effects {
+        if self.has_forgotten_records {
+            let response = body.error_response(ErrorCode::CoordinatorLoadInProgress);
+            return Effects { reload: true, ..Effects::respond(ticket, response) };
+        }
         let group_id = body.group_id().expect("a delete request has a group ID").to_owned();
         let Some(group) = self.groups.get(&group_id) else {
             return Effects::respond(ticket, body.error_response(ErrorCode::GroupIdNotFound));
@@ -78,7 +83,7 @@ impl GroupCoordinator {
                 let all = stored.chain(in_flight.into_values().flatten()).collect();
                 let mut records = tombstones(&group_id, all);
                 records.extend(group.membership.tombstones(&group_id));
-                let completion = AppendCompletion::Respond {
+                let completion = AppendCompletion::Delete {
                     ticket,
                     response: GroupResponse::Delete(ErrorCode::None),
                     request: Box::new(body),
@@ -123,7 +128,7 @@ impl GroupCoordinator {
             return Effects::respond(ticket, GroupResponse::DeleteOffsets(response));
         }
         let records = remove_offsets(group, &group_id, removed);
-        let completion = AppendCompletion::Respond {
+        let completion = AppendCompletion::Delete {
             ticket,
             response: GroupResponse::DeleteOffsets(response),
             request: Box::new(GroupRequestBody::DeleteOffsets(request)),
@@ -133,13 +138,13 @@ impl GroupCoordinator {
         })
     }
 
-    /// Deletes expired offsets, and groups that have neither members nor offsets.
+    /// Deletes expired offsets, offsets of deleted topics, and groups that have neither members nor offsets.
     ///
     /// The broker calls this every `offsets.retention.check.interval.ms`.
     pub fn expire_offsets(&mut self, clock: Clock) -> Effects {
         let retention = self.config().offsets_retention;
         let in_flight = self.pending.offsets();
-        let mut effects = Effects::default();
+        let mut effects = self.delete_orphaned_offsets(clock.wall_ms.saturating_sub(UNKNOWN_TOPIC_GRACE_MS), clock);
         for group_id in self.groups.keys().cloned().collect::<Vec<_>>() {
             let group = self.groups.get_mut(&group_id).expect("the ID came from the group map");
             let mut removed = group.expired_offsets(clock.wall_ms, retention);
@@ -153,12 +158,30 @@ impl GroupCoordinator {
             }
             if !records.is_empty() {
                 let more = self.with_group(&group_id, Uuid::ZERO, clock, |_, context| {
-                    context.append(records, AppendCompletion::Nothing);
+                    context.append(records, AppendCompletion::Tombstones);
                 });
                 effects.appends.extend(more.appends);
             }
             if is_unused {
                 self.remove_group(&group_id);
+            }
+        }
+        effects
+    }
+
+    /// Deletes the offsets up to `committed_until_ms` whose topic ID no longer exists, which [`Self::on_topic_deleted`]
+    /// has missed or failed to delete.
+    pub(super) fn delete_orphaned_offsets(&mut self, committed_until_ms: i64, clock: Clock) -> Effects {
+        let in_flight = self.pending.offsets();
+        let mut effects = Effects::default();
+        for group_id in self.groups.keys().cloned().collect::<Vec<_>>() {
+            let group = self.groups.get_mut(&group_id).expect("the ID came from the group map");
+            let mut removed = group.offsets.remove_orphans(|name| self.topics.topic_id(name), committed_until_ms);
+            removed.retain(|(topic, partition)| !in_flight.contains(&(group_id.clone(), topic.clone(), *partition)));
+            if !removed.is_empty() {
+                effects.extend(self.with_group(&group_id, Uuid::ZERO, clock, |_, context| {
+                    context.append(tombstones(&group_id, removed), AppendCompletion::Tombstones);
+                }));
             }
         }
         effects
@@ -178,7 +201,7 @@ impl GroupCoordinator {
             }
             let records = remove_offsets(group, &group_id, removed);
             let more = self.with_group(&group_id, Uuid::ZERO, clock, |_, context| {
-                context.append(records, AppendCompletion::Nothing);
+                context.append(records, AppendCompletion::Tombstones);
             });
             effects.appends.extend(more.appends);
         }

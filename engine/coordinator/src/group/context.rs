@@ -21,8 +21,10 @@ pub(super) enum AppendCompletion {
     Replace(Replacement),
     /// Makes the offsets visible and responds to the commit.
     Commit(PendingCommit),
-    /// Sends the prepared response, or an error response to the request if the append failed.
-    Respond { ticket: Ticket, response: GroupResponse, request: Box<GroupRequestBody> },
+    /// Responds to a client's deletion. It has already been applied in memory, so a failure reloads the coordinator.
+    Delete { ticket: Ticket, response: GroupResponse, request: Box<GroupRequestBody> },
+    /// Ends a deletion that the coordinator started itself. A failure causes no reload, which would only repeat it.
+    Tombstones,
     /// Continues the requests that wait for a consumer group.
     Consumer(ConsumerCompletion),
     /// No request is waiting for the append.

@@ -49,6 +49,9 @@ pub struct GroupCoordinator {
     /// The consumer groups while the log is replayed.
     replayed: ReplayedGroups,
     pub(super) barrier: Barrier,
+    /// Whether a failed append may have left offsets or groups in the log that are not in memory. A deletion would
+    /// write no tombstones for them.
+    pub(super) has_forgotten_records: bool,
 }
 
 impl GroupCoordinator {
@@ -65,6 +68,7 @@ impl GroupCoordinator {
             transactions: OpenTransactions::default(),
             replayed: ReplayedGroups::default(),
             barrier: Barrier::Needed,
+            has_forgotten_records: false,
         }
     }
 
@@ -164,14 +168,21 @@ impl GroupCoordinator {
         let effects = context.effects;
         if group.is_unused() && !self.pending.has_group(group_id) {
             self.remove_group(group_id);
-        } else if let Some(deadline) = group.membership.next_deadline()
-            && group.timer.is_none_or(|timer| deadline < timer)
-        {
-            let earlier = group.timer.replace(deadline);
-            self.timers.extend([(deadline, group_id.to_owned())]);
-            earlier.map(|earlier| self.timers.remove(&(earlier, group_id.to_owned())));
+        } else if let Some(deadline) = group.membership.next_deadline() {
+            self.schedule_timer(group_id, deadline);
         }
         effects
+    }
+
+    /// Makes the group's timer fire no later than `deadline`.
+    pub(super) fn schedule_timer(&mut self, group_id: &str, deadline: Duration) {
+        let group = self.groups.get_mut(group_id).expect("the caller checked that the group exists");
+        if group.timer.is_none_or(|timer| deadline < timer) {
+            if let Some(later) = group.timer.replace(deadline) {
+                self.timers.remove(&(later, group_id.to_owned()));
+            }
+            self.timers.insert((deadline, group_id.to_owned()));
+        }
     }
 
     pub(super) fn remove_group(&mut self, group_id: &str) {
@@ -221,7 +232,7 @@ impl StateMachine for GroupCoordinator {
         self.apply_marker(marker, position);
     }
 
-    /// Every member gets a full session timeout.
+    /// Every member gets a full session timeout, and the offsets of topics that no longer exist are deleted.
     fn finish_loading(&mut self, clock: Clock) -> Effects {
         for (group_id, consumer) in std::mem::take(&mut self.replayed).finish(&self.topics, clock) {
             let group = self.groups.entry(group_id).or_insert_with(|| Group::new(0));
@@ -238,7 +249,7 @@ impl StateMachine for GroupCoordinator {
             group.timer = group.membership.next_deadline();
             self.timers.extend(group.timer.map(|timer| (timer, group_id.clone())));
         }
-        Effects::default()
+        self.delete_orphaned_offsets(i64::MAX, clock)
     }
 
     fn handle(&mut self, ticket: Ticket, request: GroupRequest, clock: Clock) -> Effects {
@@ -279,6 +290,11 @@ impl StateMachine for GroupCoordinator {
         let Some((group_id, completion)) = self.pending.take(number) else {
             return self.complete_marker(number, result);
         };
+        self.has_forgotten_records |= matches!(
+            (&completion, result),
+            (AppendCompletion::Commit(_), Err(ErrorCode::RequestTimedOut | ErrorCode::NotEnoughReplicasAfterAppend))
+                | (AppendCompletion::Tombstones, Err(_))
+        );
         if let AppendCompletion::Commit(commit) = completion {
             return self.complete_commit(&group_id, number, commit, result);
         }
@@ -298,11 +314,7 @@ impl StateMachine for GroupCoordinator {
                 let group = group.expect_classic();
                 group.complete_replacement(completion, result.map_err(group_error), context)
             }
-            AppendCompletion::Respond { ticket, response, request } => {
-                let response = result.map_or_else(|error| request.error_response(group_error(error)), |()| response);
-                context.respond(ticket, response);
-            }
-            AppendCompletion::Commit(_) | AppendCompletion::Consumer(_) | AppendCompletion::Nothing => {}
+            other => context.effects.extend(complete_without_group(other, result)),
         })
     }
 
@@ -315,12 +327,13 @@ impl StateMachine for GroupCoordinator {
         // Each group runs at most once per call, even if it schedules another timer for the current time.
         let later = self.timers.split_off(&(clock.now + Duration::from_nanos(1), String::new()));
         for (_, group_id) in std::mem::replace(&mut self.timers, later) {
-            if let Some(group) = self.groups.get_mut(&group_id) {
-                group.timer = None;
-                effects.extend(
-                    self.with_group(&group_id, Uuid::ZERO, clock, |group, context| group.membership.on_timer(context)),
-                );
-            }
+            let Some(group) = self.groups.get_mut(&group_id) else { continue };
+            group.timer = None;
+            effects.extend(if group.consumer().is_some() && self.barrier != Barrier::Committed {
+                self.postpone_timer(group_id, clock)
+            } else {
+                self.with_group(&group_id, Uuid::ZERO, clock, |group, context| group.membership.on_timer(context))
+            });
         }
         effects
     }
@@ -391,11 +404,13 @@ fn leave(
     LeaveGroupResponse { error_code: group.leave(&[identity], context)[0].code(), ..Default::default() }
 }
 
-/// Builds the response for a finished append whose classic group no longer exists, or whose coordinator has
-/// resigned.
+/// Builds the response for a finished append that does not change its group, whose classic group no longer exists, or
+/// whose coordinator has resigned.
 fn complete_without_group(completion: AppendCompletion, result: Result<(), ErrorCode>) -> Effects {
     match (completion, result) {
-        (AppendCompletion::Assign { .. } | AppendCompletion::Nothing, _) => Effects::default(),
+        (AppendCompletion::Assign { .. } | AppendCompletion::Tombstones | AppendCompletion::Nothing, _) => {
+            Effects::default()
+        }
         (AppendCompletion::Replace(completion), result) => {
             let error = result.err().map_or(ErrorCode::UnknownMemberId, group_error);
             Effects::respond(
@@ -407,9 +422,9 @@ fn complete_without_group(completion: AppendCompletion, result: Result<(), Error
             completion.fail(result.err().unwrap_or(ErrorCode::NotCoordinator))
         }
         (AppendCompletion::Commit(commit), result) => commit.respond(result),
-        (AppendCompletion::Respond { ticket, response, .. }, Ok(())) => Effects::respond(ticket, response),
-        (AppendCompletion::Respond { ticket, request, .. }, Err(error)) => {
-            Effects::respond(ticket, request.error_response(group_error(error)))
+        (AppendCompletion::Delete { ticket, response, .. }, Ok(())) => Effects::respond(ticket, response),
+        (AppendCompletion::Delete { ticket, request, .. }, Err(error)) => {
+            Effects { reload: true, ..Effects::respond(ticket, request.error_response(group_error(error))) }
         }
     }
 }

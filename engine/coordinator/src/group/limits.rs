@@ -53,9 +53,13 @@ pub const CONSUMER_ID_BYTES_MAX: usize = 4096;
 /// The maximum size of the subscription of a consumer group's member, which must fit into one record.
 pub const MEMBER_METADATA_BYTES_MAX: usize = 4 << 20;
 
-/// The maximum size of the members of a consumer group that becomes a classic group, which is stored in one record. A
-/// larger group stays a consumer group.
+/// The maximum size of the one record that stores a consumer group after it has become a classic group. A larger group
+/// stays a consumer group.
 pub const DOWNGRADE_BYTES_MAX: usize = 8 << 20;
 
-/// The maximum size of a compiled regular expression. A larger one gets `INVALID_REGULAR_EXPRESSION`.
-pub const REGEX_BYTES_MAX: usize = 256 << 10;
+/// How long the timer of a consumer group is postponed while the coordinator's barrier is not committed.
+pub const BARRIER_RETRY_BACKOFF: Duration = Duration::from_secs(5);
+
+/// How long the periodic check spares a new offset whose topic is unknown. The shard that accepted the commit may have
+/// learned of the topic before the coordinator's shard.
+pub const UNKNOWN_TOPIC_GRACE_MS: i64 = 60_000;

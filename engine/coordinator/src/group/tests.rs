@@ -3,6 +3,7 @@
 mod admin;
 mod commits;
 mod consumer;
+mod deletions;
 mod joins;
 mod randomized;
 mod records;
@@ -293,8 +294,9 @@ impl Harness {
                 coordinator.replay(&key, value.as_ref(), transaction).expect("record should be replayable");
             }
         }
-        coordinator.finish_loading(self.clock());
+        let effects = coordinator.finish_loading(self.clock());
         self.coordinator = coordinator;
+        self.process(effects);
     }
 }
 

@@ -3,16 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use regex_lite::{Regex, RegexBuilder};
+use regex_lite::Regex;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_transactions::{self, TopicData};
 use sakia_protocol::messages::list_transactions::{ListTransactionsRequest, ListedTransaction};
 
 use super::metadata::{TransactionMetadata, TransactionState};
-
-/// The maximum size of a compiled pattern, which bounds the time to match it against each byte of an ID. A larger
-/// pattern gets `INVALID_REGULAR_EXPRESSION`.
-const PATTERN_BYTES_MAX: usize = 64 << 10;
+use crate::pattern::compile_full_match;
 
 /// The states that Kafka accepts in a filter, although it never lists a transaction in them.
 const TRANSIENT_STATE_NAMES: [&str; 2] = ["Dead", "PrepareEpochFence"];
@@ -48,7 +45,7 @@ impl ListFilter {
             unknown_states: names.into_iter().map(str::to_owned).collect(),
             producer_ids: request.producer_id_filters.iter().copied().collect(),
             older_than_ms: Some(request.duration_filter).filter(|duration_ms| *duration_ms >= 0),
-            pattern: pattern.map(compile_full_match).transpose()?,
+            pattern: pattern.map(compile_full_match).transpose().map_err(|_| ErrorCode::InvalidRegularExpression)?,
         })))
     }
 
@@ -72,18 +69,6 @@ impl ListFilter {
             transaction_state: metadata.state.name().to_owned(),
         })
     }
-}
-
-fn compile_full_match(pattern: &str) -> Result<Regex, ErrorCode> {
-    let compile = |pattern: &str| {
-        RegexBuilder::new(pattern)
-            .size_limit(PATTERN_BYTES_MAX)
-            .build()
-            .map_err(|_| ErrorCode::InvalidRegularExpression)
-    };
-    // The enclosing group would make a malformed pattern such as `a)(b` valid.
-    compile(pattern)?;
-    compile(&format!(r"\A(?:{pattern})\z"))
 }
 
 pub(super) fn describe(id: &str, metadata: &TransactionMetadata) -> describe_transactions::TransactionState {

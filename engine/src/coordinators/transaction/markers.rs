@@ -117,17 +117,45 @@ async fn send(client: Rc<PeerClient>, request: WriteTxnMarkersRequest) -> Vec<Na
 }
 
 /// `INVALID_PRODUCER_EPOCH` counts as finished: the partition has a later epoch of the producer, so the transaction has
-/// already ended there, and no retry could succeed.
+/// already ended there, and no retry could succeed. So does `INVALID_TOPIC_EXCEPTION`, which means that the topic
+/// cannot have transactions.
 fn finished_partitions(response: WriteTxnMarkersResponse) -> Vec<NamedPartition> {
     let mut finished = Vec::new();
     for topic in response.markers.into_iter().flat_map(|marker| marker.topics) {
         for result in topic.partitions {
             let partition = result.partition_index;
             match ErrorCode::from_wire(result.error_code) {
-                ErrorCode::None | ErrorCode::InvalidProducerEpoch => finished.push((topic.name.clone(), partition)),
+                ErrorCode::None | ErrorCode::InvalidProducerEpoch | ErrorCode::InvalidTopicException => {
+                    finished.push((topic.name.clone(), partition));
+                }
                 code => debug!(topic = topic.name, partition, code = code.name(), "a transaction marker was rejected"),
             }
         }
     }
     finished
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_protocol::messages::write_txn_markers::{
+        WritableTxnMarkerPartitionResult, WritableTxnMarkerResult, WritableTxnMarkerTopicResult,
+    };
+
+    use super::*;
+
+    #[test]
+    fn marker_is_retried_only_if_it_can_still_succeed() {
+        for (code, is_finished) in [
+            (ErrorCode::None, true),
+            (ErrorCode::InvalidProducerEpoch, true),
+            (ErrorCode::InvalidTopicException, true),
+            (ErrorCode::NotLeaderOrFollower, false),
+            (ErrorCode::UnknownTopicOrPartition, false),
+        ] {
+            let partitions = vec![WritableTxnMarkerPartitionResult { partition_index: 0, error_code: code.code() }];
+            let topics = vec![WritableTxnMarkerTopicResult { name: "t".to_owned(), partitions }];
+            let markers = vec![WritableTxnMarkerResult { producer_id: 1, topics }];
+            assert_eq!(finished_partitions(WriteTxnMarkersResponse { markers }).len(), usize::from(is_finished));
+        }
+    }
 }

@@ -80,9 +80,7 @@ impl TransactionRuntime {
 }
 
 /// Collects the values of each topic, in the order of the topic names.
-pub(crate) fn group_by_topic<T>(
-    entries: impl IntoIterator<Item = (String, T)>,
-) -> impl Iterator<Item = (String, Vec<T>)> {
+fn group_by_topic<T>(entries: impl IntoIterator<Item = (String, T)>) -> impl Iterator<Item = (String, Vec<T>)> {
     let mut by_topic: BTreeMap<String, Vec<T>> = BTreeMap::new();
     for (topic, value) in entries {
         by_topic.entry(topic).or_default().push(value);

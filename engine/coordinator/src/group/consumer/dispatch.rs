@@ -5,7 +5,8 @@
 //!
 //! A coordinator may have replayed records that are not committed yet. The first request for a consumer group therefore
 //! appends a barrier, and such requests wait until it is committed. The barrier also keeps a partition that accepts no
-//! writes from being reloaded for every request, because a failed barrier has changed nothing.
+//! writes from being reloaded for every request, because a failed barrier has changed nothing. Timers wait for it
+//! too, and all timeouts start again when it is committed, because members could not renew their sessions until then.
 
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Uuid;
@@ -22,7 +23,7 @@ use super::{ConsumerGroup, Rejection, Update, migration};
 use crate::group::classic::ClassicGroup;
 use crate::group::context::{AppendCompletion, GroupContext};
 use crate::group::coordinator::{GroupCoordinator, new_context};
-use crate::group::limits::GROUPS_MAX;
+use crate::group::limits::{BARRIER_RETRY_BACKOFF, GROUPS_MAX};
 use crate::group::membership::{Group, Membership};
 use crate::group::records::GroupRecord;
 use crate::group::request::{Effects, GroupRequest, GroupRequestBody, GroupResponse, join_error_response};
@@ -110,7 +111,7 @@ impl GroupCoordinator {
         }
         let is_describe = matches!(request.body, GroupRequestBody::ConsumerDescribe { .. });
         if self.barrier != Barrier::Committed && !is_describe {
-            return self.wait_for_barrier(group_id, ticket, request, clock);
+            return self.request_barrier(group_id, vec![(ticket, request)], clock);
         }
         let group = self.groups.entry(group_id.clone()).or_insert_with(|| Group::new(clock.wall_ms));
         if group.membership.is_empty()
@@ -156,16 +157,23 @@ impl GroupCoordinator {
         }
     }
 
-    fn wait_for_barrier(&mut self, group_id: String, ticket: Ticket, request: GroupRequest, clock: Clock) -> Effects {
+    /// Requests the barrier instead of running a consumer group's timer, and schedules the timer again.
+    pub(crate) fn postpone_timer(&mut self, group_id: String, clock: Clock) -> Effects {
+        self.schedule_timer(&group_id, clock.now + BARRIER_RETRY_BACKOFF);
+        self.request_barrier(group_id, Vec::new(), clock)
+    }
+
+    /// Appends the barrier unless it is in flight, and makes `requests` wait for it.
+    fn request_barrier(&mut self, group_id: String, requests: Vec<(Ticket, GroupRequest)>, clock: Clock) -> Effects {
         if let Barrier::Appended(number) = self.barrier
             && let Some(AppendCompletion::Consumer(ConsumerCompletion::Barrier(waiting))) = self.pending.get_mut(number)
         {
-            waiting.push((ticket, request));
+            waiting.extend(requests);
             return Effects::default();
         }
         let record = GroupRecord::Consumer { group_id: group_id.clone(), record: ConsumerRecord::Barrier };
         let mut context = new_context(&self.config, &self.topics, &mut self.pending, group_id, Uuid::ZERO, clock);
-        let completion = AppendCompletion::Consumer(ConsumerCompletion::Barrier(vec![(ticket, request)]));
+        let completion = AppendCompletion::Consumer(ConsumerCompletion::Barrier(requests));
         self.barrier = Barrier::Appended(context.append(vec![record], completion));
         context.effects
     }
@@ -201,10 +209,22 @@ impl GroupCoordinator {
             }
             (ConsumerCompletion::Barrier(requests), Ok(())) => {
                 self.barrier = Barrier::Committed;
+                self.restart_timeouts(clock);
                 requests.into_iter().for_each(|(ticket, request)| effects.extend(self.handle(ticket, request, clock)));
             }
         }
         effects
+    }
+
+    fn restart_timeouts(&mut self, clock: Clock) {
+        let mut deadlines = Vec::new();
+        for (group_id, group) in &mut self.groups {
+            let Membership::Consumer(group) = &mut group.membership else { continue };
+            let session_timeout = self.topics.source.consumer_config(group_id).session_timeout;
+            group.members.values_mut().for_each(|member| member.restart_timeouts(clock.now, session_timeout));
+            deadlines.extend(group.next_deadline().map(|deadline| (group_id.clone(), deadline)));
+        }
+        deadlines.into_iter().for_each(|(group_id, deadline)| self.schedule_timer(&group_id, deadline));
     }
 }
 

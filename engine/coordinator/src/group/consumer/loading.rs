@@ -81,10 +81,7 @@ impl ReplayedGroup {
             }
             let (metadata, target) = (metadata.unwrap_or_default(), target.unwrap_or_default());
             let mut member = ConsumerMember { metadata, current, target, ..Default::default() };
-            member.renew_session(clock.now, session_timeout);
-            if !member.current.revoking.is_empty() {
-                member.rebalance_deadline = Some(clock.now + member.metadata.rebalance_timeout());
-            }
+            member.restart_timeouts(clock.now, session_timeout);
             group.insert_member(member_id, member, topics);
         }
         let latest = group.members.values().map(|member| member.current.epoch).fold(group.assignment_epoch, i32::max);

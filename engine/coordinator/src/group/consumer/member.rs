@@ -120,6 +120,12 @@ impl ConsumerMember {
         self.session_deadline = now + timeout;
     }
 
+    /// Gives a loaded member a full session timeout and, if it must revoke partitions, a full rebalance timeout.
+    pub(super) fn restart_timeouts(&mut self, now: Duration, group_timeout: Duration) {
+        self.renew_session(now, group_timeout);
+        self.rebalance_deadline = (!self.current.revoking.is_empty()).then(|| now + self.metadata.rebalance_timeout());
+    }
+
     pub(super) fn next_deadline(&self) -> Duration {
         self.rebalance_deadline.into_iter().chain(self.sync_deadline).fold(self.session_deadline, Duration::min)
     }

@@ -91,6 +91,10 @@ impl TopicCatalog {
         Some(self.changed.range(self.changed.len().checked_sub(count)?..))
     }
 
+    pub(crate) fn topic_id(&self, name: &str) -> Option<TopicId> {
+        self.source.topic(name).map(|topic| topic.id)
+    }
+
     /// Looks up a partition by topic name and index.
     pub(super) fn partition(&self, topic: &str, index: i32) -> Option<TopicIdPartition> {
         let topic = self.source.topic(topic).filter(|topic| index < topic.partitions)?;

@@ -13,6 +13,7 @@ use super::member::{
     AssignedPartitions, ClassicMetadata, ConsumerMember, ConsumerMetadata, CurrentAssignment, MemberState, Partitions,
 };
 use super::{CONSUMER, ConsumerEvent, ConsumerGroup, ConsumerState, Rejection, Update};
+use crate::CoordinatorRecord;
 use crate::group::classic::member::Member;
 use crate::group::classic::{ClassicGroup, State};
 use crate::group::context::GroupContext;
@@ -139,20 +140,19 @@ pub(super) fn downgrade(group: &ConsumerGroup, update: &mut Update<'_>, max_size
         member.protocols = consumer.metadata.classic.as_ref()?.protocols.clone();
     }
     let protocol = classic.select_protocol()?;
-    let mut record_bytes = 0;
     for (member, consumer) in classic.members.values_mut().zip(group.members.values()) {
         // The stored assignment is what the member may be consuming, so that another upgrade finds the true owners.
         let owned: Partitions = consumer.current.owned().copied().collect();
         let subscription = member.metadata(&protocol);
         member.assignment = write_assignment(&owned, &subscription, update.topics);
-        record_bytes += member.client_id.len() + subscription.len() + member.assignment.len();
-    }
-    if record_bytes > DOWNGRADE_BYTES_MAX {
-        return None;
     }
     classic.protocol = Some(protocol);
+    let record = classic.record(&update.group_id, None);
+    if record.value().ok()??.len() > DOWNGRADE_BYTES_MAX {
+        return None;
+    }
     update.records.extend(group.tombstones(&update.group_id));
-    update.records.push(classic.record(&update.group_id, None));
+    update.records.push(record);
     update.events.push(ConsumerEvent::Converted { group_id: update.group_id.clone(), group_type: CLASSIC });
     classic.resume(update.clock.now);
     Some(classic)

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
 
-use regex_lite::{Regex, RegexBuilder};
+use regex_lite::Regex;
 use sakia_protocol::api::error::ErrorCode;
 use siphasher::sip::SipHasher13;
 
 use super::Rejection;
 use super::member::ConsumerMetadata;
 use super::metadata::{TopicCatalog, TopicMetadata};
-use crate::group::limits::REGEX_BYTES_MAX;
+use crate::pattern::compile_full_match;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Subscriptions {
@@ -47,20 +47,12 @@ impl Pattern {
     }
 }
 
-/// Compiles an expression that must match a whole topic name.
-fn compile(pattern: &str) -> Result<Regex, regex_lite::Error> {
-    let build = |pattern: &str| RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).build();
-    // An expression such as `a)|(b` is invalid by itself but valid inside the anchors.
-    build(pattern)?;
-    build(&format!(r"\A(?:{pattern})\z"))
-}
-
 impl Subscriptions {
     pub(super) fn validate_regex(&self, pattern: &str) -> Result<(), Rejection> {
         if pattern.is_empty() || self.patterns.contains_key(pattern) {
             return Ok(());
         }
-        compile(pattern).map(drop).map_err(|error| {
+        compile_full_match(pattern).map(drop).map_err(|error| {
             // The message must fit into a string field even if the expression fills one.
             let shown = &pattern[..pattern.floor_char_boundary(1024)];
             let message = format!("SubscribedTopicRegex `{shown}` is not a valid regular expression: {error}.");
@@ -80,7 +72,8 @@ impl Subscriptions {
         if let Some(pattern) = self.patterns.get_mut(&member.regex) {
             pattern.members += 1;
         } else if !member.regex.is_empty() {
-            let mut pattern = Pattern { regex: compile(&member.regex).ok(), members: 1, matches: BTreeSet::new() };
+            let regex = compile_full_match(&member.regex).ok();
+            let mut pattern = Pattern { regex, members: 1, matches: BTreeSet::new() };
             pattern.match_all_topics(catalog);
             self.patterns.insert(member.regex.clone(), pattern);
             self.is_stale = true;

@@ -4,7 +4,7 @@
 //! that the previous owner has already sent. Such a fetch waits for the group's commits in flight, and then gets
 //! `UNSTABLE_OFFSET_COMMIT` for each partition that has a pending offset.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::TopicId;
@@ -61,15 +61,18 @@ impl GroupCoordinator {
 
 impl Offsets {
     fn fetch(&self, topics: &[OffsetFetchRequestTopics], require_stable: bool) -> Vec<OffsetFetchResponseTopics> {
-        let (mut seen, mut repeats) = (BTreeSet::new(), 0);
+        let (mut seen, mut repeats) = (BTreeMap::<&str, BTreeSet<i32>>::new(), 0);
         let topics = topics.iter().map(|topic| {
+            // A name can be long, so it is not looked up for each partition.
+            let (stored, seen) = (self.topics.get(&topic.name), seen.entry(&topic.name).or_default());
             let admitted = topic.partition_indexes.iter().filter(|index| {
-                let is_first = seen.insert((topic.name.as_str(), **index));
+                let is_first = seen.insert(**index);
                 repeats += usize::from(!is_first);
                 is_first || repeats <= REPEATED_PARTITIONS_MAX
             });
-            let partitions = admitted
-                .map(|index| entry(*index, self.partition(&topic.name, *index), topic.topic_id, require_stable));
+            let partitions = admitted.map(|index| {
+                entry(*index, stored.and_then(|stored| stored.get(index)), topic.topic_id, require_stable)
+            });
             let partitions = partitions.collect();
             OffsetFetchResponseTopics { name: topic.name.clone(), topic_id: topic.topic_id, partitions }
         });

@@ -124,6 +124,32 @@ impl Offsets {
         }
     }
 
+    /// Removes the offsets up to `committed_until_ms` that have another topic ID than `current_id` returns for their
+    /// topic. Returns the partitions that have no offset left. A tombstone for the others would delete valid offsets.
+    pub(super) fn remove_orphans(
+        &mut self,
+        current_id: impl Fn(&str) -> Option<TopicId>,
+        committed_until_ms: i64,
+    ) -> Vec<(String, i32)> {
+        let mut emptied = Vec::new();
+        for (topic, partitions) in &mut self.topics {
+            let current_id = current_id(topic);
+            let is_orphan = |LoggedOffset { value, .. }: &LoggedOffset| {
+                let is_other_topic = !value.topic_id.is_zero() && Some(value.topic_id) != current_id;
+                is_other_topic && value.committed_ms <= committed_until_ms
+            };
+            for (partition, offsets) in partitions {
+                offsets.committed.take_if(|offset| is_orphan(offset));
+                offsets.pending.retain(|_, offset| !is_orphan(offset));
+                if offsets.committed.is_none() && offsets.pending.is_empty() {
+                    emptied.push((topic.clone(), *partition));
+                }
+            }
+        }
+        emptied.iter().for_each(|(topic, partition)| self.remove(topic, *partition));
+        emptied
+    }
+
     /// Applies an offset record, which is pending if it is part of a transaction.
     fn insert(&mut self, topic: String, partition: i32, offset: LoggedOffset, transaction: Option<ProducerId>) {
         let offsets = self.topics.entry(topic).or_default().entry(partition).or_insert_with(|| {

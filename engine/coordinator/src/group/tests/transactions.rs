@@ -20,7 +20,7 @@ fn producer(id: i64) -> TxnProducer {
 }
 
 impl Harness {
-    fn send_txn_request(&mut self, id: i64, request: OffsetCommitRequest) -> Ticket {
+    pub(super) fn send_txn_request(&mut self, id: i64, request: OffsetCommitRequest) -> Ticket {
         self.send(GroupRequestBody::TxnCommit { producer: producer(id), guard: None, request })
     }
 
@@ -28,7 +28,7 @@ impl Harness {
         self.send_txn_request(id, commit_request("", -1, vec![entry(0, offset, "")]))
     }
 
-    fn send_marker(&mut self, id: i64, result: TxnResult) -> Ticket {
+    pub(super) fn send_marker(&mut self, id: i64, result: TxnResult) -> Ticket {
         let marker = TxnMarker { producer: producer(id), result, coordinator_epoch: 0 };
         self.send(GroupRequestBody::CompleteTxn { marker, version: TransactionVersion::V1 })
     }
@@ -54,14 +54,14 @@ impl Harness {
         self.expect_offset(ticket)
     }
 
-    fn expire(&mut self) {
+    pub(super) fn expire(&mut self) {
         let effects = self.coordinator.expire_offsets(self.clock());
         self.process(effects);
     }
 
     /// Asserts the stable offset before and after a restart.
     #[track_caller]
-    fn assert_durable(&mut self, expected: Result<i64, ErrorCode>) {
+    pub(super) fn assert_durable(&mut self, expected: Result<i64, ErrorCode>) {
         assert_eq!(self.stable_offset(), expected);
         self.restart();
         assert_eq!(self.stable_offset(), expected, "after a replay");

@@ -1,6 +1,7 @@
 //! Tests for classic members of consumer groups, and for conversions between the types of group.
 
 use super::*;
+use crate::group::limits::DOWNGRADE_BYTES_MAX;
 
 impl Harness {
     /// Forms a stable classic group in generation 1, and returns the ID of its member, which owns all partitions.
@@ -89,6 +90,24 @@ fn classic_members_stay_in_a_consumer_group_if_downgrades_are_disabled() {
     harness.metadata.config.borrow_mut().allows_upgrade = false;
     let ticket = harness.join_new();
     assert_eq!(error(&harness.expect_join(ticket)), ErrorCode::InconsistentGroupProtocol);
+}
+
+#[test]
+fn group_is_downgraded_only_if_its_whole_record_is_within_the_limit() {
+    for (id_bytes, is_downgraded) in [(1, true), (4000, false)] {
+        let mut harness = Harness::new();
+        harness.accepted(joining("z"));
+        for instance in ["a", "b", "c"] {
+            let mut request = classic_joining("", Some(&instance.repeat(id_bytes)), &[]);
+            let mut metadata = request.protocols[0].metadata.to_vec();
+            metadata.resize(DOWNGRADE_BYTES_MAX / 3 - 2000, 0);
+            request.protocols[0].metadata = metadata.into();
+            let ticket = harness.join_with(9, request);
+            assert_eq!(error(&harness.expect_join(ticket)), ErrorCode::None);
+        }
+        harness.accepted(heartbeat("z", -1));
+        assert_eq!(harness.group().classic().is_some(), is_downgraded);
+    }
 }
 
 #[test]

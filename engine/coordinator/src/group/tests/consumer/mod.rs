@@ -161,7 +161,7 @@ impl Harness {
     }
 
     /// Creates, extends or, with no partitions, deletes a topic. Every byte of its ID is `id`.
-    fn set_topic(&mut self, name: &str, id: u8, partitions: i32) {
+    pub(super) fn set_topic(&mut self, name: &str, id: u8, partitions: i32) {
         self.metadata.topics.borrow_mut().remove(name);
         let topic =
             (partitions > 0).then(|| (name.to_owned(), TopicMetadata { id: Uuid::from_bytes([id; 16]), partitions }));
@@ -181,7 +181,7 @@ impl Harness {
     }
 
     /// Returns the last record of each key that is not a tombstone.
-    fn compacted_log(&self) -> Vec<GroupRecord> {
+    pub(super) fn compacted_log(&self) -> Vec<GroupRecord> {
         let records = self.log.iter().flat_map(|append| &append.records);
         let latest: BTreeMap<Bytes, &GroupRecord> = records.map(|record| (record.key().unwrap(), record)).collect();
         latest.into_values().filter(|record| record.value().unwrap().is_some()).cloned().collect()

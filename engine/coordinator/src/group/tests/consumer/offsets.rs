@@ -4,9 +4,12 @@ use sakia_protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
 use sakia_protocol::messages::offset_fetch::OffsetFetchRequestGroup;
+use sakia_protocol::transaction::TxnResult;
 
 use super::*;
 use crate::group::matching_states;
+use crate::group::tests::admin::delete_offset;
+use crate::group::tests::commits::{codes, commit_request, entry};
 
 fn commit(harness: &mut Harness, version: i16, (member_id, epoch): (&str, i32), partition_index: i32) -> ErrorCode {
     let partitions = vec![OffsetCommitRequestPartition { partition_index, ..Default::default() }];
@@ -38,6 +41,47 @@ fn earlier_epoch_may_commit_only_partitions_that_the_member_has_owned_since() {
         assert_eq!(commit(&mut harness, 9, member, partition), expected, "{member:?} commits {partition}");
     }
     assert_eq!(commit(&mut harness, 8, ("a", 3), 0), ErrorCode::UnsupportedVersion);
+}
+
+#[test]
+fn transactional_commit_is_fenced_by_the_member_epoch_and_pending_until_its_marker() {
+    for (member_id, epoch, expected) in [
+        ("a", 3, ErrorCode::None),
+        ("a", 2, ErrorCode::None),
+        ("", -1, ErrorCode::None),
+        ("b", 2, ErrorCode::IllegalGeneration),
+        ("a", 4, ErrorCode::IllegalGeneration),
+        ("c", 3, ErrorCode::UnknownMemberId),
+    ] {
+        let mut harness = Harness::stable_consumers();
+        let ticket = harness.send_txn_request(1, commit_request(member_id, epoch, vec![entry(0, 9, "")]));
+        assert_eq!(codes(&mut harness, ticket), [(0, expected)], "{member_id} in epoch {epoch}");
+        let is_accepted = expected == ErrorCode::None;
+        harness.assert_durable(if is_accepted { Err(ErrorCode::UnstableOffsetCommit) } else { Ok(-1) });
+        harness.send_marker(1, TxnResult::Commit);
+        harness.assert_durable(Ok(if is_accepted { 9 } else { -1 }));
+    }
+}
+
+#[test]
+fn offset_can_be_deleted_only_if_no_member_subscribes_to_its_topic() {
+    let mut harness = Harness::new();
+    harness.accepted(joining("a"));
+    commit(&mut harness, 9, ("a", 2), 0);
+    for (pattern, expected, offset) in [
+        (None, ErrorCode::GroupSubscribedToTopic, 0),
+        (Some("t.*"), ErrorCode::GroupSubscribedToTopic, 0),
+        (Some("u.*"), ErrorCode::None, -1),
+    ] {
+        let epoch = harness.describe_consumer_group().members[0].member_epoch;
+        harness.accepted(ConsumerGroupHeartbeatRequest {
+            subscribed_topic_names: pattern.map(|_| Vec::new()),
+            subscribed_topic_regex: pattern.map(str::to_owned),
+            ..heartbeat("a", epoch)
+        });
+        assert_eq!(delete_offset(&mut harness, "t"), (ErrorCode::None, Some(expected)), "{pattern:?}");
+        harness.assert_durable(Ok(offset));
+    }
 }
 
 #[test]

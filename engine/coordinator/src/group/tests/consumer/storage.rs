@@ -93,6 +93,33 @@ fn replayed_state_is_used_only_after_a_barrier_is_committed() {
 }
 
 #[test]
+fn members_time_out_only_after_the_barrier_is_committed() {
+    for (rebalance_timeout_ms, is_rejected) in [(0, true), (0, false), (30_000, true), (30_000, false)] {
+        let mut harness = Harness::new();
+        harness.accepted(ConsumerGroupHeartbeatRequest { rebalance_timeout_ms, ..joining("a") });
+        harness.accepted(joining("b"));
+        assert_eq!(harness.accepted(heartbeat("a", 2)), (2, Some(vec![0, 1])));
+        harness.restart();
+        harness.pause_appends();
+        for now in (0..=100_000).step_by(1000) {
+            harness.advance_to(now);
+            assert!(harness.paused.as_ref().unwrap().len() <= 1);
+            if is_rejected && now < 90_000 {
+                harness.resume_appends(Err(ErrorCode::NotEnoughReplicas));
+                harness.pause_appends();
+            }
+            assert!(!harness.needs_reload);
+        }
+        harness.resume_appends(Ok(()));
+        assert_eq!(harness.describe_consumer_group().members.len(), 2);
+        for (now, members) in [(100_000, 1 + usize::from(rebalance_timeout_ms > 0)), (144_999, 1), (145_000, 0)] {
+            harness.advance_to(now);
+            assert_eq!(harness.describe_consumer_group().members.len(), members, "at {now} ms");
+        }
+    }
+}
+
+#[test]
 fn compacted_log_restores_the_group_in_any_order() {
     let mut harness = Harness::stable_consumers();
     harness.accepted(joining("c"));
@@ -104,6 +131,7 @@ fn compacted_log_restores_the_group_in_any_order() {
         harness.restart();
         assert_eq!(harness.describe_consumer_group(), before);
     }
+    harness.accepted(heartbeat("a", 3));
     harness.advance_to(30_000);
     assert_eq!(harness.rejected(heartbeat("b", 3)), ErrorCode::UnknownMemberId, "the rebalance timeout is restored");
 }
