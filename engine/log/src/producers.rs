@@ -228,7 +228,9 @@ impl ProducerState {
             return Ok(());
         }
         let known = self.entries.get(&id);
-        if verified_at.is_none() || known.and_then(|known| known.last_marker) >= verified_at {
+        // In version 2, the transaction's own marker fences this epoch. A marker that does not ends the previous one.
+        let last_marker = known.and_then(|known| known.last_marker).filter(|_| version == TransactionVersion::V1);
+        if verified_at.is_none() || last_marker >= verified_at {
             return Err(ProducerError::NotInTransaction);
         }
         match base_sequence {

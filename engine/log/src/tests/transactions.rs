@@ -87,6 +87,32 @@ fn first_batch_of_a_transaction_needs_a_current_guard() {
 }
 
 #[test]
+fn version_2_guard_survives_the_marker_of_the_previous_transaction_only() {
+    TestMachine::new(1).run(async {
+        let log = open(small_segments(), crashed()).await;
+        let send = |epoch, guard| {
+            try_append(
+                &log,
+                &records(producer(1, epoch), Some(0), 1),
+                AppendOrigin::Transactional { guard, version: V2 },
+            )
+        };
+        let end = |epoch| {
+            let marker = TxnMarker { producer: producer(1, epoch), result: Commit, coordinator_epoch: 0 };
+            try_append(&log, &marker.to_batch(0), AppendOrigin::Marker(V2)).unwrap();
+        };
+        send(0, guard(&log)).unwrap();
+        let before_previous_marker = guard(&log);
+        end(1);
+        assert_eq!(send(1, before_previous_marker), Ok(()));
+        end(2);
+        let before_own_marker = guard(&log);
+        end(3);
+        assert!(matches!(send(2, before_own_marker), Err(ProducerError::Fenced { .. })));
+    });
+}
+
+#[test]
 fn version_2_bumps_the_epoch_and_rejects_late_markers() {
     TestMachine::new(1).run(async {
         let log = open(small_segments(), crashed()).await;
