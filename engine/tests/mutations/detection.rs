@@ -5,7 +5,8 @@
 //! A production assertion does not count as detection. If an assertion or a second guard would stop the bug, the
 //! mutation disables that too (see `switch.rs`).
 //!
-//! Odd seeds run a scenario that targets the mutated code, and even seeds run a random scenario.
+//! For a mutation of replication, odd seeds run a scenario that targets the mutated code, and even seeds run a random
+//! scenario.
 //!
 //! This file is not part of the normal build. `mutations.patch` adds it to the simulator tests, and
 //! `cargo xtask mutations` runs it.
@@ -18,17 +19,20 @@ use std::sync::{Mutex, Once};
 use sakia_io::sim::Random;
 use sakia_protocol::mutation::Mutation;
 
+use crate::compaction_scenarios;
 use crate::direct_reads;
 use crate::disk_full;
 use crate::journal;
 use crate::leadership_transfer;
 use crate::object_ack;
 use crate::orphaned_streams;
+use crate::read_committed;
 use crate::read_replicas;
 use crate::recovery;
 use crate::scenario;
 use crate::scenario_builder::ScenarioBuilder;
 use crate::targeted_scenarios;
+use crate::txn_scenarios;
 
 thread_local! {
     /// Set while a panic on this thread is expected, so that its message is not printed.
@@ -50,6 +54,8 @@ struct MutationTest {
 enum Trigger {
     /// A targeted scenario, alternating with random scenarios.
     Scenario(fn(&mut Random) -> ScenarioBuilder),
+    /// A targeted scenario for every seed.
+    Targeted(fn(&mut Random) -> ScenarioBuilder),
     /// An ordinary test that is unaware of the mutation.
     Test(fn()),
 }
@@ -58,9 +64,9 @@ impl MutationTest {
     fn run(&self, seed: u64) {
         match self.trigger {
             Trigger::Scenario(_) if seed.is_multiple_of(2) => {
-                scenario::run(seed);
+                scenario::run(seed, |scenario, _| scenario);
             }
-            Trigger::Scenario(builder) => {
+            Trigger::Scenario(builder) | Trigger::Targeted(builder) => {
                 builder(&mut Random::seeded(seed)).run(seed);
             }
             Trigger::Test(test) => test(),
@@ -142,6 +148,11 @@ const BAD_OBJECT: &str = "is not a valid WAL object";
 const MISSING_FROM_WAL: &str = "missing from the remote WAL";
 /// A new leader accepts no writes if required WAL objects are missing, so the producers never finish.
 const PRODUCERS_STALLED: &str = "producers did not finish";
+const ABORTED_READ: &str = "aborted read";
+const HANGING: &str = "a transaction did not end";
+const VALUE_LOST: &str = "the last value of a key was lost";
+const KEY_RETURNED: &str = "a deleted key returned";
+const TOMBSTONE_LOST: &str = "a tombstone was removed early";
 
 /// Generates one test per mutation.
 macro_rules! mutation_tests {
@@ -290,4 +301,45 @@ mutation_tests! {
     detects_ignored_journal_corruption:
         IgnoreJournalCorruption within 1 seeds of Test(journal::corrupt_journal_of_killed_leader_loses_no_acknowledged_records),
         expected_failures [DIFFERS, COMMITTED_AS, RECORD_LOST];
+
+    detects_stable_offset_above_unreplicated_marker:
+        IgnoreUnreplicatedMarker within 20 seeds of Targeted(txn_scenarios::failovers),
+        expected_failures ["received an unstable batch"];
+
+    detects_transaction_index_lost_on_restart:
+        SkipTxnIndexRecovery within 20 seeds of Targeted(txn_scenarios::failovers),
+        expected_failures [ABORTED_READ];
+
+    detects_untruncated_transaction_index:
+        SkipTxnIndexTruncation within 1 seeds of Test(read_committed::truncated_abort_marker_hides_no_records),
+        expected_failures ["the committed batch is hidden"];
+
+    detects_ignored_verification_guard:
+        IgnoreVerificationGuard within 60 seeds of Targeted(txn_scenarios::verification_races_with_abort),
+        expected_failures [ABORTED_READ, HANGING];
+
+    detects_markers_lost_on_coordinator_load:
+        SkipMarkersAfterLoad within 1 seeds of Test(read_committed::restarted_coordinator_sends_the_remaining_markers),
+        expected_failures ["the committed batch is hidden"];
+
+    detects_commit_of_aborted_offsets:
+        CommitAbortedOffsets within 20 seeds of Targeted(txn_scenarios::failovers),
+        expected_failures [ABORTED_READ];
+
+    detects_cleaning_past_stable_offset:
+        CleanPastStableOffset within 20 seeds of Targeted(compaction_scenarios::transactions),
+        expected_failures [VALUE_LOST, KEY_RETURNED, TOMBSTONE_LOST, ABORTED_READ,
+            "was not compacted"];
+
+    detects_aborted_records_in_key_map:
+        MapAbortedKeys within 20 seeds of Targeted(compaction_scenarios::transactions),
+        expected_failures [VALUE_LOST, KEY_RETURNED, TOMBSTONE_LOST];
+
+    detects_early_tombstone_removal:
+        DropTombstoneAtOnce within 20 seeds of Targeted(compaction_scenarios::transactions),
+        expected_failures [KEY_RETURNED, TOMBSTONE_LOST];
+
+    detects_skipped_swap_recovery:
+        SkipSwapRecovery within 60 seeds of Targeted(compaction_scenarios::interrupted_cleaning_of_only_replica),
+        expected_failures [VALUE_LOST, KEY_RETURNED, TOMBSTONE_LOST, ENDS_BELOW, "is out of range"];
 }

@@ -1,5 +1,5 @@
-//! Mutations for testing the simulator: known bugs in the replication protocol that a test enables one at a time. A
-//! checker that misses a mutation would also miss a real bug of that kind.
+//! Mutations for testing the simulator: known bugs in replication, transactions and compaction that a test enables one
+//! at a time. A checker that misses a mutation would also miss a real bug of that kind.
 //!
 //! A mutation also disables any second guard or assertion that would stop it early, because the test must detect a
 //! violated invariant in client responses or on disk.
@@ -8,7 +8,8 @@
 
 use std::cell::Cell;
 
-/// A mutation. Each variant cites the rule that it violates (docs/design/replication.md).
+/// A mutation. Each variant cites the rule (docs/design/replication.md) or the invariant
+/// (docs/design/invariants.md) that it violates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mutation {
     /// R1: A follower reports its in-memory log end offset as written.
@@ -83,6 +84,26 @@ pub enum Mutation {
     ReplayBelowFence,
     /// R3: Replay does not report missing journal records, so the broker registers as if it had lost nothing.
     IgnoreJournalCorruption,
+    /// I11: The last stable offset passes a transaction whose marker is not below the high watermark.
+    IgnoreUnreplicatedMarker,
+    /// I11: Log recovery does not add the markers that it replays to the transaction index.
+    SkipTxnIndexRecovery,
+    /// I11: Truncation leaves the entries of truncated markers in the transaction index.
+    SkipTxnIndexTruncation,
+    /// I11: A leader appends a verified batch although its transaction has ended during the verification.
+    IgnoreVerificationGuard,
+    /// I11: A coordinator that loads a prepared transaction assumes that its markers have been written.
+    SkipMarkersAfterLoad,
+    /// I11: The group coordinator commits pending offsets at any marker.
+    CommitAbortedOffsets,
+    /// I12: The cleaner passes the last stable offset, so records of open transactions supersede others.
+    CleanPastStableOffset,
+    /// I12: Records of aborted transactions enter the key map.
+    MapAbortedKeys,
+    /// I12: The cleaner removes a tombstone without waiting for `delete.retention.ms`.
+    DropTombstoneAtOnce,
+    /// I12: Log recovery deletes a swap file instead of completing the swap.
+    SkipSwapRecovery,
 }
 
 thread_local! {

@@ -8,6 +8,8 @@
 //! - Logs and WAL objects pass validation, and contain only records that a producer sent.
 //! - The object store's request count lies between the numbers of requests that brokers completed and sent.
 //!
+//! `txn_checker` adds the checks of transactions. For compacted topics, `compaction_checker` replaces the first three.
+//!
 //! The `clocks` tests run the same checks under clock jumps and drift, to show that durability does not depend on time.
 
 use std::collections::BTreeMap;
@@ -26,21 +28,26 @@ use sakia_remote::wal::stream_checkpoint;
 use sakia_remote::{ObjectReference, ReferencedObject};
 use sakia_store::SimulatedBucket;
 
-use crate::client::KafkaClient;
+use crate::client::{IsolationLevel, KafkaClient};
 use crate::cluster::{Cluster, Node, is_label};
 use crate::consumer::{Consumer, FetchSource};
-use crate::history::{Acks, History, PartitionHistory, TopicPartition, record_name, writer_and_number};
+use crate::history::{Acks, History, PartitionHistory, TopicPartition, record_name, record_text, writer_and_number};
 use crate::scenario::TIERED_TOPIC;
-use crate::{topic_creator, wal_checker};
+use crate::stored_log::{Journals, base_offset};
+use crate::{compaction_checker, topic_creator, txn_checker, wal_checker};
 
 /// Exceeds any chain of timeouts in a healed cluster: broker sessions, replica lag, circuit breakers and retries.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The contents of a replica's log, as read from its disk.
+#[derive(Default)]
 pub struct ReplicaLog {
     pub bytes: Vec<u8>,
     pub start: i64,
     pub end: i64,
+    /// The base offsets of the first and the last segment.
+    pub first_segment: i64,
+    pub active_segment: i64,
     pub values: BTreeMap<i64, Bytes>,
     /// Describes why the log is incomplete: bytes follow its last whole batch, or a backfill is still in progress.
     pub incomplete: Option<String>,
@@ -159,6 +166,7 @@ pub fn finish(cluster: &mut Cluster, history: &Rc<History>, consumers: &[Rc<Cons
     }
     wait_full_isr(cluster, &partitions);
     topic_creator::check(cluster, history, RECOVERY_TIMEOUT);
+    txn_checker::wait_until_ended(cluster, history, &partitions);
     let ends = high_watermarks(cluster, &partitions);
     for consumer in consumers {
         let end = ends[consumer.tp()];
@@ -170,7 +178,9 @@ pub fn finish(cluster: &mut Cluster, history: &Rc<History>, consumers: &[Rc<Cons
     if let Some(prefixes) = &*history.prefix_checker.borrow() {
         prefixes.check_from_start(history);
     }
-    for tp in &partitions {
+    let (compacted, uncompacted): (Vec<_>, Vec<_>) =
+        partitions.iter().cloned().partition(|tp| history.is_compacted(tp));
+    for tp in &uncompacted {
         let mut replicas = wait_for_replicas(cluster, tp);
         check_new_consumer(cluster, history, tp, ends[tp]);
         if tp.0 == TIERED_TOPIC {
@@ -179,6 +189,10 @@ pub fn finish(cluster: &mut Cluster, history: &Rc<History>, consumers: &[Rc<Cons
         check_replicas(tp, &replicas);
         let is_durable = |acks| history.is_durable(acks);
         history.with(tp, |partition| check_records(tp, partition, &replicas[0].1, is_durable));
+    }
+    txn_checker::check(cluster, history, consumers, &uncompacted);
+    for tp in &compacted {
+        compaction_checker::check(cluster, history, consumers, tp);
     }
     check_bucket(cluster);
     check_request_counts(cluster);
@@ -192,12 +206,31 @@ pub fn finish(cluster: &mut Cluster, history: &Rc<History>, consumers: &[Rc<Cons
 fn check_new_consumer(cluster: &Cluster, history: &Rc<History>, tp: &TopicPartition, end: i64) {
     let consumer = Consumer::new(KafkaClient::new("late", &cluster.hosts()), history.clone(), tp, FetchSource::Leader);
     consumer.position.set(history.with(tp, |partition| partition.start));
-    let reading = cluster.world.spawn_client(&cluster.client_machine, consumer.clone().run());
+    read_until(cluster, &consumer, end);
+}
+
+/// Returns a new `read_committed` consumer that has read a partition from `start` to its high watermark.
+pub fn read_committed(
+    cluster: &Cluster,
+    history: &Rc<History>,
+    tp: &TopicPartition,
+    source: FetchSource,
+    start: i64,
+) -> Rc<Consumer> {
+    let kafka = KafkaClient::new("late", &cluster.hosts());
+    let consumer = Consumer::with_isolation(kafka, history.clone(), tp, source, IsolationLevel::ReadCommitted);
+    consumer.position.set(start);
+    consumer.start.set(start);
+    read_until(cluster, &consumer, high_watermarks(cluster, std::slice::from_ref(tp))[tp]);
+    consumer
+}
+
+fn read_until(cluster: &Cluster, consumer: &Rc<Consumer>, end: i64) {
+    cluster.world.spawn_client(&cluster.client_machine, consumer.clone().run_until(end));
     let reached = cluster.world.run_until(RECOVERY_TIMEOUT, |_| consumer.position.get() >= end);
     if let Err(stalled) = reached {
         panic!("new {} is stuck at offset {} of {end}: {stalled}", consumer.name(), consumer.position.get());
     }
-    drop(reading);
 }
 
 /// Makes the replicas of a tiered partition comparable. Their local logs start at different offsets, so this trims the
@@ -217,7 +250,7 @@ fn align_tiered_replicas(replicas: &mut [(i32, ReplicaLog)], history: &History, 
 }
 
 /// Returns the high watermark of each partition, retrying until its leader responds.
-fn high_watermarks(cluster: &Cluster, partitions: &[TopicPartition]) -> BTreeMap<TopicPartition, i64> {
+pub fn high_watermarks(cluster: &Cluster, partitions: &[TopicPartition]) -> BTreeMap<TopicPartition, i64> {
     let kafka = KafkaClient::new("ends", &cluster.hosts());
     let targets = partitions.to_vec();
     let ends = cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, async move {
@@ -285,10 +318,12 @@ pub fn read_replica_log(node: &Node, tp: &TopicPartition) -> Option<ReplicaLog> 
     let dir = node.partition_dir(tp)?;
     let disk = node.machine.disk();
     let names = disk.list_dir(&dir).ok()?;
-    let mut replica = ReplicaLog { bytes: Vec::new(), start: 0, end: 0, values: BTreeMap::new(), incomplete: None };
     let (log_dir, partition_dir) = dir.rsplit_once('/')?;
-    let journals = crate::stored_log::Journals::read(&node.machine, log_dir);
+    let journals = Journals::read(&node.machine, log_dir);
     let log = journals.log(partition_dir)?;
+    let [first_segment, active_segment] =
+        [log.segments.first(), log.segments.last()].map(|name| name.map_or(0, |name| base_offset(name)));
+    let mut replica = ReplicaLog { first_segment, active_segment, ..ReplicaLog::default() };
     for name in &log.segments {
         let content = log.content_from(name, 0);
         let mut batches = scan(&content);
@@ -309,7 +344,7 @@ pub fn read_replica_log(node: &Node, tp: &TopicPartition) -> Option<ReplicaLog> 
         replica.incomplete = Some("backfill is in progress".to_owned());
     }
     let read = for_each_record(&replica.bytes, 64 << 20, |placed| {
-        let value = placed.record.value.map_or_else(Bytes::new, Bytes::copy_from_slice);
+        let value = record_text(&placed.record).map_or_else(Bytes::new, Bytes::copy_from_slice);
         assert!(replica.values.insert(placed.offset.get(), value).is_none(), "duplicate offset in the log");
     });
     read.expect("scanned batches should be valid");

@@ -84,7 +84,6 @@ pub enum CoordinatorType {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IsolationLevel {
     ReadUncommitted = 0,
-    #[allow(dead_code)]
     ReadCommitted = 1,
 }
 

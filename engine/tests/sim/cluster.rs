@@ -265,6 +265,13 @@ impl Cluster {
         }
     }
 
+    /// Advances the wall clocks of all machines at once.
+    pub fn advance_clocks(&self, by: Duration) {
+        let by_ms = i64::try_from(by.as_millis()).expect("value fits the target type");
+        let machines = self.brokers.iter().chain(&self.controllers).map(|node| &node.machine);
+        machines.chain([&self.client_machine]).for_each(|machine| machine.clock().jump_ms(by_ms));
+    }
+
     /// Returns the bootstrap hosts for clients.
     pub fn hosts(&self) -> Vec<String> {
         self.brokers.iter().map(|node| node.machine.name()).collect()

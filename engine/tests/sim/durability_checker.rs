@@ -6,6 +6,8 @@
 //!
 //! acks=1 is checked only if all leader changes are planned. Otherwise the record may have been truncated before the
 //! producer receives the response.
+//!
+//! On a compacted topic, a disk also counts if the cleaner can have removed the batch from it.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -16,8 +18,8 @@ use sakia_io::sim::Machine;
 use sakia_protocol::batch::{BatchHeader, for_each_record};
 
 use crate::cluster::LOG_DIR;
-use crate::history::{Acks, TopicPartition, record_name};
-use crate::stored_log::Journals;
+use crate::history::{Acks, TopicPartition, record_name, record_text};
+use crate::stored_log::{Journals, base_offset};
 
 /// Only one in this many acknowledgements is checked, because each check scans a segment from its start.
 const SAMPLE_INTERVAL: u64 = 32;
@@ -36,14 +38,17 @@ impl DurabilityChecker {
     }
 
     /// Checks an acknowledged batch. Finding its last value is enough, because logs are written in order.
-    pub fn on_ack(&self, tp: &TopicPartition, base: i64, values: &[Bytes], acks: Acks) {
+    pub fn on_ack(&self, tp: &TopicPartition, base: i64, values: &[Bytes], acks: Acks, is_compacted: bool) {
         let number = self.ack_count.get();
         self.ack_count.set(number + 1);
         let (Some(required), true) = (self.required.get(&tp.0), number.is_multiple_of(SAMPLE_INTERVAL)) else { return };
         let Some(last) = values.last() else { return };
         let required = if acks == Acks::All { *required } else { 1 };
         let offset = base + i64::try_from(values.len()).expect("value fits the target type") - 1;
-        let holders = self.disks.iter().filter(|machine| disk_contains(machine, tp, offset, last)).count();
+        let holders = self.disks.iter().filter(|machine| {
+            disk_contains(machine, tp, offset, last) || (is_compacted && is_below_active_segment(machine, tp, offset))
+        });
+        let holders = holders.count();
         assert!(
             holders >= required,
             "{tp:?} at {offset} ({}) was acknowledged at {:?} but is stored on only {holders} of \
@@ -54,13 +59,18 @@ impl DurabilityChecker {
     }
 }
 
+fn is_below_active_segment(machine: &Machine, tp: &TopicPartition, offset: i64) -> bool {
+    let journals = Journals::read(machine, LOG_DIR);
+    let log = journals.log(&format!("{}-{}", tp.0, tp.1));
+    log.is_some_and(|log| log.segments.last().is_some_and(|name| base_offset(name) > offset))
+}
+
 /// Returns whether the machine's disk has `value` at `offset`.
 fn disk_contains(machine: &Machine, tp: &TopicPartition, offset: i64, value: &Bytes) -> bool {
     let journals = Journals::read(machine, LOG_DIR);
     let Some(log) = journals.log(&format!("{}-{}", tp.0, tp.1)) else { return false };
-    let base_of = |name: &String| name.strip_suffix(".log").and_then(|base| base.parse::<i64>().ok());
     // File names are sorted and zero-padded, so they are in offset order.
-    let segment = log.segments.iter().rfind(|name| base_of(name).is_some_and(|base| base <= offset));
+    let segment = log.segments.iter().rfind(|name| base_offset(name) <= offset);
     let Some(segment) = segment else { return false };
     let content = log.content_from(segment, 0);
     let mut at = 0;
@@ -75,7 +85,7 @@ fn disk_contains(machine: &Machine, tp: &TopicPartition, offset: i64, value: &By
     let mut is_present = false;
     // A partially written batch does not count.
     let read = for_each_record(batch, 64 << 20, |placed| {
-        is_present |= placed.offset.get() == offset && placed.record.value == Some(value);
+        is_present |= placed.offset.get() == offset && record_text(&placed.record) == Some(value);
     });
     read.is_ok() && is_present
 }

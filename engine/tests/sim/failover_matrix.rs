@@ -13,7 +13,7 @@ use sakia_store::SimulatedBucket;
 
 use crate::cluster::key_space;
 use crate::path_steps::PathStep;
-use crate::scenario::{Endpoint, Fault, Step};
+use crate::scenario::{Endpoint, Fault, Scenario, Step};
 use crate::scenario_builder::{Load, MinIsr, ScenarioBuilder};
 
 /// What must have a record before it is acknowledged.
@@ -66,11 +66,11 @@ pub fn run(seed: u64) -> u64 {
         acks: ACK_MODES[index / failures % modes],
         step: PathStep::ALL[index / (failures * modes) % PathStep::ALL.len()],
     };
-    case.run(seed).trace_hash
+    case.run(seed, Scenario::with_random_workloads).trace_hash
 }
 
 impl Case {
-    fn run(self, seed: u64) -> Outcome {
+    fn run(self, seed: u64, extend: fn(Scenario, &mut Random) -> Scenario) -> Outcome {
         let mut random = Random::seeded(seed);
         let required = if random.ratio(1, 3) { MinIsr::Two } else { MinIsr::One };
         let pause = Duration::from_millis(4)..Duration::from_millis(30);
@@ -84,6 +84,7 @@ impl Case {
         };
         let leader = random.index(2);
         let builder = (self.failure)(&mut random, leader, builder).aligned_with(self.step, leader);
+        let builder = builder.extend(|scenario| extend(scenario, &mut random));
         let mut bucket = None;
         let trace_hash = builder.run_with_hook(seed, |run| bucket = Some(run.cluster.bucket.clone()));
         Outcome { trace_hash, bucket: bucket.expect("the hook should have run") }
@@ -93,7 +94,7 @@ impl Case {
 /// Runs a failure once at each step, cycling through the acknowledgement modes.
 fn every_step(failure: Failure) -> Vec<(AckMode, Outcome)> {
     let steps = PathStep::ALL.into_iter().zip(ACK_MODES.into_iter().cycle()).zip(1..);
-    steps.map(|((step, acks), seed)| (acks, Case { failure, step, acks }.run(seed))).collect()
+    steps.map(|((step, acks), seed)| (acks, Case { failure, step, acks }.run(seed, |scenario, _| scenario))).collect()
 }
 
 /// Returns a random interval in milliseconds during the workload, with a length from `lengths`.

@@ -9,9 +9,13 @@ use std::ops::Range;
 use std::time::Duration;
 
 use sakia_io::sim::Random;
+use sakia_protocol::transaction::TransactionVersion;
 
 use crate::cluster::{ClusterSpec, TWO_BUCKETS};
-use crate::scenario::{Endpoint, Fault, RUN_DURATION, Scenario, Step, TIERED_TOPIC, Topic};
+use crate::compaction_checker::TOMBSTONE_RETENTION;
+use crate::scenario::{COORDINATOR_TOPICS, Endpoint, Fault, RUN_DURATION, Scenario, Step, TIERED_TOPIC, Topic};
+use crate::txn_client::TRANSACTION_CONFIGS;
+use crate::txn_workload::{Ending, TxnLoad};
 
 /// Duration of a fault. Some end before the broker session expires, and others outlast the ISR shrink.
 const FAULT_DURATION: Range<Duration> = Duration::from_millis(100)..Duration::from_millis(2500);
@@ -72,6 +76,8 @@ impl Scenario {
         let scenario = Self {
             spec,
             topics,
+            internal_topics: Vec::new(),
+            transactions: Vec::new(),
             churn,
             commits,
             sends_corrupt_batches: damages,
@@ -134,6 +140,93 @@ impl Scenario {
         self
     }
 
+    /// Adds transactions to half of the scenarios, and a compacted topic to half of them.
+    pub fn with_random_workloads(mut self, random: &mut Random) -> Self {
+        if random.ratio(1, 2) {
+            self = self.with_transactions(random_txn_loads(random));
+        }
+        let policy = *random.pick(&["compact", "compact", "compact,delete"]);
+        if random.ratio(1, 2) { self.with_compacted_topic(policy, random) } else { self }
+    }
+
+    /// Adds a read replica to one in five scenarios, and restarts it once.
+    pub fn with_random_read_replica(mut self, random: &mut Random) -> Self {
+        if random.ratio(1, 5) {
+            self.spec.read_replicas = 1;
+            let (at, fault) = (random.duration(&(Duration::ZERO..RUN_DURATION)), Fault::Kill(self.spec.brokers));
+            let ends_at = at + random.duration(&FAULT_DURATION);
+            self.steps.extend([(at, Step::Inject(fault)), (ends_at, Step::StartBroker(self.spec.brokers))]);
+            self.steps.sort_by_key(|(at, _)| *at);
+        }
+        self
+    }
+
+    /// Adds transactional applications. The state of their transactions is as durable as the records.
+    pub fn with_transactions(mut self, loads: Vec<TxnLoad>) -> Self {
+        self.spec.configs.extend(TRANSACTION_CONFIGS.map(|(name, value)| (name, value.to_owned())));
+        self.spec.configs.push(("transaction.state.log.min.isr", self.default_min_isr()));
+        self.transactions = loads;
+        self
+    }
+
+    /// Adds a compacted topic with small segments and an eager cleaner, which also compacts the coordinators' topics.
+    pub fn with_compacted_topic(mut self, policy: &str, random: &mut Random) -> Self {
+        self.spec.configs.push(("log.cleaner.backoff.ms", random.pick(&["20", "100", "400"]).to_string()));
+        self.spec.configs.push(("log.retention.check.interval.ms", "200".to_owned()));
+        // The smaller key maps fill up within one segment.
+        let key_map_bytes = *random.pick(&["1", "480", "65536", "65536"]);
+        self.spec.configs.push(("log.cleaner.dedupe.buffer.size", key_map_bytes.to_owned()));
+        let compacted = |name: &str, policy: &str, segment_bytes: &str| {
+            let configs = [
+                ("cleanup.policy", policy),
+                ("internal.segment.bytes", segment_bytes),
+                ("min.cleanable.dirty.ratio", "0"),
+            ];
+            let configs = configs.map(|(name, value)| (name, value.to_owned())).into();
+            Topic { name: name.to_owned(), partitions: 2, replicas: 2, configs }
+        };
+        if self.commits || !self.transactions.is_empty() {
+            self.internal_topics = COORDINATOR_TOPICS.map(|name| compacted(name, "compact", "2000")).into();
+        }
+        let mut topic = compacted("compacted", policy, random.pick::<&str>(&["3000", "8000", "20000"]));
+        topic.partitions = *random.pick(&[1, 1, 2]);
+        topic.replicas = if self.spec.brokers > 2 && random.ratio(1, 2) { 3 } else { 2 };
+        topic.configs.push(("delete.retention.ms", TOMBSTONE_RETENTION.as_millis().to_string()));
+        // This must have no effect unless the policy includes `delete`.
+        topic.configs.push(("retention.bytes", "12000".to_owned()));
+        topic.configs.push(("remote.wal.storage.enable", random.ratio(2, 3).to_string()));
+        self.topics.push(topic);
+        let can_lose_data =
+            |(_, step): &(_, Step)| matches!(step, Step::Inject(Fault::LosePower(_) | Fault::FailSync(_)));
+        if !self.steps.iter().any(can_lose_data) {
+            for _ in 0..3 {
+                self.steps.push((random.duration(&(Duration::from_secs(1)..RUN_DURATION)), Step::ExpireTombstones));
+            }
+            self.steps.sort_by_key(|(at, _)| *at);
+        }
+        if !self.steps.iter().any(|(_, step)| matches!(step, Step::WaitFor(..))) {
+            self.align_crashes_with_swaps(random);
+        }
+        self
+    }
+
+    /// Postpones half of the crashes a little, so that they interrupt the cleaner while it replaces segments.
+    fn align_crashes_with_swaps(&mut self, random: &mut Random) {
+        for (at, step) in std::mem::take(&mut self.steps) {
+            if let Step::Inject(Fault::Kill(broker) | Fault::LosePower(broker)) = step
+                && random.ratio(1, 2)
+            {
+                self.steps.push((at, Step::WaitForSwap(broker, Duration::from_millis(300))));
+            }
+            self.steps.push((at, step));
+        }
+    }
+
+    fn default_min_isr(&self) -> String {
+        let config = self.spec.configs.iter().rfind(|(name, _)| *name == "min.insync.replicas");
+        config.map_or_else(|| "1".to_owned(), |(_, value)| value.clone())
+    }
+
     /// Replaces all faults with clean restarts of one broker at a time.
     fn with_clean_restarts_only(mut self, random: &mut Random) -> Self {
         self.spec.controllers = 1;
@@ -165,6 +258,17 @@ impl Topic {
         self.configs.retain(|(name, _)| *name != "min.insync.replicas");
         self.configs.push(("min.insync.replicas", "2".to_owned()));
     }
+}
+
+/// Generates one application for each version of the transaction protocol, and a third with either.
+pub fn random_txn_loads(random: &mut Random) -> Vec<TxnLoad> {
+    let versions = [TransactionVersion::V1, TransactionVersion::V2];
+    let versions = [versions[0], versions[1], *random.pick(&versions)];
+    let load = |version| {
+        let timeout = Duration::from_millis(random.within(600..2000));
+        TxnLoad { version, timeout, endings: Ending::MIXED }
+    };
+    versions.map(load).into()
 }
 
 fn random_broker_configs(random: &mut Random) -> Vec<(&'static str, String)> {

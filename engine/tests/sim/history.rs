@@ -7,20 +7,25 @@
 //!   (`wal_checker`).
 //! - Replicas agree below their high watermarks (`prefix_checker`).
 //! - A producer never receives two offsets for one record.
+//! - A fetch response skips no offset, unless the topic is compacted.
+//!
+//! A record is identified by its text, `writer:number filler`, which is also its value. On a compacted topic, the
+//! filler begins with `put=KEY` or `delete=KEY`. A tombstone carries its text in a header.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
 use sakia_io::now;
-use sakia_protocol::batch::{check_replicated, for_each_record};
+use sakia_protocol::batch::{PlacedRecord, Record, check_replicated, for_each_record};
 
 use crate::durability_checker::DurabilityChecker;
 use crate::prefix_checker::PrefixChecker;
+use crate::txn_checker::TxnHistory;
 use crate::wal_checker::WalChecker;
 
-/// Limit on the decompressed size of a batch. Test producers do not compress.
+/// Limit on the decompressed size of a batch.
 const BYTES_MAX: usize = 64 << 20;
 
 /// A topic name and a partition index.
@@ -35,9 +40,25 @@ pub enum Acks {
     All,
 }
 
+/// The `cleanup.policy` of a topic.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum CleanupPolicy {
+    #[default]
+    Delete,
+    Compact,
+    CompactAndDelete,
+}
+
+impl CleanupPolicy {
+    pub fn is_compacted(self) -> bool {
+        self != Self::Delete
+    }
+}
+
 /// What clients have observed of one partition.
 #[derive(Default)]
 pub struct PartitionHistory {
+    pub policy: CleanupPolicy,
     /// Values by offset that were consumed or durably acknowledged.
     pub committed: BTreeMap<i64, Bytes>,
     /// Records below this offset were removed with DeleteRecords.
@@ -49,12 +70,20 @@ pub struct PartitionHistory {
     /// The record numbers from which each producer resent under a new producer ID. Unacknowledged records that it sent
     /// under the old ID may also be in the log.
     pub restarts: BTreeMap<String, Vec<u64>>,
+    /// The producer ID and the offset of each transaction marker that was consumed.
+    pub markers: BTreeSet<(i64, i64)>,
+    /// The transactional batches that `read_committed` consumers received, by producer ID and base offset. Each has the
+    /// lowest high watermark of a response that contained it, and the consumer that received that response.
+    pub stable_batches: BTreeMap<(i64, i64), (i64, String)>,
+    /// The cleaner may remove the tombstones below this offset.
+    pub tombstones_expired_below: i64,
 }
 
 /// What the clients of one run have observed. All clients share it.
 #[derive(Default)]
 pub struct History {
     pub partitions: RefCell<BTreeMap<TopicPartition, PartitionHistory>>,
+    pub transactions: TxnHistory,
     /// Topics whose creation was acknowledged and that the test never deletes.
     pub created: RefCell<Vec<String>>,
     /// Signals clients to complete their current operation and stop.
@@ -81,6 +110,10 @@ impl History {
         read(self.partitions.borrow_mut().entry(tp.clone()).or_default())
     }
 
+    pub fn is_compacted(&self, tp: &TopicPartition) -> bool {
+        self.partitions.borrow().get(tp).is_some_and(|partition| partition.policy.is_compacted())
+    }
+
     /// Returns whether a record acknowledged with these `acks` must survive the run. With acks=1 it may be lost when
     /// the leader crashes.
     pub fn is_durable(&self, acks: Acks) -> bool {
@@ -95,7 +128,7 @@ impl History {
                 self.commit(tp, offset, value, "produce response");
             }
             if let Some(checker) = &*self.durability_checker.borrow() {
-                checker.on_ack(tp, base, values, acks);
+                checker.on_ack(tp, base, values, acks, self.is_compacted(tp));
             }
         }
         if let (Acks::All, Some(checker)) = (acks, &*self.wal_checker.borrow()) {
@@ -117,30 +150,39 @@ impl History {
         }
     }
 
-    /// Records and checks the batches of a fetch response. Returns the offset after the last record.
+    /// Records and checks the batches of a fetch response. Returns the offset after the last batch.
     pub fn on_fetch(&self, tp: &TopicPartition, who: &str, from: i64, high_watermark: i64, records: &Bytes) -> i64 {
-        let mut next = from;
+        let (mut next, is_compacted) = (from, self.is_compacted(tp));
         for batch in check_replicated(records) {
-            if let Err(end) = batch {
-                panic!("{who} received corrupt batches for {tp:?} at {from}: {end}");
-            }
-        }
-        let seen = for_each_record(records, BYTES_MAX, |placed| {
-            let offset = placed.offset.get();
+            let batch =
+                batch.unwrap_or_else(|end| panic!("{who} received corrupt batches for {tp:?} at {from}: {end}"));
+            let header = &batch.header;
+            let (base, last) = (header.base_offset.get(), header.last_offset().get());
             assert!(
-                offset < high_watermark,
-                "{who} read {tp:?} at {offset}, at or above the high watermark {high_watermark} of the \
-                     same response"
+                last < high_watermark,
+                "{who} read {tp:?} at {last}, at or above the high watermark {high_watermark} of the same response"
             );
-            let value = Bytes::copy_from_slice(placed.record.value.expect("records should have a value"));
-            self.commit(tp, offset, &value, who);
-            if offset >= from {
-                assert_eq!(offset, next, "{who} skipped an offset of {tp:?}");
-                next = offset + 1;
+            let is_whole = i64::from(header.record_count) == last - base + 1;
+            assert!(is_compacted || (base <= next && is_whole), "{who} skipped an offset of {tp:?} after {next}");
+            next = next.max(last + 1);
+            if let Some(producer) = header.producer.filter(|_| header.attributes.is_control()) {
+                self.with(tp, |partition| partition.markers.insert((producer.id.get(), base)));
             }
-        });
-        seen.expect("batches with a valid checksum should decode");
+            let seen = for_each_record(batch.bytes, BYTES_MAX, |placed| self.commit_record(tp, &placed, who));
+            seen.expect("batches with a valid checksum should decode");
+        }
         next
+    }
+
+    /// Like [`Self::commit`], for a decoded record. Also checks that its key and its value match its text.
+    pub fn commit_record(&self, tp: &TopicPartition, placed: &PlacedRecord<'_>, who: &str) {
+        let (record, offset) = (&placed.record, placed.offset.get());
+        let text = record_text(record).expect("records should have a value or a header");
+        assert!(
+            !self.is_compacted(tp) || (record.key == record_key(text) && record.value.is_none() == is_tombstone(text)),
+            "{tp:?} at {offset} has changed according to {who}: {record:?}"
+        );
+        self.commit(tp, offset, &Bytes::copy_from_slice(text), who);
     }
 
     /// Records that `who` observed `value` as committed. Panics if the offset already has a different value.
@@ -156,6 +198,22 @@ impl History {
             );
         });
     }
+}
+
+/// Returns the text that identifies a record: its value, or the header of a tombstone.
+pub fn record_text<'a>(record: &Record<'a>) -> Option<&'a [u8]> {
+    record.value.or_else(|| record.headers.into_iter().next()?.value)
+}
+
+/// Returns the key that the text of a record names.
+pub fn record_key(text: &[u8]) -> Option<&[u8]> {
+    let operation = text.split(|byte| *byte == b' ').nth(1)?;
+    operation.strip_prefix(b"put=").or_else(|| operation.strip_prefix(b"delete="))
+}
+
+/// Returns whether the text of a record describes a tombstone.
+pub fn is_tombstone(text: &[u8]) -> bool {
+    text.split(|byte| *byte == b' ').nth(1).is_some_and(|operation| operation.starts_with(b"delete="))
 }
 
 /// Returns the `writer:number` prefix that identifies a record.

@@ -16,6 +16,7 @@
 //! | `cluster` | Starts, stops and crashes brokers and controllers. |
 //! | `client`, `txn_client` | A minimal Kafka client, and a transactional producer on top of it. |
 //! | `producer`, `consumer` | The main workload. Both report their results to `history`. |
+//! | `txn_workload` | Transactions that commit, abort, time out or are fenced. |
 //! | `topic_churn`, `topic_creator`, `offset_commits`, `elections`, `ack_switches`, `shard_moves` | Background load. |
 //! | `scenario` | Runs a workload with a timeline of faults. |
 //! | `generator`, `scenario_builder` | Build a scenario from a seed, or by hand. |
@@ -31,6 +32,8 @@
 //! | `wal_checker` | With `remote.wal.ack=object`, an acknowledged batch is in the remote WAL. |
 //! | `prefix_checker` | Replicas agree below their high watermarks at all times. |
 //! | `checks` | After all faults are healed, no record is lost, duplicated or reordered. |
+//! | `txn_checker` | Transactions are atomic and end, and aborted ones are never read. |
+//! | `compaction_checker` | Compaction keeps the last record of each key, and removes the others. |
 //!
 //! The other modules contain tests; start with `smoke`. `seeds` runs the random scenarios, and the mutation tests
 //! in `../mutations` verify that the checkers detect real bugs.
@@ -42,6 +45,8 @@ mod client;
 mod clocks;
 mod cluster;
 mod compaction;
+mod compaction_checker;
+mod compaction_scenarios;
 mod consumer;
 mod consumer_groups;
 mod control_traffic;
@@ -94,8 +99,10 @@ mod topic_churn;
 mod topic_configs;
 mod topic_creator;
 mod trace;
-#[allow(dead_code)]
+mod txn_checker;
 mod txn_client;
+mod txn_scenarios;
+mod txn_workload;
 mod uneven_followers;
 mod wal_checker;
 mod wal_cleanup;

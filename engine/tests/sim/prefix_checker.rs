@@ -17,6 +17,8 @@
 //! - Retention advances the start of a log but does not change the history.
 //! - The WAL metadata topic is skipped. It has one replica, so a power loss may lose any part of it.
 //! - A recreated topic has a new ID and therefore a new history.
+//! - Each replica of a compacted topic removes records on its own. The batches that two replicas both have must have
+//!   the same offsets, epoch and producer, and the records that both have must be equal.
 //!
 //! Each check reads only new batches and the last batch of the previous check, which must not have been truncated.
 //! After a broker's process exits, its logs are read again from the start.
@@ -29,11 +31,11 @@ use bytes::Bytes;
 use sakia_io::now;
 use sakia_io::sim::Machine;
 use sakia_log::checkpoint::{HIGH_WATERMARK_FILE, OffsetCheckpoint, PARTITION_FILE};
-use sakia_protocol::batch::{StoredBatch, for_each_record, scan};
+use sakia_protocol::batch::{BatchRecords, StoredBatch, for_each_record, scan};
 
 use crate::cluster::LOG_DIR;
 use crate::history::{History, TopicPartition};
-use crate::stored_log::{Journals, StoredLog};
+use crate::stored_log::{Journals, StoredLog, base_offset};
 
 /// Interval between checks.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -50,6 +52,8 @@ pub struct PrefixChecker {
     /// Topics that exist for the whole run and whose records have values. Their records are also compared with the
     /// client history.
     permanent_topics: BTreeSet<String>,
+    /// Topics from which the cleaner removes records during the run.
+    compacted_topics: BTreeSet<String>,
     /// The highest high watermark that each broker has returned to a client.
     reported: RefCell<BTreeMap<(i32, TopicPartition), i64>>,
     /// Brokers that may have lost unsynced data.
@@ -90,7 +94,12 @@ struct CheckedReplica<'a> {
 impl PrefixChecker {
     pub fn new(disks: Vec<(i32, Machine)>, permanent_topics: BTreeSet<String>) -> Self {
         let (reported, lost_power, replicas, histories) = Default::default();
-        Self { disks, permanent_topics, reported, lost_power, replicas, histories }
+        Self { disks, permanent_topics, compacted_topics: BTreeSet::new(), reported, lost_power, replicas, histories }
+    }
+
+    /// Allows the cleaner to remove records from these topics.
+    pub fn with_compacted_topics(self, compacted_topics: BTreeSet<String>) -> Self {
+        Self { compacted_topics, ..self }
     }
 
     /// Records a high watermark that a broker returned to a client.
@@ -126,7 +135,9 @@ impl PrefixChecker {
                 let log = journals.log(&format!("{}-{}", tp.0, tp.1));
                 let replica = CheckedReplica { broker: *broker, tp: &tp, high_watermark, log };
                 self.assert_not_truncated(&replica, machine, &known);
-                let seen = if known.next < Some(high_watermark) {
+                let seen = if self.compacted_topics.contains(&tp.0) {
+                    self.check_compacted(&replica, machine, known, history)
+                } else if known.next < Some(high_watermark) {
                     self.check_new_batches(&replica, machine, known, history)
                 } else {
                     known
@@ -222,7 +233,7 @@ impl PrefixChecker {
             position = 0;
         }
         // A log is empty after a read replica was reset, or after a follower fell behind the leader's log start offset.
-        let begins_at = names.last().and_then(|name| name.strip_suffix(".log")?.parse::<i64>().ok());
+        let begins_at = names.last().map(|name| base_offset(name));
         assert!(
             seen.next.or(begins_at) >= Some(*high_watermark) || may_be_incomplete,
             "{tp:?} on broker {broker} ends at {:?}, below its high watermark {high_watermark}, at {:?}",
@@ -230,6 +241,38 @@ impl PrefixChecker {
             now().as_duration()
         );
         seen
+    }
+
+    /// Like [`Self::check_new_batches`], for a log that has gaps and whose segments are replaced. The returned position
+    /// consists of an offset only.
+    fn check_compacted(
+        &self,
+        replica: &CheckedReplica<'_>,
+        machine: &Machine,
+        known: Cursor,
+        history: &History,
+    ) -> Cursor {
+        let CheckedReplica { broker, tp, high_watermark, log } = replica;
+        let topic = machine.disk().content(format!("{LOG_DIR}/{}-{}/{PARTITION_FILE}", tp.0, tp.1));
+        let (from, mut end) = (known.next.unwrap_or(0), 0);
+        if let (Ok(topic), Some(log)) = (topic, log) {
+            let first = log.segments.iter().rposition(|name| base_offset(name) <= from).unwrap_or(0);
+            for name in &log.segments[first..] {
+                end = base_offset(name);
+                for batch in scan(&log.content_from(name, 0)) {
+                    end = batch.header.next_offset().get();
+                    if from < end && end <= *high_watermark {
+                        self.compare(replica, &topic, &batch, history);
+                    }
+                }
+            }
+        }
+        assert!(
+            end >= *high_watermark || self.lost_power.borrow().contains(broker),
+            "{tp:?} on broker {broker} ends at {end}, below its high watermark {high_watermark}, at {:?}",
+            now().as_duration()
+        );
+        Cursor { next: Some(end.min(*high_watermark)), ..Cursor::default() }
     }
 
     fn compare(&self, replica: &CheckedReplica<'_>, topic: &[u8], batch: &StoredBatch<'_>, history: &History) {
@@ -240,7 +283,8 @@ impl PrefixChecker {
         let overlapping = committed.range(..next).next_back().filter(|(_, known)| known.next > base);
         if let Some((found, known)) = overlapping {
             assert!(
-                known.bytes == batch.bytes,
+                known.bytes == batch.bytes
+                    || (self.compacted_topics.contains(&tp.0) && is_same_batch(&known.bytes, batch.bytes)),
                 "{tp:?} differs on brokers {} and {broker} below the latter's high watermark {high_watermark}: \
                      {found}..{} versus {base}..{next} in epoch {:?}, at {:?}",
                 known.broker,
@@ -253,12 +297,29 @@ impl PrefixChecker {
         let bytes = Bytes::copy_from_slice(batch.bytes);
         if self.permanent_topics.contains(&tp.0) {
             let who = format!("the disk of broker {broker}");
-            let read = for_each_record(&bytes, 64 << 20, |placed| {
-                let value = Bytes::copy_from_slice(placed.record.value.expect("records should have a value"));
-                history.commit(tp, placed.offset.get(), &value, &who);
-            });
+            let read = for_each_record(&bytes, 64 << 20, |placed| history.commit_record(tp, &placed, &who));
             read.expect("scanned batch should be valid");
         }
         committed.insert(base, CommittedBatch { bytes, next, broker: *broker });
     }
+}
+
+/// Returns whether the cleaner can have produced both batches from the same original.
+fn is_same_batch(one: &[u8], other: &[u8]) -> bool {
+    let [one, other] = [one, other].map(|bytes| BatchRecords::open(bytes, 64 << 20).expect("batch should be valid"));
+    let headers = [one.header(), other.header()];
+    // An empty batch that only marks the start of an epoch or the end of a segment has no producer.
+    let is_placeholder = headers.iter().any(|header| header.record_count == 0 && header.producer.is_none());
+    let [header, other_header] = headers.map(|header| {
+        let origin = (header.producer, header.attributes.is_transactional(), header.attributes.is_control());
+        (header.base_offset, header.last_offset(), header.leader_epoch, (!is_placeholder).then_some(origin))
+    });
+    let [records, other_records] = [&one, &other].map(|batch| {
+        let records = batch.iter().map(|placed| placed.expect("batch should be valid"));
+        let records =
+            records.map(|it| (it.offset, (it.timestamp_ms, it.record.key, it.record.value, it.record.headers)));
+        records.collect::<BTreeMap<_, _>>()
+    });
+    header == other_header
+        && records.iter().all(|(offset, record)| other_records.get(offset).is_none_or(|other| other == record))
 }

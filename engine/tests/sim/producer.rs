@@ -2,7 +2,7 @@
 //!
 //! [`run`] is an idempotent producer: it has a producer ID and sequence numbers, keeps several batches in flight, and
 //! retries each until it is acknowledged. [`run_unacknowledged`] uses acks=0 and never retries. Each value has the form
-//! `writer:number filler`, with consecutive numbers from 0.
+//! `writer:number filler`, with consecutive numbers from 0. On a compacted topic, the records also have keys.
 //!
 //! The idempotent producer checks two invariants:
 //!
@@ -20,14 +20,18 @@ use sakia_io::sim::Random;
 use sakia_io::{Stream, TaskPriority, now, sleep, spawn, timeout, wall_clock_ms};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::batch::{BatchBuilder, BatchProducer, Compression, NewRecord};
+use sakia_protocol::batch::{BatchBuilder, BatchProducer, Compression, Header, NewRecord};
 use sakia_protocol::header::{RequestHeader, encode_request};
 use sakia_protocol::ids::{ProducerEpoch, ProducerId};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use tracing::{debug, info};
 
 use crate::client::{ClientError, KafkaClient, ProduceParams};
-use crate::history::{Acks, History, TopicPartition, writer_and_number};
+use crate::history::{Acks, History, TopicPartition, is_tombstone, record_key, writer_and_number};
+
+/// Half of the keyed records have one of a few keys. The others have one of many, so that the last record of a key can
+/// be anywhere in the log.
+const KEY_COUNTS: [u64; 2] = [6, 120];
 
 /// The workload of one producer.
 #[derive(Clone, Debug)]
@@ -116,14 +120,19 @@ impl Producer {
     fn generate_batches(&mut self) -> Vec<Batch> {
         let count =
             self.random.within(1..u64::try_from(self.workload.in_flight).expect("value fits the target type") + 1);
+        let is_keyed = self.history.is_compacted(&self.workload.tp);
         let batches = (0..count).map(|_| {
             let records = self.random.within(self.workload.records.clone());
             let values = (0..records).map(|_| {
-                let len = usize::try_from(self.random.within(self.workload.value_bytes.clone()))
-                    .expect("value fits the target type");
                 let number = self.written;
                 self.written += 1;
-                value(&self.workload.writer, number, len)
+                random_value(
+                    &self.workload.writer,
+                    number,
+                    self.workload.value_bytes.clone(),
+                    is_keyed,
+                    &mut self.random,
+                )
             });
             let values: Vec<Bytes> = values.collect();
             let sequence = self.next_sequence;
@@ -244,7 +253,10 @@ impl Producer {
             epoch: ProducerEpoch::new(self.epoch),
             base_sequence: Some(batch.sequence),
         };
-        encode(BatchBuilder::new(Compression::None).producer(producer), &batch.values)
+        // The cleaner must compress the records that remain of a compressed batch.
+        let is_compressed = self.history.is_compacted(&self.workload.tp) && batch.sequence % 4 == 0;
+        let compression = if is_compressed { Compression::Lz4 } else { Compression::None };
+        encode(BatchBuilder::new(compression).producer(producer), &batch.values)
     }
 }
 
@@ -265,17 +277,33 @@ pub fn is_retriable(code: ErrorCode) -> bool {
     )
 }
 
-/// Encodes `values` as one record batch.
+/// Encodes `values` as one record batch, with the keys and tombstones that they name.
 pub fn encode(mut builder: BatchBuilder, values: &[Bytes]) -> Bytes {
     let timestamp_ms = wall_clock_ms();
     for value in values {
-        builder.push(NewRecord { timestamp_ms, key: None, value: Some(value), headers: &[] });
+        let record = NewRecord { timestamp_ms, key: record_key(value), value: Some(value), headers: &[] };
+        if is_tombstone(value) {
+            builder.push(NewRecord { value: None, headers: &[Header { key: b"text", value: Some(value) }], ..record });
+        } else {
+            builder.push(record);
+        }
     }
     builder.build().bytes().clone()
 }
 
-fn value(writer: &str, number: u64, len: usize) -> Bytes {
-    let mut text = format!("{writer}:{number} ");
+/// Returns the text of a record with a length from `lengths`. One in five keyed records is a tombstone.
+pub fn random_value(writer: &str, number: u64, lengths: Range<u64>, is_keyed: bool, random: &mut Random) -> Bytes {
+    let len = usize::try_from(random.within(lengths)).expect("value fits the target type");
+    if !is_keyed {
+        return value(writer, number, "", len);
+    }
+    let key_count = *random.pick(&KEY_COUNTS);
+    let (key, operation) = (random.below(key_count), if random.ratio(1, 5) { "delete" } else { "put" });
+    value(writer, number, &format!("{operation}=k{key} "), len)
+}
+
+fn value(writer: &str, number: u64, operation: &str, len: usize) -> Bytes {
+    let mut text = format!("{writer}:{number} {operation}");
     while text.len() < len {
         text.push(char::from(
             b'a' + u8::try_from((number + u64::try_from(text.len()).expect("value fits the target type")) % 26)
@@ -300,7 +328,7 @@ pub async fn run_unacknowledged(kafka: Rc<KafkaClient>, history: Rc<History>, tp
         }
         let Some(open) = &stream else { continue };
         let Some(topic) = kafka.topic(&tp.0) else { continue };
-        let records = encode(BatchBuilder::new(Compression::None), &[value(&writer, number, 40)]);
+        let records = encode(BatchBuilder::new(Compression::None), &[value(&writer, number, "", 40)]);
         number += 1;
         record_sent(&history, &tp, &writer, None, number);
         let data = PartitionProduceData { index: tp.1, records: Some(records) };

@@ -11,14 +11,16 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchHeader, headers};
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
 use sakia_protocol::list_offsets::{EARLIEST_LOCAL, LATEST};
+use sakia_protocol::messages::end_txn::EndTxnRequest;
 use sakia_protocol::messages::fetch::PartitionData;
+use sakia_protocol::messages::write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest};
 use sakia_protocol::transaction::TransactionVersion::{self, V1, V2};
 use sakia_protocol::transaction::{TxnMarker, TxnResult};
 use sakia_remote::wal::read_committed::ReadCommittedFilter;
 use sakia_store::direct::{self, DirectReadItem};
 
 use crate::checks;
-use crate::client::{ClientError, FetchParams, IsolationLevel, KafkaClient};
+use crate::client::{ClientError, CoordinatorType, FetchParams, IsolationLevel, KafkaClient};
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::history::TopicPartition;
 use crate::txn_client::{TRANSACTION_CONFIGS, TxnClient};
@@ -100,6 +102,38 @@ impl Fixture {
             assert!(at_end.last_stable_offset == last_stable && at_end.high_watermark > last_stable, "{at_end:?}");
             assert!(at_end.records.unwrap_or_default().is_empty());
         });
+    }
+
+    /// Writes one batch of a transaction, and returns the request that commits it.
+    fn open_transaction(&self) -> EndTxnRequest {
+        self.run(|kafka| async move {
+            let mut producer = init(&kafka, "open", V1).await;
+            send(&mut producer).await;
+            let TxnClient { producer_id, epoch: producer_epoch, .. } = producer;
+            EndTxnRequest { transactional_id: "open".to_owned(), producer_id, producer_epoch, committed: true }
+        })
+    }
+
+    /// Sends `request` to the coordinator until it succeeds.
+    fn end_transaction(&self, request: EndTxnRequest) {
+        self.run(|kafka| async move {
+            loop {
+                if let Ok(peer) = kafka.find_coordinator(CoordinatorType::Transaction, &request.transactional_id).await
+                    && peer.call(&request, 4, SECOND).await.is_ok_and(|response| response.error_code == 0)
+                {
+                    return;
+                }
+                sleep(SECOND / 10).await;
+            }
+        });
+    }
+
+    /// Lets the cluster recover, and returns the visible batches of one fetch from the broker with this ID.
+    fn visible_after_recovery(&self, broker: i32) -> Vec<i64> {
+        self.cluster.world.run_for(10 * SECOND);
+        let mut visible = Vec::new();
+        add_visible(self.run(move |kafka| async move { fetch(&kafka, broker, 0).await }), 0, &mut visible);
+        visible
     }
 
     fn leader(&self) -> usize {
@@ -184,6 +218,44 @@ fn leader_follower_and_read_replica_agree_before_and_after_a_crash() {
         assert_eq!(fixture.offset(LATEST), expected.last_stable);
         (0..3).for_each(|broker| fixture.check(broker, &expected));
     }
+}
+
+/// An operator's abort reaches only the leader, which then crashes. The transaction commits on its successor.
+#[test]
+pub fn truncated_abort_marker_hides_no_records() {
+    let mut fixture = Fixture::new(spec(2, &[]), 2, &[]);
+    let leader = fixture.leader();
+    let commit = fixture.open_transaction();
+    let EndTxnRequest { producer_id, producer_epoch, .. } = commit;
+    let node = &fixture.cluster.brokers[leader];
+    fixture.cluster.world.network().partition(&node.machine, &fixture.cluster.brokers[1 - leader].machine);
+    let (id, kafka) = (node.id, KafkaClient::new("operator", &[node.machine.name()]));
+    fixture.run(move |_| async move {
+        let topics = vec![WritableTxnMarkerTopic { name: TOPIC.to_owned(), partition_indexes: vec![0] }];
+        let abort = WritableTxnMarker { producer_id, producer_epoch, topics, ..WritableTxnMarker::default() };
+        kafka.refresh(&[]).await.expect("the leader responds");
+        let (leader, request) =
+            (kafka.peer(id).expect("the leader is listed"), WriteTxnMarkersRequest { markers: vec![abort] });
+        leader.call(&request, 1, SECOND / 20).await.expect_err("the marker cannot be replicated");
+    });
+    assert_eq!(checks::read_replica_log(node, &tp()).map(|log| log.end), Some(2), "the leader has the marker");
+    fixture.cluster.crash_broker(leader, Crash::Kill);
+    fixture.cluster.world.run_for(3 * SECOND);
+    fixture.cluster.heal();
+    fixture.end_transaction(commit);
+    assert_eq!(fixture.visible_after_recovery(id), [0], "the committed batch is hidden");
+}
+
+#[test]
+pub fn restarted_coordinator_sends_the_remaining_markers() {
+    let mut fixture = Fixture::new(spec(2, &[]), 1, &[]);
+    let (leader, commit) = (fixture.leader(), fixture.open_transaction());
+    fixture.cluster.crash_broker(leader, Crash::Kill);
+    fixture.end_transaction(commit);
+    fixture.cluster.crash_broker(1 - leader, Crash::Kill);
+    fixture.cluster.start_missing();
+    let id = fixture.cluster.brokers[leader].id;
+    assert_eq!(fixture.visible_after_recovery(id), [0], "the committed batch is hidden");
 }
 
 #[test]

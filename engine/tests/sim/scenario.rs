@@ -12,18 +12,19 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_store::simulated::Availability;
 use tracing::info;
 
-use crate::client::KafkaClient;
+use crate::client::{IsolationLevel, KafkaClient};
 use crate::cluster::{Cluster, ClusterSpec, LOG_DIR, object_key};
 use crate::consumer::{Consumer, FetchSource};
 use crate::durability_checker::DurabilityChecker;
-use crate::history::{Acks, History, TopicPartition};
+use crate::history::{Acks, CleanupPolicy, History, TopicPartition};
 use crate::path_steps::PathStep;
 use crate::prefix_checker::PrefixChecker;
 use crate::producer::Workload;
+use crate::txn_workload::{Application, TxnLoad, TxnPartitions};
 use crate::wal_checker::WalChecker;
 use crate::{
-    ack_switches, checks, corruption, elections, offset_commits, prefix_checker, producer, shard_moves, topic_churn,
-    topic_creator,
+    ack_switches, checks, compaction_checker, corruption, elections, offset_commits, prefix_checker, producer,
+    shard_moves, topic_churn, topic_creator, txn_workload,
 };
 
 /// Minimum duration of the workload, and the period in which random faults start.
@@ -32,6 +33,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Name of the topic that uses tiered storage. Its replicas have different local log start offsets.
 pub const TIERED_TOPIC: &str = "in-tier";
+
+/// The topics of the group and transaction coordinators. Each has two partitions.
+pub const COORDINATOR_TOPICS: [&str; 2] = ["__consumer_offsets", "__transaction_state"];
 
 /// A topic that the scenario creates.
 #[derive(Clone, Debug)]
@@ -45,6 +49,18 @@ pub struct Topic {
 impl Topic {
     pub fn uses_object_acks(&self) -> bool {
         self.configs.iter().any(|(name, value)| *name == "remote.wal.ack" && value == "object")
+    }
+
+    fn policy(&self) -> CleanupPolicy {
+        match self.configs.iter().find(|(name, _)| *name == "cleanup.policy").map(|(_, value)| value.as_str()) {
+            Some("compact") => CleanupPolicy::Compact,
+            Some("compact,delete") => CleanupPolicy::CompactAndDelete,
+            _ => CleanupPolicy::Delete,
+        }
+    }
+
+    fn topic_partitions(&self) -> impl Iterator<Item = TopicPartition> {
+        (0..self.partitions).map(|partition| (self.name.clone(), partition))
     }
 }
 
@@ -109,13 +125,22 @@ pub enum Step {
     /// Delays the following steps until a batch of the first topic reaches this step of the write path, on a partition
     /// that this broker leads.
     WaitFor(PathStep, usize),
+    /// Delays the following steps until this broker's cleaner is replacing segments, or for at most this long.
+    WaitForSwap(usize, Duration),
+    /// Lets `delete.retention.ms` pass if no replica can miss a tombstone as a result.
+    ExpireTombstones,
 }
 
 /// The complete description of a run.
 #[derive(Clone, Debug)]
 pub struct Scenario {
     pub spec: ClusterSpec,
+    /// Compacted topics get a keyed workload of their own.
     pub topics: Vec<Topic>,
+    /// Internal topics that are created in advance, to give them segments that are small enough to be compacted.
+    pub internal_topics: Vec<Topic>,
+    /// The transactional applications. They write to all of `topics`.
+    pub transactions: Vec<TxnLoad>,
     /// If set, a topic is repeatedly deleted and recreated. The value is its `remote.wal.storage.enable`.
     pub churn: Option<bool>,
     /// Whether a group commits offsets continuously.
@@ -131,15 +156,10 @@ pub struct Scenario {
     pub steps: Vec<(Duration, Step)>,
 }
 
-/// Runs and checks the random scenario of `seed`. Returns the trace hash.
-pub fn run(seed: u64) -> u64 {
-    run_with(seed, &Scenario::generate(&mut Random::seeded(seed).fork()), Simulation::start_load)
-}
-
-/// Like [`run`], with an additional topic that uses tiered storage.
-pub fn run_tiered(seed: u64) -> u64 {
+/// Runs and checks the random scenario of `seed`, after `extend` has added to it. Returns the trace hash.
+pub fn run(seed: u64, extend: impl FnOnce(Scenario, &mut Random) -> Scenario) -> u64 {
     let mut random = Random::seeded(seed).fork();
-    let scenario = Scenario::generate(&mut random).with_tier(&mut random);
+    let scenario = extend(Scenario::generate(&mut random), &mut random);
     run_with(seed, &scenario, Simulation::start_load)
 }
 
@@ -151,14 +171,17 @@ pub fn run_with(seed: u64, scenario: &Scenario, start_load: impl FnOnce(&mut Sim
 /// Like [`run_with`], but returns the run with its cluster still up.
 pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnOnce(&mut Simulation)) -> Simulation {
     let cluster = Cluster::started(seed, &scenario.spec);
-    let mut run = Simulation { cluster, history: History::new(), consumers: Vec::new(), partitions: Vec::new() };
+    let (consumers, partitions, compacted, internal) = Default::default();
+    let mut run = Simulation { cluster, history: History::new(), consumers, partitions, compacted, internal };
     info!(?scenario, "seed {seed}");
-    run.create_topics(&scenario.topics);
+    run.create_topics(scenario);
     run.install_durability_checker(&scenario.topics);
     run.install_wal_checker(scenario);
-    run.install_prefix_checker(&scenario.topics);
+    run.install_prefix_checker(scenario);
     run.history.only_planned_transfers.set(scenario.is_planned);
     start_load(&mut run);
+    run.start_keyed_load();
+    run.start_transactions(&scenario.transactions);
     if scenario.runs_elections {
         run.start_elections();
     }
@@ -191,6 +214,8 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
             Step::StartBroker(number) => run.cluster.start_if_down(*number),
             Step::AlterConfig(name, value) => run.alter(name, value),
             Step::WaitFor(step, leader) => step.wait_for(&run, *leader),
+            Step::WaitForSwap(number, limit) => run.wait_for_swap(*number, *limit),
+            Step::ExpireTombstones => compaction_checker::expire_tombstones(&run.cluster, &run.history, &run.compacted),
         }
         run.history.check_prefixes();
     }
@@ -205,13 +230,17 @@ pub struct Simulation {
     pub cluster: Cluster,
     pub history: Rc<History>,
     pub consumers: Vec<Rc<Consumer>>,
+    /// The partitions of the scenario's topics that are not compacted.
     pub partitions: Vec<TopicPartition>,
+    pub compacted: Vec<TopicPartition>,
+    /// The partitions that hold the state of transactions and their offsets, if the scenario has any.
+    internal: Vec<TopicPartition>,
 }
 
 impl Simulation {
-    fn create_topics(&mut self, topics: &[Topic]) {
+    fn create_topics(&mut self, scenario: &Scenario) {
         let hosts = self.cluster.hosts();
-        let wanted = topics.to_vec();
+        let wanted = [&scenario.topics[..], &scenario.internal_topics].concat();
         let created = self.cluster.world.block_on(&self.cluster.client_machine, TIMEOUT, async move {
             let kafka = KafkaClient::new("admin", &hosts);
             for topic in &wanted {
@@ -221,9 +250,24 @@ impl Simulation {
             }
         });
         created.expect("topic creation timed out");
-        for topic in topics {
-            self.partitions.extend((0..topic.partitions).map(|partition| (topic.name.clone(), partition)));
+        for topic in &scenario.topics {
+            for tp in topic.topic_partitions() {
+                if topic.policy().is_compacted() {
+                    self.history.with(&tp, |partition| partition.policy = topic.policy());
+                    self.compacted.push(tp);
+                } else {
+                    self.partitions.push(tp);
+                }
+            }
         }
+        if !scenario.transactions.is_empty() {
+            self.internal =
+                COORDINATOR_TOPICS.iter().flat_map(|name| [0, 1].map(|at| ((*name).to_owned(), at))).collect();
+        }
+    }
+
+    fn all_partitions(&self) -> Vec<TopicPartition> {
+        [&self.partitions[..], &self.compacted, &self.internal].concat()
     }
 
     /// Installs the checker that inspects the disks after each durable acknowledgement.
@@ -254,10 +298,13 @@ impl Simulation {
     }
 
     /// Installs the checker that compares the replicas' logs, and runs it periodically.
-    fn install_prefix_checker(&self, topics: &[Topic]) {
+    fn install_prefix_checker(&self, scenario: &Scenario) {
         let disks = self.cluster.brokers.iter().map(|node| (node.id, node.machine.clone())).collect();
-        let permanent_topics = topics.iter().map(|topic| topic.name.clone()).collect();
-        self.history.prefix_checker.replace(Some(PrefixChecker::new(disks, permanent_topics)));
+        let permanent_topics = scenario.topics.iter().map(|topic| topic.name.clone()).collect();
+        let topics = scenario.topics.iter().chain(&scenario.internal_topics);
+        let compacted = topics.filter(|topic| topic.policy().is_compacted()).map(|topic| topic.name.clone()).collect();
+        let checker = PrefixChecker::new(disks, permanent_topics).with_compacted_topics(compacted);
+        self.history.prefix_checker.replace(Some(checker));
         let history = self.history.clone();
         self.cluster.world.spawn_client(&self.cluster.client_machine, async move {
             loop {
@@ -291,11 +338,63 @@ impl Simulation {
             }
             let other = if random.ratio(1, 2) { FetchSource::Follower } else { FetchSource::Zone("az2".to_owned()) };
             for source in [FetchSource::Leader, other] {
-                let consumer = Consumer::new(KafkaClient::new("reader", &hosts), self.history.clone(), tp, source);
-                self.cluster.world.spawn_client(&self.cluster.client_machine, consumer.clone().run());
-                self.consumers.push(consumer);
+                self.start_consumer(tp, source, IsolationLevel::ReadUncommitted);
             }
         }
+    }
+
+    /// Starts two idempotent producers on each compacted partition. A replica that catches up knows only the last batch
+    /// of a producer whose records were removed, so they have one batch in flight.
+    fn start_keyed_load(&mut self) {
+        for (number, tp) in self.compacted.clone().iter().enumerate() {
+            let mut random = self.cluster.world.random();
+            for (writer, pause_max) in [(format!("k{number}.busy"), 20), (format!("k{number}.idle"), 600)] {
+                let pause = Duration::from_millis(2)..Duration::from_millis(pause_max);
+                let writing = Workload { pause, ..Workload::steady(tp, &writer, Acks::All) };
+                let kafka = KafkaClient::new(&writer, &self.cluster.hosts());
+                let running = producer::run(kafka, self.history.clone(), writing, random.fork());
+                self.cluster.spawn_awaited(&self.history, running);
+            }
+            self.start_consumer(tp, FetchSource::Leader, IsolationLevel::ReadUncommitted);
+            self.start_committed_consumers(tp, &mut random);
+        }
+    }
+
+    fn start_transactions(&mut self, loads: &[TxnLoad]) {
+        if loads.is_empty() {
+            return;
+        }
+        let (hosts, mut random) = (self.cluster.hosts(), self.cluster.world.random());
+        let partitions = TxnPartitions { uncompacted: self.partitions.clone(), compacted: self.compacted.clone() };
+        for (number, load) in loads.iter().enumerate() {
+            let (name, history) = (format!("app{number}"), self.history.clone());
+            let app = Application::new(name, hosts.clone(), history, load.clone(), partitions.clone(), random.fork());
+            self.cluster.spawn_awaited(&self.history, app.run());
+        }
+        let kafka = KafkaClient::new("offsets", &hosts);
+        self.cluster
+            .spawn_awaited(&self.history, txn_workload::read_offsets(kafka, self.history.clone(), random.fork()));
+        for tp in &partitions.uncompacted {
+            self.start_committed_consumers(tp, &mut random);
+        }
+    }
+
+    /// Starts `read_committed` consumers: one on a random assigned replica, and one in the zone of each read replica.
+    fn start_committed_consumers(&mut self, tp: &TopicPartition, random: &mut Random) {
+        let assigned = [FetchSource::Leader, FetchSource::Follower, FetchSource::Zone("az2".to_owned())];
+        let read_replicas = self.cluster.brokers.iter().filter(|node| node.is_read_replica);
+        let mut sources: Vec<_> = read_replicas.map(|node| FetchSource::Zone(node.machine.name())).collect();
+        sources.push(random.pick(&assigned).clone());
+        for source in sources {
+            self.start_consumer(tp, source, IsolationLevel::ReadCommitted);
+        }
+    }
+
+    pub fn start_consumer(&mut self, tp: &TopicPartition, source: FetchSource, isolation: IsolationLevel) {
+        let kafka = KafkaClient::new("reader", &self.cluster.hosts());
+        let consumer = Consumer::with_isolation(kafka, self.history.clone(), tp, source, isolation);
+        self.cluster.world.spawn_client(&self.cluster.client_machine, consumer.clone().run());
+        self.consumers.push(consumer);
     }
 
     fn start_churn(&self, wal: bool) {
@@ -335,8 +434,7 @@ impl Simulation {
     fn start_shard_moves(&self, shards: usize) {
         let kafka = KafkaClient::new("mover", &self.cluster.hosts());
         let brokers = self.cluster.brokers.iter().map(|broker| broker.id).collect();
-        let (history, partitions, random) =
-            (self.history.clone(), self.partitions.clone(), self.cluster.world.random());
+        let (history, partitions, random) = (self.history.clone(), self.all_partitions(), self.cluster.world.random());
         let moving = shard_moves::run(kafka, history, (brokers, shards), partitions, random);
         self.cluster.world.spawn_client(&self.cluster.client_machine, moving);
     }
@@ -385,6 +483,24 @@ impl Simulation {
         }
     }
 
+    /// Runs until a random change to the directory of a compacted partition during a swap.
+    fn wait_for_swap(&self, number: usize, limit: Duration) {
+        let node = &self.cluster.brokers[number];
+        let dirs: Vec<String> = self.compacted.iter().filter_map(|tp| node.partition_dir(tp)).collect();
+        let files_during_swap = || {
+            let mut listings = dirs.iter().filter_map(|dir| node.machine.disk().list_dir(dir).ok());
+            listings.find(|files| files.iter().any(|file| file.ends_with(".swap")))
+        };
+        let mut seen = None;
+        for _ in 0..self.cluster.world.random().within(1..8) {
+            let _ = self.cluster.world.run_until(limit, |_| files_during_swap() != seen);
+            seen = files_during_swap();
+            if seen.is_none() {
+                return;
+            }
+        }
+    }
+
     fn machine(&self, endpoint: Endpoint) -> Machine {
         match endpoint {
             Endpoint::Broker(number) => self.cluster.brokers[number].machine.clone(),
@@ -403,7 +519,7 @@ impl Simulation {
         match fault {
             Fault::Kill(number) => self.crash(*number, Crash::Kill),
             Fault::LosePower(number) => {
-                let all_in_sync = checks::all_in_sync(cluster, &self.partitions);
+                let all_in_sync = checks::all_in_sync(&self.cluster, &self.all_partitions());
                 let crash = if all_in_sync { Crash::PowerLoss } else { Crash::Kill };
                 // The disk loses data that the other replicas still have, so counting disks is no longer valid for
                 // responses in flight.
@@ -475,7 +591,10 @@ impl Simulation {
                 self.history.durability_checker.take();
                 cluster.brokers[*number].machine.disk().fail_syncs(DiskFault::next().on(LOG_DIR));
             }
-            Fault::ClockJump(endpoint, by) => self.machine(*endpoint).clock().jump_ms(*by),
+            Fault::ClockJump(endpoint, by) => {
+                self.history.transactions.has_clock_jumped.set(true);
+                self.machine(*endpoint).clock().jump_ms(*by);
+            }
             Fault::ClockDrift(endpoint, rate) => self.machine(*endpoint).clock().drift(*rate),
         }
     }

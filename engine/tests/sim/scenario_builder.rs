@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use sakia_io::sleep;
 
-use crate::client::KafkaClient;
+use crate::client::{IsolationLevel, KafkaClient};
 use crate::cluster::ClusterSpec;
-use crate::consumer::{Consumer, FetchSource};
+use crate::consumer::FetchSource;
 use crate::generator::TIERED_STORAGE_CONFIGS;
 use crate::history::Acks;
 use crate::path_steps::PathStep;
@@ -70,6 +70,8 @@ impl ScenarioBuilder {
             scenario: Scenario {
                 spec,
                 topics: vec![topic],
+                internal_topics: Vec::new(),
+                transactions: Vec::new(),
                 churn: None,
                 commits: false,
                 sends_corrupt_batches: false,
@@ -108,6 +110,12 @@ impl ScenarioBuilder {
         self
     }
 
+    /// Sets the replication factor of all topics that the scenario has so far.
+    pub fn replicas(mut self, count: i16) -> Self {
+        self.scenario.topics.iter_mut().for_each(|topic| topic.replicas = count);
+        self
+    }
+
     /// Declares that all leader changes are planned, and triggers frequent preferred leader elections, both automatic
     /// and manual.
     pub fn planned(mut self) -> Self {
@@ -136,6 +144,12 @@ impl ScenarioBuilder {
     /// Sets a topic config.
     pub fn topic_config(mut self, name: &'static str, value: &str) -> Self {
         self.scenario.topics[0].configs.push((name, value.to_owned()));
+        self
+    }
+
+    /// Applies one of the extensions in `generator`.
+    pub fn extend(mut self, extend: impl FnOnce(Scenario) -> Scenario) -> Self {
+        self.scenario = extend(self.scenario);
         self
     }
 
@@ -205,11 +219,9 @@ fn start_workload(run: &mut Simulation, load: &Load) {
             });
         }
         let zones = run.cluster.brokers.iter().filter(|node| node.is_read_replica);
-        let zones = zones.map(|node| FetchSource::Zone(node.machine.name()));
+        let zones = zones.map(|node| FetchSource::Zone(node.machine.name())).collect::<Vec<_>>();
         for source in [FetchSource::Leader, FetchSource::Follower].into_iter().chain(zones) {
-            let consumer = Consumer::new(KafkaClient::new("reader", &hosts), run.history.clone(), &tp, source);
-            run.cluster.world.spawn_client(&run.cluster.client_machine, consumer.clone().run());
-            run.consumers.push(consumer);
+            run.start_consumer(&tp, source, IsolationLevel::ReadUncommitted);
         }
     }
 }

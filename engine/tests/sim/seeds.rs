@@ -1,5 +1,5 @@
 //! Random scenarios, one per seed. Every fourth seed runs a case of the failover matrix, and every eighth adds a tiered
-//! topic.
+//! topic. Independently of that, half of the seeds add transactions, and half add a compacted topic.
 //!
 //! `SAKIA_SIM_SEEDS` sets the number of seeds (default 50) and `SAKIA_SIM_START` the first one (default 1). No other
 //! test reads these two variables. `SAKIA_SIM_SEED` replays a single seed with logging enabled.
@@ -18,8 +18,10 @@ const REGRESSION_SEEDS: &[u64] = &[1, 4, 6];
 fn run(seed: u64) -> u64 {
     match seed % 8 {
         0 | 4 => failover_matrix::run(seed),
-        6 => scenario::run_tiered(seed),
-        _ => scenario::run(seed),
+        kind => scenario::run(seed, |scenario, random| {
+            let scenario = if kind == 6 { scenario.with_tier(random) } else { scenario };
+            scenario.with_random_read_replica(random).with_random_workloads(random)
+        }),
     }
 }
 

@@ -1,4 +1,5 @@
 //! Reads a replica's segments as they would be after a process kill: the files, overlaid with the journal's entries.
+//! A swap file of the cleaner takes the place of the segments that it replaces.
 //!
 //! The journal is decoded from the description in `docs/design/formats.md`, without the broker's code, so that a fault
 //! in that code cannot hide itself from the checkers.
@@ -32,6 +33,8 @@ pub struct StoredLog<'a> {
     machine: &'a Machine,
     dir: String,
     entries: Vec<&'a Entry>,
+    /// The name of the swap file that replaces a segment, by the name of that segment.
+    swaps: BTreeMap<String, String>,
     /// The names of the segment files, in offset order. A segment may exist only in the journal.
     pub segments: Vec<String>,
 }
@@ -61,7 +64,16 @@ impl Journals {
     pub fn log(&self, name: &str) -> Option<StoredLog<'_>> {
         let (disk, dir) = (self.machine.disk(), format!("{}/{name}", self.log_dir));
         let files = disk.list_dir(&dir).ok()?;
-        let mut segments: BTreeSet<String> = files.into_iter().filter(|name| name.ends_with(".log")).collect();
+        let mut segments: BTreeSet<String> = files.iter().filter(|name| name.ends_with(".log")).cloned().collect();
+        let mut swaps = BTreeMap::new();
+        for file in &files {
+            let Some((base, end)) = file.strip_suffix(".swap").and_then(|range| range.split_once('.')) else {
+                continue;
+            };
+            let replaced = format!("{base}.log")..format!("{end}.log");
+            segments.retain(|segment| *segment == replaced.start || !replaced.contains(segment));
+            swaps.insert(replaced.start, file.clone());
+        }
         let topic_id =
             disk.content(format!("{dir}/{PARTITION_FILE}")).ok().and_then(|file| decode_topic_id(&file).ok());
         let fence = String::from_utf8(disk.content(format!("{dir}/journal-fence")).unwrap_or_default()).ok()?;
@@ -76,15 +88,16 @@ impl Journals {
         };
         let entries: Vec<&Entry> = self.entries.get(name).into_iter().flatten().filter(is_replayed).collect();
         segments.extend(entries.iter().map(|entry| entry.segment.clone()));
-        Some(StoredLog { machine: &self.machine, dir, entries, segments: segments.into_iter().collect() })
+        Some(StoredLog { machine: &self.machine, dir, entries, swaps, segments: segments.into_iter().collect() })
     }
 }
 
 impl StoredLog<'_> {
     /// Returns the content of a segment from `position` on.
     pub fn content_from(&self, segment: &str, position: u64) -> Vec<u8> {
+        let file = self.swaps.get(segment).map_or(segment, String::as_str);
         let mut content =
-            self.machine.disk().content_from(format!("{}/{segment}", self.dir), position).unwrap_or_default();
+            self.machine.disk().content_from(format!("{}/{file}", self.dir), position).unwrap_or_default();
         let from = usize::try_from(position).expect("a segment is below 2 GiB");
         for entry in self.entries.iter().filter(|entry| entry.segment == segment) {
             let Some(batches) = entry.batches.get(from.saturating_sub(entry.position)..) else { continue };
@@ -94,6 +107,11 @@ impl StoredLog<'_> {
         }
         content
     }
+}
+
+/// Returns the base offset in the name of a segment file.
+pub fn base_offset(segment: &str) -> i64 {
+    segment.split('.').next().and_then(|base| base.parse().ok()).expect("a segment is named after its base offset")
 }
 
 /// Returns the sequence, the first live sequence and the body of each record up to the first invalid one.
