@@ -8,7 +8,7 @@ use crate::values::invalid;
 /// The `compression.*` keys of a topic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TopicCompressionConfig {
-    /// `compression.type`. `None` stands for `producer`.
+    /// `compression.type`. `None` means `producer`.
     pub(crate) codec: Option<Compression>,
     /// `compression.gzip.level`.
     pub(crate) gzip_level: i32,

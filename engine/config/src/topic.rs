@@ -236,7 +236,10 @@ impl TopicConfig {
         let conflict = match (self.remote_storage_enabled, self.wal_ack) {
             _ if !self.cleanup_policy.has_compact() => return Ok(()),
             (false, WalAck::Replica) => return Ok(()),
-            (true, _) => "a topic with remote.storage.enable=true cannot be compacted; use `delete` or an empty list",
+            (true, _) => {
+                "a topic cannot be both compacted and tiered; either set remote.storage.enable=false, or remove \
+                 `compact` from cleanup.policy"
+            }
             (false, WalAck::Object) => {
                 "a topic with remote.wal.ack=object cannot be compacted, because its WAL objects could never be \
                  deleted; set remote.wal.ack=replica"

@@ -1,15 +1,15 @@
-//! Maps a group to its partition of `__consumer_offsets`.
+//! Maps a group ID or transactional ID to its partition of `__consumer_offsets` or `__transaction_state`.
 //!
 //! Clients and tools rely on Kafka's formula: the absolute value of Java's `String.hashCode`, modulo the partition
 //! count. As in Kafka's `Utils.abs`, the absolute value of the smallest integer is 0.
 
 use sakia_protocol::ids::PartitionIndex;
 
-/// Returns the group's partition in an offsets topic with `count` partitions.
+/// Returns the key's partition in a topic with `count` partitions.
 #[must_use]
-pub fn partition_for(group_id: &str, count: i32) -> PartitionIndex {
+pub fn partition_for(key: &str, count: i32) -> PartitionIndex {
     assert!(count > 0, "the partition count must be positive");
-    let hash = group_id.encode_utf16().fold(0_i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(i32::from(unit)));
+    let hash = key.encode_utf16().fold(0_i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(i32::from(unit)));
     PartitionIndex::new(hash.checked_abs().unwrap_or(0) % count)
 }
 

@@ -215,8 +215,8 @@ impl ProducerState {
         Ok(known.is_some_and(|known| known.epoch == producer.epoch && known.open_transaction.is_some()))
     }
 
-    /// Checks that a transactional batch continues an open transaction, or begins one that the coordinator has confirmed
-    /// since the log ended at `verified_at` and that has not ended in the meantime (KIP-890).
+    /// Checks that a transactional batch continues an open transaction, or begins one that the coordinator has
+    /// confirmed since the log ended at `verified_at` and that has not ended in the meantime (KIP-890).
     pub(super) fn check_verified(
         &self,
         producer: BatchProducer,

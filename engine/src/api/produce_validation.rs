@@ -75,6 +75,7 @@ impl ValidationResources {
                 partition,
                 error = error.code.name(),
                 reason,
+                first_record_error = error.records.first().map(|fault| fault.message.as_str()),
                 count,
                 "rejected an invalid record batch"
             );

@@ -1,4 +1,4 @@
-//! Bounds the part of a response that answers repeated entries of a request.
+//! Bounds the part of a response that is caused by repeated entries of a request.
 //!
 //! Kafka responds to each occurrence of a name. One short name can produce megabytes, so a small request could
 //! otherwise exhaust the broker's memory.

@@ -38,7 +38,7 @@ const ADD_PARTITIONS_BROKER_VERSION: i16 = 4;
 /// ID could otherwise make arbitrarily large. At the limit, the connection is closed.
 const DESCRIBED_PARTITIONS_MAX: usize = 1 << 22;
 
-/// Stands for a negative producer ID or epoch in InitProducerId. No transactional ID ever has this producer.
+/// Represents a negative producer ID or epoch in InitProducerId. No transactional ID ever has this producer.
 const UNKNOWN_PRODUCER: TxnProducer = TxnProducer { id: ProducerId::new(i64::MAX), epoch: ProducerEpoch::new(0) };
 
 /// Handles InitProducerId. A producer without a transactional ID just gets an unused producer ID.

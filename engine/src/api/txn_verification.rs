@@ -1,7 +1,7 @@
 //! Asks the transaction coordinator to verify or add partitions before a transaction's first batch is appended to them
 //! (KIP-890). See docs/design/transactions.md.
 //!
-//! Without this step, a batch that arrives after its transaction has ended would open a transaction that nobody ends,
+//! Without this step, a batch that arrives after its transaction has ended would open a hanging transaction,
 //! or become part of the producer's next one.
 
 use std::collections::BTreeMap;

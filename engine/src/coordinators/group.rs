@@ -8,7 +8,7 @@ use sakia_config::internal_topics::OFFSETS_TOPIC;
 use sakia_coordinator::Effects;
 use sakia_coordinator::group::consumer::ConsumerEvent;
 use sakia_coordinator::group::consumer::assignor::Assignor;
-use sakia_coordinator::group::consumer::metadata::{ConsumerConfig, MetadataSource, TopicMetadata};
+use sakia_coordinator::group::consumer::metadata::{EffectiveGroupConfig, MetadataSource, TopicMetadata};
 use sakia_coordinator::group::{GroupConfig, GroupCoordinator, GroupCounts};
 use sakia_io::sleep;
 use sakia_protocol::ids::{LeaderEpoch, TopicId, TopicIdPartition};
@@ -76,12 +76,12 @@ impl MetadataSource for ImageMetadata {
         })
     }
 
-    fn consumer_config(&self, group_id: &str) -> ConsumerConfig {
+    fn consumer_config(&self, group_id: &str) -> EffectiveGroupConfig {
         let defaults = &self.replicas.config.groups.consumer;
         let overridden =
             self.replicas.with_image(|image| Some(defaults.with_overrides(image.group_configs(group_id)?)));
         let config = overridden.as_ref().unwrap_or(defaults);
-        ConsumerConfig {
+        EffectiveGroupConfig {
             session_timeout: config.session_timeout,
             heartbeat_interval: config.heartbeat_interval,
             assignment_interval: config.assignment_interval,

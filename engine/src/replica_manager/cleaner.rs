@@ -11,7 +11,7 @@ use std::time::Duration;
 use sakia_io::sync::notify::Notify;
 use sakia_io::{Backoff, Instant, now, sleep, wall_clock_ms, yield_to_io};
 use sakia_log::LogError;
-use sakia_log::cleaner::{CleanError, Cleanable, Cleaner, CleanerStats};
+use sakia_log::cleaner::{CleanError, CleanableRange, Cleaner, CleanerStats};
 use sakia_metadata::image::WalAck;
 use sakia_metrics::Gauges;
 use sakia_protocol::ids::TopicIdPartition;
@@ -97,7 +97,7 @@ impl ReplicaManager {
     }
 
     /// Returns what may be cleaned of a candidate now. Removes a candidate that has nothing left to clean.
-    async fn find_cleanable(&self, key: TopicIdPartition) -> Option<(Rc<Partition>, Cleanable)> {
+    async fn find_cleanable(&self, key: TopicIdPartition) -> Option<(Rc<Partition>, CleanableRange)> {
         let Some(partition) = self.partition(&key).filter(|partition| partition.log().has_dirty_segments()) else {
             self.cleaner.candidates.borrow_mut().remove(&key);
             return None;

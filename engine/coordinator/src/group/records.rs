@@ -24,7 +24,7 @@ use bytes::Bytes;
 use sakia_protocol::codec::{Form, Reader, Tagged, WireError, Writer};
 use sakia_protocol::ids::TopicId;
 
-use super::consumer::records::ConsumerRecord;
+use super::consumer::records::ConsumerGroupRecord;
 use super::offsets::CommittedOffset;
 use crate::{CoordinatorRecord, RecordError};
 
@@ -43,7 +43,7 @@ pub enum GroupRecord {
     /// The metadata of a group, or its tombstone if `state` is `None`.
     Group { group_id: String, state: Option<GroupMetadata> },
     /// A record of a consumer group.
-    Consumer { group_id: String, record: ConsumerRecord },
+    Consumer { group_id: String, record: ConsumerGroupRecord },
 }
 
 /// The persistent metadata of a group.
@@ -130,7 +130,7 @@ impl GroupRecord {
                 committed: value.map(read_offset).transpose()?,
             },
             GROUP_KEY_VERSION => Self::Group { group_id: r.string()?, state: value.map(read_group).transpose()? },
-            key_type => match ConsumerRecord::decode(key_type, &mut r, value)? {
+            key_type => match ConsumerGroupRecord::decode(key_type, &mut r, value)? {
                 Some((group_id, record)) => Self::Consumer { group_id, record },
                 None => return Ok(None),
             },

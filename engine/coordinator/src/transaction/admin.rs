@@ -16,10 +16,10 @@ const TRANSIENT_STATE_NAMES: [&str; 2] = ["Dead", "PrepareEpochFence"];
 
 /// The filters of a ListTransactions request. Clones share them, because every partition's coordinator gets one.
 #[derive(Clone, Debug)]
-pub struct ListFilter(Arc<Conditions>);
+pub struct ListFilter(Arc<ListConditions>);
 
 #[derive(Debug)]
-struct Conditions {
+struct ListConditions {
     /// The states to list, or `None` for all. It is empty if the request names only unknown states.
     states: Option<Vec<TransactionState>>,
     unknown_states: Vec<String>,
@@ -40,7 +40,7 @@ impl ListFilter {
             .then(|| TransactionState::ALL.into_iter().filter(|state| names.remove(state.name())).collect());
         names.retain(|name| !TRANSIENT_STATE_NAMES.contains(name));
         let pattern = request.transactional_id_pattern.as_deref().filter(|pattern| !pattern.is_empty());
-        Ok(Self(Arc::new(Conditions {
+        Ok(Self(Arc::new(ListConditions {
             states,
             unknown_states: names.into_iter().map(str::to_owned).collect(),
             producer_ids: request.producer_id_filters.iter().copied().collect(),
@@ -57,7 +57,7 @@ impl ListFilter {
 
     /// Returns the entry of a transactional ID in the response, if the ID passes all filters.
     pub(super) fn list(&self, id: &str, metadata: &TransactionMetadata, now_ms: i64) -> Option<ListedTransaction> {
-        let Conditions { states, producer_ids, older_than_ms, pattern, .. } = &*self.0;
+        let ListConditions { states, producer_ids, older_than_ms, pattern, .. } = &*self.0;
         let producer_id = metadata.producer.id.get();
         let is_listed = states.as_ref().is_none_or(|states| states.contains(&metadata.state))
             && (producer_ids.is_empty() || producer_ids.contains(&producer_id))

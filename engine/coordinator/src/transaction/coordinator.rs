@@ -13,7 +13,7 @@ use super::admin::{describe, describe_error};
 use super::entry::{PartitionAddition, TransactionContext, TransactionEntry};
 use super::metadata::{EndDecision, TransactionMetadata, TransactionState};
 use super::records::TransactionRecord;
-use super::request::{TransactionConfig, TransactionRequest, TransactionResponse, WriteMarkers};
+use super::request::{TransactionCoordinatorConfig, TransactionRequest, TransactionResponse, WriteMarkers};
 use crate::{Append, AppendKind, AppendNumber, Clock, RecordError, StateMachine, Ticket};
 
 /// The maximum number of transactional IDs per partition. Further IDs get `COORDINATOR_NOT_AVAILABLE`.
@@ -28,7 +28,7 @@ const APPEND_RECORDS_MAX: usize = 256;
 /// The state of all transactional IDs that map to one partition.
 #[derive(Debug)]
 pub struct TransactionCoordinator {
-    config: TransactionConfig,
+    config: TransactionCoordinatorConfig,
     coordinator_epoch: i32,
     entries: BTreeMap<String, TransactionEntry>,
     /// The timer of each entry. A timer may fire before the entry's deadline, but never after it.
@@ -43,7 +43,7 @@ pub struct TransactionCoordinator {
 impl TransactionCoordinator {
     /// Creates an empty coordinator. `coordinator_epoch` is the leader epoch of its partition.
     #[must_use]
-    pub fn new(config: TransactionConfig, coordinator_epoch: i32) -> Self {
+    pub fn new(config: TransactionCoordinatorConfig, coordinator_epoch: i32) -> Self {
         Self {
             config,
             coordinator_epoch,

@@ -30,7 +30,7 @@ pub use admin::ListFilter;
 pub use coordinator::TransactionCoordinator;
 pub use metadata::{TransactionMetadata, TransactionPartitions, TransactionState};
 pub use records::TransactionRecord;
-pub use request::{TransactionConfig, TransactionRequest, TransactionResponse, WriteMarkers};
+pub use request::{TransactionCoordinatorConfig, TransactionRequest, TransactionResponse, WriteMarkers};
 
 /// The effects of a call to a [`TransactionCoordinator`].
 pub type Effects = crate::Effects<TransactionCoordinator>;

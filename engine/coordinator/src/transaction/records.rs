@@ -24,7 +24,7 @@ const PREVIOUS_PRODUCER_ID_TAG: u32 = 0;
 const NEXT_PRODUCER_ID_TAG: u32 = 1;
 const TRANSACTION_VERSION_TAG: u32 = 2;
 
-/// The level of the feature `transaction.version` that stands for [`TransactionVersion::V2`].
+/// The level of the feature `transaction.version` that selects [`TransactionVersion::V2`].
 const V2_FEATURE_LEVEL: i16 = 2;
 
 /// A record of `__transaction_state`.

@@ -11,7 +11,7 @@ use super::admin::{ListFilter, describe_error};
 
 /// The broker configs of the transaction coordinator.
 #[derive(Clone, Debug)]
-pub struct TransactionConfig {
+pub struct TransactionCoordinatorConfig {
     /// `transaction.max.timeout.ms`: the longest transaction timeout that a producer may request.
     pub max_timeout: Duration,
     /// `transactional.id.expiration.ms`: the time without a transition after which a transactional ID is deleted.

@@ -85,7 +85,7 @@ fn idle_record(id: &str, producer: TxnProducer) -> TransactionRecord {
 }
 
 fn replay(log: &[TransactionRecord], coordinator_epoch: i32) -> TransactionCoordinator {
-    let config = TransactionConfig { max_timeout: TIMEOUT, id_expiration: EXPIRATION };
+    let config = TransactionCoordinatorConfig { max_timeout: TIMEOUT, id_expiration: EXPIRATION };
     let mut coordinator = TransactionCoordinator::new(config, coordinator_epoch);
     for record in log {
         coordinator.replay(&record.key().unwrap(), record.value().unwrap().as_ref(), None).unwrap();

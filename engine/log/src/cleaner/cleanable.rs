@@ -16,13 +16,13 @@ pub(super) struct SegmentSpan {
     /// The base offset of the next segment.
     pub(super) next: Offset,
     pub(super) len: Position,
-    /// The time (ms) at which the next segment was created. It stands in for missing timestamps.
+    /// The time (ms) at which the next segment was created. It replaces missing timestamps.
     rolled_ms: i64,
 }
 
 /// The segments that a pass would clean, of which at least one is dirty.
 #[derive(Clone, Debug)]
-pub struct Cleanable {
+pub struct CleanableRange {
     pub(super) config: CompactionConfig,
     pub(super) truncations: u64,
     pub(super) first_dirty: Offset,
@@ -32,7 +32,7 @@ pub struct Cleanable {
     pub overdue: Duration,
 }
 
-impl Cleanable {
+impl CleanableRange {
     /// Returns the segments that have dirty records.
     pub(super) fn dirty_segments(&self) -> &[SegmentSpan] {
         &self.segments[self.segments.partition_point(|segment| segment.next <= self.first_dirty)..]
@@ -69,7 +69,11 @@ impl Log {
     ///
     /// # Errors
     /// [`LogError::Unreadable`] or [`LogError::Corrupt`] if the timestamps of a segment cannot be read.
-    pub async fn find_cleanable(&self, last_stable_offset: Offset, now_ms: i64) -> Result<Option<Cleanable>, LogError> {
+    pub async fn find_cleanable(
+        &self,
+        last_stable_offset: Offset,
+        now_ms: i64,
+    ) -> Result<Option<CleanableRange>, LogError> {
         let config = self.0.config.get().compaction.filter(|_| self.check_open().is_ok() && !self.is_backfilling());
         let Some(config) = config else { return Ok(None) };
         let mut cleanable = {
@@ -86,7 +90,7 @@ impl Log {
                     rolled_ms: next.created_ms,
                 });
             let (truncations, first_dirty) = (state.truncations, state.cleaner.first_dirty);
-            Cleanable { config, truncations, first_dirty, segments: segments.collect(), overdue: Duration::ZERO }
+            CleanableRange { config, truncations, first_dirty, segments: segments.collect(), overdue: Duration::ZERO }
         };
         match self.apply_lags(&mut cleanable, now_ms).await {
             Ok(()) => Ok((!cleanable.dirty_segments().is_empty()).then_some(cleanable)),
@@ -98,7 +102,7 @@ impl Log {
 
     /// Excludes the segments that are too young, and determines how overdue the others are. With the default lags, this
     /// reads nothing.
-    async fn apply_lags(&self, cleanable: &mut Cleanable, now_ms: i64) -> Result<(), LogError> {
+    async fn apply_lags(&self, cleanable: &mut CleanableRange, now_ms: i64) -> Result<(), LogError> {
         let CompactionConfig { min_lag, max_lag, .. } = cleanable.config;
         let overdue_before_ms = now_ms.saturating_sub(millis(max_lag));
         for at in cleanable.segments.len() - cleanable.dirty_segments().len()..cleanable.segments.len() {

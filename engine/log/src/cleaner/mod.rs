@@ -34,7 +34,7 @@ use std::time::Duration;
 
 use sakia_protocol::ids::Offset;
 
-pub use cleanable::Cleanable;
+pub use cleanable::CleanableRange;
 pub use metrics::CleanerMetrics;
 pub use pass::{CleanError, Cleaner, CleanerStats};
 

@@ -12,12 +12,12 @@ use sakia_protocol::batch::{ScanEnd, scan};
 use sakia_protocol::ids::Offset;
 
 use super::checkpoint::{self, CLEANER_CHECKPOINT_FILE};
-use super::cleanable::{Cleanable, SegmentSpan};
+use super::cleanable::{CleanableRange, SegmentSpan};
 use super::filter::{
     AbortedTxns, ActiveProducers, BatchFilter, BatchVisitor, CleanedSegment, InvalidBatch, KeyCollector,
 };
 use super::key_map::KeyMap;
-use super::segment_io::{SegmentScanner, SegmentWriter, Step};
+use super::segment_io::{BatchRun, SegmentScanner, SegmentWriter};
 use super::swap::cleaned_path;
 use super::throttle::Throttle;
 use crate::segment::{FileKind, Position, millis};
@@ -72,7 +72,7 @@ impl Cleaner {
     ///
     /// # Errors
     /// Returns a [`CleanError`] if the pass was abandoned.
-    pub async fn clean(&mut self, log: &Log, cleanable: &Cleanable) -> Result<CleanerStats, CleanError> {
+    pub async fn clean(&mut self, log: &Log, cleanable: &CleanableRange) -> Result<CleanerStats, CleanError> {
         let _cleaning = CleaningGuard::new(&log.0.is_cleaning);
         let needs_from = cleanable.dirty_segments()[0].base;
         let mut pass = Pass { log, cleanable, throttle: &mut self.throttle, needs_from, is_journal_fenced: false };
@@ -102,7 +102,7 @@ impl Drop for CleaningGuard<'_> {
 
 struct Pass<'a> {
     log: &'a Log,
-    cleanable: &'a Cleanable,
+    cleanable: &'a CleanableRange,
     throttle: &'a mut Throttle,
     /// The base offset of the first segment that the current step of the pass needs.
     needs_from: Offset,
@@ -110,7 +110,7 @@ struct Pass<'a> {
 }
 
 /// A segment that is being visited.
-struct Visit<'a> {
+struct SegmentVisit<'a> {
     scanner: SegmentScanner<'a>,
     span: SegmentSpan,
     has_aborted_txns: bool,
@@ -165,8 +165,8 @@ impl<'a> Pass<'a> {
         for span in dirty {
             self.needs_from = span.base;
             let mut visit = self.begin_visit(*span).await?;
-            while let Some(step) = self.next_step(&mut visit).await? {
-                collector = self.process(collector, &mut visit, step).await?;
+            while let Some(run) = self.next_run(&mut visit).await? {
+                collector = self.process(collector, &mut visit, run).await?;
                 if collector.offsets.end < visit.scanner.next_offset {
                     return Ok(collector);
                 }
@@ -221,8 +221,8 @@ impl<'a> Pass<'a> {
         };
         for span in group {
             let mut visit = self.begin_visit(*span).await?;
-            while let Some(step) = self.next_step(&mut visit).await? {
-                filter = self.process(filter, &mut visit, step).await?;
+            while let Some(run) = self.next_run(&mut visit).await? {
+                filter = self.process(filter, &mut visit, run).await?;
                 self.throttle(filter.output.len()).await?;
                 writer.write(&filter.output).await.map_err(failed)?;
                 filter.output.clear();
@@ -247,15 +247,15 @@ impl<'a> Pass<'a> {
         Ok(self.log.swap(cleaned).await?)
     }
 
-    async fn begin_visit(&self, span: SegmentSpan) -> Result<Visit<'a>, CleanError> {
-        Ok(Visit { scanner: SegmentScanner::open(self.log, span).await?, span, has_aborted_txns: false })
+    async fn begin_visit(&self, span: SegmentSpan) -> Result<SegmentVisit<'a>, CleanError> {
+        Ok(SegmentVisit { scanner: SegmentScanner::open(self.log, span).await?, span, has_aborted_txns: false })
     }
 
     /// Returns the next batches of a segment, or `None` at its end.
-    async fn next_step(&mut self, visit: &mut Visit<'_>) -> Result<Option<Step>, CleanError> {
+    async fn next_run(&mut self, visit: &mut SegmentVisit<'_>) -> Result<Option<BatchRun>, CleanError> {
         loop {
-            if let Some(step) = visit.scanner.take_step()? {
-                return Ok(Some(step));
+            if let Some(run) = visit.scanner.take_run()? {
+                return Ok(Some(run));
             }
             let Some(len) = visit.scanner.next_read_len()? else { return Ok(None) };
             self.throttle(len).await?;
@@ -264,23 +264,23 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Passes the batches of a step to a visitor. The time that compressed batches take has no useful bound, so they
+    /// Passes the batches of a run to a visitor. The time that compressed batches take has no useful bound, so they
     /// are processed on the blocking pool.
     async fn process<V: BatchVisitor>(
         &self,
         mut visitor: Box<V>,
-        visit: &mut Visit<'_>,
-        step: Step,
+        visit: &mut SegmentVisit<'_>,
+        run: BatchRun,
     ) -> Result<Box<V>, CleanError> {
-        if step.has_transactional && !std::mem::replace(&mut visit.has_aborted_txns, true) {
+        if run.has_transactional && !std::mem::replace(&mut visit.has_aborted_txns, true) {
             let aborted = self.log.aborted_transactions(visit.span.base..visit.span.next).await?;
             visitor.set_aborted(AbortedTxns::new(aborted));
         }
-        let result = if step.has_compressed {
-            blocking(move || visit_step(visitor, &step)).await
+        let result = if run.has_compressed {
+            blocking(move || visit_run(visitor, &run)).await
         } else {
             yield_to_io().await;
-            visit_step(visitor, &step)
+            visit_run(visitor, &run)
         };
         result.map_err(|(position, error)| visit.scanner.corruption(position, &error.to_string()).into())
     }
@@ -297,14 +297,14 @@ impl<'a> Pass<'a> {
 }
 
 /// Verifies the CRC of each batch before the visitor sees it, so that a corrupt batch never gets a new CRC.
-fn visit_step<V: BatchVisitor>(mut visitor: Box<V>, step: &Step) -> Result<Box<V>, (Position, InvalidBatch)> {
-    let mut batches = scan(&step.batches);
+fn visit_run<V: BatchVisitor>(mut visitor: Box<V>, run: &BatchRun) -> Result<Box<V>, (Position, InvalidBatch)> {
+    let mut batches = scan(&run.batches);
     for batch in batches.by_ref() {
-        visitor.visit(&batch).map_err(|error| (step.position.advance(batch.position), error))?;
+        visitor.visit(&batch).map_err(|error| (run.position.advance(batch.position), error))?;
     }
     match batches.finish() {
         ScanEnd::Complete => Ok(visitor),
-        end => Err((step.position.advance(batches.position()), end.into())),
+        end => Err((run.position.advance(batches.position()), end.into())),
     }
 }
 

@@ -14,18 +14,18 @@ use crate::reader::parse_header_in_range;
 use crate::segment::Position;
 use crate::{Log, LogError};
 
-/// The size at which a step of uncompressed batches ends. The shard's requests wait for at most one step.
-const STEP_BYTES: usize = 32 * 1024;
+/// The size at which a run of uncompressed batches ends. The shard's requests wait for at most one run.
+const RUN_BYTES: usize = 32 * 1024;
 
 /// Consecutive whole batches that are processed without yielding. Their CRCs have not been verified.
-pub(super) struct Step {
+pub(super) struct BatchRun {
     pub(super) position: Position,
     pub(super) batches: Bytes,
     pub(super) has_compressed: bool,
     pub(super) has_transactional: bool,
 }
 
-/// Divides a segment file into steps, and checks the offsets of its batches, which the CRC does not cover.
+/// Divides a segment file into runs of batches, and checks the offsets of its batches, which the CRC does not cover.
 pub(super) struct SegmentScanner<'a> {
     log: &'a Log,
     file: File,
@@ -45,11 +45,11 @@ impl<'a> SegmentScanner<'a> {
         Ok(Self { log, file, span, position: Position::ZERO, next_offset: span.base, buffer: Bytes::new() })
     }
 
-    /// Takes the next step from the buffer. Returns `None` if the buffer does not begin with a whole batch.
-    pub(super) fn take_step(&mut self) -> Result<Option<Step>, LogError> {
+    /// Takes the next run from the buffer. Returns `None` if the buffer does not begin with a whole batch.
+    pub(super) fn take_run(&mut self) -> Result<Option<BatchRun>, LogError> {
         let (mut len, mut has_compressed, mut has_transactional) = (0, false, false);
-        // A step with compressed batches leaves the shard, so it need not be short.
-        while (len < STEP_BYTES || has_compressed) && self.buffer.len() - len >= HEADER_LEN {
+        // A run with compressed batches leaves the shard, so it need not be short.
+        while (len < RUN_BYTES || has_compressed) && self.buffer.len() - len >= HEADER_LEN {
             let batch = parse_header_in_range(&self.buffer[len..], &(self.next_offset..self.span.next));
             let batch = batch.map_err(|reason| self.corruption(self.position.advance(len), &reason.to_string()))?;
             if batch.len > self.buffer.len() - len {
@@ -59,14 +59,14 @@ impl<'a> SegmentScanner<'a> {
             has_transactional |= batch.attributes.is_transactional();
             (len, self.next_offset) = (len + batch.len, batch.next_offset());
         }
-        let step =
-            Step { position: self.position, batches: self.buffer.slice(..len), has_compressed, has_transactional };
+        let run =
+            BatchRun { position: self.position, batches: self.buffer.slice(..len), has_compressed, has_transactional };
         self.buffer.advance(len);
         self.position = self.position.advance(len);
-        Ok((len > 0).then_some(step))
+        Ok((len > 0).then_some(run))
     }
 
-    /// Returns how many bytes to read for the next step, or `None` at the end of the segment.
+    /// Returns how many bytes to read for the next run, or `None` at the end of the segment.
     pub(super) fn next_read_len(&self) -> Result<Option<usize>, LogError> {
         let left = self.span.len.since(self.position);
         let needed = BatchHeader::parse(&self.buffer).map_or(HEADER_LEN, |batch| batch.len);

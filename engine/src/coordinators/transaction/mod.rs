@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 use sakia_config::BrokerConfig;
 use sakia_config::internal_topics::TRANSACTION_STATE_TOPIC;
-use sakia_coordinator::transaction::{TransactionConfig, TransactionCoordinator, WriteMarkers};
+use sakia_coordinator::transaction::{TransactionCoordinator, TransactionCoordinatorConfig, WriteMarkers};
 use sakia_io::{TaskPriority, spawn};
 use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
 
@@ -29,7 +29,7 @@ pub type TransactionRuntime = CoordinatorRuntime<TransactionHost>;
 
 /// What the transaction coordinators of a shard share.
 pub struct TransactionHost {
-    config: TransactionConfig,
+    config: TransactionCoordinatorConfig,
     /// The connections for markers.
     peers: PeerPool,
 }
@@ -39,7 +39,7 @@ impl TransactionHost {
     pub fn new(config: &BrokerConfig) -> Self {
         let (max_timeout, id_expiration) = (config.transactions.max_timeout, config.transactions.id_expiration);
         let peers = PeerPool::new(format!("sakia-txn-markers-{}", config.node_id));
-        Self { config: TransactionConfig { max_timeout, id_expiration }, peers }
+        Self { config: TransactionCoordinatorConfig { max_timeout, id_expiration }, peers }
     }
 }
 

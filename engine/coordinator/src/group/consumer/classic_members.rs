@@ -16,8 +16,8 @@ use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 
 use super::classic_protocol::{read_subscription, write_assignment};
 use super::heartbeat::ClientIdentity;
-use super::member::{ClassicMetadata, ConsumerMember, ConsumerMetadata, MemberState};
-use super::{CONSUMER, ConsumerGroup, Update};
+use super::member::{ClassicMetadata, ConsumerMember, ConsumerMemberMetadata, MemberState};
+use super::{CONSUMER, ConsumerGroup, GroupUpdate};
 use crate::group::limits::{CONSUMER_ID_BYTES_MAX, MEMBER_METADATA_BYTES_MAX, PROTOCOLS_MAX};
 use crate::group::request::join_error_response;
 
@@ -35,7 +35,7 @@ impl ConsumerGroup {
         (version, request): (i16, JoinGroupRequest),
         client: ClientIdentity,
         member_uuid: Uuid,
-        update: &mut Update<'_>,
+        update: &mut GroupUpdate<'_>,
     ) -> Result<JoinGroupResponse, ErrorCode> {
         if !update.config.allows_upgrade && !update.config.allows_downgrade {
             return Err(ErrorCode::InconsistentGroupProtocol);
@@ -67,7 +67,7 @@ impl ConsumerGroup {
             metadata: Bytes::copy_from_slice(&protocol.metadata),
         });
         let session_timeout = Duration::from_millis(u64::try_from(request.session_timeout_ms).unwrap_or(0));
-        let metadata = ConsumerMetadata {
+        let metadata = ConsumerMemberMetadata {
             instance_id: request.group_instance_id.clone().or_else(|| known.instance_id.clone()),
             rack_id: subscription.rack_id.or_else(|| known.rack_id.clone()),
             client_id: client.client_id,
@@ -114,7 +114,7 @@ impl ConsumerGroup {
         &self,
         (member_id, instance_id): (&str, Option<&str>),
         generation: i32,
-        update: &Update<'_>,
+        update: &GroupUpdate<'_>,
     ) -> Result<(&ConsumerMember, &JoinGroupRequestProtocol), ErrorCode> {
         let member = self.member(member_id, instance_id, &update.group_id)?;
         let protocol = member.metadata.classic.as_ref().and_then(|classic| classic.protocols.first());
@@ -125,7 +125,7 @@ impl ConsumerGroup {
     pub(super) fn classic_sync(
         &mut self,
         request: SyncGroupRequest,
-        update: &Update<'_>,
+        update: &GroupUpdate<'_>,
     ) -> Result<SyncGroupResponse, ErrorCode> {
         let identity = (request.member_id.as_str(), request.group_instance_id.as_deref());
         let (member, protocol) = self.classic_member(identity, request.generation_id, update)?;
@@ -150,7 +150,7 @@ impl ConsumerGroup {
     pub(super) fn classic_heartbeat(
         &mut self,
         request: &HeartbeatRequest,
-        update: &mut Update<'_>,
+        update: &mut GroupUpdate<'_>,
     ) -> Result<(), ErrorCode> {
         let identity = (request.member_id.as_str(), request.group_instance_id.as_deref());
         self.classic_member(identity, request.generation_id, update)?;
@@ -171,7 +171,7 @@ impl ConsumerGroup {
     }
 
     /// Starts the member's rebalance timeout, and returns the error that makes it join again.
-    fn request_rejoin(&mut self, member_id: &str, update: &Update<'_>) -> ErrorCode {
+    fn request_rejoin(&mut self, member_id: &str, update: &GroupUpdate<'_>) -> ErrorCode {
         let member = self.member_mut(member_id);
         member.rebalance_deadline.get_or_insert(update.clock.now + member.metadata.rebalance_timeout());
         ErrorCode::RebalanceInProgress
@@ -182,7 +182,7 @@ impl ConsumerGroup {
         &mut self,
         version: i16,
         request: LeaveGroupRequest,
-        update: &mut Update<'_>,
+        update: &mut GroupUpdate<'_>,
     ) -> LeaveGroupResponse {
         let mut leaving = Vec::new();
         let mut check = |member_id: &str, instance_id: Option<&str>| {

@@ -4,9 +4,9 @@ use sakia_protocol::messages::consumer_group_describe::{Assignment, DescribedGro
 
 use super::member::{Partitions, by_topic};
 use super::metadata::TopicCatalog;
-use super::{ConsumerGroup, Update};
+use super::{ConsumerGroup, GroupUpdate};
 
-pub(super) fn describe(group: &ConsumerGroup, update: &Update<'_>) -> DescribedGroup {
+pub(super) fn describe(group: &ConsumerGroup, update: &GroupUpdate<'_>) -> DescribedGroup {
     let members = group.members.iter().map(|(member_id, member)| Member {
         member_id: member_id.clone(),
         instance_id: member.metadata.instance_id.clone(),

@@ -18,8 +18,8 @@ use sakia_protocol::messages::heartbeat::HeartbeatResponse;
 
 use super::describe::describe;
 use super::heartbeat::{ClientIdentity, JOIN_EPOCH, check_assignor};
-use super::records::ConsumerRecord;
-use super::{ConsumerGroup, Rejection, Update, migration};
+use super::records::ConsumerGroupRecord;
+use super::{ConsumerGroup, GroupUpdate, Rejection, migration};
 use crate::group::classic::ClassicGroup;
 use crate::group::context::{AppendCompletion, GroupContext};
 use crate::group::coordinator::{GroupCoordinator, new_context};
@@ -171,7 +171,7 @@ impl GroupCoordinator {
             waiting.extend(requests);
             return Effects::default();
         }
-        let record = GroupRecord::Consumer { group_id: group_id.clone(), record: ConsumerRecord::Barrier };
+        let record = GroupRecord::Consumer { group_id: group_id.clone(), record: ConsumerGroupRecord::Barrier };
         let mut context = new_context(&self.config, &self.topics, &mut self.pending, group_id, Uuid::ZERO, clock);
         let completion = AppendCompletion::Consumer(ConsumerCompletion::Barrier(requests));
         self.barrier = Barrier::Appended(context.append(vec![record], completion));
@@ -237,8 +237,8 @@ pub(crate) fn on_timer(membership: &mut Membership, context: &mut GroupContext<'
     finish(membership, update, None, context);
 }
 
-fn new_update<'a>(context: &GroupContext<'a>) -> Update<'a> {
-    Update {
+fn new_update<'a>(context: &GroupContext<'a>) -> GroupUpdate<'a> {
+    GroupUpdate {
         group_id: context.group_id.clone(),
         clock: context.clock,
         config: context.topics.source.consumer_config(&context.group_id),
@@ -252,7 +252,7 @@ fn new_update<'a>(context: &GroupContext<'a>) -> Update<'a> {
 fn handle(
     membership: &mut Membership,
     GroupRequest { client_id, client_host, member_uuid, body }: GroupRequest,
-    update: &mut Update<'_>,
+    update: &mut GroupUpdate<'_>,
     context: &mut GroupContext<'_>,
 ) -> GroupResponse {
     let client = ClientIdentity { client_id, client_host };
@@ -296,7 +296,7 @@ fn handle(
 fn accept_heartbeat<'a>(
     membership: &'a mut Membership,
     request: &ConsumerGroupHeartbeatRequest,
-    update: &mut Update<'_>,
+    update: &mut GroupUpdate<'_>,
     context: &mut GroupContext<'_>,
 ) -> Result<&'a mut ConsumerGroup, Rejection> {
     match membership {
@@ -317,7 +317,7 @@ fn accept_heartbeat<'a>(
 /// Downgrades the group if that is due, appends the update's records, and sends or holds the response.
 fn finish(
     membership: &mut Membership,
-    mut update: Update<'_>,
+    mut update: GroupUpdate<'_>,
     mut held: Option<HeldResponse>,
     context: &mut GroupContext<'_>,
 ) {

@@ -7,9 +7,9 @@ use sakia_protocol::messages::consumer_group_heartbeat::{
     Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicPartitions,
 };
 
-use super::member::{AssignedPartitions, ConsumerMetadata, CurrentAssignment, Partitions, by_topic, of_topic};
-use super::metadata::ConsumerConfig;
-use super::{ConsumerGroup, Rejection, Update};
+use super::member::{AssignedPartitions, ConsumerMemberMetadata, CurrentAssignment, Partitions, by_topic, of_topic};
+use super::metadata::EffectiveGroupConfig;
+use super::{ConsumerGroup, GroupUpdate, Rejection};
 use crate::group::limits::{CONSUMER_ID_BYTES_MAX, MEMBER_METADATA_BYTES_MAX};
 
 /// The member epoch with which a client joins.
@@ -67,7 +67,7 @@ pub fn validate_heartbeat(request: &ConsumerGroupHeartbeatRequest, version: i16)
 
 pub(super) fn check_assignor(
     request: &ConsumerGroupHeartbeatRequest,
-    config: &ConsumerConfig,
+    config: &EffectiveGroupConfig,
 ) -> Result<(), Rejection> {
     let Some(name) = request.server_assignor.as_deref() else { return Ok(()) };
     let supported: Vec<&str> = config.assignors.iter().map(|assignor| assignor.name()).collect();
@@ -83,7 +83,7 @@ impl ConsumerGroup {
     pub(super) fn check_heartbeat(
         &self,
         request: &ConsumerGroupHeartbeatRequest,
-        update: &Update<'_>,
+        update: &GroupUpdate<'_>,
     ) -> Result<(), Rejection> {
         let (member_id, instance_id) = (request.member_id.as_str(), request.instance_id.as_deref());
         if request.member_epoch < JOIN_EPOCH {
@@ -118,7 +118,7 @@ impl ConsumerGroup {
         &mut self,
         request: ConsumerGroupHeartbeatRequest,
         client: ClientIdentity,
-        update: &mut Update<'_>,
+        update: &mut GroupUpdate<'_>,
     ) -> ConsumerGroupHeartbeatResponse {
         let (member_id, member_epoch) = (request.member_id.clone(), request.member_epoch);
         if member_epoch < JOIN_EPOCH {
@@ -155,7 +155,7 @@ impl ConsumerGroup {
         }
     }
 
-    fn leave(&mut self, member_id: &str, member_epoch: i32, update: &mut Update<'_>) {
+    fn leave(&mut self, member_id: &str, member_epoch: i32, update: &mut GroupUpdate<'_>) {
         if member_epoch != STATIC_LEAVE_EPOCH {
             self.remove_members(&[member_id.to_owned()], update);
             return;
@@ -194,10 +194,10 @@ fn partitions(topics: &[TopicPartitions]) -> Partitions {
 
 /// Returns the member's metadata with the fields that the request sets, or `None` if it sets none.
 fn updated_metadata(
-    known: &ConsumerMetadata,
+    known: &ConsumerMemberMetadata,
     request: ConsumerGroupHeartbeatRequest,
     ClientIdentity { client_id, client_host }: ClientIdentity,
-) -> Option<ConsumerMetadata> {
+) -> Option<ConsumerMemberMetadata> {
     let is_unchanged = |value: &Option<String>, known: &Option<String>| value.is_none() || value == known;
     if is_unchanged(&request.instance_id, &known.instance_id)
         && is_unchanged(&request.rack_id, &known.rack_id)
@@ -210,7 +210,7 @@ fn updated_metadata(
     {
         return None;
     }
-    Some(ConsumerMetadata {
+    Some(ConsumerMemberMetadata {
         instance_id: request.instance_id.or_else(|| known.instance_id.clone()),
         rack_id: request.rack_id.or_else(|| known.rack_id.clone()),
         client_id,

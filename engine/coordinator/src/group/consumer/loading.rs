@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use super::ConsumerGroup;
-use super::member::{ConsumerMember, ConsumerMetadata, CurrentAssignment, Partitions};
+use super::member::{ConsumerMember, ConsumerMemberMetadata, CurrentAssignment, Partitions};
 use super::metadata::TopicCatalog;
-use super::records::ConsumerRecord;
+use super::records::ConsumerGroupRecord;
 use crate::Clock;
 
 /// The consumer groups of a partition whose log is being replayed.
@@ -24,7 +24,7 @@ struct ReplayedGroup {
 
 #[derive(Debug, Default, PartialEq)]
 struct ReplayedMember {
-    metadata: Option<ConsumerMetadata>,
+    metadata: Option<ConsumerMemberMetadata>,
     target: Option<Partitions>,
     current: Option<CurrentAssignment>,
 }
@@ -39,20 +39,20 @@ fn modify<T: Default + PartialEq>(map: &mut BTreeMap<String, T>, key: String, ch
 }
 
 impl ReplayedGroups {
-    pub(crate) fn replay(&mut self, group_id: String, record: ConsumerRecord) {
+    pub(crate) fn replay(&mut self, group_id: String, record: ConsumerGroupRecord) {
         modify(&mut self.0, group_id, |group| match record {
-            ConsumerRecord::GroupEpoch(epoch) => group.epoch = epoch,
-            ConsumerRecord::AssignmentEpoch(epoch) => group.assignment_epoch = epoch,
-            ConsumerRecord::Member { member_id, metadata } => {
+            ConsumerGroupRecord::GroupEpoch(epoch) => group.epoch = epoch,
+            ConsumerGroupRecord::AssignmentEpoch(epoch) => group.assignment_epoch = epoch,
+            ConsumerGroupRecord::Member { member_id, metadata } => {
                 modify(&mut group.members, member_id, |member| member.metadata = metadata);
             }
-            ConsumerRecord::Target { member_id, partitions } => {
+            ConsumerGroupRecord::Target { member_id, partitions } => {
                 modify(&mut group.members, member_id, |member| member.target = partitions);
             }
-            ConsumerRecord::Current { member_id, assignment } => {
+            ConsumerGroupRecord::Current { member_id, assignment } => {
                 modify(&mut group.members, member_id, |member| member.current = assignment);
             }
-            ConsumerRecord::Barrier => {}
+            ConsumerGroupRecord::Barrier => {}
         });
     }
 

@@ -7,7 +7,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
 use sakia_protocol::messages::join_group::JoinGroupRequestProtocol;
 
-use super::records::ConsumerRecord;
+use super::records::ConsumerGroupRecord;
 
 /// A set of partitions.
 pub type Partitions = BTreeSet<TopicIdPartition>;
@@ -15,9 +15,9 @@ pub type Partitions = BTreeSet<TopicIdPartition>;
 /// Partitions, each with the member epoch in which it was assigned to its owner (KIP-1251).
 pub type AssignedPartitions = BTreeMap<TopicIdPartition, i32>;
 
-/// What a member has told the coordinator about itself.
+/// The properties and the subscription that a member has sent to the coordinator.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct ConsumerMetadata {
+pub struct ConsumerMemberMetadata {
     /// The `group.instance.id` of a static member.
     pub instance_id: Option<String>,
     /// The `client.rack` of the member.
@@ -38,7 +38,7 @@ pub struct ConsumerMetadata {
     pub classic: Option<ClassicMetadata>,
 }
 
-impl ConsumerMetadata {
+impl ConsumerMemberMetadata {
     pub(super) fn rebalance_timeout(&self) -> Duration {
         Duration::from_millis(u64::try_from(self.rebalance_timeout_ms).unwrap_or(0))
     }
@@ -99,7 +99,7 @@ impl CurrentAssignment {
 /// The coordinator's state for one member.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ConsumerMember {
-    pub(super) metadata: ConsumerMetadata,
+    pub(super) metadata: ConsumerMemberMetadata,
     pub(super) current: CurrentAssignment,
     pub(super) target: Partitions,
     pub(super) session_deadline: Duration,
@@ -136,11 +136,11 @@ impl ConsumerMember {
     }
 
     /// Returns the records that store the member.
-    pub(super) fn records(&self, member_id: &str) -> [ConsumerRecord; 3] {
+    pub(super) fn records(&self, member_id: &str) -> [ConsumerGroupRecord; 3] {
         [
-            ConsumerRecord::Member { member_id: member_id.to_owned(), metadata: Some(self.metadata.clone()) },
-            ConsumerRecord::Target { member_id: member_id.to_owned(), partitions: Some(self.target.clone()) },
-            ConsumerRecord::Current { member_id: member_id.to_owned(), assignment: Some(self.current.clone()) },
+            ConsumerGroupRecord::Member { member_id: member_id.to_owned(), metadata: Some(self.metadata.clone()) },
+            ConsumerGroupRecord::Target { member_id: member_id.to_owned(), partitions: Some(self.target.clone()) },
+            ConsumerGroupRecord::Current { member_id: member_id.to_owned(), assignment: Some(self.current.clone()) },
         ]
     }
 }

@@ -29,7 +29,7 @@ pub trait MetadataSource {
     fn topic_names(&self, predicate: &dyn Fn(&str) -> bool) -> Vec<String>;
 
     /// Returns the broker's config for consumer groups with the overrides of one group.
-    fn consumer_config(&self, group_id: &str) -> ConsumerConfig;
+    fn consumer_config(&self, group_id: &str) -> EffectiveGroupConfig;
 }
 
 /// What an assignment needs to know about a topic.
@@ -43,10 +43,10 @@ pub struct TopicMetadata {
 
 /// The effective config of one consumer group.
 #[derive(Clone, Debug)]
-pub struct ConsumerConfig {
+pub struct EffectiveGroupConfig {
     /// The time without a heartbeat after which a member is removed (`consumer.session.timeout.ms`).
     pub session_timeout: Duration,
-    /// The interval at which members are told to send heartbeats (`consumer.heartbeat.interval.ms`).
+    /// The interval at which members must send heartbeats (`consumer.heartbeat.interval.ms`).
     pub heartbeat_interval: Duration,
     /// The least time between two target assignments (`consumer.assignment.interval.ms`).
     pub assignment_interval: Duration,

@@ -10,9 +10,10 @@ use sakia_protocol::api::error::ErrorCode;
 use super::classic_members::protocol_bytes;
 use super::classic_protocol::{read_assignment, read_subscription, write_assignment};
 use super::member::{
-    AssignedPartitions, ClassicMetadata, ConsumerMember, ConsumerMetadata, CurrentAssignment, MemberState, Partitions,
+    AssignedPartitions, ClassicMetadata, ConsumerMember, ConsumerMemberMetadata, CurrentAssignment, MemberState,
+    Partitions,
 };
-use super::{CONSUMER, ConsumerEvent, ConsumerGroup, ConsumerState, Rejection, Update};
+use super::{CONSUMER, ConsumerEvent, ConsumerGroup, ConsumerState, GroupUpdate, Rejection};
 use crate::CoordinatorRecord;
 use crate::group::classic::member::Member;
 use crate::group::classic::{ClassicGroup, State};
@@ -22,7 +23,7 @@ use crate::group::membership::CLASSIC;
 use crate::group::records::{GroupMetadata, GroupRecord, MemberMetadata};
 
 /// Builds the consumer group that would replace a classic group.
-pub(super) fn upgraded(classic: &ClassicGroup, update: &Update<'_>) -> Result<ConsumerGroup, Rejection> {
+pub(super) fn upgraded(classic: &ClassicGroup, update: &GroupUpdate<'_>) -> Result<ConsumerGroup, Rejection> {
     if classic.members.is_empty() {
         return Ok(ConsumerGroup::new(0));
     }
@@ -50,7 +51,11 @@ pub(super) fn upgraded(classic: &ClassicGroup, update: &Update<'_>) -> Result<Co
     Ok(group)
 }
 
-fn upgraded_member(member: &Member, group: &ClassicGroup, update: &Update<'_>) -> Result<ConsumerMember, &'static str> {
+fn upgraded_member(
+    member: &Member,
+    group: &ClassicGroup,
+    update: &GroupUpdate<'_>,
+) -> Result<ConsumerMember, &'static str> {
     const MALFORMED: &str = "the embedded consumer protocol is malformed.";
     let (partitions, has_user_data) = read_assignment(&member.assignment, update.topics).map_err(|_| MALFORMED)?;
     if has_user_data {
@@ -66,7 +71,7 @@ fn upgraded_member(member: &Member, group: &ClassicGroup, update: &Update<'_>) -
     let selected = member.protocols.iter().find(|protocol| Some(&protocol.name) == group.protocol.as_ref());
     let protocol = selected.or(member.protocols.first()).ok_or(MALFORMED)?;
     let subscription = read_subscription(&protocol.metadata, update.topics).map_err(|_| MALFORMED)?;
-    let metadata = ConsumerMetadata {
+    let metadata = ConsumerMemberMetadata {
         instance_id: member.instance_id.clone(),
         rack_id: subscription.rack_id,
         client_id: member.client_id.clone(),
@@ -91,7 +96,7 @@ fn upgraded_member(member: &Member, group: &ClassicGroup, update: &Update<'_>) -
 pub(super) fn upgrade(
     classic: &mut ClassicGroup,
     group: &ConsumerGroup,
-    update: &mut Update<'_>,
+    update: &mut GroupUpdate<'_>,
     context: &mut GroupContext<'_>,
 ) {
     classic.fail_requests(ErrorCode::RebalanceInProgress, context);
@@ -109,7 +114,7 @@ pub(super) fn upgrade(
 
 /// Writes and returns the classic group that replaces a consumer group, if all members are classic and the config
 /// allows it.
-pub(super) fn downgrade(group: &ConsumerGroup, update: &mut Update<'_>, max_size: usize) -> Option<ClassicGroup> {
+pub(super) fn downgrade(group: &ConsumerGroup, update: &mut GroupUpdate<'_>, max_size: usize) -> Option<ClassicGroup> {
     if !update.config.allows_downgrade || !(1..=max_size).contains(&group.members.len()) {
         return None;
     }

@@ -7,7 +7,7 @@
 //! # Invariants
 //! - A member is given a partition only while no other member has it assigned or pending revocation.
 //! - Member epoch <= assignment epoch <= group epoch.
-//! - Every change of persistent state adds its record to the [`Update`] in which it happens.
+//! - Every change of persistent state adds its record to the [`GroupUpdate`] in which it happens.
 
 pub mod assignor;
 mod classic_members;
@@ -30,10 +30,10 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::TopicIdPartition;
 
 use self::assignor::{Assignor, Subscriber};
-use self::member::{ConsumerMember, ConsumerMetadata, CurrentAssignment, MemberState};
-use self::metadata::{ConsumerConfig, TopicCatalog};
+use self::member::{ConsumerMember, ConsumerMemberMetadata, CurrentAssignment, MemberState};
+use self::metadata::{EffectiveGroupConfig, TopicCatalog};
 use self::reconciliation::Reconciliation;
-use self::records::ConsumerRecord;
+use self::records::ConsumerGroupRecord;
 use self::subscriptions::Subscriptions;
 use super::limits::MEMBERS_MAX;
 use super::membership::{CommitApi, Committer};
@@ -113,10 +113,10 @@ impl From<Rejection> for ErrorCode {
 }
 
 /// The inputs and the accumulated output of one operation on a consumer group. Its records form one append.
-struct Update<'a> {
+struct GroupUpdate<'a> {
     group_id: String,
     clock: Clock,
-    config: ConsumerConfig,
+    config: EffectiveGroupConfig,
     topics: &'a TopicCatalog,
     records: Vec<GroupRecord>,
     events: Vec<ConsumerEvent>,
@@ -124,8 +124,8 @@ struct Update<'a> {
     may_downgrade: bool,
 }
 
-impl Update<'_> {
-    fn write(&mut self, record: ConsumerRecord) {
+impl GroupUpdate<'_> {
+    fn write(&mut self, record: ConsumerGroupRecord) {
         self.records.push(GroupRecord::Consumer { group_id: self.group_id.clone(), record });
     }
 
@@ -236,8 +236,9 @@ impl ConsumerGroup {
 
     /// Returns the tombstones of all of the group's records, in the order in which Kafka writes them.
     pub(super) fn tombstones(&self, group_id: &str) -> Vec<GroupRecord> {
-        let members = self.members.keys().flat_map(|member_id| ConsumerRecord::member_tombstones(member_id));
-        let records = members.chain([ConsumerRecord::AssignmentEpoch(None), ConsumerRecord::GroupEpoch(None)]);
+        let members = self.members.keys().flat_map(|member_id| ConsumerGroupRecord::member_tombstones(member_id));
+        let records =
+            members.chain([ConsumerGroupRecord::AssignmentEpoch(None), ConsumerGroupRecord::GroupEpoch(None)]);
         records.map(|record| GroupRecord::Consumer { group_id: group_id.to_owned(), record }).collect()
     }
 
@@ -246,7 +247,7 @@ impl ConsumerGroup {
         self.members.values().map(ConsumerMember::next_deadline).min()
     }
 
-    fn remove_expired_members(&mut self, update: &mut Update<'_>) {
+    fn remove_expired_members(&mut self, update: &mut GroupUpdate<'_>) {
         let mut expired = Vec::new();
         for (id, member) in self.members.iter().filter(|(_, member)| member.next_deadline() <= update.clock.now) {
             let timeout = if member.session_deadline <= update.clock.now { "session" } else { "rebalance" };
@@ -279,7 +280,7 @@ impl ConsumerGroup {
         self.members.get_mut(member_id).expect("the caller checked that the member exists")
     }
 
-    fn check_capacity(&self, member_id: &str, update: &Update<'_>) -> Result<(), Rejection> {
+    fn check_capacity(&self, member_id: &str, update: &GroupUpdate<'_>) -> Result<(), Rejection> {
         let max_size = update.max_size();
         if self.members.len() < max_size || self.members.contains_key(member_id) {
             return Ok(());
@@ -290,7 +291,7 @@ impl ConsumerGroup {
 
     /// Makes a joining client a member unless it is one already. A static member inherits the subscription and the
     /// partitions of the member that had its instance ID, so the group does not rebalance.
-    fn admit(&mut self, member_id: &str, instance_id: Option<&str>, update: &mut Update<'_>) {
+    fn admit(&mut self, member_id: &str, instance_id: Option<&str>, update: &mut GroupUpdate<'_>) {
         let owner = instance_id.and_then(|instance_id| self.static_members.get(instance_id)).cloned();
         let Some(owner) = owner else {
             self.members.entry(member_id.to_owned()).or_default();
@@ -301,7 +302,7 @@ impl ConsumerGroup {
         }
         let mut member = self.members.remove(&owner).expect("every static member is in the member map");
         (member.current.epoch, member.current.previous_epoch) = (0, 0);
-        ConsumerRecord::member_tombstones(&owner).into_iter().for_each(|record| update.write(record));
+        ConsumerGroupRecord::member_tombstones(&owner).into_iter().for_each(|record| update.write(record));
         member.records(member_id).into_iter().for_each(|record| update.write(record));
         self.static_members.extend(instance_id.map(|instance_id| (instance_id.to_owned(), member_id.to_owned())));
         self.members.insert(member_id.to_owned(), member);
@@ -316,12 +317,12 @@ impl ConsumerGroup {
     }
 
     /// Removes members, releases their partitions and starts a new epoch.
-    fn remove_members(&mut self, member_ids: &[String], update: &mut Update<'_>) {
+    fn remove_members(&mut self, member_ids: &[String], update: &mut GroupUpdate<'_>) {
         for member_id in member_ids {
             let Some(member) = self.members.remove(member_id) else { continue };
             self.release_metadata(member_id, &member.metadata);
             self.release_partitions(&member.current);
-            ConsumerRecord::member_tombstones(member_id).into_iter().for_each(|record| update.write(record));
+            ConsumerGroupRecord::member_tombstones(member_id).into_iter().for_each(|record| update.write(record));
         }
         if !member_ids.is_empty() {
             update.may_downgrade = true;
@@ -330,7 +331,12 @@ impl ConsumerGroup {
     }
 
     /// Replaces a member's metadata. Returns whether its subscription has changed.
-    fn set_metadata(&mut self, member_id: &str, metadata: ConsumerMetadata, update: &mut Update<'_>) -> bool {
+    fn set_metadata(
+        &mut self,
+        member_id: &str,
+        metadata: ConsumerMemberMetadata,
+        update: &mut GroupUpdate<'_>,
+    ) -> bool {
         if self.members[member_id].metadata == metadata {
             return false;
         }
@@ -340,11 +346,11 @@ impl ConsumerGroup {
         self.release_metadata(member_id, &previous);
         self.static_members.extend(metadata.instance_id.clone().map(|instance| (instance, member_id.to_owned())));
         let has_changed = previous.topics != metadata.topics || previous.regex != metadata.regex;
-        update.write(ConsumerRecord::Member { member_id: member_id.to_owned(), metadata: Some(metadata) });
+        update.write(ConsumerGroupRecord::Member { member_id: member_id.to_owned(), metadata: Some(metadata) });
         has_changed
     }
 
-    fn release_metadata(&mut self, member_id: &str, metadata: &ConsumerMetadata) {
+    fn release_metadata(&mut self, member_id: &str, metadata: &ConsumerMemberMetadata) {
         self.subscriptions.remove(metadata);
         if let Some(instance_id) = &metadata.instance_id
             && self.static_members.get(instance_id).is_some_and(|owner| owner == member_id)
@@ -353,7 +359,7 @@ impl ConsumerGroup {
         }
     }
 
-    fn set_current(&mut self, member_id: &str, current: CurrentAssignment, update: &mut Update<'_>) {
+    fn set_current(&mut self, member_id: &str, current: CurrentAssignment, update: &mut GroupUpdate<'_>) {
         let member = self.member_mut(member_id);
         if !member.is_classic() {
             let must_revoke = !current.revoking.is_empty();
@@ -362,7 +368,7 @@ impl ConsumerGroup {
         let previous = std::mem::replace(&mut member.current, current.clone());
         self.release_partitions(&previous);
         self.acquire_partitions(&current);
-        update.write(ConsumerRecord::Current { member_id: member_id.to_owned(), assignment: Some(current) });
+        update.write(ConsumerGroupRecord::Current { member_id: member_id.to_owned(), assignment: Some(current) });
     }
 
     fn acquire_partitions(&mut self, current: &CurrentAssignment) {
@@ -380,7 +386,7 @@ impl ConsumerGroup {
     }
 
     /// Increments the group epoch if the caller has changed the subscriptions or if a subscribed topic has changed.
-    fn update_epoch(&mut self, has_subscription_changed: bool, update: &mut Update<'_>) {
+    fn update_epoch(&mut self, has_subscription_changed: bool, update: &mut GroupUpdate<'_>) {
         self.subscriptions.refresh(update.topics);
         let hash = Some(self.subscriptions.hash());
         if has_subscription_changed || self.metadata_hash != hash {
@@ -392,7 +398,7 @@ impl ConsumerGroup {
     }
 
     /// Computes the target assignment of the group epoch, at most once per assignment interval (KIP-1263).
-    fn update_target(&mut self, update: &mut Update<'_>) {
+    fn update_target(&mut self, update: &mut GroupUpdate<'_>) {
         // The absolute difference keeps a clock that was set back from delaying the assignment.
         let elapsed = Duration::from_millis(update.clock.wall_ms.abs_diff(self.assigned_ms));
         if self.assignment_epoch == self.epoch || (self.assigned_ms != 0 && elapsed < update.config.assignment_interval)
@@ -408,7 +414,10 @@ impl ConsumerGroup {
         let targets = self.assignor(&update.config).assign(&subscribers.collect::<Vec<_>>());
         for ((member_id, member), target) in self.members.iter_mut().zip(targets) {
             if member.target != target {
-                update.write(ConsumerRecord::Target { member_id: member_id.clone(), partitions: Some(target.clone()) });
+                update.write(ConsumerGroupRecord::Target {
+                    member_id: member_id.clone(),
+                    partitions: Some(target.clone()),
+                });
                 member.target = target;
             }
         }
@@ -417,7 +426,7 @@ impl ConsumerGroup {
     }
 
     /// Returns the assignor that most members ask for. Ties are broken by the order of `group.consumer.assignors`.
-    fn assignor(&self, config: &ConsumerConfig) -> Assignor {
+    fn assignor(&self, config: &EffectiveGroupConfig) -> Assignor {
         let votes = |assignor: &Assignor| {
             self.members.values().filter(|member| member.metadata.assignor.as_deref() == Some(assignor.name())).count()
         };
@@ -429,9 +438,9 @@ impl ConsumerGroup {
     fn advance(
         &mut self,
         member_id: &str,
-        metadata: Option<ConsumerMetadata>,
+        metadata: Option<ConsumerMemberMetadata>,
         owned: Option<&BTreeSet<TopicIdPartition>>,
-        update: &mut Update<'_>,
+        update: &mut GroupUpdate<'_>,
     ) -> bool {
         let has_subscription_changed = metadata.is_some_and(|metadata| self.set_metadata(member_id, metadata, update));
         self.update_epoch(has_subscription_changed, update);
@@ -475,11 +484,11 @@ impl ConsumerGroup {
         }
     }
 
-    fn epoch_record(&self) -> ConsumerRecord {
-        ConsumerRecord::GroupEpoch(Some((self.epoch, self.metadata_hash.unwrap_or(0))))
+    fn epoch_record(&self) -> ConsumerGroupRecord {
+        ConsumerGroupRecord::GroupEpoch(Some((self.epoch, self.metadata_hash.unwrap_or(0))))
     }
 
-    fn assignment_epoch_record(&self) -> ConsumerRecord {
-        ConsumerRecord::AssignmentEpoch(Some((self.assignment_epoch, self.assigned_ms)))
+    fn assignment_epoch_record(&self) -> ConsumerGroupRecord {
+        ConsumerGroupRecord::AssignmentEpoch(Some((self.assignment_epoch, self.assigned_ms)))
     }
 }

@@ -21,7 +21,7 @@ use sakia_protocol::codec::{Form, Reader, Tagged, WireError, Writer};
 use sakia_protocol::messages::join_group::JoinGroupRequestProtocol;
 
 use super::member::{
-    AssignedPartitions, ClassicMetadata, ConsumerMetadata, CurrentAssignment, MemberState, Partitions, by_topic,
+    AssignedPartitions, ClassicMetadata, ConsumerMemberMetadata, CurrentAssignment, MemberState, Partitions, by_topic,
     of_topic,
 };
 use crate::RecordError;
@@ -36,13 +36,13 @@ const VALUE_VERSION: i16 = 0;
 
 /// A record of one consumer group. A value of `None` is a tombstone.
 #[derive(Clone, PartialEq, Debug)]
-pub enum ConsumerRecord {
+pub enum ConsumerGroupRecord {
     /// The group epoch and the hash of the subscribed topics.
     GroupEpoch(Option<(i32, i64)>),
     /// The epoch of the target assignment and the time at which it was computed.
     AssignmentEpoch(Option<(i32, i64)>),
     /// The subscription and identity of a member.
-    Member { member_id: String, metadata: Option<ConsumerMetadata> },
+    Member { member_id: String, metadata: Option<ConsumerMemberMetadata> },
     /// A member's part of the target assignment.
     Target { member_id: String, partitions: Option<Partitions> },
     /// The epoch of a member and the partitions that it owns.
@@ -52,7 +52,7 @@ pub enum ConsumerRecord {
     Barrier,
 }
 
-impl ConsumerRecord {
+impl ConsumerGroupRecord {
     /// Returns the tombstones of a member, in the order in which Kafka writes them.
     pub(super) fn member_tombstones(member_id: &str) -> [Self; 3] {
         [
@@ -159,7 +159,7 @@ fn read_epoch(r: &mut Reader<'_>) -> Result<(i32, i64), RecordError> {
     Ok((r.i32()?, read_first_tag(r, |r| r.i64())?.unwrap_or(0)))
 }
 
-fn write_member(w: &mut Writer, member: &ConsumerMetadata) -> Result<(), WireError> {
+fn write_member(w: &mut Writer, member: &ConsumerMemberMetadata) -> Result<(), WireError> {
     w.nullable_string(member.instance_id.as_deref())?;
     w.nullable_string(member.rack_id.as_deref())?;
     w.string(&member.client_id)?;
@@ -186,8 +186,8 @@ fn write_classic(w: &mut Writer, classic: &ClassicMetadata) -> Result<(), WireEr
     Ok(())
 }
 
-fn read_member(r: &mut Reader<'_>) -> Result<ConsumerMetadata, RecordError> {
-    Ok(ConsumerMetadata {
+fn read_member(r: &mut Reader<'_>) -> Result<ConsumerMemberMetadata, RecordError> {
+    Ok(ConsumerMemberMetadata {
         instance_id: r.nullable_string()?,
         rack_id: r.nullable_string()?,
         client_id: r.string()?,

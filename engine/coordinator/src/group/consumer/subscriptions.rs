@@ -8,7 +8,7 @@ use sakia_protocol::api::error::ErrorCode;
 use siphasher::sip::SipHasher13;
 
 use super::Rejection;
-use super::member::ConsumerMetadata;
+use super::member::ConsumerMemberMetadata;
 use super::metadata::{TopicCatalog, TopicMetadata};
 use crate::pattern::compile_full_match;
 
@@ -60,7 +60,7 @@ impl Subscriptions {
         })
     }
 
-    pub(super) fn add(&mut self, member: &ConsumerMetadata, catalog: &TopicCatalog) {
+    pub(super) fn add(&mut self, member: &ConsumerMemberMetadata, catalog: &TopicCatalog) {
         if self.names.is_empty() && self.patterns.is_empty() {
             self.version = catalog.version();
         }
@@ -80,7 +80,7 @@ impl Subscriptions {
         }
     }
 
-    pub(super) fn remove(&mut self, member: &ConsumerMetadata) {
+    pub(super) fn remove(&mut self, member: &ConsumerMemberMetadata) {
         for topic in &member.topics {
             let members = self.names.get_mut(topic).expect("every subscribed name is counted");
             *members -= 1;
@@ -137,7 +137,7 @@ impl Subscriptions {
     }
 
     /// Returns the existing topics that one member subscribes to, in the order of their names.
-    pub(super) fn topics_of(&self, member: &ConsumerMetadata) -> Vec<TopicMetadata> {
+    pub(super) fn topics_of(&self, member: &ConsumerMemberMetadata) -> Vec<TopicMetadata> {
         let none = BTreeSet::new();
         let matches = self.patterns.get(&member.regex).map_or(&none, |pattern| &pattern.matches);
         member.topics.union(matches).filter_map(|name| self.topics.get(name).copied()).collect()

@@ -102,7 +102,7 @@ fn member_is_removed_when_its_session_or_its_revocation_times_out() {
 fn group_config_sets_the_size_and_the_intervals() {
     let mut harness = Harness::new();
     let config =
-        ConsumerConfig { max_size: 2, assignment_interval: ms(1000), ..harness.metadata.consumer_config(GROUP) };
+        EffectiveGroupConfig { max_size: 2, assignment_interval: ms(1000), ..harness.metadata.consumer_config(GROUP) };
     harness.metadata.config.replace(config);
     assert_eq!(harness.consumer_heartbeat(joining("a")).heartbeat_interval_ms, 5000);
     assert_eq!(harness.accepted(joining("b")), (2, Some(vec![])));

@@ -138,7 +138,7 @@ fn static_member_changes_its_protocol_without_a_rebalance() {
 #[test]
 fn empty_group_changes_its_type_under_any_policy() {
     let (mut harness, classic) = Harness::classic_consumer(None);
-    harness.metadata.config.replace_with(|config| ConsumerConfig {
+    harness.metadata.config.replace_with(|config| EffectiveGroupConfig {
         allows_upgrade: false,
         allows_downgrade: false,
         ..config.clone()

@@ -18,7 +18,7 @@ use sakia_protocol::messages::consumer_group_heartbeat::{
 
 use super::*;
 use crate::group::consumer::assignor::Assignor;
-use crate::group::consumer::metadata::{ConsumerConfig, MetadataSource, TopicMetadata};
+use crate::group::consumer::metadata::{EffectiveGroupConfig, MetadataSource, TopicMetadata};
 
 /// The ID of the topic `t`, which has four partitions at first.
 const TOPIC_ID: TopicId = Uuid::from_bytes([1; 16]);
@@ -26,14 +26,14 @@ const TOPIC_ID: TopicId = Uuid::from_bytes([1; 16]);
 /// Topics and a config that tests can change.
 pub(super) struct FakeMetadata {
     topics: RefCell<BTreeMap<String, TopicMetadata>>,
-    config: RefCell<ConsumerConfig>,
+    config: RefCell<EffectiveGroupConfig>,
     /// How often all topics were read.
     scans: Cell<usize>,
 }
 
 impl FakeMetadata {
     pub(super) fn new() -> Rc<Self> {
-        let config = ConsumerConfig {
+        let config = EffectiveGroupConfig {
             session_timeout: ms(45_000),
             heartbeat_interval: ms(5000),
             assignment_interval: Duration::ZERO,
@@ -61,7 +61,7 @@ impl MetadataSource for FakeMetadata {
         self.topics.borrow().keys().filter(|name| predicate(name)).cloned().collect()
     }
 
-    fn consumer_config(&self, _group_id: &str) -> ConsumerConfig {
+    fn consumer_config(&self, _group_id: &str) -> EffectiveGroupConfig {
         self.config.borrow().clone()
     }
 }

@@ -151,7 +151,7 @@ struct Workload {
 impl Workload {
     fn new(seed: u64) -> Self {
         let mut harness = Harness::new();
-        harness.metadata.config.replace_with(|config| ConsumerConfig {
+        harness.metadata.config.replace_with(|config| EffectiveGroupConfig {
             session_timeout: ms(SESSION_MS),
             assignment_interval: ms(seed % 2 * 1000),
             allows_downgrade: !seed.is_multiple_of(5),

@@ -3,8 +3,8 @@
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
 
 use super::*;
-use crate::group::consumer::member::{ClassicMetadata, ConsumerMetadata, CurrentAssignment, MemberState};
-use crate::group::consumer::records::ConsumerRecord;
+use crate::group::consumer::member::{ClassicMetadata, ConsumerMemberMetadata, CurrentAssignment, MemberState};
+use crate::group::consumer::records::ConsumerGroupRecord;
 
 fn hex(text: &str) -> Bytes {
     let text = text.replace("ID", &"01".repeat(16));
@@ -16,7 +16,7 @@ fn hex(text: &str) -> Bytes {
 fn records_have_kafkas_bytes_and_truncated_values_are_rejected() {
     let key = |index| TopicIdPartition { topic_id: TOPIC_ID, partition: PartitionIndex::new(index) };
     let protocols = vec![JoinGroupRequestProtocol { name: "p".to_owned(), metadata: Bytes::from_static(b"x") }];
-    let metadata = Some(ConsumerMetadata {
+    let metadata = Some(ConsumerMemberMetadata {
         instance_id: Some("i".to_owned()),
         client_id: "c".to_owned(),
         client_host: "/h".to_owned(),
@@ -34,20 +34,20 @@ fn records_have_kafkas_bytes_and_truncated_values_are_rejected() {
         revoking: [(key(1), 2)].into(),
     });
     let cases = [
-        (ConsumerRecord::GroupEpoch(Some((5, 7))), "0003000167", "0000000000050100080000000000000007"),
-        (ConsumerRecord::AssignmentEpoch(Some((5, 0))), "0006000167", "00000000000500"),
+        (ConsumerGroupRecord::GroupEpoch(Some((5, 7))), "0003000167", "0000000000050100080000000000000007"),
+        (ConsumerGroupRecord::AssignmentEpoch(Some((5, 0))), "0006000167", "00000000000500"),
         (
-            ConsumerRecord::Member { member_id: "m".to_owned(), metadata },
+            ConsumerGroupRecord::Member { member_id: "m".to_owned(), metadata },
             "000500016700016d",
             "00000269000263032f6802027401000000090672616e676501000c010000000802027002780000",
         ),
         (
-            ConsumerRecord::Target { member_id: "m".to_owned(), partitions: Some([key(0), key(2)].into()) },
+            ConsumerGroupRecord::Target { member_id: "m".to_owned(), partitions: Some([key(0), key(2)].into()) },
             "000700016700016d",
             "000002ID0300000000000000020000",
         ),
         (
-            ConsumerRecord::Current { member_id: "m".to_owned(), assignment },
+            ConsumerGroupRecord::Current { member_id: "m".to_owned(), assignment },
             "000800016700016d",
             "000000000005000000040102ID03000000000000000201000903000000030000000502ID0200000001010005020000000200",
         ),

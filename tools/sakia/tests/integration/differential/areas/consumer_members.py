@@ -101,7 +101,7 @@ def subscriptions_and_topics_change(session, version):
         member.heartbeat(label, **fields)
         describe(session, label, member.group_id)
 
-    step("first is told to revoke", first)
+    step("first must revoke", first)
     step("second waits", second)
     step("first still owns all", first, topic_partitions=owned)
     previous_epoch = first.epoch
@@ -214,7 +214,7 @@ def upgrade_and_downgrade(session, version):
     session.call("classic member syncs", "SyncGroup", 5, old.sync_request())
     session.call("classic member waits", "Heartbeat", 4, old.request())
     session.call("wrong generation", "Heartbeat", 4, old.request(generation_id=old.generation_id + 1))
-    new.heartbeat("told to revoke").acknowledge("has revoked")
+    new.heartbeat("must revoke").acknowledge("has revoked")
     session.call("classic member must rejoin", "Heartbeat", 4, old.request())
     joined = session.call("classic member rejoins", "JoinGroup", 9, {**request, "member_id": old.member_id})
     old = old._replace(generation_id=joined["generation_id"])
