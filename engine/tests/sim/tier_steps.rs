@@ -97,7 +97,7 @@ fn crash_after_any_deletion_step_leaves_no_gap_overlap_or_orphan() {
 }
 
 fn kill_after(step: Step, seed: u64) {
-    let mut fixture = Fixture::new(seed, 2, &[("segment.bytes", SEGMENT_BYTES)]);
+    let mut fixture = Fixture::new(seed, 2, &[("internal.segment.bytes", SEGMENT_BYTES)]);
     fixture.cluster.stop_clients(&fixture.history);
     let partitions = [fixture.tp.clone(), (TIER_METADATA_TOPIC.to_owned(), 0), (TIER_METADATA_TOPIC.to_owned(), 1)];
     checks::wait_full_isr(&fixture.cluster, &partitions);
