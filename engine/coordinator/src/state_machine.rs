@@ -126,7 +126,7 @@ pub enum AppendKind {
     /// The records take effect when they are committed.
     Plain,
     /// The records are part of a producer's transaction. `guard` is `None` if no verification was needed.
-    Transactional { producer: TxnProducer, guard: Option<VerificationGuard> },
+    Transactional { producer: TxnProducer, guard: Option<VerificationGuard>, version: TransactionVersion },
     /// A marker ends a producer's transaction on the partition.
     Marker { marker: TxnMarker, version: TransactionVersion },
 }

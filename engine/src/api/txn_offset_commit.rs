@@ -18,7 +18,7 @@ use sakia_protocol::messages::offset_commit::{
 use sakia_protocol::messages::txn_offset_commit::{
     TxnOffsetCommitRequest, TxnOffsetCommitResponse, TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
 };
-use sakia_protocol::transaction::{TxnProducer, VerificationGuard};
+use sakia_protocol::transaction::{TransactionVersion, TxnProducer, VerificationGuard};
 
 use super::groups::{call_coordinator_at, locate_coordinator};
 use super::offsets::{committed_topics, merge_commit, resolve_commit};
@@ -41,9 +41,11 @@ pub(super) async fn handle(context: Rc<ApiContext>, mut request: Request) -> Res
     let unknown = context.replicas.with_image(|image| resolve_commit(image, &mut body, false));
     let mut committed = Vec::new();
     if !body.topics.is_empty() {
-        committed = match verify_transaction(&context, &txn, request.api_version).await {
+        let is_v2 = request.api_version >= TRANSACTION_V2_VERSION;
+        let version = if is_v2 { TransactionVersion::V2 } else { TransactionVersion::V1 };
+        committed = match verify_transaction(&context, &txn, version).await {
             Ok((key, producer, guard)) => {
-                let body = GroupRequestBody::TxnCommit { producer, guard, request: body };
+                let body = GroupRequestBody::TxnCommit { producer, guard, version, request: body };
                 committed_topics(call_coordinator_at(&context, &request, key, body).await)
             }
             Err(error) => commit_error_response(&body, error).topics,
@@ -56,13 +58,13 @@ pub(super) async fn handle(context: Rc<ApiContext>, mut request: Request) -> Res
 async fn verify_transaction(
     context: &ApiContext,
     txn: &TxnOffsetCommitRequest,
-    version: i16,
+    version: TransactionVersion,
 ) -> Result<(TopicIdPartition, TxnProducer, Option<VerificationGuard>), ErrorCode> {
     let key = locate_coordinator(context, &txn.group_id, false).await?;
     let invalid =
         if txn.producer_id < 0 { ErrorCode::InvalidProducerIdMapping } else { ErrorCode::InvalidProducerEpoch };
     let producer = TxnProducer::from_wire(txn.producer_id, txn.producer_epoch).ok_or(invalid)?;
-    let verify_only = version < TRANSACTION_V2_VERSION;
+    let verify_only = version == TransactionVersion::V1;
     let guard = verify_partition(context, &txn.transactional_id, producer, key, verify_only).await;
     Ok((key, producer, guard.map_err(group_error)?))
 }

@@ -10,7 +10,6 @@ use sakia_log::AppendOrigin;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, BatchProducer, CheckedBatch, Compression, NewRecord};
 use sakia_protocol::ids::TopicIdPartition;
-use sakia_protocol::transaction::TransactionVersion;
 
 use crate::partition::messages::Acks;
 use crate::replica_manager::ReplicaManager;
@@ -33,10 +32,7 @@ pub(super) fn append_to_log<R: CoordinatorRecord>(
 ) -> impl Future<Output = Result<(), ErrorCode>> + use<R> {
     let origin = match append.kind {
         AppendKind::Plain => AppendOrigin::NonTransactional,
-        // The versions differ only in their rules for sequence numbers, which these batches do not have.
-        AppendKind::Transactional { guard, .. } => {
-            AppendOrigin::Transactional { guard, version: TransactionVersion::V1 }
-        }
+        AppendKind::Transactional { guard, version, .. } => AppendOrigin::Transactional { guard, version },
         AppendKind::Marker { version, .. } => AppendOrigin::Marker(version),
     };
     let submitted = build_batches(&append.records, append.kind, wall_clock_ms()).map(|batches| {

@@ -112,7 +112,10 @@ impl ReplicaManager {
             return None;
         }
         let found = partition.log().find_cleanable(partition.last_stable_offset(), wall_clock_ms()).await;
-        let cleanable = found.inspect_err(|error| self.on_cleaning_failed(&partition, 0, error)).ok()??;
+        let mut cleanable = found.inspect_err(|error| self.on_cleaning_failed(&partition, 0, error)).ok()??;
+        // A replica that missed an abort marker would apply the producer's next commit to the aborted records.
+        cleanable.retains_expired = self
+            .with_image(|image| image.partition(&key).is_none_or(|record| record.isr.len() < record.replicas.len()));
         Some((partition, cleanable))
     }
 

@@ -58,6 +58,7 @@ impl Table {
                 ("internal.segment.bytes", "4096"),
                 ("min.cleanable.dirty.ratio", "0"),
                 ("max.compaction.lag.ms", "1000"),
+                ("delete.retention.ms", "100"),
                 ("remote.wal.storage.enable", uses_remote_wal),
             ];
             kafka.create_topic(TOPIC, 1, 2, &configs).await;
@@ -137,6 +138,31 @@ fn follower_catches_up_across_gaps_and_takes_over() {
         table.assert_compacted();
         assert_eq!(run(&table.cluster, async |kafka| offset_of(kafka, LATEST).await), 170);
     }
+}
+
+#[test]
+fn tombstone_does_not_expire_before_a_stopped_follower_has_received_it() {
+    let mut table = Table::new(ClusterSpec::default(), "false");
+    let compact_repeatedly = |table: &mut Table| {
+        for _ in 0..3 {
+            table.write(20);
+            table.cluster.world.run_for(3 * SECOND);
+        }
+    };
+    table.write(20);
+    table.cluster.stop_broker(1);
+    table.latest.remove(&b"once-0"[..]).expect("the key was written");
+    run(&table.cluster, async |kafka| {
+        let mut builder = BatchBuilder::new(Compression::None);
+        builder.push(NewRecord { timestamp_ms: wall_clock_ms(), key: Some(b"once-0"), value: None, headers: &[] });
+        kafka.send(TOPIC, &Bytes::copy_from_slice(builder.build().bytes())).await;
+    });
+    compact_repeatedly(&mut table);
+    table.cluster.start_broker(1);
+    wait_full_isr(&table.cluster, std::slice::from_ref(&table.tp));
+    compact_repeatedly(&mut table);
+    table.cluster.stop_broker(0);
+    table.assert_compacted();
 }
 
 #[test]

@@ -34,7 +34,8 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
             get: |c| c.compaction.delete_retention.as_millis().to_string(),
         },
         "How long compaction retains a tombstone or a transaction marker after it has removed the records before it. \
-         A consumer or a replica that takes longer to read the log can miss deletions.",
+         A consumer or a read replica that takes longer to read the log can miss them. None is removed while a replica \
+         is out of sync.",
     ),
     key(
         "min.cleanable.dirty.ratio",

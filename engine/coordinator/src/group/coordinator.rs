@@ -271,8 +271,8 @@ impl StateMachine for GroupCoordinator {
             GroupRequestBody::Commit { version, request } => {
                 self.commit(ticket, &request, CommitApi::OffsetCommit { version }, AppendKind::Plain, clock)
             }
-            GroupRequestBody::TxnCommit { producer, guard, request } => {
-                let kind = AppendKind::Transactional { producer, guard };
+            GroupRequestBody::TxnCommit { producer, guard, version, request } => {
+                let kind = AppendKind::Transactional { producer, guard, version };
                 self.commit(ticket, &request, CommitApi::TxnOffsetCommit, kind, clock)
             }
             GroupRequestBody::FetchOffsets { request, require_stable } => {

@@ -51,7 +51,12 @@ pub enum GroupRequestBody {
     /// Commits offsets. Every topic must have both its name and its ID.
     Commit { version: i16, request: OffsetCommitRequest },
     /// Like `Commit`, but the offsets become visible only when the producer's transaction is committed.
-    TxnCommit { producer: TxnProducer, guard: Option<VerificationGuard>, request: OffsetCommitRequest },
+    TxnCommit {
+        producer: TxnProducer,
+        guard: Option<VerificationGuard>,
+        version: TransactionVersion,
+        request: OffsetCommitRequest,
+    },
     /// Writes a transaction marker, and commits or discards the transaction's offsets.
     CompleteTxn { marker: TxnMarker, version: TransactionVersion },
     /// Fetches the committed offsets of one group. Every topic must have its name.

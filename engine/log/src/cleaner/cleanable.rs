@@ -30,6 +30,9 @@ pub struct CleanableRange {
     pub(super) segments: Vec<SegmentSpan>,
     /// How long ago the oldest dirty record exceeded `max.compaction.lag.ms`, or zero if it has not.
     pub overdue: Duration,
+    /// Whether the pass retains tombstones and markers even after their delete horizon. The caller sets this while a
+    /// replica may not have received them.
+    pub retains_expired: bool,
 }
 
 impl CleanableRange {
@@ -90,7 +93,14 @@ impl Log {
                     rolled_ms: next.created_ms,
                 });
             let (truncations, first_dirty) = (state.truncations, state.cleaner.first_dirty);
-            CleanableRange { config, truncations, first_dirty, segments: segments.collect(), overdue: Duration::ZERO }
+            CleanableRange {
+                config,
+                truncations,
+                first_dirty,
+                segments: segments.collect(),
+                overdue: Duration::ZERO,
+                retains_expired: false,
+            }
         };
         match self.apply_lags(&mut cleanable, now_ms).await {
             Ok(()) => Ok((!cleanable.dirty_segments().is_empty()).then_some(cleanable)),

@@ -155,7 +155,8 @@ pub(super) struct BatchFilter {
     keys: KeyMap,
     /// The end of the offsets whose keys are in the map. Later records are retained.
     mapped_end: Offset,
-    now_ms: i64,
+    /// The latest delete horizon that has passed, or `None` if nothing may expire.
+    expired_ms: Option<i64>,
     /// The delete horizon for the batches that need one.
     new_horizon_ms: i64,
     active: ActiveProducers,
@@ -171,11 +172,16 @@ pub(super) struct BatchFilter {
 }
 
 impl BatchFilter {
-    pub(super) fn new(collected: KeyCollector, active: ActiveProducers, now_ms: i64, new_horizon_ms: i64) -> Self {
+    pub(super) fn new(
+        collected: KeyCollector,
+        active: ActiveProducers,
+        expired_ms: Option<i64>,
+        new_horizon_ms: i64,
+    ) -> Self {
         Self {
             keys: collected.keys,
             mapped_end: collected.offsets.end,
-            now_ms,
+            expired_ms,
             new_horizon_ms,
             active,
             aborted: AbortedTxns::default(),
@@ -188,7 +194,7 @@ impl BatchFilter {
     }
 
     fn is_past_horizon(&self, header: &BatchHeader) -> bool {
-        header.delete_horizon_ms().is_some_and(|horizon_ms| horizon_ms <= self.now_ms)
+        header.delete_horizon_ms().is_some_and(|horizon_ms| Some(horizon_ms) <= self.expired_ms)
     }
 
     fn filter_marker(&mut self, batch: &StoredBatch<'_>) -> Result<Outcome, RecordsError> {
@@ -321,7 +327,7 @@ mod tests {
         for (original_bytes, is_rewritten) in [(batch.len(), true), (Position::MAX.since(Position::ZERO), false)] {
             let collected = KeyCollector::new(KeyMap::new(1, Offset::ZERO, &[0; 16]), offsets.clone());
             let active = ActiveProducers::of(&ProducerState::default());
-            let mut filter = BatchFilter::new(collected, active, 0, 86_400_000);
+            let mut filter = BatchFilter::new(collected, active, Some(0), 86_400_000);
             filter.segment = CleanedSegment::new(offsets.clone(), original_bytes);
             filter.visit(&headers(&batch).next().unwrap()).unwrap();
             assert_eq!((filter.output != batch, filter.segment.is_changed), (is_rewritten, is_rewritten));

@@ -10,30 +10,32 @@ from support.environment import REPOSITORY, child_environment, require_program
 
 pytestmark = [pytest.mark.full, pytest.mark.serial, pytest.mark.timeout(1500)]
 
+PACKAGE = "github.com/twmb/franz-go/pkg/kgo"
+
 # The reasons for which the suite may skip a test. docs/COMPATIBILITY.md lists them too.
 EXPECTED_SKIP = re.compile("does not support share groups|skipping SCRAM|skipping OAUTHBEARER")
 
+# This test stops polling after any two topics, although it also subscribes to a third, `__consumer_offsets`.
+# With several brokers, that topic can arrive before one of the two that the test expects.
+RACY_TEST, RACY_TEST_ATTEMPTS = "Test848RegexBrokerResolves", 10
 
-def test_franz_go_suite_passes(sandbox):
-    require_program("go", "install Go 1.26 or later")
-    cluster = sandbox.dev_cluster()
+
+def go_test(cluster, *args):
     variables = {"KGO_SEEDS": cluster.bootstrap, "KGO_TEST_RF": "2", "KGO_TEST_RECORDS": "50000"}
-    result = subprocess.run(
-        [
-            "go",
-            "test",
-            "-json",
-            "-count=1",
-            "-vet=off",
-            "-parallel=8",
-            "-timeout=20m",
-            "github.com/twmb/franz-go/pkg/kgo",
-        ],
+    return subprocess.run(
+        ["go", "test", "-count=1", "-vet=off", "-parallel=8", "-timeout=20m", *args, PACKAGE],
         cwd=REPOSITORY / "tools/sakia/tests/go",
         capture_output=True,
         text=True,
         env=child_environment(variables),
     )
+
+
+def test_franz_go_suite_passes(sandbox):
+    require_program("go", "install Go 1.26 or later")
+    cluster = sandbox.dev_cluster()
+    assert any(go_test(cluster, "-run", RACY_TEST).returncode == 0 for _ in range(RACY_TEST_ATTEMPTS))
+    result = go_test(cluster, "-json", "-skip", RACY_TEST)
     output, outcomes = {}, {"pass": [], "skip": [], "fail": []}
     for event in map(json.loads, result.stdout.splitlines()):
         test = event.get("Test", "")

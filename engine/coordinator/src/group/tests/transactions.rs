@@ -21,7 +21,12 @@ fn producer(id: i64) -> TxnProducer {
 
 impl Harness {
     pub(super) fn send_txn_request(&mut self, id: i64, request: OffsetCommitRequest) -> Ticket {
-        self.send(GroupRequestBody::TxnCommit { producer: producer(id), guard: None, request })
+        self.send(GroupRequestBody::TxnCommit {
+            producer: producer(id),
+            guard: None,
+            version: TransactionVersion::V2,
+            request,
+        })
     }
 
     fn send_txn_commit(&mut self, id: i64, offset: i64) -> Ticket {
