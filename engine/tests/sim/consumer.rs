@@ -181,6 +181,7 @@ impl Consumer {
         assert!(stable <= high_watermark, "{who} received last stable offset {stable} of {high_watermark}");
         let mut listed = response.aborted_transactions.clone().unwrap_or_default();
         let mut aborted = BTreeSet::new();
+        let has_restarted = self.history.transactions.restarted_brokers.borrow().contains(&broker);
         for batch in scan(records) {
             let (base, last) = (batch.header.base_offset.get(), batch.header.last_offset().get());
             assert!(last < stable, "{who} received an unstable batch at offset {base}, not below {stable}");
@@ -191,7 +192,7 @@ impl Consumer {
                 if TxnMarker::from_batch(batch.bytes).is_some_and(|marker| marker.result == TxnResult::Abort) {
                     aborted.remove(&id);
                 }
-                if !attributes.is_control() {
+                if !attributes.is_control() && !has_restarted {
                     self.history.with(&self.tp, |partition| {
                         let seen = (high_watermark, who.clone());
                         let lowest = partition.stable_batches.entry((id, base)).or_insert_with(|| seen.clone());

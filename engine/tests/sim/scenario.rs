@@ -463,9 +463,10 @@ impl Simulation {
         self.cluster.spawn_awaited(&self.history, topic_creator::run(kafka, self.history.clone(), random));
     }
 
-    /// Notifies the prefix checker that a broker's process exits or its machine loses power.
+    /// Notifies the checkers that a broker's process exits or its machine loses power.
     fn on_broker_exit(&self, number: usize, crash: Crash) {
         let id = self.cluster.brokers[number].id;
+        self.history.transactions.restarted_brokers.borrow_mut().insert(id);
         // Check first, because time may have passed since the step began.
         self.history.check_prefixes();
         if let Some(prefixes) = &*self.history.prefix_checker.borrow() {

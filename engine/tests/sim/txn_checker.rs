@@ -4,7 +4,8 @@
 //!   aborted, abandoned or fenced.
 //! - A transaction whose commit was acknowledged, or of which any client has seen any part, is completely visible to
 //!   every `read_committed` consumer, and so is its offset.
-//! - A `read_committed` consumer receives a transaction's batches only after its marker is below the high watermark.
+//! - A `read_committed` consumer receives a transaction's batches only after its marker is below the high watermark,
+//!   unless the broker has restarted. As in Kafka, a producer snapshot omits the transactions that have a marker.
 //! - Every transaction ends after the faults have stopped.
 
 use std::cell::{Cell, RefCell};
@@ -68,6 +69,8 @@ pub struct TxnHistory {
     pub all: RefCell<Vec<Transaction>>,
     /// Whether a clock has jumped, which can postpone the timeout of a transaction by as much.
     pub has_clock_jumped: Cell<bool>,
+    /// The IDs of the brokers that may have restored their producer state from snapshots.
+    pub restarted_brokers: RefCell<BTreeSet<i32>>,
 }
 
 /// Returns the producer name in the records of a transaction.

@@ -1,11 +1,13 @@
 //! Transactional workloads in situations that random scenarios reach too rarely. `txn_checker` checks them.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::sim::{Random, sample_seeds};
 use sakia_protocol::transaction::TransactionVersion;
 
 use crate::generator::random_txn_loads;
+use crate::history::History;
 use crate::read_replicas;
 use crate::scenario::{Endpoint, Fault};
 use crate::scenario_builder::{Load, MinIsr, ScenarioBuilder};
@@ -72,23 +74,40 @@ pub fn run_seeds(scenario: fn(&mut Random) -> ScenarioBuilder) {
     });
 }
 
+/// Runs a scenario, and checks that no transaction fails unless it waits for its timeout.
+fn run_without_errors(builder: ScenarioBuilder, loads: Vec<TxnLoad>) -> Rc<History> {
+    let mut history = None;
+    let builder = builder.extend(|scenario| scenario.with_transactions(loads));
+    builder.run_with_hook(1, |run| history = Some(run.history.clone()));
+    let history = history.expect("the hook should have run");
+    for (number, txn) in history.transactions.all.borrow().iter().enumerate() {
+        let is_expected = txn.error.is_none() || txn.ending == Ending::CommitAtTimeout;
+        assert!(is_expected, "unexpected failure of {}", history.transactions.describe(number));
+    }
+    history
+}
+
 #[test]
 fn transactions_end_as_intended_without_faults() {
     let versions = [TransactionVersion::V1, TransactionVersion::V2].repeat(3);
     let loads = versions.into_iter().map(|version| TxnLoad { version, timeout: 1000 * MS, endings: Ending::MIXED });
-    let mut history = None;
-    let builder = quiet(2, MinIsr::Two).extend(|scenario| scenario.with_transactions(loads.collect()));
-    builder.run_with_hook(1, |run| history = Some(run.history.clone()));
-    let transactions = &history.expect("the hook should have run").transactions;
-    let all = transactions.all.borrow();
-    for (number, txn) in all.iter().enumerate().filter(|(_, txn)| txn.ending != Ending::CommitAtTimeout) {
-        assert_eq!(txn.error, None, "{}", transactions.describe(number));
-    }
+    let history = run_without_errors(quiet(2, MinIsr::Two), loads.collect());
+    let all = history.transactions.all.borrow();
     for ending in Ending::MIXED {
         assert!(all.iter().any(|txn| txn.ending == *ending), "no transaction ended with {ending:?}");
     }
     let committed = all.iter().filter(|txn| txn.outcome == Outcome::Committed).count();
     assert!(committed > 40, "only {committed} transactions were committed");
+}
+
+/// The markers are so slow that the first batch of a transaction often arrives before the marker of the previous one.
+#[test]
+fn marker_of_the_previous_transaction_fails_no_batch() {
+    let endings = &[Ending::Commit, Ending::Abort];
+    let loads = [TransactionVersion::V1, TransactionVersion::V2].repeat(2).into_iter();
+    let loads = loads.map(|version| TxnLoad { version, timeout: 10_000 * MS, endings });
+    let delay = Fault::Delay(Endpoint::Broker(0), Endpoint::Broker(1), 20 * MS..30 * MS);
+    run_without_errors(quiet(2, MinIsr::Two).during(0..5000, &delay), loads.collect());
 }
 
 #[test]
