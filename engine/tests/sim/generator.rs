@@ -149,9 +149,11 @@ impl Scenario {
         if random.ratio(1, 2) { self.with_compacted_topic(policy, random) } else { self }
     }
 
-    /// Adds a read replica to one in five scenarios, and restarts it once.
+    /// Adds a read replica to some scenarios, and restarts it once.
     pub fn with_random_read_replica(mut self, random: &mut Random) -> Self {
-        if random.ratio(1, 5) {
+        // Without an assigned follower, a consumer that is pinned to a follower would depend on the read replica, which
+        // keeps only recent records.
+        if random.ratio(1, 5) && self.topics.iter().all(|topic| topic.replicas > 1) {
             self.spec.read_replicas = 1;
             let (at, fault) = (random.duration(&(Duration::ZERO..RUN_DURATION)), Fault::Kill(self.spec.brokers));
             let ends_at = at + random.duration(&FAULT_DURATION);
