@@ -6,9 +6,9 @@
 //!
 //! `history` and `prefix_checker` check during the run that the remaining records keep their offsets and contents.
 //!
-//! As in Kafka, a replica that misses a tombstone or a marker for longer than `delete.retention.ms` keeps the records
-//! that it applies to. Topics therefore have a retention that outlasts the run, and [`expire_tombstones`] lets it pass
-//! at moments when no replica can miss anything.
+//! A read replica, or a replica that has lost data, can miss a tombstone or a marker that is older than
+//! `delete.retention.ms`. Topics therefore have a retention that outlasts the run, and [`expire_tombstones`] lets it
+//! pass at moments when no replica can miss anything.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
