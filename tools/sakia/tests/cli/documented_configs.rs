@@ -6,6 +6,9 @@ use std::process::Command;
 
 use sakia_config::{BrokerConfig, ProcessRole};
 
+/// The names on the page that belong to the configuration of clients.
+const CLIENT_NAMES: &[&str] = &["group.protocol", "read_committed"];
+
 fn page() -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/RUNNING.md");
     std::fs::read_to_string(path).expect("docs/RUNNING.md should be readable")
@@ -71,6 +74,7 @@ fn mentioned_configs_and_metrics_exist() {
             name.contains(mark) && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == mark)
         };
         let reference = match () {
+            () if CLIENT_NAMES.contains(&name) => continue,
             () if is_of('.') => &settings,
             () if is_of('_') => &metrics,
             () => continue,
