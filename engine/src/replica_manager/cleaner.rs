@@ -171,7 +171,7 @@ impl ReplicaManager {
         self.set_cleaner_gauge(&metrics.uncleanable_partitions, failures().count());
         self.set_cleaner_gauge(&metrics.uncleanable_bytes, failures().map(|failure| failure.dirty_bytes).sum::<u64>());
         let since_examined = self.cleaner.examined_at.get().map_or(Duration::ZERO, |at| now() - at);
-        self.set_cleaner_gauge(&metrics.time_since_last_run_ms, since_examined.as_millis());
+        self.set_cleaner_gauge(&metrics.time_since_last_run_seconds, since_examined.as_secs());
     }
 
     fn set_cleaner_gauge(&self, gauges: &Gauges, value: impl TryInto<i64>) {

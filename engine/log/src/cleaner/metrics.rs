@@ -9,7 +9,7 @@ pub struct CleanerMetrics {
     pub clean_time_secs: Gauges,
     pub compaction_delay_secs: Gauges,
     pub dirty_percent: Gauges,
-    pub time_since_last_run_ms: Gauges,
+    pub time_since_last_run_seconds: Gauges,
     pub uncleanable_partitions: Gauges,
     pub uncleanable_bytes: Gauges,
     pub passes: Counter,
@@ -38,13 +38,13 @@ impl CleanerMetrics {
                 "The share of the bytes that a shard's last pass retained.",
             ),
             clean_time_secs: gauges(
-                "kafka_log_logcleaner_max_clean_time_secs",
+                "kafka_log_logcleaner_max_clean_time_seconds",
                 "kafka.log:type=LogCleaner,name=max-clean-time-secs",
                 Aggregation::Max,
                 "The duration of a shard's last pass.",
             ),
             compaction_delay_secs: gauges(
-                "kafka_log_logcleaner_max_compaction_delay_secs",
+                "kafka_log_logcleaner_max_compaction_delay_seconds",
                 "kafka.log:type=LogCleaner,name=max-compaction-delay-secs",
                 Aggregation::Max,
                 "The longest time by which a dirty record exceeds `max.compaction.lag.ms`.",
@@ -55,8 +55,8 @@ impl CleanerMetrics {
                 Aggregation::Max,
                 "The highest dirty ratio of a compacted log.",
             ),
-            time_since_last_run_ms: gauges(
-                "kafka_log_logcleanermanager_time_since_last_run_ms",
+            time_since_last_run_seconds: gauges(
+                "kafka_log_logcleanermanager_time_since_last_run_seconds",
                 "kafka.log:type=LogCleanerManager,name=time-since-last-run-ms",
                 Aggregation::Max,
                 "The time since a shard with dirty logs has examined them. It grows during a long pass.",

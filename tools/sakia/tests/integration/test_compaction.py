@@ -1,5 +1,7 @@
 """Log compaction, as librdkafka sees it."""
 
+from collections import Counter
+
 from confluent_kafka import KafkaError, Producer
 
 from support import confluent
@@ -32,7 +34,7 @@ def test_only_the_latest_value_of_each_key_remains(sandbox):
 
     def assert_compacted():
         messages = confluent.read_topic(cluster, TOPIC)
-        assert sorted((message.key(), message.value()) for message in messages) == sorted(latest.items())
+        assert Counter((message.key(), message.value()) for message in messages) == Counter(latest.items())
 
     # Each codec writes every one of its keys 20 times, and shares a few with the others.
     for codec in ("none", "gzip", "snappy", "lz4", "zstd"):

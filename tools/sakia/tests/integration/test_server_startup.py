@@ -80,7 +80,7 @@ def test_invalid_config_value_is_rejected(sandbox):
         ("listeners", "SSL://127.0.0.1:9092"),
         ("controller.quorum.voters", "here"),
         ("controller.quorum.voters", "3@nowhere"),
-        ("message.max.bytes", "1GB"),
+        ("message.max.bytes", "3GB"),
         ("num.partitions", "0"),
         ("log.segment.bytes", "1"),
         ("auto.create.topics.enable", "yes"),
