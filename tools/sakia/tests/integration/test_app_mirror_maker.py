@@ -59,7 +59,7 @@ def test_topics_and_group_offsets_are_migrated(sandbox, exactly_once):
     config = {key: "2" if key.endswith("replication.factor") else value for key, value in documented_config().items()}
     config |= {"kafka.bootstrap.servers": kafka.address, "sakia.bootstrap.servers": cluster.bootstrap}
     config |= {f"kafka.{kind}.storage.replication.factor": 1 for kind in ("config", "offset", "status")}
-    config["plugin.discovery"] = "service_load"
+    config["sakia.plugin.discovery"] = "service_load"
     if exactly_once:
         config |= {"sakia.exactly.once.source.support": "enabled", "dedicated.mode.enable.internal.rest": "true"}
         config["listeners"] = f"http://127.0.0.1:{sandbox.reserve_ports()}"
