@@ -112,8 +112,8 @@ pub(super) async fn add_offsets(context: Rc<ApiContext>, request: Request) -> Re
                 ..Default::default()
             };
             let partitions = vec![(OFFSETS_TOPIC.to_owned(), key.partition.get())];
-            request.wait_for(submit_partitions(&context, &transaction, partitions, TransactionVersion::V1).await).await
-                [0]
+            let codes = submit_partitions(&context, &transaction, partitions, TransactionVersion::V1).await;
+            request.wait_for(codes).await[0]
         }
         None => ErrorCode::CoordinatorNotAvailable,
     };

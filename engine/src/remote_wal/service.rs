@@ -56,7 +56,8 @@ pub(super) struct PartitionWalState {
     pub(super) is_epoch_pending: Cell<bool>,
     /// Whether a task is reading records from disk in order to upload them.
     pub(super) is_uploading_from_disk: Cell<bool>,
-    /// The generation and offset of the last read that found a gap. Repeating that read would find it again.
+    /// The partition's generation and the start offset of the last read for upload that found a gap left by compaction.
+    /// The read is not repeated until either of them changes.
     pub(super) gap_read: Cell<Option<(u64, Offset)>>,
     /// Limits the log messages about failures of those reads.
     pub(super) disk_read_errors: LogRateLimiter,

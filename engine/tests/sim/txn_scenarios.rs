@@ -50,7 +50,7 @@ pub fn verification_races_with_abort(_: &mut Random) -> ScenarioBuilder {
     let load = TxnLoad { version: TransactionVersion::V1, timeout: 3000 * MS, endings };
     let delay = Fault::Delay(Endpoint::Broker(0), Endpoint::Broker(1), Duration::ZERO..60 * MS);
     let builder = quiet(2, MinIsr::One).partitions(6).replicas(1).during(0..5000, &delay);
-    // Without replication, the coordinator sends its markers as soon as it has the request to abort.
+    // With one replica of `__transaction_state`, an abort is committed at once, so its markers are sent without delay.
     builder
         .extend(|scenario| scenario.with_transactions(vec![load; 12]))
         .broker_config("transaction.state.log.replication.factor", "1")

@@ -113,7 +113,7 @@ impl KeyMap {
         Ok(())
     }
 
-    /// Returns whether `key` has a record above `offset`.
+    /// Returns whether the map has a later record with the same key, which makes the record at `offset` obsolete.
     pub(super) fn is_superseded(&self, key: &[u8], offset: Offset) -> bool {
         let (hash, table) = self.locate(key);
         let table = &self.tables[table];

@@ -79,11 +79,11 @@ impl TransactionRuntime {
     }
 }
 
-/// Collects the values of each topic, in the order of the topic names.
-fn group_by_topic<T>(entries: impl IntoIterator<Item = (String, T)>) -> impl Iterator<Item = (String, Vec<T>)> {
-    let mut by_topic: BTreeMap<String, Vec<T>> = BTreeMap::new();
-    for (topic, value) in entries {
-        by_topic.entry(topic).or_default().push(value);
+/// Collects the partition indexes of each topic, in the order of the topic names.
+fn group_by_topic(partitions: impl IntoIterator<Item = (String, i32)>) -> impl Iterator<Item = (String, Vec<i32>)> {
+    let mut by_topic: BTreeMap<String, Vec<i32>> = BTreeMap::new();
+    for (topic, index) in partitions {
+        by_topic.entry(topic).or_default().push(index);
     }
     by_topic.into_iter()
 }

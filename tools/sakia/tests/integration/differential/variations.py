@@ -51,7 +51,7 @@ BY_ROLE = {
         "too long": lambda _, name: name.ljust(250, "x"),
     },
     "partition": {**BY_TYPE["i32"], "unknown": UNKNOWN_PARTITION},
-    # The ID that follows a generated one may belong to somebody else on one of the two brokers.
+    # The ID that follows a generated one may already be in use on one of the two brokers.
     "generated id": {"-2": -2, "-1": -1, "0": 0, "unknown": 123_456_789},
 }
 PARTITION_FIELDS = {"partition", "partitions", "partition_index", "partition_indexes", "index"}
