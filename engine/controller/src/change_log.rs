@@ -134,6 +134,7 @@ mod tests {
             recovery: LeaderRecovery::Recovered,
             wiped_replicas: Vec::new(),
             offline_replicas: Vec::new(),
+            reassignment: None,
             wal_epochs: Vec::new(),
             wal_ack: WalAck::Replica,
             log_start: Offset::ZERO,

@@ -11,6 +11,7 @@
 
 use std::collections::BTreeMap;
 
+use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::{
     BrokerImage, ConfigResource, Configs, FeatureRange, IsrMember, LeaderRecovery, Listener, WalAck,
 };
@@ -78,6 +79,8 @@ pub enum Command {
     ReassignOfflinePartitions(ReassignOfflinePartitions),
     /// Records that some of a broker's replicas are offline or have lost their logs.
     FailReplicas(FailReplicas),
+    /// Finalizes feature levels.
+    UpdateFeatures(UpdateFeatures),
 }
 
 /// Activates a controller and increments the controller epoch.
@@ -451,6 +454,13 @@ pub enum ReplicaFailure {
     Lost,
 }
 
+/// Finalizes feature levels (KIP-584). The proposer has checked that all controllers support them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UpdateFeatures {
+    /// The new level of each feature that changes.
+    pub levels: BTreeMap<String, i16>,
+}
+
 impl ReplicaFailure {
     /// Returns the failure's encoding in `AlterPartition` requests.
     #[must_use]
@@ -478,6 +488,7 @@ wire_choice!(ConfigOperation { Set = 0, Delete = 1, Append = 2, Subtract = 3 });
 wire_struct!(ConfigChange { name, operation, value });
 wire_struct!(IsrChange { key, leader_epoch, partition_epoch, isr, recovery });
 wire_struct!(ActivateController { node, cluster_id, incarnation });
+wire_struct!(UpdateFeatures { levels });
 wire_struct!(BeginIncarnation { before, incarnation });
 wire_struct!(RegisterBroker {
     broker,
@@ -535,7 +546,17 @@ wire_kinds!(Command, "command", {
     SwitchAckMode = 19 v 1,
     ReassignOfflinePartitions = 20 v 1,
     FailReplicas = 21 v 1,
+    UpdateFeatures = 22 v 1,
 });
+
+impl Command {
+    /// Returns the lowest format level at which the command may be written to the log.
+    #[must_use]
+    pub const fn format_level(&self) -> FormatLevel {
+        // `UpdateFeatures` is the command that leaves level 1.
+        if self.kind() <= 22 { FormatLevel::V1 } else { FormatLevel::V2 }
+    }
+}
 
 impl Proposal {
     /// Encodes the proposal as the payload of a log entry.

@@ -110,7 +110,12 @@ impl Controller {
     /// A [`ProposeError`] if this node is not active, the command is rejected or the outcome is unknown.
     pub async fn propose(&self, command: impl Into<Command>) -> Result<Committed, ProposeError> {
         let epoch = self.active_epoch().ok_or_else(|| self.not_active())?;
-        self.write(epoch, command.into()).await
+        let command = command.into();
+        // This is checked before the append, because a controller of the previous release stops at an unknown command.
+        if command.format_level() > self.image().format_level() {
+            return Err(CommandError::FormatLevelTooLow { required: command.format_level().number() }.into());
+        }
+        self.write(epoch, command).await
     }
 
     /// Registers a broker process and fences the previous process with the same ID.

@@ -220,6 +220,7 @@ pub(crate) fn initial_partition_state(
         recovery: LeaderRecovery::Recovered,
         wiped_replicas: Vec::new(),
         offline_replicas: Vec::new(),
+        reassignment: None,
         wal_epochs: Vec::new(),
         wal_ack,
         log_start: Offset::ZERO,

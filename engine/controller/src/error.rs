@@ -2,6 +2,7 @@
 //!
 //! A rejected command remains in the metadata log like any other entry, but does not change the image.
 
+use sakia_metadata::feature::FORMAT_FEATURE;
 use sakia_protocol::ids::{BrokerId, TopicId};
 
 /// The reason why a command was rejected. Variants are grouped by how the sender should react.
@@ -104,6 +105,15 @@ pub enum CommandError {
         /// What is wrong with the request.
         reason: &'static str,
     },
+    /// The cluster has not finalized the format level that the command needs.
+    #[error(
+        "this operation requires {FORMAT_FEATURE}={required}; upgrade all nodes, then run `kafka-features upgrade \
+         --feature {FORMAT_FEATURE}={required}`"
+    )]
+    FormatLevelTooLow {
+        /// The lowest sufficient level.
+        required: i16,
+    },
     /// The command would exceed one of the [`crate::limits`].
     #[error("too many {resource}; the limit is {max}")]
     TooMany {
@@ -121,6 +131,7 @@ impl CommandError {
         match self {
             Self::UnknownPartition => 3,
             Self::InvalidTopic { .. } => 17,
+            Self::FormatLevelTooLow { .. } => 35,
             Self::TopicExists { .. } => 36,
             Self::InvalidPartitions => 37,
             Self::InvalidReplicationFactor { .. } => 38,

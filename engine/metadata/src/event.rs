@@ -44,6 +44,8 @@ pub enum Event {
     ProducerIdsAllocated(ProducerIdsAllocated),
     /// The deletion floor of a sequenced WAL stream was raised.
     StreamFloorSet(StreamFloorSet),
+    /// The level of a feature was finalized.
+    FeatureLevelSet(FeatureLevelSet),
 }
 
 /// A controller became active after applying all earlier entries, or the active controller started a new incarnation.
@@ -179,6 +181,15 @@ pub struct StreamFloorSet {
     pub floor: u64,
 }
 
+/// The level of a feature was finalized (KIP-584).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FeatureLevelSet {
+    /// The name of the feature.
+    pub name: String,
+    /// The new level.
+    pub level: i16,
+}
+
 impl ConfigsSet {
     /// Applies the changes to the resource's configuration.
     pub fn apply_to(&self, configs: &mut Configs) {
@@ -212,6 +223,7 @@ wire_struct!(ConfigsSet { resource, changes });
 wire_struct!(MetadataPartitionAssigned { broker, partition });
 wire_struct!(ProducerIdsAllocated { broker, broker_epoch, first, count });
 wire_struct!(StreamFloorSet { broker, broker_epoch, floor });
+wire_struct!(FeatureLevelSet { name, level });
 
 wire_kinds!(Event, "event", {
     ControllerActivated = 1 v 1,
@@ -227,4 +239,5 @@ wire_kinds!(Event, "event", {
     ProducerIdsAllocated = 11 v 1,
     LeaderTransferRequested = 12 v 1,
     StreamFloorSet = 13 v 1,
+    FeatureLevelSet = 14 v 1,
 });

@@ -5,8 +5,11 @@
 //! encodings.
 //!
 //! ```text
-//! magic "SKIM" · format version u16 = 1 · body (fields in the order of `Image`) · crc32c u32 over all preceding bytes
+//! magic "SKIM" · format version u16 · body (fields in the order of `Image`) · crc32c u32 over all preceding bytes
 //! ```
+//!
+//! The format version is 1 until a feature level is finalized. Version 2 appends `features` and all later fields.
+//!
 //! This module performs no I/O.
 
 use std::collections::BTreeMap;
@@ -21,7 +24,7 @@ use crate::event::{ConfigsSet, Event};
 use crate::wire::{Cursor, Wire, WireError, malformed, take_exact, wire_choice, wire_struct};
 
 const MAGIC: [u8; 4] = *b"SKIM";
-const FORMAT: u16 = 1;
+const FORMAT_MAX: u16 = 2;
 
 /// The topic configuration key that selects the acknowledgement mode for `acks=all`.
 const WAL_ACK: &str = "remote.wal.ack";
@@ -55,6 +58,8 @@ pub struct Image {
     pub next_producer_id: i64,
     /// For each sequenced WAL stream, the sequence number below which objects may be deleted at any time (R16).
     pub stream_floors: BTreeMap<(BrokerId, BrokerEpoch), u64>,
+    /// The finalized level of each feature. It is empty at [`FormatLevel::V1`](crate::feature::FormatLevel::V1).
+    pub features: BTreeMap<String, i16>,
     topics: BTreeMap<TopicId, Arc<TopicImage>>,
     names: BTreeMap<String, TopicId>,
 }
@@ -186,6 +191,19 @@ pub struct PartitionImage {
     /// The offset at which recovery from the object store starts. WAL objects may still contain deleted records below
     /// it. It is 0 if there are no WAL epochs.
     pub log_start: Offset,
+    /// The reassignment in progress. Until it completes, `replicas` contains both the old and the new replicas.
+    pub reassignment: Option<Box<Reassignment>>,
+}
+
+/// A change of a partition's replicas that waits for the new replicas to join the ISR.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reassignment {
+    /// The replicas that the partition did not have before.
+    pub adding: Vec<BrokerId>,
+    /// The replicas that are removed when the reassignment completes.
+    pub removing: Vec<BrokerId>,
+    /// The replicas before the reassignment, in their order. A cancellation restores them.
+    pub original: Vec<BrokerId>,
 }
 
 /// The acknowledgement mode for `acks=all` (`remote.wal.ack`).
@@ -253,6 +271,7 @@ impl Default for Image {
             metadata_partitions: BTreeMap::new(),
             next_producer_id: 0,
             stream_floors: BTreeMap::new(),
+            features: BTreeMap::new(),
             topics: BTreeMap::new(),
             names: BTreeMap::new(),
         }
@@ -309,6 +328,13 @@ impl Image {
     pub fn topic_config<'a>(&'a self, topic: &'a TopicImage, name: &str) -> Option<&'a str> {
         let cluster = || self.configs.get(&ConfigResource::Cluster)?.get(name);
         topic.configs.get(name).or_else(cluster).map(String::as_str)
+    }
+
+    /// Returns the broker's dynamic override for `name`, or else the dynamic cluster default.
+    #[must_use]
+    pub fn broker_config(&self, broker: BrokerId, name: &str) -> Option<&str> {
+        let get = |resource| self.configs.get(&resource)?.get(name);
+        get(ConfigResource::Broker(broker)).or_else(|| get(ConfigResource::Cluster)).map(String::as_str)
     }
 
     /// Returns the config overrides of a group, or `None` if it has none.
@@ -375,6 +401,9 @@ impl Image {
             Event::StreamFloorSet(event) => {
                 self.stream_floors.insert((event.broker, event.broker_epoch), event.floor);
             }
+            Event::FeatureLevelSet(event) => {
+                self.features.insert(event.name.clone(), event.level);
+            }
         }
     }
 
@@ -426,11 +455,15 @@ impl Image {
         }
     }
 
+    fn encoding_version(&self) -> u16 {
+        if self.features.is_empty() { 1 } else { FORMAT_MAX }
+    }
+
     /// Encodes the whole image.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
-        FORMAT.put(&mut out);
+        self.encoding_version().put(&mut out);
         self.put(&mut out);
         let crc = crc32c::crc32c(&out);
         crc.put(&mut out);
@@ -447,7 +480,7 @@ impl Image {
         let body = head.strip_prefix(&MAGIC).ok_or(malformed("image magic"))?;
         let (version, body) = body.split_first_chunk::<2>().ok_or(malformed("image"))?;
         let version = u16::from_be_bytes(*version);
-        if version != FORMAT {
+        if !(1..=FORMAT_MAX).contains(&version) {
             return Err(WireError::Unknown { type_name: "image", kind: 0, version });
         }
         if found != expected {
@@ -602,6 +635,7 @@ wire_struct!(FeatureRange { min, max });
 wire_struct!(Listener { name, host, port, protocol });
 wire_struct!(BrokerImage { epoch, incarnation, boot_id, log_dirs, rack, listeners, features, state });
 wire_struct!(IsrMember { broker, broker_epoch });
+wire_struct!(Reassignment { adding, removing, original });
 wire_struct!(TopicImage { id, name, configs, partitions });
 wire_choice!(WalAck { Replica = 0, Object = 1 });
 wire_struct!(WalEpoch { bucket, broker, broker_epoch, incarnation, first_object, leader_epoch, start, end });
@@ -621,7 +655,11 @@ const HAS_LOG_START: u8 = 0x10;
 /// A flag in the `recovery` byte which indicates that `offline_replicas` follows, after `log_start`.
 const HAS_OFFLINE_REPLICAS: u8 = 0x08;
 
-const FLAGS: u8 = HAS_WIPED_REPLICAS | HAS_WAL_EPOCHS | OBJECT_ACK | HAS_LOG_START | HAS_OFFLINE_REPLICAS;
+/// A flag in the `recovery` byte which indicates that `reassignment` follows, after `offline_replicas`.
+const HAS_REASSIGNMENT: u8 = 0x04;
+
+const FLAGS: u8 =
+    HAS_WIPED_REPLICAS | HAS_WAL_EPOCHS | OBJECT_ACK | HAS_LOG_START | HAS_OFFLINE_REPLICAS | HAS_REASSIGNMENT;
 
 impl Wire for PartitionImage {
     fn put(&self, out: &mut Vec<u8>) {
@@ -638,8 +676,9 @@ impl Wire for PartitionImage {
         let objects = if self.wal_ack == WalAck::Object { OBJECT_ACK } else { 0 };
         let log_start = if self.log_start == Offset::ZERO { 0 } else { HAS_LOG_START };
         let offline_replicas = if self.offline_replicas.is_empty() { 0 } else { HAS_OFFLINE_REPLICAS };
+        let reassignment = if self.reassignment.is_none() { 0 } else { HAS_REASSIGNMENT };
         *out.last_mut().expect("the recovery byte was just written") |=
-            wiped_replicas | wal_epochs | objects | log_start | offline_replicas;
+            wiped_replicas | wal_epochs | objects | log_start | offline_replicas | reassignment;
         if wiped_replicas != 0 {
             self.wiped_replicas.put(out);
         }
@@ -651,6 +690,9 @@ impl Wire for PartitionImage {
         }
         if offline_replicas != 0 {
             self.offline_replicas.put(out);
+        }
+        if let Some(reassignment) = &self.reassignment {
+            reassignment.put(out);
         }
     }
     fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
@@ -665,6 +707,7 @@ impl Wire for PartitionImage {
             recovery: LeaderRecovery::Recovered,
             wiped_replicas: Vec::new(),
             offline_replicas: Vec::new(),
+            reassignment: None,
             wal_epochs: Vec::new(),
             wal_ack: WalAck::Replica,
             log_start: Offset::ZERO,
@@ -697,6 +740,9 @@ impl Wire for PartitionImage {
             if partition.offline_replicas.is_empty() {
                 return Err(malformed("offline replicas"));
             }
+        }
+        if byte & HAS_REASSIGNMENT != 0 {
+            partition.reassignment = Some(Box::new(Wire::take(input)?));
         }
         Ok(partition)
     }
@@ -744,8 +790,12 @@ impl Wire for Image {
         self.next_producer_id.put(out);
         self.topics.put(out);
         // An empty map is omitted, which keeps the encoding compatible with earlier releases.
-        if !self.stream_floors.is_empty() {
+        let is_version_2 = self.encoding_version() >= 2;
+        if is_version_2 || !self.stream_floors.is_empty() {
             self.stream_floors.put(out);
+        }
+        if is_version_2 {
+            self.features.put(out);
         }
     }
 
@@ -763,9 +813,13 @@ impl Wire for Image {
             topics: Wire::take(input)?,
             names: BTreeMap::new(),
             stream_floors: BTreeMap::new(),
+            features: BTreeMap::new(),
         };
         if !input.is_empty() {
             image.stream_floors = Wire::take(input)?;
+        }
+        if !input.is_empty() {
+            image.features = Wire::take(input)?;
         }
         for (id, topic) in &image.topics {
             if topic.id != *id || image.names.insert(topic.name.clone(), *id).is_some() {

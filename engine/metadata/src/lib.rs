@@ -4,6 +4,7 @@
 //! that both use. This crate performs no I/O and knows nothing about Raft.
 
 pub mod event;
+pub mod feature;
 pub mod image;
 pub mod read_replica;
 pub mod store_capability;

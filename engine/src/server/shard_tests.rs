@@ -252,6 +252,7 @@ fn partition_image(leader: BrokerId, leader_epoch: i32, partition_epoch: i32, is
         elr: Vec::new(),
         wiped_replicas: Vec::new(),
         offline_replicas: Vec::new(),
+        reassignment: None,
         wal_epochs: Vec::new(),
         wal_ack: WalAck::Replica,
         log_start: Offset::ZERO,

@@ -6,10 +6,12 @@
 
 pub mod add_offsets_to_txn;
 pub mod add_partitions_to_txn;
+pub mod add_raft_voter;
 pub mod allocate_producer_ids;
 pub mod alter_configs;
 pub mod alter_partition;
 pub mod alter_partition_reassignments;
+pub mod alter_replica_log_dirs;
 pub mod alter_user_scram_credentials;
 pub mod api_versions;
 pub mod broker_heartbeat;
@@ -57,11 +59,14 @@ pub mod offset_fetch;
 pub mod offset_for_leader_epoch;
 pub mod open_wal_epoch;
 pub mod produce;
+pub mod remove_raft_voter;
 pub mod sasl_authenticate;
 pub mod sasl_handshake;
 pub mod stream_floor;
 pub mod sync_group;
 pub mod txn_offset_commit;
+pub mod unregister_broker;
+pub mod update_features;
 pub mod write_txn_markers;
 
 /// Invokes the macro `$visit` with a list of all generated APIs. Each entry has the API key, module,
@@ -100,6 +105,7 @@ macro_rules! for_each_api {
             DeleteAcls delete_acls 1..=3, 2, DeleteAclsRequest DeleteAclsResponse;
             DescribeConfigs describe_configs 1..=4, 4, DescribeConfigsRequest DescribeConfigsResponse;
             AlterConfigs alter_configs 0..=2, 2, AlterConfigsRequest AlterConfigsResponse;
+            AlterReplicaLogDirs alter_replica_log_dirs 1..=2, 2, AlterReplicaLogDirsRequest AlterReplicaLogDirsResponse;
             DescribeLogDirs describe_log_dirs 1..=5, 2, DescribeLogDirsRequest DescribeLogDirsResponse;
             SaslAuthenticate sasl_authenticate 0..=2, 2, SaslAuthenticateRequest SaslAuthenticateResponse;
             CreatePartitions create_partitions 0..=3, 2, CreatePartitionsRequest CreatePartitionsResponse;
@@ -113,10 +119,12 @@ macro_rules! for_each_api {
             AlterUserScramCredentials alter_user_scram_credentials 0..=0, 0, AlterUserScramCredentialsRequest AlterUserScramCredentialsResponse;
             DescribeQuorum describe_quorum 0..=2, 0, DescribeQuorumRequest DescribeQuorumResponse;
             AlterPartition alter_partition 2..=3, 0, AlterPartitionRequest AlterPartitionResponse;
+            UpdateFeatures update_features 0..=2, 0, UpdateFeaturesRequest UpdateFeaturesResponse;
             DescribeCluster describe_cluster 0..=2, 0, DescribeClusterRequest DescribeClusterResponse;
             DescribeProducers describe_producers 0..=0, 0, DescribeProducersRequest DescribeProducersResponse;
             BrokerRegistration broker_registration 0..=4, 0, BrokerRegistrationRequest BrokerRegistrationResponse;
             BrokerHeartbeat broker_heartbeat 0..=1, 0, BrokerHeartbeatRequest BrokerHeartbeatResponse;
+            UnregisterBroker unregister_broker 0..=0, 0, UnregisterBrokerRequest UnregisterBrokerResponse;
             DescribeTransactions describe_transactions 0..=0, 0, DescribeTransactionsRequest DescribeTransactionsResponse;
             ListTransactions list_transactions 0..=2, 0, ListTransactionsRequest ListTransactionsResponse;
             AllocateProducerIds allocate_producer_ids 0..=0, 0, AllocateProducerIdsRequest AllocateProducerIdsResponse;
@@ -124,6 +132,8 @@ macro_rules! for_each_api {
             ConsumerGroupDescribe consumer_group_describe 0..=1, 0, ConsumerGroupDescribeRequest ConsumerGroupDescribeResponse;
             ListConfigResources list_config_resources 0..=1, 0, ListConfigResourcesRequest ListConfigResourcesResponse;
             DescribeTopicPartitions describe_topic_partitions 0..=0, 0, DescribeTopicPartitionsRequest DescribeTopicPartitionsResponse;
+            AddRaftVoter add_raft_voter 0..=1, 0, AddRaftVoterRequest AddRaftVoterResponse;
+            RemoveRaftVoter remove_raft_voter 0..=0, 0, RemoveRaftVoterRequest RemoveRaftVoterResponse;
             MetadataStream metadata_stream 0..=0, 0, MetadataStreamRequest MetadataStreamResponse;
             OpenWalEpoch open_wal_epoch 0..=0, 0, OpenWalEpochRequest OpenWalEpochResponse;
             StreamFloor stream_floor 0..=0, 0, StreamFloorRequest StreamFloorResponse;

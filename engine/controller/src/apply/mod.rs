@@ -7,6 +7,7 @@
 
 mod brokers;
 mod configs;
+mod features;
 mod partitions;
 mod topics;
 mod wal_epochs;
@@ -78,6 +79,7 @@ pub fn decide(image: &Image, index: MetadataIndex, command: &Command) -> Result<
         Command::ReassignOfflinePartitions(command) => Ok(wal_epochs::reassign_offline(image, command)),
         Command::SwitchAckMode(command) => wal_epochs::switch(image, command),
         Command::SetStreamFloor(command) => wal_epochs::set_floor(image, command).map(Into::into),
+        Command::UpdateFeatures(command) => Ok(features::update(command).into()),
         Command::SetConfigs(command) => configs::set(image, command).map(Into::into),
         Command::AllocateProducerIds(command) => allocate_producer_ids(image, command).map(Into::into),
     }

@@ -20,6 +20,7 @@ mod delete_topics;
 mod describe_quorum;
 mod elect_leaders;
 mod error;
+mod features;
 mod heartbeat;
 mod metadata_stream;
 mod metrics;

@@ -50,6 +50,7 @@ impl ControllerApi {
         if let Some(seen) = index.filter(is_outdated) {
             self.begin_incarnation(command.broker, seen).await.map_err(code)?;
         }
+        self.initialize_features().await.map_err(code)?;
         self.publish_cluster_defaults().await.map_err(code)?;
         self.controller.register(command).await.map_err(code)
     }
