@@ -254,6 +254,12 @@ impl Counters {
         self.0.get_or_create(values, Counter::new)
     }
 
+    /// Removes the series for `values` and discards its total, for example when a topic is deleted. Remaining handles
+    /// still work but are not exported.
+    pub fn remove(&self, values: &[&str]) {
+        self.0.lock().remove(&key(values));
+    }
+
     /// Removes the series for `values` and adds its total to the [`OTHER`] series, so that the sum over the family does
     /// not change.
     ///

@@ -28,7 +28,10 @@ pub enum PreflightError {
              io_uring_register in the seccomp profile"
     )]
     IoUringNotPermitted { error: io::Error, disabled: String },
-    #[error("io_uring is missing in this kernel ({0}): use a kernel built with CONFIG_IO_URING, 6.1 or newer")]
+    #[error(
+        "io_uring is not available ({0}): in a container, allow io_uring_setup, io_uring_enter and io_uring_register \
+         in the seccomp profile; otherwise use a kernel built with CONFIG_IO_URING, 6.1 or newer"
+    )]
     IoUringUnsupported(io::Error),
     #[error(
         "failed to allocate io_uring memory ({error}; locked memory limit is {limit}): raise `ulimit -l` \
@@ -62,15 +65,15 @@ impl PreflightError {
     }
 }
 
-/// Returns advice to append to a log directory error, or an empty string if there is none.
+/// Returns advice to append to a log directory error.
 fn log_dir_remedy(error: &io::Error) -> &'static str {
     match error.raw_os_error() {
         Some(libc::ENOSPC) => ": free space on its file system, then restart the broker",
         Some(libc::EDQUOT) => ": raise the user's disk quota or remove files, then restart the broker",
         Some(libc::EROFS) => ": remount its file system read-write (a failed disk is often remounted read-only)",
         Some(libc::EIO) => ": the disk reported an I/O error; check the kernel log",
-        Some(libc::EACCES | libc::EPERM) => ": grant the broker's user write access to it",
-        _ => "",
+        Some(libc::EACCES | libc::EPERM) => ": grant the broker's user write access to it, or change log.dirs",
+        _ => ": check log.dirs",
     }
 }
 
@@ -160,7 +163,8 @@ fn soft_limit<'a>(limits: &'a str, name: &str) -> Option<&'a str> {
     limits.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()
 }
 
-fn ring_error(error: io::Error) -> PreflightError {
+/// Explains why an io_uring could not be created.
+pub(crate) fn ring_error(error: io::Error) -> PreflightError {
     match error.raw_os_error() {
         Some(libc::EPERM | libc::EACCES) => {
             let disabled = fs::read_to_string("/proc/sys/kernel/io_uring_disabled");
@@ -265,6 +269,7 @@ mod tests {
         let text = |code| ring_error(io::Error::from_raw_os_error(code)).to_string();
         assert!(text(libc::EPERM).contains("kernel.io_uring_disabled to 0"));
         assert!(text(libc::ENOSYS).contains("CONFIG_IO_URING"));
+        assert!([libc::EPERM, libc::ENOSYS].into_iter().all(|code| text(code).contains("seccomp")));
         assert!(text(libc::ENOMEM).contains("ulimit -l"));
     }
 

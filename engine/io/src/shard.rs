@@ -10,6 +10,7 @@ use std::sync::mpsc;
 use crate::driver::{Driver, Wait};
 use crate::executor::Core;
 use crate::instant::Instant;
+use crate::preflight::ring_error;
 use crate::task::{Task, TaskPriority, spawn};
 use crate::uring::{UringDriver, schedule_as_bulk, set_thread_cpus};
 
@@ -149,7 +150,8 @@ impl Spawner for ThreadSpawner {
         let thread_name = spec.name.clone();
         let body = move || {
             let _abort = AbortOnPanic;
-            let ready = spec.cpu.map_or(Ok(()), |cpu| set_thread_cpus(&[cpu])).and_then(|()| UringDriver::new());
+            let new_driver = |()| UringDriver::new().map_err(|error| io::Error::other(ring_error(error)));
+            let ready = spec.cpu.map_or(Ok(()), |cpu| set_thread_cpus(&[cpu])).and_then(new_driver);
             match ready {
                 Ok(driver) => {
                     let notified = started.send(Ok(()));

@@ -439,7 +439,7 @@ impl BrokerLifecycle {
             current_metadata_offset: MetadataIndex::to_wire(self.context.applied_index()),
             want_fence: false,
             want_shut_down: self.wants_shutdown(),
-            offline_log_dirs: Vec::new(),
+            ..BrokerHeartbeatRequest::default()
         }
     }
 

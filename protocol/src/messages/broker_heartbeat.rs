@@ -21,6 +21,14 @@ pub struct BrokerHeartbeatRequest {
     pub want_shut_down: bool,
     /// Present from version 1, tagged field 0.
     pub offline_log_dirs: Vec<Uuid>,
+    /// Sakia extension: a bit for each object store or log directory condition that limits what the broker can lead.
+    ///
+    /// Present in all versions, tagged field 23050.
+    pub impairments: i32,
+    /// Sakia extension: the object stores to which this broker epoch has written an ownership marker.
+    ///
+    /// Present in all versions, tagged field 23051.
+    pub store_claims: Vec<StoreClaim>,
 }
 
 impl Default for BrokerHeartbeatRequest {
@@ -32,6 +40,8 @@ impl Default for BrokerHeartbeatRequest {
             want_fence: false,
             want_shut_down: false,
             offline_log_dirs: Vec::new(),
+            impairments: 0,
+            store_claims: Vec::new(),
         }
     }
 }
@@ -46,10 +56,14 @@ impl Decode for BrokerHeartbeatRequest {
             want_fence: r.bool()?,
             want_shut_down: r.bool()?,
             offline_log_dirs: Vec::new(),
+            impairments: 0,
+            store_claims: Vec::new(),
         };
         r.tagged(|tag, r| {
             match tag {
                 0 if version >= 1 => out.offline_log_dirs = r.array(version)?,
+                23050 => out.impairments = r.i32()?,
+                23051 => out.store_claims = r.array(version)?,
                 _ => return Ok(Tagged::Unknown),
             }
             Ok(Tagged::Known)
@@ -70,8 +84,47 @@ impl Encode for BrokerHeartbeatRequest {
             if version >= 1 && !self.offline_log_dirs.is_empty() {
                 tags.field(0, |w| w.array(&self.offline_log_dirs, version))?;
             }
+            if self.impairments != 0 {
+                tags.field(23050, |w| {
+                    w.i32(self.impairments);
+                    Ok(())
+                })?;
+            }
+            if !self.store_claims.is_empty() {
+                tags.field(23051, |w| w.array(&self.store_claims, version))?;
+            }
             Ok(())
         })?;
+        Ok(())
+    }
+}
+
+/// An element of `BrokerHeartbeatRequest::store_claims`.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct StoreClaim {
+    /// The index of a WAL bucket, or -1 for tiered storage.
+    ///
+    /// Present in all versions.
+    pub store: i8,
+    /// Present in all versions.
+    pub url: String,
+}
+
+impl Decode for StoreClaim {
+    const SIZE_MIN: usize = 3;
+
+    fn decode(r: &mut Reader<'_>, _version: i16) -> Result<Self, WireError> {
+        let out = Self { store: r.i8()?, url: r.string()? };
+        r.skip_tagged()?;
+        Ok(out)
+    }
+}
+
+impl Encode for StoreClaim {
+    fn encode(&self, w: &mut Writer, _version: i16) -> Result<(), WireError> {
+        w.i8(self.store);
+        w.string(&self.url)?;
+        w.no_tagged();
         Ok(())
     }
 }

@@ -16,7 +16,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -249,9 +249,22 @@ impl Ring {
             .setup_submit_all()
             .setup_cqsize(RING_COMPLETIONS)
             .build(RING_ENTRIES)?;
+        // A seccomp filter can deny each system call separately, and `enter` cannot report an error.
+        ring.submit()?;
         // By default, the kernel's workers for this thread may run on any CPU, including those of pinned shards.
-        if let Err(error) = process_cpus().and_then(|cpus| ring.submitter().register_iowq_aff(&cpus)) {
-            tracing::debug!(%error, "failed to set the CPU affinity of the io_uring workers");
+        match process_cpus().and_then(|cpus| ring.submitter().register_iowq_aff(&cpus)) {
+            Ok(()) => {}
+            Err(error) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EACCES | libc::ENOSYS)) => {
+                static WARNING: Once = Once::new();
+                WARNING.call_once(|| {
+                    tracing::warn!(
+                        %error,
+                        "io_uring_register is not permitted, so the kernel's io_uring workers may run on any CPU; \
+                         allow it in the seccomp profile"
+                    );
+                });
+            }
+            Err(error) => tracing::debug!(%error, "failed to set the CPU affinity of the io_uring workers"),
         }
         // SAFETY: The call takes no pointers, and its result is checked.
         let event = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
