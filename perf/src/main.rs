@@ -22,7 +22,7 @@ use clap::{Parser, Subcommand};
 use sakia_bench::error::BenchError;
 
 use crate::options::{Options, repository, target_dir};
-use crate::scenarios::{attribution, behind, compaction, compare, cost, e2e, offsets, tier, transactions};
+use crate::scenarios::{attribution, behind, compaction, compare, cost, e2e, failover, offsets, tier, transactions};
 
 /// Benchmark whole clusters on this machine, which should be otherwise idle
 #[derive(Parser)]
@@ -54,6 +54,8 @@ enum Scenario {
     Transactions,
     /// Measure how the load time of a group coordinator depends on the number of past commits
     Offsets,
+    /// Measure failover and a clean restart in a cluster with 20,000 partitions
+    Failover,
 }
 
 fn main() -> ExitCode {
@@ -78,6 +80,7 @@ fn run(Cli { scenario, options }: &Cli) -> Result<(), BenchError> {
         Scenario::Compaction => return compaction::run(options),
         Scenario::Transactions => return transactions::run(options),
         Scenario::Offsets => return offsets::run(options),
+        Scenario::Failover => return failover::run(options),
     };
     if options.no_save {
         return Ok(());

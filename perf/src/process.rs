@@ -115,6 +115,14 @@ impl Process {
         let _ = self.child.wait();
     }
 
+    /// Requests a clean shutdown with SIGTERM, and waits until the process has exited successfully.
+    pub(crate) fn stop(&mut self) -> Result<(), BenchError> {
+        output_of(Command::new("sh").args(["-c", &format!("kill {}", self.id())]))?;
+        let status =
+            self.child.wait().map_err(|error| BenchError::with_context("failed to wait for a server", error))?;
+        if status.success() { Ok(()) } else { self.check_running() }
+    }
+
     /// Starts the same command again. The new process may not be ready yet when this returns.
     pub(crate) fn restart(&mut self) -> Result<(), BenchError> {
         self.kill();

@@ -6,6 +6,7 @@ pub(crate) mod compaction;
 pub(crate) mod compare;
 pub(crate) mod cost;
 pub(crate) mod e2e;
+pub(crate) mod failover;
 pub(crate) mod offsets;
 pub(crate) mod tier;
 pub(crate) mod transactions;

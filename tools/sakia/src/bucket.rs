@@ -1,6 +1,6 @@
 //! `sakia bucket`: runs the embedded S3-compatible server as its own process.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -18,7 +18,10 @@ pub(crate) struct BucketArgs {
     /// Directory in which objects are stored
     #[arg(long)]
     data: PathBuf,
-    /// Port to listen on at 127.0.0.1
+    /// IP address to listen on; the credentials are fixed and public, so use only a trusted network
+    #[arg(long, default_value = "127.0.0.1")]
+    host: IpAddr,
+    /// Port to listen on
     #[arg(long, default_value_t = 9000)]
     port: u16,
     /// Minimum latency of a PUT request, in milliseconds
@@ -37,7 +40,7 @@ pub(crate) struct BucketArgs {
 pub(crate) fn run(args: &BucketArgs) -> Result<(), CliError> {
     init_logging();
     let config = BucketConfig {
-        listen: SocketAddr::from(([127, 0, 0, 1], args.port)),
+        listen: SocketAddr::new(args.host, args.port),
         put_latency: Duration::from_millis(args.put_latency),
         get_latency: Duration::from_millis(args.get_latency),
         ..BucketConfig::new(args.data.clone())

@@ -34,20 +34,6 @@ class QuorumCluster(ServerCluster):
     def http_port(self, node):
         return self.base_port + 640 + node
 
-    def controller_metric(self, node, name):
-        """Returns None if the controller is down or does not report the metric yet."""
-        try:
-            return self.metrics(node).get(f"kafka_controller_kafkacontroller_{name}")
-        except OSError:
-            return None
-
-    def active_controller(self):
-        def find():
-            active = [node for node in self.controllers if self.controller_metric(node, "activecontrollercount") == 1]
-            return active[0] if len(active) == 1 else None
-
-        return wait_for("exactly one active controller", find, 15)
-
 
 def start_clients(cluster):
     cluster.create_topic(TOPIC, PARTITIONS)

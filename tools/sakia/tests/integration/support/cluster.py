@@ -46,8 +46,10 @@ def s3_url(port, prefix):
     return f"s3://{BUCKET}/{prefix}?endpoint=http://127.0.0.1:{port}"
 
 
-def http_get(port, path):
-    with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=10) as response:
+def http_get(port, path, host="127.0.0.1"):
+    # A proxy from the environment cannot reach the addresses of a test's own network namespaces.
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(f"http://{host}:{port}{path}", timeout=10) as response:
         return response.read().decode()
 
 
@@ -358,6 +360,20 @@ class ServerCluster(Cluster):
             return all(count_unfenced(node) == len(self.brokers) for node in self.brokers)
 
         wait_for("all brokers to be unfenced", is_ready, START_TIMEOUT, CommandError)
+
+    def controller_metric(self, node, name):
+        """Returns None if the controller is down or does not report the metric yet."""
+        try:
+            return self.metrics(node).get(f"kafka_controller_kafkacontroller_{name}")
+        except OSError:
+            return None
+
+    def active_controller(self):
+        def find():
+            active = [node for node in self.controllers if self.controller_metric(node, "activecontrollercount") == 1]
+            return active[0] if len(active) == 1 else None
+
+        return wait_for("exactly one active controller", find, 15)
 
     def pid(self, node):
         return self.processes[node].pid

@@ -1,0 +1,95 @@
+"""A cluster in the layout that docs/RUNNING.md recommends: a broker and a controller in each of three zones."""
+
+from support.cluster import BUCKET, CommandError, RemoteWalCluster, http_get
+from support.environment import binary
+from support.process import START_TIMEOUT
+from support.wait import wait_for
+
+ZONES = (1, 2, 3)
+
+
+class ThreeZoneCluster(RemoteWalCluster):
+    """Brokers 1 to 3 and controllers 11 to 13, with one bucket for the remote WAL and for tiered storage.
+
+    A test that adds or removes nodes updates `brokers` and `controllers`. Broker 4 and controller 14 are in zone 1.
+    """
+
+    brokers = (1, 2, 3)
+    controllers = (11, 12, 13)
+
+    def __init__(self, sandbox, config=None):
+        super().__init__(sandbox, config=config)
+
+    @staticmethod
+    def zone(node):
+        return (node % 10 - 1) % len(ZONES) + 1
+
+    def host(self, zone=None):
+        """Returns the IP address of a zone's machine, or without a zone, that of the regional bucket."""
+        return "127.0.0.1"
+
+    def port(self, node):
+        return self.base_port + 100 + node
+
+    def http_port(self, node):
+        return self.base_port + 600 + node
+
+    def address(self, node):
+        return f"{self.host(self.zone(node))}:{self.port(node)}"
+
+    @property
+    def bootstrap(self):
+        return ",".join(self.address(node) for node in self.brokers)
+
+    def scrape(self, node):
+        return http_get(self.http_port(node), "/metrics", self.host(self.zone(node)))
+
+    def bucket_url(self, prefix, zone=None):
+        return f"s3://{BUCKET}/{prefix}?endpoint=http://{self.host(zone)}:{self.base_port}"
+
+    def start_bucket(self, zone=None):
+        name, host = f"bucket-{zone}" if zone else "bucket", self.host(zone)
+        options = ["--data", self.data_dir / name, "--host", host, "--port", self.base_port, "--input", "watched"]
+        self.sandbox.spawn(name, [binary("sakia"), "bucket", *options])
+        wait_for(f"{name} to start", lambda: http_get(self.base_port, "/_ledger", host), START_TIMEOUT, OSError)
+
+    def wal_url(self, node):
+        return self.bucket_url("wal")
+
+    def node_config(self, node):
+        return {
+            **super().node_config(node),
+            "broker.rack": f"az{self.zone(node)}",
+            "http.host": self.host(self.zone(node)),
+            "default.replication.factor": 3,
+            "min.insync.replicas": 2,
+            "offsets.topic.num.partitions": 6,
+            "offsets.topic.replication.factor": 3,
+            "remote.log.storage.system.enable": "true",
+            "remote.log.storage.url": self.bucket_url("tier"),
+            "remote.log.metadata.topic.num.partitions": 3,
+            **self.config,
+        }
+
+    def start_all(self):
+        self.start_bucket()
+        return super().start_all()
+
+    def create_topic(self, topic, partitions, config=None):
+        """Creates a topic with three replicas, and waits until they are in sync."""
+        with self.connect(self.brokers[0]) as client:
+            assert client.create_topic(topic, [], config, partitions, replicas=3)[0] == 0
+        self.wait_until_in_sync([topic])
+
+    def wait_until_in_sync(self, topics, timeout=60):
+        """Waits until all brokers report a leader and a full ISR for every partition of `topics`."""
+
+        def is_in_sync():
+            return all(
+                partition["leader"] is not None and sorted(partition["isr"]) == sorted(partition["replicas"])
+                for node in self.brokers
+                for topic in topics
+                for partition in self.partitions(topic, node)
+            )
+
+        wait_for(f"a full ISR in {list(topics)}", is_in_sync, timeout, CommandError)
