@@ -10,8 +10,8 @@ use crate::keys::Effect;
 use crate::values::{invalid, missing};
 use crate::{
     BROKER_KEYS, CleanerConfig, ConfigError, ConfigKey, ConfigValues, ConfigWarning, ConsumerGroupConfig,
-    HostResources, Listener, MemoryConfig, ShardCpus, TOPIC_KEYS, TieredStorageConfig, TopicConfig, Voter, WalConfig,
-    consumer_group, tiered, wal,
+    DynamicValues, HostResources, Listener, MemoryConfig, ShardCpus, TieredStorageConfig, TopicConfig, Voter,
+    WalConfig, consumer_group, tiered, wal,
 };
 
 /// A value of `process.roles`.
@@ -82,6 +82,8 @@ pub struct TransactionConfig {
     pub max_timeout: Duration,
     /// `transactional.id.expiration.ms`.
     pub id_expiration: Duration,
+    /// `producer.id.expiration.ms`.
+    pub producer_id_expiration: Duration,
     /// `transaction.partition.verification.enable`.
     pub verification_enabled: bool,
     /// `add.partitions.to.txn.retry.backoff.ms`.
@@ -90,7 +92,10 @@ pub struct TransactionConfig {
     pub add_partitions_backoff_max: Duration,
 }
 
-/// The configuration of a broker or controller process. It does not change while the process runs.
+/// The configuration of a broker or controller process.
+///
+/// An instance never changes. The one that the process starts with holds no dynamic values, so read the keys that can be
+/// updated dynamically from a [`crate::DynamicBrokerConfig`].
 #[derive(Clone, Debug)]
 pub struct BrokerConfig {
     /// `process.roles`.
@@ -171,6 +176,8 @@ pub struct BrokerConfig {
     pub topic_defaults: TopicConfig,
     /// The raw values of the keys that were set.
     pub properties: BTreeMap<String, String>,
+    /// The dynamic values that override `properties`.
+    pub dynamic: DynamicValues,
 }
 
 impl BrokerConfig {
@@ -192,7 +199,7 @@ impl BrokerConfig {
     ) -> Result<(Self, Vec<ConfigWarning>), ConfigError> {
         let (values, warnings) = ConfigValues::validate(properties)?;
         let config = Self::from_keys(BROKER_KEYS.iter(), &values, host)?;
-        wal::validate(&config.wal, &values)?;
+        wal::validate(&config.wal)?;
         tiered::validate(&config)?;
         config.topic_defaults.compaction.validate("log.cleaner.")?;
         config.topic_defaults.compression.validate()?;
@@ -252,21 +259,20 @@ impl BrokerConfig {
             tiered_storage: TieredStorageConfig::default(),
             topic_defaults: TopicConfig::default(),
             properties: values.properties().clone(),
+            dynamic: DynamicValues::default(),
         };
         for key in keys {
             let value = values.get(key.name);
             match key.effect {
                 Effect::Set(set) => set(&mut config, value),
                 Effect::Parse(parse) => parse(&mut config, values)?,
-                Effect::TopicDefault => {
-                    let topic_key = TOPIC_KEYS.iter().find(|topic_key| topic_key.default == key.name);
-                    config.topic_defaults.apply(topic_key.expect("a topic key names this key as its default"), value);
-                }
+                Effect::TopicDefault => config.topic_defaults.apply_default(key, value),
                 Effect::ParsedWith(_)
                 | Effect::Synonym { .. }
                 | Effect::Topic { .. }
                 | Effect::Group { .. }
                 | Effect::Controller
+                | Effect::DynamicOnly
                 | Effect::None => {}
             }
         }

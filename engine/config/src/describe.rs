@@ -3,9 +3,12 @@
 //! Each entry has the effective value and its *synonyms*, which are all settings that could supply the value, in order
 //! of precedence. The first synonym determines the source of the entry.
 
+use std::borrow::Cow;
+
 use sakia_metadata::image::Configs;
 
-use crate::keys::{Effect, MIN_INSYNC_REPLICAS};
+use crate::dynamic::find_broker_key;
+use crate::keys::{Effect, MIN_INSYNC_REPLICAS, UpdateMode};
 use crate::unsupported::UNSUPPORTED_BROKER_KEYS;
 use crate::{BROKER_KEYS, BrokerConfig, ConfigKey, ConfigType, GROUP_KEYS, TOPIC_KEYS, TopicConfig, find_key};
 
@@ -18,12 +21,8 @@ const TYPE_EXCEPTIONS: &[(&str, ValueType)] = &[
 ];
 
 /// The unsupported broker keys that tools read to learn how the cluster behaves. Each has only one valid value.
-const FIXED_BROKER_KEYS: &[(&str, ValueType)] = &[
-    ("authorizer.class.name", ValueType::String),
-    ("delete.topic.enable", ValueType::Boolean),
-    ("offset.metadata.max.bytes", ValueType::Int),
-    ("producer.id.expiration.ms", ValueType::Int),
-];
+const FIXED_BROKER_KEYS: &[(&str, ValueType)] =
+    &[("authorizer.class.name", ValueType::String), ("delete.topic.enable", ValueType::Boolean)];
 
 /// The kinds of resources that have configs in Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -68,6 +67,8 @@ impl ResourceType {
 pub enum ConfigSource {
     /// An override of the topic.
     Topic,
+    /// A value for one broker in the metadata log.
+    DynamicBroker,
     /// A cluster default in the metadata log.
     DynamicDefault,
     /// `server.properties`.
@@ -86,6 +87,7 @@ impl ConfigSource {
     pub const fn to_wire(self) -> i8 {
         match self {
             Self::Topic => 1,
+            Self::DynamicBroker => 2,
             Self::DynamicDefault => 3,
             Self::StaticBroker => 4,
             Self::Default => 5,
@@ -184,9 +186,9 @@ pub(crate) fn format_double(number: f64) -> String {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConfigSynonym {
     /// The name of the key that is set.
-    pub name: &'static str,
-    /// The value of that key.
-    pub value: String,
+    pub name: Cow<'static, str>,
+    /// The value of that key, or `None` if it is sensitive.
+    pub value: Option<String>,
     /// Where that key is set.
     pub source: ConfigSource,
 }
@@ -195,8 +197,8 @@ pub struct ConfigSynonym {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConfigEntry {
     /// The name of the key.
-    pub name: &'static str,
-    /// The effective value, or `None` if the key is not set and has no default.
+    pub name: Cow<'static, str>,
+    /// The effective value, or `None` if it is sensitive, or if the key is not set and has no default.
     pub value: Option<String>,
     /// Where the value comes from.
     pub source: ConfigSource,
@@ -206,14 +208,38 @@ pub struct ConfigEntry {
     pub synonyms: Vec<ConfigSynonym>,
     /// The description of the key.
     pub documentation: &'static str,
+    /// Whether a change requires a restart.
+    pub is_read_only: bool,
+    /// Whether the value is withheld because it may be a secret.
+    pub is_sensitive: bool,
 }
 
 impl ConfigEntry {
+    /// Creates the entry of a logger.
+    #[must_use]
+    pub fn logger(name: String, level: &str) -> Self {
+        Self { value: Some(level.to_owned()), ..Self::undeclared(name.into(), ConfigSource::BrokerLogger) }
+    }
+
     fn new(key: &ConfigKey, value: Option<&str>, synonyms: Vec<ConfigSynonym>) -> Self {
         let value_type = ValueType::of(key);
         let source = synonyms.first().map_or(ConfigSource::Default, |synonym| synonym.source);
         let value = value.map(|value| value_type.normalize(value));
-        Self { name: key.name, value, source, value_type, synonyms, documentation: key.documentation }
+        let documentation = key.documentation;
+        Self { value, value_type, synonyms, documentation, ..Self::undeclared(key.name.into(), source) }
+    }
+
+    fn undeclared(name: Cow<'static, str>, source: ConfigSource) -> Self {
+        Self {
+            name,
+            value: None,
+            source,
+            value_type: ValueType::Unknown,
+            synonyms: Vec::new(),
+            documentation: "",
+            is_read_only: false,
+            is_sensitive: false,
+        }
     }
 }
 
@@ -224,11 +250,11 @@ pub struct ConfigDescriber<'a> {
 }
 
 impl<'a> ConfigDescriber<'a> {
-    /// Creates a describer. `cluster_defaults` are those in the metadata log.
+    /// Creates a describer for a config that includes its dynamic values.
     #[must_use]
-    pub fn new(config: &'a BrokerConfig, cluster_defaults: Option<&Configs>) -> Self {
-        let mut cluster_defaults = cluster_defaults.cloned().unwrap_or_default();
-        // A Kafka cluster with eligible leader replicas always has this default. Sakia's log omits it while it is 1.
+    pub fn new(config: &'a BrokerConfig) -> Self {
+        let mut cluster_defaults = config.dynamic.cluster.clone();
+        // A Kafka cluster with eligible leader replicas always has this default. Sakia's log may omit it.
         let min_insync = || config.topic_defaults.min_insync_replicas.to_string();
         cluster_defaults.entry(MIN_INSYNC_REPLICAS.to_owned()).or_insert_with(min_insync);
         Self { config, cluster_defaults }
@@ -238,10 +264,9 @@ impl<'a> ConfigDescriber<'a> {
     #[must_use]
     pub fn topic(&self, overrides: &Configs, effective: &TopicConfig) -> Vec<ConfigEntry> {
         let describe = |key: &'static ConfigKey| {
-            let inherited = match (self.cluster_defaults.get(key.default), key.effect) {
-                (Some(value), _) => Some(value.clone()),
-                (None, Effect::None | Effect::Controller) => Some(self.broker_value(key.default).to_owned()),
-                (None, _) => effective.describe(key.name),
+            let inherited = match key.effect {
+                Effect::None | Effect::Controller => Some(self.broker_value(key.default).to_owned()),
+                _ => effective.describe(key.name),
             };
             // An internal key has no default, and is listed only if it is set.
             let value = overrides.get(key.name).cloned().or(inherited)?;
@@ -256,15 +281,15 @@ impl<'a> ConfigDescriber<'a> {
     pub fn new_topic(&self, overrides: &Configs, effective: &TopicConfig) -> Vec<ConfigEntry> {
         let mut entries = self.topic(overrides, effective);
         for entry in &mut entries {
-            let default = find_key(TOPIC_KEYS, entry.name).map_or("", |key| key.default);
+            let default = find_key(TOPIC_KEYS, &entry.name).map_or("", |key| key.default);
             let is_set = |key: &&ConfigKey| self.config.properties.contains_key(key.name);
-            if let Some(value) = overrides.get(entry.name) {
+            if let Some(value) = overrides.get(&*entry.name) {
                 entry.value = Some(value.clone());
             } else if entry.source == ConfigSource::Default && keys_for_setting(default).iter().any(is_set) {
                 entry.source = ConfigSource::StaticBroker;
             }
         }
-        entries.sort_by_key(|entry| entry.name);
+        entries.sort_by(|left, right| left.name.cmp(&right.name));
         entries
     }
 
@@ -281,60 +306,90 @@ impl<'a> ConfigDescriber<'a> {
     /// Describes this broker.
     #[must_use]
     pub fn broker(&self) -> Vec<ConfigEntry> {
-        let supported = BROKER_KEYS.iter().map(|key| {
-            let synonyms = self.broker_synonyms(key.name);
-            let value = synonyms.first().map(|synonym| synonym.value.clone());
-            ConfigEntry::new(key, value.as_deref(), synonyms)
-        });
+        // Kafka lists a throttle rate only while it is set. The same applies to the keys that Sakia does not implement.
+        let is_listed =
+            |key: &&ConfigKey| !matches!(key.effect, Effect::DynamicOnly) || self.config.value(key.name).is_some();
+        let supported = BROKER_KEYS.iter().filter(is_listed).map(|key| self.broker_entry(key.name));
+        let node = self.config.dynamic.node.keys();
+        let dynamic = node.chain(self.cluster_defaults.keys().filter(|it| !self.config.dynamic.node.contains_key(*it)));
+        let others = dynamic.filter(|name| find_key(BROKER_KEYS, name).is_none()).map(|name| self.broker_entry(name));
         let fixed = FIXED_BROKER_KEYS.iter().filter_map(|&(name, value_type)| {
             let (value, documentation) = UNSUPPORTED_BROKER_KEYS.fixed_value(name)?;
-            let (value, source) = (value.to_owned(), ConfigSource::Default);
-            let synonyms = vec![ConfigSynonym { name, value: value.clone(), source }];
-            Some(ConfigEntry { name, value: Some(value), source, value_type, synonyms, documentation })
+            let (value, source) = (Some(value.to_owned()), ConfigSource::Default);
+            let synonyms = vec![ConfigSynonym { name: name.into(), value: value.clone(), source }];
+            let entry = ConfigEntry::undeclared(name.into(), source);
+            Some(ConfigEntry { value, value_type, synonyms, documentation, is_read_only: true, ..entry })
         });
-        supported.chain(fixed).collect()
+        supported.chain(others).chain(fixed).collect()
     }
 
-    /// Describes the dynamic defaults of all brokers.
+    /// Describes the dynamic defaults of all brokers. As in Kafka, the values are not normalized.
     #[must_use]
     pub fn cluster(&self) -> Vec<ConfigEntry> {
-        let mut entries = self.broker();
-        entries.retain(|entry| entry.source == ConfigSource::DynamicDefault);
-        entries.iter_mut().for_each(|entry| entry.synonyms.truncate(1));
-        entries
+        let describe = |name: &String| {
+            let (mut entry, source) = (self.broker_entry(name), ConfigSource::DynamicDefault);
+            entry.synonyms.retain(|synonym| synonym.source == source);
+            ConfigEntry { value: entry.synonyms.first().and_then(|it| it.value.clone()), source, ..entry }
+        };
+        self.cluster_defaults.keys().map(describe).collect()
+    }
+
+    /// Builds the entry of a broker key. As in Kafka, the value of an unknown key is treated as a secret.
+    fn broker_entry(&self, name: &str) -> ConfigEntry {
+        let mut synonyms = self.broker_synonyms(name);
+        if let Some(key) = find_broker_key(name) {
+            let value = synonyms.first().and_then(|synonym| synonym.value.clone());
+            let is_read_only = key.update_mode == UpdateMode::ReadOnly;
+            return ConfigEntry { is_read_only, ..ConfigEntry::new(key, value.as_deref(), synonyms) };
+        }
+        synonyms.iter_mut().for_each(|synonym| synonym.value = None);
+        let source = synonyms.first().map_or(ConfigSource::Default, |synonym| synonym.source);
+        let entry = ConfigEntry::undeclared(name.to_owned().into(), source);
+        ConfigEntry { synonyms, is_read_only: true, is_sensitive: true, ..entry }
     }
 
     /// Builds the entry of a topic or group key. `override_source` is set if `value` is the resource's own.
     fn inheriting_entry(&self, key: &ConfigKey, value: &str, override_source: Option<ConfigSource>) -> ConfigEntry {
         let own = override_source.map(|source| ConfigSynonym {
-            name: key.name,
-            value: ValueType::of(key).normalize(value),
+            name: key.name.into(),
+            value: Some(ValueType::of(key).normalize(value)),
             source,
         });
         ConfigEntry::new(key, Some(value), own.into_iter().chain(self.broker_synonyms(key.default)).collect())
     }
 
-    /// Returns the static value or the default of a broker key, which is empty if there is neither.
+    /// Returns the effective value of a broker key, which is empty if it is not set and has no default.
     fn broker_value(&self, name: &str) -> &str {
         let default = || find_key(BROKER_KEYS, name).map_or("", |key| key.default);
-        self.config.properties.get(name).map_or_else(default, String::as_str)
+        self.config.value(name).unwrap_or_else(default)
     }
 
     /// Returns the synonyms of a broker key. As in Kafka, the list starts at the first setting of the key itself, so it
     /// is empty for `log.retention.ms` if only `log.retention.hours` has a value.
     fn broker_synonyms(&self, name: &str) -> Vec<ConfigSynonym> {
         let keys = keys_for_setting(name);
-        let mut synonyms = Vec::new();
-        for source in [ConfigSource::DynamicDefault, ConfigSource::StaticBroker, ConfigSource::Default] {
-            for key in &keys {
-                let value = match source {
-                    ConfigSource::DynamicDefault => self.cluster_defaults.get(key.name).cloned(),
-                    ConfigSource::StaticBroker => self.config.properties.get(key.name).cloned(),
-                    _ => (!key.default.is_empty()).then(|| key.default.to_owned()),
-                };
-                synonyms.extend(value.map(|value| ConfigSynonym { name: key.name, value, source }));
-            }
+        let mut names: Vec<Cow<'static, str>> = keys.iter().map(|key| key.name.into()).collect();
+        if names.is_empty() {
+            names.push(name.to_owned().into());
         }
+        let mut synonyms = Vec::new();
+        for (source, values) in [
+            (ConfigSource::DynamicBroker, &self.config.dynamic.node),
+            (ConfigSource::DynamicDefault, &self.cluster_defaults),
+            (ConfigSource::StaticBroker, &self.config.properties),
+        ] {
+            let set = names.iter().filter(|name| values.contains_key(name.as_ref()));
+            synonyms.extend(set.map(|name| ConfigSynonym {
+                name: name.clone(),
+                value: values.get(name.as_ref()).cloned(),
+                source,
+            }));
+        }
+        synonyms.extend(keys.iter().filter(|key| !key.default.is_empty()).map(|key| ConfigSynonym {
+            name: key.name.into(),
+            value: Some(key.default.to_owned()),
+            source: ConfigSource::Default,
+        }));
         synonyms.into_iter().skip_while(|synonym| synonym.name != name).collect()
     }
 }
@@ -342,7 +397,8 @@ impl<'a> ConfigDescriber<'a> {
 /// Returns the broker key `name` and the keys that hold the same setting in other units, in order of precedence.
 fn keys_for_setting(name: &str) -> Vec<&'static ConfigKey> {
     let setting = |key: &ConfigKey| match key.effect {
-        Effect::Synonym { of, scale } if scale != 1 => of,
+        // Kafka lists the flush scheduler's interval as a synonym of the flush interval, but not the reverse.
+        Effect::Synonym { of, scale } if scale != 1 || (of == name && of == "log.flush.interval.ms") => of,
         _ => key.name,
     };
     let Some(wanted) = find_key(BROKER_KEYS, name).map(setting) else { return Vec::new() };
@@ -357,14 +413,17 @@ mod tests {
     /// Formats an entry as its value and source, followed by its synonyms.
     fn summary(entries: &[ConfigEntry], name: &str) -> String {
         let entry = entries.iter().find(|entry| entry.name == name).expect(name);
-        let synonyms = entry.synonyms.iter().map(|it| format!(", {}={} {:?}", it.name, it.value, it.source));
+        let synonyms = entry
+            .synonyms
+            .iter()
+            .map(|it| format!(", {}={} {:?}", it.name, it.value.as_deref().unwrap_or("null"), it.source));
         format!("{} {:?}{}", entry.value.as_deref().unwrap_or("null"), entry.source, synonyms.collect::<String>())
     }
 
     fn topic(properties: &[(&str, &str)], overrides: &[(&str, &str)]) -> Vec<ConfigEntry> {
         let (config, overrides) = (read(properties).unwrap(), configs(overrides));
         let effective = config.topic_defaults.with_overrides(&overrides).unwrap();
-        ConfigDescriber::new(&config, None).topic(&overrides, &effective)
+        ConfigDescriber::new(&config).topic(&overrides, &effective)
     }
 
     #[test]
@@ -422,8 +481,7 @@ mod tests {
 
     #[test]
     fn broker_reports_each_time_unit_separately() {
-        let describe =
-            |properties, name| summary(&ConfigDescriber::new(&read(properties).unwrap(), None).broker(), name);
+        let describe = |properties, name| summary(&ConfigDescriber::new(&read(properties).unwrap()).broker(), name);
         assert_eq!(describe(&[], "log.retention.hours"), "168 Default, log.retention.hours=168 Default");
         assert_eq!(describe(&[("log.retention.hours", "2")], "log.retention.ms"), "null Default");
         assert_eq!(
@@ -437,16 +495,40 @@ mod tests {
     fn new_topic_repeats_overrides_and_recognizes_defaults_in_other_units() {
         let (config, overrides) = (read(&[("log.retention.hours", "1")]).unwrap(), configs(&[("flush.ms", " 5")]));
         let effective = config.topic_defaults.with_overrides(&overrides).unwrap();
-        let entries = ConfigDescriber::new(&config, None).new_topic(&overrides, &effective);
+        let entries = ConfigDescriber::new(&config).new_topic(&overrides, &effective);
         assert_eq!(summary(&entries, "retention.ms"), "3600000 StaticBroker");
         assert!(summary(&entries, "flush.ms").starts_with(" 5 Topic"));
         assert!(summary(&entries, "segment.bytes").starts_with("1073741824 Default"));
     }
 
     #[test]
+    fn broker_entry_lists_dynamic_sources_first_and_hides_unknown_keys() {
+        let mut config = read(&[("log.retention.hours", "1")]).unwrap();
+        config.dynamic.cluster = configs(&[("log.retention.ms", "02"), ("num.io.threads", "4"), ("plugin.key", "a")]);
+        config.dynamic.node = configs(&[("log.retention.ms", "3"), ("plugin.key", "b")]);
+        let describer = ConfigDescriber::new(&config);
+        let (broker, cluster) = (describer.broker(), describer.cluster());
+        assert_eq!(
+            summary(&broker, "log.retention.ms"),
+            "3 DynamicBroker, log.retention.ms=3 DynamicBroker, log.retention.ms=02 DynamicDefault, \
+             log.retention.hours=1 StaticBroker, log.retention.hours=168 Default"
+        );
+        assert_eq!(summary(&cluster, "log.retention.ms"), "02 DynamicDefault, log.retention.ms=02 DynamicDefault");
+        assert_eq!(summary(&broker, "num.io.threads"), "4 DynamicDefault, num.io.threads=4 DynamicDefault");
+        assert_eq!(summary(&cluster, "plugin.key"), "null DynamicDefault, plugin.key=null DynamicDefault");
+        let flags = |name: &str| {
+            broker.iter().filter(|it| it.name == name).map(|it| (it.is_read_only, it.is_sensitive)).collect::<Vec<_>>()
+        };
+        assert_eq!(flags("plugin.key"), [(true, true)]);
+        assert_eq!([flags("log.retention.hours"), flags("log.retention.ms")], [[(true, false)], [(false, false)]]);
+        assert_eq!(flags("leader.replication.throttled.rate"), []);
+    }
+
+    #[test]
     fn cluster_lists_only_dynamic_defaults_and_group_inherits_from_the_broker() {
-        let (config, published) = (read(&[]).unwrap(), configs(&[(MIN_INSYNC_REPLICAS, "2")]));
-        let describer = ConfigDescriber::new(&config, Some(&published));
+        let mut config = read(&[]).unwrap();
+        config.dynamic.cluster = configs(&[(MIN_INSYNC_REPLICAS, "2")]);
+        let describer = ConfigDescriber::new(&config);
         assert_eq!(describer.cluster().len(), 1);
         assert_eq!(
             summary(&describer.cluster(), MIN_INSYNC_REPLICAS),

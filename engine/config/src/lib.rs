@@ -9,6 +9,8 @@
 //! [`TopicConfig`] is a topic's overrides applied to the broker's defaults, and a [`ConsumerGroupConfig`] is the same
 //! for a group. `cpu` assigns the broker's threads to the CPUs of a machine.
 //!
+//! `dynamic` applies the values that operators have stored in the metadata log, and `loggers` holds the log levels.
+//!
 //! To add a key, declare it, add its field to the config struct and run `cargo xtask docs`. The tests in `keys` fail if
 //! a key does not change the typed config, or if no production code reads a field.
 //!
@@ -20,10 +22,12 @@ mod compression;
 mod consumer_group;
 mod cpu;
 mod describe;
+mod dynamic;
 mod host;
 pub mod internal_topics;
 mod keys;
 mod listeners;
+mod loggers;
 mod memory;
 mod reference;
 mod size;
@@ -40,14 +44,19 @@ pub use compression::TopicCompressionConfig;
 pub use consumer_group::{AssignorKind, ConsumerGroupConfig, MigrationPolicy};
 pub use cpu::{Cpu, CpuLayout, CpuList, CpuListError, CpuTopology, LayoutWarning, ShardCpus};
 pub use describe::{ConfigDescriber, ConfigEntry, ConfigSource, ConfigSynonym, ResourceType, ValueType};
+pub use dynamic::{
+    DynamicBrokerConfig, DynamicConfigError, DynamicScope, DynamicValues, SkippedValue, broker_list_default,
+};
 pub use host::HostResources;
 pub use keys::{
-    BROKER_KEYS, ConfigKey, ConfigType, GROUP_KEYS, MIN_INSYNC_REPLICAS, TOPIC_KEYS, UNCLEAN_ELECTION, find_key,
+    BROKER_KEYS, CORDONED_LOG_DIRS, ConfigKey, ConfigType, GROUP_KEYS, MIN_INSYNC_REPLICAS, TOPIC_KEYS,
+    UNCLEAN_ELECTION, find_key,
 };
 pub use listeners::Listener;
+pub use loggers::{LoggerError, Loggers};
 pub use memory::MemoryConfig;
 pub use reference::reference_markdown;
-pub use tiered::{QuotaConfig, TieredStorageConfig};
+pub use tiered::{CONCURRENT_COPIES_MAX, QuotaConfig, TieredStorageConfig};
 pub use topic::{LocalRetention, RetentionLimits, TopicConfig};
 pub use values::{ConfigError, ConfigValues, ConfigWarning};
 pub use voters::Voter;

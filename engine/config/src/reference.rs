@@ -16,6 +16,9 @@ a known one. Kafka keys that Sakia does not implement are listed at the end of t
 In `server.properties`, the environment and `--override`, a size in bytes may have a unit. `k`, `M`, `G` and `T` are
 powers of 1,000, and `Ki`, `Mi`, `Gi` and `Ti` are powers of 1,024. A trailing `B` is optional and case is ignored, so
 `64k` is 64,000 bytes and `1.5GiB` is 1,610,612,736. Topic configs and DescribeConfigs use plain numbers, as in Kafka.
+
+A broker key whose update mode is `per-broker` can be [changed without a restart](operations/dynamic-config.md) for each
+broker, and one that is `cluster-wide` also for all brokers at once. A `read-only` key requires a restart.
 ";
 
 /// Returns the contents of `docs/CONFIGURATION.md`.
@@ -24,12 +27,15 @@ pub fn reference_markdown() -> String {
     let mut page = String::from(HEADER);
     let broker = ("Broker and controller (`server.properties`)", BROKER_KEYS, Some(&UNSUPPORTED_BROKER_KEYS));
     for (title, keys, unsupported) in [broker, ("Topic", TOPIC_KEYS, None), ("Consumer group", GROUP_KEYS, None)] {
-        let _ = write!(page, "\n## {title}\n\n| Key | Type | Default | Description |\n| --- | --- | --- | --- |\n");
+        let (mode_title, mode_rule) = if unsupported.is_some() { (" Update mode |", " --- |") } else { ("", "") };
+        let _ = write!(page, "\n## {title}\n\n| Key | Type | Default |{mode_title} Description |\n");
+        let _ = writeln!(page, "| --- | --- | --- |{mode_rule} --- |");
         for key in keys {
             let default = if key.default.is_empty() { "–".to_owned() } else { format!("`{}`", key.default) };
+            let mode = if unsupported.is_some() { format!(" {} |", key.update_mode.name()) } else { String::new() };
             let _ = writeln!(
                 page,
-                "| `{}` | {} | {default} | {} |",
+                "| `{}` | {} | {default} |{mode} {} |",
                 key.name,
                 describe(key.config_type),
                 key.documentation

@@ -8,6 +8,9 @@ use sakia_remote::url::zones;
 use crate::values::{invalid, missing};
 use crate::{BrokerConfig, ConfigError, ConfigValues, ProcessRole};
 
+/// The upper bound of `remote.log.manager.copier.thread.pool.size`.
+pub const CONCURRENT_COPIES_MAX: usize = 100;
+
 /// The configuration of tiered storage (KIP-405).
 #[derive(Clone, Debug, Default)]
 pub struct TieredStorageConfig {

@@ -214,8 +214,14 @@ impl TopicConfig {
         }
     }
 
+    /// Stores a validated value of the broker key that supplies the default of a topic key.
+    pub(crate) fn apply_default(&mut self, broker_key: &ConfigKey, value: Value<'_>) {
+        let key = TOPIC_KEYS.iter().find(|key| key.default == broker_key.name);
+        self.apply(key.expect("a topic key names this key as its default"), value);
+    }
+
     /// Stores a validated value of a topic key.
-    pub(crate) fn apply(&mut self, key: &ConfigKey, value: Value<'_>) {
+    fn apply(&mut self, key: &ConfigKey, value: Value<'_>) {
         if let Effect::Topic { set, .. } = key.effect {
             set(self, value);
         }
@@ -259,20 +265,29 @@ impl TopicConfig {
             let expected = "requires remote.log.storage.system.enable=true on brokers and controllers";
             return reject("remote.storage.enable", expected);
         }
-        let local_age = self.local_retention.resolve(self.retention);
-        let local_bytes = self.local_retention_bytes.resolve(self.retention_bytes);
-        if exceeds(local_age, self.retention) {
-            return reject("local.retention.ms", "must be at most retention.ms, or -2");
-        }
-        if exceeds(local_bytes, self.retention_bytes) {
-            return reject("local.retention.bytes", "must be at most retention.bytes, or -2");
-        }
-        if self.remote_copy_disabled && (local_age, local_bytes) != (self.retention, self.retention_bytes) {
+        self.validate_local_retention("")?;
+        let local =
+            (self.local_retention.resolve(self.retention), self.local_retention_bytes.resolve(self.retention_bytes));
+        if self.remote_copy_disabled && local != (self.retention, self.retention_bytes) {
             let expected = "requires local.retention.ms=-2 and local.retention.bytes=-2, because new segments exist \
                             only on local disk";
             return reject("remote.log.copy.disable", expected);
         }
         Ok(())
+    }
+
+    /// Checks that local retention is within total retention. `prefix` precedes the names of the keys in the error.
+    pub(crate) fn validate_local_retention(&self, prefix: &str) -> Result<(), ConfigError> {
+        let unit = if exceeds(self.local_retention.resolve(self.retention), self.retention) {
+            "ms"
+        } else if exceeds(self.local_retention_bytes.resolve(self.retention_bytes), self.retention_bytes) {
+            "bytes"
+        } else {
+            return Ok(());
+        };
+        let value = self.describe(&format!("local.retention.{unit}")).unwrap_or_default();
+        let expected = format!("must be at most {prefix}retention.{unit}, or -2");
+        Err(invalid(&format!("{prefix}local.retention.{unit}"), &value, &expected))
     }
 }
 
@@ -302,9 +317,9 @@ mod tests {
     #[test]
     fn every_topic_key_can_be_set_to_its_described_value() {
         let defaults = defaults();
-        for entry in ConfigDescriber::new(&read(&[]).unwrap(), None).topic(&BTreeMap::new(), &defaults) {
-            let configs = BTreeMap::from([(entry.name.to_owned(), entry.value.expect(entry.name))]);
-            assert_eq!(defaults.with_overrides(&configs).expect(entry.name), defaults, "{}", entry.name);
+        for entry in ConfigDescriber::new(&read(&[]).unwrap()).topic(&BTreeMap::new(), &defaults) {
+            let configs = BTreeMap::from([(entry.name.to_string(), entry.value.expect(&entry.name))]);
+            assert_eq!(defaults.with_overrides(&configs).expect(&entry.name), defaults, "{}", entry.name);
         }
     }
 

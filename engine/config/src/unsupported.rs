@@ -457,11 +457,7 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             ],
         ),
         ("The controller quorum is static.", &[("controller.quorum.auto.join.enable", "false")]),
-        (
-            "Directories cannot be cordoned, and a controller keeps its metadata log in `log.dirs`.",
-            &[("cordoned.log.dirs", ""), ("metadata.log.dir", "")],
-        ),
-        ("The value is fixed at Kafka's default.", &[("producer.id.expiration.ms", "86400000")]),
+        ("A controller keeps its metadata log in `log.dirs`.", &[("metadata.log.dir", "")]),
         ("ZooKeeper is not supported. Use `controller.quorum.voters`.", &[("zookeeper.connect", "")]),
     ],
 };

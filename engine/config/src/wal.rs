@@ -8,7 +8,7 @@ use sakia_remote::limits::OBJECT_BYTES_MAX;
 use sakia_remote::url::zones;
 
 use crate::values::{invalid, missing};
-use crate::{BROKER_KEYS, BrokerConfig, ConfigError, ConfigValues, HostResources};
+use crate::{BROKER_KEYS, BrokerConfig, ConfigError, ConfigKey, ConfigValues, HostResources, find_key};
 
 /// The upper bound of `remote.wal.log.manager.combiner.thread.pool.size`.
 ///
@@ -80,13 +80,18 @@ pub fn prices(values: &ConfigValues) -> Prices {
 }
 
 /// Checks the constraints between remote WAL keys.
-pub(crate) fn validate(wal: &WalConfig, values: &ConfigValues) -> Result<(), ConfigError> {
-    if wal.upload_interval > wal.max_upload_delay() {
-        let name = "remote.wal.log.manager.combiner.task.interval.ms";
-        return Err(invalid(name, values.text(name), "must be at most a quarter of remote.wal.fallback.after.ms"));
-    }
+pub(crate) fn validate(wal: &WalConfig) -> Result<(), ConfigError> {
+    validate_upload_interval(wal)?;
     if wal.enabled && wal.url.is_empty() {
         return Err(missing("remote.wal.storage.url", "remote.log.wal.storage.system.enable=true requires a bucket"));
+    }
+    Ok(())
+}
+
+pub(crate) fn validate_upload_interval(wal: &WalConfig) -> Result<(), ConfigError> {
+    if wal.upload_interval > wal.max_upload_delay() {
+        let (name, value) = ("remote.wal.log.manager.combiner.task.interval.ms", wal.upload_interval.as_millis());
+        return Err(invalid(name, &value.to_string(), "must be at most a quarter of remote.wal.fallback.after.ms"));
     }
     Ok(())
 }
@@ -125,15 +130,16 @@ pub(crate) fn parse_read_replica(config: &mut BrokerConfig, values: &ConfigValue
 }
 
 /// Sets the source of the prices. If only the prices were changed, they are not attributed to the default source.
-pub(crate) fn parse_price_source(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
+pub(crate) fn set_price_source(config: &mut BrokerConfig) {
     const KEY: &str = "remote.wal.price.source";
-    let source = values.text(KEY);
-    let has_custom_prices = values.properties().keys().any(|name| name.starts_with(PRICE_KEY_PREFIX));
-    config.wal.prices.source = match has_custom_prices && !values.is_set(KEY) {
-        true => format!("configured prices, with defaults from {source}").into(),
-        false => source.to_owned().into(),
+    let default = find_key(BROKER_KEYS, KEY).expect("the key is declared").default;
+    let is_custom_price = |key: &ConfigKey| key.name.starts_with(PRICE_KEY_PREFIX) && config.value(key.name).is_some();
+    let source = match config.value(KEY).filter(|source| !source.is_empty()) {
+        Some(source) => source.to_owned(),
+        None if BROKER_KEYS.iter().any(is_custom_price) => format!("configured prices, with defaults from {default}"),
+        None => default.to_owned(),
     };
-    Ok(())
+    config.wal.prices.source = source.into();
 }
 
 #[cfg(test)]

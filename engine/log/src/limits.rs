@@ -72,10 +72,6 @@ pub const UNREPLICATED_TXNS_MAX: usize = 4096;
 /// The number of aborted transactions at which a segment is rolled, which bounds its transaction index to 2 MiB.
 pub const SEGMENT_ABORTED_TXNS_MAX: usize = 65_536;
 
-/// How long the state of an idle producer is retained. This is Kafka's default for `producer.id.expiration.ms` and the
-/// only supported value. An expired producer is treated as unknown.
-pub const PRODUCER_EXPIRY_MS: i64 = 24 * 3600 * 1000;
-
 /// The number of recent producer snapshots kept in addition to those at segment base offsets. Older snapshots are
 /// deleted after a new one is written.
 pub const RETAINED_PRODUCER_SNAPSHOTS: usize = 3;

@@ -9,13 +9,14 @@
 
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use sakia_io::{File, Instant, fs, now};
 use sakia_protocol::epoch_cache::EPOCH_FILE;
 use sakia_protocol::ids::Offset;
 
 use crate::index::SegmentIndex;
-use crate::limits::{PRODUCER_EXPIRY_MS, RETAINED_PRODUCER_SNAPSHOTS};
+use crate::limits::RETAINED_PRODUCER_SNAPSHOTS;
 use crate::reader::write_index;
 use crate::retention::{RetentionDecision, SegmentSummary, decide};
 use crate::segment::{FileKind, Position, Segment, SegmentStage};
@@ -63,13 +64,13 @@ impl Log {
         self.trim_rolled_segments(active).await
     }
 
-    /// Removes producers that have exceeded `producer.id.expiration.ms` and have not appended since the previous check.
+    /// Removes producers that have been idle for longer than `expiration` and have not appended since the previous check.
     /// Kafka runs this check every ten minutes.
-    pub fn expire_producers(&self, now_ms: i64) {
+    pub fn expire_producers(&self, now_ms: i64, expiration: Duration) {
         let mut state = self.0.state.borrow_mut();
         let end = state.log_end_offset;
         let recent = std::mem::replace(&mut state.last_expiration_offset, end);
-        state.producers.expire(now_ms, PRODUCER_EXPIRY_MS, recent);
+        state.producers.expire(now_ms, i64::try_from(expiration.as_millis()).unwrap_or(i64::MAX), recent);
     }
 
     /// Makes everything appended so far durable and returns the new recovery point.

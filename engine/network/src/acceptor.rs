@@ -22,8 +22,8 @@ pub struct AcceptorConfig {
     pub limits: ConnectionLimits,
     /// The memory budget for the requests of all shards.
     pub request_memory: RequestMemory,
-    /// New connections are closed while `open_connections` is at this limit.
-    pub max_connections: usize,
+    /// Returns the current limit. New connections are closed while `open_connections` is at or above it.
+    pub max_connections: Box<dyn Fn() -> usize>,
     /// The number of open connections on all shards.
     pub open_connections: Arc<AtomicUsize>,
     /// The ID of the next connection on any shard. A later connection always has a greater ID.
@@ -62,7 +62,7 @@ impl<H: RequestHandler> Acceptor<H> {
     /// Spawns a task for the connection, or closes it if the connection limit is reached.
     fn admit(self: &Rc<Self>, stream: Stream) {
         let config = &self.config;
-        if config.open_connections.fetch_add(1, Ordering::Relaxed) >= config.max_connections {
+        if config.open_connections.fetch_add(1, Ordering::Relaxed) >= (config.max_connections)() {
             config.open_connections.fetch_sub(1, Ordering::Relaxed);
             self.close_log.warn(stream.peer(), "the connection limit (max.connections on a broker) is reached");
             return;

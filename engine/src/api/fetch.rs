@@ -195,7 +195,7 @@ async fn wait_for_records(
         let is_remote_read_pending = !failed && results.iter().any(|result| result.status == ReadStatus::RemotePending);
         if is_remote_read_pending && !needs_remote_read {
             needs_remote_read = true;
-            limits.deadline = now() + context.config.tiered_storage.max_fetch_wait;
+            limits.deadline = now() + context.replicas.current_config().tiered_storage.max_fetch_wait;
             if expired {
                 // The client's deadline had passed, so the reads may not have subscribed. Repeat them.
                 session.waiter.mark(reads.iter().map(|read| read.request_index));

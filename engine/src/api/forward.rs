@@ -51,13 +51,20 @@ const FORWARDED_BYTES_MAX: usize = 16 << 20;
 const TIMEOUT_MESSAGE: &str = "Timed out waiting for a response from the controller.";
 
 pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
-    if request.frame.len() > FORWARDED_BYTES_MAX {
-        return Response::Close(format!(
-            "{} request is too large to forward to the controller",
-            request.api_key.name()
-        ));
+    relay(&context, &request).await
+}
+
+/// Enforces [`FORWARDED_BYTES_MAX`].
+pub(super) fn check_size(request: &Request) -> Result<(), Response> {
+    if request.frame.len() <= FORWARDED_BYTES_MAX {
+        return Ok(());
     }
-    let forwarded = match ForwardedRequest::new(&request) {
+    Err(Response::Close(format!("{} request is too large to forward to the controller", request.api_key.name())))
+}
+
+/// Sends a request to the controller and returns its response.
+pub(super) async fn relay(context: &ApiContext, request: &Request) -> Response {
+    let forwarded = match check_size(request).and_then(|()| ForwardedRequest::new(request)) {
         Ok(forwarded) => forwarded,
         Err(close) => return close,
     };
@@ -76,7 +83,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
     };
     match request.wait_for(timeout(max_wait, round_trip)).await {
         Ok(Some(frame)) => Response::Frame(vec![frame]),
-        Ok(None) | Err(_) => forwarded.timeout_response(&request),
+        Ok(None) | Err(_) => forwarded.timeout_response(request),
     }
 }
 

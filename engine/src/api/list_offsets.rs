@@ -54,7 +54,8 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         is_from_consumer: body.replica_id == CONSUMER_REPLICA_ID,
         isolation: if body.isolation_level == 1 { Isolation::ReadCommitted } else { Isolation::ReadUncommitted },
         remote: RemoteLookupParams {
-            timeout: request_timeout.unwrap_or(context.config.tiered_storage.list_offsets_timeout),
+            timeout: request_timeout
+                .unwrap_or_else(|| context.replicas.current_config().tiered_storage.list_offsets_timeout),
             client_id: request.client_id.as_deref().filter(|_| context.has_tiered_storage).map(str::to_owned),
         },
     };

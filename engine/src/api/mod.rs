@@ -6,6 +6,7 @@
 //! `SUPPORTED` and `start` must agree: every advertised version of every API is fully handled, apart from the old
 //! Produce versions noted at `SUPPORTED`.
 
+mod alter_configs;
 mod api_versions;
 mod authorized_operations;
 mod consumer_groups;
@@ -54,6 +55,8 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::{Decode, Encode, decode_leading};
 use sakia_protocol::header::encode_response;
 use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
+use sakia_protocol::messages::alter_configs::AlterConfigsRequest;
+use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigsRequest;
 use sakia_protocol::topic_ref::TopicRef;
 use tracing::debug;
 
@@ -195,6 +198,10 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::OffsetFetch => Box::pin(offsets::handle_fetch(context, request)),
         ApiKey::OffsetDelete => Box::pin(offsets::handle_delete(context, request)),
         ApiKey::FindCoordinator => Box::pin(find_coordinator::handle(context, request)),
+        ApiKey::AlterConfigs => Box::pin(alter_configs::handle::<AlterConfigsRequest>(context, request)),
+        ApiKey::IncrementalAlterConfigs => {
+            Box::pin(alter_configs::handle::<IncrementalAlterConfigsRequest>(context, request))
+        }
         key if FORWARDED_APIS.contains(&key) => Box::pin(forward::handle(context, request)),
         ApiKey::InitProducerId => Box::pin(transactions::init_producer_id(context, request)),
         ApiKey::AddPartitionsToTxn => transactions::start_add_partitions(context, request).await,

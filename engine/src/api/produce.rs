@@ -284,7 +284,7 @@ impl TargetTopic {
                 partition_count: topic.partitions.len(),
                 is_internal: INTERNAL_TOPICS.contains(&topic.name.as_str()),
                 min_insync_replicas: config.min_insync_replicas,
-                rules: BatchRules::new(&context.config, &config),
+                rules: BatchRules::new(&context.replicas.current_config(), &config),
                 acks: view.acks(),
                 version,
             })

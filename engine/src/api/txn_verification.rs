@@ -103,7 +103,7 @@ async fn verify(
     verify_only: bool,
     to_error: impl Fn(ErrorCode) -> PartitionError,
 ) -> Vec<VerificationResult> {
-    if verify_only && !context.config.transactions.verification_enabled {
+    if verify_only && !context.replicas.current_config().transactions.verification_enabled {
         return vec![Ok(None); batches.len()];
     }
     let mut results = context.replicas.begin_verification(batches).await;

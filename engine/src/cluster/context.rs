@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use sakia_config::BrokerConfig;
+use sakia_config::{BrokerConfig, DynamicBrokerConfig};
 use sakia_io::Sender;
 use sakia_metadata::Image;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex};
@@ -19,6 +19,8 @@ use crate::partition::log_dir::LogDirs;
 /// The broker's identity, its view of the cluster, and its connections to the controller and the shards.
 pub(super) struct ClusterContext {
     pub(super) config: Arc<BrokerConfig>,
+    /// The config with the dynamic values of `image`. Only the metadata listener updates it.
+    pub(super) dynamic_config: DynamicBrokerConfig,
     pub(super) controller: ControllerClient,
     pub(super) log_dirs: Arc<LogDirs>,
     /// The cluster that the log directories belong to. If all of them are new, the metadata listener sets it from the

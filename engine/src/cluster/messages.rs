@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_config::BrokerConfig;
 use sakia_controller::command::{FailedReplica, NewWalEpoch};
 use sakia_io::OneshotSender;
 use sakia_metadata::{Event, Image};
@@ -39,6 +40,8 @@ pub enum CombinerUpdate {
     Registered { broker_epoch: BrokerEpoch, incarnation: Uuid, lost_incarnation: Option<Uuid> },
     /// The brokers that are now active. Each deletes its own expired objects, and one deletes those of the rest (R23).
     ActiveBrokers(BTreeSet<BrokerId>),
+    /// A dynamic config of the broker has changed.
+    Config(Arc<BrokerConfig>),
     /// The shard that owns each partition.
     Placement(Placement),
 }

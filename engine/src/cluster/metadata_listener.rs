@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use sakia_config::SkippedValue;
 use sakia_io::{Sender, sleep};
 use sakia_log::checkpoint::{LogDirRole, MetaProperties};
 use sakia_metadata::{Event, Image};
@@ -175,8 +176,27 @@ impl MetadataListener {
             }
             self.apply_entry(index, events, epoch).await?;
         }
+        self.update_config().await;
         self.update_combiner(epoch).await;
         Ok(())
+    }
+
+    /// Derives the config of the control thread and the combiner from the image. Each shard derives its own, so that
+    /// its config changes in order with the other metadata.
+    async fn update_config(&self) {
+        let dynamic_config = &self.context.dynamic_config;
+        let Some(skipped) = dynamic_config.update(&self.context.image.borrow()) else { return };
+        let config = dynamic_config.snapshot();
+        for SkippedValue { scope, name, error } in skipped {
+            warn!(?scope, name, %error, "ignoring a dynamic config that is invalid on this broker");
+        }
+        // The values are not logged, because that of an unknown key may be a secret.
+        let (broker, cluster) = (config.dynamic.node.keys(), config.dynamic.cluster.keys());
+        info!(?broker, ?cluster, "applied the dynamic config");
+        if let Some(combiner) = &self.combiner {
+            // The combiner closes its mailbox only when the process is exiting.
+            let _ = combiner.send(CombinerUpdate::Config(config)).await;
+        }
     }
 
     /// Returns whether the metadata checkpoint must cover `event` before a shard sees it (R22). This applies if the
@@ -321,6 +341,8 @@ impl MetadataListener {
         }
         let image = Arc::new(self.context.image.borrow().clone());
         self.check_tiered_storage_enabled(&image)?;
+        // Which directories a read replica keeps depends on the topic defaults.
+        self.update_config().await;
         self.strays.on_image(&image).await?;
         info!(broker = %self.context.broker_id(), %index, topics = image.topics().len(), "loaded metadata image");
         let _no_handoff = self.context.handoff_lock.prevent_handoff().await;

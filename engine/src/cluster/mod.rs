@@ -45,7 +45,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 
-use sakia_config::BrokerConfig;
+use sakia_config::{BrokerConfig, DynamicBrokerConfig};
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{OneshotSender, Receiver, Sender, Signal, TaskPriority, random_bytes, spawn};
 use sakia_metadata::Image;
@@ -116,6 +116,7 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
     let mut inbox = params.inbox;
     let context = Rc::new(ClusterContext {
         controller: ControllerClient::new(&params.config),
+        dynamic_config: DynamicBrokerConfig::new(params.config.clone()),
         config: params.config,
         log_dirs: params.log_dirs,
         cluster_id: RefCell::new(params.cluster_id),

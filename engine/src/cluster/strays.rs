@@ -90,10 +90,7 @@ fn is_read_replica_of(image: &Image, config: &BrokerConfig, topic_id: TopicId) -
     let Some(topic) = image.topic(&topic_id).filter(|_| config.wal.read_replica_retention.is_some()) else {
         return false;
     };
-    config
-        .topic_defaults
-        .with_overrides(&topic.configs)
-        .is_ok_and(|topic_config| has_read_replicas(topic, &topic_config))
+    has_read_replicas(topic, &config.topic_defaults.with_committed_overrides(&topic.configs).0)
 }
 
 /// Marks and deletes stray partition directories, and maintains the metadata checkpoint that makes this safe.
@@ -208,7 +205,7 @@ impl StrayCleaner {
 
     async fn mark_strays(&self, log_dir: &LogDirState, image: &Image) -> io::Result<()> {
         for (dir, &topic_id) in &log_dir.at_startup.topic_ids {
-            if is_stray(image, &self.context.config, dir, topic_id) {
+            if is_stray(image, &self.context.dynamic_config.current(), dir, topic_id) {
                 let retention_days = STRAY_RETENTION.as_secs() / 86_400;
                 warn!(
                     dir = dir.name(), %topic_id, retention_days,

@@ -77,7 +77,7 @@ impl MetadataSource for ImageMetadata {
     }
 
     fn consumer_config(&self, group_id: &str) -> EffectiveGroupConfig {
-        let defaults = &self.replicas.config.groups.consumer;
+        let defaults = &self.replicas.current_config().groups.consumer;
         let overridden =
             self.replicas.with_image(|image| Some(defaults.with_overrides(image.group_configs(group_id)?)));
         let config = overridden.as_ref().unwrap_or(defaults);

@@ -5,7 +5,7 @@
 //! this broker.
 
 use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Registry, Unit};
-use sakia_remote::cost::{CostCategory, Purpose, StatusClass, StoreMetrics, Verb, to_nanodollars};
+use sakia_remote::cost::{CostCategory, Prices, Purpose, StatusClass, StoreMetrics, Verb, to_nanodollars};
 
 /// The cost metrics of one broker.
 pub struct CostMetrics {
@@ -105,6 +105,38 @@ impl CostMetrics {
     }
 }
 
+/// Keeps cumulative costs continuous when prices change, so that a new price applies only to later usage.
+#[derive(Default)]
+pub(crate) struct CostLedger {
+    prices: Option<Prices>,
+    /// For each category, what earlier usage has cost more than it would at `prices`, in dollars.
+    corrections: Vec<f64>,
+}
+
+impl CostLedger {
+    /// Returns the cumulative costs, and keeps the gauge `source` up to date. `costs_at` prices all usage so far, and
+    /// always returns the same categories.
+    pub(crate) fn costs(
+        &mut self,
+        prices: &Prices,
+        source: &Gauges,
+        costs_at: impl Fn(&Prices) -> Vec<(CostCategory, f64)>,
+    ) -> Vec<(CostCategory, f64)> {
+        let mut costs = costs_at(prices);
+        self.corrections.resize(costs.len(), 0.0);
+        if self.prices.as_ref() != Some(prices) {
+            if let Some(previous) = self.prices.replace(prices.clone()) {
+                source.remove(&[&previous.source]);
+                let changes = costs_at(&previous).into_iter().zip(&costs).map(|(before, after)| before.1 - after.1);
+                self.corrections.iter_mut().zip(changes).for_each(|(correction, change)| *correction += change);
+            }
+            source.with(&[&prices.source]).set(1);
+        }
+        costs.iter_mut().zip(&self.corrections).for_each(|((_, dollars), correction)| *dollars += correction);
+        costs
+    }
+}
+
 /// Advances `counter` to `total`. The caller must be the counter's only writer.
 fn advance_to(counter: &Counter, total: u64) {
     counter.add(total.saturating_sub(counter.value()));
@@ -113,6 +145,21 @@ fn advance_to(counter: &Counter, total: u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn new_price_applies_only_to_later_usage() {
+        let (registry, mut ledger) = (Registry::new(), CostLedger::default());
+        let metrics = CostMetrics::new(&registry);
+        let mut total = |source: &'static str, puts_1000, puts| {
+            let prices = Prices { source: source.into(), puts_1000, ..Prices::default() };
+            ledger.costs(&prices, &metrics.price_source, |prices| vec![(CostCategory::Control, prices.puts(puts))])[0].1
+        };
+        let totals = [total("old", 4.0, 1000), total("new", 1.0, 1000), total("new", 1.0, 3000)];
+        assert_eq!(totals.map(to_nanodollars), [4.0, 4.0, 6.0].map(to_nanodollars));
+        let mut text = String::new();
+        registry.render(&mut text);
+        assert!(text.contains("source=\"new\"") && !text.contains("source=\"old\""), "{text}");
+    }
 
     #[test]
     fn request_metrics_mirror_the_store_by_purpose() {

@@ -1,4 +1,4 @@
-//! A shard's copy of the cluster metadata, and the topic configs derived from it.
+//! A shard's copy of the cluster metadata, and the broker and topic configs derived from it.
 //!
 //! Only the replica manager updates the cache, so that every change is followed by a reconciliation of roles.
 
@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC, is_internal};
-use sakia_config::{BrokerConfig, CleanupPolicy, TopicConfig};
+use sakia_config::{BrokerConfig, CleanupPolicy, DynamicBrokerConfig, TopicConfig};
 use sakia_io::Signal;
 use sakia_metadata::image::{BrokerImage, BrokerState, TopicImage};
 use sakia_metadata::{Event, Image};
@@ -19,6 +19,7 @@ use tracing::warn;
 /// The cluster metadata as one shard has applied it.
 pub(crate) struct MetadataCache {
     config: Arc<BrokerConfig>,
+    broker_config: DynamicBrokerConfig,
     image: RefCell<Image>,
     /// The index of the last applied metadata entry, or `None` before the first image.
     index: Cell<Option<MetadataIndex>>,
@@ -31,6 +32,7 @@ pub(crate) struct MetadataCache {
 impl MetadataCache {
     pub(crate) fn new(config: Arc<BrokerConfig>) -> Self {
         Self {
+            broker_config: DynamicBrokerConfig::new(config.clone()),
             config,
             image: RefCell::default(),
             index: Cell::new(None),
@@ -54,6 +56,21 @@ impl MetadataCache {
         if matches!(event, Event::ConfigsSet(_) | Event::TopicDeleted(_)) {
             self.topic_configs.borrow_mut().clear();
         }
+    }
+
+    /// Derives the broker's config from the image, and returns whether its dynamic values have changed.
+    pub(crate) fn update_broker_config(&self) -> bool {
+        // The metadata listener logs the skipped values, once for all threads.
+        let has_changed = self.with_image(|image| self.broker_config.update(image).is_some());
+        if has_changed {
+            self.topic_configs.borrow_mut().clear();
+        }
+        has_changed
+    }
+
+    /// Returns the broker's config, including its dynamic values.
+    pub(crate) fn broker_config(&self) -> &DynamicBrokerConfig {
+        &self.broker_config
     }
 
     pub(crate) fn set_index(&self, index: MetadataIndex) {
@@ -89,7 +106,7 @@ impl MetadataCache {
     }
 
     fn resolve_topic_config(&self, topic: &TopicImage) -> TopicConfig {
-        let mut defaults = self.config.topic_defaults.clone();
+        let mut defaults = self.broker_config.current().topic_defaults.clone();
         if is_internal(&topic.name) {
             // `log.cleanup.policy` must not compact the metadata topics, whose records are not keyed for it.
             defaults.cleanup_policy = CleanupPolicy::Delete;
@@ -117,9 +134,6 @@ impl MetadataCache {
                 "not compacting a topic that uses tiered storage or remote.wal.ack=object; disable that to compact it"
             );
         }
-        // Leaders must acknowledge by the same value that the controller uses for elections.
-        let min_insync = self.with_image(|image| image.topic_config(topic, "min.insync.replicas")?.parse().ok());
-        config.min_insync_replicas = min_insync.unwrap_or(config.min_insync_replicas);
         if topic.name == TIER_METADATA_TOPIC {
             // No topic config may lower this. A leader caps it at the partition's number of replicas.
             config.min_insync_replicas = config.min_insync_replicas.max(TIER_METADATA_MIN_INSYNC_REPLICAS);

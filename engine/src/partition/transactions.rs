@@ -41,7 +41,7 @@ impl Partition {
     ) -> Result<(), ProducerError> {
         match origin {
             AppendOrigin::Transactional { guard: None, version: TransactionVersion::V1 }
-                if !self.context.config.transactions.verification_enabled =>
+                if !self.context.metadata.broker_config().current().transactions.verification_enabled =>
             {
                 Ok(())
             }

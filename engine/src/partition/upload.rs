@@ -89,7 +89,8 @@ impl Leader {
                 continue;
             };
             upload.bypass_to(lease.next);
-            let (followers, interval) = (self.state.followers().len(), context.config.wal.upload_interval);
+            let (followers, interval) =
+                (self.state.followers().len(), context.metadata.broker_config().current().wal.upload_interval);
             context.uploads.record_bypassed(LoadSample::new(
                 lease.bytes.len(),
                 followers,

@@ -12,6 +12,7 @@ use sakia_remote::cost::{Purpose, StoreMetrics, Usage, Verb};
 
 use super::combiner::context::CombinerContext;
 use super::combiner::uploader::Uploader;
+use crate::metrics::cost::CostLedger;
 
 /// The interval between updates. The cost metrics lag behind the store by at most this much.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
@@ -30,16 +31,16 @@ impl CostMeter {
     }
 
     pub async fn run(self) {
-        self.context.metrics.cost.price_source.with(&[&self.context.config.wal.prices.source]).set(1);
+        let mut ledger = CostLedger::default();
         loop {
-            self.update_costs();
+            self.update_costs(&mut ledger);
             self.update_queue_metrics();
             sleep(UPDATE_INTERVAL).await;
         }
     }
 
-    fn update_costs(&self) {
-        let (wal, metrics) = (&self.context.config.wal, &self.context.metrics.cost);
+    fn update_costs(&self, ledger: &mut CostLedger) {
+        let (wal, metrics) = (self.context.wal_config.borrow(), &self.context.metrics.cost);
         let usage = Usage {
             requests: self.requests.clone(),
             retention: wal.retention,
@@ -47,11 +48,10 @@ impl CostMeter {
             control_bytes: metrics.control_bytes.value(),
             record_bytes: metrics.record_bytes.value(),
         };
-        let costs = wal.prices.costs(&usage);
         metrics.publish_requests(&usage.requests);
-        metrics.publish_costs(&costs);
+        metrics.publish_costs(&ledger.costs(&wal.prices, &metrics.price_source, |prices| prices.costs(&usage)));
 
-        let total: f64 = costs.iter().map(|(_, dollars)| dollars).sum();
+        let total: f64 = wal.prices.costs(&usage).iter().map(|(_, dollars)| dollars).sum();
         let puts = usage.requests.counts_for(Purpose::Wal).attempts(Verb::Put);
         let mut rate_limiter = self.uploader.writer.rate_limiter.borrow_mut();
         rate_limiter.record_other_costs(total - wal.prices.puts(puts), wal.prices.puts(1), now().as_duration());

@@ -119,6 +119,9 @@ pub struct UploadBatch {
     pub ranges: Vec<ReadyRange>,
     /// The monotonic time at which the shard sent them.
     pub at: Duration,
+    /// The shard's upload interval, within which it relies on the combiner to check its mailbox again. The combiner's
+    /// own interval differs while a change of the config propagates.
+    pub interval: Duration,
 }
 
 /// The reason why a slice could not be read.

@@ -37,18 +37,27 @@ async fn run_enqueue_loop(wal: Rc<RemoteWal>) {
 }
 
 async fn run_send_loop(wal: Rc<RemoteWal>, combiner: Sender<CombinerMessage>) {
-    let (queue, config) = (&wal.replicas.context().uploads, &wal.replicas.config.wal);
-    let sender = |stream| StreamSender {
-        stream,
-        wake_interval: config.upload_interval / 4 * 3,
-        wake_bytes: config.upload_bytes / wal.replicas.placement.shard_count(),
-        bursts: BurstDetector::new(config.upload_interval),
-        last_wake: None,
-        bytes_since_wake: 0,
+    let queue = &wal.replicas.context().uploads;
+    let batching = || {
+        let config = wal.replicas.current_config();
+        (config.wal.upload_interval, config.wal.upload_bytes / wal.replicas.placement.shard_count())
     };
-    let (mut best_effort, mut sequenced) = (sender(UploadStream::BestEffort), sender(UploadStream::Sequenced));
+    let senders = |(interval, wake_bytes)| {
+        [UploadStream::BestEffort, UploadStream::Sequenced].map(|stream| StreamSender {
+            stream,
+            interval,
+            wake_bytes,
+            bursts: BurstDetector::new(interval),
+            last_wake: None,
+            bytes_since_wake: 0,
+        })
+    };
+    let [mut best_effort, mut sequenced] = senders(batching());
     loop {
         queue.wait_for_ranges().await;
+        if batching() != (sequenced.interval, sequenced.wake_bytes) {
+            [best_effort, sequenced] = senders(batching());
+        }
         if let Some(sample) = queue.take_sample() {
             // A lost sample only makes one estimate less accurate.
             let _ = combiner.try_send(CombinerMessage::DirectLoad(sample));
@@ -66,8 +75,9 @@ async fn run_send_loop(wal: Rc<RemoteWal>, combiner: Sender<CombinerMessage>) {
 /// ends.
 struct StreamSender {
     stream: UploadStream,
-    /// For this long after being woken, the combiner is certain to check its mailbox again by itself.
-    wake_interval: Duration,
+    /// The upload interval. For three quarters of it after being woken, the combiner is certain to check its mailbox
+    /// again by itself.
+    interval: Duration,
     /// This shard's share of the bytes that fill an object.
     wake_bytes: usize,
     /// If this shard's traffic is continuous, then so is the broker's.
@@ -87,7 +97,7 @@ impl StreamSender {
         self.bursts.record(ranges.len(), sent_at.as_duration());
         let is_silent =
             self.bursts.is_continuous() && self.is_combiner_due_to_check(sent_at) && bytes < self.wake_bytes;
-        let ranges = UploadBatch { ranges, at: sent_at.as_duration() };
+        let ranges = UploadBatch { ranges, at: sent_at.as_duration(), interval: self.interval };
         let message = match self.stream {
             UploadStream::BestEffort => CombinerMessage::Upload(ranges),
             UploadStream::Sequenced => CombinerMessage::UploadSequenced(ranges),
@@ -112,6 +122,6 @@ impl StreamSender {
     }
 
     fn is_combiner_due_to_check(&self, now: Instant) -> bool {
-        self.last_wake.is_some_and(|last_wake| now - last_wake < self.wake_interval)
+        self.last_wake.is_some_and(|last_wake| now - last_wake < self.interval / 4 * 3)
     }
 }

@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_config::CleanerConfig;
 use sakia_io::sync::notify::Notify;
-use sakia_io::{Backoff, Instant, now, sleep, wall_clock_ms, yield_to_io};
+use sakia_io::{Backoff, Instant, now, timeout, wall_clock_ms, yield_to_io};
 use sakia_log::LogError;
 use sakia_log::cleaner::{CleanError, CleanableRange, Cleaner, CleanerStats};
 use sakia_metadata::image::WalAck;
@@ -29,11 +30,12 @@ const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_hours(1);
 
 /// The partitions that the cleaner examines. A partition has at most one entry.
-#[derive(Default)]
 pub(super) struct CleanerQueue {
     /// Each candidate with the failure of its last pass.
     candidates: RefCell<BTreeMap<TopicIdPartition, Option<Failure>>>,
     added: Notify,
+    cleaner: Cleaner,
+    reconfigured: Notify,
     /// When the candidates were last examined, or `None` while there are none.
     examined_at: Cell<Option<Instant>>,
 }
@@ -46,6 +48,18 @@ struct Failure {
 }
 
 impl CleanerQueue {
+    /// Creates the queue of one of `shards` shards.
+    pub(super) fn new(config: &CleanerConfig, shards: usize) -> Self {
+        let (key_map_bytes, bytes_per_second) = limits_per_shard(config, shards);
+        Self {
+            candidates: RefCell::default(),
+            added: Notify::default(),
+            cleaner: Cleaner::new(key_map_bytes, bytes_per_second),
+            reconfigured: Notify::default(),
+            examined_at: Cell::default(),
+        }
+    }
+
     /// Makes the partition a candidate if it has something to clean.
     pub(super) fn offer(&self, partition: &Partition) {
         if partition.log().has_dirty_segments() {
@@ -55,21 +69,30 @@ impl CleanerQueue {
     }
 }
 
+/// Returns one shard's share of the key map memory and of the I/O rate.
+fn limits_per_shard(config: &CleanerConfig, shards: usize) -> (usize, f64) {
+    (config.key_map_bytes / shards, config.max_bytes_per_second / f64::from(u32::try_from(shards).unwrap_or(u32::MAX)))
+}
+
 impl ReplicaManager {
+    pub(super) fn reconfigure_cleaner(&self, config: &CleanerConfig) {
+        let (key_map_bytes, bytes_per_second) = limits_per_shard(config, self.shards.len());
+        self.cleaner.cleaner.set_limits(key_map_bytes, bytes_per_second);
+        self.cleaner.reconfigured.notify();
+    }
+
     pub(super) async fn run_cleaner_loop(self: Rc<Self>) {
-        let (config, shards) = (&self.config.cleaner, self.shards.len());
-        let bytes_per_second = config.max_bytes_per_second / f64::from(u32::try_from(shards).unwrap_or(u32::MAX));
-        let mut cleaner = Cleaner::new(config.key_map_bytes / shards, bytes_per_second);
         loop {
             let mut has_cleaned = false;
             for key in self.find_due_logs().await {
-                has_cleaned |= self.clean(&mut cleaner, key).await;
+                has_cleaned |= self.clean(key).await;
             }
             if self.cleaner.candidates.borrow().is_empty() {
                 self.cleaner.examined_at.set(None);
                 self.cleaner.added.wait().await;
             } else if !has_cleaned {
-                sleep(config.backoff.max(BACKOFF_MIN)).await;
+                let backoff = self.current_config().cleaner.backoff.max(BACKOFF_MIN);
+                let _ = timeout(backoff, self.cleaner.reconfigured.wait()).await;
             }
         }
     }
@@ -120,11 +143,11 @@ impl ReplicaManager {
     }
 
     /// Runs a pass over a log that is still due for one, and returns whether it has finished.
-    async fn clean(&self, cleaner: &mut Cleaner, key: TopicIdPartition) -> bool {
+    async fn clean(&self, key: TopicIdPartition) -> bool {
         let found = self.find_cleanable(key).await;
         let Some((partition, cleanable)) = found.filter(|(_, cleanable)| cleanable.is_due()) else { return false };
         let started = now();
-        let result = cleaner.clean(partition.log(), &cleanable).await;
+        let result = self.cleaner.cleaner.clean(partition.log(), &cleanable).await;
         // Even an abandoned pass may have changed the size of the log.
         partition.mark_changed();
         match &result {

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
 
+use sakia_config::BrokerConfig;
 use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
 
 use crate::partition::Partition;
@@ -44,6 +45,9 @@ pub trait ReplicaListener {
 
     /// The topic was removed from the metadata image.
     fn on_topic_deleted(self: Rc<Self>, _topic: &str) {}
+
+    /// A dynamic config of this broker has changed.
+    fn on_broker_config_changed(self: Rc<Self>, _config: &BrokerConfig) {}
 
     /// The registration, state or address of a broker may have changed.
     fn on_brokers_changed(self: Rc<Self>) {}

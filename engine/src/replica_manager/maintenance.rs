@@ -84,6 +84,8 @@ impl ReplicaManager {
             for keys in self.open_keys().chunks(PARTITIONS_PER_YIELD) {
                 // Each partition is looked up in its turn, because it may have been removed in the meantime.
                 for partition in keys.iter().filter_map(|key| self.partition(key)) {
+                    let expiration = self.current_config().transactions.producer_id_expiration;
+                    partition.log().expire_producers(wall_clock_ms(), expiration);
                     if let Err(error) = apply_retention(&partition).await {
                         partition.log_dir().report_error(partition.key(), &error);
                     }
@@ -99,7 +101,6 @@ async fn apply_retention(partition: &Partition) -> Result<(), LogError> {
     let log = partition.log();
     let extent = || (log.first_segment_base_offset(), log.segments());
     let before = extent();
-    log.expire_producers(wall_clock_ms());
     let log_start_offset = log.log_start_offset();
     let applied = log.apply_retention(wall_clock_ms(), partition.local_deletion_limit()).await;
     // A pass that fails may still have deleted segments.

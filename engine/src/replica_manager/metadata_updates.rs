@@ -5,6 +5,7 @@
 use std::rc::Rc;
 
 use sakia_log::log_dir::PartitionDir;
+use sakia_metadata::event::ConfigsSet;
 use sakia_metadata::image::ConfigResource;
 use sakia_metadata::{Event, Image};
 use sakia_protocol::ids::{MetadataIndex, TopicIdPartition};
@@ -27,6 +28,7 @@ impl ReplicaManager {
     fn apply_image(&self, index: MetadataIndex, image: &Image) {
         let is_first = self.metadata().index().is_none();
         let previous = self.metadata().replace_image(index, image.clone());
+        self.update_broker_config();
         if is_first {
             self.locate_existing_logs(image);
         }
@@ -70,6 +72,10 @@ impl ReplicaManager {
                     self.listeners.notify(|listener| listener.on_topic_deleted(&event.name));
                     self.on_topic_changed(&event.name);
                 }
+                Event::ConfigsSet(ConfigsSet {
+                    resource: ConfigResource::Cluster | ConfigResource::Broker(_), ..
+                })
+                | Event::BrokerRemoved(_) => self.update_broker_config(),
                 Event::LeaderTransferRequested(request) => {
                     if let Some(partition) = self.partition(&request.key) {
                         partition.transfer_leadership(request);
@@ -84,6 +90,21 @@ impl ReplicaManager {
         }
         self.metadata().set_index(index);
         self.reconcile_queue.wake();
+    }
+
+    /// Applies the broker's dynamic config if it has changed.
+    fn update_broker_config(&self) {
+        let previous = self.metadata().broker_config().snapshot();
+        if !self.metadata().update_broker_config() {
+            return;
+        }
+        let config = self.metadata().broker_config().snapshot();
+        if config.topic_defaults != previous.topic_defaults {
+            // This includes logs that are still being opened, and read replicas that the new defaults add.
+            self.queue_owned(self.keys_in_image().into_iter());
+        }
+        self.reconfigure_cleaner(&config.cleaner);
+        self.listeners.notify(|listener| listener.on_broker_config_changed(&config));
     }
 
     fn on_topic_changed(&self, topic: &str) {
@@ -106,8 +127,7 @@ impl ReplicaManager {
             Event::PartitionChanged(event) => vec![event.key],
             Event::ConfigsSet(event) => match &event.resource {
                 ConfigResource::Topic(id) => keys_of(id),
-                ConfigResource::Cluster | ConfigResource::Broker(_) => self.open_keys(),
-                ConfigResource::Group(_) => Vec::new(),
+                ConfigResource::Cluster | ConfigResource::Broker(_) | ConfigResource::Group(_) => Vec::new(),
             },
             // A broker leads only while it is registered and unfenced.
             Event::BrokerRegistered(event) if event.broker == self.config.node_id => self.keys_in_image(),

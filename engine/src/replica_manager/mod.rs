@@ -39,7 +39,7 @@ mod transactions;
 pub use listener::ReplicaListener;
 pub(crate) use maintenance::PARTITIONS_PER_YIELD;
 
-use std::cell::RefCell;
+use std::cell::{Ref, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -86,6 +86,7 @@ pub(crate) struct ReplicaManagerOptions {
 /// Owns the partitions of one shard.
 pub struct ReplicaManager {
     pub(crate) id: ShardId,
+    /// The config at startup. Read dynamic keys from [`Self::current_config`].
     pub(crate) config: Arc<BrokerConfig>,
     pub(crate) metrics: Arc<ReplicaMetrics>,
     pub(crate) placement: Router,
@@ -130,6 +131,7 @@ impl ReplicaManager {
         let context = PartitionContext::new(id, shards.len(), config.clone(), metrics.clone(), uploads);
         let produce_purgatory = ProducePurgatory::new(metrics.delayed_produces.clone());
         let routes = RouteMetrics::new(&metrics.partition_requests, id);
+        let cleaner = CleanerQueue::new(&config.cleaner, shards.len());
         Rc::new(Self {
             id,
             config,
@@ -148,7 +150,7 @@ impl ReplicaManager {
             blocked_batches: BlockedBatches::default(),
             produce_purgatory,
             listeners: Listeners::default(),
-            cleaner: CleanerQueue::default(),
+            cleaner,
             gauges: RefCell::default(),
             routes,
         })
@@ -191,6 +193,11 @@ impl ReplicaManager {
     /// Returns this shard's copy of the cluster metadata.
     pub(crate) fn metadata(&self) -> &MetadataCache {
         &self.context.metadata
+    }
+
+    /// Borrows the broker's config with its dynamic values.
+    pub(crate) fn current_config(&self) -> Ref<'_, BrokerConfig> {
+        self.context.metadata.broker_config().current()
     }
 
     /// Reads this shard's metadata image.

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use sakia_config::BrokerConfig;
-use sakia_io::{Listener, OneshotSender, Receiver, Sender, Signal, TaskPriority, sleep, spawn};
+use sakia_io::{Listener, OneshotSender, Receiver, Sender, Signal, TaskPriority, open_files_limit, sleep, spawn};
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
 use sakia_network::connection::ConnectionLimits;
 use sakia_network::request_memory::RequestMemory;
@@ -242,7 +242,7 @@ pub(super) async fn run(start: ShardStart) {
             idle_timeout: config.connection_idle_timeout,
         },
         request_memory: start.request_memory,
-        max_connections: config.max_connections,
+        max_connections: connection_limit(shard.replicas.clone()),
         open_connections: start.open_connections,
         next_connection_id: start.next_connection_id,
         metrics: Some(start.metrics.api.sockets.connections(&start.id.index().to_string())),
@@ -272,6 +272,13 @@ pub(super) async fn run(start: ShardStart) {
         let log_dirs = 0..start.log_dirs.all().len();
         let _ = reply.send(log_dirs.map(|log_dir| shard.replicas.checkpoint_state(log_dir)).collect());
     }
+}
+
+/// Returns a function that reads `max.connections`. Like the static value, a dynamic one leaves half of the process's
+/// file descriptors to the logs.
+fn connection_limit(replicas: Rc<ReplicaManager>) -> Box<dyn Fn() -> usize> {
+    let available = open_files_limit().and_then(|limit| usize::try_from(limit / 2).ok()).unwrap_or(usize::MAX);
+    Box::new(move || replicas.current_config().max_connections.min(available))
 }
 
 /// How a shard stops.

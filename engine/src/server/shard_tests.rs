@@ -1219,7 +1219,8 @@ fn describe_configs_selects_keys_and_rejects_resources_as_kafka_does() {
             results.iter().map(|result| (result.error_code, result.configs.len())).collect::<Vec<_>>()
         };
         let own_id = LOCAL_BROKER.to_string();
-        assert_eq!(describe(&[(32, "g"), (4, ""), (8, &own_id)], &[]).await, [(0, 3), (0, 1), (0, 1)]);
+        assert_eq!(describe(&[(32, "g"), (4, "")], &[]).await, [(0, 3), (0, 1)]);
+        assert_eq!(describe(&[(8, &own_id)], &["root", "sakia_log"]).await, [(0, 2)]);
         assert_eq!(describe(&[(4, &own_id)], &["log.retention.hours", "unknown"]).await, [(0, 1)]);
         let rejected = describe(&[(2, "a b"), (2, ""), (2, "absent"), (32, ""), (4, "77")], &[]).await;
         assert_eq!(rejected, [(17, 0), (17, 0), (3, 0), (42, 0), (42, 0)]);

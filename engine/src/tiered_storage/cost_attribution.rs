@@ -138,7 +138,7 @@ impl SeriesTable {
 pub struct CostAttribution {
     families: ClientCostMetrics,
     max_pairs: usize,
-    prices: Prices,
+    prices: Mutex<Prices>,
     /// This lock is held while counting, but never while a family is accessed, because that may wait for a running
     /// scrape.
     table: Mutex<SeriesTable>,
@@ -150,14 +150,29 @@ impl CostAttribution {
     /// Creates an instance that keeps series for at most `max_pairs` pairs of client ID and topic.
     #[must_use]
     pub fn new(families: ClientCostMetrics, max_pairs: usize, prices: Prices) -> Self {
-        Self { families, max_pairs, prices, table: Mutex::default(), creation_lock: Mutex::default() }
+        Self {
+            families,
+            max_pairs,
+            prices: Mutex::new(prices),
+            table: Mutex::default(),
+            creation_lock: Mutex::default(),
+        }
+    }
+
+    /// Changes the prices of later requests.
+    pub fn set_prices(&self, prices: Prices) {
+        *self.prices() = prices;
+    }
+
+    fn prices(&self) -> MutexGuard<'_, Prices> {
+        self.prices.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a GET was sent.
     pub fn record_request(&self, client_id: &str, topic: &str) {
         self.count(client_id, topic, None, |series| {
             series.requests.increment();
-            series.dollars.add(to_nanodollars(self.prices.gets_1000 / 1000.0));
+            series.dollars.add(to_nanodollars(self.prices().gets_1000 / 1000.0));
         });
     }
 
@@ -169,7 +184,7 @@ impl CostAttribution {
                 Ok(bytes) => {
                     series.bytes.add(bytes);
                     #[expect(clippy::cast_precision_loss, reason = "the size of one part is far below 2^53")]
-                    series.dollars.add(to_nanodollars(bytes as f64 / GIB * self.prices.read_gib));
+                    series.dollars.add(to_nanodollars(bytes as f64 / GIB * self.prices().read_gib));
                 }
                 Err(error) => series.errors[error_type(error)].increment(),
             }

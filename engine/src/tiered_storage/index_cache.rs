@@ -14,7 +14,7 @@
 //! the partition touches the file. If the broker restarts with a different number of shards, the files move to their
 //! partitions' new owners.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -45,7 +45,7 @@ type FileKey = (TopicIdPartition, Uuid);
 /// The cached manifests of one shard's partitions.
 pub(super) struct RemoteIndexCache {
     dir: PathBuf,
-    max_bytes: u64,
+    max_bytes: Cell<u64>,
     entries: RefCell<IndexEntries>,
 }
 
@@ -53,7 +53,13 @@ impl RemoteIndexCache {
     /// Creates an empty cache. [`Self::open`] loads the files that already exist.
     #[must_use]
     pub fn new(log_dir: &Path, max_bytes: u64) -> Rc<Self> {
-        Rc::new(Self { dir: log_dir.join(DIR_NAME), max_bytes, entries: RefCell::default() })
+        Rc::new(Self { dir: log_dir.join(DIR_NAME), max_bytes: Cell::new(max_bytes), entries: RefCell::default() })
+    }
+
+    /// Changes the capacity, and evicts the files that no longer fit.
+    pub fn set_capacity(self: &Rc<Self>, max_bytes: u64) {
+        self.max_bytes.set(max_bytes);
+        self.evict();
     }
 
     /// Loads the existing files of this shard's partitions. Their access times are unknown, so they are evicted before
@@ -142,7 +148,7 @@ impl RemoteIndexCache {
     }
 
     fn evict(self: &Rc<Self>) {
-        let names = self.entries.borrow_mut().evict(self.max_bytes);
+        let names = self.entries.borrow_mut().evict(self.max_bytes.get());
         self.delete(names);
     }
 

@@ -13,7 +13,8 @@ const SECOND_NS: u128 = 1_000_000_000;
 /// The usage of one quota.
 #[derive(Debug)]
 pub(super) struct ByteRateQuota {
-    config: QuotaConfig,
+    bytes_per_second: AtomicU64,
+    window: Duration,
     /// The time until which the quota is exhausted, in nanoseconds of the monotonic clock.
     exhausted_until: AtomicU64,
 }
@@ -22,7 +23,15 @@ impl ByteRateQuota {
     /// Creates a quota with no usage.
     #[must_use]
     pub fn new(config: QuotaConfig) -> Self {
-        Self { config, exhausted_until: AtomicU64::new(0) }
+        let QuotaConfig { bytes_per_second, window } = config;
+        Self { bytes_per_second: AtomicU64::new(bytes_per_second), window, exhausted_until: AtomicU64::new(0) }
+    }
+
+    /// Changes the limit. A different limit cancels the delay that earlier transfers have caused.
+    pub fn set_rate(&self, bytes_per_second: u64) {
+        if self.bytes_per_second.swap(bytes_per_second, Ordering::Relaxed) != bytes_per_second {
+            self.exhausted_until.store(0, Ordering::Relaxed);
+        }
     }
 
     /// Returns how long the next transfer must wait. Zero means that it may start now.
@@ -34,8 +43,9 @@ impl ByteRateQuota {
     /// Records a transfer of `bytes`.
     pub fn record(&self, bytes: usize, now: Duration) {
         let bytes = u128::try_from(bytes).expect("usize fits in u128");
-        let cost = u64::try_from(bytes * SECOND_NS / u128::from(self.config.bytes_per_second)).unwrap_or(u64::MAX);
-        let window_start = now.saturating_sub(self.config.window);
+        let cost = u64::try_from(bytes * SECOND_NS / u128::from(self.bytes_per_second.load(Ordering::Relaxed)))
+            .unwrap_or(u64::MAX);
+        let window_start = now.saturating_sub(self.window);
         let window_start = u64::try_from(window_start.as_nanos()).unwrap_or(u64::MAX);
         let next = |exhausted_until: u64| Some(exhausted_until.max(window_start).saturating_add(cost));
         // The update cannot fail, because the closure always returns `Some`.

@@ -1,18 +1,19 @@
 //! The per-shard tiered storage service: its shared resources, its background tasks and its interface to partitions.
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_io::sync::semaphore::Semaphore;
+use sakia_config::{BrokerConfig, CONCURRENT_COPIES_MAX, TieredStorageConfig};
+use sakia_io::sync::semaphore::{Permit, Semaphore};
 use sakia_io::{TaskPriority, now, sleep, spawn, timeout, yield_to_io};
 use sakia_metrics::GaugeGuard;
 use sakia_network::remote_read_throttle::RemoteReadThrottle;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
-use sakia_remote::cost::Purpose;
+use sakia_remote::cost::{Prices, Purpose};
 use sakia_remote::tiered::TieredKeySpace;
 use sakia_store::ObjectStore;
 
@@ -25,6 +26,7 @@ use super::quota::ByteRateQuota;
 use super::read_cache::RemoteReadCache;
 use super::reader::SegmentReader;
 use super::{RemoteSegment, TieredStorageResources, expiration, orphan_cleanup};
+use crate::metrics::cost::CostLedger;
 use crate::partition::Partition;
 use crate::partition::remote_reader::{
     ReadBounds, RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader,
@@ -56,12 +58,13 @@ pub struct TieredStorage {
     prefix: String,
     /// Limits the number of segments that this shard copies at once.
     pub(super) copy_permits: Rc<Semaphore>,
+    /// Holds the part of `copy_permits` that exceeds the current limit.
+    unused_copy_permits: RefCell<Permit>,
     lookup_permits: Rc<Semaphore>,
     pub(super) copy_quota: Arc<ByteRateQuota>,
     throttle: Rc<RemoteReadThrottle>,
     pub(super) metrics: Arc<TieredStorageMetrics>,
-    /// The remote bytes of the whole broker, integrated over time, for the storage cost. Only shard 0 updates it.
-    byte_seconds: Cell<f64>,
+    shared: TieredStorageResources,
 }
 
 impl TieredStorage {
@@ -71,11 +74,14 @@ impl TieredStorage {
         let (config, shards) = (replicas.config.clone(), replicas.placement.shard_count());
         let client = (store.open)();
         let cache_bytes = (config.memory.tiered_cache_bytes / shards).max(MIN_READ_CACHE_BYTES_PER_SHARD);
-        let index_bytes = config.tiered_storage.index_cache_bytes / u64::try_from(shards).expect("usize fits in u64");
+        let (index_bytes, copies) = limits_per_shard(&config.tiered_storage, shards);
         let cache_dir = replicas.log_dirs.online().next().map_or(&config.log_dirs[0], |log_dir| &log_dir.path);
         let index_cache = RemoteIndexCache::new(cache_dir, index_bytes);
         let read_client = client.with_purpose(Purpose::TierRead);
         let partitions = Rc::new(TieredPartitions::default());
+        let copy_permits = Semaphore::new(CONCURRENT_COPIES_MAX);
+        let mut unused_copy_permits = copy_permits.empty_permit();
+        unused_copy_permits.resize(CONCURRENT_COPIES_MAX - copies);
         let service = Rc::new(Self {
             metadata_topic: MetadataTopic::new(replicas.clone(), partitions.clone(), index_cache.clone()),
             replicas,
@@ -91,12 +97,13 @@ impl TieredStorage {
             index_cache,
             store: client.with_purpose(Purpose::Tier),
             prefix: store.prefix,
-            copy_permits: Semaphore::new(config.tiered_storage.max_concurrent_copies.div_ceil(shards)),
+            copy_permits,
+            unused_copy_permits: RefCell::new(unused_copy_permits),
             lookup_permits: Semaphore::new(MAX_CONCURRENT_LOOKUPS),
             copy_quota,
             throttle: Rc::default(),
             metrics,
-            byte_seconds: Cell::default(),
+            shared: shared.clone(),
         });
         let reader: Weak<Self> = Rc::downgrade(&service);
         service.replicas.context().remote_reader.set(reader);
@@ -178,41 +185,66 @@ impl TieredStorage {
     }
 
     async fn run_metrics_loop(self: Rc<Self>) {
+        // `byte_seconds` is the remote bytes of the whole broker, integrated over time, for the storage cost.
+        let (mut ledger, mut byte_seconds) = (CostLedger::default(), 0.0);
         loop {
             self.publish_metrics();
+            if self.replicas.id.index() == 0 {
+                self.publish_cost(&mut ledger, &mut byte_seconds);
+            }
             sleep(METRICS_INTERVAL).await;
         }
     }
 
-    /// Updates the gauges of this shard's tasks and, on shard 0, the broker's cost.
+    /// Updates the gauges of this shard's tasks.
     fn publish_metrics(&self) {
         let shard = self.replicas.id.index().to_string();
         let (metrics, (queued_reads, read_idle_ratio)) = (&self.metrics.tasks, self.read_cache.load());
         metrics.queued_reads.with(&[&shard]).set(saturating_i64(queued_reads));
         metrics.read_idle_ratio.with(&[&shard]).set(millionths(read_idle_ratio));
-        metrics.copy_idle_ratio.with(&[&shard]).set(millionths(self.copy_permits.available_fraction()));
+        metrics.copy_idle_ratio.with(&[&shard]).set(millionths(self.idle_copy_fraction()));
         let at = now().as_duration();
         metrics.copy_throttle.publish(at);
         metrics.read_throttle.publish(at);
-        if self.replicas.id.index() == 0 {
-            self.publish_cost();
-        }
+    }
+
+    /// Returns the share of this shard's limit on concurrent copies that is not in use.
+    fn idle_copy_fraction(&self) -> f64 {
+        let to_f64 = |permits: usize| f64::from(u32::try_from(permits).unwrap_or(u32::MAX));
+        let limit = CONCURRENT_COPIES_MAX - self.unused_copy_permits.borrow().amount();
+        to_f64(CONCURRENT_COPIES_MAX.saturating_sub(self.copy_permits.acquired())) / to_f64(limit)
     }
 
     /// The clients of all shards share their request counters, so one shard reports for the broker.
-    fn publish_cost(&self) {
-        let (requests, prices) = (self.store.metrics(), &self.replicas.config.tiered_storage.prices);
+    fn publish_cost(&self, ledger: &mut CostLedger, byte_seconds: &mut f64) {
+        let (requests, config) = (self.store.metrics(), self.replicas.current_config());
         #[expect(clippy::cast_precision_loss, reason = "a cost estimate does not need byte precision")]
         let stored_bytes = self.metrics.topics.bytes() as f64;
-        self.byte_seconds.set(self.byte_seconds.get() + stored_bytes * METRICS_INTERVAL.as_secs_f64());
+        *byte_seconds += stored_bytes * METRICS_INTERVAL.as_secs_f64();
         let metrics = &self.metrics.cost;
-        metrics.price_source.with(&[&prices.source]).set(1);
         metrics.publish_requests(&requests);
-        metrics.publish_costs(&prices.tiered_costs(&requests, self.byte_seconds.get()));
+        let costs_at = |prices: &Prices| prices.tiered_costs(&requests, *byte_seconds).to_vec();
+        metrics.publish_costs(&ledger.costs(&config.tiered_storage.prices, &metrics.price_source, costs_at));
     }
 }
 
+/// Returns one shard's share of the index cache and of the concurrent copies.
+fn limits_per_shard(config: &TieredStorageConfig, shards: usize) -> (u64, usize) {
+    let index_bytes = config.index_cache_bytes / u64::try_from(shards).expect("usize fits in u64");
+    (index_bytes, config.max_concurrent_copies.div_ceil(shards))
+}
+
 impl ReplicaListener for TieredStorage {
+    fn on_broker_config_changed(self: Rc<Self>, config: &BrokerConfig) {
+        let (index_bytes, copies) = limits_per_shard(&config.tiered_storage, self.replicas.placement.shard_count());
+        self.index_cache.set_capacity(index_bytes);
+        self.unused_copy_permits.borrow_mut().resize(CONCURRENT_COPIES_MAX - copies);
+        // Only one shard updates what all of them share, so that a slower shard cannot restore an earlier value.
+        if self.replicas.id.index() == 0 {
+            self.shared.reconfigure(&config.tiered_storage);
+        }
+    }
+
     /// Creates the tiering state of a partition that was just opened.
     fn on_partition_added(self: Rc<Self>, partition: &Rc<Partition>) {
         self.partitions.insert(partition);

@@ -46,4 +46,13 @@ impl TieredStorageResources {
             metrics,
         }
     }
+
+    /// Applies the dynamic quotas and prices.
+    pub(super) fn reconfigure(&self, config: &TieredStorageConfig) {
+        self.copy_quota.set_rate(config.copy_quota.bytes_per_second);
+        self.fetch_quota.set_rate(config.fetch_quota.bytes_per_second);
+        if let Some(costs) = &self.costs {
+            costs.set_prices(config.prices.clone());
+        }
+    }
 }

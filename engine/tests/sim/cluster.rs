@@ -369,9 +369,9 @@ impl Node {
         Arc::make_mut(&mut self.config).shards = shards;
     }
 
-    /// Sets `unclean.leader.election.enable` for the next start.
-    pub fn enable_unclean_elections(&mut self) {
-        Arc::make_mut(&mut self.config).unclean_election_enabled = true;
+    /// Changes the static config for the next start.
+    pub fn edit_config(&mut self, edit: impl FnOnce(&mut BrokerConfig)) {
+        edit(Arc::make_mut(&mut self.config));
     }
 
     /// Boots the machine if necessary and resets the metrics for a new process.

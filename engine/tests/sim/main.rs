@@ -20,6 +20,7 @@
 //! | `topic_churn`, `topic_creator`, `offset_commits`, `elections`, `ack_switches`, `shard_moves` | Background load. |
 //! | `scenario` | Runs a workload with a timeline of faults. |
 //! | `generator`, `scenario_builder` | Build a scenario from a seed, or by hand. |
+//! | `config_changes` | Adds changes of broker configs to a scenario. |
 //! | `path_steps` | Aligns a fault with a step of the write path. |
 //! | `trace` | Prints or captures log output. |
 //!
@@ -47,6 +48,7 @@ mod cluster;
 mod compaction;
 mod compaction_checker;
 mod compaction_scenarios;
+mod config_changes;
 mod consumer;
 mod consumer_groups;
 mod control_traffic;
@@ -57,6 +59,7 @@ mod direct_reads;
 mod disk_corruption;
 mod disk_full;
 mod durability_checker;
+mod dynamic_config;
 mod elections;
 mod failover_matrix;
 mod fetch_sessions;

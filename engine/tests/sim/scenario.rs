@@ -14,6 +14,7 @@ use tracing::info;
 
 use crate::client::{IsolationLevel, KafkaClient};
 use crate::cluster::{Cluster, ClusterSpec, LOG_DIR, object_key};
+use crate::config_changes::ConfigChange;
 use crate::consumer::{Consumer, FetchSource};
 use crate::durability_checker::DurabilityChecker;
 use crate::history::{Acks, CleanupPolicy, History, TopicPartition};
@@ -122,6 +123,8 @@ pub enum Step {
     StartBroker(usize),
     /// Sets a config of the first topic.
     AlterConfig(&'static str, &'static str),
+    /// Changes a dynamic broker config or a cluster default, unless a fault prevents it.
+    AlterBrokerConfig(ConfigChange),
     /// Delays the following steps until a batch of the first topic reaches this step of the write path, on a partition
     /// that this broker leads.
     WaitFor(PathStep, usize),
@@ -213,6 +216,10 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
             Step::Heal(fault) => run.heal(fault),
             Step::StartBroker(number) => run.cluster.start_if_down(*number),
             Step::AlterConfig(name, value) => run.alter(name, value),
+            Step::AlterBrokerConfig(change) => {
+                let kafka = KafkaClient::new("configuring", &run.cluster.hosts());
+                run.cluster.spawn_awaited(&run.history, change.attempt(kafka));
+            }
             Step::WaitFor(step, leader) => step.wait_for(&run, *leader),
             Step::WaitForSwap(number, limit) => run.wait_for_swap(*number, *limit),
             Step::ExpireTombstones => compaction_checker::expire_tombstones(&run.cluster, &run.history, &run.compacted),

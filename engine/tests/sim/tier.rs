@@ -872,6 +872,23 @@ fn copies_and_reads_respect_quotas() {
     fixture.finish();
 }
 
+#[test]
+fn raising_the_copy_quota_dynamically_ends_the_throttling_at_once() {
+    const KEY: &str = "remote.log.manager.copy.max.bytes.per.second";
+    let mut fixture = Fixture::with(1, 2, &[], &[]);
+    fixture.wait_for_local_start(100);
+    let copied_with = |bytes_per_second| {
+        crate::dynamic_config::set_default(&fixture.cluster, KEY, bytes_per_second);
+        fixture.cluster.world.run_for(3 * SECOND);
+        let before = fixture.cluster.tier.ledger();
+        fixture.cluster.world.run_for(3 * SECOND);
+        fixture.cluster.tier.ledger().since(&before).sent_bytes
+    };
+    assert_eq!(copied_with("1"), 0);
+    assert!(copied_with("100000000") > 0);
+    fixture.finish();
+}
+
 /// The copy quota ensures that a segment is always waiting to be copied.
 #[test]
 fn retention_runs_despite_copy_backlog() {

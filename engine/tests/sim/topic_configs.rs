@@ -5,11 +5,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::sim::Crash;
 use sakia_io::sleep;
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, Compression};
 
 use crate::checks;
 use crate::client::KafkaClient;
 use crate::cluster::{Cluster, ClusterSpec};
+use crate::config_changes::ConfigChange;
+use crate::dynamic_config::try_alter;
 use crate::history::TopicPartition;
 use crate::producer::encode;
 
@@ -85,7 +88,31 @@ fn enabling_unclean_elections_on_a_topic_brings_its_offline_partition_back() {
 fn restarting_the_controller_with_unclean_elections_brings_an_offline_partition_back() {
     assert_unclean_election_after(|cluster| {
         cluster.crash_controller(0, Crash::Kill);
-        cluster.controllers[0].enable_unclean_elections();
+        cluster.controllers[0].edit_config(|config| config.unclean_election_enabled = true);
         cluster.start_controller(0);
+    });
+}
+
+#[test]
+fn cluster_default_for_unclean_elections_overrides_the_controllers_file_until_it_is_deleted() {
+    assert_unclean_election_after(|cluster| {
+        let via = if cluster.is_broker_up(0) { 1 } else { 2 };
+        let disabled = ConfigChange { via, ..ConfigChange::cluster_default(UNCLEAN, "false") };
+        assert_eq!(try_alter(cluster, disabled), ErrorCode::None);
+        cluster.crash_controller(0, Crash::Kill);
+        cluster.controllers[0].edit_config(|config| config.unclean_election_enabled = true);
+        cluster.start_controller(0);
+        cluster.world.run_for(Duration::from_secs(5));
+        assert!(!has_leader(cluster), "the operator's default takes precedence");
+        assert_eq!(try_alter(cluster, ConfigChange { value: None, ..disabled }), ErrorCode::None);
+    });
+}
+
+#[test]
+fn enabling_unclean_elections_as_a_cluster_default_brings_an_offline_partition_back() {
+    assert_unclean_election_after(|cluster| {
+        let via = if cluster.is_broker_up(0) { 1 } else { 2 };
+        let enabled = ConfigChange { via, ..ConfigChange::cluster_default(UNCLEAN, "true") };
+        assert_eq!(try_alter(cluster, enabled), ErrorCode::None);
     });
 }

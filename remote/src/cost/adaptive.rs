@@ -164,6 +164,15 @@ impl AdaptivePolicy {
         Self { config, mode, backoff_periods: BACKOFF_PERIODS_MIN }
     }
 
+    /// Changes the settings without changing the mode.
+    pub fn set_config(&mut self, config: AdaptiveConfig) {
+        // The interval determines how periods are numbered.
+        if config.interval != self.config.interval && matches!(self.mode, Mode::Direct { .. }) {
+            self.mode = Mode::Direct { first_period: 0, samples: BTreeMap::new() };
+        }
+        self.config = config;
+    }
+
     /// Takes a shard's sample of a period that has ended. `put_interval` is the shortest average interval between PUTs
     /// that the rate limit allows.
     pub fn on_sample(&mut self, sample: LoadSample, put_interval: Duration, now: Duration) -> Option<ModeSwitch> {

@@ -195,6 +195,18 @@ impl Packer {
         Self { config, queue, queued_bytes: 0, bytes_by_partition, latest, delayed_until, window }
     }
 
+    /// Changes the length of a batching window and the size at which an object is due, also for the queued ranges.
+    ///
+    /// # Panics
+    /// Unless `0 < upload_bytes <= object_bytes_max`.
+    pub fn set_batching(&mut self, interval: Duration, upload_bytes: usize) {
+        assert!((1..=self.config.object_bytes_max).contains(&upload_bytes), "upload_bytes must fit in an object");
+        if interval != self.config.interval {
+            self.window = BatchingWindow::new(interval);
+        }
+        self.config = PackerConfig { interval, upload_bytes, ..self.config };
+    }
+
     /// Enqueues a range, unless the queue is full or the partition already uses as much of it as would remain free.
     ///
     /// # Panics

@@ -1,7 +1,9 @@
-//! `sakia config`: describes and alters topic configs.
+//! `sakia config`: describes and alters the configs of topics and brokers, cluster defaults and log levels.
 
-use clap::Subcommand;
-use sakia_client::check;
+use clap::{Args, Subcommand};
+use sakia_client::{BrokerAddress, Client, check};
+use sakia_config::{ConfigSource, ResourceType};
+use sakia_protocol::api::ApiKey;
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 use sakia_protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
@@ -13,33 +15,48 @@ use crate::error::CliError;
 use crate::output::{print, row, table};
 use crate::properties::key_value;
 
-// Kafka's codes for the resource type, the operations and the config source.
+// Kafka's codes for the resource type and the operations.
 pub(crate) const TOPIC: i8 = 2;
 const SET: i8 = 0;
 const DELETE: i8 = 1;
-const FROM_TOPIC: i8 = 1;
+
+/// The name under which each source of a value is printed.
+const SOURCES: [(ConfigSource, &str); 6] = [
+    (ConfigSource::Topic, "topic"),
+    (ConfigSource::DynamicBroker, "broker"),
+    (ConfigSource::DynamicDefault, "cluster"),
+    (ConfigSource::StaticBroker, "server.properties"),
+    (ConfigSource::Default, "default"),
+    (ConfigSource::BrokerLogger, "logger"),
+];
 
 /// Subcommands of `sakia config`.
 #[derive(Subcommand)]
 pub(crate) enum ConfigCommand {
-    /// Show a topic's configs and which of them override the broker's defaults
+    /// Show the configs of a topic or a broker, the cluster defaults, or log levels
     Describe {
         /// Topic name
-        topic: String,
+        #[arg(conflicts_with = "NodeArgs")]
+        topic: Option<String>,
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Also show a broker's configs that are not set dynamically
+        #[arg(long)]
+        all: bool,
         #[command(flatten)]
         connection: ConnectionArgs,
     },
-    /// Change a topic's configs
+    /// Change the configs of a topic or a broker, the cluster defaults, or log levels
     Alter {
-        /// Topic name
-        topic: String,
-        /// Configs to set
-        #[arg(value_name = "KEY=VALUE")]
-        assignments: Vec<String>,
+        /// Topic name, unless an option selects another resource, followed by the configs to set
+        #[arg(value_name = "[TOPIC] KEY=VALUE")]
+        arguments: Vec<String>,
+        #[command(flatten)]
+        node: NodeArgs,
         /// Config to set; may be repeated
         #[arg(long = "set", value_name = "KEY=VALUE")]
         set: Vec<String>,
-        /// Config to reset to the broker's default; may be repeated
+        /// Config to reset to its default; may be repeated
         #[arg(long = "delete", value_name = "KEY")]
         deleted: Vec<String>,
         #[command(flatten)]
@@ -47,12 +64,94 @@ pub(crate) enum ConfigCommand {
     },
 }
 
+/// The options that select a resource other than a topic.
+#[derive(Args)]
+#[group(multiple = false)]
+pub(crate) struct NodeArgs {
+    /// The dynamic configs of one broker, which override the cluster defaults
+    #[arg(long, value_name = "ID")]
+    broker: Option<i32>,
+    /// The cluster defaults, which override server.properties on all nodes
+    #[arg(long)]
+    cluster: bool,
+    /// The log levels of one node, until it restarts. For a controller, pass its address as --bootstrap-server
+    #[arg(long, value_name = "ID")]
+    loggers: Option<i32>,
+}
+
+/// The resource that a command applies to.
+enum Resource {
+    Topic(String),
+    Broker(i32),
+    Cluster,
+    Loggers(i32),
+}
+
+impl Resource {
+    /// Calls `topic` only if no option selects another resource.
+    fn select(node: &NodeArgs, topic: impl FnOnce() -> Option<String>) -> Result<Self, CliError> {
+        let selected = node.broker.map(Self::Broker).or(node.loggers.map(Self::Loggers));
+        let selected = selected.or(node.cluster.then_some(Self::Cluster)).or_else(|| topic().map(Self::Topic));
+        selected.ok_or_else(|| CliError::invalid("specify a topic, --broker ID, --cluster or --loggers ID"))
+    }
+
+    /// Returns the type and the name in requests.
+    fn to_wire(&self) -> (i8, String) {
+        match self {
+            Self::Topic(topic) => (TOPIC, topic.clone()),
+            Self::Broker(id) => (ResourceType::Broker.to_wire(), id.to_string()),
+            Self::Cluster => (ResourceType::Broker.to_wire(), String::new()),
+            Self::Loggers(id) => (ResourceType::BrokerLogger.to_wire(), id.to_string()),
+        }
+    }
+
+    /// Returns the source of the values that are set on this resource.
+    fn own_source(&self) -> ConfigSource {
+        match self {
+            Self::Topic(_) => ConfigSource::Topic,
+            Self::Broker(_) => ConfigSource::DynamicBroker,
+            Self::Cluster => ConfigSource::DynamicDefault,
+            Self::Loggers(_) => ConfigSource::BrokerLogger,
+        }
+    }
+
+    fn label(&self) -> String {
+        match self {
+            Self::Topic(topic) => format!("topic {topic}"),
+            Self::Broker(id) => format!("broker {id}"),
+            Self::Cluster => "the cluster".to_owned(),
+            Self::Loggers(id) => format!("the loggers of node {id}"),
+        }
+    }
+
+    /// Connects to the node that handles requests for this resource.
+    fn connect(&self, connection: &ConnectionArgs) -> Result<Client, CliError> {
+        let mut client = connection.connect()?;
+        let (Self::Broker(id) | Self::Loggers(id)) = *self else { return Ok(client) };
+        // Only a controller has no Metadata API.
+        if client.versions().highest(ApiKey::Metadata).is_none() {
+            return Ok(client);
+        }
+        let brokers = client.metadata(Some(&[]))?.brokers;
+        let Some(broker) = brokers.iter().find(|broker| broker.node_id == id) else {
+            return Err(CliError::failed(format!(
+                "node {id} is not a running broker; to reach a controller or to alter a stopped broker, pass a \
+                 controller's address as --bootstrap-server"
+            )));
+        };
+        Ok(client.connect_to(&BrokerAddress::of(broker)?)?)
+    }
+}
+
 pub(crate) fn run(command: ConfigCommand) -> Result<(), CliError> {
     match command {
-        ConfigCommand::Describe { topic, connection } => describe(&topic, &connection),
-        ConfigCommand::Alter { topic, assignments, set, deleted, connection } => {
-            let set = assignments.iter().chain(&set);
-            let mut configs = set.map(|text| parse_config(text)).collect::<Result<Vec<_>, _>>()?;
+        ConfigCommand::Describe { topic, node, all, connection } => {
+            describe(&Resource::select(&node, || topic)?, all, &connection)
+        }
+        ConfigCommand::Alter { arguments, node, set, deleted, connection } => {
+            let mut arguments = arguments.into_iter().peekable();
+            let resource = Resource::select(&node, || arguments.next_if(|first| !first.contains('=')))?;
+            let mut configs = arguments.chain(set).map(|text| parse_config(&text)).collect::<Result<Vec<_>, _>>()?;
             configs.extend(deleted.into_iter().map(|name| AlterableConfig {
                 name,
                 config_operation: DELETE,
@@ -61,7 +160,7 @@ pub(crate) fn run(command: ConfigCommand) -> Result<(), CliError> {
             if configs.is_empty() {
                 return Err(CliError::invalid("nothing to change: specify KEY=VALUE or --delete KEY"));
             }
-            alter(topic, configs, &connection)
+            alter(&resource, configs, &connection)
         }
     }
 }
@@ -71,20 +170,26 @@ fn parse_config(text: &str) -> Result<AlterableConfig, CliError> {
     Ok(AlterableConfig { name: name.to_owned(), config_operation: SET, value: Some(value.to_owned()) })
 }
 
-fn describe(topic: &str, connection: &ConnectionArgs) -> Result<(), CliError> {
-    let resource =
-        DescribeConfigsResource { resource_type: TOPIC, resource_name: topic.to_owned(), configuration_keys: None };
-    let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
-    for result in connection.connect()?.call(&request)?.results {
-        check(result.error_code, &format!("topic {topic}"), result.error_message.as_deref())?;
-        let values = result.configs.iter().map(
-            |config| json!({ "name": config.name, "value": config.value, "own": config.config_source == FROM_TOPIC }),
-        );
+fn describe(resource: &Resource, all: bool, connection: &ConnectionArgs) -> Result<(), CliError> {
+    let (resource_type, resource_name) = resource.to_wire();
+    let resources = vec![DescribeConfigsResource { resource_type, resource_name, configuration_keys: None }];
+    let request = DescribeConfigsRequest { resources, ..Default::default() };
+    let source = |id: i8| SOURCES.iter().find(|(source, _)| source.to_wire() == id).map_or("unknown", |(_, name)| name);
+    for mut result in resource.connect(connection)?.call(&request)?.results {
+        check(result.error_code, &resource.label(), result.error_message.as_deref())?;
+        if matches!(resource, Resource::Broker(_)) && !all {
+            let dynamic = [ConfigSource::DynamicBroker, ConfigSource::DynamicDefault].map(ConfigSource::to_wire);
+            result.configs.retain(|config| dynamic.contains(&config.config_source));
+        }
+        let values = result.configs.iter().map(|config| {
+            let own = config.config_source == resource.own_source().to_wire();
+            json!({ "name": config.name, "value": config.value, "own": own, "source": source(config.config_source) })
+        });
         print(connection.output.format(), &json!(values.collect::<Vec<_>>()), || {
             let mut rows = vec![row([&"config", &"value", &"source"])];
             rows.extend(result.configs.iter().map(|config| {
-                let from = if config.config_source == FROM_TOPIC { "topic" } else { "broker" };
-                row([&config.name, &config.value.as_deref().unwrap_or(""), &from])
+                let value = config.value.as_deref().unwrap_or(if config.is_sensitive { "(hidden)" } else { "" });
+                row([&config.name, &value, &source(config.config_source)])
             }));
             table(&rows)
         })?;
@@ -92,15 +197,20 @@ fn describe(topic: &str, connection: &ConnectionArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-fn alter(topic: String, configs: Vec<AlterableConfig>, connection: &ConnectionArgs) -> Result<(), CliError> {
+fn alter(resource: &Resource, configs: Vec<AlterableConfig>, connection: &ConnectionArgs) -> Result<(), CliError> {
     let changed: Vec<String> = configs.iter().map(|config| config.name.clone()).collect();
-    let resource = AlterConfigsResource { resource_type: TOPIC, resource_name: topic, configs };
-    let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false };
-    for response in connection.connect()?.call(&request)?.responses {
-        let topic = &response.resource_name;
-        check(response.error_code, &format!("topic {topic}"), response.error_message.as_deref())?;
-        print(connection.output.format(), &json!({ "topic": topic, "changed": changed }), || {
-            format!("changed {} of topic {topic}\n", changed.join(", "))
+    let (resource_type, resource_name) = resource.to_wire();
+    let resources = vec![AlterConfigsResource { resource_type, resource_name, configs }];
+    let request = IncrementalAlterConfigsRequest { resources, validate_only: false };
+    let output = match resource {
+        Resource::Topic(topic) => json!({ "topic": topic, "changed": changed }),
+        Resource::Broker(id) | Resource::Loggers(id) => json!({ "node": id, "changed": changed }),
+        Resource::Cluster => json!({ "changed": changed }),
+    };
+    for response in resource.connect(connection)?.call(&request)?.responses {
+        check(response.error_code, &resource.label(), response.error_message.as_deref())?;
+        print(connection.output.format(), &output, || {
+            format!("changed {} of {}\n", changed.join(", "), resource.label())
         })?;
     }
     Ok(())

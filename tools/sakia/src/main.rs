@@ -55,7 +55,7 @@ enum Command {
     /// Create, list, describe and delete topics
     #[command(subcommand)]
     Topic(topic::TopicCommand),
-    /// Show and change topic configs
+    /// Show and change configs and log levels
     #[command(subcommand)]
     Config(config::ConfigCommand),
     /// List and describe consumer groups

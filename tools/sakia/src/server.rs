@@ -14,7 +14,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use sakia_config::{BrokerConfig, Listener, ProcessRole};
+use sakia_config::{BrokerConfig, Listener, Loggers, ProcessRole};
 use sakia_engine::cluster::store_capabilities::StoreCapabilities;
 use sakia_engine::server::{
     BrokerStart, ControllerStart, ExitReason, ServerHandle, StoreFactory, start_broker, start_controller,
@@ -57,10 +57,18 @@ pub(crate) struct ServerArgs {
 /// credential refresh.
 const DEFAULT_LOG_FILTER: &str = "info,openraft=warn,aws_config=warn";
 
-/// Sends log messages to standard error.
+/// Sends log messages to standard error, with levels that IncrementalAlterConfigs can change.
 pub(crate) fn init_logging() {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG_FILTER));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
+    let directives = filter.to_string();
+    let builder = tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false);
+    let builder = builder.with_env_filter(filter).with_filter_reloading();
+    let handle = builder.reload_handle();
+    builder.init();
+    *Loggers::of_process() = Loggers::new(&directives, move |directives| {
+        // A reload fails only if the subscriber is gone, and a global one never is.
+        let _ = handle.reload(EnvFilter::new(directives));
+    });
 }
 
 /// Runs the server until it is stopped or fails.

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::host::{self, SHARDS_MAX, STORE_THREADS_MAX};
 use crate::memory::{self, BUDGET_BYTES_MIN, MemoryConfig};
-use crate::{PUTS_IN_FLIGHT_MAX, broker, consumer_group, cpu, listeners, tiered, voters, wal};
+use crate::{PUTS_IN_FLIGHT_MAX, broker, consumer_group, cpu, dynamic, listeners, tiered, voters, wal};
 
 /// The supported keys of `server.properties`, in the order in which they are applied.
 pub static BROKER_KEYS: &[ConfigKey] = &[
@@ -95,6 +95,14 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::Synonym { of: "log.dirs", scale: 1 },
         "Used if `log.dirs` is not set.",
     ),
+    key(
+        "cordoned.log.dirs",
+        ConfigType::List,
+        "",
+        Effect::Parse(|c, _| dynamic::validate_cordoned_dirs(c)),
+        "The entries of `log.dirs` that get no new replicas, or `*` for all of them (KIP-1066).",
+    )
+    .per_broker(),
     // HTTP endpoint
     key(
         "http.port",
@@ -245,8 +253,9 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         int(1, I32),
         "1",
         Effect::TopicDefault,
-        "The minimum number of in-sync replicas for a write with `acks=all` to succeed. Use the same value on \
-         brokers and controllers, because leader elections depend on it.",
+        "The minimum number of in-sync replicas for a write with `acks=all` to succeed. Leader elections depend on it, \
+         so it cannot be set dynamically for one broker. A controller's value above 1 becomes the cluster default if \
+         there is none, and from then on only a dynamic update changes it.",
     ),
     key(
         "message.max.bytes",
@@ -264,7 +273,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "The maximum size of the records in a produced batch after decompression, which protects against \
          decompression bombs. A larger batch gets `MESSAGE_TOO_LARGE`. Stored batches remain readable if this is \
          lowered.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "compression.type",
         COMPRESSION_TYPES,
@@ -301,7 +311,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "true",
         Effect::Set(|c, v| c.shard_balance_enabled = v.is_true()),
         "Whether partitions move automatically from shards with more than 1.25 times the mean load to other shards.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "shard.balance.interval.ms",
         ms(100, I32),
@@ -370,14 +381,16 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "60000",
         Effect::None,
         "This has no effect, because a deleted segment remains readable until its readers finish.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "log.preallocate",
         ConfigType::Boolean,
         "false",
         Effect::None,
         "This has no effect, because small writes go to reused journal files, and segments grow in large writes.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "log.retention.ms",
         ms(-1, I64),
@@ -497,7 +510,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "15000",
         Effect::Set(|c, v| c.cleaner.backoff = v.millis()),
         "How long the log cleaner waits when no log is due for compaction.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "log.cleaner.dedupe.buffer.size",
         bytes(1, I64),
@@ -506,14 +520,16 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "The most memory for the log cleaner's key maps, which is divided among the shards. A key takes about 27 \
          bytes, and a log with more new keys than fit is compacted in several passes. The memory is allocated only \
          during a pass and is not part of `memory.budget.bytes`.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "log.cleaner.io.max.bytes.per.second",
         ConfigType::Double { min: 1.0, max: f64::MAX },
         "1.7976931348623157E308",
         Effect::Set(|c, v| c.cleaner.max_bytes_per_second = v.f64()),
         "The limit on the sum of the log cleaner's read and write rates, which is divided among the shards.",
-    ),
+    )
+    .cluster_wide(),
     // Replication and leader election
     key(
         "replica.lag.time.max.ms",
@@ -551,6 +567,32 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "How often high watermarks are saved to disk.",
     ),
     key(
+        "leader.replication.throttled.rate",
+        bytes(0, I64),
+        "",
+        Effect::DynamicOnly,
+        "The bytes per second that a broker sends for the replicas in `leader.replication.throttled.replicas`. Only \
+         a dynamic value has an effect.",
+    )
+    .cluster_wide(),
+    key(
+        "follower.replication.throttled.rate",
+        bytes(0, I64),
+        "",
+        Effect::DynamicOnly,
+        "The bytes per second that a broker receives for the replicas in `follower.replication.throttled.replicas`. \
+         Only a dynamic value has an effect.",
+    )
+    .cluster_wide(),
+    key(
+        "replica.alter.log.dirs.io.max.bytes.per.second",
+        bytes(0, I64),
+        "",
+        Effect::DynamicOnly,
+        "The bytes per second that a broker copies between its log directories. Only a dynamic value has an effect.",
+    )
+    .cluster_wide(),
+    key(
         "replica.selector.class",
         ConfigType::OneOf(&[
             "",
@@ -568,8 +610,9 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "false",
         Effect::Set(|c, v| c.unclean_election_enabled = v.is_true()),
         "Whether the controller by default elects an out-of-sync replica when no in-sync or eligible replica is \
-         available. **Acknowledged records can then be lost.** Set this on controllers.",
-    ),
+         available. **Acknowledged records can then be lost.** Set this on controllers or as a cluster default.",
+    )
+    .cluster_wide(),
     key(
         "auto.leader.rebalance.enable",
         ConfigType::Boolean,
@@ -647,13 +690,23 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "How long the coordinator remembers a transactional ID that has no transactions.",
     ),
     key(
+        "producer.id.expiration.ms",
+        ms(1, I32),
+        "86400000",
+        Effect::Set(|c, v| c.transactions.producer_id_expiration = v.millis()),
+        "How long a partition remembers an idle producer. Keep it at or above the producers' `delivery.timeout.ms`. \
+         Producers expire when retention is checked.",
+    )
+    .cluster_wide(),
+    key(
         "transaction.partition.verification.enable",
         ConfigType::Boolean,
         "true",
         Effect::Set(|c, v| c.transactions.verification_enabled = v.is_true()),
         "Whether a leader checks that a producer with the first transaction protocol has added the partition to its \
          transaction. Without the check, a delayed batch can leave a transaction open forever.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "add.partitions.to.txn.retry.backoff.ms",
         ms(1, I32),
@@ -788,7 +841,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "1000",
         Effect::Set(|c, v| c.groups.consumer.assignment_interval = v.millis()),
         "The minimum time between two computations of a consumer group's target assignment.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "group.consumer.min.assignment.interval.ms",
         ms(0, I32),
@@ -846,7 +900,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "20000",
         Effect::Set(|c, v| c.max_connections = v.usize()),
         "The maximum number of open connections to this broker.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "max.incremental.fetch.session.cache.slots",
         int(0, I32),
@@ -923,14 +978,16 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "The interval between WAL object uploads under continuous load. An object is uploaded earlier when producers \
          pause, as long as the average interval is not shorter. It must be at most a quarter of \
          `remote.wal.fallback.after.ms`.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.wal.log.manager.combiner.task.upload.bytes",
         bytes(4096, 8 << 20),
         "524288",
         Effect::Set(|c, v| c.wal.upload_bytes = v.usize()),
         "The size at which a WAL object is uploaded without waiting for the end of the interval.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.wal.log.manager.combiner.queue.size",
         bytes(1 << 20, 1 << 40),
@@ -1020,7 +1077,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "The maximum number of WAL PUT requests per second from this broker. To stay within it, uploads are delayed \
          and combined into larger objects, for at most a quarter of `remote.wal.fallback.after.ms`. If that is not \
          enough, the broker exceeds the limit and reports it. 0 means unlimited.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.wal.monthly.budget.usd",
         ConfigType::Dollars,
@@ -1029,56 +1087,64 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "This broker's budget for a month of 720 hours, as calculated by `sakia cost explain` but excluding tiered \
          storage. The budget is spread evenly over time and enforced in the same way as `remote.wal.put.rate.max`. \
          0 means unlimited.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.wal.price.source",
         ConfigType::String,
         "S3 Express One Zone us-east-1, aws.amazon.com/s3/pricing, 2025-04",
-        Effect::Parse(wal::parse_price_source),
+        Effect::Set(|c, _| wal::set_price_source(c)),
         "The provider, source and date of the `remote.wal.price.*` values. It is shown in every cost report.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.wal.price.puts.1000",
         ConfigType::Dollars,
         "0.00113",
         Effect::Set(|c, v| c.wal.prices.puts_1000 = v.f64()),
         "The price of 1,000 PUT or LIST requests to the remote WAL.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.wal.price.gets.1000",
         ConfigType::Dollars,
         "0.00003",
         Effect::Set(|c, v| c.wal.prices.gets_1000 = v.f64()),
         "The price of 1,000 GET requests to the remote WAL.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.wal.price.written.gib",
         ConfigType::Dollars,
         "0.0032",
         Effect::Set(|c, v| c.wal.prices.written_gib = v.f64()),
         "The price of writing one GiB to the remote WAL.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.wal.price.read.gib",
         ConfigType::Dollars,
         "0.0006",
         Effect::Set(|c, v| c.wal.prices.read_gib = v.f64()),
         "The price of reading one GiB from the remote WAL.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.wal.price.storage.gib.month",
         ConfigType::Dollars,
         "0.11",
         Effect::Set(|c, v| c.wal.prices.storage_gib_month = v.f64()),
         "The price of storing one GiB in the remote WAL for a month.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.wal.price.cross.zone.gib",
         ConfigType::Dollars,
         "0.02",
         Effect::Set(|c, v| c.wal.prices.cross_zone_gib = v.f64()),
         "The price of transferring one GiB between zones, including the charges for both sender and receiver.",
-    ),
+    )
+    .cluster_wide(),
     // Tiered storage (KIP-405)
     key(
         "remote.log.storage.system.enable",
@@ -1118,19 +1184,21 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
     ),
     key(
         "remote.log.manager.copier.thread.pool.size",
-        int(1, 100),
+        int(1, tiered::CONCURRENT_COPIES_MAX as i64),
         "10",
         Effect::Set(|c, v| c.tiered_storage.max_concurrent_copies = v.usize()),
         "The maximum number of segments that a broker copies concurrently. It is divided evenly among the shards \
          and rounded up. Each copy uses up to 4 MiB of memory.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.log.manager.copy.max.bytes.per.second",
         bytes(1, I64),
         "9223372036854775807",
         Effect::Set(|c, v| c.tiered_storage.copy_quota.bytes_per_second = v.u64()),
         "The maximum rate at which a broker copies segments to tiered storage (KIP-956).",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.log.manager.copy.quota.window.num",
         int(1, I32),
@@ -1152,7 +1220,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::Set(|c, v| c.tiered_storage.fetch_quota.bytes_per_second = v.u64()),
         "The maximum rate at which a broker reads from tiered storage for its clients (KIP-956). While the quota is \
          exceeded, fetch responses contain only records from local storage.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.log.manager.fetch.quota.window.num",
         int(1, I32),
@@ -1174,14 +1243,16 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::Set(|c, v| c.tiered_storage.max_fetch_wait = v.millis()),
         "The maximum time that a fetch request waits for records from tiered storage, regardless of the client's \
          own maximum wait. Records that arrive later are cached for the next request.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.list.offsets.request.timeout.ms",
         ms(1, I64),
         "30000",
         Effect::Set(|c, v| c.tiered_storage.list_offsets_timeout = v.millis()),
         "The timeout for looking up an offset by timestamp in tiered storage.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.log.index.file.cache.total.size.bytes",
         bytes(1, I64),
@@ -1189,7 +1260,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::Set(|c, v| c.tiered_storage.index_cache_bytes = v.u64()),
         "The disk space for caching the indexes of remote segments in `remote-log-index-cache` in the log \
          directory. The cache survives restarts. At the limit, the least recently used indexes are evicted.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.log.metadata.topic.num.partitions",
         int(1, 1000),
@@ -1245,35 +1317,40 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "0.0004",
         Effect::Set(|c, v| c.tiered_storage.prices.gets_1000 = v.f64()),
         "The price of 1,000 GET requests to tiered storage.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.log.price.read.gib",
         ConfigType::Dollars,
         "0",
         Effect::Set(|c, v| c.tiered_storage.prices.read_gib = v.f64()),
         "The price of reading one GiB from tiered storage. This is free within an AWS region.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.log.price.puts.1000",
         ConfigType::Dollars,
         "0.005",
         Effect::Set(|c, v| c.tiered_storage.prices.puts_1000 = v.f64()),
         "The price of 1,000 PUT or LIST requests to tiered storage.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.log.price.storage.gib.month",
         ConfigType::Dollars,
         "0.023",
         Effect::Set(|c, v| c.tiered_storage.prices.storage_gib_month = v.f64()),
         "The price of storing one GiB in tiered storage for a month.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "remote.log.price.source",
         ConfigType::String,
         "S3 Standard us-east-1, aws.amazon.com/s3/pricing, 2025-04",
         Effect::Set(|c, v| c.tiered_storage.prices.source = v.text().to_owned().into()),
         "The provider, source and date of the `remote.log.price.*` values.",
-    ),
+    )
+    .cluster_wide(),
     key(
         "log.local.retention.ms",
         ms(-2, I64),

@@ -2,8 +2,9 @@
 
 mod broker;
 mod group;
+mod inert;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod topic;
 
 use crate::consumer_group::Setting;
@@ -11,6 +12,7 @@ use crate::values::Value;
 use crate::{BrokerConfig, CleanupPolicy, ConfigError, ConfigValues, ConsumerGroupConfig, TopicConfig};
 pub use broker::BROKER_KEYS;
 pub use group::GROUP_KEYS;
+pub(crate) use inert::INERT_DYNAMIC_KEYS;
 pub use topic::TOPIC_KEYS;
 
 /// The name of the topic and broker key that sets the minimum size of the ISR.
@@ -18,6 +20,9 @@ pub const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 
 /// The name of the topic and broker key that enables automatic unclean leader elections.
 pub const UNCLEAN_ELECTION: &str = "unclean.leader.election.enable";
+
+/// The name of the broker key that lists the log directories which get no new replicas (KIP-1066).
+pub const CORDONED_LOG_DIRS: &str = "cordoned.log.dirs";
 
 /// The type and the valid values of a config key. All bounds are inclusive.
 #[derive(Clone, Copy, Debug)]
@@ -61,6 +66,41 @@ pub struct ConfigKey {
     /// The description in `docs/CONFIGURATION.md` and in DescribeConfigs responses.
     pub documentation: &'static str,
     pub(crate) effect: Effect,
+    pub(crate) update_mode: UpdateMode,
+}
+
+/// How a broker key can be changed while the process runs.
+///
+/// Code must read a key that is not read-only from a [`crate::DynamicBrokerConfig`] each time that it uses the value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum UpdateMode {
+    /// A change requires a restart.
+    ReadOnly,
+    /// The key can be set for each broker.
+    PerBroker,
+    /// The key can be set for each broker, and as a cluster default.
+    ClusterWide,
+}
+
+impl UpdateMode {
+    /// Returns the name that Kafka's documentation uses.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::ReadOnly => "read-only",
+            Self::PerBroker => "per-broker",
+            Self::ClusterWide => "cluster-wide",
+        }
+    }
+}
+
+impl ConfigKey {
+    const fn per_broker(self) -> Self {
+        Self { update_mode: UpdateMode::PerBroker, ..self }
+    }
+
+    const fn cluster_wide(self) -> Self {
+        Self { update_mode: UpdateMode::ClusterWide, ..self }
+    }
 }
 
 /// How the value of a key reaches the typed config.
@@ -83,6 +123,8 @@ pub(crate) enum Effect {
     Group { setting: fn(&mut ConsumerGroupConfig) -> Setting<'_> },
     /// The controller reads the value from the metadata image.
     Controller,
+    /// Brokers read the value from the metadata image. As in Kafka, it has no effect in `server.properties`.
+    DynamicOnly,
     /// The value is validated and described, but Sakia's design has nothing that it could change.
     None,
 }
@@ -93,6 +135,7 @@ pub fn find_key(keys: &'static [ConfigKey], name: &str) -> Option<&'static Confi
     keys.iter().find(|key| key.name == name)
 }
 
+/// Declares a key. It is read-only, unless it is the default of a topic key.
 const fn key(
     name: &'static str,
     kind: ConfigType,
@@ -100,7 +143,9 @@ const fn key(
     effect: Effect,
     documentation: &'static str,
 ) -> ConfigKey {
-    ConfigKey { name, config_type: kind, default, documentation, effect }
+    let update_mode =
+        if matches!(effect, Effect::TopicDefault) { UpdateMode::ClusterWide } else { UpdateMode::ReadOnly };
+    ConfigKey { name, config_type: kind, default, documentation, effect, update_mode }
 }
 
 const fn int(min: i64, max: i64) -> ConfigType {

@@ -37,7 +37,7 @@ fn typed_fields(pairs: &[(&str, &str)]) -> String {
 }
 
 /// Returns values that pass the type and range check of a key.
-fn sample_values(kind: ConfigType) -> Vec<String> {
+pub(crate) fn sample_values(kind: ConfigType) -> Vec<String> {
     let strings = |values: &[&str]| values.iter().map(|value| (*value).to_owned()).collect();
     match kind {
         ConfigType::Integer { min, max } | ConfigType::Milliseconds { min, max } | ConfigType::Bytes { min, max } => {
@@ -58,7 +58,7 @@ fn every_broker_key_changes_the_typed_config() {
     for base in [MINIMAL, ALTERNATIVE] {
         BrokerConfig::from_properties(&properties(base)).expect("the base config is valid");
     }
-    for key in BROKER_KEYS.iter().filter(|key| !matches!(key.effect, Effect::None)) {
+    for key in BROKER_KEYS.iter().filter(|key| !matches!(key.effect, Effect::DynamicOnly | Effect::None)) {
         let changes = |base: &[(&str, &str)]| {
             let with = |value: &str| typed_fields(&[base, &[(key.name, value)]].concat());
             sample_values(key.config_type).iter().any(|value| with(value) != typed_fields(base))

@@ -1,15 +1,22 @@
-//! Writes the active controller's defaults for elections to the metadata log.
+//! Follows the controller's dynamic config, and writes its defaults for elections to the metadata log.
 //!
-//! Elections are computed when a command is applied, so every controller must find the same values in the log.
-//! `server.properties` is their only source. A key is absent until it first differs from Kafka's default.
+//! Elections are computed when a command is applied, so every controller must find the same values in the log. A key is
+//! absent until it first differs from Kafka's default.
+//!
+//! - `min.insync.replicas` is copied from `server.properties` only while it is absent, as Kafka does with eligible
+//!   leader replicas. It then overrides the file on every node, so leaders and controllers agree. While it is absent,
+//!   elections assume 1, which is safe whatever the leaders use.
+//! - `unclean.leader.election.enable` always follows the active controller's effective value. An operator's cluster
+//!   default is one of its sources, and is stored under another name.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_config::{MIN_INSYNC_REPLICAS, UNCLEAN_ELECTION};
+use sakia_config::{BrokerConfig, MIN_INSYNC_REPLICAS, SkippedValue, UNCLEAN_ELECTION};
 use sakia_io::sleep;
 use sakia_metadata::image::ConfigResource;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::ControllerApi;
 use crate::ProposeError;
@@ -22,8 +29,20 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 impl ControllerApi {
-    /// Publishes the defaults whenever this controller becomes active, so that a restart suffices to change them.
+    /// Returns this controller's config with the dynamic values of its current image.
+    pub(super) fn current_config(&self) -> Arc<BrokerConfig> {
+        for SkippedValue { scope, name, error } in
+            self.dynamic_config.update(&self.controller.image()).unwrap_or_default()
+        {
+            info!(?scope, name, %error, "this controller does not use a dynamic config");
+        }
+        self.dynamic_config.snapshot()
+    }
+
+    /// Publishes the defaults whenever this controller is active and they differ from those in the log.
     pub(super) async fn run_cluster_defaults_loop(self: Rc<Self>) {
+        self.controller.wait_active().await;
+        self.warn_if_min_insync_is_overridden();
         loop {
             self.controller.wait_active().await;
             let index = self.controller.commit_index();
@@ -37,23 +56,46 @@ impl ControllerApi {
     /// Publishes the defaults that differ from those in the log. Broker registration waits for this, so that they are
     /// in the log before the first topic.
     pub(super) async fn publish_cluster_defaults(&self) -> Result<(), ProposeError> {
-        let image = self.controller.image();
-        let published = image.configs.get(&ConfigResource::Cluster);
-        let mut changes = Vec::new();
-        for (name, value, default) in [
-            (MIN_INSYNC_REPLICAS, self.config.topic_defaults.min_insync_replicas.to_string(), "1"),
-            (UNCLEAN_ELECTION, self.config.unclean_election_enabled.to_string(), "false"),
-        ] {
-            if published.and_then(|configs| configs.get(name)).map_or(default, String::as_str) != value {
-                info!(name, value, "setting a cluster default");
-                changes.push(ConfigChange { name: name.to_owned(), operation: ConfigOperation::Set, value });
-            }
+        if self.unpublished_defaults().is_empty() {
+            return Ok(());
         }
+        // An operator's change may be in flight, and must not be overwritten.
+        let _guard = self.alter_configs_lock.lock().await;
+        let changes = self.unpublished_defaults();
         if changes.is_empty() {
             return Ok(());
         }
-        // The image is copied on write, so it must not be held while the entry is applied.
-        drop(image);
+        for ConfigChange { name, value, .. } in &changes {
+            info!(name, value, "setting a default for leader elections");
+        }
         self.controller.propose(SetConfigs { resource: ConfigResource::Cluster, changes }).await.map(drop)
+    }
+
+    fn unpublished_defaults(&self) -> Vec<ConfigChange> {
+        let (config, image) = (self.current_config(), self.controller.image());
+        let published = |name: &str| image.configs.get(&ConfigResource::Cluster)?.get(name).map(String::as_str);
+        let min_insync = config.topic_defaults.min_insync_replicas.to_string();
+        let unclean = config.unclean_election_enabled.to_string();
+        let changes = [
+            (published(MIN_INSYNC_REPLICAS).is_none() && min_insync != "1")
+                .then_some((MIN_INSYNC_REPLICAS, min_insync)),
+            (published(UNCLEAN_ELECTION).unwrap_or("false") != unclean).then_some((UNCLEAN_ELECTION, unclean)),
+        ];
+        let set =
+            |(name, value): (&str, _)| ConfigChange { name: name.to_owned(), operation: ConfigOperation::Set, value };
+        changes.into_iter().flatten().map(set).collect()
+    }
+
+    fn warn_if_min_insync_is_overridden(&self) {
+        let in_file = self.config.topic_defaults.min_insync_replicas;
+        let cluster_default = self.current_config().topic_defaults.min_insync_replicas;
+        if in_file != cluster_default && self.config.properties.contains_key(MIN_INSYNC_REPLICAS) {
+            warn!(
+                in_file,
+                cluster_default,
+                "the cluster default overrides min.insync.replicas in server.properties; change it with `sakia config \
+                 alter --cluster`"
+            );
+        }
     }
 }

@@ -10,7 +10,7 @@ use sakia_config::internal_topics::{WAL_METADATA_TOPIC, is_internal};
 use sakia_config::{BrokerConfig, ConfigDescriber, ConfigEntry, TopicConfig, WalConfig};
 use sakia_io::{now, random_u64, yield_now};
 use sakia_metadata::Image;
-use sakia_metadata::image::{ConfigResource, Configs, WalAck};
+use sakia_metadata::image::{Configs, WalAck};
 use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, required_level};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Uuid};
@@ -47,8 +47,8 @@ impl ControllerApi {
         let active = active.and_then(|()| check_request_size(&topics));
         let deadline = now() + Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0)).max(TIMEOUT_MIN);
         let duplicated = duplicates(topics.iter().map(|topic| topic.name.clone()));
-        let describer =
-            ConfigDescriber::new(&self.config, self.controller.image().configs.get(&ConfigResource::Cluster));
+        let config = self.current_config();
+        let describer = ConfigDescriber::new(&config);
         let mut responded = BTreeSet::new();
         let mut results = Vec::with_capacity(topics.len());
         for topic in topics {
@@ -70,13 +70,13 @@ impl ControllerApi {
     }
 
     fn validate_topic(&self, topic: &CreatableTopic) -> Result<TopicPlan, ApiError> {
-        let plan = plan_topic(&self.controller.image(), &self.config, topic, random_uuid(), random_u64())?;
+        let plan = plan_topic(&self.controller.image(), &self.current_config(), topic, random_uuid(), random_u64())?;
         self.check(&plan.command.clone().into()).map_err(|error| command_error(&error))?;
         Ok(plan)
     }
 
     async fn create_topic(&self, topic: &CreatableTopic) -> Result<TopicPlan, ApiError> {
-        let plan = plan_topic(&self.controller.image(), &self.config, topic, random_uuid(), random_u64())?;
+        let plan = plan_topic(&self.controller.image(), &self.current_config(), topic, random_uuid(), random_u64())?;
         if let Err(rejection) = self.propose(plan.command.clone()).await {
             // If the controller chose the replicas, this error means that those brokers have been fenced since.
             let chosen_brokers_fenced =
@@ -320,7 +320,7 @@ fn describe_configs(
     overrides: &Configs,
 ) -> Vec<CreatableTopicConfigs> {
     let convert = |ConfigEntry { name, value, source, .. }| CreatableTopicConfigs {
-        name: name.to_owned(),
+        name: name.into_owned(),
         value,
         read_only: false,
         config_source: source.to_wire(),
@@ -431,7 +431,7 @@ pub(super) mod tests {
         let configs = BTreeMap::from([("segment.bytes".to_owned(), "2097152".to_owned())]);
         let effective = broker_config();
         let entries = describe_configs(
-            &ConfigDescriber::new(&effective, None),
+            &ConfigDescriber::new(&effective),
             &effective.topic_defaults.with_overrides(&configs).unwrap(),
             &configs,
         );

@@ -1,11 +1,12 @@
 //! The controller process, which serves the CONTROLLER listener on top of the metadata quorum.
 //!
-//! This file starts the process and dispatches requests to three groups of handlers:
+//! This file starts the process and dispatches requests to four groups of handlers:
 //!
 //! - Requests from brokers: `registration`, `heartbeat`, `metadata_stream`, `alter_partition`, `wal_epochs` and
 //!   `producer_ids`.
 //! - Admin requests that brokers forward: `create_topics`, `delete_topics`, `create_partitions`, `alter_configs`,
 //!   `elect_leaders` and `describe_quorum`.
+//! - Requests that each node answers by itself: `describe_configs`.
 //! - Raft messages from other controllers: `peers`.
 //!
 //! A change is acknowledged only after it has been committed and applied, so it survives a controller crash. The
@@ -17,6 +18,7 @@ mod cluster_defaults;
 mod create_partitions;
 mod create_topics;
 mod delete_topics;
+mod describe_configs;
 mod describe_quorum;
 mod elect_leaders;
 mod error;
@@ -38,7 +40,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_config::BrokerConfig;
+use sakia_config::{BrokerConfig, DynamicBrokerConfig};
 use sakia_io::sync::local_mutex::LocalMutex;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Listener, Signal, Task, TaskPriority, random_bytes, spawn, timeout};
@@ -53,13 +55,17 @@ use sakia_protocol::api::{ApiKey, Request as WireRequest};
 use sakia_protocol::codec::{Encode, decode_exact, decode_leading};
 use sakia_protocol::header::encode_response;
 use sakia_protocol::ids::{MetadataIndex, Uuid};
+use sakia_protocol::messages::alter_configs::AlterConfigsRequest;
 use sakia_protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
+use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigsRequest;
 use tracing::{info, warn};
 
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
 use crate::{
     Command, CommandError, Controller, ControllerConfig, Decision, OpenError, PeerMessage, ProposeError, decide,
 };
+pub use alter_configs::{AlterConfigsBody, preprocess_alter_configs};
+pub use describe_configs::{ConfigRepository, describe_configs};
 use error::ApiError;
 use metrics::ControllerMetrics;
 use peers::VoterTransport;
@@ -91,6 +97,7 @@ pub const SUPPORTED_APIS: &[(ApiKey, i16, i16)] = &[
     (ApiKey::DeleteTopics, 1, 6),
     (ApiKey::CreatePartitions, 0, 3),
     (ApiKey::ElectLeaders, 0, 2),
+    (ApiKey::DescribeConfigs, 1, 4),
     (ApiKey::AlterConfigs, 0, 2),
     (ApiKey::IncrementalAlterConfigs, 0, 1),
     (ApiKey::DescribeQuorum, 0, 2),
@@ -172,6 +179,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
         (process_config.leader_rebalance_interval, process_config.wal.offline_reassignment_delay);
     let api = Rc::new(ControllerApi {
         controller: controller.clone(),
+        dynamic_config: DynamicBrokerConfig::new(process_config.clone()),
         config: process_config,
         alter_configs_lock: LocalMutex::default(),
     });
@@ -216,7 +224,7 @@ fn listen(api: Rc<ControllerApi>, addresses: Vec<SocketAddr>) -> Result<Vec<Task
     let config = AcceptorConfig {
         limits,
         request_memory: RequestMemory::new(api.config.memory.request_bytes),
-        max_connections: CONTROLLER_CONNECTIONS_MAX,
+        max_connections: Box::new(|| CONTROLLER_CONNECTIONS_MAX),
         open_connections: Arc::default(),
         next_connection_id: Arc::default(),
         metrics: None,
@@ -235,6 +243,8 @@ fn listen(api: Rc<ControllerApi>, addresses: Vec<SocketAddr>) -> Result<Vec<Task
 struct ControllerApi {
     controller: Controller,
     config: Arc<BrokerConfig>,
+    /// Read this through [`Self::current_config`], which updates it.
+    dynamic_config: DynamicBrokerConfig,
     /// Held from the validation of a config change until the change has been applied.
     alter_configs_lock: LocalMutex,
 }
@@ -282,9 +292,15 @@ impl ControllerApi {
             ApiKey::CreatePartitions => decode_and_handle(&request, |body| self.create_partitions(body)).await,
             ApiKey::ElectLeaders => decode_and_handle(&request, |body| self.elect_leaders(body)).await,
             ApiKey::DescribeQuorum => decode_and_handle(&request, |body| self.describe_quorum(body)).await,
-            ApiKey::AlterConfigs => decode_and_handle(&request, |body| self.alter_configs(body)).await,
+            ApiKey::DescribeConfigs => {
+                let config = self.current_config();
+                decode_and_handle(&request, |body| describe_configs(body, &config, &*self)).await
+            }
+            ApiKey::AlterConfigs => {
+                decode_and_handle(&request, |body: AlterConfigsRequest| self.alter_configs(body)).await
+            }
             ApiKey::IncrementalAlterConfigs => {
-                decode_and_handle(&request, |body| self.incremental_alter_configs(body)).await
+                decode_and_handle(&request, |body: IncrementalAlterConfigsRequest| self.alter_configs(body)).await
             }
             _ => handle_unsupported(&request),
         }

@@ -55,7 +55,7 @@ pub struct CleanerStats {
 
 /// Cleans logs, one at a time. It holds no buffers between passes.
 pub struct Cleaner {
-    key_map_bytes: usize,
+    key_map_bytes: Cell<usize>,
     throttle: Throttle,
 }
 
@@ -63,7 +63,13 @@ impl Cleaner {
     /// Creates a cleaner with limits on the size of its key map and on the sum of its read and write rates.
     #[must_use]
     pub fn new(key_map_bytes: usize, bytes_per_second: f64) -> Self {
-        Self { key_map_bytes, throttle: Throttle::new(bytes_per_second) }
+        Self { key_map_bytes: Cell::new(key_map_bytes), throttle: Throttle::new(bytes_per_second) }
+    }
+
+    /// Changes the limits. The rate also applies to a pass in progress.
+    pub fn set_limits(&self, key_map_bytes: usize, bytes_per_second: f64) {
+        self.key_map_bytes.set(key_map_bytes);
+        self.throttle.set_rate(bytes_per_second);
     }
 
     /// Runs one pass over the segments that [`Log::find_cleanable`] has returned since the previous pass.
@@ -72,11 +78,11 @@ impl Cleaner {
     ///
     /// # Errors
     /// Returns a [`CleanError`] if the pass was abandoned.
-    pub async fn clean(&mut self, log: &Log, cleanable: &CleanableRange) -> Result<CleanerStats, CleanError> {
+    pub async fn clean(&self, log: &Log, cleanable: &CleanableRange) -> Result<CleanerStats, CleanError> {
         let _cleaning = CleaningGuard::new(&log.0.is_cleaning);
         let needs_from = cleanable.dirty_segments()[0].base;
-        let mut pass = Pass { log, cleanable, throttle: &mut self.throttle, needs_from, is_journal_fenced: false };
-        match pass.run(self.key_map_bytes).await {
+        let mut pass = Pass { log, cleanable, throttle: &self.throttle, needs_from, is_journal_fenced: false };
+        match pass.run(self.key_map_bytes.get()).await {
             // Whatever has interrupted the pass can also have made a file operation fail.
             Err(CleanError::Log(_)) if !log.is_offline() && pass.check().is_err() => Err(CleanError::Interrupted),
             result => result,
@@ -103,7 +109,7 @@ impl Drop for CleaningGuard<'_> {
 struct Pass<'a> {
     log: &'a Log,
     cleanable: &'a CleanableRange,
-    throttle: &'a mut Throttle,
+    throttle: &'a Throttle,
     /// The base offset of the first segment that the current step of the pass needs.
     needs_from: Offset,
     is_journal_fenced: bool,
@@ -289,7 +295,7 @@ impl<'a> Pass<'a> {
     /// Waits until `bytes` may be read or written.
     async fn throttle(&mut self, bytes: usize) -> Result<(), CleanError> {
         let start = self.throttle.reserve(bytes, now());
-        while now() < start {
+        while self.throttle.is_waiting(start, now()) {
             sleep_until(start.min(now() + INTERRUPTION_CHECK_INTERVAL)).await;
             self.check()?;
         }

@@ -68,10 +68,10 @@ fn active_producer_with_old_timestamps_does_not_expire() {
     TestMachine::new(46).run(async {
         let log = open(small_segments(), closed()).await;
         append(&log, &produced(9, 0, 0, 2)).await;
-        log.expire_producers(wall_clock_ms());
+        log.expire_producers(wall_clock_ms(), Duration::from_hours(24));
         let again = log.append_as_leader(&produced(9, 0, 0, 2), epoch(0), 0).unwrap();
         assert_eq!(again.kind, AppendKind::Duplicate);
-        log.expire_producers(wall_clock_ms());
+        log.expire_producers(wall_clock_ms(), Duration::from_hours(24));
         assert_eq!(log.producer_ids(), 0, "the producer has been idle since the last check");
     });
 }

@@ -89,7 +89,7 @@ async fn append_segment(log: &Log, batches: &[&str]) {
     roll(log).await;
 }
 
-async fn try_clean(log: &Log, mut cleaner: Cleaner) -> Option<Result<CleanerStats, CleanError>> {
+async fn try_clean(log: &Log, cleaner: Cleaner) -> Option<Result<CleanerStats, CleanError>> {
     let cleanable = log.find_cleanable(log.last_stable_offset(log.written_offset()), wall_clock_ms()).await.unwrap()?;
     Some(cleaner.clean(log, &cleanable).await)
 }
@@ -432,7 +432,7 @@ fn stale_recovery_point_does_not_reopen_a_transaction_whose_marker_is_gone() {
         append_in(&log, 0, &keyed_with(from_producer(1, None).transactional(), "a=1", 1000)).await;
         append_segment(&log, &[&large("y")]).await;
         append_in(&log, 0, &marker(1, TxnResult::Abort)).await;
-        (0..2).for_each(|_| log.expire_producers(i64::MAX));
+        (0..2).for_each(|_| log.expire_producers(i64::MAX, Duration::from_hours(24)));
         for _ in 0..3 {
             append_segment(&log, &["c=1"]).await;
             clean(&log).await;
@@ -460,7 +460,7 @@ fn batches_of_a_producer_are_kept_until_it_expires() {
             sleep(2 * SECOND).await;
         }
         assert_eq!(describe(&log).await, "0[x=1] 2[] 3[] 4[] 5[] 6[] 7*[!] 9[a=2]");
-        (0..2).for_each(|_| log.expire_producers(i64::MAX));
+        (0..2).for_each(|_| log.expire_producers(i64::MAX, Duration::from_hours(24)));
         append_segment(&log, &["a=3"]).await;
         clean(&log).await;
         assert_eq!(describe(&log).await, "0[x=1] 10[a=3]");

@@ -182,7 +182,7 @@ impl Fixture {
             let config = AcceptorConfig {
                 limits: ConnectionLimits { max_request_bytes: 100 << 20, idle_timeout: Duration::from_mins(10) },
                 request_memory: memory.clone(),
-                max_connections: 100,
+                max_connections: Box::new(|| 100),
                 open_connections: Arc::default(),
                 next_connection_id: Arc::default(),
                 metrics: None,

@@ -46,7 +46,8 @@ impl PlacementManager {
             let loads = survey.loads_since(&previous);
             self.loads.replace(ShardLoads::new(shards, &loads));
             previous = survey;
-            let moves = if config.shard_balance_enabled { plan_moves(shards, &loads) } else { Vec::new() };
+            let is_enabled = self.context.dynamic_config.current().shard_balance_enabled;
+            let moves = if is_enabled { plan_moves(shards, &loads) } else { Vec::new() };
             // A burst is over before a move could help, so the imbalance must show in two surveys in a row.
             was_uneven = !moves.is_empty() && !was_uneven;
             if !was_uneven {

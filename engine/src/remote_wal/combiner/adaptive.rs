@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_config::WalConfig;
 use sakia_io::now;
 use sakia_remote::cost::adaptive::{AdaptiveConfig, AdaptivePolicy, CostComparison, LoadSample, ModeSwitch};
 use sakia_remote::wal::pack::FrozenPlan;
@@ -19,14 +20,12 @@ pub(super) struct AdaptiveReplication {
 
 impl AdaptiveReplication {
     pub fn new(context: Rc<CombinerContext>) -> Self {
-        let wal = &context.config.wal;
-        let policy = AdaptivePolicy::new(AdaptiveConfig {
-            prices: wal.prices.clone(),
-            retention: wal.retention,
-            interval: wal.upload_interval,
-            upload_bytes: wal.upload_bytes,
-        });
+        let policy = AdaptivePolicy::new(policy_config(&context.config.wal));
         Self { context, policy: RefCell::new(policy) }
+    }
+
+    pub fn reconfigure(&self, wal: &WalConfig) {
+        self.policy.borrow_mut().set_config(policy_config(wal));
     }
 
     /// Takes a shard's sample. `put_interval` is the interval between PUTs that the rate limit enforces.
@@ -54,5 +53,14 @@ impl AdaptiveReplication {
         self.context.bucket_state.set_uploads_adaptive_topics(is_uploading);
         self.context.metrics.adaptive_uploading.set(i64::from(is_uploading));
         self.context.metrics.adaptive_switches.increment();
+    }
+}
+
+fn policy_config(wal: &WalConfig) -> AdaptiveConfig {
+    AdaptiveConfig {
+        prices: wal.prices.clone(),
+        retention: wal.retention,
+        interval: wal.upload_interval,
+        upload_bytes: wal.upload_bytes,
     }
 }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use sakia_config::BrokerConfig;
+use sakia_config::{BrokerConfig, WalConfig};
 use sakia_io::{Receiver, Sender};
 use sakia_protocol::ids::{BrokerEpoch, MetadataIndex, Uuid};
 use sakia_remote::StoreError;
@@ -35,7 +35,10 @@ pub(in crate::remote_wal) struct Registration {
 
 /// See the module documentation.
 pub(in crate::remote_wal) struct CombinerContext {
+    /// The config at startup.
     pub config: Arc<BrokerConfig>,
+    /// The remote WAL's config with its dynamic values.
+    pub wal_config: RefCell<WalConfig>,
     pub metrics: Arc<RemoteWalMetrics>,
     /// The buckets, in the order of `remote.wal.storage.url`.
     pub buckets: Vec<Rc<Bucket>>,
@@ -63,6 +66,7 @@ impl CombinerContext {
         let buckets = buckets.collect();
         let context = Self {
             placement: RefCell::new(Placement::new(start.shards.len())),
+            wal_config: RefCell::new(wal.clone()),
             config: start.config,
             metrics: start.metrics,
             buckets,

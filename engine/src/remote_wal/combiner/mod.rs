@@ -147,6 +147,7 @@ impl Combiner {
                 self.uploader.restart_streams(registration);
             }
             CombinerMessage::Cluster(CombinerUpdate::ActiveBrokers(brokers)) => self.gc.set_active_brokers(brokers),
+            CombinerMessage::Cluster(CombinerUpdate::Config(config)) => self.uploader.reconfigure(&config.wal),
             CombinerMessage::Cluster(CombinerUpdate::Placement(placement)) => {
                 drop(self.context.placement.replace(placement))
             }

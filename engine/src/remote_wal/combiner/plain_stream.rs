@@ -13,6 +13,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_config::WalConfig;
 use sakia_io::{LogRateLimiter, TaskPriority, now, spawn};
 use sakia_remote::cost::adaptive::LoadSample;
 use sakia_remote::key::{KeySpace, StreamId};
@@ -109,7 +110,7 @@ impl PlainStream {
     }
 
     /// Queues ranges for upload. Ranges that do not fit in the queue are returned immediately.
-    pub(super) fn enqueue(&self, UploadBatch { ranges, at }: UploadBatch) {
+    pub(super) fn enqueue(&self, UploadBatch { ranges, at, .. }: UploadBatch) {
         let mut rejected = Vec::new();
         for range in ranges {
             if let EnqueueResult::Full(range) = self.packer.borrow_mut().offer(range, at) {
@@ -119,9 +120,14 @@ impl PlainStream {
         self.return_ranges(rejected);
     }
 
+    pub(super) fn reconfigure(&self, wal: &WalConfig) {
+        self.packer.borrow_mut().set_batching(wal.upload_interval, wal.upload_bytes);
+        self.adaptive.reconfigure(wal);
+    }
+
     /// Considers uploading the adaptive topics that `sample` describes, provided that the stream is open.
     pub(super) fn on_direct_load(&self, sample: LoadSample) {
-        let wal = &self.context.config.wal;
+        let wal = self.context.wal_config.borrow();
         let put_interval = self.writer.rate_limiter.borrow().window(wal.upload_interval).min(wal.max_upload_delay());
         if self.open.borrow().is_some() {
             self.adaptive.on_sample(sample, put_interval);
@@ -148,7 +154,7 @@ impl PlainStream {
 
     /// Returns the time until the stream needs to be polled again, or `None` if nothing is queued.
     pub(super) fn poll_timeout(&self, at: Duration) -> Option<Duration> {
-        let (packer, wal) = (self.packer.borrow(), &self.context.config.wal);
+        let (packer, wal) = (self.packer.borrow(), self.context.wal_config.borrow());
         let due = packer.due(at)?;
         let is_unavailable = self.open.borrow().as_ref().is_none_or(|open| open.bucket.is_breaker_open());
         if !is_unavailable && self.writer.slots.available() > 0 {

@@ -10,7 +10,9 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_config::WalConfig;
 use sakia_io::{LogRateLimiter, TaskPriority, now, spawn};
+use sakia_remote::cost::rate_limit::PutRateLimiter;
 use sakia_remote::wal::pack::PackerConfig;
 use tracing::info;
 
@@ -57,6 +59,16 @@ impl Uploader {
         })
     }
 
+    /// Applies the dynamic keys of the remote WAL. Queued ranges are kept.
+    pub(super) fn reconfigure(&self, wal: &WalConfig) {
+        let previous = self.context.wal_config.replace(wal.clone());
+        if (previous.put_limit, &previous.prices) != (wal.put_limit, &wal.prices) {
+            self.writer.rate_limiter.replace(PutRateLimiter::new(wal.put_limit));
+        }
+        self.plain.reconfigure(wal);
+        self.sequenced.reconfigure(wal);
+    }
+
     /// Closes the streams of the previous registration, whose leaderships have ended, and opens new streams as soon as
     /// a bucket is writable.
     pub(super) fn restart_streams(self: &Rc<Self>, registration: Registration) {
@@ -76,17 +88,17 @@ impl Uploader {
     }
 
     pub(super) fn enqueue_plain(&self, batch: UploadBatch) {
-        self.extend_inbox_deadline(batch.at);
+        self.extend_inbox_deadline(&batch);
         self.plain.enqueue(batch);
     }
 
     pub(super) fn enqueue_sequenced(&self, batch: UploadBatch) {
-        self.extend_inbox_deadline(batch.at);
+        self.extend_inbox_deadline(&batch);
         self.sequenced.enqueue(batch);
     }
 
-    fn extend_inbox_deadline(&self, sent_at: Duration) {
-        self.inbox_deadline.set(self.inbox_deadline.get().max(sent_at + self.context.config.wal.upload_interval));
+    fn extend_inbox_deadline(&self, batch: &UploadBatch) {
+        self.inbox_deadline.set(self.inbox_deadline.get().max(batch.at + batch.interval));
     }
 
     /// Returns expired ranges to their shards, and starts the uploads that are due while PUT slots are free.

@@ -435,7 +435,7 @@ mod tests {
         async fn upload(&self, base: i64) {
             let range = range_at(Offset::new(base));
             assert!(self.bucket_state.try_reserve(range.bytes.len(), 0, usize::MAX));
-            let batch = UploadBatch { ranges: vec![range], at: now().as_duration() };
+            let batch = UploadBatch { ranges: vec![range], at: now().as_duration(), interval: Duration::ZERO };
             assert!(self.combiner.send(CombinerMessage::UploadSequenced(batch)).await.is_ok());
         }
     }

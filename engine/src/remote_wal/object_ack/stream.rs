@@ -18,6 +18,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_config::WalConfig;
 use sakia_io::{Backoff, LogRateLimiter, OneshotSender, TaskPriority, now, sleep, spawn};
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_remote::cost::SequencedWalUsage;
@@ -200,6 +201,10 @@ impl SequencedStream {
         self.packer.borrow()
     }
 
+    pub fn reconfigure(&self, wal: &WalConfig) {
+        self.packer.borrow_mut().set_batching(wal.upload_interval, wal.upload_bytes);
+    }
+
     /// Begins a WAL epoch. The response is the position at or after which all of the epoch's objects will be written.
     /// It is delayed until the stream is open.
     pub fn begin_wal_epoch(&self, key: TopicIdPartition, generation: u64, reply: OneshotSender<WalStreamPosition>) {
@@ -224,7 +229,7 @@ impl SequencedStream {
 
     /// Queues the ranges that belong to a current WAL epoch. Other ranges come from a leadership or a stream that has
     /// ended, so no producer is waiting for them and they are dropped.
-    pub fn enqueue(&self, UploadBatch { ranges, at }: UploadBatch) {
+    pub fn enqueue(&self, UploadBatch { ranges, at, .. }: UploadBatch) {
         for range in ranges {
             let epoch_generation =
                 self.open.borrow().as_ref().and_then(|open| open.wal_epochs.get(&range.key).copied());

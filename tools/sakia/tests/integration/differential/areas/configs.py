@@ -18,6 +18,7 @@ RESOURCE_TYPES = [-1, 0, 1, BROKER, BROKER_LOGGER, GROUP, 127]
 SET, DELETE, APPEND, SUBTRACT = range(4)
 POLICY, THROTTLED = "cleanup.policy", "leader.replication.throttled.replicas"
 SESSION, HEARTBEAT = "consumer.session.timeout.ms", "consumer.heartbeat.interval.ms"
+RETENTION = "log.retention.ms"
 KAFKA_TOPIC_KEYS = REPOSITORY / "engine/config/testdata/kafka-4.3.1-topic.txt"
 # These are valid for some keys, and at or just beyond a bound of others.
 VALUES = [
@@ -61,9 +62,9 @@ area.deliberate("omitted-keys", "DescribeConfigs", CONFIGS, entry=r"^4/1/|^32/\w
 area.deliberate(
     "broker-defaults", "DescribeConfigs", CONFIGS + r"\..*", entry=f"^4/1/({LOCAL_KEYS}|{OTHER_DEFAULTS})(/|$)"
 )
-area.deliberate("root-logger", "DescribeConfigs", CONFIGS + r"(\.value)?", entry="^8/1/")
-area.deliberate("static-broker-configs", "DescribeConfigs", CONFIGS + r"\.read_only", entry="^[48]/", sakia=True)
-area.deliberate("static-broker-configs", ALTER, CODE, case="alter_broker: dynamic", kafka=0, sakia=42)
+area.deliberate("loggers", "DescribeConfigs", CONFIGS + r"(\.value)?", entry="^8/1/")
+area.deliberate("restart-required", ALTER, CODE, case="alter_broker: listener", kafka=0, sakia=42)
+area.deliberate("misspelled-keys", ALTER, CODE, case="alter_broker: misspelled", kafka=0, sakia=42)
 area.deliberate("client-metrics", f"DescribeConfigs|{ALTER}", r"\w+\.error_code", entry="^16/", kafka=0, sakia=42)
 area.deliberate("share-group-configs", ALTER, CODE, case="share group", kafka=0, sakia=40)
 area.deliberate("unknown-operation", ALTER, CODE, case="config_operation=", kafka=-1, sakia=42)
@@ -202,9 +203,38 @@ def alter_group(session, version):
 @area.scenario("IncrementalAlterConfigs", first=1)
 def alter_broker(session, version):
     for label, resource_type, name, entries in [
-        ("dynamic", BROKER, "1", [("log.retention.ms", SET, "86400000")]),
-        ("dynamic default", BROKER, "", [("log.retention.ms", SET, "86400000")]),
-        ("dynamic logger", BROKER_LOGGER, "1", [("root", SET, "ERROR")]),
+        ("dynamic", BROKER, "1", [(RETENTION, SET, "86400000")]),
+        ("dynamic default", BROKER, "", [(RETENTION, SET, "86400000")]),
+        ("invalid value", BROKER, "1", [(RETENTION, SET, "soon")]),
+        ("out of range", BROKER, "", [("log.segment.bytes", SET, "1")]),
+        ("size with a unit", BROKER, "", [("log.segment.bytes", SET, "1GiB")]),
+        ("static synonym", BROKER, "", [("log.retention.hours", SET, "1")]),
+        ("delete static", BROKER, "1", [("node.id", DELETE, None)]),
+        ("local retention", BROKER, "1", [(RETENTION, SET, "1"), ("log.local.retention.ms", SET, "2")]),
+        ("append", BROKER, "", [("log.cleanup.policy", APPEND, "compact")]),
+        ("append invalid", BROKER, "", [("log.cleanup.policy", APPEND, "other")]),
+        ("append to number", BROKER, "", [(RETENTION, APPEND, "1")]),
+        ("append to unknown", BROKER, "", [("plugin.key", APPEND, "1")]),
+        ("thread pool", BROKER, "", [("num.io.threads", SET, "9")]),
+        ("invalid thread pool", BROKER, "", [("num.io.threads", SET, "0")]),
+        ("throttle", BROKER, "1", [("follower.replication.throttled.rate", SET, "0")]),
+        ("negative throttle", BROKER, "1", [("follower.replication.throttled.rate", SET, "-1")]),
+        ("cordon", BROKER, "1", [("cordoned.log.dirs", SET, "*")]),
+        ("cordon by default", BROKER, "", [("cordoned.log.dirs", SET, "*")]),
+        ("cordon unknown", BROKER, "1", [("cordoned.log.dirs", SET, "/unknown")]),
+        ("minimum", BROKER, "", [("min.insync.replicas", SET, "2")]),
+        ("minimum of a broker", BROKER, "1", [("min.insync.replicas", SET, "2")]),
+        ("no minimum", BROKER, "", [("min.insync.replicas", DELETE, None)]),
+        ("keystore", BROKER, "1", [("ssl.keystore.password", SET, "secret")]),
+        ("listener", BROKER, "1", [("listener.name.plaintext.max.connections", SET, "1000")]),
+        ("misspelled", BROKER, "", [("log.retension.ms", SET, "1")]),
+        ("logger", BROKER_LOGGER, "1", [("root", SET, "ERROR")]),
+        ("invalid level", BROKER_LOGGER, "1", [("root", SET, "error")]),
+        ("unknown logger", BROKER_LOGGER, "1", [("no.such.logger", SET, "ERROR")]),
+        ("delete root", BROKER_LOGGER, "1", [("root", DELETE, None)]),
+        ("append to logger", BROKER_LOGGER, "1", [("root", APPEND, "ERROR")]),
+        ("other logger", BROKER_LOGGER, "2", [("root", SET, "ERROR")]),
+        ("default logger", BROKER_LOGGER, "", [("root", SET, "ERROR")]),
         ("client metrics", CLIENT_METRICS, session.name(), [("interval.ms", SET, "60000")]),
         ("static", BROKER, "1", [("node.id", SET, "2")]),
         ("nothing", BROKER, "1", []),
@@ -212,6 +242,56 @@ def alter_broker(session, version):
     ]:
         request = alter_request(resource_type, name, *entries, validate_only=True)
         session.call(label, "IncrementalAlterConfigs", version, request)
+
+
+@area.scenario("IncrementalAlterConfigs", first=1)
+def broker_sources(session, version):
+    """The values are harmless, because other scenarios share the broker."""
+    topic = session.topic()
+    values = {
+        RETENTION: " 0700000000",
+        "log.flush.interval.ms": "86400000",
+        "unclean.leader.election.enable": "FALSE",
+        "leader.replication.throttled.rate": "1000000",
+        "background.threads": "10",
+        "plugin.secret": "hidden",
+    }
+    described = [
+        (BROKER, "", None),
+        (BROKER, "1", list(values)),
+        (TOPIC, topic.name, ["retention.ms", "flush.ms", "unclean.leader.election.enable"]),
+    ]
+    for name, operation in [("", SET), ("1", SET), ("", DELETE), ("1", DELETE)]:
+        label, entries = f"{name!r} {operation}", [(key, operation, value) for key, value in values.items()]
+        session.call(label, "IncrementalAlterConfigs", version, alter_request(BROKER, name, *entries))
+        wait_for_metadata(session)
+        for resource in described if (name, operation) != ("1", DELETE) else described[::2]:
+            session.call(f"{label}: {resource[0]} {resource[2]}", "DescribeConfigs", 4, describe_request(*resource))
+
+
+@area.scenario("IncrementalAlterConfigs")
+def mixed_resources(session, version):
+    requests = [
+        alter_request(BROKER_LOGGER, "1", ("root", SET, "ERROR")),
+        alter_request(TOPIC, session.topic().name, ("retention.ms", SET, "1")),
+        alter_request(BROKER, "1", ("node.id", SET, "2")),
+        alter_request(TOPIC, session.name("absent"), ("retention.ms", SET, "1")),
+        alter_request(BROKER, "", (RETENTION, SET, "1")),
+    ]
+    request = {"resources": [request["resources"][0] for request in requests], "validate_only": True}
+    session.call("local and forwarded", "IncrementalAlterConfigs", version, request)
+
+
+@area.scenario("AlterConfigs")
+def legacy_alter_broker(session, version):
+    for label, resource_type, name, configs in [
+        ("broker", BROKER, "1", {RETENTION: "1"}),
+        ("static", BROKER, "1", {"node.id": "2"}),
+        ("default without the minimum", BROKER, "", {RETENTION: "1"}),
+        ("default", BROKER, "", {RETENTION: "1", "min.insync.replicas": "1"}),
+        ("logger", BROKER_LOGGER, "1", {"root": "ERROR"}),
+    ]:
+        session.call(label, "AlterConfigs", version, replace_request(resource_type, name, configs, validate_only=True))
 
 
 @area.scenario("AlterConfigs")

@@ -1,19 +1,18 @@
-//! Handles AlterConfigs and IncrementalAlterConfigs for topics and groups. Broker configs can be changed only in
-//! `server.properties`.
+//! Handles AlterConfigs and IncrementalAlterConfigs. The rules for brokers and loggers are in `nodes`.
 //!
 //! This handler checks that the resulting config is valid, with Kafka's checks in Kafka's order. It alters one resource
 //! at a time, because two changes that are valid separately may be invalid together.
+
+mod body;
+mod nodes;
 
 use sakia_config::{BROKER_KEYS, BrokerConfig, ResourceType, TOPIC_KEYS, TopicConfig, ValueType, find_key};
 use sakia_io::yield_now;
 use sakia_metadata::Image;
 use sakia_metadata::image::{ConfigResource, Configs, PartitionImage, TopicImage, WalAck};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::BrokerId;
-use sakia_protocol::messages::alter_configs::{self, AlterConfigsRequest, AlterConfigsResponse};
 use sakia_protocol::messages::incremental_alter_configs::{
-    AlterConfigsResource, AlterConfigsResourceResponse, AlterableConfig, IncrementalAlterConfigsRequest,
-    IncrementalAlterConfigsResponse,
+    AlterConfigsResource, AlterConfigsResourceResponse, AlterableConfig,
 };
 use tracing::info;
 
@@ -27,6 +26,8 @@ use super::{
 use crate::apply::{apply_changes, check_topic_name};
 use crate::command::{ConfigChange, ConfigOperation, SetConfigs};
 use crate::limits::CONFIG_ENTRIES_MAX;
+pub use body::AlterConfigsBody;
+pub use nodes::preprocess_alter_configs;
 
 // Kafka's IDs of the operations.
 const SET: i8 = 0;
@@ -43,36 +44,23 @@ enum OtherKeys {
     Deleted,
 }
 
+impl OtherKeys {
+    fn of<R: AlterConfigsBody>() -> Self {
+        if R::REPLACES_ALL { Self::Deleted } else { Self::Kept }
+    }
+}
+
 impl ControllerApi {
-    pub(super) async fn incremental_alter_configs(
-        &self,
-        body: IncrementalAlterConfigsRequest,
-    ) -> IncrementalAlterConfigsResponse {
-        let responses = self.alter_resources(body.resources, OtherKeys::Kept, body.validate_only).await;
-        IncrementalAlterConfigsResponse { throttle_time_ms: 0, responses }
-    }
-
-    pub(super) async fn alter_configs(&self, body: AlterConfigsRequest) -> AlterConfigsResponse {
-        let set =
-            |alter_configs::AlterableConfig { name, value }| AlterableConfig { name, config_operation: SET, value };
-        let resource = |alter_configs::AlterConfigsResource { resource_type, resource_name, configs }| {
-            AlterConfigsResource { resource_type, resource_name, configs: configs.into_iter().map(set).collect() }
+    pub(super) async fn alter_configs<R: AlterConfigsBody>(&self, body: R) -> R::Response {
+        let (resources, other_keys, validate_only) = (body.resources(), OtherKeys::of::<R>(), body.is_validate_only());
+        drop(body);
+        // Log levels belong to the process, so a controller alters them even without a quorum.
+        let is_logger =
+            |resource: &AlterConfigsResource| resource.resource_type == ResourceType::BrokerLogger.to_wire();
+        let active = match resources.iter().all(is_logger) {
+            true => Ok(()),
+            false => self.wait_until_active().await.map_err(|error| propose_error(&error)),
         };
-        let response = |AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name }| {
-            alter_configs::AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name }
-        };
-        let resources = body.resources.into_iter().map(resource).collect();
-        let responses = self.alter_resources(resources, OtherKeys::Deleted, body.validate_only).await;
-        AlterConfigsResponse { throttle_time_ms: 0, responses: responses.into_iter().map(response).collect() }
-    }
-
-    async fn alter_resources(
-        &self,
-        resources: Vec<AlterConfigsResource>,
-        other_keys: OtherKeys,
-        validate_only: bool,
-    ) -> Vec<AlterConfigsResourceResponse> {
-        let active = self.wait_until_active().await.map_err(|error| propose_error(&error));
         let too_many = resources.len() > TOPICS_PER_REQUEST_MAX;
         let duplicated = duplicates(resources.iter().map(resource_key));
         let mut responses = Vec::with_capacity(resources.len());
@@ -80,16 +68,19 @@ impl ControllerApi {
             // An unchanged resource never waits, so yield to keep a large request from delaying broker heartbeats.
             yield_now().await;
             let altered = match &active {
-                Err(rejection) => Err(rejection.clone()),
-                Ok(()) if too_many => Err(invalid_request("too many resources in one request")),
-                Ok(()) if duplicated.contains(&resource_key(&resource)) => {
+                Err(rejection) if !is_logger(&resource) => Err(rejection.clone()),
+                _ if too_many => Err(invalid_request("too many resources in one request")),
+                _ if duplicated.contains(&resource_key(&resource)) => {
                     Err(invalid_request("duplicate resource in request"))
                 }
-                Ok(()) => self.alter(&resource, other_keys, validate_only).await,
+                _ if is_logger(&resource) => {
+                    nodes::alter_loggers(self.config.node_id, &resource, other_keys, validate_only)
+                }
+                _ => self.alter(&resource, other_keys, validate_only).await,
             };
             responses.push(result(resource, altered));
         }
-        responses
+        R::response(responses)
     }
 
     async fn alter(
@@ -98,20 +89,26 @@ impl ControllerApi {
         other_keys: OtherKeys,
         validate_only: bool,
     ) -> Result<(), ApiError> {
-        let _guard = self.alter_configs_lock.lock().await;
-        let planned = plan(&self.config, &self.controller.image(), resource, other_keys)?;
-        let Some(command) = planned else { return Ok(()) };
+        let guard = self.alter_configs_lock.lock().await;
+        let command = plan(&self.current_config(), &self.controller.image(), resource, other_keys)?;
         let events = self.dry_run_events(&command.clone().into()).map_err(|error| command_error(&error))?;
         // MirrorMaker periodically sends the unchanged configs of all its topics. They stay out of the log, but only a
         // controller that still leads the quorum can know that nothing changes.
         if validate_only || (events.is_empty() && self.controller.verify_leadership().await) {
             return Ok(());
         }
-        let target = if matches!(command.resource, ConfigResource::Group(_)) { "group" } else { "topic" };
+        let target = match command.resource {
+            ConfigResource::Cluster => "cluster default",
+            ConfigResource::Broker(_) => "broker",
+            ConfigResource::Topic(_) => "topic",
+            ConfigResource::Group(_) => "group",
+        };
         let changes = command.changes.len();
         self.propose(command).await?;
         info!(name = resource.resource_name, changes, "altered {target} config");
-        Ok(())
+        drop(guard);
+        // Elections must follow a new default by the time that the client gets its response.
+        self.publish_cluster_defaults().await.map_err(|error| propose_error(&error))
     }
 }
 
@@ -119,20 +116,20 @@ fn resource_key(resource: &AlterConfigsResource) -> (i8, String) {
     (resource.resource_type, resource.resource_name.clone())
 }
 
-/// Validates one resource of the request and converts it into a command. Returns `None` if there is nothing to do.
+/// Validates one resource of the request and converts it into a command.
 fn plan(
     defaults: &BrokerConfig,
     image: &Image,
     resource: &AlterConfigsResource,
     other_keys: OtherKeys,
-) -> Result<Option<SetConfigs>, ApiError> {
+) -> Result<SetConfigs, ApiError> {
     let AlterConfigsResource { resource_name: name, configs, .. } = resource;
     check_entries(configs)?;
     let none = Configs::new();
     match ResourceType::from_wire(resource.resource_type) {
-        Some(ResourceType::Topic | ResourceType::Group) if name.is_empty() => Err(invalid_request(
-            "the resource name is empty; set the defaults of topics and groups in server.properties",
-        )),
+        Some(ResourceType::Topic | ResourceType::Group) if name.is_empty() => {
+            Err(invalid_request("the resource name is empty; the defaults of topics and groups are broker configs"))
+        }
         Some(ResourceType::Topic) => {
             let current = image.topic_named(name).map_or(&none, |topic| &topic.configs);
             let changes = parse_changes(configs, current, other_keys, topic_list_default)?;
@@ -143,30 +140,25 @@ fn plan(
                 defaults.topic_defaults.with_overrides(&next).map_err(|error| invalid_config(error.to_string()))?;
             let topic = find_topic(image, name)?;
             check_transition(defaults, image, topic, &config)?;
-            Ok(Some(SetConfigs { resource: ConfigResource::Topic(topic.id), changes }))
+            Ok(SetConfigs { resource: ConfigResource::Topic(topic.id), changes })
         }
         Some(ResourceType::Group) => {
             let current = image.group_configs(name).unwrap_or(&none);
             let changes = parse_changes(configs, current, other_keys, |_| None)?;
             let validated = defaults.groups.consumer.validate_overrides(&apply_changes(current, &changes));
             validated.map_err(|error| invalid_config(error.to_string()))?;
-            Ok(Some(SetConfigs { resource: ConfigResource::Group(name.clone()), changes }))
-        }
-        Some(ResourceType::BrokerLogger) => {
-            Err(invalid_request("log levels cannot be altered dynamically; set RUST_LOG and restart the broker"))
+            Ok(SetConfigs { resource: ConfigResource::Group(name.clone()), changes })
         }
         Some(ResourceType::Broker) => {
-            let broker = name.parse().ok().and_then(BrokerId::from_wire);
-            if !name.is_empty() && !broker.is_some_and(|broker| image.brokers.contains_key(&broker)) {
-                return Err(invalid_request(&format!("`{name}` is not the ID of a registered broker")));
-            }
-            let message = "broker configs cannot be altered dynamically; edit server.properties and restart the broker";
-            if configs.is_empty() { Ok(None) } else { Err(invalid_request(message)) }
+            let is_controller = |id| id == defaults.node_id || defaults.voters.iter().any(|voter| voter.id == id);
+            nodes::plan(image, is_controller, resource, other_keys)
         }
         Some(ResourceType::ClientMetrics) => {
             Err(invalid_request("client metrics subscriptions (KIP-714) are not supported"))
         }
-        None => Err(invalid_request(&format!("unknown resource type {}", resource.resource_type))),
+        Some(ResourceType::BrokerLogger) | None => {
+            Err(invalid_request(&format!("unknown resource type {}", resource.resource_type)))
+        }
     }
 }
 
@@ -318,7 +310,7 @@ mod tests {
             AlterConfigsResource { resource_type: resource_type.to_wire(), resource_name: name.to_owned(), configs };
         let command = plan(&broker_config(), &image, &resource, other_keys).map_err(|error| error.code)?;
         let current = if resource_type == ResourceType::Topic { current } else { Configs::new() };
-        let next = apply_changes(&current, &command.map(|command| command.changes).unwrap_or_default());
+        let next = apply_changes(&current, &command.changes);
         Ok(next.into_values().collect::<Vec<_>>().join(" "))
     }
 

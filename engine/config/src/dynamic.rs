@@ -1,0 +1,310 @@
+//! Dynamic broker configs (KIP-226), which operators store in the metadata log for one node or as cluster defaults.
+//!
+//! A node's value overrides the cluster default, which overrides `server.properties`. Each thread that depends on such
+//! keys has a [`DynamicBrokerConfig`], which derives a new immutable [`BrokerConfig`] when the stored values change.
+//!
+//! No node can check a cluster default against the files of all others. A stored value that conflicts with a node's
+//! other keys is therefore skipped on that node, which uses the next source instead.
+
+use std::cell::{Ref, RefCell};
+use std::path::Path;
+use std::sync::Arc;
+
+use sakia_metadata::Image;
+use sakia_metadata::image::{ConfigResource, Configs};
+use sakia_protocol::ids::BrokerId;
+use thiserror::Error;
+
+use crate::keys::{Effect, UpdateMode};
+use crate::unsupported::{UNSUPPORTED_BROKER_KEYS, Verdict};
+use crate::values::{closest_name, invalid, validate_value};
+use crate::{
+    BROKER_KEYS, BrokerConfig, CORDONED_LOG_DIRS, ConfigError, ConfigKey, TOPIC_KEYS, UNCLEAN_ELECTION, consumer_group,
+    find_key, keys, wal,
+};
+
+/// The name under which the metadata log stores an operator's cluster default for [`UNCLEAN_ELECTION`].
+///
+/// The entry with the key's own name holds the value that elections use. The active controller derives it from all of
+/// its sources, because every voter must compute the same election from the log alone.
+const STORED_UNCLEAN_ELECTION: &str = "dynamic.unclean.leader.election.enable";
+
+/// The prefix of Kafka's keys that apply to one listener.
+const LISTENER_PREFIX: &str = "listener.name.";
+
+/// The reason that a dynamic broker config is rejected or skipped.
+#[derive(Debug, Error, PartialEq, Eq)]
+pub enum DynamicConfigError {
+    /// The key is read only at startup.
+    #[error("Cannot update these configs dynamically: [{0}]. Set the key in server.properties and restart the node.")]
+    ReadOnly(String),
+    /// The key has no cluster default.
+    #[error("Cannot update these configs at default cluster level, broker id must be specified: [{0}]")]
+    PerBroker(String),
+    /// The key is unsupported, or its value is invalid.
+    #[error(transparent)]
+    Invalid(#[from] ConfigError),
+}
+
+/// Whether dynamic values apply to all nodes or to one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DynamicScope {
+    /// The cluster defaults, which Kafka models as the broker resource with an empty name.
+    Cluster,
+    /// The values of one broker or controller.
+    Node(BrokerId),
+}
+
+impl DynamicScope {
+    /// Returns the resource under which the metadata log stores the values.
+    #[must_use]
+    pub fn resource(self) -> ConfigResource {
+        match self {
+            Self::Cluster => ConfigResource::Cluster,
+            Self::Node(id) => ConfigResource::Broker(id),
+        }
+    }
+
+    /// Returns the values of this scope as operators see them.
+    #[must_use]
+    pub fn values(self, image: &Image) -> Configs {
+        let mut values = image.configs.get(&self.resource()).cloned().unwrap_or_default();
+        if self == Self::Cluster {
+            values.remove(UNCLEAN_ELECTION);
+            if let Some(value) = values.remove(STORED_UNCLEAN_ELECTION) {
+                values.insert(UNCLEAN_ELECTION.to_owned(), value);
+            }
+        }
+        values
+    }
+
+    /// Returns the name under which the metadata log stores an operator's value for a key.
+    #[must_use]
+    pub fn stored_name(self, name: &str) -> &str {
+        if self == Self::Cluster && name == UNCLEAN_ELECTION { STORED_UNCLEAN_ELECTION } else { name }
+    }
+
+    /// Checks the rules for one value that are the same on every node.
+    ///
+    /// Kafka accepts any unknown key, because a plugin might read it. So does Sakia, unless the name is that of a
+    /// topic key or is close to that of a broker key.
+    ///
+    /// # Errors
+    /// Returns the reason that the value cannot be set in this scope.
+    pub fn validate(self, name: &str, value: &str) -> Result<(), DynamicConfigError> {
+        let unsupported = |reason| Err(ConfigError::UnsupportedKey { name: name.to_owned(), reason }.into());
+        let verdict = UNSUPPORTED_BROKER_KEYS.classify(name, value);
+        match (find_broker_key(name), verdict) {
+            (Some(key), _) if key.update_mode == UpdateMode::ReadOnly => Err(DynamicConfigError::ReadOnly(name.into())),
+            (Some(key), _) if key.update_mode == UpdateMode::PerBroker && self == Self::Cluster => {
+                Err(DynamicConfigError::PerBroker(name.to_owned()))
+            }
+            (_, Some(Verdict::Rejected(reason))) => unsupported(reason),
+            (Some(key), _) => Ok(validate_value(key, value).map(drop)?),
+            (None, Some(_)) => Err(DynamicConfigError::ReadOnly(name.to_owned())),
+            (None, None) if name.starts_with(LISTENER_PREFIX) => unsupported("Listeners cannot be reconfigured."),
+            (None, None) if ["", STORED_UNCLEAN_ELECTION].contains(&name) => unsupported("The name is reserved."),
+            (None, None) => match intended_name(name) {
+                "" => Ok(()),
+                nearest => Err(ConfigError::UnknownKey { name: name.to_owned(), nearest }.into()),
+            },
+        }
+    }
+}
+
+/// Returns the broker key that was probably meant by an unknown name, or an empty string if there is none.
+fn intended_name(name: &str) -> &'static str {
+    find_key(TOPIC_KEYS, name).map_or_else(|| closest_name(BROKER_KEYS, name), |topic_key| topic_key.default)
+}
+
+/// Looks up a supported broker key, or an unsupported one that may be set dynamically.
+pub(crate) fn find_broker_key(name: &str) -> Option<&'static ConfigKey> {
+    find_key(BROKER_KEYS, name).or_else(|| find_key(keys::INERT_DYNAMIC_KEYS, name))
+}
+
+/// Returns the default of a broker key whose value is a list, from which APPEND and SUBTRACT start.
+#[must_use]
+pub fn broker_list_default(name: &str) -> Option<&'static str> {
+    find_broker_key(name).filter(|key| crate::ValueType::of(key) == crate::ValueType::List).map(|key| key.default)
+}
+
+/// The dynamic values that concern one node.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct DynamicValues {
+    /// The cluster defaults.
+    pub cluster: Configs,
+    /// The node's own values.
+    pub node: Configs,
+}
+
+impl DynamicValues {
+    fn of(image: &Image, node: BrokerId) -> Self {
+        Self { cluster: DynamicScope::Cluster.values(image), node: DynamicScope::Node(node).values(image) }
+    }
+
+    fn get(&self, name: &str) -> Option<&String> {
+        self.node.get(name).or_else(|| self.cluster.get(name))
+    }
+
+    fn in_scope(&mut self, scope: DynamicScope) -> &mut Configs {
+        if scope == DynamicScope::Cluster { &mut self.cluster } else { &mut self.node }
+    }
+}
+
+/// A stored value that a node does not use.
+#[derive(Debug, PartialEq, Eq)]
+pub struct SkippedValue {
+    /// Where the value is stored.
+    pub scope: DynamicScope,
+    /// The name of the key.
+    pub name: String,
+    /// Why the value is not used.
+    pub error: DynamicConfigError,
+}
+
+/// One thread's view of the node's config, which follows the metadata image.
+#[derive(Debug)]
+pub struct DynamicBrokerConfig {
+    at_startup: Arc<BrokerConfig>,
+    /// The values from which `current` was derived, including the skipped ones.
+    stored: RefCell<DynamicValues>,
+    current: RefCell<Arc<BrokerConfig>>,
+}
+
+impl DynamicBrokerConfig {
+    /// Creates a view without dynamic values.
+    #[must_use]
+    pub fn new(at_startup: Arc<BrokerConfig>) -> Self {
+        Self { current: RefCell::new(at_startup.clone()), at_startup, stored: RefCell::default() }
+    }
+
+    /// Borrows the config in effect. The borrow must not be held across an `.await`.
+    #[must_use]
+    pub fn current(&self) -> Ref<'_, BrokerConfig> {
+        Ref::map(self.current.borrow(), |config| &**config)
+    }
+
+    /// Returns the config in effect, which later updates do not change.
+    #[must_use]
+    pub fn snapshot(&self) -> Arc<BrokerConfig> {
+        self.current.borrow().clone()
+    }
+
+    /// Derives the config from `image`, and returns the values that it has skipped. Returns `None` if the stored values
+    /// are those of the previous call.
+    pub fn update(&self, image: &Image) -> Option<Vec<SkippedValue>> {
+        let stored = DynamicValues::of(image, self.at_startup.node_id);
+        if *self.stored.borrow() == stored {
+            return None;
+        }
+        let (config, skipped) = resolve(&self.at_startup, &stored);
+        self.stored.replace(stored);
+        self.current.replace(Arc::new(config));
+        Some(skipped)
+    }
+
+    /// Checks that this node could use `values` in place of those that it has stored for `scope`.
+    ///
+    /// A value that is already skipped does not fail the check, so it never prevents changes of other keys.
+    ///
+    /// # Errors
+    /// Returns the first value that would be skipped, or the conflict between local and total retention.
+    pub fn validate(&self, scope: DynamicScope, values: Configs) -> Result<(), DynamicConfigError> {
+        let (current, mut before) = (self.current(), self.stored.borrow().clone());
+        let mut after = before.clone();
+        *after.in_scope(scope) = values;
+        let (config, skipped) = resolve(&self.at_startup, &after);
+        let mut in_use = current.dynamic.clone();
+        for SkippedValue { scope, name, error } in skipped {
+            let is_changed = before.in_scope(scope).get(&name) != after.in_scope(scope).get(&name);
+            if is_changed || in_use.in_scope(scope).contains_key(&name) {
+                return Err(error);
+            }
+        }
+        // As in Kafka, this rule applies to requests but not to `server.properties`. Stored values need not obey it,
+        // and skipping a longer retention time would delete records.
+        match config.topic_defaults.validate_local_retention("log.") {
+            Err(error) if current.topic_defaults.validate_local_retention("log.").is_ok() => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns the config with as many of the stored values as are valid together, and the remaining ones.
+fn resolve(at_startup: &BrokerConfig, stored: &DynamicValues) -> (BrokerConfig, Vec<SkippedValue>) {
+    let scopes = [(DynamicScope::Cluster, &stored.cluster), (DynamicScope::Node(at_startup.node_id), &stored.node)];
+    let (mut valid, mut pending, mut skipped) = (DynamicValues::default(), Vec::new(), Vec::new());
+    for (scope, values) in scopes {
+        for (name, value) in values {
+            match scope.validate(name, value) {
+                Ok(()) => {
+                    valid.in_scope(scope).insert(name.clone(), value.clone());
+                    pending.push((scope, name, value));
+                }
+                Err(error) => skipped.push(SkippedValue { scope, name: name.clone(), error }),
+            }
+        }
+    }
+    if let Ok(config) = apply(at_startup, valid) {
+        return (config, skipped);
+    }
+    // One value can make another one valid, so the values are added until a round adds none.
+    let mut config = at_startup.clone();
+    loop {
+        let (count, mut conflicts) = (pending.len(), Vec::new());
+        pending.retain(|&(scope, name, value)| {
+            let mut values = config.dynamic.clone();
+            values.in_scope(scope).insert(name.clone(), value.clone());
+            let applied = apply(at_startup, values).map(|next| config = next);
+            applied.map_err(|error| conflicts.push(SkippedValue { scope, name: name.clone(), error })).is_err()
+        });
+        if pending.len() == count {
+            skipped.extend(conflicts);
+            return (config, skipped);
+        }
+    }
+}
+
+/// Applies values that are valid on their own, and checks the constraints that involve dynamic keys.
+fn apply(at_startup: &BrokerConfig, values: DynamicValues) -> Result<BrokerConfig, DynamicConfigError> {
+    let mut config = at_startup.clone();
+    for key in BROKER_KEYS {
+        let Some(value) = values.get(key.name) else { continue };
+        match key.effect {
+            Effect::Set(set) => set(&mut config, validate_value(key, value)?),
+            Effect::TopicDefault => config.topic_defaults.apply_default(key, validate_value(key, value)?),
+            _ => {}
+        }
+    }
+    config.dynamic = values;
+    wal::set_price_source(&mut config);
+    wal::validate_upload_interval(&config.wal)?;
+    config.topic_defaults.compaction.validate("log.cleaner.")?;
+    config.topic_defaults.compression.validate()?;
+    consumer_group::validate(&config.groups.consumer)?;
+    validate_cordoned_dirs(&config)?;
+    Ok(config)
+}
+
+/// Checks `cordoned.log.dirs`. An entry must not be repeated, because the controller compares the number of entries with
+/// the number of log directories.
+pub(crate) fn validate_cordoned_dirs(config: &BrokerConfig) -> Result<(), ConfigError> {
+    let list = config.value(CORDONED_LOG_DIRS).unwrap_or_default();
+    let items = || list.split(',').map(|item| Path::new(item.trim()));
+    let matched = config.log_dirs.iter().filter(|dir| items().any(|item| item == *dir)).count();
+    if ["", "*"].contains(&list) || matched == items().count() {
+        return Ok(());
+    }
+    Err(invalid(CORDONED_LOG_DIRS, list, "must be `*` or a list of distinct entries of this broker's log.dirs"))
+}
+
+impl BrokerConfig {
+    /// Returns the trimmed text of a key from the first source that sets it, or `None` if none does.
+    #[must_use]
+    pub fn value(&self, name: &str) -> Option<&str> {
+        self.dynamic.get(name).or_else(|| self.properties.get(name)).map(|value| value.trim())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,164 @@
+//! Handles DescribeConfigs, which returns the configs of topics, groups and brokers with the source of each value.
+//!
+//! Brokers and controllers share this handler. Each node responds from its own config and metadata.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use sakia_config::{
+    BrokerConfig, ConfigDescriber, ConfigEntry, ConfigSource, ConfigSynonym, Loggers, ResourceType, TopicConfig,
+};
+use sakia_io::yield_now;
+use sakia_metadata::image::Configs;
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::BrokerId;
+use sakia_protocol::messages::describe_configs::{
+    DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse,
+    DescribeConfigsResult, DescribeConfigsSynonym,
+};
+
+use super::ControllerApi;
+use crate::apply::check_topic_name;
+
+/// The maximum number of configs that one request can describe, apart from those of distinct topics.
+///
+/// A request can repeat a resource or invent any number of groups, and would otherwise cause a response that is
+/// thousands of times larger. Further resources get `INVALID_REQUEST`.
+const EXTRA_CONFIGS_MAX: usize = 30_000;
+
+/// The number of resources after which the handler lets other tasks run, because tools describe all topics at once.
+const RESOURCES_PER_YIELD: usize = 8;
+
+/// The message starts with Kafka's default text for `INVALID_REQUEST`.
+const UNKNOWN_TYPE: &str = "This most likely occurs because of a request being malformed by the client library or the \
+     message was sent to an incompatible broker. See the broker logs for more details. The request contains an unknown \
+     resource type.";
+
+type Described = Result<Vec<ConfigEntry>, (ErrorCode, String)>;
+
+/// A node's view of the configs of topics and groups.
+pub trait ConfigRepository {
+    /// Returns the overrides and the effective config of a topic, or `None` if it does not exist.
+    fn topic(&self, name: &str) -> Option<(Configs, Rc<TopicConfig>)>;
+
+    /// Returns the overrides of a group, or `None` if it has none.
+    fn group(&self, group_id: &str) -> Option<Configs>;
+}
+
+impl ConfigRepository for ControllerApi {
+    fn topic(&self, name: &str) -> Option<(Configs, Rc<TopicConfig>)> {
+        let overrides = self.controller.image().topic_named(name)?.configs.clone();
+        let (effective, _) = self.dynamic_config.current().topic_defaults.with_committed_overrides(&overrides);
+        Some((overrides, Rc::new(effective)))
+    }
+
+    fn group(&self, group_id: &str) -> Option<Configs> {
+        self.controller.image().group_configs(group_id).cloned()
+    }
+}
+
+/// Builds the response of the node whose current config is `config`.
+pub async fn describe_configs(
+    body: DescribeConfigsRequest,
+    config: &BrokerConfig,
+    repository: &impl ConfigRepository,
+) -> DescribeConfigsResponse {
+    let describer = ConfigDescriber::new(config);
+    // As in Kafka, one unknown type fails the whole request.
+    let has_unknown_type = body.resources.iter().any(|it| ResourceType::from_wire(it.resource_type).is_none());
+    let (mut topics, mut extra_configs) = (BTreeSet::new(), 0);
+    let mut results = Vec::with_capacity(body.resources.len());
+    for (index, resource) in body.resources.iter().enumerate() {
+        if index % RESOURCES_PER_YIELD == RESOURCES_PER_YIELD - 1 {
+            yield_now().await;
+        }
+        let name = resource.resource_name.as_str();
+        let described = match ResourceType::from_wire(resource.resource_type).filter(|_| !has_unknown_type) {
+            None => invalid_request(UNKNOWN_TYPE),
+            Some(ResourceType::Topic) if topics.insert(name) => describe_topic(repository, &describer, name),
+            Some(_) if extra_configs >= EXTRA_CONFIGS_MAX => {
+                invalid_request("The request describes too many configs. Split it into several requests.")
+            }
+            Some(resource_type) => describe(config.node_id, repository, &describer, resource_type, name)
+                .inspect(|entries| extra_configs += entries.len()),
+        };
+        results.push(build_result(&body, resource, described));
+    }
+    DescribeConfigsResponse { results, ..DescribeConfigsResponse::default() }
+}
+
+fn describe(
+    node_id: BrokerId,
+    repository: &impl ConfigRepository,
+    describer: &ConfigDescriber<'_>,
+    resource_type: ResourceType,
+    name: &str,
+) -> Described {
+    match resource_type {
+        ResourceType::Topic => describe_topic(repository, describer, name),
+        ResourceType::Group if name.is_empty() => invalid_request("The group name must not be empty."),
+        ResourceType::Group => Ok(describer.group(repository.group(name).as_ref())),
+        ResourceType::Broker if name.is_empty() => Ok(describer.cluster()),
+        ResourceType::Broker | ResourceType::BrokerLogger if name.parse() != Ok(node_id.get()) => {
+            invalid_request(&format!("This is node {node_id}. Send the request to the node that it names."))
+        }
+        ResourceType::Broker => Ok(describer.broker()),
+        ResourceType::BrokerLogger => Ok(Loggers::of_process()
+            .describe()
+            .into_iter()
+            .map(|(name, level)| ConfigEntry::logger(name, level))
+            .collect()),
+        ResourceType::ClientMetrics => invalid_request("Client metrics subscriptions (KIP-714) are not supported."),
+    }
+}
+
+fn describe_topic(repository: &impl ConfigRepository, describer: &ConfigDescriber<'_>, name: &str) -> Described {
+    check_topic_name(name).map_err(|error| (ErrorCode::InvalidTopicException, error.to_string()))?;
+    // As in Kafka, this error has an empty message.
+    let (overrides, effective) = repository.topic(name).ok_or((ErrorCode::UnknownTopicOrPartition, String::new()))?;
+    Ok(describer.topic(&overrides, &effective))
+}
+
+fn invalid_request(message: &str) -> Described {
+    Err((ErrorCode::InvalidRequest, message.to_owned()))
+}
+
+fn build_result(
+    request: &DescribeConfigsRequest,
+    resource: &DescribeConfigsResource,
+    described: Described,
+) -> DescribeConfigsResult {
+    let (error, message, mut entries) = match described {
+        Ok(entries) => (ErrorCode::None, String::new(), entries),
+        Err((error, message)) => (error, message, Vec::new()),
+    };
+    // An empty list selects all keys, as a null list does.
+    if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
+        let keys: BTreeSet<&str> = keys.iter().map(String::as_str).collect();
+        entries.retain(|entry| keys.contains(&*entry.name));
+    }
+    let synonym = |ConfigSynonym { name, value, source }| DescribeConfigsSynonym {
+        name: name.into_owned(),
+        value,
+        source: source.to_wire(),
+    };
+    let config = |entry: ConfigEntry| DescribeConfigsResourceResult {
+        name: entry.name.into_owned(),
+        value: entry.value,
+        read_only: entry.is_read_only,
+        config_source: entry.source.to_wire(),
+        is_sensitive: entry.is_sensitive,
+        synonyms: entry.synonyms.into_iter().filter(|_| request.include_synonyms).map(synonym).collect(),
+        config_type: entry.value_type.to_wire(),
+        documentation: (entry.source == ConfigSource::BrokerLogger
+            || (request.include_documentation && !entry.is_sensitive))
+            .then(|| entry.documentation.to_owned()),
+    };
+    DescribeConfigsResult {
+        error_code: error.code(),
+        error_message: Some(message),
+        resource_type: resource.resource_type,
+        resource_name: resource.resource_name.clone(),
+        configs: entries.into_iter().map(config).collect(),
+    }
+}
