@@ -102,18 +102,27 @@ pub struct BrokerConfig {
     pub roles: Vec<ProcessRole>,
     /// `node.id`.
     pub node_id: BrokerId,
+    /// `cluster.id`.
+    pub cluster_id: Option<String>,
     /// `broker.rack`.
     pub rack: Option<String>,
     /// The entries of `listeners` that serve clients and other brokers.
     pub listeners: Vec<Listener>,
-    /// The advertised address of each entry of `listeners`, in the same order.
+    /// The addresses that the broker registers, which may omit some of `listeners`. The inter-broker listener is first,
+    /// because brokers of releases without named listeners connect to the first one.
     pub advertised_listeners: Vec<Listener>,
-    /// The entries of `listeners` that are named in `controller.listener.names`.
+    /// The name of the listener through which this broker connects to other brokers.
+    pub inter_broker_listener: String,
+    /// The entries of `listeners` that are named in `controller.listener.names`, in the order of that key.
     pub controller_listeners: Vec<Listener>,
+    /// The advertised address of each entry of `controller_listeners`, in the same order.
+    pub advertised_controller_listeners: Vec<Listener>,
     /// The members of the controller quorum.
     pub voters: Vec<Voter>,
-    /// `log.dirs`, which has at least one entry. A controller has exactly one.
+    /// `log.dirs`, which has at least one entry.
     pub log_dirs: Vec<PathBuf>,
+    /// The directory that contains a controller's metadata log. It may be one of `log_dirs`.
+    pub metadata_log_dir: PathBuf,
     /// The host and port of `/metrics` and the status page, or `None` if they are disabled.
     pub http_address: Option<(String, u16)>,
     /// `metrics.partitions.enable`.
@@ -222,12 +231,16 @@ impl BrokerConfig {
         let mut config = Self {
             roles: Vec::new(),
             node_id: BrokerId::new(0),
+            cluster_id: None,
             rack: None,
             listeners: Vec::new(),
             advertised_listeners: Vec::new(),
+            inter_broker_listener: String::new(),
             controller_listeners: Vec::new(),
+            advertised_controller_listeners: Vec::new(),
             voters: Vec::new(),
             log_dirs: Vec::new(),
+            metadata_log_dir: PathBuf::new(),
             http_address: None,
             partition_metrics_enabled: false,
             host,
@@ -285,14 +298,13 @@ pub(crate) fn parse_roles(config: &mut BrokerConfig, values: &ConfigValues) -> R
     let role = |name| match name {
         "broker" => Ok(ProcessRole::Broker),
         "controller" => Ok(ProcessRole::Controller),
-        other => Err(invalid(KEY, other, "must be `broker` or `controller`")),
+        other => Err(invalid(KEY, other, "must be `broker`, `controller` or `broker,controller`")),
     };
     config.roles = values.list(KEY).map(role).collect::<Result<_, _>>()?;
-    match config.roles.len() {
-        0 => Err(missing(KEY, "set it to `broker` or `controller`")),
-        1 => Ok(()),
-        _ => Err(invalid(KEY, values.text(KEY), "only one role per process is supported")),
+    if config.roles.is_empty() {
+        return Err(missing(KEY, "set it to `broker`, `controller` or `broker,controller`"));
     }
+    Ok(())
 }
 
 pub(crate) fn parse_node_id(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
@@ -305,6 +317,7 @@ pub(crate) fn parse_node_id(config: &mut BrokerConfig, values: &ConfigValues) ->
 
 pub(crate) fn parse_log_dirs(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     const KEY: &str = "log.dirs";
+    const METADATA: &str = "metadata.log.dir";
     /// The controller accepts no more directories in a registration.
     const LOG_DIRS_MAX: usize = 64;
     let dirs: Vec<PathBuf> = values.list(KEY).map(PathBuf::from).collect();
@@ -312,16 +325,29 @@ pub(crate) fn parse_log_dirs(config: &mut BrokerConfig, values: &ConfigValues) -
     if dirs.is_empty() {
         return Err(missing(KEY, "set it to the log directory, such as `/var/lib/sakia`"));
     }
-    if dirs.len() > 1 && config.has_role(ProcessRole::Controller) {
-        return reject("a controller has only one log directory");
-    }
     if dirs.len() > LOG_DIRS_MAX {
         return reject("at most 64 log directories are supported");
     }
     if dirs.iter().any(|dir| dirs.iter().filter(|other| other.starts_with(dir)).count() > 1) {
         return reject("a log directory is listed twice or is inside another one");
     }
+    config.metadata_log_dir = values.get(METADATA).optional_text().map_or_else(|| dirs[0].clone(), PathBuf::from);
+    let is_inside = |dir: &PathBuf| config.metadata_log_dir.starts_with(dir) && config.metadata_log_dir != *dir;
+    if config.has_role(ProcessRole::Broker) && dirs.iter().any(is_inside) {
+        return Err(invalid(METADATA, values.text(METADATA), "must be one of log.dirs or outside all of them"));
+    }
     config.log_dirs = dirs;
+    Ok(())
+}
+
+pub(crate) fn parse_cluster_id(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
+    const KEY: &str = "cluster.id";
+    let id = values.text(KEY);
+    // The ID is a component of object keys.
+    if id.len() > 64 || !id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_=".contains(&byte)) {
+        return Err(invalid(KEY, id, "must be at most 64 letters, digits, dashes and underscores"));
+    }
+    config.cluster_id = values.get(KEY).optional_text();
     Ok(())
 }
 
@@ -374,32 +400,9 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn wildcard_address_is_never_advertised() {
-        assert!(matches!(
-            read(&[("listeners", "PLAINTEXT://:9092")]),
-            Err(ConfigError::MissingKey { name: "advertised.listeners", .. })
-        ));
-        let wild = [("listeners", "PLAINTEXT://:9092"), ("advertised.listeners", "PLAINTEXT://0.0.0.0:9092")];
-        assert!(read(&wild).is_err());
-        let named = [("listeners", "PLAINTEXT://:9092"), ("advertised.listeners", "PLAINTEXT://b1:19092")];
-        let config = read(&named).expect("the config is valid");
-        assert_eq!(
-            config.advertised_listeners,
-            vec![Listener { name: "PLAINTEXT".into(), host: "b1".into(), port: 19092 }]
-        );
-    }
-
-    #[test]
-    fn port_zero_cannot_be_advertised_explicitly() {
-        assert!(read(&[("advertised.listeners", "PLAINTEXT://b1:0")]).is_err());
-        let config = read(&[("listeners", "PLAINTEXT://127.0.0.1:0")]).expect("the process chooses a port");
-        assert_eq!(config.advertised_listeners, config.listeners);
-    }
-
-    #[test]
-    fn ipv6_listener_is_parsed() {
-        let config = read(&[("listeners", "PLAINTEXT://[::1]:9092")]).expect("the config is valid");
-        assert_eq!(config.listeners[0].host, "::1");
+    fn metadata_log_is_in_the_first_log_directory_by_default() {
+        let dir = |value| read(&[("log.dirs", "/a,/b"), ("metadata.log.dir", value)]).ok().map(|c| c.metadata_log_dir);
+        assert_eq!(["", "/b", "/c", "/a/c"].map(dir), [Some("/a".into()), Some("/b".into()), Some("/c".into()), None]);
     }
 
     #[test]
@@ -407,50 +410,6 @@ pub(crate) mod tests {
         let session = ("broker.session.timeout.ms", "3000");
         assert!(read(&[session, ("broker.heartbeat.interval.ms", "1501")]).is_err());
         assert!(read(&[session, ("broker.heartbeat.interval.ms", "1500")]).is_ok());
-    }
-
-    const PROTOCOL_MAP: &str = "listener.security.protocol.map";
-    const CONTROLLER: [(&str, &str); 3] =
-        [("process.roles", "controller"), ("node.id", "3"), ("listeners", "CONTROLLER://127.0.0.1:9093")];
-
-    #[test]
-    fn unsupported_security_config_is_rejected_for_both_roles() {
-        // The error must name the first key of each case.
-        let cases: &[&[(&str, &str)]] = &[
-            &[(PROTOCOL_MAP, "PLAINTEXT:SASL_SSL,CONTROLLER:SASL_SSL")],
-            &[(PROTOCOL_MAP, "PLAINTEXT:PLAINTEXT, controller : ssl")],
-            &[(PROTOCOL_MAP, "CONTROLLER:SSL,CONTROLLER:PLAINTEXT")],
-            &[(PROTOCOL_MAP, "CONTROLLER:TLS")],
-            &[(PROTOCOL_MAP, "CONTROLLER")],
-            &[(PROTOCOL_MAP, "INTERNAL:SASL_PLAINTEXT"), ("inter.broker.listener.name", "INTERNAL")],
-            &[("listeners", "SSL://127.0.0.1:9093"), ("controller.listener.names", "SSL")],
-            &[("controller.listener.names", "CONTROLLER,SASL_SSL")],
-            &[("advertised.listeners", "SASL_SSL://b1:9092")],
-            &[("inter.broker.listener.name", "SSL")],
-            &[("security.inter.broker.protocol", "SASL_PLAINTEXT")],
-            &[("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer")],
-            &[("sasl.enabled.mechanisms", "PLAIN")],
-            &[("ssl.client.auth", "required")],
-            &[("ssl.keystore.location", "/etc/kafka/keystore.jks")],
-            &[("listener.name.controller.ssl.client.auth", "required")],
-        ];
-        for role in [&[][..], &CONTROLLER] {
-            for case in cases {
-                let Err(error) = read(&[role, case].concat()) else { panic!("{case:?} was accepted for {role:?}") };
-                assert!(error.to_string().contains(&format!("`{}`", case[0].0)), "{case:?}: {error}");
-            }
-        }
-        assert!(read(&[(PROTOCOL_MAP, "PLAINTEXT:SASL_SSL")]).is_err());
-    }
-
-    #[test]
-    fn protocol_map_may_list_unused_secure_listeners() {
-        let kafka_default = "PLAINTEXT:PLAINTEXT,SSL:SSL,SASL_PLAINTEXT:SASL_PLAINTEXT,SASL_SSL:SASL_SSL";
-        for map in [kafka_default.to_owned(), format!("CONTROLLER:PLAINTEXT,{kafka_default}")] {
-            for role in [&[][..], &CONTROLLER] {
-                read(&[role, &[(PROTOCOL_MAP, &map)]].concat()).expect("no listener in use requires security");
-            }
-        }
     }
 
     #[test]

@@ -298,7 +298,6 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             "`__consumer_offsets` is not compressed, and its buffers and timeouts are fixed.",
             &["offsets.commit.timeout.ms", "offsets.load.buffer.size", "offsets.topic.compression.codec"],
         ),
-        ("Brokers connect to each other through the first client listener.", &["inter.broker.listener.name"]),
         ("Listeners never wait for an authorizer, because there is none.", &["early.start.listeners"]),
         ("A broker reports a failed log directory until the controller responds.", &["log.dir.failure.timeout.ms"]),
         ("Replicas cannot be moved between log directories.", &["num.replica.alter.log.dirs.threads"]),
@@ -337,7 +336,6 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
         (
             "TLS is not supported yet.",
             &[
-                ("security.inter.broker.protocol", "PLAINTEXT"),
                 ("security.providers", ""),
                 ("ssl.allow.dn.changes", "false"),
                 ("ssl.allow.san.changes", "false"),
@@ -457,7 +455,6 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             ],
         ),
         ("The controller quorum is static.", &[("controller.quorum.auto.join.enable", "false")]),
-        ("A controller keeps its metadata log in `log.dirs`.", &[("metadata.log.dir", "")]),
         ("ZooKeeper is not supported. Use `controller.quorum.voters`.", &[("zookeeper.connect", "")]),
     ],
 };

@@ -1,6 +1,6 @@
 //! Validates raw properties against the declared keys and converts their values to Rust types.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use thiserror::Error;
@@ -118,9 +118,10 @@ impl ConfigValues {
         self.properties.get(name).is_some_and(|value| !value.trim().is_empty())
     }
 
-    /// Returns the trimmed, non-empty items of a comma-separated list.
+    /// Returns the trimmed, non-empty items of a comma-separated list. As in Kafka, repeated items are dropped.
     pub(crate) fn list(&self, name: &str) -> impl Iterator<Item = &str> {
-        self.text(name).split(',').map(str::trim).filter(|item| !item.is_empty())
+        let mut seen = BTreeSet::new();
+        self.text(name).split(',').map(str::trim).filter(move |item| !item.is_empty() && seen.insert(*item))
     }
 }
 

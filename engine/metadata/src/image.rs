@@ -590,6 +590,12 @@ impl WalAck {
 }
 
 impl BrokerImage {
+    /// Returns the advertised listener with the given name.
+    #[must_use]
+    pub fn listener(&self, name: &str) -> Option<&Listener> {
+        self.listeners.iter().find(|listener| listener.name == name)
+    }
+
     /// Returns whether the broker can be elected or join an ISR.
     #[must_use]
     pub fn is_active(&self) -> bool {

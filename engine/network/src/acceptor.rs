@@ -9,7 +9,7 @@ use sakia_io::{Listener, Stream, TaskPriority, sleep, spawn};
 use tracing::warn;
 
 use crate::close_log::CloseLog;
-use crate::connection::{Connection, ConnectionLimits, RequestHandler, serve};
+use crate::connection::{Connection, ConnectionLimits, ListenerInfo, RequestHandler, serve};
 use crate::metrics::ConnectionMetrics;
 use crate::request_memory::RequestMemory;
 
@@ -47,10 +47,11 @@ impl<H: RequestHandler> Acceptor<H> {
     }
 
     /// Accepts connections until the future is dropped. Dropping it does not close the connections that are open.
-    pub async fn run(self: Rc<Self>, listener: Listener) {
+    pub async fn run(self: Rc<Self>, listener: Listener, info: ListenerInfo) {
+        let info = Rc::new(info);
         loop {
             match listener.accept().await {
-                Ok((stream, _)) => self.admit(stream),
+                Ok((stream, _)) => self.admit(stream, info.clone()),
                 Err(error) => {
                     warn!(address = %listener.local_addr(), %error, "failed to accept a connection");
                     sleep(ACCEPT_BACKOFF).await;
@@ -60,7 +61,7 @@ impl<H: RequestHandler> Acceptor<H> {
     }
 
     /// Spawns a task for the connection, or closes it if the connection limit is reached.
-    fn admit(self: &Rc<Self>, stream: Stream) {
+    fn admit(self: &Rc<Self>, stream: Stream, listener: Rc<ListenerInfo>) {
         let config = &self.config;
         if config.open_connections.fetch_add(1, Ordering::Relaxed) >= (config.max_connections)() {
             config.open_connections.fetch_sub(1, Ordering::Relaxed);
@@ -74,8 +75,8 @@ impl<H: RequestHandler> Acceptor<H> {
         let acceptor = self.clone();
         spawn(TaskPriority::Foreground, async move {
             let Self { handler, config, close_log } = &*acceptor;
-            serve(Connection::new(stream, connection_id, config.limits), handler, &config.request_memory, close_log)
-                .await;
+            let connection = Connection::new(stream, listener, connection_id, config.limits);
+            serve(connection, handler, &config.request_memory, close_log).await;
             config.open_connections.fetch_sub(1, Ordering::Relaxed);
             if let Some(metrics) = &config.metrics {
                 metrics.record_closed();

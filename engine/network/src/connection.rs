@@ -57,6 +57,13 @@ const REQUESTS_IN_FLIGHT_MAX: usize = 32;
 /// A boxed future that stays on the current shard.
 pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 
+/// The configured listener that accepted a connection.
+#[derive(Clone, Debug, Default)]
+pub struct ListenerInfo {
+    /// The listener name in upper case. It selects the advertised addresses that the client receives.
+    pub name: String,
+}
+
 /// A request whose header has been decoded.
 pub struct Request {
     /// The request type.
@@ -76,6 +83,8 @@ pub struct Request {
     pub body_start: usize,
     /// The client's address.
     pub peer: SocketAddr,
+    /// The listener on which the request arrived.
+    pub listener: Rc<ListenerInfo>,
     /// The ID of the connection. A later connection to the same process always has a greater ID.
     pub connection_id: u64,
     /// Raised when the next request arrives on the same connection, or has to wait for this one before it is read.
@@ -275,6 +284,9 @@ enum ReadEnd {
 /// The state that a connection's reader and writer share.
 pub(crate) struct Connection {
     stream: Stream,
+    /// The peer's address. A dual-stack socket reports an IPv4 peer in IPv6 form, which is converted back here.
+    peer: SocketAddr,
+    listener: Rc<ListenerInfo>,
     id: u64,
     limits: ConnectionLimits,
     /// The in-flight requests, in request order, and their total size.
@@ -295,9 +307,11 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(crate) fn new(stream: Stream, id: u64, limits: ConnectionLimits) -> Self {
+    pub(crate) fn new(stream: Stream, listener: Rc<ListenerInfo>, id: u64, limits: ConnectionLimits) -> Self {
         Self {
+            peer: SocketAddr::new(stream.peer().ip().to_canonical(), stream.peer().port()),
             stream,
+            listener,
             id,
             limits,
             in_flight: RefCell::default(),
@@ -376,7 +390,7 @@ pub(crate) async fn serve(
 ) {
     if let Some(reason) = read_and_write(&connection, handler, memory).await {
         handler.on_connection_rejected();
-        close_log.warn(connection.stream.peer(), &reason);
+        close_log.warn(connection.peer, &reason);
     }
     let _ = connection.stream.shutdown().await;
 }
@@ -475,7 +489,8 @@ impl RequestParser<'_> {
             correlation_id: header.correlation_id,
             client_id: self.client_id.clone(),
             body_start: reader.position(),
-            peer: self.connection.stream.peer(),
+            peer: self.connection.peer,
+            listener: self.connection.listener.clone(),
             connection_id: self.connection.id,
             next_request_arrived: NextRequestSignal { arrivals: self.arrivals.clone(), position: self.parsed },
             stats: self.connection.spare_stats.borrow_mut().pop().unwrap_or_default(),

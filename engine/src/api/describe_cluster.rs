@@ -36,13 +36,13 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
     let response = context.replicas.with_image(|image| DescribeClusterResponse {
         endpoint_type: ENDPOINT_BROKERS,
         cluster_id: image.cluster_id.clone(),
-        controller_id: metadata::advertised_controller_id(&context, image),
+        controller_id: metadata::advertised_controller_id(&context, image, &request.listener.name),
         brokers: image
             .brokers
             .iter()
             .filter(|(_, broker)| body.include_fenced_brokers || broker.state != BrokerState::Fenced)
             .filter_map(|(id, broker)| {
-                let listener = broker.listeners.first()?;
+                let listener = broker.listener(&request.listener.name)?;
                 Some(DescribeClusterBroker {
                     broker_id: id.get(),
                     host: listener.host.clone(),

@@ -16,7 +16,7 @@ use sakia_protocol::messages::describe_topic_partitions::{
     DescribeTopicPartitionsResponseTopic, TopicRequest,
 };
 
-use super::metadata::{INTERNAL_TOPICS, live_leader, offline_replicas};
+use super::metadata::{INTERNAL_TOPICS, is_reachable, live_leader, offline_replicas};
 use super::{ApiContext, authorized_operations, decode, missing_topic_error, respond};
 
 /// The maximum number of partitions in one response, which is Kafka's default. The client requests the rest with the
@@ -33,7 +33,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         let topics = body.topics.iter().map(entry).collect();
         return respond(&request, &DescribeTopicPartitionsResponse { topics, ..Default::default() });
     }
-    let mut response = context.replicas.with_image(|image| build_page(image, &body));
+    let mut response = context.replicas.with_image(|image| build_page(image, &body, &request.listener.name));
     // The request has no flag for this field, so Kafka always fills it in.
     for topic in &mut response.topics {
         topic.topic_authorized_operations = authorized_operations::TOPIC;
@@ -60,7 +60,7 @@ fn topic_error(name: &str, error: ErrorCode) -> DescribeTopicPartitionsResponseT
 
 /// Builds the page that starts at the request's cursor and holds up to the requested number of partitions. Topics are
 /// sorted by name, including those that do not exist.
-fn build_page(image: &Image, body: &DescribeTopicPartitionsRequest) -> DescribeTopicPartitionsResponse {
+fn build_page(image: &Image, body: &DescribeTopicPartitionsRequest, listener: &str) -> DescribeTopicPartitionsResponse {
     let mut remaining = usize::try_from(body.response_partition_limit).unwrap_or(0).clamp(1, PARTITIONS_PER_PAGE_MAX);
     let names: BTreeSet<&str> = match body.topics.is_empty() {
         true => image.topics_by_name().map(|topic| topic.name.as_str()).collect(),
@@ -83,7 +83,7 @@ fn build_page(image: &Image, body: &DescribeTopicPartitionsRequest) -> DescribeT
         };
         let entries = topic.partitions.iter().zip(0..).skip(first).take(remaining);
         let partitions: Vec<_> =
-            entries.map(|(partition, index)| describe_partition(image, partition, index)).collect();
+            entries.map(|(partition, index)| describe_partition(image, partition, index, listener)).collect();
         let next = first + partitions.len();
         remaining -= partitions.len();
         response.topics.push(describe_topic(topic, partitions));
@@ -117,19 +117,20 @@ fn describe_partition(
     image: &Image,
     partition: &PartitionImage,
     index: i32,
+    listener: &str,
 ) -> DescribeTopicPartitionsResponsePartition {
     let leader = live_leader(image, partition);
     let ids = |brokers: &[BrokerId]| brokers.iter().map(|id| id.get()).collect::<Vec<_>>();
     DescribeTopicPartitionsResponsePartition {
         error_code: if leader.is_some() { ErrorCode::None } else { ErrorCode::LeaderNotAvailable }.code(),
         partition_index: index,
-        leader_id: BrokerId::to_wire(leader),
+        leader_id: BrokerId::to_wire(leader.filter(|leader| is_reachable(image, *leader, listener))),
         leader_epoch: partition.leader_epoch.get(),
         replica_nodes: ids(&partition.replicas),
         isr_nodes: partition.isr.iter().map(|member| member.broker.get()).collect(),
         eligible_leader_replicas: Some(ids(&partition.elr)),
         last_known_elr: Some(partition.last_known_leader.iter().map(|id| id.get()).collect()),
-        offline_replicas: offline_replicas(image, partition),
+        offline_replicas: offline_replicas(image, partition, listener),
     }
 }
 
@@ -179,7 +180,7 @@ mod tests {
         let mut request = DescribeTopicPartitionsRequest { topics, response_partition_limit: limit, cursor: None };
         let mut pages = Vec::new();
         loop {
-            let response = build_page(image, &request);
+            let response = build_page(image, &request, "PLAINTEXT");
             let entries = response.topics.iter().map(|topic| {
                 let partitions = topic.partitions.iter().map(|entry| entry.partition_index).collect();
                 (topic.name.clone().expect("every topic in the response has a name"), partitions)

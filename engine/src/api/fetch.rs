@@ -321,7 +321,7 @@ pub(super) async fn read_on_shards<T: Send + From<FetchPartitionData>>(
 /// Encodes a response, with the addresses of the leaders that it names (KIP-951).
 pub(super) fn encode_fetch_response(context: &ApiContext, request: &Request, body: FetchResponseBody<'_>) -> Response {
     let leaders: Vec<_> = body.partitions.iter().filter_map(|entry| Some(entry.data.current_leader?.0)).collect();
-    let addresses = context.replicas.metadata().endpoints(leaders);
+    let addresses = context.replicas.metadata().endpoints(leaders, &request.listener.name);
     let endpoints: Vec<NodeEndpoint<'_>> = addresses
         .iter()
         .map(|(id, host, port, rack)| NodeEndpoint { id: *id, host, port: *port, rack: rack.as_deref() })

@@ -30,11 +30,11 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         Err(close) => return close,
     };
     if request.api_version >= 4 {
-        let find = |key| find_coordinator(&context, key, body.key_type);
+        let find = |key| find_coordinator(&context, key, body.key_type, &request.listener.name);
         let coordinators = respond_to_each(body.coordinator_keys, request.api_version, String::clone, find).await;
         return respond(&request, &FindCoordinatorResponse { coordinators, ..FindCoordinatorResponse::default() });
     }
-    let found = find_coordinator(&context, body.key, body.key_type).await;
+    let found = find_coordinator(&context, body.key, body.key_type, &request.listener.name).await;
     let response = FindCoordinatorResponse {
         error_code: found.error_code,
         // In these versions Kafka also has a message for success.
@@ -51,7 +51,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
     respond(&request, &response)
 }
 
-async fn find_coordinator(context: &ApiContext, key: String, key_type: i8) -> Coordinator {
+async fn find_coordinator(context: &ApiContext, key: String, key_type: i8, listener: &str) -> Coordinator {
     let (topic, replication_factor_key) = match key_type {
         KEY_GROUP => (OFFSETS_TOPIC, "offsets.topic.replication.factor"),
         KEY_TRANSACTION => (TRANSACTION_STATE_TOPIC, "transaction.state.log.replication.factor"),
@@ -65,7 +65,7 @@ async fn find_coordinator(context: &ApiContext, key: String, key_type: i8) -> Co
         return error_entry(key, ErrorCode::CoordinatorNotAvailable, &message);
     };
     let leader = context.replicas.metadata().leader_of(&partition).map(|(leader, _)| leader);
-    let address = leader.and_then(|leader| context.replicas.metadata().endpoints(vec![leader]).pop());
+    let address = leader.and_then(|leader| context.replicas.metadata().endpoints(vec![leader], listener).pop());
     match address {
         Some((id, host, port, _)) => Coordinator {
             key,
@@ -75,6 +75,11 @@ async fn find_coordinator(context: &ApiContext, key: String, key_type: i8) -> Co
             error_code: ErrorCode::None.code(),
             error_message: Some(String::new()),
         },
+        None if leader.is_some() => error_entry(
+            key,
+            ErrorCode::CoordinatorNotAvailable,
+            &format!("{NOT_AVAILABLE} Its broker does not advertise the listener {listener}."),
+        ),
         None => error_entry(
             key,
             ErrorCode::CoordinatorNotAvailable,

@@ -3,6 +3,8 @@
 //! Read replicas are listed in the replicas and the ISR of the partitions that they replicate, because the Java
 //! consumer ignores a preferred read replica that is not listed there. Admin tools get the real assignment from
 //! `describe_topic_partitions`.
+//!
+//! A client sees only the brokers that advertise the listener to which it has connected.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -27,6 +29,9 @@ use crate::partition::has_read_replicas;
 /// The first version in which a request can select topics by id. The two before it have the field but reject its use.
 const TOPIC_IDS_FROM: i16 = 12;
 
+/// The first version whose clients know `LISTENER_NOT_FOUND`.
+const LISTENER_NOT_FOUND_FROM: i16 = 6;
+
 /// The topics that only brokers may write to. Metadata responses mark them as internal.
 pub(crate) const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC];
 
@@ -42,11 +47,12 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         RequestedTopics::Names(names) if body.allow_auto_topic_creation => create_missing(&context, names).await,
         _ => BTreeMap::new(),
     };
+    let listener = &request.listener.name;
     let mut response = context.replicas.with_image(|image| MetadataResponse {
-        brokers: brokers(image),
+        brokers: brokers(image, listener),
         cluster_id: Some(image.cluster_id.clone()),
-        controller_id: advertised_controller_id(&context, image),
-        topics: describe_requested_topics(&context, image, &requested, &creation_errors),
+        controller_id: advertised_controller_id(&context, image, listener),
+        topics: describe_requested_topics(&context, &request, image, &requested, &creation_errors),
         cluster_authorized_operations: if_requested(body.include_cluster_authorized_operations, CLUSTER),
         ..MetadataResponse::default()
     });
@@ -108,12 +114,13 @@ async fn create_missing(context: &ApiContext, names: &[&str]) -> BTreeMap<String
 
 fn describe_requested_topics(
     context: &ApiContext,
+    request: &Request,
     image: &Image,
     requested: &RequestedTopics<'_>,
     creation_errors: &BTreeMap<String, ErrorCode>,
 ) -> Vec<MetadataResponseTopic> {
     let by_name = |name: &&str| match image.topic_named(name) {
-        Some(topic) => describe_topic(context, image, topic),
+        Some(topic) => describe_topic(context, request, image, topic),
         None => {
             let error = creation_errors.get(*name).copied().unwrap_or_else(|| missing_topic_error(name));
             let is_internal = INTERNAL_TOPICS.contains(name);
@@ -121,11 +128,13 @@ fn describe_requested_topics(
         }
     };
     let by_id = |id: &TopicId| match image.topic(id) {
-        Some(topic) => describe_topic(context, image, topic),
+        Some(topic) => describe_topic(context, request, image, topic),
         None => topic_error(None, *id, ErrorCode::UnknownTopicId),
     };
     match requested {
-        RequestedTopics::All => image.topics_by_name().map(|topic| describe_topic(context, image, topic)).collect(),
+        RequestedTopics::All => {
+            image.topics_by_name().map(|topic| describe_topic(context, request, image, topic)).collect()
+        }
         RequestedTopics::Names(names) => names.iter().map(by_name).collect(),
         RequestedTopics::Ids(ids) => ids.iter().map(by_id).collect(),
     }
@@ -135,13 +144,14 @@ fn topic_error(name: Option<String>, topic_id: TopicId, error: ErrorCode) -> Met
     MetadataResponseTopic { error_code: error.code(), name, topic_id, ..MetadataResponseTopic::default() }
 }
 
-fn describe_topic(context: &ApiContext, image: &Image, topic: &TopicImage) -> MetadataResponseTopic {
-    let mut read_replicas: Vec<i32> = image.read_replicas().map(BrokerId::get).collect();
+fn describe_topic(context: &ApiContext, request: &Request, image: &Image, topic: &TopicImage) -> MetadataResponseTopic {
+    let reachable = image.read_replicas().filter(|id| is_reachable(image, *id, &request.listener.name));
+    let mut read_replicas: Vec<i32> = reachable.map(BrokerId::get).collect();
     if !read_replicas.is_empty() && !has_read_replicas(topic, &context.replicas.metadata().topic_config(topic)) {
         read_replicas.clear();
     }
     let entries = topic.partitions.iter().zip(0..).map(|(partition, index)| {
-        let mut entry = describe_partition(image, partition, index);
+        let mut entry = describe_partition(request, image, partition, index);
         entry.replica_nodes.extend(&read_replicas);
         entry.isr_nodes.extend(&read_replicas);
         entry
@@ -156,39 +166,50 @@ fn describe_topic(context: &ApiContext, image: &Image, topic: &TopicImage) -> Me
     }
 }
 
-fn describe_partition(image: &Image, partition: &PartitionImage, index: i32) -> MetadataResponsePartition {
-    let leader = live_leader(image, partition);
+fn describe_partition(
+    request: &Request,
+    image: &Image,
+    partition: &PartitionImage,
+    index: i32,
+) -> MetadataResponsePartition {
+    let listener = &request.listener.name;
+    let (leader, error) = match live_leader(image, partition) {
+        Some(leader) if is_reachable(image, leader, listener) => (Some(leader), ErrorCode::None),
+        Some(_) if request.api_version >= LISTENER_NOT_FOUND_FROM => (None, ErrorCode::ListenerNotFound),
+        _ => (None, ErrorCode::LeaderNotAvailable),
+    };
     MetadataResponsePartition {
-        error_code: if leader.is_some() { ErrorCode::None } else { ErrorCode::LeaderNotAvailable }.code(),
+        error_code: error.code(),
         partition_index: index,
         leader_id: BrokerId::to_wire(leader),
         leader_epoch: partition.leader_epoch.get(),
         replica_nodes: partition.replicas.iter().map(|id| id.get()).collect(),
         isr_nodes: partition.isr.iter().map(|member| member.broker.get()).collect(),
-        offline_replicas: offline_replicas(image, partition),
+        offline_replicas: offline_replicas(image, partition, listener),
     }
 }
 
-/// Returns the replicas whose broker is fenced or not registered, or whose log directory has failed.
-pub(super) fn offline_replicas(image: &Image, partition: &PartitionImage) -> Vec<i32> {
-    let is_offline = |id: &&BrokerId| !is_alive(image, id) || partition.offline_replicas.contains(id);
+/// Returns the replicas whose broker cannot be reached through `listener`, or whose log directory has failed.
+pub(super) fn offline_replicas(image: &Image, partition: &PartitionImage, listener: &str) -> Vec<i32> {
+    let is_offline = |id: &&BrokerId| !is_reachable(image, **id, listener) || partition.offline_replicas.contains(id);
     partition.replicas.iter().filter(is_offline).map(|id| id.get()).collect()
 }
 
-fn is_alive(image: &Image, id: &BrokerId) -> bool {
-    image.brokers.get(id).is_some_and(|broker| !broker.is_fenced())
+/// Returns whether a broker is unfenced and advertises `listener`.
+pub(super) fn is_reachable(image: &Image, id: BrokerId, listener: &str) -> bool {
+    image.brokers.get(&id).is_some_and(|broker| !broker.is_fenced() && broker.listener(listener).is_some())
 }
 
 /// Returns the leader of a partition, unless it is fenced or not registered.
 pub(super) fn live_leader(image: &Image, partition: &PartitionImage) -> Option<BrokerId> {
-    partition.leader.filter(|leader| is_alive(image, leader))
+    partition.leader.filter(|leader| image.brokers.get(leader).is_some_and(|broker| !broker.is_fenced()))
 }
 
 /// Returns the brokers that clients can connect to. As in Kafka, fenced brokers are omitted.
-fn brokers(image: &Image) -> Vec<MetadataResponseBroker> {
+fn brokers(image: &Image, listener: &str) -> Vec<MetadataResponseBroker> {
     let live = image.brokers.iter().filter(|(_, broker)| broker.state != BrokerState::Fenced);
     live.filter_map(|(id, broker)| {
-        let listener = broker.listeners.first()?;
+        let listener = broker.listener(listener)?;
         Some(MetadataResponseBroker {
             node_id: id.get(),
             host: listener.host.clone(),
@@ -201,9 +222,11 @@ fn brokers(image: &Image) -> Vec<MetadataResponseBroker> {
 
 /// Returns the broker id to advertise as the controller. As in KRaft, this is a live broker, which forwards admin
 /// requests to the real controller.
-pub(super) fn advertised_controller_id(context: &ApiContext, image: &Image) -> i32 {
+pub(super) fn advertised_controller_id(context: &ApiContext, image: &Image, listener: &str) -> i32 {
     let node_id = context.config.node_id;
-    let live = |id: &BrokerId| image.brokers.get(id).is_some_and(|b| b.state == BrokerState::Active);
+    let live = |id: &BrokerId| {
+        image.brokers.get(id).is_some_and(|b| b.state == BrokerState::Active && b.listener(listener).is_some())
+    };
     let chosen = if live(&node_id) { Some(node_id) } else { image.brokers.keys().copied().find(|id| live(id)) };
     BrokerId::to_wire(chosen)
 }

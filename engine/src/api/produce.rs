@@ -385,7 +385,7 @@ async fn await_response(context: Rc<ApiContext>, request: Request, mut pending: 
         Box::pin(add_log_start_offsets(&context, &mut pending)).await;
     }
     pending.topics.retain(|topic| !topic.partition_responses.is_empty());
-    let node_endpoints = endpoints(&context, pending.leaders);
+    let node_endpoints = endpoints(&context, pending.leaders, &request.listener.name);
     respond(&request, &ProduceResponse { responses: pending.topics, throttle_time_ms: 0, node_endpoints })
 }
 
@@ -432,12 +432,12 @@ fn partition_response(index: i32, outcome: Result<ProduceAck, PartitionError>) -
     }
 }
 
-fn endpoints(context: &ApiContext, leaders: Vec<BrokerId>) -> Vec<NodeEndpoint> {
+fn endpoints(context: &ApiContext, leaders: Vec<BrokerId>, listener: &str) -> Vec<NodeEndpoint> {
     let endpoint = |(id, host, port, rack): (BrokerId, _, u16, _)| NodeEndpoint {
         node_id: id.get(),
         host,
         port: i32::from(port),
         rack,
     };
-    context.replicas.metadata().endpoints(leaders).into_iter().map(endpoint).collect()
+    context.replicas.metadata().endpoints(leaders, listener).into_iter().map(endpoint).collect()
 }

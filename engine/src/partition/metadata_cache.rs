@@ -27,6 +27,8 @@ pub(crate) struct MetadataCache {
     loaded: Signal,
     /// Parsed topic configs. Cleared whenever any config changes.
     topic_configs: RefCell<BTreeMap<TopicId, Rc<TopicConfig>>>,
+    /// The latest registration that was reported for lacking the inter-broker listener.
+    warned_epoch: Cell<Option<BrokerEpoch>>,
 }
 
 impl MetadataCache {
@@ -38,6 +40,7 @@ impl MetadataCache {
             index: Cell::new(None),
             loaded: Signal::new(),
             topic_configs: RefCell::default(),
+            warned_epoch: Cell::new(None),
         }
     }
 
@@ -185,17 +188,39 @@ impl MetadataCache {
         self.with_image(|image| brokers.filter_map(|id| image.brokers.get(&id)).filter(is_remote).count())
     }
 
-    /// Returns the id, host, port and rack of each distinct registered broker in `brokers`.
-    pub(crate) fn endpoints(&self, mut brokers: Vec<BrokerId>) -> Vec<(BrokerId, String, u16, Option<String>)> {
+    /// Returns the id, host, port and rack of each distinct broker in `brokers` that has registered `listener`.
+    pub(crate) fn endpoints(
+        &self,
+        mut brokers: Vec<BrokerId>,
+        listener: &str,
+    ) -> Vec<(BrokerId, String, u16, Option<String>)> {
         brokers.sort_unstable();
         brokers.dedup();
         self.with_image(|image| {
             let endpoints = brokers.iter().filter_map(|id| {
                 let broker = image.brokers.get(id)?;
-                let listener = broker.listeners.first()?;
+                let listener = broker.listener(listener)?;
                 Some((*id, listener.host.clone(), listener.port, broker.rack.clone()))
             });
             endpoints.collect()
+        })
+    }
+
+    /// Returns the host and port of a broker's inter-broker listener, or `None` if it has not registered one.
+    pub(crate) fn peer_address(&self, broker: BrokerId) -> Option<(String, u16)> {
+        self.with_image(|image| {
+            let registration = image.brokers.get(&broker)?;
+            let name = &self.config.inter_broker_listener;
+            let listener = registration.listener(name);
+            if listener.is_none() && self.warned_epoch.get() < Some(registration.epoch) {
+                self.warned_epoch.set(Some(registration.epoch));
+                warn!(
+                    %broker, listener = name,
+                    "cannot connect to a broker that does not advertise the inter-broker listener; add it to that \
+                     broker's advertised.listeners, or change inter.broker.listener.name"
+                );
+            }
+            listener.map(|listener| (listener.host.clone(), listener.port))
         })
     }
 

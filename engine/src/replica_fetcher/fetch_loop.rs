@@ -121,7 +121,7 @@ fn warn_if_unreachable(peer: &PeerClient, ended: &SessionEnd, since: Instant) ->
 
 /// Creates a client that connects on its first request. Returns `None` if the leader's address is unknown.
 fn connect(replicas: &ReplicaManager, fetcher: &Fetcher) -> Option<Rc<PeerClient>> {
-    let (_, host, port, _) = replicas.metadata().endpoints(vec![fetcher.leader]).pop()?;
+    let (host, port) = replicas.metadata().peer_address(fetcher.leader)?;
     let client_id = format!("sakia-replica-{}", replicas.config.node_id);
     let address = PeerAddress { host, port, client_id, max_response_bytes: PEER_RESPONSE_BYTES_MAX };
     Some(Rc::new(

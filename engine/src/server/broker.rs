@@ -8,6 +8,7 @@ use sakia_config::BrokerConfig;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{OneshotSender, Receiver, Signal, TaskPriority, mailbox, oneshot, spawn, timeout};
 use sakia_metrics::Registry;
+use sakia_network::connection::ListenerInfo;
 use tracing::{info, warn};
 
 use crate::cluster;
@@ -19,21 +20,36 @@ use crate::remote_wal::messages::CombinerMessage;
 use crate::server::error::ServerError;
 use crate::server::http::StatusPage;
 use crate::server::log_dir::{BrokerLogDir, MAX_CHECKPOINT_REQUESTS};
-use crate::server::log_dirs;
+use crate::server::log_dirs::{self, OpenedLogDirs};
 use crate::server::mailboxes::{Mailboxes, ShardMessage};
 use crate::server::metrics::BrokerMetrics;
 use crate::server::threads::{
     CombinerResources, ShardResources, ThreadHandles, Threads, halt, stop_combiner, stop_shards,
 };
-use crate::server::{BrokerStart, SHUTDOWN_TIMEOUT, serve_http, socket_addresses};
+use crate::server::{BrokerStart, SHUTDOWN_TIMEOUT, serve_http, socket_address};
 use crate::tiered_storage::TieredStorageResources;
 
 /// Runs the broker until `stop` is raised or a fatal error occurs.
 pub(super) async fn run_broker(start: BrokerStart, stop: Signal, handles: ThreadHandles) -> Result<(), ServerError> {
-    let BrokerStart { config, spawner, store, registry, prefix, store_capabilities, tier } = start;
     let failure = Signal::new();
-    let log_dirs = log_dirs::open(&config, failure.clone()).await?;
-    let listen = socket_addresses(&config.listeners)?;
+    let log_dirs = log_dirs::open(&start.config, failure.clone()).await?;
+    run_on_log_dirs(start, log_dirs, failure, stop, handles).await
+}
+
+/// Like [`run_broker`], with log directories that are open already. Raising `failure` stops the broker immediately.
+pub(super) async fn run_on_log_dirs(
+    start: BrokerStart,
+    log_dirs: OpenedLogDirs,
+    failure: Signal,
+    stop: Signal,
+    handles: ThreadHandles,
+) -> Result<(), ServerError> {
+    let BrokerStart { config, spawner, store, registry, prefix, store_capabilities, tier } = start;
+    let listen = config
+        .listeners
+        .iter()
+        .map(|listener| Ok((socket_address(listener)?, ListenerInfo { name: listener.name.clone() })));
+    let listen = listen.collect::<Result<_, ServerError>>()?;
     let (mailboxes, inboxes) = Mailboxes::new(config.shards, store.is_some());
     let (checkpoint, checkpoints): (Vec<_>, Vec<_>) =
         config.log_dirs.iter().map(|_| mailbox::<OneshotSender<()>>(MAX_CHECKPOINT_REQUESTS)).unzip();
@@ -168,6 +184,5 @@ async fn run_until_stopped(
             warn!(%log_dir, %error, "failed to record the clean shutdown; the next start will recover the logs");
         }
     }
-    info!("stopped");
     Ok(())
 }

@@ -1,23 +1,59 @@
-//! The thread of a controller process.
+//! The thread of a controller.
 
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::sync::Arc;
 
+use sakia_config::BrokerConfig;
 use sakia_controller::Controller;
 use sakia_controller::server::ControllerProcess;
-use sakia_io::{Signal, TaskPriority, spawn};
-use sakia_log::checkpoint::LogDirRole;
+use sakia_io::{Signal, TaskPriority, random_bytes, spawn};
+use sakia_protocol::ids::Uuid;
 
-use super::{log_dir, log_dir_identity};
+use super::log_dir;
+use super::log_dir_identity::{self, DirIdentity};
 use crate::server::error::ServerError;
 use crate::server::http::StatusPage;
 use crate::server::{ControllerStart, serve_http};
 
-/// Runs the controller until `stop` is raised or a fatal error occurs.
+/// The identity of `metadata.log.dir`.
+pub(super) struct MetadataDir {
+    directory_id: Uuid,
+    /// The cluster id that `kafka-storage format` has left in the directory.
+    formatted_cluster_id: Option<String>,
+    /// Whether the controller has to write `meta.properties`.
+    needs_identity: bool,
+}
+
+impl MetadataDir {
+    /// Checks that the directory belongs to this node, and that no other directory contains a metadata log.
+    pub(super) async fn check(config: &BrokerConfig) -> Result<Self, ServerError> {
+        let identity = log_dir_identity::check(&config.metadata_log_dir, config).await?;
+        log_dir_identity::check_for_misplaced_metadata_log(config).await?;
+        let new = |formatted_cluster_id| Self {
+            directory_id: Uuid::from_bytes(random_bytes()),
+            formatted_cluster_id,
+            needs_identity: true,
+        };
+        Ok(match identity {
+            DirIdentity::Missing => new(None),
+            DirIdentity::Formatted { cluster } => new(Some(cluster)),
+            DirIdentity::Existing(identity) => {
+                Self { directory_id: identity.directory, formatted_cluster_id: None, needs_identity: false }
+            }
+        })
+    }
+
+    /// Leaves `meta.properties` to the broker, which uses the same directory.
+    pub(super) fn share_with_broker(&mut self, directory_id: Uuid) {
+        (self.directory_id, self.needs_identity) = (directory_id, false);
+    }
+}
+
+/// Runs a process that is only a controller until `stop` is raised or a fatal error occurs.
 pub(super) async fn run_controller(start: ControllerStart, stop: Signal) -> Result<(), ServerError> {
-    let path = &start.config.log_dirs[0];
-    let identity = log_dir_identity::check(path, start.config.node_id, LogDirRole::Controller).await?;
-    let _lock = log_dir::lock(path).await?;
+    let dir = MetadataDir::check(&start.config).await?;
+    let _lock = log_dir::lock(&start.config.metadata_log_dir).await?;
     let running_controller: Rc<RefCell<Option<Controller>>> = Rc::default();
     if let Some((host, port)) = start.config.http_address.clone() {
         let status: Rc<dyn Fn() -> StatusPage> = {
@@ -26,12 +62,23 @@ pub(super) async fn run_controller(start: ControllerStart, stop: Signal) -> Resu
         };
         serve_http(&host, port, start.registry.clone(), status)?;
     }
-    if identity.is_none() {
-        spawn(
-            TaskPriority::Background,
-            log_dir_identity::write_controller_identity(start.config.clone(), running_controller.clone()),
-        )
-        .detach();
+    run_in_dir(start, dir, running_controller, stop).await
+}
+
+/// Runs the controller in a directory that the caller has locked.
+pub(super) async fn run_in_dir(
+    mut start: ControllerStart,
+    dir: MetadataDir,
+    running_controller: Rc<RefCell<Option<Controller>>>,
+    stop: Signal,
+) -> Result<(), ServerError> {
+    if dir.formatted_cluster_id.is_some() {
+        Arc::make_mut(&mut start.config).cluster_id = dir.formatted_cluster_id;
+    }
+    if dir.needs_identity {
+        let (config, controller) = (start.config.clone(), running_controller.clone());
+        let write = log_dir_identity::write_controller_identity(config, dir.directory_id, controller);
+        spawn(TaskPriority::Background, write).detach();
     }
     sakia_controller::server::run(ControllerProcess {
         config: start.config,

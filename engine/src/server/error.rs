@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use sakia_config::Listener;
 use sakia_log::checkpoint::LogDirRole;
 use sakia_protocol::ids::BrokerId;
 
@@ -24,6 +25,26 @@ pub(super) enum ServerError {
     )]
     LogDirOfOtherNode { path: PathBuf, owner: BrokerId, owner_role: LogDirRole, node: BrokerId, role: LogDirRole },
     #[error(
+        "log directory {} belongs to cluster {owner}, but cluster.id (or CLUSTER_ID) is {configured}; correct or \
+         remove that setting",
+        path.display()
+    )]
+    LogDirOfOtherCluster { path: PathBuf, owner: String, configured: String },
+    #[error(
+        "log directory {} contains data of Apache Kafka, which Sakia cannot take over and has not changed; use an \
+         empty directory, and copy the records as docs/MIGRATING.md describes",
+        path.display()
+    )]
+    LogDirOfKafka { path: PathBuf },
+    #[error(
+        "log directory {} contains a metadata log, but is not metadata.log.dir, which defaults to the first of \
+         log.dirs; set that key to it",
+        path.display()
+    )]
+    MisplacedMetadataLog { path: PathBuf },
+    #[error("log directory {} contains the metadata log and has failed; see the preceding error", path.display())]
+    MetadataLogDirFailed { path: PathBuf },
+    #[error(
         "log directories {} and {} have the same directory.id, so they are the same directory or copies of each \
          other; remove one of them from log.dirs",
         first.display(), second.display()
@@ -38,8 +59,8 @@ pub(super) enum ServerError {
     DuplicatePartition { partition: String, first: PathBuf, second: PathBuf },
     #[error("every log directory failed before all logs were closed; see the preceding error")]
     LogDirFailed,
-    #[error("listener {listener}: `{host}` is not an IP address; put host names in advertised.listeners")]
-    InvalidListenerHost { listener: String, host: String },
+    #[error("the host of listener {0} is not an IP address")]
+    InvalidListenerHost(Listener),
     #[error("failed to start the HTTP server on {address}: {source}")]
     Http { address: SocketAddr, source: io::Error },
     #[error("failed to start thread {name}: {source}")]

@@ -10,15 +10,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use sakia_config::BrokerConfig;
+use sakia_controller::server::METADATA_LOG_DIR;
 use sakia_io::{Signal, random_bytes};
-use sakia_log::checkpoint::{LogDirRole, MetaProperties, MetadataCheckpoint};
+use sakia_log::checkpoint::MetadataCheckpoint;
 use sakia_log::log_dir::{self, LogDir};
 use sakia_protocol::ids::{BrokerEpoch, Uuid};
 use tracing::{error, warn};
 
 use super::error::ServerError;
 use super::log_dir::{BrokerLogDir, lock};
-use super::log_dir_identity;
+use super::log_dir_identity::{self, DirIdentity};
 use crate::partition::log_dir::{LogDirContents, LogDirOrigin, LogDirState, LogDirs};
 
 /// The log directories of a broker that is starting.
@@ -27,7 +28,7 @@ pub(super) struct OpenedLogDirs {
     pub(super) shared: Arc<LogDirs>,
     /// The directories that this process has locked.
     pub(super) locked: Vec<Rc<BrokerLogDir>>,
-    /// `cluster.id`, or `None` if every directory is new.
+    /// `cluster.id`, or `None` if every directory is new and the key is not set.
     pub(super) cluster_id: Option<String>,
     /// The kernel's boot id.
     pub(super) boot_id: Option<String>,
@@ -40,9 +41,12 @@ pub(super) struct OpenedLogDirs {
 pub(super) async fn open(config: &BrokerConfig, fatal_error: Signal) -> Result<OpenedLogDirs, ServerError> {
     let mut identities = Vec::new();
     for path in &config.log_dirs {
-        identities.push(log_dir_identity::check(path, config.node_id, LogDirRole::Broker).await);
+        match log_dir_identity::check(path, config).await {
+            identity @ (Ok(_) | Err(ServerError::ReadLogDir { .. })) => identities.push(identity),
+            Err(error) => return Err(error),
+        }
     }
-    let cluster_id = check_identities(config, &identities)?;
+    let cluster_id = check_identities(config, &identities)?.or_else(|| config.cluster_id.clone());
     let mut locked = Vec::new();
     let states = match read_all(config, identities, &mut locked).await {
         Ok(states) => states,
@@ -61,24 +65,26 @@ pub(super) async fn open(config: &BrokerConfig, fatal_error: Signal) -> Result<O
     Ok(OpenedLogDirs { locked: locked.collect(), shared, cluster_id, boot_id, previous_epoch })
 }
 
-type Identity = Result<Option<MetaProperties>, ServerError>;
+type Identity = Result<DirIdentity, ServerError>;
 
 /// Checks that the directories are distinct and belong to one cluster, and returns its id.
 fn check_identities(config: &BrokerConfig, identities: &[Identity]) -> Result<Option<String>, ServerError> {
     let paths = config.log_dirs.iter().zip(identities);
-    let known: Vec<_> = paths.filter_map(|(path, identity)| Some((path, identity.as_ref().ok()?.as_ref()?))).collect();
+    let known: Vec<_> = paths
+        .filter_map(|(path, identity)| Some((path, identity.as_ref().ok().filter(|found| found.cluster().is_some())?)))
+        .collect();
     for (position, (path, identity)) in known.iter().enumerate() {
         for (other_path, other) in &known[..position] {
             let (first, second) = ((*other_path).clone(), (*path).clone());
-            if identity.directory == other.directory {
+            if identity.directory().is_some_and(|id| other.directory() == Some(id)) {
                 return Err(ServerError::DuplicateLogDir { first, second });
             }
-            if identity.cluster != other.cluster {
+            if identity.cluster() != other.cluster() {
                 return Err(ServerError::LogDirsOfDifferentClusters { first, second });
             }
         }
     }
-    Ok(known.first().map(|(_, identity)| identity.cluster.clone()))
+    Ok(known.first().and_then(|(_, identity)| identity.cluster().cloned()))
 }
 
 /// Returns the state of every directory, and adds those that it locks to `locked`, with their positions.
@@ -118,19 +124,20 @@ async fn read_all(
 async fn open_one(path: &Path, identity: Identity) -> Result<(LogDir, LogDirContents), ServerError> {
     let identity = identity?;
     let dir = lock(path).await?;
-    let contents = read_contents(&dir, identity).await;
+    let contents = read_contents(&dir, identity.directory()).await;
     Ok((dir, contents.map_err(|source| ServerError::ReadLogDir { path: path.to_owned(), source })?))
 }
 
-async fn read_contents(dir: &LogDir, identity: Option<MetaProperties>) -> io::Result<LogDirContents> {
+async fn read_contents(dir: &LogDir, directory_id: Option<Uuid>) -> io::Result<LogDirContents> {
     let path = dir.path();
-    let (origin, directory_id) = match identity {
-        Some(identity) => (LogDirOrigin::Existing, identity.directory),
+    let (origin, directory_id) = match directory_id {
+        Some(id) => (LogDirOrigin::Existing, id),
         None => (LogDirOrigin::New, Uuid::from_bytes(random_bytes())),
     };
     let metadata_checkpoint = MetadataCheckpoint::read(path).await?;
     let mut contents = LogDirContents { origin, directory_id, metadata_checkpoint, ..LogDirContents::default() };
-    for partition in log_dir::partitions(path).await? {
+    // The metadata log of a combined node is named like a partition, but belongs to the controller.
+    for partition in log_dir::partitions(path).await?.into_iter().filter(|dir| dir.name() != METADATA_LOG_DIR) {
         if let Some(topic_id) = log_dir::read_topic_id(&path.join(partition.name())).await? {
             contents.topic_ids.insert(partition.clone(), topic_id);
         }

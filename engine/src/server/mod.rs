@@ -1,18 +1,20 @@
-//! Starts, connects and stops the threads of a broker or controller process.
+//! Starts, connects and stops the threads of a process that is a broker, a controller or both.
 //!
-//! `sakia server` and the simulator call [`start_broker`] or [`start_controller`]. The first thread is the control
-//! thread. In a broker it locks the log directories and starts the shards and the combiner. A clean shutdown has four
-//! steps, in an order that loses no records:
+//! `sakia server` and the simulator call [`start_broker`], [`start_controller`] or [`start_combined`]. The first thread
+//! is the control thread. In a broker it locks the log directories and starts the shards and the combiner. A clean
+//! shutdown has these steps, in an order that loses no records:
 //!
 //! 1. The controller moves leadership to other brokers.
 //! 2. The shards flush and close their logs.
 //! 3. The combiner finishes its requests in flight.
 //! 4. The clean shutdown marker is written in each log directory.
+//! 5. The controller of a combined process stops.
 //!
 //! The marker is removed before anything is written, and is written again only after every log is closed. After a fatal
 //! error all threads stop immediately.
 
 mod broker;
+mod combined;
 mod controller;
 mod disk_reserve;
 mod error;
@@ -45,6 +47,7 @@ use tracing::{error, info};
 use self::error::ServerError;
 use crate::cluster::store_capabilities::StoreCapabilities;
 use crate::server::broker::run_broker;
+use crate::server::combined::run_combined;
 use crate::server::controller::run_controller;
 use crate::server::http::StatusPage;
 use crate::tiered_storage::TieredStoreFactory;
@@ -141,6 +144,20 @@ impl ServerHandle {
 /// Fails if the control thread cannot be started. Later errors are logged and end the process as
 /// [`ExitReason::Failed`].
 pub fn start_broker(start: BrokerStart) -> io::Result<ServerHandle> {
+    start_broker_with(start, None)
+}
+
+/// Starts a broker and a controller in one process. Both must have the same config and registry, which the broker
+/// serves over HTTP. A fatal error in either stops both.
+///
+/// # Errors
+/// Fails if the control thread cannot be started. Later errors are logged and end the process as
+/// [`ExitReason::Failed`].
+pub fn start_combined(broker: BrokerStart, controller: ControllerStart) -> io::Result<ServerHandle> {
+    start_broker_with(broker, Some(controller))
+}
+
+fn start_broker_with(start: BrokerStart, controller: Option<ControllerStart>) -> io::Result<ServerHandle> {
     let stop = Signal::new();
     let failed = Arc::new(AtomicBool::new(false));
     let threads: ThreadHandles = Arc::new(Mutex::new(Vec::new()));
@@ -152,9 +169,16 @@ pub fn start_broker(start: BrokerStart) -> io::Result<ServerHandle> {
             spec,
             Box::new(move || {
                 Box::pin(async move {
-                    if let Err(error) = run_broker(start, stop, threads).await {
-                        error!("{error}");
-                        failed.store(true, Ordering::Release);
+                    let result = match controller {
+                        Some(controller) => run_combined(start, controller, stop, threads).await,
+                        None => run_broker(start, stop, threads).await,
+                    };
+                    match result {
+                        Ok(()) => info!("stopped"),
+                        Err(error) => {
+                            error!("{error}");
+                            failed.store(true, Ordering::Release);
+                        }
                     }
                 })
             }),
@@ -192,20 +216,9 @@ pub fn start_controller(start: ControllerStart) -> io::Result<ServerHandle> {
     Ok(ServerHandle { stop, failed, control, threads: Arc::default() })
 }
 
-/// Returns the addresses to bind. Host names other than `localhost` are not resolved.
-fn socket_addresses(listeners: &[Listener]) -> Result<Vec<SocketAddr>, ServerError> {
-    let resolve = |listener: &Listener| {
-        let host = match listener.host.as_str() {
-            "" => "0.0.0.0",
-            "localhost" => "127.0.0.1",
-            host => host,
-        };
-        let ip = host
-            .parse()
-            .map_err(|_| ServerError::InvalidListenerHost { listener: listener.name.clone(), host: host.to_owned() })?;
-        Ok(SocketAddr::new(ip, listener.port))
-    };
-    listeners.iter().map(resolve).collect()
+/// Returns the address to bind. The caller of [`start_broker`] or [`start_controller`] resolves host names.
+fn socket_address(listener: &Listener) -> Result<SocketAddr, ServerError> {
+    listener.socket_address().ok_or_else(|| ServerError::InvalidListenerHost(listener.clone()))
 }
 
 fn serve_http(
@@ -214,12 +227,8 @@ fn serve_http(
     registry: Registry,
     status: Rc<dyn Fn() -> StatusPage>,
 ) -> Result<(), ServerError> {
-    let listener = Listener { name: "http".to_owned(), host: host.to_owned(), port };
-    for address in socket_addresses(&[listener])? {
-        http::serve(address, registry.clone(), status.clone())
-            .map_err(|source| ServerError::Http { address, source })?;
-    }
-    Ok(())
+    let address = socket_address(&Listener { name: "http".to_owned(), host: host.to_owned(), port })?;
+    http::serve(address, registry, status).map_err(|source| ServerError::Http { address, source })
 }
 
 #[cfg(test)]
@@ -296,7 +305,7 @@ mod tests {
             ("listeners", "PLAINTEXT://:9092"),
             ("advertised.listeners", "PLAINTEXT://broker:9092"),
             ("controller.quorum.voters", "9@control:9093"),
-            // Host names are not resolved, so this fails after all threads have started.
+            // The engine does not resolve host names, so this fails after all threads have started.
             ("http.host", "nowhere"),
         ];
         let texts: BTreeMap<String, String> = texts.map(|(name, value)| (name.to_owned(), value.to_owned())).into();

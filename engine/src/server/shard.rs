@@ -10,7 +10,7 @@ use std::time::Duration;
 use sakia_config::BrokerConfig;
 use sakia_io::{Listener, OneshotSender, Receiver, Sender, Signal, TaskPriority, open_files_limit, sleep, spawn};
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
-use sakia_network::connection::ConnectionLimits;
+use sakia_network::connection::{ConnectionLimits, ListenerInfo};
 use sakia_network::request_memory::RequestMemory;
 use tracing::error;
 
@@ -46,7 +46,7 @@ pub(super) struct ShardStart {
     pub metrics: Arc<BrokerMetrics>,
     pub log_dirs: Arc<LogDirs>,
     /// The addresses to listen on. Every shard binds all of them.
-    pub listen: Vec<SocketAddr>,
+    pub listen: Vec<(SocketAddr, ListenerInfo)>,
     /// For each log directory, requests an immediate write of its checkpoint files.
     pub checkpoint: Vec<Sender<OneshotSender<()>>>,
     /// Where the shard publishes the index of the last metadata that it has applied.
@@ -248,11 +248,11 @@ pub(super) async fn run(start: ShardStart) {
         metrics: Some(start.metrics.api.sockets.connections(&start.id.index().to_string())),
     };
     let acceptor = Acceptor::new(BrokerApi::new(shard.api.clone()), acceptor_config);
-    for address in start.listen {
+    for (address, info) in start.listen {
         match Listener::bind(address) {
-            Ok(listener) => spawn(TaskPriority::Foreground, acceptor.clone().run(listener)).detach(),
+            Ok(listener) => spawn(TaskPriority::Foreground, acceptor.clone().run(listener, info)).detach(),
             Err(error) => {
-                error!(%address, %error, "failed to bind listener");
+                error!(listener = info.name, %address, %error, "failed to bind listener");
                 start.failure.raise();
             }
         }

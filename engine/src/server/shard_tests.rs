@@ -161,7 +161,10 @@ impl Harness {
                 mailboxes: mailboxes.clone(),
                 metrics: metrics.clone(),
                 log_dirs: log_dirs.clone(),
-                listen: vec![SocketAddr::from(([0, 0, 0, 0], PORT))],
+                listen: vec![(
+                    SocketAddr::from(([0, 0, 0, 0], PORT)),
+                    sakia_network::connection::ListenerInfo { name: "PLAINTEXT".to_owned() },
+                )],
                 checkpoint: vec![checkpoint.clone()],
                 applied_metadata_index: applied[number].clone(),
                 failure: failure.clone(),

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use sakia_config::BrokerConfig;
 use sakia_io::{OneshotSender, Receiver, Sender, ShardHandle, ShardMain, ShardSpec, Signal, Spawner, oneshot, timeout};
+use sakia_network::connection::ListenerInfo;
 use sakia_network::request_memory::RequestMemory;
 use tracing::warn;
 
@@ -45,7 +46,7 @@ pub(super) struct Threads<'a> {
 pub(super) struct ShardResources {
     pub(super) log_dirs: Arc<LogDirs>,
     pub(super) checkpoint: Vec<Sender<OneshotSender<()>>>,
-    pub(super) listen: Vec<SocketAddr>,
+    pub(super) listen: Vec<(SocketAddr, ListenerInfo)>,
     pub(super) applied_metadata_indexes: Arc<[Arc<AtomicI64>]>,
     pub(super) tier: Option<TieredStorageResources>,
 }

@@ -79,7 +79,7 @@ struct Connections(RefCell<BTreeMap<BrokerId, Rc<PeerClient>>>);
 impl Connections {
     /// Returns the connection to a broker, and replaces it if the broker's address has changed.
     fn get(&self, replicas: &ReplicaManager, broker: BrokerId) -> Option<Rc<PeerClient>> {
-        let (_, host, port, _) = replicas.metadata().endpoints(vec![broker]).pop()?;
+        let (host, port) = replicas.metadata().peer_address(broker)?;
         let mut peers = self.0.borrow_mut();
         let existing = peers.get(&broker).filter(|peer| (&peer.address().host, peer.address().port) == (&host, port));
         if let Some(peer) = existing {

@@ -11,9 +11,11 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_config::BrokerConfig;
+use sakia_config::{BrokerConfig, ProcessRole};
 use sakia_engine::cluster::store_capabilities::StoreCapabilities;
-use sakia_engine::server::{BrokerStart, ControllerStart, ServerHandle, StoreFactory, start_broker, start_controller};
+use sakia_engine::server::{
+    BrokerStart, ControllerStart, ServerHandle, StoreFactory, start_broker, start_combined, start_controller,
+};
 use sakia_engine::tiered_storage::TieredStoreFactory;
 use sakia_io::sim::{Client, Crash, Machine, World};
 use sakia_io::{ShardHandle, ShardMain, ShardSpec, Spawner, fs, sleep};
@@ -160,9 +162,7 @@ impl Cluster {
     pub fn start_controller(&mut self, number: usize) {
         let node = &mut self.controllers[number];
         node.prepare_start(&self.world);
-        let start =
-            ControllerStart { config: node.config.clone(), spawner: node.spawner(), registry: node.registry.clone() };
-        node.running = Some(start_controller(start).expect("the machine is up"));
+        node.running = Some(start_controller(node.controller_start()).expect("the machine is up"));
     }
 
     pub fn start_broker(&mut self, number: usize) {
@@ -183,7 +183,11 @@ impl Cluster {
             store_capabilities: capabilities,
             tier: node.config.tiered_storage.enabled.then_some(tier),
         };
-        node.running = Some(start_broker(start).expect("the machine is up"));
+        let started = match node.config.has_role(ProcessRole::Controller) {
+            true => start_combined(start, node.controller_start()),
+            false => start_broker(start),
+        };
+        node.running = Some(started.expect("the machine is up"));
     }
 
     /// Crashes the broker's machine. Does nothing if it is already down.
@@ -362,6 +366,17 @@ impl Node {
             boots: 0,
             is_booted: false,
         }
+    }
+
+    fn controller_start(&self) -> ControllerStart {
+        ControllerStart { config: self.config.clone(), spawner: self.spawner(), registry: self.registry.clone() }
+    }
+
+    /// Changes keys of `server.properties` for the next start.
+    pub fn set_properties(&mut self, pairs: &[(&str, &str)]) {
+        let mut props = self.config.properties.clone();
+        props.extend(pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
+        self.config = Arc::new(BrokerConfig::from_properties(&props).expect("the configuration should be valid").0);
     }
 
     /// Sets the number of shards for the next start.

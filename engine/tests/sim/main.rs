@@ -55,6 +55,7 @@ mod control_traffic;
 mod controllers;
 mod corruption;
 mod delete_records;
+mod deployment;
 mod direct_reads;
 mod disk_corruption;
 mod disk_full;

@@ -15,6 +15,7 @@ mod error;
 mod group;
 mod host;
 mod lag;
+mod listeners;
 mod log_dump;
 mod output;
 mod pinning;
@@ -46,7 +47,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run a broker or a controller
+    /// Run a broker, a controller, or both
     Server(server::ServerArgs),
     /// Run an S3-compatible server for development and tests
     Bucket(bucket::BucketArgs),

@@ -1,12 +1,9 @@
-//! `sakia server`: runs one broker or controller.
+//! `sakia server`: runs a broker, a controller, or both in one process.
 //!
 //! The command reads the configuration, checks the machine, starts the threads, and shuts down cleanly on a signal. The
 //! exit code is 0 after a clean shutdown, 1 after a fatal error or a shutdown timeout, and 2 if the process did not
 //! start.
 
-use std::net::{IpAddr, SocketAddr, TcpListener};
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr as SocketName, UnixListener};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -14,10 +11,11 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use sakia_config::{BrokerConfig, Listener, Loggers, ProcessRole};
+use sakia_config::{BrokerConfig, Loggers, ProcessRole};
 use sakia_engine::cluster::store_capabilities::StoreCapabilities;
 use sakia_engine::server::{
-    BrokerStart, ControllerStart, ExitReason, ServerHandle, StoreFactory, start_broker, start_controller,
+    BrokerStart, ControllerStart, ExitReason, ServerHandle, StoreFactory, start_broker, start_combined,
+    start_controller,
 };
 use sakia_engine::tiered_storage::TieredStoreFactory;
 use sakia_io::{ThreadSpawner, with_bulk_threads};
@@ -29,15 +27,10 @@ use tracing_subscriber::EnvFilter;
 
 use crate::error::CliError;
 use crate::stop::Input;
-use crate::{host, pinning, process_metrics, properties, stop, store};
+use crate::{host, listeners, pinning, process_metrics, properties, stop, store};
 
 /// The time limit for a clean shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long to wait for a port to become free. The kernel tears down the io_uring of a killed process, and with it the
-/// listening sockets, shortly after the process itself.
-const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
-const PORT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Arguments of `sakia server`.
 #[derive(Args)]
@@ -75,12 +68,11 @@ pub(crate) fn init_logging() {
 pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
     init_logging();
     let mut config = read_config(args)?;
-    sakia_io::preflight(&config.log_dirs).map_err(CliError::preflight)?;
+    check_machine(&config)?;
     let pinning = config.has_role(ProcessRole::Broker).then(|| pinning::apply(&mut config)).transpose()?;
     let lowered = limit_connections(&mut config);
-    choose_ports(&mut config)?;
+    let _ports = listeners::prepare(&mut config)?;
     let config = Arc::new(config);
-    let _ports = reserve_ports(&config)?;
     let (sender, events) = mpsc::channel();
     let signals = sender.clone();
     stop::on_signal(signals, || ServerEvent::Stop("signal")).map_err(CliError::failed)?;
@@ -112,12 +104,24 @@ fn read_config(args: &ServerArgs) -> Result<BrokerConfig, CliError> {
     Ok(config)
 }
 
+/// Checks the kernel, the limits of the process and the directories of its roles.
+fn check_machine(config: &BrokerConfig) -> Result<(), CliError> {
+    let metadata_dir = std::slice::from_ref(&config.metadata_log_dir);
+    config.roles.iter().try_for_each(|role| {
+        let dirs = if *role == ProcessRole::Broker { &config.log_dirs } else { metadata_dir };
+        sakia_io::preflight(dirs).map_err(CliError::preflight)
+    })
+}
+
 fn start(config: &Arc<BrokerConfig>) -> Result<ServerHandle, CliError> {
     let (config, registry, spawner) = (config.clone(), Registry::new(), Arc::new(ThreadSpawner));
     process_metrics::register(&registry);
-    if config.has_role(ProcessRole::Controller) {
-        return start_controller(ControllerStart { config, spawner, registry }).map_err(CliError::failed);
+    let controller =
+        || ControllerStart { config: config.clone(), spawner: spawner.clone(), registry: registry.clone() };
+    if !config.has_role(ProcessRole::Broker) {
+        return start_controller(controller()).map_err(CliError::failed);
     }
+    let controller = config.has_role(ProcessRole::Controller).then(controller);
     let mut prefix = String::new();
     let mut factory: Option<StoreFactory> = None;
     let capabilities = StoreCapabilities::default();
@@ -135,20 +139,21 @@ fn start(config: &Arc<BrokerConfig>) -> Result<ServerHandle, CliError> {
         let OpenedStore { store, prefix, .. } = with_bulk_threads(|| store::open_tier(&config))?;
         tier = Some(TieredStoreFactory { open: Arc::new(move || Rc::new(store.clone())), prefix });
     }
-    start_broker(BrokerStart {
-        config,
-        spawner,
-        store: factory,
-        registry,
-        prefix,
-        store_capabilities: capabilities,
-        tier,
-    })
+    let broker =
+        BrokerStart { config, spawner, store: factory, registry, prefix, store_capabilities: capabilities, tier };
+    match controller {
+        Some(controller) => start_combined(broker, controller),
+        None => start_broker(broker),
+    }
     .map_err(CliError::failed)
 }
 
 fn startup_message(config: &BrokerConfig) -> String {
-    let role = if config.has_role(ProcessRole::Controller) { "controller" } else { "broker" };
+    let role = match config.roles[..] {
+        [ProcessRole::Broker] => "broker",
+        [ProcessRole::Controller] => "controller",
+        _ => "broker and controller",
+    };
     let mut parts = vec![format!("starting {role} {}: io_uring", config.node_id)];
     if config.has_role(ProcessRole::Broker) {
         let shards = if config.shards == 1 { "shard" } else { "shards" };
@@ -161,10 +166,13 @@ fn startup_message(config: &BrokerConfig) -> String {
     if let Some(rack) = &config.rack {
         parts.push(format!("zone {rack}"));
     }
-    for listener in config.listeners.iter().chain(&config.controller_listeners) {
-        parts.push(format!("{}://{}:{}", listener.name, listener.host, listener.port));
+    parts.extend(listeners::describe(config));
+    if config.has_role(ProcessRole::Broker) {
+        parts.extend(config.log_dirs.iter().map(|dir| format!("log directory {}", dir.display())));
     }
-    parts.extend(config.log_dirs.iter().map(|dir| format!("log directory {}", dir.display())));
+    if config.has_role(ProcessRole::Controller) {
+        parts.push(format!("metadata log in {}", config.metadata_log_dir.display()));
+    }
     if let Some((host, port)) = &config.http_address {
         parts.push(format!("http://{host}:{port}/"));
     }
@@ -224,26 +232,6 @@ fn wait(events: &Receiver<ServerEvent>, stop: impl Fn()) -> Result<(), CliError>
     }
 }
 
-/// Assigns a free port to each listener with port 0, and advertises it. If the shards bound port 0 themselves, each
-/// would get a different port.
-fn choose_ports(config: &mut BrokerConfig) -> Result<(), CliError> {
-    for bound in config.listeners.iter_mut().chain(&mut config.controller_listeners).filter(|one| one.port == 0) {
-        let free = TcpListener::bind(SocketAddr::new(address_of(bound), 0)).map_err(CliError::invalid)?;
-        bound.port = free.local_addr().map_err(CliError::invalid)?.port();
-    }
-    for (advertised, bound) in
-        config.advertised_listeners.iter_mut().zip(&config.listeners).filter(|(advertised, _)| advertised.port == 0)
-    {
-        advertised.port = bound.port;
-    }
-    Ok(())
-}
-
-/// Reserves a port for this process until it is dropped.
-struct PortLock {
-    _name: UnixListener,
-}
-
 /// Limits connections to half of the open file limit, so that idle clients cannot use up the descriptors that logs
 /// need. Returns a warning if this lowers `max.connections`.
 fn limit_connections(config: &mut BrokerConfig) -> Option<String> {
@@ -259,66 +247,9 @@ fn limit_connections(config: &mut BrokerConfig) -> Option<String> {
     })
 }
 
-/// Reserves all ports. Shards share a port with `SO_REUSEPORT`, so without a reservation a second process could bind it
-/// too and receive half of the connections.
-fn reserve_ports(config: &BrokerConfig) -> Result<Vec<PortLock>, CliError> {
-    let http = config.http_address.as_ref().map(|(host, port)| Listener {
-        name: "http".into(),
-        host: host.clone(),
-        port: *port,
-    });
-    let listeners = config.listeners.iter().chain(&config.controller_listeners).chain(&http);
-    listeners.filter(|listener| listener.port != 0).map(reserve_port).collect()
-}
-
-fn reserve_port(listener: &Listener) -> Result<PortLock, CliError> {
-    let port = listener.port;
-    let taken = || CliError::invalid(format!("port {port} ({}) is in use by another process", listener.name));
-    // An abstract socket name is scoped to the network namespace, like the port, and is released when the process
-    // exits.
-    let name = SocketName::from_abstract_name(format!("sakia-port-{port}")).map_err(CliError::invalid)?;
-    let lock = UnixListener::bind_addr(&name).map_err(|_| taken())?;
-    let ip = address_of(listener);
-    let until = Instant::now() + PORT_RELEASE_TIMEOUT;
-    loop {
-        // This bind does not use `SO_REUSEPORT`, so it fails if any process listens on the port.
-        match TcpListener::bind(SocketAddr::new(ip, port)) {
-            Ok(_) => return Ok(PortLock { _name: lock }),
-            Err(error) if error.kind() != std::io::ErrorKind::AddrInUse => {
-                let name = &listener.name;
-                return Err(CliError::invalid(format!("cannot listen on {ip}:{port} ({name}): {error}")));
-            }
-            Err(_) if Instant::now() >= until => return Err(taken()),
-            Err(_) => std::thread::sleep(PORT_POLL_INTERVAL),
-        }
-    }
-}
-
-fn address_of(listener: &Listener) -> IpAddr {
-    let host = if listener.host == "localhost" { "127.0.0.1" } else { &listener.host };
-    host.parse().unwrap_or(IpAddr::from([0, 0, 0, 0]))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn listener(port: u16) -> Listener {
-        Listener { name: "PLAINTEXT".into(), host: "127.0.0.1".into(), port }
-    }
-
-    #[test]
-    fn port_in_use_is_reported_with_its_listener() {
-        let other = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let port = other.local_addr().expect("bound").port();
-        let Err(CliError::Invalid(reason)) = reserve_port(&listener(port)) else { panic!("the port is taken") };
-        assert!(reason.contains(&port.to_string()) && reason.contains("PLAINTEXT"), "{reason}");
-        drop(other);
-        let lock = reserve_port(&listener(port)).unwrap_or_else(|_| panic!("the port is free"));
-        assert!(reserve_port(&listener(port)).is_err(), "two servers must not share a port");
-        drop(lock);
-        assert!(reserve_port(&listener(port)).is_ok());
-    }
 
     #[test]
     fn server_outcome_determines_the_result() {

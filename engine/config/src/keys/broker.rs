@@ -18,7 +18,7 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         ConfigType::List,
         "broker",
         Effect::Parse(broker::parse_roles),
-        "The role of this process: `broker` or `controller`. One process cannot have both roles.",
+        "The roles of this process: `broker`, `controller` or `broker,controller`.",
     ),
     key(
         "node.id",
@@ -26,6 +26,14 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "",
         Effect::Parse(broker::parse_node_id),
         "The ID of this process, which must be unique among all brokers and controllers. Required.",
+    ),
+    key(
+        "cluster.id",
+        ConfigType::String,
+        "",
+        Effect::Parse(broker::parse_cluster_id),
+        "The ID of the cluster, which `kafka-storage format --cluster-id` sets in Kafka. A new cluster gets this ID, \
+         and a node does not start with the data of another cluster. By default, a new cluster gets a random ID.",
     ),
     key(
         "broker.rack",
@@ -40,15 +48,16 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         ConfigType::List,
         "",
         Effect::Parse(listeners::require_plaintext),
-        "The security protocol of each listener, as `NAME:PROTOCOL`. The process does not start unless every \
-         listener in use is `PLAINTEXT`.",
+        "The security protocol of each listener, as `NAME:PROTOCOL`. By default, `PLAINTEXT` is the only name of a \
+         broker listener. The process does not start unless every listener in use has the protocol `PLAINTEXT`.",
     ),
     key(
         "listeners",
         ConfigType::List,
         "PLAINTEXT://:9092",
         Effect::Parse(listeners::parse_listeners),
-        "The addresses to listen on, as `NAME://host:port`.",
+        "The addresses to listen on, as `NAME://host:port`. An empty host binds all addresses, a host name is resolved \
+         at startup, and port 0 selects a free port.",
     ),
     key(
         "controller.listener.names",
@@ -61,8 +70,24 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "advertised.listeners",
         ConfigType::List,
         "",
-        Effect::Parse(listeners::parse_advertised),
-        "The addresses that clients use to connect to this broker. Required if a listener binds a wildcard address.",
+        Effect::ParsedWith("listeners"),
+        "The address at which each listener is reached, as `NAME://host:port`. A client receives the addresses of the \
+         listener that it has connected to. An empty host stands for the name of this machine. The default is \
+         `listeners`, unless one of them binds 0.0.0.0.",
+    ),
+    key(
+        "inter.broker.listener.name",
+        ConfigType::String,
+        "",
+        Effect::ParsedWith("listeners"),
+        "The listener through which this broker connects to other brokers. Every broker must advertise it.",
+    ),
+    key(
+        "security.inter.broker.protocol",
+        ConfigType::OneOf(&["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"]),
+        "PLAINTEXT",
+        Effect::ParsedWith("listeners"),
+        "The name of the inter-broker listener if `inter.broker.listener.name` is not set.",
     ),
     key(
         "controller.quorum.voters",
@@ -86,7 +111,14 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "",
         Effect::Parse(broker::parse_log_dirs),
         "The directories in which this process stores its data, one per drive. A broker spreads its partitions over \
-         them. A controller has only one. Required.",
+         them.",
+    ),
+    key(
+        "metadata.log.dir",
+        ConfigType::String,
+        "",
+        Effect::ParsedWith("log.dirs"),
+        "The directory in which a controller stores the metadata log. The default is the first of `log.dirs`.",
     ),
     key(
         "log.dir",

@@ -48,7 +48,7 @@ use sakia_metadata::image::TopicImage;
 use sakia_metadata::{Event, Image};
 use sakia_metrics::Registry;
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
-use sakia_network::connection::{ConnectionLimits, LocalFuture, Request, RequestHandler, Response};
+use sakia_network::connection::{ConnectionLimits, ListenerInfo, LocalFuture, Request, RequestHandler, Response};
 use sakia_network::request_memory::RequestMemory;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request as WireRequest};
@@ -136,9 +136,9 @@ pub enum ControllerError {
     /// The metadata log could not be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// A listener's host is not an IP address.
-    #[error("host `{host}` of listener {name} is not an IP address; use host names only in controller.quorum.voters")]
-    Address { name: String, host: String },
+    /// The caller has not resolved the host name of a listener.
+    #[error("the host of listener {0} is not an IP address")]
+    Address(sakia_config::Listener),
     /// A listener could not be bound.
     #[error("failed to listen on {address}: {source}")]
     Listen { address: SocketAddr, source: std::io::Error },
@@ -158,12 +158,11 @@ pub fn register_metrics(registry: &Registry) {
 /// Returns an error if the controller cannot start or its metadata log fails.
 pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
     let ControllerProcess { config: process_config, registry, running_controller, stop } = process;
-    let addresses: Vec<SocketAddr> =
-        process_config.controller_listeners.iter().map(bind_address).collect::<Result<_, _>>()?;
     let config = ControllerConfig {
         session_timeout: process_config.session_timeout,
         voters: process_config.voters.iter().map(|voter| voter.id).collect(),
-        ..ControllerConfig::new(process_config.node_id, process_config.log_dirs[0].join(METADATA_LOG_DIR))
+        cluster_id: process_config.cluster_id.clone(),
+        ..ControllerConfig::new(process_config.node_id, process_config.metadata_log_dir.join(METADATA_LOG_DIR))
     };
     if config.voters.len().is_multiple_of(2) {
         warn!(
@@ -188,7 +187,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
     let reassignment_task =
         move_after.map(|after| spawn(TaskPriority::Background, api.clone().run_offline_reassignment_loop(after)));
     let defaults_task = spawn(TaskPriority::Background, api.clone().run_cluster_defaults_loop());
-    let result = match listen(api, addresses) {
+    let result = match listen(&api) {
         Ok(accept_tasks) => {
             let result = match either(stop.wait(), controller.failed()).await {
                 Either::Left(()) => Ok(()),
@@ -205,18 +204,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
     result
 }
 
-/// Returns the address to bind. Host names other than `localhost` are not resolved.
-fn bind_address(listener: &sakia_config::Listener) -> Result<SocketAddr, ControllerError> {
-    let host = match listener.host.as_str() {
-        "" => "0.0.0.0",
-        "localhost" => "127.0.0.1",
-        host => host,
-    };
-    let unknown = |_| ControllerError::Address { name: listener.name.clone(), host: host.to_owned() };
-    Ok(SocketAddr::new(host.parse().map_err(unknown)?, listener.port))
-}
-
-fn listen(api: Rc<ControllerApi>, addresses: Vec<SocketAddr>) -> Result<Vec<Task<()>>, ControllerError> {
+fn listen(api: &Rc<ControllerApi>) -> Result<Vec<Task<()>>, ControllerError> {
     let limits = ConnectionLimits {
         max_request_bytes: api.config.max_request_bytes.max(PEER_MESSAGE_BYTES_MAX),
         idle_timeout: api.config.connection_idle_timeout,
@@ -229,12 +217,16 @@ fn listen(api: Rc<ControllerApi>, addresses: Vec<SocketAddr>) -> Result<Vec<Task
         next_connection_id: Arc::default(),
         metrics: None,
     };
-    let acceptor = Acceptor::new(api, config);
+    let acceptor = Acceptor::new(api.clone(), config);
     let mut accept_tasks = Vec::new();
-    for address in addresses {
+    for configured in &api.config.controller_listeners {
+        let address = configured.socket_address().ok_or_else(|| ControllerError::Address(configured.clone()))?;
         let listener = Listener::bind(address).map_err(|source| ControllerError::Listen { address, source })?;
         info!(address = %listener.local_addr(), "controller is listening");
-        accept_tasks.push(spawn(TaskPriority::Foreground, acceptor.clone().run(listener)));
+        accept_tasks.push(spawn(
+            TaskPriority::Foreground,
+            acceptor.clone().run(listener, ListenerInfo { name: configured.name.clone() }),
+        ));
     }
     Ok(accept_tasks)
 }

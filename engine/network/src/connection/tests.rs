@@ -76,7 +76,13 @@ async fn serve_one(handler: impl RequestHandler, idle_timeout: Duration) {
     let listener = Listener::bind(SocketAddr::from(([0, 0, 0, 0], 9092))).unwrap();
     let (stream, _) = listener.accept().await.unwrap();
     let limits = ConnectionLimits { max_request_bytes: 100 << 20, idle_timeout };
-    serve(Connection::new(stream, 1, limits), &Rc::new(handler), &RequestMemory::new(1 << 30), &Rc::default()).await;
+    serve(
+        Connection::new(stream, Rc::default(), 1, limits),
+        &Rc::new(handler),
+        &RequestMemory::new(1 << 30),
+        &Rc::default(),
+    )
+    .await;
 }
 
 #[test]
@@ -189,7 +195,9 @@ impl Fixture {
             };
             let acceptor = Acceptor::new(handler.clone(), config);
             world.spawn_client(&broker, async {
-                acceptor.run(Listener::bind(SocketAddr::from(([0, 0, 0, 0], 9092))).unwrap()).await;
+                acceptor
+                    .run(Listener::bind(SocketAddr::from(([0, 0, 0, 0], 9092))).unwrap(), ListenerInfo::default())
+                    .await;
             })
         });
         world.run_for(Duration::from_millis(10));

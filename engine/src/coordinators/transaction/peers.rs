@@ -25,7 +25,7 @@ impl PeerPool {
 
     /// Returns the client for the broker's current address, or `None` if the broker is not registered.
     pub(super) fn client(&self, replicas: &ReplicaManager, broker: BrokerId) -> Option<Rc<PeerClient>> {
-        let (_, host, port, _) = replicas.metadata().endpoints(vec![broker]).pop()?;
+        let (host, port) = replicas.metadata().peer_address(broker)?;
         let mut clients = self.clients.borrow_mut();
         if let Some(client) = clients.get(&broker)
             && (&client.address().host, client.address().port) == (&host, port)

@@ -1,0 +1,71 @@
+//! A process that is both a broker and a controller.
+//!
+//! The controller has a thread of its own, and the broker reaches it through the network like any other controller. It
+//! starts once the log directories are locked, and stops after the broker, whose controlled shutdown needs it.
+
+use std::rc::Rc;
+use std::sync::PoisonError;
+
+use sakia_io::{ShardMain, ShardSpec, Signal, oneshot, timeout};
+use tracing::{error, warn};
+
+use super::broker::run_on_log_dirs;
+use super::controller::{self, MetadataDir};
+use super::error::ServerError;
+use super::threads::ThreadHandles;
+use super::{BrokerStart, ControllerStart, SHUTDOWN_TIMEOUT, log_dirs};
+
+/// Runs both roles until `stop` is raised or either has a fatal error.
+pub(super) async fn run_combined(
+    broker: BrokerStart,
+    controller: ControllerStart,
+    stop: Signal,
+    handles: ThreadHandles,
+) -> Result<(), ServerError> {
+    let (config, failure) = (broker.config.clone(), Signal::new());
+    let mut metadata_dir = MetadataDir::check(&config).await?;
+    let shared_index = config.log_dirs.iter().position(|path| *path == config.metadata_log_dir);
+    let _own_lock = match shared_index {
+        Some(_) => None,
+        None => Some(super::log_dir::lock(&config.metadata_log_dir).await?),
+    };
+    let log_dirs = log_dirs::open(&config, failure.clone()).await?;
+    // This reference keeps a shared directory locked from the end of the broker until the controller has stopped.
+    let shared = log_dirs.locked.iter().find(|log_dir| Some(log_dir.index) == shared_index).cloned();
+    match &shared {
+        Some(log_dir) => metadata_dir.share_with_broker(log_dir.state().at_startup.directory_id),
+        None if shared_index.is_some() => {
+            return Err(ServerError::MetadataLogDirFailed { path: config.metadata_log_dir.clone() });
+        }
+        None => {}
+    }
+
+    let (stop_controller, (reply, has_stopped_cleanly)) = (Signal::new(), oneshot());
+    let (spawner, stopping, failed) = (controller.spawner.clone(), stop_controller.clone(), failure.clone());
+    let main: ShardMain = Box::new(move || {
+        Box::pin(async move {
+            let result = controller::run_in_dir(controller, metadata_dir, Rc::default(), stopping).await;
+            if let Err(error) = &result {
+                error!("{error}");
+                failed.raise();
+            }
+            // The control thread stops waiting after a timeout.
+            let _ = reply.send(result.is_ok());
+        })
+    });
+    let name = "controller".to_owned();
+    let started = spawner.start(ShardSpec { name: name.clone(), cpu: None }, main);
+    let thread = started.map_err(|source| ServerError::SpawnThread { name, source })?;
+    handles.lock().unwrap_or_else(PoisonError::into_inner).push(thread);
+
+    let result = run_on_log_dirs(broker, log_dirs, failure, stop, handles).await;
+    stop_controller.raise();
+    match timeout(SHUTDOWN_TIMEOUT, has_stopped_cleanly).await {
+        Ok(Some(true)) => result,
+        Ok(_) => result.and(Err(ServerError::Fatal)),
+        Err(_) => {
+            warn!("timed out waiting for the controller to stop");
+            result
+        }
+    }
+}
