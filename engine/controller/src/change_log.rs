@@ -1,4 +1,5 @@
-//! Logs the metadata changes that operators look for: broker state changes, leader elections and ISR changes.
+//! Logs the metadata changes that operators look for: broker state changes, leader elections, ISR changes and
+//! reassignments.
 //!
 //! One entry can change thousands of partitions, for example when a broker is fenced. Such changes are summarized at
 //! info level and listed individually at debug level.
@@ -15,6 +16,8 @@ const MAX_INDIVIDUAL_MESSAGES: usize = 5;
 /// The most significant change to a partition. An election usually changes the ISR too, but is logged only once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PartitionChange {
+    ReplicasChanged,
+    ReassignmentStarted,
     LeaderElected,
     LeaderLost,
     IsrShrunk,
@@ -22,11 +25,13 @@ enum PartitionChange {
 }
 
 impl PartitionChange {
-    const ALL: [Self; 4] = [Self::LeaderElected, Self::LeaderLost, Self::IsrShrunk, Self::IsrExpanded];
+    const ALL: [Self; 6] = [Self::ReplicasChanged, Self::ReassignmentStarted, Self::LeaderElected, Self::LeaderLost, Self::IsrShrunk, Self::IsrExpanded];
 
-    /// Returns `None` if neither the leader nor the members of the ISR changed.
+    /// Returns `None` if the replicas, the leader and the members of the ISR are unchanged.
     fn between(before: &PartitionImage, after: &PartitionImage) -> Option<Self> {
-        if before.leader != after.leader {
+        if before.replicas != after.replicas || before.reassignment != after.reassignment {
+            Some(if after.reassignment.is_some() { Self::ReassignmentStarted } else { Self::ReplicasChanged })
+        } else if before.leader != after.leader {
             Some(if after.leader.is_some() { Self::LeaderElected } else { Self::LeaderLost })
         } else if before.isr.iter().any(|member| !after.in_isr(member.broker)) {
             Some(Self::IsrShrunk)
@@ -37,6 +42,8 @@ impl PartitionChange {
 
     fn message(self) -> &'static str {
         match self {
+            Self::ReplicasChanged => "finished partition reassignment",
+            Self::ReassignmentStarted => "started partition reassignment",
             Self::LeaderElected => "elected partition leader",
             Self::LeaderLost => "partition is offline because no replica is eligible to lead",
             Self::IsrShrunk => "shrank ISR",
@@ -107,6 +114,7 @@ fn log_partition(
             leader_epoch = after.leader_epoch.get(),
             isr = ?isr(after),
             previous_isr = ?isr(before),
+            replicas = ?after.target_replicas().iter().map(|broker| broker.get()).collect::<Vec<_>>(),
             "{}",
             kind.message()
         );

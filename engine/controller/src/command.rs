@@ -81,6 +81,8 @@ pub enum Command {
     FailReplicas(FailReplicas),
     /// Finalizes feature levels.
     UpdateFeatures(UpdateFeatures),
+    /// Starts, replaces or cancels partition reassignments at the request of an administrator.
+    ReassignPartitions(ReassignPartitions),
 }
 
 /// Activates a controller and increments the controller epoch.
@@ -400,6 +402,33 @@ pub struct AckModeSwitch {
     pub log_start: Offset,
 }
 
+/// Starts, replaces or cancels partition reassignments. Each partition is accepted or rejected independently.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReassignPartitions {
+    /// Whether a partition may get a different number of replicas.
+    pub replication_factor_change: ReplicationFactorChange,
+    /// One reassignment per partition.
+    pub partitions: Vec<PartitionReassignment>,
+}
+
+/// Whether a reassignment may change the number of replicas (KIP-860).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplicationFactorChange {
+    /// Such a reassignment fails with `INVALID_REPLICATION_FACTOR`.
+    Rejected,
+    /// Any number of replicas is accepted.
+    Allowed,
+}
+
+/// The requested replicas of one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PartitionReassignment {
+    /// The partition to reassign.
+    pub key: TopicIdPartition,
+    /// The new replicas with the preferred leader first, or `None` to cancel the reassignment in progress.
+    pub replicas: Option<Vec<BrokerId>>,
+}
+
 /// Reassigns object-acknowledged partitions that have no live replica (R21).
 ///
 /// The new leader recovers the log from the object store. Each reassignment is accepted or rejected independently.
@@ -517,6 +546,9 @@ wire_struct!(AssignMetadataPartition { broker });
 wire_struct!(NewWalEpoch { key, leader_epoch, first_object, start, log_start, tiered_end_offset });
 wire_struct!(AckModeSwitch { key, leader_epoch, partition_epoch, to, log_start });
 wire_struct!(SwitchAckMode { broker, broker_epoch, switches });
+wire_choice!(ReplicationFactorChange { Rejected = 0, Allowed = 1 });
+wire_struct!(PartitionReassignment { key, replicas });
+wire_struct!(ReassignPartitions { replication_factor_change, partitions });
 wire_struct!(OfflineReassignment { key, partition_epoch, replicas });
 wire_struct!(ReassignOfflinePartitions { partitions });
 wire_struct!(FailedReplica { key, partition_epoch, failure });
@@ -547,6 +579,7 @@ wire_kinds!(Command, "command", {
     ReassignOfflinePartitions = 20 v 1,
     FailReplicas = 21 v 1,
     UpdateFeatures = 22 v 1,
+    ReassignPartitions = 23 v 1,
 });
 
 impl Command {

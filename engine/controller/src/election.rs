@@ -14,7 +14,9 @@ use sakia_config::{MIN_INSYNC_REPLICAS, UNCLEAN_ELECTION};
 use sakia_metadata::image::{
     BrokerImage, BrokerState, Image, IsrMember, LeaderRecovery, PartitionImage, TopicImage, WalAck, WalEpoch,
 };
-use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Offset};
+
+use crate::apply::reassignments;
 
 /// A view of the brokers that includes the change made by the entry being applied.
 #[derive(Clone)]
@@ -124,6 +126,8 @@ pub(crate) enum PartitionTrigger {
     AlterIsr { isr: Vec<IsrMember>, recovery: LeaderRecovery },
     /// Leadership moves to this broker, which the caller has verified to be an active ISR member.
     TransferLeader { to: BrokerId },
+    /// The log entry at `index` requests these replicas, which have already been validated.
+    Reassign { target: Vec<BrokerId>, index: MetadataIndex },
     /// The topic's configuration changed.
     ConfigChanged,
 }
@@ -182,6 +186,7 @@ pub(crate) fn next_partition_state(
             after.recovery = recovery;
         }
         PartitionTrigger::TransferLeader { to } => target = Some(to),
+        PartitionTrigger::Reassign { target, index } => reassignments::set_target(&mut after, target, index),
         PartitionTrigger::ConfigChanged => {}
     }
     after.elr = next_elr(before, &after.isr, unclean_broker, rules);
@@ -190,10 +195,17 @@ pub(crate) fn next_partition_state(
     after.last_known_leader = last_known.filter(|_| after.leader.is_none());
     let isr = &after.isr;
     after.wiped_replicas.retain(|broker| isr.iter().all(|member| member.broker != *broker));
+    reassignments::complete_if_ready(&mut after);
     if after == *before && !is_isr_proposal {
         return None;
     }
     if after.leader != before.leader {
+        after.leader_epoch = before.leader_epoch.next();
+    }
+    // A removed replica deletes its log, so its earlier fetches must not count if it is added again (R27). An open WAL
+    // epoch cannot outlast its leader epoch, and does not rely on the ISR.
+    let is_replica_removed = before.replicas.iter().any(|broker| !after.replicas.contains(broker));
+    if is_replica_removed && before.unsealed_wal_epoch().is_none() {
         after.leader_epoch = before.leader_epoch.next();
     }
     after.partition_epoch = before.partition_epoch.next();

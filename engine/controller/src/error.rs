@@ -64,6 +64,9 @@ pub enum CommandError {
     /// The partition already has a suitable leader.
     #[error("Leader election not needed for topic partition.")]
     ElectionNotNeeded,
+    /// The partition has no reassignment that could be cancelled.
+    #[error("No partition reassignment is in progress.")]
+    NoReassignmentInProgress,
 
     // The request is invalid and should not be retried.
     /// A topic with this name already exists.
@@ -92,6 +95,14 @@ pub enum CommandError {
     InvalidReplicationFactor {
         /// The number of registered brokers, or 0 if none is active.
         known: usize,
+    },
+    /// A reassignment changes the number of replicas, and its request does not allow that.
+    #[error("the reassignment would change the replication factor from {from} to {to}")]
+    ReplicationFactorChanged {
+        /// The current number of replicas.
+        from: usize,
+        /// The requested number of replicas.
+        to: usize,
     },
     /// The configuration key or value is not allowed for this resource.
     #[error("invalid configuration: {reason}")]
@@ -134,7 +145,7 @@ impl CommandError {
             Self::FormatLevelTooLow { .. } => 35,
             Self::TopicExists { .. } => 36,
             Self::InvalidPartitions => 37,
-            Self::InvalidReplicationFactor { .. } => 38,
+            Self::InvalidReplicationFactor { .. } | Self::ReplicationFactorChanged { .. } => 38,
             Self::InvalidAssignment { .. } => 39,
             Self::InvalidConfig { .. } => 40,
             Self::NotController => 41,
@@ -145,6 +156,7 @@ impl CommandError {
             Self::PreferredLeaderNotAvailable => 80,
             Self::EligibleLeadersNotAvailable => 83,
             Self::ElectionNotNeeded => 84,
+            Self::NoReassignmentInProgress => 85,
             Self::InvalidUpdateVersion => 95,
             Self::UnknownTopicId { .. } => 100,
             Self::DuplicateRegistration { .. } => 101,

@@ -27,7 +27,8 @@ pub const JOURNAL_RECORD_BYTES: usize = 1024 * 1024;
 /// direct write does.
 pub const JOURNAL_BYPASS_BYTES: usize = 256 * 1024;
 
-/// The number of closed logs that a journal remembers. At the limit, every log writes a fence when it is opened.
+/// The number of closed logs that are remembered per log directory. At the limit, every log writes a fence when it is
+/// opened.
 pub const JOURNAL_CLOSED_LOGS_MAX: usize = 16_384;
 
 /// The number of logs into which a journal is replayed at once.

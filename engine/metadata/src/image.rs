@@ -172,13 +172,14 @@ pub struct PartitionImage {
     pub last_known_leader: Option<BrokerId>,
     /// The leader, which is always an ISR member.
     pub leader: Option<BrokerId>,
-    /// Increases whenever `leader` changes.
+    /// Increases whenever `leader` changes, and when a replica is removed while no WAL epoch is open.
     pub leader_epoch: LeaderEpoch,
     /// Increases whenever any field changes.
     pub partition_epoch: PartitionEpoch,
     /// Whether the leader is recovering from an unclean election.
     pub recovery: LeaderRecovery,
-    /// The replicas that lost their log since they were last in sync. They are assumed to have no records.
+    /// The replicas that are new or have lost their log, and have not been in sync since. They are assumed to have no
+    /// records.
     pub wiped_replicas: Vec<BrokerId>,
     /// The replicas whose log directory has failed. They cannot be elected or join the ISR until their broker obtains
     /// a new broker epoch (R6).
@@ -200,10 +201,12 @@ pub struct PartitionImage {
 pub struct Reassignment {
     /// The replicas that the partition did not have before.
     pub adding: Vec<BrokerId>,
-    /// The replicas that are removed when the reassignment completes.
+    /// The replicas that are removed when the reassignment completes. They are the last entries of `replicas`.
     pub removing: Vec<BrokerId>,
     /// The replicas before the reassignment, in their order. A cancellation restores them.
     pub original: Vec<BrokerId>,
+    /// The index of the log entry that last added a replica. An older log of a new replica is from an earlier assignment.
+    pub added_at: MetadataIndex,
 }
 
 /// The acknowledgement mode for `acks=all` (`remote.wal.ack`).
@@ -641,7 +644,7 @@ wire_struct!(FeatureRange { min, max });
 wire_struct!(Listener { name, host, port, protocol });
 wire_struct!(BrokerImage { epoch, incarnation, boot_id, log_dirs, rack, listeners, features, state });
 wire_struct!(IsrMember { broker, broker_epoch });
-wire_struct!(Reassignment { adding, removing, original });
+wire_struct!(Reassignment { adding, removing, original, added_at });
 wire_struct!(TopicImage { id, name, configs, partitions });
 wire_choice!(WalAck { Replica = 0, Object = 1 });
 wire_struct!(WalEpoch { bucket, broker, broker_epoch, incarnation, first_object, leader_epoch, start, end });

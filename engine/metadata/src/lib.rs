@@ -7,6 +7,7 @@ pub mod event;
 pub mod feature;
 pub mod image;
 pub mod read_replica;
+mod reassignment;
 pub mod store_capability;
 pub mod wire;
 

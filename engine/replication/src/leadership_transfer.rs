@@ -106,7 +106,9 @@ impl LeaderState {
         self.transfer = self.transfer.filter(|transfer| transfer.stage != TransferStage::Proposed || is_open);
     }
 
-    fn is_eligible_successor(&self, broker: BrokerId) -> bool {
+    /// Returns whether the broker is a live follower in the ISR.
+    #[must_use]
+    pub fn is_eligible_successor(&self, broker: BrokerId) -> bool {
         let is_live = |broker| self.progress(broker).is_some_and(|follower| follower.live_epoch().is_some());
         self.isr().contains(&broker) && is_live(broker)
     }

@@ -41,6 +41,11 @@ errors! {
         AddPartitionsToTxnPartitionResult: partition_error_code;
     }
     alter_configs { AlterConfigsResponse: responses; AlterConfigsResourceResponse: error_code; }
+    alter_partition_reassignments {
+        AlterPartitionReassignmentsResponse: error_code responses;
+        ReassignableTopicResponse: partitions;
+        ReassignablePartitionResponse: error_code;
+    }
     api_versions { ApiVersionsResponse: error_code; }
     consumer_group_describe { ConsumerGroupDescribeResponse: groups; DescribedGroup: error_code; }
     consumer_group_heartbeat { ConsumerGroupHeartbeatResponse: error_code; }
@@ -89,6 +94,7 @@ errors! {
         ListOffsetsTopicResponse: partitions;
         ListOffsetsPartitionResponse: error_code;
     }
+    list_partition_reassignments { ListPartitionReassignmentsResponse: error_code; }
     list_transactions { ListTransactionsResponse: error_code; }
     metadata {
         MetadataResponse: error_code topics;

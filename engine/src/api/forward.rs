@@ -13,6 +13,9 @@ use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Uuid;
 use sakia_protocol::messages::alter_configs::{self, AlterConfigsRequest, AlterConfigsResponse};
+use sakia_protocol::messages::alter_partition_reassignments::{
+    AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse,
+};
 use sakia_protocol::messages::create_partitions::{
     CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopicResult,
 };
@@ -24,6 +27,9 @@ use sakia_protocol::messages::elect_leaders::{
 };
 use sakia_protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterConfigsResourceResponse, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
+};
+use sakia_protocol::messages::list_partition_reassignments::{
+    ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
 };
 
 use super::{ApiContext, decode, respond};
@@ -94,6 +100,8 @@ enum ForwardedRequest {
     CreatePartitions(CreatePartitionsRequest),
     DescribeQuorum(DescribeQuorumRequest),
     ElectLeaders(ElectLeadersRequest),
+    AlterPartitionReassignments(AlterPartitionReassignmentsRequest),
+    ListPartitionReassignments(ListPartitionReassignmentsRequest),
     AlterConfigs(AlterConfigsRequest),
     IncrementalAlterConfigs(IncrementalAlterConfigsRequest),
 }
@@ -106,6 +114,8 @@ impl ForwardedRequest {
             ApiKey::CreatePartitions => Ok(Self::CreatePartitions(decode(request)?)),
             ApiKey::DescribeQuorum => Ok(Self::DescribeQuorum(decode(request)?)),
             ApiKey::ElectLeaders => Ok(Self::ElectLeaders(decode(request)?)),
+            ApiKey::AlterPartitionReassignments => Ok(Self::AlterPartitionReassignments(decode(request)?)),
+            ApiKey::ListPartitionReassignments => Ok(Self::ListPartitionReassignments(decode(request)?)),
             ApiKey::AlterConfigs => Ok(Self::AlterConfigs(decode(request)?)),
             ApiKey::IncrementalAlterConfigs => Ok(Self::IncrementalAlterConfigs(decode(request)?)),
             other => Err(Response::Close(format!("{} requests cannot be forwarded to the controller", other.name()))),
@@ -122,6 +132,12 @@ impl ForwardedRequest {
             Self::ElectLeaders(request) => {
                 request.topic_partitions.iter().flatten().map(|topic| topic.partitions.len()).sum()
             }
+            Self::AlterPartitionReassignments(request) => {
+                request.topics.iter().map(|topic| topic.partitions.len().max(1)).sum()
+            }
+            Self::ListPartitionReassignments(request) => {
+                request.topics.iter().flatten().map(|topic| topic.partition_indexes.len()).sum()
+            }
             Self::AlterConfigs(request) => request.resources.len(),
             Self::IncrementalAlterConfigs(request) => request.resources.len(),
         }
@@ -134,6 +150,8 @@ impl ForwardedRequest {
             Self::DeleteTopics(request) => request.timeout_ms,
             Self::CreatePartitions(request) => request.timeout_ms,
             Self::ElectLeaders(request) => request.timeout_ms,
+            Self::AlterPartitionReassignments(request) => request.timeout_ms,
+            Self::ListPartitionReassignments(request) => request.timeout_ms,
             // These requests have no timeout field. Clients wait 30 seconds by default.
             Self::AlterConfigs(_) | Self::IncrementalAlterConfigs(_) | Self::DescribeQuorum(_) => 30_000,
         };
@@ -186,6 +204,16 @@ impl ForwardedRequest {
                 let topics = requested.topic_partitions.unwrap_or_default();
                 let replica_election_results = topics.into_iter().map(topic).collect();
                 respond(request, &ElectLeadersResponse { throttle_time_ms: 0, error_code, replica_election_results })
+            }
+            Self::AlterPartitionReassignments(_) => {
+                let error_message = error_message();
+                let response = AlterPartitionReassignmentsResponse { error_code, error_message, ..Default::default() };
+                respond(request, &response)
+            }
+            Self::ListPartitionReassignments(_) => {
+                let error_message = error_message();
+                let response = ListPartitionReassignmentsResponse { error_code, error_message, ..Default::default() };
+                respond(request, &response)
             }
             Self::AlterConfigs(requested) => {
                 let entry =

@@ -18,6 +18,7 @@ use std::time::Duration;
 use sakia_config::SkippedValue;
 use sakia_io::{Sender, sleep};
 use sakia_log::checkpoint::{LogDirRole, MetaProperties};
+use sakia_metadata::image::PartitionImage;
 use sakia_metadata::{Event, Image};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, ControllerEpoch, MetadataIndex};
@@ -206,9 +207,10 @@ impl MetadataListener {
             Event::TopicCreated(_) | Event::PartitionsAdded(_) => true,
             Event::PartitionChanged(changed) => {
                 let image = self.context.image.borrow();
-                let current_epoch = image.partition(&changed.key).map(|partition| partition.leader_epoch);
-                changed.partition.leader == Some(self.context.broker_id())
-                    && current_epoch < Some(changed.partition.leader_epoch)
+                let (broker, before, after) = (self.context.broker_id(), image.partition(&changed.key), &changed.partition);
+                let added_at = |record: &PartitionImage| Some(record.reassignment.as_ref()?.added_at);
+                let is_elected = after.leader == Some(broker) && before.is_none_or(|before| before.leader_epoch < after.leader_epoch);
+                is_elected || (after.is_adding(broker) && before.and_then(added_at) != added_at(after))
             }
             _ => false,
         }

@@ -1,7 +1,8 @@
 //! Handles stray partitions: directories of partitions that were deleted or moved while this broker was down.
 //!
 //! Before the shards receive the first metadata image, stray directories are renamed with a `-stray` suffix. They are
-//! deleted a week later. If a partition turns out to be assigned after all, its shard restores the directory.
+//! deleted a week later. If a partition turns out to be assigned after all, its shard restores the directory. The log of
+//! a replica that was moved away is deleted at once if the partition is available on its new replicas.
 //!
 //! A directory is marked as stray only if the image is at least as recent as the log directory (R22). The
 //! `metadata-seen` checkpoint records how recent the log directory is. It is written to every log directory
@@ -22,13 +23,13 @@ use std::time::Duration;
 use sakia_config::BrokerConfig;
 use sakia_io::sync::local_mutex::LocalMutex;
 use sakia_io::sync::notify::Notify;
-use sakia_io::{fs, sleep, wall_clock_ms};
+use sakia_io::{fs, random_u64, sleep, wall_clock_ms};
 use sakia_log::DISK_FULL_RETRY_INTERVAL;
 use sakia_log::checkpoint::{METADATA_SEEN_FILE, MetadataCheckpoint};
-use sakia_log::log_dir::{PartitionDir, mark_stray, strays};
+use sakia_log::log_dir::{PartitionDir, delete_partition, mark_stray, strays};
 use sakia_metadata::Image;
 use sakia_protocol::ids::{MetadataIndex, TopicId, TopicIdPartition};
-use tracing::{error, warn};
+use tracing::{error, info, warn};
 
 use super::context::ClusterContext;
 use super::error::FatalError;
@@ -85,6 +86,24 @@ fn is_stray(image: &Image, config: &BrokerConfig, dir: &PartitionDir, topic_id: 
     !partition.replicas.contains(&config.node_id) && !is_read_replica_of(image, config, topic_id)
 }
 
+/// Returns whether a log was left by a replica that a reassignment has removed, and the partition does not need it.
+/// `seen` is the index up to which the log directory has seen the metadata.
+fn is_removed_replica(
+    image: &Image,
+    config: &BrokerConfig,
+    key: &TopicIdPartition,
+    seen: Option<MetadataIndex>,
+) -> bool {
+    let (broker, Some(partition)) = (config.node_id, image.partition(key)) else { return false };
+    if !partition.replicas.contains(&broker) {
+        return !partition.is_offline() && config.wal.read_replica_retention.is_none();
+    }
+    // The replica was removed and added again. Its log may hold records whose tombstones have expired meanwhile.
+    partition.is_adding(broker)
+        && partition.wiped_replicas.contains(&broker)
+        && partition.reassignment.as_ref().is_some_and(|reassignment| Some(reassignment.added_at) > seen)
+}
+
 /// Returns whether this broker is a read replica that replicates the topic.
 fn is_read_replica_of(image: &Image, config: &BrokerConfig, topic_id: TopicId) -> bool {
     let Some(topic) = image.topic(&topic_id).filter(|_| config.wal.read_replica_retention.is_some()) else {
@@ -139,7 +158,7 @@ impl StrayCleaner {
             ImageFreshness::UpToDate => {
                 for log_dir in log_dirs.online() {
                     if let Err(error) = self.mark_strays(log_dir, image).await {
-                        log_dirs.fail(log_dir, &format_args!("failed to rename a stray partition directory: {error}"));
+                        log_dirs.fail(log_dir, &format_args!("failed to remove a stray partition directory: {error}"));
                     }
                 }
                 current
@@ -204,8 +223,13 @@ impl StrayCleaner {
     }
 
     async fn mark_strays(&self, log_dir: &LogDirState, image: &Image) -> io::Result<()> {
+        let seen = log_dir.at_startup.metadata_checkpoint.map(|checkpoint| checkpoint.index);
         for (dir, &topic_id) in &log_dir.at_startup.topic_ids {
-            if is_stray(image, &self.context.dynamic_config.current(), dir, topic_id) {
+            let key = TopicIdPartition { topic_id, partition: dir.partition };
+            if is_removed_replica(image, &self.context.config, &key, seen) {
+                info!(dir = dir.name(), "deleting the log of a replica that was moved to another broker");
+                delete_partition(&log_dir.path, dir, random_u64()).await?;
+            } else if is_stray(image, &self.context.dynamic_config.current(), dir, topic_id) {
                 let retention_days = STRAY_RETENTION.as_secs() / 86_400;
                 warn!(
                     dir = dir.name(), %topic_id, retention_days,

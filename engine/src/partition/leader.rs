@@ -16,6 +16,7 @@ use tracing::info;
 
 use super::direct_replication::DirectReplication;
 use super::isr::{broker_ids, isr_members};
+use super::leadership_transfer::ReassignmentTransfer;
 use super::object_ack::{CheckpointTracker, WalEpochProgress, ack_rule};
 use super::role::Role;
 use super::{Partition, clock};
@@ -27,6 +28,9 @@ pub(super) struct Leader {
     /// Set when the outcome of an ISR proposal is unknown. The next maintenance visit sends it again.
     pub(super) must_retry_proposal: bool,
     pub(super) isr_log_limiter: LogRateLimiter,
+    /// The number of original replicas while a reassignment is in progress.
+    replicas_before_reassignment: Option<usize>,
+    pub(super) reassignment_transfer: Option<ReassignmentTransfer>,
 
     /// The progress of uploads to the remote WAL, or `None` if the partition is only replicated directly.
     pub(super) upload: Option<UploadProgress>,
@@ -47,7 +51,9 @@ pub(super) struct Leader {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReplicationStatus {
     pub(crate) replicas: usize,
-    pub(crate) in_sync_replicas: usize,
+    /// Whether the ISR is smaller than the replica set, not counting the replicas that are being added.
+    pub(crate) is_under_replicated: bool,
+    pub(crate) is_reassigning: bool,
     /// The ISR size minus the size that acks=all requires, or `None` if acks=all does not wait for replicas.
     pub(crate) spare_replicas: Option<isize>,
 }
@@ -84,6 +90,8 @@ impl Leader {
             state: LeaderState::new(leadership, clock()),
             must_retry_proposal: false,
             isr_log_limiter: LogRateLimiter::default(),
+            replicas_before_reassignment: record.reassignment.as_ref().map(|reassignment| reassignment.original.len()),
+            reassignment_transfer: ReassignmentTransfer::reconcile(None, record),
             upload: partition.should_upload(wal_epoch, record.replicas.len()).then(|| partition.begin_uploads()),
             is_upload_scheduled: false,
             wal_epoch,
@@ -101,6 +109,12 @@ impl Leader {
             self.state.on_broker_change(*broker, None);
         }
         let after_isr_change = self.update_isr(partition, record);
+        // The leader state knows nothing yet about the broker of a new follower.
+        for broker in record.replicas.iter().filter(|broker| !record.offline_replicas.contains(broker)) {
+            self.state.on_broker_change(*broker, partition.context.metadata.live_broker_epoch(*broker));
+        }
+        self.replicas_before_reassignment = record.reassignment.as_ref().map(|ongoing| ongoing.original.len());
+        self.reassignment_transfer = ReassignmentTransfer::reconcile(self.reassignment_transfer.as_ref(), record);
         self.wal_epoch = WalEpochProgress::reconcile(self.wal_epoch, record);
         let rule = ack_rule(self.wal_epoch, record, &partition.config.borrow());
         if rule.description() != self.state.ack_rule().description() {
@@ -144,6 +158,7 @@ impl Leader {
         let deadlines = [
             (self.must_retry_proposal || self.has_pending_object_ack_work(partition)).then_some(now),
             self.state.next_deadline(now),
+            self.reassignment_transfer.as_ref().map(|transfer| transfer.due_at),
             self.upload.as_ref().and_then(UploadProgress::deadline),
             self.direct_replication.next_episode_end(),
         ];
@@ -214,10 +229,12 @@ impl Partition {
 
     /// Returns the replica counts, or `None` if this replica is not the leader.
     pub(crate) fn replication_status(&self) -> Option<ReplicationStatus> {
-        let state = &self.leader()?.state;
+        let Leader { state, replicas_before_reassignment, .. } = &*self.leader()?;
+        let replicas = state.followers().len() + 1;
         Some(ReplicationStatus {
-            replicas: state.followers().len() + 1,
-            in_sync_replicas: state.isr().len(),
+            replicas,
+            is_under_replicated: state.isr().len() < replicas_before_reassignment.unwrap_or(replicas),
+            is_reassigning: replicas_before_reassignment.is_some(),
             spare_replicas: state.spare_replicas(),
         })
     }

@@ -1,21 +1,51 @@
 //! Planned transfer of leadership to another in-sync replica (R15).
 //!
-//! A transfer starts when the controller asks for another leader or when this broker shuts down. The leader stops
-//! accepting writes, waits until its successor has the whole log, and proposes the successor in an AlterPartition
-//! request. The role ends when the new partition record arrives.
+//! A transfer starts when the controller asks for another leader, a reassignment removes this replica, or this broker
+//! shuts down. The leader stops accepting writes, waits until its successor has the whole log, and proposes the
+//! successor in an AlterPartition request. The role ends when the new partition record arrives.
 
 use std::time::Duration;
 
 use sakia_metadata::event::LeaderTransferRequested;
+use sakia_metadata::image::PartitionImage;
+use sakia_protocol::ids::BrokerId;
 use sakia_replication::{LeadershipTransfer, ProposalKind};
 use tracing::debug;
 
 use super::leader::Leader;
 use super::{Partition, clock};
 
+/// The minimum time between two transfers for a reassignment. A transfer that fails has paused appends meanwhile.
+const REASSIGNMENT_TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The transfer that a reassignment is waiting for, because it removes the leader's replica.
+///
+/// It is derived from the partition record rather than requested by an event, so it is repeated until it succeeds.
+pub(super) struct ReassignmentTransfer {
+    /// The target replicas, in order of preference.
+    successors: Vec<BrokerId>,
+    /// The time of the next attempt.
+    pub(super) due_at: Duration,
+}
+
+impl ReassignmentTransfer {
+    /// Returns the transfer that `record` calls for, if any. `current` is the result for the previous record.
+    pub(super) fn reconcile(current: Option<&Self>, record: &PartitionImage) -> Option<Self> {
+        let is_due = record.is_reassignment_caught_up() && record.leader.is_some_and(|id| record.is_removing(id));
+        let due_at = current.map_or(Duration::ZERO, |current| current.due_at);
+        is_due.then(|| Self { successors: record.target_replicas().to_vec(), due_at })
+    }
+}
+
 impl Leader {
     /// Proposes the successor if a transfer is in progress and the successor is ready.
     pub(super) fn maybe_transfer_leadership(&mut self, partition: &Partition, now: Duration) {
+        if let Some(transfer) = self.reassignment_transfer.as_mut().filter(|transfer| transfer.due_at <= now)
+            && let Some(to) = transfer.successors.iter().find(|broker| self.state.is_eligible_successor(**broker))
+        {
+            self.state.request_transfer(*to, now);
+            transfer.due_at = now + REASSIGNMENT_TRANSFER_INTERVAL;
+        }
         let Some(proposal) = self.state.poll_transfer(partition.log.log_end_offset(), now) else { return };
         if let ProposalKind::Leader(LeadershipTransfer { to, end }) = proposal.kind {
             let (topic, partition) = (&partition.topic, partition.key.partition);

@@ -165,6 +165,11 @@ impl MetadataCache {
         })
     }
 
+    /// Returns the epoch of `broker` if it is one of the [`Self::live_brokers`].
+    pub(crate) fn live_broker_epoch(&self, broker: BrokerId) -> Option<BrokerEpoch> {
+        self.with_image(|image| Some(image.brokers.get(&broker).filter(|broker| broker.is_active())?.epoch))
+    }
+
     /// Returns whether `broker` is registered as a read replica with this broker epoch.
     pub(crate) fn is_read_replica(&self, broker: BrokerId, epoch: Option<BrokerEpoch>) -> bool {
         self.with_image(|image| {

@@ -276,6 +276,7 @@ pub struct ReplicationMetrics {
     pub leaders: Gauges,
     pub partitions: Gauges,
     pub under_replicated: Gauges,
+    pub reassigning: Gauges,
     pub under_min_isr: Gauges,
     pub at_min_isr: Gauges,
     pub late_transactions: Gauges,
@@ -297,13 +298,7 @@ impl ReplicationMetrics {
     pub fn new(registry: &Registry) -> Self {
         let by_shard = |name, kafka, help| registry.gauges(summed_over_shards(name, kafka, help));
         let rate = |name, kafka, help| registry.counters(Description::new(name, help).kafka(kafka)).with(&[]);
-        let offline_log_dirs = Description::new(
-            "kafka_log_logmanager_offlinelogdirectorycount",
-            "Number of log directories that have failed. The broker stops when all of them have.",
-        );
-        let offline_log_dirs = offline_log_dirs.kafka("kafka.log:type=LogManager,name=OfflineLogDirectoryCount");
-        let full_log_dirs =
-            Description::new("sakia_log_dirs_full", "Number of log directories that reject writes for lack of space.");
+        let [offline_log_dirs, full_log_dirs] = log_dir_gauges(registry);
         let max_lag = summed_over_shards(
             "kafka_server_replicafetchermanager_maxlag",
             "kafka.server:type=ReplicaFetcherManager,name=MaxLag,clientId=Replica",
@@ -328,7 +323,13 @@ impl ReplicationMetrics {
             under_replicated: by_shard(
                 "kafka_server_replicamanager_underreplicatedpartitions",
                 "kafka.server:type=ReplicaManager,name=UnderReplicatedPartitions",
-                "Leader partitions whose ISR is smaller than their replica set.",
+                "Leader partitions whose ISR is smaller than their replica set, not counting replicas that are being \
+                 added.",
+            ),
+            reassigning: by_shard(
+                "kafka_server_replicamanager_reassigningpartitions",
+                "kafka.server:type=ReplicaManager,name=ReassigningPartitions",
+                "Leader partitions that are being reassigned.",
             ),
             under_min_isr: by_shard(
                 "kafka_server_replicamanager_underminisrpartitioncount",
@@ -351,8 +352,8 @@ impl ReplicationMetrics {
                 "kafka.server:type=ReplicaManager,name=OfflineReplicaCount",
                 "Replicas whose log has failed, cannot be opened, or is still being recovered from the remote WAL.",
             ),
-            offline_log_dirs: registry.gauges(offline_log_dirs).with(&[]),
-            full_log_dirs: registry.gauges(full_log_dirs).with(&[]),
+            offline_log_dirs,
+            full_log_dirs,
             max_lag: registry.gauges(max_lag.aggregation(Aggregation::Max)),
             isr_shrinks: rate(
                 "kafka_server_replicamanager_isrshrinks_total",
@@ -373,6 +374,17 @@ impl ReplicationMetrics {
             per_partition: PartitionGauges::new(registry),
         }
     }
+}
+
+/// Registers the numbers of offline and of full log directories.
+fn log_dir_gauges(registry: &Registry) -> [Gauge; 2] {
+    let offline = Description::new(
+        "kafka_log_logmanager_offlinelogdirectorycount",
+        "Number of log directories that have failed. The broker stops when all of them have.",
+    );
+    let offline = offline.kafka("kafka.log:type=LogManager,name=OfflineLogDirectoryCount");
+    let full = Description::new("sakia_log_dirs_full", "Number of log directories that reject writes for lack of space.");
+    [offline, full].map(|description| registry.gauges(description).with(&[]))
 }
 
 /// The Prometheus name, JMX name and help text of each field of [`LeaderStats`], in order.

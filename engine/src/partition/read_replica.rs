@@ -22,7 +22,7 @@ use super::{Partition, PartitionContext, clock};
 /// direct replication would cross zones.
 #[must_use]
 pub fn has_read_replicas(topic: &TopicImage, config: &TopicConfig) -> bool {
-    let replicas = topic.partitions.first().map_or(0, |partition| partition.replicas.len());
+    let replicas = topic.partitions.first().map_or(0, |partition| partition.original_replicas().len());
     config.wal_ack == WalAck::Object || (config.remote_wal_enabled && replicas > 1 && !is_internal(&topic.name))
 }
 

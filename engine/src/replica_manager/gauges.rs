@@ -22,6 +22,7 @@ struct Totals {
     bytes: i64,
     leaders: i64,
     offline: i64,
+    reassigning: i64,
     leader: LeaderStats,
 }
 
@@ -31,6 +32,7 @@ impl Totals {
             bytes: i64::try_from(partition.log().bytes()).unwrap_or(i64::MAX),
             leaders: i64::from(partition.is_leader()),
             offline: i64::from(partition.log().is_offline() || partition.is_recovering()),
+            reassigning: i64::from(partition.replication_status().is_some_and(|status| status.is_reassigning)),
             leader: leader_stats(partition),
         }
     }
@@ -40,6 +42,7 @@ impl Totals {
         self.bytes += new.bytes - old.bytes;
         self.leaders += new.leaders - old.leaders;
         self.offline += new.offline - old.offline;
+        self.reassigning += new.reassigning - old.reassigning;
         self.leader.replace(old.leader, new.leader);
     }
 }
@@ -175,6 +178,7 @@ impl ReplicaManager {
         metrics.partitions.with(&[&shard]).set(to_gauge_value(partitions.len()));
         metrics.leaders.with(&[&shard]).set(totals.leaders);
         metrics.under_replicated.with(&[&shard]).set(totals.leader.under_replicated);
+        metrics.reassigning.with(&[&shard]).set(totals.reassigning);
         metrics.under_min_isr.with(&[&shard]).set(totals.leader.under_min_isr);
         metrics.at_min_isr.with(&[&shard]).set(totals.leader.at_min_isr);
         metrics.offline.with(&[&shard]).set(totals.offline + to_gauge_value(unopened));
@@ -205,7 +209,7 @@ fn leader_stats(partition: &Partition) -> LeaderStats {
         replicas: to_gauge_value(status.replicas),
         at_min_isr: i64::from(status.spare_replicas == Some(0)),
         under_min_isr: i64::from(status.spare_replicas.is_some_and(|spare| spare < 0)),
-        under_replicated: i64::from(status.in_sync_replicas < status.replicas),
+        under_replicated: i64::from(status.is_under_replicated),
     })
 }
 
@@ -223,7 +227,7 @@ mod tests {
         };
         let led = |bytes, under_replicated| {
             let leader = LeaderStats { replicas: 2, under_replicated, ..LeaderStats::default() };
-            Totals { bytes, leaders: 1, offline: 0, leader }
+            Totals { bytes, leaders: 1, offline: 0, reassigning: 0, leader }
         };
         let mut state = GaugeState::default();
         state.set(key(1, 0), led(10, 1), 0);

@@ -102,6 +102,8 @@ impl ReplicaManager {
                 }
                 None
             }
+            // A new replica starts empty. A stray log of its partition is from an earlier assignment.
+            None if self.with_image(|image| image.partition(&key).is_some_and(|record| record.is_adding(self.config.node_id))) => None,
             None => {
                 restore_stray_of(log_dir, dir, key).await.map_err(open_error)?;
                 None
@@ -152,8 +154,23 @@ impl ReplicaManager {
             // The partition stays in the map until now, so that its directory counts as in use.
             self.forget_partition(&partition);
             partition.log_dir().state().deleted_dirs.fetch_add(1, Ordering::AcqRel);
+        } else {
+            self.delete_unopened_log(key).await?;
         }
         self.locations.remove(&key);
+        Ok(())
+    }
+
+    /// Deletes the directory of a removed replica whose log was never opened, because it had no leader or is corrupt.
+    async fn delete_unopened_log(&self, key: TopicIdPartition) -> Result<(), LogError> {
+        let Some(handle) = self.locations.dir_of(&key).map(|index| &self.log_dir_handles[index]) else { return Ok(()) };
+        let topic = self.with_image(|image| Some(image.topic(&key.topic_id)?.name.clone()));
+        let (log_dir, Some(topic)) = (handle.state(), topic) else { return Ok(()) };
+        let dir = PartitionDir { topic, partition: key.partition };
+        if !log_dir.has_failed() && log_dir.at_startup.topic_ids.get(&dir) == Some(&key.topic_id) {
+            delete_dir(log_dir, &dir).await.inspect_err(|error| report_disk_failure(handle, key, error))?;
+            log_dir.deleted_dirs.fetch_add(1, Ordering::AcqRel);
+        }
         Ok(())
     }
 
@@ -188,7 +205,11 @@ async fn delete_log(partition: &Partition) -> Result<(), LogError> {
     }
     partition.log().discard().await;
     let dir = PartitionDir { topic: partition.topic().to_owned(), partition: partition.key().partition };
-    let deleted = delete_partition(&log_dir.path, &dir, random_u64()).await;
+    delete_dir(log_dir, &dir).await
+}
+
+async fn delete_dir(log_dir: &LogDirState, dir: &PartitionDir) -> Result<(), LogError> {
+    let deleted = delete_partition(&log_dir.path, dir, random_u64()).await;
     deleted.map_err(|error| {
         let cause = format!("failed to delete {}: {error}", dir.name());
         if is_disk_full(&error) { LogError::DiskFull(cause) } else { LogError::Offline(cause) }

@@ -102,7 +102,8 @@ impl LogLocations {
         }
     }
 
-    fn dir_of(&self, key: &TopicIdPartition) -> Option<usize> {
+    /// Returns the position in `log.dirs` of a replica's directory, if it is known.
+    pub(super) fn dir_of(&self, key: &TopicIdPartition) -> Option<usize> {
         if let Some(Location::Dir(index)) = self.locations.borrow().get(key) { Some(*index) } else { None }
     }
 

@@ -124,6 +124,10 @@ impl ReplicaManager {
             Event::TopicCreated(event) => event.topic.keys().collect(),
             Event::TopicDeleted(event) => keys_of(&event.topic_id),
             Event::PartitionsAdded(event) => keys_of(&event.topic_id),
+            // The replication factor of the first partition determines whether read replicas follow a topic.
+            Event::PartitionChanged(event) if event.key.partition.index() == 0 && self.context.is_read_replica() => {
+                keys_of(&event.key.topic_id)
+            }
             Event::PartitionChanged(event) => vec![event.key],
             Event::ConfigsSet(event) => match &event.resource {
                 ConfigResource::Topic(id) => keys_of(id),

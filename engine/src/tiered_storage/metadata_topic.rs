@@ -108,7 +108,8 @@ impl MetadataTopic {
         self.replicas.with_image(|image| {
             image.topic_named(TIER_METADATA_TOPIC).is_some_and(|topic| {
                 let metadata_partition = &topic.partitions[metadata_partition_for(key, topic.partitions.len()).index()];
-                metadata_partition.replicas.len() >= TIER_METADATA_MIN_INSYNC_REPLICAS
+                let replicas = [metadata_partition.original_replicas(), metadata_partition.target_replicas()];
+                replicas.iter().all(|replicas| replicas.len() >= TIER_METADATA_MIN_INSYNC_REPLICAS)
             })
         })
     }

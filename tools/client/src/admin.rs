@@ -19,7 +19,7 @@ use sakia_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequ
 use crate::{BrokerAddress, Client, ClientError, check};
 
 /// The timeout that the broker applies to a request. The client's default timeout is longer.
-const BROKER_TIMEOUT_MS: i32 = 10_000;
+pub(crate) const BROKER_TIMEOUT_MS: i32 = 10_000;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -117,7 +117,7 @@ impl Client {
 
     /// Runs an operation on this connection, and again on the controller if this broker does not forward it. Sakia and
     /// KRaft clusters forward, but clusters with ZooKeeper do not.
-    fn on_controller<T>(&mut self, operation: impl Fn(&mut Self) -> Result<T, ClientError>) -> Result<T, ClientError> {
+    pub(crate) fn on_controller<T>(&mut self, operation: impl Fn(&mut Self) -> Result<T, ClientError>) -> Result<T, ClientError> {
         match operation(self) {
             Err(error) if error.code() == Some(ErrorCode::NotController) => {
                 let metadata = self.metadata(Some(&[]))?;
@@ -270,7 +270,7 @@ impl Client {
     }
 }
 
-fn empty_response(resource: &str) -> ClientError {
+pub(crate) fn empty_response(resource: &str) -> ClientError {
     ClientError::InvalidResponse(format!("{resource}: the response is empty"))
 }
 

@@ -15,6 +15,7 @@ mod error;
 mod framing;
 mod groups;
 pub mod metrics;
+mod reassignments;
 #[cfg(test)]
 mod test_broker;
 mod versions;
@@ -25,4 +26,5 @@ pub use connection::Client;
 pub use error::{ClientError, check};
 pub use framing::{FrameError, decode_response, encode_request, response_length};
 pub use groups::{GroupDescription, MemberDescription};
+pub use reassignments::{NewReassignment, OngoingReassignment};
 pub use versions::ApiVersions;

@@ -9,6 +9,7 @@ mod brokers;
 mod configs;
 mod features;
 mod partitions;
+pub(crate) mod reassignments;
 mod topics;
 mod wal_epochs;
 
@@ -75,6 +76,7 @@ pub fn decide(image: &Image, index: MetadataIndex, command: &Command) -> Result<
         Command::ElectLeaders(command) => Ok(partitions::elect(image, command)),
         Command::TransferLeadership(command) => partitions::transfer_leadership(image, command),
         Command::FailReplicas(command) => partitions::fail_replicas(image, command),
+        Command::ReassignPartitions(command) => Ok(reassignments::reassign(image, index, command)),
         Command::OpenWalEpoch(command) => wal_epochs::open(image, command),
         Command::ReassignOfflinePartitions(command) => Ok(wal_epochs::reassign_offline(image, command)),
         Command::SwitchAckMode(command) => wal_epochs::switch(image, command),

@@ -54,7 +54,7 @@ pub(super) fn add_partitions(image: &Image, command: &CreatePartitions) -> Resul
     if first.index() != existing || assignments.is_empty() {
         return Err(CommandError::InvalidPartitions);
     }
-    let replication = topic.partitions.first().map_or(0, |partition| partition.replicas.len());
+    let replication = topic.partitions.first().map_or(0, |partition| partition.target_replicas().len());
     let partitions =
         new_partitions(image, assignments, PartitionSpec { replication, wal_ack: topic.wal_ack() }, existing)?;
     Ok(vec![Event::PartitionsAdded(PartitionsAdded { topic_id, first, partitions })])
@@ -117,9 +117,6 @@ fn new_partitions(
     if total.saturating_add(added) > CLUSTER_PARTITIONS_MAX {
         return Err(CommandError::TooMany { resource: "partitions", max: CLUSTER_PARTITIONS_MAX });
     }
-    if expected.replication > REPLICAS_MAX {
-        return Err(CommandError::TooMany { resource: "replicas", max: REPLICAS_MAX });
-    }
     let brokers = Brokers::current(image);
     assignments.iter().map(|replicas| new_partition(image, &brokers, replicas, expected)).collect()
 }
@@ -131,11 +128,22 @@ fn new_partition(
     expected: PartitionSpec,
 ) -> Result<PartitionImage, CommandError> {
     let invalid = |reason| Err(CommandError::InvalidAssignment { reason });
+    check_replicas(image, replicas)?;
+    if replicas.len() != expected.replication {
+        return invalid("all partitions must have the same number of replicas");
+    }
+    let record = initial_partition_state(replicas, expected.wal_ack, brokers);
+    record.map_or_else(|| invalid("all replicas are fenced or in controlled shutdown"), Ok)
+}
+
+/// Checks that the replicas of one partition are distinct, registered brokers that can be assigned partitions.
+pub(super) fn check_replicas(image: &Image, replicas: &[BrokerId]) -> Result<(), CommandError> {
+    let invalid = |reason| Err(CommandError::InvalidAssignment { reason });
     if replicas.is_empty() {
         return invalid("a partition has no replicas");
     }
-    if replicas.len() != expected.replication {
-        return invalid("all partitions must have the same number of replicas");
+    if replicas.len() > REPLICAS_MAX {
+        return Err(CommandError::TooMany { resource: "replicas", max: REPLICAS_MAX });
     }
     let repeats = |(index, broker)| replicas.iter().take(index).any(|earlier| earlier == broker);
     if replicas.iter().enumerate().any(repeats) {
@@ -147,6 +155,5 @@ fn new_partition(
     if replicas.iter().any(|broker| image.brokers.get(broker).is_some_and(BrokerImage::is_read_replica)) {
         return invalid("a broker is a read replica");
     }
-    let record = initial_partition_state(replicas, expected.wal_ack, brokers);
-    record.map_or_else(|| invalid("all replicas are fenced or in controlled shutdown"), Ok)
+    Ok(())
 }

@@ -14,6 +14,7 @@ use sakia_protocol::ids::{BrokerId, Offset};
 
 use super::Decision;
 use super::partitions::{check_epochs, decide_each, find_partition, partition_changed};
+use super::reassignments::replace_replicas;
 use crate::command::{
     AckModeSwitch, NewWalEpoch, OfflineReassignment, OpenWalEpoch, ReassignOfflinePartitions, SetStreamFloor,
     SwitchAckMode,
@@ -209,11 +210,10 @@ fn reassign_one(image: &Image, reassignment: &OfflineReassignment) -> Result<Opt
     let first = reassignment.replicas.first().filter(is_replica);
     let leader = first.and_then(|&first| Brokers::current(image).candidate_for(before, first)).ok_or(unknown)?;
     let mut partition = before.clone();
-    partition.replicas.clone_from(&reassignment.replicas);
+    replace_replicas(&mut partition, reassignment.replicas.clone());
     partition.isr = vec![leader];
     partition.elr.clear();
-    partition.wiped_replicas.retain(|broker| *broker != leader.broker && reassignment.replicas.contains(broker));
-    partition.offline_replicas.retain(|broker| reassignment.replicas.contains(broker));
+    partition.wiped_replicas.retain(|broker| *broker != leader.broker);
     partition.last_known_leader = None;
     partition.leader = Some(leader.broker);
     partition.leader_epoch = before.leader_epoch.next();

@@ -87,13 +87,13 @@ fn build_command(image: &Image, topic: &CreatePartitionsTopic, seed: u64) -> Res
             manual.iter().map(|assignment| parse_broker_ids(&assignment.broker_ids)).collect::<Result<_, _>>()?
         }
         None => {
-            let replication = existing.partitions.first().map_or(1, |partition| partition.replicas.len());
+            let replication = existing.partitions.first().map_or(1, |partition| partition.target_replicas().len());
             let requested = PlacementRequest { first: current_count, count, replication };
             assign_replicas(image, requested, seed).map_err(|error| placement_error(requested, &error))?
         }
     };
     if existing.wal_ack() == WalAck::Object {
-        check_brokers_support_object_ack(image, assignments.iter())?;
+        check_brokers_support_object_ack(image, assignments.iter().map(Vec::as_slice))?;
     }
     let first = PartitionIndex::new(i32::try_from(current_count).expect("bounded by TOPIC_PARTITIONS_MAX"));
     Ok(CreatePartitions { topic_id: existing.id, first, assignments })

@@ -140,7 +140,7 @@ fn plan_topic(
     }
     if effective.wal_ack == WalAck::Object {
         check_object_ack_allowed(&topic.name)?;
-        check_brokers_support_object_ack(image, assignments.iter())?;
+        check_brokers_support_object_ack(image, assignments.iter().map(Vec::as_slice))?;
         check_object_ack_is_tiered(&effective, &defaults.wal)?;
     }
     Ok(TopicPlan {
@@ -169,7 +169,7 @@ pub(super) fn check_object_ack_allowed(topic: &str) -> Result<(), ApiError> {
 /// Checks that the object stores of all assigned brokers support `remote.wal.ack=object` (R18).
 pub(super) fn check_brokers_support_object_ack<'a>(
     image: &Image,
-    assignments: impl Iterator<Item = &'a Vec<BrokerId>>,
+    assignments: impl Iterator<Item = &'a [BrokerId]>,
 ) -> Result<(), ApiError> {
     let level = |broker: &BrokerId| {
         let range = image.brokers.get(broker).and_then(|broker| broker.features.get(OBJECT_ACK_FEATURE));

@@ -170,7 +170,7 @@ fn imbalanced_partitions(image: &Image) -> Vec<TopicIdPartition> {
 }
 
 /// Reports a concurrently deleted topic as an unknown partition, because the client identified it by name.
-fn map_unknown_topic_id(error: &CommandError) -> ApiError {
+pub(super) fn map_unknown_topic_id(error: &CommandError) -> ApiError {
     match error {
         CommandError::UnknownTopicId { .. } => command_error(&CommandError::UnknownPartition),
         error => command_error(error),

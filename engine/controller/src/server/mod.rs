@@ -5,7 +5,7 @@
 //! - Requests from brokers: `registration`, `heartbeat`, `metadata_stream`, `alter_partition`, `wal_epochs` and
 //!   `producer_ids`.
 //! - Admin requests that brokers forward: `create_topics`, `delete_topics`, `create_partitions`, `alter_configs`,
-//!   `elect_leaders` and `describe_quorum`.
+//!   `elect_leaders`, `reassignments` and `describe_quorum`.
 //! - Requests that each node answers by itself: `describe_configs`.
 //! - Raft messages from other controllers: `peers`.
 //!
@@ -29,6 +29,7 @@ mod metrics;
 mod offline_reassignment;
 mod peers;
 mod producer_ids;
+mod reassignments;
 mod registration;
 mod wal_epochs;
 
@@ -71,12 +72,14 @@ use metrics::ControllerMetrics;
 use peers::VoterTransport;
 
 /// The client requests that brokers forward to the controller unchanged.
-pub const FORWARDED_APIS: [ApiKey; 7] = [
+pub const FORWARDED_APIS: &[ApiKey] = &[
     ApiKey::CreateTopics,
     ApiKey::DeleteTopics,
     ApiKey::CreatePartitions,
     ApiKey::DescribeQuorum,
     ApiKey::ElectLeaders,
+    ApiKey::AlterPartitionReassignments,
+    ApiKey::ListPartitionReassignments,
     ApiKey::AlterConfigs,
     ApiKey::IncrementalAlterConfigs,
 ];
@@ -98,6 +101,8 @@ pub const SUPPORTED_APIS: &[(ApiKey, i16, i16)] = &[
     (ApiKey::CreatePartitions, 0, 3),
     (ApiKey::ElectLeaders, 0, 2),
     (ApiKey::DescribeConfigs, 1, 4),
+    (ApiKey::AlterPartitionReassignments, 0, 1),
+    (ApiKey::ListPartitionReassignments, 0, 0),
     (ApiKey::AlterConfigs, 0, 2),
     (ApiKey::IncrementalAlterConfigs, 0, 1),
     (ApiKey::DescribeQuorum, 0, 2),
@@ -282,6 +287,12 @@ impl ControllerApi {
             ApiKey::CreateTopics => decode_and_handle(&request, |body| self.create_topics(body)).await,
             ApiKey::DeleteTopics => decode_and_handle(&request, |body| self.delete_topics(body, version)).await,
             ApiKey::CreatePartitions => decode_and_handle(&request, |body| self.create_partitions(body)).await,
+            ApiKey::AlterPartitionReassignments => {
+                decode_and_handle(&request, |body| self.alter_partition_reassignments(body)).await
+            }
+            ApiKey::ListPartitionReassignments => {
+                decode_and_handle(&request, |body| self.list_partition_reassignments(body)).await
+            }
             ApiKey::ElectLeaders => decode_and_handle(&request, |body| self.elect_leaders(body)).await,
             ApiKey::DescribeQuorum => decode_and_handle(&request, |body| self.describe_quorum(body)).await,
             ApiKey::DescribeConfigs => {

@@ -79,7 +79,8 @@ fn plan_reassignment(image: &Image, key: TopicIdPartition) -> Option<OfflineReas
     let candidates = assign_replicas(image, request, seed(&key.topic_id)).ok()?;
     candidates.into_iter().flatten().filter(|to| !record.offline_replicas.contains(to)).find_map(|to| {
         let mut replicas = vec![to];
-        replicas.extend(record.replicas.iter().copied().filter(|broker| *broker != to).take(record.replicas.len() - 1));
+        let target = record.target_replicas();
+        replicas.extend(target.iter().copied().filter(|broker| *broker != to).take(target.len() - 1));
         // Only the new replica is checked. The others passed the check when they were assigned, and one that crashed
         // soon after starting may not have reported its feature level again.
         let level = image.brokers.get(&to)?.features.get(OBJECT_ACK_FEATURE)?.max;

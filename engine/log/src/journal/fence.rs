@@ -11,6 +11,7 @@
 //! ...                         two lines for each further journal
 //! ```
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::io;
 use std::path::Path;
@@ -18,8 +19,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use sakia_io::fs;
+use sakia_protocol::ids::TopicIdPartition;
 
 use super::format::JournalId;
+use crate::limits::JOURNAL_CLOSED_LOGS_MAX;
 
 const FENCE_FILE: &str = "journal-fence";
 
@@ -42,7 +45,13 @@ impl NextSequence {
     }
 }
 
-type RegisteredJournals = Vec<(JournalId, Arc<NextSequence>)>;
+#[derive(Default)]
+struct RegisteredJournals {
+    journals: Vec<(JournalId, Arc<NextSequence>)>,
+    /// The logs that have been closed on any shard, because a partition may return on another one. At its limit, the
+    /// set is taken to hold every log.
+    closed_logs: BTreeSet<TopicIdPartition>,
+}
 
 /// The journals of all shards in one log directory. Clones share the set.
 #[derive(Clone, Default)]
@@ -51,13 +60,25 @@ pub struct JournalRegistry(Arc<Mutex<RegisteredJournals>>);
 impl JournalRegistry {
     pub(super) fn register(&self, journal: JournalId) -> Arc<NextSequence> {
         let sequence = Arc::new(NextSequence::default());
-        self.lock().push((journal, sequence.clone()));
+        self.lock().journals.push((journal, sequence.clone()));
         sequence
     }
 
     /// Returns a fence that excludes all records so far, including those that are being written.
     pub(super) fn fence(&self) -> Fence {
-        Fence(self.lock().iter().map(|(journal, sequence)| (*journal, sequence.get())).collect())
+        Fence(self.lock().journals.iter().map(|(journal, sequence)| (*journal, sequence.get())).collect())
+    }
+
+    pub(super) fn on_log_closed(&self, key: TopicIdPartition) {
+        let closed_logs = &mut self.lock().closed_logs;
+        if closed_logs.len() < JOURNAL_CLOSED_LOGS_MAX {
+            closed_logs.insert(key);
+        }
+    }
+
+    pub(super) fn may_have_entries_of(&self, key: TopicIdPartition) -> bool {
+        let closed_logs = &self.lock().closed_logs;
+        closed_logs.len() >= JOURNAL_CLOSED_LOGS_MAX || closed_logs.contains(&key)
     }
 
     fn lock(&self) -> MutexGuard<'_, RegisteredJournals> {

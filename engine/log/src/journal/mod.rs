@@ -25,7 +25,7 @@ mod format;
 mod replay;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -42,7 +42,7 @@ pub(crate) use format::{Entry, RecordBuilder};
 pub(crate) use replay::{RECORDS_LOST_FILE, replay};
 
 use crate::commit::{Commit, JournalPin};
-use crate::limits::{JOURNAL_BYPASS_BYTES, JOURNAL_CLOSED_LOGS_MAX, JOURNAL_FILES_MAX, JOURNAL_RECORD_BYTES};
+use crate::limits::{JOURNAL_BYPASS_BYTES, JOURNAL_FILES_MAX, JOURNAL_RECORD_BYTES};
 use crate::log_dir::delete_dir;
 use crate::metrics::LogMetrics;
 use crate::open_files::retry_while_exhausted;
@@ -75,8 +75,6 @@ pub struct Journal {
     failure: RefCell<Option<Rc<io::Error>>>,
     /// Set if a log was dropped without being closed. No file is reused or removed afterwards.
     keeps_all_records: Cell<bool>,
-    /// The logs that have been closed. At its limit, the set is taken to hold every log.
-    closed_logs: RefCell<BTreeSet<TopicIdPartition>>,
     /// The segment writes of this journal's logs.
     pub(crate) write_queue: Rc<WriteQueue>,
     pub(crate) disk_full: DiskFullFlag,
@@ -115,7 +113,6 @@ impl Journal {
             has_unsynced_dir: Cell::new(false),
             failure: RefCell::new(None),
             keeps_all_records: Cell::new(false),
-            closed_logs: RefCell::default(),
             write_queue: Rc::default(),
             disk_full,
             is_waiting_for_space: Cell::new(false),
@@ -168,10 +165,7 @@ impl Journal {
 
     /// Remembers that a closed log may have left entries, which do not belong to a later log of the same partition.
     pub(crate) fn on_log_closed(&self, key: TopicIdPartition) {
-        let mut closed_logs = self.closed_logs.borrow_mut();
-        if closed_logs.len() < JOURNAL_CLOSED_LOGS_MAX {
-            closed_logs.insert(key);
-        }
+        self.registry.on_log_closed(key);
     }
 
     /// Keeps every live record for the next startup, because a log did not write its segments.
@@ -181,8 +175,7 @@ impl Journal {
 
     /// Returns whether a log that is about to be opened needs a fence against the entries of a closed one.
     pub(crate) fn may_have_entries_of(&self, key: TopicIdPartition) -> bool {
-        let closed_logs = self.closed_logs.borrow();
-        closed_logs.len() >= JOURNAL_CLOSED_LOGS_MAX || closed_logs.contains(&key)
+        self.registry.may_have_entries_of(key)
     }
 
     fn dir(&self) -> PathBuf {

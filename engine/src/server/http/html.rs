@@ -138,7 +138,7 @@ fn write_partitions(out: &mut String, page: &StatusPage) {
 
 fn write_partition(out: &mut String, row: &PartitionRow) {
     let leader = row.leader.map_or_else(|| "<span class=\"bad\">none</span>".to_owned(), |id| id.to_string());
-    let class = if row.is_under_replicated() { " class=\"bad\"" } else { "" };
+    let class = if row.is_under_replicated { " class=\"bad\"" } else { "" };
     let _ = write!(
         out,
         "<tr><td>{}<td>{}<td>{leader}<td>{}<td>{}<td{class}>{}</tr>",
@@ -218,6 +218,7 @@ mod tests {
                 leader_epoch: LeaderEpoch::new(4),
                 replicas: vec![id, BrokerId::new(2)],
                 isr: vec![id],
+                is_under_replicated: true,
             }],
             omitted_partitions: 5,
         }

@@ -98,14 +98,8 @@ pub struct PartitionRow {
     pub replicas: Vec<BrokerId>,
     /// The in-sync replicas, sorted by broker id.
     pub isr: Vec<BrokerId>,
-}
-
-impl PartitionRow {
-    /// Returns whether any assigned replica is missing from the ISR.
-    #[must_use]
-    pub fn is_under_replicated(&self) -> bool {
-        self.isr.len() < self.replicas.len()
-    }
+    /// Whether the ISR is smaller than the replica set, not counting the replicas that are being added.
+    pub is_under_replicated: bool,
 }
 
 impl StatusPage {
@@ -175,7 +169,7 @@ impl ClusterCounts {
             for partition in &topic.partitions {
                 counts.partitions += 1;
                 counts.offline += usize::from(partition.is_offline());
-                counts.under_replicated += usize::from(partition.isr.len() < partition.replicas.len());
+                counts.under_replicated += usize::from(partition.is_under_replicated());
             }
         }
         counts
@@ -200,6 +194,7 @@ fn partition_rows(topic: &TopicImage) -> impl Iterator<Item = PartitionRow> + '_
             leader_epoch: partition.leader_epoch,
             replicas: partition.replicas.clone(),
             isr,
+            is_under_replicated: partition.is_under_replicated(),
         }
     })
 }

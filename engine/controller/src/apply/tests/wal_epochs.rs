@@ -29,7 +29,7 @@ impl Cluster {
         }
     }
 
-    fn open(&mut self, start: i64) -> Decision {
+    pub(super) fn open(&mut self, start: i64) -> Decision {
         self.apply(self.open_wal_epoch_command(start)).unwrap()
     }
 

@@ -145,6 +145,14 @@ _DEFINITIONS = [
     (44, "IncrementalAlterConfigs", 1,
      "resources:[type:i8 name:str configs:[name:str operation:i8 value:str?]] validate_only:bool",
      "throttle:i32 results:[error:i16 message:str? type:i8 name:str]"),
+    (45, "AlterPartitionReassignments", 0,
+     "timeout:i32=5000 allow_factor_change:bool@1- topics:[name:str partitions:[index:i32 replicas:[i32]?]]",
+     "throttle:i32 allow_factor_change:bool@1- error:i16 message:str? topics:[name:str partitions:[index:i32"
+     " error:i16 message:str?]]"),
+    (46, "ListPartitionReassignments", 0,
+     "timeout:i32=5000 topics:[name:str partitions:[i32]]?",
+     "throttle:i32 error:i16 message:str? topics:[name:str partitions:[index:i32 replicas:[i32] adding:[i32]"
+     " removing:[i32]]]"),
     (47, "OffsetDelete", NEVER_FLEXIBLE,
      "group:str topics:[name:str partitions:[index:i32]]",
      "error:i16 throttle:i32 topics:[name:str partitions:[index:i32 error:i16]]"),

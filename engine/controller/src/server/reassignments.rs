@@ -1,0 +1,174 @@
+//! Handles AlterPartitionReassignments and ListPartitionReassignments (KIP-455).
+
+use sakia_config::internal_topics::WAL_METADATA_TOPIC;
+use sakia_metadata::Image;
+use sakia_metadata::image::{PartitionImage, TopicImage, WalAck};
+use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, required_level};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::{BrokerId, PartitionIndex, TopicIdPartition};
+use sakia_protocol::messages::alter_partition_reassignments::{
+    AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ReassignablePartition,
+    ReassignablePartitionResponse, ReassignableTopic, ReassignableTopicResponse,
+};
+use sakia_protocol::messages::list_partition_reassignments::{
+    ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse, OngoingPartitionReassignment,
+    OngoingTopicReassignment,
+};
+
+use super::create_topics::parse_broker_ids;
+use super::elect_leaders::{ELECTIONS_PER_ENTRY_MAX, map_unknown_topic_id};
+use super::{ApiError, ControllerApi, command_error, propose_error};
+use crate::CommandError;
+use crate::command::{PartitionReassignment, ReassignPartitions, ReplicationFactorChange};
+
+impl ControllerApi {
+    pub(super) async fn alter_partition_reassignments(
+        &self,
+        body: AlterPartitionReassignmentsRequest,
+    ) -> AlterPartitionReassignmentsResponse {
+        let (error, errors) = match self.try_reassign(&body).await {
+            Ok(errors) => (ApiError::code(ErrorCode::None), errors),
+            Err(error) => (error, Vec::new()),
+        };
+        let mut errors = errors.into_iter();
+        let mut partition = |requested: ReassignablePartition| {
+            let ApiError { code, message } = errors.next().flatten().unwrap_or_else(|| error.clone());
+            let partition_index = requested.partition_index;
+            ReassignablePartitionResponse { partition_index, error_code: code.code(), error_message: message }
+        };
+        let topic = |ReassignableTopic { name, partitions }| ReassignableTopicResponse {
+            name,
+            partitions: partitions.into_iter().map(&mut partition).collect(),
+        };
+        let responses = body.topics.into_iter().map(topic).collect();
+        AlterPartitionReassignmentsResponse {
+            throttle_time_ms: 0,
+            allow_replication_factor_change: body.allow_replication_factor_change,
+            error_code: error.code.code(),
+            error_message: error.message,
+            responses,
+        }
+    }
+
+    /// Proposes the valid reassignments, and returns the error of each requested partition in request order.
+    async fn try_reassign(&self, body: &AlterPartitionReassignmentsRequest) -> Result<Vec<Option<ApiError>>, ApiError> {
+        self.wait_until_active().await.map_err(|error| propose_error(&error))?;
+        let (mut errors, mut valid) = (Vec::new(), Vec::new());
+        let image = self.controller.image();
+        for topic in &body.topics {
+            for partition in &topic.partitions {
+                let parsed = parse_reassignment(&image, &topic.name, partition);
+                errors.push(parsed.map(|reassignment| valid.push((errors.len(), reassignment))).err());
+            }
+        }
+        // The image is copied on write, so it must not be held while entries are applied.
+        drop(image);
+        let replication_factor_change = match body.allow_replication_factor_change {
+            true => ReplicationFactorChange::Allowed,
+            false => ReplicationFactorChange::Rejected,
+        };
+        for chunk in valid.chunks(ELECTIONS_PER_ENTRY_MAX) {
+            let partitions = chunk.iter().map(|(_, reassignment)| reassignment.clone()).collect();
+            let command = ReassignPartitions { replication_factor_change, partitions }.into();
+            let decision = self.dry_run(&command).map_err(|error| command_error(&error))?;
+            let rejected = match decision.events.is_empty() {
+                true => decision.rejected,
+                false => self.controller.propose(command).await.map_err(|error| propose_error(&error))?.rejected,
+            };
+            for (index, error) in rejected {
+                errors[chunk[index].0] = Some(match error {
+                    CommandError::NoReassignmentInProgress => ApiError::code(ErrorCode::NoReassignmentInProgress),
+                    error => map_unknown_topic_id(&error),
+                });
+            }
+        }
+        Ok(errors)
+    }
+
+    pub(super) async fn list_partition_reassignments(
+        &self,
+        body: ListPartitionReassignmentsRequest,
+    ) -> ListPartitionReassignmentsResponse {
+        if let Err(error) = self.wait_until_active().await {
+            let (error_code, error_message) = (error.code(), Some(error.to_string()));
+            return ListPartitionReassignmentsResponse { error_code, error_message, ..Default::default() };
+        }
+        let image = self.controller.image();
+        let topics = match body.topics {
+            None => {
+                let all = |topic: &TopicImage| ongoing(topic, topic.keys().map(|key| key.partition.get()));
+                image.topics_by_name().filter_map(|topic| all(topic)).collect()
+            }
+            Some(topics) => topics
+                .into_iter()
+                .filter_map(|topic| ongoing(image.topic_named(&topic.name)?, topic.partition_indexes))
+                .collect(),
+        };
+        ListPartitionReassignmentsResponse { topics, ..Default::default() }
+    }
+}
+
+/// Resolves one partition of a request. The checks that depend on other commands are made when it is applied.
+fn parse_reassignment(
+    image: &Image,
+    name: &str,
+    requested: &ReassignablePartition,
+) -> Result<PartitionReassignment, ApiError> {
+    let found = image.topic_named(name).zip(PartitionIndex::from_wire(requested.partition_index));
+    let found = found.and_then(|(topic, index)| Some((topic, index, topic.partitions.get(index.index())?)));
+    let (topic, partition, record) = found.ok_or_else(|| command_error(&CommandError::UnknownPartition))?;
+    let replicas = requested.replicas.as_deref().map(parse_broker_ids).transpose()?;
+    if let Some(target) = replicas.as_ref().filter(|target| **target != record.replicas) {
+        if name == WAL_METADATA_TOPIC {
+            return Err(invalid_assignment(format!("each partition of {name} belongs to one broker and cannot move")));
+        }
+        if topic.wal_ack() == WalAck::Object || record.wal_ack == WalAck::Object {
+            check_object_stores(image, record, target)?;
+        }
+    }
+    Ok(PartitionReassignment { key: TopicIdPartition { topic_id: topic.id, partition }, replicas })
+}
+
+/// Checks that the object stores of the target replicas can acknowledge writes (R18).
+///
+/// A replica that stays is checked again only if it becomes the sole one. It may be down and have reported no level.
+fn check_object_stores(image: &Image, record: &PartitionImage, target: &[BrokerId]) -> Result<(), ApiError> {
+    let required = required_level(target.len());
+    let is_stricter = required > required_level(record.original_replicas().len());
+    for broker in target.iter().filter(|broker| is_stricter || !record.original_replicas().contains(broker)) {
+        // The command rejects a broker that is not registered.
+        let Some(registration) = image.brokers.get(broker) else { continue };
+        let reason = match registration.features.get(OBJECT_ACK_FEATURE).map_or(0, |range| range.max) {
+            0 => "does not support conditional writes or has not responded since the broker started; check its log",
+            level if level < required => {
+                "is in a single zone; use at least two replicas, or set remote.wal.object.allow.zonal=true"
+            }
+            _ => continue,
+        };
+        return Err(invalid_assignment(format!(
+            "the topic uses remote.wal.ack=object, but the object store of broker {broker} {reason}"
+        )));
+    }
+    Ok(())
+}
+
+fn invalid_assignment(message: String) -> ApiError {
+    ApiError::with_message(ErrorCode::InvalidReplicaAssignment, message)
+}
+
+/// Returns those of the topic's partitions at `indexes` that are being reassigned, or `None` if there are none.
+fn ongoing(topic: &TopicImage, indexes: impl IntoIterator<Item = i32>) -> Option<OngoingTopicReassignment> {
+    let ids = |brokers: &[BrokerId]| brokers.iter().map(|broker| broker.get()).collect();
+    let describe = |partition_index: i32| {
+        let partition = topic.partitions.get(usize::try_from(partition_index).ok()?)?;
+        let reassignment = partition.reassignment.as_ref()?;
+        Some(OngoingPartitionReassignment {
+            partition_index,
+            replicas: ids(&partition.replicas),
+            adding_replicas: ids(&reassignment.adding),
+            removing_replicas: ids(&reassignment.removing),
+        })
+    };
+    let partitions: Vec<_> = indexes.into_iter().filter_map(describe).collect();
+    (!partitions.is_empty()).then(|| OngoingTopicReassignment { name: topic.name.clone(), partitions })
+}

@@ -1,0 +1,29 @@
+"""Partition reassignments. With one broker, every valid reassignment leaves the replicas as they are."""
+
+from differential.registry import Area
+from differential.variations import I32_MAX
+
+area = Area()
+
+# Kafka's controller races against a timeout that has already passed.
+TIMEOUTS = {"timeout_ms": [I32_MAX]}
+
+
+@area.scenario("AlterPartitionReassignments")
+def alter_partition_reassignments(session, version):
+    topic = session.topic(2)
+
+    def request(replicas):
+        partitions = [{"partition_index": 0, "replicas": replicas}]
+        return {"timeout_ms": 30_000, "topics": [{"name": topic.name, "partitions": partitions}]}
+
+    values = {**TIMEOUTS, "topics.partitions.replicas": {"unknown": 7, "negative": -1}}
+    session.vary("same replicas", "AlterPartitionReassignments", version, request([1]), values)
+    session.call("cancel", "AlterPartitionReassignments", version, request(None))
+    session.call("unknown broker", "AlterPartitionReassignments", version, request([1, 7]))
+
+
+@area.scenario("ListPartitionReassignments")
+def list_partition_reassignments(session, version):
+    request = {"timeout_ms": 30_000, "topics": [{"name": session.topic(2).name, "partition_indexes": [0, 1]}]}
+    session.vary("two partitions", "ListPartitionReassignments", version, request, TIMEOUTS)
