@@ -25,7 +25,14 @@ enum PartitionChange {
 }
 
 impl PartitionChange {
-    const ALL: [Self; 6] = [Self::ReplicasChanged, Self::ReassignmentStarted, Self::LeaderElected, Self::LeaderLost, Self::IsrShrunk, Self::IsrExpanded];
+    const ALL: [Self; 6] = [
+        Self::ReplicasChanged,
+        Self::ReassignmentStarted,
+        Self::LeaderElected,
+        Self::LeaderLost,
+        Self::IsrShrunk,
+        Self::IsrExpanded,
+    ];
 
     /// Returns `None` if the replicas, the leader and the members of the ISR are unchanged.
     fn between(before: &PartitionImage, after: &PartitionImage) -> Option<Self> {

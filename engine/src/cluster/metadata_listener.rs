@@ -207,9 +207,11 @@ impl MetadataListener {
             Event::TopicCreated(_) | Event::PartitionsAdded(_) => true,
             Event::PartitionChanged(changed) => {
                 let image = self.context.image.borrow();
-                let (broker, before, after) = (self.context.broker_id(), image.partition(&changed.key), &changed.partition);
+                let (broker, before, after) =
+                    (self.context.broker_id(), image.partition(&changed.key), &changed.partition);
                 let added_at = |record: &PartitionImage| Some(record.reassignment.as_ref()?.added_at);
-                let is_elected = after.leader == Some(broker) && before.is_none_or(|before| before.leader_epoch < after.leader_epoch);
+                let is_elected = after.leader == Some(broker)
+                    && before.is_none_or(|before| before.leader_epoch < after.leader_epoch);
                 is_elected || (after.is_adding(broker) && before.and_then(added_at) != added_at(after))
             }
             _ => false,

@@ -103,7 +103,12 @@ impl ReplicaManager {
                 None
             }
             // A new replica starts empty. A stray log of its partition is from an earlier assignment.
-            None if self.with_image(|image| image.partition(&key).is_some_and(|record| record.is_adding(self.config.node_id))) => None,
+            None if self.with_image(|image| {
+                image.partition(&key).is_some_and(|record| record.is_adding(self.config.node_id))
+            }) =>
+            {
+                None
+            }
             None => {
                 restore_stray_of(log_dir, dir, key).await.map_err(open_error)?;
                 None

@@ -34,7 +34,7 @@ use crate::consumer::{Consumer, FetchSource};
 use crate::history::{Acks, History, PartitionHistory, TopicPartition, record_name, record_text, writer_and_number};
 use crate::scenario::TIERED_TOPIC;
 use crate::stored_log::{Journals, base_offset};
-use crate::{compaction_checker, topic_creator, txn_checker, wal_checker};
+use crate::{compaction_checker, reassignment_faults, topic_creator, txn_checker, wal_checker};
 
 /// Exceeds any chain of timeouts in a healed cluster: broker sessions, replica lag, circuit breakers and retries.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -164,6 +164,7 @@ pub fn finish(cluster: &mut Cluster, history: &Rc<History>, consumers: &[Rc<Cons
     if let Err(stalled) = ended {
         panic!("{} producers did not finish: {stalled}\n{}", history.running.get(), describe(cluster, &partitions));
     }
+    reassignment_faults::check(cluster, history);
     wait_full_isr(cluster, &partitions);
     topic_creator::check(cluster, history, RECOVERY_TIMEOUT);
     txn_checker::wait_until_ended(cluster, history, &partitions);

@@ -150,7 +150,7 @@ impl KafkaClient {
     }
 
     /// Returns a connection to the next bootstrap host, in round-robin order.
-    fn any_peer(&self) -> Rc<PeerClient> {
+    pub fn any_peer(&self) -> Rc<PeerClient> {
         let number = self.next_host.get();
         self.next_host.set(number + 1);
         self.peer_at(&self.hosts[number % self.hosts.len()])

@@ -86,6 +86,8 @@ pub struct History {
     pub transactions: TxnHistory,
     /// Topics whose creation was acknowledged and that the test never deletes.
     pub created: RefCell<Vec<String>>,
+    /// Partitions for which a reassignment was requested.
+    pub reassigned: RefCell<BTreeSet<TopicPartition>>,
     /// Signals clients to complete their current operation and stop.
     pub should_stop: Cell<bool>,
     /// Whether all leader changes in this run are planned transfers. If so, acks=1 must not lose records either.
@@ -128,6 +130,8 @@ impl History {
                 self.commit(tp, offset, value, "produce response");
             }
             if let Some(checker) = &*self.durability_checker.borrow() {
+                // A removed replica may delete its log before the response arrives.
+                let acks = if self.reassigned.borrow().contains(tp) { Acks::Leader } else { acks };
                 checker.on_ack(tp, base, values, acks, self.is_compacted(tp));
             }
         }

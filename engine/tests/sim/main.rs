@@ -21,6 +21,7 @@
 //! | `scenario` | Runs a workload with a timeline of faults. |
 //! | `generator`, `scenario_builder` | Build a scenario from a seed, or by hand. |
 //! | `config_changes` | Adds changes of broker configs to a scenario. |
+//! | `reassignment_faults` | Adds reassignments to scenarios, and checks that they finish. |
 //! | `path_steps` | Aligns a fault with a step of the write path. |
 //! | `trace` | Prints or captures log output. |
 //!
@@ -83,6 +84,8 @@ mod prefix_checker;
 mod producer;
 mod read_committed;
 mod read_replicas;
+mod reassignment_faults;
+mod reassignments;
 mod recovery;
 mod remote_reads;
 mod remote_wal_toggle;

@@ -14,6 +14,7 @@
 //!
 //! - A power loss discards unsynced blocks, and earlier responses may still arrive afterwards. That disk may then end
 //!   below its high watermark, but its whole batches must still match. A failed sync alone loses nothing.
+//! - The same holds for a replica that a reassignment may have removed. Its log is deleted, and may start again.
 //! - Retention advances the start of a log but does not change the history.
 //! - The WAL metadata topic is skipped. It has one replica, so a power loss may lose any part of it.
 //! - A recreated topic has a new ID and therefore a new history.
@@ -58,6 +59,8 @@ pub struct PrefixChecker {
     reported: RefCell<BTreeMap<(i32, TopicPartition), i64>>,
     /// Brokers that may have lost unsynced data.
     lost_power: RefCell<BTreeSet<i32>>,
+    /// Replicas that a reassignment may have removed.
+    removed: RefCell<BTreeSet<(i32, TopicPartition)>>,
     replicas: RefCell<BTreeMap<(i32, TopicPartition), Cursor>>,
     histories: RefCell<BTreeMap<PartitionId, BTreeMap<i64, CommittedBatch>>>,
 }
@@ -93,8 +96,8 @@ struct CheckedReplica<'a> {
 
 impl PrefixChecker {
     pub fn new(disks: Vec<(i32, Machine)>, permanent_topics: BTreeSet<String>) -> Self {
-        let (reported, lost_power, replicas, histories) = Default::default();
-        Self { disks, permanent_topics, compacted_topics: BTreeSet::new(), reported, lost_power, replicas, histories }
+        let (compacted_topics, reported, lost_power, removed, replicas, histories) = Default::default();
+        Self { disks, permanent_topics, compacted_topics, reported, lost_power, removed, replicas, histories }
     }
 
     /// Allows the cleaner to remove records from these topics.
@@ -118,6 +121,17 @@ impl PrefixChecker {
     pub fn on_power_loss(&self, broker: i32) {
         self.lost_power.borrow_mut().insert(broker);
         self.rewind(broker);
+    }
+
+    /// Records that the replicas of a partition may be removed from all brokers except `kept`.
+    pub fn on_reassignment(&self, tp: &TopicPartition, kept: &[i32]) {
+        let others = self.disks.iter().filter(|(broker, _)| !kept.contains(broker));
+        self.removed.borrow_mut().extend(others.map(|(broker, _)| (*broker, tp.clone())));
+    }
+
+    /// Returns whether a replica may end below the high watermark that its broker has exposed.
+    fn may_have_lost_records(&self, broker: i32, tp: &TopicPartition) -> bool {
+        self.lost_power.borrow().contains(&broker) || self.removed.borrow().contains(&(broker, tp.clone()))
     }
 
     /// Checks all logs again from the start.
@@ -170,7 +184,7 @@ impl PrefixChecker {
         let dir = format!("{LOG_DIR}/{}-{}", tp.0, tp.1);
         let is_same_topic =
             machine.disk().content(format!("{dir}/{PARTITION_FILE}")).is_ok_and(|topic| topic == known.topic);
-        if !is_same_topic || known.last.is_empty() || self.lost_power.borrow().contains(broker) {
+        if !is_same_topic || known.last.is_empty() || self.may_have_lost_records(*broker, tp) {
             return;
         }
         let length = u64::try_from(known.last.len()).expect("usize fits u64");
@@ -196,7 +210,7 @@ impl PrefixChecker {
         let CheckedReplica { broker, tp, high_watermark, log } = replica;
         let dir = format!("{LOG_DIR}/{}-{}", tp.0, tp.1);
         let disk = machine.disk();
-        let may_be_incomplete = self.lost_power.borrow().contains(broker) || !self.permanent_topics.contains(&tp.0);
+        let may_be_incomplete = self.may_have_lost_records(*broker, tp) || !self.permanent_topics.contains(&tp.0);
         let (Ok(topic), Some(log)) = (disk.content(format!("{dir}/{PARTITION_FILE}")), log) else {
             assert!(
                 may_be_incomplete,
@@ -268,7 +282,7 @@ impl PrefixChecker {
             }
         }
         assert!(
-            end >= *high_watermark || self.lost_power.borrow().contains(broker),
+            end >= *high_watermark || self.may_have_lost_records(*broker, tp),
             "{tp:?} on broker {broker} ends at {end}, below its high watermark {high_watermark}, at {:?}",
             now().as_duration()
         );

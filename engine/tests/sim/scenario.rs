@@ -125,6 +125,8 @@ pub enum Step {
     AlterConfig(&'static str, &'static str),
     /// Changes a dynamic broker config or a cluster default, unless a fault prevents it.
     AlterBrokerConfig(ConfigChange),
+    /// Reassigns a partition to the brokers with these IDs, or cancels its reassignment.
+    Reassign(TopicPartition, Option<Vec<i32>>),
     /// Delays the following steps until a batch of the first topic reaches this step of the write path, on a partition
     /// that this broker leads.
     WaitFor(PathStep, usize),
@@ -220,6 +222,7 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
                 let kafka = KafkaClient::new("configuring", &run.cluster.hosts());
                 run.cluster.spawn_awaited(&run.history, change.attempt(kafka));
             }
+            Step::Reassign(tp, target) => run.start_reassignment(tp, target.clone()),
             Step::WaitFor(step, leader) => step.wait_for(&run, *leader),
             Step::WaitForSwap(number, limit) => run.wait_for_swap(*number, *limit),
             Step::ExpireTombstones => compaction_checker::expire_tombstones(&run.cluster, &run.history, &run.compacted),

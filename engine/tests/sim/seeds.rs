@@ -20,7 +20,8 @@ fn run(seed: u64) -> u64 {
         0 | 4 => failover_matrix::run(seed),
         kind => scenario::run(seed, |scenario, random| {
             let scenario = if kind == 6 { scenario.with_tier(random) } else { scenario };
-            scenario.with_random_read_replica(random).with_random_workloads(random).with_random_config_changes(seed)
+            let scenario = scenario.with_random_read_replica(random).with_random_workloads(random);
+            scenario.with_random_config_changes(seed).with_random_reassignments(seed)
         }),
     }
 }

@@ -117,7 +117,10 @@ impl Client {
 
     /// Runs an operation on this connection, and again on the controller if this broker does not forward it. Sakia and
     /// KRaft clusters forward, but clusters with ZooKeeper do not.
-    pub(crate) fn on_controller<T>(&mut self, operation: impl Fn(&mut Self) -> Result<T, ClientError>) -> Result<T, ClientError> {
+    pub(crate) fn on_controller<T>(
+        &mut self,
+        operation: impl Fn(&mut Self) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
         match operation(self) {
             Err(error) if error.code() == Some(ErrorCode::NotController) => {
                 let metadata = self.metadata(Some(&[]))?;

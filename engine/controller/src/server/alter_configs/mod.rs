@@ -254,7 +254,8 @@ fn check_transition(
     }
     if config.wal_ack == WalAck::Object && topic.wal_ack() == WalAck::Replica {
         check_object_ack_allowed(&topic.name)?;
-        let assignments = topic.partitions.iter().flat_map(|record| [record.original_replicas(), record.target_replicas()]);
+        let assignments =
+            topic.partitions.iter().flat_map(|record| [record.original_replicas(), record.target_replicas()]);
         check_brokers_support_object_ack(image, assignments)?;
         check_object_ack_is_tiered(config, &defaults.wal)?;
     }
