@@ -19,15 +19,15 @@ use crate::{Log, LogConfig, LogResources};
 
 /// A log that belongs to no shard. All of its batches are in its segment files.
 pub struct DetachedLog {
-    dir: PathBuf,
+    pub(crate) dir: PathBuf,
     topic: String,
     key: TopicIdPartition,
     config: LogConfig,
-    log_start_offset: Offset,
-    log_end_offset: Offset,
-    recovery_point: Offset,
+    pub(crate) log_start_offset: Offset,
+    pub(crate) log_end_offset: Offset,
+    pub(crate) recovery_point: Offset,
     synced: (Offset, Instant),
-    has_journal_entries: bool,
+    pub(crate) has_journal_entries: bool,
     segments: Vec<Segment<()>>,
     last_partial_block: Vec<u8>,
     backfill_since_ms: Option<i64>,

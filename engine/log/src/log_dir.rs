@@ -27,7 +27,7 @@ use crate::{RecoveryInfo, ShutdownKind, journal};
 
 /// The longest topic name that Kafka allows. Names of deleted and stray directories are shortened to this length.
 const TOPIC_LEN_MAX: usize = 249;
-const DELETE_SUFFIX: &str = "-delete";
+pub(crate) const DELETE_SUFFIX: &str = "-delete";
 const STRAY_SUFFIX: &str = "-stray";
 
 /// The file that holds the disk space which a broker releases when the log directory is full.
@@ -86,9 +86,9 @@ impl StrayDir {
     }
 }
 
-/// Builds the name of a deleted or stray directory. A long topic name is shortened, but the partition index is always
-/// kept because it distinguishes the topic's directories.
-fn suffixed_name(partition: &PartitionDir, number: u64, suffix: &str) -> String {
+/// Builds the name of a deleted, stray or future directory. A long topic name is shortened, but the partition index is
+/// always kept because it distinguishes the topic's directories.
+pub(crate) fn suffixed_name(partition: &PartitionDir, number: u64, suffix: &str) -> String {
     let suffix = format!("-{}.{number:016x}{suffix}", partition.partition);
     let mut name = partition.topic.clone();
     name.truncate(TOPIC_LEN_MAX - suffix.len());
@@ -258,7 +258,7 @@ pub async fn strays(log_dir: &Path) -> io::Result<Vec<StrayDir>> {
     list_dirs(log_dir, StrayDir::parse).await
 }
 
-async fn list_dirs<T>(log_dir: &Path, parse: impl Fn(&str) -> Option<T>) -> io::Result<Vec<T>> {
+pub(crate) async fn list_dirs<T>(log_dir: &Path, parse: impl Fn(&str) -> Option<T>) -> io::Result<Vec<T>> {
     let entries = fs::list_dir(log_dir).await?;
     Ok(entries.iter().filter(|entry| entry.is_dir).filter_map(|entry| parse(&entry.name)).collect())
 }
@@ -324,7 +324,7 @@ pub(crate) async fn delete_dir(log_dir: &Path, name: &str) -> io::Result<()> {
     rename_and_remove(log_dir, name, &format!("{name}{DELETE_SUFFIX}")).await
 }
 
-async fn rename_and_remove(log_dir: &Path, name: &str, to: &str) -> io::Result<()> {
+pub(crate) async fn rename_and_remove(log_dir: &Path, name: &str, to: &str) -> io::Result<()> {
     if rename(log_dir, name, to).await? {
         fs::remove_dir_all(&log_dir.join(to)).await?;
     }

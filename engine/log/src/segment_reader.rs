@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use sakia_io::sync::local_mutex::LocalMutex;
@@ -45,6 +46,8 @@ pub(super) struct DiskReads {
     /// Held while a segment is opened and its index is loaded. Concurrent readers therefore load or rebuild an index
     /// once, and the cleaner can replace files without a reader pairing an old one with a new one.
     pub(super) open_lock: LocalMutex,
+    /// Replaced whenever earlier reads become invalid. Unlike a counter, it differs from that of any other log.
+    version: RefCell<Arc<()>>,
 }
 
 impl DiskReads {
@@ -73,6 +76,12 @@ impl DiskReads {
     /// Drops all cursors and cached data, because the log was truncated, cleaned or closed.
     pub(super) fn invalidate_all(&self) {
         self.invalidate(|_| true);
+        self.version.take();
+    }
+
+    /// Returns a pointer that stays the same for as long as bytes that were read from the segments remain valid.
+    pub(super) fn version(&self) -> Arc<()> {
+        self.version.borrow().clone()
     }
 
     /// Drops the cursors and cached data of the segments below `base`, because they were deleted.

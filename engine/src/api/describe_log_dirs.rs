@@ -26,8 +26,8 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
     let requested = body.topics.map(group_by_topic);
     let log_dirs = context.replicas.log_dirs.all();
     let mut topics_by_dir = vec![PartitionsByTopic::new(); log_dirs.len()];
-    for LogSize { log_dir, topic, partition, bytes, lag } in collect_log_sizes(&context).await {
-        let partition_index = partition.get();
+    for LogSize { log_dir, topic, key, bytes, lag, is_future } in collect_log_sizes(&context).await {
+        let partition_index = key.partition.get();
         let is_requested = |requested: &RequestedPartitions| {
             requested.get(&topic).is_some_and(|indexes| indexes.contains(&partition_index))
         };
@@ -36,13 +36,14 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
                 partition_index,
                 partition_size: bytes_to_wire(bytes),
                 offset_lag: lag,
-                is_future_key: false,
+                is_future_key: is_future,
             });
         }
     }
     let mut results = Vec::new();
     for (log_dir, topics) in log_dirs.iter().zip(topics_by_dir) {
-        results.push(describe(log_dir, topics).await);
+        let is_cordoned = !log_dir.has_failed() && context.replicas.metadata().is_log_dir_cordoned(&log_dir.path);
+        results.push(DescribeLogDirsResult { is_cordoned, ..describe(log_dir, topics).await });
     }
     respond(&request, &DescribeLogDirsResponse { results, ..DescribeLogDirsResponse::default() })
 }
@@ -86,7 +87,7 @@ fn group_by_topic(topics: Vec<DescribableLogDirTopic>) -> RequestedPartitions {
 }
 
 /// Collects the log sizes from all shards. A shard that has stopped contributes none.
-async fn collect_log_sizes(context: &ApiContext) -> Vec<LogSize> {
+pub(super) async fn collect_log_sizes(context: &ApiContext) -> Vec<LogSize> {
     let mut receivers = Vec::new();
     let _route = context.replicas.placement.enter(Access::Read, |_| true).await;
     for index in 0..context.replicas.placement.shard_count() {

@@ -46,6 +46,11 @@ errors! {
         ReassignableTopicResponse: partitions;
         ReassignablePartitionResponse: error_code;
     }
+    alter_replica_log_dirs {
+        AlterReplicaLogDirsResponse: results;
+        AlterReplicaLogDirTopicResult: partitions;
+        AlterReplicaLogDirPartitionResult: error_code;
+    }
     api_versions { ApiVersionsResponse: error_code; }
     consumer_group_describe { ConsumerGroupDescribeResponse: groups; DescribedGroup: error_code; }
     consumer_group_heartbeat { ConsumerGroupHeartbeatResponse: error_code; }

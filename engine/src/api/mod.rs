@@ -7,6 +7,7 @@
 //! Produce versions noted at `SUPPORTED`.
 
 mod alter_configs;
+mod alter_replica_log_dirs;
 mod api_versions;
 mod authorized_operations;
 mod consumer_groups;
@@ -97,6 +98,7 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::TxnOffsetCommit, 0, 5),
     (ApiKey::DescribeConfigs, 1, 4),
     (ApiKey::AlterConfigs, 0, 2),
+    (ApiKey::AlterReplicaLogDirs, 1, 2),
     (ApiKey::DescribeLogDirs, 1, 5),
     (ApiKey::CreatePartitions, 0, 3),
     (ApiKey::ElectLeaders, 0, 2),
@@ -217,6 +219,7 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::DescribeConfigs => Box::pin(describe_configs::handle(context, request)),
         ApiKey::ListConfigResources => ready(list_config_resources::handle(&context, &request)),
         ApiKey::DeleteRecords => Box::pin(delete_records::handle(context, request)),
+        ApiKey::AlterReplicaLogDirs => Box::pin(alter_replica_log_dirs::handle(context, request)),
         ApiKey::DescribeLogDirs => Box::pin(describe_log_dirs::handle(context, request)),
         ApiKey::DescribeCluster => Box::pin(describe_cluster::handle(context, request)),
         ApiKey::DescribeTopicPartitions => Box::pin(describe_topic_partitions::handle(context, request)),

@@ -163,6 +163,7 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
         spawn(TaskPriority::Foreground, RegistrationRenewer::new(context.clone(), lifecycle.clone()).run()),
         spawn(TaskPriority::Background, strays.clone().run_checkpoint_retry_loop()),
         spawn(TaskPriority::Background, strays.run()),
+        spawn(TaskPriority::Foreground, placement.clone().run_log_dir_mover()),
         spawn(TaskPriority::Background, placement.run_balancer()),
     ];
     let mut session = Box::pin(lifecycle.run());

@@ -229,6 +229,7 @@ impl StrayCleaner {
             if is_removed_replica(image, &self.context.config, &key, seen) {
                 info!(dir = dir.name(), "deleting the log of a replica that was moved to another broker");
                 delete_partition(&log_dir.path, dir, random_u64()).await?;
+                log_dir.on_dir_removed(dir);
             } else if is_stray(image, &self.context.dynamic_config.current(), dir, topic_id) {
                 let retention_days = STRAY_RETENTION.as_secs() / 86_400;
                 warn!(

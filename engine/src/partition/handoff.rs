@@ -4,10 +4,11 @@
 //! followers notice the move. It moves only when nothing is in flight whose result would arrive at the old shard. A
 //! follower stops, and starts again on the new shard.
 
+use std::path::PathBuf;
 use std::rc::Rc;
 
 use sakia_config::TopicConfig;
-use sakia_log::DetachedLog;
+use sakia_log::{DetachedLog, FutureLog, SwitchError};
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_replication::IndexedSlice;
 
@@ -109,6 +110,19 @@ impl Partition {
 }
 
 impl DetachedPartition {
+    /// Makes `future`, a copy in `destination`, the partition's log. See [`FutureLog::switch`].
+    pub(crate) async fn switch_to(
+        &mut self,
+        future: &mut FutureLog,
+        destination: &LogDirHandle,
+    ) -> Result<PathBuf, SwitchError> {
+        let result = future.switch(&mut self.log, self.high_watermark, &destination.journal).await;
+        if matches!(result, Ok(_) | Err(SwitchError::DestinationFailed(_))) {
+            self.log_dir = destination.index;
+        }
+        result
+    }
+
     /// Starts the partition on the current shard. A leader resumes its role, and any other replica is offline.
     pub(crate) fn attach(
         self,

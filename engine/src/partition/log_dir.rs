@@ -2,12 +2,12 @@
 //!
 //! A directory that has failed stays offline until the process exits (R6). The broker stops when none is left.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use sakia_io::{OneshotSender, Sender, Signal, oneshot};
 use sakia_log::checkpoint::MetadataCheckpoint;
@@ -15,6 +15,8 @@ use sakia_log::log_dir::{PartitionDir, StrayDir};
 use sakia_log::{DiskFullFlag, Journal, JournalRegistry, LogError, RecoveryInfo};
 use sakia_protocol::ids::{TopicId, TopicIdPartition, Uuid};
 use tracing::{error, warn};
+
+use super::log_dir_moves::LogDirMoves;
 
 /// What a log directory was when the process started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -59,6 +61,8 @@ pub struct LogDirState {
     pub(crate) partition_count: AtomicUsize,
     /// The number of partition directories that have been deleted.
     pub(crate) deleted_dirs: AtomicU64,
+    /// The partition directories in `at_startup` that have been deleted or moved since.
+    removed_since_startup: Mutex<BTreeSet<PartitionDir>>,
     /// How many of the deleted directories no longer have entries in the checkpoint files.
     pub(crate) deleted_dirs_checkpointed: AtomicU64,
     /// Raised while the directory has no space. Only internal topics are appended to meanwhile.
@@ -87,10 +91,25 @@ impl LogDirState {
             // The checkpoint files of the previous process may have entries for directories that no longer exist.
             deleted_dirs: AtomicU64::new(1),
             deleted_dirs_checkpointed: AtomicU64::new(0),
+            removed_since_startup: Mutex::default(),
             journals: JournalRegistry::default(),
             full: DiskFullFlag::default(),
             failed: Signal::new(),
         }
+    }
+
+    /// Records that a partition directory has been deleted, renamed or moved to another log directory.
+    pub(crate) fn on_dir_removed(&self, dir: &PartitionDir) {
+        self.deleted_dirs.fetch_add(1, Ordering::AcqRel);
+        if self.at_startup.partitions.contains_key(dir) {
+            self.removed_since_startup.lock().unwrap_or_else(PoisonError::into_inner).insert(dir.clone());
+        }
+    }
+
+    /// Returns whether a partition directory existed at startup and has not been removed since.
+    pub(crate) fn has_original_dir(&self, dir: &PartitionDir) -> bool {
+        self.at_startup.partitions.contains_key(dir)
+            && !self.removed_since_startup.lock().unwrap_or_else(PoisonError::into_inner).contains(dir)
     }
 
     /// Returns whether the directory is offline.
@@ -112,6 +131,7 @@ pub struct LogDirs {
     /// The first broker epoch in which the controller knows that logs may have lost records. Shards may repair such
     /// logs from this epoch on (R3).
     pub(crate) first_unclean_broker_epoch: AtomicI64,
+    pub(crate) moves: LogDirMoves,
     /// Stops the process when raised.
     fatal_error: Signal,
 }
@@ -120,7 +140,12 @@ impl LogDirs {
     /// Combines the directories. `fatal_error` is raised when the last of them fails.
     #[must_use]
     pub fn new(dirs: Vec<LogDirState>, fatal_error: Signal) -> Arc<Self> {
-        Arc::new(Self { dirs, first_unclean_broker_epoch: AtomicI64::new(i64::MAX), fatal_error })
+        Arc::new(Self {
+            dirs,
+            first_unclean_broker_epoch: AtomicI64::new(i64::MAX),
+            moves: LogDirMoves::default(),
+            fatal_error,
+        })
     }
 
     /// Returns all directories, including the failed ones.

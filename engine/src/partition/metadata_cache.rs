@@ -4,11 +4,12 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC, is_internal};
-use sakia_config::{BrokerConfig, CleanupPolicy, DynamicBrokerConfig, TopicConfig};
+use sakia_config::{BrokerConfig, CORDONED_LOG_DIRS, CleanupPolicy, DynamicBrokerConfig, TopicConfig};
 use sakia_io::Signal;
 use sakia_metadata::image::{BrokerImage, BrokerState, TopicImage};
 use sakia_metadata::{Event, Image};
@@ -240,6 +241,13 @@ impl MetadataCache {
     /// Returns whether the log directory of `broker`'s replica has failed.
     pub(crate) fn is_replica_offline(&self, key: &TopicIdPartition, broker: BrokerId) -> bool {
         self.with_image(|image| image.partition(key).is_some_and(|record| record.offline_replicas.contains(&broker)))
+    }
+
+    /// Returns whether one of this broker's log directories must get no new replicas (KIP-1066).
+    pub(crate) fn is_log_dir_cordoned(&self, log_dir: &Path) -> bool {
+        let config = self.broker_config.current();
+        let cordoned = config.value(CORDONED_LOG_DIRS).unwrap_or_default();
+        cordoned.split(',').map(str::trim).any(|item| item == "*" || log_dir == item)
     }
 
     /// Returns whether the controller may assume that the local replica has every acknowledged record.

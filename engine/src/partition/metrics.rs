@@ -383,7 +383,8 @@ fn log_dir_gauges(registry: &Registry) -> [Gauge; 2] {
         "Number of log directories that have failed. The broker stops when all of them have.",
     );
     let offline = offline.kafka("kafka.log:type=LogManager,name=OfflineLogDirectoryCount");
-    let full = Description::new("sakia_log_dirs_full", "Number of log directories that reject writes for lack of space.");
+    let full =
+        Description::new("sakia_log_dirs_full", "Number of log directories that reject writes for lack of space.");
     [offline, full].map(|description| registry.gauges(description).with(&[]))
 }
 

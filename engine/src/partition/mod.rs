@@ -14,7 +14,7 @@
 //! | serving clients | `read`, `read_replica`, `transactions`, `offset_query`, `log_start` |
 //! | moving to another shard | `handoff` |
 //! | deadlines | `maintenance` |
-//! | shared with other partitions | `context`, `log_dir` |
+//! | shared with other partitions | `context`, `log_dir`, `log_dir_moves` |
 //!
 //! # Invariants
 //! - The log reports each completed write to `on_written`, which performs everything that the write enables.
@@ -52,6 +52,7 @@ mod isr;
 mod leader;
 mod leadership_transfer;
 pub mod log_dir;
+pub(crate) mod log_dir_moves;
 mod log_start;
 mod maintenance;
 pub mod messages;
@@ -91,6 +92,7 @@ use std::time::Duration;
 
 use sakia_config::TopicConfig;
 use sakia_io::now;
+use sakia_log::log_dir::PartitionDir;
 use sakia_log::{Log, LogError, LogListener};
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_replication::IndexedSlice;
@@ -176,6 +178,11 @@ impl Partition {
     #[must_use]
     pub fn log(&self) -> &Log {
         &self.log
+    }
+
+    /// Returns the name of the log's directory.
+    pub(crate) fn dir_name(&self) -> PartitionDir {
+        PartitionDir { topic: self.topic.clone(), partition: self.key.partition }
     }
 
     /// Returns the log directory that holds the log.

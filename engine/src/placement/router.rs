@@ -99,9 +99,11 @@ impl Router {
         }
     }
 
-    pub(crate) fn resume(&self) {
-        self.paused.set(None);
+    /// Releases the requests that were held back, and returns the partition that was paused.
+    pub(crate) fn resume(&self) -> Option<TopicIdPartition> {
+        let paused = self.paused.take();
         self.resumed.notify_all();
+        paused.map(|(key, _)| key)
     }
 }
 

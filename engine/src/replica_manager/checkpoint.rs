@@ -2,11 +2,12 @@
 
 use std::rc::Rc;
 
-use sakia_protocol::ids::TopicIdPartition;
+use sakia_protocol::ids::{Offset, TopicIdPartition};
 
 use super::ReplicaManager;
 use super::messages::{CheckpointEntry, LogSize, ShardCheckpoint};
 use crate::partition::Partition;
+use crate::partition::log_dir_moves::LogDirMove;
 
 impl ReplicaManager {
     /// Writes the checkpoint files that cover `partitions`. Returns `false` if a directory fails or the process stops.
@@ -46,14 +47,16 @@ impl ReplicaManager {
     }
 
     pub(super) fn log_sizes(&self) -> Vec<LogSize> {
-        let partitions = self.partitions.borrow();
-        let sizes = partitions.values().map(|partition| LogSize {
-            log_dir: partition.log_dir().index,
-            topic: partition.topic().to_owned(),
-            partition: partition.key().partition,
-            bytes: partition.log().bytes(),
-            lag: partition.lag(),
-        });
-        sizes.collect()
+        let mut sizes = Vec::new();
+        for (&key, partition) in self.partitions.borrow().iter() {
+            let (log, log_dir, topic) = (partition.log(), partition.log_dir().index, partition.topic().to_owned());
+            if let Some(LogDirMove { to, copied }) = self.log_dirs.moves.get(&key).filter(|it| it.to != log_dir) {
+                let (bytes, end) = copied.unwrap_or((0, Offset::ZERO));
+                let lag = (log.log_end_offset().get() - end.get()).max(0);
+                sizes.push(LogSize { log_dir: to, topic: topic.clone(), key, bytes, lag, is_future: true });
+            }
+            sizes.push(LogSize { log_dir, topic, key, bytes: log.bytes(), lag: partition.lag(), is_future: false });
+        }
+        sizes
     }
 }

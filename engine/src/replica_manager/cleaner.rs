@@ -131,7 +131,13 @@ impl ReplicaManager {
             let record = image.partition(&key);
             record.is_some_and(|record| record.wal_ack == WalAck::Object || record.current_wal_epoch().is_some())
         });
-        if has_wal_epoch || self.is_shutting_down() || failure.is_some_and(|failure| now() < failure.retry_at) {
+        // Cleaning would restart a copy to another log directory.
+        let is_being_copied = self.log_dirs.moves.get(&key).is_some_and(|requested| requested.copied.is_some());
+        if has_wal_epoch
+            || is_being_copied
+            || self.is_shutting_down()
+            || failure.is_some_and(|failure| now() < failure.retry_at)
+        {
             return None;
         }
         let found = partition.log().find_cleanable(partition.last_stable_offset(), wall_clock_ms()).await;

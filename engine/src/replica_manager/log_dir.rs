@@ -4,6 +4,7 @@
 //! before. What was read from the log directory at startup is therefore applied only to the log that it describes.
 
 use std::io;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
@@ -51,7 +52,8 @@ impl ReplicaManager {
         }
         let Some(topic) = self.with_image(|image| image.topic(&key.topic_id).cloned()) else { return Ok(None) };
         let dir = PartitionDir { topic: topic.name.clone(), partition: key.partition };
-        let log_dir = &self.log_dir_handles[self.locations.assign(key, &dir)];
+        let is_cordoned = |path: &Path| self.metadata().is_log_dir_cordoned(path);
+        let log_dir = &self.log_dir_handles[self.locations.assign(key, &dir, is_cordoned)];
         if topic.is_tiered() && !self.context.remote_reader.is_set() {
             // The log would appear to start at its first local segment, and later leaders would adopt that offset.
             let (file, reason) = (log_dir.state().path.join(&topic.name), TIERED_STORAGE_DISABLED.to_owned());
@@ -98,7 +100,7 @@ impl ReplicaManager {
                 if read_topic_id(&path).await.map_err(open_error)?.is_some() {
                     warn!(dir = %path.display(), %topic_id, "marking a deleted topic's directory as stray");
                     mark_stray(&log_dir.path, dir, wall_clock_ms()).await.map_err(open_error)?;
-                    log_dir.deleted_dirs.fetch_add(1, Ordering::AcqRel);
+                    log_dir.on_dir_removed(dir);
                 }
                 None
             }
@@ -158,7 +160,7 @@ impl ReplicaManager {
             delete_log(&partition).await.inspect_err(|error| report_disk_failure(partition.log_dir(), key, error))?;
             // The partition stays in the map until now, so that its directory counts as in use.
             self.forget_partition(&partition);
-            partition.log_dir().state().deleted_dirs.fetch_add(1, Ordering::AcqRel);
+            partition.log_dir().state().on_dir_removed(&partition.dir_name());
         } else {
             self.delete_unopened_log(key).await?;
         }
@@ -174,7 +176,7 @@ impl ReplicaManager {
         let dir = PartitionDir { topic, partition: key.partition };
         if !log_dir.has_failed() && log_dir.at_startup.topic_ids.get(&dir) == Some(&key.topic_id) {
             delete_dir(log_dir, &dir).await.inspect_err(|error| report_disk_failure(handle, key, error))?;
-            log_dir.deleted_dirs.fetch_add(1, Ordering::AcqRel);
+            log_dir.on_dir_removed(&dir);
         }
         Ok(())
     }
@@ -209,8 +211,7 @@ async fn delete_log(partition: &Partition) -> Result<(), LogError> {
         return Ok(());
     }
     partition.log().discard().await;
-    let dir = PartitionDir { topic: partition.topic().to_owned(), partition: partition.key().partition };
-    delete_dir(log_dir, &dir).await
+    delete_dir(log_dir, &partition.dir_name()).await
 }
 
 async fn delete_dir(log_dir: &LogDirState, dir: &PartitionDir) -> Result<(), LogError> {

@@ -6,6 +6,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -53,9 +54,15 @@ impl LogLocations {
     }
 
     /// Returns the directory of a replica without a failure, and chooses one if the replica has no log yet.
-    pub(super) fn assign(&self, key: TopicIdPartition, name: &PartitionDir) -> usize {
+    pub(super) fn assign(
+        &self,
+        key: TopicIdPartition,
+        name: &PartitionDir,
+        is_cordoned: impl Fn(&Path) -> bool,
+    ) -> usize {
         self.dir_of(&key).unwrap_or_else(|| {
-            let index = self.find(key, name).unwrap_or_else(|| self.least_used());
+            let preferred = self.dirs.moves.take_preference(name).filter(|index| !self.dirs.all()[*index].has_failed());
+            let index = self.find(key, name).or(preferred).unwrap_or_else(|| self.least_used(is_cordoned));
             self.insert(key, Location::Dir(index));
             index
         })
@@ -118,21 +125,23 @@ impl LogLocations {
     /// Returns the directory that held a partition's log at startup. A partition directory without a topic id is taken
     /// to belong to the topic of its name.
     fn find(&self, key: TopicIdPartition, name: &PartitionDir) -> Option<usize> {
-        let contents = || self.dirs.all().iter().map(|dir| &dir.at_startup);
-        contents()
-            .position(|dir| dir.topic_ids.get(name) == Some(&key.topic_id))
-            .or_else(|| {
-                contents().position(|dir| dir.partitions.contains_key(name) && !dir.topic_ids.contains_key(name))
-            })
-            .or_else(|| contents().position(|dir| dir.stray(name, key.topic_id).is_some()))
+        let dirs = || self.dirs.all().iter();
+        let with_topic_id = |topic_id| {
+            dirs().position(|dir| dir.has_original_dir(name) && dir.at_startup.topic_ids.get(name) == topic_id)
+        };
+        with_topic_id(Some(&key.topic_id))
+            .or_else(|| with_topic_id(None))
+            .or_else(|| dirs().position(|dir| dir.at_startup.stray(name, key.topic_id).is_some()))
     }
 
     /// Returns the usable directory with the fewest partitions of this shard, so that every shard writes to every
-    /// drive. Among those, it returns the one with the fewest partitions of all shards. A full directory comes last.
-    fn least_used(&self) -> usize {
+    /// drive. Among those, it returns the one with the fewest partitions of all shards. A cordoned or full directory comes
+    /// last.
+    fn least_used(&self, is_cordoned: impl Fn(&Path) -> bool) -> usize {
         let counts = self.counts.borrow();
         let usage = |(index, dir): &(usize, &LogDirState)| {
-            (dir.has_failed(), dir.full.is_raised(), counts[*index], dir.partition_count.load(Ordering::Relaxed))
+            let objections = (dir.has_failed(), dir.full.is_raised(), is_cordoned(&dir.path));
+            (objections, counts[*index], dir.partition_count.load(Ordering::Relaxed))
         };
         self.dirs.all().iter().enumerate().min_by_key(usage).expect("a broker has a log directory").0
     }
@@ -170,7 +179,7 @@ mod tests {
         let shards = [LogLocations::new(dirs.clone()), LogLocations::new(dirs)];
         let assign = |(shard, partition): (usize, i32)| {
             let (key, name) = replica(1, partition);
-            shards[shard].assign(key, &name)
+            shards[shard].assign(key, &name, |_| false)
         };
         assert_eq!([(0, 0), (1, 1), (1, 2), (0, 3), (0, 0)].map(assign), [0, 2, 0, 2, 0]);
     }
@@ -186,7 +195,7 @@ mod tests {
             let locations = LogLocations::new(LogDirs::new(dirs, Signal::new()));
             locations.locate_existing(current.0, &current.1);
             locations.locate_existing(missing.0, &missing.1);
-            assert_eq!((locations.failure(&current.0), locations.assign(current.0, &current.1)), (None, 1));
+            assert_eq!((locations.failure(&current.0), locations.assign(current.0, &current.1, |_| false)), (None, 1));
             assert_eq!(locations.failure(&missing.0), Some(failure));
         }
     }

@@ -156,9 +156,11 @@ pub struct LogSize {
     /// The position of the log's directory in `log.dirs`.
     pub log_dir: usize,
     pub topic: String,
-    pub partition: PartitionIndex,
+    pub key: TopicIdPartition,
     /// The total size of the log's segments.
     pub bytes: u64,
-    /// The number of committed records that the log is missing.
+    /// The number of committed records that the log is missing, or for a future log, the number still to be copied.
     pub lag: i64,
+    /// Whether the entry describes the copy of a log that is moving to this directory.
+    pub is_future: bool,
 }

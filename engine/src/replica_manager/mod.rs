@@ -5,7 +5,7 @@
 //! | requests | `messages`, `dispatch`, `append`, `delayed_produce`, `producer_order`, `fetch`, `prefetch` |
 //! | replication | `follower`, `isr_proposals` |
 //! | role changes | `metadata_updates`, `reconcile`, `reconcile_queue`, `listener` |
-//! | moving partitions between shards | `moves` |
+//! | moving partitions between shards and log directories | `moves`, `log_dir_moves` |
 //! | opening and deleting logs | `log_dir`, `log_locations`, `replica_failures` |
 //! | periodic work and shutdown | `maintenance`, `cleaner`, `gauges`, `checkpoint`, `shutdown` |
 //!
@@ -22,6 +22,7 @@ mod gauges;
 mod isr_proposals;
 mod listener;
 mod log_dir;
+mod log_dir_moves;
 mod log_locations;
 mod maintenance;
 pub mod messages;

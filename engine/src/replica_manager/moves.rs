@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_config::internal_topics::is_internal;
-use sakia_io::{now, sleep};
+use sakia_config::internal_topics::{is_coordinator_topic, is_internal};
+use sakia_io::{TaskPriority, now, sleep, spawn};
 use sakia_protocol::ids::TopicIdPartition;
 
 use super::ReplicaManager;
@@ -23,6 +23,13 @@ impl ReplicaManager {
         match update {
             PlacementUpdate::Table(placement) => self.placement.update(placement),
             PlacementUpdate::Survey { reply } => drop(reply.send(self.survey())),
+            PlacementUpdate::CopyLog { mut copy, bytes_max, reply } => {
+                let step = async move {
+                    let outcome = manager.copy_log(&mut copy, bytes_max).await;
+                    drop(reply.send(Ok((copy, outcome))));
+                };
+                spawn(TaskPriority::Background, step).detach();
+            }
             PlacementUpdate::WaitUntilIdle { key, limit, reply } => respond_later(reply, async move {
                 manager.wait_until(key, limit, |partition| manager.is_idle(partition)).await.map(drop)
             }),
@@ -31,6 +38,10 @@ impl ReplicaManager {
                 respond_later(reply, async move { manager.placement.wait_for_earlier_requests().await });
             }
             PlacementUpdate::Drain { key, limit, reply } => respond_later(reply, async move {
+                // A coordinator appends without passing the router, so it is unloaded until the pause ends.
+                if manager.hosts_coordinator(&key) {
+                    manager.listeners.notify(|listener| listener.on_resign_leadership(key));
+                }
                 // A follower keeps appending until it is detached.
                 let is_drained = |partition: &Partition| !partition.is_leader() || manager.is_drained(partition);
                 manager.wait_until(key, limit, is_drained).await.map(drop)
@@ -39,8 +50,20 @@ impl ReplicaManager {
                 respond_later(reply, async move { manager.detach(key, to, limit).await });
             }
             PlacementUpdate::Attach(detached) => self.attach(*detached),
-            PlacementUpdate::Resume => self.placement.resume(),
+            PlacementUpdate::SwitchLogDir { mut copy, limit, reply } => respond_later(reply, async move {
+                let outcome = manager.switch_log_dir(&mut copy, limit).await;
+                Ok((copy, outcome))
+            }),
+            PlacementUpdate::Resume => {
+                if let Some(key) = self.placement.resume().filter(|key| self.hosts_coordinator(key)) {
+                    self.request_reconcile(key);
+                }
+            }
         }
+    }
+
+    fn hosts_coordinator(&self, key: &TopicIdPartition) -> bool {
+        self.partition(key).is_some_and(|partition| is_coordinator_topic(partition.topic()))
     }
 
     /// Returns the work counter of every partition on this shard.
@@ -63,9 +86,7 @@ impl ReplicaManager {
         let deadline = now() + limit;
         loop {
             let partition = self.partition(&key).ok_or(MoveError::NotOpen)?;
-            if is_internal(partition.topic()) {
-                return Err(MoveError::InternalTopic);
-            } else if self.is_shutting_down() {
+            if self.is_shutting_down() {
                 return Err(MoveError::ShuttingDown);
             } else if is_ready(&partition) {
                 return Ok(partition);
@@ -96,6 +117,18 @@ impl ReplicaManager {
         to: ShardId,
         limit: Duration,
     ) -> Result<DetachedPartition, MoveError> {
+        let detached = self.detach_if(key, limit, |_| true).await?;
+        self.placement.assign(key, to);
+        Ok(detached)
+    }
+
+    /// Removes a partition from this shard once it is drained and `is_ready` holds.
+    pub(super) async fn detach_if(
+        self: &Rc<Self>,
+        key: TopicIdPartition,
+        limit: Duration,
+        is_ready: impl Fn(&Partition) -> bool,
+    ) -> Result<DetachedPartition, MoveError> {
         // The generation in which this move stopped the follower. Any later role is not the move's to restore.
         let stopped_in = Cell::new(None);
         let is_drained = |partition: &Partition| {
@@ -103,7 +136,7 @@ impl ReplicaManager {
                 partition.go_offline();
                 stopped_in.set(Some(partition.generation()));
             }
-            self.is_drained(partition)
+            self.is_drained(partition) && is_ready(partition)
         };
         let partition = self.wait_until(key, limit, is_drained).await.inspect_err(|_| {
             let stopped = self.partition(&key).filter(|partition| stopped_in.get() == Some(partition.generation()));
@@ -116,12 +149,11 @@ impl ReplicaManager {
         let detached = partition.detach();
         self.forget_partition(&partition);
         self.locations.remove(&key);
-        self.placement.assign(key, to);
         Ok(detached)
     }
 
     /// Both shards have the same metadata, because the control thread publishes none during the handoff.
-    fn attach(self: &Rc<Self>, detached: DetachedPartition) {
+    pub(super) fn attach(self: &Rc<Self>, detached: DetachedPartition) {
         let (key, log_dir) = (detached.key, self.log_dir_handles[detached.log_dir].clone());
         let topic = self.with_image(|image| image.topic(&key.topic_id).cloned());
         let config = self.metadata().topic_config(&topic.expect("a partition moves only while its topic exists"));

@@ -80,6 +80,11 @@ impl ReconcileQueue {
         Some(key)
     }
 
+    /// Keeps a partition that is not pending from being reconciled until [`Self::finish`].
+    pub(super) fn start(&self, key: TopicIdPartition) {
+        self.in_progress.borrow_mut().insert(key);
+    }
+
     pub(super) fn finish(&self, key: &TopicIdPartition) {
         self.in_progress.borrow_mut().remove(key);
     }

@@ -204,7 +204,7 @@ pub(super) fn merge_checkpoint(merged: &mut ShardCheckpoint, more: ShardCheckpoi
 fn checkpoints(state: &ShardCheckpoint, start: &LogDirState) -> Checkpoints {
     let mut files = Checkpoints::default();
     if !state.is_complete {
-        for (dir, opening) in &start.at_startup.partitions {
+        for (dir, opening) in start.at_startup.partitions.iter().filter(|(dir, _)| start.has_original_dir(dir)) {
             let RecoveryInfo { recovery_point, log_start, high_watermark, .. } = *opening;
             let key = (dir.topic.clone(), dir.partition);
             set(&mut files.recovery_points, &key, recovery_point);

@@ -13,7 +13,8 @@ use sakia_config::BrokerConfig;
 use sakia_controller::server::METADATA_LOG_DIR;
 use sakia_io::{Signal, random_bytes};
 use sakia_log::checkpoint::MetadataCheckpoint;
-use sakia_log::log_dir::{self, LogDir};
+use sakia_log::future_log::{apply_move_checkpoint, recover_future_logs};
+use sakia_log::log_dir::{self, LogDir, PartitionDir};
 use sakia_protocol::ids::{BrokerEpoch, Uuid};
 use tracing::{error, warn};
 
@@ -117,8 +118,24 @@ async fn read_all(
         );
     }
     fatal.map_or(Ok(()), Err)?;
+    recover_moves(locked, &mut states).await?;
     check_duplicate_partitions(&states)?;
     Ok(states)
+}
+
+/// Completes or cancels the moves between log directories that the previous process did not finish.
+async fn recover_moves(locked: &[(usize, LogDir)], states: &mut [LogDirState]) -> Result<(), ServerError> {
+    for (index, dir) in locked {
+        let has_original = |partition: &PartitionDir, topic_id| {
+            let is_found = states.iter().any(|state| state.at_startup.topic_ids.get(partition) == Some(&topic_id));
+            (is_found || locked.len() == states.len()).then_some(is_found)
+        };
+        let read_error = |source| ServerError::ReadLogDir { path: dir.path().to_owned(), source };
+        if recover_future_logs(dir.path(), has_original).await.map_err(read_error)? {
+            read_partitions(dir, &mut states[*index].at_startup).await.map_err(read_error)?;
+        }
+    }
+    Ok(())
 }
 
 async fn open_one(path: &Path, identity: Identity) -> Result<(LogDir, LogDirContents), ServerError> {
@@ -136,20 +153,27 @@ async fn read_contents(dir: &LogDir, directory_id: Option<Uuid>) -> io::Result<L
     };
     let metadata_checkpoint = MetadataCheckpoint::read(path).await?;
     let mut contents = LogDirContents { origin, directory_id, metadata_checkpoint, ..LogDirContents::default() };
-    // The metadata log of a combined node is named like a partition, but belongs to the controller.
-    for partition in log_dir::partitions(path).await?.into_iter().filter(|dir| dir.name() != METADATA_LOG_DIR) {
-        if let Some(topic_id) = log_dir::read_topic_id(&path.join(partition.name())).await? {
-            contents.topic_ids.insert(partition.clone(), topic_id);
-        }
-        let recovery_info = dir.recovery_info(&partition);
-        contents.partitions.insert(partition, recovery_info);
-    }
+    read_partitions(dir, &mut contents).await?;
     for stray in log_dir::strays(path).await? {
         if let Some(topic_id) = log_dir::read_topic_id(&path.join(&stray.name)).await? {
             contents.strays.entry(topic_id).or_default().push(stray);
         }
     }
     Ok(contents)
+}
+
+async fn read_partitions(dir: &LogDir, contents: &mut LogDirContents) -> io::Result<()> {
+    // The metadata log of a combined node is named like a partition, but belongs to the controller.
+    for partition in log_dir::partitions(dir.path()).await?.into_iter().filter(|dir| dir.name() != METADATA_LOG_DIR) {
+        let path = dir.path().join(partition.name());
+        if let Some(topic_id) = log_dir::read_topic_id(&path).await? {
+            contents.topic_ids.insert(partition.clone(), topic_id);
+        }
+        let mut recovery_info = dir.recovery_info(&partition);
+        apply_move_checkpoint(&path, &mut recovery_info).await?;
+        contents.partitions.insert(partition, recovery_info);
+    }
+    Ok(())
 }
 
 /// Checks that no partition has a log in two directories. Equal names with different topic ids are no conflict, because

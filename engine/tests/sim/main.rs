@@ -73,6 +73,7 @@ mod internal_topic_retention;
 mod journal;
 mod leadership_transfer;
 mod liveness;
+mod log_dir_moves;
 mod log_dirs;
 mod memory;
 mod missing_objects;

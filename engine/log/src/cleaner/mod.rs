@@ -37,6 +37,7 @@ use sakia_protocol::ids::Offset;
 pub use cleanable::CleanableRange;
 pub use metrics::CleanerMetrics;
 pub use pass::{CleanError, Cleaner, CleanerStats};
+pub(crate) use segment_io::SegmentWriter;
 
 use crate::Log;
 

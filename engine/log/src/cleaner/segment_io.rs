@@ -94,7 +94,7 @@ impl<'a> SegmentScanner<'a> {
 }
 
 /// Writes a new segment file with direct I/O.
-pub(super) struct SegmentWriter {
+pub(crate) struct SegmentWriter {
     file: File,
     arena: Arena,
     chunk: Option<ChunkWriter>,
@@ -105,11 +105,16 @@ pub(super) struct SegmentWriter {
 impl SegmentWriter {
     /// Opens the file. Any content that an abandoned pass has left in it is replaced.
     pub(super) async fn create(path: &Path) -> io::Result<Self> {
-        let file = File::open(path, OpenOptions { create: true, direct: true, write: true }).await?;
-        Ok(Self { file, arena: Arena::new(2 * SCAN_BYTES), chunk: None, position: Position::ZERO })
+        Self::create_at(path, Position::ZERO).await
     }
 
-    pub(super) async fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+    /// Opens the file, and keeps its content below `position`, which must be at a block boundary.
+    pub(crate) async fn create_at(path: &Path, position: Position) -> io::Result<Self> {
+        let file = File::open(path, OpenOptions { create: true, direct: true, write: true }).await?;
+        Ok(Self { file, arena: Arena::new(2 * SCAN_BYTES), chunk: None, position })
+    }
+
+    pub(crate) async fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             let chunk = match &mut self.chunk {
                 Some(chunk) => chunk,
@@ -126,7 +131,7 @@ impl SegmentWriter {
     }
 
     /// Writes the remaining bytes, removes the padding of the last block and makes the content durable.
-    pub(super) async fn finish(mut self) -> io::Result<()> {
+    pub(crate) async fn finish(mut self) -> io::Result<()> {
         self.write_chunk().await?;
         self.file.truncate(self.position.in_file()).await?;
         self.file.sync().await

@@ -1,8 +1,10 @@
 //! The messages with which the control thread places and moves partitions.
 
+use std::io;
 use std::time::Duration;
 
 use sakia_io::OneshotSender;
+use sakia_log::{CopyStep, FutureLog};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::TopicIdPartition;
 
@@ -16,6 +18,8 @@ pub enum PlacementUpdate {
     Table(Placement),
     /// Returns the work counters of the shard's partitions.
     Survey { reply: OneshotSender<Vec<PartitionWork>> },
+    /// Copies at most `bytes_max` further bytes of a log to another log directory.
+    CopyLog { copy: Box<LogCopy>, bytes_max: usize, reply: LogCopyReply },
     /// Waits on the owner until the partition has no long-running work, such as a recovery or a truncation.
     WaitUntilIdle { key: TopicIdPartition, limit: Duration, reply: OneshotSender<Result<(), MoveError>> },
     /// Holds back new requests for the partition, and responds once the earlier ones have reached their owners.
@@ -31,8 +35,37 @@ pub enum PlacementUpdate {
     },
     /// Adds the partition to its new owner.
     Attach(Box<DetachedPartition>),
+    /// Takes the place of `Detach` and `Attach` in a move between log directories.
+    SwitchLogDir { copy: Box<LogCopy>, limit: Duration, reply: LogCopyReply },
     /// Releases the requests that were held back.
     Resume,
+}
+
+/// A move between log directories, which the control thread lends to the partition's shard for each step.
+pub struct LogCopy {
+    pub key: TopicIdPartition,
+    /// The position of the destination in `log.dirs`.
+    pub to: usize,
+    pub future: FutureLog,
+}
+
+/// Returns a [`LogCopy`] to the control thread.
+pub type LogCopyReply = OneshotSender<Result<(Box<LogCopy>, LogCopyOutcome), MoveError>>;
+
+/// The result of one step of a move between log directories.
+pub enum LogCopyOutcome {
+    /// The copy has advanced.
+    Copied(CopyStep),
+    /// The step can be repeated later.
+    Busy,
+    /// The copy has become the partition's log.
+    Switched,
+    /// The replica is no longer open, or is already in the destination.
+    NotNeeded,
+    /// The log stays where it is, and the copy can be removed.
+    Failed(io::Error),
+    /// A log directory failed during the switch. The copy may be the only log, so it must be kept.
+    LogDirFailed,
 }
 
 /// One partition's entry in a survey.

@@ -7,6 +7,7 @@
 //! - While a partition is between two shards, no metadata is published, no checkpoint is collected and no shard stops.
 
 mod balancer;
+mod log_dir_mover;
 pub mod messages;
 mod mover;
 

@@ -3,6 +3,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_config::internal_topics::is_internal;
+use sakia_io::sync::semaphore::Permit;
 use sakia_io::{OneshotSender, TaskPriority, now, oneshot, spawn, timeout};
 use sakia_protocol::ids::TopicIdPartition;
 use tracing::info;
@@ -19,7 +21,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long each step may take while reads are paused too.
-const HANDOFF_STEP_TIMEOUT: Duration = Duration::from_millis(100);
+pub(super) const HANDOFF_STEP_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The maximum number of requested moves that wait for their turn. Further requests are rejected.
 const REQUESTED_MOVES_MAX: usize = 16;
@@ -56,6 +58,10 @@ impl PlacementManager {
         if from == to {
             return Ok(Duration::ZERO);
         }
+        let topic = self.context.image.borrow().topic(&key.topic_id).map(|topic| topic.name.clone());
+        if topic.as_deref().is_some_and(is_internal) {
+            return Err(MoveError::InternalTopic);
+        }
         self.call(from, |reply| PlacementUpdate::WaitUntilIdle { key, limit: IDLE_TIMEOUT, reply }).await?;
         let paused_at = now();
         let result = self.pause_and_hand_off(key, from, to).await;
@@ -64,19 +70,24 @@ impl PlacementManager {
         self.metrics.pause_micros.record_time(pause);
         if result.is_ok() { &self.metrics.moved } else { &self.metrics.abandoned }.increment();
         result?;
-        let topic = self.context.image.borrow().topic(&key.topic_id).map(|topic| topic.name.clone());
         let (from, to) = (from.index(), to.index());
         info!(topic, partition = %key.partition, from, to, ?pause, "moved partition to another shard");
         Ok(pause)
     }
 
-    async fn pause_and_hand_off(&self, key: TopicIdPartition, from: ShardId, to: ShardId) -> Result<(), MoveError> {
+    /// Pauses all requests for a partition so that it can be detached, and returns the exclusive handoff lock.
+    pub(super) async fn pause_and_drain(&self, key: TopicIdPartition, from: ShardId) -> Result<Permit, MoveError> {
         self.pause(key, Access::Append).await?;
         // Fetches continue during the drain, because the followers have to acknowledge the last records.
         self.call(from, |reply| PlacementUpdate::Drain { key, limit: DRAIN_TIMEOUT, reply }).await?;
         let handoff = timeout(HANDOFF_STEP_TIMEOUT, self.context.handoff_lock.begin_handoff()).await;
-        let _handoff = handoff.map_err(|_| MoveError::Busy)?;
+        let handoff = handoff.map_err(|_| MoveError::Busy)?;
         self.pause(key, Access::Read).await?;
+        Ok(handoff)
+    }
+
+    async fn pause_and_hand_off(&self, key: TopicIdPartition, from: ShardId, to: ShardId) -> Result<(), MoveError> {
+        let _handoff = self.pause_and_drain(key, from).await?;
         let detached =
             self.call(from, |reply| PlacementUpdate::Detach { key, to, limit: HANDOFF_STEP_TIMEOUT, reply }).await?;
         let attach = ClusterUpdate::Placement(PlacementUpdate::Attach(Box::new(detached)));
@@ -98,7 +109,7 @@ impl PlacementManager {
         timeout(HANDOFF_STEP_TIMEOUT, all_paused).await.unwrap_or(Err(MoveError::Busy))
     }
 
-    async fn call<T: Send>(
+    pub(super) async fn call<T: Send>(
         &self,
         shard: ShardId,
         update: impl FnOnce(OneshotSender<Result<T, MoveError>>) -> PlacementUpdate,

@@ -1,9 +1,11 @@
 """Partition reassignments. With one broker, every valid reassignment leaves the replicas as they are."""
 
+from differential.normalize import unordered
 from differential.registry import Area
 from differential.variations import I32_MAX
 
 area = Area()
+unordered("AlterReplicaLogDirs", "results", "results.partitions")
 
 # Kafka's controller races against a timeout that has already passed.
 TIMEOUTS = {"timeout_ms": [I32_MAX]}
@@ -27,3 +29,12 @@ def alter_partition_reassignments(session, version):
 def list_partition_reassignments(session, version):
     request = {"timeout_ms": 30_000, "topics": [{"name": session.topic(2).name, "partition_indexes": [0, 1]}]}
     session.vary("two partitions", "ListPartitionReassignments", version, request, TIMEOUTS)
+
+
+@area.scenario("AlterReplicaLogDirs")
+def alter_replica_log_dirs(session, version):
+    topic = session.topic(2)
+    session.produce(topic)
+    path = session.prepare("DescribeLogDirs", 4, {"topics": []})["results"][0]["log_dir"]
+    request = {"dirs": [{"path": path, "topics": [{"name": topic.name, "partitions": [0, 1]}]}]}
+    session.vary("current directory", "AlterReplicaLogDirs", version, request)

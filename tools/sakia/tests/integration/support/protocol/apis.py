@@ -129,6 +129,9 @@ _DEFINITIONS = [
     (33, "AlterConfigs", 2,
      "resources:[type:i8 name:str configs:[name:str value:str?]] validate_only:bool",
      "throttle:i32 results:[error:i16 message:str? type:i8 name:str]"),
+    (34, "AlterReplicaLogDirs", 2,
+     "dirs:[path:str topics:[name:str partitions:[i32]]]",
+     "throttle:i32 topics:[name:str partitions:[index:i32 error:i16]]"),
     (35, "DescribeLogDirs", 2,
      "topics:[name:str partitions:[i32]]?",
      "throttle:i32 error:i16@3- results:[error:i16 directory:str topics:[name:str partitions:[index:i32 size:i64"

@@ -1,0 +1,93 @@
+//! Handles AlterReplicaLogDirs, which moves this broker's replicas between its log directories (KIP-113). The response
+//! does not wait for the moves. DescribeLogDirs shows their progress.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::rc::Rc;
+
+use sakia_controller::apply::check_topic_name;
+use sakia_log::log_dir::PartitionDir;
+use sakia_metadata::Image;
+use sakia_metadata::feature::FormatLevel;
+use sakia_network::connection::{Request, Response};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
+use sakia_protocol::messages::alter_replica_log_dirs::{
+    AlterReplicaLogDirPartitionResult, AlterReplicaLogDirTopicResult, AlterReplicaLogDirsRequest,
+    AlterReplicaLogDirsResponse,
+};
+
+use super::describe_log_dirs::collect_log_sizes;
+use super::{ApiContext, decode, respond};
+
+pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
+    let body: AlterReplicaLogDirsRequest = match decode(&request) {
+        Ok(body) => body,
+        Err(close) => return close,
+    };
+    // As in Kafka, the last directory that is requested for a partition applies.
+    let mut requested: BTreeMap<&str, BTreeMap<i32, Result<usize, ErrorCode>>> = BTreeMap::new();
+    for dir in &body.dirs {
+        let destination = find_destination(&context, &dir.path);
+        for topic in dir.topics.iter().filter(|topic| !topic.partitions.is_empty()) {
+            requested
+                .entry(&topic.name)
+                .or_default()
+                .extend(topic.partitions.iter().map(|index| (*index, destination)));
+        }
+    }
+    let open: BTreeSet<TopicIdPartition> = collect_log_sizes(&context).await.iter().map(|log| log.key).collect();
+    let results = context.replicas.with_image(|image| {
+        let results = requested.into_iter().map(|(topic, partitions)| {
+            let partitions = partitions.into_iter().map(|(partition_index, destination)| {
+                let result = destination.and_then(|to| alter(&context, image, &open, (topic, partition_index), to));
+                let error_code = result.err().unwrap_or(ErrorCode::None).code();
+                AlterReplicaLogDirPartitionResult { partition_index, error_code }
+            });
+            AlterReplicaLogDirTopicResult { topic_name: topic.to_owned(), partitions: partitions.collect() }
+        });
+        results.collect()
+    });
+    respond(&request, &AlterReplicaLogDirsResponse { throttle_time_ms: 0, results })
+}
+
+/// Returns the position in `log.dirs` of a directory that can receive replicas.
+fn find_destination(context: &ApiContext, path: &str) -> Result<usize, ErrorCode> {
+    let (dirs, metadata) = (context.replicas.log_dirs.all(), context.replicas.metadata());
+    let index = dirs.iter().position(|dir| dir.path == Path::new(path)).ok_or(ErrorCode::LogDirNotFound)?;
+    if dirs[index].has_failed() {
+        Err(ErrorCode::KafkaStorageError)
+    } else if metadata.is_log_dir_cordoned(&dirs[index].path) {
+        Err(ErrorCode::InvalidReplicaAssignment)
+    } else if metadata.with_image(Image::format_level) < FormatLevel::V2 {
+        // The previous release would not find a log whose move was interrupted.
+        Err(ErrorCode::UnsupportedVersion)
+    } else {
+        Ok(index)
+    }
+}
+
+/// Requests the move of an open replica. For any other partition, records where its log is to be created.
+fn alter(
+    context: &ApiContext,
+    image: &Image,
+    open: &BTreeSet<TopicIdPartition>,
+    (topic, partition): (&str, i32),
+    to: usize,
+) -> Result<(), ErrorCode> {
+    let partition = PartitionIndex::from_wire(partition).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    let key = image.topic_named(topic).map(|topic| TopicIdPartition { topic_id: topic.id, partition });
+    let moves = &context.replicas.log_dirs.moves;
+    if let Some(key) = key.filter(|key| open.contains(key)) {
+        moves.request(key, to);
+        return Ok(());
+    }
+    let record = key.and_then(|key| image.partition(&key));
+    if record.is_some_and(|record| record.offline_replicas.contains(&context.config.node_id)) {
+        return Err(ErrorCode::KafkaStorageError);
+    }
+    if check_topic_name(topic).is_ok() {
+        moves.prefer(PartitionDir { topic: topic.to_owned(), partition }, to);
+    }
+    Err(if record.is_some() { ErrorCode::ReplicaNotAvailable } else { ErrorCode::UnknownTopicOrPartition })
+}
