@@ -8,6 +8,7 @@
 pub mod cost;
 pub mod key;
 pub mod limits;
+pub mod owner;
 pub mod request;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

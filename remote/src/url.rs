@@ -51,6 +51,12 @@ impl StorageUrl {
     /// [`UrlError`] if the scheme, a name or a query parameter is invalid.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
         let (scheme, rest) = text.split_once("://").unwrap_or((text, ""));
+        let (path, query) = text.split_once('?').unwrap_or((text, ""));
+        if scheme != "file" && (query.contains('@') || path.split_once('@').is_some_and(|(user, _)| has_password(user)))
+        {
+            // The URL appears in log messages, and this message must not repeat it.
+            return Err(invalid("the URL must not contain credentials; pass them in the environment".to_owned()));
+        }
         match scheme {
             "s3" => S3Url::parse(rest).map(Self::S3),
             "gs" => GsUrl::parse(rest).map(Self::Gs),
@@ -94,6 +100,11 @@ impl fmt::Display for StorageUrl {
             Self::File(url) => url.fmt(f),
         }
     }
+}
+
+/// Returns whether the text before an `@` has the form `scheme://user:password`.
+fn has_password(text: &str) -> bool {
+    text.split_once("://").map_or(text, |(_, rest)| rest).split('/').next().is_some_and(|user| user.contains(':'))
 }
 
 fn invalid(reason: String) -> UrlError {
@@ -180,4 +191,18 @@ fn decode(text: &str) -> Result<String, UrlError> {
         }
     }
     String::from_utf8(bytes).map_err(|_| invalid(format!("{text:?} is not UTF-8")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_are_rejected_without_being_repeated() {
+        for url in ["s3://key:se/cret@bucket/p", "s3://bucket/p?endpoint=http://key:secret@host", "x://key:secret@b"] {
+            let error = StorageUrl::parse(url).unwrap_err().to_string();
+            assert!(error.contains("credentials") && !error.contains("cret"), "{error}");
+        }
+        assert!(StorageUrl::parse("s3://bucket/team@example/a:b").is_ok());
+    }
 }

@@ -6,9 +6,10 @@
 
 use sakia_metadata::event::{BrokerStateChanged, PartitionChanged};
 use sakia_metadata::image::{BrokerState, PartitionImage};
+use sakia_metadata::impairment::Impairments;
 use sakia_metadata::{Event, Image};
 use sakia_protocol::ids::{BrokerId, MetadataIndex};
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 /// If an entry has more changes of one kind, they are summarized.
 const MAX_INDIVIDUAL_MESSAGES: usize = 5;
@@ -65,6 +66,13 @@ pub(crate) fn log_changes(image: &Image, index: MetadataIndex, events: &[Event])
     for event in events {
         match event {
             Event::BrokerStateChanged(changed) => log_broker_state(image, index, changed),
+            Event::StoreClaimed(claimed) => info!(url = claimed.claim.url, "claimed {} for the cluster", claimed.store),
+            Event::ImpairmentsChanged(changed) if changed.impairments == Impairments::NONE => {
+                info!(broker = %changed.broker, "broker is no longer impaired");
+            }
+            Event::ImpairmentsChanged(changed) => {
+                warn!(broker = %changed.broker, "broker is impaired: {}; see its log", changed.impairments);
+            }
             Event::PartitionChanged(changed) => {
                 let Some(before) = image.partition(&changed.key) else { continue };
                 let change = PartitionChange::between(before, &changed.partition);

@@ -15,6 +15,8 @@ use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::{
     BrokerImage, ConfigResource, Configs, FeatureRange, IsrMember, LeaderRecovery, Listener, WalAck,
 };
+use sakia_metadata::impairment::Impairments;
+use sakia_metadata::store_claim::StoreId;
 use sakia_metadata::wire::{Cursor, Wire, WireError, malformed, wire_choice, wire_kinds, wire_struct};
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, ControllerEpoch, LeaderEpoch, Offset, PartitionEpoch, PartitionIndex, TopicId,
@@ -77,6 +79,12 @@ pub enum Command {
     SwitchAckMode(SwitchAckMode),
     /// Reassigns object-acknowledged partitions that have no live replica.
     ReassignOfflinePartitions(ReassignOfflinePartitions),
+    /// Records the ownership marker of an object store, unless the store has one.
+    ClaimStore(ClaimStore),
+    /// Records the conditions that limit which partitions a broker can lead.
+    SetImpairments(SetImpairments),
+    /// Moves leaderships away from impaired brokers.
+    ReplaceImpairedLeaders(ReplaceImpairedLeaders),
     /// Records that some of a broker's replicas are offline or have lost their logs.
     FailReplicas(FailReplicas),
     /// Finalizes feature levels.
@@ -265,7 +273,7 @@ pub struct LeadershipTransfer {
     pub leader_epoch: LeaderEpoch,
     /// The partition epoch on which the transfer is based.
     pub partition_epoch: PartitionEpoch,
-    /// The sender's log end offset. The sender appends nothing more in this leader epoch.
+    /// The end of the sender's committed records. The sender acknowledges nothing more in this leader epoch.
     pub end: Offset,
     /// The new leader.
     pub to: BrokerId,
@@ -305,6 +313,48 @@ pub enum ConfigOperation {
     Append,
     /// Operation 3 removes elements from a comma-separated list.
     Subtract,
+}
+
+/// Records the ownership marker that a broker has written to an object store. The first claim of a store wins.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClaimStore {
+    /// The broker that wrote the marker.
+    pub broker: BrokerId,
+    /// The broker's current epoch, which is part of the marker's key.
+    pub broker_epoch: BrokerEpoch,
+    /// The store.
+    pub store: StoreId,
+    /// The broker's URL for the store.
+    pub url: String,
+}
+
+/// Replaces the impairments of a broker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SetImpairments {
+    /// The broker that reported them.
+    pub broker: BrokerId,
+    /// The broker's current epoch.
+    pub broker_epoch: BrokerEpoch,
+    /// All of its current impairments.
+    pub impairments: Impairments,
+}
+
+/// Moves leaderships away from impaired brokers. Each partition succeeds or fails independently.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplaceImpairedLeaders {
+    /// One replacement per partition.
+    pub partitions: Vec<LeaderReplacement>,
+}
+
+/// The successor of one impaired leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeaderReplacement {
+    /// The partition.
+    pub key: TopicIdPartition,
+    /// The leader epoch of the impaired leader.
+    pub leader_epoch: LeaderEpoch,
+    /// The new leader.
+    pub to: BrokerId,
 }
 
 /// Allocates the next block of producer IDs.
@@ -514,6 +564,10 @@ impl ReplicaFailure {
 wire_choice!(ReplicaFailure { Offline = 1, Lost = 2 });
 wire_choice!(ElectionType { Preferred = 0, Unclean = 1 });
 wire_choice!(ConfigOperation { Set = 0, Delete = 1, Append = 2, Subtract = 3 });
+wire_struct!(ClaimStore { broker, broker_epoch, store, url });
+wire_struct!(SetImpairments { broker, broker_epoch, impairments });
+wire_struct!(LeaderReplacement { key, leader_epoch, to });
+wire_struct!(ReplaceImpairedLeaders { partitions });
 wire_struct!(ConfigChange { name, operation, value });
 wire_struct!(IsrChange { key, leader_epoch, partition_epoch, isr, recovery });
 wire_struct!(ActivateController { node, cluster_id, incarnation });
@@ -580,6 +634,9 @@ wire_kinds!(Command, "command", {
     FailReplicas = 21 v 1,
     UpdateFeatures = 22 v 1,
     ReassignPartitions = 23 v 1,
+    ClaimStore = 38 v 1,
+    SetImpairments = 39 v 1,
+    ReplaceImpairedLeaders = 40 v 1,
 });
 
 impl Command {

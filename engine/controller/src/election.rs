@@ -6,6 +6,7 @@
 //! # Invariants
 //! - The leader is an ISR member, and is an active broker when it is elected.
 //! - The leader epoch increases with every change of leader, and the partition epoch with every change.
+//! - Among equally eligible replicas, the one with the least handicap is elected.
 //! - The ISR and the ELR are disjoint, and contain no offline replica.
 
 use std::collections::BTreeMap;
@@ -14,6 +15,7 @@ use sakia_config::{MIN_INSYNC_REPLICAS, UNCLEAN_ELECTION};
 use sakia_metadata::image::{
     BrokerImage, BrokerState, Image, IsrMember, LeaderRecovery, PartitionImage, TopicImage, WalAck, WalEpoch,
 };
+use sakia_metadata::impairment::{Handicap, Impairments};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Offset};
 
 use crate::apply::reassignments;
@@ -22,12 +24,13 @@ use crate::apply::reassignments;
 #[derive(Clone)]
 pub(crate) struct Brokers<'a> {
     image: &'a BTreeMap<BrokerId, BrokerImage>,
+    impairments: &'a BTreeMap<BrokerId, Impairments>,
     changed: Option<(BrokerId, Option<(BrokerEpoch, BrokerState)>)>,
 }
 
 impl<'a> Brokers<'a> {
     pub(crate) const fn current(image: &'a Image) -> Self {
-        Self { image: &image.brokers, changed: None }
+        Self { image: &image.brokers, impairments: &image.impairments, changed: None }
     }
 
     pub(crate) const fn with(
@@ -36,11 +39,15 @@ impl<'a> Brokers<'a> {
         epoch: BrokerEpoch,
         broker_state: BrokerState,
     ) -> Self {
-        Self { image: &image.brokers, changed: Some((broker, Some((epoch, broker_state)))) }
+        Self {
+            image: &image.brokers,
+            impairments: &image.impairments,
+            changed: Some((broker, Some((epoch, broker_state)))),
+        }
     }
 
     pub(crate) const fn without(image: &'a Image, broker: BrokerId) -> Self {
-        Self { image: &image.brokers, changed: Some((broker, None)) }
+        Self { image: &image.brokers, impairments: &image.impairments, changed: Some((broker, None)) }
     }
 
     fn get(&self, broker: BrokerId) -> Option<(BrokerEpoch, BrokerState)> {
@@ -55,6 +62,10 @@ impl<'a> Brokers<'a> {
         let found = self.get(wal_epoch.broker);
         found
             .is_some_and(|(epoch, broker_state)| epoch == wal_epoch.broker_epoch && broker_state != BrokerState::Fenced)
+    }
+
+    fn handicap(&self, broker: BrokerId, wal_ack: WalAck, is_tiered: bool) -> Handicap {
+        self.impairments.get(&broker).map_or(Handicap::None, |found| found.handicap(wal_ack, is_tiered))
     }
 
     /// Returns the broker as an ISR member if it is active and can therefore be elected.
@@ -76,6 +87,7 @@ impl<'a> Brokers<'a> {
 pub(crate) struct ElectionConfig {
     pub(crate) min_insync: usize,
     pub(crate) unclean: UncleanElection,
+    pub(crate) is_tiered: bool,
 }
 
 /// Whether a replica that may be missing acknowledged records can be elected.
@@ -93,7 +105,7 @@ impl ElectionConfig {
         let allowed =
             image.topic_config(topic, UNCLEAN_ELECTION).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"));
         let unclean = if allowed { UncleanElection::Enabled } else { UncleanElection::Disabled };
-        Self { min_insync, unclean }
+        Self { min_insync, unclean, is_tiered: topic.is_tiered() }
     }
 }
 
@@ -213,14 +225,16 @@ pub(crate) fn next_partition_state(
     Some(after)
 }
 
-/// Returns the state of a new partition, in which all active replicas are in sync and the first of them leads.
+/// Returns the state of a new partition, in which all active replicas are in sync and the first of them leads,
+/// unless it cannot acknowledge writes and another one can.
 pub(crate) fn initial_partition_state(
     replicas: &[BrokerId],
     wal_ack: WalAck,
     brokers: &Brokers<'_>,
 ) -> Option<PartitionImage> {
     let isr: Vec<IsrMember> = replicas.iter().filter_map(|&broker| brokers.candidate(broker)).collect();
-    let leader = isr.first()?.broker;
+    let leader =
+        isr.iter().map(|member| member.broker).min_by_key(|broker| brokers.handicap(*broker, wal_ack, false))?;
     Some(PartitionImage {
         replicas: replicas.to_vec(),
         isr,
@@ -270,15 +284,16 @@ fn elect(
     }
     let in_sync = |broker: &BrokerId| after.in_isr(*broker) && brokers.candidate(*broker).is_some();
     let stays = target.or(before.leader).filter(in_sync);
-    if let Some(leader) = stays.or_else(|| after.replicas.iter().copied().find(in_sync)) {
+    let handicap = |broker: &BrokerId| brokers.handicap(*broker, before.wal_ack, rules.is_tiered);
+    if let Some(leader) = stays.or_else(|| after.replicas.iter().copied().filter(in_sync).min_by_key(handicap)) {
         after.leader = Some(leader);
         return;
     }
     let offline = after.offline_replicas.clone();
     let live = |broker: &BrokerId| brokers.candidate(*broker).filter(|_| !offline.contains(broker));
     if before.wal_ack == WalAck::Object {
-        let intact = after.replicas.iter().filter(|broker| !after.wiped_replicas.contains(broker)).find_map(live);
-        let member = intact.or_else(|| after.replicas.iter().find_map(live));
+        let rank = |member: &IsrMember| (handicap(&member.broker), after.wiped_replicas.contains(&member.broker));
+        let member = after.replicas.iter().filter_map(live).min_by_key(rank);
         after.leader = member.map(|member| member.broker);
         if let Some(member) = member {
             after.isr = vec![member];

@@ -13,6 +13,8 @@ use sakia_protocol::ids::{
 };
 
 use crate::image::{BrokerImage, BrokerState, ConfigResource, Configs, PartitionImage, TopicImage};
+use crate::impairment::Impairments;
+use crate::store_claim::{StoreClaim, StoreId};
 use crate::wire::{wire_kinds, wire_struct};
 
 /// A single change to the metadata image.
@@ -44,6 +46,10 @@ pub enum Event {
     ProducerIdsAllocated(ProducerIdsAllocated),
     /// The deletion floor of a sequenced WAL stream was raised.
     StreamFloorSet(StreamFloorSet),
+    /// The cluster claimed an object store.
+    StoreClaimed(StoreClaimed),
+    /// The impairments of a broker changed.
+    ImpairmentsChanged(ImpairmentsChanged),
     /// The level of a feature was finalized.
     FeatureLevelSet(FeatureLevelSet),
 }
@@ -181,6 +187,24 @@ pub struct StreamFloorSet {
     pub floor: u64,
 }
 
+/// The cluster claimed an object store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoreClaimed {
+    /// The store.
+    pub store: StoreId,
+    /// The ownership marker that identifies it from now on.
+    pub claim: StoreClaim,
+}
+
+/// The impairments of a broker changed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImpairmentsChanged {
+    /// The broker's ID.
+    pub broker: BrokerId,
+    /// All of its current impairments.
+    pub impairments: Impairments,
+}
+
 /// The level of a feature was finalized (KIP-584).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeatureLevelSet {
@@ -222,6 +246,8 @@ wire_struct!(LeaderTransferRequested { key, leader_epoch, to });
 wire_struct!(ConfigsSet { resource, changes });
 wire_struct!(MetadataPartitionAssigned { broker, partition });
 wire_struct!(ProducerIdsAllocated { broker, broker_epoch, first, count });
+wire_struct!(StoreClaimed { store, claim });
+wire_struct!(ImpairmentsChanged { broker, impairments });
 wire_struct!(StreamFloorSet { broker, broker_epoch, floor });
 wire_struct!(FeatureLevelSet { name, level });
 
@@ -240,4 +266,6 @@ wire_kinds!(Event, "event", {
     LeaderTransferRequested = 12 v 1,
     StreamFloorSet = 13 v 1,
     FeatureLevelSet = 14 v 1,
+    StoreClaimed = 24 v 1,
+    ImpairmentsChanged = 25 v 1,
 });

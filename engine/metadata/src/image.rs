@@ -21,6 +21,8 @@ use sakia_protocol::ids::{
 };
 
 use crate::event::{ConfigsSet, Event};
+use crate::impairment::Impairments;
+use crate::store_claim::{StoreClaim, StoreId};
 use crate::wire::{Cursor, Wire, WireError, malformed, take_exact, wire_choice, wire_struct};
 
 const MAGIC: [u8; 4] = *b"SKIM";
@@ -60,6 +62,10 @@ pub struct Image {
     pub stream_floors: BTreeMap<(BrokerId, BrokerEpoch), u64>,
     /// The finalized level of each feature. It is empty at [`FormatLevel::V1`](crate::feature::FormatLevel::V1).
     pub features: BTreeMap<String, i16>,
+    /// The object stores that the cluster has claimed.
+    pub stores: BTreeMap<StoreId, StoreClaim>,
+    /// The brokers that have reported impairments in their current broker epoch.
+    pub impairments: BTreeMap<BrokerId, Impairments>,
     topics: BTreeMap<TopicId, Arc<TopicImage>>,
     names: BTreeMap<String, TopicId>,
 }
@@ -275,6 +281,8 @@ impl Default for Image {
             next_producer_id: 0,
             stream_floors: BTreeMap::new(),
             features: BTreeMap::new(),
+            stores: BTreeMap::new(),
+            impairments: BTreeMap::new(),
             topics: BTreeMap::new(),
             names: BTreeMap::new(),
         }
@@ -368,7 +376,10 @@ impl Image {
                 self.incarnation = event.incarnation;
             }
             Event::BrokerRegistered(event) => {
-                self.brokers.insert(event.broker, event.registration.clone());
+                let previous = self.brokers.insert(event.broker, event.registration.clone());
+                if previous.is_some_and(|previous| previous.epoch != event.registration.epoch) {
+                    self.impairments.remove(&event.broker);
+                }
                 self.prune_stream_floors(event.broker);
             }
             Event::BrokerStateChanged(event) => {
@@ -379,6 +390,8 @@ impl Image {
             Event::BrokerRemoved(event) => {
                 self.brokers.remove(&event.broker);
                 self.configs.remove(&ConfigResource::Broker(event.broker));
+                self.impairments.remove(&event.broker);
+                self.prune_stream_floors(event.broker);
             }
             Event::TopicCreated(event) => self.insert_topic(Arc::clone(&event.topic)),
             Event::TopicDeleted(event) => {
@@ -403,6 +416,15 @@ impl Image {
             Event::ProducerIdsAllocated(event) => self.next_producer_id = event.next(),
             Event::StreamFloorSet(event) => {
                 self.stream_floors.insert((event.broker, event.broker_epoch), event.floor);
+            }
+            Event::StoreClaimed(event) => {
+                self.stores.insert(event.store, event.claim.clone());
+            }
+            Event::ImpairmentsChanged(event) if event.impairments == Impairments::NONE => {
+                self.impairments.remove(&event.broker);
+            }
+            Event::ImpairmentsChanged(event) => {
+                self.impairments.insert(event.broker, event.impairments);
             }
             Event::FeatureLevelSet(event) => {
                 self.features.insert(event.name.clone(), event.level);
@@ -805,6 +827,8 @@ impl Wire for Image {
         }
         if is_version_2 {
             self.features.put(out);
+            self.stores.put(out);
+            self.impairments.put(out);
         }
     }
 
@@ -823,12 +847,16 @@ impl Wire for Image {
             names: BTreeMap::new(),
             stream_floors: BTreeMap::new(),
             features: BTreeMap::new(),
+            stores: BTreeMap::new(),
+            impairments: BTreeMap::new(),
         };
         if !input.is_empty() {
             image.stream_floors = Wire::take(input)?;
         }
         if !input.is_empty() {
             image.features = Wire::take(input)?;
+            image.stores = Wire::take(input)?;
+            image.impairments = Wire::take(input)?;
         }
         for (id, topic) in &image.topics {
             if topic.id != *id || image.names.insert(topic.name.clone(), *id).is_some() {

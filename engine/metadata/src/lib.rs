@@ -6,9 +6,11 @@
 pub mod event;
 pub mod feature;
 pub mod image;
+pub mod impairment;
 pub mod read_replica;
 mod reassignment;
 pub mod store_capability;
+pub mod store_claim;
 pub mod wire;
 
 pub use event::Event;

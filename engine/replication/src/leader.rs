@@ -505,6 +505,7 @@ impl LeaderState {
         if self.ack_rule.waits_for_replicas() {
             reached = reached.min(self.min_replicated_offset(now)?);
         }
+        reached = self.proposed_end().map_or(reached, |end| end.min(reached));
         if reached <= self.high_watermark {
             return None;
         }

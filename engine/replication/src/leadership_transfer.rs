@@ -7,11 +7,16 @@
 //!
 //! After the proposal, nothing is appended until the outcome is known: either the controller rejects it, or the leader
 //! sees a new partition epoch, after which it can no longer be applied.
+//!
+//! A leader that cannot reach its bucket commits nothing with `remote.wal.ack=object`. It therefore waits only until the
+//! successor has its whole log, and ends its WAL epoch after the last uploaded record. The high watermark stays there
+//! until the outcome is known, even if more uploads complete. The successor uploads the remaining records.
 
 use std::time::Duration;
 
 use sakia_protocol::ids::{BrokerId, Offset};
 
+use super::ack_switch::AckRule;
 use super::leader::{IsrProposal, LeaderState, ProposalKind};
 use super::limits::{TRANSFER_CATCH_UP_TIMEOUT, TRANSFER_DRAIN_TIMEOUT, TRANSFER_LAG_MAX};
 use super::progress::FollowerProgress;
@@ -21,7 +26,8 @@ use super::progress::FollowerProgress;
 pub struct LeadershipTransfer {
     /// The broker that should become the leader.
     pub to: BrokerId,
-    /// The log end offset. All records below it are committed and present on the successor.
+    /// The end of the committed records, all of which are present on the successor. It is the log end offset unless
+    /// uploads are stalled.
     pub end: Offset,
 }
 
@@ -42,23 +48,45 @@ pub(super) struct TransferState {
     to: BrokerId,
     stage: TransferStage,
     since: Duration,
+    /// Whether the transfer proceeds without the uploads that are outstanding.
+    skips_uploads: bool,
 }
 
 impl LeaderState {
     /// Starts a transfer to `to`, unless one is already in progress.
     pub fn request_transfer(&mut self, to: BrokerId, now: Duration) {
         if self.transfer.is_none() {
-            self.transfer = Some(TransferState { to, stage: TransferStage::Requested, since: now });
+            self.transfer =
+                Some(TransferState { to, stage: TransferStage::Requested, since: now, skips_uploads: false });
         }
     }
 
-    /// Stops appends immediately and starts a transfer to the first live in-sync follower, if there is one.
-    pub fn transfer_for_shutdown(&mut self, now: Duration) {
+    /// Stops appends immediately and starts a transfer to the live in-sync follower with the lowest `rank`, if there is
+    /// one.
+    pub fn transfer_for_shutdown<R: Ord>(&mut self, rank: impl Fn(BrokerId) -> R, now: Duration) {
+        let followers = self.followers().iter().map(|follower| follower.broker);
         let successor =
-            self.followers().iter().map(|follower| follower.broker).find(|broker| self.is_eligible_successor(*broker));
+            followers.filter(|broker| self.is_eligible_successor(*broker)).min_by_key(|broker| rank(*broker));
         if let Some(to) = successor.filter(|_| !self.is_draining()) {
-            self.transfer = Some(TransferState { to, stage: TransferStage::Draining, since: now });
+            self.transfer =
+                Some(TransferState { to, stage: TransferStage::Draining, since: now, skips_uploads: false });
         }
+    }
+
+    /// Lets the transfer in progress complete without the outstanding uploads, because the bucket is unreachable.
+    pub fn skip_uploads_in_transfer(&mut self) {
+        if let Some(transfer) = &mut self.transfer {
+            transfer.skips_uploads = true;
+        }
+    }
+
+    /// Returns the offset at which a proposed transfer ends the leader epoch. Nothing above it may be acknowledged,
+    /// because later leaders do not look for such records in this broker's stream.
+    pub(super) fn proposed_end(&self) -> Option<Offset> {
+        self.pending.iter().find_map(|pending| match pending.kind {
+            ProposalKind::Leader(transfer) => Some(transfer.end),
+            ProposalKind::Isr | ProposalKind::Ack(_) => None,
+        })
     }
 
     /// Returns whether produce requests are rejected because of a leadership transfer.
@@ -85,24 +113,26 @@ impl LeaderState {
             }
             TransferStage::Proposed => return None,
         }
+        let end = match self.ack_rule() {
+            AckRule::Objects { uploaded_offset } if transfer.skips_uploads => uploaded_offset,
+            _ => log_end_offset,
+        };
         // In object ack mode, the successor may be behind the high watermark.
         let has_all =
             || self.progress(transfer.to).and_then(FollowerProgress::end).is_some_and(|end| end >= log_end_offset);
-        let is_committed = self.high_watermark() >= log_end_offset && has_all();
+        let is_committed = self.high_watermark() >= end && has_all();
         if !is_committed || self.is_isr_pending() {
             return None;
         }
-        let proposal = self.propose_with_current_isr(
-            ProposalKind::Leader(LeadershipTransfer { to: transfer.to, end: log_end_offset }),
-            now,
-        )?;
+        let proposal =
+            self.propose_with_current_isr(ProposalKind::Leader(LeadershipTransfer { to: transfer.to, end }), now)?;
         self.transfer = Some(TransferState { stage: TransferStage::Proposed, since: now, ..transfer });
         Some(proposal)
     }
 
     /// Clears a proposed transfer that is no longer pending, so that this broker resumes appends.
     pub(super) fn clear_finished_transfer(&mut self) {
-        let is_open = self.pending.iter().any(|pending| matches!(pending.kind, ProposalKind::Leader(_)));
+        let is_open = self.proposed_end().is_some();
         self.transfer = self.transfer.filter(|transfer| transfer.stage != TransferStage::Proposed || is_open);
     }
 

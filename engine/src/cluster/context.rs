@@ -11,6 +11,7 @@ use sakia_metadata::Image;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex};
 
 use super::controller_client::ControllerClient;
+use super::error::FatalError;
 use super::messages::ClusterUpdate;
 use super::placement::HandoffLock;
 use super::registration::Registration;
@@ -39,6 +40,13 @@ pub(super) struct ClusterContext {
 impl ClusterContext {
     pub(super) fn broker_id(&self) -> BrokerId {
         self.config.node_id
+    }
+
+    /// Returns the error for a controller whose cluster ID differs from that of the log directories.
+    pub(super) fn inconsistent_cluster_id(&self) -> FatalError {
+        let log_dirs: Vec<_> = self.config.log_dirs.iter().map(|dir| dir.display().to_string()).collect();
+        let cluster_id = self.cluster_id.borrow().clone().unwrap_or_default();
+        FatalError::InconsistentClusterId { log_dirs: log_dirs.join(","), cluster_id }
     }
 
     pub(super) fn is_read_replica(&self) -> bool {

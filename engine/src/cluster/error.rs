@@ -20,8 +20,11 @@ pub(super) enum RequestError {
 pub(super) enum FatalError {
     #[error("another process has registered with this broker's node.id")]
     NodeIdTakenOver,
-    #[error("the log directory belongs to another cluster than the controller (INCONSISTENT_CLUSTER_ID)")]
-    InconsistentClusterId,
+    #[error(
+        "the log directory belongs to another cluster than the controller (INCONSISTENT_CLUSTER_ID): {log_dirs} has \
+         cluster.id {cluster_id}; correct log.dirs or the addresses of the controllers in controller.quorum.*"
+    )]
+    InconsistentClusterId { log_dirs: String, cluster_id: String },
     #[error("partitions are assigned to this node.id; a read replica needs a node.id without assigned partitions")]
     ReadReplicaHasAssignments,
     #[error("the controller rejected the registration with {}; check the listeners, rack and features", .0.name())]

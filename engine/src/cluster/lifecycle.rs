@@ -5,7 +5,8 @@
 //! A heartbeat reports the metadata index that every shard has applied. The controller therefore unfences the broker
 //! only after all of its shards have seen its registration.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,12 +15,15 @@ use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Instant, Signal, now, random_bytes, sleep, with_jitter};
 use sakia_metadata::READ_REPLICA_FEATURE;
+use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::BrokerState;
+use sakia_metadata::impairment::Impairments;
 use sakia_metadata::store_capability::OBJECT_ACK_FEATURE;
+use sakia_metadata::store_claim::StoreId;
 use sakia_network::peer::RpcError;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, MetadataIndex, Uuid};
-use sakia_protocol::messages::broker_heartbeat::{BrokerHeartbeatRequest, BrokerHeartbeatResponse};
+use sakia_protocol::messages::broker_heartbeat::{BrokerHeartbeatRequest, BrokerHeartbeatResponse, StoreClaim};
 use sakia_protocol::messages::broker_registration::{BrokerRegistrationRequest, Feature, Listener};
 use tracing::{error, info, warn};
 
@@ -43,6 +47,9 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum delay between two registration attempts.
 const REGISTRATION_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// The maximum number of distinct errors that are logged for one registration.
+const LOGGED_ERRORS_MAX: usize = 32;
 
 /// The heartbeat interval while the broker is waiting to be unfenced or to be allowed to shut down.
 const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
@@ -109,7 +116,11 @@ pub(super) struct BrokerLifecycle {
     advertised_capability_level: Cell<i16>,
     /// The broker epoch that the log currently shows as unfenced. It prevents duplicate messages after re-registering.
     logged_unfenced_epoch: Cell<Option<BrokerEpoch>>,
-    /// Interrupts the registration and heartbeat loops when the broker starts to stop, fails or retires its epoch.
+    /// What limits this broker as a leader. Heartbeats report it.
+    impairments: Cell<Impairments>,
+    /// The broker epoch and URL of each ownership marker that this broker has written. Heartbeats propose them.
+    store_claims: RefCell<BTreeMap<StoreId, (BrokerEpoch, String)>>,
+    /// Interrupts the registration and heartbeat loops when the broker has something new to send, or fails.
     state_changed: Notify,
     /// Wakes the metadata listener.
     registered: Notify,
@@ -127,6 +138,8 @@ impl BrokerLifecycle {
             process_state: Cell::new(ProcessState::Running),
             advertised_capability_level: Cell::new(0),
             logged_unfenced_epoch: Cell::new(None),
+            impairments: Cell::default(),
+            store_claims: RefCell::default(),
             state_changed: Notify::default(),
             registered: Notify::default(),
             renewal_requested: Notify::default(),
@@ -184,6 +197,19 @@ impl BrokerLifecycle {
     /// Makes the heartbeats of `epoch` request a controlled shutdown, after which the broker registers again.
     pub(super) fn begin_retiring(&self, epoch: BrokerEpoch) {
         self.update_registration(|registration| registration.begin_retiring(epoch));
+        self.state_changed.notify();
+    }
+
+    /// Sets the impairments that heartbeats report, and sends one at once if they have changed.
+    pub(super) fn report_impairments(&self, impairments: Impairments) {
+        if self.impairments.replace(impairments) != impairments {
+            self.state_changed.notify();
+        }
+    }
+
+    /// Makes the heartbeats of `epoch` propose its ownership marker for `store`, until the store is claimed.
+    pub(super) fn claim_store(&self, store: StoreId, epoch: BrokerEpoch, url: &str) {
+        self.store_claims.borrow_mut().insert(store, (epoch, url.to_owned()));
         self.state_changed.notify();
     }
 
@@ -260,7 +286,7 @@ impl BrokerLifecycle {
     /// Retries until the controller accepts the registration. Returns `None` if the broker is stopping.
     async fn register(&self) -> Option<BrokerEpoch> {
         let (broker, controller) = (self.context.broker_id(), &self.context.controller);
-        let mut last_logged = String::new();
+        let mut logged = BTreeSet::new();
         loop {
             match self.process_state.get() {
                 ProcessState::Running => {}
@@ -286,10 +312,15 @@ impl BrokerLifecycle {
                 },
                 Err(error) => error.into(),
             };
-            let message = error.to_string();
-            if message != last_logged {
-                warn!(%broker, %error, "failed to register broker with the controller");
-                last_logged = message;
+            // The attempts rotate among the controllers, so comparing with the last error alone would log every one.
+            if logged.len() < LOGGED_ERRORS_MAX && logged.insert(error.to_string()) {
+                let advice = match error {
+                    RequestError::Rpc(_) => {
+                        "; check that the controllers are running, and their addresses in controller.quorum.*"
+                    }
+                    RequestError::Rejected(_) | RequestError::NodeIdInUse => "",
+                };
+                warn!(%broker, %error, "failed to register broker with the controller{advice}");
             }
             let delay = controller.retry_delay(REGISTRATION_RETRY_DELAY);
             either(sleep(with_jitter(delay)), self.state_changed.wait()).await;
@@ -304,7 +335,7 @@ impl BrokerLifecycle {
                 self.fail(&FatalError::NodeIdTakenOver);
             }
             ErrorCode::DuplicateBrokerRegistration => return RequestError::NodeIdInUse,
-            ErrorCode::InconsistentClusterId => self.fail(&FatalError::InconsistentClusterId),
+            ErrorCode::InconsistentClusterId => self.fail(&self.context.inconsistent_cluster_id()),
             ErrorCode::InvalidRequest if self.context.is_read_replica() => {
                 self.fail(&FatalError::ReadReplicaHasAssignments);
             }
@@ -433,13 +464,21 @@ impl BrokerLifecycle {
     }
 
     fn heartbeat_request(&self, epoch: BrokerEpoch) -> BrokerHeartbeatRequest {
+        let (image, claims) = (self.context.image.borrow(), self.store_claims.borrow());
+        let claims = claims.iter().filter(|(store, claim)| claim.0 == epoch && !image.stores.contains_key(store));
+        let impairments =
+            if image.format_level() < FormatLevel::V2 { Impairments::NONE } else { self.impairments.get() };
         BrokerHeartbeatRequest {
             broker_id: self.context.broker_id().get(),
             broker_epoch: epoch.get(),
             current_metadata_offset: MetadataIndex::to_wire(self.context.applied_index()),
             want_fence: false,
             want_shut_down: self.wants_shutdown(),
-            ..BrokerHeartbeatRequest::default()
+            offline_log_dirs: Vec::new(),
+            impairments: impairments.to_wire(),
+            store_claims: claims
+                .map(|(store, (_, url))| StoreClaim { store: store.to_wire(), url: url.clone() })
+                .collect(),
         }
     }
 

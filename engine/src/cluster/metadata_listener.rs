@@ -243,7 +243,7 @@ impl MetadataListener {
             return Err(FatalError::ClusterIncarnationChanged);
         }
         if has_incarnation_changed || cluster_id.as_ref().is_some_and(|id| *id != image.cluster_id) {
-            return Err(FatalError::InconsistentClusterId);
+            return Err(context.inconsistent_cluster_id());
         }
         if context.image.borrow().cluster_id.is_empty() {
             // This precedes the first write by a shard, so that a log directory with data always names its owner.

@@ -8,6 +8,7 @@
 //! | `lifecycle` | Registration, heartbeats and controlled shutdown. `registration` holds the state machine. |
 //! | `renewal` | Obtains a new broker epoch without restarting the process. |
 //! | `metadata_listener` | Fetches cluster metadata and publishes it to the shards and the combiner. |
+//! | `stores` | Checks the object stores, and reports what limits this broker as a leader. |
 //! | `strays` | Renames, and later deletes, partition directories that are no longer assigned to this broker. |
 //! | `alter_partition`, `wal_epochs` | Batch the requests of partition leaders. |
 //! | `forward`, `auto_create`, `producer_ids` | Serve the client requests that need the controller. |
@@ -34,6 +35,7 @@ mod producer_ids;
 mod registration;
 mod renewal;
 pub mod store_capabilities;
+pub mod stores;
 mod strays;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -65,6 +67,7 @@ use producer_ids::ProducerIdManager;
 use registration::Registration;
 use renewal::RegistrationRenewer;
 use store_capabilities::StoreCapabilities;
+use stores::StoreMonitor;
 use strays::StrayCleaner;
 use wal_epochs::WalEpochManager;
 
@@ -97,6 +100,7 @@ pub struct ClusterParams {
     pub failure: Signal,
     /// The result of the object store probe, which the broker advertises as a feature when it registers.
     pub store_capabilities: StoreCapabilities,
+    pub store_monitor: StoreMonitor,
     /// Updated with the latest metadata image, for other tasks on the control thread.
     pub image: Rc<RefCell<Image>>,
     /// Shared with the other tasks on the control thread that address all shards.
@@ -164,6 +168,7 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
         spawn(TaskPriority::Background, strays.clone().run_checkpoint_retry_loop()),
         spawn(TaskPriority::Background, strays.run()),
         spawn(TaskPriority::Foreground, placement.clone().run_log_dir_mover()),
+        spawn(TaskPriority::Foreground, params.store_monitor.run(context.clone(), lifecycle.clone())),
         spawn(TaskPriority::Background, placement.run_balancer()),
     ];
     let mut session = Box::pin(lifecycle.run());

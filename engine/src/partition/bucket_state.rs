@@ -80,6 +80,11 @@ impl BucketState {
         self.releases.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Returns a number that changes whenever the sequenced stream makes progress, or `None` if nothing waits for it.
+    pub(crate) fn upload_progress(&self) -> Option<u64> {
+        (self.reserved_bytes.load(Ordering::Relaxed) > 0).then(|| self.releases.load(Ordering::Relaxed))
+    }
+
     /// Returns whether a partition with `own` reserved bytes may reserve more.
     #[must_use]
     pub fn has_capacity(&self, own: usize, bytes_max: usize) -> bool {

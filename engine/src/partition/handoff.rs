@@ -15,6 +15,7 @@ use sakia_replication::IndexedSlice;
 use super::fetch_waiter::FetchSubscribers;
 use super::leader::Leader;
 use super::log_dir::LogDirHandle;
+use super::metrics::TopicSeriesGuard;
 use super::object_ack::CheckpointTracker;
 use super::role::Role;
 use super::{Partition, PartitionContext};
@@ -40,6 +41,8 @@ pub struct DetachedPartition {
     consumer_fetches: FetchSubscribers,
     replica_fetches: FetchSubscribers,
     work: u64,
+    /// Keeps the counters of the topic from being reset during the move.
+    _series: TopicSeriesGuard,
 }
 
 impl Partition {
@@ -105,6 +108,7 @@ impl Partition {
             consumer_fetches,
             replica_fetches,
             work: self.work.get(),
+            _series: self.metrics.guard.clone(),
         }
     }
 }

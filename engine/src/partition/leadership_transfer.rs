@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use sakia_metadata::event::LeaderTransferRequested;
 use sakia_metadata::image::PartitionImage;
+use sakia_metadata::impairment::Impairments;
 use sakia_protocol::ids::BrokerId;
 use sakia_replication::{LeadershipTransfer, ProposalKind};
 use tracing::debug;
@@ -38,6 +39,16 @@ impl ReassignmentTransfer {
 }
 
 impl Leader {
+    /// Takes the first step of a transfer that was just started.
+    fn begin_transfer(&mut self, partition: &Partition, now: Duration) {
+        let context = &partition.context;
+        let impairments = context.metadata.with_image(|image| image.impairments_of(context.config.node_id));
+        if impairments.intersects(Impairments::WAL_STREAM) {
+            self.state.skip_uploads_in_transfer();
+        }
+        self.maybe_transfer_leadership(partition, now);
+    }
+
     /// Proposes the successor if a transfer is in progress and the successor is ready.
     pub(super) fn maybe_transfer_leadership(&mut self, partition: &Partition, now: Duration) {
         if let Some(transfer) = self.reassignment_transfer.as_mut().filter(|transfer| transfer.due_at <= now)
@@ -49,7 +60,7 @@ impl Leader {
         let Some(proposal) = self.state.poll_transfer(partition.log.log_end_offset(), now) else { return };
         if let ProposalKind::Leader(LeadershipTransfer { to, end }) = proposal.kind {
             let (topic, partition) = (&partition.topic, partition.key.partition);
-            debug!(%topic, %partition, successor = %to, log_end_offset = %end, "transferring leadership");
+            debug!(%topic, %partition, successor = %to, %end, "transferring leadership");
         }
         partition.propose(proposal);
     }
@@ -62,14 +73,18 @@ impl Partition {
         let Some(mut leader) = leader else { return };
         let now = clock();
         leader.state.request_transfer(request.to, now);
-        leader.maybe_transfer_leadership(self, now);
+        leader.begin_transfer(self, now);
     }
 
     /// Starts a transfer to any suitable replica, because the broker is shutting down or registering again.
     pub(crate) fn relinquish_leadership(&self) {
         let Some(mut leader) = self.leader_mut() else { return };
         let now = clock();
-        leader.state.transfer_for_shutdown(now);
-        leader.maybe_transfer_leadership(self, now);
+        self.context.metadata.with_image(|image| {
+            let known = image.topic(&self.key.topic_id).zip(image.partition(&self.key));
+            let handicap = |broker| known.map(|(topic, record)| image.handicap(broker, topic, record.wal_ack));
+            leader.state.transfer_for_shutdown(handicap, now);
+        });
+        leader.begin_transfer(self, now);
     }
 }

@@ -1,5 +1,8 @@
 //! Metrics of topics, partitions and replicas, with the names that Kafka uses where it has the same metric.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
 use sakia_log::cleaner::CleanerMetrics;
 use sakia_log::{LogMetrics, ReadCacheMetrics};
 use sakia_metrics::{Aggregation, Counter, Counters, Description, Gauge, Gauges, LocalCounter, Registry};
@@ -112,9 +115,7 @@ const BROKER_TOPIC: [(&str, &str, &str); 19] = [
 
 /// The metrics of partitions and of the replica manager.
 pub struct ReplicaMetrics {
-    /// The per-topic counter families, in the order of `BROKER_TOPIC`.
-    broker_topic: [Counters; 19],
-    wal_bytes_in: Counters,
+    topics: Arc<TopicFamilies>,
     /// References to WAL slices that were sent to followers.
     pub references_out: Counter,
     /// Fallbacks to direct replication (R12), by reason.
@@ -134,8 +135,56 @@ pub struct ReplicaMetrics {
     pub partition_requests: Counters,
 }
 
+/// The counter families that have one series per topic.
+struct TopicFamilies {
+    /// In the order of `BROKER_TOPIC`.
+    broker_topic: [Counters; 19],
+    wal_bytes_in: Counters,
+    /// The number of [`TopicSeriesGuard`]s of each topic that has series, across all shards.
+    guards: Mutex<BTreeMap<String, usize>>,
+}
+
+impl TopicFamilies {
+    fn guard(self: &Arc<Self>, topic: &str) -> TopicSeriesGuard {
+        *self.lock().entry(topic.to_owned()).or_default() += 1;
+        TopicSeriesGuard { families: self.clone(), topic: topic.to_owned() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
+        self.guards.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Keeps the counters of a topic registered. They are removed with the last guard, when the broker has no replica of
+/// the topic left.
+pub struct TopicSeriesGuard {
+    families: Arc<TopicFamilies>,
+    topic: String,
+}
+
+impl Clone for TopicSeriesGuard {
+    fn clone(&self) -> Self {
+        self.families.guard(&self.topic)
+    }
+}
+
+impl Drop for TopicSeriesGuard {
+    fn drop(&mut self) {
+        let (families, topic) = (&self.families, self.topic.as_str());
+        // The lock is held during the removal, so that a new replica does not get handles to the removed series.
+        let mut guards = families.lock();
+        let count = guards.get_mut(topic).expect("every guard is counted");
+        *count -= 1;
+        if *count == 0 {
+            guards.remove(topic);
+            families.broker_topic.iter().chain([&families.wal_bytes_in]).for_each(|family| family.remove(&[topic]));
+        }
+    }
+}
+
 /// The counters of one topic. Each partition keeps its own handles, so counting takes no lock.
 pub struct TopicMetrics {
+    pub guard: TopicSeriesGuard,
     pub bytes_in: LocalCounter,
     pub bytes_out: LocalCounter,
     pub replication_bytes_out: LocalCounter,
@@ -172,10 +221,12 @@ impl ReplicaMetrics {
     /// Returns the counters of a topic.
     #[must_use]
     pub fn for_topic(&self, topic: &str) -> TopicMetrics {
-        let mut counters = self.broker_topic.iter().map(|family| family.with(&[topic]));
+        let guard = self.topics.guard(topic);
+        let mut counters = self.topics.broker_topic.iter().map(|family| family.with(&[topic]));
         let mut next = || counters.next().expect("BROKER_TOPIC has one entry per counter");
         // The fields must be initialized in the order of `BROKER_TOPIC`.
         TopicMetrics {
+            guard,
             bytes_in: next().local(),
             bytes_out: next().local(),
             replication_bytes_out: next().local(),
@@ -193,7 +244,7 @@ impl ReplicaMetrics {
             remote_delete_errors: next(),
             aux_state_requests: next(),
             aux_state_errors: next(),
-            wal_bytes_in: self.wal_bytes_in.with(&[topic]).local(),
+            wal_bytes_in: self.topics.wal_bytes_in.with(&[topic]).local(),
         }
     }
 
@@ -202,12 +253,16 @@ impl ReplicaMetrics {
     pub fn new(registry: &Registry) -> Self {
         let counter = |name, help| registry.counters(Description::new(name, help)).with(&[]);
         let gauge = |name, help| registry.gauges(Description::new(name, help)).with(&[]);
-        Self {
+        let topics = TopicFamilies {
             broker_topic: BROKER_TOPIC.map(|(name, kafka, help)| registry.counters(per_topic(name, help).kafka(kafka))),
             wal_bytes_in: registry.counters(per_topic(
                 "kafka_server_remote_wal_fetch_bytes_total",
                 "Bytes of record batches received from the remote WAL.",
             )),
+            guards: Mutex::default(),
+        };
+        Self {
+            topics: Arc::new(topics),
             references_out: counter("sakia_references_out_total", "References to WAL slices sent to followers."),
             fallbacks: registry.counters(
                 Description::new(
@@ -533,7 +588,7 @@ impl PartitionGauges {
 
     /// Removes all series with these labels.
     pub fn remove(&self, topic: &str, partition: &str) {
-        let single = [&self.bytes, &self.segments, &self.start, &self.end];
+        let single = [&self.bytes, &self.segments, &self.start, &self.end, &self.last_stable_lag];
         for gauges in single.into_iter().chain(&self.leader) {
             gauges.remove(&[topic, partition]);
         }

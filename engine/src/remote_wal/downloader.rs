@@ -21,6 +21,7 @@ use sakia_replication::{Admission, GetFailure, GetRetry, RetryDecision};
 use sakia_store::hedged::{HedgeOutcome, hedged};
 use tracing::warn;
 
+use super::combiner::bucket::Bucket;
 use super::combiner::context::CombinerContext;
 use super::downloaded_slices::DownloadedSlices;
 use crate::partition::messages::{FetchedData, FollowerFetchResult};
@@ -91,7 +92,12 @@ impl Downloader {
             match retry.failed(error.kind(), breaker, time) {
                 RetryDecision::Retry { after } => sleep(after).await,
                 RetryDecision::Fallback => {
-                    if let Some(objects) = self.failure_log.record(1, time.now) {
+                    // The checker of the bucket logs the failures that do not concern a particular object.
+                    let is_logged =
+                        |bucket: &Rc<Bucket>| error.kind() == GetFailure::Other || bucket.handle.is_foreign();
+                    if !bucket.is_some_and(is_logged)
+                        && let Some(objects) = self.failure_log.record(1, time.now)
+                    {
                         warn!(
                             object = ?request.object.object, objects, %error,
                             "failed to download WAL object; falling back to direct replication"
@@ -129,7 +135,7 @@ impl Downloader {
         let finished_at = now();
         match &result {
             Ok(_) | Err(StoreError::NotFound | StoreError::OutOfRange { .. }) => bucket.record_success(),
-            Err(_) => bucket.record_failure(),
+            Err(error) => bucket.record_failure(error),
         }
         let bytes: Bytes = result?;
         metrics.object_gets.increment();

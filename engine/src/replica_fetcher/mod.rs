@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use sakia_io::sync::notify::Notify;
-use sakia_io::{Sender, TaskPriority, spawn};
+use sakia_io::{Sender, Task, TaskPriority, spawn};
 use sakia_metrics::Counter;
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 
@@ -37,8 +37,12 @@ pub struct ReplicaFetcherManager {
     downloads: Option<Sender<Vec<DownloadRequest>>>,
     /// Counts the bytes of fetch requests.
     sent_bytes: Counter,
-    by_leader: RefCell<BTreeMap<BrokerId, Rc<Fetcher>>>,
+    /// A fetcher and its task are dropped once they are idle and their broker has been unregistered.
+    by_leader: RefCell<BTreeMap<BrokerId, RunningFetcher>>,
 }
+
+/// A fetcher and the task of its fetch loop.
+type RunningFetcher = (Rc<Fetcher>, Task<()>);
 
 /// Fetches from one leader broker.
 struct Fetcher {
@@ -67,9 +71,11 @@ struct Fetcher {
 
 impl ReplicaListener for ReplicaFetcherManager {
     fn on_brokers_changed(self: Rc<Self>) {
-        for fetcher in self.by_leader.borrow().values() {
+        self.by_leader.borrow_mut().retain(|leader, (fetcher, _)| {
             fetcher.state_changed.notify();
-        }
+            !fetcher.partitions.borrow().is_empty()
+                || self.replicas.with_image(|image| image.brokers.contains_key(leader))
+        });
     }
 }
 
@@ -97,7 +103,7 @@ impl ReplicaFetcherManager {
 
     fn fetcher_for(&self, leader: BrokerId) -> Rc<Fetcher> {
         let mut fetchers = self.by_leader.borrow_mut();
-        let fetcher = fetchers.entry(leader).or_insert_with(|| {
+        let (fetcher, _) = fetchers.entry(leader).or_insert_with(|| {
             let fetcher = Rc::new(Fetcher {
                 leader,
                 downloads: self.downloads.clone(),
@@ -116,8 +122,7 @@ impl ReplicaFetcherManager {
                 out_of_range: RefCell::default(),
                 is_fetching_bounds: Cell::new(false),
             });
-            spawn(TaskPriority::Foreground, fetch_loop::run(self.replicas.clone(), fetcher.clone())).detach();
-            fetcher
+            (fetcher.clone(), spawn(TaskPriority::Foreground, fetch_loop::run(self.replicas.clone(), fetcher)))
         });
         fetcher.clone()
     }

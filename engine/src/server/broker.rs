@@ -14,6 +14,7 @@ use tracing::{info, warn};
 use crate::cluster;
 use crate::cluster::messages::ControlMessage;
 use crate::cluster::placement::HandoffLock;
+use crate::cluster::stores::{MonitoredStore, StoreMonitor};
 use crate::cluster::{ClusterParams, pause_and_drain};
 use crate::partition::bucket_state::BucketState;
 use crate::remote_wal::messages::CombinerMessage;
@@ -63,6 +64,15 @@ pub(super) async fn run_on_log_dirs(
     let applied: Arc<[Arc<AtomicI64>]> = (0..config.shards).map(|_| Arc::new(AtomicI64::new(-1))).collect();
     let metadata_index = Arc::new(AtomicI64::new(-1));
     let metrics = Arc::new(BrokerMetrics::new(&registry));
+    let mut stores = store.as_ref().map_or_else(Vec::new, |open| MonitoredStore::wal(&config, &open(), &prefix));
+    let buckets = stores.iter().map(|bucket| bucket.handle.clone()).collect();
+    let tier = tier.map(|factory| {
+        let monitored = MonitoredStore::tiered(&config, &*(factory.open)(), &factory.prefix);
+        let handle = monitored.handle.clone();
+        stores.push(monitored);
+        TieredStorageResources::new(factory, handle, &config.tiered_storage, metrics.tiered_storage.clone())
+    });
+    let bucket_state = BucketState::default();
     let control = ClusterParams {
         config: config.clone(),
         inbox: inboxes.control,
@@ -76,24 +86,23 @@ pub(super) async fn run_on_log_dirs(
         boot_id: log_dirs.boot_id,
         failure: failure.clone(),
         store_capabilities,
+        store_monitor: StoreMonitor::new(stores, bucket_state.clone(), metrics.stores.clone()),
         image: Rc::default(),
         handoff_lock: HandoffLock::default(),
         placement_metrics: metrics.placement.clone(),
     };
-    let tier =
-        tier.map(|store| TieredStorageResources::new(store, &config.tiered_storage, metrics.tiered_storage.clone()));
     let threads = Threads {
         spawner: &*spawner,
         config: &config,
         mailboxes: &mailboxes,
         metrics,
-        bucket: BucketState::default(),
+        bucket: bucket_state,
         failure: &failure,
         handles: &handles,
     };
     let shard_resources =
         ShardResources { log_dirs: log_dirs.shared, checkpoint, listen, applied_metadata_indexes: applied, tier };
-    let bucket = store.map(|store| CombinerResources { store, prefix, metadata_index });
+    let bucket = store.map(|store| CombinerResources { store, buckets, prefix, metadata_index });
     let result = match threads.start(inboxes.shards, &shard_resources, inboxes.combiner, bucket) {
         Ok(()) => {
             // Only the shards may hold senders for checkpoint requests, so that the queue closes when they stop.

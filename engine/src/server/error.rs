@@ -13,14 +13,14 @@ use sakia_protocol::ids::BrokerId;
 pub(super) enum ServerError {
     #[error("log directory {} is in use by another process, or is listed twice in log.dirs", path.display())]
     LogDirLocked { path: PathBuf },
-    #[error("failed to open log directory {}: {source}", path.display())]
+    #[error("failed to open log directory {}: {source}; check log.dirs and the directory's permissions", path.display())]
     OpenLogDir { path: PathBuf, source: io::Error },
     #[error("failed to read log directory {}: {source}", path.display())]
     ReadLogDir { path: PathBuf, source: io::Error },
-    #[error("log directory {} belongs to a controller, not to a broker", path.display())]
+    #[error("log directory {} belongs to a controller, not to a broker; check log.dirs and process.roles", path.display())]
     LogDirOfController { path: PathBuf },
     #[error(
-        "log directory {} belongs to node {owner} ({}), not to node {node} ({})",
+        "log directory {} belongs to node {owner} ({}), not to node {node} ({}); check node.id and log.dirs",
         path.display(), owner_role.name(), role.name()
     )]
     LogDirOfOtherNode { path: PathBuf, owner: BrokerId, owner_role: LogDirRole, node: BrokerId, role: LogDirRole },
@@ -50,7 +50,7 @@ pub(super) enum ServerError {
         first.display(), second.display()
     )]
     DuplicateLogDir { first: PathBuf, second: PathBuf },
-    #[error("log directories {} and {} belong to different clusters", first.display(), second.display())]
+    #[error("log directories {} and {} belong to different clusters; remove one from log.dirs", first.display(), second.display())]
     LogDirsOfDifferentClusters { first: PathBuf, second: PathBuf },
     #[error(
         "partition {partition} has a log in both {} and {}; remove the outdated one",
@@ -61,7 +61,7 @@ pub(super) enum ServerError {
     LogDirFailed,
     #[error("the host of listener {0} is not an IP address")]
     InvalidListenerHost(Listener),
-    #[error("failed to start the HTTP server on {address}: {source}")]
+    #[error("failed to start the HTTP server on {address}: {source}; check http.host and http.port")]
     Http { address: SocketAddr, source: io::Error },
     #[error("failed to start thread {name}: {source}")]
     SpawnThread { name: String, source: io::Error },

@@ -7,6 +7,7 @@ use sakia_metrics::{Aggregation, Counter, Description, Gauge, Gauges, Registry, 
 use super::shard_metrics::ShardMetrics;
 use crate::api::metrics::ApiMetrics;
 use crate::cluster::placement::PlacementMetrics;
+use crate::cluster::stores::StoreHealthMetrics;
 use crate::coordinators::metrics::CoordinatorMetrics;
 use crate::metrics::{replication_control_bytes_out, to_gauge_value};
 use crate::partition::metrics::ReplicaMetrics;
@@ -23,6 +24,7 @@ pub struct BrokerMetrics {
     pub replicas: Arc<ReplicaMetrics>,
     pub(super) server: ServerMetrics,
     pub(super) shards: ShardMetrics,
+    pub(super) stores: StoreHealthMetrics,
     pub(super) tiered_storage: Arc<TieredStorageMetrics>,
 }
 
@@ -39,6 +41,7 @@ impl BrokerMetrics {
             replicas: Arc::new(ReplicaMetrics::new(registry)),
             server: ServerMetrics::new(registry),
             shards: ShardMetrics::new(registry),
+            stores: StoreHealthMetrics::new(registry),
             tiered_storage: Arc::new(TieredStorageMetrics::new(registry)),
         }
     }

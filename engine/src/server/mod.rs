@@ -58,8 +58,8 @@ use threads::ThreadHandles;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 const _: () = assert!(crate::cluster::CONTROLLED_SHUTDOWN_TIMEOUT.as_millis() < SHUTDOWN_TIMEOUT.as_millis());
 
-/// Creates the object stores on the combiner's thread, indexed by bucket number. The stores share their metrics.
-pub type StoreFactory = Box<dyn FnOnce() -> Vec<Rc<dyn ObjectStore>> + Send>;
+/// Creates clients for the calling thread, indexed by bucket number. All clients share their metrics.
+pub type StoreFactory = Box<dyn Fn() -> Vec<Rc<dyn ObjectStore>> + Send>;
 
 /// The arguments of [`start_broker`].
 pub struct BrokerStart {

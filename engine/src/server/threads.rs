@@ -16,6 +16,7 @@ use super::error::ServerError;
 use super::log_dir::merge_checkpoint;
 use super::mailboxes::{Mailboxes, ShardMessage};
 use super::{StoreFactory, shard};
+use crate::cluster::stores::StoreHandle;
 use crate::partition::bucket_state::BucketState;
 use crate::partition::log_dir::LogDirs;
 use crate::placement::ShardId;
@@ -54,6 +55,7 @@ pub(super) struct ShardResources {
 /// The state that only the combiner needs.
 pub(super) struct CombinerResources {
     pub(super) store: StoreFactory,
+    pub(super) buckets: Vec<StoreHandle>,
     pub(super) prefix: String,
     pub(super) metadata_index: Arc<AtomicI64>,
 }
@@ -99,7 +101,7 @@ impl Threads<'_> {
 
     /// Starts the combiner. Object stores are not `Send`, so they are created on its thread.
     fn start_combiner(&self, inbox: Receiver<CombinerMessage>, bucket: CombinerResources) -> Result<(), ServerError> {
-        let CombinerResources { store, prefix, metadata_index } = bucket;
+        let CombinerResources { store, buckets, prefix, metadata_index } = bucket;
         let start = CombinerArgs {
             config: self.config.clone(),
             inbox,
@@ -108,6 +110,7 @@ impl Threads<'_> {
             metrics: self.metrics.remote_wal.clone(),
             metadata_index,
             prefix,
+            buckets,
             bucket_state: self.bucket.clone(),
         };
         let spec = ShardSpec { name: "combiner".to_owned(), cpu: self.config.combiner_cpu };

@@ -191,6 +191,18 @@ impl CostAttribution {
         });
     }
 
+    /// Removes the series of a topic that has left this broker, and adds their totals to `__other__`.
+    pub fn remove_topic(&self, topic: &str) {
+        let _creation_guard = self.creation_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let removed: Vec<_> = {
+            let SeriesTable { pairs, lru } = &mut *self.table();
+            pairs.extract_if(.., |pair, _| &*pair.1 == topic).inspect(|(pair, _)| lru.remove(pair)).collect()
+        };
+        for (pair, series) in removed {
+            self.fold_into_other(&pair, series);
+        }
+    }
+
     fn table(&self) -> MutexGuard<'_, SeriesTable> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -13,7 +13,7 @@ use sakia_log::retention::RetentionConfig;
 use sakia_remote::tiered::SegmentState;
 use sakia_remote::tiered::event::{EventPartition, PartitionDeleteState};
 use sakia_store::pages::delete_all;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::error::TieringError;
 use super::leader_task::LeaderTask;
@@ -103,7 +103,7 @@ async fn delete_segment_objects(task: &LeaderTask, remote: &RemoteSegment) -> Re
 /// Deletes all remote objects of a partition whose topic was deleted. The task retries until it succeeds.
 pub(super) fn spawn_partition_deletion(service: &TieredStorage, partition: &Partition) {
     let (store, metadata_topic) = (service.store.clone(), service.metadata_topic.clone());
-    let prefix = service.key_space().partition_prefix(&partition.key());
+    let (handle, prefix) = (service.handle.clone(), service.key_space().partition_prefix(&partition.key()));
     let subject = EventPartition { key: partition.key(), topic: partition.topic().to_owned() };
     spawn(TaskPriority::Background, async move {
         for state in [PartitionDeleteState::DeleteMarked, PartitionDeleteState::DeleteStarted] {
@@ -111,7 +111,7 @@ pub(super) fn spawn_partition_deletion(service: &TieredStorage, partition: &Part
         }
         let mut backoff = Backoff::new(INITIAL_DELETE_BACKOFF, MAX_DELETE_BACKOFF);
         while let Err(error) = delete_all(&*store, &prefix).await {
-            warn!(topic = subject.topic, %error, "failed to delete remote segments of a deleted topic; will retry");
+            handle.report_failure(&error);
             sleep(backoff.next_delay()).await;
         }
         info!(topic = subject.topic, prefix, "deleted remote segments of a deleted topic");

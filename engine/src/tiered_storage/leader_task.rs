@@ -8,7 +8,7 @@ use std::rc::Rc;
 use sakia_io::{TaskPriority, spawn};
 use sakia_protocol::ids::Uuid;
 use sakia_remote::tiered::{CopiedSizes, RemoteLogEvent, SegmentState, SegmentUpdate};
-use tracing::warn;
+use tracing::{debug, warn};
 
 use super::error::TieringError;
 use super::partitions::TieredPartition;
@@ -26,7 +26,7 @@ impl LeaderTask {
     pub(super) fn maybe_spawn(service: &Rc<TieredStorage>, state: &Rc<TieredPartition>) {
         // Segments are copied oldest first, so a backfill must finish before copying starts.
         let is_ready = state.partition.is_leader() && state.is_metadata_loaded() && !state.log().is_backfilling();
-        if !is_ready || state.has_leader_task.replace(true) {
+        if !is_ready || !service.handle.is_owned() || state.has_leader_task.replace(true) {
             return;
         }
         let task = Self { service: service.clone(), state: state.clone(), generation: state.generation() };
@@ -34,12 +34,22 @@ impl LeaderTask {
             if let Err(error) = task.run().await
                 && task.check_leader().is_ok()
             {
-                let (topic, partition) = (task.state.topic(), task.state.key().partition);
-                warn!(topic, %partition, %error, "failed to copy or delete remote segments; will retry");
+                task.report(&error);
             }
             task.state.has_leader_task.set(false);
         })
         .detach();
+    }
+
+    /// Logs a failure. One of the store affects all partitions alike, so it is left to the checker of the store.
+    fn report(&self, error: &TieringError) {
+        let (topic, partition) = (self.state.topic(), self.state.key().partition);
+        if let TieringError::Upload { source, .. } | TieringError::Store(source) = error {
+            self.service.handle.report_failure(source);
+            debug!(topic, %partition, %error, "failed to copy or delete remote segments; will retry");
+        } else {
+            warn!(topic, %partition, %error, "failed to copy or delete remote segments; will retry");
+        }
     }
 
     /// Returns [`TieringError::NotLeader`] if the partition's role has changed since the task started.
@@ -62,8 +72,7 @@ impl LeaderTask {
             }
             if let Err(error) = deleted {
                 self.check_leader()?;
-                let (topic, partition) = (self.state.topic(), self.state.key().partition);
-                warn!(topic, %partition, %error, "failed to delete expired remote segments; will retry");
+                self.report(&error);
             }
         }
     }

@@ -85,6 +85,7 @@ impl Connections {
         if let Some(peer) = existing {
             return Some(peer.clone());
         }
+        replicas.with_image(|image| peers.retain(|id, _| image.brokers.contains_key(id)));
         let client_id = format!("tier-{}", replicas.config.node_id);
         let address = PeerAddress { host, port, client_id, max_response_bytes: PEER_RESPONSE_BYTES_MAX };
         let peer = Rc::new(PeerClient::new(address, TaskPriority::Background));

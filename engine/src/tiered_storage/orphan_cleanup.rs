@@ -5,6 +5,9 @@
 //!
 //! Invariant: an orphaned object is kept for [`ORPHAN_RETENTION`]. It may be the only copy of its records if the
 //! metadata topic lost data or the controller was restored from a backup, and an operator needs time to recover it.
+//!
+//! Invariant: the topics of another cluster are never deleted, even if it has the same cluster ID. See
+//! [`sakia_store::ownership::exclusive_since_ms`].
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,6 +16,7 @@ use sakia_io::{now, sleep};
 use sakia_remote::request::ListedObject;
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::ObjectStore;
+use sakia_store::ownership::exclusive_since_ms;
 use sakia_store::pages::{Pages, clock_ms, delete_all, is_older_than};
 use tracing::{debug, info, warn};
 
@@ -73,7 +77,8 @@ pub(super) async fn run_topic_cleanup_loop(service: Rc<TieredStorage>) {
     replicas.metadata().wait_until_loaded().await;
     loop {
         sleep(replicas.config.tiered_storage.task_interval * 4).await;
-        if !replicas.with_image(|image| image.active_brokers().min() == Some(replicas.config.node_id)) {
+        let is_collector = replicas.with_image(|image| image.active_brokers().min() == Some(replicas.config.node_id));
+        if !is_collector || !service.handle.is_owned() {
             continue;
         }
         match delete_unknown_topics(&service).await {
@@ -86,10 +91,12 @@ pub(super) async fn run_topic_cleanup_loop(service: Rc<TieredStorage>) {
 /// Lists the store with one request per topic, and deletes the topics that the metadata image does not contain.
 async fn delete_unknown_topics(service: &TieredStorage) -> Result<(), StoreError> {
     let (store, space) = (&*service.store, service.key_space());
-    let mut after: Option<ObjectKey> = None;
+    let cluster_id = service.replicas.with_image(|image| image.cluster_id.clone());
+    let since_ms = exclusive_since_ms(store, &service.prefix, &cluster_id).await?;
+    let (mut after, mut foreign_topics): (Option<ObjectKey>, usize) = (None, 0);
     loop {
         let page = store.list(space.root(), after.as_ref()).await?;
-        let Some(first) = page.objects.first() else { return Ok(()) };
+        let Some(first) = page.objects.first() else { break };
         let Some(topic_id) = space.topic_of(&first.key) else {
             // Sakia did not write this object, so the scan skips its whole directory.
             let name = first.key.as_str();
@@ -98,14 +105,24 @@ async fn delete_unknown_topics(service: &TieredStorage) -> Result<(), StoreError
             continue;
         };
         let prefix = space.topic_prefix(topic_id);
-        if service.replicas.with_image(|image| image.topic(&topic_id).is_none())
-            && is_older_than(store, &prefix, orphan_cutoff_ms(store, &prefix).await?).await?
-        {
+        let is_unknown = service.replicas.with_image(|image| image.topic(&topic_id).is_none());
+        if is_unknown && since_ms.is_none_or(|since_ms| first.modified_ms < since_ms) {
+            foreign_topics += 1;
+        } else if is_unknown && is_older_than(store, &prefix, orphan_cutoff_ms(store, &prefix).await?).await? {
             warn!(topic = %topic_id, "deleting remote segments of an unknown topic that are older than 7 days");
             delete_all(store, &prefix).await?;
         }
         after = Some(ObjectKey::after_prefix(&prefix));
     }
+    if foreign_topics > 0 {
+        warn!(
+            url = service.handle.url(),
+            topics = foreign_topics,
+            "tiered storage holds unknown topics that may belong to another cluster with the same cluster ID, so \
+             brokers do not delete them. `sakia tier verify` lists them, and `sakia store delete` deletes them"
+        );
+    }
+    Ok(())
 }
 
 /// Returns the modification time before which an orphaned object may be deleted.

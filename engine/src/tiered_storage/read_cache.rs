@@ -32,6 +32,7 @@ use super::quota::ByteRateQuota;
 use super::segment_catalog::RemoteSegment;
 use super::task_metrics::TaskMetrics;
 use super::with_retry;
+use crate::cluster::stores::StoreHandle;
 use crate::partition::metrics::RemoteReadMetrics;
 
 /// How long a downloaded object that is still unread is protected from eviction, and how long a queued download
@@ -133,6 +134,7 @@ struct CacheState {
 /// Downloads and caches remote objects for the readers of one shard.
 pub(super) struct RemoteReadCache {
     store: Rc<dyn ObjectStore>,
+    handle: StoreHandle,
     key_space: OnceCell<TieredKeySpace>,
     max_bytes: usize,
     quota: Arc<ByteRateQuota>,
@@ -176,7 +178,7 @@ impl RemoteReadCache {
     /// Creates an empty cache with a capacity of `max_bytes`.
     #[must_use]
     pub fn new(
-        store: Rc<dyn ObjectStore>,
+        (store, handle): (Rc<dyn ObjectStore>, StoreHandle),
         max_bytes: usize,
         quota: Arc<ByteRateQuota>,
         index_cache: Rc<RemoteIndexCache>,
@@ -185,6 +187,7 @@ impl RemoteReadCache {
     ) -> Rc<Self> {
         Rc::new(Self {
             store,
+            handle,
             key_space: OnceCell::new(),
             max_bytes,
             quota,
@@ -417,11 +420,12 @@ impl RemoteReadCache {
         match with_retry(async || self.get(download).await).await {
             Ok(state) => Some(state),
             Err(error @ (StoreError::Transient { .. } | StoreError::Unknown { .. } | StoreError::Conflict)) => {
-                warn!(object = %download.object, "tiered storage is unavailable: {error}");
+                self.handle.report_failure(&error);
                 None
             }
-            Err(error @ StoreError::Rejected { .. }) => {
-                warn!(object = %download.object, "tiered storage denied a read; will retry: {error}");
+            // An object that is missing from a location that may not be the cluster's is not lost.
+            Err(error) if matches!(error, StoreError::Rejected { .. }) || !self.handle.is_owned() => {
+                self.handle.report_failure(&error);
                 Some(EntryState::Denied(now().as_duration()))
             }
             Err(error) => {

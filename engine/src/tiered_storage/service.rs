@@ -9,6 +9,7 @@ use std::time::Duration;
 use sakia_config::{BrokerConfig, CONCURRENT_COPIES_MAX, TieredStorageConfig};
 use sakia_io::sync::semaphore::{Permit, Semaphore};
 use sakia_io::{TaskPriority, now, sleep, spawn, timeout, yield_to_io};
+use sakia_metadata::Image;
 use sakia_metrics::GaugeGuard;
 use sakia_network::remote_read_throttle::RemoteReadThrottle;
 use sakia_protocol::api::error::ErrorCode;
@@ -26,6 +27,7 @@ use super::quota::ByteRateQuota;
 use super::read_cache::RemoteReadCache;
 use super::reader::SegmentReader;
 use super::{RemoteSegment, TieredStorageResources, expiration, orphan_cleanup};
+use crate::cluster::stores::StoreHandle;
 use crate::metrics::cost::CostLedger;
 use crate::partition::Partition;
 use crate::partition::remote_reader::{
@@ -54,8 +56,9 @@ pub struct TieredStorage {
     index_cache: Rc<RemoteIndexCache>,
     /// The client for uploads, listings and deletions. The read cache has its own, so that reads are counted apart.
     pub(super) store: Rc<dyn ObjectStore>,
+    pub(super) handle: StoreHandle,
     /// The prefix of all object keys.
-    prefix: String,
+    pub(super) prefix: String,
     /// Limits the number of segments that this shard copies at once.
     pub(super) copy_permits: Rc<Semaphore>,
     /// Holds the part of `copy_permits` that exceeds the current limit.
@@ -70,7 +73,7 @@ pub struct TieredStorage {
 impl TieredStorage {
     /// Creates the service and registers it with the replica manager. No partition may be open yet.
     pub(crate) fn new(replicas: Rc<ReplicaManager>, shared: &TieredStorageResources) -> Rc<Self> {
-        let TieredStorageResources { store, costs, copy_quota, fetch_quota, metrics } = shared.clone();
+        let TieredStorageResources { store, handle, costs, copy_quota, fetch_quota, metrics } = shared.clone();
         let (config, shards) = (replicas.config.clone(), replicas.placement.shard_count());
         let client = (store.open)();
         let cache_bytes = (config.memory.tiered_cache_bytes / shards).max(MIN_READ_CACHE_BYTES_PER_SHARD);
@@ -87,7 +90,7 @@ impl TieredStorage {
             replicas,
             partitions,
             read_cache: RemoteReadCache::new(
-                read_client,
+                (read_client, handle.clone()),
                 cache_bytes,
                 fetch_quota,
                 index_cache.clone(),
@@ -96,6 +99,7 @@ impl TieredStorage {
             ),
             index_cache,
             store: client.with_purpose(Purpose::Tier),
+            handle,
             prefix: store.prefix,
             copy_permits,
             unused_copy_permits: RefCell::new(unused_copy_permits),
@@ -273,6 +277,13 @@ impl ReplicaListener for TieredStorage {
         }
         if let Some(state) = self.partitions.remove(partition) {
             self.publish_stats(&state, None);
+        }
+        let has_replica = |image: &Image| {
+            let partitions = image.topic(&partition.key().topic_id).map_or(&[][..], |topic| &topic.partitions);
+            partitions.iter().any(|record| record.replicas.contains(&self.replicas.config.node_id))
+        };
+        if let Some(costs) = self.shared.costs.as_ref().filter(|_| !self.replicas.with_image(has_replica)) {
+            costs.remove_topic(partition.topic());
         }
     }
 }

@@ -9,6 +9,7 @@ use sakia_store::ObjectStore;
 use super::cost_attribution::CostAttribution;
 use super::metrics::TieredStorageMetrics;
 use super::quota::ByteRateQuota;
+use crate::cluster::stores::StoreHandle;
 
 /// Describes how to reach tiered storage. Each shard opens its own client, and the clients share their request
 /// counters.
@@ -24,6 +25,7 @@ pub struct TieredStoreFactory {
 #[derive(Clone)]
 pub(crate) struct TieredStorageResources {
     pub(super) store: TieredStoreFactory,
+    pub(super) handle: StoreHandle,
     /// `None` if per-client cost attribution is disabled.
     pub(super) costs: Option<Arc<CostAttribution>>,
     pub(super) copy_quota: Arc<ByteRateQuota>,
@@ -34,12 +36,14 @@ pub(crate) struct TieredStorageResources {
 impl TieredStorageResources {
     pub(crate) fn new(
         store: TieredStoreFactory,
+        handle: StoreHandle,
         config: &TieredStorageConfig,
         metrics: Arc<TieredStorageMetrics>,
     ) -> Self {
         let new_costs = |max| Arc::new(CostAttribution::new(metrics.clients.clone(), max, config.prices.clone()));
         Self {
             store,
+            handle,
             costs: config.max_client_sensors.map(new_costs),
             copy_quota: Arc::new(ByteRateQuota::new(config.copy_quota)),
             fetch_quota: Arc::new(ByteRateQuota::new(config.fetch_quota)),

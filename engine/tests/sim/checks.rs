@@ -29,7 +29,7 @@ use sakia_remote::{ObjectReference, ReferencedObject};
 use sakia_store::SimulatedBucket;
 
 use crate::client::{IsolationLevel, KafkaClient};
-use crate::cluster::{Cluster, Node, is_label};
+use crate::cluster::{Cluster, Node, is_bookkeeping};
 use crate::consumer::{Consumer, FetchSource};
 use crate::history::{Acks, History, PartitionHistory, TopicPartition, record_name, record_text, writer_and_number};
 use crate::scenario::TIERED_TOPIC;
@@ -421,7 +421,7 @@ fn check_bucket(cluster: &Cluster) {
         bucket.keys().into_iter().filter_map(|key| Some((bucket.object(&key)?, key))).collect()
     };
     let objects = cluster.buckets.iter().flat_map(of_bucket);
-    for (bytes, key) in objects.filter(|(_, key)| !cluster.corrupted.contains(key) && !is_label(key)) {
+    for (bytes, key) in objects.filter(|(_, key)| !cluster.corrupted.contains(key) && !is_bookkeeping(key)) {
         if is_seal(&bytes) || stream_checkpoint::decode(&bytes).is_some() {
             continue;
         }

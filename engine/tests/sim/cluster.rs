@@ -45,6 +45,9 @@ pub struct Node {
     pub is_read_replica: bool,
     config: Arc<BrokerConfig>,
     running: Option<ServerHandle>,
+    /// The key prefixes in the WAL buckets and in tiered storage, for the next start.
+    pub wal_prefix: &'static str,
+    pub tier_prefix: &'static str,
     /// Metrics of the current or most recent process.
     pub registry: Registry,
     /// Object store metrics of every process that has run on this node.
@@ -80,6 +83,11 @@ pub fn object_key(stream: &str, sequence: u64) -> ObjectKey {
 /// Returns whether `key` is a label object, which identifies its bucket and holds no records.
 pub fn is_label(key: &ObjectKey) -> bool {
     key.as_str().ends_with("/label")
+}
+
+/// Returns whether `key` is a label, an ownership marker or a probe, none of which holds records.
+pub fn is_bookkeeping(key: &ObjectKey) -> bool {
+    is_label(key) || matches!(key.as_str().split('/').nth(1), Some("owners" | "probe"))
 }
 
 /// Returns the key space that the brokers use in `bucket`.
@@ -173,13 +181,14 @@ impl Cluster {
         let capabilities = StoreCapabilities::default();
         capabilities.set(ObjectAckSupport::AllTopics);
         let tier = self.tier.client(&node.machine.name());
-        let tier = TieredStoreFactory { open: Arc::new(move || Rc::new(tier.clone())), prefix: "tier".to_owned() };
+        let tier =
+            TieredStoreFactory { open: Arc::new(move || Rc::new(tier.clone())), prefix: node.tier_prefix.to_owned() };
         let start = BrokerStart {
             config: node.config.clone(),
             spawner: node.spawner(),
             store: Some(factory(stores)),
             registry: node.registry.clone(),
-            prefix: PREFIX.to_owned(),
+            prefix: node.wal_prefix.to_owned(),
             store_capabilities: capabilities,
             tier: node.config.tiered_storage.enabled.then_some(tier),
         };
@@ -298,9 +307,14 @@ impl Cluster {
         ended.expect("clients did not stop in time");
     }
 
-    /// Returns the keys in the first bucket, excluding labels.
+    /// Returns the keys in the first bucket, excluding bookkeeping.
     pub fn objects(&self) -> Vec<ObjectKey> {
-        self.bucket.keys().into_iter().filter(|key| !is_label(key)).collect()
+        self.bucket.keys().into_iter().filter(|key| !is_bookkeeping(key)).collect()
+    }
+
+    /// Returns the keys in tiered storage, excluding bookkeeping.
+    pub fn tiered_objects(&self) -> Vec<ObjectKey> {
+        self.tier.keys().into_iter().filter(|key| !is_bookkeeping(key)).collect()
     }
 
     /// Returns the key prefix of the broker's latest WAL stream and the sequence number of its last object.
@@ -361,6 +375,8 @@ impl Node {
             is_read_replica: false,
             config: Arc::new(configs),
             running: None,
+            wal_prefix: PREFIX,
+            tier_prefix: "tier",
             registry: Registry::new(),
             stores: Vec::new(),
             boots: 0,
@@ -382,6 +398,13 @@ impl Node {
     /// Sets the number of shards for the next start.
     pub fn set_shards(&mut self, shards: usize) {
         Arc::make_mut(&mut self.config).shards = shards;
+    }
+
+    /// Sets `remote.wal.storage.url` for the next start. `Cluster::buckets` must have one bucket per entry by then.
+    pub fn set_wal_url(&mut self, url: &str) {
+        let (config, buckets) = (Arc::make_mut(&mut self.config), zones::split(url).expect("URL should be valid"));
+        config.wal.write_order = zones::write_order(&buckets, config.rack.as_deref());
+        url.clone_into(&mut config.wal.url);
     }
 
     /// Changes the static config for the next start.
@@ -482,8 +505,8 @@ fn clients(buckets: &[SimulatedBucket], name: &str) -> Vec<SimulatedStore> {
 fn factory(stores: Vec<SimulatedStore>) -> StoreFactory {
     Box::new(move || {
         let mut shared: Vec<Rc<dyn ObjectStore>> = Vec::new();
-        for store in stores {
-            shared.push(Rc::new(store));
+        for store in &stores {
+            shared.push(Rc::new(store.clone()));
         }
         shared
     })

@@ -102,6 +102,15 @@ fn full_leader_serves_reads_and_offset_commits_and_resumes_when_space_is_added()
     }
 }
 
+#[test]
+fn full_leader_hands_over_to_a_follower_with_space() {
+    let mut test = Fixture::start(3);
+    test.fill_leader();
+    test.assert_writes_resume();
+    assert_eq!(checks::leader_of(&test.cluster, &test.tp), 1 - test.leader);
+    checks::finish(&mut test.cluster, &test.history, &[]);
+}
+
 /// In the second round, another program has also taken the space that the reserve left, so every write fails.
 #[test]
 fn retention_frees_a_full_disk() {

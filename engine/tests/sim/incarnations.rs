@@ -1,20 +1,22 @@
-//! Garbage collection of the objects of earlier cluster incarnations (R23). Objects of a live cluster, and objects that
-//! may still be needed, must be kept.
+//! Brokers never delete the objects of other clusters or earlier incarnations, and keep the labels of the incarnations
+//! that they need recent, which protects those from `sakia store delete` (R23).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_io::wall_clock_ms;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, Uuid};
 use sakia_remote::ObjectKey;
 use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
+use sakia_store::label::modified_ms;
 
-use crate::checks;
 use crate::client::KafkaClient;
-use crate::cluster::{Cluster, ClusterSpec, LOG_DIR};
+use crate::cluster::{Cluster, ClusterSpec, LOG_DIR, is_label};
 use crate::recovery::{
     copy_dir, crash_everything, remove_metadata_seen, start_everything, swap_controller_dir, write_some,
 };
+use crate::{checks, trace};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -41,11 +43,11 @@ fn count_objects(cluster: &Cluster, incarnation: &str, kind: &str) -> usize {
 
 fn incarnations(cluster: &Cluster) -> BTreeSet<String> {
     let part = |key: &ObjectKey| key.as_str().split('/').nth(1).expect("key should contain an incarnation").to_owned();
-    cluster.bucket.keys().iter().map(part).collect()
+    cluster.bucket.keys().iter().filter(|key| is_label(key)).map(part).collect()
 }
 
 #[test]
-fn objects_from_before_controller_restore_are_deleted_when_unneeded() {
+fn label_from_before_controller_restore_is_renewed_while_it_is_needed() {
     let mut cluster = started(1);
     create(&cluster, "orders", "replica");
     create(&cluster, "ledger", "object");
@@ -68,63 +70,45 @@ fn objects_from_before_controller_restore_are_deleted_when_unneeded() {
         write_some(&cluster, topic);
     }
     assert_eq!(incarnations(&cluster).len(), 2);
-    let remaining_after = |cluster: &Cluster, after: Duration| {
-        cluster.bucket.age(after);
+    let is_renewed = |cluster: &mut Cluster| {
+        cluster.bucket.age(HOUR * 24 * 30);
         cluster.world.run_for(SEVERAL_SCANS);
-        ["wal/", "gapless/", "label"].map(|kind| count_objects(cluster, &first, kind) > 0)
+        assert!(["wal/", "gapless/"].iter().all(|kind| count_objects(cluster, &first, kind) > 0));
+        let (store, space) = (cluster.bucket_readers().remove(0), KeySpace::new("wal", &first));
+        let age = async move { wall_clock_ms() - modified_ms(&*store, &space).await.unwrap().unwrap() };
+        cluster.world.block_on(&cluster.client_machine, MINUTE, age).expect("the bucket is available") < 60_000
     };
-    assert_eq!(remaining_after(&cluster, HOUR * 23), [true; 3], "all objects must be kept for a day");
-    assert_eq!(remaining_after(&cluster, HOUR * 2), [false, true, true], "objects with replica acks should be deleted");
-    assert_eq!(
-        remaining_after(&cluster, HOUR * 24 * 8),
-        [false, true, true],
-        "the ledger topic still has a WAL epoch in this incarnation"
-    );
+    assert!(is_renewed(&mut cluster), "the ledger topic still has a WAL epoch in this incarnation");
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let deleting = async move { kafka.delete_topic("ledger").await };
     cluster.world.block_on(&cluster.client_machine, MINUTE, deleting).expect("topic deletion timed out");
-    assert_eq!(
-        remaining_after(&cluster, HOUR * 24 * 8),
-        [false, true, true],
-        "the brokers still record that the controller lost metadata"
-    );
+    assert!(is_renewed(&mut cluster), "the brokers still record that the controller lost metadata");
     for number in 0..cluster.brokers.len() {
         cluster.crash_broker(number, sakia_io::sim::Crash::Kill);
         remove_metadata_seen(&cluster, number);
         cluster.start_broker(number);
     }
     checks::wait_full_isr(&cluster, &[("orders".to_owned(), 0)]);
-    assert_eq!(
-        remaining_after(&cluster, HOUR * 24 * 6),
-        [false, true, true],
-        "sequenced objects must be kept for a week"
-    );
-    assert_eq!(remaining_after(&cluster, HOUR * 24 * 2), [false; 3]);
-    assert_eq!(incarnations(&cluster).len(), 1, "the current incarnation must be kept");
+    assert!(!is_renewed(&mut cluster));
 }
 
 #[test]
-fn live_cluster_sharing_the_prefix_keeps_its_sequenced_objects() {
-    let cluster = started(2);
+fn objects_of_another_cluster_are_kept_and_reported_once() {
+    let mut cluster = started(2);
+    cluster.world.run_for(SEVERAL_SCANS);
     let name = Uuid::from_bytes([7; 16]).to_string();
     let other = KeySpace::new("wal", &name);
     let stream = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(5) };
-    let write = |keys: Vec<ObjectKey>| {
-        let bucket = cluster.bucket.clone();
-        let writing = async move { keys.iter().for_each(|key| bucket.overwrite(key, Bytes::from_static(b"000"))) };
-        cluster.world.block_on(&cluster.client_machine, MINUTE, writing).expect("task should complete immediately");
-    };
-    let remaining_after = |after: Duration| {
-        cluster.bucket.age(after);
+    let keys = [other.wal_object(stream, SEQUENCED_BASE), other.wal_object(stream, 0), other.label()];
+    let bucket = cluster.bucket.clone();
+    let writing = async move { keys.iter().for_each(|key| bucket.overwrite(key, Bytes::from_static(b"000"))) };
+    cluster.world.block_on(&cluster.client_machine, MINUTE, writing).expect("task should complete immediately");
+    cluster.bucket.age(HOUR * 24 * 365);
+    cluster.stop_broker(0);
+    let messages = trace::capture_warnings(|| {
+        cluster.start_broker(0);
         cluster.world.run_for(SEVERAL_SCANS);
-        ["wal/", "gapless/", "label"].map(|kind| count_objects(&cluster, &name, kind))
-    };
-    write(vec![other.wal_object(stream, SEQUENCED_BASE), other.wal_object(stream, 0), other.label()]);
-    for sequence in 1..=20 {
-        assert_eq!(remaining_after(HOUR * 12)[1..], [1, 1]);
-        write(vec![other.wal_object(stream, sequence), other.label()]);
-    }
-    assert_eq!(remaining_after(HOUR * 12), [21, 1, 1], "a stream that is still written should be kept whole");
-    assert_eq!(remaining_after(HOUR * 24), [0, 1, 1]);
-    assert_eq!(remaining_after(HOUR * 24 * 7), [0; 3], "the label has not been renewed for a week");
+    });
+    assert_eq!(messages.iter().filter(|(_, line)| line.contains("objects of other clusters")).count(), 1);
+    assert_eq!(count_objects(&cluster, &name, ""), 3);
 }

@@ -155,7 +155,7 @@ impl Fixture {
         }
         panic!(
             "the local log start offset did not pass {above}; tiered storage has {} objects",
-            self.cluster.tier.keys().len()
+            self.cluster.tiered_objects().len()
         );
     }
 
@@ -202,8 +202,8 @@ impl Fixture {
 
     /// Waits until tiered storage is empty.
     fn wait_until_empty(&self) {
-        let gone = self.cluster.world.run_until(3 * MINUTE, |_| self.cluster.tier.keys().is_empty());
-        gone.unwrap_or_else(|_| panic!("objects remain in tiered storage: {:?}", self.cluster.tier.keys()));
+        let gone = self.cluster.world.run_until(3 * MINUTE, |_| self.cluster.tiered_objects().is_empty());
+        gone.unwrap_or_else(|_| panic!("objects remain in tiered storage: {:?}", self.cluster.tiered_objects()));
     }
 
     /// Waits until tiered storage has received `count` more PUT, LIST or DELETE requests.
@@ -260,7 +260,7 @@ impl Fixture {
     /// metrics.
     pub fn assert_store_matches_metadata(&self) {
         let mut segments: BTreeMap<String, (Vec<String>, u64)> = BTreeMap::new();
-        for key in self.cluster.tier.keys() {
+        for key in self.cluster.tiered_objects() {
             let (segment, object) = key.as_str().rsplit_once('/').expect("key should contain a segment prefix");
             let (objects, bytes) = segments.entry(segment.to_owned()).or_default();
             if object != "contents" {
@@ -465,7 +465,7 @@ fn retention_counts_both_tiers_and_topic_deletion_removes_remote_segments() {
         fixture.cluster.world.run_for(SECOND);
     }
     let kept = |fixture: &Fixture| -> usize {
-        let keys = fixture.cluster.tier.keys();
+        let keys = fixture.cluster.tiered_objects();
         keys.iter().filter_map(|key| fixture.cluster.tier.object(key)).map(|object| object.len()).sum()
     };
     fixture.cluster.world.run_for(10 * SECOND);
@@ -506,7 +506,7 @@ fn segments_of_topic_deleted_without_leader_are_removed_after_grace_period() {
     fixture.delete_topic();
     fixture.cluster.start_broker(leader);
     fixture.cluster.world.run_for(10 * SECOND);
-    assert!(!fixture.cluster.tier.keys().is_empty(), "segments must be kept in case the controller lost metadata");
+    assert!(!fixture.cluster.tiered_objects().is_empty(), "segments must be kept in case the controller lost metadata");
     fixture.cluster.tier.age(Duration::from_hours(8 * 24));
     // The first broker scans for orphaned objects at startup.
     fixture.cluster.crash_broker(0, Crash::Kill);
@@ -621,7 +621,7 @@ fn timestamp_lookup_is_charged_to_client_and_follower_bootstrap_to_broker() {
 fn orphaned_objects_are_deleted_by_object_store_age() {
     let mut fixture = Fixture::new(1, 2, &[("retention.ms", "-1")]);
     fixture.wait_for_local_start(100);
-    let of_segment = fixture.cluster.tier.keys().into_iter().next().expect("a segment should have been tiered");
+    let of_segment = fixture.cluster.tiered_objects().into_iter().next().expect("a segment should have been tiered");
     let (partition, _) = of_segment.as_str().rsplit_once("/0/").expect("key should contain the partition");
     let id = sakia_protocol::ids::Uuid::from_bytes([5; 16]);
     let late = ObjectKey::new(&format!("{partition}/0/{:020}-{id}/000001", 7));
@@ -690,7 +690,8 @@ fn failed_copy_keeps_local_segment_and_is_logged_and_retried() {
     // A copy times out after 30 seconds.
     let messages = trace::capture_warnings(|| fixture.cluster.world.run_for(70 * SECOND));
     assert!(of(&fixture, "errors_total") > errors + 1, "failed copies should be retried");
-    assert!(messages.iter().any(|(_, line)| line.contains("failed to copy or delete remote segments")), "{messages:?}");
+    let reports = messages.iter().filter(|(_, line)| line.contains("tiered storage is unavailable")).count();
+    assert_eq!(reports, 2, "each broker should report the outage once: {messages:?}");
     assert!(of(&fixture, "lagsegments") > 10, "the copy lag should grow");
     let (local, tiered) = (fixture.offset(EARLIEST_LOCAL), fixture.offset(LATEST_TIERED));
     assert!(local <= tiered + 1, "the local log starts at {local}, but tiered storage ends at {tiered}");
@@ -736,10 +737,10 @@ fn interrupted_copies_and_deletions_leave_no_gaps_overlaps_or_orphans() {
 fn copy_with_truncated_part_is_discarded() {
     let mut fixture = Fixture::new(1, 2, &[]);
     fixture.wait_for_local_start(100);
-    let known = fixture.cluster.tier.keys();
+    let known = fixture.cluster.tiered_objects();
     let begun = |fixture: &Fixture| {
         let is_new = |key: &ObjectKey| key.as_str().ends_with("/000000") && !known.contains(key);
-        fixture.cluster.tier.keys().into_iter().find(is_new)
+        fixture.cluster.tiered_objects().into_iter().find(is_new)
     };
     fixture.cluster.world.run_until(MINUTE, |_| begun(&fixture).is_some()).expect("another segment should be copied");
     let part = begun(&fixture).expect("file or object should exist");
@@ -751,7 +752,7 @@ fn copy_with_truncated_part_is_discarded() {
         .world
         .block_on(&fixture.cluster.client_machine, SECOND, corrupting)
         .expect("task should complete immediately");
-    let ended = fixture.cluster.world.run_until(3 * MINUTE, |_| !fixture.cluster.tier.keys().contains(&truncated));
+    let ended = fixture.cluster.world.run_until(3 * MINUTE, |_| !fixture.cluster.tiered_objects().contains(&truncated));
     ended.expect("the failed copy should be deleted");
     fixture.wait_for_local_start(fixture.offset(LATEST));
     fixture.read_all(FetchSource::Leader);

@@ -242,7 +242,7 @@ fn read_committed_filters_aborted_records_in_tiered_storage() {
     check_stable(&fixture, &log, log.next);
     fixture.alter("local.retention.bytes", "1");
     fixture.wait_for_local_start(marker - 1);
-    let segments = fixture.cluster.tier.keys().iter().filter(|key| key.as_str().ends_with("/contents")).count();
+    let segments = fixture.cluster.tiered_objects().iter().filter(|key| key.as_str().ends_with("/contents")).count();
     let before = fixture.cluster.tier.ledger();
     let read_from = |from: i64, isolation| {
         let reading = read(KafkaClient::new("reader", &fixture.cluster.hosts()), from, log.next, isolation);
@@ -344,7 +344,7 @@ fn publish(
 ) -> Range<i64> {
     let (remaining, gap) = drop_last_batch(&mut contents, bytes);
     contents.base = segment.base;
-    let keys = fixture.cluster.tier.keys();
+    let keys = fixture.cluster.tiered_objects();
     let cluster_id = keys[0].as_str().split('/').nth(1).expect("key should contain the cluster ID");
     let space = TieredKeySpace::new("tier", cluster_id);
     let key = TopicIdPartition { topic_id: view(fixture).0, partition: PartitionIndex::new(0) };

@@ -186,7 +186,7 @@ fn run_to(fixture: &Fixture, leader: usize, step: Step) {
 
 /// Returns which objects of the segment exist. The result is valid only until a second copy starts.
 fn stored_objects(fixture: &Fixture) -> StoredObjects {
-    let keys = fixture.cluster.tier.keys();
+    let keys = fixture.cluster.tiered_objects();
     if keys.iter().any(|key| key.as_str().ends_with("/contents")) {
         return StoredObjects::Everything;
     }

@@ -303,6 +303,19 @@ impl Packer {
         self.dequeue(count)
     }
 
+    /// Dequeues the ranges of a partition whose generation is at most `generation`.
+    pub fn take_stale(&mut self, key: TopicIdPartition, generation: u64) -> Vec<ReadyRange> {
+        if !self.bytes_by_partition.contains_key(&key) {
+            return Vec::new();
+        }
+        let (mut stale, mut rest): (VecDeque<_>, VecDeque<_>) =
+            self.queue.drain(..).partition(|range| range.key == key && range.generation <= generation);
+        let count = stale.len();
+        stale.append(&mut rest);
+        self.queue = stale;
+        self.dequeue(count)
+    }
+
     /// Delays the next object until `until` to meet the PUT rate limit.
     pub fn delay_until(&mut self, until: Duration) {
         self.delayed_until = until;

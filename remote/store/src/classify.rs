@@ -62,7 +62,7 @@ fn describe(failure: HttpFailure<'_>) -> String {
         (Some(status), None) => format!("{status}: {}", failure.text),
         (None, _) => failure.text.to_owned(),
     };
-    match failure.code.and_then(advice) {
+    match failure.code.and_then(advice).or_else(|| transport_advice(failure)) {
         Some(advice) => format!("{text}; {advice}"),
         None => text,
     }
@@ -72,20 +72,49 @@ fn describe(failure: HttpFailure<'_>) -> String {
 fn advice(code: &str) -> Option<&'static str> {
     match code {
         "SignatureDoesNotMatch" | "InvalidAccessKeyId" => {
-            Some("check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and the region in remote.wal.storage.url")
+            Some("check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and the region in the URL")
         }
+        "ExpiredToken" | "InvalidToken" | "TokenRefreshRequired" => Some("renew the credentials or AWS_SESSION_TOKEN"),
+        "PermanentRedirect" | "AuthorizationHeaderMalformed" | "IllegalLocationConstraintException" => {
+            Some("set the `region` parameter of the URL to the bucket's region")
+        }
+        "RequestTimeTooSkewed" => Some("synchronize this machine's clock"),
         "AccessDenied" => {
             Some("grant these credentials permission to read, write, list and delete objects in the bucket")
         }
-        "AuthenticationFailed" => Some("check the account in remote.wal.storage.url and AZURE_STORAGE_ACCOUNT_KEY"),
+        "AuthenticationFailed" => Some("check the account in the URL and AZURE_STORAGE_ACCOUNT_KEY"),
         "AuthorizationPermissionMismatch" => {
             Some("grant this identity the Storage Blob Data Contributor role on the container")
         }
-        "NoSuchBucket" | "ContainerNotFound" => {
-            Some("create the bucket, or specify a different one in remote.wal.storage.url")
-        }
+        "NoSuchBucket" | "ContainerNotFound" => Some("create the bucket, or correct its name in the URL"),
         "NotImplemented" => Some("use a store that supports conditional writes (If-None-Match) and range reads"),
         _ => None,
+    }
+}
+
+/// Returns advice for a failure without an error code. The HTTP clients expose its cause only as text.
+fn transport_advice(failure: HttpFailure<'_>) -> Option<&'static str> {
+    let text = failure.text.to_ascii_lowercase();
+    let mentions = |words: &[&str]| words.iter().any(|word| text.contains(word));
+    match failure.status {
+        Some(301 | 307) => Some("check the `region` and `endpoint` parameters of the URL"),
+        Some(401 | 403) => Some("check the credentials and their permissions for the bucket"),
+        Some(_) => None,
+        // The message about missing credentials has its own advice, and may quote the failure of a credential source.
+        None if mentions(&["credentials"]) => None,
+        None if mentions(&["dns error", "failed to lookup address"]) => {
+            Some("check the host name in the `endpoint` or `region` parameter of the URL, and this machine's DNS")
+        }
+        None if mentions(&["certificate"]) => {
+            Some("use the host name of the certificate in `endpoint`, and trust its issuer with SSL_CERT_FILE")
+        }
+        None if mentions(&["corrupt message", "tls", "handshake"]) => {
+            Some("the TLS handshake failed; check whether `endpoint` must begin with http:// instead of https://")
+        }
+        None if mentions(&["connection refused", "unreachable", "no route", "connect timeout"]) => {
+            Some("check the host and port in the `endpoint` parameter of the URL, and that the store is running")
+        }
+        None => None,
     }
 }
 
@@ -225,6 +254,20 @@ mod tests {
         assert!(matches!(kind(403, Some("AccessDenied")), StoreError::Rejected { .. }));
         assert!(matches!(kind(501, Some("NotImplemented")), StoreError::Rejected { .. }));
         assert!(matches!(kind(301, Some("PermanentRedirect")), StoreError::Rejected { .. }));
+    }
+
+    #[test]
+    fn transport_errors_include_operator_advice() {
+        let cases = [
+            ("dns error: failed to lookup address information", "DNS"),
+            ("tcp connect error: Connection refused (os error 111)", "store is running"),
+            ("invalid peer certificate: UnknownIssuer", "SSL_CERT_FILE"),
+            ("received corrupt message of type InvalidContentType", "http://"),
+        ];
+        for (text, part) in cases {
+            let error = classify(HttpFailure { status: None, code: None, text }).to_string();
+            assert!(error.contains(part), "{error}");
+        }
     }
 
     #[test]

@@ -19,6 +19,7 @@ pub mod hedged;
 pub mod label;
 #[cfg(all(feature = "cloud", feature = "file", feature = "s3"))]
 pub mod open;
+pub mod ownership;
 pub mod pages;
 pub mod path;
 pub mod probe;

@@ -15,6 +15,8 @@ use super::{ThreadedStore, cloud, file, s3};
 pub struct OpenedStore {
     /// The client for the bucket.
     pub store: ThreadedStore,
+    /// The URL as it was given, for messages.
+    pub url: String,
     /// The key prefix from the URL.
     pub prefix: String,
     /// Whether the bucket is confined to one availability zone.
@@ -49,7 +51,7 @@ pub fn open(
     attempt_timeout: Duration,
     variables: Vec<(String, String)>,
 ) -> Result<OpenedStore, OpenError> {
-    let url = StorageUrl::parse(url)?;
+    let (text, url) = (url.to_owned(), StorageUrl::parse(url)?);
     let (prefix, is_zonal) = (url.prefix().to_owned(), url.is_zonal());
     let cloud_config =
         |thread_name, variables| CloudConfig { threads, thread_name, attempt_timeout, ..CloudConfig::new(variables) };
@@ -65,7 +67,7 @@ pub fn open(
             file::open(&FileStoreConfig { threads, thread_name, attempt_timeout, ..FileStoreConfig::new(url) })
         }
     };
-    Ok(OpenedStore { store: store?, prefix, is_zonal })
+    Ok(OpenedStore { store: store?, url: text, prefix, is_zonal })
 }
 
 /// Opens all buckets listed in `remote.wal.storage.url`, in index order. The stores share their request counters.

@@ -2,6 +2,8 @@
 //!
 //! A listing takes one request per page of up to 1,000 keys, with no extra request after the last page.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use sakia_remote::key::ObjectKey;
 use sakia_remote::request::{CreateOnly, ListedObject, More, Put, StoreError};
@@ -53,6 +55,27 @@ pub async fn list_all(store: &dyn ObjectStore, prefix: &str) -> Result<Vec<Liste
         found.extend(page);
     }
     Ok(found)
+}
+
+/// Returns the names of the directories directly below `root`, which is empty or ends with a slash. This takes at most
+/// one request per directory, and stops after `DIRS_MAX` of them.
+///
+/// # Errors
+/// [`StoreError`] if a list request fails.
+pub async fn list_dirs(store: &dyn ObjectStore, root: &str) -> Result<BTreeSet<String>, StoreError> {
+    const DIRS_MAX: usize = 1000;
+    let dir = |object: &ListedObject| Some(object.key.as_str().strip_prefix(root)?.split_once('/')?.0.to_owned());
+    let (mut dirs, mut pages) = (BTreeSet::new(), Pages::new(store, root));
+    while dirs.len() < DIRS_MAX
+        && let Some(page) = pages.next().await?
+    {
+        dirs.extend(page.iter().filter_map(dir));
+        // Skip the rest of the last directory, which may have thousands of pages.
+        if let Some((last, name)) = page.last().and_then(|last| Some((last, dir(last)?))) {
+            pages.skip_to(ObjectKey::after_prefix(&format!("{root}{name}/")).max(last.key.clone()));
+        }
+    }
+    Ok(dirs)
 }
 
 /// Returns whether all objects under `prefix` were written before `cutoff_ms`, according to the bucket's clock.

@@ -25,6 +25,7 @@ mod selftest;
 mod server;
 mod stop;
 mod store;
+mod store_admin;
 mod tier;
 mod topic;
 mod tune;
@@ -77,6 +78,9 @@ enum Command {
     /// Show, verify and repair tiered storage
     #[command(subcommand)]
     Tier(tier::TierCommand),
+    /// List and delete the objects of other clusters, and move a cluster to another bucket
+    #[command(subcommand)]
+    Store(store_admin::StoreCommand),
     /// Inspect WAL objects
     #[command(subcommand)]
     Wal(wal_dump::WalCommand),
@@ -135,6 +139,7 @@ fn main() -> ExitCode {
         Command::Log(command) => log_dump::run(&command),
         Command::Cost(command) => cost::run(&command),
         Command::Tier(command) => tier::run(command),
+        Command::Store(command) => store_admin::run(command),
         Command::Wal(command) => wal_dump::run(&command),
         Command::Selftest(args) => selftest::run(&args),
         Command::Tune(args) => tune::run(&args),

@@ -14,24 +14,33 @@ use sakia_metadata::store_capability::ObjectAckSupport;
 use sakia_remote::cost::Purpose;
 use sakia_remote::key::ObjectKey;
 use sakia_remote::url::S3Url;
-use sakia_store::open::OpenedStore;
+use sakia_store::open::{OpenError, OpenedStore};
 use sakia_store::probe::{MissingCapability, ProbeReport, probe};
 use sakia_store::s3::{S3Config, S3Credentials};
 use sakia_store::{ObjectStore, ThreadedStore, open, s3};
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use crate::error::CliError;
 use crate::properties::variables;
 
 /// The delay before an unreachable bucket is probed again.
-const PROBE_RETRY_DELAY: Duration = Duration::from_secs(30);
+const PROBE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The request timeout of admin commands, which may run far from the object store.
 pub(crate) const TOOL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Opens one bucket for an admin command.
 pub(crate) fn open(url: &str) -> Result<OpenedStore, CliError> {
-    open::open(url, "store".to_owned(), 1, TOOL_ATTEMPT_TIMEOUT, variables()).map_err(CliError::invalid)
+    open::open(url, "store".to_owned(), 1, TOOL_ATTEMPT_TIMEOUT, variables()).map_err(open_error("invalid store URL"))
+}
+
+/// Returns a conversion to an error that begins with the place where the URL was given.
+fn open_error(origin: &'static str) -> impl Fn(OpenError) -> CliError {
+    move |error| match error {
+        OpenError::Url(error) => CliError::invalid(format!("{origin}: {}", error.reason())),
+        OpenError::Store(error) => CliError::invalid(format!("{origin}: {error}")),
+        OpenError::PrefixMismatch => CliError::invalid(error),
+    }
 }
 
 /// Opens a broker's tiered storage.
@@ -39,12 +48,12 @@ pub(crate) fn open_tier(
     BrokerConfig { tiered_storage: tier, wal, .. }: &BrokerConfig,
 ) -> Result<OpenedStore, CliError> {
     open::open(&tier.url, "store-tier".to_owned(), wal.store_threads, tier.request_timeout, variables())
-        .map_err(CliError::invalid)
+        .map_err(open_error("remote.log.storage.url"))
 }
 
 /// Opens the buckets in `remote.wal.storage.url`, in the order of their indexes.
 pub(crate) fn open_all(urls: &str, threads: usize) -> Result<Vec<OpenedStore>, CliError> {
-    open::open_all(urls, threads, &variables()).map_err(CliError::invalid)
+    open::open_all(urls, threads, &variables()).map_err(open_error("remote.wal.storage.url"))
 }
 
 /// Opens an S3 bucket with explicit credentials.
@@ -61,10 +70,11 @@ pub(crate) fn probe_in_background(
 ) -> std::io::Result<()> {
     let unverified = Arc::new(AtomicUsize::new(buckets.len()));
     for (number, bucket) in buckets.iter().enumerate() {
-        let (store, prefix) = (bucket.store.with_purpose(Purpose::Probe), bucket.prefix.clone());
+        let (store, prefix, url) =
+            (bucket.store.with_purpose(Purpose::Probe), bucket.prefix.clone(), bucket.url.clone());
         let (unverified, (capabilities, ack_capability)) = (unverified.clone(), capabilities.clone());
         thread::Builder::new().name(format!("probe-{number}")).spawn(move || {
-            if probe_one(number, &store, &prefix) && unverified.fetch_sub(1, Ordering::AcqRel) == 1 {
+            if probe_one(&url, &store, &prefix) && unverified.fetch_sub(1, Ordering::AcqRel) == 1 {
                 capabilities.set(ack_capability);
             }
         })?;
@@ -73,9 +83,8 @@ pub(crate) fn probe_in_background(
 }
 
 /// Probes a bucket until it responds. Returns whether it supports conditional writes and reads back what was written.
-fn probe_one(bucket: usize, store: &ThreadedStore, prefix: &str) -> bool {
+fn probe_one(url: &str, store: &ThreadedStore, prefix: &str) -> bool {
     let root = if prefix.is_empty() { "probe".to_owned() } else { format!("{prefix}/probe") };
-    let mut last_error = String::new();
     loop {
         let (store, root) = (store.clone(), root.clone());
         let probed = block_on_shard(move || async move {
@@ -84,20 +93,14 @@ fn probe_one(bucket: usize, store: &ThreadedStore, prefix: &str) -> bool {
         });
         match probed {
             Ok(Ok(ProbeReport { latency, missing })) => {
-                info!(bucket, "bucket is reachable: PUT {:?}, GET {:?} for a small object", latency.put, latency.get);
-                missing.iter().for_each(|missing| warn!(bucket, "{missing}"));
+                info!(url, "bucket is reachable: PUT {:?}, GET {:?} for a small object", latency.put, latency.get);
+                missing.iter().for_each(|missing| warn!(url, "{missing}"));
                 return missing.iter().all(|missing| matches!(missing, MissingCapability::Delete { .. }));
             }
-            Ok(Err(error)) if last_error == error.to_string() => {}
-            Ok(Err(error)) => {
-                warn!(
-                    bucket,
-                    "failed to probe the bucket; followers use direct replication until it responds: {error}"
-                );
-                last_error = error.to_string();
-            }
+            // The broker's own check of the bucket logs the cause.
+            Ok(Err(error)) => debug!(url, %error, "failed to probe the bucket"),
             Err(CliError::Invalid(reason) | CliError::Failed(reason)) => {
-                warn!(bucket, "failed to probe the bucket: {reason}");
+                warn!(url, "failed to probe the bucket: {reason}");
                 return false;
             }
         }
@@ -125,10 +128,10 @@ where
 }
 
 /// Converts buckets to the trait objects that a shard uses.
-pub(crate) fn shared(buckets: Vec<OpenedStore>) -> Vec<Rc<dyn ObjectStore>> {
+pub(crate) fn shared(buckets: &[OpenedStore]) -> Vec<Rc<dyn ObjectStore>> {
     let mut stores: Vec<Rc<dyn ObjectStore>> = Vec::new();
     for bucket in buckets {
-        stores.push(Rc::new(bucket.store));
+        stores.push(Rc::new(bucket.store.clone()));
     }
     stores
 }

@@ -10,6 +10,7 @@ mod configs;
 mod features;
 mod partitions;
 pub(crate) mod reassignments;
+mod store_failures;
 mod topics;
 mod wal_epochs;
 
@@ -77,6 +78,9 @@ pub fn decide(image: &Image, index: MetadataIndex, command: &Command) -> Result<
         Command::TransferLeadership(command) => partitions::transfer_leadership(image, command),
         Command::FailReplicas(command) => partitions::fail_replicas(image, command),
         Command::ReassignPartitions(command) => Ok(reassignments::reassign(image, index, command)),
+        Command::ClaimStore(command) => store_failures::claim(image, command).map(Into::into),
+        Command::SetImpairments(command) => store_failures::set_impairments(image, command).map(Into::into),
+        Command::ReplaceImpairedLeaders(command) => Ok(store_failures::replace_leaders(image, command)),
         Command::OpenWalEpoch(command) => wal_epochs::open(image, command),
         Command::ReassignOfflinePartitions(command) => Ok(wal_epochs::reassign_offline(image, command)),
         Command::SwitchAckMode(command) => wal_epochs::switch(image, command),

@@ -1,15 +1,18 @@
 //! Handles BrokerHeartbeat, with which a broker renews its session and requests unfencing, fencing or controlled
-//! shutdown.
+//! shutdown. A heartbeat also carries the broker's impairments and its claims of object stores.
 //!
 //! Sessions exist only in the memory of the active controller, which fences a broker when its session expires.
 
+use sakia_metadata::impairment::Impairments;
+use sakia_metadata::store_claim::StoreId;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex};
 use sakia_protocol::messages::broker_heartbeat::{BrokerHeartbeatRequest, BrokerHeartbeatResponse};
 use tracing::debug;
 
 use super::ControllerApi;
-use crate::{Heartbeat, TargetState};
+use crate::command::{ClaimStore, SetImpairments};
+use crate::{Heartbeat, ProposeError, TargetState};
 
 impl ControllerApi {
     pub(super) async fn heartbeat(&self, body: BrokerHeartbeatRequest) -> BrokerHeartbeatResponse {
@@ -18,7 +21,13 @@ impl ControllerApi {
         let (Some(broker), Some(broker_epoch)) = ids else { return error(ErrorCode::StaleBrokerEpoch.code()) };
         let applied = MetadataIndex::from_wire(body.current_metadata_offset).unwrap_or(MetadataIndex::ZERO);
         let heartbeat = Heartbeat { broker, broker_epoch, applied, target_state: target_state(&body) };
-        match self.controller.heartbeat(heartbeat).await {
+        let result = self.controller.heartbeat(heartbeat).await;
+        if result.is_ok()
+            && let Err(error) = self.record_store_state(broker, broker_epoch, body).await
+        {
+            debug!(%broker, %broker_epoch, %error, "failed to record a broker's stores; its next heartbeat retries");
+        }
+        match result {
             Ok(outcome) => BrokerHeartbeatResponse {
                 throttle_time_ms: 0,
                 error_code: ErrorCode::None.code(),
@@ -31,6 +40,26 @@ impl ControllerApi {
                 error(rejection.code())
             }
         }
+    }
+
+    /// Commits the claims and impairments that the metadata does not have yet.
+    async fn record_store_state(
+        &self,
+        broker: BrokerId,
+        broker_epoch: BrokerEpoch,
+        body: BrokerHeartbeatRequest,
+    ) -> Result<(), ProposeError> {
+        for claim in body.store_claims {
+            let store = StoreId::from_wire(claim.store);
+            if !self.controller.image().stores.contains_key(&store) {
+                self.controller.propose(ClaimStore { broker, broker_epoch, store, url: claim.url }).await?;
+            }
+        }
+        let impairments = Impairments::from_wire(body.impairments);
+        if self.controller.image().impairments_of(broker) != impairments {
+            self.controller.propose(SetImpairments { broker, broker_epoch, impairments }).await?;
+        }
+        Ok(())
     }
 }
 

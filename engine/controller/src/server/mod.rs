@@ -24,6 +24,7 @@ mod elect_leaders;
 mod error;
 mod features;
 mod heartbeat;
+mod impaired_leaders;
 mod metadata_stream;
 mod metrics;
 mod offline_reassignment;
@@ -191,6 +192,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
         .map(|interval| spawn(TaskPriority::Background, api.clone().run_leader_rebalance_loop(interval)));
     let reassignment_task =
         move_after.map(|after| spawn(TaskPriority::Background, api.clone().run_offline_reassignment_loop(after)));
+    let impairment_task = spawn(TaskPriority::Background, api.clone().run_impaired_leader_loop());
     let defaults_task = spawn(TaskPriority::Background, api.clone().run_cluster_defaults_loop());
     let result = match listen(&api) {
         Ok(accept_tasks) => {
@@ -204,6 +206,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
         Err(error) => Err(error),
     };
     drop((metrics_task, rebalance_task, reassignment_task, defaults_task));
+    drop(impairment_task);
     running_controller.borrow_mut().take();
     controller.shutdown().await;
     result

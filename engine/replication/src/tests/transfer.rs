@@ -59,7 +59,7 @@ fn appends_continue_while_a_replica_lags_or_successor_is_ineligible() {
 #[test]
 fn timed_out_transfer_resumes_appends() {
     let mut leader = leader([100, 90]);
-    leader.transfer_for_shutdown(ms(1));
+    leader.transfer_for_shutdown(|_| (), ms(1));
     assert!(leader.is_draining());
     assert_eq!(leader.poll_transfer(at(100), ms(1) + TRANSFER_DRAIN_TIMEOUT), None);
     assert!(!leader.is_draining());
@@ -68,11 +68,11 @@ fn timed_out_transfer_resumes_appends() {
 #[test]
 fn rejected_transfer_resumes_and_unresolved_one_waits_for_partition_epoch() {
     let mut leader = leader([100, 100]);
-    leader.transfer_for_shutdown(ms(2));
+    leader.transfer_for_shutdown(|_| (), ms(2));
     let rejected = leader.poll_transfer(at(100), ms(2)).expect("the followers are caught up");
     leader.on_proposal_rejected(&rejected, ms(3));
     assert!(!leader.is_draining());
-    leader.transfer_for_shutdown(ms(4));
+    leader.transfer_for_shutdown(|_| (), ms(4));
     let lost = leader.poll_transfer(at(100), ms(4)).expect("nothing is pending");
     // The transfer may still be applied. Proposing the unchanged ISR resolves it by bumping the partition epoch.
     let again = leader.retry_isr_proposal().expect("something is pending");
@@ -82,4 +82,20 @@ fn rejected_transfer_resumes_and_unresolved_one_waits_for_partition_epoch() {
     assert!(leader.is_draining());
     leader.on_partition_change(same_isr(&lost), ms(6));
     assert!(!leader.is_draining());
+}
+
+#[test]
+fn leader_without_bucket_ends_its_epoch_after_the_uploaded_records() {
+    let ack_rule = super::super::AckRule::Objects { uploaded_offset: at(60) };
+    let init = LeaderInit { ack_rule, high_watermark: at(60), ..leadership(&[OTHER, THIRD], 100) };
+    let mut leader = LeaderState::new(init, ms(0));
+    fetch_from_followers(&mut leader, 1, [90, 90]);
+    leader.request_transfer(OTHER, ms(1));
+    leader.skip_uploads_in_transfer();
+    assert_eq!(leader.poll_transfer(at(100), ms(2)), None, "the successor must have the whole log");
+    fetch_from_followers(&mut leader, 3, [100, 90]);
+    let proposal = leader.poll_transfer(at(100), ms(3)).expect("the successor is ready");
+    assert_eq!(proposal.kind, ProposalKind::Leader(LeadershipTransfer { to: OTHER, end: at(60) }));
+    assert_eq!(leader.on_uploaded(at(100), ms(4)), None, "later leaders would not find these records");
+    assert_eq!(leader.on_proposal_rejected(&proposal, ms(5)), Some(at(100)));
 }

@@ -27,7 +27,9 @@ use crate::cluster as broker;
 use crate::cluster::messages::{ClusterUpdate, CombinerUpdate, ControlMessage};
 use crate::cluster::placement::{HandoffLock, PlacementMetrics};
 use crate::cluster::store_capabilities::StoreCapabilities;
+use crate::cluster::stores::{StoreHealthMetrics, StoreMonitor};
 use crate::cluster::{ClusterExit, ClusterParams};
+use crate::partition::bucket_state::BucketState;
 use crate::partition::log_dir::{LogDirContents, LogDirOrigin, LogDirState, LogDirs};
 
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
@@ -328,6 +330,11 @@ async fn run_broker(config: Arc<BrokerConfig>, inbox: Receiver<ControlMessage>, 
         boot_id: Some(boot_id(address)),
         failure: process.failure,
         store_capabilities: process.store_capabilities,
+        store_monitor: StoreMonitor::new(
+            Vec::new(),
+            BucketState::default(),
+            StoreHealthMetrics::new(&sakia_metrics::Registry::new()),
+        ),
         image: Rc::new(RefCell::new(Image::default())),
         handoff_lock: HandoffLock::default(),
         placement_metrics: PlacementMetrics::new(&sakia_metrics::Registry::new()),

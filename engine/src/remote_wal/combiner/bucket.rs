@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use sakia_config::WalConfig;
 use sakia_io::{Instant, now};
+use sakia_remote::StoreError;
 use sakia_remote::cost::Purpose;
 use sakia_replication::{Admission, CircuitBreaker};
 use sakia_store::ObjectStore;
 use sakia_store::hedge::HedgePolicy;
-use tracing::{info, warn};
 
+use crate::cluster::stores::StoreHandle;
 use crate::partition::bucket_state::BucketState;
 
 /// A WAL bucket. All `*_store` handles reach the same store and differ only in the `purpose` label under which their
@@ -23,6 +24,7 @@ pub(in crate::remote_wal) struct Bucket {
     /// The position of the bucket in `remote.wal.storage.url`. Object references and WAL epochs identify the bucket by
     /// this index (R13).
     pub index: u8,
+    pub handle: StoreHandle,
     pub upload_store: Rc<dyn ObjectStore>,
     pub download_store: Rc<dyn ObjectStore>,
     pub recovery_store: Rc<dyn ObjectStore>,
@@ -41,9 +43,16 @@ pub(in crate::remote_wal) struct Bucket {
 }
 
 impl Bucket {
-    pub fn new(index: u8, store: &dyn ObjectStore, config: &WalConfig, shared_state: BucketState) -> Self {
+    pub fn new(
+        index: u8,
+        store: &dyn ObjectStore,
+        handle: StoreHandle,
+        config: &WalConfig,
+        shared_state: BucketState,
+    ) -> Self {
         Self {
             index,
+            handle,
             upload_store: store.with_purpose(Purpose::Wal),
             download_store: store.with_purpose(Purpose::Follower),
             recovery_store: store.with_purpose(Purpose::Recovery),
@@ -70,23 +79,16 @@ impl Bucket {
 
     /// Records a conclusive response, which closes the circuit breaker.
     pub fn record_success(&self) {
-        let mut breaker = self.breaker.borrow_mut();
-        if breaker.is_open() {
-            info!(bucket = self.index, "WAL bucket is available again");
-        }
-        breaker.succeeded();
+        self.breaker.borrow_mut().succeeded();
         self.shared_state.set_available(self.index);
         self.last_used_at.set(now());
     }
 
-    /// Records a store or network failure, which may open the circuit breaker.
-    pub fn record_failure(&self) {
+    /// Records a store or network failure, which may open the circuit breaker, and has the bucket checked.
+    pub fn record_failure(&self, error: &StoreError) {
+        self.handle.report_failure(error);
         let mut breaker = self.breaker.borrow_mut();
-        let was_open = breaker.is_open();
         breaker.failed(now().as_duration());
-        if breaker.is_open() && !was_open {
-            warn!(bucket = self.index, "WAL bucket is unavailable; using direct replication until it recovers");
-        }
         if let Some(until) = breaker.open_until() {
             self.shared_state.set_unavailable_until(self.index, until);
         }

@@ -1,8 +1,8 @@
 //! Selects the bucket that a broker writes to after it has registered (R13).
 //!
 //! The broker prefers the bucket in its own zone, and accepts any other once that bucket has been unwritable for
-//! [`LOCAL_BUCKET_TIMEOUT`]. Followers use direct replication until a bucket is selected. The selection holds until the
-//! next registration.
+//! [`LOCAL_BUCKET_TIMEOUT`]. It never selects a bucket that is not known to belong to the cluster. Followers use direct
+//! replication until a bucket is selected. The selection holds until the next registration.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use sakia_io::{Backoff, LogRateLimiter, now, sleep, timeout};
 use sakia_remote::StoreError;
 use sakia_remote::key::KeySpace;
 use sakia_store::label::{LabelError, create_or_verify};
-use tracing::{error, warn};
+use tracing::error;
 
 use super::bucket::Bucket;
 use super::context::{CombinerContext, Registration};
@@ -30,6 +30,9 @@ const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// The timeout for creating or verifying the label of a bucket.
 const LABEL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The interval at which the selection looks whether the ownership of a bucket has been verified.
+const OWNERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 /// Retries until a bucket is writable. Returns `None` if the broker registers again in the meantime.
 pub(super) async fn select_bucket(
     context: &CombinerContext,
@@ -37,28 +40,32 @@ pub(super) async fn select_bucket(
     failure_log: &LogRateLimiter,
 ) -> Option<Rc<Bucket>> {
     let started_at = now();
+    let is_current = || context.registration().is_some_and(|current| current.stream == registration.stream);
     let mut backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
-    loop {
+    while is_current() {
         let candidates = if now() - started_at < LOCAL_BUCKET_TIMEOUT { 1 } else { context.buckets.len() };
-        for bucket in in_write_order(context).take(candidates) {
-            let result = check_label(bucket, &registration.space).await;
-            if context.registration().is_none_or(|current| current.stream != registration.stream) {
-                return None;
+        let mut has_tried = false;
+        for bucket in in_write_order(context).take(candidates).filter(|bucket| bucket.handle.is_owned()) {
+            match check_label(bucket, &registration.space).await {
+                Ok(()) => return is_current().then(|| bucket.clone()),
+                Err(LabelError::Store(error)) => bucket.handle.report_failure(&error),
+                Err(error) if failure_log.record(1, now().as_duration()).is_some() => {
+                    error!(url = bucket.handle.url(), "{error}");
+                }
+                Err(_) => {}
             }
-            let Err(error) = result else { return Some(bucket.clone()) };
-            if failure_log.record(1, now().as_duration()).is_some() {
-                warn!(bucket = bucket.index, %error, "WAL bucket is not writable yet; retrying");
-            }
+            has_tried = true;
         }
-        sleep(backoff.next_jittered_delay()).await;
+        sleep(if has_tried { backoff.next_jittered_delay() } else { OWNERSHIP_POLL_INTERVAL }).await;
     }
+    None
 }
 
 /// Logs an error for each of the other buckets whose label shows that brokers list the buckets in different orders.
 pub(super) async fn check_other_buckets(context: &CombinerContext, space: &KeySpace, selected: &Bucket) {
-    for bucket in in_write_order(context).filter(|bucket| bucket.index != selected.index) {
+    for bucket in in_write_order(context).filter(|bucket| bucket.index != selected.index && bucket.handle.is_owned()) {
         if let Err(error @ LabelError::IndexMismatch { .. }) = check_label(bucket, space).await {
-            error!("{error}");
+            error!(url = bucket.handle.url(), "{error}");
         }
     }
 }

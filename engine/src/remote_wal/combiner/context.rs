@@ -60,9 +60,9 @@ impl CombinerContext {
     pub(super) fn new(start: CombinerArgs, stores: &[Rc<dyn ObjectStore>]) -> (Rc<Self>, Receiver<CombinerMessage>) {
         let wal = &start.config.wal;
         assert_eq!(stores.len(), wal.write_order.len(), "every configured bucket needs a store");
-        let buckets = (0..)
-            .zip(stores)
-            .map(|(index, store)| Rc::new(Bucket::new(index, &**store, wal, start.bucket_state.clone())));
+        let buckets = (0..).zip(stores.iter().zip(start.buckets)).map(|(index, (store, handle))| {
+            Rc::new(Bucket::new(index, &**store, handle, wal, start.bucket_state.clone()))
+        });
         let buckets = buckets.collect();
         let context = Self {
             placement: RefCell::new(Placement::new(start.shards.len())),

@@ -1,4 +1,4 @@
-//! The combiner thread, which is the only part of a broker that sends requests to the WAL buckets.
+//! The combiner thread, which is the only part of a broker that reads and writes WAL objects.
 //!
 //! A broker has one combiner rather than one per shard, because object stores charge per PUT request. This module
 //! constructs the thread's components and dispatches messages to them:
@@ -37,6 +37,7 @@ use super::downloader::Downloader;
 use super::gc::WalGc;
 use super::recovery::WalRecovery;
 use crate::cluster::messages::{CombinerUpdate, ControlMessage};
+use crate::cluster::stores::StoreHandle;
 use crate::partition::bucket_state::BucketState;
 use crate::remote_wal::messages::{CombinerMessage, RemoteWalMessage};
 use crate::remote_wal::metrics::RemoteWalMetrics;
@@ -60,6 +61,8 @@ pub struct CombinerArgs {
     pub metadata_index: Arc<AtomicI64>,
     /// The prefix of all object keys.
     pub prefix: String,
+    /// The result of each bucket's checks, in the order of `remote.wal.storage.url`.
+    pub buckets: Vec<StoreHandle>,
     /// The bucket health and upload memory accounting that the combiner shares with the shards.
     pub bucket_state: BucketState,
 }

@@ -109,9 +109,9 @@ impl ObjectWriter {
         let result = put_with_retry(&*bucket.upload_store, object, policy, &bucket.put_hedge, on_resend).await;
         let finished_at = now();
         self.release_slot(kind);
-        match result {
+        match &result {
             Ok(_) | Err(PutError::Fenced { .. }) => bucket.record_success(),
-            Err(PutError::RetriesExhausted { .. }) => bucket.record_failure(),
+            Err(PutError::RetriesExhausted { last, .. }) => bucket.record_failure(last),
         }
         result?;
 

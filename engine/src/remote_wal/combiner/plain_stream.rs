@@ -23,7 +23,7 @@ use sakia_remote::wal::pack::{EnqueueResult, FrozenPlan, Packer, PackerConfig, R
 use sakia_remote::{FrozenObject, ObjectReference};
 use sakia_replication::Admission;
 use sakia_store::upload::PutError;
-use tracing::{error, warn};
+use tracing::{debug, error, warn};
 
 use super::adaptive::AdaptiveReplication;
 use super::bucket::Bucket;
@@ -47,7 +47,6 @@ pub(in crate::remote_wal) struct PlainStream {
     /// `None` until a bucket is selected, and after the stream was fenced.
     open: RefCell<Option<OpenStream>>,
     expiry_log: LogRateLimiter,
-    failure_log: LogRateLimiter,
 }
 
 /// The state of the stream under one registration.
@@ -69,7 +68,6 @@ impl PlainStream {
             packer: RefCell::new(Packer::new(config)),
             open: RefCell::new(None),
             expiry_log: LogRateLimiter::default(),
-            failure_log: LogRateLimiter::default(),
         })
     }
 
@@ -139,7 +137,8 @@ impl PlainStream {
         let Some(cutoff) = at.checked_sub(self.context.config.wal.fallback_after) else { return };
         let expired = self.packer.borrow_mut().take_expired(cutoff);
         if !expired.is_empty() {
-            if let Some(ranges) = self.expiry_log.record(expired.len(), at) {
+            let is_explained = self.context.buckets.iter().any(|bucket| bucket.handle.is_unusable());
+            if !is_explained && let Some(ranges) = self.expiry_log.record(expired.len(), at) {
                 warn!(ranges, "records timed out in the WAL upload queue; falling back to direct replication");
             }
             self.return_ranges(expired);
@@ -216,12 +215,7 @@ impl PlainStream {
                 self.send_metadata_records(&object, Some(object.head().clone()));
             }
             Err(PutError::RetriesExhausted { attempts, last: error }) => {
-                if let Some(objects) = self.failure_log.record(1, now().as_duration()) {
-                    warn!(
-                        object = %object.key(), attempts, objects, %error,
-                        "failed to upload WAL object; falling back to direct replication"
-                    );
-                }
+                debug!(object = %object.key(), attempts, %error, "failed to upload WAL object");
                 self.return_object(&object).await;
                 self.send_metadata_records(&object, None);
             }

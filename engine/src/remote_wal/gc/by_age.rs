@@ -38,7 +38,7 @@ impl WalGc {
                 Err(error) => self.log_failure(&error),
             }
             for (bucket, cursor) in self.context.buckets.iter().zip(&mut cursors) {
-                if checks.is_multiple_of(CHECKS_PER_LISTING) || cursor.is_some() {
+                if (checks.is_multiple_of(CHECKS_PER_LISTING) || cursor.is_some()) && !bucket.handle.is_foreign() {
                     match self.delete_orphans(bucket, cursor.take()).await {
                         Ok(next) => *cursor = next,
                         Err(error) => self.log_failure(&error),

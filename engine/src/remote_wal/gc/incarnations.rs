@@ -1,13 +1,12 @@
-//! Deletes the objects that other incarnations of the cluster have left under its prefix (R23).
+//! Renews the labels of the incarnations that this cluster uses, and warns about the others under its prefix (R23).
 //!
-//! A controller that is restored from an old backup or formatted again starts a new incarnation. The previous
-//! incarnation's objects may still be needed: WAL epochs may refer to them, or a broker's log directory may hold newer
-//! data that awaits an operator's decision. Every broker therefore periodically rewrites the label of each incarnation
-//! that it may need. A different cluster that uses the same prefix by mistake renews its own labels in the same way.
+//! A controller that is restored from an old backup or formatted again starts a new incarnation, and every other
+//! cluster has its own. A broker cannot tell whether anyone still needs their objects, which may be the only copy of a
+//! cluster that awaits its restore. It therefore never deletes them. An operator does, with `sakia store delete`.
 //!
-//! The elected collector deletes the objects of other incarnations, measuring all ages by the store's clock:
-//! - Objects of plain streams are never the only copy. They are deleted one day after the newest of them was written.
-//! - Objects of sequenced streams may be the only copy. They are deleted one week after the label was last renewed.
+//! That command refuses to delete an incarnation with a recent label. Every broker periodically rewrites the label of
+//! each incarnation that it may need: WAL epochs may refer to it, or a log directory may hold newer data that awaits an
+//! operator's decision.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -15,30 +14,20 @@ use std::time::Duration;
 
 use sakia_io::{oneshot, sleep};
 use sakia_protocol::ids::Uuid;
-use sakia_remote::ObjectKey;
-use sakia_remote::key::{KeySpace, normalize_prefix};
+use sakia_remote::key::normalize_prefix;
 use sakia_remote::request::StoreError;
-use sakia_store::ObjectStore;
-use sakia_store::label::{LabelError, create_or_verify, modified_ms, renew};
-use sakia_store::pages::{Pages, delete_all, is_older_than};
-use tracing::{debug, info};
+use sakia_store::label::{LabelError, create_or_verify, renew};
+use sakia_store::pages::list_dirs;
+use tracing::{debug, warn};
 
-use super::WalGc;
 use crate::remote_wal::combiner::bucket::Bucket;
 use crate::remote_wal::combiner::context::CombinerContext;
 use crate::remote_wal::messages::RemoteWalMessage;
 
-/// How long objects that may be the only copy of their records are kept after their label was last renewed. Stray
-/// partition directories are kept equally long, so that an operator can inspect what was lost.
-const ORPHAN_RETENTION: Duration = Duration::from_hours(7 * 24);
-
-/// How long the plain streams of another incarnation are kept after their newest object was written.
-const PLAIN_STREAM_RETENTION: Duration = Duration::from_hours(24);
-
 /// The interval between passes, unless `remote.wal.retention.ms` is shorter.
 const PASS_INTERVAL: Duration = Duration::from_hours(1);
 
-/// The interval at which the task checks whether the broker has registered.
+/// The interval at which the task checks whether the broker has registered and has verified its buckets.
 const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The incarnations whose objects this cluster may read.
@@ -48,29 +37,25 @@ struct LiveIncarnations {
     all: BTreeSet<Uuid>,
 }
 
-/// Periodically renews the labels of live incarnations and deletes the expired objects of other incarnations.
-pub(super) async fn run(gc: Rc<WalGc>) {
-    let context = &gc.context;
-    let interval = PASS_INTERVAL.min(context.config.wal.retention);
-    // The first pass deletes nothing. After a long outage the brokers return one by one, and each needs time to renew
-    // the labels that it depends on.
-    let mut may_delete = false;
+/// Renews the labels of the live incarnations in one bucket, once it is known to belong to the cluster.
+pub(super) async fn run(context: Rc<CombinerContext>, bucket: Rc<Bucket>) {
+    let context = &*context;
+    let mut has_searched = false;
     loop {
-        let Some(live) = live_incarnations(context).await else {
+        let live = if bucket.handle.is_owned() { live_incarnations(context).await } else { None };
+        let Some(live) = live else {
             sleep(REGISTRATION_POLL_INTERVAL).await;
             continue;
         };
-        for bucket in &context.buckets {
-            let mut result = renew_labels(context, bucket, &live).await;
-            if result.is_ok() && may_delete && gc.is_elected_collector(&context.space_of(live.current)) {
-                result = collect_other_incarnations(context, bucket, &live).await.map_err(LabelError::Store);
-            }
-            if let Err(error) = result {
-                debug!(bucket = bucket.index, %error, "failed to clean up earlier incarnations; retrying later");
-            }
+        let mut result = renew_labels(context, &bucket, &live).await;
+        if result.is_ok() && !has_searched {
+            result = warn_about_others(context, &bucket, &live).await.map_err(LabelError::Store);
+            has_searched = result.is_ok();
         }
-        may_delete = true;
-        sleep(interval).await;
+        if let Err(error) = result {
+            debug!(url = bucket.handle.url(), %error, "failed to renew the labels of a WAL bucket; retrying later");
+        }
+        sleep(PASS_INTERVAL.min(context.config.wal.retention)).await;
     }
 }
 
@@ -98,75 +83,19 @@ async fn renew_labels(context: &CombinerContext, bucket: &Bucket, live: &LiveInc
     Ok(())
 }
 
-/// Deletes the expired objects of all other incarnations in one bucket. The labels must have just been renewed.
-async fn collect_other_incarnations(
+async fn warn_about_others(
     context: &CombinerContext,
     bucket: &Bucket,
     live: &LiveIncarnations,
 ) -> Result<(), StoreError> {
-    let store = &*bucket.gc_store;
-    let others = list_other_incarnations(store, &normalize_prefix(&context.prefix), live.current).await?;
-    if others.is_empty() {
-        return Ok(());
-    }
-    // The modification time of the renewed label is the store's current time.
-    let Some(now_ms) = modified_ms(store, &context.space_of(live.current)).await? else { return Ok(()) };
-    for incarnation in others {
-        let space = context.space_of(incarnation);
-        let mut objects = delete_plain_streams(store, &space, now_ms).await?;
-        if !live.all.contains(&incarnation) {
-            objects += delete_sequenced_streams(store, &space, now_ms).await?;
-        }
-        if objects > 0 {
-            info!(bucket = bucket.index, %incarnation, objects, "deleted WAL objects of an earlier incarnation");
-        }
+    let mut others = list_dirs(&*bucket.gc_store, &normalize_prefix(&context.prefix)).await?;
+    others.retain(|name| Uuid::parse(name).is_some_and(|id| !live.all.contains(&id)));
+    if !others.is_empty() {
+        warn!(
+            url = bucket.handle.url(), directories = ?others,
+            "the WAL prefix also holds objects of other clusters or earlier incarnations, which brokers never delete. \
+             Check remote.wal.storage.url, or see `sakia store list` and `sakia store delete`"
+        );
     }
     Ok(())
-}
-
-/// Returns the incarnations other than `current` that have objects below `root`. Keys that do not start with an
-/// incarnation ID are ignored.
-async fn list_other_incarnations(
-    store: &dyn ObjectStore,
-    root: &str,
-    current: Uuid,
-) -> Result<BTreeSet<Uuid>, StoreError> {
-    let dir = |key: &ObjectKey| Some(key.as_str().strip_prefix(root)?.split_once('/')?.0.to_owned());
-    let incarnation =
-        |key: &ObjectKey| dir(key).and_then(|name| Uuid::parse(&name).filter(|id| id.to_string() == name));
-    let mut others = BTreeSet::new();
-    let mut pages = Pages::new(store, root);
-    while let Some(page) = pages.next().await? {
-        others.extend(page.iter().filter_map(|object| incarnation(&object.key)).filter(|id| *id != current));
-        // Skip the rest of the last incarnation, which may have thousands of pages.
-        if let Some(name) = page.last().and_then(|last| dir(&last.key)) {
-            pages.skip_to(ObjectKey::after_prefix(&format!("{root}{name}/")));
-        }
-    }
-    Ok(others)
-}
-
-/// Deletes an incarnation's plain streams if they have expired. Returns the number of deleted objects.
-async fn delete_plain_streams(store: &dyn ObjectStore, space: &KeySpace, now_ms: i64) -> Result<usize, StoreError> {
-    let prefix = space.wal_prefix();
-    if !is_older_than(store, &prefix, cutoff_ms(now_ms, PLAIN_STREAM_RETENTION)).await? {
-        return Ok(0);
-    }
-    delete_all(store, &prefix).await
-}
-
-/// Deletes an incarnation's sequenced streams and its label if both have expired. Returns the number of deleted
-/// objects.
-async fn delete_sequenced_streams(store: &dyn ObjectStore, space: &KeySpace, now_ms: i64) -> Result<usize, StoreError> {
-    let (streams, label, cutoff) =
-        (space.sequenced_root(), space.label().to_string(), cutoff_ms(now_ms, ORPHAN_RETENTION));
-    // The label is checked last, because a broker that returns in the meantime renews it.
-    if !is_older_than(store, &streams, cutoff).await? || !is_older_than(store, &label, cutoff).await? {
-        return Ok(0);
-    }
-    Ok(delete_all(store, &streams).await? + delete_all(store, &label).await?)
-}
-
-fn cutoff_ms(now_ms: i64, retention: Duration) -> i64 {
-    now_ms - i64::try_from(retention.as_millis()).expect("the retention is a few days")
 }

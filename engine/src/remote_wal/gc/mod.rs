@@ -2,11 +2,11 @@
 //!
 //! - `by_age` deletes the objects of plain streams after `remote.wal.retention.ms`.
 //! - `sequenced` writes checkpoints of the sequenced stream, and deletes its objects once no partition needs them.
-//! - `incarnations` deletes the objects of earlier incarnations of the cluster.
+//! - `incarnations` renews the labels of the incarnations in use, and warns about the objects of others.
 //! - `shard_queries` runs on the shards and tells the collector which objects are still needed.
 //!
 //! Every broker deletes its own objects. One active broker, the elected collector, also deletes those of inactive
-//! brokers and of other incarnations (R23).
+//! brokers (R23). The objects of other clusters and incarnations are never deleted.
 
 mod by_age;
 pub mod incarnations;
@@ -23,7 +23,7 @@ use sakia_protocol::ids::BrokerId;
 use sakia_remote::key::{KeySpace, StreamId};
 use sakia_remote::wal::gc::elect_collector;
 use sakia_remote::{ObjectKey, StoreError};
-use tracing::warn;
+use tracing::{debug, warn};
 
 use super::combiner::bucket::Bucket;
 use super::combiner::context::CombinerContext;
@@ -63,26 +63,38 @@ impl WalGc {
 
     /// Spawns the garbage collection tasks. They run until the handles are dropped.
     pub fn spawn_tasks(self: &Rc<Self>) -> Vec<Task<()>> {
-        vec![
+        let mut tasks = vec![
             spawn(TaskPriority::Background, self.clone().run_expiration_loop()),
             spawn(TaskPriority::Background, self.clone().run_open_stream_loop()),
             spawn(TaskPriority::Background, self.clone().run_closed_streams_loop()),
-            spawn(TaskPriority::Background, incarnations::run(self.clone())),
-        ]
+        ];
+        for bucket in &self.context.buckets {
+            tasks.push(spawn(TaskPriority::Background, incarnations::run(self.context.clone(), bucket.clone())));
+        }
+        tasks
     }
 
     pub fn set_active_brokers(&self, brokers: BTreeSet<BrokerId>) {
         *self.active_brokers.borrow_mut() = brokers;
     }
 
-    /// Returns whether this broker is responsible for the objects of inactive brokers and other incarnations (R23).
+    /// Returns whether this broker is responsible for the objects of inactive brokers (R23).
     fn is_elected_collector(&self, space: &KeySpace) -> bool {
         elect_collector(space, &self.active_brokers.borrow()) == Some(self.context.config.node_id)
     }
 
     /// Warns about a failed pass. Storage costs grow for as long as deletes fail, for example for lack of a permission.
     fn log_failure(&self, error: &GcError) {
-        if let Some(failures) = self.failure_log.record(1, now().as_duration()) {
+        let is_outage = match error {
+            GcError::Store(StoreError::Rejected { .. }) => {
+                self.context.buckets.iter().any(|bucket| bucket.handle.is_unusable())
+            }
+            GcError::Store(_) => true,
+            GcError::Head { .. } | GcError::FloorRejected(_) | GcError::ShuttingDown => false,
+        };
+        if is_outage {
+            debug!(%error, "failed to delete old WAL objects; retrying later");
+        } else if let Some(failures) = self.failure_log.record(1, now().as_duration()) {
             warn!(failures, %error, "failed to delete old WAL objects; retrying later");
         }
     }

@@ -385,6 +385,7 @@ mod tests {
                 metrics: Arc::new(RemoteWalMetrics::new(&Registry::new())),
                 metadata_index: Arc::new(AtomicI64::new(0)),
                 prefix: "p".to_owned(),
+                buckets: vec![crate::cluster::stores::StoreHandle::owned()],
                 bucket_state: bucket_state.clone(),
             };
             let store: Rc<dyn ObjectStore> = Rc::new(bucket.client("one"));

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use sakia_metadata::Image;
-use sakia_metadata::image::WalEpoch;
+use sakia_metadata::image::{PartitionImage, WalEpoch};
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_remote::key::StreamId;
 
@@ -41,12 +41,17 @@ pub(crate) fn checkpoint_log_states(replicas: &ReplicaManager) -> CheckpointLogS
     partitions.map(|partition| (partition.key(), partition.next_checkpoint_state())).collect()
 }
 
-/// Returns those of `partitions` that have been deleted. This shard has led them all, so its image once held them.
+/// Returns those of `partitions` that have been deleted, or that have left this broker and need none of its streams.
+/// This shard has led them all, so its image once held them.
 pub(crate) fn deleted_partitions(
     replicas: &ReplicaManager,
     mut partitions: Vec<TopicIdPartition>,
 ) -> Vec<TopicIdPartition> {
-    replicas.with_image(|image| partitions.retain(|key| image.partition(key).is_none()));
+    let broker = replicas.config.node_id;
+    let has_left = |record: &PartitionImage| {
+        !record.replicas.contains(&broker) && record.wal_epochs.iter().all(|epoch| epoch.broker != broker)
+    };
+    replicas.with_image(|image| partitions.retain(|key| image.partition(key).is_none_or(has_left)));
     partitions
 }
 

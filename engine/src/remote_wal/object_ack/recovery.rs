@@ -370,6 +370,8 @@ impl EpochOpener<'_> {
                 }
             }
         };
+        // A leader that could not reach its bucket has passed on records beyond the end of its WAL epoch (R15).
+        let start = self.record.wal_epochs.last().and_then(|last| last.end).map_or(start, |end| end.min(start));
         let has_stale_tail = log.latest_epoch() < self.record.wal_epochs.last().map(|run| run.leader_epoch);
         if has_stale_tail {
             self.truncate_to(end).await?;

@@ -19,7 +19,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_config::WalConfig;
-use sakia_io::{Backoff, LogRateLimiter, OneshotSender, TaskPriority, now, sleep, spawn};
+use sakia_io::{Backoff, OneshotSender, TaskPriority, now, sleep, spawn};
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_remote::cost::SequencedWalUsage;
 use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
@@ -28,7 +28,7 @@ use sakia_remote::wal::pack::{EnqueueResult, FrozenPlan, Packer, PackerConfig};
 use sakia_remote::wal::stream_checkpoint::{Checkpoint, LastSlice, LastSlices, LogStates};
 use sakia_remote::{FrozenObject, ObjectKey};
 use sakia_store::upload::{PutError, ResendReason};
-use tracing::{error, warn};
+use tracing::{debug, error};
 
 use crate::cluster::messages::WalStreamPosition;
 use crate::remote_wal::combiner::bucket::Bucket;
@@ -87,7 +87,6 @@ pub(in crate::remote_wal) struct SequencedStream {
     usage: Cell<SequencedWalUsage>,
     /// The total size of the objects that this process has published and not yet deleted.
     stored_bytes: Cell<u64>,
-    failure_log: LogRateLimiter,
 }
 
 /// The state of the stream under one registration.
@@ -158,7 +157,6 @@ impl SequencedStream {
             is_publishing: Cell::default(),
             usage: Cell::default(),
             stored_bytes: Cell::default(),
-            failure_log: LogRateLimiter::default(),
         })
     }
 
@@ -217,6 +215,10 @@ impl SequencedStream {
         let Some(open) = open.as_mut() else { return };
         for (key, generation, reply) in self.pending_epochs.take() {
             open.wal_epochs.insert(key, generation);
+            // Ranges that an earlier leadership abandoned must not appear in the objects of this WAL epoch.
+            for range in self.packer.borrow_mut().take_stale(key, generation) {
+                self.context.bucket_state.release(range.bytes.len());
+            }
             // The receiver is gone if the leadership has ended.
             let _ = reply.send(WalStreamPosition {
                 bucket: open.location.bucket.index,
@@ -304,12 +306,7 @@ impl SequencedStream {
         match self.writer.put(StreamKind::Sequenced, &upload.location.bucket, &upload.object, upload.oldest_at).await {
             Ok(()) => self.publish_in_order(upload.object).await,
             Err(PutError::RetriesExhausted { attempts, last: error }) => {
-                if let Some(objects) = self.failure_log.record(1, now().as_duration()) {
-                    warn!(
-                        object = %upload.object.key(), attempts, objects, %error,
-                        "failed to upload WAL object; acks=all writes are blocked until a retry succeeds"
-                    );
-                }
+                debug!(object = %upload.object.key(), attempts, %error, "failed to upload WAL object; retrying");
                 sleep(upload.backoff.next_jittered_delay()).await;
                 self.retry_queue.borrow_mut().push_back(upload);
                 self.writer.notify.notify();

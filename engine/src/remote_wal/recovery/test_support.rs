@@ -16,6 +16,7 @@ use sakia_remote::wal::frozen::ObjectIdentity;
 use sakia_remote::wal::pack::{BrokerSet, EnqueueResult, Packer, PackerConfig, ReadyRange};
 use sakia_store::SimulatedBucket;
 
+use crate::cluster::stores::StoreHandle;
 use crate::partition::bucket_state::BucketState;
 use crate::remote_wal::combiner::bucket::Bucket;
 
@@ -79,5 +80,5 @@ pub fn broker_config() -> BrokerConfig {
 
 /// Returns a client that uses the simulated bucket as bucket 0.
 pub fn connect(bucket: &SimulatedBucket) -> Rc<Bucket> {
-    Rc::new(Bucket::new(0, &bucket.client("one"), &broker_config().wal, BucketState::default()))
+    Rc::new(Bucket::new(0, &bucket.client("one"), StoreHandle::owned(), &broker_config().wal, BucketState::default()))
 }

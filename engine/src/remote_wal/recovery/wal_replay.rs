@@ -29,7 +29,7 @@ use sakia_remote::wal::scan::ScanControl;
 use sakia_remote::wal::seal::{SEAL_LENGTH, is_seal, seal};
 use sakia_remote::wal::stream_checkpoint::{Checkpoint, LogState, LogStates, decode};
 use sakia_remote::{ObjectKey, StoreError};
-use sakia_store::label::{LABEL_LENGTH, verify};
+use sakia_store::label::{LABEL_LENGTH, LabelError, verify};
 use sakia_store::pages::Pages;
 use tracing::{info, warn};
 
@@ -226,7 +226,10 @@ impl WalRecovery {
         // Read older objects. A partition that is absent from the checkpoint has no slices in them.
         pending.retain(|key| {
             let (replay, last) = (replays.get_mut(key), last_slices.get(key));
-            replay.zip(last).is_some_and(|(replay, last)| replay.scan.extend_to(last.end) == ScanControl::Continue)
+            replay.zip(last).is_some_and(|(replay, last)| {
+                // A slice from before the WAL epoch may reach beyond its start, if a transfer abandoned the upload.
+                last.object >= replay.first_object && replay.scan.extend_to(last.end) == ScanControl::Continue
+            })
         });
         let newest_of = |key: &TopicIdPartition| {
             let (replay, last) = (replays.get(key)?, last_slices.get(key)?);
@@ -293,7 +296,14 @@ impl StreamLocation {
     /// Verifies the bucket's label. In the wrong bucket the stream would appear empty and be sealed at its start.
     async fn verify_bucket(&self) -> Result<(), WalReadError> {
         let key = self.space.label();
-        let label = with_retries(request_deadline(), || self.bucket.recovery_store.get(&key, 0..LABEL_LENGTH)).await;
+        let get = async || {
+            let label = self.bucket.recovery_store.get(&key, 0..LABEL_LENGTH).await;
+            label.inspect_err(|error| self.bucket.handle.report_failure(error))
+        };
+        let label = with_retries(request_deadline(), get).await;
+        if self.bucket.handle.is_foreign() {
+            return Err(LabelError::Unlabeled { ours: self.bucket.index }.into());
+        }
         Ok(verify(label, self.bucket.index)?)
     }
 

@@ -43,7 +43,7 @@ impl Fixture {
         let quota = Arc::new(ByteRateQuota::new(QuotaConfig { bytes_per_second, window: Duration::ZERO }));
         let index_cache = RemoteIndexCache::new(Path::new("/data"), 1);
         let cache = RemoteReadCache::new(
-            Rc::new(bucket.client("broker")),
+            (Rc::new(bucket.client("broker")), StoreHandle::owned()),
             CAPACITY,
             quota,
             index_cache,

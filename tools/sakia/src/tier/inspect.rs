@@ -22,6 +22,7 @@ use sakia_remote::request::ListedObject;
 use sakia_remote::tiered::{SegmentManifest, SegmentPart, TieredKeySpace};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::ObjectStore;
+use sakia_store::ownership::exclusive_since_ms;
 use sakia_store::pages::{Pages, list_all};
 
 use super::{ClusterSnapshot, TieredPartition, name_of, unix_time};
@@ -68,6 +69,8 @@ pub(super) enum DifferenceKind {
     Orphan { segment: Option<Uuid>, age: Duration },
     /// The remaining objects of a partition of a deleted topic. The age is that of the newest object.
     DeletedTopic { objects: usize, bytes: u64, age: Duration },
+    /// Like `DeletedTopic`, but the objects may belong to another cluster with the same cluster ID.
+    UnknownTopic { objects: usize, bytes: u64 },
 }
 
 impl fmt::Display for Difference {
@@ -85,6 +88,12 @@ impl fmt::Display for Difference {
             DifferenceKind::Orphan { age, .. } => {
                 write!(f, "belongs to no segment, and was written {} ago", format_age(age))
             }
+            DifferenceKind::UnknownTopic { objects, bytes } => write!(
+                f,
+                "belongs to a deleted topic or to another cluster with this cluster ID: {objects} objects, {} MiB; \
+                 only `sakia store delete` deletes them",
+                bytes >> 20
+            ),
             DifferenceKind::DeletedTopic { objects, bytes, age } => write!(
                 f,
                 "remains from a deleted topic: {objects} objects, {} MiB, the last written {} ago; brokers \
@@ -148,14 +157,16 @@ pub(super) fn inspect_store(args: &StoreArgs, cluster: &mut ClusterSnapshot) -> 
         return Err(CliError::invalid(reason));
     }
     let (store, reads_records) = (opened.store, args.read_records);
+    let (prefix, cluster_id) = (opened.prefix, cluster.id.clone());
     run_on_shard(move || async move {
+        let since_ms = exclusive_since_ms(&store, &prefix, &cluster_id).await?;
         let inspector = Inspector { store: Rc::new(store), space };
         let mut differences = Vec::new();
         for known in &known {
             differences.extend(inspector.check_partition(known).await?);
         }
         for (key, topic) in &deleted {
-            differences.extend(inspector.check_deleted_topic(*key, topic).await?);
+            differences.extend(inspector.check_deleted_topic(*key, topic, since_ms).await?);
         }
         // Read the records last, because it can take hours and the metadata is stale by then.
         for known in known.iter().filter(|_| reads_records) {
@@ -192,7 +203,7 @@ pub(super) fn retain_current(
             DifferenceKind::Orphan { segment, age } => {
                 age >= elapsed && segment.and_then(since).is_none() && topic_exists()
             }
-            DifferenceKind::DeletedTopic { .. } => !topic_exists(),
+            DifferenceKind::DeletedTopic { .. } | DifferenceKind::UnknownTopic { .. } => !topic_exists(),
         }
     };
     differences.into_iter().filter(is_present).collect()
@@ -324,14 +335,23 @@ impl Inspector {
         Ok(differences)
     }
 
-    /// Summarizes the remaining objects of a partition of a deleted topic.
-    async fn check_deleted_topic(&self, key: TopicIdPartition, topic: &str) -> Result<Option<Difference>, StoreError> {
+    /// Summarizes the remaining objects of a partition of a deleted topic. They are known to be this cluster's only if
+    /// they were written after `since_ms`.
+    async fn check_deleted_topic(
+        &self,
+        key: TopicIdPartition,
+        topic: &str,
+        since_ms: Option<i64>,
+    ) -> Result<Option<Difference>, StoreError> {
         let prefix = self.space.partition_prefix(&key);
         let listed = list(&*self.store, &prefix).await?;
         let newest_ms = listed.iter().map(|object| object.modified_ms).max();
         Ok(newest_ms.map(|newest_ms| {
             let bytes = listed.iter().map(|object| object.length).sum();
-            let kind = DifferenceKind::DeletedTopic { objects: listed.len(), bytes, age: age_of(newest_ms) };
+            let kind = match since_ms.is_some_and(|since_ms| newest_ms >= since_ms) {
+                true => DifferenceKind::DeletedTopic { objects: listed.len(), bytes, age: age_of(newest_ms) },
+                false => DifferenceKind::UnknownTopic { objects: listed.len(), bytes },
+            };
             let partition = format!("{topic}-{}", key.partition);
             Difference { key, partition, object: ObjectKey::new(&prefix), kind }
         }))
@@ -538,7 +558,7 @@ mod tests {
 
             let stored = list_partitions(&bucket.client("tool"), &space).await.expect("the store responds");
             assert_eq!(stored, BTreeSet::from([known.key]));
-            let left = inspector.check_deleted_topic(known.key, "cold").await.expect("the store responds");
+            let left = inspector.check_deleted_topic(known.key, "cold", Some(0)).await.expect("the store responds");
             let timestamp = left.expect("objects remain").to_string();
             assert!(
                 timestamp.starts_with("cold-0: ") && timestamp.contains("4 objects, 0 MiB, the last written 0 h ago")

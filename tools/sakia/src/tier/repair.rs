@@ -240,7 +240,8 @@ fn is_deletable(difference: &Difference, complete: &BTreeSet<TopicIdPartition>, 
         DifferenceKind::Missing { .. }
         | DifferenceKind::Corrupt { .. }
         | DifferenceKind::Unindexed { .. }
-        | DifferenceKind::Unfinished { .. } => false,
+        | DifferenceKind::Unfinished { .. }
+        | DifferenceKind::UnknownTopic { .. } => false,
     }
 }
 

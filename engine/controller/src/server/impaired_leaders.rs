@@ -1,0 +1,112 @@
+//! Moves leadership away from brokers that cannot use their object stores or their disks.
+//!
+//! A leadership moves only if the impairments of both the leader and its successor have been unchanged for
+//! [`SETTLE_TIME`]. Every broker checks its own stores as soon as another one reports a failure, so an outage that
+//! affects all of them moves nothing, and neither does its end. See docs/design/store-failures.md.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::{Instant, now, sleep};
+use sakia_metadata::Image;
+use sakia_metadata::image::{PartitionImage, TopicImage};
+use sakia_metadata::impairment::{Handicap, Impairments};
+use sakia_metadata::store_claim::StoreId;
+use sakia_protocol::ids::{BrokerEpoch, BrokerId};
+use tracing::{debug, info};
+
+use super::ControllerApi;
+use super::elect_leaders::ELECTIONS_PER_ENTRY_MAX;
+use crate::command::{LeaderReplacement, ReplaceImpairedLeaders};
+
+/// How long a broker's impairments must be unchanged before the controller acts on them. It exceeds the time in which
+/// a broker notices that a store has failed or recovered.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+
+/// The interval at which the impairments are compared.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The minimum interval between two searches for partitions to move.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// What an active broker has reported, and since when.
+type Report = ((BrokerEpoch, Impairments), Instant);
+
+impl ControllerApi {
+    /// Replaces impaired leaders while this controller is active.
+    pub(super) async fn run_impaired_leader_loop(self: Rc<Self>) {
+        let mut reports: BTreeMap<BrokerId, Report> = BTreeMap::new();
+        let mut next_search = now();
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if !self.controller.is_active() {
+                reports.clear();
+                continue;
+            }
+            let (image, at) = (self.controller.image(), now());
+            reports = update_reports(&reports, &image, at);
+            let settled = reports.iter().filter(|(_, (_, since))| at - *since >= SETTLE_TIME);
+            let settled: BTreeSet<BrokerId> = settled.map(|(broker, _)| *broker).collect();
+            if at < next_search || !image.impairments.keys().any(|broker| settled.contains(broker)) {
+                continue;
+            }
+            next_search = at + SEARCH_INTERVAL;
+            let replacements = plan_replacements(&image, &settled);
+            // The image is copied on write, so it must not be held while entries are applied.
+            drop(image);
+            for partitions in replacements.chunks(ELECTIONS_PER_ENTRY_MAX) {
+                match self.controller.propose(ReplaceImpairedLeaders { partitions: partitions.to_vec() }).await {
+                    Ok(_) => info!(partitions = partitions.len(), "moving leadership away from impaired brokers"),
+                    Err(error) => debug!(%error, "failed to move leadership away from impaired brokers"),
+                }
+            }
+        }
+    }
+}
+
+fn update_reports(previous: &BTreeMap<BrokerId, Report>, image: &Image, at: Instant) -> BTreeMap<BrokerId, Report> {
+    let active = image.brokers.iter().filter(|(_, broker)| broker.is_active());
+    let reports = active.map(|(&id, broker)| {
+        let state = (broker.epoch, image.impairments_of(id));
+        (id, previous.get(&id).copied().filter(|(known, _)| *known == state).unwrap_or((state, at)))
+    });
+    reports.collect()
+}
+
+/// Returns the partitions for which one of the `settled` brokers leads and another one has less of a handicap.
+fn plan_replacements(image: &Image, settled: &BTreeSet<BrokerId>) -> Vec<LeaderReplacement> {
+    let mut replacements = Vec::new();
+    for topic in image.topics() {
+        for (key, partition) in topic.keys().zip(&topic.partitions) {
+            let is_impaired = |leader: &BrokerId| image.impairments.contains_key(leader) && settled.contains(leader);
+            let Some(leader) = partition.leader.filter(is_impaired) else { continue };
+            if partition.wal_ack != topic.wal_ack() && !partition.is_offline() {
+                // A transfer would delay the switch of the ack mode, which may be the operator's remedy.
+                continue;
+            }
+            let rank = |broker: &BrokerId| (handicap(image, *broker, topic, partition), !partition.in_isr(*broker));
+            let candidates = partition.replicas.iter().copied().filter(|broker| {
+                let is_eligible = partition.in_isr(*broker) || partition.is_offline();
+                is_eligible && settled.contains(broker) && !partition.offline_replicas.contains(broker)
+            });
+            let successor = candidates.min_by_key(rank).filter(|to| rank(to).0 < rank(&leader).0);
+            replacements.extend(successor.map(|to| LeaderReplacement {
+                key,
+                leader_epoch: partition.leader_epoch,
+                to,
+            }));
+        }
+    }
+    replacements
+}
+
+/// Like [`Image::handicap`], but a leader that has yet to open its WAL epoch also needs its predecessor's bucket.
+fn handicap(image: &Image, broker: BrokerId, topic: &TopicImage, partition: &PartitionImage) -> Handicap {
+    let needed = partition.wal_epochs.last().filter(|_| partition.is_offline());
+    let bucket = needed.map_or(Impairments::NONE, |epoch| Impairments::of_store(StoreId::Wal(epoch.bucket)));
+    if image.impairments_of(broker).intersects(bucket) {
+        return Handicap::NoWrites;
+    }
+    image.handicap(broker, topic, partition.wal_ack)
+}

@@ -1,0 +1,222 @@
+//! Checks that one object store belongs to the cluster and accepts this broker's writes.
+//!
+//! A store is checked at startup, after a failed request, when another broker reports a failure, and then every second
+//! until it passes. A healthy cluster sends no further requests for this.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_io::sync::select::{Either, either};
+use sakia_io::{TaskPriority, now, sleep, spawn, timeout};
+use sakia_metadata::feature::FormatLevel;
+use sakia_metadata::impairment::Impairments;
+use sakia_metadata::store_claim::{StoreClaim, StoreId};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, Uuid};
+use sakia_remote::key::{KeySpace, normalize_prefix};
+use sakia_remote::owner::{MARKER_CONTENTS, marker_key, marker_name};
+use sakia_remote::request::{CreateOnly, Put};
+use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::StoreFuture;
+use sakia_store::label::{self, LABEL_LENGTH, LabelError};
+
+use super::handle::Ownership;
+use super::problem_log::{Problem, ProblemLog};
+use super::{MonitoredStore, POLL_INTERVAL, STALL_TIMEOUT};
+use crate::cluster::context::ClusterContext;
+use crate::cluster::lifecycle::BrokerLifecycle;
+
+/// The minimum interval between the starts of two checks that failures cause.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The poll interval while the broker waits for metadata, which delays its first upload.
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The timeout of one request. It bounds the time to notice that a store which hung has recovered.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The number of attempts of a request that fails quickly, and the delay between them.
+const ATTEMPTS: u32 = 3;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// What the cluster metadata says about the store.
+#[derive(Clone, PartialEq, Eq)]
+enum Expectation {
+    /// The broker has no metadata yet.
+    Unknown,
+    /// No broker has claimed the store, and this registration may do so.
+    Unclaimed(BrokerEpoch),
+    /// The cluster's format level does not allow claims.
+    Unclaimable,
+    Claimed(StoreClaim),
+}
+
+/// The task that checks one store.
+pub(super) struct StoreChecker {
+    store: Rc<MonitoredStore>,
+    context: Rc<ClusterContext>,
+    lifecycle: Rc<BrokerLifecycle>,
+    log: ProblemLog,
+    /// The marker that this broker has written and proposed, until the store is claimed.
+    proposed: Option<ObjectKey>,
+    /// The impairments of the other brokers at the last poll.
+    peers: BTreeMap<BrokerId, Impairments>,
+}
+
+impl StoreChecker {
+    pub(super) fn new(store: Rc<MonitoredStore>, context: Rc<ClusterContext>, lifecycle: Rc<BrokerLifecycle>) -> Self {
+        Self { log: ProblemLog::new(store.clone()), store, context, lifecycle, proposed: None, peers: BTreeMap::new() }
+    }
+
+    pub(super) async fn run(mut self) {
+        let (store, mut needs_probe, mut reported) = (self.store.clone(), true, None);
+        loop {
+            let (expectation, started_at) = (self.expectation(), now());
+            let problem = {
+                let mut check = pin!(self.check(&expectation, needs_probe));
+                match either(check.as_mut(), sleep(STALL_TIMEOUT)).await {
+                    Either::Left(result) => result.err(),
+                    Either::Right(()) => {
+                        store.handle.update(|status| status.is_failing = true);
+                        check.await.err()
+                    }
+                }
+            };
+            store.handle.update(|status| status.is_failing = matches!(problem, Some(Problem::Unavailable(_))));
+            self.log.update(problem.as_ref(), reported.take());
+            needs_probe = problem.is_some();
+            loop {
+                let is_waiting = matches!(expectation, Expectation::Unknown | Expectation::Unclaimed(_));
+                sleep(if is_waiting && !needs_probe { STARTUP_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+                reported = store.handle.take_failure().or(reported);
+                needs_probe |= self.has_peer_failed() || reported.is_some();
+                if self.expectation() != expectation || (needs_probe && now() - started_at >= RECHECK_INTERVAL) {
+                    break;
+                }
+            }
+        }
+    }
+
+    fn expectation(&self) -> Expectation {
+        let image = self.context.image.borrow();
+        if let Some(claim) = image.stores.get(&self.store.id) {
+            return Expectation::Claimed(claim.clone());
+        }
+        match self.context.broker_epoch().filter(|epoch| image.index.get() >= epoch.get()) {
+            None => Expectation::Unknown,
+            Some(_) if image.format_level() < FormatLevel::V2 => Expectation::Unclaimable,
+            Some(epoch) => Expectation::Unclaimed(epoch),
+        }
+    }
+
+    /// Returns whether another broker has reported a new failure since the last call. An idle broker must find out
+    /// whether it is affected too, before the controller makes it a successor.
+    fn has_peer_failed(&mut self) -> bool {
+        let mut peers = self.context.image.borrow().impairments.clone();
+        peers.remove(&self.context.broker_id());
+        let has_failed = peers.iter().any(|(broker, impairments)| self.peers.get(broker) != Some(impairments));
+        self.peers = peers;
+        has_failed
+    }
+
+    async fn check(&mut self, expectation: &Expectation, needs_probe: bool) -> Result<(), Problem> {
+        let result = self.check_ownership(expectation).await;
+        let ownership = match &result {
+            Ok(ownership) => *ownership,
+            Err(Problem::Unavailable(_)) => Ownership::Unknown,
+            Err(Problem::NoMarker { .. } | Problem::WrongLabel(_)) => Ownership::Foreign,
+        };
+        if ownership != Ownership::Unknown {
+            self.store.handle.update(|status| status.ownership = ownership);
+        }
+        result?;
+        if needs_probe {
+            let broker = self.context.broker_id();
+            let key = ObjectKey::new(&format!("{}probe/broker-{broker}", normalize_prefix(&self.store.prefix)));
+            self.put(&key).await?;
+            self.delete_later(key);
+        }
+        Ok(())
+    }
+
+    async fn check_ownership(&mut self, expectation: &Expectation) -> Result<Ownership, Problem> {
+        match expectation {
+            Expectation::Unknown => Ok(Ownership::Unknown),
+            Expectation::Unclaimable => self.check_label().await.map(|()| Ownership::Owned),
+            Expectation::Unclaimed(epoch) => {
+                self.check_label().await?;
+                let incarnation = self.context.image.borrow().incarnation;
+                let key = marker_key(&self.store.prefix, &self.marker(incarnation, *epoch));
+                self.put(&key).await?;
+                self.proposed = Some(key);
+                self.lifecycle.claim_store(self.store.id, *epoch, self.store.handle.url());
+                Ok(Ownership::Unknown)
+            }
+            Expectation::Claimed(claim) => {
+                let marker = self.marker(claim.incarnation, claim.broker_epoch);
+                let key = marker_key(&self.store.prefix, &marker);
+                if let Some(superseded) = self.proposed.take().filter(|proposed| *proposed != key) {
+                    self.delete_later(superseded);
+                }
+                match request(|| self.store.client.get(&key, 0..1)).await {
+                    Ok(_) | Err(StoreError::OutOfRange { .. }) => Ok(Ownership::Owned),
+                    Err(StoreError::NotFound) => Err(Problem::NoMarker { marker, claimed_url: claim.url.clone() }),
+                    Err(error) => Err(error.into()),
+                }
+            }
+        }
+    }
+
+    /// Recognizes a WAL bucket that the cluster used before it could claim stores. If a WAL epoch refers to the bucket,
+    /// the writer of that epoch has labelled it.
+    async fn check_label(&self) -> Result<(), Problem> {
+        let StoreId::Wal(index) = self.store.id else { return Ok(()) };
+        let incarnation = {
+            let image = self.context.image.borrow();
+            let mut epochs = image.partitions().flat_map(|(_, partition)| &partition.wal_epochs);
+            epochs.find(|epoch| epoch.bucket == index).map(|epoch| epoch.incarnation)
+        };
+        let Some(incarnation) = incarnation else { return Ok(()) };
+        let key = KeySpace::new(&self.store.prefix, &incarnation.to_string()).label();
+        match label::verify(request(|| self.store.client.get(&key, 0..LABEL_LENGTH)).await, index) {
+            Ok(()) => Ok(()),
+            Err(LabelError::Store(error)) => Err(error.into()),
+            Err(error) => Err(Problem::WrongLabel(error)),
+        }
+    }
+
+    fn marker(&self, incarnation: Uuid, broker_epoch: BrokerEpoch) -> String {
+        marker_name(&self.context.image.borrow().cluster_id, incarnation, &self.store.id.name(), broker_epoch)
+    }
+
+    async fn put(&self, key: &ObjectKey) -> Result<(), StoreError> {
+        let put =
+            Put { key: key.clone(), parts: vec![Bytes::from_static(MARKER_CONTENTS)], create_only: CreateOnly::No };
+        request(|| self.store.client.put(put.clone())).await
+    }
+
+    /// Deletes an object that does no harm if it remains.
+    fn delete_later(&self, key: ObjectKey) {
+        let deletion = self.store.client.delete(vec![key]);
+        spawn(TaskPriority::Background, async move { drop(deletion.await) }).detach();
+    }
+}
+
+/// Sends a request, and repeats it after a brief failure, so that a single lost request does not count as an outage.
+async fn request<T>(send: impl Fn() -> StoreFuture<T>) -> Result<T, StoreError> {
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        match timeout(REQUEST_TIMEOUT, send()).await.unwrap_or_else(|_| Err(StoreError::timeout(REQUEST_TIMEOUT))) {
+            Err(
+                StoreError::Transient { .. }
+                | StoreError::Unknown { timed_out: false, .. }
+                | StoreError::InvalidResponse { .. }
+                | StoreError::Conflict,
+            ) if attempts < ATTEMPTS => sleep(RETRY_DELAY).await,
+            result => return result,
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! `sakia store`: lists and deletes what clusters have left in an object store, and moves a cluster to a new location.
+//!
+//! Brokers never delete the objects of another cluster or of an earlier incarnation. These commands work on the store
+//! alone, so they also work after the cluster that wrote the objects is gone.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Subcommand;
+use sakia_engine::tiered_storage::with_retry;
+use sakia_remote::key::normalize_prefix;
+use sakia_remote::owner::{MARKER_CONTENTS, OWNERS_DIR, marker_key, parse_marker_name};
+use sakia_remote::request::{CreateOnly, Put};
+use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::ObjectStore;
+use sakia_store::open::OpenedStore;
+use sakia_store::pages::{Pages, clock_ms, delete_all};
+use serde_json::json;
+
+use crate::OutputArgs;
+use crate::error::CliError;
+use crate::output::{self, print, row, table};
+use crate::store::{block_on_shard, open};
+
+/// A directory with a newer object may be in use. Running brokers rewrite their WAL labels every hour.
+const IN_USE_WITHIN: Duration = Duration::from_hours(2);
+
+#[derive(Subcommand)]
+pub(crate) enum StoreCommand {
+    /// Show the directories under a prefix: one per cluster in tiered storage, and one per incarnation in a WAL bucket
+    List {
+        /// URL of one store, as in remote.wal.storage.url or remote.log.storage.url
+        url: String,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Delete a directory that another cluster or an earlier incarnation has left behind
+    Delete {
+        /// URL of one store, as in remote.wal.storage.url or remote.log.storage.url
+        url: String,
+        /// A directory that `sakia store list` shows, or CLUSTER_ID/TOPIC_ID for one topic in tiered storage
+        #[arg(allow_hyphen_values = true)]
+        directory: String,
+        /// Delete the objects instead of only counting them
+        #[arg(long)]
+        execute: bool,
+        /// Delete even if an object was written in the last two hours
+        #[arg(long, requires = "execute")]
+        force: bool,
+    },
+    /// Make a location one of a cluster's stores, by writing the ownership marker that its brokers look for
+    Claim {
+        /// URL of the new location
+        url: String,
+        /// The marker, as brokers log it when they do not find it
+        marker: String,
+    },
+}
+
+/// The objects of one directory.
+#[derive(Clone, Copy, Default)]
+struct Usage {
+    objects: u64,
+    bytes: u64,
+    /// By the store's clock.
+    newest_ms: i64,
+}
+
+/// The contents of a prefix.
+#[derive(Default)]
+struct Survey {
+    dirs: BTreeMap<String, Usage>,
+    /// The cluster ID for each cluster ID and incarnation that an ownership marker names.
+    clusters: BTreeMap<String, String>,
+    now_ms: i64,
+}
+
+pub(crate) fn run(command: StoreCommand) -> Result<(), CliError> {
+    match command {
+        StoreCommand::List { url, output } => list(&url, &output),
+        StoreCommand::Delete { url, directory, execute, force } => delete(&url, &directory, execute, force),
+        StoreCommand::Claim { url, marker } => claim(&url, marker),
+    }
+}
+
+fn list(url: &str, output: &OutputArgs) -> Result<(), CliError> {
+    let found = with_store(url, async |store, root| survey(store, &root, "").await)?;
+    let dirs = || found.dirs.iter();
+    let entry = |(name, usage): (&String, &Usage)| {
+        let (cluster, Usage { objects, bytes, newest_ms }) = (found.cluster_of(name), usage);
+        json!({ "directory": name, "cluster": cluster, "objects": objects, "bytes": bytes, "newest_ms": newest_ms })
+    };
+    print(output.format(), &dirs().map(entry).collect(), || {
+        let mut rows = vec![row([&"DIRECTORY", &"CLUSTER", &"OBJECTS", &"BYTES", &"LAST WRITE"])];
+        rows.extend(dirs().map(|(name, usage)| {
+            let (cluster, minutes) = (output::or_none(found.cluster_of(name)), found.age(usage).as_secs() / 60);
+            row([name, &cluster, &usage.objects, &usage.bytes, &format!("{} h {} min ago", minutes / 60, minutes % 60)])
+        }));
+        table(&rows)
+    })
+}
+
+fn delete(url: &str, directory: &str, execute: bool, force: bool) -> Result<(), CliError> {
+    let dir = normalize_prefix(directory);
+    if dir_of(&dir).is_none() {
+        return Err(CliError::invalid("name one of the directories that `sakia store list` shows"));
+    }
+    let within = dir.clone();
+    let found = with_store(url, async move |store, root| survey(store, &root, &within).await)?;
+    let Some(usage) = found.dirs.values().next() else {
+        return Err(CliError::failed(format!("{url} has no objects in {dir}")));
+    };
+    let summary = format!("{} objects ({} bytes) in {dir}", usage.objects, usage.bytes);
+    if !execute {
+        return output::write(&format!("would delete {summary}; add --execute to delete them\n"));
+    }
+    if found.age(usage) < IN_USE_WITHIN && !force {
+        return Err(CliError::failed(format!(
+            "{dir} was written in the last two hours, so a running cluster may need it; --force deletes it anyway"
+        )));
+    }
+    with_store(url, async move |store, root| {
+        with_retry(async || delete_all(store, &format!("{root}{dir}")).await).await
+    })?;
+    output::write(&format!("deleted {summary}\n"))
+}
+
+fn claim(url: &str, marker: String) -> Result<(), CliError> {
+    let Some((cluster_id, _)) = parse_marker_name(&marker) else {
+        return Err(CliError::invalid(format!("{marker:?} is not an ownership marker; copy it from a broker's log")));
+    };
+    let done = format!("{url} now belongs to cluster {cluster_id}\n");
+    with_store(url, async move |store, root| {
+        let parts = vec![Bytes::from_static(MARKER_CONTENTS)];
+        store.put(Put { key: marker_key(&root, &marker), parts, create_only: CreateOnly::No }).await
+    })?;
+    output::write(&done)
+}
+
+/// Opens the store and calls `work` with it and with its normalized prefix.
+fn with_store<T: Send + 'static>(
+    url: &str,
+    work: impl AsyncFnOnce(&dyn ObjectStore, String) -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, CliError> {
+    let OpenedStore { store, prefix, .. } = open(url)?;
+    let result = block_on_shard(move || async move { work(&store, normalize_prefix(&prefix)).await })?;
+    result.map_err(|error| CliError::failed(format!("{url}: {error}")))
+}
+
+/// Sums the objects below `root` whose relative keys start with `within`, by directory.
+async fn survey(store: &dyn ObjectStore, root: &str, within: &str) -> Result<Survey, StoreError> {
+    let (mut found, prefix) = (Survey::default(), format!("{root}{within}"));
+    let mut pages = Pages::new(store, &prefix);
+    while let Some(page) = pages.next().await? {
+        for object in &page {
+            let name = object.key.as_str().strip_prefix(root).unwrap_or_default();
+            if let Some((cluster_id, incarnation)) = parse_marker_name(name) {
+                let dirs = [cluster_id.to_owned(), incarnation.to_string()];
+                found.clusters.extend(dirs.map(|dir| (dir, cluster_id.to_owned())));
+            }
+            let Some(dir) = dir_of(name) else { continue };
+            let usage = found.dirs.entry(dir.to_owned()).or_default();
+            usage.objects += 1;
+            usage.bytes += object.length;
+            usage.newest_ms = usage.newest_ms.max(object.modified_ms);
+        }
+    }
+    found.now_ms = clock_ms(store, ObjectKey::new(&format!("{root}probe/now"))).await?;
+    Ok(found)
+}
+
+/// Returns the directory of one cluster or incarnation that contains the key `name`, which is relative to the prefix.
+fn dir_of(name: &str) -> Option<&str> {
+    // These directories are shared, and have one for each cluster ID and incarnation.
+    let depth = if [OWNERS_DIR, "backups"].contains(&name.split('/').next()?) { 3 } else { 1 };
+    name.match_indices('/').nth(depth - 1).map(|(end, _)| &name[..end])
+}
+
+impl Survey {
+    fn cluster_of<'a>(&'a self, dir: &'a str) -> Option<&'a str> {
+        dir.split('/').nth(1).or_else(|| self.clusters.get(dir).map(String::as_str))
+    }
+
+    fn age(&self, usage: &Usage) -> Duration {
+        Duration::from_millis(u64::try_from(self.now_ms - usage.newest_ms).unwrap_or(0))
+    }
+}
