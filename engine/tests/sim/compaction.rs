@@ -12,6 +12,7 @@ use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 use crate::checks::wait_full_isr;
 use crate::client::KafkaClient;
 use crate::cluster::{Cluster, ClusterSpec, Node};
+use crate::dynamic_config::set_default;
 use crate::history::TopicPartition;
 
 const TOPIC: &str = "table";
@@ -138,6 +139,18 @@ fn follower_catches_up_across_gaps_and_takes_over() {
         table.assert_compacted();
         assert_eq!(run(&table.cluster, async |kafka| offset_of(kafka, LATEST).await), 170);
     }
+}
+
+#[test]
+fn raising_the_cleaners_rate_dynamically_speeds_up_a_pass_in_progress() {
+    const KEY: &str = "log.cleaner.io.max.bytes.per.second";
+    let mut table = Table::new(ClusterSpec::default(), "false");
+    set_default(&table.cluster, KEY, "1");
+    table.write(100);
+    table.cluster.world.run_for(5 * SECOND);
+    assert_eq!(table.cluster.metric("sakia_log_cleaner_passes_total", ""), 0);
+    set_default(&table.cluster, KEY, "100000000");
+    table.assert_compacted();
 }
 
 #[test]

@@ -26,7 +26,6 @@ const KEYS: &[(&str, &[&str])] = &[
     ("remote.wal.adaptive.enable", &["true", "false"]),
     ("remote.wal.compression.type", &["lz4", "zstd"]),
     ("log.remote.wal.storage.enable", &["true", "false"]),
-    ("log.roll.ms", &["500", "3600000"]),
     ("log.index.interval.bytes", &["0", "1000"]),
     ("log.flush.interval.messages", &["1", "50"]),
     ("log.cleaner.backoff.ms", &["10", "300"]),
@@ -35,6 +34,9 @@ const KEYS: &[(&str, &[&str])] = &[
     ("remote.log.manager.copier.thread.pool.size", &["1", "100"]),
     ("remote.log.index.file.cache.total.size.bytes", &["1", "1000000"]),
 ];
+
+/// Rolling lets the cleaner compact the coordinators' topics, so the checkers must expect that or not read them.
+const ROLL_KEY: (&str, &[&str]) = ("log.roll.ms", &["500", "3600000"]);
 
 /// A change of one key.
 #[derive(Clone, Copy, Debug)]
@@ -83,12 +85,14 @@ impl Scenario {
         }
         // A power loss needs a minimum of 2, and planned transfers need a minimum of 1.
         let is_minimum_free = !self.is_planned && self.spec.configs.iter().all(|(name, _)| *name != MIN_INSYNC);
+        let may_roll = !self.internal_topics.is_empty() || (!self.commits && self.transactions.is_empty());
+        let keys: Vec<_> = KEYS.iter().copied().chain(may_roll.then_some(ROLL_KEY)).collect();
         for _ in 0..random.within(2..12) {
             let via = i32::try_from(random.index(self.spec.brokers) + 1).expect("value fits the target type");
             let change = if is_minimum_free && random.ratio(1, 4) {
                 ConfigChange { via, ..ConfigChange::cluster_default(MIN_INSYNC, random.pick::<&str>(&["1", "2"])) }
             } else {
-                let (name, values) = *random.pick(KEYS);
+                let (name, values) = *random.pick(&keys);
                 let value = Some(*random.pick(values)).filter(|_| random.ratio(5, 6));
                 ConfigChange { via, is_per_broker: random.ratio(1, 2), name, value }
             };
