@@ -1,5 +1,7 @@
 //! The internal topics and the restrictions that apply to them.
 
+use sakia_metadata::Image;
+use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
 
 /// The topic that stores consumer groups and their committed offsets.
@@ -10,6 +12,16 @@ pub const TRANSACTION_STATE_TOPIC: &str = "__transaction_state";
 
 /// The topic that describes uploaded WAL objects for tools and other readers (R24).
 pub const WAL_METADATA_TOPIC: &str = "__remote_wal_log_metadata";
+
+/// Returns the partition of [`WAL_METADATA_TOPIC`] that `broker` writes to, if it exists.
+///
+/// The broker keeps the partition's log even while a stand-in is its only replica (R24).
+#[must_use]
+pub fn wal_metadata_partition_of(image: &Image, broker: BrokerId) -> Option<TopicIdPartition> {
+    let topic = image.topic_named(WAL_METADATA_TOPIC)?;
+    let partition = *image.metadata_partitions.get(&broker)?;
+    (partition.index() < topic.partitions.len()).then_some(TopicIdPartition { topic_id: topic.id, partition })
+}
 
 /// Returns whether the topic stores the state of coordinators, which replay it from the start.
 #[must_use]

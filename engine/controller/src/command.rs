@@ -16,6 +16,7 @@ use sakia_metadata::image::{
     BrokerImage, ConfigResource, Configs, FeatureRange, IsrMember, LeaderRecovery, Listener, WalAck,
 };
 use sakia_metadata::impairment::Impairments;
+use sakia_metadata::leader_ranking::PREFERRED_LEADER_RACKS;
 use sakia_metadata::store_claim::StoreId;
 use sakia_metadata::wire::{Cursor, Wire, WireError, malformed, wire_choice, wire_kinds, wire_struct};
 use sakia_protocol::ids::{
@@ -51,7 +52,7 @@ pub enum Command {
     UnfenceBroker(UnfenceBroker),
     /// Moves leaderships away from a broker that is shutting down.
     ControlledShutdown(ControlledShutdown),
-    /// Unregisters a broker permanently.
+    /// Unregisters a broker. Its replicas stay assigned to its ID.
     RemoveBroker(RemoveBroker),
     /// Creates a topic.
     CreateTopic(CreateTopic),
@@ -244,7 +245,7 @@ pub struct ElectLeaders {
 /// Kafka's election types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ElectionType {
-    /// Type 0 elects the first replica if it is in sync. The controller asks the current leader to transfer leadership.
+    /// Type 0 elects the preferred replica if it is in sync. The controller asks the leader to transfer leadership.
     Preferred,
     /// Type 1 elects any live replica of a leaderless partition, or lets a leader that is blocked in WAL recovery skip
     /// the missing objects. This can lose records.
@@ -642,7 +643,19 @@ wire_kinds!(Command, "command", {
 impl Command {
     /// Returns the lowest format level at which the command may be written to the log.
     #[must_use]
-    pub const fn format_level(&self) -> FormatLevel {
+    pub fn format_level(&self) -> FormatLevel {
+        // The previous release would ignore the key, and would therefore elect other leaders than this one.
+        let sets_leader_racks = match self {
+            Self::CreateTopic(command) => command.configs.contains_key(PREFERRED_LEADER_RACKS),
+            Self::SetConfigs(command) => command
+                .changes
+                .iter()
+                .any(|change| change.name == PREFERRED_LEADER_RACKS && change.operation != ConfigOperation::Delete),
+            _ => false,
+        };
+        if sets_leader_racks {
+            return FormatLevel::V2;
+        }
         // `UpdateFeatures` is the command that leaves level 1.
         if self.kind() <= 22 { FormatLevel::V1 } else { FormatLevel::V2 }
     }

@@ -16,6 +16,7 @@ use sakia_metadata::image::{
     BrokerImage, BrokerState, Image, IsrMember, LeaderRecovery, PartitionImage, TopicImage, WalAck, WalEpoch,
 };
 use sakia_metadata::impairment::{Handicap, Impairments};
+use sakia_metadata::leader_ranking::LeaderRanking;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Offset};
 
 use crate::apply::reassignments;
@@ -84,7 +85,8 @@ impl<'a> Brokers<'a> {
 
 /// The topic configuration that affects elections.
 #[derive(Clone, Copy)]
-pub(crate) struct ElectionConfig {
+pub(crate) struct ElectionConfig<'a> {
+    pub(crate) ranking: LeaderRanking<'a>,
     pub(crate) min_insync: usize,
     pub(crate) unclean: UncleanElection,
     pub(crate) is_tiered: bool,
@@ -97,15 +99,15 @@ pub(crate) enum UncleanElection {
     Enabled,
 }
 
-impl ElectionConfig {
+impl<'a> ElectionConfig<'a> {
     /// Resolves each value from the topic override, then the dynamic cluster default, then Kafka's default.
-    pub(crate) fn of(image: &Image, topic: &TopicImage) -> Self {
+    pub(crate) fn of(image: &'a Image, topic: &'a TopicImage) -> Self {
         let min_insync =
             image.topic_config(topic, MIN_INSYNC_REPLICAS).and_then(|text| text.trim().parse().ok()).unwrap_or(1);
         let allowed =
             image.topic_config(topic, UNCLEAN_ELECTION).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"));
         let unclean = if allowed { UncleanElection::Enabled } else { UncleanElection::Disabled };
-        Self { min_insync, unclean, is_tiered: topic.is_tiered() }
+        Self { ranking: LeaderRanking::new(image, &topic.configs), min_insync, unclean, is_tiered: topic.is_tiered() }
     }
 }
 
@@ -225,16 +227,19 @@ pub(crate) fn next_partition_state(
     Some(after)
 }
 
-/// Returns the state of a new partition, in which all active replicas are in sync and the first of them leads,
+/// Returns the state of a new partition, in which all active replicas are in sync and the best ranked of them leads,
 /// unless it cannot acknowledge writes and another one can.
 pub(crate) fn initial_partition_state(
     replicas: &[BrokerId],
     wal_ack: WalAck,
+    ranking: LeaderRanking<'_>,
     brokers: &Brokers<'_>,
 ) -> Option<PartitionImage> {
     let isr: Vec<IsrMember> = replicas.iter().filter_map(|&broker| brokers.candidate(broker)).collect();
-    let leader =
-        isr.iter().map(|member| member.broker).min_by_key(|broker| brokers.handicap(*broker, wal_ack, false))?;
+    let leader = isr
+        .iter()
+        .map(|member| member.broker)
+        .min_by_key(|broker| (brokers.handicap(*broker, wal_ack, false), ranking.rank(*broker)))?;
     Some(PartitionImage {
         replicas: replicas.to_vec(),
         isr,
@@ -282,10 +287,11 @@ fn elect(
     if before.unsealed_wal_epoch().is_some_and(|wal_epoch| brokers.is_owner_unfenced(wal_epoch)) {
         return;
     }
+    let ranked = rules.ranking.order(&after.replicas);
     let in_sync = |broker: &BrokerId| after.in_isr(*broker) && brokers.candidate(*broker).is_some();
     let stays = target.or(before.leader).filter(in_sync);
     let handicap = |broker: &BrokerId| brokers.handicap(*broker, before.wal_ack, rules.is_tiered);
-    if let Some(leader) = stays.or_else(|| after.replicas.iter().copied().filter(in_sync).min_by_key(handicap)) {
+    if let Some(leader) = stays.or_else(|| ranked.iter().copied().filter(in_sync).min_by_key(handicap)) {
         after.leader = Some(leader);
         return;
     }
@@ -293,7 +299,7 @@ fn elect(
     let live = |broker: &BrokerId| brokers.candidate(*broker).filter(|_| !offline.contains(broker));
     if before.wal_ack == WalAck::Object {
         let rank = |member: &IsrMember| (handicap(&member.broker), after.wiped_replicas.contains(&member.broker));
-        let member = after.replicas.iter().filter_map(live).min_by_key(rank);
+        let member = ranked.iter().filter_map(live).min_by_key(rank);
         after.leader = member.map(|member| member.broker);
         if let Some(member) = member {
             after.isr = vec![member];
@@ -301,7 +307,7 @@ fn elect(
         }
         return;
     }
-    if let Some(member) = after.replicas.iter().filter(|broker| after.elr.contains(broker)).find_map(live) {
+    if let Some(member) = ranked.iter().filter(|broker| after.elr.contains(broker)).find_map(live) {
         // The last ISR member is unavailable, but it has every record that the new leader has, so it moves to the ELR.
         let last = std::mem::replace(&mut after.isr, vec![member]);
         let eligible = |broker: &BrokerId| after.elr.contains(broker) || last.iter().any(|old| old.broker == *broker);

@@ -1,44 +1,57 @@
-//! Rack-aware replica placement for new partitions, based on the approach of Kafka's `StripedReplicaPlacer`.
+//! Rack-aware replica placement for new partitions.
 //!
 //! The proposer of `CreateTopic` or `CreatePartitions` places the replicas and includes the result in the command.
-//! Leaders rotate over all active brokers, and the replicas of a partition go to different racks where possible.
-//! Brokers without a rack count as one rack.
+//! Leaders rotate over the active brokers, or over those in the best of the topic's `preferred.leader.racks`. The
+//! replicas of a partition go to different racks where possible. Brokers without a rack count as one rack.
+//!
+//! Unlike in Kafka, all partitions of a leader get the same followers, whatever their topic. Each follower broker
+//! downloads every WAL object of the leader, so further follower brokers would only add GET requests (R26).
 //!
 //! Fenced and stopping brokers get replicas only if there are too few active brokers, so topics can be created while a
-//! broker is down. Read replicas never get any. Placement is deterministic for a given seed.
+//! broker is down. Read replicas and cordoned brokers never get any. Placement is deterministic for a given seed.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use sakia_metadata::image::{BrokerImage, Image};
+use sakia_metadata::image::{BrokerImage, Configs, Image};
+use sakia_metadata::leader_ranking::LeaderRanking;
 use sakia_protocol::ids::{BrokerId, TopicId};
 
 use crate::error::CommandError;
 
-/// Chooses replicas for the requested partitions, preferring active brokers.
+/// Chooses replicas for the requested partitions of a topic with the overrides `configs`, preferring active brokers.
 ///
 /// Pass the topic's [`seed`], so that partitions added later continue the same rotation.
 ///
 /// # Errors
-/// [`CommandError::InvalidReplicationFactor`] if there are fewer brokers than replicas, or no broker is active.
+/// [`CommandError::InvalidReplicationFactor`] if there are fewer usable brokers than replicas, or none is active.
 pub fn assign_replicas(
     image: &Image,
     request: PlacementRequest,
+    configs: &Configs,
     seed: u64,
 ) -> Result<Vec<Vec<BrokerId>>, CommandError> {
-    let active = alternate_racks(image, seed, BrokerImage::is_active);
-    let others = alternate_racks(image, seed, |broker| !broker.is_active());
+    let active = alternate_racks(image, BrokerImage::is_active);
+    let others = alternate_racks(image, |broker| !broker.is_active());
     let live = active.len();
     if request.replication == 0 || live == 0 || request.replication > live + others.len() {
         let known = if live == 0 { 0 } else { live + others.len() };
         return Err(CommandError::InvalidReplicationFactor { known });
     }
-    let start = remainder(seed, live);
+    let ranking = LeaderRanking::new(image, configs);
+    let best_rank = active.iter().map(|broker| ranking.rank(broker.id)).min();
+    let mut sets = replica_sets(&active, request.replication.min(live));
+    sets.retain(|set| Some(ranking.rank(set[0].id)) == best_rank);
+    let start = remainder(seed, sets.len());
     let indexes = request.first..request.first.saturating_add(request.count);
     let assign_partition = |number: usize| {
-        let mut chosen = replicas(&active, start, number, request.replication.min(live));
+        let mut chosen = sets[(start + number) % sets.len()].clone();
+        // The followers take turns to come first, so that they share the partitions of a failed leader.
+        let followers = &mut chosen[1..];
+        let turn = remainder(seed.rotate_left(32), followers.len()) + number / sets.len();
+        followers.rotate_left(turn % followers.len().max(1));
         let missing = others.iter().cycle().skip(number % others.len().max(1)).take(request.replication - chosen.len());
-        chosen.extend(missing.map(|(id, _)| *id));
-        chosen
+        chosen.iter().chain(missing).map(|broker| broker.id).collect()
     };
     Ok(indexes.map(assign_partition).collect())
 }
@@ -61,43 +74,55 @@ pub struct PlacementRequest {
     pub replication: usize,
 }
 
-/// A broker and its rack.
-type BrokerRack = (BrokerId, String);
+/// A broker that can be assigned replicas.
+#[derive(Clone, Copy)]
+struct Candidate {
+    id: BrokerId,
+    /// A number that identifies the broker's rack.
+    rack: usize,
+    /// The number of candidates in that rack.
+    rack_size: usize,
+}
 
-/// Returns the matching brokers interleaved by rack. The seed determines the first broker of each rack.
-fn alternate_racks(image: &Image, seed: u64, predicate: impl Fn(&BrokerImage) -> bool) -> Vec<BrokerRack> {
-    let mut racks: BTreeMap<String, Vec<BrokerId>> = BTreeMap::new();
-    let is_candidate = |broker: &BrokerImage| !broker.is_read_replica() && predicate(broker);
-    for (&id, broker) in image.brokers.iter().filter(|(_, broker)| is_candidate(broker)) {
-        racks.entry(broker.rack.clone().unwrap_or_default()).or_default().push(id);
-    }
-    for brokers in racks.values_mut() {
-        let round = remainder(seed.rotate_left(32), brokers.len());
-        brokers.rotate_left(round);
+/// Returns the usable brokers that match `predicate`, interleaved by rack.
+fn alternate_racks(image: &Image, predicate: impl Fn(&BrokerImage) -> bool) -> Vec<Candidate> {
+    let mut racks: BTreeMap<&str, Vec<BrokerId>> = BTreeMap::new();
+    for (&id, broker) in &image.brokers {
+        if predicate(broker) && !broker.is_read_replica() && !image.is_cordoned(id) {
+            racks.entry(broker.rack.as_deref().unwrap_or_default()).or_default().push(id);
+        }
     }
     let longest = racks.values().map(Vec::len).max().unwrap_or(0);
-    let brokers_of_round =
-        |round: usize| racks.iter().filter_map(move |(rack, ids)| Some((*ids.get(round)?, rack.clone())));
+    let brokers_of_round = |round: usize| {
+        let racks = racks.values().enumerate();
+        racks.filter_map(move |(rack, ids)| Some(Candidate { id: *ids.get(round)?, rack, rack_size: ids.len() }))
+    };
     (0..longest).flat_map(brokers_of_round).collect()
 }
 
-/// Chooses the replicas of partition `number`.
+/// Returns for each broker of `ring` the replicas of the partitions that it leads, starting with itself.
 ///
-/// The leader is at position `start + number`. Followers are searched from a position that shifts after each full
-/// rotation, and the least used racks come first.
-fn replicas(order: &[BrokerRack], start: usize, number: usize, replication: usize) -> Vec<BrokerId> {
-    let live = order.len();
-    let leader = (start + number) % live;
-    let shift = number / live;
-    let followers = (0..live - 1).map(|step| (leader + 1 + (shift + step) % (live - 1)) % live);
-    let mut candidates: Vec<&BrokerRack> = followers.filter_map(|position| order.get(position)).collect();
-    let mut chosen = vec![order.get(leader).expect("the index is reduced modulo the broker count")];
-    while chosen.len() < replication {
-        let used = |rack: &String| chosen.iter().filter(|(_, other)| other == rack).count();
-        let best = (0..candidates.len()).min_by_key(|&at| candidates.get(at).map(|(_, rack)| used(rack)));
-        chosen.push(candidates.remove(best.expect("replication factor should not exceed the number of brokers")));
+/// Each round adds one follower to every leader: the next broker in the ring among those that are in the least used
+/// racks and follow the fewest leaders. The sets of a lower replication factor are therefore prefixes of these.
+fn replica_sets(ring: &[Candidate], replication: usize) -> Vec<Vec<Candidate>> {
+    let mut sets: Vec<Vec<Candidate>> = ring.iter().map(|leader| vec![*leader]).collect();
+    let mut followed = vec![0_usize; ring.len()];
+    // Leaders in large racks have the fewest brokers to choose from, so they choose first.
+    let mut leaders: Vec<usize> = (0..ring.len()).collect();
+    leaders.sort_by_key(|&leader| Reverse(ring[leader].rack_size));
+    for _ in 1..replication {
+        for &leader in &leaders {
+            let set = &mut sets[leader];
+            let successors = (1..ring.len()).map(|step| (leader + step) % ring.len());
+            let unused = successors.filter(|&at| set.iter().all(|member| member.id != ring[at].id));
+            let in_rack = |at: usize| set.iter().filter(|member| member.rack == ring[at].rack).count();
+            let best = unused.min_by_key(|&at| (in_rack(at), followed[at]));
+            let best = best.expect("replication factor should not exceed the number of brokers");
+            followed[best] += 1;
+            set.push(ring[best]);
+        }
     }
-    chosen.into_iter().map(|(id, _)| *id).collect()
+    sets
 }
 
 fn remainder(seed: u64, divisor: usize) -> usize {
@@ -107,11 +132,15 @@ fn remainder(seed: u64, divisor: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use sakia_protocol::ids::{BrokerEpoch, MetadataIndex, Uuid};
 
     use super::*;
+    use sakia_metadata::cordon::{CORDONED_FEATURE, CORDONED_LOG_DIRS};
     use sakia_metadata::event::BrokerRegistered;
-    use sakia_metadata::image::{BrokerState, FeatureRange};
+    use sakia_metadata::image::{BrokerState, ConfigResource, FeatureRange};
+    use sakia_metadata::leader_ranking::PREFERRED_LEADER_RACKS;
     use sakia_metadata::read_replica::READ_REPLICA_FEATURE;
 
     fn image(racks: &[Option<&str>]) -> Image {
@@ -133,6 +162,10 @@ mod tests {
         image
     }
 
+    fn assign(image: &Image, request: PlacementRequest, seed: u64) -> Result<Vec<Vec<BrokerId>>, CommandError> {
+        assign_replicas(image, request, &Configs::new(), seed)
+    }
+
     fn request(count: usize, replication: usize) -> PlacementRequest {
         PlacementRequest { first: 0, count, replication }
     }
@@ -150,7 +183,7 @@ mod tests {
     fn leaders_and_followers_are_spread_evenly() {
         let image = image(&[None; 5]);
         for seed in 0..50 {
-            let placed = assign_replicas(&image, request(20, 3), seed).unwrap();
+            let placed = assign(&image, request(20, 3), seed).unwrap();
             assert_eq!(spread(placed.iter().map(|replicas| replicas[0])), (4, 4));
             let (least, most) = spread(placed.iter().flatten().copied());
             assert!(least >= 10 && most <= 14, "{least} to {most} of 12");
@@ -162,8 +195,8 @@ mod tests {
         let image = image(&[Some("a"), Some("a"), Some("b"), Some("b"), Some("c")]);
         let rack = |broker: &BrokerId| image.brokers[broker].rack.clone();
         for seed in 0..50 {
-            for replicas in assign_replicas(&image, request(10, 3), seed).unwrap() {
-                let racks: std::collections::BTreeSet<_> = replicas.iter().map(rack).collect();
+            for replicas in assign(&image, request(10, 3), seed).unwrap() {
+                let racks: BTreeSet<_> = replicas.iter().map(rack).collect();
                 assert_eq!(racks.len(), 3, "{replicas:?}");
             }
         }
@@ -172,7 +205,7 @@ mod tests {
     #[test]
     fn no_broker_holds_two_replicas_of_a_partition() {
         let image = image(&[Some("a"), Some("a"), Some("b"), None]);
-        for replicas in assign_replicas(&image, request(30, 4), 7).unwrap() {
+        for replicas in assign(&image, request(30, 4), 7).unwrap() {
             assert_eq!(spread(replicas.into_iter()), (1, 1));
         }
     }
@@ -181,14 +214,14 @@ mod tests {
     fn fenced_brokers_come_last_and_lead_nothing() {
         let image = image(&[Some("a"), Some("fenced"), Some("b"), Some("fenced")]);
         let is_fenced = |broker: &BrokerId| [2, 4].contains(&broker.get());
-        let placed = assign_replicas(&image, request(9, 2), 3).unwrap();
+        let placed = assign(&image, request(9, 2), 3).unwrap();
         assert!(!placed.iter().flatten().any(is_fenced), "two active brokers are enough");
-        let placed = assign_replicas(&image, request(9, 3), 3).unwrap();
+        let placed = assign(&image, request(9, 3), 3).unwrap();
         assert!(placed.iter().all(|replicas| is_fenced(&replicas[2]) && !replicas[..2].iter().any(is_fenced)));
         let (least, most) = spread(placed.iter().map(|replicas| replicas[2]));
         assert!(least == 4 && most == 5, "{least} to {most} of 9");
-        assert_eq!(assign_replicas(&image, request(1, 5), 3), Err(CommandError::InvalidReplicationFactor { known: 4 }));
-        assert!(assign_replicas(&image, request(1, 0), 3).is_err());
+        assert_eq!(assign(&image, request(1, 5), 3), Err(CommandError::InvalidReplicationFactor { known: 4 }));
+        assert!(assign(&image, request(1, 0), 3).is_err());
     }
 
     #[test]
@@ -196,22 +229,72 @@ mod tests {
         let mut image = image(&[Some("a"), Some("b"), Some("c")]);
         let feature = (READ_REPLICA_FEATURE.to_owned(), FeatureRange { min: 1, max: 1 });
         image.brokers.get_mut(&BrokerId::new(3)).unwrap().features.extend([feature]);
-        let placed = assign_replicas(&image, request(9, 2), 3).unwrap();
+        let placed = assign(&image, request(9, 2), 3).unwrap();
         assert!(!placed.iter().flatten().any(|broker| broker.get() == 3));
-        assert_eq!(assign_replicas(&image, request(1, 3), 3), Err(CommandError::InvalidReplicationFactor { known: 2 }));
+        assert_eq!(assign(&image, request(1, 3), 3), Err(CommandError::InvalidReplicationFactor { known: 2 }));
+    }
+
+    #[test]
+    fn leader_has_the_same_followers_in_all_topics_and_they_share_its_failover() {
+        for racks in [[None; 9], ["a", "a", "a", "b", "b", "b", "c", "c", "c"].map(Some)] {
+            let image = image(&racks);
+            let topics = (0..20).map(|seed| assign(&image, request(18, 2 + seed % 2), 0x9e37_79b9_7f4a * seed as u64));
+            let placed: Vec<_> = topics.flat_map(Result::unwrap).collect();
+            for leader in image.brokers.keys() {
+                let led = || placed.iter().filter(|replicas| replicas[0] == *leader);
+                assert_eq!(led().flat_map(|replicas| &replicas[1..]).collect::<BTreeSet<_>>().len(), 2);
+                assert_eq!(spread(led().filter(|replicas| replicas.len() == 3).map(|replicas| replicas[1])), (10, 10));
+            }
+            assert_eq!(spread(placed.iter().flatten().copied()), (100, 100));
+        }
+    }
+
+    #[test]
+    fn brokers_with_only_cordoned_directories_are_excluded_from_placement() {
+        let two = BrokerId::new(2);
+        for (is_static, dynamic, is_excluded) in [
+            (false, Some("*"), true),
+            (false, Some("/a, /b"), true),
+            (false, Some("/a,/a"), false),
+            (true, None, true),
+            (true, Some(""), false),
+        ] {
+            let mut image = image(&[None; 3]);
+            let broker = image.brokers.get_mut(&two).unwrap();
+            broker.log_dirs = vec![Uuid::from_bytes([1; 16]), Uuid::from_bytes([2; 16])];
+            broker.features.extend(is_static.then(|| (CORDONED_FEATURE.to_owned(), FeatureRange { min: 1, max: 1 })));
+            let configs = dynamic.map(|value| (CORDONED_LOG_DIRS.to_owned(), value.to_owned()));
+            image.configs.insert(ConfigResource::Broker(two), configs.into_iter().collect());
+            let placed = assign(&image, request(9, 2), 3).unwrap();
+            assert_eq!(placed.iter().flatten().all(|broker| *broker != two), is_excluded, "{dynamic:?}");
+            assert_eq!(assign(&image, request(1, 3), 3).is_err(), is_excluded, "{dynamic:?}");
+        }
+    }
+
+    #[test]
+    fn leaders_rotate_within_the_best_preferred_rack_that_has_an_active_broker() {
+        let image = image(&["a", "b", "c", "b", "fenced"].map(Some));
+        let leaders = |racks: &str| {
+            let configs = Configs::from([(PREFERRED_LEADER_RACKS.to_owned(), racks.to_owned())]);
+            let placed = assign_replicas(&image, request(8, 3), &configs, 5).unwrap();
+            Vec::from_iter(placed.iter().map(|replicas| replicas[0].get()).collect::<BTreeSet<_>>())
+        };
+        assert_eq!(leaders("b,a"), [2, 4]);
+        assert_eq!(leaders("fenced, unknown, c, a"), [3]);
+        assert_eq!(leaders("unknown"), [1, 2, 3, 4]);
     }
 
     #[test]
     fn placement_fails_without_active_broker() {
-        let rejected = assign_replicas(&image(&[Some("fenced"); 2]), request(1, 1), 3);
+        let rejected = assign(&image(&[Some("fenced"); 2]), request(1, 1), 3);
         assert_eq!(rejected, Err(CommandError::InvalidReplicationFactor { known: 0 }));
     }
 
     #[test]
     fn added_partitions_continue_rotation() {
         let image = image(&[None; 4]);
-        let all = assign_replicas(&image, request(9, 2), 11).unwrap();
-        let later = assign_replicas(&image, PlacementRequest { first: 4, count: 5, replication: 2 }, 11).unwrap();
+        let all = assign(&image, request(9, 2), 11).unwrap();
+        let later = assign(&image, PlacementRequest { first: 4, count: 5, replication: 2 }, 11).unwrap();
         assert_eq!(all[4..], later);
     }
 }

@@ -159,7 +159,8 @@ pub enum HeartbeatAction {
 /// Renews the broker's session and decides how to handle the heartbeat.
 ///
 /// # Errors
-/// [`CommandError::StaleBrokerEpoch`] if the sender has been replaced by another process or is not registered.
+/// [`CommandError::BrokerNotRegistered`] if the sender has been unregistered, and [`CommandError::StaleBrokerEpoch`] if
+/// another process has replaced it or this metadata log never contained its registration.
 pub fn decide_heartbeat(
     sessions: &mut Sessions,
     image: &Image,
@@ -167,6 +168,9 @@ pub fn decide_heartbeat(
     now: Duration,
 ) -> Result<HeartbeatAction, CommandError> {
     let Heartbeat { broker, broker_epoch, applied, target_state } = *heartbeat;
+    if !image.brokers.contains_key(&broker) && applied.get().max(broker_epoch.get()) <= image.index.get() {
+        return Err(CommandError::BrokerNotRegistered { broker });
+    }
     let found = image.broker_at(broker, broker_epoch).ok_or(CommandError::StaleBrokerEpoch { broker })?;
     sessions.touch(broker, broker_epoch, applied, now);
     let is_caught_up = is_caught_up(heartbeat);
@@ -305,6 +309,17 @@ mod tests {
         let old = Heartbeat { broker_epoch: BrokerEpoch::ZERO, ..heartbeat(1, 5, TargetState::Active) };
         let rejected = decide_heartbeat(&mut sessions, &image, &old, seconds(1));
         assert_eq!(rejected, Err(CommandError::StaleBrokerEpoch { broker: BrokerId::new(1) }));
+    }
+
+    #[test]
+    fn unregistered_broker_is_distinguished_from_one_that_an_older_log_does_not_know() {
+        let mut image = image([BrokerState::Active, BrokerState::Active]);
+        image.advance(MetadataIndex::new(10));
+        let mut sessions = Sessions::new(TIMEOUT, seconds(0));
+        let mut decide =
+            |applied| decide_heartbeat(&mut sessions, &image, &heartbeat(3, applied, TargetState::Active), seconds(1));
+        assert_eq!(decide(10), Err(CommandError::BrokerNotRegistered { broker: BrokerId::new(3) }));
+        assert_eq!(decide(11), Err(CommandError::StaleBrokerEpoch { broker: BrokerId::new(3) }));
     }
 
     #[test]

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures_core::Stream;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend};
+use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 use sakia_io::wall_clock_ms;
 use sakia_metadata::event::Event;
 use sakia_metadata::image::Image;
@@ -175,8 +176,13 @@ fn log_if_unclean(image: &Image, event: &Event) -> bool {
     let Some(before) = image.partition(&changed.key).filter(|before| is_unclean(before, &changed.partition)) else {
         return false;
     };
+    let topic = image.topic(&changed.key.topic_id).map_or("", |topic| &topic.name);
+    if topic == WAL_METADATA_TOPIC && before.replicas != changed.partition.replicas {
+        // The partition has moved to or from a stand-in, and its owner keeps the records (R24).
+        return false;
+    }
     tracing::warn!(
-        topic = image.topic(&changed.key.topic_id).map_or("", |topic| &topic.name),
+        topic,
         partition = %changed.key.partition,
         broker = changed.partition.leader.map(|leader| leader.get()),
         last_known_leader = before.last_known_leader.map(|leader| leader.get()),

@@ -14,6 +14,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, ControllerEpoch, LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, PartitionIndex,
@@ -21,6 +22,7 @@ use sakia_protocol::ids::{
 };
 
 use crate::event::{ConfigsSet, Event};
+use crate::feature::FormatLevel;
 use crate::impairment::Impairments;
 use crate::store_claim::{StoreClaim, StoreId};
 use crate::wire::{Cursor, Wire, WireError, malformed, take_exact, wire_choice, wire_struct};
@@ -33,6 +35,10 @@ const WAL_ACK: &str = "remote.wal.ack";
 
 /// The topic configuration key that enables tiered storage.
 const TIERED: &str = "remote.storage.enable";
+
+/// How long a new leader may recover its log from the remote WAL before the metrics count the partition as offline.
+/// Every change of leader involves such a recovery, which normally takes a few requests to the object store.
+pub const WAL_RECOVERY_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Configuration values by key.
 pub type Configs = BTreeMap<String, String>;
@@ -54,13 +60,14 @@ pub struct Image {
     pub brokers: BTreeMap<BrokerId, BrokerImage>,
     /// The dynamic configuration of brokers, groups and the cluster. Topic configuration is in [`TopicImage`].
     pub configs: BTreeMap<ConfigResource, Configs>,
-    /// Each broker's partition of `__remote_wal_log_metadata`. The assignment outlives the broker's registration (R24).
+    /// Each broker's partition of `__remote_wal_log_metadata`. An unregistered broker keeps it until a new broker needs
+    /// one (R24).
     pub metadata_partitions: BTreeMap<BrokerId, PartitionIndex>,
     /// The first producer ID that has not been allocated.
     pub next_producer_id: i64,
     /// For each sequenced WAL stream, the sequence number below which objects may be deleted at any time (R16).
     pub stream_floors: BTreeMap<(BrokerId, BrokerEpoch), u64>,
-    /// The finalized level of each feature. It is empty at [`FormatLevel::V1`](crate::feature::FormatLevel::V1).
+    /// The finalized level of each feature. It is empty at [`FormatLevel::V1`].
     pub features: BTreeMap<String, i16>,
     /// The object stores that the cluster has claimed.
     pub stores: BTreeMap<StoreId, StoreClaim>,
@@ -411,6 +418,7 @@ impl Image {
             Event::LeaderTransferRequested(_) => {}
             Event::ConfigsSet(event) => self.set_configs(event),
             Event::MetadataPartitionAssigned(event) => {
+                self.metadata_partitions.retain(|_, partition| *partition != event.partition);
                 self.metadata_partitions.insert(event.broker, event.partition);
             }
             Event::ProducerIdsAllocated(event) => self.next_producer_id = event.next(),
@@ -442,10 +450,11 @@ impl Image {
     }
 
     /// Removes the floors of the broker's old streams that hold no partition's latest WAL epoch. Such streams will
-    /// never be sealed, so their floors are not needed.
+    /// never be sealed, so their floors are not needed. From V2 on, this includes the streams of unregistered brokers.
     fn prune_stream_floors(&mut self, broker: BrokerId) {
         let current_epoch = self.brokers.get(&broker).map(|broker| broker.epoch);
         let mut retained = std::mem::take(&mut self.stream_floors);
+        let is_gone = |id| self.format_level() >= FormatLevel::V2 && !self.brokers.contains_key(&id);
         retained.retain(|stream, _| {
             let is_last = |partition: &PartitionImage| {
                 partition
@@ -453,7 +462,7 @@ impl Image {
                     .last()
                     .is_some_and(|wal_epoch| (wal_epoch.broker, wal_epoch.broker_epoch) == *stream)
             };
-            stream.0 != broker
+            (stream.0 != broker && !is_gone(stream.0))
                 || Some(stream.1) == current_epoch
                 || self.partitions().any(|(_, partition)| is_last(partition))
         });

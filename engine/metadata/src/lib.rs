@@ -3,10 +3,12 @@
 //! The controller produces [`Event`]s, and every broker applies them to its own [`Image`]. [`wire`] is the encoding
 //! that both use. This crate performs no I/O and knows nothing about Raft.
 
+pub mod cordon;
 pub mod event;
 pub mod feature;
 pub mod image;
 pub mod impairment;
+pub mod leader_ranking;
 pub mod read_replica;
 mod reassignment;
 pub mod store_capability;

@@ -140,6 +140,7 @@ errors! {
         TxnOffsetCommitResponseTopic: partitions;
         TxnOffsetCommitResponsePartition: error_code;
     }
+    unregister_broker { UnregisterBrokerResponse: error_code; }
     write_txn_markers {
         WriteTxnMarkersResponse: markers;
         WritableTxnMarkerResult: topics;

@@ -31,6 +31,7 @@ use sakia_protocol::messages::incremental_alter_configs::{
 use sakia_protocol::messages::list_partition_reassignments::{
     ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
 };
+use sakia_protocol::messages::unregister_broker::{UnregisterBrokerRequest, UnregisterBrokerResponse};
 
 use super::{ApiContext, decode, respond};
 use crate::cluster::messages::ControlMessage;
@@ -98,6 +99,7 @@ enum ForwardedRequest {
     CreateTopics(CreateTopicsRequest),
     DeleteTopics(DeleteTopicsRequest),
     CreatePartitions(CreatePartitionsRequest),
+    UnregisterBroker,
     DescribeQuorum(DescribeQuorumRequest),
     ElectLeaders(ElectLeadersRequest),
     AlterPartitionReassignments(AlterPartitionReassignmentsRequest),
@@ -112,6 +114,7 @@ impl ForwardedRequest {
             ApiKey::CreateTopics => Ok(Self::CreateTopics(decode(request)?)),
             ApiKey::DeleteTopics => Ok(Self::DeleteTopics(decode(request)?)),
             ApiKey::CreatePartitions => Ok(Self::CreatePartitions(decode(request)?)),
+            ApiKey::UnregisterBroker => decode(request).map(|_: UnregisterBrokerRequest| Self::UnregisterBroker),
             ApiKey::DescribeQuorum => Ok(Self::DescribeQuorum(decode(request)?)),
             ApiKey::ElectLeaders => Ok(Self::ElectLeaders(decode(request)?)),
             ApiKey::AlterPartitionReassignments => Ok(Self::AlterPartitionReassignments(decode(request)?)),
@@ -128,6 +131,7 @@ impl ForwardedRequest {
             Self::CreateTopics(request) => request.topics.len(),
             Self::DeleteTopics(request) => request.topic_names.len() + request.topics.len(),
             Self::CreatePartitions(request) => request.topics.len(),
+            Self::UnregisterBroker => 1,
             Self::DescribeQuorum(request) => request.topics.iter().map(|topic| topic.partitions.len()).sum(),
             Self::ElectLeaders(request) => {
                 request.topic_partitions.iter().flatten().map(|topic| topic.partitions.len()).sum()
@@ -153,7 +157,10 @@ impl ForwardedRequest {
             Self::AlterPartitionReassignments(request) => request.timeout_ms,
             Self::ListPartitionReassignments(request) => request.timeout_ms,
             // These requests have no timeout field. Clients wait 30 seconds by default.
-            Self::AlterConfigs(_) | Self::IncrementalAlterConfigs(_) | Self::DescribeQuorum(_) => 30_000,
+            Self::AlterConfigs(_)
+            | Self::IncrementalAlterConfigs(_)
+            | Self::DescribeQuorum(_)
+            | Self::UnregisterBroker => 30_000,
         };
         let requested = Duration::from_millis(u64::try_from(requested).unwrap_or(0));
         // The lower bound is needed because some clients send 0 and apply a timeout of their own.
@@ -190,6 +197,10 @@ impl ForwardedRequest {
                 let entry = |name| CreatePartitionsTopicResult { name, error_code, error_message: error_message() };
                 let results = requested.topics.into_iter().map(|topic| entry(topic.name)).collect();
                 respond(request, &CreatePartitionsResponse { results, ..CreatePartitionsResponse::default() })
+            }
+            Self::UnregisterBroker => {
+                let error_message = error_message();
+                respond(request, &UnregisterBrokerResponse { throttle_time_ms: 0, error_code, error_message })
             }
             Self::DescribeQuorum(_) => {
                 let error_message = error_message();

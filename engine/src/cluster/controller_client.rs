@@ -31,6 +31,7 @@ use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigs
 use sakia_protocol::messages::metadata_stream::MetadataStreamResponse;
 use sakia_protocol::messages::open_wal_epoch::OpenWalEpochResponse;
 use sakia_protocol::messages::stream_floor::StreamFloorResponse;
+use sakia_protocol::messages::unregister_broker::UnregisterBrokerResponse;
 
 /// The delay before a request is sent to all controllers again after none of them was active.
 pub(super) const NOT_CONTROLLER_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -242,6 +243,7 @@ impl_controller_response! {
     AllocateProducerIdsResponse;
     OpenWalEpochResponse;
     StreamFloorResponse;
+    UnregisterBrokerResponse;
     DescribeQuorumResponse;
     CreateTopicsResponse of topics;
     DeleteTopicsResponse of responses;
@@ -273,6 +275,7 @@ fn is_not_controller_frame([k0, k1, v0, v1]: [u8; 4], frame: &Bytes) -> Option<b
         ApiKey::CreateTopics => read::<CreateTopicsResponse>(&body, version),
         ApiKey::DeleteTopics => read::<DeleteTopicsResponse>(&body, version),
         ApiKey::CreatePartitions => read::<CreatePartitionsResponse>(&body, version),
+        ApiKey::UnregisterBroker => read::<UnregisterBrokerResponse>(&body, version),
         ApiKey::DescribeQuorum => read::<DescribeQuorumResponse>(&body, version),
         ApiKey::ElectLeaders => read::<ElectLeadersResponse>(&body, version),
         ApiKey::AlterConfigs => read::<AlterConfigsResponse>(&body, version),

@@ -15,6 +15,7 @@ use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Instant, Signal, now, random_bytes, sleep, with_jitter};
 use sakia_metadata::READ_REPLICA_FEATURE;
+use sakia_metadata::cordon::{CORDONED_FEATURE, CORDONED_LOG_DIRS, covers_all_log_dirs};
 use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::BrokerState;
 use sakia_metadata::impairment::Impairments;
@@ -83,6 +84,8 @@ enum HeartbeatExit {
     RegistrationLost,
     /// The controller ended the broker epoch at the broker's request.
     EpochRetired,
+    /// An operator has unregistered the broker.
+    Unregistered,
     /// The registration is still valid, but has to be repeated to advertise different features.
     FeaturesChanged,
 }
@@ -271,6 +274,7 @@ impl BrokerLifecycle {
                     warn!(%broker, %epoch, "the controller no longer knows this broker epoch; registering again");
                     self.update_registration(|registration| registration.on_lost(epoch));
                 }
+                HeartbeatExit::Unregistered => return self.idle_until_shutdown().await,
                 HeartbeatExit::EpochRetired => {
                     info!(%broker, %epoch, "retired the broker epoch; registering with a new incarnation ID");
                     let incarnation = Uuid::from_bytes(random_bytes());
@@ -281,6 +285,18 @@ impl BrokerLifecycle {
             }
         }
         info!(%broker, "skipping controlled shutdown because the broker is still registering");
+    }
+
+    /// Keeps an unregistered broker out of the cluster. As in Kafka, the process does not exit, because a supervisor would
+    /// restart it and it would register again.
+    async fn idle_until_shutdown(&self) {
+        error!(
+            broker = %self.context.broker_id(),
+            "this broker has been unregistered and will lead no partitions; stop it, or restart it to register it again"
+        );
+        while !self.is_stopping() {
+            self.state_changed.wait().await;
+        }
     }
 
     /// Retries until the controller accepts the registration. Returns `None` if the broker is stopping.
@@ -380,8 +396,15 @@ impl BrokerLifecycle {
         let capability_level = self.params.store_capabilities.level();
         self.advertised_capability_level.set(capability_level);
         let read_replica_level = i16::from(self.context.is_read_replica());
-        let levels =
-            [(WAL_FEATURE, 1), (OBJECT_ACK_FEATURE, capability_level), (READ_REPLICA_FEATURE, read_replica_level)];
+        let config = &self.context.config;
+        let is_cordoned =
+            config.value(CORDONED_LOG_DIRS).is_some_and(|it| covers_all_log_dirs(it, config.log_dirs.len()));
+        let levels = [
+            (WAL_FEATURE, 1),
+            (OBJECT_ACK_FEATURE, capability_level),
+            (READ_REPLICA_FEATURE, read_replica_level),
+            (CORDONED_FEATURE, i16::from(is_cordoned)),
+        ];
         let feature = |(name, level): (&str, i16)| Feature {
             name: name.to_owned(),
             min_supported_version: 1,
@@ -500,9 +523,8 @@ impl BrokerLifecycle {
                     );
                     return Some(HeartbeatExit::Shutdown);
                 }
-                ErrorCode::StaleBrokerEpoch | ErrorCode::BrokerIdNotRegistered => {
-                    return Some(HeartbeatExit::RegistrationLost);
-                }
+                ErrorCode::StaleBrokerEpoch => return Some(HeartbeatExit::RegistrationLost),
+                ErrorCode::BrokerIdNotRegistered => return Some(HeartbeatExit::Unregistered),
                 code => RequestError::Rejected(code),
             },
             Err(error) => error.into(),

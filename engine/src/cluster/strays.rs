@@ -21,6 +21,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_config::BrokerConfig;
+use sakia_config::internal_topics::wal_metadata_partition_of;
 use sakia_io::sync::local_mutex::LocalMutex;
 use sakia_io::sync::notify::Notify;
 use sakia_io::{fs, random_u64, sleep, wall_clock_ms};
@@ -80,10 +81,11 @@ pub(super) fn has_outdated_log_dir(log_dirs: &LogDirs) -> bool {
 
 /// Returns whether the partition in `dir` has been deleted or is no longer assigned to this broker.
 fn is_stray(image: &Image, config: &BrokerConfig, dir: &PartitionDir, topic_id: TopicId) -> bool {
-    let Some(partition) = image.partition(&TopicIdPartition { topic_id, partition: dir.partition }) else {
-        return true;
-    };
-    !partition.replicas.contains(&config.node_id) && !is_read_replica_of(image, config, topic_id)
+    let key = TopicIdPartition { topic_id, partition: dir.partition };
+    let Some(partition) = image.partition(&key) else { return true };
+    !partition.replicas.contains(&config.node_id)
+        && wal_metadata_partition_of(image, config.node_id) != Some(key)
+        && !is_read_replica_of(image, config, topic_id)
 }
 
 /// Returns whether a log was left by a replica that a reassignment has removed, and the partition does not need it.

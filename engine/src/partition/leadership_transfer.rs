@@ -9,6 +9,7 @@ use std::time::Duration;
 use sakia_metadata::event::LeaderTransferRequested;
 use sakia_metadata::image::PartitionImage;
 use sakia_metadata::impairment::Impairments;
+use sakia_metadata::leader_ranking::LeaderRanking;
 use sakia_protocol::ids::BrokerId;
 use sakia_replication::{LeadershipTransfer, ProposalKind};
 use tracing::debug;
@@ -82,8 +83,14 @@ impl Partition {
         let now = clock();
         self.context.metadata.with_image(|image| {
             let known = image.topic(&self.key.topic_id).zip(image.partition(&self.key));
-            let handicap = |broker| known.map(|(topic, record)| image.handicap(broker, topic, record.wal_ack));
-            leader.state.transfer_for_shutdown(handicap, now);
+            let rank = |broker| {
+                let (topic, record) = known?;
+                Some((
+                    image.handicap(broker, topic, record.wal_ack),
+                    LeaderRanking::new(image, &topic.configs).rank(broker),
+                ))
+            };
+            leader.state.transfer_for_shutdown(rank, now);
         });
         leader.begin_transfer(self, now);
     }

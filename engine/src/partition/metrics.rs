@@ -405,7 +405,8 @@ impl ReplicationMetrics {
             offline: by_shard(
                 "kafka_server_replicamanager_offlinereplicacount",
                 "kafka.server:type=ReplicaManager,name=OfflineReplicaCount",
-                "Replicas whose log has failed, cannot be opened, or is still being recovered from the remote WAL.",
+                "Replicas whose log has failed, cannot be opened, or has been recovering from the remote WAL for more \
+                 than 10 seconds.",
             ),
             offline_log_dirs,
             full_log_dirs,

@@ -5,7 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use sakia_io::{wall_clock_ms, yield_to_io};
+use sakia_io::{Instant, now, wall_clock_ms, yield_to_io};
+use sakia_metadata::image::WAL_RECOVERY_GRACE_PERIOD;
 use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
 
 use super::{PARTITIONS_PER_YIELD, ReplicaManager};
@@ -31,7 +32,7 @@ impl Totals {
         Self {
             bytes: i64::try_from(partition.log().bytes()).unwrap_or(i64::MAX),
             leaders: i64::from(partition.is_leader()),
-            offline: i64::from(partition.log().is_offline() || partition.is_recovering()),
+            offline: i64::from(partition.log().is_offline()),
             reassigning: i64::from(partition.replication_status().is_some_and(|status| status.is_reassigning)),
             leader: leader_stats(partition),
         }
@@ -59,6 +60,8 @@ pub(super) struct GaugeState {
     lags: BTreeMap<TopicIdPartition, i64>,
     /// For each leader with an open transaction, the timestamp (ms) of the last write of its oldest one.
     open_transactions: BTreeMap<TopicIdPartition, i64>,
+    /// Since when each replica that is recovering from the remote WAL has been doing so.
+    recovering: BTreeMap<TopicIdPartition, Instant>,
 }
 
 impl GaugeState {
@@ -79,6 +82,7 @@ impl GaugeState {
         self.partitions.remove(&key);
         self.stale.remove(&key);
         self.open_transactions.remove(&key);
+        self.recovering.remove(&key);
         let first = TopicIdPartition { partition: PartitionIndex::new(0), ..key };
         if self.partitions.range(first..).next().is_none_or(|(next, _)| next.topic_id != key.topic_id) {
             self.topics.remove(&key.topic_id);
@@ -145,6 +149,11 @@ impl ReplicaManager {
     pub(super) fn update_totals(&self, partition: &Partition) {
         let mut gauges = self.gauges.borrow_mut();
         gauges.set(partition.key(), Totals::of(partition), partition.lag());
+        if partition.is_recovering() && !partition.log().is_offline() {
+            gauges.recovering.entry(partition.key()).or_insert_with(now);
+        } else {
+            gauges.recovering.remove(&partition.key());
+        }
         let oldest_ms =
             partition.log().with_producers(|producers| Some(producers.oldest_open_producer()?.last_timestamp_ms));
         match oldest_ms.filter(|_| partition.is_leader()) {
@@ -174,6 +183,8 @@ impl ReplicaManager {
         let is_closed = |key: &TopicIdPartition| !partitions.contains_key(key);
         let unopened = self.reconcile_queue.count_failed(is_closed)
             + self.locations.offline().into_iter().filter(is_closed).count();
+        let is_overdue = |since: &&Instant| now() - **since >= WAL_RECOVERY_GRACE_PERIOD;
+        let recovering = self.gauges.borrow().recovering.values().filter(is_overdue).count();
         let (shard, totals) = (self.id.index().to_string(), self.gauges.borrow().shard);
         metrics.partitions.with(&[&shard]).set(to_gauge_value(partitions.len()));
         metrics.leaders.with(&[&shard]).set(totals.leaders);
@@ -181,7 +192,7 @@ impl ReplicaManager {
         metrics.reassigning.with(&[&shard]).set(totals.reassigning);
         metrics.under_min_isr.with(&[&shard]).set(totals.leader.under_min_isr);
         metrics.at_min_isr.with(&[&shard]).set(totals.leader.at_min_isr);
-        metrics.offline.with(&[&shard]).set(totals.offline + to_gauge_value(unopened));
+        metrics.offline.with(&[&shard]).set(totals.offline + to_gauge_value(unopened + recovering));
     }
 
     /// Removes the series of a removed partition, and those of its topic if it was the last one on this shard.

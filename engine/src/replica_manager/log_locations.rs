@@ -53,6 +53,11 @@ impl LogLocations {
         self.insert(key, location);
     }
 
+    /// Records a replica's log as lost if [`Self::locate_existing`] has given it no location.
+    pub(super) fn mark_lost_if_missing(&self, key: TopicIdPartition) {
+        self.locations.borrow_mut().entry(key).or_insert(Location::Lost);
+    }
+
     /// Returns the directory of a replica without a failure, and chooses one if the replica has no log yet.
     pub(super) fn assign(
         &self,

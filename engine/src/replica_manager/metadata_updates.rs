@@ -52,6 +52,11 @@ impl ReplicaManager {
             for key in topic.keys().filter(|key| self.placement.owner(key) == self.id && self.is_assigned(key)) {
                 let name = PartitionDir { topic: topic.name.clone(), partition: key.partition };
                 self.locations.locate_existing(key, &name);
+                // The controller cannot tell that the directories are new if this broker's ID was unregistered. It must
+                // not elect the empty replica in the belief that it has the records of its predecessor (R3).
+                if image.partition(&key).is_some_and(|record| record.leader.is_none()) {
+                    self.locations.mark_lost_if_missing(key);
+                }
             }
         }
     }

@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use sakia_config::internal_topics::wal_metadata_partition_of;
 use sakia_io::{OneshotSender, TaskPriority, sleep, spawn};
 use sakia_log::LogError;
 use sakia_metadata::Image;
@@ -27,7 +28,8 @@ use crate::partition::{Partition, has_read_replicas};
 enum TargetRole {
     /// The topic was deleted, or this broker has neither a replica nor a read replica of the partition.
     Removed,
-    /// The partition has no leader, or this broker is its leader but is fenced.
+    /// The partition has no leader, this broker is its leader but is fenced, or a stand-in hosts this broker's
+    /// partition of the WAL metadata topic.
     Offline,
     Leader {
         record: Box<PartitionImage>,
@@ -229,7 +231,8 @@ impl ReplicaManager {
         self.with_image(|image| {
             let Some(record) = image.partition(key) else { return TargetRole::Removed };
             if !record.replicas.contains(&node_id) && !self.has_read_replica_of(image, key) {
-                return TargetRole::Removed;
+                let is_kept = wal_metadata_partition_of(image, node_id) == Some(*key);
+                return if is_kept { TargetRole::Offline } else { TargetRole::Removed };
             }
             match (record.leader, self.metadata().unfenced_broker_epoch()) {
                 (Some(leader), _) if leader != node_id => {

@@ -42,6 +42,7 @@
 
 mod ack_switches;
 mod backfill;
+mod broker_lifecycle;
 mod checks;
 mod client;
 mod clocks;

@@ -13,6 +13,7 @@ use crate::{BrokerConfig, CleanupPolicy, ConfigError, ConfigValues, ConsumerGrou
 pub use broker::BROKER_KEYS;
 pub use group::GROUP_KEYS;
 pub(crate) use inert::INERT_DYNAMIC_KEYS;
+pub use sakia_metadata::cordon::CORDONED_LOG_DIRS;
 pub use topic::TOPIC_KEYS;
 
 /// The name of the topic and broker key that sets the minimum size of the ISR.
@@ -20,9 +21,6 @@ pub const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 
 /// The name of the topic and broker key that enables automatic unclean leader elections.
 pub const UNCLEAN_ELECTION: &str = "unclean.leader.election.enable";
-
-/// The name of the broker key that lists the log directories which get no new replicas (KIP-1066).
-pub const CORDONED_LOG_DIRS: &str = "cordoned.log.dirs";
 
 /// The type and the valid values of a config key. All bounds are inclusive.
 #[derive(Clone, Copy, Debug)]

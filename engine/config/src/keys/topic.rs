@@ -1,6 +1,7 @@
 //! The keys that can be set on a topic.
 
 use sakia_metadata::image::WalAck;
+use sakia_metadata::leader_ranking::PREFERRED_LEADER_RACKS;
 use sakia_protocol::batch::{Compression, TimestampType};
 
 use super::{
@@ -345,6 +346,15 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
         "Whether the controller elects an out-of-sync replica when no in-sync or eligible replica is available. The \
          new leader first recovers what it can from the remote WAL, but **acknowledged records can be lost**. With \
          `remote.wal.ack=object`, any replica is elected without loss regardless of this key.",
+    ),
+    key(
+        PREFERRED_LEADER_RACKS,
+        ConfigType::List,
+        "",
+        Effect::Controller,
+        "The racks in which the topic's leaders should be, best first. Leaders in the rack of the producers save the \
+         cross-zone traffic of produce requests. Topic creation, elections and `sakia cluster rebalance` follow this \
+         list, but it never causes the election of an out-of-sync replica.",
     ),
     key(
         "leader.replication.throttled.replicas",

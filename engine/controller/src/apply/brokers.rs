@@ -3,18 +3,18 @@
 //! The partition changes that follow from a broker's state change are part of the same log entry. No image therefore
 //! shows a fenced leader, or a restarted broker that leads in its old leader epoch. This module performs no I/O.
 
-use sakia_metadata::event::{BrokerRegistered, BrokerRemoved, BrokerStateChanged, Event, MetadataPartitionAssigned};
+use sakia_metadata::event::{BrokerRegistered, BrokerRemoved, BrokerStateChanged, Event};
 use sakia_metadata::image::{BrokerImage, BrokerState, Image, IsrMember, WalEpoch};
 use sakia_metadata::read_replica::is_read_replica;
-use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, PartitionIndex, Uuid};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Uuid};
 
-use super::update_partitions;
+use super::{update_partitions, wal_metadata};
 use crate::command::{
     AssignMetadataPartition, ControlledShutdown, FenceBroker, RegisterBroker, RemoveBroker, UnfenceBroker,
 };
 use crate::election::{Brokers, LogDirsState, PartitionTrigger};
 use crate::error::CommandError;
-use crate::limits::{BROKER_IDS_MAX, BROKERS_MAX, REGISTRATION_ITEMS_MAX, TEXT_BYTES_MAX};
+use crate::limits::{BROKERS_MAX, REGISTRATION_ITEMS_MAX, TEXT_BYTES_MAX};
 
 /// Registers a broker. A process that registers again keeps its broker epoch, unless that epoch is retired.
 pub(super) fn register(
@@ -60,7 +60,7 @@ pub(super) fn register(
         }
     }));
     if !registers_read_replica {
-        events.extend(metadata_partition(image, command.broker));
+        events.extend(wal_metadata::assign_partition(image, command.broker));
     }
     Ok(events)
 }
@@ -113,7 +113,7 @@ pub(super) fn assign_metadata_partition(
 ) -> Result<Vec<Event>, CommandError> {
     let AssignMetadataPartition { broker } = *command;
     image.brokers.get(&broker).ok_or(CommandError::BrokerNotRegistered { broker })?;
-    Ok(metadata_partition(image, broker).into_iter().collect())
+    Ok(wal_metadata::assign_partition(image, broker).into_iter().collect())
 }
 
 /// Returns whether the broker still has every record that it wrote before it restarted (R3).
@@ -198,27 +198,12 @@ fn registered_event(command: &RegisterBroker, epoch: BrokerEpoch, state: BrokerS
     })
 }
 
-/// Assigns the broker a partition of the WAL metadata topic unless it has one (R24).
-///
-/// Partition numbers are consecutive even if broker IDs have gaps, and an assignment is permanent.
-fn metadata_partition(image: &Image, broker: BrokerId) -> Option<Event> {
-    if image.metadata_partitions.contains_key(&broker) {
-        return None;
-    }
-    let number = i32::try_from(image.metadata_partitions.len()).expect("the count is bounded by BROKER_IDS_MAX");
-    let partition = PartitionIndex::new(number);
-    Some(Event::MetadataPartitionAssigned(MetadataPartitionAssigned { broker, partition }))
-}
-
 fn check_bounds(image: &Image, command: &RegisterBroker) -> Result<(), CommandError> {
     let new = !image.brokers.contains_key(&command.broker);
     if new && image.brokers.len() >= BROKERS_MAX {
         return Err(CommandError::TooMany { resource: "brokers", max: BROKERS_MAX });
     }
-    let is_new_id = !image.metadata_partitions.contains_key(&command.broker);
-    if is_new_id && image.metadata_partitions.len() >= BROKER_IDS_MAX {
-        return Err(CommandError::TooMany { resource: "broker ids", max: BROKER_IDS_MAX });
-    }
+    wal_metadata::check_capacity(image, command.broker)?;
     let items = [command.listeners.len(), command.log_dirs.len(), command.features.len()];
     if items.into_iter().any(|count| count > REGISTRATION_ITEMS_MAX) {
         return Err(CommandError::TooMany {

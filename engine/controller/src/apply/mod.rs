@@ -13,6 +13,7 @@ pub(crate) mod reassignments;
 mod store_failures;
 mod topics;
 mod wal_epochs;
+mod wal_metadata;
 
 pub(crate) use configs::apply_changes;
 pub use topics::check_topic_name;
@@ -61,6 +62,12 @@ pub fn decide_proposal(image: &Image, index: MetadataIndex, proposal: &Proposal)
 /// # Errors
 /// The reason why the command is rejected. A rejected command changes nothing.
 pub fn decide(image: &Image, index: MetadataIndex, command: &Command) -> Result<Decision, CommandError> {
+    let mut decision = evaluate(image, index, command)?;
+    wal_metadata::move_partitions(image, &mut decision.events);
+    Ok(decision)
+}
+
+fn evaluate(image: &Image, index: MetadataIndex, command: &Command) -> Result<Decision, CommandError> {
     match command {
         Command::ActivateController(command) => Ok(activate(image, command).into()),
         Command::BeginIncarnation(command) => begin_incarnation(image, command).map(Into::into),

@@ -180,13 +180,13 @@ fn elect_one(image: &Image, key: &TopicIdPartition, election: ElectionType) -> R
     let brokers = Brokers::current(image);
     match election {
         ElectionType::Preferred => {
-            let first = before.replicas.first().copied();
-            if first.is_some() && first == before.leader {
+            let preferred = image.preferred_leader(topic, before);
+            if preferred.is_some() && preferred == before.leader {
                 return Err(CommandError::ElectionNotNeeded);
             }
             let handicap = |broker| image.handicap(broker, topic, before.wal_ack);
             let is_fit = |to: &BrokerId| before.leader.is_none_or(|leader| handicap(*to) <= handicap(leader));
-            let available = first.filter(|&to| before.in_isr(to) && brokers.candidate(to).is_some()).filter(is_fit);
+            let available = preferred.filter(|&to| before.in_isr(to) && brokers.candidate(to).is_some()).filter(is_fit);
             let to = available.ok_or(CommandError::PreferredLeaderNotAvailable)?;
             // The leader performs the transfer, because only it knows which records it has acknowledged (R15).
             Ok(Some(LeaderTransferRequested { key: *key, leader_epoch: before.leader_epoch, to }.into()))

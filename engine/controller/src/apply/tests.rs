@@ -17,8 +17,10 @@ use crate::command::*;
 use crate::error::CommandError;
 use crate::limits::{GROUP_CONFIG_BYTES_MAX, PRODUCER_ID_BLOCK, TEXT_BYTES_MAX};
 
+mod leader_racks;
 mod reassignments;
 mod wal_epochs;
+mod wal_metadata;
 
 /// A metadata image to which tests apply commands.
 #[derive(Clone)]

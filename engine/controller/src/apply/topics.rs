@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use sakia_metadata::event::{Event, PartitionsAdded, TopicCreated, TopicDeleted};
 use sakia_metadata::image::{BrokerImage, Configs, Image, PartitionImage, TopicImage, WalAck};
+use sakia_metadata::leader_ranking::LeaderRanking;
 use sakia_protocol::ids::BrokerId;
 
 use crate::command::{CreatePartitions, CreateTopic, DeleteTopic};
@@ -34,7 +35,7 @@ pub(super) fn create(image: &Image, command: &CreateTopic) -> Result<Vec<Event>,
         return Err(CommandError::InvalidPartitions);
     }
     let replication = command.assignments.first().map_or(0, Vec::len);
-    let replicas = PartitionSpec { replication, wal_ack: WalAck::from_configs(&command.configs) };
+    let replicas = PartitionSpec { replication, configs: &command.configs };
     let partitions = new_partitions(image, &command.assignments, replicas, 0)?;
     let (id, name, configs) = (command.topic_id, command.name.clone(), command.configs.clone());
     let topic = Arc::new(TopicImage { id, name, configs, partitions });
@@ -56,7 +57,7 @@ pub(super) fn add_partitions(image: &Image, command: &CreatePartitions) -> Resul
     }
     let replication = topic.partitions.first().map_or(0, |partition| partition.target_replicas().len());
     let partitions =
-        new_partitions(image, assignments, PartitionSpec { replication, wal_ack: topic.wal_ack() }, existing)?;
+        new_partitions(image, assignments, PartitionSpec { replication, configs: &topic.configs }, existing)?;
     Ok(vec![Event::PartitionsAdded(PartitionsAdded { topic_id, first, partitions })])
 }
 
@@ -98,9 +99,9 @@ pub(super) fn check_configs(configs: &Configs) -> Result<(), CommandError> {
 
 /// The properties that all partitions of a topic share.
 #[derive(Clone, Copy)]
-struct PartitionSpec {
+struct PartitionSpec<'a> {
     replication: usize,
-    wal_ack: WalAck,
+    configs: &'a Configs,
 }
 
 fn new_partitions(
@@ -132,7 +133,8 @@ fn new_partition(
     if replicas.len() != expected.replication {
         return invalid("all partitions must have the same number of replicas");
     }
-    let record = initial_partition_state(replicas, expected.wal_ack, brokers);
+    let (wal_ack, ranking) = (WalAck::from_configs(expected.configs), LeaderRanking::new(image, expected.configs));
+    let record = initial_partition_state(replicas, wal_ack, ranking, brokers);
     record.map_or_else(|| invalid("all replicas are fenced or in controlled shutdown"), Ok)
 }
 

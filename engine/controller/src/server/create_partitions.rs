@@ -89,7 +89,8 @@ fn build_command(image: &Image, topic: &CreatePartitionsTopic, seed: u64) -> Res
         None => {
             let replication = existing.partitions.first().map_or(1, |partition| partition.target_replicas().len());
             let requested = PlacementRequest { first: current_count, count, replication };
-            assign_replicas(image, requested, seed).map_err(|error| placement_error(requested, &error))?
+            assign_replicas(image, requested, &existing.configs, seed)
+                .map_err(|error| placement_error(requested, &error))?
         }
     };
     if existing.wal_ack() == WalAck::Object {

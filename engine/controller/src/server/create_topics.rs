@@ -131,7 +131,7 @@ fn plan_topic(
     TopicConfig::validate_overrides(&configs).map_err(|error| invalid_config(error.to_string()))?;
     let assignments = if topic.assignments.is_empty() {
         let request = placement_request(defaults, topic)?;
-        assign_replicas(image, request, seed).map_err(|error| placement_error(request, &error))?
+        assign_replicas(image, request, &configs, seed).map_err(|error| placement_error(request, &error))?
     } else {
         manual_assignments(topic)?
     };
@@ -245,7 +245,7 @@ fn placement_request(defaults: &BrokerConfig, topic: &CreatableTopic) -> Result<
 }
 
 fn no_brokers_available() -> ApiError {
-    let message = "no brokers are available; all are fenced, shutting down or not yet registered";
+    let message = "no brokers are available; all are fenced, shutting down, cordoned or not yet registered";
     ApiError::with_message(ErrorCode::InvalidReplicationFactor, message)
 }
 
@@ -255,7 +255,10 @@ pub(super) fn placement_error(request: PlacementRequest, error: &CommandError) -
     let message = match known {
         0 => return no_brokers_available(),
         known => {
-            format!("unable to replicate the partition {replication} time(s): only {known} broker(s) are registered")
+            format!(
+                "unable to replicate the partition {replication} time(s): only {known} broker(s) are registered and \
+                 not cordoned"
+            )
         }
     };
     ApiError::with_message(ErrorCode::InvalidReplicationFactor, message)

@@ -160,13 +160,15 @@ impl ControllerApi {
 /// Returns the partitions whose preferred replica is eligible to lead but is not the leader.
 fn imbalanced_partitions(image: &Image) -> Vec<TopicIdPartition> {
     let could_lead = |id| image.brokers.get(&id).is_some_and(|broker| broker.is_active());
-    let others = image.partitions().filter(|(_, record)| {
-        let preferred = record.replicas.first().copied();
-        record.leader.is_some()
-            && record.leader != preferred
-            && preferred.is_some_and(|preferred| record.in_isr(preferred) && could_lead(preferred))
+    let partitions = image.topics().flat_map(|topic| {
+        topic.keys().zip(&topic.partitions).filter(|(_, record)| {
+            let preferred = image.preferred_leader(topic, record);
+            record.leader.is_some()
+                && record.leader != preferred
+                && preferred.is_some_and(|preferred| record.in_isr(preferred) && could_lead(preferred))
+        })
     });
-    others.map(|(key, _)| key).collect()
+    partitions.map(|(key, _)| key).collect()
 }
 
 /// Reports a concurrently deleted topic as an unknown partition, because the client identified it by name.

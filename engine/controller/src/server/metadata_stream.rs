@@ -63,14 +63,17 @@ impl ControllerApi {
     }
 
     /// Checks that this controller is active, so that its image is current, and that the broker is registered with the
-    /// given epoch.
+    /// given epoch. A broker that was unregistered while it runs is served too, so that it gives up its leaderships and
+    /// directs its clients to the new leaders.
     fn check_requester(&self, body: &MetadataStreamRequest) -> Result<(), ApiError> {
         if !self.controller.is_active() {
             return Err(ApiError::code(ErrorCode::NotController));
         }
         let image = self.controller.image();
         let ids = (BrokerId::from_wire(body.broker_id), BrokerEpoch::from_wire(body.broker_epoch));
-        let is_known = matches!(ids, (Some(broker), Some(epoch)) if image.broker_at(broker, epoch).is_some());
+        let was_unregistered = |id| !image.brokers.contains_key(&id) && image.metadata_partitions.contains_key(&id);
+        let is_known =
+            matches!(ids, (Some(id), Some(epoch)) if image.broker_at(id, epoch).is_some() || was_unregistered(id));
         if is_known { Ok(()) } else { Err(ApiError::code(ErrorCode::StaleBrokerEpoch)) }
     }
 }

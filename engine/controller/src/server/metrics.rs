@@ -1,10 +1,13 @@
 //! The controller's metrics, which cover the state of the cluster and of the Raft quorum.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sakia_io::{Instant, now};
 use sakia_metadata::Image;
+use sakia_metadata::image::WAL_RECOVERY_GRACE_PERIOD;
 use sakia_metrics::{Counter, Description, Gauge, Gauges, Histogram, LATENCY_MICROS, Registry, Unit};
-use sakia_protocol::ids::BrokerId;
+use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 
 use crate::{CommitStats, Controller, ElectionStats};
 
@@ -70,7 +73,8 @@ impl ControllerMetrics {
             offline_partitions: gauge(
                 "kafka_controller_kafkacontroller_offlinepartitionscount",
                 "kafka.controller:type=KafkaController,name=OfflinePartitionsCount",
-                "Partitions that have no leader, or whose leader has not yet recovered its log from the remote WAL",
+                "Partitions that have no leader, or whose leader has been recovering its log from the remote WAL for \
+                 more than 10 seconds",
             ),
             imbalance: gauge(
                 "kafka_controller_kafkacontroller_preferredreplicaimbalancecount",
@@ -97,6 +101,7 @@ impl ControllerMetrics {
     /// Updates the metrics from the controller's state until the future is dropped.
     pub(super) async fn run(mut self, controller: Controller, node: BrokerId) {
         let (mut recorded, mut published_index) = (ElectionStats::default(), None);
+        let mut offline = OfflinePartitions::default();
         loop {
             let elections = controller.elections();
             self.record_elections(recorded, elections);
@@ -105,7 +110,9 @@ impl ControllerMetrics {
             // Counting visits every partition, so an unchanged image is not counted again.
             if published_index.replace(image.index) != Some(image.index) {
                 self.update_from_image(&image);
+                offline.update(&image, now());
             }
+            self.offline_partitions.set(number(offline.count(now())));
             self.active.set(i64::from(controller.is_active()));
             self.raft.update(&controller, node);
             sakia_io::sleep(MIN_UPDATE_INTERVAL).await;
@@ -124,22 +131,44 @@ impl ControllerMetrics {
     }
 
     fn update_from_image(&self, image: &Image) {
-        let number = |count: usize| i64::try_from(count).expect("metadata limits keep counts within i64");
         let fenced = image.brokers.values().filter(|broker| broker.is_fenced()).count();
         self.active_brokers.set(number(image.brokers.len() - fenced));
         self.fenced_brokers.set(number(fenced));
         self.topics.set(number(image.topics().len()));
-        let (mut partitions, mut offline, mut imbalance) = (0, 0, 0);
-        for (_, partition) in image.partitions() {
-            partitions += 1;
-            offline += usize::from(partition.is_offline());
-            imbalance += usize::from(partition.leader != partition.replicas.first().copied());
+        let (mut partitions, mut imbalance) = (0, 0);
+        for topic in image.topics() {
+            partitions += topic.partitions.len();
+            imbalance += topic.partitions.iter().filter(|it| it.leader != image.preferred_leader(topic, it)).count();
         }
         self.partitions.set(number(partitions));
-        self.offline_partitions.set(number(offline));
         self.imbalance.set(number(imbalance));
         self.applied_index.set(image.index.get());
     }
+}
+
+/// The partitions that cannot serve clients.
+#[derive(Default)]
+struct OfflinePartitions {
+    /// For each of them, when it became unavailable and whether it has a leader, which is then recovering its log.
+    partitions: BTreeMap<TopicIdPartition, (Instant, bool)>,
+}
+
+impl OfflinePartitions {
+    fn update(&mut self, image: &Image, now: Instant) {
+        let since = |key| self.partitions.get(&key).map_or(now, |(since, _)| *since);
+        let offline = image.partitions().filter(|(_, partition)| partition.is_offline());
+        self.partitions = offline.map(|(key, partition)| (key, (since(key), partition.leader.is_some()))).collect();
+    }
+
+    /// Counts the partitions that need attention, which excludes those whose leader has only just been elected.
+    fn count(&self, now: Instant) -> usize {
+        let is_overdue = |since: Instant| now - since >= WAL_RECOVERY_GRACE_PERIOD;
+        self.partitions.values().filter(|(since, has_leader)| !has_leader || is_overdue(*since)).count()
+    }
+}
+
+fn number(count: usize) -> i64 {
+    i64::try_from(count).expect("metadata limits keep counts within i64")
 }
 
 /// Returns the mean in microseconds, or `None` if `count` is 0.

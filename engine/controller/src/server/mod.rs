@@ -83,6 +83,7 @@ pub const FORWARDED_APIS: &[ApiKey] = &[
     ApiKey::ListPartitionReassignments,
     ApiKey::AlterConfigs,
     ApiKey::IncrementalAlterConfigs,
+    ApiKey::UnregisterBroker,
 ];
 
 /// The maximum number of open connections to a controller. Further connections are closed.
@@ -110,6 +111,7 @@ pub const SUPPORTED_APIS: &[(ApiKey, i16, i16)] = &[
     (ApiKey::AlterPartition, 2, 3),
     (ApiKey::BrokerRegistration, 0, 4),
     (ApiKey::BrokerHeartbeat, 0, 1),
+    (ApiKey::UnregisterBroker, 0, 0),
     (ApiKey::AllocateProducerIds, 0, 0),
     (ApiKey::MetadataStream, 0, 0),
     (ApiKey::OpenWalEpoch, 0, 0),
@@ -276,6 +278,7 @@ impl ControllerApi {
                 .await
             }
             ApiKey::BrokerRegistration => decode_and_handle(&request, |body| self.register_broker(body)).await,
+            ApiKey::UnregisterBroker => decode_and_handle(&request, |body| self.unregister_broker(body)).await,
             ApiKey::BrokerHeartbeat => decode_and_handle(&request, |body| self.heartbeat(body)).await,
             ApiKey::AlterPartition => decode_and_handle(&request, |body| self.alter_partition(body, version)).await,
             ApiKey::AllocateProducerIds => decode_and_handle(&request, |body| self.allocate_producer_ids(body)).await,

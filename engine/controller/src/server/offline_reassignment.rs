@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use sakia_io::{Instant, now, sleep};
 use sakia_metadata::Image;
-use sakia_metadata::image::WalAck;
+use sakia_metadata::image::{Configs, WalAck};
+use sakia_metadata::leader_ranking::LeaderRanking;
 use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, required_level};
 use sakia_protocol::ids::TopicIdPartition;
 use tracing::{info, warn};
@@ -76,8 +77,10 @@ fn plan_reassignment(image: &Image, key: TopicIdPartition) -> Option<OfflineReas
     let record = image.partition(&key)?;
     let request =
         PlacementRequest { first: key.partition.index(), count: image.active_brokers().count(), replication: 1 };
-    let candidates = assign_replicas(image, request, seed(&key.topic_id)).ok()?;
-    candidates.into_iter().flatten().filter(|to| !record.offline_replicas.contains(to)).find_map(|to| {
+    // Availability comes first, so the topic's preferred racks order the candidates instead of limiting them.
+    let candidates = assign_replicas(image, request, &Configs::new(), seed(&key.topic_id)).ok()?.concat();
+    let candidates = LeaderRanking::new(image, &image.topic(&key.topic_id)?.configs).order(&candidates);
+    candidates.into_iter().filter(|to| !record.offline_replicas.contains(to)).find_map(|to| {
         let mut replicas = vec![to];
         let target = record.target_replicas();
         replicas.extend(target.iter().copied().filter(|broker| *broker != to).take(target.len() - 1));
@@ -94,9 +97,7 @@ mod tests {
     use std::sync::Arc;
 
     use sakia_metadata::event::TopicCreated;
-    use sakia_metadata::image::{
-        BrokerImage, BrokerState, Configs, FeatureRange, LeaderRecovery, PartitionImage, TopicImage,
-    };
+    use sakia_metadata::image::{BrokerImage, BrokerState, FeatureRange, LeaderRecovery, PartitionImage, TopicImage};
     use sakia_protocol::ids::{BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, PartitionIndex, Uuid};
 
     use super::*;

@@ -1,4 +1,4 @@
-//! Handles BrokerRegistration, which registers a broker process and assigns its broker epoch.
+//! Handles BrokerRegistration, which registers a broker process and assigns its broker epoch, and UnregisterBroker.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,12 @@ use sakia_metadata::image::{FeatureRange, Listener, SecurityProtocol};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Uuid};
 use sakia_protocol::messages::broker_registration::{BrokerRegistrationRequest, BrokerRegistrationResponse};
+use sakia_protocol::messages::unregister_broker::{UnregisterBrokerRequest, UnregisterBrokerResponse};
 use tracing::{error, info, warn};
 
-use super::{ControllerApi, random_uuid};
+use super::{ApiError, ControllerApi, propose_error, random_uuid};
 use crate::ProposeError;
-use crate::command::{BeginIncarnation, RegisterBroker};
+use crate::command::{BeginIncarnation, RegisterBroker, RemoveBroker};
 
 impl ControllerApi {
     pub(super) async fn register_broker(&self, body: BrokerRegistrationRequest) -> BrokerRegistrationResponse {
@@ -53,6 +54,23 @@ impl ControllerApi {
         self.initialize_features().await.map_err(code)?;
         self.publish_cluster_defaults().await.map_err(code)?;
         self.controller.register(command).await.map_err(code)
+    }
+
+    pub(super) async fn unregister_broker(&self, body: UnregisterBrokerRequest) -> UnregisterBrokerResponse {
+        let result = self.try_unregister_broker(body.broker_id).await;
+        let ApiError { code, message } = result.err().unwrap_or(ApiError::code(ErrorCode::None));
+        UnregisterBrokerResponse { throttle_time_ms: 0, error_code: code.code(), error_message: message }
+    }
+
+    /// As in Kafka, the broker may be running and may have replicas, which stay assigned to its ID.
+    async fn try_unregister_broker(&self, id: i32) -> Result<(), ApiError> {
+        self.wait_until_active().await.map_err(|error| propose_error(&error))?;
+        let unknown =
+            || ApiError::with_message(ErrorCode::BrokerIdNotRegistered, format!("broker {id} is not registered"));
+        let broker = BrokerId::from_wire(id).ok_or_else(unknown)?;
+        self.propose(RemoveBroker { broker }).await?;
+        info!(%broker, "unregistered broker");
+        Ok(())
     }
 
     /// Starts a new incarnation because a broker has seen entries that this metadata log does not contain (R13).

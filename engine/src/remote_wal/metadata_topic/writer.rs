@@ -14,7 +14,7 @@
 //! and counted.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sakia_config::internal_topics::WAL_METADATA_TOPIC;
+use sakia_config::internal_topics::wal_metadata_partition_of;
 use sakia_io::{TrySendError, wall_clock_ms};
 use sakia_log::AppendOrigin;
 use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord};
@@ -24,7 +24,6 @@ use sakia_replication::IndexedSlice;
 use crate::partition::messages::Acks;
 use crate::remote_wal::RemoteWal;
 use crate::remote_wal::messages::{RemoteWalMessage, WalMetadataRecord, WalObjectEvent};
-use crate::replica_manager::ReplicaManager;
 
 const KIND_CREATED: u8 = 0;
 const KIND_DELETED: u8 = 1;
@@ -46,7 +45,7 @@ pub(crate) fn report_discarded(wal: &RemoteWal, slices: Vec<IndexedSlice>) {
 pub(crate) fn submit(wal: &RemoteWal, records: Vec<WalMetadataRecord>) {
     let replicas = &wal.replicas;
     let count = u64::try_from(records.len()).unwrap_or(u64::MAX);
-    let Some(key) = own_partition(replicas) else {
+    let Some(key) = replicas.with_image(|image| wal_metadata_partition_of(image, replicas.config.node_id)) else {
         wal.metrics.metadata_records_dropped.add(count);
         return;
     };
@@ -59,14 +58,6 @@ pub(crate) fn submit(wal: &RemoteWal, records: Vec<WalMetadataRecord>) {
     if let Err(TrySendError::Full(_) | TrySendError::Closed(_)) = wal.shards[owner.index()].try_send(message) {
         wal.metrics.metadata_records_dropped.add(count);
     }
-}
-
-fn own_partition(replicas: &ReplicaManager) -> Option<TopicIdPartition> {
-    replicas.with_image(|image| {
-        let topic = image.topic_named(WAL_METADATA_TOPIC)?;
-        let partition = *image.metadata_partitions.get(&replicas.config.node_id)?;
-        (partition.index() < topic.partitions.len()).then_some(TopicIdPartition { topic_id: topic.id, partition })
-    })
 }
 
 /// Appends records to a partition of this shard. Drops them if this broker does not lead the partition.

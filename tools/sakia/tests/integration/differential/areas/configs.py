@@ -56,7 +56,9 @@ ALTER, CODE = "IncrementalAlterConfigs", r"responses\.error_code"
 area.deliberate("unsupported-apis", "ApiVersions", "api_keys", kafka=PRESENT, sakia=ABSENT)
 area.deliberate("features", "ApiVersions", r"\w+_features", entry=r"^(kraft|share|streams)\.", sakia=ABSENT)
 area.deliberate("features", "ApiVersions", r"supported_features\.min_version", entry=r"^metadata\.")
-area.deliberate("additional-keys", "DescribeConfigs|CreateTopics", CONFIGS, entry=r"/remote\.wal\.", kafka=ABSENT)
+area.deliberate(
+    "additional-keys", "DescribeConfigs|CreateTopics", CONFIGS, entry=r"/(remote\.wal|preferred)\.", kafka=ABSENT
+)
 area.deliberate("additional-keys", "DescribeConfigs", CONFIGS, entry="^4/1/", kafka=ABSENT)
 area.deliberate("omitted-keys", "DescribeConfigs", CONFIGS, entry=r"^4/1/|^32/\w+/(share|streams)\.", sakia=ABSENT)
 area.deliberate(

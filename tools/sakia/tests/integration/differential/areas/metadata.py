@@ -71,6 +71,13 @@ def describe_cluster(session, version):
     session.vary("with operations", "DescribeCluster", version, {"include_cluster_authorized_operations": True})
 
 
+@area.scenario("UnregisterBroker")
+def unregister_broker(session, version):
+    """The cluster's only broker must stay registered, so the request is not varied."""
+    for broker_id in (4242, 2**31 - 1, -1, -(2**31)):
+        session.call(f"unknown broker {broker_id}", "UnregisterBroker", version, {"broker_id": broker_id})
+
+
 @area.scenario("DescribeTopicPartitions")
 def describe_topic_partitions(session, version):
     names = [session.topic(3).name, session.topic(2).name]

@@ -173,6 +173,9 @@ _DEFINITIONS = [
      "topics:[name:str partitions:[i32]]",
      "throttle:i32 topics:[name:str partitions:[index:i32 error:i16 message:str? producers:[producer:i64 epoch:i32"
      " sequence:i32 timestamp:i64 coordinator_epoch:i32 transaction_start:i64]]]"),
+    (64, "UnregisterBroker", 0,
+     "broker:i32=4242",
+     "throttle:i32 error:i16 message:str?"),
     (65, "DescribeTransactions", 0,
      "transactional_ids:[str]",
      "throttle:i32 transactions:[error:i16 transactional_id:str state:str timeout:i32 start:i64 producer:i64"
