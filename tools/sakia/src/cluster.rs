@@ -23,6 +23,8 @@ pub(crate) enum ClusterCommand {
         #[command(flatten)]
         connection: ConnectionArgs,
     },
+    /// Even out bytes and leaders over the brokers, for example after adding one
+    Rebalance(crate::rebalance::PlanArgs),
     /// Show the load of each shard of each broker
     Shards(shards::ShardsArgs),
     /// Show the shard and the load of each partition on each broker
@@ -34,6 +36,7 @@ pub(crate) enum ClusterCommand {
 pub(crate) fn run(command: ClusterCommand) -> Result<(), CliError> {
     match command {
         ClusterCommand::Describe { connection } => describe(&connection),
+        ClusterCommand::Rebalance(args) => crate::rebalance::rebalance(&args),
         ClusterCommand::Shards(args) => shards::run(&args),
         ClusterCommand::Partitions(args) => placement::list(&args),
         ClusterCommand::MovePartition(args) => placement::move_partition(&args),

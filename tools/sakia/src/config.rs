@@ -17,8 +17,8 @@ use crate::properties::key_value;
 
 // Kafka's codes for the resource type and the operations.
 pub(crate) const TOPIC: i8 = 2;
-const SET: i8 = 0;
-const DELETE: i8 = 1;
+pub(crate) const SET: i8 = 0;
+pub(crate) const DELETE: i8 = 1;
 
 /// The name under which each source of a value is printed.
 const SOURCES: [(ConfigSource, &str); 6] = [

@@ -1,5 +1,5 @@
 //! The `sakia` binary: the cluster processes (`server`, `bucket`, `dev`) and the admin commands (`topic`, `config`,
-//! `group`, `cluster`, `cost`, `log`, `tier`, `wal`).
+//! `group`, `cluster`, `broker`, `cost`, `log`, `tier`, `wal`).
 //!
 //! The admin commands speak the Kafka protocol through `sakia-client`. The crate `sakia-bench` implements `bench`.
 //!
@@ -21,6 +21,7 @@ mod output;
 mod pinning;
 mod process_metrics;
 mod properties;
+mod rebalance;
 mod selftest;
 mod server;
 mod stop;
@@ -63,9 +64,12 @@ enum Command {
     /// List and describe consumer groups
     #[command(subcommand)]
     Group(group::GroupCommand),
-    /// Describe the cluster and its shards, and move partitions between shards
+    /// Describe and rebalance the cluster, and move partitions between shards
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Decommission a broker
+    #[command(subcommand)]
+    Broker(rebalance::BrokerCommand),
     /// Measure the throughput and latency of any Kafka-protocol cluster
     #[command(subcommand)]
     Bench(sakia_bench::cli::BenchCommand),
@@ -135,6 +139,7 @@ fn main() -> ExitCode {
         Command::Config(command) => config::run(command),
         Command::Group(command) => group::run(command),
         Command::Cluster(command) => cluster::run(command),
+        Command::Broker(command) => rebalance::run_broker_command(command),
         Command::Bench(command) => sakia_bench::cli::run(command).map_err(CliError::from),
         Command::Log(command) => log_dump::run(&command),
         Command::Cost(command) => cost::run(&command),

@@ -1,0 +1,184 @@
+//! `sakia cluster rebalance` and `sakia broker decommission`, which move partitions between brokers.
+//!
+//! Both read a `snapshot` of the cluster, have the `planner` compute moves, print a `report`, and pass the moves to the
+//! `executor`. They use only Kafka's admin requests and keep no state, so they can be interrupted and run again.
+
+mod executor;
+mod planner;
+mod report;
+mod session;
+mod snapshot;
+mod throttle;
+
+use std::io::{self, IsTerminal};
+
+use bytesize::ByteSize;
+use clap::{Args, Subcommand};
+use sakia_metadata::cordon::CORDONED_LOG_DIRS;
+use serde_json::json;
+
+use crate::ConnectionArgs;
+use crate::error::CliError;
+use crate::output::{OutputFormat, print, write};
+use planner::{Move, Role, TooFewBrokers};
+use report::Report;
+use session::Session;
+use snapshot::{BrokerState, Snapshot};
+
+/// How often a decommission moves partitions before it fails. Later rounds move those that were created meanwhile.
+const DRAIN_ROUNDS_MAX: usize = 3;
+
+/// Arguments of `sakia cluster rebalance` and `sakia broker decommission`.
+#[derive(Args)]
+pub(crate) struct PlanArgs {
+    /// Print the plan and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Limit the bytes per second that each broker sends and receives for the moves, such as 50MB
+    #[arg(long, value_name = "RATE", value_parser = throttle::parse_rate)]
+    throttle: Option<ByteSize>,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+/// Subcommands of `sakia broker`.
+#[derive(Subcommand)]
+pub(crate) enum BrokerCommand {
+    /// Move all partitions off a running or dead broker, and unregister it
+    Decommission {
+        /// The broker's node.id
+        #[arg(value_parser = clap::value_parser!(i32).range(0..))]
+        id: i32,
+        #[command(flatten)]
+        args: PlanArgs,
+    },
+}
+
+pub(crate) fn run_broker_command(BrokerCommand::Decommission { id, args }: BrokerCommand) -> Result<(), CliError> {
+    decommission(id, &args)
+}
+
+pub(crate) fn rebalance(args: &PlanArgs) -> Result<(), CliError> {
+    let mut session = Session::connect(&args.connection)?;
+    let snapshot = Snapshot::read(&mut session, None)?;
+    let moves = planner::rebalance(&snapshot.cluster);
+    let tasks = executor::tasks(&snapshot, &moves);
+    let report = Report::new(&snapshot, &moves, &tasks);
+    args.print_plan(&report)?;
+    if args.dry_run {
+        return args.print_outcome(&report, "dry run; nothing was changed");
+    }
+    if !moves.is_empty() {
+        args.confirm("Reassign these partitions?")?;
+    }
+    executor::execute(&mut session, &snapshot, &tasks, args.throttle)?;
+    args.print_outcome(&report, "the rebalance is complete")
+}
+
+fn decommission(id: i32, args: &PlanArgs) -> Result<(), CliError> {
+    let mut session = Session::connect(&args.connection)?;
+    let mut snapshot = Snapshot::read(&mut session, Some(id))?;
+    if !snapshot.states.contains_key(&id) {
+        let message =
+            format!("broker {id} is not registered and has no replicas; `sakia cluster describe` lists the brokers");
+        return Err(CliError::failed(message));
+    }
+    let mut moves = plan_drain(&snapshot, id)?;
+    let report = Report::new(&snapshot, &moves, &executor::tasks(&snapshot, &moves));
+    args.print_plan(&report)?;
+    if args.dry_run {
+        return args.print_outcome(&report, "dry run; nothing was changed");
+    }
+    if !args.yes && !io::stdin().is_terminal() {
+        return Err(CliError::invalid("standard input is not a terminal; add --yes to decommission the broker"));
+    }
+    args.confirm(&format!("Move these partitions and unregister broker {id}?"))?;
+    for _ in 0..DRAIN_ROUNDS_MAX {
+        // A broker that is down cannot be cordoned, so this is repeated in case it has returned.
+        session.alter_brokers(|broker| broker == id, &[(CORDONED_LOG_DIRS, Some("*".to_owned()))])?;
+        executor::execute(&mut session, &snapshot, &executor::tasks(&snapshot, &moves), args.throttle)?;
+        snapshot = Snapshot::read(&mut session, Some(id))?;
+        if snapshot.partitions_on(id).iter().all(|partition| partition.is_pinned) {
+            break;
+        }
+        moves = plan_drain(&snapshot, id)?;
+    }
+    check_drained(&snapshot, id)?;
+    session.unregister(id)?;
+    let next = match snapshot.states.get(&id) {
+        Some(BrokerState::Active | BrokerState::Cordoned | BrokerState::ReadReplica) => "stop its process now",
+        _ => "do not start it again",
+    };
+    args.print_outcome(&report, &format!("broker {id} is unregistered; {next}, because a restart registers it again"))
+}
+
+fn plan_drain(snapshot: &Snapshot, id: i32) -> Result<Vec<Move>, CliError> {
+    planner::drain(&snapshot.cluster).map_err(|TooFewBrokers { partition }| {
+        let partition = &snapshot.cluster.partitions[partition];
+        let targets = snapshot.cluster.brokers.iter().filter(|broker| broker.role == Role::Target).count();
+        CliError::failed(format!(
+            "cannot decommission broker {id}: {}-{} has replication factor {}, and only {targets} other brokers are \
+             active and not cordoned; add a broker, or lower the replication factor with kafka-reassign-partitions",
+            partition.topic,
+            partition.index,
+            partition.replicas.len()
+        ))
+    })
+}
+
+/// Fails if the broker still has replicas, which may be the only ones with all records.
+fn check_drained(snapshot: &Snapshot, id: i32) -> Result<(), CliError> {
+    let remaining = snapshot.partitions_on(id);
+    let Some(first) = remaining.first() else { return Ok(()) };
+    let remedy = match first.is_pinned {
+        true => {
+            "it has no leader or is moving to a broker that is down. Start the brokers that it needs, cancel its \
+             reassignment, elect an unclean leader or delete the topic, and run this command again"
+        }
+        false => "run this command again",
+    };
+    Err(CliError::failed(format!(
+        "broker {id} was not unregistered, because it still has {} replicas, such as {}-{}; {remedy}",
+        remaining.len(),
+        first.topic,
+        first.index
+    )))
+}
+
+impl PlanArgs {
+    /// Prints the plan as text. With `--json`, standard output is reserved for the one document at the end.
+    fn print_plan(&self, report: &Report) -> Result<(), CliError> {
+        match self.connection.output.format() {
+            OutputFormat::Text => write(&report.text())?,
+            OutputFormat::Json if self.is_interactive() => eprint!("{}", report.text()),
+            OutputFormat::Json => {}
+        }
+        Ok(())
+    }
+
+    fn print_outcome(&self, report: &Report, message: &str) -> Result<(), CliError> {
+        let mut value = json!(report);
+        value["dry_run"] = json!(self.dry_run);
+        print(self.connection.output.format(), &value, || format!("{message}\n"))
+    }
+
+    fn is_interactive(&self) -> bool {
+        !self.yes && !self.dry_run && io::stdin().is_terminal()
+    }
+
+    fn confirm(&self, question: &str) -> Result<(), CliError> {
+        if !self.is_interactive() {
+            return Ok(());
+        }
+        eprint!("{question} [y/N] ");
+        let mut line = String::new();
+        io::stdin().read_line(&mut line).map_err(CliError::failed)?;
+        match line.trim().to_ascii_lowercase().as_str() {
+            "y" | "yes" => Ok(()),
+            _ => Err(CliError::failed("cancelled; nothing was changed")),
+        }
+    }
+}

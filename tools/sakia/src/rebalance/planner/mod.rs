@@ -1,0 +1,114 @@
+//! Plans the reassignments that balance a cluster or empty a broker. This module performs no I/O.
+//!
+//! A plan is the result of up to three steps on a [`Layout`]:
+//!
+//! 1. `repair` moves replicas off drained brokers, into preferred racks and out of racks that hold too many.
+//! 2. `balance` evens out replicas and then leaders, without undoing a repair.
+//! 3. `followers` gives each leader fewer follower brokers, if that saves a substantial share of the GET requests.
+//!
+//! Each step depends only on the layout that it is given, and runs until it finds nothing more to do. Plans are
+//! therefore deterministic, and the plan for the result of a plan is empty.
+
+mod balance;
+mod followers;
+mod layout;
+mod repair;
+#[cfg(test)]
+mod tests;
+
+use layout::Layout;
+
+/// The brokers and partitions of a cluster.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Cluster {
+    /// The brokers, ordered by ID. Every replica is on one of them.
+    pub brokers: Vec<Broker>,
+    pub partitions: Vec<Partition>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Broker {
+    pub id: i32,
+    /// Brokers without a rack count as one rack.
+    pub rack: Option<String>,
+    pub role: Role,
+}
+
+/// What a plan may do with a broker.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Role {
+    /// The broker may gain and lose replicas.
+    Target,
+    /// The broker keeps its replicas and gains none.
+    Keep,
+    /// The broker must lose all its replicas.
+    Drain,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Partition {
+    pub topic: String,
+    pub index: i32,
+    /// The IDs of the brokers, with the preferred leader first.
+    pub replicas: Vec<i32>,
+    /// The size of one replica on disk.
+    pub bytes: u64,
+    /// The value of the topic's `preferred.leader.racks`.
+    pub leader_racks: String,
+    /// Whether the followers download the leader's WAL objects.
+    pub uses_remote_wal: bool,
+    /// Whether the partition must stay as it is, because a reassignment could not complete.
+    pub is_pinned: bool,
+}
+
+/// The new replicas of one partition.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Move {
+    /// The position in [`Cluster::partitions`].
+    pub partition: usize,
+    pub replicas: Vec<i32>,
+}
+
+/// A replica cannot leave a drained broker, because every usable broker already has a replica of its partition.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct TooFewBrokers {
+    /// The position in [`Cluster::partitions`].
+    pub partition: usize,
+}
+
+/// Returns the moves that balance the cluster. Replicas on drained brokers move if there is a broker for them.
+pub(super) fn rebalance(cluster: &Cluster) -> Vec<Move> {
+    let mut layout = Layout::new(cluster);
+    repair::drain_brokers(&mut layout);
+    repair::follow_racks(&mut layout);
+    balance::even_out(&mut layout);
+    while let Some(consolidated) = followers::consolidate(&layout) {
+        layout = consolidated;
+    }
+    layout.moves()
+}
+
+/// Returns the moves that empty the drained brokers. No other replica moves, and pinned partitions stay.
+///
+/// # Errors
+/// [`TooFewBrokers`] if a partition would lose a replica.
+pub(super) fn drain(cluster: &Cluster) -> Result<Vec<Move>, TooFewBrokers> {
+    let mut layout = Layout::new(cluster);
+    if let Some(partition) = repair::drain_brokers(&mut layout) {
+        return Err(TooFewBrokers { partition });
+    }
+    layout.pin_unchanged();
+    balance::even_out_leaders(&mut layout);
+    Ok(layout.moves())
+}
+
+impl Cluster {
+    /// Returns the cluster as it is after `moves`.
+    pub(super) fn after(&self, moves: &[Move]) -> Self {
+        let mut cluster = self.clone();
+        for Move { partition, replicas } in moves {
+            cluster.partitions[*partition].replicas.clone_from(replicas);
+        }
+        cluster
+    }
+}

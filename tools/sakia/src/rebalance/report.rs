@@ -1,0 +1,157 @@
+//! Describes a plan: the load of each broker before and after it, and the partitions that it reassigns.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::{Display, Write};
+
+use bytesize::ByteSize;
+use serde::Serialize;
+
+use super::executor::Task;
+use super::planner::{Cluster, Move};
+use super::snapshot::Snapshot;
+use crate::output::{list, or_none, row, table};
+
+/// The maximum number of reassignments in the text output.
+const LISTED_MAX: usize = 20;
+
+#[derive(Serialize)]
+pub(super) struct Report {
+    brokers: Vec<BrokerReport>,
+    reassignments: Vec<ReassignmentReport>,
+    /// The total size of the new replicas.
+    moved_bytes: u64,
+    warnings: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct BrokerReport {
+    id: i32,
+    rack: Option<String>,
+    state: String,
+    before: Load,
+    after: Load,
+}
+
+#[derive(Clone, Copy, Default, Serialize)]
+struct Load {
+    replicas: usize,
+    leaders: usize,
+    bytes: u64,
+    /// The number of brokers that download this broker's WAL objects.
+    follower_brokers: usize,
+}
+
+#[derive(Serialize)]
+struct ReassignmentReport {
+    topic: String,
+    partition: i32,
+    from: Vec<i32>,
+    to: Vec<i32>,
+    bytes: u64,
+    in_progress: bool,
+}
+
+impl Report {
+    pub(super) fn new(snapshot: &Snapshot, moves: &[Move], tasks: &[Task]) -> Self {
+        let planned = snapshot.cluster.after(moves);
+        let (before, after) = (loads(&snapshot.cluster), loads(&planned));
+        let brokers = snapshot.cluster.brokers.iter().map(|broker| BrokerReport {
+            id: broker.id,
+            rack: broker.rack.clone(),
+            state: snapshot.states[&broker.id].to_string(),
+            before: before.get(&broker.id).copied().unwrap_or_default(),
+            after: after.get(&broker.id).copied().unwrap_or_default(),
+        });
+        let reassignments = tasks.iter().map(|task| ReassignmentReport {
+            topic: task.topic.clone(),
+            partition: task.partition,
+            from: task.sources.clone(),
+            to: task.replicas.clone(),
+            bytes: task.bytes,
+            in_progress: task.is_started,
+        });
+        Self {
+            brokers: brokers.collect(),
+            reassignments: reassignments.collect(),
+            moved_bytes: tasks.iter().map(|task| task.bytes).sum(),
+            warnings: warnings(&snapshot.cluster, moves),
+        }
+    }
+
+    pub(super) fn text(&self) -> String {
+        let size = |bytes: u64| ByteSize(bytes).display().si().to_string();
+        let mut rows = vec![row([&"broker", &"rack", &"state", &"replicas", &"leaders", &"size", &"follower brokers"])];
+        rows.extend(self.brokers.iter().map(|BrokerReport { id, rack, state, before, after }| {
+            row([
+                id,
+                &or_none(rack.as_deref()),
+                state,
+                &change(before.replicas, after.replicas),
+                &change(before.leaders, after.leaders),
+                &change(size(before.bytes), size(after.bytes)),
+                &change(before.follower_brokers, after.follower_brokers),
+            ])
+        }));
+        let mut text = table(&rows);
+        let count = self.reassignments.len();
+        if count > 0 {
+            let mut rows = vec![row([&"partition", &"replicas", &"to copy", &""])];
+            rows.extend(self.reassignments.iter().take(LISTED_MAX).map(|it| {
+                let (name, state) =
+                    (format!("{}-{}", it.topic, it.partition), if it.in_progress { "in progress" } else { "" });
+                row([&name, &change(list(&it.from), list(&it.to)), &size(it.bytes), &state])
+            }));
+            let _ = write!(text, "\n{}", table(&rows));
+        }
+        if count > LISTED_MAX {
+            let _ = writeln!(text, "and {} more; --json lists all", count - LISTED_MAX);
+        }
+        let _ = match count {
+            0 => writeln!(text, "\nno partition needs to be reassigned"),
+            _ => writeln!(text, "\n{count} partitions to reassign, {} to copy", size(self.moved_bytes)),
+        };
+        text.extend(self.warnings.iter().map(|warning| format!("warning: {warning}\n")));
+        text
+    }
+}
+
+fn change<T: Display + PartialEq>(before: T, after: T) -> String {
+    if before == after { after.to_string() } else { format!("{before} → {after}") }
+}
+
+fn loads(cluster: &Cluster) -> BTreeMap<i32, Load> {
+    let (mut loads, mut links) = (BTreeMap::<i32, Load>::new(), BTreeSet::new());
+    for partition in &cluster.partitions {
+        let leader = partition.replicas[0];
+        for &broker in &partition.replicas {
+            let load = loads.entry(broker).or_default();
+            load.replicas += 1;
+            load.leaders += usize::from(broker == leader);
+            load.bytes += partition.bytes;
+            if broker != leader && partition.uses_remote_wal && links.insert((leader, broker)) {
+                loads.entry(leader).or_default().follower_brokers += 1;
+            }
+        }
+    }
+    loads
+}
+
+fn warnings(cluster: &Cluster, moves: &[Move]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let pinned = cluster.partitions.iter().filter(|partition| partition.is_pinned);
+    if let Some(first) = pinned.clone().next() {
+        warnings.push(format!(
+            "{} partitions, such as {}-{}, cannot move: they have no leader, or are moving to a broker that is down",
+            pinned.count(),
+            first.topic,
+            first.index
+        ));
+    }
+    let racks: BTreeMap<_, _> = cluster.brokers.iter().map(|broker| (broker.id, &broker.rack)).collect();
+    let spread = |replicas: &[i32]| replicas.iter().filter_map(|id| racks[id].as_ref()).collect::<BTreeSet<_>>().len();
+    let narrowed = moves.iter().filter(|it| spread(&it.replicas) < spread(&cluster.partitions[it.partition].replicas));
+    if let count @ 1.. = narrowed.count() {
+        warnings.push(format!("{count} partitions will span fewer racks; add a broker to the rack to prevent this"));
+    }
+    warnings
+}

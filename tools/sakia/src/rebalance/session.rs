@@ -1,0 +1,162 @@
+//! A connection to the cluster that outlasts restarts of brokers and controllers, and the requests that use it.
+
+use std::collections::BTreeSet;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use sakia_client::{BrokerAddress, Client, ClientError, check};
+use sakia_config::ResourceType;
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::messages::elect_leaders::ElectLeadersRequest;
+use sakia_protocol::messages::incremental_alter_configs::{
+    AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
+};
+use sakia_protocol::messages::unregister_broker::UnregisterBrokerRequest;
+
+use crate::ConnectionArgs;
+use crate::config::{DELETE, SET, TOPIC};
+use crate::error::CliError;
+
+/// How long a request is repeated after transient failures. It covers a broker's session timeout and a failover.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// The timeout of an ElectLeaders request, which must be below that of the connection.
+const ELECTION_TIMEOUT_MS: i32 = 10_000;
+
+/// A config key with its new value, or with `None` to remove the override.
+pub(super) type ConfigChange = (&'static str, Option<String>);
+
+pub(super) struct Session {
+    /// `None` after a failure, until the next attempt connects again.
+    client: Option<Client>,
+    /// The bootstrap servers and all brokers that have been seen since.
+    addresses: BTreeSet<BrokerAddress>,
+}
+
+impl Session {
+    pub(super) fn connect(connection: &ConnectionArgs) -> Result<Self, CliError> {
+        Ok(Self {
+            client: Some(connection.connect()?),
+            addresses: connection.bootstrap_server.iter().cloned().collect(),
+        })
+    }
+
+    /// Adds brokers to turn to if the connection fails.
+    pub(super) fn add_addresses(&mut self, addresses: impl Iterator<Item = BrokerAddress>) {
+        self.addresses.extend(addresses);
+    }
+
+    /// Runs an idempotent operation, and repeats it after transient failures for up to [`RETRY_TIMEOUT`].
+    pub(super) fn run<T>(
+        &mut self,
+        mut operation: impl FnMut(&mut Client) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        loop {
+            let connect = || Client::connect_any(&Vec::from_iter(self.addresses.iter().cloned()));
+            let result = self.client.take().map_or_else(connect, Ok).and_then(|mut client| {
+                let value = operation(&mut client)?;
+                self.client = Some(client);
+                Ok(value)
+            });
+            match result {
+                Err(error) if is_transient(&error) && Instant::now() < deadline => thread::sleep(RETRY_DELAY),
+                result => return result,
+            }
+        }
+    }
+
+    /// Changes the configs of topics.
+    pub(super) fn alter_topics(&mut self, topics: &[(&str, [ConfigChange; 2])]) -> Result<(), ClientError> {
+        let resources: Vec<_> = topics.iter().map(|(topic, changes)| resource(TOPIC, topic, changes)).collect();
+        self.run(|client| alter_configs(client, resources.clone()))
+    }
+
+    /// Changes the configs of each live broker for which `is_selected` holds. Only a broker itself accepts them.
+    pub(super) fn alter_brokers(
+        &mut self,
+        is_selected: impl Fn(i32) -> bool,
+        changes: &[ConfigChange],
+    ) -> Result<(), ClientError> {
+        self.run(|client| {
+            for broker in client.metadata(Some(&[]))?.brokers.iter().filter(|broker| is_selected(broker.node_id)) {
+                let resource = resource(ResourceType::Broker.to_wire(), &broker.node_id.to_string(), changes);
+                alter_configs(&mut client.connect_to(&BrokerAddress::of(broker)?)?, vec![resource])?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Elects the preferred leaders of all partitions. Returns the number of partitions whose preferred leader is down
+    /// or out of sync.
+    pub(super) fn elect_preferred_leaders(&mut self) -> Result<usize, ClientError> {
+        let request = ElectLeadersRequest { election_type: 0, topic_partitions: None, timeout_ms: ELECTION_TIMEOUT_MS };
+        self.run(|client| {
+            let response = client.call(&request)?;
+            check(response.error_code, "leader election", None)?;
+            let mut unavailable = 0;
+            for topic in &response.replica_election_results {
+                for result in &topic.partition_result {
+                    let partition = format!("{}-{}", topic.topic, result.partition_id);
+                    match ErrorCode::from_wire(result.error_code) {
+                        ErrorCode::PreferredLeaderNotAvailable => unavailable += 1,
+                        ErrorCode::ElectionNotNeeded | ErrorCode::UnknownTopicOrPartition => {}
+                        _ => check(result.error_code, &partition, result.error_message.as_deref())?,
+                    }
+                }
+            }
+            Ok(unavailable)
+        })
+    }
+
+    /// Unregisters a broker, unless an earlier attempt has done so.
+    pub(super) fn unregister(&mut self, broker_id: i32) -> Result<(), ClientError> {
+        self.run(|client| {
+            let response = client.call(&UnregisterBrokerRequest { broker_id })?;
+            match ErrorCode::from_wire(response.error_code) {
+                ErrorCode::BrokerIdNotRegistered => Ok(()),
+                _ => check(response.error_code, &format!("broker {broker_id}"), response.error_message.as_deref()),
+            }
+        })
+    }
+}
+
+/// Accepts the error for a topic that was deleted while the command ran.
+pub(super) fn ignore_deleted(result: Result<(), ClientError>) -> Result<(), ClientError> {
+    match result.as_ref().map_err(ClientError::code) {
+        Err(Some(ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId)) => Ok(()),
+        _ => result,
+    }
+}
+
+fn is_transient(error: &ClientError) -> bool {
+    match error {
+        ClientError::Unreachable { .. } | ClientError::Request { .. } | ClientError::TimedOut(_) => true,
+        ClientError::Multiple(errors) => errors.iter().all(is_transient),
+        _ => matches!(error.code(), Some(ErrorCode::NotController | ErrorCode::RequestTimedOut)),
+    }
+}
+
+fn resource(resource_type: i8, name: &str, changes: &[ConfigChange]) -> AlterConfigsResource {
+    let config = |(name, value): &ConfigChange| AlterableConfig {
+        name: (*name).to_owned(),
+        config_operation: if value.is_some() { SET } else { DELETE },
+        value: value.clone(),
+    };
+    AlterConfigsResource {
+        resource_type,
+        resource_name: name.to_owned(),
+        configs: changes.iter().map(config).collect(),
+    }
+}
+
+fn alter_configs(client: &mut Client, resources: Vec<AlterConfigsResource>) -> Result<(), ClientError> {
+    let response = client.call(&IncrementalAlterConfigsRequest { resources, validate_only: false })?;
+    response.responses.iter().try_for_each(|result| {
+        let kind = if result.resource_type == TOPIC { "topic" } else { "broker" };
+        let resource = format!("configs of {kind} {}", result.resource_name);
+        ignore_deleted(check(result.error_code, &resource, result.error_message.as_deref()))
+    })
+}

@@ -1,0 +1,276 @@
+//! Reads what the planner needs to know about a cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use sakia_client::{BrokerAddress, Client, ClientError, OngoingReassignment, check};
+use sakia_config::internal_topics::{WAL_METADATA_TOPIC, is_internal};
+use sakia_metadata::cordon::{CORDONED_LOG_DIRS, covers_all_log_dirs};
+use sakia_metadata::leader_ranking::PREFERRED_LEADER_RACKS;
+use sakia_protocol::messages::describe_cluster::DescribeClusterRequest;
+use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
+use sakia_protocol::messages::describe_log_dirs::DescribeLogDirsRequest;
+use sakia_protocol::messages::metadata::MetadataResponseTopic;
+
+use super::planner::{Broker, Cluster, Partition, Role};
+use super::session::{Session, ignore_deleted};
+use super::throttle::THROTTLED_REPLICAS;
+use crate::config::TOPIC;
+
+const READ_REPLICA: &str = "remote.wal.read.replica.enable";
+const REMOTE_WAL: &str = "remote.wal.storage.enable";
+const WAL_ACK: &str = "remote.wal.ack";
+
+/// The number of topics whose configs one request describes.
+const TOPICS_PER_REQUEST: usize = 1_000;
+
+/// A topic's name and a partition's index.
+pub(super) type PartitionName = (String, i32);
+
+type Configs = BTreeMap<String, String>;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum BrokerState {
+    Active,
+    Cordoned,
+    ReadReplica,
+    Fenced,
+    /// The broker is not registered, but replicas are still assigned to its ID.
+    Unregistered,
+}
+
+impl fmt::Display for BrokerState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Active => "active",
+            Self::Cordoned => "cordoned",
+            Self::ReadReplica => "read replica",
+            Self::Fenced => "fenced",
+            Self::Unregistered => "unregistered",
+        })
+    }
+}
+
+/// A cluster at one time.
+#[derive(Default)]
+pub(super) struct Snapshot {
+    /// The cluster as it will be when the reassignments in progress have completed. The WAL metadata topic is left out,
+    /// because the controller moves its partitions by itself (R24).
+    pub cluster: Cluster,
+    pub states: BTreeMap<i32, BrokerState>,
+    /// The reassignments in progress, by the position of their partition in `cluster`.
+    pub ongoing: BTreeMap<usize, OngoingReassignment>,
+    /// The topics that have throttled replicas.
+    pub throttled_topics: BTreeSet<String>,
+}
+
+/// What the brokers report about themselves.
+#[derive(Default)]
+struct BrokerReports {
+    brokers: BTreeMap<i32, (Option<String>, BrokerState)>,
+    addresses: Vec<BrokerAddress>,
+    /// The size of the largest replica of each partition.
+    sizes: BTreeMap<PartitionName, u64>,
+}
+
+impl Snapshot {
+    /// Reads the cluster. The broker `leaving` is to be drained or, if there is none, all unregistered brokers are.
+    pub(super) fn read(session: &mut Session, leaving: Option<i32>) -> Result<Self, ClientError> {
+        let (snapshot, addresses) = session.run(|client| {
+            let reports = read_brokers(client)?;
+            let ongoing = client.list_partition_reassignments()?;
+            let mut topics = client.metadata(None)?.topics;
+            topics.retain(|topic| topic.name.as_deref().is_some_and(|name| name != WAL_METADATA_TOPIC));
+            topics.sort_by(|one, other| one.name.cmp(&other.name));
+            let configs = read_topic_configs(client, &topics)?;
+            Ok((Self::new(&reports, &topics, &configs, ongoing, leaving), reports.addresses))
+        })?;
+        session.add_addresses(addresses.into_iter());
+        Ok(snapshot)
+    }
+
+    fn new(
+        reports: &BrokerReports,
+        topics: &[MetadataResponseTopic],
+        configs: &BTreeMap<String, Configs>,
+        ongoing: Vec<OngoingReassignment>,
+        leaving: Option<i32>,
+    ) -> Self {
+        let mut ongoing: BTreeMap<_, _> =
+            ongoing.into_iter().map(|it| ((it.topic.clone(), it.partition), it)).collect();
+        let state = |id: i32| reports.brokers.get(&id).map_or(BrokerState::Unregistered, |(_, state)| *state);
+        let role = |id: i32| match state(id) {
+            _ if leaving == Some(id) => Role::Drain,
+            BrokerState::Active => Role::Target,
+            BrokerState::Unregistered if leaving.is_none() => Role::Drain,
+            _ => Role::Keep,
+        };
+        let is_down = |id: &i32| matches!(state(*id), BrokerState::Fenced | BrokerState::Unregistered);
+        let (mut snapshot, mut ids) = (Self::default(), BTreeSet::from_iter(reports.brokers.keys().copied()));
+        for topic in topics {
+            let Some((name, configs)) = topic.name.as_ref().and_then(|name| configs.get_key_value(name)) else {
+                continue;
+            };
+            let config = |key: &str| configs.get(key).map_or("", |value| value.trim());
+            if THROTTLED_REPLICAS.iter().any(|key| !config(key).is_empty()) {
+                snapshot.throttled_topics.insert(name.clone());
+            }
+            let has_object_ack = config(WAL_ACK) == "object";
+            for partition in &topic.partitions {
+                let key = (name.clone(), partition.partition_index);
+                // Metadata lists the read replicas after the assigned replicas.
+                let mut replicas = partition.replica_nodes.clone();
+                replicas.retain(|id| state(*id) != BrokerState::ReadReplica);
+                // Without a leader, a new replica can get the records only from the object store.
+                let mut is_pinned = partition.leader_id < 0 && !has_object_ack;
+                if let Some(ongoing) = ongoing.remove(&key) {
+                    ids.extend(&ongoing.replicas);
+                    replicas = ongoing.replicas.iter().copied().filter(|id| !ongoing.removing.contains(id)).collect();
+                    is_pinned |= ongoing.adding.iter().any(|id| is_down(id) && role(*id) == Role::Keep);
+                    snapshot.ongoing.insert(snapshot.cluster.partitions.len(), ongoing);
+                }
+                ids.extend(&replicas);
+                snapshot.cluster.partitions.push(Partition {
+                    replicas,
+                    bytes: reports.sizes.get(&key).copied().unwrap_or(0),
+                    leader_racks: config(PREFERRED_LEADER_RACKS).to_owned(),
+                    uses_remote_wal: (has_object_ack || config(REMOTE_WAL).eq_ignore_ascii_case("true"))
+                        && !is_internal(name),
+                    is_pinned,
+                    topic: key.0,
+                    index: key.1,
+                });
+            }
+        }
+        for id in ids {
+            let rack = reports.brokers.get(&id).and_then(|(rack, _)| rack.clone());
+            snapshot.cluster.brokers.push(Broker { id, rack, role: role(id) });
+            snapshot.states.insert(id, state(id));
+        }
+        snapshot
+    }
+
+    /// Returns the partitions that have a replica on the broker, including one that a reassignment is removing.
+    pub(super) fn partitions_on(&self, broker: i32) -> Vec<&Partition> {
+        let partitions = self.cluster.partitions.iter().enumerate();
+        partitions.filter(|(at, _)| self.current_replicas(*at).contains(&broker)).map(|(_, it)| it).collect()
+    }
+
+    /// Returns the replicas that the partition at this position has now.
+    pub(super) fn current_replicas(&self, partition: usize) -> &[i32] {
+        self.ongoing.get(&partition).map_or(&self.cluster.partitions[partition].replicas, |ongoing| &ongoing.replicas)
+    }
+}
+
+fn read_brokers(client: &mut Client) -> Result<BrokerReports, ClientError> {
+    let cluster = client.call(&DescribeClusterRequest { include_fenced_brokers: true, ..Default::default() })?;
+    check(cluster.error_code, "cluster", cluster.error_message.as_deref())?;
+    let mut reports = BrokerReports::default();
+    for broker in cluster.brokers {
+        let mut state = BrokerState::Fenced;
+        if !broker.is_fenced {
+            let address = BrokerAddress::advertised(broker.broker_id, &broker.host, broker.port)?;
+            state = read_broker(&mut client.connect_to(&address)?, broker.broker_id, &mut reports.sizes)?;
+            reports.addresses.push(address);
+        }
+        reports.brokers.insert(broker.broker_id, (broker.rack, state));
+    }
+    Ok(reports)
+}
+
+/// Returns the state of the connected broker, and adds the sizes of its replicas to `sizes`.
+fn read_broker(
+    client: &mut Client,
+    id: i32,
+    sizes: &mut BTreeMap<PartitionName, u64>,
+) -> Result<BrokerState, ClientError> {
+    let configs = client.broker_configs(id, &[READ_REPLICA, CORDONED_LOG_DIRS])?;
+    if configs.get(READ_REPLICA).is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        return Ok(BrokerState::ReadReplica);
+    }
+    let log_dirs = client.call(&DescribeLogDirsRequest { topics: None })?;
+    check(log_dirs.error_code, &format!("log directories of broker {id}"), None)?;
+    for topic in log_dirs.results.iter().flat_map(|log_dir| &log_dir.topics) {
+        for partition in &topic.partitions {
+            let size = sizes.entry((topic.name.clone(), partition.partition_index)).or_default();
+            *size = u64::try_from(partition.partition_size).unwrap_or(0).max(*size);
+        }
+    }
+    let is_cordoned =
+        configs.get(CORDONED_LOG_DIRS).is_some_and(|value| covers_all_log_dirs(value, log_dirs.results.len()));
+    Ok(if is_cordoned { BrokerState::Cordoned } else { BrokerState::Active })
+}
+
+/// Returns the relevant configs of each topic that still exists.
+fn read_topic_configs(
+    client: &mut Client,
+    topics: &[MetadataResponseTopic],
+) -> Result<BTreeMap<String, Configs>, ClientError> {
+    let keys = [PREFERRED_LEADER_RACKS, REMOTE_WAL, WAL_ACK].iter().chain(&THROTTLED_REPLICAS);
+    let resource = |topic: &MetadataResponseTopic| DescribeConfigsResource {
+        resource_type: TOPIC,
+        resource_name: topic.name.clone().unwrap_or_default(),
+        configuration_keys: Some(keys.clone().map(|key| (*key).to_owned()).collect()),
+    };
+    let mut configs = BTreeMap::new();
+    for topics in topics.chunks(TOPICS_PER_REQUEST) {
+        let request = DescribeConfigsRequest { resources: topics.iter().map(resource).collect(), ..Default::default() };
+        for result in client.call(&request)?.results {
+            let name = result.resource_name;
+            ignore_deleted(check(result.error_code, &format!("topic {name}"), result.error_message.as_deref()))?;
+            if result.error_code == 0 {
+                configs.insert(name, result.configs.into_iter().filter_map(|it| Some((it.name, it.value?))).collect());
+            }
+        }
+    }
+    Ok(configs)
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_protocol::messages::metadata::MetadataResponsePartition;
+
+    use super::*;
+
+    /// Returns a snapshot of one partition. Brokers 1 and 2 are active, 3 is fenced and 4 is a read replica.
+    fn snapshot(leader_id: i32, ack: &str, adding: Option<i32>, leaving: Option<i32>) -> Snapshot {
+        let states = [BrokerState::Active, BrokerState::Active, BrokerState::Fenced, BrokerState::ReadReplica];
+        let reports = BrokerReports { brokers: (1..).zip(states.map(|it| (None, it))).collect(), ..Default::default() };
+        let partition = MetadataResponsePartition { leader_id, replica_nodes: vec![1, 9, 4], ..Default::default() };
+        let topic =
+            MetadataResponseTopic { name: Some("t".to_owned()), partitions: vec![partition], ..Default::default() };
+        let configs = BTreeMap::from([("t".to_owned(), Configs::from([(WAL_ACK.to_owned(), ack.to_owned())]))]);
+        let ongoing = adding.map(|id| OngoingReassignment {
+            topic: "t".to_owned(),
+            partition: 0,
+            replicas: vec![id, 1, 9],
+            adding: vec![id],
+            removing: vec![9],
+        });
+        Snapshot::new(&reports, &[topic], &configs, Vec::from_iter(ongoing), leaving)
+    }
+
+    #[test]
+    fn only_active_brokers_are_targets_and_read_replicas_hold_nothing() {
+        let roles =
+            |leaving| Vec::from_iter(snapshot(1, "replica", None, leaving).cluster.brokers.iter().map(|it| it.role));
+        assert_eq!(roles(None), [Role::Target, Role::Target, Role::Keep, Role::Keep, Role::Drain]);
+        assert_eq!(roles(Some(1)), [Role::Drain, Role::Target, Role::Keep, Role::Keep, Role::Keep]);
+        assert_eq!(snapshot(1, "replica", None, None).cluster.partitions[0].replicas, [1, 9]);
+    }
+
+    #[test]
+    fn reassignment_in_progress_is_planned_as_done_but_still_occupies_the_old_broker() {
+        let snapshot = snapshot(1, "replica", Some(2), Some(9));
+        assert_eq!(snapshot.cluster.partitions[0].replicas, [2, 1]);
+        assert_eq!(snapshot.partitions_on(9).len(), 1);
+    }
+
+    #[test]
+    fn partition_is_pinned_if_its_reassignment_could_not_complete() {
+        let is_pinned =
+            |leader, ack, adding, leaving| snapshot(leader, ack, adding, leaving).cluster.partitions[0].is_pinned;
+        assert!(is_pinned(-1, "replica", None, None) && !is_pinned(-1, "object", None, None));
+        assert!(is_pinned(1, "replica", Some(3), None) && !is_pinned(1, "replica", Some(3), Some(3)));
+    }
+}

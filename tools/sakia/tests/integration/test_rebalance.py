@@ -1,0 +1,98 @@
+"""The procedures of docs/operations/rebalance.md and decommission.md."""
+
+import pytest
+
+from support.cluster import CommandError, run_binary
+from support.three_zones import ThreeZoneCluster
+from support.wait import wait_for
+from support.workload import BackgroundProducer, verify_producer
+
+OFFLINE_PARTITIONS = "kafka_controller_kafkacontroller_offlinepartitionscount"
+PARTITIONS = 12
+
+
+class GrowingCluster(ThreeZoneCluster):
+    controllers = (11,)
+
+    def add_broker(self, node):
+        self.brokers += (node,)
+        self.start(node)
+        self.wait_until_ready()
+
+    def registered(self, node):
+        return [broker["id"] for broker in self.admin("cluster", "describe", node=node)["brokers"]]
+
+    def run(self, *args):
+        """Runs a command with text output, as the runbooks do, and returns that output."""
+        result = run_binary("sakia", *args, "-b", self.address(self.brokers[0]))
+        print(f"$ sakia {' '.join(map(str, args))}\n{result.stdout}{result.stderr}")
+        assert result.returncode == 0
+        return result.stdout
+
+    def count_on(self, node, topic="orders"):
+        """Returns the number of replicas and of leaders that a broker has."""
+        partitions = self.partitions(topic, self.brokers[-1])
+        return sum(node in it["replicas"] for it in partitions), sum(node == it["leader"] for it in partitions)
+
+
+def test_cluster_grows_is_rebalanced_and_retires_a_running_broker(sandbox):
+    cluster = GrowingCluster(sandbox).start_all()
+    cluster.create_topic("orders", PARTITIONS)
+    producer = BackgroundProducer(cluster, "orders", PARTITIONS, 50)
+    producer.wait_for_acks(PARTITIONS)
+    with pytest.raises(CommandError, match="has replication factor 3, and only 2 other brokers"):
+        cluster.admin("broker", "decommission", 1, "--yes")
+
+    cluster.add_broker(4)
+    assert "dry run" in cluster.run("cluster", "rebalance", "--dry-run")
+    assert cluster.count_on(4) == (0, 0)
+    cluster.run("cluster", "rebalance", "--throttle", "50MB", "--yes")
+    wait_for("broker 4 to share zone 1 with broker 1", lambda: cluster.count_on(4) == (6, 3), 10)
+    assert cluster.admin("cluster", "rebalance")["reassignments"] == []
+    assert not any(it["own"] for it in cluster.admin("config", "describe", "orders") if "throttled" in it["name"])
+
+    cluster.run("broker", "decommission", 1, "--dry-run")
+    assert "stop its process now" in cluster.run("broker", "decommission", 1, "--yes")
+    wait_for("broker 1 to notice", lambda: "has been unregistered" in cluster.log(1), 10)
+    cluster.brokers = (2, 3, 4)
+    cluster.create_topic("later", 3)
+    assert (cluster.registered(2), cluster.count_on(1), cluster.count_on(1, "later")) == ([2, 3, 4], (0, 0), (0, 0))
+    cluster.stop_node(1)
+    assert cluster.metric(OFFLINE_PARTITIONS, cluster.controllers) == 0
+    verify_producer(cluster, producer)
+
+
+@pytest.mark.full
+def test_dead_broker_is_decommissioned_and_kafka_cluster_unregisters(sandbox, kafka_tools):
+    cluster = GrowingCluster(sandbox, {"remote.wal.object.allow.untiered": "true"}).start_all()
+    cluster.create_topic("orders", 3, {"preferred.leader.racks": "az1"})
+    cluster.create_topic("durable", 3, {"remote.wal.ack": "object"})
+    producers = [BackgroundProducer(cluster, topic, 3, 50) for topic in ("orders", "durable")]
+    with cluster.connect(1) as client:
+        client.create_topic_and_wait("unreplicated", [[1]])
+    cluster.add_broker(4)
+    cluster.kill(1)
+    cluster.brokers = (2, 3, 4)
+
+    with pytest.raises(CommandError, match="still has 1 replicas, such as unreplicated-0"):
+        cluster.admin("broker", "decommission", 1, "--yes")
+    assert cluster.count_on(4) == (3, 3)
+    cluster.admin("topic", "delete", "unreplicated")
+    cluster.run("broker", "decommission", 1, "--yes")
+    for producer in producers:
+        verify_producer(cluster, producer)
+
+    def kafka_cluster(command, *args):
+        output = kafka_tools.run("ClusterTool", command, "--bootstrap-server", cluster.address(2), *args)
+        print(f"$ kafka-cluster.sh {command}\n{output}")
+        return output
+
+    cluster.add_broker(5)
+    cluster.stop_node(5)
+    assert cluster.admin("cluster", "describe")["cluster_id"] in kafka_cluster("cluster-id")
+    assert str(cluster.port(5)) in kafka_cluster("list-endpoints", "--include-fenced-brokers")
+    assert "Broker 5 is no longer registered" in kafka_cluster("unregister", "--id", 5)
+    wait_for("broker 5 to be gone", lambda: cluster.registered(2) == [2, 3, 4], 10)
+    with pytest.raises(CommandError, match="not registered"):
+        kafka_cluster("unregister", "--id", 5)
+    assert cluster.metric(OFFLINE_PARTITIONS, cluster.controllers) == 0
