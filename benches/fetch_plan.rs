@@ -88,6 +88,7 @@ fn plan_fetch(
             compacted_end: Offset::ZERO,
             index,
             bytes_max: 1 << 20,
+            partition_bytes_max: 1 << 20,
             read_ahead_limit: ReadAheadLimit::ALL,
             fallback_after: FALLBACK,
             now: NOW,

@@ -34,6 +34,8 @@ pub struct ReplicaConfig {
     pub max_partition_fetch_bytes: usize,
     /// `replica.fetch.response.max.bytes`.
     pub max_response_bytes: usize,
+    /// `follower.fetch.last.tiered.offset.enable`.
+    pub fetch_last_tiered_offset: bool,
     /// `replica.high.watermark.checkpoint.interval.ms`.
     pub checkpoint_interval: Duration,
     /// Whether `replica.selector.class` directs consumers to a replica in their rack.

@@ -9,7 +9,8 @@ use sakia_protocol::batch::{Compression, TimestampType};
 use crate::keys::Effect;
 use crate::values::{Value, closest_name, invalid, validate_value};
 use crate::{
-    CleanupPolicy, ConfigError, ConfigKey, TOPIC_KEYS, TopicCompactionConfig, TopicCompressionConfig, find_key,
+    CleanupPolicy, ConfigError, ConfigKey, TOPIC_KEYS, ThrottledReplicas, TopicCompactionConfig,
+    TopicCompressionConfig, find_key,
 };
 
 /// The number of segments per retention period in [`TopicConfig::with_retention`]. Only whole segments are deleted.
@@ -107,6 +108,10 @@ pub struct TopicConfig {
     pub local_retention: LocalRetention<Duration>,
     /// `local.retention.bytes`.
     pub local_retention_bytes: LocalRetention<u64>,
+    /// `leader.replication.throttled.replicas`.
+    pub leader_throttled_replicas: ThrottledReplicas,
+    /// `follower.replication.throttled.replicas`.
+    pub follower_throttled_replicas: ThrottledReplicas,
     /// The broker's `remote.log.storage.system.enable`.
     pub tiered_storage_available: bool,
 }

@@ -179,7 +179,6 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             "Only `remote.log.index.file.cache.total.size.bytes` limits the index cache.",
             &["remote.log.index.file.cache.ttl.ms"],
         ),
-        ("A new replica always copies the leader's entire local log.", &["follower.fetch.last.tiered.offset.enable"]),
         (
             "Reads from tiered storage are limited by the memory that they use.",
             &["remote.log.reader.max.pending.tasks", "remote.log.reader.threads"],

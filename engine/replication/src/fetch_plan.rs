@@ -6,7 +6,8 @@
 //!
 //! A response carries either references or batches for a partition, never both (R9), and R12 decides which. Only slices
 //! of the current leader epoch are sent as references, because they are certain to be in the leader's log and the
-//! follower can identify them by their epoch. Records of older epochs use direct replication.
+//! follower can identify them by their epoch. Records of older epochs use direct replication, unless
+//! the follower is a new replica (see [`super::fill`]).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -164,8 +165,10 @@ pub struct FetchPlanContext<'a> {
     pub compacted_end: Offset,
     /// This shard's WAL index.
     pub index: &'a WalIndex,
-    /// The size limit for the objects in a response, and for this partition's slices in them.
+    /// The size limit for the objects in a response.
     pub bytes_max: u64,
+    /// The size limit for this partition's slices in a response, which a throttle may lower. One slice may exceed it.
+    pub partition_bytes_max: u64,
     /// The last objects that may be referenced for a lagging partition (see `read_ahead`).
     pub read_ahead_limit: ReadAheadLimit,
     /// The value of `remote.wal.fallback.after.ms`.
@@ -188,15 +191,15 @@ pub fn plan(fetch: &CheckedFetch, context: FetchPlanContext<'_>, budget: &mut Re
             // The follower fetched again before writing the previous batches. Resending them would double the traffic.
             SentStatus::InFlight { by: DeliveryMode::Direct, until, .. } => FetchPlan::Empty { until: Some(until) },
             SentStatus::InFlight { .. } | SentStatus::Nothing | SentStatus::TimedOut => {
-                bytes(fetch.fetch_offset, written_offset, reason)
+                direct(fetch.fetch_offset, written_offset, reason)
             }
         };
     };
     let (from, until) = match sent_status(fetch.fetch_offset, progress, context) {
         SentStatus::Nothing => (fetch.fetch_offset, None),
-        SentStatus::TimedOut => return bytes(fetch.fetch_offset, written_offset, FallbackReason::NoProgress),
+        SentStatus::TimedOut => return direct(fetch.fetch_offset, written_offset, FallbackReason::NoProgress),
         SentStatus::InFlight { next, by: DeliveryMode::Reference, .. } if requires_direct(fetch) => {
-            return bytes(
+            return direct(
                 fetch.fetch_offset,
                 written_offset.min(next.max(fetch.fetch_offset)),
                 FallbackReason::FollowerRequested,
@@ -209,7 +212,7 @@ pub fn plan(fetch: &CheckedFetch, context: FetchPlanContext<'_>, budget: &mut Re
         SentStatus::InFlight { next, until, .. } => (next, Some(until)),
     };
     if requires_direct(fetch) {
-        return bytes(fetch.fetch_offset, written_offset, FallbackReason::FollowerRequested);
+        return direct(fetch.fetch_offset, written_offset, FallbackReason::FollowerRequested);
     }
     let epoch = context.leader.leader_epoch();
     let slices = context.index.references_from(context.key, from);
@@ -219,7 +222,7 @@ pub fn plan(fetch: &CheckedFetch, context: FetchPlanContext<'_>, budget: &mut Re
         let read_ahead_limit =
             if is_behind(progress, context) { context.read_ahead_limit } else { ReadAheadLimit::ALL };
         let due = slices.take_while(|slice| read_ahead_limit.allows(slice.object.sequence));
-        let admitted = budget.admit(due, context.bytes_max);
+        let admitted = budget.admit(due, context.bytes_max, context.partition_bytes_max);
         // Slices beyond the read-ahead limit or the response budget are left for the next fetch.
         return if admitted.is_empty() { FetchPlan::Empty { until } } else { FetchPlan::References(admitted) };
     }
@@ -266,12 +269,12 @@ fn is_in_flight_limit_reached(end: Offset, next: Offset, context: FetchPlanConte
     })
 }
 
-fn requires_direct(fetch: &ReplicaFetch) -> bool {
+pub(super) fn requires_direct(fetch: &ReplicaFetch) -> bool {
     fetch.fallback_until.is_some_and(|until| fetch.fetch_offset < until)
 }
 
 /// The status of data that was sent to the follower beyond its written offset.
-enum SentStatus {
+pub(super) enum SentStatus {
     Nothing,
     InFlight {
         next: Offset,
@@ -282,7 +285,7 @@ enum SentStatus {
     TimedOut,
 }
 
-fn sent_status(end: Offset, progress: &FollowerProgress, context: FetchPlanContext<'_>) -> SentStatus {
+pub(super) fn sent_status(end: Offset, progress: &FollowerProgress, context: FetchPlanContext<'_>) -> SentStatus {
     match progress.in_flight() {
         Some(in_flight) if in_flight.next > end => {
             let until = in_flight.at + context.fallback_after;
@@ -316,21 +319,21 @@ fn without_references(
         written_offset.min(indexed.unwrap_or(written_offset))
     };
     if upload.is_in_fallback() {
-        return bytes(from, below(), FallbackReason::UploadLate);
+        return direct(from, below(), FallbackReason::UploadLate);
     }
     let gap_reason = if upload.is_bypassed(from) { FallbackReason::Adaptive } else { FallbackReason::Behind };
     match upload.wait_until(from) {
         Some(until) if context.now < until => FetchPlan::Empty { until: Some(until) },
-        Some(_) => bytes(from, below(), FallbackReason::UploadLate),
+        Some(_) => direct(from, below(), FallbackReason::UploadLate),
         // Nothing is appended at this offset yet, or it will be enqueued for upload at the end of this event loop
         // iteration.
         None if from >= upload.enqueued_end() => FetchPlan::Empty { until: None },
-        None if from < upload.in_flight() => bytes(from, below().min(upload.in_flight()), gap_reason),
-        None => bytes(from, below(), gap_reason),
+        None if from < upload.in_flight() => direct(from, below().min(upload.in_flight()), gap_reason),
+        None => direct(from, below(), gap_reason),
     }
 }
 
-fn bytes(from: Offset, below: Offset, reason: FallbackReason) -> FetchPlan {
+pub(super) fn direct(from: Offset, below: Offset, reason: FallbackReason) -> FetchPlan {
     if from < below { FetchPlan::Direct { from, below, reason } } else { FetchPlan::Empty { until: None } }
 }
 
@@ -342,6 +345,8 @@ pub struct ResponseBudget {
     objects_max: usize,
     objects: BTreeSet<ObjectReference>,
     object_bytes: u64,
+    /// Fill objects have a size limit of their own, so that they do not displace the objects of in-sync followers.
+    fill_bytes: u64,
     /// The sequence number of the first object that did not fit. No later partition may reference it or any later
     /// object.
     first_rejected: Option<u64>,
@@ -357,6 +362,7 @@ impl ResponseBudget {
             objects_max: REFERENCES_PER_RESPONSE_MAX,
             objects: BTreeSet::new(),
             object_bytes: 0,
+            fill_bytes: 0,
             first_rejected: None,
         }
     }
@@ -389,9 +395,13 @@ impl ResponseBudget {
 
     /// Admits slices while their objects fit. An object is charged in full at its first reference, so its other slices
     /// add no cost.
-    fn admit(&mut self, slices: impl Iterator<Item = IndexedSlice>, bytes_max: u64) -> Vec<IndexedSlice> {
+    fn admit(
+        &mut self,
+        slices: impl Iterator<Item = IndexedSlice>,
+        bytes_max: u64,
+        mut raw_left: u64,
+    ) -> Vec<IndexedSlice> {
         let mut admitted = Vec::new();
-        let mut raw_left = bytes_max;
         for slice in slices {
             let object = slice.object;
             let raw = u64::from(slice.raw_length);
@@ -402,7 +412,7 @@ impl ResponseBudget {
             }
             if !self.objects.contains(&object) {
                 let bytes = self.object_bytes + u64::from(object.object_length);
-                let fits = bytes <= bytes_max && self.objects.len() < self.objects_max;
+                let fits = (bytes <= bytes_max || self.object_bytes == 0) && self.objects.len() < self.objects_max;
                 if !fits && !self.objects.is_empty() {
                     self.first_rejected = Some(object.sequence);
                     break;
@@ -410,6 +420,30 @@ impl ResponseBudget {
                 self.objects.insert(object);
                 self.object_bytes = bytes;
             }
+            raw_left = raw_left.saturating_sub(raw);
+            admitted.push(slice);
+        }
+        admitted
+    }
+
+    /// Admits fill objects while they fit and at least half of the response's references remain. The first one may
+    /// exceed the size limit.
+    pub(super) fn admit_fill(
+        &mut self,
+        slices: impl Iterator<Item = IndexedSlice>,
+        bytes_max: u64,
+        mut raw_left: u64,
+    ) -> Vec<IndexedSlice> {
+        let mut admitted = Vec::new();
+        for slice in slices {
+            let raw = u64::from(slice.raw_length);
+            let fits = (self.fill_bytes + raw <= bytes_max || self.fill_bytes == 0)
+                && self.objects.len() < self.objects_max.div_ceil(2);
+            if !fits || (raw > raw_left && !admitted.is_empty()) {
+                break;
+            }
+            self.objects.insert(slice.object);
+            self.fill_bytes += raw;
             raw_left = raw_left.saturating_sub(raw);
             admitted.push(slice);
         }

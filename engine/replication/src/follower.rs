@@ -20,7 +20,7 @@ pub struct FetchedSlice {
     /// The partition generation at the time of the request.
     pub generation: u64,
     /// The leader epoch of all batches according to the object's manifest, which is verified on append (R5). `None` for
-    /// batches from a fetch response, which may span epochs.
+    /// batches from a fetch response or a fill object, which are in the leader's log whatever their epoch.
     pub slice_epoch: Option<LeaderEpoch>,
     /// The offset of the first record.
     pub base: Offset,
@@ -229,8 +229,7 @@ impl FollowerState {
         if self.buffered.get(&slice.base).is_some_and(|existing| existing.next >= slice.next) {
             return OfferResult::Dropped(DropReason::AlreadyBuffered);
         }
-        let full = self.buffered_bytes + slice.bytes.len() > BUFFERED_BYTES_MAX;
-        if full || self.buffered.len() >= BUFFERED_SLICES_MAX {
+        if !self.has_room_for(slice.bytes.len()) {
             return OfferResult::BufferFull;
         }
         self.buffered_bytes += slice.bytes.len();
@@ -238,6 +237,21 @@ impl FollowerState {
             self.buffered_bytes -= shorter.bytes.len();
         }
         OfferResult::Buffered
+    }
+
+    fn has_room_for(&self, bytes: usize) -> bool {
+        self.buffered_bytes + bytes <= BUFFERED_BYTES_MAX && self.buffered.len() < BUFFERED_SLICES_MAX
+    }
+
+    /// Evicts buffered slices above `base`, highest first, until a slice of this size fits. Returns whether it does.
+    ///
+    /// The leader refers a follower to less than the buffer holds, so the lowest slices include all those referenced.
+    pub fn make_room(&mut self, base: Offset, bytes: usize) -> bool {
+        while !self.has_room_for(bytes) {
+            let Some(highest) = self.buffered.last_entry().filter(|last| *last.key() > base) else { return false };
+            self.buffered_bytes -= highest.remove().bytes.len();
+        }
+        true
     }
 
     /// Records the new log end offset after an append.

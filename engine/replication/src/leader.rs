@@ -18,7 +18,7 @@ use sakia_remote::wal::fetch_tags::FetchSequence;
 use super::ack_switch::{AckRule, AckSwitch};
 use super::fetch_plan::CheckedFetch;
 use super::leadership_transfer::{LeadershipTransfer, TransferState};
-use super::limits::{ISR_PROPOSAL_TIMEOUT, PENDING_ISR_MAX};
+use super::limits::{ISR_CANDIDATE_LAG_MAX, ISR_PROPOSAL_TIMEOUT, PENDING_ISR_MAX};
 use super::progress::{DeliveryMode, FetchOutcome, FollowerProgress, ProgressUpdate, SessionClock};
 
 /// The initial state of a leader in a new leader epoch.
@@ -332,12 +332,12 @@ impl LeaderState {
     pub fn next_deadline(&self, now: Duration) -> Option<Duration> {
         let is_behind = |follower: &&FollowerProgress| follower.end().is_none_or(|end| end < self.written_offset);
         let lag_deadlines = self.followers.iter().filter(is_behind).filter_map(|follower| {
-            let expiry = follower.last_caught_up().map(|time| time.saturating_add(self.lag_max));
+            let expiry = |lag_max| follower.last_caught_up().map(|time| time.saturating_add(lag_max));
             if self.isr.contains(&follower.broker) {
-                expiry.or(Some(now))
+                expiry(self.lag_max).or(Some(now))
             } else {
                 // The high watermark waits for an ISR candidate until then.
-                expiry.filter(|expiry| *expiry >= now)
+                expiry(self.candidate_lag_max()).filter(|expiry| *expiry >= now)
             }
         });
         let proposal_deadline = self.pending.last().map(|last| last.since + ISR_PROPOSAL_TIMEOUT);
@@ -385,12 +385,19 @@ impl LeaderState {
 
     /// Proposes adding the followers that have reached both the high watermark and the start of this epoch, and that
     /// fetch with their current broker epoch. Returns `None` if there are none or a proposal is pending.
+    ///
+    /// In `object` mode the high watermark waits for no follower, so under continuous load none may ever reach it. A
+    /// follower that was recently caught up then joins as well (R18).
     pub fn maybe_expand_isr(&mut self, now: Duration) -> Option<IsrProposal> {
-        let goal = self.high_watermark.max(self.epoch_start);
+        let goal = |follower: &FollowerProgress| {
+            let is_close_enough =
+                !self.ack_rule.waits_for_replicas() && follower.trails_by_at_most(self.candidate_lag_max() / 2, now);
+            if is_close_enough { self.epoch_start } else { self.high_watermark.max(self.epoch_start) }
+        };
         let joins = |follower: &&FollowerProgress| {
             !self.isr.contains(&follower.broker)
                 && follower.live_epoch().is_some()
-                && follower.end().is_some_and(|end| end >= goal)
+                && follower.end().is_some_and(|end| end >= goal(follower))
         };
         let joiners: Vec<BrokerId> = self.followers.iter().filter(joins).map(|follower| follower.broker).collect();
         if joiners.is_empty() {
@@ -478,13 +485,19 @@ impl LeaderState {
         }
     }
 
-    /// Returns whether the high watermark must wait for this follower.
-    fn gates_high_watermark(&self, follower: &FollowerProgress, now: Duration) -> bool {
+    fn candidate_lag_max(&self) -> Duration {
+        self.lag_max.min(ISR_CANDIDATE_LAG_MAX)
+    }
+
+    /// Returns whether the high watermark must wait for this follower in `replica` mode.
+    #[must_use]
+    pub fn gates_high_watermark(&self, follower: &FollowerProgress, now: Duration) -> bool {
         let broker = follower.broker;
         let may_be_member =
             self.isr.contains(&broker) || self.pending.iter().any(|pending| pending.members.contains(&broker));
-        let joins_soon =
-            || follower.live_epoch().is_some() && follower.is_caught_up(self.written_offset, now, self.lag_max);
+        let joins_soon = || {
+            follower.live_epoch().is_some() && follower.is_caught_up(self.written_offset, now, self.candidate_lag_max())
+        };
         may_be_member || joins_soon()
     }
 

@@ -1,12 +1,13 @@
 //! The replication protocol as state machines: what is committed, what each replica is sent, and what it appends.
 //!
 //! Nothing here performs I/O or reads a clock. Callers pass the time as a duration since broker start. The rules cited
-//! as R1 to R26 are defined in `docs/design/replication.md`.
+//! as R1 to R30 are defined in `docs/design/replication.md`.
 //!
 //! # Leader
 //! - [`fetch_session`] expands an incremental replica fetch.
 //! - [`fetch_plan`] validates the fetch and chooses between object references and direct replication. It consults
 //!   [`wal_index`] for uploaded slices, [`upload`] for pending uploads, and [`read_ahead`] for lagging followers.
+//! - [`fill`] plans the responses to a new replica instead, which copies the log from the buckets.
 //! - [`leader`] tracks each follower's [`progress`] and maintains the ISR and the high watermark.
 //! - [`leadership_transfer`] moves leadership, and [`ack_switch`] changes the ack mode.
 //!
@@ -24,6 +25,7 @@ pub mod breaker;
 mod compact_slices;
 pub mod fetch_plan;
 pub mod fetch_session;
+pub mod fill;
 pub mod follower;
 pub mod follower_fetching;
 pub mod get_retry;
@@ -45,6 +47,7 @@ pub use breaker::{Admission, CircuitBreaker};
 pub use fetch_plan::{
     CheckedFetch, FallbackReason, FetchPlan, LeaderLog, ReplicaFetch, ReplicaFetchError, ResponseBudget,
 };
+pub use fill::{FillStart, ReplicaFill};
 pub use follower::{FetchedSlice, FollowerState, OfferResult};
 pub use get_retry::{GetFailure, GetRetry, RetryDecision};
 pub use leader::{AcksAllStatus, IsrProposal, LeaderInit, LeaderState, ProposalKind};

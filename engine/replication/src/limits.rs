@@ -10,6 +10,10 @@ pub const PENDING_ISR_MAX: usize = 4;
 /// high watermark waits for a joining replica that may have failed.
 pub const ISR_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The high watermark waits for a follower outside the ISR only if that was caught up at most this long ago. With
+/// `replica.lag.time.max.ms` instead, a throttled replica that is half a minute behind would stall acks=all writes.
+pub const ISR_CANDIDATE_LAG_MAX: Duration = Duration::from_secs(3);
+
 /// A leadership transfer stops appends only when every in-sync replica was caught up at most this long ago.
 pub const TRANSFER_LAG_MAX: Duration = Duration::from_millis(300);
 
@@ -60,6 +64,20 @@ pub const BUFFERED_SLICES_MAX: usize = 256;
 /// may add as many again.
 pub const IN_FLIGHT_SLICES_MAX: usize = 128;
 
+/// How long a leader waits for a new replica to skip the records in tiered storage. After that, the replica copies them
+/// from the leader's local log.
+pub const FILL_START_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The size of a fill object, unless a throttle lowers it or a single batch is larger.
+pub const FILL_OBJECT_BYTES: usize = 2 << 20;
+
+/// How many fill objects a leader uploads beyond the fetch offset of a new replica.
+pub const FILL_OBJECTS_AHEAD_MAX: usize = 8;
+
+/// The upload or download of a fill object may take this many times `remote.wal.fallback.after.ms`, because the object
+/// is large and no producer waits for it.
+pub const FILL_TIMEOUT_FACTOR: u32 = 5;
+
 /// How long consumers wait at a read replica for committed records before they are redirected to the leader. It is also
 /// the most that a read replica may lag and still be chosen. The value is far above bucket latency, but too short to
 /// look like an outage.
@@ -89,5 +107,6 @@ const _: () = assert!(IN_FLIGHT_SLICES_MAX <= BUFFERED_SLICES_MAX / 2);
 // A partition with a slice in every object must be able to read as far ahead as the others.
 const _: () = assert!(READ_AHEAD_OBJECTS_MAX <= IN_FLIGHT_SLICES_MAX);
 const _: () = assert!(READ_AHEAD_BYTES < IN_FLIGHT_BYTES_MAX);
+const _: () = assert!(FILL_OBJECTS_AHEAD_MAX * FILL_OBJECT_BYTES <= IN_FLIGHT_BYTES_MAX);
 const _: () = assert!(BREAKER_OPEN_MIN.as_millis() <= BREAKER_OPEN_DURATION_MAX.as_millis());
 const _: () = assert!(GET_RETRY_MIN.as_millis() <= GET_RETRY_BACKOFF_MAX.as_millis());

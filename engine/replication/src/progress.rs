@@ -86,6 +86,8 @@ pub struct FollowerProgress {
     log_start: Option<Offset>,
     mark: Option<CatchUpMark>,
     last_caught_up: Option<Duration>,
+    /// The offset that the follower had reached when it last passed a mark.
+    caught_up_offset: Offset,
     fallback_until: Option<Offset>,
     in_flight: Option<InFlightRecords>,
 }
@@ -105,6 +107,7 @@ impl FollowerProgress {
             log_start: None,
             mark: None,
             last_caught_up,
+            caught_up_offset: Offset::ZERO,
             fallback_until: None,
             in_flight: None,
         }
@@ -147,6 +150,13 @@ impl FollowerProgress {
     pub fn is_caught_up(&self, written_offset: Offset, now: Duration, lag_max: Duration) -> bool {
         let holds_all = self.end.is_some_and(|end| end >= written_offset);
         holds_all || self.last_caught_up.is_some_and(|time| now.saturating_sub(time) <= lag_max)
+    }
+
+    /// Returns whether the follower has everything that the leader had written at most `lag_max` ago. Unlike
+    /// [`Self::is_caught_up`], this is `false` for a follower that has since lost those records.
+    pub(super) fn trails_by_at_most(&self, lag_max: Duration, now: Duration) -> bool {
+        self.end >= Some(self.caught_up_offset)
+            && self.last_caught_up.is_some_and(|time| now.saturating_sub(time) <= lag_max)
     }
 
     /// Applies a fetch unless it is stale, given the leader's current written offset.
@@ -208,11 +218,11 @@ impl FollowerProgress {
         match self.mark {
             _ if end >= written_offset => {
                 self.last_caught_up = Some(now);
-                self.mark = fresh;
+                (self.mark, self.caught_up_offset) = (fresh, end);
             }
             Some(mark) if end >= mark.offset => {
                 self.last_caught_up = self.last_caught_up.max(Some(mark.time));
-                self.mark = fresh;
+                (self.mark, self.caught_up_offset) = (fresh, end);
             }
             Some(_) => {}
             None => self.mark = fresh,

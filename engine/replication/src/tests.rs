@@ -5,6 +5,7 @@ mod caught_up;
 mod compact_tier;
 mod divergence;
 mod fallback;
+mod fill;
 mod follower_state;
 mod index;
 mod plans;

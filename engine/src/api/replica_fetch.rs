@@ -72,6 +72,7 @@ pub(super) async fn handle(
         wants: wal_request.wants,
         read_ahead_limit: ReadAheadLimit::default(),
         session: session.clock.clone(),
+        quota: session.quota.clone(),
     };
     drop(wal_request);
     let results = wait_for_results(&context, &request, limits, &mut session, params);
@@ -113,10 +114,13 @@ fn take_session(
     if view.partition_count() > 0 {
         let mut registry = context.replica_sessions.borrow_mut();
         context.replicas.with_image(|image| registry.admit(slot, replica, view.partition_count(), image))?;
+        let quota = session.quota;
         session = ReplicaSession::begin(
             initial_session_entries(view).ok_or(InvalidReplicaFetch::InvalidPartitionEntry)?,
             wal_request.sequence.number,
         );
+        // During a reassignment, sessions change too often for each to start with a quota of its own.
+        session.quota = quota;
     }
     session.apply(replica, &wal_request)?;
     Ok((session, wal_request))

@@ -11,8 +11,8 @@ use sakia_remote::wal::fetch_tags::{FetchPreference, WalRequest};
 use sakia_replication::SessionClock;
 use sakia_replication::fetch_session::{FetchSessionError, ReplicaFetchSession, SessionPartition};
 
-use crate::partition::FetchWaiter;
 use crate::partition::messages::{NextRead, PartitionRead, ReplicaReadResult};
+use crate::partition::{FetchWaiter, ReplicationQuota};
 
 /// A follower's fetch session. It has no partitions until the follower starts it.
 #[derive(Default)]
@@ -21,6 +21,8 @@ pub(crate) struct ReplicaSession {
     pub(crate) state: ReplicaFetchSession,
     pub(crate) waiter: FetchWaiter,
     pub(crate) clock: SessionClock,
+    /// Paces the throttled partitions at the follower's rate.
+    pub(crate) quota: ReplicationQuota,
     /// The parameters of the previous fetch that affect every partition.
     params: Option<(FetchReplica, u64, FetchPreference)>,
     /// One entry per partition, by index.

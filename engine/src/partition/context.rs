@@ -20,12 +20,14 @@ use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::{IsrProposal, WalIndex};
 
 use super::fetcher_updates::FetcherUpdateQueue;
+use super::fill::FillQueue;
 use super::log_dir::LogDirHandle;
 use super::maintenance::MaintenanceQueue;
 use super::metadata_cache::MetadataCache;
 use super::metrics::ReplicaMetrics;
 use super::outgoing::OutgoingQueue;
 use super::remote_reader::RemoteReaderSlot;
+use super::throttle::ReplicationQuotas;
 use super::upload_queue::UploadQueue;
 use super::wal_hooks::WalHooks;
 use crate::placement::ShardId;
@@ -46,9 +48,12 @@ pub(crate) struct PartitionContext {
     pub(super) read_cache: Rc<ReadCache>,
     /// The locations of recent slices in WAL objects, from which leaders hand out references (R8).
     pub(crate) wal_index: RefCell<WalIndex>,
+    pub(super) quotas: ReplicationQuotas,
 
     /// Drained by the remote WAL service.
     pub(crate) uploads: UploadQueue,
+    /// Drained by the remote WAL service.
+    pub(crate) fills: FillQueue,
     /// Sent to the replica fetchers.
     pub(crate) fetcher_updates: FetcherUpdateQueue,
     /// Drained by the replica manager. Each leader has at most `PENDING_ISR_MAX` proposals outstanding.
@@ -75,6 +80,7 @@ impl PartitionContext {
         config: Arc<BrokerConfig>,
         metrics: Arc<ReplicaMetrics>,
         uploads: UploadQueue,
+        quotas: ReplicationQuotas,
     ) -> Self {
         let read_cache = ReadCache::new(config.memory.read_cache_bytes / shard_count, metrics.read_cache.clone());
         Self {
@@ -87,7 +93,9 @@ impl PartitionContext {
             search_permit: Semaphore::new(1),
             read_cache,
             wal_index: RefCell::new(WalIndex::new(config.node_id, config.memory.wal_index_bytes / shard_count)),
+            quotas,
             uploads,
+            fills: FillQueue::default(),
             fetcher_updates: FetcherUpdateQueue::default(),
             isr_proposals: OutgoingQueue::default(),
             maintenance: MaintenanceQueue::default(),

@@ -22,6 +22,7 @@ use sakia_replication::truncation::{EpochEndOffset, truncation_offset};
 use sakia_replication::{FetchedSlice, FollowerState, GetFailure, IndexedSlice, OfferResult};
 use tracing::{debug, info, warn};
 
+use super::fill::is_new_replica;
 use super::messages::{FetchedData, FetcherMessage, FollowerFetchResult, PartitionFetchState};
 use super::role::Role;
 use super::{Partition, Truncation};
@@ -35,6 +36,34 @@ pub(super) struct Follower {
     stalled: Option<(FetchedSlice, Source)>,
     /// Used only on a read replica.
     pub(super) read_replica: ReadReplicaLag,
+    status: ReplicaStatus,
+}
+
+/// What the cluster metadata says about a follower.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+struct ReplicaStatus {
+    is_in_isr: bool,
+    /// Whether the replica was added or has lost its log, and has not been in sync since.
+    is_new: bool,
+    /// Whether `follower.replication.throttled.replicas` contains the replica.
+    is_listed_as_throttled: bool,
+}
+
+impl ReplicaStatus {
+    fn new(partition: &Partition, record: &PartitionImage) -> Self {
+        let (me, config) = (partition.context.config.node_id, partition.config.borrow());
+        Self {
+            is_in_isr: record.in_isr(me),
+            is_new: is_new_replica(record, me),
+            is_listed_as_throttled: record.replicas.contains(&me)
+                && config.follower_throttled_replicas.contains(partition.key.partition, me),
+        }
+    }
+
+    /// Returns whether the replica may stay far behind the other partitions in its fetch session for a long time.
+    fn is_paced(self) -> bool {
+        !self.is_in_isr && (self.is_new || self.is_listed_as_throttled)
+    }
 }
 
 /// Where replicated records came from.
@@ -44,11 +73,14 @@ pub(super) enum Source {
     RemoteWal,
 }
 
-/// The leader's local log starts after the end of this follower's log, so the follower must reset its log.
+/// This follower's log ends before the first record that it has to copy, so it must be reset.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BehindLeaderLog {
     pub(crate) leader_log_start_offset: Offset,
-    pub(crate) leader_local_log_start_offset: Offset,
+    /// The leader's local log start offset, if it is above the end of this log.
+    pub(crate) leader_local_log_start_offset: Option<Offset>,
+    /// The end of the records in tiered storage, if this is a new replica that should start there (R29).
+    pub(crate) tiered_end_offset: Option<Offset>,
 }
 
 /// The reason why replicated records cannot be appended.
@@ -67,12 +99,18 @@ pub(crate) enum ReplicationError {
 }
 
 impl Partition {
-    /// Starts following `leader`. Does nothing if this replica already follows it in the record's leader epoch.
+    /// Starts following `leader`. If this replica already follows it in that leader epoch, only applies the record.
     ///
     /// No recovery or truncation may be in progress.
     pub(crate) fn become_follower(&self, record: &PartitionImage, leader: BrokerId) {
-        let leader_epoch = record.leader_epoch;
-        if self.follower().is_some_and(|old| old.state.leader_epoch() == leader_epoch && old.state.leader() == leader) {
+        let (leader_epoch, status) = (record.leader_epoch, ReplicaStatus::new(self, record));
+        if let Some(mut follower) =
+            self.follower_mut().filter(|old| old.state.leader_epoch() == leader_epoch && old.state.leader() == leader)
+        {
+            let was_paced = std::mem::replace(&mut follower.status, status).is_paced();
+            if was_paced || status.is_paced() {
+                follower.update_fetcher(self);
+            }
             return;
         }
         self.step_down();
@@ -94,7 +132,7 @@ impl Partition {
             high_watermark = %state.high_watermark(),
             "became follower"
         );
-        self.role_mut().enter(Role::Follower(Box::new(Follower::new(state))));
+        self.role_mut().enter(Role::Follower(Box::new(Follower { status, ..Follower::new(state) })));
         self.update_fetcher();
     }
 
@@ -116,23 +154,23 @@ impl Partition {
                 return None;
             }
             FetchedData::Records(records) => follower.on_records(self, records),
-            FetchedData::Slice { object, header, bytes } => follower.on_slice(self, object, &header, bytes),
-            FetchedData::Diverging { epoch, end } => follower.on_diverging_epoch(self, EpochEndOffset { epoch, end }),
-            FetchedData::OutOfRange { log_start_offset: log_start, local_log_start_offset: leader_start, .. }
-                if leader_start > self.log.log_end_offset() =>
-            {
-                return Some(BehindLeaderLog {
-                    leader_log_start_offset: log_start,
-                    leader_local_log_start_offset: leader_start,
-                });
+            FetchedData::Slice { object, header, bytes, is_fill } => {
+                follower.on_slice(self, object, &header, bytes, is_fill)
             }
+            FetchedData::Diverging { epoch, end } => follower.on_diverging_epoch(self, EpochEndOffset { epoch, end }),
             // After an unclean election, the leader's log may even end below the start of this one.
             FetchedData::OutOfRange { log_end_offset: leader_end, .. } if leader_end < self.log.log_end_offset() => {
                 Some(Truncation::To(leader_end))
             }
-            FetchedData::OutOfRange { .. } => {
-                follower.update_fetcher(self);
-                None
+            FetchedData::OutOfRange { log_start_offset, local_log_start_offset, tiered_end_offset, .. } => {
+                let is_ahead = |offset: &Offset| *offset > self.log.log_end_offset();
+                let may_skip = follower.status.is_new && self.skips_tiered_records();
+                return Some(BehindLeaderLog {
+                    leader_log_start_offset: log_start_offset,
+                    leader_local_log_start_offset: Some(local_log_start_offset).filter(is_ahead),
+                    tiered_end_offset: tiered_end_offset
+                        .filter(|end| may_skip && is_ahead(end) && *end > local_log_start_offset),
+                });
             }
             FetchedData::DownloadFailed { object, failure } => {
                 follower.on_download_failed(self, object, failure);
@@ -158,7 +196,13 @@ impl Partition {
 
 impl Follower {
     pub(super) fn new(state: FollowerState) -> Self {
-        Self { state, unindexed: Vec::new(), stalled: None, read_replica: ReadReplicaLag::default() }
+        Self {
+            state,
+            unindexed: Vec::new(),
+            stalled: None,
+            read_replica: ReadReplicaLag::default(),
+            status: ReplicaStatus::default(),
+        }
     }
 
     /// Returns `false` from the start of a truncation until it has succeeded.
@@ -203,6 +247,7 @@ impl Follower {
         let (first, last) = batches.first().zip(batches.last())?;
         let len = u64::try_from(records.len()).unwrap_or(u64::MAX);
         partition.metrics.replication_bytes_in.add(len);
+        self.record_copied(partition, records.len(), Source::Leader);
         if let Some(offset) = self.maybe_skip_ahead(partition, len, last.next) {
             return Some(Truncation::FullyAndStartAt(offset));
         }
@@ -223,16 +268,29 @@ impl Follower {
         partition: &Partition,
         object: ObjectReference,
         header: &SliceHeader,
-        bytes: Bytes,
+        mut bytes: Bytes,
+        is_fill: bool,
     ) -> Option<Truncation> {
         partition.metrics.wal_bytes_in.add(u64::try_from(bytes.len()).unwrap_or(u64::MAX));
-        if self.unindexed.len() >= BUFFERED_SLICES_MAX {
-            self.unindexed.remove(0);
+        if self.status.is_paced() && header.base > self.state.log_end_offset() {
+            // The objects of in-sync partitions keep delivering this partition's newest records. They must neither
+            // overflow the buffer, which would restart the fetch session, nor keep those objects in memory.
+            if !self.state.make_room(header.base, bytes.len()) {
+                return None;
+            }
+            if !is_fill {
+                bytes = Bytes::copy_from_slice(&bytes);
+            }
         }
-        self.unindexed.push(IndexedSlice::new(object, header));
+        if !is_fill {
+            if self.unindexed.len() >= BUFFERED_SLICES_MAX {
+                self.unindexed.remove(0);
+            }
+            self.unindexed.push(IndexedSlice::new(object, header));
+        }
         let slice = FetchedSlice {
             generation: partition.generation.get(),
-            slice_epoch: Some(header.leader_epoch),
+            slice_epoch: (!is_fill).then_some(header.leader_epoch),
             base: header.base,
             next: header.next,
             bytes,
@@ -289,6 +347,9 @@ impl Follower {
             };
             self.state.on_appended(log_end_offset);
             if log_end_offset >= slice.next {
+                if matches!(source, Source::RemoteWal) {
+                    self.record_copied(partition, slice.bytes.len(), source);
+                }
                 let Some(next) = self.state.take_ready() else { return };
                 (slice, source) = (next, Source::RemoteWal);
             } else {
@@ -296,6 +357,25 @@ impl Follower {
                 return;
             }
         }
+    }
+
+    /// Counts records in the reassignment metrics and against the follower throttle.
+    fn record_copied(&self, partition: &Partition, bytes: usize, source: Source) {
+        if self.status.is_new {
+            let metrics = &partition.metrics.reassignment;
+            let counter = if matches!(source, Source::Leader) { &metrics.bytes_in } else { &metrics.wal_bytes_in };
+            counter.add(u64::try_from(bytes).unwrap_or(u64::MAX));
+        }
+        if self.status.is_listed_as_throttled {
+            partition.context.record_follower_bytes(bytes, self.status.is_in_isr);
+        }
+    }
+
+    /// A replica that has reached the high watermark is not throttled, because it must fetch in order to join the ISR.
+    fn is_throttled(&self) -> bool {
+        self.status.is_listed_as_throttled
+            && !self.status.is_in_isr
+            && self.state.reported_high_watermark().is_none_or(|committed| self.state.written_offset() < committed)
     }
 
     fn on_append_failed(&mut self, partition: &Partition, error: &ReplicationError) {
@@ -359,6 +439,7 @@ impl Follower {
             log_start_offset: partition.durable_log_start_offset(),
             fallback_until: state.fallback_until(),
             has_pending_write: fetch_offset < state.log_end_offset(),
+            is_throttled: self.is_throttled(),
         };
         partition.context.fetcher_updates.push(state.leader(), FetcherMessage::Follow(fetch_state));
     }

@@ -60,7 +60,9 @@ impl Partition {
     /// Returns whether no recovery, truncation, checkpoint or other lengthy work is in progress.
     pub(crate) fn is_background_idle(&self) -> bool {
         let is_role_idle = match &*self.role.borrow() {
-            Role::Leader(leader) => !leader.state.is_isr_pending() && !leader.must_retry_proposal,
+            Role::Leader(leader) => {
+                !leader.state.is_isr_pending() && !leader.must_retry_proposal && !leader.fills.is_uploading()
+            }
             Role::Follower(_) | Role::Offline => true,
             Role::Recovering | Role::Truncating(_) => false,
         };

@@ -1,7 +1,7 @@
 //! The leader role: its state, how a leadership starts, and its work that depends on time.
 //!
-//! The leader's duties have their own files: `append`, `upload`, `object_ack`, `replica_fetch`, `isr` and
-//! `leadership_transfer`.
+//! The leader's duties have their own files: `append`, `upload`, `object_ack`, `replica_fetch`, `fill`,
+//! `throttle`, `isr` and `leadership_transfer`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,6 +15,7 @@ use sakia_replication::{LeaderInit, LeaderState, UploadProgress};
 use tracing::info;
 
 use super::direct_replication::DirectReplication;
+use super::fill::ReplicaFills;
 use super::isr::{broker_ids, isr_members};
 use super::leadership_transfer::ReassignmentTransfer;
 use super::object_ack::{CheckpointTracker, WalEpochProgress, ack_rule};
@@ -40,6 +41,10 @@ pub(super) struct Leader {
     pub(super) wal_epoch: Option<WalEpochProgress>,
     pub(super) wal_checkpoints: CheckpointTracker,
     pub(super) direct_replication: DirectReplication,
+
+    pub(super) fills: ReplicaFills,
+    /// Whether the topic lists a replica of this partition as throttled.
+    pub(super) has_throttled_replica: bool,
 
     /// The progress of read replicas.
     pub(super) read_replicas: ReadReplicaTracker,
@@ -86,6 +91,8 @@ impl Leader {
             written_offset: log.written_offset(),
             ack_rule: ack_rule(wal_epoch, record, &partition.config.borrow()),
         };
+        let mut fills = ReplicaFills::default();
+        fills.update(partition, record);
         Self {
             state: LeaderState::new(leadership, clock()),
             must_retry_proposal: false,
@@ -97,6 +104,8 @@ impl Leader {
             wal_epoch,
             wal_checkpoints: CheckpointTracker::default(),
             direct_replication: DirectReplication::default(),
+            fills,
+            has_throttled_replica: partition.has_throttled_replica(record),
             read_replicas: ReadReplicaTracker::default(),
             redirects: RedirectTracker::default(),
         }
@@ -122,6 +131,8 @@ impl Leader {
         }
         partition.advance_high_watermark(self.state.set_ack_rule(rule, clock()).or(after_isr_change));
         self.start_or_stop_uploads(partition);
+        self.fills.update(partition, record);
+        self.has_throttled_replica = partition.has_throttled_replica(record);
         self.schedule_wal_epoch_backlog(partition);
         // A follower that was removed from the ISR may rejoin it, and consumers may have a new preferred replica.
         partition.mark_fetches();

@@ -17,6 +17,7 @@ use sakia_remote::wal::object::SliceHeader;
 use sakia_replication::read_ahead::ReadAheadLimit;
 use sakia_replication::{GetFailure, IndexedSlice, SessionClock};
 
+use super::ReplicationQuota;
 use crate::placement::ShardId;
 
 pub use sakia_protocol::produce_view::Acks;
@@ -92,6 +93,8 @@ pub struct ReplicaFetchParams {
     pub read_ahead_limit: ReadAheadLimit,
     /// The clock of the fetch session.
     pub session: SessionClock,
+    /// What the fetch session has used of the follower's `follower.replication.throttled.rate`.
+    pub quota: ReplicationQuota,
 }
 
 /// One partition entry of a fetch request.
@@ -331,12 +334,18 @@ pub enum FetchedData {
     Watermarks { high_watermark: Offset, log_start_offset: Offset },
     /// Record batches from a fetch response (direct replication).
     Records(Bytes),
-    /// A slice that was downloaded from a WAL object and validated.
-    Slice { object: ObjectReference, header: SliceHeader, bytes: Bytes },
+    /// A slice that was downloaded from a WAL object and validated. `is_fill` marks a fill object (R30).
+    Slice { object: ObjectReference, header: SliceHeader, bytes: Bytes, is_fill: bool },
     /// The follower's log diverges from the leader's and must be truncated (KIP-595).
     Diverging { epoch: LeaderEpoch, end: Offset },
-    /// The fetch offset is outside the leader's local log. The variant has the leader's offsets.
-    OutOfRange { log_start_offset: Offset, local_log_start_offset: Offset, log_end_offset: Offset },
+    /// The fetch offset is outside the leader's local log. The variant has the leader's offsets. A new replica
+    /// also gets this result below the end of the records in tiered storage (R29).
+    OutOfRange {
+        log_start_offset: Offset,
+        local_log_start_offset: Offset,
+        tiered_end_offset: Option<Offset>,
+        log_end_offset: Offset,
+    },
     /// A WAL object could not be downloaded (R12).
     DownloadFailed { object: ObjectReference, failure: GetFailure },
     /// The leader does not respond, or says that it is no longer the leader.
@@ -373,6 +382,8 @@ pub struct PartitionFetchState {
     pub fallback_until: Option<Offset>,
     /// Whether more records are being written. Another update follows when that write completes.
     pub has_pending_write: bool,
+    /// Whether the partition must not be fetched while the broker exceeds `follower.replication.throttled.rate`.
+    pub is_throttled: bool,
 }
 
 /// A [`FetcherMessage`] addressed to the shard that runs the fetcher for `leader`.

@@ -13,7 +13,7 @@ use crate::metrics::{per_topic, purgatory_size, summed_over_shards};
 const PARTITION_SERIES_MAX: usize = 100_000;
 
 /// Kafka's `BrokerTopicMetrics`, each with its Prometheus name, its JMX name and its help text.
-const BROKER_TOPIC: [(&str, &str, &str); 19] = [
+const BROKER_TOPIC: [(&str, &str, &str); 21] = [
     (
         "kafka_server_brokertopicmetrics_bytesin_total",
         "kafka.server:type=BrokerTopicMetrics,name=BytesInPerSec,topic=*",
@@ -111,6 +111,17 @@ const BROKER_TOPIC: [(&str, &str, &str); 19] = [
         "Follower log resets that found no leader epochs and producer state in tiered storage and continued \
              without them.",
     ),
+    (
+        "kafka_server_brokertopicmetrics_reassignmentbytesout_total",
+        "kafka.server:type=BrokerTopicMetrics,name=ReassignmentBytesOutPerSec",
+        "Bytes of record batches sent directly to new replicas. A replica that a reassignment adds, or that has lost \
+             its log, is new until it joins the ISR.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_reassignmentbytesin_total",
+        "kafka.server:type=BrokerTopicMetrics,name=ReassignmentBytesInPerSec",
+        "Bytes of record batches that new replicas received directly from leaders.",
+    ),
 ];
 
 /// The metrics of partitions and of the replica manager.
@@ -138,8 +149,9 @@ pub struct ReplicaMetrics {
 /// The counter families that have one series per topic.
 struct TopicFamilies {
     /// In the order of `BROKER_TOPIC`.
-    broker_topic: [Counters; 19],
+    broker_topic: [Counters; 21],
     wal_bytes_in: Counters,
+    reassignment_wal_bytes_in: Counters,
     /// The number of [`TopicSeriesGuard`]s of each topic that has series, across all shards.
     guards: Mutex<BTreeMap<String, usize>>,
 }
@@ -177,7 +189,8 @@ impl Drop for TopicSeriesGuard {
         *count -= 1;
         if *count == 0 {
             guards.remove(topic);
-            families.broker_topic.iter().chain([&families.wal_bytes_in]).for_each(|family| family.remove(&[topic]));
+            let own = [&families.wal_bytes_in, &families.reassignment_wal_bytes_in];
+            families.broker_topic.iter().chain(own).for_each(|family| family.remove(&[topic]));
         }
     }
 }
@@ -205,8 +218,16 @@ pub struct TopicMetrics {
     /// Lookups of the state that a follower needs to start its log after the remote segments.
     pub aux_state_requests: Counter,
     pub aux_state_errors: Counter,
+    pub reassignment: ReassignmentMetrics,
     /// Bytes received from the remote WAL.
     pub wal_bytes_in: LocalCounter,
+}
+
+/// One topic's counters for the records that new replicas copy.
+pub struct ReassignmentMetrics {
+    pub bytes_out: Counter,
+    pub bytes_in: Counter,
+    pub wal_bytes_in: Counter,
 }
 
 /// One topic's counters for GET requests to tiered storage.
@@ -244,6 +265,11 @@ impl ReplicaMetrics {
             remote_delete_errors: next(),
             aux_state_requests: next(),
             aux_state_errors: next(),
+            reassignment: ReassignmentMetrics {
+                bytes_out: next(),
+                bytes_in: next(),
+                wal_bytes_in: self.topics.reassignment_wal_bytes_in.with(&[topic]),
+            },
             wal_bytes_in: self.topics.wal_bytes_in.with(&[topic]).local(),
         }
     }
@@ -258,6 +284,10 @@ impl ReplicaMetrics {
             wal_bytes_in: registry.counters(per_topic(
                 "kafka_server_remote_wal_fetch_bytes_total",
                 "Bytes of record batches received from the remote WAL.",
+            )),
+            reassignment_wal_bytes_in: registry.counters(per_topic(
+                "kafka_server_remote_wal_reassignment_fetch_bytes_total",
+                "Bytes of record batches that new replicas copied from the remote WAL.",
             )),
             guards: Mutex::default(),
         };

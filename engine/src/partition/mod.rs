@@ -11,6 +11,7 @@
 //! | upload to the remote WAL | `upload`, `upload_queue`, `object_ack` |
 //! | notifying fetches | `fetch_waiter` |
 //! | serving followers | `replica_fetch`, `isr`, `direct_replication`, `leadership_transfer` |
+//! | new and throttled replicas | `fill`, `throttle`, `quota` |
 //! | serving clients | `read`, `read_replica`, `transactions`, `offset_query`, `log_start` |
 //! | moving to another shard | `handoff` |
 //! | deadlines | `maintenance` |
@@ -46,6 +47,7 @@ mod delayed;
 mod direct_replication;
 mod fetch_waiter;
 mod fetcher_updates;
+pub(crate) mod fill;
 mod follower;
 mod handoff;
 mod isr;
@@ -61,12 +63,14 @@ pub mod metrics;
 pub(crate) mod object_ack;
 mod offset_query;
 mod outgoing;
+pub(crate) mod quota;
 mod read;
 mod read_replica;
 pub(crate) mod recovery;
 pub(crate) mod remote_reader;
 mod replica_fetch;
 mod role;
+mod throttle;
 mod transactions;
 mod truncation;
 pub(crate) mod upload;
@@ -84,6 +88,7 @@ pub(crate) use maintenance::VisitReason;
 pub(crate) use metadata_cache::MetadataCache;
 pub(crate) use read::read_error_code;
 pub use read_replica::has_read_replicas;
+pub use throttle::{ReplicationQuota, ReplicationQuotas};
 pub(crate) use truncation::Truncation;
 
 use std::cell::{Cell, Ref, RefCell, RefMut};

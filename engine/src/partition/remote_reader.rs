@@ -76,7 +76,8 @@ pub(crate) enum RemoteAuxState {
 
 /// Read access to the remote segments of a shard's partitions.
 ///
-/// Implementations may inspect the partition's role, so callers must not hold a mutable borrow of it.
+/// The methods that read segments may inspect the partition's role, so their callers must not hold a mutable borrow of
+/// it.
 pub(crate) trait RemoteReader {
     /// Records that the shard is handling produce or replication traffic, which takes priority over remote reads.
     fn on_live_traffic(&self);

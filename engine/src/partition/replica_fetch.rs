@@ -7,8 +7,9 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Offset};
 use sakia_remote::wal::fetch_tags::FetchPreference;
 use sakia_replication::fetch_plan::{FetchPlanContext, check_fetch, first_missing_object, plan};
+use sakia_replication::read_ahead::ReadAheadLimit;
 use sakia_replication::{
-    DeliveryMode, FallbackReason, FetchOutcome, FetchPlan, FollowerProgress, LeaderLog, ReplicaFetch,
+    DeliveryMode, FallbackReason, FetchOutcome, FetchPlan, FillStart, FollowerProgress, LeaderLog, ReplicaFetch,
     ReplicaFetchError, ResponseBudget,
 };
 
@@ -17,6 +18,7 @@ use super::messages::{
     FetchPartitionData, NextRead, PartitionRead, ReplicaFetchParams, ReplicaReadResult, SliceReference,
 };
 use super::read::read_error_code;
+use super::throttle::SendThrottle;
 use super::{FetchWaiter, Partition, clock};
 
 /// How often a partition is read without having changed, while its follower is missing records or is not in the ISR.
@@ -28,6 +30,9 @@ struct PlannedFetch {
     fetch_offset: Offset,
     plan: FetchPlan,
     first_missing_object: Option<u64>,
+    throttle: SendThrottle,
+    /// Whether the follower is a new or throttled replica, which advances at a pace of its own.
+    is_paced: bool,
 }
 
 /// Why a follower gets no data.
@@ -47,6 +52,11 @@ impl Leader {
         budget: &mut ResponseBudget,
     ) -> Result<PlannedFetch, Rejection> {
         let (log, context, now) = (&partition.log, &partition.context, clock());
+        let is_new = self.fills.contains(replica.broker);
+        if is_new && log.needs_backfill() {
+            // The replica would start at the local log start offset, and lose the earlier records if it were elected.
+            return Err(Rejection::Error(ErrorCode::OffsetNotAvailable));
+        }
         let checked = log.with_epochs(|epochs| {
             check_fetch(
                 fetch,
@@ -69,6 +79,19 @@ impl Leader {
         self.maybe_expand_isr(partition, now);
         self.maybe_transfer_leadership(partition, now);
 
+        let throttle = self.throttle(partition, replica.broker, now);
+        let is_paced = is_new || throttle.is_active();
+        let planned = |plan, first_missing_object| {
+            Ok(PlannedFetch { fetch_offset: fetch.fetch_offset, plan, first_missing_object, throttle, is_paced })
+        };
+        match self.fills.check_start(partition, &fetch, now) {
+            FillStart::Proceed => {}
+            FillStart::Wait => return planned(FetchPlan::Empty { until: None }, None),
+            FillStart::Skip => return Err(Rejection::Invalid(ReplicaFetchError::OutOfRange)),
+        }
+        if let Some(until) = throttle.follower_delay(&replica.quota, now) {
+            return planned(FetchPlan::Empty { until: Some(until) }, None);
+        }
         let situation = FetchPlanContext {
             key: partition.key,
             leader: &self.state,
@@ -77,12 +100,19 @@ impl Leader {
             compacted_end: log.compacted_end(),
             index: &context.wal_index.borrow(),
             bytes_max: u64::try_from(read.bytes_max).unwrap_or(u64::MAX),
-            read_ahead_limit: replica.read_ahead_limit,
+            partition_bytes_max: u64::try_from(throttle.limit_references(read.bytes_max)).unwrap_or(u64::MAX),
+            read_ahead_limit: if is_paced { ReadAheadLimit::ALL } else { replica.read_ahead_limit },
             fallback_after: context.config.wal.fallback_after,
             now,
         };
-        let plan = plan(&checked, situation, budget);
+        let fill_plan = self.fills.plan(partition, &fetch, situation, budget);
+        let plan = fill_plan.unwrap_or_else(|| plan(&checked, situation, budget));
         match plan {
+            FetchPlan::Direct { .. } => {
+                if let Some(until) = throttle.leader_delay(partition, now) {
+                    return planned(FetchPlan::Empty { until: Some(until) }, None);
+                }
+            }
             FetchPlan::References(_) => self.direct_replication.leave(replica.broker),
             FetchPlan::Empty { .. }
                 if fetch.wants == FetchPreference::References
@@ -91,10 +121,9 @@ impl Leader {
             {
                 self.direct_replication.on_caught_up(replica.broker);
             }
-            FetchPlan::Empty { .. } | FetchPlan::Direct { .. } => {}
+            FetchPlan::Empty { .. } => {}
         }
-        let first_missing_object = first_missing_object(&checked, situation);
-        Ok(PlannedFetch { fetch_offset: fetch.fetch_offset, plan, first_missing_object })
+        planned(plan, if is_paced { None } else { first_missing_object(&checked, situation) })
     }
 
     /// Decides when a follower that has been served must be served again. `replan_at` is the deadline of its plan.
@@ -156,7 +185,7 @@ impl Partition {
         self.delayed.borrow_mut().replica_fetches.suspend(waiter);
         let planned = self.plan_replica_fetch(read, replica, budget);
         self.delayed.borrow_mut().replica_fetches.subscribe(waiter, read.request_index);
-        let PlannedFetch { fetch_offset, plan, first_missing_object } = match planned {
+        let PlannedFetch { fetch_offset, plan, first_missing_object, throttle, is_paced } = match planned {
             Ok(planned) => planned,
             Err(rejection) => return self.reject_replica_fetch(read, rejection).into(),
         };
@@ -169,6 +198,11 @@ impl Partition {
                 if let (Some(last), Some(mut leader)) = (slices.last(), self.leader_mut()) {
                     leader.on_sent(replica, last.next, DeliveryMode::Reference);
                 }
+                let raw_bytes =
+                    slices.iter().map(|slice| usize::try_from(slice.raw_length).expect("u32 fits in usize"));
+                throttle.record_follower_bytes(&replica.quota, || raw_bytes.sum());
+                // More references may be due before the follower has written these.
+                replan_at = is_paced.then(clock);
                 result.references =
                     slices.iter().map(|slice| SliceReference { object: slice.object, end: slice.end }).collect();
             }
@@ -176,6 +210,7 @@ impl Partition {
                 let remaining = usize::try_from(budget.bytes_left()).unwrap_or(usize::MAX);
                 let bytes_max =
                     read.bytes_max.min(remaining).min(self.context.config.replica.max_partition_fetch_bytes);
+                let bytes_max = throttle.limit_send(bytes_max);
                 let at_least_one = if budget.is_empty() { AtLeastOne::Yes } else { AtLeastOne::No };
                 // The follower may be missing the batch inside which this log now starts.
                 let from = from.max(self.log.local_log_start_offset());
@@ -197,9 +232,14 @@ impl Partition {
                     return result;
                 }
                 self.metrics.replication_bytes_out.add(len);
-                self.on_records_sent(replica, records.next, reason);
+                self.on_records_sent(replica, &records, reason, throttle);
                 result.data.records = records.bytes;
             }
+        }
+        if is_paced {
+            let latest = clock() + UNSETTLED_READ_INTERVAL;
+            result.next_read = NextRead::At(replan_at.map_or(latest, |replan_at| replan_at.min(latest)));
+            return result;
         }
         // Every attempt reads the lagging partitions, because the read-ahead limit depends on all of them.
         if let Some(leader) = self.leader().filter(|_| first_missing_object.is_none()) {
@@ -229,12 +269,23 @@ impl Partition {
         leader.plan_replica_fetch(self, fetch, read, replica, budget)
     }
 
-    fn on_records_sent(&self, replica: &ReplicaFetchParams, end: Offset, reason: FallbackReason) {
+    fn on_records_sent(
+        &self,
+        replica: &ReplicaFetchParams,
+        records: &LogRead,
+        reason: FallbackReason,
+        throttle: SendThrottle,
+    ) {
+        throttle.record_leader_bytes(self, records.len(), clock());
+        throttle.record_follower_bytes(&replica.quota, || records.len());
         let Some(mut leader) = self.leader_mut() else { return };
+        if leader.fills.contains(replica.broker) {
+            self.metrics.reassignment.bytes_out.add(u64::try_from(records.len()).unwrap_or(u64::MAX));
+        }
         if leader.upload.is_some() {
             leader.direct_replication.enter(self, replica.broker, reason);
         }
-        leader.on_sent(replica, end, DeliveryMode::Direct);
+        leader.on_sent(replica, records.next, DeliveryMode::Direct);
     }
 
     fn reject_replica_fetch(&self, read: &PartitionRead, rejection: Rejection) -> FetchPartitionData {

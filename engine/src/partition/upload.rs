@@ -112,7 +112,11 @@ impl Leader {
     }
 
     pub(super) fn push_range(&self, partition: &Partition, stream: UploadStream, lease: LeasedBatches) {
-        let range = ReadyRange {
+        partition.context.uploads.push_range(stream, self.ready_range(partition, lease));
+    }
+
+    pub(super) fn ready_range(&self, partition: &Partition, lease: LeasedBatches) -> ReadyRange {
+        ReadyRange {
             key: partition.key,
             leader_epoch: lease.leader_epoch,
             generation: self.state.generation(),
@@ -127,8 +131,7 @@ impl Leader {
             cross_zone_followers: self.cross_zone_followers(partition),
             shard: partition.context.shard_id.index(),
             offered_at: clock(),
-        };
-        partition.context.uploads.push_range(stream, range);
+        }
     }
 }
 

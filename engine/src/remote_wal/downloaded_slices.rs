@@ -25,6 +25,7 @@ pub struct DownloadedSlices {
 /// The destination of the slices and of a verification error.
 struct Delivery {
     object: ObjectReference,
+    is_fill: bool,
     /// The follower of each slice, in the order of the slices.
     recipients: Vec<SliceRecipient>,
     /// The download is complete when all shards have dropped this sender without sending an error.
@@ -36,7 +37,8 @@ impl DownloadedSlices {
     pub(super) fn new(request: &DownloadRequest, slices: SelectedSlices, errors: Sender<GetError>) -> Self {
         let recipient = |key| request.recipient(key).expect("only slices with a recipient are selected");
         let recipients = slices.headers().map(|slice| recipient(&slice.key)).collect();
-        Self { slices, delivery: Delivery { object: request.object.object, recipients, errors } }
+        let delivery = Delivery { object: request.object.object, is_fill: slices.is_fill(), recipients, errors };
+        Self { slices, delivery }
     }
 
     /// Verifies and delivers the slices. Decompression is too slow for a shard and runs on the blocking pool.
@@ -69,7 +71,7 @@ impl Delivery {
                 key: header.key,
                 generation: follower.generation,
                 leader_epoch: follower.leader_epoch,
-                data: FetchedData::Slice { object: self.object, header, bytes },
+                data: FetchedData::Slice { object: self.object, header, bytes, is_fill: self.is_fill },
             })
             .collect();
         results.sort_by_key(|result| busy.contains(&result.key));

@@ -15,6 +15,7 @@ use sakia_remote::wal::pack::ReadyRange;
 use sakia_remote::wal::scan::LocatedSlice;
 use sakia_remote::wal::stream_checkpoint::LogState;
 use sakia_remote::{ObjectKey, StoreError};
+use sakia_replication::IndexedSlice;
 
 use crate::cluster::messages::{CombinerUpdate, WalStreamPosition};
 use crate::partition::messages::{FailedUpload, FollowerFetchResult, PublishedSlice};
@@ -54,6 +55,9 @@ pub enum CombinerMessage {
     Upload(UploadBatch),
     /// Uploads ranges to the sequenced stream, which publishes them in order. Ranges outside a WAL epoch are dropped.
     UploadSequenced(UploadBatch),
+    /// Uploads adjacent ranges of one partition and leader epoch as a fill object (R30). The response is `None` if the
+    /// upload has failed.
+    UploadFill { ranges: Vec<ReadyRange>, reply: OneshotSender<Option<IndexedSlice>> },
     /// Reports the records of adaptive topics that a shard has replicated directly.
     DirectLoad(LoadSample),
     /// Downloads each object once and sends its slices to the shards that own their partitions.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use sakia_io::{Instant, Sender, TaskPriority, TrySendError, now, sleep, spawn};
 use sakia_remote::wal::pack::window::BurstDetector;
 
+use super::fill;
 use super::messages::{CombinerMessage, UploadBatch};
 use super::object_ack::disk_upload;
 use super::service::RemoteWal;
@@ -21,6 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(crate) fn start(wal: &Rc<RemoteWal>, combiner: Sender<CombinerMessage>) {
     spawn(TaskPriority::Foreground, run_send_loop(wal.clone(), combiner)).detach();
     spawn(TaskPriority::Foreground, run_enqueue_loop(wal.clone())).detach();
+    spawn(TaskPriority::Background, fill::run_upload_loop(wal.clone())).detach();
 }
 
 /// Has each scheduled partition turn its new records into ranges.

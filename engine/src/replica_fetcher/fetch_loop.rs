@@ -18,7 +18,7 @@ use sakia_io::{Instant, Task, TaskPriority, now, sleep, sleep_until, spawn, time
 use sakia_network::peer::{PEER_RESPONSE_BYTES_MAX, PeerAddress, PeerClient, RpcError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
-use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST};
+use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST, LATEST_TIERED};
 use sakia_protocol::messages::fetch::{FetchRequest, FetchResponse, PartitionData, ReplicaState};
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence, WalRequest, WalResponse, WalTagError};
@@ -35,7 +35,7 @@ use crate::replica_manager::messages::ReplicaMessage;
 
 /// This Fetch version has topic ids, replica epochs and the tagged field for the remote WAL.
 const FETCH_VERSION: i16 = 17;
-const LIST_OFFSETS_VERSION: i16 = 8;
+const LIST_OFFSETS_VERSION: i16 = 9;
 
 /// Timeout of a ListOffsets request to the leader.
 const LIST_OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -237,6 +237,7 @@ enum Sent {
 fn send_fetch(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, connection: &mut LeaderConnection) -> Sent {
     let mut partitions = fetcher.partitions.borrow_mut();
     partitions.end_backoffs(now());
+    partitions.pause_throttled(now(), || replicas.context().follower_throttle_time());
     let Some(replica_epoch) = replicas.metadata().broker_epoch() else { return Sent::Nothing };
     if !partitions.has_active_partition() {
         return Sent::Nothing;
@@ -448,6 +449,7 @@ async fn fetch_log_bounds(
 ) -> BTreeMap<ShardId, Vec<FollowerFetchResult>> {
     let log_starts = list_offsets(replicas, peer, fetch_state, EARLIEST).await;
     let local_log_starts = list_offsets(replicas, peer, fetch_state, EARLIEST_LOCAL).await;
+    let last_tiered = list_offsets(replicas, peer, fetch_state, LATEST_TIERED).await;
     let ends = list_offsets(replicas, peer, fetch_state, LATEST).await;
     let mut by_shard: BTreeMap<ShardId, Vec<FollowerFetchResult>> = BTreeMap::new();
     let mut unknown = 0_usize;
@@ -459,7 +461,13 @@ async fn fetch_log_bounds(
             unknown += 1;
             continue;
         };
-        let data = FetchedData::OutOfRange { log_start_offset: log_start, local_log_start_offset, log_end_offset };
+        let tiered_end_offset = last_tiered.get(key).map(|last| last.next());
+        let data = FetchedData::OutOfRange {
+            log_start_offset: log_start,
+            local_log_start_offset,
+            tiered_end_offset,
+            log_end_offset,
+        };
         by_shard.entry(fetch_state.shard).or_default().push(fetch_result(fetch_state, data));
     }
     if unknown > 0 {

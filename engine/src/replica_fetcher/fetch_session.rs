@@ -175,6 +175,7 @@ mod tests {
             log_start_offset: Offset::ZERO,
             fallback_until: None,
             has_pending_write: false,
+            is_throttled: false,
         }
     }
 

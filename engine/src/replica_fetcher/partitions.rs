@@ -15,6 +15,9 @@ use crate::partition::messages::PartitionFetchState;
 pub(super) const INITIAL_PARTITION_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_PARTITION_BACKOFF: Duration = Duration::from_secs(1);
 
+/// The longest pause of throttled partitions before the quota is checked again, so that a new rate soon applies.
+const MAX_THROTTLE_PAUSE: Duration = Duration::from_millis(200);
+
 /// A partition that a fetcher fetches, and its backoff after errors.
 pub(super) struct FetchedPartition {
     pub(super) fetch_state: PartitionFetchState,
@@ -30,6 +33,9 @@ pub(super) struct FetchedPartitions {
     changed: BTreeSet<TopicIdPartition>,
     /// The `backoff_until` times of all entries.
     backoffs: BTreeSet<(Instant, TopicIdPartition)>,
+    /// The entries with `is_throttled`, and the end of their last pause.
+    throttled: BTreeSet<TopicIdPartition>,
+    throttled_until: Option<Instant>,
     /// The number of entries with `has_pending_write`.
     pending_writes: usize,
     /// Set by a change that an incremental fetch cannot express.
@@ -49,7 +55,7 @@ impl FetchedPartitions {
     /// Adds a partition or replaces its state, unless the state belongs to an earlier generation.
     pub(super) fn follow(&mut self, fetch_state: PartitionFetchState) {
         let (key, backoff) = (fetch_state.key, Backoff::new(INITIAL_PARTITION_BACKOFF, MAX_PARTITION_BACKOFF));
-        let has_pending_write = fetch_state.has_pending_write;
+        let PartitionFetchState { has_pending_write, is_throttled, .. } = fetch_state;
         match self.entries.get_mut(&key) {
             Some(entry) if entry.fetch_state.generation > fetch_state.generation => return,
             Some(entry) if entry.fetch_state.generation == fetch_state.generation => {
@@ -58,6 +64,12 @@ impl FetchedPartitions {
                 self.pending_writes -= usize::from(previous.has_pending_write);
                 self.needs_full_fetch |= previous.leader_epoch != entry.fetch_state.leader_epoch
                     || previous.fetch_offset > entry.fetch_state.fetch_offset;
+                if previous.is_throttled && !is_throttled {
+                    self.throttled.remove(&key);
+                    if let Some(until) = entry.backoff_until.take_if(|until| Some(*until) == self.throttled_until) {
+                        self.backoffs.remove(&(until, key));
+                    }
+                }
             }
             // A new generation ends the backoff, because the failed fetch belonged to the previous one.
             _ => {
@@ -65,6 +77,9 @@ impl FetchedPartitions {
                 self.entries.insert(key, FetchedPartition { fetch_state, backoff_until: None, backoff });
                 self.needs_full_fetch = true;
             }
+        }
+        if is_throttled {
+            self.throttled.insert(key);
         }
         self.pending_writes += usize::from(has_pending_write);
         self.changed.insert(key);
@@ -83,6 +98,7 @@ impl FetchedPartitions {
             self.backoffs.remove(&(until, *key));
         }
         self.pending_writes -= usize::from(entry.fetch_state.has_pending_write);
+        self.throttled.remove(key);
         self.changed.remove(key);
         self.needs_full_fetch = true;
     }
@@ -110,6 +126,25 @@ impl FetchedPartitions {
         }
         self.backoffs.insert((until, key));
         self.changed.insert(key);
+    }
+
+    /// Pauses the throttled partitions if `throttle_time` reports that the broker's follower quota is exhausted. The
+    /// other partitions of the session continue.
+    pub(super) fn pause_throttled(&mut self, now: Instant, throttle_time: impl FnOnce() -> Option<Duration>) {
+        if self.throttled.is_empty() || self.throttled_until.is_some_and(|until| now < until) {
+            return;
+        }
+        self.throttled_until =
+            throttle_time().map(|wait| now + wait.clamp(INITIAL_PARTITION_BACKOFF, MAX_THROTTLE_PAUSE));
+        let Some(until) = self.throttled_until else { return };
+        for key in &self.throttled {
+            let entry = self.entries.get_mut(key).expect("a removed partition is not throttled");
+            if entry.backoff_until.is_none() {
+                entry.backoff_until = Some(until);
+                self.backoffs.insert((until, *key));
+                self.changed.insert(*key);
+            }
+        }
     }
 
     /// Returns the time at which the earliest backoff ends.

@@ -19,11 +19,22 @@ impl ReplicaManager {
     }
 }
 
-/// Restarts a follower's log where the leader's local log starts. If earlier records are in tiered storage, the
-/// follower takes their leader epochs and producer state from there (KIP-405).
+/// Restarts a follower's log where the leader's local log starts, or that of a new replica where tiered storage ends.
+/// If earlier records are in tiered storage, the follower takes their leader epochs and producer state from there
+/// (KIP-405, KIP-1023).
 fn reset_follower(partition: &Rc<Partition>, behind: BehindLeaderLog) {
-    let (offset, metrics) = (behind.leader_local_log_start_offset, partition.metrics());
-    match partition.remote_aux_state(behind.leader_log_start_offset, offset) {
+    let lookup = |offset| (offset, partition.remote_aux_state(behind.leader_log_start_offset, offset));
+    // The leader still has these records, so the replica skips them only if that loses no state (R29).
+    let after_tiered = behind.tiered_end_offset.map(lookup).filter(|(offset, state)| match state {
+        RemoteAuxState::Pending => true,
+        RemoteAuxState::NotTiered => false,
+        RemoteAuxState::Ready(reset) => reset.at == *offset && reset.producers.is_some(),
+    });
+    let Some((offset, state)) = after_tiered.or_else(|| behind.leader_local_log_start_offset.map(lookup)) else {
+        return partition.update_fetcher();
+    };
+    let metrics = partition.metrics();
+    match state {
         RemoteAuxState::NotTiered => partition.truncate_as_follower(Truncation::FullyAndStartAt(offset)),
         RemoteAuxState::Pending => {
             metrics.aux_state_requests.increment();

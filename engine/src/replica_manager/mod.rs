@@ -55,7 +55,7 @@ use crate::partition::log_dir::{LogDirHandle, LogDirs};
 use crate::partition::messages::FetcherUpdate;
 use crate::partition::metrics::ReplicaMetrics;
 use crate::partition::upload_queue::UploadQueue;
-use crate::partition::{MetadataCache, Partition, PartitionContext};
+use crate::partition::{MetadataCache, Partition, PartitionContext, ReplicationQuotas};
 use crate::placement::{Placement, Router, ShardId};
 use append::BlockedBatches;
 use cleaner::CleanerQueue;
@@ -82,6 +82,7 @@ pub(crate) struct ReplicaManagerOptions {
     /// For each log directory, requests that its checkpoint files be written.
     pub(crate) checkpoint_requests: Vec<Sender<OneshotSender<()>>>,
     pub(crate) uploads: UploadQueue,
+    pub(crate) quotas: ReplicationQuotas,
 }
 
 /// Owns the partitions of one shard.
@@ -114,8 +115,17 @@ pub struct ReplicaManager {
 impl ReplicaManager {
     /// Creates a replica manager without partitions. They are opened when the first metadata image arrives.
     pub(crate) fn new(options: ReplicaManagerOptions) -> Rc<Self> {
-        let ReplicaManagerOptions { id, config, metrics, shards, control, log_dirs, checkpoint_requests, uploads } =
-            options;
+        let ReplicaManagerOptions {
+            id,
+            config,
+            metrics,
+            shards,
+            control,
+            log_dirs,
+            checkpoint_requests,
+            uploads,
+            quotas,
+        } = options;
         let placement = Router::new(Placement::new(shards.len()));
         let handle = |(index, requests): (usize, _)| {
             let dir = &log_dirs.all()[index];
@@ -129,7 +139,7 @@ impl ReplicaManager {
             Rc::new(LogDirHandle::new(index, journal, log_dirs.clone(), requests))
         };
         let log_dir_handles = checkpoint_requests.into_iter().enumerate().map(handle).collect();
-        let context = PartitionContext::new(id, shards.len(), config.clone(), metrics.clone(), uploads);
+        let context = PartitionContext::new(id, shards.len(), config.clone(), metrics.clone(), uploads, quotas);
         let produce_purgatory = ProducePurgatory::new(metrics.delayed_produces.clone());
         let routes = RouteMetrics::new(&metrics.partition_requests, id);
         let cleaner = CleanerQueue::new(&config.cleaner, shards.len());

@@ -18,6 +18,7 @@ use super::mailboxes::{Mailboxes, ShardMessage};
 use crate::api::{ApiContext, BrokerApi};
 use crate::coordinators::group::{GroupHost, GroupRuntime};
 use crate::coordinators::transaction::{TransactionHost, TransactionRuntime};
+use crate::partition::ReplicationQuotas;
 use crate::partition::bucket_state::BucketState;
 use crate::partition::log_dir::LogDirs;
 use crate::partition::upload_queue::UploadQueue;
@@ -55,6 +56,8 @@ pub(super) struct ShardStart {
     pub failure: Signal,
     /// The bucket health and upload memory accounting that the shards share with the combiner.
     pub bucket: BucketState,
+    /// The usage of the broker's replication throttles.
+    pub replication_quotas: ReplicationQuotas,
     /// The next connection ID of the broker. IDs increase, so a follower's newer connection has the higher one.
     pub next_connection_id: Arc<AtomicU64>,
     /// The number of open connections on all shards.
@@ -95,6 +98,7 @@ impl Shard {
             log_dirs: start.log_dirs.clone(),
             checkpoint_requests: start.checkpoint.clone(),
             uploads: UploadQueue::new(mailboxes.combiner.is_some(), start.bucket.clone()),
+            quotas: start.replication_quotas.clone(),
         });
         let tiered = start.tier.as_ref().map(|shared| TieredStorage::new(replicas.clone(), shared));
         let remote_wal = RemoteWal::new(

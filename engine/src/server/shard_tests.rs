@@ -169,6 +169,7 @@ impl Harness {
                 applied_metadata_index: applied[number].clone(),
                 failure: failure.clone(),
                 bucket: BucketState::default(),
+                replication_quotas: Default::default(),
                 next_connection_id: Arc::new(AtomicU64::new(1)),
                 open_connections: Arc::new(AtomicUsize::new(0)),
                 request_memory: RequestMemory::new(128 << 20),
@@ -450,6 +451,7 @@ fn replica(number: u64) -> Reader {
         wants: FetchPreference::Bytes,
         read_ahead_limit: ReadAheadLimit::default(),
         session: Default::default(),
+        quota: Default::default(),
     })
 }
 

@@ -17,6 +17,7 @@ use super::log_dir::merge_checkpoint;
 use super::mailboxes::{Mailboxes, ShardMessage};
 use super::{StoreFactory, shard};
 use crate::cluster::stores::StoreHandle;
+use crate::partition::ReplicationQuotas;
 use crate::partition::bucket_state::BucketState;
 use crate::partition::log_dir::LogDirs;
 use crate::placement::ShardId;
@@ -73,6 +74,7 @@ impl Threads<'_> {
         let next_connection_id = Arc::new(AtomicU64::new(1));
         let open_connections = Arc::new(AtomicUsize::new(0));
         let request_memory = RequestMemory::new(self.config.memory.request_bytes);
+        let replication_quotas = ReplicationQuotas::default();
         for (number, inbox) in shards.into_iter().enumerate() {
             let start = ShardStart {
                 id: ShardId::new(number),
@@ -86,6 +88,7 @@ impl Threads<'_> {
                 applied_metadata_index: resources.applied_metadata_indexes[number].clone(),
                 failure: self.failure.clone(),
                 bucket: self.bucket.clone(),
+                replication_quotas: replication_quotas.clone(),
                 next_connection_id: next_connection_id.clone(),
                 open_connections: open_connections.clone(),
                 request_memory: request_memory.for_shard(),

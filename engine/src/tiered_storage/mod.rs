@@ -26,7 +26,6 @@ mod metrics;
 mod orphan_cleanup;
 mod partitions;
 mod prefetch;
-mod quota;
 mod read_cache;
 mod reader;
 mod retention;

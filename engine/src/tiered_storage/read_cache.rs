@@ -28,12 +28,12 @@ use tracing::warn;
 use super::cost_attribution::CostAttribution;
 use super::index_cache::RemoteIndexCache;
 use super::lru::LruOrder;
-use super::quota::ByteRateQuota;
 use super::segment_catalog::RemoteSegment;
 use super::task_metrics::TaskMetrics;
 use super::with_retry;
 use crate::cluster::stores::StoreHandle;
 use crate::partition::metrics::RemoteReadMetrics;
+use crate::partition::quota::ByteRateQuota;
 
 /// How long a downloaded object that is still unread is protected from eviction, and how long a queued download
 /// keeps its place without being requested again.

@@ -23,13 +23,13 @@ use super::leader_task::LeaderTask;
 use super::metadata_topic::MetadataTopic;
 use super::metrics::{RemoteLogStats, TieredStorageMetrics, millionths, saturating_i64};
 use super::partitions::{TieredPartition, TieredPartitions};
-use super::quota::ByteRateQuota;
 use super::read_cache::RemoteReadCache;
 use super::reader::SegmentReader;
 use super::{RemoteSegment, TieredStorageResources, expiration, orphan_cleanup};
 use crate::cluster::stores::StoreHandle;
 use crate::metrics::cost::CostLedger;
 use crate::partition::Partition;
+use crate::partition::quota::ByteRateQuota;
 use crate::partition::remote_reader::{
     ReadBounds, RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader,
 };

@@ -8,8 +8,8 @@ use sakia_store::ObjectStore;
 
 use super::cost_attribution::CostAttribution;
 use super::metrics::TieredStorageMetrics;
-use super::quota::ByteRateQuota;
 use crate::cluster::stores::StoreHandle;
+use crate::partition::quota::ByteRateQuota;
 
 /// Describes how to reach tiered storage. Each shard opens its own client, and the clients share their request
 /// counters.

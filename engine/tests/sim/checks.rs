@@ -324,7 +324,9 @@ pub fn read_replica_log(node: &Node, tp: &TopicPartition) -> Option<ReplicaLog> 
     let log = journals.log(partition_dir)?;
     let [first_segment, active_segment] =
         [log.segments.first(), log.segments.last()].map(|name| name.map_or(0, |name| base_offset(name)));
-    let mut replica = ReplicaLog { first_segment, active_segment, ..ReplicaLog::default() };
+    // A replica that has started at the end of tiered storage may have no batches.
+    let (start, end) = (active_segment, active_segment);
+    let mut replica = ReplicaLog { start, end, first_segment, active_segment, ..ReplicaLog::default() };
     for name in &log.segments {
         let content = log.content_from(name, 0);
         let mut batches = scan(&content);

@@ -14,7 +14,9 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::for_each_record;
 use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
-use sakia_protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
+use sakia_protocol::messages::create_topics::{
+    CreatableReplicaAssignment, CreatableTopic, CreatableTopicConfig, CreateTopicsRequest,
+};
 use sakia_protocol::messages::delete_records::{
     DeleteRecordsPartition, DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsTopic,
 };
@@ -222,17 +224,24 @@ impl KafkaClient {
 
     /// Creates a topic and waits until all of its partitions have a leader. Retries on transient errors.
     pub async fn create_topic(&self, name: &str, partitions: i32, replicas: i16, configs: &[(&str, &str)]) {
+        let topic = CreatableTopic { num_partitions: partitions, replication_factor: replicas, ..Default::default() };
+        self.create(name, topic, configs).await;
+    }
+
+    /// Like [`Self::create_topic`], with the broker IDs of each partition's replicas.
+    pub async fn create_assigned_topic(&self, name: &str, replicas: Vec<Vec<i32>>, configs: &[(&str, &str)]) {
+        let assign = |(partition_index, broker_ids)| CreatableReplicaAssignment { partition_index, broker_ids };
+        let assignments = (0..).zip(replicas).map(assign).collect();
+        let topic = CreatableTopic { num_partitions: -1, replication_factor: -1, assignments, ..Default::default() };
+        self.create(name, topic, configs).await;
+    }
+
+    async fn create(&self, name: &str, topic: CreatableTopic, configs: &[(&str, &str)]) {
         let config = |(name, value): &(&str, &str)| CreatableTopicConfig {
             name: (*name).to_owned(),
             value: Some((*value).to_owned()),
         };
-        let topic = CreatableTopic {
-            name: name.to_owned(),
-            num_partitions: partitions,
-            replication_factor: replicas,
-            assignments: Vec::new(),
-            configs: configs.iter().map(config).collect(),
-        };
+        let topic = CreatableTopic { name: name.to_owned(), configs: configs.iter().map(config).collect(), ..topic };
         let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 2000, validate_only: false };
         loop {
             if let Ok(response) = self.any_peer().call(&request, 7, REQUEST_TIMEOUT).await {

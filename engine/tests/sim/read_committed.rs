@@ -268,18 +268,23 @@ fn replica_that_starts_after_the_tiered_segments_knows_their_transactions() {
         ("remote.log.metadata.topic.replication.factor", "2"),
         ("log.retention.check.interval.ms", "500"),
     ];
-    let topic_configs = [("remote.storage.enable", "true"), ("local.retention.bytes", "1")];
-    let mut fixture = Fixture::new(spec(2, &configs), 2, &topic_configs);
-    let expected = fixture.write();
-    fixture.cluster.world.run_for(15 * SECOND);
-    let local_start = fixture.offset(EARLIEST_LOCAL);
-    assert!((expected.last_stable / 2..=expected.last_stable).contains(&local_start), "{local_start}");
-    let follower = 1 - fixture.leader();
-    fixture.cluster.lose_disk(follower);
-    fixture.cluster.world.run_for(10 * SECOND);
-    fixture.cluster.start_broker(follower);
-    checks::wait_full_isr(&fixture.cluster, &[tp()]);
-    (0..2).for_each(|broker| fixture.check(broker, &expected));
+    // The new replica starts after the remote segments even if the leader still has them.
+    for local_retention in ["1", "-2"] {
+        let topic_configs = [("remote.storage.enable", "true"), ("local.retention.bytes", local_retention)];
+        let mut fixture = Fixture::new(spec(2, &configs), 2, &topic_configs);
+        let expected = fixture.write();
+        fixture.cluster.world.run_for(15 * SECOND);
+        let tiered = expected.last_stable / 2..=expected.last_stable;
+        assert_eq!(tiered.contains(&fixture.offset(EARLIEST_LOCAL)), local_retention == "1");
+        let follower = 1 - fixture.leader();
+        fixture.cluster.lose_disk(follower);
+        fixture.cluster.world.run_for(10 * SECOND);
+        fixture.cluster.start_broker(follower);
+        checks::wait_full_isr(&fixture.cluster, &[tp()]);
+        let log = checks::read_replica_log(&fixture.cluster.brokers[follower], &tp()).expect("the replica has a log");
+        assert!(tiered.contains(&log.start), "{}", log.start);
+        (0..2).for_each(|broker| fixture.check(broker, &expected));
+    }
 }
 
 #[test]

@@ -8,7 +8,7 @@ use sakia_protocol::ids::{BrokerId, MetadataIndex};
 
 use crate::key::{KeySpace, ObjectKey, StreamId};
 use crate::request::{CreateOnly, Put};
-use crate::wal::object::{ObjectHead, ObjectId, SliceHeader, encode_head, head_length, read_prelude};
+use crate::wal::object::{ObjectHead, ObjectId, SliceHeader, encode_fill_head, encode_head, head_length, read_prelude};
 use crate::wal::pack::{BrokerSet, FrozenPlan, PlannedSlice};
 use crate::wal::reference::ObjectReference;
 
@@ -57,7 +57,8 @@ impl FrozenObject {
     #[must_use]
     pub fn new(space: &KeySpace, identity: ObjectIdentity, plan: FrozenPlan) -> Self {
         let slices = assign_positions(&plan.slices);
-        let head = encode_head(&ObjectHead {
+        let encode = if plan.is_fill { encode_fill_head } else { encode_head };
+        let head = encode(&ObjectHead {
             object_id: identity.object_id,
             stream: identity.stream,
             sequence: identity.sequence,

@@ -89,9 +89,16 @@ pub struct SelectedSlices {
     bytes: Bytes,
     /// The manifest index and entry of each selected slice.
     slices: Vec<(usize, SliceHeader)>,
+    is_fill: bool,
 }
 
 impl SelectedSlices {
+    /// Returns whether the object is a fill object (R30).
+    #[must_use]
+    pub fn is_fill(&self) -> bool {
+        self.is_fill
+    }
+
     /// Returns the number of bytes that [`Self::open`] allocates for decompression. If it is not zero, opening is
     /// CPU-intensive.
     #[must_use]
@@ -111,7 +118,11 @@ impl SelectedSlices {
         let mut groups = BTreeMap::new();
         for (index, header) in self.slices {
             let Some(key) = group_of(&header) else { continue };
-            let group = groups.entry(key).or_insert_with(|| Self { bytes: self.bytes.clone(), slices: Vec::new() });
+            let group = groups.entry(key).or_insert_with(|| Self {
+                bytes: self.bytes.clone(),
+                slices: Vec::new(),
+                is_fill: self.is_fill,
+            });
             group.slices.push((index, header));
         }
         groups
@@ -174,7 +185,7 @@ fn select(
         }
         slices.push((index, header));
     }
-    Ok(SelectedSlices { bytes: bytes.clone(), slices })
+    Ok(SelectedSlices { bytes: bytes.clone(), slices, is_fill: head.prelude().is_fill })
 }
 
 fn check_identity(reference: &ObjectReference, head: &HeadView<'_>) -> Result<(), GetError> {

@@ -5,7 +5,7 @@
 //! ```text
 //!  0  magic            8 bytes  "SAKIAWAL"
 //!  8  version          u16 = 1
-//! 10  flags            u16 = 0
+//! 10  flags            u16 = 0, or 2 in a fill object
 //! 12  manifest_length  u32
 //! 16  manifest_crc32c  u32
 //! 20  object_length    u64
@@ -34,6 +34,9 @@ pub const MAGIC: &[u8; 8] = b"SAKIAWAL";
 pub const VERSION: u16 = 1;
 /// The length of the prelude, which is also the position of the manifest.
 pub const PRELUDE_LENGTH: u32 = 32;
+
+/// The flags of a fill object. A seal has the flags 1.
+const FILL_FLAGS: u16 = 2;
 
 const MANIFEST_FIXED_LENGTH: u32 = 60;
 const SLICE_ENTRY_LENGTH: u32 = 81;
@@ -193,6 +196,16 @@ pub fn head_length(slices: usize) -> u32 {
 /// If the slices violate the format's invariants, which indicates a bug in the caller.
 #[must_use]
 pub fn encode_head(head: &ObjectHead) -> Bytes {
+    encode_head_with_flags(head, 0)
+}
+
+/// Like [`encode_head`], for a fill object (see [`Prelude::is_fill`]).
+pub(crate) fn encode_fill_head(head: &ObjectHead) -> Bytes {
+    assert_eq!(head.slices.len(), 1, "a fill object has one slice");
+    encode_head_with_flags(head, FILL_FLAGS)
+}
+
+fn encode_head_with_flags(head: &ObjectHead, flags: u16) -> Bytes {
     assert!(!head.slices.is_empty(), "an object has at least one slice");
     let object_length = head.slices.last().map_or(0, |slice| slice.end);
     assert!(object_length <= OBJECT_LENGTH_MAX, "an object has at most {OBJECT_LENGTH_MAX} bytes");
@@ -207,7 +220,7 @@ pub fn encode_head(head: &ObjectHead) -> Bytes {
     let mut out = BytesMut::with_capacity(manifest.len() + 32);
     out.extend_from_slice(MAGIC);
     out.extend_from_slice(&VERSION.to_le_bytes());
-    out.extend_from_slice(&0u16.to_le_bytes());
+    out.extend_from_slice(&flags.to_le_bytes());
     out.extend_from_slice(&(length - PRELUDE_LENGTH).to_le_bytes());
     out.extend_from_slice(&crc32c::crc32c(&manifest).to_le_bytes());
     out.extend_from_slice(&object_length.to_le_bytes());
@@ -256,6 +269,9 @@ pub struct Prelude {
     pub manifest_crc32c: u32,
     /// The length of the whole object in bytes.
     pub object_length: u64,
+    /// Whether this is a *fill object*, whose only slice a leader has copied from its log for a new replica. The slice
+    /// may be older than those of earlier objects in the stream, and may belong to an earlier leader epoch (R30).
+    pub is_fill: bool,
 }
 
 /// Decodes and validates the prelude only.
@@ -277,7 +293,7 @@ pub fn read_prelude(bytes: &[u8]) -> Result<Prelude, ObjectError> {
     }
     let version = u16::from_le_bytes(array(prelude, 8));
     let flags = u16::from_le_bytes(array(prelude, 10));
-    if version != VERSION || flags != 0 {
+    if version != VERSION || !matches!(flags, 0 | FILL_FLAGS) {
         return Err(ObjectError::Version { version, flags });
     }
     let manifest_length = u32::from_le_bytes(array(prelude, 12));
@@ -285,7 +301,8 @@ pub fn read_prelude(bytes: &[u8]) -> Result<Prelude, ObjectError> {
     if object_length > OBJECT_LENGTH_MAX || u64::from(manifest_length) + 32 > object_length {
         return Err(ObjectError::Lengths { manifest_length, object_length });
     }
-    Ok(Prelude { manifest_length, manifest_crc32c: u32::from_le_bytes(array(prelude, 16)), object_length })
+    let manifest_crc32c = u32::from_le_bytes(array(prelude, 16));
+    Ok(Prelude { manifest_length, manifest_crc32c, object_length, is_fill: flags == FILL_FLAGS })
 }
 
 fn array<const N: usize>(bytes: &[u8; 32], at: usize) -> [u8; N] {
@@ -335,7 +352,8 @@ impl HeadView<'_> {
         if self.manifest.metadata_index.to_native() < 0 {
             return invalid("metadata index is negative");
         }
-        if self.manifest.slices.is_empty() || self.manifest.slices.len() > OBJECT_SLICES_MAX {
+        let slices_max = if self.prelude.is_fill { 1 } else { OBJECT_SLICES_MAX };
+        if !(1..=slices_max).contains(&self.manifest.slices.len()) {
             return invalid("number of slices is out of range");
         }
         if head_length(self.manifest.slices.len()) != self.prelude.manifest_length + PRELUDE_LENGTH {

@@ -164,6 +164,21 @@ pub struct FrozenPlan {
     pub bytes: u64,
     /// The time at which the oldest range was enqueued.
     pub oldest_at: Duration,
+    /// Whether this becomes a fill object (R30).
+    pub is_fill: bool,
+}
+
+impl FrozenPlan {
+    /// Plans a fill object, which does not pass through the [`Packer`].
+    ///
+    /// # Panics
+    /// Unless the ranges are adjacent and belong to one partition and leader epoch.
+    #[must_use]
+    pub fn fill(ranges: Vec<ReadyRange>, now: Duration) -> Self {
+        let slices = merge::slices(ranges);
+        assert_eq!(slices.len(), 1, "the ranges of a fill object must form one slice");
+        Self { bytes: slices[0].length, slices, oldest_at: now, is_fill: true }
+    }
 }
 
 /// A broker's queue of ranges that are waiting to be packed into WAL objects.
@@ -268,7 +283,7 @@ impl Packer {
             bytes,
             "merging must preserve the total length"
         );
-        Some(FrozenPlan { slices, bytes, oldest_at })
+        Some(FrozenPlan { slices, bytes, oldest_at, is_fill: false })
     }
 
     /// Dequeues as many of the oldest ranges as fit into one object, and always at least one.

@@ -155,7 +155,8 @@ async fn slices(
         }
         sleep(RETRY_BACKOFF).await;
     };
-    let Ok(head) = read_head(&bytes) else { return Ok(Vec::new()) };
+    // A fill object repeats records out of order.
+    let Some(head) = read_head(&bytes).ok().filter(|head| !head.prelude().is_fill) else { return Ok(Vec::new()) };
     let slices = head.slices().enumerate().filter(|(_, header)| requested.binary_search(&header.key).is_ok());
     let checked = slices.filter_map(|(number, header)| {
         let range = usize::try_from(header.start).ok()?..usize::try_from(header.end).ok()?;

@@ -592,6 +592,15 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "The maximum number of bytes that a follower fetches in one request.",
     ),
     key(
+        "follower.fetch.last.tiered.offset.enable",
+        ConfigType::Boolean,
+        "true",
+        Effect::Set(|c, v| c.replica.fetch_last_tiered_offset = v.is_true()),
+        "Whether a new replica of a tiered topic starts after the last record in tiered storage (KIP-1023), instead of \
+         copying the leader's whole local log. Use the same value on all brokers. Kafka's default is `false`.",
+    )
+    .cluster_wide(),
+    key(
         "replica.high.watermark.checkpoint.interval.ms",
         ms(100, I64),
         "5000",

@@ -7,7 +7,6 @@ use super::{ConfigKey, ConfigType, Effect, I32, int, key};
 pub(crate) static INERT_DYNAMIC_KEYS: &[ConfigKey] = &[
     inert("background.threads", int(1, I32)),
     inert("config.providers", ConfigType::List),
-    inert("follower.fetch.last.tiered.offset.enable", ConfigType::Boolean),
     inert("group.coordinator.cached.buffer.max.bytes", int(512 << 10, I32)),
     inert("group.share.assignment.interval.ms", int(0, I32)),
     inert("group.streams.assignment.interval.ms", int(0, I32)),

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::describe::format_double;
 use crate::values::Value;
-use crate::{CleanupPolicy, LocalRetention};
+use crate::{CleanupPolicy, LocalRetention, ThrottledReplicas};
 
 /// The supported topic keys. Where a key has a default, it is the name of the broker key that supplies the value.
 pub static TOPIC_KEYS: &[ConfigKey] = &[
@@ -360,17 +360,23 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
         "leader.replication.throttled.replicas",
         ConfigType::ReplicaList,
         "",
-        Effect::None,
-        "The leader replicas to throttle. As in Kafka, this has no effect without a throttle rate, which is a dynamic \
-         broker config and cannot be set yet.",
+        Effect::Topic {
+            set: |c, v| c.leader_throttled_replicas = ThrottledReplicas::from_list(v.text()),
+            get: |c| c.leader_throttled_replicas.to_string(),
+        },
+        "The replicas that, as leaders, serve out-of-sync followers no faster than their broker's \
+         `leader.replication.throttled.rate` (KIP-73).",
     ),
     key(
         "follower.replication.throttled.replicas",
         ConfigType::ReplicaList,
         "",
-        Effect::None,
-        "The follower replicas to throttle. As in Kafka, this has no effect without a throttle rate, which is a \
-         dynamic broker config and cannot be set yet.",
+        Effect::Topic {
+            set: |c, v| c.follower_throttled_replicas = ThrottledReplicas::from_list(v.text()),
+            get: |c| c.follower_throttled_replicas.to_string(),
+        },
+        "The replicas that, while they are out of sync, copy records from leaders and from the remote WAL no faster \
+         than their broker's `follower.replication.throttled.rate` (KIP-73).",
     ),
 ];
 

@@ -66,6 +66,7 @@ impl Case {
             compacted_end: at(self.compacted_end),
             index: &self.index,
             bytes_max: 1 << 20,
+            partition_bytes_max: 1 << 20,
             read_ahead_limit: ReadAheadLimit { plain: self.read_ahead_limit, ..ReadAheadLimit::default() },
             fallback_after: FALLBACK,
             now: ms(now),

@@ -137,6 +137,7 @@ impl Combiner {
         match message {
             CombinerMessage::Upload(batch) => self.uploader.enqueue_plain(batch),
             CombinerMessage::UploadSequenced(batch) => self.uploader.enqueue_sequenced(batch),
+            CombinerMessage::UploadFill { ranges, reply } => self.uploader.plain.start_fill_upload(ranges, reply),
             CombinerMessage::DirectLoad(sample) => self.uploader.plain.on_direct_load(sample),
             CombinerMessage::BeginWalEpoch { key, generation, reply } => {
                 self.uploader.sequenced.begin_wal_epoch(key, generation, reply);

@@ -1,7 +1,7 @@
 //! The upload steps that both WAL streams share: compression, the PUT with retries, and publication to the shards.
 //!
-//! An object holds one PUT slot from the moment its upload starts until its last attempt has finished. Every attempt,
-//! including retries and hedged requests, counts against the PUT rate limit.
+//! An object other than a fill object holds one PUT slot from the moment its upload starts until its last attempt has
+//! finished. Every attempt, including retries and hedged requests, counts against the PUT rate limit.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -9,15 +9,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::sync::notify::Notify;
-use sakia_io::{LogRateLimiter, blocking, now, random_bytes, wall_clock_ms};
-use sakia_remote::FrozenObject;
+use sakia_io::{LogRateLimiter, blocking, now, random_bytes, timeout, wall_clock_ms};
 use sakia_remote::cost::rate_limit::{LimitStatus, PutRateLimiter};
 use sakia_remote::key::{KeySpace, StreamId};
 use sakia_remote::wal::compress;
 use sakia_remote::wal::frozen::ObjectIdentity;
 use sakia_remote::wal::object::ObjectId;
 use sakia_remote::wal::pack::FrozenPlan;
+use sakia_remote::{FrozenObject, StoreError};
 use sakia_replication::IndexedSlice;
+use sakia_replication::limits::FILL_TIMEOUT_FACTOR;
 use sakia_store::retry::RetryPolicy;
 use sakia_store::upload::{PutError, ResendReason, put_with_retry};
 use tracing::warn;
@@ -109,15 +110,39 @@ impl ObjectWriter {
         let result = put_with_retry(&*bucket.upload_store, object, policy, &bucket.put_hedge, on_resend).await;
         let finished_at = now();
         self.release_slot(kind);
-        match &result {
-            Ok(_) | Err(PutError::Fenced { .. }) => bucket.record_success(),
-            Err(PutError::RetriesExhausted { last, .. }) => bucket.record_failure(last),
-        }
-        result?;
+        self.record_outcome(bucket, object, result.map(drop))?;
 
         let metrics = &self.context.metrics;
         metrics.put_micros.record_time(finished_at - sent_at);
         metrics.publish_micros.record_time(finished_at.as_duration().saturating_sub(oldest_at));
+        Ok(())
+    }
+
+    /// Like [`Self::put`], for a fill object. It takes no PUT slot, so that it never delays new records, and it has more
+    /// time. The shards bound the number of these uploads.
+    pub async fn put_fill(&self, bucket: &Bucket, object: &FrozenObject) -> Result<(), PutError> {
+        let deadline = self.context.config.wal.fallback_after * FILL_TIMEOUT_FACTOR;
+        let (policy, on_resend) =
+            (RetryPolicy { deadline, ..RetryPolicy::default() }, |reason| self.record_resend(reason));
+        self.record_attempt(now().as_duration());
+        let put = put_with_retry(&*bucket.upload_store, object, policy, &bucket.put_hedge, on_resend);
+        let timed_out = |_| Err(PutError::RetriesExhausted { attempts: 1, last: StoreError::timeout(deadline) });
+        self.record_outcome(bucket, object, timeout(deadline, put).await.unwrap_or_else(timed_out).map(drop))
+    }
+
+    /// Updates the circuit breaker and the counters, and returns `result`.
+    fn record_outcome(
+        &self,
+        bucket: &Bucket,
+        object: &FrozenObject,
+        result: Result<(), PutError>,
+    ) -> Result<(), PutError> {
+        match &result {
+            Ok(()) | Err(PutError::Fenced { .. }) => bucket.record_success(),
+            Err(PutError::RetriesExhausted { last, .. }) => bucket.record_failure(last),
+        }
+        result?;
+        let metrics = &self.context.metrics;
         metrics.objects.increment();
         metrics.object_bytes.add(u64::from(object.reference().object_length));
         let first = object.slices().first().map(|slice| slice.header.key);

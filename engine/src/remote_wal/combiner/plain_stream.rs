@@ -4,6 +4,8 @@
 //! Every range goes back to its shard exactly once, either as `Published` or as `Returned`. Followers receive returned
 //! ranges by direct replication (R12), so this stream may have gaps.
 //!
+//! Fill objects for new replicas share the stream's sequence numbers and retention, but not its queue (R30).
+//!
 //! While the bucket's circuit breaker is open, only single probe uploads are sent, and ranges that have waited for
 //! `remote.wal.fallback.after.ms` are returned.
 
@@ -14,14 +16,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_config::WalConfig;
-use sakia_io::{LogRateLimiter, TaskPriority, now, spawn};
+use sakia_io::{LogRateLimiter, OneshotSender, TaskPriority, now, spawn};
 use sakia_remote::cost::adaptive::LoadSample;
 use sakia_remote::key::{KeySpace, StreamId};
 use sakia_remote::wal::frozen::ObjectIdentity;
 use sakia_remote::wal::gc::GcPlanner;
 use sakia_remote::wal::pack::{EnqueueResult, FrozenPlan, Packer, PackerConfig, ReadyRange};
 use sakia_remote::{FrozenObject, ObjectReference};
-use sakia_replication::Admission;
+use sakia_replication::{Admission, IndexedSlice};
 use sakia_store::upload::PutError;
 use tracing::{debug, error, warn};
 
@@ -210,19 +212,46 @@ impl PlainStream {
         let result = self.writer.put(StreamKind::Plain, &bucket, &object, oldest_at).await;
         self.start_retention(&object);
         match result {
-            Ok(()) => {
-                self.writer.publish(&object).await;
-                self.send_metadata_records(&object, Some(object.head().clone()));
-            }
+            Ok(()) => self.writer.publish(&object).await,
+            Err(_) => self.return_object(&object).await,
+        }
+        self.finish_upload(&object, result);
+    }
+
+    /// Starts to upload a fill object. Responds with `None` at once if the stream is closed or its bucket unavailable.
+    pub(super) fn start_fill_upload(
+        self: &Rc<Self>,
+        ranges: Vec<ReadyRange>,
+        reply: OneshotSender<Option<IndexedSlice>>,
+    ) {
+        let at = now().as_duration();
+        if self.open.borrow().as_ref().is_none_or(|open| matches!(open.bucket.admit(at), Admission::Rejected { .. })) {
+            let _ = reply.send(None);
+            return;
+        }
+        let (stream, (bucket, space, identity)) = (self.clone(), self.next_identity());
+        spawn(TaskPriority::Foreground, async move {
+            let object = freeze(&space, identity, FrozenPlan::fill(ranges, at)).await;
+            let result = stream.writer.put_fill(&bucket, &object).await;
+            stream.start_retention(&object);
+            let _ =
+                reply.send(result.is_ok().then(|| IndexedSlice::new(object.reference(), &object.slices()[0].header)));
+            stream.finish_upload(&object, result);
+        })
+        .detach();
+    }
+
+    /// Reports the outcome of an upload in the WAL metadata topic and the log.
+    fn finish_upload(&self, object: &FrozenObject, result: Result<(), PutError>) {
+        match result {
+            Ok(()) => self.send_metadata_records(object, Some(object.head().clone())),
             Err(PutError::RetriesExhausted { attempts, last: error }) => {
                 debug!(object = %object.key(), attempts, %error, "failed to upload WAL object");
-                self.return_object(&object).await;
-                self.send_metadata_records(&object, None);
+                self.send_metadata_records(object, None);
             }
             Err(error @ PutError::Fenced { .. }) => {
                 error!(%error, "WAL stream was fenced; using direct replication until the broker has registered again");
                 self.fence(object.reference().stream());
-                self.return_object(&object).await;
             }
         }
     }

@@ -65,8 +65,8 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>)
     .detach();
 }
 
-/// Returns whether a read from `from` skips offsets. A WAL epoch must have every one.
-fn has_gap(mut from: Offset, read: &LogRead) -> bool {
+/// Returns whether a read from `from` skips offsets. A WAL epoch or a fill object must have every one.
+pub(in crate::remote_wal) fn has_gap(mut from: Offset, read: &LogRead) -> bool {
     let mut batches = read.bytes.iter().flat_map(|piece| headers(piece));
     batches.any(|batch| batch.header.base_offset > std::mem::replace(&mut from, batch.header.next_offset()))
 }

@@ -110,6 +110,10 @@ pub(super) async fn read_slice(
 
 /// Returns the slices that belong to `partitions`, each with its index in the manifest.
 pub(super) fn filter_slices(head: HeadView<'_>, partitions: &BTreeSet<TopicIdPartition>) -> Vec<(usize, SliceHeader)> {
+    if head.prelude().is_fill {
+        // Its records are older than their position in the stream suggests, so they would end a scan too early (R30).
+        return Vec::new();
+    }
     head.slices().enumerate().filter(|(_, slice)| partitions.contains(&slice.key)).collect()
 }
 

@@ -152,6 +152,25 @@ fn distinguishes_unsupported_version_from_corruption() {
 }
 
 #[test]
+fn fill_object_differs_only_in_its_flags_and_has_one_slice() {
+    let mut single = head();
+    single.slices.truncate(1);
+    let (start, length) = (u64::from(head_length(1)), single.slices[0].end - single.slices[0].start);
+    (single.slices[0].start, single.slices[0].end) = (start, start + length);
+    let mark = |head: &ObjectHead| {
+        let mut bytes = encode_head(head).to_vec();
+        bytes[10] = 2;
+        recompute_checksums(&mut bytes);
+        bytes
+    };
+    let fill = encode_fill_head(&single);
+    assert_eq!(fill, mark(&single));
+    assert!(read_head(&fill).is_ok_and(|view| view.prelude().is_fill && view.to_head() == single));
+    assert!(read_head(&encode_head(&single)).is_ok_and(|view| !view.prelude().is_fill));
+    assert!(matches!(read_head(&mark(&head())), Err(ObjectError::Manifest { .. })));
+}
+
+#[test]
 fn large_manifest_round_trips() {
     let ranges = (0..2000).map(|partition| range(key(1, partition), 0..1, 0)).collect();
     let object = object(1, ranges);

@@ -1,4 +1,4 @@
-//! A byte rate quota that all shards of a broker share (KIP-956). This module performs no I/O.
+//! A byte rate quota that all shards of a broker share (KIP-73, KIP-956). This module performs no I/O.
 //!
 //! As in Kafka, a transfer of any size may start while the average rate over the window is within the quota. Further
 //! transfers then wait until the average is within the quota again.
@@ -12,7 +12,7 @@ const SECOND_NS: u128 = 1_000_000_000;
 
 /// The usage of one quota.
 #[derive(Debug)]
-pub(super) struct ByteRateQuota {
+pub(crate) struct ByteRateQuota {
     bytes_per_second: AtomicU64,
     window: Duration,
     /// The time until which the quota is exhausted, in nanoseconds of the monotonic clock.
@@ -29,7 +29,8 @@ impl ByteRateQuota {
 
     /// Changes the limit. A different limit cancels the delay that earlier transfers have caused.
     pub fn set_rate(&self, bytes_per_second: u64) {
-        if self.bytes_per_second.swap(bytes_per_second, Ordering::Relaxed) != bytes_per_second {
+        if self.bytes_per_second.load(Ordering::Relaxed) != bytes_per_second {
+            self.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
             self.exhausted_until.store(0, Ordering::Relaxed);
         }
     }
@@ -43,8 +44,8 @@ impl ByteRateQuota {
     /// Records a transfer of `bytes`.
     pub fn record(&self, bytes: usize, now: Duration) {
         let bytes = u128::try_from(bytes).expect("usize fits in u128");
-        let cost = u64::try_from(bytes * SECOND_NS / u128::from(self.bytes_per_second.load(Ordering::Relaxed)))
-            .unwrap_or(u64::MAX);
+        let rate = u128::from(self.bytes_per_second.load(Ordering::Relaxed));
+        let cost = u64::try_from(bytes * SECOND_NS / rate).unwrap_or(u64::MAX);
         let window_start = now.saturating_sub(self.window);
         let window_start = u64::try_from(window_start.as_nanos()).unwrap_or(u64::MAX);
         let next = |exhausted_until: u64| Some(exhausted_until.max(window_start).saturating_add(cost));

@@ -1,0 +1,199 @@
+//! The leader's plan for filling a new replica through the buckets (R29, R30).
+//!
+//! This module performs no I/O. A *new replica* is one that a reassignment adds or that has lost its log, until it
+//! joins the ISR. The leader first has it skip the records that are in tiered storage ([`ReplicaFill::check_start`]).
+//! It then uploads the rest of its log as *fill objects*, a few objects ahead of the replica, and sends references to
+//! them ([`ReplicaFill::plan`]). See docs/design/reassignment.md.
+//!
+//! The tracked ranges are contiguous, and the first one contains the replica's fetch offset.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset};
+
+use super::fetch_plan::{
+    FallbackReason, FetchPlan, FetchPlanContext, ReplicaFetch, ResponseBudget, SentStatus, direct, requires_direct,
+    sent_status,
+};
+use super::limits::{FILL_OBJECTS_AHEAD_MAX, FILL_START_TIMEOUT, FILL_TIMEOUT_FACTOR};
+use super::progress::DeliveryMode;
+use super::wal_index::IndexedSlice;
+
+/// The most that one interval between two fetches counts towards [`FILL_START_TIMEOUT`]. A replica that does not fetch,
+/// for example because it is throttled, has not failed to skip ahead.
+const START_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// How the leader responds to a new replica that may not have reached the first offset that it has to copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FillStart {
+    /// Serve the fetch.
+    Proceed,
+    /// Send nothing, because the leader does not know yet what is in tiered storage.
+    Wait,
+    /// Return `OFFSET_OUT_OF_RANGE`, which makes the replica restart its log at a later offset.
+    Skip,
+}
+
+/// The time for which a new replica is held back so that it can skip ahead.
+#[derive(Clone, Copy, Default, Debug)]
+struct StartWait {
+    /// Fixed once it is known, so that the replica does not chase segments that are copied in the meantime.
+    target: Option<Offset>,
+    last_fetch: Option<Duration>,
+    elapsed: Duration,
+}
+
+/// The records of one fill object.
+#[derive(Clone, Debug)]
+struct FillRange {
+    offsets: Range<Offset>,
+    /// `None` while the upload is in flight.
+    slice: Option<IndexedSlice>,
+}
+
+/// The leader's state for one new replica.
+#[derive(Clone, Debug)]
+pub struct ReplicaFill {
+    /// The replica's broker ID.
+    pub broker: BrokerId,
+    /// Whether the fill is in the shard's queue of uploads, or its next records are being read.
+    pub is_scheduled: bool,
+    broker_epoch: Option<BrokerEpoch>,
+    /// `None` once the replica has begun to copy records.
+    start: Option<StartWait>,
+    fetch_offset: Offset,
+    /// At most [`FILL_OBJECTS_AHEAD_MAX`].
+    ranges: VecDeque<FillRange>,
+    /// The records below this offset cannot be uploaded.
+    direct_below: Offset,
+}
+
+impl ReplicaFill {
+    /// Creates the state for a replica that has not fetched yet.
+    #[must_use]
+    pub fn new(broker: BrokerId) -> Self {
+        Self {
+            broker,
+            is_scheduled: false,
+            broker_epoch: None,
+            start: Some(StartWait::default()),
+            fetch_offset: Offset::ZERO,
+            ranges: VecDeque::new(),
+            direct_below: Offset::ZERO,
+        }
+    }
+
+    /// Decides whether the replica may copy from its fetch offset. `first_offset` returns the first offset that a new
+    /// replica needs, or `None` if that is not known yet.
+    ///
+    /// A replica that has not reached that offset after [`FILL_START_TIMEOUT`] copies from where it is.
+    pub fn check_start(
+        &mut self,
+        fetch: &ReplicaFetch,
+        first_offset: impl FnOnce() -> Option<Offset>,
+        now: Duration,
+    ) -> FillStart {
+        if fetch.broker_epoch > self.broker_epoch || fetch.fetch_offset < self.fetch_offset {
+            // The replica may have lost its log again, or may have been removed and added again.
+            (self.broker_epoch, self.start) = (fetch.broker_epoch, Some(StartWait::default()));
+            self.advance_to(fetch.fetch_offset);
+        }
+        let Some(wait) = &mut self.start else { return FillStart::Proceed };
+        let previous = wait.last_fetch.replace(now).unwrap_or(now);
+        wait.elapsed += now.saturating_sub(previous).min(START_INTERVAL_MAX);
+        wait.target = wait.target.or_else(first_offset);
+        match wait.target.filter(|target| fetch.fetch_offset >= *target) {
+            None if wait.elapsed < FILL_START_TIMEOUT => wait.target.map_or(FillStart::Wait, |_| FillStart::Skip),
+            _ => {
+                self.start = None;
+                FillStart::Proceed
+            }
+        }
+    }
+
+    /// Plans the response to an accepted fetch that takes references. References are charged to `budget`.
+    #[must_use]
+    pub fn plan(
+        &mut self,
+        fetch: &ReplicaFetch,
+        context: FetchPlanContext<'_>,
+        budget: &mut ResponseBudget,
+    ) -> FetchPlan {
+        let offset = fetch.fetch_offset;
+        self.advance_to(offset);
+        let Some(progress) = context.follower else { return FetchPlan::Empty { until: None } };
+        let send_directly = |reason| direct(offset, context.leader.written_offset(), reason);
+        let context = FetchPlanContext { fallback_after: context.fallback_after * FILL_TIMEOUT_FACTOR, ..context };
+        let (from, until) = match sent_status(offset, progress, context) {
+            SentStatus::InFlight { by: DeliveryMode::Direct, until, .. } => {
+                return FetchPlan::Empty { until: Some(until) };
+            }
+            SentStatus::TimedOut => return send_directly(FallbackReason::NoProgress),
+            _ if requires_direct(fetch) => return send_directly(FallbackReason::FollowerRequested),
+            _ if offset < self.direct_below => return send_directly(FallbackReason::Compacted),
+            SentStatus::InFlight { next, until, .. } => (next, Some(until)),
+            SentStatus::Nothing => (offset, None),
+        };
+        let unsent = self.ranges.iter().skip_while(|range| range.offsets.end <= from);
+        let mut uploaded = unsent.map_while(|range| range.slice).peekable();
+        if uploaded.peek().is_none() {
+            return FetchPlan::Empty { until };
+        }
+        let admitted = budget.admit_fill(uploaded, context.bytes_max, context.partition_bytes_max);
+        // If the response is full, the next fetch plans again.
+        if admitted.is_empty() {
+            FetchPlan::Empty { until: Some(context.now) }
+        } else {
+            FetchPlan::References(admitted)
+        }
+    }
+
+    fn advance_to(&mut self, fetch_offset: Offset) {
+        self.fetch_offset = fetch_offset;
+        while self.ranges.pop_front_if(|range| range.offsets.end <= fetch_offset).is_some() {}
+        if self.ranges.front().is_some_and(|first| first.offsets.start > fetch_offset) {
+            // The replica has truncated its log.
+            self.ranges.clear();
+        }
+    }
+
+    /// Returns the offset at which the next fill object starts, or `None` if the replica needs none now.
+    #[must_use]
+    pub fn next_upload(&self, written_offset: Offset) -> Option<Offset> {
+        let from = self.ranges.back().map_or(self.fetch_offset, |last| last.offsets.end);
+        let has_room = self.ranges.len() < FILL_OBJECTS_AHEAD_MAX && self.fetch_offset >= self.direct_below;
+        (self.start.is_none() && has_room && from < written_offset).then_some(from)
+    }
+
+    /// Records the start of an upload. `offsets` must contain the result of [`Self::next_upload`].
+    pub fn on_upload_started(&mut self, offsets: Range<Offset>) {
+        self.ranges.push_back(FillRange { offsets, slice: None });
+    }
+
+    /// Records a completed upload. It is ignored if the replica no longer needs the slice.
+    pub fn on_uploaded(&mut self, slice: IndexedSlice) {
+        if let Some(range) = self.ranges.iter_mut().find(|range| range.offsets == (slice.base..slice.next)) {
+            range.slice = Some(slice);
+        }
+    }
+
+    /// Records a failed upload of the range that starts at `base`. It and all later ranges must be uploaded again.
+    pub fn on_upload_failed(&mut self, base: Offset) {
+        self.ranges.retain(|range| range.offsets.start < base);
+    }
+
+    /// Has the records below `end` sent directly, because they have gaps, which only the leader may confirm (R9), or
+    /// because they cannot be read.
+    pub fn send_directly_below(&mut self, end: Offset) {
+        self.direct_below = self.direct_below.max(end);
+        self.ranges.clear();
+    }
+
+    /// Returns whether records are being read or uploaded, so that a result is outstanding.
+    #[must_use]
+    pub fn is_uploading(&self) -> bool {
+        self.is_scheduled || self.ranges.iter().any(|range| range.slice.is_none())
+    }
+}

@@ -1,0 +1,83 @@
+//! Uploads a leader's log as fill objects, from which new replicas copy it (R30).
+//!
+//! One task per shard serves the scheduled replicas in turn. It reads one object's records at a time, so that each read
+//! is charged to the leader's throttle before the next one starts. The uploads run concurrently.
+
+use std::rc::Rc;
+
+use sakia_io::sync::semaphore::{Permit, Semaphore};
+use sakia_io::{TaskPriority, blocking, spawn};
+use sakia_log::{AtLeastOne, LeasedBatches, LogRead};
+use sakia_protocol::batch::{ScanEnd, scan};
+use sakia_protocol::ids::Offset;
+use sakia_remote::wal::pack::ReadyRange;
+
+use super::messages::CombinerMessage;
+use super::object_ack::disk_upload::has_gap;
+use super::service::RemoteWal;
+use crate::partition::Partition;
+use crate::partition::fill::{FillId, FillRead};
+
+/// The number of fill objects that a broker uploads at once, which bounds their memory. It is divided among the shards.
+const UPLOADS_PER_BROKER: usize = 16;
+
+/// The least that one shard gets of them.
+const UPLOADS_PER_SHARD_MIN: usize = 4;
+
+/// Serves the shard's fill queue for as long as the shard runs.
+pub(super) async fn run_upload_loop(wal: Rc<RemoteWal>) {
+    let shards = wal.replicas.placement.shard_count();
+    let permits = Semaphore::new((UPLOADS_PER_BROKER / shards).max(UPLOADS_PER_SHARD_MIN));
+    loop {
+        for id in wal.replicas.context().fills.scheduled.drain().await {
+            let permit = permits.acquire_one().await;
+            if let Some(partition) = wal.replicas.partition(&id.key)
+                && let Some(ranges) = read_next_object(&partition, id).await
+            {
+                spawn(TaskPriority::Background, upload(wal.clone(), partition, id, ranges, permit)).detach();
+            }
+        }
+    }
+}
+
+async fn read_next_object(partition: &Partition, id: FillId) -> Option<Vec<ReadyRange>> {
+    let FillRead { from, bytes_max } = partition.next_fill_read(id)?;
+    let log = partition.log();
+    // The replica may be missing the batch inside which this log now starts.
+    let read = log.read(from.max(log.local_log_start_offset()), log.written_offset(), bytes_max, AtLeastOne::Yes).await;
+    // Direct replication repeats a failed read, and reports the error.
+    let end = read.as_ref().map_or(from, |read| read.next).max(from.next());
+    let batches = match read {
+        Ok(read) => blocking(move || first_epoch_batches(from, &read)).await,
+        Err(_) => Vec::new(),
+    };
+    if batches.is_empty() {
+        partition.send_fill_directly(id, end);
+        return None;
+    }
+    partition.begin_fill_upload(id, batches)
+}
+
+/// Returns the leading batches that share a leader epoch (R5). Returns nothing if the read has a gap or is corrupt.
+fn first_epoch_batches(from: Offset, read: &LogRead) -> Vec<LeasedBatches> {
+    let mut batches: Vec<LeasedBatches> = Vec::new();
+    if has_gap(from, read) || read.bytes.iter().any(|buffer| scan(buffer).finish() != ScanEnd::Complete) {
+        return batches;
+    }
+    for buffer in read.bytes.iter().filter(|buffer| !buffer.is_empty()) {
+        let lease = LeasedBatches::of(buffer, usize::MAX);
+        if batches.last().is_some_and(|last| last.leader_epoch != lease.leader_epoch || last.next != lease.base) {
+            break;
+        }
+        batches.push(lease);
+    }
+    batches
+}
+
+async fn upload(wal: Rc<RemoteWal>, partition: Rc<Partition>, id: FillId, ranges: Vec<ReadyRange>, _permit: Permit) {
+    let base = ranges.first().expect("a fill object has records").base;
+    match wal.slice_reader.request(|reply| CombinerMessage::UploadFill { ranges, reply }).await {
+        Ok(Some(slice)) => partition.on_fill_uploaded(id, slice),
+        Ok(None) | Err(_) => partition.on_fill_upload_failed(id, base),
+    }
+}
