@@ -10,7 +10,7 @@ use crate::keys::Effect;
 use crate::values::{invalid, missing};
 use crate::{
     BROKER_KEYS, CleanerConfig, ConfigError, ConfigKey, ConfigValues, ConfigWarning, ConsumerGroupConfig,
-    DynamicValues, HostResources, Listener, MemoryConfig, ShardCpus, TieredStorageConfig, TopicConfig, Voter,
+    DynamicValues, HostResources, Listener, MemoryConfig, QuorumConfig, ShardCpus, TieredStorageConfig, TopicConfig,
     WalConfig, consumer_group, tiered, wal,
 };
 
@@ -19,7 +19,7 @@ use crate::{
 pub enum ProcessRole {
     /// The process stores partitions and serves clients.
     Broker,
-    /// The process is a voter in the controller quorum.
+    /// The process is a member of the controller quorum.
     Controller,
 }
 
@@ -119,8 +119,8 @@ pub struct BrokerConfig {
     pub controller_listeners: Vec<Listener>,
     /// The advertised address of each entry of `controller_listeners`, in the same order.
     pub advertised_controller_listeners: Vec<Listener>,
-    /// The members of the controller quorum.
-    pub voters: Vec<Voter>,
+    /// How the node finds the controller quorum.
+    pub quorum: QuorumConfig,
     /// `log.dirs`, which has at least one entry.
     pub log_dirs: Vec<PathBuf>,
     /// The directory that contains a controller's metadata log. It may be one of `log_dirs`.
@@ -240,7 +240,7 @@ impl BrokerConfig {
             inter_broker_listener: String::new(),
             controller_listeners: Vec::new(),
             advertised_controller_listeners: Vec::new(),
-            voters: Vec::new(),
+            quorum: QuorumConfig::default(),
             log_dirs: Vec::new(),
             metadata_log_dir: PathBuf::new(),
             http_address: None,

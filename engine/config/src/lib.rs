@@ -61,5 +61,5 @@ pub use throttled_replicas::ThrottledReplicas;
 pub use tiered::{CONCURRENT_COPIES_MAX, QuotaConfig, TieredStorageConfig};
 pub use topic::{LocalRetention, RetentionLimits, TopicConfig};
 pub use values::{ConfigError, ConfigValues, ConfigWarning};
-pub use voters::Voter;
+pub use voters::{ControllerAddress, QuorumConfig, Voter};
 pub use wal::{PUTS_IN_FLIGHT_MAX, WalConfig, prices};

@@ -453,7 +453,6 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
                 ("max.connections.per.ip.overrides", ""),
             ],
         ),
-        ("The controller quorum is static.", &[("controller.quorum.auto.join.enable", "false")]),
         ("ZooKeeper is not supported. Use `controller.quorum.voters`.", &[("zookeeper.connect", "")]),
     ],
 };

@@ -1,87 +1,134 @@
-//! Parses and validates the members of the controller quorum.
+//! Parses the keys that tell a node how to find the controller quorum, and whether it may found a new one.
+//!
+//! These keys only get a node started. Once a quorum exists, its voters and their addresses come from the metadata log.
 
+use sakia_metadata::feature::FormatLevel;
 use sakia_protocol::ids::BrokerId;
 
 use crate::values::{invalid, missing};
 use crate::{BrokerConfig, ConfigError, ConfigValues, ProcessRole};
 
-/// The maximum size of the controller quorum. Each additional voter slows down every metadata change.
-const MAX_VOTERS: usize = 5;
-
 const VOTERS: &str = "controller.quorum.voters";
+const INITIAL_CONTROLLERS: &str = "initial.controllers";
+const BOOTSTRAP_SERVERS: &str = "controller.quorum.bootstrap.servers";
 
-/// A member of the controller quorum.
+/// The address of a controller listener.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ControllerAddress {
+    /// The host name or IP address.
+    pub host: String,
+    /// The port.
+    pub port: u16,
+}
+
+/// An initial voter of the controller quorum.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Voter {
     /// The controller's `node.id`.
     pub id: BrokerId,
-    /// The host of the controller's listener.
-    pub host: String,
-    /// The port of the controller's listener.
-    pub port: u16,
+    /// The address of the controller's listener.
+    pub address: ControllerAddress,
+}
+
+/// How a node finds the controller quorum. At least one of the two lists is not empty.
+#[derive(Clone, Debug)]
+pub struct QuorumConfig {
+    /// `controller.quorum.voters`, or else `initial.controllers`.
+    pub voters: Vec<Voter>,
+    /// `controller.quorum.bootstrap.servers`.
+    pub bootstrap_servers: Vec<ControllerAddress>,
+    /// Whether this node is a controller whose only bootstrap server is its own listener. With an empty metadata log,
+    /// it founds a quorum of one.
+    pub is_standalone: bool,
+    /// `controller.quorum.auto.join.enable`.
+    pub auto_join: bool,
+    /// `initial.sakia.version`.
+    pub initial_format_level: FormatLevel,
+}
+
+impl Default for QuorumConfig {
+    fn default() -> Self {
+        Self {
+            voters: Vec::new(),
+            bootstrap_servers: Vec::new(),
+            is_standalone: false,
+            auto_join: false,
+            initial_format_level: FormatLevel::LATEST,
+        }
+    }
+}
+
+impl QuorumConfig {
+    /// Returns every configured controller address.
+    pub fn addresses(&self) -> impl Iterator<Item = &ControllerAddress> {
+        self.voters.iter().map(|voter| &voter.address).chain(&self.bootstrap_servers)
+    }
 }
 
 pub(crate) fn parse_voters(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
-    config.voters = read(values, config.node_id, &config.roles)?;
+    let key = if values.list(VOTERS).next().is_some() { VOTERS } else { INITIAL_CONTROLLERS };
+    let voter = |text| parse_voter(text).ok_or_else(|| invalid(key, text, "must have the form id@host:port"));
+    let server =
+        |text| parse_address(text).ok_or_else(|| invalid(BOOTSTRAP_SERVERS, text, "must have the form host:port"));
+    let voters: Vec<Voter> = values.list(key).map(voter).collect::<Result<_, _>>()?;
+    let servers: Vec<ControllerAddress> = values.list(BOOTSTRAP_SERVERS).map(server).collect::<Result<_, _>>()?;
+    if voters.is_empty() && servers.is_empty() {
+        return Err(missing(VOTERS, "list the controllers, such as `3@127.0.0.1:9093`"));
+    }
+    validate(&voters, !servers.is_empty(), config).map_err(|reason| invalid(key, values.text(key), reason))?;
+    config.quorum.is_standalone = voters.is_empty()
+        && config.has_role(ProcessRole::Controller)
+        && servers.iter().all(|server| is_own_listener(server, config));
+    config.quorum.voters = voters;
+    config.quorum.bootstrap_servers = servers;
     Ok(())
 }
 
-/// Reads `controller.quorum.voters`, or `controller.quorum.bootstrap.servers` if the former is not set.
+/// Parses `id@host:port`. A directory ID after the port, as `kafka-storage --initial-controllers` takes it, is ignored.
+fn parse_voter(text: &str) -> Option<Voter> {
+    let (id, address) = text.split_once('@')?;
+    let without_directory = || parse_address(address.rsplit_once(':').filter(|(_, id)| id.len() == 22)?.0);
+    let address = parse_address(address).or_else(without_directory)?;
+    Some(Voter { id: BrokerId::from_wire(id.trim().parse().ok()?)?, address })
+}
+
+fn parse_address(text: &str) -> Option<ControllerAddress> {
+    let text = text.split_once("://").map_or(text, |(_, address)| address);
+    let (host, port) = text.trim().rsplit_once(':')?;
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    Some(ControllerAddress { host: host.to_owned(), port: port.parse().ok()? })
+}
+
+/// Returns whether `address` names a controller listener of this node.
 ///
-/// Bootstrap servers have no IDs, so each gets the local ID. That is correct for a single controller, and a broker uses
-/// only the addresses.
-fn read(values: &ConfigValues, local_id: BrokerId, roles: &[ProcessRole]) -> Result<Vec<Voter>, ConfigError> {
-    let parse_address = |text: &str, address: &str, expected: &str| {
-        let parsed = address.rsplit_once(':').and_then(|(host, port)| Some((host.to_owned(), port.parse().ok()?)));
-        parsed.ok_or_else(|| invalid(VOTERS, text, expected))
-    };
-    let voter = |text: &str| {
-        let expected = "must have the form id@host:port";
-        let (id, address) = text.split_once('@').ok_or_else(|| invalid(VOTERS, text, expected))?;
-        let id = id.parse().ok().and_then(BrokerId::from_wire).ok_or_else(|| invalid(VOTERS, text, expected))?;
-        let (host, port) = parse_address(text, address, expected)?;
-        Ok(Voter { id, host, port })
-    };
-    let voters: Vec<Voter> = values.list(VOTERS).map(voter).collect::<Result<_, _>>()?;
-    if !voters.is_empty() {
-        validate(&voters, local_id, roles).map_err(|expected| invalid(VOTERS, values.text(VOTERS), expected))?;
-        return Ok(voters);
-    }
-    let servers: Vec<Voter> = values
-        .list("controller.quorum.bootstrap.servers")
-        .map(|text| {
-            parse_address(text, text, "must have the form host:port").map(|(host, port)| Voter {
-                id: local_id,
-                host,
-                port,
-            })
-        })
-        .collect::<Result<_, _>>()?;
-    match servers.len() {
-        0 => Err(missing(VOTERS, "list the controllers, such as `3@127.0.0.1:9093`")),
-        2.. if roles.contains(&ProcessRole::Controller) => {
-            Err(missing(VOTERS, "a controller needs the node.id of every voter"))
-        }
-        _ => Ok(servers),
-    }
+/// Names are compared without resolving them. A name that resolves to several controllers, such as that of a Kubernetes
+/// Service, must not make any of them found a cluster.
+fn is_own_listener(address: &ControllerAddress, config: &BrokerConfig) -> bool {
+    let is_loopback = |host: &str| matches!(host, "localhost" | "127.0.0.1" | "::1");
+    let accepts_loopback = |host: &str| is_loopback(host) || matches!(host, "" | "0.0.0.0" | "::");
+    let listeners = config.controller_listeners.iter().chain(&config.advertised_controller_listeners);
+    listeners.filter(|listener| listener.port == address.port).any(|listener| {
+        listener.host.eq_ignore_ascii_case(&address.host)
+            || (is_loopback(&address.host) && accepts_loopback(&listener.host))
+    })
 }
 
 /// Validates the list of voters. The error describes the requirement that it violates.
-fn validate(voters: &[Voter], local_id: BrokerId, roles: &[ProcessRole]) -> Result<(), &'static str> {
+fn validate(voters: &[Voter], has_bootstrap_servers: bool, config: &BrokerConfig) -> Result<(), &'static str> {
     let has_duplicate = |same: fn(&Voter, &Voter) -> bool| {
         voters.iter().enumerate().any(|(number, voter)| voters.iter().skip(number + 1).any(|other| same(voter, other)))
     };
-    if voters.len() > MAX_VOTERS {
-        return Err("must list at most five controllers");
-    }
     if has_duplicate(|one, other| one.id == other.id) {
         return Err("must not contain duplicate node IDs");
     }
-    if has_duplicate(|one, other| (&one.host, one.port) == (&other.host, other.port)) {
+    if has_duplicate(|one, other| one.address == other.address) {
         return Err("must not contain duplicate addresses");
     }
-    match (roles.contains(&ProcessRole::Controller), voters.iter().any(|voter| voter.id == local_id)) {
-        (true, false) => Err("must include this controller's node.id"),
+    match (config.has_role(ProcessRole::Controller), voters.iter().any(|voter| voter.id == config.node_id)) {
+        (true, false) if !has_bootstrap_servers => {
+            Err("must include this controller's node.id; a controller that joins an existing quorum sets \
+             controller.quorum.bootstrap.servers instead")
+        }
         (false, true) => Err("must not include this broker's node.id; controllers need their own IDs"),
         _ => Ok(()),
     }
@@ -89,35 +136,50 @@ fn validate(voters: &[Voter], local_id: BrokerId, roles: &[ProcessRole]) -> Resu
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
 
-    fn read_as(role: ProcessRole, pairs: &[(&str, &str)]) -> Result<Vec<i32>, ConfigError> {
-        let texts: BTreeMap<String, String> =
-            pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let (values, _) = ConfigValues::validate(&texts).expect("the keys are known");
-        read(&values, BrokerId::new(3), &[role]).map(|voters| voters.iter().map(|voter| voter.id.get()).collect())
+    const BROKER: [(&str, &str); 2] = [("process.roles", "broker"), ("listeners", "PLAINTEXT://b:9092")];
+    const CONTROLLER: [(&str, &str); 2] = [("process.roles", "controller"), ("listeners", "CONTROLLER://:9093")];
+
+    fn read(role: [(&str, &str); 2], pairs: &[(&str, &str)]) -> Option<QuorumConfig> {
+        let all = [("node.id", "3"), ("log.dirs", "/data")].iter().chain(&role).chain(pairs);
+        let properties = all.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        BrokerConfig::from_properties(&properties).ok().map(|(config, _)| config.quorum)
     }
 
     #[test]
     fn valid_voter_lists_are_parsed_and_invalid_ones_are_rejected() {
-        let read = |role, text| read_as(role, &[(VOTERS, text)]).ok();
-        assert_eq!(read(ProcessRole::Controller, "3@a:1, 4@b:1,5@a:2"), Some(vec![3, 4, 5]));
-        assert_eq!(read(ProcessRole::Controller, "4@a:1,5@b:1"), None, "the list omits this controller");
-        assert_eq!(read(ProcessRole::Broker, "4@a:1,5@b:1"), Some(vec![4, 5]));
-        for text in ["3@a:1,4@b:1", "4@a:1,4@b:1", "4@a:1,5@a:1", "4@a", "a:1", "-1@a:1", "4@a:x"] {
-            assert_eq!(read(ProcessRole::Broker, text), None, "{text}");
+        let ids = |role, text| {
+            read(role, &[(VOTERS, text)]).map(|quorum| quorum.voters.iter().map(|voter| voter.id.get()).collect())
+        };
+        assert_eq!(ids(CONTROLLER, "3@a:1, 4@b:1,5@a:2"), Some(vec![3, 4, 5]));
+        assert_eq!(ids(CONTROLLER, "4@a:1,5@b:1"), None, "the list omits this controller");
+        assert_eq!(ids(BROKER, "4@a:1,5@b:1"), Some(vec![4, 5]));
+        for text in ["3@a:1,4@b:1", "4@a:1,4@b:1", "4@a:1,5@a:1", "4@a", "a:1", "-1@a:1", "4@a:x", "4@a:1:x", ""] {
+            assert_eq!(ids(BROKER, text), None, "{text}");
         }
-        assert_eq!(read(ProcessRole::Broker, "4@a:1,5@b:1,6@c:1,7@d:1,8@e:1,9@f:1"), None, "too many voters");
     }
 
     #[test]
-    fn bootstrap_servers_suffice_for_a_broker_and_for_a_single_controller() {
-        let servers = |role, text| read_as(role, &[("controller.quorum.bootstrap.servers", text)]);
-        assert_eq!(servers(ProcessRole::Broker, "a:1,b:1").map(|voters| voters.len()).ok(), Some(2));
-        assert_eq!(servers(ProcessRole::Controller, "a:1").ok(), Some(vec![3]));
-        assert!(matches!(servers(ProcessRole::Controller, "a:1,b:1"), Err(ConfigError::MissingKey { .. })));
-        assert!(matches!(servers(ProcessRole::Broker, ""), Err(ConfigError::MissingKey { .. })));
+    fn voter_may_have_an_ipv6_address_and_a_directory_id() {
+        let address = ControllerAddress { host: "::1".to_owned(), port: 9093 };
+        for text in ["4@[::1]:9093", "4@[::1]:9093:JEXY6aqzQY-32P5TStzaFg"] {
+            assert_eq!(parse_voter(text), Some(Voter { id: BrokerId::new(4), address: address.clone() }));
+        }
+    }
+
+    #[test]
+    fn controller_is_standalone_only_if_it_is_its_own_only_bootstrap_server() {
+        let is_standalone = |role, servers| {
+            let pairs = [(BOOTSTRAP_SERVERS, servers), ("advertised.listeners", "CONTROLLER://c3:9093")];
+            read(role, &pairs).expect("the config is valid").is_standalone
+        };
+        for servers in ["localhost:9093", "127.0.0.1:9093", "C3:9093"] {
+            assert!(is_standalone(CONTROLLER, servers), "{servers}");
+        }
+        for servers in ["c4:9093", "localhost:9094", "c3:9093,c4:9093", "controllers:9093"] {
+            assert!(!is_standalone(CONTROLLER, servers), "{servers}");
+        }
+        assert!(!read(BROKER, &[(BOOTSTRAP_SERVERS, "localhost:9093")]).unwrap().is_standalone);
     }
 }

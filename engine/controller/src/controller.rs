@@ -7,7 +7,6 @@
 //! includes all earlier entries. If its log fails, `failed` completes and the process must exit.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
@@ -16,9 +15,10 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
-use openraft::{BasicNode, Config, Raft, SnapshotPolicy};
-use sakia_io::{Signal, Task, TaskPriority, fs, now, sleep, spawn, timeout, wall_clock_ms};
+use openraft::{Config, Raft, SnapshotPolicy};
+use sakia_io::{Instant, Signal, Task, TaskPriority, fs, now, sleep, spawn, timeout, wall_clock_ms};
 use sakia_metadata::event::Event;
+use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::{BrokerImage, Image};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, ControllerEpoch, MetadataIndex, Uuid};
 
@@ -28,13 +28,14 @@ use crate::limits::CONCURRENT_FENCES_MAX;
 use crate::network::Network;
 use crate::node_types::{CommitStats, Committed, ControllerConfig, OpenError, ProposeError, RaftFuture};
 use crate::peers::Peers;
+use crate::quorum::changes::Applicants;
+use crate::quorum::voter_directories::VoterDirectoryStore;
+use crate::quorum::voters::Voters;
 use crate::raft_types::{ProposalBytes, Quorum, raft_id};
 use crate::sessions::{Heartbeat, HeartbeatAction, HeartbeatOutcome, Sessions, decide_heartbeat, heartbeat_outcome};
 use crate::snapshot_transfer::SnapshotAssembler;
 use crate::state_machine::{ElectionStats, StateMachine};
 use crate::store::LogStore;
-use crate::voter_directories::VoterDirectoryStore;
-use crate::voters::Voters;
 use crate::watch;
 
 /// A handle to a running controller node. Clones refer to the same node.
@@ -47,7 +48,12 @@ pub(crate) struct Node {
     pub(crate) voters: Rc<Voters>,
     /// The snapshot that is being received from the leader.
     pub(crate) incoming: RefCell<SnapshotAssembler>,
-    machine: StateMachine,
+    pub(crate) applicants: RefCell<Applicants>,
+    /// The number of Raft calls in progress during which this node must not stand for election.
+    pub(crate) candidacy_pauses: Cell<usize>,
+    pub(crate) machine: StateMachine,
+    /// When this node last became the active controller.
+    pub(crate) activated_at: Cell<Instant>,
     /// The controller epoch in which this node is active, if any.
     active: watch::Sender<Option<ControllerEpoch>>,
     pub(crate) sessions: RefCell<Sessions>,
@@ -59,7 +65,7 @@ pub(crate) struct Node {
 }
 
 impl Controller {
-    /// Opens the metadata log, initializes the quorum if the log is new, and starts the node's tasks on this shard.
+    /// Opens the metadata log and starts the node's tasks on this shard. They found or join a quorum if the log is new.
     ///
     /// The caller must pass messages from other voters to [`Controller::handle_peer_message`].
     ///
@@ -83,7 +89,7 @@ impl Controller {
             return Err(OpenError::SnapshotMissing { purged: purged.index });
         }
         let directories = VoterDirectoryStore::open(&dir, config.node_id).await.map_err(disk)?;
-        let voters = Rc::new(Voters::new((config.node_id, &config.voters), peers, machine.clone(), directories));
+        let voters = Rc::new(Voters::new(&config, peers, machine.clone(), directories));
         let raft = start_raft(&config, voters.clone(), store, machine.clone()).await?;
         let node = Node {
             sessions: RefCell::new(Sessions::new(config.session_timeout, now().as_duration())),
@@ -91,7 +97,10 @@ impl Controller {
             raft,
             voters,
             incoming: RefCell::default(),
+            applicants: RefCell::default(),
+            candidacy_pauses: Cell::new(0),
             machine,
+            activated_at: Cell::new(now()),
             active: watch::Sender::new(None),
             commits: Cell::default(),
             failed: Signal::new(),
@@ -100,6 +109,7 @@ impl Controller {
             _lock: lock,
         };
         let controller = Self(Rc::new(node));
+        controller.update_candidacy().await;
         controller.start_tasks();
         Ok(controller)
     }
@@ -306,10 +316,10 @@ impl Controller {
     fn start_tasks(&self) {
         let activation = spawn(TaskPriority::Foreground, self.clone().run_activation_loop());
         let fencing = spawn(TaskPriority::Foreground, self.clone().run_session_expiry_loop());
-        self.0.tasks.borrow_mut().extend([activation, fencing]);
-        if self.0.config.voters.len() > 1 {
-            self.0.tasks.borrow_mut().push(spawn(TaskPriority::Background, self.clone().run_admission_loop()));
-        }
+        let announcements = spawn(TaskPriority::Foreground, self.clone().run_announcement_loop());
+        let membership = spawn(TaskPriority::Background, self.clone().run_membership_loop());
+        let admission = spawn(TaskPriority::Background, self.clone().run_admission_loop());
+        self.0.tasks.borrow_mut().extend([activation, fencing, announcements, membership, admission]);
     }
 
     /// Activates this node when it becomes the Raft leader and deactivates it when it loses leadership.
@@ -355,6 +365,7 @@ impl Controller {
         };
         let sessions = Sessions::new(self.0.config.session_timeout, now().as_duration());
         *self.0.sessions.borrow_mut() = sessions;
+        self.0.activated_at.set(now());
         self.0.machine.start_tracking_elections();
         self.0.active.send_replace(Some(event.controller_epoch));
         tracing::info!(node = %self.0.config.node_id, epoch = %event.controller_epoch, "controller active");
@@ -454,9 +465,11 @@ async fn start_raft(
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.entries_per_snapshot),
         max_in_snapshot_log_to_keep: config.retained_entries,
         enable_pre_vote: Some(true),
-        // With several voters, a leader may have replicated entries that its own disk lost in a power failure. Resuming
-        // the same term would write different entries at those indexes. A single voter commits only what it has synced.
-        enable_leader_restore: Some(config.voters.len() == 1),
+        // `update_candidacy` allows elections once it has checked the membership.
+        enable_elect: false,
+        // A leader may have replicated entries that its own disk lost in a power failure, even if only to observers.
+        // Resuming the same term would write different entries at those indexes.
+        enable_leader_restore: Some(false),
         backoff: "50ms".to_owned(),
         // Allow a voter whose directory was restored from an older copy to catch up.
         allow_log_reversion: Some(true),
@@ -464,18 +477,15 @@ async fn start_raft(
     };
     let raft_config = Arc::new(raft_config.validate().map_err(|error| raft_error(&error))?);
     let id = raft_id(config.node_id);
-    let raft = Raft::new(id, raft_config, Network(voters), store, machine).await.map_err(|error| raft_error(&error))?;
-    // Addresses come from the configuration and may change, but the set of voters is fixed.
-    let members: BTreeMap<u64, BasicNode> =
-        config.voters.iter().map(|voter| (raft_id(*voter), BasicNode::default())).collect();
-    if !raft.is_initialized().await.map_err(|error| raft_error(&error))? {
-        raft.initialize(members).await.map_err(|error| raft_error(&error))?;
-        return Ok(raft);
-    }
-    let known = raft.with_raft_state(|state| state.membership_state.effective().voter_ids().collect::<BTreeSet<u64>>());
-    let known = known.await.map_err(|error| raft_error(&error))?;
-    if known.iter().ne(members.keys()) {
-        let (configured, log) = (members.into_keys().collect(), known.into_iter().collect());
+    let raft = Raft::new(id, raft_config, Network(voters.clone()), store, machine.clone()).await;
+    let raft = raft.map_err(|error| raft_error(&error))?;
+    let is_initialized = raft.is_initialized().await.map_err(|error| raft_error(&error))?;
+    voters.on_raft_started(raft.server_metrics(), !is_initialized);
+    let log = raft.with_raft_state(|state| state.membership_state.effective().voter_ids().collect::<Vec<u64>>());
+    let log = log.await.map_err(|error| raft_error(&error))?;
+    let configured: Vec<u64> = config.initial_voters.keys().copied().map(raft_id).collect();
+    let is_static = config.is_static_voter && machine.image().format_level() == FormatLevel::V1;
+    if is_static && log.contains(&id) && log != configured {
         return Err(OpenError::Voters { dir: config.dir.clone(), configured, log });
     }
     Ok(raft)

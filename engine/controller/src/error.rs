@@ -116,6 +116,14 @@ pub enum CommandError {
         /// What is wrong with the request.
         reason: &'static str,
     },
+    /// A broker does not support the format level that is finalized or is about to be.
+    #[error("broker {broker} runs a release that does not support {FORMAT_FEATURE}={level}; upgrade it")]
+    FormatLevelUnsupported {
+        /// The broker with the older release.
+        broker: BrokerId,
+        /// The format level.
+        level: i16,
+    },
     /// The cluster has not finalized the format level that the command needs.
     #[error(
         "this operation requires {FORMAT_FEATURE}={required}; upgrade all nodes, then run `kafka-features upgrade \
@@ -142,7 +150,7 @@ impl CommandError {
         match self {
             Self::UnknownPartition => 3,
             Self::InvalidTopic { .. } => 17,
-            Self::FormatLevelTooLow { .. } => 35,
+            Self::FormatLevelTooLow { .. } | Self::FormatLevelUnsupported { .. } => 35,
             Self::TopicExists { .. } => 36,
             Self::InvalidPartitions => 37,
             Self::InvalidReplicationFactor { .. } | Self::ReplicationFactorChanged { .. } => 38,

@@ -7,8 +7,8 @@
 //! `controller` runs a node. It connects openraft to the on-disk log (`store`), to `snapshot` and `state_machine`, to
 //! the shard's executor (`runtime`) and to the other voters (`network`).
 //!
-//! Voters communicate through the `peers` transport. `voters` validates each message, `voter_directories` detects lost
-//! disks, `snapshot_transfer` splits snapshots into chunks, and `voting` handles incoming messages.
+//! Controllers communicate through the `peers` transport. `quorum` validates their messages and changes the voters, and
+//! `snapshot_transfer` splits snapshots into chunks.
 //!
 //! `server` is the controller process with its request handlers. `change_log` logs the changes that operators look for.
 //!
@@ -25,6 +25,7 @@ mod network;
 mod node_types;
 pub mod peers;
 pub mod placement;
+mod quorum;
 mod raft_types;
 mod recent;
 mod runtime;
@@ -34,9 +35,6 @@ mod snapshot;
 mod snapshot_transfer;
 mod state_machine;
 mod store;
-mod voter_directories;
-mod voters;
-mod voting;
 mod watch;
 
 pub use apply::{Decision, decide};
@@ -45,6 +43,9 @@ pub use controller::Controller;
 pub use error::CommandError;
 pub use node_types::{CommitStats, Committed, ControllerConfig, Leadership, OpenError, ProposeError, RaftFuture};
 pub use peers::{NoPeers, PeerDecodeError, PeerError, PeerMessage, PeerResponseFuture, Peers};
+pub use quorum::changes::VoterChangeError;
+pub use quorum::member::Endpoint;
+pub use quorum::voting::ControllerState;
 pub use sessions::{Heartbeat, HeartbeatOutcome, TargetState};
 pub use state_machine::ElectionStats;
 pub use store::{OpenLogError, ReplayError};

@@ -81,6 +81,25 @@ pub const ADMISSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long each attempt to admit a replaced directory waits for the other voters to acknowledge an entry.
 pub const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The maximum number of voters and observers. Further controllers cannot join.
+pub const QUORUM_MEMBERS_MAX: usize = 32;
+/// How long after its last message a controller counts as reachable.
+pub const MEMBER_LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an observer may be unreachable before it is removed. It is added again when it returns.
+pub const OBSERVER_EXPIRATION: Duration = Duration::from_secs(30);
+/// The number of committed entries that an observer may be missing when it becomes a voter.
+pub const CAUGHT_UP_LAG_MAX: i64 = 100;
+/// How often the active controller checks whether the membership needs a change.
+pub const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The delay between two checks of whether a requested change of the voters has become possible.
+pub const VOTER_CHANGE_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How often a controller announces itself while it needs something from the leader.
+pub const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
+/// The timeout for an announcement to one controller.
+pub const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a new controller looks for the leader before it logs a warning.
+pub const LEADER_SEARCH_WARNING_DELAY: Duration = Duration::from_secs(5);
+
 const _: () = assert!(SNAPSHOT_CHUNK_BYTES < PEER_MESSAGE_BYTES_MAX);
 const _: () = assert!(TOPIC_PARTITIONS_MAX <= CLUSTER_PARTITIONS_MAX);
 const _: () = assert!(CONCURRENT_FENCES_MAX < LOG_JOBS_PER_WRITE_MAX);

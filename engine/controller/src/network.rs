@@ -15,42 +15,44 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use openraft::type_config::TypeConfigExt;
-use openraft::{BasicNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
+use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use sakia_protocol::ids::BrokerId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::peers::PeerMessage;
+use crate::quorum::member::Member;
+use crate::quorum::voters::Voters;
 use crate::raft_types::{Quorum, Vote, node_id};
 use crate::snapshot_transfer::SnapshotChunk;
-use crate::voters::Voters;
 
-/// Creates Raft clients for the other voters. Their addresses come from the configuration, not from the log.
+/// Creates Raft clients for the other members.
 pub(crate) struct Network(pub(crate) Rc<Voters>);
 
-/// A Raft client for one voter.
+/// A Raft client for one member.
 pub(crate) struct RaftClient {
     voters: Rc<Voters>,
     to: BrokerId,
+    member: Member,
     /// The message type for `append_entries` calls, which separates heartbeats from replication.
     append_message: PeerMessage,
 }
 
 impl Network {
-    fn client(&self, target: u64, append_message: PeerMessage) -> RaftClient {
-        RaftClient { voters: self.0.clone(), to: node_id(target), append_message }
+    fn client(&self, target: u64, member: &Member, append_message: PeerMessage) -> RaftClient {
+        RaftClient { voters: self.0.clone(), to: node_id(target), member: member.clone(), append_message }
     }
 }
 
 impl RaftNetworkFactory<Quorum> for Network {
     type Network = RaftClient;
 
-    async fn new_client(&mut self, target: u64, _node: &BasicNode) -> RaftClient {
-        self.client(target, PeerMessage::AppendEntries)
+    async fn new_client(&mut self, target: u64, member: &Member) -> RaftClient {
+        self.client(target, member, PeerMessage::AppendEntries)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, _node: &BasicNode) -> RaftClient {
-        self.client(target, PeerMessage::Heartbeat)
+    async fn new_heartbeat_client(&mut self, target: u64, member: &Member) -> RaftClient {
+        self.client(target, member, PeerMessage::Heartbeat)
     }
 }
 
@@ -60,7 +62,7 @@ impl RaftClient {
         message: PeerMessage,
         request: &Q,
     ) -> Result<A, Unreachable<Quorum>> {
-        self.voters.call(self.to, message, request).await.map_err(Unreachable::from_string)
+        self.voters.call((self.to, &self.member), message, request).await.map_err(Unreachable::from_string)
     }
 }
 

@@ -1,5 +1,6 @@
 //! The configuration, results and errors of a controller node.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::ops::Range;
@@ -8,10 +9,11 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use sakia_metadata::event::Event;
-use sakia_protocol::ids::{BrokerId, ControllerEpoch, MetadataIndex};
+use sakia_protocol::ids::{BrokerId, ControllerEpoch, MetadataIndex, Uuid};
 
 use crate::error::CommandError;
 use crate::limits::{ENTRIES_PER_SNAPSHOT, RETAINED_ENTRIES};
+use crate::quorum::member::Endpoint;
 use crate::store::OpenLogError;
 
 /// The future of a call into Raft.
@@ -25,8 +27,21 @@ pub type RaftFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 pub struct ControllerConfig {
     /// This node's `node.id`.
     pub node_id: BrokerId,
-    /// All voters, including this node (`controller.quorum.voters`). The set cannot change after the first start.
-    pub voters: Vec<BrokerId>,
+    /// The voters with which an empty log is initialized, if they include this node and no cluster exists yet. Their
+    /// endpoints are also used where the log has none.
+    pub initial_voters: BTreeMap<BrokerId, Endpoint>,
+    /// Further controllers to ask for the leader (`controller.quorum.bootstrap.servers`).
+    pub bootstrap_servers: Vec<Endpoint>,
+    /// The address at which other nodes reach this one.
+    pub endpoint: Endpoint,
+    /// The `directory.id` in this node's `meta.properties`.
+    pub directory_id: Uuid,
+    /// Whether this node asks to become a voter (`controller.quorum.auto.join.enable`).
+    pub auto_join: bool,
+    /// Whether `controller.quorum.voters` lists this node. After losing its disk, it then asks for its vote back.
+    pub is_static_voter: bool,
+    /// How long a node with an empty log waits for a message from an existing quorum before it founds one.
+    pub founding_delay: Duration,
     /// The directory for the metadata log, its snapshots and a lock file (`metadata.log.dir`).
     pub dir: PathBuf,
     /// The ID for a new cluster, or `None` to generate one. An existing cluster keeps its ID.
@@ -54,9 +69,16 @@ impl ControllerConfig {
     /// proposal timeout and 8 MiB segments.
     #[must_use]
     pub fn new(node_id: BrokerId, dir: PathBuf) -> Self {
+        let endpoint = Endpoint { listener: "CONTROLLER".to_owned(), host: "localhost".to_owned(), port: 9093 };
         Self {
             node_id,
-            voters: vec![node_id],
+            initial_voters: BTreeMap::from([(node_id, endpoint.clone())]),
+            bootstrap_servers: Vec::new(),
+            endpoint,
+            directory_id: Uuid::ZERO,
+            auto_join: false,
+            is_static_voter: true,
+            founding_delay: Duration::ZERO,
             dir,
             cluster_id: None,
             election_timeout: Duration::from_millis(300)..Duration::from_millis(600),
@@ -96,10 +118,10 @@ pub enum OpenError {
         /// The last purged index.
         purged: u64,
     },
-    /// The configured voters differ from those in the log.
+    /// The configured voters differ from those in a log at format level 1.
     #[error(
         "controller.quorum.voters lists nodes {configured:?}, but the metadata log in {dir} was created with \
-             voters {log:?}; changing the voters is not supported"
+             voters {log:?}; restore that list, finalize sakia.version=2, and use `sakia cluster quorum add`"
     )]
     Voters {
         /// The metadata directory.

@@ -8,7 +8,8 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_protocol::ids::BrokerId;
+
+use crate::quorum::member::Endpoint;
 
 /// The type of a message between controllers. Raft tolerates the loss of any message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -25,6 +26,8 @@ pub enum PeerMessage {
     InstallSnapshot,
     /// Asks a voter to take over Raft leadership.
     TransferLeader,
+    /// Describes the sender to the leader, or asks where the leader is. This is not a Raft message.
+    Announce,
 }
 
 /// A message from another controller that cannot be decoded.
@@ -43,19 +46,19 @@ pub struct PeerError {
 /// The future response to a peer request.
 pub type PeerResponseFuture = Pin<Box<dyn Future<Output = Result<Bytes, PeerError>>>>;
 
-/// Connections to the other voters.
+/// Connections to the other controllers.
 pub trait Peers {
-    /// Sends a message to a voter and waits up to `limit` for the response.
+    /// Sends a message to a controller and waits up to `limit` for the response.
     ///
     /// Messages of different types must not block each other.
-    fn send(&self, voter: BrokerId, message: PeerMessage, body: Bytes, limit: Duration) -> PeerResponseFuture;
+    fn send(&self, to: &Endpoint, message: PeerMessage, body: Bytes, limit: Duration) -> PeerResponseFuture;
 }
 
 /// The transport for a single-voter quorum, which fails every request.
 pub struct NoPeers;
 
 impl Peers for NoPeers {
-    fn send(&self, voter: BrokerId, _: PeerMessage, _: Bytes, _: Duration) -> PeerResponseFuture {
-        Box::pin(async move { Err(PeerError { reason: format!("no connection to controller {voter} is configured") }) })
+    fn send(&self, to: &Endpoint, _: PeerMessage, _: Bytes, _: Duration) -> PeerResponseFuture {
+        Box::pin(std::future::ready(Err(PeerError { reason: format!("no connection to {to} is configured") })))
     }
 }

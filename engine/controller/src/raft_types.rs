@@ -5,12 +5,13 @@
 
 use std::fmt;
 
-use openraft::impls::{BasicNode, leader_id_std};
+use openraft::impls::leader_id_std;
 use sakia_protocol::ids::BrokerId;
 use serde::{Deserialize, Serialize};
 
 use crate::apply::Decision;
 use crate::error::CommandError;
+use crate::quorum::member::Member;
 use crate::runtime::ShardRuntime;
 
 openraft::declare_raft_types!(
@@ -19,7 +20,7 @@ openraft::declare_raft_types!(
         D = ProposalBytes,
         R = Outcome,
         NodeId = u64,
-        Node = BasicNode,
+        Node = Member,
         LeaderId = leader_id_std::LeaderId<u64, u64>,
         AsyncRuntime = ShardRuntime,
 );
@@ -84,7 +85,7 @@ pub type LogId = openraft::type_config::alias::LogIdOf<Quorum>;
 pub type Vote = openraft::type_config::alias::VoteOf<Quorum>;
 /// A Raft log entry.
 pub type Entry = openraft::type_config::alias::EntryOf<Quorum>;
-/// The set of voters, with the ID of the log entry that defined it.
+/// The voters and observers, with the ID of the log entry that defined it.
 pub type Membership = openraft::type_config::alias::StoredMembershipOf<Quorum>;
 
 /// Converts a node ID to a Raft node ID.

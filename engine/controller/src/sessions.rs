@@ -101,11 +101,11 @@ impl Sessions {
         last.is_some_and(|last| now.saturating_sub(last) < self.timeout)
     }
 
-    /// Returns the last metadata index that the broker reported as applied.
+    /// Returns the last metadata index that the broker reported as applied, and the time of that report.
     #[must_use]
-    pub fn applied(&self, broker: BrokerId, broker_epoch: BrokerEpoch) -> Option<MetadataIndex> {
+    pub fn applied(&self, broker: BrokerId, broker_epoch: BrokerEpoch) -> Option<(MetadataIndex, Duration)> {
         let by_broker = self.by_broker.get(&broker).filter(|session| session.broker_epoch == broker_epoch);
-        by_broker.map(|session| session.applied)
+        by_broker.and_then(|session| Some((session.applied, session.last?)))
     }
 
     /// Returns a fencing command for each unfenced broker whose session has expired, ordered by ID.

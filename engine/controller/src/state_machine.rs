@@ -18,15 +18,17 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, S
 use openraft::{EntryPayload, OptionalSend};
 use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 use sakia_io::wall_clock_ms;
-use sakia_metadata::event::Event;
+use sakia_metadata::event::{Event, VotersChanged};
+use sakia_metadata::feature::{FORMAT_FEATURE, FORMAT_LEVELS, FormatLevel};
 use sakia_metadata::image::Image;
 use sakia_protocol::ids::MetadataIndex;
 
 use crate::apply::{Decision, decide_proposal};
 use crate::change_log::log_changes;
-use crate::command::Proposal;
+use crate::command::{Command, Proposal};
 use crate::election::is_unclean;
 use crate::error::CommandError;
+use crate::quorum::member::{Member, Members};
 use crate::raft_types::{Entry, LogId, Membership, Outcome, ProposalBytes, Quorum, Term};
 use crate::recent::RecentEvents;
 use crate::snapshot::SnapshotMeta;
@@ -128,6 +130,9 @@ impl StateMachine {
             }
             EntryPayload::Normal(proposal) => Some(machine.apply_proposal(index, &proposal)?),
         };
+        let mut events = result.iter().flatten().flat_map(|decision| decision.events.clone()).collect::<Vec<_>>();
+        events.extend(machine.update_voters(index));
+        machine.recent.add(index, events);
         Arc::make_mut(&mut machine.image).advance(index);
         machine.applied = Some(entry.log_id);
         drop(guard);
@@ -137,6 +142,17 @@ impl StateMachine {
 }
 
 impl AppliedState {
+    /// Copies the voters' endpoints from the membership into the image, from which brokers learn them.
+    fn update_voters(&mut self, index: MetadataIndex) -> Option<Event> {
+        let voters = Members::of(&self.membership).voter_listeners();
+        if self.image.format_level() == FormatLevel::V1 || voters == self.image.voters {
+            return None;
+        }
+        let event = VotersChanged { voters }.into();
+        Arc::make_mut(&mut self.image).apply(index, &event);
+        Some(event)
+    }
+
     fn apply_proposal(
         &mut self,
         index: MetadataIndex,
@@ -144,6 +160,12 @@ impl AppliedState {
     ) -> io::Result<Result<Decision, CommandError>> {
         let proposal = Proposal::decode(&bytes.0).map_err(io::Error::other)?;
         let result = decide_proposal(&self.image, index, &proposal);
+        if let (Command::UpdateFeatures(command), Ok(_)) = (&proposal.command, &result)
+            && let Some(level) = command.levels.get(FORMAT_FEATURE).filter(|level| !FORMAT_LEVELS.contains(**level))
+        {
+            let reason = format!("this release does not support {FORMAT_FEATURE}={level}; upgrade this controller");
+            return Err(io::Error::other(reason));
+        }
         match &result {
             Ok(decision) => {
                 if let Some(elections) = &mut self.elections {
@@ -155,7 +177,6 @@ impl AppliedState {
                 for event in &decision.events {
                     image.apply(index, event);
                 }
-                self.recent.add(index, decision.events.clone());
             }
             Err(error) => tracing::debug!(%index, %error, "command rejected"),
         }
@@ -242,7 +263,7 @@ impl RaftStateMachine<Quorum> for StateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<Term, u64, openraft::BasicNode, Bytes>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<Term, u64, Member, Bytes>>> {
         let loaded = snapshot::load(&self.dir).await?;
         Ok(loaded.map(|loaded| Snapshot { meta: loaded.meta, snapshot: loaded.bytes.into() }))
     }
@@ -258,7 +279,7 @@ pub(crate) struct SnapshotWriter {
 impl RaftSnapshotBuilder<Quorum> for SnapshotWriter {
     type SnapshotData = Bytes;
 
-    async fn build_snapshot(&mut self) -> io::Result<Snapshot<Term, u64, openraft::BasicNode, Bytes>> {
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot<Term, u64, Member, Bytes>> {
         let (meta, image) = (self.meta.clone(), Arc::clone(&self.image));
         let bytes = sakia_io::blocking(move || snapshot::encode(&meta, &image)).await;
         snapshot::save(&self.dir, self.meta.last_log_id, bytes.clone()).await?;

@@ -6,13 +6,14 @@
 //! In the metadata stream an event is encoded as `index i64, kind u16, version u16, body`. All events with the same
 //! index form one atomic change.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, ControllerEpoch, LeaderEpoch, PartitionIndex, TopicId, TopicIdPartition, Uuid,
 };
 
-use crate::image::{BrokerImage, BrokerState, ConfigResource, Configs, PartitionImage, TopicImage};
+use crate::image::{BrokerImage, BrokerState, ConfigResource, Configs, Listener, PartitionImage, TopicImage};
 use crate::impairment::Impairments;
 use crate::store_claim::{StoreClaim, StoreId};
 use crate::wire::{wire_kinds, wire_struct};
@@ -52,6 +53,8 @@ pub enum Event {
     ImpairmentsChanged(ImpairmentsChanged),
     /// The level of a feature was finalized.
     FeatureLevelSet(FeatureLevelSet),
+    /// The voters of the controller quorum or their endpoints changed.
+    VotersChanged(VotersChanged),
 }
 
 /// A controller became active after applying all earlier entries, or the active controller started a new incarnation.
@@ -205,6 +208,13 @@ pub struct ImpairmentsChanged {
     pub impairments: Impairments,
 }
 
+/// The voters of the controller quorum or their endpoints changed (KIP-853).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VotersChanged {
+    /// The controller listener of each voter.
+    pub voters: BTreeMap<BrokerId, Listener>,
+}
+
 /// The level of a feature was finalized (KIP-584).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeatureLevelSet {
@@ -250,6 +260,7 @@ wire_struct!(StoreClaimed { store, claim });
 wire_struct!(ImpairmentsChanged { broker, impairments });
 wire_struct!(StreamFloorSet { broker, broker_epoch, floor });
 wire_struct!(FeatureLevelSet { name, level });
+wire_struct!(VotersChanged { voters });
 
 wire_kinds!(Event, "event", {
     ControllerActivated = 1 v 1,
@@ -266,6 +277,7 @@ wire_kinds!(Event, "event", {
     LeaderTransferRequested = 12 v 1,
     StreamFloorSet = 13 v 1,
     FeatureLevelSet = 14 v 1,
+    VotersChanged = 17 v 1,
     StoreClaimed = 24 v 1,
     ImpairmentsChanged = 25 v 1,
 });

@@ -73,6 +73,8 @@ pub struct Image {
     pub stores: BTreeMap<StoreId, StoreClaim>,
     /// The brokers that have reported impairments in their current broker epoch.
     pub impairments: BTreeMap<BrokerId, Impairments>,
+    /// The controller listener of each voter. It is empty at format level 1.
+    pub voters: BTreeMap<BrokerId, Listener>,
     topics: BTreeMap<TopicId, Arc<TopicImage>>,
     names: BTreeMap<String, TopicId>,
 }
@@ -290,6 +292,7 @@ impl Default for Image {
             features: BTreeMap::new(),
             stores: BTreeMap::new(),
             impairments: BTreeMap::new(),
+            voters: BTreeMap::new(),
             topics: BTreeMap::new(),
             names: BTreeMap::new(),
         }
@@ -437,6 +440,7 @@ impl Image {
             Event::FeatureLevelSet(event) => {
                 self.features.insert(event.name.clone(), event.level);
             }
+            Event::VotersChanged(event) => self.voters.clone_from(&event.voters),
         }
     }
 
@@ -620,6 +624,14 @@ impl WalAck {
             Self::Replica => "replica",
             Self::Object => "object",
         }
+    }
+}
+
+impl FeatureRange {
+    /// Returns whether `level` is in the range.
+    #[must_use]
+    pub const fn contains(self, level: i16) -> bool {
+        self.min <= level && level <= self.max
     }
 }
 
@@ -838,6 +850,7 @@ impl Wire for Image {
             self.features.put(out);
             self.stores.put(out);
             self.impairments.put(out);
+            self.voters.put(out);
         }
     }
 
@@ -858,6 +871,7 @@ impl Wire for Image {
             features: BTreeMap::new(),
             stores: BTreeMap::new(),
             impairments: BTreeMap::new(),
+            voters: BTreeMap::new(),
         };
         if !input.is_empty() {
             image.stream_floors = Wire::take(input)?;
@@ -866,6 +880,7 @@ impl Wire for Image {
             image.features = Wire::take(input)?;
             image.stores = Wire::take(input)?;
             image.impairments = Wire::take(input)?;
+            image.voters = Wire::take(input)?;
         }
         for (id, topic) in &image.topics {
             if topic.id != *id || image.names.insert(topic.name.clone(), *id).is_some() {

@@ -2,61 +2,34 @@
 //!
 //! Unlike other requests, it gets a response even if its version is unsupported. This module performs no I/O.
 
+use sakia_metadata::Image;
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::header::encode_response;
-use sakia_protocol::messages::api_versions::{
-    ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeatureKey, SupportedFeatureKey,
-};
+use sakia_protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
 
-use super::{SUPPORTED, decode, respond};
+use super::{ApiContext, SUPPORTED, decode, respond};
 
-/// Each feature (KIP-584) with its lowest supported level and its finalized level, which is also the highest.
-const FEATURES: &[(&str, i16, i16)] = &[
-    ("eligible.leader.replicas.version", 0, 1),
-    ("group.version", 0, 1),
-    // This is 4.3-IV0. Sakia has its own metadata format, but tools derive the Kafka release from this level.
-    ("metadata.version", 30, 30),
-    ("transaction.version", 0, 2),
-];
-
-/// The epoch of the finalized levels. Clients ignore levels unless their epoch exceeds the last one that they saw, so
-/// it must increase whenever `FEATURES` changes.
-const FEATURES_EPOCH: i64 = 1;
-
-pub(super) fn handle(request: &Request) -> Response {
+pub(super) fn handle(context: &ApiContext, request: &Request) -> Response {
     let (_, min, max) = supported_range(ApiKey::ApiVersions);
     if !(min..=max).contains(&request.api_version) {
         return unsupported_version_response(request);
     }
     match decode::<ApiVersionsRequest>(request) {
-        Ok(body) => respond(request, &describe_broker(&body, request.api_version)),
+        Ok(body) => {
+            respond(request, &context.replicas.with_image(|image| describe_broker(image, &body, request.api_version)))
+        }
         Err(close) => close,
     }
 }
 
-fn describe_broker(body: &ApiVersionsRequest, version: i16) -> ApiVersionsResponse {
+fn describe_broker(image: &Image, body: &ApiVersionsRequest, version: i16) -> ApiVersionsResponse {
     if version >= 3 && !(is_valid_label(&body.client_software_name) && is_valid_label(&body.client_software_version)) {
         return build_response(std::iter::empty(), ErrorCode::InvalidRequest);
     }
-    // Clients that send version 3 fail on a supported range that starts at 0 (KAFKA-17011).
-    let supported = FEATURES.iter().filter(|(_, min, _)| version >= 4 || *min > 0);
-    ApiVersionsResponse {
-        supported_features: supported
-            .map(|&(name, min, max)| SupportedFeatureKey { name: name.to_owned(), min_version: min, max_version: max })
-            .collect(),
-        finalized_features_epoch: FEATURES_EPOCH,
-        finalized_features: FEATURES
-            .iter()
-            .map(|&(name, _, level)| FinalizedFeatureKey {
-                name: name.to_owned(),
-                max_version_level: level,
-                min_version_level: level,
-            })
-            .collect(),
-        ..build_response(SUPPORTED.iter().copied(), ErrorCode::None)
-    }
+    let api_keys = build_response(SUPPORTED.iter().copied(), ErrorCode::None).api_keys;
+    ApiVersionsResponse { api_keys, ..image.describe_features(version) }
 }
 
 /// Returns whether a client's software name or version consists of letters and digits, with `-` and `.` only between
@@ -98,13 +71,17 @@ mod tests {
 
     fn response(name: &str, version: i16) -> ApiVersionsResponse {
         let (client_software_name, client_software_version) = (name.to_owned(), "1.0".to_owned());
-        describe_broker(&ApiVersionsRequest { client_software_name, client_software_version }, version)
+        describe_broker(
+            &Image::default(),
+            &ApiVersionsRequest { client_software_name, client_software_version },
+            version,
+        )
     }
 
     #[test]
     fn version_3_has_all_finalized_levels_but_no_supported_range_that_starts_at_zero() {
         let (old, new) = (response("client", 3), response("client", 4));
-        assert_eq!((old.supported_features.len(), new.supported_features.len()), (1, 4));
+        assert_eq!((old.supported_features.len(), new.supported_features.len()), (5, 6));
         assert!(old.supported_features.iter().all(|feature| feature.min_version > 0));
         assert!(old.finalized_features_epoch >= 0);
         let transactions = old.finalized_features.iter().find(|feature| feature.name == "transaction.version");

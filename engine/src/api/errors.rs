@@ -40,6 +40,7 @@ errors! {
         AddPartitionsToTxnTopicResult: results_by_partition;
         AddPartitionsToTxnPartitionResult: partition_error_code;
     }
+    add_raft_voter { AddRaftVoterResponse: error_code; }
     alter_configs { AlterConfigsResponse: responses; AlterConfigsResourceResponse: error_code; }
     alter_partition_reassignments {
         AlterPartitionReassignmentsResponse: error_code responses;
@@ -134,6 +135,7 @@ errors! {
         TopicProduceResponse: partition_responses;
         PartitionProduceResponse: error_code;
     }
+    remove_raft_voter { RemoveRaftVoterResponse: error_code; }
     sync_group { SyncGroupResponse: error_code; }
     txn_offset_commit {
         TxnOffsetCommitResponse: topics;
@@ -141,6 +143,7 @@ errors! {
         TxnOffsetCommitResponsePartition: error_code;
     }
     unregister_broker { UnregisterBrokerResponse: error_code; }
+    update_features { UpdateFeaturesResponse: error_code; }
     write_txn_markers {
         WriteTxnMarkersResponse: markers;
         WritableTxnMarkerResult: topics;

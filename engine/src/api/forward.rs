@@ -12,6 +12,7 @@ use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Uuid;
+use sakia_protocol::messages::add_raft_voter::{AddRaftVoterRequest, AddRaftVoterResponse};
 use sakia_protocol::messages::alter_configs::{self, AlterConfigsRequest, AlterConfigsResponse};
 use sakia_protocol::messages::alter_partition_reassignments::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse,
@@ -31,7 +32,9 @@ use sakia_protocol::messages::incremental_alter_configs::{
 use sakia_protocol::messages::list_partition_reassignments::{
     ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
 };
+use sakia_protocol::messages::remove_raft_voter::{RemoveRaftVoterRequest, RemoveRaftVoterResponse};
 use sakia_protocol::messages::unregister_broker::{UnregisterBrokerRequest, UnregisterBrokerResponse};
+use sakia_protocol::messages::update_features::{UpdateFeaturesRequest, UpdateFeaturesResponse};
 
 use super::{ApiContext, decode, respond};
 use crate::cluster::messages::ControlMessage;
@@ -101,6 +104,9 @@ enum ForwardedRequest {
     CreatePartitions(CreatePartitionsRequest),
     UnregisterBroker,
     DescribeQuorum(DescribeQuorumRequest),
+    AddRaftVoter(AddRaftVoterRequest),
+    RemoveRaftVoter,
+    UpdateFeatures(UpdateFeaturesRequest),
     ElectLeaders(ElectLeadersRequest),
     AlterPartitionReassignments(AlterPartitionReassignmentsRequest),
     ListPartitionReassignments(ListPartitionReassignmentsRequest),
@@ -116,6 +122,9 @@ impl ForwardedRequest {
             ApiKey::CreatePartitions => Ok(Self::CreatePartitions(decode(request)?)),
             ApiKey::UnregisterBroker => decode(request).map(|_: UnregisterBrokerRequest| Self::UnregisterBroker),
             ApiKey::DescribeQuorum => Ok(Self::DescribeQuorum(decode(request)?)),
+            ApiKey::AddRaftVoter => Ok(Self::AddRaftVoter(decode(request)?)),
+            ApiKey::RemoveRaftVoter => decode::<RemoveRaftVoterRequest>(request).map(|_| Self::RemoveRaftVoter),
+            ApiKey::UpdateFeatures => Ok(Self::UpdateFeatures(decode(request)?)),
             ApiKey::ElectLeaders => Ok(Self::ElectLeaders(decode(request)?)),
             ApiKey::AlterPartitionReassignments => Ok(Self::AlterPartitionReassignments(decode(request)?)),
             ApiKey::ListPartitionReassignments => Ok(Self::ListPartitionReassignments(decode(request)?)),
@@ -133,6 +142,8 @@ impl ForwardedRequest {
             Self::CreatePartitions(request) => request.topics.len(),
             Self::UnregisterBroker => 1,
             Self::DescribeQuorum(request) => request.topics.iter().map(|topic| topic.partitions.len()).sum(),
+            Self::AddRaftVoter(_) | Self::RemoveRaftVoter => 1,
+            Self::UpdateFeatures(request) => request.feature_updates.len(),
             Self::ElectLeaders(request) => {
                 request.topic_partitions.iter().flatten().map(|topic| topic.partitions.len()).sum()
             }
@@ -153,6 +164,8 @@ impl ForwardedRequest {
             Self::CreateTopics(request) => request.timeout_ms,
             Self::DeleteTopics(request) => request.timeout_ms,
             Self::CreatePartitions(request) => request.timeout_ms,
+            Self::AddRaftVoter(request) => request.timeout_ms,
+            Self::UpdateFeatures(request) => request.timeout_ms,
             Self::ElectLeaders(request) => request.timeout_ms,
             Self::AlterPartitionReassignments(request) => request.timeout_ms,
             Self::ListPartitionReassignments(request) => request.timeout_ms,
@@ -160,6 +173,7 @@ impl ForwardedRequest {
             Self::AlterConfigs(_)
             | Self::IncrementalAlterConfigs(_)
             | Self::DescribeQuorum(_)
+            | Self::RemoveRaftVoter
             | Self::UnregisterBroker => 30_000,
         };
         let requested = Duration::from_millis(u64::try_from(requested).unwrap_or(0));
@@ -170,6 +184,11 @@ impl ForwardedRequest {
     fn timeout_response(self, request: &Request) -> Response {
         let error_code = ErrorCode::RequestTimedOut.code();
         let error_message = || Some(TIMEOUT_MESSAGE.to_owned());
+        macro_rules! top_level_error {
+            ($response:ident) => {
+                respond(request, &$response { error_code, error_message: error_message(), ..Default::default() })
+            };
+        }
         match self {
             Self::CreateTopics(requested) => {
                 let entry = |name| CreatableTopicResult {
@@ -198,14 +217,11 @@ impl ForwardedRequest {
                 let results = requested.topics.into_iter().map(|topic| entry(topic.name)).collect();
                 respond(request, &CreatePartitionsResponse { results, ..CreatePartitionsResponse::default() })
             }
-            Self::UnregisterBroker => {
-                let error_message = error_message();
-                respond(request, &UnregisterBrokerResponse { throttle_time_ms: 0, error_code, error_message })
-            }
-            Self::DescribeQuorum(_) => {
-                let error_message = error_message();
-                respond(request, &DescribeQuorumResponse { error_code, error_message, ..Default::default() })
-            }
+            Self::UnregisterBroker => top_level_error!(UnregisterBrokerResponse),
+            Self::DescribeQuorum(_) => top_level_error!(DescribeQuorumResponse),
+            Self::AddRaftVoter(_) => top_level_error!(AddRaftVoterResponse),
+            Self::RemoveRaftVoter => top_level_error!(RemoveRaftVoterResponse),
+            Self::UpdateFeatures(_) => top_level_error!(UpdateFeaturesResponse),
             Self::ElectLeaders(requested) => {
                 let entry = |partition_id| PartitionResult { partition_id, error_code, error_message: error_message() };
                 let topic = |TopicPartitions { topic, partitions }| ReplicaElectionResult {
@@ -216,16 +232,8 @@ impl ForwardedRequest {
                 let replica_election_results = topics.into_iter().map(topic).collect();
                 respond(request, &ElectLeadersResponse { throttle_time_ms: 0, error_code, replica_election_results })
             }
-            Self::AlterPartitionReassignments(_) => {
-                let error_message = error_message();
-                let response = AlterPartitionReassignmentsResponse { error_code, error_message, ..Default::default() };
-                respond(request, &response)
-            }
-            Self::ListPartitionReassignments(_) => {
-                let error_message = error_message();
-                let response = ListPartitionReassignmentsResponse { error_code, error_message, ..Default::default() };
-                respond(request, &response)
-            }
+            Self::AlterPartitionReassignments(_) => top_level_error!(AlterPartitionReassignmentsResponse),
+            Self::ListPartitionReassignments(_) => top_level_error!(ListPartitionReassignmentsResponse),
             Self::AlterConfigs(requested) => {
                 let entry =
                     |resource: alter_configs::AlterConfigsResource| alter_configs::AlterConfigsResourceResponse {

@@ -108,6 +108,7 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::DeleteGroups, 0, 2),
     (ApiKey::OffsetDelete, 0, 0),
     (ApiKey::DescribeQuorum, 0, 2),
+    (ApiKey::UpdateFeatures, 0, 2),
     (ApiKey::DescribeCluster, 0, 2),
     (ApiKey::DescribeProducers, 0, 0),
     (ApiKey::UnregisterBroker, 0, 0),
@@ -117,6 +118,8 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::ConsumerGroupDescribe, 0, 1),
     (ApiKey::ListConfigResources, 0, 1),
     (ApiKey::DescribeTopicPartitions, 0, 0),
+    (ApiKey::AddRaftVoter, 0, 1),
+    (ApiKey::RemoveRaftVoter, 0, 0),
 ];
 
 /// Sakia's own APIs on the client listener. ApiVersions omits them, because only Sakia's tools know them.
@@ -183,7 +186,7 @@ impl RequestHandler for BrokerApi {
 async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState) -> LocalFuture<Response> {
     let key = request.api_key;
     if key == ApiKey::ApiVersions {
-        return ready(api_versions::handle(&request));
+        return ready(api_versions::handle(&context, &request));
     }
     if !SUPPORTED
         .iter()

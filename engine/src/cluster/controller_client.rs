@@ -3,20 +3,27 @@
 //! All requests go to one controller. The client fails over to the next voter when that controller is unreachable or
 //! responds with NOT_CONTROLLER. With a single voter there is no failover, and the connections' own reconnect backoff
 //! paces the retries.
+//!
+//! The voters come from the metadata image. The configured addresses are used until the image lists voters, and
+//! whenever none of those is reachable. If no known controller is active, the client asks one of them for the leader.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_config::{BrokerConfig, Voter};
+use sakia_config::{BrokerConfig, ControllerAddress};
+use sakia_controller::server::ENDPOINT_CONTROLLERS;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Signal, TaskPriority};
+use sakia_metadata::Image;
 use sakia_network::peer::{PeerAddress, PeerClient, RpcError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request};
 use sakia_protocol::codec::{Decode, Reader, decode_exact};
 use sakia_protocol::header::{LENGTH_BYTES, decode_response_header};
+use sakia_protocol::ids::BrokerId;
+use sakia_protocol::messages::add_raft_voter::AddRaftVoterResponse;
 use sakia_protocol::messages::allocate_producer_ids::AllocateProducerIdsResponse;
 use sakia_protocol::messages::alter_configs::AlterConfigsResponse;
 use sakia_protocol::messages::alter_partition::AlterPartitionResponse;
@@ -25,19 +32,25 @@ use sakia_protocol::messages::broker_registration::BrokerRegistrationResponse;
 use sakia_protocol::messages::create_partitions::CreatePartitionsResponse;
 use sakia_protocol::messages::create_topics::CreateTopicsResponse;
 use sakia_protocol::messages::delete_topics::DeleteTopicsResponse;
+use sakia_protocol::messages::describe_cluster::DescribeClusterRequest;
 use sakia_protocol::messages::describe_quorum::DescribeQuorumResponse;
 use sakia_protocol::messages::elect_leaders::ElectLeadersResponse;
 use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigsResponse;
 use sakia_protocol::messages::metadata_stream::MetadataStreamResponse;
 use sakia_protocol::messages::open_wal_epoch::OpenWalEpochResponse;
+use sakia_protocol::messages::remove_raft_voter::RemoveRaftVoterResponse;
 use sakia_protocol::messages::stream_floor::StreamFloorResponse;
 use sakia_protocol::messages::unregister_broker::UnregisterBrokerResponse;
+use sakia_protocol::messages::update_features::UpdateFeaturesResponse;
 
 /// The delay before a request is sent to all controllers again after none of them was active.
 pub(super) const NOT_CONTROLLER_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The maximum delay before a retry while some controllers have not been tried yet.
 const FAILOVER_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The timeout for asking an inactive controller for the leader.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The maximum size of a response on any channel other than [`Channel::Metadata`].
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -61,6 +74,7 @@ pub(super) enum Channel {
 
 /// The connections to one controller.
 struct ControllerConnections {
+    address: ControllerAddress,
     heartbeat: PeerClient,
     metadata: PeerClient,
     admin: PeerClient,
@@ -68,21 +82,14 @@ struct ControllerConnections {
 }
 
 impl ControllerConnections {
-    fn new(config: &BrokerConfig, voter: &Voter) -> Self {
-        let peer = |response_bytes_max: usize| {
-            let address = PeerAddress {
-                host: voter.host.clone(),
-                port: voter.port,
-                client_id: format!("broker-{}", config.node_id),
-                max_response_bytes: response_bytes_max,
-            };
-            PeerClient::new(address, TaskPriority::Foreground)
-        };
+    fn new(broker: BrokerId, address: ControllerAddress) -> Self {
+        let peer = |response_bytes_max| connect(broker, &address, response_bytes_max);
         Self {
             heartbeat: peer(RESPONSE_BYTES_MAX),
             metadata: peer(METADATA_RESPONSE_BYTES_MAX),
             admin: peer(RESPONSE_BYTES_MAX),
             internal: peer(RESPONSE_BYTES_MAX),
+            address,
         }
     }
 
@@ -99,8 +106,6 @@ impl ControllerConnections {
 /// The controller that requests are sent to.
 #[derive(Clone)]
 struct SelectedController {
-    /// The controller's position in `controller.quorum.voters`.
-    index: usize,
     connections: Rc<ControllerConnections>,
     /// Raised when the client fails over to another controller. It stays raised.
     deselected: Signal,
@@ -114,28 +119,104 @@ impl SelectedController {
             Either::Right(()) => {
                 // Waiting clears the signal, so raise it again for the other requests in flight.
                 self.deselected.raise();
-                let PeerAddress { host, port, .. } = self.connections.heartbeat.address().clone();
+                let ControllerAddress { host, port } = self.connections.address.clone();
                 Err(RpcError::Disconnected { host, port })
             }
         }
     }
 }
 
+fn connect(broker: BrokerId, address: &ControllerAddress, max_response_bytes: usize) -> PeerClient {
+    let (host, port, client_id) = (address.host.clone(), address.port, format!("broker-{broker}"));
+    PeerClient::new(PeerAddress { host, port, client_id, max_response_bytes }, TaskPriority::Foreground)
+}
+
 /// Sends requests to the active controller.
 pub(super) struct ControllerClient {
-    controllers: Vec<Rc<ControllerConnections>>,
+    broker: BrokerId,
+    configured: Vec<Rc<ControllerConnections>>,
+    /// The voters in the latest image.
+    voters: RefCell<Vec<Rc<ControllerConnections>>>,
+    /// The cluster ID in the latest image, or empty before the first one.
+    cluster_id: RefCell<String>,
     selected: RefCell<SelectedController>,
     /// The number of failovers since the last request that did not cause one.
     failovers: Cell<usize>,
+    /// The number of failovers since the last response from any controller.
+    unanswered: Cell<usize>,
 }
 
 impl ControllerClient {
     pub(super) fn new(config: &BrokerConfig) -> Self {
-        let connect = |voter| Rc::new(ControllerConnections::new(config, voter));
-        let controllers: Vec<_> = config.voters.iter().map(connect).collect();
-        let connections = controllers.first().expect("a valid config has at least one voter").clone();
-        let selected = RefCell::new(SelectedController { index: 0, connections, deselected: Signal::new() });
-        Self { controllers, selected, failovers: Cell::new(0) }
+        let mut configured: Vec<Rc<ControllerConnections>> = Vec::new();
+        for address in config.quorum.addresses() {
+            if configured.iter().all(|known| known.address != *address) {
+                configured.push(Rc::new(ControllerConnections::new(config.node_id, address.clone())));
+            }
+        }
+        let connections = configured.first().expect("a valid config has at least one controller").clone();
+        Self {
+            broker: config.node_id,
+            configured,
+            voters: RefCell::default(),
+            cluster_id: RefCell::default(),
+            selected: RefCell::new(SelectedController { connections, deselected: Signal::new() }),
+            failovers: Cell::new(0),
+            unanswered: Cell::new(0),
+        }
+    }
+
+    /// Adopts the voters in `image`. The selected controller stays in use for as long as it is active.
+    pub(super) fn update_voters(&self, image: &Image) {
+        let addresses = image.voters.values().map(|it| ControllerAddress { host: it.host.clone(), port: it.port });
+        let voters: Vec<_> = addresses.map(|address| self.connections_to(address)).collect();
+        self.voters.replace(voters);
+        self.cluster_id.borrow_mut().clone_from(&image.cluster_id);
+    }
+
+    /// Returns the existing connections to `address`, or new ones.
+    fn connections_to(&self, address: ControllerAddress) -> Rc<ControllerConnections> {
+        let (voters, selected) = (self.voters.borrow(), self.selected.borrow());
+        let mut known = voters.iter().chain(&self.configured).chain([&selected.connections]);
+        let existing = known.find(|known| known.address == address).cloned();
+        existing.unwrap_or_else(|| Rc::new(ControllerConnections::new(self.broker, address)))
+    }
+
+    /// Returns the controllers to try in turn. The configured addresses may belong to machines that no longer exist,
+    /// and waiting for those during an election could cost the broker its session.
+    fn candidates(&self) -> Vec<Rc<ControllerConnections>> {
+        let mut candidates = self.voters.borrow().clone();
+        if self.unanswered.get() >= candidates.len() {
+            let is_voter = |it: &Rc<_>| self.voters.borrow().iter().any(|voter| Rc::ptr_eq(voter, it));
+            candidates.extend(self.configured.iter().filter(|it| !is_voter(it)).cloned());
+        }
+        candidates
+    }
+
+    /// Fails over from a controller that is active in another cluster. Returns `false` if there is no other to try.
+    ///
+    /// A voter that has lost its disk may have founded that cluster, while the rest of the quorum is intact.
+    pub(super) fn skip_foreign_controller(&self) -> bool {
+        let (has_others, selected) = (self.voters.borrow().len() > 1, self.selected.borrow().clone());
+        self.maybe_fail_over(&selected, Channel::Heartbeat, Ok(true));
+        has_others
+    }
+
+    /// Asks an inactive controller for the leader, and selects the leader if this client would not otherwise try it.
+    async fn discover_leader(&self, asked: &ControllerAddress) -> Option<()> {
+        let request = DescribeClusterRequest { endpoint_type: ENDPOINT_CONTROLLERS, ..Default::default() };
+        // A controller of an older release closes the connection, so no other request may share it.
+        let peer = connect(self.broker, asked, RESPONSE_BYTES_MAX);
+        let response = peer.call(&request, 1, DISCOVERY_TIMEOUT).await.ok()?;
+        let leader = response.brokers.into_iter().find(|node| node.broker_id == response.controller_id)?;
+        let leader = self.connections_to(ControllerAddress { host: leader.host, port: leader.port.try_into().ok()? });
+        let is_own_cluster = ["", &response.cluster_id].contains(&self.cluster_id.borrow().as_str());
+        let is_new = self.candidates().iter().all(|candidate| !Rc::ptr_eq(candidate, &leader));
+        (is_own_cluster && is_new).then(|| self.select(leader))
+    }
+
+    fn select(&self, connections: Rc<ControllerConnections>) {
+        self.selected.replace(SelectedController { connections, deselected: Signal::new() }).deselected.raise();
     }
 
     /// Sends a request to the selected controller. If that controller is inactive or unreachable, selects the next one
@@ -158,7 +239,12 @@ impl ControllerClient {
         let selected = self.selected.borrow().clone();
         let call = selected.connections.peer(channel).call(request, version, timeout);
         let result = selected.abort_on_failover(call).await;
-        self.maybe_fail_over(&selected, channel, result.as_ref().map(ControllerResponse::is_not_controller));
+        let is_not_controller = result.as_ref().map(ControllerResponse::is_not_controller);
+        self.maybe_fail_over(&selected, channel, is_not_controller);
+        let is_refused = channel == Channel::Heartbeat && matches!(is_not_controller, Ok(true));
+        if is_refused && self.failovers.get() >= self.candidates().len() {
+            self.discover_leader(&selected.connections.address).await;
+        }
         result
     }
 
@@ -172,13 +258,13 @@ impl ControllerClient {
         let result = selected.abort_on_failover(selected.connections.admin.forward(request, timeout)).await;
         let is_not_controller = result.as_ref().map(|frame| is_not_controller_frame(prefix, frame).unwrap_or(false));
         self.maybe_fail_over(&selected, Channel::Admin, is_not_controller);
-        let should_retry = matches!(is_not_controller, Ok(true)) && self.controllers.len() > 1;
+        let should_retry = matches!(is_not_controller, Ok(true)) && selected.deselected.is_raised();
         Ok(if should_retry { ForwardOutcome::NotController } else { ForwardOutcome::Response(result?) })
     }
 
     /// Returns the delay before the next attempt: `default`, or less while some controllers have not been tried yet.
     pub(super) fn retry_delay(&self, default: Duration) -> Duration {
-        let has_tried_all = self.failovers.get().is_multiple_of(self.controllers.len());
+        let has_tried_all = self.failovers.get().is_multiple_of(self.candidates().len());
         if has_tried_all { default } else { default.min(FAILOVER_RETRY_DELAY) }
     }
 
@@ -190,14 +276,20 @@ impl ControllerClient {
             Err(RpcError::TimedOut { .. }) => channel == Channel::Heartbeat,
             Err(RpcError::Malformed { .. }) => false,
         };
+        if is_not_controller.is_ok() {
+            self.unanswered.set(0);
+        }
         if !should_fail_over {
             self.failovers.set(0);
-        } else if self.controllers.len() > 1 && !used.deselected.is_raised() {
+        } else if Rc::ptr_eq(&used.connections, &self.selected.borrow().connections) && !used.deselected.is_raised() {
             self.failovers.set(self.failovers.get() + 1);
-            used.deselected.raise();
-            let index = (used.index + 1) % self.controllers.len();
-            let connections = self.controllers.get(index).expect("the index is below the number of voters").clone();
-            *self.selected.borrow_mut() = SelectedController { index, connections, deselected: Signal::new() };
+            self.unanswered.set(self.unanswered.get() + usize::from(is_not_controller.is_err()));
+            let candidates = self.candidates();
+            let position = candidates.iter().position(|candidate| Rc::ptr_eq(candidate, &used.connections));
+            let next = &candidates[position.map_or(0, |position| (position + 1) % candidates.len())];
+            if !Rc::ptr_eq(next, &used.connections) {
+                self.select(next.clone());
+            }
         }
     }
 }
@@ -245,11 +337,25 @@ impl_controller_response! {
     StreamFloorResponse;
     UnregisterBrokerResponse;
     DescribeQuorumResponse;
+    UpdateFeaturesResponse;
     CreateTopicsResponse of topics;
     DeleteTopicsResponse of responses;
     CreatePartitionsResponse of results;
     AlterConfigsResponse of responses;
     IncrementalAlterConfigsResponse of responses;
+}
+
+// As in Kafka, the requests that change the voters report an inactive controller with the error code of Raft.
+impl ControllerResponse for AddRaftVoterResponse {
+    fn is_not_controller(&self) -> bool {
+        self.error_code == ErrorCode::NotLeaderOrFollower.code()
+    }
+}
+
+impl ControllerResponse for RemoveRaftVoterResponse {
+    fn is_not_controller(&self) -> bool {
+        self.error_code == ErrorCode::NotLeaderOrFollower.code()
+    }
 }
 
 impl ControllerResponse for ElectLeadersResponse {
@@ -277,6 +383,9 @@ fn is_not_controller_frame([k0, k1, v0, v1]: [u8; 4], frame: &Bytes) -> Option<b
         ApiKey::CreatePartitions => read::<CreatePartitionsResponse>(&body, version),
         ApiKey::UnregisterBroker => read::<UnregisterBrokerResponse>(&body, version),
         ApiKey::DescribeQuorum => read::<DescribeQuorumResponse>(&body, version),
+        ApiKey::AddRaftVoter => read::<AddRaftVoterResponse>(&body, version),
+        ApiKey::RemoveRaftVoter => read::<RemoveRaftVoterResponse>(&body, version),
+        ApiKey::UpdateFeatures => read::<UpdateFeaturesResponse>(&body, version),
         ApiKey::ElectLeaders => read::<ElectLeadersResponse>(&body, version),
         ApiKey::AlterConfigs => read::<AlterConfigsResponse>(&body, version),
         ApiKey::IncrementalAlterConfigs => read::<IncrementalAlterConfigsResponse>(&body, version),

@@ -29,6 +29,10 @@ pub(super) enum FatalError {
     ReadReplicaHasAssignments,
     #[error("the controller rejected the registration with {}; check the listeners, rack and features", .0.name())]
     RegistrationRejected(ErrorCode),
+    #[error(
+        "the cluster has finalized a level of sakia.version that this release does not support; upgrade this broker"
+    )]
+    UnsupportedFormatLevel,
     /// The process cannot continue, because WAL object keys contain the cluster incarnation and the shards hold epochs
     /// of the previous one.
     #[error(

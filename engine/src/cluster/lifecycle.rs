@@ -16,7 +16,7 @@ use sakia_io::sync::select::{Either, either};
 use sakia_io::{Instant, Signal, now, random_bytes, sleep, with_jitter};
 use sakia_metadata::READ_REPLICA_FEATURE;
 use sakia_metadata::cordon::{CORDONED_FEATURE, CORDONED_LOG_DIRS, covers_all_log_dirs};
-use sakia_metadata::feature::FormatLevel;
+use sakia_metadata::feature::{FORMAT_FEATURE, FORMAT_LEVELS, FormatLevel};
 use sakia_metadata::image::BrokerState;
 use sakia_metadata::impairment::Impairments;
 use sakia_metadata::store_capability::OBJECT_ACK_FEATURE;
@@ -351,11 +351,13 @@ impl BrokerLifecycle {
                 self.fail(&FatalError::NodeIdTakenOver);
             }
             ErrorCode::DuplicateBrokerRegistration => return RequestError::NodeIdInUse,
+            ErrorCode::InconsistentClusterId if self.context.controller.skip_foreign_controller() => {}
+            ErrorCode::UnsupportedVersion => self.fail(&FatalError::UnsupportedFormatLevel),
             ErrorCode::InconsistentClusterId => self.fail(&self.context.inconsistent_cluster_id()),
             ErrorCode::InvalidRequest if self.context.is_read_replica() => {
                 self.fail(&FatalError::ReadReplicaHasAssignments);
             }
-            ErrorCode::InvalidRegistration | ErrorCode::UnsupportedVersion | ErrorCode::PolicyViolation => {
+            ErrorCode::InvalidRegistration | ErrorCode::PolicyViolation => {
                 self.fail(&FatalError::RegistrationRejected(code));
             }
             _ => {}
@@ -400,6 +402,7 @@ impl BrokerLifecycle {
         let is_cordoned =
             config.value(CORDONED_LOG_DIRS).is_some_and(|it| covers_all_log_dirs(it, config.log_dirs.len()));
         let levels = [
+            (FORMAT_FEATURE, FORMAT_LEVELS.max),
             (WAL_FEATURE, 1),
             (OBJECT_ACK_FEATURE, capability_level),
             (READ_REPLICA_FEATURE, read_replica_level),

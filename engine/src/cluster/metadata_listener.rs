@@ -178,6 +178,7 @@ impl MetadataListener {
             self.apply_entry(index, events, epoch).await?;
         }
         self.update_config().await;
+        self.context.controller.update_voters(&self.context.image.borrow());
         self.update_combiner(epoch).await;
         Ok(())
     }

@@ -82,6 +82,7 @@ pub(super) async fn run_in_dir(
     }
     sakia_controller::server::run(ControllerProcess {
         config: start.config,
+        directory_id: dir.directory_id,
         registry: start.registry,
         running_controller,
         stop,

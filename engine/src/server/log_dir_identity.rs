@@ -143,7 +143,7 @@ async fn has_partitions(dir: &Path) -> io::Result<bool> {
     Ok(sakia_log::log_dir::partitions(dir).await?.iter().any(|partition| partition.name() != METADATA_LOG_DIR))
 }
 
-/// Writes a controller's `meta.properties` once its metadata log contains the cluster id.
+/// Writes a controller's `meta.properties` once it knows the cluster id.
 ///
 /// A failure is only logged, and the next start tries again. The file guards against misconfiguration, and the
 /// controller does not depend on it.
@@ -154,9 +154,9 @@ pub(super) async fn write_controller_identity(
 ) {
     let cluster = loop {
         let controller = running_controller.borrow().clone();
-        match controller.as_ref().map(Controller::image) {
-            Some(image) if !image.cluster_id.is_empty() => break image.cluster_id.clone(),
-            _ => sleep(POLL_INTERVAL).await,
+        match controller.as_ref().and_then(Controller::cluster_id) {
+            Some(cluster_id) => break cluster_id,
+            None => sleep(POLL_INTERVAL).await,
         }
     };
     let identity = MetaProperties { node: config.node_id, role: LogDirRole::Controller, cluster, directory };

@@ -206,12 +206,23 @@ impl Cluster {
 
     /// Powers off the broker's machine and erases its log directory.
     pub fn lose_disk(&mut self, number: usize) {
-        self.crash_broker(number, Crash::PowerLoss);
-        let machine = &self.brokers[number].machine;
-        machine.power_on();
-        let emptying = async move { fs::remove_dir_all(LOG_DIR.as_ref()).await };
-        let emptied = self.world.block_on(machine, Duration::from_secs(10), emptying);
-        emptied.expect("disk operation timed out").expect("disk operation should succeed");
+        self.brokers[number].lose_disk(&self.world);
+    }
+
+    /// Powers off the controller's machine and erases its metadata log.
+    pub fn lose_controller_disk(&mut self, number: usize) {
+        self.controllers[number].lose_disk(&self.world);
+    }
+
+    /// Creates a controller with the first one's config and these overrides, and returns its index.
+    pub fn new_controller(&mut self, configs: &[(&str, &str)]) -> usize {
+        let id = self.controllers.last().expect("a cluster has a controller").id + 1;
+        let (name, mut props) = (format!("control{id}"), self.controllers[0].config.properties.clone());
+        props.insert("node.id".to_owned(), id.to_string());
+        props.insert("advertised.listeners".to_owned(), format!("CONTROLLER://{name}:9093"));
+        props.extend(configs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
+        self.controllers.push(Node::new(&self.world, id, &name, props));
+        self.controllers.len() - 1
     }
 
     pub fn crash_controller(&mut self, number: usize, crash: Crash) {
@@ -393,6 +404,14 @@ impl Node {
         let mut props = self.config.properties.clone();
         props.extend(pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
         self.config = Arc::new(BrokerConfig::from_properties(&props).expect("the configuration should be valid").0);
+    }
+
+    fn lose_disk(&mut self, world: &World) {
+        self.crash(Crash::PowerLoss);
+        self.machine.power_on();
+        let emptying = async move { fs::remove_dir_all(LOG_DIR.as_ref()).await };
+        let emptied = world.block_on(&self.machine, Duration::from_secs(10), emptying);
+        emptied.expect("disk operation timed out").expect("disk operation should succeed");
     }
 
     /// Sets the number of shards for the next start.

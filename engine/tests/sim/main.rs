@@ -22,6 +22,7 @@
 //! | `generator`, `scenario_builder` | Build a scenario from a seed, or by hand. |
 //! | `config_changes` | Adds changes of broker configs to a scenario. |
 //! | `reassignment_faults` | Adds reassignments to scenarios, and checks that they finish. |
+//! | `membership` | Adds, removes and replaces controllers. |
 //! | `path_steps` | Aligns a fault with a step of the write path. |
 //! | `trace` | Prints or captures log output. |
 //!
@@ -68,6 +69,7 @@ mod failover_matrix;
 mod fetch_sessions;
 mod fill;
 mod follower_catch_up;
+mod format_levels;
 mod generator;
 mod history;
 mod impaired_leaders;
@@ -78,6 +80,7 @@ mod leadership_transfer;
 mod liveness;
 mod log_dir_moves;
 mod log_dirs;
+mod membership;
 mod memory;
 mod missing_objects;
 mod object_ack;

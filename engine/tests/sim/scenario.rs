@@ -18,6 +18,7 @@ use crate::config_changes::ConfigChange;
 use crate::consumer::{Consumer, FetchSource};
 use crate::durability_checker::DurabilityChecker;
 use crate::history::{Acks, CleanupPolicy, History, TopicPartition};
+use crate::membership::{self, QuorumChange};
 use crate::path_steps::PathStep;
 use crate::prefix_checker::PrefixChecker;
 use crate::producer::Workload;
@@ -134,6 +135,7 @@ pub enum Step {
     WaitForSwap(usize, Duration),
     /// Lets `delete.retention.ms` pass if no replica can miss a tombstone as a result.
     ExpireTombstones,
+    ChangeQuorum(QuorumChange),
 }
 
 /// The complete description of a run.
@@ -223,6 +225,7 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
                 run.cluster.spawn_awaited(&run.history, change.attempt(kafka));
             }
             Step::Reassign(tp, target) => run.start_reassignment(tp, target.clone()),
+            Step::ChangeQuorum(change) => run.change_quorum(*change),
             Step::WaitFor(step, leader) => step.wait_for(&run, *leader),
             Step::WaitForSwap(number, limit) => run.wait_for_swap(*number, *limit),
             Step::ExpireTombstones => compaction_checker::expire_tombstones(&run.cluster, &run.history, &run.compacted),
@@ -232,6 +235,9 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
     run.wait_until(started_at + RUN_DURATION);
     info!("healing at {:?}", run.cluster.world.now().as_duration());
     checks::finish(&mut run.cluster, &run.history, &run.consumers);
+    if scenario.steps.iter().any(|(_, step)| matches!(step, Step::ChangeQuorum(_))) {
+        membership::check(&run.cluster);
+    }
     run
 }
 
@@ -621,8 +627,10 @@ impl Simulation {
             | Fault::KillActiveController
             | Fault::ControllerLosesPower(_) => cluster.start_missing(),
             Fault::IsolateActiveController => {
-                for (one, other) in cluster.controllers.iter().zip(cluster.controllers.iter().cycle().skip(1)) {
-                    cluster.world.network().heal(&one.machine, &other.machine);
+                for (number, one) in cluster.controllers.iter().enumerate() {
+                    for other in &cluster.controllers[..number] {
+                        cluster.world.network().heal(&one.machine, &other.machine);
+                    }
                 }
             }
             Fault::Disconnect(one, other) | Fault::DisconnectOneWay(one, other) => {

@@ -21,7 +21,8 @@ fn run(seed: u64) -> u64 {
         kind => scenario::run(seed, |scenario, random| {
             let scenario = if kind == 6 { scenario.with_tier(random) } else { scenario };
             let scenario = scenario.with_random_read_replica(random).with_random_workloads(random);
-            scenario.with_random_config_changes(seed).with_random_reassignments(seed).with_random_bucket_loss(seed)
+            let scenario = scenario.with_random_config_changes(seed).with_random_reassignments(seed);
+            scenario.with_random_bucket_loss(seed).with_random_quorum_changes(seed)
         }),
     }
 }

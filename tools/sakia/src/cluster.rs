@@ -1,6 +1,7 @@
 //! `sakia cluster`: shows the cluster id, the brokers and the load of their shards.
 
 mod placement;
+mod quorum;
 mod shards;
 
 use clap::Subcommand;
@@ -31,12 +32,16 @@ pub(crate) enum ClusterCommand {
     Partitions(placement::PartitionsArgs),
     /// Move a partition to another shard of the same broker
     MovePartition(placement::MoveArgs),
+    /// Show or change the voters of the controller quorum
+    #[command(subcommand)]
+    Quorum(quorum::QuorumCommand),
 }
 
 pub(crate) fn run(command: ClusterCommand) -> Result<(), CliError> {
     match command {
         ClusterCommand::Describe { connection } => describe(&connection),
         ClusterCommand::Rebalance(args) => crate::rebalance::rebalance(&args),
+        ClusterCommand::Quorum(command) => quorum::run(&command),
         ClusterCommand::Shards(args) => shards::run(&args),
         ClusterCommand::Partitions(args) => placement::list(&args),
         ClusterCommand::MovePartition(args) => placement::move_partition(&args),

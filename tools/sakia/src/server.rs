@@ -46,9 +46,9 @@ pub(crate) struct ServerArgs {
     input: Input,
 }
 
-/// The log filter if `RUST_LOG` is not set. At info level, openraft logs its internal steps and the AWS SDK logs every
-/// credential refresh.
-const DEFAULT_LOG_FILTER: &str = "info,openraft=warn,aws_config=warn";
+/// The log filter if `RUST_LOG` is not set. At warn level, openraft logs every failed message to a controller that is
+/// down. At info level, the AWS SDK logs every credential refresh.
+const DEFAULT_LOG_FILTER: &str = "info,openraft=error,aws_config=warn";
 
 /// Sends log messages to standard error, with levels that IncrementalAlterConfigs can change.
 pub(crate) fn init_logging() {

@@ -1,5 +1,6 @@
 //! The keys of `server.properties`, for both brokers and controllers.
 
+use sakia_metadata::feature::{FORMAT_LEVELS, FormatLevel};
 use std::time::Duration;
 
 use super::{
@@ -94,16 +95,45 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         ConfigType::List,
         "",
         Effect::Parse(voters::parse_voters),
-        "The controllers, as `id@host:port`. List one, three or five, and use the same list on every node. The set \
-         of IDs cannot change after the cluster is created.",
+        "The initial voters of the controller quorum, as `id@host:port`. List one, three or five, and use the same \
+         list on every node. Controllers with an empty metadata log found a cluster with these voters, unless one of \
+         them reports an existing cluster. Afterwards, the voters come from the metadata log.",
     ),
     key(
         "controller.quorum.bootstrap.servers",
         ConfigType::List,
         "",
         Effect::ParsedWith("controller.quorum.voters"),
-        "The controller addresses, as `host:port`, used if `controller.quorum.voters` is not set. This is \
-         sufficient for brokers and for a single controller.",
+        "The addresses of some controllers, as `host:port`, through which a node finds the quorum. A controller with \
+         an empty metadata log joins that quorum as an observer. If the only address is its own listener and \
+         `controller.quorum.voters` is not set, it founds a quorum of one instead.",
+    ),
+    key(
+        "controller.quorum.auto.join.enable",
+        ConfigType::Boolean,
+        "false",
+        Effect::Set(|config, value| config.quorum.auto_join = value.is_true()),
+        "Whether a controller that starts as an observer becomes a voter once it has caught up. It replaces an \
+         unreachable voter with the same `node.id`.",
+    ),
+    key(
+        "initial.controllers",
+        ConfigType::List,
+        "",
+        Effect::ParsedWith("controller.quorum.voters"),
+        "The initial voters in the form that `kafka-storage format --initial-controllers` takes, used if \
+         `controller.quorum.voters` is not set. Directory IDs are ignored, because Sakia generates its own.",
+    ),
+    key(
+        "initial.sakia.version",
+        int(FORMAT_LEVELS.min as i64, FORMAT_LEVELS.max as i64),
+        "2",
+        Effect::Set(|config, value| {
+            config.quorum.initial_format_level =
+                FormatLevel::from_number(value.integer()).expect("the range is checked");
+        }),
+        "The level of the feature `sakia.version` at which controllers create a new cluster. At level 1, the previous \
+         release can run the cluster too. Set the same value on all controllers. An existing cluster ignores it.",
     ),
     key(
         "log.dirs",

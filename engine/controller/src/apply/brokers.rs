@@ -23,6 +23,7 @@ pub(super) fn register(
     command: &RegisterBroker,
 ) -> Result<Vec<Event>, CommandError> {
     check_bounds(image, command)?;
+    super::features::check_registration(image, command)?;
     let registers_read_replica = is_read_replica(&command.features);
     if registers_read_replica && image.partitions().any(|(_, partition)| partition.replicas.contains(&command.broker)) {
         return Err(CommandError::InvalidRequest {

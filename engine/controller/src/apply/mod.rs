@@ -92,7 +92,7 @@ fn evaluate(image: &Image, index: MetadataIndex, command: &Command) -> Result<De
         Command::ReassignOfflinePartitions(command) => Ok(wal_epochs::reassign_offline(image, command)),
         Command::SwitchAckMode(command) => wal_epochs::switch(image, command),
         Command::SetStreamFloor(command) => wal_epochs::set_floor(image, command).map(Into::into),
-        Command::UpdateFeatures(command) => Ok(features::update(command).into()),
+        Command::UpdateFeatures(command) => features::update(image, command).map(Into::into),
         Command::SetConfigs(command) => configs::set(image, command).map(Into::into),
         Command::AllocateProducerIds(command) => allocate_producer_ids(image, command).map(Into::into),
     }

@@ -1,6 +1,8 @@
 //! Handles DescribeQuorum, which reports the Raft leader and the progress of each replica for `kafka-metadata-quorum`.
 
-use sakia_io::wall_clock_ms;
+use std::collections::BTreeMap;
+
+use sakia_io::{Instant, now, wall_clock_ms};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, MetadataIndex, Uuid};
 use sakia_protocol::messages::describe_quorum::{
@@ -9,7 +11,7 @@ use sakia_protocol::messages::describe_quorum::{
 };
 
 use super::ControllerApi;
-use crate::CommandError;
+use crate::{CommandError, ControllerState, Endpoint, ProposeError};
 
 /// Kafka's topic name for the metadata log, whose only partition is 0.
 pub(super) const METADATA_TOPIC: &str = "__cluster_metadata";
@@ -18,7 +20,9 @@ const UNKNOWN: i64 = -1;
 
 impl ControllerApi {
     pub(super) async fn describe_quorum(&self, body: DescribeQuorumRequest) -> DescribeQuorumResponse {
-        if let Err(error) = self.wait_until_active().await {
+        // Kafka's tool expects the leader among the voters, which it is not while it steps down after its removal.
+        let is_voter = |()| self.controller.is_voter().then_some(()).ok_or(ProposeError::NotActive { leader: None });
+        if let Err(error) = self.wait_until_active().await.and_then(is_voter) {
             let (error_code, error_message) = (error.code(), Some(error.to_string()));
             return DescribeQuorumResponse { error_code, error_message, ..DescribeQuorumResponse::default() };
         }
@@ -40,33 +44,54 @@ impl ControllerApi {
     }
 
     fn quorum(&self) -> PartitionResult {
-        let leadership = self.controller.leadership();
-        let committed = self.controller.commit_index();
-        let state = |(node, last): (BrokerId, Option<MetadataIndex>)| ReplicaState {
-            replica_id: node.get(),
-            replica_directory_id: Uuid::ZERO,
-            log_end_offset: last.map_or(UNKNOWN, end_offset),
-            last_fetch_timestamp: if leadership.leader == Some(node) { wall_clock_ms() } else { UNKNOWN },
-            last_caught_up_timestamp: if last >= Some(committed) { wall_clock_ms() } else { UNKNOWN },
+        let (leadership, image) = (self.controller.leadership(), self.controller.image());
+        let (controllers, now_ms) = (self.controller.controllers(), wall_clock_ms());
+        let now = now();
+        let timestamp = |at: Option<Instant>| {
+            at.and_then(|at| i64::try_from((now.max(at) - at).as_millis()).ok())
+                .map_or(UNKNOWN, |age_ms| now_ms - age_ms)
         };
+        let controller = |it: &ControllerState| ReplicaState {
+            replica_id: it.id.get(),
+            replica_directory_id: it.directory_id.unwrap_or(Uuid::ZERO),
+            log_end_offset: it.last_index.map_or(UNKNOWN, end_offset),
+            last_fetch_timestamp: timestamp(it.last_contact),
+            last_caught_up_timestamp: timestamp(it.last_caught_up),
+        };
+        // A node with both roles is listed once, as a controller. A broker that has stopped is not listed.
+        let brokers = self.controller.followers().into_iter().filter_map(|(id, progress)| {
+            let broker = image.brokers.get(&id).filter(|broker| progress.is_some() || !broker.is_fenced())?;
+            let (last, seen) = progress.unzip();
+            controllers.iter().all(|it| it.id != id).then(|| ReplicaState {
+                replica_id: id.get(),
+                replica_directory_id: broker.log_dirs.first().copied().unwrap_or(Uuid::ZERO),
+                log_end_offset: last.map_or(UNKNOWN, end_offset),
+                last_fetch_timestamp: timestamp(seen),
+                last_caught_up_timestamp: timestamp(seen.filter(|_| last >= Some(image.index))),
+            })
+        });
         PartitionResult {
             error_message: Some(String::new()),
             leader_id: BrokerId::to_wire(leadership.leader),
             leader_epoch: i32::try_from(leadership.term).unwrap_or(i32::MAX),
-            high_watermark: end_offset(committed),
-            current_voters: self.controller.voters().into_iter().map(state).collect(),
-            observers: self.controller.followers().into_iter().map(state).collect(),
+            high_watermark: end_offset(image.index),
+            current_voters: controllers.iter().filter(|it| it.is_voter).map(controller).collect(),
+            observers: controllers.iter().filter(|it| !it.is_voter).map(controller).chain(brokers).collect(),
             ..PartitionResult::default()
         }
     }
 
     fn nodes(&self) -> Vec<Node> {
-        let name = self.config.controller_listeners.first().map_or_else(String::new, |listener| listener.name.clone());
-        let node = |voter: &sakia_config::Voter| Node {
-            node_id: voter.id.get(),
-            listeners: vec![Listener { name: name.clone(), host: voter.host.clone(), port: voter.port }],
+        let node = |(id, Endpoint { listener: name, host, port }): (BrokerId, Endpoint)| Node {
+            node_id: id.get(),
+            listeners: vec![Listener { name, host, port }],
         };
-        self.config.voters.iter().map(node).collect()
+        self.controller_endpoints().into_iter().map(node).collect()
+    }
+
+    /// Returns the endpoint of each voter and observer. A member takes precedence over an applicant with its ID.
+    pub(super) fn controller_endpoints(&self) -> BTreeMap<BrokerId, Endpoint> {
+        self.controller.controllers().into_iter().rev().filter_map(|it| Some((it.id, it.endpoint?))).collect()
     }
 }
 

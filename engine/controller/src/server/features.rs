@@ -1,21 +1,228 @@
-//! Manages the finalized feature levels.
+//! Handles UpdateFeatures (KIP-584), and finalizes the format level of a new cluster.
+//!
+//! Only `sakia.version` can change, and only upwards. A request for any other feature succeeds if it names the level
+//! that the feature has afterwards. As in Kafka, either all updates of a request succeed or none does.
+//!
+//! `kafka-features upgrade --release-version` cannot know `sakia.version`, and names features that Sakia does not have.
+//! Its request finalizes the latest level, and those features are skipped.
 
-use sakia_metadata::feature::{FORMAT_FEATURE, FormatLevel};
+use std::time::Duration;
 
-use super::ControllerApi;
-use crate::ProposeError;
+use sakia_io::sleep;
+use sakia_metadata::feature::{FEATURES, FORMAT_FEATURE, FormatLevel, KRAFT_FEATURE, METADATA_FEATURE};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::messages::update_features::{
+    FeatureUpdateKey, UpdatableFeatureResult, UpdateFeaturesRequest, UpdateFeaturesResponse,
+};
+use tracing::{info, warn};
+
+use super::{ApiError, ControllerApi, propose_error};
 use crate::command::UpdateFeatures;
+use crate::{Command, ControllerState, ProposeError};
+
+/// Kafka's upgrade types.
+const UPGRADE: i8 = 1;
+const SAFE_DOWNGRADE: i8 = 2;
+const UNSAFE_DOWNGRADE: i8 = 3;
+
+/// The features of Kafka 4.3 that Sakia does not implement.
+const MISSING_FEATURES: [&str; 2] = ["share.version", "streams.version"];
+
+/// The delay after a failed attempt to finalize the level of a new cluster.
+const INITIALIZATION_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// How often the active controller repeats that the cluster runs below the latest level.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(3600);
 
 impl ControllerApi {
-    /// Finalizes the latest format level if the cluster is new. Broker registration waits for this.
+    /// Finalizes the level of a new cluster, and reminds the operator of an upgrade that has not been finalized.
+    pub(super) async fn run_format_level_loop(self: std::rc::Rc<Self>) {
+        loop {
+            self.controller.wait_active().await;
+            if self.initialize_features().await.is_err() {
+                sleep(INITIALIZATION_RETRY_DELAY).await;
+                continue;
+            }
+            let (level, latest) = (self.controller.image().format_level().number(), FormatLevel::LATEST.number());
+            if level == latest {
+                return;
+            }
+            warn!(
+                "the cluster runs at {FORMAT_FEATURE}={level}, so newer features are disabled and nodes can be rolled \
+                 back. Once all nodes are upgraded, run `kafka-features upgrade --feature {FORMAT_FEATURE}={latest}`"
+            );
+            sleep(REMINDER_INTERVAL).await;
+        }
+    }
+
+    /// Finalizes `initial.sakia.version` if no broker has ever registered. Broker registration waits for this.
     pub(super) async fn initialize_features(&self) -> Result<(), ProposeError> {
-        let image = self.controller.image();
-        if !image.features.is_empty() || !image.brokers.is_empty() || image.topics().len() > 0 {
+        let (image, level) = (self.controller.image(), self.config.quorum.initial_format_level);
+        let is_new = image.brokers.is_empty() && image.metadata_partitions.is_empty() && image.topics().len() == 0;
+        let is_older = |controller: &ControllerState| controller.max_level.is_some_and(|max| max < level.number());
+        if !is_new || image.format_level() >= level || self.controller.controllers().iter().any(is_older) {
             return Ok(());
         }
         // The image is copied on write, so it must not be held while the entry is applied.
         drop(image);
-        let levels = [(FORMAT_FEATURE.to_owned(), FormatLevel::LATEST.number())].into();
-        self.controller.propose(UpdateFeatures { levels }).await.map(drop)
+        self.controller.propose(finalize(level)).await.map(drop)
+    }
+
+    pub(super) async fn update_features(&self, body: UpdateFeaturesRequest, version: i16) -> UpdateFeaturesResponse {
+        match self.try_update_features(&body, version).await {
+            Ok(()) => {
+                let result = |update: FeatureUpdateKey| UpdatableFeatureResult {
+                    feature: update.feature,
+                    error_code: 0,
+                    error_message: Some(ErrorCode::None.name().to_owned()),
+                };
+                let results = body.feature_updates.into_iter().filter(|_| version <= 1).map(result).collect();
+                UpdateFeaturesResponse { results, error_message: None, ..UpdateFeaturesResponse::default() }
+            }
+            Err(ApiError { code, message }) => UpdateFeaturesResponse {
+                error_code: code.code(),
+                error_message: message,
+                ..UpdateFeaturesResponse::default()
+            },
+        }
+    }
+
+    async fn try_update_features(&self, body: &UpdateFeaturesRequest, version: i16) -> Result<(), ApiError> {
+        self.wait_until_active().await.map_err(|error| propose_error(&error))?;
+        let current = self.controller.image().format_level();
+        let target = target_level(current, &body.feature_updates, version)?;
+        if target == current {
+            return Ok(());
+        }
+        let level = target.number();
+        let reject = |reason: &str| invalid_update(FORMAT_FEATURE, level, reason);
+        for ControllerState { id, is_voter, max_level, .. } in self.controller.controllers() {
+            match max_level {
+                Some(max) if max < level => return Err(reject(&format!("Controller {id} supports only level {max}."))),
+                None if is_voter => {
+                    return Err(reject(&format!("Controller {id} is unreachable and may not support this level.")));
+                }
+                _ => {}
+            }
+        }
+        let command = finalize(target);
+        let reject_broker = |error| reject(&format!("Cannot finalize it, because {error} or unregister it."));
+        self.check(&command).map_err(reject_broker)?;
+        if body.validate_only {
+            return Ok(());
+        }
+        match self.controller.propose(command).await {
+            Ok(_) => info!("finalized {FORMAT_FEATURE}={level}; nodes can no longer be rolled back"),
+            Err(ProposeError::Rejected(error @ crate::CommandError::FormatLevelUnsupported { .. })) => {
+                return Err(reject_broker(error));
+            }
+            Err(error) => return Err(propose_error(&error)),
+        }
+        Ok(())
+    }
+}
+
+fn finalize(level: FormatLevel) -> Command {
+    UpdateFeatures { levels: [(FORMAT_FEATURE.to_owned(), level.number())].into() }.into()
+}
+
+/// Validates the updates of a request, and returns the format level that results from them.
+fn target_level(current: FormatLevel, updates: &[FeatureUpdateKey], version: i16) -> Result<FormatLevel, ApiError> {
+    let requested = updates.iter().filter(|update| update.feature == FORMAT_FEATURE);
+    let target = requested.filter_map(|update| FormatLevel::from_number(update.max_version_level)).max();
+    let is_raised = |name| updates.iter().any(|update| update.feature == name && update.max_version_level > 0);
+    let is_upgrade = |update: &FeatureUpdateKey| update.upgrade_type == UPGRADE && !update.allow_downgrade;
+    let is_release_upgrade = is_raised(METADATA_FEATURE) && is_raised(KRAFT_FEATURE) && updates.iter().all(is_upgrade);
+    let target = target.unwrap_or(if is_release_upgrade { FormatLevel::LATEST } else { current }).max(current);
+    let is_skipped = |update: &FeatureUpdateKey| is_release_upgrade && MISSING_FEATURES.contains(&&*update.feature);
+    for update in updates.iter().filter(|update| !is_skipped(update)) {
+        let upgrade_type = match (version, update.allow_downgrade) {
+            (0, true) => SAFE_DOWNGRADE,
+            (0, false) => UPGRADE,
+            _ => update.upgrade_type,
+        };
+        check_update(&update.feature, update.max_version_level, upgrade_type, (current, target))
+            .map_err(|reason| invalid_update(&update.feature, update.max_version_level, &reason))?;
+    }
+    Ok(target)
+}
+
+fn check_update(name: &str, level: i16, upgrade_type: i8, formats: (FormatLevel, FormatLevel)) -> Result<(), String> {
+    let (before, after) = (formats.0.feature_level(name), formats.1.feature_level(name));
+    let supported = FEATURES.iter().find(|(known, _)| *known == name).map(|(_, range)| *range);
+    Err(match supported {
+        _ if !matches!(upgrade_type, UPGRADE | SAFE_DOWNGRADE | UNSAFE_DOWNGRADE) => {
+            format!("Upgrade type {upgrade_type} is unknown.")
+        }
+        _ if level < 0 => "A level cannot be negative.".to_owned(),
+        _ if level == before => return Ok(()),
+        None => "Sakia does not implement this feature.".to_owned(),
+        Some(range) if range.min == range.max => format!("In Sakia this feature is always at level {before}."),
+        Some(range) if !range.contains(level) => {
+            format!("This release supports levels {} to {}.", range.min, range.max)
+        }
+        Some(_) if level < before => {
+            format!("It cannot be downgraded from level {before}, because that might delete metadata.")
+        }
+        Some(_) if upgrade_type != UPGRADE => format!("A downgrade cannot raise the level from {before}."),
+        Some(_) if name == KRAFT_FEATURE && level != after => {
+            format!("This feature follows {FORMAT_FEATURE}; upgrade that feature instead.")
+        }
+        Some(_) => return Ok(()),
+    })
+}
+
+fn invalid_update(name: &str, level: i16, reason: &str) -> ApiError {
+    let message = format!("No feature was updated. Invalid level {level} for feature {name}. {reason}");
+    ApiError::with_message(ErrorCode::InvalidUpdateVersion, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use FormatLevel::{V1, V2};
+
+    use super::*;
+
+    fn target(current: FormatLevel, upgrade_type: i8, levels: &[(&str, i16)]) -> Option<FormatLevel> {
+        let update = |&(name, max_version_level): &(&str, i16)| FeatureUpdateKey {
+            feature: name.to_owned(),
+            max_version_level,
+            allow_downgrade: false,
+            upgrade_type,
+        };
+        target_level(current, &levels.iter().map(update).collect::<Vec<_>>(), 2).ok()
+    }
+
+    #[test]
+    fn format_level_only_rises() {
+        assert_eq!(target(V1, UPGRADE, &[(FORMAT_FEATURE, 2)]), Some(V2));
+        assert_eq!(target(V2, UPGRADE, &[(FORMAT_FEATURE, 2)]), Some(V2));
+        assert_eq!(target(V1, SAFE_DOWNGRADE, &[(FORMAT_FEATURE, 2)]), None);
+        assert_eq!(target(V1, 0, &[(FORMAT_FEATURE, 2)]), None);
+        for upgrade_type in [UPGRADE, SAFE_DOWNGRADE, UNSAFE_DOWNGRADE] {
+            for level in [-1, 0, 1, 3] {
+                assert_eq!(target(V2, upgrade_type, &[(FORMAT_FEATURE, level)]), None, "{upgrade_type} to {level}");
+            }
+        }
+    }
+
+    #[test]
+    fn release_upgrade_finalizes_the_latest_level() {
+        let release = |metadata| [(METADATA_FEATURE, metadata), (KRAFT_FEATURE, 1), ("share.version", 1)];
+        assert_eq!(target(V1, UPGRADE, &release(30)), Some(V2));
+        assert_eq!(target(V2, UPGRADE, &release(30)), Some(V2));
+        assert_eq!(target(V1, UPGRADE, &release(29)), None);
+    }
+
+    #[test]
+    fn kafka_features_accept_only_the_level_that_they_have_afterwards() {
+        assert_eq!(target(V1, UPGRADE, &[("metadata.version", 30), ("group.version", 1)]), Some(V1));
+        assert_eq!(target(V2, SAFE_DOWNGRADE, &[("share.version", 0)]), Some(V2));
+        assert_eq!(target(V1, UPGRADE, &[(KRAFT_FEATURE, 1), (FORMAT_FEATURE, 2)]), Some(V2));
+        assert_eq!(target(V1, UPGRADE, &[(KRAFT_FEATURE, 1)]), None);
+        assert_eq!(target(V1, UPGRADE, &[(FORMAT_FEATURE, 2), ("share.version", 1)]), None);
+        for change in [("transaction.version", 1), ("group.version", 0), ("metadata.version", 29), (KRAFT_FEATURE, 0)] {
+            assert_eq!(target(V2, UNSAFE_DOWNGRADE, &[change]), None, "{change:?}");
+        }
     }
 }

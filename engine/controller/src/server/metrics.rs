@@ -208,7 +208,7 @@ impl RaftMetrics {
         };
         let state = Description::new(
             "kafka_server_raftmetrics_current_state",
-            "1 for this controller's Raft state: `leader`, `follower`, or `unattached` if no leader is known",
+            "1 for this controller's Raft state: `leader`, `follower`, `observer`, or `unattached` if no leader is known",
         );
         let state = state.labels(&["current_state"]).kafka("kafka.server:type=raft-metrics,name=current-state");
         Self {
@@ -254,12 +254,11 @@ impl RaftMetrics {
         self.leader.set(i64::from(BrokerId::to_wire(leadership.leader)));
         self.term.set(i64::try_from(leadership.term).expect("terms stay below 2^63"));
         self.high_watermark.set(controller.commit_index().get() + 1);
-        // No voter is known to be ahead of this node, so the maximum is this node's own last index.
-        let last = controller.voters().into_iter().filter_map(|(_, last)| last).max();
-        self.log_end.set(last.map_or(0, |last| last.get() + 1));
+        self.log_end.set(controller.last_index(node).map_or(0, |last| last.get() + 1));
         self.set_state(match leadership.leader {
             Some(leader) if leader == node => LEADER,
-            Some(_) => "follower",
+            Some(_) if controller.is_voter() => "follower",
+            Some(_) => "observer",
             None => "unattached",
         });
         self.update_commit_latency(controller.commits());

@@ -5,8 +5,8 @@
 //! - Requests from brokers: `registration`, `heartbeat`, `metadata_stream`, `alter_partition`, `wal_epochs` and
 //!   `producer_ids`.
 //! - Admin requests that brokers forward: `create_topics`, `delete_topics`, `create_partitions`, `alter_configs`,
-//!   `elect_leaders`, `reassignments` and `describe_quorum`.
-//! - Requests that each node answers by itself: `describe_configs`.
+//!   `elect_leaders`, `reassignments`, `describe_quorum`, `voters` and `features`.
+//! - Requests that each node answers by itself: `describe_cluster` and `describe_configs`.
 //! - Raft messages from other controllers: `peers`.
 //!
 //! A change is acknowledged only after it has been committed and applied, so it survives a controller crash. The
@@ -18,6 +18,7 @@ mod cluster_defaults;
 mod create_partitions;
 mod create_topics;
 mod delete_topics;
+mod describe_cluster;
 mod describe_configs;
 mod describe_quorum;
 mod elect_leaders;
@@ -32,6 +33,7 @@ mod peers;
 mod producer_ids;
 mod reassignments;
 mod registration;
+mod voters;
 mod wal_epochs;
 
 use std::cell::RefCell;
@@ -67,6 +69,7 @@ use crate::{
     Command, CommandError, Controller, ControllerConfig, Decision, OpenError, PeerMessage, ProposeError, decide,
 };
 pub use alter_configs::{AlterConfigsBody, preprocess_alter_configs};
+pub use describe_cluster::ENDPOINT_CONTROLLERS;
 pub use describe_configs::{ConfigRepository, describe_configs};
 use error::ApiError;
 use metrics::ControllerMetrics;
@@ -78,6 +81,9 @@ pub const FORWARDED_APIS: &[ApiKey] = &[
     ApiKey::DeleteTopics,
     ApiKey::CreatePartitions,
     ApiKey::DescribeQuorum,
+    ApiKey::AddRaftVoter,
+    ApiKey::RemoveRaftVoter,
+    ApiKey::UpdateFeatures,
     ApiKey::ElectLeaders,
     ApiKey::AlterPartitionReassignments,
     ApiKey::ListPartitionReassignments,
@@ -108,6 +114,10 @@ pub const SUPPORTED_APIS: &[(ApiKey, i16, i16)] = &[
     (ApiKey::AlterConfigs, 0, 2),
     (ApiKey::IncrementalAlterConfigs, 0, 1),
     (ApiKey::DescribeQuorum, 0, 2),
+    (ApiKey::DescribeCluster, 0, 2),
+    (ApiKey::AddRaftVoter, 0, 1),
+    (ApiKey::RemoveRaftVoter, 0, 0),
+    (ApiKey::UpdateFeatures, 0, 2),
     (ApiKey::AlterPartition, 2, 3),
     (ApiKey::BrokerRegistration, 0, 4),
     (ApiKey::BrokerHeartbeat, 0, 1),
@@ -121,6 +131,7 @@ pub const SUPPORTED_APIS: &[(ApiKey, i16, i16)] = &[
     (ApiKey::RaftPreVote, 0, 0),
     (ApiKey::RaftInstallSnapshot, 0, 0),
     (ApiKey::RaftTransferLeader, 0, 0),
+    (ApiKey::RaftAnnounce, 0, 0),
 ];
 
 /// The directory of the metadata log within the log directory. Kafka uses the same name.
@@ -130,6 +141,8 @@ pub const METADATA_LOG_DIR: &str = "__cluster_metadata-0";
 pub struct ControllerProcess {
     /// The configuration of the process.
     pub config: Arc<BrokerConfig>,
+    /// The `directory.id` in the `meta.properties` of the metadata log directory.
+    pub directory_id: Uuid,
     /// The registry for the controller's metrics.
     pub registry: Registry,
     /// Holds the controller while it runs, so that the status page can read it.
@@ -165,20 +178,21 @@ pub fn register_metrics(registry: &Registry) {
 /// # Errors
 /// Returns an error if the controller cannot start or its metadata log fails.
 pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
-    let ControllerProcess { config: process_config, registry, running_controller, stop } = process;
+    let ControllerProcess { config: process_config, directory_id, registry, running_controller, stop } = process;
     let config = ControllerConfig {
         session_timeout: process_config.session_timeout,
-        voters: process_config.voters.iter().map(|voter| voter.id).collect(),
+        directory_id,
         cluster_id: process_config.cluster_id.clone(),
         ..ControllerConfig::new(process_config.node_id, process_config.metadata_log_dir.join(METADATA_LOG_DIR))
     };
-    if config.voters.len().is_multiple_of(2) {
+    let config = voters::with_quorum_config(config, &process_config);
+    if !config.initial_voters.is_empty() && config.initial_voters.len().is_multiple_of(2) {
         warn!(
-            voters = config.voters.len(),
+            voters = config.initial_voters.len(),
             "an even number of controllers tolerates no more failures than one controller fewer"
         );
     }
-    let controller = Controller::open(config, Rc::new(VoterTransport::new(&process_config))).await?;
+    let controller = Controller::open(config, Rc::new(VoterTransport::new(process_config.node_id))).await?;
     *running_controller.borrow_mut() = Some(controller.clone());
     let gauges = ControllerMetrics::new(&registry);
     let metrics_task = spawn(TaskPriority::Background, gauges.run(controller.clone(), process_config.node_id));
@@ -196,6 +210,10 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
         move_after.map(|after| spawn(TaskPriority::Background, api.clone().run_offline_reassignment_loop(after)));
     let impairment_task = spawn(TaskPriority::Background, api.clone().run_impaired_leader_loop());
     let defaults_task = spawn(TaskPriority::Background, api.clone().run_cluster_defaults_loop());
+    let quorum_tasks = [
+        spawn(TaskPriority::Foreground, api.clone().run_format_level_loop()),
+        spawn(TaskPriority::Background, api.clone().warn_about_founding_config()),
+    ];
     let result = match listen(&api) {
         Ok(accept_tasks) => {
             let result = match either(stop.wait(), controller.failed()).await {
@@ -209,6 +227,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
     };
     drop((metrics_task, rebalance_task, reassignment_task, defaults_task));
     drop(impairment_task);
+    drop(quorum_tasks);
     running_controller.borrow_mut().take();
     controller.shutdown().await;
     result
@@ -273,7 +292,8 @@ impl ControllerApi {
         match key {
             ApiKey::ApiVersions => {
                 decode_and_handle(&request, |_: ApiVersionsRequest| {
-                    ready(api_versions_response(SUPPORTED_APIS, ErrorCode::None))
+                    let api_keys = api_versions_response(SUPPORTED_APIS, ErrorCode::None).api_keys;
+                    ready(ApiVersionsResponse { api_keys, ..self.controller.image().describe_features(version) })
                 })
                 .await
             }
@@ -290,6 +310,13 @@ impl ControllerApi {
             ApiKey::RaftPreVote => self.handle_raft_message(&request, PeerMessage::PreVote).await,
             ApiKey::RaftInstallSnapshot => self.handle_raft_message(&request, PeerMessage::InstallSnapshot).await,
             ApiKey::RaftTransferLeader => self.handle_raft_message(&request, PeerMessage::TransferLeader).await,
+            ApiKey::RaftAnnounce => self.handle_raft_message(&request, PeerMessage::Announce).await,
+            ApiKey::DescribeCluster => {
+                decode_and_handle(&request, |body| ready(self.describe_cluster(&body, version))).await
+            }
+            ApiKey::AddRaftVoter => decode_and_handle(&request, |body| self.add_raft_voter(body)).await,
+            ApiKey::RemoveRaftVoter => decode_and_handle(&request, |body| self.remove_raft_voter(body)).await,
+            ApiKey::UpdateFeatures => decode_and_handle(&request, |body| self.update_features(body, version)).await,
             ApiKey::CreateTopics => decode_and_handle(&request, |body| self.create_topics(body)).await,
             ApiKey::DeleteTopics => decode_and_handle(&request, |body| self.delete_topics(body, version)).await,
             ApiKey::CreatePartitions => decode_and_handle(&request, |body| self.create_partitions(body)).await,

@@ -1,62 +1,82 @@
 //! The network transport for Raft messages between controllers. It treats message bodies as opaque bytes.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_config::BrokerConfig;
 use sakia_io::TaskPriority;
 use sakia_network::connection::{Request, Response};
-use sakia_network::peer::{PeerAddress, PeerClient, RawBody};
+use sakia_network::peer::{PeerAddress, PeerClient, RawBody, RpcError};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::ids::BrokerId;
 
 use super::{ControllerApi, respond};
-use crate::limits::PEER_MESSAGE_BYTES_MAX;
-use crate::{PeerError, PeerMessage, PeerResponseFuture, Peers};
+use crate::limits::{PEER_MESSAGE_BYTES_MAX, QUORUM_MEMBERS_MAX};
+use crate::{Endpoint, PeerError, PeerMessage, PeerResponseFuture, Peers};
 
-/// This controller's connections to the other voters.
-pub(super) struct VoterTransport(BTreeMap<BrokerId, VoterConnections>);
+/// The maximum number of cached connections. At the limit, all are dropped and reopened on demand.
+const CONNECTIONS_MAX: usize = 8 * QUORUM_MEMBERS_MAX;
 
-struct VoterConnections {
-    entries: Rc<PeerClient>,
+/// Selects one of the connections to a controller. Messages on different channels do not delay each other.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Channel {
+    Entries,
     /// Carries heartbeats and votes, so that appends that wait for the disk do not delay them.
-    control: Rc<PeerClient>,
-    snapshots: Rc<PeerClient>,
+    Control,
+    Snapshots,
+    Announcements,
+}
+
+type Connections = BTreeMap<(Endpoint, Channel), Rc<PeerClient>>;
+
+/// This controller's connections to the other controllers.
+pub(super) struct VoterTransport {
+    node_id: BrokerId,
+    connections: Rc<RefCell<Connections>>,
 }
 
 impl VoterTransport {
-    pub(super) fn new(config: &BrokerConfig) -> Self {
-        let others = config.voters.iter().filter(|voter| voter.id != config.node_id);
-        let connections = others.map(|voter| {
-            let address = PeerAddress {
-                host: voter.host.clone(),
-                port: voter.port,
-                client_id: format!("controller-{}", config.node_id),
-                max_response_bytes: PEER_MESSAGE_BYTES_MAX,
-            };
-            let peer = || Rc::new(PeerClient::new(address.clone(), TaskPriority::Foreground));
-            (voter.id, VoterConnections { entries: peer(), control: peer(), snapshots: peer() })
-        });
-        Self(connections.collect())
+    pub(super) fn new(node_id: BrokerId) -> Self {
+        Self { node_id, connections: Rc::default() }
+    }
+
+    fn connect(&self, to: &Endpoint) -> Rc<PeerClient> {
+        let address = PeerAddress {
+            host: to.host.clone(),
+            port: to.port,
+            client_id: format!("controller-{}", self.node_id),
+            max_response_bytes: PEER_MESSAGE_BYTES_MAX,
+        };
+        Rc::new(PeerClient::new(address, TaskPriority::Foreground))
     }
 }
 
 impl Peers for VoterTransport {
-    fn send(&self, voter: BrokerId, message: PeerMessage, body: Bytes, limit: Duration) -> PeerResponseFuture {
-        let connections = self.0.get(&voter).expect("messages are sent only to voters");
-        let (peer, key) = match message {
-            PeerMessage::AppendEntries => (&connections.entries, ApiKey::RaftAppendEntries),
-            PeerMessage::Heartbeat => (&connections.control, ApiKey::RaftAppendEntries),
-            PeerMessage::Vote => (&connections.control, ApiKey::RaftVote),
-            PeerMessage::PreVote => (&connections.control, ApiKey::RaftPreVote),
-            PeerMessage::TransferLeader => (&connections.control, ApiKey::RaftTransferLeader),
-            PeerMessage::InstallSnapshot => (&connections.snapshots, ApiKey::RaftInstallSnapshot),
+    fn send(&self, to: &Endpoint, message: PeerMessage, body: Bytes, limit: Duration) -> PeerResponseFuture {
+        let (channel, key) = match message {
+            PeerMessage::AppendEntries => (Channel::Entries, ApiKey::RaftAppendEntries),
+            PeerMessage::Heartbeat => (Channel::Control, ApiKey::RaftAppendEntries),
+            PeerMessage::Vote => (Channel::Control, ApiKey::RaftVote),
+            PeerMessage::PreVote => (Channel::Control, ApiKey::RaftPreVote),
+            PeerMessage::TransferLeader => (Channel::Control, ApiKey::RaftTransferLeader),
+            PeerMessage::InstallSnapshot => (Channel::Snapshots, ApiKey::RaftInstallSnapshot),
+            PeerMessage::Announce => (Channel::Announcements, ApiKey::RaftAnnounce),
         };
-        let peer = peer.clone();
+        let (connections, slot) = (self.connections.clone(), (to.clone(), channel));
+        if connections.borrow().len() >= CONNECTIONS_MAX {
+            connections.take();
+        }
+        let peer = connections.borrow_mut().entry(slot.clone()).or_insert_with(|| self.connect(to)).clone();
         Box::pin(async move {
             let response = peer.call_raw(key, body, limit).await;
+            // The senders of these messages pace themselves, so a new client replaces the reconnect backoff. A node
+            // that has lost its disk then hears from the leader before it founds a quorum of its own.
+            let is_paced = matches!(channel, Channel::Control | Channel::Announcements);
+            if is_paced && matches!(response, Err(RpcError::Unreachable { .. })) {
+                connections.borrow_mut().remove(&slot);
+            }
             response.map_err(|error| PeerError { reason: error.to_string() })
         })
     }

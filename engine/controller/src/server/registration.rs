@@ -11,8 +11,8 @@ use sakia_protocol::messages::unregister_broker::{UnregisterBrokerRequest, Unreg
 use tracing::{error, info, warn};
 
 use super::{ApiError, ControllerApi, propose_error, random_uuid};
-use crate::ProposeError;
 use crate::command::{BeginIncarnation, RegisterBroker, RemoveBroker};
+use crate::{CommandError, ProposeError};
 
 impl ControllerApi {
     pub(super) async fn register_broker(&self, body: BrokerRegistrationRequest) -> BrokerRegistrationResponse {
@@ -53,7 +53,11 @@ impl ControllerApi {
         }
         self.initialize_features().await.map_err(code)?;
         self.publish_cluster_defaults().await.map_err(code)?;
-        self.controller.register(command).await.map_err(code)
+        let registered = self.controller.register(command).await;
+        if let Err(ProposeError::Rejected(error @ CommandError::FormatLevelUnsupported { .. })) = &registered {
+            warn!("{error}");
+        }
+        registered.map_err(code)
     }
 
     pub(super) async fn unregister_broker(&self, body: UnregisterBrokerRequest) -> UnregisterBrokerResponse {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use sakia_controller::command::{CreateTopic, RegisterBroker, UnfenceBroker};
 use sakia_controller::{
-    Controller, ControllerConfig, OpenError, PeerError, PeerMessage, PeerResponseFuture, Peers, ProposeError,
+    Controller, ControllerConfig, Endpoint, OpenError, PeerError, PeerMessage, PeerResponseFuture, Peers, ProposeError,
 };
 use sakia_io::sim::{Client, Crash, Machine, World, run_seeds};
 use sakia_io::{Listener, Stream, TaskPriority, fs, sleep, spawn, timeout};
@@ -26,7 +26,8 @@ const SECOND: Duration = Duration::from_secs(1);
 const PORT: u16 = 9093;
 const METADATA_DIR: &str = "/data/meta";
 
-const MESSAGES: [PeerMessage; 6] = [
+const MESSAGES: [PeerMessage; 7] = [
+    PeerMessage::Announce,
     PeerMessage::AppendEntries,
     PeerMessage::Heartbeat,
     PeerMessage::Vote,
@@ -40,9 +41,10 @@ const MESSAGES: [PeerMessage; 6] = [
 struct TestPeers;
 
 impl Peers for TestPeers {
-    fn send(&self, voter: BrokerId, message: PeerMessage, body: Bytes, limit: Duration) -> PeerResponseFuture {
+    fn send(&self, to: &Endpoint, message: PeerMessage, body: Bytes, limit: Duration) -> PeerResponseFuture {
+        let host = to.host.clone();
         let request = async move {
-            let stream = Stream::connect(&name(voter.get()), PORT).await.ok()?;
+            let stream = Stream::connect(&host, PORT).await.ok()?;
             let kind = MESSAGES.iter().position(|known| *known == message)?;
             stream.send_all(vec![head(kind), head(body.len()), body]).await.ok()?;
             read(&stream, &mut BytesMut::new()).await
@@ -205,8 +207,10 @@ struct Quorum {
 }
 
 fn config(node: i32) -> ControllerConfig {
+    let endpoint = |node| Endpoint { listener: "CONTROLLER".to_owned(), host: name(node), port: PORT };
     ControllerConfig {
-        voters: [3, 4, 5].map(BrokerId::new).to_vec(),
+        initial_voters: [3, 4, 5].map(|node| (BrokerId::new(node), endpoint(node))).into(),
+        endpoint: endpoint(node),
         session_timeout: Duration::from_secs(3600),
         segment_bytes: 256 * 1024,
         entries_per_snapshot: 100,
@@ -412,11 +416,11 @@ fn wiped_controller_cannot_elect_node_missing_committed_entries() {
 }
 
 #[test]
-fn changed_voter_set_is_rejected() {
+fn changed_voter_list_is_rejected_at_format_level_1() {
     let world = World::new(8);
     let machine = world.machine(&name(3));
     let opened = world.block_on(&machine, 10 * SECOND, async {
-        let alone = ControllerConfig { voters: vec![BrokerId::new(3)], ..config(3) };
+        let alone = ControllerConfig { initial_voters: [(BrokerId::new(3), config(3).endpoint)].into(), ..config(3) };
         let controller = Controller::open(alone, Rc::new(TestPeers)).await.unwrap();
         controller.wait_active().await;
         controller.shutdown().await;

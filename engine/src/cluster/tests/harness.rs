@@ -153,8 +153,13 @@ impl Cluster {
         let (config, ended) = (self.config(&own), stop.clone());
         let main: ShardMain = Box::new(move || {
             let opened = Rc::default();
-            let process =
-                ControllerProcess { config, registry: Registry::new(), running_controller: opened, stop: ended };
+            let process = ControllerProcess {
+                config,
+                directory_id: sakia_protocol::ids::Uuid::from_bytes([3; 16]),
+                registry: Registry::new(),
+                running_controller: opened,
+                stop: ended,
+            };
             Box::pin(async move { controller::run(process).await.expect("the controller runs") })
         });
         let spec = ShardSpec { name: "control".to_owned(), cpu: None };

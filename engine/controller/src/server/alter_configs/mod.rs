@@ -150,7 +150,10 @@ fn plan(
             Ok(SetConfigs { resource: ConfigResource::Group(name.clone()), changes })
         }
         Some(ResourceType::Broker) => {
-            let is_controller = |id| id == defaults.node_id || defaults.voters.iter().any(|voter| voter.id == id);
+            let is_controller = |id| {
+                let is_configured = defaults.quorum.voters.iter().any(|voter| voter.id == id);
+                id == defaults.node_id || is_configured || image.voters.contains_key(&id)
+            };
             nodes::plan(image, is_controller, resource, other_keys)
         }
         Some(ResourceType::ClientMetrics) => {

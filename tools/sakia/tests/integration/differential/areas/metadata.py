@@ -22,6 +22,7 @@ masked(
     ),
 )
 
+area.deliberate("voter-directories", "DescribeQuorum", "topics.partitions.current_voters.replica_directory_id")
 area.deliberate("auto-creation-waits", "Metadata", "topics.error_code", "metadata_creates_topics", kafka=3, sakia=0)
 area.deliberate("auto-creation-fails", "Metadata", "topics.error_code", "colliding name", kafka=3, sakia=17)
 area.deliberate("no-name-and-no-id", "Metadata", "(topics.)?error_code", r"\(v1[23]\)", kafka=-1, sakia=42)

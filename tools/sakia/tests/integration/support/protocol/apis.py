@@ -165,6 +165,9 @@ _DEFINITIONS = [
      " epoch:i32 end:i64 voters:[id:i32 directory:uuid@2- end:i64 fetched:i64@1- caught_up:i64@1-]"
      " observers:[id:i32 directory:uuid@2- end:i64 fetched:i64@1- caught_up:i64@1-]]] nodes:[id:i32"
      " listeners:[name:str host:str port:u16]]@2-"),
+    (57, "UpdateFeatures", 0,
+     "timeout:i32=5000 updates:[feature:str level:i16 downgrade:bool@-0 type:i8=1@1-] validate_only:bool@1-",
+     "throttle:i32 error:i16 message:str? results:[feature:str error:i16 message:str?]@-1"),
     (60, "DescribeCluster", 0,
      "operations:bool endpoint_type:i8=1@1- fenced:bool@2-",
      "throttle:i32 error:i16 message:str? endpoint_type:i8@1- cluster:str controller:i32 brokers:[id:i32 host:str"
@@ -202,6 +205,12 @@ _DEFINITIONS = [
      "throttle:i32 topics:[error:i16 name:str? id:uuid internal:bool partitions:[error:i16 index:i32 leader:i32"
      " leader_epoch:i32 replicas:[i32] isr:[i32] eligible:[i32]? last_known:[i32]? offline:[i32]] operations:i32]"
      " cursor:i8"),
+    (80, "AddRaftVoter", 0,
+     "cluster:str? timeout:i32=5000 id:i32 directory:uuid listeners:[name:str host:str port:u16] committed:bool@1-",
+     "throttle:i32 error:i16 message:str?"),
+    (81, "RemoveRaftVoter", 0,
+     "cluster:str? id:i32 directory:uuid",
+     "throttle:i32 error:i16 message:str?"),
 ]
 # fmt: on
 

@@ -1,14 +1,14 @@
-//! Tracks the directory ID of each voter, to detect a voter that has lost its disk.
+//! Tracks the storage ID of each initial voter, to detect a voter that has lost its disk.
 //!
 //! A voter with a new directory has forgotten its votes and the entries that it acknowledged. Every message between
-//! controllers carries the sender's directory IDs, and `voters` rejects messages from an unknown directory. `voting`
-//! admits a new directory once the quorum no longer depends on the old one, and the admission spreads with later
-//! messages.
+//! controllers carries the storage IDs that the sender knows, and `voters` rejects messages from an unknown one.
+//! `voting` admits a new directory once the quorum no longer depends on the old one, and the admission spreads with
+//! later messages. From format level 2, the leader copies the IDs into the membership, which then takes precedence.
 //!
 //! ```text
-//! known-voters   text: version, this directory's ID, then one `node.id admission directory-id` line per voter
+//! known-voters   text: version, this node's storage ID, then one `node.id admission storage-id` line per voter
 //! ```
-//! Directory IDs learned from a message are persisted before the message is processed, so they survive a restart.
+//! Storage IDs learned from a message are persisted before the message is processed, so they survive a restart.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -26,10 +26,12 @@ const FILE: &str = "known-voters";
 const VERSION: &str = "0";
 
 /// A random ID that is generated when a metadata directory is first used.
+///
+/// It is stored with the log, so it changes whenever the log is lost, even if `meta.properties` survives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct DirectoryId(u128);
+pub(crate) struct StorageId(pub(super) u128);
 
-impl fmt::Display for DirectoryId {
+impl fmt::Display for StorageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)
     }
@@ -40,7 +42,7 @@ struct VoterDirectory {
     /// The number of times that the voter's directory has been replaced.
     admission: u32,
     #[serde(rename = "folder")]
-    directory: DirectoryId,
+    directory: StorageId,
 }
 
 /// The known directory of each voter. This type is serialized in peer messages, including its field names.
@@ -48,7 +50,7 @@ struct VoterDirectory {
 pub(crate) struct VoterDirectories(BTreeMap<i32, VoterDirectory>);
 
 impl VoterDirectories {
-    fn get(&self, voter: BrokerId) -> Option<DirectoryId> {
+    fn get(&self, voter: BrokerId) -> Option<StorageId> {
         self.0.get(&voter.get()).map(|known| known.directory)
     }
 
@@ -62,12 +64,12 @@ impl VoterDirectories {
         }
     }
 
-    fn admit(&mut self, voter: BrokerId, directory: DirectoryId) {
+    fn admit(&mut self, voter: BrokerId, directory: StorageId) {
         let admission = self.0.get(&voter.get()).map_or(0, |known| known.admission.saturating_add(1));
         self.0.insert(voter.get(), VoterDirectory { admission, directory });
     }
 
-    fn write(&self, own: DirectoryId) -> String {
+    fn write(&self, own: StorageId) -> String {
         let mut text = format!("{VERSION}\n{own}\n");
         for (voter, VoterDirectory { admission, directory }) in &self.0 {
             writeln!(text, "{voter} {admission} {directory}").expect("writing to a String cannot fail");
@@ -75,8 +77,8 @@ impl VoterDirectories {
         text
     }
 
-    fn read(text: &str) -> Option<(DirectoryId, Self)> {
-        let directory = |text: &str| u128::from_str_radix(text, 16).ok().map(DirectoryId);
+    fn read(text: &str) -> Option<(StorageId, Self)> {
+        let directory = |text: &str| u128::from_str_radix(text, 16).ok().map(StorageId);
         let mut lines = text.lines();
         lines.next().filter(|version| *version == VERSION)?;
         let own = directory(lines.next()?)?;
@@ -91,17 +93,17 @@ impl VoterDirectories {
     }
 }
 
-/// This node's persistent record of the voters' directory IDs.
+/// This node's persistent record of the voters' storage IDs.
 pub(crate) struct VoterDirectoryStore {
     file: PathBuf,
     local_id: BrokerId,
-    own: DirectoryId,
+    own: StorageId,
     known: RefCell<VoterDirectories>,
     saved: Mutex<VoterDirectories>,
 }
 
 impl VoterDirectoryStore {
-    /// Loads the `known-voters` file in `dir`, or creates it with a new directory ID.
+    /// Loads the `known-voters` file in `dir`, or creates it with a new storage ID.
     pub(crate) async fn open(dir: &Path, local_id: BrokerId) -> io::Result<Self> {
         let file = dir.join(FILE);
         let (own, saved) = match fs::read_file(&file).await {
@@ -110,7 +112,7 @@ impl VoterDirectoryStore {
                 read.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, format!("failed to parse {FILE}")))?
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                (DirectoryId(u128::from_be_bytes(random_bytes())), VoterDirectories::default())
+                (StorageId(u128::from_be_bytes(random_bytes())), VoterDirectories::default())
             }
             Err(error) => return Err(error),
         };
@@ -124,7 +126,7 @@ impl VoterDirectoryStore {
         Ok(store)
     }
 
-    pub(crate) fn own(&self) -> DirectoryId {
+    pub(crate) fn own(&self) -> StorageId {
         self.own
     }
 
@@ -132,14 +134,19 @@ impl VoterDirectoryStore {
         self.known.borrow().clone()
     }
 
-    /// Returns whether the other voters know this node by a different directory ID.
+    /// Returns the storage ID that is admitted for `voter`.
+    pub(crate) fn get(&self, voter: BrokerId) -> Option<StorageId> {
+        self.known.borrow().get(voter)
+    }
+
+    /// Returns whether the other voters know this node by a different storage ID.
     pub(crate) fn is_replaced(&self) -> bool {
         !self.is_known(self.local_id, self.own)
     }
 
     /// Returns whether `directory` is the admitted directory of `voter`.
-    pub(crate) fn is_known(&self, voter: BrokerId, directory: DirectoryId) -> bool {
-        self.known.borrow().get(voter) == Some(directory)
+    pub(crate) fn is_known(&self, voter: BrokerId, directory: StorageId) -> bool {
+        self.get(voter) == Some(directory)
     }
 
     pub(crate) async fn merge(&self, received: &VoterDirectories) -> io::Result<()> {
@@ -147,7 +154,7 @@ impl VoterDirectoryStore {
         self.save().await
     }
 
-    pub(crate) async fn admit(&self, voter: BrokerId, directory: DirectoryId) -> io::Result<()> {
+    pub(crate) async fn admit(&self, voter: BrokerId, directory: StorageId) -> io::Result<()> {
         self.known.borrow_mut().admit(voter, directory);
         self.save().await
     }
@@ -170,7 +177,7 @@ mod tests {
 
     fn directories(entries: &[(i32, u32, u128)]) -> VoterDirectories {
         let entry = |(voter, admission, directory): &(i32, u32, u128)| {
-            (*voter, VoterDirectory { admission: *admission, directory: DirectoryId(*directory) })
+            (*voter, VoterDirectory { admission: *admission, directory: StorageId(*directory) })
         };
         VoterDirectories(entries.iter().map(entry).collect())
     }
@@ -181,20 +188,20 @@ mod tests {
         known.merge(&directories(&[(3, 0, 31), (4, 0, 40), (5, 0, 50)]));
         assert_eq!(known, directories(&[(3, 0, 30), (4, 1, 41), (5, 0, 50)]));
         known.merge(&directories(&[(3, 1, 31)]));
-        assert_eq!(known.get(BrokerId::new(3)), Some(DirectoryId(31)));
-        known.admit(BrokerId::new(3), DirectoryId(32));
+        assert_eq!(known.get(BrokerId::new(3)), Some(StorageId(31)));
+        known.admit(BrokerId::new(3), StorageId(32));
         assert_eq!(known, directories(&[(3, 2, 32), (4, 1, 41), (5, 0, 50)]));
     }
 
     #[test]
     fn file_round_trips_and_corrupt_file_is_rejected() {
         let known = directories(&[(3, 0, 30), (4, 1, u128::MAX)]);
-        let text = known.write(DirectoryId(7));
+        let text = known.write(StorageId(7));
         assert_eq!(
             text,
             "0\n00000000000000000000000000000007\n3 0 0000000000000000000000000000001e\n4 1 ffffffffffffffffffffffffffffffff\n"
         );
-        assert_eq!(VoterDirectories::read(&text), Some((DirectoryId(7), known)));
+        assert_eq!(VoterDirectories::read(&text), Some((StorageId(7), known)));
         for corrupt in ["", "1\n7\n", "0\n", "0\nx\n", "0\n7\n3 0\n", "0\n7\nx 0 1\n"] {
             assert_eq!(VoterDirectories::read(corrupt), None, "{corrupt:?}");
         }

@@ -1,0 +1,264 @@
+//! Founds a quorum, or announces this node to the leader of an existing one.
+//!
+//! Any controller responds to an announcement with its cluster ID and the addresses that it knows, so one reachable
+//! controller is enough to find the leader. The leader also records the announcement, and `changes` acts on it.
+//!
+//! A node announces itself only while it needs something from the leader. Voters of a cluster at format level 1 have no
+//! such need, so they never send this message to each other once their log has a cluster ID.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use sakia_io::sync::select::either;
+use sakia_io::{now, sleep};
+use sakia_metadata::feature::FormatLevel;
+use sakia_protocol::ids::BrokerId;
+use serde::{Deserialize, Serialize};
+use tracing::{debug, info, warn};
+
+use super::member::{Endpoint, Member, Members};
+use super::plan::Applicant;
+use super::voters::{decode, encode};
+use crate::controller::Controller;
+use crate::limits::{
+    ANNOUNCE_INTERVAL, ANNOUNCE_TIMEOUT, LEADER_SEARCH_WARNING_DELAY, QUORUM_MEMBERS_MAX, TEXT_BYTES_MAX,
+};
+use crate::node_types::ProposeError;
+use crate::peers::{PeerDecodeError, PeerMessage};
+use crate::raft_types::raft_id;
+
+/// A controller's description of itself. The field names are part of the wire format, as are those of the response.
+#[derive(Serialize, Deserialize)]
+struct Announcement {
+    node: i32,
+    /// The sender's cluster ID, or empty if it has none yet.
+    cluster: String,
+    /// The highest format level that the sender supports.
+    max_level: i16,
+    member: Member,
+    wants_vote: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct AnnouncementResponse {
+    cluster: String,
+    /// The endpoints of the voters, starting with the leader's if it is known.
+    voters: Vec<Endpoint>,
+    /// `None` unless the responder is the active controller.
+    status: Option<MemberStatus>,
+}
+
+/// What the announcing node is to the quorum.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+enum MemberStatus {
+    Voter,
+    Observer,
+    /// A voter has the same node ID and another storage ID, usually because the node has lost its disk.
+    Displaced,
+    Rejected(String),
+}
+
+/// The state of the announcement loop.
+struct Announcer {
+    wants_vote: bool,
+    /// The voters in the last response, which may be more recent than this node's log.
+    reported_voters: Vec<Endpoint>,
+    logged_status: Option<MemberStatus>,
+    logged_foreign_cluster: bool,
+}
+
+impl Controller {
+    /// Returns the entry that this node should have in the membership.
+    pub(super) fn own_member(&self) -> Member {
+        let config = &self.0.config;
+        Member::new(self.0.voters.directories.own(), config.directory_id, config.endpoint.clone())
+    }
+
+    /// Founds a quorum if this node is meant to, and then keeps the leader informed about this node.
+    pub(crate) async fn run_announcement_loop(self) {
+        let mut announcer = Announcer {
+            wants_vote: self.0.config.auto_join,
+            reported_voters: Vec::new(),
+            logged_status: None,
+            logged_foreign_cluster: false,
+        };
+        if self.0.voters.is_founding() {
+            self.found_quorum(&mut announcer).await;
+        }
+        let mut warn_at = Some(now() + LEADER_SEARCH_WARNING_DELAY);
+        loop {
+            if self.0.raft.is_leader() {
+                (announcer.wants_vote, warn_at) = (false, None);
+            } else if self.should_announce(announcer.wants_vote) {
+                match self.announce(&mut announcer).await {
+                    Some(status) => {
+                        warn_at = None;
+                        self.on_status(&mut announcer, status);
+                    }
+                    None if self.leader().is_none() && warn_at.take_if(|at| *at <= now()).is_some() => warn!(
+                        "found no active controller; still trying. Check controller.quorum.bootstrap.servers. To \
+                         create a new cluster, list its first controllers in controller.quorum.voters"
+                    ),
+                    None => {}
+                }
+            }
+            sleep(ANNOUNCE_INTERVAL).await;
+        }
+    }
+
+    /// Initializes an empty log with the initial voters, unless a cluster turns out to exist already.
+    async fn found_quorum(&self, announcer: &mut Announcer) {
+        let (config, voters) = (&self.0.config, &self.0.voters);
+        let search = async {
+            // A sole voter has nobody to ask. If a quorum counts on this node, its leader makes contact.
+            sleep(config.founding_delay).await;
+            self.announce(announcer).await;
+        };
+        either(search, voters.wait_until_founded()).await;
+        match voters.reported_cluster_id() {
+            Some(cluster_id) => info!(cluster_id, "the metadata log is empty; joining the existing cluster"),
+            None => {
+                let members: BTreeMap<_, _> =
+                    config.initial_voters.keys().map(|id| (raft_id(*id), Member::default())).collect();
+                info!(voters = ?members.keys(), "the metadata log is empty; founding a new controller quorum");
+                if let Err(error) = self.0.raft.initialize(members).await {
+                    warn!(%error, "failed to initialize the controller quorum");
+                }
+                self.update_candidacy().await;
+            }
+        }
+        voters.end_founding();
+    }
+
+    fn should_announce(&self, wants_vote: bool) -> bool {
+        let (image, voters) = (self.image(), &self.0.voters);
+        let membership = voters.membership();
+        let recorded = membership.get_node(&raft_id(self.0.config.node_id));
+        if image.format_level() == FormatLevel::V1 && !image.cluster_id.is_empty() {
+            // A joining node passes through this level as it replays the log, and its leader may fail meanwhile.
+            return !voters.has_leader_contact() && (!self.is_voter() || membership.voter_ids().count() == 1);
+        }
+        wants_vote || !voters.has_leader_contact() || recorded != Some(&self.own_member())
+    }
+
+    /// Sends an announcement to one controller after another, until the leader responds or none is left.
+    async fn announce(&self, announcer: &mut Announcer) -> Option<MemberStatus> {
+        let (config, voters) = (&self.0.config, &self.0.voters);
+        let cluster = self.image().cluster_id.clone();
+        let request = encode(&Announcement {
+            node: config.node_id.get(),
+            cluster: cluster.clone(),
+            max_level: FormatLevel::LATEST.number(),
+            member: self.own_member(),
+            wants_vote: announcer.wants_vote,
+        });
+        let configured = config.initial_voters.values().chain(&config.bootstrap_servers).cloned();
+        let known = voters.leader_endpoint().into_iter().chain(announcer.reported_voters.clone());
+        let mut queue: VecDeque<Endpoint> = known.chain(self.voter_endpoints()).chain(configured).collect();
+        let mut tried = BTreeSet::from([config.endpoint.clone()]);
+        while let Some(endpoint) = queue.pop_front().filter(|_| tried.len() <= 2 * QUORUM_MEMBERS_MAX) {
+            if !tried.insert(endpoint.clone()) {
+                continue;
+            }
+            let sent = voters.peers.send(&endpoint, PeerMessage::Announce, request.clone(), ANNOUNCE_TIMEOUT).await;
+            let Some(response) = sent.ok().and_then(|bytes| decode::<AnnouncementResponse>(&bytes).ok()) else {
+                debug!(%endpoint, "a controller did not respond to an announcement");
+                continue;
+            };
+            if response.cluster.is_empty() {
+                continue;
+            }
+            if !cluster.is_empty() && response.cluster != cluster {
+                if !std::mem::replace(&mut announcer.logged_foreign_cluster, true) {
+                    warn!(%endpoint, cluster_id = response.cluster, "ignoring a controller of another cluster");
+                }
+                continue;
+            }
+            voters.on_cluster_reported(&response.cluster);
+            response.voters.iter().rev().for_each(|voter| queue.push_front(voter.clone()));
+            announcer.reported_voters = response.voters;
+            if response.status.is_some() {
+                return response.status;
+            }
+        }
+        None
+    }
+
+    fn on_status(&self, announcer: &mut Announcer, status: MemberStatus) {
+        match status {
+            // A voter that an operator removes later stays an observer until it restarts.
+            MemberStatus::Voter => announcer.wants_vote = false,
+            MemberStatus::Displaced => announcer.wants_vote |= self.0.config.is_static_voter,
+            MemberStatus::Observer | MemberStatus::Rejected(_) => {}
+        }
+        if announcer.logged_status.replace(status.clone()).as_ref() == Some(&status) {
+            return;
+        }
+        let (node, directory_id) = (self.0.config.node_id, self.0.config.directory_id);
+        match status {
+            MemberStatus::Voter => info!(%node, %directory_id, "this controller is a voter"),
+            MemberStatus::Observer if announcer.wants_vote => {
+                info!(%node, %directory_id, "this controller becomes a voter once it has caught up");
+            }
+            MemberStatus::Observer => info!(
+                %node, %directory_id,
+                "this controller is an observer; `sakia cluster quorum add` makes it a voter"
+            ),
+            MemberStatus::Displaced if announcer.wants_vote => warn!(
+                %node, %directory_id,
+                "a voter has this node.id and another metadata log; replacing it once it is unreachable"
+            ),
+            MemberStatus::Displaced => warn!(
+                %node, %directory_id,
+                "a voter has this node.id and another metadata log. If its disk was lost, run `sakia cluster quorum \
+                 remove` and then `sakia cluster quorum add`"
+            ),
+            MemberStatus::Rejected(reason) => warn!(%node, "cannot join the controller quorum: {reason}"),
+        }
+    }
+
+    /// Returns the endpoints of the voters, starting with the leader's.
+    fn voter_endpoints(&self) -> Vec<Endpoint> {
+        let (leader, mut voters) = (self.leader(), Vec::from_iter(self.members().voters));
+        voters.sort_by_key(|id| Some(*id) != leader);
+        voters.into_iter().filter_map(|id| self.0.voters.endpoint(id)).collect()
+    }
+
+    pub(super) fn handle_announcement(&self, body: &[u8]) -> Result<Bytes, PeerDecodeError> {
+        let request: Announcement = decode(body)?;
+        let cluster = self.image().cluster_id.clone();
+        let is_own_cluster = request.cluster.is_empty() || request.cluster == cluster;
+        let status = if is_own_cluster { self.accept(request) } else { None };
+        Ok(encode(&AnnouncementResponse { cluster, voters: self.voter_endpoints(), status }))
+    }
+
+    fn accept(&self, request: Announcement) -> Option<MemberStatus> {
+        let Announcement { node, max_level, member, wants_vote, .. } = request;
+        let is_valid = |endpoint: &Endpoint| endpoint.host.len() + endpoint.listener.len() <= TEXT_BYTES_MAX;
+        let id = BrokerId::from_wire(node).filter(|_| member.storage.is_some())?;
+        member.endpoint.as_ref().filter(|endpoint| is_valid(endpoint))?;
+        let Members { voters, all } = self.members();
+        let status = match all.get(&id).filter(|_| voters.contains(&id)) {
+            Some(voter) if voter.storage.is_none() || voter.storage == member.storage => MemberStatus::Voter,
+            Some(_) => MemberStatus::Displaced,
+            None => MemberStatus::Observer,
+        };
+        let level = self.image().format_level().number();
+        match self.check_may_change_membership() {
+            Ok(()) if max_level < level => {
+                Some(MemberStatus::Rejected(format!("the cluster uses sakia.version={level}; upgrade this controller")))
+            }
+            Ok(()) if !all.contains_key(&id) && all.len() >= QUORUM_MEMBERS_MAX => {
+                Some(MemberStatus::Rejected(format!("the quorum already has {QUORUM_MEMBERS_MAX} members")))
+            }
+            Ok(()) => {
+                let wants_vote = wants_vote && status != MemberStatus::Voter;
+                self.0.applicants.borrow_mut().insert(id, Applicant { member, wants_vote });
+                Some(status)
+            }
+            Err(ProposeError::Rejected(_)) if status == MemberStatus::Voter => Some(status),
+            Err(ProposeError::Rejected(error)) => Some(MemberStatus::Rejected(error.to_string())),
+            Err(_) => None,
+        }
+    }
+}

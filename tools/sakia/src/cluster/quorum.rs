@@ -1,0 +1,131 @@
+//! `sakia cluster quorum`: shows the controller quorum, and adds and removes voters (KIP-853).
+
+use clap::Subcommand;
+use sakia_client::{Client, check};
+use sakia_protocol::ids::Uuid;
+use sakia_protocol::messages::add_raft_voter::{AddRaftVoterRequest, VoterListener};
+use sakia_protocol::messages::describe_quorum::{
+    DescribeQuorumRequest, Listener, PartitionData, PartitionResult, ReplicaState, TopicData,
+};
+use sakia_protocol::messages::remove_raft_voter::RemoveRaftVoterRequest;
+use serde_json::{Value, json};
+
+use crate::ConnectionArgs;
+use crate::error::CliError;
+use crate::output::{or_none, print, row, table};
+
+/// How long the controller may take to add a voter.
+const ADD_TIMEOUT_MS: i32 = 8_000;
+
+/// Subcommands of `sakia cluster quorum`.
+#[derive(Subcommand)]
+pub(crate) enum QuorumCommand {
+    /// Show the voters and observers, and how far each is behind the leader
+    Describe {
+        #[command(flatten)]
+        connection: ConnectionArgs,
+    },
+    /// Make a controller that runs as an observer a voter
+    Add {
+        /// The controller's node.id
+        id: i32,
+        #[command(flatten)]
+        connection: ConnectionArgs,
+    },
+    /// Remove a controller from the voters
+    Remove {
+        /// The controller's node.id
+        id: i32,
+        #[command(flatten)]
+        connection: ConnectionArgs,
+    },
+}
+
+pub(super) fn run(command: &QuorumCommand) -> Result<(), CliError> {
+    let (QuorumCommand::Describe { connection }
+    | QuorumCommand::Add { connection, .. }
+    | QuorumCommand::Remove { connection, .. }) = command;
+    let mut client = connection.connect()?;
+    let quorum = Quorum::describe(&mut client)?;
+    let (id, outcome) = match *command {
+        QuorumCommand::Describe { .. } => return quorum.print(connection),
+        QuorumCommand::Add { id, .. } => (id, add(&mut client, &quorum, id).map(|()| "is now a voter")?),
+        QuorumCommand::Remove { id, .. } => (id, remove(&mut client, &quorum, id).map(|()| "is no longer a voter")?),
+    };
+    let value = json!({ "id": id, "voter": matches!(command, QuorumCommand::Add { .. }) });
+    print(connection.output.format(), &value, || format!("controller {id} {outcome}\n"))
+}
+
+fn add(client: &mut Client, quorum: &Quorum, id: i32) -> Result<(), CliError> {
+    let mut replicas = quorum.state.observers.iter().chain(&quorum.state.current_voters);
+    let (Some(replica), Some(listener)) = (replicas.find(|it| it.replica_id == id), quorum.listener(id)) else {
+        return Err(CliError::failed(format!(
+            "controller {id} is not an observer; start it with controller.quorum.bootstrap.servers set to the voters"
+        )));
+    };
+    let response = client.call(&AddRaftVoterRequest {
+        timeout_ms: ADD_TIMEOUT_MS,
+        voter_id: id,
+        voter_directory_id: replica.replica_directory_id,
+        listeners: vec![VoterListener {
+            name: listener.name.clone(),
+            host: listener.host.clone(),
+            port: listener.port,
+        }],
+        ..Default::default()
+    })?;
+    Ok(check(response.error_code, &format!("controller {id}"), response.error_message.as_deref())?)
+}
+
+fn remove(client: &mut Client, quorum: &Quorum, id: i32) -> Result<(), CliError> {
+    let voter = quorum.state.current_voters.iter().find(|it| it.replica_id == id);
+    let voter = voter.ok_or_else(|| CliError::failed(format!("controller {id} is not a voter")))?;
+    let request =
+        RemoveRaftVoterRequest { cluster_id: None, voter_id: id, voter_directory_id: voter.replica_directory_id };
+    let response = client.call(&request)?;
+    Ok(check(response.error_code, &format!("controller {id}"), response.error_message.as_deref())?)
+}
+
+/// The active controller's view of the quorum.
+struct Quorum {
+    state: PartitionResult,
+    /// The listener of each controller. Brokers have none.
+    listeners: Vec<(i32, Listener)>,
+}
+
+impl Quorum {
+    fn describe(client: &mut Client) -> Result<Self, CliError> {
+        let partitions = vec![PartitionData { partition_index: 0 }];
+        let topics = vec![TopicData { topic_name: "__cluster_metadata".to_owned(), partitions }];
+        let response = client.call(&DescribeQuorumRequest { topics })?;
+        check(response.error_code, "controller quorum", response.error_message.as_deref())?;
+        let state = response.topics.into_iter().flat_map(|topic| topic.partitions).next().unwrap_or_default();
+        check(state.error_code, "controller quorum", state.error_message.as_deref())?;
+        let nodes = response.nodes.into_iter();
+        let listeners = nodes.filter_map(|node| Some((node.node_id, node.listeners.into_iter().next()?))).collect();
+        Ok(Self { state, listeners })
+    }
+
+    fn listener(&self, id: i32) -> Option<&Listener> {
+        self.listeners.iter().find(|(node, _)| *node == id).map(|(_, listener)| listener)
+    }
+
+    fn print(&self, connection: &ConnectionArgs) -> Result<(), CliError> {
+        let PartitionResult { leader_id, leader_epoch, high_watermark, current_voters, observers, .. } = &self.state;
+        let voters = current_voters.iter().map(|it| (it, if it.replica_id == *leader_id { "leader" } else { "voter" }));
+        let role = |it: &ReplicaState| if self.listener(it.replica_id).is_some() { "observer" } else { "broker" };
+        let (mut rows, mut nodes) =
+            (vec![row([&"node", &"role", &"address", &"directory", &"lag"])], Vec::<Value>::new());
+        for (replica, role) in voters.chain(observers.iter().map(|it| (it, role(it)))) {
+            let id = replica.replica_id;
+            let address = self.listener(id).map(|listener| format!("{}:{}", listener.host, listener.port));
+            let directory = Some(replica.replica_directory_id).filter(|id| *id != Uuid::ZERO).map(|id| id.to_string());
+            let lag = (replica.log_end_offset >= 0).then(|| (high_watermark - replica.log_end_offset).max(0));
+            rows.push(row([&id, &role, &or_none(address.as_deref()), &or_none(directory.as_deref()), &or_none(lag)]));
+            nodes.push(json!({ "id": id, "role": role, "address": address, "directory_id": directory, "lag": lag }));
+        }
+        let value =
+            json!({ "leader": leader_id, "epoch": leader_epoch, "high_watermark": high_watermark, "nodes": nodes });
+        print(connection.output.format(), &value, || table(&rows))
+    }
+}
