@@ -385,7 +385,12 @@ impl<'a> ConfigDescriber<'a> {
                 source,
             }));
         }
-        synonyms.extend(keys.iter().filter(|key| !key.default.is_empty()).map(|key| ConfigSynonym {
+        // Only the dynamic lists and strings have an empty default in Kafka. For other keys it stands for none.
+        let has_default = |key: &&ConfigKey| {
+            let is_text = matches!(key.config_type, ConfigType::List | ConfigType::String);
+            !key.default.is_empty() || (is_text && key.update_mode != UpdateMode::ReadOnly)
+        };
+        synonyms.extend(keys.into_iter().filter(has_default).map(|key| ConfigSynonym {
             name: key.name.into(),
             value: Some(key.default.to_owned()),
             source: ConfigSource::Default,
@@ -401,7 +406,7 @@ fn keys_for_setting(name: &str) -> Vec<&'static ConfigKey> {
         Effect::Synonym { of, scale } if scale != 1 || (of == name && of == "log.flush.interval.ms") => of,
         _ => key.name,
     };
-    let Some(wanted) = find_key(BROKER_KEYS, name).map(setting) else { return Vec::new() };
+    let Some(wanted) = find_key(BROKER_KEYS, name).map(setting) else { return Vec::from_iter(find_broker_key(name)) };
     BROKER_KEYS.iter().filter(|key| setting(key) == wanted).collect()
 }
 
@@ -514,7 +519,11 @@ mod tests {
              log.retention.hours=1 StaticBroker, log.retention.hours=168 Default"
         );
         assert_eq!(summary(&cluster, "log.retention.ms"), "02 DynamicDefault, log.retention.ms=02 DynamicDefault");
-        assert_eq!(summary(&broker, "num.io.threads"), "4 DynamicDefault, num.io.threads=4 DynamicDefault");
+        assert_eq!(
+            summary(&broker, "num.io.threads"),
+            "4 DynamicDefault, num.io.threads=4 DynamicDefault, num.io.threads=8 Default"
+        );
+        assert_eq!(summary(&broker, "cordoned.log.dirs"), " Default, cordoned.log.dirs= Default");
         assert_eq!(summary(&cluster, "plugin.key"), "null DynamicDefault, plugin.key=null DynamicDefault");
         let flags = |name: &str| {
             broker.iter().filter(|it| it.name == name).map(|it| (it.is_read_only, it.is_sensitive)).collect::<Vec<_>>()

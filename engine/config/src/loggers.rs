@@ -1,7 +1,8 @@
 //! The log levels of a process, which Kafka exposes as the `BROKER_LOGGER` resource (KIP-412).
 //!
 //! A logger is `root` or a prefix of Rust module paths. A module logs at the level of the longest prefix that has one.
-//! As in Kafka, changes last until the process exits.
+//! Names have `.` in place of `::`, because Kafka's tools reject colons, but a request may use either. As in Kafka,
+//! changes last until the process exits.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -23,19 +24,19 @@ const MODULES: &[&str] = &[
     "openraft",
     "sakia",
     "sakia_controller",
-    "sakia_controller::server",
+    "sakia_controller.server",
     "sakia_engine",
-    "sakia_engine::api",
-    "sakia_engine::cluster",
-    "sakia_engine::coordinators",
-    "sakia_engine::fetch_session",
-    "sakia_engine::partition",
-    "sakia_engine::remote_wal",
-    "sakia_engine::replica_fetcher",
-    "sakia_engine::replica_manager",
-    "sakia_engine::replica_manager::cleaner",
-    "sakia_engine::server",
-    "sakia_engine::tiered_storage",
+    "sakia_engine.api",
+    "sakia_engine.cluster",
+    "sakia_engine.coordinators",
+    "sakia_engine.fetch_session",
+    "sakia_engine.partition",
+    "sakia_engine.remote_wal",
+    "sakia_engine.replica_fetcher",
+    "sakia_engine.replica_manager",
+    "sakia_engine.replica_manager.cleaner",
+    "sakia_engine.server",
+    "sakia_engine.tiered_storage",
     "sakia_io",
     "sakia_log",
     "sakia_network",
@@ -94,9 +95,10 @@ impl Loggers {
         let (mut levels, mut other_directives) = (BTreeMap::new(), Vec::new());
         for directive in filter.split(',').map(str::trim).filter(|directive| !directive.is_empty()) {
             let (name, level) = directive.split_once('=').unwrap_or((ROOT, directive));
+            let name = name.replace("::", ".");
             let level = if level.eq_ignore_ascii_case("off") { "FATAL" } else { level };
-            match LEVELS.into_iter().find(|known| known.eq_ignore_ascii_case(level)).filter(|_| is_module_path(name)) {
-                Some(level) => drop(levels.insert(name.to_owned(), level)),
+            match LEVELS.into_iter().find(|known| known.eq_ignore_ascii_case(level)).filter(|_| is_module_path(&name)) {
+                Some(level) => drop(levels.insert(name, level)),
                 None => other_directives.push(directive.to_owned()),
             }
         }
@@ -117,6 +119,7 @@ impl Loggers {
     pub fn alter(&mut self, changes: &[(&str, Option<&str>)], validate_only: bool) -> Result<(), LoggerError> {
         let mut levels = self.levels.clone();
         for &(name, level) in changes {
+            let name = &*name.replace("::", ".");
             if !self.exists(name) {
                 return Err(LoggerError::UnknownLogger(name.to_owned()));
             }
@@ -142,7 +145,7 @@ impl Loggers {
     }
 
     fn exists(&self, name: &str) -> bool {
-        let crate_name = name.split("::").next().unwrap_or_default();
+        let crate_name = name.split('.').next().unwrap_or_default();
         name == ROOT || self.levels.contains_key(name) || (MODULES.contains(&crate_name) && is_module_path(name))
     }
 
@@ -155,7 +158,7 @@ impl Loggers {
     fn filter(&self) -> String {
         let directives = self.levels.iter().map(|(name, level)| {
             let level = if *level == "FATAL" { "OFF" } else { level };
-            if name == ROOT { level.to_owned() } else { format!("{name}={level}") }
+            if name == ROOT { level.to_owned() } else { format!("{}={level}", name.replace('.', "::")) }
         });
         directives.chain(self.other_directives.iter().cloned()).collect::<Vec<_>>().join(",")
     }
@@ -164,7 +167,7 @@ impl Loggers {
 fn is_module_path(name: &str) -> bool {
     let is_identifier =
         |part: &str| !part.is_empty() && part.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_');
-    name.len() <= NAME_BYTES_MAX && name.split("::").all(is_identifier)
+    name.len() <= NAME_BYTES_MAX && name.split('.').all(is_identifier)
 }
 
 #[cfg(test)]
@@ -178,14 +181,13 @@ mod tests {
     fn logger_inherits_from_its_longest_prefix_and_each_change_reloads_the_filter() {
         let (sender, filters) = mpsc::channel();
         let mut loggers = Loggers::new("info,openraft=off,a[b]=debug", move |it| sender.send(it.to_owned()).unwrap());
-        let changes =
-            [("sakia_engine", Some("DEBUG")), ("sakia_engine::api::fetch", Some("FATAL")), ("openraft", None)];
+        let changes = [("sakia_engine", Some("DEBUG")), ("sakia_engine.api::fetch", Some("FATAL")), ("openraft", None)];
         loggers.alter(&changes, true).unwrap();
         assert_eq!((loggers.describe()["openraft"], filters.try_recv().ok()), ("FATAL", None));
         loggers.alter(&changes, false).unwrap();
         assert_eq!(filters.try_recv().unwrap(), "INFO,sakia_engine=DEBUG,sakia_engine::api::fetch=OFF,a[b]=debug");
         let levels = loggers.describe();
-        let names = ["root", "openraft", "sakia", "sakia_engine::api", "sakia_engine::api::fetch"];
+        let names = ["root", "openraft", "sakia", "sakia_engine.api", "sakia_engine.api.fetch"];
         assert_eq!(names.map(|name| levels[name]), ["INFO", "INFO", "INFO", "DEBUG", "FATAL"]);
     }
 
@@ -209,8 +211,8 @@ mod tests {
 
     #[test]
     fn listed_modules_of_the_broker_exist() {
-        for module in MODULES.iter().filter_map(|name| name.strip_prefix("sakia_engine::")) {
-            let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../src").join(module.replace("::", "/"));
+        for module in MODULES.iter().filter_map(|name| name.strip_prefix("sakia_engine.")) {
+            let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../src").join(module.replace('.', "/"));
             assert!(path.is_dir() || path.with_extension("rs").is_file(), "{module}");
         }
     }

@@ -67,6 +67,7 @@ area.deliberate(
     "broker-defaults", "DescribeConfigs", CONFIGS + r"\..*", entry=f"^4/1/({LOCAL_KEYS}|{OTHER_DEFAULTS})(/|$)"
 )
 area.deliberate("loggers", "DescribeConfigs", CONFIGS + r"(\.value)?", entry="^8/1/")
+area.deliberate("throttle-documentation", "DescribeConfigs", CONFIGS + r"\.documentation", entry=r"\.throttled\.rate$")
 area.deliberate("restart-required", ALTER, CODE, case="alter_broker: listener", kafka=0, sakia=42)
 area.deliberate("misspelled-keys", ALTER, CODE, case="alter_broker: misspelled", kafka=0, sakia=42)
 area.deliberate("client-metrics", f"DescribeConfigs|{ALTER}", r"\w+\.error_code", entry="^16/", kafka=0, sakia=42)
