@@ -38,6 +38,9 @@ use crate::state_machine::{ElectionStats, StateMachine};
 use crate::store::LogStore;
 use crate::watch;
 
+/// The longest interval between two checks for expired sessions. It adds to the duration of a failover.
+const SESSION_CHECK_INTERVAL_MAX: Duration = Duration::from_millis(100);
+
 /// A handle to a running controller node. Clones refer to the same node.
 #[derive(Clone)]
 pub struct Controller(pub(crate) Rc<Node>);
@@ -372,9 +375,9 @@ impl Controller {
         Ok(())
     }
 
-    /// Fences brokers whose sessions have expired, checking ten times per session timeout.
+    /// Fences brokers whose sessions have expired.
     async fn run_session_expiry_loop(self) {
-        let check_interval = self.0.config.session_timeout / 10;
+        let check_interval = (self.0.config.session_timeout / 10).min(SESSION_CHECK_INTERVAL_MAX);
         let mut checked = now();
         // Fencing runs in its own task, because awaiting it here would be mistaken for a pause of this controller.
         let mut fencing: Option<Task<()>> = None;
