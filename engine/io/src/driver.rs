@@ -166,6 +166,8 @@ pub enum FsCall {
     /// Lists a directory. Returns `Entries`, sorted by name.
     ListDir(PathBuf),
     SyncDir(PathBuf),
+    /// Syncs the whole file system that holds a directory.
+    SyncFileSystem(PathBuf),
     /// Checks whether a path exists. Returns `Exists`.
     Exists(PathBuf),
     /// Measures the file system that holds a path. Returns `Space`.

@@ -77,6 +77,9 @@ pub const SEGMENT_ABORTED_TXNS_MAX: usize = 65_536;
 /// deleted after a new one is written.
 pub const RETAINED_PRODUCER_SNAPSHOTS: usize = 3;
 
+/// The size up to which scanning an active segment at startup is cheaper than writing its state files at shutdown.
+pub const SMALL_SEGMENT_BYTES: u64 = 256 * 1024;
+
 /// The read size for recovery and timestamp searches.
 pub const SCAN_BYTES: usize = 1024 * 1024;
 

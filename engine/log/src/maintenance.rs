@@ -16,12 +16,19 @@ use sakia_protocol::epoch_cache::EPOCH_FILE;
 use sakia_protocol::ids::Offset;
 
 use crate::index::SegmentIndex;
-use crate::limits::RETAINED_PRODUCER_SNAPSHOTS;
+use crate::limits::{RETAINED_PRODUCER_SNAPSHOTS, SMALL_SEGMENT_BYTES};
 use crate::reader::write_index;
 use crate::retention::{RetentionDecision, SegmentSummary, decide};
 use crate::segment::{FileKind, Position, Segment, SegmentStage};
 use crate::state::LogState;
 use crate::{DeletedRecords, Health, Log, LogConfig, LogError, snapshot};
+
+/// How a log is closed whose active segment has at most [`SMALL_SEGMENT_BYTES`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SmallSegment {
+    Sync,
+    LeaveUnsynced,
+}
 
 impl Log {
     /// Rolls the active segment if it has exceeded `segment.ms` or `segment_open_max`, even if the log is idle.
@@ -292,7 +299,26 @@ impl Log {
     /// # Errors
     /// [`LogError::Offline`] if the log is offline, or if the disk fails or is full. The shutdown is then unclean.
     pub async fn close(&self) -> Result<(), LogError> {
-        self.write_and_close().await.map_err(|error| self.fail_if_disk_full(error))
+        self.write_and_close(SmallSegment::Sync).await.map_err(|error| self.fail_if_disk_full(error))
+    }
+
+    /// Like [`Log::close`], but a small active segment is not synced and gets no state files, which saves nine syncs.
+    ///
+    /// The shutdown is clean only after the caller has synced the file system and called [`Log::on_file_system_synced`].
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Log::close`].
+    pub async fn close_unsynced(&self) -> Result<(), LogError> {
+        self.write_and_close(SmallSegment::LeaveUnsynced).await.map_err(|error| self.fail_if_disk_full(error))
+    }
+
+    /// Records that the file system has been synced after [`Log::close_unsynced`].
+    pub fn on_file_system_synced(&self) {
+        if *self.0.health.borrow() == Health::Closed {
+            let end = self.file_offset();
+            self.mark_synced(end);
+            self.0.state.borrow_mut().recovery_point = end;
+        }
     }
 
     /// Closes the log without writing anything, because its directory is about to be deleted. The journal keeps the
@@ -320,7 +346,7 @@ impl Log {
         }
     }
 
-    async fn write_and_close(&self) -> Result<(), LogError> {
+    async fn write_and_close(&self, small_segment: SmallSegment) -> Result<(), LogError> {
         let _maintenance = self.0.maintenance_lock.lock().await;
         self.check_open()?;
         let write_guard = self.0.write_lock.lock().await;
@@ -341,6 +367,11 @@ impl Log {
             file.truncate(end.in_file())
                 .await
                 .map_err(|error| self.fail("truncation", &self.segment_path(base), &error))?;
+            if small_segment == SmallSegment::LeaveUnsynced && end.in_file() <= SMALL_SEGMENT_BYTES {
+                self.close_files();
+                // Without an index, which may predate a truncation, the next start scans the whole segment.
+                return self.offline_on_error(remove_if_exists(&FileKind::OffsetIndex.path(&self.0.dir, base)).await);
+            }
             self.sync_file(&file, base).await?;
             self.offline_on_error(write_index(&self.0.dir, base, &self.unfinalized_index(base)).await)?;
             self.write_txn_index(base).await?;

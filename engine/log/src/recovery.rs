@@ -32,7 +32,7 @@ use crate::cleaner::swap::{complete_swap, parse_swap_name};
 use crate::commit::JournalState;
 use crate::index::SegmentIndex;
 use crate::journal::RECORDS_LOST_FILE;
-use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES, TAIL_CHUNK_BYTES_MAX};
+use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES, SMALL_SEGMENT_BYTES, TAIL_CHUNK_BYTES_MAX};
 use crate::maintenance::{remove_if_exists, remove_segment};
 use crate::producers::ProducerState;
 use crate::reader::{read_index, write_index};
@@ -57,6 +57,8 @@ struct DirListing {
     snapshots: Vec<Offset>,
     /// The base offsets of the segments that have a transaction index.
     txn_indexes: Vec<Offset>,
+    /// The base offset of the newest segment that has an offset index.
+    newest_offset_index: Option<Offset>,
     has_cleaner_checkpoint: bool,
     /// Whether the backfill marker is present.
     is_backfilling: bool,
@@ -176,6 +178,8 @@ async fn list_partition_dir(dir: &Path) -> io::Result<DirListing> {
             Some((offset, FileKind::Snapshot)) => found.snapshots.push(offset),
             Some((base, kind)) => {
                 found.txn_indexes.extend((kind == FileKind::TransactionIndex).then_some(base));
+                found.newest_offset_index =
+                    found.newest_offset_index.max((kind == FileKind::OffsetIndex).then_some(base));
                 indexes.push((base, entry.name));
             }
             None if name == RECORDS_LOST_FILE => found.may_have_lost_records = true,
@@ -410,6 +414,10 @@ impl Recovery<'_> {
         else {
             return Ok(fresh);
         };
+        // `Log::close_unsynced` leaves a small segment without an index, which is no reason for a warning.
+        if len <= SMALL_SEGMENT_BYTES && self.listing.newest_offset_index < Some(base) {
+            return Ok(fresh);
+        }
         let Some(mut index) = read_index(self.dir, base, end).await? else { return Ok(fresh) };
         let known_end = match (closed, inside) {
             (true, _) | (_, None) => end.get(),
@@ -558,8 +566,17 @@ impl Recovery<'_> {
         }
         let epochs = verified.epochs.encode();
         let path = self.dir.join(EPOCH_FILE);
+        // After `Log::close_unsynced`, the file is missing the newest epochs of the active segment. Every later recovery finds
+        // them again until that segment has an index, which is written together with the epochs.
+        let is_active_rescanned = self.info.last_shutdown == ShutdownKind::Clean
+            && verified.scanned.is_empty()
+            && self.listing.newest_offset_index < Some(active);
+        let is_prefix = |existing: &[u8]| {
+            EpochCache::decode(existing).is_ok_and(|older| verified.epochs.entries().starts_with(older.entries()))
+        };
         match fs::read_file(&path).await {
-            Ok(existing) if existing == epochs => Ok(()),
+            Ok(existing) if existing == epochs || (is_active_rescanned && is_prefix(&existing)) => Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && is_active_rescanned => Ok(()),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => fs::replace_file(&path, epochs).await,
         }

@@ -2,8 +2,9 @@
 
 use std::convert::Infallible;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 
-use sakia_io::{OneshotSender, Task, TaskPriority, spawn, try_join_bounded};
+use sakia_io::{OneshotSender, Task, TaskPriority, fs, spawn, try_join_bounded};
 use tracing::warn;
 
 use super::ReplicaManager;
@@ -11,6 +12,11 @@ use crate::partition::Partition;
 
 /// The maximum number of logs per shard that are closed at once. Closing a log mostly waits for syncs.
 const CONCURRENT_CLOSES_MAX: usize = 32;
+
+/// The numbers of logs from which one sync of the file system replaces their own syncs, and up to which they share one.
+/// The upper bound keeps each sync short, because a shard that makes no progress is considered to hang.
+const SHARED_SYNC_LOGS_MIN: usize = 64;
+const LOGS_PER_FILE_SYSTEM_SYNC: usize = 1024;
 
 impl ReplicaManager {
     /// Returns whether the shard is stopping or transferring its leaderships.
@@ -51,11 +57,9 @@ impl ReplicaManager {
         for partition in &partitions {
             partition.go_offline();
         }
-        let closes = partitions.into_iter().map(|partition| async move {
-            Self::close_log(partition).await;
-            Ok::<(), Infallible>(())
-        });
-        let Ok(()) = try_join_bounded(TaskPriority::Foreground, CONCURRENT_CLOSES_MAX, closes).await;
+        for batch in partitions.chunks(LOGS_PER_FILE_SYSTEM_SYNC) {
+            self.close_logs(batch).await;
+        }
         for log_dir in self.log_dir_handles.iter().filter(|log_dir| !log_dir.state().has_failed()) {
             if let Err(error) = log_dir.journal.close().await {
                 let log_dir = log_dir.state().path.display();
@@ -64,13 +68,37 @@ impl ReplicaManager {
         }
     }
 
+    /// Closes logs. If there are many, they share one sync of each file system instead of syncing their own files.
+    async fn close_logs(&self, partitions: &[Rc<Partition>]) {
+        let shares_sync = partitions.len() >= SHARED_SYNC_LOGS_MIN;
+        let closes = partitions.iter().cloned().map(|partition| {
+            let log_dirs = self.log_dirs.clone();
+            async move {
+                Self::close_log(&partition, shares_sync).await;
+                log_dirs.closed_logs.fetch_add(1, Ordering::Relaxed);
+                Ok::<(), Infallible>(())
+            }
+        });
+        let Ok(()) = try_join_bounded(TaskPriority::Foreground, CONCURRENT_CLOSES_MAX, closes).await;
+        for log_dir in self.log_dir_handles.iter().filter(|log_dir| shares_sync && !log_dir.state().has_failed()) {
+            match fs::sync_file_system(&log_dir.state().path).await {
+                Ok(()) => {
+                    let in_dir = partitions.iter().filter(|partition| partition.log_dir().index == log_dir.index);
+                    in_dir.for_each(|partition| partition.log().on_file_system_synced());
+                }
+                Err(error) => self.log_dirs.fail(log_dir.state(), &format_args!("failed to sync: {error}")),
+            }
+        }
+    }
+
     /// A log that fails to close may have lost writes, so the shutdown then does not count as clean (R6).
-    async fn close_log(partition: Rc<Partition>) {
+    async fn close_log(partition: &Partition, shares_sync: bool) {
         if partition.log_dir().state().has_failed() {
             return partition.log().take_offline();
         }
         partition.wait_for_truncation().await;
-        if let Err(error) = partition.log().close().await {
+        let log = partition.log();
+        if let Err(error) = if shares_sync { log.close_unsynced().await } else { log.close().await } {
             partition.log_dir().report_error(partition.key(), &error);
         }
     }

@@ -27,14 +27,19 @@ use crate::server::metrics::BrokerMetrics;
 use crate::server::threads::{
     CombinerResources, ShardResources, ThreadHandles, Threads, halt, stop_combiner, stop_shards,
 };
-use crate::server::{BrokerStart, SHUTDOWN_TIMEOUT, serve_http, socket_address};
+use crate::server::{BrokerStart, SHUTDOWN_TIMEOUT, ShutdownProgress, serve_http, socket_address};
 use crate::tiered_storage::TieredStorageResources;
 
 /// Runs the broker until `stop` is raised or a fatal error occurs.
-pub(super) async fn run_broker(start: BrokerStart, stop: Signal, handles: ThreadHandles) -> Result<(), ServerError> {
+pub(super) async fn run_broker(
+    start: BrokerStart,
+    stop: Signal,
+    handles: ThreadHandles,
+    progress: ShutdownProgress,
+) -> Result<(), ServerError> {
     let failure = Signal::new();
     let log_dirs = log_dirs::open(&start.config, failure.clone()).await?;
-    run_on_log_dirs(start, log_dirs, failure, stop, handles).await
+    run_on_log_dirs(start, log_dirs, failure, stop, handles, progress).await
 }
 
 /// Like [`run_broker`], with log directories that are open already. Raising `failure` stops the broker immediately.
@@ -44,6 +49,7 @@ pub(super) async fn run_on_log_dirs(
     failure: Signal,
     stop: Signal,
     handles: ThreadHandles,
+    progress: ShutdownProgress,
 ) -> Result<(), ServerError> {
     let BrokerStart { config, spawner, store, registry, prefix, store_capabilities, tier } = start;
     let listen = config
@@ -112,6 +118,7 @@ pub(super) async fn run_on_log_dirs(
                 mailboxes: mailboxes.clone(),
                 failure: failure.clone(),
                 stop,
+                progress,
                 log_dirs: log_dirs.locked.iter().cloned().zip(checkpoints).collect(),
             };
             run_until_stopped(running, control, registry).await
@@ -133,6 +140,7 @@ struct RunningBroker {
     mailboxes: Mailboxes,
     failure: Signal,
     stop: Signal,
+    progress: ShutdownProgress,
     /// The locked log directories, each with the requests for its checkpoints.
     log_dirs: Vec<(Rc<BrokerLogDir>, Receiver<OneshotSender<()>>)>,
 }
@@ -142,7 +150,8 @@ async fn run_until_stopped(
     control: ClusterParams,
     registry: Registry,
 ) -> Result<(), ServerError> {
-    let RunningBroker { config, mailboxes, failure, stop, log_dirs } = running;
+    let RunningBroker { config, mailboxes, failure, stop, progress, log_dirs } = running;
+    let shared_log_dirs = control.log_dirs.clone();
     if let Some((host, port)) = config.http_address.clone() {
         let (config, image) = (config.clone(), control.image.clone());
         let status: Rc<dyn Fn() -> StatusPage> = Rc::new(move || StatusPage::for_broker(&config, &image.borrow()));
@@ -178,7 +187,7 @@ async fn run_until_stopped(
     }
     // A shard begins no handoff after `pause_and_drain`, so this waits at most for one that had already begun.
     let _no_handoff = handoff_lock.prevent_handoff().await;
-    let mut states = stop_shards(&mailboxes, config.log_dirs.len()).await;
+    let mut states = stop_shards(&mailboxes, &shared_log_dirs, &progress).await;
     stop_combiner(&mailboxes).await;
     if log_dirs.iter().all(|(log_dir, _)| log_dir.state().has_failed()) {
         return Err(ServerError::LogDirFailed);

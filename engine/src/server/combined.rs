@@ -13,7 +13,7 @@ use super::broker::run_on_log_dirs;
 use super::controller::{self, MetadataDir};
 use super::error::ServerError;
 use super::threads::ThreadHandles;
-use super::{BrokerStart, ControllerStart, SHUTDOWN_TIMEOUT, log_dirs};
+use super::{BrokerStart, ControllerStart, SHUTDOWN_TIMEOUT, ShutdownProgress, log_dirs};
 
 /// Runs both roles until `stop` is raised or either has a fatal error.
 pub(super) async fn run_combined(
@@ -21,6 +21,7 @@ pub(super) async fn run_combined(
     controller: ControllerStart,
     stop: Signal,
     handles: ThreadHandles,
+    progress: ShutdownProgress,
 ) -> Result<(), ServerError> {
     let (config, failure) = (broker.config.clone(), Signal::new());
     let mut metadata_dir = MetadataDir::check(&config).await?;
@@ -58,7 +59,7 @@ pub(super) async fn run_combined(
     let thread = started.map_err(|source| ServerError::SpawnThread { name, source })?;
     handles.lock().unwrap_or_else(PoisonError::into_inner).push(thread);
 
-    let result = run_on_log_dirs(broker, log_dirs, failure, stop, handles).await;
+    let result = run_on_log_dirs(broker, log_dirs, failure, stop, handles, progress).await;
     stop_controller.raise();
     match timeout(SHUTDOWN_TIMEOUT, has_stopped_cleanly).await {
         Ok(Some(true)) => result,

@@ -53,8 +53,8 @@ use crate::server::http::StatusPage;
 use crate::tiered_storage::TieredStoreFactory;
 use threads::ThreadHandles;
 
-/// How long each step of a clean shutdown may take. After that the process exits anyway, and the next start recovers
-/// the logs.
+/// How long a step of a clean shutdown may make no progress. After that the process exits anyway, and the next start
+/// recovers the logs.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 const _: () = assert!(crate::cluster::CONTROLLED_SHUTDOWN_TIMEOUT.as_millis() < SHUTDOWN_TIMEOUT.as_millis());
 
@@ -96,12 +96,29 @@ pub enum ExitReason {
     Failed,
 }
 
+/// Shows that a shutdown takes long because there are many logs to close, and not because something hangs.
+#[derive(Clone, Default)]
+pub struct ShutdownProgress(Arc<AtomicBool>);
+
+impl ShutdownProgress {
+    fn report(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether logs have been closed since the previous call.
+    #[must_use]
+    pub fn take(&self) -> bool {
+        self.0.swap(false, Ordering::Relaxed)
+    }
+}
+
 /// A handle to a running broker or controller.
 pub struct ServerHandle {
     stop: Signal,
     failed: Arc<AtomicBool>,
     control: ShardHandle,
     threads: ThreadHandles,
+    progress: ShutdownProgress,
 }
 
 impl ServerHandle {
@@ -109,6 +126,12 @@ impl ServerHandle {
     #[must_use]
     pub fn stop_signal(&self) -> Signal {
         self.stop.clone()
+    }
+
+    /// Returns a handle that shows whether a long shutdown makes progress.
+    #[must_use]
+    pub fn shutdown_progress(&self) -> ShutdownProgress {
+        self.progress.clone()
     }
 
     /// Requests a clean shutdown and returns immediately.
@@ -161,8 +184,9 @@ fn start_broker_with(start: BrokerStart, controller: Option<ControllerStart>) ->
     let stop = Signal::new();
     let failed = Arc::new(AtomicBool::new(false));
     let threads: ThreadHandles = Arc::new(Mutex::new(Vec::new()));
+    let progress = ShutdownProgress::default();
     let control = {
-        let (stop, failed, threads) = (stop.clone(), failed.clone(), threads.clone());
+        let (stop, failed, threads, progress) = (stop.clone(), failed.clone(), threads.clone(), progress.clone());
         let spec = ShardSpec { name: "control".to_owned(), cpu: None };
         let spawner = start.spawner.clone();
         spawner.start(
@@ -170,8 +194,8 @@ fn start_broker_with(start: BrokerStart, controller: Option<ControllerStart>) ->
             Box::new(move || {
                 Box::pin(async move {
                     let result = match controller {
-                        Some(controller) => run_combined(start, controller, stop, threads).await,
-                        None => run_broker(start, stop, threads).await,
+                        Some(controller) => run_combined(start, controller, stop, threads, progress).await,
+                        None => run_broker(start, stop, threads, progress).await,
                     };
                     match result {
                         Ok(()) => info!("stopped"),
@@ -184,7 +208,7 @@ fn start_broker_with(start: BrokerStart, controller: Option<ControllerStart>) ->
             }),
         )?
     };
-    Ok(ServerHandle { stop, failed, control, threads })
+    Ok(ServerHandle { stop, failed, control, threads, progress })
 }
 
 /// Starts a controller.
@@ -213,7 +237,7 @@ pub fn start_controller(start: ControllerStart) -> io::Result<ServerHandle> {
             })
         }),
     )?;
-    Ok(ServerHandle { stop, failed, control, threads: Arc::default() })
+    Ok(ServerHandle { stop, failed, control, threads: Arc::default(), progress: ShutdownProgress::default() })
 }
 
 /// Returns the address to bind. The caller of [`start_broker`] or [`start_controller`] resolves host names.

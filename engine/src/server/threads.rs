@@ -3,19 +3,22 @@
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use sakia_config::BrokerConfig;
-use sakia_io::{OneshotSender, Receiver, Sender, ShardHandle, ShardMain, ShardSpec, Signal, Spawner, oneshot, timeout};
+use sakia_io::sync::select::{Either, either};
+use sakia_io::{
+    OneshotSender, Receiver, Sender, ShardHandle, ShardMain, ShardSpec, Signal, Spawner, oneshot, sleep, timeout,
+};
 use sakia_network::connection::ListenerInfo;
 use sakia_network::request_memory::RequestMemory;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::error::ServerError;
 use super::log_dir::merge_checkpoint;
 use super::mailboxes::{Mailboxes, ShardMessage};
-use super::{StoreFactory, shard};
+use super::{ShutdownProgress, StoreFactory, shard};
 use crate::cluster::stores::StoreHandle;
 use crate::partition::ReplicationQuotas;
 use crate::partition::bucket_state::BucketState;
@@ -133,11 +136,16 @@ impl Threads<'_> {
 
 /// Stops all shards in parallel and returns their final checkpoint entries for each of the log directories.
 ///
-/// Returns `None` if a shard does not stop in time. The next start then recovers the logs.
-pub(super) async fn stop_shards(mailboxes: &Mailboxes, log_dirs: usize) -> Option<Vec<ShardCheckpoint>> {
+/// Waits for as long as the shards keep closing logs, and reports that to `progress`. Returns `None` if a shard hangs.
+/// The next start then recovers the logs.
+pub(super) async fn stop_shards(
+    mailboxes: &Mailboxes,
+    log_dirs: &LogDirs,
+    progress: &ShutdownProgress,
+) -> Option<Vec<ShardCheckpoint>> {
     let mut responses = Vec::new();
-    let mut merged = vec![ShardCheckpoint { entries: Vec::new(), is_complete: true }; log_dirs];
-    let stopping = timeout(SHUTDOWN_TIMEOUT, async {
+    let mut merged = vec![ShardCheckpoint { entries: Vec::new(), is_complete: true }; log_dirs.all().len()];
+    let stopping = async {
         for shard in mailboxes.shards.iter() {
             let (reply, response) = oneshot();
             shard.send(ShardMessage::Stop { reply }).await.ok()?;
@@ -147,9 +155,19 @@ pub(super) async fn stop_shards(mailboxes: &Mailboxes, log_dirs: usize) -> Optio
             merged.iter_mut().zip(response.await?).for_each(|(merged, more)| merge_checkpoint(merged, more));
         }
         Some(())
-    });
-    let stopped = stopping.await;
-    if !matches!(stopped, Ok(Some(()))) {
+    };
+    let stalled = async {
+        loop {
+            let closed_logs = log_dirs.closed_logs.load(Ordering::Relaxed);
+            sleep(SHUTDOWN_TIMEOUT).await;
+            if log_dirs.closed_logs.load(Ordering::Relaxed) == closed_logs {
+                return;
+            }
+            info!(closed_logs = log_dirs.closed_logs.load(Ordering::Relaxed), "still closing logs");
+            progress.report();
+        }
+    };
+    if !matches!(either(stopping, stalled).await, Either::Left(Some(()))) {
         warn!("timed out waiting for a shard to stop");
         return None;
     }

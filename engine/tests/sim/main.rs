@@ -45,6 +45,7 @@ mod ack_switches;
 mod backfill;
 mod broker_lifecycle;
 mod checks;
+mod clean_shutdown;
 mod client;
 mod clocks;
 mod cluster;

@@ -14,8 +14,8 @@ use clap::Args;
 use sakia_config::{BrokerConfig, Loggers, ProcessRole};
 use sakia_engine::cluster::store_capabilities::StoreCapabilities;
 use sakia_engine::server::{
-    BrokerStart, ControllerStart, ExitReason, ServerHandle, StoreFactory, start_broker, start_combined,
-    start_controller,
+    BrokerStart, ControllerStart, ExitReason, ServerHandle, ShutdownProgress, StoreFactory, start_broker,
+    start_combined, start_controller,
 };
 use sakia_engine::tiered_storage::TieredStoreFactory;
 use sakia_io::{ThreadSpawner, with_bulk_threads};
@@ -29,7 +29,7 @@ use crate::error::CliError;
 use crate::stop::Input;
 use crate::{host, listeners, pinning, process_metrics, properties, stop, store};
 
-/// The time limit for a clean shutdown.
+/// The time limit for a clean shutdown. It is renewed while the broker keeps closing logs.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Arguments of `sakia server`.
@@ -79,7 +79,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
     stop::on_input_end(args.input, sender.clone(), ServerEvent::Stop("standard input closed"))
         .map_err(CliError::failed)?;
     let running = start(&config)?;
-    let stopper = running.stop_signal();
+    let (stopper, progress) = (running.stop_signal(), running.shutdown_progress());
     info!("{}", startup_message(&config));
     if let Some(pinning) = &pinning {
         pinning.log(&config);
@@ -92,7 +92,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
         .name("end".to_owned())
         .spawn(move || sender.send(ServerEvent::Ended(running.join())))
         .map_err(CliError::failed)?;
-    wait(&events, || stopper.raise())
+    wait(&events, &progress, || stopper.raise())
 }
 
 fn read_config(args: &ServerArgs) -> Result<BrokerConfig, CliError> {
@@ -204,7 +204,7 @@ enum ServerEvent {
 }
 
 /// Waits for the server to exit. Calls `stop` when a shutdown is requested, and fails if the shutdown times out.
-fn wait(events: &Receiver<ServerEvent>, stop: impl Fn()) -> Result<(), CliError> {
+fn wait(events: &Receiver<ServerEvent>, progress: &ShutdownProgress, stop: impl Fn()) -> Result<(), CliError> {
     let mut deadline: Option<Instant> = None;
     loop {
         let event = match deadline {
@@ -222,6 +222,7 @@ fn wait(events: &Receiver<ServerEvent>, stop: impl Fn()) -> Result<(), CliError>
                 deadline = Some(Instant::now() + SHUTDOWN_TIMEOUT);
                 stop();
             }
+            Err(_) if progress.take() => deadline = Some(Instant::now() + SHUTDOWN_TIMEOUT),
             Err(_) => {
                 let seconds = SHUTDOWN_TIMEOUT.as_secs();
                 return Err(CliError::failed(format!(
@@ -258,7 +259,7 @@ mod tests {
             sender.send(ServerEvent::Stop("test")).expect("open");
             sender.send(ServerEvent::Ended(ended)).expect("open");
             let stop_calls = std::cell::Cell::new(0);
-            (wait(&events, || stop_calls.set(stop_calls.get() + 1)), stop_calls.get())
+            (wait(&events, &ShutdownProgress::default(), || stop_calls.set(stop_calls.get() + 1)), stop_calls.get())
         };
         assert!(matches!(end(ExitReason::Stopped), (Ok(()), 1)));
         assert!(matches!(end(ExitReason::Failed), (Err(CliError::Failed(_)), 1)));

@@ -25,7 +25,9 @@ impl State {
         let latency = match &op {
             Op::Read { .. } | Op::Fs(FsCall::ReadFile(_)) => &times.disk_read,
             Op::Write { .. } | Op::WriteBuffered { .. } => &times.disk_write,
-            Op::Sync { .. } | Op::Fs(FsCall::SyncDir(_) | FsCall::ReplaceFile(..)) => &times.disk_sync,
+            Op::Sync { .. } | Op::Fs(FsCall::SyncDir(_) | FsCall::SyncFileSystem(_) | FsCall::ReplaceFile(..)) => {
+                &times.disk_sync
+            }
             Op::Blocking(_) => &times.blocking,
             _ => &times.disk_metadata,
         }
@@ -187,7 +189,7 @@ impl State {
                 let new = temp_path(&path);
                 write_file(disk, &new, &content, &mut self.random)?;
                 disk.rename(&new, &path)?;
-                sync_dir(disk, path.parent().unwrap_or(Path::new("/")))?;
+                sync_path(disk, path.parent().unwrap_or(Path::new("/")))?;
             }
             FsCall::Rename { from, to } => disk.rename(&from, &to)?,
             FsCall::RemoveFile(path) => disk.remove_file(&path)?,
@@ -198,7 +200,8 @@ impl State {
                 let entries = entries.map(|entry| DirEntry { name: entry.name, is_dir: entry.is_dir, len: entry.len });
                 return Ok(FsResponse::Entries(entries.collect()));
             }
-            FsCall::SyncDir(path) => sync_dir(disk, &path)?,
+            FsCall::SyncDir(path) => sync_path(disk, &path)?,
+            FsCall::SyncFileSystem(path) => sync_tree(disk, &path)?,
             FsCall::Exists(path) => return Ok(FsResponse::Exists(disk.find(&path).is_ok())),
             FsCall::Space(path) => return disk.space(&path).map(FsResponse::Space),
             FsCall::Lock(path) => {
@@ -251,7 +254,17 @@ fn write_file(disk: &mut Disk, path: &Path, content: &[u8], random: &mut Random)
     result
 }
 
-fn sync_dir(disk: &mut Disk, path: &Path) -> io::Result<()> {
+/// Syncs everything below `path`, which may be a file system of its own.
+fn sync_tree(disk: &mut Disk, path: &Path) -> io::Result<()> {
+    if disk.is_dir(disk.find(path)?) {
+        for entry in disk.list(path)? {
+            sync_tree(disk, &path.join(entry.name))?;
+        }
+    }
+    sync_path(disk, path)
+}
+
+fn sync_path(disk: &mut Disk, path: &Path) -> io::Result<()> {
     let node = disk.find(path)?;
     let mark = disk.begin_sync(node);
     disk.end_sync(node, mark)

@@ -49,6 +49,7 @@ pub(super) fn call(call: FsCall) -> BlockingResult {
         FsCall::CreateDirAll(path) => done(fs::create_dir_all(path)),
         FsCall::ListDir(path) => BlockingResult::Fs(list_dir(&path).map(FsResponse::Entries)),
         FsCall::SyncDir(path) => done(sync_dir(&path)),
+        FsCall::SyncFileSystem(path) => done(super::ring::sync_file_system(&path)),
         FsCall::Exists(path) => BlockingResult::Fs(fs::exists(path).map(FsResponse::Exists)),
         FsCall::Space(path) => BlockingResult::Fs(disk_space(&path).map(FsResponse::Space)),
         FsCall::Lock(dir) => BlockingResult::Locked(lock(&dir)),

@@ -628,6 +628,13 @@ pub(crate) fn schedule_as_bulk() -> io::Result<()> {
     check(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) })
 }
 
+/// Syncs the file system that holds `path`. The call blocks.
+pub(super) fn sync_file_system(path: &Path) -> io::Result<()> {
+    let dir = std::fs::File::open(path)?;
+    // SAFETY: The descriptor stays open during the call, which takes no pointers.
+    check(unsafe { libc::syncfs(dir.as_raw_fd()) })
+}
+
 /// Measures the file system that holds `path`. The call may block.
 pub(super) fn disk_space(path: &Path) -> io::Result<DiskSpace> {
     let path = CString::new(path.as_os_str().as_bytes())?;

@@ -1103,3 +1103,39 @@ fn checkpoint_file_is_written_only_if_it_changed_or_its_last_write_failed() {
         assert_eq!(disk.content(dir.path().join(HIGH_WATERMARK_FILE)).unwrap(), b"0\n1\norders 0 2\n");
     });
 }
+
+#[test]
+fn unsynced_close_keeps_records_epochs_and_producers_across_power_losses() {
+    for seed in 0..20 {
+        let site = TestMachine::new(seed);
+        let mut info = crashed();
+        let mut expected = (Vec::new(), Vec::new());
+        // Ordinary closes leave state files that the later rounds make stale, and some rounds roll the segment.
+        for round in 0..12 {
+            let (previous, is_ordinary) = (expected.clone(), (seed >> (round % 4)) & 1 == 1);
+            expected = site.run(async move {
+                let log = open(small_segments(), info).await;
+                let state = async || (read_all(&log).await, log.with_epochs(|epochs| epochs.entries().to_vec()));
+                assert_eq!(state().await, previous, "seed {seed}, round {round}");
+                assert_eq!(log.producer_ids(), usize::try_from(round).unwrap());
+                for batch in [produced(round.into(), 0, 0, 2), batch(1, 3000, 0)] {
+                    let base = log.log_end_offset();
+                    log.append_as_follower(&replicated(&batch, base, epoch(round)), crate::GapPolicy::Contiguous)
+                        .unwrap();
+                }
+                wait_until_written(&log).await;
+                let state = state().await;
+                if is_ordinary { log.close().await } else { log.close_unsynced().await }.unwrap();
+                sakia_io::fs::sync_file_system("/data".as_ref()).await.unwrap();
+                log.on_file_system_synced();
+                assert_eq!(log.recovery_point(), log.log_end_offset());
+                state
+            });
+            site.machine.crash(Crash::PowerLoss);
+            site.machine.power_on();
+            // Every third start finds the checkpoint but no clean shutdown marker.
+            info = if round % 3 == 2 { crashed() } else { closed() };
+            info.recovery_point = Some(offset(3 * (i64::from(round) + 1)));
+        }
+    }
+}
