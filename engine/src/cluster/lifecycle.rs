@@ -287,8 +287,8 @@ impl BrokerLifecycle {
         info!(%broker, "skipping controlled shutdown because the broker is still registering");
     }
 
-    /// Keeps an unregistered broker out of the cluster. As in Kafka, the process does not exit, because a supervisor would
-    /// restart it and it would register again.
+    /// Keeps an unregistered broker out of the cluster. As in Kafka, the process does not exit, because a supervisor
+    /// would restart it and it would register again.
     async fn idle_until_shutdown(&self) {
         error!(
             broker = %self.context.broker_id(),

@@ -108,7 +108,7 @@ pub(super) fn execute(
     check_replicas(session, tasks)?;
     let unavailable = session.elect_preferred_leaders()?;
     if unavailable > 0 {
-        eprintln!("the preferred leaders of {unavailable} partitions are down or out of sync and were not elected");
+        eprintln!("the preferred leaders of {unavailable} partitions are down or behind and were not elected");
     }
     Ok(())
 }

@@ -25,6 +25,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The timeout of an ElectLeaders request, which must be below that of the connection.
 const ELECTION_TIMEOUT_MS: i32 = 10_000;
 
+/// How often the preferred leaders are elected if some transfers of leadership do not complete in time.
+const ELECTION_ATTEMPTS_MAX: usize = 3;
+
 /// A config key with its new value, or with `None` to remove the override.
 pub(super) type ConfigChange = (&'static str, Option<String>);
 
@@ -89,26 +92,24 @@ impl Session {
         })
     }
 
-    /// Elects the preferred leaders of all partitions. Returns the number of partitions whose preferred leader is down
-    /// or out of sync.
+    /// Elects the preferred leaders of all partitions. Returns the number of partitions for which that failed, usually
+    /// because the preferred leader is down or behind. Such partitions keep their leaders, so this is not an error.
     pub(super) fn elect_preferred_leaders(&mut self) -> Result<usize, ClientError> {
         let request = ElectLeadersRequest { election_type: 0, topic_partitions: None, timeout_ms: ELECTION_TIMEOUT_MS };
-        self.run(|client| {
-            let response = client.call(&request)?;
-            check(response.error_code, "leader election", None)?;
-            let mut unavailable = 0;
-            for topic in &response.replica_election_results {
-                for result in &topic.partition_result {
-                    let partition = format!("{}-{}", topic.topic, result.partition_id);
-                    match ErrorCode::from_wire(result.error_code) {
-                        ErrorCode::PreferredLeaderNotAvailable => unavailable += 1,
-                        ErrorCode::ElectionNotNeeded | ErrorCode::UnknownTopicOrPartition => {}
-                        _ => check(result.error_code, &partition, result.error_message.as_deref())?,
-                    }
-                }
+        let mut attempts = 0;
+        loop {
+            let response = self.run(|client| {
+                let response = client.call(&request)?;
+                check(response.error_code, "leader election", None).map(|()| response)
+            })?;
+            let results = response.replica_election_results.iter().flat_map(|topic| &topic.partition_result);
+            let mut failures: Vec<_> = results.map(|result| ErrorCode::from_wire(result.error_code)).collect();
+            failures.retain(|code| !matches!(code, ErrorCode::None | ErrorCode::ElectionNotNeeded));
+            attempts += 1;
+            if attempts == ELECTION_ATTEMPTS_MAX || !failures.contains(&ErrorCode::RequestTimedOut) {
+                return Ok(failures.len());
             }
-            Ok(unavailable)
-        })
+        }
     }
 
     /// Unregisters a broker, unless an earlier attempt has done so.

@@ -1,4 +1,4 @@
-"""The procedures of docs/operations/rebalance.md and decommission.md."""
+"""The procedures of rebalance.md, decommission.md and rolling-restart.md in docs/operations."""
 
 import pytest
 
@@ -71,7 +71,7 @@ def test_dead_broker_is_decommissioned_and_kafka_cluster_unregisters(sandbox, ka
     with cluster.connect(1) as client:
         client.create_topic_and_wait("unreplicated", [[1]])
     cluster.add_broker(4)
-    cluster.kill(1)
+    cluster.processes.pop(1).kill()
     cluster.brokers = (2, 3, 4)
 
     with pytest.raises(CommandError, match="still has 1 replicas, such as unreplicated-0"):
@@ -96,3 +96,26 @@ def test_dead_broker_is_decommissioned_and_kafka_cluster_unregisters(sandbox, ka
     with pytest.raises(CommandError, match="not registered"):
         kafka_cluster("unregister", "--id", 5)
     assert cluster.metric(OFFLINE_PARTITIONS, cluster.controllers) == 0
+
+
+@pytest.mark.full
+def test_rolling_restart_shows_no_unavailable_partition(sandbox, kafka_tools):
+    cluster = GrowingCluster(sandbox, {"remote.wal.object.allow.untiered": "true"}).start_all()
+    cluster.create_topic("orders", 3, {"remote.wal.ack": "object"})
+    producer = BackgroundProducer(cluster, "orders", 3, 50)
+    producer.wait_for_acks(50)
+
+    def describe(node, option):
+        return kafka_tools.connected_to(cluster.address(node))("TopicCommand", "--describe", option).strip()
+
+    for node, other in ((1, 2), (2, 3), (3, 1)):
+        cluster.stop_node(node)
+        assert "orders" in describe(other, "--under-replicated-partitions")
+        assert describe(other, "--unavailable-partitions") == ""
+        assert cluster.metric(OFFLINE_PARTITIONS, cluster.controllers) == 0
+        cluster.start(node)
+        wait_for("all replicas to be in sync", lambda: describe(other, "--under-replicated-partitions") == "", 60)
+    elect = ("LeaderElectionCommand", "--election-type", "preferred", "--all-topic-partitions")
+    kafka_tools.connected_to(cluster.bootstrap)(*elect)
+    wait_for("each broker to lead", lambda: all(cluster.count_on(node) == (3, 1) for node in cluster.brokers), 10)
+    verify_producer(cluster, producer)
