@@ -298,7 +298,7 @@ def test_brokers_adopt_the_clock_of_the_store(cluster, producer):
 def test_credentials_are_rejected_for_a_while(cluster, producer):
     inject(cluster, producer, Rule(s3_faults.error(400, "ExpiredToken")), seconds=scaled(SHORT_OUTAGE, soak=30))
     inject(cluster, producer, Rule(s3_faults.error(403, "AccessDenied")), seconds=scaled(SHORT_OUTAGE, soak=120))
-    assert any(messages.WAL_GC_FAILED in cluster.log(node) for node in BROKERS)
+    assert all(messages.WAL_UNAVAILABLE in cluster.log(node) for node in BROKERS)
 
 
 def test_stalled_requests_do_not_block_others(cluster, producer):

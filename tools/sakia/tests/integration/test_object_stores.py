@@ -46,8 +46,8 @@ def new_cluster(sandbox, store, prefix):
 
 
 def wal_objects(store, prefix):
-    """Returns the objects that retention deletes, which are all except the label that identifies the bucket."""
-    return [key for key in store.list_objects(prefix) if not key.endswith("/label")]
+    """Returns the objects that retention deletes, which are all except those that identify the bucket."""
+    return [key for key in store.list_objects(prefix) if not key.endswith("/label") and "owners/" not in key]
 
 
 def assert_replicated_through_store(cluster):

@@ -28,7 +28,7 @@ EXIT_USAGE = 2
 STOP_TIME = 12
 
 
-def start_lone_broker(sandbox, config):
+def start_lone_broker(sandbox, config, variables=None):
     """Starts a broker whose controller does not exist."""
     directory = pathlib.Path(tempfile.mkdtemp(prefix="lone-", dir=sandbox.path))
     defaults = {
@@ -40,7 +40,7 @@ def start_lone_broker(sandbox, config):
         "controller.quorum.voters": "3@127.0.0.1:1",
         "log.dirs": directory / "data",
     }
-    return spawn_server(sandbox, directory.name, {**defaults, **config}, aws_variables())
+    return spawn_server(sandbox, directory.name, {**defaults, **config}, variables or aws_variables())
 
 
 def failed_start(sandbox, config):

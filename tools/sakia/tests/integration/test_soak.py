@@ -184,10 +184,10 @@ def choose_fault(cluster, rng, may_kill):
 
 
 def is_permanent(path):
-    """Whether an object outlives all records: the bucket's label, or a checkpoint or seal of a sequenced WAL stream."""
+    """Whether an object outlives all records: a label or marker, or a checkpoint or seal of a sequenced stream."""
     name = os.path.basename(path)
     try:
-        return name == "=label" or (
+        return name == "=label" or "/owners/" in path or (
             "/gapless/" in path and (name.startswith("=checkpoint-") or os.path.getsize(path) == SEAL_BYTES)
         )
     except FileNotFoundError:

@@ -20,6 +20,10 @@ BAD_CONNECTION_CLOSED = "closed a connection"
 
 # Broker log: object store
 OBJECT_STORE_LINE = "bucket"
+WAL_UNAVAILABLE = "WAL bucket is unavailable"
+TIER_UNAVAILABLE = "tiered storage is unavailable"
+STORE_NOT_OWNED = "does not belong to this cluster"
+CLAIM_COMMAND_PATTERN = r"`sakia store claim '(\S+)' (\S+)`"
 ADVICE_NO_SUCH_BUCKET = "create the bucket"
 ADVICE_ACCESS_DENIED = "grant these credentials permission"
 ADVICE_CONDITIONAL_WRITES = "conditional writes"

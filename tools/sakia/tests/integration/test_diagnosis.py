@@ -1,0 +1,166 @@
+"""Every failure of a store or of the startup is reported once, with its resource, its cause and the setting to fix.
+
+The commands are those of docs/operations/troubleshooting.md and docs/operations/buckets.md.
+"""
+
+import platform
+import re
+import subprocess
+import sys
+import time
+
+import pytest
+
+from support import messages
+from support.cluster import EmbeddedBucketCluster, aws_variables, run_binary, s3_url
+from support.environment import binary, child_environment
+from support.ports import reserve_port_block
+from support.protocol import batches
+from support.wait import wait_for
+from test_server_startup import EXIT_USAGE, failing_store, start_lone_broker
+
+# Installs a seccomp filter that fails one system call with one errno, and runs a command.
+DENY_SYSCALL = """
+import ctypes, os, struct, sys
+number, errno = map(int, sys.argv[1:3])
+rules = [(0x20, 0, 0, 0), (0x15, 0, 1, number), (6, 0, 0, 0x50000 | errno), (6, 0, 0, 0x7FFF0000)]
+code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *rule) for rule in rules))
+libc, word = ctypes.CDLL(None), ctypes.c_ulong
+assert libc.prctl(38, word(1), word(0), word(0), word(0)) == 0
+assert libc.prctl(22, word(2), struct.pack("HP", len(rules), ctypes.addressof(code))) == 0
+os.execv(sys.argv[3], sys.argv[3:])
+"""
+IO_URING_CALLS = {"io_uring_setup": 425, "io_uring_enter": 426, "io_uring_register": 427}
+EPERM, ENOSYS = 1, 38
+
+
+def lone_broker_command(sandbox):
+    config = {
+        "process.roles": "broker",
+        "node.id": 1,
+        "listeners": "PLAINTEXT://127.0.0.1:0",
+        "http.port": 0,
+        "shards": 1,
+        "controller.quorum.voters": "3@127.0.0.1:1,4@127.0.0.1:2,5@127.0.0.1:3",
+        "log.dirs": sandbox.path / "data",
+    }
+    path = sandbox.write_properties("lone", config)
+    return [binary("sakia"), "server", "--config", str(path), "--input", "watched"]
+
+
+@pytest.mark.skipif(platform.machine() not in ("x86_64", "aarch64"), reason="the system call numbers may differ")
+@pytest.mark.parametrize("errno", [EPERM, ENOSYS])
+@pytest.mark.parametrize("call", IO_URING_CALLS)
+def test_seccomp_profile_that_denies_an_io_uring_call_is_reported(sandbox, call, errno):
+    deny = [sys.executable, "-c", DENY_SYSCALL, str(IO_URING_CALLS[call]), str(errno)]
+    process = sandbox.spawn("lone", [*deny, *lone_broker_command(sandbox)])
+    if call == "io_uring_register":
+        # The broker needs this call only for the CPU affinity of the kernel's workers.
+        wait_for("the broker to run", lambda: "failed to register broker" in process.log(), 20)
+    else:
+        assert process.wait(20) == EXIT_USAGE, process.log()
+    (line,) = [line for line in process.log().splitlines() if "seccomp" in line]
+    assert call in line and "panicked" not in process.log()
+
+
+def test_low_open_file_limit_is_reported(sandbox):
+    command = ["sh", "-c", 'ulimit -n 64; exec "$@"', "sh", *lone_broker_command(sandbox)]
+    result = subprocess.run(command, capture_output=True, text=True, env=child_environment(None), timeout=30)
+    assert result.returncode == EXIT_USAGE and "is 64" in result.stderr and "ulimit -n" in result.stderr
+
+
+def test_each_unreachable_controller_is_reported_once(sandbox):
+    process = sandbox.spawn("lone", lone_broker_command(sandbox))
+    wait_for("three warnings", lambda: process.log().count("controller.quorum") >= 3, 20)
+    time.sleep(1.5)
+    assert sorted(re.findall(r"controller\.quorum.*127\.0\.0\.1:(\d)\b", process.log())) == ["1", "2", "3"]
+
+
+def assert_reported_once(sandbox, endpoint, fragments, variables=None):
+    """Starts a broker whose stores are both at `endpoint`, and checks the one warning about each."""
+    urls = {
+        "remote.wal.storage.url": f"s3://anywhere/wal?endpoint={endpoint}",
+        "remote.log.storage.url": f"s3://anywhere/tier?endpoint={endpoint}",
+    }
+    enabled = {"remote.log.wal.storage.system.enable": "true", "remote.log.storage.system.enable": "true"}
+    process = start_lone_broker(sandbox, {**enabled, **urls}, variables)
+    expected = (messages.WAL_UNAVAILABLE, messages.TIER_UNAVAILABLE)
+    wait_for("both warnings", lambda: all(message in process.log() for message in expected), 20)
+    time.sleep(1.5)
+    for key, url in urls.items():
+        (line,) = [line for line in process.log().splitlines() if key in line]
+        assert all(fragment in line for fragment in (url, *fragments)), line
+    assert "sakia-secret" not in process.log()
+    process.kill()
+
+
+def test_refused_connection_is_reported(sandbox):
+    with reserve_port_block() as port:
+        assert_reported_once(sandbox, f"http://127.0.0.1:{port}", ["Connection refused", "`endpoint`"])
+
+
+@pytest.mark.full
+def test_dns_and_tls_failures_and_missing_credentials_are_reported(sandbox):
+    assert_reported_once(sandbox, "http://no-such-host.invalid:9000", ["dns error", "`endpoint`"])
+    with failing_store(500, "InternalError") as port:
+        assert_reported_once(sandbox, f"https://127.0.0.1:{port}", ["TLS", "http://"])
+        variables = {"AWS_EC2_METADATA_DISABLED": "true"}
+        assert_reported_once(sandbox, f"http://127.0.0.1:{port}", ["AWS_ACCESS_KEY_ID"], variables)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("status", "code", "advice"),
+    [
+        (404, "NoSuchBucket", messages.ADVICE_NO_SUCH_BUCKET),
+        (301, "PermanentRedirect", "`region`"),
+        (400, "AuthorizationHeaderMalformed", "`region`"),
+        (403, "AccessDenied", messages.ADVICE_ACCESS_DENIED),
+        (403, "InvalidAccessKeyId", "AWS_ACCESS_KEY_ID"),
+        (403, "RequestTimeTooSkewed", "clock"),
+    ],
+)
+def test_error_response_is_reported(sandbox, status, code, advice):
+    with failing_store(status, code) as port:
+        assert_reported_once(sandbox, f"http://127.0.0.1:{port}", [code, advice])
+
+
+@pytest.mark.parametrize("url", ["ftp://bucket/tier", "s3://key:hunter2@bucket/tier", "file:///no/such/volume"])
+def test_invalid_tiered_storage_url_names_its_own_key(sandbox, url):
+    process = start_lone_broker(sandbox, {"remote.log.storage.system.enable": "true", "remote.log.storage.url": url})
+    assert process.wait(20) == EXIT_USAGE
+    assert "remote.log.storage.url" in process.log() and not re.search("remote.wal|hunter2", process.log())
+
+
+def store_command(*args):
+    return run_binary("sakia", "store", *args, variables=aws_variables())
+
+
+def test_mistyped_prefix_is_noticed_and_a_deliberate_move_is_possible(sandbox):
+    cluster = EmbeddedBucketCluster(sandbox, {"remote.wal.object.allow.untiered": "true"}).start_all()
+    wait_for("the stream", lambda: all("opened WAL stream" in cluster.log(node) for node in cluster.brokers), 20)
+    old_url, cluster.storage_url = cluster.storage_url, s3_url(cluster.base_port, "new")
+    for node in cluster.brokers:
+        cluster.stop_node(node)
+    for node in cluster.brokers:
+        cluster.start(node)
+    cluster.wait_until_ready()
+    wait_for("both brokers to notice", lambda: cluster.metric("sakia_store_foreign") == 2, 20)
+
+    with cluster.connect() as client:
+        wait_for("the topic", lambda: client.create_topic("ledger", [[1, 2]], {"remote.wal.ack": "object"})[0] == 0, 20)
+        assert client.produce("ledger", batches.valid_batch())["error"] != 0
+        assert cluster.log(1).count(messages.STORE_NOT_OWNED) == 1
+        url, marker = re.search(messages.CLAIM_COMMAND_PATTERN, cluster.log(1)).groups()
+        assert store_command("claim", url, marker).returncode == 0
+        wait_for("a write", lambda: client.produce("ledger", batches.valid_batch())["error"] == 0, 30)
+    wait_for("the metric to clear", lambda: cluster.metric("sakia_store_foreign") == 0, 10)
+
+    directories = [entry["directory"] for entry in cluster.cli("store", "list", old_url)]
+    (incarnation,) = [name for name in directories if "/" not in name and name != "probe"]
+    assert "would delete" in store_command("delete", old_url, incarnation).stdout
+    assert "--force" in store_command("delete", old_url, incarnation, "--execute").stderr
+    assert store_command("delete", old_url, incarnation, "--execute", "--force").returncode == 0
+    remaining = [entry["directory"] for entry in cluster.cli("store", "list", old_url)]
+    assert remaining == [name for name in directories if name != incarnation]
+    cluster.stop()
