@@ -62,6 +62,8 @@ fn describe(failure: HttpFailure<'_>) -> String {
         (Some(status), None) => format!("{status}: {}", failure.text),
         (None, _) => failure.text.to_owned(),
     };
+    // Some errors of the SDKs span several lines.
+    let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     match failure.code.and_then(advice).or_else(|| transport_advice(failure)) {
         Some(advice) => format!("{text}; {advice}"),
         None => text,
