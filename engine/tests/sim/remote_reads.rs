@@ -220,7 +220,8 @@ fn access_denied_is_retried_with_backoff() {
     fixture.wait_for_local_start(100);
     fixture.cluster.stop_clients(&fixture.history);
     fixture.cluster.tier.change_faults(|faults| faults.availability = Availability::Denied);
-    let gets = || fixture.cluster.tier.ledger().attempts(Verb::Get);
+    // The store's ledger would include the requests of the brokers' health checks.
+    let gets = || fixture.cluster.metric("kafka_server_remote_fetch_requests_total", "reader");
     let fetch = || {
         let request = fetch_together(KafkaClient::new("reader", &fixture.cluster.hosts()), "cold", 500);
         fixture

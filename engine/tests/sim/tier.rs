@@ -584,9 +584,10 @@ fn first_reader_is_charged_and_cached_reads_are_free() {
     fixture.cluster.stop_clients(&fixture.history);
     // Wait until no more local segments are deleted.
     fixture.cluster.world.run_for(5 * SECOND);
+    let before = fixture.cluster.tier.ledger();
     fixture.read_as("first", FetchSource::Leader);
     fixture.read_as("second", FetchSource::Leader);
-    let ledger = fixture.cluster.tier.ledger();
+    let ledger = fixture.cluster.tier.ledger().since(&before);
     for (name, billed) in [("requests", ledger.attempts(Verb::Get)), ("bytes", ledger.received_bytes)] {
         let of = |label: &str| fixture.cluster.metric(&format!("kafka_server_remote_fetch_{name}_total"), label);
         assert!(billed > 0, "tiered storage should have been read");
@@ -602,18 +603,21 @@ fn timestamp_lookup_is_charged_to_client_and_follower_bootstrap_to_broker() {
     fixture.cluster.world.run_for(2 * SECOND);
     let end = fixture.offset(LATEST);
     fixture.wait_for_local_start(end + 100);
+    let before = fixture.cluster.tier.ledger();
     fixture.cluster.start_broker(follower);
     checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
     assert_eq!(fixture.offset(0), 0);
     fixture.cluster.world.run_for(3 * SECOND);
-    let read = fixture.cluster.tier.ledger();
+    let read = fixture.cluster.tier.ledger().since(&before);
+    // The restarted broker also reads one byte of the store's ownership marker.
+    let (gets, received_bytes) = (read.attempts(Verb::Get) - 1, read.received_bytes - 1);
     let of = |name: &str, label: &str| fixture.cluster.metric(&format!("kafka_server_{name}_total"), label);
     let (searches, bootstraps) = ("client_id=\"asking\"", "client_id=\"__broker__\"");
     assert_eq!(of("remote_fetch_requests", searches), 2, "expected one GET for the index and one for the first part");
     assert!(of("remote_fetch_requests", bootstraps) > 0);
-    assert_eq!(of("remote_fetch_requests", ""), read.attempts(Verb::Get));
-    assert_eq!(of("remote_fetch_bytes", ""), read.received_bytes);
-    assert_eq!(of("brokertopicmetrics_remotefetchrequests", "cold"), read.attempts(Verb::Get));
+    assert_eq!(of("remote_fetch_requests", ""), gets);
+    assert_eq!(of("remote_fetch_bytes", ""), received_bytes);
+    assert_eq!(of("brokertopicmetrics_remotefetchrequests", "cold"), gets);
     fixture.finish();
 }
 

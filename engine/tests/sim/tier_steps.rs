@@ -104,7 +104,6 @@ fn kill_after(step: Step, seed: u64) {
     // Let the brokers finish their startup scan of tiered storage.
     fixture.cluster.world.run_for(5 * SECOND);
     let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
-    close_segment(&fixture);
     run_to(&fixture, leader, step);
     fixture.cluster.crash_broker(leader, Crash::Kill);
     let (objects, state) = step.expected_state();
@@ -145,7 +144,7 @@ fn close_segment(fixture: &Fixture) {
         .expect("partition should have a leader");
 }
 
-/// Runs until the leader has completed `step`, but before the next step has any effect.
+/// Closes a segment and runs until the leader has completed `step`, but before the next step has any effect.
 fn run_to(fixture: &Fixture, leader: usize, step: Step) {
     let client = fixture.cluster.brokers[leader].machine.name();
     let requests = |verb: Verb| fixture.cluster.tier.requests(&client, verb);
@@ -153,6 +152,9 @@ fn run_to(fixture: &Fixture, leader: usize, step: Step) {
         let reached = fixture.cluster.world.run_until(MINUTE, |_| is_reached());
         reached.unwrap_or_else(|stalled| panic!("{step:?} was not reached: {stalled}"));
     };
+    // The broker has written and deleted an object at startup, to check the store.
+    let (puts, deletes) = (requests(Verb::Put).sent, requests(Verb::Delete).sent);
+    close_segment(fixture);
     if step >= Step::DeleteStartedPublished {
         fixture.wait_for_local_start(0);
         let kafka = KafkaClient::new("altering", &fixture.cluster.hosts());
@@ -163,8 +165,8 @@ fn run_to(fixture: &Fixture, leader: usize, step: Step) {
     let (objects, state) = step.expected_state();
     match step {
         // A request that has only just been sent is dropped when its sender is killed.
-        Step::CopyStartedPublished => until(&|| requests(Verb::Put).sent > 0),
-        Step::DeleteStartedPublished => until(&|| requests(Verb::Delete).sent > 0),
+        Step::CopyStartedPublished => until(&|| requests(Verb::Put).sent > puts),
+        Step::DeleteStartedPublished => until(&|| requests(Verb::Delete).sent > deletes),
         Step::FirstPartUploaded | Step::PartsUploaded | Step::ContentsUploaded | Step::ObjectsDeleted => {
             until(&|| stored_objects(fixture) == objects);
         }

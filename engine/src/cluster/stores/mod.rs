@@ -57,12 +57,7 @@ impl MonitoredStore {
     fn new(id: StoreId, url: &str, client: &dyn ObjectStore, prefix: &str) -> Self {
         // The two kinds of store publish their request counts separately, so they cannot share a purpose.
         let purpose = if id == StoreId::Tiered { Purpose::Tier } else { Purpose::Probe };
-        Self {
-            id,
-            client: client.with_purpose(purpose),
-            prefix: prefix.to_owned(),
-            handle: StoreHandle::new(url),
-        }
+        Self { id, client: client.with_purpose(purpose), prefix: prefix.to_owned(), handle: StoreHandle::new(url) }
     }
 }
 
