@@ -141,6 +141,8 @@ pub struct BrokerConfig {
     pub memory: MemoryConfig,
     /// `auto.create.topics.enable`.
     pub auto_create_topics: bool,
+    /// `delete.topic.enable`.
+    pub topic_deletion_enabled: bool,
     /// `num.partitions`.
     pub default_partitions: usize,
     /// `default.replication.factor`.
@@ -209,13 +211,22 @@ impl BrokerConfig {
         properties: &BTreeMap<String, String>,
     ) -> Result<(Self, Vec<ConfigWarning>), ConfigError> {
         let (values, warnings) = ConfigValues::validate(properties)?;
-        let config = Self::from_keys(BROKER_KEYS.iter(), &values, host)?;
-        wal::validate(&config.wal)?;
-        tiered::validate(&config)?;
-        config.topic_defaults.compaction.validate("log.cleaner.")?;
-        config.topic_defaults.compression.validate()?;
-        consumer_group::validate(&config.groups.consumer)?;
-        Ok((config, warnings))
+        let (config, errors) = Self::build(&values, host);
+        errors.into_iter().next().map_or(Ok((config, warnings)), Err)
+    }
+
+    /// Applies all keys and checks the constraints between them. The config is incomplete if there are errors.
+    pub(crate) fn build(values: &ConfigValues, host: HostResources) -> (Self, Vec<ConfigError>) {
+        let (config, mut errors) = Self::from_keys(BROKER_KEYS.iter(), values, host);
+        let constraints = [
+            wal::validate(&config.wal),
+            tiered::validate(&config),
+            config.topic_defaults.compaction.validate("log.cleaner."),
+            config.topic_defaults.compression.validate(),
+            consumer_group::validate(&config.groups.consumer),
+        ];
+        errors.extend(constraints.into_iter().filter_map(Result::err));
+        (config, errors)
     }
 
     /// Returns whether this process has the given role.
@@ -224,12 +235,13 @@ impl BrokerConfig {
         self.roles.contains(&role)
     }
 
-    /// Applies the value or the default of each of `keys`. The fields of all other keys are zero or empty.
+    /// Applies the value or the default of each of `keys`. The fields of all other keys, and of those for which an
+    /// error is returned, are zero or empty.
     pub(crate) fn from_keys(
         keys: impl Iterator<Item = &'static ConfigKey>,
         values: &ConfigValues,
         host: HostResources,
-    ) -> Result<Self, ConfigError> {
+    ) -> (Self, Vec<ConfigError>) {
         let mut config = Self {
             roles: Vec::new(),
             node_id: BrokerId::new(0),
@@ -251,6 +263,7 @@ impl BrokerConfig {
             combiner_cpu: None,
             memory: MemoryConfig::default(),
             auto_create_topics: false,
+            topic_deletion_enabled: false,
             default_partitions: 0,
             default_replication_factor: 0,
             session_timeout: Duration::ZERO,
@@ -276,11 +289,12 @@ impl BrokerConfig {
             properties: values.properties().clone(),
             dynamic: DynamicValues::default(),
         };
+        let mut errors = Vec::new();
         for key in keys {
             let value = values.get(key.name);
             match key.effect {
                 Effect::Set(set) => set(&mut config, value),
-                Effect::Parse(parse) => parse(&mut config, values)?,
+                Effect::Parse(parse) => errors.extend(parse(&mut config, values).err()),
                 Effect::TopicDefault => config.topic_defaults.apply_default(key, value),
                 Effect::ParsedWith(_)
                 | Effect::Synonym { .. }
@@ -291,7 +305,7 @@ impl BrokerConfig {
                 | Effect::None => {}
             }
         }
-        Ok(config)
+        (config, errors)
     }
 }
 
@@ -432,6 +446,5 @@ pub(crate) mod tests {
         ];
         let config = read(&kafka).expect("the config is valid");
         assert_eq!(config.topic_defaults.retention, Some(Duration::from_hours(24)));
-        assert!(read(&[("delete.topic.enable", "false")]).is_err(), "ignoring the key would mislead the operator");
     }
 }

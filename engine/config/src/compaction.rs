@@ -91,6 +91,8 @@ impl TopicCompactionConfig {
 /// The configuration of a broker's log cleaner. The limits are for all shards together.
 #[derive(Clone, Debug, Default)]
 pub struct CleanerConfig {
+    /// `log.cleaner.enable`.
+    pub enabled: bool,
     /// `log.cleaner.backoff.ms`.
     pub backoff: Duration,
     /// `log.cleaner.dedupe.buffer.size`.

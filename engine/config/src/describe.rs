@@ -21,8 +21,7 @@ const TYPE_EXCEPTIONS: &[(&str, ValueType)] = &[
 ];
 
 /// The unsupported broker keys that tools read to learn how the cluster behaves. Each has only one valid value.
-const FIXED_BROKER_KEYS: &[(&str, ValueType)] =
-    &[("authorizer.class.name", ValueType::String), ("delete.topic.enable", ValueType::Boolean)];
+const FIXED_BROKER_KEYS: &[(&str, ValueType)] = &[("authorizer.class.name", ValueType::String)];
 
 /// The kinds of resources that have configs in Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -101,6 +101,9 @@ impl DynamicScope {
             }
             (_, Some(Verdict::Rejected(reason))) => unsupported(reason),
             (Some(key), _) => Ok(validate_value(key, value).map(drop)?),
+            (None, Some(Verdict::Ignored(reason))) if name.starts_with("ssl.") || name.starts_with("sasl.") => {
+                unsupported(reason)
+            }
             (None, Some(_)) => Err(DynamicConfigError::ReadOnly(name.to_owned())),
             (None, None) if name.starts_with(LISTENER_PREFIX) => unsupported("Listeners cannot be reconfigured."),
             (None, None) if ["", STORED_UNCLEAN_ELECTION].contains(&name) => unsupported("The name is reserved."),

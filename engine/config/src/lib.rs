@@ -2,12 +2,13 @@
 //!
 //! Every supported key is declared once, in `keys`, with its type, bounds, default, documentation and the field that it
 //! sets. Validation, `describe` and `docs/CONFIGURATION.md` all use these declarations. Kafka keys that Sakia does not
-//! implement are listed in `unsupported`, where each is either ignored or rejected. Any other key is rejected as
-//! unknown.
+//! implement are listed in `unsupported`, where each is either ignored or rejected. Any other key is unknown.
 //!
-//! At startup, `values` validates the contents of `server.properties`, and [`BrokerConfig`] is built from the result. A
-//! [`TopicConfig`] is a topic's overrides applied to the broker's defaults, and a [`ConsumerGroupConfig`] is the same
-//! for a group. `cpu` assigns the broker's threads to the CPUs of a machine.
+//! `values` validates the contents of `server.properties`, and [`BrokerConfig`] is built from the result. `startup`
+//! wraps both for operators: it tolerates what Kafka tolerates, and reports all problems at once.
+//!
+//! A [`TopicConfig`] is a topic's overrides applied to the broker's defaults, and a [`ConsumerGroupConfig`] is the
+//! same for a group. `cpu` assigns the broker's threads to the CPUs of a machine.
 //!
 //! `dynamic` applies the values that operators have stored in the metadata log, and `loggers` holds the log levels.
 //!
@@ -31,6 +32,7 @@ mod loggers;
 mod memory;
 mod reference;
 mod size;
+mod startup;
 mod throttled_replicas;
 mod tiered;
 mod topic;
@@ -57,6 +59,7 @@ pub use listeners::Listener;
 pub use loggers::{LoggerError, Loggers};
 pub use memory::MemoryConfig;
 pub use reference::reference_markdown;
+pub use startup::{ConfigProblem, Severity, check_config, check_keys};
 pub use throttled_replicas::ThrottledReplicas;
 pub use tiered::{CONCURRENT_COPIES_MAX, QuotaConfig, TieredStorageConfig};
 pub use topic::{LocalRetention, RetentionLimits, TopicConfig};

@@ -1,7 +1,8 @@
 //! The keys of Apache Kafka 4.3 that Sakia does not implement, grouped by reason.
 //!
-//! Operators reuse their Kafka config files, so a key is accepted if ignoring it is harmless. If an operator could rely
-//! on the key, only the value that matches Sakia's behavior is accepted.
+//! Operators reuse their Kafka config files, so a key is accepted if ignoring it is safe. If an operator could rely on
+//! the key to protect data or to restrict access, only the value that matches Sakia's behavior is accepted. The keys
+//! of TLS and SASL are safe to ignore, because `listeners` rejects every listener to which they would apply.
 
 use std::fmt::Write as _;
 
@@ -34,13 +35,10 @@ impl UnsupportedKeys {
     /// Returns the outcome of setting a key, or `None` if the key is not listed.
     pub(crate) fn classify(&self, name: &str, value: &str) -> Option<Verdict> {
         if self.plugin_prefixes.iter().any(|prefix| name.starts_with(prefix)) {
-            let requires_security =
-                name.ends_with(".security.protocol") && !value.trim().eq_ignore_ascii_case("PLAINTEXT");
-            return Some(if requires_security {
-                Verdict::Rejected("Brokers connect to each other without TLS or SASL.")
-            } else {
-                Verdict::Ignored(PLUGIN_KEY_REASON)
-            });
+            return Some(Verdict::Ignored(PLUGIN_KEY_REASON));
+        }
+        if blocks_addresses(name, value) {
+            return Some(Verdict::Rejected("A limit of 0 blocks addresses, which is not supported. Use a firewall."));
         }
         if let Some((reason, _)) = self.ignored.iter().find(|(_, names)| names.contains(&name)) {
             return Some(Verdict::Ignored(reason));
@@ -48,6 +46,12 @@ impl UnsupportedKeys {
         let (default, reason) = self.fixed_value(name)?;
         let is_default = value.trim().eq_ignore_ascii_case(default);
         Some(if is_default { Verdict::MatchesBehavior } else { Verdict::Rejected(reason) })
+    }
+
+    /// Returns the names of all listed keys.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &'static str> {
+        let ignored = self.ignored.iter().flat_map(|(_, names)| names.iter().copied());
+        ignored.chain(self.rejected.iter().flat_map(|(_, keys)| keys.iter().map(|(name, _)| *name)))
     }
 
     /// Returns the only accepted value of a rejected key, and the reason.
@@ -71,6 +75,12 @@ impl UnsupportedKeys {
         }
         table
     }
+}
+
+/// Returns whether a connection limit is used as an allow list or a deny list, which makes it a security setting.
+fn blocks_addresses(name: &str, value: &str) -> bool {
+    let is_zero = |entry: &str| entry.rsplit(':').next().is_some_and(|limit| limit.trim().parse() == Ok(0));
+    name.starts_with("max.connections.per.ip") && value.split(',').any(is_zero)
 }
 
 /// The unsupported keys of `server.properties`.
@@ -329,104 +339,104 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             "Shards pass records directly to the combiner, so there is no thread pool.",
             &["remote.wal.log.manager.thread.pool.size"],
         ),
-    ],
-    rejected: &[
-        ("The internal topics depend on compaction.", &[("log.cleaner.enable", "true")]),
         (
             "TLS is not supported yet.",
             &[
-                ("security.providers", ""),
-                ("ssl.allow.dn.changes", "false"),
-                ("ssl.allow.san.changes", "false"),
-                ("ssl.cipher.suites", ""),
-                ("ssl.client.auth", "none"),
-                ("ssl.enabled.protocols", "TLSv1.2,TLSv1.3"),
-                ("ssl.endpoint.identification.algorithm", "https"),
-                ("ssl.engine.factory.class", ""),
-                ("ssl.key.password", ""),
-                ("ssl.keymanager.algorithm", "SunX509"),
-                ("ssl.keystore.certificate.chain", ""),
-                ("ssl.keystore.key", ""),
-                ("ssl.keystore.location", ""),
-                ("ssl.keystore.password", ""),
-                ("ssl.keystore.type", "JKS"),
-                ("ssl.principal.mapping.rules", "DEFAULT"),
-                ("ssl.protocol", "TLSv1.3"),
-                ("ssl.provider", ""),
-                ("ssl.secure.random.implementation", ""),
-                ("ssl.trustmanager.algorithm", "PKIX"),
-                ("ssl.truststore.certificates", ""),
-                ("ssl.truststore.location", ""),
-                ("ssl.truststore.password", ""),
-                ("ssl.truststore.type", "JKS"),
+                "security.providers",
+                "ssl.allow.dn.changes",
+                "ssl.allow.san.changes",
+                "ssl.cipher.suites",
+                "ssl.client.auth",
+                "ssl.enabled.protocols",
+                "ssl.endpoint.identification.algorithm",
+                "ssl.engine.factory.class",
+                "ssl.key.password",
+                "ssl.keymanager.algorithm",
+                "ssl.keystore.certificate.chain",
+                "ssl.keystore.key",
+                "ssl.keystore.location",
+                "ssl.keystore.password",
+                "ssl.keystore.type",
+                "ssl.principal.mapping.rules",
+                "ssl.protocol",
+                "ssl.provider",
+                "ssl.secure.random.implementation",
+                "ssl.trustmanager.algorithm",
+                "ssl.truststore.certificates",
+                "ssl.truststore.location",
+                "ssl.truststore.password",
+                "ssl.truststore.type",
             ],
         ),
         (
             "SASL is not supported yet.",
             &[
-                ("connection.failed.authentication.delay.ms", "100"),
-                ("connections.max.reauth.ms", "0"),
-                ("delegation.token.expiry.check.interval.ms", "3600000"),
-                ("delegation.token.expiry.time.ms", "86400000"),
-                ("delegation.token.max.lifetime.ms", "604800000"),
-                ("delegation.token.secret.key", ""),
-                ("sasl.client.callback.handler.class", ""),
-                ("sasl.enabled.mechanisms", "GSSAPI"),
-                ("sasl.jaas.config", ""),
-                ("sasl.kerberos.kinit.cmd", "/usr/bin/kinit"),
-                ("sasl.kerberos.min.time.before.relogin", "60000"),
-                ("sasl.kerberos.principal.to.local.rules", "DEFAULT"),
-                ("sasl.kerberos.service.name", ""),
-                ("sasl.kerberos.ticket.renew.jitter", "0.05"),
-                ("sasl.kerberos.ticket.renew.window.factor", "0.8"),
-                ("sasl.login.callback.handler.class", ""),
-                ("sasl.login.class", ""),
-                ("sasl.login.connect.timeout.ms", ""),
-                ("sasl.login.read.timeout.ms", ""),
-                ("sasl.login.refresh.buffer.seconds", "300"),
-                ("sasl.login.refresh.min.period.seconds", "60"),
-                ("sasl.login.refresh.window.factor", "0.8"),
-                ("sasl.login.refresh.window.jitter", "0.05"),
-                ("sasl.login.retry.backoff.max.ms", "10000"),
-                ("sasl.login.retry.backoff.ms", "100"),
-                ("sasl.mechanism.controller.protocol", "GSSAPI"),
-                ("sasl.mechanism.inter.broker.protocol", "GSSAPI"),
-                ("sasl.oauthbearer.assertion.algorithm", "RS256"),
-                ("sasl.oauthbearer.assertion.claim.aud", ""),
-                ("sasl.oauthbearer.assertion.claim.exp.seconds", "300"),
-                ("sasl.oauthbearer.assertion.claim.iss", ""),
-                ("sasl.oauthbearer.assertion.claim.jti.include", "false"),
-                ("sasl.oauthbearer.assertion.claim.nbf.seconds", "60"),
-                ("sasl.oauthbearer.assertion.claim.sub", ""),
-                ("sasl.oauthbearer.assertion.file", ""),
-                ("sasl.oauthbearer.assertion.private.key.file", ""),
-                ("sasl.oauthbearer.assertion.private.key.passphrase", ""),
-                ("sasl.oauthbearer.assertion.template.file", ""),
-                ("sasl.oauthbearer.client.credentials.client.id", ""),
-                ("sasl.oauthbearer.client.credentials.client.secret", ""),
-                ("sasl.oauthbearer.clock.skew.seconds", "30"),
-                ("sasl.oauthbearer.expected.audience", ""),
-                ("sasl.oauthbearer.expected.issuer", ""),
-                ("sasl.oauthbearer.jwks.endpoint.refresh.ms", "3600000"),
-                ("sasl.oauthbearer.jwks.endpoint.retry.backoff.max.ms", "10000"),
-                ("sasl.oauthbearer.jwks.endpoint.retry.backoff.ms", "100"),
-                ("sasl.oauthbearer.jwks.endpoint.url", ""),
-                (
-                    "sasl.oauthbearer.jwt.retriever.class",
-                    "org.apache.kafka.common.security.oauthbearer.DefaultJwtRetriever",
-                ),
-                (
-                    "sasl.oauthbearer.jwt.validator.class",
-                    "org.apache.kafka.common.security.oauthbearer.DefaultJwtValidator",
-                ),
-                ("sasl.oauthbearer.scope", ""),
-                ("sasl.oauthbearer.scope.claim.name", "scope"),
-                ("sasl.oauthbearer.sub.claim.name", "sub"),
-                ("sasl.oauthbearer.token.endpoint.url", ""),
-                ("sasl.server.callback.handler.class", ""),
-                ("sasl.server.max.receive.size", "524288"),
+                "connection.failed.authentication.delay.ms",
+                "connections.max.reauth.ms",
+                "delegation.token.expiry.check.interval.ms",
+                "delegation.token.expiry.time.ms",
+                "delegation.token.max.lifetime.ms",
+                "delegation.token.secret.key",
+                "sasl.client.callback.handler.class",
+                "sasl.enabled.mechanisms",
+                "sasl.jaas.config",
+                "sasl.kerberos.kinit.cmd",
+                "sasl.kerberos.min.time.before.relogin",
+                "sasl.kerberos.principal.to.local.rules",
+                "sasl.kerberos.service.name",
+                "sasl.kerberos.ticket.renew.jitter",
+                "sasl.kerberos.ticket.renew.window.factor",
+                "sasl.login.callback.handler.class",
+                "sasl.login.class",
+                "sasl.login.connect.timeout.ms",
+                "sasl.login.read.timeout.ms",
+                "sasl.login.refresh.buffer.seconds",
+                "sasl.login.refresh.min.period.seconds",
+                "sasl.login.refresh.window.factor",
+                "sasl.login.refresh.window.jitter",
+                "sasl.login.retry.backoff.max.ms",
+                "sasl.login.retry.backoff.ms",
+                "sasl.mechanism.controller.protocol",
+                "sasl.mechanism.inter.broker.protocol",
+                "sasl.oauthbearer.assertion.algorithm",
+                "sasl.oauthbearer.assertion.claim.aud",
+                "sasl.oauthbearer.assertion.claim.exp.seconds",
+                "sasl.oauthbearer.assertion.claim.iss",
+                "sasl.oauthbearer.assertion.claim.jti.include",
+                "sasl.oauthbearer.assertion.claim.nbf.seconds",
+                "sasl.oauthbearer.assertion.claim.sub",
+                "sasl.oauthbearer.assertion.file",
+                "sasl.oauthbearer.assertion.private.key.file",
+                "sasl.oauthbearer.assertion.private.key.passphrase",
+                "sasl.oauthbearer.assertion.template.file",
+                "sasl.oauthbearer.client.credentials.client.id",
+                "sasl.oauthbearer.client.credentials.client.secret",
+                "sasl.oauthbearer.clock.skew.seconds",
+                "sasl.oauthbearer.expected.audience",
+                "sasl.oauthbearer.expected.issuer",
+                "sasl.oauthbearer.jwks.endpoint.refresh.ms",
+                "sasl.oauthbearer.jwks.endpoint.retry.backoff.max.ms",
+                "sasl.oauthbearer.jwks.endpoint.retry.backoff.ms",
+                "sasl.oauthbearer.jwks.endpoint.url",
+                "sasl.oauthbearer.jwt.retriever.class",
+                "sasl.oauthbearer.jwt.validator.class",
+                "sasl.oauthbearer.scope",
+                "sasl.oauthbearer.scope.claim.name",
+                "sasl.oauthbearer.sub.claim.name",
+                "sasl.oauthbearer.token.endpoint.url",
+                "sasl.server.callback.handler.class",
+                "sasl.server.max.receive.size",
             ],
         ),
+        (
+            "The only connection limit is `max.connections`.",
+            &["max.connection.creation.rate", "max.connections.per.ip", "max.connections.per.ip.overrides"],
+        ),
+        ("Two-phase commit is not supported.", &["transaction.two.phase.commit.enable"]),
+        ("It stands in for `node.id`, and must be equal if both are set.", &["broker.id"]),
+        ("As in Kafka 4, ZooKeeper is not used. See `controller.quorum.voters`.", &["zookeeper.connect"]),
+    ],
+    rejected: &[
         (
             "ACLs are not supported yet.",
             &[
@@ -438,22 +448,10 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             ],
         ),
         ("Quotas are not supported yet.", &[("client.quota.callback.class", "")]),
-        ("Two-phase commit is not supported.", &[("transaction.two.phase.commit.enable", "false")]),
         (
             "Java classes cannot be loaded.",
-            &[("alter.config.policy.class.name", ""), ("config.providers", ""), ("create.topic.policy.class.name", "")],
+            &[("alter.config.policy.class.name", ""), ("create.topic.policy.class.name", "")],
         ),
-        ("Use `node.id`.", &[("broker.id", "-1")]),
-        ("Topic deletion cannot be disabled.", &[("delete.topic.enable", "true")]),
-        (
-            "The only connection limit is `max.connections`.",
-            &[
-                ("max.connection.creation.rate", "2147483647"),
-                ("max.connections.per.ip", "2147483647"),
-                ("max.connections.per.ip.overrides", ""),
-            ],
-        ),
-        ("ZooKeeper is not supported. Use `controller.quorum.voters`.", &[("zookeeper.connect", "")]),
     ],
 };
 
@@ -480,21 +478,10 @@ mod tests {
     }
 
     #[test]
-    fn plugin_key_that_requires_tls_or_sasl_is_rejected() {
-        for client in ["common.client", "producer", "consumer"] {
-            let key = format!("rlmm.config.remote.log.metadata.{client}.security.protocol");
-            let classify = |value| UNSUPPORTED_BROKER_KEYS.classify(&key, value);
-            assert!(matches!(classify("SSL"), Some(Verdict::Rejected(_))), "{key}");
-            assert!(matches!(classify("SASL_PLAINTEXT"), Some(Verdict::Rejected(_))), "{key}");
-            assert!(matches!(classify("PLAINTEXT"), Some(Verdict::Ignored(_))), "{key}");
-        }
-    }
-
-    #[test]
     fn rejected_key_is_accepted_with_its_default_value() {
-        let classify = |value| UNSUPPORTED_BROKER_KEYS.classify("delete.topic.enable", value);
-        assert_eq!(classify("true"), Some(Verdict::MatchesBehavior));
-        assert!(matches!(classify("false"), Some(Verdict::Rejected(_))));
-        assert_eq!(UNSUPPORTED_BROKER_KEYS.classify("delete.topic.enabled", "true"), None);
+        let classify = |value| UNSUPPORTED_BROKER_KEYS.classify("authorizer.class.name", value);
+        assert_eq!(classify(" "), Some(Verdict::MatchesBehavior));
+        assert!(matches!(classify("Authorizer"), Some(Verdict::Rejected(_))));
+        assert_eq!(UNSUPPORTED_BROKER_KEYS.classify("authorizer.class", ""), None);
     }
 }

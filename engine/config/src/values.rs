@@ -37,6 +37,17 @@ pub enum ConfigError {
     MissingKey { name: &'static str, hint: &'static str },
 }
 
+impl ConfigError {
+    /// Returns the name of the key that is rejected.
+    #[must_use]
+    pub fn key(&self) -> &str {
+        match self {
+            Self::UnknownKey { name, .. } | Self::UnsupportedKey { name, .. } | Self::InvalidValue { name, .. } => name,
+            Self::MissingKey { name, .. } => name,
+        }
+    }
+}
+
 pub(crate) fn invalid(name: &str, value: &str, expected: &str) -> ConfigError {
     ConfigError::InvalidValue { name: name.to_owned(), value: value.to_owned(), expected: expected.to_owned() }
 }
@@ -70,25 +81,9 @@ impl ConfigValues {
     pub fn validate(properties: &BTreeMap<String, String>) -> Result<(Self, Vec<ConfigWarning>), ConfigError> {
         let (mut converted, mut warnings) = (properties.clone(), Vec::new());
         for (name, value) in properties {
-            if let Some(key) = find_key(BROKER_KEYS, canonical_name(name)) {
-                converted.insert(name.clone(), validate_property(key, value)?);
-                continue;
-            }
-            match UNSUPPORTED_BROKER_KEYS.classify(name, value) {
-                Some(Verdict::MatchesBehavior) => {}
-                Some(Verdict::Ignored(reason)) => warnings.push(ConfigWarning { name: name.clone(), reason }),
-                Some(Verdict::Rejected(reason)) => {
-                    return Err(ConfigError::UnsupportedKey { name: name.clone(), reason });
-                }
-                None if is_plugin_key(properties, name) => {
-                    warnings.push(ConfigWarning { name: name.clone(), reason: PLUGIN_KEY_REASON });
-                }
-                None => {
-                    return Err(ConfigError::UnknownKey {
-                        name: name.clone(),
-                        nearest: closest_name(BROKER_KEYS, name),
-                    });
-                }
+            match check_property(properties, name, value)? {
+                CheckedProperty::Valid(value) => drop(converted.insert(name.clone(), value)),
+                CheckedProperty::Ignored(reason) => warnings.push(ConfigWarning { name: name.clone(), reason }),
             }
         }
         for (name, value) in converted.clone() {
@@ -192,6 +187,32 @@ impl<'a> Value<'a> {
     }
 }
 
+/// A property that is accepted.
+pub(crate) enum CheckedProperty {
+    /// The value is in effect. A size has been converted to a plain number.
+    Valid(String),
+    /// The key has no effect, for the given reason.
+    Ignored(&'static str),
+}
+
+/// Validates one of `properties` on its own.
+pub(crate) fn check_property(
+    properties: &BTreeMap<String, String>,
+    name: &str,
+    value: &str,
+) -> Result<CheckedProperty, ConfigError> {
+    if let Some(key) = find_key(BROKER_KEYS, canonical_name(name)) {
+        return validate_property(key, value).map(CheckedProperty::Valid);
+    }
+    match UNSUPPORTED_BROKER_KEYS.classify(name, value) {
+        Some(Verdict::MatchesBehavior) => Ok(CheckedProperty::Valid(value.to_owned())),
+        Some(Verdict::Ignored(reason)) => Ok(CheckedProperty::Ignored(reason)),
+        Some(Verdict::Rejected(reason)) => Err(ConfigError::UnsupportedKey { name: name.to_owned(), reason }),
+        None if is_plugin_key(properties, name) => Ok(CheckedProperty::Ignored(PLUGIN_KEY_REASON)),
+        None => Err(ConfigError::UnknownKey { name: name.to_owned(), nearest: closest_name(BROKER_KEYS, name) }),
+    }
+}
+
 /// Returns the name under which a key is declared.
 fn canonical_name(name: &str) -> &str {
     name.strip_prefix(METADATA_PLUGIN_PREFIX).filter(|rest| rest.starts_with(METADATA_TOPIC_KEY_PREFIX)).unwrap_or(name)
@@ -290,9 +311,13 @@ fn is_replica_list(value: &str) -> bool {
 
 /// Returns the key with the smallest edit distance to `name`, or an empty string if none is a plausible correction.
 pub(crate) fn closest_name(keys: &'static [ConfigKey], name: &str) -> &'static str {
-    let distances = keys.iter().map(|key| (edit_distance(key.name, name), key.name));
-    let closest = distances.min().filter(|(distance, _)| *distance <= 2.max(name.chars().count() / 4));
-    closest.map_or("", |(_, known)| known)
+    closest(keys.iter().map(|key| key.name), name).unwrap_or_default()
+}
+
+/// Like [`closest_name`], for any list of names.
+pub(crate) fn closest(known: impl Iterator<Item = &'static str>, name: &str) -> Option<&'static str> {
+    let (distance, closest) = known.map(|known| (edit_distance(known, name), known)).min()?;
+    (distance <= 2.max(name.chars().count() / 4)).then_some(closest)
 }
 
 fn suggestion(closest: &str) -> String {
@@ -304,7 +329,7 @@ fn suggestion(closest: &str) -> String {
 }
 
 /// Returns the Levenshtein distance. Only 200 characters of `right` are compared, because it can come from a client.
-fn edit_distance(left: &str, right: &str) -> usize {
+pub(crate) fn edit_distance(left: &str, right: &str) -> usize {
     let right: Vec<char> = right.chars().take(200).collect();
     let mut row: Vec<usize> = (0..=right.len()).collect();
     for (i, a) in left.chars().enumerate() {
@@ -384,8 +409,8 @@ mod tests {
     fn ignored_key_warns_and_unsupported_key_gives_a_reason() {
         let (_, warnings) = ConfigValues::validate(&texts(&[("num.io.threads", "8")])).expect("the keys are accepted");
         assert_eq!(warnings.len(), 1);
-        let error = ConfigValues::validate(&texts(&[("broker.id", "1")])).err().map(|e| e.to_string());
-        assert_eq!(error.as_deref(), Some("config key `broker.id` is not supported: Use `node.id`."));
+        let error = ConfigValues::validate(&texts(&[("authorizer.class.name", "a")])).err().map(|e| e.to_string());
+        assert_eq!(error.unwrap(), "config key `authorizer.class.name` is not supported: ACLs are not supported yet.");
     }
 
     #[test]

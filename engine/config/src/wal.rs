@@ -75,8 +75,8 @@ impl WalConfig {
 #[must_use]
 pub fn prices(values: &ConfigValues) -> Prices {
     let keys = BROKER_KEYS.iter().filter(|key| key.name.starts_with(PRICE_KEY_PREFIX));
-    let config = BrokerConfig::from_keys(keys, values, HostResources::REFERENCE);
-    config.expect("price keys need no further validation").wal.prices
+    // These keys need no further validation.
+    BrokerConfig::from_keys(keys, values, HostResources::REFERENCE).0.wal.prices
 }
 
 /// Checks the constraints between remote WAL keys.

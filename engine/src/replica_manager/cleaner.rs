@@ -82,6 +82,9 @@ impl ReplicaManager {
     }
 
     pub(super) async fn run_cleaner_loop(self: Rc<Self>) {
+        if !self.config.cleaner.enabled {
+            return;
+        }
         loop {
             let mut has_cleaned = false;
             for key in self.find_due_logs().await {

@@ -1,8 +1,9 @@
-//! `sakia config`: describes and alters the configs of topics and brokers, cluster defaults and log levels.
+//! `sakia config`: checks a node's configuration, and describes and alters the configs of topics and brokers, cluster
+//! defaults and log levels.
 
 use clap::{Args, Subcommand};
 use sakia_client::{BrokerAddress, Client, check};
-use sakia_config::{ConfigSource, ResourceType};
+use sakia_config::{ConfigSource, ResourceType, Severity};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 use sakia_protocol::messages::incremental_alter_configs::{
@@ -10,10 +11,10 @@ use sakia_protocol::messages::incremental_alter_configs::{
 };
 use serde_json::json;
 
-use crate::ConnectionArgs;
 use crate::error::CliError;
 use crate::output::{print, row, table};
-use crate::properties::key_value;
+use crate::properties::{ConfigArgs, Finding, key_value};
+use crate::{ConnectionArgs, OutputArgs};
 
 // Kafka's codes for the resource type and the operations.
 pub(crate) const TOPIC: i8 = 2;
@@ -33,6 +34,13 @@ const SOURCES: [(ConfigSource, &str); 6] = [
 /// Subcommands of `sakia config`.
 #[derive(Subcommand)]
 pub(crate) enum ConfigCommand {
+    /// Check the configuration that `sakia server` would read, without starting anything
+    Check {
+        #[command(flatten)]
+        config: ConfigArgs,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
     /// Show the configs of a topic or a broker, the cluster defaults, or log levels
     Describe {
         /// Topic name
@@ -145,6 +153,7 @@ impl Resource {
 
 pub(crate) fn run(command: ConfigCommand) -> Result<(), CliError> {
     match command {
+        ConfigCommand::Check { config, output } => check_node(&config, &output),
         ConfigCommand::Describe { topic, node, all, connection } => {
             describe(&Resource::select(&node, || topic)?, all, &connection)
         }
@@ -163,6 +172,25 @@ pub(crate) fn run(command: ConfigCommand) -> Result<(), CliError> {
             alter(&resource, configs, &connection)
         }
     }
+}
+
+/// Prints all problems of a node's configuration, and fails if the node would not start with it.
+fn check_node(args: &ConfigArgs, output: &OutputArgs) -> Result<(), CliError> {
+    let (config, findings) = args.check()?;
+    let severity = |finding: &Finding| match finding.problem.severity {
+        Severity::Note => "note",
+        Severity::Warning => "warning",
+        Severity::Error => "error",
+    };
+    let problems = findings.iter().map(|finding| {
+        let (problem, origin) = (&finding.problem, finding.origin.as_ref().map(ToString::to_string));
+        json!({ "severity": severity(finding), "key": problem.key, "origin": origin, "message": problem.message })
+    });
+    print(output.format(), &json!({ "valid": config.is_some(), "problems": problems.collect::<Vec<_>>() }), || {
+        let lines = findings.iter().map(|finding| format!("{}: {finding}\n", severity(finding)));
+        lines.chain(config.is_some().then(|| "the configuration is valid\n".to_owned())).collect()
+    })?;
+    config.map(drop).ok_or_else(|| CliError::invalid("the configuration has errors"))
 }
 
 fn parse_config(text: &str) -> Result<AlterableConfig, CliError> {

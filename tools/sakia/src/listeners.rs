@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use sakia_config::{BrokerConfig, Listener};
+use tracing::warn;
 
 use crate::error::CliError;
 use crate::host::read_file;
@@ -38,8 +39,16 @@ pub(crate) fn prepare(config: &mut BrokerConfig) -> Result<Vec<PortLock>, CliErr
     }
     if let Some((host, port)) = &mut config.http_address {
         let mut listener = Listener { name: "http.port".to_owned(), host: host.clone(), port: *port };
-        locks.push(reserve(&mut listener)?);
-        *host = listener.host;
+        // Kafka has no such port, so its configs for several nodes on one machine cannot avoid a conflict.
+        let lock = reserve(&mut listener).or_else(|error| {
+            if config.properties.contains_key("http.port") {
+                return Err(error);
+            }
+            listener.port = 0;
+            reserve(&mut listener).inspect(|_| warn!("{error}; serving HTTP on port {} instead", listener.port))
+        });
+        locks.push(lock?);
+        (*host, *port) = (listener.host, listener.port);
     }
     for advertised in config.advertised_listeners.iter_mut().chain(&mut config.advertised_controller_listeners) {
         if advertised.host.is_empty() {

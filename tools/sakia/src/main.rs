@@ -4,7 +4,7 @@
 //! The admin commands speak the Kafka protocol through `sakia-client`. The crate `sakia-bench` implements `bench`.
 //!
 //! The exit code is 0 on success, 1 if the command failed while running, and 2 if it could not start because of its
-//! configuration, its arguments or the machine. Errors are printed as one line.
+//! configuration, its arguments or the machine. Each error is printed as one line.
 
 mod bucket;
 mod cluster;
@@ -58,7 +58,7 @@ enum Command {
     /// Create, list, describe and delete topics
     #[command(subcommand)]
     Topic(topic::TopicCommand),
-    /// Show and change configs and log levels
+    /// Check a node's configuration, and show and change configs and log levels
     #[command(subcommand)]
     Config(config::ConfigCommand),
     /// List and describe consumer groups

@@ -4,14 +4,13 @@
 //! exit code is 0 after a clean shutdown, 1 after a fatal error or a shutdown timeout, and 2 if the process did not
 //! start.
 
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use sakia_config::{BrokerConfig, Loggers, ProcessRole};
+use sakia_config::{BrokerConfig, Loggers, ProcessRole, Severity};
 use sakia_engine::cluster::store_capabilities::StoreCapabilities;
 use sakia_engine::server::{
     BrokerStart, ControllerStart, ExitReason, ServerHandle, ShutdownProgress, StoreFactory, start_broker,
@@ -26,8 +25,9 @@ use tracing::{info, warn};
 use tracing_subscriber::EnvFilter;
 
 use crate::error::CliError;
+use crate::properties::ConfigArgs;
 use crate::stop::Input;
-use crate::{host, listeners, pinning, process_metrics, properties, stop, store};
+use crate::{listeners, pinning, process_metrics, properties, stop, store};
 
 /// The time limit for a clean shutdown. It is renewed while the broker keeps closing logs.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,12 +35,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Arguments of `sakia server`.
 #[derive(Args)]
 pub(crate) struct ServerArgs {
-    /// Config file in the format of server.properties
-    #[arg(long, value_name = "FILE")]
-    config: PathBuf,
-    /// Override a config from the file or the environment; may be repeated
-    #[arg(long = "override", value_name = "KEY=VALUE")]
-    overrides: Vec<String>,
+    #[command(flatten)]
+    config: ConfigArgs,
     /// Whether to stop when standard input is closed
     #[arg(long, hide = true, value_enum, default_value_t = Input::Ignored)]
     input: Input,
@@ -96,12 +92,15 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
 }
 
 fn read_config(args: &ServerArgs) -> Result<BrokerConfig, CliError> {
-    let texts = properties::read(Some(&args.config), &args.overrides)?;
-    let (config, warnings) = BrokerConfig::for_host(host::detect(), &texts).map_err(CliError::invalid)?;
-    for warning in warnings {
-        warn!("config `{}` has no effect: {}", warning.name, warning.reason);
+    let (config, findings) = args.config.check()?;
+    for finding in &findings {
+        match finding.problem.severity {
+            Severity::Note if config.is_some() => info!("{finding}"),
+            Severity::Warning => warn!("{finding}"),
+            Severity::Note | Severity::Error => {}
+        }
     }
-    Ok(config)
+    config.ok_or_else(|| properties::rejection(&findings))
 }
 
 /// Checks the kernel, the limits of the process and the directories of its roles.

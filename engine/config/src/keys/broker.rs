@@ -4,7 +4,7 @@ use sakia_metadata::feature::{FORMAT_LEVELS, FormatLevel};
 use std::time::Duration;
 
 use super::{
-    CLEANUP_POLICIES, COMPRESSION_TYPES, ConfigKey, ConfigType, Effect, GZIP_LEVELS, I32, I64, LZ4_LEVELS, RATIO,
+    CLEANUP_POLICIES, COMPRESSION_TYPES, ConfigKey, ConfigType, Effect, GZIP_LEVELS, I16, I32, I64, LZ4_LEVELS, RATIO,
     TIMESTAMP_TYPES, WAL_CODECS, ZSTD_LEVELS, bytes, int, key, ms,
 };
 use crate::host::{self, SHARDS_MAX, STORE_THREADS_MAX};
@@ -20,14 +20,16 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "broker",
         Effect::Parse(broker::parse_roles),
         "The roles of this process: `broker`, `controller` or `broker,controller`.",
-    ),
+    )
+    .on_any_node(),
     key(
         "node.id",
         int(0, I32),
         "",
         Effect::Parse(broker::parse_node_id),
         "The ID of this process, which must be unique among all brokers and controllers. Required.",
-    ),
+    )
+    .on_any_node(),
     key(
         "cluster.id",
         ConfigType::String,
@@ -35,7 +37,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::Parse(broker::parse_cluster_id),
         "The ID of the cluster, which `kafka-storage format --cluster-id` sets in Kafka. A new cluster gets this ID, \
          and a node does not start with the data of another cluster. By default, a new cluster gets a random ID.",
-    ),
+    )
+    .on_any_node(),
     key(
         "broker.rack",
         ConfigType::String,
@@ -43,7 +46,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::Set(|c, v| c.rack = v.optional_text()),
         "The rack or availability zone of this broker. Replicas are spread across racks, and consumers can fetch \
          from a replica in their own rack.",
-    ),
+    )
+    .on_any_node(),
     key(
         "listener.security.protocol.map",
         ConfigType::List,
@@ -51,7 +55,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::Parse(listeners::require_plaintext),
         "The security protocol of each listener, as `NAME:PROTOCOL`. By default, `PLAINTEXT` is the only name of a \
          broker listener. The process does not start unless every listener in use has the protocol `PLAINTEXT`.",
-    ),
+    )
+    .on_any_node(),
     key(
         "listeners",
         ConfigType::List,
@@ -59,14 +64,16 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::Parse(listeners::parse_listeners),
         "The addresses to listen on, as `NAME://host:port`. An empty host binds all addresses, a host name is resolved \
          at startup, and port 0 selects a free port.",
-    ),
+    )
+    .on_any_node(),
     key(
         "controller.listener.names",
         ConfigType::List,
         "CONTROLLER",
         Effect::ParsedWith("listeners"),
         "The names of the listeners that the controller uses.",
-    ),
+    )
+    .on_any_node(),
     key(
         "advertised.listeners",
         ConfigType::List,
@@ -75,7 +82,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "The address at which each listener is reached, as `NAME://host:port`. A client receives the addresses of the \
          listener that it has connected to. An empty host stands for the name of this machine. The default is \
          `listeners`, unless one of them binds 0.0.0.0.",
-    ),
+    )
+    .on_any_node(),
     key(
         "inter.broker.listener.name",
         ConfigType::String,
@@ -98,7 +106,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "The initial voters of the controller quorum, as `id@host:port`. List one, three or five, and use the same \
          list on every node. Controllers with an empty metadata log found a cluster with these voters, unless one of \
          them reports an existing cluster. Afterwards, the voters come from the metadata log.",
-    ),
+    )
+    .on_any_node(),
     key(
         "controller.quorum.bootstrap.servers",
         ConfigType::List,
@@ -107,7 +116,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "The addresses of some controllers, as `host:port`, through which a node finds the quorum. A controller with \
          an empty metadata log joins that quorum as an observer. If the only address is its own listener and \
          `controller.quorum.voters` is not set, it founds a quorum of one instead.",
-    ),
+    )
+    .on_any_node(),
     key(
         "controller.quorum.auto.join.enable",
         ConfigType::Boolean,
@@ -115,7 +125,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::Set(|config, value| config.quorum.auto_join = value.is_true()),
         "Whether a controller that starts as an observer becomes a voter once it has caught up. It replaces an \
          unreachable voter with the same `node.id`.",
-    ),
+    )
+    .on_controllers(),
     key(
         "initial.controllers",
         ConfigType::List,
@@ -123,7 +134,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::ParsedWith("controller.quorum.voters"),
         "The initial voters in the form that `kafka-storage format --initial-controllers` takes, used if \
          `controller.quorum.voters` is not set. Directory IDs are ignored, because Sakia generates its own.",
-    ),
+    )
+    .on_any_node(),
     key(
         "initial.sakia.version",
         int(FORMAT_LEVELS.min as i64, FORMAT_LEVELS.max as i64),
@@ -134,7 +146,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         }),
         "The level of the feature `sakia.version` at which controllers create a new cluster. At level 1, the previous \
          release can run the cluster too. Set the same value on all controllers. An existing cluster ignores it.",
-    ),
+    )
+    .on_controllers(),
     key(
         "log.dirs",
         ConfigType::List,
@@ -142,18 +155,20 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::Parse(broker::parse_log_dirs),
         "The directories in which this process stores its data, one per drive. A broker spreads its partitions over \
          them.",
-    ),
+    )
+    .on_any_node(),
     key(
         "metadata.log.dir",
         ConfigType::String,
         "",
         Effect::ParsedWith("log.dirs"),
         "The directory in which a controller stores the metadata log. The default is the first of `log.dirs`.",
-    ),
+    )
+    .on_controllers(),
     key(
         "log.dir",
         ConfigType::List,
-        "",
+        "/tmp/kafka-logs",
         Effect::Synonym { of: "log.dirs", scale: 1 },
         "Used if `log.dirs` is not set.",
     ),
@@ -165,21 +180,35 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "The entries of `log.dirs` that get no new replicas, or `*` for all of them (KIP-1066).",
     )
     .per_broker(),
+    key(
+        "config.providers",
+        ConfigType::List,
+        "",
+        Effect::None,
+        "The providers of `${provider:[path:]key}` placeholders in other values, each with its class in \
+         `config.providers.<name>.class`. Kafka's environment, file and directory providers are built in. \
+         Placeholders are resolved only at startup.",
+    )
+    .cluster_wide()
+    .on_any_node(),
     // HTTP endpoint
     key(
         "http.port",
         int(0, 65_535),
         "9644",
         Effect::Parse(broker::parse_http_address),
-        "The port of `/metrics` and the status page. 0 disables both.",
-    ),
+        "The port of `/metrics` and the status page. 0 disables both. If the key is not set and the default port is in \
+         use, a free port is chosen.",
+    )
+    .on_any_node(),
     key(
         "http.host",
         ConfigType::String,
         "127.0.0.1",
         Effect::ParsedWith("http.port"),
         "The address on which `/metrics` and the status page are served.",
-    ),
+    )
+    .on_any_node(),
     key(
         "metrics.partitions.enable",
         ConfigType::Boolean,
@@ -198,7 +227,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "The memory for a broker's buffers and caches. The following keys each default to a share of it. The default \
          is a quarter of the machine's memory or of the cgroup's limit, whichever is lower. Below 4 GiB, it is half \
          of that memory, up to 1 GiB.",
-    ),
+    )
+    .on_any_node(),
     key(
         "memory.tail.bytes",
         bytes(16 << 20, 1 << 40),
@@ -214,7 +244,8 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::Set(|c, v| c.memory.request_bytes = v.optional_usize().unwrap_or(c.memory.request_bytes)),
         "The total memory for requests that are being received or handled. At the limit, the broker stops reading \
          from sockets. -1 and 0, which mean unlimited in Kafka, select 10% of `memory.budget.bytes`.",
-    ),
+    )
+    .on_any_node(),
     key(
         "memory.response.bytes",
         bytes(1 << 20, 1 << 40),
@@ -295,21 +326,31 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "Whether a topic is created automatically when a client requests metadata for it.",
     ),
     key(
+        "delete.topic.enable",
+        ConfigType::Boolean,
+        "true",
+        Effect::Set(|c, v| c.topic_deletion_enabled = v.is_true()),
+        "Whether topics can be deleted.",
+    )
+    .on_controllers(),
+    key(
         "num.partitions",
-        int(1, 10_000),
+        int(1, I32),
         "1",
         Effect::Set(|c, v| c.default_partitions = v.usize()),
         "The default number of partitions of a new topic. CreateTopics uses the controller's value. Automatic \
          creation uses the broker's value if it is set, and the controller's otherwise.",
-    ),
+    )
+    .on_both(),
     key(
         "default.replication.factor",
-        int(1, 100),
+        int(1, I16),
         "1",
         Effect::Set(|c, v| c.default_replication_factor = v.usize()),
         "The default replication factor of a new topic. CreateTopics uses the controller's value. Automatic \
          creation uses the broker's value if it is set, and the controller's otherwise.",
-    ),
+    )
+    .on_both(),
     key(
         "min.insync.replicas",
         int(1, I32),
@@ -567,6 +608,13 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "The age of a record at which its segment is rolled and its log is compacted, whatever the dirty ratio.",
     ),
     key(
+        "log.cleaner.enable",
+        ConfigType::Boolean,
+        "true",
+        Effect::Set(|c, v| c.cleaner.enabled = v.is_true()),
+        "Whether logs are compacted. Without compaction, `__consumer_offsets` and `__transaction_state` grow forever.",
+    ),
+    key(
         "log.cleaner.backoff.ms",
         ms(0, I64),
         "15000",
@@ -681,33 +729,35 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "false",
         Effect::Set(|c, v| c.unclean_election_enabled = v.is_true()),
         "Whether the controller by default elects an out-of-sync replica when no in-sync or eligible replica is \
-         available. **Acknowledged records can then be lost.** Set this on controllers or as a cluster default.",
+         available. **Acknowledged records can then be lost.** A cluster default takes precedence.",
     )
-    .cluster_wide(),
+    .cluster_wide()
+    .on_controllers(),
     key(
         "auto.leader.rebalance.enable",
         ConfigType::Boolean,
         "true",
         Effect::Parse(broker::parse_leader_rebalance),
         "Whether the controller periodically moves leadership back to each partition's preferred (first) replica if \
-         that replica is in sync. No acknowledged records are lost. Set this on controllers.",
-    ),
+         that replica is in sync. No acknowledged records are lost.",
+    )
+    .on_controllers(),
     key(
         "leader.imbalance.check.interval.seconds",
         int(1, I32),
         "300",
         Effect::ParsedWith("auto.leader.rebalance.enable"),
-        "How often the controller checks for partitions that are not led by their preferred replica. Set this on \
-         controllers.",
-    ),
+        "How often the controller checks for partitions that are not led by their preferred replica.",
+    )
+    .on_controllers(),
     key(
         "broker.session.timeout.ms",
         ms(200, 600_000),
         "9000",
         Effect::Set(|c, v| c.session_timeout = v.millis()),
-        "How long the controller waits for a heartbeat before it fences a broker. Use the same value on brokers and \
-         controllers.",
-    ),
+        "How long the controller waits for a heartbeat before it fences a broker.",
+    )
+    .on_both(),
     key(
         "broker.heartbeat.interval.ms",
         ms(50, 60_000),
@@ -719,14 +769,14 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
     // Consumer groups
     key(
         "transaction.state.log.num.partitions",
-        int(1, 1000),
+        int(1, 10_000),
         "50",
         Effect::Set(|c, v| c.transactions.partitions = v.usize()),
         "The number of partitions of `__transaction_state`.",
     ),
     key(
         "transaction.state.log.replication.factor",
-        int(1, 100),
+        int(1, I16),
         "3",
         Effect::Set(|c, v| c.transactions.replication_factor = v.usize()),
         "The replication factor of `__transaction_state`. With fewer brokers, the topic is not created and \
@@ -794,14 +844,14 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
     ),
     key(
         "offsets.topic.num.partitions",
-        int(1, 1000),
+        int(1, 10_000),
         "50",
         Effect::Set(|c, v| c.groups.partitions = v.usize()),
         "The number of partitions of `__consumer_offsets`.",
     ),
     key(
         "offsets.topic.replication.factor",
-        int(1, 100),
+        int(1, I16),
         "3",
         Effect::Set(|c, v| c.groups.replication_factor = v.usize()),
         "The replication factor of `__consumer_offsets`. With fewer brokers, the topic is not created and consumer \
@@ -870,42 +920,48 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "45000",
         Effect::Set(|c, v| c.groups.consumer.session_timeout = v.millis()),
         "How long the coordinator waits for a heartbeat before it removes a member of a consumer group (KIP-848).",
-    ),
+    )
+    .on_both(),
     key(
         "group.consumer.min.session.timeout.ms",
         ms(1, I32),
         "45000",
         Effect::Set(|c, v| c.groups.consumer.session_timeout_range.min = v.millis()),
-        "The minimum session timeout of a consumer group. Set this on brokers and controllers.",
-    ),
+        "The minimum session timeout of a consumer group.",
+    )
+    .on_both(),
     key(
         "group.consumer.max.session.timeout.ms",
         ms(1, I32),
         "60000",
         Effect::Set(|c, v| c.groups.consumer.session_timeout_range.max = v.millis()),
-        "The maximum session timeout of a consumer group. Set this on brokers and controllers.",
-    ),
+        "The maximum session timeout of a consumer group.",
+    )
+    .on_both(),
     key(
         "group.consumer.heartbeat.interval.ms",
         ms(1, I32),
         "5000",
         Effect::Set(|c, v| c.groups.consumer.heartbeat_interval = v.millis()),
         "How often the members of a consumer group send heartbeats.",
-    ),
+    )
+    .on_both(),
     key(
         "group.consumer.min.heartbeat.interval.ms",
         ms(1, I32),
         "5000",
         Effect::Set(|c, v| c.groups.consumer.heartbeat_interval_range.min = v.millis()),
-        "The minimum heartbeat interval of a consumer group. Set this on brokers and controllers.",
-    ),
+        "The minimum heartbeat interval of a consumer group.",
+    )
+    .on_both(),
     key(
         "group.consumer.max.heartbeat.interval.ms",
         ms(1, I32),
         "15000",
         Effect::Set(|c, v| c.groups.consumer.heartbeat_interval_range.max = v.millis()),
-        "The maximum heartbeat interval of a consumer group. Set this on brokers and controllers.",
-    ),
+        "The maximum heartbeat interval of a consumer group.",
+    )
+    .on_both(),
     key(
         "group.consumer.assignment.interval.ms",
         ms(0, I32),
@@ -913,21 +969,24 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::Set(|c, v| c.groups.consumer.assignment_interval = v.millis()),
         "The minimum time between two computations of a consumer group's target assignment.",
     )
-    .cluster_wide(),
+    .cluster_wide()
+    .on_both(),
     key(
         "group.consumer.min.assignment.interval.ms",
         ms(0, I32),
         "0",
         Effect::Set(|c, v| c.groups.consumer.assignment_interval_range.min = v.millis()),
-        "The minimum assignment interval of a consumer group. Set this on brokers and controllers.",
-    ),
+        "The minimum assignment interval of a consumer group.",
+    )
+    .on_both(),
     key(
         "group.consumer.max.assignment.interval.ms",
         ms(0, I32),
         "15000",
         Effect::Set(|c, v| c.groups.consumer.assignment_interval_range.max = v.millis()),
-        "The maximum assignment interval of a consumer group. Set this on brokers and controllers.",
-    ),
+        "The maximum assignment interval of a consumer group.",
+    )
+    .on_both(),
     key(
         "group.consumer.max.size",
         int(1, I32),
@@ -957,14 +1016,16 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "104857600",
         Effect::Set(|c, v| c.max_request_bytes = v.usize()),
         "The maximum size of a request.",
-    ),
+    )
+    .on_any_node(),
     key(
         "connections.max.idle.ms",
         ms(1000, I64),
         "600000",
         Effect::Set(|c, v| c.connection_idle_timeout = v.millis()),
         "How long a connection may be idle before it is closed.",
-    ),
+    )
+    .on_any_node(),
     key(
         "max.connections",
         int(1, 1_000_000),
@@ -1088,8 +1149,9 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "300000",
         Effect::Set(|c, v| c.wal.offline_reassignment_delay = v.optional_millis()),
         "How long a partition with `remote.wal.ack=object` may have no live replica before the controller reassigns \
-         it to another broker, which recovers it from the object store. -1 disables this. Set this on controllers.",
-    ),
+         it to another broker, which recovers it from the object store. -1 disables this.",
+    )
+    .on_controllers(),
     key(
         "remote.wal.object.allow.zonal",
         ConfigType::Boolean,
@@ -1104,8 +1166,9 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "false",
         Effect::Set(|c, v| c.wal.allow_untiered = v.is_true()),
         "Whether topics may use `remote.wal.ack=object` without `remote.storage.enable`. The remote WAL then stores \
-         their records for the entire retention period. Set this on controllers.",
-    ),
+         their records for the entire retention period.",
+    )
+    .on_controllers(),
     key(
         "remote.wal.retention.ms",
         ms(1000, I64),
@@ -1224,9 +1287,9 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         Effect::Set(|c, v| {
             (c.tiered_storage.enabled, c.topic_defaults.tiered_storage_available) = (v.is_true(), v.is_true())
         }),
-        "Whether tiered storage (KIP-405) is available to topics with `remote.storage.enable`. Set this on brokers \
-         and controllers.",
-    ),
+        "Whether tiered storage (KIP-405) is available to topics with `remote.storage.enable`.",
+    )
+    .on_both(),
     key(
         "remote.log.storage.url",
         ConfigType::String,
@@ -1335,7 +1398,7 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
     .cluster_wide(),
     key(
         "remote.log.metadata.topic.num.partitions",
-        int(1, 1000),
+        int(1, 10_000),
         "50",
         Effect::Set(|c, v| c.tiered_storage.metadata_partitions = v.usize()),
         "The number of partitions of `__remote_log_metadata`. The `remote.log.metadata.topic.*` keys apply only \
@@ -1343,7 +1406,7 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
     ),
     key(
         "remote.log.metadata.topic.replication.factor",
-        int(1, 100),
+        int(1, I16),
         "3",
         Effect::Set(|c, v| c.tiered_storage.metadata_replicas = v.usize()),
         "The replication factor of `__remote_log_metadata`. With fewer brokers, the topic is not created and \

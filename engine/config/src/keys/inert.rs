@@ -6,7 +6,6 @@ use super::{ConfigKey, ConfigType, Effect, I32, int, key};
 /// Kafka keeps working. The declarations supply Kafka's types and defaults.
 pub(crate) static INERT_DYNAMIC_KEYS: &[ConfigKey] = &[
     inert("background.threads", int(1, I32), "10"),
-    inert("config.providers", ConfigType::List, ""),
     inert("group.coordinator.cached.buffer.max.bytes", int(512 << 10, I32), "1048588"),
     inert("group.share.assignment.interval.ms", int(0, I32), "1000"),
     inert("group.streams.assignment.interval.ms", int(0, I32), "1000"),

@@ -9,7 +9,7 @@ mod topic;
 
 use crate::consumer_group::Setting;
 use crate::values::Value;
-use crate::{BrokerConfig, CleanupPolicy, ConfigError, ConfigValues, ConsumerGroupConfig, TopicConfig};
+use crate::{BrokerConfig, CleanupPolicy, ConfigError, ConfigValues, ConsumerGroupConfig, ProcessRole, TopicConfig};
 pub use broker::BROKER_KEYS;
 pub use group::GROUP_KEYS;
 pub(crate) use inert::INERT_DYNAMIC_KEYS;
@@ -64,6 +64,7 @@ pub struct ConfigKey {
     /// The description in `docs/CONFIGURATION.md` and in DescribeConfigs responses.
     pub documentation: &'static str,
     pub(crate) effect: Effect,
+    role: KeyRole,
     pub(crate) update_mode: UpdateMode,
 }
 
@@ -98,6 +99,50 @@ impl ConfigKey {
 
     const fn cluster_wide(self) -> Self {
         Self { update_mode: UpdateMode::ClusterWide, ..self }
+    }
+}
+
+/// The processes that read a key of `server.properties`. By default, a topic default is read by both roles, because the
+/// controller validates topic configs against it, and any other key only by brokers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum KeyRole {
+    Broker,
+    Controller,
+    /// Brokers and controllers should have the same value.
+    Both,
+    /// The key concerns the process itself, whatever its role.
+    Any,
+}
+
+impl ConfigKey {
+    const fn on_controllers(self) -> Self {
+        Self { role: KeyRole::Controller, ..self }
+    }
+
+    const fn on_both(self) -> Self {
+        Self { role: KeyRole::Both, ..self }
+    }
+
+    const fn on_any_node(self) -> Self {
+        Self { role: KeyRole::Any, ..self }
+    }
+
+    /// Returns the processes that read a broker key. A synonym has the role of the key that it stands for.
+    pub(crate) fn role(&self) -> KeyRole {
+        match self.effect {
+            Effect::Synonym { of, .. } => find_key(BROKER_KEYS, of).map_or(self.role, Self::role),
+            _ => self.role,
+        }
+    }
+
+    /// Returns whether a process with the given role reads this broker key.
+    #[must_use]
+    pub fn is_read_by(&self, role: ProcessRole) -> bool {
+        match self.role() {
+            KeyRole::Broker => role == ProcessRole::Broker,
+            KeyRole::Controller => role == ProcessRole::Controller,
+            KeyRole::Both | KeyRole::Any => true,
+        }
     }
 }
 
@@ -143,7 +188,8 @@ const fn key(
 ) -> ConfigKey {
     let update_mode =
         if matches!(effect, Effect::TopicDefault) { UpdateMode::ClusterWide } else { UpdateMode::ReadOnly };
-    ConfigKey { name, config_type: kind, default, documentation, effect, update_mode }
+    let role = if matches!(effect, Effect::TopicDefault) { KeyRole::Both } else { KeyRole::Broker };
+    ConfigKey { name, config_type: kind, default, documentation, effect, role, update_mode }
 }
 
 const fn int(min: i64, max: i64) -> ConfigType {
@@ -158,6 +204,7 @@ const fn bytes(min: i64, max: i64) -> ConfigType {
     ConfigType::Bytes { min, max }
 }
 
+const I16: i64 = i16::MAX as i64;
 const I32: i64 = i32::MAX as i64;
 const I64: i64 = i64::MAX;
 

@@ -31,6 +31,12 @@ impl ControllerApi {
             true => Err(invalid_request("too many topics in one request")),
             false => Ok(()),
         });
+        let active = active.and_then(|()| match version {
+            _ if self.config.topic_deletion_enabled => Ok(()),
+            // Older clients do not know the error code.
+            ..3 => Err(invalid_request("topic deletion is disabled")),
+            _ => Err(ApiError::with_message(ErrorCode::TopicDeletionDisabled, "Topic deletion is disabled.")),
+        });
         let planned = match active {
             Ok(()) => plan_deletions(&self.controller.image(), topics),
             Err(rejection) => topics.into_iter().map(|topic| (topic, Err(rejection.clone()))).collect(),

@@ -49,7 +49,7 @@ impl Process {
         // them.
         for (variable, _) in std::env::vars_os() {
             let text = variable.to_string_lossy();
-            if (text.starts_with("KAFKA_") || text.starts_with("SAKIA_")) && properties::is_config(&text) {
+            if properties::is_config(&text) {
                 command.env_remove(&variable);
             }
         }

@@ -13,6 +13,8 @@ use std::path::PathBuf;
 
 use sakia_client::BrokerAddress;
 
+use sakia_config::{BROKER_KEYS, ProcessRole, find_key};
+
 use crate::properties::Properties;
 
 pub(super) const ACCESS_KEY: &str = "sakia";
@@ -145,6 +147,9 @@ impl Layout {
             ("log.dirs", self.dir(member).display().to_string()),
             ("http.port", self.http_port(member).expect("every node has an HTTP port").to_string()),
         ];
+        let process_role =
+            if member == ClusterProcess::Controller { ProcessRole::Controller } else { ProcessRole::Broker };
+        properties.retain(|name, _| find_key(BROKER_KEYS, name).is_some_and(|key| key.is_read_by(process_role)));
         properties.extend(own.map(|(key, value)| (key.to_owned(), value)));
         Some(properties)
     }
@@ -195,7 +200,7 @@ impl Layout {
 
 #[cfg(test)]
 mod tests {
-    use sakia_config::{BrokerConfig, ProcessRole};
+    use sakia_config::BrokerConfig;
 
     use super::*;
 
@@ -220,7 +225,7 @@ mod tests {
             assert!(warnings.is_empty(), "{warnings:?}");
             assert_eq!(config.has_role(ProcessRole::Controller), member == ClusterProcess::Controller);
             assert_eq!(config.rack, member.zone());
-            assert!(config.wal.enabled && config.replica.rack_aware);
+            assert_eq!(config.wal.enabled && config.replica.rack_aware, config.has_role(ProcessRole::Broker));
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
-use sakia_config::{BrokerConfig, ProcessRole};
+use sakia_config::{HostResources, ProcessRole, Severity, check_config};
 
 /// The names on the page that belong to the configuration of clients.
 const CLIENT_NAMES: &[&str] = &["group.protocol", "read_committed"];
@@ -37,9 +37,10 @@ fn example_config_files_are_valid() {
         }
         let pairs = file.iter().map(|line| line.split_once('=').expect("each line is key=value"));
         let texts: BTreeMap<String, String> = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
-        let (settings, warnings) = BrokerConfig::from_properties(&texts).expect("the config is valid");
-        assert!(warnings.is_empty(), "{warnings:?}");
-        roles.push(settings.roles);
+        let mut problems = Vec::new();
+        let config = check_config(HostResources::REFERENCE, &texts, &mut problems);
+        assert!(problems.iter().all(|problem| problem.severity == Severity::Note), "{problems:?}");
+        roles.push(config.expect("the config is valid").roles);
     }
     assert_eq!(roles, [[ProcessRole::Controller], [ProcessRole::Broker]]);
 }

@@ -47,15 +47,15 @@ fn rejection_message(output: &Output) -> String {
 }
 
 #[test]
-fn unknown_config_is_reported_with_the_nearest_key() {
-    let stderr = rejection_message(&server("unknown", &["node.idd=1"]));
-    assert!(stderr.contains("node.idd") && stderr.contains("`node.id`"), "{stderr}");
+fn near_miss_of_a_durability_key_is_reported_with_its_origin() {
+    let stderr = rejection_message(&server("unknown", &["min.insync.replica=2"]));
+    assert!(stderr.starts_with("sakia: --override: ") && stderr.contains("`min.insync.replicas`"), "{stderr}");
 }
 
 #[test]
 fn unsupported_config_is_rejected_with_the_reason() {
-    let stderr = rejection_message(&server("refused", &["zookeeper.connect=localhost:2181"]));
-    assert!(stderr.contains("ZooKeeper"), "{stderr}");
+    let stderr = rejection_message(&server("refused", &["authorizer.class.name=com.example.Authorizer"]));
+    assert!(stderr.contains("ACLs"), "{stderr}");
 }
 
 #[test]

@@ -44,7 +44,7 @@ def binary(name):
 
 def child_environment(variables=None):
     """Returns this process's environment without the variables that would configure a broker, plus `variables`."""
-    prefixes = ("KAFKA_", "SAKIA_", "AWS_", "AZURE_", "RUST_")
+    prefixes = ("KAFKA_", "SAKIA_", "CLUSTER_ID", "AWS_", "AZURE_", "RUST_")
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(prefixes)}
     return {**inherited, **(variables or {})}
 

@@ -44,10 +44,11 @@ VALUES = [
 
 # The broker keys that describe the machine or the topology of the test, and those with another default.
 LOCAL_KEYS = (
-    r"listeners|log\.dirs|process\.roles|controller\.(quorum\.voters|listener\.names)|broker\.session\.timeout\.ms"
+    r"(advertised\.)?listeners|log\.dirs|process\.roles"
+    r"|controller\.(quorum\.voters|listener\.names)|broker\.session\.timeout\.ms"
 )
 OTHER_DEFAULTS = (
-    r"broker\.heartbeat\.interval\.ms|group\.(consumer\.)?max\.size|max\.connections|log\.dir"
+    r"broker\.heartbeat\.interval\.ms|group\.(consumer\.)?max\.size|max\.connections|config\.providers"
     r"|listener\.security\.protocol\.map|controller\.quorum\.bootstrap\.servers"
 )
 CONFIGS = r"(results|topics)\.configs"

@@ -1,0 +1,183 @@
+//! Collects the configuration of a process from a file, the environment and the command line, and checks it.
+//!
+//! Later sources take precedence: the file, the [`environment`], then `--override`. The placeholders of Kafka's config
+//! [`providers`] are resolved in the result.
+
+mod environment;
+mod providers;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::fs::File;
+use std::io::BufReader;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use java_properties::{LineContent, PropertiesIter};
+use sakia_config::{BrokerConfig, ConfigProblem, Severity, check_config, check_keys};
+
+use crate::error::CliError;
+use crate::host;
+pub(crate) use environment::is_config;
+
+pub(crate) type Properties = BTreeMap<String, String>;
+
+/// The arguments that configure a broker or controller.
+#[derive(Args)]
+pub(crate) struct ConfigArgs {
+    /// Config file in the format of server.properties; optional if variables such as KAFKA_NODE_ID set everything
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Override a config from the file or the environment; may be repeated
+    #[arg(long = "override", value_name = "KEY=VALUE")]
+    overrides: Vec<String>,
+}
+
+impl ConfigArgs {
+    /// Reads and checks the configuration. Returns the config unless it has errors, and the problems with errors last.
+    pub(crate) fn check(&self) -> Result<(Option<BrokerConfig>, Vec<Finding>), CliError> {
+        let mut sources = Sources::read(self.config.as_deref())?;
+        for text in &self.overrides {
+            let (name, value) = key_value("--override", text)?;
+            sources.set(name.trim(), value.trim(), Origin::Override);
+        }
+        let mut problems = providers::resolve(&mut sources.properties, &variables());
+        let config = check_config(host::detect(), &sources.properties, &mut problems);
+        Ok((config, sources.locate(problems)))
+    }
+}
+
+/// Where a key was set.
+#[derive(Clone, Debug)]
+pub(crate) enum Origin {
+    File { path: PathBuf, line: usize },
+    Variable(String),
+    Override,
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File { path, line } => write!(f, "{}:{line}", path.display()),
+            Self::Variable(name) => write!(f, "variable {name}"),
+            Self::Override => f.write_str("--override"),
+        }
+    }
+}
+
+/// A problem with the origin of its key, if the key was set.
+pub(crate) struct Finding {
+    pub(crate) problem: ConfigProblem,
+    pub(crate) origin: Option<Origin>,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.origin {
+            Some(origin) => write!(f, "{origin}: {}", self.problem.message),
+            None => f.write_str(&self.problem.message),
+        }
+    }
+}
+
+/// Returns an error with one line for each finding that prevents a start.
+pub(crate) fn rejection(findings: &[Finding]) -> CliError {
+    let errors = findings.iter().filter(|finding| finding.problem.severity == Severity::Error);
+    CliError::invalid(errors.map(Finding::to_string).collect::<Vec<_>>().join("\nsakia: "))
+}
+
+/// The value of each key, and the source that has set it last.
+#[derive(Default)]
+struct Sources {
+    properties: Properties,
+    origins: BTreeMap<String, Origin>,
+}
+
+impl Sources {
+    /// Merges the optional file and the environment.
+    fn read(file: Option<&Path>) -> Result<Self, CliError> {
+        let mut sources = file.map(Self::read_file).transpose()?.unwrap_or_default();
+        environment::apply(&mut sources, &variables())?;
+        Ok(sources)
+    }
+
+    /// Reads a file in Java's properties format.
+    fn read_file(path: &Path) -> Result<Self, CliError> {
+        let to_error =
+            |reason: &dyn fmt::Display| CliError::invalid(format!("cannot read {}: {reason}", path.display()));
+        let mut sources = Self::default();
+        for entry in PropertiesIter::new(BufReader::new(File::open(path).map_err(|error| to_error(&error))?)) {
+            let entry = entry.map_err(|error| to_error(&error))?;
+            if let LineContent::KVPair(name, value) = entry.content() {
+                sources.set(name, value, Origin::File { path: path.to_owned(), line: entry.line_number() });
+            }
+        }
+        Ok(sources)
+    }
+
+    fn set(&mut self, name: &str, value: &str, origin: Origin) {
+        self.properties.insert(name.to_owned(), value.to_owned());
+        self.origins.insert(name.to_owned(), origin);
+    }
+
+    fn locate(&self, mut problems: Vec<ConfigProblem>) -> Vec<Finding> {
+        problems.sort_by_key(|problem| problem.severity);
+        let origin = |problem: &ConfigProblem| self.origins.get(problem.key.as_ref()?).cloned();
+        problems.into_iter().map(|problem| Finding { origin: origin(&problem), problem }).collect()
+    }
+}
+
+/// Reads a node's configuration for a command that uses a part of it. The keys that the node would ignore are dropped
+/// from the file and the environment. `overrides` are meant for the command, so they are added as they are.
+pub(crate) fn read(file: Option<&Path>, overrides: &[String]) -> Result<Properties, CliError> {
+    let mut sources = Sources::read(file)?;
+    let mut problems = providers::resolve(&mut sources.properties, &variables());
+    let mut properties = check_keys(&sources.properties, &mut problems);
+    if problems.iter().any(|problem| problem.severity == Severity::Error) {
+        return Err(rejection(&sources.locate(problems)));
+    }
+    add_overrides(&mut properties, overrides)?;
+    Ok(properties)
+}
+
+/// Returns the environment variables that are valid Unicode. Others cannot be configs.
+pub(crate) fn variables() -> Vec<(String, String)> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect()
+}
+
+/// Adds `key=value` overrides from the command line.
+pub(crate) fn add_overrides(properties: &mut Properties, texts: &[String]) -> Result<(), CliError> {
+    for text in texts {
+        let (name, value) = key_value("--override", text)?;
+        properties.insert(name.trim().to_owned(), value.trim().to_owned());
+    }
+    Ok(())
+}
+
+/// Splits a `key=value` argument. `option` names the argument in the error message.
+pub(crate) fn key_value<'a>(option: &str, text: &'a str) -> Result<(&'a str, &'a str), CliError> {
+    text.split_once('=').ok_or_else(|| CliError::invalid(format!("{option} {text}: must be key=value")))
+}
+
+/// Formats properties in the format of `server.properties`.
+pub(crate) fn to_text(properties: &Properties) -> String {
+    let escape = |value: &str| value.replace('\\', "\\\\");
+    properties.iter().map(|(key, value)| format!("{key}={}\n", escape(value))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn properties_round_trip() {
+        let properties = Properties::from([
+            ("log.dirs".to_owned(), "/a directory/with \\ and = and : in it".to_owned()),
+            ("remote.wal.storage.url".to_owned(), "s3://b/p?endpoint=http://127.0.0.1:9000&region=x".to_owned()),
+        ]);
+        let read = java_properties::read(to_text(&properties).as_bytes()).expect("valid");
+        assert_eq!(read.into_iter().collect::<Properties>(), properties);
+    }
+}

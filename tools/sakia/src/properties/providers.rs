@@ -1,0 +1,144 @@
+//! Resolves the `${provider:[path:]key}` placeholders of Kafka's config providers (KIP-421), which Strimzi generates.
+//!
+//! Kafka's three providers are built in, with their restrictions. A placeholder that cannot be resolved is an error
+//! only in a key that Sakia reads, so the providers of TLS secrets need not exist.
+
+use std::path::{Component, Path};
+
+use regex_lite::{Captures, Regex};
+use sakia_config::{BROKER_KEYS, ConfigProblem, Severity, find_key};
+
+use super::{Properties, Sources};
+
+const PROVIDERS: &str = "config.providers";
+const PACKAGE: &str = "org.apache.kafka.common.config.provider.";
+
+/// Why a placeholder has no value.
+#[derive(Debug, thiserror::Error)]
+enum ResolveError {
+    #[error(
+        "its provider has the class `{0}`, but only Kafka's environment, file and directory providers are built in"
+    )]
+    UnknownClass(String),
+    #[error("the provider's `{0}` does not allow it")]
+    NotAllowed(&'static str),
+    #[error("the provider's `allowlist.pattern` is invalid: {0}")]
+    Pattern(#[from] regex_lite::Error),
+    #[error("it is not set")]
+    NotSet,
+    #[error("{0}")]
+    Unreadable(String),
+}
+
+/// Replaces the placeholders in all values, and removes the keys that configure the providers. A key with a placeholder
+/// that cannot be resolved is reported and removed if Sakia reads it.
+pub(super) fn resolve(properties: &mut Properties, variables: &[(String, String)]) -> Vec<ConfigProblem> {
+    let Some(names) = properties.get(PROVIDERS).cloned() else { return Vec::new() };
+    let settings: Properties = properties.extract_if(.., |key, _| key.starts_with("config.providers.")).collect();
+    let placeholder = Regex::new(r"\$\{([^}:]*):(?:([^}:]*):)?([^}]*)\}").expect("the pattern is valid");
+    let mut problems = Vec::new();
+    properties.retain(|key, value| {
+        let mut failure = None;
+        let resolved = placeholder.replace_all(value, |found: &Captures<'_>| {
+            let (text, provider, path) = (&found[0], &found[1], found.get(2).map_or("", |path| path.as_str()));
+            if !names.split(',').any(|name| name.trim() == provider) {
+                return text.to_owned();
+            }
+            let setting = |name: &str| settings.get(&format!("{PROVIDERS}.{provider}.{name}")).map(|text| text.trim());
+            look_up(&setting, path, &found[3], variables).unwrap_or_else(|error| {
+                failure = Some(format!("cannot resolve {text} in config key `{key}`: {error}"));
+                text.to_owned()
+            })
+        });
+        *value = resolved.into_owned();
+        let Some(message) = failure.filter(|_| find_key(BROKER_KEYS, key).is_some()) else { return true };
+        problems.push(ConfigProblem::new(Severity::Error, key, message));
+        false
+    });
+    problems
+}
+
+/// Returns the value of one placeholder. `setting` returns the keys of its provider.
+fn look_up<'a>(
+    setting: &dyn Fn(&str) -> Option<&'a str>,
+    path: &str,
+    key: &str,
+    variables: &[(String, String)],
+) -> Result<String, ResolveError> {
+    let require_allowed = |file: &Path| {
+        let Some(allowed) = setting("param.allowed.paths").filter(|paths| !paths.is_empty()) else { return Ok(()) };
+        let is_allowed = allowed.split(',').any(|dir| file.starts_with(dir.trim()))
+            && file.components().all(|component| component != Component::ParentDir);
+        is_allowed.then_some(()).ok_or(ResolveError::NotAllowed("allowed.paths"))
+    };
+    let class = setting("class").unwrap_or_default();
+    match class.strip_prefix(PACKAGE) {
+        Some("EnvVarConfigProvider") => {
+            let pattern = setting("param.allowlist.pattern").unwrap_or(".*");
+            if !Regex::new(&format!("^(?:{pattern})$"))?.is_match(key) {
+                return Err(ResolveError::NotAllowed("allowlist.pattern"));
+            }
+            variables.iter().find(|(name, _)| name == key).map(|(_, value)| value.clone()).ok_or(ResolveError::NotSet)
+        }
+        Some("FileConfigProvider") => {
+            require_allowed(Path::new(path))?;
+            let file = Sources::read_file(Path::new(path)).map_err(|error| ResolveError::Unreadable(error.to_string()));
+            file?.properties.remove(key).ok_or(ResolveError::NotSet)
+        }
+        Some("DirectoryConfigProvider") => {
+            let file = Path::new(path).join(key);
+            require_allowed(&file)?;
+            std::fs::read_to_string(file).map_err(|error| ResolveError::Unreadable(error.to_string()))
+        }
+        _ => Err(ResolveError::UnknownClass(class.to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the resolved value of a key, or its error.
+    fn resolved(key: &str, value: &str) -> Result<String, String> {
+        let crate_dir = env!("CARGO_MANIFEST_DIR");
+        let mut properties: Properties = [
+            (PROVIDERS, "env, file,dir,vault"),
+            ("config.providers.env.class", &format!("{PACKAGE}EnvVarConfigProvider")),
+            ("config.providers.env.param.allowlist.pattern", "ZONE|UNSET"),
+            ("config.providers.file.class", &format!("{PACKAGE}FileConfigProvider")),
+            ("config.providers.dir.class", &format!("{PACKAGE}DirectoryConfigProvider")),
+            ("config.providers.dir.param.allowed.paths", &format!("/opt/kafka,{crate_dir}")),
+            ("config.providers.vault.class", "com.example.Vault"),
+            (key, &value.replace("DIR", crate_dir)),
+        ]
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .into();
+        let variables = ["ZONE", "ZONE_SECRET"].map(|name| (name.to_owned(), "az1".to_owned()));
+        let error = resolve(&mut properties, &variables).pop().map(|problem| problem.message);
+        assert!(properties.keys().all(|key| !key.starts_with("config.providers.")));
+        error.map_or_else(|| Ok(properties[key].clone()), Err)
+    }
+
+    #[test]
+    fn kafkas_providers_are_built_in() {
+        let rack = |value| resolved("broker.rack", value).unwrap();
+        assert_eq!(rack("${env:ZONE}-${env::ZONE}/${other:ZONE}${ZONE}"), "az1-az1/${other:ZONE}${ZONE}");
+        assert_eq!(rack("${file:DIR/Cargo.toml:default-run}"), "\"sakia\"");
+        assert!(rack("${dir:DIR:Cargo.toml}").starts_with("[package]"));
+    }
+
+    #[test]
+    fn unresolved_placeholder_is_an_error_only_in_a_key_that_is_read() {
+        for (value, reason) in [
+            ("${env:UNSET}", "not set"),
+            ("${env:ZONE_SECRET}", "allowlist.pattern"),
+            ("${file:DIR/Cargo.toml:nothing}", "not set"),
+            ("${dir:/etc:passwd}", "allowed.paths"),
+            ("${dir:DIR:../../Cargo.toml}", "allowed.paths"),
+            ("${vault:secret:key}", "com.example.Vault"),
+        ] {
+            assert!(resolved("broker.rack", value).unwrap_err().contains(reason), "{value}");
+            assert!(resolved("ssl.keystore.key", value).is_ok(), "{value}");
+        }
+    }
+}
