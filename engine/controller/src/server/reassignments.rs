@@ -1,6 +1,9 @@
 //! Handles AlterPartitionReassignments and ListPartitionReassignments (KIP-455).
 
+use std::collections::BTreeMap;
+
 use sakia_config::internal_topics::WAL_METADATA_TOPIC;
+use sakia_io::yield_now;
 use sakia_metadata::Image;
 use sakia_metadata::image::{PartitionImage, TopicImage, WalAck};
 use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, required_level};
@@ -18,8 +21,8 @@ use sakia_protocol::messages::list_partition_reassignments::{
 use super::create_topics::parse_broker_ids;
 use super::elect_leaders::{ELECTIONS_PER_ENTRY_MAX, map_unknown_topic_id};
 use super::{ApiError, ControllerApi, command_error, propose_error};
-use crate::CommandError;
 use crate::command::{PartitionReassignment, ReassignPartitions, ReplicationFactorChange};
+use crate::{Command, CommandError};
 
 impl ControllerApi {
     pub(super) async fn alter_partition_reassignments(
@@ -53,33 +56,31 @@ impl ControllerApi {
     /// Proposes the valid reassignments, and returns the error of each requested partition in request order.
     async fn try_reassign(&self, body: &AlterPartitionReassignmentsRequest) -> Result<Vec<Option<ApiError>>, ApiError> {
         self.wait_until_active().await.map_err(|error| propose_error(&error))?;
-        let (mut errors, mut valid) = (Vec::new(), Vec::new());
-        let image = self.controller.image();
-        for topic in &body.topics {
-            for partition in &topic.partitions {
-                let parsed = parse_reassignment(&image, &topic.name, partition);
-                errors.push(parsed.map(|reassignment| valid.push((errors.len(), reassignment))).err());
-            }
-        }
-        // The image is copied on write, so it must not be held while entries are applied.
-        drop(image);
         let replication_factor_change = match body.allow_replication_factor_change {
             true => ReplicationFactorChange::Allowed,
             false => ReplicationFactorChange::Rejected,
         };
-        for chunk in valid.chunks(ELECTIONS_PER_ENTRY_MAX) {
-            let partitions = chunk.iter().map(|(_, reassignment)| reassignment.clone()).collect();
-            let command = ReassignPartitions { replication_factor_change, partitions }.into();
-            let decision = self.dry_run(&command).map_err(|error| command_error(&error))?;
-            let rejected = match decision.events.is_empty() {
-                true => decision.rejected,
-                false => self.controller.propose(command).await.map_err(|error| propose_error(&error))?.rejected,
-            };
-            for (index, error) in rejected {
-                errors[chunk[index].0] = Some(match error {
-                    CommandError::NoReassignmentInProgress => ApiError::code(ErrorCode::NoReassignmentInProgress),
-                    error => map_unknown_topic_id(&error),
+        let command = |partitions| Command::from(ReassignPartitions { replication_factor_change, partitions });
+        // As in Kafka, every entry is checked against the current state, and the last change of a partition applies.
+        let (mut errors, mut changes) = (Vec::new(), BTreeMap::new());
+        for topic in &body.topics {
+            for partition in &topic.partitions {
+                let checked = parse_reassignment(&self.controller.image(), &topic.name, partition).and_then(|change| {
+                    let decision = self.dry_run(&command(vec![change.clone()])).map_err(|error| api_error(&error))?;
+                    if !decision.events.is_empty() {
+                        changes.insert(change.key, (errors.len(), change));
+                    }
+                    decision.rejected.first().map_or(Ok(()), |(_, error)| Err(api_error(error)))
                 });
+                errors.push(checked.err());
+                // A large request must not delay broker heartbeats.
+                yield_now().await;
+            }
+        }
+        for chunk in Vec::from_iter(changes.into_values()).chunks(ELECTIONS_PER_ENTRY_MAX) {
+            let proposed = self.controller.propose(command(chunk.iter().map(|(_, change)| change.clone()).collect()));
+            for (index, error) in proposed.await.map_err(|error| propose_error(&error))?.rejected {
+                errors[chunk[index].0] = Some(api_error(&error));
             }
         }
         Ok(errors)
@@ -150,6 +151,14 @@ fn check_object_stores(image: &Image, record: &PartitionImage, target: &[BrokerI
         )));
     }
     Ok(())
+}
+
+fn api_error(error: &CommandError) -> ApiError {
+    match error {
+        // Kafka sends no message with this code.
+        CommandError::NoReassignmentInProgress => ApiError::code(ErrorCode::NoReassignmentInProgress),
+        error => map_unknown_topic_id(error),
+    }
 }
 
 fn invalid_assignment(message: String) -> ApiError {

@@ -4,6 +4,7 @@ import json
 import os
 
 from support.cluster import ServerCluster
+from support.protocol.samples import TOPIC_RESOURCE
 from support.wait import wait_for
 from support.workload import BackgroundProducer, verify_producer
 
@@ -43,9 +44,7 @@ def test_kafka_reassign_partitions_moves_replicas_between_brokers_and_log_dirs(s
     plan = sandbox.path / "plan.json"
 
     def tool(*args):
-        output = kafka_tools.run("reassign.ReassignPartitionsCommand", "--bootstrap-server", cluster.address(2), *args)
-        print(output)
-        return output
+        return kafka_tools.run("reassign.ReassignPartitionsCommand", "--bootstrap-server", cluster.address(2), *args)
 
     def execute(*args, **partition):
         plan.write_text(json.dumps({"version": 1, "partitions": [{"topic": TOPIC, "partition": 0, **partition}]}))
@@ -55,18 +54,27 @@ def test_kafka_reassign_partitions_moves_replicas_between_brokers_and_log_dirs(s
         return tool("--reassignment-json-file", plan, "--verify")
 
     def is_throttled():
-        return "throttled" in str(cluster.admin("topic", "describe", TOPIC, node=2))
+        resources = [{"type": TOPIC_RESOURCE, "name": TOPIC, "keys": ["leader.replication.throttled.replicas"]}]
+        with cluster.connect(2) as client:
+            return client.call("DescribeConfigs", 4, resources=resources)["results"][0]["configs"][0]["value"]
 
     topics = sandbox.path / "topics.json"
     topics.write_text(json.dumps({"version": 1, "topics": [{"topic": TOPIC}]}))
     proposed = tool("--topics-to-move-json-file", topics, "--broker-list", "2,3", "--generate")
     assert sorted(json.loads(proposed.splitlines()[-1])["partitions"][0]["replicas"]) == [2, 3]
 
-    # A move to a stopped broker stays in progress.
+    def start_move_to_stopped_broker():
+        """The tool accepts only live brokers, on which a move would end too soon."""
+        with cluster.connect() as client:
+            moves = [{"name": TOPIC, "partitions": [{"index": 0, "replicas": [3, 2]}]}]
+            (topic,) = client.call("AlterPartitionReassignments", 0, topics=moves)["topics"]
+        assert topic["partitions"][0]["error"] == 0
+
     cluster.stop_node(3)
-    execute(replicas=[3, 2])
+    start_move_to_stopped_broker()
+    assert "Successfully started" in execute("--additional", replicas=[2, 1])
+    start_move_to_stopped_broker()
     assert f"{TOPIC}-0: replicas: 3,2,1. adding: 3. removing: 1." in tool("--list")
-    execute("--additional", replicas=[2, 3])
     assert "is still in progress" in verify()
     assert "Successfully cancelled" in tool("--reassignment-json-file", plan, "--cancel", "--preserve-throttles")
     assert "No partition reassignments found" in tool("--list")

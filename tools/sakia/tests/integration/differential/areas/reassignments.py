@@ -6,6 +6,9 @@ from differential.variations import I32_MAX
 
 area = Area()
 unordered("AlterReplicaLogDirs", "results", "results.partitions")
+area.deliberate(
+    "long-name-log-dirs", "AlterReplicaLogDirs", "results.partitions.error_code", "name=(too )?long", kafka=17, sakia=3
+)
 
 # Kafka's controller races against a timeout that has already passed.
 TIMEOUTS = {"timeout_ms": [I32_MAX]}
