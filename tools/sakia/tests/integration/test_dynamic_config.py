@@ -81,3 +81,10 @@ def test_kafka_configs_alters_and_describes_brokers_and_loggers(cluster, kafka_t
 
     configs("broker-loggers", "--entity-name", 2, "--alter", "--add-config", "sakia_engine.remote_wal=DEBUG")
     assert "sakia_engine.remote_wal=DEBUG" in configs("broker-loggers", "--entity-name", 2, "--describe")
+
+    def on_controller(*args):
+        resource = ("--entity-type", "broker-loggers", "--entity-name", CONTROLLER)
+        return kafka_tools.run(CONFIG_COMMAND, "--bootstrap-controller", cluster.address(CONTROLLER), *resource, *args)
+
+    on_controller("--alter", "--add-config", "sakia_io=ERROR")
+    assert "sakia_io=ERROR" in on_controller("--describe")
