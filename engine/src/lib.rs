@@ -8,8 +8,8 @@
 //! | layer | modules | responsibility |
 //! | --- | --- | --- |
 //! | 5 | `server` | threads, wiring, shutdown and HTTP |
-//! | 4 | `api` | one handler per Kafka request |
-//! | 3 | `remote_wal`, `tiered_storage`, `replica_fetcher`, `coordinators`, `fetch_session` | a shard's services |
+//! | 4 | `restore`, `api` | restoring a cluster from its buckets; one handler per Kafka request |
+//! | 3 | `remote_wal`, `backup`, `tiered_storage`, `replica_fetcher`, `coordinators`, `fetch_session` | services |
 //! | 2 | `replica_manager`, `cluster` | a shard's partitions; the broker's session with the controller |
 //! | 1 | `partition` | one replica: its log, role and delayed operations |
 //! | 0 | `metrics`, `placement` | shared metric helpers; the assignment of partitions to shards |
@@ -21,6 +21,7 @@
 //! followers have written the batch, the high watermark advances and the leader responds. See `ARCHITECTURE.md`.
 
 mod api;
+pub mod backup;
 pub mod cluster;
 mod coordinators;
 mod fetch_session;
@@ -30,5 +31,6 @@ mod placement;
 pub mod remote_wal;
 mod replica_fetcher;
 mod replica_manager;
+pub mod restore;
 pub mod server;
 pub mod tiered_storage;

@@ -173,6 +173,8 @@ pub struct BrokerConfig {
     pub shard_balance_interval: Duration,
     /// `log.retention.check.interval.ms`.
     pub retention_check_interval: Duration,
+    /// `backup.interval.ms`, or `None` if backups are disabled.
+    pub backup_interval: Option<Duration>,
     /// The log cleaner config.
     pub cleaner: CleanerConfig,
     /// The replication config.
@@ -279,6 +281,7 @@ impl BrokerConfig {
             shard_balance_enabled: false,
             shard_balance_interval: Duration::ZERO,
             retention_check_interval: Duration::ZERO,
+            backup_interval: None,
             cleaner: CleanerConfig::default(),
             replica: ReplicaConfig::default(),
             groups: GroupConfig::default(),

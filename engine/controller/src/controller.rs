@@ -87,6 +87,7 @@ impl Controller {
             _ => disk(source),
         })?;
         let (store, writer_task) = LogStore::open(&dir, raft_id(config.node_id), config.segment_bytes).await?;
+        crate::restored_image::convert_to_snapshot(&config).await.map_err(disk)?;
         let machine = StateMachine::open(&dir).await.map_err(disk)?;
         if let Some(purged) = store.purged().filter(|purged| machine.applied() < Some(*purged)) {
             return Err(OpenError::SnapshotMissing { purged: purged.index });
@@ -427,7 +428,7 @@ fn has_locked_log_dir_of(command: &RegisterBroker, other: &BrokerImage) -> bool 
 }
 
 /// Creates the directory and syncs all of its ancestors, so that a power loss cannot remove the whole log.
-async fn create_dir_durably(dir: &Path) -> io::Result<()> {
+pub(crate) async fn create_dir_durably(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir).await?;
     for ancestor in dir.ancestors().skip(1).filter(|ancestor| !ancestor.as_os_str().is_empty()) {
         match fs::sync_dir(ancestor).await {

@@ -28,6 +28,7 @@ pub mod placement;
 mod quorum;
 mod raft_types;
 mod recent;
+pub mod restored_image;
 mod runtime;
 pub mod server;
 pub mod sessions;

@@ -24,6 +24,7 @@ use sakia_protocol::ids::{
 use crate::event::{ConfigsSet, Event};
 use crate::feature::FormatLevel;
 use crate::impairment::Impairments;
+use crate::restore::RestorePoint;
 use crate::store_claim::{StoreClaim, StoreId};
 use crate::wire::{Cursor, Wire, WireError, malformed, take_exact, wire_choice, wire_struct};
 
@@ -34,7 +35,7 @@ const FORMAT_MAX: u16 = 2;
 const WAL_ACK: &str = "remote.wal.ack";
 
 /// The topic configuration key that enables tiered storage.
-const TIERED: &str = "remote.storage.enable";
+pub const TIERED: &str = "remote.storage.enable";
 
 /// How long a new leader may recover its log from the remote WAL before the metrics count the partition as offline.
 /// Every change of leader involves such a recovery, which normally takes a few requests to the object store.
@@ -75,6 +76,8 @@ pub struct Image {
     pub impairments: BTreeMap<BrokerId, Impairments>,
     /// The controller listener of each voter. It is empty at format level 1.
     pub voters: BTreeMap<BrokerId, Listener>,
+    /// The latest restore from the object store, if the cluster has had one. No event changes it.
+    pub restore: Option<RestorePoint>,
     topics: BTreeMap<TopicId, Arc<TopicImage>>,
     names: BTreeMap<String, TopicId>,
 }
@@ -293,6 +296,7 @@ impl Default for Image {
             stores: BTreeMap::new(),
             impairments: BTreeMap::new(),
             voters: BTreeMap::new(),
+            restore: None,
             topics: BTreeMap::new(),
             names: BTreeMap::new(),
         }
@@ -851,6 +855,7 @@ impl Wire for Image {
             self.stores.put(out);
             self.impairments.put(out);
             self.voters.put(out);
+            self.restore.put(out);
         }
     }
 
@@ -872,6 +877,7 @@ impl Wire for Image {
             stores: BTreeMap::new(),
             impairments: BTreeMap::new(),
             voters: BTreeMap::new(),
+            restore: None,
         };
         if !input.is_empty() {
             image.stream_floors = Wire::take(input)?;
@@ -881,6 +887,7 @@ impl Wire for Image {
             image.stores = Wire::take(input)?;
             image.impairments = Wire::take(input)?;
             image.voters = Wire::take(input)?;
+            image.restore = Wire::take(input)?;
         }
         for (id, topic) in &image.topics {
             if topic.id != *id || image.names.insert(topic.name.clone(), *id).is_some() {

@@ -11,6 +11,7 @@ pub mod impairment;
 pub mod leader_ranking;
 pub mod read_replica;
 mod reassignment;
+pub mod restore;
 pub mod store_capability;
 pub mod store_claim;
 pub mod wire;

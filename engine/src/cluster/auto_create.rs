@@ -173,7 +173,8 @@ fn code_for_client(code: i16) -> ErrorCode {
     }
 }
 
-fn creatable_topic(name: &str, config: &BrokerConfig) -> CreatableTopic {
+/// Returns the request with which a broker with `config` creates a topic.
+pub(crate) fn creatable_topic(name: &str, config: &BrokerConfig) -> CreatableTopic {
     // As in Kafka (KIP-1211), a default that is set on this broker wins. Otherwise -1 selects the controller's default.
     let if_set = |key: &str, value: usize| config.properties.contains_key(key).then_some(value);
     let base = CreatableTopic {

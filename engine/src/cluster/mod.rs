@@ -42,6 +42,8 @@ pub(crate) mod tests;
 mod wal_epochs;
 mod wal_metadata_topic;
 
+pub(crate) use auto_create::creatable_topic;
+
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;

@@ -16,6 +16,7 @@ use sakia_metadata::Image;
 use sakia_protocol::ids::{BrokerId, PartitionIndex, TopicIdPartition};
 
 pub use runtime::CoordinatorRequest;
+pub(crate) use runtime::Revision;
 
 /// Returns the partition of a coordinator topic that stores a group or transactional ID, if the topic exists.
 pub(crate) fn coordinator_partition(image: &Image, topic: &str, key: &str) -> Option<TopicIdPartition> {

@@ -60,12 +60,28 @@ pub struct CoordinatorId {
     generation: u64,
 }
 
+/// Identifies a state of a coordinator. It changes whenever the coordinator's durable state may have changed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Revision {
+    id: CoordinatorId,
+    pub(crate) epoch: LeaderEpoch,
+    /// The number of appends that the coordinator has completed.
+    pub(crate) appends: u64,
+}
+
 /// A partition that this shard leads.
 struct LedPartition<M> {
     id: CoordinatorId,
     epoch: LeaderEpoch,
+    completed_appends: u64,
     /// `None` while the coordinator is being loaded.
     coordinator: Option<M>,
+}
+
+impl<M> LedPartition<M> {
+    fn revision(&self) -> Revision {
+        Revision { id: self.id, epoch: self.epoch, appends: self.completed_appends }
+    }
 }
 
 type Response<H> = <<H as CoordinatorHost>::Machine as StateMachine>::Response;
@@ -153,7 +169,7 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
         self.resign(key);
         debug!(topic = H::TOPIC, partition = %key.partition, %epoch, "loading coordinator");
         let id = CoordinatorId { key, generation: self.next_generation.replace(self.next_generation.get() + 1) };
-        self.partitions.borrow_mut().insert(key, LedPartition { id, epoch, coordinator: None });
+        self.partitions.borrow_mut().insert(key, LedPartition { id, epoch, completed_appends: 0, coordinator: None });
         let coordinator = self.host.new_coordinator(epoch);
         spawn(TaskPriority::Foreground, loading::load(self.clone(), partition.clone(), id, coordinator)).detach();
     }
@@ -183,6 +199,23 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
     /// Calls `read` with every coordinator that is in service.
     pub(super) fn for_each(&self, read: impl FnMut(&H::Machine)) {
         self.partitions.borrow().values().filter_map(|led| led.coordinator.as_ref()).for_each(read);
+    }
+
+    /// Returns the revision of every coordinator that is in service.
+    pub(crate) fn revisions(&self) -> BTreeMap<TopicIdPartition, Revision> {
+        let partitions = self.partitions.borrow();
+        partitions
+            .iter()
+            .filter(|(_, led)| led.coordinator.is_some())
+            .map(|(key, led)| (*key, led.revision()))
+            .collect()
+    }
+
+    /// Calls `read` with the partition's coordinator if it is in service, and returns the revision that it has read.
+    pub(crate) fn read<T>(&self, key: &TopicIdPartition, read: impl FnOnce(&H::Machine) -> T) -> Option<(Revision, T)> {
+        let partitions = self.partitions.borrow();
+        let led = partitions.get(key)?;
+        Some((led.revision(), read(led.coordinator.as_ref()?)))
     }
 
     /// Runs an operation on a coordinator and applies its effects. Does nothing if the coordinator is not in service.
@@ -242,6 +275,9 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
             if let Err(code) = result {
                 let partition = id.key.partition;
                 debug!(topic = H::TOPIC, %partition, code = code.name(), "failed to commit coordinator records");
+            }
+            if let Some(led) = runtime.partitions.borrow_mut().get_mut(&id.key).filter(|led| led.id == id) {
+                led.completed_appends += 1;
             }
             runtime.update(id, |coordinator, clock| coordinator.append_finished(number, result, clock));
         })

@@ -37,3 +37,4 @@ mod unclean_recovery;
 pub(crate) mod upload_queue;
 
 pub use service::RemoteWal;
+pub(crate) use slice_reader::WalRecoveryError;

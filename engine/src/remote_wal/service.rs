@@ -13,7 +13,9 @@ use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{LogRateLimiter, Sender};
 use sakia_metadata::image::PartitionImage;
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
+use sakia_remote::wal::scan::LocatedSlice;
 use sakia_replication::IndexedSlice;
+use tracing::warn;
 
 use super::gc::shard_queries;
 use super::messages::{CombinerMessage, RemoteWalMessage};
@@ -21,9 +23,10 @@ use super::metadata_topic::writer;
 use super::metrics::RemoteWalMetrics;
 use super::object_ack::backfill::Backfill;
 use super::object_ack::{backfill, log_start, recovery};
-use super::slice_reader::SliceReader;
+use super::slice_reader::{LostSlice, SliceReader, WalRecoveryError};
 use super::tiered_view::TieredView;
 use super::unclean_recovery;
+use crate::backup::MetadataBackupClient;
 use crate::partition::Partition;
 use crate::partition::messages::ConsumerReadResult;
 use crate::partition::remote_reader::ReadBounds;
@@ -40,6 +43,8 @@ pub struct RemoteWal {
     pub(super) metrics: Arc<RemoteWalMetrics>,
     pub(super) tiered: TieredView,
     pub(super) slice_reader: SliceReader,
+    /// `None` if backups are disabled.
+    pub(super) backups: Option<MetadataBackupClient>,
     /// Limits how many logs are backfilled at once.
     pub(super) backfill_permits: Rc<Semaphore>,
     /// Whether a task is expiring WAL epochs. The next retention pass does not start a second one.
@@ -74,11 +79,13 @@ impl RemoteWal {
         tiered: Option<Rc<TieredStorage>>,
         shards: Arc<[Sender<RemoteWalMessage>]>,
         combiner: Option<Sender<CombinerMessage>>,
+        backups: Option<MetadataBackupClient>,
         metrics: Arc<RemoteWalMetrics>,
     ) -> Rc<Self> {
         let service = Rc::new(Self {
             tiered: TieredView::new(tiered),
             slice_reader: SliceReader::new(combiner),
+            backups,
             backfill_permits: Semaphore::new(backfill::MAX_CONCURRENT_BACKFILLS),
             is_expiring_epochs: Cell::default(),
             partitions: RefCell::default(),
@@ -130,6 +137,22 @@ impl RemoteWal {
                 let _ = reply.send(shard_queries::deleted_partitions(replicas, partitions));
             }
         }
+    }
+
+    /// Appends contiguous slices to the log of a recovering partition, for as long as `is_leader` holds. The log ends
+    /// before the first slice that is missing or corrupt.
+    pub(crate) async fn append_slices(
+        &self,
+        partition: &Partition,
+        slices: Vec<LocatedSlice>,
+        is_leader: &impl Fn() -> bool,
+    ) -> Result<(), WalRecoveryError> {
+        let check = || if is_leader() { Ok(()) } else { Err(WalRecoveryError::NotLeader) };
+        if let Some(LostSlice { offsets, error }) = self.slice_reader.append_slices(partition, slices, &check).await? {
+            let (topic, partition) = (partition.topic(), partition.key().partition);
+            warn!(topic, %partition, from = %offsets.from, %error, "failed to read a WAL slice; the log ends here");
+        }
+        Ok(())
     }
 
     /// Returns the state of a partition, if it has any.

@@ -12,6 +12,7 @@ use sakia_io::{OneshotSender, Sender, Task, TaskPriority, oneshot, sleep, spawn}
 use sakia_log::LogError;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
+use sakia_remote::StoreError;
 use sakia_remote::wal::epoch_scan::WalGap;
 use sakia_remote::wal::object::SliceHeader;
 use sakia_remote::wal::scan::LocatedSlice;
@@ -30,7 +31,7 @@ pub(super) const READ_AHEAD_SLICES: usize = 16;
 
 /// Why an attempt to recover or backfill a log from the remote WAL failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum WalRecoveryError {
+pub(crate) enum WalRecoveryError {
     #[error("this broker is no longer the leader")]
     NotLeader,
     #[error("recovery timed out")]
@@ -48,6 +49,8 @@ pub(super) enum WalRecoveryError {
     Append(#[from] ReplicationError),
     #[error("the controller rejected the WAL epoch: {}", .0.name())]
     EpochRejected(ErrorCode),
+    #[error("failed to back up the metadata, without which the partition could not be restored: {0}")]
+    Backup(StoreError),
     #[error("a WAL checkpoint is corrupt: {0}")]
     CorruptCheckpoint(Box<dyn std::error::Error>),
     #[error("no remote segment metadata for the records below offset {0}")]

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::rc::{Rc, Weak};
 
 use sakia_config::BrokerConfig;
+use sakia_metadata::image::PartitionImage;
 use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
 
 use crate::partition::Partition;
@@ -14,6 +15,12 @@ use crate::partition::Partition;
 pub trait ReplicaListener {
     /// The partition's log was opened, or the partition has arrived from another shard.
     fn on_partition_added(self: Rc<Self>, _partition: &Rc<Partition>) {}
+
+    /// Returns whether the leadership that `record` describes can begin. If not, the listener has begun to recover the
+    /// log, and requests another reconciliation when it has finished.
+    fn is_ready_to_lead(self: Rc<Self>, _partition: &Rc<Partition>, _record: &PartitionImage) -> bool {
+        true
+    }
 
     /// The partition is the leader in `epoch`. This may be repeated for the same epoch.
     fn on_become_leader(self: Rc<Self>, _partition: &Rc<Partition>, _epoch: LeaderEpoch) {}

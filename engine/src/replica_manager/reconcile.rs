@@ -158,6 +158,8 @@ impl ReplicaManager {
         partition.wait_for_truncation().await;
         if partition.is_recovering() {
             // The recovery requests another reconciliation when it ends.
+        } else if !self.listeners.all(|listener| listener.is_ready_to_lead(&partition, &record)) {
+            self.listeners.notify(|listener| listener.on_resign_leadership(key));
         } else if self.context.wal_hooks.needs_recovery(&partition, &record) {
             self.listeners.notify(|listener| listener.on_resign_leadership(key));
             self.context.wal_hooks.start_recovery(&partition, record);

@@ -11,10 +11,11 @@ use sakia_metrics::Registry;
 use sakia_network::connection::ListenerInfo;
 use tracing::{info, warn};
 
+use crate::backup::BackupStoreFactory;
 use crate::cluster;
 use crate::cluster::messages::ControlMessage;
 use crate::cluster::placement::HandoffLock;
-use crate::cluster::stores::{MonitoredStore, StoreMonitor};
+use crate::cluster::stores::{MonitoredStore, StoreHandle, StoreMonitor};
 use crate::cluster::{ClusterParams, pause_and_drain};
 use crate::partition::bucket_state::BucketState;
 use crate::remote_wal::messages::CombinerMessage;
@@ -27,8 +28,8 @@ use crate::server::metrics::BrokerMetrics;
 use crate::server::threads::{
     CombinerResources, ShardResources, ThreadHandles, Threads, halt, stop_combiner, stop_shards,
 };
-use crate::server::{BrokerStart, SHUTDOWN_TIMEOUT, ShutdownProgress, serve_http, socket_address};
-use crate::tiered_storage::TieredStorageResources;
+use crate::server::{BrokerStart, SHUTDOWN_TIMEOUT, ShutdownProgress, StoreFactory, serve_http, socket_address};
+use crate::tiered_storage::{TieredStorageResources, TieredStoreFactory};
 
 /// Runs the broker until `stop` is raised or a fatal error occurs.
 pub(super) async fn run_broker(
@@ -70,14 +71,7 @@ pub(super) async fn run_on_log_dirs(
     let applied: Arc<[Arc<AtomicI64>]> = (0..config.shards).map(|_| Arc::new(AtomicI64::new(-1))).collect();
     let metadata_index = Arc::new(AtomicI64::new(-1));
     let metrics = Arc::new(BrokerMetrics::new(&registry));
-    let mut stores = store.as_ref().map_or_else(Vec::new, |open| MonitoredStore::wal(&config, &open(), &prefix));
-    let buckets = stores.iter().map(|bucket| bucket.handle.clone()).collect();
-    let tier = tier.map(|factory| {
-        let monitored = MonitoredStore::tiered(&config, &*(factory.open)(), &factory.prefix);
-        let handle = monitored.handle.clone();
-        stores.push(monitored);
-        TieredStorageResources::new(factory, handle, &config.tiered_storage, metrics.tiered_storage.clone())
-    });
+    let Stores { monitored, buckets, tier, backup } = Stores::open(&config, store.as_ref(), &prefix, tier, &metrics);
     let bucket_state = BucketState::default();
     let control = ClusterParams {
         config: config.clone(),
@@ -92,7 +86,7 @@ pub(super) async fn run_on_log_dirs(
         boot_id: log_dirs.boot_id,
         failure: failure.clone(),
         store_capabilities,
-        store_monitor: StoreMonitor::new(stores, bucket_state.clone(), metrics.stores.clone()),
+        store_monitor: StoreMonitor::new(monitored, bucket_state.clone(), metrics.stores.clone()),
         image: Rc::default(),
         handoff_lock: HandoffLock::default(),
         placement_metrics: metrics.placement.clone(),
@@ -106,8 +100,14 @@ pub(super) async fn run_on_log_dirs(
         failure: &failure,
         handles: &handles,
     };
-    let shard_resources =
-        ShardResources { log_dirs: log_dirs.shared, checkpoint, listen, applied_metadata_indexes: applied, tier };
+    let shard_resources = ShardResources {
+        log_dirs: log_dirs.shared,
+        checkpoint,
+        listen,
+        applied_metadata_indexes: applied,
+        tier,
+        backup,
+    };
     let bucket = store.map(|store| CombinerResources { store, buckets, prefix, metadata_index });
     let result = match threads.start(inboxes.shards, &shard_resources, inboxes.combiner, bucket) {
         Ok(()) => {
@@ -132,6 +132,37 @@ pub(super) async fn run_on_log_dirs(
         }
     }
     result
+}
+
+/// The broker's object stores, in the forms in which its threads use them.
+struct Stores {
+    monitored: Vec<MonitoredStore>,
+    buckets: Vec<StoreHandle>,
+    tier: Option<TieredStorageResources>,
+    /// The WAL buckets, or else tiered storage.
+    backup: Option<BackupStoreFactory>,
+}
+
+impl Stores {
+    fn open(
+        config: &BrokerConfig,
+        wal: Option<&StoreFactory>,
+        prefix: &str,
+        tier: Option<TieredStoreFactory>,
+        metrics: &BrokerMetrics,
+    ) -> Self {
+        let mut monitored = wal.map_or_else(Vec::new, |open| MonitoredStore::wal(config, &open(), prefix));
+        let buckets: Vec<_> = monitored.iter().map(|bucket| bucket.handle.clone()).collect();
+        let mut backup = wal.map(|open| BackupStoreFactory::for_wal(open.clone(), buckets.clone(), prefix));
+        let tier = tier.map(|factory| {
+            let store = MonitoredStore::tiered(config, &*(factory.open)(), &factory.prefix);
+            let handle = store.handle.clone();
+            monitored.push(store);
+            backup.get_or_insert_with(|| BackupStoreFactory::for_tiered_storage(factory.clone(), handle.clone()));
+            TieredStorageResources::new(factory, handle, &config.tiered_storage, metrics.tiered_storage.clone())
+        });
+        Self { monitored, buckets, tier, backup }
+    }
 }
 
 /// What the control thread holds while the broker runs.

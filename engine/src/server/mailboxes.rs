@@ -9,6 +9,7 @@ use sakia_coordinator::group::GroupCoordinator;
 use sakia_coordinator::transaction::TransactionCoordinator;
 use sakia_io::{OneshotSender, Receiver, Sender, mailbox};
 
+use crate::backup::BackupRequest;
 use crate::cluster::messages::{ClusterUpdate, ControlMessage};
 use crate::coordinators::CoordinatorRequest;
 use crate::partition::messages::FetcherUpdate;
@@ -33,6 +34,8 @@ pub(super) enum ShardMessage {
     Fetcher(FetcherUpdate),
     Group(CoordinatorRequest<GroupCoordinator>),
     Transaction(CoordinatorRequest<TransactionCoordinator>),
+    /// Only shard 0 receives these requests.
+    Backup(BackupRequest),
     /// Flushes and closes all logs, responds with the checkpoint entries for each log directory, and stops the shard.
     Stop {
         reply: OneshotSender<Vec<ShardCheckpoint>>,

@@ -6,6 +6,7 @@ use sakia_metrics::{Aggregation, Counter, Description, Gauge, Gauges, Registry, 
 
 use super::shard_metrics::ShardMetrics;
 use crate::api::metrics::ApiMetrics;
+use crate::backup::BackupMetrics;
 use crate::cluster::placement::PlacementMetrics;
 use crate::cluster::stores::StoreHealthMetrics;
 use crate::coordinators::metrics::CoordinatorMetrics;
@@ -17,6 +18,7 @@ use crate::tiered_storage::TieredStorageMetrics;
 /// The metrics of a broker process, by module.
 pub struct BrokerMetrics {
     pub(super) api: Arc<ApiMetrics>,
+    pub(super) backups: BackupMetrics,
     pub(super) coordinators: CoordinatorMetrics,
     pub(super) fetcher_sent_bytes: Counter,
     pub placement: PlacementMetrics,
@@ -34,6 +36,7 @@ impl BrokerMetrics {
     pub fn new(registry: &Registry) -> Self {
         Self {
             api: Arc::new(ApiMetrics::new(registry)),
+            backups: BackupMetrics::new(registry),
             coordinators: CoordinatorMetrics::new(registry),
             fetcher_sent_bytes: replication_control_bytes_out(registry),
             placement: PlacementMetrics::new(registry),

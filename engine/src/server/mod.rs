@@ -59,7 +59,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 const _: () = assert!(crate::cluster::CONTROLLED_SHUTDOWN_TIMEOUT.as_millis() < SHUTDOWN_TIMEOUT.as_millis());
 
 /// Creates clients for the calling thread, indexed by bucket number. All clients share their metrics.
-pub type StoreFactory = Box<dyn Fn() -> Vec<Rc<dyn ObjectStore>> + Send>;
+pub type StoreFactory = Arc<dyn Fn() -> Vec<Rc<dyn ObjectStore>> + Send + Sync>;
 
 /// The arguments of [`start_broker`].
 pub struct BrokerStart {

@@ -16,6 +16,9 @@ use tracing::error;
 
 use super::mailboxes::{Mailboxes, ShardMessage};
 use crate::api::{ApiContext, BrokerApi};
+use crate::backup::{
+    BackupStoreFactory, BackupStores, MetadataBackupClient, MetadataBackupWriter, OffsetsBackupWriter,
+};
 use crate::coordinators::group::{GroupHost, GroupRuntime};
 use crate::coordinators::transaction::{TransactionHost, TransactionRuntime};
 use crate::partition::ReplicationQuotas;
@@ -28,6 +31,7 @@ use crate::remote_wal::{RemoteWal, upload_queue};
 use crate::replica_fetcher::ReplicaFetcherManager;
 use crate::replica_manager::messages::ShardCheckpoint;
 use crate::replica_manager::{ReplicaManager, ReplicaManagerOptions};
+use crate::restore::RestoredLeaders;
 use crate::server::metrics::{BrokerMetrics, ReportedState};
 use crate::server::shard_metrics::{ShardState, TimeSample};
 use crate::tiered_storage::{TieredStorage, TieredStorageResources};
@@ -66,6 +70,8 @@ pub(super) struct ShardStart {
     pub request_memory: RequestMemory,
     /// `None` if tiered storage is disabled.
     pub tier: Option<TieredStorageResources>,
+    /// `None` if the broker has no bucket.
+    pub backup: Option<BackupStoreFactory>,
 }
 
 /// The services of one shard. Only the server sees all of them.
@@ -76,6 +82,9 @@ struct Shard {
     fetchers: Rc<ReplicaFetcherManager>,
     groups: Rc<GroupRuntime>,
     transactions: Rc<TransactionRuntime>,
+    /// Only shard 0 backs up the metadata.
+    metadata_backups: Option<Rc<MetadataBackupWriter>>,
+    _restored_leaders: Rc<RestoredLeaders>,
     api: Rc<ApiContext>,
     metrics: Arc<BrokerMetrics>,
     /// This shard's own mailbox, for reporting its size.
@@ -101,11 +110,16 @@ impl Shard {
             quotas: start.replication_quotas.clone(),
         });
         let tiered = start.tier.as_ref().map(|shared| TieredStorage::new(replicas.clone(), shared));
+        let backup_stores = start.backup.as_ref().map(BackupStores::new);
+        // A read replica may have no permission to write to the buckets.
+        let backup_interval = start.config.backup_interval.filter(|_| !replicas.context().is_read_replica());
+        let backups = backup_stores.clone().zip(backup_interval);
         let remote_wal = RemoteWal::new(
             replicas.clone(),
             tiered.clone(),
             mailboxes.to_shards(ShardMessage::RemoteWal),
             mailboxes.combiner.clone(),
+            backups.is_some().then(|| MetadataBackupClient(mailboxes.shards[0].map(ShardMessage::Backup))),
             start.metrics.remote_wal.clone(),
         );
         let fetchers = Rc::new(ReplicaFetcherManager::new(
@@ -126,6 +140,12 @@ impl Shard {
             mailboxes.to_shards(ShardMessage::Transaction),
         ));
         replicas.add_listener(&transactions);
+        let metadata_backups = backups.and_then(|(stores, interval)| {
+            let metrics = &start.metrics.backups;
+            OffsetsBackupWriter::start(replicas.clone(), groups.clone(), stores.clone(), interval, metrics);
+            (start.id.index() == 0).then(|| MetadataBackupWriter::start(replicas.clone(), stores, interval, metrics))
+        });
+        let restored_leaders = RestoredLeaders::new(replicas.clone(), remote_wal.clone(), backup_stores);
         let api = Rc::new(ApiContext::new(
             replicas.clone(),
             groups.clone(),
@@ -142,6 +162,8 @@ impl Shard {
             fetchers,
             groups,
             transactions,
+            metadata_backups,
+            _restored_leaders: restored_leaders,
             api,
             metrics,
             mailbox,
@@ -226,6 +248,12 @@ impl Shard {
             ShardMessage::Fetcher(update) => self.fetchers.handle(update),
             ShardMessage::Group(request) => self.groups.handle(request),
             ShardMessage::Transaction(request) => self.transactions.handle(request),
+            ShardMessage::Backup(request) => {
+                self.metadata_backups
+                    .as_ref()
+                    .expect("only a broker that writes backups requests them")
+                    .handle(request);
+            }
             ShardMessage::Stop { reply } => return Some(StopMode::Clean(reply)),
             ShardMessage::Halt => return Some(StopMode::Immediate),
         }

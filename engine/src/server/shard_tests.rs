@@ -174,6 +174,7 @@ impl Harness {
                 open_connections: Arc::new(AtomicUsize::new(0)),
                 request_memory: RequestMemory::new(128 << 20),
                 tier: None,
+                backup: None,
             };
             let spec = ShardSpec { name: format!("shard-{number}"), cpu: None };
             machine.spawner().start(spec, Box::new(move || Box::pin(run(start)))).unwrap();

@@ -19,6 +19,7 @@ use super::error::ServerError;
 use super::log_dir::merge_checkpoint;
 use super::mailboxes::{Mailboxes, ShardMessage};
 use super::{ShutdownProgress, StoreFactory, shard};
+use crate::backup::BackupStoreFactory;
 use crate::cluster::stores::StoreHandle;
 use crate::partition::ReplicationQuotas;
 use crate::partition::bucket_state::BucketState;
@@ -54,6 +55,7 @@ pub(super) struct ShardResources {
     pub(super) listen: Vec<(SocketAddr, ListenerInfo)>,
     pub(super) applied_metadata_indexes: Arc<[Arc<AtomicI64>]>,
     pub(super) tier: Option<TieredStorageResources>,
+    pub(super) backup: Option<BackupStoreFactory>,
 }
 
 /// The state that only the combiner needs.
@@ -96,6 +98,7 @@ impl Threads<'_> {
                 open_connections: open_connections.clone(),
                 request_memory: request_memory.for_shard(),
                 tier: resources.tier.clone(),
+                backup: resources.backup.clone(),
             };
             let cpu = self.config.shard_cpus.of_shard(number);
             let spec = ShardSpec { name: format!("shard-{number}"), cpu };

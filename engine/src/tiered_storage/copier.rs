@@ -196,7 +196,7 @@ async fn verify_upload(
 }
 
 /// Returns the leader epochs of the records from `base` onwards, each with its first offset in that range.
-fn epochs_from(epochs: &[(LeaderEpoch, Offset)], base: Offset) -> Vec<(LeaderEpoch, Offset)> {
+pub(super) fn epochs_from(epochs: &[(LeaderEpoch, Offset)], base: Offset) -> Vec<(LeaderEpoch, Offset)> {
     let first = epochs.iter().rposition(|(_, start)| *start <= base).unwrap_or(0);
     epochs[first..].iter().map(|(epoch, start)| (*epoch, (*start).max(base))).collect()
 }

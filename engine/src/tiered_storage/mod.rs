@@ -7,6 +7,7 @@
 //!   `segment_catalog`, and may then delete its local segment.
 //! - **Deletion.** The leader's `expiration` deletes remote segments by retention, and `orphan_cleanup` deletes objects
 //!   that no metadata refers to.
+//! - **Repair.** `rebuild` derives the events from the objects in the store, after the metadata topic has lost them.
 //! - **Reads.** The `reader` finds the segment in the catalog and gets its parts from the `read_cache`, which downloads
 //!   them on a miss. The `index_cache` keeps segment manifests on disk across restarts.
 //!
@@ -28,6 +29,7 @@ mod partitions;
 mod prefetch;
 mod read_cache;
 mod reader;
+pub mod rebuild;
 mod retention;
 mod retry;
 mod segment_catalog;

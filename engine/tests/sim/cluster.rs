@@ -465,6 +465,11 @@ impl Node {
         }
     }
 
+    /// Returns the config of the node's next process.
+    pub fn config(&self) -> Arc<BrokerConfig> {
+        self.config.clone()
+    }
+
     /// Sets `log.dirs` for the node's next process.
     pub fn set_log_dirs(&mut self, log_dirs: &[&str]) {
         Arc::make_mut(&mut self.config).log_dirs = log_dirs.iter().map(Into::into).collect();
@@ -522,7 +527,7 @@ fn clients(buckets: &[SimulatedBucket], name: &str) -> Vec<SimulatedStore> {
 }
 
 fn factory(stores: Vec<SimulatedStore>) -> StoreFactory {
-    Box::new(move || {
+    Arc::new(move || {
         let mut shared: Vec<Rc<dyn ObjectStore>> = Vec::new();
         for store in &stores {
             shared.push(Rc::new(store.clone()));
@@ -554,6 +559,8 @@ pub const TWO_BUCKETS: &str = "az1=s3://sakia-az1/wal,az2=s3://sakia-az2/wal";
 const DEFAULT_CONFIGS: &[(&str, &str)] = &[
     // The checkers read the whole journal, so it is kept small.
     ("log.journal.bytes", "524288"),
+    // Many tests count the objects and requests of the remote WAL, so backups are enabled only where they matter.
+    ("backup.interval.ms", "0"),
     ("broker.session.timeout.ms", "1000"),
     ("broker.heartbeat.interval.ms", "200"),
     ("min.insync.replicas", "1"),

@@ -97,6 +97,7 @@ mod reassignments;
 mod recovery;
 mod remote_reads;
 mod remote_wal_toggle;
+mod restore;
 mod scenario;
 mod scenario_builder;
 mod seeds;

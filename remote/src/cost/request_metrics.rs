@@ -31,12 +31,23 @@ pub enum Purpose {
     Tier,
     /// Reading segments from tiered storage.
     TierRead,
+    /// Writing backups to a WAL bucket, and deleting old ones.
+    Backup,
 }
 
 impl Purpose {
     /// All purposes, in declaration order.
-    pub const ALL: [Self; 8] =
-        [Self::Wal, Self::Follower, Self::Recovery, Self::Probe, Self::Gc, Self::Warm, Self::Tier, Self::TierRead];
+    pub const ALL: [Self; 9] = [
+        Self::Wal,
+        Self::Follower,
+        Self::Recovery,
+        Self::Probe,
+        Self::Gc,
+        Self::Warm,
+        Self::Tier,
+        Self::TierRead,
+        Self::Backup,
+    ];
 
     /// Returns the metric label value.
     #[must_use]
@@ -50,6 +61,7 @@ impl Purpose {
             Self::Warm => "warm",
             Self::Tier => "tier",
             Self::TierRead => "tier_read",
+            Self::Backup => "backup",
         }
     }
 
@@ -63,6 +75,7 @@ impl Purpose {
             Self::Warm => 5,
             Self::Tier => 6,
             Self::TierRead => 7,
+            Self::Backup => 8,
         }
     }
 }
@@ -176,7 +189,7 @@ impl StatusClass {
 /// [`Purpose`].
 #[derive(Clone)]
 pub struct StoreMetrics {
-    cells: Arc<[Cells; 8]>,
+    cells: Arc<[Cells; Purpose::ALL.len()]>,
     purpose: Purpose,
 }
 

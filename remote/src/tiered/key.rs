@@ -82,6 +82,12 @@ impl TieredKeySpace {
         ObjectKey::new(&format!("{}{number:06}", self.segment_prefix(key, segment)))
     }
 
+    /// Returns whether the key of one of a segment's objects is that of its manifest.
+    #[must_use]
+    pub fn is_manifest(object: &ObjectKey) -> bool {
+        object.as_str().ends_with("/contents")
+    }
+
     /// Returns the key of the segment's manifest.
     #[must_use]
     pub fn manifest(&self, key: &TopicIdPartition, segment: &RemoteSegmentMetadata) -> ObjectKey {

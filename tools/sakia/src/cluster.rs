@@ -2,6 +2,7 @@
 
 mod placement;
 mod quorum;
+mod restore;
 mod shards;
 
 use clap::Subcommand;
@@ -35,6 +36,8 @@ pub(crate) enum ClusterCommand {
     /// Show or change the voters of the controller quorum
     #[command(subcommand)]
     Quorum(quorum::QuorumCommand),
+    /// Rebuild a cluster from its buckets after all disks were lost; run it for each controller before any node starts
+    Restore(restore::RestoreArgs),
 }
 
 pub(crate) fn run(command: ClusterCommand) -> Result<(), CliError> {
@@ -45,6 +48,7 @@ pub(crate) fn run(command: ClusterCommand) -> Result<(), CliError> {
         ClusterCommand::Shards(args) => shards::run(&args),
         ClusterCommand::Partitions(args) => placement::list(&args),
         ClusterCommand::MovePartition(args) => placement::move_partition(&args),
+        ClusterCommand::Restore(args) => restore::run(args),
     }
 }
 

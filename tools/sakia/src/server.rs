@@ -131,7 +131,7 @@ fn start(config: &Arc<BrokerConfig>) -> Result<ServerHandle, CliError> {
         let ack_capability = if alone { ObjectAckSupport::AllTopics } else { ObjectAckSupport::ReplicatedTopics };
         store::probe_in_background(&buckets, (capabilities.clone(), ack_capability)).map_err(CliError::failed)?;
         prefix.clone_from(&buckets[0].prefix);
-        factory = Some(Box::new(move || store::shared(&buckets)));
+        factory = Some(Arc::new(move || store::shared(&buckets)));
     }
     let mut tier = None;
     if config.tiered_storage.enabled {

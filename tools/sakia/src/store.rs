@@ -13,7 +13,7 @@ use sakia_io::{ShardSpec, Spawner, ThreadSpawner, random_u64};
 use sakia_metadata::store_capability::ObjectAckSupport;
 use sakia_remote::cost::Purpose;
 use sakia_remote::key::ObjectKey;
-use sakia_remote::url::S3Url;
+use sakia_remote::url::{S3Url, zones};
 use sakia_store::open::{OpenError, OpenedStore};
 use sakia_store::probe::{MissingCapability, ProbeReport, probe};
 use sakia_store::s3::{S3Config, S3Credentials};
@@ -54,6 +54,11 @@ pub(crate) fn open_tier(
 /// Opens the buckets in `remote.wal.storage.url`, in the order of their indexes.
 pub(crate) fn open_all(urls: &str, threads: usize) -> Result<Vec<OpenedStore>, CliError> {
     open::open_all(urls, threads, &variables()).map_err(open_error("remote.wal.storage.url"))
+}
+
+/// Opens the buckets in `remote.wal.storage.url` for an admin command, in the order of their indexes.
+pub(crate) fn open_all_for_tool(urls: &str) -> Result<Vec<OpenedStore>, CliError> {
+    zones::split(urls).map_err(CliError::invalid)?.into_iter().map(|bucket| open(bucket.url)).collect()
 }
 
 /// Opens an S3 bucket with explicit credentials.

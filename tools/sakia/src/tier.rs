@@ -4,6 +4,7 @@
 //! their log start offsets. `verify` and `repair` then compare that with the objects in the store (`inspect`).
 
 mod inspect;
+mod rebuild;
 mod repair;
 mod verify;
 
@@ -47,7 +48,7 @@ pub(crate) enum TierCommand {
     Status(StatusArgs),
     /// Compare the segment metadata with the object store and the logs, and report every difference
     Verify(verify::VerifyArgs),
-    /// Re-upload corrupt remote segments and delete orphaned objects
+    /// Rebuild lost segment metadata, re-upload corrupt remote segments and delete orphaned objects
     Repair(repair::RepairArgs),
 }
 

@@ -104,7 +104,8 @@ fn activate(image: &Image, command: &ActivateController) -> Vec<Event> {
         controller: command.node,
         controller_epoch: next_controller_epoch(image),
         cluster_id: if first { &command.cluster_id } else { &image.cluster_id }.clone(),
-        incarnation: if first { command.incarnation } else { image.incarnation },
+        // A restored image has a cluster ID but no incarnation.
+        incarnation: if first || image.incarnation.is_zero() { command.incarnation } else { image.incarnation },
     })]
 }
 

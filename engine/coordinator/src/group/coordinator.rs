@@ -98,6 +98,18 @@ impl GroupCoordinator {
         }
     }
 
+    /// Returns a record for each committed offset of each group.
+    pub fn committed_offsets(&self) -> impl Iterator<Item = GroupRecord> {
+        self.groups.iter().flat_map(|(group_id, group)| {
+            group.offsets.iter().map(|(topic, partition, committed)| GroupRecord::Offset {
+                group_id: group_id.clone(),
+                topic: topic.to_owned(),
+                partition,
+                committed: Some(committed.clone()),
+            })
+        })
+    }
+
     /// Notes that a topic was created, extended or deleted. Consumer groups react at their next heartbeat.
     pub fn on_topic_changed(&mut self, topic: &str) {
         self.topics.note_change(topic);

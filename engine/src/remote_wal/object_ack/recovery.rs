@@ -20,7 +20,7 @@ use sakia_log::{AtLeastOne, LogReset, snapshot};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck, WalEpoch};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::epoch_cache::EpochCache;
-use sakia_protocol::ids::{LeaderEpoch, Offset};
+use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use sakia_remote::wal::epoch_scan::WalEpochScanResult;
 use sakia_remote::wal::scan::LocatedSlice;
 use sakia_remote::wal::stream_checkpoint::LogState;
@@ -208,10 +208,19 @@ impl EpochOpener<'_> {
     /// bucket.
     async fn open_at(&self, start: Offset) -> Result<(), WalRecoveryError> {
         let position = self.stream_position().await?;
+        self.wait_for_first_backup(position.incarnation).await?;
         self.state.is_epoch_pending.set(true);
         let result = self.request_and_await_epoch(position, start).await;
         self.state.is_epoch_pending.set(false);
         result
+    }
+
+    /// Waits until a backup of the metadata contains the partition, unless an earlier leader has done so (R28).
+    async fn wait_for_first_backup(&self, incarnation: Uuid) -> Result<(), WalRecoveryError> {
+        let is_first = self.record.wal_epochs.iter().all(|wal_epoch| wal_epoch.incarnation != incarnation);
+        let Some(backups) = self.wal.backups.as_ref().filter(|_| is_first) else { return Ok(()) };
+        let backup = backups.wait_for_backup(self.wal.replicas.with_image(|image| image.index));
+        self.while_opening(backup).await?.ok_or(WalRecoveryError::ShuttingDown)?.map_err(WalRecoveryError::Backup)
     }
 
     /// Requests the WAL epoch and waits until it is in the metadata image. The leader must not close it before then.
@@ -578,7 +587,7 @@ impl EpochOpener<'_> {
 
 #[cfg(test)]
 mod tests {
-    use sakia_protocol::ids::{BrokerEpoch, BrokerId, Uuid};
+    use sakia_protocol::ids::{BrokerEpoch, BrokerId};
 
     use super::*;
 

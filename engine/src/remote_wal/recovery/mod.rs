@@ -31,6 +31,7 @@ use super::combiner::context::CombinerContext;
 use super::object_ack::stream::SequencedStream;
 use crate::remote_wal::messages::{MissingDataPolicy, ReplayRequest, ScanRequest, SliceReadError};
 use reader::READ_TIMEOUT;
+pub(crate) use wal_replay::{StreamEntry, first_seal_position};
 pub(super) use wal_scan::SCAN_TIMEOUT;
 
 /// How long a request waits for others to join it. A broker failure affects many partitions at once, and one pass over

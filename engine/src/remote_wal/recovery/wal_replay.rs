@@ -87,9 +87,9 @@ struct EpochReplay {
 type EpochReplays = BTreeMap<TopicIdPartition, EpochReplay>;
 
 /// An object or a seal in the listing of a sequenced stream.
-struct StreamEntry {
-    number: u64,
-    length: u64,
+pub(crate) struct StreamEntry {
+    pub number: u64,
+    pub length: u64,
 }
 
 /// What occupies a position in a sequenced stream after an attempt to seal it.
@@ -512,7 +512,7 @@ fn is_valid_prefix(epochs: &[WalEpoch], state: &LogState) -> bool {
 ///
 /// A gap is skipped if the objects after it reach further than any writer can be ahead. The missing object must then
 /// have existed and been deleted. A seal in its place would cut off acknowledged records and would not stop the writer.
-fn first_seal_position(covers: u64, entries: &[StreamEntry]) -> u64 {
+pub(crate) fn first_seal_position(covers: u64, entries: &[StreamEntry]) -> u64 {
     let objects = || entries.iter().filter(|entry| entry.length != SEAL_LENGTH).map(|entry| entry.number);
     let window = u64::try_from(PUTS_IN_FLIGHT_MAX).expect("limit should fit in u64");
     let published = objects().next_back().map_or(covers, |newest| covers.max((newest + 1).saturating_sub(window)));

@@ -191,6 +191,7 @@ fn description(cause: &str) -> &'static str {
         "probe" => "checking the bucket at startup",
         "gc" => "listing and deleting expired WAL objects",
         "warm" => "keeping connections to the bucket open",
+        "backup" => "backing up the metadata and the committed offsets",
         "tier" => "uploading and deleting segments in tiered storage",
         "tier_read" => "reading records from tiered storage",
         "wal_storage" => "storing WAL objects",

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
+use sakia_engine::tiered_storage::rebuild::SegmentFinder;
 use sakia_engine::tiered_storage::{PREFETCH_PARTS, RemoteSegment, SegmentCatalog, with_retry};
 use sakia_io::{Task, TaskPriority, spawn, wall_clock_ms};
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
@@ -23,7 +24,7 @@ use sakia_remote::tiered::{SegmentManifest, SegmentPart, TieredKeySpace};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::ObjectStore;
 use sakia_store::ownership::exclusive_since_ms;
-use sakia_store::pages::{Pages, list_all};
+use sakia_store::pages::list_all;
 
 use super::{ClusterSnapshot, TieredPartition, name_of, unix_time};
 use crate::error::CliError;
@@ -138,7 +139,8 @@ pub(super) fn inspect_store(args: &StoreArgs, cluster: &mut ClusterSnapshot) -> 
     let opened = open(&args.url)?;
     let space = TieredKeySpace::new(&opened.prefix, &cluster.id);
     let (store, within) = (opened.store.clone(), space.clone());
-    let stored = run_on_shard(move || async move { list_partitions(&store, &within).await })?;
+    let stored =
+        run_on_shard(move || async move { SegmentFinder { store: Rc::new(store), space: within }.partitions().await })?;
     let known: BTreeSet<TopicIdPartition> = cluster.tiers.iter().map(|tier| tier.key).collect();
     let mut deleted = Vec::new();
     for key in stored.difference(&known).copied() {
@@ -217,24 +219,12 @@ fn is_wrong_store(known: &[KnownSegments], stored: &BTreeSet<TopicIdPartition>) 
 }
 
 /// Runs requests to the store on a temporary shard.
-fn run_on_shard<T, F>(make: impl FnOnce() -> F + Send + 'static) -> Result<T, CliError>
+pub(super) fn run_on_shard<T, F>(make: impl FnOnce() -> F + Send + 'static) -> Result<T, CliError>
 where
     T: Send + 'static,
     F: Future<Output = Result<T, StoreError>> + 'static,
 {
     block_on_shard(make)?.map_err(|error| CliError::failed(format!("failed to read tiered storage: {error}")))
-}
-
-/// Returns the partitions that have objects in the store.
-async fn list_partitions(
-    store: &dyn ObjectStore,
-    space: &TieredKeySpace,
-) -> Result<BTreeSet<TopicIdPartition>, StoreError> {
-    let (mut found, mut pages) = (BTreeSet::new(), Pages::new(store, space.root()));
-    while let Some(page) = with_retry(async || pages.next().await).await? {
-        found.extend(page.iter().filter_map(|object| space.partition_of(&object.key)));
-    }
-    Ok(found)
 }
 
 /// Lists all objects with a prefix. Retries keep one failed request from aborting an inspection that takes hours.
@@ -556,7 +546,8 @@ mod tests {
                 (name, DifferenceKind::Corrupt { segment: id(1) })
             );
 
-            let stored = list_partitions(&bucket.client("tool"), &space).await.expect("the store responds");
+            let finder = SegmentFinder { store: Rc::new(bucket.client("tool")), space: space.clone() };
+            let stored = finder.partitions().await.expect("the store responds");
             assert_eq!(stored, BTreeSet::from([known.key]));
             let left = inspector.check_deleted_topic(known.key, "cold", Some(0)).await.expect("the store responds");
             let timestamp = left.expect("objects remain").to_string();

@@ -1,5 +1,7 @@
 //! `sakia tier repair`: repairs the differences that `verify` reports.
 //!
+//! The command first [rebuilds](super::rebuild) the metadata that `__remote_log_metadata` has lost.
+//!
 //! For an unreadable segment, the command writes a "delete started" event to `__remote_log_metadata`. The leader then
 //! deletes the segment's objects and uploads again what its disk still has. The command itself deletes old orphaned
 //! objects, but only in partitions whose metadata is complete: if the metadata topic has lost events, those objects may
@@ -32,6 +34,7 @@ use sakia_store::pages::delete_all;
 use serde_json::json;
 
 use super::inspect::{ABANDONED_AFTER, Difference, DifferenceKind, StoreArgs, inspect_store, retain_current};
+use super::rebuild::rebuild_metadata;
 use super::{
     ClusterSnapshot, TieredPartition, connect, find_partition, leaders, read_again, read_once, unix_time, with_retries,
 };
@@ -48,15 +51,15 @@ const COPY_DISABLE: &str = "remote.log.copy.disable";
 #[derive(Args)]
 pub(crate) struct RepairArgs {
     #[command(flatten)]
-    store: StoreArgs,
+    pub(super) store: StoreArgs,
     /// Only show what would be done
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
     /// Also discard unreadable segments whose records are not on the leader's disk
     #[arg(long)]
-    accept_loss: bool,
+    pub(super) accept_loss: bool,
     #[command(flatten)]
-    connection: ConnectionArgs,
+    pub(super) connection: ConnectionArgs,
 }
 
 /// A segment to remove from the metadata.
@@ -76,6 +79,7 @@ struct RepairPlan<'a> {
 
 pub(super) fn run(args: &RepairArgs) -> Result<(), CliError> {
     let RepairArgs { store, dry_run, connection, .. } = args;
+    let (mut lines, mut unreadable) = rebuild_metadata(args)?;
     let started = Instant::now();
     let mut cluster = super::read(connection)?;
     let differences = inspect_store(store, &mut cluster)?;
@@ -84,7 +88,9 @@ pub(super) fn run(args: &RepairArgs) -> Result<(), CliError> {
     let differences = retain_current(differences, &latest, elapsed);
     let complete: BTreeSet<TopicIdPartition> =
         latest.tiers.iter().filter(|tier| has_complete_metadata(tier)).map(|tier| tier.key).collect();
-    let (mut lines, unreadable) = discard_unreadable(args, &differences)?;
+    let (discarded, kept) = discard_unreadable(args, &differences)?;
+    lines.extend(discarded);
+    unreadable.extend(kept);
     let left: Vec<Difference> =
         differences.into_iter().filter(|difference| is_deletable(difference, &complete, elapsed)).collect();
     lines.extend(left.iter().map(|left| format!("{} belongs to no segment and is deleted", left.object)));
@@ -96,9 +102,7 @@ pub(super) fn run(args: &RepairArgs) -> Result<(), CliError> {
         let end = match (lines.is_empty(), dry_run) {
             (true, _) => "nothing to repair",
             (false, true) => "nothing was changed",
-            (false, false) => {
-                "the leaders will delete and re-upload the segments within remote.log.manager.task.interval.ms"
-            }
+            (false, false) => "the leaders will apply the repairs within remote.log.manager.task.interval.ms",
         };
         lines.iter().chain(&unreadable).map(String::as_str).chain([end]).map(|line| format!("{line}\n")).collect()
     })?;
@@ -284,19 +288,31 @@ fn obstacle(name: &str, value: Option<&str>) -> Option<&'static str> {
 /// Writes the event that starts a segment's deletion. The partition's leader does the rest.
 fn write_delete_event(discarded: &DiscardedSegment<'_>, metadata: &MetadataResponse) -> Result<(), CliError> {
     let DiscardedSegment { tier, segment, .. } = discarded;
+    let change =
+        SegmentUpdate { id: *segment, state: SegmentState::DeleteStarted, copied: None, broker: BrokerId::ZERO };
+    let subject = EventPartition { key: tier.key, topic: tier.topic.clone() };
+    publish(&subject, &[RemoteLogEvent::SegmentUpdated(change)], metadata)
+}
+
+/// Writes the events of one partition to `__remote_log_metadata`, in order.
+pub(super) fn publish(
+    subject: &EventPartition,
+    events: &[RemoteLogEvent],
+    metadata: &MetadataResponse,
+) -> Result<(), CliError> {
     let partitions = leaders(metadata, TIER_METADATA_TOPIC);
-    let number = metadata_partition_for(&tier.key, partitions.len());
+    let number = metadata_partition_for(&subject.key, partitions.len());
     let found = partitions.iter().find(|(partition, _)| *partition == number.get());
     let (_, leader) = found.ok_or_else(|| CliError::failed(format!("{TIER_METADATA_TOPIC} is missing a partition")))?;
-    let broker = BrokerId::from_wire(*leader).ok_or_else(|| CliError::failed("a partition currently has no leader"))?;
-    let change = SegmentUpdate { id: *segment, state: SegmentState::DeleteStarted, copied: None, broker };
-    let subject = EventPartition { key: tier.key, topic: tier.topic.clone() };
-    let now_ms = i64::try_from(unix_time().as_millis()).unwrap_or(i64::MAX);
-    let value = encode(&subject, &RemoteLogEvent::SegmentUpdated(change), now_ms).map_err(CliError::failed)?;
-    let request = produce_request(number, &value, now_ms, Duration::from_secs(10));
-    let response = connect(metadata, *leader)?.call_with_topic_names(&request)?;
-    for entry in response.responses.iter().flat_map(|topic| &topic.partition_responses) {
-        check(entry.error_code, &format!("writing to {TIER_METADATA_TOPIC}"), entry.error_message.as_deref())?;
+    let mut leader = connect(metadata, *leader)?;
+    for event in events {
+        let now_ms = i64::try_from(unix_time().as_millis()).unwrap_or(i64::MAX);
+        let value = encode(subject, event, now_ms).map_err(CliError::failed)?;
+        let response =
+            leader.call_with_topic_names(&produce_request(number, &value, now_ms, Duration::from_secs(10)))?;
+        for entry in response.responses.iter().flat_map(|topic| &topic.partition_responses) {
+            check(entry.error_code, &format!("writing to {TIER_METADATA_TOPIC}"), entry.error_message.as_deref())?;
+        }
     }
     Ok(())
 }

@@ -46,8 +46,9 @@ def new_cluster(sandbox, store, prefix):
 
 
 def wal_objects(store, prefix):
-    """Returns the objects that retention deletes, which are all except those that identify the bucket."""
-    return [key for key in store.list_objects(prefix) if not key.endswith("/label") and "owners/" not in key]
+    """Returns the objects that retention deletes, which are all except backups and those that identify the bucket."""
+    keys = store.list_objects(prefix)
+    return [key for key in keys if not key.endswith("/label") and "owners/" not in key and "backups/" not in key]
 
 
 def assert_replicated_through_store(cluster):

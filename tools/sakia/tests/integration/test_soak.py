@@ -184,7 +184,9 @@ def choose_fault(cluster, rng, may_kill):
 
 
 def is_permanent(path):
-    """Whether an object outlives all records: a label or marker, or a checkpoint or seal of a sequenced stream."""
+    """Whether an object outlives all records: a backup, label or marker, or a stream's checkpoint or seal."""
+    if "/backups/" in path:
+        return True
     name = os.path.basename(path)
     try:
         return name == "=label" or "/owners/" in path or (

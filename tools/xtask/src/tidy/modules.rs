@@ -8,8 +8,10 @@ const BROKER_SOURCES: &str = "engine/src/";
 /// no cycle.
 const MODULES: &[&str] = &[
     "server",
+    "restore",
     "api",
     "remote_wal",
+    "backup",
     "tiered_storage",
     "replica_fetcher",
     "coordinators",

@@ -13,7 +13,8 @@ PROXY_SOURCES = (1, 2, 4)
 
 class ProxiedCluster(EmbeddedBucketCluster):
     def __init__(self, sandbox, config):
-        super().__init__(sandbox, {"metrics.partitions.enable": "true", **config})
+        # Tests examine every request that passes the proxy, so the brokers write no backups.
+        super().__init__(sandbox, {"metrics.partitions.enable": "true", "backup.interval.ms": 0, **config})
         ports = {node: self.base_port + node for node in PROXY_SOURCES}
         self.proxy = sandbox.enter(Proxy(self.base_port, ports, CREDENTIALS, sandbox.seed))
         # A broker's counters restart from zero, so the requests of its earlier processes are subtracted.

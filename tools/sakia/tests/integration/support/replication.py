@@ -55,7 +55,7 @@ def _request_counts(cluster):
     for verb, name in REQUEST_METRICS.items():
         by_purpose = cluster.metric_by_label(name, "purpose")
         counts[verb] = by_purpose.total()
-        expected = by_purpose[STEADY_STATE_PURPOSES[verb]] + by_purpose[KEEPALIVE_PURPOSE]
+        expected = by_purpose[STEADY_STATE_PURPOSES[verb]] + by_purpose[KEEPALIVE_PURPOSE] + by_purpose["backup"]
         counts[f"unexpected {verb}"] = counts[verb] - expected
     counts["objects"] = cluster.metric("sakia_wal_objects_total")
     counts["multi-partition objects"] = cluster.metric("sakia_wal_multi_partition_objects_total")

@@ -165,6 +165,11 @@ class BackgroundProducer(BackgroundTask):
         """Returns the longest time that any partition has gone without an acknowledgement since `reset_ack_gap`."""
         return max(self._max_gap, time.monotonic() - min(self._last_ack))
 
+    def abandon(self):
+        """Discards the records that are not acknowledged, as a crash would. The producer must have been stopped."""
+        self._producer.purge()
+        self._producer.poll(0)
+
     def finish(self):
         """Stops producing and asserts that every record was acknowledged."""
         self.stop()

@@ -1,0 +1,161 @@
+//! The formats of backups. This module performs no I/O.
+//!
+//! ```text
+//!  0  magic    8 bytes  "SAKIABAK"
+//!  8  version  u16 = 1
+//! 10  kind     u8
+//! 11  body              in the encoding of `sakia_metadata::wire`
+//!     crc32c   u32      over all preceding bytes
+//! ```
+
+use bytes::Bytes;
+use sakia_metadata::Image;
+use sakia_metadata::wire::{Cursor, Wire, WireError, malformed, put_count, take_exact, wire_struct};
+
+const MAGIC: &[u8; 8] = b"SAKIABAK";
+const VERSION: u16 = 1;
+
+/// The body of an object in the backup key space.
+pub trait BackupObject: Wire {
+    /// The number that identifies the type of the body.
+    const KIND: u8;
+
+    /// Encodes the whole object.
+    fn encode(&self) -> Bytes {
+        let mut out = MAGIC.to_vec();
+        VERSION.put(&mut out);
+        Self::KIND.put(&mut out);
+        self.put(&mut out);
+        crc32c::crc32c(&out).put(&mut out);
+        out.into()
+    }
+
+    /// Decodes the output of [`Self::encode`].
+    ///
+    /// # Errors
+    /// A [`WireError`] if the object is corrupt, or has another kind or an unknown version.
+    fn decode(bytes: &[u8]) -> Result<Self, WireError> {
+        let (checked, crc) = bytes.split_last_chunk::<4>().ok_or(malformed("backup"))?;
+        let (found, expected) = (crc32c::crc32c(checked), u32::from_be_bytes(*crc));
+        if found != expected {
+            return Err(WireError::Checksum { type_name: "backup", found, expected });
+        }
+        let mut input = Cursor::new(checked.strip_prefix(MAGIC).ok_or(malformed("backup magic"))?);
+        let (version, kind) = (u16::take(&mut input)?, u8::take(&mut input)?);
+        if (version, kind) != (VERSION, Self::KIND) {
+            return Err(WireError::Unknown { type_name: "backup", kind: kind.into(), version });
+        }
+        take_exact(input.remaining())
+    }
+}
+
+/// Bytes that are encoded with a `u32` length.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Blob(pub Bytes);
+
+impl Wire for Blob {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_count(self.0.len(), out);
+        out.extend_from_slice(&self.0);
+    }
+
+    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
+        let length = input.count()?;
+        Ok(Self(Bytes::copy_from_slice(input.bytes(length, "bytes")?)))
+    }
+}
+
+/// A record of an internal topic, in that topic's format.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StoredRecord {
+    pub key: Option<Blob>,
+    pub value: Blob,
+}
+
+/// A backup of the cluster metadata.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct MetadataBackup {
+    /// The number of buckets in `remote.wal.storage.url`, all of which a restore must read.
+    pub wal_buckets: u8,
+    pub image: Image,
+}
+
+impl Wire for MetadataBackup {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.wal_buckets.put(out);
+        Blob(self.image.encode().into()).put(out);
+    }
+
+    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
+        Ok(Self { wal_buckets: Wire::take(input)?, image: Image::decode(&Blob::take(input)?.0)? })
+    }
+}
+
+impl BackupObject for MetadataBackup {
+    const KIND: u8 = 1;
+}
+
+/// A backup of the committed offsets in one partition of `__consumer_offsets`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct OffsetsBackup {
+    /// One record for each committed offset.
+    pub records: Vec<StoredRecord>,
+}
+
+impl BackupObject for OffsetsBackup {
+    const KIND: u8 = 2;
+}
+
+wire_struct!(StoredRecord { key, value });
+wire_struct!(OffsetsBackup { records });
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::fmt::Debug;
+
+    use super::*;
+
+    /// Asserts that `object` has the encoding `golden`, which is given in hexadecimal, that it survives a round trip,
+    /// and that every truncation and every changed byte is detected.
+    pub(crate) fn assert_format<T: BackupObject + PartialEq + Debug>(object: &T, golden: &str) {
+        let bytes = object.encode();
+        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(hex, golden.split_whitespace().collect::<String>());
+        assert_eq!(T::decode(&bytes).as_ref(), Ok(object));
+        for position in 0..bytes.len() {
+            let mut changed = bytes.to_vec();
+            changed[position] ^= 0x10;
+            assert!(T::decode(&changed).is_err() && T::decode(&bytes[..position]).is_err(), "byte {position}");
+        }
+    }
+
+    #[test]
+    fn metadata_backup_has_a_stable_format() {
+        let mut image = Image::default();
+        (image.cluster_id, image.next_producer_id) = ("id".to_owned(), 1000);
+        assert_format(
+            &MetadataBackup { wal_buckets: 2, image },
+            "53414b494142414b0001010200000045534b494d00010000000000000000000000026964000000000000000000000000
+             00000000000000000000000000000000000000000000000000000003e8000000009de2a579de4209ea",
+        );
+    }
+
+    #[test]
+    fn offsets_backup_has_a_stable_format() {
+        let record = StoredRecord { key: Some(Blob("key".into())), value: Blob("value".into()) };
+        assert_format(
+            &OffsetsBackup { records: vec![record] },
+            "53414b494142414b0001020000000101000000036b65790000000576616c756574774b17",
+        );
+    }
+
+    #[test]
+    fn other_kinds_and_later_versions_are_rejected() {
+        let offsets = OffsetsBackup { records: Vec::new() }.encode();
+        assert!(matches!(MetadataBackup::decode(&offsets), Err(WireError::Unknown { kind: 2, version: 1, .. })));
+        let mut later = offsets[..offsets.len() - 4].to_vec();
+        later[9] = 2;
+        crc32c::crc32c(&later).put(&mut later);
+        assert!(matches!(OffsetsBackup::decode(&later), Err(WireError::Unknown { kind: 2, version: 2, .. })));
+    }
+}

@@ -1,0 +1,148 @@
+//! The key layout of backups.
+//!
+//! ```text
+//! <prefix>/backups/<cluster id>/<incarnation>/metadata/<metadata index>
+//!                                             offsets/<partition>/<leader epoch>-<log end offset>-<appends>
+//!                                             plans/<fingerprint of the backups>
+//!                                             seeds/<restore id>/<topic id>/<partition>/seed
+//! ```
+//! Versions are zero-padded, so the last key of a directory is its newest backup. The incarnation separates clusters
+//! that have the same ID, such as a lost cluster and an empty one that was started in its place.
+
+use sakia_metadata::Image;
+use sakia_protocol::ids::{LeaderEpoch, MetadataIndex, Offset, PartitionIndex, TopicIdPartition, Uuid};
+use sakia_remote::ObjectKey;
+use sakia_remote::key::normalize_prefix;
+
+/// Builds and parses the keys of the backups of one cluster incarnation.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct BackupKeySpace {
+    root: String,
+}
+
+impl BackupKeySpace {
+    /// Creates the key space. `prefix` may be empty, and its leading and trailing slashes are ignored.
+    #[must_use]
+    pub fn new(prefix: &str, cluster_id: &str, incarnation: Uuid) -> Self {
+        Self { root: format!("{}{cluster_id}/{incarnation}/", Self::common_prefix(prefix)) }
+    }
+
+    /// Returns the key space in which an image is backed up.
+    #[must_use]
+    pub fn of(prefix: &str, image: &Image) -> Self {
+        Self::new(prefix, &image.cluster_id, image.incarnation)
+    }
+
+    /// Returns the key prefix of the backups of all clusters.
+    #[must_use]
+    pub fn common_prefix(prefix: &str) -> String {
+        format!("{}backups/", normalize_prefix(prefix))
+    }
+
+    /// Returns the cluster ID and the incarnation that a key belongs to.
+    #[must_use]
+    pub fn parse_owner(prefix: &str, key: &ObjectKey) -> Option<(String, Uuid)> {
+        let mut names = key.as_str().strip_prefix(&Self::common_prefix(prefix))?.split('/');
+        let (cluster_id, incarnation) = (names.next()?, Uuid::parse(names.next()?)?);
+        let is_canonical = key.as_str().starts_with(Self::new(prefix, cluster_id, incarnation).root());
+        is_canonical.then(|| (cluster_id.to_owned(), incarnation))
+    }
+
+    /// Returns the prefix of all keys in this key space.
+    #[must_use]
+    pub fn root(&self) -> &str {
+        &self.root
+    }
+
+    /// Returns the key prefix of the metadata backups.
+    #[must_use]
+    pub fn metadata_prefix(&self) -> String {
+        format!("{}metadata/", self.root)
+    }
+
+    /// Returns the key of the backup of the image at `index`.
+    #[must_use]
+    pub fn metadata(&self, index: MetadataIndex) -> ObjectKey {
+        ObjectKey::new(&format!("{}{:020}", self.metadata_prefix(), index.get()))
+    }
+
+    /// Returns the metadata index in the key of a metadata backup.
+    #[must_use]
+    pub fn parse_metadata(&self, key: &ObjectKey) -> Option<MetadataIndex> {
+        MetadataIndex::from_wire(key.as_str().strip_prefix(&self.metadata_prefix())?.parse().ok()?)
+    }
+
+    /// Returns the key prefix of the backups of all partitions of `__consumer_offsets`.
+    #[must_use]
+    pub fn offsets_root(&self) -> String {
+        format!("{}offsets/", self.root)
+    }
+
+    /// Returns the key prefix of the backups of one partition of `__consumer_offsets`.
+    #[must_use]
+    pub fn offsets_prefix(&self, partition: PartitionIndex) -> String {
+        format!("{}{partition}/", self.offsets_root())
+    }
+
+    /// Returns the key of a backup of committed offsets. `appends` is the number of appends that the coordinator has
+    /// completed, which orders the backups that are taken at the same log end offset.
+    #[must_use]
+    pub fn offsets(&self, partition: PartitionIndex, epoch: LeaderEpoch, end: Offset, appends: u64) -> ObjectKey {
+        ObjectKey::new(&format!(
+            "{}{:010}-{:020}-{appends:020}",
+            self.offsets_prefix(partition),
+            epoch.get(),
+            end.get()
+        ))
+    }
+
+    /// Returns the partition of `__consumer_offsets` in the key of a backup of committed offsets.
+    #[must_use]
+    pub fn parse_offsets(&self, key: &ObjectKey) -> Option<PartitionIndex> {
+        let (partition, _) = key.as_str().strip_prefix(&self.offsets_root())?.split_once('/')?;
+        PartitionIndex::from_wire(partition.parse().ok()?)
+    }
+
+    /// Returns the key prefix of the restore plans.
+    #[must_use]
+    pub fn plans_prefix(&self) -> String {
+        format!("{}plans/", self.root)
+    }
+
+    /// Returns the key of the plan for restoring the backups whose keys have the checksum `fingerprint`.
+    #[must_use]
+    pub fn plan(&self, fingerprint: u32) -> ObjectKey {
+        ObjectKey::new(&format!("{}{fingerprint:08x}", self.plans_prefix()))
+    }
+
+    /// Returns the key of the object from which a restored partition starts its log.
+    #[must_use]
+    pub fn seed(&self, restore_id: Uuid, key: &TopicIdPartition) -> ObjectKey {
+        ObjectKey::new(&format!("{}seeds/{restore_id}/{}/{}/seed", self.root, key.topic_id, key.partition))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_sort_by_version_and_name_their_owner() {
+        let incarnation = Uuid::from_bytes([7; 16]);
+        let space = BackupKeySpace::new("/p/", "id", incarnation);
+        let metadata = |index| space.metadata(MetadataIndex::new(index));
+        assert_eq!(metadata(9).as_str(), "p/backups/id/BwcHBwcHBwcHBwcHBwcHBw/metadata/00000000000000000009");
+        assert!(metadata(9) < metadata(10));
+        assert_eq!(space.parse_metadata(&metadata(10)), Some(MetadataIndex::new(10)));
+
+        let partition = PartitionIndex::new(12);
+        let offsets =
+            |epoch, end, appends| space.offsets(partition, LeaderEpoch::new(epoch), Offset::new(end), appends);
+        assert!(offsets(9, 500, 500) < offsets(10, 20, 0), "a deposed coordinator's backup is older");
+        assert!(offsets(9, 99, 7) < offsets(9, 100, 0) && offsets(9, 100, 9) < offsets(9, 100, 10));
+        assert_eq!(space.parse_offsets(&offsets(0, 0, 0)), Some(partition));
+
+        assert_eq!(BackupKeySpace::parse_owner("p", &metadata(1)), Some(("id".to_owned(), incarnation)));
+        assert_eq!(BackupKeySpace::parse_owner("p", &ObjectKey::new("p/backups/id/notes/a")), None);
+    }
+}

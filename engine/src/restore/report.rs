@@ -1,0 +1,104 @@
+//! What a restore recovers and what it cannot.
+
+use std::ops::Range;
+
+use sakia_metadata::image::WalAck;
+use sakia_metadata::wire::{wire_choice, wire_struct};
+use sakia_protocol::ids::{MetadataIndex, Offset, PartitionIndex, Uuid};
+
+/// The result of a restore.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RestoreReport {
+    /// A random ID that is the same for all controllers that received the same metadata.
+    pub restore_id: Uuid,
+    pub cluster_id: String,
+    /// The incarnation that wrote the backup.
+    pub incarnation: Uuid,
+    /// The metadata index of the backup.
+    pub backup_index: MetadataIndex,
+    /// When the backup was written, in milliseconds since the Unix epoch.
+    pub backup_time_ms: i64,
+    /// The partitions of all topics except internal ones, ordered by topic name.
+    pub partitions: Vec<PartitionReport>,
+    /// The number of groups that have a restored offset.
+    pub groups: u64,
+    /// The number of restored offsets.
+    pub offsets: u64,
+    pub clamped_offsets: Vec<ClampedOffset>,
+    /// The keys of the corrupt objects in sequenced WAL streams. Their partitions are unknown.
+    pub corrupt_objects: Vec<String>,
+    /// Other findings that need the operator's attention, as sentences.
+    pub warnings: Vec<String>,
+}
+
+/// What a restore recovers of one partition.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PartitionReport {
+    pub topic: String,
+    pub partition: PartitionIndex,
+    /// With [`WalAck::Replica`], records after `log` may be lost even if `lost` is empty.
+    pub ack: WalAck,
+    /// The log start offset and the log end offset of the restored log.
+    pub log: OffsetRange,
+    /// The recovered records and where they are, in offset order.
+    pub recovered: Vec<(OffsetRange, RecordSource)>,
+    /// The records that are known to have existed and are not recovered, in offset order.
+    pub lost: Vec<OffsetRange>,
+}
+
+/// The offsets from `start` up to but excluding `end`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct OffsetRange {
+    pub start: Offset,
+    pub end: Offset,
+}
+
+/// Where recovered records are stored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RecordSource {
+    TieredStorage,
+    RemoteWal,
+}
+
+/// A committed offset that pointed at lost records and was moved into the restored log.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ClampedOffset {
+    pub group: String,
+    pub topic: String,
+    pub partition: PartitionIndex,
+    pub committed: Offset,
+    pub restored: Offset,
+}
+
+impl RestoreReport {
+    /// Returns whether records that were acknowledged with `remote.wal.ack=object` may be missing.
+    #[must_use]
+    pub fn has_acknowledged_loss(&self) -> bool {
+        let has_loss = |partition: &PartitionReport| partition.ack == WalAck::Object && !partition.lost.is_empty();
+        !self.corrupt_objects.is_empty() || self.partitions.iter().any(has_loss)
+    }
+}
+
+impl From<Range<Offset>> for OffsetRange {
+    fn from(Range { start, end }: Range<Offset>) -> Self {
+        Self { start, end }
+    }
+}
+
+wire_struct!(OffsetRange { start, end });
+wire_choice!(RecordSource { TieredStorage = 0, RemoteWal = 1 });
+wire_struct!(ClampedOffset { group, topic, partition, committed, restored });
+wire_struct!(PartitionReport { topic, partition, ack, log, recovered, lost });
+wire_struct!(RestoreReport {
+    restore_id,
+    cluster_id,
+    incarnation,
+    backup_index,
+    backup_time_ms,
+    partitions,
+    groups,
+    offsets,
+    clamped_offsets,
+    corrupt_objects,
+    warnings,
+});

@@ -1,0 +1,158 @@
+//! The object from which the leader of a restored partition starts its log, unless WAL epochs locate its records. This
+//! module performs no I/O.
+
+use sakia_metadata::wire::wire_struct;
+use sakia_protocol::batch::Compression;
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, OffsetDelta, TopicIdPartition, Uuid};
+use sakia_remote::key::{KeySpace, ObjectLocation, StreamId};
+use sakia_remote::wal::object::SliceHeader;
+use sakia_remote::wal::scan::LocatedSlice;
+
+use crate::backup::format::{BackupObject, Blob, StoredRecord};
+
+/// The initial contents of a restored log. It has either `records` or `wal`, or neither.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Seed {
+    pub(super) log_start: Offset,
+    /// The offset at which the local log starts. The records from `log_start` up to it are in tiered storage.
+    pub(super) local_start: Offset,
+    /// The leader epochs of the records in tiered storage.
+    pub(super) epochs: Vec<(LeaderEpoch, Offset)>,
+    /// A producer snapshot as of `local_start`, or nothing.
+    pub(super) producers: Blob,
+    /// The records of an internal topic.
+    pub(super) records: Vec<StoredRecord>,
+    /// The records that follow `local_start` in a plain WAL stream.
+    pub(super) wal: Option<WalSlices>,
+}
+
+/// The bucket and the name of a WAL stream.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct StreamAddress {
+    pub(super) bucket: u8,
+    pub(super) incarnation: Uuid,
+    pub(super) broker: BrokerId,
+    pub(super) broker_epoch: BrokerEpoch,
+}
+
+/// Contiguous slices of one leader epoch in a plain WAL stream.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct WalSlices {
+    pub(super) stream: StreamAddress,
+    pub(super) leader_epoch: LeaderEpoch,
+    /// The slices in offset order. The list is never empty.
+    pub(super) slices: Vec<SliceLocation>,
+}
+
+/// What a leader needs to download and verify a slice. The fields are those of its manifest entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct SliceLocation {
+    /// The sequence number of the object.
+    pub(super) object: u64,
+    /// The index of the slice in the manifest.
+    pub(super) index: u32,
+    pub(super) base: Offset,
+    pub(super) next: Offset,
+    pub(super) start: u64,
+    pub(super) end: u64,
+    pub(super) crc32c: u32,
+    pub(super) codec: u8,
+    pub(super) raw_length: u32,
+}
+
+impl Seed {
+    /// Returns a seed for a log without records that starts at `offset`.
+    pub(super) fn starting_at(offset: Offset) -> Self {
+        let (epochs, producers, records) = Default::default();
+        Self { log_start: offset, local_start: offset, epochs, producers, records, wal: None }
+    }
+
+    /// Returns the log end offset after the seed has been applied.
+    pub(super) fn end(&self) -> Offset {
+        let records = OffsetDelta::new(i64::try_from(self.records.len()).expect("the count is encoded as a u32"));
+        let last_slice = self.wal.as_ref().and_then(|wal| wal.slices.last());
+        last_slice.map_or_else(|| self.local_start.advance(records), |slice| slice.next)
+    }
+}
+
+impl StreamAddress {
+    pub(super) fn id(self) -> StreamId {
+        StreamId { broker: self.broker, broker_epoch: self.broker_epoch }
+    }
+}
+
+impl SliceLocation {
+    pub(super) fn new(object: u64, index: u32, header: &SliceHeader) -> Self {
+        let &SliceHeader { base, next, start, end, crc32c, codec, raw_length, .. } = header;
+        Self { object, index, base, next, start, end, crc32c, codec: codec.bits(), raw_length }
+    }
+}
+
+impl WalSlices {
+    /// Returns the slices in the form in which the remote WAL reads them. `prefix` is the key prefix of the buckets.
+    pub(super) fn locate(&self, prefix: &str, key: TopicIdPartition) -> Vec<LocatedSlice> {
+        let space = KeySpace::new(prefix, &self.stream.incarnation.to_string());
+        let locate = |slice: &SliceLocation| {
+            let &SliceLocation { object, index, base, next, start, end, crc32c, codec, raw_length } = slice;
+            let header = SliceHeader {
+                key,
+                leader_epoch: self.leader_epoch,
+                base,
+                next,
+                start,
+                end,
+                crc32c,
+                max_timestamp_ms: -1,
+                log_start: Offset::ZERO,
+                codec: Compression::from_bits(codec)?,
+                raw_length,
+            };
+            let object = ObjectLocation { bucket: self.stream.bucket, key: space.wal_object(self.stream.id(), object) };
+            Some(LocatedSlice { object, number: usize::try_from(index).ok()?, header })
+        };
+        self.slices.iter().map_while(locate).collect()
+    }
+}
+
+impl BackupObject for Seed {
+    const KIND: u8 = 4;
+}
+
+wire_struct!(Seed { log_start, local_start, epochs, producers, records, wal });
+wire_struct!(StreamAddress { bucket, incarnation, broker, broker_epoch });
+wire_struct!(WalSlices { stream, leader_epoch, slices });
+wire_struct!(SliceLocation { object, index, base, next, start, end, crc32c, codec, raw_length });
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::format::tests::assert_format;
+
+    #[test]
+    fn seed_has_a_stable_format() {
+        let (base, next) = (Offset::new(20), Offset::new(30));
+        let slice =
+            SliceLocation { object: 7, index: 1, base, next, start: 2, end: 3, crc32c: 4, codec: 3, raw_length: 5 };
+        let stream = StreamAddress {
+            bucket: 1,
+            incarnation: Uuid::from_bytes([0xaa; 16]),
+            broker: BrokerId::new(2),
+            broker_epoch: BrokerEpoch::new(3),
+        };
+        let seed = Seed {
+            log_start: Offset::new(10),
+            local_start: base,
+            epochs: vec![(LeaderEpoch::new(6), Offset::new(8))],
+            producers: Blob("p".into()),
+            records: vec![StoredRecord { key: None, value: Blob("v".into()) }],
+            wal: Some(WalSlices { stream, leader_epoch: LeaderEpoch::new(6), slices: vec![slice] }),
+        };
+        assert_format(
+            &seed,
+            "53414b494142414b000104000000000000000a0000000000000014000000010000000600000000000000080000000170
+             000000010000000001760101aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa0000000200000000000000030000000600000001
+             0000000000000007000000010000000000000014000000000000001e0000000000000002000000000000000300000004
+             0300000005849098ad",
+        );
+    }
+}

@@ -1,0 +1,565 @@
+//! Backups, and restoring a cluster from its buckets after every disk of every node was lost.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_engine::restore::{
+    BucketLocation, NewBroker, PartitionReport, RecordSource, RestoreBuckets, RestoreError, RestoreOptions,
+    RestoreOutcome, RestoreReport, restore,
+};
+use sakia_io::sim::{Client, Crash, sample_seeds};
+use sakia_io::{sleep, timeout};
+use sakia_protocol::ids::{BrokerId, Uuid};
+use sakia_protocol::list_offsets::{EARLIEST, LATEST};
+use sakia_protocol::transaction::{TransactionVersion, TxnResult};
+use sakia_remote::ObjectKey;
+use sakia_store::simulated::Availability;
+
+use crate::checks;
+use crate::client::{IsolationLevel, KafkaClient};
+use crate::cluster::{Cluster, ClusterSpec, Node, TWO_BUCKETS};
+use crate::consumer::{Consumer, FetchSource};
+use crate::history::{Acks, History, TopicPartition};
+use crate::producer::{self, Workload};
+use crate::tier::TIERED_TOPIC_CONFIGS;
+use crate::txn_client::{TRANSACTION_CONFIGS, TxnClient};
+
+const MS: Duration = Duration::from_millis(1);
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_mins(1);
+
+const OBJECT_ACK: (&str, &str) = ("remote.wal.ack", "object");
+
+const CONFIGS: &[(&str, &str)] = &[
+    ("backup.interval.ms", "2000"),
+    ("remote.wal.retention.ms", "4000"),
+    ("remote.log.storage.system.enable", "true"),
+    ("remote.log.storage.url", "s3://sakia-cold/tier"),
+    ("remote.log.manager.task.interval.ms", "500"),
+    ("remote.log.metadata.topic.num.partitions", "2"),
+    ("remote.log.metadata.topic.replication.factor", "2"),
+    ("log.retention.check.interval.ms", "500"),
+];
+
+/// A cluster that writes backups, and the producers whose acknowledgements are checked after a restore.
+struct Fixture {
+    cluster: Cluster,
+    history: Rc<History>,
+    producers: Vec<Client<()>>,
+    writers: usize,
+}
+
+fn partition(topic: &str) -> TopicPartition {
+    (topic.to_owned(), 0)
+}
+
+/// Adds the configs of these tests, unless `spec` overrides them.
+fn with_backups(mut spec: ClusterSpec) -> ClusterSpec {
+    let configs = CONFIGS.iter().chain(&TRANSACTION_CONFIGS).map(|(name, value)| (*name, (*value).to_owned()));
+    spec.configs.splice(..0, configs);
+    spec
+}
+
+fn report_of<'a>(report: &'a RestoreReport, topic: &str) -> &'a PartitionReport {
+    report.partitions.iter().find(|partition| partition.topic == topic).expect("the report lists every partition")
+}
+
+impl Fixture {
+    fn new(seed: u64, spec: ClusterSpec) -> Self {
+        Self::with(Cluster::started(seed, &with_backups(spec)))
+    }
+
+    fn with(cluster: Cluster) -> Self {
+        Self { cluster, history: History::new(), producers: Vec::new(), writers: 0 }
+    }
+
+    /// Returns the nodes that have the controller role.
+    fn controllers(&self) -> &[Node] {
+        if self.cluster.controllers.is_empty() { &self.cluster.brokers } else { &self.cluster.controllers }
+    }
+
+    fn run<T: 'static, F: Future<Output = T> + 'static>(&self, task: impl FnOnce(Rc<KafkaClient>) -> F) -> T {
+        let task = task(KafkaClient::new("admin", &self.cluster.hosts()));
+        self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, task).expect("the cluster is available")
+    }
+
+    /// Creates a topic with one partition and starts a producer.
+    fn add_topic(&mut self, topic: &'static str, replicas: i16, configs: &[&[(&'static str, &'static str)]]) {
+        let configs = configs.concat();
+        self.run(|kafka| async move { kafka.create_topic(topic, 1, replicas, &configs).await });
+        self.produce(&partition(topic));
+    }
+
+    fn produce(&mut self, tp: &TopicPartition) {
+        self.writers += 1;
+        let writer = format!("w{}", self.writers);
+        let workload =
+            Workload { value_bytes: 100..400, pause: 5 * MS..40 * MS, ..Workload::steady(tp, &writer, Acks::All) };
+        let kafka = KafkaClient::new(&writer, &self.cluster.hosts());
+        let producing = producer::run(kafka, self.history.clone(), workload, self.cluster.world.random());
+        self.producers.push(self.cluster.world.spawn_client(&self.cluster.client_machine, producing));
+    }
+
+    /// Waits until another `count` records of the topic are acknowledged.
+    fn wait_for_records(&self, topic: &str, count: usize) {
+        let acknowledged = || self.history.with(&partition(topic), |history| history.acknowledged);
+        let target = acknowledged() + count;
+        let result = self.cluster.world.run_until(MINUTE, |_| acknowledged() >= target);
+        result.unwrap_or_else(|stalled| panic!("{topic} accepts no records: {stalled}"));
+    }
+
+    /// Cuts the power of all nodes at the same instant and erases their disks. The producers do not survive either.
+    fn lose_everything(&mut self) {
+        let cluster = &mut self.cluster;
+        (0..cluster.brokers.len()).for_each(|number| cluster.crash_broker(number, Crash::PowerLoss));
+        (0..cluster.controllers.len()).for_each(|number| cluster.crash_controller(number, Crash::PowerLoss));
+        cluster.world.run_for(SECOND);
+        cluster.client_machine.crash(Crash::Kill);
+        cluster.client_machine.power_on();
+        self.producers.clear();
+        (0..cluster.brokers.len()).for_each(|number| cluster.lose_disk(number));
+        (0..cluster.controllers.len()).for_each(|number| cluster.lose_controller_disk(number));
+    }
+
+    /// Runs the restore for one controller. Returns `None` if it is interrupted after `limit`.
+    fn try_restore(
+        &self,
+        controller: usize,
+        limit: Duration,
+        adjust: impl FnOnce(&mut RestoreOptions),
+    ) -> Option<Result<(RestoreOutcome, RestoreReport), RestoreError>> {
+        let node = &self.controllers()[controller];
+        let mut options = RestoreOptions {
+            config: node.config(),
+            cluster_id: None,
+            incarnation: None,
+            brokers: Vec::new(),
+            accepts_loss: false,
+            is_dry_run: false,
+        };
+        adjust(&mut options);
+        let locate = |bucket: &sakia_store::SimulatedBucket, prefix: &str| BucketLocation {
+            store: Rc::new(bucket.client("restore")),
+            prefix: prefix.to_owned(),
+        };
+        let wal =
+            self.cluster.buckets.iter().filter(|_| options.config.wal.enabled).map(|bucket| locate(bucket, "wal"));
+        let buckets = RestoreBuckets { wal: wal.collect(), tiered: Some(locate(&self.cluster.tier, "tier")) };
+        let restoring = async move { timeout(limit, restore(&buckets, &options)).await.ok() };
+        self.cluster.world.block_on(&node.machine, 2 * limit, restoring).expect("the restore has a time limit")
+    }
+
+    fn restore_error(&self, adjust: impl FnOnce(&mut RestoreOptions)) -> RestoreError {
+        self.try_restore(0, MINUTE, adjust).expect("the restore ends in time").expect_err("the restore must fail")
+    }
+
+    /// Restores every controller, and checks that all of them got the same result.
+    fn restore_controllers(&self, adjust: impl Fn(&mut RestoreOptions)) -> RestoreReport {
+        let results = (0..self.controllers().len()).map(|number| self.try_restore(number, MINUTE, &adjust));
+        let results: Vec<_> = results.map(|result| result.expect("it ends in time").expect("it succeeds")).collect();
+        assert!(
+            results.iter().all(|result| *result == (RestoreOutcome::Restored, results[0].1.clone())),
+            "{results:#?}"
+        );
+        results[0].1.clone()
+    }
+
+    fn restore_and_start(&mut self) -> RestoreReport {
+        let report = self.restore_controllers(|_| {});
+        self.cluster.start_missing();
+        report
+    }
+
+    fn offset(&self, topic: &str, timestamp: i64, isolation: IsolationLevel) -> i64 {
+        let topic = topic.to_owned();
+        self.run(|kafka| async move {
+            loop {
+                let _ = kafka.refresh(&[&topic]).await;
+                match kafka.offset_with_isolation(&topic, 0, timestamp, isolation).await {
+                    Ok(offset) => return offset,
+                    Err(_) => sleep(20 * MS).await,
+                }
+            }
+        })
+    }
+
+    /// Checks that the log has the offsets that the report states, and the acknowledged record at each of them.
+    fn assert_log_matches(&self, report: &PartitionReport) {
+        let (tp, start, end) = (partition(&report.topic), report.log.start.get(), report.log.end.get());
+        checks::wait_full_isr(&self.cluster, std::slice::from_ref(&tp));
+        let bounds = || [EARLIEST, LATEST].map(|which| self.offset(&tp.0, which, IsolationLevel::ReadUncommitted));
+        self.cluster.world.run_for(500 * MS);
+        assert_eq!(bounds(), [start, end], "{report:?}");
+        let kafka = KafkaClient::new("reader", &self.cluster.hosts());
+        let consumer = Consumer::new(kafka, self.history.clone(), &tp, FetchSource::Leader);
+        consumer.position.set(start);
+        self.cluster.world.spawn_client(&self.cluster.client_machine, consumer.clone().run_until(end));
+        let read = self.cluster.world.run_until(MINUTE, |_| consumer.position.get() >= end);
+        read.unwrap_or_else(|stalled| panic!("{report:?} is stuck at {}: {stalled}", consumer.position.get()));
+        // New records may reuse the offsets of lost ones.
+        self.history.with(&tp, |history| history.committed.retain(|offset, _| *offset < end));
+    }
+
+    /// Checks that the log has every acknowledged record.
+    fn assert_complete(&self, report: &PartitionReport) {
+        let last = self.history.with(&partition(&report.topic), |history| history.committed.keys().last().copied());
+        assert!(
+            report.lost.is_empty() && report.log.start.get() == 0 && last < Some(report.log.end.get()),
+            "{last:?} {report:?}"
+        );
+        self.assert_log_matches(report);
+    }
+
+    fn commit(&self, group: &'static str, topic: &str, offset: i64) {
+        let tp = partition(topic);
+        self.run(|kafka| async move {
+            while kafka.commit(group, &tp, offset).await.is_err() {
+                sleep(20 * MS).await;
+            }
+        });
+    }
+
+    fn committed(&self, group: &'static str, topic: &str) -> i64 {
+        let tp = partition(topic);
+        self.run(|kafka| async move {
+            loop {
+                match kafka.committed(group, &tp).await {
+                    Ok(offset) => return offset,
+                    Err(_) => sleep(20 * MS).await,
+                }
+            }
+        })
+    }
+
+    fn corrupt(&self, key: &ObjectKey) {
+        let (bucket, key) = (self.cluster.bucket.clone(), key.clone());
+        self.run(|_| async move { bucket.overwrite(&key, vec![0; 200].into()) });
+    }
+
+    /// Returns the keys in the first WAL bucket that contain `part`, in order.
+    fn keys(&self, part: &str) -> Vec<ObjectKey> {
+        self.cluster.bucket.keys().into_iter().filter(|key| key.as_str().contains(part)).collect()
+    }
+
+    fn bucket_contents(&self) -> BTreeMap<ObjectKey, Option<Bytes>> {
+        let buckets = [&self.cluster.bucket, &self.cluster.tier];
+        buckets
+            .iter()
+            .flat_map(|bucket| bucket.keys().into_iter().map(|key| (key.clone(), bucket.object(&key))))
+            .collect()
+    }
+}
+
+/// Failovers and a new topic shortly precede each loss, and no periodic backup follows them.
+#[test]
+fn acknowledged_records_survive_repeated_total_loss_at_random_moments() {
+    for seed in sample_seeds(1..=6) {
+        let mut configs = vec![("backup.interval.ms", "600000".to_owned())];
+        configs.extend(seed.is_multiple_of(3).then(|| ("remote.wal.storage.url", TWO_BUCKETS.to_owned())));
+        let controllers = if seed.is_multiple_of(2) { 3 } else { 1 };
+        let shards = if seed.is_multiple_of(4) { 2 } else { 1 };
+        let spec = ClusterSpec { controllers, brokers: 3, shards, configs, ..ClusterSpec::default() };
+        let mut fixture = Fixture::new(seed, spec);
+        let mut random = fixture.cluster.world.random();
+        fixture.add_topic("ledger", 2, &[&[OBJECT_ACK]]);
+        fixture.add_topic("tiered", 2, &[&[OBJECT_ACK], TIERED_TOPIC_CONFIGS]);
+        fixture.add_topic("single", 1, &[&[OBJECT_ACK]]);
+        for late in ["late0", "late1", "late2"] {
+            fixture.cluster.world.run_for(random.duration(&(MS..6 * SECOND)));
+            let victim = random.index(3);
+            fixture.cluster.crash_broker(victim, Crash::Kill);
+            fixture.cluster.world.run_for(random.duration(&(MS..2 * SECOND)));
+            fixture.cluster.start_broker(victim);
+            fixture.cluster.world.run_for(random.duration(&(MS..2 * SECOND)));
+            fixture.add_topic(late, 2, &[&[OBJECT_ACK]]);
+            fixture.wait_for_records(late, 1);
+            fixture.cluster.world.run_for(random.duration(&(Duration::ZERO..100 * MS)));
+            fixture.lose_everything();
+            let mut report = fixture.restore_and_start();
+            if random.ratio(1, 2) {
+                // The restored cluster is lost again while its leaders recover.
+                fixture.cluster.world.run_for(random.duration(&(MS..1500 * MS)));
+                fixture.lose_everything();
+                report = fixture.restore_and_start();
+            }
+            let topics: Vec<TopicPartition> = fixture.history.partitions.borrow().keys().cloned().collect();
+            topics.iter().for_each(|tp| fixture.assert_complete(report_of(&report, &tp.0)));
+            ["ledger", "tiered", "single"].into_iter().for_each(|topic| fixture.produce(&partition(topic)));
+        }
+    }
+}
+
+#[test]
+fn configs_offsets_and_tiered_records_are_restored() {
+    let mut fixture = Fixture::new(1, ClusterSpec::default());
+    fixture.add_topic("ledger", 2, &[&[OBJECT_ACK], TIERED_TOPIC_CONFIGS]);
+    fixture.add_topic("orders", 2, &[TIERED_TOPIC_CONFIGS]);
+    fixture.add_topic("local", 2, &[&[("remote.wal.storage.enable", "false")]]);
+    fixture.run(|kafka| async move { kafka.create_topic("deleted", 1, 2, &[OBJECT_ACK]).await });
+    fixture.cluster.world.run_for(22 * SECOND);
+    fixture.run(|kafka| async move {
+        kafka.alter_topic("orders", "retention.ms", "123456789").await;
+        kafka.delete_topic("deleted").await;
+    });
+    [("ledger", 40), ("orders", 50), ("local", 60)]
+        .into_iter()
+        .for_each(|(topic, at)| fixture.commit("billing", topic, at));
+    let producer_id = |fixture: &Fixture| fixture.run(|kafka| async move { kafka.producer_id().await.unwrap().0 });
+    let lost_producer_id = producer_id(&fixture);
+    fixture.cluster.world.run_for(4 * SECOND);
+    fixture.lose_everything();
+
+    let before = fixture.bucket_contents();
+    let dry_run = fixture.try_restore(0, MINUTE, |options| options.is_dry_run = true).unwrap().unwrap();
+    assert!(dry_run.0 == RestoreOutcome::DryRun && fixture.bucket_contents() == before, "a dry run writes nothing");
+    let report = fixture.restore_and_start();
+    assert_eq!(report.partitions, dry_run.1.partitions);
+    let sources = |topic| report_of(&report, topic).recovered.iter().map(|(_, source)| *source).collect::<Vec<_>>();
+    let both = vec![RecordSource::TieredStorage, RecordSource::RemoteWal];
+    assert_eq!(["ledger", "orders", "local"].map(sources), [both.clone(), both, Vec::new()]);
+    assert_eq!(report.partitions.len(), 3, "the deleted topic stays deleted");
+    fixture.assert_complete(report_of(&report, "ledger"));
+    ["orders", "local"].into_iter().for_each(|topic| fixture.assert_log_matches(report_of(&report, topic)));
+
+    assert_eq!(["ledger", "orders", "local"].map(|topic| fixture.committed("billing", topic)), [40, 50, 0]);
+    assert_eq!(report.clamped_offsets.iter().map(|clamped| &*clamped.topic).collect::<Vec<_>>(), ["local"]);
+    let retention = fixture.run(|kafka| async move { kafka.topic_config("orders", "retention.ms").await });
+    assert_eq!(retention.unwrap().as_deref(), Some("123456789"));
+    assert!(producer_id(&fixture) > lost_producer_id + 1_000_000);
+
+    // Tiering continues after the restored segments.
+    let tiered = fixture.cluster.tier.keys().len();
+    fixture.produce(&partition("orders"));
+    fixture.wait_for_records("orders", 1000);
+    fixture.cluster.world.run_for(3 * SECOND);
+    assert!(fixture.cluster.tier.keys().len() > tiered);
+    fixture.lose_everything();
+    let report = fixture.restore_and_start();
+    assert_eq!(report_of(&report, "orders").log.start.get(), 0);
+    fixture.assert_log_matches(report_of(&report, "orders"));
+    assert_eq!(fixture.committed("billing", "orders"), 50);
+}
+
+#[test]
+fn cluster_without_remote_wal_is_restored_from_tiered_storage() {
+    let configs =
+        ["remote.log.wal.storage.system.enable", "log.remote.wal.storage.enable"].map(|key| (key, "false".to_owned()));
+    let mut fixture = Fixture::new(2, ClusterSpec { configs: configs.into(), ..ClusterSpec::default() });
+    fixture.add_topic("orders", 2, &[TIERED_TOPIC_CONFIGS]);
+    fixture.wait_for_records("orders", 500);
+    fixture.commit("billing", "orders", 7);
+    fixture.cluster.world.run_for(3 * SECOND);
+    fixture.lose_everything();
+    let report = fixture.restore_and_start();
+    assert!(report_of(&report, "orders").log.end.get() >= 400, "{report:?}");
+    fixture.assert_log_matches(report_of(&report, "orders"));
+    assert_eq!(fixture.committed("billing", "orders"), 7);
+}
+
+#[test]
+fn restore_survives_interruptions_and_crashes_of_the_starting_brokers() {
+    for seed in sample_seeds(1..=6) {
+        let mut fixture = Fixture::new(seed, ClusterSpec { controllers: 3, ..ClusterSpec::default() });
+        let mut random = fixture.cluster.world.random();
+        fixture.add_topic("ledger", 2, &[&[OBJECT_ACK], TIERED_TOPIC_CONFIGS]);
+        fixture.add_topic("orders", 2, &[TIERED_TOPIC_CONFIGS]);
+        fixture.commit("billing", "orders", 7);
+        fixture.cluster.world.run_for(4 * SECOND);
+        fixture.lose_everything();
+        let mut limit = MS;
+        while fixture.try_restore(random.index(3), limit, |_| {}).is_none() {
+            limit += random.duration(&(MS..limit / 4 + 50 * MS));
+        }
+        fixture.restore_and_start();
+        fixture.cluster.world.run_for(random.duration(&(MS..2 * SECOND)));
+        fixture.lose_everything();
+        let report = fixture.restore_and_start();
+        for _ in 0..4 {
+            fixture.cluster.world.run_for(random.duration(&(MS..600 * MS)));
+            fixture
+                .cluster
+                .crash_broker(random.index(2), if random.ratio(1, 2) { Crash::Kill } else { Crash::PowerLoss });
+            fixture.cluster.start_missing();
+        }
+        fixture.assert_complete(report_of(&report, "ledger"));
+        fixture.assert_log_matches(report_of(&report, "orders"));
+        assert_eq!(fixture.committed("billing", "orders"), 7, "seed {seed}");
+    }
+}
+
+#[test]
+fn combined_nodes_are_restored() {
+    let mut fixture =
+        Fixture::with(Cluster::new(10, &with_backups(ClusterSpec { brokers: 3, ..ClusterSpec::default() })));
+    fixture.cluster.controllers.clear();
+    for node in &mut fixture.cluster.brokers {
+        node.set_properties(&[
+            ("process.roles", "broker,controller"),
+            ("controller.quorum.voters", "1@az1:9093,2@az2:9093,3@az3:9093"),
+            ("listeners", "PLAINTEXT://:9092,CONTROLLER://:9093"),
+        ]);
+    }
+    fixture.cluster.start_missing();
+    fixture.add_topic("ledger", 3, &[&[OBJECT_ACK]]);
+    fixture.wait_for_records("ledger", 100);
+    fixture.lose_everything();
+    let report = fixture.restore_and_start();
+    fixture.assert_complete(report_of(&report, "ledger"));
+}
+
+#[test]
+fn open_transaction_is_aborted_after_a_restore() {
+    let mut fixture = Fixture::new(3, ClusterSpec::default());
+    let begin = |kafka: Rc<KafkaClient>| async move {
+        let mut client = TxnClient::init(kafka, "app", TransactionVersion::V2, 10 * MINUTE).await.unwrap();
+        let offset = client.send(&partition("ledger"), &[Bytes::from_static(b"value")]).await.unwrap();
+        (client, offset)
+    };
+    fixture.run(|kafka| async move {
+        kafka.create_topic("ledger", 1, 2, &[OBJECT_ACK]).await;
+        begin(kafka).await;
+    });
+    fixture.lose_everything();
+    fixture.restore_and_start();
+    let offset = fixture.run(|kafka| async move {
+        let (mut client, offset) = begin(kafka).await;
+        client.end(TxnResult::Commit).await.unwrap();
+        offset
+    });
+    fixture.cluster.world.run_for(SECOND);
+    assert_eq!(offset, 2, "an abort marker follows the first record");
+    assert_eq!(fixture.offset("ledger", LATEST, IsolationLevel::ReadCommitted), 4);
+}
+
+#[test]
+fn partitions_are_assigned_to_the_brokers_that_the_operator_names() {
+    let mut fixture = Fixture::new(4, ClusterSpec { brokers: 3, ..ClusterSpec::default() });
+    fixture.add_topic("ledger", 3, &[&[OBJECT_ACK]]);
+    fixture.add_topic("orders", 3, &[TIERED_TOPIC_CONFIGS]);
+    fixture.commit("billing", "ledger", 7);
+    fixture.cluster.world.run_for(4 * SECOND);
+    fixture.lose_everything();
+    let brokers = [2, 3].map(|id| NewBroker { id: BrokerId::new(id), rack: None });
+    let report = fixture.restore_controllers(|options| options.brokers = brokers.to_vec());
+    assert!(
+        report.warnings.iter().any(|warning| warning.starts_with("topic ledger has only 2 replicas")),
+        "{report:?}"
+    );
+    assert!(matches!(fixture.restore_error(|_| {}), RestoreError::OtherBrokers { .. }));
+    fixture.cluster.brokers.remove(0);
+    fixture.cluster.start_missing();
+    fixture.assert_complete(report_of(&report, "ledger"));
+    fixture.assert_log_matches(report_of(&report, "orders"));
+    assert_eq!(fixture.committed("billing", "ledger"), 7);
+}
+
+#[test]
+fn restore_refuses_directories_with_data_and_running_brokers() {
+    let mut fixture = Fixture::new(5, ClusterSpec::default());
+    fixture.cluster.world.run_for(2 * SECOND);
+    assert!(matches!(fixture.restore_error(|_| {}), RestoreError::NotEmpty { .. }));
+    fixture.cluster.lose_controller_disk(0);
+    assert!(matches!(fixture.restore_error(|_| {}), RestoreError::BrokerRunning { .. }));
+    assert_eq!(fixture.keys("/plans/"), []);
+}
+
+#[test]
+fn operator_chooses_between_the_lost_cluster_and_an_empty_one_on_the_same_prefix() {
+    let mut fixture = Fixture::new(6, ClusterSpec::default());
+    fixture.add_topic("ledger", 2, &[&[OBJECT_ACK], TIERED_TOPIC_CONFIGS]);
+    fixture.wait_for_records("ledger", 300);
+    fixture.lose_everything();
+    let (_, lost) = fixture.try_restore(0, MINUTE, |options| options.is_dry_run = true).unwrap().unwrap();
+    fixture.cluster.start_missing();
+    fixture.cluster.world.run_for(10 * SECOND);
+    fixture.lose_everything();
+    assert!(matches!(fixture.restore_error(|_| {}), RestoreError::Ambiguous(clusters) if clusters.len() == 2));
+    assert!(matches!(
+        fixture.restore_error(|options| options.incarnation = Some(Uuid::ZERO)),
+        RestoreError::NoMatch(_)
+    ));
+    let report = fixture.restore_controllers(|options| options.cluster_id = Some(lost.cluster_id.clone()));
+    fixture.cluster.start_missing();
+    fixture.assert_complete(report_of(&report, "ledger"));
+}
+
+#[test]
+fn corrupt_backups_are_skipped_without_losing_records() {
+    let mut fixture = Fixture::new(7, ClusterSpec::default());
+    fixture.add_topic("ledger", 2, &[&[OBJECT_ACK]]);
+    for offset in [1, 2] {
+        fixture.commit("billing", "ledger", offset);
+        fixture.cluster.world.run_for(3 * SECOND);
+    }
+    let before_failover = fixture.keys("/metadata/").pop();
+    let leader = checks::leader_of(&fixture.cluster, &partition("ledger"));
+    fixture.cluster.crash_broker(leader, Crash::Kill);
+    fixture.cluster.world.run_for(5 * SECOND);
+    fixture.wait_for_records("ledger", 50);
+    fixture.lose_everything();
+    let mut corrupt = fixture.keys("/metadata/");
+    corrupt.retain(|key| Some(key) > before_failover.as_ref());
+    corrupt.extend(fixture.keys("/offsets/").split_off(1));
+    corrupt.iter().for_each(|key| fixture.corrupt(key));
+    let report = fixture.restore_and_start();
+    assert!(corrupt.len() >= 2 && report.warnings.len() == corrupt.len(), "{corrupt:?} {report:?}");
+    fixture.assert_complete(report_of(&report, "ledger"));
+    assert_eq!(fixture.committed("billing", "ledger"), 1);
+}
+
+#[test]
+fn missing_or_corrupt_wal_object_needs_the_operator_to_accept_the_loss() {
+    for is_corrupt in [false, true] {
+        let mut fixture = Fixture::new(8, ClusterSpec::default());
+        fixture.add_topic("ledger", 2, &[&[OBJECT_ACK]]);
+        fixture.cluster.world.run_for(5 * SECOND);
+        fixture.lose_everything();
+        let object = &fixture.keys("/gapless/")[20];
+        match is_corrupt {
+            true => fixture.corrupt(object),
+            false => fixture.cluster.bucket.remove(object),
+        }
+        let (outcome, report) = fixture.try_restore(0, MINUTE, |_| {}).unwrap().unwrap();
+        let ledger = report_of(&report, "ledger");
+        assert!(outcome == RestoreOutcome::LossNotAccepted && ledger.lost[0].start == ledger.log.end, "{report:?}");
+        fixture.restore_controllers(|options| options.accepts_loss = true);
+        fixture.cluster.start_missing();
+        fixture.assert_log_matches(ledger);
+    }
+}
+
+#[test]
+fn backups_follow_changes_and_are_bounded() {
+    let mut fixture = Fixture::new(9, ClusterSpec::default());
+    fixture.add_topic("ledger", 2, &[&[OBJECT_ACK], TIERED_TOPIC_CONFIGS]);
+    for round in 0..30 {
+        fixture.commit("billing", "ledger", round);
+        fixture
+            .run(|kafka| async move { kafka.alter_topic("ledger", "retention.ms", &format!("9999{round:04}")).await });
+        fixture.cluster.world.run_for(SECOND);
+    }
+    fixture.cluster.world.run_for(8 * SECOND);
+    let backups = fixture.keys("/backups/");
+    assert!(fixture.keys("/metadata/").len() == 10 && fixture.keys("/offsets/").len() <= 6, "{backups:?}");
+    fixture.cluster.world.run_for(12 * SECOND);
+    assert_eq!(fixture.keys("/backups/"), backups, "records and their garbage collection change nothing");
+
+    let age = |fixture: &Fixture| -> f64 {
+        fixture
+            .cluster
+            .brokers
+            .iter()
+            .map(|node| node.parsed_metric::<f64>("sakia_backup_age_seconds", ""))
+            .fold(0.0, f64::max)
+    };
+    assert_eq!(age(&fixture), 0.0);
+    fixture.cluster.bucket.change_faults(|faults| faults.availability = Availability::Down);
+    fixture.run(|kafka| async move { kafka.alter_topic("ledger", "retention.ms", "123456789").await });
+    fixture.cluster.world.run_for(10 * SECOND);
+    assert!(age(&fixture) > 8.0);
+    fixture.cluster.heal();
+    fixture.cluster.world.run_for(15 * SECOND);
+    assert_eq!(age(&fixture), 0.0);
+}

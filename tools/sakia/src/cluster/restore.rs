@@ -1,0 +1,196 @@
+//! `sakia cluster restore`: rebuilds a cluster from its buckets after all of its disks were lost.
+//!
+//! This file parses the arguments and prints the report. The restore itself is [`sakia_engine::restore`].
+
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use clap::Args;
+use sakia_config::{BrokerConfig, ProcessRole};
+use sakia_engine::restore::{
+    BucketLocation, NewBroker, OffsetRange, PartitionReport, RecordSource, RestoreBuckets, RestoreError,
+    RestoreOptions, RestoreOutcome, RestoreReport, restore,
+};
+use sakia_metadata::image::WalAck;
+use sakia_protocol::ids::{BrokerId, Uuid};
+use sakia_store::open::OpenedStore;
+use serde_json::{Value, json};
+
+use crate::error::CliError;
+use crate::output::{or_none, print, row, table};
+use crate::store::{block_on_shard, open, open_all_for_tool};
+use crate::{OutputArgs, host, properties};
+
+/// Arguments of `sakia cluster restore`.
+#[derive(Args)]
+pub(crate) struct RestoreArgs {
+    /// Config file of the controller whose empty directory receives the metadata
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Override a config from the file or the environment; may be repeated
+    #[arg(long = "override", value_name = "KEY=VALUE")]
+    overrides: Vec<String>,
+    /// The brokers' remote.wal.storage.url, unless the config has it
+    #[arg(long, value_name = "URLS")]
+    wal_url: Option<String>,
+    /// The brokers' remote.log.storage.url, unless the config has it
+    #[arg(long, value_name = "URL")]
+    tiered_url: Option<String>,
+    /// The cluster to restore, if the buckets hold several
+    #[arg(long, value_name = "ID", allow_hyphen_values = true)]
+    cluster_id: Option<String>,
+    /// The incarnation to restore, if the buckets hold several with the same cluster ID
+    #[arg(long, value_name = "ID", allow_hyphen_values = true, value_parser = parse_incarnation)]
+    incarnation: Option<Uuid>,
+    /// Assign the partitions to these brokers instead of the lost ones
+    #[arg(long, value_name = "ID[:RACK],…", value_delimiter = ',', value_parser = parse_broker)]
+    brokers: Vec<NewBroker>,
+    /// Restore even if records that were acknowledged with remote.wal.ack=object are missing
+    #[arg(long)]
+    accept_loss: bool,
+    /// Only show what would be restored
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+fn parse_incarnation(text: &str) -> Result<Uuid, &'static str> {
+    Uuid::parse(text).ok_or("an incarnation has 22 characters, like a cluster ID")
+}
+
+fn parse_broker(text: &str) -> Result<NewBroker, &'static str> {
+    let (id, rack) = text.split_once(':').map_or((text, None), |(id, rack)| (id, Some(rack.to_owned())));
+    let id =
+        id.trim().parse().ok().and_then(BrokerId::from_wire).ok_or("expected a node.id, such as 1 or 1:us-east-1a")?;
+    Ok(NewBroker { id, rack })
+}
+
+pub(super) fn run(args: RestoreArgs) -> Result<(), CliError> {
+    let texts = properties::read(args.config.as_deref(), &args.overrides)?;
+    let (config, _) = BrokerConfig::for_host(host::detect(), &texts).map_err(CliError::invalid)?;
+    if !config.has_role(ProcessRole::Controller) {
+        return Err(CliError::invalid("the config is not that of a controller; brokers only need empty directories"));
+    }
+    let wal_url = args.wal_url.or_else(|| config.wal.enabled.then(|| config.wal.url.clone()));
+    let tiered_url =
+        args.tiered_url.or_else(|| config.tiered_storage.enabled.then(|| config.tiered_storage.url.clone()));
+    if wal_url.is_none() && tiered_url.is_none() {
+        return Err(CliError::invalid("name the lost cluster's buckets with --wal-url and --tiered-url"));
+    }
+    let wal = wal_url.as_deref().map(open_all_for_tool).transpose()?.unwrap_or_default();
+    let tiered = tiered_url.as_deref().map(open).transpose()?;
+    let options = RestoreOptions {
+        config: Arc::new(config),
+        cluster_id: args.cluster_id,
+        incarnation: args.incarnation,
+        brokers: args.brokers,
+        accepts_loss: args.accept_loss,
+        is_dry_run: args.dry_run,
+    };
+    let (outcome, report) = block_on_shard(move || async move {
+        let locate = |OpenedStore { store, prefix, .. }| BucketLocation { store: Rc::new(store), prefix };
+        let buckets = RestoreBuckets { wal: wal.into_iter().map(locate).collect(), tiered: tiered.map(locate) };
+        restore(&buckets, &options).await.map_err(|error| match error {
+            RestoreError::Store { .. } | RestoreError::Disk { .. } => CliError::failed(error),
+            _ => CliError::invalid(error),
+        })
+    })??;
+    print(args.output.format(), &to_json(outcome, &report), || to_text(outcome, &report))?;
+    if outcome == RestoreOutcome::LossNotAccepted {
+        return Err(CliError::failed(
+            "records that were acknowledged with remote.wal.ack=object are missing from the buckets. Check the URLs, \
+             or bring the objects back, and run the restore again; --accept-loss continues without the records",
+        ));
+    }
+    Ok(())
+}
+
+fn to_json(outcome: RestoreOutcome, report: &RestoreReport) -> Value {
+    let range = |range: &OffsetRange| json!({ "start_offset": range.start.get(), "end_offset": range.end.get() });
+    let recovered = |(offsets, source): &(OffsetRange, RecordSource)| {
+        let source = if *source == RecordSource::TieredStorage { "tiered_storage" } else { "remote_wal" };
+        json!({ "start_offset": offsets.start.get(), "end_offset": offsets.end.get(), "source": source })
+    };
+    let partitions = report.partitions.iter().map(|partition| {
+        json!({
+            "topic": partition.topic,
+            "partition": partition.partition.get(),
+            "ack": partition.ack.name(),
+            "log_start_offset": partition.log.start.get(),
+            "log_end_offset": partition.log.end.get(),
+            "recovered": partition.recovered.iter().map(recovered).collect::<Value>(),
+            "lost": partition.lost.iter().map(range).collect::<Value>(),
+            "may_have_lost_later_records": partition.ack == WalAck::Replica,
+        })
+    });
+    let clamped = report.clamped_offsets.iter().map(|clamped| {
+        json!({
+            "group": clamped.group,
+            "topic": clamped.topic,
+            "partition": clamped.partition.get(),
+            "committed_offset": clamped.committed.get(),
+            "restored_offset": clamped.restored.get(),
+        })
+    });
+    let is_done = outcome == RestoreOutcome::Restored;
+    json!({
+        "done": is_done,
+        "restore_id": is_done.then(|| report.restore_id.to_string()),
+        "cluster_id": report.cluster_id,
+        "incarnation": report.incarnation.to_string(),
+        "backup": { "metadata_index": report.backup_index.get(), "timestamp_ms": report.backup_time_ms },
+        "partitions": partitions.collect::<Value>(),
+        "groups": report.groups,
+        "offsets": report.offsets,
+        "clamped_offsets": clamped.collect::<Value>(),
+        "corrupt_objects": report.corrupt_objects,
+        "warnings": report.warnings,
+    })
+}
+
+fn to_text(outcome: RestoreOutcome, report: &RestoreReport) -> String {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let age = now.as_secs().saturating_sub(u64::try_from(report.backup_time_ms / 1000).unwrap_or(0));
+    let mut rows = vec![row([&"topic", &"partition", &"ack", &"recovered", &"lost"])];
+    rows.extend(report.partitions.iter().map(partition_row));
+    let mut lines = vec![
+        format!("cluster {}, incarnation {}", report.cluster_id, report.incarnation),
+        format!("metadata backup at index {}, written {age} s ago", report.backup_index),
+        table(&rows).trim_end().to_owned(),
+        format!("groups: {}, committed offsets: {}", report.groups, report.offsets),
+    ];
+    lines.extend(report.clamped_offsets.iter().map(|clamped| {
+        let partition = format!("{}-{}", clamped.topic, clamped.partition);
+        format!(
+            "group {} resumes {partition} at offset {} instead of {}",
+            clamped.group, clamped.restored, clamped.committed
+        )
+    }));
+    lines.extend(report.corrupt_objects.iter().map(|key| format!("warning: WAL object {key} is corrupt")));
+    lines.extend(report.warnings.iter().map(|warning| format!("warning: {warning}")));
+    lines.push(match outcome {
+        RestoreOutcome::Restored => format!(
+            "installed restore {}; run this command for every other controller, and then start all nodes",
+            report.restore_id
+        ),
+        RestoreOutcome::DryRun | RestoreOutcome::LossNotAccepted => "nothing was changed".to_owned(),
+    });
+    lines.join("\n") + "\n"
+}
+
+fn partition_row(partition: &PartitionReport) -> Vec<String> {
+    let range = |range: &OffsetRange| format!("{}..{}", range.start, range.end);
+    let join = |parts: Vec<String>| or_none((!parts.is_empty()).then(|| parts.join(", ")));
+    let recovered = partition.recovered.iter().map(|(offsets, source)| {
+        format!("{} ({})", range(offsets), if *source == RecordSource::TieredStorage { "tiered" } else { "WAL" })
+    });
+    let mut lost: Vec<String> = partition.lost.iter().map(range).collect();
+    if partition.ack == WalAck::Replica {
+        let known_end = partition.lost.last().map_or(partition.log.end, |last| last.end.max(partition.log.end));
+        lost.push(format!("any from {known_end}"));
+    }
+    row([&partition.topic, &partition.partition, &partition.ack.name(), &join(recovered.collect()), &join(lost)])
+}

@@ -1,0 +1,90 @@
+//! The first step of `sakia tier repair`: publishes the events of the segments that `__remote_log_metadata` has lost.
+//!
+//! Only offsets that the leader has neither on its disk nor in a known segment are looked up in the store. Uploads and
+//! deletions in progress concern other offsets, or segments that the metadata has, so the repair never races with them.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::rc::Rc;
+
+use sakia_engine::tiered_storage::rebuild::{MissingEvents, SegmentFinder, missing_ranges};
+use sakia_protocol::ids::{Offset, TopicIdPartition};
+use sakia_protocol::messages::metadata::MetadataResponse;
+use sakia_remote::tiered::event::EventPartition;
+use sakia_remote::tiered::{TIER_METADATA_TOPIC, TieredKeySpace};
+
+use super::inspect::run_on_shard;
+use super::repair::{RepairArgs, publish};
+use super::{TieredPartition, connect, leaders, name_of, read_events, starts, with_retries};
+use crate::ConnectionArgs;
+use crate::error::CliError;
+use crate::store::{block_on_shard, open};
+
+/// Rebuilds the missing metadata of all partitions. Returns a message for each repair, and one for each range of
+/// offsets that is in no complete segment.
+pub(super) fn rebuild_metadata(args: &RepairArgs) -> Result<(Vec<String>, Vec<String>), CliError> {
+    // Report a wrong address immediately instead of retrying.
+    args.connection.connect()?;
+    let (metadata, mut tiers) = with_retries(|| read_catalogs(&args.connection))?;
+    let opened = open(&args.store.url)?;
+    let space = TieredKeySpace::new(&opened.prefix, metadata.cluster_id.as_deref().unwrap_or_default());
+    let finder = move || SegmentFinder { store: Rc::new(opened.store), space };
+    let new_finder = finder.clone();
+    let (mut repairs, mut unreadable) = (Vec::new(), Vec::new());
+    for key in run_on_shard(move || async move { new_finder().partitions().await })? {
+        let Some(topic) = name_of(&metadata, &key) else { continue };
+        let tier = tiers.remove(&key).unwrap_or_else(|| TieredPartition::new(key, topic));
+        let remote = remote_offsets(&metadata, &tier);
+        let known = tier.segments().into_iter().map(|segment| &**segment);
+        if remote.clone().is_some_and(|remote| missing_ranges(known, remote).is_empty()) {
+            continue;
+        }
+        let new_finder = finder.clone();
+        let stored = run_on_shard(move || async move { new_finder().segments(key).await })?;
+        let missing = MissingEvents::new(&tier.index, stored, remote);
+        for gap in &missing.gaps {
+            let offsets = format!("{}: offsets {}..{}", tier.name(), gap.start, gap.end);
+            match args.accept_loss {
+                true => repairs.push(format!("{offsets} are lost")),
+                false => unreadable.push(format!("{offsets} cannot be read: no complete segment has them")),
+            }
+        }
+        if let Some((first, last)) = missing.segments.first().zip(missing.segments.last()) {
+            let (count, base, next) = (missing.segments.len(), first.metadata.base, last.metadata.next);
+            repairs.push(format!(
+                "{}: the metadata of {count} segments with offsets {base}..{next} is rebuilt",
+                tier.name()
+            ));
+        }
+        if !args.dry_run {
+            let (subject, accepts_loss) = (EventPartition { key, topic: tier.topic }, args.accept_loss);
+            let events = block_on_shard(move || async move { missing.events(accepts_loss) })?;
+            // A segment's events can be repeated, but a whole partition may take longer than the retries last.
+            for events in events.chunks(EVENTS_PER_CONNECTION) {
+                with_retries(|| publish(&subject, events, &args.connection.connect()?.metadata(None)?))?;
+            }
+        }
+    }
+    Ok((repairs, unreadable))
+}
+
+/// The number of events that are published, and after a failure published again, with one view of the leaders.
+const EVENTS_PER_CONNECTION: usize = 500;
+
+/// Reads the known segments of all partitions, without asking their leaders for anything.
+fn read_catalogs(
+    connection: &ConnectionArgs,
+) -> Result<(MetadataResponse, BTreeMap<TopicIdPartition, TieredPartition>), CliError> {
+    let (metadata, mut tiers) = (connection.connect()?.metadata(None)?, BTreeMap::new());
+    for (partition, leader) in leaders(&metadata, TIER_METADATA_TOPIC) {
+        read_events(&mut connect(&metadata, leader)?, partition, &mut tiers)?;
+    }
+    Ok((metadata, tiers))
+}
+
+/// Returns the offsets that the leader reads from tiered storage, or `None` if the partition is offline. A leader with
+/// `remote.wal.ack=object` that has lost its log stays offline until the metadata is back.
+fn remote_offsets(metadata: &MetadataResponse, tier: &TieredPartition) -> Option<Range<Offset>> {
+    let (start, local_start) = starts(metadata, tier).ok()?;
+    Some(Offset::from_wire(start?)?..Offset::from_wire(local_start?)?)
+}

@@ -1,0 +1,144 @@
+"""Restoring a cluster from its bucket after every disk was lost, as docs/operations/restore.md describes it."""
+
+import shutil
+
+import pytest
+from confluent_kafka import TopicPartition
+
+from support.cluster import CommandError, EmbeddedBucketCluster, s3_url
+from support.confluent import open_consumer, poll_until
+from support.scale import scaled
+from support.three_zones import ThreeZoneCluster
+from support.tiered_cluster import METADATA_TOPIC, TieredCluster
+from support.wait import wait_for
+from support.workload import BackgroundProducer, read_logs
+
+PARTITIONS = 2
+RATE = 1_000
+GROUP = "billing"
+CONFIG = {
+    "remote.log.manager.task.interval.ms": 300,
+    "log.retention.check.interval.ms": 300,
+    "offsets.topic.num.partitions": 2,
+    "backup.interval.ms": 500,
+}
+TIERED = {"remote.storage.enable": "true", "internal.segment.bytes": 50_000, "local.retention.bytes": 1}
+OBJECT_ACK = {**TIERED, "remote.wal.ack": "object"}
+
+
+class TwoBrokerCluster(EmbeddedBucketCluster):
+    def node_config(self, node):
+        return {
+            "remote.log.storage.system.enable": "true",
+            "remote.log.storage.url": s3_url(self.base_port, "tier"),
+            "remote.log.metadata.topic.num.partitions": 1,
+            "remote.log.metadata.topic.replication.factor": 2,
+            **super().node_config(node),
+        }
+
+
+def lose_all_disks(cluster):
+    nodes = (*cluster.brokers, *cluster.controllers)
+    for node in nodes:
+        cluster.processes[node].popen.kill()
+    for node in nodes:
+        cluster.kill(node)
+        shutil.rmtree(cluster.log_dir(node))
+
+
+def restore(cluster, controller, *options):
+    """Runs the restore with a controller's config, which has no bucket URLs."""
+    config = cluster.node_config(controller)
+    urls = ["--wal-url", config["remote.wal.storage.url"], "--tiered-url", config["remote.log.storage.url"]]
+    config = {key: value for key, value in config.items() if "remote." not in key}
+    path = cluster.sandbox.write_properties(f"restore-{controller}", config)
+    return cluster.cli("cluster", "restore", "--config", path, *urls, *options)
+
+
+def restore_and_start(cluster):
+    preview = restore(cluster, cluster.controllers[0], "--dry-run")
+    assert not preview["done"] and not cluster.log_dir(cluster.controllers[0]).exists()
+    [report, *others] = [restore(cluster, controller) for controller in cluster.controllers]
+    assert report["done"] and report["partitions"] == preview["partitions"]
+    assert others == [report] * len(others)
+    for node in (*cluster.controllers, *cluster.brokers):
+        cluster.start(node)
+    cluster.wait_until_ready()
+    return report
+
+
+def assert_acknowledged_records_exist(cluster, producer):
+    logs = read_logs(cluster, producer.topic, PARTITIONS)
+    for number, (partition, offset) in producer.acknowledged.items():
+        assert logs[partition][offset] == number
+
+
+def wait_for_leaders(cluster, topic):
+    def is_in_sync():
+        return all(len(partition["isr"]) == len(partition["replicas"]) for partition in cluster.partitions(topic))
+
+    wait_for(f"a full ISR in {topic}", is_in_sync, 60, CommandError)
+
+
+@pytest.mark.parametrize("layout", [TwoBrokerCluster, pytest.param(ThreeZoneCluster, marks=pytest.mark.full)])
+def test_records_and_offsets_survive_the_loss_of_every_disk(sandbox, layout):
+    cluster = layout(sandbox, CONFIG).start_all()
+    cluster_id = cluster.admin("cluster", "describe")["cluster_id"]
+    cluster.create_topic("ledger", PARTITIONS, OBJECT_ACK)
+    ledger = BackgroundProducer(cluster, "ledger", PARTITIONS, RATE)
+    with open_consumer(cluster.bootstrap, GROUP) as consumer:
+        offsets = [TopicPartition("ledger", index, 100) for index in range(PARTITIONS)]
+        consumer.commit(offsets=offsets, asynchronous=False)
+    ledger.wait_for_acks(scaled(10, gate=2) * RATE)
+    wait_for("the backups to be current", lambda: cluster.metric("sakia_backup_age_seconds", cluster.brokers) == 0, 20)
+    cluster.create_topic("late", PARTITIONS, OBJECT_ACK)
+    late = BackgroundProducer(cluster, "late", PARTITIONS, RATE)
+    late.wait_for_acks(50)
+
+    with pytest.raises(CommandError, match="needs empty directories"):
+        restore(cluster, cluster.controllers[0])
+    lose_all_disks(cluster)
+    for producer in (ledger, late):
+        producer.stop()
+        producer.abandon()
+    for _ in range(scaled(2, gate=1)):
+        report = restore_and_start(cluster)
+        assert report["cluster_id"] == cluster.admin("cluster", "describe")["cluster_id"] == cluster_id
+        assert not any(partition["lost"] for partition in report["partitions"])
+        sources = {found["source"] for partition in report["partitions"] for found in partition["recovered"]}
+        assert sources == {"tiered_storage", "remote_wal"}
+        for producer in (ledger, late):
+            wait_for_leaders(cluster, producer.topic)
+            assert_acknowledged_records_exist(cluster, producer)
+        with open_consumer(cluster.bootstrap, GROUP, {"auto.offset.reset": "error"}) as consumer:
+            consumer.subscribe(["ledger"])
+            first_offsets = {}
+            for message in poll_until(consumer, lambda: len(first_offsets) == PARTITIONS, 60):
+                first_offsets.setdefault(message.partition(), message.offset())
+            assert first_offsets == dict.fromkeys(range(PARTITIONS), 100)
+        lose_all_disks(cluster)
+
+
+@pytest.mark.full
+def test_tier_repair_rebuilds_the_segment_metadata(sandbox):
+    cluster = TieredCluster(sandbox).start_all()
+    cluster.create_assigned_topic("cold", [[1, 2]], TIERED)
+    cluster.produce("cold", range(100))
+    for node in cluster.brokers:
+        cluster.wait_until_tiered("cold", node=node)
+    for node in cluster.brokers:
+        cluster.stop_node(node)
+    for node in cluster.brokers:
+        shutil.rmtree(cluster.log_dir(node) / f"{METADATA_TOPIC}-0")
+        cluster.start(node)
+    cluster.wait_until_ready()
+    cluster.wait_for_isr(["cold", METADATA_TOPIC])
+    assert cluster.admin("tier", "status") == []
+
+    def repair(*options):
+        return cluster.admin("tier", "repair", s3_url(cluster.base_port, "cold"), *options)["repairs"]
+
+    assert repair("--dry-run") and cluster.admin("tier", "status") == []
+    [repaired] = repair()
+    assert repaired.startswith("cold-0: the metadata of") and repair() == []
+    cluster.verify_records("cold", range(100))
