@@ -98,7 +98,8 @@ fn is_removed_replica(
 ) -> bool {
     let (broker, Some(partition)) = (config.node_id, image.partition(key)) else { return false };
     if !partition.replicas.contains(&broker) {
-        return !partition.is_offline() && config.wal.read_replica_retention.is_none();
+        let is_kept = wal_metadata_partition_of(image, broker) == Some(*key);
+        return !is_kept && !partition.is_offline() && config.wal.read_replica_retention.is_none();
     }
     // The replica was removed and added again. Its log may hold records whose tombstones have expired meanwhile.
     partition.is_adding(broker)
