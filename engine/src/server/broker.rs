@@ -153,6 +153,7 @@ impl Stores {
     ) -> Self {
         let mut monitored = wal.map_or_else(Vec::new, |open| MonitoredStore::wal(config, &open(), prefix));
         let buckets: Vec<_> = monitored.iter().map(|bucket| bucket.handle.clone()).collect();
+        let wal = wal.filter(|_| config.wal.enabled);
         let mut backup = wal.map(|open| BackupStoreFactory::for_wal(open.clone(), buckets.clone(), prefix));
         let tier = tier.map(|factory| {
             let store = MonitoredStore::tiered(config, &*(factory.open)(), &factory.prefix);
