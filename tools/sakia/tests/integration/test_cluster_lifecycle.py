@@ -48,10 +48,15 @@ def bytes_from_brokers(cluster, topic):
     return cluster.topic_metric("reassignmentbytesin_total", topic, cluster.brokers)
 
 
+def bytes_from_buckets(cluster, topic):
+    return cluster.metric(f'kafka_server_remote_wal_reassignment_fetch_bytes_total{{topic="{topic}"}}', cluster.brokers)
+
+
 @contextlib.contextmanager
 def expect_moves_through_the_bucket(cluster, producers):
     """Asserts that the block moves replicas of every topic, and that few of their bytes come from other brokers."""
     before = {topic: (replicas(cluster, topic), bytes_from_brokers(cluster, topic)) for topic in TOPICS}
+    from_buckets = bytes_from_buckets(cluster, "plain")
     # A record's value has at least 200 bytes, so this underestimates the moved bytes.
     partition_bytes = 200 * min(len(producer.acknowledged) for producer in producers) / PARTITIONS
     yield
@@ -60,7 +65,9 @@ def expect_moves_through_the_bucket(cluster, producers):
         assert moved > 0, topic
         share = (bytes_from_brokers(cluster, topic) - old_bytes) / (moved * partition_bytes)
         print(f"{topic}: {moved} replicas moved, with at most {share:.1%} of their bytes from brokers")
-        assert topic == "plain" or share < MAX_SHARE_FROM_BROKERS, topic
+        assert share < MAX_SHARE_FROM_BROKERS, topic
+    # The records of the untiered topic must have come from the remote WAL, or the metrics have missed the moves.
+    assert bytes_from_buckets(cluster, "plain") - from_buckets >= partition_bytes
 
 
 def replace_controller(cluster, old, new):
@@ -104,9 +111,9 @@ def test_cluster_grows_shrinks_and_restarts_without_loss_or_alarm(sandbox):
     with expect_moves_through_the_bucket(cluster, producers):
         cluster.admin("cluster", "rebalance", "--yes")
 
+    cluster.brokers = (2, 3, 4)
     with expect_moves_through_the_bucket(cluster, producers):
         cluster.admin("broker", "decommission", 1, "--yes")
-        cluster.brokers = (2, 3, 4)
     cluster.stop_node(1)
     del cluster.processes[1]
     assert [broker["id"] for broker in cluster.admin("cluster", "describe")["brokers"]] == [2, 3, 4]
