@@ -30,6 +30,8 @@ impl ControllerApi {
         body: AlterPartitionReassignmentsRequest,
     ) -> AlterPartitionReassignmentsResponse {
         let (error, errors) = match self.try_reassign(&body).await {
+            // Kafka's message is empty rather than null in this case.
+            Ok(errors) if body.topics.is_empty() => (ApiError::with_message(ErrorCode::None, ""), errors),
             Ok(errors) => (ApiError::code(ErrorCode::None), errors),
             Err(error) => (error, Vec::new()),
         };
