@@ -49,7 +49,7 @@ LOCAL_KEYS = (
 )
 OTHER_DEFAULTS = (
     r"broker\.heartbeat\.interval\.ms|group\.(consumer\.)?max\.size|max\.connections|config\.providers"
-    r"|listener\.security\.protocol\.map|controller\.quorum\.bootstrap\.servers"
+    r"|listener\.security\.protocol\.map|controller\.quorum\.bootstrap\.servers|follower\.fetch\.last\.tiered\.offset\.enable"
 )
 CONFIGS = r"(results|topics)\.configs"
 ALTER, CODE = "IncrementalAlterConfigs", r"responses\.error_code"
