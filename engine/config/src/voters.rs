@@ -92,10 +92,12 @@ fn parse_voter(text: &str) -> Option<Voter> {
     Some(Voter { id: BrokerId::from_wire(id.trim().parse().ok()?)?, address })
 }
 
+/// Parses `host:port`. As in Java, an empty host is the loopback address; single-node deployments write `1@:9093`.
 fn parse_address(text: &str) -> Option<ControllerAddress> {
     let text = text.split_once("://").map_or(text, |(_, address)| address);
     let (host, port) = text.trim().rsplit_once(':')?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
+    let host = if host.is_empty() { "localhost" } else { host };
     Some(ControllerAddress { host: host.to_owned(), port: port.parse().ok()? })
 }
 
@@ -166,6 +168,12 @@ mod tests {
         for text in ["4@[::1]:9093", "4@[::1]:9093:JEXY6aqzQY-32P5TStzaFg"] {
             assert_eq!(parse_voter(text), Some(Voter { id: BrokerId::new(4), address: address.clone() }));
         }
+    }
+
+    #[test]
+    fn empty_host_is_the_loopback_address() {
+        let quorum = read(CONTROLLER, &[(VOTERS, "3@:9093"), (BOOTSTRAP_SERVERS, ":9093")]).unwrap();
+        assert_eq!(quorum.addresses().map(|address| &address.host).collect::<Vec<_>>(), ["localhost"; 2]);
     }
 
     #[test]
