@@ -17,7 +17,7 @@ pub const FORMAT_FEATURE: &str = "sakia.version";
 /// Kafka's feature whose level 1 permits changes of the voters. It follows [`FORMAT_FEATURE`].
 pub const KRAFT_FEATURE: &str = "kraft.version";
 
-/// Kafka's feature for its metadata format. Sakia has its own format, but tools derive the Kafka release from the level.
+/// Kafka's feature for its metadata format. Sakia has its own, but tools derive the Kafka release from the level.
 pub const METADATA_FEATURE: &str = "metadata.version";
 
 /// The levels of [`FORMAT_FEATURE`] that this release supports.

@@ -110,7 +110,7 @@ impl Controller {
     async fn found_quorum(&self, announcer: &mut Announcer) {
         let (config, voters) = (&self.0.config, &self.0.voters);
         let search = async {
-            // A sole voter has nobody to ask. If a quorum counts on this node, its leader makes contact.
+            // A sole voter has no peer to ask. If a quorum counts on this node, its leader makes contact.
             sleep(config.founding_delay).await;
             self.announce(announcer).await;
         };

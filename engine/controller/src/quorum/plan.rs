@@ -125,8 +125,8 @@ impl QuorumView {
     /// Returns the next step that takes an applicant towards being an observer or, if it asks for that, a voter.
     fn admit(&self, id: BrokerId, applicant: &Applicant) -> Option<MembershipChange> {
         let Some(recorded) = self.members.all.get(&id) else {
-            let has_room = self.members.all.len() < QUORUM_MEMBERS_MAX;
-            return has_room.then(|| MembershipChange::AddObserver(id, applicant.member.clone()));
+            let is_below_limit = self.members.all.len() < QUORUM_MEMBERS_MAX;
+            return is_below_limit.then(|| MembershipChange::AddObserver(id, applicant.member.clone()));
         };
         let is_same_storage = recorded.storage? == applicant.member.storage?;
         match (is_same_storage, self.members.voters.contains(&id)) {
