@@ -405,7 +405,10 @@ impl Image {
                 self.brokers.remove(&event.broker);
                 self.configs.remove(&ConfigResource::Broker(event.broker));
                 self.impairments.remove(&event.broker);
-                self.prune_stream_floors(event.broker);
+                // The previous release keeps the floors, and all controllers must reach the same image.
+                if self.format_level() >= FormatLevel::V2 {
+                    self.prune_stream_floors(event.broker);
+                }
             }
             Event::TopicCreated(event) => self.insert_topic(Arc::clone(&event.topic)),
             Event::TopicDeleted(event) => {

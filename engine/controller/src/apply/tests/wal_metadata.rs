@@ -55,8 +55,10 @@ fn first_broker_to_return_after_an_outage_hosts_all_partitions() {
 #[test]
 fn finalizing_the_upgrade_repairs_what_the_previous_release_left_offline_or_misplaced() {
     let mut cluster = cluster_with_topic([&[1], &[3], &[3]]);
+    cluster.apply(SetStreamFloor { broker: id(1), broker_epoch: cluster.epoch(1), floor: 5 }).unwrap();
     cluster.apply(RemoveBroker { broker: id(1) }).unwrap();
     assert_eq!(leaders(&cluster), [0, 3, 3], "V1 must decide like the previous release");
+    assert_eq!(cluster.image.stream_floors.len(), 1, "V1 must apply events like the previous release");
     finalize(&mut cluster);
     assert_eq!(leaders(&cluster), [2, 2, 3]);
 }
