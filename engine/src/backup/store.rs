@@ -82,6 +82,11 @@ impl BackupStores {
         &*self.buckets[0].store
     }
 
+    /// Returns whether the first bucket is known to belong to the cluster.
+    pub(crate) fn is_first_owned(&self) -> bool {
+        self.buckets[0].handle.is_owned()
+    }
+
     /// Returns whether a bucket belongs to the cluster and is not known to fail. If none does, the store monitor logs
     /// the reason.
     pub(super) fn is_usable(&self) -> bool {

@@ -15,6 +15,7 @@ use sakia_io::{Backoff, LogRateLimiter, TaskPriority, now, oneshot, sleep, spawn
 use sakia_log::{AppendOrigin, LogError, LogReset, snapshot};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck};
 use sakia_metadata::restore::RestorePoint;
+use sakia_metadata::store_claim::StoreId;
 use sakia_metadata::wire::WireError;
 use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource};
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
@@ -125,6 +126,11 @@ impl RestoredLeaders {
         if !is_leader() {
             return Err(WalRecoveryError::NotLeader.into());
         }
+        if log.log_end_offset() == seed.end() && seed.local_start < seed.end() {
+            // The log is complete. It may now be the only copy, because an operator can delete the lost cluster's WAL.
+            log.advance_log_start_offset(seed.log_start.min(log.written_offset()));
+            return Ok(());
+        }
         let slices = seed.wal.as_ref().map(|wal| wal.locate(&stores.prefix, key)).unwrap_or_default();
         // Without remote segments, the log start offset can lie inside the first slice.
         let inside = slices.first().map(|first| first.header.base).filter(|_| seed.log_start == seed.local_start);
@@ -156,11 +162,23 @@ impl RestoredLeaders {
                 read(stores.first(), &object).await?.map(Some).map_err(|error| SeedError::Corrupt { key, error })
             }
             // In a wrong bucket, every partition would appear to be empty.
-            None if list(stores.first(), &space.plans_prefix()).await?.is_empty() => {
+            None if !self.is_bucket_verified(stores)
+                && list(stores.first(), &space.plans_prefix()).await?.is_empty() =>
+            {
                 Err(SeedError::NoPlan(space.plans_prefix()))
             }
             None => Ok(None),
         }
+    }
+
+    /// Returns whether the bucket with the seeds has the ownership marker of an earlier incarnation. If it has no plan,
+    /// an operator has then deleted the lost cluster's backups, and no seed will appear.
+    fn is_bucket_verified(&self, stores: &BackupStores) -> bool {
+        let store = if self.replicas.config.wal.enabled { StoreId::Wal(0) } else { StoreId::Tiered };
+        let is_inherited = self
+            .replicas
+            .with_image(|image| image.stores.get(&store).is_some_and(|claim| claim.incarnation != image.incarnation));
+        is_inherited && stores.is_first_owned()
     }
 
     /// Appends abort markers until no transaction of the lost cluster is open, or the leadership ends.

@@ -389,6 +389,30 @@ fn restore_survives_interruptions_and_crashes_of_the_starting_brokers() {
     }
 }
 
+/// A partition without new records consults its seed after every unclean election, however long ago the restore was.
+#[test]
+fn idle_restored_partition_survives_power_loss_after_the_lost_incarnation_is_deleted() {
+    let mut fixture = Fixture::new(3, ClusterSpec::default());
+    fixture.add_topic("orders", 1, &[&[("flush.ms", "100")]]);
+    fixture.cluster.world.run_for(4 * SECOND);
+    fixture.lose_everything();
+    let report = fixture.restore_and_start();
+    let orders = report_of(&report, "orders");
+    assert!(orders.log.start < orders.log.end, "{orders:?}");
+    fixture.assert_log_matches(orders);
+    for kept in [&["owners/", "backups/"][..], &["owners/"][..]] {
+        fixture.cluster.world.run_for(3 * SECOND);
+        let mut keys = fixture.keys(&report.incarnation.to_string());
+        keys.retain(|key| !kept.iter().any(|dir| key.as_str().contains(dir)));
+        let bucket = fixture.cluster.bucket.clone();
+        fixture.run(|_| async move { keys.iter().for_each(|key| bucket.remove(key)) });
+        (0..fixture.cluster.brokers.len()).for_each(|number| fixture.cluster.crash_broker(number, Crash::PowerLoss));
+        fixture.cluster.world.run_for(SECOND);
+        fixture.cluster.start_missing();
+        fixture.assert_log_matches(orders);
+    }
+}
+
 #[test]
 fn combined_nodes_are_restored() {
     let mut fixture =
