@@ -30,6 +30,11 @@ pub enum RestoreError {
     BucketCount { expected: usize, given: usize },
     #[error("topic {topic} uses tiered storage, but no URL was given for it; use the value of remote.log.storage.url")]
     TieredStorageMissing { topic: String },
+    #[error(
+        "the tiered storage is not the lost cluster's, because it has no ownership marker under {prefix}. The brokers \
+         used {claimed_url}; correct the URL, or add --accept-loss if that store is lost"
+    )]
+    ForeignTieredStorage { prefix: String, claimed_url: String },
     #[error(transparent)]
     Label(#[from] LabelError),
     #[error("a broker of cluster {cluster_id} is running at {address}; stop all nodes before a restore")]

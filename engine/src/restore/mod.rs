@@ -36,9 +36,11 @@ use sakia_controller::restored_image;
 use sakia_controller::server::METADATA_LOG_DIR;
 use sakia_io::{TaskPriority, fs, spawn};
 use sakia_metadata::Image;
+use sakia_metadata::store_claim::StoreId;
 use sakia_network::peer::{PEER_RESPONSE_BYTES_MAX, PeerAddress, PeerClient};
 use sakia_protocol::ids::{BrokerId, Uuid};
 use sakia_protocol::messages::metadata::MetadataRequest;
+use sakia_remote::owner::markers_prefix;
 use sakia_store::ObjectStore;
 
 pub use error::RestoreError;
@@ -121,6 +123,9 @@ pub async fn restore(
     let plan = match plan::load(buckets, &source).await? {
         Some(plan) => plan,
         None => {
+            if !options.accepts_loss {
+                check_tiered_storage(buckets, &source.image).await?;
+            }
             let draft = plan::draft(buckets, &source, options).await?;
             if options.is_dry_run {
                 return Ok((RestoreOutcome::DryRun, draft.plan.report));
@@ -156,6 +161,18 @@ async fn check_empty(config: &BrokerConfig, metadata_log: &Path) -> Result<(), R
         if let Some(name) = entries.into_iter().map(|entry| entry.name).find(is_data) {
             return Err(RestoreError::NotEmpty { path: dir.to_owned(), name });
         }
+    }
+    Ok(())
+}
+
+/// Checks that the tiered storage is the one that the lost cluster has claimed.
+///
+/// A mistyped prefix looks like a store without segments, and later runs would adopt the plan with its empty logs.
+async fn check_tiered_storage(buckets: &RestoreBuckets, image: &Image) -> Result<(), RestoreError> {
+    let (Some(tiered), Some(claim)) = (&buckets.tiered, image.stores.get(&StoreId::Tiered)) else { return Ok(()) };
+    let prefix = markers_prefix(&tiered.prefix, &image.cluster_id);
+    if backups::list(&*tiered.store, &prefix).await?.is_empty() {
+        return Err(RestoreError::ForeignTieredStorage { prefix, claimed_url: claim.url.clone() });
     }
     Ok(())
 }

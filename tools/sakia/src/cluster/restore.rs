@@ -74,6 +74,14 @@ pub(super) fn run(args: RestoreArgs) -> Result<(), CliError> {
     if !config.has_role(ProcessRole::Controller) {
         return Err(CliError::invalid("the config is not that of a controller; brokers only need empty directories"));
     }
+    // Any other controller discards the restored image when it starts, and waits for a quorum that nobody founds.
+    let is_founder = config.quorum.is_standalone || config.quorum.voters.iter().any(|voter| voter.id == config.node_id);
+    if !is_founder && !args.dry_run {
+        return Err(CliError::invalid(
+            "this controller only joins an existing quorum, so it cannot start the restored cluster. Set \
+             initial.controllers to the same list of id@host:port on each controller that you restore",
+        ));
+    }
     let wal_url = args.wal_url.or_else(|| config.wal.enabled.then(|| config.wal.url.clone()));
     let tiered_url =
         args.tiered_url.or_else(|| config.tiered_storage.enabled.then(|| config.tiered_storage.url.clone()));

@@ -46,16 +46,26 @@ def lose_all_disks(cluster):
         shutil.rmtree(cluster.log_dir(node))
 
 
-def restore(cluster, controller, *options):
+def restore(cluster, controller, *options, changes=None):
     """Runs the restore with a controller's config, which has no bucket URLs."""
-    config = cluster.node_config(controller)
+    config = {**cluster.node_config(controller), **(changes or {})}
     urls = ["--wal-url", config["remote.wal.storage.url"], "--tiered-url", config["remote.log.storage.url"]]
     config = {key: value for key, value in config.items() if "remote." not in key}
     path = cluster.sandbox.write_properties(f"restore-{controller}", config)
     return cluster.cli("cluster", "restore", "--config", path, *urls, *options)
 
 
+def assert_mistakes_are_rejected(cluster):
+    controller = cluster.controllers[0]
+    with pytest.raises(CommandError, match="tiered storage is not the lost cluster's"):
+        restore(cluster, controller, changes={"remote.log.storage.url": s3_url(cluster.base_port, "teir")})
+    joining = {"controller.quorum.voters": "", "controller.quorum.bootstrap.servers": "host3:9093,host4:9093"}
+    with pytest.raises(CommandError, match="only joins an existing quorum"):
+        restore(cluster, controller, changes=joining)
+
+
 def restore_and_start(cluster):
+    assert_mistakes_are_rejected(cluster)
     preview = restore(cluster, cluster.controllers[0], "--dry-run")
     assert not preview["done"] and not cluster.log_dir(cluster.controllers[0]).exists()
     [report, *others] = [restore(cluster, controller) for controller in cluster.controllers]
