@@ -393,7 +393,7 @@ fn restore_survives_interruptions_and_crashes_of_the_starting_brokers() {
 #[test]
 fn idle_restored_partition_survives_power_loss_after_the_lost_incarnation_is_deleted() {
     let mut fixture = Fixture::new(3, ClusterSpec::default());
-    fixture.add_topic("orders", 1, &[&[("flush.ms", "100")]]);
+    fixture.add_topic("orders", 2, &[&[("flush.ms", "100")]]);
     fixture.cluster.world.run_for(4 * SECOND);
     fixture.lose_everything();
     let report = fixture.restore_and_start();
