@@ -95,8 +95,10 @@ impl ReplicaFill {
         first_offset: impl FnOnce() -> Option<Offset>,
         now: Duration,
     ) -> FillStart {
-        if fetch.broker_epoch > self.broker_epoch || fetch.fetch_offset < self.fetch_offset {
-            // The replica may have lost its log again, or may have been removed and added again.
+        // A lower fetch offset alone does not repeat the check. If the target is inside a batch, the replica restarts
+        // its log at the base offset of that batch, and must not be sent back to the target.
+        if fetch.broker_epoch > self.broker_epoch {
+            // The replica may have lost its log again.
             (self.broker_epoch, self.start) = (fetch.broker_epoch, Some(StartWait::default()));
             self.advance_to(fetch.fetch_offset);
         }

@@ -190,7 +190,13 @@ fn objects_of_lost_leader_are_kept_until_their_records_are_deleted() {
     assert_eq!(count_objects(&fixture.cluster, &first), written, "the objects are the only copy and must be kept");
     fixture.cluster.heal();
     let (kafka, tp) = (KafkaClient::new("deleting", &fixture.cluster.hosts()), fixture.tp.clone());
-    let deleting = async move { kafka.delete_records(&tp, -1).await };
+    let deleting = async move {
+        // The first bootstrap broker may be the one that is still starting.
+        while kafka.refresh(&[&tp.0]).await.is_err() {
+            sleep(Duration::from_millis(20)).await;
+        }
+        kafka.delete_records(&tp, -1).await
+    };
     let response = fixture
         .cluster
         .world

@@ -16,6 +16,13 @@ fn replica_skips_to_the_first_known_target_and_does_not_chase_later_ones() {
 }
 
 #[test]
+fn replica_may_step_back_to_the_batch_that_contains_the_target() {
+    let mut fill = ReplicaFill::new(OTHER);
+    let check = |offset| fill.check_start(&fetch(OTHER, (1, 1), offset), || Some(at(150)), ms(0));
+    assert_eq!([0, 150, 148].map(check), [FillStart::Skip, FillStart::Proceed, FillStart::Proceed]);
+}
+
+#[test]
 fn replica_that_cannot_skip_proceeds_after_a_timeout_that_runs_only_while_it_fetches() {
     let mut fill = ReplicaFill::new(OTHER);
     let mut check = |now| fill.check_start(&fetch(OTHER, (1, 1), 0), || Some(at(100)), ms(now));
