@@ -56,8 +56,13 @@ impl Fixture {
         fixture
     }
 
+    /// A request to a broker that has lost power takes seconds to time out, which is enough for a backfill to finish.
+    fn live_hosts(&self) -> Vec<String> {
+        self.cluster.brokers.iter().filter(|node| node.machine.is_up()).map(|node| node.machine.name()).collect()
+    }
+
     fn run<T: 'static, F: Future<Output = T> + 'static>(&self, client: impl FnOnce(Rc<KafkaClient>) -> F) -> T {
-        let running = client(KafkaClient::new("client", &self.cluster.hosts()));
+        let running = client(KafkaClient::new("client", &self.live_hosts()));
         self.cluster.world.block_on(&self.cluster.client_machine, 3 * MINUTE, running).expect("the client timed out")
     }
 
@@ -137,7 +142,7 @@ impl Fixture {
     }
 
     fn leader(&self) -> usize {
-        checks::leader_of(&self.cluster, &tp())
+        checks::leader_according_to(&self.cluster, &self.live_hosts(), &tp())
     }
 
     /// Returns the leader's result for a `read_committed` ListOffsets request.
