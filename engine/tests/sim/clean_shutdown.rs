@@ -22,7 +22,7 @@ fn shutdown_with_many_logs_on_a_slow_disk_is_clean_and_survives_a_power_loss() {
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic(TOPIC, PARTITIONS, 1, &[]).await };
     cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
-    let partitions: Vec<_> = (0..PARTITIONS).map(|index| (TOPIC.to_owned(), index.try_into().unwrap())).collect();
+    let partitions: Vec<_> = (0..PARTITIONS).map(|index| (TOPIC.to_owned(), index)).collect();
 
     for round in 0..3 {
         checks::wait_full_isr(&cluster, &partitions);
