@@ -162,7 +162,7 @@ impl Fixture {
         resumed.expect("writes should be acknowledged");
     }
 
-    /// Puts a file into a broker's partition directory, by which that directory can be told from a later one.
+    /// Puts a file into a broker's partition directory, by which that directory can be distinguished from a later one.
     fn mark_log(&self, broker: usize) -> impl Fn(&Self) -> bool + use<> {
         let node = &self.cluster.brokers[broker];
         let path = format!("{}/mark", node.partition_dir(&self.tp).expect("the broker should have a log"));

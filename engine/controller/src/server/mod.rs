@@ -6,7 +6,7 @@
 //!   `producer_ids`.
 //! - Admin requests that brokers forward: `create_topics`, `delete_topics`, `create_partitions`, `alter_configs`,
 //!   `elect_leaders`, `reassignments`, `describe_quorum`, `voters` and `features`.
-//! - Requests that each node answers by itself: `describe_cluster` and `describe_configs`.
+//! - Requests that each node handles by itself: `describe_cluster` and `describe_configs`.
 //! - Raft messages from other controllers: `peers`.
 //!
 //! A change is acknowledged only after it has been committed and applied, so it survives a controller crash. The

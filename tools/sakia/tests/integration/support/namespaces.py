@@ -1,4 +1,4 @@
-"""Network namespaces that stand for availability zones. The host's own network is not changed."""
+"""Network namespaces that represent availability zones. The host's own network is not changed."""
 
 import contextlib
 import ctypes
@@ -22,7 +22,7 @@ def _ip(arguments):
 
 
 class ZoneNetwork:
-    """One namespace per zone, each connected to a bridge in a further namespace that stands for the region.
+    """One namespace per zone, each connected to a bridge in a further namespace that represents the region.
 
     The calling thread stays in the region until the sandbox closes. Its child processes and threads inherit that.
     """
