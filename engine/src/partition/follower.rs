@@ -102,7 +102,7 @@ impl Partition {
     /// Starts following `leader`. If this replica already follows it in that leader epoch, only applies the record.
     ///
     /// No recovery or truncation may be in progress.
-    pub(crate) fn become_follower(&self, record: &PartitionImage, leader: BrokerId) {
+    pub(crate) fn become_follower(self: &Rc<Self>, record: &PartitionImage, leader: BrokerId) {
         let (leader_epoch, status) = (record.leader_epoch, ReplicaStatus::new(self, record));
         if let Some(mut follower) =
             self.follower_mut().filter(|old| old.state.leader_epoch() == leader_epoch && old.state.leader() == leader)
@@ -133,7 +133,16 @@ impl Partition {
             "became follower"
         );
         self.role_mut().enter(Role::Follower(Box::new(Follower { status, ..Follower::new(state) })));
-        self.update_fetcher();
+        if self.log.is_backfilling() {
+            // Only a leader backfills, so this replica would join the ISR without its older records. Discarding the log
+            // is safe because the remote WAL or the new leader has every acknowledged record. The backfill marker is
+            // removed last, so a follower that crashes meanwhile starts over.
+            let (topic, partition) = (&self.topic, self.key.partition);
+            info!(%topic, %partition, "discarding partly backfilled log and replicating it from the leader");
+            self.truncate_as_follower(Truncation::FullyAndStartAt(self.log.log_start_offset()));
+        } else {
+            self.update_fetcher();
+        }
     }
 
     /// Applies a result from the replica fetcher or the downloader, unless it is stale.

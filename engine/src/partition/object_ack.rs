@@ -273,7 +273,7 @@ impl Partition {
         };
         let (to, context) = (self.config.borrow().wal_ack, &self.context);
         // The switch to replicas removes the WAL epochs from the metadata, so backfill has to finish first.
-        if to == WalAck::Replica && (progress.is_none() || self.log.needs_backfill()) {
+        if to == WalAck::Replica && (progress.is_none() || self.log.is_backfilling()) {
             return;
         }
         if context.wal_hooks.is_epoch_pending(&self.key) {

@@ -53,7 +53,10 @@ impl Leader {
     ) -> Result<PlannedFetch, Rejection> {
         let (log, context, now) = (&partition.log, &partition.context, clock());
         let is_new = self.fills.contains(replica.broker);
-        if is_new && log.needs_backfill() {
+        // A replica that was elected and failed during its recovery is no longer new, but may have as few records.
+        let is_below_local_log =
+            || self.state.progress(replica.broker).is_some() && fetch.fetch_offset < log.first_segment_base_offset();
+        if log.needs_backfill() && (is_new || is_below_local_log()) {
             // The replica would start at the local log start offset, and lose the earlier records if it were elected.
             return Err(Rejection::Error(ErrorCode::OffsetNotAvailable));
         }

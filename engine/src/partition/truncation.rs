@@ -115,7 +115,12 @@ impl Partition {
     async fn truncate_log(&self, truncation: Truncation) -> Result<(), LogError> {
         match truncation {
             Truncation::To(offset) => self.log.truncate(offset).await?,
-            Truncation::FullyAndStartAt(offset) => self.log.truncate_fully_and_start_at(offset).await?,
+            Truncation::FullyAndStartAt(offset) => {
+                self.log.truncate_fully_and_start_at(offset).await?;
+                if self.log.is_backfilling() {
+                    self.log.try_finish_backfill().await?;
+                }
+            }
             Truncation::Reset(reset) => self.log.reset(*reset).await?,
         }
         // This applies even if the role has ended, because the next role starts from this high watermark.

@@ -134,7 +134,7 @@ impl ReplicaManager {
     }
 
     /// Makes a partition that a move has stopped a follower again, before any request reaches it.
-    pub(super) fn resume_following(&self, partition: &Partition) {
+    pub(super) fn resume_following(&self, partition: &Rc<Partition>) {
         if let TargetRole::Follower { record, leader } = self.target_role(&partition.key()) {
             self.context.fetcher_updates.push(leader, FetcherMessage::Resend);
             partition.become_follower(&record, leader);

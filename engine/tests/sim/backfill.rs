@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::sim::{Crash, sample_seeds};
 use sakia_io::sleep;
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, BatchProducer, Compression};
 use sakia_protocol::ids::{ProducerEpoch, ProducerId};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL};
@@ -145,6 +146,45 @@ fn leader_crashes_during_backfill_lose_no_records() {
         }
         checks::finish(&mut fixture.cluster, &fixture.history, &[]);
     }
+}
+
+/// After the switch to `remote.wal.ack=replica`, the remote WAL can no longer supply the records that a replica misses.
+#[test]
+fn leader_deposed_during_backfill_rejoins_isr_with_whole_log() {
+    let mut fixture = Fixture::new(7);
+    let lost = fixture.leader();
+    fixture.slow_down();
+    fixture.lose_leader("after losing the first leader");
+    let deposed = fixture.leader();
+    let added = (0..3).find(|number| ![lost, deposed].contains(number)).expect("the cluster has three brokers");
+    let target = [deposed, added].map(|number| fixture.cluster.brokers[number].id).to_vec();
+    let (kafka, tp) = (KafkaClient::new("reassigning", &fixture.cluster.hosts()), fixture.tp.clone());
+    let reassigning = async move { kafka.reassign(&tp, Some(target)).await };
+    let code = fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reassigning);
+    assert_eq!(code.expect("request should complete"), ErrorCode::None);
+    fixture.assert_backfill_pending("after adding a replica");
+
+    fixture.cluster.crash_broker(deposed, Crash::Kill);
+    fixture.cluster.bucket.change_faults(|faults| faults.extra_latency = Duration::ZERO);
+    fixture.wait_for_more("after losing the backfilling leader");
+    assert_eq!(fixture.leader(), added);
+    fixture.cluster.heal();
+    checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
+    let log = checks::read_replica_log(&fixture.cluster.brokers[deposed], &fixture.tp).expect("log should exist");
+    assert_eq!(log.start, 0, "a replica in the ISR must have the oldest records");
+
+    let kafka = KafkaClient::new("switching", &fixture.cluster.hosts());
+    let switching = async move {
+        kafka.alter_topic("orders", "remote.wal.ack", "replica").await;
+        sleep(3 * SECOND).await;
+        while kafka.elect_preferred().await.is_err() {
+            sleep(Duration::from_millis(20)).await;
+        }
+        sleep(3 * SECOND).await;
+    };
+    fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, switching).expect("switch timed out");
+    assert_eq!(fixture.leader(), deposed);
+    checks::finish(&mut fixture.cluster, &fixture.history, &[]);
 }
 
 /// The original batch is old, and lies below the new leader's local log start offset.
