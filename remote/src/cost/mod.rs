@@ -238,6 +238,7 @@ mod tests {
             ("probe", 0),
             ("gc", 0),
             ("warm", 0),
+            ("backup", 0),
             ("wal_storage", 152_778),
             ("control", 19_531),
             ("records", 20_000_000),

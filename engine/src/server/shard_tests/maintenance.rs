@@ -4,7 +4,7 @@
 
 use sakia_metadata::event::ConfigsSet;
 use sakia_metadata::image::ConfigResource;
-use sakia_replication::limits::{ISR_PROPOSAL_TIMEOUT, TRANSFER_DRAIN_TIMEOUT};
+use sakia_replication::limits::{ISR_CANDIDATE_LAG_MAX, ISR_PROPOSAL_TIMEOUT, TRANSFER_DRAIN_TIMEOUT};
 
 use super::*;
 
@@ -88,7 +88,7 @@ fn high_watermark_stops_waiting_for_a_stalled_isr_candidate_on_time() {
         let request = AppendRequest { batches, acks: Acks::All, timeout: Duration::from_secs(50), reply };
         broker.send(1, ReplicaMessage::Produce(request)).await;
         response.await.expect("the shard stopped").remove(0).outcome.expect("produce failed");
-        assert_on_time(caught_up, test_config().replica.max_lag);
+        assert_on_time(caught_up, ISR_CANDIDATE_LAG_MAX);
     });
 }
 

@@ -1,7 +1,7 @@
 //! Tests of the placement of the partitions of the WAL metadata topic (R24).
 
 use sakia_config::internal_topics::WAL_METADATA_TOPIC;
-use sakia_metadata::feature::FORMAT_FEATURE;
+use sakia_metadata::feature::{FORMAT_FEATURE, FORMAT_LEVELS};
 
 use super::*;
 
@@ -14,7 +14,15 @@ fn cluster_with_topic(replicas: [&[i32]; 3]) -> Cluster {
     cluster
 }
 
+fn upgraded_registration(broker: i32, process: u8) -> RegisterBroker {
+    RegisterBroker { features: [(FORMAT_FEATURE.to_owned(), FORMAT_LEVELS)].into(), ..registration(broker, process) }
+}
+
+/// Finalizes level 2 as if all brokers had been upgraded.
 fn finalize(cluster: &mut Cluster) {
+    for broker in cluster.image.brokers.values_mut() {
+        broker.features.insert(FORMAT_FEATURE.to_owned(), FORMAT_LEVELS);
+    }
     cluster.apply(UpdateFeatures { levels: [(FORMAT_FEATURE.to_owned(), 2)].into() }).unwrap();
 }
 
@@ -36,7 +44,7 @@ fn stand_in_hosts_the_partition_from_the_shutdown_until_the_owner_is_unfenced() 
     );
     cluster.fence(1);
     cluster.fence(2);
-    cluster.apply(registration(1, 7)).unwrap();
+    cluster.apply(upgraded_registration(1, 7)).unwrap();
     assert_eq!(leaders(&cluster), [3, 3, 3]);
     cluster.unfence(1);
     assert_eq!(leaders(&cluster), [1, 3, 3]);
@@ -78,7 +86,7 @@ fn nothing_of_an_unregistered_broker_remains_after_another_has_joined() {
     cluster.apply(SetStreamFloor { broker: id(2), broker_epoch: cluster.epoch(2), floor: 5 }).unwrap();
     cluster.apply(RemoveBroker { broker: id(2) }).unwrap();
     assert_eq!((leaders(&cluster), cluster.image.stream_floors.len()), (vec![1, 3, 3], 0));
-    cluster.apply(registration(8, 8)).unwrap();
+    cluster.apply(upgraded_registration(8, 8)).unwrap();
     cluster.unfence(8);
     assert_eq!(leaders(&cluster), [1, 8, 3]);
     assert_eq!(Vec::from_iter(cluster.image.metadata_partitions.keys().map(|broker| broker.get())), [1, 3, 8]);
