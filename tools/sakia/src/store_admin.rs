@@ -45,7 +45,7 @@ pub(crate) enum StoreCommand {
         /// Delete the objects instead of only counting them
         #[arg(long)]
         execute: bool,
-        /// Delete even if an object was written in the last two hours
+        /// Delete even ownership markers, or a directory that was written in the last two hours
         #[arg(long, requires = "execute")]
         force: bool,
     },
@@ -114,6 +114,12 @@ fn delete(url: &str, directory: &str, execute: bool, force: bool) -> Result<(), 
     let summary = format!("{} objects ({} bytes) in {dir}", usage.objects, usage.bytes);
     if !execute {
         return output::write(&format!("would delete {summary}; add --execute to delete them\n"));
+    }
+    // A marker is written only once, so its age does not show whether its cluster is running.
+    if dir.split('/').next() == Some(OWNERS_DIR) && !force {
+        return Err(CliError::failed(format!(
+            "a cluster cannot use the store without its markers in {dir}; --force deletes them anyway"
+        )));
     }
     if found.age(usage) < IN_USE_WITHIN && !force {
         return Err(CliError::failed(format!(

@@ -37,7 +37,7 @@ pub(crate) struct PlanArgs {
     /// Limit the bytes per second that each broker sends and receives for the moves, such as 50MB
     #[arg(long, value_name = "RATE", value_parser = throttle::parse_rate)]
     throttle: Option<ByteSize>,
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation; without a terminal, rebalance never asks and decommission requires this
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
