@@ -49,6 +49,8 @@ impl ConfigError {
 }
 
 pub(crate) fn invalid(name: &str, value: &str, expected: &str) -> ConfigError {
+    // A store's URL is rejected if it contains credentials, and the error must not repeat them.
+    let value = if name.ends_with(".url") && value.contains('@') { "[hidden]" } else { value };
     ConfigError::InvalidValue { name: name.to_owned(), value: value.to_owned(), expected: expected.to_owned() }
 }
 

@@ -161,6 +161,8 @@ def test_mistyped_prefix_is_noticed_and_a_deliberate_move_is_possible(sandbox):
     assert "would delete" in store_command("delete", old_url, incarnation).stdout
     assert "--force" in store_command("delete", old_url, incarnation, "--execute").stderr
     assert store_command("delete", old_url, incarnation, "--execute", "--force").returncode == 0
+    markers = next(name for name in directories if name.startswith("owners/"))
+    assert "without its markers" in store_command("delete", old_url, markers, "--execute").stderr
     remaining = [entry["directory"] for entry in cluster.cli("store", "list", old_url)]
     assert remaining == [name for name in directories if name != incarnation]
     cluster.stop()

@@ -10,6 +10,7 @@ from support.confluent import read_topic
 
 METADATA_TOPIC = "__remote_wal_log_metadata"
 OBJECT_CREATED = 0
+FILL_FLAG = 2
 # An object's header consists of 32 bytes, the slice table and a trailer. The parts other than the table have 60 bytes.
 SLICE_TABLE_POSITION = 32
 FIXED_HEADER_BYTES = 60
@@ -32,6 +33,9 @@ class Slice(NamedTuple):
 
 
 def parse_slices(header):
+    """Returns no slices for a fill object, which holds a second copy of records for a new replica."""
+    if int.from_bytes(header[10:12], "little") & FILL_FLAG:
+        return []
     count = (int.from_bytes(header[12:16], "little") - FIXED_HEADER_BYTES) // SLICE_ENTRY.size
     positions = (SLICE_TABLE_POSITION + index * SLICE_ENTRY.size for index in range(count))
     return [Slice(*SLICE_ENTRY.unpack_from(header, position)[:7]) for position in positions]
