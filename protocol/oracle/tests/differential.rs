@@ -17,12 +17,13 @@ const SEED: u64 = 0x5a61_6b69;
 const MESSAGES_PER_VERSION: usize = 200;
 
 /// The versions that `kafka-protocol` does not support: those not final in Kafka 4.1, and Sakia-specific APIs.
-const UNSUPPORTED_BY_REFERENCE: [(ApiKey, i16); 10] = [
+const UNSUPPORTED_BY_REFERENCE: [(ApiKey, i16); 11] = [
     (ApiKey::ListOffsets, 11),
     (ApiKey::OffsetCommit, 10),
     (ApiKey::OffsetFetch, 10),
     (ApiKey::WriteTxnMarkers, 2),
     (ApiKey::DescribeLogDirs, 5),
+    (ApiKey::AddRaftVoter, 1),
     (ApiKey::MetadataStream, 0),
     (ApiKey::OpenWalEpoch, 0),
     (ApiKey::StreamFloor, 0),
@@ -106,7 +107,9 @@ fn explicit_defaults_reencode_like_reference_crate() {
         // defaults.
         let private = matches!(
             (key, version),
-            (ApiKey::Fetch, 17..) | (ApiKey::BrokerRegistration, _) | (ApiKey::AlterPartition, 3)
+            (ApiKey::Fetch, 17..)
+                | (ApiKey::BrokerRegistration | ApiKey::BrokerHeartbeat, _)
+                | (ApiKey::AlterPartition, 3)
         );
         if !UNSUPPORTED_BY_REFERENCE.contains(&(key, version)) && !private {
             let ours = ours::reencode(key, side, version, frame).map_err(|error| error.to_string());
