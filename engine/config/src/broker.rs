@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use sakia_protocol::ids::BrokerId;
+use sakia_security::config::SecurityConfig;
 
 use crate::keys::Effect;
 use crate::values::{invalid, missing};
@@ -175,6 +176,8 @@ pub struct BrokerConfig {
     pub retention_check_interval: Duration,
     /// `backup.interval.ms`, or `None` if backups are disabled.
     pub backup_interval: Option<Duration>,
+    /// The security config.
+    pub security: SecurityConfig,
     /// The log cleaner config.
     pub cleaner: CleanerConfig,
     /// The replication config.
@@ -255,6 +258,7 @@ impl BrokerConfig {
             controller_listeners: Vec::new(),
             advertised_controller_listeners: Vec::new(),
             quorum: QuorumConfig::default(),
+            security: SecurityConfig::default(),
             log_dirs: Vec::new(),
             metadata_log_dir: PathBuf::new(),
             http_address: None,

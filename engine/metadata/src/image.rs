@@ -21,10 +21,13 @@ use sakia_protocol::ids::{
     TopicId, TopicIdPartition, Uuid,
 };
 
+use crate::acl::Acls;
+use crate::client_quota::ClientQuotas;
 use crate::event::{ConfigsSet, Event};
 use crate::feature::FormatLevel;
 use crate::impairment::Impairments;
 use crate::restore::RestorePoint;
+use crate::scram::ScramCredentials;
 use crate::store_claim::{StoreClaim, StoreId};
 use crate::wire::{Cursor, Wire, WireError, malformed, take_exact, wire_choice, wire_struct};
 
@@ -78,6 +81,12 @@ pub struct Image {
     pub voters: BTreeMap<BrokerId, Listener>,
     /// The latest restore from the object store, if the cluster has had one. No event changes it.
     pub restore: Option<RestorePoint>,
+    /// The ACLs. Like the next two fields, they are copied on write, so an unchanged pointer means no change.
+    pub acls: Arc<Acls>,
+    /// The SCRAM credentials of users.
+    pub scram_credentials: Arc<ScramCredentials>,
+    /// The quotas of users, client IDs and IP addresses.
+    pub client_quotas: Arc<ClientQuotas>,
     topics: BTreeMap<TopicId, Arc<TopicImage>>,
     names: BTreeMap<String, TopicId>,
 }
@@ -297,6 +306,9 @@ impl Default for Image {
             impairments: BTreeMap::new(),
             voters: BTreeMap::new(),
             restore: None,
+            acls: Arc::default(),
+            scram_credentials: Arc::default(),
+            client_quotas: Arc::default(),
             topics: BTreeMap::new(),
             names: BTreeMap::new(),
         }
@@ -881,6 +893,9 @@ impl Wire for Image {
             impairments: BTreeMap::new(),
             voters: BTreeMap::new(),
             restore: None,
+            acls: Arc::default(),
+            scram_credentials: Arc::default(),
+            client_quotas: Arc::default(),
         };
         if !input.is_empty() {
             image.stream_floors = Wire::take(input)?;

@@ -3,6 +3,8 @@
 //! The controller produces [`Event`]s, and every broker applies them to its own [`Image`]. [`wire`] is the encoding
 //! that both use. This crate performs no I/O and knows nothing about Raft.
 
+pub mod acl;
+pub mod client_quota;
 pub mod cordon;
 pub mod event;
 pub mod feature;
@@ -12,6 +14,7 @@ pub mod leader_ranking;
 pub mod read_replica;
 mod reassignment;
 pub mod restore;
+pub mod scram;
 pub mod store_capability;
 pub mod store_claim;
 pub mod wire;

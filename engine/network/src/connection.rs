@@ -35,6 +35,7 @@ use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::Reader;
 use sakia_protocol::header::RequestHeader;
+use sakia_security::Principal;
 
 use crate::close_log::CloseLog;
 use crate::remote_read_throttle::RemoteReadThrottle;
@@ -83,6 +84,8 @@ pub struct Request {
     pub body_start: usize,
     /// The client's address.
     pub peer: SocketAddr,
+    /// The identity of the client, which is `User:ANONYMOUS` if the listener does not authenticate it.
+    pub principal: Rc<Principal>,
     /// The listener on which the request arrived.
     pub listener: Rc<ListenerInfo>,
     /// The ID of the connection. A later connection to the same process always has a greater ID.
@@ -286,6 +289,7 @@ pub(crate) struct Connection {
     stream: Stream,
     /// The peer's address. A dual-stack socket reports an IPv4 peer in IPv6 form, which is converted back here.
     peer: SocketAddr,
+    principal: Rc<Principal>,
     listener: Rc<ListenerInfo>,
     id: u64,
     limits: ConnectionLimits,
@@ -311,6 +315,7 @@ impl Connection {
         Self {
             peer: SocketAddr::new(stream.peer().ip().to_canonical(), stream.peer().port()),
             stream,
+            principal: Rc::new(Principal::anonymous()),
             listener,
             id,
             limits,
@@ -490,6 +495,7 @@ impl RequestParser<'_> {
             client_id: self.client_id.clone(),
             body_start: reader.position(),
             peer: self.connection.peer,
+            principal: self.connection.principal.clone(),
             listener: self.connection.listener.clone(),
             connection_id: self.connection.id,
             next_request_arrived: NextRequestSignal { arrivals: self.arrivals.clone(), position: self.parsed },

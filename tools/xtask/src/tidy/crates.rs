@@ -15,18 +15,19 @@ pub(crate) const CRATES: &[(&str, &[&str])] = &[
     ("sakia-remote", &["sakia-protocol"]),
     ("sakia-metadata", &["sakia-protocol"]),
     ("sakia-coordinator", &["sakia-protocol"]),
-    ("sakia-config", &["sakia-metadata", "sakia-remote"]),
+    ("sakia-security", &["sakia-metadata"]),
+    ("sakia-config", &["sakia-remote", "sakia-security"]),
     ("sakia-replication", &["sakia-metadata", "sakia-remote"]),
     // I/O.
     ("sakia-log", &["sakia-io", "sakia-protocol"]),
-    ("sakia-network", &["sakia-io", "sakia-protocol"]),
+    ("sakia-network", &["sakia-io", "sakia-security"]),
     ("sakia-store", &["sakia-io", "sakia-remote"]),
     ("sakia-controller", &["sakia-config", "sakia-network"]),
     ("sakia-engine", &["sakia-controller", "sakia-coordinator", "sakia-log", "sakia-replication", "sakia-store"]),
     // Tools.
     ("sakia-codegen", &[]),
     ("sakia-protocol-oracle", &["sakia-codegen", "sakia-protocol"]),
-    ("sakia-client", &["sakia-protocol"]),
+    ("sakia-client", &["sakia-security"]),
     ("sakia-bench", &["sakia-client", "sakia-store"]),
     ("sakia-benches", &["sakia-engine"]),
     ("sakia-bucket", &["sakia-store"]),
@@ -126,7 +127,7 @@ mod tests {
 
     #[test]
     fn crates_without_io_cannot_reach_the_runtime() {
-        for name in ["protocol", "remote", "metadata", "coordinator", "config", "replication"] {
+        for name in ["protocol", "remote", "metadata", "coordinator", "security", "config", "replication"] {
             assert!(!is_allowed(&format!("sakia-{name}"), "sakia-io"), "{name}");
         }
     }

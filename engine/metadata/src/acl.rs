@@ -1,0 +1,137 @@
+//! Access control lists, in the model of Apache Kafka (KIP-11, KIP-290).
+
+use std::collections::BTreeSet;
+
+/// The name of the only cluster resource.
+pub const CLUSTER_NAME: &str = "kafka-cluster";
+
+/// The literal resource name or host that matches all others.
+pub const WILDCARD: &str = "*";
+
+/// All ACLs of a cluster.
+pub type Acls = BTreeSet<AclBinding>;
+
+/// One ACL: it allows or denies an operation on the matching resources to a principal that connects from a host.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct AclBinding {
+    /// The type of the resources.
+    pub resource_type: ResourceType,
+    /// A name, a prefix or [`WILDCARD`].
+    pub resource_name: String,
+    /// How `resource_name` is matched.
+    pub pattern_type: PatternType,
+    /// A principal in the form `type:name`. `User:*` matches all users.
+    pub principal: String,
+    /// An IP address or [`WILDCARD`].
+    pub host: String,
+    /// The operation.
+    pub operation: AclOperation,
+    /// Whether the operation is allowed or denied.
+    pub permission: Permission,
+}
+
+/// The type of a resource. The discriminant is its code in the Kafka protocol.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum ResourceType {
+    Topic = 2,
+    Group = 3,
+    Cluster = 4,
+    TransactionalId = 5,
+    DelegationToken = 6,
+    User = 7,
+}
+
+impl ResourceType {
+    /// All values.
+    pub const ALL: [Self; 6] =
+        [Self::Topic, Self::Group, Self::Cluster, Self::TransactionalId, Self::DelegationToken, Self::User];
+
+    /// Looks up a value by its code in the Kafka protocol.
+    #[must_use]
+    pub fn from_code(code: i8) -> Option<Self> {
+        Self::ALL.into_iter().find(|value| *value as i8 == code)
+    }
+}
+
+/// How an ACL matches resource names. The discriminant is its code in the Kafka protocol.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum PatternType {
+    /// The names are equal, or the name in the ACL is [`WILDCARD`].
+    Literal = 3,
+    /// The resource's name starts with the name in the ACL.
+    Prefixed = 4,
+}
+
+impl PatternType {
+    /// All values.
+    pub const ALL: [Self; 2] = [Self::Literal, Self::Prefixed];
+
+    /// Looks up a value by its code in the Kafka protocol.
+    #[must_use]
+    pub fn from_code(code: i8) -> Option<Self> {
+        Self::ALL.into_iter().find(|value| *value as i8 == code)
+    }
+}
+
+/// An operation on a resource. The discriminant is its code in the Kafka protocol.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum AclOperation {
+    All = 2,
+    Read = 3,
+    Write = 4,
+    Create = 5,
+    Delete = 6,
+    Alter = 7,
+    Describe = 8,
+    ClusterAction = 9,
+    DescribeConfigs = 10,
+    AlterConfigs = 11,
+    IdempotentWrite = 12,
+    CreateTokens = 13,
+    DescribeTokens = 14,
+    TwoPhaseCommit = 15,
+}
+
+impl AclOperation {
+    /// All values.
+    pub const ALL: [Self; 14] = [
+        Self::All,
+        Self::Read,
+        Self::Write,
+        Self::Create,
+        Self::Delete,
+        Self::Alter,
+        Self::Describe,
+        Self::ClusterAction,
+        Self::DescribeConfigs,
+        Self::AlterConfigs,
+        Self::IdempotentWrite,
+        Self::CreateTokens,
+        Self::DescribeTokens,
+        Self::TwoPhaseCommit,
+    ];
+
+    /// Looks up a value by its code in the Kafka protocol.
+    #[must_use]
+    pub fn from_code(code: i8) -> Option<Self> {
+        Self::ALL.into_iter().find(|value| *value as i8 == code)
+    }
+}
+
+/// The effect of an ACL. The discriminant is its code in the Kafka protocol.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum Permission {
+    Deny = 2,
+    Allow = 3,
+}
+
+impl Permission {
+    /// All values.
+    pub const ALL: [Self; 2] = [Self::Deny, Self::Allow];
+
+    /// Looks up a value by its code in the Kafka protocol.
+    #[must_use]
+    pub fn from_code(code: i8) -> Option<Self> {
+        Self::ALL.into_iter().find(|value| *value as i8 == code)
+    }
+}

@@ -1,0 +1,61 @@
+//! The SCRAM credentials of users (KIP-554). The metadata holds derived keys, never a password.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// The credentials of each user, by mechanism.
+pub type ScramCredentials = BTreeMap<String, BTreeMap<ScramMechanism, ScramCredential>>;
+
+/// A SCRAM mechanism. The discriminant is its code in the Kafka protocol.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum ScramMechanism {
+    /// `SCRAM-SHA-256`.
+    Sha256 = 1,
+    /// `SCRAM-SHA-512`.
+    Sha512 = 2,
+}
+
+impl ScramMechanism {
+    /// All mechanisms.
+    pub const ALL: [Self; 2] = [Self::Sha256, Self::Sha512];
+
+    /// Returns the SASL name of the mechanism.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Sha256 => "SCRAM-SHA-256",
+            Self::Sha512 => "SCRAM-SHA-512",
+        }
+    }
+
+    /// Looks up a mechanism by its SASL name.
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|mechanism| mechanism.name() == name)
+    }
+
+    /// Looks up a mechanism by its code in the Kafka protocol.
+    #[must_use]
+    pub fn from_code(code: i8) -> Option<Self> {
+        Self::ALL.into_iter().find(|mechanism| *mechanism as i8 == code)
+    }
+}
+
+/// What a server stores to verify a password (RFC 5802, section 3). The `Debug` output omits the keys.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ScramCredential {
+    /// The salt of the password hash.
+    pub salt: Vec<u8>,
+    /// `H(ClientKey)`.
+    pub stored_key: Vec<u8>,
+    /// `HMAC(SaltedPassword, "Server Key")`.
+    pub server_key: Vec<u8>,
+    /// The number of iterations of the password hash.
+    pub iterations: u32,
+}
+
+impl fmt::Debug for ScramCredential {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ScramCredential").field("iterations", &self.iterations).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,12 @@
+//! The decisions that secure a cluster: who a peer is, and what it may do.
+//!
+//! [`config`] holds the typed security settings of nodes and tools. Authentication yields a [`Principal`].
+//!
+//! This crate performs no I/O and reads no clock. Its callers pass in the contents of files, the time and randomness.
+
+pub mod config;
+mod principal;
+mod secret;
+
+pub use principal::Principal;
+pub use secret::Secret;
