@@ -90,14 +90,6 @@ impl Semaphore {
         self.state.borrow().acquired
     }
 
-    /// Returns the fraction of the capacity that is available, from 0 to 1.
-    #[must_use]
-    pub fn available_fraction(&self) -> f64 {
-        #[expect(clippy::cast_precision_loss, reason = "an approximate ratio is sufficient")]
-        let acquired = self.state.borrow().acquired as f64 / self.capacity as f64;
-        (1.0 - acquired).max(0.0)
-    }
-
     /// Returns whether any task is waiting to acquire units.
     #[must_use]
     pub fn has_waiters(&self) -> bool {
