@@ -11,12 +11,15 @@
 
 use std::collections::BTreeMap;
 
+use sakia_metadata::acl::AclBinding;
+use sakia_metadata::client_quota::QuotaChange;
 use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::{
     BrokerImage, ConfigResource, Configs, FeatureRange, IsrMember, LeaderRecovery, Listener, WalAck,
 };
 use sakia_metadata::impairment::Impairments;
 use sakia_metadata::leader_ranking::PREFERRED_LEADER_RACKS;
+use sakia_metadata::scram::ScramChange;
 use sakia_metadata::store_claim::StoreId;
 use sakia_metadata::wire::{Cursor, Wire, WireError, malformed, wire_choice, wire_kinds, wire_struct};
 use sakia_protocol::ids::{
@@ -92,6 +95,14 @@ pub enum Command {
     UpdateFeatures(UpdateFeatures),
     /// Starts, replaces or cancels partition reassignments at the request of an administrator.
     ReassignPartitions(ReassignPartitions),
+    /// Creates and deletes ACLs.
+    AlterAcls(AlterAcls),
+    /// Sets and deletes SCRAM credentials.
+    AlterScramCredentials(AlterScramCredentials),
+    /// Creates the first SCRAM users, unless the cluster has ever had one.
+    CreateInitialScramUsers(CreateInitialScramUsers),
+    /// Sets and removes client quotas.
+    AlterClientQuotas(AlterClientQuotas),
 }
 
 /// Activates a controller and increments the controller epoch.
@@ -541,6 +552,36 @@ pub struct UpdateFeatures {
     pub levels: BTreeMap<String, i16>,
 }
 
+/// Creates and deletes ACLs atomically. Creating an existing ACL or deleting a missing one has no effect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AlterAcls {
+    /// The ACLs to delete. The proposer has evaluated the filters.
+    pub deleted: Vec<AclBinding>,
+    /// The ACLs to create.
+    pub created: Vec<AclBinding>,
+}
+
+/// Sets and deletes SCRAM credentials atomically.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AlterScramCredentials {
+    /// The changes, in order.
+    pub changes: Vec<ScramChange>,
+}
+
+/// Creates the first SCRAM users. It has no effect if the cluster has ever had one, so a deleted user does not return.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CreateInitialScramUsers {
+    /// The credentials of the users.
+    pub changes: Vec<ScramChange>,
+}
+
+/// Sets and removes client quotas atomically.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AlterClientQuotas {
+    /// The changes, in order.
+    pub changes: Vec<QuotaChange>,
+}
+
 impl ReplicaFailure {
     /// Returns the failure's encoding in `AlterPartition` requests.
     #[must_use]
@@ -610,6 +651,10 @@ wire_struct!(FailedReplica { key, partition_epoch, failure });
 wire_struct!(FailReplicas { broker, broker_epoch, replicas });
 wire_struct!(SetStreamFloor { broker, broker_epoch, floor });
 wire_struct!(OpenWalEpoch { broker, broker_epoch, incarnation, bucket, wal_epochs });
+wire_struct!(AlterAcls { deleted, created });
+wire_struct!(AlterScramCredentials { changes });
+wire_struct!(CreateInitialScramUsers { changes });
+wire_struct!(AlterClientQuotas { changes });
 
 wire_kinds!(Command, "command", {
     ActivateController = 1 v 1,
@@ -638,6 +683,10 @@ wire_kinds!(Command, "command", {
     ClaimStore = 38 v 1,
     SetImpairments = 39 v 1,
     ReplaceImpairedLeaders = 40 v 1,
+    AlterAcls = 45 v 1,
+    AlterScramCredentials = 46 v 1,
+    CreateInitialScramUsers = 47 v 1,
+    AlterClientQuotas = 48 v 1,
 });
 
 impl Command {
@@ -656,8 +705,12 @@ impl Command {
         if sets_leader_racks {
             return FormatLevel::V2;
         }
-        // `UpdateFeatures` is the command that leaves level 1.
-        if self.kind() <= 22 { FormatLevel::V1 } else { FormatLevel::V2 }
+        match self.kind() {
+            // `UpdateFeatures` is the command that leaves level 1.
+            ..=22 => FormatLevel::V1,
+            23..=40 => FormatLevel::V2,
+            _ => FormatLevel::V3,
+        }
     }
 }
 

@@ -35,6 +35,18 @@ pub const TEXT_BYTES_MAX: usize = 32 * 1024;
 pub const REGISTRATION_ITEMS_MAX: usize = 64;
 /// The maximum length of a topic name. As in Kafka, the partition directory's name must fit file system limits.
 pub const TOPIC_NAME_LEN_MAX: usize = 249;
+/// The maximum number of ACLs. The same limit applies to SCRAM users, and to entities with quotas.
+pub const SECURITY_ENTRIES_MAX: usize = 100_000;
+/// The maximum total size of the names in all ACLs. The same limit applies to SCRAM users, and to quota entities.
+pub const SECURITY_NAMES_TOTAL_BYTES_MAX: usize = 16 << 20;
+/// The maximum size in bytes of one name in an ACL, a SCRAM credential or a quota entity.
+pub const SECURITY_NAME_BYTES_MAX: usize = 4_096;
+/// The maximum size in bytes of the salt of a SCRAM credential. Clients use about 32 bytes.
+pub const SCRAM_SALT_BYTES_MAX: usize = 256;
+/// The maximum number of ACLs, credentials or quotas that one request changes. Kafka has the same limit.
+pub const SECURITY_CHANGES_MAX: usize = 10_000;
+/// The maximum total size of the names in those changes, which keeps their command below [`LOG_RECORD_BYTES_MAX`].
+pub const SECURITY_CHANGE_BYTES_MAX: usize = 8 << 20;
 /// The number of producer IDs in a block, as in Kafka.
 pub const PRODUCER_ID_BLOCK: i64 = 1_000;
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use crate::wire::{wire_choice, wire_struct};
+
 /// The name of the only cluster resource.
 pub const CLUSTER_NAME: &str = "kafka-cluster";
 
@@ -135,3 +137,24 @@ impl Permission {
         Self::ALL.into_iter().find(|value| *value as i8 == code)
     }
 }
+
+wire_struct!(AclBinding { resource_type, resource_name, pattern_type, principal, host, operation, permission });
+wire_choice!(ResourceType { Topic = 2, Group = 3, Cluster = 4, TransactionalId = 5, DelegationToken = 6, User = 7 });
+wire_choice!(PatternType { Literal = 3, Prefixed = 4 });
+wire_choice!(Permission { Deny = 2, Allow = 3 });
+wire_choice!(AclOperation {
+    All = 2,
+    Read = 3,
+    Write = 4,
+    Create = 5,
+    Delete = 6,
+    Alter = 7,
+    Describe = 8,
+    ClusterAction = 9,
+    DescribeConfigs = 10,
+    AlterConfigs = 11,
+    IdempotentWrite = 12,
+    CreateTokens = 13,
+    DescribeTokens = 14,
+    TwoPhaseCommit = 15,
+});

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::wire::{Cursor, Wire, WireError, malformed, wire_choice, wire_struct};
+
 /// The quotas of each entity that has any.
 pub type ClientQuotas = BTreeMap<QuotaEntity, BTreeMap<QuotaKind, QuotaValue>>;
 
@@ -16,6 +18,29 @@ pub enum QuotaEntity {
     UserAndClientId(EntityName, EntityName),
     /// An IP address.
     Ip(EntityName),
+}
+
+impl QuotaEntity {
+    /// The type of a user in the Kafka protocol.
+    pub const USER: &'static str = "user";
+    /// The type of a client ID in the Kafka protocol.
+    pub const CLIENT_ID: &'static str = "client-id";
+    /// The type of an IP address in the Kafka protocol.
+    pub const IP: &'static str = "ip";
+
+    /// Returns the type and the name of each component. The name of a default is `None`.
+    pub fn components(&self) -> impl Iterator<Item = (&'static str, Option<&str>)> {
+        let (first, second) = match self {
+            Self::User(user) => ((Self::USER, user), None),
+            Self::ClientId(client_id) => ((Self::CLIENT_ID, client_id), None),
+            Self::UserAndClientId(user, client_id) => ((Self::USER, user), Some((Self::CLIENT_ID, client_id))),
+            Self::Ip(address) => ((Self::IP, address), None),
+        };
+        std::iter::once(first).chain(second).map(|(entity_type, name)| match name {
+            EntityName::Default => (entity_type, None),
+            EntityName::Exact(name) => (entity_type, Some(name.as_str())),
+        })
+    }
 }
 
 /// One component of a [`QuotaEntity`].
@@ -92,5 +117,89 @@ impl QuotaValue {
     #[must_use]
     pub fn get(self) -> f64 {
         self.0
+    }
+}
+
+/// The new state of one quota.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct QuotaChange {
+    /// The subject of the quota.
+    pub entity: QuotaEntity,
+    /// What the quota limits.
+    pub kind: QuotaKind,
+    /// The new limit. `None` removes the quota.
+    pub value: Option<QuotaValue>,
+}
+
+impl QuotaChange {
+    /// Applies the change. An entity without any quota is removed.
+    pub fn apply_to(&self, quotas: &mut ClientQuotas) {
+        let of_entity = quotas.entry(self.entity.clone()).or_default();
+        match self.value {
+            Some(value) => of_entity.insert(self.kind, value),
+            None => of_entity.remove(&self.kind),
+        };
+        if of_entity.is_empty() {
+            quotas.remove(&self.entity);
+        }
+    }
+}
+
+wire_struct!(QuotaChange { entity, kind, value });
+wire_choice!(QuotaKind {
+    Produce = 0,
+    Fetch = 1,
+    RequestTime = 2,
+    ControllerMutations = 3,
+    RemoteFetch = 4,
+    ConnectionRate = 5,
+});
+
+impl Wire for QuotaValue {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.0.to_bits().put(out);
+    }
+    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
+        Self::new(f64::from_bits(u64::take(input)?)).ok_or(malformed("quota value"))
+    }
+}
+
+impl Wire for EntityName {
+    fn put(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Default => out.push(0),
+            Self::Exact(name) => {
+                out.push(1);
+                name.put(out);
+            }
+        }
+    }
+    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
+        Ok(Option::<String>::take(input)?.map_or(Self::Default, Self::Exact))
+    }
+}
+
+impl Wire for QuotaEntity {
+    fn put(&self, out: &mut Vec<u8>) {
+        let (tag, first, second) = match self {
+            Self::User(user) => (0, user, None),
+            Self::ClientId(client_id) => (1, client_id, None),
+            Self::UserAndClientId(user, client_id) => (2, user, Some(client_id)),
+            Self::Ip(address) => (3, address, None),
+        };
+        out.push(tag);
+        first.put(out);
+        if let Some(second) = second {
+            second.put(out);
+        }
+    }
+    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
+        match u8::take(input)? {
+            0 => Wire::take(input).map(Self::User),
+            1 => Wire::take(input).map(Self::ClientId),
+            2 => Ok(Self::UserAndClientId(Wire::take(input)?, Wire::take(input)?)),
+            3 => Wire::take(input).map(Self::Ip),
+            _ => Err(malformed("quota entity")),
+        }
     }
 }

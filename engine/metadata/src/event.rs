@@ -13,8 +13,11 @@ use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, ControllerEpoch, LeaderEpoch, PartitionIndex, TopicId, TopicIdPartition, Uuid,
 };
 
+use crate::acl::{AclBinding, Acls};
+use crate::client_quota::QuotaChange;
 use crate::image::{BrokerImage, BrokerState, ConfigResource, Configs, Listener, PartitionImage, TopicImage};
 use crate::impairment::Impairments;
+use crate::scram::ScramChange;
 use crate::store_claim::{StoreClaim, StoreId};
 use crate::wire::{wire_kinds, wire_struct};
 
@@ -55,6 +58,12 @@ pub enum Event {
     FeatureLevelSet(FeatureLevelSet),
     /// The voters of the controller quorum or their endpoints changed.
     VotersChanged(VotersChanged),
+    /// ACLs were created or deleted.
+    AclsChanged(AclsChanged),
+    /// SCRAM credentials were set or deleted.
+    ScramCredentialsChanged(ScramCredentialsChanged),
+    /// Client quotas were set or removed.
+    ClientQuotasChanged(ClientQuotasChanged),
 }
 
 /// A controller became active after applying all earlier entries, or the active controller started a new incarnation.
@@ -224,6 +233,39 @@ pub struct FeatureLevelSet {
     pub level: i16,
 }
 
+/// ACLs were created or deleted. One event has all ACLs of a request, so an image is copied only once.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AclsChanged {
+    /// The ACLs that no longer exist.
+    pub deleted: Vec<AclBinding>,
+    /// The new ACLs.
+    pub created: Vec<AclBinding>,
+}
+
+/// SCRAM credentials were set or deleted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScramCredentialsChanged {
+    /// The changes, in order.
+    pub changes: Vec<ScramChange>,
+}
+
+/// Client quotas were set or removed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientQuotasChanged {
+    /// The changes, in order.
+    pub changes: Vec<QuotaChange>,
+}
+
+impl AclsChanged {
+    /// Applies the deletions and then the creations.
+    pub fn apply_to(&self, acls: &mut Acls) {
+        for acl in &self.deleted {
+            acls.remove(acl);
+        }
+        acls.extend(self.created.iter().cloned());
+    }
+}
+
 impl ConfigsSet {
     /// Applies the changes to the resource's configuration.
     pub fn apply_to(&self, configs: &mut Configs) {
@@ -261,6 +303,9 @@ wire_struct!(ImpairmentsChanged { broker, impairments });
 wire_struct!(StreamFloorSet { broker, broker_epoch, floor });
 wire_struct!(FeatureLevelSet { name, level });
 wire_struct!(VotersChanged { voters });
+wire_struct!(AclsChanged { deleted, created });
+wire_struct!(ScramCredentialsChanged { changes });
+wire_struct!(ClientQuotasChanged { changes });
 
 wire_kinds!(Event, "event", {
     ControllerActivated = 1 v 1,
@@ -280,4 +325,7 @@ wire_kinds!(Event, "event", {
     VotersChanged = 17 v 1,
     StoreClaimed = 24 v 1,
     ImpairmentsChanged = 25 v 1,
+    AclsChanged = 27 v 1,
+    ScramCredentialsChanged = 28 v 1,
+    ClientQuotasChanged = 29 v 1,
 });

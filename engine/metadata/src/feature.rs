@@ -42,11 +42,13 @@ pub enum FormatLevel {
     V1,
     /// Adds finalized feature levels, partition reassignments and changes of the voters.
     V2,
+    /// Adds ACLs, SCRAM credentials, client quotas and the Envelope request.
+    V3,
 }
 
 impl FormatLevel {
     /// The highest level that this release supports, at which new clusters start.
-    pub const LATEST: Self = Self::V2;
+    pub const LATEST: Self = Self::V3;
 
     /// Returns the number that operators and the protocol use for this level.
     #[must_use]
@@ -54,6 +56,7 @@ impl FormatLevel {
         match self {
             Self::V1 => 1,
             Self::V2 => 2,
+            Self::V3 => 3,
         }
     }
 
@@ -63,6 +66,7 @@ impl FormatLevel {
         match number {
             1 => Some(Self::V1),
             2 => Some(Self::V2),
+            3 => Some(Self::V3),
             _ => None,
         }
     }

@@ -8,7 +8,8 @@
 //! magic "SKIM" · format version u16 · body (fields in the order of `Image`) · crc32c u32 over all preceding bytes
 //! ```
 //!
-//! The format version is 1 until a feature level is finalized. Version 2 appends `features` and all later fields.
+//! The format version is 1 until a feature level is finalized. Version 2 appends the fields from `features`
+//! to `restore`. Version 3, which is written from [`FormatLevel::V3`] on, appends the ACLs and all later fields.
 //!
 //! This module performs no I/O.
 
@@ -22,17 +23,17 @@ use sakia_protocol::ids::{
 };
 
 use crate::acl::Acls;
-use crate::client_quota::ClientQuotas;
+use crate::client_quota::{ClientQuotas, QuotaChange};
 use crate::event::{ConfigsSet, Event};
 use crate::feature::FormatLevel;
 use crate::impairment::Impairments;
 use crate::restore::RestorePoint;
-use crate::scram::ScramCredentials;
+use crate::scram::{ScramChange, ScramCredentials};
 use crate::store_claim::{StoreClaim, StoreId};
 use crate::wire::{Cursor, Wire, WireError, malformed, take_exact, wire_choice, wire_struct};
 
 const MAGIC: [u8; 4] = *b"SKIM";
-const FORMAT_MAX: u16 = 2;
+const FORMAT_MAX: u16 = 3;
 
 /// The topic configuration key that selects the acknowledgement mode for `acks=all`.
 const WAL_ACK: &str = "remote.wal.ack";
@@ -87,8 +88,16 @@ pub struct Image {
     pub scram_credentials: Arc<ScramCredentials>,
     /// The quotas of users, client IDs and IP addresses.
     pub client_quotas: Arc<ClientQuotas>,
-    topics: BTreeMap<TopicId, Arc<TopicImage>>,
-    names: BTreeMap<String, TopicId>,
+    /// Whether the cluster has ever had a SCRAM credential. From then on, controllers ignore their initial users.
+    pub has_had_scram_users: bool,
+    topics: TopicIndex,
+}
+
+/// The topics of an image.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct TopicIndex {
+    by_id: BTreeMap<TopicId, Arc<TopicImage>>,
+    ids_by_name: BTreeMap<String, TopicId>,
 }
 
 /// The registration of one broker process.
@@ -309,8 +318,8 @@ impl Default for Image {
             acls: Arc::default(),
             scram_credentials: Arc::default(),
             client_quotas: Arc::default(),
-            topics: BTreeMap::new(),
-            names: BTreeMap::new(),
+            has_had_scram_users: false,
+            topics: TopicIndex::default(),
         }
     }
 }
@@ -318,35 +327,35 @@ impl Default for Image {
 impl Image {
     /// Returns all topics, ordered by ID.
     pub fn topics(&self) -> impl ExactSizeIterator<Item = &Arc<TopicImage>> {
-        self.topics.values()
+        self.topics.by_id.values()
     }
 
     /// Returns all topics, ordered by name.
     pub fn topics_by_name(&self) -> impl ExactSizeIterator<Item = &Arc<TopicImage>> {
-        self.names.values().map(|id| self.topics.get(id).expect("each name belongs to a topic"))
+        self.topics.ids_by_name.values().map(|id| self.topics.by_id.get(id).expect("each name belongs to a topic"))
     }
 
     /// Looks up a topic by ID.
     #[must_use]
     pub fn topic(&self, id: &TopicId) -> Option<&Arc<TopicImage>> {
-        self.topics.get(id)
+        self.topics.by_id.get(id)
     }
 
     /// Looks up a topic by name.
     #[must_use]
     pub fn topic_named(&self, name: &str) -> Option<&Arc<TopicImage>> {
-        self.topics.get(self.names.get(name)?)
+        self.topics.by_id.get(self.topics.ids_by_name.get(name)?)
     }
 
     /// Looks up a partition by topic ID and index.
     #[must_use]
     pub fn partition(&self, key: &TopicIdPartition) -> Option<&PartitionImage> {
-        self.topics.get(&key.topic_id)?.partitions.get(key.partition.index())
+        self.topics.by_id.get(&key.topic_id)?.partitions.get(key.partition.index())
     }
 
     /// Returns the partitions of all topics, ordered by topic ID and index.
     pub fn partitions(&self) -> impl Iterator<Item = (TopicIdPartition, &PartitionImage)> {
-        self.topics.values().flat_map(|topic| topic.keys().zip(&topic.partitions))
+        self.topics.by_id.values().flat_map(|topic| topic.keys().zip(&topic.partitions))
     }
 
     /// Returns the broker's registration if `epoch` is its current broker epoch.
@@ -424,8 +433,8 @@ impl Image {
             }
             Event::TopicCreated(event) => self.insert_topic(Arc::clone(&event.topic)),
             Event::TopicDeleted(event) => {
-                self.topics.remove(&event.topic_id);
-                self.names.remove(&event.name);
+                self.topics.by_id.remove(&event.topic_id);
+                self.topics.ids_by_name.remove(&event.name);
             }
             Event::PartitionsAdded(event) => {
                 let topic = self.topic_mut(&event.topic_id);
@@ -460,6 +469,9 @@ impl Image {
                 self.features.insert(event.name.clone(), event.level);
             }
             Event::VotersChanged(event) => self.voters.clone_from(&event.voters),
+            Event::AclsChanged(event) => event.apply_to(Arc::make_mut(&mut self.acls)),
+            Event::ScramCredentialsChanged(event) => self.change_scram_credentials(&event.changes),
+            Event::ClientQuotasChanged(event) => self.change_client_quotas(&event.changes),
         }
     }
 
@@ -493,12 +505,12 @@ impl Image {
     }
 
     fn insert_topic(&mut self, topic: Arc<TopicImage>) {
-        self.names.insert(topic.name.clone(), topic.id);
-        self.topics.insert(topic.id, topic);
+        self.topics.ids_by_name.insert(topic.name.clone(), topic.id);
+        self.topics.by_id.insert(topic.id, topic);
     }
 
     fn topic_mut(&mut self, id: &TopicId) -> &mut TopicImage {
-        Arc::make_mut(self.topics.get_mut(id).expect("event should refer to an existing topic"))
+        Arc::make_mut(self.topics.by_id.get_mut(id).expect("event should refer to an existing topic"))
     }
 
     fn set_configs(&mut self, event: &ConfigsSet) {
@@ -512,8 +524,27 @@ impl Image {
         }
     }
 
+    fn change_scram_credentials(&mut self, changes: &[ScramChange]) {
+        self.has_had_scram_users = true;
+        let credentials = Arc::make_mut(&mut self.scram_credentials);
+        for change in changes {
+            change.apply_to(credentials);
+        }
+    }
+
+    fn change_client_quotas(&mut self, changes: &[QuotaChange]) {
+        let quotas = Arc::make_mut(&mut self.client_quotas);
+        for change in changes {
+            change.apply_to(quotas);
+        }
+    }
+
     fn encoding_version(&self) -> u16 {
-        if self.features.is_empty() { 1 } else { FORMAT_MAX }
+        match self.format_level() {
+            _ if self.features.is_empty() => 1,
+            FormatLevel::V1 | FormatLevel::V2 => 2,
+            FormatLevel::V3 => FORMAT_MAX,
+        }
     }
 
     /// Encodes the whole image.
@@ -859,7 +890,7 @@ impl Wire for Image {
         self.configs.put(out);
         self.metadata_partitions.put(out);
         self.next_producer_id.put(out);
-        self.topics.put(out);
+        self.topics.by_id.put(out);
         // An empty map is omitted, which keeps the encoding compatible with earlier releases.
         let is_version_2 = self.encoding_version() >= 2;
         if is_version_2 || !self.stream_floors.is_empty() {
@@ -871,6 +902,12 @@ impl Wire for Image {
             self.impairments.put(out);
             self.voters.put(out);
             self.restore.put(out);
+        }
+        if self.encoding_version() >= 3 {
+            self.acls.put(out);
+            self.scram_credentials.put(out);
+            self.client_quotas.put(out);
+            self.has_had_scram_users.put(out);
         }
     }
 
@@ -885,17 +922,8 @@ impl Wire for Image {
             configs: Wire::take(input)?,
             metadata_partitions: Wire::take(input)?,
             next_producer_id: Wire::take(input)?,
-            topics: Wire::take(input)?,
-            names: BTreeMap::new(),
-            stream_floors: BTreeMap::new(),
-            features: BTreeMap::new(),
-            stores: BTreeMap::new(),
-            impairments: BTreeMap::new(),
-            voters: BTreeMap::new(),
-            restore: None,
-            acls: Arc::default(),
-            scram_credentials: Arc::default(),
-            client_quotas: Arc::default(),
+            topics: TopicIndex { by_id: Wire::take(input)?, ids_by_name: BTreeMap::new() },
+            ..Self::default()
         };
         if !input.is_empty() {
             image.stream_floors = Wire::take(input)?;
@@ -907,8 +935,14 @@ impl Wire for Image {
             image.voters = Wire::take(input)?;
             image.restore = Wire::take(input)?;
         }
-        for (id, topic) in &image.topics {
-            if topic.id != *id || image.names.insert(topic.name.clone(), *id).is_some() {
+        if image.encoding_version() >= 3 {
+            image.acls = Wire::take(input)?;
+            image.scram_credentials = Wire::take(input)?;
+            image.client_quotas = Wire::take(input)?;
+            image.has_had_scram_users = Wire::take(input)?;
+        }
+        for (id, topic) in &image.topics.by_id {
+            if topic.id != *id || image.topics.ids_by_name.insert(topic.name.clone(), *id).is_some() {
                 return Err(malformed("topic identity"));
             }
         }

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use crate::wire::{wire_choice, wire_struct};
+
 /// The credentials of each user, by mechanism.
 pub type ScramCredentials = BTreeMap<String, BTreeMap<ScramMechanism, ScramCredential>>;
 
@@ -59,3 +61,32 @@ impl fmt::Debug for ScramCredential {
         f.debug_struct("ScramCredential").field("iterations", &self.iterations).finish_non_exhaustive()
     }
 }
+
+/// The new state of one credential.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ScramChange {
+    /// The name of the user.
+    pub user: String,
+    /// The mechanism of the credential.
+    pub mechanism: ScramMechanism,
+    /// The new credential. `None` deletes it.
+    pub credential: Option<ScramCredential>,
+}
+
+impl ScramChange {
+    /// Applies the change. A user without any credential is removed.
+    pub fn apply_to(&self, credentials: &mut ScramCredentials) {
+        let of_user = credentials.entry(self.user.clone()).or_default();
+        match &self.credential {
+            Some(credential) => of_user.insert(self.mechanism, credential.clone()),
+            None => of_user.remove(&self.mechanism),
+        };
+        if of_user.is_empty() {
+            credentials.remove(&self.user);
+        }
+    }
+}
+
+wire_choice!(ScramMechanism { Sha256 = 1, Sha512 = 2 });
+wire_struct!(ScramCredential { salt, stored_key, server_key, iterations });
+wire_struct!(ScramChange { user, mechanism, credential });

@@ -1,12 +1,12 @@
 //! The binary encoding of commands, events and images.
 //!
 //! Integers are big-endian. Strings and lists have a `u32` count prefix, an option has a one-byte tag (0 for none, 1
-//! for some), and a map is a list of pairs in key order. Equal values have identical encodings.
+//! for some), a set is a sorted list, and a map is a list of pairs in key order. Equal values have identical encodings.
 //!
 //! Decoding checks each count against the remaining bytes before it allocates, and requires valid UTF-8 and strictly
 //! ascending map keys. This module performs no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sakia_protocol::ids::{
@@ -131,6 +131,19 @@ wire_ids!(
     MetadataIndex: i64, Offset: i64
 );
 
+impl Wire for bool {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.push(u8::from(*self));
+    }
+    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
+        match u8::take(input)? {
+            0 => Ok(false),
+            1 => Ok(true),
+            _ => Err(malformed("boolean")),
+        }
+    }
+}
+
 impl Wire for Uuid {
     fn put(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(self.as_bytes());
@@ -218,6 +231,22 @@ impl<K: Wire + Ord, V: Wire> Wire for BTreeMap<K, V> {
             map.insert(key, value);
         }
         Ok(map)
+    }
+}
+
+impl<T: Wire + Ord> Wire for BTreeSet<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_count(self.len(), out);
+        for value in self {
+            value.put(out);
+        }
+    }
+    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
+        let values = Vec::<T>::take(input)?;
+        if !values.is_sorted_by(|first, second| first < second) {
+            return Err(malformed("set order"));
+        }
+        Ok(values.into_iter().collect())
     }
 }
 
@@ -333,5 +362,6 @@ mod tests {
         assert_eq!(take_exact::<u16>(&[0, 1, 2]), Err(malformed("trailing bytes")));
         let bytes = [0, 0, 0, 2, 2, 9, 1, 9];
         assert_eq!(take_exact::<BTreeMap<u8, u8>>(&bytes), Err(malformed("map order")));
+        assert_eq!(take_exact::<BTreeSet<u8>>(&[0, 0, 0, 2, 7, 7]), Err(malformed("set order")));
     }
 }

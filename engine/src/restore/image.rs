@@ -1,8 +1,8 @@
 //! Builds the metadata image of the restored cluster from that of the backup. This module performs no I/O.
 //!
-//! The image keeps the cluster ID, the topics and the configs. It has no registered brokers, no leaders and no
-//! incarnation, which the first active controller chooses. Leader epochs, producer IDs and broker epochs skip beyond
-//! any that the lost cluster may have issued (R13).
+//! The image keeps the cluster ID, the topics, the configs, the ACLs, the SCRAM users and the quotas. It has no
+//! registered brokers, no leaders and no incarnation, which the first active controller chooses. Leader epochs,
+//! producer IDs and broker epochs skip beyond any that the lost cluster may have issued (R13).
 
 use std::sync::Arc;
 
@@ -45,6 +45,10 @@ impl ImageBuilder {
         image.cluster_id.clone_from(&backup.cluster_id);
         image.controller_epoch = backup.controller_epoch;
         image.configs.clone_from(&backup.configs);
+        image.acls.clone_from(&backup.acls);
+        image.scram_credentials.clone_from(&backup.scram_credentials);
+        image.has_had_scram_users = backup.has_had_scram_users;
+        image.client_quotas.clone_from(&backup.client_quotas);
         image.next_producer_id = backup.next_producer_id + PRODUCER_ID_BLOCK * i64::from(LOST_EPOCHS_MAX);
         // A broker with a mistyped URL must not claim another location.
         image.stores.clone_from(&backup.stores);

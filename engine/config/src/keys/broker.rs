@@ -139,12 +139,12 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
     key(
         "initial.sakia.version",
         int(FORMAT_LEVELS.min as i64, FORMAT_LEVELS.max as i64),
-        "2",
+        "3",
         Effect::Set(|config, value| {
             config.quorum.initial_format_level =
                 FormatLevel::from_number(value.integer()).expect("the range is checked");
         }),
-        "The level of the feature `sakia.version` at which controllers create a new cluster. At level 1, the previous \
+        "The level of the feature `sakia.version` at which controllers create a new cluster. At level 2, the previous \
          release can run the cluster too. Set the same value on all controllers. An existing cluster ignores it.",
     )
     .on_controllers(),

@@ -10,6 +10,7 @@ mod configs;
 mod features;
 mod partitions;
 pub(crate) mod reassignments;
+mod security;
 mod store_failures;
 mod topics;
 mod wal_epochs;
@@ -95,6 +96,11 @@ fn evaluate(image: &Image, index: MetadataIndex, command: &Command) -> Result<De
         Command::UpdateFeatures(command) => features::update(image, command).map(Into::into),
         Command::SetConfigs(command) => configs::set(image, command).map(Into::into),
         Command::AllocateProducerIds(command) => allocate_producer_ids(image, command).map(Into::into),
+        Command::AlterAcls(command) => security::alter_acls(image, command).map(Into::into),
+        Command::AlterScramCredentials(command) => security::alter_scram(image, &command.changes).map(Into::into),
+        Command::CreateInitialScramUsers(_) if image.has_had_scram_users => Ok(Decision::default()),
+        Command::CreateInitialScramUsers(command) => security::alter_scram(image, &command.changes).map(Into::into),
+        Command::AlterClientQuotas(command) => security::alter_quotas(image, &command.changes).map(Into::into),
     }
 }
 

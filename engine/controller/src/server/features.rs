@@ -179,7 +179,7 @@ fn invalid_update(name: &str, level: i16, reason: &str) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use FormatLevel::{V1, V2};
+    use FormatLevel::{V1, V2, V3};
 
     use super::*;
 
@@ -197,10 +197,13 @@ mod tests {
     fn format_level_only_rises() {
         assert_eq!(target(V1, UPGRADE, &[(FORMAT_FEATURE, 2)]), Some(V2));
         assert_eq!(target(V2, UPGRADE, &[(FORMAT_FEATURE, 2)]), Some(V2));
+        assert_eq!(target(V1, UPGRADE, &[(FORMAT_FEATURE, 3)]), Some(V3));
+        assert_eq!(target(V2, UPGRADE, &[(FORMAT_FEATURE, 3)]), Some(V3));
+        assert_eq!(target(V3, UNSAFE_DOWNGRADE, &[(FORMAT_FEATURE, 2)]), None);
         assert_eq!(target(V1, SAFE_DOWNGRADE, &[(FORMAT_FEATURE, 2)]), None);
         assert_eq!(target(V1, 0, &[(FORMAT_FEATURE, 2)]), None);
         for upgrade_type in [UPGRADE, SAFE_DOWNGRADE, UNSAFE_DOWNGRADE] {
-            for level in [-1, 0, 1, 3] {
+            for level in [-1, 0, 1, 4] {
                 assert_eq!(target(V2, upgrade_type, &[(FORMAT_FEATURE, level)]), None, "{upgrade_type} to {level}");
             }
         }
@@ -209,8 +212,8 @@ mod tests {
     #[test]
     fn release_upgrade_finalizes_the_latest_level() {
         let release = |metadata| [(METADATA_FEATURE, metadata), (KRAFT_FEATURE, 1), ("share.version", 1)];
-        assert_eq!(target(V1, UPGRADE, &release(30)), Some(V2));
-        assert_eq!(target(V2, UPGRADE, &release(30)), Some(V2));
+        assert_eq!(target(V1, UPGRADE, &release(30)), Some(V3));
+        assert_eq!(target(V2, UPGRADE, &release(30)), Some(V3));
         assert_eq!(target(V1, UPGRADE, &release(29)), None);
     }
 
