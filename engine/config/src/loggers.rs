@@ -17,6 +17,7 @@ const LEVELS: [&str; 6] = ["DEBUG", "ERROR", "FATAL", "INFO", "TRACE", "WARN"];
 
 /// The loggers that are always listed. Kafka's tools alter only listed loggers, but any module below these has one too.
 const MODULES: &[&str] = &[
+    "audit",
     "aws_config",
     "aws_sdk_s3",
     "aws_smithy_runtime",

@@ -8,6 +8,7 @@
 //! This crate understands frames and request headers. It knows nothing about partitions or replication.
 
 pub mod acceptor;
+pub mod access_control;
 mod close_log;
 pub mod connection;
 pub mod metrics;

@@ -4,6 +4,7 @@
 //!
 //! This crate performs no I/O and reads no clock. Its callers pass in the contents of files, the time and randomness.
 
+pub mod authorizer;
 pub mod config;
 mod principal;
 mod secret;
