@@ -1,0 +1,78 @@
+//! The signing keys of a JSON Web Key Set (RFC 7517).
+
+use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyAlgorithm, KeyOperations, PublicKeyUse};
+use jsonwebtoken::{Algorithm, DecodingKey};
+use serde_json::Value;
+
+use super::JwtError;
+
+/// The reason that a document is not a usable key set.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum KeySetError {
+    /// The document has the wrong shape.
+    #[error("the document is not a JSON object with a 'keys' array")]
+    Malformed,
+    /// No key can verify a supported signature.
+    #[error("the document has no RSA, P-256, P-384 or Ed25519 signing key")]
+    NoSigningKey,
+}
+
+/// The public keys that may sign tokens. The default is empty and rejects every token.
+#[derive(Default, Debug)]
+pub struct KeySet(Vec<SigningKey>);
+
+#[derive(Debug)]
+struct SigningKey {
+    id: Option<String>,
+    /// The only algorithm that the key may be used with, if the key set names one.
+    algorithm: Option<KeyAlgorithm>,
+    key: DecodingKey,
+}
+
+impl KeySet {
+    /// Parses a JWKS document. Keys of other types or for other purposes are skipped, as RFC 7517 requires.
+    ///
+    /// # Errors
+    /// Fails if the document is malformed or no key remains.
+    pub fn parse(document: &[u8]) -> Result<Self, KeySetError> {
+        let document: Value = serde_json::from_slice(document).map_err(|_| KeySetError::Malformed)?;
+        let entries = document.get("keys").and_then(Value::as_array).ok_or(KeySetError::Malformed)?;
+        let keys: Vec<SigningKey> = entries.iter().filter_map(SigningKey::parse).collect();
+        if keys.is_empty() { Err(KeySetError::NoSigningKey) } else { Ok(Self(keys)) }
+    }
+
+    /// Selects one key, so that a token never costs more than one signature verification.
+    pub(super) fn select(&self, id: Option<&str>, algorithm: Algorithm) -> Result<&DecodingKey, JwtError> {
+        let mut suitable = self.0.iter().filter(|candidate| {
+            candidate.key.family() == algorithm.family()
+                && candidate.algorithm.is_none_or(|only| only == KeyAlgorithm::from(algorithm))
+        });
+        let selected = match id {
+            Some(id) => {
+                suitable.find(|key| key.id.as_deref() == Some(id)).ok_or_else(|| JwtError::UnknownKey(id.into()))
+            }
+            None => suitable.next().filter(|_| suitable.next().is_none()).ok_or(JwtError::MissingKeyId),
+        };
+        selected.map(|selected| &selected.key)
+    }
+}
+
+impl SigningKey {
+    fn parse(entry: &Value) -> Option<Self> {
+        let jwk: Jwk = serde_json::from_value(entry.clone()).ok()?;
+        let is_supported = match &jwk.algorithm {
+            AlgorithmParameters::RSA(_) => true,
+            AlgorithmParameters::EllipticCurve(key) => matches!(key.curve, EllipticCurve::P256 | EllipticCurve::P384),
+            AlgorithmParameters::OctetKeyPair(key) => key.curve == EllipticCurve::Ed25519,
+            _ => false,
+        };
+        let is_for_signatures = jwk
+            .common
+            .public_key_use
+            .as_ref()
+            .is_none_or(|usage| *usage == PublicKeyUse::Signature)
+            && jwk.common.key_operations.as_ref().is_none_or(|operations| operations.contains(&KeyOperations::Verify));
+        let key = DecodingKey::from_jwk(&jwk).ok().filter(|_| is_supported && is_for_signatures)?;
+        Some(Self { id: jwk.common.key_id, algorithm: jwk.common.key_algorithm, key })
+    }
+}
