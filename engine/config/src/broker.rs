@@ -11,8 +11,8 @@ use crate::keys::Effect;
 use crate::values::{invalid, missing};
 use crate::{
     BROKER_KEYS, CleanerConfig, ConfigError, ConfigKey, ConfigValues, ConfigWarning, ConsumerGroupConfig,
-    DynamicValues, HostResources, Listener, MemoryConfig, QuorumConfig, ShardCpus, TieredStorageConfig, TopicConfig,
-    WalConfig, consumer_group, tiered, wal,
+    DynamicValues, HostResources, Listener, MemoryConfig, QuorumConfig, RawProperties, ShardCpus, TieredStorageConfig,
+    TopicConfig, WalConfig, consumer_group, security, tiered, wal,
 };
 
 /// A value of `process.roles`.
@@ -193,7 +193,7 @@ pub struct BrokerConfig {
     /// The config of a topic that has no overrides.
     pub topic_defaults: TopicConfig,
     /// The raw values of the keys that were set.
-    pub properties: BTreeMap<String, String>,
+    pub properties: RawProperties,
     /// The dynamic values that override `properties`.
     pub dynamic: DynamicValues,
 }
@@ -222,7 +222,8 @@ impl BrokerConfig {
 
     /// Applies all keys and checks the constraints between them. The config is incomplete if there are errors.
     pub(crate) fn build(values: &ConfigValues, host: HostResources) -> (Self, Vec<ConfigError>) {
-        let (config, mut errors) = Self::from_keys(BROKER_KEYS.iter(), values, host);
+        let (mut config, mut errors) = Self::from_keys(BROKER_KEYS.iter(), values, host);
+        errors.extend(security::parse(&mut config, values));
         let constraints = [
             wal::validate(&config.wal),
             tiered::validate(&config),
@@ -293,7 +294,7 @@ impl BrokerConfig {
             wal: WalConfig::default(),
             tiered_storage: TieredStorageConfig::default(),
             topic_defaults: TopicConfig::default(),
-            properties: values.properties().clone(),
+            properties: RawProperties::new(values.properties().clone()),
             dynamic: DynamicValues::default(),
         };
         let mut errors = Vec::new();
@@ -304,6 +305,7 @@ impl BrokerConfig {
                 Effect::Parse(parse) => errors.extend(parse(&mut config, values).err()),
                 Effect::TopicDefault => config.topic_defaults.apply_default(key, value),
                 Effect::ParsedWith(_)
+                | Effect::Security
                 | Effect::Synonym { .. }
                 | Effect::Topic { .. }
                 | Effect::Group { .. }

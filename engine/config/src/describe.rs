@@ -4,13 +4,16 @@
 //! of precedence. The first synonym determines the source of the entry.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use sakia_metadata::image::Configs;
 
 use crate::dynamic::find_broker_key;
 use crate::keys::{Effect, MIN_INSYNC_REPLICAS, UpdateMode};
-use crate::unsupported::UNSUPPORTED_BROKER_KEYS;
-use crate::{BROKER_KEYS, BrokerConfig, ConfigKey, ConfigType, GROUP_KEYS, TOPIC_KEYS, TopicConfig, find_key};
+use crate::{
+    BROKER_KEYS, BrokerConfig, ConfigKey, ConfigType, GROUP_KEYS, TOPIC_KEYS, TopicConfig, find_key, find_scoped_key,
+    is_sensitive,
+};
 
 /// The keys whose type in Kafka does not follow from their declaration in Sakia.
 const TYPE_EXCEPTIONS: &[(&str, ValueType)] = &[
@@ -20,8 +23,8 @@ const TYPE_EXCEPTIONS: &[(&str, ValueType)] = &[
     ("transaction.state.log.replication.factor", ValueType::Short),
 ];
 
-/// The unsupported broker keys that tools read to learn how the cluster behaves. Each has only one valid value.
-const FIXED_BROKER_KEYS: &[(&str, ValueType)] = &[("authorizer.class.name", ValueType::String)];
+/// The security keys whose default in Kafka is empty and not null.
+const EMPTY_DEFAULTS: &[&str] = &["authorizer.class.name", "sasl.oauthbearer.expected.audience", "ssl.cipher.suites"];
 
 /// The kinds of resources that have configs in Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -115,6 +118,10 @@ pub enum ValueType {
     Double,
     /// A comma-separated list.
     List,
+    /// The name of a Java class.
+    Class,
+    /// A secret.
+    Password,
 }
 
 impl ValueType {
@@ -126,7 +133,11 @@ impl ValueType {
         }
         match key.config_type {
             ConfigType::Boolean => Self::Boolean,
-            ConfigType::String | ConfigType::OneOf(_) | ConfigType::IntegerOrAuto { .. } => Self::String,
+            ConfigType::Class => Self::Class,
+            ConfigType::Password => Self::Password,
+            ConfigType::String | ConfigType::Url | ConfigType::OneOf(_) | ConfigType::IntegerOrAuto { .. } => {
+                Self::String
+            }
             ConfigType::Integer { max, .. } | ConfigType::Milliseconds { max, .. } | ConfigType::Bytes { max, .. } => {
                 if i32::try_from(max).is_ok() {
                     Self::Int
@@ -151,6 +162,8 @@ impl ValueType {
             Self::Long => 5,
             Self::Double => 6,
             Self::List => 7,
+            Self::Class => 8,
+            Self::Password => 9,
         }
     }
 
@@ -162,11 +175,11 @@ impl ValueType {
             Self::Int | Self::Short | Self::Long => value.parse().ok().map(|number: i64| number.to_string()),
             Self::Double => value.parse().ok().map(format_double),
             Self::List => {
-                let mut seen = std::collections::BTreeSet::new();
+                let mut seen = BTreeSet::new();
                 let items: Vec<&str> = value.split(',').map(str::trim).filter(|item| seen.insert(*item)).collect();
                 Some(items.join(","))
             }
-            Self::String | Self::Unknown => None,
+            Self::String | Self::Class | Self::Password | Self::Unknown => None,
         };
         normalized.unwrap_or_else(|| value.to_owned())
     }
@@ -309,17 +322,10 @@ impl<'a> ConfigDescriber<'a> {
         let is_listed =
             |key: &&ConfigKey| !matches!(key.effect, Effect::DynamicOnly) || self.config.value(key.name).is_some();
         let supported = BROKER_KEYS.iter().filter(is_listed).map(|key| self.broker_entry(key.name));
-        let node = self.config.dynamic.node.keys();
-        let dynamic = node.chain(self.cluster_defaults.keys().filter(|it| !self.config.dynamic.node.contains_key(*it)));
-        let others = dynamic.filter(|name| find_key(BROKER_KEYS, name).is_none()).map(|name| self.broker_entry(name));
-        let fixed = FIXED_BROKER_KEYS.iter().filter_map(|&(name, value_type)| {
-            let (value, documentation) = UNSUPPORTED_BROKER_KEYS.fixed_value(name)?;
-            let (value, source) = (Some(value.to_owned()), ConfigSource::Default);
-            let synonyms = vec![ConfigSynonym { name: name.into(), value: value.clone(), source }];
-            let entry = ConfigEntry::undeclared(name.into(), source);
-            Some(ConfigEntry { value, value_type, synonyms, documentation, is_read_only: true, ..entry })
-        });
-        supported.chain(others).chain(fixed).collect()
+        let prefixed = self.config.properties.keys().filter(|name| find_scoped_key(name).is_some());
+        let dynamic = self.config.dynamic.node.keys().chain(self.cluster_defaults.keys());
+        let others: BTreeSet<_> = prefixed.chain(dynamic).filter(|it| find_key(BROKER_KEYS, it).is_none()).collect();
+        supported.chain(others.into_iter().map(|name| self.broker_entry(name))).collect()
     }
 
     /// Describes the dynamic defaults of all brokers. As in Kafka, the values are not normalized.
@@ -336,15 +342,23 @@ impl<'a> ConfigDescriber<'a> {
     /// Builds the entry of a broker key. As in Kafka, the value of an unknown key is treated as a secret.
     fn broker_entry(&self, name: &str) -> ConfigEntry {
         let mut synonyms = self.broker_synonyms(name);
-        if let Some(key) = find_broker_key(name) {
-            let value = synonyms.first().and_then(|synonym| synonym.value.clone());
-            let is_read_only = key.update_mode == UpdateMode::ReadOnly;
-            return ConfigEntry { is_read_only, ..ConfigEntry::new(key, value.as_deref(), synonyms) };
+        let is_secret = |synonym: &ConfigSynonym| {
+            let is_static = synonym.source == ConfigSource::StaticBroker;
+            is_sensitive(name, synonym.value.as_deref().unwrap_or_default())
+                || (is_static && self.config.properties.has_provided_text(&synonym.name))
+        };
+        let is_sensitive = is_sensitive(name, "") || synonyms.iter().any(is_secret);
+        if is_sensitive {
+            synonyms.iter_mut().for_each(|synonym| synonym.value = None);
         }
-        synonyms.iter_mut().for_each(|synonym| synonym.value = None);
-        let source = synonyms.first().map_or(ConfigSource::Default, |synonym| synonym.source);
-        let entry = ConfigEntry::undeclared(name.to_owned().into(), source);
-        ConfigEntry { synonyms, is_read_only: true, is_sensitive: true, ..entry }
+        let Some(key) = find_broker_key(name) else {
+            let source = synonyms.first().map_or(ConfigSource::Default, |synonym| synonym.source);
+            let entry = ConfigEntry::undeclared(name.to_owned().into(), source);
+            return ConfigEntry { synonyms, is_read_only: true, is_sensitive, ..entry };
+        };
+        let value = synonyms.first().and_then(|synonym| synonym.value.clone());
+        let (name, is_read_only) = (name.to_owned().into(), key.update_mode == UpdateMode::ReadOnly);
+        ConfigEntry { name, is_read_only, is_sensitive, ..ConfigEntry::new(key, value.as_deref(), synonyms) }
     }
 
     /// Builds the entry of a topic or group key. `override_source` is set if `value` is the resource's own.
@@ -368,14 +382,15 @@ impl<'a> ConfigDescriber<'a> {
     fn broker_synonyms(&self, name: &str) -> Vec<ConfigSynonym> {
         let keys = keys_for_setting(name);
         let mut names: Vec<Cow<'static, str>> = keys.iter().map(|key| key.name.into()).collect();
-        if names.is_empty() {
-            names.push(name.to_owned().into());
+        // The name is unknown or has a prefix.
+        if !names.iter().any(|known| known == name) {
+            names.insert(0, name.to_owned().into());
         }
         let mut synonyms = Vec::new();
         for (source, values) in [
             (ConfigSource::DynamicBroker, &self.config.dynamic.node),
             (ConfigSource::DynamicDefault, &self.cluster_defaults),
-            (ConfigSource::StaticBroker, &self.config.properties),
+            (ConfigSource::StaticBroker, &*self.config.properties),
         ] {
             let set = names.iter().filter(|name| values.contains_key(name.as_ref()));
             synonyms.extend(set.map(|name| ConfigSynonym {
@@ -387,7 +402,9 @@ impl<'a> ConfigDescriber<'a> {
         // Only the dynamic lists and strings have an empty default in Kafka. For other keys it stands for none.
         let has_default = |key: &&ConfigKey| {
             let is_text = matches!(key.config_type, ConfigType::List | ConfigType::String);
-            !key.default.is_empty() || (is_text && key.update_mode != UpdateMode::ReadOnly)
+            !key.default.is_empty()
+                || (is_text && key.update_mode != UpdateMode::ReadOnly && !matches!(key.effect, Effect::Security))
+                || EMPTY_DEFAULTS.contains(&key.name)
         };
         synonyms.extend(keys.into_iter().filter(has_default).map(|key| ConfigSynonym {
             name: key.name.into(),

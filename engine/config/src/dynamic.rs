@@ -7,6 +7,7 @@
 //! other keys is therefore skipped on that node, which uses the next source instead.
 
 use std::cell::{Ref, RefCell};
+use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -15,12 +16,13 @@ use sakia_metadata::image::{ConfigResource, Configs};
 use sakia_protocol::ids::BrokerId;
 use thiserror::Error;
 
-use crate::keys::{Effect, UpdateMode};
+use crate::keys::{Effect, LISTENER_PREFIX, UpdateMode};
+use crate::secrets::redact;
 use crate::unsupported::{UNSUPPORTED_BROKER_KEYS, Verdict};
 use crate::values::{closest_name, invalid, validate_value};
 use crate::{
-    BROKER_KEYS, BrokerConfig, CORDONED_LOG_DIRS, ConfigError, ConfigKey, TOPIC_KEYS, UNCLEAN_ELECTION, consumer_group,
-    find_key, keys, wal,
+    BROKER_KEYS, BrokerConfig, CORDONED_LOG_DIRS, ConfigError, ConfigKey, ConfigValues, TOPIC_KEYS, UNCLEAN_ELECTION,
+    consumer_group, find_key, find_scoped_key, is_security_key, keys, security, wal,
 };
 
 /// The name under which the metadata log stores an operator's cluster default for [`UNCLEAN_ELECTION`].
@@ -28,9 +30,6 @@ use crate::{
 /// The entry with the key's own name holds the value that elections use. The active controller derives it from all of
 /// its sources, because every voter must compute the same election from the log alone.
 const STORED_UNCLEAN_ELECTION: &str = "dynamic.unclean.leader.election.enable";
-
-/// The prefix of Kafka's keys that apply to one listener.
-const LISTENER_PREFIX: &str = "listener.name.";
 
 /// The reason that a dynamic broker config is rejected or skipped.
 #[derive(Debug, Error, PartialEq, Eq)]
@@ -41,6 +40,9 @@ pub enum DynamicConfigError {
     /// The key has no cluster default.
     #[error("Cannot update these configs at default cluster level, broker id must be specified: [{0}]")]
     PerBroker(String),
+    /// The key can be changed only for one listener.
+    #[error("These security configs can be dynamically updated only per-listener using the listener prefix: [{0}]")]
+    PerListener(String),
     /// The key is unsupported, or its value is invalid.
     #[error(transparent)]
     Invalid(#[from] ConfigError),
@@ -99,13 +101,18 @@ impl DynamicScope {
             (Some(key), _) if key.update_mode == UpdateMode::PerBroker && self == Self::Cluster => {
                 Err(DynamicConfigError::PerBroker(name.to_owned()))
             }
+            (Some(_), _) if is_security_key(name) && !name.starts_with(LISTENER_PREFIX) => {
+                Err(DynamicConfigError::PerListener(name.to_owned()))
+            }
             (_, Some(Verdict::Rejected(reason))) => unsupported(reason),
             (Some(key), _) => Ok(validate_value(key, value).map(drop)?),
             (None, Some(Verdict::Ignored(reason))) if name.starts_with("ssl.") || name.starts_with("sasl.") => {
                 unsupported(reason)
             }
             (None, Some(_)) => Err(DynamicConfigError::ReadOnly(name.to_owned())),
-            (None, None) if name.starts_with(LISTENER_PREFIX) => unsupported("Listeners cannot be reconfigured."),
+            (None, None) if name.starts_with(LISTENER_PREFIX) => {
+                unsupported("It cannot be changed for a running listener.")
+            }
             (None, None) if ["", STORED_UNCLEAN_ELECTION].contains(&name) => unsupported("The name is reserved."),
             (None, None) => match intended_name(name) {
                 "" => Ok(()),
@@ -122,7 +129,7 @@ fn intended_name(name: &str) -> &'static str {
 
 /// Looks up a supported broker key, or an unsupported one that may be set dynamically.
 pub(crate) fn find_broker_key(name: &str) -> Option<&'static ConfigKey> {
-    find_key(BROKER_KEYS, name).or_else(|| find_key(keys::INERT_DYNAMIC_KEYS, name))
+    find_scoped_key(name).or_else(|| find_key(keys::INERT_DYNAMIC_KEYS, name))
 }
 
 /// Returns the default of a broker key whose value is a list, from which APPEND and SUBTRACT start.
@@ -132,12 +139,19 @@ pub fn broker_list_default(name: &str) -> Option<&'static str> {
 }
 
 /// The dynamic values that concern one node.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Default)]
 pub struct DynamicValues {
     /// The cluster defaults.
     pub cluster: Configs,
     /// The node's own values.
     pub node: Configs,
+}
+
+impl fmt::Debug for DynamicValues {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (cluster, node) = (redact(&self.cluster), redact(&self.node));
+        f.debug_struct("DynamicValues").field("cluster", &cluster).field("node", &node).finish()
+    }
 }
 
 impl DynamicValues {
@@ -280,6 +294,7 @@ fn apply(at_startup: &BrokerConfig, values: DynamicValues) -> Result<BrokerConfi
         }
     }
     config.dynamic = values;
+    apply_security(&mut config)?;
     wal::set_price_source(&mut config);
     wal::validate_upload_interval(&config.wal)?;
     config.topic_defaults.compaction.validate("log.cleaner.")?;
@@ -287,6 +302,19 @@ fn apply(at_startup: &BrokerConfig, values: DynamicValues) -> Result<BrokerConfi
     consumer_group::validate(&config.groups.consumer)?;
     validate_cordoned_dirs(&config)?;
     Ok(config)
+}
+
+/// Reads the security keys again if the node has dynamic keystores or truststores.
+fn apply_security(config: &mut BrokerConfig) -> Result<(), ConfigError> {
+    let mut stores = config.dynamic.node.clone();
+    stores.retain(|name, _| is_security_key(name));
+    if stores.is_empty() {
+        return Ok(());
+    }
+    let mut properties = Configs::clone(&config.properties);
+    properties.append(&mut stores);
+    let (values, _) = ConfigValues::validate(&properties)?;
+    security::parse(config, &values).into_iter().next().map_or(Ok(()), Err)
 }
 
 /// Checks `cordoned.log.dirs`. An entry must not be repeated, because the controller compares the number of entries with

@@ -11,6 +11,7 @@
 //! same for a group. `cpu` assigns the broker's threads to the CPUs of a machine.
 //!
 //! `dynamic` applies the values that operators have stored in the metadata log, and `loggers` holds the log levels.
+//! `security` passes the keys of TLS, SASL and ACLs to `sakia_security`, and `secrets` decides which values are hidden.
 //!
 //! To add a key, declare it, add its field to the config struct and run `cargo xtask docs`. The tests in `keys` fail if
 //! a key does not change the typed config, or if no production code reads a field.
@@ -31,6 +32,8 @@ mod listeners;
 mod loggers;
 mod memory;
 mod reference;
+mod secrets;
+mod security;
 mod size;
 mod startup;
 mod throttled_replicas;
@@ -53,12 +56,15 @@ pub use dynamic::{
 pub use host::HostResources;
 pub use keys::{
     BROKER_KEYS, CORDONED_LOG_DIRS, ConfigKey, ConfigType, GROUP_KEYS, MIN_INSYNC_REPLICAS, TOPIC_KEYS,
-    UNCLEAN_ELECTION, find_key,
+    UNCLEAN_ELECTION, find_key, find_scoped_key,
 };
 pub use listeners::Listener;
 pub use loggers::{LoggerError, Loggers};
 pub use memory::MemoryConfig;
 pub use reference::reference_markdown;
+pub use sakia_security::config::JAAS_FILE_KEY;
+pub use secrets::{RawProperties, is_sensitive};
+pub use security::is_security_key;
 pub use startup::{ConfigProblem, Severity, check_config, check_keys};
 pub use throttled_replicas::ThrottledReplicas;
 pub use tiered::{CONCURRENT_COPIES_MAX, QuotaConfig, TieredStorageConfig};

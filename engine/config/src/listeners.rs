@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use sakia_security::config::{NodeListeners, SecurityProtocol};
+
 use crate::values::{invalid, missing};
 use crate::{BrokerConfig, ConfigError, ConfigValues, ProcessRole};
 
@@ -16,9 +18,6 @@ const CONTROLLER_NAMES: &str = "controller.listener.names";
 const PROTOCOL_MAP: &str = "listener.security.protocol.map";
 const INTER_BROKER_NAME: &str = "inter.broker.listener.name";
 const INTER_BROKER_PROTOCOL: &str = "security.inter.broker.protocol";
-
-const PLAINTEXT: &str = "PLAINTEXT";
-const PROTOCOLS: [&str; 4] = [PLAINTEXT, "SSL", "SASL_PLAINTEXT", "SASL_SSL"];
 
 /// A named network endpoint.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -103,15 +102,27 @@ fn inter_broker_listener(values: &ConfigValues) -> (&'static str, String) {
 ///
 /// Without `listener.security.protocol.map`, each protocol is also a listener name, and the other controller listeners
 /// are plaintext.
-fn protocols(values: &ConfigValues) -> Result<BTreeMap<String, &'static str>, ConfigError> {
+pub(crate) fn protocols(values: &ConfigValues) -> Result<BTreeMap<String, SecurityProtocol>, ConfigError> {
     if !values.is_set(PROTOCOL_MAP) {
-        let controllers = controller_names(values).into_iter().map(|name| (name, PLAINTEXT));
-        return Ok(controllers.chain(PROTOCOLS.map(|protocol| (protocol.to_owned(), protocol))).collect());
+        let controllers = controller_names(values).into_iter().map(|name| (name, SecurityProtocol::Plaintext));
+        let named = SecurityProtocol::ALL.map(|protocol| (protocol.name().to_owned(), protocol));
+        let protocols: BTreeMap<_, _> = controllers.chain(named).collect();
+        // As in Kafka, a node with a secured listener does not assume that its controller listener is plaintext.
+        let bound = parse_list(values, LISTENERS).unwrap_or_default().into_iter().map(|listener| listener.name);
+        let is_secured = |name: String| protocols.get(&name).is_some_and(|it| *it != SecurityProtocol::Plaintext);
+        let is_assumed = |name: &String| SecurityProtocol::from_name(name).is_none();
+        if controller_names(values).iter().any(is_assumed) && bound.chain(controller_names(values)).any(is_secured) {
+            return Err(missing(
+                PROTOCOL_MAP,
+                "a listener uses TLS or SASL, so the controller listener needs a protocol",
+            ));
+        }
+        return Ok(protocols);
     }
     let mut protocols = BTreeMap::new();
     for entry in values.list(PROTOCOL_MAP) {
         let (name, protocol) = entry.rsplit_once(':').unwrap_or((entry, ""));
-        let Some(protocol) = PROTOCOLS.into_iter().find(|known| known.eq_ignore_ascii_case(protocol.trim())) else {
+        let Some(protocol) = SecurityProtocol::from_name(protocol.trim()) else {
             let expected = "must be NAME:PROTOCOL with PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL";
             return Err(invalid(PROTOCOL_MAP, entry, expected));
         };
@@ -122,29 +133,23 @@ fn protocols(values: &ConfigValues) -> Result<BTreeMap<String, &'static str>, Co
     Ok(protocols)
 }
 
-/// Requires that every listener on which this process accepts or opens connections is mapped to `PLAINTEXT`, because it
-/// would be served without TLS and SASL. The map may have other protocols for listeners that are not in use.
-pub(crate) fn require_plaintext(_: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
+/// Returns the listeners on which this process accepts or opens connections, with their protocols.
+pub(crate) fn in_use(config: &BrokerConfig, values: &ConfigValues) -> Result<NodeListeners, ConfigError> {
     let protocols = protocols(values)?;
-    // `parse_listeners` reports a malformed list, and requires the inter-broker listener to be in it.
-    let bound = parse_list(values, LISTENERS).unwrap_or_default();
-    let bound = bound.into_iter().map(|listener| (LISTENERS, listener.name));
-    let mut secured = BTreeMap::new();
-    for (key, name) in bound.chain(controller_names(values).into_iter().map(|name| (CONTROLLER_NAMES, name))) {
-        match protocols.get(&name) {
-            Some(&PLAINTEXT) => {}
-            Some(protocol) => drop(secured.entry(format!("{name} requires {protocol}")).or_insert(key)),
-            None => {
-                let expected = format!("listener {name} has no protocol; add `{name}:PLAINTEXT` to {PROTOCOL_MAP}");
-                return Err(invalid(key, values.text(key), &expected));
-            }
+    let look_up = |key: &str, name: String| match protocols.get(&name) {
+        Some(protocol) => Ok((name, *protocol)),
+        None => {
+            let expected = format!("listener {name} has no protocol; add `{name}:<protocol>` to {PROTOCOL_MAP}");
+            Err(invalid(key, values.text(key), &expected))
         }
-    }
-    let Some(&key) = secured.values().next() else { return Ok(()) };
-    let key = if values.is_set(PROTOCOL_MAP) { PROTOCOL_MAP } else { key };
-    let listeners = secured.into_keys().collect::<Vec<_>>().join(" and listener ");
-    let expected = format!("listener {listeners}, but only PLAINTEXT is supported (no TLS or SASL)");
-    Err(invalid(key, values.text(key), &expected))
+    };
+    // `parse_listeners` reports a malformed list, and requires the inter-broker listener to be in it.
+    let bound = parse_list(values, LISTENERS).unwrap_or_default().into_iter();
+    let bound: BTreeMap<_, _> = bound.map(|listener| look_up(LISTENERS, listener.name)).collect::<Result<_, _>>()?;
+    let controllers = controller_names(values).into_iter().map(|name| look_up(CONTROLLER_NAMES, name));
+    let controller = controllers.collect::<Result<Vec<_>, _>>()?.into_iter().next();
+    let inter_broker = bound.get_key_value(&config.inter_broker_listener).map(|(name, it)| (name.clone(), *it));
+    Ok(NodeListeners { bound, inter_broker, controller })
 }
 
 /// Sets the bound and the advertised listeners of both roles, and the inter-broker listener.
@@ -370,19 +375,15 @@ mod tests {
     }
 
     #[test]
-    fn listener_that_requires_tls_or_sasl_is_rejected_for_both_roles() {
+    fn malformed_or_missing_protocol_is_rejected_for_both_roles() {
         let cases: &[&[(&str, &str)]] = &[
-            &[(PROTOCOL_MAP, "PLAINTEXT:SASL_SSL,CONTROLLER:SASL_SSL")],
-            &[(PROTOCOL_MAP, "PLAINTEXT:PLAINTEXT, controller : ssl")],
             &[(PROTOCOL_MAP, "PLAINTEXT:PLAINTEXT,CONTROLLER:SSL,CONTROLLER:PLAINTEXT")],
             &[(PROTOCOL_MAP, "CONTROLLER:TLS")],
             &[(PROTOCOL_MAP, "CONTROLLER")],
-            &[(LISTENERS, "SSL://127.0.0.1:9093"), (CONTROLLER_NAMES, "SSL")],
-            &[(CONTROLLER_NAMES, "CONTROLLER,SASL_SSL")],
         ];
         assert_rejected(&[], cases);
         assert_rejected(&CONTROLLER, cases);
-        assert_rejected(&[], &[&[(PROTOCOL_MAP, "PLAINTEXT:SASL_SSL,CONTROLLER:PLAINTEXT")]]);
+        assert_rejected(&[], &[&[(PROTOCOL_MAP, ""), (LISTENERS, "PLAINTEXT://:1,SSL://:2")]]);
     }
 
     #[test]

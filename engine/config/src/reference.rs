@@ -21,6 +21,10 @@ powers of 1,000, and `Ki`, `Mi`, `Gi` and `Ti` are powers of 1,024. A trailing `
 
 A broker key whose update mode is `per-broker` can be [changed without a restart](operations/dynamic-config.md) for each
 broker, and one that is `cluster-wide` also for all brokers at once. A `read-only` key requires a restart.
+
+A key that can be set per listener also has the form `listener.name.<listener>.<key>`, with the listener's name in lower
+case, and a SASL key also `listener.name.<listener>.<mechanism>.<key>`. The most specific form wins. The value of a
+`password` key is never shown. [Security](SECURITY.md) explains how these keys fit together.
 ";
 
 /// Returns the contents of `docs/CONFIGURATION.md`.
@@ -57,7 +61,8 @@ fn documentation(key: &ConfigKey, is_broker_key: bool) -> String {
         KeyRole::Both if is_broker_key => " Set this on brokers and controllers.",
         _ => "",
     };
-    format!("{}{roles}", key.documentation)
+    let listeners = if key.is_per_listener { " Can be set per listener." } else { "" };
+    format!("{}{roles}{listeners}", key.documentation)
 }
 
 /// Describes a type and its valid values. Upper bounds that only reflect the size of an integer type are omitted.
@@ -78,6 +83,9 @@ fn describe(kind: ConfigType) -> String {
         ConfigType::Dollars => "US dollars".to_owned(),
         ConfigType::Boolean => "boolean".to_owned(),
         ConfigType::String => "string".to_owned(),
+        ConfigType::Password => "password".to_owned(),
+        ConfigType::Url => "URL".to_owned(),
+        ConfigType::Class => "class".to_owned(),
         ConfigType::List => "list".to_owned(),
         ConfigType::ReplicaList => "`*` or list of `partition:broker`".to_owned(),
         ConfigType::OneOf(values) => {

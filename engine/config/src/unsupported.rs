@@ -1,8 +1,7 @@
 //! The keys of Apache Kafka 4.3 that Sakia does not implement, grouped by reason.
 //!
 //! Operators reuse their Kafka config files, so a key is accepted if ignoring it is safe. If an operator could rely on
-//! the key to protect data or to restrict access, only the value that matches Sakia's behavior is accepted. The keys
-//! of TLS and SASL are safe to ignore, because `listeners` rejects every listener to which they would apply.
+//! the key to protect data or to restrict access, only the value that matches Sakia's behavior is accepted.
 
 use std::fmt::Write as _;
 
@@ -307,7 +306,7 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             "`__consumer_offsets` is not compressed, and its buffers and timeouts are fixed.",
             &["offsets.commit.timeout.ms", "offsets.load.buffer.size", "offsets.topic.compression.codec"],
         ),
-        ("Listeners never wait for an authorizer, because there is none.", &["early.start.listeners"]),
+        ("All listeners start together. Requests are denied until the ACLs are loaded.", &["early.start.listeners"]),
         ("A broker reports a failed log directory until the controller responds.", &["log.dir.failure.timeout.ms"]),
         ("Replicas cannot be moved between log directories.", &["num.replica.alter.log.dirs.threads"]),
         ("A clean shutdown always transfers leadership to other brokers.", &["controlled.shutdown.enable"]),
@@ -326,7 +325,6 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
                 "unstable.feature.versions.enable",
             ],
         ),
-        ("ACLs are not supported yet.", &["allow.everyone.if.no.acl.found", "super.users"]),
         (
             "The remote WAL is built in. Select the store with `remote.wal.storage.url`.",
             &[
@@ -340,64 +338,39 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             &["remote.wal.log.manager.thread.pool.size"],
         ),
         (
-            "TLS is not supported yet.",
+            "TLS does not use Java's providers. `ssl.enabled.protocols` selects the versions.",
             &[
                 "security.providers",
-                "ssl.allow.dn.changes",
-                "ssl.allow.san.changes",
-                "ssl.cipher.suites",
-                "ssl.client.auth",
-                "ssl.enabled.protocols",
-                "ssl.endpoint.identification.algorithm",
-                "ssl.engine.factory.class",
-                "ssl.key.password",
                 "ssl.keymanager.algorithm",
-                "ssl.keystore.certificate.chain",
-                "ssl.keystore.key",
-                "ssl.keystore.location",
-                "ssl.keystore.password",
-                "ssl.keystore.type",
-                "ssl.principal.mapping.rules",
                 "ssl.protocol",
                 "ssl.provider",
                 "ssl.secure.random.implementation",
                 "ssl.trustmanager.algorithm",
-                "ssl.truststore.certificates",
-                "ssl.truststore.location",
-                "ssl.truststore.password",
-                "ssl.truststore.type",
             ],
         ),
+        ("A new certificate may always have other names.", &["ssl.allow.dn.changes", "ssl.allow.san.changes"]),
         (
-            "SASL is not supported yet.",
+            "Delegation tokens are not supported.",
             &[
-                "connection.failed.authentication.delay.ms",
-                "connections.max.reauth.ms",
                 "delegation.token.expiry.check.interval.ms",
                 "delegation.token.expiry.time.ms",
                 "delegation.token.max.lifetime.ms",
-                "delegation.token.secret.key",
-                "sasl.client.callback.handler.class",
-                "sasl.enabled.mechanisms",
-                "sasl.jaas.config",
+            ],
+        ),
+        (
+            "GSSAPI (Kerberos) is not supported.",
+            &[
                 "sasl.kerberos.kinit.cmd",
                 "sasl.kerberos.min.time.before.relogin",
                 "sasl.kerberos.principal.to.local.rules",
                 "sasl.kerberos.service.name",
                 "sasl.kerberos.ticket.renew.jitter",
                 "sasl.kerberos.ticket.renew.window.factor",
-                "sasl.login.callback.handler.class",
-                "sasl.login.class",
-                "sasl.login.connect.timeout.ms",
-                "sasl.login.read.timeout.ms",
-                "sasl.login.refresh.buffer.seconds",
-                "sasl.login.refresh.min.period.seconds",
-                "sasl.login.refresh.window.factor",
-                "sasl.login.refresh.window.jitter",
-                "sasl.login.retry.backoff.max.ms",
-                "sasl.login.retry.backoff.ms",
-                "sasl.mechanism.controller.protocol",
-                "sasl.mechanism.inter.broker.protocol",
+            ],
+        ),
+        (
+            "A node requests its OAuth token with a client ID and a secret, not with an assertion.",
+            &[
                 "sasl.oauthbearer.assertion.algorithm",
                 "sasl.oauthbearer.assertion.claim.aud",
                 "sasl.oauthbearer.assertion.claim.exp.seconds",
@@ -409,22 +382,22 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
                 "sasl.oauthbearer.assertion.private.key.file",
                 "sasl.oauthbearer.assertion.private.key.passphrase",
                 "sasl.oauthbearer.assertion.template.file",
-                "sasl.oauthbearer.client.credentials.client.id",
-                "sasl.oauthbearer.client.credentials.client.secret",
-                "sasl.oauthbearer.clock.skew.seconds",
-                "sasl.oauthbearer.expected.audience",
-                "sasl.oauthbearer.expected.issuer",
-                "sasl.oauthbearer.jwks.endpoint.refresh.ms",
+            ],
+        ),
+        ("ACLs do not depend on the scope of a token.", &["sasl.oauthbearer.scope.claim.name"]),
+        (
+            "SASL uses fixed timeouts, backoff and limits.",
+            &[
+                "sasl.login.connect.timeout.ms",
+                "sasl.login.read.timeout.ms",
+                "sasl.login.refresh.buffer.seconds",
+                "sasl.login.refresh.min.period.seconds",
+                "sasl.login.refresh.window.factor",
+                "sasl.login.refresh.window.jitter",
+                "sasl.login.retry.backoff.max.ms",
+                "sasl.login.retry.backoff.ms",
                 "sasl.oauthbearer.jwks.endpoint.retry.backoff.max.ms",
                 "sasl.oauthbearer.jwks.endpoint.retry.backoff.ms",
-                "sasl.oauthbearer.jwks.endpoint.url",
-                "sasl.oauthbearer.jwt.retriever.class",
-                "sasl.oauthbearer.jwt.validator.class",
-                "sasl.oauthbearer.scope",
-                "sasl.oauthbearer.scope.claim.name",
-                "sasl.oauthbearer.sub.claim.name",
-                "sasl.oauthbearer.token.endpoint.url",
-                "sasl.server.callback.handler.class",
                 "sasl.server.max.receive.size",
             ],
         ),
@@ -437,15 +410,13 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
         ("As in Kafka 4, ZooKeeper is not used. See `controller.quorum.voters`.", &["zookeeper.connect"]),
     ],
     rejected: &[
+        ("Delegation tokens are not supported. Use SCRAM or OAUTHBEARER.", &[("delegation.token.secret.key", "")]),
         (
-            "ACLs are not supported yet.",
-            &[
-                ("authorizer.class.name", ""),
-                (
-                    "principal.builder.class",
-                    "org.apache.kafka.common.security.authenticator.DefaultKafkaPrincipalBuilder",
-                ),
-            ],
+            "Java classes cannot be loaded. Use `ssl.principal.mapping.rules` to derive user names.",
+            &[(
+                "principal.builder.class",
+                "org.apache.kafka.common.security.authenticator.DefaultKafkaPrincipalBuilder",
+            )],
         ),
         ("Quotas are not supported yet.", &[("client.quota.callback.class", "")]),
         (
@@ -479,9 +450,9 @@ mod tests {
 
     #[test]
     fn rejected_key_is_accepted_with_its_default_value() {
-        let classify = |value| UNSUPPORTED_BROKER_KEYS.classify("authorizer.class.name", value);
+        let classify = |value| UNSUPPORTED_BROKER_KEYS.classify("create.topic.policy.class.name", value);
         assert_eq!(classify(" "), Some(Verdict::MatchesBehavior));
-        assert!(matches!(classify("Authorizer"), Some(Verdict::Rejected(_))));
+        assert!(matches!(classify("Policy"), Some(Verdict::Rejected(_))));
         assert_eq!(UNSUPPORTED_BROKER_KEYS.classify("authorizer.class", ""), None);
     }
 }

@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use sakia_security::config::SecurityConfigError;
 use thiserror::Error;
 
 use crate::keys::Effect;
+use crate::secrets::{HIDDEN, is_sensitive};
 use crate::unsupported::{PLUGIN_KEY_REASON, UNSUPPORTED_BROKER_KEYS, Verdict};
-use crate::{BROKER_KEYS, ConfigKey, ConfigType, find_key, size};
+use crate::{BROKER_KEYS, ConfigKey, ConfigType, find_key, find_scoped_key, size};
 
 /// In Kafka, a plugin reads the `remote.log.metadata.topic.*` keys, so existing config files have them under this
 /// prefix.
@@ -35,6 +37,9 @@ pub enum ConfigError {
     /// A required key is not set.
     #[error("config key `{name}` must be set: {hint}")]
     MissingKey { name: &'static str, hint: &'static str },
+    /// A security key is missing, invalid or unsupported.
+    #[error(transparent)]
+    Security(#[from] SecurityConfigError),
 }
 
 impl ConfigError {
@@ -44,13 +49,20 @@ impl ConfigError {
         match self {
             Self::UnknownKey { name, .. } | Self::UnsupportedKey { name, .. } | Self::InvalidValue { name, .. } => name,
             Self::MissingKey { name, .. } => name,
+            Self::Security(error) => &error.key,
+        }
+    }
+
+    /// Removes the value from the error.
+    pub(crate) fn hide_value(&mut self) {
+        if let Self::InvalidValue { value, .. } = self {
+            HIDDEN.clone_into(value);
         }
     }
 }
 
 pub(crate) fn invalid(name: &str, value: &str, expected: &str) -> ConfigError {
-    // A store's URL is rejected if it contains credentials, and the error must not repeat them.
-    let value = if name.ends_with(".url") && value.contains('@') { "[hidden]" } else { value };
+    let value = if find_scoped_key(name).is_some() && is_sensitive(name, value) { HIDDEN } else { value };
     ConfigError::InvalidValue { name: name.to_owned(), value: value.to_owned(), expected: expected.to_owned() }
 }
 
@@ -203,8 +215,11 @@ pub(crate) fn check_property(
     name: &str,
     value: &str,
 ) -> Result<CheckedProperty, ConfigError> {
-    if let Some(key) = find_key(BROKER_KEYS, canonical_name(name)) {
-        return validate_property(key, value).map(CheckedProperty::Valid);
+    if let Some(key) = find_scoped_key(canonical_name(name)) {
+        return validate_property(key, value).map(CheckedProperty::Valid).map_err(|error| match error {
+            ConfigError::InvalidValue { value, expected, .. } => invalid(name, &value, &expected),
+            other => other,
+        });
     }
     match UNSUPPORTED_BROKER_KEYS.classify(name, value) {
         Some(Verdict::MatchesBehavior) => Ok(CheckedProperty::Valid(value.to_owned())),
@@ -267,7 +282,7 @@ pub(crate) fn validate_value<'a>(key: &ConfigKey, value: &'a str) -> Result<Valu
     let value = value.trim_ascii();
     let valid = Ok(Value(value));
     match key.config_type {
-        ConfigType::String | ConfigType::List => valid,
+        ConfigType::String | ConfigType::List | ConfigType::Password | ConfigType::Url | ConfigType::Class => valid,
         ConfigType::ReplicaList if is_replica_list(value) => valid,
         ConfigType::ReplicaList => reject("must be `*` or a list of partition:broker pairs, such as `0:1,0:2`"),
         ConfigType::Boolean if value.eq_ignore_ascii_case("true") || value.eq_ignore_ascii_case("false") => valid,
@@ -411,8 +426,9 @@ mod tests {
     fn ignored_key_warns_and_unsupported_key_gives_a_reason() {
         let (_, warnings) = ConfigValues::validate(&texts(&[("num.io.threads", "8")])).expect("the keys are accepted");
         assert_eq!(warnings.len(), 1);
-        let error = ConfigValues::validate(&texts(&[("authorizer.class.name", "a")])).err().map(|e| e.to_string());
-        assert_eq!(error.unwrap(), "config key `authorizer.class.name` is not supported: ACLs are not supported yet.");
+        let error =
+            ConfigValues::validate(&texts(&[("delegation.token.secret.key", "a")])).err().map(|e| e.to_string());
+        assert!(error.unwrap().starts_with("config key `delegation.token.secret.key` is not supported: Delegation"));
     }
 
     #[test]

@@ -706,6 +706,38 @@ impl BrokerImage {
 }
 
 impl SecurityProtocol {
+    /// All protocols.
+    pub const ALL: [Self; 4] = [Self::Plaintext, Self::Tls, Self::SaslPlaintext, Self::SaslTls];
+
+    /// Returns Kafka's name for the protocol.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Plaintext => "PLAINTEXT",
+            Self::Tls => "SSL",
+            Self::SaslPlaintext => "SASL_PLAINTEXT",
+            Self::SaslTls => "SASL_SSL",
+        }
+    }
+
+    /// Looks up a protocol by its name in any letter case.
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|protocol| protocol.name().eq_ignore_ascii_case(name))
+    }
+
+    /// Returns whether connections are encrypted.
+    #[must_use]
+    pub const fn has_tls(self) -> bool {
+        matches!(self, Self::Tls | Self::SaslTls)
+    }
+
+    /// Returns whether clients authenticate with SASL.
+    #[must_use]
+    pub const fn has_sasl(self) -> bool {
+        matches!(self, Self::SaslPlaintext | Self::SaslTls)
+    }
+
     /// Returns Kafka's ID for the protocol.
     #[must_use]
     pub const fn to_wire(self) -> i16 {

@@ -61,9 +61,6 @@ const HEARTBEAT_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 /// The feature which advertises that this broker accepts references to WAL objects in replica fetch responses.
 const WAL_FEATURE: &str = "sakia.wal";
 
-/// Kafka's ID for the PLAINTEXT security protocol.
-const PLAINTEXT: i16 = 0;
-
 /// Whether the process is meant to keep running. This is independent of the registration state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ProcessState {
@@ -374,7 +371,7 @@ impl BrokerLifecycle {
             name: listener.name.clone(),
             host: listener.host.clone(),
             port: listener.port,
-            security_protocol: PLAINTEXT,
+            security_protocol: config.security.listener_protocol(&listener.name).to_wire(),
         };
         let (metadata_incarnation, metadata_index) = self.latest_metadata_position();
         BrokerRegistrationRequest {

@@ -217,7 +217,7 @@ impl Cluster {
     /// Creates a controller with the first one's config and these overrides, and returns its index.
     pub fn new_controller(&mut self, configs: &[(&str, &str)]) -> usize {
         let id = self.controllers.last().expect("a cluster has a controller").id + 1;
-        let (name, mut props) = (format!("control{id}"), self.controllers[0].config.properties.clone());
+        let (name, mut props) = (format!("control{id}"), BTreeMap::clone(&self.controllers[0].config.properties));
         props.insert("node.id".to_owned(), id.to_string());
         props.insert("advertised.listeners".to_owned(), format!("CONTROLLER://{name}:9093"));
         props.extend(configs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));

@@ -63,7 +63,8 @@ fn update_modes_are_those_of_kafka_except_for_listeners_and_security() {
         let name = name.split(' ').next().unwrap();
         let kafka = modes.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')).unwrap_or("read-only");
         let mode = find_broker_key(name).map_or(UpdateMode::ReadOnly, |key| key.update_mode);
-        let needs_restart = kafka == "per-broker" && name != CORDONED_LOG_DIRS;
+        let is_store = ["ssl.keystore.", "ssl.truststore.", "ssl.key."].iter().any(|store| name.starts_with(store));
+        let needs_restart = kafka == "per-broker" && name != CORDONED_LOG_DIRS && !is_store;
         assert_eq!(mode.name(), if needs_restart { "read-only" } else { kafka }, "{name}");
     }
 }
@@ -82,8 +83,9 @@ fn value_is_checked_for_its_update_mode_type_and_name() {
         ("num.io.threads", "many", "must be an integer"),
         ("log.segment.bytes", "1GiB", "must be an integer"),
         ("leader.replication.throttled.rate", "-1", "must be between"),
-        ("ssl.keystore.password", "secret", "not supported"),
-        ("listener.name.internal.ssl.keystore.password", "secret", "not supported"),
+        ("listener.name.internal.ssl.keystore.password", "secret", "broker id must be specified"),
+        ("listener.name.internal.plain.sasl.jaas.config", "secret", "restart"),
+        ("listener.name.internal.ssl.keystore.pasword", "secret", "not supported"),
         (STORED_UNCLEAN_ELECTION, "true", "reserved"),
         ("segment.ms", "1", "did you mean `log.roll.ms`"),
         ("log.retension.ms", "1", "did you mean `log.retention.ms`"),

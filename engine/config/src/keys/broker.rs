@@ -11,8 +11,8 @@ use crate::host::{self, SHARDS_MAX, STORE_THREADS_MAX};
 use crate::memory::{self, BUDGET_BYTES_MIN, MemoryConfig};
 use crate::{PUTS_IN_FLIGHT_MAX, broker, consumer_group, cpu, dynamic, listeners, tiered, voters, wal};
 
-/// The supported keys of `server.properties`, in the order in which they are applied.
-pub static BROKER_KEYS: &[ConfigKey] = &[
+/// All keys except those of security, in the order in which they are applied.
+pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
     // Identity and listeners
     key(
         "process.roles",
@@ -52,9 +52,9 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
         "listener.security.protocol.map",
         ConfigType::List,
         "",
-        Effect::Parse(listeners::require_plaintext),
-        "The security protocol of each listener, as `NAME:PROTOCOL`. By default, `PLAINTEXT` is the only name of a \
-         broker listener. The process does not start unless every listener in use has the protocol `PLAINTEXT`.",
+        Effect::ParsedWith("listeners"),
+        "The security protocol of each listener, as `NAME:PROTOCOL` with `PLAINTEXT`, `SSL`, `SASL_PLAINTEXT` or \
+         `SASL_SSL`. By default, each protocol is also the name of a listener, and controller listeners are plaintext.",
     )
     .on_any_node(),
     key(
@@ -1067,7 +1067,7 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
     ),
     key(
         "remote.wal.storage.url",
-        ConfigType::String,
+        ConfigType::Url,
         "",
         Effect::Parse(wal::parse_url),
         "The location of the remote WAL: `s3://bucket/prefix?endpoint=…&region=…&path-style=true`, \
@@ -1292,7 +1292,7 @@ pub static BROKER_KEYS: &[ConfigKey] = &[
     .on_both(),
     key(
         "remote.log.storage.url",
-        ConfigType::String,
+        ConfigType::Url,
         "",
         Effect::Set(|c, v| c.tiered_storage.url = v.text().to_owned()),
         "The location of tiered storage, in the format of `remote.wal.storage.url` but without per-zone buckets. It \

@@ -3,6 +3,7 @@
 mod broker;
 mod group;
 mod inert;
+mod security;
 #[cfg(test)]
 pub(crate) mod tests;
 mod topic;
@@ -10,11 +11,19 @@ mod topic;
 use crate::consumer_group::Setting;
 use crate::values::Value;
 use crate::{BrokerConfig, CleanupPolicy, ConfigError, ConfigValues, ConsumerGroupConfig, ProcessRole, TopicConfig};
-pub use broker::BROKER_KEYS;
 pub use group::GROUP_KEYS;
 pub(crate) use inert::INERT_DYNAMIC_KEYS;
 pub use sakia_metadata::cordon::CORDONED_LOG_DIRS;
 pub use topic::TOPIC_KEYS;
+
+/// The supported keys of `server.properties`, in the order in which they are applied.
+pub static BROKER_KEYS: &[ConfigKey] = &ALL_BROKER_KEYS;
+
+static ALL_BROKER_KEYS: [ConfigKey; broker::GENERAL_KEYS.len() + security::SECURITY_KEYS.len()] =
+    concat(broker::GENERAL_KEYS, security::SECURITY_KEYS);
+
+/// The prefix of `listener.name.<listener>.[<SASL mechanism>.]<key>`, which sets a key for one listener.
+pub(crate) const LISTENER_PREFIX: &str = "listener.name.";
 
 /// The name of the topic and broker key that sets the minimum size of the ISR.
 pub const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
@@ -41,6 +50,12 @@ pub enum ConfigType {
     Boolean,
     /// Any string.
     String,
+    /// A string that is never shown.
+    Password,
+    /// A URL, which is not shown if it contains credentials.
+    Url,
+    /// The name of a Java class whose behavior is built in.
+    Class,
     /// A comma-separated list of strings.
     List,
     /// A comma-separated list of the given strings, which may be empty.
@@ -66,6 +81,8 @@ pub struct ConfigKey {
     pub(crate) effect: Effect,
     role: KeyRole,
     pub(crate) update_mode: UpdateMode,
+    /// Whether the key can also be set with the prefix of a listener.
+    pub(crate) is_per_listener: bool,
 }
 
 /// How a broker key can be changed while the process runs.
@@ -95,6 +112,10 @@ impl UpdateMode {
 impl ConfigKey {
     const fn per_broker(self) -> Self {
         Self { update_mode: UpdateMode::PerBroker, ..self }
+    }
+
+    const fn per_listener(self) -> Self {
+        Self { is_per_listener: true, ..self }
     }
 
     const fn cluster_wide(self) -> Self {
@@ -158,6 +179,8 @@ pub(crate) enum Effect {
     ParsedWith(#[cfg_attr(not(test), expect(dead_code, reason = "only tests check the name"))] &'static str),
     /// If the key `of` is not set, it takes this key's value multiplied by `scale`. The first synonym that is set wins.
     Synonym { of: &'static str, scale: i64 },
+    /// `sakia_security::config` reads the value.
+    Security,
     /// The value is the default of the topic key that names this key.
     TopicDefault,
     /// `set` stores the value in a topic config, and `get` formats it for DescribeConfigs.
@@ -178,6 +201,26 @@ pub fn find_key(keys: &'static [ConfigKey], name: &str) -> Option<&'static Confi
     keys.iter().find(|key| key.name == name)
 }
 
+/// Looks up a broker key whose name may have the prefix of a listener, or `http.` for TLS on the HTTP listener.
+#[must_use]
+pub fn find_scoped_key(name: &str) -> Option<&'static ConfigKey> {
+    if let Some(scoped) = name.strip_prefix(LISTENER_PREFIX) {
+        // A listener name can contain dots, so each possible end of the prefix is tried.
+        let mut keys = scoped.match_indices('.').filter_map(|(dot, _)| find_key(BROKER_KEYS, &scoped[dot + 1..]));
+        return keys.find(|key| key.is_per_listener);
+    }
+    find_key(BROKER_KEYS, name.strip_prefix("http.").filter(|key| key.starts_with("ssl.")).unwrap_or(name))
+}
+
+const fn concat<const N: usize>(first: &[ConfigKey], second: &[ConfigKey]) -> [ConfigKey; N] {
+    let (mut all, mut index) = ([first[0]; N], 0);
+    while index < N {
+        all[index] = if index < first.len() { first[index] } else { second[index - first.len()] };
+        index += 1;
+    }
+    all
+}
+
 /// Declares a key. It is read-only, unless it is the default of a topic key.
 const fn key(
     name: &'static str,
@@ -189,7 +232,7 @@ const fn key(
     let update_mode =
         if matches!(effect, Effect::TopicDefault) { UpdateMode::ClusterWide } else { UpdateMode::ReadOnly };
     let role = if matches!(effect, Effect::TopicDefault) { KeyRole::Both } else { KeyRole::Broker };
-    ConfigKey { name, config_type: kind, default, documentation, effect, role, update_mode }
+    ConfigKey { name, config_type: kind, default, documentation, effect, role, update_mode, is_per_listener: false }
 }
 
 const fn int(min: i64, max: i64) -> ConfigType {

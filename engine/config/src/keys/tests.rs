@@ -33,7 +33,7 @@ fn properties(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
 /// Returns the typed fields or the error as a string, without the raw properties.
 fn typed_fields(pairs: &[(&str, &str)]) -> String {
     let parsed = BrokerConfig::from_properties(&properties(pairs));
-    format!("{:?}", parsed.map(|(config, _)| BrokerConfig { properties: BTreeMap::new(), ..config }))
+    format!("{:?}", parsed.map(|(config, _)| BrokerConfig { properties: crate::RawProperties::default(), ..config }))
 }
 
 /// Returns values that pass the type and range check of a key.
@@ -47,7 +47,9 @@ pub(crate) fn sample_values(kind: ConfigType) -> Vec<String> {
         ConfigType::Double { min, .. } => vec![(min + 0.25).to_string()],
         ConfigType::Dollars => strings(&["7.5"]),
         ConfigType::Boolean => strings(&["true", "false"]),
-        ConfigType::String | ConfigType::List => strings(&["other", "PLAINTEXT"]),
+        ConfigType::String | ConfigType::List | ConfigType::Password | ConfigType::Url | ConfigType::Class => {
+            strings(&["other", "PLAINTEXT"])
+        }
         ConfigType::OneOf(values) | ConfigType::ListOf(values) => strings(values),
         ConfigType::ReplicaList => strings(&["*", "0:1"]),
     }
@@ -58,7 +60,9 @@ fn every_broker_key_changes_the_typed_config() {
     for base in [MINIMAL, ALTERNATIVE] {
         BrokerConfig::from_properties(&properties(base)).expect("the base config is valid");
     }
-    for key in BROKER_KEYS.iter().filter(|key| !matches!(key.effect, Effect::DynamicOnly | Effect::None)) {
+    // The security keys need secured listeners, and have their own test.
+    let keys = BROKER_KEYS.iter();
+    for key in keys.filter(|key| !matches!(key.effect, Effect::DynamicOnly | Effect::None | Effect::Security)) {
         let changes = |base: &[(&str, &str)]| {
             let with = |value: &str| typed_fields(&[base, &[(key.name, value)]].concat());
             sample_values(key.config_type).iter().any(|value| with(value) != typed_fields(base))

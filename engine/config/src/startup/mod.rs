@@ -11,13 +11,13 @@ mod roles;
 mod tests;
 mod unknown_keys;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sakia_remote::url::{StorageUrl, zones};
 
 use crate::keys::Effect;
 use crate::values::{CheckedProperty, check_property, invalid};
-use crate::{BROKER_KEYS, BrokerConfig, ConfigError, ConfigValues, HostResources, ProcessRole, find_key};
+use crate::{BROKER_KEYS, BrokerConfig, ConfigError, ConfigValues, HostResources, ProcessRole, find_key, security};
 
 type Properties = BTreeMap<String, String>;
 
@@ -50,21 +50,26 @@ impl ConfigProblem {
         Self { severity, key: Some(key.to_owned()), message }
     }
 
-    fn no_effect(key: &str, reason: &str) -> Self {
+    pub(crate) fn no_effect(key: &str, reason: &str) -> Self {
         Self::new(Severity::Warning, key, format!("config key `{key}` has no effect: {reason}"))
     }
 }
 
-impl From<ConfigError> for ConfigProblem {
-    fn from(error: ConfigError) -> Self {
-        Self::new(Severity::Error, error.key(), error.to_string())
+fn to_problem(mut error: ConfigError, provided: &BTreeSet<String>) -> ConfigProblem {
+    if provided.contains(error.key()) {
+        error.hide_value();
     }
+    ConfigProblem::new(Severity::Error, error.key(), error.to_string())
 }
 
 /// Checks each key on its own and adds its problems to `problems`. Returns the properties that are valid, after
-/// adjustments, which [`ConfigValues::validate`] accepts.
+/// adjustments, which [`ConfigValues::validate`] accepts. Errors do not show the values of the `provided` keys.
 #[must_use]
-pub fn check_keys(properties: &Properties, problems: &mut Vec<ConfigProblem>) -> Properties {
+pub fn check_keys(
+    properties: &Properties,
+    provided: &BTreeSet<String>,
+    problems: &mut Vec<ConfigProblem>,
+) -> Properties {
     let mut valid = Properties::new();
     for (name, value) in properties.iter().filter(|(name, _)| *name != "broker.id") {
         let value = bounds::adjust(name, value, problems);
@@ -78,11 +83,11 @@ pub fn check_keys(properties: &Properties, problems: &mut Vec<ConfigProblem>) ->
                 valid.insert(name.clone(), value);
             }
             Err(ConfigError::UnknownKey { .. }) => problems.push(unknown_keys::judge(name, &value)),
-            Err(error) => problems.push(error.into()),
+            Err(error) => problems.push(to_problem(error, provided)),
         }
     }
     if let Some(broker_id) = properties.get("broker.id") {
-        problems.extend(apply_broker_id(broker_id, &mut valid).err().map(ConfigProblem::from));
+        problems.extend(apply_broker_id(broker_id, &mut valid).err().map(|error| to_problem(error, provided)));
     }
     bounds::adjust_heartbeat_interval(&mut valid, problems);
     valid
@@ -90,21 +95,21 @@ pub fn check_keys(properties: &Properties, problems: &mut Vec<ConfigProblem>) ->
 
 /// Builds the config of a process and adds all problems to `problems`. Returns `None` if any of them is an error,
 /// including those that the caller has added. A key with an error is not reported a second time.
+///
+/// `provided` has the keys whose values came from config providers, which are treated as secrets.
 #[must_use]
 pub fn check_config(
     host: HostResources,
     properties: &Properties,
+    provided: &BTreeSet<String>,
     problems: &mut Vec<ConfigProblem>,
 ) -> Option<BrokerConfig> {
-    let valid = check_keys(properties, problems);
+    let valid = check_keys(properties, provided, problems);
     let (values, _) = ConfigValues::validate(&valid).expect("the invalid keys have been removed");
-    let (config, mut errors) = BrokerConfig::build(&values, host);
+    let (mut config, mut errors) = BrokerConfig::build(&values, host);
+    config.properties.set_provided(provided);
     errors.extend(check_store_urls(&config));
-    if errors.iter().any(|error| error.key() == "listener.security.protocol.map") {
-        // The keys of a secure listener add nothing to the error about the listener itself.
-        let is_security_key = |key: &String| key.split('.').any(|word| word == "ssl" || word == "sasl");
-        problems.retain(|problem| problem.severity == Severity::Error || !problem.key.iter().any(is_security_key));
-    }
+    security::check(&config, &values, problems);
     for error in errors {
         let has_error = |key: &str| {
             problems.iter().any(|problem| problem.severity == Severity::Error && problem.key.as_deref() == Some(key))
@@ -113,7 +118,7 @@ pub fn check_config(
         let is_consequence = matches!(&error, ConfigError::InvalidValue { name, .. } if name.contains(".quorum."))
             && (has_error("node.id") || has_error("process.roles"));
         if !is_consequence && !has_error(error.key()) {
-            problems.push(error.into());
+            problems.push(to_problem(error, provided));
         }
     }
     roles::check(&config, problems);

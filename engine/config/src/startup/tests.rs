@@ -9,7 +9,8 @@ const CONTROLLER: [(&str, &str); 3] =
 
 fn check(pairs: &[(&str, &str)]) -> (Option<BrokerConfig>, Vec<ConfigProblem>) {
     let mut problems = Vec::new();
-    let config = check_config(HostResources::REFERENCE, &configs(&[&BROKER, pairs].concat()), &mut problems);
+    let config =
+        check_config(HostResources::REFERENCE, &configs(&[&BROKER, pairs].concat()), &BTreeSet::new(), &mut problems);
     (config, problems)
 }
 
@@ -29,8 +30,8 @@ fn stray_keys_of_clients_plugins_and_old_releases_only_warn() {
                 offset.storage.replication.factor confluent.license.topic.replication.factor zookeeper.connect \
                 zookeeper.ssl.client.enable inter.broker.protocol.version log.message.format.version logs.dir \
                 advertised.host.name port lib.dir log.local.retention.hours log.retention.check.intervals.ms retention.ms \
-                remote.storage.enable ssl.keystore.location ssl.client.auth sasl.enabled.mechanisms \
-                listener.name.internal.ssl.client.auth listener.name.a.b.scram-sha-512.sasl.jaas.config \
+                remote.storage.enable ssl.keystore.location sasl.enabled.mechanisms \
+                listener.name.internal.ssl.key.password listener.name.a.b.scram-sha-512.sasl.jaas.config \
                 listener.name.external.max.connections listener.name.external.colour";
     for name in keys.split(' ') {
         assert_eq!(only_problem(name, "secret").0, Warning, "{name}");
@@ -62,6 +63,10 @@ fn near_miss_of_a_security_durability_or_bucket_key_is_an_error() {
         ("authorizer.class", "authorizer.class.name"),
         ("listeners.security.protocol.map", "listener.security.protocol.map"),
         ("listener.name.internal.ssl.client.auht", "ssl.client.auth"),
+        ("http.ssl.keystore.locaton", "ssl.keystore.location"),
+        ("https.ssl.keystore.location", "http."),
+        ("listeners.name.internal.ssl.client.auth", "listener.name."),
+        ("http.token", "http.auth.token"),
         ("remote.wal.store.url", "remote.wal.storage.url"),
         ("remote.log.wal.storage.url", "remote.log.storage.url"),
         ("remote.log.storage.enable", "remote.log.storage.system.enable"),
@@ -84,7 +89,8 @@ fn tables_list_only_existing_keys() {
 #[test]
 fn setting_that_cannot_be_honoured_safely_is_an_error() {
     for (name, value) in [
-        ("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer"),
+        ("authorizer.class.name", "kafka.security.authorizer.AclAuthorizer"),
+        ("delegation.token.secret.key", "key"),
         ("create.topic.policy.class.name", "com.example.Policy"),
         ("listener.name.plaintext.principal.builder.class", "com.example.Builder"),
         ("max.connections.per.ip", "0"),
@@ -122,7 +128,7 @@ fn broker_id_is_another_name_of_node_id() {
     assert_eq!(only_problem("broker.id", "2").0, Error);
     let properties = configs(&[("broker.id", "7"), BROKER[2]]);
     let mut problems = Vec::new();
-    let config = check_config(HostResources::REFERENCE, &properties, &mut problems).unwrap();
+    let config = check_config(HostResources::REFERENCE, &properties, &BTreeSet::new(), &mut problems).unwrap();
     assert_eq!((config.node_id.get(), config.log_dirs), (7, vec!["/tmp/kafka-logs".into()]));
     assert!(matches!(&problems[..], [ConfigProblem { severity: Warning, message, .. }] if message.contains("/tmp")));
 }
@@ -133,7 +139,7 @@ fn all_errors_are_reported_once() {
         ("process.roles", "broker,controller"),
         ("node.id", "three"),
         ("listeners", "PLAINTEXT://:9092,CONTROLLER://:9092"),
-        ("listener.security.protocol.map", "PLAINTEXT:SSL,CONTROLLER:SSL"),
+        ("listener.security.protocol.map", "PLAINTEXT:TLS,CONTROLLER:SSL"),
         ("listener.name.controller.ssl.client.auth", "required"),
         ("min.insync.replica", "2"),
         ("num.partitions", "0"),

@@ -5,12 +5,10 @@
 //! otherwise run with the default of that key.
 
 use super::{ConfigProblem, Severity};
+use crate::keys::LISTENER_PREFIX;
 use crate::unsupported::{UNSUPPORTED_BROKER_KEYS, Verdict};
 use crate::values::{closest, edit_distance};
-use crate::{BROKER_KEYS, ConfigError, TOPIC_KEYS, find_key};
-
-/// The prefix of `listener.name.<listener>.[<SASL mechanism>.]<key>`, which sets a key for one listener.
-const LISTENER_PREFIX: &str = "listener.name.";
+use crate::{BROKER_KEYS, ConfigError, TOPIC_KEYS, find_key, is_security_key};
 
 /// The largest edit distance of a near miss. A short key allows one edit per four characters.
 const NEAR_MISS_DISTANCE: usize = 2;
@@ -20,6 +18,7 @@ pub(super) const PROTECTED_KEYS: &[&str] = &[
     "allow.everyone.if.no.acl.found",
     "inter.broker.listener.name",
     "principal.builder.class",
+    "connections.max.reauth.ms",
     "sasl.",
     "security.inter.broker.protocol",
     "ssl.",
@@ -50,6 +49,7 @@ pub(super) const PROTECTED_KEYS: &[&str] = &[
 /// The keys that turn on access control or a bucket. For these, one missing or additional word is a near miss too.
 pub(super) const ENABLING_KEYS: &[&str] = &[
     "authorizer.class.name",
+    "http.auth.token",
     "listener.security.protocol.map",
     "log.remote.wal.storage.enable",
     "remote.log.storage.system.enable",
@@ -69,8 +69,14 @@ pub(super) fn judge(name: &str, value: &str) -> ConfigProblem {
             default => ConfigProblem::no_effect(name, &format!("It is a topic config, whose default is `{default}`.")),
         };
     }
-    // A listener name can contain dots, so each possible end of the prefix is tried.
-    let scoped = name.strip_prefix(LISTENER_PREFIX).unwrap_or_default();
+    if may_be_secret(name) {
+        let message = "an unknown config key is ignored, and is not shown because it may be part of a secret; if the \
+                       previous value continues here, end each of its lines with a backslash";
+        return ConfigProblem { severity: Severity::Warning, key: None, message: message.to_owned() };
+    }
+    // A prefix can contain dots, so each possible end of it is tried.
+    let scoped = name.strip_prefix(LISTENER_PREFIX).or(name.starts_with("http.ssl.").then_some(name));
+    let scoped = scoped.unwrap_or_default();
     let scoped_keys = || scoped.match_indices('.').map(|(dot, _)| &scoped[dot + 1..]);
     if let Some(problem) = scoped_keys().find_map(|key| judge_listener_key(name, key, value)) {
         return problem;
@@ -85,6 +91,9 @@ pub(super) fn judge(name: &str, value: &str) -> ConfigProblem {
         );
         return ConfigProblem::new(Severity::Error, name, message);
     }
+    if let Some(message) = find_misspelled_prefix(name) {
+        return ConfigProblem::new(Severity::Error, name, message);
+    }
     let message = match spellings.iter().find_map(|key| closest(known_keys(), key)) {
         Some(nearest) => format!("unknown config key `{name}` is ignored; did you mean `{nearest}`?"),
         None => format!("unknown config key `{name}` is ignored"),
@@ -92,11 +101,30 @@ pub(super) fn judge(name: &str, value: &str) -> ConfigProblem {
     ConfigProblem::new(Severity::Warning, name, message)
 }
 
+/// Returns whether a name looks like a line of PEM text or of a JAAS entry that has lost its line continuation.
+fn may_be_secret(name: &str) -> bool {
+    let has = |is_wanted: fn(&u8) -> bool| name.as_bytes().iter().any(is_wanted);
+    let is_mixed = has(u8::is_ascii_lowercase) && has(u8::is_ascii_uppercase);
+    has(|byte| !byte.is_ascii_alphanumeric() && !b"._-".contains(byte)) || (is_mixed && !name.contains('.'))
+}
+
+/// Returns the error for a security key whose prefix is a near miss of `listener.name.` or `http.`.
+fn find_misspelled_prefix(name: &str) -> Option<String> {
+    let is_near = |prefix: &str| {
+        let start: Vec<&str> = name.split('.').take(prefix.matches('.').count()).collect();
+        edit_distance(prefix.trim_end_matches('.'), &start.join(".")) <= NEAR_MISS_DISTANCE.min(prefix.len() / 4)
+    };
+    let prefix = [LISTENER_PREFIX, "http."].into_iter().find(|prefix| is_near(prefix))?;
+    let has_security_key = name.match_indices('.').any(|(dot, _)| is_security_key(&name[dot + 1..]));
+    has_security_key.then(|| format!("unknown config key `{name}`; did you mean the prefix `{prefix}`?"))
+}
+
 /// Judges the property `name`, which sets `key` for one listener. Returns `None` if `key` is unknown.
 fn judge_listener_key(name: &str, key: &str, value: &str) -> Option<ConfigProblem> {
     let reason = match UNSUPPORTED_BROKER_KEYS.classify(key, value) {
         Some(Verdict::Rejected(reason)) => {
-            return Some(ConfigError::UnsupportedKey { name: name.to_owned(), reason }.into());
+            let error = ConfigError::UnsupportedKey { name: name.to_owned(), reason };
+            return Some(ConfigProblem::new(Severity::Error, name, error.to_string()));
         }
         Some(Verdict::Ignored(reason)) => reason.to_owned(),
         None if find_key(BROKER_KEYS, key).is_none() => return None,

@@ -1,4 +1,14 @@
 //! The typed security settings of nodes and tools. Each field names the Kafka key from which it comes.
+//!
+//! `node` reads them from the keys of a broker or controller, and `client` from the properties of a Kafka client. Both
+//! use `tls_keys`, `sasl_keys` and `jaas`, and look up keys through a `scope`, which applies prefixes.
+
+mod client;
+mod jaas;
+mod node;
+mod sasl_keys;
+mod scope;
+mod tls_keys;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -7,6 +17,12 @@ use std::time::Duration;
 use sakia_metadata::scram::ScramMechanism;
 
 use crate::{Principal, Secret};
+pub use node::{NodeListeners, SecurityReport};
+pub use sakia_metadata::image::SecurityProtocol;
+pub use scope::{SecurityConfigError, SecurityConfigErrors};
+
+/// The key whose value is the text of a JAAS file. It applies where `sasl.jaas.config` is not set.
+pub const JAAS_FILE_KEY: &str = "sasl.jaas.file.contents";
 
 /// The security settings of a broker or controller process. The default is plaintext without an authorizer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -39,6 +55,39 @@ pub struct ClientSecurityConfig {
     pub tls: Option<TlsConfig>,
     /// Present for `SASL_PLAINTEXT` and `SASL_SSL`.
     pub sasl: Option<SaslClientConfig>,
+}
+
+impl SecurityConfig {
+    /// Returns the protocol of the listener with the given name in upper case.
+    #[must_use]
+    pub fn listener_protocol(&self, name: &str) -> SecurityProtocol {
+        self.listeners.get(name).map_or(SecurityProtocol::Plaintext, ListenerSecurityConfig::protocol)
+    }
+}
+
+impl ListenerSecurityConfig {
+    /// Returns the security protocol.
+    #[must_use]
+    pub fn protocol(&self) -> SecurityProtocol {
+        protocol_with(self.tls.as_ref(), self.sasl.as_ref())
+    }
+}
+
+impl ClientSecurityConfig {
+    /// Returns the security protocol.
+    #[must_use]
+    pub fn protocol(&self) -> SecurityProtocol {
+        protocol_with(self.tls.as_ref(), self.sasl.as_ref())
+    }
+}
+
+fn protocol_with<S>(tls: Option<&TlsConfig>, sasl: Option<&S>) -> SecurityProtocol {
+    match (tls, sasl) {
+        (None, None) => SecurityProtocol::Plaintext,
+        (Some(_), None) => SecurityProtocol::Tls,
+        (None, Some(_)) => SecurityProtocol::SaslPlaintext,
+        (Some(_), Some(_)) => SecurityProtocol::SaslTls,
+    }
 }
 
 /// The settings of the HTTP listener.

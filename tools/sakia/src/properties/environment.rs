@@ -3,6 +3,10 @@
 //! The prefix is removed and the rest is lowercased. `_` becomes `.`, `__` becomes `_` and `___` becomes `-`, so
 //! `KAFKA_NODE_ID` and `KAFKA_CFG_NODE_ID` are both `node.id`.
 
+use std::path::Path;
+
+use sakia_config::{ConfigProblem, JAAS_FILE_KEY, Severity};
+
 use super::{Origin, Sources};
 use crate::error::CliError;
 
@@ -10,7 +14,8 @@ use crate::error::CliError;
 const PREFIXES: [&str; 3] = ["KAFKA_", "KAFKA_CFG_", "SAKIA_"];
 
 /// Variables whose key does not follow from their name. They apply only if no other source sets the key.
-const ALIASES: [(&str, &str); 3] = [
+const ALIASES: [(&str, &str); 4] = [
+    ("KAFKA_TLS_CLIENT_AUTH", "ssl.client.auth"),
     ("CLUSTER_ID", "cluster.id"),
     ("KAFKA_KRAFT_CLUSTER_ID", "cluster.id"),
     // Some images use this name for the directory of their text logs.
@@ -19,6 +24,22 @@ const ALIASES: [(&str, &str); 3] = [
 
 /// Bitnami's chart passes the value of `initial.controllers` in the file that this variable names.
 const INITIAL_CONTROLLERS_FILE: &str = "KAFKA_INITIAL_CONTROLLERS_FILE";
+
+/// The directory in which the images of Apache Kafka and Confluent look for the files of [`SECRET_FILES`].
+const SECRETS_DIR: &str = "/etc/kafka/secrets";
+
+/// Variables that name a file. A `.location` key is set to its path, and any other key to its contents.
+const SECRET_FILES: [(&str, &str); 5] = [
+    ("KAFKA_SSL_KEYSTORE_FILENAME", "ssl.keystore.location"),
+    ("KAFKA_SSL_KEYSTORE_CREDENTIALS", "ssl.keystore.password"),
+    ("KAFKA_SSL_KEY_CREDENTIALS", "ssl.key.password"),
+    ("KAFKA_SSL_TRUSTSTORE_FILENAME", "ssl.truststore.location"),
+    ("KAFKA_SSL_TRUSTSTORE_CREDENTIALS", "ssl.truststore.password"),
+];
+
+/// The variable with the options of Kafka's JVM, and the option that names a JAAS file.
+const JVM_OPTIONS: &str = "KAFKA_OPTS";
+const JAAS_OPTION: &str = "-Djava.security.auth.login.config=";
 
 /// Variables that scripts, images and Sakia's tests use for other purposes. `*` matches any text.
 const OTHER_VARIABLES: &[&str] = &[
@@ -66,9 +87,15 @@ pub(super) fn apply(sources: &mut Sources, variables: &[(String, String)]) -> Re
         }
     }
     if let Some((name, path)) = find(INITIAL_CONTROLLERS_FILE) {
-        let value = std::fs::read_to_string(path)
-            .map_err(|error| CliError::invalid(format!("cannot read {path} (variable {name}): {error}")))?;
-        sources.set("initial.controllers", value.trim(), origin(name));
+        sources.set("initial.controllers", read_file(name, Path::new(path))?.trim(), origin(name));
+    }
+    for (name, key) in SECRET_FILES {
+        let Some(path) = find(name).map(|(_, file)| Path::new(SECRETS_DIR).join(file)) else { continue };
+        let value = if key.ends_with(".location") { path.display().to_string() } else { read_file(name, &path)? };
+        sources.set(key, &value, origin(name));
+    }
+    if let Some((_, options)) = find(JVM_OPTIONS).filter(|_| !sources.properties.contains_key(JAAS_FILE_KEY)) {
+        read_jaas_file(sources, options);
     }
     // The images of Apache Kafka and Confluent bind the advertised ports on all addresses by default.
     let has_listeners = sources.properties.get("listeners").is_some_and(|value| !value.is_empty());
@@ -82,13 +109,32 @@ pub(super) fn apply(sources: &mut Sources, variables: &[(String, String)]) -> Re
     Ok(())
 }
 
+fn read_file(variable: &str, path: &Path) -> Result<String, CliError> {
+    let to_error = |error| CliError::invalid(format!("cannot read {} (variable {variable}): {error}", path.display()));
+    std::fs::read_to_string(path).map_err(to_error)
+}
+
+/// Reads the JAAS file that the JVM options name. As in Kafka, a missing file is an error only once a listener needs it.
+fn read_jaas_file(sources: &mut Sources, options: &str) {
+    let mut options = options.split_whitespace().rev().map(|option| option.trim_matches(['"', '\'']));
+    let Some(path) = options.find_map(|option| option.strip_prefix(JAAS_OPTION)) else { return };
+    // Java accepts a second `=`, which disables its default JAAS files.
+    match read_file(JVM_OPTIONS, Path::new(path.trim_start_matches(['=', '"', '\'']))) {
+        Ok(text) => sources.set(JAAS_FILE_KEY, &text, Origin::Variable(JVM_OPTIONS.to_owned())),
+        Err(error) => {
+            sources.warnings.push(ConfigProblem { severity: Severity::Warning, key: None, message: error.to_string() });
+        }
+    }
+}
+
 /// Returns whether a variable with this name can change the configuration.
 pub(crate) fn is_config(name: &str) -> bool {
     is_special(name) || to_key(name, "").is_some()
 }
 
 fn is_special(name: &str) -> bool {
-    name == INITIAL_CONTROLLERS_FILE || ALIASES.iter().any(|(alias, _)| *alias == name)
+    [INITIAL_CONTROLLERS_FILE, JVM_OPTIONS].contains(&name)
+        || ALIASES.iter().chain(&SECRET_FILES).any(|(alias, _)| *alias == name)
 }
 
 /// Returns the precedence of a variable and the key that it sets, or `None` if it is not a config.

@@ -19,6 +19,7 @@ use sakia_config::{BrokerConfig, ConfigProblem, Severity, check_config, check_ke
 use crate::error::CliError;
 use crate::host;
 pub(crate) use environment::is_config;
+use providers::Resolution;
 
 pub(crate) type Properties = BTreeMap<String, String>;
 
@@ -41,8 +42,18 @@ impl ConfigArgs {
             let (name, value) = key_value("--override", text)?;
             sources.set(name.trim(), value.trim(), Origin::Override);
         }
-        let mut problems = providers::resolve(&mut sources.properties, &variables());
-        let config = check_config(host::detect(), &sources.properties, &mut problems);
+        let Resolution { provided, errors: mut problems, security_errors } =
+            providers::resolve(&mut sources.properties, &variables());
+        problems.append(&mut sources.warnings);
+        let mut config = check_config(host::detect(), &sources.properties, &provided, &mut problems);
+        for error in security_errors {
+            // The only warning about a security key with a placeholder is that it has no effect.
+            if !problems.iter().any(|other| other.key == error.key && other.severity == Severity::Warning) {
+                problems.retain(|other| other.key != error.key);
+                problems.push(error);
+                config = None;
+            }
+        }
         Ok((config, sources.locate(problems)))
     }
 }
@@ -91,6 +102,8 @@ pub(crate) fn rejection(findings: &[Finding]) -> CliError {
 struct Sources {
     properties: Properties,
     origins: BTreeMap<String, Origin>,
+    /// The files that variables name and that could not be read.
+    warnings: Vec<ConfigProblem>,
 }
 
 impl Sources {
@@ -131,8 +144,8 @@ impl Sources {
 /// from the file and the environment. `overrides` are meant for the command, so they are added as they are.
 pub(crate) fn read(file: Option<&Path>, overrides: &[String]) -> Result<Properties, CliError> {
     let mut sources = Sources::read(file)?;
-    let mut problems = providers::resolve(&mut sources.properties, &variables());
-    let mut properties = check_keys(&sources.properties, &mut problems);
+    let Resolution { provided, errors: mut problems, .. } = providers::resolve(&mut sources.properties, &variables());
+    let mut properties = check_keys(&sources.properties, &provided, &mut problems);
     if problems.iter().any(|problem| problem.severity == Severity::Error) {
         return Err(rejection(&sources.locate(problems)));
     }
@@ -158,7 +171,9 @@ pub(crate) fn add_overrides(properties: &mut Properties, texts: &[String]) -> Re
 
 /// Splits a `key=value` argument. `option` names the argument in the error message.
 pub(crate) fn key_value<'a>(option: &str, text: &'a str) -> Result<(&'a str, &'a str), CliError> {
-    text.split_once('=').ok_or_else(|| CliError::invalid(format!("{option} {text}: must be key=value")))
+    // Whatever follows a mistaken separator may be a secret.
+    let key = text.split([' ', ':']).next().unwrap_or_default();
+    text.split_once('=').ok_or_else(|| CliError::invalid(format!("{option} {key}: must be key=value")))
 }
 
 /// Formats properties in the format of `server.properties`.

@@ -1,12 +1,13 @@
 //! Resolves the `${provider:[path:]key}` placeholders of Kafka's config providers (KIP-421), which Strimzi generates.
 //!
 //! Kafka's three providers are built in, with their restrictions. A placeholder that cannot be resolved is an error
-//! only in a key that Sakia reads, so the providers of TLS secrets need not exist.
+//! only in a key that Sakia reads, so the secrets of a listener that is not in use need not exist.
 
+use std::collections::BTreeSet;
 use std::path::{Component, Path};
 
 use regex_lite::{Captures, Regex};
-use sakia_config::{BROKER_KEYS, ConfigProblem, Severity, find_key};
+use sakia_config::{ConfigProblem, Severity, find_scoped_key, is_security_key};
 
 use super::{Properties, Sources};
 
@@ -30,13 +31,23 @@ enum ResolveError {
     Unreadable(String),
 }
 
-/// Replaces the placeholders in all values, and removes the keys that configure the providers. A key with a placeholder
-/// that cannot be resolved is reported and removed if Sakia reads it.
-pub(super) fn resolve(properties: &mut Properties, variables: &[(String, String)]) -> Vec<ConfigProblem> {
-    let Some(names) = properties.get(PROVIDERS).cloned() else { return Vec::new() };
+/// The outcome of [`resolve`].
+#[derive(Default)]
+pub(super) struct Resolution {
+    /// The keys whose values contain text from a provider.
+    pub(super) provided: BTreeSet<String>,
+    /// The supported keys that could not be resolved and have been removed.
+    pub(super) errors: Vec<ConfigProblem>,
+    /// The security keys that could not be resolved. They keep their placeholders, because they may have no effect.
+    pub(super) security_errors: Vec<ConfigProblem>,
+}
+
+/// Replaces the placeholders in all values, and removes the keys that configure the providers.
+pub(super) fn resolve(properties: &mut Properties, variables: &[(String, String)]) -> Resolution {
+    let mut resolution = Resolution::default();
+    let Some(names) = properties.get(PROVIDERS).cloned() else { return resolution };
     let settings: Properties = properties.extract_if(.., |key, _| key.starts_with("config.providers.")).collect();
     let placeholder = Regex::new(r"\$\{([^}:]*):(?:([^}:]*):)?([^}]*)\}").expect("the pattern is valid");
-    let mut problems = Vec::new();
     properties.retain(|key, value| {
         let mut failure = None;
         let resolved = placeholder.replace_all(value, |found: &Captures<'_>| {
@@ -45,17 +56,24 @@ pub(super) fn resolve(properties: &mut Properties, variables: &[(String, String)
                 return text.to_owned();
             }
             let setting = |name: &str| settings.get(&format!("{PROVIDERS}.{provider}.{name}")).map(|text| text.trim());
-            look_up(&setting, path, &found[3], variables).unwrap_or_else(|error| {
-                failure = Some(format!("cannot resolve {text} in config key `{key}`: {error}"));
-                text.to_owned()
-            })
+            resolution.provided.insert(key.clone());
+            match look_up(&setting, path, &found[3], variables) {
+                // A file usually ends with a line break, which a quoted JAAS value cannot contain.
+                Ok(value) if key.contains("sasl.jaas.") => value.trim_end_matches(['\r', '\n']).to_owned(),
+                Ok(value) => value,
+                Err(error) => {
+                    failure = Some(format!("cannot resolve {text} in config key `{key}`: {error}"));
+                    text.to_owned()
+                }
+            }
         });
         *value = resolved.into_owned();
-        let Some(message) = failure.filter(|_| find_key(BROKER_KEYS, key).is_some()) else { return true };
-        problems.push(ConfigProblem::new(Severity::Error, key, message));
-        false
+        let Some(message) = failure.filter(|_| find_scoped_key(key).is_some()) else { return true };
+        let errors = if is_security_key(key) { &mut resolution.security_errors } else { &mut resolution.errors };
+        errors.push(ConfigProblem::new(Severity::Error, key, message));
+        is_security_key(key)
     });
-    problems
+    resolution
 }
 
 /// Returns the value of one placeholder. `setting` returns the keys of its provider.
@@ -114,7 +132,7 @@ mod tests {
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
         .into();
         let variables = ["ZONE", "ZONE_SECRET"].map(|name| (name.to_owned(), "az1".to_owned()));
-        let error = resolve(&mut properties, &variables).pop().map(|problem| problem.message);
+        let error = resolve(&mut properties, &variables).errors.pop().map(|problem| problem.message);
         assert!(properties.keys().all(|key| !key.starts_with("config.providers.")));
         error.map_or_else(|| Ok(properties[key].clone()), Err)
     }

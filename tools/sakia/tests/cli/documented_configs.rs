@@ -38,7 +38,7 @@ fn example_config_files_are_valid() {
         let pairs = file.iter().map(|line| line.split_once('=').expect("each line is key=value"));
         let texts: BTreeMap<String, String> = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         let mut problems = Vec::new();
-        let config = check_config(HostResources::REFERENCE, &texts, &mut problems);
+        let config = check_config(HostResources::REFERENCE, &texts, &std::collections::BTreeSet::new(), &mut problems);
         assert!(problems.iter().all(|problem| problem.severity == Severity::Note), "{problems:?}");
         roles.push(config.expect("the config is valid").roles);
     }
