@@ -41,7 +41,7 @@ pub(super) fn authenticate(message: &[u8], context: &ServerContext<'_>) -> Resul
 }
 
 /// Returns the authorization ID and the token.
-pub(super) fn decode(message: &[u8]) -> Option<(Option<String>, &str)> {
+fn decode(message: &[u8]) -> Option<(Option<String>, &str)> {
     let (authorization_id, rest) = split_gs2_header(message)?;
     let mut auth = None;
     for pair in rest.strip_prefix(SEPARATOR)?.strip_suffix(SEPARATOR)?.strip_suffix(SEPARATOR)?.split(SEPARATOR) {

@@ -135,8 +135,10 @@ pub(super) fn check_authorization_id(requested: Option<&str>, user: &str) -> Res
 }
 
 /// The server's state in one exchange. After a success or a failure, it rejects every message.
+#[derive(Clone)]
 pub struct SaslServer(State);
 
+#[derive(Clone)]
 enum State {
     Initial(Mechanism),
     AwaitingProof(ScramServer),

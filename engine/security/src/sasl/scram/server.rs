@@ -13,6 +13,7 @@ use crate::sasl::{split_gs2_header, unescape_name};
 const CLIENT_FIRST_BYTES_MAX: usize = 2048;
 
 /// A server that has sent its challenge and awaits the client's proof.
+#[derive(Clone)]
 pub(in crate::sasl) struct ScramServer {
     mechanism: ScramMechanism,
     user: String,
