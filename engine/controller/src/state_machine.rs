@@ -202,6 +202,10 @@ fn log_if_unclean(image: &Image, event: &Event) -> bool {
         // The partition has moved to or from a stand-in, and its owner keeps the records (R24).
         return false;
     }
+    if image.restore.is_some_and(|restore| restore.first_leader_epoch == before.leader_epoch) {
+        // The first leader of a restored partition takes its records from the buckets, whichever replica it is.
+        return false;
+    }
     tracing::warn!(
         topic,
         partition = %changed.key.partition,

@@ -24,6 +24,7 @@ use crate::consumer::{Consumer, FetchSource};
 use crate::history::{Acks, History, TopicPartition};
 use crate::producer::{self, Workload};
 use crate::tier::TIERED_TOPIC_CONFIGS;
+use crate::trace::capture_warnings;
 use crate::txn_client::{TRANSACTION_CONFIGS, TxnClient};
 
 const MS: Duration = Duration::from_millis(1);
@@ -431,6 +432,51 @@ fn combined_nodes_are_restored() {
     fixture.lose_everything();
     let report = fixture.restore_and_start();
     fixture.assert_complete(report_of(&report, "ledger"));
+}
+
+#[test]
+fn restored_voter_does_not_mix_with_an_empty_cluster_that_has_the_same_id() {
+    let configs = vec![("cluster.id", "TMJjxJEhhjC2ZEAvfqc95g".to_owned())];
+    let mut fixture = Fixture::new(11, ClusterSpec { controllers: 3, configs, ..ClusterSpec::default() });
+    fixture.add_topic("ledger", 2, &[&[OBJECT_ACK]]);
+    fixture.wait_for_records("ledger", 10);
+    fixture.lose_everything();
+    let (_, report) = fixture.try_restore(0, MINUTE, |_| {}).unwrap().unwrap();
+    let cluster = &mut fixture.cluster;
+    (1..3).for_each(|number| cluster.start_controller(number));
+    cluster.world.run_until(MINUTE, |_| cluster.active_controller().is_some()).expect("two voters found a cluster");
+    let warnings = capture_warnings(|| {
+        cluster.start_controller(0);
+        cluster.world.run_for(5 * SECOND);
+    });
+    assert!(warnings.iter().any(|(_, text)| text.contains("controllers are unrelated")), "{warnings:#?}");
+    assert!(cluster.active_controller().is_some_and(|active| active > 0) && !cluster.controllers[0].is_dead());
+
+    // The restored log is intact, and voters with empty logs receive it.
+    (1..3).for_each(|number| cluster.lose_controller_disk(number));
+    cluster.start_missing();
+    fixture.assert_complete(report_of(&report, "ledger"));
+}
+
+/// The topic exists for too short a time to be in a periodic backup (R28).
+#[test]
+pub fn topic_that_was_created_just_before_the_loss_is_restored() {
+    let mut fixture = Fixture::new(12, ClusterSpec::default());
+    fixture.add_topic("early", 2, &[&[OBJECT_ACK]]);
+    fixture.commit("billing", "early", 0);
+    fixture.cluster.world.run_for(2 * SECOND);
+    // The topic is created right after a periodic backup, so the next one is a second away.
+    let backups = fixture.keys("/metadata/");
+    fixture.run(|kafka| async move { kafka.alter_topic("early", "retention.ms", "123456789").await });
+    fixture.cluster.world.run_until(MINUTE, |_| fixture.keys("/metadata/") != backups).expect("a backup is written");
+    fixture.add_topic("late", 2, &[&[OBJECT_ACK]]);
+    fixture.wait_for_records("late", 1);
+    fixture.lose_everything();
+    let warnings = capture_warnings(|| {
+        let report = fixture.restore_and_start();
+        fixture.assert_complete(report_of(&report, "late"));
+    });
+    assert!(!warnings.iter().any(|(_, text)| text.contains("unclean leader election")), "{warnings:#?}");
 }
 
 #[test]

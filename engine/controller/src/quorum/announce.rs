@@ -26,6 +26,7 @@ use crate::limits::{
 use crate::node_types::ProposeError;
 use crate::peers::{PeerDecodeError, PeerMessage};
 use crate::raft_types::raft_id;
+use crate::restored_image::LogOrigin;
 
 /// A controller's description of itself. The field names are part of the wire format, as are those of the response.
 #[derive(Serialize, Deserialize)]
@@ -33,6 +34,9 @@ struct Announcement {
     node: i32,
     /// The sender's cluster ID, or empty if it has none yet.
     cluster: String,
+    /// `None` if the sender has no cluster ID, or runs an earlier release.
+    #[serde(default)]
+    origin: Option<LogOrigin>,
     /// The highest format level that the sender supports.
     max_level: i16,
     member: Member,
@@ -148,6 +152,7 @@ impl Controller {
         let request = encode(&Announcement {
             node: config.node_id.get(),
             cluster: cluster.clone(),
+            origin: (!cluster.is_empty()).then(|| LogOrigin::of(&self.image())),
             max_level: FormatLevel::LATEST.number(),
             member: self.own_member(),
             wants_vote: announcer.wants_vote,
@@ -233,7 +238,10 @@ impl Controller {
     }
 
     fn accept(&self, request: Announcement) -> Option<MemberStatus> {
-        let Announcement { node, max_level, member, wants_vote, .. } = request;
+        let Announcement { node, origin, max_level, member, wants_vote, .. } = request;
+        if let Err(mismatch) = LogOrigin::check(&self.image(), origin.as_ref()) {
+            return Some(MemberStatus::Rejected(mismatch.to_string()));
+        }
         let is_valid = |endpoint: &Endpoint| endpoint.host.len() + endpoint.listener.len() <= TEXT_BYTES_MAX;
         let id = BrokerId::from_wire(node).filter(|_| member.storage.is_some())?;
         member.endpoint.as_ref().filter(|endpoint| is_valid(endpoint))?;

@@ -3,9 +3,9 @@
 //! Each message is a CBOR envelope with the sender and recipient, the sender's cluster ID, storage IDs, and the Raft
 //! message. The envelope's field names are part of the wire format, and a reader ignores fields that it does not know.
 //!
-//! Raft never sees a message from a node that belongs to another cluster or does not support the format level. A
-//! response counts only if it comes from the storage that the sender's own membership lists for the node. For a member
-//! without a recorded storage ID, `voter_directories` decides instead.
+//! Raft never sees a message from a node that belongs to another cluster or another restore of it, or that does not
+//! support the format level. A response counts only if it comes from the storage that the sender's own membership lists
+//! for the node. For a member without a recorded storage ID, `voter_directories` decides instead.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +31,7 @@ use crate::limits::{MEMBER_LIVENESS_TIMEOUT, PEER_REQUEST_TIMEOUT, PEER_WARNING_
 use crate::node_types::ControllerConfig;
 use crate::peers::{PeerDecodeError, PeerError, PeerMessage, Peers};
 use crate::raft_types::{Membership, Quorum, raft_id};
+use crate::restored_image::{LogOrigin, OriginMismatch};
 use crate::state_machine::StateMachine;
 use crate::watch;
 
@@ -40,6 +41,9 @@ struct Envelope<B> {
     to: i32,
     /// The cluster ID. It is empty until the first controller becomes active.
     cluster: String,
+    /// Earlier releases omit this field, and their origin is not checked.
+    #[serde(default)]
+    origin: Option<LogOrigin>,
     /// The configured voters at format level 1, where they cannot change. Otherwise it is empty.
     voters: Vec<i32>,
     #[serde(rename = "folder")]
@@ -72,6 +76,8 @@ pub(crate) enum PeerRejection {
     VoterMismatch(Vec<i32>, Vec<i32>),
     #[error("controllers belong to different clusters: {0} and {1}")]
     ClusterMismatch(String, String),
+    #[error(transparent)]
+    OriginMismatch(#[from] OriginMismatch),
     #[error("controller {0} runs a release that does not support sakia.version={1}; upgrade it")]
     UnsupportedLevel(i32, i16),
     #[error(
@@ -344,6 +350,7 @@ impl Voters {
             from: self.local_id.get(),
             to,
             cluster: self.machine.image().cluster_id.clone(),
+            origin: Some(LogOrigin::of(&self.machine.image())),
             voters: self.static_voters(),
             storage: self.directories.own(),
             known: self.directories.known(),
@@ -356,6 +363,8 @@ impl Voters {
 
     async fn validate_request<B>(&self, request: &Envelope<B>, is_from_leader: bool) -> Result<(), PeerRejection> {
         self.validate_cluster(request)?;
+        // A node that stands for election or leads has founded a log, even if that log has no cluster ID yet.
+        LogOrigin::check(&self.machine.image(), request.origin.as_ref())?;
         if !request.cluster.is_empty() {
             self.on_cluster_reported(&request.cluster);
         }
@@ -385,6 +394,8 @@ impl Voters {
             return Err(PeerRejection::WrongAddress(id.get(), response.from));
         }
         self.validate_cluster(response)?;
+        // A node without a cluster ID has yet to receive the log.
+        LogOrigin::check(&self.machine.image(), response.origin.as_ref().filter(|_| !response.cluster.is_empty()))?;
         match storage {
             Some(storage) if storage == response.storage => {}
             Some(_) => return Err(PeerRejection::StorageMismatch(id.get())),
