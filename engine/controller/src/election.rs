@@ -12,6 +12,7 @@
 use std::collections::BTreeMap;
 
 use sakia_config::{MIN_INSYNC_REPLICAS, UNCLEAN_ELECTION};
+use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::{
     BrokerImage, BrokerState, Image, IsrMember, LeaderRecovery, PartitionImage, TopicImage, WalAck, WalEpoch,
 };
@@ -90,6 +91,8 @@ pub(crate) struct ElectionConfig<'a> {
     pub(crate) min_insync: usize,
     pub(crate) unclean: UncleanElection,
     pub(crate) is_tiered: bool,
+    /// Whether the removal of a replica waits until the leader has ended its WAL epoch (R27).
+    pub(crate) defers_removals: bool,
 }
 
 /// Whether a replica that may be missing acknowledged records can be elected.
@@ -107,7 +110,13 @@ impl<'a> ElectionConfig<'a> {
         let allowed =
             image.topic_config(topic, UNCLEAN_ELECTION).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"));
         let unclean = if allowed { UncleanElection::Enabled } else { UncleanElection::Disabled };
-        Self { ranking: LeaderRanking::new(image, &topic.configs), min_insync, unclean, is_tiered: topic.is_tiered() }
+        Self {
+            ranking: LeaderRanking::new(image, &topic.configs),
+            min_insync,
+            unclean,
+            is_tiered: topic.is_tiered(),
+            defers_removals: image.format_level() > FormatLevel::V2,
+        }
     }
 }
 
@@ -209,7 +218,8 @@ pub(crate) fn next_partition_state(
     after.last_known_leader = last_known.filter(|_| after.leader.is_none());
     let isr = &after.isr;
     after.wiped_replicas.retain(|broker| isr.iter().all(|member| member.broker != *broker));
-    reassignments::complete_if_ready(&mut after);
+    let keeps_leader_epoch = after.leader == before.leader && before.unsealed_wal_epoch().is_some();
+    reassignments::complete_if_ready(&mut after, !(keeps_leader_epoch && rules.defers_removals));
     if after == *before && !is_isr_proposal {
         return None;
     }
@@ -217,9 +227,9 @@ pub(crate) fn next_partition_state(
         after.leader_epoch = before.leader_epoch.next();
     }
     // A removed replica deletes its log, so its earlier fetches must not count if it is added again (R27). An open WAL
-    // epoch cannot outlast its leader epoch, and does not rely on the ISR.
+    // epoch cannot outlast its leader epoch, so a removal that was not deferred keeps both.
     let is_replica_removed = before.replicas.iter().any(|broker| !after.replicas.contains(broker));
-    if is_replica_removed && before.unsealed_wal_epoch().is_none() {
+    if is_replica_removed && !keeps_leader_epoch {
         after.leader_epoch = before.leader_epoch.next();
     }
     after.partition_epoch = before.partition_epoch.next();

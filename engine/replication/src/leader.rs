@@ -100,7 +100,7 @@ pub(super) struct PendingIsr {
 /// The state of a leader in one leader epoch.
 #[derive(Clone, Debug)]
 pub struct LeaderState {
-    me: BrokerId,
+    pub(super) me: BrokerId,
     my_epoch: BrokerEpoch,
     leader_epoch: LeaderEpoch,
     epoch_start: Offset,

@@ -8,6 +8,8 @@
 //! After the proposal, nothing is appended until the outcome is known: either the controller rejects it, or the leader
 //! sees a new partition epoch, after which it can no longer be applied.
 //!
+//! A leader transfers the partition to itself when its WAL epoch must end before a follower can be removed (R27).
+//!
 //! A leader that cannot reach its bucket commits nothing with `remote.wal.ack=object`. It therefore waits only until the
 //! successor has its whole log, and ends its WAL epoch after the last uploaded record. The high watermark stays there
 //! until the outcome is known, even if more uploads complete. The successor uploads the remaining records.
@@ -120,7 +122,7 @@ impl LeaderState {
         // In object ack mode, the successor may be behind the high watermark.
         let has_all =
             || self.progress(transfer.to).and_then(FollowerProgress::end).is_some_and(|end| end >= log_end_offset);
-        let is_committed = self.high_watermark() >= end && has_all();
+        let is_committed = self.high_watermark() >= end && (transfer.to == self.me || has_all());
         if !is_committed || self.is_isr_pending() {
             return None;
         }
@@ -136,11 +138,11 @@ impl LeaderState {
         self.transfer = self.transfer.filter(|transfer| transfer.stage != TransferStage::Proposed || is_open);
     }
 
-    /// Returns whether the broker is a live follower in the ISR.
+    /// Returns whether the broker is the leader itself or a live follower in the ISR.
     #[must_use]
     pub fn is_eligible_successor(&self, broker: BrokerId) -> bool {
         let is_live = |broker| self.progress(broker).is_some_and(|follower| follower.live_epoch().is_some());
-        self.isr().contains(&broker) && is_live(broker)
+        broker == self.me || (self.isr().contains(&broker) && is_live(broker))
     }
 
     /// Returns whether the replicas are close enough that all appended records will be committed soon.

@@ -20,11 +20,12 @@ use super::{Partition, clock};
 /// The minimum time between two transfers for a reassignment. A transfer that fails has paused appends meanwhile.
 const REASSIGNMENT_TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The transfer that a reassignment is waiting for, because it removes the leader's replica.
+/// The transfer that a reassignment is waiting for, because it removes the leader's replica, or removes a follower
+/// while the leader's WAL epoch is open (R27).
 ///
 /// It is derived from the partition record rather than requested by an event, so it is repeated until it succeeds.
 pub(super) struct ReassignmentTransfer {
-    /// The target replicas, in order of preference.
+    /// The target replicas in order of preference, or only the leader itself if it stays.
     successors: Vec<BrokerId>,
     /// The time of the next attempt.
     pub(super) due_at: Duration,
@@ -33,9 +34,9 @@ pub(super) struct ReassignmentTransfer {
 impl ReassignmentTransfer {
     /// Returns the transfer that `record` calls for, if any. `current` is the result for the previous record.
     pub(super) fn reconcile(current: Option<&Self>, record: &PartitionImage) -> Option<Self> {
-        let is_due = record.is_reassignment_caught_up() && record.leader.is_some_and(|id| record.is_removing(id));
-        let due_at = current.map_or(Duration::ZERO, |current| current.due_at);
-        is_due.then(|| Self { successors: record.target_replicas().to_vec(), due_at })
+        let leader = record.leader.filter(|_| record.is_reassignment_caught_up())?;
+        let successors = if record.is_removing(leader) { record.target_replicas().to_vec() } else { vec![leader] };
+        Some(Self { successors, due_at: current.map_or(Duration::ZERO, |current| current.due_at) })
     }
 }
 

@@ -151,6 +151,12 @@ impl Fixture {
         self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, requesting).expect("request timed out")
     }
 
+    fn set_ack_mode(&self, mode: &'static str) {
+        let kafka = KafkaClient::new("admin", &self.cluster.hosts()[..1]);
+        let altering = async move { kafka.alter_topic(TOPIC, "remote.wal.ack", mode).await };
+        self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, altering).expect("request timed out");
+    }
+
     fn move_to(&self, target: &[i32]) {
         assert_eq!(self.request(Some(target)), ErrorCode::None);
         wait_until_reassigned(&self.cluster, std::slice::from_ref(&self.tp));
@@ -235,15 +241,24 @@ fn new_replica_keeps_its_log_when_its_broker_restarts() {
 
 /// Broker 2 keeps fetching with its old log, which it will delete once it learns of its removal (R27).
 #[test]
-fn replica_that_has_missed_its_removal_does_not_rejoin_the_isr() {
-    let configs = vec![("broker.session.timeout.ms", "5000".to_owned())];
-    let fixture = Fixture::start(4, ClusterSpec { configs, ..ClusterSpec::default() });
-    let cluster = &fixture.cluster;
-    cluster.world.network().partition(&cluster.brokers[1].machine, &cluster.controllers[0].machine);
-    assert_eq!([fixture.request(Some(&[1])), fixture.request(Some(&[2]))], [ErrorCode::None; 2]);
-    cluster.world.run_for(2 * SECOND);
-    assert_eq!(checks::leader_according_to(cluster, &cluster.hosts()[..1], &fixture.tp), 0);
-    fixture.finish();
+pub fn replica_that_has_missed_its_removal_does_not_rejoin_the_isr() {
+    for mode in ["replica", "object"] {
+        let configs = vec![("broker.session.timeout.ms", "5000".to_owned())];
+        let fixture = Fixture::start(4, ClusterSpec { configs, ..ClusterSpec::default() });
+        let cluster = &fixture.cluster;
+        fixture.set_ack_mode(mode);
+        cluster.world.run_for(2 * SECOND);
+        cluster.world.network().partition(&cluster.brokers[1].machine, &cluster.controllers[0].machine);
+        assert_eq!(fixture.request(Some(&[1])), ErrorCode::None);
+        cluster.world.run_for(SECOND / 2);
+        assert_eq!(fixture.request(Some(&[2])), ErrorCode::None);
+        // From here on, the partition relies on its ISR in both cases.
+        fixture.set_ack_mode("replica");
+        cluster.world.run_for(2 * SECOND);
+        let leader = checks::leader_according_to(cluster, &cluster.hosts()[..1], &fixture.tp);
+        assert_eq!(leader, 0, "{mode}: the only replica is about to delete its log");
+        fixture.finish();
+    }
 }
 
 #[test]

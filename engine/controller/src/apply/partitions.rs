@@ -81,8 +81,13 @@ fn transfer_one(image: &Image, broker: BrokerId, transfer: &LeadershipTransfer) 
     let &LeadershipTransfer { key, leader_epoch, partition_epoch, end, to } = transfer;
     let (topic, before) = find_partition(image, &key)?;
     check_epochs(broker, (leader_epoch, partition_epoch), before)?;
-    let brokers = Brokers::current(image);
-    if to == broker || !before.in_isr(to) || brokers.candidate(to).is_none() {
+    let (brokers, rules) = (Brokers::current(image), ElectionConfig::of(image, topic));
+    // A leader may succeed itself only to complete the removal of followers, which starts a new leader epoch (R27).
+    let completes_removal = rules.defers_removals
+        && before.is_reassignment_caught_up()
+        && before.replicas.iter().any(|replica| before.is_removing(*replica))
+        && !before.is_removing(broker);
+    if (to == broker && !completes_removal) || !before.in_isr(to) || brokers.candidate(to).is_none() {
         return Err(CommandError::IneligibleReplica { broker: to });
     }
     let mut updated = before.clone();
@@ -91,12 +96,7 @@ fn transfer_one(image: &Image, broker: BrokerId, transfer: &LeadershipTransfer) 
     if let Some(wal_epoch) = updated.wal_epochs.last_mut().filter(|wal_epoch| wal_epoch.leader_epoch == leader_epoch) {
         wal_epoch.end = Some(end);
     }
-    let after = next_partition_state(
-        &updated,
-        PartitionTrigger::TransferLeader { to },
-        &brokers,
-        ElectionConfig::of(image, topic),
-    );
+    let after = next_partition_state(&updated, PartitionTrigger::TransferLeader { to }, &brokers, rules);
     Ok(after.map(|partition| partition_changed(key, partition)))
 }
 

@@ -68,9 +68,12 @@ pub(crate) fn set_target(partition: &mut PartitionImage, target: Vec<BrokerId>, 
 /// Completes the partition's reassignment if its target replicas have caught up.
 ///
 /// A leader is never removed, because only it knows which records it has acknowledged. It transfers its leadership to a
-/// target replica first (R15).
-pub(crate) fn complete_if_ready(partition: &mut PartitionImage) {
-    if partition.is_reassignment_caught_up() && !partition.leader.is_some_and(|leader| partition.is_removing(leader)) {
+/// target replica first (R15). Unless `may_remove_followers` is set, their removal waits for a transfer too (R27).
+pub(crate) fn complete_if_ready(partition: &mut PartitionImage, may_remove_followers: bool) {
+    let must_stay = |broker: &BrokerId| {
+        partition.is_removing(*broker) && (!may_remove_followers || partition.leader == Some(*broker))
+    };
+    if partition.is_reassignment_caught_up() && !partition.replicas.iter().any(must_stay) {
         let target = partition.target_replicas().to_vec();
         replace_replicas(partition, target);
     }
