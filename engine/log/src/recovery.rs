@@ -278,7 +278,14 @@ impl Recovery<'_> {
     /// Builds the log state from the scan result and reconciles it with the checkpointed log start offset.
     async fn build_state(mut self, verified: Option<ScanResult>) -> io::Result<LogState> {
         let log_start = self.info.log_start;
-        let Some(verified) = verified else { return self.create_empty(log_start.unwrap_or(Offset::ZERO)).await };
+        let Some(verified) = verified else {
+            let start = log_start.unwrap_or(Offset::ZERO);
+            if !self.listing.snapshots.is_empty() {
+                // A reset was interrupted after it had removed the last segment.
+                self.remove_all_but(start).await?;
+            }
+            return self.create_empty(start).await;
+        };
         if let Some(start) = log_start.filter(|start| verified.end < *start) {
             // Trust the checkpointed log start offset only if the recovery point confirms it. Otherwise one corrupt
             // number would discard valid records.

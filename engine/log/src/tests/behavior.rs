@@ -12,7 +12,7 @@ use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::Offset;
 
 use super::harness::{
-    PARTITION_DIR, TestMachine, append, batch, closed, crashed, epoch, key, offset, open, open_in, outline, produced,
+    LIMIT, PARTITION_DIR, TestMachine, append, batch, closed, crashed, epoch, key, offset, open, open_in, outline, produced,
     read_all, release, replicated, resources, shared, small_segments, wait_until_written,
 };
 use crate::index::{IndexConfig, OFFSET_ENTRY_BYTES};
@@ -871,6 +871,41 @@ async fn backfilling_log(dir: &str) -> Log {
         append(&log, &batch(1, 1777, number)).await;
     }
     log
+}
+
+/// The log restarts below its first segment, inside that segment, or at the base offset of a later one.
+#[test]
+fn crash_during_reset_leaves_no_gap() {
+    for (at, crash) in [5, 32, 39].into_iter().flat_map(|at| [(at, Crash::Kill), (at, Crash::PowerLoss)]) {
+        for operations in 0.. {
+            let (site, recovery_point) = (TestMachine::new(operations), shared(None));
+            let flushed = recovery_point.clone();
+            let client = site.world.spawn_client(&site.machine, async move {
+                let log = backfilling_log(PARTITION_DIR).await;
+                let point = log.flush().await.unwrap();
+                flushed.replace(Some(point));
+                log.truncate_fully_and_start_at(offset(at)).await.unwrap();
+            });
+            site.world.run_until(LIMIT, |_| recovery_point.borrow().is_some()).unwrap();
+            let until = site.world.operations() + operations;
+            site.world.run_until(LIMIT, |world| world.operations() >= until || client.is_done()).unwrap();
+            if client.is_done() {
+                break;
+            }
+            site.machine.crash(crash);
+            site.machine.power_on();
+            site.run(async move {
+                let log = open(small_segments(), RecoveryInfo { recovery_point: recovery_point.take(), ..crashed() }).await;
+                let mut next = log.first_segment_base_offset();
+                while next < log.written_offset() {
+                    let read = log.read(next, log.written_offset(), 1, AtLeastOne::Yes).await;
+                    let base = read.ok().and_then(|read| read.base());
+                    assert_eq!(base, Some(next), "reset to {at}, {crash:?} after {operations} operations");
+                    next = next.next();
+                }
+            });
+        }
+    }
 }
 
 async fn retain(log: &Log, retention: RetentionConfig, older: DeletedRecords, now_ms: i64) -> (Offset, bool) {
