@@ -107,11 +107,22 @@ fn parse_address(text: &str) -> Option<ControllerAddress> {
 /// Service, must not make any of them found a cluster.
 fn is_own_listener(address: &ControllerAddress, config: &BrokerConfig) -> bool {
     let is_loopback = |host: &str| matches!(host, "localhost" | "127.0.0.1" | "::1");
-    let accepts_loopback = |host: &str| is_loopback(host) || matches!(host, "" | "0.0.0.0" | "::");
+    let is_wildcard = |host: &str| matches!(host, "" | "0.0.0.0" | "::");
+    let accepts_loopback = |host: &str| is_loopback(host) || is_wildcard(host);
     let listeners = config.controller_listeners.iter().chain(&config.advertised_controller_listeners);
     listeners.filter(|listener| listener.port == address.port).any(|listener| {
         listener.host.eq_ignore_ascii_case(&address.host)
             || (is_loopback(&address.host) && accepts_loopback(&listener.host))
+            || (is_wildcard(&listener.host) && is_own_broker_host(&address.host, config))
+    })
+}
+
+/// Returns whether other brokers reach this node's broker at `host`. A host with another port than the listener's is
+/// not enough, because it may be a proxy for several nodes.
+fn is_own_broker_host(host: &str, config: &BrokerConfig) -> bool {
+    config.advertised_listeners.first().is_some_and(|advertised| {
+        advertised.host.eq_ignore_ascii_case(host)
+            && config.listeners.iter().any(|bound| bound.name == advertised.name && bound.port == advertised.port)
     })
 }
 
@@ -174,6 +185,17 @@ mod tests {
     fn empty_host_is_the_loopback_address() {
         let quorum = read(CONTROLLER, &[(VOTERS, "3@:9093"), (BOOTSTRAP_SERVERS, ":9093")]).unwrap();
         assert_eq!(quorum.addresses().map(|address| &address.host).collect::<Vec<_>>(), ["localhost"; 2]);
+    }
+
+    #[test]
+    fn combined_node_is_standalone_at_the_host_that_its_broker_advertises() {
+        let role = [("process.roles", "broker,controller"), ("listeners", "PLAINTEXT://:9092,CONTROLLER://:9093")];
+        let is_standalone = |advertised| {
+            let pairs = [(BOOTSTRAP_SERVERS, "kafka:9093"), ("advertised.listeners", advertised)];
+            read(role, &pairs).expect("the config is valid").is_standalone
+        };
+        let advertised = ["PLAINTEXT://kafka:9092", "PLAINTEXT://kafka:19092", "PLAINTEXT://kafka-1:9092"];
+        assert_eq!(advertised.map(is_standalone), [true, false, false]);
     }
 
     #[test]

@@ -101,7 +101,8 @@ impl Controller {
                     }
                     None if self.leader().is_none() && warn_at.take_if(|at| *at <= now()).is_some() => warn!(
                         "found no active controller; still trying. Check controller.quorum.bootstrap.servers. To \
-                         create a new cluster, list its first controllers in controller.quorum.voters"
+                         create a new cluster, list its first controllers in controller.quorum.voters, even if there is \
+                         only one"
                     ),
                     None => {}
                 }
