@@ -80,7 +80,11 @@ fn create(topic: &NewTopic, connection: &ConnectionArgs) -> Result<(), CliError>
     });
     print(connection.output.format(), &value, || {
         let (partitions, replicas) = (topic.num_partitions, topic.replication_factor);
-        format!("created topic {}: {partitions} partitions, {replicas} replicas each\n", topic.name)
+        let replicas = if replicas == 1 { "1 replica".to_owned() } else { format!("{replicas} replicas") };
+        match partitions {
+            1 => format!("created topic {}: 1 partition, {replicas}\n", topic.name),
+            _ => format!("created topic {}: {partitions} partitions, {replicas} each\n", topic.name),
+        }
     })
 }
 

@@ -168,6 +168,8 @@ fn key_of_the_other_role_says_where_it_belongs() {
         ]
     );
     assert_eq!(messages(&CONTROLLER)[0], "config key `shards` has no effect on a controller; set it on the brokers");
+    let inherited = [("num.partitions", "3"), ("default.replication.factor", "3")];
+    assert_eq!(messages(&[&CONTROLLER[..], &inherited].concat()), messages(&CONTROLLER));
     let both = [("process.roles", "broker,controller"), ("listeners", "PLAINTEXT://:9092,CONTROLLER://:9093")];
     assert_eq!(messages(&[&CONTROLLER[..], &both].concat()), [""; 0]);
 }
