@@ -115,7 +115,7 @@ impl<'a> ElectionConfig<'a> {
             min_insync,
             unclean,
             is_tiered: topic.is_tiered(),
-            defers_removals: image.format_level() > FormatLevel::V2,
+            defers_removals: image.format_level() >= FormatLevel::V3,
         }
     }
 }

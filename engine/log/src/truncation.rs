@@ -138,15 +138,17 @@ impl Log {
     }
 
     /// Replaces the segments at the base offsets `old`, which are in ascending order, with an empty one.
+    ///
+    /// The log shrinks from both ends towards the new segment. Recovery scans only from the recovery point, and would
+    /// not notice a gap below it.
     async fn reset_files(&self, reset: &LogReset, old: Vec<Offset>) -> Result<(), LogError> {
         let at = reset.at;
         self.truncate_cleaner_state(Offset::ZERO).await?;
         let (earlier, later) = old.split_at(old.partition_point(|base| *base <= at));
-        // Later segments go first. Recovery may scan only the last of them, and would then miss the gap that the empty
-        // segment leaves. Until they are gone, they need the producer state at their start.
         if let Some(first) = later.first() {
+            // Until these segments are gone, they need the producer state at their start.
             self.remove_snapshots_from(first.next()).await?;
-            self.remove_segments(later.iter()).await?;
+            self.remove_segments(later.iter().rev()).await?;
         }
         self.remove_snapshots_from(Offset::ZERO).await?;
         self.offline_on_error(remove_if_exists(&FileKind::TransactionIndex.path(&self.0.dir, at)).await)?;
@@ -162,9 +164,9 @@ impl Log {
         self.remove_segments(earlier.iter().filter(|base| **base != at)).await
     }
 
-    /// Durably removes the segments at these ascending base offsets, newest first.
-    async fn remove_segments(&self, bases: impl DoubleEndedIterator<Item = &Offset>) -> Result<(), LogError> {
-        for base in bases.rev() {
+    /// Durably removes the segments at these base offsets, in this order.
+    async fn remove_segments(&self, bases: impl Iterator<Item = &Offset>) -> Result<(), LogError> {
+        for base in bases {
             self.offline_on_error(remove_segment(&self.0.dir, *base).await)?;
         }
         self.sync_dir().await
@@ -237,7 +239,7 @@ impl Log {
     ) -> Result<(), LogError> {
         self.truncate_cleaner_state(end).await?;
         self.remove_snapshots_from(end.next()).await?;
-        self.remove_segments(removed.iter()).await?;
+        self.remove_segments(removed.iter().rev()).await?;
         let file = self.open_for_write(base).await?;
         file.truncate(position.in_file())
             .await

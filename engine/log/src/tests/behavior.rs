@@ -873,10 +873,10 @@ async fn backfilling_log(dir: &str) -> Log {
     log
 }
 
-/// The log restarts below its first segment, inside that segment, or at the base offset of a later one.
+/// The log restarts below its first segment, at the base offset of a segment, inside one, or beyond its end.
 #[test]
 fn crash_during_reset_leaves_no_gap() {
-    for (at, crash) in [5, 32, 39].into_iter().flat_map(|at| [(at, Crash::Kill), (at, Crash::PowerLoss)]) {
+    for (at, crash) in [5, 38, 50, 100].into_iter().flat_map(|at| [(at, Crash::Kill), (at, Crash::PowerLoss)]) {
         for operations in 0.. {
             let (site, recovery_point) = (TestMachine::new(operations), shared(None));
             let flushed = recovery_point.clone();
@@ -895,7 +895,8 @@ fn crash_during_reset_leaves_no_gap() {
             site.machine.crash(crash);
             site.machine.power_on();
             site.run(async move {
-                let log = open(small_segments(), RecoveryInfo { recovery_point: recovery_point.take(), ..crashed() }).await;
+                let recovery_info = RecoveryInfo { recovery_point: recovery_point.take(), ..crashed() };
+                let log = open(small_segments(), recovery_info).await;
                 let mut next = log.first_segment_base_offset();
                 while next < log.written_offset() {
                     let read = log.read(next, log.written_offset(), 1, AtLeastOne::Yes).await;
