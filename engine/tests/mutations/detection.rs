@@ -22,13 +22,16 @@ use sakia_protocol::mutation::Mutation;
 use crate::compaction_scenarios;
 use crate::direct_reads;
 use crate::disk_full;
+use crate::fill;
 use crate::journal;
 use crate::leadership_transfer;
 use crate::object_ack;
 use crate::orphaned_streams;
 use crate::read_committed;
 use crate::read_replicas;
+use crate::reassignments;
 use crate::recovery;
+use crate::restore;
 use crate::scenario;
 use crate::scenario_builder::ScenarioBuilder;
 use crate::targeted_scenarios;
@@ -289,6 +292,23 @@ mutation_tests! {
     detects_directory_deletion_on_stale_image:
         DeleteDirsOnStaleImage within 1 seeds of Test(recovery::controller_restore_from_old_backup_keeps_directories),
         expected_failures ["a stale metadata image must not remove directories"];
+
+    detects_leader_epoch_kept_on_removal:
+        KeepEpochOnRemoval within 1 seeds of
+            Test(reassignments::replica_that_has_missed_its_removal_does_not_rejoin_the_isr),
+        expected_failures ["the only replica is about to delete its log"];
+
+    detects_wal_epoch_opened_before_backup:
+        SkipFirstBackup within 1 seeds of Test(restore::topic_that_was_created_just_before_the_loss_is_restored),
+        expected_failures ["the report lists every partition"];
+
+    detects_tiered_records_skipped_without_state:
+        SkipTieredState within 1 seeds of Test(fill::replica_that_starts_at_the_end_of_tiered_storage_can_lead),
+        expected_failures ["the new leader has other offsets", "is out of range"];
+
+    detects_scan_of_fill_objects:
+        ScanFillObjects within 1 seeds of Test(fill::unclean_leader_recovers_the_records_behind_fill_objects),
+        expected_failures ["uploaded records were not recovered"];
 
     detects_skipped_journal_replay:
         SkipJournalReplay within 1 seeds of Test(journal::acknowledged_records_survive_kill_of_all_brokers),

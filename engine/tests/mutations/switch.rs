@@ -78,6 +78,14 @@ pub enum Mutation {
     SkipEarlierWalEpochs,
     /// R19: A switch to object acks takes effect immediately, before the remote WAL holds the existing log.
     SwitchAcksBeforeUpload,
+    /// R27: The removal of a replica keeps the leader epoch, so its fetches count when it is added again.
+    KeepEpochOnRemoval,
+    /// R28: A partition opens its first WAL epoch without waiting for a backup of the metadata.
+    SkipFirstBackup,
+    /// R29: A new replica skips the records in tiered storage without restoring the state of the log from there.
+    SkipTieredState,
+    /// R30: The scan after an unclean election reads fill objects like any others.
+    ScanFillObjects,
     /// R1: Startup deletes the journal without writing its entries to the segments.
     SkipJournalReplay,
     /// R5: Replay ignores the journal fence, and writes the entries of batches that the log has truncated.

@@ -85,9 +85,9 @@ pub fn is_label(key: &ObjectKey) -> bool {
     key.as_str().ends_with("/label")
 }
 
-/// Returns whether `key` is a label, an ownership marker or a probe, none of which holds records.
+/// Returns whether `key` is a label, an ownership marker, a probe or a backup, none of which holds records.
 pub fn is_bookkeeping(key: &ObjectKey) -> bool {
-    is_label(key) || matches!(key.as_str().split('/').nth(1), Some("owners" | "probe"))
+    is_label(key) || matches!(key.as_str().split('/').nth(1), Some("owners" | "probe" | "backups"))
 }
 
 /// Returns the key space that the brokers use in `bucket`.

@@ -16,8 +16,10 @@ use crate::client::KafkaClient;
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::consumer::FetchSource;
 use crate::history::{Acks, History, TopicPartition};
+use crate::missing_objects::elect_unclean;
 use crate::producer::Workload;
 use crate::reassignment_faults::ongoing;
+use crate::throttles::set_rate;
 use crate::{checks, producer, tier};
 
 pub const SECOND: Duration = Duration::from_secs(1);
@@ -275,7 +277,7 @@ fn broker_with_a_wiped_disk_fills_from_the_buckets() {
 }
 
 #[test]
-fn replica_that_starts_at_the_end_of_tiered_storage_can_lead() {
+pub fn replica_that_starts_at_the_end_of_tiered_storage_can_lead() {
     for mode in ACK_MODES {
         let mut fixture = Fixture::new(8, 1, &[&[1]], &[TIERED, &[mode]].concat(), &[]);
         fixture.write(1800);
@@ -284,7 +286,8 @@ fn replica_that_starts_at_the_end_of_tiered_storage_can_lead() {
         let before = offsets(&fixture);
         fixture.move_to(&[3]);
         for _ in 0..2 {
-            assert_eq!((offsets(&fixture), fixture.tier.offset(EARLIEST_LOCAL)), (before, before[2] + 1), "{mode:?}");
+            let after = (offsets(&fixture), fixture.tier.offset(EARLIEST_LOCAL));
+            assert_eq!(after, (before, before[2] + 1), "{mode:?}: the new leader has other offsets");
             fixture.tier.read_all(FetchSource::Leader);
             fixture.tier.cluster.crash_broker(2, Crash::Kill);
             fixture.tier.cluster.start_broker(2);
@@ -350,6 +353,28 @@ fn replica_copies_the_whole_local_log_while_tiered_storage_is_down() {
     let copied = fixture.move_to(&[3]);
     assert!(copied.from_buckets > 1_700_000 && copied.elapsed < 14 * SECOND, "{copied:?}");
     fixture.finish();
+}
+
+/// The newest objects in the leader's stream are fill objects with records that the lagging replica has (R30).
+#[test]
+pub fn unclean_leader_recovers_the_records_behind_fill_objects() {
+    let mut fixture = Fixture::new(13, 1, &[&[1, 2]], &[("leader.replication.throttled.replicas", "*")], &[]);
+    let tp = fixture.partitions[0].clone();
+    fixture.write(200);
+    fixture.tier.cluster.stop_broker(1);
+    fixture.write(200);
+    let end = fixture.tier.offset(LATEST);
+    set_rate(&fixture, 1, "leader.replication.throttled.rate", Some("50000"));
+    fixture.reassign(&tp, &[1, 2, 3]);
+    fixture.world.run_for(SECOND);
+    assert!((1..150_000).contains(&fixture.copied(SECOND).from_buckets), "{:?}", fixture.copied(SECOND));
+    [0, 2].into_iter().for_each(|broker| fixture.tier.cluster.crash_broker(broker, Crash::Kill));
+    fixture.world.run_for(2 * SECOND);
+    fixture.tier.cluster.start_broker(1);
+    fixture.world.run_for(2 * SECOND);
+    assert_eq!(elect_unclean(&fixture, &tp), ErrorCode::None);
+    fixture.world.run_for(2 * SECOND);
+    assert_eq!(fixture.tier.offset(LATEST), end, "uploaded records were not recovered");
 }
 
 /// A leader that is still restoring its older records from the remote WAL must not let a replica start after them.

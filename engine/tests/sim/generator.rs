@@ -20,6 +20,9 @@ use crate::txn_workload::{Ending, TxnLoad};
 /// Duration of a fault. Some end before the broker session expires, and others outlast the ISR shrink.
 const FAULT_DURATION: Range<Duration> = Duration::from_millis(100)..Duration::from_millis(2500);
 
+/// Separates the random stream of the backup config from that of the rest of a seed's scenario.
+const BACKUP_STREAM: u64 = 0x6261_636b_7570;
+
 /// Broker configs that enable tiered storage and upload closed segments promptly.
 pub const TIERED_STORAGE_CONFIGS: [(&str, &str); 6] = [
     ("remote.log.storage.system.enable", "true"),
@@ -159,6 +162,15 @@ impl Scenario {
             let ends_at = at + random.duration(&FAULT_DURATION);
             self.steps.extend([(at, Step::Inject(fault)), (ends_at, Step::StartBroker(self.spec.brokers))]);
             self.steps.sort_by_key(|(at, _)| *at);
+        }
+        self
+    }
+
+    /// Enables backups in a third of the scenarios, which makes first WAL epochs wait for them (R28).
+    pub fn with_random_backups(mut self, seed: u64) -> Self {
+        let random = &mut Random::seeded(seed ^ BACKUP_STREAM);
+        if random.ratio(1, 3) {
+            self.spec.configs.push(("backup.interval.ms", random.pick(&["1000", "30000"]).to_string()));
         }
         self
     }

@@ -16,7 +16,7 @@ const FOLLOWER_REPLICAS: &str = "follower.replication.throttled.replicas";
 const ALL_REPLICAS: Configs = &[(LEADER_REPLICAS, "*"), (FOLLOWER_REPLICAS, "*")];
 const PATHS: [(&str, &str); 2] = [("remote.wal.storage.enable", "false"), ("remote.wal.storage.enable", "true")];
 
-fn set_rate(fixture: &Fixture, broker: i32, name: &'static str, value: Option<&'static str>) {
+pub fn set_rate(fixture: &Fixture, broker: i32, name: &'static str, value: Option<&'static str>) {
     assert_eq!(try_alter(fixture, ConfigChange { via: broker, is_per_broker: true, name, value }), ErrorCode::None);
 }
 
