@@ -12,8 +12,8 @@ use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::Offset;
 
 use super::harness::{
-    LIMIT, PARTITION_DIR, TestMachine, append, batch, closed, crashed, epoch, key, offset, open, open_in, outline, produced,
-    read_all, release, replicated, resources, shared, small_segments, wait_until_written,
+    LIMIT, PARTITION_DIR, TestMachine, append, batch, closed, crashed, epoch, key, offset, open, open_in, outline,
+    produced, read_all, release, replicated, resources, shared, small_segments, wait_until_written,
 };
 use crate::index::{IndexConfig, OFFSET_ENTRY_BYTES};
 use crate::limits::SCAN_BYTES;
