@@ -9,7 +9,7 @@
 //! | --- | --- | --- |
 //! | 5 | `server` | threads, wiring, shutdown and HTTP |
 //! | 4 | `restore`, `api` | restoring a cluster from its buckets; one handler per Kafka request |
-//! | 3 | `remote_wal`, `backup`, `tiered_storage`, `replica_fetcher`, `coordinators`, `fetch_session` | services |
+//! | 3 | `remote_wal`, `backup`, `tiered_storage`, `replica_fetcher`, `coordinators`, `fetch_session`, `quota` | services |
 //! | 2 | `replica_manager`, `cluster` | a shard's partitions; the broker's session with the controller |
 //! | 1 | `partition` | one replica: its log, role and delayed operations |
 //! | 0 | `metrics`, `placement` | shared metric helpers; the assignment of partitions to shards |
@@ -28,6 +28,7 @@ mod fetch_session;
 mod metrics;
 pub mod partition;
 mod placement;
+mod quota;
 pub mod remote_wal;
 mod replica_fetcher;
 mod replica_manager;

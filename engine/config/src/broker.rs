@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_protocol::ids::BrokerId;
 use sakia_security::config::SecurityConfig;
+use sakia_security::quota::{ConnectionQuotaConfig, QuotaWindow};
 
 use crate::keys::Effect;
 use crate::values::{invalid, missing};
@@ -164,6 +166,12 @@ pub struct BrokerConfig {
     pub connection_idle_timeout: Duration,
     /// `max.connections`.
     pub max_connections: usize,
+    /// The other limits on connections.
+    pub connection_quotas: Arc<ConnectionQuotaConfig>,
+    /// `quota.window.*`.
+    pub quota_window: QuotaWindow,
+    /// `controller.quota.window.*`.
+    pub controller_quota_window: QuotaWindow,
     /// `max.incremental.fetch.session.cache.slots`.
     pub fetch_session_cache_slots: usize,
     /// `log.journal.bytes`.
@@ -281,6 +289,9 @@ impl BrokerConfig {
             max_decompressed_bytes: 0,
             connection_idle_timeout: Duration::ZERO,
             max_connections: 0,
+            connection_quotas: Arc::default(),
+            quota_window: QuotaWindow::default(),
+            controller_quota_window: QuotaWindow::default(),
             fetch_session_cache_slots: 0,
             journal_bytes: 0,
             shard_balance_enabled: false,

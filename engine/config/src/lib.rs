@@ -31,6 +31,7 @@ mod keys;
 mod listeners;
 mod loggers;
 mod memory;
+mod quota;
 mod reference;
 mod secrets;
 mod security;

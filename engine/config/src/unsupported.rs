@@ -36,9 +36,6 @@ impl UnsupportedKeys {
         if self.plugin_prefixes.iter().any(|prefix| name.starts_with(prefix)) {
             return Some(Verdict::Ignored(PLUGIN_KEY_REASON));
         }
-        if blocks_addresses(name, value) {
-            return Some(Verdict::Rejected("A limit of 0 blocks addresses, which is not supported. Use a firewall."));
-        }
         if let Some((reason, _)) = self.ignored.iter().find(|(_, names)| names.contains(&name)) {
             return Some(Verdict::Ignored(reason));
         }
@@ -74,12 +71,6 @@ impl UnsupportedKeys {
         }
         table
     }
-}
-
-/// Returns whether a connection limit is used as an allow list or a deny list, which makes it a security setting.
-fn blocks_addresses(name: &str, value: &str) -> bool {
-    let is_zero = |entry: &str| entry.rsplit(':').next().is_some_and(|limit| limit.trim().parse() == Ok(0));
-    name.starts_with("max.connections.per.ip") && value.split(',').any(is_zero)
 }
 
 /// The unsupported keys of `server.properties`.
@@ -193,14 +184,10 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             &["remote.log.reader.max.pending.tasks", "remote.log.reader.threads"],
         ),
         (
-            "Quotas are not supported yet.",
+            "Replication throttles have a fixed window.",
             &[
                 "alter.log.dirs.replication.quota.window.num",
                 "alter.log.dirs.replication.quota.window.size.seconds",
-                "controller.quota.window.num",
-                "controller.quota.window.size.seconds",
-                "quota.window.num",
-                "quota.window.size.seconds",
                 "replication.quota.window.num",
                 "replication.quota.window.size.seconds",
             ],
@@ -401,10 +388,6 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
                 "sasl.server.max.receive.size",
             ],
         ),
-        (
-            "The only connection limit is `max.connections`.",
-            &["max.connection.creation.rate", "max.connections.per.ip", "max.connections.per.ip.overrides"],
-        ),
         ("Two-phase commit is not supported.", &["transaction.two.phase.commit.enable"]),
         ("It stands in for `node.id`, and must be equal if both are set.", &["broker.id"]),
         ("As in Kafka 4, ZooKeeper is not used. See `controller.quorum.voters`.", &["zookeeper.connect"]),
@@ -418,7 +401,7 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
                 "org.apache.kafka.common.security.authenticator.DefaultKafkaPrincipalBuilder",
             )],
         ),
-        ("Quotas are not supported yet.", &[("client.quota.callback.class", "")]),
+        ("Quota plugins cannot be loaded.", &[("client.quota.callback.class", "")]),
         (
             "Java classes cannot be loaded.",
             &[("alter.config.policy.class.name", ""), ("create.topic.policy.class.name", "")],

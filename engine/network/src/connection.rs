@@ -154,12 +154,25 @@ pub struct RequestStats {
     remote_time: Cell<Duration>,
     errors: RefCell<BTreeMap<ErrorCode, u64>>,
     is_from_follower: Cell<bool>,
+    is_inter_broker: Cell<bool>,
 }
 
 impl RequestStats {
     /// Marks the request as coming from a follower.
     pub fn mark_from_follower(&self) {
         self.is_from_follower.set(true);
+        self.mark_inter_broker();
+    }
+
+    /// Exempts the request from client quotas. The caller must have checked that the peer may act as a broker.
+    pub fn mark_inter_broker(&self) {
+        self.is_inter_broker.set(true);
+    }
+
+    /// Returns whether the request is exempt from client quotas.
+    #[must_use]
+    pub fn is_inter_broker(&self) -> bool {
+        self.is_inter_broker.get()
     }
 
     /// Counts an error code in the response. `NONE` is ignored.
@@ -193,7 +206,8 @@ pub enum SendPriority {
 
 impl Response {
     /// Returns the number of bytes to send.
-    fn length(&self) -> usize {
+    #[must_use]
+    pub fn length(&self) -> usize {
         match self {
             Self::Frame(buffers) | Self::BudgetedFrame(buffers, ..) => buffers.iter().map(Bytes::len).sum(),
             Self::NoResponse | Self::Close(_) => 0,
@@ -216,6 +230,12 @@ pub trait RequestHandler: 'static {
         request: Request,
         state: &Self::ConnectionState,
     ) -> impl Future<Output = LocalFuture<Response>>;
+
+    /// Returns a future if the connection is muted because of a quota (KIP-219). The next request is not read until that
+    /// future completes, so a throttled client holds no request memory for it.
+    fn wait_if_muted(&self, _state: &Self::ConnectionState) -> Option<LocalFuture<()>> {
+        None
+    }
 
     /// Called after a response has been sent, to record metrics.
     fn on_request_completed(&self, _request: &CompletedRequest) {}
@@ -450,7 +470,13 @@ async fn read_requests<H: RequestHandler>(
             connection.wait_for_responses().await;
         }
         connection.wait_for_capacity(bytes).await;
-        let (frame, arrived_at) = frames.read_frame(bytes).await?;
+        let mut unmuted_at = Instant::START;
+        if let Some(unmuted) = handler.wait_if_muted(&state) {
+            unmuted.await;
+            unmuted_at = now();
+        }
+        let (frame, received_at) = frames.read_frame(bytes).await?;
+        let arrived_at = received_at.max(unmuted_at);
         let request = parser.parse(frame)?;
         let in_flight = InFlightRequest { api_key: request.api_key, bytes, arrived_at, stats: request.stats.clone() };
         connection.is_starting.set(true);

@@ -1,6 +1,6 @@
 //! The network layer that brokers and controllers share.
 //!
-//! An [`acceptor`] accepts connections and enforces the connection limit. Each [`connection`] splits its byte stream
+//! An [`acceptor`] accepts connections within the [`connection_quotas`]. Each [`connection`] splits its byte stream
 //! into requests, passes them to a request handler and sends the responses in request order. Its receive buffers count
 //! against the [`request_memory`] budget. Responses that were read from tiered storage are paced by the
 //! [`remote_read_throttle`]. [`peer`] is the client that sends requests to other brokers and controllers.
@@ -11,6 +11,7 @@ pub mod acceptor;
 pub mod access_control;
 mod close_log;
 pub mod connection;
+pub mod connection_quotas;
 pub mod metrics;
 pub mod peer;
 pub mod remote_read_throttle;

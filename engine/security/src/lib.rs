@@ -7,6 +7,7 @@
 pub mod authorizer;
 pub mod config;
 mod principal;
+pub mod quota;
 pub mod sasl;
 mod secret;
 

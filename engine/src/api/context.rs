@@ -6,8 +6,10 @@ use std::sync::Arc;
 
 use sakia_io::Sender;
 use sakia_io::sync::semaphore::Semaphore;
+use sakia_network::connection::Request;
 use sakia_network::remote_read_throttle::RemoteReadThrottle;
 use sakia_protocol::produce_view::ProduceView;
+use sakia_security::quota::QuotaManager;
 
 use super::fetch::CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN;
 use super::metrics::ApiMetrics;
@@ -16,6 +18,8 @@ use crate::cluster::messages::ControlMessage;
 use crate::coordinators::group::GroupRuntime;
 use crate::coordinators::transaction::{TransactionClient, TransactionRuntime};
 use crate::fetch_session::{FetchSessionCache, ReplicaSessionRegistry};
+use crate::partition::messages::RemoteClient;
+use crate::quota::ConnectionThrottle;
 use crate::replica_manager::ReplicaManager;
 use crate::tiered_storage::TieredStorage;
 use sakia_config::BrokerConfig;
@@ -32,6 +36,7 @@ pub struct ApiContext {
     pub(super) metrics: Arc<ApiMetrics>,
     pub(super) fetch_sessions: RefCell<FetchSessionCache>,
     pub(super) replica_sessions: RefCell<ReplicaSessionRegistry>,
+    pub(super) quotas: Arc<QuotaManager>,
     pub(super) has_tiered_storage: bool,
     /// Delays responses served from an object store while the shard handles produce or replication traffic.
     pub(super) remote_read_throttle: Rc<RemoteReadThrottle>,
@@ -54,7 +59,7 @@ impl ApiContext {
         groups: Rc<GroupRuntime>,
         transactions: Rc<TransactionRuntime>,
         control: Sender<ControlMessage>,
-        metrics: Arc<ApiMetrics>,
+        (metrics, quotas): (Arc<ApiMetrics>, Arc<QuotaManager>),
         tiered: Option<&TieredStorage>,
     ) -> Self {
         let response_bytes = replicas.config.memory.response_bytes / replicas.placement.shard_count();
@@ -71,12 +76,18 @@ impl ApiContext {
             metrics,
             fetch_sessions: RefCell::new(fetch_sessions),
             replica_sessions: RefCell::default(),
+            quotas,
             has_tiered_storage: tiered.is_some(),
             remote_read_throttle: tiered.map(TieredStorage::throttle).unwrap_or_default(),
             response_memory: Semaphore::new(response_bytes.max(CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN)),
             validation: ValidationResources::new(),
             spare_produce_view: Cell::default(),
         }
+    }
+
+    /// Returns the client to which a request's reads from tiered storage are charged, or `None` without tiered storage.
+    pub(super) fn remote_client(&self, throttle: &ConnectionThrottle, request: &Request) -> Option<Arc<RemoteClient>> {
+        self.has_tiered_storage.then(|| throttle.remote_client(&self.quotas, &self.replicas, request))
     }
 
     /// Returns the number of bytes that this shard's fetch responses have reserved.

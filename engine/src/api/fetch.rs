@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_io::sync::semaphore::Permit;
@@ -28,6 +27,7 @@ use crate::partition::messages::{
     ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus,
 };
 use crate::placement::{Access, ShardId};
+use crate::quota::{ConnectionThrottle, FetchThrottle};
 use crate::replica_manager::messages::{ConsumerFetchRequest, ReplicaMessage};
 
 /// The upper bound on a consumer's `max_wait_ms`.
@@ -66,11 +66,18 @@ impl FetchLimits {
         let bytes_min = usize::try_from(view.min_bytes()).unwrap_or(0).min(bytes_max);
         Self { bytes_max, bytes_min, deadline: now() + wait }
     }
+
+    /// Lowers the size limit. The minimum stays well below it, because whole batches rarely add up to the limit.
+    fn capped(self, bytes_max: usize) -> Self {
+        let bytes_min = self.bytes_min.min((bytes_max / 4).max(1));
+        Self { bytes_max: self.bytes_max.min(bytes_max.max(1)), bytes_min, deadline: self.deadline }
+    }
 }
 
 /// The contents of a Fetch response.
 pub(super) struct FetchResponseBody<'a> {
     pub(super) error: ErrorCode,
+    pub(super) throttle_time_ms: i32,
     pub(super) session_id: i32,
     pub(super) isolation: Isolation,
     pub(super) partitions: Vec<ResponsePartition>,
@@ -82,7 +89,7 @@ impl FetchResponseBody<'_> {
     /// Returns a successful response that belongs to no cached session.
     pub(super) fn new(partitions: Vec<ResponsePartition>) -> Self {
         let (error, isolation) = (ErrorCode::None, Isolation::ReadUncommitted);
-        Self { error, session_id: NO_SESSION_ID, isolation, partitions, private_field: None }
+        Self { error, throttle_time_ms: 0, session_id: NO_SESSION_ID, isolation, partitions, private_field: None }
     }
 }
 
@@ -103,9 +110,9 @@ pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::Con
         match view.replica() {
             Some(replica) => {
                 request.stats.mark_from_follower();
-                replica_fetch::handle(context, request, &state, view, replica, limits).await
+                replica_fetch::handle(context, request, &state.replica_session, view, replica, limits).await
             }
-            None => handle_consumer_fetch(&context, request, view, limits).await,
+            None => handle_consumer_fetch(&context, request, &state.throttle, view, limits).await,
         }
     })
 }
@@ -113,6 +120,7 @@ pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::Con
 async fn handle_consumer_fetch(
     context: &ApiContext,
     mut request: Request,
+    connection: &Rc<ConnectionThrottle>,
     view: FetchView,
     limits: FetchLimits,
 ) -> Response {
@@ -128,11 +136,21 @@ async fn handle_consumer_fetch(
             return encode_fetch_response(context, request, body);
         }
     };
-    // The client id is needed only to attribute the cost of tiered storage reads.
-    let client_id = request.client_id.as_deref().filter(|_| context.has_tiered_storage).map(Arc::from);
-    let params =
-        ConsumerFetchParams { connection_id: request.connection_id, rack: session.rack(), client_id, isolation };
+    let client = context.remote_client(connection, request);
+    let params = ConsumerFetchParams { connection_id: request.connection_id, rack: session.rack(), client, isolation };
+    let throttle = connection.limited_client(&context.quotas, &context.replicas, request);
+    let throttle = throttle.and_then(|client| FetchThrottle::new(connection, client));
+    let maybe_throttle = || throttle.as_ref().and_then(FetchThrottle::maybe_throttle);
+    if let Some(throttle_time_ms) = maybe_throttle() {
+        return throttled_response(context, request, kind, session, throttle_time_ms);
+    }
+    let limits = throttle.as_ref().map_or(limits, |throttle| limits.capped(throttle.bytes_max()));
     let (results, mut permit) = wait_for_records(context, request, limits, &params, kind, &mut session).await;
+    // Other connections may have used up the quota in the meantime.
+    if let Some(throttle_time_ms) = maybe_throttle() {
+        session.withhold(results);
+        return throttled_response(context, request, kind, session, throttle_time_ms);
+    }
     let priority = if results.iter().any(|result| result.status == ReadStatus::FromTieredStorage) {
         SendPriority::Throttled(context.remote_read_throttle.clone())
     } else {
@@ -146,11 +164,30 @@ async fn handle_consumer_fetch(
     match encode_fetch_response(context, request, body) {
         Response::Frame(pieces) => {
             // The entries of many partitions take megabytes even without records.
-            permit.resize(pieces.iter().map(bytes::Bytes::len).sum());
+            let bytes: usize = pieces.iter().map(bytes::Bytes::len).sum();
+            permit.resize(bytes);
+            if let Some(throttle) = &throttle {
+                throttle.charge(bytes);
+            }
             Response::BudgetedFrame(pieces, permit, priority)
         }
         other => other,
     }
+}
+
+/// Returns the empty response of a throttled fetch (KIP-219). An incremental session continues, and reports its changes
+/// in the next response. A full fetch gets no session, so the client repeats it.
+fn throttled_response(
+    context: &ApiContext,
+    request: &Request,
+    kind: FetchKind,
+    session: ConsumerSession,
+    throttle_time_ms: i32,
+) -> Response {
+    let kind = if matches!(kind, FetchKind::Incremental { .. }) { kind } else { FetchKind::Sessionless };
+    let session_id = context.fetch_sessions.borrow_mut().end_fetch(kind, session, now(), random_u64);
+    let body = FetchResponseBody { session_id, throttle_time_ms, ..FetchResponseBody::new(Vec::new()) };
+    encode_fetch_response(context, request, body)
 }
 
 fn is_unknown_partition(error: ErrorCode) -> bool {
@@ -347,7 +384,7 @@ fn encode_body(
     request.stats.record_error(body.error.code());
     let start = FetchResponseStart {
         correlation_id: request.correlation_id,
-        throttle_time_ms: 0,
+        throttle_time_ms: body.throttle_time_ms,
         error_code: body.error.code(),
         session_id: body.session_id,
     };

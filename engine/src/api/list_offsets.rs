@@ -43,7 +43,7 @@ fn min_special_timestamp(version: i16) -> i64 {
     }
 }
 
-pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
+pub(super) async fn handle(context: Rc<ApiContext>, request: Request, state: super::ConnectionState) -> Response {
     let body: ListOffsetsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -56,7 +56,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         remote: RemoteLookupParams {
             timeout: request_timeout
                 .unwrap_or_else(|| context.replicas.current_config().tiered_storage.list_offsets_timeout),
-            client_id: request.client_id.as_deref().filter(|_| context.has_tiered_storage).map(str::to_owned),
+            client: context.remote_client(&state.throttle, &request),
         },
     };
     let mut response = ListOffsetsResponse::default();

@@ -10,6 +10,7 @@ use sakia_metrics::{
 };
 use sakia_network::connection::CompletedRequest;
 use sakia_network::metrics::SocketMetrics;
+use sakia_security::quota::QuotaMetrics;
 
 use crate::fetch_session::FetchSessionMetrics;
 use crate::metrics::cost::CostMetrics;
@@ -44,6 +45,7 @@ const PHASES: [(&str, &str, &str); 4] = [
 pub struct ApiMetrics {
     pub(super) requests: RequestFamilies,
     pub sockets: SocketMetrics,
+    pub quotas: QuotaMetrics,
     /// Counts the connections that were closed because of an invalid request.
     pub(super) bad_connections: Counter,
     /// The number of responses that are waiting for an earlier response on their connection, by shard.
@@ -74,6 +76,7 @@ impl ApiMetrics {
         Self {
             requests: RequestFamilies::new(registry),
             sockets: SocketMetrics::new(registry),
+            quotas: QuotaMetrics::new(registry),
             bad_connections: counter(
                 "sakia_bad_connections_total",
                 "Connections closed because of an invalid request.",

@@ -63,6 +63,7 @@ use tracing::debug;
 
 use crate::api::metrics::RequestMetrics;
 use crate::fetch_session::ReplicaSessionSlot;
+use crate::quota::ConnectionThrottle;
 use errors::ErrorCodes;
 
 pub use context::ApiContext;
@@ -152,17 +153,35 @@ impl BrokerApi {
     }
 }
 
-type ConnectionState = Rc<ReplicaSessionSlot>;
+/// What the handlers keep between the requests of one connection.
+#[derive(Default)]
+pub struct ClientConnection {
+    replica_session: Rc<ReplicaSessionSlot>,
+    throttle: Rc<ConnectionThrottle>,
+}
+
+type ConnectionState = Rc<ClientConnection>;
 
 impl RequestHandler for BrokerApi {
     type ConnectionState = ConnectionState;
 
-    fn start(
-        self: &Rc<Self>,
-        request: Request,
-        state: &ConnectionState,
-    ) -> impl Future<Output = LocalFuture<Response>> {
-        start(self.context.clone(), request, state.clone())
+    async fn start(self: &Rc<Self>, request: Request, state: &ConnectionState) -> LocalFuture<Response> {
+        let context = &self.context;
+        let Some(client) = state.throttle.limited_client(&context.quotas, &context.replicas, &request) else {
+            return start(context.clone(), request, state.clone()).await;
+        };
+        let services = (context.quotas.clone(), context.replicas.clone());
+        let start = |request| start(context.clone(), request, state.clone());
+        // Boxing keeps this future out of the state of every other connection.
+        Box::pin(state.throttle.clone().run(client, services, request, start)).await
+    }
+
+    fn wait_if_muted(&self, state: &ConnectionState) -> Option<LocalFuture<()>> {
+        if !state.throttle.is_muted() {
+            return None;
+        }
+        let (context, state) = (self.context.clone(), state.clone());
+        Some(Box::pin(async move { state.throttle.wait_until_unmuted(&context.quotas, &context.replicas).await }))
     }
 
     fn on_request_completed(&self, completed: &CompletedRequest) {
@@ -199,7 +218,7 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
     match key {
         ApiKey::Produce => produce::start(context, request).await,
         ApiKey::Fetch => fetch::start(context, request, state),
-        ApiKey::ListOffsets => Box::pin(list_offsets::handle(context, request)),
+        ApiKey::ListOffsets => Box::pin(list_offsets::handle(context, request, state)),
         ApiKey::Metadata => Box::pin(metadata::handle(context, request)),
         ApiKey::OffsetCommit => Box::pin(offsets::handle_commit(context, request)),
         ApiKey::TxnOffsetCommit => Box::pin(txn_offset_commit::handle(context, request)),

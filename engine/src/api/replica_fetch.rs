@@ -25,7 +25,7 @@ use sakia_replication::read_ahead::{LimitChange, ReadAheadLimit};
 
 use super::ApiContext;
 use super::fetch::{FetchLimits, FetchResponseBody, encode_fetch_response, read_on_shards};
-use crate::fetch_session::{ReplicaSession, ResponsePartition, SessionTopic, TooManyPartitions};
+use crate::fetch_session::{ReplicaSession, ReplicaSessionSlot, ResponsePartition, SessionTopic, TooManyPartitions};
 use crate::partition::messages::{ReplicaFetchParams, ReplicaReadResult};
 use crate::replica_manager::messages::{ReplicaFetchRequest, ReplicaMessage};
 
@@ -52,7 +52,7 @@ enum InvalidReplicaFetch {
 pub(super) async fn handle(
     context: Rc<ApiContext>,
     mut request: Request,
-    state: &super::ConnectionState,
+    state: &Rc<ReplicaSessionSlot>,
     view: FetchView,
     replica: FetchReplica,
     limits: FetchLimits,
@@ -101,7 +101,7 @@ pub(super) async fn handle(
 /// lists partitions starts a new session.
 fn take_session(
     context: &ApiContext,
-    slot: &super::ConnectionState,
+    slot: &Rc<ReplicaSessionSlot>,
     view: &FetchView,
     replica: FetchReplica,
 ) -> Result<(ReplicaSession, WalRequest), InvalidReplicaFetch> {

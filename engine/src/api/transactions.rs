@@ -130,6 +130,7 @@ pub(super) async fn start_add_partitions(context: Rc<ApiContext>, request: Reque
     };
     let is_from_broker = request.api_version >= ADD_PARTITIONS_BROKER_VERSION;
     let (transactions, version) = if is_from_broker {
+        request.stats.mark_inter_broker();
         (body.transactions, TransactionVersion::V2)
     } else {
         let only = AddPartitionsToTxnTransaction {

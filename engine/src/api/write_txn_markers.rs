@@ -55,6 +55,7 @@ pub(super) async fn start(context: Rc<ApiContext>, mut request: Request) -> Loca
         Err(close) => return ready(close),
     };
     request.release_frame();
+    request.stats.mark_inter_broker();
     let (mut entries, mut writes) = (Vec::new(), Vec::new());
     for marker in &body.markers {
         plan_writes(&context, marker, &mut entries, &mut writes);

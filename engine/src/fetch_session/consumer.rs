@@ -148,6 +148,12 @@ impl ConsumerSession {
         self.deferred.extend(caught_up.map(|result| (result.data.request_index, result.data)));
     }
 
+    /// Ends the last attempt of a throttled fetch, whose response is empty. The next fetch repeats all of its reads.
+    pub(crate) fn withhold(&mut self, results: Vec<ConsumerReadResult>) {
+        self.defer(results);
+        self.waiter.mark(std::mem::take(&mut self.deferred).into_keys());
+    }
+
     /// Ends the last attempt of a fetch, and returns the partition entries of its response.
     ///
     /// A partition for which an incremental response has records moves behind the others, so that none starves when

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::Lease;
+use sakia_metrics::label_value;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::fetch_view::Isolation;
@@ -16,6 +17,7 @@ use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence};
 use sakia_remote::wal::object::SliceHeader;
 use sakia_replication::read_ahead::ReadAheadLimit;
 use sakia_replication::{GetFailure, IndexedSlice, SessionClock};
+use sakia_security::quota::Quota;
 
 use super::ReplicationQuota;
 use crate::placement::ShardId;
@@ -66,6 +68,26 @@ impl PartitionError {
     }
 }
 
+/// The client on whose behalf tiered storage is read.
+#[derive(Debug)]
+pub struct RemoteClient {
+    /// The principal as a metric label value.
+    pub principal: Box<str>,
+    /// The client ID as a metric label value.
+    pub client_id: Box<str>,
+    /// The client's `remote_fetch_byte_rate`, if it has one.
+    pub quota: Option<Quota>,
+}
+
+impl RemoteClient {
+    /// Converts the names to label values.
+    #[must_use]
+    pub fn new(principal: &str, client_id: &str, quota: Option<Quota>) -> Self {
+        let label = |name: &str| Box::<str>::from(label_value(Some(name.as_bytes())));
+        Self { principal: label(principal), client_id: label(client_id), quota }
+    }
+}
+
 /// The parameters of a consumer's fetch that apply to all of its partitions.
 #[derive(Clone, Debug)]
 pub struct ConsumerFetchParams {
@@ -73,8 +95,8 @@ pub struct ConsumerFetchParams {
     pub connection_id: u64,
     /// The consumer's `client.rack`.
     pub rack: Option<Arc<str>>,
-    /// The consumer's `client.id`, to which reads from tiered storage are attributed. `None` without tiered storage.
-    pub client_id: Option<Arc<str>>,
+    /// The client to which reads from tiered storage are charged. `None` without tiered storage.
+    pub client: Option<Arc<RemoteClient>>,
     /// The consumer's `isolation.level`.
     pub isolation: Isolation,
 }
@@ -265,8 +287,8 @@ pub struct SliceReference {
 #[derive(Clone, Debug)]
 pub struct RemoteLookupParams {
     pub timeout: Duration,
-    /// The `client.id` to which the lookup is attributed. `None` without tiered storage.
-    pub client_id: Option<String>,
+    /// The client to which the lookup is charged. `None` without tiered storage.
+    pub client: Option<Arc<RemoteClient>>,
 }
 
 /// An offset lookup in one partition.

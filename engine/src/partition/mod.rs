@@ -11,7 +11,7 @@
 //! | upload to the remote WAL | `upload`, `upload_queue`, `object_ack` |
 //! | notifying fetches | `fetch_waiter` |
 //! | serving followers | `replica_fetch`, `isr`, `direct_replication`, `leadership_transfer` |
-//! | new and throttled replicas | `fill`, `throttle`, `quota` |
+//! | new and throttled replicas | `fill`, `throttle` |
 //! | serving clients | `read`, `read_replica`, `transactions`, `offset_query`, `log_start` |
 //! | moving to another shard | `handoff` |
 //! | deadlines | `maintenance` |
@@ -63,7 +63,6 @@ pub mod metrics;
 pub(crate) mod object_ack;
 mod offset_query;
 mod outgoing;
-pub(crate) mod quota;
 mod read;
 mod read_replica;
 pub(crate) mod recovery;

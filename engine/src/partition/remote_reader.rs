@@ -9,6 +9,7 @@
 use std::cell::OnceCell;
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::ids::Offset;
 
 use super::Partition;
-use super::messages::RemoteLookupParams;
+use super::messages::{RemoteClient, RemoteLookupParams};
 
 /// The offset range and the size limit of a read.
 #[derive(Clone, Copy, Debug)]
@@ -58,7 +59,7 @@ pub(crate) struct RemoteOffsetQuery<'a> {
     pub(crate) min_timestamp_ms: i64,
     pub(crate) timeout: Duration,
     /// The client to which the cost of the lookup is attributed.
-    pub(crate) client_id: Option<&'a str>,
+    pub(crate) client: Option<&'a Arc<RemoteClient>>,
 }
 
 /// The timestamp and offset of the matching record, if there is one.
@@ -98,7 +99,7 @@ pub(crate) trait RemoteReader {
     fn confirmed_copied_end(&self, partition: &Partition) -> Offset;
 
     /// Returns the batches that are cached and starts to download those that are not. It never waits for the store.
-    fn read(&self, partition: &Partition, client_id: Option<&str>, bounds: ReadBounds) -> RemoteRead;
+    fn read(&self, partition: &Partition, client: Option<&Arc<RemoteClient>>, bounds: ReadBounds) -> RemoteRead;
 
     /// Finds the first remote record that matches a timestamp query.
     fn offset_for_timestamp<'a>(
@@ -227,8 +228,8 @@ impl Partition {
     }
 
     /// See [`RemoteReader::read`].
-    pub(crate) fn read_remote(&self, client_id: Option<&str>, bounds: ReadBounds) -> RemoteRead {
-        self.remote_reader().map_or(RemoteRead::Failed, |reader| reader.read(self, client_id, bounds))
+    pub(crate) fn read_remote(&self, client: Option<&Arc<RemoteClient>>, bounds: ReadBounds) -> RemoteRead {
+        self.remote_reader().map_or(RemoteRead::Failed, |reader| reader.read(self, client, bounds))
     }
 
     /// See [`RemoteReader::aux_state`].
@@ -252,7 +253,7 @@ impl Partition {
             return Ok(None);
         }
         let reader = self.remote_reader().ok_or(ErrorCode::KafkaStorageError)?;
-        let (timeout, client_id) = (search.timeout, search.client_id.as_deref());
-        reader.offset_for_timestamp(self, RemoteOffsetQuery { query, min_timestamp_ms, timeout, client_id }).await
+        let (timeout, client) = (search.timeout, search.client.as_ref());
+        reader.offset_for_timestamp(self, RemoteOffsetQuery { query, min_timestamp_ms, timeout, client }).await
     }
 }

@@ -7,12 +7,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_config::QuotaConfig;
 use sakia_metadata::image::PartitionImage;
 use sakia_protocol::ids::BrokerId;
+use sakia_security::quota::RateLimiter;
 
 use super::leader::Leader;
-use super::quota::ByteRateQuota;
 use super::{Partition, PartitionContext, clock};
 
 const LEADER_RATE: &str = "leader.replication.throttled.rate";
@@ -29,11 +28,11 @@ const SENDS_PER_SECOND: u64 = 10;
 
 /// The usage of one throttle rate. Clones share it, also between shards.
 #[derive(Clone, Debug)]
-pub struct ReplicationQuota(Arc<ByteRateQuota>);
+pub struct ReplicationQuota(Arc<RateLimiter>);
 
 impl Default for ReplicationQuota {
     fn default() -> Self {
-        Self(Arc::new(ByteRateQuota::new(QuotaConfig { bytes_per_second: u64::MAX, window: QUOTA_WINDOW })))
+        Self(Arc::new(RateLimiter::new(u64::MAX, QUOTA_WINDOW)))
     }
 }
 

@@ -121,7 +121,7 @@ fn read_tiered(
     bounds: ReadBounds,
 ) -> ControlFlow<ConsumerReadResult, Offset> {
     let pending = || partition.empty_result(request_index, ReadStatus::RemotePending);
-    ControlFlow::Break(match partition.read_remote(consumer.client_id.as_deref(), bounds) {
+    ControlFlow::Break(match partition.read_remote(consumer.client.as_ref(), bounds) {
         RemoteRead::ContinueLocally(offset) => return ControlFlow::Continue(offset),
         RemoteRead::Records { records, aborted } => ConsumerReadResult {
             data: FetchPartitionData {

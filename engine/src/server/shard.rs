@@ -4,13 +4,14 @@ use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 
 use sakia_config::BrokerConfig;
 use sakia_io::{Listener, OneshotSender, Receiver, Sender, Signal, TaskPriority, open_files_limit, sleep, spawn};
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
 use sakia_network::connection::{ConnectionLimits, ListenerInfo};
+use sakia_network::connection_quotas::{ConnectionPolicy, ConnectionQuotas};
 use sakia_network::request_memory::RequestMemory;
 use tracing::error;
 
@@ -64,8 +65,8 @@ pub(super) struct ShardStart {
     pub replication_quotas: ReplicationQuotas,
     /// The next connection ID of the broker. IDs increase, so a follower's newer connection has the higher one.
     pub next_connection_id: Arc<AtomicU64>,
-    /// The number of open connections on all shards.
-    pub open_connections: Arc<AtomicUsize>,
+    /// The usage of the client quotas and the connection quotas on all shards.
+    pub connection_quotas: ConnectionQuotas,
     /// The memory budget for the requests of all shards.
     pub request_memory: RequestMemory,
     /// `None` if tiered storage is disabled.
@@ -151,7 +152,7 @@ impl Shard {
             groups.clone(),
             transactions.clone(),
             mailboxes.control.clone(),
-            start.metrics.api.clone(),
+            (start.metrics.api.clone(), start.connection_quotas.manager().clone()),
             tiered.as_deref(),
         ));
         let (metrics, mailbox) = (start.metrics.clone(), mailboxes.shards[start.id.index()].clone());
@@ -274,8 +275,8 @@ pub(super) async fn run(start: ShardStart) {
             idle_timeout: config.connection_idle_timeout,
         },
         request_memory: start.request_memory,
-        max_connections: connection_limit(shard.replicas.clone()),
-        open_connections: start.open_connections,
+        connection_policy: connection_policy(shard.replicas.clone()),
+        connection_quotas: start.connection_quotas,
         next_connection_id: start.next_connection_id,
         metrics: Some(start.metrics.api.sockets.connections(&start.id.index().to_string())),
     };
@@ -306,11 +307,20 @@ pub(super) async fn run(start: ShardStart) {
     }
 }
 
-/// Returns a function that reads `max.connections`. Like the static value, a dynamic one leaves half of the process's
-/// file descriptors to the logs.
-fn connection_limit(replicas: Rc<ReplicaManager>) -> Box<dyn Fn() -> usize> {
+/// Returns a function that reads the current connection limits. Like the static `max.connections`, a dynamic one leaves
+/// half of the process's file descriptors to the logs. The inter-broker listener may take a quarter of that half.
+fn connection_policy(replicas: Rc<ReplicaManager>) -> Box<dyn Fn() -> ConnectionPolicy> {
     let available = open_files_limit().and_then(|limit| usize::try_from(limit / 2).ok()).unwrap_or(usize::MAX);
-    Box::new(move || replicas.current_config().max_connections.min(available))
+    Box::new(move || {
+        let config = replicas.current_config();
+        ConnectionPolicy {
+            max_connections: config.max_connections.min(available),
+            max_connections_with_protected: available.saturating_add(available / 4),
+            protected_listener: (config.listeners.len() > 1).then(|| config.inter_broker_listener.clone()),
+            config: config.connection_quotas.clone(),
+            client_quotas: replicas.with_image(|image| image.client_quotas.clone()),
+        }
+    })
 }
 
 /// How a shard stops.

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -31,6 +31,7 @@ use sakia_metadata::image::{
 };
 use sakia_metadata::{Event, Image};
 use sakia_metrics::{Description, Registry};
+use sakia_network::connection_quotas::ConnectionQuotas;
 use sakia_network::peer::{PeerAddress, PeerClient, RpcError};
 use sakia_network::request_memory::RequestMemory;
 use sakia_protocol::api::error::ErrorCode;
@@ -63,6 +64,7 @@ use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, To
 use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence, PartitionDelta, WalRequest};
 use sakia_replication::IsrProposal;
 use sakia_replication::read_ahead::ReadAheadLimit;
+use sakia_security::quota::QuotaManager;
 
 use super::mailboxes::{Mailboxes, ShardMessage};
 use crate::cluster::messages::{ClusterUpdate, ControlMessage};
@@ -171,7 +173,10 @@ impl Harness {
                 bucket: BucketState::default(),
                 replication_quotas: Default::default(),
                 next_connection_id: Arc::new(AtomicU64::new(1)),
-                open_connections: Arc::new(AtomicUsize::new(0)),
+                connection_quotas: ConnectionQuotas::new(Arc::new(QuotaManager::new(
+                    Default::default(),
+                    metrics.api.quotas.clone(),
+                ))),
                 request_memory: RequestMemory::new(128 << 20),
                 tier: None,
                 backup: None,
@@ -439,7 +444,7 @@ fn consumer() -> Reader {
     Reader::Consumer(ConsumerFetchParams {
         connection_id: 1,
         rack: None,
-        client_id: None,
+        client: None,
         isolation: Isolation::default(),
     })
 }
@@ -1365,7 +1370,7 @@ fn cold_partitions_of_a_fetch_are_read_concurrently_within_the_response_limit() 
             consumer: ConsumerFetchParams {
                 connection_id: 1,
                 rack: None,
-                client_id: None,
+                client: None,
                 isolation: Isolation::default(),
             },
             waiter: None,
@@ -1406,7 +1411,7 @@ fn corrupt_follower_redirects_consumers_and_corrupt_leader_returns_error() {
             Reader::Consumer(ConsumerFetchParams {
                 connection_id: 1,
                 rack: rack.map(Arc::from),
-                client_id: None,
+                client: None,
                 isolation: Isolation::default(),
             })
         };

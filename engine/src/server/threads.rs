@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use sakia_config::BrokerConfig;
@@ -12,7 +12,9 @@ use sakia_io::{
     OneshotSender, Receiver, Sender, ShardHandle, ShardMain, ShardSpec, Signal, Spawner, oneshot, sleep, timeout,
 };
 use sakia_network::connection::ListenerInfo;
+use sakia_network::connection_quotas::ConnectionQuotas;
 use sakia_network::request_memory::RequestMemory;
+use sakia_security::quota::QuotaManager;
 use tracing::{info, warn};
 
 use super::error::ServerError;
@@ -77,7 +79,8 @@ impl Threads<'_> {
         bucket: Option<CombinerResources>,
     ) -> Result<(), ServerError> {
         let next_connection_id = Arc::new(AtomicU64::new(1));
-        let open_connections = Arc::new(AtomicUsize::new(0));
+        let quotas = QuotaManager::new(self.config.quota_window, self.metrics.api.quotas.clone());
+        let connection_quotas = ConnectionQuotas::new(Arc::new(quotas));
         let request_memory = RequestMemory::new(self.config.memory.request_bytes);
         let replication_quotas = ReplicationQuotas::default();
         for (number, inbox) in shards.into_iter().enumerate() {
@@ -95,7 +98,7 @@ impl Threads<'_> {
                 bucket: self.bucket.clone(),
                 replication_quotas: replication_quotas.clone(),
                 next_connection_id: next_connection_id.clone(),
-                open_connections: open_connections.clone(),
+                connection_quotas: connection_quotas.clone(),
                 request_memory: request_memory.for_shard(),
                 tier: resources.tier.clone(),
                 backup: resources.backup.clone(),

@@ -1,11 +1,11 @@
-//! Attributes the cost of tiered storage reads to clients and topics (KIP-1267).
+//! Attributes the cost of tiered storage reads to principals, client IDs and topics (KIP-1267).
 //!
 //! Each GET counts as a request when it is sent. It then counts its bytes if it succeeds, or an error of some type if
 //! it fails. Requests therefore match what the store bills, and a failed request adds no bytes.
 //!
-//! Invariant: at most `remote.log.metrics.max.client.sensors` pairs of client ID and topic have their own series.
-//! Beyond that, the least recently used pair is evicted and its totals are added to the `__other__` series, so sums
-//! stay exact.
+//! Invariant: at most `remote.log.metrics.max.client.sensors` readers have their own series. Beyond that, the principal
+//! with the most series loses its least recently used one, whose totals are added to the `__other__` series, so sums
+//! stay exact. A client chooses its ID freely, so each principal also has totals that are never evicted.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -16,12 +16,13 @@ use sakia_remote::StoreError;
 use sakia_remote::cost::{GIB, Prices, to_nanodollars};
 
 use super::lru::LruOrder;
+use crate::partition::messages::RemoteClient;
 
-/// The client ID label for reads that the broker makes itself, when a replica starts its log after the remote segments.
-/// With it, the series add up to all reads. A client that uses this ID is counted in the same series.
+/// The principal and client ID label of reads that the broker makes itself, when a replica starts its log after the
+/// remote segments. With it, the series add up to all reads.
 pub(super) const BROKER_CLIENT_ID: &str = "__broker__";
 
-/// The metric families that are labelled by client ID and topic.
+/// The metric families that are labelled by principal, client ID and topic, or by principal alone.
 #[derive(Clone)]
 pub struct ClientCostMetrics {
     requests: Counters,
@@ -29,11 +30,18 @@ pub struct ClientCostMetrics {
     errors: Counters,
     dollars: Counters,
     latency: Histograms,
+    principal_requests: Counters,
+    principal_bytes: Counters,
+    principal_dollars: Counters,
 }
 
 const fn by_client(name: &'static str, help: &'static str) -> Description {
     // `CostAttribution` enforces its own limit on the number of series.
-    Description::new(name, help).labels(&["client_id", "topic"]).series_max(usize::MAX)
+    Description::new(name, help).labels(&["principal", "client_id", "topic"]).series_max(usize::MAX)
+}
+
+const fn by_principal(name: &'static str, help: &'static str) -> Description {
+    Description::new(name, help).labels(&["principal"])
 }
 
 impl ClientCostMetrics {
@@ -77,67 +85,102 @@ impl ClientCostMetrics {
             ),
             errors: registry.counters(
                 errors
-                    .labels(&["client_id", "topic", "error_type"])
+                    .labels(&["principal", "client_id", "topic", "error_type"])
                     .kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchErrorsPerSec,client-id=*,topic=*"),
             ),
             dollars: registry.counters(dollars.unit(Unit::Billionth)),
             latency,
+            principal_requests: registry.counters(by_principal(
+                "sakia_principal_tiered_requests_total",
+                "GETs to tiered storage on behalf of a principal, with any client ID.",
+            )),
+            principal_bytes: registry.counters(by_principal(
+                "sakia_principal_tiered_bytes_total",
+                "Bytes downloaded from tiered storage on behalf of a principal, with any client ID.",
+            )),
+            principal_dollars: registry.counters(
+                by_principal(
+                    "sakia_principal_tiered_cost_usd_total",
+                    "Cost of a principal's reads from tiered storage, with any client ID.",
+                )
+                .unit(Unit::Billionth),
+            ),
         }
     }
 }
 
-/// A client ID and a topic name.
-type AttributionKey = (Box<str>, Box<str>);
+/// A reader: a principal, a client ID and a topic name.
+type AttributionKey = [Box<str>; 3];
 
-/// The series of one client ID and topic. No other handles to them exist, so they can be evicted.
+/// The series of one reader. No other handles to them exist, so they can be evicted.
 struct ClientSeries {
     requests: Counter,
     bytes: Counter,
     dollars: Counter,
     latency: Histogram,
     errors: BTreeMap<&'static str, Counter>,
+    principal_requests: Counter,
+    principal_bytes: Counter,
+    principal_dollars: Counter,
+}
+
+impl ClientSeries {
+    fn add_cost(&self, dollars: f64) {
+        self.dollars.add(to_nanodollars(dollars));
+        self.principal_dollars.add(to_nanodollars(dollars));
+    }
 }
 
 #[derive(Default)]
 struct SeriesTable {
-    pairs: BTreeMap<AttributionKey, ClientSeries>,
-    /// The pairs in the order of their last read.
-    lru: LruOrder<AttributionKey>,
+    readers: BTreeMap<AttributionKey, ClientSeries>,
+    /// The readers of each principal that has any, in the order of their last read.
+    by_principal: BTreeMap<Box<str>, LruOrder<AttributionKey>>,
 }
 
 impl SeriesTable {
-    /// Updates the series of a pair. Returns `false` if they do not exist yet, or if the counter for the error type
+    /// Updates the series of a reader. Returns `false` if they do not exist yet, or if the counter for the error type
     /// does not.
-    fn count(&mut self, pair: &AttributionKey, kind: Option<&'static str>, count: &impl Fn(&ClientSeries)) -> bool {
-        let Some(series) = self.pairs.get(pair) else { return false };
+    fn count(&mut self, reader: &AttributionKey, kind: Option<&'static str>, count: &impl Fn(&ClientSeries)) -> bool {
+        let Some(series) = self.readers.get(reader) else { return false };
         if kind.is_some_and(|kind| !series.errors.contains_key(kind)) {
             return false;
         }
-        self.lru.touch(pair);
+        if let Some(lru) = self.by_principal.get_mut(&reader[0]) {
+            lru.touch(reader);
+        }
         count(series);
         true
     }
 
-    /// Removes and returns the least recently used pair if the limit has been reached.
-    fn evict_if_full(&mut self, max_pairs: usize) -> Option<(AttributionKey, ClientSeries)> {
-        if self.pairs.len() < max_pairs {
+    /// If the limit has been reached, removes the least recently used reader of the principal with the most readers.
+    fn evict_if_full(&mut self, max_readers: usize) -> Option<(AttributionKey, ClientSeries)> {
+        if self.readers.len() < max_readers {
             return None;
         }
-        let oldest = self.lru.oldest_first().next()?.clone();
-        self.lru.remove(&oldest);
-        self.pairs.remove_entry(&oldest)
+        let oldest = self.by_principal.values().max_by_key(|lru| lru.len())?.oldest_first().next()?.clone();
+        self.remove(&oldest)
     }
 
-    fn add(&mut self, pair: &AttributionKey, series: ClientSeries) {
-        self.lru.touch(pair);
-        self.pairs.insert(pair.clone(), series);
+    fn remove(&mut self, reader: &AttributionKey) -> Option<(AttributionKey, ClientSeries)> {
+        let lru = self.by_principal.get_mut(&reader[0])?;
+        lru.remove(reader);
+        if lru.len() == 0 {
+            self.by_principal.remove(&reader[0]);
+        }
+        self.readers.remove_entry(reader)
+    }
+
+    fn add(&mut self, reader: &AttributionKey, series: ClientSeries) {
+        self.by_principal.entry(reader[0].clone()).or_default().touch(reader);
+        self.readers.insert(reader.clone(), series);
     }
 }
 
-/// Records requests, bytes, errors, latency and cost for each client ID and topic. All shards share one instance.
+/// Records requests, bytes, errors, latency and cost for each reader. All shards share one instance.
 pub struct CostAttribution {
     families: ClientCostMetrics,
-    max_pairs: usize,
+    max_readers: usize,
     prices: Mutex<Prices>,
     /// This lock is held while counting, but never while a family is accessed, because that may wait for a running
     /// scrape.
@@ -147,12 +190,12 @@ pub struct CostAttribution {
 }
 
 impl CostAttribution {
-    /// Creates an instance that keeps series for at most `max_pairs` pairs of client ID and topic.
+    /// Creates an instance that keeps series for at most `max_readers` readers.
     #[must_use]
-    pub fn new(families: ClientCostMetrics, max_pairs: usize, prices: Prices) -> Self {
+    pub fn new(families: ClientCostMetrics, max_readers: usize, prices: Prices) -> Self {
         Self {
             families,
-            max_pairs,
+            max_readers,
             prices: Mutex::new(prices),
             table: Mutex::default(),
             creation_lock: Mutex::default(),
@@ -169,22 +212,30 @@ impl CostAttribution {
     }
 
     /// Records that a GET was sent.
-    pub fn record_request(&self, client_id: &str, topic: &str) {
-        self.count(client_id, topic, None, |series| {
+    pub fn record_request(&self, client: &RemoteClient, topic: &str) {
+        self.count(client, topic, None, |series| {
             series.requests.increment();
-            series.dollars.add(to_nanodollars(self.prices().gets_1000 / 1000.0));
+            series.principal_requests.increment();
+            series.add_cost(self.prices().gets_1000 / 1000.0);
         });
     }
 
     /// Records the outcome of a GET: the number of bytes received, or the error.
-    pub fn record_response(&self, client_id: &str, topic: &str, outcome: Result<u64, &StoreError>, latency: Duration) {
-        self.count(client_id, topic, outcome.err().map(error_type), |series| {
+    pub fn record_response(
+        &self,
+        client: &RemoteClient,
+        topic: &str,
+        outcome: Result<u64, &StoreError>,
+        latency: Duration,
+    ) {
+        self.count(client, topic, outcome.err().map(error_type), |series| {
             series.latency.record_time(latency);
             match outcome {
                 Ok(bytes) => {
                     series.bytes.add(bytes);
+                    series.principal_bytes.add(bytes);
                     #[expect(clippy::cast_precision_loss, reason = "the size of one part is far below 2^53")]
-                    series.dollars.add(to_nanodollars(bytes as f64 / GIB * self.prices().read_gib));
+                    series.add_cost(bytes as f64 / GIB * self.prices().read_gib);
                 }
                 Err(error) => series.errors[error_type(error)].increment(),
             }
@@ -195,11 +246,12 @@ impl CostAttribution {
     pub fn remove_topic(&self, topic: &str) {
         let _creation_guard = self.creation_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let removed: Vec<_> = {
-            let SeriesTable { pairs, lru } = &mut *self.table();
-            pairs.extract_if(.., |pair, _| &*pair.1 == topic).inspect(|(pair, _)| lru.remove(pair)).collect()
+            let mut table = self.table();
+            let keys: Vec<_> = table.readers.keys().filter(|reader| &*reader[2] == topic).cloned().collect();
+            keys.iter().filter_map(|reader| table.remove(reader)).collect()
         };
-        for (pair, series) in removed {
-            self.fold_into_other(&pair, series);
+        for (reader, series) in removed {
+            self.fold_into_other(&reader, series);
         }
     }
 
@@ -207,27 +259,27 @@ impl CostAttribution {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Updates the series of a pair, and creates them first if necessary. If `kind` is set, the error counter of that
+    /// Updates the series of a reader, and creates them first if necessary. If `kind` is set, the error counter of that
     /// type is created too.
-    fn count(&self, client_id: &str, topic: &str, kind: Option<&'static str>, count: impl Fn(&ClientSeries)) {
-        let pair: AttributionKey = (client_id.into(), topic.into());
-        if self.table().count(&pair, kind, &count) {
+    fn count(&self, client: &RemoteClient, topic: &str, kind: Option<&'static str>, count: impl Fn(&ClientSeries)) {
+        let reader: AttributionKey = [client.principal.clone(), client.client_id.clone(), topic.into()];
+        if self.table().count(&reader, kind, &count) {
             return;
         }
         let _creation_guard = self.creation_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        self.create_series(&pair, kind);
-        let is_counted = self.table().count(&pair, kind, &count);
+        self.create_series(&reader, kind);
+        let is_counted = self.table().count(&reader, kind, &count);
         assert!(is_counted, "series are evicted only under the creation lock");
     }
 
     /// Creates the series that are missing. Another thread may have created them in the meantime.
-    fn create_series(&self, pair: &AttributionKey, kind: Option<&'static str>) {
-        let labels: [&str; 2] = [&pair.0, &pair.1];
-        if !self.table().pairs.contains_key(pair) {
-            let oldest = self.table().evict_if_full(self.max_pairs);
+    fn create_series(&self, reader: &AttributionKey, kind: Option<&'static str>) {
+        let labels = reader.each_ref().map(|label| &**label);
+        if !self.table().readers.contains_key(reader) {
+            let oldest = self.table().evict_if_full(self.max_readers);
             // The counting lock has been released at this point.
-            if let Some((pair, series)) = oldest {
-                self.fold_into_other(&pair, series);
+            if let Some((reader, series)) = oldest {
+                self.fold_into_other(&reader, series);
             }
             let series = ClientSeries {
                 requests: self.families.requests.with(&labels),
@@ -235,27 +287,30 @@ impl CostAttribution {
                 dollars: self.families.dollars.with(&labels),
                 latency: self.families.latency.with(&labels),
                 errors: BTreeMap::new(),
+                principal_requests: self.families.principal_requests.with(&labels[..1]),
+                principal_bytes: self.families.principal_bytes.with(&labels[..1]),
+                principal_dollars: self.families.principal_dollars.with(&labels[..1]),
             };
-            self.table().add(pair, series);
+            self.table().add(reader, series);
         }
         if let Some(kind) = kind {
-            let errors = self.families.errors.with(&[labels[0], labels[1], kind]);
-            if let Some(series) = self.table().pairs.get_mut(pair) {
+            let errors = self.families.errors.with(&[labels[0], labels[1], labels[2], kind]);
+            if let Some(series) = self.table().readers.get_mut(reader) {
                 series.errors.insert(kind, errors);
             }
         }
     }
 
-    /// Removes the series of a pair and adds their totals to `__other__`.
-    fn fold_into_other(&self, (client_id, topic): &AttributionKey, series: ClientSeries) {
-        let labels: [&str; 2] = [client_id, topic];
-        // These are the only handles, so folding fails only for a client named `__other__`, which already counts there.
+    /// Removes the series of a reader and adds their totals to `__other__`.
+    fn fold_into_other(&self, reader: &AttributionKey, series: ClientSeries) {
+        let labels = reader.each_ref().map(|label| &**label);
+        // These are the only handles, and no principal is named `__other__`, so folding does not fail.
         let _ = self.families.requests.retire(&labels, series.requests);
         let _ = self.families.bytes.retire(&labels, series.bytes);
         let _ = self.families.dollars.retire(&labels, series.dollars);
         let _ = self.families.latency.retire(&labels, series.latency);
         for (kind, errors) in series.errors {
-            let _ = self.families.errors.retire(&[labels[0], labels[1], kind], errors);
+            let _ = self.families.errors.retire(&[labels[0], labels[1], labels[2], kind], errors);
         }
     }
 }
@@ -278,11 +333,15 @@ mod tests {
 
     use super::*;
 
-    fn costs(max_pairs: usize) -> (Registry, CostAttribution) {
+    fn costs(max_readers: usize) -> (Registry, CostAttribution) {
         let registry = Registry::new();
         let prices = Prices { gets_1000: 0.0004, read_gib: 0.09, ..S3_STANDARD };
-        let costs = CostAttribution::new(ClientCostMetrics::new(&registry), max_pairs, prices);
+        let costs = CostAttribution::new(ClientCostMetrics::new(&registry), max_readers, prices);
         (registry, costs)
+    }
+
+    fn alice(client_id: &str) -> RemoteClient {
+        RemoteClient::new("User:alice", client_id, None)
     }
 
     fn scrape(registry: &Registry) -> String {
@@ -307,11 +366,11 @@ mod tests {
             StoreError::Unknown { reason: "500".to_owned(), timed_out: false },
         ];
         for outcome in failures.iter().map(Err).chain([Ok(1 << 30)]) {
-            costs.record_request("billing", "orders");
-            costs.record_response("billing", "orders", outcome, Duration::from_millis(20));
+            costs.record_request(&alice("billing"), "orders");
+            costs.record_response(&alice("billing"), "orders", outcome, Duration::from_millis(20));
         }
         let text = scrape(&registry);
-        let labels = "client_id=\"billing\",topic=\"orders\"";
+        let labels = "principal=\"User:alice\",client_id=\"billing\",topic=\"orders\"";
         for line in [
             format!("kafka_server_remote_fetch_requests_total{{{labels}}} 5"),
             format!("kafka_server_remote_fetch_bytes_total{{{labels}}} 1073741824"),
@@ -333,16 +392,18 @@ mod tests {
         let (registry, costs) = costs(100);
         for number in 0..10_000 {
             let client = format!("client-{number}");
-            costs.record_request(&client, "orders");
-            costs.record_response(&client, "orders", Ok(7), Duration::ZERO);
+            costs.record_request(&alice(&client), "orders");
+            costs.record_response(&alice(&client), "orders", Ok(7), Duration::ZERO);
             // A client that keeps reading is never evicted.
-            costs.record_request("client-0", "orders");
+            costs.record_request(&alice("client-0"), "orders");
         }
         let text = scrape(&registry);
         let series = |name: &str| text.lines().filter(|line| line.starts_with(&format!("{name}{{"))).count();
         assert_eq!(series("kafka_server_remote_fetch_requests_total"), 101);
         assert!(text.contains("client_id=\"client-9999\"") && !text.contains("client_id=\"client-5000\""));
-        assert!(text.contains("requests_total{client_id=\"client-0\",topic=\"orders\"} 10001"));
+        assert!(
+            text.contains("requests_total{principal=\"User:alice\",client_id=\"client-0\",topic=\"orders\"} 10001")
+        );
         assert!((sum(&text, "kafka_server_remote_fetch_requests_total") - 20_000.0).abs() < 0.1);
         assert!((sum(&text, "kafka_server_remote_fetch_bytes_total") - 70_000.0).abs() < 0.1);
     }
@@ -350,19 +411,22 @@ mod tests {
     #[test]
     fn existing_series_are_updated_while_new_ones_are_created() {
         let (registry, costs) = costs(10);
-        costs.record_request("billing", "orders");
+        costs.record_request(&alice("billing"), "orders");
         let costs = Arc::new(costs);
         // Holding this lock simulates a new client that waits for a scrape to release a family.
         let creation_lock = costs.creation_lock.lock().unwrap();
         let (done, is_done) = mpsc::channel();
         let counting = costs.clone();
         std::thread::spawn(move || {
-            counting.record_response("billing", "orders", Ok(7), Duration::ZERO);
+            counting.record_response(&alice("billing"), "orders", Ok(7), Duration::ZERO);
             done.send(()).unwrap();
         });
         is_done.recv_timeout(Duration::from_secs(10)).expect("counting must not wait for the creation lock");
         drop(creation_lock);
-        assert!(scrape(&registry).contains("fetch_bytes_total{client_id=\"billing\",topic=\"orders\"} 7\n"));
+        assert!(
+            scrape(&registry)
+                .contains("fetch_bytes_total{principal=\"User:alice\",client_id=\"billing\",topic=\"orders\"} 7\n")
+        );
     }
 
     #[test]
@@ -374,8 +438,8 @@ mod tests {
                 threads.spawn(move || {
                     for number in 0..2_000 {
                         let client = format!("client-{}", (number * 7 + thread) % 11);
-                        costs.record_request(&client, "orders");
-                        costs.record_response(&client, "orders", Err(&StoreError::NotFound), Duration::ZERO);
+                        costs.record_request(&alice(&client), "orders");
+                        costs.record_response(&alice(&client), "orders", Err(&StoreError::NotFound), Duration::ZERO);
                     }
                 });
             }
@@ -390,11 +454,20 @@ mod tests {
     }
 
     #[test]
-    fn client_named_other_is_counted_in_the_overflow_series() {
-        let (registry, costs) = costs(1);
-        for client in [sakia_metrics::OTHER, "billing", sakia_metrics::OTHER] {
-            costs.record_request(client, sakia_metrics::OTHER);
+    fn principal_with_many_client_ids_evicts_only_its_own_series_and_keeps_its_total() {
+        let (registry, costs) = costs(10);
+        costs.record_request(&alice("billing"), "orders");
+        for client_id in (0..999).map(|number| number.to_string()).chain([sakia_metrics::OTHER.to_owned()]) {
+            costs.record_request(&RemoteClient::new("User:mallory", &client_id, None), "orders");
         }
-        assert!((sum(&scrape(&registry), "kafka_server_remote_fetch_requests_total") - 3.0).abs() < 0.1);
+        let text = scrape(&registry);
+        for line in [
+            "fetch_requests_total{principal=\"User:alice\",client_id=\"billing\",topic=\"orders\"} 1\n",
+            "sakia_principal_tiered_requests_total{principal=\"User:mallory\"} 1000\n",
+            "sakia_principal_tiered_cost_usd_total{principal=\"User:mallory\"} 0.0004",
+        ] {
+            assert!(text.contains(line), "{line} is missing from {text}");
+        }
+        assert!((sum(&text, "kafka_server_remote_fetch_requests_total") - 1001.0).abs() < 0.1);
     }
 }

@@ -35,6 +35,11 @@ impl<T: Ord + Clone> LruOrder<T> {
         }
     }
 
+    /// Returns the number of keys.
+    pub fn len(&self) -> usize {
+        self.last_used.len()
+    }
+
     /// Iterates over the keys from the least to the most recently used.
     pub fn oldest_first(&self) -> impl Iterator<Item = &T> {
         self.by_last_use.values()

@@ -3,7 +3,8 @@
 //! A lookup never waits for the object store. On a miss it starts a download and calls back when that completes, so a
 //! fetch that times out finds the object on its next attempt and the object is paid for only once. Manifests are looked
 //! up in the on-disk `index_cache` first. If cache space or quota is exhausted, downloads wait in a queue and nothing
-//! is prefetched.
+//! is prefetched. A download for a client that has exceeded its own quota is not queued, where it would delay those of
+//! other clients. Its reader is woken to repeat the lookup instead.
 //!
 //! Invariants:
 //! - An object is returned only if its checksum is correct.
@@ -11,7 +12,7 @@
 //! - The cache size is bounded, and the least recently used object is evicted first.
 
 use std::cell::{OnceCell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +23,7 @@ use sakia_protocol::batch::crc;
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_remote::tiered::{SegmentManifest, TieredKeySpace};
 use sakia_remote::{ObjectKey, StoreError};
+use sakia_security::quota::RateLimiter;
 use sakia_store::ObjectStore;
 use tracing::warn;
 
@@ -32,8 +34,8 @@ use super::segment_catalog::RemoteSegment;
 use super::task_metrics::TaskMetrics;
 use super::with_retry;
 use crate::cluster::stores::StoreHandle;
+use crate::partition::messages::RemoteClient;
 use crate::partition::metrics::RemoteReadMetrics;
-use crate::partition::quota::ByteRateQuota;
 
 /// How long a downloaded object that is still unread is protected from eviction, and how long a queued download
 /// keeps its place without being requested again.
@@ -59,6 +61,10 @@ const MANIFEST_RESERVE_DIVISOR: usize = 64;
 
 /// How often the download queue is polled. Cache space and quota become available through the passage of time too.
 const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The longest time before a reader that has exceeded its client's quota repeats its lookup. The quota may change, and
+/// another client may need the same object.
+const THROTTLED_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of a cache lookup.
 #[derive(Clone, Debug)]
@@ -129,6 +135,8 @@ struct CacheState {
     /// Downloads in the order of their first request. `run_queue` runs while this is not empty, and is the only code
     /// that removes entries.
     queue: VecDeque<QueuedDownload>,
+    /// The objects whose readers wait for their client's quota. There are at most `MAX_QUEUED_DOWNLOADS`.
+    throttled: BTreeSet<CacheKey>,
 }
 
 /// Downloads and caches remote objects for the readers of one shard.
@@ -137,7 +145,7 @@ pub(super) struct RemoteReadCache {
     handle: StoreHandle,
     key_space: OnceCell<TieredKeySpace>,
     max_bytes: usize,
-    quota: Arc<ByteRateQuota>,
+    quota: Arc<RateLimiter>,
     inner: RefCell<CacheState>,
     index_cache: Rc<RemoteIndexCache>,
     costs: Option<Arc<CostAttribution>>,
@@ -164,11 +172,18 @@ struct Download {
     attribution: Attribution,
 }
 
+impl Download {
+    /// Returns how long the download must wait for its client's `remote_fetch_byte_rate`.
+    fn client_throttle_time(&self) -> Duration {
+        let quota = self.attribution.client.quota.as_ref();
+        quota.map_or(Duration::ZERO, |quota| quota.limiter().throttle_time(now().as_duration()))
+    }
+}
+
 /// The client and topic to which a download is attributed.
 #[derive(Clone)]
 pub(super) struct Attribution {
-    /// The client ID as a metric label value, or `None` if per-client cost attribution is disabled.
-    pub client_id: Option<Arc<str>>,
+    pub client: Arc<RemoteClient>,
     pub topic: Arc<str>,
     /// The topic's remote fetch counters.
     pub topic_metrics: RemoteReadMetrics,
@@ -180,7 +195,7 @@ impl RemoteReadCache {
     pub fn new(
         (store, handle): (Rc<dyn ObjectStore>, StoreHandle),
         max_bytes: usize,
-        quota: Arc<ByteRateQuota>,
+        quota: Arc<RateLimiter>,
         index_cache: Rc<RemoteIndexCache>,
         costs: Option<Arc<CostAttribution>>,
         metrics: Arc<TaskMetrics>,
@@ -202,12 +217,6 @@ impl RemoteReadCache {
     pub fn set_key_space(&self, key_space: TieredKeySpace) {
         // The cluster ID never changes, so a second call can be ignored.
         let _ = self.key_space.set(key_space);
-    }
-
-    /// Whether per-client cost attribution is enabled.
-    #[must_use]
-    pub fn is_attribution_enabled(&self) -> bool {
-        self.costs.is_some()
     }
 
     /// Returns the layout of object keys.
@@ -321,6 +330,13 @@ impl RemoteReadCache {
     /// Starts a download, or queues it if it cannot start and a reader is waiting. A part never overtakes queued
     /// downloads.
     fn submit(self: &Rc<Self>, download: Download, wake: Option<WakeCallback>) {
+        let client_wait = download.client_throttle_time();
+        if !client_wait.is_zero() {
+            if let Some(wake) = wake {
+                self.wake_throttled(&download, client_wait.min(THROTTLED_RETRY_INTERVAL), wake);
+            }
+            return;
+        }
         let (at, is_part) = (now().as_duration(), download.cache_key.1 != SegmentObject::Manifest);
         let wait = self.quota.throttle_time(at);
         if is_part && !wait.is_zero() {
@@ -332,6 +348,24 @@ impl RemoteReadCache {
         } else if let Some(wake) = wake {
             self.enqueue(QueuedDownload { download, wake, requested_at: at });
         }
+    }
+
+    /// Wakes the readers of an object after `delay`, unless that is already scheduled.
+    fn wake_throttled(self: &Rc<Self>, download: &Download, delay: Duration, wake: WakeCallback) {
+        let (cache, cache_key) = (self.clone(), download.cache_key);
+        let mut inner = self.inner.borrow_mut();
+        if inner.throttled.len() >= MAX_QUEUED_DOWNLOADS || !inner.throttled.insert(cache_key) {
+            return;
+        }
+        if let Some(quota) = &download.attribution.client.quota {
+            quota.count_throttle(delay);
+        }
+        spawn(TaskPriority::Background, async move {
+            sleep(delay).await;
+            cache.inner.borrow_mut().throttled.remove(&cache_key);
+            wake();
+        })
+        .detach();
     }
 
     /// Reserves cache space for a download and, for a part, charges the quota. Returns `false` if either is exhausted.
@@ -349,7 +383,11 @@ impl RemoteReadCache {
         is_admitted
     }
 
+    /// Charges an admitted download to its client, and sends its GET.
     fn start(self: &Rc<Self>, download: Download, wake: Option<WakeCallback>) {
+        if let Some(quota) = &download.attribution.client.quota {
+            quota.record(download.length, now().as_duration());
+        }
         let cache = self.clone();
         spawn(TaskPriority::Foreground, async move {
             let state = cache.read(&download).await;
@@ -380,7 +418,8 @@ impl RemoteReadCache {
         loop {
             let Some(first) = self.inner.borrow_mut().queue.pop_front() else { return };
             let is_abandoned = now().as_duration() > first.requested_at + UNREAD_PIN_TIME;
-            if is_abandoned || self.inner.borrow().entries.contains_key(&first.download.cache_key) {
+            let is_throttled = !first.download.client_throttle_time().is_zero();
+            if is_abandoned || is_throttled || self.inner.borrow().entries.contains_key(&first.download.cache_key) {
                 // Do not download for a reader that may have left. A reader that is still waiting repeats its lookup.
                 (first.wake)();
             } else if self.admit(&first.download) {
@@ -438,11 +477,10 @@ impl RemoteReadCache {
 
     /// Sends one GET and records it in the metrics as the store bills it. A corrupt response counts as an error.
     async fn get(&self, download: &Download) -> Result<EntryState, StoreError> {
-        let Attribution { client_id, topic, topic_metrics } = &download.attribution;
-        let client = self.costs.as_ref().zip(client_id.as_ref());
+        let Attribution { client, topic, topic_metrics } = &download.attribution;
         topic_metrics.requests.increment();
-        if let Some((costs, client_id)) = client {
-            costs.record_request(client_id, topic);
+        if let Some(costs) = &self.costs {
+            costs.record_request(client, topic);
         }
         let sent_at = now();
         let length = u64::try_from(download.length).expect("usize fits in u64");
@@ -462,8 +500,8 @@ impl RemoteReadCache {
             Err(_) => topic_metrics.errors.increment(),
         }
         self.metrics.read_micros.record_time(latency);
-        if let Some((costs, client_id)) = client {
-            costs.record_response(client_id, topic, outcome, latency);
+        if let Some(costs) = &self.costs {
+            costs.record_response(client, topic, outcome, latency);
         }
         read
     }

@@ -13,7 +13,6 @@ use bytes::Bytes;
 use sakia_io::sleep;
 use sakia_io::sync::semaphore::Semaphore;
 use sakia_log::{AtLeastOne, LogReset, TimestampQuery, snapshot};
-use sakia_metrics::label_value;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::fetch_response::AbortedTransaction;
@@ -26,6 +25,7 @@ use super::cost_attribution::BROKER_CLIENT_ID;
 use super::partitions::TieredPartition;
 use super::prefetch::prefetch;
 use super::read_cache::{Attribution, CacheLookup, PartLocation, RemoteReadCache};
+use crate::partition::messages::RemoteClient;
 use crate::partition::remote_reader::{ReadBounds, RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead};
 
 /// How often a timestamp lookup checks whether the metadata or a download has arrived.
@@ -68,19 +68,19 @@ impl<'a> SegmentReader<'a> {
     pub(super) fn for_client(
         cache: &'a Rc<RemoteReadCache>,
         state: &'a Rc<TieredPartition>,
-        client_id: Option<&str>,
+        client: Option<&Arc<RemoteClient>>,
     ) -> Self {
-        Self::new(cache, state, &label_value(client_id.map(str::as_bytes)))
+        client.map_or_else(|| Self::for_broker(cache, state), |client| Self::new(cache, state, client.clone()))
     }
 
     /// Creates a reader whose downloads are attributed to the broker itself.
     pub(super) fn for_broker(cache: &'a Rc<RemoteReadCache>, state: &'a Rc<TieredPartition>) -> Self {
-        Self::new(cache, state, BROKER_CLIENT_ID)
+        Self::new(cache, state, Arc::new(RemoteClient::new(BROKER_CLIENT_ID, BROKER_CLIENT_ID, None)))
     }
 
-    fn new(cache: &'a Rc<RemoteReadCache>, state: &'a Rc<TieredPartition>, client_label: &str) -> Self {
+    fn new(cache: &'a Rc<RemoteReadCache>, state: &'a Rc<TieredPartition>, client: Arc<RemoteClient>) -> Self {
         let attribution = Attribution {
-            client_id: cache.is_attribution_enabled().then(|| Arc::from(client_label)),
+            client,
             topic: Arc::from(state.topic()),
             topic_metrics: state.partition.metrics().remote_reads.clone(),
         };

@@ -16,6 +16,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
 use sakia_remote::cost::{Prices, Purpose};
 use sakia_remote::tiered::TieredKeySpace;
+use sakia_security::quota::RateLimiter;
 use sakia_store::ObjectStore;
 
 use super::index_cache::RemoteIndexCache;
@@ -29,7 +30,7 @@ use super::{RemoteSegment, TieredStorageResources, expiration, orphan_cleanup};
 use crate::cluster::stores::StoreHandle;
 use crate::metrics::cost::CostLedger;
 use crate::partition::Partition;
-use crate::partition::quota::ByteRateQuota;
+use crate::partition::messages::RemoteClient;
 use crate::partition::remote_reader::{
     ReadBounds, RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader,
 };
@@ -64,7 +65,7 @@ pub struct TieredStorage {
     /// Holds the part of `copy_permits` that exceeds the current limit.
     unused_copy_permits: RefCell<Permit>,
     lookup_permits: Rc<Semaphore>,
-    pub(super) copy_quota: Arc<ByteRateQuota>,
+    pub(super) copy_quota: Arc<RateLimiter>,
     throttle: Rc<RemoteReadThrottle>,
     pub(super) metrics: Arc<TieredStorageMetrics>,
     shared: TieredStorageResources,
@@ -317,9 +318,9 @@ impl RemoteReader for TieredStorage {
         state.log().with_epochs(|epochs| state.catalog.borrow().confirmed_copied_end(epochs, written))
     }
 
-    fn read(&self, partition: &Partition, client_id: Option<&str>, bounds: ReadBounds) -> RemoteRead {
+    fn read(&self, partition: &Partition, client: Option<&Arc<RemoteClient>>, bounds: ReadBounds) -> RemoteRead {
         let Some(state) = self.partitions.get(partition) else { return RemoteRead::Pending };
-        SegmentReader::for_client(&self.read_cache, &state, client_id).read(bounds)
+        SegmentReader::for_client(&self.read_cache, &state, client).read(bounds)
     }
 
     fn offset_for_timestamp<'a>(
@@ -330,7 +331,7 @@ impl RemoteReader for TieredStorage {
         Box::pin(async move {
             let state = self.partitions.get(partition).ok_or(ErrorCode::NotLeaderOrFollower)?;
             let _waiting = GaugeGuard::new(&self.metrics.delayed_searches);
-            let reader = SegmentReader::for_client(&self.read_cache, &state, query.client_id);
+            let reader = SegmentReader::for_client(&self.read_cache, &state, query.client);
             timeout(query.timeout, reader.offset_for_timestamp(&query, &self.lookup_permits)).await.unwrap_or_else(
                 |_| {
                     self.metrics.tasks.expired_lookups.increment();

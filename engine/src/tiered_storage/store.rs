@@ -4,12 +4,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use sakia_config::TieredStorageConfig;
+use sakia_security::quota::RateLimiter;
 use sakia_store::ObjectStore;
 
 use super::cost_attribution::CostAttribution;
 use super::metrics::TieredStorageMetrics;
 use crate::cluster::stores::StoreHandle;
-use crate::partition::quota::ByteRateQuota;
 
 /// Describes how to reach tiered storage. Each shard opens its own client, and the clients share their request
 /// counters.
@@ -28,8 +28,8 @@ pub(crate) struct TieredStorageResources {
     pub(super) handle: StoreHandle,
     /// `None` if per-client cost attribution is disabled.
     pub(super) costs: Option<Arc<CostAttribution>>,
-    pub(super) copy_quota: Arc<ByteRateQuota>,
-    pub(super) fetch_quota: Arc<ByteRateQuota>,
+    pub(super) copy_quota: Arc<RateLimiter>,
+    pub(super) fetch_quota: Arc<RateLimiter>,
     pub(super) metrics: Arc<TieredStorageMetrics>,
 }
 
@@ -45,8 +45,8 @@ impl TieredStorageResources {
             store,
             handle,
             costs: config.max_client_sensors.map(new_costs),
-            copy_quota: Arc::new(ByteRateQuota::new(config.copy_quota)),
-            fetch_quota: Arc::new(ByteRateQuota::new(config.fetch_quota)),
+            copy_quota: Arc::new(RateLimiter::new(config.copy_quota.bytes_per_second, config.copy_quota.window)),
+            fetch_quota: Arc::new(RateLimiter::new(config.fetch_quota.bytes_per_second, config.fetch_quota.window)),
             metrics,
         }
     }

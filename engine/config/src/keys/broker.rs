@@ -1,6 +1,7 @@
 //! The keys of `server.properties`, for both brokers and controllers.
 
 use sakia_metadata::feature::{FORMAT_LEVELS, FormatLevel};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
@@ -9,7 +10,7 @@ use super::{
 };
 use crate::host::{self, SHARDS_MAX, STORE_THREADS_MAX};
 use crate::memory::{self, BUDGET_BYTES_MIN, MemoryConfig};
-use crate::{PUTS_IN_FLIGHT_MAX, broker, consumer_group, cpu, dynamic, listeners, tiered, voters, wal};
+use crate::{PUTS_IN_FLIGHT_MAX, broker, consumer_group, cpu, dynamic, listeners, quota, tiered, voters, wal};
 
 /// All keys except those of security, in the order in which they are applied.
 pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
@@ -1031,9 +1032,75 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         int(1, 1_000_000),
         "20000",
         Effect::Set(|c, v| c.max_connections = v.usize()),
-        "The maximum number of open connections to this broker.",
+        "The maximum number of open connections to this broker. Further connections are closed. If there are several \
+         listeners, the inter-broker listener is subject only to its own limit. \
+         `listener.name.<listener>.max.connections` sets the limit of one listener, and defaults to this value.",
     )
+    .per_listener()
     .cluster_wide(),
+    key(
+        "max.connections.per.ip",
+        int(0, I32),
+        "2147483647",
+        Effect::Set(|c, v| Arc::make_mut(&mut c.connection_quotas).max_per_address = quota::limit(v.u32())),
+        "The maximum number of open connections from one IP address. 0 blocks every address without an override.",
+    )
+    .on_any_node()
+    .cluster_wide(),
+    key(
+        "max.connections.per.ip.overrides",
+        ConfigType::String,
+        "",
+        Effect::Parse(|c, _| quota::apply_connection_limits(c)),
+        "The limits of single addresses, such as `10.0.0.1:200,10.0.0.2:0`. Host names are not resolved.",
+    )
+    .on_any_node()
+    .cluster_wide(),
+    key(
+        "max.connection.creation.rate",
+        int(0, I32),
+        "2147483647",
+        Effect::Set(|c, v| Arc::make_mut(&mut c.connection_quotas).max_creation_rate = quota::limit(v.u32())),
+        "The maximum number of new connections per second. Further connections wait. As with `max.connections`, each \
+         listener can have its own limit, and the inter-broker listener is subject only to that.",
+    )
+    .per_listener()
+    .on_any_node()
+    .cluster_wide(),
+    key(
+        "quota.window.num",
+        int(1, I32),
+        "11",
+        Effect::Set(|c, v| c.quota_window.count = v.u32()),
+        "The number of windows over which connection rates are averaged, and after which excess request time is \
+         forgotten. It does not affect byte rates.",
+    )
+    .on_any_node(),
+    key(
+        "quota.window.size.seconds",
+        int(1, I32),
+        "1",
+        Effect::Set(|c, v| c.quota_window.size = Duration::from_secs(v.u64())),
+        "The length of each quota window. A client that was idle may use half a window of its byte rate and request \
+         time quotas at once.",
+    )
+    .on_any_node(),
+    key(
+        "controller.quota.window.num",
+        int(1, I32),
+        "11",
+        Effect::Set(|c, v| c.controller_quota_window.count = v.u32()),
+        "The number of windows of its `controller_mutation_rate` that a client may use at once (KIP-599).",
+    )
+    .on_controllers(),
+    key(
+        "controller.quota.window.size.seconds",
+        int(1, I32),
+        "1",
+        Effect::Set(|c, v| c.controller_quota_window.size = Duration::from_secs(v.u64())),
+        "The length of each window of the controller mutation quota.",
+    )
+    .on_controllers(),
     key(
         "max.incremental.fetch.session.cache.slots",
         int(0, I32),

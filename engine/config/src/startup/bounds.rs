@@ -2,7 +2,7 @@
 
 use super::{ConfigProblem, Properties, Severity};
 use crate::values::validate_value;
-use crate::{BROKER_KEYS, ConfigType, find_key};
+use crate::{BROKER_KEYS, ConfigType, find_key, find_scoped_key};
 
 const INT_MAX: i64 = i32::MAX as i64;
 
@@ -42,7 +42,7 @@ const UNLIMITED_IF_NEGATIVE: &[(&str, i64)] = &[
 
 /// Returns the value to use for a key, and adds a warning if it has a different effect than `value` has in Kafka.
 pub(super) fn adjust(name: &str, value: &str, problems: &mut Vec<ConfigProblem>) -> String {
-    let Some(key) = find_key(BROKER_KEYS, name).filter(|key| validate_value(key, value).is_err()) else {
+    let Some(key) = find_scoped_key(name).filter(|key| validate_value(key, value).is_err()) else {
         return value.to_owned();
     };
     if name == "replica.selector.class" {
@@ -60,7 +60,7 @@ pub(super) fn adjust(name: &str, value: &str, problems: &mut Vec<ConfigProblem>)
     if let Some((_, unlimited)) = UNLIMITED_IF_NEGATIVE.iter().find(|(key, _)| *key == name && number < 0) {
         return unlimited.to_string();
     }
-    if !KAFKA_RANGES.iter().any(|(key, min, max)| *key == name && (*min..=*max).contains(&number)) {
+    if !KAFKA_RANGES.iter().any(|(listed, min, max)| *listed == key.name && (*min..=*max).contains(&number)) {
         return value.to_owned();
     }
     let nearest = number.clamp(min, max);

@@ -32,7 +32,7 @@ fn stray_keys_of_clients_plugins_and_old_releases_only_warn() {
                 advertised.host.name port lib.dir log.local.retention.hours log.retention.check.intervals.ms retention.ms \
                 remote.storage.enable ssl.keystore.location sasl.enabled.mechanisms \
                 listener.name.internal.ssl.key.password listener.name.a.b.scram-sha-512.sasl.jaas.config \
-                listener.name.external.max.connections listener.name.external.colour";
+                listener.name.external.connections.max.idle.ms listener.name.external.colour";
     for name in keys.split(' ') {
         assert_eq!(only_problem(name, "secret").0, Warning, "{name}");
         assert!(!only_problem(name, "secret").1.contains("secret"), "{name}");
@@ -94,12 +94,11 @@ fn setting_that_cannot_be_honoured_safely_is_an_error() {
         ("create.topic.policy.class.name", "com.example.Policy"),
         ("listener.name.plaintext.principal.builder.class", "com.example.Builder"),
         ("max.connections.per.ip", "0"),
-        ("max.connections.per.ip.overrides", "10.0.0.1:50, 10.0.0.2:0"),
+        ("max.connections.per.ip.overrides", "10.0.0.1:50, db.example.com:0"),
     ] {
         assert_eq!(only_problem(name, value).0, Error, "{name}");
     }
     assert_eq!(only_problem("leader.replication.throttled.rate", "100").0, Warning);
-    assert_eq!(only_problem("max.connections.per.ip", "100").0, Warning);
     assert_eq!(only_problem("replica.selector.class", "com.example.Selector").0, Warning);
 }
 

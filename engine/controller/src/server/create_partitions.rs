@@ -14,6 +14,7 @@ use sakia_protocol::messages::create_partitions::{
 use tracing::info;
 
 use super::create_topics::{check_brokers_support_object_ack, parse_broker_ids, placement_error};
+use super::mutation_quota::MutationQuota;
 use super::{ApiError, ControllerApi, command_error, duplicates, invalid_request, propose_error};
 use crate::CommandError;
 use crate::command::CreatePartitions;
@@ -22,7 +23,11 @@ use crate::placement::{PlacementRequest, assign_replicas};
 use crate::server::TOPICS_PER_REQUEST_MAX;
 
 impl ControllerApi {
-    pub(super) async fn create_partitions(&self, body: CreatePartitionsRequest) -> CreatePartitionsResponse {
+    pub(super) async fn create_partitions(
+        &self,
+        body: CreatePartitionsRequest,
+        quota: MutationQuota,
+    ) -> CreatePartitionsResponse {
         let CreatePartitionsRequest { topics, validate_only, .. } = body;
         let active = self.wait_until_active().await.map_err(|error| propose_error(&error));
         let duplicated = duplicates(topics.iter().map(|topic| topic.name.clone()));
@@ -40,18 +45,24 @@ impl ControllerApi {
                 Ok(()) => match build_command(&self.controller.image(), &topic, random_u64()) {
                     Err(rejection) => Err(rejection),
                     Ok(command) if validate_only => self.check(&command.into()).map_err(|error| command_error(&error)),
-                    Ok(command) => self.add_partitions(&topic, command).await,
+                    Ok(command) => self.add_partitions(&topic, command, &quota).await,
                 },
             };
             if responded.insert(topic.name.clone()) {
                 results.push(result(topic.name, added));
             }
         }
-        CreatePartitionsResponse { throttle_time_ms: 0, results }
+        CreatePartitionsResponse { throttle_time_ms: quota.into_throttle_time_ms(), results }
     }
 
-    async fn add_partitions(&self, topic: &CreatePartitionsTopic, command: CreatePartitions) -> Result<(), ApiError> {
-        self.propose(command).await?;
+    async fn add_partitions(
+        &self,
+        topic: &CreatePartitionsTopic,
+        command: CreatePartitions,
+        quota: &MutationQuota,
+    ) -> Result<(), ApiError> {
+        let added = command.assignments.len();
+        self.propose_mutation(command, added, quota).await?;
         info!(topic = topic.name, partitions = topic.count, "added partitions to topic");
         Ok(())
     }

@@ -20,6 +20,7 @@ use sakia_protocol::messages::create_topics::{
 use tracing::info;
 
 use super::describe_quorum::METADATA_TOPIC;
+use super::mutation_quota::MutationQuota;
 use super::{
     ApiError, ControllerApi, command_error, duplicates, invalid_config, invalid_request, propose_error, random_uuid,
 };
@@ -41,7 +42,7 @@ struct TopicPlan {
 }
 
 impl ControllerApi {
-    pub(super) async fn create_topics(&self, body: CreateTopicsRequest) -> CreateTopicsResponse {
+    pub(super) async fn create_topics(&self, body: CreateTopicsRequest, quota: MutationQuota) -> CreateTopicsResponse {
         let CreateTopicsRequest { topics, timeout_ms, validate_only } = body;
         let active = self.wait_until_active().await.map_err(|error| propose_error(&error));
         let active = active.and_then(|()| check_request_size(&topics));
@@ -60,13 +61,13 @@ impl ControllerApi {
                 Ok(()) if duplicated.contains(&topic.name) => Err(invalid_request("duplicate topic in request")),
                 Ok(()) if now() >= deadline => Err(ApiError::code(ErrorCode::RequestTimedOut)),
                 Ok(()) if validate_only => self.validate_topic(&topic),
-                Ok(()) => self.create_topic(&topic).await,
+                Ok(()) => self.create_topic(&topic, &quota).await,
             };
             if responded.insert(topic.name.clone()) {
                 results.push(result(&describer, topic.name, created));
             }
         }
-        CreateTopicsResponse { throttle_time_ms: 0, topics: results }
+        CreateTopicsResponse { throttle_time_ms: quota.into_throttle_time_ms(), topics: results }
     }
 
     fn validate_topic(&self, topic: &CreatableTopic) -> Result<TopicPlan, ApiError> {
@@ -75,9 +76,10 @@ impl ControllerApi {
         Ok(plan)
     }
 
-    async fn create_topic(&self, topic: &CreatableTopic) -> Result<TopicPlan, ApiError> {
+    async fn create_topic(&self, topic: &CreatableTopic, quota: &MutationQuota) -> Result<TopicPlan, ApiError> {
         let plan = plan_topic(&self.controller.image(), &self.current_config(), topic, random_uuid(), random_u64())?;
-        if let Err(rejection) = self.propose(plan.command.clone()).await {
+        if let Err(rejection) = self.propose_mutation(plan.command.clone(), plan.command.assignments.len(), quota).await
+        {
             // If the controller chose the replicas, this error means that those brokers have been fenced since.
             let chosen_brokers_fenced =
                 topic.assignments.is_empty() && rejection.code == ErrorCode::InvalidReplicaAssignment;

@@ -11,6 +11,7 @@ use sakia_protocol::messages::delete_topics::{
 };
 use tracing::info;
 
+use super::mutation_quota::MutationQuota;
 use super::{ApiError, ControllerApi, command_error, duplicates, invalid_request, propose_error};
 use crate::CommandError;
 use crate::command::DeleteTopic;
@@ -20,7 +21,12 @@ use crate::server::TOPICS_PER_REQUEST_MAX;
 type Resolved = Result<(TopicId, String), ApiError>;
 
 impl ControllerApi {
-    pub(super) async fn delete_topics(&self, body: DeleteTopicsRequest, version: i16) -> DeleteTopicsResponse {
+    pub(super) async fn delete_topics(
+        &self,
+        body: DeleteTopicsRequest,
+        version: i16,
+        quota: MutationQuota,
+    ) -> DeleteTopicsResponse {
         let named = |name: String| DeleteTopicState { name: Some(name), topic_id: Uuid::ZERO };
         let topics: Vec<DeleteTopicState> = match version {
             ..6 => body.topic_names.into_iter().map(named).collect(),
@@ -44,7 +50,7 @@ impl ControllerApi {
         let mut responses = Vec::with_capacity(planned.len());
         for (topic, resolved) in planned {
             let deleted = match resolved {
-                Ok((id, name)) => match self.delete_topic(id, &name).await {
+                Ok((id, name)) => match self.delete_topic(id, &name, &quota).await {
                     Ok(()) => Ok((id, name)),
                     Err(rejection) => Err(map_unknown_topic_id(&topic, rejection)),
                 },
@@ -52,11 +58,12 @@ impl ControllerApi {
             };
             responses.push(result(topic, deleted));
         }
-        DeleteTopicsResponse { throttle_time_ms: 0, responses }
+        DeleteTopicsResponse { throttle_time_ms: quota.into_throttle_time_ms(), responses }
     }
 
-    async fn delete_topic(&self, topic_id: TopicId, name: &str) -> Result<(), ApiError> {
-        self.propose(DeleteTopic { topic_id }).await?;
+    async fn delete_topic(&self, topic_id: TopicId, name: &str, quota: &MutationQuota) -> Result<(), ApiError> {
+        let partitions = self.controller.image().topic(&topic_id).map_or(0, |topic| topic.partitions.len());
+        self.propose_mutation(DeleteTopic { topic_id }, partitions, quota).await?;
         info!(topic = name, id = %topic_id, "deleted topic");
         Ok(())
     }

@@ -28,6 +28,7 @@ mod heartbeat;
 mod impaired_leaders;
 mod metadata_stream;
 mod metrics;
+mod mutation_quota;
 mod offline_reassignment;
 mod peers;
 mod producer_ids;
@@ -53,6 +54,7 @@ use sakia_metadata::{Event, Image};
 use sakia_metrics::Registry;
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
 use sakia_network::connection::{ConnectionLimits, ListenerInfo, LocalFuture, Request, RequestHandler, Response};
+use sakia_network::connection_quotas::{ConnectionPolicy, ConnectionQuotas};
 use sakia_network::request_memory::RequestMemory;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request as WireRequest};
@@ -62,6 +64,7 @@ use sakia_protocol::ids::{MetadataIndex, Uuid};
 use sakia_protocol::messages::alter_configs::AlterConfigsRequest;
 use sakia_protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
 use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigsRequest;
+use sakia_security::quota::{QuotaManager, QuotaMetrics};
 use tracing::{info, warn};
 
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
@@ -171,6 +174,7 @@ pub enum ControllerError {
 /// Registers the controller's metrics without running a controller, to generate the metrics reference.
 pub fn register_metrics(registry: &Registry) {
     drop(ControllerMetrics::new(registry));
+    drop(QuotaMetrics::new(registry));
 }
 
 /// Runs a controller until `stop` is raised. This is the main future of a controller's control shard.
@@ -201,6 +205,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
     let api = Rc::new(ControllerApi {
         controller: controller.clone(),
         dynamic_config: DynamicBrokerConfig::new(process_config.clone()),
+        mutation_quotas: QuotaManager::new(process_config.controller_quota_window, QuotaMetrics::new(&registry)),
         config: process_config,
         alter_configs_lock: LocalMutex::default(),
     });
@@ -214,7 +219,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
         spawn(TaskPriority::Foreground, api.clone().run_format_level_loop()),
         spawn(TaskPriority::Background, api.clone().warn_about_founding_config()),
     ];
-    let result = match listen(&api) {
+    let result = match listen(&api, &registry) {
         Ok(accept_tasks) => {
             let result = match either(stop.wait(), controller.failed()).await {
                 Either::Left(()) => Ok(()),
@@ -233,16 +238,28 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
     result
 }
 
-fn listen(api: &Rc<ControllerApi>) -> Result<Vec<Task<()>>, ControllerError> {
+/// Returns a function that reads the current connection limits.
+fn connection_policy(api: Rc<ControllerApi>) -> Box<dyn Fn() -> ConnectionPolicy> {
+    Box::new(move || ConnectionPolicy {
+        max_connections: CONTROLLER_CONNECTIONS_MAX,
+        max_connections_with_protected: CONTROLLER_CONNECTIONS_MAX,
+        protected_listener: None,
+        config: api.current_config().connection_quotas.clone(),
+        client_quotas: api.controller.image().client_quotas.clone(),
+    })
+}
+
+fn listen(api: &Rc<ControllerApi>, registry: &Registry) -> Result<Vec<Task<()>>, ControllerError> {
     let limits = ConnectionLimits {
         max_request_bytes: api.config.max_request_bytes.max(PEER_MESSAGE_BYTES_MAX),
         idle_timeout: api.config.connection_idle_timeout,
     };
+    let quotas = QuotaManager::new(api.config.quota_window, QuotaMetrics::new(registry));
     let config = AcceptorConfig {
         limits,
         request_memory: RequestMemory::new(api.config.memory.request_bytes),
-        max_connections: Box::new(|| CONTROLLER_CONNECTIONS_MAX),
-        open_connections: Arc::default(),
+        connection_policy: connection_policy(api.clone()),
+        connection_quotas: ConnectionQuotas::new(Arc::new(quotas)),
         next_connection_id: Arc::default(),
         metrics: None,
     };
@@ -268,6 +285,7 @@ struct ControllerApi {
     dynamic_config: DynamicBrokerConfig,
     /// Held from the validation of a config change until the change has been applied.
     alter_configs_lock: LocalMutex,
+    mutation_quotas: QuotaManager,
 }
 
 impl RequestHandler for ControllerApi {
@@ -317,9 +335,16 @@ impl ControllerApi {
             ApiKey::AddRaftVoter => decode_and_handle(&request, |body| self.add_raft_voter(body)).await,
             ApiKey::RemoveRaftVoter => decode_and_handle(&request, |body| self.remove_raft_voter(body)).await,
             ApiKey::UpdateFeatures => decode_and_handle(&request, |body| self.update_features(body, version)).await,
-            ApiKey::CreateTopics => decode_and_handle(&request, |body| self.create_topics(body)).await,
-            ApiKey::DeleteTopics => decode_and_handle(&request, |body| self.delete_topics(body, version)).await,
-            ApiKey::CreatePartitions => decode_and_handle(&request, |body| self.create_partitions(body)).await,
+            ApiKey::CreateTopics => {
+                decode_and_handle(&request, |body| self.create_topics(body, self.mutation_quota(&request))).await
+            }
+            ApiKey::DeleteTopics => {
+                decode_and_handle(&request, |body| self.delete_topics(body, version, self.mutation_quota(&request)))
+                    .await
+            }
+            ApiKey::CreatePartitions => {
+                decode_and_handle(&request, |body| self.create_partitions(body, self.mutation_quota(&request))).await
+            }
             ApiKey::AlterPartitionReassignments => {
                 decode_and_handle(&request, |body| self.alter_partition_reassignments(body)).await
             }

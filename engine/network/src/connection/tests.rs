@@ -11,6 +11,7 @@ use sakia_protocol::header::{LENGTH_BYTES, encode_request};
 use super::responses::SEND_CHUNK_BYTES;
 use super::*;
 use crate::acceptor::{Acceptor, AcceptorConfig};
+use crate::connection_quotas::tests as quota_tests;
 
 /// A handler that responds to every request with this many bytes.
 struct LargeResponseHandler(usize);
@@ -188,8 +189,8 @@ impl Fixture {
             let config = AcceptorConfig {
                 limits: ConnectionLimits { max_request_bytes: 100 << 20, idle_timeout: Duration::from_mins(10) },
                 request_memory: memory.clone(),
-                max_connections: Box::new(|| 100),
-                open_connections: Arc::default(),
+                connection_policy: Box::new(|| quota_tests::policy(100, Default::default())),
+                connection_quotas: quota_tests::quotas(),
                 next_connection_id: Arc::default(),
                 metrics: None,
             };

@@ -4,7 +4,6 @@
 
 use std::path::Path;
 
-use sakia_config::QuotaConfig;
 use sakia_io::sim::World;
 use sakia_io::{Signal, timeout};
 use sakia_metrics::Registry;
@@ -40,7 +39,7 @@ impl Fixture {
         let parts = vec![SegmentPart { next, length: 9, crc32c: CRC, max_timestamp_ms: -1 }; 2 * MAX_QUEUED_DOWNLOADS];
         let (bucket, space) = (SimulatedBucket::new(1), TieredKeySpace::new("tier", "one"));
         (0..3).for_each(|number| bucket.overwrite(&space.part(&key, &segment, number), Bytes::from_static(RECORDS)));
-        let quota = Arc::new(ByteRateQuota::new(QuotaConfig { bytes_per_second, window: Duration::ZERO }));
+        let quota = Arc::new(RateLimiter::new(bytes_per_second, Duration::ZERO));
         let index_cache = RemoteIndexCache::new(Path::new("/data"), 1);
         let cache = RemoteReadCache::new(
             (Rc::new(bucket.client("broker")), StoreHandle::owned()),
@@ -57,7 +56,11 @@ impl Fixture {
             key,
             remote: RemoteSegment { metadata: segment, manifest_length: 0 },
             manifest: SegmentManifest { base, parts, epochs: Vec::new(), producers: Bytes::new(), aborted: Vec::new() },
-            attribution: Attribution { client_id: None, topic: Arc::from("cold"), topic_metrics: counters },
+            attribution: Attribution {
+                client: Arc::new(RemoteClient::new("User:alice", "reader", None)),
+                topic: Arc::from("cold"),
+                topic_metrics: counters,
+            },
         }
     }
 

@@ -16,6 +16,7 @@ const MODULES: &[&str] = &[
     "replica_fetcher",
     "coordinators",
     "fetch_session",
+    "quota",
     "replica_manager",
     "cluster",
     "partition",
