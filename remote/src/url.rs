@@ -4,6 +4,7 @@
 //! a typo cannot silently select a different bucket. The [`zones`] module parses lists of several buckets.
 
 mod az;
+mod encryption;
 mod file;
 mod gs;
 mod s3;
@@ -12,6 +13,7 @@ pub mod zones;
 use std::fmt;
 
 pub use az::AzUrl;
+pub use encryption::Encryption;
 pub use file::FileUrl;
 pub use gs::GsUrl;
 pub use s3::{Addressing, S3Url};
@@ -57,13 +59,16 @@ impl StorageUrl {
             // The URL appears in log messages, and this message must not repeat it.
             return Err(invalid("the URL must not contain credentials; pass them in the environment".to_owned()));
         }
+        if scheme != "s3" {
+            encryption::reject_parameters(query)?;
+        }
         match scheme {
             "s3" => S3Url::parse(rest).map(Self::S3),
             "gs" => GsUrl::parse(rest).map(Self::Gs),
             "az" => AzUrl::parse(rest).map(Self::Az),
             "file" => FileUrl::parse(rest).map(Self::File),
             _ => Err(invalid(format!(
-                "{text:?} must begin with s3://, gs://, az:// or file://, as in s3://bucket/prefix?region=eu-west-1"
+                "{path:?} must begin with s3://, gs://, az:// or file://, as in s3://bucket/prefix?region=eu-west-1"
             ))),
         }
     }
@@ -173,6 +178,11 @@ impl Parameters {
 
     fn value(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(known, _)| *known == name).map(|(_, value)| value.as_str())
+    }
+
+    fn boolean(&self, name: &str) -> Result<Option<bool>, UrlError> {
+        let to_error = |value| invalid(format!("{name} is {value:?}, must be true or false"));
+        self.value(name).map(|value| value.parse().map_err(|_| to_error(value))).transpose()
     }
 }
 

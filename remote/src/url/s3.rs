@@ -8,10 +8,12 @@
 //! | `checksum` | `none` | `crc32c` makes the store verify each upload. |
 //! | `sign-payload` | `false` | Whether the request signature covers the body. |
 //!
-//! Objects contain their own checksums, so the last two options are only needed for stores that require them.
+//! Objects contain their own checksums, so the last two options are only needed for stores that require them. The
+//! parameters of server-side encryption are in `encryption`.
 
 use std::fmt;
 
+use super::encryption::{BUCKET_KEY, Encryption, KEY_ID, SSE};
 use super::{Parameters, UrlError, check_endpoint, check_name, invalid, split};
 
 /// The location of a bucket in Amazon S3 or an S3-compatible service.
@@ -31,6 +33,8 @@ pub struct S3Url {
     pub sends_checksum: bool,
     /// Whether the request signature covers the body.
     pub signs_payload: bool,
+    /// The server-side encryption of each PUT, or `None` for the bucket's default.
+    pub encryption: Option<Encryption>,
 }
 
 /// The S3 addressing style, which determines where the bucket name appears in a request URL.
@@ -54,11 +58,11 @@ impl S3Url {
         let (bucket, prefix, query) = split(rest)?;
         check_name("bucket", &bucket, &['-', '.'])?;
         check_directory(&bucket)?;
-        let parameters = Parameters::read(query, &["endpoint", "region", "path-style", "checksum", "sign-payload"])?;
+        let known = ["endpoint", "region", "path-style", "checksum", "sign-payload", SSE, KEY_ID, BUCKET_KEY];
+        let parameters = Parameters::read(query, &known)?;
         let endpoint = parameters.value("endpoint").map(check_endpoint).transpose()?;
         let default_addressing = if endpoint.is_some() { Addressing::Path } else { Addressing::VirtualHost };
-        let is_path = parameters.value("path-style").map(|value| parse_bool("path-style", value)).transpose()?;
-        let addressing = match is_path {
+        let addressing = match parameters.boolean("path-style")? {
             None => default_addressing,
             Some(true) => Addressing::Path,
             Some(false) => Addressing::VirtualHost,
@@ -68,11 +72,10 @@ impl S3Url {
             Some("crc32c") => true,
             Some(value) => return Err(invalid(format!("checksum is {value:?}, must be none or crc32c"))),
         };
-        let signs_payload =
-            parameters.value("sign-payload").map(|value| parse_bool("sign-payload", value)).transpose()?;
-        let signs_payload = signs_payload.unwrap_or(false);
+        let signs_payload = parameters.boolean("sign-payload")?.unwrap_or(false);
+        let encryption = Encryption::parse(&parameters)?;
         let region = parameters.value("region").unwrap_or("us-east-1").to_owned();
-        Ok(Self { bucket, prefix, endpoint, region, addressing, sends_checksum, signs_payload })
+        Ok(Self { bucket, prefix, endpoint, region, addressing, sends_checksum, signs_payload, encryption })
     }
 }
 
@@ -93,7 +96,7 @@ impl fmt::Display for S3Url {
         if self.signs_payload {
             f.write_str("&sign-payload=true")?;
         }
-        Ok(())
+        self.encryption.iter().try_for_each(|encryption| write!(f, "{encryption}"))
     }
 }
 
@@ -103,10 +106,6 @@ fn check_directory(bucket: &str) -> Result<(), UrlError> {
     let zone = named.rsplit_once("--").filter(|(name, zone)| !name.is_empty() && !zone.is_empty());
     zone.map(|_| ())
         .ok_or_else(|| invalid(format!("S3 Express bucket {bucket} must include its zone, as in name--use1-az4--x-s3")))
-}
-
-fn parse_bool(name: &str, value: &str) -> Result<bool, UrlError> {
-    value.parse().map_err(|_| invalid(format!("{name} is {value:?}, must be true or false")))
 }
 
 #[cfg(test)]

@@ -34,7 +34,8 @@ pub fn classify(failure: HttpFailure<'_>) -> StoreError {
             | "SlowDown"
             | "ServiceUnavailable"
             | "Throttling"
-            | "ThrottlingException",
+            | "ThrottlingException"
+            | "KMS.ThrottlingException",
         ) => return StoreError::Transient { reason },
         Some("NoSuchKey") => return StoreError::NotFound,
         Some("NoSuchBucket" | "ContainerNotFound") => return StoreError::Rejected { reason },
@@ -90,6 +91,12 @@ fn advice(code: &str) -> Option<&'static str> {
         }
         "NoSuchBucket" | "ContainerNotFound" => Some("create the bucket, or correct its name in the URL"),
         "NotImplemented" => Some("use a store that supports conditional writes (If-None-Match) and range reads"),
+        "KMS.NotFoundException"
+        | "KMS.DisabledException"
+        | "KMS.KMSInvalidStateException"
+        | "KMS.AccessDeniedException" => {
+            Some("check `sse-kms-key-id` in the URL, and that the key is enabled and allows these credentials")
+        }
         _ => None,
     }
 }

@@ -7,6 +7,7 @@ mod body;
 mod client;
 pub mod credentials;
 mod directory;
+mod encryption;
 
 use std::time::Duration;
 use std::{fmt, io};
@@ -15,6 +16,7 @@ use sakia_remote::limits::{ATTEMPT_TIMEOUT, CONNECTION_IDLE_MAX};
 use sakia_remote::url::S3Url;
 
 use self::client::S3Client;
+use self::encryption::RequiredEncryption;
 use super::threads::ThreadedStore;
 
 /// Static AWS credentials for signing requests.
@@ -87,5 +89,8 @@ impl S3Config {
 /// # Errors
 /// If a store thread or its runtime cannot be started.
 pub fn open(config: &S3Config) -> io::Result<ThreadedStore> {
-    ThreadedStore::start(&config.thread_name, config.threads, |metrics| Ok(S3Client::new(config, metrics)))
+    let encryption = RequiredEncryption::new(config.url.encryption.clone());
+    ThreadedStore::start(&config.thread_name, config.threads, |metrics| {
+        Ok(S3Client::new(config, encryption.clone(), metrics))
+    })
 }

@@ -41,6 +41,7 @@ use tracing::warn;
 
 use super::body::shared_body;
 use super::directory::{Child, ChildPage, Walk};
+use super::encryption::RequiredEncryption;
 use super::{S3Config, S3Credentials, credentials as identity};
 use crate::classify::{HttpFailure, classify, error_chain, locate_range, parse_unsatisfied_range};
 use crate::threads::Client;
@@ -56,6 +57,7 @@ pub(super) struct S3Client {
     bucket: String,
     sends_checksum: bool,
     signs_payload: bool,
+    encryption: RequiredEncryption,
     /// Whether the store has rejected a batch delete, so that keys must be deleted individually.
     deletes_individually: Arc<AtomicBool>,
     /// The listings in progress. Only directory buckets need this cache.
@@ -68,7 +70,7 @@ pub(super) struct S3Client {
 }
 
 impl S3Client {
-    pub(super) fn new(config: &S3Config, metrics: StoreMetrics) -> Self {
+    pub(super) fn new(config: &S3Config, encryption: RequiredEncryption, metrics: StoreMetrics) -> Self {
         let timeouts = TimeoutConfig::builder().connect_timeout(config.connect_timeout).build();
         let region = Region::new(config.url.region.clone());
         let mut builder = aws_sdk_s3::Config::builder()
@@ -100,6 +102,7 @@ impl S3Client {
             bucket: config.url.bucket.clone(),
             sends_checksum: config.url.sends_checksum,
             signs_payload: config.url.signs_payload,
+            encryption,
             deletes_individually: Arc::default(),
             walks: config.url.is_directory_bucket().then(Arc::default),
             attempt_timeout: config.attempt_timeout,
@@ -127,8 +130,8 @@ impl Client for S3Client {
             false => shared_body(put.parts),
         };
         let mut request = self
-            .client
-            .put_object()
+            .encryption
+            .apply(self.client.put_object())?
             .bucket(&self.bucket)
             .key(put.key.as_str())
             .content_length(i64::try_from(length).expect("an object is shorter than 2^63"))
@@ -141,7 +144,7 @@ impl Client for S3Client {
         let request = request.customize();
         let request = if self.signs_payload { request } else { request.disable_payload_signing() };
         let outcome = tokio::time::timeout(self.attempt_timeout, request.send()).await;
-        self.finish_attempt(Verb::Put, outcome).map(|_| ())
+        self.encryption.verify(&self.finish_attempt(Verb::Put, outcome)?)
     }
 
     async fn get(&self, key: ObjectKey, range: Range<u64>) -> Result<Bytes, StoreError> {
