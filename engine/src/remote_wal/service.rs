@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use sakia_io::sync::notify::Notify;
 use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{LogRateLimiter, Sender};
 use sakia_metadata::image::PartitionImage;
@@ -59,6 +60,8 @@ pub(super) struct PartitionWalState {
     pub(super) is_opening_epoch: Cell<bool>,
     /// Whether a WAL epoch has been requested and its requester has not seen it in the metadata image yet.
     pub(super) is_epoch_pending: Cell<bool>,
+    /// Wakes the task that opens a WAL epoch when the partition's metadata may have changed.
+    pub(super) metadata_changed: Notify,
     /// Whether a task is reading records from disk in order to upload them.
     pub(super) is_uploading_from_disk: Cell<bool>,
     /// The partition's generation and the start offset of the last read for upload that found a gap left by compaction.
@@ -160,6 +163,12 @@ impl RemoteWal {
         self.partitions.borrow().get(key).cloned()
     }
 
+    fn notify_metadata_changed(&self, key: &TopicIdPartition) {
+        if let Some(state) = self.state(key) {
+            state.metadata_changed.notify();
+        }
+    }
+
     /// Returns the state of a partition that has not been removed, and creates the state on first use.
     pub(super) fn state_or_default(&self, partition: &Partition) -> Rc<PartitionWalState> {
         self.partitions.borrow_mut().entry(partition.key()).or_default().clone()
@@ -191,6 +200,15 @@ impl ReplicaListener for RemoteWal {
             !(state.is_opening_epoch.get() || state.is_epoch_pending.get() || state.is_uploading_from_disk.get())
                 && state.backfill.borrow().is_none()
         })
+    }
+
+    /// This is called whenever an open partition is reconciled as a leader or a follower.
+    fn on_config_applied(self: Rc<Self>, partition: &Rc<Partition>) {
+        self.notify_metadata_changed(&partition.key());
+    }
+
+    fn on_resign_leadership(self: Rc<Self>, key: TopicIdPartition) {
+        self.notify_metadata_changed(&key);
     }
 
     fn on_retention_applied(self: Rc<Self>) {

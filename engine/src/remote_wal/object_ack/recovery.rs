@@ -15,7 +15,7 @@ use std::time::Duration;
 use sakia_config::internal_topics::is_coordinator_topic;
 use sakia_controller::command::NewWalEpoch;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Backoff, TaskPriority, now, oneshot, sleep, spawn};
+use sakia_io::{Backoff, TaskPriority, now, oneshot, sleep, spawn, timeout};
 use sakia_log::{AtLeastOne, LogReset, snapshot};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck, WalEpoch};
 use sakia_protocol::api::error::ErrorCode;
@@ -37,6 +37,10 @@ use crate::remote_wal::slice_reader::{LostSlice, WalRecoveryError};
 
 /// How often recovery checks the condition that it is waiting for.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How often a leader that waits for the metadata checks without a notification, which a shutdown does not send. A
+/// failover leaves thousands of leaders waiting at once, so a short interval would keep the shard busy.
+const METADATA_RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The longest delay between attempts to open a WAL epoch. Each attempt may list and read many objects.
 const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(10);
@@ -244,10 +248,15 @@ impl EpochOpener<'_> {
         }
         let (topic, index, end) = (self.partition.topic(), self.partition.key().partition, log.log_end_offset());
         info!(topic, partition = %index, %start, %end, "opened WAL epoch");
-        while self.is_still_opening() {
-            sleep(POLL_INTERVAL).await;
-        }
+        self.wait_until_no_longer_opening().await;
         Ok(())
+    }
+
+    /// Waits until the WAL epoch is in the metadata image or the leadership has ended.
+    async fn wait_until_no_longer_opening(&self) {
+        while self.is_still_opening() {
+            let _ = timeout(METADATA_RECHECK_INTERVAL, self.state.metadata_changed.wait()).await;
+        }
     }
 
     /// Returns whether the log may start at a WAL checkpoint and backfill the older records later.
@@ -573,12 +582,7 @@ impl EpochOpener<'_> {
 
     /// Awaits `future`, or fails as soon as the WAL epoch no longer has to be opened.
     async fn while_opening<T>(&self, future: impl Future<Output = T>) -> Result<T, WalRecoveryError> {
-        let ended = async {
-            while self.is_still_opening() {
-                sleep(INITIAL_RETRY_BACKOFF / 4).await;
-            }
-        };
-        match either(future, ended).await {
+        match either(future, self.wait_until_no_longer_opening()).await {
             Either::Left(result) => Ok(result),
             Either::Right(()) => Err(WalRecoveryError::NotLeader),
         }
