@@ -132,8 +132,6 @@ pub struct LogDirs {
     /// logs from this epoch on (R3).
     pub(crate) first_unclean_broker_epoch: AtomicI64,
     pub(crate) moves: LogDirMoves,
-    /// The number of logs that have been closed during shutdown.
-    pub(crate) closed_logs: AtomicU64,
     /// Stops the process when raised.
     fatal_error: Signal,
 }
@@ -146,7 +144,6 @@ impl LogDirs {
             dirs,
             first_unclean_broker_epoch: AtomicI64::new(i64::MAX),
             moves: LogDirMoves::default(),
-            closed_logs: AtomicU64::new(0),
             fatal_error,
         })
     }

@@ -39,6 +39,7 @@ mod transactions;
 
 pub use listener::ReplicaListener;
 pub(crate) use maintenance::PARTITIONS_PER_YIELD;
+pub use shutdown::ShutdownProgress;
 
 use std::cell::{Ref, RefCell};
 use std::rc::Rc;

@@ -2,7 +2,8 @@
 
 use std::convert::Infallible;
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use sakia_io::{OneshotSender, Task, TaskPriority, fs, spawn, try_join_bounded};
 use tracing::warn;
@@ -17,6 +18,18 @@ const CONCURRENT_CLOSES_MAX: usize = 32;
 /// The upper bound keeps each sync short, because a shard that makes no progress is considered to hang.
 const SHARED_SYNC_LOGS_MIN: usize = 64;
 const LOGS_PER_FILE_SYSTEM_SYNC: usize = 1024;
+
+/// Counts the logs that a shutdown has closed, which shows whether a long shutdown is slow or hangs.
+#[derive(Clone, Default)]
+pub struct ShutdownProgress(Arc<AtomicU64>);
+
+impl ShutdownProgress {
+    /// Returns the number of logs that all shards have closed so far.
+    #[must_use]
+    pub fn closed_logs(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
 
 impl ReplicaManager {
     /// Returns whether the shard is stopping or transferring its leaderships.
@@ -47,7 +60,7 @@ impl ReplicaManager {
 
     /// Takes every partition offline and closes its log, which writes everything that was appended to the segments.
     /// The journals are then no longer needed.
-    pub(crate) async fn close(self: &Rc<Self>, reconcile_loop: Task<()>) {
+    pub(crate) async fn close(self: &Rc<Self>, reconcile_loop: Task<()>, progress: &ShutdownProgress) {
         self.context.lifecycle.begin_stop();
         self.reconcile_queue.drop_release_waiters();
         self.reconcile_queue.wake();
@@ -58,7 +71,7 @@ impl ReplicaManager {
             partition.go_offline();
         }
         for batch in partitions.chunks(LOGS_PER_FILE_SYSTEM_SYNC) {
-            self.close_logs(batch).await;
+            self.close_logs(batch, progress).await;
         }
         for log_dir in self.log_dir_handles.iter().filter(|log_dir| !log_dir.state().has_failed()) {
             if let Err(error) = log_dir.journal.close().await {
@@ -69,13 +82,13 @@ impl ReplicaManager {
     }
 
     /// Closes logs. If there are many, they share one sync of each file system instead of syncing their own files.
-    async fn close_logs(&self, partitions: &[Rc<Partition>]) {
+    async fn close_logs(&self, partitions: &[Rc<Partition>], progress: &ShutdownProgress) {
         let shares_sync = partitions.len() >= SHARED_SYNC_LOGS_MIN;
         let closes = partitions.iter().cloned().map(|partition| {
-            let log_dirs = self.log_dirs.clone();
+            let progress = progress.clone();
             async move {
                 Self::close_log(&partition, shares_sync).await;
-                log_dirs.closed_logs.fetch_add(1, Ordering::Relaxed);
+                progress.0.fetch_add(1, Ordering::Relaxed);
                 Ok::<(), Infallible>(())
             }
         });

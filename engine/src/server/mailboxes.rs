@@ -14,6 +14,7 @@ use crate::cluster::messages::{ClusterUpdate, ControlMessage};
 use crate::coordinators::CoordinatorRequest;
 use crate::partition::messages::FetcherUpdate;
 use crate::remote_wal::messages::{CombinerMessage, RemoteWalMessage};
+use crate::replica_manager::ShutdownProgress;
 use crate::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};
 
 /// Capacity of the control thread's mailbox. Senders wait when it is full.
@@ -38,6 +39,7 @@ pub(super) enum ShardMessage {
     Backup(BackupRequest),
     /// Flushes and closes all logs, responds with the checkpoint entries for each log directory, and stops the shard.
     Stop {
+        progress: ShutdownProgress,
         reply: OneshotSender<Vec<ShardCheckpoint>>,
     },
     /// Stops the shard immediately after a fatal error, so that it acknowledges nothing more (R6).

@@ -46,6 +46,7 @@ use tracing::{error, info};
 
 use self::error::ServerError;
 use crate::cluster::store_capabilities::StoreCapabilities;
+pub use crate::replica_manager::ShutdownProgress;
 use crate::server::broker::run_broker;
 use crate::server::combined::run_combined;
 use crate::server::controller::run_controller;
@@ -94,22 +95,6 @@ pub enum ExitReason {
     Stopped,
     /// The process stopped after a fatal error, which it has logged.
     Failed,
-}
-
-/// Shows that a shutdown takes long because there are many logs to close, and not because something hangs.
-#[derive(Clone, Default)]
-pub struct ShutdownProgress(Arc<AtomicBool>);
-
-impl ShutdownProgress {
-    fn report(&self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns whether logs have been closed since the previous call.
-    #[must_use]
-    pub fn take(&self) -> bool {
-        self.0.swap(false, Ordering::Relaxed)
-    }
 }
 
 /// A handle to a running broker or controller.

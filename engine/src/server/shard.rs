@@ -15,6 +15,7 @@ use sakia_network::connection_quotas::{ConnectionPolicy, ConnectionQuotas};
 use sakia_network::request_memory::RequestMemory;
 use tracing::error;
 
+use super::ShutdownProgress;
 use super::mailboxes::{Mailboxes, ShardMessage};
 use crate::api::{ApiContext, BrokerApi};
 use crate::backup::{
@@ -255,7 +256,7 @@ impl Shard {
                     .expect("only a broker that writes backups requests them")
                     .handle(request);
             }
-            ShardMessage::Stop { reply } => return Some(StopMode::Clean(reply)),
+            ShardMessage::Stop { progress, reply } => return Some(StopMode::Clean(progress, reply)),
             ShardMessage::Halt => return Some(StopMode::Immediate),
         }
         None
@@ -300,8 +301,8 @@ pub(super) async fn run(start: ShardStart) {
             break mode;
         }
     };
-    if let StopMode::Clean(reply) = mode {
-        shard.replicas.close(reconciling).await;
+    if let StopMode::Clean(progress, reply) = mode {
+        shard.replicas.close(reconciling, &progress).await;
         let log_dirs = 0..start.log_dirs.all().len();
         let _ = reply.send(log_dirs.map(|log_dir| shard.replicas.checkpoint_state(log_dir)).collect());
     }
@@ -326,7 +327,7 @@ fn connection_policy(replicas: Rc<ReplicaManager>) -> Box<dyn Fn() -> Connection
 /// How a shard stops.
 enum StopMode {
     /// The shard closes its logs and responds with its final checkpoint entries.
-    Clean(OneshotSender<Vec<ShardCheckpoint>>),
+    Clean(ShutdownProgress, OneshotSender<Vec<ShardCheckpoint>>),
     /// The shard stops without closing its logs, as in a crash.
     Immediate,
 }

@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use sakia_config::BrokerConfig;
@@ -142,7 +142,7 @@ impl Threads<'_> {
 
 /// Stops all shards in parallel and returns their final checkpoint entries for each of the log directories.
 ///
-/// Waits for as long as the shards keep closing logs, and reports that to `progress`. Returns `None` if a shard hangs.
+/// Waits for as long as the shards keep closing logs, which they count in `progress`. Returns `None` if a shard hangs.
 /// The next start then recovers the logs.
 pub(super) async fn stop_shards(
     mailboxes: &Mailboxes,
@@ -154,7 +154,7 @@ pub(super) async fn stop_shards(
     let stopping = async {
         for shard in mailboxes.shards.iter() {
             let (reply, response) = oneshot();
-            shard.send(ShardMessage::Stop { reply }).await.ok()?;
+            shard.send(ShardMessage::Stop { progress: progress.clone(), reply }).await.ok()?;
             responses.push(response);
         }
         for response in responses {
@@ -164,13 +164,12 @@ pub(super) async fn stop_shards(
     };
     let stalled = async {
         loop {
-            let closed_logs = log_dirs.closed_logs.load(Ordering::Relaxed);
+            let closed_logs = progress.closed_logs();
             sleep(SHUTDOWN_TIMEOUT).await;
-            if log_dirs.closed_logs.load(Ordering::Relaxed) == closed_logs {
+            if progress.closed_logs() == closed_logs {
                 return;
             }
-            info!(closed_logs = log_dirs.closed_logs.load(Ordering::Relaxed), "still closing logs");
-            progress.report();
+            info!(closed_logs = progress.closed_logs(), "still closing logs");
         }
     };
     if !matches!(either(stopping, stalled).await, Either::Left(Some(()))) {

@@ -205,6 +205,7 @@ enum ServerEvent {
 /// Waits for the server to exit. Calls `stop` when a shutdown is requested, and fails if the shutdown times out.
 fn wait(events: &Receiver<ServerEvent>, progress: &ShutdownProgress, stop: impl Fn()) -> Result<(), CliError> {
     let mut deadline: Option<Instant> = None;
+    let mut closed_logs = 0;
     loop {
         let event = match deadline {
             None => events.recv().map_err(|_| RecvTimeoutError::Disconnected),
@@ -221,7 +222,10 @@ fn wait(events: &Receiver<ServerEvent>, progress: &ShutdownProgress, stop: impl 
                 deadline = Some(Instant::now() + SHUTDOWN_TIMEOUT);
                 stop();
             }
-            Err(_) if progress.take() => deadline = Some(Instant::now() + SHUTDOWN_TIMEOUT),
+            Err(_) if progress.closed_logs() > closed_logs => {
+                closed_logs = progress.closed_logs();
+                deadline = Some(Instant::now() + SHUTDOWN_TIMEOUT);
+            }
             Err(_) => {
                 let seconds = SHUTDOWN_TIMEOUT.as_secs();
                 return Err(CliError::failed(format!(
