@@ -82,7 +82,7 @@ def replace_controller(cluster, old, new):
     del cluster.processes[old]
 
 
-class GrowingCluster(ThreeZoneCluster):
+class DynamicQuorumCluster(ThreeZoneCluster):
     # Once this is set, nodes find the quorum through these addresses instead of a static list of voters.
     bootstrap_controllers = None
 
@@ -95,7 +95,7 @@ class GrowingCluster(ThreeZoneCluster):
 
 
 def test_cluster_grows_shrinks_and_restarts_without_loss_or_alarm(sandbox):
-    cluster = GrowingCluster(sandbox, CONFIG).start_all()
+    cluster = DynamicQuorumCluster(sandbox, CONFIG).start_all()
     for topic, config in TOPICS.items():
         cluster.create_topic(topic, PARTITIONS, config)
     producers = [BackgroundProducer(cluster, topic, PARTITIONS, RATE) for topic in TOPICS]
@@ -105,9 +105,7 @@ def test_cluster_grows_shrinks_and_restarts_without_loss_or_alarm(sandbox):
             producer.wait_for_acks(INITIAL_RECORDS)
     alarm = OfflineAlarm(cluster)
 
-    cluster.brokers = (1, 2, 3, 4)
-    cluster.start(4)
-    cluster.wait_until_ready()
+    cluster.add_broker(4)
     with expect_moves_through_the_bucket(cluster, producers):
         cluster.admin("cluster", "rebalance", "--yes")
 

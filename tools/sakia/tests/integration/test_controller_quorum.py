@@ -12,7 +12,7 @@ from support.wait import wait_for
 FIRST = 3
 
 
-class GrowingCluster(ServerCluster):
+class StandaloneControllerCluster(ServerCluster):
     """One broker and a standalone controller. Every node names only that controller as its bootstrap server."""
 
     brokers = (1,)
@@ -56,7 +56,7 @@ class GrowingCluster(ServerCluster):
 
 
 def test_one_controller_becomes_three_and_is_then_removed(sandbox, kafka_tools):
-    cluster = GrowingCluster(sandbox).start_all()
+    cluster = StandaloneControllerCluster(sandbox).start_all()
     via_broker = kafka_tools.connected_to(cluster.address(1))
 
     def via_controller(tool, *args):
@@ -80,7 +80,7 @@ def test_one_controller_becomes_three_and_is_then_removed(sandbox, kafka_tools):
 
 @pytest.mark.full
 def test_controller_with_a_lost_disk_is_replaced(sandbox):
-    cluster = GrowingCluster(sandbox).start_all()
+    cluster = StandaloneControllerCluster(sandbox).start_all()
     for node in (4, 5):
         cluster.start_controller(node, {"controller.quorum.auto.join.enable": "true"})
     wait_for("both controllers to join", lambda: len(cluster.voters()) == 3, 30, CommandError)
@@ -100,7 +100,7 @@ def test_controller_with_a_lost_disk_is_replaced(sandbox):
 
 
 def test_upgrade_is_finalized_with_kafka_features(sandbox, kafka_tools):
-    cluster = GrowingCluster(sandbox, {"initial.sakia.version": 1}).start_all()
+    cluster = StandaloneControllerCluster(sandbox, {"initial.sakia.version": 1}).start_all()
     tool = kafka_tools.connected_to(cluster.address(1))
 
     def levels():

@@ -11,13 +11,8 @@ OFFLINE_PARTITIONS = "kafka_controller_kafkacontroller_offlinepartitionscount"
 PARTITIONS = 12
 
 
-class GrowingCluster(ThreeZoneCluster):
+class RunbookCluster(ThreeZoneCluster):
     controllers = (11,)
-
-    def add_broker(self, node):
-        self.brokers += (node,)
-        self.start(node)
-        self.wait_until_ready()
 
     def registered(self, node):
         return [broker["id"] for broker in self.admin("cluster", "describe", node=node)["brokers"]]
@@ -36,7 +31,7 @@ class GrowingCluster(ThreeZoneCluster):
 
 
 def test_cluster_grows_is_rebalanced_and_retires_a_running_broker(sandbox):
-    cluster = GrowingCluster(sandbox).start_all()
+    cluster = RunbookCluster(sandbox).start_all()
     cluster.create_topic("orders", PARTITIONS)
     producer = BackgroundProducer(cluster, "orders", PARTITIONS, 50)
     producer.wait_for_acks(PARTITIONS)
@@ -64,7 +59,7 @@ def test_cluster_grows_is_rebalanced_and_retires_a_running_broker(sandbox):
 
 @pytest.mark.full
 def test_dead_broker_is_decommissioned_and_kafka_cluster_unregisters(sandbox, kafka_tools):
-    cluster = GrowingCluster(sandbox, {"remote.wal.object.allow.untiered": "true"}).start_all()
+    cluster = RunbookCluster(sandbox, {"remote.wal.object.allow.untiered": "true"}).start_all()
     cluster.create_topic("orders", 3, {"preferred.leader.racks": "az1"})
     cluster.create_topic("durable", 3, {"remote.wal.ack": "object"})
     producers = [BackgroundProducer(cluster, topic, 3, 50) for topic in ("orders", "durable")]
@@ -100,7 +95,7 @@ def test_dead_broker_is_decommissioned_and_kafka_cluster_unregisters(sandbox, ka
 
 @pytest.mark.full
 def test_rolling_restart_shows_no_unavailable_partition(sandbox, kafka_tools):
-    cluster = GrowingCluster(sandbox, {"remote.wal.object.allow.untiered": "true"}).start_all()
+    cluster = RunbookCluster(sandbox, {"remote.wal.object.allow.untiered": "true"}).start_all()
     cluster.create_topic("orders", 3, {"remote.wal.ack": "object"})
     producer = BackgroundProducer(cluster, "orders", 3, 50)
     producer.wait_for_acks(50)

@@ -53,6 +53,11 @@ class ThreeZoneCluster(RemoteWalCluster):
         self.sandbox.spawn(name, [binary("sakia"), "bucket", *options])
         wait_for(f"{name} to start", lambda: http_get(self.base_port, "/_ledger", host), START_TIMEOUT, OSError)
 
+    def add_broker(self, node):
+        self.brokers += (node,)
+        self.start(node)
+        self.wait_until_ready()
+
     def wal_url(self, node):
         return self.bucket_url("wal")
 
