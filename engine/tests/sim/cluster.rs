@@ -296,6 +296,20 @@ impl Cluster {
         machines.chain([&self.client_machine]).for_each(|machine| machine.clock().jump_ms(by_ms));
     }
 
+    /// Runs until `condition` holds, and returns whether it did within `limit`. Unlike [`World::run_until`], this does
+    /// not check after every step, so it suits conditions that render metrics or list a bucket.
+    #[must_use]
+    pub fn poll_until(&self, limit: Duration, condition: impl Fn() -> bool) -> bool {
+        let deadline = self.world.now() + limit;
+        while !condition() {
+            if self.world.now() >= deadline {
+                return false;
+            }
+            self.world.run_for(Duration::from_millis(20));
+        }
+        true
+    }
+
     /// Returns the bootstrap hosts for clients.
     pub fn hosts(&self) -> Vec<String> {
         self.brokers.iter().map(|node| node.machine.name()).collect()

@@ -52,8 +52,8 @@ fn control_bytes_of_a_thousand_active_partitions_are_below_two_percent() {
     let created = cluster.world.block_on(&cluster.client_machine, Duration::from_secs(60), creating);
     created.expect("topic creation timed out");
     let led = || cluster.metric("kafka_server_replicamanager_leadercount", "");
-    let all_led = cluster.world.run_until(Duration::from_secs(60), |_| led() >= u64::from(PARTITIONS.unsigned_abs()));
-    all_led.expect("every partition should have a leader");
+    let all_led = cluster.poll_until(Duration::from_secs(60), || led() >= u64::from(PARTITIONS.unsigned_abs()));
+    assert!(all_led, "every partition should have a leader");
     for node in &cluster.brokers {
         let kafka = KafkaClient::new("writer", &cluster.hosts());
         cluster.world.spawn_client(&cluster.client_machine, write_all(kafka, node.id, PRODUCE_INTERVAL));

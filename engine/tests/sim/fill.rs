@@ -19,6 +19,7 @@ use crate::history::{Acks, History, TopicPartition};
 use crate::missing_objects::elect_unclean;
 use crate::producer::Workload;
 use crate::reassignment_faults::ongoing;
+use crate::seeds::sample_cases;
 use crate::throttles::set_rate;
 use crate::{checks, producer, tier};
 
@@ -224,7 +225,7 @@ fn records_whose_wal_objects_have_expired_are_uploaded_again_and_expire_again() 
 
 #[test]
 fn time_and_bytes_of_a_move_with_object_acks_do_not_grow_with_the_log() {
-    for (from, to) in [(&[1][..], &[3][..]), (&[1, 2], &[3, 2])] {
+    for (from, to) in sample_cases([(&[1][..], &[3][..]), (&[1, 2], &[3, 2])]) {
         let [small, large] = [1200, 12_200].map(|kilobytes| {
             let mut fixture = Fixture::new(5, 1, &[from], &[TIERED, &ACK_MODES[1..]].concat(), &[]);
             fixture.write(kilobytes);
@@ -261,7 +262,7 @@ fn move_with_object_acks_finishes_although_the_replica_never_reaches_the_high_wa
 
 #[test]
 fn broker_with_a_wiped_disk_fills_from_the_buckets() {
-    for mode in ACK_MODES {
+    for mode in sample_cases(ACK_MODES) {
         let mut fixture = Fixture::new(7, 2, &[&[1, 3], &[3, 2], &[2, 3]], &[TIERED, &[mode]].concat(), &[]);
         fixture.write(1300);
         fixture.start_load(&fixture.partitions[0].clone());
@@ -332,7 +333,7 @@ fn move_falls_back_to_direct_replication_while_the_wal_bucket_fails() {
         |faults| faults.partitioned_clients = ["az1".to_owned()].into(),
         |faults| faults.partitioned_clients = ["az3".to_owned()].into(),
     ];
-    for (number, fault) in faults.into_iter().enumerate() {
+    for (number, fault) in sample_cases(faults.into_iter().enumerate()) {
         let mut fixture = Fixture::new(10, 1, &[&[1, 2]], &[], &[]);
         fixture.write(3000);
         fixture.bucket.change_faults(fault);

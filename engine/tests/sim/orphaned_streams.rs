@@ -261,7 +261,6 @@ fn corrupt_object_does_not_block_collection_of_earlier_objects() {
     corrupt_header(&cluster, corrupted);
     let is_before = |key: &ObjectKey| numbered(key).is_some_and(|number| Some(number) < numbered(corrupted));
     let before = || cluster.bucket.keys().into_iter().filter(is_before).count();
-    let emptied = cluster.world.run_until(MINUTE, |_| before() == 0);
-    emptied.unwrap_or_else(|_| panic!("{} earlier objects were not deleted", before()));
+    assert!(cluster.poll_until(MINUTE, || before() == 0), "{} earlier objects were not deleted", before());
     assert!(cluster.bucket.object(corrupted).is_some(), "an unreadable object may still be needed");
 }

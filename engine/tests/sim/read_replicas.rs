@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::sim::{Crash, Random};
+use sakia_io::sim::{Crash, Random, sample_seeds};
 
 use crate::checks;
 use crate::client::KafkaClient;
@@ -158,8 +158,8 @@ pub fn random_faults(random: &mut Random) -> ScenarioBuilder {
 
 #[test]
 fn read_replica_consumers_see_consistent_log_under_faults() {
-    let mut consumers = Vec::new();
-    for seed in 1..=12 {
+    let (seeds, mut consumers) = (sample_seeds(1..=12), Vec::new());
+    for seed in seeds.clone() {
         let builder = random_faults(&mut Random::seeded(seed));
         builder.run_with_hook(seed, |run| consumers.extend(run.consumers.iter().cloned()));
     }
@@ -167,7 +167,8 @@ fn read_replica_consumers_see_consistent_log_under_faults() {
     let read: i64 = consumers.iter().map(|consumer| consumer.position.get()).sum();
     let copied: u64 = consumers.iter().map(|consumer| consumer.from_followers.get()).sum();
     let read = u64::try_from(read).expect("offsets only increase");
-    assert!(copied * 4 > read, "only {copied} of {read} records came from the read replica");
+    // The faults of a single run can keep the consumers away from the read replica.
+    assert!(copied * 4 > read || seeds.count() == 1, "only {copied} of {read} records came from the read replica");
 }
 
 #[test]

@@ -468,7 +468,7 @@ pub fn topic_that_was_created_just_before_the_loss_is_restored() {
     // The topic is created right after a periodic backup, so the next one is a second away.
     let backups = fixture.keys("/metadata/");
     fixture.run(|kafka| async move { kafka.alter_topic("early", "retention.ms", "123456789").await });
-    fixture.cluster.world.run_until(MINUTE, |_| fixture.keys("/metadata/") != backups).expect("a backup is written");
+    assert!(fixture.cluster.poll_until(MINUTE, || fixture.keys("/metadata/") != backups), "no backup was written");
     fixture.add_topic("late", 2, &[&[OBJECT_ACK]]);
     fixture.wait_for_records("late", 1);
     fixture.lose_everything();

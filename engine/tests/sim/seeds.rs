@@ -4,7 +4,7 @@
 //! `SAKIA_SIM_SEEDS` sets the number of seeds (default 50) and `SAKIA_SIM_START` the first one (default 1). No other
 //! test reads these two variables. `SAKIA_SIM_SEED` replays a single seed with logging enabled.
 
-use sakia_io::sim::{env_u64, run_seeds};
+use sakia_io::sim::{env_u64, run_seeds, sample_seeds};
 
 use crate::{failover_matrix, scenario};
 
@@ -13,6 +13,13 @@ use crate::{failover_matrix, scenario};
 /// The initial entries did not expose a bug. They cover each kind of scenario once: random faults (1), the failover
 /// matrix (4) and tiered storage (6).
 const REGRESSION_SEEDS: &[u64] = &[1, 4, 6];
+
+/// Returns all `cases` in the long tier. The gate runs one of them, which it selects like a seed.
+pub fn sample_cases<T>(cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+    let cases = Vec::from_iter(cases);
+    let selected = sample_seeds(1..=u64::try_from(cases.len()).expect("a usize fits in a u64"));
+    (1..).zip(cases).filter(move |(number, _)| selected.contains(number)).map(|(_, case)| case)
+}
 
 /// Runs the scenario that `seed` selects and returns the hash of its trace.
 fn run(seed: u64) -> u64 {
@@ -50,7 +57,7 @@ fn random_scenarios_never_lose_duplicate_or_reorder_records() {
 
 #[test]
 fn same_seed_produces_same_trace() {
-    let first: Vec<u64> = (1..8).map(run).collect();
-    let again: Vec<u64> = (1..8).map(run).collect();
+    let first: Vec<u64> = sample_seeds(1..=7).map(run).collect();
+    let again: Vec<u64> = sample_seeds(1..=7).map(run).collect();
     assert_eq!(first, again);
 }

@@ -7,6 +7,7 @@ use sakia_protocol::api::error::ErrorCode;
 use crate::config_changes::ConfigChange;
 use crate::dynamic_config::try_alter;
 use crate::fill::{Configs, Copied, Fixture, SECOND};
+use crate::seeds::sample_cases;
 
 const LEADER_RATE: &str = "leader.replication.throttled.rate";
 const FOLLOWER_RATE: &str = "follower.replication.throttled.rate";
@@ -37,7 +38,7 @@ fn assert_rate(copied: Copied, expected: u64, case: &str) {
 /// One partition can use the whole rate although it is on one shard, and many partitions share it.
 #[test]
 fn move_keeps_to_the_rate_of_the_leader_or_of_the_follower() {
-    for path in PATHS {
+    for path in sample_cases(PATHS) {
         for (broker, name) in [(1, LEADER_RATE), (3, FOLLOWER_RATE)] {
             for partitions in [1, 20] {
                 let assignment = vec![&[1][..]; partitions];
@@ -57,7 +58,7 @@ fn move_keeps_to_the_rate_of_the_leader_or_of_the_follower() {
 
 #[test]
 fn follower_rate_is_shared_by_all_leaders() {
-    for path in PATHS {
+    for path in sample_cases(PATHS) {
         let assignment = [&[1][..], &[2]].repeat(4);
         let mut fixture = Fixture::new(2, 2, &assignment, &[ALL_REPLICAS, &[path]].concat(), &[]);
         fixture.write(300);
@@ -103,7 +104,7 @@ fn changed_rate_and_removed_throttle_apply_at_once() {
 /// the first.
 #[test]
 fn exhausted_throttle_delays_neither_in_sync_replicas_nor_producers() {
-    for path in PATHS {
+    for path in sample_cases(PATHS) {
         let configs = [ALL_REPLICAS, &[path]].concat();
         let mut fixture = Fixture::new(4, 2, &[&[1, 2], &[1, 3]], &configs, &[("replica.lag.time.max.ms", "30000")]);
         fixture.write(1000);

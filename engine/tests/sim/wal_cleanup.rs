@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use sakia_io::sim::{Crash, Random};
+use sakia_io::sim::{Crash, Random, sample_seeds};
 
 use crate::client::KafkaClient;
 use crate::cluster::Cluster;
@@ -21,8 +21,8 @@ fn remaining_objects(cluster: &Cluster) -> [usize; 2] {
 
 #[test]
 fn all_objects_are_deleted_after_their_topics() {
-    let mut sequenced_objects = 0;
-    for seed in 1..=6 {
+    let (seeds, mut sequenced_objects) = (sample_seeds(1..=6), 0);
+    for seed in seeds.clone() {
         let mut scenario = Scenario::generate(&mut Random::seeded(seed).fork());
         scenario.spec.configs.push(("remote.wal.retention.ms", "2000".to_owned()));
         let run = scenario::run_and_keep_cluster(seed, &scenario, Simulation::start_load);
@@ -44,5 +44,5 @@ fn all_objects_are_deleted_after_their_topics() {
         });
         assert!(is_empty, "seed {seed}: {:?} objects are left", remaining_objects(cluster));
     }
-    assert!(sequenced_objects > 0, "no scenario had a topic with object acks");
+    assert!(sequenced_objects > 0 || seeds.count() == 1, "no scenario had a topic with object acks");
 }
