@@ -9,6 +9,7 @@
 
 pub mod acceptor;
 pub mod access_control;
+pub mod authentication;
 mod close_log;
 pub mod connection;
 pub mod connection_quotas;

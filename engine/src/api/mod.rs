@@ -49,6 +49,7 @@ use sakia_controller::server::FORWARDED_APIS;
 use sakia_metadata::Image;
 use sakia_metadata::image::TopicImage;
 use sakia_metrics::{Gauge, GaugeGuard};
+use sakia_network::authentication::reject_sasl_request;
 use sakia_network::connection::{CompletedRequest, LocalFuture, Request, RequestHandler, Response};
 use sakia_network::metrics::SocketTraffic;
 use sakia_protocol::api::ApiKey;
@@ -86,6 +87,7 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::SyncGroup, 0, 5),
     (ApiKey::DescribeGroups, 0, 6),
     (ApiKey::ListGroups, 0, 5),
+    (ApiKey::SaslHandshake, 0, 1),
     (ApiKey::ApiVersions, 0, 4),
     (ApiKey::CreateTopics, 2, 7),
     (ApiKey::DeleteTopics, 1, 6),
@@ -101,6 +103,7 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::AlterConfigs, 0, 2),
     (ApiKey::AlterReplicaLogDirs, 1, 2),
     (ApiKey::DescribeLogDirs, 1, 5),
+    (ApiKey::SaslAuthenticate, 0, 2),
     (ApiKey::CreatePartitions, 0, 3),
     (ApiKey::ElectLeaders, 0, 2),
     (ApiKey::IncrementalAlterConfigs, 0, 1),
@@ -240,6 +243,7 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::ListTransactions => Box::pin(transactions::list(context, request)),
         ApiKey::OffsetForLeaderEpoch => Box::pin(offset_for_leader_epoch::handle(context, request)),
         ApiKey::DescribeConfigs => Box::pin(describe_configs::handle(context, request)),
+        ApiKey::SaslHandshake | ApiKey::SaslAuthenticate => ready(reject_sasl_request(&request)),
         ApiKey::ListConfigResources => ready(list_config_resources::handle(&context, &request)),
         ApiKey::DeleteRecords => Box::pin(delete_records::handle(context, request)),
         ApiKey::AlterReplicaLogDirs => Box::pin(alter_replica_log_dirs::handle(context, request)),

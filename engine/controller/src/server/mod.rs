@@ -53,6 +53,7 @@ use sakia_metadata::image::TopicImage;
 use sakia_metadata::{Event, Image};
 use sakia_metrics::Registry;
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
+use sakia_network::authentication::reject_sasl_request;
 use sakia_network::connection::{ConnectionLimits, ListenerInfo, LocalFuture, Request, RequestHandler, Response};
 use sakia_network::connection_quotas::{ConnectionPolicy, ConnectionQuotas};
 use sakia_network::request_memory::RequestMemory;
@@ -107,6 +108,8 @@ const TOPICS_PER_REQUEST_MAX: usize = 10_000;
 /// The requests that the CONTROLLER listener serves, each with its minimum and maximum version.
 pub const SUPPORTED_APIS: &[(ApiKey, i16, i16)] = &[
     (ApiKey::ApiVersions, 0, 4),
+    (ApiKey::SaslHandshake, 0, 1),
+    (ApiKey::SaslAuthenticate, 0, 2),
     (ApiKey::CreateTopics, 2, 7),
     (ApiKey::DeleteTopics, 1, 6),
     (ApiKey::CreatePartitions, 0, 3),
@@ -315,6 +318,7 @@ impl ControllerApi {
                 })
                 .await
             }
+            ApiKey::SaslHandshake | ApiKey::SaslAuthenticate => reject_sasl_request(&request),
             ApiKey::BrokerRegistration => decode_and_handle(&request, |body| self.register_broker(body)).await,
             ApiKey::UnregisterBroker => decode_and_handle(&request, |body| self.unregister_broker(body)).await,
             ApiKey::BrokerHeartbeat => decode_and_handle(&request, |body| self.heartbeat(body)).await,

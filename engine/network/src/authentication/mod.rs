@@ -1,0 +1,35 @@
+//! SASL on listeners and on connections to peers.
+
+use sakia_protocol::api::ApiKey;
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::codec::{WireError, decode_leading};
+use sakia_protocol::header::encode_response;
+use sakia_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
+use sakia_protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
+
+use crate::connection::{Request, Response};
+
+/// Responds to a SaslHandshake or SaslAuthenticate request that has reached a request handler. This happens if the
+/// listener does not use SASL, or if the client has authenticated and may not re-authenticate now.
+#[must_use]
+pub fn reject_sasl_request(request: &Request) -> Response {
+    let (key, version, error_code) = (request.api_key, request.api_version, ErrorCode::IllegalSaslState.code());
+    let encode = || -> Result<_, WireError> {
+        if key == ApiKey::SaslHandshake {
+            decode_leading::<SaslHandshakeRequest>(&request.body(), version)?;
+            let response = SaslHandshakeResponse { error_code, mechanisms: Vec::new() };
+            return encode_response(key, version, request.correlation_id, &response);
+        }
+        decode_leading::<SaslAuthenticateRequest>(&request.body(), version)?;
+        let error_message = Some("SaslAuthenticate request received after successful authentication".to_owned());
+        let response = SaslAuthenticateResponse { error_code, error_message, ..SaslAuthenticateResponse::default() };
+        encode_response(key, version, request.correlation_id, &response)
+    };
+    match encode() {
+        Ok(frame) => {
+            request.stats.record_error(error_code);
+            Response::Frame(vec![frame])
+        }
+        Err(error) => Response::Close(format!("invalid {} request version {version}: {error}", key.name())),
+    }
+}
