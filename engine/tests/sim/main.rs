@@ -90,6 +90,7 @@ mod orphaned_streams;
 mod path_steps;
 mod prefix_checker;
 mod producer;
+mod quotas;
 mod read_committed;
 mod read_replicas;
 mod reassignment_faults;

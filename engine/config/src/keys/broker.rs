@@ -1519,8 +1519,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         int(1, 1_000_000),
         "1000",
         Effect::ParsedWith("remote.log.metrics.cost.attribution.enabled"),
-        "The maximum number of client ID and topic pairs that are tracked separately. At the limit, the least \
-         recently active pair is merged into `__other__`.",
+        "The maximum number of combinations of principal, client ID and topic that are tracked separately. At the \
+         limit, the least recently active one of the principal with the most is merged into `__other__`.",
     ),
     key(
         "remote.log.price.gets.1000",

@@ -1,14 +1,15 @@
 //! `sakia cost clients`: attributes tiered storage reads and their cost to clients (KIP-1267).
 //!
-//! The command sums the brokers' metrics by client id and topic, looks up each client's consumer groups, and sorts the
+//! The command sums the brokers' metrics by principal, client id and topic, looks up each client's consumer groups, and sorts the
 //! rows by cost. Figures count from the start of each broker. Every dollar appears in exactly one row, so the rows add
-//! up to the total.
+//! up to the total. A broker evicts the series of clients at its limit, but keeps the totals of each principal, from
+//! which the command restores one `__other__` row per principal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use sakia_client::metrics::samples;
-use sakia_metrics::label_value;
+use sakia_metrics::{OTHER, label_value};
 use sakia_remote::cost::GIB;
 use serde_json::{Value, json};
 
@@ -26,6 +27,9 @@ pub(crate) struct ClientsArgs {
     /// Metrics URL of a broker; repeat for each broker
     #[arg(long, default_values = DEV_METRICS_URLS, value_name = "URL")]
     metrics: Vec<String>,
+    /// Show one row per principal, which a client cannot forge
+    #[arg(long, conflicts_with = "by_group")]
+    by_principal: bool,
     /// Show one row per consumer group instead of per client and topic. A client that has left its group is attributed
     /// to it only if the client id contains the group, as Java's default ids do (consumer-GROUP-1)
     #[arg(long)]
@@ -61,13 +65,38 @@ impl Usage {
             _ => None,
         }
     }
+
+    /// Like [`Self::field_for`], for the families that hold the totals of a principal.
+    fn total_field_for(&mut self, family: &str) -> Option<&mut f64> {
+        match family {
+            "sakia_principal_tiered_requests_total" => Some(&mut self.requests),
+            "sakia_principal_tiered_bytes_total" => Some(&mut self.bytes),
+            "sakia_principal_tiered_cost_usd_total" => Some(&mut self.dollars),
+            _ => None,
+        }
+    }
+
+    /// Removes `part` from this usage. The result is not negative, although the page is not an atomic snapshot.
+    fn subtract(&mut self, part: &Self) {
+        self.requests = (self.requests - part.requests).max(0.0);
+        self.bytes = (self.bytes - part.bytes).max(0.0);
+        self.dollars = (self.dollars - part.dollars).max(0.0);
+    }
 }
 
-/// A client id and a topic.
-type ClientTopic = (String, String);
+/// A principal, a client id and a topic.
+type Reader = [String; 3];
 
-/// The key of a row: groups, client id and topic.
-type RowKey = [String; 3];
+/// What one row of the report stands for.
+#[derive(Clone, Copy)]
+enum Grouping {
+    Reader,
+    Principal,
+    Group,
+}
+
+/// The key of a row: groups, principal, client id and topic.
+type RowKey = [String; 4];
 
 /// The label of the row for clients without a group, with `--by-group`.
 const NO_GROUP: &str = "clients without a group";
@@ -123,7 +152,12 @@ pub(crate) fn run(args: &ClientsArgs) -> Result<(), CliError> {
         }
         add(&mut read, &page);
     }
-    let rows = rows_by_cost(read, &Groups::describe(&args.connection)?, args.by_group);
+    let grouping = match args {
+        ClientsArgs { by_principal: true, .. } => Grouping::Principal,
+        ClientsArgs { by_group: true, .. } => Grouping::Group,
+        _ => Grouping::Reader,
+    };
+    let rows = rows_by_cost(read, &Groups::describe(&args.connection)?, grouping);
     let mut total = Usage::default();
     rows.iter().for_each(|(_, sums)| total.add(sums));
     let brokers = args.connection.connect()?.metadata(None)?.brokers.len();
@@ -134,22 +168,43 @@ pub(crate) fn run(args: &ClientsArgs) -> Result<(), CliError> {
     print(args.connection.output.format(), &value, || to_text(&rows, &total) + if left_out > 0 { &warning } else { "" })
 }
 
-fn add(read: &mut BTreeMap<ClientTopic, Usage>, page: &str) {
+/// Adds the usage on one broker's metrics page.
+fn add(read: &mut BTreeMap<Reader, Usage>, page: &str) {
+    let (mut readers, mut evicted) = (BTreeMap::<Reader, Usage>::new(), BTreeMap::<String, Usage>::new());
     for sample in samples(page) {
         let mut one = Usage::default();
         if let Some(count) = one.field_for(sample.family) {
             *count = sample.value;
-            let reader = (sample.label("client_id").to_owned(), sample.label("topic").to_owned());
-            read.entry(reader).or_default().add(&one);
+            let reader = ["principal", "client_id", "topic"].map(|label| sample.label(label).to_owned());
+            readers.entry(reader).or_default().add(&one);
+        } else if let Some(count) = one.total_field_for(sample.family) {
+            *count = sample.value;
+            evicted.entry(sample.label("principal").to_owned()).or_default().add(&one);
         }
+    }
+    let other = |principal: &str| [principal, OTHER, OTHER].map(str::to_owned);
+    let mut overflow = readers.remove(&other(OTHER)).unwrap_or_default();
+    for ([principal, ..], usage) in &readers {
+        evicted.entry(principal.clone()).or_default().subtract(usage);
+    }
+    evicted.retain(|principal, usage| principal != OTHER && usage.requests > 0.0);
+    evicted.values().for_each(|usage| overflow.subtract(usage));
+    let overflow = (overflow.requests + overflow.errors > 0.0).then(|| (other(OTHER), overflow));
+    let evicted = evicted.into_iter().map(|(principal, usage)| (other(&principal), usage));
+    for (reader, usage) in readers.into_iter().chain(evicted).chain(overflow) {
+        read.entry(reader).or_default().add(&usage);
     }
 }
 
-fn rows_by_cost(read: BTreeMap<ClientTopic, Usage>, groups: &Groups, by_group: bool) -> Vec<(RowKey, Usage)> {
+fn rows_by_cost(read: BTreeMap<Reader, Usage>, groups: &Groups, grouping: Grouping) -> Vec<(RowKey, Usage)> {
     let mut rows: BTreeMap<RowKey, Usage> = BTreeMap::new();
-    for ((client, topic), sums) in read {
+    for ([principal, client, topic], sums) in read {
         let group = groups.group_of(&client);
-        let name = if by_group { [group, String::new(), String::new()] } else { [group, client, topic] };
+        let name = match grouping {
+            Grouping::Reader => [group, principal, client, topic],
+            Grouping::Principal => [String::new(), principal, String::new(), String::new()],
+            Grouping::Group => [group, String::new(), String::new(), String::new()],
+        };
         rows.entry(name).or_default().add(&sums);
     }
     let mut rows: Vec<_> = rows.into_iter().collect();
@@ -157,9 +212,10 @@ fn rows_by_cost(read: BTreeMap<ClientTopic, Usage>, groups: &Groups, by_group: b
     rows
 }
 
-fn to_json(([group, client, topic], sums): &(RowKey, Usage)) -> Value {
+fn to_json(([group, principal, client, topic], sums): &(RowKey, Usage)) -> Value {
     json!({
         "groups": group,
+        "principal": principal,
         "client_id": client,
         "topic": topic,
         "requests": sums.requests,
@@ -171,18 +227,28 @@ fn to_json(([group, client, topic], sums): &(RowKey, Usage)) -> Value {
 
 fn to_text(rows: &[(RowKey, Usage)], total: &Usage) -> String {
     let titles = ["requests", "errors", "GiB", "dollars"].map(|title| format!("{title:>12}"));
-    let cells = |[group, client, topic]: [&str; 3], sums: &Usage| {
+    let cells = |[group, principal, client, topic]: [&str; 4], sums: &Usage| {
         let display = |text: &str| if text.is_empty() { "–".to_owned() } else { text.escape_debug().to_string() };
         let (requests, errors) = (format!("{:>12.0}", sums.requests), format!("{:>12.0}", sums.errors));
         let (gib, dollars) = (format!("{:>12.3}", sums.bytes / GIB), format!("{:>12.6}", sums.dollars));
-        row([&display(group), &display(client), &display(topic), &requests, &errors, &gib, &dollars])
+        row([
+            &display(group),
+            &display(principal),
+            &display(client),
+            &display(topic),
+            &requests,
+            &errors,
+            &gib,
+            &dollars,
+        ])
     };
-    let mut lines = vec![row([&"group", &"client", &"topic", &titles[0], &titles[1], &titles[2], &titles[3]])];
+    let mut lines =
+        vec![row([&"group", &"principal", &"client", &"topic", &titles[0], &titles[1], &titles[2], &titles[3]])];
     lines.extend(rows.iter().map(|(name, sums)| match name.each_ref().map(String::as_str) {
-        ["", "", ""] => cells([NO_GROUP, "", ""], sums),
+        ["", "", "", ""] => cells([NO_GROUP, "", "", ""], sums),
         name => cells(name, sums),
     }));
-    lines.push(cells(["total", "", ""], total));
+    lines.push(cells(["total", "", "", ""], total));
     table(&lines)
 }
 
@@ -204,17 +270,34 @@ mod tests {
         add(&mut read, page);
         let by_client_id = BTreeMap::from([("a".to_owned(), ["one", "two"].map(str::to_owned).into())]);
         let groups = Groups { by_client_id, ..Groups::default() };
-        let name = |names: [&str; 3]| names.map(str::to_owned);
-        let rows = rows_by_cost(read.clone(), &groups, false);
+        let name = |[group, client, topic]: [&str; 3]| [group, "", client, topic].map(str::to_owned);
+        let rows = rows_by_cost(read.clone(), &groups, Grouping::Reader);
         let dollars: Vec<_> = rows.iter().map(|(name, sums)| (name.clone(), sums.dollars)).collect();
         let expected = [(["one, two", "a", "y"], 4.0), (["", "b", "x"], 2.0), (["one, two", "a", "x"], 1.0)];
         assert_eq!(dollars, expected.map(|(names, dollars)| (name(names), dollars)));
         assert_eq!((rows[1].1.errors, rows[2].1.requests), (4.0, 6.0));
-        let grouped = rows_by_cost(read, &groups, true);
+        let grouped = rows_by_cost(read, &groups, Grouping::Group);
         assert_eq!(
             grouped.iter().map(|(name, sums)| (name[0].as_str(), sums.dollars)).collect::<Vec<_>>(),
             [("one, two", 5.0), ("", 2.0)]
         );
+    }
+
+    #[test]
+    fn evicted_series_are_charged_to_their_principal() {
+        let page = r#"
+kafka_server_remote_fetch_requests_total{principal="User:a",client_id="c",topic="x"} 3
+kafka_server_remote_fetch_requests_total{principal="User:m",client_id="c",topic="x"} 1
+kafka_server_remote_fetch_requests_total{principal="__other__",client_id="__other__",topic="__other__"} 9
+sakia_principal_tiered_requests_total{principal="User:a"} 3
+sakia_principal_tiered_requests_total{principal="User:m"} 10
+"#;
+        let mut read = BTreeMap::new();
+        add(&mut read, page);
+        assert_eq!(read[&["User:m", OTHER, OTHER].map(str::to_owned)].requests, 9.0);
+        let rows = rows_by_cost(read, &Groups::default(), Grouping::Principal);
+        let requests: Vec<_> = rows.iter().map(|(name, sums)| (name[1].as_str(), sums.requests)).collect();
+        assert_eq!(requests, [("User:a", 3.0), ("User:m", 10.0)]);
     }
 
     #[test]
@@ -226,8 +309,8 @@ mod tests {
         let named = ["consumer-a-1", "consumer-a-2", "consumer-a-b-1", "consumer-gone-1", "consumer-a", "a-1"];
         assert_eq!(named.map(|client| groups.group_of(client)), ["c", "a", "a-b", "", "", ""]);
         let one = Usage { dollars: 1.0, ..Usage::default() };
-        let read = named.map(|client| ((client.to_owned(), "x".to_owned()), one)).into();
-        let rows = rows_by_cost(read, &groups, true);
+        let read = named.map(|client| (["User:a", client, "x"].map(str::to_owned), one)).into();
+        let rows = rows_by_cost(read, &groups, Grouping::Group);
         let text = to_text(&rows, &one);
         assert!(
             text.lines().nth(1).is_some_and(|line| line.starts_with(NO_GROUP) && line.ends_with("3.000000")),
