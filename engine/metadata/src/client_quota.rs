@@ -175,7 +175,7 @@ impl Wire for EntityName {
         }
     }
     fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
-        Ok(Option::<String>::take(input)?.map_or(Self::Default, Self::Exact))
+        Ok(<Option<String> as Wire>::take(input)?.map_or(Self::Default, Self::Exact))
     }
 }
 
