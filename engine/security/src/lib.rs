@@ -10,6 +10,7 @@ mod principal;
 pub mod quota;
 pub mod sasl;
 mod secret;
+pub mod tls;
 
 pub use principal::Principal;
 pub use secret::Secret;
