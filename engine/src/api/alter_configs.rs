@@ -12,12 +12,13 @@ use sakia_network::connection::{Request, Response};
 use sakia_protocol::codec::{Reader, WireError, decode_exact};
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, decode_response_header, encode_request};
 
+use super::authorization::Delegated;
 use super::errors::ErrorCodes;
 use super::{ApiContext, decode, forward, respond};
 
 pub(super) async fn handle<R>(context: Rc<ApiContext>, mut request: Request) -> Response
 where
-    R: AlterConfigsBody<Response: ErrorCodes>,
+    R: AlterConfigsBody<Response: ErrorCodes> + Delegated,
 {
     let mut body: R = match forward::check_size(&request).and_then(|()| decode(&request)) {
         Ok(body) => body,

@@ -9,7 +9,7 @@ use sakia_controller::apply::check_topic_name;
 use sakia_log::log_dir::PartitionDir;
 use sakia_metadata::Image;
 use sakia_metadata::feature::FormatLevel;
-use sakia_network::connection::{Request, Response};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
 use sakia_protocol::messages::alter_replica_log_dirs::{
@@ -17,14 +17,14 @@ use sakia_protocol::messages::alter_replica_log_dirs::{
     AlterReplicaLogDirsResponse,
 };
 
+use super::ApiContext;
 use super::describe_log_dirs::collect_log_sizes;
-use super::{ApiContext, decode, respond};
 
-pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: AlterReplicaLogDirsRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn handle(
+    context: Rc<ApiContext>,
+    _request: &Request,
+    body: AlterReplicaLogDirsRequest,
+) -> AlterReplicaLogDirsResponse {
     // As in Kafka, the last directory that is requested for a partition applies.
     let mut requested: BTreeMap<&str, BTreeMap<i32, Result<usize, ErrorCode>>> = BTreeMap::new();
     for dir in &body.dirs {
@@ -48,7 +48,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         });
         results.collect()
     });
-    respond(&request, &AlterReplicaLogDirsResponse { throttle_time_ms: 0, results })
+    AlterReplicaLogDirsResponse { throttle_time_ms: 0, results }
 }
 
 /// Returns the position in `log.dirs` of a directory that can receive replicas.

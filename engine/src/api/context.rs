@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use sakia_io::Sender;
 use sakia_io::sync::semaphore::Semaphore;
+use sakia_network::access_control::AccessControl;
 use sakia_network::connection::Request;
 use sakia_network::remote_read_throttle::RemoteReadThrottle;
 use sakia_protocol::produce_view::ProduceView;
@@ -27,6 +28,7 @@ use sakia_config::BrokerConfig;
 /// The services and state available to a request handler. There is one context per shard.
 pub struct ApiContext {
     pub(super) config: Arc<BrokerConfig>,
+    pub(super) access_control: AccessControl,
     pub(super) replicas: Rc<ReplicaManager>,
     pub(super) groups: Rc<GroupRuntime>,
     pub(super) transactions: Rc<TransactionRuntime>,
@@ -68,6 +70,10 @@ impl ApiContext {
             FetchSessionCache::new(slots, replicas.id, replicas.placement.shard_count(), &metrics.fetch_sessions);
         Self {
             config: replicas.config.clone(),
+            access_control: AccessControl::with_counters(
+                replicas.config.security.authorizer.as_ref(),
+                metrics.authorization_denials.clone(),
+            ),
             txn_client: TransactionClient::new(replicas.clone()),
             replicas,
             groups,

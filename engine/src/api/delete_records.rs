@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{OneshotReceiver, oneshot};
-use sakia_network::connection::{Request, Response};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_protocol::messages::delete_records::{
@@ -17,7 +17,7 @@ use sakia_remote::tiered::TIER_METADATA_TOPIC;
 
 use super::metadata::INTERNAL_TOPICS;
 use super::partition_entries::{MergedEntry, merge_entries};
-use super::{ApiContext, decode, resolve_partition, resolve_topic, respond};
+use super::{ApiContext, resolve_partition, resolve_topic};
 use crate::partition::messages::PartitionError;
 use crate::replica_manager::messages::ReplicaMessage;
 
@@ -30,11 +30,11 @@ const HIGH_WATERMARK: i64 = -1;
 /// The receiver of a started deletion's low watermark, or the error that prevented the deletion from starting.
 type PendingDeletion = Result<OneshotReceiver<Result<Offset, PartitionError>>, ErrorCode>;
 
-pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: DeleteRecordsRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn handle(
+    context: Rc<ApiContext>,
+    _request: &Request,
+    body: DeleteRecordsRequest,
+) -> DeleteRecordsResponse {
     let max_wait = Duration::from_millis(u64::try_from(body.timeout_ms).unwrap_or(0)).min(MAX_TIMEOUT);
     // Start all deletions before waiting for any, so that they run concurrently.
     let mut pending: Vec<(String, Vec<(i32, PendingDeletion)>)> = Vec::new();
@@ -66,7 +66,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         }
         topics.push(DeleteRecordsTopicResult { name, partitions });
     }
-    respond(&request, &DeleteRecordsResponse { topics, ..DeleteRecordsResponse::default() })
+    DeleteRecordsResponse { topics, ..DeleteRecordsResponse::default() }
 }
 
 fn resolve_deletable_partition(

@@ -2,25 +2,26 @@
 
 use std::rc::Rc;
 
+use sakia_metadata::acl::ResourceType;
 use sakia_metadata::image::BrokerState;
-use sakia_network::connection::{Request, Response};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_cluster::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
 };
 
-use super::authorized_operations::{CLUSTER, if_requested};
-use super::{ApiContext, decode, metadata, respond};
+use super::authorization::supported_operations;
+use super::{ApiContext, metadata};
 
 /// Kafka's endpoint types.
 const ENDPOINT_BROKERS: i8 = 1;
 const ENDPOINT_CONTROLLERS: i8 = 2;
 
-pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: DescribeClusterRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn handle(
+    context: Rc<ApiContext>,
+    request: &Request,
+    body: DescribeClusterRequest,
+) -> DescribeClusterResponse {
     if body.endpoint_type != ENDPOINT_BROKERS {
         let (error, message) = match body.endpoint_type {
             ENDPOINT_CONTROLLERS => (
@@ -29,11 +30,13 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
             ),
             other => (ErrorCode::UnsupportedEndpointType, format!("Unsupported endpoint type {other}.")),
         };
-        let response =
-            DescribeClusterResponse { error_code: error.code(), error_message: Some(message), ..Default::default() };
-        return respond(&request, &response);
+        return DescribeClusterResponse {
+            error_code: error.code(),
+            error_message: Some(message),
+            ..Default::default()
+        };
     }
-    let response = context.replicas.with_image(|image| DescribeClusterResponse {
+    context.replicas.with_image(|image| DescribeClusterResponse {
         endpoint_type: ENDPOINT_BROKERS,
         cluster_id: image.cluster_id.clone(),
         controller_id: metadata::advertised_controller_id(&context, image, &request.listener.name),
@@ -52,8 +55,10 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
                 })
             })
             .collect(),
-        cluster_authorized_operations: if_requested(body.include_cluster_authorized_operations, CLUSTER),
+        cluster_authorized_operations: supported_operations(
+            body.include_cluster_authorized_operations,
+            ResourceType::Cluster,
+        ),
         ..DescribeClusterResponse::default()
-    });
-    respond(&request, &response)
+    })
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use sakia_io::{fs, oneshot};
-use sakia_network::connection::{Request, Response};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_log_dirs::{
     DescribableLogDirTopic, DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse,
@@ -13,16 +13,16 @@ use sakia_protocol::messages::describe_log_dirs::{
 };
 use tracing::warn;
 
-use super::{ApiContext, decode, respond};
+use super::ApiContext;
 use crate::partition::log_dir::LogDirState;
 use crate::placement::{Access, ShardId};
 use crate::replica_manager::messages::{LogSize, ReplicaMessage};
 
-pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: DescribeLogDirsRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn handle(
+    context: Rc<ApiContext>,
+    _request: &Request,
+    body: DescribeLogDirsRequest,
+) -> DescribeLogDirsResponse {
     let requested = body.topics.map(group_by_topic);
     let log_dirs = context.replicas.log_dirs.all();
     let mut topics_by_dir = vec![PartitionsByTopic::new(); log_dirs.len()];
@@ -45,7 +45,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         let is_cordoned = !log_dir.has_failed() && context.replicas.metadata().is_log_dir_cordoned(&log_dir.path);
         results.push(DescribeLogDirsResult { is_cordoned, ..describe(log_dir, topics).await });
     }
-    respond(&request, &DescribeLogDirsResponse { results, ..DescribeLogDirsResponse::default() })
+    DescribeLogDirsResponse { results, ..DescribeLogDirsResponse::default() }
 }
 
 type PartitionsByTopic = BTreeMap<String, Vec<DescribeLogDirsPartition>>;

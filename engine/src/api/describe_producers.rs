@@ -12,18 +12,18 @@ use sakia_protocol::messages::describe_producers::{
 };
 use sakia_protocol::topic_ref::TopicRef;
 
-use super::{ApiContext, decode, resolve_partition, resolve_topic, respond};
+use super::{ApiContext, resolve_partition, resolve_topic};
 use crate::replica_manager::messages::ReplicaMessage;
 
 /// The maximum number of producers in a response, which a request that repeats a partition could otherwise make
 /// arbitrarily large. At the limit, the connection is closed.
 const DESCRIBED_PRODUCERS_MAX: usize = 1 << 21;
 
-pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: DescribeProducersRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn handle(
+    context: Rc<ApiContext>,
+    _request: &Request,
+    body: DescribeProducersRequest,
+) -> Result<DescribeProducersResponse, Response> {
     let (mut topics, mut described) = (Vec::with_capacity(body.topics.len()), 0);
     for entry in body.topics {
         let topic = match check_topic_name(&entry.name) {
@@ -44,7 +44,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
                 let reason = format!(
                     "the response would list over {DESCRIBED_PRODUCERS_MAX} producers; describe fewer partitions"
                 );
-                return Response::Close(reason);
+                return Err(Response::Close(reason));
             }
             partitions.push(PartitionResponse {
                 partition_index,
@@ -55,7 +55,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         }
         topics.push(TopicResponse { name: entry.name, partitions });
     }
-    respond(&request, &DescribeProducersResponse { throttle_time_ms: 0, topics })
+    Ok(DescribeProducersResponse { throttle_time_ms: 0, topics })
 }
 
 async fn describe(context: &ApiContext, key: TopicIdPartition) -> Result<Vec<ProducerState>, ErrorCode> {

@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use sakia_metadata::Image;
+use sakia_metadata::acl::ResourceType;
 use sakia_metadata::image::{PartitionImage, TopicImage};
-use sakia_network::connection::{Request, Response};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::describe_topic_partitions::{
@@ -16,33 +17,34 @@ use sakia_protocol::messages::describe_topic_partitions::{
     DescribeTopicPartitionsResponseTopic, TopicRequest,
 };
 
+use super::authorization::supported_operations;
 use super::metadata::{INTERNAL_TOPICS, is_reachable, live_leader, offline_replicas};
-use super::{ApiContext, authorized_operations, decode, missing_topic_error, respond};
+use super::{ApiContext, missing_topic_error};
 
 /// The maximum number of partitions in one response, which is Kafka's default. The client requests the rest with the
 /// returned cursor.
 const PARTITIONS_PER_PAGE_MAX: usize = 2000;
 
-pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: DescribeTopicPartitionsRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn handle(
+    context: Rc<ApiContext>,
+    request: &Request,
+    body: DescribeTopicPartitionsRequest,
+) -> DescribeTopicPartitionsResponse {
     if !has_valid_cursor(&body) {
         let entry = |topic: &TopicRequest| topic_error(&topic.name, ErrorCode::InvalidRequest);
         let topics = body.topics.iter().map(entry).collect();
-        return respond(&request, &DescribeTopicPartitionsResponse { topics, ..Default::default() });
+        return DescribeTopicPartitionsResponse { topics, ..Default::default() };
     }
     let mut response = context.replicas.with_image(|image| build_page(image, &body, &request.listener.name));
     // The request has no flag for this field, so Kafka always fills it in.
     for topic in &mut response.topics {
-        topic.topic_authorized_operations = authorized_operations::TOPIC;
+        topic.topic_authorized_operations = supported_operations(true, ResourceType::Topic);
     }
-    respond(&request, &response)
+    response
 }
 
 /// Returns whether the cursor, if there is one, points into the requested topics.
-fn has_valid_cursor(body: &DescribeTopicPartitionsRequest) -> bool {
+pub(super) fn has_valid_cursor(body: &DescribeTopicPartitionsRequest) -> bool {
     body.cursor.as_ref().is_none_or(|cursor| {
         cursor.partition_index >= 0
             && (body.topics.is_empty() || body.topics.iter().any(|topic| topic.name == cursor.topic_name))

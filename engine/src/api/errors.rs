@@ -64,6 +64,8 @@ errors! {
         DeleteRecordsPartitionResult: error_code;
     }
     delete_topics { DeleteTopicsResponse: responses; DeletableTopicResult: error_code; }
+    describe_acls { DescribeAclsResponse: error_code; }
+    describe_client_quotas { DescribeClientQuotasResponse: error_code; }
     describe_cluster { DescribeClusterResponse: error_code; }
     describe_configs { DescribeConfigsResponse: results; DescribeConfigsResult: error_code; }
     describe_groups { DescribeGroupsResponse: groups; DescribedGroup: error_code; }
@@ -76,6 +78,10 @@ errors! {
         DescribeTopicPartitionsResponsePartition: error_code;
     }
     describe_transactions { DescribeTransactionsResponse: transaction_states; TransactionState: error_code; }
+    describe_user_scram_credentials {
+        DescribeUserScramCredentialsResponse: error_code results;
+        DescribeUserScramCredentialsResult: error_code;
+    }
     elect_leaders {
         ElectLeadersResponse: error_code replica_election_results;
         ReplicaElectionResult: partition_result;

@@ -20,6 +20,7 @@ use sakia_protocol::fetch_response::{
 };
 use sakia_protocol::fetch_view::{FetchView, Isolation};
 
+use super::authorization::{authorize_read, deny_replica_fetch, review_session};
 use super::{ApiContext, replica_fetch, resolve_partition, resolve_topic};
 use crate::fetch_session::{ConsumerSession, FetchKind, NO_SESSION_ID, ResponsePartition};
 use crate::partition::FetchWaiter;
@@ -109,6 +110,9 @@ pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::Con
         let limits = FetchLimits::new(&view);
         match view.replica() {
             Some(replica) => {
+                if let Some(partitions) = deny_replica_fetch(&context, &request, &view) {
+                    return encode_fetch_response(&context, &request, FetchResponseBody::new(partitions));
+                }
                 request.stats.mark_from_follower();
                 replica_fetch::handle(context, request, &state.replica_session, view, replica, limits).await
             }
@@ -124,7 +128,7 @@ async fn handle_consumer_fetch(
     view: FetchView,
     limits: FetchLimits,
 ) -> Response {
-    let begun = context.fetch_sessions.borrow_mut().begin_fetch(&view, request.api_version, now());
+    let begun = context.fetch_sessions.borrow_mut().begin_fetch(&view, request.api_version, &request.principal, now());
     let isolation = view.isolation();
     drop(view);
     request.release_frame();
@@ -157,9 +161,10 @@ async fn handle_consumer_fetch(
         SendPriority::Normal
     };
     let mut partitions = session.complete(results);
-    // Kafka lists the partitions that do not exist last.
-    partitions.sort_by_key(|entry| is_unknown_partition(entry.data.error));
-    let session_id = context.fetch_sessions.borrow_mut().end_fetch(kind, session, now(), random_u64);
+    // Kafka lists the partitions that are unknown or denied last.
+    partitions.sort_by_key(|entry| is_rejected_before_read(entry.data.error));
+    let session_id =
+        context.fetch_sessions.borrow_mut().end_fetch(kind, session, &request.principal, now(), random_u64);
     let body = FetchResponseBody { session_id, isolation, ..FetchResponseBody::new(partitions) };
     match encode_fetch_response(context, request, body) {
         Response::Frame(pieces) => {
@@ -185,20 +190,24 @@ fn throttled_response(
     throttle_time_ms: i32,
 ) -> Response {
     let kind = if matches!(kind, FetchKind::Incremental { .. }) { kind } else { FetchKind::Sessionless };
-    let session_id = context.fetch_sessions.borrow_mut().end_fetch(kind, session, now(), random_u64);
+    let session_id =
+        context.fetch_sessions.borrow_mut().end_fetch(kind, session, &request.principal, now(), random_u64);
     let body = FetchResponseBody { session_id, throttle_time_ms, ..FetchResponseBody::new(Vec::new()) };
     encode_fetch_response(context, request, body)
 }
 
-fn is_unknown_partition(error: ErrorCode) -> bool {
-    matches!(error, ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId)
+fn is_rejected_before_read(error: ErrorCode) -> bool {
+    matches!(
+        error,
+        ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId | ErrorCode::TopicAuthorizationFailed
+    )
 }
 
 /// Reads until `min_bytes` are available, a partition fails or the deadline passes. Returns the results of the last
 /// attempt and the memory that they hold.
 ///
-/// As in Kafka, a partition that is unknown from the start does not end the wait for the others. Otherwise the
-/// consumers of a deleted topic would fetch in a busy loop.
+/// As in Kafka, a partition that is unknown or denied from the start does not end the wait for the others. Otherwise
+/// the consumers of a deleted topic would fetch in a busy loop.
 ///
 /// Response memory is acquired before each read and released before waiting, so an idle consumer holds none. Once a
 /// partition needs a remote read, the broker's remote fetch timeout replaces the client's deadline, and the response is
@@ -214,8 +223,11 @@ async fn wait_for_records(
     let mut needs_remote_read = false;
     let mut initially_unknown = None;
     loop {
-        let (reads, rejected) =
-            session.take_reads(|topic, index| resolve_partition(&*resolve_topic(context, topic)?, index));
+        review_session(context, request, session);
+        let (reads, rejected) = session.take_reads(|topic, index| {
+            authorize_read(context, request, topic)?;
+            resolve_partition(&*resolve_topic(context, topic)?, index)
+        });
         let requested_bytes =
             reads.iter().fold(0, |sum: usize, read| sum.saturating_add(read.bytes_max)).min(limits.bytes_max);
         let mut permit = acquire_response_memory(context, requested_bytes, limits.deadline).await;
@@ -372,7 +384,7 @@ pub(super) fn encode_fetch_response(context: &ApiContext, request: &Request, bod
 /// Returns whether Kafka sends a list of aborted transactions, which may be empty, rather than null.
 fn lists_aborted_transactions(data: &FetchPartitionData, isolation: Isolation) -> bool {
     let was_read = data.error.is_none() && data.preferred_replica.is_none() && data.diverging_epoch.is_none();
-    is_unknown_partition(data.error) || (was_read && isolation == Isolation::ReadCommitted)
+    is_rejected_before_read(data.error) || (was_read && isolation == Isolation::ReadCommitted)
 }
 
 /// Encodes the partitions in order. As in Kafka, only adjacent partitions of a topic share a topic entry.

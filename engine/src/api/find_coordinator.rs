@@ -4,19 +4,22 @@ use std::rc::Rc;
 
 use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC};
 use sakia_io::oneshot;
-use sakia_network::connection::{Request, Response};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 use sakia_protocol::messages::find_coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
 
+use super::ApiContext;
 use super::repeats::respond_to_each;
-use super::{ApiContext, decode, respond};
 use crate::cluster::messages::ControlMessage;
 use crate::coordinators::coordinator_partition;
 
 /// Kafka's coordinator key types are 0 for a group, 1 for a transaction and 2 for a share group.
-const KEY_GROUP: i8 = 0;
-const KEY_TRANSACTION: i8 = 1;
+pub(super) const KEY_GROUP: i8 = 0;
+pub(super) const KEY_TRANSACTION: i8 = 1;
+
+/// The first version that can look up several keys.
+pub(super) const BATCHED_VERSION: i16 = 4;
 
 /// The error messages start with Kafka's default text for their code.
 const NOT_AVAILABLE: &str = "The coordinator is not available.";
@@ -24,18 +27,18 @@ const INVALID_KEY_TYPE: &str = "This most likely occurs because of a request bei
      the message was sent to an incompatible broker. See the broker logs for more details. Only group and transaction \
      coordinators are supported.";
 
-pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: FindCoordinatorRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
-    if request.api_version >= 4 {
+pub(super) async fn handle(
+    context: Rc<ApiContext>,
+    request: &Request,
+    body: FindCoordinatorRequest,
+) -> FindCoordinatorResponse {
+    if request.api_version >= BATCHED_VERSION {
         let find = |key| find_coordinator(&context, key, body.key_type, &request.listener.name);
         let coordinators = respond_to_each(body.coordinator_keys, request.api_version, String::clone, find).await;
-        return respond(&request, &FindCoordinatorResponse { coordinators, ..FindCoordinatorResponse::default() });
+        return FindCoordinatorResponse { coordinators, ..FindCoordinatorResponse::default() };
     }
     let found = find_coordinator(&context, body.key, body.key_type, &request.listener.name).await;
-    let response = FindCoordinatorResponse {
+    FindCoordinatorResponse {
         error_code: found.error_code,
         // In these versions Kafka also has a message for success.
         error_message: if found.error_code == 0 {
@@ -47,8 +50,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         host: found.host,
         port: found.port,
         ..FindCoordinatorResponse::default()
-    };
-    respond(&request, &response)
+    }
 }
 
 async fn find_coordinator(context: &ApiContext, key: String, key_type: i8, listener: &str) -> Coordinator {

@@ -5,65 +5,87 @@
 use std::rc::Rc;
 
 use sakia_config::internal_topics::OFFSETS_TOPIC;
+use sakia_coordinator::group::consumer::metadata::ClientPrincipal;
 use sakia_coordinator::group::limits::GROUP_ID_BYTES_MAX;
 use sakia_coordinator::group::{GroupRequest, GroupRequestBody, GroupResponse, matching_states};
 use sakia_io::{oneshot, random_bytes};
-use sakia_network::connection::{LocalFuture, Request, Response};
-use sakia_protocol::api::ApiKey;
+use sakia_metadata::acl::ResourceType;
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_protocol::messages::delete_groups::{DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse};
 use sakia_protocol::messages::describe_groups::{DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup};
-use sakia_protocol::messages::heartbeat::HeartbeatRequest;
-use sakia_protocol::messages::join_group::JoinGroupRequest;
-use sakia_protocol::messages::leave_group::LeaveGroupRequest;
+use sakia_protocol::messages::heartbeat::{HeartbeatRequest, HeartbeatResponse};
+use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
+use sakia_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse};
 use sakia_protocol::messages::list_groups::{ListGroupsRequest, ListGroupsResponse};
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 
+use super::authorization::supported_operations;
 use super::find_coordinator::offsets_partition;
 use super::repeats::respond_to_each;
-use super::{ApiContext, authorized_operations, decode, deduplicate_by, respond};
+use super::{ApiContext, deduplicate_by};
 use crate::coordinators::{CoordinatorRequest, led_partitions};
 
-/// Starts a group request. Requests from one connection reach their coordinator in order.
-pub(super) async fn start(context: Rc<ApiContext>, request: Request) -> LocalFuture<Response> {
-    Box::pin(handle(context, request))
+pub(super) async fn handle_join(
+    context: Rc<ApiContext>,
+    request: &Request,
+    body: JoinGroupRequest,
+) -> JoinGroupResponse {
+    let body = GroupRequestBody::Join { version: request.api_version, request: body };
+    match call_coordinator(&context, request, body).await {
+        GroupResponse::Join(response) => response,
+        other => unreachable!("unexpected response to JoinGroup: {other:?}"),
+    }
 }
 
-async fn handle(context: Rc<ApiContext>, mut request: Request) -> Response {
-    let version = request.api_version;
-    let body = match request.api_key {
-        ApiKey::JoinGroup => {
-            decode::<JoinGroupRequest>(&request).map(|request| GroupRequestBody::Join { version, request })
-        }
-        ApiKey::SyncGroup => decode::<SyncGroupRequest>(&request).map(GroupRequestBody::Sync),
-        ApiKey::Heartbeat => decode::<HeartbeatRequest>(&request).map(GroupRequestBody::Heartbeat),
-        ApiKey::LeaveGroup => {
-            decode::<LeaveGroupRequest>(&request).map(|request| GroupRequestBody::Leave { version, request })
-        }
-        ApiKey::DescribeGroups => return handle_describe_groups(context, request).await,
-        ApiKey::ListGroups => return handle_list_groups(context, request).await,
-        ApiKey::DeleteGroups => return handle_delete_groups(context, request).await,
-        other => return Response::Close(format!("{} requests are not supported", other.name())),
-    };
-    let body = match body {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
-    request.release_frame();
-    if let GroupRequestBody::Sync(SyncGroupRequest { protocol_type, protocol_name, .. }) = &body
-        && version >= 5
-        && (protocol_type.is_none() || protocol_name.is_none())
-    {
-        let error_code = ErrorCode::InconsistentGroupProtocol.code();
-        return respond(&request, &SyncGroupResponse { error_code, ..Default::default() });
+pub(super) async fn handle_sync(
+    context: Rc<ApiContext>,
+    request: &Request,
+    body: SyncGroupRequest,
+) -> SyncGroupResponse {
+    if let Err(response) = check_sync_protocol(&body, request.api_version) {
+        return response;
     }
-    match call_coordinator(&context, &request, body).await {
-        GroupResponse::Join(body) => respond(&request, &body),
-        GroupResponse::Sync(body) => respond(&request, &body),
-        GroupResponse::Heartbeat(body) => respond(&request, &body),
-        GroupResponse::Leave(body) => respond(&request, &body),
-        _ => Response::Close("the group coordinator returned a response of the wrong type".to_owned()),
+    let body = GroupRequestBody::Sync(body);
+    match call_coordinator(&context, request, body).await {
+        GroupResponse::Sync(response) => response,
+        other => unreachable!("unexpected response to SyncGroup: {other:?}"),
+    }
+}
+
+/// Since version 5, a SyncGroup request must name its protocol. Kafka checks this before anything else.
+pub(super) fn check_sync_protocol(body: &SyncGroupRequest, version: i16) -> Result<(), SyncGroupResponse> {
+    if version >= 5 && (body.protocol_type.is_none() || body.protocol_name.is_none()) {
+        return Err(SyncGroupResponse {
+            error_code: ErrorCode::InconsistentGroupProtocol.code(),
+            ..Default::default()
+        });
+    }
+    Ok(())
+}
+
+pub(super) async fn handle_heartbeat(
+    context: Rc<ApiContext>,
+    request: &Request,
+    body: HeartbeatRequest,
+) -> HeartbeatResponse {
+    let body = GroupRequestBody::Heartbeat(body);
+    match call_coordinator(&context, request, body).await {
+        GroupResponse::Heartbeat(response) => response,
+        other => unreachable!("unexpected response to Heartbeat: {other:?}"),
+    }
+}
+
+pub(super) async fn handle_leave(
+    context: Rc<ApiContext>,
+    request: &Request,
+    body: LeaveGroupRequest,
+) -> LeaveGroupResponse {
+    let body = GroupRequestBody::Leave { version: request.api_version, request: body };
+    match call_coordinator(&context, request, body).await {
+        GroupResponse::Leave(response) => response,
+        other => unreachable!("unexpected response to LeaveGroup: {other:?}"),
     }
 }
 
@@ -126,6 +148,10 @@ pub(super) async fn send_to_coordinator(
         let group_request = GroupRequest {
             client_id: request.client_id.as_deref().unwrap_or_default().to_owned(),
             client_host: format!("/{}", request.peer.ip()),
+            principal: context
+                .access_control
+                .is_enabled()
+                .then(|| ClientPrincipal { name: request.principal.to_string(), address: request.peer.ip() }),
             member_uuid: Uuid::from_bytes(random_bytes()),
             body,
         };
@@ -135,14 +161,14 @@ pub(super) async fn send_to_coordinator(
     async move { response.await.unwrap_or(rejected) }
 }
 
-async fn handle_describe_groups(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: DescribeGroupsRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
-    let describe = |group_id| describe_group(&context, &request, group_id, body.include_authorized_operations);
+pub(super) async fn handle_describe_groups(
+    context: Rc<ApiContext>,
+    request: &Request,
+    body: DescribeGroupsRequest,
+) -> DescribeGroupsResponse {
+    let describe = |group_id| describe_group(&context, request, group_id, body.include_authorized_operations);
     let groups = respond_to_each(body.groups, request.api_version, String::clone, describe).await;
-    respond(&request, &DescribeGroupsResponse { groups, ..DescribeGroupsResponse::default() })
+    DescribeGroupsResponse { groups, ..DescribeGroupsResponse::default() }
 }
 
 async fn describe_group(
@@ -154,50 +180,50 @@ async fn describe_group(
     let body = GroupRequestBody::Describe { version: request.api_version, group_id };
     match call_coordinator(context, request, body).await {
         GroupResponse::Describe(group) if includes_operations && group.error_code == ErrorCode::None.code() => {
-            DescribedGroup { authorized_operations: authorized_operations::GROUP, ..group }
+            DescribedGroup { authorized_operations: supported_operations(true, ResourceType::Group), ..group }
         }
         GroupResponse::Describe(group) => group,
         other => unreachable!("unexpected response to DescribeGroups: {other:?}"),
     }
 }
 
-async fn handle_delete_groups(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: DeleteGroupsRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn handle_delete_groups(
+    context: Rc<ApiContext>,
+    request: &Request,
+    body: DeleteGroupsRequest,
+) -> DeleteGroupsResponse {
     let mut results = Vec::with_capacity(body.groups_names.len());
     for group_id in deduplicate_by(body.groups_names, String::clone) {
         let response =
-            call_coordinator(&context, &request, GroupRequestBody::Delete { group_id: group_id.clone() }).await;
+            call_coordinator(&context, request, GroupRequestBody::Delete { group_id: group_id.clone() }).await;
         let GroupResponse::Delete(error) = response else { continue };
         results.push(DeletableGroupResult { group_id, error_code: error.code() });
     }
-    respond(&request, &DeleteGroupsResponse { results, ..DeleteGroupsResponse::default() })
+    DeleteGroupsResponse { results, ..DeleteGroupsResponse::default() }
 }
 
 /// Handles ListGroups by querying every coordinator on this broker. Clients send the request to every broker.
-async fn handle_list_groups(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: ListGroupsRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn handle_list_groups(
+    context: Rc<ApiContext>,
+    request: &Request,
+    body: ListGroupsRequest,
+) -> ListGroupsResponse {
     let led = context.replicas.with_image(|image| led_partitions(image, OFFSETS_TOPIC, context.config.node_id));
     let mut response = ListGroupsResponse::default();
     let states = matching_states(&body.states_filter, &body.types_filter);
     for key in led {
         let group_request = GroupRequestBody::List { states: states.clone() };
-        if let GroupResponse::List { error, groups } = call_coordinator_at(&context, &request, key, group_request).await
+        if let GroupResponse::List { error, groups } = call_coordinator_at(&context, request, key, group_request).await
         {
             if error != ErrorCode::None {
                 // A leader change is in progress. Admin clients retry this code, but not NOT_COORDINATOR.
                 let error_code = ErrorCode::CoordinatorLoadInProgress.code();
-                return respond(&request, &ListGroupsResponse { error_code, ..Default::default() });
+                return ListGroupsResponse { error_code, ..Default::default() };
             }
             response.groups.extend(groups);
         }
     }
-    respond(&request, &response)
+    response
 }
 
 #[cfg(test)]

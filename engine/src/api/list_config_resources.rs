@@ -1,25 +1,26 @@
 //! Handles ListConfigResources, which lists the resources whose configs can be described (KIP-1142).
 
+use std::rc::Rc;
+
 use sakia_config::ResourceType;
 use sakia_metadata::Image;
-use sakia_network::connection::{Request, Response};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::list_config_resources::{
     ConfigResource, ListConfigResourcesRequest, ListConfigResourcesResponse,
 };
 
-use super::{ApiContext, decode, respond};
+use super::ApiContext;
 
-pub(super) fn handle(context: &ApiContext, request: &Request) -> Response {
-    match decode::<ListConfigResourcesRequest>(request) {
-        Ok(body) => {
-            // Version 0 has no list of types, and returns only client metrics subscriptions.
-            let only_subscriptions = [ResourceType::ClientMetrics.to_wire()];
-            let types = if request.api_version == 0 { &only_subscriptions[..] } else { &body.resource_types };
-            respond(request, &context.replicas.with_image(|image| list(image, types)))
-        }
-        Err(close) => close,
-    }
+pub(super) async fn handle(
+    context: Rc<ApiContext>,
+    request: &Request,
+    body: ListConfigResourcesRequest,
+) -> ListConfigResourcesResponse {
+    // Version 0 has no list of types, and returns only client metrics subscriptions.
+    let only_subscriptions = [ResourceType::ClientMetrics.to_wire()];
+    let types = if request.api_version == 0 { &only_subscriptions[..] } else { &body.resource_types };
+    context.replicas.with_image(|image| list(image, types))
 }
 
 /// Lists the resources of the given types, or of all types if none is given.

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{TaskPriority, spawn};
-use sakia_network::connection::{Request, Response};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
@@ -20,14 +20,14 @@ use sakia_protocol::topic_ref::TopicRef;
 
 use super::offset_for_leader_epoch::parse_current_leader_epoch;
 use super::partition_entries::{MergedEntry, merge_entries};
-use super::{ApiContext, decode, resolve_partition, resolve_topic, respond};
+use super::{ApiContext, resolve_partition, resolve_topic};
 use crate::partition::messages::{OffsetQuery, OffsetQueryResult, RemoteLookupParams};
 
 /// The maximum number of a topic's partitions that one request queries concurrently. Each query is a task, and a
 /// request can list millions of partitions. At the limit, the next query waits for the oldest one.
 const CONCURRENT_QUERIES_MAX: usize = 1000;
 
-const CONSUMER_REPLICA_ID: i32 = -1;
+pub(super) const CONSUMER_REPLICA_ID: i32 = -1;
 
 /// The first version whose clients know that they can retry `OFFSET_NOT_AVAILABLE` (KIP-207).
 const OFFSET_NOT_AVAILABLE_FROM: i16 = 5;
@@ -43,11 +43,12 @@ fn min_special_timestamp(version: i16) -> i64 {
     }
 }
 
-pub(super) async fn handle(context: Rc<ApiContext>, request: Request, state: super::ConnectionState) -> Response {
-    let body: ListOffsetsRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn handle(
+    context: Rc<ApiContext>,
+    request: &Request,
+    body: ListOffsetsRequest,
+    state: super::ConnectionState,
+) -> ListOffsetsResponse {
     let request_timeout = u64::try_from(body.timeout_ms).ok().filter(|ms| *ms > 0).map(Duration::from_millis);
     let params = ListOffsetsParams {
         version: request.api_version,
@@ -56,7 +57,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request, state: sup
         remote: RemoteLookupParams {
             timeout: request_timeout
                 .unwrap_or_else(|| context.replicas.current_config().tiered_storage.list_offsets_timeout),
-            client: context.remote_client(&state.throttle, &request),
+            client: context.remote_client(&state.throttle, request),
         },
     };
     let mut response = ListOffsetsResponse::default();
@@ -77,7 +78,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request, state: sup
         let partitions = run_concurrently(queries, CONCURRENT_QUERIES_MAX).await;
         response.topics.push(ListOffsetsTopicResponse { name, partitions });
     }
-    respond(&request, &response)
+    response
 }
 
 /// Runs the futures with bounded concurrency and returns their outputs in input order.
@@ -144,7 +145,7 @@ async fn list_partition_offset(
     }
 }
 
-fn error_entry(partition: &ListOffsetsPartition, error: ErrorCode) -> ListOffsetsPartitionResponse {
+pub(super) fn error_entry(partition: &ListOffsetsPartition, error: ErrorCode) -> ListOffsetsPartitionResponse {
     ListOffsetsPartitionResponse {
         partition_index: partition.partition_index,
         error_code: error.code(),

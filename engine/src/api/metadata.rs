@@ -12,8 +12,9 @@ use std::rc::Rc;
 use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC};
 use sakia_io::oneshot;
 use sakia_metadata::Image;
+use sakia_metadata::acl::ResourceType;
 use sakia_metadata::image::{BrokerState, PartitionImage, TopicImage};
-use sakia_network::connection::{Request, Response};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, TopicId};
 use sakia_protocol::messages::metadata::{
@@ -21,8 +22,8 @@ use sakia_protocol::messages::metadata::{
     MetadataResponseTopic,
 };
 
-use super::authorized_operations::{CLUSTER, TOPIC, if_requested};
-use super::{ApiContext, decode, deduplicate_by, missing_topic_error, respond};
+use super::authorization::supported_operations;
+use super::{ApiContext, deduplicate_by, missing_topic_error};
 use crate::cluster::messages::ControlMessage;
 use crate::partition::has_read_replicas;
 
@@ -35,13 +36,9 @@ const LISTENER_NOT_FOUND_FROM: i16 = 6;
 /// The topics that only brokers may write to. Metadata responses mark them as internal.
 pub(crate) const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC];
 
-pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: MetadataRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn handle(context: Rc<ApiContext>, request: &Request, body: MetadataRequest) -> MetadataResponse {
     let Some(requested) = requested_topics(body.topics.as_deref(), request.api_version) else {
-        return respond(&request, &invalid_request_response(body.topics.unwrap_or_default()));
+        return invalid_request_response(body.topics.unwrap_or_default());
     };
     let creation_errors = match &requested {
         RequestedTopics::Names(names) if body.allow_auto_topic_creation => create_missing(&context, names).await,
@@ -52,18 +49,22 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         brokers: brokers(image, listener),
         cluster_id: Some(image.cluster_id.clone()),
         controller_id: advertised_controller_id(&context, image, listener),
-        topics: describe_requested_topics(&context, &request, image, &requested, &creation_errors),
-        cluster_authorized_operations: if_requested(body.include_cluster_authorized_operations, CLUSTER),
+        topics: describe_requested_topics(&context, request, image, &requested, &creation_errors),
+        cluster_authorized_operations: supported_operations(
+            body.include_cluster_authorized_operations,
+            ResourceType::Cluster,
+        ),
         ..MetadataResponse::default()
     });
     for topic in response.topics.iter_mut().filter(|topic| topic.name.is_some()) {
-        topic.topic_authorized_operations = if_requested(body.include_topic_authorized_operations, TOPIC);
+        topic.topic_authorized_operations =
+            supported_operations(body.include_topic_authorized_operations, ResourceType::Topic);
     }
-    respond(&request, &response)
+    response
 }
 
 /// The topics that a request selects, without duplicates.
-enum RequestedTopics<'a> {
+pub(super) enum RequestedTopics<'a> {
     All,
     Names(Vec<&'a str>),
     Ids(Vec<TopicId>),
@@ -73,7 +74,7 @@ enum RequestedTopics<'a> {
 ///
 /// In version 0, which has no null list, an empty list means all topics. In later versions it means none. If any entry
 /// has an id, all names are ignored, because the Java admin client sends an empty name with each id.
-fn requested_topics(topics: Option<&[MetadataRequestTopic]>, version: i16) -> Option<RequestedTopics<'_>> {
+pub(super) fn requested_topics(topics: Option<&[MetadataRequestTopic]>, version: i16) -> Option<RequestedTopics<'_>> {
     let Some(topics) = topics.filter(|topics| version > 0 || !topics.is_empty()) else {
         return Some(RequestedTopics::All);
     };
@@ -140,7 +141,7 @@ fn describe_requested_topics(
     }
 }
 
-fn topic_error(name: Option<String>, topic_id: TopicId, error: ErrorCode) -> MetadataResponseTopic {
+pub(super) fn topic_error(name: Option<String>, topic_id: TopicId, error: ErrorCode) -> MetadataResponseTopic {
     MetadataResponseTopic { error_code: error.code(), name, topic_id, ..MetadataResponseTopic::default() }
 }
 

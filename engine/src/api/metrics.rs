@@ -8,6 +8,7 @@ use sakia_metrics::{
     Counter, Counters, Description, Gauge, Gauges, Histograms, LATENCY_MICROS, LocalCounter, LocalHistogram, Registry,
     Unit,
 };
+use sakia_network::access_control::AccessControl;
 use sakia_network::connection::CompletedRequest;
 use sakia_network::metrics::SocketMetrics;
 use sakia_security::quota::QuotaMetrics;
@@ -48,6 +49,7 @@ pub struct ApiMetrics {
     pub quotas: QuotaMetrics,
     /// Counts the connections that were closed because of an invalid request.
     pub(super) bad_connections: Counter,
+    pub(super) authorization_denials: Counters,
     /// The number of responses that are waiting for an earlier response on their connection, by shard.
     pub(super) response_queue_size: Gauges,
     /// The number of fetches that are waiting for new records.
@@ -81,6 +83,7 @@ impl ApiMetrics {
                 "sakia_bad_connections_total",
                 "Connections closed because of an invalid request.",
             ),
+            authorization_denials: AccessControl::register_metrics(registry),
             response_queue_size: registry.gauges(queue),
             delayed_fetches: purgatory_size(registry, "Fetch"),
             delayed_remote_fetches: purgatory_size(registry, "RemoteFetch"),

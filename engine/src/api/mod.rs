@@ -1,7 +1,7 @@
 //! The handlers of Kafka requests, in modules that are named after the requests.
 //!
-//! A handler decodes a request from the network layer, converts its wire values to typed ones, sends each partition's
-//! part to the shard that owns it, and assembles the response.
+//! `authorization` decodes a request and removes what its sender may not do. The handler converts the remaining wire
+//! values to typed ones, sends each partition's part to the shard that owns it, and assembles the response.
 //!
 //! `SUPPORTED` and `start` must agree: every advertised version of every API is fully handled, apart from the old
 //! Produce versions noted at `SUPPORTED`.
@@ -9,7 +9,7 @@
 mod alter_configs;
 mod alter_replica_log_dirs;
 mod api_versions;
-mod authorized_operations;
+mod authorization;
 mod consumer_groups;
 mod context;
 mod delete_records;
@@ -54,7 +54,7 @@ use sakia_network::connection::{CompletedRequest, LocalFuture, Request, RequestH
 use sakia_network::metrics::SocketTraffic;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::codec::{Decode, Encode, decode_leading};
+use sakia_protocol::codec::Encode;
 use sakia_protocol::header::encode_response;
 use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
 use sakia_protocol::messages::alter_configs::AlterConfigsRequest;
@@ -65,6 +65,7 @@ use tracing::debug;
 use crate::api::metrics::RequestMetrics;
 use crate::fetch_session::ReplicaSessionSlot;
 use crate::quota::ConnectionThrottle;
+use authorization::{decode, serve, try_serve};
 use errors::ErrorCodes;
 
 pub use context::ApiContext;
@@ -217,44 +218,56 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
     {
         return ready(unsupported(&request));
     }
+    // The image includes the ACLs, so no request is authorized before they are known.
     context.replicas.metadata().wait_until_loaded().await;
     match key {
         ApiKey::Produce => produce::start(context, request).await,
         ApiKey::Fetch => fetch::start(context, request, state),
-        ApiKey::ListOffsets => Box::pin(list_offsets::handle(context, request, state)),
-        ApiKey::Metadata => Box::pin(metadata::handle(context, request)),
-        ApiKey::OffsetCommit => Box::pin(offsets::handle_commit(context, request)),
-        ApiKey::TxnOffsetCommit => Box::pin(txn_offset_commit::handle(context, request)),
-        ApiKey::OffsetFetch => Box::pin(offsets::handle_fetch(context, request)),
-        ApiKey::OffsetDelete => Box::pin(offsets::handle_delete(context, request)),
-        ApiKey::FindCoordinator => Box::pin(find_coordinator::handle(context, request)),
+        ApiKey::ListOffsets => {
+            serve(context, request, async move |context: Rc<ApiContext>, request: &Request, body| {
+                list_offsets::handle(context, request, body, state).await
+            })
+        }
+        ApiKey::Metadata => serve(context, request, metadata::handle),
+        ApiKey::OffsetCommit => serve(context, request, offsets::handle_commit),
+        ApiKey::TxnOffsetCommit => serve(context, request, txn_offset_commit::handle),
+        ApiKey::OffsetFetch => serve(context, request, offsets::handle_fetch),
+        ApiKey::OffsetDelete => serve(context, request, offsets::handle_delete),
+        ApiKey::FindCoordinator => serve(context, request, find_coordinator::handle),
         ApiKey::AlterConfigs => Box::pin(alter_configs::handle::<AlterConfigsRequest>(context, request)),
         ApiKey::IncrementalAlterConfigs => {
             Box::pin(alter_configs::handle::<IncrementalAlterConfigsRequest>(context, request))
         }
         key if FORWARDED_APIS.contains(&key) => Box::pin(forward::handle(context, request)),
-        ApiKey::InitProducerId => Box::pin(transactions::init_producer_id(context, request)),
+        ApiKey::InitProducerId => serve(context, request, transactions::init_producer_id),
         ApiKey::AddPartitionsToTxn => transactions::start_add_partitions(context, request).await,
-        ApiKey::AddOffsetsToTxn => Box::pin(transactions::add_offsets(context, request)),
-        ApiKey::EndTxn => Box::pin(transactions::end_txn(context, request)),
+        ApiKey::AddOffsetsToTxn => serve(context, request, transactions::add_offsets),
+        ApiKey::EndTxn => serve(context, request, transactions::end_txn),
         ApiKey::WriteTxnMarkers => write_txn_markers::start(context, request).await,
-        ApiKey::DescribeProducers => Box::pin(describe_producers::handle(context, request)),
-        ApiKey::DescribeTransactions => Box::pin(transactions::describe(context, request)),
-        ApiKey::ListTransactions => Box::pin(transactions::list(context, request)),
-        ApiKey::OffsetForLeaderEpoch => Box::pin(offset_for_leader_epoch::handle(context, request)),
+        ApiKey::DescribeProducers => try_serve(context, request, describe_producers::handle),
+        ApiKey::DescribeTransactions => try_serve(context, request, transactions::describe),
+        ApiKey::ListTransactions => try_serve(context, request, transactions::list),
+        ApiKey::OffsetForLeaderEpoch => serve(context, request, offset_for_leader_epoch::handle),
         ApiKey::DescribeConfigs => Box::pin(describe_configs::handle(context, request)),
         ApiKey::SaslHandshake | ApiKey::SaslAuthenticate => ready(reject_sasl_request(&request)),
-        ApiKey::ListConfigResources => ready(list_config_resources::handle(&context, &request)),
-        ApiKey::DeleteRecords => Box::pin(delete_records::handle(context, request)),
-        ApiKey::AlterReplicaLogDirs => Box::pin(alter_replica_log_dirs::handle(context, request)),
-        ApiKey::DescribeLogDirs => Box::pin(describe_log_dirs::handle(context, request)),
-        ApiKey::DescribeCluster => Box::pin(describe_cluster::handle(context, request)),
-        ApiKey::DescribeTopicPartitions => Box::pin(describe_topic_partitions::handle(context, request)),
-        ApiKey::ConsumerGroupHeartbeat => Box::pin(consumer_groups::heartbeat(context, request)),
-        ApiKey::ConsumerGroupDescribe => Box::pin(consumer_groups::describe(context, request)),
-        ApiKey::DescribePlacement => Box::pin(placement::describe(context, request)),
-        ApiKey::MovePartition => Box::pin(placement::move_partition(context, request)),
-        _ => groups::start(context, request).await,
+        ApiKey::ListConfigResources => serve(context, request, list_config_resources::handle),
+        ApiKey::DeleteRecords => serve(context, request, delete_records::handle),
+        ApiKey::AlterReplicaLogDirs => serve(context, request, alter_replica_log_dirs::handle),
+        ApiKey::DescribeLogDirs => serve(context, request, describe_log_dirs::handle),
+        ApiKey::DescribeCluster => serve(context, request, describe_cluster::handle),
+        ApiKey::DescribeTopicPartitions => serve(context, request, describe_topic_partitions::handle),
+        ApiKey::ConsumerGroupHeartbeat => serve(context, request, consumer_groups::heartbeat),
+        ApiKey::ConsumerGroupDescribe => serve(context, request, consumer_groups::describe),
+        ApiKey::DescribePlacement => serve(context, request, placement::describe),
+        ApiKey::MovePartition => serve(context, request, placement::move_partition),
+        ApiKey::JoinGroup => serve(context, request, groups::handle_join),
+        ApiKey::SyncGroup => serve(context, request, groups::handle_sync),
+        ApiKey::Heartbeat => serve(context, request, groups::handle_heartbeat),
+        ApiKey::LeaveGroup => serve(context, request, groups::handle_leave),
+        ApiKey::DescribeGroups => serve(context, request, groups::handle_describe_groups),
+        ApiKey::ListGroups => serve(context, request, groups::handle_list_groups),
+        ApiKey::DeleteGroups => serve(context, request, groups::handle_delete_groups),
+        _ => ready(unsupported(&request)),
     }
 }
 
@@ -264,16 +277,6 @@ fn ready(response: Response) -> LocalFuture<Response> {
 
 fn unsupported(request: &Request) -> Response {
     Response::Close(format!("{} version {} is not supported", request.api_key.name(), request.api_version))
-}
-
-/// Decodes the request body. As in Kafka, a malformed body closes the connection.
-fn decode<T: Decode>(request: &Request) -> Result<T, Response> {
-    let decoded = decode_leading(&request.body(), request.api_version);
-    let (body, trailing) = decoded.map_err(|error| {
-        Response::Close(format!("invalid {} request version {}: {error}", request.api_key.name(), request.api_version))
-    })?;
-    log_trailing_bytes(request, trailing);
-    Ok(body)
 }
 
 /// Logs any bytes after the last field of a client's request. Kafka ignores them, and some librdkafka releases send

@@ -4,7 +4,7 @@
 
 use std::rc::Rc;
 
-use sakia_network::connection::{Request, Response};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 use sakia_protocol::messages::offset_for_leader_epoch::{
@@ -13,14 +13,14 @@ use sakia_protocol::messages::offset_for_leader_epoch::{
 };
 use sakia_protocol::topic_ref::TopicRef;
 
-use super::{ApiContext, decode, resolve_partition, resolve_topic, respond};
+use super::{ApiContext, resolve_partition, resolve_topic};
 use crate::partition::messages::{OffsetQuery, OffsetQueryResult};
 
-pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: OffsetForLeaderEpochRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn handle(
+    context: Rc<ApiContext>,
+    _request: &Request,
+    body: OffsetForLeaderEpochRequest,
+) -> OffsetForLeaderEpochResponse {
     let mut response = OffsetForLeaderEpochResponse::default();
     for topic in body.topics {
         let found = resolve_topic(&context, TopicRef::Name(&topic.topic));
@@ -34,7 +34,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         }
         response.topics.push(OffsetForLeaderTopicResult { topic: topic.topic, partitions: entries });
     }
-    respond(&request, &response)
+    response
 }
 
 /// Converts the leader epoch that a client believes to be current. Only -1 means that it knows none.
@@ -59,7 +59,7 @@ async fn query_epoch_end(
     }
 }
 
-fn response_entry(
+pub(super) fn response_entry(
     requested: &OffsetForLeaderPartition,
     error: ErrorCode,
     epoch_end: Option<(LeaderEpoch, Offset)>,

@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use sakia_coordinator::group::{GroupRequestBody, GroupResponse};
 use sakia_metadata::Image;
-use sakia_network::connection::{Request, Response};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{TopicId, TopicIdPartition};
 use sakia_protocol::messages::offset_commit::{
@@ -30,25 +30,30 @@ use sakia_protocol::transaction::{TransactionVersion, TxnMarker};
 
 use super::groups::{call_coordinator, send_to_coordinator};
 use super::repeats::respond_to_each;
-use super::{ApiContext, decode, find_topic, resolve_partition, respond};
+use super::{ApiContext, find_topic, resolve_partition};
 
 /// The first version of OffsetCommit and of OffsetFetch that identifies topics by ID.
-const TOPIC_IDS_VERSION: i16 = 10;
+pub(super) const TOPIC_IDS_VERSION: i16 = 10;
 
-pub(super) async fn handle_commit(context: Rc<ApiContext>, mut request: Request) -> Response {
-    let mut body: OffsetCommitRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
-    request.release_frame();
+/// The first version of OffsetFetch whose response has an error code for the group.
+pub(super) const GROUP_ERROR_VERSION: i16 = 2;
+
+/// The first version of OffsetFetch that lists several groups.
+pub(super) const GROUPS_VERSION: i16 = 8;
+
+pub(super) async fn handle_commit(
+    context: Rc<ApiContext>,
+    request: &Request,
+    mut body: OffsetCommitRequest,
+) -> OffsetCommitResponse {
     let version = request.api_version;
     let unknown = context.replicas.with_image(|image| resolve_commit(image, &mut body, version >= TOPIC_IDS_VERSION));
     let mut committed = Vec::new();
     if !body.topics.is_empty() {
         let body = GroupRequestBody::Commit { version, request: body };
-        committed = committed_topics(call_coordinator(&context, &request, body).await);
+        committed = committed_topics(call_coordinator(&context, request, body).await);
     }
-    respond(&request, &OffsetCommitResponse { topics: merge_commit(unknown, committed), ..Default::default() })
+    OffsetCommitResponse { topics: merge_commit(unknown, committed), ..Default::default() }
 }
 
 /// Writes a marker to a partition of `__consumer_offsets` through its group coordinator, which then commits or discards
@@ -140,14 +145,13 @@ fn merge_topics<T, K: Ord, P>(
     merged
 }
 
-pub(super) async fn handle_delete(context: Rc<ApiContext>, mut request: Request) -> Response {
-    let mut body: OffsetDeleteRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
-    request.release_frame();
+pub(super) async fn handle_delete(
+    context: Rc<ApiContext>,
+    request: &Request,
+    mut body: OffsetDeleteRequest,
+) -> OffsetDeleteResponse {
     let unknown = context.replicas.with_image(|image| resolve_delete(image, &mut body));
-    let mut response = match call_coordinator(&context, &request, GroupRequestBody::DeleteOffsets(body)).await {
+    let mut response = match call_coordinator(&context, request, GroupRequestBody::DeleteOffsets(body)).await {
         GroupResponse::DeleteOffsets(response) => response,
         other => unreachable!("unexpected response to OffsetDelete: {other:?}"),
     };
@@ -155,7 +159,7 @@ pub(super) async fn handle_delete(context: Rc<ApiContext>, mut request: Request)
         response.topics =
             merge_topics(unknown, response.topics, |topic| topic.name.clone(), |topic| &mut topic.partitions);
     }
-    respond(&request, &response)
+    response
 }
 
 /// Removes the topics and partitions that do not exist from a deletion, and returns their error entries.
@@ -179,17 +183,16 @@ fn resolve_delete(image: &Image, request: &mut OffsetDeleteRequest) -> Vec<Offse
 
 /// Handles OffsetFetch. Since version 8 a request lists several groups, and earlier versions have one group in the
 /// top-level fields.
-pub(super) async fn handle_fetch(context: Rc<ApiContext>, mut request: Request) -> Response {
-    let body: OffsetFetchRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
-    request.release_frame();
+pub(super) async fn handle_fetch(
+    context: Rc<ApiContext>,
+    request: &Request,
+    body: OffsetFetchRequest,
+) -> OffsetFetchResponse {
     let (version, require_stable) = (request.api_version, body.require_stable);
-    let fetch = |group| fetch_group(&context, &request, group, require_stable);
-    if version >= 8 {
+    let fetch = |group| fetch_group(&context, request, group, require_stable);
+    if version >= GROUPS_VERSION {
         let groups = respond_to_each(body.groups, version, |group| group.group_id.clone(), fetch).await;
-        return respond(&request, &OffsetFetchResponse { groups, ..Default::default() });
+        return OffsetFetchResponse { groups, ..Default::default() };
     }
     let topics: Option<Vec<_>> = body.topics.map(|topics| {
         let topics = topics.into_iter().map(|topic| OffsetFetchRequestTopics {
@@ -200,13 +203,13 @@ pub(super) async fn handle_fetch(context: Rc<ApiContext>, mut request: Request) 
         topics.collect()
     });
     // Version 1 has no top-level error code, so it reports the group's error for each partition.
-    let requested = if version < 2 { topics.clone() } else { None };
+    let requested = if version < GROUP_ERROR_VERSION { topics.clone() } else { None };
     let mut fetched = fetch(OffsetFetchRequestGroup { group_id: body.group_id, topics, ..Default::default() }).await;
     if fetched.error_code != ErrorCode::None.code() {
         let error = ErrorCode::from_wire(fetched.error_code);
         fetched.topics = requested.iter().flatten().map(|topic| fetch_error(topic, error)).collect();
     }
-    respond(&request, &single_group_response(fetched))
+    single_group_response(fetched)
 }
 
 async fn fetch_group(
@@ -254,7 +257,7 @@ fn resolve_topic_ids(image: &Image, topics: &mut Vec<OffsetFetchRequestTopics>) 
     unknown
 }
 
-fn fetch_error(topic: &OffsetFetchRequestTopics, error: ErrorCode) -> OffsetFetchResponseTopics {
+pub(super) fn fetch_error(topic: &OffsetFetchRequestTopics, error: ErrorCode) -> OffsetFetchResponseTopics {
     let partitions = topic.partition_indexes.iter().map(|&partition_index| OffsetFetchResponsePartitions {
         partition_index,
         committed_offset: -1,

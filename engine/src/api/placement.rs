@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::oneshot;
-use sakia_network::connection::{Request, Response};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
 use sakia_protocol::messages::describe_placement::{
@@ -12,23 +12,23 @@ use sakia_protocol::messages::describe_placement::{
 };
 use sakia_protocol::messages::move_partition::{MovePartitionRequest, MovePartitionResponse};
 
-use super::{ApiContext, decode, respond};
+use super::ApiContext;
 use crate::cluster::messages::ControlMessage;
 use crate::cluster::placement::messages::MoveError;
 use crate::placement::{Access, ShardId};
 use crate::replica_manager::messages::ReplicaMessage;
 
-pub(super) async fn describe(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: DescribePlacementRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn describe(
+    context: Rc<ApiContext>,
+    _request: &Request,
+    body: DescribePlacementRequest,
+) -> DescribePlacementResponse {
     let replicas = &context.replicas;
     let shard_count = i32::try_from(replicas.placement.shard_count()).expect("the shard count fits in i32");
     let mut response = DescribePlacementResponse { shard_count, ..DescribePlacementResponse::default() };
     if body.topic.as_ref().is_some_and(|name| replicas.with_image(|image| image.topic_named(name).is_none())) {
         response.error_code = ErrorCode::UnknownTopicOrPartition.code();
-        return respond(&request, &response);
+        return response;
     }
     let _route = replicas.placement.enter(Access::Read, |_| true).await;
     for (index, shard) in (0..).zip(0..shard_count) {
@@ -47,14 +47,14 @@ pub(super) async fn describe(context: Rc<ApiContext>, request: Request) -> Respo
             }
         }
     }
-    respond(&request, &response)
+    response
 }
 
-pub(super) async fn move_partition(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: MovePartitionRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn move_partition(
+    context: Rc<ApiContext>,
+    _request: &Request,
+    body: MovePartitionRequest,
+) -> MovePartitionResponse {
     let key = context.replicas.with_image(|image| {
         let partition = PartitionIndex::from_wire(body.partition_index)?;
         let key = TopicIdPartition { topic_id: image.topic_named(&body.topic)?.id, partition };
@@ -70,7 +70,7 @@ pub(super) async fn move_partition(context: Rc<ApiContext>, request: Request) ->
             }
         },
     }
-    respond(&request, &response)
+    response
 }
 
 async fn request_move(context: &ApiContext, key: TopicIdPartition, shard: i32) -> Result<Duration, MoveError> {

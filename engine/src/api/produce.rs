@@ -29,6 +29,7 @@ use sakia_protocol::produce_view::{PRODUCE_VERSIONS, ProduceView};
 use sakia_protocol::topic_ref::TopicRef;
 use smallvec::SmallVec;
 
+use super::authorization::{DeniedTopics, authorize_produce};
 use super::metadata::INTERNAL_TOPICS;
 use super::produce_validation::{BatchRules, BatchValidator, Validation};
 use super::txn_verification::ProduceVerification;
@@ -161,14 +162,17 @@ pub(super) async fn start(context: Rc<ApiContext>, mut request: Request) -> Loca
         return ready(Response::Close(reason));
     }
     log_trailing_bytes(&request, view.trailing());
+    let denied = authorize_produce(&context, &request, &view);
     let verification = match view.transactional_id() {
         // Boxing keeps this future out of the state of every other request.
-        Some(id) => Box::pin(request.wait_for(ProduceVerification::run(&context, id, &view, request.api_version)))
-            .await
-            .map(Some),
+        Some(id) => {
+            Box::pin(request.wait_for(ProduceVerification::run(&context, id, &view, &denied, request.api_version)))
+                .await
+                .map(Some)
+        }
         None => Ok(None),
     };
-    let pending = dispatch_batches(&context, &view, request.api_version, verification).await;
+    let pending = dispatch_batches(&context, &view, &denied, request.api_version, verification).await;
     view.clear();
     context.spare_produce_view.set(view);
     request.release_frame();
@@ -178,6 +182,7 @@ pub(super) async fn start(context: Rc<ApiContext>, mut request: Request) -> Loca
 async fn dispatch_batches(
     context: &ApiContext,
     view: &ProduceView,
+    denied: &DeniedTopics,
     version: i16,
     verification: Result<Option<ProduceVerification>, ErrorCode>,
 ) -> PendingProduce {
@@ -200,8 +205,9 @@ async fn dispatch_batches(
         request_error,
     };
     let (mut validator, mut topic_start) = (BatchValidator::new(&context.validation), 0);
-    for topic in view.topics() {
-        let target = TargetTopic::new(context, topic.topic(), view, version);
+    for (position, topic) in view.topics().enumerate() {
+        let allowed = denied.check(position).map_err(PartitionError::code);
+        let target = allowed.and_then(|()| TargetTopic::new(context, topic.topic(), view, version));
         let (name, topic_id) = name_and_id(topic.topic());
         let not_leader = |index| partition_response(index, Err(PartitionError::code(ErrorCode::NotLeaderOrFollower)));
         let partition_responses = topic.partitions().map(|partition| not_leader(partition.index())).collect();

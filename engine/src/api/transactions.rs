@@ -26,13 +26,14 @@ use sakia_protocol::messages::init_producer_id::{InitProducerIdRequest, InitProd
 use sakia_protocol::messages::list_transactions::{ListTransactionsRequest, ListTransactionsResponse};
 use sakia_protocol::transaction::{TransactionVersion, TxnProducer, TxnResult};
 
+use super::authorization::admit;
 use super::find_coordinator::offsets_partition;
-use super::{ApiContext, decode, ready, resolve_partition, respond};
+use super::{ApiContext, ready, resolve_partition};
 use crate::cluster::messages::ControlMessage;
 use crate::coordinators::{CoordinatorRequest, coordinator_partition, led_partitions};
 
 /// The first version of AddPartitionsToTxn that brokers send. It can have several transactions.
-const ADD_PARTITIONS_BROKER_VERSION: i16 = 4;
+pub(super) const ADD_PARTITIONS_BROKER_VERSION: i16 = 4;
 
 /// The maximum number of partitions in a DescribeTransactions response, which a request that repeats a transactional
 /// ID could otherwise make arbitrarily large. At the limit, the connection is closed.
@@ -42,14 +43,14 @@ const DESCRIBED_PARTITIONS_MAX: usize = 1 << 22;
 const UNKNOWN_PRODUCER: TxnProducer = TxnProducer { id: ProducerId::new(i64::MAX), epoch: ProducerEpoch::new(0) };
 
 /// Handles InitProducerId. A producer without a transactional ID just gets an unused producer ID.
-pub(super) async fn init_producer_id(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: InitProducerIdRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn init_producer_id(
+    context: Rc<ApiContext>,
+    request: &Request,
+    body: InitProducerIdRequest,
+) -> InitProducerIdResponse {
     let result = request.wait_for(init_producer(&context, body)).await;
     let (error_code, producer_id, producer_epoch) = producer_fields(result, request.api_version >= 4);
-    respond(&request, &InitProducerIdResponse { error_code, producer_id, producer_epoch, ..Default::default() })
+    InitProducerIdResponse { error_code, producer_id, producer_epoch, ..Default::default() }
 }
 
 async fn init_producer(context: &ApiContext, body: InitProducerIdRequest) -> Result<TxnProducer, ErrorCode> {
@@ -72,15 +73,11 @@ async fn init_producer(context: &ApiContext, body: InitProducerIdRequest) -> Res
 }
 
 /// Handles EndTxn.
-pub(super) async fn end_txn(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: EndTxnRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn end_txn(context: Rc<ApiContext>, request: &Request, body: EndTxnRequest) -> EndTxnResponse {
     let version = if request.api_version >= 5 { TransactionVersion::V2 } else { TransactionVersion::V1 };
     let result = request.wait_for(end_transaction(&context, body, version)).await;
     let (error_code, producer_id, producer_epoch) = producer_fields(result, request.api_version >= 2);
-    respond(&request, &EndTxnResponse { error_code, producer_id, producer_epoch, ..Default::default() })
+    EndTxnResponse { error_code, producer_id, producer_epoch, ..Default::default() }
 }
 
 async fn end_transaction(
@@ -98,11 +95,11 @@ async fn end_transaction(
 }
 
 /// Handles AddOffsetsToTxn, which adds the group's partition of `__consumer_offsets` to the transaction.
-pub(super) async fn add_offsets(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: AddOffsetsToTxnRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn add_offsets(
+    context: Rc<ApiContext>,
+    request: &Request,
+    body: AddOffsetsToTxnRequest,
+) -> AddOffsetsToTxnResponse {
     let code = match offsets_partition(&context, &body.group_id).await {
         Some(key) => {
             let transaction = AddPartitionsToTxnTransaction {
@@ -118,15 +115,15 @@ pub(super) async fn add_offsets(context: Rc<ApiContext>, request: Request) -> Re
         None => ErrorCode::CoordinatorNotAvailable,
     };
     let error_code = wire_code(code, request.api_version >= 2);
-    respond(&request, &AddOffsetsToTxnResponse { error_code, ..Default::default() })
+    AddOffsetsToTxnResponse { error_code, ..Default::default() }
 }
 
 /// Starts AddPartitionsToTxn. The coordinators get the request before the next one is read, so that the requests that
 /// a broker pipelines for different producers are processed concurrently.
-pub(super) async fn start_add_partitions(context: Rc<ApiContext>, request: Request) -> LocalFuture<Response> {
-    let body: AddPartitionsToTxnRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return ready(close),
+pub(super) async fn start_add_partitions(context: Rc<ApiContext>, mut request: Request) -> LocalFuture<Response> {
+    let (body, responder) = match admit::<AddPartitionsToTxnRequest>(&context, &mut request) {
+        Ok(admitted) => admitted,
+        Err(response) => return ready(response),
     };
     let is_from_broker = request.api_version >= ADD_PARTITIONS_BROKER_VERSION;
     let (transactions, version) = if is_from_broker {
@@ -169,13 +166,13 @@ pub(super) async fn start_add_partitions(context: Rc<ApiContext>, request: Reque
                 response.results_by_topic_v3_and_below = topic_results;
             }
         }
-        respond(&request, &response)
+        responder.respond(&context, &request, response)
     })
 }
 
 /// Sorts the topics and their partitions, and removes repetitions. A name can be long, so it is neither copied nor
 /// compared for each partition.
-fn distinct_partitions(topics: &[AddPartitionsToTxnTopic]) -> Vec<AddPartitionsToTxnTopic> {
+pub(super) fn distinct_partitions(topics: &[AddPartitionsToTxnTopic]) -> Vec<AddPartitionsToTxnTopic> {
     let mut by_name: BTreeMap<&str, BTreeSet<i32>> = BTreeMap::new();
     for topic in topics.iter().filter(|topic| !topic.partitions.is_empty()) {
         by_name.entry(&topic.name).or_default().extend(&topic.partitions);
@@ -196,20 +193,29 @@ fn check_partitions(
     topics: &[AddPartitionsToTxnTopic],
     is_from_broker: bool,
 ) -> Result<Vec<(String, i32)>, Vec<ErrorCode>> {
+    let is_allowed = |name: &str| !is_internal(name) || (is_from_broker && name == OFFSETS_TOPIC);
+    if let Some(codes) = rejection_codes(image, topics, is_allowed) {
+        return Err(codes);
+    }
+    Ok(topics.iter().flat_map(|topic| topic.partitions.iter().map(|index| (topic.name.clone(), *index))).collect())
+}
+
+/// Returns one code per partition, unless all partitions exist and their topics are allowed.
+pub(super) fn rejection_codes(
+    image: &Image,
+    topics: &[AddPartitionsToTxnTopic],
+    is_allowed: impl Fn(&str) -> bool,
+) -> Option<Vec<ErrorCode>> {
     let mut codes = Vec::new();
     for AddPartitionsToTxnTopic { name, partitions } in topics {
-        let is_allowed = !is_internal(name) || (is_from_broker && name == OFFSETS_TOPIC);
-        let found = image.topic_named(name);
+        let (is_allowed, found) = (is_allowed(name), image.topic_named(name));
         codes.extend(partitions.iter().map(|index| match found {
             _ if !is_allowed => ErrorCode::TopicAuthorizationFailed,
             Some(topic) if resolve_partition(topic, *index).is_ok() => ErrorCode::OperationNotAttempted,
             _ => ErrorCode::UnknownTopicOrPartition,
         }));
     }
-    if codes.iter().any(|code| *code != ErrorCode::OperationNotAttempted) {
-        return Err(codes);
-    }
-    Ok(topics.iter().flat_map(|topic| topic.partitions.iter().map(|index| (topic.name.clone(), *index))).collect())
+    codes.iter().any(|code| *code != ErrorCode::OperationNotAttempted).then_some(codes)
 }
 
 /// Passes an addition or verification to the coordinator. The returned future yields one code per partition.
@@ -239,7 +245,7 @@ async fn submit_partitions(
 }
 
 /// Gives each partition the next of `codes`.
-fn topic_results(
+pub(super) fn topic_results(
     topics: Vec<AddPartitionsToTxnTopic>,
     mut codes: impl Iterator<Item = i16>,
 ) -> Vec<AddPartitionsToTxnTopicResult> {
@@ -255,11 +261,11 @@ fn topic_results(
 }
 
 /// Handles DescribeTransactions.
-pub(super) async fn describe(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: DescribeTransactionsRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn describe(
+    context: Rc<ApiContext>,
+    _request: &Request,
+    body: DescribeTransactionsRequest,
+) -> Result<DescribeTransactionsResponse, Response> {
     let (mut response, mut partitions) = (DescribeTransactionsResponse::default(), 0);
     for transactional_id in body.transactional_ids {
         let key = partition_of(&context, &transactional_id);
@@ -268,26 +274,26 @@ pub(super) async fn describe(context: Rc<ApiContext>, request: Request) -> Respo
             Ok(key) => submit(&context, key, describe).await.await,
             Err(code) => Some(TransactionCoordinator::error_response(&describe, code)),
         };
-        let Some(TransactionResponse::Describe(state)) = described else { return stopping() };
+        let Some(TransactionResponse::Describe(state)) = described else { return Err(stopping()) };
         partitions += state.topics.iter().map(|topic| topic.partitions.len()).sum::<usize>();
         if partitions > DESCRIBED_PARTITIONS_MAX {
-            return Response::Close("the DescribeTransactions response would be too large".to_owned());
+            return Err(Response::Close("the DescribeTransactions response would be too large".to_owned()));
         }
         response.transaction_states.push(state);
     }
-    respond(&request, &response)
+    Ok(response)
 }
 
 /// Handles ListTransactions by querying every coordinator on this broker. Clients send the request to every broker.
-pub(super) async fn list(context: Rc<ApiContext>, request: Request) -> Response {
-    let body: ListTransactionsRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
+pub(super) async fn list(
+    context: Rc<ApiContext>,
+    _request: &Request,
+    body: ListTransactionsRequest,
+) -> Result<ListTransactionsResponse, Response> {
     let failed = |code: ErrorCode| ListTransactionsResponse { error_code: code.code(), ..Default::default() };
     let filter = match ListFilter::new(&body) {
         Ok(filter) => filter,
-        Err(code) => return respond(&request, &failed(code)),
+        Err(code) => return Ok(failed(code)),
     };
     let mut response =
         ListTransactionsResponse { unknown_state_filters: filter.unknown_states().to_vec(), ..Default::default() };
@@ -296,11 +302,11 @@ pub(super) async fn list(context: Rc<ApiContext>, request: Request) -> Response 
         match submit(&context, key, TransactionRequest::List(filter.clone())).await.await {
             Some(TransactionResponse::List(Ok(listed))) => response.transaction_states.extend(listed),
             // The image already names this broker as the leader, so the coordinator is about to be loaded.
-            Some(_) => return respond(&request, &failed(ErrorCode::CoordinatorLoadInProgress)),
-            None => return stopping(),
+            Some(_) => return Ok(failed(ErrorCode::CoordinatorLoadInProgress)),
+            None => return Err(stopping()),
         }
     }
-    respond(&request, &response)
+    Ok(response)
 }
 
 fn stopping() -> Response {

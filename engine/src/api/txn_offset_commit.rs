@@ -8,7 +8,7 @@ use std::rc::Rc;
 use sakia_coordinator::group::GroupRequestBody;
 use sakia_coordinator::group::coordinator::group_error;
 use sakia_coordinator::group::request::commit_error_response;
-use sakia_network::connection::{Request, Response};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{TopicId, TopicIdPartition};
 use sakia_protocol::messages::offset_commit::{
@@ -20,10 +20,10 @@ use sakia_protocol::messages::txn_offset_commit::{
 };
 use sakia_protocol::transaction::{TransactionVersion, TxnProducer, VerificationGuard};
 
+use super::ApiContext;
 use super::groups::{call_coordinator_at, locate_coordinator};
 use super::offsets::{committed_topics, merge_commit, resolve_commit};
 use super::txn_verification::verify_partition;
-use super::{ApiContext, decode, respond};
 
 /// The first version whose clients understand `TRANSACTION_ABORTABLE`.
 const ABORTABLE_VERSION: i16 = 4;
@@ -31,12 +31,11 @@ const ABORTABLE_VERSION: i16 = 4;
 /// The first version that adds the offsets partition to the transaction (KIP-890).
 const TRANSACTION_V2_VERSION: i16 = 5;
 
-pub(super) async fn handle(context: Rc<ApiContext>, mut request: Request) -> Response {
-    let mut txn: TxnOffsetCommitRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return close,
-    };
-    request.release_frame();
+pub(super) async fn handle(
+    context: Rc<ApiContext>,
+    request: &Request,
+    mut txn: TxnOffsetCommitRequest,
+) -> TxnOffsetCommitResponse {
     let mut body = take_commit(&mut txn);
     let unknown = context.replicas.with_image(|image| resolve_commit(image, &mut body, false));
     let mut committed = Vec::new();
@@ -46,12 +45,12 @@ pub(super) async fn handle(context: Rc<ApiContext>, mut request: Request) -> Res
         committed = match verify_transaction(&context, &txn, version).await {
             Ok((key, producer, guard)) => {
                 let body = GroupRequestBody::TxnCommit { producer, guard, version, request: body };
-                committed_topics(call_coordinator_at(&context, &request, key, body).await)
+                committed_topics(call_coordinator_at(&context, request, key, body).await)
             }
             Err(error) => commit_error_response(&body, error).topics,
         };
     }
-    respond(&request, &txn_commit_response(merge_commit(unknown, committed), request.api_version))
+    txn_commit_response(merge_commit(unknown, committed), request.api_version)
 }
 
 /// Checks that the group's partition is part of the producer's transaction, or adds it.

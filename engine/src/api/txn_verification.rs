@@ -14,6 +14,7 @@ use sakia_protocol::ids::TopicIdPartition;
 use sakia_protocol::produce_view::ProduceView;
 use sakia_protocol::transaction::{TransactionVersion, TxnProducer, VerificationGuard};
 
+use super::authorization::DeniedTopics;
 use super::{ApiContext, resolve_partition, resolve_topic};
 use crate::partition::messages::PartitionError;
 use crate::replica_manager::messages::{ReplicaMessage, TxnBatch, VerificationResult};
@@ -39,11 +40,12 @@ impl ProduceVerification {
         context: &ApiContext,
         transactional_id: &str,
         view: &ProduceView,
+        denied: &DeniedTopics,
         api_version: i16,
     ) -> Result<Self, ErrorCode> {
         let is_v2 = api_version >= PRODUCE_ADD_PARTITION_VERSION;
         let version = if is_v2 { TransactionVersion::V2 } else { TransactionVersion::V1 };
-        let batches = transactional_batches(context, view);
+        let batches = transactional_batches(context, view, denied);
         let mut producers = batches.iter().map(|batch| txn_producer(batch.producer));
         if producers.next().is_some_and(|first| producers.any(|other| other != first)) {
             return Err(ErrorCode::InvalidProducerIdMapping);
@@ -78,10 +80,10 @@ pub(super) async fn verify_partition(
     results.remove(0).map_err(|error| error.code)
 }
 
-/// Lists the transactional batches for existing partitions. As in Kafka, they have not been validated yet.
-fn transactional_batches(context: &ApiContext, view: &ProduceView) -> Vec<TxnBatch> {
+/// Lists the transactional batches for existing, allowed partitions. As in Kafka, they are not yet validated.
+fn transactional_batches(context: &ApiContext, view: &ProduceView, denied: &DeniedTopics) -> Vec<TxnBatch> {
     let mut batches = Vec::new();
-    for entry in view.topics() {
+    for (_, entry) in view.topics().enumerate().filter(|(position, _)| denied.check(*position).is_ok()) {
         let Some(topic) = resolve_topic(context, entry.topic()).ok().filter(|topic| !is_internal(&topic.name)) else {
             continue;
         };

@@ -22,8 +22,9 @@ use sakia_protocol::messages::write_txn_markers::{
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, TxnResult};
 
+use super::authorization::admit;
 use super::offsets::complete_transaction;
-use super::{ApiContext, decode, ready, resolve_partition, resolve_topic, respond};
+use super::{ApiContext, ready, resolve_partition, resolve_topic};
 use crate::partition::messages::Acks;
 use crate::placement::{Access, ShardId};
 use crate::replica_manager::messages::{AppendBatch, AppendRequest, AppendResult, ReplicaMessage};
@@ -50,11 +51,10 @@ struct MarkerWrite {
 
 /// Dispatches the markers to their shards, and returns a future that resolves to the response.
 pub(super) async fn start(context: Rc<ApiContext>, mut request: Request) -> LocalFuture<Response> {
-    let body: WriteTxnMarkersRequest = match decode(&request) {
-        Ok(body) => body,
-        Err(close) => return ready(close),
+    let (body, responder) = match admit::<WriteTxnMarkersRequest>(&context, &mut request) {
+        Ok(admitted) => admitted,
+        Err(response) => return ready(response),
     };
-    request.release_frame();
     request.stats.mark_inter_broker();
     let (mut entries, mut writes) = (Vec::new(), Vec::new());
     for marker in &body.markers {
@@ -77,7 +77,7 @@ pub(super) async fn start(context: Rc<ApiContext>, mut request: Request) -> Loca
                     result.outcome.map_or_else(|error| error.code, |_| ErrorCode::None);
             }
         }
-        respond(&request, &to_response(&entries))
+        responder.respond(&context, &request, to_response(&entries))
     })
 }
 

@@ -1,6 +1,7 @@
 //! Hosts the group coordinators, which store their state in `__consumer_offsets`.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use sakia_config::AssignorKind;
@@ -8,10 +9,15 @@ use sakia_config::internal_topics::OFFSETS_TOPIC;
 use sakia_coordinator::Effects;
 use sakia_coordinator::group::consumer::ConsumerEvent;
 use sakia_coordinator::group::consumer::assignor::Assignor;
-use sakia_coordinator::group::consumer::metadata::{EffectiveGroupConfig, MetadataSource, TopicMetadata};
+use sakia_coordinator::group::consumer::metadata::{
+    ClientPrincipal, EffectiveGroupConfig, MetadataSource, TopicMetadata,
+};
 use sakia_coordinator::group::{GroupConfig, GroupCoordinator, GroupCounts};
 use sakia_io::sleep;
+use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_protocol::ids::{LeaderEpoch, TopicId, TopicIdPartition};
+use sakia_security::Principal;
+use sakia_security::authorizer::{AclWatcher, Authorizer, Requester};
 use tracing::info;
 
 use super::metrics::CoordinatorMetrics;
@@ -47,15 +53,24 @@ impl GroupHost {
             AssignorKind::Uniform => Assignor::Uniform,
             AssignorKind::Range => Assignor::Range,
         });
-        let metadata = Rc::new(ImageMetadata { replicas: replicas.clone(), assignors: assignors.collect() });
+        let metadata = Rc::new(ImageMetadata {
+            replicas: replicas.clone(),
+            assignors: assignors.collect(),
+            authorizer: replicas.config.security.authorizer.clone().map(Authorizer::new),
+            acls: RefCell::default(),
+            acl_version: Cell::new(0),
+        });
         Self { config, metadata, rebalances: Cell::new(0), published: RefCell::default() }
     }
 }
 
-/// Gives consumer groups the topics and group configs of the shard's metadata image.
+/// Gives consumer groups the topics, group configs and ACLs of the shard's metadata image.
 struct ImageMetadata {
     replicas: Rc<ReplicaManager>,
     assignors: Rc<[Assignor]>,
+    authorizer: Option<Authorizer>,
+    acls: RefCell<AclWatcher>,
+    acl_version: Cell<u64>,
 }
 
 impl MetadataSource for ImageMetadata {
@@ -90,6 +105,24 @@ impl MetadataSource for ImageMetadata {
             allows_upgrade: config.migration_policy.allows_upgrade(),
             allows_downgrade: config.migration_policy.allows_downgrade(),
         }
+    }
+
+    fn acl_version(&self) -> u64 {
+        if self.replicas.with_image(|image| self.acls.borrow_mut().has_changed(&image.acls)) {
+            self.acl_version.update(|version| version + 1);
+        }
+        self.acl_version.get()
+    }
+
+    fn denied_topics(&self, client: &ClientPrincipal, topics: &BTreeSet<String>) -> BTreeSet<String> {
+        let Some(authorizer) = &self.authorizer else { return BTreeSet::new() };
+        let Some(principal) = Principal::parse(&client.name) else { return topics.clone() };
+        let requester = Requester { principal: &principal, address: client.address };
+        self.replicas.with_image(|image| {
+            let allowed =
+                |topic: &str| authorizer.allowed_operations(&image.acls, requester, ResourceType::Topic, topic);
+            topics.iter().filter(|topic| !allowed(topic).contains(AclOperation::Describe)).cloned().collect()
+        })
     }
 }
 

@@ -3,14 +3,19 @@
 //! A session outlives its connection, but only its own shard knows it. A client that reconnects to another shard gets
 //! `FETCH_SESSION_ID_NOT_FOUND` and starts a new session, as it does after an eviction. A client that gets no session
 //! keeps sending full requests.
+//!
+//! A session belongs to the principal that created it. Another principal can neither use nor close it, and evicts it
+//! only once it is stale.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::Instant;
 use sakia_metrics::{Counter, Gauge};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::FetchView;
+use sakia_security::Principal;
 
 use super::{ConsumerSession, FetchSessionMetrics};
 use crate::placement::ShardId;
@@ -52,6 +57,7 @@ pub(crate) enum FetchKind {
 struct Slot {
     /// `None` while a fetch uses the session, and for good if that fetch is cancelled, because its response is lost.
     session: Option<ConsumerSession>,
+    owner: Rc<Principal>,
     /// The epoch of the next request.
     epoch: i32,
     uses_topic_ids: bool,
@@ -68,7 +74,7 @@ pub(crate) struct FetchSessionCache {
     /// The sum of the slots' partitions.
     partitions: usize,
     by_last_use: BTreeSet<(Instant, i32)>,
-    /// The sessions that a larger one may evict, by their number of partitions.
+    /// The sessions that a larger one of the same principal may evict, by their number of partitions.
     by_size: BTreeSet<(usize, i32)>,
     sessions_gauge: Gauge,
     partitions_gauge: Gauge,
@@ -100,17 +106,21 @@ impl FetchSessionCache {
         &mut self,
         request: &FetchView,
         version: i16,
+        principal: &Rc<Principal>,
         now: Instant,
     ) -> Result<(FetchKind, ConsumerSession), ErrorCode> {
         let (id, epoch, uses_topic_ids) = (request.session_id(), request.session_epoch(), version >= TOPIC_IDS_FROM);
         if epoch == INITIAL_EPOCH || epoch == FINAL_EPOCH {
-            self.remove(id);
+            if self.slots.get(&id).is_some_and(|slot| slot.owner == *principal) {
+                self.remove(id);
+            }
             let mut session = ConsumerSession::default();
             session.update(request);
             let kind = if epoch == FINAL_EPOCH { FetchKind::Sessionless } else { FetchKind::Full { uses_topic_ids } };
             return Ok((kind, session));
         }
-        let slot = self.slots.get_mut(&id).ok_or(ErrorCode::FetchSessionIdNotFound)?;
+        let slot = self.slots.get_mut(&id).filter(|slot| slot.owner == *principal);
+        let slot = slot.ok_or(ErrorCode::FetchSessionIdNotFound)?;
         if slot.epoch != epoch {
             return Err(ErrorCode::InvalidFetchSessionEpoch);
         }
@@ -137,6 +147,7 @@ impl FetchSessionCache {
         &mut self,
         kind: FetchKind,
         session: ConsumerSession,
+        principal: &Rc<Principal>,
         now: Instant,
         random: impl FnMut() -> u64,
     ) -> i32 {
@@ -149,11 +160,14 @@ impl FetchSessionCache {
                 id
             }
             FetchKind::Full { uses_topic_ids }
-                if self.reserve_partitions(&session, now) && self.reserve_slot(session.len(), now) =>
+                if self.reserve_partitions(&session, now) && self.reserve_slot(session.len(), principal, now) =>
             {
                 let (id, epoch, partitions) = (self.unused_id(random), next_epoch(INITIAL_EPOCH), session.len());
-                let session = Some(session);
-                self.insert(id, Slot { session, epoch, uses_topic_ids, partitions, created_at: now, last_used: now });
+                let (session, owner) = (Some(session), principal.clone());
+                self.insert(
+                    id,
+                    Slot { session, owner, epoch, uses_topic_ids, partitions, created_at: now, last_used: now },
+                );
                 id
             }
             FetchKind::Full { .. } | FetchKind::Sessionless => NO_SESSION_ID,
@@ -183,11 +197,15 @@ impl FetchSessionCache {
     }
 
     /// Frees a slot for a session with this many partitions, by Kafka's rules. Returns whether a slot is free.
-    fn reserve_slot(&mut self, partitions: usize, now: Instant) -> bool {
+    fn reserve_slot(&mut self, partitions: usize, principal: &Rc<Principal>, now: Instant) -> bool {
         if self.slots.len() < self.slots_max {
             return true;
         }
-        let smaller = self.by_size.first().filter(|(size, _)| *size < partitions).map(|(_, id)| *id);
+        let smaller = self
+            .by_size
+            .range(..(partitions, i32::MIN))
+            .map(|(_, id)| *id)
+            .find(|id| self.slots[id].owner == *principal);
         let Some(id) = self.stale_session(now).or(smaller) else { return false };
         self.evict(id);
         true

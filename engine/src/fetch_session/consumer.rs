@@ -14,6 +14,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::{FetchPartition, FetchView, Isolation};
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_protocol::topic_ref::TopicRef;
+use sakia_security::authorizer::AclWatcher;
 
 use super::{ResponsePartition, SessionTopic};
 use crate::partition::FetchWaiter;
@@ -26,6 +27,8 @@ const TOPIC_NAME_BYTES_MAX: usize = 249;
 #[derive(Default)]
 pub(crate) struct ConsumerSession {
     pub(crate) waiter: FetchWaiter,
+    /// Detects that the idle partitions must be authorized again.
+    pub(crate) acls: AclWatcher,
     /// The partitions by index. Indexes are not reused, so a change of a forgotten partition is ignored.
     partitions: BTreeMap<usize, CachedPartition>,
     indexes: BTreeMap<(SessionTopic, i32), usize>,
@@ -106,6 +109,12 @@ impl ConsumerSession {
                 }
             }
         }
+    }
+
+    /// Makes the next attempt read all partitions of the selected topics.
+    pub(crate) fn mark_topics(&self, is_selected: impl Fn(TopicRef<'_>) -> bool) {
+        let selected = self.partitions.iter().filter(|(_, partition)| is_selected(partition.topic.as_topic_ref()));
+        self.waiter.mark(selected.map(|(index, _)| *index));
     }
 
     /// Starts an attempt. Returns its reads in order of priority, and the results of the partitions that `resolve`

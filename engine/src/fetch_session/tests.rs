@@ -15,6 +15,7 @@ use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset, OffsetDelta, PartitionI
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, ForgottenTopic};
 use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence, FollowerFetchState, PartitionDelta, WalRequest};
 use sakia_replication::fetch_session::SessionPartition;
+use sakia_security::Principal;
 
 use super::cache::{EVICTION_AGE, next_epoch};
 use super::*;
@@ -63,6 +64,7 @@ struct Broker {
     cache: FetchSessionCache,
     registry: Registry,
     version: i16,
+    principal: Rc<Principal>,
     now: Duration,
     last_id: u64,
 }
@@ -72,7 +74,14 @@ impl Broker {
         let registry = Registry::new();
         let metrics = FetchSessionMetrics::new(&registry);
         let cache = FetchSessionCache::new(slots, ShardId::new(0), 1, &metrics);
-        Self { cache, registry, version: 15, now: Duration::ZERO, last_id: 0 }
+        Self {
+            cache,
+            registry,
+            version: 15,
+            principal: Rc::new(Principal::user("alice")),
+            now: Duration::ZERO,
+            last_id: 0,
+        }
     }
 
     fn begin(&mut self, request: &FetchRequest) -> Result<(FetchKind, ConsumerSession), ErrorCode> {
@@ -82,7 +91,7 @@ impl Broker {
         let (mut reader, mut view) = (Reader::new(&frame), FetchView::new());
         RequestHeader::decode(&mut reader).unwrap();
         view.decode(&frame, reader.position(), self.version).unwrap();
-        self.cache.begin_fetch(&view, self.version, Instant::from_duration(self.now))
+        self.cache.begin_fetch(&view, self.version, &self.principal, Instant::from_duration(self.now))
     }
 
     fn fetch_with(
@@ -93,7 +102,7 @@ impl Broker {
         let (kind, mut session) = self.begin(request)?;
         let (reads, _) = session.take_reads(|_, partition| Ok(key(partition)));
         let listed = session.complete(reads.iter().map(result).collect()).iter().map(|entry| entry.partition).collect();
-        let id = self.cache.end_fetch(kind, session, Instant::from_duration(self.now), || {
+        let id = self.cache.end_fetch(kind, session, &self.principal, Instant::from_duration(self.now), || {
             self.last_id += 1;
             self.last_id << 33
         });
@@ -258,4 +267,18 @@ fn replica_session_reads_updated_unfinished_and_due_partitions() {
     assert_eq!(fetch(1, &[(2, true), (3, true)], 5), [1]);
     assert_eq!(fetch(1, &[(2, false)], 6), [2]);
     assert_eq!(fetch(2, &[], 7), [0, 1, 4, 2], "every partition must learn of a new broker epoch");
+}
+
+#[test]
+fn another_principal_cannot_use_close_or_displace_a_session() {
+    let mut broker = Broker::new(1);
+    let id = broker.open(2);
+    broker.now += cache::EVICTION_AGE * 2;
+    broker.fetch(&request(id, 1, 0..0)).unwrap();
+    let owner = std::mem::replace(&mut broker.principal, Rc::new(Principal::user("mallory")));
+    assert_eq!(broker.fetch(&request(id, 2, 0..0)).unwrap_err(), ErrorCode::FetchSessionIdNotFound);
+    assert_eq!(broker.fetch(&request(id, -1, 0..0)).unwrap().id, NO_SESSION_ID);
+    assert_eq!(broker.fetch(&request(id, 0, 0..100)).unwrap().id, NO_SESSION_ID);
+    broker.principal = owner;
+    assert_eq!(broker.fetch(&request(id, 2, 0..0)).unwrap().id, id);
 }

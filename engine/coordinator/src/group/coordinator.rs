@@ -274,7 +274,7 @@ impl StateMachine for GroupCoordinator {
         if self.is_consumer_request(&request.body) {
             return self.handle_consumer_request(ticket, request, clock);
         }
-        let GroupRequest { client_id, client_host, member_uuid, body } = request;
+        let GroupRequest { client_id, client_host, member_uuid, body, .. } = request;
         let group_id = body.group_id().expect("the request should concern one group").to_owned();
         match body {
             GroupRequestBody::Join { version, request } => {

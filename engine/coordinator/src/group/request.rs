@@ -21,6 +21,7 @@ use sakia_protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetc
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, VerificationGuard};
 
+use super::consumer::metadata::ClientPrincipal;
 use super::membership::GroupState;
 use super::records::GroupRecord;
 
@@ -31,6 +32,8 @@ pub struct GroupRequest {
     pub client_id: String,
     /// The client's address in Kafka's format, such as `/10.0.0.1`.
     pub client_host: String,
+    /// The identity of the client, if there is an authorizer.
+    pub principal: Option<ClientPrincipal>,
     /// A random UUID, unique to this request, that becomes part of any new member ID.
     pub member_uuid: Uuid,
     /// The API-specific part of the request.

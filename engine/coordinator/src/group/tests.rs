@@ -26,6 +26,7 @@ use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAss
 use self::consumer::FakeMetadata;
 use super::classic::{ClassicGroup, State};
 use super::consumer::ConsumerEvent;
+use super::consumer::metadata::ClientPrincipal;
 use super::coordinator::GroupCoordinator;
 use super::membership::{Group, GroupState};
 use super::records::GroupRecord;
@@ -148,7 +149,9 @@ impl Harness {
         member_uuid[8..].copy_from_slice(&self.ticket.to_be_bytes());
         let ticket = Ticket(self.ticket);
         let (client_id, client_host) = ("client".to_owned(), "/10.0.0.1".to_owned());
-        let request = GroupRequest { client_id, client_host, member_uuid: Uuid::from_bytes(member_uuid), body };
+        let principal = Some(ClientPrincipal { name: "User:alice".to_owned(), address: [10, 0, 0, 1].into() });
+        let request =
+            GroupRequest { client_id, client_host, principal, member_uuid: Uuid::from_bytes(member_uuid), body };
         let effects = self.coordinator.handle(ticket, request, self.clock());
         self.process(effects);
         ticket

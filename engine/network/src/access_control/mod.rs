@@ -30,9 +30,15 @@ impl AccessControl {
     /// Creates the instance of a thread and registers its metric. Without a `config`, everything is allowed.
     #[must_use]
     pub fn new(config: Option<&AuthorizerConfig>, registry: &Registry) -> Self {
+        Self::with_counters(config, Self::register_metrics(registry))
+    }
+
+    /// Like [`Self::new`], with the result of [`Self::register_metrics`].
+    #[must_use]
+    pub fn with_counters(config: Option<&AuthorizerConfig>, denials: Counters) -> Self {
         Self {
             authorizer: config.cloned().map(Authorizer::new),
-            denials: Self::register_metrics(registry),
+            denials,
             denial_limiter: AuditLimiter::new(audit::DENIAL_LIMITS),
             change_limiter: AuditLimiter::new(audit::CHANGE_LIMITS),
         }

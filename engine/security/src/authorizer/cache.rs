@@ -2,12 +2,12 @@
 
 use std::hash::BuildHasher;
 use std::net::IpAddr;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use foldhash::fast::FixedState;
 use sakia_metadata::acl::{Acls, ResourceType};
 
-use super::{OperationSet, Requester};
+use super::{AclWatcher, OperationSet, Requester};
 
 /// The number of decisions that the cache holds. A new decision replaces the one in its slot.
 const SLOTS: u16 = 16_384;
@@ -43,16 +43,15 @@ struct SlotHeader {
 
 /// A direct-mapped cache. Keys are compared in full, so colliding hashes cost only a lookup in the ACLs.
 pub(super) struct DecisionCache {
-    /// The ACLs of the current generation. `Arc::make_mut` moves a value that has a weak reference to a new address,
-    /// which reveals the change. A strong reference would make it copy all ACLs.
-    acls: Weak<Acls>,
+    acls: AclWatcher,
+    /// Increases with each change of the ACLs, which invalidates all slots.
     generation: u64,
     slots: Vec<Slot>,
 }
 
 impl Default for DecisionCache {
     fn default() -> Self {
-        Self { acls: Weak::new(), generation: 0, slots: vec![Slot::default(); usize::from(SLOTS)] }
+        Self { acls: AclWatcher::default(), generation: 0, slots: vec![Slot::default(); usize::from(SLOTS)] }
     }
 }
 
@@ -64,8 +63,7 @@ impl DecisionCache {
         key: &DecisionKey<'_>,
         decide: impl FnOnce() -> OperationSet,
     ) -> OperationSet {
-        if !std::ptr::eq(self.acls.as_ptr(), Arc::as_ptr(acls)) {
-            self.acls = Arc::downgrade(acls);
+        if self.acls.has_changed(acls) {
             self.generation += 1;
         }
         let principal = key.requester.principal.as_str();

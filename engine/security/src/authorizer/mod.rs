@@ -8,6 +8,7 @@ mod lookup;
 mod operations;
 #[cfg(test)]
 mod tests;
+mod watcher;
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -21,6 +22,7 @@ use cache::{DecisionCache, DecisionKey};
 use lookup::AclLookup;
 
 pub use operations::OperationSet;
+pub use watcher::AclWatcher;
 
 /// The name that Kafka checks before it searches for any resource of a type.
 const PLACEHOLDER_NAME: &str = "hardcode";

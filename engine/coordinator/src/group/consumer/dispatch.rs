@@ -243,6 +243,7 @@ fn new_update<'a>(context: &GroupContext<'a>) -> GroupUpdate<'a> {
         clock: context.clock,
         config: context.topics.source.consumer_config(&context.group_id),
         topics: context.topics,
+        principal: None,
         records: Vec::new(),
         events: Vec::new(),
         may_downgrade: false,
@@ -251,11 +252,12 @@ fn new_update<'a>(context: &GroupContext<'a>) -> GroupUpdate<'a> {
 
 fn handle(
     membership: &mut Membership,
-    GroupRequest { client_id, client_host, member_uuid, body }: GroupRequest,
+    GroupRequest { client_id, client_host, principal, member_uuid, body }: GroupRequest,
     update: &mut GroupUpdate<'_>,
     context: &mut GroupContext<'_>,
 ) -> GroupResponse {
     let client = ClientIdentity { client_id, client_host };
+    update.principal = principal;
     match (membership, body) {
         (membership, GroupRequestBody::ConsumerHeartbeat(mut request)) => {
             // In version 0, the coordinator chooses the ID of a new member.

@@ -3,8 +3,9 @@
 //! A change of a topic is only noted here, in constant time. Each group catches up with the noted changes at its next
 //! heartbeat, so a group without members costs nothing, and a regular expression is matched only against changes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -30,6 +31,21 @@ pub trait MetadataSource {
 
     /// Returns the broker's config for consumer groups with the overrides of one group.
     fn consumer_config(&self, group_id: &str) -> EffectiveGroupConfig;
+
+    /// Returns a value that changes whenever the ACLs change.
+    fn acl_version(&self) -> u64;
+
+    /// Returns those of `topics` that a client may not describe.
+    fn denied_topics(&self, principal: &ClientPrincipal, topics: &BTreeSet<String>) -> BTreeSet<String>;
+}
+
+/// The identity to which ACLs apply.
+#[derive(Clone, Debug)]
+pub struct ClientPrincipal {
+    /// The principal, in the form `type:name`.
+    pub name: String,
+    /// The address from which the client connects.
+    pub address: IpAddr,
 }
 
 /// What an assignment needs to know about a topic.

@@ -118,6 +118,8 @@ struct GroupUpdate<'a> {
     clock: Clock,
     config: EffectiveGroupConfig,
     topics: &'a TopicCatalog,
+    /// The sender of the request, if there is one and the broker has an authorizer.
+    principal: Option<metadata::ClientPrincipal>,
     records: Vec<GroupRecord>,
     events: Vec<ConsumerEvent>,
     /// Whether a member was removed or replaced in a way that may have left only classic members.
@@ -443,6 +445,9 @@ impl ConsumerGroup {
         update: &mut GroupUpdate<'_>,
     ) -> bool {
         let has_subscription_changed = metadata.is_some_and(|metadata| self.set_metadata(member_id, metadata, update));
+        if let Some(principal) = &update.principal {
+            self.subscriptions.hide_denied_matches(principal, update.topics);
+        }
         self.update_epoch(has_subscription_changed, update);
         self.update_target(update);
         let member = &self.members[member_id];

@@ -9,7 +9,7 @@ use siphasher::sip::SipHasher13;
 
 use super::Rejection;
 use super::member::ConsumerMemberMetadata;
-use super::metadata::{TopicCatalog, TopicMetadata};
+use super::metadata::{ClientPrincipal, TopicCatalog, TopicMetadata};
 use crate::pattern::compile_full_match;
 
 #[derive(Clone, Debug, Default)]
@@ -35,6 +35,10 @@ struct Pattern {
     members: usize,
     /// The names of the topics that match.
     matches: BTreeSet<String>,
+    /// The matches that the ACLs hide from the group.
+    denied: BTreeSet<String>,
+    /// The version of the ACLs for which `denied` was computed, or `None` if the matches have changed since.
+    acl_version: Option<u64>,
 }
 
 impl Pattern {
@@ -44,6 +48,11 @@ impl Pattern {
 
     fn match_all_topics(&mut self, catalog: &TopicCatalog) {
         self.matches = catalog.source.topic_names(&|topic| self.is_match(topic)).into_iter().collect();
+        self.acl_version = None;
+    }
+
+    fn allowed_matches(&self) -> impl Iterator<Item = &String> {
+        self.matches.difference(&self.denied)
     }
 }
 
@@ -73,7 +82,8 @@ impl Subscriptions {
             pattern.members += 1;
         } else if !member.regex.is_empty() {
             let regex = compile_full_match(&member.regex).ok();
-            let mut pattern = Pattern { regex, members: 1, matches: BTreeSet::new() };
+            let mut pattern =
+                Pattern { regex, members: 1, matches: BTreeSet::new(), denied: BTreeSet::new(), acl_version: None };
             pattern.match_all_topics(catalog);
             self.patterns.insert(member.regex.clone(), pattern);
             self.is_stale = true;
@@ -114,6 +124,18 @@ impl Subscriptions {
         }
     }
 
+    /// Hides the matches that `principal` may not describe. As in Kafka, the first member that sends a request after a
+    /// change of the matches or the ACLs decides for the whole group.
+    pub(super) fn hide_denied_matches(&mut self, principal: &ClientPrincipal, catalog: &TopicCatalog) {
+        self.refresh(catalog);
+        let acl_version = Some(catalog.source.acl_version());
+        for pattern in self.patterns.values_mut().filter(|pattern| pattern.acl_version != acl_version) {
+            let denied = catalog.source.denied_topics(principal, &pattern.matches);
+            self.is_stale |= denied != pattern.denied;
+            (pattern.denied, pattern.acl_version) = (denied, acl_version);
+        }
+    }
+
     fn apply_change(&mut self, topic: &str, catalog: &TopicCatalog) {
         self.is_stale |= self.names.contains_key(topic);
         for pattern in self.patterns.values_mut().filter(|pattern| pattern.is_match(topic)) {
@@ -122,6 +144,7 @@ impl Subscriptions {
             } else {
                 pattern.matches.remove(topic);
             }
+            pattern.acl_version = None;
             self.is_stale = true;
         }
     }
@@ -133,14 +156,16 @@ impl Subscriptions {
 
     /// Returns the subscribed names, with repetitions. Topics that members name need not exist.
     pub(super) fn names(&self) -> impl Iterator<Item = &String> {
-        self.names.keys().chain(self.patterns.values().flat_map(|pattern| &pattern.matches))
+        self.names.keys().chain(self.patterns.values().flat_map(Pattern::allowed_matches))
     }
 
     /// Returns the existing topics that one member subscribes to, in the order of their names.
     pub(super) fn topics_of(&self, member: &ConsumerMemberMetadata) -> Vec<TopicMetadata> {
-        let none = BTreeSet::new();
-        let matches = self.patterns.get(&member.regex).map_or(&none, |pattern| &pattern.matches);
-        member.topics.union(matches).filter_map(|name| self.topics.get(name).copied()).collect()
+        let (none, pattern) = (BTreeSet::new(), self.patterns.get(&member.regex));
+        let (matches, denied) = pattern.map_or((&none, &none), |pattern| (&pattern.matches, &pattern.denied));
+        let names =
+            member.topics.union(matches).filter(|name| !denied.contains(*name) || member.topics.contains(*name));
+        names.filter_map(|name| self.topics.get(name).copied()).collect()
     }
 
     /// Returns the number of partitions of all subscribed topics.

@@ -174,3 +174,19 @@ fn regex_matches_whole_names_and_is_applied_only_to_changed_topics() {
     assert_eq!(harness.accepted(heartbeat("a", 4)), (4, None));
     assert_eq!(harness.accepted(matching("", heartbeat("a", 4))), (4, Some(vec![])));
 }
+
+#[test]
+fn regex_does_not_match_topics_that_the_acls_hide() {
+    let mut harness = Harness::new();
+    harness.metadata.denied.borrow_mut().extend(["u-1".to_owned(), "u-2".to_owned()]);
+    harness.set_topic("u-1", 2, 1);
+    let (epoch, assigned) = harness.accepted(matching(r"t|u-\d", joining("a")));
+    assert_eq!(assigned, Some(vec![0, 1, 2, 3]));
+    harness.set_topic("u-2", 3, 1);
+    assert_eq!(harness.accepted(heartbeat("a", epoch)), (epoch, None));
+    harness.restart();
+    let (epoch, assigned) = harness.accepted(heartbeat("a", epoch));
+    assert_eq!(assigned, None);
+    harness.metadata.denied.borrow_mut().insert("t".to_owned());
+    assert_eq!(harness.accepted(heartbeat("a", epoch)).1, Some(vec![]));
+}

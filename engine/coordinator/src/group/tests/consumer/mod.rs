@@ -7,7 +7,7 @@ mod randomized;
 mod storage;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sakia_protocol::codec::{Reader, Writer};
 use sakia_protocol::ids::TopicId;
@@ -29,6 +29,8 @@ pub(super) struct FakeMetadata {
     config: RefCell<EffectiveGroupConfig>,
     /// How often all topics were read.
     scans: Cell<usize>,
+    /// The topics that the ACLs hide. Tests only add to them.
+    denied: RefCell<BTreeSet<String>>,
 }
 
 impl FakeMetadata {
@@ -43,7 +45,12 @@ impl FakeMetadata {
             allows_downgrade: true,
         };
         let topics = BTreeMap::from([("t".to_owned(), TopicMetadata { id: TOPIC_ID, partitions: 4 })]);
-        Rc::new(Self { topics: RefCell::new(topics), config: RefCell::new(config), scans: Cell::new(0) })
+        Rc::new(Self {
+            topics: RefCell::new(topics),
+            config: RefCell::new(config),
+            scans: Cell::new(0),
+            denied: RefCell::default(),
+        })
     }
 }
 
@@ -63,6 +70,14 @@ impl MetadataSource for FakeMetadata {
 
     fn consumer_config(&self, _group_id: &str) -> EffectiveGroupConfig {
         self.config.borrow().clone()
+    }
+
+    fn acl_version(&self) -> u64 {
+        u64::try_from(self.denied.borrow().len()).unwrap()
+    }
+
+    fn denied_topics(&self, _principal: &ClientPrincipal, topics: &BTreeSet<String>) -> BTreeSet<String> {
+        topics & &*self.denied.borrow()
     }
 }
 

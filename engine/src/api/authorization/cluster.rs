@@ -1,0 +1,137 @@
+//! The rules of the requests that concern the cluster resource.
+
+use sakia_metadata::acl::AclOperation::{Alter, ClusterAction, Describe, DescribeConfigs};
+use sakia_metadata::acl::CLUSTER_NAME;
+use sakia_metadata::acl::ResourceType::Cluster;
+use sakia_protocol::messages::alter_replica_log_dirs::{
+    AlterReplicaLogDirPartitionResult, AlterReplicaLogDirTopicResult, AlterReplicaLogDirsRequest,
+    AlterReplicaLogDirsResponse,
+};
+use sakia_protocol::messages::describe_acls::{DescribeAclsRequest, DescribeAclsResponse};
+use sakia_protocol::messages::describe_client_quotas::{DescribeClientQuotasRequest, DescribeClientQuotasResponse};
+use sakia_protocol::messages::describe_cluster::{DescribeClusterRequest, DescribeClusterResponse};
+use sakia_protocol::messages::describe_log_dirs::{DescribeLogDirsRequest, DescribeLogDirsResponse};
+use sakia_protocol::messages::describe_placement::{DescribePlacementRequest, DescribePlacementResponse};
+use sakia_protocol::messages::describe_user_scram_credentials::{
+    DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse, DescribeUserScramCredentialsResult,
+};
+use sakia_protocol::messages::list_config_resources::{ListConfigResourcesRequest, ListConfigResourcesResponse};
+use sakia_protocol::messages::move_partition::{MovePartitionRequest, MovePartitionResponse};
+
+use super::{Rule, RuleContext, denial_code, describe_change};
+
+impl Rule for DescribeClusterRequest {
+    type Denied = ();
+
+    /// Every client may list the brokers.
+    fn authorize(&mut self, _access: &RuleContext<'_>) -> Result<(), DescribeClusterResponse> {
+        Ok(())
+    }
+
+    fn complete((): (), response: &mut DescribeClusterResponse, access: &RuleContext<'_>) {
+        access.restrict_operations(&mut response.cluster_authorized_operations, Cluster, CLUSTER_NAME);
+    }
+}
+
+impl Rule for DescribeLogDirsRequest {
+    type Denied = ();
+
+    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), DescribeLogDirsResponse> {
+        access
+            .require(Describe, Cluster, CLUSTER_NAME)
+            .map_err(|error_code| DescribeLogDirsResponse { error_code, ..Default::default() })
+    }
+}
+
+impl Rule for AlterReplicaLogDirsRequest {
+    type Denied = ();
+
+    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), AlterReplicaLogDirsResponse> {
+        if access.authorize_cluster(Alter) {
+            return Ok(());
+        }
+        let error_code = denial_code(Cluster);
+        let partition = |partition_index| AlterReplicaLogDirPartitionResult { partition_index, error_code };
+        let results = self.dirs.drain(..).flat_map(|dir| dir.topics).map(|topic| AlterReplicaLogDirTopicResult {
+            topic_name: topic.name,
+            partitions: topic.partitions.into_iter().map(partition).collect(),
+        });
+        Err(AlterReplicaLogDirsResponse { throttle_time_ms: 0, results: results.collect() })
+    }
+
+    fn admin_change(&self) -> Option<String> {
+        let topics = self.dirs.iter().flat_map(|dir| &dir.topics);
+        describe_change("requested other log directories for replicas of", topics.map(|topic| &topic.name))
+    }
+}
+
+impl Rule for ListConfigResourcesRequest {
+    type Denied = ();
+
+    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), ListConfigResourcesResponse> {
+        access
+            .require(DescribeConfigs, Cluster, CLUSTER_NAME)
+            .map_err(|error_code| ListConfigResourcesResponse { error_code, ..Default::default() })
+    }
+}
+
+impl Rule for DescribeAclsRequest {
+    type Denied = ();
+
+    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), DescribeAclsResponse> {
+        access.require(Describe, Cluster, CLUSTER_NAME).map_err(|error_code| DescribeAclsResponse {
+            error_code,
+            error_message: Some("The request needs the Describe permission on the cluster.".to_owned()),
+            ..Default::default()
+        })
+    }
+}
+
+impl Rule for DescribeUserScramCredentialsRequest {
+    type Denied = ();
+
+    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), DescribeUserScramCredentialsResponse> {
+        access.require(Describe, Cluster, CLUSTER_NAME).map_err(|error_code| {
+            let entry = DescribeUserScramCredentialsResult { error_code, error_message: None, ..Default::default() };
+            let results = vec![entry; self.users.as_ref().map_or(0, Vec::len)];
+            DescribeUserScramCredentialsResponse { throttle_time_ms: 0, error_code, error_message: None, results }
+        })
+    }
+}
+
+impl Rule for DescribeClientQuotasRequest {
+    type Denied = ();
+
+    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), DescribeClientQuotasResponse> {
+        access.require(DescribeConfigs, Cluster, CLUSTER_NAME).map_err(|error_code| DescribeClientQuotasResponse {
+            throttle_time_ms: 0,
+            error_code,
+            error_message: None,
+            entries: None,
+        })
+    }
+}
+
+impl Rule for DescribePlacementRequest {
+    type Denied = ();
+
+    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), DescribePlacementResponse> {
+        access
+            .require(ClusterAction, Cluster, CLUSTER_NAME)
+            .map_err(|error_code| DescribePlacementResponse { error_code, ..Default::default() })
+    }
+}
+
+impl Rule for MovePartitionRequest {
+    type Denied = ();
+
+    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), MovePartitionResponse> {
+        access
+            .require(ClusterAction, Cluster, CLUSTER_NAME)
+            .map_err(|error_code| MovePartitionResponse { error_code, ..Default::default() })
+    }
+
+    fn admin_change(&self) -> Option<String> {
+        Some(format!("requested the move of {}-{} to shard {}", self.topic, self.partition_index, self.shard))
+    }
+}

@@ -1,0 +1,266 @@
+//! The authorization step, and the rule of each API. See docs/design/authorization.md.
+//!
+//! A request body can be decoded in only two ways. [`admit`] requires a [`Rule`], and applies it before the handler
+//! sees the body. [`decode`] requires that the API is listed in `delegated`, because its permissions are checked
+//! elsewhere. An API without either does not compile. Produce and Fetch have borrowed views instead of decoded bodies,
+//! and their rules are the functions in `records`.
+//!
+//! Without an authorizer, no rule runs.
+
+mod cluster;
+mod delegated;
+mod groups;
+mod offsets;
+mod records;
+mod topics;
+mod transactions;
+
+use std::ops::Deref;
+use std::rc::Rc;
+
+use sakia_config::BrokerConfig;
+use sakia_metadata::Image;
+use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, ResourceType};
+use sakia_network::access_control::Access;
+use sakia_network::connection::{LocalFuture, Request, Response};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::codec::{Decode, decode_leading};
+use sakia_security::authorizer::OperationSet;
+
+use super::errors::ErrorCodes;
+use super::{ApiContext, log_trailing_bytes, respond};
+
+pub(super) use delegated::Delegated;
+pub(super) use records::{DeniedTopics, authorize_produce, authorize_read, deny_replica_fetch, review_session};
+
+/// The value of an `authorized_operations` field that the client has not asked for.
+const OPERATIONS_NOT_REQUESTED: i32 = i32::MIN;
+
+/// The permissions that the requests of an API need, and the response to a request without them.
+pub(super) trait Rule: sakia_protocol::api::Request<Response: ErrorCodes> + 'static {
+    /// What [`Self::authorize`] passes on to [`Self::complete`].
+    type Denied;
+
+    /// Removes the entries that are denied from the request.
+    ///
+    /// # Errors
+    /// Returns the whole response if the handler must not run.
+    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<Self::Denied, Self::Response>;
+
+    /// Adds the errors of the denied entries to the handler's response, and removes what the client may not see.
+    fn complete(_denied: Self::Denied, _response: &mut Self::Response, _access: &RuleContext<'_>) {}
+
+    /// Describes the admin change that the authorized request asks for, for the audit log.
+    fn admin_change(&self) -> Option<String> {
+        None
+    }
+}
+
+/// The permissions of a request's sender, and what else a rule depends on.
+pub(super) struct RuleContext<'a> {
+    access: Access<'a>,
+    image: &'a Image,
+    config: &'a BrokerConfig,
+    version: i16,
+}
+
+impl<'a> Deref for RuleContext<'a> {
+    type Target = Access<'a>;
+
+    fn deref(&self) -> &Access<'a> {
+        &self.access
+    }
+}
+
+impl RuleContext<'_> {
+    /// Checks an operation that the request needs, and returns the error code for a denial.
+    fn require(&self, operation: AclOperation, resource_type: ResourceType, name: &str) -> Result<(), i16> {
+        if self.authorize(operation, resource_type, name) { Ok(()) } else { Err(denial_code(resource_type)) }
+    }
+
+    /// Checks an operation on the cluster that is an alternative to another permission, so no denial is recorded.
+    fn has_cluster_permission(&self, operation: AclOperation) -> bool {
+        self.is_allowed(operation, ResourceType::Cluster, CLUSTER_NAME)
+    }
+
+    /// Replaces the value of an `authorized_operations` field, if the client has asked for it.
+    fn restrict_operations(&self, field: &mut i32, resource_type: ResourceType, name: &str) {
+        if *field == OPERATIONS_NOT_REQUESTED {
+            return;
+        }
+        let is_hidden = resource_type == ResourceType::Cluster && !self.authorize_cluster(AclOperation::Describe);
+        *field = if is_hidden { 0 } else { self.authorized_operations(resource_type, name) };
+    }
+}
+
+/// Calls `rule` with the current ACLs, or returns `None` if there is no authorizer.
+fn apply<T>(context: &ApiContext, request: &Request, rule: impl FnOnce(&RuleContext<'_>) -> T) -> Option<T> {
+    context.access_control.is_enabled().then(|| {
+        context.replicas.with_image(|image| {
+            let access = context.access_control.access(&image.acls, request);
+            rule(&RuleContext { access, image, config: &context.config, version: request.api_version })
+        })
+    })
+}
+
+/// Sends the response to an admitted request.
+#[must_use]
+pub(super) struct Responder<R: Rule>(Option<R::Denied>);
+
+impl<R: Rule> Responder<R> {
+    /// Lets the rule complete the handler's response, and encodes it.
+    pub(super) fn respond(self, context: &ApiContext, request: &Request, mut response: R::Response) -> Response {
+        if let Some(denied) = self.0 {
+            apply(context, request, |access| R::complete(denied, &mut response, access));
+        }
+        respond(request, &response)
+    }
+}
+
+/// Decodes a request, releases its frame, and returns the part of it that is authorized.
+///
+/// # Errors
+/// Returns the final response if the request is malformed or denied as a whole.
+pub(super) fn admit<R: Rule>(context: &ApiContext, request: &mut Request) -> Result<(R, Responder<R>), Response> {
+    let mut body: R = decode_body(request)?;
+    request.release_frame();
+    let denied = apply(context, request, |access| body.authorize(access)).transpose();
+    let denied = denied.map_err(|response| respond(request, &response))?;
+    if let Some(change) = body.admin_change() {
+        context.access_control.log_change(request, format_args!("{change}"));
+    }
+    Ok((body, Responder(denied)))
+}
+
+/// Authorizes and handles a request once the earlier requests of its connection are complete.
+pub(super) fn serve<R: Rule>(
+    context: Rc<ApiContext>,
+    mut request: Request,
+    handler: impl AsyncFnOnce(Rc<ApiContext>, &Request, R) -> R::Response + 'static,
+) -> LocalFuture<Response> {
+    Box::pin(async move {
+        match admit::<R>(&context, &mut request) {
+            Ok((body, responder)) => {
+                let response = handler(context.clone(), &request, body).await;
+                responder.respond(&context, &request, response)
+            }
+            Err(response) => response,
+        }
+    })
+}
+
+/// Like [`serve`], for a handler that may close the connection instead of responding.
+pub(super) fn try_serve<R: Rule>(
+    context: Rc<ApiContext>,
+    mut request: Request,
+    handler: impl AsyncFnOnce(Rc<ApiContext>, &Request, R) -> Result<R::Response, Response> + 'static,
+) -> LocalFuture<Response> {
+    Box::pin(async move {
+        match admit::<R>(&context, &mut request) {
+            Ok((body, responder)) => match handler(context.clone(), &request, body).await {
+                Ok(response) => responder.respond(&context, &request, response),
+                Err(close) => close,
+            },
+            Err(response) => response,
+        }
+    })
+}
+
+/// Decodes a request whose permissions are checked elsewhere.
+pub(super) fn decode<T: Delegated>(request: &Request) -> Result<T, Response> {
+    decode_body(request)
+}
+
+/// As in Kafka, a malformed body closes the connection.
+fn decode_body<T: Decode>(request: &Request) -> Result<T, Response> {
+    let decoded = decode_leading(&request.body(), request.api_version);
+    let (body, trailing) = decoded.map_err(|error| {
+        Response::Close(format!("invalid {} request version {}: {error}", request.api_key.name(), request.api_version))
+    })?;
+    log_trailing_bytes(request, trailing);
+    Ok(body)
+}
+
+/// Returns the value that a handler gives an `authorized_operations` field (KIP-430). If the client has asked for it,
+/// this is every operation of the resource type, and the rule removes those that are denied.
+pub(super) fn supported_operations(is_requested: bool, resource_type: ResourceType) -> i32 {
+    if is_requested { OperationSet::ALL.to_wire(resource_type) } else { OPERATIONS_NOT_REQUESTED }
+}
+
+/// Returns the error code for a denial on a type of resource.
+fn denial_code(resource_type: ResourceType) -> i16 {
+    let error = match resource_type {
+        ResourceType::Topic => ErrorCode::TopicAuthorizationFailed,
+        ResourceType::Group => ErrorCode::GroupAuthorizationFailed,
+        ResourceType::TransactionalId => ErrorCode::TransactionalIdAuthorizationFailed,
+        ResourceType::Cluster | ResourceType::DelegationToken | ResourceType::User => {
+            ErrorCode::ClusterAuthorizationFailed
+        }
+    };
+    error.code()
+}
+
+/// Describes an admin change of the named resources, or returns `None` if there are none.
+fn describe_change<'a>(action: &str, names: impl Iterator<Item = &'a String>) -> Option<String> {
+    let names: Vec<&str> = names.map(String::as_str).collect();
+    (!names.is_empty()).then(|| format!("{action} {}", names.join(", ")))
+}
+
+/// The response entries of the denied entries of a request, each with its position in the request.
+pub(super) struct DeniedEntries<E>(Vec<(usize, E)>);
+
+impl<E> Default for DeniedEntries<E> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<E> DeniedEntries<E> {
+    /// Removes the entries that are not allowed, and converts each to its response entry.
+    fn take<T>(entries: &mut Vec<T>, is_allowed: impl Fn(&T) -> bool, to_error: impl Fn(T) -> E) -> Self {
+        let mut denied = Vec::new();
+        for (position, entry) in std::mem::take(entries).into_iter().enumerate() {
+            match is_allowed(&entry) {
+                true => entries.push(entry),
+                false => denied.push((position, to_error(entry))),
+            }
+        }
+        Self(denied)
+    }
+
+    /// Inserts the entries among the handler's, at their positions in the request.
+    fn merge_into(self, entries: &mut Vec<E>) {
+        if self.0.is_empty() {
+            return;
+        }
+        let mut allowed = std::mem::take(entries).into_iter();
+        for (position, entry) in self.0 {
+            let preceding = position.saturating_sub(entries.len());
+            entries.extend(allowed.by_ref().take(preceding));
+            entries.push(entry);
+        }
+        entries.extend(allowed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn denied_entries_return_to_their_positions() {
+        let mut entries = vec![1, 2, 4, 3, 6, 5];
+        let denied = DeniedEntries::take(&mut entries, |entry| entry % 2 == 0, |entry| -entry);
+        assert_eq!(entries, [2, 4, 6]);
+        denied.merge_into(&mut entries);
+        assert_eq!(entries, [-1, 2, 4, -3, 6, -5]);
+    }
+
+    #[test]
+    fn denied_entries_are_kept_if_the_handler_has_omitted_entries() {
+        let denied = DeniedEntries::take(&mut vec![2, 2, 2, 1], |entry| *entry == 2, |entry| -entry);
+        let mut entries = vec![2];
+        denied.merge_into(&mut entries);
+        assert_eq!(entries, [2, -1]);
+    }
+}

@@ -1,0 +1,249 @@
+//! The rules of the requests that describe topics and their partitions, and of DeleteRecords.
+//!
+//! A topic's name is authorized before its existence is checked, so an error does not reveal whether it exists.
+
+use sakia_controller::apply::check_topic_name;
+use sakia_metadata::acl::AclOperation::{ClusterAction, Create, Delete, Describe, Read};
+use sakia_metadata::acl::CLUSTER_NAME;
+use sakia_metadata::acl::ResourceType::{Cluster, Topic};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::TopicId;
+use sakia_protocol::messages::delete_records::{
+    DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopic,
+    DeleteRecordsTopicResult,
+};
+use sakia_protocol::messages::describe_producers::{
+    self, DescribeProducersRequest, DescribeProducersResponse, PartitionResponse, TopicResponse,
+};
+use sakia_protocol::messages::describe_topic_partitions::{
+    DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse, DescribeTopicPartitionsResponseTopic, TopicRequest,
+};
+use sakia_protocol::messages::list_offsets::{
+    ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic, ListOffsetsTopicResponse,
+};
+use sakia_protocol::messages::metadata::{
+    MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseTopic,
+};
+use sakia_protocol::messages::offset_for_leader_epoch::{
+    OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, OffsetForLeaderTopic, OffsetForLeaderTopicResult,
+};
+use sakia_remote::tiered::TIER_METADATA_TOPIC;
+
+use super::{DeniedEntries, Rule, RuleContext, denial_code, describe_change};
+use crate::api::describe_topic_partitions::has_valid_cursor;
+use crate::api::list_offsets::CONSUMER_REPLICA_ID;
+use crate::api::metadata::{INTERNAL_TOPICS, RequestedTopics, requested_topics, topic_error};
+use crate::api::{deduplicate_by, list_offsets, offset_for_leader_epoch};
+
+const DENIED: ErrorCode = ErrorCode::TopicAuthorizationFailed;
+
+/// What must happen to the topics of a Metadata response.
+pub(in crate::api) enum MetadataTopics {
+    /// The request is for all topics, so those that are denied are omitted.
+    Filter,
+    /// The errors of the denied topics are added.
+    Add(Vec<MetadataResponseTopic>),
+    /// All topics are denied. In version 0 the handler takes the empty list for all topics, so these replace its own.
+    Replace(Vec<MetadataResponseTopic>),
+}
+
+impl Rule for MetadataRequest {
+    type Denied = MetadataTopics;
+
+    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<MetadataTopics, MetadataResponse> {
+        let (mut allowed, mut denied) = (Vec::new(), Vec::new());
+        match requested_topics(self.topics.as_deref(), access.version) {
+            // The handler rejects an invalid request.
+            None => return Ok(MetadataTopics::Add(denied)),
+            Some(RequestedTopics::All) => return Ok(MetadataTopics::Filter),
+            Some(RequestedTopics::Ids(ids)) => {
+                for topic_id in ids {
+                    match access
+                        .image
+                        .topic(&topic_id)
+                        .is_none_or(|topic| access.authorize(Describe, Topic, &topic.name))
+                    {
+                        true => allowed.push(MetadataRequestTopic { topic_id, name: None }),
+                        false => denied.push(topic_error(None, topic_id, DENIED)),
+                    }
+                }
+            }
+            Some(RequestedTopics::Names(names)) => {
+                let creates_topics = self.allow_auto_topic_creation && access.config.auto_create_topics;
+                for name in names {
+                    let error = || topic_error(Some(name.to_owned()), TopicId::ZERO, DENIED);
+                    if !access.authorize(Describe, Topic, name) {
+                        denied.push(error());
+                    } else if creates_topics && access.image.topic_named(name).is_none() && !may_create(access, name) {
+                        denied.push(MetadataResponseTopic { is_internal: INTERNAL_TOPICS.contains(&name), ..error() });
+                    } else {
+                        allowed.push(MetadataRequestTopic { topic_id: TopicId::ZERO, name: Some(name.to_owned()) });
+                    }
+                }
+            }
+        }
+        let change = if allowed.is_empty() { MetadataTopics::Replace(denied) } else { MetadataTopics::Add(denied) };
+        self.topics = Some(allowed);
+        Ok(change)
+    }
+
+    fn complete(change: MetadataTopics, response: &mut MetadataResponse, access: &RuleContext<'_>) {
+        access.restrict_operations(&mut response.cluster_authorized_operations, Cluster, CLUSTER_NAME);
+        match change {
+            MetadataTopics::Filter => response
+                .topics
+                .retain(|topic| topic.name.as_ref().is_some_and(|name| access.is_allowed(Describe, Topic, name))),
+            MetadataTopics::Add(denied) => response.topics.extend(denied),
+            MetadataTopics::Replace(denied) => response.topics = denied,
+        }
+        for topic in &mut response.topics {
+            let name = topic.name.as_deref().unwrap_or_default();
+            access.restrict_operations(&mut topic.topic_authorized_operations, Topic, name);
+        }
+    }
+}
+
+fn may_create(access: &RuleContext<'_>, topic: &str) -> bool {
+    access.has_cluster_permission(Create) || access.authorize(Create, Topic, topic)
+}
+
+impl Rule for DescribeTopicPartitionsRequest {
+    type Denied = DeniedEntries<DescribeTopicPartitionsResponseTopic>;
+
+    /// Lists the allowed topics in the request, so that no denied topic fills a page or appears in a cursor.
+    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<Self::Denied, DescribeTopicPartitionsResponse> {
+        let mut denied = DeniedEntries::default();
+        if !has_valid_cursor(self) {
+            // The handler rejects the request.
+            return Ok(denied);
+        }
+        let first = self.cursor.as_ref().map_or("", |cursor| cursor.topic_name.as_str());
+        if self.topics.is_empty() {
+            let names = access.image.topics_by_name().map(|topic| &topic.name);
+            let visible = names.filter(|name| name.as_str() >= first && access.is_allowed(Describe, Topic, name));
+            self.topics = visible.map(|name| TopicRequest { name: name.clone() }).collect();
+        } else {
+            self.topics = deduplicate_by(std::mem::take(&mut self.topics), |topic| topic.name.clone());
+            self.topics.retain(|topic| topic.name.as_str() >= first);
+            denied = DeniedEntries::take(
+                &mut self.topics,
+                |topic| access.authorize(Describe, Topic, &topic.name),
+                |topic| DescribeTopicPartitionsResponseTopic {
+                    error_code: DENIED.code(),
+                    name: Some(topic.name),
+                    ..Default::default()
+                },
+            );
+        }
+        if self.topics.is_empty() {
+            // The handler would take the empty list for all topics.
+            let mut response = DescribeTopicPartitionsResponse::default();
+            denied.merge_into(&mut response.topics);
+            return Err(response);
+        }
+        if !has_valid_cursor(self) {
+            // The cursor's topic is gone, so the page starts with the next one.
+            self.cursor = None;
+        }
+        Ok(denied)
+    }
+
+    fn complete(denied: Self::Denied, response: &mut DescribeTopicPartitionsResponse, access: &RuleContext<'_>) {
+        for topic in &mut response.topics {
+            let name = topic.name.as_deref().unwrap_or_default();
+            access.restrict_operations(&mut topic.topic_authorized_operations, Topic, name);
+        }
+        response.topics.extend(denied.0.into_iter().map(|(_, topic)| topic));
+    }
+}
+
+impl Rule for ListOffsetsRequest {
+    type Denied = DeniedEntries<ListOffsetsTopicResponse>;
+
+    /// ClusterAction is enough for the requests that brokers send.
+    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<Self::Denied, ListOffsetsResponse> {
+        let is_from_replica = self.replica_id != CONSUMER_REPLICA_ID;
+        let is_allowed = |topic: &ListOffsetsTopic| {
+            ((is_from_replica || topic.name == TIER_METADATA_TOPIC) && access.has_cluster_permission(ClusterAction))
+                || access.authorize(Describe, Topic, &topic.name)
+        };
+        Ok(DeniedEntries::take(&mut self.topics, is_allowed, |topic| ListOffsetsTopicResponse {
+            partitions: topic.partitions.iter().map(|entry| list_offsets::error_entry(entry, DENIED)).collect(),
+            name: topic.name,
+        }))
+    }
+
+    fn complete(denied: Self::Denied, response: &mut ListOffsetsResponse, _access: &RuleContext<'_>) {
+        denied.merge_into(&mut response.topics);
+    }
+}
+
+impl Rule for OffsetForLeaderEpochRequest {
+    type Denied = DeniedEntries<OffsetForLeaderTopicResult>;
+
+    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<Self::Denied, OffsetForLeaderEpochResponse> {
+        if access.has_cluster_permission(ClusterAction) {
+            return Ok(DeniedEntries::default());
+        }
+        let to_error = |topic: OffsetForLeaderTopic| {
+            let partitions =
+                topic.partitions.iter().map(|it| offset_for_leader_epoch::response_entry(it, DENIED, None));
+            OffsetForLeaderTopicResult { partitions: partitions.collect(), topic: topic.topic }
+        };
+        Ok(DeniedEntries::take(&mut self.topics, |topic| access.authorize(Describe, Topic, &topic.topic), to_error))
+    }
+
+    fn complete(denied: Self::Denied, response: &mut OffsetForLeaderEpochResponse, _access: &RuleContext<'_>) {
+        denied.merge_into(&mut response.topics);
+    }
+}
+
+impl Rule for DescribeProducersRequest {
+    type Denied = DeniedEntries<TopicResponse>;
+
+    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<Self::Denied, DescribeProducersResponse> {
+        let to_error = |topic: describe_producers::TopicRequest| {
+            let partitions = topic.partition_indexes.iter().map(|&partition_index| PartitionResponse {
+                partition_index,
+                error_code: denial_code(Topic),
+                error_message: Some("Topic authorization failed.".to_owned()),
+                active_producers: Vec::new(),
+            });
+            TopicResponse { partitions: partitions.collect(), name: topic.name }
+        };
+        Ok(DeniedEntries::take(
+            &mut self.topics,
+            // As in Kafka, the error for an invalid name takes precedence.
+            |topic| check_topic_name(&topic.name).is_err() || access.authorize(Read, Topic, &topic.name),
+            to_error,
+        ))
+    }
+
+    fn complete(denied: Self::Denied, response: &mut DescribeProducersResponse, _access: &RuleContext<'_>) {
+        denied.merge_into(&mut response.topics);
+    }
+}
+
+impl Rule for DeleteRecordsRequest {
+    type Denied = DeniedEntries<DeleteRecordsTopicResult>;
+
+    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<Self::Denied, DeleteRecordsResponse> {
+        let to_error = |topic: DeleteRecordsTopic| {
+            let partitions = topic.partitions.iter().map(|entry| DeleteRecordsPartitionResult {
+                partition_index: entry.partition_index,
+                low_watermark: -1,
+                error_code: denial_code(Topic),
+            });
+            DeleteRecordsTopicResult { partitions: partitions.collect(), name: topic.name }
+        };
+        Ok(DeniedEntries::take(&mut self.topics, |topic| access.authorize(Delete, Topic, &topic.name), to_error))
+    }
+
+    fn complete(denied: Self::Denied, response: &mut DeleteRecordsResponse, _access: &RuleContext<'_>) {
+        denied.merge_into(&mut response.topics);
+    }
+
+    fn admin_change(&self) -> Option<String> {
+        describe_change("requested the deletion of records of", self.topics.iter().map(|topic| &topic.name))
+    }
+}
