@@ -18,7 +18,7 @@ use sakia_protocol::messages::offset_commit::{
     OffsetCommitResponseTopic,
 };
 use sakia_protocol::messages::offset_delete::{
-    OffsetDeleteRequest, OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
+    OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
 };
 use sakia_protocol::messages::offset_fetch::{
     OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchRequestTopics, OffsetFetchResponse,
