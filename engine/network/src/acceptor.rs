@@ -1,4 +1,4 @@
-//! Accepts connections, enforces the connection quotas and serves each connection in its own task.
+//! Accepts connections, enforces the connection quotas, and authenticates and serves each one in its own task.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -7,13 +7,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use sakia_io::{Listener, Stream, TaskPriority, now, sleep, spawn};
+use sakia_security::Principal;
 use tracing::warn;
 
 use crate::close_log::CloseLog;
 use crate::connection::{Connection, ConnectionLimits, ListenerInfo, RequestHandler, serve};
 use crate::connection_quotas::{ConnectionPermit, ConnectionPolicy, ConnectionQuotas, ConnectionRejection};
 use crate::metrics::ConnectionMetrics;
+use crate::offload::Offload;
 use crate::request_memory::RequestMemory;
+use crate::tls::HandshakeError;
+use crate::transport::Transport;
+use crate::unauthenticated::UnauthenticatedConnections;
 
 /// The delay after a failed accept, which keeps a persistent error from occupying the shard.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
@@ -43,13 +48,22 @@ pub struct Acceptor<H> {
     config: AcceptorConfig,
     close_log: Rc<CloseLog>,
     delayed_closes: Cell<usize>,
+    unauthenticated: UnauthenticatedConnections,
+    offload: Offload,
 }
 
 impl<H: RequestHandler> Acceptor<H> {
     /// Creates an acceptor. Spawn [`Self::run`] for each listener.
     #[must_use]
     pub fn new(handler: Rc<H>, config: AcceptorConfig) -> Rc<Self> {
-        Rc::new(Self { handler, config, close_log: Rc::default(), delayed_closes: Cell::new(0) })
+        Rc::new(Self {
+            handler,
+            config,
+            close_log: Rc::default(),
+            delayed_closes: Cell::new(0),
+            unauthenticated: UnauthenticatedConnections::default(),
+            offload: Offload::default(),
+        })
     }
 
     /// Accepts connections until the future is dropped. Dropping it does not close the connections that are open.
@@ -110,13 +124,68 @@ impl<H: RequestHandler> Acceptor<H> {
         let acceptor = self.clone();
         spawn(TaskPriority::Foreground, async move {
             let Self { handler, config, close_log, .. } = &*acceptor;
-            let connection = Connection::new(stream, listener, connection_id, config.limits);
-            serve(connection, handler, &config.request_memory, close_log).await;
+            if let Some(connection) = acceptor.establish(stream, listener, connection_id).await {
+                serve(connection, handler, &config.request_memory, close_log).await;
+            }
             drop(permit);
             if let Some(metrics) = &config.metrics {
                 metrics.record_closed();
             }
         })
         .detach();
+    }
+
+    /// Returns the connection once its client has authenticated. A failure is logged and counted.
+    async fn establish(&self, stream: Stream, listener: Rc<ListenerInfo>, id: u64) -> Option<Connection> {
+        if !listener.is_secured() {
+            let (transport, principal) = (Transport::plain(stream), Principal::anonymous());
+            return Some(Connection::new(transport, principal, listener, id, self.config.limits));
+        }
+        let peer = stream.peer();
+        // The box frees the state of the authentication before the connection is served.
+        let authentication = Box::pin(self.authenticate(stream, listener.clone(), id));
+        let cause = match self.unauthenticated.run(peer.ip(), id, authentication).await {
+            Ok(Ok(connection)) => {
+                listener.metrics.iter().for_each(|metrics| metrics.successes.increment());
+                return Some(connection);
+            }
+            Ok(Err(AuthenticationFailure::Disconnected)) => return None,
+            Ok(Err(AuthenticationFailure::Rejected(cause))) => cause,
+            Err(expulsion) => expulsion.to_string(),
+        };
+        listener.metrics.iter().for_each(|metrics| metrics.failures.increment());
+        self.close_log.warn(peer, &format!("authentication failed on listener {}: {cause}", listener.name));
+        None
+    }
+
+    /// Performs the steps that the listener's security protocol requires. The future may be dropped at any time.
+    async fn authenticate(
+        &self,
+        stream: Stream,
+        listener: Rc<ListenerInfo>,
+        id: u64,
+    ) -> Result<Connection, AuthenticationFailure> {
+        let (transport, principal) = match &listener.tls {
+            Some(tls) => tls.accept(stream, &self.offload).await?,
+            None => (Transport::plain(stream), Principal::anonymous()),
+        };
+        Ok(Connection::new(transport, principal, listener, id, self.config.limits))
+    }
+}
+
+/// The reason that a client did not authenticate.
+pub(crate) enum AuthenticationFailure {
+    /// The client closed the connection, as a port probe does. This is not logged.
+    Disconnected,
+    /// The client was rejected. The cause is logged.
+    Rejected(String),
+}
+
+impl From<HandshakeError> for AuthenticationFailure {
+    fn from(error: HandshakeError) -> Self {
+        match error {
+            HandshakeError::Disconnected => Self::Disconnected,
+            error => Self::Rejected(error.to_string()),
+        }
     }
 }

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::Either;
 use sakia_io::sync::semaphore::Permit;
-use sakia_io::{Instant, Stream, now, sleep_until, timeout};
+use sakia_io::{Instant, now, sleep_until, timeout};
 use sakia_metrics::GaugeGuard;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
@@ -38,8 +38,11 @@ use sakia_protocol::header::RequestHeader;
 use sakia_security::Principal;
 
 use crate::close_log::CloseLog;
+use crate::metrics::AuthenticationMetrics;
 use crate::remote_read_throttle::RemoteReadThrottle;
 use crate::request_memory::RequestMemory;
+use crate::tls::TlsAcceptor;
+use crate::transport::Transport;
 use frames::{BASE_BUFFER_BYTES, FrameReader};
 use responses::write_responses;
 
@@ -59,10 +62,21 @@ const REQUESTS_IN_FLIGHT_MAX: usize = 32;
 pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 
 /// The configured listener that accepted a connection.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct ListenerInfo {
     /// The listener name in upper case. It selects the advertised addresses that the client receives.
     pub name: String,
+    /// Present for `SSL` and `SASL_SSL`.
+    pub tls: Option<TlsAcceptor>,
+    /// Present unless the listener is `PLAINTEXT`.
+    pub metrics: Option<AuthenticationMetrics>,
+}
+
+impl ListenerInfo {
+    /// Returns whether a connection must pass a TLS handshake or SASL before it is served.
+    pub(crate) fn is_secured(&self) -> bool {
+        self.tls.is_some()
+    }
 }
 
 /// A request whose header has been decoded.
@@ -306,7 +320,7 @@ enum ReadEnd {
 
 /// The state that a connection's reader and writer share.
 pub(crate) struct Connection {
-    stream: Stream,
+    transport: Transport,
     /// The peer's address. A dual-stack socket reports an IPv4 peer in IPv6 form, which is converted back here.
     peer: SocketAddr,
     principal: Rc<Principal>,
@@ -331,11 +345,17 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(crate) fn new(stream: Stream, listener: Rc<ListenerInfo>, id: u64, limits: ConnectionLimits) -> Self {
+    pub(crate) fn new(
+        transport: Transport,
+        principal: Principal,
+        listener: Rc<ListenerInfo>,
+        id: u64,
+        limits: ConnectionLimits,
+    ) -> Self {
         Self {
-            peer: SocketAddr::new(stream.peer().ip().to_canonical(), stream.peer().port()),
-            stream,
-            principal: Rc::new(Principal::anonymous()),
+            peer: SocketAddr::new(transport.peer().ip().to_canonical(), transport.peer().port()),
+            transport,
+            principal: Rc::new(principal),
             listener,
             id,
             limits,
@@ -417,7 +437,7 @@ pub(crate) async fn serve(
         handler.on_connection_rejected();
         close_log.warn(connection.peer, &reason);
     }
-    let _ = connection.stream.shutdown().await;
+    let _ = connection.transport.shutdown().await;
 }
 
 /// Runs the reader and the writer. Returns the reason if the connection is closed because of the peer's behavior.

@@ -5,6 +5,8 @@
 //! against the [`request_memory`] budget. Responses that were read from tiered storage are paced by the
 //! [`remote_read_throttle`]. [`peer`] is the client that sends requests to other brokers and controllers.
 //!
+//! Both sides use a [`transport`], which is plaintext or [`tls`]. [`node_security`] holds their credentials.
+//!
 //! This crate understands frames and request headers. It knows nothing about partitions or replication.
 
 pub mod acceptor;
@@ -14,6 +16,11 @@ mod close_log;
 pub mod connection;
 pub mod connection_quotas;
 pub mod metrics;
+pub mod node_security;
+pub mod offload;
 pub mod peer;
 pub mod remote_read_throttle;
 pub mod request_memory;
+pub mod tls;
+pub mod transport;
+mod unauthenticated;

@@ -112,3 +112,49 @@ impl SocketTraffic {
         self.sent_bytes.iter().for_each(|counter| counter.add(request.sent_bytes));
     }
 }
+
+/// The metrics of authentication and certificates, which brokers and controllers share.
+pub struct SecurityMetrics {
+    successes: Counters,
+    failures: Counters,
+    pub(crate) certificate_expiry: Gauges,
+}
+
+impl SecurityMetrics {
+    /// Registers the metrics in `registry`.
+    #[must_use]
+    pub fn new(registry: &Registry) -> Self {
+        let by_listener =
+            |name, kafka, help| registry.counters(Description::new(name, help).labels(&["listener"]).kafka(kafka));
+        let expiry = Description::new(
+            "sakia_tls_certificate_expiry_timestamp_seconds",
+            "When the certificate of a listener, or that for connections to other nodes, expires.",
+        );
+        Self {
+            successes: by_listener(
+                "kafka_server_socket_server_metrics_successful_authentication_total",
+                "kafka.server:type=socket-server-metrics,name=successful-authentication-total,listener=*,\
+                 networkProcessor=*",
+                "Connections that completed the TLS handshake and SASL, as far as the listener uses them.",
+            ),
+            failures: by_listener(
+                "kafka_server_socket_server_metrics_failed_authentication_total",
+                "kafka.server:type=socket-server-metrics,name=failed-authentication-total,listener=*,\
+                 networkProcessor=*",
+                "Connections that failed the TLS handshake or SASL, or did not complete them in time.",
+            ),
+            certificate_expiry: registry.gauges(expiry.labels(&["endpoint"])),
+        }
+    }
+
+    pub(crate) fn listener(&self, name: &str) -> AuthenticationMetrics {
+        AuthenticationMetrics { successes: self.successes.with(&[name]), failures: self.failures.with(&[name]) }
+    }
+}
+
+/// One listener's handles to the counters of [`SecurityMetrics`].
+#[derive(Clone)]
+pub struct AuthenticationMetrics {
+    pub(crate) successes: Counter,
+    pub(crate) failures: Counter,
+}

@@ -8,6 +8,7 @@
 //! overtake the missing one.
 
 mod connection;
+mod connector;
 
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ use sakia_protocol::codec::{Encode, Reader, WireError, Writer, decode_exact};
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, decode_response_header, encode_request};
 
 use connection::PeerConnection;
+pub use connector::PeerConnector;
 
 /// The maximum size of a response from another broker.
 pub const PEER_RESPONSE_BYTES_MAX: usize = 128 << 20;
@@ -114,11 +116,15 @@ enum ConnectionFailure {
 }
 
 impl PeerClient {
-    /// Creates a client that connects on first use. Its tasks run on the current shard in the given scheduling class.
+    /// Creates a client for a `PLAINTEXT` listener. A node uses [`PeerConnector::client`] instead.
     #[must_use]
     pub fn new(address: PeerAddress, class: TaskPriority) -> Self {
+        PeerConnector::default().client(address, class)
+    }
+
+    fn with_connector(address: PeerAddress, connector: PeerConnector, class: TaskPriority) -> Self {
         let (queue, receiver) = mailbox(QUEUED_REQUESTS_MAX);
-        spawn(class, run_send_loop(receiver, address.clone(), class)).detach();
+        spawn(class, run_send_loop(receiver, address.clone(), connector, class)).detach();
         Self { address, next_correlation_id: Cell::new(0), queue, sent_bytes: None }
     }
 
@@ -244,7 +250,12 @@ impl ReconnectBackoff {
 }
 
 /// Sends queued requests in order, reconnecting as needed, until the client is dropped.
-async fn run_send_loop(mut queue: Receiver<QueuedRequest>, address: PeerAddress, class: TaskPriority) {
+async fn run_send_loop(
+    mut queue: Receiver<QueuedRequest>,
+    address: PeerAddress,
+    connector: PeerConnector,
+    class: TaskPriority,
+) {
     let mut connection: Option<PeerConnection> = None;
     let mut backoff = ReconnectBackoff::new();
     while let Some(queued) = queue.recv().await {
@@ -252,8 +263,13 @@ async fn run_send_loop(mut queue: Receiver<QueuedRequest>, address: PeerAddress,
             continue;
         }
         if connection.as_ref().is_none_or(PeerConnection::is_closed) {
-            connection = None;
-            match connect(&address, &mut backoff, queued.deadline, class).await {
+            // In TLS 1.3, a rejected certificate shows only after the connection was established.
+            match connection.take() {
+                Some(closed) if closed.has_tls_failed() => backoff.on_failure(),
+                Some(_) => backoff.on_success(),
+                None => {}
+            }
+            match connect(&address, &connector, &mut backoff, queued.deadline, class).await {
                 Ok(connected) => connection = Some(connected),
                 Err(failure) => {
                     let _ = queued.reply.send(Err(failure));
@@ -270,6 +286,7 @@ async fn run_send_loop(mut queue: Receiver<QueuedRequest>, address: PeerAddress,
 
 async fn connect(
     address: &PeerAddress,
+    connector: &PeerConnector,
     backoff: &mut ReconnectBackoff,
     deadline: Instant,
     class: TaskPriority,
@@ -284,10 +301,10 @@ async fn connect(
     let remaining = deadline - now();
     let connecting = timeout(remaining.min(CONNECT_TIMEOUT), Stream::connect(&address.host, address.port)).await;
     let reason = match connecting {
-        Ok(Ok(stream)) => {
-            backoff.on_success();
-            return Ok(PeerConnection::new(stream, address.max_response_bytes, class));
-        }
+        Ok(Ok(stream)) => match connector.authenticate(stream, address).await {
+            Ok(transport) => return Ok(PeerConnection::new(transport, address.clone(), connector.clone(), class)),
+            Err(cause) => cause,
+        },
         Ok(Err(error)) => error.to_string(),
         Err(_) => "the connection attempt timed out".to_owned(),
     };

@@ -17,7 +17,7 @@ use sakia_controller::server::ENDPOINT_CONTROLLERS;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Signal, TaskPriority};
 use sakia_metadata::Image;
-use sakia_network::peer::{PeerAddress, PeerClient, RpcError};
+use sakia_network::peer::{PeerAddress, PeerClient, PeerConnector, RpcError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request};
 use sakia_protocol::codec::{Decode, Reader, decode_exact};
@@ -82,8 +82,8 @@ struct ControllerConnections {
 }
 
 impl ControllerConnections {
-    fn new(broker: BrokerId, address: ControllerAddress) -> Self {
-        let peer = |response_bytes_max| connect(broker, &address, response_bytes_max);
+    fn new(connector: &PeerConnector, broker: BrokerId, address: ControllerAddress) -> Self {
+        let peer = |response_bytes_max| connect(connector, broker, &address, response_bytes_max);
         Self {
             heartbeat: peer(RESPONSE_BYTES_MAX),
             metadata: peer(METADATA_RESPONSE_BYTES_MAX),
@@ -126,14 +126,20 @@ impl SelectedController {
     }
 }
 
-fn connect(broker: BrokerId, address: &ControllerAddress, max_response_bytes: usize) -> PeerClient {
+fn connect(
+    connector: &PeerConnector,
+    broker: BrokerId,
+    address: &ControllerAddress,
+    max_response_bytes: usize,
+) -> PeerClient {
     let (host, port, client_id) = (address.host.clone(), address.port, format!("broker-{broker}"));
-    PeerClient::new(PeerAddress { host, port, client_id, max_response_bytes }, TaskPriority::Foreground)
+    connector.client(PeerAddress { host, port, client_id, max_response_bytes }, TaskPriority::Foreground)
 }
 
 /// Sends requests to the active controller.
 pub(super) struct ControllerClient {
     broker: BrokerId,
+    connector: PeerConnector,
     configured: Vec<Rc<ControllerConnections>>,
     /// The voters in the latest image.
     voters: RefCell<Vec<Rc<ControllerConnections>>>,
@@ -147,16 +153,17 @@ pub(super) struct ControllerClient {
 }
 
 impl ControllerClient {
-    pub(super) fn new(config: &BrokerConfig) -> Self {
+    pub(super) fn new(config: &BrokerConfig, connector: PeerConnector) -> Self {
         let mut configured: Vec<Rc<ControllerConnections>> = Vec::new();
         for address in config.quorum.addresses() {
             if configured.iter().all(|known| known.address != *address) {
-                configured.push(Rc::new(ControllerConnections::new(config.node_id, address.clone())));
+                configured.push(Rc::new(ControllerConnections::new(&connector, config.node_id, address.clone())));
             }
         }
         let connections = configured.first().expect("a valid config has at least one controller").clone();
         Self {
             broker: config.node_id,
+            connector,
             configured,
             voters: RefCell::default(),
             cluster_id: RefCell::default(),
@@ -179,7 +186,7 @@ impl ControllerClient {
         let (voters, selected) = (self.voters.borrow(), self.selected.borrow());
         let mut known = voters.iter().chain(&self.configured).chain([&selected.connections]);
         let existing = known.find(|known| known.address == address).cloned();
-        existing.unwrap_or_else(|| Rc::new(ControllerConnections::new(self.broker, address)))
+        existing.unwrap_or_else(|| Rc::new(ControllerConnections::new(&self.connector, self.broker, address)))
     }
 
     /// Returns the controllers to try in turn. The configured addresses may belong to machines that no longer exist,
@@ -206,7 +213,7 @@ impl ControllerClient {
     async fn discover_leader(&self, asked: &ControllerAddress) -> Option<()> {
         let request = DescribeClusterRequest { endpoint_type: ENDPOINT_CONTROLLERS, ..Default::default() };
         // A controller of an older release closes the connection, so no other request may share it.
-        let peer = connect(self.broker, asked, RESPONSE_BYTES_MAX);
+        let peer = connect(&self.connector, self.broker, asked, RESPONSE_BYTES_MAX);
         let response = peer.call(&request, 1, DISCOVERY_TIMEOUT).await.ok()?;
         let leader = response.brokers.into_iter().find(|node| node.broker_id == response.controller_id)?;
         let leader = self.connections_to(ControllerAddress { host: leader.host, port: leader.port.try_into().ok()? });

@@ -53,6 +53,7 @@ use sakia_config::{BrokerConfig, DynamicBrokerConfig};
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{OneshotSender, Receiver, Sender, Signal, TaskPriority, random_bytes, spawn};
 use sakia_metadata::Image;
+use sakia_network::node_security::NodeSecurity;
 use sakia_protocol::ids::{BrokerEpoch, Uuid};
 
 use crate::partition::log_dir::LogDirs;
@@ -80,6 +81,8 @@ pub use renewal::pause_and_drain;
 /// The inputs of [`run`].
 pub struct ClusterParams {
     pub config: Arc<BrokerConfig>,
+    /// The credentials of the process.
+    pub security: NodeSecurity,
     /// Receives requests from the shards, the combiner and the server.
     pub inbox: Receiver<ControlMessage>,
     /// The mailboxes of the shards, by shard number.
@@ -121,7 +124,7 @@ pub struct ClusterExit {
 pub async fn run(params: ClusterParams) -> ClusterExit {
     let mut inbox = params.inbox;
     let context = Rc::new(ClusterContext {
-        controller: ControllerClient::new(&params.config),
+        controller: ControllerClient::new(&params.config, params.security.controller().clone()),
         dynamic_config: DynamicBrokerConfig::new(params.config.clone()),
         config: params.config,
         log_dirs: params.log_dirs,

@@ -125,7 +125,10 @@ fn connect(replicas: &ReplicaManager, fetcher: &Fetcher) -> Option<Rc<PeerClient
     let client_id = format!("sakia-replica-{}", replicas.config.node_id);
     let address = PeerAddress { host, port, client_id, max_response_bytes: PEER_RESPONSE_BYTES_MAX };
     Some(Rc::new(
-        PeerClient::new(address, TaskPriority::Foreground).with_sent_bytes_counter(fetcher.sent_bytes.clone()),
+        replicas
+            .inter_broker
+            .client(address, TaskPriority::Foreground)
+            .with_sent_bytes_counter(fetcher.sent_bytes.clone()),
     ))
 }
 

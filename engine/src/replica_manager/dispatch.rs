@@ -41,7 +41,7 @@ impl ReplicaManager {
     /// Passes a request to a shard. The request is handled immediately if that is this shard, and otherwise waits for
     /// space in the mailbox. Returns `false` if the shard has stopped.
     pub(crate) async fn deliver(self: &Rc<Self>, to: ShardId, message: ReplicaMessage) -> bool {
-        self.routes.record(&message, to == self.id);
+        self.stats.routes.record(&message, to == self.id);
         if to == self.id {
             self.handle(message);
             return true;

@@ -93,12 +93,13 @@ impl GaugeState {
 impl ReplicaManager {
     /// Has the next call of [`Self::publish_metrics`] read an open partition again.
     pub(super) fn invalidate_gauges(&self, key: TopicIdPartition) {
-        self.gauges.borrow_mut().stale.insert(key);
+        self.stats.gauges.borrow_mut().stale.insert(key);
     }
 
     /// Publishes the gauges of the partitions that have changed, and the sums. The server calls this periodically.
     pub(crate) async fn publish_metrics(&self) {
-        let stale: Vec<TopicIdPartition> = std::mem::take(&mut self.gauges.borrow_mut().stale).into_iter().collect();
+        let stale: Vec<TopicIdPartition> =
+            std::mem::take(&mut self.stats.gauges.borrow_mut().stale).into_iter().collect();
         for keys in stale.chunks(PARTITIONS_PER_YIELD) {
             keys.chunk_by(|a, b| a.topic_id == b.topic_id).for_each(|keys| self.publish_partitions_of_topic(keys));
             yield_to_io().await;
@@ -106,7 +107,7 @@ impl ReplicaManager {
         self.publish_role_gauges();
         self.publish_cleaner_gauges();
         let metrics = &self.metrics.replication;
-        let max_lag = self.gauges.borrow().lags.values().copied().max().unwrap_or(0);
+        let max_lag = self.stats.gauges.borrow().lags.values().copied().max().unwrap_or(0);
         metrics.max_lag.with(&[&self.id.index().to_string()]).set(max_lag);
         metrics.late_transactions.with(&[&self.id.index().to_string()]).set(self.count_late_transactions());
         if self.id.index() == 0 {
@@ -120,13 +121,13 @@ impl ReplicaManager {
     fn count_late_transactions(&self) -> i64 {
         let limit = self.config.transactions.max_timeout + LATE_TRANSACTION_MARGIN;
         let late_before_ms = wall_clock_ms().saturating_sub(i64::try_from(limit.as_millis()).unwrap_or(i64::MAX));
-        let gauges = self.gauges.borrow();
+        let gauges = self.stats.gauges.borrow();
         to_gauge_value(gauges.open_transactions.values().filter(|ms| (1..late_before_ms).contains(*ms)).count())
     }
 
     /// Returns the number of open partitions, and how many of them were leaders when they were last read.
     pub(crate) fn partition_counts(&self) -> (i64, i64) {
-        (to_gauge_value(self.partitions.borrow().len()), self.gauges.borrow().shard.leaders)
+        (to_gauge_value(self.partitions.borrow().len()), self.stats.gauges.borrow().shard.leaders)
     }
 
     fn publish_partitions_of_topic(&self, keys: &[TopicIdPartition]) {
@@ -147,7 +148,7 @@ impl ReplicaManager {
 
     /// Reads a partition's contribution to the sums again.
     pub(super) fn update_totals(&self, partition: &Partition) {
-        let mut gauges = self.gauges.borrow_mut();
+        let mut gauges = self.stats.gauges.borrow_mut();
         gauges.set(partition.key(), Totals::of(partition), partition.lag());
         if partition.is_recovering() && !partition.log().is_offline() {
             gauges.recovering.entry(partition.key()).or_insert_with(now);
@@ -168,7 +169,7 @@ impl ReplicaManager {
             return;
         }
         let (gauges, label) = (&self.metrics.replication.per_partition, format!("shard-{}", self.id.index()));
-        match self.gauges.borrow().topics.get(&partition.key().topic_id) {
+        match self.stats.gauges.borrow().topics.get(&partition.key().topic_id) {
             Some(totals) => {
                 gauges.set_bytes(partition.topic(), &label, totals.bytes);
                 gauges.set_leader(partition.topic(), &label, totals.leader);
@@ -184,8 +185,8 @@ impl ReplicaManager {
         let unopened = self.reconcile_queue.count_failed(is_closed)
             + self.locations.offline().into_iter().filter(is_closed).count();
         let is_overdue = |since: &&Instant| now() - **since >= WAL_RECOVERY_GRACE_PERIOD;
-        let recovering = self.gauges.borrow().recovering.values().filter(is_overdue).count();
-        let (shard, totals) = (self.id.index().to_string(), self.gauges.borrow().shard);
+        let recovering = self.stats.gauges.borrow().recovering.values().filter(is_overdue).count();
+        let (shard, totals) = (self.id.index().to_string(), self.stats.gauges.borrow().shard);
         metrics.partitions.with(&[&shard]).set(to_gauge_value(partitions.len()));
         metrics.leaders.with(&[&shard]).set(totals.leaders);
         metrics.under_replicated.with(&[&shard]).set(totals.leader.under_replicated);
@@ -197,7 +198,7 @@ impl ReplicaManager {
 
     /// Removes the series of a removed partition, and those of its topic if it was the last one on this shard.
     pub(super) fn remove_gauges(&self, partition: &Partition) {
-        self.gauges.borrow_mut().remove(partition.key());
+        self.stats.gauges.borrow_mut().remove(partition.key());
         self.metrics.replication.per_partition.remove(partition.topic(), &partition.key().partition.to_string());
         self.publish_topic(partition);
     }

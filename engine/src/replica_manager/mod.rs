@@ -49,6 +49,7 @@ use sakia_config::BrokerConfig;
 use sakia_io::{OneshotSender, Sender, TaskPriority, spawn};
 use sakia_log::Journal;
 use sakia_metadata::Image;
+use sakia_network::peer::PeerConnector;
 use sakia_protocol::ids::TopicIdPartition;
 
 use crate::cluster::messages::ControlMessage;
@@ -84,6 +85,7 @@ pub(crate) struct ReplicaManagerOptions {
     pub(crate) checkpoint_requests: Vec<Sender<OneshotSender<()>>>,
     pub(crate) uploads: UploadQueue,
     pub(crate) quotas: ReplicationQuotas,
+    pub(crate) inter_broker: PeerConnector,
 }
 
 /// Owns the partitions of one shard.
@@ -96,6 +98,8 @@ pub struct ReplicaManager {
     /// The replica managers of all shards, by shard number.
     pub(crate) shards: Arc<[Sender<ReplicaMessage>]>,
     pub(crate) control: Sender<ControlMessage>,
+    /// Opens the connections of the shard's services to other brokers.
+    pub(crate) inter_broker: PeerConnector,
     context: Rc<PartitionContext>,
     partitions: RefCell<PartitionMap>,
     pub(crate) log_dirs: Arc<LogDirs>,
@@ -109,6 +113,11 @@ pub struct ReplicaManager {
     produce_purgatory: Rc<ProducePurgatory>,
     listeners: Listeners,
     cleaner: CleanerQueue,
+    stats: ShardStats,
+}
+
+/// One shard's part of the broker's metrics.
+struct ShardStats {
     gauges: RefCell<GaugeState>,
     routes: RouteMetrics,
 }
@@ -126,6 +135,7 @@ impl ReplicaManager {
             checkpoint_requests,
             uploads,
             quotas,
+            inter_broker,
         } = options;
         let placement = Router::new(Placement::new(shards.len()));
         let handle = |(index, requests): (usize, _)| {
@@ -151,6 +161,7 @@ impl ReplicaManager {
             placement,
             shards,
             control,
+            inter_broker,
             context: Rc::new(context),
             partitions: RefCell::default(),
             log_dir_handles,
@@ -163,8 +174,7 @@ impl ReplicaManager {
             produce_purgatory,
             listeners: Listeners::default(),
             cleaner,
-            gauges: RefCell::default(),
-            routes,
+            stats: ShardStats { gauges: RefCell::default(), routes },
         })
     }
 

@@ -8,7 +8,7 @@ use sakia_config::BrokerConfig;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{OneshotSender, Receiver, Signal, TaskPriority, mailbox, oneshot, spawn, timeout};
 use sakia_metrics::Registry;
-use sakia_network::connection::ListenerInfo;
+use sakia_network::node_security::NodeSecurity;
 use tracing::{info, warn};
 
 use crate::backup::BackupStoreFactory;
@@ -39,24 +39,32 @@ pub(super) async fn run_broker(
     progress: ShutdownProgress,
 ) -> Result<(), ServerError> {
     let failure = Signal::new();
+    let security = NodeSecurity::load(&start.config.security, &start.registry).await?;
     let log_dirs = log_dirs::open(&start.config, failure.clone()).await?;
-    run_on_log_dirs(start, log_dirs, failure, stop, handles, progress).await
+    run_on_log_dirs(start, OpenedNode { security, log_dirs, failure }, stop, handles, progress).await
 }
 
-/// Like [`run_broker`], with log directories that are open already. Raising `failure` stops the broker immediately.
+/// What the broker shares with the controller of a combined process.
+pub(super) struct OpenedNode {
+    pub(super) security: NodeSecurity,
+    pub(super) log_dirs: OpenedLogDirs,
+    /// Raising this signal stops the broker immediately.
+    pub(super) failure: Signal,
+}
+
+/// Like [`run_broker`], with credentials that are loaded and log directories that are open already.
 pub(super) async fn run_on_log_dirs(
     start: BrokerStart,
-    log_dirs: OpenedLogDirs,
-    failure: Signal,
+    node: OpenedNode,
     stop: Signal,
     handles: ThreadHandles,
     progress: ShutdownProgress,
 ) -> Result<(), ServerError> {
     let BrokerStart { config, spawner, store, registry, prefix, store_capabilities, tier } = start;
-    let listen = config
-        .listeners
-        .iter()
-        .map(|listener| Ok((socket_address(listener)?, ListenerInfo { name: listener.name.clone() })));
+    let OpenedNode { security, log_dirs, failure } = node;
+    let _reloading = security.watch_stores();
+    let listen =
+        config.listeners.iter().map(|listener| Ok((socket_address(listener)?, security.listener(&listener.name))));
     let listen = listen.collect::<Result<_, ServerError>>()?;
     let (mailboxes, inboxes) = Mailboxes::new(config.shards, store.is_some());
     let (checkpoint, checkpoints): (Vec<_>, Vec<_>) =
@@ -75,6 +83,7 @@ pub(super) async fn run_on_log_dirs(
     let bucket_state = BucketState::default();
     let control = ClusterParams {
         config: config.clone(),
+        security: security.clone(),
         inbox: inboxes.control,
         shards: mailboxes.to_shards(ShardMessage::Cluster),
         combiner: mailboxes.to_combiner(CombinerMessage::Cluster),
@@ -104,6 +113,7 @@ pub(super) async fn run_on_log_dirs(
         log_dirs: log_dirs.shared,
         checkpoint,
         listen,
+        inter_broker: security.inter_broker().clone(),
         applied_metadata_indexes: applied,
         tier,
         backup,

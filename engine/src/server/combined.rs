@@ -7,9 +7,10 @@ use std::rc::Rc;
 use std::sync::PoisonError;
 
 use sakia_io::{ShardMain, ShardSpec, Signal, oneshot, timeout};
+use sakia_network::node_security::NodeSecurity;
 use tracing::{error, warn};
 
-use super::broker::run_on_log_dirs;
+use super::broker::{OpenedNode, run_on_log_dirs};
 use super::controller::{self, MetadataDir};
 use super::error::ServerError;
 use super::threads::ThreadHandles;
@@ -24,6 +25,7 @@ pub(super) async fn run_combined(
     progress: ShutdownProgress,
 ) -> Result<(), ServerError> {
     let (config, failure) = (broker.config.clone(), Signal::new());
+    let security = NodeSecurity::load(&config.security, &broker.registry).await?;
     let mut metadata_dir = MetadataDir::check(&config).await?;
     let shared_index = config.log_dirs.iter().position(|path| *path == config.metadata_log_dir);
     let _own_lock = match shared_index {
@@ -43,9 +45,10 @@ pub(super) async fn run_combined(
 
     let (stop_controller, (reply, has_stopped_cleanly)) = (Signal::new(), oneshot());
     let (spawner, stopping, failed) = (controller.spawner.clone(), stop_controller.clone(), failure.clone());
+    let credentials = security.clone();
     let main: ShardMain = Box::new(move || {
         Box::pin(async move {
-            let result = controller::run_in_dir(controller, metadata_dir, Rc::default(), stopping).await;
+            let result = controller::run_in_dir(controller, credentials, metadata_dir, Rc::default(), stopping).await;
             if let Err(error) = &result {
                 error!("{error}");
                 failed.raise();
@@ -59,7 +62,7 @@ pub(super) async fn run_combined(
     let thread = started.map_err(|source| ServerError::SpawnThread { name, source })?;
     handles.lock().unwrap_or_else(PoisonError::into_inner).push(thread);
 
-    let result = run_on_log_dirs(broker, log_dirs, failure, stop, handles, progress).await;
+    let result = run_on_log_dirs(broker, OpenedNode { security, log_dirs, failure }, stop, handles, progress).await;
     stop_controller.raise();
     match timeout(SHUTDOWN_TIMEOUT, has_stopped_cleanly).await {
         Ok(Some(true)) => result,

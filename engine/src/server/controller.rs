@@ -8,6 +8,7 @@ use sakia_config::BrokerConfig;
 use sakia_controller::Controller;
 use sakia_controller::server::ControllerProcess;
 use sakia_io::{Signal, TaskPriority, random_bytes, spawn};
+use sakia_network::node_security::NodeSecurity;
 use sakia_protocol::ids::Uuid;
 
 use super::log_dir;
@@ -52,6 +53,8 @@ impl MetadataDir {
 
 /// Runs a process that is only a controller until `stop` is raised or a fatal error occurs.
 pub(super) async fn run_controller(start: ControllerStart, stop: Signal) -> Result<(), ServerError> {
+    let security = NodeSecurity::load(&start.config.security, &start.registry).await?;
+    let _reloading = security.watch_stores();
     let dir = MetadataDir::check(&start.config).await?;
     let _lock = log_dir::lock(&start.config.metadata_log_dir).await?;
     let running_controller: Rc<RefCell<Option<Controller>>> = Rc::default();
@@ -62,12 +65,13 @@ pub(super) async fn run_controller(start: ControllerStart, stop: Signal) -> Resu
         };
         serve_http(&host, port, start.registry.clone(), status)?;
     }
-    run_in_dir(start, dir, running_controller, stop).await
+    run_in_dir(start, security, dir, running_controller, stop).await
 }
 
 /// Runs the controller in a directory that the caller has locked.
 pub(super) async fn run_in_dir(
     mut start: ControllerStart,
+    security: NodeSecurity,
     dir: MetadataDir,
     running_controller: Rc<RefCell<Option<Controller>>>,
     stop: Signal,
@@ -82,6 +86,7 @@ pub(super) async fn run_in_dir(
     }
     sakia_controller::server::run(ControllerProcess {
         config: start.config,
+        security,
         directory_id: dir.directory_id,
         registry: start.registry,
         running_controller,

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use sakia_config::Listener;
 use sakia_log::checkpoint::LogDirRole;
+use sakia_network::node_security::NodeSecurityError;
 use sakia_protocol::ids::BrokerId;
 
 /// Why a process failed to start or had to stop.
@@ -67,6 +68,8 @@ pub(super) enum ServerError {
     SpawnThread { name: String, source: io::Error },
     #[error("stopping the broker after a fatal error; see the preceding error")]
     Fatal,
+    #[error(transparent)]
+    Security(#[from] NodeSecurityError),
     #[error(transparent)]
     Controller(sakia_controller::server::ControllerError),
 }

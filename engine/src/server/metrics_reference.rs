@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use sakia_controller::server as controller;
 use sakia_metrics::{FamilyInfo, Registry};
+use sakia_network::metrics::SecurityMetrics;
 
 use super::metrics::BrokerMetrics;
 
@@ -19,6 +20,7 @@ pub fn markdown(register_process_metrics: impl FnOnce(&Registry)) -> String {
     let controller = families(&controller::register_metrics);
     let process = Registry::new();
     register_process_metrics(&process);
+    drop(SecurityMetrics::new(&process));
     let mut page = String::from(
         "# Metrics\n\n\
          This page is generated from the code by `cargo xtask docs`, and a test fails if it is out of date. Every\n\

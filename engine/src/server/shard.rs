@@ -12,6 +12,7 @@ use sakia_io::{Listener, OneshotSender, Receiver, Sender, Signal, TaskPriority, 
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
 use sakia_network::connection::{ConnectionLimits, ListenerInfo};
 use sakia_network::connection_quotas::{ConnectionPolicy, ConnectionQuotas};
+use sakia_network::peer::PeerConnector;
 use sakia_network::request_memory::RequestMemory;
 use tracing::error;
 
@@ -54,6 +55,8 @@ pub(super) struct ShardStart {
     pub log_dirs: Arc<LogDirs>,
     /// The addresses to listen on. Every shard binds all of them.
     pub listen: Vec<(SocketAddr, ListenerInfo)>,
+    /// Opens the connections to other brokers.
+    pub inter_broker: PeerConnector,
     /// For each log directory, requests an immediate write of its checkpoint files.
     pub checkpoint: Vec<Sender<OneshotSender<()>>>,
     /// Where the shard publishes the index of the last metadata that it has applied.
@@ -110,6 +113,7 @@ impl Shard {
             checkpoint_requests: start.checkpoint.clone(),
             uploads: UploadQueue::new(mailboxes.combiner.is_some(), start.bucket.clone()),
             quotas: start.replication_quotas.clone(),
+            inter_broker: start.inter_broker.clone(),
         });
         let tiered = start.tier.as_ref().map(|shared| TieredStorage::new(replicas.clone(), shared));
         let backup_stores = start.backup.as_ref().map(BackupStores::new);

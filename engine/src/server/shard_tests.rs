@@ -165,8 +165,9 @@ impl Harness {
                 log_dirs: log_dirs.clone(),
                 listen: vec![(
                     SocketAddr::from(([0, 0, 0, 0], PORT)),
-                    sakia_network::connection::ListenerInfo { name: "PLAINTEXT".to_owned() },
+                    sakia_network::node_security::NodeSecurity::default().listener("PLAINTEXT"),
                 )],
+                inter_broker: Default::default(),
                 checkpoint: vec![checkpoint.clone()],
                 applied_metadata_index: applied[number].clone(),
                 failure: failure.clone(),

@@ -13,6 +13,7 @@ use sakia_io::{
 };
 use sakia_network::connection::ListenerInfo;
 use sakia_network::connection_quotas::ConnectionQuotas;
+use sakia_network::peer::PeerConnector;
 use sakia_network::request_memory::RequestMemory;
 use sakia_security::quota::QuotaManager;
 use tracing::{info, warn};
@@ -55,6 +56,7 @@ pub(super) struct ShardResources {
     pub(super) log_dirs: Arc<LogDirs>,
     pub(super) checkpoint: Vec<Sender<OneshotSender<()>>>,
     pub(super) listen: Vec<(SocketAddr, ListenerInfo)>,
+    pub(super) inter_broker: PeerConnector,
     pub(super) applied_metadata_indexes: Arc<[Arc<AtomicI64>]>,
     pub(super) tier: Option<TieredStorageResources>,
     pub(super) backup: Option<BackupStoreFactory>,
@@ -93,6 +95,7 @@ impl Threads<'_> {
                 log_dirs: resources.log_dirs.clone(),
                 checkpoint: resources.checkpoint.clone(),
                 listen: resources.listen.clone(),
+                inter_broker: resources.inter_broker.clone(),
                 applied_metadata_index: resources.applied_metadata_indexes[number].clone(),
                 failure: self.failure.clone(),
                 bucket: self.bucket.clone(),

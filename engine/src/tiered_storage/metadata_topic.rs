@@ -88,7 +88,7 @@ impl Connections {
         replicas.with_image(|image| peers.retain(|id, _| image.brokers.contains_key(id)));
         let client_id = format!("tier-{}", replicas.config.node_id);
         let address = PeerAddress { host, port, client_id, max_response_bytes: PEER_RESPONSE_BYTES_MAX };
-        let peer = Rc::new(PeerClient::new(address, TaskPriority::Background));
+        let peer = Rc::new(replicas.inter_broker.client(address, TaskPriority::Background));
         peers.insert(broker, peer.clone());
         Some(peer)
     }

@@ -54,8 +54,9 @@ use sakia_metadata::{Event, Image};
 use sakia_metrics::Registry;
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
 use sakia_network::authentication::reject_sasl_request;
-use sakia_network::connection::{ConnectionLimits, ListenerInfo, LocalFuture, Request, RequestHandler, Response};
+use sakia_network::connection::{ConnectionLimits, LocalFuture, Request, RequestHandler, Response};
 use sakia_network::connection_quotas::{ConnectionPolicy, ConnectionQuotas};
+use sakia_network::node_security::NodeSecurity;
 use sakia_network::request_memory::RequestMemory;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request as WireRequest};
@@ -147,6 +148,8 @@ pub const METADATA_LOG_DIR: &str = "__cluster_metadata-0";
 pub struct ControllerProcess {
     /// The configuration of the process.
     pub config: Arc<BrokerConfig>,
+    /// The credentials of the process.
+    pub security: NodeSecurity,
     /// The `directory.id` in the `meta.properties` of the metadata log directory.
     pub directory_id: Uuid,
     /// The registry for the controller's metrics.
@@ -185,7 +188,8 @@ pub fn register_metrics(registry: &Registry) {
 /// # Errors
 /// Returns an error if the controller cannot start or its metadata log fails.
 pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
-    let ControllerProcess { config: process_config, directory_id, registry, running_controller, stop } = process;
+    let ControllerProcess { config: process_config, security, directory_id, registry, running_controller, stop } =
+        process;
     let config = ControllerConfig {
         session_timeout: process_config.session_timeout,
         directory_id,
@@ -199,7 +203,8 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
             "an even number of controllers tolerates no more failures than one controller fewer"
         );
     }
-    let controller = Controller::open(config, Rc::new(VoterTransport::new(process_config.node_id))).await?;
+    let peers = VoterTransport::new(process_config.node_id, security.controller().clone());
+    let controller = Controller::open(config, Rc::new(peers)).await?;
     *running_controller.borrow_mut() = Some(controller.clone());
     let gauges = ControllerMetrics::new(&registry);
     let metrics_task = spawn(TaskPriority::Background, gauges.run(controller.clone(), process_config.node_id));
@@ -222,7 +227,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
         spawn(TaskPriority::Foreground, api.clone().run_format_level_loop()),
         spawn(TaskPriority::Background, api.clone().warn_about_founding_config()),
     ];
-    let result = match listen(&api, &registry) {
+    let result = match listen(&security, &api, &registry) {
         Ok(accept_tasks) => {
             let result = match either(stop.wait(), controller.failed()).await {
                 Either::Left(()) => Ok(()),
@@ -252,7 +257,11 @@ fn connection_policy(api: Rc<ControllerApi>) -> Box<dyn Fn() -> ConnectionPolicy
     })
 }
 
-fn listen(api: &Rc<ControllerApi>, registry: &Registry) -> Result<Vec<Task<()>>, ControllerError> {
+fn listen(
+    security: &NodeSecurity,
+    api: &Rc<ControllerApi>,
+    registry: &Registry,
+) -> Result<Vec<Task<()>>, ControllerError> {
     let limits = ConnectionLimits {
         max_request_bytes: api.config.max_request_bytes.max(PEER_MESSAGE_BYTES_MAX),
         idle_timeout: api.config.connection_idle_timeout,
@@ -272,10 +281,8 @@ fn listen(api: &Rc<ControllerApi>, registry: &Registry) -> Result<Vec<Task<()>>,
         let address = configured.socket_address().ok_or_else(|| ControllerError::Address(configured.clone()))?;
         let listener = Listener::bind(address).map_err(|source| ControllerError::Listen { address, source })?;
         info!(address = %listener.local_addr(), "controller is listening");
-        accept_tasks.push(spawn(
-            TaskPriority::Foreground,
-            acceptor.clone().run(listener, ListenerInfo { name: configured.name.clone() }),
-        ));
+        accept_tasks
+            .push(spawn(TaskPriority::Foreground, acceptor.clone().run(listener, security.listener(&configured.name))));
     }
     Ok(accept_tasks)
 }

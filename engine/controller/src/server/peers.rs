@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::TaskPriority;
 use sakia_network::connection::{Request, Response};
-use sakia_network::peer::{PeerAddress, PeerClient, RawBody, RpcError};
+use sakia_network::peer::{PeerAddress, PeerClient, PeerConnector, RawBody, RpcError};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::ids::BrokerId;
 
@@ -34,12 +34,13 @@ type Connections = BTreeMap<(Endpoint, Channel), Rc<PeerClient>>;
 /// This controller's connections to the other controllers.
 pub(super) struct VoterTransport {
     node_id: BrokerId,
+    connector: PeerConnector,
     connections: Rc<RefCell<Connections>>,
 }
 
 impl VoterTransport {
-    pub(super) fn new(node_id: BrokerId) -> Self {
-        Self { node_id, connections: Rc::default() }
+    pub(super) fn new(node_id: BrokerId, connector: PeerConnector) -> Self {
+        Self { node_id, connector, connections: Rc::default() }
     }
 
     fn connect(&self, to: &Endpoint) -> Rc<PeerClient> {
@@ -49,7 +50,7 @@ impl VoterTransport {
             client_id: format!("controller-{}", self.node_id),
             max_response_bytes: PEER_MESSAGE_BYTES_MAX,
         };
-        Rc::new(PeerClient::new(address, TaskPriority::Foreground))
+        Rc::new(self.connector.client(address, TaskPriority::Foreground))
     }
 }
 

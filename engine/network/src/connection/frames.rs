@@ -219,11 +219,11 @@ impl<'a> FrameReader<'a> {
             self.buffer.is_single_frame = true;
             self.progress.record_progress();
         }
-        let (stream, bytes) = (&self.connection.stream, std::mem::take(&mut self.buffer.bytes));
+        let (transport, bytes) = (&self.connection.transport, std::mem::take(&mut self.buffer.bytes));
         let is_reserved = self.buffer.reservation.is_some();
         let (result, bytes) = match is_reserved {
-            true => stream.recv_until(bytes, &mut self.progress.timer).await,
-            false => stream.recv(bytes).await,
+            true => transport.recv_until(bytes, &mut self.progress.timer).await,
+            false => transport.recv(bytes).await,
         };
         self.buffer.bytes = bytes;
         let now = now();
@@ -234,6 +234,9 @@ impl<'a> FrameReader<'a> {
                 self.connection.last_active_at.set(now);
             }
             Err(error) if is_reserved && error.kind() == std::io::ErrorKind::Interrupted => {}
+            Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+                return Err(ReadEnd::Rejected(error.to_string()));
+            }
             Ok(_) | Err(_) => return Err(ReadEnd::Disconnected),
         }
         if is_reserved && now >= self.progress.next_check_at { self.check_progress(needed, now) } else { Ok(()) }

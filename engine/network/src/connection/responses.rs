@@ -109,7 +109,7 @@ impl<H: RequestHandler> ResponseWriter<'_, H> {
             return Ok(());
         }
         let buffers = std::mem::take(&mut self.buffers);
-        self.connection.stream.send_all(buffers).await.map_err(|_| WriteEnd::Disconnected)?;
+        self.connection.transport.send_all(buffers).await.map_err(|_| WriteEnd::Disconnected)?;
         let sent_at = now();
         for (InFlightRequest { api_key, bytes, arrived_at, stats }, length) in self.unsent.drain(..) {
             let remote_time = stats.remote_time.get();
@@ -181,7 +181,7 @@ async fn send_in_chunks(
                 yield_to_io().await;
             }
         }
-        let mut sending = pin!(connection.stream.send_all(chunk));
+        let mut sending = pin!(connection.transport.send_all(chunk));
         let started_at = now();
         let sent = loop {
             match timeout(SEND_STALL_TIMEOUT.min(idle_timeout), sending.as_mut()).await {

@@ -10,10 +10,11 @@ use std::time::Duration;
 use bytes::BytesMut;
 use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::either;
-use sakia_io::{Instant, OneshotSender, Stream, Task, TaskPriority, now, sleep_until, spawn, timeout};
+use sakia_io::{Instant, OneshotSender, Task, TaskPriority, now, sleep_until, spawn, timeout};
 use sakia_protocol::header::LENGTH_BYTES;
 
-use super::{ConnectionFailure, IN_FLIGHT_MAX, QueuedRequest};
+use super::{ConnectionFailure, IN_FLIGHT_MAX, PeerAddress, PeerConnector, QueuedRequest};
+use crate::transport::Transport;
 
 /// The initial read size. It doubles whenever a read fills the buffer.
 const RECEIVE_BYTES_MIN: usize = 4 << 10;
@@ -31,8 +32,10 @@ pub(super) struct PeerConnection {
 }
 
 struct Shared {
-    stream: Stream,
-    max_response_bytes: usize,
+    transport: Transport,
+    address: PeerAddress,
+    connector: PeerConnector,
+    has_tls_failed: Cell<bool>,
     in_flight: RefCell<BTreeMap<i32, InFlightRequest>>,
     closed: Cell<bool>,
     /// Notified when a response arrives or the connection closes.
@@ -47,10 +50,17 @@ struct InFlightRequest {
 }
 
 impl PeerConnection {
-    pub(super) fn new(stream: Stream, max_response_bytes: usize, class: TaskPriority) -> Self {
+    pub(super) fn new(
+        transport: Transport,
+        address: PeerAddress,
+        connector: PeerConnector,
+        class: TaskPriority,
+    ) -> Self {
         let shared = Rc::new(Shared {
-            stream,
-            max_response_bytes,
+            transport,
+            address,
+            connector,
+            has_tls_failed: Cell::new(false),
             in_flight: RefCell::new(BTreeMap::new()),
             closed: Cell::new(false),
             slot_freed: Notify::default(),
@@ -62,6 +72,10 @@ impl PeerConnection {
 
     pub(super) fn is_closed(&self) -> bool {
         self.shared.closed.get()
+    }
+
+    pub(super) fn has_tls_failed(&self) -> bool {
+        self.shared.has_tls_failed.get()
     }
 
     /// Sends a request once the number of in-flight requests is below the limit.
@@ -86,7 +100,7 @@ impl PeerConnection {
         assert!(earlier.is_none(), "correlation ID {correlation_id} is already in flight");
         shared.deadlines_changed.notify();
         // An incomplete send leaves the stream in the middle of a frame.
-        if !matches!(timeout(deadline - now(), shared.stream.send_all(parts)).await, Ok(Ok(()))) {
+        if !matches!(timeout(deadline - now(), shared.transport.send_all(parts)).await, Ok(Ok(()))) {
             shared.close();
         }
     }
@@ -114,7 +128,7 @@ impl Shared {
         either(self.read_responses(), self.watch_deadlines()).await;
         self.close();
         // Shut down explicitly, because the socket would otherwise stay open until its last handle is dropped.
-        let _ = self.stream.shutdown().await;
+        let _ = self.transport.shutdown().await;
     }
 
     async fn read_responses(&self) {
@@ -134,9 +148,13 @@ impl Shared {
                 Ok(None) => LENGTH_BYTES,
             };
             reserve_for_read(&mut buffer, needed, receive_bytes);
-            let (received, filled) = self.stream.recv(buffer).await;
+            let (received, filled) = self.transport.recv(buffer).await;
             buffer = filled;
             match received {
+                Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+                    self.has_tls_failed.set(true);
+                    return self.connector.log_failure(&self.address, &error.to_string());
+                }
                 Ok(0) | Err(_) => return,
                 Ok(count) if count >= receive_bytes => receive_bytes = (receive_bytes * 2).min(RECEIVE_BYTES_MAX),
                 Ok(_) => receive_bytes = RECEIVE_BYTES_MIN,
@@ -148,9 +166,9 @@ impl Shared {
     fn frame_len(&self, buffer: &BytesMut) -> Result<Option<usize>, Closed> {
         let Some(head) = buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
         match usize::try_from(i32::from_be_bytes(*head)) {
-            Ok(len) if (4..=self.max_response_bytes).contains(&len) => Ok(Some(LENGTH_BYTES + len)),
+            Ok(len) if (4..=self.address.max_response_bytes).contains(&len) => Ok(Some(LENGTH_BYTES + len)),
             _ => {
-                tracing::warn!(peer = %self.stream.peer(), "closing connection to peer: response size is out of range");
+                tracing::warn!(peer = %self.transport.peer(), "closing connection to peer: response size is out of range");
                 Err(Closed)
             }
         }
@@ -163,7 +181,7 @@ impl Shared {
             if self.closed.get() {
                 return Err(Closed);
             }
-            let peer = self.stream.peer();
+            let peer = self.transport.peer();
             tracing::warn!(%peer, correlation_id, "closing connection to peer: response has an unknown correlation ID");
             return Err(Closed);
         };

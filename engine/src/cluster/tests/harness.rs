@@ -155,6 +155,7 @@ impl Cluster {
             let opened = Rc::default();
             let process = ControllerProcess {
                 config,
+                security: Default::default(),
                 directory_id: sakia_protocol::ids::Uuid::from_bytes([3; 16]),
                 registry: Registry::new(),
                 running_controller: opened,
@@ -324,6 +325,7 @@ async fn run_broker(config: Arc<BrokerConfig>, inbox: Receiver<ControlMessage>, 
     let _control = process.control;
     let stopped = broker::run(ClusterParams {
         config,
+        security: Default::default(),
         inbox,
         shards: shards.into(),
         combiner: Some(combiner),

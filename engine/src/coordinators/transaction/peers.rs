@@ -35,7 +35,7 @@ impl PeerPool {
         replicas.with_image(|image| clients.retain(|id, _| image.brokers.contains_key(id)));
         let client_id = self.client_id.clone();
         let address = PeerAddress { host, port, client_id, max_response_bytes: PEER_RESPONSE_BYTES_MAX };
-        let client = Rc::new(PeerClient::new(address, TaskPriority::Foreground));
+        let client = Rc::new(replicas.inter_broker.client(address, TaskPriority::Foreground));
         clients.insert(broker, client.clone());
         Some(client)
     }

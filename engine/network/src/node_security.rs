@@ -1,0 +1,187 @@
+//! The credentials of a process: those with which its listeners authenticate clients, and those with which it
+//! authenticates to other nodes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sakia_io::{Signal, Task, TaskPriority, spawn, timeout};
+use sakia_metrics::Registry;
+use sakia_security::config::{ClientSecurityConfig, ListenerSecurityConfig, SecurityConfig, TlsConfig};
+use sakia_security::tls::{ClientEndpoint, ServerEndpoint, TlsConfigError, TlsEndpoint};
+
+use crate::connection::ListenerInfo;
+use crate::metrics::SecurityMetrics;
+use crate::peer::PeerConnector;
+use crate::tls::{ReloadableEndpoint, TlsAcceptor, TlsConnector, read_tls_inputs_blocking};
+
+/// How often the files of keystores and truststores are checked for changes.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The names of the endpoints that are not Kafka listeners. The names of those are in upper case.
+const HTTP: &str = "http";
+const INTER_BROKER: &str = "inter-broker-client";
+const CONTROLLER: &str = "controller-client";
+
+/// The reason that the security settings of a process cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeSecurityError {
+    /// The TLS settings of a listener, or of the connections to other nodes, are unusable.
+    #[error("invalid TLS configuration for {endpoint}: {source}")]
+    Tls { endpoint: String, source: TlsConfigError },
+}
+
+impl NodeSecurityError {
+    fn tls(endpoint: &str) -> impl FnOnce(TlsConfigError) -> Self {
+        let endpoint = endpoint.to_owned();
+        move |source| Self::Tls { endpoint, source }
+    }
+}
+
+/// The loaded security settings of a process, which all its threads share. The default is plaintext everywhere.
+#[derive(Clone, Default)]
+pub struct NodeSecurity {
+    listeners: Arc<BTreeMap<String, ListenerInfo>>,
+    inter_broker: PeerConnector,
+    controller: PeerConnector,
+    http: Option<TlsAcceptor>,
+    reconfigured: Signal,
+}
+
+impl NodeSecurity {
+    /// Reads and checks all keystores and truststores.
+    ///
+    /// # Errors
+    /// Returns the first problem. The process must not start then.
+    pub async fn load(config: &SecurityConfig, registry: &Registry) -> Result<Self, NodeSecurityError> {
+        let metrics = SecurityMetrics::new(registry);
+        let mut listeners = BTreeMap::new();
+        for (name, listener) in &config.listeners {
+            listeners.insert(name.clone(), load_listener(name, listener, &metrics).await?);
+        }
+        Ok(Self {
+            listeners: Arc::new(listeners),
+            inter_broker: load_connector(INTER_BROKER, &config.inter_broker, &metrics).await?,
+            controller: load_connector(CONTROLLER, &config.controller, &metrics).await?,
+            http: load_endpoint(HTTP, config.http.tls.as_ref(), &metrics).await?.map(TlsAcceptor),
+            reconfigured: Signal::new(),
+        })
+    }
+
+    /// Checks the stores as [`Self::load`] does, but with blocking calls and outside a shard.
+    ///
+    /// # Errors
+    /// Returns the first problem.
+    pub fn check_blocking(config: &SecurityConfig) -> Result<(), NodeSecurityError> {
+        fn check<E: TlsEndpoint>(name: &str, config: Option<&TlsConfig>) -> Result<(), NodeSecurityError> {
+            let Some(config) = config else { return Ok(()) };
+            let endpoint = read_tls_inputs_blocking(config).and_then(|inputs| E::new(config, &inputs));
+            endpoint.map(drop).map_err(NodeSecurityError::tls(name))
+        }
+        for (name, listener) in &config.listeners {
+            check::<ServerEndpoint>(name, listener.tls.as_ref())?;
+        }
+        check::<ClientEndpoint>(INTER_BROKER, config.inter_broker.tls.as_ref())?;
+        check::<ClientEndpoint>(CONTROLLER, config.controller.tls.as_ref())?;
+        check::<ServerEndpoint>(HTTP, config.http.tls.as_ref())
+    }
+
+    /// Returns the state of the listener with this name, which is in upper case.
+    #[must_use]
+    pub fn listener(&self, name: &str) -> ListenerInfo {
+        let plaintext = || ListenerInfo { name: name.to_owned(), ..ListenerInfo::default() };
+        self.listeners.get(name).cloned().unwrap_or_else(plaintext)
+    }
+
+    /// Returns the connector for brokers.
+    #[must_use]
+    pub fn inter_broker(&self) -> &PeerConnector {
+        &self.inter_broker
+    }
+
+    /// Returns the connector for controllers.
+    #[must_use]
+    pub fn controller(&self) -> &PeerConnector {
+        &self.controller
+    }
+
+    /// Returns the acceptor of the HTTP listener, if it serves HTTPS.
+    #[must_use]
+    pub fn http(&self) -> Option<TlsAcceptor> {
+        self.http.clone()
+    }
+
+    /// Adopts changed TLS settings in the background. If they cannot be loaded, the previous certificates stay in use.
+    /// The security protocol of a listener cannot change.
+    pub fn reconfigure(&self, config: &SecurityConfig) {
+        let mut is_changed = false;
+        let listeners = config.listeners.iter();
+        let servers = listeners.filter_map(|(name, new)| self.listeners.get(name)?.tls.as_ref().zip(new.tls.as_ref()));
+        for (acceptor, new) in servers.chain(self.http.as_ref().zip(config.http.tls.as_ref())) {
+            is_changed |= acceptor.0.set_config(new);
+        }
+        for (connector, new) in [(&self.inter_broker, &config.inter_broker), (&self.controller, &config.controller)] {
+            if let Some((connector, new)) = connector.tls.as_ref().zip(new.tls.as_ref()) {
+                is_changed |= connector.0.set_config(new);
+            }
+        }
+        if is_changed {
+            self.reconfigured.raise();
+        }
+    }
+
+    /// Starts the task that reloads changed stores, unless there are none. A process runs one such task.
+    #[must_use]
+    pub fn watch_stores(&self) -> Option<Task<()>> {
+        let acceptors = self.listeners.values().filter_map(|listener| listener.tls.clone());
+        let acceptors: Vec<TlsAcceptor> = acceptors.chain(self.http()).collect();
+        let connectors: Vec<TlsConnector> =
+            [&self.inter_broker, &self.controller].into_iter().filter_map(|it| it.tls.clone()).collect();
+        if acceptors.is_empty() && connectors.is_empty() {
+            return None;
+        }
+        let reconfigured = self.reconfigured.clone();
+        Some(spawn(TaskPriority::Background, async move {
+            loop {
+                let _ = timeout(RELOAD_INTERVAL, reconfigured.wait()).await;
+                for acceptor in &acceptors {
+                    acceptor.0.reload().await;
+                }
+                for connector in &connectors {
+                    connector.0.reload().await;
+                }
+            }
+        }))
+    }
+}
+
+async fn load_listener(
+    name: &str,
+    config: &ListenerSecurityConfig,
+    metrics: &SecurityMetrics,
+) -> Result<ListenerInfo, NodeSecurityError> {
+    let is_secured = config.tls.is_some() || config.sasl.is_some();
+    Ok(ListenerInfo {
+        name: name.to_owned(),
+        tls: load_endpoint(name, config.tls.as_ref(), metrics).await?.map(TlsAcceptor),
+        metrics: is_secured.then(|| metrics.listener(name)),
+    })
+}
+
+async fn load_connector(
+    name: &str,
+    config: &ClientSecurityConfig,
+    metrics: &SecurityMetrics,
+) -> Result<PeerConnector, NodeSecurityError> {
+    Ok(PeerConnector::new(load_endpoint(name, config.tls.as_ref(), metrics).await?.map(TlsConnector)))
+}
+
+async fn load_endpoint<E: TlsEndpoint>(
+    name: &str,
+    config: Option<&TlsConfig>,
+    metrics: &SecurityMetrics,
+) -> Result<Option<Arc<ReloadableEndpoint<E>>>, NodeSecurityError> {
+    let Some(config) = config else { return Ok(None) };
+    let endpoint = ReloadableEndpoint::load(name, config, &metrics.certificate_expiry).await;
+    endpoint.map(Some).map_err(NodeSecurityError::tls(name))
+}

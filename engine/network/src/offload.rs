@@ -1,0 +1,34 @@
+//! Runs the expensive steps of authentication outside the shard.
+
+use std::rc::Rc;
+
+use sakia_io::sync::semaphore::Semaphore;
+use sakia_io::{TaskPriority, blocking, oneshot, spawn};
+
+/// Runs calls on the blocking pool, one at a time and in order.
+///
+/// A flood of handshakes therefore adds at most one call per shard to the queue that disk operations share.
+pub struct Offload {
+    slots: Rc<Semaphore>,
+}
+
+impl Default for Offload {
+    fn default() -> Self {
+        Self { slots: Semaphore::new(1) }
+    }
+}
+
+impl Offload {
+    /// Waits for the earlier calls and then runs `call`. If the future is dropped while it waits, `call` never runs.
+    pub async fn run<R: Send + 'static>(&self, call: impl FnOnce() -> R + Send + 'static) -> R {
+        let permit = self.slots.acquire_one().await;
+        let (reply, result) = oneshot();
+        // A call cannot be cancelled, so a task of its own holds the permit until the call returns.
+        let task = async move {
+            let _ = reply.send(blocking(call).await);
+            drop(permit);
+        };
+        spawn(TaskPriority::Foreground, task).detach();
+        result.await.expect("a detached task runs for as long as its shard does")
+    }
+}

@@ -1,0 +1,14 @@
+//! TLS on the sockets of a shard.
+//!
+//! `stores` keeps the certificates of a listener or client up to date, `handshake` establishes connections, and
+//! `session` carries their data. The decisions and the cryptography are in `sakia_security::tls`.
+
+mod handshake;
+mod session;
+mod stores;
+
+pub(crate) use handshake::TlsConnector;
+pub use handshake::{HandshakeError, TlsAcceptor};
+pub(crate) use session::TlsSession;
+pub(crate) use stores::ReloadableEndpoint;
+pub use stores::read_tls_inputs_blocking;

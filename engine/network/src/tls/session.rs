@@ -1,0 +1,216 @@
+//! Carries the data of an established TLS connection.
+//!
+//! Each byte is copied once in either direction. Received records are decrypted in place and copied to the caller's
+//! buffer. Bytes to send are copied into records and encrypted in place.
+//!
+//! The buffer for received records follows the size of the caller's buffer. It is thereby tied to the request memory
+//! budget, and shrinks when the connection is idle. No send buffer is kept between sends.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::future::Future;
+use std::io;
+use std::ops::Range;
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use rustls::AlertDescription;
+use sakia_io::{Stream, timeout};
+use sakia_security::tls::{PLAINTEXT_BYTES_MAX, RECORD_BYTES_MAX, Record, RecordLayer, describe_error, record_len};
+
+/// The size of the receive buffer of an idle connection.
+const RECEIVE_BYTES_MIN: usize = 4 << 10;
+
+/// A caller with a buffer of at least this size is receiving in bulk, so several records are read at once.
+const BULK_BYTES_MIN: usize = 64 << 10;
+
+/// The number of bytes that are encrypted or decrypted before the shard's other work runs. They fit into the L2 cache.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// The maximum number of records without application data in one read. Each can cost a key derivation.
+const CONTROL_RECORDS_MAX: usize = 64;
+
+/// How long a peer that has stopped reading can delay the closing of its connection.
+const ALERT_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The number of free send buffers that a thread keeps.
+const SPARE_BUFFERS_MAX: usize = 4;
+
+thread_local! {
+    /// Free send buffers, each for a whole chunk. Reusing them keeps them in the CPU's cache.
+    static SPARE_BUFFERS: RefCell<Vec<BytesMut>> = const { RefCell::new(Vec::new()) };
+}
+
+/// The TLS state of a connection.
+pub(crate) struct TlsSession {
+    records: RefCell<RecordLayer>,
+    received: RefCell<ReceivedRecords>,
+    /// Set during a send. It stays set if the send fails or is cancelled, because a record may then be incomplete.
+    is_sending: Cell<bool>,
+}
+
+/// The bytes from the socket that the caller has not received yet.
+#[derive(Default)]
+struct ReceivedRecords {
+    buffer: BytesMut,
+    /// The decrypted bytes in `buffer` that did not fit into the caller's buffer.
+    plaintext: Range<usize>,
+    /// The position in `buffer` of the first record that is still encrypted.
+    next_record: usize,
+    control_records: usize,
+    /// Set once the peer has closed the session or the session has failed.
+    end: Option<Result<(), rustls::Error>>,
+}
+
+impl ReceivedRecords {
+    /// Decrypts complete records into the spare capacity of `out`, and returns the number of bytes.
+    fn decrypt_into(&mut self, records: &mut RecordLayer, out: &mut BytesMut) -> usize {
+        let start = out.len();
+        while self.end.is_none() && out.len() < out.capacity() {
+            if self.plaintext.is_empty() {
+                match self.open_next(records) {
+                    Ok(true) => {}
+                    Ok(false) => break,
+                    Err(error) => self.end = Some(Err(error)),
+                }
+            }
+            let count = self.plaintext.len().min(out.capacity() - out.len());
+            out.extend_from_slice(&self.buffer[self.plaintext.start..][..count]);
+            self.plaintext.start += count;
+        }
+        out.len() - start
+    }
+
+    /// Decrypts the next record. Returns `false` if it is incomplete.
+    fn open_next(&mut self, records: &mut RecordLayer) -> Result<bool, rustls::Error> {
+        let start = self.next_record;
+        let end = start + record_len(&self.buffer[start..])?;
+        let Some(record) = self.buffer.get_mut(start..end) else { return Ok(false) };
+        self.next_record = end;
+        match records.open(record)? {
+            Record::Data(range) => self.plaintext = start + range.start..start + range.end,
+            Record::Control if self.control_records < CONTROL_RECORDS_MAX => self.control_records += 1,
+            Record::Control => return Err(rustls::Error::General("the peer sent too many empty TLS records".into())),
+            Record::Closed => self.end = Some(Ok(())),
+        }
+        Ok(true)
+    }
+
+    /// Takes the buffer for a read. It starts with the incomplete record and has space for the rest of it.
+    fn take_buffer(&mut self, caller_capacity: usize) -> BytesMut {
+        let Self { mut buffer, next_record, .. } = std::mem::take(self);
+        let incomplete = &buffer[next_record..];
+        let wanted = match caller_capacity {
+            BULK_BYTES_MIN.. => caller_capacity.min(CHUNK_BYTES).next_multiple_of(BULK_BYTES_MIN) + RECORD_BYTES_MAX,
+            _ => record_len(incomplete).unwrap_or(RECORD_BYTES_MAX).max(RECEIVE_BYTES_MIN),
+        };
+        let is_oversized = caller_capacity <= RECEIVE_BYTES_MIN && buffer.capacity() > 2 * wanted;
+        if buffer.capacity() < wanted || is_oversized {
+            let mut resized = BytesMut::with_capacity(wanted);
+            resized.extend_from_slice(incomplete);
+            return resized;
+        }
+        let length = incomplete.len();
+        buffer.copy_within(next_record.., 0);
+        buffer.truncate(length);
+        buffer
+    }
+}
+
+impl TlsSession {
+    /// Creates a session. `received` holds the bytes that followed the handshake.
+    pub(super) fn new(records: RecordLayer, received: &[u8]) -> Self {
+        let received = ReceivedRecords { buffer: BytesMut::from(received), ..ReceivedRecords::default() };
+        Self { records: RefCell::new(records), received: RefCell::new(received), is_sending: Cell::new(false) }
+    }
+
+    pub(crate) async fn recv_until(
+        &self,
+        stream: &Stream,
+        mut out: BytesMut,
+        stop: impl Future<Output = ()>,
+    ) -> (io::Result<usize>, BytesMut) {
+        assert!(out.capacity() > out.len(), "receive buffer has no spare capacity");
+        let is_stopped = Cell::new(false);
+        let mut stop = pin!(async {
+            stop.await;
+            is_stopped.set(true);
+        });
+        loop {
+            let buffer = {
+                let mut received = self.received.borrow_mut();
+                let count = received.decrypt_into(&mut self.records.borrow_mut(), &mut out);
+                match &received.end {
+                    _ if count > 0 => return (Ok(count), out),
+                    Some(Ok(())) => return (Ok(0), out),
+                    Some(Err(error)) => return (Err(to_io_error(error)), out),
+                    None if is_stopped.get() => return (Err(io::ErrorKind::Interrupted.into()), out),
+                    None => {}
+                }
+                received.take_buffer(out.capacity())
+            };
+            let (result, buffer) = stream.recv_until(buffer, stop.as_mut()).await;
+            self.received.borrow_mut().buffer = buffer;
+            // EOF without a closing alert is not an error, because the length of each frame reveals a truncation.
+            if !matches!(result, Ok(1..)) {
+                return (result, out);
+            }
+        }
+    }
+
+    pub(crate) async fn send_all(&self, stream: &Stream, parts: Vec<Bytes>) -> io::Result<()> {
+        let mut remaining: usize = parts.iter().map(Bytes::len).sum();
+        if self.is_sending.replace(true) {
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, "another send is in flight on this connection"));
+        }
+        let mut parts = VecDeque::from(parts);
+        while remaining > 0 {
+            let length = remaining.min(CHUNK_BYTES);
+            remaining -= length;
+            let is_bulk = length > 2 * PLAINTEXT_BYTES_MAX;
+            let spare = if is_bulk { SPARE_BUFFERS.with_borrow_mut(Vec::pop) } else { None };
+            let capacity = RecordLayer::sealed_bytes_max(if is_bulk { CHUNK_BYTES } else { length });
+            let mut buffer = spare.unwrap_or_else(|| BytesMut::with_capacity(capacity));
+            self.records.borrow_mut().seal(&mut parts, length, &mut buffer).map_err(|error| to_io_error(&error))?;
+            let sealed = buffer.freeze();
+            let reusable = is_bulk.then(|| sealed.clone());
+            stream.send(sealed).await?;
+            if let Some(Ok(mut buffer)) = reusable.map(Bytes::try_into_mut) {
+                buffer.clear();
+                SPARE_BUFFERS.with_borrow_mut(|spare| {
+                    if spare.len() < SPARE_BUFFERS_MAX {
+                        spare.push(buffer);
+                    }
+                });
+            }
+        }
+        self.is_sending.set(false);
+        Ok(())
+    }
+
+    /// Sends the alert that describes how the session ended, unless a send is incomplete. No send can follow it.
+    pub(crate) async fn send_closing_alert(&self, stream: &Stream) {
+        let alert = match &self.received.borrow().end {
+            None | Some(Ok(())) => AlertDescription::CloseNotify,
+            Some(Err(rustls::Error::AlertReceived(_))) => return,
+            Some(Err(rustls::Error::DecryptError)) => AlertDescription::BadRecordMac,
+            Some(Err(rustls::Error::PeerSentOversizedRecord)) => AlertDescription::RecordOverflow,
+            Some(Err(_)) => AlertDescription::UnexpectedMessage,
+        };
+        self.send_alert(stream, alert).await;
+    }
+
+    /// Sends `alert`, unless a send is incomplete. No send can follow it.
+    pub(super) async fn send_alert(&self, stream: &Stream, alert: AlertDescription) {
+        let mut buffer = BytesMut::new();
+        if self.is_sending.replace(true) || self.records.borrow_mut().seal_alert(alert, &mut buffer).is_err() {
+            return;
+        }
+        let _ = timeout(ALERT_TIMEOUT, stream.send(buffer.freeze())).await;
+    }
+}
+
+fn to_io_error(error: &rustls::Error) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, describe_error(error))
+}

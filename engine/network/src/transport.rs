@@ -1,0 +1,106 @@
+//! The byte stream of a connection, with or without TLS.
+
+use std::future::{Future, pending};
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use sakia_io::{Stream, timeout};
+
+use crate::tls::TlsSession;
+
+/// How long [`Transport::close_gracefully`] waits for the peer to close its side.
+const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The size of the reads whose data is discarded during that time.
+const LINGER_BUFFER_BYTES: usize = 4 << 10;
+
+/// A connection that belongs to the current shard. One task may receive while another sends.
+///
+/// The methods have the contracts of those of [`Stream`]. A violation of TLS, or an alert from the peer, is an error of
+/// the kind `InvalidData` whose message is meant for the operator.
+pub struct Transport {
+    stream: Stream,
+    tls: Option<Box<TlsSession>>,
+}
+
+impl Transport {
+    /// Uses `stream` without encryption.
+    #[must_use]
+    pub fn plain(stream: Stream) -> Self {
+        Self { stream, tls: None }
+    }
+
+    pub(crate) fn encrypted(stream: Stream, session: TlsSession) -> Self {
+        Self { stream, tls: Some(Box::new(session)) }
+    }
+
+    /// Returns the address of the peer.
+    #[must_use]
+    pub fn peer(&self) -> SocketAddr {
+        self.stream.peer()
+    }
+
+    /// Receives into the spare capacity of `buffer`. `Ok(0)` means EOF. This method is not cancel safe.
+    pub async fn recv(&self, buffer: BytesMut) -> (io::Result<usize>, BytesMut) {
+        match &self.tls {
+            None => self.stream.recv(buffer).await,
+            Some(tls) => tls.recv_until(&self.stream, buffer, pending()).await,
+        }
+    }
+
+    /// Like [`Self::recv`], but returns `Interrupted` if `stop` completes first. No data is lost.
+    pub async fn recv_until(&self, buffer: BytesMut, stop: impl Future<Output = ()>) -> (io::Result<usize>, BytesMut) {
+        match &self.tls {
+            None => self.stream.recv_until(buffer, stop).await,
+            Some(tls) => tls.recv_until(&self.stream, buffer, stop).await,
+        }
+    }
+
+    /// Sends all of `bytes`.
+    ///
+    /// # Errors
+    /// See [`Self::send_all`].
+    pub async fn send(&self, bytes: Bytes) -> io::Result<()> {
+        self.send_all(vec![bytes]).await
+    }
+
+    /// Sends all parts in order. This method is not cancel safe.
+    ///
+    /// # Errors
+    /// Returns the error of the socket, or `ResourceBusy` if another send has not completed.
+    pub async fn send_all(&self, parts: Vec<Bytes>) -> io::Result<()> {
+        match &self.tls {
+            None => self.stream.send_all(parts).await,
+            Some(tls) => tls.send_all(&self.stream, parts).await,
+        }
+    }
+
+    /// Shuts down the write half. With TLS, the closing alert is sent first.
+    ///
+    /// # Errors
+    /// Returns the error of the socket.
+    pub async fn shutdown(&self) -> io::Result<()> {
+        if let Some(tls) = &self.tls {
+            tls.send_closing_alert(&self.stream).await;
+        }
+        self.stream.shutdown().await
+    }
+
+    /// Shuts down the write half and discards what the peer sends until it closes too, for at most half a second.
+    ///
+    /// Closing a socket with unread data resets the connection, which can destroy the last bytes that were sent. Use
+    /// this method if those bytes tell the peer why it was rejected.
+    pub async fn close_gracefully(&self) {
+        let linger = async {
+            let _ = self.shutdown().await;
+            let mut buffer = BytesMut::with_capacity(LINGER_BUFFER_BYTES);
+            while let (Ok(1..), filled) = self.stream.recv(buffer).await {
+                buffer = filled;
+                buffer.clear();
+            }
+        };
+        let _ = timeout(LINGER_TIMEOUT, linger).await;
+    }
+}

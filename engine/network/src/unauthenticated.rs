@@ -1,0 +1,81 @@
+//! Bounds the number and the lifetime of the connections that have not authenticated yet.
+//!
+//! At the limit, a new connection evicts the oldest one of the address that has the most. Stalled connections
+//! therefore cannot lock out new ones, and a flood from one address evicts only its own.
+
+use std::cell::RefCell;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::sync::notify::Notify;
+use sakia_io::sync::select::{Either, either};
+use sakia_io::timeout;
+
+/// The time within which a client must complete the TLS handshake and SASL.
+pub(crate) const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The maximum number of unauthenticated connections per shard. Each holds at most 64 KiB.
+pub(crate) const UNAUTHENTICATED_MAX: usize = 1024;
+
+/// The reason that a connection was closed before it had authenticated.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub(crate) enum Expulsion {
+    #[error("the client did not complete its authentication within {} s", AUTHENTICATION_TIMEOUT.as_secs())]
+    TimedOut,
+    #[error("too many connections are waiting to authenticate, and this was the oldest from the busiest address")]
+    Evicted,
+}
+
+/// The connections of one shard that are authenticating.
+#[derive(Default)]
+pub(crate) struct UnauthenticatedConnections {
+    /// The eviction signal of each connection, by address and connection ID. No inner map is empty.
+    by_address: RefCell<BTreeMap<IpAddr, BTreeMap<u64, Rc<Notify>>>>,
+}
+
+impl UnauthenticatedConnections {
+    /// Runs the authentication of the connection `id`, unless it takes too long or is evicted.
+    pub(crate) async fn run<T>(
+        &self,
+        address: IpAddr,
+        id: u64,
+        authentication: impl Future<Output = T>,
+    ) -> Result<T, Expulsion> {
+        if self.by_address.borrow().values().map(BTreeMap::len).sum::<usize>() >= UNAUTHENTICATED_MAX {
+            self.evict_one();
+        }
+        let evicted = Rc::new(Notify::default());
+        self.by_address.borrow_mut().entry(address).or_default().insert(id, evicted.clone());
+        let result = timeout(AUTHENTICATION_TIMEOUT, either(authentication, evicted.wait())).await;
+        self.remove(address, id);
+        match result {
+            Ok(Either::Left(output)) => Ok(output),
+            Ok(Either::Right(())) => Err(Expulsion::Evicted),
+            Err(_) => Err(Expulsion::TimedOut),
+        }
+    }
+
+    fn evict_one(&self) {
+        let oldest = |(address, connections): (&IpAddr, &BTreeMap<u64, Rc<Notify>>)| {
+            Some((connections.len(), Reverse(*connections.keys().next()?), *address))
+        };
+        let victim = self.by_address.borrow().iter().filter_map(oldest).max();
+        if let Some(evicted) = victim.and_then(|(_, Reverse(id), address)| self.remove(address, id)) {
+            evicted.notify();
+        }
+    }
+
+    fn remove(&self, address: IpAddr, id: u64) -> Option<Rc<Notify>> {
+        let mut by_address = self.by_address.borrow_mut();
+        let connections = by_address.get_mut(&address)?;
+        let removed = connections.remove(&id);
+        if connections.is_empty() {
+            by_address.remove(&address);
+        }
+        removed
+    }
+}
