@@ -4,7 +4,9 @@
 
 use sakia_metadata::feature::FormatLevel;
 use sakia_protocol::ids::BrokerId;
+use sakia_security::sasl::scram::InitialScramUser;
 
+use crate::secrets::HIDDEN;
 use crate::values::{invalid, missing};
 use crate::{BrokerConfig, ConfigError, ConfigValues, ProcessRole};
 
@@ -44,6 +46,8 @@ pub struct QuorumConfig {
     pub auto_join: bool,
     /// `initial.sakia.version`.
     pub initial_format_level: FormatLevel,
+    /// `initial.scram.users`.
+    pub initial_scram_users: Vec<InitialScramUser>,
 }
 
 impl Default for QuorumConfig {
@@ -54,8 +58,21 @@ impl Default for QuorumConfig {
             is_standalone: false,
             auto_join: false,
             initial_format_level: FormatLevel::LATEST,
+            initial_scram_users: Vec::new(),
         }
     }
+}
+
+/// Parses `initial.scram.users`.
+pub(crate) fn parse_initial_scram_users(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
+    let name = "initial.scram.users";
+    let users = InitialScramUser::parse_list(values.properties().get(name).map_or("", String::as_str));
+    config.quorum.initial_scram_users = users.map_err(|error| ConfigError::InvalidValue {
+        name: name.to_owned(),
+        value: HIDDEN.to_owned(),
+        expected: error.to_string(),
+    })?;
+    Ok(())
 }
 
 impl QuorumConfig {

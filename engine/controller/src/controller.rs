@@ -60,6 +60,8 @@ pub(crate) struct Node {
     /// The controller epoch in which this node is active, if any.
     active: watch::Sender<Option<ControllerEpoch>>,
     pub(crate) sessions: RefCell<Sessions>,
+    /// The commit index that this process first learned from a leader. Its image is outdated below that index.
+    pub(crate) startup_commit_index: Cell<Option<u64>>,
     commits: Cell<CommitStats>,
     failed: Signal,
     tasks: RefCell<Vec<Task<()>>>,
@@ -106,6 +108,7 @@ impl Controller {
             machine,
             activated_at: Cell::new(now()),
             active: watch::Sender::new(None),
+            startup_commit_index: Cell::new(None),
             commits: Cell::default(),
             failed: Signal::new(),
             tasks: RefCell::new(Vec::new()),
@@ -209,6 +212,12 @@ impl Controller {
     #[must_use]
     pub fn commit_index(&self) -> MetadataIndex {
         self.image().index
+    }
+
+    /// Returns whether this process has caught up with the metadata log at least once.
+    #[must_use]
+    pub fn has_loaded_metadata(&self) -> bool {
+        self.0.startup_commit_index.get().is_some_and(|index| self.commit_index().get().unsigned_abs() >= index)
     }
 
     /// Returns whether this node is the active controller and may serve controller requests.
@@ -370,6 +379,7 @@ impl Controller {
         let sessions = Sessions::new(self.0.config.session_timeout, now().as_duration());
         *self.0.sessions.borrow_mut() = sessions;
         self.0.activated_at.set(now());
+        self.0.startup_commit_index.set(Some(0));
         self.0.machine.start_tracking_elections();
         self.0.active.send_replace(Some(event.controller_epoch));
         tracing::info!(node = %self.0.config.node_id, epoch = %event.controller_epoch, "controller active");

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use sakia_config::DynamicScope;
 use sakia_controller::server::{AlterConfigsBody, preprocess_alter_configs};
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::codec::{Reader, WireError, decode_exact};
@@ -25,9 +26,14 @@ where
         Err(close) => return close,
     };
     let metadata = context.replicas.metadata();
-    let local = preprocess_alter_configs(&mut body, metadata.broker_config(), |scope| {
-        metadata.with_image(|image| scope.values(image))
-    });
+    let authorize = |operation, kind, name: &str| context.authorize(&request, operation, kind, name);
+    let stored = |scope: DynamicScope| metadata.with_image(|image| scope.values(image));
+    let local = preprocess_alter_configs(&mut body, metadata.broker_config(), stored, authorize);
+    // The only resource that succeeds without the controller is the broker's loggers.
+    if !body.is_validate_only() && local.iter().flatten().any(|result| result.error_code == 0) {
+        let node = context.config.node_id;
+        context.access_control.log_change(&request, format_args!("altered the log levels of node {node}"));
+    }
     if local.iter().all(Option::is_none) {
         return forward::relay(&context, &request).await;
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use sakia_io::Sender;
 use sakia_io::sync::semaphore::Semaphore;
+use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_network::access_control::AccessControl;
 use sakia_network::connection::Request;
 use sakia_network::remote_read_throttle::RemoteReadThrottle;
@@ -94,6 +95,12 @@ impl ApiContext {
     /// Returns the client to which a request's reads from tiered storage are charged, or `None` without tiered storage.
     pub(super) fn remote_client(&self, throttle: &ConnectionThrottle, request: &Request) -> Option<Arc<RemoteClient>> {
         self.has_tiered_storage.then(|| throttle.remote_client(&self.quotas, &self.replicas, request))
+    }
+
+    /// Checks an operation that `request` asks for, on behalf of a handler that brokers share with controllers.
+    pub(super) fn authorize(&self, request: &Request, operation: AclOperation, kind: ResourceType, name: &str) -> bool {
+        self.replicas
+            .with_image(|image| self.access_control.access(&image.acls, request).authorize(operation, kind, name))
     }
 
     /// Returns the number of bytes that this shard's fetch responses have reserved.

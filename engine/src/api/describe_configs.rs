@@ -16,7 +16,8 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Respons
         Err(close) => return close,
     };
     let metadata = context.replicas.metadata();
-    respond(&request, &describe_configs(body, &metadata.broker_config().snapshot(), metadata).await)
+    let authorize = |operation, kind, name: &str| context.authorize(&request, operation, kind, name);
+    respond(&request, &describe_configs(body, &metadata.broker_config().snapshot(), metadata, authorize).await)
 }
 
 impl ConfigRepository for MetadataCache {

@@ -41,6 +41,7 @@ errors! {
         AddPartitionsToTxnPartitionResult: partition_error_code;
     }
     add_raft_voter { AddRaftVoterResponse: error_code; }
+    alter_client_quotas { AlterClientQuotasResponse: entries; QuotaAlterationResult: error_code; }
     alter_configs { AlterConfigsResponse: responses; AlterConfigsResourceResponse: error_code; }
     alter_partition_reassignments {
         AlterPartitionReassignmentsResponse: error_code responses;
@@ -52,11 +53,17 @@ errors! {
         AlterReplicaLogDirTopicResult: partitions;
         AlterReplicaLogDirPartitionResult: error_code;
     }
+    alter_user_scram_credentials {
+        AlterUserScramCredentialsResponse: results;
+        AlterUserScramCredentialsResult: error_code;
+    }
     api_versions { ApiVersionsResponse: error_code; }
     consumer_group_describe { ConsumerGroupDescribeResponse: groups; DescribedGroup: error_code; }
     consumer_group_heartbeat { ConsumerGroupHeartbeatResponse: error_code; }
+    create_acls { CreateAclsResponse: results; AclCreationResult: error_code; }
     create_partitions { CreatePartitionsResponse: results; CreatePartitionsTopicResult: error_code; }
     create_topics { CreateTopicsResponse: topics; CreatableTopicResult: error_code; }
+    delete_acls { DeleteAclsResponse: filter_results; DeleteAclsFilterResult: error_code; }
     delete_groups { DeleteGroupsResponse: results; DeletableGroupResult: error_code; }
     delete_records {
         DeleteRecordsResponse: topics;

@@ -113,7 +113,7 @@ async fn find_or_create_partition(context: &ApiContext, topic: &str, key: &str) 
         return Some(found);
     }
     let (reply, receiver) = oneshot();
-    let message = ControlMessage::AutoCreateTopics { names: vec![topic.to_owned()], reply };
+    let message = ControlMessage::AutoCreateTopics { names: vec![topic.to_owned()], requester: None, reply };
     context.control.send(message).await.ok()?;
     receiver.await?;
     lookup()

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC};
+use sakia_controller::server::ForwardedClient;
 use sakia_io::oneshot;
 use sakia_metadata::Image;
 use sakia_metadata::acl::ResourceType;
@@ -24,7 +25,7 @@ use sakia_protocol::messages::metadata::{
 
 use super::authorization::supported_operations;
 use super::{ApiContext, deduplicate_by, missing_topic_error};
-use crate::cluster::messages::ControlMessage;
+use crate::cluster::messages::{ControlMessage, TopicRequester};
 use crate::partition::has_read_replicas;
 
 /// The first version in which a request can select topics by id. The two before it have the field but reject its use.
@@ -41,7 +42,9 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: &Request, body: Met
         return invalid_request_response(body.topics.unwrap_or_default());
     };
     let creation_errors = match &requested {
-        RequestedTopics::Names(names) if body.allow_auto_topic_creation => create_missing(&context, names).await,
+        RequestedTopics::Names(names) if body.allow_auto_topic_creation => {
+            create_missing(&context, request, names).await
+        }
         _ => BTreeMap::new(),
     };
     let listener = &request.listener.name;
@@ -95,7 +98,7 @@ fn invalid_request_response(topics: Vec<MetadataRequestTopic>) -> MetadataRespon
 
 /// Asks the controller to auto-create the requested topics that do not exist. Returns the error of each topic that
 /// could not be created.
-async fn create_missing(context: &ApiContext, names: &[&str]) -> BTreeMap<String, ErrorCode> {
+async fn create_missing(context: &ApiContext, request: &Request, names: &[&str]) -> BTreeMap<String, ErrorCode> {
     if !context.config.auto_create_topics {
         return BTreeMap::new();
     }
@@ -106,7 +109,9 @@ async fn create_missing(context: &ApiContext, names: &[&str]) -> BTreeMap<String
         return BTreeMap::new();
     }
     let (reply, receiver) = oneshot();
-    let message = ControlMessage::AutoCreateTopics { names: missing, reply };
+    let client_id = request.client_id.as_deref().map(str::to_owned);
+    let requester = Some(TopicRequester { client: ForwardedClient::of(request), client_id });
+    let message = ControlMessage::AutoCreateTopics { names: missing, requester, reply };
     if context.control.send(message).await.is_err() {
         return BTreeMap::new();
     }

@@ -17,6 +17,7 @@ mod describe_cluster;
 mod describe_configs;
 mod describe_log_dirs;
 mod describe_producers;
+mod describe_security;
 mod describe_topic_partitions;
 mod errors;
 mod fetch;
@@ -100,6 +101,9 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::EndTxn, 0, 5),
     (ApiKey::WriteTxnMarkers, 1, 2),
     (ApiKey::TxnOffsetCommit, 0, 5),
+    (ApiKey::DescribeAcls, 1, 3),
+    (ApiKey::CreateAcls, 1, 3),
+    (ApiKey::DeleteAcls, 1, 3),
     (ApiKey::DescribeConfigs, 1, 4),
     (ApiKey::AlterConfigs, 0, 2),
     (ApiKey::AlterReplicaLogDirs, 1, 2),
@@ -112,6 +116,10 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::ListPartitionReassignments, 0, 0),
     (ApiKey::DeleteGroups, 0, 2),
     (ApiKey::OffsetDelete, 0, 0),
+    (ApiKey::DescribeClientQuotas, 0, 1),
+    (ApiKey::AlterClientQuotas, 0, 1),
+    (ApiKey::DescribeUserScramCredentials, 0, 0),
+    (ApiKey::AlterUserScramCredentials, 0, 0),
     (ApiKey::DescribeQuorum, 0, 2),
     (ApiKey::UpdateFeatures, 0, 2),
     (ApiKey::DescribeCluster, 0, 2),
@@ -250,6 +258,9 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::OffsetForLeaderEpoch => serve(context, request, offset_for_leader_epoch::handle),
         ApiKey::DescribeConfigs => Box::pin(describe_configs::handle(context, request)),
         ApiKey::SaslHandshake | ApiKey::SaslAuthenticate => ready(reject_sasl_request(&request)),
+        ApiKey::DescribeAcls => serve(context, request, describe_security::acls),
+        ApiKey::DescribeUserScramCredentials => serve(context, request, describe_security::users),
+        ApiKey::DescribeClientQuotas => serve(context, request, describe_security::quotas),
         ApiKey::ListConfigResources => serve(context, request, list_config_resources::handle),
         ApiKey::DeleteRecords => serve(context, request, delete_records::handle),
         ApiKey::AlterReplicaLogDirs => serve(context, request, alter_replica_log_dirs::handle),

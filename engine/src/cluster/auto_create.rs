@@ -13,14 +13,21 @@ use sakia_controller::apply::check_topic_name;
 use sakia_controller::limits::TOPIC_PARTITIONS_MAX;
 use sakia_io::{Instant, OneshotSender, TaskPriority, now, sleep, spawn, timeout};
 use sakia_network::peer::RpcError;
+use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
+use sakia_protocol::codec::{Reader, decode_exact};
+use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, decode_response_header, encode_request};
+use sakia_protocol::messages::create_topics::{
+    CreatableTopic, CreatableTopicConfig, CreateTopicsRequest, CreateTopicsResponse,
+};
 use sakia_remote::tiered::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
 use tracing::{info, warn};
 
 use super::context::ClusterContext;
 use super::controller_client::{Channel, ControllerResponse, NOT_CONTROLLER_RETRY_DELAY};
+use super::forward::forward_with_retry;
 use super::in_flight::InFlightLimit;
+use super::messages::TopicRequester;
 
 /// The total time that a request waits for the controller to create its topics and for the shards to apply them.
 const AUTO_CREATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,6 +38,8 @@ const IN_FLIGHT_MAX: usize = 64;
 
 /// The interval between checks whether the shards have applied a new topic.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+const CREATE_TOPICS_VERSION: i16 = 7;
 
 /// The error code for each topic name.
 type TopicResults = Vec<(String, ErrorCode)>;
@@ -50,14 +59,19 @@ impl AutoTopicCreator {
     }
 
     /// Starts creating those of the topics that do not exist. `reply` receives a result for every distinct name.
-    pub(super) fn submit(self: &Rc<Self>, names: Vec<String>, reply: OneshotSender<TopicResults>) {
+    pub(super) fn submit(
+        self: &Rc<Self>,
+        names: Vec<String>,
+        requester: Option<TopicRequester>,
+        reply: OneshotSender<TopicResults>,
+    ) {
         let Some(permit) = self.in_flight.try_acquire() else {
             let _ = reply.send(names.into_iter().map(|name| (name, ErrorCode::LeaderNotAvailable)).collect());
             return;
         };
         let creator = self.clone();
         spawn(TaskPriority::Foreground, async move {
-            let results = creator.create_topics(names).await;
+            let results = creator.create_topics(names, requester.as_ref()).await;
             // The client may have disconnected.
             let _ = reply.send(results);
             drop(permit);
@@ -69,7 +83,7 @@ impl AutoTopicCreator {
         self.context.image.borrow().topic_named(name).is_some()
     }
 
-    async fn create_topics(&self, names: Vec<String>) -> TopicResults {
+    async fn create_topics(&self, names: Vec<String>, requester: Option<&TopicRequester>) -> TopicResults {
         let config = &self.context.config;
         let deadline = now() + AUTO_CREATE_TIMEOUT;
         let mut codes: BTreeMap<String, ErrorCode> = BTreeMap::new();
@@ -81,10 +95,16 @@ impl AutoTopicCreator {
         let topics: Vec<CreatableTopic> = missing.map(|(name, _)| creatable_topic(name, config)).collect();
         // The controller limits the total number of partitions that one request specifies explicitly.
         let most_partitions = topics.iter().filter_map(|topic| usize::try_from(topic.num_partitions).ok()).max();
-        for topics in topics.chunks((TOPIC_PARTITIONS_MAX / most_partitions.unwrap_or(1)).max(1)) {
+        let per_request = (TOPIC_PARTITIONS_MAX / most_partitions.unwrap_or(1)).max(1);
+        let (internal, other): (Vec<_>, Vec<_>) = topics.into_iter().partition(|topic| is_internal(&topic.name));
+        let internal = internal.chunks(per_request).map(|topics| (topics, None));
+        for (topics, requester) in internal.chain(other.chunks(per_request).map(|topics| (topics, requester))) {
             let timeout_ms = i32::try_from(AUTO_CREATE_TIMEOUT.as_millis()).expect("the timeout fits in an i32");
             let request = CreateTopicsRequest { topics: topics.to_vec(), timeout_ms, validate_only: false };
-            let results = self.send_request(&request, deadline).await;
+            let results = match requester {
+                Some(requester) => self.forward_request(&request, requester, deadline).await,
+                None => self.send_request(&request, deadline).await,
+            };
             self.log_coordinator_topic_failures(&results);
             codes.extend(results);
         }
@@ -96,7 +116,7 @@ impl AutoTopicCreator {
     async fn send_request(&self, request: &CreateTopicsRequest, deadline: Instant) -> TopicResults {
         let controller = &self.context.controller;
         let result = loop {
-            match controller.call(Channel::Admin, request, 7, deadline - now()).await {
+            match controller.call(Channel::Admin, request, CREATE_TOPICS_VERSION, deadline - now()).await {
                 Err(RpcError::Unreachable { .. }) if now() < deadline => {}
                 Ok(response) if response.is_not_controller() && now() < deadline => {
                     sleep(controller.retry_delay(NOT_CONTROLLER_RETRY_DELAY)).await;
@@ -104,15 +124,35 @@ impl AutoTopicCreator {
                 result => break result,
             }
         };
-        match result {
-            Ok(response) => {
-                response.topics.into_iter().map(|topic| (topic.name, code_for_client(topic.error_code))).collect()
-            }
-            Err(error) => {
-                warn!(%error, topics = request.topics.len(), "failed to auto-create topics");
-                request.topics.iter().map(|topic| (topic.name.clone(), ErrorCode::LeaderNotAvailable)).collect()
-            }
+        if let Err(error) = &result {
+            warn!(%error, topics = request.topics.len(), "failed to auto-create topics");
         }
+        topic_results(request, result.ok())
+    }
+
+    /// Sends the request as if the client had sent it.
+    async fn forward_request(
+        &self,
+        request: &CreateTopicsRequest,
+        requester: &TopicRequester,
+        deadline: Instant,
+    ) -> TopicResults {
+        let (api_key, api_version) = (ApiKey::CreateTopics, CREATE_TOPICS_VERSION);
+        let client_id = requester.client_id.as_deref().map(Into::into);
+        let header = RequestHeader { api_key, api_version, correlation_id: 0, client_id };
+        let exchange = async {
+            let frame = encode_request(&header, request).ok()?.slice(LENGTH_BYTES..);
+            let response = forward_with_retry(&self.context, &frame, &requester.client, deadline - now()).await?;
+            let response = response.slice(LENGTH_BYTES..);
+            let mut reader = Reader::new(&response);
+            decode_response_header(&mut reader, api_key, api_version).ok()?;
+            decode_exact::<CreateTopicsResponse>(&response.slice(reader.position()..), api_version).ok()
+        };
+        let response = exchange.await;
+        if response.is_none() {
+            warn!(topics = request.topics.len(), "failed to auto-create topics, because no controller has responded");
+        }
+        topic_results(request, response)
     }
 
     /// Logs why a coordinator topic cannot be created, because few clients report the reason. Clients keep retrying, so
@@ -163,12 +203,23 @@ fn validate_name(name: &str, config: &BrokerConfig) -> ErrorCode {
     }
 }
 
+fn topic_results(request: &CreateTopicsRequest, response: Option<CreateTopicsResponse>) -> TopicResults {
+    match response {
+        Some(response) => {
+            response.topics.into_iter().map(|topic| (topic.name, code_for_client(topic.error_code))).collect()
+        }
+        None => request.topics.iter().map(|topic| (topic.name.clone(), ErrorCode::LeaderNotAvailable)).collect(),
+    }
+}
+
 /// Maps the controller's error code to the one for the client. Losing a race to create the topic counts as success, and
 /// transient failures become a retriable error.
 fn code_for_client(code: i16) -> ErrorCode {
     match ErrorCode::from_wire(code) {
         ErrorCode::TopicAlreadyExists => ErrorCode::None,
-        ErrorCode::NotController | ErrorCode::RequestTimedOut => ErrorCode::LeaderNotAvailable,
+        ErrorCode::NotController | ErrorCode::RequestTimedOut | ErrorCode::ThrottlingQuotaExceeded => {
+            ErrorCode::LeaderNotAvailable
+        }
         other => other,
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_config::{BrokerConfig, ControllerAddress};
-use sakia_controller::server::ENDPOINT_CONTROLLERS;
+use sakia_controller::server::{ENDPOINT_CONTROLLERS, ForwardedClient};
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Signal, TaskPriority};
 use sakia_metadata::Image;
@@ -25,17 +25,24 @@ use sakia_protocol::header::{LENGTH_BYTES, decode_response_header};
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::add_raft_voter::AddRaftVoterResponse;
 use sakia_protocol::messages::allocate_producer_ids::AllocateProducerIdsResponse;
+use sakia_protocol::messages::alter_client_quotas::AlterClientQuotasResponse;
 use sakia_protocol::messages::alter_configs::AlterConfigsResponse;
 use sakia_protocol::messages::alter_partition::AlterPartitionResponse;
+use sakia_protocol::messages::alter_partition_reassignments::AlterPartitionReassignmentsResponse;
+use sakia_protocol::messages::alter_user_scram_credentials::AlterUserScramCredentialsResponse;
 use sakia_protocol::messages::broker_heartbeat::BrokerHeartbeatResponse;
 use sakia_protocol::messages::broker_registration::BrokerRegistrationResponse;
+use sakia_protocol::messages::create_acls::CreateAclsResponse;
 use sakia_protocol::messages::create_partitions::CreatePartitionsResponse;
 use sakia_protocol::messages::create_topics::CreateTopicsResponse;
+use sakia_protocol::messages::delete_acls::DeleteAclsResponse;
 use sakia_protocol::messages::delete_topics::DeleteTopicsResponse;
 use sakia_protocol::messages::describe_cluster::DescribeClusterRequest;
 use sakia_protocol::messages::describe_quorum::DescribeQuorumResponse;
 use sakia_protocol::messages::elect_leaders::ElectLeadersResponse;
+use sakia_protocol::messages::envelope::EnvelopeResponse;
 use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigsResponse;
+use sakia_protocol::messages::list_partition_reassignments::ListPartitionReassignmentsResponse;
 use sakia_protocol::messages::metadata_stream::MetadataStreamResponse;
 use sakia_protocol::messages::open_wal_epoch::OpenWalEpochResponse;
 use sakia_protocol::messages::remove_raft_voter::RemoveRaftVoterResponse;
@@ -255,18 +262,34 @@ impl ControllerClient {
         result
     }
 
-    /// Forwards a client's request frame unchanged to the selected controller.
+    /// Forwards a client's request frame to the selected controller, in an Envelope if `client` is given.
     ///
     /// # Errors
     /// The same as for [`Self::call`].
-    pub(super) async fn forward(&self, request: Bytes, timeout: Duration) -> Result<ForwardOutcome, RpcError> {
+    pub(super) async fn forward(
+        &self,
+        request: Bytes,
+        client: Option<&ForwardedClient>,
+        timeout: Duration,
+    ) -> Result<ForwardOutcome, RpcError> {
         let selected = self.selected.borrow().clone();
-        let prefix = request.first_chunk::<4>().copied().unwrap_or_default();
-        let result = selected.abort_on_failover(selected.connections.admin.forward(request, timeout)).await;
-        let is_not_controller = result.as_ref().map(|frame| is_not_controller_frame(prefix, frame).unwrap_or(false));
+        let (peer, prefix) = (&selected.connections.admin, request.first_chunk::<4>().copied().unwrap_or_default());
+        let exchange = async {
+            match client.map(|client| client.wrap(request.clone())) {
+                None => peer.forward(request.clone(), timeout).await.map(ForwardOutcome::Response),
+                Some(Ok(envelope)) => peer.call(&envelope, 0, timeout).await.map(ForwardOutcome::from_envelope),
+                Some(Err(_)) => Ok(ForwardOutcome::Rejected(ErrorCode::PrincipalDeserializationFailure)),
+            }
+        };
+        let result = selected.abort_on_failover(exchange).await;
+        let is_not_controller = result.as_ref().map(|outcome| match outcome {
+            ForwardOutcome::Response(frame) => is_not_controller_frame(prefix, frame).unwrap_or(false),
+            ForwardOutcome::NotController => true,
+            ForwardOutcome::Rejected(_) => false,
+        });
         self.maybe_fail_over(&selected, Channel::Admin, is_not_controller);
         let should_retry = matches!(is_not_controller, Ok(true)) && selected.deselected.is_raised();
-        Ok(if should_retry { ForwardOutcome::NotController } else { ForwardOutcome::Response(result?) })
+        if should_retry { Ok(ForwardOutcome::NotController) } else { result }
     }
 
     /// Returns the delay before the next attempt: `default`, or less while some controllers have not been tried yet.
@@ -307,6 +330,21 @@ pub(super) enum ForwardOutcome {
     Response(Bytes),
     /// The controller was not active and did nothing. The client has selected the next controller.
     NotController,
+    /// The controller rejected the Envelope and did nothing.
+    Rejected(ErrorCode),
+}
+
+impl ForwardOutcome {
+    fn from_envelope(response: EnvelopeResponse) -> Self {
+        match (ErrorCode::from_wire(response.error_code), response.response_data) {
+            (ErrorCode::None, Some(data)) => {
+                let length = u32::try_from(data.len()).expect("bounded by RESPONSE_BYTES_MAX").to_be_bytes();
+                Self::Response([&length[..], &data[..]].concat().into())
+            }
+            (ErrorCode::NotController, _) => Self::NotController,
+            (error, _) => Self::Rejected(error),
+        }
+    }
 }
 
 /// A response that shows whether it came from the active controller.
@@ -350,6 +388,12 @@ impl_controller_response! {
     CreatePartitionsResponse of results;
     AlterConfigsResponse of responses;
     IncrementalAlterConfigsResponse of responses;
+    AlterPartitionReassignmentsResponse;
+    ListPartitionReassignmentsResponse;
+    CreateAclsResponse of results;
+    DeleteAclsResponse of filter_results;
+    AlterUserScramCredentialsResponse of results;
+    AlterClientQuotasResponse of entries;
 }
 
 // As in Kafka, the requests that change the voters report an inactive controller with the error code of Raft.
@@ -396,6 +440,12 @@ fn is_not_controller_frame([k0, k1, v0, v1]: [u8; 4], frame: &Bytes) -> Option<b
         ApiKey::ElectLeaders => read::<ElectLeadersResponse>(&body, version),
         ApiKey::AlterConfigs => read::<AlterConfigsResponse>(&body, version),
         ApiKey::IncrementalAlterConfigs => read::<IncrementalAlterConfigsResponse>(&body, version),
+        ApiKey::AlterPartitionReassignments => read::<AlterPartitionReassignmentsResponse>(&body, version),
+        ApiKey::ListPartitionReassignments => read::<ListPartitionReassignmentsResponse>(&body, version),
+        ApiKey::CreateAcls => read::<CreateAclsResponse>(&body, version),
+        ApiKey::DeleteAcls => read::<DeleteAclsResponse>(&body, version),
+        ApiKey::AlterUserScramCredentials => read::<AlterUserScramCredentialsResponse>(&body, version),
+        ApiKey::AlterClientQuotas => read::<AlterClientQuotasResponse>(&body, version),
         _ => None,
     }
 }

@@ -1,15 +1,21 @@
 //! Forwards clients' admin requests to the active controller. Requests and responses pass through unchanged.
+//!
+//! A request travels in an Envelope with the identity of its client (KIP-590). The previous release does not know that
+//! API, so below format level 3 a broker without an authorizer sends the bare request. A broker with an authorizer
+//! never does, because the request would run with the broker's permissions.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_controller::server::ForwardedClient;
 use sakia_io::{OneshotSender, TaskPriority, now, sleep, spawn};
+use sakia_metadata::feature::FormatLevel;
 use sakia_network::peer::RpcError;
 use tracing::debug;
 
 use super::context::ClusterContext;
-use super::controller_client::{ControllerClient, ForwardOutcome, NOT_CONTROLLER_RETRY_DELAY};
+use super::controller_client::{ForwardOutcome, NOT_CONTROLLER_RETRY_DELAY};
 use super::in_flight::InFlightLimit;
 
 /// The maximum number of forwarded requests in flight. Further requests fail immediately with REQUEST_TIMED_OUT.
@@ -27,14 +33,20 @@ impl Forwarder {
     }
 
     /// Starts forwarding a request frame. `reply` receives the response frame, or `None` if the request failed.
-    pub(super) fn forward(&self, frame: Bytes, timeout: Duration, reply: OneshotSender<Option<Bytes>>) {
+    pub(super) fn forward(
+        &self,
+        frame: Bytes,
+        client: ForwardedClient,
+        timeout: Duration,
+        reply: OneshotSender<Option<Bytes>>,
+    ) {
         let Some(permit) = self.in_flight.try_acquire() else {
             let _ = reply.send(None);
             return;
         };
         let context = self.context.clone();
         spawn(TaskPriority::Foreground, async move {
-            let response = forward_with_retry(&context.controller, &frame, timeout).await;
+            let response = forward_with_retry(&context, &frame, &client, timeout).await;
             let _ = reply.send(response);
             drop(permit);
         })
@@ -43,15 +55,26 @@ impl Forwarder {
 }
 
 /// Retries only if the request cannot have taken effect, because it was never sent or reached an inactive controller.
-async fn forward_with_retry(controller: &ControllerClient, frame: &Bytes, timeout: Duration) -> Option<Bytes> {
-    let deadline = now() + timeout;
+pub(super) async fn forward_with_retry(
+    context: &ClusterContext,
+    frame: &Bytes,
+    client: &ForwardedClient,
+    timeout: Duration,
+) -> Option<Bytes> {
+    let (controller, deadline) = (&context.controller, now() + timeout);
+    let has_envelope =
+        context.config.security.authorizer.is_some() || context.image.borrow().format_level() >= FormatLevel::V3;
     loop {
-        match controller.forward(frame.clone(), deadline - now()).await {
+        match controller.forward(frame.clone(), has_envelope.then_some(client), deadline - now()).await {
             Ok(ForwardOutcome::Response(response)) => return Some(response),
             Ok(ForwardOutcome::NotController) if now() < deadline => {
                 sleep(controller.retry_delay(NOT_CONTROLLER_RETRY_DELAY)).await;
             }
             Ok(ForwardOutcome::NotController) => return None,
+            Ok(ForwardOutcome::Rejected(error)) => {
+                debug!(code = error.name(), "the controller rejected the envelope of a forwarded request");
+                return None;
+            }
             Err(RpcError::Unreachable { .. }) if now() < deadline => {}
             Err(error) => {
                 debug!(%error, "failed to forward a request to the controller");

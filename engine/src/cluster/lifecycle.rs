@@ -331,6 +331,10 @@ impl BrokerLifecycle {
                     RequestError::Rpc(_) => {
                         "; check that the controllers are running, and their addresses in controller.quorum.*"
                     }
+                    RequestError::Rejected(ErrorCode::ClusterAuthorizationFailed) => {
+                        "; add the principal of this broker to super.users on every node. The log of the controller \
+                         shows the principal"
+                    }
                     RequestError::Rejected(_) | RequestError::NodeIdInUse => "",
                 };
                 warn!(%broker, %error, "failed to register broker with the controller{advice}");

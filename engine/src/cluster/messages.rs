@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_config::BrokerConfig;
 use sakia_controller::command::{FailedReplica, NewWalEpoch};
+use sakia_controller::server::ForwardedClient;
 use sakia_io::OneshotSender;
 use sakia_metadata::{Event, Image};
 use sakia_protocol::api::error::ErrorCode;
@@ -46,6 +47,14 @@ pub enum CombinerUpdate {
     Placement(Placement),
 }
 
+/// The client that causes topics to be created. The controller applies its permissions and its quota.
+pub struct TopicRequester {
+    /// The identity of the client.
+    pub client: ForwardedClient,
+    /// The client ID in its request.
+    pub client_id: Option<String>,
+}
+
 /// A request to the broker's control thread.
 pub enum ControlMessage {
     /// Proposes ISR changes to the controller. Accepted changes arrive as metadata events, and the error codes identify
@@ -61,9 +70,14 @@ pub enum ControlMessage {
     SetStreamFloor { broker_epoch: BrokerEpoch, floor: u64, reply: OneshotSender<ErrorCode> },
     /// Forwards a client's request frame unchanged to the controller. Responds with the response frame, or with `None`
     /// if the request failed or timed out.
-    Forward { frame: Bytes, timeout: Duration, reply: OneshotSender<Option<Bytes>> },
-    /// Creates those of the named topics that do not exist, and responds with an error code for each name.
-    AutoCreateTopics { names: Vec<String>, reply: OneshotSender<Vec<(String, ErrorCode)>> },
+    Forward { frame: Bytes, client: ForwardedClient, timeout: Duration, reply: OneshotSender<Option<Bytes>> },
+    /// Creates those of the named topics that do not exist, and responds with an error code for each name. Internal
+    /// topics are created in the broker's name, and the others in that of `requester`.
+    AutoCreateTopics {
+        names: Vec<String>,
+        requester: Option<TopicRequester>,
+        reply: OneshotSender<Vec<(String, ErrorCode)>>,
+    },
     /// Reports that the sequenced WAL stream of `broker_epoch` has been fenced: another writer's object occupies the
     /// key of its next object. The broker obtains a new epoch (R13).
     StreamFenced { broker_epoch: BrokerEpoch },

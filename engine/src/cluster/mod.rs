@@ -211,8 +211,12 @@ impl Dispatcher {
             ControlMessage::SetStreamFloor { broker_epoch, floor, reply } => {
                 self.wal_epochs.set_stream_floor(broker_epoch, floor, reply);
             }
-            ControlMessage::Forward { frame, timeout, reply } => self.forwarder.forward(frame, timeout, reply),
-            ControlMessage::AutoCreateTopics { names, reply } => self.topic_creator.submit(names, reply),
+            ControlMessage::Forward { frame, client, timeout, reply } => {
+                self.forwarder.forward(frame, client, timeout, reply)
+            }
+            ControlMessage::AutoCreateTopics { names, requester, reply } => {
+                self.topic_creator.submit(names, requester, reply)
+            }
             ControlMessage::FailReplicas { broker_epoch, replicas, reply } => {
                 self.alter_partition.fail_replicas(broker_epoch, replicas, reply);
             }

@@ -171,7 +171,8 @@ impl MetadataTopic {
     /// Requests the creation of the topic. Returns `false` if the controller rejected the request.
     async fn create_topic(&self) -> bool {
         let (reply, response) = oneshot();
-        let message = ControlMessage::AutoCreateTopics { names: vec![TIER_METADATA_TOPIC.to_owned()], reply };
+        let message =
+            ControlMessage::AutoCreateTopics { names: vec![TIER_METADATA_TOPIC.to_owned()], requester: None, reply };
         let sent = self.replicas.control.send(message).await.is_ok();
         let codes = if sent { response.await.unwrap_or_default() } else { Vec::new() };
         let error = codes.iter().map(|(_, code)| *code).find(|code| *code != ErrorCode::None);

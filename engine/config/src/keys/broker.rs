@@ -150,6 +150,16 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
     )
     .on_controllers(),
     key(
+        "initial.scram.users",
+        ConfigType::Password,
+        "",
+        Effect::Parse(voters::parse_initial_scram_users),
+        "The first SCRAM users, in the form that `kafka-storage format --add-scram` takes, with `;` between entries: \
+         `SCRAM-SHA-256=[name=admin,password=...]`. They are created only if the cluster has never had a SCRAM user. \
+         Set the same value on all controllers.",
+    )
+    .on_controllers(),
+    key(
         "log.dirs",
         ConfigType::List,
         "",

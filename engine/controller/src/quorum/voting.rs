@@ -102,6 +102,8 @@ impl Controller {
         &self,
         request: AppendEntriesRequest<Quorum>,
     ) -> Result<AppendEntriesResponse<Quorum>, HandlerError> {
+        let known = self.0.startup_commit_index.get();
+        self.0.startup_commit_index.set(known.or(request.leader_commit.map(|commit| commit.index)));
         let changes_members = request.entries.iter().any(|entry| matches!(entry.payload, EntryPayload::Membership(_)));
         let append = self.0.raft.append_entries(request);
         if changes_members { self.without_candidacy(append).await } else { append.await }.map_err(stopped)

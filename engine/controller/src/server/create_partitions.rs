@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use sakia_config::internal_topics::has_fixed_partitions;
 use sakia_io::{random_u64, yield_now};
 use sakia_metadata::Image;
+use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_metadata::image::WalAck;
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, PartitionIndex};
 use sakia_protocol::messages::create_partitions::{
@@ -25,9 +27,10 @@ use crate::server::TOPICS_PER_REQUEST_MAX;
 impl ControllerApi {
     pub(super) async fn create_partitions(
         &self,
+        request: &Request,
         body: CreatePartitionsRequest,
-        quota: MutationQuota,
     ) -> CreatePartitionsResponse {
+        let quota = self.mutation_quota(request);
         let CreatePartitionsRequest { topics, validate_only, .. } = body;
         let active = self.wait_until_active().await.map_err(|error| propose_error(&error));
         let duplicated = duplicates(topics.iter().map(|topic| topic.name.clone()));
@@ -42,10 +45,13 @@ impl ControllerApi {
                 Err(rejection) => Err(rejection.clone()),
                 Ok(()) if too_many => Err(invalid_request("too many topics in one request")),
                 Ok(()) if duplicated.contains(&topic.name) => Err(invalid_request("duplicate topic in request")),
+                Ok(()) if !self.authorize(request, AclOperation::Alter, ResourceType::Topic, &topic.name) => {
+                    Err(ApiError::code(ErrorCode::TopicAuthorizationFailed))
+                }
                 Ok(()) => match build_command(&self.controller.image(), &topic, random_u64()) {
                     Err(rejection) => Err(rejection),
                     Ok(command) if validate_only => self.check(&command.into()).map_err(|error| command_error(&error)),
-                    Ok(command) => self.add_partitions(&topic, command, &quota).await,
+                    Ok(command) => self.add_partitions(request, &topic, command, &quota).await,
                 },
             };
             if responded.insert(topic.name.clone()) {
@@ -57,6 +63,7 @@ impl ControllerApi {
 
     async fn add_partitions(
         &self,
+        request: &Request,
         topic: &CreatePartitionsTopic,
         command: CreatePartitions,
         quota: &MutationQuota,
@@ -64,6 +71,7 @@ impl ControllerApi {
         let added = command.assignments.len();
         self.propose_mutation(command, added, quota).await?;
         info!(topic = topic.name, partitions = topic.count, "added partitions to topic");
+        self.audit(request, format_args!("extended topic {} to {} partitions", topic.name, topic.count));
         Ok(())
     }
 }

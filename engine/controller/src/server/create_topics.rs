@@ -10,8 +10,10 @@ use sakia_config::internal_topics::{WAL_METADATA_TOPIC, is_internal};
 use sakia_config::{BrokerConfig, ConfigDescriber, ConfigEntry, TopicConfig, WalConfig};
 use sakia_io::{now, random_u64, yield_now};
 use sakia_metadata::Image;
+use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, ResourceType};
 use sakia_metadata::image::{Configs, WalAck};
 use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, required_level};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Uuid};
 use sakia_protocol::messages::create_topics::{
@@ -42,7 +44,8 @@ struct TopicPlan {
 }
 
 impl ControllerApi {
-    pub(super) async fn create_topics(&self, body: CreateTopicsRequest, quota: MutationQuota) -> CreateTopicsResponse {
+    pub(super) async fn create_topics(&self, request: &Request, body: CreateTopicsRequest) -> CreateTopicsResponse {
+        let quota = self.mutation_quota(request);
         let CreateTopicsRequest { topics, timeout_ms, validate_only } = body;
         let active = self.wait_until_active().await.map_err(|error| propose_error(&error));
         let active = active.and_then(|()| check_request_size(&topics));
@@ -59,15 +62,33 @@ impl ControllerApi {
             let created = match &active {
                 Err(rejection) => Err(rejection.clone()),
                 Ok(()) if duplicated.contains(&topic.name) => Err(invalid_request("duplicate topic in request")),
+                Ok(()) if !self.may_create_topic(request, &topic.name) => {
+                    Err(ApiError::with_message(ErrorCode::TopicAuthorizationFailed, "Authorization failed."))
+                }
                 Ok(()) if now() >= deadline => Err(ApiError::code(ErrorCode::RequestTimedOut)),
                 Ok(()) if validate_only => self.validate_topic(&topic),
-                Ok(()) => self.create_topic(&topic, &quota).await,
+                Ok(()) => self.create_topic(request, &topic, &quota).await,
             };
             if responded.insert(topic.name.clone()) {
-                results.push(result(&describer, topic.name, created));
+                let may_describe = self.with_access(request, |access| {
+                    access.is_allowed(AclOperation::DescribeConfigs, ResourceType::Topic, &topic.name)
+                });
+                results.push(result(may_describe.then_some(&describer), topic.name, created));
             }
         }
         CreateTopicsResponse { throttle_time_ms: quota.into_throttle_time_ms(), topics: results }
+    }
+
+    fn may_create_topic(&self, request: &Request, name: &str) -> bool {
+        self.with_access(request, |access| {
+            let on_cluster = |operation| access.is_allowed(operation, ResourceType::Cluster, CLUSTER_NAME);
+            // The name of the metadata log is rejected as invalid, whoever asks.
+            name == METADATA_TOPIC
+                || on_cluster(AclOperation::Create)
+                // Brokers create internal topics in their own name.
+                || (is_internal(name) && on_cluster(AclOperation::ClusterAction))
+                || access.authorize(AclOperation::Create, ResourceType::Topic, name)
+        })
     }
 
     fn validate_topic(&self, topic: &CreatableTopic) -> Result<TopicPlan, ApiError> {
@@ -76,7 +97,12 @@ impl ControllerApi {
         Ok(plan)
     }
 
-    async fn create_topic(&self, topic: &CreatableTopic, quota: &MutationQuota) -> Result<TopicPlan, ApiError> {
+    async fn create_topic(
+        &self,
+        request: &Request,
+        topic: &CreatableTopic,
+        quota: &MutationQuota,
+    ) -> Result<TopicPlan, ApiError> {
         let plan = plan_topic(&self.controller.image(), &self.current_config(), topic, random_uuid(), random_u64())?;
         if let Err(rejection) = self.propose_mutation(plan.command.clone(), plan.command.assignments.len(), quota).await
         {
@@ -87,6 +113,7 @@ impl ControllerApi {
         }
         let CreateTopic { topic_id, name, assignments, .. } = &plan.command;
         info!(topic = name, id = %topic_id, partitions = assignments.len(), "created topic");
+        self.audit(request, format_args!("created topic {name} with {} partitions", assignments.len()));
         Ok(plan)
     }
 }
@@ -295,9 +322,21 @@ pub(super) fn parse_broker_ids(ids: &[i32]) -> Result<Vec<BrokerId>, ApiError> {
     ids.iter().map(read).collect()
 }
 
-fn result(describer: &ConfigDescriber<'_>, name: String, created: Result<TopicPlan, ApiError>) -> CreatableTopicResult {
-    match created {
-        Ok(TopicPlan { command, config: effective }) => {
+/// Builds the result of one topic. `describer` is `None` if the client may not see the topic's configs.
+fn result(
+    describer: Option<&ConfigDescriber<'_>>,
+    name: String,
+    created: Result<TopicPlan, ApiError>,
+) -> CreatableTopicResult {
+    match (created, describer) {
+        (Ok(plan), None) => CreatableTopicResult {
+            name,
+            topic_id: plan.command.topic_id,
+            configs: Some(Vec::new()),
+            topic_config_error_code: ErrorCode::TopicAuthorizationFailed.code(),
+            ..CreatableTopicResult::default()
+        },
+        (Ok(TopicPlan { command, config: effective }), Some(describer)) => {
             let replication = command.assignments.first().map_or(0, Vec::len);
             CreatableTopicResult {
                 name,
@@ -308,7 +347,7 @@ fn result(describer: &ConfigDescriber<'_>, name: String, created: Result<TopicPl
                 ..CreatableTopicResult::default()
             }
         }
-        Err(ApiError { code, message, .. }) => CreatableTopicResult {
+        (Err(ApiError { code, message }), _) => CreatableTopicResult {
             name,
             error_code: code.code(),
             error_message: message,

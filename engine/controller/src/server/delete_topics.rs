@@ -4,6 +4,9 @@ use std::collections::BTreeSet;
 
 use sakia_config::internal_topics::is_internal;
 use sakia_metadata::Image;
+use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, ResourceType};
+use sakia_network::access_control::Access;
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{TopicId, Uuid};
 use sakia_protocol::messages::delete_topics::{
@@ -21,12 +24,8 @@ use crate::server::TOPICS_PER_REQUEST_MAX;
 type Resolved = Result<(TopicId, String), ApiError>;
 
 impl ControllerApi {
-    pub(super) async fn delete_topics(
-        &self,
-        body: DeleteTopicsRequest,
-        version: i16,
-        quota: MutationQuota,
-    ) -> DeleteTopicsResponse {
+    pub(super) async fn delete_topics(&self, request: &Request, body: DeleteTopicsRequest) -> DeleteTopicsResponse {
+        let (version, quota) = (request.api_version, self.mutation_quota(request));
         let named = |name: String| DeleteTopicState { name: Some(name), topic_id: Uuid::ZERO };
         let topics: Vec<DeleteTopicState> = match version {
             ..6 => body.topic_names.into_iter().map(named).collect(),
@@ -44,13 +43,13 @@ impl ControllerApi {
             _ => Err(ApiError::with_message(ErrorCode::TopicDeletionDisabled, "Topic deletion is disabled.")),
         });
         let planned = match active {
-            Ok(()) => plan_deletions(&self.controller.image(), topics),
+            Ok(()) => self.with_access(request, |access| plan_deletions(&self.controller.image(), access, topics)),
             Err(rejection) => topics.into_iter().map(|topic| (topic, Err(rejection.clone()))).collect(),
         };
         let mut responses = Vec::with_capacity(planned.len());
         for (topic, resolved) in planned {
             let deleted = match resolved {
-                Ok((id, name)) => match self.delete_topic(id, &name, &quota).await {
+                Ok((id, name)) => match self.delete_topic(request, id, &name, &quota).await {
                     Ok(()) => Ok((id, name)),
                     Err(rejection) => Err(map_unknown_topic_id(&topic, rejection)),
                 },
@@ -61,17 +60,28 @@ impl ControllerApi {
         DeleteTopicsResponse { throttle_time_ms: quota.into_throttle_time_ms(), responses }
     }
 
-    async fn delete_topic(&self, topic_id: TopicId, name: &str, quota: &MutationQuota) -> Result<(), ApiError> {
+    async fn delete_topic(
+        &self,
+        request: &Request,
+        topic_id: TopicId,
+        name: &str,
+        quota: &MutationQuota,
+    ) -> Result<(), ApiError> {
         let partitions = self.controller.image().topic(&topic_id).map_or(0, |topic| topic.partitions.len());
         self.propose_mutation(DeleteTopic { topic_id }, partitions, quota).await?;
         info!(topic = name, id = %topic_id, "deleted topic");
+        self.audit(request, format_args!("deleted topic {name}"));
         Ok(())
     }
 }
 
 /// Resolves the entries of a request. As in Kafka, a name or an ID that is repeated gets one entry with an error, and
 /// so does a topic that is requested both by name and by ID.
-fn plan_deletions(image: &Image, topics: Vec<DeleteTopicState>) -> Vec<(DeleteTopicState, Resolved)> {
+fn plan_deletions(
+    image: &Image,
+    access: Access<'_>,
+    topics: Vec<DeleteTopicState>,
+) -> Vec<(DeleteTopicState, Resolved)> {
     let key = |topic: &DeleteTopicState| (topic.name.clone(), topic.topic_id);
     let is_well_formed = |topic: &DeleteTopicState| topic.name.is_some() == topic.topic_id.is_zero();
     let duplicated = duplicates(topics.iter().filter(|topic| is_well_formed(topic)).map(key));
@@ -85,6 +95,11 @@ fn plan_deletions(image: &Image, topics: Vec<DeleteTopicState>) -> Vec<(DeleteTo
             }
             continue;
         }
+        if let Some(denied) = find_denial(image, access, &topic) {
+            let error = ApiError::with_message(ErrorCode::TopicAuthorizationFailed, "Topic authorization failed.");
+            planned.push((denied, Err(error)));
+            continue;
+        }
         match resolve_topic(image, &topic) {
             Ok((topic_id, _)) if topic.name.is_some() && requested.contains(&(None, topic_id)) => {
                 let rejection = invalid_request("the topic is requested both by name and by ID");
@@ -96,6 +111,29 @@ fn plan_deletions(image: &Image, topics: Vec<DeleteTopicState>) -> Vec<(DeleteTo
         }
     }
     planned
+}
+
+/// Returns the entry to report if the client may not delete the topic. Without permission to describe the topic, the
+/// client learns neither whether a name exists nor the name behind an ID.
+fn find_denial(image: &Image, access: Access<'_>, topic: &DeleteTopicState) -> Option<DeleteTopicState> {
+    if access.is_allowed(AclOperation::Delete, ResourceType::Cluster, CLUSTER_NAME) {
+        return None;
+    }
+    let may = |operation, name: &str| access.authorize(operation, ResourceType::Topic, name);
+    match (&topic.name, topic.topic_id.is_zero()) {
+        (Some(name), true) => {
+            let is_allowed = may(AclOperation::Describe, name)
+                && (image.topic_named(name).is_none() || may(AclOperation::Delete, name));
+            (!is_allowed).then(|| topic.clone())
+        }
+        (None, false) => {
+            let name = image.topic(&topic.topic_id).map(|it| &it.name).filter(|it| !may(AclOperation::Delete, it))?;
+            let name = access.is_allowed(AclOperation::Describe, ResourceType::Topic, name).then(|| name.clone());
+            Some(DeleteTopicState { name, topic_id: topic.topic_id })
+        }
+        // The entry is malformed, and is rejected without a lookup.
+        _ => None,
+    }
 }
 
 /// Returns the ID and name of the requested topic if it exists and may be deleted.

@@ -1,5 +1,7 @@
 //! Handles DescribeCluster, with which admin clients and brokers find the active controller (KIP-919).
 
+use sakia_metadata::acl::{CLUSTER_NAME, ResourceType};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::describe_cluster::{
@@ -14,11 +16,8 @@ const ENDPOINT_BROKERS: i8 = 1;
 /// Kafka's endpoint type for controllers.
 pub const ENDPOINT_CONTROLLERS: i8 = 2;
 
-/// The ACL operations that apply to a cluster, as a bit set (KIP-430). Without an authorizer, all are allowed.
-const CLUSTER_OPERATIONS: i32 = 0b1_1111_1010_0000;
-
 impl ControllerApi {
-    pub(super) fn describe_cluster(&self, body: &DescribeClusterRequest, version: i16) -> DescribeClusterResponse {
+    pub(super) fn describe_cluster(&self, request: &Request, body: &DescribeClusterRequest) -> DescribeClusterResponse {
         if body.endpoint_type != ENDPOINT_CONTROLLERS {
             let (error, message) = match body.endpoint_type {
                 ENDPOINT_BROKERS => (
@@ -27,7 +26,7 @@ impl ControllerApi {
                 ),
                 other => (ErrorCode::UnsupportedEndpointType, format!("Unsupported endpoint type {other}.")),
             };
-            let error_code = if version == 0 { ErrorCode::InvalidRequest } else { error }.code();
+            let error_code = if request.api_version == 0 { ErrorCode::InvalidRequest } else { error }.code();
             return DescribeClusterResponse { error_code, error_message: Some(message), ..Default::default() };
         }
         let node = |(id, endpoint): (BrokerId, crate::Endpoint)| DescribeClusterBroker {
@@ -44,7 +43,7 @@ impl ControllerApi {
             controller_id: BrokerId::to_wire(self.controller.leader().filter(|id| endpoints.contains_key(id))),
             brokers: endpoints.into_iter().map(node).collect(),
             cluster_authorized_operations: match body.include_cluster_authorized_operations {
-                true => CLUSTER_OPERATIONS,
+                true => self.with_access(request, |it| it.authorized_operations(ResourceType::Cluster, CLUSTER_NAME)),
                 false => i32::MIN,
             },
             ..DescribeClusterResponse::default()

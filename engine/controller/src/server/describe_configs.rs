@@ -9,6 +9,7 @@ use sakia_config::{
     BrokerConfig, ConfigDescriber, ConfigEntry, ConfigSource, ConfigSynonym, Loggers, ResourceType, TopicConfig,
 };
 use sakia_io::yield_now;
+use sakia_metadata::acl::{self, AclOperation};
 use sakia_metadata::image::Configs;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
@@ -18,6 +19,7 @@ use sakia_protocol::messages::describe_configs::{
 };
 
 use super::ControllerApi;
+use super::security::authorize_config_resource;
 use crate::apply::check_topic_name;
 
 /// The maximum number of configs that one request can describe, apart from those of distinct topics.
@@ -57,23 +59,30 @@ impl ConfigRepository for ControllerApi {
     }
 }
 
-/// Builds the response of the node whose current config is `config`.
+/// Builds the response of the node whose current config is `config`. `authorize` checks a permission of the client.
 pub async fn describe_configs(
     body: DescribeConfigsRequest,
     config: &BrokerConfig,
     repository: &impl ConfigRepository,
+    authorize: impl Fn(AclOperation, acl::ResourceType, &str) -> bool,
 ) -> DescribeConfigsResponse {
     let describer = ConfigDescriber::new(config);
     // As in Kafka, one unknown type fails the whole request.
     let has_unknown_type = body.resources.iter().any(|it| ResourceType::from_wire(it.resource_type).is_none());
     let (mut topics, mut extra_configs) = (BTreeSet::new(), 0);
-    let mut results = Vec::with_capacity(body.resources.len());
+    let (mut results, mut denied) = (Vec::with_capacity(body.resources.len()), Vec::new());
     for (index, resource) in body.resources.iter().enumerate() {
         if index % RESOURCES_PER_YIELD == RESOURCES_PER_YIELD - 1 {
             yield_now().await;
         }
         let name = resource.resource_name.as_str();
-        let described = match ResourceType::from_wire(resource.resource_type).filter(|_| !has_unknown_type) {
+        let resource_type = ResourceType::from_wire(resource.resource_type).filter(|_| !has_unknown_type);
+        let check = |kind| authorize_config_resource(&authorize, AclOperation::DescribeConfigs, kind, name);
+        if let Some(Err(error)) = resource_type.map(check) {
+            denied.push(build_result(&body, resource, Err((error.code, error.message.unwrap_or_default()))));
+            continue;
+        }
+        let described = match resource_type {
             None => invalid_request(UNKNOWN_TYPE),
             Some(ResourceType::Topic) if topics.insert(name) => describe_topic(repository, &describer, name),
             Some(_) if extra_configs >= EXTRA_CONFIGS_MAX => {
@@ -84,6 +93,8 @@ pub async fn describe_configs(
         };
         results.push(build_result(&body, resource, described));
     }
+    // As in Kafka, the denied resources come last.
+    results.append(&mut denied);
     DescribeConfigsResponse { results, ..DescribeConfigsResponse::default() }
 }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use sakia_io::{Instant, now, sleep};
 use sakia_metadata::event::LeaderTransferRequested;
 use sakia_metadata::{Event, Image};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
 use sakia_protocol::messages::elect_leaders::{
@@ -41,7 +42,7 @@ struct TopicElections {
 }
 
 impl ControllerApi {
-    pub(super) async fn elect_leaders(&self, body: ElectLeadersRequest) -> ElectLeadersResponse {
+    pub(super) async fn elect_leaders(&self, request: &Request, body: ElectLeadersRequest) -> ElectLeadersResponse {
         let named = body.topic_partitions.as_deref().unwrap_or_default();
         if named.iter().map(|topic| topic.partitions.len()).sum::<usize>() > CLUSTER_PARTITIONS_MAX {
             // Omit the per-partition results, which would be as large as the request.
@@ -50,6 +51,13 @@ impl ControllerApi {
         }
         match self.try_elect_leaders(&body).await {
             Ok(elections) => {
+                let kind = if body.election_type == 0 { "preferred" } else { "unclean" };
+                for TopicElections { topic, partitions } in &elections {
+                    let elected: Vec<_> = partitions.iter().filter(|it| it.1.is_ok()).map(|it| it.0).collect();
+                    if !elected.is_empty() {
+                        self.audit(request, format_args!("ran {kind} elections in topic {topic} for {elected:?}"));
+                    }
+                }
                 ElectLeadersResponse { replica_election_results: results(elections), ..Default::default() }
             }
             Err(rejection) => {

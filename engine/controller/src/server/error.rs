@@ -2,6 +2,8 @@
 
 use sakia_protocol::api::error::ErrorCode;
 
+use super::ErrorResponse;
+
 /// Longer error messages are truncated, because they can quote input from the client.
 const MAX_MESSAGE_BYTES: usize = 1024;
 
@@ -23,5 +25,10 @@ impl ApiError {
         let mut message = message.into();
         message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
         Self { code, message: Some(message) }
+    }
+
+    /// Returns the response to a request that has failed as a whole with this error.
+    pub(super) fn response_to<R: ErrorResponse>(&self, request: R) -> R::Response {
+        request.error_response(self.code.code(), self.message.as_deref())
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use sakia_io::sleep;
 use sakia_metadata::feature::{FEATURES, FORMAT_FEATURE, FormatLevel, KRAFT_FEATURE, METADATA_FEATURE};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::update_features::{
     FeatureUpdateKey, UpdatableFeatureResult, UpdateFeaturesRequest, UpdateFeaturesResponse,
@@ -68,8 +69,13 @@ impl ControllerApi {
         self.controller.propose(finalize(level)).await.map(drop)
     }
 
-    pub(super) async fn update_features(&self, body: UpdateFeaturesRequest, version: i16) -> UpdateFeaturesResponse {
-        match self.try_update_features(&body, version).await {
+    pub(super) async fn update_features(
+        &self,
+        request: &Request,
+        body: UpdateFeaturesRequest,
+    ) -> UpdateFeaturesResponse {
+        let version = request.api_version;
+        match self.try_update_features(request, &body).await {
             Ok(()) => {
                 let result = |update: FeatureUpdateKey| UpdatableFeatureResult {
                     feature: update.feature,
@@ -87,10 +93,10 @@ impl ControllerApi {
         }
     }
 
-    async fn try_update_features(&self, body: &UpdateFeaturesRequest, version: i16) -> Result<(), ApiError> {
+    async fn try_update_features(&self, request: &Request, body: &UpdateFeaturesRequest) -> Result<(), ApiError> {
         self.wait_until_active().await.map_err(|error| propose_error(&error))?;
         let current = self.controller.image().format_level();
-        let target = target_level(current, &body.feature_updates, version)?;
+        let target = target_level(current, &body.feature_updates, request.api_version)?;
         if target == current {
             return Ok(());
         }
@@ -118,6 +124,7 @@ impl ControllerApi {
             }
             Err(error) => return Err(propose_error(&error)),
         }
+        self.audit(request, format_args!("finalized {FORMAT_FEATURE}={level}"));
         Ok(())
     }
 }

@@ -1,12 +1,14 @@
 //! The controller process, which serves the CONTROLLER listener on top of the metadata quorum.
 //!
-//! This file starts the process and dispatches requests to four groups of handlers:
+//! This file starts the process. `apis` lists the requests with their authorization rules, `security` applies those
+//! rules, and `dispatch` passes each request to a handler in one of four groups:
 //!
 //! - Requests from brokers: `registration`, `heartbeat`, `metadata_stream`, `alter_partition`, `wal_epochs` and
 //!   `producer_ids`.
 //! - Admin requests that brokers forward: `create_topics`, `delete_topics`, `create_partitions`, `alter_configs`,
-//!   `elect_leaders`, `reassignments`, `describe_quorum`, `voters` and `features`.
-//! - Requests that each node handles by itself: `describe_cluster` and `describe_configs`.
+//!   `elect_leaders`, `reassignments`, `describe_quorum`, `voters`, `features` and the alterations in `security`.
+//! - Requests that each node handles by itself: `describe_cluster`, `describe_configs` and the descriptions in
+//!   `security`.
 //! - Raft messages from other controllers: `peers`.
 //!
 //! A change is acknowledged only after it has been committed and applied, so it survives a controller crash. The
@@ -14,6 +16,7 @@
 
 mod alter_configs;
 mod alter_partition;
+mod apis;
 mod cluster_defaults;
 mod create_partitions;
 mod create_topics;
@@ -21,8 +24,10 @@ mod delete_topics;
 mod describe_cluster;
 mod describe_configs;
 mod describe_quorum;
+mod dispatch;
 mod elect_leaders;
 mod error;
+mod error_responses;
 mod features;
 mod heartbeat;
 mod impaired_leaders;
@@ -34,12 +39,12 @@ mod peers;
 mod producer_ids;
 mod reassignments;
 mod registration;
+mod security;
 mod voters;
 mod wal_epochs;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::future::{Future, ready};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -53,49 +58,32 @@ use sakia_metadata::image::TopicImage;
 use sakia_metadata::{Event, Image};
 use sakia_metrics::Registry;
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
+use sakia_network::access_control::AccessControl;
 use sakia_network::authentication::reject_sasl_request;
 use sakia_network::connection::{ConnectionLimits, LocalFuture, Request, RequestHandler, Response};
 use sakia_network::connection_quotas::{ConnectionPolicy, ConnectionQuotas};
 use sakia_network::node_security::NodeSecurity;
 use sakia_network::request_memory::RequestMemory;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::api::{ApiKey, Request as WireRequest};
-use sakia_protocol::codec::{Encode, decode_exact, decode_leading};
-use sakia_protocol::header::encode_response;
 use sakia_protocol::ids::{MetadataIndex, Uuid};
-use sakia_protocol::messages::alter_configs::AlterConfigsRequest;
-use sakia_protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
-use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigsRequest;
 use sakia_security::quota::{QuotaManager, QuotaMetrics};
 use tracing::{info, warn};
 
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
-use crate::{
-    Command, CommandError, Controller, ControllerConfig, Decision, OpenError, PeerMessage, ProposeError, decide,
-};
+use crate::{Command, CommandError, Controller, ControllerConfig, Decision, OpenError, ProposeError, decide};
 pub use alter_configs::{AlterConfigsBody, preprocess_alter_configs};
+pub use apis::FORWARDED_APIS;
 pub use describe_cluster::ENDPOINT_CONTROLLERS;
 pub use describe_configs::{ConfigRepository, describe_configs};
+use dispatch::{decode, handle_unsupported, respond};
 use error::ApiError;
+pub use error_responses::ErrorResponse;
 use metrics::ControllerMetrics;
 use peers::VoterTransport;
-
-/// The client requests that brokers forward to the controller unchanged.
-pub const FORWARDED_APIS: &[ApiKey] = &[
-    ApiKey::CreateTopics,
-    ApiKey::DeleteTopics,
-    ApiKey::CreatePartitions,
-    ApiKey::DescribeQuorum,
-    ApiKey::AddRaftVoter,
-    ApiKey::RemoveRaftVoter,
-    ApiKey::UpdateFeatures,
-    ApiKey::ElectLeaders,
-    ApiKey::AlterPartitionReassignments,
-    ApiKey::ListPartitionReassignments,
-    ApiKey::AlterConfigs,
-    ApiKey::IncrementalAlterConfigs,
-    ApiKey::UnregisterBroker,
-];
+use security::{Authorization, InitialUsers};
+pub use security::{
+    ForwardedClient, check_acl_codes, describe_acls, describe_client_quotas, describe_user_scram_credentials,
+};
 
 /// The maximum number of open connections to a controller. Further connections are closed.
 const CONTROLLER_CONNECTIONS_MAX: usize = 4_000;
@@ -105,41 +93,6 @@ const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of topics in one admin request. A larger request is rejected.
 const TOPICS_PER_REQUEST_MAX: usize = 10_000;
-
-/// The requests that the CONTROLLER listener serves, each with its minimum and maximum version.
-pub const SUPPORTED_APIS: &[(ApiKey, i16, i16)] = &[
-    (ApiKey::ApiVersions, 0, 4),
-    (ApiKey::SaslHandshake, 0, 1),
-    (ApiKey::SaslAuthenticate, 0, 2),
-    (ApiKey::CreateTopics, 2, 7),
-    (ApiKey::DeleteTopics, 1, 6),
-    (ApiKey::CreatePartitions, 0, 3),
-    (ApiKey::ElectLeaders, 0, 2),
-    (ApiKey::DescribeConfigs, 1, 4),
-    (ApiKey::AlterPartitionReassignments, 0, 1),
-    (ApiKey::ListPartitionReassignments, 0, 0),
-    (ApiKey::AlterConfigs, 0, 2),
-    (ApiKey::IncrementalAlterConfigs, 0, 1),
-    (ApiKey::DescribeQuorum, 0, 2),
-    (ApiKey::DescribeCluster, 0, 2),
-    (ApiKey::AddRaftVoter, 0, 1),
-    (ApiKey::RemoveRaftVoter, 0, 0),
-    (ApiKey::UpdateFeatures, 0, 2),
-    (ApiKey::AlterPartition, 2, 3),
-    (ApiKey::BrokerRegistration, 0, 4),
-    (ApiKey::BrokerHeartbeat, 0, 1),
-    (ApiKey::UnregisterBroker, 0, 0),
-    (ApiKey::AllocateProducerIds, 0, 0),
-    (ApiKey::MetadataStream, 0, 0),
-    (ApiKey::OpenWalEpoch, 0, 0),
-    (ApiKey::StreamFloor, 0, 0),
-    (ApiKey::RaftAppendEntries, 0, 0),
-    (ApiKey::RaftVote, 0, 0),
-    (ApiKey::RaftPreVote, 0, 0),
-    (ApiKey::RaftInstallSnapshot, 0, 0),
-    (ApiKey::RaftTransferLeader, 0, 0),
-    (ApiKey::RaftAnnounce, 0, 0),
-];
 
 /// The directory of the metadata log within the log directory. Kafka uses the same name.
 pub const METADATA_LOG_DIR: &str = "__cluster_metadata-0";
@@ -181,6 +134,7 @@ pub enum ControllerError {
 pub fn register_metrics(registry: &Registry) {
     drop(ControllerMetrics::new(registry));
     drop(QuotaMetrics::new(registry));
+    drop(AccessControl::register_metrics(registry));
 }
 
 /// Runs a controller until `stop` is raised. This is the main future of a controller's control shard.
@@ -214,6 +168,8 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
         controller: controller.clone(),
         dynamic_config: DynamicBrokerConfig::new(process_config.clone()),
         mutation_quotas: QuotaManager::new(process_config.controller_quota_window, QuotaMetrics::new(&registry)),
+        authorization: Authorization::new(&process_config.security, &registry),
+        initial_users: InitialUsers::new(&process_config.quorum.initial_scram_users),
         config: process_config,
         alter_configs_lock: LocalMutex::default(),
     });
@@ -225,6 +181,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
     let defaults_task = spawn(TaskPriority::Background, api.clone().run_cluster_defaults_loop());
     let quorum_tasks = [
         spawn(TaskPriority::Foreground, api.clone().run_format_level_loop()),
+        spawn(TaskPriority::Foreground, api.clone().run_initial_users_loop()),
         spawn(TaskPriority::Background, api.clone().warn_about_founding_config()),
     ];
     let result = match listen(&security, &api, &registry) {
@@ -296,6 +253,8 @@ struct ControllerApi {
     /// Held from the validation of a config change until the change has been applied.
     alter_configs_lock: LocalMutex,
     mutation_quotas: QuotaManager,
+    authorization: Authorization,
+    initial_users: InitialUsers,
 }
 
 impl RequestHandler for ControllerApi {
@@ -311,73 +270,6 @@ impl RequestHandler for ControllerApi {
 }
 
 impl ControllerApi {
-    async fn handle(self: Rc<Self>, request: Request) -> Response {
-        let (key, version) = (request.api_key, request.api_version);
-        let is_supported = SUPPORTED_APIS.iter().any(|(k, min, max)| *k == key && (*min..=*max).contains(&version));
-        if !is_supported {
-            return handle_unsupported(&request);
-        }
-        match key {
-            ApiKey::ApiVersions => {
-                decode_and_handle(&request, |_: ApiVersionsRequest| {
-                    let api_keys = api_versions_response(SUPPORTED_APIS, ErrorCode::None).api_keys;
-                    ready(ApiVersionsResponse { api_keys, ..self.controller.image().describe_features(version) })
-                })
-                .await
-            }
-            ApiKey::SaslHandshake | ApiKey::SaslAuthenticate => reject_sasl_request(&request),
-            ApiKey::BrokerRegistration => decode_and_handle(&request, |body| self.register_broker(body)).await,
-            ApiKey::UnregisterBroker => decode_and_handle(&request, |body| self.unregister_broker(body)).await,
-            ApiKey::BrokerHeartbeat => decode_and_handle(&request, |body| self.heartbeat(body)).await,
-            ApiKey::AlterPartition => decode_and_handle(&request, |body| self.alter_partition(body, version)).await,
-            ApiKey::AllocateProducerIds => decode_and_handle(&request, |body| self.allocate_producer_ids(body)).await,
-            ApiKey::MetadataStream => decode_and_handle(&request, |body| self.metadata_stream(body)).await,
-            ApiKey::OpenWalEpoch => decode_and_handle(&request, |body| self.open_wal_epochs(body)).await,
-            ApiKey::StreamFloor => decode_and_handle(&request, |body| self.set_stream_floor(body)).await,
-            ApiKey::RaftAppendEntries => self.handle_raft_message(&request, PeerMessage::AppendEntries).await,
-            ApiKey::RaftVote => self.handle_raft_message(&request, PeerMessage::Vote).await,
-            ApiKey::RaftPreVote => self.handle_raft_message(&request, PeerMessage::PreVote).await,
-            ApiKey::RaftInstallSnapshot => self.handle_raft_message(&request, PeerMessage::InstallSnapshot).await,
-            ApiKey::RaftTransferLeader => self.handle_raft_message(&request, PeerMessage::TransferLeader).await,
-            ApiKey::RaftAnnounce => self.handle_raft_message(&request, PeerMessage::Announce).await,
-            ApiKey::DescribeCluster => {
-                decode_and_handle(&request, |body| ready(self.describe_cluster(&body, version))).await
-            }
-            ApiKey::AddRaftVoter => decode_and_handle(&request, |body| self.add_raft_voter(body)).await,
-            ApiKey::RemoveRaftVoter => decode_and_handle(&request, |body| self.remove_raft_voter(body)).await,
-            ApiKey::UpdateFeatures => decode_and_handle(&request, |body| self.update_features(body, version)).await,
-            ApiKey::CreateTopics => {
-                decode_and_handle(&request, |body| self.create_topics(body, self.mutation_quota(&request))).await
-            }
-            ApiKey::DeleteTopics => {
-                decode_and_handle(&request, |body| self.delete_topics(body, version, self.mutation_quota(&request)))
-                    .await
-            }
-            ApiKey::CreatePartitions => {
-                decode_and_handle(&request, |body| self.create_partitions(body, self.mutation_quota(&request))).await
-            }
-            ApiKey::AlterPartitionReassignments => {
-                decode_and_handle(&request, |body| self.alter_partition_reassignments(body)).await
-            }
-            ApiKey::ListPartitionReassignments => {
-                decode_and_handle(&request, |body| self.list_partition_reassignments(body)).await
-            }
-            ApiKey::ElectLeaders => decode_and_handle(&request, |body| self.elect_leaders(body)).await,
-            ApiKey::DescribeQuorum => decode_and_handle(&request, |body| self.describe_quorum(body)).await,
-            ApiKey::DescribeConfigs => {
-                let config = self.current_config();
-                decode_and_handle(&request, |body| describe_configs(body, &config, &*self)).await
-            }
-            ApiKey::AlterConfigs => {
-                decode_and_handle(&request, |body: AlterConfigsRequest| self.alter_configs(body)).await
-            }
-            ApiKey::IncrementalAlterConfigs => {
-                decode_and_handle(&request, |body: IncrementalAlterConfigsRequest| self.alter_configs(body)).await
-            }
-            _ => handle_unsupported(&request),
-        }
-    }
-
     /// Waits up to `ACTIVATION_TIMEOUT` for this node to become the active controller, which covers the first election
     /// after startup. Fails as soon as another node is known to be the leader.
     async fn wait_until_active(&self) -> Result<(), ProposeError> {
@@ -409,60 +301,6 @@ impl ControllerApi {
         let command = command.into();
         self.check(&command).map_err(|error| command_error(&error))?;
         self.controller.propose(command).await.map(|_| ()).map_err(|error| propose_error(&error))
-    }
-}
-
-/// Decodes a request, runs its handler and encodes the response. As in Kafka, a malformed body closes the connection.
-async fn decode_and_handle<R, F>(request: &Request, handler: impl FnOnce(R) -> F) -> Response
-where
-    R: WireRequest,
-    F: Future<Output = R::Response>,
-{
-    // Trailing bytes are tolerated only in forwarded requests, because some clients send them and brokers never do.
-    let decoded = match FORWARDED_APIS.contains(&request.api_key) {
-        true => decode_leading(&request.body(), request.api_version).map(|(body, _)| body),
-        false => decode_exact(&request.body(), request.api_version),
-    };
-    match decoded {
-        Ok(body) => respond(request, request.api_version, &handler(body).await),
-        Err(error) => {
-            let (name, version) = (request.api_key.name(), request.api_version);
-            Response::Close(format!("invalid {name} request version {version}: {error}"))
-        }
-    }
-}
-
-fn respond(request: &Request, version: i16, body: &impl Encode) -> Response {
-    match encode_response(request.api_key, version, request.correlation_id, body) {
-        Ok(frame) => Response::Frame(vec![frame]),
-        Err(error) => Response::Close(format!("failed to encode the {} response: {error}", request.api_key.name())),
-    }
-}
-
-/// Handles an unsupported request or version. ApiVersions gets a version 0 response with the supported range, which
-/// every client can read. Any other request closes the connection.
-fn handle_unsupported(request: &Request) -> Response {
-    match request.api_key {
-        ApiKey::ApiVersions => {
-            respond(request, 0, &api_versions_response(&SUPPORTED_APIS[..1], ErrorCode::UnsupportedVersion))
-        }
-        key => Response::Close(format!(
-            "{} version {} is not supported by the controller",
-            key.name(),
-            request.api_version
-        )),
-    }
-}
-
-/// Builds an ApiVersions response. Sakia's private requests are omitted, because Kafka's tools do not know them.
-fn api_versions_response(apis: &[(ApiKey, i16, i16)], error: ErrorCode) -> ApiVersionsResponse {
-    let listed = apis.iter().filter(|(key, ..)| !key.is_private());
-    ApiVersionsResponse {
-        error_code: error.code(),
-        api_keys: listed
-            .map(|(key, min, max)| ApiVersion { api_key: key.key(), min_version: *min, max_version: *max })
-            .collect(),
-        ..ApiVersionsResponse::default()
     }
 }
 

@@ -6,11 +6,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::TaskPriority;
+use sakia_io::{LogRateLimiter, TaskPriority, now};
 use sakia_network::connection::{Request, Response};
 use sakia_network::peer::{PeerAddress, PeerClient, PeerConnector, RawBody, RpcError};
 use sakia_protocol::api::ApiKey;
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
+use tracing::warn;
 
 use super::{ControllerApi, respond};
 use crate::limits::{PEER_MESSAGE_BYTES_MAX, QUORUM_MEMBERS_MAX};
@@ -36,11 +38,12 @@ pub(super) struct VoterTransport {
     node_id: BrokerId,
     connector: PeerConnector,
     connections: Rc<RefCell<Connections>>,
+    denials: Rc<LogRateLimiter>,
 }
 
 impl VoterTransport {
     pub(super) fn new(node_id: BrokerId, connector: PeerConnector) -> Self {
-        Self { node_id, connector, connections: Rc::default() }
+        Self { node_id, connector, connections: Rc::default(), denials: Rc::default() }
     }
 
     fn connect(&self, to: &Endpoint) -> Rc<PeerClient> {
@@ -70,6 +73,7 @@ impl Peers for VoterTransport {
             connections.take();
         }
         let peer = connections.borrow_mut().entry(slot.clone()).or_insert_with(|| self.connect(to)).clone();
+        let denials = self.denials.clone();
         Box::pin(async move {
             let response = peer.call_raw(key, body, limit).await;
             // The senders of these messages pace themselves, so a new client replaces the reconnect backoff. A node
@@ -78,9 +82,25 @@ impl Peers for VoterTransport {
             if is_paced && matches!(response, Err(RpcError::Unreachable { .. })) {
                 connections.borrow_mut().remove(&slot);
             }
-            response.map_err(|error| PeerError { reason: error.to_string() })
+            let response = response.map_err(|error| PeerError { reason: error.to_string() })?;
+            if !response.is_empty() {
+                return Ok(response);
+            }
+            if denials.record(1, now().as_duration()).is_some() {
+                warn!(
+                    endpoint = %slot.0,
+                    "another controller does not authorize the messages of this one. Add the principal of this \
+                     controller to super.users on every node. The log of the other controller shows the principal"
+                );
+            }
+            Err(PeerError { reason: "this controller is not authorized".to_owned() })
         })
     }
+}
+
+/// Responds to a Raft message whose sender is not authorized. No other response has an empty body.
+pub(super) fn reject_raft_message(request: &Request, _: ErrorCode, _: &str) -> Response {
+    respond(request, request.api_version, &RawBody(Bytes::new()))
 }
 
 impl ControllerApi {

@@ -7,6 +7,7 @@ use sakia_io::yield_now;
 use sakia_metadata::Image;
 use sakia_metadata::image::{PartitionImage, TopicImage, WalAck};
 use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, required_level};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, PartitionIndex, TopicIdPartition};
 use sakia_protocol::messages::alter_partition_reassignments::{
@@ -27,6 +28,7 @@ use crate::{Command, CommandError};
 impl ControllerApi {
     pub(super) async fn alter_partition_reassignments(
         &self,
+        request: &Request,
         body: AlterPartitionReassignmentsRequest,
     ) -> AlterPartitionReassignmentsResponse {
         let (error, errors) = match self.try_reassign(&body).await {
@@ -35,6 +37,14 @@ impl ControllerApi {
             Ok(errors) => (ApiError::code(ErrorCode::None), errors),
             Err(error) => (error, Vec::new()),
         };
+        let requested = body.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (&topic.name, it)));
+        for ((topic, partition), _) in requested.zip(&errors).filter(|(_, error)| error.is_none()) {
+            let index = partition.partition_index;
+            match &partition.replicas {
+                Some(replicas) => self.audit(request, format_args!("reassigned {topic}-{index} to {replicas:?}")),
+                None => self.audit(request, format_args!("cancelled the reassignment of {topic}-{index}")),
+            }
+        }
         let mut errors = errors.into_iter();
         let mut partition = |requested: ReassignablePartition| {
             let ApiError { code, message } = errors.next().flatten().unwrap_or_else(|| error.clone());

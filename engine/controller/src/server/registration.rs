@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use sakia_metadata::Image;
 use sakia_metadata::image::{FeatureRange, Listener, SecurityProtocol};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Uuid};
 use sakia_protocol::messages::broker_registration::{BrokerRegistrationRequest, BrokerRegistrationResponse};
@@ -52,6 +53,7 @@ impl ControllerApi {
             self.begin_incarnation(command.broker, seen).await.map_err(code)?;
         }
         self.initialize_features().await.map_err(code)?;
+        self.create_initial_users().await.map_err(code)?;
         self.publish_cluster_defaults().await.map_err(code)?;
         let registered = self.controller.register(command).await;
         if let Err(ProposeError::Rejected(error @ CommandError::FormatLevelUnsupported { .. })) = &registered {
@@ -60,20 +62,25 @@ impl ControllerApi {
         registered.map_err(code)
     }
 
-    pub(super) async fn unregister_broker(&self, body: UnregisterBrokerRequest) -> UnregisterBrokerResponse {
-        let result = self.try_unregister_broker(body.broker_id).await;
+    pub(super) async fn unregister_broker(
+        &self,
+        request: &Request,
+        body: UnregisterBrokerRequest,
+    ) -> UnregisterBrokerResponse {
+        let result = self.try_unregister_broker(request, body.broker_id).await;
         let ApiError { code, message } = result.err().unwrap_or(ApiError::code(ErrorCode::None));
         UnregisterBrokerResponse { throttle_time_ms: 0, error_code: code.code(), error_message: message }
     }
 
     /// As in Kafka, the broker may be running and may have replicas, which stay assigned to its ID.
-    async fn try_unregister_broker(&self, id: i32) -> Result<(), ApiError> {
+    async fn try_unregister_broker(&self, request: &Request, id: i32) -> Result<(), ApiError> {
         self.wait_until_active().await.map_err(|error| propose_error(&error))?;
         let unknown =
             || ApiError::with_message(ErrorCode::BrokerIdNotRegistered, format!("broker {id} is not registered"));
         let broker = BrokerId::from_wire(id).ok_or_else(unknown)?;
         self.propose(RemoveBroker { broker }).await?;
         info!(%broker, "unregistered broker");
+        self.audit(request, format_args!("unregistered broker {broker}"));
         Ok(())
     }
 

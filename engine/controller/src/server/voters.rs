@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sakia_config::{BrokerConfig, ControllerAddress};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::add_raft_voter::{AddRaftVoterRequest, AddRaftVoterResponse};
@@ -70,13 +71,25 @@ impl ControllerApi {
         );
     }
 
-    pub(super) async fn add_raft_voter(&self, body: AddRaftVoterRequest) -> AddRaftVoterResponse {
-        let (error_code, error_message) = to_wire(self.try_add_raft_voter(&body).await);
+    pub(super) async fn add_raft_voter(&self, request: &Request, body: AddRaftVoterRequest) -> AddRaftVoterResponse {
+        let result = self.try_add_raft_voter(&body).await;
+        if result.is_ok() {
+            self.audit(request, format_args!("added voter {}", body.voter_id));
+        }
+        let (error_code, error_message) = to_wire(result);
         AddRaftVoterResponse { throttle_time_ms: 0, error_code, error_message }
     }
 
-    pub(super) async fn remove_raft_voter(&self, body: RemoveRaftVoterRequest) -> RemoveRaftVoterResponse {
-        let (error_code, error_message) = to_wire(self.try_remove_raft_voter(&body).await);
+    pub(super) async fn remove_raft_voter(
+        &self,
+        request: &Request,
+        body: RemoveRaftVoterRequest,
+    ) -> RemoveRaftVoterResponse {
+        let result = self.try_remove_raft_voter(&body).await;
+        if result.is_ok() {
+            self.audit(request, format_args!("removed voter {}", body.voter_id));
+        }
+        let (error_code, error_message) = to_wire(result);
         RemoveRaftVoterResponse { throttle_time_ms: 0, error_code, error_message }
     }
 

@@ -19,6 +19,7 @@ use std::ops::Deref;
 use std::rc::Rc;
 
 use sakia_config::BrokerConfig;
+use sakia_controller::server::check_acl_codes;
 use sakia_metadata::Image;
 use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, ResourceType};
 use sakia_network::access_control::Access;
@@ -173,6 +174,7 @@ pub(super) fn decode<T: Delegated>(request: &Request) -> Result<T, Response> {
 
 /// As in Kafka, a malformed body closes the connection.
 fn decode_body<T: Decode>(request: &Request) -> Result<T, Response> {
+    check_acl_codes(request)?;
     let decoded = decode_leading(&request.body(), request.api_version);
     let (body, trailing) = decoded.map_err(|error| {
         Response::Close(format!("invalid {} request version {}: {error}", request.api_key.name(), request.api_version))

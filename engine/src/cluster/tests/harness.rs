@@ -272,7 +272,7 @@ impl Cluster {
     /// Asks a broker to auto-create topics.
     pub(crate) fn auto_create(&self, broker: &FakeBroker, names: &[&str]) -> Vec<(String, ErrorCode)> {
         let names = names.iter().map(|name| (*name).to_owned()).collect();
-        self.call_broker(broker, move |reply| ControlMessage::AutoCreateTopics { names, reply })
+        self.call_broker(broker, move |reply| ControlMessage::AutoCreateTopics { names, requester: None, reply })
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_controller::limits::CLUSTER_PARTITIONS_MAX;
+use sakia_controller::server::ForwardedClient;
 use sakia_metadata::image::{BrokerState, ConfigResource};
 use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, ObjectAckSupport};
 use sakia_protocol::api::error::ErrorCode;
@@ -21,6 +22,7 @@ use sakia_protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
 };
 use sakia_replication::{IsrProposal, ProposalKind};
+use sakia_security::Principal;
 
 use super::harness::{Cluster, FakeBroker, default_topic};
 use crate::cluster::messages::ControlMessage;
@@ -147,8 +149,9 @@ fn forward<R: Request>(cluster: &Cluster, broker: &FakeBroker, api_version: i16,
     let header = RequestHeader { api_key: R::KEY, api_version, correlation_id, client_id: Some("admin".into()) };
     let frame = encode_request(&header, request).unwrap().slice(LENGTH_BYTES..);
     let limit = Duration::from_secs(30);
+    let client = ForwardedClient::new(Principal::anonymous(), [127, 0, 0, 1].into());
     let response: Option<Bytes> =
-        cluster.call_broker(broker, move |reply| ControlMessage::Forward { frame, timeout: limit, reply });
+        cluster.call_broker(broker, move |reply| ControlMessage::Forward { frame, client, timeout: limit, reply });
     let response = response.expect("the controller responds").slice(LENGTH_BYTES..);
     let mut reader = Reader::new(&response);
     assert_eq!(decode_response_header(&mut reader, R::KEY, api_version), Ok(correlation_id));

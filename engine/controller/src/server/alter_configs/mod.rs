@@ -6,10 +6,14 @@
 mod body;
 mod nodes;
 
-use sakia_config::{BROKER_KEYS, BrokerConfig, ResourceType, TOPIC_KEYS, TopicConfig, ValueType, find_key};
+use sakia_config::{
+    BROKER_KEYS, BrokerConfig, ResourceType, TOPIC_KEYS, TopicConfig, ValueType, find_key, is_sensitive,
+};
 use sakia_io::yield_now;
 use sakia_metadata::Image;
+use sakia_metadata::acl::AclOperation;
 use sakia_metadata::image::{ConfigResource, Configs, PartitionImage, TopicImage, WalAck};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterConfigsResourceResponse, AlterableConfig,
@@ -19,6 +23,7 @@ use tracing::info;
 use super::create_topics::{
     check_brokers_support_object_ack, check_object_ack_allowed, check_object_ack_is_tiered, check_tiering_allowed,
 };
+use super::security::authorize_config_resource;
 use super::{
     ApiError, ControllerApi, TOPICS_PER_REQUEST_MAX, command_error, duplicates, find_topic, invalid_config,
     invalid_request, propose_error,
@@ -51,7 +56,7 @@ impl OtherKeys {
 }
 
 impl ControllerApi {
-    pub(super) async fn alter_configs<R: AlterConfigsBody>(&self, body: R) -> R::Response {
+    pub(super) async fn alter_configs<R: AlterConfigsBody>(&self, request: &Request, body: R) -> R::Response {
         let (resources, other_keys, validate_only) = (body.resources(), OtherKeys::of::<R>(), body.is_validate_only());
         drop(body);
         // Log levels belong to the process, so a controller alters them even without a quorum.
@@ -73,10 +78,7 @@ impl ControllerApi {
                 _ if duplicated.contains(&resource_key(&resource)) => {
                     Err(invalid_request("duplicate resource in request"))
                 }
-                _ if is_logger(&resource) => {
-                    nodes::alter_loggers(self.config.node_id, &resource, other_keys, validate_only)
-                }
-                _ => self.alter(&resource, other_keys, validate_only).await,
+                _ => self.alter(request, &resource, other_keys, validate_only).await,
             };
             responses.push(result(resource, altered));
         }
@@ -85,10 +87,26 @@ impl ControllerApi {
 
     async fn alter(
         &self,
+        request: &Request,
         resource: &AlterConfigsResource,
         other_keys: OtherKeys,
         validate_only: bool,
     ) -> Result<(), ApiError> {
+        let name = &resource.resource_name;
+        let authorize = |operation, kind, name: &str| self.authorize(request, operation, kind, name);
+        match ResourceType::from_wire(resource.resource_type) {
+            // As in Kafka, the log levels of a controller need ClusterAction.
+            Some(kind @ ResourceType::BrokerLogger) => {
+                authorize_config_resource(&authorize, AclOperation::ClusterAction, kind, name)?;
+                nodes::alter_loggers(self.config.node_id, resource, other_keys, validate_only)?;
+                if !validate_only {
+                    self.audit(request, format_args!("altered the log levels of node {name}"));
+                }
+                return Ok(());
+            }
+            Some(kind) => authorize_config_resource(&authorize, AclOperation::AlterConfigs, kind, name)?,
+            None => return Err(invalid_request(&format!("unknown resource type {}", resource.resource_type))),
+        }
         let guard = self.alter_configs_lock.lock().await;
         let command = plan(&self.current_config(), &self.controller.image(), resource, other_keys)?;
         let events = self.dry_run_events(&command.clone().into()).map_err(|error| command_error(&error))?;
@@ -103,12 +121,24 @@ impl ControllerApi {
             ConfigResource::Topic(_) => "topic",
             ConfigResource::Group(_) => "group",
         };
-        let changes = command.changes.len();
+        let changes: Vec<_> = command.changes.iter().map(describe_change).collect();
         self.propose(command).await?;
-        info!(name = resource.resource_name, changes, "altered {target} config");
+        info!(name, changes = changes.len(), "altered {target} config");
+        self.audit(request, format_args!("altered the config of {target} {name}: {}", changes.join(", ")));
         drop(guard);
         // Elections must follow a new default by the time that the client gets its response.
         self.publish_cluster_defaults().await.map_err(|error| propose_error(&error))
+    }
+}
+
+/// Describes a change for the audit log, without a sensitive value.
+fn describe_change(ConfigChange { name, operation, value }: &ConfigChange) -> String {
+    let value = if is_sensitive(name, value) { "[hidden]" } else { value.as_str() };
+    match operation {
+        ConfigOperation::Set => format!("{name}={value}"),
+        ConfigOperation::Delete => format!("{name} deleted"),
+        ConfigOperation::Append => format!("{name}+={value}"),
+        ConfigOperation::Subtract => format!("{name}-={value}"),
     }
 }
 

@@ -8,6 +8,7 @@ use sakia_config::{
     DynamicBrokerConfig, DynamicScope, LoggerError, Loggers, MIN_INSYNC_REPLICAS, ResourceType, broker_list_default,
 };
 use sakia_metadata::Image;
+use sakia_metadata::acl::{self, AclOperation};
 use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::Configs;
 use sakia_protocol::api::error::ErrorCode;
@@ -19,21 +20,26 @@ use super::{AlterConfigsBody, DELETE, OtherKeys, SET, check_entries, parse_chang
 use crate::CommandError;
 use crate::apply::apply_changes;
 use crate::command::{ConfigChange, ConfigOperation, SetConfigs};
+use crate::server::security::authorize_config_resource;
 use crate::server::{ApiError, TOPICS_PER_REQUEST_MAX, command_error, duplicates, invalid_config, invalid_request};
 
 /// Does a broker's part of a request, and removes the resources that this settles from `body`. `stored` returns the
-/// values that the metadata log has for a scope.
+/// values that the metadata log has for a scope, and `authorize` checks a permission of the client.
 ///
 /// Returns one element per resource of the original request, which is `None` if the controller must handle it.
 pub fn preprocess_alter_configs<R: AlterConfigsBody>(
     body: &mut R,
     config: &DynamicBrokerConfig,
     stored: impl Fn(DynamicScope) -> Configs,
+    authorize: impl Fn(AclOperation, acl::ResourceType, &str) -> bool,
 ) -> Vec<Option<AlterConfigsResourceResponse>> {
     let (resources, other_keys, node_id) = (body.resources(), OtherKeys::of::<R>(), config.current().node_id);
     let (too_many, duplicated) =
         (resources.len() > TOPICS_PER_REQUEST_MAX, duplicates(resources.iter().map(resource_key)));
+    let check_access = || authorize_config_resource(&authorize, AclOperation::AlterConfigs, ResourceType::Broker, "");
     let check_broker = |resource: &AlterConfigsResource| {
+        // The errors of the validation would reveal parts of the broker's config.
+        check_access()?;
         check_entries(&resource.configs)?;
         let scope = parse_scope(&resource.resource_name)?;
         if scope != DynamicScope::Cluster {
@@ -47,7 +53,9 @@ pub fn preprocess_alter_configs<R: AlterConfigsBody>(
         let outcome = match ResourceType::from_wire(resource.resource_type) {
             // The controller rejects these.
             _ if too_many || duplicated.contains(&resource_key(&resource)) => return None,
-            Some(ResourceType::BrokerLogger) => alter_loggers(node_id, &resource, other_keys, body.is_validate_only()),
+            Some(ResourceType::BrokerLogger) => {
+                check_access().and_then(|()| alter_loggers(node_id, &resource, other_keys, body.is_validate_only()))
+            }
             Some(ResourceType::Broker) => Err(check_broker(&resource).err()?),
             _ => return None,
         };
@@ -213,7 +221,7 @@ mod tests {
             resource(ResourceType::Broker, "77", ("log.retention.ms", SET, "1")),
         ];
         let mut body = IncrementalAlterConfigsRequest { resources, validate_only: true };
-        let results = preprocess_alter_configs(&mut body, &config, |_| Configs::new());
+        let results = preprocess_alter_configs(&mut body, &config, |_| Configs::new(), |_, _, _: &str| true);
         let codes: Vec<_> = results.into_iter().map(|result| result.map(|it| it.error_code)).collect();
         assert_eq!(codes, [Some(42), None, Some(0), None, Some(42)]);
         assert_eq!(body.resources.iter().map(|it| it.resource_name.as_str()).collect::<Vec<_>>(), ["orders", ""]);

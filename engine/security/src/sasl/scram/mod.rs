@@ -14,6 +14,7 @@ use sakia_metadata::scram::{ScramCredential, ScramMechanism};
 
 use super::{Nonce, is_extension_name};
 use crate::Secret;
+pub use initial_user::{InitialScramUser, InitialUserError};
 
 /// The lowest number of iterations that Kafka accepts for a credential.
 pub const MIN_ITERATIONS: u32 = 4096;

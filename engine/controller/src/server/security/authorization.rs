@@ -1,0 +1,119 @@
+//! The authorization step of the controller listener, which applies the rules in the table of APIs.
+//!
+//! Until a controller has caught up with the metadata log, its ACLs may be outdated, so it admits only super users.
+//! Controllers must therefore be super users: they could otherwise not elect the leader from which they catch up.
+
+use std::fmt;
+
+use sakia_config::ResourceType as ConfigResourceType;
+use sakia_io::{LogRateLimiter, now};
+use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, ResourceType};
+use sakia_metrics::Registry;
+use sakia_network::access_control::{Access, AccessControl};
+use sakia_network::connection::{Request, Response};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_security::config::SecurityConfig;
+use tracing::warn;
+
+use crate::server::apis::{Api, Rule};
+use crate::server::{ApiError, ControllerApi, handle_unsupported};
+
+const CLUSTER_DENIED: &str = "Cluster authorization failed.";
+
+/// The state of the authorization step.
+pub(in crate::server) struct Authorization {
+    control: AccessControl,
+    /// Limits the warnings about peers that claim to be nodes of the cluster.
+    node_denials: LogRateLimiter,
+}
+
+impl Authorization {
+    pub(in crate::server) fn new(config: &SecurityConfig, registry: &Registry) -> Self {
+        let control = AccessControl::new(config.authorizer.as_ref(), registry);
+        Self { control, node_denials: LogRateLimiter::default() }
+    }
+}
+
+impl ControllerApi {
+    /// Checks that the controller serves the request and that its sender may use the API. The error is the response.
+    pub(in crate::server) fn admit(&self, request: &Request) -> Result<(), Response> {
+        let api = Api::of(request).ok_or_else(|| handle_unsupported(request))?;
+        let Some(authorizer) = &self.config.security.authorizer else { return Ok(()) };
+        let (operation, reject) = match api.rule {
+            Rule::Open => return Ok(()),
+            Rule::Cluster(operation, reject) => (Some(operation), reject),
+            Rule::PerEntry(reject) => (None, reject),
+        };
+        let is_ready = self.controller.has_loaded_metadata() || authorizer.super_users.contains(&*request.principal);
+        let is_allowed = |operation| self.with_access(request, |access| access.authorize_cluster(operation));
+        if is_ready && operation.is_none_or(is_allowed) {
+            return Ok(());
+        }
+        if operation == Some(AclOperation::ClusterAction) {
+            self.warn_about_node(request, is_ready);
+        }
+        Err(match is_ready {
+            true => reject(request, ErrorCode::ClusterAuthorizationFailed, CLUSTER_DENIED),
+            false => reject(request, ErrorCode::NotController, "This controller has not loaded its metadata yet."),
+        })
+    }
+
+    fn warn_about_node(&self, request: &Request, is_ready: bool) {
+        let Some(requests) = self.authorization.node_denials.record(1, now().as_duration()) else { return };
+        let reason = match is_ready {
+            true => "its principal lacks ClusterAction",
+            false => "only super users are admitted until this controller has loaded its metadata",
+        };
+        warn!(
+            principal = ?request.principal.as_str(),
+            address = %request.peer.ip(),
+            api = request.api_key.name(),
+            requests,
+            "rejected a request that only brokers and controllers send, because {reason}. If the sender is a node of \
+             this cluster, add its principal to super.users on every node"
+        );
+    }
+
+    /// Calls `check` with the permissions that the sender of `request` has now.
+    pub(in crate::server) fn with_access<T>(&self, request: &Request, check: impl FnOnce(Access<'_>) -> T) -> T {
+        let image = self.controller.image();
+        check(self.authorization.control.access(&image.acls, request))
+    }
+
+    /// Checks an operation that `request` asks for. A denial goes to the audit log.
+    pub(in crate::server) fn authorize(
+        &self,
+        request: &Request,
+        operation: AclOperation,
+        resource_type: ResourceType,
+        name: &str,
+    ) -> bool {
+        self.with_access(request, |access| access.authorize(operation, resource_type, name))
+    }
+
+    /// Writes a change that `request` has made to the audit log.
+    pub(in crate::server) fn audit(&self, request: &Request, change: fmt::Arguments<'_>) {
+        self.authorization.control.log_change(request, change);
+    }
+}
+
+/// Checks `operation` on the ACL resource that protects a config resource.
+pub(in crate::server) fn authorize_config_resource(
+    authorize: &impl Fn(AclOperation, ResourceType, &str) -> bool,
+    operation: AclOperation,
+    resource_type: ConfigResourceType,
+    name: &str,
+) -> Result<(), ApiError> {
+    let (resource_type, name, error, message) = match resource_type {
+        ConfigResourceType::Topic => {
+            (ResourceType::Topic, name, ErrorCode::TopicAuthorizationFailed, "Topic authorization failed.")
+        }
+        ConfigResourceType::Group => {
+            (ResourceType::Group, name, ErrorCode::GroupAuthorizationFailed, "Group authorization failed.")
+        }
+        ConfigResourceType::Broker | ConfigResourceType::BrokerLogger | ConfigResourceType::ClientMetrics => {
+            (ResourceType::Cluster, CLUSTER_NAME, ErrorCode::ClusterAuthorizationFailed, CLUSTER_DENIED)
+        }
+    };
+    if authorize(operation, resource_type, name) { Ok(()) } else { Err(ApiError::with_message(error, message)) }
+}

@@ -1,0 +1,74 @@
+//! Creates the users of `initial.scram.users`, the counterpart of `kafka-storage format --add-scram`.
+//!
+//! They are created once, while the cluster has never had a SCRAM user. That covers a new cluster and one that enables
+//! SCRAM later, and a deleted user does not return at a restart. Until then, the controller listener authenticates them
+//! from the config, so that controllers can use SCRAM before they have a quorum.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sakia_io::random_bytes;
+use sakia_metadata::feature::FormatLevel;
+use sakia_metadata::scram::{ScramChange, ScramCredentials};
+use sakia_security::sasl::scram::InitialScramUser;
+use tracing::info;
+
+use crate::ProposeError;
+use crate::command::CreateInitialScramUsers;
+use crate::server::ControllerApi;
+
+/// The longest interval between two checks of whether this controller can create the users.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The credentials of the configured users.
+pub(in crate::server) struct InitialUsers {
+    changes: Vec<ScramChange>,
+    credentials: Arc<ScramCredentials>,
+}
+
+impl InitialUsers {
+    pub(in crate::server) fn new(users: &[InitialScramUser]) -> Self {
+        let changes: Vec<_> = users.iter().map(|user| user.to_change(&random_bytes::<32>())).collect();
+        let mut credentials = ScramCredentials::new();
+        for change in &changes {
+            change.apply_to(&mut credentials);
+        }
+        Self { changes, credentials: Arc::new(credentials) }
+    }
+}
+
+impl ControllerApi {
+    /// Returns the credentials with which the controller listener authenticates peers.
+    #[allow(dead_code, reason = "the listener does not authenticate yet")]
+    pub(in crate::server) fn current_scram_credentials(&self) -> Arc<ScramCredentials> {
+        let image = self.controller.image();
+        if image.has_had_scram_users { image.scram_credentials.clone() } else { self.initial_users.credentials.clone() }
+    }
+
+    /// Creates the users as soon as this controller is active and the format level permits it.
+    pub(in crate::server) async fn run_initial_users_loop(self: Rc<Self>) {
+        while self.has_pending_initial_users() {
+            // A failure means that this controller is not active, and the next round tries again.
+            let _ = self.create_initial_users().await;
+            self.controller.wait_for_entry_after(self.controller.commit_index(), CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Creates the users if they are due. Broker registration waits for this, so a broker's first image has them.
+    pub(in crate::server) async fn create_initial_users(&self) -> Result<(), ProposeError> {
+        if !self.has_pending_initial_users() || self.controller.image().format_level() < FormatLevel::V3 {
+            return Ok(());
+        }
+        let changes = self.initial_users.changes.clone();
+        if !self.controller.propose(CreateInitialScramUsers { changes }).await?.events.is_empty() {
+            let users: Vec<_> = self.initial_users.credentials.keys().collect();
+            info!(?users, "created the users of initial.scram.users");
+        }
+        Ok(())
+    }
+
+    fn has_pending_initial_users(&self) -> bool {
+        !self.initial_users.changes.is_empty() && !self.controller.image().has_had_scram_users
+    }
+}
