@@ -17,7 +17,7 @@ use sakia_protocol::ids::BrokerId;
 use thiserror::Error;
 
 use crate::keys::{Effect, LISTENER_PREFIX, UpdateMode};
-use crate::secrets::redact;
+use crate::secrets::{is_sensitive, redact};
 use crate::unsupported::{UNSUPPORTED_BROKER_KEYS, Verdict};
 use crate::values::{closest_name, invalid, validate_value};
 use crate::{
@@ -120,6 +120,17 @@ impl DynamicScope {
             },
         }
     }
+}
+
+/// Removes the dynamic broker configs that may be secrets, and the other security keys, which are useless without them.
+pub fn remove_secret_configs(image: &mut Image) {
+    for (resource, values) in &mut image.configs {
+        if matches!(resource, ConfigResource::Cluster | ConfigResource::Broker(_)) {
+            let is_secret = |name: &str, value: &str| is_security_key(name) || is_sensitive(name, value);
+            values.retain(|name, value| name == STORED_UNCLEAN_ELECTION || !is_secret(name, value));
+        }
+    }
+    image.configs.retain(|_, values| !values.is_empty());
 }
 
 /// Returns the broker key that was probably meant by an unknown name, or an empty string if there is none.

@@ -178,7 +178,8 @@ impl MetadataBackupWriter {
         let wal = &self.replicas.config.wal;
         let wal_buckets = u8::try_from(if wal.enabled { wal.write_order.len() } else { 0 });
         let wal_buckets = wal_buckets.expect("bucket numbers are below BUCKETS_MAX");
-        let image = self.replicas.with_image(Image::clone);
+        let mut image = self.replicas.with_image(Image::clone);
+        sakia_config::remove_secret_configs(&mut image);
         let index = image.index;
         let bytes = sakia_io::blocking(move || MetadataBackup { wal_buckets, image }.encode()).await;
         let retention = Retention { prefix: space.metadata_prefix(), count: RETAINED_BACKUPS };

@@ -136,3 +136,12 @@ fn value_that_the_controller_publishes_for_elections_is_not_a_cluster_default() 
     let values = DynamicScope::Cluster.values(&image(&[published, (STORED_UNCLEAN_ELECTION, "false")], &[]));
     assert_eq!(values, configs(&[(UNCLEAN_ELECTION, "false")]));
 }
+
+#[test]
+fn secrets_and_security_keys_are_removed_for_backups() {
+    let public = [(STORED_UNCLEAN_ELECTION, "true"), ("log.retention.ms", "1"), ("num.io.threads", "2")];
+    let stores = [("listener.name.a.ssl.key.password", "secret"), ("listener.name.a.ssl.keystore.location", "/a")];
+    let mut image = image(&[&public[..], &[("plugin.secret", "secret")]].concat(), &stores);
+    remove_secret_configs(&mut image);
+    assert_eq!(image.configs, [(ConfigResource::Cluster, configs(&public))].into());
+}

@@ -17,6 +17,7 @@ from support.cluster import run_binary
 from support.environment import binary
 from support.process import START_TIMEOUT
 from support.protocol.client import Connection
+from support.security import PLAIN_MODULE, CertificateAuthority
 from support.wait import wait_for
 
 DEPLOYMENTS = Path(__file__).parent / "deployments"
@@ -40,6 +41,15 @@ class Deployment:
             self.arguments += ["--config", path]
         lines = self.read("env").splitlines()
         self.variables = dict(line.split("=", 1) for line in lines if not line.startswith("#"))
+
+    def mount_secrets(self):
+        """Writes the files that the secured deployments expect, and returns their CA."""
+        ca = CertificateAuthority(self.sandbox.path / "secrets")
+        ca.pkcs12_keystore("node", "changeit")
+        (ca.directory / "keystore_creds").write_text("changeit\n")
+        options = 'username="admin"\npassword="admin-secret"\nuser_admin="admin-secret"'
+        (ca.directory / "jaas.conf").write_text(f"KafkaServer {{\n{PLAIN_MODULE} required\n{options};\n}};\n")
+        return ca
 
     def port(self, original):
         return self.base_port + original % 100 + original // 10_000 * 100
@@ -81,10 +91,13 @@ def addresses(metadata):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_published_configuration_is_valid_unless_it_needs_tls(sandbox, name):
-    problems = Deployment(sandbox, name).check()
-    errors = [problem["key"] for problem in problems if problem["severity"] == "error"]
-    assert errors == (["listener.security.protocol.map"] if name == "strimzi" else []), problems
+def test_published_configuration_is_valid_unless_it_needs_kubernetes(sandbox, name):
+    node = Deployment(sandbox, name)
+    node.mount_secrets()
+    problems = node.check()
+    errors = [problem["message"] for problem in problems if problem["severity"] == "error"]
+    assert len(errors) == (6 if name == "strimzi" else 0), problems
+    assert all("KubernetesSecretConfigProvider" in error for error in errors)
     if name == "bitnami-chart":
         assert [problem["key"] for problem in problems] == ["logs.dir"], "service links cause no warning"
 
@@ -154,9 +167,42 @@ def test_kafkas_example_files_start_on_one_machine(sandbox, names):
     assert addresses(nodes[-1].metadata(processes[-1], 9092)) == [("localhost", nodes[-1].port(9092))]
 
 
-def test_strimzis_configuration_starts_with_plaintext_listeners(sandbox):
-    node = Deployment(sandbox, "strimzi", [STRIMZI_PLAINTEXT], sandbox.reserve_ports())
+def test_strimzis_secrets_are_not_needed_with_plaintext_listeners(sandbox):
+    problems = Deployment(sandbox, "strimzi", [STRIMZI_PLAINTEXT]).check()
+    assert "error" not in [problem["severity"] for problem in problems], problems
+
+
+def test_strimzis_configuration_starts_with_certificates_from_mounted_files(sandbox):
+    files = {
+        "keystore.certificate.chain": "node.crt",
+        "keystore.key": "node.key",
+        "truststore.certificates": "ca.crt",
+    }
+    overrides = [
+        f"listener.name.{listener}.ssl.{key}=${{strimzidir:{sandbox.path}/secrets:{file}}}"
+        for listener in ("controlplane-9090", "replication-9091")
+        for key, file in files.items()
+    ]
+    node = Deployment(sandbox, "strimzi", overrides, sandbox.reserve_ports())
+    node.mount_secrets()
     assert [broker["rack"] for broker in node.metadata(node.start(), 9092)["brokers"]] == ["az1"]
+
+
+def test_secured_node_from_variables_and_a_jaas_file_serves_clients(sandbox):
+    node = Deployment(sandbox, "compose-sasl-ssl", base_port=sandbox.reserve_ports())
+    ca = node.mount_secrets()
+    assert node.check() == []
+    node.start()
+    client = {
+        "bootstrap.servers": f"localhost:{node.port(9092)}",
+        "security.protocol": "SASL_SSL",
+        "ssl.ca.location": str(ca.certificate),
+        "sasl.mechanism": "PLAIN",
+        "sasl.username": "admin",
+        "sasl.password": "admin-secret",
+    }
+    admin = AdminClient(client)
+    wait_for("a registered broker", lambda: admin.list_topics(timeout=1).brokers, START_TIMEOUT, KafkaException)
 
 
 def test_empty_advertised_host_is_the_name_of_the_machine(sandbox):

@@ -76,7 +76,6 @@ def test_invalid_config_value_is_rejected(sandbox):
         ("listeners", "127.0.0.1:9092"),
         ("listeners", "PLAINTEXT://127.0.0.1:99999"),
         ("listeners", "PLAINTEXT://127.0.0.1"),
-        ("listeners", "PLAINTEXT://127.0.0.1:0,SSL://127.0.0.1:0"),
         ("controller.quorum.voters", "here"),
         ("controller.quorum.voters", "3@nowhere"),
         ("message.max.bytes", "3GB"),
@@ -93,6 +92,8 @@ def test_invalid_config_value_is_rejected(sandbox):
     ):
         assert_rejected(sandbox, {key: value}, key)
     assert_rejected(sandbox, {"shards": 1, "shard.cpus": "0,1,2"}, "shard.cpus")
+    tls = {"listener.security.protocol.map": "PLAINTEXT:SSL,CONTROLLER:PLAINTEXT"}
+    assert_rejected(sandbox, tls, "listener.name.plaintext.ssl.keystore.location")
 
 
 def test_unreachable_advertised_address_is_rejected(sandbox):
