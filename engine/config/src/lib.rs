@@ -52,7 +52,8 @@ pub use consumer_group::{AssignorKind, ConsumerGroupConfig, MigrationPolicy};
 pub use cpu::{Cpu, CpuLayout, CpuList, CpuListError, CpuTopology, LayoutWarning, ShardCpus};
 pub use describe::{ConfigDescriber, ConfigEntry, ConfigSource, ConfigSynonym, ResourceType, ValueType};
 pub use dynamic::{
-    DynamicBrokerConfig, DynamicConfigError, DynamicScope, DynamicValues, SkippedValue, broker_list_default, remove_secret_configs,
+    DynamicBrokerConfig, DynamicConfigError, DynamicScope, DynamicValues, SkippedValue, broker_list_default,
+    remove_secret_configs,
 };
 pub use host::HostResources;
 pub use keys::{

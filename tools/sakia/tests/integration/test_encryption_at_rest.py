@@ -1,4 +1,4 @@
-"""Server-side encryption of the objects in the WAL bucket and in tiered storage (docs/security/encryption-at-rest.md)."""
+"""Server-side encryption of the WAL bucket and of tiered storage (docs/security/encryption-at-rest.md)."""
 
 import pytest
 
@@ -42,6 +42,7 @@ def encrypting(puts):
 
 
 def selftest(cluster):
+    wait_for("the bucket to start", cluster.ledger, 30, OSError)
     url = cluster.proxied_url(4, "test")
     return run_binary("sakia", "selftest", "--bucket", url, "--duration", "20ms", variables=cluster.variables)
 
@@ -63,5 +64,5 @@ def test_every_kind_of_write_requests_encryption(sandbox):
 
 def test_store_that_ignores_the_encryption_headers_is_rejected(sandbox):
     cluster = EncryptedCluster(sandbox, CONFIG)
-    result = wait_for("the bucket to start", lambda: (run := selftest(cluster)) and cluster.ledger() and run, 30, OSError)
+    result = selftest(cluster)
     assert result.returncode != 0 and "did not confirm server-side encryption" in result.stdout + result.stderr
