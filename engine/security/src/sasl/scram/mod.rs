@@ -3,6 +3,7 @@
 //! As in Kafka, a password is hashed as its UTF-8 bytes without SASLprep, and there is no channel binding.
 
 pub(super) mod client;
+mod initial_user;
 pub(super) mod server;
 
 use std::collections::VecDeque;
