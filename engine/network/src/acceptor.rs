@@ -10,8 +10,9 @@ use sakia_io::{Listener, Stream, TaskPriority, now, sleep, spawn};
 use sakia_security::Principal;
 use tracing::warn;
 
+use crate::authentication;
 use crate::close_log::CloseLog;
-use crate::connection::{Connection, ConnectionLimits, ListenerInfo, RequestHandler, serve};
+use crate::connection::{Connection, ConnectionLimits, ListenerInfo, ReadEnd, RequestHandler, serve};
 use crate::connection_quotas::{ConnectionPermit, ConnectionPolicy, ConnectionQuotas, ConnectionRejection};
 use crate::metrics::ConnectionMetrics;
 use crate::offload::Offload;
@@ -149,8 +150,8 @@ impl<H: RequestHandler> Acceptor<H> {
                 listener.metrics.iter().for_each(|metrics| metrics.successes.increment());
                 return Some(connection);
             }
-            Ok(Err(AuthenticationFailure::Disconnected)) => return None,
-            Ok(Err(AuthenticationFailure::Rejected(cause))) => cause,
+            Ok(Err(ReadEnd::Disconnected)) => return None,
+            Ok(Err(ReadEnd::Rejected(cause))) => cause,
             Err(expulsion) => expulsion.to_string(),
         };
         listener.metrics.iter().for_each(|metrics| metrics.failures.increment());
@@ -159,29 +160,20 @@ impl<H: RequestHandler> Acceptor<H> {
     }
 
     /// Performs the steps that the listener's security protocol requires. The future may be dropped at any time.
-    async fn authenticate(
-        &self,
-        stream: Stream,
-        listener: Rc<ListenerInfo>,
-        id: u64,
-    ) -> Result<Connection, AuthenticationFailure> {
+    async fn authenticate(&self, stream: Stream, listener: Rc<ListenerInfo>, id: u64) -> Result<Connection, ReadEnd> {
         let (transport, principal) = match &listener.tls {
             Some(tls) => tls.accept(stream, &self.offload).await?,
             None => (Transport::plain(stream), Principal::anonymous()),
         };
-        Ok(Connection::new(transport, principal, listener, id, self.config.limits))
+        let mut connection = Connection::new(transport, principal, listener.clone(), id, self.config.limits);
+        if let Some(sasl) = &listener.sasl {
+            authentication::authenticate(sasl, &mut connection, &*self.handler).await?;
+        }
+        Ok(connection)
     }
 }
 
-/// The reason that a client did not authenticate.
-pub(crate) enum AuthenticationFailure {
-    /// The client closed the connection, as a port probe does. This is not logged.
-    Disconnected,
-    /// The client was rejected. The cause is logged.
-    Rejected(String),
-}
-
-impl From<HandshakeError> for AuthenticationFailure {
+impl From<HandshakeError> for ReadEnd {
     fn from(error: HandshakeError) -> Self {
         match error {
             HandshakeError::Disconnected => Self::Disconnected,

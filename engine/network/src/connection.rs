@@ -22,6 +22,7 @@ use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -30,19 +31,22 @@ use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::Either;
 use sakia_io::sync::semaphore::Permit;
 use sakia_io::{Instant, now, sleep_until, timeout};
+use sakia_metadata::scram::ScramCredentials;
 use sakia_metrics::GaugeGuard;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::Reader;
-use sakia_protocol::header::RequestHeader;
+use sakia_protocol::header::{LENGTH_BYTES, RequestHeader};
 use sakia_security::Principal;
 
+use crate::authentication::{Admission, SASL_FRAME_BYTES_MAX, SaslListener, Session, frame_too_large};
 use crate::close_log::CloseLog;
 use crate::metrics::AuthenticationMetrics;
 use crate::remote_read_throttle::RemoteReadThrottle;
 use crate::request_memory::RequestMemory;
 use crate::tls::TlsAcceptor;
 use crate::transport::Transport;
+pub(crate) use frames::describe_foreign_protocol;
 use frames::{BASE_BUFFER_BYTES, FrameReader};
 use responses::write_responses;
 
@@ -68,6 +72,8 @@ pub struct ListenerInfo {
     pub name: String,
     /// Present for `SSL` and `SASL_SSL`.
     pub tls: Option<TlsAcceptor>,
+    /// Present for `SASL_PLAINTEXT` and `SASL_SSL`.
+    pub sasl: Option<Arc<SaslListener>>,
     /// Present unless the listener is `PLAINTEXT`.
     pub metrics: Option<AuthenticationMetrics>,
 }
@@ -75,7 +81,7 @@ pub struct ListenerInfo {
 impl ListenerInfo {
     /// Returns whether a connection must pass a TLS handshake or SASL before it is served.
     pub(crate) fn is_secured(&self) -> bool {
-        self.tls.is_some()
+        self.tls.is_some() || self.sasl.is_some()
     }
 }
 
@@ -251,6 +257,17 @@ pub trait RequestHandler: 'static {
         None
     }
 
+    /// Responds to the ApiVersions request of a client that has yet to authenticate with SASL. No other request of such
+    /// a client reaches the handler.
+    fn api_versions(&self, _request: &Request) -> Response {
+        Response::Close("ApiVersions is not supported".to_owned())
+    }
+
+    /// Returns the current SCRAM credentials, or `None` if the node has not loaded its metadata yet.
+    fn scram_credentials(&self) -> Option<Arc<ScramCredentials>> {
+        None
+    }
+
     /// Called after a response has been sent, to record metrics.
     fn on_request_completed(&self, _request: &CompletedRequest) {}
 
@@ -311,20 +328,22 @@ pub struct ConnectionLimits {
 }
 
 /// The reason that reading from a connection stopped.
-enum ReadEnd {
+pub(crate) enum ReadEnd {
     /// The connection was closed, failed or timed out. This is not logged.
     Disconnected,
-    /// The peer sent invalid data or stalled.
+    /// The peer sent invalid data, failed to authenticate or stalled. The cause is logged.
     Rejected(String),
 }
 
 /// The state that a connection's reader and writer share.
 pub(crate) struct Connection {
-    transport: Transport,
+    pub(crate) transport: Transport,
     /// The peer's address. A dual-stack socket reports an IPv4 peer in IPv6 form, which is converted back here.
     peer: SocketAddr,
-    principal: Rc<Principal>,
-    listener: Rc<ListenerInfo>,
+    pub(crate) principal: Rc<Principal>,
+    /// Present if the client has authenticated with SASL for a limited time.
+    pub(crate) session: Option<Session>,
+    pub(crate) listener: Rc<ListenerInfo>,
     id: u64,
     limits: ConnectionLimits,
     /// The in-flight requests, in request order, and their total size.
@@ -356,6 +375,7 @@ impl Connection {
             peer: SocketAddr::new(transport.peer().ip().to_canonical(), transport.peer().port()),
             transport,
             principal: Rc::new(principal),
+            session: None,
             listener,
             id,
             limits,
@@ -368,6 +388,11 @@ impl Connection {
             last_active_at: Cell::new(now()),
             spare_stats: RefCell::default(),
         }
+    }
+
+    /// Parses a request that arrives before the connection is served. Returns `None` if its header is invalid.
+    pub(crate) fn parse_request(&self, frame: Bytes) -> Option<Request> {
+        RequestParser::new(self).parse(frame).ok()
     }
 
     /// Waits until the in-flight limits admit a request of `bytes`.
@@ -481,7 +506,7 @@ async fn read_requests<H: RequestHandler>(
     memory: &RequestMemory,
 ) -> Result<Infallible, ReadEnd> {
     let mut frames = FrameReader::new(connection, memory);
-    let mut parser = RequestParser { connection, arrivals: Rc::default(), parsed: 0, client_id: None };
+    let mut parser = RequestParser::new(connection);
     let state = H::ConnectionState::default();
     loop {
         let bytes = frames.next_frame_bytes().await?;
@@ -498,6 +523,17 @@ async fn read_requests<H: RequestHandler>(
         let (frame, received_at) = frames.read_frame(bytes).await?;
         let arrived_at = received_at.max(unmuted_at);
         let request = parser.parse(frame)?;
+        if let Some(session) = &connection.session {
+            match session.admit(request.api_key) {
+                Admission::Serve => {}
+                Admission::Reauthenticate => {
+                    // Boxing keeps this future out of the state of every other connection.
+                    Box::pin(reauthenticate(connection, session, &**handler, &mut frames, request.frame)).await?;
+                    continue;
+                }
+                Admission::Close(reason) => return Err(ReadEnd::Rejected(reason)),
+            }
+        }
         let in_flight = InFlightRequest { api_key: request.api_key, bytes, arrived_at, stats: request.stats.clone() };
         connection.is_starting.set(true);
         let response = handler.start(request, &state).await;
@@ -506,6 +542,33 @@ async fn read_requests<H: RequestHandler>(
         connection.in_flight.borrow_mut().push_back(pending);
         connection.in_flight_bytes.set(connection.in_flight_bytes.get() + bytes);
     }
+}
+
+/// Runs the re-authentication that starts with the frame `handshake`. It waits for the earlier responses first, because
+/// it sends its own without the writer.
+async fn reauthenticate(
+    connection: &Connection,
+    session: &Session,
+    handler: &impl RequestHandler,
+    frames: &mut FrameReader<'_>,
+    handshake: Bytes,
+) -> Result<(), ReadEnd> {
+    if handshake.len() > SASL_FRAME_BYTES_MAX {
+        return Err(frame_too_large(handshake.len()));
+    }
+    connection.wait_for_responses().await;
+    let mut handshake = Some(handshake);
+    let next_frame = async || -> Result<Bytes, ReadEnd> {
+        if let Some(frame) = handshake.take() {
+            return Ok(frame);
+        }
+        let bytes = frames.next_frame_bytes().await?;
+        if bytes - LENGTH_BYTES > SASL_FRAME_BYTES_MAX {
+            return Err(frame_too_large(bytes - LENGTH_BYTES));
+        }
+        Ok(frames.read_frame(bytes).await?.0)
+    };
+    session.reauthenticate(connection, handler, next_frame).await
 }
 
 /// Turns the frames of one connection into requests.
@@ -518,7 +581,11 @@ struct RequestParser<'a> {
     client_id: Option<Rc<str>>,
 }
 
-impl RequestParser<'_> {
+impl<'a> RequestParser<'a> {
+    fn new(connection: &'a Connection) -> Self {
+        Self { connection, arrivals: Rc::default(), parsed: 0, client_id: None }
+    }
+
     /// Raises the [`NextRequestSignal`] of all parsed requests.
     fn announce_next_request(&self) {
         self.arrivals.count.set(self.parsed + 1);

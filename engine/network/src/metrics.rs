@@ -117,6 +117,10 @@ impl SocketTraffic {
 pub struct SecurityMetrics {
     successes: Counters,
     failures: Counters,
+    successes_without_reauthentication: Counters,
+    reauthentications: Counters,
+    failed_reauthentications: Counters,
+    expired_sessions: Counters,
     pub(crate) certificate_expiry: Gauges,
 }
 
@@ -143,12 +147,43 @@ impl SecurityMetrics {
                  networkProcessor=*",
                 "Connections that failed the TLS handshake or SASL, or did not complete them in time.",
             ),
+            successes_without_reauthentication: by_listener(
+                "kafka_server_socket_server_metrics_successful_authentication_no_reauth_total",
+                "kafka.server:type=socket-server-metrics,name=successful-authentication-no-reauth-total,listener=*,\
+                 networkProcessor=*",
+                "SASL authentications of clients that are too old to re-authenticate.",
+            ),
+            reauthentications: by_listener(
+                "kafka_server_socket_server_metrics_successful_reauthentication_total",
+                "kafka.server:type=socket-server-metrics,name=successful-reauthentication-total,listener=*,\
+                 networkProcessor=*",
+                "SASL sessions that were renewed.",
+            ),
+            failed_reauthentications: by_listener(
+                "kafka_server_socket_server_metrics_failed_reauthentication_total",
+                "kafka.server:type=socket-server-metrics,name=failed-reauthentication-total,listener=*,\
+                 networkProcessor=*",
+                "Connections that were closed because a SASL re-authentication failed.",
+            ),
+            expired_sessions: by_listener(
+                "kafka_server_socket_server_metrics_expired_connections_killed_count_total",
+                "kafka.server:type=socket-server-metrics,name=expired-connections-killed-count,listener=*,\
+                 networkProcessor=*",
+                "Connections that were closed because they sent a request after their SASL session had expired.",
+            ),
             certificate_expiry: registry.gauges(expiry.labels(&["endpoint"])),
         }
     }
 
     pub(crate) fn listener(&self, name: &str) -> AuthenticationMetrics {
-        AuthenticationMetrics { successes: self.successes.with(&[name]), failures: self.failures.with(&[name]) }
+        AuthenticationMetrics {
+            successes: self.successes.with(&[name]),
+            failures: self.failures.with(&[name]),
+            successes_without_reauthentication: self.successes_without_reauthentication.with(&[name]),
+            reauthentications: self.reauthentications.with(&[name]),
+            failed_reauthentications: self.failed_reauthentications.with(&[name]),
+            expired_sessions: self.expired_sessions.with(&[name]),
+        }
     }
 }
 
@@ -157,4 +192,8 @@ impl SecurityMetrics {
 pub struct AuthenticationMetrics {
     pub(crate) successes: Counter,
     pub(crate) failures: Counter,
+    pub(crate) successes_without_reauthentication: Counter,
+    pub(crate) reauthentications: Counter,
+    pub(crate) failed_reauthentications: Counter,
+    pub(crate) expired_sessions: Counter,
 }

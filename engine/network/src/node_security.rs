@@ -7,9 +7,13 @@ use std::time::Duration;
 
 use sakia_io::{Signal, Task, TaskPriority, spawn, timeout};
 use sakia_metrics::Registry;
-use sakia_security::config::{ClientSecurityConfig, ListenerSecurityConfig, SecurityConfig, TlsConfig};
+use sakia_security::config::{
+    ClientSecurityConfig, JwtValidatorConfig, ListenerSecurityConfig, SecurityConfig, TlsConfig,
+};
 use sakia_security::tls::{ClientEndpoint, ServerEndpoint, TlsConfigError, TlsEndpoint};
 
+use crate::authentication::oauth::{Jwks, OAuthError};
+use crate::authentication::{SaslConnector, SaslListener};
 use crate::connection::ListenerInfo;
 use crate::metrics::SecurityMetrics;
 use crate::peer::PeerConnector;
@@ -29,6 +33,12 @@ pub enum NodeSecurityError {
     /// The TLS settings of a listener, or of the connections to other nodes, are unusable.
     #[error("invalid TLS configuration for {endpoint}: {source}")]
     Tls { endpoint: String, source: TlsConfigError },
+    /// The keys with which a listener validates OAUTHBEARER tokens cannot be loaded.
+    #[error("failed to load the JWKS of listener {listener}: {source}; check sasl.oauthbearer.jwks.endpoint.url")]
+    Jwks { listener: String, source: OAuthError },
+    /// The node cannot get the OAUTHBEARER token for its connections to other nodes.
+    #[error("failed to get an OAuth token for {endpoint}: {source}; check sasl.oauthbearer.token.endpoint.url")]
+    Token { endpoint: String, source: OAuthError },
 }
 
 impl NodeSecurityError {
@@ -49,15 +59,16 @@ pub struct NodeSecurity {
 }
 
 impl NodeSecurity {
-    /// Reads and checks all keystores and truststores.
+    /// Reads and checks all keystores and truststores, and fetches the signing keys and tokens of OAUTHBEARER. The
+    /// latter are refreshed by tasks on the current shard.
     ///
     /// # Errors
     /// Returns the first problem. The process must not start then.
     pub async fn load(config: &SecurityConfig, registry: &Registry) -> Result<Self, NodeSecurityError> {
         let metrics = SecurityMetrics::new(registry);
-        let mut listeners = BTreeMap::new();
+        let (mut listeners, mut key_sets) = (BTreeMap::new(), Vec::new());
         for (name, listener) in &config.listeners {
-            listeners.insert(name.clone(), load_listener(name, listener, &metrics).await?);
+            listeners.insert(name.clone(), load_listener(name, listener, &mut key_sets, &metrics).await?);
         }
         Ok(Self {
             listeners: Arc::new(listeners),
@@ -158,14 +169,42 @@ impl NodeSecurity {
 async fn load_listener(
     name: &str,
     config: &ListenerSecurityConfig,
+    key_sets: &mut Vec<(JwtValidatorConfig, Arc<Jwks>)>,
     metrics: &SecurityMetrics,
 ) -> Result<ListenerInfo, NodeSecurityError> {
+    let jwks = match config.sasl.as_ref().and_then(|sasl| sasl.oauthbearer.as_ref()) {
+        Some(validator) => Some(load_jwks(name, validator, key_sets).await?),
+        None => None,
+    };
     let is_secured = config.tls.is_some() || config.sasl.is_some();
     Ok(ListenerInfo {
         name: name.to_owned(),
         tls: load_endpoint(name, config.tls.as_ref(), metrics).await?.map(TlsAcceptor),
+        sasl: config
+            .sasl
+            .clone()
+            .map(|config| Arc::new(SaslListener { config, jwks, metrics: metrics.listener(name) })),
         metrics: is_secured.then(|| metrics.listener(name)),
     })
+}
+
+/// Loads a key set, unless an earlier listener has the same source.
+async fn load_jwks(
+    listener: &str,
+    config: &JwtValidatorConfig,
+    loaded: &mut Vec<(JwtValidatorConfig, Arc<Jwks>)>,
+) -> Result<Arc<Jwks>, NodeSecurityError> {
+    let has_same_source = |other: &JwtValidatorConfig| {
+        (&other.jwks_url, &other.jwks_tls, other.jwks_refresh_interval)
+            == (&config.jwks_url, &config.jwks_tls, config.jwks_refresh_interval)
+    };
+    if let Some((_, jwks)) = loaded.iter().find(|(other, _)| has_same_source(other)) {
+        return Ok(jwks.clone());
+    }
+    let jwks =
+        Jwks::load(config).await.map_err(|source| NodeSecurityError::Jwks { listener: listener.to_owned(), source })?;
+    loaded.push((config.clone(), jwks.clone()));
+    Ok(jwks)
 }
 
 async fn load_connector(
@@ -173,7 +212,12 @@ async fn load_connector(
     config: &ClientSecurityConfig,
     metrics: &SecurityMetrics,
 ) -> Result<PeerConnector, NodeSecurityError> {
-    Ok(PeerConnector::new(load_endpoint(name, config.tls.as_ref(), metrics).await?.map(TlsConnector)))
+    let tls = load_endpoint(name, config.tls.as_ref(), metrics).await?.map(TlsConnector);
+    let Some(sasl) = &config.sasl else { return Ok(PeerConnector::new(tls, None)) };
+    let sasl = SaslConnector::load(sasl)
+        .await
+        .map_err(|source| NodeSecurityError::Token { endpoint: name.to_owned(), source })?;
+    Ok(PeerConnector::new(tls, Some(sasl)))
 }
 
 async fn load_endpoint<E: TlsEndpoint>(

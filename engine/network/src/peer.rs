@@ -6,6 +6,8 @@
 //! The server responds in request order, so long-polling requests need their own client. Every request completes within
 //! its timeout. If a request times out after it was sent, the connection is closed, because no later response can
 //! overtake the missing one.
+//!
+//! A SASL session is renewed on its connection, before the first request after most of its lifetime has passed.
 
 mod connection;
 mod connector;
@@ -262,6 +264,10 @@ async fn run_send_loop(
         if queued.reply.is_closed() || now() >= queued.deadline {
             continue;
         }
+        if let Some(established) = connection.as_ref().filter(|established| established.is_renewal_due()) {
+            // A failure closes the connection, so the request is then sent on a new one.
+            let _ = established.authenticate(queued.deadline).await;
+        }
         if connection.as_ref().is_none_or(PeerConnection::is_closed) {
             // In TLS 1.3, a rejected certificate shows only after the connection was established.
             match connection.take() {
@@ -301,8 +307,14 @@ async fn connect(
     let remaining = deadline - now();
     let connecting = timeout(remaining.min(CONNECT_TIMEOUT), Stream::connect(&address.host, address.port)).await;
     let reason = match connecting {
-        Ok(Ok(stream)) => match connector.authenticate(stream, address).await {
-            Ok(transport) => return Ok(PeerConnection::new(transport, address.clone(), connector.clone(), class)),
+        Ok(Ok(stream)) => match connector.handshake(stream, address).await {
+            Ok(transport) => {
+                let connection = PeerConnection::new(transport, address.clone(), connector.clone(), class);
+                match connection.authenticate(deadline).await {
+                    Ok(()) => return Ok(connection),
+                    Err(cause) => cause,
+                }
+            }
             Err(cause) => cause,
         },
         Ok(Err(error)) => error.to_string(),

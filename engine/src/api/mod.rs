@@ -49,6 +49,7 @@ use sakia_controller::apply::check_topic_name;
 use sakia_controller::server::FORWARDED_APIS;
 use sakia_metadata::Image;
 use sakia_metadata::image::TopicImage;
+use sakia_metadata::scram::ScramCredentials;
 use sakia_metrics::{Gauge, GaugeGuard};
 use sakia_network::authentication::reject_sasl_request;
 use sakia_network::connection::{CompletedRequest, LocalFuture, Request, RequestHandler, Response};
@@ -194,6 +195,15 @@ impl RequestHandler for BrokerApi {
         }
         let (context, state) = (self.context.clone(), state.clone());
         Some(Box::pin(async move { state.throttle.wait_until_unmuted(&context.quotas, &context.replicas).await }))
+    }
+
+    fn api_versions(&self, request: &Request) -> Response {
+        api_versions::handle(&self.context, request)
+    }
+
+    fn scram_credentials(&self) -> Option<Arc<ScramCredentials>> {
+        let metadata = self.context.replicas.metadata();
+        metadata.index().map(|_| metadata.with_image(|image| image.scram_credentials.clone()))
     }
 
     fn on_request_completed(&self, completed: &CompletedRequest) {

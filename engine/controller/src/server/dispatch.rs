@@ -3,6 +3,7 @@
 use std::future::{Future, ready};
 use std::rc::Rc;
 
+use sakia_network::authentication::reject_sasl_request;
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request as WireRequest};
@@ -30,7 +31,8 @@ impl ControllerApi {
         }
         let (request, version) = (&request, request.api_version);
         match request.api_key {
-            ApiKey::ApiVersions => serve(request, |_: ApiVersionsRequest| ready(self.api_versions(version))).await,
+            ApiKey::ApiVersions => self.handle_api_versions(request),
+            ApiKey::SaslHandshake | ApiKey::SaslAuthenticate => reject_sasl_request(request),
             ApiKey::BrokerRegistration => serve(request, |body| self.register_broker(body)).await,
             ApiKey::BrokerHeartbeat => serve(request, |body| self.heartbeat(body)).await,
             ApiKey::AlterPartition => serve(request, |body| self.alter_partition(body, version)).await,
@@ -92,9 +94,20 @@ impl ControllerApi {
         }
     }
 
-    fn api_versions(&self, version: i16) -> ApiVersionsResponse {
+    pub(super) fn handle_api_versions(&self, request: &Request) -> Response {
+        if Api::of(request).is_none() {
+            return handle_unsupported(request);
+        }
+        if let Err(close) = decode::<ApiVersionsRequest>(request) {
+            return close;
+        }
+        let version = request.api_version;
         let api_keys = api_versions_response(APIS, ErrorCode::None).api_keys;
-        ApiVersionsResponse { api_keys, ..self.controller.image().describe_features(version) }
+        respond(
+            request,
+            version,
+            &ApiVersionsResponse { api_keys, ..self.controller.image().describe_features(version) },
+        )
     }
 }
 

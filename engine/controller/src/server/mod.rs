@@ -55,11 +55,11 @@ use sakia_io::sync::local_mutex::LocalMutex;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Listener, Signal, Task, TaskPriority, random_bytes, spawn, timeout};
 use sakia_metadata::image::TopicImage;
+use sakia_metadata::scram::ScramCredentials;
 use sakia_metadata::{Event, Image};
 use sakia_metrics::Registry;
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
 use sakia_network::access_control::AccessControl;
-use sakia_network::authentication::reject_sasl_request;
 use sakia_network::connection::{ConnectionLimits, LocalFuture, Request, RequestHandler, Response};
 use sakia_network::connection_quotas::{ConnectionPolicy, ConnectionQuotas};
 use sakia_network::node_security::NodeSecurity;
@@ -266,6 +266,14 @@ impl RequestHandler for ControllerApi {
         // Each request runs in its own task, so one that waits for a commit does not delay the connection's next
         // request.
         Box::pin(spawn(TaskPriority::Foreground, self.clone().handle(request)))
+    }
+
+    fn api_versions(&self, request: &Request) -> Response {
+        self.handle_api_versions(request)
+    }
+
+    fn scram_credentials(&self) -> Option<Arc<ScramCredentials>> {
+        Some(self.current_scram_credentials())
     }
 }
 

@@ -1,4 +1,17 @@
-//! SASL on listeners and on connections to peers.
+//! SASL on listeners and on connections to peers (docs/design/authentication.md).
+//!
+//! The mechanisms are in `sakia_security::sasl`. This module carries their messages in the Kafka protocol. `exchange`
+//! is the server's state machine, and `server` runs it on a connection and tracks the session. `client` is the other
+//! end, for the peer client. [`oauth`] fetches tokens and signing keys.
+//!
+//! No request reaches a handler's `start` between the first frame of an exchange and its success.
+
+mod client;
+mod exchange;
+pub mod oauth;
+mod server;
+#[cfg(test)]
+mod tests;
 
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
@@ -6,6 +19,10 @@ use sakia_protocol::codec::{WireError, decode_leading};
 use sakia_protocol::header::encode_response;
 use sakia_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
 use sakia_protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
+
+pub(crate) use client::{SASL_CORRELATION_ID, SaslConnector};
+pub use server::SaslListener;
+pub(crate) use server::{Admission, SASL_FRAME_BYTES_MAX, Session, authenticate, frame_too_large};
 
 use crate::connection::{Request, Response};
 

@@ -290,7 +290,7 @@ impl<'a> FrameReader<'a> {
 }
 
 /// Guesses the protocol of a peer whose first bytes are not a valid frame length.
-fn describe_foreign_protocol(head: &[u8; LENGTH_BYTES]) -> &'static str {
+pub(crate) fn describe_foreign_protocol(head: &[u8; LENGTH_BYTES]) -> &'static str {
     match head {
         b"GET " | b"POST" | b"PUT " | b"HEAD" | b"OPTI" => "HTTP request on a Kafka listener",
         [0x16, 0x03, ..] => "TLS handshake on a PLAINTEXT listener",

@@ -7,13 +7,15 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::either;
-use sakia_io::{Instant, OneshotSender, Task, TaskPriority, now, sleep_until, spawn, timeout};
+use sakia_io::{Instant, OneshotSender, Task, TaskPriority, now, oneshot, sleep_until, spawn, timeout};
 use sakia_protocol::header::LENGTH_BYTES;
 
+use super::connector::AUTHENTICATION_TIMEOUT;
 use super::{ConnectionFailure, IN_FLIGHT_MAX, PeerAddress, PeerConnector, QueuedRequest};
+use crate::authentication::SASL_CORRELATION_ID;
 use crate::transport::Transport;
 
 /// The initial read size. It doubles whenever a read fills the buffer.
@@ -28,6 +30,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection to a peer. Dropping it closes the connection and cancels the reader task.
 pub(super) struct PeerConnection {
     shared: Rc<Shared>,
+    /// When the SASL session must be renewed, if it expires.
+    renew_at: Cell<Option<Instant>>,
     _reader: Task<()>,
 }
 
@@ -67,7 +71,7 @@ impl PeerConnection {
             deadlines_changed: Notify::default(),
         });
         let reader = spawn(class, shared.clone().run());
-        Self { shared, _reader: reader }
+        Self { shared, renew_at: Cell::new(None), _reader: reader }
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -76,6 +80,35 @@ impl PeerConnection {
 
     pub(super) fn has_tls_failed(&self) -> bool {
         self.shared.has_tls_failed.get()
+    }
+
+    pub(super) fn is_renewal_due(&self) -> bool {
+        self.renew_at.get().is_some_and(|renew_at| now() >= renew_at && !self.is_closed())
+    }
+
+    /// Starts or renews the SASL session, if the protocol has one. No other request may be sent in the meantime.
+    ///
+    /// The server responds to the in-flight requests first, so the timeout is extended to `request_deadline`, which is
+    /// that of the next request. After a failure, the connection is closed, and the cause is logged and returned.
+    pub(super) async fn authenticate(&self, request_deadline: Instant) -> Result<(), String> {
+        let Some(sasl) = &self.shared.connector.sasl else { return Ok(()) };
+        let deadline = request_deadline.max(now() + AUTHENTICATION_TIMEOUT);
+        let round_trip = async |frame: Bytes| {
+            let (reply, response) = oneshot();
+            self.send(QueuedRequest { correlation_id: SASL_CORRELATION_ID, parts: vec![frame], deadline, reply }).await;
+            response.await?.ok().map(BytesMut::freeze)
+        };
+        let cause = match Box::pin(sasl.authenticate(round_trip)).await {
+            Ok(renew_at) => {
+                self.renew_at.set(renew_at);
+                return Ok(());
+            }
+            Err(error) => error.to_string(),
+        };
+        self.shared.connector.log_failure(&self.shared.address, &cause);
+        self.drain().await;
+        self.shared.close();
+        Err(cause)
     }
 
     /// Sends a request once the number of in-flight requests is below the limit.

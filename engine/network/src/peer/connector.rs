@@ -7,24 +7,26 @@ use sakia_io::{LogRateLimiter, Stream, TaskPriority, now, timeout};
 use tracing::warn;
 
 use super::{PeerAddress, PeerClient};
+use crate::authentication::SaslConnector;
 use crate::tls::TlsConnector;
 use crate::transport::Transport;
 
-/// The timeout of the TLS handshake and SASL together. It is independent of the request that opens the connection, so
+/// The timeout of the TLS handshake, and that of SASL. It is independent of the request that opens the connection, so
 /// that a series of requests with short timeouts can still establish one.
-const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The security protocol and the credentials for one kind of peer. The default is plaintext.
 #[derive(Clone, Default)]
 pub struct PeerConnector {
     pub(crate) tls: Option<TlsConnector>,
+    pub(super) sasl: Option<Arc<SaslConnector>>,
     /// Limits the messages about each host and port, for all threads together.
     failure_log: Arc<Mutex<LogRateLimiter<(String, u16)>>>,
 }
 
 impl PeerConnector {
-    pub(crate) fn new(tls: Option<TlsConnector>) -> Self {
-        Self { tls, failure_log: Arc::default() }
+    pub(crate) fn new(tls: Option<TlsConnector>, sasl: Option<SaslConnector>) -> Self {
+        Self { tls, sasl: sasl.map(Arc::new), failure_log: Arc::default() }
     }
 
     /// Creates a client that connects on first use. Its tasks run on the current shard in the given scheduling class.
@@ -33,22 +35,14 @@ impl PeerConnector {
         PeerClient::with_connector(address, self.clone(), class)
     }
 
-    /// Authenticates a new connection. The cause of a failure is logged and returned.
-    pub(super) async fn authenticate(&self, stream: Stream, address: &PeerAddress) -> Result<Transport, String> {
-        if self.tls.is_none() {
-            return Ok(Transport::plain(stream));
-        }
-        let result = timeout(AUTHENTICATION_TIMEOUT, self.exchange_credentials(stream, address)).await;
-        let result = result.unwrap_or_else(|_| Err(format!("timed out after {AUTHENTICATION_TIMEOUT:?}")));
-        result.inspect_err(|cause| self.log_failure(address, cause))
-    }
-
-    async fn exchange_credentials(&self, stream: Stream, address: &PeerAddress) -> Result<Transport, String> {
-        let transport = match &self.tls {
-            Some(tls) => tls.connect(stream, &address.host).await.map_err(|error| error.to_string())?,
-            None => Transport::plain(stream),
+    /// Performs the TLS handshake, if the protocol has one. The cause of a failure is logged and returned.
+    pub(super) async fn handshake(&self, stream: Stream, address: &PeerAddress) -> Result<Transport, String> {
+        let Some(tls) = &self.tls else { return Ok(Transport::plain(stream)) };
+        let result = match timeout(AUTHENTICATION_TIMEOUT, Box::pin(tls.connect(stream, &address.host))).await {
+            Ok(result) => result.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("timed out after {AUTHENTICATION_TIMEOUT:?}")),
         };
-        Ok(transport)
+        result.inspect_err(|cause| self.log_failure(address, cause))
     }
 
     pub(super) fn log_failure(&self, address: &PeerAddress, cause: &str) {

@@ -23,7 +23,7 @@ pub use server::{Authenticated, SaslServer, SaslServerError, ServerContext, Serv
 use crate::config::{SaslClientConfig, SaslServerConfig};
 
 /// The number of characters of a peer's text that [`PeerText`] keeps.
-const PEER_TEXT_CHARS_MAX: usize = 100;
+const PEER_TEXT_CHARS_MAX: usize = 128;
 
 /// Bytes from a cryptographically secure generator, which must not be used for more than one exchange.
 pub type Nonce = [u8; 24];

@@ -40,7 +40,6 @@ impl InitialUsers {
 
 impl ControllerApi {
     /// Returns the credentials with which the controller listener authenticates peers.
-    #[allow(dead_code, reason = "the listener does not authenticate yet")]
     pub(in crate::server) fn current_scram_credentials(&self) -> Arc<ScramCredentials> {
         let image = self.controller.image();
         if image.has_had_scram_users { image.scram_credentials.clone() } else { self.initial_users.credentials.clone() }

@@ -1,0 +1,88 @@
+//! Blocking HTTP requests to an identity provider. Nothing here may run on a shard.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use sakia_security::Secret;
+use sakia_security::config::TlsConfig;
+use sakia_security::sasl::PeerText;
+use sakia_security::tls::trusted_certificates;
+use serde_json::Value;
+use ureq::http::Response;
+use ureq::tls::{Certificate, RootCerts};
+use ureq::{Agent, Body};
+
+use super::OAuthError;
+use crate::tls::read_tls_inputs_blocking;
+
+/// The time limit of a request, from the name lookup to the end of the response.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The maximum size of a response body.
+pub(super) const RESPONSE_BYTES_MAX: u64 = 1 << 20;
+
+pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, OAuthError> {
+    std::fs::read(path).map_err(|source| OAuthError::File { path: path.to_owned(), source })
+}
+
+/// Returns the body of the resource at `url`.
+pub(super) fn get(url: &str, tls: &TlsConfig) -> Result<Vec<u8>, OAuthError> {
+    read_body(url, new_agent(url, tls)?.get(url).header("Accept", "application/json").call())
+}
+
+/// Posts a form with basic authentication and returns the body of the response. As in Kafka's default, the user and
+/// the password are not URL-encoded.
+pub(super) fn post_form(
+    url: &str,
+    tls: &TlsConfig,
+    (user, password): (&str, &Secret),
+    form: Vec<(&str, &str)>,
+) -> Result<Vec<u8>, OAuthError> {
+    let authorization = format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{}", password.expose())));
+    let request = new_agent(url, tls)?.post(url).header("Accept", "application/json");
+    read_body(url, request.header("Authorization", authorization).send_form(form))
+}
+
+/// Removes the parts of a URL that may contain a secret: the user information and the query.
+pub(super) fn redact(url: &str) -> String {
+    let Some((scheme, rest)) = url.split_once("://").filter(|(scheme, _)| *scheme != "file") else {
+        return url.to_owned();
+    };
+    let rest = rest.split_once('?').map_or(rest, |(before_query, _)| before_query);
+    format!("{scheme}://{}", rest.rsplit_once('@').map_or(rest, |(_, after_user)| after_user))
+}
+
+fn new_agent(url: &str, tls: &TlsConfig) -> Result<Agent, OAuthError> {
+    let roots = match url.starts_with("https:") {
+        true => trusted_certificates(tls, &read_tls_inputs_blocking(tls)?)?,
+        false => Vec::new(),
+    };
+    let tls = ureq::tls::TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .root_certs(RootCerts::from(roots.iter().map(|root| Certificate::from_der(root.as_ref()).to_owned())))
+        .build();
+    // A redirect could lead from HTTPS to HTTP.
+    let config = Agent::config_builder().max_redirects(0).http_status_as_error(false);
+    Ok(config.timeout_global(Some(REQUEST_TIMEOUT)).tls_config(tls).build().new_agent())
+}
+
+fn read_body(url: &str, response: Result<Response<Body>, ureq::Error>) -> Result<Vec<u8>, OAuthError> {
+    let failed = |error: ureq::Error| {
+        let reason = match error {
+            // The text of this error contains the whole URL.
+            ureq::Error::BadUri(_) => "the URL is not valid".to_owned(),
+            error => error.to_string(),
+        };
+        OAuthError::Request { url: redact(url), reason }
+    };
+    let mut response = response.map_err(failed)?;
+    let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().map_err(failed)?;
+    if response.status().is_success() {
+        return Ok(body);
+    }
+    let document: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let code = document.get("error").and_then(Value::as_str).map(PeerText::from);
+    Err(OAuthError::Status { url: redact(url), status: response.status().as_u16(), code })
+}

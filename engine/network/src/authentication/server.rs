@@ -1,0 +1,261 @@
+//! Runs the server's state machine on a connection, and tracks the session that results.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use sakia_io::{Instant, now, random_bytes, sleep, timeout, wall_clock_ms};
+use sakia_metadata::scram::ScramCredentials;
+use sakia_protocol::api::ApiKey;
+use sakia_protocol::header::LENGTH_BYTES;
+use sakia_security::config::SaslServerConfig;
+use sakia_security::sasl::{PeerText, ServerContext};
+
+use super::exchange::{Exchange, Identity, Rejection, Step, Success};
+use super::oauth::Jwks;
+use crate::connection::{Connection, ReadEnd, RequestHandler, Response, describe_foreign_protocol};
+use crate::metrics::AuthenticationMetrics;
+use crate::transport::Transport;
+use crate::unauthenticated::AUTHENTICATION_TIMEOUT;
+
+/// The maximum size of a frame during an authentication, without its length prefix. Together with the TLS buffers, it
+/// keeps an unauthenticated connection within 64 KiB.
+pub(crate) const SASL_FRAME_BYTES_MAX: usize = 16 << 10;
+
+/// The limit of `connection.failed.authentication.delay.ms`. It leaves time to send the error before the deadline.
+const FAILURE_DELAY_MAX: Duration = Duration::from_secs(2);
+
+/// How long a SCRAM exchange waits for a starting node to load its metadata, and how often it checks.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
+const METADATA_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The minimum time between two re-authentications of a connection, as in Kafka.
+const REAUTHENTICATION_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+/// The position of the error code in an ApiVersions response, which follows the correlation ID in every version.
+const API_VERSIONS_ERROR_AT: usize = LENGTH_BYTES + size_of::<i32>();
+
+/// The SASL settings and the signing keys of a listener, which all shards share.
+pub struct SaslListener {
+    pub(crate) config: SaslServerConfig,
+    /// Present if OAUTHBEARER is enabled.
+    pub(crate) jwks: Option<Arc<Jwks>>,
+    pub(crate) metrics: AuthenticationMetrics,
+}
+
+/// An authentication that expires (KIP-368).
+pub(crate) struct Session {
+    listener: Arc<SaslListener>,
+    identity: Identity,
+    expires_at: Cell<Instant>,
+    next_reauthentication_at: Cell<Instant>,
+}
+
+/// What a connection with a [`Session`] does with a request.
+pub(crate) enum Admission {
+    /// The request goes to the handler.
+    Serve,
+    /// The request starts a re-authentication.
+    Reauthenticate,
+    /// The connection is closed for this reason.
+    Close(String),
+}
+
+/// Authenticates the client of a new connection, and sets the connection's principal and session.
+///
+/// Nothing beyond the last SASL frame is read, so a request that the client has pipelined stays in the transport.
+pub(crate) async fn authenticate(
+    listener: &Arc<SaslListener>,
+    connection: &mut Connection,
+    handler: &impl RequestHandler,
+) -> Result<(), ReadEnd> {
+    let driver = Driver { listener, connection, handler };
+    let success = driver.run(None, async || read_frame(&driver.connection.transport).await).await?;
+    if !success.supports_reauthentication {
+        listener.metrics.successes_without_reauthentication.increment();
+    }
+    connection.principal = success.identity.principal.clone();
+    connection.session = success.lifetime.map(|lifetime| Session {
+        listener: listener.clone(),
+        identity: success.identity,
+        expires_at: Cell::new(now() + lifetime),
+        next_reauthentication_at: Cell::new(now()),
+    });
+    Ok(())
+}
+
+impl Session {
+    /// Decides about a request that has been received completely. An expired session can still be renewed.
+    pub(crate) fn admit(&self, api_key: ApiKey) -> Admission {
+        let now = now();
+        if api_key == ApiKey::SaslHandshake && now >= self.next_reauthentication_at.get() {
+            self.next_reauthentication_at.set(now + REAUTHENTICATION_INTERVAL_MIN);
+            return Admission::Reauthenticate;
+        }
+        if now < self.expires_at.get() {
+            return Admission::Serve;
+        }
+        self.listener.metrics.expired_sessions.increment();
+        Admission::Close(format!("the SASL session of {} has expired and was not renewed", self.user()))
+    }
+
+    /// Runs a re-authentication. The first of its frames is the handshake. No other response may be pending.
+    pub(crate) async fn reauthenticate(
+        &self,
+        connection: &Connection,
+        handler: &impl RequestHandler,
+        next_frame: impl AsyncFnMut() -> Result<Bytes, ReadEnd>,
+    ) -> Result<(), ReadEnd> {
+        let driver = Driver { listener: &self.listener, connection, handler };
+        let cause = match timeout(AUTHENTICATION_TIMEOUT, driver.run(Some(self.identity.clone()), next_frame)).await {
+            Ok(Ok(success)) => {
+                // The mechanism and its settings are unchanged, so the new session has a lifetime too.
+                self.expires_at.set(now() + success.lifetime.unwrap_or_default());
+                self.listener.metrics.reauthentications.increment();
+                return Ok(());
+            }
+            Ok(Err(ReadEnd::Disconnected)) => return Err(ReadEnd::Disconnected),
+            Ok(Err(ReadEnd::Rejected(cause))) => cause,
+            Err(_) => format!("the client did not complete it within {} s", AUTHENTICATION_TIMEOUT.as_secs()),
+        };
+        self.listener.metrics.failed_reauthentications.increment();
+        let (user, listener) = (self.user(), &connection.listener.name);
+        Err(ReadEnd::Rejected(format!("re-authentication of {user} failed on listener {listener}: {cause}")))
+    }
+
+    fn user(&self) -> PeerText {
+        self.identity.principal.name().into()
+    }
+}
+
+/// Performs the I/O of one [`Exchange`].
+struct Driver<'a, H> {
+    listener: &'a SaslListener,
+    connection: &'a Connection,
+    handler: &'a H,
+}
+
+impl<H: RequestHandler> Driver<'_, H> {
+    async fn run(
+        &self,
+        previous: Option<Identity>,
+        mut next_frame: impl AsyncFnMut() -> Result<Bytes, ReadEnd>,
+    ) -> Result<Success, ReadEnd> {
+        let mut exchange = Exchange::new(previous);
+        loop {
+            // Some clients close the connection instead of acknowledging an error challenge.
+            let frame = match next_frame().await {
+                Ok(frame) => frame,
+                Err(failure) => return Err(exchange.reported_reason().map_or(failure, ReadEnd::Rejected)),
+            };
+            let mut outcome = None;
+            let response = match self.evaluate(&mut exchange, &frame).await {
+                Step::ApiVersions => self.respond_to_api_versions(&mut exchange, frame)?,
+                Step::Continue(response) => response,
+                Step::Authenticated(success) => outcome.insert(success).response.clone(),
+                Step::Rejected(rejection) => {
+                    drop(frame);
+                    return Err(self.reject(rejection).await);
+                }
+            };
+            self.connection.transport.send(response).await.map_err(|_| ReadEnd::Disconnected)?;
+            if let Some(success) = outcome {
+                return Ok(success);
+            }
+        }
+    }
+
+    async fn evaluate(&self, exchange: &mut Exchange, frame: &Bytes) -> Step {
+        let credentials = match exchange.needs_scram_credentials() {
+            true => timeout(METADATA_TIMEOUT, self.wait_for_scram_credentials()).await,
+            false => Ok(Arc::default()),
+        };
+        // Without an error response, clients retry. They would not retry after SASL_AUTHENTICATION_FAILED.
+        let Ok(credentials) = credentials else {
+            return Step::Rejected("this node is starting and has not loaded the SCRAM users yet".to_owned().into());
+        };
+        let on_frame = |exchange: &mut Exchange| {
+            let keys = self.listener.jwks.as_ref().map(|jwks| jwks.keys()).unwrap_or_default();
+            let context = ServerContext {
+                config: &self.listener.config,
+                scram_credentials: &credentials,
+                signing_keys: &keys,
+                now_ms: wall_clock_ms(),
+                nonce: random_bytes(),
+            };
+            exchange.on_frame(frame, &context)
+        };
+        let before = exchange.clone();
+        let step = on_frame(exchange);
+        let Some(jwks) = self.listener.jwks.as_ref().filter(|_| exchange.is_signing_key_unknown()) else { return step };
+        jwks.refresh().await;
+        *exchange = before;
+        on_frame(exchange)
+    }
+
+    async fn wait_for_scram_credentials(&self) -> Arc<ScramCredentials> {
+        loop {
+            if let Some(credentials) = self.handler.scram_credentials() {
+                return credentials;
+            }
+            sleep(METADATA_POLL_INTERVAL).await;
+        }
+    }
+
+    fn respond_to_api_versions(&self, exchange: &mut Exchange, frame: Bytes) -> Result<Bytes, ReadEnd> {
+        let response = match self.connection.parse_request(frame).map(|request| self.handler.api_versions(&request)) {
+            Some(Response::Frame(parts)) => Bytes::from(parts.concat()),
+            _ => return Err(ReadEnd::Rejected("invalid ApiVersions request".to_owned())),
+        };
+        if response.get(API_VERSIONS_ERROR_AT..).is_some_and(|body| body.starts_with(&[0, 0])) {
+            exchange.on_api_versions_sent();
+        }
+        Ok(response)
+    }
+
+    async fn reject(&self, rejection: Rejection) -> ReadEnd {
+        sleep(self.listener.config.failure_delay.min(FAILURE_DELAY_MAX)).await;
+        if let Some(response) = rejection.response
+            && self.connection.transport.send(response).await.is_ok()
+        {
+            self.connection.transport.close_gracefully().await;
+        }
+        ReadEnd::Rejected(rejection.reason)
+    }
+}
+
+/// Returns the failure for a frame of `length` bytes, which exceeds [`SASL_FRAME_BYTES_MAX`].
+pub(crate) fn frame_too_large(length: usize) -> ReadEnd {
+    ReadEnd::Rejected(format!(
+        "a frame has {length} bytes, but the limit during authentication is {SASL_FRAME_BYTES_MAX}; check the client's \
+         security.protocol and the size of its token"
+    ))
+}
+
+/// Reads exactly one frame, outside the request memory budget. Returns it without its length prefix.
+async fn read_frame(transport: &Transport) -> Result<Bytes, ReadEnd> {
+    let head = read_exact(transport, LENGTH_BYTES).await?;
+    let head: [u8; LENGTH_BYTES] = *head.first_chunk().expect("the length prefix has been read");
+    match usize::try_from(u32::from_be_bytes(head)).unwrap_or(usize::MAX) {
+        length @ 0..=SASL_FRAME_BYTES_MAX => read_exact(transport, length).await,
+        length if head[0] == 0 => Err(frame_too_large(length)),
+        _ => Err(ReadEnd::Rejected(describe_foreign_protocol(&head).to_owned())),
+    }
+}
+
+async fn read_exact(transport: &Transport, length: usize) -> Result<Bytes, ReadEnd> {
+    let mut buffer = BytesMut::with_capacity(length);
+    // A read fills all spare capacity, so any excess is removed.
+    drop(buffer.split_off(length));
+    while buffer.len() < length {
+        buffer = match transport.recv(buffer).await {
+            (Ok(1..), filled) => filled,
+            (Err(error), _) if error.kind() == std::io::ErrorKind::InvalidData => {
+                return Err(ReadEnd::Rejected(error.to_string()));
+            }
+            _ => return Err(ReadEnd::Disconnected),
+        };
+    }
+    Ok(buffer.freeze())
+}
