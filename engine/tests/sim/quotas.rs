@@ -20,7 +20,7 @@ use sakia_protocol::messages::create_partitions::{CreatePartitionsRequest, Creat
 use sakia_protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest};
 use sakia_protocol::messages::delete_topics::DeleteTopicsRequest;
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
-use sakia_protocol::messages::metadata::MetadataRequest;
+use sakia_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 
 use crate::client::KafkaClient;
@@ -340,6 +340,21 @@ fn mutations_beyond_the_burst_are_rejected_or_only_throttled_by_version() {
         assert_eq!((codes, throttle_time.as_secs_f64().round()), (vec![Accepted], 19.0));
         assert_eq!(old_client.call(&delete, 5, TIMEOUT).await.unwrap().responses[0].error_code, 0);
         assert!(now() - sent_at >= throttle_time, "the broker mutes the connection");
+    });
+}
+
+#[test]
+fn automatic_creation_is_charged_to_the_client_but_internal_topics_are_free() {
+    run(&start(1), async |hosts| {
+        set_quota(&hosts, &[("client-id", None)], "controller_mutation_rate", Some(0.01)).await;
+        let mut codes = Vec::new();
+        for (client_id, name) in [("app", "a"), ("app", "b"), ("other", "b"), ("app", "__consumer_offsets")] {
+            let topics = Some(vec![MetadataRequestTopic { name: Some(name.to_owned()), ..Default::default() }]);
+            let request = MetadataRequest { topics, allow_auto_topic_creation: true, ..Default::default() };
+            let response = connect(&hosts, client_id).call(&request, 12, TIMEOUT).await.unwrap();
+            codes.push(ErrorCode::from_wire(response.topics[0].error_code));
+        }
+        assert_eq!(codes, [ErrorCode::None, ErrorCode::LeaderNotAvailable, ErrorCode::None, ErrorCode::None]);
     });
 }
 

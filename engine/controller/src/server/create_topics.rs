@@ -104,8 +104,9 @@ impl ControllerApi {
         quota: &MutationQuota,
     ) -> Result<TopicPlan, ApiError> {
         let plan = plan_topic(&self.controller.image(), &self.current_config(), topic, random_uuid(), random_u64())?;
-        if let Err(rejection) = self.propose_mutation(plan.command.clone(), plan.command.assignments.len(), quota).await
-        {
+        // Brokers create the internal topics on demand, and a default quota must not keep them from it.
+        let partitions = if is_internal(&topic.name) { 0 } else { plan.command.assignments.len() };
+        if let Err(rejection) = self.propose_mutation(plan.command.clone(), partitions, quota).await {
             // If the controller chose the replicas, this error means that those brokers have been fenced since.
             let chosen_brokers_fenced =
                 topic.assignments.is_empty() && rejection.code == ErrorCode::InvalidReplicaAssignment;

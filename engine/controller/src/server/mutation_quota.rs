@@ -70,7 +70,7 @@ impl ControllerApi {
         quota: &MutationQuota,
     ) -> Result<(), ApiError> {
         let command: Command = command.into();
-        if quota.quota.is_some() {
+        if quota.quota.is_some() && partitions > 0 {
             self.check(&command).map_err(|error| command_error(&error))?;
             quota.charge(partitions)?;
         }
