@@ -22,7 +22,9 @@ use clap::{Parser, Subcommand};
 use sakia_bench::error::BenchError;
 
 use crate::options::{Options, repository, target_dir};
-use crate::scenarios::{attribution, behind, compaction, compare, cost, e2e, failover, offsets, tier, transactions};
+use crate::scenarios::{
+    attribution, behind, compaction, compare, cost, e2e, failover, offsets, security, tier, transactions,
+};
 
 /// Benchmark whole clusters on this machine, which should be otherwise idle
 #[derive(Parser)]
@@ -56,6 +58,8 @@ enum Scenario {
     Offsets,
     /// Measure failover and a clean restart in a cluster with 20,000 partitions
     Failover,
+    /// Measure the cost of TLS, against Apache Kafka, and of 10,000 ACLs, and the accuracy of quotas
+    Security(security::SecurityArgs),
 }
 
 fn main() -> ExitCode {
@@ -77,6 +81,7 @@ fn run(Cli { scenario, options }: &Cli) -> Result<(), BenchError> {
         Scenario::Behind => ("behind", behind::run(options)?),
         Scenario::Tier => ("tier", tier::run(options)?),
         Scenario::Attribution => ("attribution", attribution::run(options)?),
+        Scenario::Security(args) => ("security", security::run(args, options)?),
         Scenario::Compaction => return compaction::run(options),
         Scenario::Transactions => return transactions::run(options),
         Scenario::Offsets => return offsets::run(options),

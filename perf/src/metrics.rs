@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use sakia_bench::error::BenchError;
-use sakia_client::metrics::{samples, scrape};
+use sakia_client::Scraper;
+use sakia_client::metrics::samples;
 
 use crate::cluster::Broker;
 
@@ -15,7 +16,7 @@ impl Metrics {
     pub(crate) fn read(brokers: &[Broker]) -> Result<Self, BenchError> {
         let mut metrics = Self::default();
         for broker in brokers {
-            metrics.add(&scrape(&broker.metrics_url)?);
+            metrics.add(&Scraper::default().scrape(&broker.metrics_url)?);
         }
         Ok(metrics)
     }

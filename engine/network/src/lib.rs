@@ -25,4 +25,4 @@ pub mod remote_read_throttle;
 pub mod request_memory;
 pub mod tls;
 pub mod transport;
-mod unauthenticated;
+pub mod unauthenticated;

@@ -23,29 +23,46 @@ pub(crate) const UNAUTHENTICATED_MAX: usize = 1024;
 
 /// The reason that a connection was closed before it had authenticated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub(crate) enum Expulsion {
+pub enum Expulsion {
+    /// The time limit has passed.
     #[error("the client did not complete its authentication within {} s", AUTHENTICATION_TIMEOUT.as_secs())]
     TimedOut,
+    /// A newer connection has taken its place.
     #[error("too many connections are waiting to authenticate, and this was the oldest from the busiest address")]
     Evicted,
 }
 
 /// The connections of one shard that are authenticating.
-#[derive(Default)]
-pub(crate) struct UnauthenticatedConnections {
+pub struct UnauthenticatedConnections {
+    capacity: usize,
     /// The eviction signal of each connection, by address and connection ID. No inner map is empty.
     by_address: RefCell<BTreeMap<IpAddr, BTreeMap<u64, Rc<Notify>>>>,
 }
 
+impl Default for UnauthenticatedConnections {
+    fn default() -> Self {
+        Self::with_capacity(UNAUTHENTICATED_MAX)
+    }
+}
+
 impl UnauthenticatedConnections {
+    /// Creates a set of at most `capacity` connections.
+    #[must_use]
+    pub fn with_capacity(capacity: usize) -> Self {
+        Self { capacity, by_address: RefCell::default() }
+    }
+
     /// Runs the authentication of the connection `id`, unless it takes too long or is evicted.
-    pub(crate) async fn run<T>(
+    ///
+    /// # Errors
+    /// Returns why `authentication` was dropped. The caller must close the connection.
+    pub async fn run<T>(
         &self,
         address: IpAddr,
         id: u64,
         authentication: impl Future<Output = T>,
     ) -> Result<T, Expulsion> {
-        if self.by_address.borrow().values().map(BTreeMap::len).sum::<usize>() >= UNAUTHENTICATED_MAX {
+        if self.by_address.borrow().values().map(BTreeMap::len).sum::<usize>() >= self.capacity {
             self.evict_one();
         }
         let evicted = Rc::new(Notify::default());

@@ -194,11 +194,11 @@ async fn run_until_stopped(
 ) -> Result<(), ServerError> {
     let RunningBroker { config, mailboxes, failure, stop, progress, log_dirs } = running;
     let shared_log_dirs = control.log_dirs.clone();
-    if let Some((host, port)) = config.http_address.clone() {
+    let status: Rc<dyn Fn() -> StatusPage> = {
         let (config, image) = (config.clone(), control.image.clone());
-        let status: Rc<dyn Fn() -> StatusPage> = Rc::new(move || StatusPage::for_broker(&config, &image.borrow()));
-        serve_http(&host, port, registry, status)?;
-    }
+        Rc::new(move || StatusPage::for_broker(&config, &image.borrow()))
+    };
+    serve_http(&config, &control.security, registry, status)?;
     let (interval, handoff_lock) = (config.replica.checkpoint_interval, control.handoff_lock.clone());
     let start_task = |(log_dir, requests): (Rc<BrokerLogDir>, _)| {
         let task =

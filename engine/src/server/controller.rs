@@ -58,13 +58,11 @@ pub(super) async fn run_controller(start: ControllerStart, stop: Signal) -> Resu
     let dir = MetadataDir::check(&start.config).await?;
     let _lock = log_dir::lock(&start.config.metadata_log_dir).await?;
     let running_controller: Rc<RefCell<Option<Controller>>> = Rc::default();
-    if let Some((host, port)) = start.config.http_address.clone() {
-        let status: Rc<dyn Fn() -> StatusPage> = {
-            let (config, running_controller) = (start.config.clone(), running_controller.clone());
-            Rc::new(move || StatusPage::for_controller(&config, running_controller.borrow().as_ref()))
-        };
-        serve_http(&host, port, start.registry.clone(), status)?;
-    }
+    let status: Rc<dyn Fn() -> StatusPage> = {
+        let (config, running_controller) = (start.config.clone(), running_controller.clone());
+        Rc::new(move || StatusPage::for_controller(&config, running_controller.borrow().as_ref()))
+    };
+    serve_http(&start.config, &security, start.registry.clone(), status)?;
     run_in_dir(start, security, dir, running_controller, stop).await
 }
 

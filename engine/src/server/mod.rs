@@ -41,6 +41,7 @@ use std::time::Duration;
 use sakia_config::{BrokerConfig, Listener};
 use sakia_io::{ShardHandle, ShardSpec, Signal, Spawner};
 use sakia_metrics::Registry;
+use sakia_network::node_security::NodeSecurity;
 use sakia_store::ObjectStore;
 use tracing::{error, info};
 
@@ -50,7 +51,7 @@ pub use crate::replica_manager::ShutdownProgress;
 use crate::server::broker::run_broker;
 use crate::server::combined::run_combined;
 use crate::server::controller::run_controller;
-use crate::server::http::StatusPage;
+use crate::server::http::{HttpSecurity, StatusPage};
 use crate::tiered_storage::TieredStoreFactory;
 use threads::ThreadHandles;
 
@@ -230,14 +231,17 @@ fn socket_address(listener: &Listener) -> Result<SocketAddr, ServerError> {
     listener.socket_address().ok_or_else(|| ServerError::InvalidListenerHost(listener.clone()))
 }
 
+/// Starts the HTTP listener, unless `http.port` is 0.
 fn serve_http(
-    host: &str,
-    port: u16,
+    config: &BrokerConfig,
+    security: &NodeSecurity,
     registry: Registry,
     status: Rc<dyn Fn() -> StatusPage>,
 ) -> Result<(), ServerError> {
-    let address = socket_address(&Listener { name: "http".to_owned(), host: host.to_owned(), port })?;
-    http::serve(address, registry, status).map_err(|source| ServerError::Http { address, source })
+    let Some((host, port)) = config.http_address.clone() else { return Ok(()) };
+    let address = socket_address(&Listener { name: "http".to_owned(), host, port })?;
+    let security = HttpSecurity { tls: security.http(), token: config.security.http.token.clone() };
+    http::serve(address, security, registry, status).map_err(|source| ServerError::Http { address, source })
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //! Both products get the same topology and the same configs. Every topic has a replica on every broker.
 
 mod kafka;
+mod security;
 mod topic;
 
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -12,9 +13,10 @@ use std::thread;
 use std::time::Duration;
 
 use sakia_bench::error::BenchError;
-use sakia_client::{BrokerAddress, Client};
+use sakia_client::{Bootstrap, BrokerAddress, Client, Connector};
 
 pub(crate) use self::kafka::KafkaJars;
+pub(crate) use self::security::{ClientSecurity, SASL_USER};
 pub(crate) use self::topic::Topic;
 use crate::cpu::{self, CpuSets};
 use crate::options::Options;
@@ -53,6 +55,7 @@ pub(crate) struct ClusterSpec {
     pub(crate) pinning: Option<CpuSets>,
     /// The minimum latency of the bucket's GET requests. `None` starts no bucket.
     pub(crate) bucket_get_latency: Option<Duration>,
+    pub(crate) security: ClientSecurity,
     /// Additional lines of every node's `server.properties`.
     pub(crate) configs: Vec<String>,
 }
@@ -65,6 +68,7 @@ impl ClusterSpec {
             brokers: 2,
             pinning: None,
             bucket_get_latency: Some(Duration::from_millis(4)),
+            security: ClientSecurity::Plaintext,
             configs: configs.iter().map(|&line| line.to_owned()).collect(),
         }
     }
@@ -90,6 +94,8 @@ pub(crate) struct Cluster {
     /// The version of Apache Kafka. Sakia reports its own.
     pub(crate) kafka_version: Option<String>,
     pub(crate) brokers: Vec<Broker>,
+    pub(crate) controller: BrokerAddress,
+    connector: Connector,
     /// The bucket and the controller.
     services: Vec<Process>,
     bucket_dir: Option<TempDir>,
@@ -103,19 +109,23 @@ impl Cluster {
             Product::Kafka => Some(KafkaJars::find_or_download(options.libs())?),
             Product::Sakia => None,
         };
+        let [bucket_port, ports @ ..] = free_ports::<7>()?;
+        let dir = TempDir::create_in(&options.data())?;
+        let (security_properties, connector) = spec.security.prepare(dir.path())?;
         let mut cluster = Self {
             product: spec.product,
             kafka_version: jars.as_ref().map(|jars| jars.version.clone()),
             brokers: Vec::new(),
+            controller: BrokerAddress::new("127.0.0.1", ports[0]),
+            connector,
             services: Vec::new(),
             bucket_dir: None,
-            dir: TempDir::create_in(&options.data())?,
+            dir,
         };
         let (broker_cpus, other_cpus) = match spec.pinning.clone() {
             Some(cpus) => (cpus.broker, cpus.others),
             None => CpuSets::detect().map(|cpus| (cpus.all.clone(), cpus.all))?,
         };
-        let [bucket_port, ports @ ..] = free_ports::<7>()?;
         if let Some(latency) = spec.bucket_get_latency {
             cluster.start_bucket(options, bucket_port, latency, &other_cpus)?;
         }
@@ -123,7 +133,10 @@ impl Cluster {
             let (port, http_port) = (ports[2 * id], ports[2 * id + 1]);
             let name = if id == CONTROLLER_ID { "controller".to_owned() } else { format!("broker-{id}") };
             let log_dir = cluster.dir().join(&name);
-            let mut properties = node_properties(id, port, ports[0], &log_dir);
+            let mut properties = node_properties(id, spec.security.protocol(), port, ports[0], &log_dir);
+            if id != CONTROLLER_ID {
+                properties += &security_properties;
+            }
             properties += &match spec.product {
                 Product::Sakia => sakia_properties(spec, http_port, bucket_port),
                 Product::Kafka => kafka::CONFIGS.to_owned(),
@@ -146,7 +159,10 @@ impl Cluster {
         }
         wait_until("the brokers have registered", || {
             cluster.check_running()?;
-            Ok(cluster.brokers.iter().all(|broker| known_brokers(&broker.address) == Some(spec.brokers)))
+            Ok(cluster
+                .brokers
+                .iter()
+                .all(|broker| known_brokers(&cluster.connector, &broker.address) == Some(spec.brokers)))
         })?;
         Ok(cluster)
     }
@@ -169,12 +185,13 @@ impl Cluster {
         self.dir.path()
     }
 
-    pub(crate) fn bootstrap(&self) -> Vec<BrokerAddress> {
-        self.brokers.iter().map(|broker| broker.address.clone()).collect()
+    pub(crate) fn bootstrap(&self) -> Bootstrap {
+        let addresses = self.brokers.iter().map(|broker| broker.address.clone()).collect();
+        Bootstrap { addresses, connector: self.connector.clone() }
     }
 
     pub(crate) fn client(&self) -> Result<Client, BenchError> {
-        Ok(Client::connect_any(&self.bootstrap())?)
+        Ok(self.bootstrap().connect()?)
     }
 
     /// Returns the CPU seconds that all brokers have used since they started.
@@ -205,8 +222,8 @@ impl Cluster {
 }
 
 /// Returns the configs that mean the same in both products.
-fn node_properties(id: usize, port: u16, controller_port: u16, log_dir: &Path) -> String {
-    let (role, listener) = if id == CONTROLLER_ID { ("controller", "CONTROLLER") } else { ("broker", "PLAINTEXT") };
+fn node_properties(id: usize, protocol: &str, port: u16, controller_port: u16, log_dir: &Path) -> String {
+    let (role, listener) = if id == CONTROLLER_ID { ("controller", "CONTROLLER") } else { ("broker", protocol) };
     format!(
         "process.roles={role}\n\
          node.id={id}\n\
@@ -260,6 +277,6 @@ fn free_ports<const N: usize>() -> Result<[u16; N], BenchError> {
 }
 
 /// Returns the number of live brokers that the broker at `address` reports.
-fn known_brokers(address: &BrokerAddress) -> Option<usize> {
-    Some(Client::connect(address).ok()?.metadata(Some(&[])).ok()?.brokers.len())
+fn known_brokers(connector: &Connector, address: &BrokerAddress) -> Option<usize> {
+    Some(connector.connect(address).ok()?.metadata(Some(&[])).ok()?.brokers.len())
 }

@@ -158,8 +158,7 @@ impl Comparison {
             None => println!("starting two brokers of each product"),
         }
         let brokers = if is_replicated { 2 } else { 1 };
-        let kafka =
-            ClusterSpec { product: Product::Kafka, brokers, pinning, bucket_get_latency: None, configs: Vec::new() };
+        let kafka = ClusterSpec { pinning, ..ClusterSpec::without_bucket(Product::Kafka, brokers, &[]) };
         let sakia = if is_replicated {
             // The bucket keeps its objects in memory.
             ClusterSpec::sakia(&["remote.wal.retention.ms=10000"])
@@ -234,7 +233,7 @@ impl Comparison {
 }
 
 /// Sends many small requests through Kafka's produce, replication and fetch paths, which gets them compiled soonest.
-fn warm_up_jit(kafka: &mut Cluster, acks: Acks, duration: Duration) -> Result<(), BenchError> {
+pub(super) fn warm_up_jit(kafka: &mut Cluster, acks: Acks, duration: Duration) -> Result<(), BenchError> {
     println!("warming up Apache Kafka for {} s", duration.as_secs());
     let topic = kafka.create_topic(100, &[])?;
     let producer = ProducerSpec {

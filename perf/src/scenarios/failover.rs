@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use sakia_bench::error::BenchError;
-use sakia_client::{BrokerAddress, Client};
+use sakia_client::{BrokerAddress, Connector};
 use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource};
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 use sakia_protocol::messages::elect_leaders::ElectLeadersRequest;
@@ -35,7 +35,7 @@ pub(crate) fn run(options: &Options) -> Result<(), BenchError> {
         for _ in 0..TOPICS {
             topics.push(cluster.create_topic(options.full_or_quick(1_000, 10), configs)?.name().to_owned());
         }
-        let addresses = cluster.bootstrap();
+        let addresses = cluster.bootstrap().addresses;
         let survivor = &addresses[1];
         let led_by = |id: i32| select(survivor, &topics, |partition| partition.leader_id == id);
         let moving = led_by(1)?;
@@ -44,7 +44,9 @@ pub(crate) fn run(options: &Options) -> Result<(), BenchError> {
 
         cluster.brokers[0].process.kill();
         let fenced_at = Instant::now() + EARLIEST_FENCING;
-        wait_until("the broker is fenced", || Ok(Client::connect(survivor)?.metadata(Some(&[]))?.brokers.len() == 1))?;
+        wait_until("the broker is fenced", || {
+            Ok(Connector::default().connect(survivor)?.metadata(Some(&[]))?.brokers.len() == 1)
+        })?;
         write_to(survivor, moving.clone())?;
         let leaders: usize = moving.values().map(BTreeSet::len).sum();
         AtMost(5.0).print(&format!("{mode}: failover of {leaders} leaders"), fenced_at.elapsed().as_secs_f64(), "s");
@@ -81,7 +83,7 @@ fn select(
     predicate: impl Fn(&MetadataResponsePartition) -> bool,
 ) -> Result<Partitions, BenchError> {
     let mut selected = Partitions::new();
-    for topic in Client::connect(address)?.metadata(Some(topics))?.topics {
+    for topic in Connector::default().connect(address)?.metadata(Some(topics))?.topics {
         let matching = topic.partitions.iter().filter(|partition| predicate(partition));
         let indexes: BTreeSet<i32> = matching.map(|partition| partition.partition_index).collect();
         if !indexes.is_empty() {
@@ -96,7 +98,7 @@ fn write_to(address: &BrokerAddress, mut pending: Partitions) -> Result<(), Benc
     let mut batch = BatchBuilder::new(Compression::None);
     batch.push(NewRecord { timestamp_ms: -1, value: Some(b"record"), ..NewRecord::default() });
     let records = Some(batch.build().place(Offset::ZERO, LeaderEpoch::ZERO, TimestampSource::FromRecords).to_bytes());
-    let mut client = Client::connect(address)?;
+    let mut client = Connector::default().connect(address)?;
     wait_until("all partitions have acknowledged a write", || {
         let entry = |&index: &i32| PartitionProduceData { index, records: records.clone() };
         let topic_data = pending.iter().map(|(name, indexes)| TopicProduceData {

@@ -8,5 +8,6 @@ pub(crate) mod cost;
 pub(crate) mod e2e;
 pub(crate) mod failover;
 pub(crate) mod offsets;
+pub(crate) mod security;
 pub(crate) mod tier;
 pub(crate) mod transactions;

@@ -29,7 +29,7 @@ fn cpu_seconds(product: Product, options: &Options) -> Result<f64, BenchError> {
         let arguments = format!(
             "org.apache.kafka.tools.ProducerPerformance --bootstrap-server {} --topic {} --record-size 1000 \
              --num-records {} --throughput {RECORDS_PER_SECOND} --transactional-id perf --transaction-duration-ms 20",
-            cluster.bootstrap()[0],
+            cluster.bootstrap().addresses[0],
             topic.name(),
             seconds * RECORDS_PER_SECOND
         );

@@ -10,7 +10,9 @@ use sakia_protocol::messages::create_topics::{
     CreatableTopic, CreatableTopicConfig, CreatableTopicResult, CreateTopicsRequest,
 };
 use sakia_protocol::messages::delete_topics::{DeleteTopicState, DeleteTopicsRequest};
-use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
+use sakia_protocol::messages::describe_configs::{
+    DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult,
+};
 use sakia_protocol::messages::find_coordinator::FindCoordinatorRequest;
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use sakia_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
@@ -260,6 +262,15 @@ impl Client {
     /// # Errors
     /// Fails if the request fails or is rejected.
     pub fn broker_configs(&mut self, node_id: i32, keys: &[&str]) -> Result<BTreeMap<String, String>, ClientError> {
+        let configs = self.describe_broker_configs(node_id, keys)?;
+        Ok(configs.into_iter().filter_map(|config| Some((config.name, config.value?))).collect())
+    }
+
+    pub(crate) fn describe_broker_configs(
+        &mut self,
+        node_id: i32,
+        keys: &[&str],
+    ) -> Result<Vec<DescribeConfigsResourceResult>, ClientError> {
         let resources = vec![DescribeConfigsResource {
             resource_type: RESOURCE_BROKER,
             resource_name: node_id.to_string(),
@@ -269,7 +280,7 @@ impl Client {
         let mut response = self.call(&DescribeConfigsRequest { resources, ..Default::default() })?;
         let result = response.results.pop().ok_or_else(|| empty_response(&resource))?;
         check(result.error_code, &resource, result.error_message.as_deref())?;
-        Ok(result.configs.into_iter().filter_map(|config| Some((config.name, config.value?))).collect())
+        Ok(result.configs)
     }
 }
 

@@ -1,95 +1,100 @@
 //! A blocking connection to one broker that sends one request at a time.
 
-use std::io::{self, Read, Write};
-use std::net::TcpStream;
-use std::time::Duration;
+use std::io::{self, Read};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request};
 use sakia_protocol::header::LENGTH_BYTES;
+use sakia_protocol::messages::sasl_handshake::SaslHandshakeRequest;
 
-use crate::{ApiVersions, BrokerAddress, ClientError, FrameError, decode_response, encode_request, response_length};
-
-/// The default timeout for connecting and for each response.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+use crate::tls::{self, Transport};
+use crate::{
+    ApiVersions, BrokerAddress, ClientError, Connector, FrameError, SaslError, SaslLogin, SaslStep, decode_response,
+    encode_request, response_length,
+};
 
 /// How long to wait for a response before printing a progress message.
 const SLOW_RESPONSE: Duration = Duration::from_secs(2);
 
 const CONTROLLER_DOWN: &str = "; is the controller down?";
 
-/// A connection to one broker.
+const NOT_TLS: &str = "the listener closed the connection or does not use TLS; check the port, or set \
+                       security.protocol to PLAINTEXT or SASL_PLAINTEXT";
+
+/// A connection to one broker. A [`Connector`] opens it.
 ///
-/// If a response takes more than two seconds, the client says so on standard error.
+/// If a response takes more than two seconds, the client says so on standard error. Before its SASL session expires,
+/// the client connects and authenticates again.
 #[derive(Debug)]
 pub struct Client {
-    stream: TcpStream,
+    transport: Transport,
+    connector: Connector,
     address: BrokerAddress,
-    client_id: String,
     versions: ApiVersions,
     correlation_id: i32,
     timeout: Duration,
+    /// The time from which the SASL session is too close to its end for another request.
+    renew_at: Option<Instant>,
 }
 
 impl Client {
-    /// Connects to a broker and fetches its supported API versions. Connecting and each response may take 15 seconds.
-    ///
-    /// # Errors
-    /// Fails if the address is unreachable or the server does not speak the Kafka protocol.
-    pub fn connect(address: &BrokerAddress) -> Result<Self, ClientError> {
-        Self::connect_with_timeout(address, REQUEST_TIMEOUT)
-    }
-
-    /// Connects to the first of `addresses` that responds.
-    ///
-    /// # Errors
-    /// If none responds, the error lists the failure of each.
-    pub fn connect_any(addresses: &[BrokerAddress]) -> Result<Self, ClientError> {
-        let mut errors = Vec::new();
-        for address in addresses {
-            match Self::connect(address) {
-                Ok(client) => return Ok(client),
-                Err(error) => errors.push(error),
+    /// Connects, completes the TLS handshake and fetches the supported API versions. It does not authenticate.
+    pub(crate) fn open(connector: &Connector, address: &BrokerAddress, timeout: Duration) -> Result<Self, ClientError> {
+        let unreachable = |source| ClientError::Unreachable { address: address.clone(), source };
+        let socket = address.open_stream(timeout).map_err(unreachable)?;
+        let transport = Transport::establish(socket, connector.tls_session(address)?).map_err(|error| {
+            match tls::describe_failure(&error) {
+                // A broker that is stopping or has too many connections closes them too, so this may be transient.
+                _ if tls::is_plaintext_server(&error) => unreachable(io::Error::other(NOT_TLS)),
+                Some(reason) => ClientError::security(address, reason),
+                None if is_timeout(&error) => unreachable(io::Error::other("the TLS handshake timed out")),
+                None => unreachable(error),
             }
-        }
-        let missing = || ClientError::InvalidArgument("--bootstrap-server must name at least one broker".to_owned());
-        Err(ClientError::combine(errors).unwrap_or_else(missing))
-    }
-
-    /// Connects like [`Self::connect`], with the given timeout for connecting and for each response.
-    ///
-    /// # Errors
-    /// Fails if the address is unreachable or the server does not speak the Kafka protocol.
-    pub fn connect_with_timeout(address: &BrokerAddress, timeout: Duration) -> Result<Self, ClientError> {
-        let stream = address
-            .open_stream(timeout)
-            .map_err(|source| ClientError::Unreachable { address: address.clone(), source })?;
+        })?;
         let mut client = Self {
-            stream,
+            transport,
+            connector: connector.clone(),
             address: address.clone(),
-            client_id: "sakia-tool".to_owned(),
             versions: ApiVersions::default(),
             correlation_id: 0,
             timeout,
+            renew_at: None,
         };
         let response = client.call_with_version(&ApiVersions::request(), ApiVersions::REQUEST_VERSION)?;
         client.versions = ApiVersions::from_response(response)?;
         Ok(client)
     }
 
-    /// Connects to another broker with the `client.id` and the timeout of this connection.
-    ///
-    /// # Errors
-    /// Fails like [`Self::connect`].
-    pub fn connect_to(&self, address: &BrokerAddress) -> Result<Self, ClientError> {
-        Ok(Self::connect_with_timeout(address, self.timeout)?.with_client_id(&self.client_id))
+    /// Authenticates with SASL if the connector has credentials.
+    pub(crate) fn authenticate(&mut self) -> Result<(), ClientError> {
+        let Some(credentials) = self.connector.sasl() else { return Ok(()) };
+        let address = self.address.clone();
+        let failed = |error: SaslError| ClientError::security(&address, error);
+        let mut login = credentials.start().map_err(failed)?;
+        let response = self.call_with_version(&login.handshake(), SaslLogin::HANDSHAKE_VERSION)?;
+        let mut request = login.accept_handshake(response).map_err(failed)?;
+        self.renew_at = loop {
+            match login.advance(self.call(&request)?).map_err(failed)? {
+                SaslStep::Send(next) => request = next,
+                SaslStep::Authenticated { renew_at } => break renew_at,
+            }
+        };
+        Ok(())
     }
 
-    /// Sets the `client.id` of later requests. The default is `sakia-tool`.
-    #[must_use]
-    pub fn with_client_id(mut self, client_id: &str) -> Self {
-        client_id.clone_into(&mut self.client_id);
-        self
+    /// Connects to another broker with the credentials, the `client.id` and the timeout of this connection.
+    ///
+    /// # Errors
+    /// Fails like [`Connector::connect`].
+    pub fn connect_to(&self, address: &BrokerAddress) -> Result<Self, ClientError> {
+        self.connector.connect_with_timeout(address, self.timeout)
+    }
+
+    /// Returns the connector that has opened this connection.
+    pub fn connector(&self) -> &Connector {
+        &self.connector
     }
 
     /// Returns the address of the broker.
@@ -123,13 +128,12 @@ impl Client {
     /// Sends a request with the given version, and waits for the response.
     ///
     /// # Errors
-    /// [`ClientError::Request`]. Error codes inside the response are not checked.
+    /// [`ClientError::Request`] or [`ClientError::Security`]. Error codes inside the response are not checked.
     pub fn call_with_version<R: Request>(&mut self, request: &R, version: i16) -> Result<R::Response, ClientError> {
-        self.exchange(request, version).map_err(|source| ClientError::Request {
-            address: self.address.clone(),
-            api: R::KEY,
-            source,
-        })
+        if self.renew_at.is_some_and(|time| Instant::now() >= time) {
+            *self = self.connect_to(&self.address)?;
+        }
+        self.exchange(request, version).map_err(|error| self.explain(R::KEY, error))
     }
 
     fn unsupported(&self, api: ApiKey) -> ClientError {
@@ -138,50 +142,72 @@ impl Client {
 
     fn exchange<R: Request>(&mut self, request: &R, version: i16) -> io::Result<R::Response> {
         self.correlation_id = self.correlation_id.wrapping_add(1);
-        let frame = encode_request(request, version, self.correlation_id, &self.client_id).map_err(io::Error::other)?;
-        self.stream.write_all(&frame)?;
-        self.report_if_slow(R::KEY);
-        let frame = self.receive().map_err(|error| self.explain(error))?;
-        decode_response::<R>(&frame, version, self.correlation_id).map_err(io::Error::other)
+        let frame = encode_request(request, version, self.correlation_id, self.connector.client_id());
+        self.transport.send(&frame.map_err(io::Error::other)?)?;
+        let mut prefix = [0; LENGTH_BYTES];
+        self.read_first_byte(R::KEY, &mut prefix[..1])?;
+        self.transport.read_exact(&mut prefix[1..])?;
+        let mut frame = vec![0; response_length(prefix).map_err(io::Error::other)?];
+        self.transport.read_exact(&mut frame)?;
+        decode_response::<R>(&Bytes::from(frame), version, self.correlation_id).map_err(io::Error::other)
     }
 
-    /// Waits for the first byte of the response and prints a progress message if it is slow. Errors surface in the read
-    /// that follows.
-    fn report_if_slow(&self, api: ApiKey) {
-        if self.timeout <= SLOW_RESPONSE {
-            return;
-        }
-        let waited = self.stream.set_read_timeout(Some(SLOW_RESPONSE));
-        let silent = waited.and_then(|()| self.stream.peek(&mut [0])).is_err_and(|error| is_timeout(&error));
-        let _ = self.stream.set_read_timeout(Some(self.timeout));
-        if silent {
+    /// Reads the first byte of a response, and prints a progress message if it is slow to arrive.
+    fn read_first_byte(&mut self, api: ApiKey, byte: &mut [u8]) -> io::Result<()> {
+        if self.timeout > SLOW_RESPONSE {
+            self.transport.socket().set_read_timeout(Some(SLOW_RESPONSE))?;
+            let result = self.transport.read_exact(byte);
+            self.transport.socket().set_read_timeout(Some(self.timeout))?;
+            if !result.as_ref().is_err_and(is_timeout) {
+                return result;
+            }
             let hint = if self.versions.is_empty() { "" } else { CONTROLLER_DOWN };
             eprintln!("waiting for {} to respond to {}{hint}", self.address, api.name());
         }
+        self.transport.read_exact(byte)
     }
 
-    fn receive(&mut self) -> io::Result<Bytes> {
-        let mut prefix = [0; LENGTH_BYTES];
-        self.stream.read_exact(&mut prefix)?;
-        let mut frame = vec![0; response_length(prefix).map_err(io::Error::other)?];
-        self.stream.read_exact(&mut frame)?;
-        Ok(Bytes::from(frame))
-    }
-
-    /// Replaces an error from reading a response with one that tells the user the likely cause.
-    fn explain(&self, error: io::Error) -> io::Error {
-        match error.kind() {
+    /// Converts the failure of a request to an error that tells the user the likely cause.
+    fn explain(&self, api: ApiKey, error: io::Error) -> ClientError {
+        let frame_error = error.get_ref().and_then(|cause| cause.downcast_ref::<FrameError>());
+        let security_failure = match frame_error {
+            Some(alert @ FrameError::TlsAlert) => Some(alert.to_string()),
+            _ if tls::is_closed(&error) => self.detect_required_sasl(),
+            _ => tls::describe_failure(&error),
+        };
+        if let Some(reason) = security_failure {
+            return ClientError::security(&self.address, reason);
+        }
+        let source = match tls::is_closed(&error) {
             // Until ApiVersions has succeeded, the peer may not be a Kafka broker at all.
-            io::ErrorKind::UnexpectedEof if self.versions.is_empty() => io::Error::other(FrameError::NotKafka),
-            io::ErrorKind::UnexpectedEof => {
-                io::Error::other(format!("the connection was closed without a response{CONTROLLER_DOWN}"))
-            }
-            _ if is_timeout(&error) => {
+            true if self.versions.is_empty() => io::Error::other(FrameError::NotKafka),
+            true => io::Error::other(format!("the connection was closed without a response{CONTROLLER_DOWN}")),
+            false if is_timeout(&error) => {
                 let seconds = self.timeout.as_secs();
                 io::Error::other(format!("no response within {seconds} s; the request may still take effect"))
             }
-            _ => error,
+            false => error,
+        };
+        ClientError::Request { address: self.address.clone(), api, source }
+    }
+
+    /// Returns the remedy if the broker has closed the connection because its listener requires SASL. Such a listener
+    /// gives no reason, but it lists its mechanisms in response to a handshake on another connection.
+    fn detect_required_sasl(&self) -> Option<String> {
+        let is_first_request_after_api_versions = self.correlation_id == 2;
+        if self.connector.sasl().is_some() || !is_first_request_after_api_versions {
+            return None;
         }
+        let mut probe = Self::open(&self.connector, &self.address, SLOW_RESPONSE).ok()?;
+        let response = probe.exchange(&SaslHandshakeRequest::default(), SaslLogin::HANDSHAKE_VERSION).ok()?;
+        let protocol = if matches!(self.transport, Transport::Tls(_)) { "SASL_SSL" } else { "SASL_PLAINTEXT" };
+        (response.error_code == ErrorCode::UnsupportedSaslMechanism.code()).then(|| {
+            format!(
+                "the listener requires SASL; pass --profile or --command-config with security.protocol={protocol} and \
+                 credentials for {}",
+                response.mechanisms.join(" or ")
+            )
+        })
     }
 }
 

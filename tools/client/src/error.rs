@@ -1,6 +1,6 @@
 //! The errors of the client, and the conversion of Kafka's error codes.
 
-use std::io;
+use std::{fmt, io};
 
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
@@ -10,12 +10,15 @@ use crate::BrokerAddress;
 /// A failure of the client. Each variant displays as one line for the user.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// An address or URL from the user is malformed or missing.
+    /// An address, URL or client property from the user is malformed or missing.
     #[error("{0}")]
     InvalidArgument(String),
     /// The host did not resolve or did not accept the connection.
     #[error("cannot reach a broker at {address}: {source}")]
     Unreachable { address: BrokerAddress, source: io::Error },
+    /// TLS or SASL failed, or the listener uses another security protocol. Another attempt would fail alike.
+    #[error("cannot connect to the broker at {address}: {reason}")]
+    Security { address: BrokerAddress, reason: String },
     /// The broker and the client have no version of an API in common.
     #[error("the broker at {address} does not support {}", api.name())]
     Unsupported { address: BrokerAddress, api: ApiKey },
@@ -51,6 +54,14 @@ impl ClientError {
         }
     }
 
+    pub(crate) fn security(address: &BrokerAddress, reason: impl fmt::Display) -> Self {
+        Self::Security { address: address.clone(), reason: reason.to_string() }
+    }
+
+    pub(crate) fn invalid_properties(reason: impl fmt::Display) -> Self {
+        Self::InvalidArgument(format!("invalid client properties: {reason}").replace('\n', "; "))
+    }
+
     /// Combines errors into one. Returns `None` if there are none.
     pub(crate) fn combine(mut errors: Vec<Self>) -> Option<Self> {
         if errors.len() > 1 { Some(Self::Multiple(errors)) } else { errors.pop() }
@@ -66,8 +77,25 @@ pub fn check(code: i16, resource: &str, message: Option<&str>) -> Result<(), Cli
     if code.is_none() {
         return Ok(());
     }
-    let message = message.or_else(|| hint(code)).map(str::to_owned);
+    let message = match (message.filter(|text| !text.is_empty()), authorization_hint(code)) {
+        (Some(message), Some(remedy)) => Some(format!("{}; {remedy}", message.trim_end_matches('.'))),
+        (message, remedy) => message.or(remedy).or_else(|| hint(code)).map(str::to_owned),
+    };
     Err(ClientError::Rejected { resource: resource.to_owned(), code, message })
+}
+
+/// Returns the remedy for an error of authorization, which the brokers' messages never include.
+fn authorization_hint(error: ErrorCode) -> Option<&'static str> {
+    match error {
+        ErrorCode::TopicAuthorizationFailed
+        | ErrorCode::GroupAuthorizationFailed
+        | ErrorCode::ClusterAuthorizationFailed
+        | ErrorCode::TransactionalIdAuthorizationFailed => {
+            Some("connect as another user, or have an administrator grant the permission with `sakia acl create`")
+        }
+        ErrorCode::SecurityDisabled => Some("set authorizer.class.name on all brokers and controllers to use ACLs"),
+        _ => None,
+    }
 }
 
 /// Returns a hint for error codes whose names do not tell the user what to do.
@@ -95,6 +123,8 @@ mod tests {
         assert_eq!(theirs, Err("topic t: UNKNOWN_TOPIC_OR_PARTITION: no topic is named t".to_owned()));
         let ours = format_error(ErrorCode::UnknownTopicOrPartition, None).expect_err("the code is an error");
         assert!(ours.contains("`sakia topic list`"), "{ours}");
+        let denied = format_error(ErrorCode::TopicAuthorizationFailed, Some("Authorization failed.")).unwrap_err();
+        assert!(denied.contains("Authorization failed; connect as another user"), "{denied}");
         assert_eq!(format_error(ErrorCode::CorruptMessage, None), Err("topic t: CORRUPT_MESSAGE".to_owned()));
     }
 }

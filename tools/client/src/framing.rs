@@ -11,12 +11,18 @@ use sakia_protocol::header::{self, LENGTH_BYTES, RequestHeader};
 /// The maximum size of a response. The start of an HTTP response reads as a larger length.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
+/// The content type and the major version of a TLS alert. As a length, they exceed [`RESPONSE_BYTES_MAX`].
+const TLS_ALERT_PREFIX: [u8; 2] = [21, 3];
+
 /// A frame that cannot be encoded or decoded.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The length prefix is negative or implausibly large.
-    #[error("the server does not speak the Kafka protocol; check the port")]
+    #[error("the server does not speak the Kafka protocol; check the port and security.protocol")]
     NotKafka,
+    /// The length prefix is the start of a TLS alert.
+    #[error("the listener requires TLS; pass --profile or --command-config with security.protocol=SSL or SASL_SSL")]
+    TlsAlert,
     /// The response belongs to another request.
     #[error("the response has the wrong correlation id")]
     WrongCorrelationId,
@@ -43,8 +49,11 @@ pub fn encode_request<R: Request>(
 /// Returns the number of bytes that follow the length prefix of a response.
 ///
 /// # Errors
-/// [`FrameError::NotKafka`] if the length is negative or above 256 MiB.
+/// [`FrameError::NotKafka`] if the length is negative or above 256 MiB, or [`FrameError::TlsAlert`].
 pub fn response_length(prefix: [u8; LENGTH_BYTES]) -> Result<usize, FrameError> {
+    if prefix.starts_with(&TLS_ALERT_PREFIX) {
+        return Err(FrameError::TlsAlert);
+    }
     let length = usize::try_from(i32::from_be_bytes(prefix)).ok();
     length.filter(|length| *length <= RESPONSE_BYTES_MAX).ok_or(FrameError::NotKafka)
 }
@@ -90,5 +99,6 @@ mod tests {
     fn implausible_length_is_rejected() {
         assert_eq!(response_length(*b"HTTP"), Err(FrameError::NotKafka));
         assert_eq!(response_length([0xff; 4]), Err(FrameError::NotKafka));
+        assert_eq!(response_length([21, 3, 3, 0]), Err(FrameError::TlsAlert));
     }
 }

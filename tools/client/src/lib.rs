@@ -1,30 +1,43 @@
 //! The Kafka client that the admin commands and the benchmark share. It works against any Kafka-protocol cluster.
 //!
+//! - [`Connector`] holds the TLS and SASL settings from Kafka's client properties, and opens every connection.
 //! - [`Client`] is a blocking connection to one broker with one request in flight. Besides [`Client::call`], it has
 //!   methods for the usual administrative requests.
-//! - [`ApiVersions`], [`encode_request`], [`response_length`] and [`decode_response`] perform no I/O, so an
-//!   asynchronous client can use them on its own sockets.
-//! - [`metrics`] finds and reads the Prometheus endpoints of Sakia's brokers.
+//! - [`ApiVersions`], [`SaslLogin`], [`encode_request`], [`response_length`] and [`decode_response`] perform no I/O,
+//!   so an asynchronous client can use them on its own sockets.
+//! - [`metrics`] finds the Prometheus endpoints of Sakia's brokers, and parses the pages that [`Scraper`] fetches.
 //!
 //! Every [`ClientError`] is one line that can be shown to the user.
 
+mod acls;
 mod address;
 mod admin;
 mod connection;
+mod connector;
 mod error;
 mod framing;
 mod groups;
 pub mod metrics;
+mod quotas;
 mod reassignments;
+mod sasl;
+mod scraper;
 #[cfg(test)]
 mod test_broker;
+mod tls;
+mod users;
 mod versions;
 
 pub use address::BrokerAddress;
 pub use admin::{NewTopic, PartitionOffsets};
 pub use connection::Client;
+pub use connector::{Bootstrap, Connector};
 pub use error::{ClientError, check};
 pub use framing::{FrameError, decode_response, encode_request, response_length};
 pub use groups::{GroupDescription, MemberDescription};
+pub use quotas::ClientQuotaEntity;
 pub use reassignments::{NewReassignment, OngoingReassignment};
+pub use sasl::{SaslCredentials, SaslError, SaslLogin, SaslStep, secure_random};
+pub use scraper::{PageUrl, Scraper};
+pub use users::ScramUsers;
 pub use versions::ApiVersions;

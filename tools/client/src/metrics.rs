@@ -1,23 +1,32 @@
-//! Finds the metrics endpoints of Sakia's brokers, and fetches and parses their pages in the Prometheus text format.
+//! Finds the metrics endpoints of Sakia's brokers, and parses their pages in the Prometheus text format.
 //!
 //! ```text
 //! name{label="value",other="a \"quoted\" one"} 12.5
 //! ```
 
 use std::borrow::Cow;
-use std::io::{Read, Write};
 use std::net::IpAddr;
-use std::time::Duration;
 
+use sakia_protocol::messages::describe_configs::DescribeConfigsResourceResult;
+
+use crate::scraper::HTTP_TIMEOUT;
 use crate::{BrokerAddress, Client, ClientError};
 
-const HTTP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The HTTP listener uses TLS if one of these broker configs is set.
+const HTTPS_KEYS: [&str; 2] = ["http.ssl.keystore.location", "http.ssl.keystore.key"];
 
-/// The maximum size of a metrics page.
-const PAGE_BYTES_MAX: u64 = 256 << 20;
+/// The source of a config that has its default value.
+const DEFAULT_CONFIG_SOURCE: i8 = 5;
 
 /// A broker config that only Sakia has.
 const SAKIA_KEY: &str = "shards";
+
+const UNRESPONSIVE: &str =
+    "it does not respond at its advertised address, so it is down or unreachable from this machine";
+
+/// By default, a broker serves its metrics only on the loopback interface.
+const UNREACHABLE: &str =
+    "its metrics cannot be reached from this machine; check its http.host and http.port, or use --metrics";
 
 /// What [`discover`] found out about a Sakia cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -26,10 +35,8 @@ pub struct SakiaCluster {
     pub version: Option<String>,
     /// The id and the metrics URL of each broker whose metrics could be read from this machine, ordered by id.
     pub endpoints: Vec<(i32, String)>,
-    /// The ids of the other brokers. By default, a broker serves its metrics only on the loopback interface.
-    pub unreadable: Vec<i32>,
-    /// The ids in `unreadable` of the brokers that did not respond to Kafka requests either.
-    pub unresponsive: Vec<i32>,
+    /// The id of each other broker, with the cause and the remedy.
+    pub unreadable: Vec<(i32, String)>,
 }
 
 /// One sample of a scrape.
@@ -50,7 +57,8 @@ impl Sample<'_> {
     }
 }
 
-/// Finds out whether the cluster is Sakia, and where its brokers serve their metrics. Returns `None` if it is not.
+/// Finds out whether the cluster is Sakia, and where its brokers serve their metrics. Returns `None` if it is not,
+/// or if the client may not read the brokers' configs.
 ///
 /// The function asks each broker for its `http.host` and `http.port` with DescribeConfigs, and scrapes it once.
 ///
@@ -60,38 +68,49 @@ pub fn discover(client: &mut Client) -> Result<Option<SakiaCluster>, ClientError
     let mut brokers = client.metadata(Some(&[]))?.brokers;
     brokers.sort_unstable_by_key(|broker| broker.node_id);
     let (mut cluster, mut is_sakia) = (SakiaCluster::default(), false);
+    let connector = client.connector();
     for broker in &brokers {
         let configs = BrokerAddress::of(broker).and_then(|address| {
-            let keys = [SAKIA_KEY, "http.host", "http.port"];
-            Client::connect_with_timeout(&address, HTTP_TIMEOUT)?.broker_configs(broker.node_id, &keys)
+            let keys = [SAKIA_KEY, "http.host", "http.port", HTTPS_KEYS[0], HTTPS_KEYS[1]];
+            connector.connect_with_timeout(&address, HTTP_TIMEOUT)?.describe_broker_configs(broker.node_id, &keys)
         });
-        if configs.as_ref().is_ok_and(|configs| !configs.contains_key(SAKIA_KEY)) {
+        let Ok(configs) = configs else {
+            cluster.unreadable.push((broker.node_id, UNRESPONSIVE.to_owned()));
+            continue;
+        };
+        let value = |key: &str| configs.iter().find(|config| config.name == key)?.value.as_deref();
+        if value(SAKIA_KEY).is_none() {
             return Ok(None);
         }
-        is_sakia |= configs.is_ok();
-        cluster.unresponsive.extend(configs.is_err().then_some(broker.node_id));
-        let url = configs.ok().and_then(|found| url_of(&broker.host, found.get("http.host")?, found.get("http.port")?));
-        match url.and_then(|url| Some((scrape(&url).ok()?, url))) {
-            Some((page, url)) => {
+        is_sakia = true;
+        let scheme = if configs.iter().any(enables_https) { "https" } else { "http" };
+        let url = value("http.host")
+            .zip(value("http.port"))
+            .and_then(|(host, port)| url_of(scheme, &broker.host, host, port));
+        match url.map(|url| (connector.scraper().scrape(&url), url)) {
+            Some((Ok(page), url)) => {
                 cluster.version = cluster.version.or_else(|| version_in(&page));
                 cluster.endpoints.push((broker.node_id, url));
             }
-            None => cluster.unreadable.push(broker.node_id),
+            Some((Err(ClientError::Scrape { source, .. }), _)) if source.get_ref().is_none() => {
+                cluster.unreadable.push((broker.node_id, UNREACHABLE.to_owned()));
+            }
+            Some((Err(error), _)) => cluster.unreadable.push((broker.node_id, error.to_string())),
+            None => cluster.unreadable.push((broker.node_id, UNREACHABLE.to_owned())),
         }
     }
     Ok(is_sakia.then_some(cluster))
 }
 
-/// Returns the metrics URLs that [`discover`] finds. The list is empty if the cluster is not Sakia.
-///
-/// # Errors
-/// Fails like [`discover`].
-pub fn discover_urls(client: &mut Client) -> Result<Vec<String>, ClientError> {
-    Ok(discover(client)?.unwrap_or_default().endpoints.into_iter().map(|(_, url)| url).collect())
+/// The value of a sensitive config is hidden, so only its source shows whether it is set.
+fn enables_https(config: &DescribeConfigsResourceResult) -> bool {
+    HTTPS_KEYS.contains(&config.name.as_str())
+        && config.config_source != DEFAULT_CONFIG_SOURCE
+        && config.value.as_deref() != Some("")
 }
 
 /// Returns the metrics URL of a broker from its advertised host and its configs, or `None` if it serves no metrics.
-fn url_of(advertised_host: &str, http_host: &str, http_port: &str) -> Option<String> {
+fn url_of(scheme: &str, advertised_host: &str, http_host: &str, http_port: &str) -> Option<String> {
     let port = http_port.trim().parse().ok().filter(|port| *port != 0)?;
     // The loopback address of a remote broker would lead to some other process on this machine.
     let is_relative = |ip: IpAddr| ip.is_unspecified() || ip.is_loopback();
@@ -100,37 +119,12 @@ fn url_of(advertised_host: &str, http_host: &str, http_port: &str) -> Option<Str
         host if host.parse().is_ok_and(is_relative) => advertised_host,
         host => host,
     };
-    Some(format!("http://{}/metrics", BrokerAddress::new(host, port)))
+    Some(format!("{scheme}://{}/metrics", BrokerAddress::new(host, port)))
 }
 
 /// Returns the version of the Sakia process that served a metrics page.
 pub fn version_in(page: &str) -> Option<String> {
     samples(page).find(|sample| sample.family == "sakia_build_info").map(|sample| sample.label("version").to_owned())
-}
-
-/// Fetches `url` over plain HTTP and returns the response body.
-///
-/// # Errors
-/// Fails if the URL is malformed, the server cannot be reached or stays silent for five seconds, or the status is not
-/// 200.
-pub fn scrape(url: &str) -> Result<String, ClientError> {
-    let malformed = || ClientError::InvalidArgument(format!("{url} must look like http://host:port/metrics"));
-    let (host, path) = url.strip_prefix("http://").and_then(|rest| rest.split_once('/')).ok_or_else(malformed)?;
-    let address: BrokerAddress = host.parse().map_err(|_| malformed())?;
-    let failed = |source| ClientError::Scrape { url: url.to_owned(), source };
-    let mut stream = address.open_stream(HTTP_TIMEOUT).map_err(failed)?;
-    let request = format!("GET /{path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).map_err(failed)?;
-    let mut response = Vec::new();
-    stream.take(PAGE_BYTES_MAX).read_to_end(&mut response).map_err(failed)?;
-    let response = String::from_utf8_lossy(&response);
-    match response.split_once("\r\n\r\n") {
-        Some((head, page)) if head.split(' ').nth(1) == Some("200") => Ok(page.to_owned()),
-        _ => {
-            let status = response.lines().next().unwrap_or("nothing").to_owned();
-            Err(ClientError::HttpStatus { url: url.to_owned(), status })
-        }
-    }
 }
 
 /// Returns the samples of a scrape. Comments and malformed lines are skipped.
@@ -184,12 +178,11 @@ fn unescaped(text: &str) -> Cow<'_, str> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{Read, Write};
     use std::net::TcpListener;
 
     use sakia_protocol::api::ApiKey;
-    use sakia_protocol::messages::describe_configs::{
-        DescribeConfigsResourceResult, DescribeConfigsResponse, DescribeConfigsResult,
-    };
+    use sakia_protocol::messages::describe_configs::{DescribeConfigsResponse, DescribeConfigsResult};
 
     use super::*;
     use crate::test_broker::TestBroker;
@@ -221,15 +214,16 @@ mod tests {
         let cluster = sakia(&port);
         assert_eq!(cluster.endpoints, [(TestBroker::ID, format!("http://127.0.0.1:{port}/metrics"))]);
         assert_eq!(cluster.version.as_deref(), Some("1.2.3"));
-        assert_eq!(sakia("0"), SakiaCluster { unreadable: vec![TestBroker::ID], ..Default::default() });
+        let unreadable = vec![(TestBroker::ID, UNREACHABLE.to_owned())];
+        assert_eq!(sakia("0"), SakiaCluster { unreadable, ..Default::default() });
         assert_eq!(discover_with(&[]), None);
     }
 
     #[test]
     fn url_never_names_the_loopback_address_of_a_remote_broker() {
-        assert_eq!(url_of("b1", "127.0.0.1", "9644").unwrap(), "http://b1:9644/metrics");
-        assert_eq!(url_of("fd00::1", "::", "9644").unwrap(), "http://[fd00::1]:9644/metrics");
-        assert_eq!(url_of("b1", "10.0.0.7", "9644").unwrap(), "http://10.0.0.7:9644/metrics");
+        assert_eq!(url_of("http", "b1", "127.0.0.1", "9644").unwrap(), "http://b1:9644/metrics");
+        assert_eq!(url_of("http", "fd00::1", "::", "9644").unwrap(), "http://[fd00::1]:9644/metrics");
+        assert_eq!(url_of("http", "b1", "10.0.0.7", "9644").unwrap(), "http://10.0.0.7:9644/metrics");
     }
 
     #[test]

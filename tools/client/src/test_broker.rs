@@ -13,7 +13,7 @@ use sakia_protocol::header::{RequestHeader, encode_response};
 use sakia_protocol::messages::api_versions::{ApiVersion, ApiVersionsResponse};
 use sakia_protocol::messages::metadata::{MetadataResponse, MetadataResponseBroker};
 
-use crate::{BrokerAddress, Client};
+use crate::{BrokerAddress, Client, Connector};
 
 type Responder = Box<dyn FnOnce(&RequestHeader<'_>) -> Bytes + Send>;
 
@@ -47,7 +47,7 @@ impl TestBroker {
     }
 
     pub(crate) fn connect(&self) -> Client {
-        Client::connect(&self.address).unwrap()
+        Connector::default().connect(&self.address).unwrap()
     }
 
     /// Returns metadata that lists this broker as the only broker and as the controller.

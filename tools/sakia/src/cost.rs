@@ -9,7 +9,7 @@ mod explain;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use sakia_client::{ClientError, metrics};
+use sakia_client::{ClientError, Connector, metrics};
 use sakia_config::{ConfigValues, prices};
 use sakia_remote::cost::model::{KIP_LOAD, KIP_MACHINE, KIP_PRICES, LineItem, MachinePrices, Workload, estimate};
 use sakia_remote::cost::{Prices, S3_EXPRESS_ONE_ZONE, S3_STANDARD};
@@ -17,10 +17,7 @@ use serde_json::{Value, json};
 
 use crate::error::CliError;
 use crate::output::{print, row, table};
-use crate::{OutputArgs, properties};
-
-/// The metrics URLs of the brokers of `sakia dev`.
-const DEV_METRICS_URLS: [&str; 2] = ["http://127.0.0.1:9644/metrics", "http://127.0.0.1:9744/metrics"];
+use crate::{ConnectionArgs, OutputArgs, properties};
 
 /// Subcommands of `sakia cost`.
 #[derive(Subcommand)]
@@ -129,9 +126,24 @@ pub(crate) fn run(command: &CostCommand) -> Result<(), CliError> {
     }
 }
 
-/// Fetches the metrics page at a URL from `--metrics`.
-fn read_metrics(url: &str) -> Result<String, CliError> {
-    metrics::scrape(url).map_err(|error| match error {
+/// Returns the URLs from `--metrics`, or else those of all brokers.
+fn metrics_urls(given: &[String], connection: &ConnectionArgs) -> Result<Vec<String>, CliError> {
+    if !given.is_empty() {
+        return Ok(given.to_vec());
+    }
+    let Some(cluster) = metrics::discover(&mut connection.connect()?)? else {
+        let cause = "the cluster is not Sakia, or this user lacks DescribeConfigs on it";
+        return Err(CliError::failed(format!("cannot find the metrics: {cause}; pass their URLs with --metrics")));
+    };
+    match cluster.unreadable.first() {
+        Some((id, cause)) => Err(CliError::failed(format!("broker {id}: {cause}"))),
+        None => Ok(cluster.endpoints.into_iter().map(|(_, url)| url).collect()),
+    }
+}
+
+/// Fetches a metrics page.
+fn read_metrics(connector: &Connector, url: &str) -> Result<String, CliError> {
+    connector.scraper().scrape(url).map_err(|error| match error {
         ClientError::Scrape { .. } => {
             CliError::failed(format!("{error}; pass the metrics URL of each broker with --metrics"))
         }

@@ -39,8 +39,9 @@ pub(crate) fn for_each_broker(
     connection: &ConnectionArgs,
     mut visit: impl FnMut(&mut Client, i32, Vec<ListedGroup>) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
-    for broker in connection.connect()?.metadata(Some(&[]))?.brokers {
-        let mut client = Client::connect(&BrokerAddress::of(&broker)?)?;
+    let mut bootstrap = connection.connect()?;
+    for broker in bootstrap.metadata(Some(&[]))?.brokers {
+        let mut client = bootstrap.connect_to(&BrokerAddress::of(&broker)?)?;
         let response = client.call(&ListGroupsRequest::default())?;
         check(response.error_code, &format!("groups of broker {}", broker.node_id), None)?;
         visit(&mut client, broker.node_id, response.groups)?;
@@ -78,8 +79,9 @@ fn list_groups(connection: &ConnectionArgs) -> Result<(), CliError> {
 }
 
 fn describe(group: &str, connection: &ConnectionArgs) -> Result<(), CliError> {
-    let address = connection.connect()?.find_coordinator(group)?;
-    let mut client = Client::connect(&address)?;
+    let mut bootstrap = connection.connect()?;
+    let address = bootstrap.find_coordinator(group)?;
+    let mut client = bootstrap.connect_to(&address)?;
     let missing = || CliError::failed(format!("group {group} does not exist; `sakia group list` shows the groups"));
     let found = &client.describe_group(group)?.ok_or_else(missing)?;
     let lags = lag::fetch(found, &mut client)?;

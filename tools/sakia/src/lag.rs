@@ -88,7 +88,7 @@ fn end_offsets(
         let Some(broker) = metadata.brokers.iter().find(|broker| broker.node_id == leader) else { continue };
         let topics = topics.into_iter().map(|(name, partitions)| ListOffsetsTopic { name, partitions }).collect();
         let request = ListOffsetsRequest { replica_id: -1, topics, timeout_ms: 10_000, ..Default::default() };
-        let response = Client::connect(&BrokerAddress::of(broker)?)?.call(&request)?;
+        let response = client.connect_to(&BrokerAddress::of(broker)?)?.call(&request)?;
         for topic in response.topics {
             // If the leader has just changed, omit its partitions instead of failing the whole command.
             for row in topic.partitions.iter().filter(|row| row.error_code == 0 && row.offset >= 0) {

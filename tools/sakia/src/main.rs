@@ -1,7 +1,8 @@
 //! The `sakia` binary: the cluster processes (`server`, `bucket`, `dev`) and the admin commands (`topic`, `config`,
-//! `group`, `cluster`, `broker`, `cost`, `log`, `tier`, `wal`).
+//! `group`, `cluster`, `broker`, `user`, `acl`, `quota`, `cost`, `log`, `tier`, `wal`).
 //!
-//! The admin commands speak the Kafka protocol through `sakia-client`. The crate `sakia-bench` implements `bench`.
+//! The admin commands speak the Kafka protocol through `sakia-client`, with the arguments and profiles of
+//! `connection`. The crate `sakia-bench` implements `bench`.
 //!
 //! The exit code is 0 on success, 1 if the command failed while running, and 2 if it could not start because of its
 //! configuration, its arguments or the machine. Each error is printed as one line.
@@ -9,6 +10,7 @@
 mod bucket;
 mod cluster;
 mod config;
+mod connection;
 mod cost;
 mod dev;
 mod error;
@@ -19,9 +21,12 @@ mod listeners;
 mod log_dump;
 mod output;
 mod pinning;
+mod private_file;
 mod process_metrics;
+mod prompt;
 mod properties;
 mod rebalance;
+mod security;
 mod selftest;
 mod server;
 mod stop;
@@ -35,8 +40,8 @@ mod wal_dump;
 use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
-use sakia_client::{BrokerAddress, Client};
 
+use crate::connection::{ClientArgs, ConnectionArgs};
 use crate::error::CliError;
 use crate::output::OutputFormat;
 
@@ -70,9 +75,21 @@ enum Command {
     /// Decommission a broker
     #[command(subcommand)]
     Broker(rebalance::BrokerCommand),
+    /// Create, list and delete SCRAM users
+    #[command(subcommand)]
+    User(security::user::UserCommand),
+    /// Create, list and delete ACLs
+    #[command(subcommand)]
+    Acl(security::acl::AclCommand),
+    /// Set, list and delete the quotas of users and clients
+    #[command(subcommand)]
+    Quota(security::quota::QuotaCommand),
+    /// Save the addresses and credentials of clusters under a name
+    #[command(subcommand)]
+    Profile(connection::profile::ProfileCommand),
     /// Measure the throughput and latency of any Kafka-protocol cluster
     #[command(subcommand)]
-    Bench(sakia_bench::cli::BenchCommand),
+    Bench(sakia_bench::cli::BenchCommand<ClientArgs>),
     /// Inspect a partition's log
     #[command(subcommand)]
     Log(log_dump::LogCommand),
@@ -96,24 +113,6 @@ enum Command {
     Settings,
     /// Print the metrics reference as Markdown (docs/METRICS.md)
     Metrics,
-}
-
-/// The arguments of every command that connects to a broker.
-#[derive(Args)]
-pub(crate) struct ConnectionArgs {
-    /// Brokers to connect to, tried in order until one responds
-    #[arg(short, long, value_name = "HOST:PORT,…", value_delimiter = ',')]
-    #[arg(default_value = "127.0.0.1:9092,127.0.0.1:9192")]
-    bootstrap_server: Vec<BrokerAddress>,
-    #[command(flatten)]
-    output: OutputArgs,
-}
-
-impl ConnectionArgs {
-    /// Connects to the first broker that responds. If none does, the error lists the failure of each.
-    pub(crate) fn connect(&self) -> Result<Client, CliError> {
-        Ok(Client::connect_any(&self.bootstrap_server)?)
-    }
 }
 
 /// The arguments that select the output format.
@@ -140,6 +139,10 @@ fn main() -> ExitCode {
         Command::Group(command) => group::run(command),
         Command::Cluster(command) => cluster::run(command),
         Command::Broker(command) => rebalance::run_broker_command(command),
+        Command::User(command) => security::user::run(command),
+        Command::Acl(command) => security::acl::run(command),
+        Command::Quota(command) => security::quota::run(command),
+        Command::Profile(command) => connection::profile::run(command),
         Command::Bench(command) => sakia_bench::cli::run(command).map_err(CliError::from),
         Command::Log(command) => log_dump::run(&command),
         Command::Cost(command) => cost::run(&command),

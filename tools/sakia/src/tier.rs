@@ -15,7 +15,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use sakia_client::{BrokerAddress, Client, check};
+use sakia_client::{BrokerAddress, Client, Connector, check};
 use sakia_engine::tiered_storage::{RemoteSegment, SegmentCatalog};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::for_each_record;
@@ -70,10 +70,30 @@ struct TieredPartition {
     local_start: Option<i64>,
 }
 
+/// The metadata of all topics, with the means to connect to the brokers that it lists.
+#[derive(Default)]
+struct Routing {
+    metadata: MetadataResponse,
+    connector: Connector,
+}
+
+impl Routing {
+    fn fetch(connection: &ConnectionArgs) -> Result<Self, CliError> {
+        let mut client = connection.connect()?;
+        Ok(Self { metadata: client.metadata(None)?, connector: client.connector().clone() })
+    }
+
+    fn connect(&self, leader: i32) -> Result<Client, CliError> {
+        let broker = self.metadata.brokers.iter().find(|broker| broker.node_id == leader);
+        let broker = broker.ok_or_else(|| CliError::failed("a partition currently has no leader"))?;
+        Ok(self.connector.connect(&BrokerAddress::of(broker)?)?)
+    }
+}
+
 /// A snapshot of the cluster's metadata and its tiered partitions.
 struct ClusterSnapshot {
     id: String,
-    metadata: MetadataResponse,
+    routing: Routing,
     tiers: Vec<TieredPartition>,
     /// The names of deleted topics that still have events in the metadata topic.
     deleted_topics: BTreeMap<TopicId, String>,
@@ -82,7 +102,7 @@ struct ClusterSnapshot {
 impl ClusterSnapshot {
     /// Adds a partition and fetches its log start offsets.
     fn add(&mut self, mut tier: TieredPartition) -> Result<(), CliError> {
-        (tier.start, tier.local_start) = starts(&self.metadata, &tier)?;
+        (tier.start, tier.local_start) = starts(&self.routing, &tier)?;
         self.tiers.push(tier);
         Ok(())
     }
@@ -128,7 +148,7 @@ fn read_again(connection: &ConnectionArgs, before: &ClusterSnapshot) -> Result<C
     let mut latest = read_once(connection)?;
     let known: BTreeSet<TopicIdPartition> = latest.tiers.iter().map(|tier| tier.key).collect();
     for TieredPartition { key, topic, .. } in before.tiers.iter().filter(|tier| tier.index.is_empty()) {
-        if !known.contains(key) && name_of(&latest.metadata, key).is_some() {
+        if !known.contains(key) && name_of(&latest.routing.metadata, key).is_some() {
             latest.add(TieredPartition::new(*key, topic.clone()))?;
         }
     }
@@ -147,18 +167,19 @@ fn with_retries<T>(mut request: impl FnMut() -> Result<T, CliError>) -> Result<T
 }
 
 fn read_once(connection: &ConnectionArgs) -> Result<ClusterSnapshot, CliError> {
-    let metadata = connection.connect()?.metadata(None)?;
+    let routing = Routing::fetch(connection)?;
+    let metadata = &routing.metadata;
     let mut tiers: BTreeMap<TopicIdPartition, TieredPartition> = BTreeMap::new();
-    for (partition, leader) in leaders(&metadata, TIER_METADATA_TOPIC) {
-        let mut leader = connect(&metadata, leader)?;
+    for (partition, leader) in leaders(metadata, TIER_METADATA_TOPIC) {
+        let mut leader = routing.connect(leader)?;
         read_events(&mut leader, partition, &mut tiers)?;
     }
-    let exists = |tier: &TieredPartition| name_of(&metadata, &tier.key).is_some();
+    let exists = |tier: &TieredPartition| name_of(metadata, &tier.key).is_some();
     let (existing, deleted_topics): (Vec<TieredPartition>, Vec<TieredPartition>) =
         tiers.into_values().partition(exists);
     let deleted_topics = deleted_topics.into_iter().map(|tier| (tier.key.topic_id, tier.topic)).collect();
     let id = metadata.cluster_id.clone().unwrap_or_default();
-    let mut cluster = ClusterSnapshot { id, metadata, tiers: Vec::new(), deleted_topics };
+    let mut cluster = ClusterSnapshot { id, routing, tiers: Vec::new(), deleted_topics };
     for tier in existing.into_iter().filter(|tier| !tier.index.is_empty()) {
         cluster.add(tier)?;
     }
@@ -184,12 +205,6 @@ fn leaders(metadata: &MetadataResponse, topic: &str) -> Vec<(i32, i32)> {
     let found = metadata.topics.iter().find(|found| found.name.as_deref() == Some(topic));
     let partitions = found.map(|found| found.partitions.as_slice()).unwrap_or_default();
     partitions.iter().map(|partition| (partition.partition_index, partition.leader_id)).collect()
-}
-
-fn connect(metadata: &MetadataResponse, leader: i32) -> Result<Client, CliError> {
-    let broker = metadata.brokers.iter().find(|broker| broker.node_id == leader);
-    let broker = broker.ok_or_else(|| CliError::failed("a partition currently has no leader"))?;
-    Ok(Client::connect(&BrokerAddress::of(broker)?)?)
 }
 
 fn read_events(
@@ -248,16 +263,17 @@ fn read_events(
 }
 
 /// Returns the log start offset and the leader's local log start offset.
-fn starts(metadata: &MetadataResponse, tier: &TieredPartition) -> Result<(Option<i64>, Option<i64>), CliError> {
-    let Some(mut leader) = leader_of(metadata, tier)? else { return Ok((None, None)) };
+fn starts(routing: &Routing, tier: &TieredPartition) -> Result<(Option<i64>, Option<i64>), CliError> {
+    let Some(mut leader) = leader_of(routing, tier)? else { return Ok((None, None)) };
     Ok((offset_at(&mut leader, tier, EARLIEST)?, offset_at(&mut leader, tier, EARLIEST_LOCAL)?))
 }
 
 /// Connects to the leader of a partition, if it has one.
-fn leader_of(metadata: &MetadataResponse, tier: &TieredPartition) -> Result<Option<Client>, CliError> {
-    let leader =
-        find_partition(metadata, &tier.key).map(|(_, partition)| partition.leader_id).filter(|leader| *leader >= 0);
-    leader.map(|leader| connect(metadata, leader)).transpose()
+fn leader_of(routing: &Routing, tier: &TieredPartition) -> Result<Option<Client>, CliError> {
+    let leader = find_partition(&routing.metadata, &tier.key)
+        .map(|(_, partition)| partition.leader_id)
+        .filter(|leader| *leader >= 0);
+    leader.map(|leader| routing.connect(leader)).transpose()
 }
 
 /// Sends ListOffsets with one of Kafka's special timestamps.

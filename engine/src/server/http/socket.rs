@@ -1,4 +1,4 @@
-//! Adapts the executor's completion-based [`Stream`] to hyper's poll-based `Read` and `Write` traits.
+//! Adapts the executor's completion-based [`Transport`] to hyper's poll-based `Read` and `Write` traits.
 //!
 //! An operation owns its buffer while it is in flight, so data is copied once in each direction. This is acceptable
 //! because scrapes and page views are small and infrequent.
@@ -8,15 +8,17 @@
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use hyper::rt::{Read, ReadBufCursor, Write};
-use sakia_io::{Sleep, Stream, sleep};
+use sakia_io::{Sleep, sleep};
+use sakia_network::transport::Transport;
 
 /// Size of the buffer for one receive.
-const RECEIVE_BUFFER_BYTES: usize = 8 << 10;
+const RECEIVE_BUFFER_BYTES: usize = 4 << 10;
 
 /// Maximum size of one send. A larger write is accepted partially, and hyper submits the rest later.
 const SEND_BYTES_MAX: usize = 64 << 10;
@@ -24,7 +26,7 @@ const SEND_BYTES_MAX: usize = 64 << 10;
 type InFlight<T> = Pin<Box<dyn Future<Output = T>>>;
 
 pub(super) struct HyperSocket {
-    stream: Stream,
+    stream: Rc<Transport>,
     received: BytesMut,
     receiving: Option<InFlight<(io::Result<usize>, BytesMut)>>,
     sending: Option<InFlight<io::Result<()>>>,
@@ -36,9 +38,9 @@ pub(super) struct HyperSocket {
 }
 
 impl HyperSocket {
-    pub(super) fn new(stream: Stream, idle_timeout: Duration) -> Self {
+    pub(super) fn new(transport: Transport, idle_timeout: Duration) -> Self {
         Self {
-            stream,
+            stream: Rc::new(transport),
             received: BytesMut::new(),
             receiving: None,
             sending: None,
@@ -121,8 +123,8 @@ mod tests {
     use std::future::poll_fn;
     use std::net::SocketAddr;
 
-    use sakia_io::Listener;
     use sakia_io::sim::World;
+    use sakia_io::{Listener, Stream};
 
     use super::*;
 
@@ -136,7 +138,7 @@ mod tests {
         let server = async {
             let listener = Listener::bind(SocketAddr::from(([0, 0, 0, 0], PORT))).unwrap();
             let (stream, _) = listener.accept().await.unwrap();
-            let mut socket = HyperSocket::new(stream, IDLE_TIMEOUT);
+            let mut socket = HyperSocket::new(Transport::plain(stream), IDLE_TIMEOUT);
             let mut buffer = [0; 1];
             let mut request = hyper::rt::ReadBuf::new(&mut buffer);
             poll_fn(|cx| Pin::new(&mut socket).poll_read(cx, request.unfilled())).await.unwrap();

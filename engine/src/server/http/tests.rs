@@ -35,6 +35,10 @@ struct TestServer {
 
 impl TestServer {
     fn start(series: usize) -> Self {
+        Self::with_token(series, None)
+    }
+
+    fn with_token(series: usize, token: Option<Secret>) -> Self {
         let stop = Signal::new();
         let (address_sender, address) = mpsc::channel();
         let stopped = stop.clone();
@@ -48,7 +52,7 @@ impl TestServer {
                 let listener =
                     Listener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).expect("failed to bind a free port");
                 address_sender.send(listener.local_addr()).expect("test should be waiting for the address");
-                serve_on(listener, registry, Rc::new(page));
+                serve_on(listener, HttpSecurity { tls: None, token }, HttpHandler { registry, status: Rc::new(page) });
                 stopped.wait().await;
             })
         };
@@ -179,9 +183,7 @@ fn connection_limit_is_enforced_and_permits_are_released() {
         stream.read_exact(&mut first).expect("a connection within the limit should be served");
         assert_eq!(&first, b"HTTP/1.1 404");
     }
-    let mut one_more = server.connect();
-    let mut buffer = [0; 1];
-    assert!(matches!(one_more.read(&mut buffer), Ok(0) | Err(_)));
+    assert!(server.request("GET / HTTP/1.1\r\nHost: x\r\n\r\n").starts_with("HTTP/1.1 503"));
     drop(connections);
     let deadline = std::time::Instant::now() + Duration::from_secs(10);
     loop {
@@ -193,4 +195,50 @@ fn connection_limit_is_enforced_and_permits_are_released() {
         }
         assert!(std::time::Instant::now() < deadline, "no connection permit was released");
     }
+}
+
+#[test]
+fn every_request_needs_the_token() {
+    let server = TestServer::with_token(1, Some(Secret::new("s3cret")));
+    for request in ["GET /", "GET /metrics", "HEAD /metrics", "GET /none", "POST /"] {
+        for header in ["", "Authorization: Bearer wrong\r\n"] {
+            let response = server.request(&format!("{request} HTTP/1.1\r\n{header}Host: x\r\n\r\n"));
+            assert!(response.starts_with("HTTP/1.1 401") && response.contains("www-authenticate: Basic"), "{response}");
+        }
+    }
+    let both = server.request("GET / HTTP/1.1\r\nAuthorization: Bearer s3cret\r\n\r\nGET /metrics HTTP/1.1\r\n\r\n");
+    assert!(both.starts_with("HTTP/1.1 200") && both.contains("HTTP/1.1 401"), "{both}");
+}
+
+#[test]
+fn silent_peers_are_closed_and_do_not_lock_out_a_scraper() {
+    const PORT: u16 = 8080;
+    let world = World::new(1);
+    let (broker, scraper) = (world.machine("broker"), world.machine("scraper"));
+    world.spawn_client(&broker, async {
+        let security = HttpSecurity { tls: None, token: Some(Secret::new("s3cret")) };
+        serve(SocketAddr::from(([0, 0, 0, 0], PORT)), security, Registry::new(), Rc::new(page)).unwrap();
+        std::future::pending::<()>().await;
+    });
+    world.run_for(Duration::from_millis(10));
+    let client = async {
+        let receive = async |stream: &Stream| stream.recv(bytes::BytesMut::with_capacity(64)).await.1;
+        let send = async |text: &'static str| {
+            let stream = Stream::connect("broker", PORT).await.unwrap();
+            stream.send(Bytes::from_static(text.as_bytes())).await.unwrap();
+            stream
+        };
+        let mut stalled = Vec::new();
+        for _ in 0..3 * CONNECTIONS_MAX {
+            stalled.push(send("GET / HT").await);
+        }
+        let response = receive(&send("GET / HTTP/1.1\r\nAuthorization: Bearer s3cret\r\n\r\n").await).await;
+        assert!(response.starts_with(b"HTTP/1.1 200"));
+        let started = now();
+        for stream in &stalled {
+            assert!(receive(stream).await.is_empty());
+        }
+        now() - started
+    };
+    assert!(world.block_on(&scraper, IDLE_TIMEOUT, client).unwrap() < Duration::from_secs(6));
 }

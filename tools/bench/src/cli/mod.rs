@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use sakia_client::BrokerAddress;
+use sakia_client::{Bootstrap, PageUrl};
 use sakia_protocol::fetch_view::Isolation;
 
 use self::progress::Progress;
@@ -45,18 +45,27 @@ Examples:
   sakia bench e2e --rate 1000/s --client-rack az2       consumers that fetch from the replicas in one rack
   sakia bench e2e --workload omb-16-partitions --json run.json";
 
+/// The arguments that select a cluster and the credentials for it. The binary supplies those of its other commands.
+pub trait ClusterSelection: Args {
+    /// Reads the files that the arguments name. `metrics_urls` are the URLs that the user has asked to read.
+    ///
+    /// # Errors
+    /// [`BenchError::Invalid`] if the arguments or the files are invalid.
+    fn resolve(&self, metrics_urls: &[String]) -> Result<Bootstrap, BenchError>;
+}
+
 /// Subcommands of `sakia bench`.
 #[derive(Subcommand)]
-pub enum BenchCommand {
+pub enum BenchCommand<C: ClusterSelection> {
     /// Measure the throughput and the acknowledgement latency of producers
     #[command(args = options::for_mode(Mode::Produce), after_help = PRODUCE_EXAMPLES)]
-    Produce(ProducingArgs),
+    Produce(ProducingArgs<C>),
     /// Measure the throughput of consumers that catch up, or of a read directly from the bucket
     #[command(args = options::for_mode(Mode::Consume), after_help = CONSUME_EXAMPLES)]
-    Consume(ConsumeArgs),
+    Consume(ConsumeArgs<C>),
     /// Measure the latency from producers to consumers
     #[command(args = options::for_mode(Mode::EndToEnd), after_help = E2E_EXAMPLES)]
-    E2e(ProducingArgs),
+    E2e(ProducingArgs<C>),
     /// Write an HTML page that compares the results of runs
     Report(ReportArgs),
     /// List the bundled workloads, or print one as a workload file
@@ -68,11 +77,9 @@ pub enum BenchCommand {
 
 /// The arguments of every command that runs a workload.
 #[derive(Args)]
-struct RunArgs {
-    /// Brokers to connect to, tried in order until one responds
-    #[arg(short, long, value_name = "HOST:PORT,…", value_delimiter = ',')]
-    #[arg(default_value = "127.0.0.1:9092,127.0.0.1:9192")]
-    bootstrap_server: Vec<BrokerAddress>,
+struct RunArgs<C: ClusterSelection> {
+    #[command(flatten)]
+    cluster: C,
     /// Workload file in TOML, or the name of a bundled workload; options override its keys
     #[arg(short, long, value_name = "FILE|NAME")]
     workload: Option<String>,
@@ -91,9 +98,9 @@ struct RunArgs {
 
 /// Arguments of `sakia bench produce` and `sakia bench e2e`.
 #[derive(Args)]
-pub struct ProducingArgs {
+pub struct ProducingArgs<C: ClusterSelection> {
     #[command(flatten)]
-    run: RunArgs,
+    run: RunArgs<C>,
     /// Search for the highest steady rate within --p99; --warmup and --duration apply to each rate, and default to 1s
     /// and 4s
     #[arg(long, requires = "p99", conflicts_with = "rate")]
@@ -105,9 +112,9 @@ pub struct ProducingArgs {
 
 /// Arguments of `sakia bench consume`.
 #[derive(Args)]
-pub struct ConsumeArgs {
+pub struct ConsumeArgs<C: ClusterSelection> {
     #[command(flatten)]
-    run: RunArgs,
+    run: RunArgs<C>,
     /// Read from this bucket (a `remote.wal.storage.url` value) with credentials from the environment; --verify then
     /// compares its records with those of the brokers
     #[arg(long, value_name = "URL")]
@@ -122,7 +129,7 @@ pub struct ConsumeArgs {
 ///
 /// # Errors
 /// Fails if the run fails, or if `--verify` finds a violation or cannot check every record.
-pub fn run(command: BenchCommand) -> Result<(), BenchError> {
+pub fn run(command: BenchCommand<impl ClusterSelection>) -> Result<(), BenchError> {
     match command {
         BenchCommand::Produce(args) => measure(&args.run, Mode::Produce, args.p99),
         BenchCommand::E2e(args) => measure(&args.run, Mode::EndToEnd, args.p99),
@@ -136,7 +143,7 @@ pub fn run(command: BenchCommand) -> Result<(), BenchError> {
     }
 }
 
-fn measure(args: &RunArgs, mode: Mode, find_max: Option<Duration>) -> Result<(), BenchError> {
+fn measure(args: &RunArgs<impl ClusterSelection>, mode: Mode, find_max: Option<Duration>) -> Result<(), BenchError> {
     let options = args.resolve(mode, find_max)?;
     args.json_file().map(check_writable).transpose()?;
     let result = {
@@ -158,7 +165,7 @@ fn measure(args: &RunArgs, mode: Mode, find_max: Option<Duration>) -> Result<(),
     Ok(())
 }
 
-fn read_bucket(args: &RunArgs, url: &str, read_committed: bool) -> Result<(), BenchError> {
+fn read_bucket(args: &RunArgs<impl ClusterSelection>, url: &str, read_committed: bool) -> Result<(), BenchError> {
     let isolation = if read_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted };
     let mut options = args.resolve(Mode::Consume, None)?;
     let compares = std::mem::take(&mut options.workload.verify);
@@ -175,7 +182,7 @@ fn read_bucket(args: &RunArgs, url: &str, read_committed: bool) -> Result<(), Be
     direct::run(buckets, &options, &setup.topics.names, isolation, compares, print)
 }
 
-impl RunArgs {
+impl<C: ClusterSelection> RunArgs<C> {
     fn resolve(&self, mode: Mode, find_max: Option<Duration>) -> Result<RunOptions, BenchError> {
         let mut draft = if find_max.is_some() { Draft::new(mode).with_short_steps() } else { Draft::new(mode) };
         if let Some(name) = &self.workload {
@@ -185,8 +192,8 @@ impl RunArgs {
         let file_stem = self.json_file().or(self.workload.as_deref().map(Path::new)).and_then(Path::file_stem);
         let default_label = file_stem.map_or(mode.name().into(), |stem| stem.to_string_lossy());
         Ok(RunOptions {
-            bootstrap: self.bootstrap_server.clone(),
             workload: draft.finish()?,
+            bootstrap: self.cluster.resolve(&self.metrics)?,
             label: self.label.clone().unwrap_or_else(|| default_label.into_owned()),
             find_max,
             metrics_urls: self.metrics.clone(),
@@ -201,9 +208,7 @@ impl RunArgs {
 }
 
 fn parse_metrics_url(text: &str) -> Result<String, &'static str> {
-    let host = text.strip_prefix("http://").and_then(|rest| rest.split_once('/')).map(|(host, _)| host);
-    let is_valid = host.is_some_and(|host| host.parse::<BrokerAddress>().is_ok());
-    if is_valid { Ok(text.to_owned()) } else { Err("expected http://HOST:PORT/metrics") }
+    PageUrl::parse(text).map(|_| text.to_owned()).map_err(|_| "expected http[s]://HOST:PORT/metrics")
 }
 
 /// Checks that a file can be written, without changing it or leaving it behind.
@@ -249,10 +254,23 @@ mod tests {
     #[derive(Parser)]
     struct Cli {
         #[command(subcommand)]
-        command: BenchCommand,
+        command: BenchCommand<AnyCluster>,
     }
 
-    fn parse(line: &str) -> Result<BenchCommand, clap::Error> {
+    #[derive(Args)]
+    struct AnyCluster {
+        #[arg(short)]
+        bootstrap_server: Option<String>,
+    }
+
+    impl ClusterSelection for AnyCluster {
+        fn resolve(&self, _: &[String]) -> Result<Bootstrap, BenchError> {
+            let addresses = self.bootstrap_server.iter().map(|address| address.parse()).collect::<Result<_, _>>()?;
+            Ok(Bootstrap { addresses, ..Bootstrap::default() })
+        }
+    }
+
+    fn parse(line: &str) -> Result<BenchCommand<AnyCluster>, clap::Error> {
         Cli::try_parse_from(line.split_whitespace()).map(|cli| cli.command)
     }
 

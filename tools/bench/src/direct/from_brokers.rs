@@ -35,7 +35,7 @@ pub(super) fn read(
         let mut read = Vec::new();
         while let Some(number) = next() {
             let log = &logs[number];
-            let mut client = Client::connect(&log.leader)?;
+            let mut client = log.connect_to_leader()?;
             let mut content = PartitionDigest::new(isolation);
             read_range(&mut client, log, log.committed.start..log.committed.high_watermark, &mut content, interrupt)?;
             read.push((number, content.digest));

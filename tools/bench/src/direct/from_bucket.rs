@@ -9,7 +9,6 @@ use std::rc::Rc;
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::sync_channel;
 
-use sakia_client::Client;
 use sakia_io::{ShardSpec, Spawner, ThreadSpawner};
 use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::{Offset, TopicIdPartition};
@@ -128,7 +127,7 @@ impl<'a> PieceCollector<'a> {
             DirectReadItem::Gap(offsets) => {
                 let before = content.digest;
                 *next = offsets.end;
-                read_range(&mut Client::connect(&log.leader)?, log, offsets, content, interrupt)?;
+                read_range(&mut log.connect_to_leader()?, log, offsets, content, interrupt)?;
                 self.from_brokers.records += content.digest.records - before.records;
                 self.from_brokers.bytes += content.digest.bytes - before.bytes;
             }

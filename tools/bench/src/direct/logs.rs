@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use sakia_client::{BrokerAddress, Client, check};
+use sakia_client::{BrokerAddress, Client, ClientError, Connector, check};
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
@@ -24,8 +24,15 @@ const CONSUMER_REPLICA_ID: i32 = -1;
 pub(super) struct PartitionLog {
     pub(super) topic: String,
     pub(super) key: TopicIdPartition,
-    pub(super) leader: BrokerAddress,
+    leader: BrokerAddress,
+    connector: Connector,
     pub(super) committed: CommittedRange,
+}
+
+impl PartitionLog {
+    pub(super) fn connect_to_leader(&self) -> Result<Client, ClientError> {
+        self.connector.connect(&self.leader)
+    }
 }
 
 /// Describes all partitions of the topics, in the order of their keys.
@@ -51,14 +58,15 @@ fn describe_topic(client: &mut Client, topic: &str) -> Result<Vec<PartitionLog>,
         let leader = BrokerAddress::of(broker)?;
         let client = match clients.remove(&entry.leader_id) {
             Some(client) => client,
-            None => Client::connect(&leader)?,
+            None => client.connect_to(&leader)?,
         };
         let client = clients.entry(entry.leader_id).or_insert(client);
         let query = PartitionQuery { topic, partition: entry.partition_index, leader_epoch: entry.leader_epoch };
         let partition = PartitionIndex::from_wire(entry.partition_index)
             .ok_or_else(|| BenchError::new(format!("{partition_name} has an invalid partition index")))?;
         let key = TopicIdPartition { topic_id: found.topic_id, partition };
-        logs.push(PartitionLog { topic: topic.to_owned(), key, leader, committed: query.committed(client)? });
+        let (committed, connector) = (query.committed(client)?, client.connector().clone());
+        logs.push(PartitionLog { topic: topic.to_owned(), key, leader, connector, committed });
     }
     Ok(logs)
 }

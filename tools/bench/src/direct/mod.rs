@@ -11,7 +11,6 @@ mod logs;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use sakia_client::Client;
 use sakia_protocol::fetch_view::Isolation;
 use sakia_store::open::OpenedStore;
 
@@ -32,7 +31,7 @@ pub(crate) fn run(
     compares: bool,
     print: impl Fn(&str) -> Result<(), BenchError>,
 ) -> Result<(), BenchError> {
-    let mut client = Client::connect_any(&options.bootstrap)?;
+    let mut client = options.bootstrap.connect()?;
     let logs = logs::describe(&mut client, topics)?;
     let started = Instant::now();
     let read = from_bucket::read(buckets, &logs, isolation, &options.interrupt)?;

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use glommio::timer::sleep;
-use sakia_client::BrokerAddress;
+use sakia_client::{BrokerAddress, Connector};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
 
@@ -220,7 +220,7 @@ pub(super) async fn run_refresh_loop(worker: Worker) -> Result<(), BenchError> {
             (connection, connected_at, attempt) = (None, now, attempt + 1);
         }
         let address = load.cluster.candidate(attempt);
-        match fetch_metadata(&mut connection, &address, &request).await {
+        match fetch_metadata(&mut connection, &load.connector, &address, &request).await {
             Ok(metadata) => {
                 Arc::make_mut(&mut lock(&load.cluster.routing)).update(&metadata, &load.partitions);
                 load.cluster.version.fetch_add(1, Ordering::AcqRel);
@@ -240,12 +240,13 @@ pub(super) async fn run_refresh_loop(worker: Worker) -> Result<(), BenchError> {
 /// Uses the connection in `slot` or opens one, and leaves it there unless the request fails.
 async fn fetch_metadata(
     slot: &mut Option<Connection>,
+    connector: &Connector,
     address: &BrokerAddress,
     request: &MetadataRequest,
 ) -> io::Result<MetadataResponse> {
     let mut connection = match slot.take() {
         Some(connection) => connection,
-        None => Connection::open_within(address.clone(), METADATA_TIMEOUT).await?,
+        None => Connection::open_within(connector.clone(), address.clone(), METADATA_TIMEOUT).await?,
     };
     let metadata = connection.call(request, METADATA_TIMEOUT).await?;
     if metadata.brokers.is_empty() {

@@ -4,20 +4,22 @@
 
 use std::io;
 use std::mem;
-use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use futures_lite::{AsyncRead, AsyncWrite, future};
-use glommio::net::TcpStream;
-use sakia_client::{ApiVersions, BrokerAddress, decode_response, encode_request, response_length};
+use futures_lite::future;
+use sakia_client::{
+    ApiVersions, BrokerAddress, Connector, SaslLogin, SaslStep, decode_response, encode_request, response_length,
+};
 use sakia_protocol::api::{ApiKey, Request};
 use sakia_protocol::header::LENGTH_BYTES;
 
 use super::clock::timeout;
+use super::socket::Socket;
 
+/// The default `client.id`.
 pub(super) const CLIENT_ID: &str = "sakia-bench";
 /// `request.timeout.ms`.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -31,7 +33,10 @@ const OFFSET_COMMIT_VERSION_MAX: i16 = 9;
 
 /// After any error, the connection must be dropped.
 pub(super) struct Connection {
-    stream: TcpStream,
+    socket: Socket,
+    connector: Connector,
+    /// The time from which the SASL session must be renewed before the next request.
+    renew_at: Option<Instant>,
     versions: ApiVersions,
     correlation_id: i32,
     output: BytesMut,
@@ -45,15 +50,17 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Connects and negotiates the API versions.
-    pub(super) async fn open(address: BrokerAddress) -> io::Result<Self> {
-        Self::open_within(address, CONNECT_TIMEOUT).await
+    /// Connects, negotiates the API versions and authenticates.
+    pub(super) async fn open(connector: Connector, address: BrokerAddress) -> io::Result<Self> {
+        Self::open_within(connector, address, CONNECT_TIMEOUT).await
     }
 
-    pub(super) async fn open_within(address: BrokerAddress, limit: Duration) -> io::Result<Self> {
+    pub(super) async fn open_within(connector: Connector, address: BrokerAddress, limit: Duration) -> io::Result<Self> {
         timeout(limit, async {
             let mut connection = Self {
-                stream: connect(address).await?,
+                socket: Socket::connect(&connector, address).await?,
+                connector,
+                renew_at: None,
                 versions: ApiVersions::default(),
                 correlation_id: 0,
                 output: BytesMut::new(),
@@ -64,9 +71,40 @@ impl Connection {
             };
             let response = connection.exchange(&ApiVersions::request(), ApiVersions::REQUEST_VERSION).await?;
             connection.versions = ApiVersions::from_response(response).map_err(io::Error::other)?;
+            connection.authenticate().await?;
             Ok(connection)
         })
         .await
+    }
+
+    /// Returns whether [`Self::renew_session`] must precede the next request.
+    pub(super) fn is_session_expiring(&self) -> bool {
+        self.renew_at.is_some_and(|time| Instant::now() >= time)
+    }
+
+    /// Authenticates again (KIP-368). No request may be in flight.
+    pub(super) async fn renew_session(&mut self) -> io::Result<()> {
+        timeout(REQUEST_TIMEOUT, self.authenticate()).await
+    }
+
+    async fn authenticate(&mut self) -> io::Result<()> {
+        let Some(credentials) = self.connector.sasl().map(Arc::clone) else { return Ok(()) };
+        let login = glommio::executor().spawn_blocking(move || credentials.start()).await;
+        let mut login = login.map_err(io::Error::other)?;
+        let response = self.exchange(&login.handshake(), SaslLogin::HANDSHAKE_VERSION).await?;
+        let mut request = login.accept_handshake(response).map_err(io::Error::other)?;
+        let version = self.version(ApiKey::SaslAuthenticate)?;
+        self.renew_at = loop {
+            let response = self.exchange(&request, version).await?;
+            // SCRAM hashes the password thousands of times, which would delay the other clients of this thread.
+            let step;
+            (step, login) = glommio::executor().spawn_blocking(move || (login.advance(response), login)).await;
+            match step.map_err(io::Error::other)? {
+                SaslStep::Send(next) => request = next,
+                SaslStep::Authenticated { renew_at } => break renew_at,
+            }
+        };
+        Ok(())
     }
 
     /// Returns the highest common version of an API that identifies topics by name.
@@ -83,12 +121,16 @@ impl Connection {
     /// Sends a request and waits at most `limit` for its response.
     pub(super) async fn call<R: Request>(&mut self, request: &R, limit: Duration) -> io::Result<R::Response> {
         let version = self.version(R::KEY)?;
+        if self.is_session_expiring() {
+            self.renew_session().await?;
+        }
         timeout(limit, self.exchange(request, version)).await
     }
 
     async fn exchange<R: Request>(&mut self, request: &R, version: i16) -> io::Result<R::Response> {
         let correlation_id = self.next_correlation_id();
-        let frame = encode_request(request, version, correlation_id, CLIENT_ID).map_err(io::Error::other)?;
+        let frame =
+            encode_request(request, version, correlation_id, self.connector.client_id()).map_err(io::Error::other)?;
         self.output.extend_from_slice(&frame);
         future::poll_fn(|cx| self.poll_flush(cx)).await?;
         let frame = future::poll_fn(|cx| self.poll_response(cx)).await?;
@@ -111,8 +153,9 @@ impl Connection {
 
     pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.written < self.output.len() {
-            self.written += ready!(Pin::new(&mut self.stream).poll_write(cx, &self.output[self.written..]))?;
+            self.written += ready!(self.socket.poll_write(cx, &self.output[self.written..]))?;
         }
+        ready!(self.socket.poll_flush(cx))?;
         self.output.clear();
         self.written = 0;
         Poll::Ready(Ok(()))
@@ -145,29 +188,11 @@ impl Connection {
         if input.len() < frame_len {
             input.resize(frame_len.max(INPUT_BYTES_MIN), 0);
         }
-        let read = Pin::new(&mut self.stream).poll_read(cx, &mut input[self.unread_end..]);
+        let read = self.socket.poll_read(cx, &mut input[self.unread_end..]);
         self.input = input.freeze();
         read.map_ok(|len| {
             self.unread_end += len;
             len
         })
     }
-}
-
-async fn connect(address: BrokerAddress) -> io::Result<TcpStream> {
-    let sockets = match address.host().parse::<IpAddr>() {
-        Ok(ip) => vec![SocketAddr::new(ip, address.port())],
-        Err(_) => glommio::executor().spawn_blocking(move || address.resolve().map_err(io::Error::other)).await?,
-    };
-    let mut failure = io::Error::from(io::ErrorKind::AddrNotAvailable);
-    for socket in sockets {
-        match TcpStream::connect(socket).await {
-            Ok(stream) => {
-                stream.set_nodelay(true)?;
-                return Ok(stream);
-            }
-            Err(error) => failure = error.into(),
-        }
-    }
-    Err(failure)
 }

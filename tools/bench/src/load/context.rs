@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
-use sakia_client::{BrokerAddress, Client};
+use sakia_client::{Bootstrap, Connector};
 
 use super::clock::Clock;
 use super::cluster::{Cluster, PartitionTable};
@@ -28,6 +28,7 @@ pub(super) struct LoadContext {
     pub control: Control,
     pub partitions: PartitionTable,
     pub cluster: Cluster,
+    pub connector: Connector,
     pub pauses: Mutex<PauseLog>,
     /// Present if the load produces.
     pub producers: Option<ProducerPlan>,
@@ -42,7 +43,7 @@ pub(super) struct LoadContext {
 impl LoadContext {
     /// Builds the batches, and fetches the leaders, offsets and producer ids with blocking requests.
     pub(super) fn prepare(
-        bootstrap: &[BrokerAddress],
+        bootstrap: &Bootstrap,
         topics: &[String],
         workload: &Workload,
         byte_limit: u64,
@@ -51,7 +52,8 @@ impl LoadContext {
         if workload.verify && !consumes {
             return Err(BenchError::invalid("verification needs a consumer"));
         }
-        let mut client = Client::connect_any(bootstrap)?.with_client_id(CLIENT_ID);
+        let connector = bootstrap.connector.with_default_client_id(CLIENT_ID);
+        let mut client = connector.connect_any(&bootstrap.addresses)?;
         let metadata = client.wait_for_leaders(topics, LEADER_TIMEOUT)?;
         let partitions = PartitionTable::from_metadata(&metadata);
         if partitions.count() == 0 {
@@ -68,7 +70,8 @@ impl LoadContext {
             workload: workload.clone(),
             clock: Clock::new(),
             control,
-            cluster: Cluster::new(bootstrap, &metadata, &partitions),
+            cluster: Cluster::new(&bootstrap.addresses, &metadata, &partitions),
+            connector,
             pauses: Mutex::default(),
             producers,
             byte_limit,
@@ -179,6 +182,16 @@ impl Control {
     /// Adds a warning, which replaces any earlier one with the same `subject`.
     pub(super) fn warn(&self, subject: &'static str, message: String) {
         lock(&self.warnings).insert(subject, message);
+    }
+
+    /// Returns how long a client must pause after a response with this `throttle_time_ms` (KIP-219), if at all.
+    pub(super) fn throttle_time(&self, millis: i32) -> Option<Duration> {
+        let millis = u64::try_from(millis).ok().filter(|millis| *millis > 0)?;
+        self.warn(
+            "quota",
+            "a broker throttled the clients, so the result shows a quota; see `sakia quota list`".into(),
+        );
+        Some(Duration::from_millis(millis))
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {

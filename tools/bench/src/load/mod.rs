@@ -17,6 +17,7 @@ mod context;
 mod pause;
 mod produce;
 mod send_times;
+mod socket;
 mod stats;
 mod verify;
 mod watchdog;
@@ -27,7 +28,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use sakia_client::BrokerAddress;
+use sakia_client::Bootstrap;
 
 use self::context::{LoadContext, Phase};
 pub use self::produce::mean_record_bytes;
@@ -100,13 +101,13 @@ impl Load {
     /// # Errors
     /// [`BenchError::Invalid`] if the workload cannot be generated. Other errors mean that io_uring or the cluster is
     /// unavailable.
-    pub fn start(bootstrap: &[BrokerAddress], topics: &[String], workload: &Workload) -> Result<Self, BenchError> {
+    pub fn start(bootstrap: &Bootstrap, topics: &[String], workload: &Workload) -> Result<Self, BenchError> {
         Self::start_with_limit(bootstrap, topics, workload, u64::MAX)
     }
 
     /// Starts like [`Self::start`], but each producer stops with the batch that completes its share of `bytes`.
     pub(crate) fn start_with_limit(
-        bootstrap: &[BrokerAddress],
+        bootstrap: &Bootstrap,
         topics: &[String],
         workload: &Workload,
         bytes: u64,

@@ -7,7 +7,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use sakia_client::{ClientError, metrics};
+use sakia_client::{ClientError, Connector, metrics};
 
 use crate::result::BrokerUsage;
 use crate::units::{to_f64, to_u64};
@@ -132,15 +132,16 @@ pub(super) struct UsageMonitor {
 
 impl UsageMonitor {
     /// Scrapes every broker once, and fails if one of them does not respond.
-    pub(super) fn start(urls: &[String]) -> Result<Self, ClientError> {
+    pub(super) fn start(connector: &Connector, urls: &[String]) -> Result<Self, ClientError> {
         let mut scrapers = Vec::new();
         for url in urls {
-            let page = metrics::scrape(url)?;
+            let page = connector.scraper().scrape(url)?;
             let mut history = BrokerHistory::new(url, Instant::now(), &page);
             let (trigger, triggers) = sync_channel(1);
+            let connector = connector.clone();
             let thread = thread::spawn(move || {
                 for () in triggers {
-                    let page = metrics::scrape(&history.url);
+                    let page = connector.scraper().scrape(&history.url);
                     history.is_unreachable = page.map(|page| history.add(Instant::now(), &page)).is_err();
                 }
                 history

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sakia_client::{BrokerAddress, Client, NewTopic, check, metrics};
+use sakia_client::{Bootstrap, BrokerAddress, Client, NewTopic, check, metrics};
 use sakia_protocol::messages::describe_log_dirs::DescribeLogDirsRequest;
 use sakia_protocol::messages::metadata::MetadataResponseBroker;
 
@@ -25,7 +25,7 @@ const TOPIC_REMOTE_WAL_KEY: &str = "remote.wal.storage.enable";
 pub(crate) struct Cluster {
     client: Client,
     /// The bootstrap servers, followed by all brokers, so that topics can be deleted after some brokers have failed.
-    pub(super) addresses: Vec<BrokerAddress>,
+    pub(super) bootstrap: Bootstrap,
     brokers: Vec<MetadataResponseBroker>,
     pub(super) info: ClusterInfo,
     /// What is known about the brokers' metrics. It is `None` if the cluster is not Sakia.
@@ -33,8 +33,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn connect(bootstrap: &[BrokerAddress]) -> Result<Self, BenchError> {
-        let mut client = Client::connect_any(bootstrap)?;
+    pub(crate) fn connect(bootstrap: &Bootstrap) -> Result<Self, BenchError> {
+        let mut client = bootstrap.connect()?;
         let metadata = client.metadata(Some(&[]))?;
         let sakia = metrics::discover(&mut client)?;
         let advertised = metadata.brokers.iter().map(BrokerAddress::of).collect::<Result<Vec<_>, _>>()?;
@@ -44,7 +44,9 @@ impl Cluster {
             cluster_id: metadata.cluster_id,
             brokers: metadata.brokers.len(),
         };
-        Ok(Self { client, addresses: [bootstrap, &advertised].concat(), brokers: metadata.brokers, info, sakia })
+        let mut bootstrap = bootstrap.clone();
+        bootstrap.addresses.extend(advertised);
+        Ok(Self { client, bootstrap, brokers: metadata.brokers, info, sakia })
     }
 
     /// Fills in the settings of new topics that depend on the cluster.
@@ -95,7 +97,7 @@ impl Cluster {
 
     /// Checks that the named topics exist, or creates topics, and waits until their leaders serve them.
     pub(crate) fn open_topics(&mut self, spec: &TopicSpec) -> Result<Topics, BenchError> {
-        let mut topics = Topics { names: spec.names.clone(), created: Vec::new(), addresses: self.addresses.clone() };
+        let mut topics = Topics { names: spec.names.clone(), created: Vec::new(), bootstrap: self.bootstrap.clone() };
         if spec.names.is_empty() {
             let run = fastrand::u32(..);
             for index in 0..spec.count {
@@ -123,7 +125,7 @@ impl Cluster {
 pub(crate) struct Topics {
     pub(crate) names: Vec<String>,
     created: Vec<String>,
-    addresses: Vec<BrokerAddress>,
+    bootstrap: Bootstrap,
 }
 
 impl Topics {
@@ -133,7 +135,7 @@ impl Topics {
         if created.is_empty() {
             return Ok(());
         }
-        Client::connect_any(&self.addresses).and_then(|mut client| client.delete_topics(&created)).map_err(|error| {
+        self.bootstrap.connect().and_then(|mut client| client.delete_topics(&created)).map_err(|error| {
             format!(
                 "Failed to delete the benchmark's topics ({error}). Run `sakia topic delete {}`.",
                 created.join(" ")

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use sakia_client::{BrokerAddress, Client, ClientError, check};
+use sakia_client::{Bootstrap, Client, ClientError, check};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::delete_groups::DeleteGroupsRequest;
 
@@ -17,20 +17,20 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 pub(super) struct Group {
     /// `None` after the deletion.
     name: Option<String>,
-    addresses: Vec<BrokerAddress>,
+    bootstrap: Bootstrap,
 }
 
 impl Group {
     /// Fails if the group has members or committed offsets.
-    pub(super) fn claim(addresses: &[BrokerAddress], name: &str) -> Result<Self, BenchError> {
-        let (members, offsets) = on_coordinator(addresses, name, |coordinator| {
+    pub(super) fn claim(bootstrap: &Bootstrap, name: &str) -> Result<Self, BenchError> {
+        let (members, offsets) = on_coordinator(bootstrap, name, |coordinator| {
             let members = coordinator.describe_group(name)?.map_or(0, |group| group.members.len());
             Ok((members, coordinator.committed_offsets(name)?))
         })?;
         let usage = match offsets.keys().next() {
             _ if members > 0 => "active members".to_owned(),
             Some((topic, _)) => format!("committed offsets for topic {topic}"),
-            None => return Ok(Self { name: Some(name.to_owned()), addresses: addresses.to_vec() }),
+            None => return Ok(Self { name: Some(name.to_owned()), bootstrap: bootstrap.clone() }),
         };
         Err(BenchError::invalid(format!(
             "group {name} has {usage}, and the benchmark would disturb the application that uses it; give --group an \
@@ -42,7 +42,7 @@ impl Group {
     pub(super) fn delete(&mut self) -> Result<(), String> {
         let Some(name) = self.name.take() else { return Ok(()) };
         let request = DeleteGroupsRequest { groups_names: vec![name.clone()] };
-        let deleted = on_coordinator(&self.addresses, &name, |coordinator| {
+        let deleted = on_coordinator(&self.bootstrap, &name, |coordinator| {
             let results = coordinator.call(&request)?.results;
             results.iter().try_for_each(|result| check_unless_absent(result.error_code, &name))
         });
@@ -64,11 +64,11 @@ fn check_unless_absent(code: i16, group: &str) -> Result<(), ClientError> {
 
 /// Runs an operation on a group's coordinator, and repeats it while the coordinator is starting or moving.
 fn on_coordinator<T>(
-    addresses: &[BrokerAddress],
+    bootstrap: &Bootstrap,
     group: &str,
     operation: impl Fn(&mut Client) -> Result<T, ClientError>,
 ) -> Result<T, ClientError> {
-    let (mut client, started) = (Client::connect_any(addresses)?, Instant::now());
+    let (mut client, started) = (bootstrap.connect()?, Instant::now());
     loop {
         let result = client.find_coordinator(group).and_then(|address| operation(&mut client.connect_to(&address)?));
         let is_transient = matches!(

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
-use sakia_client::BrokerAddress;
+use sakia_client::Bootstrap;
 
 use self::broker_usage::{UsageHistory, UsageMonitor};
 use self::cluster::{Cluster, Topics};
@@ -45,7 +45,7 @@ const CATCH_UP_TIME_MIN: Duration = Duration::from_millis(250);
 /// What to run, and against which cluster.
 #[derive(Clone, Debug)]
 pub struct RunOptions {
-    pub bootstrap: Vec<BrokerAddress>,
+    pub bootstrap: Bootstrap,
     pub workload: Workload,
     /// The name of the run in a report.
     pub label: String,
@@ -168,7 +168,7 @@ impl Setup {
         let mut remaining_bytes = cluster.byte_limit(workload.max_bytes);
         check_fits(&workload, remaining_bytes)?;
         let group = workload.consumer.as_ref().and_then(|consumer| consumer.group.as_deref());
-        let group = group.map(|name| Group::claim(&cluster.addresses, name)).transpose()?;
+        let group = group.map(|name| Group::claim(&cluster.bootstrap, name)).transpose()?;
         let topics = cluster.open_topics(&workload.topics)?;
         observer(Event::Prepared(&cluster.info, &workload));
         if let Some(backlog) = &workload.backlog {
@@ -221,11 +221,7 @@ fn write_backlog(
 
 /// Starts the load. Unthrottled producers begin their warm-up with a trickle of records, which shows the latency of the
 /// idle cluster.
-fn start_load(
-    bootstrap: &[BrokerAddress],
-    topics: &Topics,
-    workload: &Workload,
-) -> Result<(Load, Timeline), BenchError> {
+fn start_load(bootstrap: &Bootstrap, topics: &Topics, workload: &Workload) -> Result<(Load, Timeline), BenchError> {
     let mut initial = workload.clone();
     let probes = !workload.warmup.is_zero() && workload.producer.as_ref().is_some_and(|spec| spec.rate.is_none());
     if probes && let Some(producer) = &mut initial.producer {
@@ -248,16 +244,10 @@ fn start_monitor(options: &RunOptions, cluster: &Cluster) -> Result<Option<Usage
         None => return Ok(None),
         Some(sakia) => match sakia.unreadable.first() {
             None => sakia.endpoints.iter().map(|(_, url)| url.clone()).collect(),
-            Some(broker) if sakia.unresponsive.contains(broker) => {
-                return Err(format!("{MISSING}: broker {broker} does not respond."));
-            }
-            Some(broker) => {
-                let advice = "Check its http.host, or give each broker's URL with --metrics";
-                return Err(format!("{MISSING}: the metrics of broker {broker} are unreachable. {advice}."));
-            }
+            Some((broker, cause)) => return Err(format!("{MISSING} because of broker {broker}: {cause}.")),
         },
     };
-    UsageMonitor::start(&urls).map(Some).map_err(|error| format!("{MISSING}: {error}."))
+    UsageMonitor::start(&options.bootstrap.connector, &urls).map(Some).map_err(|error| format!("{MISSING}: {error}."))
 }
 
 /// Searches for the highest steady rate and returns its measurement. If no rate is steady, it returns the lowest one.

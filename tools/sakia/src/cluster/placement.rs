@@ -88,7 +88,9 @@ pub(super) fn list(args: &PartitionsArgs) -> Result<(), CliError> {
     topic.map(|topic| topic_metadata(&mut bootstrap, topic)).transpose()?;
     let (mut brokers, mut missing) = (Vec::new(), Vec::new());
     for (broker, address) in find_brokers(&mut bootstrap, args.broker)? {
-        match connect_to_sakia(broker, &address).and_then(|mut client| Ok((snapshot(&mut client, topic)?, client))) {
+        match connect_to_sakia(&bootstrap, broker, &address)
+            .and_then(|mut client| Ok((snapshot(&mut client, topic)?, client)))
+        {
             Ok((before, client)) => brokers.push((broker, client, before)),
             Err(error) => missing.push(MissingBroker { broker, error: error.to_string() }),
         }
@@ -148,7 +150,7 @@ pub(super) fn move_partition(args: &MoveArgs) -> Result<(), CliError> {
     let broker = args.broker.map_or_else(|| find_leader(&mut client, topic, *partition), Ok)?;
     let (_, address) = find_brokers(&mut client, Some(broker))?.remove(0);
     let request = MovePartitionRequest { topic: topic.clone(), partition_index: *partition, shard: *shard };
-    let response = connect_to_sakia(broker, &address)?.call_with_version(&request, 0)?;
+    let response = connect_to_sakia(&client, broker, &address)?.call_with_version(&request, 0)?;
     let replica = format!("{topic}-{partition} on broker {broker}");
     check(response.error_code, &replica, response.error_message.as_deref())?;
     let pause = Duration::from_micros(response.pause_micros.unsigned_abs());
@@ -192,8 +194,8 @@ fn find_leader(client: &mut Client, topic: &str, partition: i32) -> Result<i32, 
 }
 
 /// Another kind of broker would close the connection on Sakia's own requests, without saying why.
-fn connect_to_sakia(id: i32, address: &BrokerAddress) -> Result<Client, CliError> {
-    let mut client = Client::connect(address)?;
+fn connect_to_sakia(bootstrap: &Client, id: i32, address: &BrokerAddress) -> Result<Client, CliError> {
+    let mut client = bootstrap.connect_to(address)?;
     if client.broker_configs(id, &["shards"])?.is_empty() {
         return Err(CliError::failed(format!("broker {id} has no shards, because it is not a Sakia broker")));
     }

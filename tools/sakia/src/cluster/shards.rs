@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
 use clap::Args;
+use sakia_client::Scraper;
 use sakia_client::metrics::{self, Sample};
 use serde::Serialize;
 use serde_json::json;
@@ -72,11 +73,12 @@ struct ShardReport {
 
 pub(super) fn run(args: &ShardsArgs) -> Result<(), CliError> {
     let mut brokers = find_brokers(args)?;
+    let connector = &args.connection.metrics_connector(&args.metrics)?;
     // Each broker has a thread, so that an unresponsive one does not distort the interval of the others.
     thread::scope(|scope| {
         for broker in &mut brokers {
             let Some(url) = broker.url.clone() else { continue };
-            scope.spawn(move || match measure(&url, args.interval) {
+            scope.spawn(move || match measure(connector.scraper(), &url, args.interval) {
                 Ok(shards) => broker.shards = shards,
                 Err(error) => broker.error = Some(error.to_string()),
             });
@@ -97,16 +99,14 @@ fn find_brokers(args: &ShardsArgs) -> Result<Vec<BrokerReport>, CliError> {
     }
     let mut client = args.connection.connect()?;
     let Some(cluster) = metrics::discover(&mut client)? else {
-        return Err(CliError::failed(format!("{} is not a Sakia broker, so it has no shards", client.address())));
+        let cause = "is not a Sakia broker, or this user lacks DescribeConfigs on the cluster";
+        return Err(CliError::failed(format!("cannot find the shards: {} {cause}", client.address())));
     };
     let report = |id, is_fenced| {
         let url = cluster.endpoints.iter().find(|(known, _)| *known == id).map(|(_, url)| url.clone());
-        let reason = if is_fenced {
-            super::FENCED
-        } else if cluster.unresponsive.contains(&id) {
-            "it does not respond at its advertised address, so it is down or unreachable from this machine"
-        } else {
-            "its metrics cannot be reached from this machine; check its http.host and http.port, or use --metrics"
+        let reason = match cluster.unreadable.iter().find(|(known, _)| *known == id) {
+            Some((_, reason)) if !is_fenced => reason.as_str(),
+            _ => super::FENCED,
         };
         BrokerReport { id: Some(id), error: url.is_none().then(|| reason.to_owned()), url, shards: Vec::new() }
     };
@@ -116,14 +116,14 @@ fn find_brokers(args: &ShardsArgs) -> Result<Vec<BrokerReport>, CliError> {
     Ok(brokers)
 }
 
-fn measure(url: &str, interval: Duration) -> Result<Vec<ShardReport>, CliError> {
-    let first = metrics::scrape(url)?;
+fn measure(scraper: &Scraper, url: &str, interval: Duration) -> Result<Vec<ShardReport>, CliError> {
+    let first = scraper.scrape(url)?;
     let started = Instant::now();
     if ShardSamples::by_shard(&first).is_empty() {
         return Err(CliError::failed("it has no shard metrics, so it is not a running Sakia broker"));
     }
     thread::sleep(interval);
-    let second = metrics::scrape(url)?;
+    let second = scraper.scrape(url)?;
     compare(&first, &second, started.elapsed())
 }
 

@@ -13,7 +13,7 @@ use sakia_metrics::{OTHER, label_value};
 use sakia_remote::cost::GIB;
 use serde_json::{Value, json};
 
-use super::{DEV_METRICS_URLS, read_metrics};
+use super::{metrics_urls, read_metrics};
 use crate::ConnectionArgs;
 use crate::error::CliError;
 use crate::group::for_each_broker;
@@ -24,8 +24,8 @@ const REQUESTS: &str = "kafka_server_remote_fetch_requests_total";
 /// Arguments of `sakia cost clients`.
 #[derive(Args)]
 pub(crate) struct ClientsArgs {
-    /// Metrics URL of a broker; repeat for each broker
-    #[arg(long, default_values = DEV_METRICS_URLS, value_name = "URL")]
+    /// Metrics URL of a broker; repeat for each broker [default: ask the brokers]
+    #[arg(long, value_name = "URL")]
     metrics: Vec<String>,
     /// Show one row per principal, which a client cannot forge
     #[arg(long, conflicts_with = "by_group")]
@@ -144,8 +144,10 @@ impl Groups {
 
 pub(crate) fn run(args: &ClientsArgs) -> Result<(), CliError> {
     let mut read = BTreeMap::new();
-    for url in &args.metrics {
-        let page = read_metrics(url)?;
+    let urls = metrics_urls(&args.metrics, &args.connection)?;
+    let connector = args.connection.metrics_connector(&args.metrics)?;
+    for url in &urls {
+        let page = read_metrics(&connector, url)?;
         if !page.contains(REQUESTS) {
             let reason = "has no per-client metrics: set remote.log.metrics.cost.attribution.enabled=true";
             return Err(CliError::invalid(format!("{url} {reason}")));
@@ -161,7 +163,7 @@ pub(crate) fn run(args: &ClientsArgs) -> Result<(), CliError> {
     let mut total = Usage::default();
     rows.iter().for_each(|(_, sums)| total.add(sums));
     let brokers = args.connection.connect()?.metadata(None)?.brokers.len();
-    let left_out = brokers.saturating_sub(args.metrics.len());
+    let left_out = brokers.saturating_sub(urls.len());
     let readers: Vec<Value> = rows.iter().map(to_json).collect();
     let value = json!({ "readers": readers, "total_dollars": total.dollars, "brokers_left_out": left_out });
     let warning = format!("{left_out} of {brokers} brokers are not included: pass the URL of each with --metrics\n");

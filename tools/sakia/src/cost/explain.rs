@@ -8,12 +8,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use sakia_client::Connector;
 use sakia_client::metrics::samples;
 use sakia_remote::cost::GIB;
 use serde_json::{Value, json};
 
-use super::{DEV_METRICS_URLS, read_metrics};
-use crate::OutputArgs;
+use super::{metrics_urls, read_metrics};
+use crate::ConnectionArgs;
 use crate::error::CliError;
 use crate::output::{print, row, table};
 
@@ -23,14 +24,14 @@ const MONTH_HOURS: f64 = 720.0;
 /// Arguments of `sakia cost explain`.
 #[derive(Args)]
 pub(crate) struct ExplainArgs {
-    /// Metrics URL of a broker; repeat for each broker
-    #[arg(long, default_values = DEV_METRICS_URLS, value_name = "URL")]
+    /// Metrics URL of a broker; repeat for each broker [default: ask the brokers]
+    #[arg(long, value_name = "URL")]
     metrics: Vec<String>,
     /// Seconds between the two scrapes; use more for a fluctuating load
     #[arg(long, default_value = "10", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
     #[command(flatten)]
-    output: OutputArgs,
+    connection: ConnectionArgs,
 }
 
 /// The column that a metric family contributes to.
@@ -112,8 +113,8 @@ impl BrokerUsage {
         }
     }
 
-    fn read(url: &str) -> Result<Self, CliError> {
-        let page = read_metrics(url)?;
+    fn read(connector: &Connector, url: &str) -> Result<Self, CliError> {
+        let page = read_metrics(connector, url)?;
         if !page.contains(PRICES) {
             let reason = "has no cost metrics: it is not a broker, or remote.log.wal.storage.system.enable is not set";
             return Err(CliError::invalid(format!("{url} {reason}")));
@@ -140,8 +141,10 @@ fn rates(before: &[BrokerUsage], after: &[BrokerUsage], seconds: f64) -> Option<
 }
 
 pub(crate) fn run(args: &ExplainArgs) -> Result<(), CliError> {
+    let urls = metrics_urls(&args.metrics, &args.connection)?;
+    let connector = args.connection.metrics_connector(&args.metrics)?;
     let started = Instant::now();
-    let scrape = || args.metrics.iter().map(|url| BrokerUsage::read(url)).collect::<Result<Vec<_>, _>>();
+    let scrape = || urls.iter().map(|url| BrokerUsage::read(&connector, url)).collect::<Result<Vec<_>, _>>();
     let before = scrape()?;
     thread::sleep(Duration::from_secs(args.seconds));
     let seconds = started.elapsed().as_secs_f64();
@@ -157,7 +160,7 @@ pub(crate) fn run(args: &ExplainArgs) -> Result<(), CliError> {
         "rates": rates.iter().map(|(cause, rate)| to_json(cause, rate)).collect::<Vec<Value>>(),
         "prices": prices,
     });
-    print(args.output.format(), &value, || to_text(&rates, &prices))
+    print(args.connection.output.format(), &value, || to_text(&rates, &prices))
 }
 
 fn to_json(cause: &str, rate: &CauseUsage) -> Value {

@@ -1,12 +1,14 @@
 //! The banner that `sakia dev` prints: the processes and their ports, the bucket latency, and example commands.
 
 use std::fmt::Write as _;
+use std::path::Path;
 use std::time::Duration;
 
 use sakia_config::CpuLayout;
 
 use super::layout::{ClusterProcess, Layout, PORT_BASE};
 use super::round_trip::{OBJECT_BYTES, RoundTrip};
+use super::secure::{self, ADMIN, APP, APP_TOPIC_PREFIX, CURL_FILE};
 
 /// Returns the banner. Its last line is `ready`, which scripts wait for.
 pub(super) fn text(layout: &Layout, shards: &str, pids: &[(ClusterProcess, u32)], round_trip: RoundTrip) -> String {
@@ -18,16 +20,21 @@ pub(super) fn text(layout: &Layout, shards: &str, pids: &[(ClusterProcess, u32)]
     for (member, pid) in pids {
         let zone = member.zone().unwrap_or_else(|| "–".to_owned());
         let page = match layout.http_port(*member) {
+            Some(port) if layout.is_secure => format!("https://127.0.0.1:{port}/"),
             Some(port) => format!("http://127.0.0.1:{port}/"),
             None => format!("http://127.0.0.1:{}/_ledger", layout.port(*member)),
         };
         let port = layout.port(*member);
         let _ = writeln!(out, "{:<13} {zone:<4} port {port:<6} pid {pid:<8} kill -9 {pid:<8} {page}", member.name());
     }
+    out.push_str(&if layout.is_secure { secure_examples(layout) } else { plaintext_examples(layout) });
+    let _ = writeln!(out, "  {}      # after broker 1 was killed", restart_command(layout, 1));
+    out + "\nCtrl-C stops everything and keeps the data\nready\n"
+}
+
+fn plaintext_examples(layout: &Layout) -> String {
     let (first, second) = (layout.address(ClusterProcess::Broker(1)), layout.address(ClusterProcess::Broker(2)));
-    let restart = restart_command(layout, 1);
-    let _ = write!(
-        out,
+    format!(
         "
 try these in another terminal:
   echo 'hello from Sakia' | kcat -b {first},{second} -P -t hello
@@ -35,13 +42,39 @@ try these in another terminal:
   kcat -b {second} -C -t hello -o beginning -e -X client.rack=az2      # read in zone az2
   kafka-console-producer.sh --bootstrap-server {first} --topic hello
   kafka-console-consumer.sh --bootstrap-server {first} --topic hello --from-beginning
-  {restart}      # after broker 1 was killed
-
-Ctrl-C stops everything and keeps the data
-ready
 "
-    );
-    out
+    )
+}
+
+/// The commands name files instead of secrets, so that the banner can be logged and shared.
+fn secure_examples(layout: &Layout) -> String {
+    let (dir, first) = (layout.secure_dir(), layout.address(ClusterProcess::Broker(1)));
+    let files =
+        [format!("{ADMIN}.properties"), format!("{APP}.properties"), format!("{APP}.kcat.conf"), CURL_FILE.into()];
+    let [admin, app, kcat, curl] = files.map(|file| quote(&secure::path(layout, &file)));
+    let sakia = std::env::current_exe().map_or_else(|_| "sakia".to_owned(), |binary| quote(&binary));
+    let http_port = layout.http_port(ClusterProcess::Broker(1)).expect("a broker has an HTTP port");
+    format!(
+        "users     {ADMIN} may do everything; {APP} may write and read the topics that begin with `{APP_TOPIC_PREFIX}`
+secrets   {}  (a browser asks for http.token as the password)
+
+try these in another terminal:
+  echo 'hello from Sakia' | kcat -F {kcat} -P -t hello
+  kcat -F {kcat} -C -t hello -o beginning -e
+  kafka-console-consumer.sh --bootstrap-server {first} --command-config {app} --topic hello --from-beginning
+  {sakia} profile create dev --command-config {admin} --replace
+  {sakia} acl list --profile dev
+  curl -K {curl} https://127.0.0.1:{http_port}/metrics
+",
+        dir.display()
+    )
+}
+
+/// Quotes a path for a shell, if it needs that.
+fn quote(path: &Path) -> String {
+    let text = path.display().to_string();
+    let is_plain = text.chars().all(|character| character.is_ascii_alphanumeric() || "/._-".contains(character));
+    if is_plain { text } else { format!("'{}'", text.replace('\'', "'\\''")) }
 }
 
 /// Describes the shards of each broker, with one further line per warning.
@@ -61,7 +94,8 @@ pub(super) fn describe_shards(shards: usize, cpus: &CpuLayout) -> String {
 /// Returns the command that restarts a killed process.
 pub(super) fn restart_command(layout: &Layout, node: u16) -> String {
     let base = if layout.port_base == PORT_BASE { String::new() } else { format!(" --port-base {}", layout.port_base) };
-    format!("cargo run --release -- dev --restart {node} --data {}{base}", layout.data.display())
+    let secure = if layout.is_secure { " --secure" } else { "" };
+    format!("cargo run --release -- dev --restart {node} --data {}{base}{secure}", quote(&layout.data))
 }
 
 fn millis(duration: Duration) -> String {
@@ -75,12 +109,17 @@ mod tests {
 
     #[test]
     fn banner_contains_the_example_commands() {
-        let layout = Layout { data: "/d".into(), port_base: PORT_BASE, partitions: 3 };
+        let layout = Layout { data: "/d".into(), port_base: PORT_BASE, partitions: 3, is_secure: false };
         let round_trip = RoundTrip { put: Duration::from_micros(5_449), get: Duration::from_micros(4_050) };
         let text = text(&layout, "", &[(ClusterProcess::Bucket, 7), (ClusterProcess::Broker(1), 8)], round_trip);
         for part in ["PUT 5.4 ms + GET 4.1 ms for 400 KB", "kill -9 8", "9000/_ledger", "127.0.0.1:9644/", "kcat -b"] {
             assert!(text.contains(part), "{part} is missing in {text}");
         }
         assert!(text.ends_with("\nready\n"));
+    }
+
+    #[test]
+    fn paths_are_quoted_for_a_shell() {
+        assert_eq!(["/a/b-1.pem", "/it's here"].map(|path| quote(Path::new(path))), ["/a/b-1.pem", r"'/it'\''s here'"]);
     }
 }

@@ -7,6 +7,8 @@
 //! | controller | 3 | az3 | | 9093 | 9844 |
 //! | bucket | | | | | 9000 |
 //!
+//! With `--secure`, the brokers also listen for each other on 9094 and 9194.
+//!
 //! All ports are offsets from one base port (9000), so that tests can run several clusters side by side.
 
 use std::path::PathBuf;
@@ -22,6 +24,8 @@ pub(super) const SECRET_KEY: &str = "sakia-secret";
 pub(super) const PORT_BASE: u16 = 9000;
 /// The offset of the highest port from the base port.
 pub(super) const PORT_SPAN: u16 = 844;
+/// The offset of a secured broker's inter-broker port from its client port.
+const INTERNAL_PORT_OFFSET: u16 = 2;
 
 /// A process of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -90,6 +94,7 @@ pub(super) struct Layout {
     pub(super) data: PathBuf,
     pub(super) port_base: u16,
     pub(super) partitions: u16,
+    pub(super) is_secure: bool,
 }
 
 impl Layout {
@@ -103,6 +108,20 @@ impl Layout {
 
     pub(super) fn address(&self, member: ClusterProcess) -> BrokerAddress {
         BrokerAddress::new("127.0.0.1", self.port(member))
+    }
+
+    /// Returns the address at which other nodes reach a process.
+    pub(super) fn internal_address(&self, member: ClusterProcess) -> BrokerAddress {
+        let offset = if self.is_secure && member.is_broker() { INTERNAL_PORT_OFFSET } else { 0 };
+        BrokerAddress::new("127.0.0.1", self.port(member) + offset)
+    }
+
+    pub(super) fn bootstrap_servers(&self) -> String {
+        format!("{},{}", self.address(ClusterProcess::Broker(1)), self.address(ClusterProcess::Broker(2)))
+    }
+
+    pub(super) fn secure_dir(&self) -> PathBuf {
+        self.data.join("secure")
     }
 
     pub(super) fn dir(&self, member: ClusterProcess) -> PathBuf {
@@ -151,6 +170,9 @@ impl Layout {
             if member == ClusterProcess::Controller { ProcessRole::Controller } else { ProcessRole::Broker };
         properties.retain(|name, _| find_key(BROKER_KEYS, name).is_some_and(|key| key.is_read_by(process_role)));
         properties.extend(own.map(|(key, value)| (key.to_owned(), value)));
+        if self.is_secure {
+            properties.extend(super::secure::node_properties(self, member));
+        }
         Some(properties)
     }
 
@@ -190,7 +212,7 @@ impl Layout {
 
     /// Returns the paths that `--fresh` deletes.
     pub(super) fn persistent_paths(&self) -> Vec<PathBuf> {
-        let mut paths = vec![self.logs()];
+        let mut paths = vec![self.logs(), self.secure_dir()];
         for member in ClusterProcess::ALL {
             paths.extend([self.dir(member), self.properties_file(member)]);
         }
@@ -205,7 +227,7 @@ mod tests {
     use super::*;
 
     fn layout() -> Layout {
-        Layout { data: PathBuf::from("/d"), port_base: PORT_BASE, partitions: 6 }
+        Layout { data: PathBuf::from("/d"), port_base: PORT_BASE, partitions: 6, is_secure: false }
     }
 
     #[test]
@@ -219,8 +241,9 @@ mod tests {
 
     #[test]
     fn generated_configs_are_valid_and_produce_no_warnings() {
-        for member in ClusterProcess::ALL {
-            let Some(properties) = layout().properties(member) else { continue };
+        for (member, is_secure) in ClusterProcess::ALL.into_iter().flat_map(|member| [(member, false), (member, true)])
+        {
+            let Some(properties) = (Layout { is_secure, ..layout() }).properties(member) else { continue };
             let (config, warnings) = BrokerConfig::from_properties(&properties).expect("valid");
             assert!(warnings.is_empty(), "{warnings:?}");
             assert_eq!(config.has_role(ProcessRole::Controller), member == ClusterProcess::Controller);

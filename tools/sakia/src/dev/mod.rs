@@ -9,6 +9,7 @@ mod child;
 mod data_dir;
 mod layout;
 mod round_trip;
+mod secure;
 
 use std::fs::{File, TryLockError};
 use std::io::Write as _;
@@ -20,14 +21,15 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use clap::Args;
-use sakia_client::Client;
+use sakia_client::{Connector, Scraper};
 use sakia_config::{BrokerConfig, CpuLayout};
 
 use self::child::Process;
 use self::layout::{ClusterProcess, Layout, PORT_BASE, PORT_SPAN};
+use self::secure::Credentials;
 use crate::error::CliError;
 use crate::properties::Properties;
-use crate::{host, output, properties, stop};
+use crate::{host, output, private_file, properties, stop};
 
 /// The time limit for the cluster to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -53,6 +55,9 @@ pub(crate) struct DevArgs {
     /// Delete the data of earlier runs before starting
     #[arg(long)]
     fresh: bool,
+    /// Use TLS, SCRAM users, ACLs and an HTTP token; the certificates and passwords are generated in DIR/secure
+    #[arg(long)]
+    secure: bool,
     /// Restart one killed node (1, 2 or 3) of a running cluster, from a second terminal
     #[arg(long, value_name = "NODE", conflicts_with = "fresh")]
     restart: Option<u16>,
@@ -82,7 +87,7 @@ pub(crate) struct DevArgs {
 /// Runs the cluster, or one restarted process, until Ctrl-C.
 pub(crate) fn run(args: &DevArgs) -> Result<(), CliError> {
     let data = absolute(&args.data)?;
-    let layout = Layout { data, port_base: args.port_base, partitions: args.partitions };
+    let layout = Layout { data, port_base: args.port_base, partitions: args.partitions, is_secure: args.secure };
     match args.restart {
         Some(node) => restart(node, &layout, args),
         None => run_cluster(&layout, args),
@@ -115,15 +120,18 @@ fn run_cluster(layout: &Layout, args: &DevArgs) -> Result<(), CliError> {
         data_dir::reset(layout)?;
     }
     fs::create_dir_all(layout.logs()).map_err(CliError::invalid)?;
-    for (path, text) in files {
-        fs::write(&path, text)
-            .map_err(|error| CliError::invalid(format!("cannot write {}: {error}", path.display())))?;
+    let credentials = layout.is_secure.then(|| Credentials::prepare(layout)).transpose()?;
+    for (path, mut texts) in files {
+        if let Some(credentials) = &credentials {
+            texts.insert(Scraper::TOKEN_KEY.to_owned(), credentials.http_token.expose().to_owned());
+        }
+        private_file::write(&path, &properties::to_text(&texts))?;
     }
     let (sender, events) = mpsc::channel();
     stop::on_signal(sender, || StopEvent::Stop).map_err(CliError::failed)?;
     output::write("starting a bucket, a controller in az3 and brokers in az1 and az2\n")?;
     let mut processes = Vec::new();
-    let result = start_and_monitor(&mut processes, layout, args, &shards, &events);
+    let result = start_and_monitor(&mut processes, layout, args, &shards, credentials.as_ref(), &events);
     // Release the lock now, so that a restarted broker stops while the controller is still running.
     drop(lock);
     let stopped = stop_all(&mut processes, layout);
@@ -135,6 +143,7 @@ fn start_and_monitor(
     layout: &Layout,
     args: &DevArgs,
     shards: &str,
+    credentials: Option<&Credentials>,
     events: &Receiver<StopEvent>,
 ) -> Result<(), CliError> {
     for member in ClusterProcess::ALL {
@@ -143,6 +152,7 @@ fn start_and_monitor(
     if wait_until_ready(processes, layout, events)? == Ready::Stopped {
         return Ok(());
     }
+    credentials.map(|credentials| credentials.create_users(layout)).transpose()?;
     let round_trip = round_trip::measure(&layout.storage_url())?;
     let pids: Vec<(ClusterProcess, u32)> = processes.iter().map(|process| (process.member, process.id())).collect();
     output::write(&banner::text(layout, shards, &pids, round_trip))?;
@@ -150,7 +160,7 @@ fn start_and_monitor(
 }
 
 fn check_ports_free(layout: &Layout, member: ClusterProcess) -> Result<(), CliError> {
-    let ports = [Some(layout.port(member)), layout.http_port(member)];
+    let ports = [Some(layout.port(member)), Some(layout.internal_address(member).port()), layout.http_port(member)];
     for port in ports.into_iter().flatten() {
         if let Err(error) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
             let name = member.name();
@@ -184,13 +194,13 @@ fn check_shards(layout: &Layout, args: &DevArgs) -> Result<String, CliError> {
 }
 
 /// Generates and validates the config files. Returns the path and content of each.
-fn property_files(layout: &Layout, args: &DevArgs) -> Result<Vec<(PathBuf, String)>, CliError> {
+fn property_files(layout: &Layout, args: &DevArgs) -> Result<Vec<(PathBuf, Properties)>, CliError> {
     let mut files = Vec::new();
     for member in ClusterProcess::ALL {
         let Some(texts) = layout.properties(member) else { continue };
         let texts = with_options(texts, args)?;
         BrokerConfig::from_properties(&texts).map_err(CliError::invalid)?;
-        files.push((layout.properties_file(member), properties::to_text(&texts)));
+        files.push((layout.properties_file(member), texts));
     }
     Ok(files)
 }
@@ -209,7 +219,7 @@ fn wait_until_ready(
 ) -> Result<Ready, CliError> {
     let deadline = Instant::now() + READY_TIMEOUT;
     let brokers: Vec<ClusterProcess> = ClusterProcess::ALL.into_iter().filter(|member| member.is_broker()).collect();
-    let mut missing = brokers.clone();
+    let (mut missing, connector) = (brokers.clone(), secure::node_connector(layout)?);
     while !missing.is_empty() {
         if events.recv_timeout(POLL_INTERVAL) == Ok(StopEvent::Stop) {
             return Ok(Ready::Stopped);
@@ -217,7 +227,7 @@ fn wait_until_ready(
         for process in processes.iter_mut() {
             ensure_running(process, layout)?;
         }
-        missing.retain(|broker| live_brokers(layout, *broker) != Some(brokers.len()));
+        missing.retain(|broker| live_brokers(&connector, layout, *broker) != Some(brokers.len()));
         if Instant::now() > deadline {
             let names: Vec<String> = missing.iter().map(|member| member.name()).collect();
             let (names, logs) = (names.join(" and "), layout.logs());
@@ -235,8 +245,8 @@ fn ensure_running(process: &mut Process, layout: &Layout) -> Result<(), CliError
 }
 
 /// Returns the number of live brokers that `broker` reports.
-fn live_brokers(layout: &Layout, broker: ClusterProcess) -> Option<usize> {
-    let mut client = Client::connect_with_timeout(&layout.address(broker), Duration::from_secs(1)).ok()?;
+fn live_brokers(connector: &Connector, layout: &Layout, broker: ClusterProcess) -> Option<usize> {
+    let mut client = connector.connect_with_timeout(&layout.internal_address(broker), PROBE_TIMEOUT).ok()?;
     client.metadata(Some(&[])).ok().map(|response| response.brokers.len())
 }
 
@@ -321,7 +331,7 @@ fn restart(node: u16, layout: &Layout, args: &DevArgs) -> Result<(), CliError> {
                  omit --restart"
         )));
     }
-    if Client::connect_with_timeout(&layout.address(member), PROBE_TIMEOUT).is_ok() {
+    if secure::node_connector(layout)?.connect_with_timeout(&layout.internal_address(member), PROBE_TIMEOUT).is_ok() {
         let (name, port) = (member.name(), layout.port(member));
         return Err(CliError::invalid(format!("{name} is still running on port {port}; stop it first")));
     }

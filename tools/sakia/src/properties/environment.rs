@@ -65,6 +65,7 @@ const OTHER_VARIABLES: &[&str] = &[
     "KAFKA_TOOLS_LOG4J_*",
     "KAFKA_VERSION",
     "KAFKA_VOLUME_DIR",
+    "SAKIA_PROFILE",
     "SAKIA_SIM_*",
     "SAKIA_TEST_*",
     // Docker's legacy links repeat the variables of the linked container.

@@ -42,7 +42,7 @@ impl ConfigArgs {
             let (name, value) = key_value("--override", text)?;
             sources.set(name.trim(), value.trim(), Origin::Override);
         }
-        let Resolution { provided, errors: mut problems, security_errors } =
+        let Resolution { provided, errors: mut problems, security_errors, .. } =
             providers::resolve(&mut sources.properties, &variables());
         problems.append(&mut sources.warnings);
         let mut config = check_config(host::detect(), &sources.properties, &provided, &mut problems);
@@ -153,6 +153,18 @@ pub(crate) fn read(file: Option<&Path>, overrides: &[String]) -> Result<Properti
     Ok(properties)
 }
 
+/// Reads a properties file as it is.
+pub(crate) fn read_file(path: &Path) -> Result<Properties, CliError> {
+    Ok(Sources::read_file(path)?.properties)
+}
+
+/// Resolves the placeholders of config providers in the properties of a client. Fails if any has no value.
+pub(crate) fn resolve_placeholders(mut properties: Properties) -> Result<Properties, CliError> {
+    let Resolution { errors, security_errors, other_errors, .. } = providers::resolve(&mut properties, &variables());
+    let first = errors.into_iter().chain(security_errors).chain(other_errors).next();
+    first.map_or(Ok(properties), |problem| Err(CliError::invalid(problem.message)))
+}
+
 /// Returns the environment variables that are valid Unicode. Others cannot be configs.
 pub(crate) fn variables() -> Vec<(String, String)> {
     std::env::vars_os()
@@ -178,8 +190,18 @@ pub(crate) fn key_value<'a>(option: &str, text: &'a str) -> Result<(&'a str, &'a
 
 /// Formats properties in the format of `server.properties`.
 pub(crate) fn to_text(properties: &Properties) -> String {
-    let escape = |value: &str| value.replace('\\', "\\\\");
     properties.iter().map(|(key, value)| format!("{key}={}\n", escape(value))).collect()
+}
+
+/// Escapes a value. Files in Java's format are not UTF-8, so the result is ASCII.
+fn escape(value: &str) -> String {
+    let escape_unit = |(index, unit): (usize, u16)| match u8::try_from(unit) {
+        Ok(b'\\') => "\\\\".to_owned(),
+        Ok(b'\n') => "\\n".to_owned(),
+        Ok(byte) if byte.is_ascii_graphic() || byte == b' ' && index > 0 => char::from(byte).to_string(),
+        _ => format!("\\u{unit:04x}"),
+    };
+    value.encode_utf16().enumerate().map(escape_unit).collect()
 }
 
 #[cfg(test)]
@@ -190,6 +212,7 @@ mod tests {
     fn properties_round_trip() {
         let properties = Properties::from([
             ("log.dirs".to_owned(), "/a directory/with \\ and = and : in it".to_owned()),
+            ("ssl.keystore.key".to_owned(), " two\r\nlines, ä and €".to_owned()),
             ("remote.wal.storage.url".to_owned(), "s3://b/p?endpoint=http://127.0.0.1:9000&region=x".to_owned()),
         ]);
         let read = java_properties::read(to_text(&properties).as_bytes()).expect("valid");

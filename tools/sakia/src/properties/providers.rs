@@ -40,6 +40,8 @@ pub(super) struct Resolution {
     pub(super) errors: Vec<ConfigProblem>,
     /// The security keys that could not be resolved. They keep their placeholders, because they may have no effect.
     pub(super) security_errors: Vec<ConfigProblem>,
+    /// The keys that could not be resolved and that no node reads. They keep their placeholders too.
+    pub(super) other_errors: Vec<ConfigProblem>,
 }
 
 /// Replaces the placeholders in all values, and removes the keys that configure the providers.
@@ -68,10 +70,14 @@ pub(super) fn resolve(properties: &mut Properties, variables: &[(String, String)
             }
         });
         *value = resolved.into_owned();
-        let Some(message) = failure.filter(|_| find_scoped_key(key).is_some()) else { return true };
-        let errors = if is_security_key(key) { &mut resolution.security_errors } else { &mut resolution.errors };
+        let Some(message) = failure else { return true };
+        let (errors, is_kept) = match find_scoped_key(key) {
+            None => (&mut resolution.other_errors, true),
+            Some(_) if is_security_key(key) => (&mut resolution.security_errors, true),
+            Some(_) => (&mut resolution.errors, false),
+        };
         errors.push(ConfigProblem::new(Severity::Error, key, message));
-        is_security_key(key)
+        is_kept
     });
     resolution
 }

@@ -170,15 +170,6 @@ impl PlanArgs {
     }
 
     fn confirm(&self, question: &str) -> Result<(), CliError> {
-        if !self.is_interactive() {
-            return Ok(());
-        }
-        eprint!("{question} [y/N] ");
-        let mut line = String::new();
-        io::stdin().read_line(&mut line).map_err(CliError::failed)?;
-        match line.trim().to_ascii_lowercase().as_str() {
-            "y" | "yes" => Ok(()),
-            _ => Err(CliError::failed("cancelled; nothing was changed")),
-        }
+        if self.is_interactive() { crate::prompt::confirm(question) } else { Ok(()) }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use sakia_client::{BrokerAddress, Client, ClientError, check};
+use sakia_client::{BrokerAddress, Client, ClientError, Connector, check};
 use sakia_config::ResourceType;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::elect_leaders::ElectLeadersRequest;
@@ -36,13 +36,16 @@ pub(super) struct Session {
     client: Option<Client>,
     /// The bootstrap servers and all brokers that have been seen since.
     addresses: BTreeSet<BrokerAddress>,
+    connector: Connector,
 }
 
 impl Session {
     pub(super) fn connect(connection: &ConnectionArgs) -> Result<Self, CliError> {
+        let bootstrap = connection.bootstrap()?;
         Ok(Self {
             client: Some(connection.connect()?),
-            addresses: connection.bootstrap_server.iter().cloned().collect(),
+            addresses: bootstrap.addresses.iter().cloned().collect(),
+            connector: bootstrap.connector.clone(),
         })
     }
 
@@ -58,7 +61,7 @@ impl Session {
     ) -> Result<T, ClientError> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
-            let connect = || Client::connect_any(&Vec::from_iter(self.addresses.iter().cloned()));
+            let connect = || self.connector.connect_any(&Vec::from_iter(self.addresses.iter().cloned()));
             let result = self.client.take().map_or_else(connect, Ok).and_then(|mut client| {
                 let value = operation(&mut client)?;
                 self.client = Some(client);

@@ -25,12 +25,13 @@ use sakia_client::BrokerAddress;
 use self::measurement::TimeLimit;
 use self::plan::Plan;
 use self::report::Report;
-use crate::OutputArgs;
 use crate::error::CliError;
 use crate::output::print;
+use crate::{ClientArgs, OutputArgs};
 
 /// Arguments of `sakia selftest`.
 #[derive(Args)]
+#[command(after_help = "With any connection argument, the network to every broker of that cluster is measured.")]
 pub(crate) struct SelftestArgs {
     /// Broker config file; its log directories and WAL buckets are measured, and its settings and prices are used
     #[arg(long, value_name = "FILE")]
@@ -44,9 +45,6 @@ pub(crate) struct SelftestArgs {
     /// Bucket to measure and to check for conformance, in the format of remote.wal.storage.url
     #[arg(long, value_name = "URL")]
     bucket: Option<String>,
-    /// Measure the network to every broker of this cluster
-    #[arg(short, long, value_name = "HOST:PORT,…", value_delimiter = ',')]
-    bootstrap_server: Vec<BrokerAddress>,
     /// Measure the network to a machine that runs `sakia selftest --listen`; may be repeated
     #[arg(long = "peer", value_name = "HOST:PORT", value_delimiter = ',')]
     peers: Vec<BrokerAddress>,
@@ -64,6 +62,8 @@ pub(crate) struct SelftestArgs {
     duration: Duration,
     #[command(flatten)]
     output: OutputArgs,
+    #[command(flatten)]
+    cluster: ClientArgs,
 }
 
 fn parse_rate(text: &str) -> Result<ByteSize, &'static str> {

@@ -8,7 +8,7 @@ use std::time::Instant;
 use std::{fmt, io, thread};
 
 use bytes::Bytes;
-use sakia_client::{ApiVersions, BrokerAddress, Client, ClientError};
+use sakia_client::{ApiVersions, BrokerAddress, Client, ClientError, Connector};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use serde::Serialize;
 
@@ -24,14 +24,14 @@ const MISSING_TOPIC: &str = "__sakia_selftest_missing_topic";
 
 /// The other end of a network measurement.
 pub(super) enum NetworkTarget {
-    Broker { node_id: i32, address: BrokerAddress },
+    Broker { node_id: i32, address: BrokerAddress, connector: Connector },
     Peer(BrokerAddress),
 }
 
 impl fmt::Display for NetworkTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Broker { node_id, address } => write!(f, "broker {node_id} at {address}"),
+            Self::Broker { node_id, address, .. } => write!(f, "broker {node_id} at {address}"),
             Self::Peer(address) => write!(f, "peer {address}"),
         }
     }
@@ -50,15 +50,21 @@ pub(super) struct NetworkResult {
 pub(super) fn measure(target: &NetworkTarget, limit: &TimeLimit) -> Result<NetworkResult, CliError> {
     let failed = |error: &dyn fmt::Display| format!("failed to measure the network to {target}: {error}");
     let result = match target {
-        NetworkTarget::Broker { address, .. } => measure_broker(address, limit).map_err(|error| failed(&error)),
+        NetworkTarget::Broker { address, connector, .. } => {
+            measure_broker(connector, address, limit).map_err(|error| failed(&error))
+        }
         NetworkTarget::Peer(address) => measure_peer(address, limit)
             .map_err(|error| format!("{}; check that it runs `sakia selftest --listen`", failed(&error))),
     };
     Ok(NetworkResult { target: target.to_string(), ..result.map_err(CliError::Failed)? })
 }
 
-fn measure_broker(address: &BrokerAddress, limit: &TimeLimit) -> Result<NetworkResult, ClientError> {
-    let connect = || Client::connect(address).map(|client| client.with_client_id("sakia-selftest"));
+fn measure_broker(
+    connector: &Connector,
+    address: &BrokerAddress,
+    limit: &TimeLimit,
+) -> Result<NetworkResult, ClientError> {
+    let connect = || connector.connect(address);
     let partition = PartitionProduceData { index: 0, records: Some(Bytes::from(vec![0; TRANSFER_BYTES_MAX])) };
     let topic =
         TopicProduceData { name: MISSING_TOPIC.to_owned(), partition_data: vec![partition], ..Default::default() };

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use sakia_client::{BrokerAddress, Client};
+use sakia_client::BrokerAddress;
 use sakia_config::BrokerConfig;
 use sakia_io::PreflightError;
 use sakia_remote::cost::{Prices, S3_STANDARD};
@@ -40,7 +40,7 @@ impl Plan {
     pub(super) fn new(args: &SelftestArgs) -> Result<Self, CliError> {
         let mut config = read_config(args)?;
         let urls = bucket_urls(args.bucket.as_deref().unwrap_or(&config.wal.url), config.rack.as_deref())?;
-        let has_target = !(urls.is_empty() && args.peers.is_empty() && args.bootstrap_server.is_empty());
+        let has_target = !(urls.is_empty() && args.peers.is_empty() && !args.cluster.is_given());
         let dirs = if args.dirs.is_empty() && (args.config.is_some() || !has_target) {
             config.log_dirs.iter().map(|dir| nearest_existing(dir)).collect()
         } else {
@@ -117,11 +117,14 @@ fn check_io_uring() -> Result<(), CliError> {
 
 fn network_targets(args: &SelftestArgs) -> Result<Vec<NetworkTarget>, CliError> {
     let mut targets = Vec::new();
-    if !args.bootstrap_server.is_empty() {
-        let mut brokers = Client::connect_any(&args.bootstrap_server)?.metadata(Some(&[]))?.brokers;
+    if args.cluster.is_given() {
+        let bootstrap = args.cluster.bootstrap(&[])?;
+        let connector = bootstrap.connector.with_default_client_id("sakia-selftest");
+        let mut brokers = bootstrap.connect()?.metadata(Some(&[]))?.brokers;
         brokers.sort_unstable_by_key(|broker| broker.node_id);
         for broker in &brokers {
-            targets.push(NetworkTarget::Broker { node_id: broker.node_id, address: BrokerAddress::of(broker)? });
+            let address = BrokerAddress::of(broker)?;
+            targets.push(NetworkTarget::Broker { node_id: broker.node_id, address, connector: connector.clone() });
         }
     }
     targets.extend(args.peers.iter().cloned().map(NetworkTarget::Peer));

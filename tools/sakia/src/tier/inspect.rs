@@ -144,7 +144,7 @@ pub(super) fn inspect_store(args: &StoreArgs, cluster: &mut ClusterSnapshot) -> 
     let known: BTreeSet<TopicIdPartition> = cluster.tiers.iter().map(|tier| tier.key).collect();
     let mut deleted = Vec::new();
     for key in stored.difference(&known).copied() {
-        match name_of(&cluster.metadata, &key) {
+        match name_of(&cluster.routing.metadata, &key) {
             Some(topic) => cluster.tiers.push(TieredPartition::new(key, topic)),
             None => {
                 let topic = cluster.deleted_topics.get(&key.topic_id).cloned();
@@ -192,7 +192,7 @@ pub(super) fn retain_current(
     let now = unix_time();
     let is_present = |difference: &Difference| {
         let since = |segment| tiers.get(&difference.key).and_then(|index| index.state_since(segment));
-        let topic_exists = || name_of(&latest.metadata, &difference.key).is_some();
+        let topic_exists = || name_of(&latest.routing.metadata, &difference.key).is_some();
         match difference.kind {
             DifferenceKind::Missing { segment }
             | DifferenceKind::Corrupt { segment }
@@ -458,7 +458,10 @@ mod tests {
         };
         let mut latest = ClusterSnapshot {
             id: String::new(),
-            metadata: MetadataResponse { topics: vec![topic], ..MetadataResponse::default() },
+            routing: crate::tier::Routing {
+                metadata: MetadataResponse { topics: vec![topic], ..MetadataResponse::default() },
+                ..Default::default()
+            },
             tiers: vec![TieredPartition { index, ..TieredPartition::new(known.key, "cold".to_owned()) }],
             deleted_topics: BTreeMap::new(),
         };
@@ -481,7 +484,7 @@ mod tests {
         assert_eq!(remaining(&latest), [all[0], all[3], all[6]]);
         latest.tiers[0].index.apply(Offset::new(9), &change(1, SegmentState::DeleteStarted, None), now);
         assert_eq!(remaining(&latest), [all[3], all[6]], "the segment's deletion has just begun");
-        (latest.metadata, latest.tiers) = (MetadataResponse::default(), Vec::new());
+        (latest.routing.metadata, latest.tiers) = (MetadataResponse::default(), Vec::new());
         assert_eq!(remaining(&latest), [all[8]], "the topic was deleted");
     }
 

@@ -9,13 +9,12 @@ use std::rc::Rc;
 
 use sakia_engine::tiered_storage::rebuild::{MissingEvents, SegmentFinder, missing_ranges};
 use sakia_protocol::ids::{Offset, TopicIdPartition};
-use sakia_protocol::messages::metadata::MetadataResponse;
 use sakia_remote::tiered::event::EventPartition;
 use sakia_remote::tiered::{TIER_METADATA_TOPIC, TieredKeySpace};
 
 use super::inspect::run_on_shard;
 use super::repair::{RepairArgs, publish};
-use super::{TieredPartition, connect, leaders, name_of, read_events, starts, with_retries};
+use super::{Routing, TieredPartition, leaders, name_of, read_events, starts, with_retries};
 use crate::ConnectionArgs;
 use crate::error::CliError;
 use crate::store::{block_on_shard, open};
@@ -25,16 +24,16 @@ use crate::store::{block_on_shard, open};
 pub(super) fn rebuild_metadata(args: &RepairArgs) -> Result<(Vec<String>, Vec<String>), CliError> {
     // Report a wrong address immediately instead of retrying.
     args.connection.connect()?;
-    let (metadata, mut tiers) = with_retries(|| read_catalogs(&args.connection))?;
+    let (routing, mut tiers) = with_retries(|| read_catalogs(&args.connection))?;
     let opened = open(&args.store.url)?;
-    let space = TieredKeySpace::new(&opened.prefix, metadata.cluster_id.as_deref().unwrap_or_default());
+    let space = TieredKeySpace::new(&opened.prefix, routing.metadata.cluster_id.as_deref().unwrap_or_default());
     let finder = move || SegmentFinder { store: Rc::new(opened.store), space };
     let new_finder = finder.clone();
     let (mut repairs, mut unreadable) = (Vec::new(), Vec::new());
     for key in run_on_shard(move || async move { new_finder().partitions().await })? {
-        let Some(topic) = name_of(&metadata, &key) else { continue };
+        let Some(topic) = name_of(&routing.metadata, &key) else { continue };
         let tier = tiers.remove(&key).unwrap_or_else(|| TieredPartition::new(key, topic));
-        let remote = remote_offsets(&metadata, &tier);
+        let remote = remote_offsets(&routing, &tier);
         let known = tier.segments().into_iter().map(|segment| &**segment);
         if remote.clone().is_some_and(|remote| missing_ranges(known, remote).is_empty()) {
             continue;
@@ -61,7 +60,7 @@ pub(super) fn rebuild_metadata(args: &RepairArgs) -> Result<(Vec<String>, Vec<St
             let events = block_on_shard(move || async move { missing.events(accepts_loss) })?;
             // A segment's events can be repeated, but a whole partition may take longer than the retries last.
             for events in events.chunks(EVENTS_PER_CONNECTION) {
-                with_retries(|| publish(&subject, events, &args.connection.connect()?.metadata(None)?))?;
+                with_retries(|| publish(&subject, events, &Routing::fetch(&args.connection)?))?;
             }
         }
     }
@@ -74,17 +73,17 @@ const EVENTS_PER_CONNECTION: usize = 500;
 /// Reads the known segments of all partitions, without asking their leaders for anything.
 fn read_catalogs(
     connection: &ConnectionArgs,
-) -> Result<(MetadataResponse, BTreeMap<TopicIdPartition, TieredPartition>), CliError> {
-    let (metadata, mut tiers) = (connection.connect()?.metadata(None)?, BTreeMap::new());
-    for (partition, leader) in leaders(&metadata, TIER_METADATA_TOPIC) {
-        read_events(&mut connect(&metadata, leader)?, partition, &mut tiers)?;
+) -> Result<(Routing, BTreeMap<TopicIdPartition, TieredPartition>), CliError> {
+    let (routing, mut tiers) = (Routing::fetch(connection)?, BTreeMap::new());
+    for (partition, leader) in leaders(&routing.metadata, TIER_METADATA_TOPIC) {
+        read_events(&mut routing.connect(leader)?, partition, &mut tiers)?;
     }
-    Ok((metadata, tiers))
+    Ok((routing, tiers))
 }
 
 /// Returns the offsets that the leader reads from tiered storage, or `None` if the partition is offline. A leader with
 /// `remote.wal.ack=object` that has lost its log stays offline until the metadata is back.
-fn remote_offsets(metadata: &MetadataResponse, tier: &TieredPartition) -> Option<Range<Offset>> {
-    let (start, local_start) = starts(metadata, tier).ok()?;
+fn remote_offsets(routing: &Routing, tier: &TieredPartition) -> Option<Range<Offset>> {
+    let (start, local_start) = starts(routing, tier).ok()?;
     Some(Offset::from_wire(start?)?..Offset::from_wire(local_start?)?)
 }

@@ -36,7 +36,7 @@ use serde_json::json;
 use super::inspect::{ABANDONED_AFTER, Difference, DifferenceKind, StoreArgs, inspect_store, retain_current};
 use super::rebuild::rebuild_metadata;
 use super::{
-    ClusterSnapshot, TieredPartition, connect, find_partition, leaders, read_again, read_once, unix_time, with_retries,
+    ClusterSnapshot, Routing, TieredPartition, find_partition, leaders, read_again, read_once, unix_time, with_retries,
 };
 use crate::ConnectionArgs;
 use crate::config::TOPIC;
@@ -143,7 +143,7 @@ fn discard_pass(
     check_topics(&mut connection.connect()?, &discarded)?;
     for discarded in discarded.iter().rev() {
         if !dry_run {
-            write_delete_event(discarded, &cluster.metadata)?;
+            write_delete_event(discarded, &cluster.routing)?;
         }
         lines.push(discarded.line.clone());
     }
@@ -162,7 +162,12 @@ fn plan<'a>(cluster: &'a ClusterSnapshot, differences: &[Difference], accepts_lo
     }
     let (mut plan, none) = (RepairPlan::default(), BTreeMap::new());
     for tier in &cluster.tiers {
-        plan.add(tier, broken.get(&tier.key).unwrap_or(&none), accepts_loss, &other_replicas(&cluster.metadata, tier));
+        plan.add(
+            tier,
+            broken.get(&tier.key).unwrap_or(&none),
+            accepts_loss,
+            &other_replicas(&cluster.routing.metadata, tier),
+        );
     }
     plan
 }
@@ -286,25 +291,21 @@ fn obstacle(name: &str, value: Option<&str>) -> Option<&'static str> {
 }
 
 /// Writes the event that starts a segment's deletion. The partition's leader does the rest.
-fn write_delete_event(discarded: &DiscardedSegment<'_>, metadata: &MetadataResponse) -> Result<(), CliError> {
+fn write_delete_event(discarded: &DiscardedSegment<'_>, routing: &Routing) -> Result<(), CliError> {
     let DiscardedSegment { tier, segment, .. } = discarded;
     let change =
         SegmentUpdate { id: *segment, state: SegmentState::DeleteStarted, copied: None, broker: BrokerId::ZERO };
     let subject = EventPartition { key: tier.key, topic: tier.topic.clone() };
-    publish(&subject, &[RemoteLogEvent::SegmentUpdated(change)], metadata)
+    publish(&subject, &[RemoteLogEvent::SegmentUpdated(change)], routing)
 }
 
 /// Writes the events of one partition to `__remote_log_metadata`, in order.
-pub(super) fn publish(
-    subject: &EventPartition,
-    events: &[RemoteLogEvent],
-    metadata: &MetadataResponse,
-) -> Result<(), CliError> {
-    let partitions = leaders(metadata, TIER_METADATA_TOPIC);
+pub(super) fn publish(subject: &EventPartition, events: &[RemoteLogEvent], routing: &Routing) -> Result<(), CliError> {
+    let partitions = leaders(&routing.metadata, TIER_METADATA_TOPIC);
     let number = metadata_partition_for(&subject.key, partitions.len());
     let found = partitions.iter().find(|(partition, _)| *partition == number.get());
     let (_, leader) = found.ok_or_else(|| CliError::failed(format!("{TIER_METADATA_TOPIC} is missing a partition")))?;
-    let mut leader = connect(metadata, *leader)?;
+    let mut leader = routing.connect(*leader)?;
     for event in events {
         let now_ms = i64::try_from(unix_time().as_millis()).unwrap_or(i64::MAX);
         let value = encode(subject, event, now_ms).map_err(CliError::failed)?;

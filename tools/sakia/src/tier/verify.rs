@@ -10,7 +10,6 @@ use clap::Args;
 use sakia_client::{Client, check};
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 use sakia_protocol::list_offsets::LATEST;
-use sakia_protocol::messages::metadata::MetadataResponse;
 use sakia_protocol::messages::offset_for_leader_epoch::{
     OffsetForLeaderEpochRequest, OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
@@ -18,7 +17,7 @@ use sakia_remote::tiered::RemoteSegmentMetadata;
 use serde_json::json;
 
 use super::inspect::{StoreArgs, inspect_store, retain_current};
-use super::{ClusterSnapshot, TieredPartition, leader_of, offset_at, read_again, with_retries};
+use super::{ClusterSnapshot, Routing, TieredPartition, leader_of, offset_at, read_again, with_retries};
 use crate::ConnectionArgs;
 use crate::error::CliError;
 use crate::output::print;
@@ -41,7 +40,7 @@ pub(super) fn run(args: &VerifyArgs) -> Result<(), CliError> {
         let latest = read_again(&args.connection, &cluster)?;
         let mut differences: Vec<String> = latest.tiers.iter().flat_map(overlaps).collect();
         for tier in latest.tiers.iter().filter(|tier| !tier.segments().is_empty()) {
-            differences.extend(beyond_log(&latest.metadata, tier)?);
+            differences.extend(beyond_log(&latest.routing, tier)?);
         }
         Ok((latest, differences))
     })?;
@@ -115,8 +114,8 @@ fn epoch_at(segment: &RemoteSegmentMetadata, offset: Offset) -> Option<LeaderEpo
     segment.epochs.iter().rev().find(|(_, start)| *start <= offset).map(|(epoch, _)| *epoch)
 }
 
-fn beyond_log(metadata: &MetadataResponse, tier: &TieredPartition) -> Result<Vec<String>, CliError> {
-    let Some(mut leader) = leader_of(metadata, tier)? else { return Ok(Vec::new()) };
+fn beyond_log(routing: &Routing, tier: &TieredPartition) -> Result<Vec<String>, CliError> {
+    let Some(mut leader) = leader_of(routing, tier)? else { return Ok(Vec::new()) };
     // A new leader cannot report its end offset yet.
     let Some(end) = offset_at(&mut leader, tier, LATEST)? else { return Ok(Vec::new()) };
     beyond(tier, end, |epoch| epoch_end(&mut leader, tier, epoch))
@@ -194,7 +193,7 @@ mod tests {
     fn local_deletion_during_the_inspection_is_not_a_gap() {
         let cluster = |tiers| ClusterSnapshot {
             id: String::new(),
-            metadata: MetadataResponse::default(),
+            routing: Routing::default(),
             tiers,
             deleted_topics: BTreeMap::new(),
         };

@@ -6,7 +6,8 @@ use std::process::{Command, Output};
 use std::thread;
 
 fn sakia(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_sakia")).args(args).output().expect("command should start")
+    // Without a home directory, the command has no profiles.
+    Command::new(env!("CARGO_BIN_EXE_sakia")).args(args).env_clear().output().expect("command should start")
 }
 
 fn error_message(output: &Output, code: i32) -> String {

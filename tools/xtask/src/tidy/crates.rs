@@ -27,7 +27,7 @@ pub(crate) const CRATES: &[(&str, &[&str])] = &[
     // Tools.
     ("sakia-codegen", &[]),
     ("sakia-protocol-oracle", &["sakia-codegen", "sakia-protocol"]),
-    ("sakia-client", &["sakia-security"]),
+    ("sakia-client", &["sakia-network"]),
     ("sakia-bench", &["sakia-client", "sakia-store"]),
     ("sakia-benches", &["sakia-engine"]),
     ("sakia-bucket", &["sakia-store"]),

@@ -115,10 +115,14 @@ impl Fetcher {
             targets.iter().filter(|target| !has_failed(target)).for_each(|target| consumer.resume(target.partition));
         }
         self.session.advance(response.session_id, targets);
+        let throttle_time = load.control.throttle_time(response.throttle_time_ms);
         // The records share the connection's buffer, which the next request reuses.
         drop(response);
         for (target, code) in failed {
             self.handle_error(&target, code, routing).await?;
+        }
+        if let Some(time) = throttle_time {
+            sleep(time).await;
         }
         Ok(())
     }
@@ -130,19 +134,19 @@ impl Fetcher {
         max_wait: Duration,
         routing: &Routing,
     ) -> io::Result<R::Response> {
-        let (slot, cluster) = (&mut self.connection, &self.consumer.worker.load.cluster);
+        let (slot, load) = (&mut self.connection, &*self.consumer.worker.load);
         let address = &routing.brokers[self.broker].address;
         let exchange = async {
             let connection = match slot {
                 Some(connection) => connection,
-                None => slot.insert(Connection::open(address.clone()).await?),
+                None => slot.insert(Connection::open(load.connector.clone(), address.clone()).await?),
             };
             connection.call(request, max_wait + REQUEST_TIMEOUT).await
         };
         let refresh_when_overdue = async {
             sleep(max_wait + OVERDUE).await;
             loop {
-                cluster.request_refresh();
+                load.cluster.request_refresh();
                 sleep(RETRY_BACKOFF).await;
             }
         };

@@ -98,7 +98,8 @@ impl GroupMember {
     }
 
     async fn follow_coordinator(&mut self, attempt: usize) -> Result<(), GroupError> {
-        let coordinator = &mut Connection::open(self.find_coordinator(attempt).await?).await?;
+        let connector = self.consumer.worker.load.connector.clone();
+        let coordinator = &mut Connection::open(connector, self.find_coordinator(attempt).await?).await?;
         while !self.is_stopping() {
             match self.participate(coordinator).await {
                 Ok(()) => {}
@@ -119,7 +120,8 @@ impl GroupMember {
     }
 
     async fn find_coordinator(&self, attempt: usize) -> Result<BrokerAddress, GroupError> {
-        let mut connection = Connection::open(self.consumer.worker.load.cluster.candidate(attempt)).await?;
+        let load = &*self.consumer.worker.load;
+        let mut connection = Connection::open(load.connector.clone(), load.cluster.candidate(attempt)).await?;
         // Versions below 4 take one key and later versions take a list. The encoder writes only the field that applies.
         let key = self.group_id.clone();
         let request = FindCoordinatorRequest { coordinator_keys: vec![key.clone()], key, ..Default::default() };

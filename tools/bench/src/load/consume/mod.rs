@@ -131,7 +131,7 @@ impl Consumer {
         let mut connections = BTreeMap::new();
         for (index, broker) in routing.brokers.iter().enumerate() {
             if !self.targets(index, &routing).is_empty() {
-                let opened = Connection::open(broker.address.clone()).await;
+                let opened = Connection::open(load.connector.clone(), broker.address.clone()).await;
                 connections.insert(index, opened.map_err(|error| BenchError::new(broker.describe_failure(&error)))?);
             }
         }

@@ -231,8 +231,8 @@ impl Producer {
             && self.sender.accumulator.uses(broker)
             && self.worker.load.clock.now() >= retry_at
         {
-            link.state =
-                LinkState::Connecting(Box::pin(Connection::open(self.routing.brokers[broker].address.clone())));
+            let (connector, address) = (&self.worker.load.connector, &self.routing.brokers[broker].address);
+            link.state = LinkState::Connecting(Box::pin(Connection::open(connector.clone(), address.clone())));
         }
         if let LinkState::Connecting(connecting) = &mut link.state
             && let Poll::Ready(connection) = connecting.as_mut().poll(cx)
@@ -240,10 +240,16 @@ impl Producer {
             link.state = LinkState::Connected(Box::new(Pipeline::new(connection?)?));
             link.backoff = RECONNECT_BACKOFF_MIN;
         }
-        match &mut link.state {
-            LinkState::Connected(pipeline) => self.sender.poll(broker, pipeline, cx),
-            _ => Ok(()),
+        let LinkState::Connected(pipeline) = &mut link.state else { return Ok(()) };
+        self.sender.poll(broker, pipeline, cx)?;
+        if pipeline.is_ready_for_renewal()
+            && let LinkState::Connected(pipeline) =
+                std::mem::replace(&mut link.state, LinkState::Disconnected { retry_at: Duration::ZERO })
+        {
+            link.state = LinkState::Connecting(Box::pin(pipeline.renew_session()));
+            cx.waker().wake_by_ref();
         }
+        Ok(())
     }
 
     fn disconnect(&mut self, broker: usize, error: &io::Error, phase: Phase) -> Result<(), BenchError> {

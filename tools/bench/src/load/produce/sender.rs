@@ -19,7 +19,7 @@ use super::encoder::BatchEncoder;
 use crate::error::BenchError;
 use crate::load::clock::timed_out;
 use crate::load::cluster::{Routing, is_retriable};
-use crate::load::connection::{CLIENT_ID, Connection, OVERDUE, REQUEST_TIMEOUT};
+use crate::load::connection::{Connection, OVERDUE, REQUEST_TIMEOUT};
 use crate::load::pause::PausedPartitions;
 use crate::load::stats::BatchLatency;
 use crate::load::worker::Worker;
@@ -47,6 +47,8 @@ pub(super) struct Pipeline {
     connection: Connection,
     version: i16,
     requests: VecDeque<SentRequest>,
+    /// The time until which the broker reads no request, because the client has exceeded a quota.
+    throttled_until: Duration,
 }
 
 struct SentRequest {
@@ -58,7 +60,18 @@ struct SentRequest {
 
 impl Pipeline {
     pub(super) fn new(connection: Connection) -> io::Result<Self> {
-        Ok(Self { version: connection.version(ApiKey::Produce)?, connection, requests: VecDeque::new() })
+        let version = connection.version(ApiKey::Produce)?;
+        Ok(Self { version, connection, requests: VecDeque::new(), throttled_until: Duration::ZERO })
+    }
+
+    /// Returns whether the SASL session is expiring and the requests in flight have completed.
+    pub(super) fn is_ready_for_renewal(&self) -> bool {
+        self.connection.is_session_expiring() && self.requests.is_empty()
+    }
+
+    pub(super) async fn renew_session(mut self) -> io::Result<Connection> {
+        self.connection.renew_session().await?;
+        Ok(self.connection)
     }
 }
 
@@ -97,7 +110,7 @@ impl Sender {
             self.handle_response(pipeline, &frame?)?;
         }
         let now = self.worker.load.clock.now();
-        if self.flush(pipeline, cx)? {
+        if self.flush(pipeline, cx)? && now >= pipeline.throttled_until && !pipeline.connection.is_session_expiring() {
             while pipeline.requests.len() < self.in_flight_max && pipeline.connection.output().len() < WRITE_BYTES {
                 let batches = self.accumulator.drain(broker, now);
                 if batches.is_empty() {
@@ -113,7 +126,9 @@ impl Sender {
             }
             self.flush(pipeline, cx)?;
         }
-        let waited = pipeline.requests.front().map_or(Duration::ZERO, |oldest| now.saturating_sub(oldest.sent_at));
+        let waiting_since =
+            pipeline.requests.front().map_or(now, |oldest| oldest.sent_at.max(pipeline.throttled_until));
+        let waited = now.saturating_sub(waiting_since);
         if waited >= OVERDUE {
             self.worker.load.cluster.request_refresh();
             if waited >= REQUEST_TIMEOUT || !self.accumulator.uses(broker) {
@@ -125,8 +140,10 @@ impl Sender {
 
     /// Returns when the next request is ready, or `None` if it has to wait for I/O or nothing is scheduled.
     pub(super) fn next_send_time(&self, broker: usize, pipeline: &Pipeline, now: Duration) -> Option<Duration> {
-        let has_capacity = pipeline.requests.len() < self.in_flight_max && pipeline.connection.is_flushed();
-        self.accumulator.ready_at(broker, now).filter(|_| has_capacity)
+        let has_capacity = pipeline.requests.len() < self.in_flight_max
+            && pipeline.connection.is_flushed()
+            && !pipeline.connection.is_session_expiring();
+        self.accumulator.ready_at(broker, now).filter(|_| has_capacity).map(|time| time.max(pipeline.throttled_until))
     }
 
     /// Returns whether everything has been written.
@@ -150,7 +167,7 @@ impl Sender {
         w.i16(version);
         w.i32(request.correlation_id);
         w.set_form(Form::Plain);
-        w.string(CLIENT_ID)?;
+        w.string(load.connector.client_id())?;
         w.set_form(ApiKey::Produce.form(version)?);
         w.no_tagged();
         w.nullable_string(None)?;
@@ -203,6 +220,9 @@ impl Sender {
             return Err(io::Error::other("a Produce response lacks a partition").into());
         }
         pipeline.requests.pop_front();
+        if let Some(time) = self.worker.load.control.throttle_time(response.throttle_time_ms) {
+            pipeline.throttled_until = now + time;
+        }
         Ok(())
     }
 

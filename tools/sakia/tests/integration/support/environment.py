@@ -46,7 +46,8 @@ def child_environment(variables=None):
     """Returns this process's environment without the variables that would configure a broker, plus `variables`."""
     prefixes = ("KAFKA_", "SAKIA_", "CLUSTER_ID", "AWS_", "AZURE_", "RUST_")
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(prefixes)}
-    return {**inherited, **(variables or {})}
+    # No test may use the profiles of the person who runs it.
+    return {**inherited, "XDG_CONFIG_HOME": "/nonexistent", **(variables or {})}
 
 
 def data_root(prefer_memory):

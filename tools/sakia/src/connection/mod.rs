@@ -1,0 +1,186 @@
+//! The arguments that select a cluster and the credentials for it. Every command that connects to a node flattens
+//! [`ConnectionArgs`], or [`ClientArgs`] if it has its own `--json`.
+//!
+//! The client properties come from one file: `--command-config`, `--profile`, the variable `SAKIA_PROFILE` or the
+//! default profile, in this order. `-X` and `--bootstrap-server` override keys of that file.
+//!
+//! The last two sources are implicit, so the user may have forgotten them. Their credentials are therefore never sent to
+//! an address on the command line that the profile does not list.
+
+pub(crate) mod profile;
+mod profile_store;
+
+use std::path::PathBuf;
+use std::sync::OnceLock;
+
+use clap::Args;
+use sakia_bench::cli::ClusterSelection;
+use sakia_bench::error::BenchError;
+use sakia_client::{Bootstrap, BrokerAddress, Client, Connector, PageUrl, Scraper};
+
+use self::profile_store::ProfileStore;
+use crate::OutputArgs;
+use crate::error::CliError;
+use crate::properties::{self, Properties};
+
+const HEADING: &str = "Connection";
+
+const BOOTSTRAP_SERVERS: &str = "bootstrap.servers";
+
+/// The brokers of `sakia dev`.
+const DEFAULT_BOOTSTRAP_SERVERS: &str = "127.0.0.1:9092,127.0.0.1:9192";
+
+/// The client properties that the commands read. An entry that ends with a dot is a prefix.
+const CLIENT_KEYS: [&str; 10] = [
+    BOOTSTRAP_SERVERS,
+    "client.id",
+    "config.providers",
+    "config.providers.",
+    "enable.ssl.certificate.verification",
+    Scraper::TOKEN_KEY,
+    "http.ssl.",
+    "sasl.",
+    "security.protocol",
+    "ssl.",
+];
+
+/// The arguments of a command that connects to a cluster and prints text or JSON.
+#[derive(Args)]
+pub(crate) struct ConnectionArgs {
+    #[command(flatten)]
+    client: ClientArgs,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+    /// Resolved once, so that all connections share the loaded stores and an OAUTHBEARER token.
+    #[arg(skip)]
+    bootstrap: OnceLock<Bootstrap>,
+}
+
+impl ConnectionArgs {
+    /// Connects to the first broker that responds. Use [`Client::connect_to`] for the other brokers.
+    pub(crate) fn connect(&self) -> Result<Client, CliError> {
+        Ok(self.bootstrap()?.connect()?)
+    }
+
+    pub(crate) fn bootstrap(&self) -> Result<&Bootstrap, CliError> {
+        if let Some(bootstrap) = self.bootstrap.get() {
+            return Ok(bootstrap);
+        }
+        let bootstrap = self.client.bootstrap(&[])?;
+        Ok(self.bootstrap.get_or_init(|| bootstrap))
+    }
+
+    /// Returns a connector whose scraper can read the `--metrics` URLs, or the URLs of the brokers if there are none.
+    pub(crate) fn metrics_connector(&self, metrics_urls: &[String]) -> Result<Connector, CliError> {
+        Ok(self.client.bootstrap(metrics_urls)?.connector)
+    }
+}
+
+/// The arguments that select a cluster and the credentials for it.
+#[derive(Args, Default)]
+pub(crate) struct ClientArgs {
+    /// Brokers to connect to, tried in order [default: bootstrap.servers, or the brokers of `sakia dev`]
+    #[arg(short, long, value_name = "HOST:PORT,…", value_delimiter = ',', help_heading = HEADING)]
+    bootstrap_server: Vec<BrokerAddress>,
+    /// File with Kafka's client properties, such as security.protocol and sasl.jaas.config
+    #[arg(long, value_name = "FILE", conflicts_with = "profile", help_heading = HEADING)]
+    command_config: Option<PathBuf>,
+    /// Saved client properties [default: $SAKIA_PROFILE, or the choice of `sakia profile use`]
+    #[arg(long, value_name = "NAME", help_heading = HEADING)]
+    profile: Option<String>,
+    /// Set a client property; may be repeated. Other users of this machine can see arguments, so pass no secrets
+    #[arg(short = 'X', long, value_name = "KEY=VALUE", help_heading = HEADING)]
+    command_property: Vec<String>,
+}
+
+impl ClientArgs {
+    /// Returns whether the command line has any of these arguments.
+    pub(crate) fn is_given(&self) -> bool {
+        let has_file = self.command_config.is_some() || self.profile.is_some();
+        has_file || !self.bootstrap_server.is_empty() || !self.command_property.is_empty()
+    }
+
+    /// Reads the properties and the stores that they name. `metrics_urls` are those from the command line.
+    pub(crate) fn bootstrap(&self, metrics_urls: &[String]) -> Result<Bootstrap, CliError> {
+        let properties = self.properties(&ProfileStore::from_environment(), metrics_urls)?;
+        let addresses = addresses(properties.get(BOOTSTRAP_SERVERS).map_or(DEFAULT_BOOTSTRAP_SERVERS, String::as_str))?;
+        Ok(Bootstrap { addresses, connector: Connector::from_properties(&properties)? })
+    }
+
+    /// Returns the properties from all sources, with their placeholders resolved.
+    fn properties(&self, profiles: &ProfileStore, metrics_urls: &[String]) -> Result<Properties, CliError> {
+        let overrides = self.overrides()?;
+        let mut properties = match self.explicit_file(profiles)? {
+            Some(properties) => properties,
+            None => restrict(profiles.read_implicit()?, overrides.get(BOOTSTRAP_SERVERS), metrics_urls)?,
+        };
+        properties.extend(overrides);
+        properties.retain(|key, _| is_client_key(key));
+        properties::resolve_placeholders(properties)
+    }
+
+    fn explicit_file(&self, profiles: &ProfileStore) -> Result<Option<Properties>, CliError> {
+        let file = self.command_config.as_deref().map(properties::read_file);
+        file.or_else(|| self.profile.as_deref().map(|name| profiles.read(name))).transpose()
+    }
+
+    fn overrides(&self) -> Result<Properties, CliError> {
+        let mut overrides = Properties::new();
+        for text in &self.command_property {
+            let (key, value) = properties::key_value("-X", text)?;
+            if !is_client_key(key.trim()) {
+                let keys = CLIENT_KEYS.map(|key| if key.ends_with('.') { format!("{key}*") } else { key.to_owned() });
+                return Err(CliError::invalid(format!("-X {key}: the supported properties are {}", keys.join(", "))));
+            }
+            overrides.insert(key.trim().to_owned(), value.trim().to_owned());
+        }
+        if !self.bootstrap_server.is_empty() {
+            let servers: Vec<_> = self.bootstrap_server.iter().map(BrokerAddress::to_string).collect();
+            overrides.insert(BOOTSTRAP_SERVERS.to_owned(), servers.join(","));
+        }
+        Ok(overrides)
+    }
+}
+
+impl ClusterSelection for ClientArgs {
+    fn resolve(&self, metrics_urls: &[String]) -> Result<Bootstrap, BenchError> {
+        self.bootstrap(metrics_urls).map_err(|error| BenchError::invalid(error.to_string()))
+    }
+}
+
+fn is_client_key(key: &str) -> bool {
+    CLIENT_KEYS.iter().any(|known| key == *known || known.ends_with('.') && key.starts_with(known))
+}
+
+/// Parses `bootstrap.servers`. As in Kafka, an entry may begin with a protocol, which has no effect.
+fn addresses(list: &str) -> Result<Vec<BrokerAddress>, CliError> {
+    let entries = list.split(',').map(str::trim).filter(|entry| !entry.is_empty());
+    let parsed = entries.map(|entry| entry.split_once("://").map_or(entry, |(_, address)| address).parse());
+    parsed.collect::<Result<_, _>>().map_err(|error| CliError::invalid(format!("{BOOTSTRAP_SERVERS}: {error}")))
+}
+
+/// Removes those parts of an implicit profile that would reach `servers` or `metrics_urls` outside its cluster.
+fn restrict(
+    mut profile: Properties,
+    servers: Option<&String>,
+    metrics_urls: &[String],
+) -> Result<Properties, CliError> {
+    let mut public = profile.clone();
+    public.retain(|key, _| key == BOOTSTRAP_SERVERS || key.starts_with("config.providers"));
+    // A broken profile must not affect the commands for other clusters.
+    let own = properties::resolve_placeholders(public)
+        .and_then(|public| addresses(public.get(BOOTSTRAP_SERVERS).map_or(DEFAULT_BOOTSTRAP_SERVERS, String::as_str)));
+    let own = own.unwrap_or_default();
+    if !addresses(servers.map_or("", String::as_str))?.iter().all(|address| own.contains(address)) {
+        return Ok(Properties::new());
+    }
+    let is_own =
+        |url: &String| PageUrl::parse(url).is_ok_and(|url| own.iter().any(|own| own.host() == url.address.host()));
+    if !metrics_urls.iter().all(is_own) {
+        profile.remove(Scraper::TOKEN_KEY);
+    }
+    Ok(profile)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,406 @@
+//! `sakia acl`: creates, lists and deletes ACLs.
+//!
+//! The three commands share their arguments, so `delete` with the arguments of a `create` undoes it. Filters are
+//! applied here, and `delete` sends the exact ACLs that it has shown, so it never deletes one that was added meanwhile.
+
+use std::collections::BTreeSet;
+use std::io::{self, IsTerminal};
+use std::net::IpAddr;
+
+use clap::{Args, Subcommand};
+use sakia_metadata::acl::AclOperation::{
+    All, Alter, AlterConfigs, ClusterAction, Create, CreateTokens, Delete, Describe, DescribeConfigs, DescribeTokens,
+    IdempotentWrite, Read, TwoPhaseCommit, Write,
+};
+use sakia_metadata::acl::{AclBinding, AclOperation, CLUSTER_NAME, PatternType, Permission, ResourceType, WILDCARD};
+use serde_json::{Value, json};
+
+use crate::error::CliError;
+use crate::output::{print, row, table};
+use crate::{ConnectionArgs, prompt};
+
+const CREATE_EXAMPLES: &str = "\
+Examples:
+  sakia acl create --principal alice --producer --topic orders
+  sakia acl create --principal billing --consumer --topic orders --group billing
+  sakia acl create --principal shop --operation all --topic shop- --group shop- --prefixed
+  sakia acl create --principal '*' --deny --operation delete,alter --topic orders";
+
+const LIST_EXAMPLES: &str = "\
+Examples:
+  sakia acl list --principal alice
+  sakia acl list --topic orders --effective    include the prefixes and wildcards that cover the topic";
+
+const DELETE_EXAMPLES: &str = "\
+Examples:
+  sakia acl delete --principal alice --producer --topic orders
+  sakia acl delete --principal alice --yes    all ACLs of a user, without asking";
+
+/// Subcommands of `sakia acl`.
+#[derive(Subcommand)]
+pub(crate) enum AclCommand {
+    /// Allow or deny operations on resources
+    #[command(after_help = CREATE_EXAMPLES)]
+    Create {
+        #[command(flatten)]
+        acls: AclArgs,
+        #[command(flatten)]
+        connection: ConnectionArgs,
+    },
+    /// List the ACLs that match all given arguments
+    #[command(after_help = LIST_EXAMPLES)]
+    List {
+        #[command(flatten)]
+        filter: FilterArgs,
+        /// Also list the prefixes and wildcards that cover the given resources, principals and hosts
+        #[arg(long, conflicts_with_all = ["prefixed", "literal"])]
+        effective: bool,
+        #[command(flatten)]
+        connection: ConnectionArgs,
+    },
+    /// Show the ACLs that match all given arguments, and delete them
+    #[command(after_help = DELETE_EXAMPLES)]
+    Delete {
+        #[command(flatten)]
+        filter: FilterArgs,
+        /// Do not ask for confirmation; required without a terminal
+        #[arg(short, long)]
+        yes: bool,
+        #[command(flatten)]
+        connection: ConnectionArgs,
+    },
+}
+
+/// The arguments that describe ACLs.
+#[derive(Args, Default, PartialEq)]
+pub(crate) struct AclArgs {
+    /// Principal such as User:alice, a user name, or * for all users; may be repeated
+    #[arg(long = "principal", value_name = "PRINCIPAL", value_parser = parse_principal)]
+    principals: Vec<String>,
+    /// IP address from which the principal connects, or * for all; may be repeated
+    #[arg(long = "host", value_name = "IP", value_parser = parse_host)]
+    hosts: Vec<String>,
+    /// Topic name, or * for all; may be repeated
+    #[arg(long = "topic", value_name = "NAME")]
+    topics: Vec<String>,
+    /// Consumer group, or * for all; may be repeated
+    #[arg(long = "group", value_name = "NAME")]
+    groups: Vec<String>,
+    /// Transactional id, or * for all; may be repeated
+    #[arg(long = "transactional-id", value_name = "ID")]
+    transactional_ids: Vec<String>,
+    /// The cluster resource
+    #[arg(long)]
+    cluster: bool,
+    /// The names of the resources are prefixes
+    #[arg(long)]
+    prefixed: bool,
+    /// Operations, such as read, write, describe-configs or all
+    #[arg(long = "operation", value_name = "OPERATION,…", value_delimiter = ',', value_parser = parse_operation)]
+    operations: Vec<AclOperation>,
+    /// The operations of a producer: write, describe and create for topics; write and describe for transactional ids
+    #[arg(long, requires = "topics", conflicts_with = "deny")]
+    producer: bool,
+    /// The operations of a consumer: read and describe for topics, and read for groups
+    #[arg(long, requires = "topics", requires = "groups", conflicts_with = "deny")]
+    consumer: bool,
+    /// ACLs that deny the operations, which take precedence over those that allow them
+    #[arg(long)]
+    deny: bool,
+}
+
+/// The arguments that select existing ACLs.
+#[derive(Args, Default, PartialEq)]
+pub(crate) struct FilterArgs {
+    #[command(flatten)]
+    acls: AclArgs,
+    /// Only ACLs that allow operations
+    #[arg(long, conflicts_with = "deny")]
+    allow: bool,
+    /// Only ACLs whose resource names are not prefixes
+    #[arg(long, conflicts_with = "prefixed")]
+    literal: bool,
+}
+
+fn parse_principal(text: &str) -> Result<String, &'static str> {
+    match text.split_once(':') {
+        _ if text.is_empty() => Err("expected a principal such as User:alice"),
+        Some((kind, _)) if kind != "User" && kind.eq_ignore_ascii_case("User") => {
+            Err("the type must be written `User`")
+        }
+        Some(_) => Ok(text.to_owned()),
+        None => Ok(format!("User:{text}")),
+    }
+}
+
+/// Brokers compare the host of an ACL with the text of the client's address, so a host name would never match.
+fn parse_host(text: &str) -> Result<String, &'static str> {
+    let is_valid = text == WILDCARD || text.parse::<IpAddr>().is_ok();
+    if is_valid { Ok(text.to_owned()) } else { Err("expected an IP address or *") }
+}
+
+fn parse_operation(text: &str) -> Result<AclOperation, String> {
+    let name = text.replace(['-', '_'], "");
+    let found = AclOperation::ALL.into_iter().find(|operation| format!("{operation:?}").eq_ignore_ascii_case(&name));
+    found.ok_or_else(|| format!("expected one of {:?}", AclOperation::ALL))
+}
+
+/// Returns whether an operation means anything for a type of resource.
+fn applies_to(operation: AclOperation, resource_type: ResourceType) -> bool {
+    let operations: &[AclOperation] = match resource_type {
+        ResourceType::Topic => &[Read, Write, Create, Delete, Alter, Describe, DescribeConfigs, AlterConfigs],
+        ResourceType::Group => &[Read, Delete, Describe, DescribeConfigs, AlterConfigs],
+        ResourceType::Cluster => {
+            &[Create, Alter, Describe, ClusterAction, DescribeConfigs, AlterConfigs, IdempotentWrite]
+        }
+        ResourceType::TransactionalId => &[Write, Describe, TwoPhaseCommit],
+        ResourceType::DelegationToken => &[Describe],
+        ResourceType::User => &[CreateTokens, DescribeTokens],
+    };
+    operation == All || operations.contains(&operation)
+}
+
+impl AclArgs {
+    fn resources(&self) -> Vec<(ResourceType, &str)> {
+        let named = [
+            (ResourceType::Topic, &self.topics),
+            (ResourceType::Group, &self.groups),
+            (ResourceType::TransactionalId, &self.transactional_ids),
+        ];
+        let named = named.into_iter().flat_map(|(kind, names)| names.iter().map(move |name| (kind, name.as_str())));
+        named.chain(self.cluster.then_some((ResourceType::Cluster, CLUSTER_NAME))).collect()
+    }
+
+    fn has_operations(&self) -> bool {
+        self.producer || self.consumer || !self.operations.is_empty()
+    }
+
+    /// Returns the operations of `--producer` and `--consumer` for a type of resource. They are those of Kafka's tool.
+    fn role_operations(&self, resource_type: ResourceType) -> Vec<AclOperation> {
+        let (producer, consumer): (&[AclOperation], &[AclOperation]) = match resource_type {
+            ResourceType::Topic => (&[Write, Describe, Create], &[Read, Describe]),
+            ResourceType::Group => (&[], &[Read]),
+            ResourceType::TransactionalId => (&[Write, Describe], &[]),
+            _ => (&[], &[]),
+        };
+        let roles = [(self.producer, producer), (self.consumer, consumer)];
+        roles
+            .into_iter()
+            .filter(|(is_selected, _)| *is_selected)
+            .flat_map(|(_, operations)| operations)
+            .copied()
+            .collect()
+    }
+
+    /// Returns the ACLs to create. It fails for any argument that would have no effect.
+    fn bindings(&self) -> Result<Vec<AclBinding>, CliError> {
+        let resources = self.resources();
+        let required = [
+            (!self.principals.is_empty(), "--principal"),
+            (!resources.is_empty(), "--topic, --group, --transactional-id or --cluster"),
+            (self.has_operations(), "--operation, --producer or --consumer"),
+        ];
+        if let Some((_, missing)) = required.into_iter().find(|(is_given, _)| !is_given) {
+            return Err(CliError::invalid(format!("an ACL needs {missing}")));
+        }
+        let is_used = |operation: AclOperation| resources.iter().any(|(kind, _)| applies_to(operation, *kind));
+        if let Some(operation) = self.operations.iter().find(|operation| !is_used(**operation)) {
+            return Err(CliError::invalid(format!("the operation {operation:?} applies to none of the resources")));
+        }
+        let hosts = if self.hosts.is_empty() { vec![WILDCARD.to_owned()] } else { self.hosts.clone() };
+        let mut bindings = BTreeSet::new();
+        for (resource_type, name) in resources {
+            if name.ends_with(WILDCARD) && (self.prefixed || name != WILDCARD) {
+                let advice = "`*` is a wildcard only by itself; for a prefix, omit it and add --prefixed";
+                return Err(CliError::invalid(format!("{resource_type:?} {name}: {advice}")));
+            }
+            let mut operations = self.role_operations(resource_type);
+            operations.extend(self.operations.iter().filter(|operation| applies_to(**operation, resource_type)));
+            if operations.is_empty() {
+                return Err(CliError::invalid(format!("none of the operations applies to {resource_type:?} {name}")));
+            }
+            let is_prefixed = self.prefixed && resource_type != ResourceType::Cluster;
+            for (principal, host) in self.principals.iter().flat_map(|one| hosts.iter().map(move |host| (one, host))) {
+                bindings.extend(operations.iter().map(|operation| AclBinding {
+                    resource_type,
+                    resource_name: name.to_owned(),
+                    pattern_type: if is_prefixed { PatternType::Prefixed } else { PatternType::Literal },
+                    principal: principal.clone(),
+                    host: host.clone(),
+                    operation: *operation,
+                    permission: if self.deny { Permission::Deny } else { Permission::Allow },
+                }));
+            }
+        }
+        Ok(bindings.into_iter().collect())
+    }
+}
+
+impl FilterArgs {
+    /// Returns whether an ACL has the given values, or with `is_effective` whether it covers them.
+    fn matches(&self, acl: &AclBinding, is_effective: bool) -> bool {
+        let (args, resources) = (&self.acls, self.acls.resources());
+        let is_prefixed = acl.pattern_type == PatternType::Prefixed;
+        let covers = |name: &str| match is_prefixed {
+            true => name.starts_with(&acl.resource_name),
+            false => acl.resource_name == WILDCARD,
+        };
+        let is_resource = |(resource_type, name): &(ResourceType, &str)| {
+            *resource_type == acl.resource_type && (*name == acl.resource_name || is_effective && covers(name))
+        };
+        let is_among = |wanted: &[String], value: &String, wildcard: &str| {
+            wanted.is_empty() || wanted.contains(value) || is_effective && value == wildcard
+        };
+        let is_operation = args.operations.contains(&acl.operation)
+            || args.role_operations(acl.resource_type).contains(&acl.operation) && acl.permission == Permission::Allow
+            || is_effective && acl.operation == All;
+        let is_excluded =
+            match acl.permission {
+                Permission::Allow => args.deny,
+                Permission::Deny => self.allow,
+            } || if is_prefixed { self.literal } else { args.prefixed && acl.resource_type != ResourceType::Cluster };
+        (resources.is_empty() || resources.iter().any(is_resource))
+            && is_among(&args.principals, &acl.principal, "User:*")
+            && is_among(&args.hosts, &acl.host, WILDCARD)
+            && (is_operation || !args.has_operations())
+            && !is_excluded
+    }
+}
+
+pub(crate) fn run(command: AclCommand) -> Result<(), CliError> {
+    match command {
+        AclCommand::Create { acls, connection } => {
+            let acls = acls.bindings()?;
+            connection.connect()?.create_acls(&acls)?;
+            print(connection.output.format(), &json!({ "created": to_json(&acls) }), || {
+                format!("{}created {}\n", to_table(&acls), count(&acls))
+            })
+        }
+        AclCommand::List { filter, effective, connection } => {
+            let mut acls = connection.connect()?.acls()?;
+            acls.retain(|acl| filter.matches(acl, effective));
+            print(connection.output.format(), &to_json(&acls), || to_table(&acls))
+        }
+        AclCommand::Delete { filter, yes, connection } => delete(&filter, yes, &connection),
+    }
+}
+
+fn delete(filter: &FilterArgs, yes: bool, connection: &ConnectionArgs) -> Result<(), CliError> {
+    if *filter == FilterArgs::default() {
+        return Err(CliError::invalid("select the ACLs to delete, for example with --principal or --topic"));
+    }
+    let mut acls = connection.connect()?.acls()?;
+    acls.retain(|acl| filter.matches(acl, false));
+    if !yes && !acls.is_empty() {
+        eprint!("{}", to_table(&acls));
+        if !io::stdin().is_terminal() {
+            return Err(CliError::invalid(format!(
+                "standard input is not a terminal; add --yes to delete {}",
+                count(&acls)
+            )));
+        }
+        prompt::confirm(&format!("Delete {}?", count(&acls)))?;
+    }
+    connection.connect()?.delete_acls(&acls)?;
+    print(connection.output.format(), &json!({ "deleted": to_json(&acls) }), || match acls.is_empty() {
+        true => "no ACL matches\n".to_owned(),
+        false => format!("{}deleted {}\n", if yes { to_table(&acls) } else { String::new() }, count(&acls)),
+    })
+}
+
+fn count(acls: &[AclBinding]) -> String {
+    format!("{} ACL{}", acls.len(), if acls.len() == 1 { "" } else { "s" })
+}
+
+/// The columns of the table, and the keys in JSON.
+const FIELDS: [&str; 7] = ["principal", "host", "permission", "operation", "resource", "pattern", "name"];
+
+/// Returns the values of [`FIELDS`]. The variants are named as in the arguments of Kafka's tool.
+fn fields(acl: &AclBinding) -> Vec<String> {
+    vec![
+        acl.principal.clone(),
+        acl.host.clone(),
+        format!("{:?}", acl.permission),
+        format!("{:?}", acl.operation),
+        format!("{:?}", acl.resource_type),
+        format!("{:?}", acl.pattern_type),
+        acl.resource_name.clone(),
+    ]
+}
+
+fn to_json(acls: &[AclBinding]) -> Value {
+    acls.iter().map(|acl| FIELDS.into_iter().zip(fields(acl)).collect::<Value>()).collect()
+}
+
+fn to_table(acls: &[AclBinding]) -> String {
+    let header = row(FIELDS.each_ref().map(|name| name as &dyn ToString));
+    table(&std::iter::once(header).chain(acls.iter().map(fields)).collect::<Vec<_>>())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        filter: FilterArgs,
+    }
+
+    fn parse(line: &str) -> FilterArgs {
+        Line::parse_from(["acl"].into_iter().chain(line.split(' '))).filter
+    }
+
+    fn summary<'a>(acls: impl IntoIterator<Item = &'a AclBinding>) -> String {
+        acls.into_iter().map(|acl| format!("{}:{:?}", acl.resource_name, acl.operation)).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn roles_and_operations_expand_to_acls() {
+        let create = |line: &str| summary(&parse(&format!("--principal a {line}")).acls.bindings().unwrap());
+        assert_eq!(
+            create("--producer --topic t --transactional-id x"),
+            "t:Write t:Create t:Describe x:Write x:Describe"
+        );
+        assert_eq!(create("--consumer --topic t --group g"), "t:Read t:Describe g:Read");
+        assert_eq!(
+            create("--operation write,Describe-Configs --topic t --group g"),
+            "t:Write t:DescribeConfigs g:DescribeConfigs"
+        );
+    }
+
+    #[test]
+    fn arguments_without_an_effect_are_rejected() {
+        for (line, expected) in [
+            ("--topic t --operation read", "--principal"),
+            ("--principal a --group g --operation write", "none of the resources"),
+            ("--principal a --topic t --group g --producer", "Group g"),
+            ("--principal a --topic t* --operation read", "--prefixed"),
+            ("--principal a --topic * --prefixed --operation read", "--prefixed"),
+        ] {
+            let error = parse(line).acls.bindings().unwrap_err().to_string();
+            assert!(error.contains(expected), "{line}: {error}");
+        }
+        assert!(parse_host("example.com").is_err() && parse_principal("user:a").is_err());
+    }
+
+    #[test]
+    fn filters_match_exactly_unless_they_are_effective() {
+        let created = [
+            "--principal a --topic orders --operation read,write",
+            "--principal b --topic ord --prefixed --operation all",
+            "--principal * --topic * --deny --operation write",
+            "--principal a --group orders --operation delete",
+        ];
+        let acls: Vec<_> = created.iter().flat_map(|line| parse(line).acls.bindings().unwrap()).collect();
+        let select = |line, is_effective| summary(acls.iter().filter(|acl| parse(line).matches(acl, is_effective)));
+        assert_eq!(select("--topic orders", false), "orders:Read orders:Write");
+        assert_eq!(select("--topic orders --operation write", true), "orders:Write ord:All *:Write");
+        assert_eq!(select("--principal a", false), "orders:Read orders:Write orders:Delete");
+        assert_eq!(select("--principal b", true), "ord:All *:Write");
+        assert_eq!(select("--producer --topic orders --topic *", false), "orders:Write");
+        assert_eq!([select("--deny", false), select("--prefixed", false)], ["*:Write", "ord:All"]);
+    }
+}

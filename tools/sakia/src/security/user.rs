@@ -1,0 +1,139 @@
+//! `sakia user`: creates, lists and deletes SCRAM users.
+
+use clap::{Args, Subcommand};
+use sakia_client::Client;
+use sakia_metadata::scram::ScramMechanism;
+use sakia_security::sasl::scram::{MAX_ITERATIONS, MIN_ITERATIONS};
+use serde_json::{Value, json};
+
+use crate::ConnectionArgs;
+use crate::error::CliError;
+use crate::output::{print, row, table};
+use crate::prompt::{PasswordArgs, generate_password};
+
+const CREATE_EXAMPLES: &str = "\
+Examples:
+  sakia user create alice                                  ask for the password
+  sakia user create billing --generate-password            print a random password
+  sakia user create alice --replace --password-file new    change a password";
+
+/// Subcommands of `sakia user`.
+#[derive(Subcommand)]
+pub(crate) enum UserCommand {
+    /// Create a user, or change a password
+    #[command(after_help = CREATE_EXAMPLES)]
+    Create(CreateArgs),
+    /// List users and their mechanisms
+    List {
+        #[command(flatten)]
+        connection: ConnectionArgs,
+    },
+    /// Delete users. Their ACLs, quotas and open connections remain
+    Delete {
+        /// User names
+        #[arg(required = true)]
+        names: Vec<String>,
+        #[command(flatten)]
+        connection: ConnectionArgs,
+    },
+}
+
+/// Arguments of `sakia user create`.
+#[derive(Args)]
+pub(crate) struct CreateArgs {
+    /// User name
+    name: String,
+    /// Mechanism with which the user can authenticate: SCRAM-SHA-256 or SCRAM-SHA-512 [default: both]
+    #[arg(long, value_parser = parse_mechanism)]
+    mechanism: Option<ScramMechanism>,
+    /// Number of times that the password is hashed
+    #[arg(long, default_value_t = MIN_ITERATIONS, value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u32).range(i64::from(MIN_ITERATIONS)..=i64::from(MAX_ITERATIONS)))]
+    iterations: u32,
+    /// Replace all credentials of the user if it exists
+    #[arg(long)]
+    replace: bool,
+    /// Generate a random password and print it
+    #[arg(long, conflicts_with = "PasswordArgs")]
+    generate_password: bool,
+    #[command(flatten)]
+    password: PasswordArgs,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+fn parse_mechanism(text: &str) -> Result<ScramMechanism, &'static str> {
+    ScramMechanism::from_name(&text.to_ascii_uppercase()).ok_or("expected SCRAM-SHA-256 or SCRAM-SHA-512")
+}
+
+pub(crate) fn run(command: UserCommand) -> Result<(), CliError> {
+    match command {
+        UserCommand::Create(args) => create(&args),
+        UserCommand::List { connection } => list(&connection),
+        UserCommand::Delete { names, connection } => delete(&names, &connection),
+    }
+}
+
+fn create(args: &CreateArgs) -> Result<(), CliError> {
+    let name = &args.name;
+    if let Some(bare) = name.strip_prefix("User:") {
+        return Err(CliError::invalid(format!("{name} is a principal; the name of that user is {bare}")));
+    }
+    let existing = args.connection.connect()?.scram_users()?.remove(name);
+    if existing.is_some() && !args.replace {
+        return Err(CliError::failed(format!("user {name} exists; add --replace to change the password")));
+    }
+    let password = if args.generate_password { generate_password() } else { args.password.read(name)? };
+    let mechanisms = args.mechanism.map_or(ScramMechanism::ALL.to_vec(), |mechanism| vec![mechanism]);
+    // The first connection may have been closed while the user typed.
+    let mut client = args.connection.connect()?;
+    for mechanism in &mechanisms {
+        client.set_scram_password(name, *mechanism, &password, args.iterations)?;
+    }
+    // The old password must not remain valid with another mechanism.
+    for mechanism in existing.iter().flat_map(|old| old.keys()).filter(|old| !mechanisms.contains(old)) {
+        client.delete_scram_password(name, *mechanism)?;
+    }
+    let names: Vec<_> = mechanisms.iter().map(|mechanism| mechanism.name()).collect();
+    let generated = args.generate_password.then(|| password.expose());
+    print(args.connection.output.format(), &json!({ "user": name, "mechanisms": names, "password": generated }), || {
+        let verb = if existing.is_some() { "replaced" } else { "created" };
+        let password = generated.map(|password| format!("password: {password}\n")).unwrap_or_default();
+        format!("{verb} user {name} with {}\n{password}", names.join(" and "))
+    })
+}
+
+fn list(connection: &ConnectionArgs) -> Result<(), CliError> {
+    let (mut values, mut rows) = (Vec::new(), vec![row([&"user", &"mechanism", &"iterations"])]);
+    for (user, credentials) in connection.connect()?.scram_users()? {
+        rows.extend(credentials.iter().map(|(mechanism, iterations)| row([&user, &mechanism.name(), iterations])));
+        let credentials = credentials
+            .iter()
+            .map(|(mechanism, iterations)| json!({ "mechanism": mechanism.name(), "iterations": iterations }));
+        values.push(json!({ "user": user, "credentials": credentials.collect::<Vec<Value>>() }));
+    }
+    print(connection.output.format(), &json!(values), || table(&rows))
+}
+
+fn delete(names: &[String], connection: &ConnectionArgs) -> Result<(), CliError> {
+    let mut client = connection.connect()?;
+    let mut users = client.scram_users()?;
+    let mut delete_one = |client: &mut Client, name: &str| {
+        let missing = || CliError::failed(format!("user {name} does not exist; `sakia user list` shows all users"));
+        let mut mechanisms = users.remove(name).ok_or_else(missing)?.into_keys();
+        mechanisms.try_for_each(|mechanism| client.delete_scram_password(name, mechanism)).map_err(CliError::from)
+    };
+    let (mut deleted, mut errors) = (Vec::new(), Vec::new());
+    for name in names {
+        match delete_one(&mut client, name) {
+            Ok(()) => deleted.push(name.as_str()),
+            Err(error) => errors.push(error),
+        }
+    }
+    if !deleted.is_empty() {
+        print(connection.output.format(), &json!({ "deleted": deleted }), || {
+            format!("deleted {}\n", deleted.join(", "))
+        })?;
+    }
+    CliError::combine(&errors)
+}
