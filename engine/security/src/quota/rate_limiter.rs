@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn maximum_quota_never_throttles() {
         let quota = RateLimiter::new(i64::MAX.unsigned_abs(), SECOND);
-        (0..100).for_each(|_| quota.record(1 << 30, SECOND));
+        assert!((0..100).all(|_| quota.record(1 << 30, SECOND).is_zero()));
         assert_eq!(quota.throttle_time(SECOND), Duration::ZERO);
     }
 
