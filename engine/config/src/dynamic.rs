@@ -231,13 +231,14 @@ impl DynamicBrokerConfig {
         Some(skipped)
     }
 
-    /// Checks that this node could use `values` in place of those that it has stored for `scope`.
+    /// Checks that this node could use `values` in place of those that it has stored for `scope`, and returns the
+    /// config that it would have then.
     ///
     /// A value that is already skipped does not fail the check, so it never prevents changes of other keys.
     ///
     /// # Errors
     /// Returns the first value that would be skipped, or the conflict between local and total retention.
-    pub fn validate(&self, scope: DynamicScope, values: Configs) -> Result<(), DynamicConfigError> {
+    pub fn validate(&self, scope: DynamicScope, values: Configs) -> Result<BrokerConfig, DynamicConfigError> {
         let (current, mut before) = (self.current(), self.stored.borrow().clone());
         let mut after = before.clone();
         *after.in_scope(scope) = values;
@@ -253,7 +254,7 @@ impl DynamicBrokerConfig {
         // and skipping a longer retention time would delete records.
         match config.topic_defaults.validate_local_retention("log.") {
             Err(error) if current.topic_defaults.validate_local_retention("log.").is_ok() => Err(error.into()),
-            _ => Ok(()),
+            _ => Ok(config),
         }
     }
 }

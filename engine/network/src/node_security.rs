@@ -79,6 +79,16 @@ impl NodeSecurity {
         })
     }
 
+    /// Checks that the stores can be loaded, without contacting an identity provider.
+    ///
+    /// # Errors
+    /// Returns the first problem.
+    pub async fn check_stores(mut config: SecurityConfig) -> Result<(), NodeSecurityError> {
+        config.listeners.values_mut().for_each(|listener| listener.sasl = None);
+        (config.inter_broker.sasl, config.controller.sasl) = (None, None);
+        Self::load(&config, &Registry::new()).await.map(drop)
+    }
+
     /// Checks the stores as [`Self::load`] does, but with blocking calls and outside a shard.
     ///
     /// # Errors

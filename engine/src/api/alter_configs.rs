@@ -28,7 +28,7 @@ where
     let metadata = context.replicas.metadata();
     let authorize = |operation, kind, name: &str| context.authorize(&request, operation, kind, name);
     let stored = |scope: DynamicScope| metadata.with_image(|image| scope.values(image));
-    let local = preprocess_alter_configs(&mut body, metadata.broker_config(), stored, authorize);
+    let local = preprocess_alter_configs(&mut body, metadata.broker_config(), stored, authorize).await;
     // The only resource that succeeds without the controller is the broker's loggers.
     if !body.is_validate_only() && local.iter().flatten().any(|result| result.error_code == 0) {
         let node = context.config.node_id;

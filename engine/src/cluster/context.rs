@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use sakia_config::{BrokerConfig, DynamicBrokerConfig};
 use sakia_io::Sender;
 use sakia_metadata::Image;
+use sakia_network::node_security::NodeSecurity;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex};
 
 use super::controller_client::ControllerClient;
@@ -19,6 +20,8 @@ use crate::partition::log_dir::LogDirs;
 
 /// The broker's identity, its view of the cluster, and its connections to the controller and the shards.
 pub(super) struct ClusterContext {
+    /// The credentials of the process, which follow the dynamic config.
+    pub(super) security: NodeSecurity,
     pub(super) config: Arc<BrokerConfig>,
     /// The config with the dynamic values of `image`. Only the metadata listener updates it.
     pub(super) dynamic_config: DynamicBrokerConfig,

@@ -195,6 +195,7 @@ impl MetadataListener {
         // The values are not logged, because that of an unknown key may be a secret.
         let (broker, cluster) = (config.dynamic.node.keys(), config.dynamic.cluster.keys());
         info!(?broker, ?cluster, "applied the dynamic config");
+        self.context.security.reconfigure(&config.security);
         if let Some(combiner) = &self.combiner {
             // The combiner closes its mailbox only when the process is exiting.
             let _ = combiner.send(CombinerUpdate::Config(config)).await;

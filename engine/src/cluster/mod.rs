@@ -127,6 +127,7 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
         controller: ControllerClient::new(&params.config, params.security.controller().clone()),
         dynamic_config: DynamicBrokerConfig::new(params.config.clone()),
         config: params.config,
+        security: params.security,
         log_dirs: params.log_dirs,
         cluster_id: RefCell::new(params.cluster_id),
         registration: Cell::new(Registration::new(Uuid::from_bytes(random_bytes()))),

@@ -14,10 +14,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_config::{BrokerConfig, MIN_INSYNC_REPLICAS, SkippedValue, UNCLEAN_ELECTION};
+use sakia_config::{BrokerConfig, MIN_INSYNC_REPLICAS, ProcessRole, SkippedValue, UNCLEAN_ELECTION};
 use sakia_io::sleep;
 use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::ConfigResource;
+use sakia_network::node_security::NodeSecurity;
 use tracing::{info, warn};
 
 use super::ControllerApi;
@@ -30,6 +31,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The maximum interval between two checks while the metadata log is idle.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
+/// How often a controller with TLS checks whether its keystores or truststores have been set dynamically.
+const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 impl ControllerApi {
     /// Returns this controller's config with the dynamic values of its current image.
     pub(super) fn current_config(&self) -> Arc<BrokerConfig> {
@@ -39,6 +43,18 @@ impl ControllerApi {
             info!(?scope, name, %error, "this controller does not use a dynamic config");
         }
         self.dynamic_config.snapshot()
+    }
+
+    /// Passes dynamic keystores and truststores to the listeners. On a combined node, the broker does that.
+    pub(super) async fn run_store_config_loop(self: Rc<Self>, security: NodeSecurity) {
+        let has_tls = self.config.security.listeners.values().any(|listener| listener.tls.is_some());
+        if !has_tls || self.config.has_role(ProcessRole::Broker) {
+            return;
+        }
+        loop {
+            security.reconfigure(&self.current_config().security);
+            sleep(STORE_CHECK_INTERVAL).await;
+        }
     }
 
     /// Publishes the defaults whenever this controller is active and they differ from those in the log.

@@ -182,6 +182,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
     let quorum_tasks = [
         spawn(TaskPriority::Foreground, api.clone().run_format_level_loop()),
         spawn(TaskPriority::Foreground, api.clone().run_initial_users_loop()),
+        spawn(TaskPriority::Background, api.clone().run_store_config_loop(security.clone())),
         spawn(TaskPriority::Background, api.clone().warn_about_founding_config()),
     ];
     let result = match listen(&security, &api, &registry) {

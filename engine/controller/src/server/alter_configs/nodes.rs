@@ -11,6 +11,7 @@ use sakia_metadata::Image;
 use sakia_metadata::acl::{self, AclOperation};
 use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::Configs;
+use sakia_network::node_security::NodeSecurity;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::incremental_alter_configs::{AlterConfigsResource, AlterConfigsResourceResponse};
@@ -27,7 +28,7 @@ use crate::server::{ApiError, TOPICS_PER_REQUEST_MAX, command_error, duplicates,
 /// values that the metadata log has for a scope, and `authorize` checks a permission of the client.
 ///
 /// Returns one element per resource of the original request, which is `None` if the controller must handle it.
-pub fn preprocess_alter_configs<R: AlterConfigsBody>(
+pub async fn preprocess_alter_configs<R: AlterConfigsBody>(
     body: &mut R,
     config: &DynamicBrokerConfig,
     stored: impl Fn(DynamicScope) -> Configs,
@@ -37,7 +38,7 @@ pub fn preprocess_alter_configs<R: AlterConfigsBody>(
     let (too_many, duplicated) =
         (resources.len() > TOPICS_PER_REQUEST_MAX, duplicates(resources.iter().map(resource_key)));
     let check_access = || authorize_config_resource(&authorize, AclOperation::AlterConfigs, ResourceType::Broker, "");
-    let check_broker = |resource: &AlterConfigsResource| {
+    let check_broker = async |resource: &AlterConfigsResource| -> Result<(), ApiError> {
         // The errors of the validation would reveal parts of the broker's config.
         check_access()?;
         check_entries(&resource.configs)?;
@@ -47,21 +48,26 @@ pub fn preprocess_alter_configs<R: AlterConfigsBody>(
         }
         let current = stored(scope);
         let changes = parse_node_changes(resource, scope, &current, other_keys)?;
-        config.validate(scope, apply_changes(&current, &changes)).map_err(|error| invalid_request(&error.to_string()))
+        let next = config.validate(scope, apply_changes(&current, &changes));
+        let security = next.map_err(|error| invalid_request(&error.to_string()))?.security;
+        if security == config.snapshot().security {
+            return Ok(());
+        }
+        NodeSecurity::check_stores(security).await.map_err(|error| invalid_request(&error.to_string()))
     };
-    let preprocess = |resource: AlterConfigsResource| {
+    let mut results = Vec::with_capacity(resources.len());
+    for resource in resources {
         let outcome = match ResourceType::from_wire(resource.resource_type) {
             // The controller rejects these.
-            _ if too_many || duplicated.contains(&resource_key(&resource)) => return None,
-            Some(ResourceType::BrokerLogger) => {
-                check_access().and_then(|()| alter_loggers(node_id, &resource, other_keys, body.is_validate_only()))
-            }
-            Some(ResourceType::Broker) => Err(check_broker(&resource).err()?),
-            _ => return None,
+            _ if too_many || duplicated.contains(&resource_key(&resource)) => None,
+            Some(ResourceType::BrokerLogger) => Some(
+                check_access().and_then(|()| alter_loggers(node_id, &resource, other_keys, body.is_validate_only())),
+            ),
+            Some(ResourceType::Broker) => check_broker(&resource).await.err().map(Err),
+            _ => None,
         };
-        Some(result(resource, outcome))
-    };
-    let results: Vec<_> = resources.into_iter().map(preprocess).collect();
+        results.push(outcome.map(|outcome| result(resource, outcome)));
+    }
     let mut is_forwarded = results.iter().map(Option::is_none);
     body.retain(|| is_forwarded.next() == Some(true));
     results
@@ -163,7 +169,9 @@ fn check_is_this_node(node_id: BrokerId, name: &str) -> Result<(), ApiError> {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
     use std::sync::Arc;
+    use std::task::{Context, Poll, Waker};
 
     use sakia_config::UNCLEAN_ELECTION;
     use sakia_metadata::feature::FORMAT_FEATURE;
@@ -221,7 +229,12 @@ mod tests {
             resource(ResourceType::Broker, "77", ("log.retention.ms", SET, "1")),
         ];
         let mut body = IncrementalAlterConfigsRequest { resources, validate_only: true };
-        let results = preprocess_alter_configs(&mut body, &config, |_| Configs::new(), |_, _, _: &str| true);
+        let results = {
+            let preprocess = preprocess_alter_configs(&mut body, &config, |_| Configs::new(), |_, _, _: &str| true);
+            let polled = pin!(preprocess).poll(&mut Context::from_waker(Waker::noop()));
+            let Poll::Ready(results) = polled else { panic!("only changed stores need I/O") };
+            results
+        };
         let codes: Vec<_> = results.into_iter().map(|result| result.map(|it| it.error_code)).collect();
         assert_eq!(codes, [Some(42), None, Some(0), None, Some(42)]);
         assert_eq!(body.resources.iter().map(|it| it.resource_name.as_str()).collect::<Vec<_>>(), ["orders", ""]);
