@@ -238,7 +238,7 @@ impl HttpServer {
     }
 
     fn log(&self, kind: Rejection, connection: &HttpConnection, reason: &dyn fmt::Display) {
-        if let Some(count) = self.rejections.record_for(kind, 1, now()) {
+        if let Some(count) = self.rejections.record_for(kind, 1, now().as_duration()) {
             tracing::warn!(peer = %connection.peer, count, "rejected an HTTP client: {reason}");
         }
     }
