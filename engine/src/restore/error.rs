@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use sakia_metadata::wire::WireError;
+use sakia_network::node_security::NodeSecurityError;
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::label::LabelError;
 
@@ -18,6 +19,8 @@ pub enum RestoreError {
     NotEmpty { path: PathBuf, name: String },
     #[error("failed to access {}: {source}", path.display())]
     Disk { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Security(#[from] NodeSecurityError),
     #[error("found no backup under {prefix}; check that the URLs are those of the brokers, including their prefixes")]
     NoBackup { prefix: String },
     #[error("no backup matches the options and the config's cluster.id. The buckets hold these:\n{}", .0.join("\n"))]

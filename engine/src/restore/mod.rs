@@ -36,8 +36,11 @@ use sakia_controller::restored_image;
 use sakia_controller::server::METADATA_LOG_DIR;
 use sakia_io::{TaskPriority, fs, spawn};
 use sakia_metadata::Image;
+use sakia_metadata::image::SecurityProtocol;
 use sakia_metadata::store_claim::StoreId;
-use sakia_network::peer::{PEER_RESPONSE_BYTES_MAX, PeerAddress, PeerClient};
+use sakia_metrics::Registry;
+use sakia_network::node_security::NodeSecurity;
+use sakia_network::peer::{PEER_RESPONSE_BYTES_MAX, PeerAddress, PeerConnector};
 use sakia_protocol::ids::{BrokerId, Uuid};
 use sakia_protocol::messages::metadata::MetadataRequest;
 use sakia_remote::owner::markers_prefix;
@@ -119,7 +122,7 @@ pub async fn restore(
     let metadata_log = options.config.metadata_log_dir.join(METADATA_LOG_DIR);
     check_empty(&options.config, &metadata_log).await?;
     let source = backups::select(buckets, options).await?;
-    check_stopped(&source.image).await?;
+    check_stopped(&source.image, &options.config).await?;
     let plan = match plan::load(buckets, &source).await? {
         Some(plan) => plan,
         None => {
@@ -178,12 +181,22 @@ async fn check_tiered_storage(buckets: &RestoreBuckets, image: &Image) -> Result
 }
 
 /// Checks that no broker of the backup still serves a cluster with the same ID.
-async fn check_stopped(image: &Image) -> Result<(), RestoreError> {
+///
+/// A secured listener is asked with the node's credentials for brokers if it has their protocol, and otherwise with
+/// those for controllers, which are the only ones in the config of a controller.
+async fn check_stopped(image: &Image, config: &BrokerConfig) -> Result<(), RestoreError> {
+    let (security, plaintext) =
+        (NodeSecurity::load(&config.security, &Registry::new()).await?, PeerConnector::default());
     let listeners = image.brokers.values().flat_map(|broker| &broker.listeners);
     let probe = |listener: &sakia_metadata::image::Listener| {
         let (host, port, client_id) = (listener.host.clone(), listener.port, "sakia-restore".to_owned());
         let address = PeerAddress { host, port, client_id, max_response_bytes: PEER_RESPONSE_BYTES_MAX };
-        let client = PeerClient::new(address, TaskPriority::Background);
+        let connector = match listener.protocol {
+            SecurityProtocol::Plaintext => &plaintext,
+            protocol if protocol == config.security.inter_broker.protocol() => security.inter_broker(),
+            _ => security.controller(),
+        };
+        let client = connector.client(address, TaskPriority::Background);
         let request = MetadataRequest { topics: Some(Vec::new()), ..MetadataRequest::default() };
         let cluster_id = async move { client.call(&request, METADATA_VERSION, PROBE_TIMEOUT).await.ok()?.cluster_id };
         (format!("{}:{port}", listener.host), spawn(TaskPriority::Background, cluster_id))

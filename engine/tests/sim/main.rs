@@ -115,6 +115,7 @@ mod tier_crafted_segments;
 mod tier_events;
 mod tier_metadata_durability;
 mod tier_steps;
+mod tls;
 mod topic_churn;
 mod topic_configs;
 mod topic_creator;

@@ -3,7 +3,8 @@
 
 use clap::{Args, Subcommand};
 use sakia_client::{BrokerAddress, Client, check};
-use sakia_config::{ConfigSource, ResourceType, Severity};
+use sakia_config::{ConfigProblem, ConfigSource, ResourceType, Severity};
+use sakia_network::node_security::NodeSecurity;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 use sakia_protocol::messages::incremental_alter_configs::{
@@ -176,7 +177,12 @@ pub(crate) fn run(command: ConfigCommand) -> Result<(), CliError> {
 
 /// Prints all problems of a node's configuration, and fails if the node would not start with it.
 fn check_node(args: &ConfigArgs, output: &OutputArgs) -> Result<(), CliError> {
-    let (config, findings) = args.check()?;
+    let (mut config, mut findings) = args.check()?;
+    if let Some(Err(error)) = config.as_ref().map(|config| NodeSecurity::check_blocking(&config.security)) {
+        let problem = ConfigProblem { severity: Severity::Error, key: None, message: error.to_string() };
+        findings.push(Finding { problem, origin: None });
+        config = None;
+    }
     let severity = |finding: &Finding| match finding.problem.severity {
         Severity::Note => "note",
         Severity::Warning => "warning",

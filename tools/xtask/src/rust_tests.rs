@@ -14,7 +14,7 @@ const FULL_SEEDS: u64 = 1000;
 /// The gate draws its random scenarios from the seeds up to this one.
 const GATE_SEED_MAX: u64 = 10_000;
 
-/// The number of malformed frames that the long tier feeds to the protocol decoders.
+/// The number of malformed frames that the long tier feeds to the protocol decoders, to TLS and to SASL.
 const FULL_FUZZ_FRAMES: u64 = 1_000_000;
 
 /// The name of the simulator test that runs one random scenario per seed.
@@ -59,6 +59,10 @@ pub(crate) fn all_tests(steps: &mut Steps, tier: Tier) {
         Tier::Full => tests.env("SAKIA_SIM_SEEDS", FULL_SEEDS).env("SAKIA_FUZZ_FRAMES", FULL_FUZZ_FRAMES),
     };
     steps.tests("simulator and crate tests", tests);
+    if matches!(tier, Tier::Full) {
+        let mutated = cargo_test().args(["--lib", "mutated_"]).env("SAKIA_FUZZ_FRAMES", FULL_FUZZ_FRAMES);
+        steps.tests("mutated TLS and SASL frames", mutated);
+    }
 }
 
 /// Runs `count` random scenarios, beginning with seed `start`.

@@ -6,6 +6,8 @@
 mod handshake;
 mod session;
 mod stores;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use handshake::TlsConnector;
 pub use handshake::{HandshakeError, TlsAcceptor};

@@ -119,9 +119,7 @@ fn describe_certificate_error(error: &CertificateError) -> String {
         CertificateError::NotValidYetContext { not_before, .. } => {
             format!("is not valid before {}", format_date(not_before.as_secs()))
         }
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "is signed by an unknown CA; add the CA to the truststore".to_owned()
-        }
+        CertificateError::UnknownIssuer => "is signed by an unknown CA; add the CA to the truststore".to_owned(),
         CertificateError::NotValidForNameContext { expected, .. } => format!(
             "is not valid for the host name {}; reissue it with that subject alternative name, or set \
              ssl.endpoint.identification.algorithm to an empty value",

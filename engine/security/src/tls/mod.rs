@@ -11,6 +11,8 @@ mod handshake;
 mod principal_mapper;
 mod record;
 mod stores;
+#[cfg(test)]
+mod tests;
 mod verifier;
 
 pub use endpoint::{ClientEndpoint, ServerEndpoint, TlsEndpoint, client_config, server_config, server_name};

@@ -276,7 +276,7 @@ impl RecordLayer {
     }
 
     /// Appends a record to `out`. `write` appends its `length` bytes of plaintext, which are then encrypted in place.
-    fn encrypt(
+    pub(super) fn encrypt(
         &mut self,
         kind: ContentType,
         length: usize,

@@ -82,6 +82,7 @@ impl CertificateVerifier {
     fn verify_trust(
         &self,
         leaf: &X509Certificate<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
         verify_chain: impl FnOnce() -> Result<(), Error>,
     ) -> Result<(), Error> {
@@ -91,10 +92,13 @@ impl CertificateVerifier {
             leaf.version() == X509Version::V1 && issuers.any(|issuer| self.has_issued(&issuer, leaf))
         };
         if !is_pinned && !is_signed_v1() {
-            // rustls would report the form of such a certificate, although the cause is that nobody vouches for it.
-            let is_self_signed = leaf.issuer().as_raw() == leaf.subject().as_raw();
+            // rustls would report the form of these certificates, although the cause is that nobody vouches for them.
+            let is_irregular = is_self_issued(leaf) || (leaf.version() == X509Version::V1 && intermediates.is_empty());
             return match verify_chain() {
-                Err(_) if is_self_signed => Err(CertificateError::UnknownIssuer.into()),
+                // A signature does not match if the issuer only has the name of a trusted CA.
+                Err(error) if is_irregular || error == Error::from(CertificateError::BadSignature) => {
+                    Err(CertificateError::UnknownIssuer.into())
+                }
                 result => result,
             };
         }
@@ -188,8 +192,11 @@ fn parse(certificate: &[u8]) -> Result<X509Certificate<'_>, Error> {
 /// Returns whether a trusted certificate may issue others. Otherwise a client whose own certificate is in the
 /// truststore could issue itself any name. Version 1 has no CA flag, so such a certificate must be a self-signed root.
 fn is_authority(certificate: &X509Certificate<'_>) -> bool {
-    let is_self_signed = certificate.issuer().as_raw() == certificate.subject().as_raw();
-    certificate.is_ca() || (certificate.version() == X509Version::V1 && is_self_signed)
+    certificate.is_ca() || (certificate.version() == X509Version::V1 && is_self_issued(certificate))
+}
+
+fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {
+    certificate.issuer().as_raw() == certificate.subject().as_raw()
 }
 
 fn is_constrained(certificate: &X509Certificate<'_>) -> bool {
@@ -232,7 +239,7 @@ impl ServerCertVerifier for CertificateVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let leaf = parse(end_entity)?;
-        self.verify_trust(&leaf, now, || {
+        self.verify_trust(&leaf, intermediates, now, || {
             let leaf = ParsedCertificate::try_from(end_entity)?;
             verify_server_cert_signed_by_trust_anchor(&leaf, &self.authorities, intermediates, now, self.algorithms.all)
         })?;
@@ -280,7 +287,7 @@ impl ClientCertVerifier for CertificateVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify_trust(&parse(end_entity)?, now, || {
+        self.verify_trust(&parse(end_entity)?, intermediates, now, || {
             let chains = self.client_chains.as_ref().ok_or(CertificateError::UnknownIssuer)?;
             chains.verify_client_cert(end_entity, intermediates, now).map(drop)
         })?;
