@@ -4,6 +4,8 @@ import re
 
 import pytest
 
+from differential.authorization import cases as authorization
+from differential.authorization.matrix import Matrix
 from differential.compare import describe
 from differential.registry import load_areas
 from differential.runner import Runner, SingleBrokerCluster, advertised_versions
@@ -26,7 +28,8 @@ def runner(module_sandbox, sakia_address, request):
 def test_every_deliberate_difference_is_documented():
     page = (REPOSITORY / "docs/COMPATIBILITY.md").read_text()
     documented = set(re.findall(r"(?m)^\|.*\| `([a-z0-9-]+)` \|$", page))
-    assert {entry.name for area in AREAS.values() for entry in area.deliberate_differences} == documented
+    areas = [*AREAS.values(), authorization.area]
+    assert {entry.name for area in areas for entry in area.deliberate_differences} == documented
 
 
 def test_every_advertised_version_has_a_scenario(sakia_address):
@@ -36,6 +39,11 @@ def test_every_advertised_version_has_a_scenario(sakia_address):
         for scenario in area.scenarios:
             missing -= {(scenario.api, version) for version in scenario.versions(advertised)}
     assert not sorted(missing)
+
+
+def test_every_advertised_api_has_an_authorization_case(sakia_address):
+    advertised = advertised_versions(sakia_address)
+    assert {case.api for case in authorization.CASES if case.versions(advertised)} == set(advertised)
 
 
 @pytest.mark.full
@@ -57,4 +65,25 @@ def test_responses_match_kafka(name, runner, request):
     if unexpected:
         pytest.fail(describe(unexpected), pytrace=False)
     obsolete = [entry for entry in area.deliberate_differences if not any(map(entry.matches, differences))]
+    assert pattern or not obsolete, f"these deliberate differences no longer occur: {obsolete}"
+
+
+@pytest.mark.full
+@pytest.mark.slow
+def test_authorization_matrix_matches_kafka(sandbox, request):
+    matrix, pattern = Matrix(sandbox), request.config.option.scenarios
+    differences = [
+        difference
+        for case in authorization.CASES
+        for version in case.versions(matrix.advertised)
+        if re.search(pattern or "", f"{case.api} {case.label} v{version}")
+        for difference in matrix.run(case, version)
+    ]
+    print(f"authorization: compared {matrix.responses} responses")
+
+    accepted = authorization.area.deliberate_differences
+    unexpected = [found for found in differences if not any(entry.matches(found) for entry in accepted)]
+    if unexpected:
+        pytest.fail(describe(unexpected), pytrace=False)
+    obsolete = [entry for entry in accepted if not any(map(entry.matches, differences))]
     assert pattern or not obsolete, f"these deliberate differences no longer occur: {obsolete}"

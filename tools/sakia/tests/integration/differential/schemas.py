@@ -10,7 +10,7 @@ from typing import NamedTuple
 from support.environment import REPOSITORY
 from support.protocol.codec import ZERO_VALUES, Field
 
-SCALARS = {"string": "str"} | {name: name for name in "bool i8 i16 u16 i32 i64 uuid bytes".split()}
+SCALARS = {"string": "str"} | {name: name for name in "bool i8 i16 u16 i32 i64 f64 uuid bytes".split()}
 EVERY_VERSION = range(1000)
 
 

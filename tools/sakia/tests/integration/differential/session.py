@@ -39,8 +39,10 @@ class Session:
     A request may contain the fields of all versions, and fields that it omits have their defaults.
     """
 
-    def __init__(self, address, prefix):
+    def __init__(self, address, prefix, account=None):
         self.address = address
+        # The user name and password for SASL PLAIN, if the listener needs them.
+        self._account = account
         # Every name that belongs to this session starts with the prefix, which is the same for both brokers.
         self.prefix = prefix
         self.steps = {}
@@ -69,7 +71,7 @@ class Session:
 
     def start(self, label, api, version, request, view=None):
         """Sends a request that may block on a new connection. Returns a function that waits for it like `call`."""
-        connection = Connection(self.address)
+        connection = self._connect()
         connection.send(_encode(api, version, request))
 
         def finish():
@@ -137,6 +139,16 @@ class Session:
             self.prepare("DeleteTopics", 5, {"topic_names": names, "timeout_ms": 60_000})
         self._connection.close()
 
+    def _connect(self):
+        connection = Connection(self.address)
+        if self._account:
+            message = "\0".join(("", *self._account)).encode()
+            for api, request in ("SaslHandshake", {"mechanism": "PLAIN"}), ("SaslAuthenticate", {"auth_bytes": message}):
+                connection.send(_encode(api, 1, request))
+                response = _receive(connection, api, 1)
+                assert isinstance(response, dict) and has_no_errors(response), f"failed to authenticate: {response}"
+        return connection
+
     def _record(self, label, api, version, request, response, view):
         assert label not in self.steps, f"the label {label!r} is used twice"
         normalized = response
@@ -156,7 +168,7 @@ class Session:
             time.sleep(POLL_INTERVAL)
 
     def _exchange(self, api, version, request):
-        self._connection = self._connection or Connection(self.address)
+        self._connection = self._connection or self._connect()
         frame = _encode(api, version, request)
         if api == "Produce" and request.get("acks", 0) == 0:
             # The response to a second request shows whether the broker has kept the connection open.

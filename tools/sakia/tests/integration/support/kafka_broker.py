@@ -14,14 +14,15 @@ CLUSTER_ID = "q1Sh-9_ISia_zwGINzRvyQ"
 class KafkaBroker:
     """A single Apache Kafka node with ID 1 that is both broker and controller. The sandbox stops it."""
 
-    def __init__(self, sandbox, config=None):
+    def __init__(self, sandbox, config=None, extra_listener=None):
         require_kafka_jars()
         port = sandbox.reserve_ports()
         self.address = f"127.0.0.1:{port}"
+        listeners = [f"PLAINTEXT://{self.address}", f"CONTROLLER://127.0.0.1:{port + 1}", extra_listener]
         config = {
             "node.id": 1,
             "process.roles": "broker,controller",
-            "listeners": f"PLAINTEXT://{self.address},CONTROLLER://127.0.0.1:{port + 1}",
+            "listeners": ",".join(filter(None, listeners)),
             "controller.listener.names": "CONTROLLER",
             "controller.quorum.voters": f"1@127.0.0.1:{port + 1}",
             "log.dirs": sandbox.path / f"kafka-{port}",

@@ -12,7 +12,7 @@ import re
 import struct
 from typing import NamedTuple
 
-FIXED = {"i8": ">b", "i16": ">h", "u16": ">H", "i32": ">i", "i64": ">q", "bool": ">?"}
+FIXED = {"i8": ">b", "i16": ">h", "u16": ">H", "i32": ">i", "i64": ">q", "f64": ">d", "bool": ">?"}
 ZERO_VALUES = {"str": "", "bytes": b"", "uuid": bytes(16), "bool": False}
 FIELD = re.compile(r"(\w+):(\w+|\[)")
 SUFFIXES = re.compile(r"(\?)?(?:=(-?\w+))?(?:@(\d*)(-?)(\d*))?")

@@ -1,0 +1,1 @@
+"""The authorization matrix: every API against every permission. ../README.md explains it."""
