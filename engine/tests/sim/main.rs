@@ -42,6 +42,7 @@
 //! in `../mutations` verify that the checkers detect real bugs.
 
 mod ack_switches;
+mod authorization;
 mod backfill;
 mod broker_lifecycle;
 mod checks;

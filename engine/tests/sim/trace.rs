@@ -1,5 +1,5 @@
 //! Log output of a simulation. It is off by default. With `SAKIA_SIM_SEED` or `SAKIA_SIM_TRACE` set, the messages of
-//! all processes are printed with the virtual time and shard name. Tests can also capture warnings and errors.
+//! all processes are printed with the virtual time and shard name. Tests can also capture selected messages.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, Once};
@@ -44,13 +44,16 @@ pub fn init() {
     });
 }
 
-/// A subscriber that collects warnings and errors.
-#[derive(Clone, Default)]
-struct WarningCollector(Arc<Mutex<Vec<(Level, String)>>>);
+/// A subscriber that collects the selected messages.
+#[derive(Clone)]
+struct Collector {
+    is_selected: fn(&Metadata<'_>) -> bool,
+    messages: Arc<Mutex<Vec<(Level, String)>>>,
+}
 
-impl Subscriber for WarningCollector {
+impl Subscriber for Collector {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        *metadata.level() <= Level::WARN
+        (self.is_selected)(metadata)
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {
@@ -64,7 +67,7 @@ impl Subscriber for WarningCollector {
     fn event(&self, event: &Event<'_>) {
         let mut text = EventText::default();
         event.record(&mut text);
-        self.0.lock().expect("lock is not poisoned").push((*event.metadata().level(), text.0));
+        self.messages.lock().expect("lock is not poisoned").push((*event.metadata().level(), text.0));
     }
 
     fn enter(&self, _: &Id) {}
@@ -88,8 +91,17 @@ impl Visit for EventText {
 
 /// Calls `run` and returns the warnings and errors that any process logged meanwhile.
 pub fn capture_warnings(run: impl FnOnce()) -> Vec<(Level, String)> {
-    let lines = WarningCollector::default();
+    capture(|metadata| *metadata.level() <= Level::WARN, run)
+}
+
+/// Calls `run` and returns the lines that any process wrote to the audit log meanwhile.
+pub fn capture_audit_log(run: impl FnOnce()) -> Vec<String> {
+    capture(|metadata| metadata.target() == "audit", run).into_iter().map(|(_, line)| line).collect()
+}
+
+fn capture(is_selected: fn(&Metadata<'_>) -> bool, run: impl FnOnce()) -> Vec<(Level, String)> {
+    let lines = Collector { is_selected, messages: Arc::default() };
     tracing::subscriber::with_default(lines.clone(), run);
-    let mut messages = lines.0.lock().expect("lock is not poisoned");
+    let mut messages = lines.messages.lock().expect("lock is not poisoned");
     std::mem::take(&mut *messages)
 }
