@@ -138,7 +138,8 @@ async fn produce(peer: &PeerClient, request: &ProduceRequest) -> i16 {
 
 fn fetch_request(topics: &[&str]) -> FetchRequest {
     let partitions = vec![FetchPartition { partition_max_bytes: 1 << 16, ..Default::default() }];
-    let topic = |name: &&str| FetchTopic { topic: (*name).to_owned(), partitions: partitions.clone(), ..Default::default() };
+    let topic =
+        |name: &&str| FetchTopic { topic: (*name).to_owned(), partitions: partitions.clone(), ..Default::default() };
     FetchRequest { topics: topics.iter().map(topic).collect(), ..Default::default() }
 }
 
@@ -174,7 +175,10 @@ fn acl_changes_reach_open_connections_idle_sessions_and_waiting_fetches() {
             admin.send("orders", &batch()).await;
         });
         let waiting = FetchRequest { min_bytes: 1, max_wait_ms: 30_000, ..next(3) };
-        assert_eq!(outcomes(&call(&alice, &waiting, 12).await), [("orders", DENIED, false), ("payroll", DENIED, false)]);
+        assert_eq!(
+            outcomes(&call(&alice, &waiting, 12).await),
+            [("orders", DENIED, false), ("payroll", DENIED, false)]
+        );
         revoking.await;
         assert_eq!(produce(&alice, &write).await, 0);
     });
@@ -205,7 +209,11 @@ fn denied_batch_does_not_add_its_partition_to_a_transaction() {
     run(&start(), async |admin| {
         add_acls(&admin, "alice", &[(Allow, Write, TransactionalId, "txn"), (Allow, Write, Topic, "orders")]).await;
         let (alice, transactional_id) = (connect("alice").await, Some("txn".to_owned()));
-        let init = InitProducerIdRequest { transactional_id: transactional_id.clone(), transaction_timeout_ms: 60_000, ..Default::default() };
+        let init = InitProducerIdRequest {
+            transactional_id: transactional_id.clone(),
+            transaction_timeout_ms: 60_000,
+            ..Default::default()
+        };
         let granted = loop {
             let _ = admin.find_coordinator(CoordinatorType::Transaction, "txn").await;
             match call(&alice, &init, 4).await {
@@ -214,10 +222,14 @@ fn denied_batch_does_not_add_its_partition_to_a_transaction() {
             }
         };
         let (id, epoch) = (ProducerId::new(granted.producer_id), ProducerEpoch::new(granted.producer_epoch));
-        let builder = BatchBuilder::new(Compression::None).producer(BatchProducer { id, epoch, base_sequence: Some(0) });
+        let builder =
+            BatchBuilder::new(Compression::None).producer(BatchProducer { id, epoch, base_sequence: Some(0) });
         let records = producer::encode(builder.transactional(), &[Bytes::from_static(b"value")]);
         for (topic, expected) in [("payroll", DENIED), ("orders", 0)] {
-            let request = ProduceRequest { transactional_id: transactional_id.clone(), ..produce_request(topic, records.clone()) };
+            let request = ProduceRequest {
+                transactional_id: transactional_id.clone(),
+                ..produce_request(topic, records.clone())
+            };
             assert_eq!(produce(&alice, &request).await, expected);
         }
         let describe = DescribeTransactionsRequest { transactional_ids: vec!["txn".to_owned()] };
@@ -310,7 +322,10 @@ fn flood_of_denials_is_counted_and_does_not_hide_an_admin_change() {
     });
     let lines: Vec<_> = lines.iter().filter(|line| line.contains("principal=\"User:alice\" address=")).collect();
     assert_eq!(lines.len(), 22, "{lines:#?}");
-    assert!(lines[0].ends_with(r#"api=Metadata operation=Describe resource_type=Topic resource="forged\n0""#), "{lines:?}");
+    assert!(
+        lines[0].ends_with(r#"api=Metadata operation=Describe resource_type=Topic resource="forged\n0""#),
+        "{lines:?}"
+    );
     assert!(lines[20].starts_with("admin change") && lines[20].contains("api=DeleteGroups"), "{}", lines[20]);
     assert!(lines[21].ends_with(r#"resource="payroll" suppressed=980"#), "{}", lines[21]);
     assert_eq!(cluster.metric("sakia_authorization_denials_total", "request=\"Metadata\""), 1001);

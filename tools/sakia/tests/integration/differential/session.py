@@ -143,7 +143,8 @@ class Session:
         connection = Connection(self.address)
         if self._account:
             message = "\0".join(("", *self._account)).encode()
-            for api, request in ("SaslHandshake", {"mechanism": "PLAIN"}), ("SaslAuthenticate", {"auth_bytes": message}):
+            requests = {"SaslHandshake": {"mechanism": "PLAIN"}, "SaslAuthenticate": {"auth_bytes": message}}
+            for api, request in requests.items():
                 connection.send(_encode(api, 1, request))
                 response = _receive(connection, api, 1)
                 assert isinstance(response, dict) and has_no_errors(response), f"failed to authenticate: {response}"

@@ -59,7 +59,8 @@ class Resources:
         self._begin_transactions()
 
     def new_name(self, prefix):
-        return f"{prefix}new{next(self._numbers)}"
+        """Returns an unused name that sorts after the other topics with the same prefix."""
+        return f"{prefix}topic-new{next(self._numbers)}"
 
     def _create_groups(self):
         topics = [{"name": name, "partitions": [{"committed_offset": 1}]} for name in TOPICS[:2]]
@@ -80,15 +81,14 @@ class Resources:
 
     def run(self, case, version):
         """Sends a case as each user, and returns the steps by user."""
+        is_listing = case.api in ("Metadata", "DescribeTopicPartitions") and "all topics" in case.label
+
+        def view(response):
+            return _outcome(_without_changing_topics(response) if is_listing else response)
+
         steps = {}
         for user, session in self.sessions.items():
-            request = case.request(self)
-            is_listing = "all topics" in case.label
-
-            def view(response, is_listing=is_listing):
-                return _outcome(_without_changing_topics(response) if is_listing else response)
-
-            response = session.call(user, case.api, version, request, view=view)
+            response = session.call(user, case.api, version, case.request(self), view=view)
             steps[user] = session.steps.pop(user)
             if case.api == "DeleteTopics" and any(entry["error_code"] == 0 for entry in response["responses"]):
                 self.disposable = self.admin.topic(name=self.new_name(OWN))
