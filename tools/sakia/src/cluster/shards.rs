@@ -102,7 +102,7 @@ fn find_brokers(args: &ShardsArgs) -> Result<Vec<BrokerReport>, CliError> {
         let cause = "is not a Sakia broker, or this user lacks DescribeConfigs on the cluster";
         return Err(CliError::failed(format!("cannot find the shards: {} {cause}", client.address())));
     };
-    let report = |id, is_fenced| {
+    let report = |id: i32, is_fenced: bool| {
         let url = cluster.endpoints.iter().find(|(known, _)| *known == id).map(|(_, url)| url.clone());
         let reason = match cluster.unreadable.iter().find(|(known, _)| *known == id) {
             Some((_, reason)) if !is_fenced => reason.as_str(),
