@@ -1,4 +1,4 @@
-//! The feature `sakia.version`: what a cluster writes at level 1, and what changes when level 2 is finalized.
+//! The feature `sakia.version`: what a cluster writes at each level, and what changes when one is finalized.
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::path::Path;
@@ -13,13 +13,16 @@ use sakia_metadata::Image;
 use sakia_protocol::api::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{MetadataIndex, Uuid};
+use sakia_protocol::messages::alter_client_quotas::AlterClientQuotasRequest;
 use sakia_protocol::messages::api_versions::ApiVersionsRequest;
+use sakia_protocol::messages::describe_user_scram_credentials::DescribeUserScramCredentialsRequest;
 use sakia_protocol::messages::remove_raft_voter::RemoveRaftVoterRequest;
 use sakia_protocol::messages::update_features::{FeatureUpdateKey, UpdateFeaturesRequest};
 
 use crate::client::KafkaClient;
 use crate::cluster::{Cluster, ClusterSpec, LOG_DIR};
 use crate::scenario::{self, Scenario, Simulation};
+use crate::security_admin::default_user_quota;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -95,6 +98,25 @@ fn cluster_at_level_1_writes_only_what_the_previous_release_reads() {
     let encoded = image.encode();
     assert_eq!(encoded[..6], *b"SKIM\0\x01");
     assert_eq!(Image::decode(&encoded).unwrap(), image, "the image has state that level 1 cannot store");
+}
+
+#[test]
+fn cluster_at_level_2_writes_nothing_of_level_3_until_it_is_finalized() {
+    let configs = [("initial.sakia.version", "2"), ("initial.scram.users", "SCRAM-SHA-256=[name=admin,password=p]")];
+    let configs = configs.map(|(name, value)| (name, value.to_owned())).into();
+    let cluster = Cluster::started(3, &ClusterSpec { configs, ..ClusterSpec::default() });
+    let users = || call(&cluster, DescribeUserScramCredentialsRequest { users: None }, 0).results.len();
+    let set_quota = || {
+        let request = AlterClientQuotasRequest { entries: vec![default_user_quota()], validate_only: false };
+        ErrorCode::from_wire(call(&cluster, request, 1).entries[0].error_code)
+    };
+    assert_eq!((levels(&cluster).0, users(), set_quota()), ([2, 1], 0, ErrorCode::UnsupportedVersion));
+    let proposals = log_entries(&cluster).into_iter().filter(|(_, payload_kind, _)| *payload_kind == 1);
+    let kinds: Vec<_> = proposals.map(|(.., payload)| Proposal::decode(&payload).unwrap().command.kind()).collect();
+    assert!(!kinds.is_empty() && kinds.iter().all(|kind| *kind <= 40), "{kinds:?}");
+
+    assert_eq!(set_level(&cluster, 3, 1, false), ErrorCode::None);
+    assert_eq!((levels(&cluster).0, users(), set_quota()), ([3, 1], 1, ErrorCode::None));
 }
 
 fn call<R: Request + 'static>(cluster: &Cluster, request: R, version: i16) -> R::Response {

@@ -102,6 +102,7 @@ mod remote_wal_toggle;
 mod restore;
 mod scenario;
 mod scenario_builder;
+mod security_admin;
 mod seeds;
 mod series_churn;
 mod shard_moves;

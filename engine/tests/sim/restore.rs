@@ -23,6 +23,7 @@ use crate::cluster::{Cluster, ClusterSpec, Node, TWO_BUCKETS};
 use crate::consumer::{Consumer, FetchSource};
 use crate::history::{Acks, History, TopicPartition};
 use crate::producer::{self, Workload};
+use crate::security_admin::{AUTHORIZER, SecurityMetadata};
 use crate::tier::TIERED_TOPIC_CONFIGS;
 use crate::trace::capture_warnings;
 use crate::txn_client::{TRANSACTION_CONFIGS, TxnClient};
@@ -341,6 +342,19 @@ fn configs_offsets_and_tiered_records_are_restored() {
     assert_eq!(report_of(&report, "orders").log.start.get(), 0);
     fixture.assert_log_matches(report_of(&report, "orders"));
     assert_eq!(fixture.committed("billing", "orders"), 50);
+}
+
+#[test]
+fn acls_users_and_quotas_are_restored() {
+    let users = ("initial.scram.users", "SCRAM-SHA-256=[name=deleted,password=secret]");
+    let configs = [AUTHORIZER, ("super.users", "User:ANONYMOUS"), users].map(|(name, value)| (name, value.to_owned()));
+    let mut fixture = Fixture::new(22, ClusterSpec { configs: configs.into(), ..ClusterSpec::default() });
+    fixture.add_topic("orders", 2, &[&[OBJECT_ACK]]);
+    let before = fixture.run(|kafka| async move { SecurityMetadata::populate(&kafka.any_peer()).await });
+    fixture.cluster.world.run_for(4 * SECOND);
+    fixture.lose_everything();
+    fixture.restore_and_start();
+    assert_eq!(fixture.run(|kafka| async move { SecurityMetadata::describe(&kafka.any_peer()).await }), before);
 }
 
 #[test]

@@ -19,6 +19,7 @@ use crate::limits::{GROUP_CONFIG_BYTES_MAX, PRODUCER_ID_BLOCK, TEXT_BYTES_MAX};
 
 mod leader_racks;
 mod reassignments;
+mod security;
 mod wal_epochs;
 mod wal_metadata;
 

@@ -112,6 +112,6 @@ def test_upgrade_is_finalized_with_kafka_features(sandbox, kafka_tools):
     assert "the cluster runs at sakia.version=1" in cluster.log(FIRST)
     assert "can be upgraded" in tool("FeatureCommand", "upgrade", "--feature", "sakia.version=2", "--dry-run")
     tool("FeatureCommand", "upgrade", "--release-version", "4.3")
-    assert levels() == ("2", "1")
+    assert levels() == ("3", "1")
     with pytest.raises(CommandError, match="might delete metadata"):
         tool("FeatureCommand", "downgrade", "--unsafe", "--feature", "sakia.version=1")

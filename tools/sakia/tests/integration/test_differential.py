@@ -49,8 +49,14 @@ def test_every_advertised_api_has_an_authorization_case(sakia_address):
 @pytest.mark.full
 @pytest.mark.slow
 @pytest.mark.parametrize("name", AREAS)
-def test_responses_match_kafka(name, runner, request):
-    area, pattern, responses_before = AREAS[name], request.config.option.scenarios, runner.responses
+def test_responses_match_kafka(name, sandbox, request):
+    area, pattern = AREAS[name], request.config.option.scenarios
+    if area.config:
+        sakia = SingleBrokerCluster(sandbox, area.config).start_all()
+        runner = Runner(KafkaBroker(sandbox, area.config).address, sakia.address(1))
+    else:
+        runner = request.getfixturevalue("runner")
+    responses_before = runner.responses
     differences = [
         difference
         for scenario in area.scenarios

@@ -35,6 +35,7 @@ EXPECTED_ERRORS = {
     "LeaveGroup": {errors.NONE, errors.UNKNOWN_MEMBER_ID},
     "SyncGroup": {errors.UNKNOWN_MEMBER_ID},
     "ElectLeaders": {errors.NONE, errors.PREFERRED_LEADER_NOT_AVAILABLE, errors.ELECTION_NOT_NEEDED},
+    "DescribeAcls": {errors.SECURITY_DISABLED},
     "SaslHandshake": {errors.ILLEGAL_SASL_STATE},
     "SaslAuthenticate": {errors.ILLEGAL_SASL_STATE},
     "UnregisterBroker": {errors.BROKER_ID_NOT_REGISTERED},

@@ -47,9 +47,13 @@ class Deliberate(NamedTuple):
 
 
 class Area:
-    """The declarations of one module in areas/, which must name it `area`."""
+    """The declarations of one module in areas/, which must name it `area`.
 
-    def __init__(self):
+    An area with a `config` runs against brokers of its own, which have these additional keys.
+    """
+
+    def __init__(self, config=None):
+        self.config = config
         self.scenarios, self.deliberate_differences = [], []
 
     def scenario(self, api, first=0, last=None):

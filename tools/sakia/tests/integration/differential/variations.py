@@ -31,6 +31,7 @@ BY_TYPE = {
         "next": lambda value, _: min(value + 1, I64_MAX),
         "max": I64_MAX,
     },
+    "f64": {"-1": -1.0, "0": 0.0, "fraction": lambda value, _: value + 0.5, "above i64": 1e19},
     "str": {
         "null": None,
         "empty": "",

@@ -21,6 +21,9 @@ class Api:
 
 NEVER_FLEXIBLE = 1000
 TOPIC = "name:str@-12 id:uuid@13-"
+ACL_FILTER = "type:i8=1 name:str? pattern:i8=1 principal:str? host:str? operation:i8=1 permission:i8=1"
+ACL_ENTRY = "principal:str host:str operation:i8 permission:i8"
+QUOTA_ENTITY = "entity:[type:str name:str?]"
 
 # fmt: off
 _DEFINITIONS = [
@@ -125,6 +128,16 @@ _DEFINITIONS = [
      "transactional_id:str group:str producer:i64 epoch:i16 generation:i32=-1@3- member:str@3- instance:str?@3-"
      " topics:[name:str partitions:[index:i32 offset:i64 leader_epoch:i32=-1@2- metadata:str?]]",
      "throttle:i32 topics:[name:str partitions:[index:i32 error:i16]]"),
+    (29, "DescribeAcls", 2,
+     ACL_FILTER,
+     f"throttle:i32 error:i16 message:str? resources:[type:i8 name:str pattern:i8 acls:[{ACL_ENTRY}]]"),
+    (30, "CreateAcls", 2,
+     f"creations:[type:i8 name:str pattern:i8 {ACL_ENTRY}]",
+     "throttle:i32 results:[error:i16 message:str?]"),
+    (31, "DeleteAcls", 2,
+     f"filters:[{ACL_FILTER}]",
+     "throttle:i32 results:[error:i16 message:str? acls:[error:i16 message:str? type:i8 name:str pattern:i8"
+     f" {ACL_ENTRY}]]"),
     (32, "DescribeConfigs", 4,
      "resources:[type:i8 name:str keys:[str]?] synonyms:bool@1- documentation:bool@3-",
      "throttle:i32 results:[error:i16 message:str? type:i8 name:str configs:[name:str value:str? read_only:bool"
@@ -165,6 +178,20 @@ _DEFINITIONS = [
     (47, "OffsetDelete", NEVER_FLEXIBLE,
      "group:str topics:[name:str partitions:[index:i32]]",
      "error:i16 throttle:i32 topics:[name:str partitions:[index:i32 error:i16]]"),
+    (48, "DescribeClientQuotas", 1,
+     "components:[type:str match_type:i8 match:str?] strict:bool",
+     f"throttle:i32 error:i16 message:str? entries:[{QUOTA_ENTITY} values:[key:str value:f64]]?"),
+    (49, "AlterClientQuotas", 1,
+     f"entries:[{QUOTA_ENTITY} operations:[key:str value:f64 remove:bool]] validate_only:bool",
+     f"throttle:i32 entries:[error:i16 message:str? {QUOTA_ENTITY}]"),
+    (50, "DescribeUserScramCredentials", 0,
+     "users:[name:str]?",
+     "throttle:i32 error:i16 message:str? results:[user:str error:i16 message:str? credentials:[mechanism:i8"
+     " iterations:i32]]"),
+    (51, "AlterUserScramCredentials", 0,
+     "deletions:[name:str mechanism:i8] upsertions:[name:str mechanism:i8 iterations:i32 salt:bytes"
+     " salted_password:bytes]",
+     "throttle:i32 results:[user:str error:i16 message:str?]"),
     (55, "DescribeQuorum", 0,
      "topics:[name:str partitions:[index:i32]]",
      "error:i16 message:str?@2- topics:[name:str partitions:[index:i32 error:i16 message:str?@2- leader:i32"
