@@ -172,6 +172,7 @@ impl Client {
         let frame_error = error.get_ref().and_then(|cause| cause.downcast_ref::<FrameError>());
         let security_failure = match frame_error {
             Some(alert @ FrameError::TlsAlert) => Some(alert.to_string()),
+            _ if tls::is_closed(&error) && self.versions.is_empty() => self.detect_required_tls(),
             _ if tls::is_closed(&error) => self.detect_required_sasl(),
             _ => tls::describe_failure(&error),
         };
@@ -189,6 +190,13 @@ impl Client {
             false => error,
         };
         ClientError::Request { address: self.address.clone(), api, source }
+    }
+
+    /// Returns the remedy if the server has closed a plaintext connection because it requires TLS.
+    fn detect_required_tls(&self) -> Option<String> {
+        let is_required = matches!(self.transport, Transport::Plain(_))
+            && self.address.open_stream(SLOW_RESPONSE).is_ok_and(tls::responds_with_alert);
+        is_required.then(|| FrameError::TlsAlert.to_string())
     }
 
     /// Returns the remedy if the broker has closed the connection because its listener requires SASL. Such a listener

@@ -9,7 +9,7 @@ use sakia_network::tls::read_tls_inputs_blocking;
 use sakia_security::config::TlsConfig;
 use sakia_security::tls::{client_config, describe_error, server_name};
 
-use crate::{BrokerAddress, ClientError};
+use crate::{BrokerAddress, ClientError, FrameError, response_length};
 
 /// Reads the stores of `config`. Without a truststore, the certificates of the operating system are trusted.
 pub(crate) fn load(config: &TlsConfig) -> Result<Arc<ClientConfig>, ClientError> {
@@ -33,6 +33,14 @@ pub(crate) fn describe_failure(error: &io::Error) -> Option<String> {
 pub(crate) fn is_plaintext_server(error: &io::Error) -> bool {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
     is_closed(error) || matches!(cause, Some(rustls::Error::InvalidMessage(_)))
+}
+
+/// Returns whether the server speaks TLS. Such a server responds to an empty ClientHello with an alert.
+pub(crate) fn responds_with_alert(mut socket: TcpStream) -> bool {
+    const EMPTY_CLIENT_HELLO: [u8; 9] = [22, 3, 1, 0, 4, 1, 0, 0, 0];
+    let mut prefix = [0; 4];
+    socket.write_all(&EMPTY_CLIENT_HELLO).and_then(|()| socket.read_exact(&mut prefix)).is_ok()
+        && response_length(prefix) == Err(FrameError::TlsAlert)
 }
 
 /// Returns whether the peer has closed the connection. If it had not read everything, the kernel resets it.

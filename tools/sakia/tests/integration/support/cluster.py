@@ -241,10 +241,10 @@ class Cluster:
 class DevCluster(Cluster):
     """`sakia dev`: two brokers, a controller and the embedded bucket. Start it with `Sandbox.dev_cluster`."""
 
-    def __init__(self, sandbox, config):
+    def __init__(self, sandbox, config, *args):
         super().__init__(sandbox)
         overrides = [arg for key, value in config.items() for arg in ("--override", f"{key}={value}")]
-        self.supervisor = self._spawn("dev", "--fresh", "--partitions", 6, *overrides)
+        self.supervisor = self._spawn("dev", "--fresh", "--partitions", 6, *overrides, *args)
         self.restart_processes = []
 
         def is_ready():

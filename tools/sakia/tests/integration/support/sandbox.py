@@ -54,9 +54,9 @@ class Sandbox(contextlib.ExitStack):
         self.callback(process.kill)
         return process
 
-    def dev_cluster(self, config=None):
+    def dev_cluster(self, config=None, args=()):
         """Starts `sakia dev`. Unless a test failed, closing the sandbox asserts that the cluster stops cleanly."""
-        cluster = DevCluster(self, config or {})
+        cluster = DevCluster(self, config or {}, *args)
         self.callback(lambda: self.has_failed or cluster.stop())
         return cluster
 
