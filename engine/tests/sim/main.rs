@@ -100,6 +100,7 @@ mod recovery;
 mod remote_reads;
 mod remote_wal_toggle;
 mod restore;
+mod sasl;
 mod scenario;
 mod scenario_builder;
 mod security_admin;
