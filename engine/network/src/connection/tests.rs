@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use sakia_io::sim::{Client, Machine, World};
 use sakia_io::sync::semaphore::Semaphore;
-use sakia_io::{Listener, sleep};
+use sakia_io::{Listener, Stream, sleep};
 use sakia_protocol::header::{LENGTH_BYTES, encode_request};
 
 use super::responses::SEND_CHUNK_BYTES;
@@ -78,7 +78,7 @@ async fn serve_one(handler: impl RequestHandler, idle_timeout: Duration) {
     let (stream, _) = listener.accept().await.unwrap();
     let limits = ConnectionLimits { max_request_bytes: 100 << 20, idle_timeout };
     serve(
-        Connection::new(stream, Rc::default(), 1, limits),
+        Connection::new(Transport::plain(stream), Principal::anonymous(), Rc::default(), 1, limits),
         &Rc::new(handler),
         &RequestMemory::new(1 << 30),
         &Rc::default(),
