@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use rustls::AlertDescription;
 use sakia_io::Stream;
 use sakia_security::Principal;
 use sakia_security::tls::{ClientEndpoint, Handshake, NoMatchingRule, ServerEndpoint, describe_error};
@@ -59,12 +58,11 @@ impl TlsAcceptor {
         let endpoint = self.0.current();
         let (handshake, received) = complete(&stream, endpoint.accept()?, CLIENT_HANDSHAKE_BYTES_MAX, offload).await?;
         let principal = endpoint.principal(handshake.peer_certificate());
-        let session = TlsSession::new(handshake.finish()?, &received);
+        let transport = Transport::encrypted(stream, TlsSession::new(handshake.finish()?, &received));
         match principal {
-            Ok(principal) => Ok((Transport::encrypted(stream, session), principal)),
+            Ok(principal) => Ok((transport, principal)),
             Err(error) => {
-                session.send_alert(&stream, AlertDescription::AccessDenied).await;
-                Transport::plain(stream).close_gracefully().await;
+                transport.close_gracefully().await;
                 Err(error.into())
             }
         }

@@ -1,8 +1,5 @@
 //! Carries the data of an established TLS connection.
 //!
-//! Each byte is copied once in either direction. Received records are decrypted in place and copied to the caller's
-//! buffer. Bytes to send are copied into records and encrypted in place.
-//!
 //! The buffer for received records follows the size of the caller's buffer. It is thereby tied to the request memory
 //! budget, and shrinks when the connection is idle. No send buffer is kept between sends.
 
@@ -10,14 +7,12 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
-use std::ops::Range;
 use std::pin::pin;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use rustls::AlertDescription;
+use bytes::{Buf, Bytes, BytesMut};
 use sakia_io::{Stream, timeout};
-use sakia_security::tls::{PLAINTEXT_BYTES_MAX, RECORD_BYTES_MAX, Record, RecordLayer, describe_error, record_len};
+use sakia_security::tls::{PLAINTEXT_BYTES_MAX, RECORD_BYTES_MAX, Record, TlsConnection, describe_error, record_len};
 
 /// The size of the receive buffer of an idle connection.
 const RECEIVE_BYTES_MIN: usize = 4 << 10;
@@ -44,7 +39,7 @@ thread_local! {
 
 /// The TLS state of a connection.
 pub(crate) struct TlsSession {
-    records: RefCell<RecordLayer>,
+    connection: RefCell<TlsConnection>,
     received: RefCell<ReceivedRecords>,
     /// Set during a send. It stays set if the send fails or is cancelled, because a record may then be incomplete.
     is_sending: Cell<bool>,
@@ -54,8 +49,8 @@ pub(crate) struct TlsSession {
 #[derive(Default)]
 struct ReceivedRecords {
     buffer: BytesMut,
-    /// The decrypted bytes in `buffer` that did not fit into the caller's buffer.
-    plaintext: Range<usize>,
+    /// The decrypted bytes that did not fit into the caller's buffer. They are part of one record.
+    plaintext: Bytes,
     /// The position in `buffer` of the first record that is still encrypted.
     next_record: usize,
     control_records: usize,
@@ -65,31 +60,34 @@ struct ReceivedRecords {
 
 impl ReceivedRecords {
     /// Decrypts complete records into the spare capacity of `out`, and returns the number of bytes.
-    fn decrypt_into(&mut self, records: &mut RecordLayer, out: &mut BytesMut) -> usize {
+    fn decrypt_into(&mut self, connection: &mut TlsConnection, out: &mut BytesMut) -> usize {
         let start = out.len();
-        while self.end.is_none() && out.len() < out.capacity() {
-            if self.plaintext.is_empty() {
-                match self.open_next(records) {
-                    Ok(true) => {}
-                    Ok(false) => break,
-                    Err(error) => self.end = Some(Err(error)),
-                }
+        if !self.plaintext.is_empty() {
+            let mut plaintext = std::mem::take(&mut self.plaintext);
+            plaintext.advance(fill(out, &plaintext));
+            if !plaintext.is_empty() {
+                self.plaintext = plaintext;
             }
-            let count = self.plaintext.len().min(out.capacity() - out.len());
-            out.extend_from_slice(&self.buffer[self.plaintext.start..][..count]);
-            self.plaintext.start += count;
+        }
+        while self.end.is_none() && out.len() < out.capacity() {
+            match self.open_next(connection, out) {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(error) => self.end = Some(Err(error)),
+            }
         }
         out.len() - start
     }
 
     /// Decrypts the next record. Returns `false` if it is incomplete.
-    fn open_next(&mut self, records: &mut RecordLayer) -> Result<bool, rustls::Error> {
+    fn open_next(&mut self, connection: &mut TlsConnection, out: &mut BytesMut) -> Result<bool, rustls::Error> {
         let start = self.next_record;
         let end = start + record_len(&self.buffer[start..])?;
         let Some(record) = self.buffer.get_mut(start..end) else { return Ok(false) };
         self.next_record = end;
-        match records.open(record)? {
-            Record::Data(range) => self.plaintext = start + range.start..start + range.end,
+        let overflow = &mut self.plaintext;
+        match connection.open(record, |data| *overflow = Bytes::copy_from_slice(&data[fill(out, data)..]))? {
+            Record::Data => {}
             Record::Control if self.control_records < CONTROL_RECORDS_MAX => self.control_records += 1,
             Record::Control => return Err(rustls::Error::General("the peer sent too many empty TLS records".into())),
             Record::Closed => self.end = Some(Ok(())),
@@ -120,9 +118,9 @@ impl ReceivedRecords {
 
 impl TlsSession {
     /// Creates a session. `received` holds the bytes that followed the handshake.
-    pub(super) fn new(records: RecordLayer, received: &[u8]) -> Self {
+    pub(super) fn new(connection: TlsConnection, received: &[u8]) -> Self {
         let received = ReceivedRecords { buffer: BytesMut::from(received), ..ReceivedRecords::default() };
-        Self { records: RefCell::new(records), received: RefCell::new(received), is_sending: Cell::new(false) }
+        Self { connection: RefCell::new(connection), received: RefCell::new(received), is_sending: Cell::new(false) }
     }
 
     pub(crate) async fn recv_until(
@@ -140,7 +138,7 @@ impl TlsSession {
         loop {
             let buffer = {
                 let mut received = self.received.borrow_mut();
-                let count = received.decrypt_into(&mut self.records.borrow_mut(), &mut out);
+                let count = received.decrypt_into(&mut self.connection.borrow_mut(), &mut out);
                 match &received.end {
                     _ if count > 0 => return (Ok(count), out),
                     Some(Ok(())) => return (Ok(0), out),
@@ -170,14 +168,12 @@ impl TlsSession {
             remaining -= length;
             let is_bulk = length > 2 * PLAINTEXT_BYTES_MAX;
             let spare = if is_bulk { SPARE_BUFFERS.with_borrow_mut(Vec::pop) } else { None };
-            let capacity = RecordLayer::sealed_bytes_max(if is_bulk { CHUNK_BYTES } else { length });
-            let mut buffer = spare.unwrap_or_else(|| BytesMut::with_capacity(capacity));
-            self.records.borrow_mut().seal(&mut parts, length, &mut buffer).map_err(|error| to_io_error(&error))?;
-            let sealed = buffer.freeze();
-            let reusable = is_bulk.then(|| sealed.clone());
-            stream.send(sealed).await?;
-            if let Some(Ok(mut buffer)) = reusable.map(Bytes::try_into_mut) {
-                buffer.clear();
+            let size = TlsConnection::sealed_bytes_max(if is_bulk { CHUNK_BYTES } else { length });
+            let mut buffer = spare.unwrap_or_else(|| BytesMut::zeroed(size));
+            let sealed = self.connection.borrow_mut().seal(&mut parts, length, &mut buffer);
+            let buffer = buffer.freeze();
+            stream.send(buffer.slice(..sealed.map_err(|error| to_io_error(&error))?)).await?;
+            if is_bulk && let Ok(buffer) = buffer.try_into_mut() {
                 SPARE_BUFFERS.with_borrow_mut(|spare| {
                     if spare.len() < SPARE_BUFFERS_MAX {
                         spare.push(buffer);
@@ -191,24 +187,18 @@ impl TlsSession {
 
     /// Sends the alert that describes how the session ended, unless a send is incomplete. No send can follow it.
     pub(crate) async fn send_closing_alert(&self, stream: &Stream) {
-        let alert = match &self.received.borrow().end {
-            None | Some(Ok(())) => AlertDescription::CloseNotify,
-            Some(Err(rustls::Error::AlertReceived(_))) => return,
-            Some(Err(rustls::Error::DecryptError)) => AlertDescription::BadRecordMac,
-            Some(Err(rustls::Error::PeerSentOversizedRecord)) => AlertDescription::RecordOverflow,
-            Some(Err(_)) => AlertDescription::UnexpectedMessage,
-        };
-        self.send_alert(stream, alert).await;
-    }
-
-    /// Sends `alert`, unless a send is incomplete. No send can follow it.
-    pub(super) async fn send_alert(&self, stream: &Stream, alert: AlertDescription) {
-        let mut buffer = BytesMut::new();
-        if self.is_sending.replace(true) || self.records.borrow_mut().seal_alert(alert, &mut buffer).is_err() {
-            return;
+        if !self.is_sending.replace(true) {
+            let records = self.connection.borrow_mut().close();
+            let _ = timeout(ALERT_TIMEOUT, stream.send(records.into())).await;
         }
-        let _ = timeout(ALERT_TIMEOUT, stream.send(buffer.freeze())).await;
     }
+}
+
+/// Copies as much of `data` as fits into the spare capacity of `out`, and returns the number of bytes.
+fn fill(out: &mut BytesMut, data: &[u8]) -> usize {
+    let count = data.len().min(out.capacity() - out.len());
+    out.extend_from_slice(&data[..count]);
+    count
 }
 
 fn to_io_error(error: &rustls::Error) -> io::Error {

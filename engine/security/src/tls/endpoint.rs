@@ -50,8 +50,7 @@ impl TlsEndpoint for ServerEndpoint {
     fn new(config: &TlsConfig, inputs: &TlsInputs) -> Result<Self, TlsConfigError> {
         let identity = identity(config, inputs)?.ok_or(TlsConfigError::NoKeystore)?;
         let (expires_at, mapper) = (identity.expires_at, PrincipalMapper::parse(&config.principal_mapping_rules)?);
-        let mut config = build_server_config(config, inputs, identity)?;
-        config.enable_secret_extraction = true;
+        let config = build_server_config(config, inputs, identity)?;
         Ok(Self { config: Arc::new(config), mapper, expires_at })
     }
 
@@ -92,8 +91,7 @@ impl TlsEndpoint for ClientEndpoint {
     fn new(config: &TlsConfig, inputs: &TlsInputs) -> Result<Self, TlsConfigError> {
         let identity = identity(config, inputs)?;
         let expires_at = identity.as_ref().map(|identity| identity.expires_at);
-        let mut config = build_client_config(config, inputs, identity)?;
-        config.enable_secret_extraction = true;
+        let config = build_client_config(config, inputs, identity)?;
         Ok(Self { config: Arc::new(config), expires_at })
     }
 

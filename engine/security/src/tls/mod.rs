@@ -1,23 +1,23 @@
 //! TLS without I/O: from Kafka's `ssl.*` settings and the contents of their files to an encrypted byte stream.
 //!
 //! `stores` decodes keystores and truststores, `verifier` decides which certificates to accept, and `endpoint` builds
-//! rustls configs from both. A [`Handshake`] ends in a [`RecordLayer`], which encrypts and decrypts application data in
-//! the caller's buffers. `principal_mapper` derives a principal from a client certificate.
+//! rustls configs from both. A [`Handshake`] ends in a [`TlsConnection`], which encrypts and decrypts application data.
+//! `principal_mapper` derives a principal from a client certificate.
 
+mod connection;
 mod der;
 mod endpoint;
 mod error;
 mod handshake;
 mod principal_mapper;
-mod record;
 mod stores;
 #[cfg(test)]
 mod tests;
 mod verifier;
 
+pub use connection::{PLAINTEXT_BYTES_MAX, RECORD_BYTES_MAX, Record, TlsConnection, record_len};
 pub use endpoint::{ClientEndpoint, ServerEndpoint, TlsEndpoint, client_config, server_config, server_name};
 pub use error::{StoreError, TlsConfigError, describe_error};
 pub use handshake::Handshake;
 pub use principal_mapper::NoMatchingRule;
-pub use record::{PLAINTEXT_BYTES_MAX, RECORD_BYTES_MAX, Record, RecordLayer, record_len};
 pub use stores::{TlsInputs, store_paths, trusted_certificates};

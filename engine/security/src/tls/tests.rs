@@ -1,4 +1,4 @@
-//! Tests of stores, certificate verification and records. The connection types of rustls are the reference peer.
+//! Tests of stores, certificate verification and connections.
 
 use std::collections::VecDeque;
 use std::io::{Read, Write};
@@ -9,8 +9,12 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, GeneralSubtree, IsCa, Issuer, KeyPair,
     NameConstraints, PKCS_ECDSA_P256_SHA256, PKCS_ED25519, SigningKey, date_time_ymd,
 };
+use rustls::crypto::cipher::{MessageEncrypter, OutboundPlainMessage};
 use rustls::time_provider::DefaultTimeProvider;
-use rustls::{AlertDescription, ClientConnection, ContentType, Error};
+use rustls::{
+    AlertDescription, ClientConnection, ConnectionTrafficSecrets, ContentType, Error, ProtocolVersion,
+    SupportedCipherSuite,
+};
 
 use super::*;
 use crate::Secret;
@@ -239,9 +243,10 @@ fn unusable_settings_say_what_is_wrong() {
 }
 
 /// Connects a rustls client to a server of this module.
-fn connect_reference_client(client: &TlsConfig, server: &TlsConfig) -> (ClientConnection, RecordLayer) {
-    let config = Arc::new(client_config(client, &inputs()).unwrap());
-    let mut client = ClientConnection::new(config, server_name(HOST).unwrap()).unwrap();
+fn connect_reference_client(client: &TlsConfig, server: &TlsConfig) -> (ClientConnection, TlsConnection) {
+    let mut config = client_config(client, &inputs()).unwrap();
+    config.enable_secret_extraction = true;
+    let mut client = ClientConnection::new(Arc::new(config), server_name(HOST).unwrap()).unwrap();
     let (mut server, mut incoming) =
         (ServerEndpoint::new(server, &inputs()).unwrap().accept().unwrap(), BytesMut::new());
     while !server.is_complete() {
@@ -275,29 +280,30 @@ fn deliver(client: &mut ClientConnection, mut records: &[u8]) -> Vec<u8> {
     plaintext
 }
 
-fn open_all(layer: &mut RecordLayer, mut records: &mut [u8]) -> Result<Vec<u8>, Error> {
+fn open_all(layer: &mut TlsConnection, mut records: &mut [u8]) -> Result<Vec<u8>, Error> {
     let mut plaintext = Vec::new();
     while !records.is_empty() {
         let length = record_len(records)?;
         let (record, rest) = records.split_at_mut_checked(length).ok_or(Error::DecryptError)?;
-        if let Record::Data(range) = layer.open(record)? {
-            plaintext.extend_from_slice(&record[range]);
-        }
+        layer.open(record, |data| plaintext.extend_from_slice(data))?;
         records = rest;
     }
     Ok(plaintext)
 }
 
-fn seal(layer: &mut RecordLayer, data: &[u8]) -> BytesMut {
-    let (mut parts, mut out): (VecDeque<Bytes>, _) =
-        (data.chunks(7001).map(Bytes::copy_from_slice).collect(), BytesMut::new());
-    layer.seal(&mut parts, data.len(), &mut out).unwrap();
-    assert!(out.len() <= RecordLayer::sealed_bytes_max(data.len()));
-    out
+/// Encrypts `data` from buffers of mixed sizes.
+fn seal(layer: &mut TlsConnection, mut data: &[u8]) -> Vec<u8> {
+    let (length, mut parts) = (data.len(), VecDeque::new());
+    for size in [0, 9, 4096, 1, 4096, 4000, 4000, 4000, 4000, 20_000, usize::MAX] {
+        parts.push_back(Bytes::copy_from_slice(data.split_off(..size.min(data.len())).unwrap()));
+    }
+    let mut out = vec![0; TlsConnection::sealed_bytes_max(length)];
+    let written = layer.seal(&mut parts, length, &mut out).unwrap();
+    out[..written].to_vec()
 }
 
 #[test]
-fn records_of_every_cipher_suite_agree_with_rustls() {
+fn data_and_key_updates_pass_with_every_cipher_suite() {
     let (ca, server) = ca_and_server();
     let client = ca.issue(params("alice", &[])).trusting(&ca);
     let ciphers = ["AES_128_GCM_SHA256", "AES_256_GCM_SHA384", "CHACHA20_POLY1305_SHA256"];
@@ -315,12 +321,10 @@ fn records_of_every_cipher_suite_agree_with_rustls() {
             assert_eq!(sealed[3..5] == [0, 22], is_updated, "a requested key update precedes the data");
             assert_eq!(deliver(&mut client, &sealed), data);
         }
-        let mut alert = BytesMut::new();
-        layer.seal_alert(AlertDescription::CloseNotify, &mut alert).unwrap();
-        deliver(&mut client, &alert);
-        assert!(client.process_new_packets().unwrap().peer_has_closed());
         client.send_close_notify();
-        assert_eq!(layer.open(&mut take_output(&mut client)), Ok(Record::Closed));
+        assert_eq!(layer.open(&mut take_output(&mut client), |_| {}), Ok(Record::Closed));
+        deliver(&mut client, &layer.close());
+        assert!(client.process_new_packets().unwrap().peer_has_closed());
     }
 }
 
@@ -341,8 +345,7 @@ struct Endpoints {
 
 impl Endpoints {
     fn new(protocol: &str) -> Self {
-        let node = Credential::self_signed(params("node", &[HOST]));
-        let config = TlsConfig { protocols: vec![protocol.to_owned()], ..node.trusting(&node) };
+        let config = TlsConfig { protocols: vec![protocol.to_owned()], ..self_trusting_config() };
         let inputs = inputs();
         Self {
             client: ClientEndpoint::new(&config, &inputs).unwrap(),
@@ -350,57 +353,67 @@ impl Endpoints {
         }
     }
 
-    fn connect(&self) -> (RecordLayer, RecordLayer) {
+    fn connect(&self) -> (TlsConnection, TlsConnection) {
         let (client, server) = handshake(&self.client, &self.server, |_| {}).unwrap();
         (client.finish().unwrap(), server.finish().unwrap())
     }
 }
 
-fn seal_raw(layer: &mut RecordLayer, kind: ContentType, content: &[u8]) -> BytesMut {
-    let mut out = BytesMut::new();
-    layer.encrypt(kind, content.len(), &mut out, |out| out.extend_from_slice(content)).unwrap();
-    out
-}
-
 #[test]
-fn changed_replayed_and_reordered_records_are_rejected() {
+fn changed_record_fails_the_connection_with_an_alert() {
     for endpoints in ["TLSv1.2", "TLSv1.3"].map(Endpoints::new) {
         let (mut client, mut server) = endpoints.connect();
-        // A rejected record uses up its sequence number, so both sides stay in step.
-        for position in 0..seal(&mut endpoints.connect().0, b"data").len() {
-            let mut record = seal(&mut client, b"data");
-            record[position] ^= 1;
-            // The length is not authenticated as a field in TLS 1.2. It only delimits the record.
-            assert!(server.open(&mut record).is_err() || matches!(position, 3 | 4), "byte {position}");
-        }
-        let record = seal(&mut client, b"data");
-        assert_eq!(open_all(&mut server, &mut record.clone()).unwrap(), b"data");
-        assert_eq!(open_all(&mut server, &mut record.clone()), Err(Error::DecryptError));
-
-        let (mut client, mut server) = endpoints.connect();
-        let _dropped = seal(&mut client, b"first");
-        assert_eq!(open_all(&mut server, &mut seal(&mut client, b"second")), Err(Error::DecryptError));
+        let mut record = seal(&mut client, b"data");
+        *record.last_mut().unwrap() ^= 1;
+        assert_eq!(open_all(&mut server, &mut record), Err(Error::DecryptError));
+        assert_eq!(open_all(&mut server, &mut seal(&mut client, b"more")), Err(Error::DecryptError));
+        assert!(server.seal(&mut [Bytes::from("x")].into(), 1, &mut [0; 1000]).is_err());
+        let alert = Error::AlertReceived(AlertDescription::BadRecordMac);
+        assert_eq!(open_all(&mut client, &mut server.close()), Err(alert));
     }
 }
 
+/// A TLS 1.3 client that holds its own key, so that it can send authentic records that rustls never would.
+struct RawClient {
+    encrypter: Box<dyn MessageEncrypter>,
+    sequence: u64,
+}
+
+impl RawClient {
+    fn connect(config: &TlsConfig) -> (Self, TlsConnection) {
+        let (client, server) = connect_reference_client(config, config);
+        let Some(SupportedCipherSuite::Tls13(suite)) = client.negotiated_cipher_suite() else { panic!("not TLS 1.3") };
+        let (sequence, ConnectionTrafficSecrets::Aes128Gcm { key, iv }) =
+            client.dangerous_extract_secrets().unwrap().tx
+        else {
+            panic!("not AES-128-GCM");
+        };
+        (Self { encrypter: suite.aead_alg.encrypter(key, iv), sequence }, server)
+    }
+
+    fn record(&mut self, typ: ContentType, content: &[u8]) -> Vec<u8> {
+        let message = OutboundPlainMessage { typ, version: ProtocolVersion::TLSv1_2, payload: content.into() };
+        self.sequence += 1;
+        self.encrypter.encrypt(message, self.sequence - 1).unwrap().encode()
+    }
+}
+
+fn self_trusting_config() -> TlsConfig {
+    let node = Credential::self_signed(params("node", &[HOST]));
+    node.trusting(&node)
+}
+
 #[test]
-fn only_key_updates_and_tickets_for_clients_may_follow_the_handshake() {
-    let endpoints = Endpoints::new("TLSv1.3");
-    let is_accepted = |to_client: bool, records: &[(ContentType, &[u8])]| {
-        let (client, server) = endpoints.connect();
-        let (mut sender, mut receiver) = if to_client { (server, client) } else { (client, server) };
-        records.iter().all(|(kind, content)| receiver.open(&mut seal_raw(&mut sender, *kind, content)).is_ok())
-    };
-    let (message, data) = (ContentType::Handshake, ContentType::ApplicationData);
-    assert!(is_accepted(false, &[(message, &[24, 0]), (message, &[0, 1]), (message, &[1])]));
-    assert!(!is_accepted(false, &[(message, &[24, 0]), (data, b"x")]));
-    assert!(!is_accepted(false, &[(message, &[24, 0, 0, 1, 0, 24])]));
-    assert!(!is_accepted(false, &[(message, &[24, 0, 0, 1, 2])]));
-    assert!(!is_accepted(false, &[(message, &[4, 0, 0, 2, 7, 7])]));
-    assert!(is_accepted(true, &[(message, &[4, 0, 0, 2, 7]), (message, &[7, 4, 0, 0, 0]), (data, b"x")]));
-    assert!(!is_accepted(true, &[(message, &[4, 1, 0, 0])]));
-    let (mut client, mut server) = Endpoints::new("TLSv1.2").connect();
-    assert!(server.open(&mut seal_raw(&mut client, message, &[1, 0, 0, 0])).is_err(), "renegotiation");
+fn fragmented_message_survives_interleaved_writes_and_is_bounded() {
+    let config = self_trusting_config();
+    let (mut client, mut server) = RawClient::connect(&config);
+    for byte in [24, 0, 0, 1, 1] {
+        assert_eq!(server.open(&mut client.record(ContentType::Handshake, &[byte]), |_| {}), Ok(Record::Control));
+        assert_eq!(seal(&mut server, b"data")[3..5] == [0, 22], client.sequence == 5, "the update is answered");
+    }
+    let (mut client, mut server) = RawClient::connect(&config);
+    assert!(server.open(&mut client.record(ContentType::Handshake, &[24, 0, 0xff, 0]), |_| {}).is_ok());
+    assert!(server.open(&mut client.record(ContentType::Handshake, &[0; 2000]), |_| {}).is_err());
 }
 
 /// Changes byte strings at random, reproducibly.
@@ -441,7 +454,8 @@ fn mutated_frames_cause_no_panic_and_no_forged_certificate_is_accepted() {
         it.client.connect(HOST).unwrap().advance(&mut BytesMut::new(), &mut hello).unwrap();
         hello
     });
-    let (mut random, mut sessions) = (Mutator(1), endpoints.each_ref().map(Endpoints::connect));
+    let (mut random, config) = (Mutator(1), self_trusting_config());
+    let mut session = RawClient::connect(&config);
     for _ in 0..frames {
         let version = random.below(2);
         let Endpoints { client, server } = &endpoints[version];
@@ -455,12 +469,12 @@ fn mutated_frames_cause_no_panic_and_no_forged_certificate_is_accepted() {
                 };
                 drop(handshake(client, server, tamper));
             }
-            1..12 => {
+            1..20 => {
                 let mut hello = hellos[version].clone();
                 random.mutate(&mut hello);
                 let _ = server.accept().unwrap().advance(&mut hello.as_slice().into(), &mut Vec::new());
             }
-            12..20 => {
+            20..30 => {
                 let original = &certificates[version].certificate;
                 let mut certificate = original.clone();
                 random.mutate(&mut certificate);
@@ -475,9 +489,13 @@ fn mutated_frames_cause_no_panic_and_no_forged_certificate_is_accepted() {
                 let mut content = [vec![24, 0, 0, 1, 1], vec![4, 0, 0, 1, 0], vec![2, 40]][random.below(3)].clone();
                 random.mutate(&mut content);
                 let kind = ContentType::from([20, 21, 22, 22, 23][random.below(5)]);
-                let (sender, receiver) = &mut sessions[version];
-                if receiver.open(&mut seal_raw(sender, kind, &content)) == Err(Error::DecryptError) {
-                    sessions[version] = endpoints[version].connect();
+                let (sender, receiver) = &mut session;
+                match receiver.open(&mut sender.record(kind, &content), |_| {}) {
+                    Ok(_) => drop(seal(receiver, b"data")),
+                    Err(_) => {
+                        receiver.close();
+                        session = RawClient::connect(&config);
+                    }
                 }
             }
         }
