@@ -39,16 +39,22 @@ class Session:
     A request may contain the fields of all versions, and fields that it omits have their defaults.
     """
 
-    def __init__(self, address, prefix, account=None):
+    def __init__(self, address, prefix):
         self.address = address
         # The user name and password for SASL PLAIN, if the listener needs them.
-        self._account = account
+        self._account = None
         # Every name that belongs to this session starts with the prefix, which is the same for both brokers.
         self.prefix = prefix
         self.steps = {}
         self._normalizer = Normalizer(prefix)
         self._numbers = itertools.count(1)
         self._connection = None
+
+    def for_user(self, address, user, password):
+        """Returns a session that authenticates on another listener of the broker, and normalizes IDs like this one."""
+        session = Session(address, self.prefix)
+        session._account, session._normalizer = (user, password), self._normalizer
+        return session
 
     def name(self, kind="name"):
         """Returns a name for a topic, group or transactional ID that was never used before."""

@@ -27,7 +27,7 @@ CONFIG = {
     "group.consumer.max.session.timeout.ms": AN_HOUR_MS,
 }
 # The arrays whose entries reveal nothing about authorization, and that differ between the brokers.
-IGNORED_ARRAYS = {"api_keys", "supported_features", "finalized_features", "configs", "records", "nodes"}
+IGNORED_ARRAYS = {"api_keys", "supported_features", "finalized_features", "configs", "records", "nodes", "observers"}
 COMPARED_SUFFIXES = ("error_code", "authorized_operations")
 
 
@@ -49,7 +49,7 @@ class Resources:
 
     def __init__(self, address, users_address):
         self.admin = Session(address, PREFIX)
-        self.sessions = {user: Session(users_address, PREFIX, (user, PASSWORD)) for user in USERS}
+        self.sessions = {user: self.admin.for_user(users_address, user, PASSWORD) for user in USERS}
         self._numbers = itertools.count(1)
         assert has_no_errors(self.admin.prepare("CreateAcls", 3, {"creations": acls()}))
         # A broker that knows these topics also knows the ACLs, which precede them in the metadata log.
@@ -109,9 +109,6 @@ def _outcome(value):
         if isinstance(item, list) and all(isinstance(entry, dict) for entry in item):
             if name not in IGNORED_ARRAYS:
                 outcome[name] = _outcome(item)
-        elif name == "topic_id":
-            # Only whether an ID is revealed can be compared.
-            outcome[name] = item != bytes(16).hex()
         elif (name in KEY_FIELDS and name != "producer_id") or name.endswith(COMPARED_SUFFIXES):
             outcome[name] = item
     return outcome
