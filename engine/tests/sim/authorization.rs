@@ -43,6 +43,7 @@ use crate::{checks, producer, tier, trace};
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);
 const USERS_PORT: u16 = 9094;
+const DENIALS_METRIC: &str = "sakia_authorization_denials_total";
 const DENIED: i16 = ErrorCode::TopicAuthorizationFailed.code();
 
 /// The anonymous user of the plaintext listener is the administrator.
@@ -106,6 +107,10 @@ async fn add_acls(admin: &KafkaClient, user: &str, acls: &[(Permission, AclOpera
     let response = call(&admin.any_peer(), &CreateAclsRequest { creations: creations.collect() }, 3).await;
     assert!(response.results.iter().all(|result| result.error_code == 0), "{response:?}");
     sleep(SECOND / 4).await;
+}
+
+async fn allow_brokers(admin: &KafkaClient) {
+    add_acls(admin, "broker", &[(Allow, ClusterAction, ResourceType::Cluster, CLUSTER_NAME)]).await;
 }
 
 /// Connects to broker 1 as `user`.
@@ -225,6 +230,10 @@ fn denied_batch_does_not_add_its_partition_to_a_transaction() {
         let builder =
             BatchBuilder::new(Compression::None).producer(BatchProducer { id, epoch, base_sequence: Some(0) });
         let records = producer::encode(builder.transactional(), &[Bytes::from_static(b"value")]);
+        let unverified =
+            ProduceRequest { transactional_id: transactional_id.clone(), ..produce_request("orders", records.clone()) };
+        assert_eq!(produce(&alice, &unverified).await, ErrorCode::InvalidTxnState.code());
+        allow_brokers(&admin).await;
         for (topic, expected) in [("payroll", DENIED), ("orders", 0)] {
             let request = ProduceRequest {
                 transactional_id: transactional_id.clone(),
@@ -273,12 +282,14 @@ fn pages_and_regular_expressions_include_only_describable_topics() {
 fn brokers_need_only_cluster_action_for_replication_tiering_and_transactions() {
     let configs = [&AUTHORIZER_CONFIGS[..], &TRANSACTION_CONFIGS[..]].concat();
     let mut fixture = tier::Fixture::with_replicas(22, (2, 2), &[], &configs);
-    run(&fixture.cluster, async |admin| {
-        add_acls(&admin, "broker", &[(Allow, ClusterAction, ResourceType::Cluster, CLUSTER_NAME)]).await;
-    });
     (0..2).for_each(|number| fixture.cluster.stop_broker(number));
     fixture.cluster.brokers.iter_mut().for_each(add_users_listener);
     fixture.cluster.start_missing();
+    fixture.cluster.world.run_for(SECOND * 10);
+    run(&fixture.cluster, async |admin| allow_brokers(&admin).await);
+    let denials = |cluster: &Cluster| [0, 1].map(|number| cluster.brokers[number].metric(DENIALS_METRIC, ""));
+    let before = denials(&fixture.cluster);
+    assert!((1..2000).contains(&before.iter().sum::<u64>()), "denied brokers should retry with a backoff: {before:?}");
     checks::wait_full_isr(&fixture.cluster, std::slice::from_ref(&fixture.tp));
     fixture.wait_for_local_start(fixture.offset(LATEST));
 
@@ -299,7 +310,8 @@ fn brokers_need_only_cluster_action_for_replication_tiering_and_transactions() {
             client.end(TxnResult::from_committed(true)).await.unwrap();
         }
     });
-    assert_eq!(fixture.cluster.metric("sakia_authorization_denials_total", ""), 0);
+    let after = denials(&fixture.cluster);
+    assert_eq!((after[follower], after[1 - follower]), (0, before[1 - follower]));
     fixture.finish();
 }
 
@@ -328,5 +340,5 @@ fn flood_of_denials_is_counted_and_does_not_hide_an_admin_change() {
     );
     assert!(lines[20].starts_with("admin change") && lines[20].contains("api=DeleteGroups"), "{}", lines[20]);
     assert!(lines[21].ends_with(r#"resource="payroll" suppressed=980"#), "{}", lines[21]);
-    assert_eq!(cluster.metric("sakia_authorization_denials_total", "request=\"Metadata\""), 1001);
+    assert_eq!(cluster.metric(DENIALS_METRIC, "request=\"Metadata\""), 1001);
 }

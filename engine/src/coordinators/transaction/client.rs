@@ -91,6 +91,10 @@ impl TransactionClient {
 
 /// Returns the code of each partition. Produce has no `PRODUCER_FENCED`, so it becomes `INVALID_PRODUCER_EPOCH`.
 fn partition_codes(response: &AddPartitionsToTxnResponse, partitions: &[(String, i32)]) -> Vec<ErrorCode> {
+    if response.error_code == ErrorCode::ClusterAuthorizationFailed.code() {
+        // The permission that is missing is this broker's, so Kafka does not pass the code on to the producer.
+        return vec![ErrorCode::InvalidTxnState; partitions.len()];
+    }
     let mut codes = BTreeMap::new();
     for topic in response.results_by_transaction.iter().flat_map(|result| &result.topic_results) {
         let results = topic.results_by_partition.iter();

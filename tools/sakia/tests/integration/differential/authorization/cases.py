@@ -171,11 +171,11 @@ def add_transaction_cases():
 
 def add_topic_admin_cases():
     def delete(resources):
-        names = [resources.disposable.name, *TOPICS[1:]]
+        names = [topic.name for topic in resources.disposable] + TOPICS[2:]
         return {"topic_names": names, "topics": [{"name": name} for name in names], "timeout_ms": 10_000}
 
     def delete_by_id(resources):
-        ids = [resources.disposable.id, resources.topic_ids[TOPICS[1]], UNKNOWN_ID]
+        ids = [topic.id for topic in resources.disposable] + [UNKNOWN_ID]
         return {"topics": [{"topic_id": topic_id} for topic_id in ids], "timeout_ms": 10_000}
 
     validate = {"validate_only": True, "timeout_ms": 10_000}

@@ -4,14 +4,13 @@ import itertools
 from concurrent.futures import ThreadPoolExecutor
 
 from differential.authorization.cases import CONSUMER_GROUP, GROUPS, TOPICS, TRANSACTIONS
-from differential.authorization.permissions import OWN, PASSWORD, USERS, acls
+from differential.authorization.permissions import OTHER, OWN, PASSWORD, USERS, acls
 from differential.compare import compare
 from differential.normalize import KEY_FIELDS, entry_key
 from differential.runner import Runner, SingleBrokerCluster
 from differential.session import Session, has_no_errors
 from support.kafka_broker import KafkaBroker
 
-PREFIX = "unused-"
 AN_HOUR_MS = 3_600_000
 _ACCOUNTS = " ".join(f'user_{user}="{PASSWORD}"' for user in USERS)
 # The anonymous user of the plaintext listeners sets up the resources, and is also the broker.
@@ -48,19 +47,23 @@ class Resources:
     """The topics, groups, transactions and ACLs of one broker, and a session for each user."""
 
     def __init__(self, address, users_address):
-        self.admin = Session(address, PREFIX)
+        # Without a prefix, the session compares whole listings.
+        self.admin = Session(address, prefix="")
         self.sessions = {user: self.admin.for_user(users_address, user, PASSWORD) for user in USERS}
         self._numbers = itertools.count(1)
         assert has_no_errors(self.admin.prepare("CreateAcls", 3, {"creations": acls()}))
         # A broker that knows these topics also knows the ACLs, which precede them in the metadata log.
         self.topic_ids = {name: self.admin.topic(2, name=name).id for name in TOPICS[:2]}
-        self.disposable = self.admin.topic(name=self.new_name(OWN))
+        self._replace_disposable_topics()
         self._create_groups()
         self._begin_transactions()
 
     def new_name(self, prefix):
         """Returns an unused name that sorts after the other topics with the same prefix."""
         return f"{prefix}topic-new{next(self._numbers)}"
+
+    def _replace_disposable_topics(self):
+        self.disposable = [self.admin.topic(name=self.new_name(prefix)) for prefix in (OWN, OTHER)]
 
     def _create_groups(self):
         topics = [{"name": name, "partitions": [{"committed_offset": 1}]} for name in TOPICS[:2]]
@@ -91,7 +94,7 @@ class Resources:
             response = session.call(user, case.api, version, case.request(self), view=view)
             steps[user] = session.steps.pop(user)
             if case.api == "DeleteTopics" and any(entry["error_code"] == 0 for entry in response["responses"]):
-                self.disposable = self.admin.topic(name=self.new_name(OWN))
+                self._replace_disposable_topics()
         return steps
 
 
