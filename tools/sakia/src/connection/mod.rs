@@ -110,13 +110,11 @@ impl ClientArgs {
     /// Returns the properties from all sources, with their placeholders resolved.
     fn properties(&self, profiles: &ProfileStore, metrics_urls: &[String]) -> Result<Properties, CliError> {
         let overrides = self.overrides()?;
-        let mut properties = match self.explicit_file(profiles)? {
+        let file = match self.explicit_file(profiles)? {
             Some(properties) => properties,
             None => restrict(profiles.read_implicit()?, overrides.get(BOOTSTRAP_SERVERS), metrics_urls)?,
         };
-        properties.extend(overrides);
-        properties.retain(|key, _| is_client_key(key));
-        properties::resolve_placeholders(properties)
+        properties::resolve_placeholders(merge(file, overrides))
     }
 
     fn explicit_file(&self, profiles: &ProfileStore) -> Result<Option<Properties>, CliError> {
@@ -146,6 +144,15 @@ impl ClusterSelection for ClientArgs {
     fn resolve(&self, metrics_urls: &[String]) -> Result<Bootstrap, BenchError> {
         self.bootstrap(metrics_urls).map_err(|error| BenchError::invalid(error.to_string()))
     }
+}
+
+/// Applies `overrides` to the properties of a file, and removes the keys that no command reads.
+fn merge(mut file: Properties, overrides: Properties) -> Properties {
+    // The credentials in a JAAS configuration would take precedence over these keys.
+    if overrides.contains_key("sasl.username") || overrides.contains_key("sasl.password") {
+        file.remove("sasl.jaas.config");
+    }
+    file.into_iter().chain(overrides).filter(|(key, _)| is_client_key(key)).collect()
 }
 
 fn is_client_key(key: &str) -> bool {

@@ -8,7 +8,7 @@ use sakia_client::Connector;
 use serde_json::json;
 
 use super::profile_store::{PROFILE_VARIABLE, ProfileStore};
-use super::{BOOTSTRAP_SERVERS, ClientArgs, DEFAULT_BOOTSTRAP_SERVERS, addresses, is_client_key};
+use super::{BOOTSTRAP_SERVERS, ClientArgs, DEFAULT_BOOTSTRAP_SERVERS, addresses, merge};
 use crate::OutputArgs;
 use crate::error::CliError;
 use crate::output::{print, row, table};
@@ -116,9 +116,7 @@ fn create(profiles: &ProfileStore, args: &CreateArgs) -> Result<(), CliError> {
     if path.exists() && !args.replace {
         return Err(CliError::invalid(format!("profile {name} exists; add --replace to replace it")));
     }
-    let mut saved = args.client.explicit_file(profiles)?.unwrap_or_default();
-    saved.extend(args.client.overrides()?);
-    saved.retain(|key, _| is_client_key(key));
+    let mut saved = merge(args.client.explicit_file(profiles)?.unwrap_or_default(), args.client.overrides()?);
     let missing = || CliError::invalid("a profile needs --bootstrap-server, or a file with bootstrap.servers");
     saved.get(BOOTSTRAP_SERVERS).ok_or_else(missing)?;
     match &args.username {

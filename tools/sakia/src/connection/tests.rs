@@ -118,6 +118,13 @@ fn implicit_credentials_stay_within_their_cluster() {
 }
 
 #[test]
+fn user_on_the_command_line_replaces_the_login_of_the_file() {
+    let only = |key: &str| Properties::from([(key.to_owned(), "value".to_owned())]);
+    assert_eq!(merge(only("sasl.jaas.config"), only("sasl.username")), only("sasl.username"));
+    assert_eq!(merge(only("acks"), only("client.id")), only("client.id"));
+}
+
+#[test]
 fn mistakes_are_reported() {
     let fixture = Fixture::new("mistakes");
     let provider = "-X config.providers=e -X config.providers.e.class=com.example.Vault";
