@@ -79,6 +79,7 @@ fn sessions_are_renewed_under_load_and_the_whole_cluster_can_restart() {
         let consumer = Consumer::new(KafkaClient::new("reader", &hosts), history.clone(), &tp, FetchSource::Follower);
         cluster.world.spawn_client(&cluster.client_machine, consumer.clone().run());
 
+        assert!(cluster.poll_until(MINUTE, || cluster.active_controller().is_some()));
         let controller = cluster.active_controller();
         let warnings = trace::capture_warnings(|| cluster.world.run_for(Duration::from_secs(5)));
         assert!(warnings.is_empty(), "{mechanism}: {warnings:#?}");
