@@ -110,8 +110,8 @@ pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::Con
         let limits = FetchLimits::new(&view);
         match view.replica() {
             Some(replica) => {
-                if let Some(partitions) = deny_replica_fetch(&context, &request, &view) {
-                    return encode_fetch_response(&context, &request, FetchResponseBody::new(partitions));
+                if let Some(denial) = deny_replica_fetch(&context, &request, &view) {
+                    return encode_fetch_response(&context, &request, denial);
                 }
                 request.stats.mark_from_follower();
                 replica_fetch::handle(context, request, &state.replica_session, view, replica, limits).await

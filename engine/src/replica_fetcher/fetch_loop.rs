@@ -103,17 +103,19 @@ pub(super) async fn run(replicas: Rc<ReplicaManager>, fetcher: Rc<Fetcher>) {
     }
 }
 
-/// Periodically warns about an unreachable leader, whose advertised address may not be routable from this broker.
+/// Periodically warns about a leader that denies this broker, or whose advertised address is not routable from it.
 ///
 /// Returns the time from which the next warning is counted, or `None` if a session was established.
 fn warn_if_unreachable(peer: &PeerClient, ended: &SessionEnd, since: Instant) -> Option<Instant> {
-    let SessionEnd::Unreachable(error) = ended else { return None };
+    if !matches!(ended, SessionEnd::Unreachable(_) | SessionEnd::Denied) {
+        return None;
+    }
     if now() - since < UNREACHABLE_LOG_INTERVAL {
         return Some(since);
     }
     let address = peer.address();
     warn!(
-        host = address.host, port = address.port, error = %error,
+        host = address.host, port = address.port, error = %ended,
         "failed to establish a replica fetch session at the leader's advertised address"
     );
     Some(now())
@@ -142,6 +144,8 @@ enum SessionEnd {
     /// The session's first fetch got no response.
     #[error(transparent)]
     Unreachable(RpcError),
+    #[error("this broker's principal needs ClusterAction on the cluster, or must be in super.users")]
+    Denied,
     #[error(transparent)]
     Failed(SessionError),
 }
@@ -190,6 +194,9 @@ async fn run_session(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer:
             Either::Left(response) => {
                 let session = connection.in_flight.pop_front().expect("a fetch was in flight").session;
                 match response {
+                    Ok(response) if response.error_code == ErrorCode::ClusterAuthorizationFailed.code() => {
+                        return SessionEnd::Denied;
+                    }
                     Ok(response) => {
                         if !std::mem::replace(&mut is_established, true) {
                             info!(leader = %fetcher.leader, "established replica fetch session");

@@ -200,10 +200,12 @@ fn all_topic_permissions_do_not_grant_what_needs_cluster_action() {
         as_replica.topics[0].topic_id = admin.partition("orders", 0).await.unwrap().0;
         (as_replica.replica_id, as_replica.replica_state) = (-1, ReplicaState { replica_id: 2, replica_epoch: 1 });
         assert_eq!(outcomes(&call(&alice, &as_replica, 17).await), [("", DENIED, false)]);
+        as_replica.sakia_wal = Some(Bytes::from_static(b"any"));
+        let denied = ErrorCode::ClusterAuthorizationFailed.code();
+        assert_eq!(call(&alice, &as_replica, 17).await.error_code, denied);
         let references = call(&alice, &fetch_request(&[WAL_METADATA_TOPIC]), 12).await;
         assert_eq!(outcomes(&references), [(WAL_METADATA_TOPIC, DENIED, false)]);
         assert_eq!(produce(&alice, &produce_request(TIER_METADATA_TOPIC, batch())).await, DENIED);
-        let denied = ErrorCode::ClusterAuthorizationFailed.code();
         assert_eq!(call(&alice, &DescribePlacementRequest::default(), 0).await.error_code, denied);
         assert_eq!(call(&alice, &MovePartitionRequest::default(), 0).await.error_code, denied);
     });

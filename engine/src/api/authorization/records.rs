@@ -13,6 +13,7 @@ use sakia_remote::tiered::TIER_METADATA_TOPIC;
 
 use super::{RuleContext, apply};
 use crate::api::ApiContext;
+use crate::api::fetch::FetchResponseBody;
 use crate::fetch_session::{ConsumerSession, ResponsePartition, SessionTopic};
 use crate::partition::messages::FetchPartitionData;
 
@@ -83,14 +84,19 @@ pub(in crate::api) fn review_session(context: &ApiContext, request: &Request, se
     });
 }
 
-/// Returns the partitions of the response to a fetch with a replica ID, if its sender may not act as a replica.
+/// Returns the response to a fetch with a replica ID, if its sender may not act as a replica.
 pub(in crate::api) fn deny_replica_fetch(
     context: &ApiContext,
     request: &Request,
     view: &FetchView,
-) -> Option<Vec<ResponsePartition>> {
+) -> Option<FetchResponseBody<'static>> {
     if apply(context, request, |access| access.authorize_cluster(ClusterAction))? {
         return None;
+    }
+    if view.private_field().is_some() {
+        // Only the first request of a Sakia follower lists partitions, so their errors would not end its session.
+        let error = ErrorCode::ClusterAuthorizationFailed;
+        return Some(FetchResponseBody { error, ..FetchResponseBody::new(Vec::new()) });
     }
     let partitions = view.topics().flat_map(|entry| {
         let topic = SessionTopic::from(entry.topic);
@@ -100,7 +106,7 @@ pub(in crate::api) fn deny_replica_fetch(
             data: FetchPartitionData::error(0, ErrorCode::TopicAuthorizationFailed),
         })
     });
-    Some(partitions.collect())
+    Some(FetchResponseBody::new(partitions.collect()))
 }
 
 fn topic_name<'a>(access: &'a RuleContext<'_>, topic: TopicRef<'a>) -> Result<&'a str, ErrorCode> {
