@@ -1,8 +1,8 @@
 //! Turns the steps of a SASL mechanism into Kafka requests, without I/O on the broker's connection.
 //!
 //! A client calls [`SaslCredentials::start`], sends [`SaslLogin::handshake`] and passes the response to
-//! [`SaslLogin::accept_handshake`]. It then sends SaslAuthenticate requests until [`SaslLogin::advance`] reports success.
-//! The same sequence on an authenticated connection renews the session (KIP-368).
+//! [`SaslLogin::accept_handshake`]. It then sends SaslAuthenticate requests until [`SaslLogin::advance`] reports
+//! success. The same sequence on an authenticated connection renews the session (KIP-368).
 
 use std::time::{Duration, Instant};
 

@@ -154,8 +154,8 @@ mod tests {
     #[test]
     fn token_is_sent_and_errors_say_what_to_do() {
         assert_eq!(scrape("http", "expected").unwrap(), "page");
-        let error = scrape("http", "planted").unwrap_err();
-        assert!(error.contains("401") && error.contains("http.auth.token") && !error.contains("planted"), "{error}");
+        let error = scrape("http", "hunter2").unwrap_err();
+        assert!(error.contains("401") && error.contains("http.auth.token") && !error.contains("hunter2"), "{error}");
         let error = scrape("https", "expected").unwrap_err();
         assert!(error.contains("use an http:// URL"), "{error}");
     }

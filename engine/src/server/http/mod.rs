@@ -111,7 +111,8 @@ async fn run_accept_loop(listener: Listener, server: Rc<HttpServer>) {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::error!(%error, address = %listener.local_addr(), "HTTP listener failed; metrics and the status page are unavailable");
+                let address = listener.local_addr();
+                tracing::error!(%error, %address, "HTTP listener failed; metrics and the status page are unavailable");
                 return;
             }
         };

@@ -4,8 +4,8 @@
 //! The client properties come from one file: `--command-config`, `--profile`, the variable `SAKIA_PROFILE` or the
 //! default profile, in this order. `-X` and `--bootstrap-server` override keys of that file.
 //!
-//! The last two sources are implicit, so the user may have forgotten them. Their credentials are therefore never sent to
-//! an address on the command line that the profile does not list.
+//! The last two sources are implicit, so the user may have forgotten them. Their credentials are therefore never sent
+//! to an address on the command line that the profile does not list.
 
 pub(crate) mod profile;
 mod profile_store;

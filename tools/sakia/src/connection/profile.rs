@@ -18,7 +18,7 @@ use crate::properties::{self, Properties};
 const CREATE_EXAMPLES: &str = "\
 Examples:
   sakia profile create dev --command-config sakia-dev-data/secure/admin.properties --use
-  sakia profile create prod -b kafka:9093 -X security.protocol=SASL_SSL -X sasl.mechanism=SCRAM-SHA-512 --username alice";
+  sakia profile create prod -b kafka:9093 -X security.protocol=SASL_SSL -X sasl.mechanism=PLAIN --username alice";
 
 /// The client properties that `show` prints although the brokers do not have them. All other unknown keys are hidden.
 const PUBLIC_KEYS: [&str; 7] = [

@@ -1,6 +1,6 @@
 //! The files of saved profiles, below `$XDG_CONFIG_HOME/sakia` or `~/.config/sakia`.
 //!
-//! `profiles/NAME.properties` has the client properties of a profile, and `default-profile` has the name of the default.
+//! `profiles/NAME.properties` has the client properties of a profile, and `default-profile` names the default.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};

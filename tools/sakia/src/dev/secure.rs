@@ -1,8 +1,8 @@
 //! The certificates, users and client files of `sakia dev --secure`, which are kept in `secure/` in the data directory.
 //!
-//! Clients use SCRAM over TLS. The nodes use mutual TLS among themselves with one certificate, whose principal is a super
-//! user. `sakia dev` connects with that certificate too, and creates the users at each start. No node's config contains
-//! a password, and a directory that has run without `--secure` can be secured later.
+//! Clients use SCRAM over TLS. The nodes use mutual TLS among themselves with one certificate, whose principal is a
+//! super user. `sakia dev` connects with that certificate too, and creates the users at each start. No node's config
+//! contains a password, and a directory that has run without `--secure` can be secured later.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
