@@ -58,7 +58,7 @@ pub(crate) fn check(config: &BrokerConfig, values: &ConfigValues, problems: &mut
             None => ConfigProblem::no_effect(name, unread_reason(name)),
         });
     }
-    problems.extend(check_anonymous_nodes(config));
+    problems.extend(check_anonymous_nodes(config).filter(|_| report.errors.is_empty()));
 }
 
 /// Returns whether `prefix` is that of `listener`, with or without a mechanism.

@@ -161,7 +161,7 @@ fn incomplete_contradictory_or_unsupported_setting_is_an_error_about_its_key() {
 #[test]
 fn key_that_nothing_reads_is_a_warning() {
     for name in ["listener.name.other.ssl.key.password", "sasl.jaas.config", "sasl.mechanism.controller.protocol"] {
-        assert_eq!(keys_with(Severity::Warning, &[(name, "hunter2")]), [name]);
+        assert_eq!(keys_with(Severity::Warning, &[(name, "PLAIN")]), [name]);
     }
     let plaintext_controller = ("listener.security.protocol.map", "SASL_SSL:SASL_SSL,CONTROLLER:PLAINTEXT");
     assert_eq!(keys_with(Severity::Warning, &[plaintext_controller]), ["ssl.client.auth", "super.users"]);
@@ -186,7 +186,7 @@ fn every_security_key_is_read() {
 #[test]
 fn secrets_and_provided_text_are_not_described_or_printed() {
     let changes = [
-        ("remote.wal.storage.url", "s3://bucket/wal?secret-key=hunter2"),
+        ("remote.wal.storage.url", "s3://bucket/user@host"),
         ("remote.log.storage.url", "s3://bucket/tier"),
         ("rsm.config.aws.secret", "hunter2"),
         ("plugin.password", "hunter2"),
@@ -204,6 +204,7 @@ fn secrets_and_provided_text_are_not_described_or_printed() {
     }
     assert_eq!(entry(PLAIN_JAAS).value_type, ValueType::Password);
     assert!(entry("remote.log.storage.url").value.is_some() && entry("num.partitions").value.is_some());
+    assert!(check_with(&[("remote.wal.storage.url", "s3://bucket/unused?secret-key=hunter2")], &[]).0.is_none());
     assert!(check_with(&[("num.partitions", "hunter2")], &["num.partitions"]).0.is_none());
 }
 

@@ -17,7 +17,9 @@ use sakia_remote::url::{StorageUrl, zones};
 
 use crate::keys::Effect;
 use crate::values::{CheckedProperty, check_property, invalid};
-use crate::{BROKER_KEYS, BrokerConfig, ConfigError, ConfigValues, HostResources, ProcessRole, find_key, security};
+use crate::{
+    BROKER_KEYS, BrokerConfig, ConfigError, ConfigValues, HostResources, ProcessRole, find_key, is_sensitive, security,
+};
 
 type Properties = BTreeMap<String, String>;
 
@@ -145,11 +147,13 @@ fn apply_broker_id(value: &str, valid: &mut Properties) -> Result<(), ConfigErro
     }
 }
 
-/// Checks the syntax of the URLs that a broker will open.
+/// Checks the syntax of the URLs that a broker will open, and of any that may contain credentials.
 fn check_store_urls(config: &BrokerConfig) -> Vec<ConfigError> {
     let buckets = zones::split(&config.wal.url).unwrap_or_default();
-    let wal = buckets.iter().filter(|_| config.wal.enabled).map(|bucket| ("remote.wal.storage.url", bucket.url));
-    let tiered = config.tiered_storage.enabled.then_some(("remote.log.storage.url", &*config.tiered_storage.url));
-    let urls = wal.chain(tiered).filter(|_| config.has_role(ProcessRole::Broker));
+    let wal = buckets.iter().map(|bucket| ("remote.wal.storage.url", bucket.url, config.wal.enabled));
+    let tiered = ("remote.log.storage.url", &*config.tiered_storage.url, config.tiered_storage.enabled);
+    let urls = wal.chain([tiered]).filter_map(|(key, url, is_enabled)| {
+        ((is_enabled && config.has_role(ProcessRole::Broker)) || is_sensitive(key, url)).then_some((key, url))
+    });
     urls.filter_map(|(key, url)| Some(invalid(key, url, StorageUrl::parse(url).err()?.reason()))).collect()
 }

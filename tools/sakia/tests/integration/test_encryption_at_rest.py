@@ -56,7 +56,7 @@ def test_every_kind_of_write_requests_encryption(sandbox):
         config = {"remote.storage.enable": "true", "remote.wal.ack": "object", "segment.bytes": 1 << 20}
         cluster.create_topic("encrypted", 1, config)
         confluent.produce(cluster, "encrypted", 10_000)
-        for part in ("/gapless/", "backups/", "owners/", "/label", "manifest"):
+        for part in ("/gapless/", "backups/", "owners/", "/label", "/000000", "/contents"):
             wait_for(f"a PUT of {part}", lambda part=part: any(part in key for key, _ in puts), 60)
         cluster.stop()
     assert {(key.split("/")[0], headers) for key, headers in puts} == set(HEADERS.items())

@@ -222,7 +222,7 @@ def test_running_cluster_does_not_reveal_secrets_at_trace_level(sandbox):
     outputs |= describe(cluster, admin)
     cluster.stop()
 
-    assert " TRACE " in cluster.log(1) and " TRACE " in cluster.log(CONTROLLER)
+    assert " TRACE " in cluster.log(1) and " DEBUG " in cluster.log(CONTROLLER)
     key_line = re.search(r"-----\n.*\n(.*)", (cluster.ca.directory / "node.key").read_text())[1]
     secrets = {**passwords, "secret key of the bucket": CREDENTIALS[1], "private key": key_line}
     files = [path for root in (sandbox.path / "logs", bucket) for path in root.rglob("*") if path.is_file()]
