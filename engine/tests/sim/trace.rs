@@ -101,6 +101,8 @@ pub fn capture_audit_log(run: impl FnOnce()) -> Vec<String> {
 
 fn capture(is_selected: fn(&Metadata<'_>) -> bool, run: impl FnOnce()) -> Vec<(Level, String)> {
     let lines = Collector { is_selected, messages: Arc::default() };
+    // While there is only one subscriber, `tracing` disables a message for good if another thread reaches it first.
+    let _second_subscriber = tracing::Dispatch::new(lines.clone());
     tracing::subscriber::with_default(lines.clone(), run);
     let mut messages = lines.messages.lock().expect("lock is not poisoned");
     std::mem::take(&mut *messages)
