@@ -354,6 +354,7 @@ fn acls_users_and_quotas_are_restored() {
     fixture.cluster.world.run_for(4 * SECOND);
     fixture.lose_everything();
     fixture.restore_and_start();
+    fixture.cluster.world.run_for(2 * SECOND);
     assert_eq!(fixture.run(|kafka| async move { SecurityMetadata::describe(&kafka.any_peer()).await }), before);
 }
 

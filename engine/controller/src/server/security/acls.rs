@@ -79,7 +79,8 @@ pub fn describe_acls(body: DescribeAclsRequest, config: &SecurityConfig, image: 
         pattern_type: acls[0].pattern_type as i8,
         acls: acls.iter().map(entry).collect(),
     };
-    DescribeAclsResponse { resources: acls.chunk_by(same_pattern).map(resource).collect(), ..Default::default() }
+    let resources = acls.chunk_by(same_pattern).map(resource).collect();
+    DescribeAclsResponse { error_message: Some(String::new()), resources, ..Default::default() }
 }
 
 impl ControllerApi {
@@ -125,7 +126,7 @@ impl ControllerApi {
             results.push(match parse_creation(creation) {
                 Ok(acl) => {
                     created.extend((!existing.contains(&acl)).then_some(acl));
-                    AclCreationResult::default()
+                    AclCreationResult { error_code: 0, error_message: Some(String::new()) }
                 }
                 Err(ApiError { code, message }) => {
                     AclCreationResult { error_code: code.code(), error_message: message }

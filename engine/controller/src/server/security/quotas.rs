@@ -67,7 +67,11 @@ pub fn describe_client_quotas(body: DescribeClientQuotasRequest, image: &Image) 
             entity: entity.components().map(component).collect(),
             values: values.iter().map(value).collect(),
         });
-    DescribeClientQuotasResponse { entries: Some(entries.collect()), ..Default::default() }
+    DescribeClientQuotasResponse {
+        error_message: Some(String::new()),
+        entries: Some(entries.collect()),
+        ..Default::default()
+    }
 }
 
 fn check_filter(components: &[QuotaFilterComponent]) -> Result<(), ApiError> {

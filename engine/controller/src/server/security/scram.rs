@@ -57,14 +57,16 @@ pub fn describe_user_scram_credentials(
             None => (ErrorCode::ResourceNotFound, "Attempt to describe a user credential that does not exist"),
             Some(credentials) => {
                 let credential_infos = credentials.iter().map(info).collect();
-                return DescribeUserScramCredentialsResult { user, credential_infos, ..Default::default() };
+                let error_message = Some(String::new());
+                return DescribeUserScramCredentialsResult { user, error_code: 0, error_message, credential_infos };
             }
         };
         let ApiError { code, message } = ApiError::with_message(error, format!("{message}: {user}"));
         let (error_code, credential_infos) = (code.code(), Vec::new());
         DescribeUserScramCredentialsResult { user, error_code, error_message: message, credential_infos }
     };
-    DescribeUserScramCredentialsResponse { results: counts.into_iter().map(describe).collect(), ..Default::default() }
+    let results = counts.into_iter().map(describe).collect();
+    DescribeUserScramCredentialsResponse { error_message: Some(String::new()), results, ..Default::default() }
 }
 
 impl ControllerApi {
