@@ -19,7 +19,7 @@ use crate::transport::Transport;
 const CLIENT_HANDSHAKE_BYTES_MAX: usize = 16 << 10;
 
 /// The number of bytes that a server may send during its handshake.
-const SERVER_HANDSHAKE_BYTES_MAX: usize = 128 << 10;
+const SERVER_HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 
 /// The minimum size of a read.
 const READ_BYTES_MIN: usize = 2 << 10;
