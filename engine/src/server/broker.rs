@@ -71,11 +71,8 @@ pub(super) async fn run_on_log_dirs(
         config.log_dirs.iter().map(|_| mailbox::<OneshotSender<()>>(MAX_CHECKPOINT_REQUESTS)).unzip();
     // A directory that could not be opened serves no checkpoint requests.
     let is_locked = |index| log_dirs.locked.iter().any(|log_dir| log_dir.index == index);
-    let checkpoints: Vec<_> = checkpoints
-        .into_iter()
-        .enumerate()
-        .filter_map(|(index, requests)| is_locked(index).then_some(requests))
-        .collect();
+    let checkpoints = checkpoints.into_iter().enumerate().filter(|(index, _)| is_locked(*index));
+    let checkpoints: Vec<_> = checkpoints.map(|(_, requests)| requests).collect();
     let applied: Arc<[Arc<AtomicI64>]> = (0..config.shards).map(|_| Arc::new(AtomicI64::new(-1))).collect();
     let metadata_index = Arc::new(AtomicI64::new(-1));
     let metrics = Arc::new(BrokerMetrics::new(&registry));

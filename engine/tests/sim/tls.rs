@@ -26,14 +26,21 @@ struct Certificates {
 
 impl Certificates {
     fn new(hosts: &[&str]) -> Self {
-        let [ca_key, key] = [(); 2].map(|()| KeyPair::generate_for(&PKCS_ED25519).unwrap());
+        let [ca_key, key] =
+            [(); 2].map(|()| KeyPair::generate_for(&PKCS_ED25519).expect("valid certificate parameters"));
         let mut ca = CertificateParams::default();
         (ca.is_ca, ca.serial_number) = (IsCa::Ca(BasicConstraints::Unconstrained), Some(1_u64.into()));
-        let mut node = CertificateParams::new(hosts.iter().map(|host| (*host).to_owned()).collect::<Vec<_>>()).unwrap();
+        let mut node = CertificateParams::new(hosts.iter().map(|host| (*host).to_owned()).collect::<Vec<_>>())
+            .expect("valid certificate parameters");
         node.distinguished_name.push(DnType::CommonName, "node");
         node.serial_number = Some(2_u64.into());
-        let chain = node.signed_by(&key, &Issuer::from_params(&ca, &ca_key)).unwrap().pem();
-        Self { ca: ca.self_signed(&ca_key).unwrap().pem(), key: key.serialize_pem(), chain }
+        let chain =
+            node.signed_by(&key, &Issuer::from_params(&ca, &ca_key)).expect("valid certificate parameters").pem();
+        Self {
+            ca: ca.self_signed(&ca_key).expect("valid certificate parameters").pem(),
+            key: key.serialize_pem(),
+            chain,
+        }
     }
 
     /// Configures a node with this key, and with the CA of `trusted`. Clients keep their plaintext listener.
@@ -88,7 +95,8 @@ fn replicate_and_fail_over() -> u64 {
     cluster.world.run_for(Duration::from_secs(1));
     assert!(cluster.metric("kafka_server_socket_server_metrics_successful_authentication_total", "INTERNAL") > 0);
 
-    let (leader, controller) = (checks::leader_of(&cluster, &tp), cluster.active_controller().unwrap());
+    let (leader, controller) =
+        (checks::leader_of(&cluster, &tp), cluster.active_controller().expect("a controller is active"));
     let acknowledged = history.with(&tp, |partition| partition.acknowledged);
     cluster.crash_controller(controller, Crash::Kill);
     cluster.crash_broker(leader, Crash::Kill);

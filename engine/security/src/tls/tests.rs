@@ -409,7 +409,11 @@ fn fragmented_message_survives_interleaved_writes_and_is_bounded() {
     let (mut client, mut server) = RawClient::connect(&config);
     for byte in [24, 0, 0, 1, 1] {
         assert_eq!(server.open(&mut client.record(ContentType::Handshake, &[byte]), |_| {}), Ok(Record::Control));
-        assert_eq!(seal(&mut server, b"data")[3..5] == [0, 22], client.sequence == 5, "the update is answered");
+        assert_eq!(
+            seal(&mut server, b"data")[3..5] == [0, 22],
+            client.sequence == 5,
+            "only a complete request triggers a key update"
+        );
     }
     let (mut client, mut server) = RawClient::connect(&config);
     assert!(server.open(&mut client.record(ContentType::Handshake, &[24, 0, 0xff, 0]), |_| {}).is_ok());

@@ -92,7 +92,7 @@ impl CertificateVerifier {
             leaf.version() == X509Version::V1 && issuers.any(|issuer| self.has_issued(&issuer, leaf))
         };
         if !is_pinned && !is_signed_v1() {
-            // rustls would report the form of these certificates, although the cause is that nobody vouches for them.
+            // rustls would report the form of these certificates, although the cause is an untrusted issuer.
             let is_irregular = is_self_issued(leaf) || (leaf.version() == X509Version::V1 && intermediates.is_empty());
             return match verify_chain() {
                 // A signature does not match if the issuer only has the name of a trusted CA.

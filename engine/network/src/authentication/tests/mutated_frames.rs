@@ -1,14 +1,13 @@
 //! Feeds mutations of valid exchanges to the server's state machine: a million frames in the long tier.
 
-use sakia_io::sim::{Random, run_seeds, sample_seeds};
+use sakia_io::sim::{Random, env_u64, run_seeds};
 use sakia_security::sasl::jwt::KeySet;
 use sakia_security::sasl::{SaslServer, ServerContext};
 
 use super::*;
 use crate::authentication::exchange::{Exchange, Step};
 
-const SEEDS: u64 = 500;
-const FRAMES_PER_SEED: usize = 2000;
+const FRAMES_PER_SEED: u64 = 2000;
 
 /// The SASL messages of a valid exchange.
 struct Script {
@@ -86,7 +85,8 @@ fn mutated_frames_never_panic_authenticate_without_the_secret_or_forge_a_log_lin
         nonce: [9; 24],
     };
     let scripts = all_mechanisms().map(|client| Script::record(&client, &context));
-    run_seeds(sample_seeds(1..=SEEDS), |seed| {
+    let seeds = env_u64("SAKIA_FUZZ_FRAMES").map_or(1, |frames| frames.div_ceil(FRAMES_PER_SEED));
+    run_seeds(1..=seeds, |seed| {
         let (mut random, mut successes) = (Random::seeded(seed), 0);
         for _ in 0..FRAMES_PER_SEED {
             let (script, mut exchange) = (random.pick(&scripts), Exchange::new(None));
