@@ -154,7 +154,11 @@ impl Exchange {
             let (requested, enabled) = (PeerText::from(requested.as_str()), mechanisms.join(", "));
             let reason = format!("the client requested the mechanism {requested}, but the listener enables {enabled}");
             let response = SaslHandshakeResponse { error_code: ErrorCode::UnsupportedSaslMechanism.code(), mechanisms };
-            return Err(Rejection { reason, response: Some(request.respond(&response)?) });
+            // Kafka sends no response during a re-authentication.
+            return Err(Rejection {
+                reason,
+                response: request.respond(&response).ok().filter(|_| self.previous.is_none()),
+            });
         };
         let (server, is_raw) = (SaslServer::new(mechanism), request.version == 0);
         self.state = State::Negotiated(Negotiation { mechanism, server, is_raw, reported_error: None });
@@ -249,9 +253,10 @@ impl Framing {
                 Ok([&length.to_be_bytes()[..], message].concat().into())
             }
             Self::Request(request) => request.respond(&SaslAuthenticateResponse {
+                error_code: ErrorCode::None.code(),
+                error_message: Some(String::new()),
                 auth_bytes: Bytes::copy_from_slice(message),
                 session_lifetime_ms: lifetime.map_or(0, |time| i64::try_from(time.as_millis()).unwrap_or(i64::MAX)),
-                ..SaslAuthenticateResponse::default()
             }),
         }
     }

@@ -223,7 +223,7 @@ impl RawClient {
 
     async fn authenticated(config: &SaslClientConfig) -> Self {
         let mut client = Self::connect().await;
-        assert_eq!(client.authenticate(config, None).await.unwrap().error_message, None);
+        assert_eq!(client.authenticate(config, None).await.unwrap().error_code, 0);
         client
     }
 
