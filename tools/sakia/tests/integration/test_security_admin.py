@@ -27,7 +27,7 @@ def test_kafka_acls_and_kafka_configs(sandbox, kafka_tools):
     tool("AclCommand", "--add", *alice, "--operation", "Read", "--operation", "Write")
     tool("AclCommand", "--remove", "--force", *alice, "--operation", "Write")
     configs("--user alice", "--alter", "--add-config", "SCRAM-SHA-512=[password=secret]")
-    configs("--user alice --client app", "--alter", "--add-config", "remote_fetch_byte_rate=1024")
+    configs("--user alice --client app", "--alter", "--add-config", "consumer_byte_rate=1024")
     configs("--ip-defaults", "--alter", "--add-config", "connection_creation_rate=1000")
 
     # The broker has all earlier changes once it has the last one.
@@ -35,7 +35,7 @@ def test_kafka_acls_and_kafka_configs(sandbox, kafka_tools):
     listed = tool("AclCommand", "--list", "--topic", "orders-eu", "--resource-pattern-type", "match")
     assert "principal=User:alice, host=*, operation=READ, permissionType=ALLOW" in listed and "WRITE" not in listed
     assert "SCRAM-SHA-512=iterations=4096" in configs("--entity-type users", "--describe")
-    assert "remote_fetch_byte_rate=1024" in configs("--user alice --client app", "--describe")
+    assert "consumer_byte_rate=1024" in configs("--user alice --client app", "--describe")
     with pytest.raises(CommandError, match="does not support DESCRIBE_DELEGATION_TOKEN"):
         empty = sandbox.write_properties("client", {})
         tool("DelegationTokenCommand", "--describe", "--command-config", empty)
