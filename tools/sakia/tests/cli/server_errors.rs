@@ -55,7 +55,7 @@ fn near_miss_of_a_durability_key_is_reported_with_its_origin() {
 #[test]
 fn unsupported_config_is_rejected_with_the_reason() {
     let stderr = rejection_message(&server("refused", &["authorizer.class.name=com.example.Authorizer"]));
-    assert!(stderr.contains("ACLs"), "{stderr}");
+    assert!(stderr.contains("StandardAuthorizer, because Java classes cannot be loaded"), "{stderr}");
 }
 
 #[test]

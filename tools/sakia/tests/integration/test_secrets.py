@@ -1,4 +1,4 @@
-"""Secrets that are planted in every input never appear in any output (docs/SECURITY.md)."""
+"""Random secrets are passed through every input and must not appear in any output (docs/SECURITY.md)."""
 
 import base64
 import re
@@ -51,14 +51,14 @@ def find_leaks(secrets, outputs):
 
 
 def test_scanner_finds_each_encoding():
-    secret = Passwords()["planted"]
+    secret = Passwords()["canary"]
     framed = b"\0alice\0" + secret.encode()
     for output in (secret, framed.hex(), str(list(framed)), *(base64.b64encode(framed[n:]) for n in range(3))):
-        assert find_leaks({"planted": secret}, {"output": output})
+        assert find_leaks({"canary": secret}, {"output": output})
 
 
 def test_malformed_configuration_does_not_reveal_secrets(sandbox):
-    secret = Passwords()["planted"]
+    secret = Passwords()["canary"]
     keystore = CertificateAuthority(sandbox.path / "tls").pkcs12_keystore("node", "another password")
     valid = {
         "node.id": 1,
@@ -90,7 +90,7 @@ def test_malformed_configuration_does_not_reveal_secrets(sandbox):
         {"ssl.key.pasword": secret, "plugin.api.key": secret, "delegation.token.secret.key": secret},
         {"http.auth.token": f"{secret} x", "sasl.oauthbearer.jwks.endpoint.url": f"https://a:{secret}@idp/keys"},
         {"initial.scram.users": f"SCRAM-SHA-256=[name=a,{secret}]"},
-        {"num.partitions": "${env:PLANTED}", "listeners": "${env:PLANTED}", "process.roles": "${env:PLANTED}"},
+        {"num.partitions": "${env:CANARY}", "listeners": "${env:CANARY}", "process.roles": "${env:CANARY}"},
         {**tier, "remote.log.storage.url": f"s3://key:{secret}@bucket/tier"},
         {**tier, "remote.log.storage.url": f"s3://bucket/tier?secret-key={secret}"},
         {**tier, "remote.log.storage.url": f"https://account.blob.core.windows.net/tier?sig={secret}"},
@@ -100,10 +100,10 @@ def test_malformed_configuration_does_not_reveal_secrets(sandbox):
     for number, case in enumerate(cases):
         path = sandbox.write_properties("broker", valid | case)
         for command in (["config", "check", "--json"], ["server"]):
-            result = run_binary("sakia", *command, "--config", path, variables={"PLANTED": secret, "RUST_LOG": "trace"})
+            result = run_binary("sakia", *command, "--config", path, variables={"CANARY": secret, "RUST_LOG": "trace"})
             assert result.returncode != 0, case
             outputs[f"{command[0]} in case {number}"] = result.stdout + result.stderr
-    assert find_leaks({"planted": secret}, outputs) == {}
+    assert find_leaks({"canary": secret}, outputs) == {}
 
 
 def alter(admin, node, values):
@@ -207,15 +207,15 @@ def test_running_cluster_does_not_reveal_secrets_at_trace_level(sandbox):
     admin = cluster.start_all().admin_client()
     replace_keystores(cluster, admin)
     outputs = log_in(cluster, admin)
-    cluster.create_topic("planted", 1)
+    cluster.create_topic("canary", 1)
     producer = Producer(cluster.client_config("admin"))
-    producer.produce("planted", "record")
+    producer.produce("canary", "record")
     assert producer.flush(60) == 0
     bucket = cluster.data_dir / "bucket"
 
     def has_backup():
         return any(
-            b"planted" in path.read_bytes() for path in bucket.rglob("*") if "metadata" in str(path) and path.is_file()
+            b"canary" in path.read_bytes() for path in bucket.rglob("*") if "metadata" in str(path) and path.is_file()
         )
 
     wait_for("a backup that is newer than the dynamic configs", has_backup, 60, FileNotFoundError)
