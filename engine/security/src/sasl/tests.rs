@@ -123,11 +123,11 @@ fn password_mechanisms_accept_only_the_right_password_and_do_not_name_the_cause(
             assert_eq!(fixture.run(&client, None), Ok(Authenticated::user(user)));
         }
     }
-    for (wrong, unknown) in password_clients("user", "pencil2").iter().zip(&password_clients("nobody", "pencil")) {
+    for (wrong, unknown) in password_clients("user", "pencil2").iter().zip(&password_clients("mallory", "pencil")) {
         let errors = [wrong, unknown].map(|client| fixture.run(client, None).unwrap_err());
         assert_eq!(
             errors,
-            [SaslServerError::WrongPassword("user".into()), SaslServerError::UnknownUser("nobody".into())]
+            [SaslServerError::WrongPassword("user".into()), SaslServerError::UnknownUser("mallory".into())]
         );
         let [first, second] = errors.map(|error| error.client_message(wrong.mechanism(), false));
         assert_eq!(first, second);
@@ -142,7 +142,7 @@ fn plain_reports_malformed_messages_as_kafka_does() {
         ("", "expected 3 tokens, got 1"),
         ("\0user\0pencil\0\0", "expected 3 tokens, got 4"),
         ("\0\0pencil", "username not specified"),
-        ("\0nobody\0", "password not specified"),
+        ("\0mallory\0", "password not specified"),
         ("admin\0user\0pencil", "authorization id that is different from username"),
     ] {
         let text = fixture.first_step(Mechanism::Plain, message).unwrap_err().client_message(Mechanism::Plain, false);
