@@ -42,7 +42,13 @@ const DEFAULT_USER: Entity = &[("user", None)];
 
 /// Starts brokers with three shards each, and creates a topic with four partitions that broker 1 leads.
 fn start(brokers: i32) -> Cluster {
-    let spec = ClusterSpec { brokers: brokers.try_into().unwrap(), shards: 3, ..ClusterSpec::default() };
+    let configs = ["default.replication.factor", "offsets.topic.replication.factor"].map(|key| (key, "1".to_owned()));
+    let spec = ClusterSpec {
+        brokers: brokers.try_into().unwrap(),
+        shards: 3,
+        configs: configs.into(),
+        ..ClusterSpec::default()
+    };
     let cluster = Cluster::started(22, &spec);
     run(&cluster, async move |hosts| {
         let replicas = vec![(1..=brokers).collect(); 4];
