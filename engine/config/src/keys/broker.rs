@@ -1154,8 +1154,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
          added last. A broker writes to the bucket of its `broker.rack` and reads from all of them. **Use one \
          prefix per cluster:** Sakia deletes the WAL objects of any other cluster under its prefix. If the store \
          requires it, add `&checksum=crc32c` to have each upload verified (0.1 ms of CPU time per MiB) or \
-         `&sign-payload=true` to sign request bodies (12 ms per MiB on CPUs without SHA instructions). `&sse=AES256` or \
-         `&sse=aws:kms` requests [server-side encryption](security/encryption-at-rest.md).",
+         `&sign-payload=true` to sign request bodies (12 ms per MiB on CPUs without SHA instructions). `&sse=AES256` \
+         or `&sse=aws:kms` requests [server-side encryption](security/encryption-at-rest.md).",
     ),
     key(
         "remote.wal.store.threads",

@@ -153,7 +153,7 @@ pub(super) const SECURITY_KEYS: &[ConfigKey] = &[
         "authorizer.class.name",
         String,
         "",
-        "`org.apache.kafka.metadata.authorizer.StandardAuthorizer` enables ACLs. Set it on all brokers and controllers.",
+        "`org.apache.kafka.metadata.authorizer.StandardAuthorizer` enables ACLs. Set it on all nodes.",
     ),
     node(
         "super.users",

@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use sakia_config::{
     BrokerConfig, ConfigDescriber, ConfigEntry, ConfigSource, ConfigSynonym, Loggers, ResourceType, TopicConfig,
+    ValueType,
 };
 use sakia_io::yield_now;
 use sakia_metadata::acl::{self, AclOperation};
@@ -162,7 +163,7 @@ fn build_result(
         synonyms: entry.synonyms.into_iter().filter(|_| request.include_synonyms).map(synonym).collect(),
         config_type: entry.value_type.to_wire(),
         documentation: (entry.source == ConfigSource::BrokerLogger
-            || (request.include_documentation && !entry.is_sensitive))
+            || (request.include_documentation && entry.value_type != ValueType::Unknown))
             .then(|| entry.documentation.to_owned()),
     };
     DescribeConfigsResult {

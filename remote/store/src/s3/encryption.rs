@@ -1,7 +1,7 @@
 //! Requests server-side encryption for each PUT, and verifies that the store has applied it.
 //!
-//! Some S3-compatible stores ignore headers that they do not know. Once a response has not confirmed the encryption, the
-//! client sends no further PUT, so that it does not keep writing unencrypted records.
+//! Some S3-compatible stores ignore headers that they do not know. Once a response has not confirmed the encryption,
+//! the client sends no further PUT, so that it does not keep writing unencrypted records.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

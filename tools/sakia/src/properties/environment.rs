@@ -115,7 +115,7 @@ fn read_file(variable: &str, path: &Path) -> Result<String, CliError> {
     std::fs::read_to_string(path).map_err(to_error)
 }
 
-/// Reads the JAAS file that the JVM options name. As in Kafka, a missing file is an error only once a listener needs it.
+/// Reads the JAAS file that the JVM options name. As in Kafka, a missing file is an error only if it is needed.
 fn read_jaas_file(sources: &mut Sources, options: &str) {
     let mut options = options.split_whitespace().rev().map(|option| option.trim_matches(['"', '\'']));
     let Some(path) = options.find_map(|option| option.strip_prefix(JAAS_OPTION)) else { return };

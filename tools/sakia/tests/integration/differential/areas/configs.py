@@ -70,6 +70,7 @@ area.deliberate(
 area.deliberate("loggers", "DescribeConfigs", CONFIGS + r"(\.value)?", entry="^8/1/")
 area.deliberate("throttle-documentation", "DescribeConfigs", CONFIGS + r"\.documentation", entry=r"\.throttled\.rate$")
 area.deliberate("restart-required", ALTER, CODE, case="alter_broker: listener", kafka=0, sakia=42)
+area.deliberate("restart-required", "DescribeConfigs", CONFIGS + r"\.read_only", entry=r"^4/1/(ssl|sasl)\.", sakia=True)
 area.deliberate("misspelled-keys", ALTER, CODE, case="alter_broker: misspelled", kafka=0, sakia=42)
 area.deliberate("client-metrics", f"DescribeConfigs|{ALTER}", r"\w+\.error_code", entry="^16/", kafka=0, sakia=42)
 area.deliberate("share-group-configs", ALTER, CODE, case="share group", kafka=0, sakia=40)
