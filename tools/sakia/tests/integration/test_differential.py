@@ -76,6 +76,7 @@ def test_responses_match_kafka(name, sandbox, request):
 
 @pytest.mark.full
 @pytest.mark.slow
+@pytest.mark.timeout(1800)
 def test_authorization_matrix_matches_kafka(sandbox, request):
     matrix, pattern = Matrix(sandbox), request.config.option.scenarios
     differences = [
