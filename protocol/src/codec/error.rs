@@ -18,6 +18,9 @@ pub enum WireError {
     /// An array declares more elements than the rest of the frame can contain.
     #[error("array of {0} elements exceeds the frame size")]
     CountAboveFrame(u32),
+    /// The arrays of a request exceed [`REQUEST_ELEMENTS_MAX`](super::REQUEST_ELEMENTS_MAX).
+    #[error("the arrays have more than {} elements in total; split the request", super::REQUEST_ELEMENTS_MAX)]
+    TooManyElements,
     /// A non-nullable field is null.
     #[error("field must not be null")]
     Null,

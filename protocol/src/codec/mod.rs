@@ -27,6 +27,10 @@ pub const STRING_BYTES_MAX: usize = 32_767;
 /// The maximum number of array elements that are preallocated. A longer array grows as its elements are decoded.
 pub const LIST_RESERVE_MAX: usize = 1024;
 
+/// The maximum total number of array elements in a client's request. An element of one byte can take hundreds of bytes
+/// once it has been decoded and has a response entry, so the size of the frame does not bound the memory.
+pub const REQUEST_ELEMENTS_MAX: usize = 1_000_000;
+
 /// The encoding of a message version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Form {
@@ -84,9 +88,10 @@ pub fn decode_exact<T: Decode>(bytes: &Bytes, version: i16) -> Result<T, WireErr
 /// [`decode_exact`] for messages between Sakia nodes.
 ///
 /// # Errors
-/// Any error from [`Decode::decode`].
+/// [`WireError::TooManyElements`] above [`REQUEST_ELEMENTS_MAX`], or any other error from [`Decode::decode`].
 pub fn decode_leading<T: Decode>(bytes: &Bytes, version: i16) -> Result<(T, usize), WireError> {
     let mut r = Reader::new(bytes);
+    r.limit_elements(REQUEST_ELEMENTS_MAX);
     let value = T::decode(&mut r, version)?;
     Ok((value, r.remaining()))
 }

@@ -18,6 +18,8 @@ pub struct Reader<'a> {
     position: usize,
     end: usize,
     form: Form,
+    /// The number of elements that all further arrays may have together.
+    elements_left: usize,
 }
 
 /// Reports whether the callback of [`Reader::tagged`] recognized a tagged field.
@@ -45,7 +47,12 @@ impl<'a> Reader<'a> {
     /// Creates a reader at the start of `frame` that uses [`Form::Plain`].
     #[must_use]
     pub fn new(frame: &'a Bytes) -> Self {
-        Self { frame, position: 0, end: frame.len(), form: Form::Plain }
+        Self { frame, position: 0, end: frame.len(), form: Form::Plain, elements_left: usize::MAX }
+    }
+
+    /// Limits the total number of elements in the arrays that are decoded from now on, at any depth.
+    pub(super) fn limit_elements(&mut self, count: usize) {
+        self.elements_left = count;
     }
 
     /// Sets the encoding for subsequent reads.
@@ -325,9 +332,10 @@ impl<'a> Reader<'a> {
     /// Reads a nullable array.
     ///
     /// # Errors
-    /// Any error from [`Self::nullable_count`] or from decoding an element.
+    /// [`WireError::TooManyElements`], or any error from [`Self::nullable_count`] or from decoding an element.
     pub fn nullable_array<T: Decode>(&mut self, version: i16) -> Result<Option<Vec<T>>, WireError> {
         let Some(count) = self.nullable_count(T::SIZE_MIN)? else { return Ok(None) };
+        self.elements_left = self.elements_left.checked_sub(count).ok_or(WireError::TooManyElements)?;
         let mut list = Vec::with_capacity(count.min(LIST_RESERVE_MAX));
         while list.len() < count {
             if list.len() == list.capacity() {
@@ -380,10 +388,11 @@ impl<'a> Reader<'a> {
             previous_tag = Some(tag);
             let size = widen(self.uvarint()?);
             let start = self.advance(size)?;
-            let mut inner = Self { frame: self.frame, position: start, end: start + size, form: self.form };
+            let mut inner = Self { position: start, end: start + size, ..*self };
             if field(tag, &mut inner)? == Tagged::Known && inner.remaining() > 0 {
                 return Err(WireError::TagSize(tag));
             }
+            self.elements_left = inner.elements_left;
         }
         Ok(())
     }

@@ -125,3 +125,29 @@ fn byte_fields_are_slices_of_the_frame() {
     assert_eq!(decode_exact::<Bytes>(&frame, 0), Ok(field));
     assert_eq!(decode_exact::<i32>(&frame, 0), Err(WireError::Trailing(2)));
 }
+
+#[test]
+fn element_limit_applies_to_all_arrays_together_including_those_in_tagged_fields() {
+    // An array of two elements, a tagged field with an array of two, and an array of one.
+    let frame = Bytes::from_static(&[3, 0, 1, 0, 2, 1, 0, 5, 3, 0, 3, 0, 4, 2, 0, 5]);
+    let decode = |limit| {
+        let mut r = compact(&frame);
+        r.limit_elements(limit);
+        r.array::<i16>(0)?;
+        r.tagged(|_, field| field.array::<i16>(0).map(|_| Tagged::Known))?;
+        r.array::<i16>(0)
+    };
+    assert_eq!(decode(5), Ok(vec![5]));
+    for limit in 0..5 {
+        assert_eq!(decode(limit), Err(WireError::TooManyElements), "{limit}");
+    }
+}
+
+#[test]
+fn request_with_too_many_elements_is_rejected() {
+    use crate::messages::describe_groups::DescribeGroupsRequest;
+
+    let request = DescribeGroupsRequest { groups: vec![String::new(); REQUEST_ELEMENTS_MAX + 1], ..Default::default() };
+    let body = encode_to_bytes(&request, 5).unwrap();
+    assert_eq!(decode_leading::<DescribeGroupsRequest>(&body, 5).err(), Some(WireError::TooManyElements));
+}

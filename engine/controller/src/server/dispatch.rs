@@ -7,7 +7,7 @@ use sakia_network::authentication::reject_sasl_request;
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request as WireRequest};
-use sakia_protocol::codec::{Decode, Encode, decode_exact, decode_leading};
+use sakia_protocol::codec::{Decode, Encode, WireError, decode_leading};
 use sakia_protocol::header::encode_response;
 use sakia_protocol::messages::alter_configs::AlterConfigsRequest;
 use sakia_protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
@@ -127,9 +127,9 @@ pub(super) fn decode<R: Decode>(request: &Request) -> Result<R, Response> {
     let (name, version) = (request.api_key.name(), request.api_version);
     check_acl_codes(request)?;
     // Trailing bytes are tolerated only in forwarded requests, because some clients send them and brokers never do.
-    let decoded = match FORWARDED_APIS.contains(&request.api_key) {
-        true => decode_leading(&request.body(), version).map(|(body, _)| body),
-        false => decode_exact(&request.body(), version),
+    let decoded = match decode_leading(&request.body(), version) {
+        Ok((_, trailing @ 1..)) if !FORWARDED_APIS.contains(&request.api_key) => Err(WireError::Trailing(trailing)),
+        result => result.map(|(body, _)| body),
     };
     decoded.map_err(|error| Response::Close(format!("invalid {name} request version {version}: {error}")))
 }
