@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use sakia_io::{Listener, Stream, TaskPriority, now, sleep, spawn};
+use sakia_io::{Listener, Stream, TaskPriority, now, sleep, spawn, yield_now};
 use sakia_security::Principal;
 use tracing::warn;
 
@@ -84,8 +84,14 @@ impl<H: RequestHandler> Acceptor<H> {
     /// Serves the connection if the connection quotas allow it, and closes it otherwise.
     async fn admit(self: &Rc<Self>, stream: Stream, listener: Rc<ListenerInfo>) {
         let policy = (self.config.connection_policy)();
-        let admitted =
-            self.config.connection_quotas.admit(&policy, &listener.name, stream.peer().ip(), now().as_duration());
+        let admitted = loop {
+            let address = stream.peer().ip();
+            match self.config.connection_quotas.admit(&policy, &listener.name, address, now().as_duration()) {
+                // The evicted connection releases its permit when its task runs.
+                Err(rejection) if self.evict_for(rejection, &policy, &listener.name) => yield_now().await,
+                admitted => break admitted,
+            }
+        };
         match admitted {
             Ok((permit, delay)) => {
                 if !delay.is_zero() {
@@ -100,6 +106,16 @@ impl<H: RequestHandler> Acceptor<H> {
                 }
             }
         }
+    }
+
+    /// Evicts an unauthenticated connection that counts towards the limit that has rejected a new one on `listener`.
+    /// Peers without credentials could otherwise take all connections. Returns `false` if this shard has none.
+    fn evict_for(&self, rejection: ConnectionRejection, policy: &ConnectionPolicy, listener: &str) -> bool {
+        self.unauthenticated.evict_one(|other| match rejection {
+            ConnectionRejection::NodeFull => other == listener || !policy.is_protected(other),
+            ConnectionRejection::ListenerFull => other == listener,
+            ConnectionRejection::AddressFull(_) | ConnectionRejection::AddressThrottled(_) => false,
+        })
     }
 
     fn close_after(self: &Rc<Self>, stream: Stream, delay: Duration) {
@@ -145,7 +161,7 @@ impl<H: RequestHandler> Acceptor<H> {
         let peer = stream.peer();
         // The box frees the state of the authentication before the connection is served.
         let authentication = Box::pin(self.authenticate(stream, listener.clone(), id));
-        let cause = match self.unauthenticated.run(peer.ip(), id, authentication).await {
+        let cause = match self.unauthenticated.run(&listener.name, peer.ip(), id, authentication).await {
             Ok(Ok(connection)) => {
                 listener.metrics.iter().for_each(|metrics| metrics.successes.increment());
                 return Some(connection);

@@ -5,7 +5,8 @@
 //!
 //! | Limit | At the limit |
 //! | --- | --- |
-//! | Open connections of the node, the listener or the address | The connection is closed at once. |
+//! | Open connections of the node or the listener | The connection replaces an unauthenticated one, or is closed. |
+//! | Open connections of the address | The connection is closed at once. |
 //! | Connection rate of the address | The connection is closed after a delay, which slows down a client that retries. |
 //! | Connection rate of the node or the listener | The connection waits, and so do those in the listen backlog. |
 
@@ -125,7 +126,7 @@ impl ConnectionQuotas {
 }
 
 impl ConnectionPolicy {
-    fn is_protected(&self, listener: &str) -> bool {
+    pub(crate) fn is_protected(&self, listener: &str) -> bool {
         self.protected_listener.as_deref() == Some(listener)
     }
 

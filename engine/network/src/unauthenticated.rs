@@ -32,11 +32,16 @@ pub enum Expulsion {
     Evicted,
 }
 
+struct Entry {
+    listener: String,
+    evicted: Notify,
+}
+
 /// The connections of one shard that are authenticating.
 pub struct UnauthenticatedConnections {
     capacity: usize,
-    /// The eviction signal of each connection, by address and connection ID. No inner map is empty.
-    by_address: RefCell<BTreeMap<IpAddr, BTreeMap<u64, Rc<Notify>>>>,
+    /// The connections by address and connection ID. No inner map is empty.
+    by_address: RefCell<BTreeMap<IpAddr, BTreeMap<u64, Rc<Entry>>>>,
 }
 
 impl Default for UnauthenticatedConnections {
@@ -58,16 +63,17 @@ impl UnauthenticatedConnections {
     /// Returns why `authentication` was dropped. The caller must close the connection.
     pub async fn run<T>(
         &self,
+        listener: &str,
         address: IpAddr,
         id: u64,
         authentication: impl Future<Output = T>,
     ) -> Result<T, Expulsion> {
         if self.by_address.borrow().values().map(BTreeMap::len).sum::<usize>() >= self.capacity {
-            self.evict_one();
+            self.evict_one(|_| true);
         }
-        let evicted = Rc::new(Notify::default());
-        self.by_address.borrow_mut().entry(address).or_default().insert(id, evicted.clone());
-        let result = timeout(AUTHENTICATION_TIMEOUT, either(authentication, evicted.wait())).await;
+        let entry = Rc::new(Entry { listener: listener.to_owned(), evicted: Notify::default() });
+        self.by_address.borrow_mut().entry(address).or_default().insert(id, entry.clone());
+        let result = timeout(AUTHENTICATION_TIMEOUT, either(authentication, entry.evicted.wait())).await;
         self.remove(address, id);
         match result {
             Ok(Either::Left(output)) => Ok(output),
@@ -76,17 +82,21 @@ impl UnauthenticatedConnections {
         }
     }
 
-    fn evict_one(&self) {
-        let oldest = |(address, connections): (&IpAddr, &BTreeMap<u64, Rc<Notify>>)| {
-            Some((connections.len(), Reverse(*connections.keys().next()?), *address))
+    /// Evicts one connection of the listeners whose names `is_eligible` accepts. Returns `false` if they have none. The
+    /// connection closes when its task next runs.
+    pub(crate) fn evict_one(&self, is_eligible: impl Fn(&str) -> bool) -> bool {
+        let oldest = |(address, connections): (&IpAddr, &BTreeMap<u64, Rc<Entry>>)| {
+            let mut ids = connections.iter().filter(|(_, entry)| is_eligible(&entry.listener)).map(|(id, _)| *id);
+            let oldest = ids.next()?;
+            Some((ids.count(), Reverse(oldest), *address))
         };
         let victim = self.by_address.borrow().iter().filter_map(oldest).max();
-        if let Some(evicted) = victim.and_then(|(_, Reverse(id), address)| self.remove(address, id)) {
-            evicted.notify();
-        }
+        let Some(entry) = victim.and_then(|(_, Reverse(id), address)| self.remove(address, id)) else { return false };
+        entry.evicted.notify();
+        true
     }
 
-    fn remove(&self, address: IpAddr, id: u64) -> Option<Rc<Notify>> {
+    fn remove(&self, address: IpAddr, id: u64) -> Option<Rc<Entry>> {
         let mut by_address = self.by_address.borrow_mut();
         let connections = by_address.get_mut(&address)?;
         let removed = connections.remove(&id);

@@ -170,7 +170,7 @@ impl HttpServer {
         let peer = stream.peer();
         let connection = HttpConnection { peer, permit: OnceCell::new(), admitted: Notify::default() };
         let mut serving = Box::pin(self.serve_requests(stream, &connection));
-        match self.unauthenticated.run(peer.ip(), id, either(&mut serving, connection.admitted.wait())).await {
+        match self.unauthenticated.run("HTTP", peer.ip(), id, either(&mut serving, connection.admitted.wait())).await {
             Ok(Either::Left(())) => {}
             Ok(Either::Right(())) => serving.await,
             // Browsers open connections that they never use, so this is not worth a warning.

@@ -157,3 +157,23 @@ fn signing_keys_follow_the_jwks_at_a_limited_rate_and_survive_a_failed_refresh()
         assert!(!is_key_accepted(3).await, "the periodic refresh should remove a revoked key");
     });
 }
+
+#[test]
+fn unauthenticated_connections_at_the_connection_limit_give_way_but_authenticated_ones_do_not() {
+    simulate(async {
+        let _server = Server::start(None).await;
+        let (config, mut stalled, mut served) = (plain("alice", PASSWORD), Vec::new(), Vec::new());
+        for _ in 0..CONNECTIONS_MAX {
+            stalled.push(RawClient::connect().await);
+        }
+        let started_at = now();
+        for _ in 0..CONNECTIONS_MAX {
+            served.push(RawClient::authenticated(&config).await);
+        }
+        assert!(now() - started_at < Duration::from_secs(2), "the stalled connections have not timed out");
+        assert_eq!(RawClient::connect().await.next_frame().await, None);
+        for client in &mut served {
+            assert_eq!(client.principal().await.unwrap(), "User:alice");
+        }
+    });
+}

@@ -41,6 +41,7 @@ use crate::connection_quotas::tests as quota_tests;
 use crate::node_security::NodeSecurity;
 use crate::request_memory::RequestMemory;
 
+const CONNECTIONS_MAX: usize = 100;
 const PASSWORD: &str = "correct horse";
 const FAILURE_DELAY: Duration = Duration::from_millis(100);
 const METADATA_VERSION: i16 = 2;
@@ -166,7 +167,7 @@ impl Server {
         let config = AcceptorConfig {
             limits: ConnectionLimits { max_request_bytes: 1 << 20, idle_timeout: Duration::from_mins(10) },
             request_memory: RequestMemory::new(64 << 20),
-            connection_policy: Box::new(|| quota_tests::policy(100, Default::default())),
+            connection_policy: Box::new(|| quota_tests::policy(CONNECTIONS_MAX, Default::default())),
             connection_quotas: quota_tests::quotas(),
             next_connection_id: Arc::default(),
             metrics: None,
