@@ -1,4 +1,4 @@
-"""Kafka's tools set quotas, and real clients on several shards are held to them."""
+"""Real clients on several shards are held to their quotas."""
 
 import re
 import time
@@ -48,9 +48,10 @@ def produce(cluster, topic, producers, records):
     return time.monotonic() - started, throttles
 
 
-def test_producers_share_the_quota_of_their_client_id(cluster, kafka_tools):
+def test_producers_share_the_quota_of_their_client_id(cluster):
     create_topic_on_broker_1(cluster, "smoke")
-    set_quota(cluster, kafka_tools, "smoke", "producer_byte_rate=400000")
+    cluster.admin("quota", "set", "--client-id", "smoke", "--producer-byte-rate", "400000")
+    wait_for("the quota", lambda: "smoke" in str(cluster.admin("quota", "list", node=1)), 30)
     seconds, throttles = produce(cluster, "smoke", producers=2, records=500)
     # Half a second of the quota is available at once, and the last request of each producer is not waited for.
     assert seconds > 1.7
@@ -69,13 +70,15 @@ def test_librdkafka_producers_reach_their_quota(cluster, kafka_tools):
 @pytest.mark.full
 @pytest.mark.serial
 def test_java_producer_and_consumer_reach_their_quotas(cluster, kafka_tools):
-    records, rate = 8000, 500_000
+    records, rate = 10_000, 500_000
     create_topic_on_broker_1(cluster, "java")
     set_quota(cluster, kafka_tools, "java", f"producer_byte_rate={rate}")
     set_quota(cluster, kafka_tools, "java", f"consumer_byte_rate={rate}")
     common = ("--bootstrap-server", cluster.bootstrap, "--topic", "java", "--num-records", records)
     common += ("--command-property", "client.id=java")
-    output = kafka_tools.run("ProducerPerformance", *common, "--record-size", RECORD_BYTES, "--throughput", -1)
+    # The last line then covers only the records after the warm-up, and so not the start of the JVM.
+    unlimited = ("--record-size", RECORD_BYTES, "--throughput", -1, "--warmup-records", 2000)
+    output = kafka_tools.run("ProducerPerformance", *common, "buffer.memory=500000", *unlimited)
     produced_per_second = float(re.findall(r"([\d.]+) records/sec", output)[-1])
     header, values = kafka_tools.run("ConsumerPerformance", *common).strip().splitlines()[-2:]
     consumed_per_second = float(dict(zip(header.split(", "), values.split(", "), strict=True))["fetch.nMsg.sec"])
