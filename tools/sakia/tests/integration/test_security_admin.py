@@ -3,6 +3,8 @@
 import pytest
 
 from support.cluster import CommandError, ServerCluster
+from support.protocol import errors
+from support.protocol.client import Connection
 from support.wait import wait_for
 
 CONFIG = {
@@ -16,8 +18,28 @@ class OneBrokerCluster(ServerCluster):
     brokers = (1,)
 
 
-def test_kafka_acls_and_kafka_configs(sandbox, kafka_tools):
-    cluster = OneBrokerCluster(sandbox, CONFIG).start_all()
+@pytest.fixture(scope="module")
+def cluster(module_sandbox):
+    return OneBrokerCluster(module_sandbox, CONFIG).start_all()
+
+
+def test_one_request_changes_up_to_10000_acls(cluster):
+    entry = {"type": 2, "pattern": 3, "principal": "User:bulk", "host": "*", "operation": 3, "permission": 3}
+
+    def codes(api, **request):
+        with Connection(cluster.address(1)) as client:
+            return {result["error"] for result in client.call(api, 3, **request)["results"]}
+
+    acls = [entry | {"name": f"bulk-{number}"} for number in range(10_001)]
+    assert codes("CreateAcls", creations=acls) == {errors.POLICY_VIOLATION}
+    assert codes("CreateAcls", creations=acls[1:]) == {errors.NONE}
+    assert codes("CreateAcls", creations=acls[:2]) == {errors.NONE}
+    everything = [entry | {"name": None}]
+    assert codes("DeleteAcls", filters=everything) == {errors.INVALID_REQUEST}
+    assert codes("DeleteAcls", filters=acls[:1]) == codes("DeleteAcls", filters=everything) == {errors.NONE}
+
+
+def test_kafka_acls_and_kafka_configs(cluster, sandbox, kafka_tools):
     tool = kafka_tools.connected_to(cluster.address(1))
 
     def configs(entity, *args):

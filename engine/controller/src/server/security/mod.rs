@@ -1,7 +1,7 @@
 //! Security on the controller, and the handlers of the security APIs that brokers share with it.
 //!
-//! `authorization` is the step that every request passes, and `envelope` restores the identity of a client whose request
-//! a broker has forwarded. `acls`, `scram` and `quotas` describe and alter the security metadata, and
+//! `authorization` is the step that every request passes, and `envelope` restores the identity of a client whose
+//! request a broker has forwarded. `acls`, `scram` and `quotas` describe and alter the security metadata, and
 //! `initial_users` creates the first SCRAM users.
 
 mod acl_filter;

@@ -81,30 +81,6 @@ def create_acls(session, version):
     session.call("result", "DescribeAcls", version, everything | {"principal_filter": f"User:{name}"})
 
 
-@area.scenario("CreateAcls", first=3)
-def largest_acl_requests(session, version):
-    name = session.name()
-
-    def distinct_codes(response):
-        results = response.get("results") or response["filter_results"]
-        return {"error_codes": sorted({result["error_code"] for result in results})}
-
-    def create(label, numbers):
-        creations = [acl(name, resource_name=f"{name}-{number}") for number in numbers]
-        session.call(label, "CreateAcls", version, {"creations": creations}, view=distinct_codes)
-
-    def delete(label, **fields):
-        filters = [acl_filter(acl(name), **fields)]
-        session.call(label, "DeleteAcls", version, {"filters": filters}, view=distinct_codes)
-
-    create("create too many", range(10_001))
-    create("create the most", range(10_000))
-    create("create one more", range(10_001))
-    delete("delete too many", resource_name_filter=None)
-    delete("delete one", resource_name_filter=f"{name}-0")
-    delete("delete the most", resource_name_filter=None)
-
-
 @area.scenario("DescribeAcls")
 def describe_acls(session, version):
     binding = create_similar_acls(session)
