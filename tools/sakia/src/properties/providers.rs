@@ -2,12 +2,15 @@
 //!
 //! Kafka's three providers are built in, with their restrictions. A placeholder that cannot be resolved is an error
 //! only in a key that Sakia reads, so the secrets of a listener that is not in use need not exist.
+//!
+//! Kafka keeps a placeholder as it is if `config.providers` does not list its provider. In a security key, that is an
+//! error here, because the text of the placeholder would become a password that is easy to guess.
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path};
 
 use regex_lite::{Captures, Regex};
-use sakia_config::{ConfigProblem, Severity, find_scoped_key, is_security_key};
+use sakia_config::{ConfigProblem, ConfigType, Severity, find_scoped_key, is_security_key};
 
 use super::{Properties, Sources};
 
@@ -47,14 +50,21 @@ pub(super) struct Resolution {
 /// Replaces the placeholders in all values, and removes the keys that configure the providers.
 pub(super) fn resolve(properties: &mut Properties, variables: &[(String, String)]) -> Resolution {
     let mut resolution = Resolution::default();
-    let Some(names) = properties.get(PROVIDERS).cloned() else { return resolution };
+    let names = properties.get(PROVIDERS).cloned().unwrap_or_default();
     let settings: Properties = properties.extract_if(.., |key, _| key.starts_with("config.providers.")).collect();
     let placeholder = Regex::new(r"\$\{([^}:]*):(?:([^}:]*):)?([^}]*)\}").expect("the pattern is valid");
     properties.retain(|key, value| {
         let mut failure = None;
         let resolved = placeholder.replace_all(value, |found: &Captures<'_>| {
             let (text, provider, path) = (&found[0], &found[1], found.get(2).map_or("", |path| path.as_str()));
-            if !names.split(',').any(|name| name.trim() == provider) {
+            if names.is_empty() || !names.split(',').any(|name| name.trim() == provider) {
+                if is_security_setting(key) {
+                    // The message omits the text, which could be a part of a password.
+                    failure = Some(format!(
+                        "config key `{key}` has a placeholder whose provider is not listed in `{PROVIDERS}`; list \
+                         it there and set `{PROVIDERS}.<name>.class`"
+                    ));
+                }
                 return text.to_owned();
             }
             let setting = |name: &str| settings.get(&format!("{PROVIDERS}.{provider}.{name}")).map(|text| text.trim());
@@ -80,6 +90,11 @@ pub(super) fn resolve(properties: &mut Properties, variables: &[(String, String)
         is_kept
     });
     resolution
+}
+
+/// Returns whether a key configures TLS, SASL or authorization, or holds a password.
+fn is_security_setting(key: &str) -> bool {
+    is_security_key(key) || find_scoped_key(key).is_some_and(|key| matches!(key.config_type, ConfigType::Password))
 }
 
 /// Returns the value of one placeholder. `setting` returns the keys of its provider.
@@ -149,6 +164,20 @@ mod tests {
         assert_eq!(rack("${env:ZONE}-${env::ZONE}/${other:ZONE}${ZONE}"), "az1-az1/${other:ZONE}${ZONE}");
         assert_eq!(rack("${file:DIR/Cargo.toml:default-run}"), "\"sakia\"");
         assert!(rack("${dir:DIR:Cargo.toml}").starts_with("[package]"));
+    }
+
+    #[test]
+    fn unlisted_provider_is_an_error_in_a_security_key() {
+        for key in ["http.auth.token", "initial.scram.users", "listener.name.client.plain.sasl.jaas.config"] {
+            for providers in [None, Some((PROVIDERS, "file"))] {
+                let entries = providers.into_iter().chain([(key, "a${env:SECRET}")]);
+                let mut properties: Properties = entries.map(|(key, text)| (key.to_owned(), text.to_owned())).collect();
+                let Resolution { mut errors, security_errors, .. } = resolve(&mut properties, &[]);
+                errors.extend(security_errors);
+                assert_eq!(errors.len(), 1, "{key}");
+                assert!(errors[0].message.contains(PROVIDERS) && !errors[0].message.contains("SECRET"));
+            }
+        }
     }
 
     #[test]
