@@ -152,7 +152,8 @@ impl Matches {
 
 /// Formats an address as Java does, because Kafka compares hosts as text. An IPv6 address has all its eight groups, and
 /// an IPv4 client of an IPv6 socket has its IPv4 address.
-fn host_text(address: IpAddr) -> String {
+#[must_use]
+pub fn host_text(address: IpAddr) -> String {
     match address.to_canonical() {
         IpAddr::V4(address) => address.to_string(),
         IpAddr::V6(address) => address.segments().map(|group| format!("{group:x}")).join(":"),

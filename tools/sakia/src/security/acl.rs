@@ -13,6 +13,7 @@ use sakia_metadata::acl::AclOperation::{
     IdempotentWrite, Read, TwoPhaseCommit, Write,
 };
 use sakia_metadata::acl::{AclBinding, AclOperation, CLUSTER_NAME, PatternType, Permission, ResourceType, WILDCARD};
+use sakia_security::authorizer::host_text;
 use serde_json::{Value, json};
 
 use crate::error::CliError;
@@ -139,6 +140,11 @@ fn parse_host(text: &str) -> Result<String, &'static str> {
     if is_valid { Ok(text.to_owned()) } else { Err("expected an IP address or *") }
 }
 
+/// Spells an address as brokers do. Any other spelling of an IPv6 address would never match.
+fn canonical_host(text: &str) -> String {
+    text.parse().map_or_else(|_| text.to_owned(), host_text)
+}
+
 fn parse_operation(text: &str) -> Result<AclOperation, String> {
     let name = text.replace(['-', '_'], "");
     let found = AclOperation::ALL.into_iter().find(|operation| format!("{operation:?}").eq_ignore_ascii_case(&name));
@@ -207,7 +213,10 @@ impl AclArgs {
         if let Some(operation) = self.operations.iter().find(|operation| !is_used(**operation)) {
             return Err(CliError::invalid(format!("the operation {operation:?} applies to none of the resources")));
         }
-        let hosts = if self.hosts.is_empty() { vec![WILDCARD.to_owned()] } else { self.hosts.clone() };
+        let hosts: Vec<String> = match self.hosts.is_empty() {
+            true => vec![WILDCARD.to_owned()],
+            false => self.hosts.iter().map(|host| canonical_host(host)).collect(),
+        };
         let mut bindings = BTreeSet::new();
         for (resource_type, name) in resources {
             if name.ends_with(WILDCARD) && (self.prefixed || name != WILDCARD) {
@@ -251,6 +260,8 @@ impl FilterArgs {
         let is_among = |wanted: &[String], value: &String, wildcard: &str| {
             wanted.is_empty() || wanted.contains(value) || is_effective && value == wildcard
         };
+        let is_host = is_among(&args.hosts, &acl.host, WILDCARD)
+            || args.hosts.iter().any(|host| canonical_host(host) == acl.host);
         let is_operation = args.operations.contains(&acl.operation)
             || args.role_operations(acl.resource_type).contains(&acl.operation) && acl.permission == Permission::Allow
             || is_effective && acl.operation == All;
@@ -261,7 +272,7 @@ impl FilterArgs {
             } || if is_prefixed { self.literal } else { args.prefixed && acl.resource_type != ResourceType::Cluster };
         (resources.is_empty() || resources.iter().any(is_resource))
             && is_among(&args.principals, &acl.principal, "User:*")
-            && is_among(&args.hosts, &acl.host, WILDCARD)
+            && is_host
             && (is_operation || !args.has_operations())
             && !is_excluded
     }
@@ -369,6 +380,17 @@ mod tests {
             create("--operation write,Describe-Configs --topic t --group g"),
             "t:Write t:DescribeConfigs g:DescribeConfigs"
         );
+    }
+
+    #[test]
+    fn hosts_are_spelled_as_brokers_compare_them() {
+        for (given, stored) in [("2001:DB8::1", "2001:db8:0:0:0:0:0:1"), ("::ffff:10.0.0.1", "10.0.0.1"), ("*", "*")] {
+            let filter = parse(&format!("--principal a --deny --operation read --topic t --host {given}"));
+            let acl = filter.acls.bindings().unwrap().remove(0);
+            assert_eq!(acl.host, stored);
+            assert!(filter.matches(&acl, false));
+            assert!(filter.matches(&AclBinding { host: given.to_owned(), ..acl }, false));
+        }
     }
 
     #[test]
