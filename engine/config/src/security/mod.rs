@@ -37,7 +37,7 @@ fn read(config: &BrokerConfig, values: &ConfigValues) -> Result<SecurityReport, 
     Ok(SecurityConfig::read(&properties, &listeners::in_use(config, values)?))
 }
 
-/// Reports the security keys that are set but not read, and nodes that the authorizer will reject.
+/// Reports the security keys that are set but not read.
 ///
 /// A misspelled prefix is an error, because the listener would run without the setting.
 pub(crate) fn check(config: &BrokerConfig, values: &ConfigValues, problems: &mut Vec<ConfigProblem>) {
@@ -58,7 +58,6 @@ pub(crate) fn check(config: &BrokerConfig, values: &ConfigValues, problems: &mut
             None => ConfigProblem::no_effect(name, unread_reason(name)),
         });
     }
-    problems.extend(check_anonymous_nodes(config).filter(|_| report.errors.is_empty()));
 }
 
 /// Returns whether `prefix` is that of `listener`, with or without a mechanism.
@@ -87,7 +86,9 @@ fn unread_reason(name: &str) -> &'static str {
 }
 
 /// Warns if the node connects to others as `User:ANONYMOUS`, for which the authorizer needs an ACL.
-fn check_anonymous_nodes(config: &BrokerConfig) -> Option<ConfigProblem> {
+///
+/// The config must have no errors, because connections whose settings could not be read appear to be anonymous.
+pub(crate) fn check_anonymous_nodes(config: &BrokerConfig) -> Option<ConfigProblem> {
     let (security, authorizer) = (&config.security, config.security.authorizer.as_ref()?);
     let is_anonymous = |client: &ClientSecurityConfig| {
         client.sasl.is_none() && client.tls.as_ref().is_none_or(|tls| tls.keystore.is_none())
