@@ -82,7 +82,7 @@ impl ControllerApi {
     fn may_create_topic(&self, request: &Request, name: &str) -> bool {
         self.with_access(request, |access| {
             let on_cluster = |operation| access.is_allowed(operation, ResourceType::Cluster, CLUSTER_NAME);
-            // The name of the metadata log is rejected as invalid, whoever asks.
+            // The name of the metadata log is rejected as invalid for every principal.
             name == METADATA_TOPIC
                 || on_cluster(AclOperation::Create)
                 // Brokers create internal topics in their own name.
@@ -114,7 +114,8 @@ impl ControllerApi {
         }
         let CreateTopic { topic_id, name, assignments, .. } = &plan.command;
         info!(topic = name, id = %topic_id, partitions = assignments.len(), "created topic");
-        self.audit(request, format_args!("created topic {name} with {} partitions", assignments.len()));
+        let plural = if assignments.len() == 1 { "" } else { "s" };
+        self.audit(request, format_args!("created topic {name} with {} partition{plural}", assignments.len()));
         Ok(plan)
     }
 }

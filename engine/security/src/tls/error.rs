@@ -67,7 +67,7 @@ pub enum StoreError {
     )]
     TraditionalEncryption,
     /// A keystore has no private key.
-    #[error("it contains no private key")]
+    #[error("it contains no private key; a keystore needs both the key and its certificate chain")]
     NoKey,
     /// The store has no certificate.
     #[error("it contains no certificate")]
@@ -143,9 +143,11 @@ fn describe_alert(alert: AlertDescription) -> &'static str {
         AlertDescription::CertificateExpired => "the peer rejected our certificate as expired",
         AlertDescription::UnknownCA => "the peer rejected our certificate as signed by an unknown CA",
         AlertDescription::CertificateRequired => "the peer requires a client certificate; set ssl.keystore.location",
+        AlertDescription::UnsupportedCertificate => {
+            "the peer rejected our certificate as unsuitable; check its key type and extended key usage"
+        }
         AlertDescription::BadCertificate
         | AlertDescription::CertificateUnknown
-        | AlertDescription::UnsupportedCertificate
         | AlertDescription::DecryptError
         | AlertDescription::AccessDenied => {
             "the peer rejected our certificate; check its truststore and the host names in the certificate"

@@ -60,7 +60,8 @@ fn add(client: &mut Client, quorum: &Quorum, id: i32) -> Result<(), CliError> {
     let mut replicas = quorum.state.observers.iter().chain(&quorum.state.current_voters);
     let (Some(replica), Some(listener)) = (replicas.find(|it| it.replica_id == id), quorum.listener(id)) else {
         return Err(CliError::failed(format!(
-            "controller {id} is not an observer; start it with controller.quorum.bootstrap.servers set to the voters"
+            "controller {id} is not an observer; start it with controller.quorum.bootstrap.servers set to the voters. \
+             If it was started or removed just now, try again in a few seconds"
         )));
     };
     let response = client.call(&AddRaftVoterRequest {
