@@ -62,8 +62,9 @@ pub(super) async fn forward_with_retry(
     timeout: Duration,
 ) -> Option<Bytes> {
     let (controller, deadline) = (&context.controller, now() + timeout);
-    let has_envelope =
-        context.config.security.authorizer.is_some() || context.image.borrow().format_level() >= FormatLevel::V3;
+    let has_authorizer = context.config.security.authorizer.is_some();
+    let has_envelope = has_authorizer || context.image.borrow().format_level() >= FormatLevel::V3;
+    let client = &client.clone().with_needs_authorizer(has_authorizer);
     loop {
         match controller.forward(frame.clone(), has_envelope.then_some(client), deadline - now()).await {
             Ok(ForwardOutcome::Response(response)) => return Some(response),

@@ -231,6 +231,20 @@ fn broker_with_an_authorizer_does_not_lend_its_identity_below_level_3() {
 }
 
 #[test]
+fn controller_without_an_authorizer_rejects_the_requests_that_a_broker_with_one_forwards() {
+    let mut cluster = Cluster::new(22, &spec(1, &[]));
+    cluster.controllers[0].edit_config(|config| config.security.authorizer = None);
+    cluster.start_missing();
+    cluster.world.run_for(5 * SECOND);
+    run(&cluster, async {
+        let rejected = call(&connect("deleted", BROKER).await, &creation("orders"), 7).await.topics.remove(0);
+        assert_eq!(rejected.error_code, ErrorCode::ClusterAuthorizationFailed.code());
+        assert!(rejected.error_message.unwrap().contains(AUTHORIZER.0));
+        assert_eq!(create_topic(&connect("node", CONTROLLER).await, "orders").await, ErrorCode::None);
+    });
+}
+
+#[test]
 fn requests_of_nodes_need_cluster_action_on_the_controller_listener() {
     run(&start(&spec(1, &[])), async {
         let (admin, alice) = (connect("node", CONTROLLER).await, connect("alice", CONTROLLER).await);

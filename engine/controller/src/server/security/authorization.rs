@@ -20,6 +20,9 @@ use crate::server::{ApiError, ControllerApi, handle_unsupported};
 
 const CLUSTER_DENIED: &str = "Cluster authorization failed.";
 
+const NO_AUTHORIZER: &str =
+    "The broker has an authorizer, but the controller has none. Set authorizer.class.name on the controllers too.";
+
 /// The state of the authorization step.
 pub(in crate::server) struct Authorization {
     control: AccessControl,
@@ -56,6 +59,19 @@ impl ControllerApi {
             true => reject(request, ErrorCode::ClusterAuthorizationFailed, CLUSTER_DENIED),
             false => reject(request, ErrorCode::NotController, "This controller has not loaded its metadata yet."),
         })
+    }
+
+    /// Rejects a request that a broker with an authorizer has forwarded to this controller, which has none.
+    pub(super) fn reject_without_authorizer(&self, request: &Request) -> Response {
+        if let Some(requests) = self.authorization.node_denials.record(1, now().as_duration()) {
+            warn!(api = request.api_key.name(), requests, "rejected a forwarded request. {NO_AUTHORIZER}");
+        }
+        match Api::of(request).map(|api| api.rule) {
+            Some(Rule::Cluster(_, reject) | Rule::PerEntry(reject)) => {
+                reject(request, ErrorCode::ClusterAuthorizationFailed, NO_AUTHORIZER)
+            }
+            Some(Rule::Open) | None => handle_unsupported(request),
+        }
     }
 
     fn warn_about_node(&self, request: &Request, is_ready: bool) {

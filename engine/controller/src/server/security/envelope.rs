@@ -5,6 +5,9 @@
 //! ```text
 //! version i16 = 0 · type (compact string) · name (compact string) · token authenticated bool · tagged fields
 //! ```
+//!
+//! A broker that has an authorizer says so in a tagged field. A controller without one then rejects the request, because
+//! it would otherwise let every client of that broker change the cluster.
 
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
@@ -13,7 +16,7 @@ use bytes::Bytes;
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::codec::{Form, Reader, WireError, Writer};
+use sakia_protocol::codec::{Form, Reader, Tagged, WireError, Writer};
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, encode_response};
 use sakia_protocol::messages::envelope::{EnvelopeRequest, EnvelopeResponse};
 use sakia_security::Principal;
@@ -21,11 +24,15 @@ use tracing::debug;
 
 use crate::server::{ControllerApi, FORWARDED_APIS, decode};
 
+/// The tag of an empty field of the principal, which is present if the controller must authorize the request.
+const NEEDS_AUTHORIZER_TAG: u32 = 23060;
+
 /// The client on whose behalf a broker sends a request to the controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForwardedClient {
     principal: Principal,
     address: IpAddr,
+    needs_authorizer: bool,
 }
 
 impl ForwardedClient {
@@ -38,7 +45,13 @@ impl ForwardedClient {
     /// Creates a client from its principal and the address from which it connects.
     #[must_use]
     pub const fn new(principal: Principal, address: IpAddr) -> Self {
-        Self { principal, address }
+        Self { principal, address, needs_authorizer: false }
+    }
+
+    /// Sets whether a controller without an authorizer must reject the client's requests.
+    #[must_use]
+    pub fn with_needs_authorizer(self, needs_authorizer: bool) -> Self {
+        Self { needs_authorizer, ..self }
     }
 
     /// Wraps a request, which is given as header and body without the length prefix.
@@ -53,7 +66,8 @@ impl ForwardedClient {
         principal.string(principal_type)?;
         principal.string(name)?;
         principal.bool(false);
-        principal.no_tagged();
+        principal
+            .tagged(|tags| if self.needs_authorizer { tags.field(NEEDS_AUTHORIZER_TAG, |_| Ok(())) } else { Ok(()) })?;
         let client_host_address = match self.address {
             IpAddr::V4(address) => Bytes::copy_from_slice(&address.octets()),
             IpAddr::V6(address) => Bytes::copy_from_slice(&address.octets()),
@@ -63,21 +77,32 @@ impl ForwardedClient {
 
     fn from_envelope(envelope: &EnvelopeRequest) -> Result<Self, ErrorCode> {
         let principal = envelope.request_principal.as_ref().and_then(decode_principal);
-        let principal = principal.ok_or(ErrorCode::PrincipalDeserializationFailure)?;
+        let (principal, needs_authorizer) = principal.ok_or(ErrorCode::PrincipalDeserializationFailure)?;
         let bytes = &envelope.client_host_address[..];
         let address = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
         let address = address.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
-        Ok(Self { principal, address: address.map_err(|_| ErrorCode::InvalidRequest)?.to_canonical() })
+        Ok(Self {
+            principal,
+            address: address.map_err(|_| ErrorCode::InvalidRequest)?.to_canonical(),
+            needs_authorizer,
+        })
     }
 }
 
-fn decode_principal(bytes: &Bytes) -> Option<Principal> {
+/// Returns the principal, and whether it has the field [`NEEDS_AUTHORIZER_TAG`].
+fn decode_principal(bytes: &Bytes) -> Option<(Principal, bool)> {
     let mut reader = Reader::new(bytes);
     let version = reader.i16().ok()?;
     reader.set_form(Form::Compact);
     let (principal_type, name, _is_token) = (reader.str().ok()?, reader.str().ok()?, reader.bool().ok()?);
-    reader.skip_tagged().ok()?;
-    Principal::parse(&format!("{principal_type}:{name}")).filter(|_| version == 0)
+    let principal = Principal::parse(&format!("{principal_type}:{name}")).filter(|_| version == 0)?;
+    let mut needs_authorizer = false;
+    let read_field = |tag, _: &mut Reader<'_>| {
+        needs_authorizer |= tag == NEEDS_AUTHORIZER_TAG;
+        Ok(Tagged::Unknown)
+    };
+    reader.tagged(read_field).ok()?;
+    Some((principal, needs_authorizer))
 }
 
 impl ControllerApi {
@@ -99,10 +124,13 @@ impl ControllerApi {
 
     /// Returns the header and body of the response.
     async fn handle_inner_request(&self, outer: Request, envelope: EnvelopeRequest) -> Result<Bytes, ErrorCode> {
-        let request = inner_request(outer, envelope)?;
+        let client = ForwardedClient::from_envelope(&envelope)?;
+        let lacks_authorizer = client.needs_authorizer && self.config.security.authorizer.is_none();
+        let request = inner_request(outer, client, envelope.request_data)?;
         // Only the active controller is certain to have the latest ACLs.
         self.wait_until_active().await.map_err(|_| ErrorCode::NotController)?;
         let response = match self.admit(&request) {
+            Ok(()) if lacks_authorizer => self.reject_without_authorizer(&request),
             Ok(()) => self.handle_admin_request(&request).await,
             Err(response) => response,
         };
@@ -118,9 +146,7 @@ impl ControllerApi {
     }
 }
 
-fn inner_request(outer: Request, envelope: EnvelopeRequest) -> Result<Request, ErrorCode> {
-    let client = ForwardedClient::from_envelope(&envelope)?;
-    let frame = envelope.request_data;
+fn inner_request(outer: Request, client: ForwardedClient, frame: Bytes) -> Result<Request, ErrorCode> {
     let mut reader = Reader::new(&frame);
     let header = RequestHeader::decode(&mut reader).map_err(|_| ErrorCode::UnsupportedVersion)?;
     if !FORWARDED_APIS.contains(&header.api_key) {
