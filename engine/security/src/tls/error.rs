@@ -53,10 +53,7 @@ pub enum StoreError {
     #[error("the password is wrong or missing; check ssl.keystore.password or ssl.truststore.password")]
     WrongStorePassword,
     /// A PKCS12 store could not be decrypted although its password is right.
-    #[error(
-        "failed to decrypt it ({0}); the key must have the password of the store. Export it again with keytool or \
-         openssl"
-    )]
+    #[error("failed to decrypt it ({0}); check ssl.key.password, or export the store again with keytool or openssl")]
     Undecryptable(String),
     /// An encrypted PEM key could not be decrypted.
     #[error("failed to decrypt the private key; check ssl.key.password")]

@@ -56,7 +56,7 @@ pub fn trusted_certificates(
     inputs: &TlsInputs,
 ) -> Result<Vec<CertificateDer<'static>>, TlsConfigError> {
     match &config.truststore {
-        Some(source) => decode(source, "ssl.truststore.certificates", inputs, Store::into_trusted),
+        Some(source) => decode(source, "ssl.truststore.certificates", config, inputs, Store::into_trusted),
         None if inputs.system_roots.is_empty() => Err(TlsConfigError::NoTrustedCertificates),
         None => Ok(inputs.system_roots.clone()),
     }
@@ -85,7 +85,7 @@ pub(super) fn identity(config: &TlsConfig, inputs: &TlsInputs) -> Result<Option<
         }
         Ok(Identity { key: CertifiedKey::new(chain.clone(), key), expires_at })
     };
-    decode(source, "ssl.keystore.key and ssl.keystore.certificate.chain", inputs, into_identity).map(Some)
+    decode(source, "ssl.keystore.key and ssl.keystore.certificate.chain", config, inputs, into_identity).map(Some)
 }
 
 fn password_of(source: &StoreSource) -> Option<&Secret> {
@@ -99,6 +99,7 @@ fn password_of(source: &StoreSource) -> Option<&Secret> {
 fn decode<T>(
     source: &StoreSource,
     inline_keys: &str,
+    config: &TlsConfig,
     inputs: &TlsInputs,
     extract: impl FnOnce(Store) -> Result<T, StoreError>,
 ) -> Result<T, TlsConfigError> {
@@ -109,7 +110,8 @@ fn decode<T>(
     let (name, store) = match source {
         StoreSource::File { path, password } => {
             let password = password.as_ref().map_or("", Secret::expose);
-            (path.display().to_string(), Store::from_file(path, content(path)?, password))
+            let key_password = config.key_password.as_ref().map(Secret::expose);
+            (path.display().to_string(), Store::from_file(path, content(path)?, password, key_password))
         }
         StoreSource::Pem(text) => (inline_keys.to_owned(), Store::from_pem(text.expose().as_bytes())),
         StoreSource::PemFiles { key, certificates } => (
@@ -127,7 +129,7 @@ enum Store {
 }
 
 impl Store {
-    fn from_file(path: &Path, content: &[u8], password: &str) -> Result<Self, StoreError> {
+    fn from_file(path: &Path, content: &[u8], password: &str, key_password: Option<&str>) -> Result<Self, StoreError> {
         let java_format = |format| StoreError::JavaFormat {
             format,
             path: path.display().to_string(),
@@ -142,8 +144,11 @@ impl Store {
             [SEQUENCE, 0x80..=0x84, ..] => match Pkcs12Archive::from_pkcs12(content, password) {
                 Ok(archive) => Ok(Self::Pkcs12(archive)),
                 Err(p12_keystore::error::Error::MacError(_)) => Err(StoreError::WrongStorePassword),
-                Err(p12_keystore::error::Error::DerError(_)) => Err(StoreError::Malformed),
-                Err(error) => Err(StoreError::Undecryptable(error.to_string())),
+                Err(error) => match (key_password.and_then(|it| decrypt_sections(content, [password, it])), error) {
+                    (Some(archive), _) => Ok(Self::Pkcs12(archive)),
+                    (None, p12_keystore::error::Error::DerError(_)) => Err(StoreError::Malformed),
+                    (None, error) => Err(StoreError::Undecryptable(error.to_string())),
+                },
             },
             _ => Self::from_pem(content),
         }
@@ -237,13 +242,43 @@ fn decrypt_key(encrypted: &[u8], password: &str) -> Result<Vec<u8>, StoreError> 
     }
     // Keys for Java are often encrypted with PBE-SHA1-3DES, which only the PKCS12 library implements. The key is
     // therefore wrapped in a minimal store.
-    let typed = |oid: &[u8], value: &[u8]| {
-        der::encode(SEQUENCE, &[&der::encode(OBJECT_IDENTIFIER, &[oid]), &der::encode(EXPLICIT, &[value])])
-    };
-    let data = |item: &[u8]| typed(OID_DATA, &der::encode(OCTET_STRING, &[&der::encode(SEQUENCE, &[item])]));
-    let store = der::encode(SEQUENCE, &[&[INTEGER, 1, 3], &data(&data(&typed(OID_SHROUDED_KEY_BAG, encrypted)))]);
+    let store = encode_store(&encode_data(&encode_typed(OID_SHROUDED_KEY_BAG, encrypted)));
     let archive = Pkcs12Archive::from_pkcs12(&store, password).map_err(|_| StoreError::WrongKeyPassword)?;
     archive.keys.first().map(|bag| bag.key.as_der().to_vec()).ok_or(StoreError::NoKey)
+}
+
+/// Decodes a PKCS12 store whose key has a password of its own. The library takes one password, so each section is
+/// decoded as a separate store, with the first of `passwords` that fits.
+fn decrypt_sections(store: &[u8], passwords: [&str; 2]) -> Option<Pkcs12Archive> {
+    let mut merged = Pkcs12Archive::default();
+    for section in sections(store)? {
+        let store = encode_store(section.encoded);
+        let archive = passwords.iter().find_map(|password| Pkcs12Archive::from_pkcs12(&store, password).ok())?;
+        merged.keys.extend(archive.keys);
+        merged.certs.extend(archive.certs);
+    }
+    Some(merged)
+}
+
+/// Returns the sections of a PKCS12 store, which are the elements of its `AuthenticatedSafe` (RFC 7292, section 4.1).
+pub(super) fn sections(store: &[u8]) -> Option<Vec<der::Element<'_>>> {
+    let content_info = der::elements(store)?.get(1)?.encoded;
+    let content = der::elements(content_info)?.get(1)?.encoded;
+    der::elements(der::elements(content)?.first()?.content)
+}
+
+/// Encodes a PKCS12 store without an integrity check.
+pub(super) fn encode_store(sections: &[u8]) -> Vec<u8> {
+    der::encode(SEQUENCE, &[&[INTEGER, 1, 3], &encode_data(sections)])
+}
+
+/// Encodes a sequence of `items` as PKCS7 content of the type `data`.
+fn encode_data(items: &[u8]) -> Vec<u8> {
+    encode_typed(OID_DATA, &der::encode(OCTET_STRING, &[&der::encode(SEQUENCE, &[items])]))
+}
+
+fn encode_typed(oid: &[u8], value: &[u8]) -> Vec<u8> {
+    der::encode(SEQUENCE, &[&der::encode(OBJECT_IDENTIFIER, &[oid]), &der::encode(EXPLICIT, &[value])])
 }
 
 /// Loads a private key and checks that it belongs to `certificate`.

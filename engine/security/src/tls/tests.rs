@@ -242,6 +242,29 @@ fn unusable_settings_say_what_is_wrong() {
     assert_contains(&error(TlsConfig { cipher_suites, ..server.clone() }, b""), "use any of TLS_AES_128_GCM_SHA256");
 }
 
+#[test]
+fn key_of_a_pkcs12_store_can_have_its_own_password() {
+    use p12_keystore::{Certificate, KeyStore, KeyStoreEntry, PrivateKey, PrivateKeyChain};
+
+    let node = Credential::self_signed(params("node", &[HOST]));
+    let key = PrivateKey::from_der(&node.key.serialize_der()).unwrap();
+    let chain = PrivateKeyChain::new(vec![1_u8], key, [Certificate::from_der(&node.certificate).unwrap()]);
+    let mut store = KeyStore::new();
+    store.add_entry("node", KeyStoreEntry::PrivateKeyChain(chain));
+    // The first section has the certificates, and the second the key.
+    let sections = [(0, "store"), (1, "key")].map(|(index, password)| {
+        let encoded = store.writer(password).encryption_iterations(1).mac_iterations(1).write().unwrap();
+        stores::sections(&encoded).unwrap()[index].encoded.to_vec()
+    });
+    let files = [("/node.p12".into(), stores::encode_store(&sections.concat()))].into();
+    let inputs = TlsInputs { files, ..inputs() };
+    for (key_password, is_valid) in [(Some("key"), true), (Some("wrong"), false), (None, false)] {
+        let keystore = Some(StoreSource::File { path: "/node.p12".into(), password: Some(Secret::new("store")) });
+        let config = TlsConfig { keystore, key_password: key_password.map(Secret::new), ..TlsConfig::default() };
+        assert_eq!(ServerEndpoint::new(&config, &inputs).is_ok(), is_valid, "{key_password:?}");
+    }
+}
+
 /// Connects a rustls client to a server of this module.
 fn connect_reference_client(client: &TlsConfig, server: &TlsConfig) -> (ClientConnection, TlsConnection) {
     let mut config = client_config(client, &inputs()).unwrap();
