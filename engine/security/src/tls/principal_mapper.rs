@@ -92,9 +92,24 @@ fn parse_rule(text: &str) -> Result<(Rule, &str), String> {
         "U" => str::to_uppercase,
         _ => return Err(syntax()),
     };
+    let pattern = escape_dashes(pattern);
     let compile = |pattern: &str| Regex::new(pattern).map_err(|error| format!("unsupported pattern: {error}"));
-    let (whole, pattern) = (compile(&format!(r"\A(?:{pattern})\z"))?, compile(pattern)?);
+    let (whole, pattern) = (compile(&format!(r"\A(?:{pattern})\z"))?, compile(&pattern)?);
     Ok((Rule::Replace { whole, pattern, replacement: replacement.to_owned(), convert_case }, rest))
+}
+
+/// Escapes each dash that follows a class such as `\w`. In `[\w-.]`, Java takes it literally instead of as a range.
+fn escape_dashes(pattern: &str) -> String {
+    let (mut result, mut is_escaped, mut follows_class) = (String::new(), false, false);
+    for character in pattern.chars() {
+        if follows_class && character == '-' {
+            result.push('\\');
+        }
+        result.push(character);
+        follows_class = is_escaped && "dswDSW".contains(character);
+        is_escaped = character == '\\' && !is_escaped;
+    }
+    result
 }
 
 /// Splits at the first slash that no backslash escapes.
@@ -222,6 +237,12 @@ mod tests {
         assert_eq!(map("RULE:CN=(a)/$1$4$12/", "CN=a").unwrap(), "a$4a2");
         assert_eq!(map("RULE:CN=(?<user>.+)/${user}/", "CN=é").unwrap(), "é");
         assert_eq!(map("RULE:(.*)/x$1/", "CN=a").unwrap(), "xCN=ax");
+    }
+
+    #[test]
+    fn dash_after_a_class_is_literal() {
+        assert_eq!(map(r"RULE:CN=([\w-.]+),O=\d-\d/$1/", "CN=a-b.c,O=1-2").unwrap(), "a-b.c");
+        assert_eq!(map(r"RULE:CN=([\\d-f]+)/$1/", "CN=e").unwrap(), "e");
     }
 
     #[test]
