@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sakia_security::Principal;
-use sakia_security::config::{ClientSecurityConfig, SecurityConfig, SecurityReport};
+use sakia_security::config::{ClientAuth, ClientSecurityConfig, SecurityConfig, SecurityReport};
 
 use crate::keys::{Effect, LISTENER_PREFIX};
 use crate::values::edit_distance;
@@ -55,9 +55,22 @@ pub(crate) fn check(config: &BrokerConfig, values: &ConfigValues, problems: &mut
                 );
                 ConfigProblem::new(Severity::Error, name, message)
             }
+            None if !is_known && !prefix.is_empty() && leaves_listener_open(config, key, &values.properties()[name]) => {
+                let message = format!(
+                    "config key `{name}` names no listener, and a TLS listener of this node asks for no client \
+                     certificates; correct the name of the listener, or remove the key"
+                );
+                ConfigProblem::new(Severity::Error, name, message)
+            }
             None => ConfigProblem::no_effect(name, unread_reason(name)),
         });
     }
+}
+
+/// Returns whether an unread key asks for client certificates, and may be meant for a listener that does not.
+fn leaves_listener_open(config: &BrokerConfig, key: &str, value: &str) -> bool {
+    let mut tls = config.security.listeners.values().filter_map(|listener| listener.tls.as_ref());
+    key == "ssl.client.auth" && value.trim() != "none" && tls.any(|tls| tls.client_auth == ClientAuth::None)
 }
 
 /// Returns whether `prefix` is that of `listener`, with or without a mechanism.

@@ -168,6 +168,15 @@ fn key_that_nothing_reads_is_a_warning() {
 }
 
 #[test]
+fn client_auth_of_an_unknown_listener_is_an_error_if_a_listener_asks_for_no_certificates() {
+    let unknown = ("listener.name.external.ssl.client.auth", "required");
+    assert_eq!(keys_with(Severity::Error, &[unknown]), [unknown.0]);
+    valid(&[unknown, ("listener.name.sasl_ssl.ssl.client.auth", "required")]);
+    valid(&[(unknown.0, "none")]);
+    valid(&[("listener.name.other.ssl.client.auth", "required")]);
+}
+
+#[test]
 fn every_security_key_is_read() {
     let oauth = [
         ("listener.security.protocol.map", "SASL_SSL:SASL_SSL,CONTROLLER:SASL_SSL"),

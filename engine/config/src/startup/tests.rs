@@ -66,6 +66,8 @@ fn near_miss_of_a_security_durability_or_bucket_key_is_an_error() {
         ("http.ssl.keystore.locaton", "ssl.keystore.location"),
         ("https.ssl.keystore.location", "http."),
         ("listeners.name.internal.ssl.client.auth", "listener.name."),
+        ("ssl.client.authentication", "ssl.client.auth"),
+        ("listener.name.internal.ssl.need.client.auth", "ssl.client.auth"),
         ("http.token", "http.auth.token"),
         ("remote.wal.store.url", "remote.wal.storage.url"),
         ("remote.log.wal.storage.url", "remote.log.storage.url"),

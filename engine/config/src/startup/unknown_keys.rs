@@ -46,7 +46,8 @@ pub(super) const PROTECTED_KEYS: &[&str] = &[
     "unclean.leader.election.enable",
 ];
 
-/// The keys that turn on access control or a bucket. For these, one missing or additional word is a near miss too.
+/// The keys that turn on access control or a bucket. For these, one missing or additional word is a near miss too, and
+/// so is a longer last word.
 pub(super) const ENABLING_KEYS: &[&str] = &[
     "authorizer.class.name",
     "http.auth.token",
@@ -56,6 +57,7 @@ pub(super) const ENABLING_KEYS: &[&str] = &[
     "remote.log.storage.url",
     "remote.log.wal.storage.system.enable",
     "remote.wal.storage.url",
+    "ssl.client.auth",
 ];
 
 /// Keys that resemble a protected key but are not typos. Bitnami's chart sets the directory of its text logs.
@@ -153,7 +155,8 @@ fn find_near_miss(name: &str) -> Option<&'static str> {
             .any(|entry| matches_entry(nearest, entry))
             .then_some(nearest);
     }
-    ENABLING_KEYS.iter().copied().find(|key| lacks_one_word(name, key) || lacks_one_word(key, name))
+    let lengthens = |key: &str| name.strip_prefix(key).is_some_and(|rest| !rest.contains('.'));
+    ENABLING_KEYS.iter().copied().find(|key| lacks_one_word(name, key) || lacks_one_word(key, name) || lengthens(key))
 }
 
 /// Returns whether `shorter` is `longer` without one of its words. The first word does not count, because it usually
