@@ -55,7 +55,10 @@ pub(crate) fn check(config: &BrokerConfig, values: &ConfigValues, problems: &mut
                 );
                 ConfigProblem::new(Severity::Error, name, message)
             }
-            None if !is_known && !prefix.is_empty() && leaves_listener_open(config, key, &values.properties()[name]) => {
+            None if !is_known
+                && !prefix.is_empty()
+                && leaves_listener_open(config, key, &values.properties()[name]) =>
+            {
                 let message = format!(
                     "config key `{name}` names no listener, and a TLS listener of this node asks for no client \
                      certificates; correct the name of the listener, or remove the key"
