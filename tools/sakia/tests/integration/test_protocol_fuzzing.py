@@ -15,6 +15,7 @@ from support.protocol.apis import APIS_BY_NAME
 from support.protocol.assertions import assert_log_is_valid
 from support.protocol.client import CLOSED, TIMED_OUT, decode_response, encode_frame, encode_request
 from support.protocol.codec import encode, uvarint
+from support.protocol.mutations import mutate
 from support.protocol.samples import served_versions, small_request
 from support.scale import latency_bound, scaled
 
@@ -25,22 +26,6 @@ MUTANTS_PER_VERSION = 20
 BATCH_MUTANTS = 1500
 # How long to wait for a response. A valid request may be parked until records or group members arrive.
 RESPONSE_WAIT = 0.05
-EXTREME_COUNTS = (
-    struct.pack(">i", 2**31 - 1),
-    struct.pack(">i", -1),
-    struct.pack(">i", -(2**31)),
-    struct.pack(">h", -1),
-    struct.pack(">h", 32_767),
-    b"\xff\xff\xff\xff\x0f",
-    b"\xff\xff\xff\xff\xff\x01",
-    b"\xff" * 10,
-    b"\x80" * 10,
-    b"\x80\x80\x80\x80\x08",
-    bytes(4),
-    bytes(1),
-    struct.pack(">i", 1 << 20),
-    uvarint(1 << 20),
-)
 
 
 def send_once(broker, name, data, timeout=RESPONSE_TIME):
@@ -200,34 +185,6 @@ def populated_request(broker, name, version):
         "Metadata": {"topics": [{"name": broker.topic}, {"name": broker.topic}] if version >= 4 else []},
     }
     return {**values, **extra_fields.get(name, {})}
-
-
-def mutate(rng, data):
-    """Applies up to three random mutations to a frame, and usually corrects its length prefix."""
-    data = bytearray(data[4:])
-    for _ in range(rng.choice((1, 1, 1, 2, 3))):
-        at = rng.randrange(8, len(data)) if len(data) > 8 else 0
-        # Most mutations keep the length, because the others tend to be rejected before any field is validated.
-        kind = rng.choice((0, 0, 0, 1, 1, 2, 3, 4, 5, 6))
-        if kind == 0 and data:
-            data[at % len(data)] ^= 1 << rng.randrange(8)
-        elif kind == 1 and data:
-            data[at % len(data)] = rng.choice((0, 1, 2, 127, 128, 255))
-        elif kind == 2:
-            false_length = rng.choice(EXTREME_COUNTS)
-            data[at : at + len(false_length)] = false_length
-        elif kind == 3:
-            data[at:at] = rng.choice(EXTREME_COUNTS)
-        elif kind == 4:
-            del data[at : at + rng.randint(1, 8)]
-        elif kind == 5:
-            data += rng.randbytes(rng.randint(1, 30))
-        else:
-            piece = data[at : at + rng.randint(1, 30)]
-            where = rng.randrange(len(data) + 1)
-            data[where:where] = piece
-    length = len(data) if rng.random() < 0.95 else max(0, len(data) + rng.randint(-9, 9))
-    return struct.pack(">i", length) + bytes(data)
 
 
 def test_mutated_requests_do_not_affect_other_clients(broker):

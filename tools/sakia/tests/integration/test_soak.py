@@ -189,8 +189,10 @@ def is_permanent(path):
         return True
     name = os.path.basename(path)
     try:
-        return name == "=label" or "/owners/" in path or (
-            "/gapless/" in path and (name.startswith("=checkpoint-") or os.path.getsize(path) == SEAL_BYTES)
+        return (
+            name == "=label"
+            or "/owners/" in path
+            or ("/gapless/" in path and (name.startswith("=checkpoint-") or os.path.getsize(path) == SEAL_BYTES))
         )
     except FileNotFoundError:
         return True  # It has just been deleted.

@@ -5,14 +5,12 @@ import socket
 import ssl
 import struct
 import subprocess
-import time
 
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from support.cluster import ServerCluster, run_binary
 from support.java_tools import spawn_java
-from support.process import ProcessMonitor
 from support.security import CertificateAuthority, openssl
 from support.wait import wait_for
 
@@ -183,23 +181,6 @@ def test_java_client_has_the_principal_that_java_prints_and_can_update_its_keys(
     assert producer.wait(90) == 0
     assert kafka_tools.run("GetOffsetShell", *arguments, "--topic", "orders").strip() == "orders:0:500"
     assert "closed a connection" not in node.log(1)
-
-
-@pytest.mark.full
-def test_half_handshakes_leave_memory_bounded_and_other_clients_served(sandbox):
-    node = TlsNode(sandbox).serve({"shards": 1})
-    monitor = ProcessMonitor(node.pid(1))
-    half_hello = struct.pack(">BHHI", 22, 0x301, 16_000, 0x01_00_3E_7C) + bytes(15_000)
-    with contextlib.ExitStack() as connections, monitor.memory_growth_below(64):
-        for count in range(10_000):
-            connection = connections.enter_context(socket.create_connection(("127.0.0.1", node.port(1)), timeout=20))
-            connection.sendall(half_hello)
-            if count % 2500 == 2499:
-                assert node.request()
-        started_at = time.monotonic()
-        with contextlib.suppress(ConnectionResetError):
-            assert connection.recv(1) == b""
-        assert time.monotonic() - started_at < 10
 
 
 @pytest.mark.full

@@ -26,11 +26,12 @@ class IdentityProvider:
         openssl("genrsa", "-out", self.key, 2048)
         modulus = subprocess.check_output(["openssl", "rsa", "-in", self.key, "-noout", "-modulus"], text=True)
         key = {"kty": "RSA", "kid": "1", "e": "AQAB", "n": _base64url(bytes.fromhex(modulus.split("=")[1]))}
+        self.jwks = {"keys": [key]}
         provider = self
 
         class Handler(http.server.BaseHTTPRequestHandler):
             def do_GET(self):
-                self.respond(200, {"keys": [key]})
+                self.respond(200, provider.jwks)
 
             def do_POST(self):
                 self.rfile.read(int(self.headers["Content-Length"]))

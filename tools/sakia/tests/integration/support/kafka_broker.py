@@ -14,7 +14,7 @@ CLUSTER_ID = "q1Sh-9_ISia_zwGINzRvyQ"
 class KafkaBroker:
     """A single Apache Kafka node with ID 1 that is both broker and controller. The sandbox stops it."""
 
-    def __init__(self, sandbox, config=None, extra_listener=None):
+    def __init__(self, sandbox, config=None, extra_listener=None, java_options=()):
         require_kafka_jars()
         port = sandbox.reserve_ports()
         self.address = f"127.0.0.1:{port}"
@@ -37,7 +37,8 @@ class KafkaBroker:
         properties = sandbox.write_properties(f"kafka-{port}", config)
         run_java("kafka.tools.StorageTool", "format", "--cluster-id", CLUSTER_ID, "--config", properties)
         # The last -Xmx option wins. The log cleaner alone allocates 128 MiB.
-        self.process = sandbox.spawn(f"kafka-{port}", [*JAVA, "-Xmx1g", "kafka.Kafka", properties], JAVA_VARIABLES)
+        command = [*JAVA, "-Xmx1g", *java_options, "kafka.Kafka", properties]
+        self.process = sandbox.spawn(f"kafka-{port}", command, JAVA_VARIABLES)
         wait_for("Apache Kafka to start", self._is_ready, START_TIMEOUT, OSError)
 
     def _is_ready(self):

@@ -63,3 +63,13 @@ BENCH_SOURCES_MATCH = "records from the bucket and the brokers match"
 BENCH_BUCKET_RECORDS_PATTERN = r"^bucket +(\d+) records"
 BENCH_RECORDS_FROM_BROKERS_PATTERN = r"(\d+) records were in no object"
 BENCH_WRONG_URL = "check that the URL matches"
+
+# The line for a failed authentication, and patterns for its causes.
+AUTHENTICATION_FAILED = "authentication failed on listener"
+WRONG_PASSWORD = "wrong password for user .?{user}"
+UNKNOWN_USER = "user .?{user}.? does not exist"
+EXPIRED_TOKEN = "the token expired"
+EXPIRED_CERTIFICATE = "the peer's certificate expired on"
+UNKNOWN_CA = "the peer's certificate is signed by an unknown CA"
+NO_CERTIFICATE = "the peer sent no certificate"
+OWN_CERTIFICATE_REJECTED = "the peer rejected our certificate"

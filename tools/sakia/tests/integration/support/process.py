@@ -113,6 +113,13 @@ class ProcessMonitor:
     def resident_bytes(self):
         return int(re.search(r"VmRSS:\s+(\d+) kB", Path(f"/proc/{self.pid}/status").read_text())[1]) * 1024
 
+    def peak_resident_bytes(self):
+        """Returns the highest resident size since the start of the process or `reset_peak_resident_bytes`."""
+        return int(re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{self.pid}/status").read_text())[1]) * 1024
+
+    def reset_peak_resident_bytes(self):
+        Path(f"/proc/{self.pid}/clear_refs").write_text("5")
+
     def min_resident_bytes(self, seconds):
         """Returns the lowest resident size during the next `seconds`."""
         lowest, deadline = self.resident_bytes(), time.monotonic() + seconds

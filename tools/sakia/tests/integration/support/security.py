@@ -49,6 +49,17 @@ class CertificateAuthority:
         path.write_text("".join(file.read_text() for file in self.issue(name, key_password)))
         return path
 
+    def expired_pem_keystore(self, name):
+        """Like `pem_keystore`, with a certificate that expires at the end of the current second."""
+        key, request, path = (self.directory / f"{name}.{suffix}" for suffix in ("key", "csr", "pem"))
+        openssl("req", *NEW_KEY, "-nodes", "-subj", f"/CN={name}", "-keyout", key, "-out", request)
+        extensions = self.directory / f"{name}.ext"
+        extensions.write_text("basicConstraints=CA:FALSE\n")
+        issuer = ("-CA", self.certificate, "-CAkey", self.key)
+        openssl("x509", "-req", "-in", request, "-extfile", extensions, *issuer, "-days", 0, "-out", path)
+        path.write_text(key.read_text() + path.read_text())
+        return path
+
     def pkcs12_keystore(self, name, password):
         """Returns a PKCS12 file with a new key and its certificate."""
         (key, certificate), path = self.issue(name), self.directory / f"{name}.p12"
