@@ -23,7 +23,7 @@ pub(crate) const UNAUTHENTICATED_MAX: usize = 1024;
 
 /// The reason that a connection was closed before it had authenticated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Expulsion {
+pub enum AbortReason {
     /// The time limit has passed.
     #[error("the client did not complete its authentication within {} s", AUTHENTICATION_TIMEOUT.as_secs())]
     TimedOut,
@@ -67,7 +67,7 @@ impl UnauthenticatedConnections {
         address: IpAddr,
         id: u64,
         authentication: impl Future<Output = T>,
-    ) -> Result<T, Expulsion> {
+    ) -> Result<T, AbortReason> {
         if self.by_address.borrow().values().map(BTreeMap::len).sum::<usize>() >= self.capacity {
             self.evict_one(|_| true);
         }
@@ -77,8 +77,8 @@ impl UnauthenticatedConnections {
         self.remove(address, id);
         match result {
             Ok(Either::Left(output)) => Ok(output),
-            Ok(Either::Right(())) => Err(Expulsion::Evicted),
-            Err(_) => Err(Expulsion::TimedOut),
+            Ok(Either::Right(())) => Err(AbortReason::Evicted),
+            Err(_) => Err(AbortReason::TimedOut),
         }
     }
 

@@ -34,8 +34,8 @@ pub(crate) enum SaslConnectError {
     UnsupportedMechanism { requested: Mechanism, enabled: PeerText },
     #[error("the listener does not use SASL, or does not allow a re-authentication now")]
     IllegalState,
-    #[error("the credentials were rejected with error code {code}: {message}")]
-    Rejected { code: i16, message: PeerText },
+    #[error("the credentials were rejected with {error}: {message}; check sasl.jaas.config and the peer's log")]
+    Rejected { error: ErrorCode, message: PeerText },
     #[error(transparent)]
     Mechanism(#[from] SaslClientError),
     #[error(transparent)]
@@ -81,7 +81,7 @@ impl SaslConnector {
             let response = call(&request, AUTHENTICATE_VERSION, &round_trip).await?;
             if response.error_code != ErrorCode::None.code() {
                 let message = PeerText::from(response.error_message.as_deref().unwrap_or_default());
-                return Err(SaslConnectError::Rejected { code: response.error_code, message });
+                return Err(SaslConnectError::Rejected { error: ErrorCode::from_wire(response.error_code), message });
             }
             let next = {
                 let mut cache = self.salted_passwords.lock().unwrap_or_else(PoisonError::into_inner);
