@@ -168,7 +168,7 @@ impl<H: RequestHandler> Acceptor<H> {
             }
             Ok(Err(ReadEnd::Disconnected)) => return None,
             Ok(Err(ReadEnd::Rejected(cause))) => cause,
-            Err(expulsion) => expulsion.to_string(),
+            Err(reason) => reason.to_string(),
         };
         listener.metrics.iter().for_each(|metrics| metrics.failures.increment());
         self.close_log.warn(peer, &format!("authentication failed on listener {}: {cause}", listener.name));
