@@ -28,7 +28,7 @@ from support.secure_listeners import MECHANISMS, PASSWORD, USER, SecureListeners
 pytestmark = [pytest.mark.full, pytest.mark.serial]
 
 FLOOD_CONNECTIONS = 10_000
-# This takes about a minute. The unit tests named `mutated_*` pass a million frames to the same code without sockets.
+# Each has its own connection. The unit tests named `mutated_*` pass a million frames to the same code.
 MUTATED_EXCHANGES = 20_000
 MUTATION_BATCH = 50
 
@@ -135,8 +135,7 @@ def staying_healthy(target):
     monitor.wait_for_open_files(files)
 
 
-def assert_closed_in_time(peers):
-    lifetimes = peers.wait()
+def assert_closed_in_time(lifetimes):
     print(f"\nthe longest connection lasted {max(lifetimes.values()):.1f} s")
     assert {name: seconds for name, seconds in lifetimes.items() if seconds > LIFETIME_MAX} == {}
 
@@ -184,14 +183,15 @@ def test_stalled_and_oversized_handshakes_are_closed(target):
         for listener, context, attacks in groups:
             for name, (data, drip) in attacks.items():
                 peers.add((listener, bool(context), name), connect(target.addresses[listener], context), data, drip)
-        assert_closed_in_time(peers)
+        lifetimes = peers.wait()
+    assert_closed_in_time(lifetimes)
 
 
 @pytest.mark.parametrize(
     ("listener", "attack", "config"),
     [
-        ("MUTUAL13", "half-record", {}),
-        ("MUTUAL13", "client-hello", {}),
+        ("SASL_SSL", "half-record", {}),
+        ("SASL_SSL", "client-hello", {}),
         ("SASL_PLAINTEXT", "half-frame", {}),
         ("SASL_PLAINTEXT", "half-frame", {"max.connections": 200}),
         ("SASL_SSL", "encrypted-half-frame", {}),
@@ -211,7 +211,8 @@ def test_flood_of_unauthenticated_connections(sandbox, listener, attack, config)
     with staying_healthy(target), StalledPeers() as peers:
         for _ in range(FLOOD_CONNECTIONS):
             peers.add(listener, connect(target.addresses[listener], context), data)
-        assert_closed_in_time(peers)
+        lifetimes = peers.wait()
+    assert_closed_in_time(lifetimes)
     assert listener == "HTTP" or messages.AUTHENTICATION_FAILED in target.log(1)
 
 
