@@ -119,7 +119,7 @@ async fn complete(
             (handshake, incoming, outgoing, result)
         };
         let (outgoing, result);
-        (handshake, incoming, outgoing, result) = offload.run(advance).await;
+        (handshake, incoming, outgoing, result) = offload.run_for(stream.peer().ip(), advance).await;
         let sent = stream.send(outgoing.into()).await;
         if let Err(error) = result {
             Transport::plain(stream.clone()).close_gracefully().await;
