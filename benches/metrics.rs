@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use divan::Bencher;
 use divan::counter::{BytesCount, ItemsCount};
+use sakia_engine::partition::messages::RemoteClient;
 use sakia_engine::partition::metrics::{LeaderStats, LogStats};
 use sakia_engine::server::metrics::BrokerMetrics;
 use sakia_engine::tiered_storage::{ClientCostMetrics, CostAttribution};
@@ -12,6 +13,9 @@ use sakia_metrics::{Description, LATENCY_MICROS, Registry, Unit};
 use sakia_remote::cost::S3_STANDARD;
 
 const CLIENTS: usize = 1_000;
+
+/// The principal of all those clients.
+const PRINCIPAL: &str = "User:bench";
 
 fn main() {
     divan::main();
@@ -52,7 +56,7 @@ fn look_up_counter(bencher: Bencher) {
 #[divan::bench]
 fn attribute_get_to_known_client(bencher: Bencher) {
     let costs = costs_of_all_clients(&Registry::new());
-    let clients = client_ids();
+    let clients = remote_clients();
     let mut clients = clients.iter().cycle();
     bencher.bench_local(|| attribute_get(&costs, clients.next().expect("a cycle has no end")));
 }
@@ -64,7 +68,7 @@ fn attribute_get_to_new_client(bencher: Bencher) {
     let mut number = 0_u64;
     let new_client = || {
         number += 1;
-        format!("newcomer-{number}")
+        RemoteClient::new(PRINCIPAL, &format!("newcomer-{number}"), None)
     };
     bencher.with_inputs(new_client).bench_local_refs(|client| attribute_get(&costs, client));
 }
@@ -98,14 +102,18 @@ fn client_ids() -> Vec<String> {
     (0..CLIENTS).map(|number| format!("client-{number}")).collect()
 }
 
+fn remote_clients() -> Vec<RemoteClient> {
+    client_ids().iter().map(|client_id| RemoteClient::new(PRINCIPAL, client_id, None)).collect()
+}
+
 /// Returns a cost attribution that is at its limit of clients.
 fn costs_of_all_clients(registry: &Registry) -> CostAttribution {
     let costs = CostAttribution::new(ClientCostMetrics::new(registry), CLIENTS, S3_STANDARD);
-    client_ids().iter().for_each(|client| attribute_get(&costs, client));
+    remote_clients().iter().for_each(|client| attribute_get(&costs, client));
     costs
 }
 
-fn attribute_get(costs: &CostAttribution, client: &str) {
+fn attribute_get(costs: &CostAttribution, client: &RemoteClient) {
     costs.record_request(client, "orders");
     costs.record_response(client, "orders", Ok(black_box(4 << 20)), Duration::from_millis(20));
 }

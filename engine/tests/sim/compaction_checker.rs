@@ -38,7 +38,9 @@ pub fn expire_tombstones(cluster: &Cluster, history: &History, partitions: &[Top
     info!(?bounds, "expiring tombstones");
     let Some(bounds) = bounds else { return };
     for (tp, bound) in partitions.iter().zip(bounds) {
-        history.with(tp, |partition| partition.tombstones_expired_below = bound);
+        // A tombstone that has expired stays expired, even if the disks now show a lower bound.
+        history
+            .with(tp, |partition| partition.tombstones_expired_below = partition.tombstones_expired_below.max(bound));
     }
     cluster.advance_clocks(TOMBSTONE_RETENTION + CLOCK_SKEW_MAX);
 }

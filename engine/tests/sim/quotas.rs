@@ -1,4 +1,5 @@
 //! Client quotas and connection limits: the rate that clients achieve in virtual time, on several shards.
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::cell::Cell;
 use std::ops::Range;
