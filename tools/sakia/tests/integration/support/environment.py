@@ -17,7 +17,7 @@ def _path(variable, default):
 
 
 TARGET_DIR = _path("CARGO_TARGET_DIR", REPOSITORY / "target")
-BIN_DIR = _path("SAKIA_BIN_DIR", TARGET_DIR / "release")
+BIN_DIR = _path("SAKIA_BIN_DIR", TARGET_DIR / "debug")
 KAFKA_LIBS = _path("SAKIA_KAFKA_LIBS", TARGET_DIR / "kafka-libs")
 SHARED_MEMORY = Path("/dev/shm")
 
@@ -38,7 +38,7 @@ def binary(name):
     """Returns the path of a binary of this workspace. A missing binary is always a failure."""
     path = BIN_DIR / name
     if not path.exists():
-        pytest.fail(f"{path} does not exist: build it in release mode, or set SAKIA_BIN_DIR", pytrace=False)
+        pytest.fail(f"{path} does not exist: build it, or set SAKIA_BIN_DIR", pytrace=False)
     return path
 
 
