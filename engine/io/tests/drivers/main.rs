@@ -1,7 +1,8 @@
-//! Tests of the io_uring, epoll and simulated drivers. `process.rs` is a separate binary, because it measures and
-//! limits the whole process.
+//! Tests of the io_uring, epoll and simulated drivers.
 
 mod conformance;
+mod process;
+mod shutdown;
 mod sim_faults;
 mod sim_world;
 mod stress;

@@ -19,7 +19,8 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     ("dbg!(", &[]),
 ];
 
-const UNSAFE_PATHS: &[&str] = &["engine/io/src/memory", "engine/io/src/linux/", "protocol/oracle/tests/hostile.rs"];
+const UNSAFE_PATHS: &[&str] =
+    &["engine/io/src/memory", "engine/io/src/linux/", "protocol/oracle/tests/oracle/hostile.rs"];
 
 /// File and directory names that do not say what they contain.
 const VAGUE_NAMES: &[&str] = &["util", "utils", "common", "helper", "misc", "types", "base"];

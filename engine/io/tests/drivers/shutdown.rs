@@ -13,6 +13,8 @@ use sakia_io::{
     Spawner, Stream, TaskPriority, TrySendError, blocking, fs, mailbox, sleep, spawn, yield_now,
 };
 
+use crate::process::{assert_passed, is_case, run_case};
+
 /// The rounds alternate between the drivers.
 const ROUNDS: u32 = 100;
 
@@ -102,7 +104,11 @@ fn open_descriptors() -> usize {
 
 #[test]
 fn shutdown_with_operations_in_flight_leaks_no_descriptors() {
-    let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("endings-{}", std::process::id()));
+    // The descriptors of other tests must not be counted.
+    if !is_case("shutdown_with_operations_in_flight_leaks_no_descriptors") {
+        return assert_passed(&run_case("true", "shutdown_with_operations_in_flight_leaks_no_descriptors"));
+    }
+    let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("shutdown-{}", std::process::id()));
     std::fs::create_dir_all(dir.join("a")).unwrap();
     std::fs::create_dir_all(dir.join("b")).unwrap();
     let large = Bytes::from(vec![1; 32 << 20]);

@@ -19,10 +19,10 @@ use sakia_io::{
 const CASE: &str = "SAKIA_PROCESS_CASE";
 const DRIVER: &str = "SAKIA_PROCESS_DRIVER";
 
-/// Runs the shell command `before` and then the named test in a child process.
-fn run_case(before: &str, test: &str) -> Output {
+/// Runs the shell command `before` and then the test with this function name in a child process.
+pub fn run_case(before: &str, test: &str) -> Output {
     let binary = std::env::current_exe().unwrap();
-    let script = format!("{before}; exec \"$0\" --exact {test} --nocapture");
+    let script = format!("{before}; exec \"$0\" ::{test} --nocapture");
     Command::new("sh").arg("-c").arg(script).arg(binary).env(CASE, test).output().unwrap()
 }
 
@@ -32,12 +32,12 @@ fn assert_passes_on_each_driver(before: &str, test: &str) {
     }
 }
 
-fn assert_passed(output: &Output) {
+pub fn assert_passed(output: &Output) {
     let ran = String::from_utf8_lossy(&output.stdout).contains("1 passed");
     assert!(output.status.success() && ran, "{output:?}");
 }
 
-fn is_case(test: &str) -> bool {
+pub fn is_case(test: &str) -> bool {
     std::env::var(CASE).is_ok_and(|case| case == test)
 }
 
