@@ -1,12 +1,12 @@
-//! Runs the pytest suite in `tools/sakia/tests/integration`: real Kafka clients against the release binaries.
+//! Runs the pytest suite in `tools/sakia/tests/integration`: real Kafka clients against real processes.
 //!
-//! The Python environment, Kafka's jars and the npm packages are installed below the target directory. A test whose system
-//! package is missing is skipped and names that package. In CI, a skipped test fails instead.
+//! The Python environment, Kafka's jars and the npm packages are installed below the target directory. A test whose
+//! system package is missing is skipped and names that package. In CI, a skipped test fails instead.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use crate::Tier;
+use crate::rust_tests::cargo_test;
 use crate::steps::{Step, Steps, cargo, root, target_dir};
 
 const SUITE: &str = "tools/sakia/tests/integration";
@@ -16,26 +16,120 @@ const POM: &str = "tools/sakia/tests/java/pom.xml";
 /// The number of pytest workers. The tests mostly wait, so it can exceed the number of CPUs.
 const WORKERS: &str = "3";
 
-/// Runs the parallel tests, and then the tests that need the machine to themselves.
-pub(crate) fn run(steps: &mut Steps, tier: Tier) {
-    if !prepare(steps, tier) {
-        return;
-    }
-    let pytest = || pytest().args((tier == Tier::Full).then_some("--full"));
-    steps.tests("integration tests, parallel", pytest().args(["-m", "not serial", "-n", WORKERS]));
-    steps.tests("integration tests, serial", pytest().args(["-m", "serial", "-n", "0"]));
+/// The exit code of pytest if its arguments select no test.
+const NO_TESTS_COLLECTED: i32 = 5;
+
+/// The files that the gate runs: one smoke test for each client and feature. The long tier runs all files.
+const SMOKE_FILES: &[&str] = &[
+    "test_acls.py",
+    "test_app_streams.py",
+    "test_cli_cluster.py",
+    "test_client_confluent.py",
+    "test_client_kcat.py",
+    "test_compaction.py",
+    "test_console.py",
+    "test_consumer_groups.py",
+    "test_controller_quorum.py",
+    "test_differential.py",
+    "test_epoll_fallback.py",
+    "test_fault_broker_crash.py",
+    "test_protocol_api_versions.py",
+    "test_protocol_fetch.py",
+    "test_protocol_produce.py",
+    "test_read_committed.py",
+    "test_read_replica.py",
+    "test_reassignment.py",
+    "test_sasl.py",
+    "test_server_startup.py",
+    "test_tiered_storage.py",
+    "test_tls.py",
+];
+
+/// The build of `sakia` that the tests run.
+#[derive(Clone, Copy)]
+pub(crate) enum Binary {
+    /// The binary that is built with the Rust tests. It has debug assertions and little optimization.
+    Test,
+    /// The binary that users run, for tests with strict bounds on time.
+    Release,
 }
 
-/// Runs pytest with the given arguments.
+impl Binary {
+    /// Returns whether the build succeeded.
+    pub(crate) fn build(self, steps: &mut Steps) -> bool {
+        let build = match self {
+            // Cargo builds the binary of a package for that package's integration tests.
+            Self::Test => cargo_test().args(["--test", "cli", "--no-run"]),
+            Self::Release => cargo(["build", "--release"]),
+        };
+        steps.run("build sakia", build)
+    }
+
+    pub(crate) fn dir(self) -> PathBuf {
+        target_dir().join(match self {
+            Self::Test => "debug",
+            Self::Release => "release",
+        })
+    }
+}
+
+/// Runs the smoke tests of the gate.
+pub(crate) fn smoke_tests(steps: &mut Steps) {
+    if prepare(steps, Binary::Test) {
+        run_files(steps, SMOKE_FILES, || pytest(Binary::Test));
+    }
+}
+
+/// Runs the files for whose names `is_selected` returns true, at full length.
+pub(crate) fn full_length(steps: &mut Steps, is_selected: impl Fn(&str) -> bool) {
+    if prepare(steps, Binary::Release) {
+        install_npm_packages(steps);
+        let files: Vec<String> = test_files().into_iter().filter(|file| is_selected(file)).collect();
+        run_files(steps, &files, || pytest(Binary::Release).arg("--full"));
+    }
+}
+
+/// Runs pytest on the whole suite with the given arguments. `--full` selects the release binary.
 pub(crate) fn run_with(steps: &mut Steps, args: &[String]) {
-    let tier = if args.iter().any(|arg| arg == "--full") { Tier::Full } else { Tier::Gate };
-    if prepare(steps, tier) {
-        steps.tests("integration tests", pytest().args(args));
+    let is_full = args.iter().any(|arg| arg == "--full");
+    let binary = if is_full { Binary::Release } else { Binary::Test };
+    if prepare(steps, binary) {
+        if is_full {
+            install_npm_packages(steps);
+        }
+        steps.tests("integration tests", pytest(binary).arg(SUITE).args(args));
     }
 }
 
-/// Builds the binaries and installs the clients. Returns whether the suite can run.
-fn prepare(steps: &mut Steps, tier: Tier) -> bool {
+/// Runs the one long test that `option` selects, such as the soak test.
+pub(crate) fn run_exclusive(steps: &mut Steps, option: &str) {
+    if prepare(steps, Binary::Release) {
+        steps.tests("integration tests", pytest(Binary::Release).args([SUITE, option]));
+    }
+}
+
+/// Returns the names of all test files in alphabetical order.
+pub(crate) fn test_files() -> Vec<String> {
+    let entries = fs::read_dir(root().join(SUITE)).expect("the directory is part of the repository");
+    let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    let mut files: Vec<String> = names.filter(|name| name.starts_with("test_")).collect();
+    files.sort_unstable();
+    files
+}
+
+/// Runs the parallel tests in `files`, and then those that need the machine to themselves.
+fn run_files(steps: &mut Steps, files: &[impl AsRef<Path>], pytest: impl Fn() -> Step) {
+    let paths = || files.iter().map(|file| Path::new(SUITE).join(file));
+    for (name, markers, workers) in [("parallel", "not serial", WORKERS), ("serial", "serial", "0")] {
+        let selection = || pytest().args(paths()).args(["-m", markers]);
+        if selection().args(["--collect-only", "-q"]).exit_code() != Some(NO_TESTS_COLLECTED) {
+            steps.tests(&format!("integration tests, {name}"), selection().args(["-n", workers]));
+        }
+    }
+}
+
+/// Installs the clients and builds the binary. Returns whether the suite can run.
+fn prepare(steps: &mut Steps, binary: Binary) -> bool {
     if !install_python_packages(steps) {
         return false;
     }
@@ -46,11 +140,7 @@ fn prepare(steps: &mut Steps, tier: Tier) -> bool {
     } else {
         steps.skip("install Kafka's tools", "install the system packages maven and default-jdk-headless");
     }
-    if tier == Tier::Full {
-        install_npm_packages(steps);
-    }
-    // This is the command that users run. It also replaces the test builds of the binaries in target/release.
-    let is_built = steps.run("build binaries", cargo(["build", "--release"]));
+    let is_built = binary.build(steps);
     // Dirty pages from the build would otherwise delay the brokers' syncs by seconds.
     Step::new("sync").succeeds();
     is_built
@@ -97,12 +187,12 @@ fn install_once(steps: &mut Steps, name: &str, dir: &Path, manifest: &str, insta
     is_installed
 }
 
-fn pytest() -> Step {
+fn pytest(binary: Binary) -> Step {
     let path = format!("{}:{}", node_bin_dir().display(), env::var("PATH").unwrap_or_default());
     Step::new(python())
-        .args(["-m", "pytest", SUITE])
+        .args(["-m", "pytest"])
         .env("PATH", path)
-        .env("SAKIA_BIN_DIR", target_dir().join("release").display())
+        .env("SAKIA_BIN_DIR", binary.dir().display())
         .env("SAKIA_KAFKA_LIBS", kafka_libs().display())
         .env("SAKIA_TEST_DIR", target_dir().join("integration").display())
         .env("PYTHONDONTWRITEBYTECODE", 1)

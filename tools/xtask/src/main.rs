@@ -1,18 +1,23 @@
 //! Development and CI tasks, run as `cargo xtask <task>`. See `cargo xtask --help`.
 //!
-//! `steps` runs commands and reports their time and results. `rust_tests`, `integration` and `mutations` are the three
-//! kinds of tests, and `tidy` checks the structure of the repository.
+//! `steps` runs commands and reports their time and results. `rust_tests`, `integration`, `mutations` and `fuzz` are the
+//! kinds of tests, `long_tier` divides them into parts, and `tidy` checks the structure of the repository.
 
+mod fuzz;
 mod integration;
+mod long_tier;
 mod mutations;
 mod rust_tests;
 mod steps;
 mod tidy;
+mod timeouts;
 
 use std::process::ExitCode;
 
 use clap::Parser;
 
+use crate::integration::Binary;
+use crate::long_tier::Part;
 use crate::steps::{Step, Steps, cargo, root, target_dir};
 
 /// Development and CI tasks for Sakia.
@@ -23,10 +28,12 @@ enum Task {
     Check,
     /// Run the test gate: `check`, the simulator, and real clients against real processes.
     Test {
-        /// Run the long tier: all seeds, rounds and outages at full length, and the mutation tests.
-        #[arg(long)]
-        full: bool,
+        /// Instead, run these parts of the long tier, or all of them.
+        #[arg(long, num_args = 0.., value_name = "PART")]
+        full: Option<Vec<Part>>,
     },
+    /// Show the latest result of each part of the long tier.
+    Status,
     /// Check crate and module dependencies, struct sizes and other rules that the compiler does not enforce.
     Tidy,
     /// Regenerate docs/CONFIGURATION.md and docs/METRICS.md.
@@ -48,6 +55,12 @@ enum Task {
     },
     /// Inject known bugs into a scratch copy of the code, and check that the simulator detects each one.
     Mutations,
+    /// Run the coverage-guided fuzz targets. This needs a C++ compiler.
+    Fuzz {
+        /// The duration for each target.
+        #[arg(long, default_value_t = fuzz::MINUTES)]
+        minutes: u64,
+    },
     /// Run the integration tests. All arguments are passed to pytest, for example `-k kcat`.
     Integration {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
@@ -76,62 +89,50 @@ enum Task {
     },
 }
 
-/// How much of each test runs.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Tier {
-    /// Few seeds, few rounds and short outages. CI runs this for every change.
-    Gate,
-    /// Everything at full length.
-    Full,
-}
-
 fn main() -> ExitCode {
-    let task = Task::parse();
-    let mut steps = Steps::default();
-    run(task, &mut steps);
-    steps.finish()
-}
-
-fn run(task: Task, steps: &mut Steps) {
-    match task {
+    let steps = &mut Steps::default();
+    match Task::parse() {
+        Task::Status => return long_tier::print_status(),
         Task::Check => {
             lint(steps);
             rust_tests::unit_tests(steps);
         }
-        Task::Test { full } => test(steps, if full { Tier::Full } else { Tier::Gate }),
+        Task::Test { full: None } => {
+            lint(steps);
+            if rust_tests::build(steps) {
+                rust_tests::gate(steps);
+                integration::smoke_tests(steps);
+            }
+        }
+        Task::Test { full: Some(parts) } => long_tier::run(steps, &parts),
         Task::Tidy => steps.check("tidy", tidy::violations),
         Task::Docs => {
-            for (page, subcommand) in [("docs/CONFIGURATION.md", "settings"), ("docs/METRICS.md", "metrics")] {
-                steps.write(page, cargo(["run", "--release", "--quiet", "--", subcommand]), &root().join(page));
+            if Binary::Test.build(steps) {
+                for (page, subcommand) in [("docs/CONFIGURATION.md", "settings"), ("docs/METRICS.md", "metrics")] {
+                    steps.write(page, Step::new(Binary::Test.dir().join("sakia")).arg(subcommand), &root().join(page));
+                }
             }
         }
         Task::Sim { seed: Some(seed), trace, .. } => rust_tests::replay_seed(steps, seed, trace),
         Task::Sim { seeds, start, .. } => rust_tests::simulate(steps, start, seeds),
         Task::Mutations => mutations::run(steps),
+        Task::Fuzz { minutes } => fuzz::run(steps, minutes),
         Task::Integration { args } => integration::run_with(steps, &args),
-        Task::Kill { rounds } => integration::run_with(steps, &[format!("--kill-rounds={rounds}")]),
-        Task::Soak { cases: true, .. } => integration::run_with(steps, &["--soak-cases".to_owned()]),
-        Task::Soak { minutes, .. } => integration::run_with(steps, &[format!("--soak-minutes={minutes}")]),
+        Task::Kill { rounds } => integration::run_exclusive(steps, &format!("--kill-rounds={rounds}")),
+        Task::Soak { cases: true, .. } => integration::run_exclusive(steps, "--soak-cases"),
+        Task::Soak { minutes, .. } => integration::run_exclusive(steps, &format!("--soak-minutes={minutes}")),
         Task::Perf { args } => {
             if steps.run("build", cargo(["build", "--release", "--workspace"])) {
                 steps.run("perf", Step::new(target_dir().join("release/sakia-perf")).args(args));
             }
         }
     }
-}
-
-fn test(steps: &mut Steps, tier: Tier) {
-    lint(steps);
-    rust_tests::all_tests(steps, tier);
-    integration::run(steps, tier);
-    if tier == Tier::Full {
-        mutations::run(steps);
-    }
+    steps.finish()
 }
 
 fn lint(steps: &mut Steps) {
     steps.check("tidy", tidy::violations);
-    steps.check("mutation patch", mutations::check_patch_applies);
+    steps.check("mutation patches", mutations::check_patches_apply);
     steps.run("rustfmt", cargo(["fmt", "--all", "--check"]));
-    steps.run("clippy", cargo(["clippy", "--release", "--workspace", "--all-targets", "--quiet", "--", "-Dwarnings"]));
+    steps.run("clippy", cargo(["clippy", "--workspace", "--all-targets", "--quiet", "--", "-Dwarnings"]));
 }

@@ -1,28 +1,35 @@
 //! Mutation tests: the proof that the simulator detects violations of the replication rules.
 //!
-//! The patch in `engine/tests/mutations` adds known bugs to the production code, each behind a run-time switch, and
-//! enables one simulator test per bug. It is only ever applied to a scratch copy of the working tree.
+//! The patches in `engine/tests/mutations` add known bugs to the production code, each behind a run-time switch, and
+//! enable one simulator test per bug. They are only ever applied to a scratch copy of the working tree.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::rust_tests::cargo_test;
+use crate::rust_tests::{LONG_TEST_TIMEOUT, cargo_test};
 use crate::steps::{Step, Steps, root, target_dir};
 
-const PATCH: &str = "engine/tests/mutations/mutations.patch";
+const PATCH_DIR: &str = "engine/tests/mutations";
 
-/// Returns `git apply` for the patch. One line of context suffices, so that nearby edits rarely invalidate it.
-fn git_apply() -> Step {
-    Step::new("git").args(["apply", "-C1"]).arg(root().join(PATCH))
+/// Returns the patches, which are independent of each other's context.
+fn patches() -> Vec<PathBuf> {
+    let entries = fs::read_dir(root().join(PATCH_DIR)).expect("the directory is part of the repository");
+    let paths = entries.flatten().map(|entry| entry.path());
+    paths.filter(|path| path.extension().is_some_and(|extension| extension == "patch")).collect()
 }
 
-/// Reports a violation if the patch no longer applies. The gate runs this, so that the patch is updated in the commit
-/// that invalidates it.
-pub(crate) fn check_patch_applies() -> Vec<String> {
-    if git_apply().arg("--check").succeeds() {
-        return Vec::new();
-    }
-    vec![format!("{PATCH} no longer applies; see \"Mutation tests\" in CONTRIBUTING.md")]
+/// Returns `git apply`. One line of context suffices, so that nearby edits rarely invalidate a patch.
+fn git_apply() -> Step {
+    Step::new("git").args(["apply", "-C1"])
+}
+
+/// Reports each patch that no longer applies. The gate runs this, so that a patch is updated in the commit that
+/// invalidates it.
+pub(crate) fn check_patches_apply() -> Vec<String> {
+    let stale = patches().into_iter().filter(|patch| !git_apply().arg("--check").arg(patch).succeeds());
+    stale
+        .map(|patch| format!("{} no longer applies; see \"Mutation tests\" in CONTRIBUTING.md", patch.display()))
+        .collect()
 }
 
 pub(crate) fn run(steps: &mut Steps) {
@@ -30,13 +37,14 @@ pub(crate) fn run(steps: &mut Steps) {
     if let Err(error) = copy_working_tree(&scratch) {
         return steps.check("copy the working tree", || vec![format!("{}: {error}", scratch.display())]);
     }
-    // Git must not find the enclosing repository, or it would ignore the paths in the patch.
-    let apply = git_apply().current_dir(&scratch).env("GIT_CEILING_DIRECTORIES", target_dir().display());
+    // Git must not find the enclosing repository, or it would ignore the paths in the patches.
+    let apply =
+        git_apply().args(patches()).current_dir(&scratch).env("GIT_CEILING_DIRECTORIES", target_dir().display());
     if steps.run("apply mutations", apply) {
-        // The patch enables a cargo feature in the lowest crate, so the mutated artifacts never replace regular ones.
+        // The patches enable a cargo feature in the lowest crate, so the mutated artifacts never replace regular ones.
         let tests = cargo_test().args(["--features", "sakia-protocol/mutations", "--test", "sim"]);
         let tests = tests.args(["--", "mutations::", "--nocapture"]).env("CARGO_TARGET_DIR", target_dir().display());
-        steps.tests("mutation tests", tests.current_dir(&scratch));
+        steps.tests("mutation tests", tests.current_dir(&scratch).test_timeout(LONG_TEST_TIMEOUT));
     }
 }
 

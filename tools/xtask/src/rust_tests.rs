@@ -1,15 +1,13 @@
 //! Builds and runs the Rust tests: unit tests, integration tests of single crates, and the simulator.
 //!
-//! Tests are built in the release profile, so they share all third-party dependencies with the binaries. Only the
-//! workspace's own crates are built differently: with debug assertions and little optimization.
+//! Every command selects the whole workspace, so that cargo resolves the same features and all of them share one build.
 
-use crate::Tier;
+use std::time::Duration;
+
 use crate::steps::{Step, Steps, cargo};
-use crate::tidy::CRATES;
 
-/// The number of random simulator scenarios in the gate and in the long tier.
+/// The number of random simulator scenarios in the gate.
 const GATE_SEEDS: u64 = 24;
-const FULL_SEEDS: u64 = 1000;
 
 /// The gate draws its random scenarios from the seeds up to this one.
 const GATE_SEED_MAX: u64 = 10_000;
@@ -20,65 +18,68 @@ const FULL_FUZZ_FRAMES: u64 = 1_000_000;
 /// The name of the simulator test that runs one random scenario per seed.
 const RANDOM_SCENARIOS: &str = "seeds::random_scenarios";
 
+/// The time after which a single test counts as hung, in the gate and in the long tier.
+const GATE_TEST_TIMEOUT: Duration = Duration::from_mins(5);
+pub(crate) const LONG_TEST_TIMEOUT: Duration = Duration::from_mins(20);
+
+/// The time that each random scenario adds to the timeout of the test that runs them.
+const SEED_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Returns `cargo test` for the whole workspace.
 pub(crate) fn cargo_test() -> Step {
-    let mut step = cargo(["test", "--release", "--workspace", "--no-fail-fast"]);
-    for (name, _) in CRATES {
-        // The simulator spends its time in the libraries. The tools only need to build quickly.
-        let is_tool = ["sakia", "xtask"].contains(name)
-            || ["bench", "bucket", "client", "codegen", "oracle", "perf"].iter().any(|tool| name.contains(tool));
-        let opt_level = format!("opt-level={}", u8::from(!is_tool));
-        for option in [&opt_level, "debug-assertions=true", "overflow-checks=true", "debug=false"] {
-            step = step.arg("--config").arg(format!("profile.release.package.{name}.{option}"));
-        }
-    }
     // Each simulated cluster allocates and frees all of its memory. Keeping that memory in the process avoids page
     // faults and saves about a tenth of the run time.
-    step.env("MALLOC_TRIM_THRESHOLD_", 2_000_000_000)
+    cargo(["test", "--workspace", "--no-fail-fast"])
+        .env("MALLOC_TRIM_THRESHOLD_", 2_000_000_000)
         .env("MALLOC_TOP_PAD_", 64 << 20)
         .env("MALLOC_MMAP_THRESHOLD_", 1_000_000_000)
 }
 
-pub(crate) fn unit_tests(steps: &mut Steps) {
-    steps.tests("unit tests", cargo_test().args(["--lib", "--bins"]));
+/// Builds all tests, and with them the `sakia` binary. Returns whether that succeeded.
+pub(crate) fn build(steps: &mut Steps) -> bool {
+    steps.run("build tests", cargo_test().args(["--tests", "--no-run"]))
 }
 
-pub(crate) fn all_tests(steps: &mut Steps, tier: Tier) {
-    if !steps.run("build tests", cargo_test().arg("--no-run")) {
-        return;
-    }
-    unit_tests(steps);
-    let tests = cargo_test().args(["--test", "*"]).env("SAKIA_SIM_ALL", 1);
-    let tests = match tier {
-        Tier::Gate => {
-            let sample = commit_number();
-            let start = 1 + sample % (GATE_SEED_MAX - GATE_SEEDS);
-            println!("random scenarios use seeds {start}..{}; SAKIA_SIM_SAMPLE={sample}", start + GATE_SEEDS);
-            tests.env("SAKIA_SIM_SAMPLE", sample).env("SAKIA_SIM_START", start).env("SAKIA_SIM_SEEDS", GATE_SEEDS)
-        }
-        Tier::Full => tests.env("SAKIA_SIM_SEEDS", FULL_SEEDS).env("SAKIA_FUZZ_FRAMES", FULL_FUZZ_FRAMES),
-    };
-    steps.tests("simulator and crate tests", tests);
-    if matches!(tier, Tier::Full) {
-        let mutated = cargo_test().args(["--lib", "mutated_"]).env("SAKIA_FUZZ_FRAMES", FULL_FUZZ_FRAMES);
-        steps.tests("mutated TLS and SASL frames", mutated);
-    }
+pub(crate) fn unit_tests(steps: &mut Steps) {
+    let tests = cargo_test().args(["--lib", "--bins"]).env("SAKIA_SIM_SAMPLE", commit_number());
+    steps.tests("unit tests", tests.test_timeout(GATE_TEST_TIMEOUT));
+}
+
+/// Runs every test, with a sample of its seeds and cases.
+pub(crate) fn gate(steps: &mut Steps) {
+    let sample = commit_number();
+    let start = 1 + sample % (GATE_SEED_MAX - GATE_SEEDS);
+    println!("random scenarios use seeds {start}..{}; SAKIA_SIM_SAMPLE={sample}", start + GATE_SEEDS);
+    let tests = with_seeds(cargo_test().arg("--tests"), start, GATE_SEEDS).env("SAKIA_SIM_SAMPLE", sample);
+    steps.tests("Rust tests", tests.test_timeout(GATE_TEST_TIMEOUT));
+}
+
+/// Runs every test except the random scenarios, with all of its seeds and cases.
+pub(crate) fn full_length(steps: &mut Steps) {
+    let tests = cargo_test().args(["--tests", "--", "--skip", RANDOM_SCENARIOS]);
+    let tests = tests.env("SAKIA_SIM_ALL", 1).env("SAKIA_FUZZ_FRAMES", FULL_FUZZ_FRAMES);
+    steps.tests("Rust tests", tests.test_timeout(LONG_TEST_TIMEOUT));
 }
 
 /// Runs `count` random scenarios, beginning with seed `start`.
 pub(crate) fn simulate(steps: &mut Steps, start: u64, count: u64) {
-    let step = random_scenarios().env("SAKIA_SIM_START", start).env("SAKIA_SIM_SEEDS", count).env("SAKIA_SIM_ALL", 1);
-    steps.tests("simulator", step);
+    let timeout = GATE_TEST_TIMEOUT + SEED_TIMEOUT * u32::try_from(count).unwrap_or(u32::MAX);
+    steps.tests("random scenarios", with_seeds(random_scenarios(), start, count).test_timeout(timeout));
 }
 
 /// Runs one random scenario and prints its log.
 pub(crate) fn replay_seed(steps: &mut Steps, seed: u64, trace: bool) {
     let step = random_scenarios().env("SAKIA_SIM_SEED", seed);
-    steps.tests("simulator", if trace { step.env("SAKIA_SIM_TRACE", "debug") } else { step });
+    steps.tests("random scenario", if trace { step.env("SAKIA_SIM_TRACE", "debug") } else { step });
 }
 
 fn random_scenarios() -> Step {
     cargo_test().args(["--test", "sim", "--", RANDOM_SCENARIOS, "--nocapture"])
+}
+
+/// Selects the seeds of the random scenarios, and runs all of them even if one fails.
+fn with_seeds(step: Step, start: u64, count: u64) -> Step {
+    step.env("SAKIA_SIM_START", start).env("SAKIA_SIM_SEEDS", count).env("SAKIA_SIM_ALL", 1)
 }
 
 /// Derives a number from the current commit, so that each commit tests other seeds and a rerun tests the same ones.

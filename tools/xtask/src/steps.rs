@@ -7,8 +7,11 @@ use std::ffi::OsStr;
 use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
-use std::time::Instant;
-use std::{env, fs};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+use std::{env, fs, thread};
+
+use crate::timeouts::TestTimeouts;
 
 /// The limits on the failure lines of one step that the summary repeats.
 const FAILURE_LINES_MAX: usize = 20;
@@ -26,13 +29,16 @@ pub(crate) fn target_dir() -> PathBuf {
 }
 
 /// A command that runs in the root of the repository.
-pub(crate) struct Step(Command);
+pub(crate) struct Step {
+    command: Command,
+    test_timeout: Option<Duration>,
+}
 
 impl Step {
     pub(crate) fn new(program: impl AsRef<OsStr>) -> Self {
         let mut command = Command::new(program);
         command.current_dir(root()).stdin(Stdio::null());
-        Self(command)
+        Self { command, test_timeout: None }
     }
 
     pub(crate) fn arg(self, arg: impl AsRef<OsStr>) -> Self {
@@ -40,28 +46,39 @@ impl Step {
     }
 
     pub(crate) fn args(mut self, args: impl IntoIterator<Item: AsRef<OsStr>>) -> Self {
-        self.0.args(args);
+        self.command.args(args);
         self
     }
 
     pub(crate) fn env(mut self, name: &str, value: impl ToString) -> Self {
-        self.0.env(name, value.to_string());
+        self.command.env(name, value.to_string());
         self
     }
 
     pub(crate) fn current_dir(mut self, dir: &Path) -> Self {
-        self.0.current_dir(dir);
+        self.command.current_dir(dir);
+        self
+    }
+
+    /// Limits the time of each test of a `cargo test` command. The Python tests have timeouts of their own.
+    pub(crate) fn test_timeout(mut self, timeout: Duration) -> Self {
+        self.test_timeout = Some(timeout);
         self
     }
 
     /// Runs the command silently and returns whether it succeeded.
-    pub(crate) fn succeeds(mut self) -> bool {
-        self.0.stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
+    pub(crate) fn succeeds(self) -> bool {
+        self.exit_code() == Some(0)
+    }
+
+    /// Runs the command silently. Returns `None` if it cannot be started or a signal ends it.
+    pub(crate) fn exit_code(mut self) -> Option<i32> {
+        self.command.stdout(Stdio::null()).stderr(Stdio::null()).status().ok()?.code()
     }
 
     /// Runs the command and returns its standard output. A non-zero exit status is an error.
     pub(crate) fn output(mut self) -> io::Result<String> {
-        let output = self.0.stderr(Stdio::inherit()).output()?;
+        let output = self.command.stderr(Stdio::inherit()).output()?;
         if !output.status.success() {
             return Err(io::Error::other(output.status.to_string()));
         }
@@ -71,11 +88,29 @@ impl Step {
     /// Runs the command, passes each line of both output streams to `on_line`, and returns whether it succeeded.
     fn for_each_line(mut self, mut on_line: impl FnMut(&str)) -> io::Result<bool> {
         let (reader, writer) = io::pipe()?;
-        let mut child = self.0.stdout(writer.try_clone()?).stderr(writer).spawn()?;
+        let mut child = self.command.stdout(writer.try_clone()?).stderr(writer).spawn()?;
+        let mut timeouts = TestTimeouts::new(self.test_timeout);
         // The command holds the write end of the pipe, which would keep the reader from seeing the end of the output.
         drop(self);
-        for line in BufReader::new(reader).split(b'\n').map_while(Result::ok) {
-            on_line(&String::from_utf8_lossy(&line));
+        let (sender, lines) = mpsc::sync_channel(0);
+        thread::spawn(move || {
+            BufReader::new(reader).split(b'\n').map_while(Result::ok).try_for_each(|line| sender.send(line))
+        });
+        loop {
+            match lines.recv_timeout(Duration::from_secs(1)) {
+                Ok(line) => {
+                    let line = String::from_utf8_lossy(&line);
+                    timeouts.scan(&line, Instant::now());
+                    on_line(&line);
+                }
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => break,
+            }
+            if let Some(test) = timeouts.take_expired(Instant::now()) {
+                on_line(&format!("error: {test} timed out"));
+                // The test binary is a child of cargo, which reports it as failed and continues with the next one.
+                Step::new("pkill").args(["-KILL", "-P", &child.id().to_string()]).succeeds();
+            }
         }
         Ok(child.wait()?.success())
     }
@@ -89,17 +124,17 @@ pub(crate) fn cargo(args: impl IntoIterator<Item: AsRef<OsStr>>) -> Step {
     let mut step = Step::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     for (name, _) in env::vars_os() {
         if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
-            step.0.env_remove(name);
+            step.command.env_remove(name);
         }
     }
     step.args(args)
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-struct Counts {
-    passed: usize,
-    failed: usize,
-    skipped: usize,
+pub(crate) struct Counts {
+    pub(crate) passed: usize,
+    pub(crate) failed: usize,
+    pub(crate) skipped: usize,
 }
 
 impl Counts {
@@ -152,7 +187,7 @@ impl Steps {
     /// Runs a command and returns whether it succeeded.
     pub(crate) fn run(&mut self, name: &str, mut step: Step) -> bool {
         let started = begin(name);
-        let is_success = step.0.status().is_ok_and(|status| status.success());
+        let is_success = step.command.status().is_ok_and(|status| status.success());
         self.record(name, started, Counts::of(is_success));
         is_success
     }
@@ -200,8 +235,18 @@ impl Steps {
         self.report(format!("{name:<28} skipped: {remedy}"));
     }
 
+    /// Runs a group of steps and returns their counts.
+    pub(crate) fn group(&mut self, name: &str, run: impl FnOnce(&mut Self)) -> Counts {
+        self.report(format!("[{name}]"));
+        let before = std::mem::take(&mut self.total);
+        run(self);
+        let counts = self.total;
+        self.total.add(before);
+        counts
+    }
+
     /// Prints the summary.
-    pub(crate) fn finish(self) -> ExitCode {
+    pub(crate) fn finish(&self) -> ExitCode {
         println!("\n{}\n{:<28} {:>7.1} s", self.summary.join("\n"), "total", self.seconds);
         self.failures.iter().for_each(|line| println!("{line}"));
         println!("{}", self.total);
@@ -274,6 +319,14 @@ mod tests {
         assert_eq!(failures.lines, [output[1], output[2], output[3], output[5]]);
         (0..100).for_each(|_| failures.scan(output[1]));
         assert_eq!(failures.lines.len(), FAILURE_LINES_MAX);
+    }
+
+    #[test]
+    fn a_test_that_exceeds_its_timeout_is_killed_and_named() {
+        let mut steps = Steps::default();
+        let script = "echo 'test slow::test has been running for over 60 seconds'; sleep 600; exit $?";
+        steps.tests("hung", Step::new("sh").args(["-c", script]).test_timeout(Duration::from_secs(61)));
+        assert_eq!(steps.failures, ["hung: error: slow::test timed out"]);
     }
 
     #[test]

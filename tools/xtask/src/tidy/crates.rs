@@ -7,7 +7,7 @@ use crate::steps::{cargo, root};
 
 /// Each crate of the workspace, with the crates directly below it. A crate may use everything that is reachable from
 /// its entry. The crates that perform no I/O cannot reach `sakia-io`.
-pub(crate) const CRATES: &[(&str, &[&str])] = &[
+const CRATES: &[(&str, &[&str])] = &[
     ("sakia-metrics", &[]),
     ("sakia-protocol", &["sakia-metrics"]),
     ("sakia-io", &["sakia-metrics"]),
@@ -31,6 +31,7 @@ pub(crate) const CRATES: &[(&str, &[&str])] = &[
     // Tools.
     ("sakia-codegen", &[]),
     ("sakia-protocol-oracle", &["sakia-codegen", "sakia-protocol"]),
+    ("sakia-fuzz", &[]),
     ("sakia-client", &["sakia-network"]),
     ("sakia-bench", &["sakia-client", "sakia-store"]),
     ("sakia-benches", &["sakia-engine"]),

@@ -7,8 +7,6 @@ mod sources;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-pub(crate) use crates::CRATES;
-
 use crate::steps::root;
 
 /// The directories that contain Rust sources.
