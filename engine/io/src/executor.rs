@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use async_task::Runnable;
 
+use crate::disk_progress::DiskProgress;
 use crate::driver::{Completion, Driver, FsResponse, Op, OpId, Outcome, Unpark, Wait};
 use crate::instant::Instant;
 use crate::limits::{
@@ -43,6 +44,7 @@ pub(crate) struct Core {
     remote: Arc<Remote>,
     driver: RefCell<Box<dyn Driver>>,
     pub(crate) operations: RefCell<Slab<OpState>>,
+    pub(crate) disk_progress: RefCell<DiskProgress>,
     ready: RefCell<RunQueue>,
     /// Tasks suspended in `yield_to_io`. One of them resumes per tick.
     pub(crate) deferred: RefCell<VecDeque<Waker>>,
@@ -168,6 +170,7 @@ impl Core {
             remote: Arc::new(remote),
             driver: RefCell::new(driver),
             operations: RefCell::new(Slab::new()),
+            disk_progress: RefCell::default(),
             ready: RefCell::new(RunQueue::default()),
             deferred: RefCell::default(),
             timers: RefCell::new(BTreeMap::new()),
@@ -307,6 +310,7 @@ impl Core {
 
     fn complete(&self, completion: Completion) {
         let Completion { id, outcome } = completion;
+        self.disk_progress.borrow_mut().on_complete(id);
         let waker = {
             let mut operations = self.operations.borrow_mut();
             let state = operations.get_mut(id).expect("completion must belong to an in-flight operation");

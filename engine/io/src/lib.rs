@@ -6,13 +6,15 @@
 //!   with epoll and a thread pool, and `sim` implements it for deterministic simulation.
 //! - `executor` schedules tasks, timers and I/O operations on any driver, and `shard` runs the executor.
 //! - `memory` provides aligned chunks and zero-copy leases.
-//! - `file`, `net` and [`fs`] provide completion-based I/O with owned buffers.
+//! - `file`, `net` and [`fs`] provide completion-based I/O with owned buffers. `disk_progress` notices when
+//!   it hangs.
 //! - `mailbox`, `oneshot` and `signal` communicate between shards and threads.
 //!
 //! Code above this crate never reads a clock, generates random numbers or accesses the disk or network directly. A
 //! simulation can therefore be replayed from its seed. `unsafe` is allowed only in `memory` and `linux`.
 
 mod blocking;
+mod disk_progress;
 pub mod driver;
 mod executor;
 mod file;
@@ -37,6 +39,7 @@ mod task;
 mod time;
 
 pub use blocking::blocking;
+pub use disk_progress::poll_disk_progress;
 pub use file::{File, OpenOptions};
 pub use instant::Instant;
 pub use linux::selection::{

@@ -27,6 +27,7 @@ pub(crate) struct Operation {
 pub(crate) fn submit(op: Op) -> Operation {
     let core = current();
     let id = core.operations.borrow_mut().insert(OpState::Waiting(None));
+    core.disk_progress.borrow_mut().on_submit(id, &op);
     core.driver(|driver| driver.push(id, op));
     Operation { core, id: Some(id) }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crate::memory::BLOCK;
 use crate::sim::disk::image::to_u64;
-use crate::sim::disk::{Disk, DiskFault, DiskReadCounts, IfMissing};
+use crate::sim::disk::{Disk, DiskFault, DiskHang, DiskReadCounts, IfMissing};
 use crate::sim::disk_operations::read_file;
 use crate::sim::network::{Corruptor, MachineId};
 use crate::sim::state::State;
@@ -104,8 +104,14 @@ impl DiskControl {
         self.with(|disk| disk.extra_latency = by);
     }
 
-    /// Removes injected write failures, sync failures, latency and the capacity limit.
+    /// Keeps operations from completing until the disk is healed.
+    pub fn hang(&self, hang: DiskHang) {
+        self.with(|disk| disk.hang = Some(hang));
+    }
+
+    /// Removes injected write failures, sync failures, latency, hangs and the capacity limit.
     pub fn heal(&self) {
+        self.state.borrow_mut().end_hang(self.machine_id);
         self.with(|disk| {
             disk.write_fault = None;
             disk.sync_fault = None;

@@ -92,6 +92,15 @@ impl DiskFault {
     }
 }
 
+/// The way in which a disk hangs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DiskHang {
+    /// Like `fsfreeze`: reads and syncs complete, but changes do not. A buffered write blocks its whole shard.
+    Frozen,
+    /// Like a drive that stops responding: only buffered writes complete, because they go to the page cache.
+    Unresponsive,
+}
+
 #[derive(Debug)]
 pub(crate) struct Disk {
     files: BTreeMap<Inode, FileImage>,
@@ -113,6 +122,7 @@ pub(crate) struct Disk {
     pub(crate) bad_blocks: BTreeSet<(Inode, u64)>,
     /// Extra latency added to every operation.
     pub(crate) extra_latency: Duration,
+    pub(crate) hang: Option<DiskHang>,
     pub(crate) reads: DiskReadCounts,
 }
 
@@ -134,6 +144,7 @@ impl Disk {
             sync_fault: None,
             bad_blocks: BTreeSet::new(),
             extra_latency: Duration::ZERO,
+            hang: None,
             reads: DiskReadCounts::default(),
         }
     }

@@ -25,7 +25,7 @@ mod world;
 
 pub use clock::WALL_CLOCK_START_MS;
 pub use controls::{ClockControl, DiskControl, NetworkControl};
-pub use disk::{DiskFault, DiskReadCounts};
+pub use disk::{DiskFault, DiskHang, DiskReadCounts};
 pub use network::Corruptor;
 pub use random::Random;
 pub use seeds::{env_u64, run_seeds, sample_seeds};

@@ -16,12 +16,12 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::driver::{Completion, Handle, InFlightGuard, Op, OpId, Outcome};
+use crate::driver::{Completion, FsCall, Handle, InFlightGuard, Op, OpId, Outcome};
 use crate::instant::Instant;
 use crate::memory::BlockLease;
 use crate::sim::clock::WallClock;
 use crate::sim::disk::image::SyncMark;
-use crate::sim::disk::{Disk, Inode};
+use crate::sim::disk::{Disk, DiskHang, Inode};
 use crate::sim::event_queue::EventQueue;
 use crate::sim::network::{Endpoint, ListenerId, MachineId, Network, Waiter};
 use crate::sim::random::Random;
@@ -110,6 +110,10 @@ pub(crate) struct ShardState {
     free_numbers: Vec<usize>,
     /// Pending operations, indexed by slot.
     pub(crate) pending: Vec<Option<(OpId, Pending)>>,
+    /// The pending operations that wait for a disk that hangs.
+    hanging: Vec<OpId>,
+    /// Whether one of those is a system call on the shard's own thread.
+    is_blocked: bool,
     pub(crate) completed: Vec<Completion>,
     /// Blocking closures that are due. The driver runs them while the state is not borrowed.
     pub(crate) closures: Vec<(OpId, Box<dyn FnOnce() + Send>)>,
@@ -165,6 +169,8 @@ impl State {
             resources: Vec::new(),
             free_numbers: Vec::new(),
             pending: Vec::new(),
+            hanging: Vec::new(),
+            is_blocked: false,
             completed: Vec::new(),
             closures: Vec::new(),
         });
@@ -186,10 +192,42 @@ impl State {
     pub(crate) fn advance(&mut self) {
         while self.next_at().is_some_and(|next| next <= self.now) {
             while let Some(waiter) = self.events.pop_due(self.now) {
-                self.end_disk_operation(waiter);
+                if !self.hold_if_hanging(waiter) {
+                    self.end_disk_operation(waiter);
+                }
             }
             self.network.advance(self.now);
             self.retry_woken();
+        }
+    }
+
+    /// Returns whether a disk operation that is due has to wait for the end of a hang.
+    fn hold_if_hanging(&mut self, waiter: Waiter) -> bool {
+        let Some(hang) = self.disk(waiter.shard).hang else { return false };
+        let shard = &mut self.shards[waiter.shard];
+        let Some(Some((_, Pending::Disk { op, .. }))) = shard.pending.get(waiter.op.slot()) else { return false };
+        let hangs = match op {
+            Op::Blocking(_) | Op::Size { .. } => false,
+            Op::WriteBuffered { .. } => hang == DiskHang::Frozen,
+            Op::Read { .. } | Op::Sync { .. } | Op::Fs(FsCall::ReadFile(_) | FsCall::ListDir(_) | FsCall::Space(_)) => {
+                hang == DiskHang::Unresponsive
+            }
+            _ => true,
+        };
+        if hangs {
+            shard.is_blocked |= matches!(op, Op::WriteBuffered { .. });
+            shard.hanging.push(waiter.op);
+        }
+        hangs
+    }
+
+    pub(crate) fn end_hang(&mut self, machine_id: MachineId) {
+        self.machines[machine_id.0].disk.hang = None;
+        for shard in self.live_shards(machine_id) {
+            self.shards[shard].is_blocked = false;
+            for op in std::mem::take(&mut self.shards[shard].hanging) {
+                self.events.push(self.now, Waiter { shard, op });
+            }
         }
     }
 
@@ -384,9 +422,9 @@ impl State {
         self.retry_woken();
     }
 
-    /// Returns whether the shard's machine is paused.
+    /// Returns whether the shard's machine is paused, or its thread is blocked.
     pub(crate) fn is_paused(&self, shard: usize) -> bool {
-        self.machines[self.shards[shard].machine_id.0].paused
+        self.shards[shard].is_blocked || self.machines[self.shards[shard].machine_id.0].paused
     }
 
     pub(crate) fn live_shards(&self, machine_id: MachineId) -> Vec<usize> {
