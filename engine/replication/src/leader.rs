@@ -305,6 +305,10 @@ impl LeaderState {
         }
         assert!(change.isr.contains(&self.me), "leader must remain in the ISR");
         self.partition_epoch = change.partition_epoch;
+        for follower in &mut self.followers {
+            follower.is_silent_since_removal |=
+                self.isr.contains(&follower.broker) && !change.isr.contains(&follower.broker);
+        }
         self.isr = sorted(change.isr);
         self.pending.clear();
         self.clear_finished_transfer();
@@ -396,6 +400,7 @@ impl LeaderState {
         };
         let joins = |follower: &&FollowerProgress| {
             !self.isr.contains(&follower.broker)
+                && !follower.is_silent_since_removal
                 && follower.live_epoch().is_some()
                 && follower.end().is_some_and(|end| end >= goal(follower))
         };

@@ -78,6 +78,9 @@ pub struct FollowerProgress {
     pub broker: BrokerId,
     /// The follower's broker epoch in the cluster metadata, or `None` if it is fenced, shutting down or unregistered.
     pub registered: Option<BrokerEpoch>,
+    /// Whether the follower has not fetched since it was removed from the ISR. It may be cut off although it has every
+    /// record, so its old fetch offset must not bring it back.
+    pub(super) is_silent_since_removal: bool,
     broker_epoch: Option<BrokerEpoch>,
     fetch_sequence: Option<FetchSequence>,
     /// The clock of the session that reported `end`.
@@ -100,6 +103,7 @@ impl FollowerProgress {
         Self {
             broker,
             registered: None,
+            is_silent_since_removal: false,
             broker_epoch: None,
             fetch_sequence: None,
             session: None,
@@ -177,6 +181,7 @@ impl FollowerProgress {
         }
         self.broker_epoch = fetch.broker_epoch;
         self.fetch_sequence = Some(fetch.sequence);
+        self.is_silent_since_removal = false;
         self.log_start = fetch.log_start;
         self.fallback_until = fetch.fallback_until;
         self.update_end(fetch.fetch_offset, now);

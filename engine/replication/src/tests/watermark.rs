@@ -128,6 +128,17 @@ fn isr_expansion_requires_high_watermark_epoch_start_and_current_broker_epoch() 
 }
 
 #[test]
+fn removed_follower_rejoins_an_idle_partition_only_after_it_has_fetched_again() {
+    let mut leader = LeaderState::new(leadership(&[OTHER], 100), ms(0));
+    leader.on_follower_fetch(&checked(fetch(OTHER, (1, 1), 100), &leader, 100), ms(1));
+    let change = PartitionChange { partition_epoch: PartitionEpoch::new(99), isr: vec![ME], replicas: vec![ME, OTHER] };
+    leader.on_partition_change(change, ms(2));
+    assert_eq!(leader.maybe_expand_isr(ms(3)), None);
+    leader.on_follower_fetch(&checked(fetch(OTHER, (1, 2), 100), &leader, 100), ms(4));
+    assert!(leader.maybe_expand_isr(ms(4)).is_some());
+}
+
+#[test]
 fn high_watermark_waits_for_proposed_member_until_new_partition_epoch() {
     let mut start = leadership(&[OTHER], 100);
     start.isr = vec![ME];
