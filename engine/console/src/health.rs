@@ -88,7 +88,7 @@ impl Health {
         for (status, problem) in [
             (BrokerStatus::Fenced, "fenced, which means down or still starting"),
             (BrokerStatus::Unresponsive, "not responding"),
-            (BrokerStatus::Impaired, "impaired by a full disk or an unavailable object store"),
+            (BrokerStatus::Impaired, "impaired by a disk, the network or an object store"),
             (BrokerStatus::ShuttingDown, "shutting down"),
         ] {
             let ids: Vec<i32> = brokers().filter(|broker| broker.status == status).map(|broker| broker.id).collect();

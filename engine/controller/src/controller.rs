@@ -16,7 +16,9 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{Config, Raft, SnapshotPolicy};
-use sakia_io::{Instant, Signal, Task, TaskPriority, fs, now, sleep, spawn, timeout, wall_clock_ms};
+use sakia_io::{
+    Instant, Signal, Task, TaskPriority, fs, now, poll_disk_progress, sleep, spawn, timeout, wall_clock_ms,
+};
 use sakia_metadata::event::Event;
 use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::{BrokerImage, Image};
@@ -40,6 +42,9 @@ use crate::watch;
 
 /// The longest interval between two checks for expired sessions. It adds to the duration of a failover.
 const SESSION_CHECK_INTERVAL_MAX: Duration = Duration::from_millis(100);
+
+/// How long the Raft leader's disk may make no progress before another voter takes over.
+const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A handle to a running controller node. Clones refer to the same node.
 #[derive(Clone)]
@@ -332,7 +337,26 @@ impl Controller {
         let announcements = spawn(TaskPriority::Foreground, self.clone().run_announcement_loop());
         let membership = spawn(TaskPriority::Background, self.clone().run_membership_loop());
         let admission = spawn(TaskPriority::Background, self.clone().run_admission_loop());
-        self.0.tasks.borrow_mut().extend([activation, fencing, announcements, membership, admission]);
+        let disk = spawn(TaskPriority::Foreground, self.clone().run_disk_stall_loop());
+        self.0.tasks.borrow_mut().extend([activation, fencing, announcements, membership, admission, disk]);
+    }
+
+    /// Gives up Raft leadership while the disk hangs. Raft's heartbeats need no disk, so the other voters would not
+    /// notice. This node cannot be elected again meanwhile, because it has to write its vote first.
+    async fn run_disk_stall_loop(self) {
+        const CHECKS: u32 = 8;
+        let mut failed_checks = 0_u32;
+        loop {
+            sleep(DISK_STALL_TIMEOUT / CHECKS).await;
+            failed_checks = if poll_disk_progress() { 0 } else { failed_checks.saturating_add(1) };
+            if failed_checks == CHECKS {
+                tracing::error!(
+                    dir = %self.0.config.dir.display(),
+                    "writes to the metadata log do not complete; check its drive, and the kernel log"
+                );
+                self.transfer_raft_leadership().await;
+            }
+        }
     }
 
     /// Activates this node when it becomes the Raft leader and deactivates it when it loses leadership.

@@ -317,7 +317,8 @@ fn elect(
         }
         return;
     }
-    if let Some(member) = ranked.iter().filter(|broker| after.elr.contains(broker)).find_map(live) {
+    let in_elr = ranked.iter().filter(|broker| after.elr.contains(broker)).filter_map(live);
+    if let Some(member) = in_elr.min_by_key(|member| handicap(&member.broker)) {
         // The last ISR member is unavailable, but it has every record that the new leader has, so it moves to the ELR.
         let last = std::mem::replace(&mut after.isr, vec![member]);
         let eligible = |broker: &BrokerId| after.elr.contains(broker) || last.iter().any(|old| old.broker == *broker);

@@ -2,7 +2,7 @@
 //!
 //! The decision logic performs no I/O. The active controller proposes a `command`, and `apply` validates it in log
 //! order and turns it into events that update the metadata image on controllers and brokers. `election` chooses
-//! partition leaders, `placement` assigns replicas, and `sessions` tracks broker liveness.
+//! partition leaders, `placement` assigns replicas, and `sessions` and `broker_health` track broker liveness.
 //!
 //! `controller` runs a node. It connects openraft to the on-disk log (`store`), to `snapshot` and `state_machine`, to
 //! the shard's executor (`runtime`) and to the other voters (`network`).
@@ -15,6 +15,7 @@
 //! Only this crate depends on openraft, and its public API exposes no openraft type.
 
 pub mod apply;
+mod broker_health;
 mod change_log;
 pub mod command;
 mod controller;

@@ -37,6 +37,10 @@ impl Impairments {
     pub const TIERED_STORAGE: Self = Self(1 << 17);
     /// One of the broker's log directories is full.
     pub const DISK_FULL: Self = Self(1 << 18);
+    /// A thread or a disk of the broker makes no progress.
+    pub const STALLED: Self = Self(1 << 19);
+    /// The broker is cut off from other brokers, but not from the controller.
+    pub const ISOLATED: Self = Self(1 << 20);
 
     /// Returns the condition that the broker cannot use `store`.
     #[must_use]
@@ -68,7 +72,11 @@ impl Impairments {
     /// Returns the effect on a partition with the given acknowledgement mode.
     #[must_use]
     pub fn handicap(self, wal_ack: WalAck, is_tiered: bool) -> Handicap {
-        if self.intersects(Self::DISK_FULL) || (wal_ack == WalAck::Object && self.intersects(Self::WAL_STREAM)) {
+        let of_mode = match wal_ack {
+            WalAck::Replica => Self::ISOLATED,
+            WalAck::Object => Self::WAL_STREAM,
+        };
+        if self.intersects(Self::DISK_FULL | Self::STALLED | of_mode) {
             Handicap::NoWrites
         } else if is_tiered && self.intersects(Self::TIERED_STORAGE) {
             Handicap::NoTieredStorage
@@ -91,7 +99,13 @@ impl fmt::Display for Impairments {
         let stores = (0..16).map(StoreId::Wal).chain([StoreId::Tiered]);
         let unusable = stores.filter(|store| self.intersects(Self::of_store(*store)));
         let mut parts: Vec<String> = unusable.map(|store| format!("cannot use {store}")).collect();
-        for (condition, text) in [(Self::WAL_STREAM, "cannot write to the WAL"), (Self::DISK_FULL, "disk is full")] {
+        let conditions = [
+            (Self::WAL_STREAM, "cannot write to the WAL"),
+            (Self::DISK_FULL, "disk is full"),
+            (Self::STALLED, "a disk or a thread is stalled"),
+            (Self::ISOLATED, "cut off from other brokers"),
+        ];
+        for (condition, text) in conditions {
             parts.extend(self.intersects(condition).then(|| text.to_owned()));
         }
         if parts.is_empty() { f.write_str("none") } else { f.write_str(&parts.join(", ")) }
@@ -137,6 +151,8 @@ mod tests {
         assert_eq!(handicaps(Impairments::WAL_STREAM), [none, none, writes]);
         assert_eq!(handicaps(Impairments::TIERED_STORAGE), [none, tier, tier]);
         assert_eq!(handicaps(Impairments::DISK_FULL), [writes; 3]);
+        assert_eq!(handicaps(Impairments::STALLED), [writes; 3]);
+        assert_eq!(handicaps(Impairments::ISOLATED), [writes, writes, none]);
     }
 
     #[test]

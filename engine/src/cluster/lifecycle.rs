@@ -23,7 +23,7 @@ use sakia_metadata::store_capability::OBJECT_ACK_FEATURE;
 use sakia_metadata::store_claim::StoreId;
 use sakia_network::peer::RpcError;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{BrokerEpoch, MetadataIndex, Uuid};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Uuid};
 use sakia_protocol::messages::broker_heartbeat::{BrokerHeartbeatRequest, BrokerHeartbeatResponse, StoreClaim};
 use sakia_protocol::messages::broker_registration::{BrokerRegistrationRequest, Feature, Listener};
 use tracing::{error, info, warn};
@@ -118,6 +118,10 @@ pub(super) struct BrokerLifecycle {
     logged_unfenced_epoch: Cell<Option<BrokerEpoch>>,
     /// What limits this broker as a leader. Heartbeats report it.
     impairments: Cell<Impairments>,
+    /// How long the broker has been stalled, if it is. Heartbeats report it.
+    stall: Cell<Option<Duration>>,
+    /// The registered brokers that the replica fetchers cannot reach. Heartbeats report them.
+    unreachable_leaders: RefCell<BTreeSet<BrokerId>>,
     /// Whether the latest heartbeat has failed.
     is_heartbeat_failing: Cell<bool>,
     /// The broker epoch and URL of each ownership marker that this broker has written. Heartbeats propose them.
@@ -141,6 +145,8 @@ impl BrokerLifecycle {
             advertised_capability_level: Cell::new(0),
             logged_unfenced_epoch: Cell::new(None),
             impairments: Cell::default(),
+            stall: Cell::new(None),
+            unreachable_leaders: RefCell::default(),
             is_heartbeat_failing: Cell::new(false),
             store_claims: RefCell::default(),
             state_changed: Notify::default(),
@@ -212,6 +218,36 @@ impl BrokerLifecycle {
         if self.impairments.replace(impairments) != impairments {
             self.state_changed.notify();
         }
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stall.get().is_some()
+    }
+
+    /// Sets the stall that heartbeats report, and returns the previous one.
+    pub(super) fn report_stall(&self, stall: Option<Duration>) -> Option<Duration> {
+        if self.is_stalled() != stall.is_some() {
+            self.state_changed.notify();
+        }
+        self.stall.replace(stall)
+    }
+
+    /// Returns the number of brokers that are active although this one cannot reach them.
+    pub(super) fn count_unreachable_brokers(&self) -> usize {
+        let unreachable = self.unreachable_leaders.borrow();
+        self.context.image.borrow().active_brokers().filter(|broker| unreachable.contains(broker)).count()
+    }
+
+    /// Sets whether heartbeats report `leader` as unreachable.
+    pub(super) fn report_reachability(&self, leader: BrokerId, is_reachable: bool) {
+        if is_reachable {
+            info!(%leader, "another broker is reachable again");
+            self.unreachable_leaders.borrow_mut().remove(&leader);
+        } else {
+            warn!(%leader, "cannot reach another broker; if it is running, check the network and its listeners");
+            self.unreachable_leaders.borrow_mut().insert(leader);
+        }
+        self.state_changed.notify();
     }
 
     /// Makes the heartbeats of `epoch` propose its ownership marker for `store`, until the store is claimed.
@@ -481,7 +517,7 @@ impl BrokerLifecycle {
                 return exit;
             }
             let mut interval = controller.retry_delay(self.context.config.heartbeat_interval);
-            if self.wants_shutdown() || state.is_fenced {
+            if self.wants_shutdown() || (state.is_fenced && !self.is_stalled()) {
                 interval = interval.min(FAST_HEARTBEAT_INTERVAL);
             }
             either(sleep(interval.saturating_sub(now() - sent_at)), self.state_changed.wait()).await;
@@ -502,6 +538,9 @@ impl BrokerLifecycle {
         let claims = claims.iter().filter(|(store, claim)| claim.0 == epoch && !image.stores.contains_key(store));
         let impairments =
             if image.format_level() < FormatLevel::V2 { Impairments::NONE } else { self.impairments.get() };
+        let mut unreachable_leaders = self.unreachable_leaders.borrow_mut();
+        // Nothing probes a broker after it has been unregistered.
+        unreachable_leaders.retain(|leader| image.brokers.contains_key(leader));
         BrokerHeartbeatRequest {
             broker_id: self.context.broker_id().get(),
             broker_epoch: epoch.get(),
@@ -513,6 +552,8 @@ impl BrokerLifecycle {
             store_claims: claims
                 .map(|(store, (_, url))| StoreClaim { store: store.to_wire(), url: url.clone() })
                 .collect(),
+            stall_ms: self.stall.get().map_or(0, |stall| i32::try_from(stall.as_millis()).unwrap_or(i32::MAX)),
+            unreachable_leaders: unreachable_leaders.iter().map(|leader| leader.get()).collect(),
         }
     }
 

@@ -30,6 +30,8 @@ pub enum ClusterUpdate {
     PauseAndDrain { reply: OneshotSender<()> },
     /// Accepts produce requests again after [`ClusterUpdate::PauseAndDrain`].
     Resume,
+    /// Responds whether the shard's disk operations have made progress since the previous check.
+    CheckProgress { reply: OneshotSender<bool> },
     /// Places or moves partitions.
     Placement(PlacementUpdate),
 }
@@ -90,6 +92,8 @@ pub enum ControlMessage {
     /// Reports that a leader with an open WAL epoch cannot continue. The broker obtains a new epoch, so that a
     /// successor can seal the stream (R15).
     AbandonWalEpoch { broker_epoch: BrokerEpoch },
+    /// Reports that a broker from which this one fetches has become unreachable, or reachable again.
+    Reachability { leader: BrokerId, is_reachable: bool },
     /// Requests an unused producer ID.
     GenerateProducerId { reply: OneshotSender<Result<i64, ErrorCode>> },
     /// Moves a partition to another shard, and responds with the time for which its appends were paused.

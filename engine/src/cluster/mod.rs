@@ -9,6 +9,7 @@
 //! | `renewal` | Obtains a new broker epoch without restarting the process. |
 //! | `metadata_listener` | Fetches cluster metadata and publishes it to the shards and the combiner. |
 //! | `stores` | Checks the object stores, and reports what limits this broker as a leader. |
+//! | `stalls` | Notices shards and disks that make no progress. |
 //! | `strays` | Renames, and later deletes, partition directories that are no longer assigned to this broker. |
 //! | `alter_partition`, `wal_epochs` | Batch the requests of partition leaders. |
 //! | `forward`, `auto_create`, `producer_ids` | Serve the client requests that need the controller. |
@@ -34,6 +35,7 @@ pub mod placement;
 mod producer_ids;
 mod registration;
 mod renewal;
+mod stalls;
 pub mod store_capabilities;
 pub mod stores;
 mod strays;
@@ -175,6 +177,7 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
         spawn(TaskPriority::Background, strays.run()),
         spawn(TaskPriority::Foreground, placement.clone().run_log_dir_mover()),
         spawn(TaskPriority::Foreground, params.store_monitor.run(context.clone(), lifecycle.clone())),
+        spawn(TaskPriority::Foreground, stalls::run(context.clone(), lifecycle.clone())),
         spawn(TaskPriority::Background, placement.run_balancer()),
     ];
     let mut session = Box::pin(lifecycle.run());
@@ -225,6 +228,9 @@ impl Dispatcher {
                 self.lifecycle.request_renewal(broker_epoch);
             }
             ControlMessage::LogLost { broker_epoch } => self.lifecycle.report_log_loss(broker_epoch),
+            ControlMessage::Reachability { leader, is_reachable } => {
+                self.lifecycle.report_reachability(leader, is_reachable);
+            }
             ControlMessage::GenerateProducerId { reply } => self.producer_ids.generate(reply),
             ControlMessage::MovePartition { key, to, reply } => self.placement.request_move(key, to, reply),
             ControlMessage::Shutdown { reply } => {

@@ -122,7 +122,7 @@ fn warn_if_unreachable(peer: &PeerClient, ended: &SessionEnd, since: Instant) ->
 }
 
 /// Creates a client that connects on its first request. Returns `None` if the leader's address is unknown.
-fn connect(replicas: &ReplicaManager, fetcher: &Fetcher) -> Option<Rc<PeerClient>> {
+pub(super) fn connect(replicas: &ReplicaManager, fetcher: &Fetcher) -> Option<Rc<PeerClient>> {
     let (host, port) = replicas.metadata().peer_address(fetcher.leader)?;
     let client_id = format!("sakia-replica-{}", replicas.config.node_id);
     let address = PeerAddress { host, port, client_id, max_response_bytes: PEER_RESPONSE_BYTES_MAX };
@@ -198,6 +198,7 @@ async fn run_session(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer:
                         return SessionEnd::Denied;
                     }
                     Ok(response) => {
+                        fetcher.has_response.set(true);
                         if !std::mem::replace(&mut is_established, true) {
                             info!(leader = %fetcher.leader, "established replica fetch session");
                         }

@@ -13,6 +13,7 @@ mod download_budget;
 mod fetch_loop;
 mod fetch_session;
 mod partitions;
+mod reachability;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -37,12 +38,12 @@ pub struct ReplicaFetcherManager {
     downloads: Option<Sender<Vec<DownloadRequest>>>,
     /// Counts the bytes of fetch requests.
     sent_bytes: Counter,
-    /// A fetcher and its task are dropped once they are idle and their broker has been unregistered.
+    /// A fetcher and its tasks are dropped once they are idle and their broker has been unregistered.
     by_leader: RefCell<BTreeMap<BrokerId, RunningFetcher>>,
 }
 
-/// A fetcher and the task of its fetch loop.
-type RunningFetcher = (Rc<Fetcher>, Task<()>);
+/// A fetcher, and the tasks that fetch from its leader and probe it.
+type RunningFetcher = (Rc<Fetcher>, [Task<()>; 2]);
 
 /// Fetches from one leader broker.
 struct Fetcher {
@@ -52,6 +53,8 @@ struct Fetcher {
     partitions: RefCell<FetchedPartitions>,
     /// Notified when a partition's fetch state or the leader's address may have changed.
     state_changed: Notify,
+    /// Set by every fetch response, and cleared by [`reachability`].
+    has_response: Cell<bool>,
     /// Set when a follower has dropped references, which the leader sends again only in a new session.
     needs_new_session: Cell<bool>,
     /// Set when the next full fetch must have a new session number, which has the same effect on the leader.
@@ -110,6 +113,7 @@ impl ReplicaFetcherManager {
                 sent_bytes: self.sent_bytes.clone(),
                 partitions: RefCell::default(),
                 state_changed: Notify::default(),
+                has_response: Cell::new(false),
                 needs_new_session: Cell::new(false),
                 needs_resend: Cell::new(false),
                 budget: DownloadBudget::new(
@@ -122,7 +126,11 @@ impl ReplicaFetcherManager {
                 out_of_range: RefCell::default(),
                 is_fetching_bounds: Cell::new(false),
             });
-            (fetcher.clone(), spawn(TaskPriority::Foreground, fetch_loop::run(self.replicas.clone(), fetcher)))
+            let tasks = [
+                spawn(TaskPriority::Foreground, fetch_loop::run(self.replicas.clone(), fetcher.clone())),
+                spawn(TaskPriority::Foreground, reachability::run(self.replicas.clone(), fetcher.clone())),
+            ];
+            (fetcher, tasks)
         });
         fetcher.clone()
     }

@@ -4,6 +4,7 @@
 
 use std::rc::Rc;
 
+use sakia_io::poll_disk_progress;
 use sakia_log::log_dir::PartitionDir;
 use sakia_metadata::event::ConfigsSet;
 use sakia_metadata::image::ConfigResource;
@@ -20,6 +21,10 @@ impl ReplicaManager {
             ClusterUpdate::Image { index, image } => self.apply_image(index, &image),
             ClusterUpdate::Delta { index, events } => self.apply_delta(index, &events),
             ClusterUpdate::PauseAndDrain { reply } => self.transfer_all_leaderships(reply),
+            ClusterUpdate::CheckProgress { reply } => {
+                // The control thread stops waiting when the process is exiting.
+                let _ = reply.send(poll_disk_progress());
+            }
             ClusterUpdate::Placement(update) => self.apply_placement_update(update),
             ClusterUpdate::Resume => self.context.lifecycle.end_leadership_transfer(),
         }

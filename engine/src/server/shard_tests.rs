@@ -709,7 +709,7 @@ async fn serve_out_of_range(stream: Stream, request_count: Rc<Cell<usize>>) {
         if request.api_key == ApiKey::Fetch {
             let fetch: FetchRequest = decode_exact(&request.body, request.api_version).unwrap();
             request.respond(&stream, &all_out_of_range(&fetch)).await;
-        } else {
+        } else if request.api_key == ApiKey::ListOffsets {
             let requested: ListOffsetsRequest = decode_exact(&request.body, request.api_version).unwrap();
             request_count.set(request_count.get() + 1);
             sleep(Duration::from_millis(500)).await;

@@ -29,6 +29,14 @@ pub struct BrokerHeartbeatRequest {
     ///
     /// Present in all versions, tagged field 23051.
     pub store_claims: Vec<StoreClaim>,
+    /// Sakia extension: how long a thread or a disk of the broker has made no progress, or 0 if it is not stalled.
+    ///
+    /// Present in all versions, tagged field 23052.
+    pub stall_ms: i32,
+    /// Sakia extension: the brokers from which this broker has failed to fetch and that it still cannot reach.
+    ///
+    /// Present in all versions, tagged field 23053.
+    pub unreachable_leaders: Vec<i32>,
 }
 
 impl Default for BrokerHeartbeatRequest {
@@ -42,6 +50,8 @@ impl Default for BrokerHeartbeatRequest {
             offline_log_dirs: Vec::new(),
             impairments: 0,
             store_claims: Vec::new(),
+            stall_ms: 0,
+            unreachable_leaders: Vec::new(),
         }
     }
 }
@@ -58,12 +68,16 @@ impl Decode for BrokerHeartbeatRequest {
             offline_log_dirs: Vec::new(),
             impairments: 0,
             store_claims: Vec::new(),
+            stall_ms: 0,
+            unreachable_leaders: Vec::new(),
         };
         r.tagged(|tag, r| {
             match tag {
                 0 if version >= 1 => out.offline_log_dirs = r.array(version)?,
                 23050 => out.impairments = r.i32()?,
                 23051 => out.store_claims = r.array(version)?,
+                23052 => out.stall_ms = r.i32()?,
+                23053 => out.unreachable_leaders = r.array(version)?,
                 _ => return Ok(Tagged::Unknown),
             }
             Ok(Tagged::Known)
@@ -92,6 +106,15 @@ impl Encode for BrokerHeartbeatRequest {
             }
             if !self.store_claims.is_empty() {
                 tags.field(23051, |w| w.array(&self.store_claims, version))?;
+            }
+            if self.stall_ms != 0 {
+                tags.field(23052, |w| {
+                    w.i32(self.stall_ms);
+                    Ok(())
+                })?;
+            }
+            if !self.unreachable_leaders.is_empty() {
+                tags.field(23053, |w| w.array(&self.unreachable_leaders, version))?;
             }
             Ok(())
         })?;

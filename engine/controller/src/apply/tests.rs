@@ -17,6 +17,7 @@ use crate::command::*;
 use crate::error::CommandError;
 use crate::limits::{GROUP_CONFIG_BYTES_MAX, PRODUCER_ID_BLOCK, TEXT_BYTES_MAX};
 
+mod broker_health;
 mod leader_racks;
 mod reassignments;
 mod security;

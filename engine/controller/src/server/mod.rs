@@ -69,6 +69,7 @@ use sakia_protocol::ids::{MetadataIndex, Uuid};
 use sakia_security::quota::{QuotaManager, QuotaMetrics};
 use tracing::{info, warn};
 
+use crate::broker_health::BrokerHealth;
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
 use crate::{Command, CommandError, Controller, ControllerConfig, Decision, OpenError, ProposeError, decide};
 pub use alter_configs::{AlterConfigsBody, preprocess_alter_configs};
@@ -168,6 +169,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
         mutation_quotas: QuotaManager::new(process_config.controller_quota_window, QuotaMetrics::new(&registry)),
         authorization: Authorization::new(&process_config.security, &registry),
         initial_users: InitialUsers::new(&process_config.quorum.initial_scram_users),
+        broker_health: RefCell::new(BrokerHealth::new(process_config.session_timeout)),
         config: process_config,
         alter_configs_lock: LocalMutex::default(),
     });
@@ -254,6 +256,7 @@ struct ControllerApi {
     mutation_quotas: QuotaManager,
     authorization: Authorization,
     initial_users: InitialUsers,
+    broker_health: RefCell<BrokerHealth>,
 }
 
 impl RequestHandler for ControllerApi {

@@ -68,6 +68,8 @@ pub struct StoreHealthMetrics {
     foreign: Gauges,
     impaired: Gauge,
     heartbeat_failing: Gauge,
+    stalled: Gauge,
+    unreachable_brokers: Gauge,
 }
 
 impl StoreHealthMetrics {
@@ -84,7 +86,18 @@ impl StoreHealthMetrics {
             "sakia_broker_heartbeat_failing",
             "1 while the broker's heartbeats fail, because it cannot reach an active controller.",
         );
+        let stalled = Description::new(
+            "sakia_broker_stalled",
+            "1 while a shard is blocked or disk operations do not complete. Other replicas take over if this lasts for \
+             the session timeout.",
+        );
+        let unreachable_brokers = Description::new(
+            "sakia_unreachable_brokers",
+            "Unfenced brokers from which this broker has failed to fetch, and that it still cannot reach.",
+        );
         Self {
+            stalled: registry.gauges(stalled).with(&[]),
+            unreachable_brokers: registry.gauges(unreachable_brokers).with(&[]),
             heartbeat_failing: registry.gauges(heartbeat_failing).with(&[]),
             unavailable: by_store(
                 "sakia_store_unavailable",
@@ -142,6 +155,8 @@ impl StoreMonitor {
             }
             self.metrics.impaired.set(i64::from(impairments != Impairments::NONE));
             self.metrics.heartbeat_failing.set(i64::from(lifecycle.is_heartbeat_failing()));
+            self.metrics.stalled.set(i64::from(lifecycle.is_stalled()));
+            self.metrics.unreachable_brokers.set(lifecycle.count_unreachable_brokers().try_into().unwrap_or(i64::MAX));
             lifecycle.report_impairments(impairments);
             sleep(POLL_INTERVAL).await;
         }

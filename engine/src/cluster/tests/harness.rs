@@ -401,7 +401,7 @@ async fn fake_shard(
                 let _ = reply.send(());
                 continue;
             }
-            ClusterUpdate::Placement(_) => continue,
+            ClusterUpdate::Placement(_) | ClusterUpdate::CheckProgress { .. } => continue,
             ClusterUpdate::Resume => {
                 observed.lock().unwrap().leadership_transfers -= 1;
                 continue;

@@ -19,15 +19,19 @@ pub(super) const BROKER_STATE: &str = "kafka_server_kafkaserver_brokerstate";
 pub(super) const UNDER_REPLICATED: &str = "kafka_server_replicamanager_underreplicatedpartitions";
 pub(super) const OFFLINE_REPLICAS: &str = "kafka_server_replicamanager_offlinereplicacount";
 pub(super) const FULL_LOG_DIRS: &str = "sakia_log_dirs_full";
+pub(super) const STALLED: &str = "sakia_broker_stalled";
+pub(super) const UNREACHABLE_PEERS: &str = "sakia_unreachable_brokers";
 pub(super) const STORE_UNAVAILABLE: &str = "sakia_store_unavailable";
 pub(super) const STORE_FOREIGN: &str = "sakia_store_foreign";
 pub(super) const FALLBACK_PARTITIONS: &str = "sakia_wal_fallback_partitions";
 
-const METRICS: [&str; 7] = [
+const METRICS: [&str; 9] = [
     BROKER_STATE,
     UNDER_REPLICATED,
     OFFLINE_REPLICAS,
     FULL_LOG_DIRS,
+    STALLED,
+    UNREACHABLE_PEERS,
     STORE_UNAVAILABLE,
     STORE_FOREIGN,
     FALLBACK_PARTITIONS,

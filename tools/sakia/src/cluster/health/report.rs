@@ -16,8 +16,8 @@ use sakia_remote::tiered::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPI
 use serde::Serialize;
 
 use super::observation::{
-    BROKER_STATE, FALLBACK_PARTITIONS, FULL_LOG_DIRS, MIN_ISR, OFFLINE_REPLICAS, Observation, STORE_FOREIGN,
-    STORE_UNAVAILABLE, UNDER_REPLICATED, WAL_ACK,
+    BROKER_STATE, FALLBACK_PARTITIONS, FULL_LOG_DIRS, MIN_ISR, OFFLINE_REPLICAS, Observation, STALLED, STORE_FOREIGN,
+    STORE_UNAVAILABLE, UNDER_REPLICATED, UNREACHABLE_PEERS, WAL_ACK,
 };
 use crate::output::{or_none, printable, quantity};
 
@@ -85,13 +85,25 @@ const FENCED_BROKERS: Check = check(
     "fenced_brokers",
     Severity::Degraded,
     "Brokers are fenced, which means that they are down or still starting",
-    "Start them. Remove a broker that is gone for good with `sakia broker decommission`.",
+    "Start them, or check their logs. Remove one that is gone for good with `sakia broker decommission`.",
 );
 const UNREACHABLE_BROKERS: Check = check(
     "unreachable_brokers",
     Severity::Degraded,
     "Brokers are not fenced but do not respond",
     "Check that they run, and that this machine can reach their advertised.listeners.",
+);
+const STALLED_BROKERS: Check = check(
+    "stalled_brokers",
+    Severity::Unhealthy,
+    "Brokers are stalled, and no other replica has taken over",
+    "Check the drives of their log directories, and the kernel log.",
+);
+const BROKEN_LINKS: Check = check(
+    "unreachable_peers",
+    Severity::Degraded,
+    "Brokers cannot reach other brokers that are not fenced",
+    "Their logs name those brokers. Check the network between them, and the inter-broker listener.",
 );
 const TRANSITIONING_BROKERS: Check =
     check("brokers_not_running", Severity::Degraded, "Brokers are starting or shutting down", "Wait for them.");
@@ -353,6 +365,8 @@ impl Report {
                 }
                 OFFLINE_REPLICAS => self.add(&OFFLINE_REPLICA_LOGS, counted()),
                 FULL_LOG_DIRS => self.add(&NO_SPACE, counted()),
+                STALLED => self.add(&STALLED_BROKERS, broker()),
+                UNREACHABLE_PEERS => self.add(&BROKEN_LINKS, format!("{} from broker {id}", sample.value)),
                 STORE_UNAVAILABLE => self.add(&UNAVAILABLE_STORES, store()),
                 STORE_FOREIGN => self.add(&FOREIGN_STORES, store()),
                 FALLBACK_PARTITIONS => self.add(&FALLBACK, counted()),
