@@ -59,6 +59,8 @@ enum Trigger {
     Scenario(fn(&mut Random) -> ScenarioBuilder),
     /// A targeted scenario for every seed.
     Targeted(fn(&mut Random) -> ScenarioBuilder),
+    /// A random scenario for every seed.
+    Seeded(fn(u64)),
     /// An ordinary test that is unaware of the mutation.
     Test(fn()),
 }
@@ -72,6 +74,7 @@ impl MutationTest {
             Trigger::Scenario(builder) | Trigger::Targeted(builder) => {
                 builder(&mut Random::seeded(seed)).run(seed);
             }
+            Trigger::Seeded(run) => run(seed),
             Trigger::Test(test) => test(),
         }
     }
@@ -109,6 +112,10 @@ impl MutationTest {
         // own test for other seeds.
         self.run(seed);
     }
+}
+
+fn with_unresponsive_broker(seed: u64) {
+    scenario::run(seed, |scenario, _| scenario.with_random_unresponsive_broker(seed));
 }
 
 /// Records how many seeds a mutation needed, and prints a table after the last mutation.
@@ -345,6 +352,14 @@ mutation_tests! {
     detects_commit_of_aborted_offsets:
         CommitAbortedOffsets within 20 seeds of Targeted(txn_scenarios::failovers),
         expected_failures [ABORTED_READ];
+
+    detects_ignored_stall:
+        IgnoreStalls within 120 seeds of Seeded(with_unresponsive_broker),
+        expected_failures ["writes did not resume"];
+
+    detects_ignored_unreachable_leader:
+        IgnoreUnreachableLeaders within 120 seeds of Seeded(with_unresponsive_broker),
+        expected_failures ["writes did not resume"];
 
     detects_cleaning_past_stable_offset:
         CleanPastStableOffset within 20 seeds of Targeted(compaction_scenarios::transactions),

@@ -104,6 +104,10 @@ pub enum Mutation {
     SkipMarkersAfterLoad,
     /// I11: The group coordinator commits pending offsets at any marker.
     CommitAbortedOffsets,
+    /// Liveness: The controller ignores that a broker is stalled.
+    IgnoreStalls,
+    /// Liveness: The controller ignores that followers cannot reach their leader.
+    IgnoreUnreachableLeaders,
     /// I12: The cleaner passes the last stable offset, so records of open transactions supersede others.
     CleanPastStableOffset,
     /// I12: Records of aborted transactions enter the key map.

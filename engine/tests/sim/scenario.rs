@@ -23,6 +23,7 @@ use crate::path_steps::PathStep;
 use crate::prefix_checker::PrefixChecker;
 use crate::producer::Workload;
 use crate::txn_workload::{Application, TxnLoad, TxnPartitions};
+use crate::unresponsive_brokers::LastingFault;
 use crate::wal_checker::WalChecker;
 use crate::{
     ack_switches, checks, compaction_checker, corruption, elections, offset_commits, prefix_checker, producer,
@@ -136,6 +137,8 @@ pub enum Step {
     /// Lets `delete.retention.ms` pass if no replica can miss a tombstone as a result.
     ExpireTombstones,
     ChangeQuorum(QuorumChange),
+    /// Heals all faults, keeps the leader of this partition from working, and checks that writes resume meanwhile.
+    InjectLasting(usize, LastingFault),
 }
 
 /// The complete description of a run.
@@ -226,6 +229,7 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
             }
             Step::Reassign(tp, target) => run.start_reassignment(tp, target.clone()),
             Step::ChangeQuorum(change) => run.change_quorum(*change),
+            Step::InjectLasting(number, fault) => run.inject_lasting(*number, *fault),
             Step::WaitFor(step, leader) => step.wait_for(&run, *leader),
             Step::WaitForSwap(number, limit) => run.wait_for_swap(*number, *limit),
             Step::ExpireTombstones => compaction_checker::expire_tombstones(&run.cluster, &run.history, &run.compacted),
