@@ -3,17 +3,11 @@
 Each zone is a network namespace, so packets are dropped without any connection being reset.
 """
 
-import contextlib
 import time
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from support.namespaces import ZoneNetwork
-from support.protocol import batches
-from support.protocol.client import Connection
-from support.three_zones import ZONES, ThreeZoneCluster
-from support.wait import wait_for
+from support.three_zones import NamespacedCluster, wait_for_writes
 from support.workload import BackgroundConsumer, BackgroundProducer, verify_producer
 
 pytestmark = [pytest.mark.full, pytest.mark.timed]
@@ -24,50 +18,6 @@ MAX_WRITE_OUTAGE = SESSION_TIMEOUT + 2
 ACK_CONFIGS = {"replica": {}, "object": {"remote.wal.ack": "object", "remote.storage.enable": "true"}}
 
 
-class NamespacedCluster(ThreeZoneCluster):
-    def __init__(self, sandbox, has_zonal_buckets):
-        self.network = ZoneNetwork(sandbox, ZONES)
-        self.has_zonal_buckets = has_zonal_buckets
-        super().__init__(sandbox, {"broker.session.timeout.ms": SESSION_TIMEOUT * 1000})
-        for zone in ZONES if has_zonal_buckets else ():
-            with self.network.inside(zone):
-                self.start_bucket(zone)
-
-    def host(self, zone=None):
-        return self.network.host(zone)
-
-    def wal_url(self, node):
-        zonal = ",".join(f"az{zone}={self.bucket_url('wal', zone)}" for zone in ZONES)
-        return zonal if self.has_zonal_buckets else super().wal_url(node)
-
-    def start(self, node, config=None, variables=None):
-        with self.network.inside(self.zone(node)):
-            return super().start(node, config, variables)
-
-
-def wait_for_write(cluster, topic, partition, brokers):
-    """Returns the time at which one of `brokers` has acknowledged a write with acks=all.
-
-    A client library would add its own timeouts to the outage, so this asks the reachable brokers directly.
-    """
-
-    def write():
-        for node in brokers:
-            with contextlib.suppress(AssertionError), Connection(cluster.address(node)) as client:
-                if client.produce(topic, batches.valid_batch(), partition=partition, timeout=1000)["error"] == 0:
-                    return time.monotonic()
-        return None
-
-    return wait_for(f"a write to {topic}-{partition}", write, 60)
-
-
-def wait_for_writes(cluster, acks, brokers):
-    """Returns the time by which each partition of the probe topics has acknowledged a write."""
-    partitions = [(f"probe-{ack}", index) for ack in acks for index in range(PARTITIONS)]
-    with ThreadPoolExecutor(len(partitions)) as pool:
-        return max(pool.map(lambda partition: wait_for_write(cluster, *partition, brokers), partitions))
-
-
 # With ack=object, the only other copy of the newest records is in the leader's bucket. If that bucket is cut off with
 # the leader, the partition must wait for the zone to return.
 @pytest.mark.parametrize(
@@ -75,7 +25,8 @@ def wait_for_writes(cluster, acks, brokers):
     [pytest.param(True, ["replica"], id="zonal"), pytest.param(False, ["replica", "object"], id="regional")],
 )
 def test_writes_resume_without_a_zone_and_nothing_is_lost(sandbox, has_zonal_buckets, available_acks):
-    cluster = NamespacedCluster(sandbox, has_zonal_buckets).start_all()
+    cluster = NamespacedCluster(sandbox, {"broker.session.timeout.ms": SESSION_TIMEOUT * 1000}, has_zonal_buckets)
+    cluster.start_all()
     topics = {f"{purpose}-{ack}": ACK_CONFIGS[ack] for purpose in ("probe", "outside", "inside") for ack in ACK_CONFIGS}
     for topic, config in topics.items():
         cluster.create_topic(topic, PARTITIONS, config)
@@ -93,14 +44,14 @@ def test_writes_resume_without_a_zone_and_nothing_is_lost(sandbox, has_zonal_buc
     with cluster.network.cut_off(zone):
         started = time.monotonic()
         others = [node for node in cluster.brokers if cluster.zone(node) != zone]
-        outage = wait_for_writes(cluster, available_acks, others) - started
+        outage = wait_for_writes(cluster, [f"probe-{ack}" for ack in available_acks], PARTITIONS, others) - started
         print(f"writes resumed after {outage:.2f} s")
         for producer in producers[: len(available_acks)]:
             producer.set_mark()
             producer.wait_for_acks_after_mark(range(PARTITIONS))
 
     cluster.wait_until_in_sync(topics, timeout=120)
-    wait_for_writes(cluster, ACK_CONFIGS, cluster.brokers)
+    wait_for_writes(cluster, [f"probe-{ack}" for ack in ACK_CONFIGS], PARTITIONS, cluster.brokers)
     for producer in producers:
         logs = verify_producer(cluster, producer, racks=[f"az{zone}"])
         consumers[producer.topic].assert_saw_prefix_of(logs)

@@ -79,3 +79,14 @@ class ZoneNetwork:
             yield
         finally:
             self._connect(zone)
+
+    @contextlib.contextmanager
+    def separated(self, zone, others):
+        """Drops the packets from a zone to the other zones, by sending them to an unused hardware address."""
+        for other in others:
+            _ip(f"-n {self._name(zone)} neighbour replace {self.host(other)} lladdr 02:00:00:00:00:00 dev uplink")
+        try:
+            yield
+        finally:
+            for other in others:
+                _ip(f"-n {self._name(zone)} neighbour delete {self.host(other)} dev uplink")

@@ -1,8 +1,15 @@
 """A cluster in the layout that docs/RUNNING.md recommends: a broker and a controller in each of three zones."""
 
+import contextlib
+import time
+from concurrent.futures import ThreadPoolExecutor
+
 from support.cluster import BUCKET, CommandError, RemoteWalCluster, http_get
 from support.environment import binary
+from support.namespaces import ZoneNetwork
 from support.process import START_TIMEOUT
+from support.protocol import batches
+from support.protocol.client import Connection
 from support.wait import wait_for
 
 ZONES = (1, 2, 3)
@@ -98,3 +105,49 @@ class ThreeZoneCluster(RemoteWalCluster):
             )
 
         wait_for(f"a full ISR in {list(topics)}", is_in_sync, timeout, CommandError)
+
+
+class NamespacedCluster(ThreeZoneCluster):
+    """Each zone is a network namespace."""
+
+    def __init__(self, sandbox, config, has_zonal_buckets=False):
+        self.network = ZoneNetwork(sandbox, ZONES)
+        self.has_zonal_buckets = has_zonal_buckets
+        super().__init__(sandbox, config)
+        for zone in ZONES if has_zonal_buckets else ():
+            with self.network.inside(zone):
+                self.start_bucket(zone)
+
+    def host(self, zone=None):
+        return self.network.host(zone)
+
+    def wal_url(self, node):
+        zonal = ",".join(f"az{zone}={self.bucket_url('wal', zone)}" for zone in ZONES)
+        return zonal if self.has_zonal_buckets else super().wal_url(node)
+
+    def start(self, node, config=None, variables=None):
+        with self.network.inside(self.zone(node)):
+            return super().start(node, config, variables)
+
+
+def wait_for_write(cluster, topic, partition, brokers):
+    """Returns the time at which one of `brokers` has acknowledged a write with acks=all.
+
+    A client library would add its own timeouts to the outage, so this asks the reachable brokers directly.
+    """
+
+    def write():
+        for node in brokers:
+            with contextlib.suppress(AssertionError), Connection(cluster.address(node)) as client:
+                if client.produce(topic, batches.valid_batch(), partition=partition, timeout=1000)["error"] == 0:
+                    return time.monotonic()
+        return None
+
+    return wait_for(f"a write to {topic}-{partition}", write, 60)
+
+
+def wait_for_writes(cluster, topics, partition_count, brokers):
+    """Returns the time by which each partition of `topics` has acknowledged a write."""
+    partitions = [(topic, index) for topic in topics for index in range(partition_count)]
+    with ThreadPoolExecutor(len(partitions)) as pool:
+        return max(pool.map(lambda partition: wait_for_write(cluster, *partition, brokers), partitions))
