@@ -40,7 +40,7 @@ pub struct ControllerConfig {
     pub auto_join: bool,
     /// Whether `controller.quorum.voters` lists this node. After losing its disk, it then asks for its vote back.
     pub is_static_voter: bool,
-    /// How long a node with an empty log waits for a message from an existing quorum before it founds one.
+    /// How long a node with an empty log waits for a message from an existing cluster before it founds one.
     pub founding_delay: Duration,
     /// The directory for the metadata log, its snapshots and a lock file (`metadata.log.dir`).
     pub dir: PathBuf,

@@ -24,6 +24,8 @@ pub(super) struct MetadataDir {
     formatted_cluster_id: Option<String>,
     /// Whether the controller has to write `meta.properties`.
     needs_identity: bool,
+    /// Whether this or another log directory of the node has been used in a cluster.
+    has_used_log_dir: bool,
 }
 
 impl MetadataDir {
@@ -31,17 +33,26 @@ impl MetadataDir {
     pub(super) async fn check(config: &BrokerConfig) -> Result<Self, ServerError> {
         let identity = log_dir_identity::check(&config.metadata_log_dir, config).await?;
         log_dir_identity::check_for_misplaced_metadata_log(config).await?;
+        let mut has_used_log_dir = identity.directory().is_some();
+        for path in &config.log_dirs {
+            // The broker reports a directory that it cannot use.
+            has_used_log_dir |= log_dir_identity::check(path, config).await.is_ok_and(|it| it.directory().is_some());
+        }
         let new = |formatted_cluster_id| Self {
             directory_id: Uuid::from_bytes(random_bytes()),
             formatted_cluster_id,
             needs_identity: true,
+            has_used_log_dir,
         };
         Ok(match identity {
             DirIdentity::Missing => new(None),
             DirIdentity::Formatted { cluster } => new(Some(cluster)),
-            DirIdentity::Existing(identity) => {
-                Self { directory_id: identity.directory, formatted_cluster_id: None, needs_identity: false }
-            }
+            DirIdentity::Existing(identity) => Self {
+                directory_id: identity.directory,
+                formatted_cluster_id: None,
+                needs_identity: false,
+                has_used_log_dir,
+            },
         })
     }
 
@@ -83,6 +94,7 @@ pub(super) async fn run_in_dir(
         config: start.config,
         security,
         directory_id: dir.directory_id,
+        has_used_log_dir: dir.has_used_log_dir,
         registry: start.registry,
         running_controller,
         stop,

@@ -456,10 +456,13 @@ fn restored_voter_does_not_mix_with_an_empty_cluster_that_has_the_same_id() {
     fixture.add_topic("ledger", 2, &[&[OBJECT_ACK]]);
     fixture.wait_for_records("ledger", 10);
     fixture.lose_everything();
+    let cluster = &mut fixture.cluster;
+    (0..3).for_each(|number| cluster.start_controller(number));
+    cluster.world.run_until(MINUTE, |_| cluster.active_controller().is_some()).expect("the voters found a cluster");
+    cluster.world.run_for(SECOND);
+    cluster.lose_controller_disk(0);
     let (_, report) = fixture.try_restore(0, MINUTE, |_| {}).unwrap().unwrap();
     let cluster = &mut fixture.cluster;
-    (1..3).for_each(|number| cluster.start_controller(number));
-    cluster.world.run_until(MINUTE, |_| cluster.active_controller().is_some()).expect("two voters found a cluster");
     let warnings = capture_warnings(|| {
         cluster.start_controller(0);
         cluster.world.run_for(5 * SECOND);

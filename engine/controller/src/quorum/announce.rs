@@ -46,6 +46,10 @@ struct Announcement {
 #[derive(Serialize, Deserialize)]
 struct AnnouncementResponse {
     cluster: String,
+    /// Whether a leader has ever appended to the responder's log. After a restart, the responder may not know its
+    /// cluster ID until a quorum has formed.
+    #[serde(default)]
+    has_entries: bool,
     /// The endpoints of the voters, starting with the leader's if it is known.
     voters: Vec<Endpoint>,
     /// `None` unless the responder is the active controller.
@@ -67,6 +71,8 @@ struct Announcer {
     wants_vote: bool,
     /// The voters in the last response, which may be more recent than this node's log.
     reported_voters: Vec<Endpoint>,
+    /// The controllers that have reported an empty log. There is at most one per configured address.
+    empty_logs: BTreeSet<Endpoint>,
     logged_status: Option<MemberStatus>,
     logged_foreign_cluster: bool,
 }
@@ -83,6 +89,7 @@ impl Controller {
         let mut announcer = Announcer {
             wants_vote: self.0.config.auto_join,
             reported_voters: Vec::new(),
+            empty_logs: BTreeSet::new(),
             logged_status: None,
             logged_foreign_cluster: false,
         };
@@ -111,28 +118,60 @@ impl Controller {
         }
     }
 
+    /// Prevents this node from founding a quorum, because `evidence` shows that its cluster exists already.
+    pub(crate) fn forbid_founding(&self, evidence: &str) {
+        if self.0.voters.is_founding() {
+            self.0.voters.end_founding();
+            warn!(
+                "the metadata log is empty, but {evidence}; waiting for its other controllers instead of founding a \
+                 second cluster. If there are none, mount the volume of metadata.log.dir and restart this node, or see \
+                 docs/operations/controllers.md"
+            );
+        }
+    }
+
     /// Initializes an empty log with the initial voters, unless a cluster turns out to exist already.
     async fn found_quorum(&self, announcer: &mut Announcer) {
         let (config, voters) = (&self.0.config, &self.0.voters);
-        let search = async {
-            // A sole voter has no peer to ask. If a quorum counts on this node, its leader makes contact.
-            sleep(config.founding_delay).await;
-            self.announce(announcer).await;
-        };
-        either(search, voters.wait_until_founded()).await;
-        match voters.reported_cluster_id() {
-            Some(cluster_id) => info!(cluster_id, "the metadata log is empty; joining the existing cluster"),
-            None => {
-                let members: BTreeMap<_, _> =
-                    config.initial_voters.keys().map(|id| (raft_id(*id), Member::default())).collect();
-                info!(voters = ?members.keys(), "the metadata log is empty; founding a new controller quorum");
-                if let Err(error) = self.0.raft.initialize(members).await {
-                    warn!(%error, "failed to initialize the controller quorum");
-                }
-                self.update_candidacy().await;
+        either(self.wait_for_empty_voters(announcer), voters.wait_until_founded()).await;
+        if let Some(cluster_id) = voters.reported_cluster_id() {
+            info!(cluster_id, "the metadata log is empty; joining the existing cluster");
+        } else if voters.is_founding() {
+            let members: BTreeMap<_, _> =
+                config.initial_voters.keys().map(|id| (raft_id(*id), Member::default())).collect();
+            info!(voters = ?members.keys(), "the metadata log is empty; founding a new controller quorum");
+            if let Err(error) = self.0.raft.initialize(members).await {
+                warn!(%error, "failed to initialize the controller quorum");
             }
+            self.update_candidacy().await;
         }
         voters.end_founding();
+    }
+
+    /// Waits until every other initial voter has reported an empty log. A majority would not do, because any voter that
+    /// cannot be reached may have the only surviving log of a cluster.
+    async fn wait_for_empty_voters(&self, announcer: &mut Announcer) {
+        let config = &self.0.config;
+        // If a cluster counts on this node, its controllers and brokers make contact meanwhile.
+        sleep(config.founding_delay).await;
+        let mut warn_at = Some(now() + LEADER_SEARCH_WARNING_DELAY);
+        loop {
+            self.announce(announcer).await;
+            let others = config.initial_voters.iter().filter(|(id, _)| **id != config.node_id);
+            let pending = others.filter(|(_, endpoint)| !announcer.empty_logs.contains(endpoint));
+            let pending: Vec<i32> = pending.map(|(id, _)| id.get()).collect();
+            if pending.is_empty() {
+                return;
+            }
+            if warn_at.take_if(|at| *at <= now()).is_some() {
+                warn!(
+                    voters = ?pending,
+                    "the metadata log is empty, and a new cluster is founded only when all initial voters have \
+                     reported an empty log; start these voters, or correct their addresses"
+                );
+            }
+            sleep(ANNOUNCE_INTERVAL).await;
+        }
     }
 
     fn should_announce(&self, wants_vote: bool) -> bool {
@@ -172,6 +211,9 @@ impl Controller {
                 continue;
             };
             if response.cluster.is_empty() {
+                if voters.is_founding() && !response.has_entries {
+                    announcer.empty_logs.insert(endpoint);
+                }
                 continue;
             }
             if !cluster.is_empty() && response.cluster != cluster {
@@ -235,7 +277,9 @@ impl Controller {
         let cluster = self.image().cluster_id.clone();
         let is_own_cluster = request.cluster.is_empty() || request.cluster == cluster;
         let status = if is_own_cluster { self.accept(request) } else { None };
-        Ok(encode(&AnnouncementResponse { cluster, voters: self.voter_endpoints(), status }))
+        // The entry at index 0 only lists the initial voters.
+        let has_entries = self.last_index(self.0.config.node_id).is_some_and(|index| index.get() > 0);
+        Ok(encode(&AnnouncementResponse { cluster, has_entries, voters: self.voter_endpoints(), status }))
     }
 
     fn accept(&self, request: Announcement) -> Option<MemberStatus> {

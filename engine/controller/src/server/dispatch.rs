@@ -29,6 +29,9 @@ impl ControllerApi {
         if request.api_key == ApiKey::Envelope {
             return Box::pin(self.handle_envelope(request)).await;
         }
+        if matches!(request.api_key, ApiKey::BrokerHeartbeat | ApiKey::MetadataStream) {
+            self.controller.forbid_founding("a running broker is registered with a cluster");
+        }
         let (request, version) = (&request, request.api_version);
         match request.api_key {
             ApiKey::ApiVersions => self.handle_api_versions(request),

@@ -103,6 +103,8 @@ pub struct ControllerProcess {
     pub security: NodeSecurity,
     /// The `directory.id` in the `meta.properties` of the metadata log directory.
     pub directory_id: Uuid,
+    /// Whether any of the node's log directories has been used in a cluster, in which case it founds no other.
+    pub has_used_log_dir: bool,
     /// The registry for the controller's metrics.
     pub registry: Registry,
     /// Holds the controller while it runs, so that the console can read it.
@@ -140,8 +142,15 @@ pub fn register_metrics(registry: &Registry) {
 /// # Errors
 /// Returns an error if the controller cannot start or its metadata log fails.
 pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
-    let ControllerProcess { config: process_config, security, directory_id, registry, running_controller, stop } =
-        process;
+    let ControllerProcess {
+        config: process_config,
+        security,
+        directory_id,
+        has_used_log_dir,
+        registry,
+        running_controller,
+        stop,
+    } = process;
     let config = ControllerConfig {
         session_timeout: process_config.session_timeout,
         directory_id,
@@ -157,6 +166,9 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
     }
     let peers = VoterTransport::new(process_config.node_id, security.controller().clone());
     let controller = Controller::open(config, Rc::new(peers)).await?;
+    if has_used_log_dir {
+        controller.forbid_founding("a log directory of this node belongs to an existing cluster");
+    }
     *running_controller.borrow_mut() = Some(controller.clone());
     let gauges = ControllerMetrics::new(&registry);
     let metrics_task = spawn(TaskPriority::Background, gauges.run(controller.clone(), process_config.node_id));

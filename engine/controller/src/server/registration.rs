@@ -31,6 +31,10 @@ impl ControllerApi {
 
     async fn try_register_broker(&self, body: BrokerRegistrationRequest) -> Result<BrokerEpoch, ErrorCode> {
         let code = |error: ProposeError| ErrorCode::from_wire(error.code());
+        let (incarnation, index) = (body.metadata_incarnation, MetadataIndex::from_wire(body.metadata_index));
+        if index.is_some() {
+            self.controller.forbid_founding("a broker has the log directories of an existing cluster");
+        }
         self.wait_until_active().await.map_err(code)?;
         let cluster_id = self.controller.image().cluster_id.clone();
         if !body.cluster_id.is_empty() && body.cluster_id != cluster_id {
@@ -42,8 +46,15 @@ impl ControllerApi {
             );
             return Err(ErrorCode::InconsistentClusterId);
         }
-        let (incarnation, index) = (body.metadata_incarnation, MetadataIndex::from_wire(body.metadata_index));
         let command = command(body)?;
+        if index.is_some() && is_from_unrelated_log(&self.controller.image(), command.broker, incarnation) {
+            error!(
+                broker = %command.broker,
+                "the broker has followed another metadata log with this cluster ID. If this controller started without \
+                 its volume, mount it and restart. To let the broker join anyway, delete its metadata-seen files"
+            );
+            return Err(ErrorCode::InconsistentClusterId);
+        }
         let is_outdated = |seen: &MetadataIndex| is_outdated_image(&self.controller.image(), incarnation, *seen);
         if index.is_some_and(|seen| is_outdated(&seen)) && !self.controller.verify_leadership().await {
             // Another controller has become the leader, and this one has not noticed yet.
@@ -109,6 +120,11 @@ impl ControllerApi {
 /// Returns whether the metadata log is missing committed entries of its own incarnation.
 fn is_outdated_image(image: &Image, incarnation: Uuid, seen: MetadataIndex) -> bool {
     incarnation == image.incarnation && seen > image.index
+}
+
+/// Returns whether a broker has seen metadata of a cluster that shares only its configured ID with this one.
+fn is_from_unrelated_log(image: &Image, broker: BrokerId, incarnation: Uuid) -> bool {
+    incarnation != image.incarnation && image.restore.is_none() && !image.brokers.contains_key(&broker)
 }
 
 fn command(body: BrokerRegistrationRequest) -> Result<RegisterBroker, ErrorCode> {

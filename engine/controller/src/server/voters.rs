@@ -16,12 +16,9 @@ use crate::{ControllerConfig, Endpoint, VoterChangeError};
 /// The longest time that a request waits for an observer to catch up or for another change to be committed.
 const VOTER_CHANGE_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// How long a standalone controller with an empty log listens for a quorum that it belonged to before losing its disk.
-const STANDALONE_FOUNDING_DELAY: Duration = Duration::from_millis(1_500);
-
-/// The same for the only entry of `controller.quorum.voters`, which states the intent to found a quorum explicitly. It
-/// covers two heartbeats of a leader.
-const SOLE_VOTER_FOUNDING_DELAY: Duration = Duration::from_millis(250);
+/// How long a controller with an empty log listens for the nodes of a cluster that it belonged to before losing its
+/// disk. Their connections back off for up to a second.
+const FOUNDING_DELAY: Duration = Duration::from_millis(1_500);
 
 /// Sets the fields of `config` that determine how the node founds or joins a quorum.
 pub(super) fn with_quorum_config(config: ControllerConfig, process: &BrokerConfig) -> ControllerConfig {
@@ -34,11 +31,6 @@ pub(super) fn with_quorum_config(config: ControllerConfig, process: &BrokerConfi
     // The other nodes already reach a static voter at the address in their list.
     let static_endpoint = initial_voters.get(&process.node_id).cloned();
     let own_endpoint = static_endpoint.clone().unwrap_or_else(|| endpoint(&own.host, own.port));
-    let founding_delay = match initial_voters.len() {
-        0 => STANDALONE_FOUNDING_DELAY,
-        1 => SOLE_VOTER_FOUNDING_DELAY,
-        _ => Duration::ZERO,
-    };
     if quorum.is_standalone {
         initial_voters.insert(process.node_id, own_endpoint.clone());
     }
@@ -48,7 +40,7 @@ pub(super) fn with_quorum_config(config: ControllerConfig, process: &BrokerConfi
         endpoint: own_endpoint,
         auto_join: quorum.auto_join,
         is_static_voter: static_endpoint.is_some(),
-        founding_delay,
+        founding_delay: FOUNDING_DELAY,
         ..config
     }
 }
@@ -66,7 +58,7 @@ impl ControllerApi {
         }
         warn!(
             "the quorum has other voters, but this controller's configuration names only itself. If it loses its disk \
-             and the leader does not reach it at once, it founds a second cluster. List all controllers in \
+             and no other node reaches it at startup, it founds a second cluster. List all controllers in \
              controller.quorum.bootstrap.servers, and remove controller.quorum.voters"
         );
     }

@@ -231,12 +231,15 @@ fn broker_exits_if_its_log_dir_belongs_to_another_cluster() {
     let (one, two) = cluster.two_brokers();
     let identity = MetaProperties::decode(&one.machine.disk().content("/data/meta.properties").unwrap()).unwrap();
     assert_eq!(identity.cluster, one.observed(|observed| observed.image.cluster_id.clone()));
-    // The controller restarts with an empty log directory and therefore creates a new cluster.
+    // The controller restarts with an empty log directory. No broker reaches it, so it creates a new cluster.
+    cluster.world.network().isolate(&cluster.controller);
     cluster.controller.crash(Crash::Kill);
     cluster.controller.power_on();
     let wiping = async { sakia_io::fs::remove_dir_all("/data".as_ref()).await.unwrap() };
     cluster.world.block_on(&cluster.controller, SECOND * 10, wiping).unwrap();
     cluster.start_controller();
+    cluster.world.run_for(SECOND * 3);
+    cluster.world.network().heal_all();
     cluster.run_until(|| one.failure.is_raised() && two.failure.is_raised());
     assert_eq!(
         one.observed(|observed| observed.image.cluster_id.clone()),

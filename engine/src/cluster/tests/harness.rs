@@ -157,6 +157,7 @@ impl Cluster {
                 config,
                 security: Default::default(),
                 directory_id: sakia_protocol::ids::Uuid::from_bytes([3; 16]),
+                has_used_log_dir: false,
                 registry: Registry::new(),
                 running_controller: opened,
                 stop: ended,
