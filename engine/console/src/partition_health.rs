@@ -92,6 +92,8 @@ pub(crate) mod tests {
             recovery: LeaderRecovery::Recovered,
             wiped_replicas: Vec::new(),
             offline_replicas: Vec::new(),
+            crashed_replicas: Vec::new(),
+            awaited_log_dirs: Vec::new(),
             wal_epochs: Vec::new(),
             wal_ack: WalAck::Replica,
             log_start: Offset::ZERO,

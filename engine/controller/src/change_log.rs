@@ -9,7 +9,7 @@ use sakia_metadata::image::{BrokerState, PartitionImage};
 use sakia_metadata::impairment::Impairments;
 use sakia_metadata::{Event, Image};
 use sakia_protocol::ids::{BrokerId, MetadataIndex};
-use tracing::{debug, info, warn};
+use tracing::{debug, error, info, warn};
 
 /// If an entry has more changes of one kind, they are summarized.
 const MAX_INDIVIDUAL_MESSAGES: usize = 5;
@@ -62,6 +62,7 @@ impl PartitionChange {
 
 /// Logs the changes of the entry at `index`. `image` must be the state before the entry.
 pub(crate) fn log_changes(image: &Image, index: MetadataIndex, events: &[Event]) {
+    log_missing_logs(image, events);
     let mut partitions = Vec::new();
     for event in events {
         match event {
@@ -91,6 +92,22 @@ pub(crate) fn log_changes(image: &Image, index: MetadataIndex, events: &[Event])
         for (_, before, changed) in of_kind() {
             log_partition(image, kind, before, changed, is_summarized);
         }
+    }
+}
+
+/// Logs the partitions that begin to wait for the log of their last eligible replica (R3).
+fn log_missing_logs(image: &Image, events: &[Event]) {
+    let mut waiting = events.iter().filter_map(|event| {
+        let Event::PartitionChanged(PartitionChanged { key, partition: after }) = event else { return None };
+        let is_new = image.partition(key)?.awaited_log_dirs.is_empty() && !after.awaited_log_dirs.is_empty();
+        Some((&image.topic(&key.topic_id)?.name, key.partition, after.last_known_leader?)).filter(|_| is_new)
+    });
+    if let Some((topic, partition, broker)) = waiting.next() {
+        error!(
+            %broker, partitions = 1 + waiting.count(), first = %format_args!("{topic}-{partition}"),
+            "partitions are offline because the broker is missing the only complete copy of their logs. Mount its \
+             volume and restart it. If the data is gone for good, accept the loss with `sakia cluster elect --unclean`"
+        );
     }
 }
 
@@ -157,6 +174,8 @@ mod tests {
             recovery: LeaderRecovery::Recovered,
             wiped_replicas: Vec::new(),
             offline_replicas: Vec::new(),
+            crashed_replicas: Vec::new(),
+            awaited_log_dirs: Vec::new(),
             reassignment: None,
             wal_epochs: Vec::new(),
             wal_ack: WalAck::Replica,

@@ -14,9 +14,7 @@ use std::collections::BTreeMap;
 use sakia_metadata::acl::AclBinding;
 use sakia_metadata::client_quota::QuotaChange;
 use sakia_metadata::feature::FormatLevel;
-use sakia_metadata::image::{
-    BrokerImage, ConfigResource, Configs, FeatureRange, IsrMember, LeaderRecovery, Listener, WalAck,
-};
+use sakia_metadata::image::{ConfigResource, Configs, FeatureRange, IsrMember, LeaderRecovery, Listener, WalAck};
 use sakia_metadata::impairment::Impairments;
 use sakia_metadata::leader_ranking::PREFERRED_LEADER_RACKS;
 use sakia_metadata::scram::ScramChange;
@@ -147,9 +145,9 @@ pub struct RegisterBroker {
 }
 
 impl RegisterBroker {
-    /// Returns whether the process has one of the log directories of an earlier registration.
-    pub(crate) fn shares_log_dir_with(&self, earlier: &BrokerImage) -> bool {
-        self.log_dirs.iter().any(|log_dir| !log_dir.is_zero() && earlier.log_dirs.contains(log_dir))
+    /// Returns whether the process has one of these log directories.
+    pub(crate) fn has_any_log_dir(&self, log_dirs: &[Uuid]) -> bool {
+        self.log_dirs.iter().any(|log_dir| !log_dir.is_zero() && log_dirs.contains(log_dir))
     }
 }
 
@@ -541,7 +539,8 @@ pub struct FailedReplica {
 pub enum ReplicaFailure {
     /// The replica's log directory has failed. The log may return when the broker restarts.
     Offline,
-    /// The replica's log is in none of the broker's log directories. The broker is about to create an empty one.
+    /// The replica's log is in none of the broker's log directories. The broker creates an empty one once the
+    /// partition has a leader.
     Lost,
 }
 

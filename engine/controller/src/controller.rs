@@ -434,7 +434,7 @@ impl Controller {
 /// had expired.
 fn has_locked_log_dir_of(command: &RegisterBroker, other: &BrokerImage) -> bool {
     let same_boot = !other.boot_id.is_zero() && other.boot_id == command.boot_id;
-    same_boot && command.shares_log_dir_with(other)
+    same_boot && command.has_any_log_dir(&other.log_dirs)
 }
 
 /// Creates the directory and syncs all of its ancestors, so that a power loss cannot remove the whole log.

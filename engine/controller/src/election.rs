@@ -8,9 +8,11 @@
 //! - The leader epoch increases with every change of leader, and the partition epoch with every change.
 //! - Among equally eligible replicas, the one with the least handicap is elected.
 //! - The ISR and the ELR are disjoint, and contain no offline replica.
+//! - In replica mode, a replica that has lost its log leads only after an unclean election or a restore.
 
 use std::collections::BTreeMap;
 
+use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 use sakia_config::{MIN_INSYNC_REPLICAS, UNCLEAN_ELECTION};
 use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::{
@@ -18,7 +20,7 @@ use sakia_metadata::image::{
 };
 use sakia_metadata::impairment::{Handicap, Impairments};
 use sakia_metadata::leader_ranking::LeaderRanking;
-use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Offset};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Offset, Uuid};
 
 use crate::apply::reassignments;
 
@@ -109,6 +111,8 @@ impl<'a> ElectionConfig<'a> {
             image.topic_config(topic, MIN_INSYNC_REPLICAS).and_then(|text| text.trim().parse().ok()).unwrap_or(1);
         let allowed =
             image.topic_config(topic, UNCLEAN_ELECTION).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"));
+        // Nothing depends on the records of the WAL metadata topic, so it never waits for a missing log (R24).
+        let allowed = allowed || topic.name == WAL_METADATA_TOPIC;
         let unclean = if allowed { UncleanElection::Enabled } else { UncleanElection::Disabled };
         Self {
             ranking: LeaderRanking::new(image, &topic.configs),
@@ -125,26 +129,23 @@ pub(crate) fn affects_elections(config: &str) -> bool {
     config == MIN_INSYNC_REPLICAS || config == UNCLEAN_ELECTION
 }
 
-/// The state of a restarted broker's log directories.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LogDirsState {
-    /// Some previous log directory is present or may return. The broker itself reports the replicas that it is missing.
-    Intact,
-    /// The logs are lost.
-    Replaced,
-}
-
 /// The cause of a partition update.
 pub(crate) enum PartitionTrigger {
     /// The set of active brokers changed. `without` is removed from the ISR unless it is the last member.
     BrokersChanged { without: Option<BrokerId> },
     /// A broker restarted and may have lost records. It leaves the ISR and the ELR even as the last member (R3).
-    UncleanRestart { broker: BrokerId, log_dirs: LogDirsState },
+    UncleanRestart { broker: BrokerId },
+    /// Like an unclean restart, but the replica's log is missing. It may return with one of `log_dirs` (R3).
+    LogLost { broker: BrokerId, log_dirs: Vec<Uuid> },
+    /// The last known leader has registered with an awaited log directory. If its log is still missing, the broker
+    /// reports that before it is unfenced.
+    LogDirReturned { broker: BrokerId },
     /// A replica's log directory has failed, and its latest writes may be lost. It leaves the ISR and the ELR even as
     /// the last member, and is not elected again in this broker epoch (R6).
     ReplicaOffline { broker: BrokerId },
-    /// A broker restarted cleanly. If it is the last ISR member, it stays in the ISR with its new broker epoch.
-    CleanRestart { member: IsrMember },
+    /// A broker restarted, and nothing suggests that it has lost records. If it is the last ISR member, it stays in the
+    /// ISR with its new broker epoch.
+    CleanRestart { member: IsrMember, has_crashed: bool },
     /// The leader proposed this ISR, which has already been validated.
     AlterIsr { isr: Vec<IsrMember>, recovery: LeaderRecovery },
     /// Leadership moves to this broker, which the caller has verified to be an active ISR member.
@@ -174,6 +175,7 @@ pub(crate) fn next_partition_state(
     let mut after = before.clone();
     let mut target = None;
     let mut unclean_broker = None;
+    let mut lost_log = None;
     // Even an unchanged ISR bumps the partition epoch, to invalidate the leader's earlier proposals (R11).
     let is_isr_proposal = matches!(trigger, PartitionTrigger::AlterIsr { .. });
     match trigger {
@@ -183,13 +185,24 @@ pub(crate) fn next_partition_state(
                 after.isr.clone_from(&before.isr);
             }
         }
-        PartitionTrigger::UncleanRestart { broker, log_dirs } => {
+        PartitionTrigger::UncleanRestart { broker } => {
             after.isr.retain(|member| member.broker != broker);
             after.offline_replicas.retain(|offline| *offline != broker);
             unclean_broker = Some(broker);
-            if log_dirs == LogDirsState::Replaced && !after.wiped_replicas.contains(&broker) {
+        }
+        PartitionTrigger::LogLost { broker, log_dirs } => {
+            after.isr.retain(|member| member.broker != broker);
+            after.offline_replicas.retain(|offline| *offline != broker);
+            unclean_broker = Some(broker);
+            if !after.wiped_replicas.contains(&broker) {
                 after.wiped_replicas.push(broker);
+                lost_log = Some((broker, log_dirs));
             }
+        }
+        PartitionTrigger::LogDirReturned { broker } => {
+            after.offline_replicas.retain(|offline| *offline != broker);
+            after.wiped_replicas.retain(|wiped| *wiped != broker);
+            after.awaited_log_dirs.clear();
         }
         PartitionTrigger::ReplicaOffline { broker } => {
             after.isr.retain(|member| member.broker != broker);
@@ -198,7 +211,10 @@ pub(crate) fn next_partition_state(
                 after.offline_replicas.push(broker);
             }
         }
-        PartitionTrigger::CleanRestart { member } => {
+        PartitionTrigger::CleanRestart { member, has_crashed } => {
+            if has_crashed && !after.crashed_replicas.contains(&member.broker) {
+                after.crashed_replicas.push(member.broker);
+            }
             after.isr.retain(|other| other.broker != member.broker);
             if after.isr.is_empty() && before.in_isr(member.broker) {
                 after.isr.push(member);
@@ -216,8 +232,7 @@ pub(crate) fn next_partition_state(
     let last_known = last_known_leader(before, &after, unclean_broker);
     elect(before, &mut after, LeaderPreference { target, last_known }, brokers, rules);
     after.last_known_leader = last_known.filter(|_| after.leader.is_none());
-    let isr = &after.isr;
-    after.wiped_replicas.retain(|broker| isr.iter().all(|member| member.broker != *broker));
+    update_restart_state(&mut after, lost_log, rules);
     let keeps_leader_epoch = after.leader == before.leader && before.unsealed_wal_epoch().is_some();
     reassignments::complete_if_ready(&mut after, !(keeps_leader_epoch && rules.defers_removals));
     if after == *before && !is_isr_proposal {
@@ -235,6 +250,24 @@ pub(crate) fn next_partition_state(
     after.partition_epoch = before.partition_epoch.next();
     check_invariants(&after);
     Some(after)
+}
+
+/// Updates what the partition remembers about the restarts of its replicas, after an election. `lost_log` names a
+/// replica that has just lost its log, and the log directories that may have it.
+fn update_restart_state(after: &mut PartitionImage, lost_log: Option<(BrokerId, Vec<Uuid>)>, rules: ElectionConfig) {
+    let wiped = std::mem::take(&mut after.wiped_replicas).into_iter();
+    after.wiped_replicas = wiped.filter(|broker| !after.in_isr(*broker)).collect();
+    let crashed = std::mem::take(&mut after.crashed_replicas).into_iter();
+    let is_replicating = |broker: BrokerId| after.leader.is_some() && after.in_isr(broker);
+    after.crashed_replicas = crashed.filter(|broker| after.is_eligible(*broker) && !is_replicating(*broker)).collect();
+    if after.leader.is_some() {
+        after.awaited_log_dirs.clear();
+    } else if let Some((broker, log_dirs)) = lost_log {
+        let was_last_eligible = after.last_known_leader == Some(broker) && after.isr.is_empty() && after.elr.is_empty();
+        if was_last_eligible && after.wal_ack == WalAck::Replica && rules.unclean == UncleanElection::Disabled {
+            after.awaited_log_dirs = log_dirs;
+        }
+    }
 }
 
 /// Returns the state of a new partition, in which all active replicas are in sync and the best ranked of them leads,
@@ -261,6 +294,8 @@ pub(crate) fn initial_partition_state(
         recovery: LeaderRecovery::Recovered,
         wiped_replicas: Vec::new(),
         offline_replicas: Vec::new(),
+        crashed_replicas: Vec::new(),
+        awaited_log_dirs: Vec::new(),
         reassignment: None,
         wal_epochs: Vec::new(),
         wal_ack,
@@ -298,7 +333,10 @@ fn elect(
         return;
     }
     let ranked = rules.ranking.order(&after.replicas);
-    let in_sync = |broker: &BrokerId| after.in_isr(*broker) && brokers.candidate(*broker).is_some();
+    let outranked = outranked_replicas(after, brokers, rules);
+    let in_sync = |broker: &BrokerId| {
+        after.in_isr(*broker) && brokers.candidate(*broker).is_some() && !outranked.contains(broker)
+    };
     let stays = target.or(before.leader).filter(in_sync);
     let handicap = |broker: &BrokerId| brokers.handicap(*broker, before.wal_ack, rules.is_tiered);
     if let Some(leader) = stays.or_else(|| ranked.iter().copied().filter(in_sync).min_by_key(handicap)) {
@@ -317,7 +355,8 @@ fn elect(
         }
         return;
     }
-    if let Some(member) = ranked.iter().filter(|broker| after.elr.contains(broker)).find_map(live) {
+    let in_elr = |broker: &&BrokerId| after.elr.contains(broker) && !outranked.contains(broker);
+    if let Some(member) = ranked.iter().filter(in_elr).find_map(live) {
         // The last ISR member is unavailable, but it has every record that the new leader has, so it moves to the ELR.
         let last = std::mem::replace(&mut after.isr, vec![member]);
         let eligible = |broker: &BrokerId| after.elr.contains(broker) || last.iter().any(|old| old.broker == *broker);
@@ -338,11 +377,23 @@ fn elect(
     }
 }
 
+/// Returns the replicas that must not lead, because they have crashed and another eligible replica has not (R3).
+///
+/// A crash loses nothing unless the storage has dropped writes, which a broker cannot always detect. The partition
+/// therefore waits for the other replica, even if its broker is down.
+fn outranked_replicas(after: &PartitionImage, brokers: &Brokers<'_>, rules: ElectionConfig) -> Vec<BrokerId> {
+    let may_be_complete = |broker: &BrokerId| {
+        after.is_eligible(*broker) && !after.crashed_replicas.contains(broker) && brokers.get(*broker).is_some()
+    };
+    let may_wait = after.wal_ack == WalAck::Replica && rules.unclean == UncleanElection::Disabled;
+    if may_wait && after.replicas.iter().any(may_be_complete) { after.crashed_replicas.clone() } else { Vec::new() }
+}
+
 /// Chooses a leader that may be missing acknowledged records (R3, R20).
 ///
-/// If the ISR and the ELR are empty, the last known leader is elected, as in Kafka. If that broker was wiped, any
-/// intact replica has more data, so an active one is elected and a registered one is waited for. A wiped replica is
-/// elected only if no intact replica remains.
+/// If the ISR and the ELR are empty, the last known leader is elected, as in Kafka. If its log is missing, the
+/// partition waits for that log, because no other is known to have all acknowledged records. An unclean election ends
+/// the wait, and prefers a replica that has a log.
 fn unclean_leader(
     after: &PartitionImage,
     last_known: Option<BrokerId>,
@@ -354,13 +405,12 @@ fn unclean_leader(
     let intact = || after.replicas.iter().filter(is_intact).find_map(live);
     let any = || after.replicas.iter().find_map(live);
     let has_no_eligible_replica = after.isr.is_empty() && after.elr.is_empty();
-    let chosen = match last_known.filter(|_| has_no_eligible_replica) {
-        None => None,
+    let chosen = match last_known {
+        _ if !has_no_eligible_replica => None,
         Some(known) if is_intact(&&known) => live(&known),
-        Some(known) => intact().or_else(|| {
-            let is_expected = after.replicas.iter().filter(is_intact).any(|broker| brokers.get(*broker).is_some());
-            if is_expected { None } else { live(&known).or_else(any) }
-        }),
+        Some(_) => None,
+        // The partition was restored, and has had no leader since.
+        None => any(),
     };
     chosen.or_else(|| intact().or_else(any).filter(|_| rules.unclean == UncleanElection::Enabled))
 }

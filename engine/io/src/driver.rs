@@ -174,6 +174,10 @@ pub enum FsCall {
     Space(PathBuf),
     /// Locks `<dir>/.lock` for this process. Returns `Locked`, or fails with `WouldBlock` if the lock is already held.
     Lock(PathBuf),
+    /// Marks `<dir>/.lock` in the kernel's memory. Returns `Done`.
+    SetMountMark(PathBuf),
+    /// Checks whether `<dir>/.lock` is marked. Returns `Exists`.
+    HasMountMark(PathBuf),
 }
 
 #[derive(Debug)]

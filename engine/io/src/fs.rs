@@ -174,3 +174,20 @@ pub async fn lock(dir: &Path) -> io::Result<DirLock> {
         other => unreachable!("expected Locked, got {other:?}"),
     }
 }
+
+/// Leaves a mark on a locked directory that outlives the process, but exists only in the kernel's memory.
+///
+/// The mark disappears together with the page cache of the file system: when it is unmounted, or the machine reboots.
+/// A copy of the directory does not have it. Unlike a mount ID, it is the same in every mount namespace, so it survives
+/// the restart of a container. Once the directory is unlocked, the kernel may also drop it to free memory.
+///
+/// # Errors
+/// Returns the OS error if the directory has never been locked, or the kernel does not support the mark.
+pub async fn set_mount_mark(dir: &Path) -> io::Result<()> {
+    call_expecting_done(FsCall::SetMountMark(dir.to_owned())).await
+}
+
+/// Returns whether the directory is known to have the mark of [`set_mount_mark`].
+pub async fn has_mount_mark(dir: &Path) -> bool {
+    matches!(call(FsCall::HasMountMark(dir.to_owned())).await, Ok(FsResponse::Exists(true)))
+}

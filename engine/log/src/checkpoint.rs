@@ -266,7 +266,8 @@ impl MetadataCheckpoint {
 
 /// The kernel boot id, stored as 36 characters and a newline.
 ///
-/// While the boot id is unchanged, completed writes survive the process that made them, even if they were not synced.
+/// Completed writes that were not synced survive the process that made them only while the boot id is unchanged and
+/// the file system stays mounted.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BootId(String);
 

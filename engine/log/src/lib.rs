@@ -40,6 +40,7 @@ mod error;
 pub mod future_log;
 mod handoff;
 pub mod index;
+pub mod inventory;
 mod journal;
 pub mod limits;
 pub mod log_dir;

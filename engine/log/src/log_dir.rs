@@ -101,7 +101,8 @@ pub struct LogDir {
     _lock: DirLock,
     clean_shutdown: Option<CleanShutdownMarker>,
     boot: Option<BootId>,
-    same_boot: bool,
+    /// Whether the directory has the mount mark, which a broker sets once it has registered.
+    same_mount: bool,
     has_failed: bool,
     recovery_points: OffsetCheckpoint,
     log_starts: OffsetCheckpoint,
@@ -130,12 +131,13 @@ impl LogDir {
         let boot = BootId::current().await;
         let last_boot = BootId::read(path).await?;
         let same_boot = boot.is_some() && boot == last_boot;
+        let same_mount = same_boot && fs::has_mount_mark(path).await;
         for entry in fs::list_dir(path).await? {
             if entry.is_dir && entry.name.ends_with(DELETE_SUFFIX) {
                 fs::remove_dir_all(&path.join(&entry.name)).await?;
             }
         }
-        journal::replay(path, if same_boot { ShutdownKind::Killed } else { ShutdownKind::Crashed }).await?;
+        journal::replay(path, if same_mount { ShutdownKind::Killed } else { ShutdownKind::Crashed }).await?;
         if let Some(boot) = boot.as_ref().filter(|_| !same_boot) {
             boot.write(path).await?;
         }
@@ -148,7 +150,7 @@ impl LogDir {
             path: path.to_owned(),
             _lock: lock,
             clean_shutdown,
-            same_boot,
+            same_mount,
             boot,
         })
     }
@@ -171,6 +173,12 @@ impl LogDir {
         self.boot.as_ref()
     }
 
+    /// Returns whether the file system is known to have kept the writes that the previous process did not sync (R3).
+    #[must_use]
+    pub fn has_stayed_mounted(&self) -> bool {
+        self.same_mount
+    }
+
     /// Returns the checkpointed offsets and shutdown state needed to recover a partition's log.
     #[must_use]
     pub fn recovery_info(&self, partition: &PartitionDir) -> RecoveryInfo {
@@ -178,7 +186,7 @@ impl LogDir {
         RecoveryInfo {
             last_shutdown: match self.clean_shutdown {
                 Some(_) => ShutdownKind::Clean,
-                None if self.same_boot => ShutdownKind::Killed,
+                None if self.same_mount => ShutdownKind::Killed,
                 None => ShutdownKind::Crashed,
             },
             recovery_point: self.recovery_points.offsets.get(&key).copied(),

@@ -220,6 +220,12 @@ pub struct PartitionImage {
     /// The replicas whose log directory has failed. They cannot be elected or join the ISR until their broker obtains
     /// a new broker epoch (R6).
     pub offline_replicas: Vec<BrokerId>,
+    /// The eligible replicas whose process has crashed since they were last in sync. They are only presumed to be
+    /// complete, so every other eligible replica takes precedence, even while its broker is down (R3).
+    pub crashed_replicas: Vec<BrokerId>,
+    /// While the partition waits for the missing log of `last_known_leader`, the IDs of the log directories that the
+    /// broker had before. The log can be back when the broker registers with one of them (R3).
+    pub awaited_log_dirs: Vec<Uuid>,
     /// The WAL epochs that locate the records in the object store, oldest first (R14). The list is empty if the
     /// partition relies only on its replicas.
     pub wal_epochs: Vec<WalEpoch>,
@@ -792,8 +798,17 @@ const HAS_OFFLINE_REPLICAS: u8 = 0x08;
 /// A flag in the `recovery` byte which indicates that `reassignment` follows, after `offline_replicas`.
 const HAS_REASSIGNMENT: u8 = 0x04;
 
-const FLAGS: u8 =
-    HAS_WIPED_REPLICAS | HAS_WAL_EPOCHS | OBJECT_ACK | HAS_LOG_START | HAS_OFFLINE_REPLICAS | HAS_REASSIGNMENT;
+/// A flag in the `recovery` byte which indicates that `crashed_replicas` and `awaited_log_dirs` follow, after
+/// `reassignment`.
+const HAS_RESTARTS: u8 = 0x02;
+
+const FLAGS: u8 = HAS_WIPED_REPLICAS
+    | HAS_WAL_EPOCHS
+    | OBJECT_ACK
+    | HAS_LOG_START
+    | HAS_OFFLINE_REPLICAS
+    | HAS_REASSIGNMENT
+    | HAS_RESTARTS;
 
 impl Wire for PartitionImage {
     fn put(&self, out: &mut Vec<u8>) {
@@ -811,8 +826,10 @@ impl Wire for PartitionImage {
         let log_start = if self.log_start == Offset::ZERO { 0 } else { HAS_LOG_START };
         let offline_replicas = if self.offline_replicas.is_empty() { 0 } else { HAS_OFFLINE_REPLICAS };
         let reassignment = if self.reassignment.is_none() { 0 } else { HAS_REASSIGNMENT };
+        let restarts =
+            if self.crashed_replicas.is_empty() && self.awaited_log_dirs.is_empty() { 0 } else { HAS_RESTARTS };
         *out.last_mut().expect("the recovery byte was just written") |=
-            wiped_replicas | wal_epochs | objects | log_start | offline_replicas | reassignment;
+            wiped_replicas | wal_epochs | objects | log_start | offline_replicas | reassignment | restarts;
         if wiped_replicas != 0 {
             self.wiped_replicas.put(out);
         }
@@ -828,6 +845,10 @@ impl Wire for PartitionImage {
         if let Some(reassignment) = &self.reassignment {
             reassignment.put(out);
         }
+        if restarts != 0 {
+            self.crashed_replicas.put(out);
+            self.awaited_log_dirs.put(out);
+        }
     }
     fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
         let mut partition = Self {
@@ -841,6 +862,8 @@ impl Wire for PartitionImage {
             recovery: LeaderRecovery::Recovered,
             wiped_replicas: Vec::new(),
             offline_replicas: Vec::new(),
+            crashed_replicas: Vec::new(),
+            awaited_log_dirs: Vec::new(),
             reassignment: None,
             wal_epochs: Vec::new(),
             wal_ack: WalAck::Replica,
@@ -877,6 +900,13 @@ impl Wire for PartitionImage {
         }
         if byte & HAS_REASSIGNMENT != 0 {
             partition.reassignment = Some(Box::new(Wire::take(input)?));
+        }
+        if byte & HAS_RESTARTS != 0 {
+            partition.crashed_replicas = Wire::take(input)?;
+            partition.awaited_log_dirs = Wire::take(input)?;
+            if partition.crashed_replicas.is_empty() && partition.awaited_log_dirs.is_empty() {
+                return Err(malformed("crashed replicas"));
+            }
         }
         Ok(partition)
     }

@@ -160,6 +160,8 @@ mod tests {
                 recovery: LeaderRecovery::Recovered,
                 wiped_replicas: Vec::new(),
                 offline_replicas: Vec::new(),
+                crashed_replicas: Vec::new(),
+                awaited_log_dirs: Vec::new(),
                 reassignment: None,
                 wal_epochs: Vec::new(),
                 wal_ack: sakia_metadata::image::WalAck::Replica,

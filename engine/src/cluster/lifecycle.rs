@@ -251,9 +251,8 @@ impl BrokerLifecycle {
     /// Registers the broker and sends heartbeats. Returns when the broker may shut down.
     pub(super) async fn run(&self) {
         let broker = self.context.broker_id();
-        if self.params.previous_broker_epoch.is_none() && has_outdated_log_dir(&self.context.log_dirs) {
-            // The boot ID vouches only for the directories that the previous process used (R3).
-            warn!(%broker, "the previous process did not use every log directory; registering as an unclean restart");
+        if let Some(reason) = self.reason_to_distrust_boot_id() {
+            warn!(%broker, "{reason}; registering as an unclean restart");
             self.update_registration(Registration::on_log_lost);
         }
         while let Some(epoch) = self.register().await {
@@ -289,6 +288,21 @@ impl BrokerLifecycle {
             }
         }
         info!(%broker, "skipping controlled shutdown because the broker is still registering");
+    }
+
+    /// Returns why the writes of a process that crashed may be lost even if the boot ID is unchanged (R3).
+    fn reason_to_distrust_boot_id(&self) -> Option<&'static str> {
+        let log_dirs = &self.context.log_dirs;
+        let mut contents = log_dirs.all().iter().map(|dir| &dir.at_startup);
+        if self.params.previous_broker_epoch.is_some() {
+            None
+        } else if has_outdated_log_dir(log_dirs) {
+            Some("the previous process did not use every log directory")
+        } else if contents.any(|dir| dir.may_be_remounted) {
+            Some("a log directory may have been mounted again since the previous process crashed")
+        } else {
+            None
+        }
     }
 
     /// Keeps an unregistered broker out of the cluster. As in Kafka, the process does not exit, because a supervisor

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use sakia_config::SkippedValue;
-use sakia_io::{Sender, sleep};
+use sakia_io::{Sender, fs, sleep};
 use sakia_log::checkpoint::{LogDirRole, MetaProperties};
 use sakia_metadata::image::PartitionImage;
 use sakia_metadata::{Event, Image};
@@ -250,6 +250,7 @@ impl MetadataListener {
         if context.image.borrow().cluster_id.is_empty() {
             // This precedes the first write by a shard, so that a log directory with data always names its owner.
             self.write_identities(&image.cluster_id).await;
+            self.set_mount_marks().await;
             *context.cluster_id.borrow_mut() = Some(image.cluster_id.clone());
         }
         Ok(())
@@ -267,6 +268,17 @@ impl MetadataListener {
             };
             if let Err(error) = properties.write(&dir.path).await {
                 log_dirs.fail(dir, &format_args!("failed to write meta.properties: {error}"));
+            }
+        }
+    }
+
+    /// Lets the next process find out whether the log directories have stayed mounted (R3). This follows the
+    /// registration, so a remount is reported even if the first process after it exits early.
+    async fn set_mount_marks(&self) {
+        for dir in self.context.log_dirs.online() {
+            if let Err(error) = fs::set_mount_mark(&dir.path).await {
+                let log_dir = dir.path.display();
+                info!(%log_dir, %error, "cannot detect a remount, so every crash will count as an unclean restart");
             }
         }
     }

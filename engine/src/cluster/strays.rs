@@ -15,6 +15,7 @@
 //! nothing is deleted immediately.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
@@ -25,9 +26,9 @@ use sakia_config::internal_topics::wal_metadata_partition_of;
 use sakia_io::sync::local_mutex::LocalMutex;
 use sakia_io::sync::notify::Notify;
 use sakia_io::{fs, random_u64, sleep, wall_clock_ms};
-use sakia_log::DISK_FULL_RETRY_INTERVAL;
 use sakia_log::checkpoint::{METADATA_SEEN_FILE, MetadataCheckpoint};
 use sakia_log::log_dir::{PartitionDir, delete_partition, mark_stray, strays};
+use sakia_log::{DISK_FULL_RETRY_INTERVAL, inventory};
 use sakia_metadata::Image;
 use sakia_protocol::ids::{MetadataIndex, TopicId, TopicIdPartition};
 use tracing::{error, info, warn};
@@ -175,9 +176,25 @@ impl StrayCleaner {
                 previous.map_or(current, |previous| MetadataCheckpoint { is_lost: true, ..previous })
             }
         };
+        self.update_inventories(image).await;
         self.write_checkpoint(checkpoint).await?;
         self.initialized.notify();
         Ok(())
+    }
+
+    /// Makes every log directory list the logs that the broker has, and those that it may have lost (R3).
+    async fn update_inventories(&self, image: &Image) {
+        let log_dirs = &self.context.log_dirs;
+        let found = log_dirs.all().iter().flat_map(|dir| &dir.at_startup.topic_ids);
+        let mut logs: BTreeSet<_> =
+            found.map(|(dir, &topic_id)| TopicIdPartition { topic_id, partition: dir.partition }).collect();
+        let assigned = image.partitions().filter(|(_, record)| record.replicas.contains(&self.context.broker_id()));
+        logs.extend(assigned.map(|(key, _)| key).filter(|key| !log_dirs.has_never_had_log(key)));
+        for log_dir in log_dirs.online() {
+            if let Err(error) = inventory::replace(&log_dir.path, &logs).await {
+                warn!(log_dir = %log_dir.path.display(), %error, "failed to update the inventory of logs");
+            }
+        }
     }
 
     /// Records on disk that metadata up to `index` is about to be published to the shards.

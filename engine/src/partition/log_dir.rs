@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use sakia_io::{OneshotSender, Sender, Signal, oneshot};
 use sakia_log::checkpoint::MetadataCheckpoint;
 use sakia_log::log_dir::{PartitionDir, StrayDir};
-use sakia_log::{DiskFullFlag, Journal, JournalRegistry, LogError, RecoveryInfo};
+use sakia_log::{DiskFullFlag, Journal, JournalRegistry, LogError, RecoveryInfo, inventory};
 use sakia_protocol::ids::{TopicId, TopicIdPartition, Uuid};
 use tracing::{error, warn};
 
@@ -36,12 +36,16 @@ pub struct LogDirContents {
     pub origin: LogDirOrigin,
     /// `directory.id`, or zero if the directory is unreadable.
     pub directory_id: Uuid,
+    /// Whether the file system may have been mounted again since an earlier process used the directory.
+    pub may_be_remounted: bool,
     /// The contents of `metadata-seen`.
     pub metadata_checkpoint: Option<MetadataCheckpoint>,
     /// How to recover each partition directory.
     pub partitions: BTreeMap<PartitionDir, RecoveryInfo>,
     /// The topic id of each partition directory that has a valid `partition.metadata`.
     pub topic_ids: BTreeMap<PartitionDir, TopicId>,
+    /// The logs that the broker should have in any of its directories, or `None` if this one has no inventory.
+    pub inventory: Option<BTreeSet<TopicIdPartition>>,
     /// The directories that an earlier process marked as stray, by topic id.
     pub strays: BTreeMap<TopicId, Vec<StrayDir>>,
 }
@@ -156,6 +160,28 @@ impl LogDirs {
     /// Returns the directories that have not failed.
     pub fn online(&self) -> impl Iterator<Item = &LogDirState> {
         self.dirs.iter().filter(|dir| !dir.has_failed())
+    }
+
+    /// Returns whether the inventories show that no earlier process has had a log for the replica (R3).
+    pub(crate) fn has_never_had_log(&self, key: &TopicIdPartition) -> bool {
+        self.dirs.iter().all(|dir| dir.at_startup.inventory.as_ref().is_some_and(|logs| !logs.contains(key)))
+    }
+
+    /// Adds a new log to the inventories. If that fails, the next start adds it.
+    pub(crate) async fn add_to_inventory(&self, key: TopicIdPartition) {
+        for dir in self.online() {
+            if let Err(error) = inventory::add(&dir.path, key).await {
+                warn!(log_dir = %dir.path.display(), partition = %key, %error, "failed to add a log to the inventory");
+            }
+        }
+    }
+
+    /// Removes a deleted log from the inventories.
+    pub(crate) async fn remove_from_inventory(self: Arc<Self>, key: TopicIdPartition) {
+        for dir in self.online() {
+            // An entry that remains does no harm, and the next start removes it.
+            let _ = inventory::remove(&dir.path, key).await;
+        }
     }
 
     /// Takes one of the directories offline, and stops the process if it was the last one (R6).

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use sakia_config::TopicConfig;
 use sakia_io::fs::is_disk_full;
-use sakia_io::{oneshot, random_u64, timeout, wall_clock_ms};
+use sakia_io::{TaskPriority, oneshot, random_u64, spawn, timeout, wall_clock_ms};
 use sakia_log::log_dir::{PartitionDir, delete_partition, mark_stray, read_topic_id, restore_stray};
 use sakia_log::{DISK_FULL_RETRY_INTERVAL, Log, LogError, RecoveryInfo};
 use sakia_protocol::ids::{Offset, TopicIdPartition};
@@ -67,6 +67,9 @@ impl ReplicaManager {
         }
         let opened = self.open_log(log_dir, &dir, key, &config).await;
         let (log, recovery_info) = opened.inspect_err(|error| report_disk_failure(log_dir, key, error))?;
+        if recovery_info.is_none() {
+            self.log_dirs.add_to_inventory(key).await;
+        }
         let high_watermark = recovery_info.and_then(|info| info.high_watermark).unwrap_or(Offset::ZERO);
         let partition = Partition::new(self.context.clone(), key, config, log, log_dir.clone(), high_watermark);
         self.partitions.borrow_mut().insert(key, partition.clone());
@@ -163,6 +166,10 @@ impl ReplicaManager {
             partition.log_dir().state().on_dir_removed(&partition.dir_name());
         } else {
             self.delete_unopened_log(key).await?;
+        }
+        if self.locations.dir_of(&key).is_some() {
+            // Removals run one at a time, so they must not wait for the drives of other log directories.
+            spawn(TaskPriority::Background, self.log_dirs.clone().remove_from_inventory(key)).detach();
         }
         self.locations.remove(&key);
         Ok(())

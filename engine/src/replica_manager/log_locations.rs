@@ -2,7 +2,8 @@
 //!
 //! The controller does not know the locations. The broker therefore finds out by itself which replicas a failed or
 //! missing directory affects, and `replica_failures` reports them. A replica that was assigned to this broker before
-//! the process started gets an empty log only after the controller has recorded that its log is lost (R3).
+//! the process started gets an empty log only after the controller has recorded that its log is lost (R3), or if
+//! the inventory shows that it never had one.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -46,6 +47,7 @@ impl LogLocations {
         let location = match self.find(key, name) {
             Some(index) => Location::Dir(index),
             None if has_dir(LogDirOrigin::Unreadable) => Location::Unknown,
+            None if self.dirs.has_never_had_log(&key) => return,
             None if has_dir(LogDirOrigin::Existing) => Location::Lost,
             // The controller saw from the registration that every directory is new.
             None => return,
@@ -53,9 +55,11 @@ impl LogLocations {
         self.insert(key, location);
     }
 
-    /// Records a replica's log as lost if [`Self::locate_existing`] has given it no location.
+    /// Records a replica's log as lost if [`Self::locate_existing`] has given it no location, unless it never existed.
     pub(super) fn mark_lost_if_missing(&self, key: TopicIdPartition) {
-        self.locations.borrow_mut().entry(key).or_insert(Location::Lost);
+        if !self.dirs.has_never_had_log(&key) {
+            self.locations.borrow_mut().entry(key).or_insert(Location::Lost);
+        }
     }
 
     /// Returns the directory of a replica without a failure, and chooses one if the replica has no log yet.

@@ -63,19 +63,23 @@ impl ReplicaManager {
             let record = image.partition(&key).filter(|record| record.replicas.contains(&node_id));
             record.is_some_and(|record| match failure {
                 ReplicaFailure::Offline => !record.offline_replicas.contains(&node_id),
-                ReplicaFailure::Lost => !record.wiped_replicas.contains(&node_id),
+                // This broker stays fenced until the loss is recorded, so an election has taken it into account.
+                ReplicaFailure::Lost => !record.wiped_replicas.contains(&node_id) && record.leader != Some(node_id),
             })
         });
         let mut unreported = self.unreported_failures.replicas.borrow_mut();
         if is_unreported {
             if unreported.insert(key, failure).is_none() && failure == ReplicaFailure::Lost {
-                warn!(partition = %key, "found no log for an assigned replica; it will start with an empty one");
+                warn!(partition = %key, "found no log for an assigned replica; check that its volume is mounted");
             }
             self.unreported_failures.added.notify();
             return true;
         }
         unreported.remove(&key);
-        if failure == ReplicaFailure::Lost {
+        // While the partition waits for the log, the controller expects a new report after each registration.
+        let is_leaderless =
+            self.with_image(|image| image.partition(&key).is_some_and(|record| record.leader.is_none()));
+        if failure == ReplicaFailure::Lost && !is_leaderless {
             self.locations.remove(&key);
         }
         failure == ReplicaFailure::Offline

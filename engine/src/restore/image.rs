@@ -129,10 +129,10 @@ impl ImageBuilder {
     }
 }
 
-/// Returns a partition whose replicas have all lost their logs, so that the first one to return is elected (R3).
+/// Returns a partition that waits for no particular replica, so that the first one to return is elected (R3).
 pub(super) fn empty_partition(replicas: Vec<BrokerId>, leader_epoch: LeaderEpoch) -> PartitionImage {
     PartitionImage {
-        last_known_leader: replicas.first().copied(),
+        last_known_leader: None,
         wiped_replicas: replicas.clone(),
         replicas,
         isr: Vec::new(),
@@ -142,6 +142,8 @@ pub(super) fn empty_partition(replicas: Vec<BrokerId>, leader_epoch: LeaderEpoch
         partition_epoch: PartitionEpoch::ZERO,
         recovery: LeaderRecovery::Recovered,
         offline_replicas: Vec::new(),
+        crashed_replicas: Vec::new(),
+        awaited_log_dirs: Vec::new(),
         wal_epochs: Vec::new(),
         wal_ack: WalAck::Replica,
         log_start: Offset::ZERO,

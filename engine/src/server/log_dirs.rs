@@ -11,9 +11,10 @@ use std::sync::Arc;
 
 use sakia_config::BrokerConfig;
 use sakia_controller::server::METADATA_LOG_DIR;
-use sakia_io::{Signal, random_bytes};
+use sakia_io::{Signal, random_bytes, wall_clock_ms};
 use sakia_log::checkpoint::MetadataCheckpoint;
 use sakia_log::future_log::{apply_move_checkpoint, recover_future_logs};
+use sakia_log::inventory;
 use sakia_log::log_dir::{self, LogDir, PartitionDir};
 use sakia_protocol::ids::{BrokerEpoch, Uuid};
 use tracing::{error, warn};
@@ -119,6 +120,7 @@ async fn read_all(
     }
     fatal.map_or(Ok(()), Err)?;
     recover_moves(locked, &mut states).await?;
+    set_aside_superseded_logs(&mut states).await?;
     check_duplicate_partitions(&states)?;
     Ok(states)
 }
@@ -153,6 +155,8 @@ async fn read_contents(dir: &LogDir, directory_id: Option<Uuid>) -> io::Result<L
     };
     let metadata_checkpoint = MetadataCheckpoint::read(path).await?;
     let mut contents = LogDirContents { origin, directory_id, metadata_checkpoint, ..LogDirContents::default() };
+    contents.may_be_remounted = origin == LogDirOrigin::Existing && !dir.has_stayed_mounted();
+    contents.inventory = inventory::read(path).await?;
     read_partitions(dir, &mut contents).await?;
     for stray in log_dir::strays(path).await? {
         if let Some(topic_id) = log_dir::read_topic_id(&path.join(&stray.name)).await? {
@@ -172,6 +176,29 @@ async fn read_partitions(dir: &LogDir, contents: &mut LogDirContents) -> io::Res
         let mut recovery_info = dir.recovery_info(&partition);
         apply_move_checkpoint(&path, &mut recovery_info).await?;
         contents.partitions.insert(partition, recovery_info);
+    }
+    Ok(())
+}
+
+/// Marks as stray the logs that the broker has created again elsewhere while their log directory was missing.
+async fn set_aside_superseded_logs(states: &mut [LogDirState]) -> Result<(), ServerError> {
+    let seen = |state: &LogDirState| state.at_startup.metadata_checkpoint.map(|checkpoint| checkpoint.index);
+    for index in 0..states.len() {
+        for (name, topic_id) in states[index].at_startup.topic_ids.clone() {
+            let has_log = |state: &&LogDirState| state.at_startup.topic_ids.get(&name) == Some(&topic_id);
+            if states.iter().filter(has_log).all(|other| seen(other) <= seen(&states[index])) {
+                continue;
+            }
+            let LogDirState { path, at_startup, .. } = &mut states[index];
+            warn!(
+                log_dir = %path.display(), dir = name.name(),
+                "marking partition as stray because another log directory has a newer log of it"
+            );
+            let marked = log_dir::mark_stray(path, &name, wall_clock_ms()).await;
+            marked.map_err(|source| ServerError::ReadLogDir { path: path.clone(), source })?;
+            at_startup.topic_ids.remove(&name);
+            at_startup.partitions.remove(&name);
+        }
     }
     Ok(())
 }

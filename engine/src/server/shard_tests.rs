@@ -263,6 +263,8 @@ fn partition_image(leader: BrokerId, leader_epoch: i32, partition_epoch: i32, is
         elr: Vec::new(),
         wiped_replicas: Vec::new(),
         offline_replicas: Vec::new(),
+        crashed_replicas: Vec::new(),
+        awaited_log_dirs: Vec::new(),
         reassignment: None,
         wal_epochs: Vec::new(),
         wal_ack: WalAck::Replica,

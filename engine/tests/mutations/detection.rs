@@ -59,6 +59,8 @@ enum Trigger {
     Scenario(fn(&mut Random) -> ScenarioBuilder),
     /// A targeted scenario for every seed.
     Targeted(fn(&mut Random) -> ScenarioBuilder),
+    /// A random scenario with one particular kind of fault or workload for every seed.
+    Random(fn(u64)),
     /// An ordinary test that is unaware of the mutation.
     Test(fn()),
 }
@@ -72,6 +74,7 @@ impl MutationTest {
             Trigger::Scenario(builder) | Trigger::Targeted(builder) => {
                 builder(&mut Random::seeded(seed)).run(seed);
             }
+            Trigger::Random(run) => run(seed),
             Trigger::Test(test) => test(),
         }
     }
@@ -123,6 +126,14 @@ fn record_result(mutation: Mutation, seeds: Option<u64>) {
             format!("{mutation:<24} {seeds}\n")
         };
         eprint!("{:<24} seeds\n{}", "mutation", results.iter().map(format_line).collect::<String>());
+    }
+}
+
+/// Runs the random scenario of `seed` if it has a remount or a missing volume.
+fn with_volume_faults(seed: u64) {
+    let drawn = scenario::Scenario::generate(&mut Random::seeded(seed).fork()).with_random_volume_faults(seed);
+    if drawn.steps.iter().any(|(_, step)| matches!(step, scenario::Step::ChangeVolume(..))) {
+        scenario::run_with(seed, &drawn, scenario::Simulation::start_load);
     }
 }
 
@@ -190,6 +201,14 @@ mutation_tests! {
 
     detects_ignored_unclean_shutdown:
         IgnoreUncleanShutdown within 60 seeds of Scenario(targeted_scenarios::power_lost_and_the_other_killed),
+        expected_failures [BATCH_LOST, TWO_VALUES, COMMITTED_AS, RECORD_LOST, "is out of range"];
+
+    detects_trusted_boot_id:
+        TrustBootId within 400 seeds of Random(with_volume_faults),
+        expected_failures [BATCH_LOST, TWO_VALUES, COMMITTED_AS, RECORD_LOST, "is out of range"];
+
+    detects_election_of_missing_log:
+        ElectMissingLog within 100 seeds of Random(with_volume_faults),
         expected_failures [BATCH_LOST, TWO_VALUES, COMMITTED_AS, RECORD_LOST, "is out of range"];
 
     detects_duplicate_acked_before_commit:

@@ -22,6 +22,10 @@ pub enum Mutation {
     ReuseLeaderEpoch,
     /// R3: Every re-registration is treated as following a clean shutdown, even after a power loss.
     IgnoreUncleanShutdown,
+    /// R3: A crash counts as a clean shutdown if the boot ID is unchanged, even after a remount.
+    TrustBootId,
+    /// R3: The last eligible replica is elected although its log is missing.
+    ElectMissingLog,
     /// R4: A duplicate batch is acknowledged before the original is committed.
     AckDuplicateEarly,
     /// R4: Log recovery restores only the last batch of each producer, so a retry of an earlier batch looks like a

@@ -184,6 +184,8 @@ fn empty_broker_that_reuses_an_id_does_not_erase_the_records_of_other_replicas()
     cluster.world.run_for(3 * SECOND);
     assert!(has_leaderless_partition(&metadata_from(&cluster, 0)), "the empty replica must not lead");
     cluster.start_broker(follower);
+    cluster.world.run_for(3 * SECOND);
+    crate::volumes::accept_loss(&cluster, &tp);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     assert_eq!(checks::high_watermarks(&cluster, std::slice::from_ref(&tp))[&tp], end);
 }

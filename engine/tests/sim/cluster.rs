@@ -479,6 +479,11 @@ impl Node {
         }
     }
 
+    /// Makes a power loss that has just occurred affect only the file system, as if it had been mounted again.
+    pub fn keep_boot_id(&mut self) {
+        self.boots -= u64::from(!self.is_booted);
+    }
+
     /// Returns the config of the node's next process.
     pub fn config(&self) -> Arc<BrokerConfig> {
         self.config.clone()

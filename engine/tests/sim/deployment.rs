@@ -36,7 +36,7 @@ const FORMATTED: [(&str, &str); 3] = [
 ];
 
 /// Creates a cluster of combined nodes without starting it. The hosts of the EXTERNAL listener cannot be reached.
-fn combined_cluster(nodes: usize) -> Cluster {
+pub fn combined_cluster(nodes: usize) -> Cluster {
     let mut cluster = Cluster::new(1, &ClusterSpec { brokers: nodes, ..ClusterSpec::default() });
     cluster.controllers.clear();
     let voters: Vec<String> = (1..=nodes).map(|id| format!("{id}@az{id}:9093")).collect();

@@ -186,7 +186,7 @@ fn failed_drive_of_a_leader_with_object_acks_loses_nothing() {
     checks::finish(&mut cluster, &history, &[]);
 }
 
-/// Broker 0 is the last ISR member of every partition when it loses a drive. The restart itself counts as clean.
+/// Broker 0 is the last ISR member of every partition when it loses a drive. An unclean election prefers the other.
 #[test]
 fn last_isr_member_is_not_elected_for_logs_that_it_has_lost() {
     for is_removed_from_config in [false, true] {
@@ -204,6 +204,9 @@ fn last_isr_member_is_not_elected_for_logs_that_it_has_lost() {
         let leaders: Vec<_> = partitions.iter().map(|tp| view(&cluster, 0, tp).leader).collect();
         let expected: Vec<_> = dirs.iter().map(|dir| (*dir == Some(DIRS[0])).then_some(1)).collect();
         assert!(leaders == expected && leaders.contains(&None) && leaders.contains(&Some(1)), "{leaders:?}");
+        cluster.start_broker(1);
+        cluster.world.run_for(2 * SECOND);
+        partitions.iter().for_each(|tp| crate::volumes::accept_loss(&cluster, tp));
         checks::finish(&mut cluster, &history, &[]);
     }
 }
@@ -251,6 +254,20 @@ fn outdated_directory_is_not_taken_for_intact() {
         cluster.world.run_for(2 * SECOND);
     });
     assert!(warnings.iter().any(|(_, line)| line.contains("registering as an unclean restart")), "{warnings:?}");
+    checks::finish(&mut cluster, &history, &[]);
+}
+
+#[test]
+fn directory_that_returns_gives_up_the_logs_that_were_replicated_again() {
+    let (mut cluster, partitions) = start(13, 1, 2, &[]);
+    let history = produce(&cluster, &partitions);
+    for log_dirs in [&DIRS[..1], &DIRS] {
+        cluster.stop_broker(0);
+        cluster.brokers[0].set_log_dirs(log_dirs);
+        cluster.start_broker(0);
+        checks::wait_full_isr(&cluster, &partitions);
+    }
+    assert!(partitions.iter().all(|tp| dir_of(&cluster, 0, tp) == Some(DIRS[0])));
     checks::finish(&mut cluster, &history, &[]);
 }
 

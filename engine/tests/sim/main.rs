@@ -23,6 +23,7 @@
 //! | `config_changes` | Adds changes of broker configs to a scenario. |
 //! | `reassignment_faults` | Adds reassignments to scenarios, and checks that they finish. |
 //! | `membership` | Adds, removes and replaces controllers. |
+//! | `volumes` | Remounts volumes, and starts nodes without them. |
 //! | `path_steps` | Aligns a fault with a step of the write path. |
 //! | `trace` | Prints or captures log output. |
 //!
@@ -132,6 +133,7 @@ mod txn_client;
 mod txn_scenarios;
 mod txn_workload;
 mod uneven_followers;
+mod volumes;
 mod wal_checker;
 mod wal_cleanup;
 mod wal_low_load;

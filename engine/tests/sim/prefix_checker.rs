@@ -123,6 +123,11 @@ impl PrefixChecker {
         self.rewind(broker);
     }
 
+    /// Forgets the high watermarks that a broker has reported, because it gets back an older volume.
+    pub fn on_volume_return(&self, broker: i32) {
+        self.reported.borrow_mut().retain(|(id, _), _| *id != broker);
+    }
+
     /// Records that the replicas of a partition may be removed from all brokers except `kept`.
     pub fn on_reassignment(&self, tp: &TopicPartition, kept: &[i32]) {
         let others = self.disks.iter().filter(|(broker, _)| !kept.contains(broker));

@@ -23,6 +23,7 @@ use crate::path_steps::PathStep;
 use crate::prefix_checker::PrefixChecker;
 use crate::producer::Workload;
 use crate::txn_workload::{Application, TxnLoad, TxnPartitions};
+use crate::volumes::VolumeChange;
 use crate::wal_checker::WalChecker;
 use crate::{
     ack_switches, checks, compaction_checker, corruption, elections, offset_commits, prefix_checker, producer,
@@ -135,6 +136,7 @@ pub enum Step {
     WaitForSwap(usize, Duration),
     /// Lets `delete.retention.ms` pass if no replica can miss a tombstone as a result.
     ExpireTombstones,
+    ChangeVolume(usize, VolumeChange),
     ChangeQuorum(QuorumChange),
 }
 
@@ -226,6 +228,7 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
             }
             Step::Reassign(tp, target) => run.start_reassignment(tp, target.clone()),
             Step::ChangeQuorum(change) => run.change_quorum(*change),
+            Step::ChangeVolume(number, change) => run.change_volume(*number, *change),
             Step::WaitFor(step, leader) => step.wait_for(&run, *leader),
             Step::WaitForSwap(number, limit) => run.wait_for_swap(*number, *limit),
             Step::ExpireTombstones => compaction_checker::expire_tombstones(&run.cluster, &run.history, &run.compacted),
@@ -480,7 +483,7 @@ impl Simulation {
     }
 
     /// Notifies the checkers that a broker's process exits or its machine loses power.
-    fn on_broker_exit(&self, number: usize, crash: Crash) {
+    pub fn on_broker_exit(&self, number: usize, crash: Crash) {
         let id = self.cluster.brokers[number].id;
         self.history.transactions.restarted_brokers.borrow_mut().insert(id);
         // Check first, because time may have passed since the step began.

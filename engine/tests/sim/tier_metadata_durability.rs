@@ -12,6 +12,7 @@ use sakia_remote::tiered::TIER_METADATA_TOPIC;
 use crate::checks;
 use crate::client::KafkaClient;
 use crate::tier::Fixture;
+use crate::volumes::accept_loss;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);
@@ -36,11 +37,19 @@ fn run_with_leader_alone(fixture: &mut Fixture) -> usize {
     leader
 }
 
+/// Accepts the loss of those partitions of the metadata topic that have no complete copy left.
+fn accept_metadata_loss(fixture: &Fixture) {
+    fixture.cluster.world.run_for(3 * SECOND);
+    (0..2).for_each(|partition| accept_loss(&fixture.cluster, &(TIER_METADATA_TOPIC.to_owned(), partition)));
+}
+
 /// Destroys the disk of the last running broker, restarts all brokers, and reads every acknowledged record.
-fn assert_records_survive_disk_loss(mut fixture: Fixture, seed: u64) {
+/// `intervene` runs after the restart.
+fn assert_records_survive_disk_loss(mut fixture: Fixture, seed: u64, intervene: fn(&Fixture)) {
     let leader = run_with_leader_alone(&mut fixture);
     fixture.cluster.lose_disk(leader);
     fixture.cluster.start_missing();
+    intervene(&fixture);
     fixture.wait_for_more(seed);
     assert_eq!(fixture.offset(EARLIEST), 0, "seed {seed}: the log start offset has moved");
     fixture.finish();
@@ -49,7 +58,7 @@ fn assert_records_survive_disk_loss(mut fixture: Fixture, seed: u64) {
 #[test]
 fn records_survive_disk_loss_of_last_in_sync_metadata_replica() {
     for (brokers, seed) in ["2", "2", "3"].into_iter().zip(1..) {
-        assert_records_survive_disk_loss(start_with_object_acks(seed, brokers), seed);
+        assert_records_survive_disk_loss(start_with_object_acks(seed, brokers), seed, |_| {});
     }
 }
 
@@ -59,12 +68,12 @@ fn topic_config_cannot_lower_metadata_durability() {
     let kafka = KafkaClient::new("admin", &fixture.cluster.hosts());
     let altering = async move { kafka.alter_topic(TIER_METADATA_TOPIC, "min.insync.replicas", "1").await };
     fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, altering).expect("the config is accepted");
-    assert_records_survive_disk_loss(fixture, 1);
+    assert_records_survive_disk_loss(fixture, 1, accept_metadata_loss);
 }
 
 #[test]
 fn records_survive_disk_loss_of_only_metadata_replica() {
-    assert_records_survive_disk_loss(start_with_object_acks(1, "1"), 1);
+    assert_records_survive_disk_loss(start_with_object_acks(1, "1"), 1, accept_metadata_loss);
 }
 
 #[test]
@@ -96,6 +105,7 @@ fn partition_that_cannot_recover_its_log_counts_as_offline() {
     fixture.cluster.lose_disk(0);
     fixture.cluster.lose_disk(1);
     fixture.cluster.start_missing();
+    accept_metadata_loss(&fixture);
     fixture.cluster.world.run_for(30 * SECOND);
     assert_eq!(offline(&fixture), (1, 1));
 }

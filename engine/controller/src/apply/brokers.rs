@@ -12,7 +12,7 @@ use super::{update_partitions, wal_metadata};
 use crate::command::{
     AssignMetadataPartition, ControlledShutdown, FenceBroker, RegisterBroker, RemoveBroker, UnfenceBroker,
 };
-use crate::election::{Brokers, LogDirsState, PartitionTrigger};
+use crate::election::{Brokers, PartitionTrigger};
 use crate::error::CommandError;
 use crate::limits::{BROKERS_MAX, REGISTRATION_ITEMS_MAX, TEXT_BYTES_MAX};
 
@@ -43,21 +43,23 @@ pub(super) fn register(
     let epoch = BrokerEpoch::new(index.get());
     let mut events = vec![registered_event(command, epoch, BrokerState::Fenced)];
     let member = IsrMember { broker: command.broker, broker_epoch: epoch };
-    let clean = existing.is_some_and(|existing| is_clean_restart(existing, command));
+    let restart = existing.map_or(Restart::Unclean, |existing| Restart::of(existing, command));
     let brokers = Brokers::with(image, command.broker, epoch, BrokerState::Fenced);
-    let log_dirs = existing.map_or(LogDirsState::Intact, |existing| log_dirs_state(existing, command));
     events.extend(update_partitions(image, &brokers, |_, partition| {
         let broker = command.broker;
-        match log_dirs {
-            // An offline replica is never eligible. The new process reports it again if its directory is still offline.
-            LogDirsState::Intact if partition.offline_replicas.contains(&broker) => {
-                Some(PartitionTrigger::UncleanRestart { broker, log_dirs })
-            }
-            LogDirsState::Intact if !partition.is_eligible(broker) => None,
-            LogDirsState::Intact if clean => Some(PartitionTrigger::CleanRestart { member }),
+        if partition.last_known_leader == Some(broker) && command.has_any_log_dir(&partition.awaited_log_dirs) {
+            return Some(PartitionTrigger::LogDirReturned { broker });
+        }
+        match restart {
+            _ if !partition.replicas.contains(&broker) => None,
             // A replica outside the ISR is also marked as wiped, so that an unclean election does not prefer it.
-            LogDirsState::Replaced if !partition.replicas.contains(&broker) => None,
-            _ => Some(PartitionTrigger::UncleanRestart { broker, log_dirs }),
+            Restart::Replaced { log_dirs } => Some(PartitionTrigger::LogLost { broker, log_dirs: log_dirs.to_vec() }),
+            // An offline replica is never eligible. The new process reports it again if its directory is still offline.
+            _ if partition.offline_replicas.contains(&broker) => Some(PartitionTrigger::UncleanRestart { broker }),
+            _ if !partition.is_eligible(broker) => None,
+            Restart::Clean => Some(PartitionTrigger::CleanRestart { member, has_crashed: false }),
+            Restart::Crashed => Some(PartitionTrigger::CleanRestart { member, has_crashed: true }),
+            Restart::Unclean => Some(PartitionTrigger::UncleanRestart { broker }),
         }
     }));
     if !registers_read_replica {
@@ -117,22 +119,37 @@ pub(super) fn assign_metadata_partition(
     Ok(wal_metadata::assign_partition(image, broker).into_iter().collect())
 }
 
-/// Returns whether the broker still has every record that it wrote before it restarted (R3).
+/// What a registration shows about the records that the broker wrote under its previous one (R3).
 ///
-/// That is the case after a clean shutdown, and after a crash within the same kernel boot, because completed writes
-/// outlive the process. Both cases vouch only for the logs that the broker still has. While it is fenced, it reports
-/// the others with `FailReplicas`.
-fn is_clean_restart(existing: &BrokerImage, command: &RegisterBroker) -> bool {
-    let stopped = command.previous_broker_epoch == Some(existing.epoch);
-    let same_boot = !existing.boot_id.is_zero() && existing.boot_id == command.boot_id;
-    (stopped || same_boot) && (existing.log_dirs.is_empty() || command.shares_log_dir_with(existing))
+/// It vouches only for the logs that the broker still has. While it is fenced, it reports the others with
+/// `FailReplicas`.
+#[derive(Clone, Copy)]
+enum Restart<'a> {
+    /// The previous process synced its logs, or is still running.
+    Clean,
+    /// The previous process crashed, but the kernel that holds its writes kept running. A broker withholds the boot ID
+    /// if a log directory has not stayed mounted.
+    Crashed,
+    /// Writes that were not synced may be lost.
+    Unclean,
+    /// The broker has none of these previous log directories.
+    Replaced { log_dirs: &'a [Uuid] },
 }
 
-fn log_dirs_state(existing: &BrokerImage, command: &RegisterBroker) -> LogDirsState {
-    let has_unreadable_dir = command.log_dirs.contains(&Uuid::ZERO);
-    match existing.log_dirs.is_empty() || has_unreadable_dir || command.shares_log_dir_with(existing) {
-        true => LogDirsState::Intact,
-        false => LogDirsState::Replaced,
+impl<'a> Restart<'a> {
+    fn of(existing: &'a BrokerImage, command: &RegisterBroker) -> Self {
+        if !existing.log_dirs.is_empty() && !command.has_any_log_dir(&existing.log_dirs) {
+            let has_unreadable_dir = command.log_dirs.contains(&Uuid::ZERO);
+            return if has_unreadable_dir { Self::Unclean } else { Self::Replaced { log_dirs: &existing.log_dirs } };
+        }
+        let same_boot = !existing.boot_id.is_zero() && existing.boot_id == command.boot_id;
+        match command.previous_broker_epoch {
+            Some(epoch) if epoch == existing.epoch => Self::Clean,
+            _ if same_boot && existing.incarnation == command.incarnation => Self::Clean,
+            None if same_boot => Self::Crashed,
+            // The clean shutdown of another epoch shows that the directories were restored from an older copy.
+            Some(_) | None => Self::Unclean,
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use crate::command::{
     AlterPartition, ElectLeaders, ElectionType, FailReplicas, FailedReplica, IsrChange, LeadershipTransfer,
     ReplicaFailure, TransferLeadership,
 };
-use crate::election::{Brokers, ElectionConfig, LogDirsState, PartitionTrigger, UncleanElection, next_partition_state};
+use crate::election::{Brokers, ElectionConfig, PartitionTrigger, UncleanElection, next_partition_state};
 use crate::error::CommandError;
 
 pub(super) fn alter(image: &Image, command: &AlterPartition) -> Result<Decision, CommandError> {
@@ -114,7 +114,7 @@ fn fail_one(image: &Image, broker: BrokerId, replica: &FailedReplica) -> Result<
     }
     let trigger = match replica.failure {
         ReplicaFailure::Offline => PartitionTrigger::ReplicaOffline { broker },
-        ReplicaFailure::Lost => PartitionTrigger::UncleanRestart { broker, log_dirs: LogDirsState::Replaced },
+        ReplicaFailure::Lost => PartitionTrigger::LogLost { broker, log_dirs: image.brokers[&broker].log_dirs.clone() },
     };
     let after = next_partition_state(before, trigger, &Brokers::current(image), ElectionConfig::of(image, topic));
     Ok(after.map(|partition| partition_changed(replica.key, partition)))

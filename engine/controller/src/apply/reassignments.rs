@@ -82,7 +82,12 @@ pub(crate) fn complete_if_ready(partition: &mut PartitionImage, may_remove_follo
 /// Ends any reassignment, sets the replicas, and removes all other brokers from the partition's lists.
 pub(super) fn replace_replicas(partition: &mut PartitionImage, replicas: Vec<BrokerId>) {
     partition.isr.retain(|member| replicas.contains(&member.broker));
-    for brokers in [&mut partition.elr, &mut partition.wiped_replicas, &mut partition.offline_replicas] {
+    for brokers in [
+        &mut partition.elr,
+        &mut partition.wiped_replicas,
+        &mut partition.offline_replicas,
+        &mut partition.crashed_replicas,
+    ] {
         brokers.retain(|broker| replicas.contains(broker));
     }
     partition.last_known_leader.take_if(|broker| !replicas.contains(broker));

@@ -19,6 +19,7 @@ use crate::limits::{GROUP_CONFIG_BYTES_MAX, PRODUCER_ID_BLOCK, TEXT_BYTES_MAX};
 
 mod leader_racks;
 mod reassignments;
+mod restarts;
 mod security;
 mod wal_epochs;
 mod wal_metadata;
@@ -160,6 +161,11 @@ impl Cluster {
         let decision = self.apply(command).unwrap();
         assert_eq!(decision.events, []);
         decision.rejected.into_iter().next().unwrap().1
+    }
+
+    fn elect_uncleanly(&mut self) {
+        let decision = self.apply(ElectLeaders { election: ElectionType::Unclean, partitions: vec![key(0)] }).unwrap();
+        assert_eq!(decision.rejected, []);
     }
 
     /// Fences a broker and registers a new process with the same ID.
@@ -363,25 +369,6 @@ fn broker_restart_bumps_leader_epoch() {
 }
 
 #[test]
-fn crash_in_same_kernel_boot_is_clean_if_log_dirs_are_present() {
-    let boot = Uuid::from_bytes([5; 16]);
-    for (has_log_dirs, expected) in [(true, LeaderRecovery::Recovered), (false, LeaderRecovery::Recovering)] {
-        let mut cluster = Cluster::with_brokers(0);
-        cluster.apply(RegisterBroker { boot_id: boot, ..registration(1, 1) }).unwrap();
-        cluster.unfence(1);
-        cluster.create(&[&[1]]);
-        cluster.restart(1, |command| {
-            command.boot_id = boot;
-            if !has_log_dirs {
-                command.log_dirs = vec![Uuid::from_bytes([201; 16])];
-            }
-        });
-        cluster.unfence(1);
-        assert_eq!(cluster.partition().recovery, expected);
-    }
-}
-
-#[test]
 fn unclean_restart_removes_broker_from_isr_and_elr() {
     // This test covers R3.
     let mut cluster = Cluster::with_brokers(2);
@@ -482,59 +469,26 @@ fn losing_one_of_several_log_dirs_wipes_only_the_reported_replicas() {
     let other = cluster.image.partition(&key(1)).unwrap();
     assert_eq!((other.leader, other.recovery), (Some(id(1)), LeaderRecovery::Recovered));
     cluster.unfence(2);
+    cluster.elect_uncleanly();
     cluster.apply(cluster.change(&[2, 1])).unwrap();
     assert_eq!(cluster.apply(report).unwrap().rejected, [(0, CommandError::InvalidUpdateVersion)], "a delayed copy");
 }
 
 #[test]
-fn intact_replica_is_preferred_over_wiped_last_leader() {
+fn unclean_election_prefers_intact_replica_over_wiped_last_leader() {
     let mut cluster = with_both_replicas_fenced();
     cluster.restart(1, with_new_log_dir);
     cluster.unfence(1);
-    assert_eq!((cluster.isr(), cluster.leader()), (vec![], None), "the election waits for the intact replica");
+    cluster.unfence(2);
+    assert_eq!((cluster.isr(), cluster.leader()), (vec![], None), "only the missing log is known to be complete");
     assert_eq!(cluster.partition().wiped_replicas, [id(1)]);
     let before = cluster.partition().clone();
-    cluster.unfence(2);
+    cluster.elect_uncleanly();
     assert_eq!((cluster.isr(), cluster.leader()), (vec![2], Some(2)));
     assert!(unclean(&before, &cluster));
     assert_eq!(cluster.partition().recovery, LeaderRecovery::Recovering);
     cluster.apply(cluster.change(&[2, 1])).unwrap();
     assert_eq!(cluster.partition().wiped_replicas, [], "the replica has caught up");
-}
-
-#[test]
-fn intact_replica_is_elected_once_last_leader_registers_wiped() {
-    let mut cluster = with_both_replicas_fenced();
-    cluster.unfence(2);
-    assert_eq!(cluster.leader(), None, "broker 1 may return with its data");
-    let before = cluster.partition().clone();
-    cluster.restart(1, with_new_log_dir);
-    assert_eq!((cluster.isr(), cluster.leader()), (vec![2], Some(2)));
-    assert!(unclean(&before, &cluster));
-    cluster.unfence(1);
-    assert_eq!(cluster.leader(), Some(2));
-}
-
-#[test]
-fn wiped_replica_is_elected_if_no_intact_replica_remains() {
-    let mut alone = Cluster::with_brokers(1);
-    alone.create(&[&[1]]);
-    alone.restart(1, with_new_log_dir);
-    alone.unfence(1);
-    assert_eq!((alone.leader(), alone.partition().recovery), (Some(1), LeaderRecovery::Recovering));
-
-    let mut both = with_both_replicas_fenced();
-    both.restart(1, with_new_log_dir);
-    both.unfence(1);
-    assert_eq!(both.leader(), None);
-    both.restart(2, with_new_log_dir);
-    assert_eq!((both.leader(), both.isr()), (Some(1), vec![1]), "both replicas are wiped");
-
-    let mut removed = with_both_replicas_fenced();
-    removed.restart(1, with_new_log_dir);
-    removed.unfence(1);
-    removed.apply(RemoveBroker { broker: id(2) }).unwrap();
-    assert_eq!(removed.leader(), Some(1), "the intact replica was removed");
 }
 
 #[test]

@@ -97,6 +97,8 @@ fn hosted_by(before: &PartitionImage, host: IsrMember) -> PartitionImage {
         recovery: LeaderRecovery::Recovered,
         wiped_replicas: Vec::new(),
         offline_replicas: Vec::new(),
+        crashed_replicas: Vec::new(),
+        awaited_log_dirs: Vec::new(),
         ..before.clone()
     }
 }

@@ -11,7 +11,9 @@ use crate::file::OpenOptions;
 use crate::fs::{DirEntry, temp_path};
 
 use super::blocking_pool::{BlockingResult, OpenedFile};
-use super::sys::{disk_space, sync_file_system};
+use super::sys::{disk_space, has_write_hint, set_write_hint, sync_file_system};
+
+const LOCK_FILE: &str = ".lock";
 
 pub(super) fn open(path: &Path, options: OpenOptions) -> io::Result<OpenedFile> {
     let mut std_options = fs::OpenOptions::new();
@@ -53,6 +55,8 @@ pub(super) fn call(call: FsCall) -> BlockingResult {
         FsCall::Exists(path) => BlockingResult::Fs(fs::exists(path).map(FsResponse::Exists)),
         FsCall::Space(path) => BlockingResult::Fs(disk_space(&path).map(FsResponse::Space)),
         FsCall::Lock(dir) => BlockingResult::Locked(lock(&dir)),
+        FsCall::SetMountMark(dir) => done(set_write_hint(&dir.join(LOCK_FILE))),
+        FsCall::HasMountMark(dir) => BlockingResult::Fs(has_write_hint(&dir.join(LOCK_FILE)).map(FsResponse::Exists)),
     }
 }
 
@@ -94,7 +98,7 @@ fn list_dir(path: &Path) -> io::Result<Vec<DirEntry>> {
 }
 
 fn lock(dir: &Path) -> io::Result<OwnedFd> {
-    let file = fs::OpenOptions::new().write(true).create(true).truncate(false).open(dir.join(".lock"))?;
+    let file = fs::OpenOptions::new().write(true).create(true).truncate(false).open(dir.join(LOCK_FILE))?;
     match file.try_lock() {
         Ok(()) => Ok(OwnedFd::from(file)),
         Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),

@@ -146,6 +146,26 @@ pub(super) fn sync_file_system(path: &Path) -> io::Result<()> {
     check(unsafe { libc::syncfs(dir.as_raw_fd()) })
 }
 
+/// Gives a file a write lifetime hint. Linux keeps the hint in the cached inode and never stores it, and it has no
+/// effect on a file that is not written. The call may block.
+pub(super) fn set_write_hint(path: &Path) -> io::Result<()> {
+    const F_SET_RW_HINT: libc::c_int = 1036;
+    const RWH_WRITE_LIFE_NONE: u64 = 1;
+    let file = std::fs::File::open(path)?;
+    // SAFETY: The descriptor stays open during the call, which only reads the `u64` behind the pointer.
+    check(unsafe { libc::fcntl(file.as_raw_fd(), F_SET_RW_HINT, std::ptr::from_ref(&RWH_WRITE_LIFE_NONE)) })
+}
+
+/// Returns whether a file has a write lifetime hint. The call may block.
+pub(super) fn has_write_hint(path: &Path) -> io::Result<bool> {
+    const F_GET_RW_HINT: libc::c_int = 1035;
+    let file = std::fs::File::open(path)?;
+    let mut hint = 0_u64;
+    // SAFETY: The descriptor stays open during the call, and `hint` is writable and outlives it.
+    check(unsafe { libc::fcntl(file.as_raw_fd(), F_GET_RW_HINT, &raw mut hint) })?;
+    Ok(hint != 0)
+}
+
 /// Measures the file system that holds `path`. The call may block.
 pub(super) fn disk_space(path: &Path) -> io::Result<DiskSpace> {
     let path = CString::new(path.as_os_str().as_bytes())?;

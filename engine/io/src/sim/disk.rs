@@ -114,6 +114,8 @@ pub(crate) struct Disk {
     /// Extra latency added to every operation.
     pub(crate) extra_latency: Duration,
     pub(crate) reads: DiskReadCounts,
+    /// The lock files that have a mount mark. It survives a process kill, but not a power loss.
+    pub(crate) mount_marks: BTreeSet<Inode>,
 }
 
 impl Disk {
@@ -135,6 +137,7 @@ impl Disk {
             bad_blocks: BTreeSet::new(),
             extra_latency: Duration::ZERO,
             reads: DiskReadCounts::default(),
+            mount_marks: BTreeSet::new(),
         }
     }
 
@@ -397,6 +400,7 @@ impl Disk {
             apply(&mut self.durable_dirs, &change);
         }
         self.dirs = self.durable_dirs.clone();
+        self.mount_marks.clear();
         for file in self.files.values_mut() {
             file.lose_power(random);
         }

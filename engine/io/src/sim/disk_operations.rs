@@ -212,6 +212,13 @@ impl State {
                 }
                 return Ok(FsResponse::Locked(self.add_resource(shard, Resource::Lock(node))));
             }
+            FsCall::SetMountMark(dir) => {
+                let node = disk.find(&dir.join(LOCK_NAME))?;
+                disk.mount_marks.insert(node);
+            }
+            FsCall::HasMountMark(dir) => {
+                return Ok(FsResponse::Exists(disk.mount_marks.contains(&disk.find(&dir.join(LOCK_NAME))?)));
+            }
         }
         Ok(FsResponse::Done)
     }

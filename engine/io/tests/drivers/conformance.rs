@@ -61,6 +61,7 @@ mod on_files {
         replace_file_replaces_whole_content
         disk_space_describes_the_file_system
         directory_lock_is_exclusive
+        mount_mark_outlives_the_lock_but_not_the_lock_file
     );
 }
 

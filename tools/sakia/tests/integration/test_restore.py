@@ -142,6 +142,7 @@ def test_tier_repair_rebuilds_the_segment_metadata(sandbox):
         shutil.rmtree(cluster.log_dir(node) / f"{METADATA_TOPIC}-0")
         cluster.start(node)
     cluster.wait_until_ready()
+    cluster.admin("cluster", "elect", METADATA_TOPIC, "--unclean", "--yes")
     cluster.wait_for_isr(["cold", METADATA_TOPIC])
     assert cluster.admin("tier", "status") == []
 

@@ -305,6 +305,16 @@ pub async fn directory_lock_is_exclusive(test_env: TestEnv) {
     }
 }
 
+pub async fn mount_mark_outlives_the_lock_but_not_the_lock_file(test_env: TestEnv) {
+    let lock = fs::lock(&test_env.dir).await.unwrap();
+    assert!(!fs::has_mount_mark(&test_env.dir).await);
+    fs::set_mount_mark(&test_env.dir).await.unwrap();
+    drop(lock);
+    assert!(fs::has_mount_mark(&test_env.dir).await);
+    fs::replace_file(&test_env.dir.join(".lock"), Vec::new()).await.unwrap();
+    assert!(!fs::has_mount_mark(&test_env.dir).await);
+}
+
 pub async fn disk_io_proceeds_while_blocking_pool_is_busy(test_env: TestEnv) {
     let gate = Arc::new(OnceLock::new());
     // This is more than any pool has threads.

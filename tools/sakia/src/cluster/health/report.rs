@@ -99,7 +99,8 @@ const OFFLINE_PARTITIONS: Check = check(
     "offline_partitions",
     Severity::Unhealthy,
     "Partitions have no leader",
-    "Start the brokers of their replicas. As a last resort, `sakia cluster elect --unclean` can lose records.",
+    "Start the brokers of their replicas, with all their volumes mounted. If the data is gone for good, accept the \
+     loss with `sakia cluster elect --unclean`.",
 );
 const UNDER_MIN_ISR: Check = check(
     "under_min_isr_partitions",

@@ -1,0 +1,371 @@
+//! Volumes that are mounted again without a reboot, and volumes that are missing when a node starts (R3).
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::sim::{Crash, Random, sample_seeds};
+use sakia_io::{fs, sleep};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::messages::metadata::MetadataRequest;
+
+use crate::checks::{self, RECOVERY_TIMEOUT};
+use crate::client::KafkaClient;
+use crate::cluster::{Cluster, ClusterSpec, LOG_DIR, Node};
+use crate::history::{Acks, History, TopicPartition};
+use crate::producer::{self, Workload};
+use crate::scenario::{Fault, RUN_DURATION, Scenario, Simulation, Step, Topic};
+use crate::trace;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Separates the random stream of these faults from that of the rest of a seed's scenario.
+const STREAM: u64 = 0x76_6f6c_756d_6573;
+
+/// Where a volume is while it is not mounted.
+const UNMOUNTED: &str = "/unmounted";
+
+/// What happens to the volume of a broker's log directory.
+#[derive(Clone, Copy, Debug)]
+pub enum VolumeChange {
+    /// Turns the preceding power loss into a shutdown of the file system alone, so the boot ID stays the same.
+    Remount,
+    /// Kills the broker, and restarts it on the empty mount point.
+    Forget,
+    /// Kills the broker once the partitions that do not wait for the volume are in sync, and restarts it with it.
+    Return,
+}
+
+impl Scenario {
+    /// Turns some power losses into remounts, and leaves out a volume in some scenarios in which no disk loses data.
+    /// Call this last, because it depends on the other faults.
+    pub fn with_random_volume_faults(mut self, seed: u64) -> Self {
+        let random = &mut Random::seeded(seed ^ STREAM).fork();
+        let power_loss = self.steps.iter().enumerate().find_map(|(position, (at, step))| match step {
+            Step::Inject(Fault::LosePower(broker)) => Some((position, *at, *broker)),
+            _ => None,
+        });
+        let has_failed_sync = self.steps.iter().any(|(_, step)| matches!(step, Step::Inject(Fault::FailSync(_))));
+        match power_loss {
+            Some((position, at, broker)) if random.ratio(2, 3) => self.add_remount(position, at, broker, random),
+            None if !self.is_planned && !has_failed_sync && random.ratio(1, 4) => self.add_missing_volume(random),
+            _ => {}
+        }
+        self.steps.sort_by_key(|(at, _)| *at);
+        self
+    }
+
+    /// Stops the other brokers too, and restarts them late, so that the one that has lost data could be elected.
+    fn add_remount(&mut self, position: usize, at: Duration, broker: usize, random: &mut Random) {
+        let mut steps = vec![(at, Step::ChangeVolume(broker, VolumeChange::Remount))];
+        for other in (0..self.spec.brokers).filter(|other| *other != broker) {
+            let stop = if random.ratio(1, 2) { Fault::Kill(other) } else { Fault::StopCleanly(other) };
+            steps.push((at, Step::Inject(stop)));
+        }
+        steps.push((at, Step::StartBroker(broker)));
+        let later = self.steps.split_off(position + 1);
+        self.steps.extend(steps.into_iter().chain(later));
+    }
+
+    fn add_missing_volume(&mut self, random: &mut Random) {
+        let broker = random.index(self.spec.brokers);
+        // A volume that returns can have missed any tombstone.
+        self.steps.retain(|(_, step)| !matches!(step, Step::ExpireTombstones));
+        let end = self.steps.iter().map(|(at, _)| *at).fold(RUN_DURATION, Duration::max);
+        let at = random.duration(&(Duration::from_millis(300)..RUN_DURATION - SECOND));
+        self.steps.push((at, Step::ChangeVolume(broker, VolumeChange::Forget)));
+        self.steps.push((end, Step::ChangeVolume(broker, VolumeChange::Return)));
+        if self.spec.read_replicas == 0 {
+            let partitions = i32::try_from(self.spec.brokers).expect("value fits the target type");
+            self.topics.push(Topic { name: "one-copy".to_owned(), partitions, replicas: 1, configs: Vec::new() });
+        }
+    }
+}
+
+impl Simulation {
+    pub fn change_volume(&mut self, broker: usize, change: VolumeChange) {
+        match change {
+            VolumeChange::Remount => return self.cluster.brokers[broker].keep_boot_id(),
+            VolumeChange::Forget => {}
+            // The records that the broker has written to the mount point disappear, so others must have them.
+            VolumeChange::Return => wait_until_in_sync_or_offline(&mut self.cluster),
+        }
+        self.history.durability_checker.take();
+        self.on_broker_exit(broker, Crash::PowerLoss);
+        self.cluster.crash_broker(broker, Crash::Kill);
+        let node = &self.cluster.brokers[broker];
+        if matches!(change, VolumeChange::Return) {
+            // Responses with the high watermarks of the logs on the mount point may still be in flight.
+            self.cluster.world.run_for(SECOND / 2);
+            self.history.prefix_checker.borrow().iter().for_each(|prefixes| prefixes.on_volume_return(node.id));
+            mount(&self.cluster, node, LOG_DIR);
+        } else {
+            unmount(&self.cluster, node, LOG_DIR);
+        }
+        self.on_broker_exit(broker, Crash::PowerLoss);
+        self.cluster.start_broker(broker);
+    }
+}
+
+fn wait_until_in_sync_or_offline(cluster: &mut Cluster) {
+    cluster.heal();
+    // The metadata shows the effects of the last faults only after the sessions have expired.
+    cluster.world.run_for(2 * SECOND);
+    let kafka = KafkaClient::new("waiting", &cluster.hosts());
+    let waited = cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, async move {
+        let request = MetadataRequest { topics: None, ..Default::default() };
+        loop {
+            if let Ok(metadata) = kafka.any_peer().call(&request, 9, SECOND).await {
+                let mut partitions = metadata.topics.iter().flat_map(|topic| &topic.partitions);
+                if partitions.all(|it| it.isr_nodes.is_empty() || it.isr_nodes.len() == it.replica_nodes.len()) {
+                    return;
+                }
+            }
+            sleep(SECOND / 20).await;
+        }
+    });
+    waited.expect("the replicas on an empty mount point did not rejoin the ISR");
+}
+
+fn on_disk(cluster: &Cluster, node: &Node, act: impl Future<Output = std::io::Result<()>> + 'static) {
+    if !node.machine.is_up() {
+        node.machine.power_on();
+    }
+    let done = cluster.world.block_on(&node.machine, RECOVERY_TIMEOUT, act);
+    done.expect("disk operation timed out").expect("disk operation should succeed");
+}
+
+/// Takes a directory away from a node that is down.
+fn unmount(cluster: &Cluster, node: &Node, dir: &'static str) {
+    on_disk(cluster, node, fs::rename(dir.as_ref(), UNMOUNTED.as_ref()));
+}
+
+/// Puts back the directory that [`unmount`] has taken away, and discards what was written in its place.
+fn mount(cluster: &Cluster, node: &Node, dir: &'static str) {
+    on_disk(cluster, node, async move {
+        if fs::exists(dir.as_ref()).await? {
+            fs::remove_dir_all(dir.as_ref()).await?;
+        }
+        fs::rename(UNMOUNTED.as_ref(), dir.as_ref()).await
+    });
+}
+
+/// Holds an unclean election, as an operator does who knows that the last complete copy of a partition is gone.
+pub fn accept_loss(cluster: &Cluster, tp: &TopicPartition) {
+    let (kafka, tp) = (KafkaClient::new("operator", &cluster.hosts()), tp.clone());
+    let elected = cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, async move {
+        while !matches!(kafka.elect_uncleanly(&tp).await, Ok(ErrorCode::None | ErrorCode::ElectionNotNeeded)) {
+            sleep(SECOND / 10).await;
+        }
+    });
+    elected.expect("the unclean election failed");
+}
+
+/// A cluster with a producer that writes to one partition, which the first broker leads.
+struct Fixture {
+    cluster: Cluster,
+    history: Rc<History>,
+    tp: TopicPartition,
+}
+
+impl Fixture {
+    fn new(mut cluster: Cluster, replicas: &[i32], min_isr: &'static str) -> Self {
+        cluster.start_missing();
+        cluster.world.run_for(3 * SECOND);
+        let (kafka, assignments) = (KafkaClient::new("admin", &cluster.hosts()), vec![replicas.to_vec()]);
+        let configs = [("min.insync.replicas", min_isr), ("remote.wal.storage.enable", "false")];
+        let creating = async move { kafka.create_assigned_topic("orders", assignments, &configs).await };
+        cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, creating).expect("topic creation timed out");
+        Self { cluster, history: History::new(), tp: ("orders".to_owned(), 0) }
+    }
+
+    fn produce(&self) {
+        let (cluster, history) = (&self.cluster, &self.history);
+        let (kafka, workload) = (KafkaClient::new("w", &cluster.hosts()), Workload::steady(&self.tp, "w", Acks::All));
+        cluster.spawn_awaited(history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
+        cluster.world.run_for(SECOND / 2);
+    }
+
+    /// Starts the first broker, and asserts that the partition remains without a leader.
+    fn start_and_assert_offline(&mut self) {
+        self.cluster.start_broker(0);
+        self.cluster.world.run_for(3 * SECOND);
+        let kafka = KafkaClient::new("asking", &self.cluster.hosts()[..1]);
+        let asking = async move { kafka.partition("orders", 0).await };
+        let view = self.cluster.world.block_on(&self.cluster.client_machine, RECOVERY_TIMEOUT, asking);
+        assert_eq!(view.expect("request timed out").expect("the topic exists").1.leader, None);
+    }
+
+    fn finish(mut self) {
+        checks::finish(&mut self.cluster, &self.history, &[]);
+    }
+}
+
+#[test]
+fn remounted_leader_gives_way_to_a_replica_that_was_stopped_or_killed() {
+    for seed in sample_seeds(1..=3) {
+        for is_killed in [false, true] {
+            let cluster = Cluster::new(seed, &ClusterSpec { brokers: 3, ..ClusterSpec::default() });
+            let mut test = Fixture::new(cluster, &[1, 2, 3], "2");
+            test.cluster.stop_broker(2);
+            test.produce();
+            if is_killed {
+                test.cluster.crash_broker(1, Crash::Kill);
+                test.cluster.world.run_for(SECOND / 2);
+            } else {
+                test.cluster.stop_broker(1);
+            }
+            test.cluster.crash_broker(0, Crash::PowerLoss);
+            test.cluster.brokers[0].keep_boot_id();
+            test.cluster.start_broker(1);
+            test.cluster.world.run_for(SECOND / 10);
+            test.cluster.start_broker(0);
+            test.finish();
+        }
+    }
+}
+
+/// The broker cannot notice that its journal has lost its end.
+#[test]
+fn crashed_leader_waits_for_a_replica_that_is_known_to_be_complete() {
+    let mut test = Fixture::new(Cluster::new(1, &ClusterSpec::default()), &[1, 2], "2");
+    test.produce();
+    test.cluster.stop_broker(1);
+    test.cluster.crash_broker(0, Crash::Kill);
+    on_disk(&test.cluster, &test.cluster.brokers[0], async {
+        for entry in fs::list_dir(LOG_DIR.as_ref()).await?.iter().filter(|entry| entry.name.starts_with("journal.")) {
+            fs::remove_dir_all(format!("{LOG_DIR}/{}", entry.name).as_ref()).await?;
+        }
+        Ok(())
+    });
+    test.start_and_assert_offline();
+    test.finish();
+}
+
+#[test]
+fn partition_is_offline_until_its_only_complete_copy_returns() {
+    let cases: [(&[&str], &str, &[i32]); 4] = [
+        (&[LOG_DIR], LOG_DIR, &[1]),
+        (&[LOG_DIR], LOG_DIR, &[1, 2]),
+        (&[LOG_DIR], "/data/orders-0", &[1]),
+        (&["/one", "/two"], "/one", &[1]),
+    ];
+    for (log_dirs, mut missing, replicas) in cases {
+        let mut cluster = Cluster::new(2, &ClusterSpec::default());
+        cluster.brokers[0].set_log_dirs(log_dirs);
+        let mut test = Fixture::new(cluster, replicas, "1");
+        test.cluster.stop_broker(1);
+        test.produce();
+        test.cluster.stop_broker(0);
+        if test.cluster.brokers[0].partition_dir(&test.tp).is_some_and(|path| path.starts_with("/two")) {
+            missing = "/two";
+        }
+        unmount(&test.cluster, &test.cluster.brokers[0], missing);
+        test.cluster.start_broker(1);
+        let errors = trace::capture_warnings(|| test.start_and_assert_offline());
+        assert!(errors.iter().any(|(_, line)| line.contains("missing the only complete copy")), "{errors:?}");
+        // By the second start, the mount point looks like a log directory that is in use.
+        test.cluster.crash_broker(0, Crash::Kill);
+        test.start_and_assert_offline();
+        test.cluster.crash_broker(0, Crash::Kill);
+        mount(&test.cluster, &test.cluster.brokers[0], missing);
+        test.finish();
+    }
+}
+
+#[test]
+fn operator_accepts_the_loss_of_the_only_copy() {
+    for missing in [LOG_DIR, "/data/orders-0"] {
+        let mut test = Fixture::new(Cluster::new(3, &ClusterSpec::default()), &[1], "1");
+        test.cluster.world.run_for(SECOND);
+        test.cluster.crash_broker(0, Crash::Kill);
+        unmount(&test.cluster, &test.cluster.brokers[0], missing);
+        test.start_and_assert_offline();
+        accept_loss(&test.cluster, &test.tp);
+        test.produce();
+        test.finish();
+    }
+}
+
+#[test]
+fn only_replica_that_was_assigned_to_a_dead_broker_starts_empty() {
+    let mut test = Fixture::new(Cluster::new(4, &ClusterSpec::default()), &[1], "1");
+    test.cluster.crash_broker(0, Crash::PowerLoss);
+    let kafka = KafkaClient::new("admin", &test.cluster.hosts()[1..]);
+    let creating = async move { kafka.create_assigned_topic("late", vec![vec![1]], &[]).await };
+    test.cluster.world.block_on(&test.cluster.client_machine, RECOVERY_TIMEOUT, creating).expect("request timed out");
+    test.cluster.start_broker(0);
+    checks::wait_full_isr(&test.cluster, &[("late".to_owned(), 0)]);
+}
+
+#[test]
+fn sole_controller_without_its_volume_founds_no_cluster_while_brokers_know_one() {
+    for restarts_brokers in [false, true] {
+        let mut test = Fixture::new(Cluster::new(5, &ClusterSpec::default()), &[1, 2], "1");
+        test.produce();
+        test.cluster.crash_controller(0, Crash::Kill);
+        unmount(&test.cluster, &test.cluster.controllers[0], LOG_DIR);
+        (0..2).filter(|_| restarts_brokers).for_each(|broker| test.cluster.crash_broker(broker, Crash::Kill));
+        (0..2).for_each(|broker| test.cluster.start_if_down(broker));
+        test.cluster.world.run_for(5 * SECOND);
+        test.cluster.start_controller(0);
+        test.cluster.world.run_for(5 * SECOND);
+        assert_eq!(test.cluster.active_controller(), None);
+        assert!(test.cluster.brokers.iter().all(|broker| !broker.is_dead()));
+        test.cluster.crash_controller(0, Crash::Kill);
+        mount(&test.cluster, &test.cluster.controllers[0], LOG_DIR);
+        test.finish();
+    }
+}
+
+#[test]
+fn broker_does_not_join_a_second_cluster_with_the_same_cluster_id() {
+    let configs = vec![("cluster.id", "TMJjxJEhhjC2ZEAvfqc95g".to_owned())];
+    let mut test = Fixture::new(Cluster::new(6, &ClusterSpec { configs, ..ClusterSpec::default() }), &[1], "1");
+    test.produce();
+    crate::recovery::crash_everything(&mut test.cluster);
+    unmount(&test.cluster, &test.cluster.controllers[0], LOG_DIR);
+    test.cluster.start_controller(0);
+    test.cluster.world.run_for(3 * SECOND);
+    test.cluster.start_broker(0);
+    test.cluster.world.run_for(SECOND);
+    assert!(test.cluster.brokers[0].is_dead());
+    test.cluster.crash_controller(0, Crash::Kill);
+    mount(&test.cluster, &test.cluster.controllers[0], LOG_DIR);
+    test.finish();
+}
+
+#[test]
+fn combined_node_without_the_volume_of_its_metadata_log_founds_no_cluster() {
+    let mut cluster = crate::deployment::combined_cluster(1);
+    cluster.brokers[0].set_properties(&[("log.dirs", "/one,/two")]);
+    let mut test = Fixture::new(cluster, &[1], "1");
+    test.produce();
+    test.cluster.stop_broker(0);
+    unmount(&test.cluster, &test.cluster.brokers[0], "/one");
+    let warnings = trace::capture_warnings(|| {
+        test.cluster.start_broker(0);
+        test.cluster.world.run_for(5 * SECOND);
+    });
+    assert!(warnings.iter().any(|(_, line)| line.contains("instead of founding a second cluster")), "{warnings:?}");
+    test.cluster.stop_broker(0);
+    mount(&test.cluster, &test.cluster.brokers[0], "/one");
+    test.finish();
+}
+
+/// The survivor is unreachable at first. After its restart, it has a log but does not know its cluster ID.
+#[test]
+fn two_voters_without_their_volumes_found_no_cluster() {
+    let mut cluster = Cluster::started(7, &ClusterSpec { controllers: 3, ..ClusterSpec::default() });
+    (0..2).for_each(|broker| cluster.stop_broker(broker));
+    (0..3).for_each(|number| cluster.crash_controller(number, Crash::Kill));
+    (1..3).for_each(|number| unmount(&cluster, &cluster.controllers[number], LOG_DIR));
+    for number in (0..3).rev() {
+        cluster.start_controller(number);
+        cluster.world.run_for(5 * SECOND);
+        assert_eq!(cluster.active_controller(), None);
+    }
+    cluster.crash_controller(1, Crash::Kill);
+    mount(&cluster, &cluster.controllers[1], LOG_DIR);
+    cluster.start_missing();
+    crate::membership::check(&cluster);
+}
