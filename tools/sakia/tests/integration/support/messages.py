@@ -46,6 +46,10 @@ DISABLE_TIERING_NEEDS_DELETE = "remote.log.delete.on.disable=true"
 SHARDS_OF_FENCED_BROKER = "it is fenced"
 SHARDS_OF_OTHER_PROCESS = "not a running Sakia broker"
 
+# A controller's messages about a node that has started without its volume.
+ONLY_COPY_MISSING = "missing the only complete copy"
+NOT_FOUNDING = "instead of founding a second cluster"
+
 # `sakia tier verify` and `sakia tier repair`
 VERIFY_CORRUPT = "is corrupt"
 VERIFY_ORPHAN_OF_DELETED_TOPIC = "remains from a deleted topic"
