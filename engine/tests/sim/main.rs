@@ -24,6 +24,7 @@
 //! | `reassignment_faults` | Adds reassignments to scenarios, and checks that they finish. |
 //! | `membership` | Adds, removes and replaces controllers. |
 //! | `unresponsive_brokers` | Hangs a disk or cuts off a leader, and checks that writes resume meanwhile. |
+//! | `volumes` | Remounts volumes, and starts nodes without them. |
 //! | `path_steps` | Aligns a fault with a step of the write path. |
 //! | `trace` | Prints or captures log output. |
 //!
@@ -134,6 +135,7 @@ mod txn_scenarios;
 mod txn_workload;
 mod uneven_followers;
 mod unresponsive_brokers;
+mod volumes;
 mod wal_checker;
 mod wal_cleanup;
 mod wal_low_load;

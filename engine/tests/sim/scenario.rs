@@ -24,6 +24,7 @@ use crate::prefix_checker::PrefixChecker;
 use crate::producer::Workload;
 use crate::txn_workload::{Application, TxnLoad, TxnPartitions};
 use crate::unresponsive_brokers::LastingFault;
+use crate::volumes::VolumeChange;
 use crate::wal_checker::WalChecker;
 use crate::{
     ack_switches, checks, compaction_checker, corruption, elections, offset_commits, prefix_checker, producer,
@@ -136,6 +137,7 @@ pub enum Step {
     WaitForSwap(usize, Duration),
     /// Lets `delete.retention.ms` pass if no replica can miss a tombstone as a result.
     ExpireTombstones,
+    ChangeVolume(usize, VolumeChange),
     ChangeQuorum(QuorumChange),
     /// Heals all faults, keeps the leader of this partition from working, and checks that writes resume meanwhile.
     InjectLasting(usize, LastingFault),
@@ -230,6 +232,7 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
             Step::Reassign(tp, target) => run.start_reassignment(tp, target.clone()),
             Step::ChangeQuorum(change) => run.change_quorum(*change),
             Step::InjectLasting(number, fault) => run.inject_lasting(*number, *fault),
+            Step::ChangeVolume(number, change) => run.change_volume(*number, *change),
             Step::WaitFor(step, leader) => step.wait_for(&run, *leader),
             Step::WaitForSwap(number, limit) => run.wait_for_swap(*number, *limit),
             Step::ExpireTombstones => compaction_checker::expire_tombstones(&run.cluster, &run.history, &run.compacted),
@@ -484,7 +487,7 @@ impl Simulation {
     }
 
     /// Notifies the checkers that a broker's process exits or its machine loses power.
-    fn on_broker_exit(&self, number: usize, crash: Crash) {
+    pub fn on_broker_exit(&self, number: usize, crash: Crash) {
         let id = self.cluster.brokers[number].id;
         self.history.transactions.restarted_brokers.borrow_mut().insert(id);
         // Check first, because time may have passed since the step began.

@@ -124,6 +124,8 @@ pub(crate) struct Disk {
     pub(crate) extra_latency: Duration,
     pub(crate) hang: Option<DiskHang>,
     pub(crate) reads: DiskReadCounts,
+    /// The lock files that have a mount mark. It survives a process kill, but not a power loss.
+    pub(crate) mount_marks: BTreeSet<Inode>,
 }
 
 impl Disk {
@@ -146,6 +148,7 @@ impl Disk {
             extra_latency: Duration::ZERO,
             hang: None,
             reads: DiskReadCounts::default(),
+            mount_marks: BTreeSet::new(),
         }
     }
 
@@ -408,6 +411,7 @@ impl Disk {
             apply(&mut self.durable_dirs, &change);
         }
         self.dirs = self.durable_dirs.clone();
+        self.mount_marks.clear();
         for file in self.files.values_mut() {
             file.lose_power(random);
         }
