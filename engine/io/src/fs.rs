@@ -19,6 +19,8 @@ pub struct DirEntry {
     pub is_dir: bool,
     /// The file size in bytes, or 0 for a directory.
     pub len: u64,
+    /// The time of a file's last modification, in milliseconds since the Unix epoch.
+    pub modified_ms: i64,
 }
 
 /// The size and the free space of a file system.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use sakia_io::fs;
 use sakia_protocol::ids::Offset;
 
-use crate::segment::{FileKind, SegmentStage};
+use crate::segment::{FileKind, Segment, SegmentStage};
 use crate::{Log, LogError, snapshot};
 
 /// A segment that no longer accepts appends.
@@ -39,12 +39,20 @@ impl Log {
         is_ready.then_some(ClosedSegment { base: segment.base, next, bytes: segment.end.get() })
     }
 
-    /// Returns the largest timestamp (ms) in a closed segment, or `None` if its records have no timestamps.
+    /// Returns the [`largest_timestamp_ms`](crate::retention::largest_timestamp_ms) of the segment that starts at
+    /// `base`.
     ///
     /// # Errors
-    /// [`LogError::Unreadable`] if the segment's index cannot be read.
-    pub async fn segment_max_timestamp(&self, segment: ClosedSegment) -> Result<Option<i64>, LogError> {
-        self.max_timestamp_of(segment.base).await
+    /// [`LogError::Unreadable`] if the segment's index cannot be read, and [`LogError::OutOfRange`] if the segment has
+    /// been deleted.
+    pub async fn largest_timestamp_ms(&self, base: Offset) -> Result<i64, LogError> {
+        self.max_timestamp_of(base).await?;
+        let largest_ms = self.0.state.borrow().segment(base).and_then(Segment::largest_timestamp_ms);
+        largest_ms.ok_or_else(|| LogError::OutOfRange {
+            requested: base,
+            start: self.log_start_offset(),
+            end: self.written_offset(),
+        })
     }
 
     /// Returns the producer snapshot for a segment's end offset. Backfilled segments have none, so it is built on

@@ -168,7 +168,9 @@ impl Log {
         let LogConfig { retention, deletes_copied_only, .. } = self.0.config.get();
         if deletes_copied_only {
             // Only closed segments are uploaded, so an idle log must roll or its last records would never be deleted.
-            match self.roll_if(now_ms, |active| active.is_older_than(retention.age, now_ms)).await {
+            let end = self.log_end_offset();
+            let is_expired = |active: &Segment| active.summary(end, deletes_copied_only).is_expired(retention, now_ms);
+            match self.roll_if(now_ms, is_expired).await {
                 Ok(()) | Err(LogError::DiskFull(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -485,19 +487,9 @@ impl Log {
     }
 }
 
-/// Summarizes the segments for retention. A timestamp that has not been loaded counts as absent. Roll times are
-/// included only if segments are uploaded before deletion.
 fn segment_summaries(state: &LogState, deletes_copied_only: bool) -> Vec<SegmentSummary> {
-    let nexts = state.segments.iter().skip(1);
-    let nexts = nexts.map(|next| (next.base, deletes_copied_only.then_some(next.created_ms)));
-    let nexts = nexts.chain([(state.log_end_offset, None)]);
-    let segment_summaries = state.segments.iter().zip(nexts).map(|(segment, (next, rolled_ms))| SegmentSummary {
-        next,
-        rolled_ms,
-        bytes: segment.end.in_file(),
-        max_timestamp_ms: segment.max_timestamp.map(|max| max.timestamp_ms),
-    });
-    segment_summaries.collect()
+    let nexts = state.segments.iter().skip(1).map(|next| next.base).chain([state.log_end_offset]);
+    state.segments.iter().zip(nexts).map(|(segment, next)| segment.summary(next, deletes_copied_only)).collect()
 }
 
 /// Deletes a segment, its indexes and the producer snapshot at its base offset. Missing files are ignored.

@@ -13,7 +13,7 @@
 //!
 //! The recovered log is a prefix of what was written, in whole batches with increasing offsets and epochs.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -54,6 +54,8 @@ const _: () = assert!(sakia_io::BLOCK == 4096);
 struct DirListing {
     /// The base offset and file size of each segment.
     segments: Vec<(Offset, u64)>,
+    /// The modification time (ms) of each segment, before recovery has repaired it.
+    modified_ms: BTreeMap<Offset, i64>,
     snapshots: Vec<Offset>,
     /// The base offsets of the segments that have a transaction index.
     txn_indexes: Vec<Offset>,
@@ -174,7 +176,10 @@ async fn list_partition_dir(dir: &Path) -> io::Result<DirListing> {
     for entry in entries {
         let name = entry.name.as_str();
         match FileKind::parse(name) {
-            Some((base, FileKind::Log)) => found.segments.push((base, entry.len)),
+            Some((base, FileKind::Log)) => {
+                found.segments.push((base, entry.len));
+                found.modified_ms.insert(base, entry.modified_ms);
+            }
             Some((offset, FileKind::Snapshot)) => found.snapshots.push(offset),
             Some((base, kind)) => {
                 found.txn_indexes.extend((kind == FileKind::TransactionIndex).then_some(base));
@@ -527,19 +532,15 @@ impl Recovery<'_> {
             write_index(self.dir, closed_segment.base, &closed_segment.index).await?;
         }
         self.write_state_files(&verified, active.base).await?;
-        let now_ms = wall_clock_ms();
+        let existing = |base, end| Segment::existing(base, end, self.listing.modified_ms[&base]);
         let mut segments: VecDeque<Segment> = VecDeque::new();
         for (base, len) in &self.listing.segments[..first] {
             let end = Position::from_len(*len).ok_or_else(|| too_long(*base, *len))?;
-            segments.push_back(Segment::existing(*base, end, now_ms));
+            segments.push_back(existing(*base, end));
         }
         // Use the scanned lengths. The listed file sizes include block padding and can exceed the maximum segment size.
-        segments.extend(
-            verified
-                .scanned
-                .iter()
-                .map(|closed_segment| Segment::existing(closed_segment.base, closed_segment.end, now_ms)),
-        );
+        segments
+            .extend(verified.scanned.iter().map(|closed_segment| existing(closed_segment.base, closed_segment.end)));
         let synced = match (self.info.last_shutdown, verified.scanned.is_empty()) {
             (ShutdownKind::Clean, _) => verified.end,
             (ShutdownKind::Killed | ShutdownKind::Crashed, false) => active.base,
@@ -548,7 +549,7 @@ impl Recovery<'_> {
                 .recovery_point
                 .map_or(segments.front().map_or(active.base, |s| s.base), |p| p.min(verified.end)),
         };
-        self.finish(verified, active, segments, synced, now_ms).await
+        self.finish(verified, active, segments, synced).await
     }
 
     /// Returns the transaction index of the scanned segment with `offsets`.
@@ -595,7 +596,6 @@ impl Recovery<'_> {
         active: ScannedSegment,
         mut segments: VecDeque<Segment>,
         synced: Offset,
-        now_ms: i64,
     ) -> io::Result<LogState> {
         let block = active.end.block();
         let partial = active.file.read(block.in_file(), active.end.since(block)).await?.to_vec();
@@ -603,12 +603,15 @@ impl Recovery<'_> {
         let first_timestamp_ms = first_timestamp(&active).await?;
         // Preserve the segment's age across restarts. Otherwise a broker that restarts often would never roll an idle
         // log.
-        let created_ms = first_timestamp_ms.map_or(now_ms, |first_ms| first_ms.min(now_ms));
+        let now_ms = wall_clock_ms();
+        let modified_ms = if active.end == Position::ZERO { now_ms } else { self.listing.modified_ms[&active.base] };
+        let created_ms = first_timestamp_ms.unwrap_or(modified_ms).min(now_ms);
         segments.push_back(Segment {
             end: active.end,
             stage: SegmentStage::Active,
             max_timestamp: active.index.max_timestamp(),
             first_timestamp_ms,
+            modified_ms,
             index: Some(active.index),
             txn_index: self.txn_index(&verified.replay, active.base..verified.end).await?,
             ..Segment::new(active.base, created_ms)

@@ -3,13 +3,22 @@
 //! This module performs no I/O. As in Kafka, only whole segments are deleted, oldest first, and never one with a record
 //! at or above the high watermark.
 //!
-//! A segment's age is based on its largest timestamp, so a far-future timestamp blocks time-based retention. This is
+//! A segment's age is based on [`largest_timestamp_ms`], so a far-future timestamp blocks time-based retention. This is
 //! reported in `RetentionDecision::future`, and size-based retention still applies. With tiered storage, such a segment
-//! is aged from its roll time instead.
+//! is aged from its last modification instead.
 
 use std::time::Duration;
 
 use sakia_protocol::ids::Offset;
+
+use crate::segment::millis;
+
+/// Returns the time (ms) that stands for a local or remote segment wherever its age matters. As in Kafka, this is the
+/// largest timestamp of its records or, if none has one, the time at which the segment was last modified.
+#[must_use]
+pub fn largest_timestamp_ms(max_record_timestamp_ms: Option<i64>, modified_ms: i64) -> i64 {
+    max_record_timestamp_ms.filter(|timestamp_ms| *timestamp_ms >= 0).unwrap_or(modified_ms)
+}
 
 /// The properties of a segment that retention considers. Lists of them are ordered oldest first and end with the active
 /// segment.
@@ -19,17 +28,22 @@ pub struct SegmentSummary {
     pub next: Offset,
     /// The total size of the segment's batches.
     pub bytes: u64,
-    /// The largest timestamp (ms), or `None` if no record has one.
-    pub max_timestamp_ms: Option<i64>,
-    /// The roll time (ms). Set only if segments are copied to tiered storage before deletion.
-    pub rolled_ms: Option<i64>,
+    /// The segment's [`largest_timestamp_ms`], or `None` if it has not been loaded.
+    pub largest_timestamp_ms: Option<i64>,
+    /// The time (ms) of the last modification. Set only if segments are copied to tiered storage before deletion.
+    pub modified_ms: Option<i64>,
 }
 
 impl SegmentSummary {
     /// Returns the time (ms) from which the segment's age is measured.
     fn aged_from(&self, now_ms: i64) -> Option<i64> {
-        let is_future = self.max_timestamp_ms.is_some_and(|newest| newest > now_ms);
-        self.rolled_ms.filter(|_| is_future).or(self.max_timestamp_ms)
+        let largest_ms = self.largest_timestamp_ms?;
+        if largest_ms > now_ms { self.modified_ms.or(Some(largest_ms)) } else { Some(largest_ms) }
+    }
+
+    /// Returns whether the segment has records and has exceeded the age limit.
+    pub(crate) fn is_expired(&self, config: RetentionConfig, now_ms: i64) -> bool {
+        self.bytes > 0 && self.aged_from(now_ms).is_some_and(|since_ms| config.is_expired(since_ms, now_ms))
     }
 }
 
@@ -40,6 +54,14 @@ pub struct RetentionConfig {
     pub bytes: Option<u64>,
     /// The age after which a segment may be deleted.
     pub age: Option<Duration>,
+}
+
+impl RetentionConfig {
+    /// Returns whether a segment with this [`largest_timestamp_ms`] has exceeded the age limit.
+    #[must_use]
+    pub fn is_expired(&self, largest_timestamp_ms: i64, now_ms: i64) -> bool {
+        self.age.is_some_and(|age| now_ms.saturating_sub(largest_timestamp_ms) > millis(age))
+    }
 }
 
 /// The result of a retention check.
@@ -70,14 +92,12 @@ pub fn decide(
     high_watermark: Offset,
     now_ms: i64,
 ) -> RetentionDecision {
-    let age_ms = config.age.map(|age| i64::try_from(age.as_millis()).unwrap_or(i64::MAX));
     let mut remaining_bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
     let mut deleted = 0;
     for segment in segments {
         let is_active = deleted + 1 == segments.len();
         let below_start = segment.next <= log_start && !is_active;
-        let too_old =
-            age_ms.zip(segment.aged_from(now_ms)).is_some_and(|(age, newest)| now_ms.saturating_sub(newest) > age);
+        let too_old = segment.is_expired(config, now_ms);
         let too_large = config.bytes.is_some_and(|bytes| remaining_bytes - segment.bytes >= bytes) && !is_active;
         if segment.bytes == 0 || segment.next > high_watermark || !(below_start || too_old || too_large) {
             break;
@@ -86,7 +106,7 @@ pub fn decide(
         deleted += 1;
     }
     let next = segments.get(deleted).and_then(|segment| segment.aged_from(now_ms));
-    let future = next.filter(|newest| age_ms.is_some() && is_far_ahead(*newest, now_ms));
+    let future = next.filter(|newest| config.age.is_some() && is_far_ahead(*newest, now_ms));
     RetentionDecision { segments: deleted, future }
 }
 
@@ -100,8 +120,8 @@ mod tests {
             .map(|number| SegmentSummary {
                 next: Offset::new(number * 10),
                 bytes: 100,
-                max_timestamp_ms: Some(number * 1000),
-                rolled_ms: None,
+                largest_timestamp_ms: Some(number * 1000),
+                modified_ms: None,
             })
             .collect()
     }
@@ -141,9 +161,9 @@ mod tests {
     }
 
     #[test]
-    fn tiered_segment_with_future_timestamp_expires_by_roll_time() {
+    fn tiered_segment_with_future_timestamp_expires_by_modification_time() {
         let mut list = segments();
-        (list[0].max_timestamp_ms, list[0].rolled_ms) = (Some(i64::MAX), Some(1000));
+        (list[0].largest_timestamp_ms, list[0].modified_ms) = (Some(i64::MAX), Some(1000));
         let config = RetentionConfig { bytes: None, age: Some(Duration::from_millis(500)) };
         let decided = |now_ms| decide(&list, config, Offset::ZERO, Offset::new(40), now_ms);
         assert_eq!([1500, 1501, 2501].map(|now_ms| decided(now_ms).segments), [0, 1, 2]);
@@ -153,10 +173,10 @@ mod tests {
     #[test]
     fn future_timestamp_is_reported_and_blocks_only_time_retention() {
         let mut list = segments();
-        list[0].max_timestamp_ms = Some(10 * 365 * 24 * 3600 * 1000);
+        list[0].largest_timestamp_ms = Some(10 * 365 * 24 * 3600 * 1000);
         let decided = |config| decide(&list, config, Offset::ZERO, Offset::new(40), 100_000);
         let by_age = decided(RetentionConfig { bytes: None, age: Some(Duration::from_millis(500)) });
-        assert_eq!(by_age, RetentionDecision { segments: 0, future: list[0].max_timestamp_ms });
+        assert_eq!(by_age, RetentionDecision { segments: 0, future: list[0].largest_timestamp_ms });
         let by_both = decided(RetentionConfig { bytes: Some(100), age: Some(Duration::from_secs(1000)) });
         assert_eq!(by_both, RetentionDecision { segments: 3, future: None });
     }

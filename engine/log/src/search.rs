@@ -47,6 +47,13 @@ impl Log {
         }
     }
 
+    /// Returns whether a local record may have a timestamp. The result is exact after a search for the largest one.
+    #[must_use]
+    pub fn may_have_timestamps(&self) -> bool {
+        let state = self.0.state.borrow();
+        state.segments.iter().any(|segment| segment.max_timestamp.is_some() || !segment.max_timestamp_known)
+    }
+
     async fn first_at_or_after(&self, timestamp_ms: i64, below: Offset) -> Result<Option<(i64, Offset)>, LogError> {
         for base in self.segment_bases() {
             let Some(max_ms) = self.max_timestamp_of(base).await? else { continue };

@@ -14,6 +14,7 @@ use sakia_protocol::batch::BatchHeader;
 use sakia_protocol::ids::Offset;
 
 use crate::index::{IndexConfig, IndexedBatch, MaxTimestamp, SegmentIndex};
+use crate::retention::{SegmentSummary, largest_timestamp_ms};
 use crate::txn_index::{TxnIndex, UNBOUNDED};
 
 /// A byte position in a segment. It is below 2^31, so that it fits in an index entry.
@@ -125,8 +126,10 @@ pub(super) struct Segment<F = File> {
     pub(super) max_timestamp_known: bool,
     /// The timestamp (ms) of the first batch, from which `segment.ms` is measured.
     pub(super) first_timestamp_ms: Option<i64>,
-    /// The creation time (ms), used when batches have no timestamps.
+    /// The creation time (ms), from which `segment.ms` is measured when batches have no timestamps.
     pub(super) created_ms: i64,
+    /// The time (ms) of the last append. After a restart, it is the modification time of the file.
+    pub(super) modified_ms: i64,
     pub(super) file: Option<F>,
 }
 
@@ -143,6 +146,7 @@ impl<F> Segment<F> {
             max_timestamp_known: self.max_timestamp_known,
             first_timestamp_ms: self.first_timestamp_ms,
             created_ms: self.created_ms,
+            modified_ms: self.modified_ms,
             file: None,
         }
     }
@@ -161,24 +165,25 @@ impl Segment {
             max_timestamp_known: true,
             first_timestamp_ms: None,
             created_ms: now_ms,
+            modified_ms: now_ms,
             file: None,
         }
     }
 
     /// Creates the entry for a finalized segment that already exists on disk.
-    pub(super) fn existing(base: Offset, end: Position, now_ms: i64) -> Self {
+    pub(super) fn existing(base: Offset, end: Position, modified_ms: i64) -> Self {
         Self {
             end,
             stage: SegmentStage::Finalized,
             index: None,
             txn_index: TxnIndex::starting_at(UNBOUNDED),
             max_timestamp_known: false,
-            ..Self::new(base, now_ms)
+            ..Self::new(base, modified_ms)
         }
     }
 
     /// Updates the index and size for a batch appended to the segment.
-    pub(super) fn add(&mut self, batch: &BatchHeader, config: IndexConfig) {
+    pub(super) fn add(&mut self, batch: &BatchHeader, config: IndexConfig, now_ms: i64) {
         assert!(self.base <= batch.base_offset, "batch must not start below the segment's base offset");
         let indexed = indexed(batch, self.end);
         self.index.as_mut().expect("an active segment has its index in memory").add_with(indexed, config);
@@ -186,6 +191,7 @@ impl Segment {
             self.first_timestamp_ms = Some(batch.max_timestamp_ms);
         }
         self.end = self.end.advance(batch.len);
+        self.modified_ms = now_ms;
         self.max_timestamp = self.index.as_ref().and_then(SegmentIndex::max_timestamp);
     }
 
@@ -222,12 +228,20 @@ impl Segment {
         (self.end != Position::ZERO).then(|| by_age.min(by_open_time).saturating_add(1))
     }
 
-    /// Returns whether all records are older than `age`. If the largest timestamp is in the future, the segment's
-    /// creation time is used instead.
-    pub(super) fn is_older_than(&self, age: Option<Duration>, now_ms: i64) -> bool {
-        let newest_ms = self.max_timestamp.filter(|_| self.end != Position::ZERO).map(|newest| newest.timestamp_ms);
-        let since_ms = newest_ms.map(|newest_ms| if newest_ms > now_ms { self.created_ms } else { newest_ms });
-        age.zip(since_ms).is_some_and(|(age, since_ms)| now_ms.saturating_sub(since_ms) > millis(age))
+    /// Returns the segment's [`largest_timestamp_ms`], or `None` if its index has to be loaded first.
+    pub(super) fn largest_timestamp_ms(&self) -> Option<i64> {
+        let max_record_timestamp_ms = self.max_timestamp.map(|max| max.timestamp_ms);
+        self.max_timestamp_known.then(|| largest_timestamp_ms(max_record_timestamp_ms, self.modified_ms))
+    }
+
+    /// Summarizes the segment, which ends at offset `next`, for retention.
+    pub(super) fn summary(&self, next: Offset, deletes_copied_only: bool) -> SegmentSummary {
+        SegmentSummary {
+            next,
+            bytes: self.end.in_file(),
+            largest_timestamp_ms: self.largest_timestamp_ms(),
+            modified_ms: deletes_copied_only.then_some(self.modified_ms),
+        }
     }
 }
 

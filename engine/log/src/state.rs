@@ -160,7 +160,7 @@ impl LogState {
         self.tail.reserve(context, end, batch.len)?;
         self.tail.append(head, body, end, batch.next_offset());
         let _ = self.epochs.assign(epoch, batch.base_offset);
-        self.active_mut().add(batch, context.index);
+        self.active_mut().add(batch, context.index, context.now_ms);
         self.record_producer(batch, head, body);
         if batch.base_offset > self.log_end_offset {
             self.cleaner.last_gap_end = batch.base_offset;

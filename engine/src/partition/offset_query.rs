@@ -87,9 +87,7 @@ impl Partition {
             (TimestampQuery::At(timestamp_ms), _) => Some(timestamp_ms),
             // A remote record with the same timestamp comes first and wins.
             (TimestampQuery::Max, Ok(Some((max_timestamp_ms, _)))) => Some(*max_timestamp_ms),
-            (TimestampQuery::Max, Ok(None)) if self.log.local_log_start_offset() == self.log.log_end_offset() => {
-                Some(0)
-            }
+            (TimestampQuery::Max, Ok(None)) if !self.log.may_have_timestamps() => Some(0),
             // As in Kafka, there is no result while the local record with the largest timestamp is uncommitted.
             (TimestampQuery::Max, _) => None,
         };

@@ -70,7 +70,7 @@ async fn copy_segment(task: &LeaderTask, closed: ClosedSegment, base: Offset) ->
     let LeaderTask { service, state, .. } = task;
     let (log, key, topic) = (state.log(), state.key(), state.topic());
     let copied_before = state.copied_end();
-    let max_timestamp_ms = log.segment_max_timestamp(closed).await?.unwrap_or(-1);
+    let max_timestamp_ms = log.largest_timestamp_ms(closed.base).await?;
     let epochs: Vec<(LeaderEpoch, Offset)> = log.with_epochs(|epochs| {
         let before_end = epochs.entries().iter().filter(|entry| entry.start < closed.next);
         before_end.map(|entry| (entry.epoch, entry.start)).collect()

@@ -4,6 +4,7 @@
 //! Invariant: a fetch never waits for the object store here. A cache miss starts a download and returns `Pending`, and
 //! the partition's delayed fetches are woken when the download completes.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -226,13 +227,16 @@ impl<'a> SegmentReader<'a> {
         segments.retain(|(remote, _)| {
             remote.metadata.base < local_start && remote.metadata.max_timestamp_ms >= query.min_timestamp_ms
         });
-        let Some(largest_ms) = segments.iter().map(|(remote, _)| remote.metadata.max_timestamp_ms).max() else {
+        if segments.is_empty() {
             // The local log has the result. Do not queue for a permit behind lookups that wait for the store.
             return Ok(None);
-        };
-        let timestamp_ms = if query.query == TimestampQuery::Max { largest_ms } else { query.min_timestamp_ms };
-        segments.retain(|(remote, _)| remote.metadata.max_timestamp_ms >= timestamp_ms);
+        }
         let _permit = permits.acquire_one().await;
+        let mut timestamp_ms = query.min_timestamp_ms;
+        if query.query == TimestampQuery::Max {
+            timestamp_ms = self.max_record_timestamp_ms(&segments, timestamp_ms).await?;
+            segments.retain(|(remote, _)| remote.metadata.max_timestamp_ms >= timestamp_ms);
+        }
         for (remote, valid_end) in &segments {
             let found = self.search_segment(remote, timestamp_ms).await?;
             if let Some(found) = found.filter(|(_, offset)| *offset < local_start.min(*valid_end)) {
@@ -240,6 +244,27 @@ impl<'a> SegmentReader<'a> {
             }
         }
         Ok(None)
+    }
+
+    /// Returns the largest record timestamp in `segments`, but at least `max_ms`. The metadata gives only an upper
+    /// bound, because it has a modification time for a segment without timestamps.
+    async fn max_record_timestamp_ms(
+        &self,
+        segments: &[(Rc<RemoteSegment>, Offset)],
+        mut max_ms: i64,
+    ) -> Result<i64, ErrorCode> {
+        let key = &self.state.key();
+        let mut newest_first: Vec<&Rc<RemoteSegment>> = segments.iter().map(|(remote, _)| remote).collect();
+        newest_first.sort_by_key(|remote| Reverse(remote.metadata.max_timestamp_ms));
+        for remote in newest_first {
+            if remote.metadata.max_timestamp_ms <= max_ms {
+                break;
+            }
+            let manifest =
+                wait_for_download(|| self.cache.manifest(key, remote, &self.attribution, self.waker())).await?;
+            max_ms = max_ms.max(manifest.max_timestamp_ms().unwrap_or(max_ms));
+        }
+        Ok(max_ms)
     }
 
     async fn search_segment(&self, remote: &RemoteSegment, timestamp_ms: i64) -> RemoteOffsetResult {

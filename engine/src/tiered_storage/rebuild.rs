@@ -11,6 +11,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use sakia_io::{TaskPriority, random_bytes, spawn};
+use sakia_log::retention::largest_timestamp_ms;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, TopicIdPartition, Uuid};
 use sakia_remote::request::ListedObject;
@@ -131,7 +132,9 @@ impl SegmentFinder {
             };
             manifest.parts.iter().enumerate().map(part).eq(parts.iter().map(|part| (part.key.clone(), part.length)))
         };
-        Ok(describe(id, &manifest, last.length).filter(is_complete).map(|segment| (segment, manifest)))
+        Ok(describe(id, &manifest, last.length, last.modified_ms)
+            .filter(is_complete)
+            .map(|segment| (segment, manifest)))
     }
 }
 
@@ -142,7 +145,7 @@ pub fn end_position(segment: &RemoteSegment) -> (LeaderEpoch, Offset) {
 }
 
 /// Returns the metadata that the segment's copy has published, or `None` if no copy can have had this manifest.
-fn describe(id: Uuid, manifest: &SegmentManifest, manifest_length: u64) -> Option<RemoteSegment> {
+fn describe(id: Uuid, manifest: &SegmentManifest, manifest_length: u64, uploaded_ms: i64) -> Option<RemoteSegment> {
     let next = manifest.parts.last()?.next;
     let mut epochs = epochs_from(&manifest.epochs, manifest.base);
     epochs.retain(|(_, start)| *start < next);
@@ -151,7 +154,7 @@ fn describe(id: Uuid, manifest: &SegmentManifest, manifest_length: u64) -> Optio
         base: manifest.base,
         next,
         epochs: Some(epochs).filter(|epochs| !epochs.is_empty())?,
-        max_timestamp_ms: manifest.parts.iter().map(|part| part.max_timestamp_ms).max()?,
+        max_timestamp_ms: largest_timestamp_ms(manifest.max_timestamp_ms(), uploaded_ms),
         length: manifest.parts.iter().try_fold(0_u32, |sum, part| sum.checked_add(part.length))?,
         broker: UNKNOWN_BROKER,
     };
@@ -289,13 +292,13 @@ pub(crate) mod tests {
 
     /// Returns a segment of a log that has the leader epochs `epochs`.
     pub(crate) fn segment(offsets: Range<i64>, epochs: &[(i32, i64)]) -> RemoteSegment {
-        describe(Uuid::ZERO, &manifest(offsets, epochs), 1).unwrap()
+        describe(Uuid::ZERO, &manifest(offsets, epochs), 1, 0).unwrap()
     }
 
     /// Uploads a segment with two parts, and returns the keys of the parts and the manifest.
     fn upload(bucket: &SimulatedBucket, id: u8, offsets: Range<i64>, epochs: &[(i32, i64)]) -> [ObjectKey; 3] {
         let (space, manifest) = (TieredKeySpace::new("p", "id"), manifest(offsets, epochs));
-        let metadata = describe(Uuid::from_bytes([id; 16]), &manifest, 1).unwrap().metadata;
+        let metadata = describe(Uuid::from_bytes([id; 16]), &manifest, 1, 0).unwrap().metadata;
         let keys = [space.part(&KEY, &metadata, 0), space.part(&KEY, &metadata, 1), space.manifest(&KEY, &metadata)];
         keys[..2].iter().for_each(|key| bucket.overwrite(key, Bytes::from_static(b"data")));
         bucket.overwrite(&keys[2], manifest.encode());
@@ -332,9 +335,16 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn segment_without_timestamps_ages_from_its_upload() {
+        let mut manifest = manifest(0..10, &[(0, 0)]);
+        manifest.parts.iter_mut().for_each(|part| part.max_timestamp_ms = -1);
+        assert_eq!(describe(Uuid::ZERO, &manifest, 1, 7000).unwrap().metadata.max_timestamp_ms, 7000);
+    }
+
+    #[test]
     fn only_segments_with_unknown_remote_offsets_are_published() {
         let stored: Vec<RemoteSegment> = [(1, 0..10), (2, 10..20), (3, 20..30), (4, 40..50), (5, 50..60)]
-            .map(|(id, offsets)| describe(Uuid::from_bytes([id; 16]), &manifest(offsets, &[(0, 0)]), 1).unwrap())
+            .map(|(id, offsets)| describe(Uuid::from_bytes([id; 16]), &manifest(offsets, &[(0, 0)]), 1, 0).unwrap())
             .into();
         let mut catalog = SegmentCatalog::default();
         for event in copy_events(&stored[2]) {

@@ -30,15 +30,13 @@ pub(super) fn log_start_after_retention(
     log: LogExtent,
     now_ms: i64,
 ) -> Offset {
-    let age_ms = limits.age.map(|age| i64::try_from(age.as_millis()).unwrap_or(i64::MAX));
     let mut remaining_bytes =
         segments.iter().fold(log.uncopied_bytes, |sum, (remote, _)| sum + u64::from(remote.metadata.length));
     let mut start = log.start;
     for (segment, end) in segments.iter().map(|(remote, end)| (&remote.metadata, *end)) {
         let bytes = u64::from(segment.length);
         let below_start = end <= log.start;
-        let too_old = age_ms
-            .is_some_and(|age| segment.max_timestamp_ms >= 0 && now_ms.saturating_sub(segment.max_timestamp_ms) > age);
+        let too_old = limits.is_expired(segment.max_timestamp_ms, now_ms);
         let too_large = limits.bytes.is_some_and(|max_bytes| remaining_bytes - bytes >= max_bytes);
         if !(below_start || too_old || too_large) {
             break;

@@ -44,7 +44,8 @@ pub struct RemoteSegmentMetadata {
     pub next: Offset,
     /// The leader epochs in the segment, each with its first offset within the segment.
     pub epochs: Vec<(LeaderEpoch, Offset)>,
-    /// The largest record timestamp in milliseconds, or -1 if there is none.
+    /// The largest record timestamp in milliseconds. As in Kafka, it is the time of the segment's last modification if
+    /// no record has one.
     pub max_timestamp_ms: i64,
     /// The length of the record batches in bytes, as known when the copy starts.
     pub length: u32,

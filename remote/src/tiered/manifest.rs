@@ -85,6 +85,12 @@ impl SegmentManifest {
         (found < self.parts.len()).then_some(found)
     }
 
+    /// Returns the largest record timestamp in milliseconds, or `None` if no record has one.
+    #[must_use]
+    pub fn max_timestamp_ms(&self) -> Option<i64> {
+        self.parts.iter().map(|part| part.max_timestamp_ms).max().filter(|timestamp_ms| *timestamp_ms >= 0)
+    }
+
     /// Returns the index of the first part with a record at or after `timestamp_ms`.
     #[must_use]
     pub fn part_since(&self, timestamp_ms: i64) -> Option<usize> {

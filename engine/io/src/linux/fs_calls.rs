@@ -82,7 +82,10 @@ fn list_dir(path: &Path) -> io::Result<Vec<DirEntry>> {
         match entry.metadata() {
             Ok(metadata) => {
                 let is_dir = metadata.is_dir();
-                entries.push(DirEntry { name, is_dir, len: if is_dir { 0 } else { metadata.len() } });
+                let len = if is_dir { 0 } else { metadata.len() };
+                let modified_ms =
+                    metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000);
+                entries.push(DirEntry { name, is_dir, len, modified_ms });
             }
             // The entry was removed after it was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}

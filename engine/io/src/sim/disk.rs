@@ -13,7 +13,7 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use crate::fs::DiskSpace;
+use crate::fs::{DirEntry, DiskSpace};
 use crate::sim::random::Random;
 
 pub(crate) mod image;
@@ -31,13 +31,6 @@ const GC_AFTER_REMOVALS: usize = 64;
 pub(crate) struct Inode(u64);
 
 type DirEntries = BTreeMap<String, Inode>;
-
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Entry {
-    pub(crate) name: String,
-    pub(crate) is_dir: bool,
-    pub(crate) len: u64,
-}
 
 /// What `open` does if the path does not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,6 +98,8 @@ pub(crate) struct Disk {
     removals: usize,
     /// The preallocated length of files.
     allocated: BTreeMap<Inode, u64>,
+    /// The machine's wall clock at the current operation, which becomes the modification time of what it changes.
+    pub(crate) now_ms: i64,
     /// The size of the file system. Writes that exceed it fail with `ENOSPC`.
     pub(crate) capacity_bytes: Option<u64>,
     pub(crate) write_fault: Option<DiskFault>,
@@ -129,6 +124,7 @@ impl Disk {
             next_node: 1,
             removals: 0,
             allocated: BTreeMap::new(),
+            now_ms: 0,
             capacity_bytes: None,
             write_fault: None,
             sync_fault: None,
@@ -370,12 +366,13 @@ impl Disk {
     }
 
     /// Lists a directory, sorted by name.
-    pub(crate) fn list(&self, path: &Path) -> io::Result<Vec<Entry>> {
+    pub(crate) fn list(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
         let names = self.dirs.get(&self.find(path)?).ok_or_else(|| os_error(libc::ENOTDIR))?;
-        let entry = |(name, node): (&String, &Inode)| Entry {
+        let entry = |(name, node): (&String, &Inode)| DirEntry {
             name: name.clone(),
             is_dir: self.dirs.contains_key(node),
             len: self.len(*node),
+            modified_ms: self.files.get(node).map_or(0, |file| file.modified_ms),
         };
         Ok(names.iter().map(entry).collect())
     }
@@ -406,7 +403,7 @@ impl Disk {
     fn create(&mut self, path: &Path) -> io::Result<Inode> {
         let (dir, name) = self.parent_and_name(path)?;
         let node = self.new_node(path);
-        self.files.insert(node, FileImage::new());
+        self.files.entry(node).or_insert_with(FileImage::new).modified_ms = self.now_ms;
         self.change(JournalEntry { removes: None, sets: Some((dir, name, node)) });
         Ok(node)
     }
@@ -438,8 +435,11 @@ impl Disk {
         self.files.get(&node).ok_or_else(|| os_error(libc::EISDIR))
     }
 
+    /// Returns a file that is about to be modified.
     fn file_mut(&mut self, node: Inode) -> io::Result<&mut FileImage> {
-        self.files.get_mut(&node).ok_or_else(|| os_error(libc::EISDIR))
+        let file = self.files.get_mut(&node).ok_or_else(|| os_error(libc::EISDIR))?;
+        file.modified_ms = self.now_ms;
+        Ok(file)
     }
 
     fn change(&mut self, change: JournalEntry) {

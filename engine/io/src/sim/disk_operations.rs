@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use crate::driver::{FsCall, FsResponse, Op, Outcome};
 use crate::file::OpenOptions;
-use crate::fs::{DirEntry, temp_path};
+use crate::fs::temp_path;
 use crate::memory::{BLOCK, ReadBuffer};
 use crate::sim::disk::image::os_error;
 use crate::sim::disk::{Disk, IfMissing, Inode};
@@ -51,6 +51,8 @@ impl State {
     pub(crate) fn end_disk_operation(&mut self, waiter: Waiter) {
         let Some(Pending::Disk { op, written: result, mark }) = self.take_pending(waiter) else { return };
         let shard = waiter.shard;
+        let machine = &mut self.machines[self.shards[shard].machine_id.0];
+        machine.disk.now_ms = machine.clock.read_ms(self.now);
         let (kind, outcome) = match op {
             Op::Open { path, options } => ("open", Outcome::Opened(self.open(shard, &path, options))),
             Op::Size { file } => {
@@ -195,11 +197,7 @@ impl State {
             FsCall::RemoveFile(path) => disk.remove_file(&path)?,
             FsCall::RemoveDirAll(path) => disk.remove_dir_all(&path)?,
             FsCall::CreateDirAll(path) => disk.create_dir_all(&path)?,
-            FsCall::ListDir(path) => {
-                let entries = disk.list(&path)?.into_iter();
-                let entries = entries.map(|entry| DirEntry { name: entry.name, is_dir: entry.is_dir, len: entry.len });
-                return Ok(FsResponse::Entries(entries.collect()));
-            }
+            FsCall::ListDir(path) => return disk.list(&path).map(FsResponse::Entries),
             FsCall::SyncDir(path) => sync_path(disk, &path)?,
             FsCall::SyncFileSystem(path) => sync_tree(disk, &path)?,
             FsCall::Exists(path) => return Ok(FsResponse::Exists(disk.find(&path).is_ok())),

@@ -16,8 +16,8 @@ pub(super) struct SegmentSpan {
     /// The base offset of the next segment.
     pub(super) next: Offset,
     pub(super) len: Position,
-    /// The time (ms) at which the next segment was created. It replaces missing timestamps.
-    rolled_ms: i64,
+    /// The time (ms) of the last modification. It replaces a missing first timestamp.
+    modified_ms: i64,
 }
 
 /// The segments that a pass would clean, of which at least one is dirty.
@@ -90,7 +90,7 @@ impl Log {
                     base: segment.base,
                     next: next.base,
                     len: segment.end,
-                    rolled_ms: next.created_ms,
+                    modified_ms: segment.modified_ms,
                 });
             let (truncations, first_dirty) = (state.truncations, state.cleaner.first_dirty);
             CleanableRange {
@@ -118,7 +118,7 @@ impl Log {
         for at in cleanable.segments.len() - cleanable.dirty_segments().len()..cleanable.segments.len() {
             let segment = cleanable.segments[at];
             if !min_lag.is_zero() {
-                let newest_ms = self.max_timestamp_of(segment.base).await?.unwrap_or(segment.rolled_ms);
+                let newest_ms = self.largest_timestamp_ms(segment.base).await?;
                 if newest_ms > now_ms.saturating_sub(millis(min_lag)) {
                     cleanable.segments.truncate(at);
                     break;
@@ -141,7 +141,7 @@ impl Log {
         let file = self.open_for_read(span.base).await?;
         let head = self.read_bytes(&file, span.base, Position::ZERO, HEADER_LEN).await?;
         let first_ms = BatchHeader::parse(&head).ok().map(|batch| batch.max_timestamp_ms).filter(|ms| *ms >= 0);
-        let first_ms = first_ms.unwrap_or(span.rolled_ms);
+        let first_ms = first_ms.unwrap_or(span.modified_ms);
         if let Some(segment) = self.0.state.borrow_mut().segment_mut(span.base) {
             segment.first_timestamp_ms = Some(first_ms);
         }

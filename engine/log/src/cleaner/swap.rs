@@ -12,7 +12,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use sakia_io::{fs, wall_clock_ms};
+use sakia_io::fs;
 use sakia_protocol::ids::Offset;
 
 use super::filter::CleanedSegment;
@@ -123,13 +123,15 @@ impl LogState {
         let [first, end] = [base, next].map(|offset| self.segments.partition_point(|segment| segment.base < offset));
         assert!(self.segments[first].base == base && self.segments[end].base == next, "a swap replaces whole segments");
         let stable_end = self.segments[end - 1].txn_index.stable_end.or(Some(base));
+        // Cleaning must not make records without timestamps younger.
+        let modified_ms = self.segments[end - 1].modified_ms;
         self.segments.drain(first + 1..end);
         self.segments[first] = Segment {
             max_timestamp: index.max_timestamp(),
             max_timestamp_known: true,
             index: Some(index),
             txn_index: TxnIndex { stable_end, ..TxnIndex::complete(base, aborted) },
-            ..Segment::existing(base, len, wall_clock_ms())
+            ..Segment::existing(base, len, modified_ms)
         };
         self.open_finalized.retain(|(open, _)| !(base..next).contains(open));
         self.tail.discard_below(next);

@@ -391,9 +391,10 @@ fn active_segment_with_future_timestamp_is_deleted_after_upload() {
         };
         let log = open(config, closed()).await;
         let now_ms = wall_clock_ms();
-        append(&log, &batch(1, 10, now_ms + 3_600_000)).await;
+        log.append_as_leader(&batch(1, 10, now_ms + 3_600_000), epoch(0), now_ms).unwrap();
+        wait_until_written(&log).await;
         log.apply_retention(now_ms + 4000, Offset::ZERO).await.unwrap();
-        assert_eq!(log.segments(), 1, "the segment was created recently");
+        assert_eq!(log.segments(), 1, "the segment was modified recently");
         log.apply_retention(now_ms + 6000, Offset::ZERO).await.unwrap();
         assert_eq!(log.segments(), 2, "the segment is rolled for upload");
         log.flush().await.unwrap();

@@ -3,7 +3,8 @@
 //! `behavior` tests individual rules, `model` compares the log with a reference model, `crash` stops the machine at
 //! every step, `corruption` corrupts files, `cached_reads` counts disk reads, and `uring` uses a real file system.
 //! `journal` tests group commit and replay with several logs, and `transactions` the last stable offset and the
-//! transaction index. `compaction` tests the cleaner. `harness` has the shared fixtures.
+//! transaction index. `compaction` tests the cleaner, and `timestamps` the age of records with odd timestamps.
+//! `harness` has the shared fixtures.
 
 mod behavior;
 mod cached_reads;
@@ -13,5 +14,6 @@ mod crash;
 mod harness;
 mod journal;
 mod model;
+mod timestamps;
 mod transactions;
 mod uring;

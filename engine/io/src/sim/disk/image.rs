@@ -42,11 +42,12 @@ pub(crate) struct FileImage {
     layers: Vec<Layer>,
     /// The blocks of the most recent write. If they are unsynced, a power loss can tear them at sector boundaries.
     last_write: Range<u64>,
+    pub(crate) modified_ms: i64,
 }
 
 impl FileImage {
     pub(crate) fn new() -> FileImage {
-        FileImage { blocks: BTreeMap::new(), len: 0, layers: vec![Layer::default()], last_write: 0..0 }
+        FileImage { blocks: BTreeMap::new(), len: 0, layers: vec![Layer::default()], last_write: 0..0, modified_ms: 0 }
     }
 
     pub(crate) fn len(&self) -> u64 {

@@ -261,6 +261,8 @@ pub async fn entries_are_listed_renamed_and_removed(test_env: TestEnv) {
     let names = |entries: Vec<fs::DirEntry>| entries.into_iter().map(|entry| entry.name).collect::<Vec<_>>();
     let entries = fs::list_dir(&dir).await.unwrap();
     assert_eq!((entries[1].is_dir, entries[1].len, entries[2].is_dir, entries[2].len), (false, 4096, true, 0));
+    let age_ms = sakia_io::wall_clock_ms() - entries[1].modified_ms;
+    assert!(age_ms.abs() < 60_000, "the file was modified {age_ms} ms ago");
     assert_eq!(names(entries), ["10", "9", "c", "zz"]);
     fs::rename(&dir.join("zz"), &dir.join("9")).await.unwrap();
     fs::remove_file(&dir.join("10")).await.unwrap();
