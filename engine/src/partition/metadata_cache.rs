@@ -140,7 +140,10 @@ impl MetadataCache {
             );
         }
         if topic.name == TIER_METADATA_TOPIC {
-            // No topic config may lower this. A leader caps it at the partition's number of replicas.
+            // Other copies of records are deleted once an event is committed, so it must survive a power loss of all
+            // replicas and the loss of one disk, whatever the topic config says (R22).
+            config.flush_messages = 1;
+            // A leader caps this at the partition's number of replicas.
             config.min_insync_replicas = config.min_insync_replicas.max(TIER_METADATA_MIN_INSYNC_REPLICAS);
         }
         config
