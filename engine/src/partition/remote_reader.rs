@@ -43,10 +43,9 @@ pub(crate) enum RemoteRead {
     Pending,
     /// The next batch does not fit the [`ReadBounds`].
     Withheld,
-    /// This follower knows that the remote segment was deleted, but only the leader knows whether its local log still
-    /// has the records.
+    /// This follower knows no remote segment with the records. The leader's local log may still have them.
     LeaderOnly,
-    /// The object is missing or corrupt.
+    /// The object is missing or corrupt, or its metadata is lost.
     Failed,
     /// Tiered storage has no more records in the range. The read continues in the local log at this offset.
     ContinueLocally(Offset),

@@ -120,7 +120,7 @@ fn read_tiered(
     consumer: &ConsumerFetchParams,
     bounds: ReadBounds,
 ) -> ControlFlow<ConsumerReadResult, Offset> {
-    let pending = || partition.empty_result(request_index, ReadStatus::RemotePending);
+    let storage_error = || FetchPartitionData::error(request_index, ErrorCode::KafkaStorageError);
     ControlFlow::Break(match partition.read_remote(consumer.client.as_ref(), bounds) {
         RemoteRead::ContinueLocally(offset) => return ControlFlow::Continue(offset),
         RemoteRead::Records { records, aborted } => ConsumerReadResult {
@@ -131,12 +131,12 @@ fn read_tiered(
             },
             status: ReadStatus::FromTieredStorage,
         },
-        RemoteRead::Pending => pending(),
+        RemoteRead::Pending => partition.empty_result(request_index, ReadStatus::RemotePending),
         RemoteRead::Withheld => partition.empty_result(request_index, ReadStatus::Withheld),
         RemoteRead::LeaderOnly => {
-            partition.redirect_to_leader(request_index, consumer).map_or_else(pending, Into::into)
+            partition.redirect_to_leader(request_index, consumer).unwrap_or_else(storage_error).into()
         }
-        RemoteRead::Failed => FetchPartitionData::error(request_index, ErrorCode::KafkaStorageError).into(),
+        RemoteRead::Failed => storage_error().into(),
     })
 }
 

@@ -74,7 +74,11 @@ pub(super) async fn delete_unfinished_segments(task: &LeaderTask) -> Result<(), 
     let unfinished: Vec<Rc<RemoteSegment>> = task.state.catalog.borrow().unfinished(started_before).collect();
     for remote in unfinished.into_iter().filter(|remote| !is_from_later_epoch(&task.state, remote)) {
         task.check_leader()?;
-        delete_segment(task, &remote).await?;
+        // In a log with a gap, a copy may look unfinished only because its last event is missing.
+        let is_being_deleted = task.state.catalog.borrow().is_being_deleted(remote.metadata.id);
+        if is_being_deleted || task.state.first_missing_offset().is_none() {
+            delete_segment(task, &remote).await?;
+        }
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use tracing::{debug, warn};
 
 use super::error::TieringError;
 use super::partitions::TieredPartition;
-use super::{TieredStorage, copier, expiration, orphan_cleanup};
+use super::{TieredStorage, copier, expiration, gaps, orphan_cleanup};
 
 /// One pass over a partition by its current leader.
 pub(super) struct LeaderTask {
@@ -78,6 +78,8 @@ impl LeaderTask {
     }
 
     async fn delete_obsolete(&self) -> Result<(), TieringError> {
+        // What may be deleted follows from the catalog, so that must be complete first.
+        gaps::repair(self).await?;
         expiration::delete_expired_segments(self).await?;
         expiration::delete_unfinished_segments(self).await?;
         orphan_cleanup::delete_orphaned_objects(self).await

@@ -333,7 +333,7 @@ impl MetadataTopic {
         let Some(count) = count else { return };
         for state in self.partitions.using_tiered_storage() {
             if metadata_partition_for(&state.key(), count) == metadata_partition_for(key, count) {
-                state.catalog.take();
+                state.reset_catalog();
             }
         }
     }
@@ -393,8 +393,8 @@ async fn handle_out_of_range(peer: &PeerClient, assignment: &Assignment, out_of_
         }
         warn!(
             partition = %index, log_start_offset = %log_start,
-            "the oldest events of {TIER_METADATA_TOPIC} were deleted; the remote segments that they describe cannot be \
-             found"
+            "the oldest events of {TIER_METADATA_TOPIC} were deleted; the remote segments that they describe are looked \
+             up in the store"
         );
         for state in partitions {
             // The remaining events are still unread, so the catalog must not count as loaded.
@@ -409,10 +409,10 @@ fn reset_after_truncation(index: i32, partitions: &[Rc<TieredPartition>]) {
     warn!(
         partition = index,
         "{TIER_METADATA_TOPIC} has lost its newest events; the remote segments that they describe are copied again or \
-         cannot be found"
+         looked up in the store"
     );
     for state in partitions {
-        state.catalog.take();
+        state.reset_catalog();
     }
 }
 

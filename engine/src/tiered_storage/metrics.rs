@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use sakia_metrics::{Gauge, Gauges, Registry, Unit};
+use sakia_metrics::{Description, Gauge, Gauges, Registry, Unit};
 
 use super::cost_attribution::ClientCostMetrics;
 use super::task_metrics::TaskMetrics;
@@ -20,18 +20,25 @@ pub struct TieredStorageMetrics {
     pub(super) cost: CostMetrics,
     /// `ListOffsets` requests that are waiting for a search in tiered storage.
     pub(super) delayed_searches: Gauge,
+    pub(super) partitions_with_gaps: Gauge,
 }
 
 impl TieredStorageMetrics {
     /// Registers the metrics.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
+        let partitions_with_gaps = Description::new(
+            "sakia_tier_partitions_with_gaps",
+            "Partitions that this broker leads and that have offsets which are neither local nor in a known remote \
+             segment. Consumers cannot read those offsets.",
+        );
         Self {
             clients: ClientCostMetrics::new(registry),
             topics: RemoteLogGauges::new(registry),
             tasks: Arc::new(TaskMetrics::new(registry)),
             cost: CostMetrics::new(registry),
             delayed_searches: purgatory_size(registry, "RemoteListOffsets"),
+            partitions_with_gaps: registry.gauges(partitions_with_gaps).with(&[]),
         }
     }
 }

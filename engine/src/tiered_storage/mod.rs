@@ -8,6 +8,7 @@
 //! - **Deletion.** The leader's `expiration` deletes remote segments by retention, and `orphan_cleanup` deletes objects
 //!   that no metadata refers to.
 //! - **Repair.** `rebuild` derives the events from the objects in the store, after the metadata topic has lost them.
+//!   A leader that finds `gaps` in its log does so by itself.
 //! - **Reads.** The `reader` finds the segment in the catalog and gets its parts from the `read_cache`, which downloads
 //!   them on a miss. The `index_cache` keeps segment manifests on disk across restarts.
 //!
@@ -19,6 +20,7 @@ mod copier;
 mod cost_attribution;
 mod error;
 mod expiration;
+mod gaps;
 mod index_cache;
 mod leader_task;
 mod lru;

@@ -37,19 +37,8 @@ pub(super) async fn delete_orphaned_objects(task: &LeaderTask) -> Result<(), Tie
         return Ok(());
     }
     let (key, topic, space) = (state.key(), state.topic(), service.key_space());
-    let (log_start, local_start) = (state.log().log_start_offset(), state.log().local_log_start_offset());
-    let mut known_end = log_start;
-    while known_end < local_start
-        && let Some((_, end)) = state.segment_at(known_end)
-    {
-        known_end = end;
-    }
-    if known_end < local_start {
-        warn!(
-            topic, partition = %key.partition, log_start_offset = %log_start, local_log_start_offset = %local_start,
-            "no remote segment metadata for tiered offsets; skipping remote cleanup. If __remote_log_metadata has lost \
-             data, rebuild it with `sakia tier repair`"
-        );
+    if state.first_missing_offset().is_some() {
+        // An unknown object may be all that is left of the missing records.
         state.last_orphan_scan.set(Some((*generation, now())));
         return Ok(());
     }

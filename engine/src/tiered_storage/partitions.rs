@@ -30,6 +30,8 @@ impl TieredPartitions {
             catalog: RefCell::default(),
             has_leader_task: Cell::default(),
             last_orphan_scan: Cell::default(),
+            gap_free_end: Cell::default(),
+            unrepairable_gap: Cell::default(),
             published_stats: Cell::default(),
         };
         self.all.borrow_mut().insert(partition.key(), Rc::new(state));
@@ -69,6 +71,10 @@ pub(super) struct TieredPartition {
     pub(super) has_leader_task: Cell<bool>,
     /// The partition's generation and the time at the end of the last scan for orphaned objects.
     pub(super) last_orphan_scan: Cell<Option<(u64, Instant)>>,
+    /// A generation, and the offset up to which the log was found to have no gap in it.
+    gap_free_end: Cell<Option<(u64, Offset)>>,
+    /// A generation, and the first offset of a gap for which a search of the store has found nothing in it.
+    pub(super) unrepairable_gap: Cell<Option<(u64, Offset)>>,
     /// This partition's current contribution to its topic's gauges.
     pub(super) published_stats: Cell<Option<RemoteLogStats>>,
 }
@@ -109,6 +115,34 @@ impl TieredPartition {
     /// Whether the catalog has caught up with the metadata topic.
     pub(super) fn is_metadata_loaded(&self) -> bool {
         self.catalog.borrow().is_complete()
+    }
+
+    /// Discards the catalog, so that it is read again from the metadata topic.
+    pub(super) fn reset_catalog(&self) {
+        self.catalog.take();
+        self.gap_free_end.take();
+    }
+
+    /// Returns the first offset of the log that is not local, is in no known remote segment and was not deleted. Only a
+    /// leader that has loaded the metadata reports one.
+    pub(super) fn first_missing_offset(&self) -> Option<Offset> {
+        let (log, generation) = (self.log(), self.generation());
+        let is_ready = self.partition.is_leader() && self.partition.is_tiered() && self.is_metadata_loaded();
+        if !is_ready || log.needs_backfill() {
+            return None;
+        }
+        let local_start = log.local_log_start_offset();
+        let mut end = match self.gap_free_end.get() {
+            Some((checked_in, end)) if checked_in == generation => end.max(log.log_start_offset()),
+            _ => log.log_start_offset(),
+        };
+        while end < local_start
+            && let Some((_, next)) = self.segment_at(end)
+        {
+            end = next;
+        }
+        self.gap_free_end.set(Some((generation, end)));
+        (end < local_start && !self.catalog.borrow().has_deleted(local_start)).then_some(end)
     }
 
     /// The offset up to which the log has been copied.

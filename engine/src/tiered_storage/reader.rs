@@ -47,14 +47,14 @@ struct CachedPart {
 /// The result of looking for the part that contains an offset.
 enum PartLookup {
     Cached(CachedPart),
-    /// The part or the segment's manifest is being downloaded.
+    /// The part or the segment's manifest is being downloaded, or a new leader waits for late metadata events.
     Pending,
-    /// The object is missing or corrupt.
+    /// The object is missing or corrupt, or the leader knows no segment for the offset.
     Lost,
     /// The offset lies in a gap, for example one that compaction left. The log continues at this offset.
     Gap(Offset),
-    /// The catalog has no segment for the offset. Its metadata event may not have arrived yet.
-    Unknown,
+    /// This follower knows no segment for the offset.
+    LeaderOnly,
 }
 
 /// Reads the remote segments of one partition on behalf of one client.
@@ -105,8 +105,8 @@ impl<'a> SegmentReader<'a> {
                 }
                 _ if !records.is_empty() => break,
                 PartLookup::Lost => return RemoteRead::Failed,
-                PartLookup::Unknown if self.is_deleted_on_follower(bounds.from) => return RemoteRead::LeaderOnly,
-                PartLookup::Pending | PartLookup::Unknown => return RemoteRead::Pending,
+                PartLookup::LeaderOnly => return RemoteRead::LeaderOnly,
+                PartLookup::Pending => return RemoteRead::Pending,
             };
             // After an unclean election, the log may diverge from the segment before the segment ends.
             match select_batches(&part.bytes, ReadBounds { below: bounds.below.min(part.valid_end), ..bounds }) {
@@ -138,12 +138,7 @@ impl<'a> SegmentReader<'a> {
     /// Finds the part that contains `offset` or the next record after it, and starts the downloads that it needs.
     fn find_part(&self, offset: Offset) -> PartLookup {
         let key = &self.state.key();
-        let Some((remote, valid_end)) = self.state.segment_at(offset) else {
-            // The remote segments may have been deleted. Only the leader's local log proves that nothing is left.
-            let local_start = self.state.log().local_log_start_offset();
-            let is_deleted = self.state.has_scanned_as_leader() && self.state.catalog.borrow().has_deleted(local_start);
-            return if is_deleted { PartLookup::Gap(local_start) } else { PartLookup::Unknown };
-        };
+        let Some((remote, valid_end)) = self.state.segment_at(offset) else { return self.without_segment() };
         let manifest = match self.cache.manifest(key, &remote, &self.attribution, self.waker()) {
             CacheLookup::Hit(manifest) => manifest,
             CacheLookup::Pending => return PartLookup::Pending,
@@ -170,8 +165,19 @@ impl<'a> SegmentReader<'a> {
         }
     }
 
-    fn is_deleted_on_follower(&self, offset: Offset) -> bool {
-        !self.state.partition.is_leader() && self.state.catalog.borrow().has_deleted(offset.next())
+    /// Decides how a read continues at an offset for which the catalog has no segment.
+    fn without_segment(&self) -> PartLookup {
+        // The remote segments may have been deleted. Only the leader's local log proves that nothing is left.
+        let local_start = self.state.log().local_log_start_offset();
+        if !self.state.partition.is_leader() {
+            PartLookup::LeaderOnly
+        } else if !self.state.catalog.borrow().has_deleted(local_start) {
+            PartLookup::Lost
+        } else if self.state.has_scanned_as_leader() {
+            PartLookup::Gap(local_start)
+        } else {
+            PartLookup::Pending
+        }
     }
 
     /// Returns a callback that wakes the partition's delayed fetches. Callers that poll must pass it too, because the
@@ -221,6 +227,10 @@ impl<'a> SegmentReader<'a> {
     ) -> RemoteOffsetResult {
         while !self.state.is_metadata_loaded() {
             sleep(POLL_INTERVAL).await;
+        }
+        if self.state.first_missing_offset().is_some() {
+            // The matching record may be in the gap, and a later one would make the consumer skip it.
+            return Err(ErrorCode::KafkaStorageError);
         }
         let local_start = self.state.log().local_log_start_offset();
         let mut segments = self.state.readable_segments();

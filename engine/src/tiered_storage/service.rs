@@ -192,13 +192,28 @@ impl TieredStorage {
     async fn run_metrics_loop(self: Rc<Self>) {
         // `byte_seconds` is the remote bytes of the whole broker, integrated over time, for the storage cost.
         let (mut ledger, mut byte_seconds) = (CostLedger::new(PricedStore::Tiered), 0.0);
+        let mut published_gaps = 0;
         loop {
             self.publish_metrics();
+            let gaps = saturating_i64(self.count_partitions_with_gaps().await);
+            self.metrics.partitions_with_gaps.add(gaps - published_gaps);
+            published_gaps = gaps;
             if self.replicas.id.index() == 0 {
                 self.publish_cost(&mut ledger, &mut byte_seconds);
             }
             sleep(METRICS_INTERVAL).await;
         }
+    }
+
+    async fn count_partitions_with_gaps(&self) -> usize {
+        let mut count = 0;
+        for states in self.partitions.using_tiered_storage().chunks(PARTITIONS_PER_YIELD) {
+            // A partition may have been removed while this task had yielded.
+            let current = states.iter().filter(|state| self.partitions.get(&state.partition).is_some());
+            count += current.filter(|state| state.first_missing_offset().is_some()).count();
+            yield_to_io().await;
+        }
+        count
     }
 
     /// Updates the gauges of this shard's tasks.

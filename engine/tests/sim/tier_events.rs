@@ -7,6 +7,7 @@ use std::time::Duration;
 use sakia_engine::tiered_storage::SegmentCatalog;
 use sakia_io::sim::Crash;
 use sakia_io::wall_clock_ms;
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::headers;
 use sakia_protocol::ids::{BrokerId, Offset};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST};
@@ -14,7 +15,7 @@ use sakia_remote::tiered::event::{EventPartition, decode, encode, metadata_parti
 use sakia_remote::tiered::{RemoteLogEvent, RemoteSegmentMetadata, SegmentState, SegmentUpdate, TIER_METADATA_TOPIC};
 
 use crate::checks;
-use crate::client::{FetchParams, KafkaClient};
+use crate::client::{ClientError, FetchParams, KafkaClient};
 use crate::consumer::FetchSource;
 use crate::disk_corruption::modify_file;
 use crate::history::TopicPartition;
@@ -184,6 +185,61 @@ fn lost_metadata_events_do_not_cause_endless_copies() {
     let again = copies.iter().find(|(_, times)| **times > 3);
     assert!(again.is_none(), "a segment was copied repeatedly: {again:?}");
     fixture.wait_for_local_start(fixture.offset(LATEST));
+}
+
+/// Returns a cluster that has lost the events of segments which no broker has on its disk any more.
+fn with_gap(before_restart: impl FnOnce(&Fixture)) -> Fixture {
+    let mut fixture = Fixture::with_replicas(1, (2, 2), &[], &SINGLE_METADATA_REPLICA);
+    fixture.wait_for_local_start(1000);
+    fixture.cluster.stop_clients(&fixture.history);
+    let metadata_leader = checks::leader_of(&fixture.cluster, &(TIER_METADATA_TOPIC.to_owned(), 0));
+    lose_newest_events(&mut fixture, metadata_leader);
+    before_restart(&fixture);
+    fixture.cluster.start_broker(metadata_leader);
+    fixture
+}
+
+fn partitions_with_gaps(fixture: &Fixture) -> u64 {
+    fixture.cluster.metric("sakia_tier_partitions_with_gaps", "")
+}
+
+#[test]
+fn leader_rebuilds_lost_events_from_the_store() {
+    let mut fixture = with_gap(|_| {});
+    // This outlasts the time after which a copy without its last event is deleted.
+    fixture.cluster.world.run_for(MINUTE + 10 * SECOND);
+    assert_eq!((partitions_with_gaps(&fixture), fixture.offset(EARLIEST)), (0, 0));
+    fixture.read_all(FetchSource::Follower);
+    fixture.assert_store_matches_metadata();
+    fixture.finish();
+}
+
+#[test]
+fn gap_that_the_store_cannot_fill_is_an_error() {
+    let fixture = with_gap(|fixture| {
+        for key in fixture.cluster.tiered_objects() {
+            fixture.cluster.tier.remove(&key);
+        }
+    });
+    fixture.cluster.world.run_for(20 * SECOND);
+    assert_eq!(partitions_with_gaps(&fixture), 1);
+    let (_, catalog) = index(&fixture);
+    let local_start = fixture.offset(EARLIEST_LOCAL);
+    let ends = catalog.readable().map(|remote| remote.metadata.next.get());
+    let offset = ends.filter(|end| *end < local_start).max().expect("the oldest events should remain");
+    let kafka = KafkaClient::new("reading", &fixture.cluster.hosts());
+    let reading = async move {
+        let (id, view) = kafka.partition("cold", 0).await.expect("metadata should be available");
+        for replica in view.replicas {
+            let read =
+                FetchParams { id, partition: 0, offset, leader_epoch: view.leader_epoch, bytes_max: 1, rack: "" };
+            let response = kafka.fetch(replica, read).await.expect("request should complete");
+            assert_eq!(ErrorCode::from_wire(response.error_code), ErrorCode::KafkaStorageError, "broker {replica}");
+        }
+        let found = kafka.offset("cold", 0, wall_clock_ms()).await;
+        assert!(matches!(found, Err(ClientError::Code(ErrorCode::KafkaStorageError))), "{found:?}");
+    };
+    fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reading).expect("read timed out");
 }
 
 /// Waits until the metadata partition's high watermark exceeds `end`.

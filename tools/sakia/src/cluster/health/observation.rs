@@ -22,8 +22,9 @@ pub(super) const FULL_LOG_DIRS: &str = "sakia_log_dirs_full";
 pub(super) const STORE_UNAVAILABLE: &str = "sakia_store_unavailable";
 pub(super) const STORE_FOREIGN: &str = "sakia_store_foreign";
 pub(super) const FALLBACK_PARTITIONS: &str = "sakia_wal_fallback_partitions";
+pub(super) const TIER_GAPS: &str = "sakia_tier_partitions_with_gaps";
 
-const METRICS: [&str; 7] = [
+const METRICS: [&str; 8] = [
     BROKER_STATE,
     UNDER_REPLICATED,
     OFFLINE_REPLICAS,
@@ -31,6 +32,7 @@ const METRICS: [&str; 7] = [
     STORE_UNAVAILABLE,
     STORE_FOREIGN,
     FALLBACK_PARTITIONS,
+    TIER_GAPS,
 ];
 
 /// What the nodes have responded.

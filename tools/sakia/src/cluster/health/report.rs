@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use super::observation::{
     BROKER_STATE, FALLBACK_PARTITIONS, FULL_LOG_DIRS, MIN_ISR, OFFLINE_REPLICAS, Observation, STORE_FOREIGN,
-    STORE_UNAVAILABLE, UNDER_REPLICATED, WAL_ACK,
+    STORE_UNAVAILABLE, TIER_GAPS, UNDER_REPLICATED, WAL_ACK,
 };
 use crate::output::{or_none, printable, quantity};
 
@@ -106,6 +106,12 @@ const UNDER_MIN_ISR: Check = check(
     Severity::Unhealthy,
     "Partitions have fewer in-sync replicas than min.insync.replicas, and reject acks=all",
     "Start the missing brokers, or lower min.insync.replicas (__remote_log_metadata always needs 2).",
+);
+const TIERED_LOG_GAPS: Check = check(
+    "tiered_log_gaps",
+    Severity::Unhealthy,
+    "Partitions have tiered offsets that are in no known remote segment, and consumers cannot read them",
+    "Leaders look for the segments in the store. If this persists, run `sakia tier repair`.",
 );
 const UNDER_REPLICATED_PARTITIONS: Check = check(
     "under_replicated_partitions",
@@ -352,6 +358,7 @@ impl Report {
                     self.add(&UNLISTED_PARTITIONS, counted())
                 }
                 OFFLINE_REPLICAS => self.add(&OFFLINE_REPLICA_LOGS, counted()),
+                TIER_GAPS => self.add(&TIERED_LOG_GAPS, counted()),
                 FULL_LOG_DIRS => self.add(&NO_SPACE, counted()),
                 STORE_UNAVAILABLE => self.add(&UNAVAILABLE_STORES, store()),
                 STORE_FOREIGN => self.add(&FOREIGN_STORES, store()),

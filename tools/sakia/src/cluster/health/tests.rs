@@ -101,6 +101,7 @@ fn metrics_and_log_directories_reveal_problems() {
         ("sakia_log_dirs_full 0\nkafka_server_kafkaserver_brokerstate 3", "healthy"),
         ("sakia_log_dirs_full 1", "degraded; full_log_dirs 1 on broker 2"),
         ("sakia_store_unavailable{store=\"wal0\"} 1", "degraded; unavailable_stores wal0 from broker 2"),
+        ("sakia_tier_partitions_with_gaps 3", "unhealthy; tiered_log_gaps 3 on broker 2"),
         ("sakia_wal_fallback_partitions 4", "healthy; fallback_partitions 4 on broker 2"),
         ("kafka_server_kafkaserver_brokerstate 6", "degraded; brokers_not_running broker 2"),
         ("kafka_server_replicamanager_underreplicatedpartitions 2", "degraded; unlisted_partitions 2 on broker 2"),
