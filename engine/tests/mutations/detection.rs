@@ -26,7 +26,9 @@ use crate::fill;
 use crate::journal;
 use crate::leadership_transfer;
 use crate::object_ack;
+use crate::odd_timestamps;
 use crate::orphaned_streams;
+use crate::power_outages;
 use crate::read_committed;
 use crate::read_replicas;
 use crate::reassignments;
@@ -59,6 +61,8 @@ enum Trigger {
     Scenario(fn(&mut Random) -> ScenarioBuilder),
     /// A targeted scenario for every seed.
     Targeted(fn(&mut Random) -> ScenarioBuilder),
+    /// A random scenario with one particular kind of fault or workload for every seed.
+    Random(fn(u64)),
     /// An ordinary test that is unaware of the mutation.
     Test(fn()),
 }
@@ -72,6 +76,7 @@ impl MutationTest {
             Trigger::Scenario(builder) | Trigger::Targeted(builder) => {
                 builder(&mut Random::seeded(seed)).run(seed);
             }
+            Trigger::Random(run) => run(seed),
             Trigger::Test(test) => test(),
         }
     }
@@ -333,6 +338,14 @@ mutation_tests! {
     detects_untruncated_transaction_index:
         SkipTxnIndexTruncation within 1 seeds of Test(read_committed::truncated_abort_marker_hides_no_records),
         expected_failures ["the committed batch is hidden"];
+
+    detects_unsynced_tier_events:
+        SkipTierEventSync within 10 seeds of Random(power_outages::run_random),
+        expected_failures [DIFFERS, PRODUCERS_STALLED, "is stuck at offset", "did not rejoin the ISR"];
+
+    detects_retention_that_stands_still:
+        IgnoreModificationTime within 10 seeds of Random(odd_timestamps::run_random),
+        expected_failures ["retention stands still"];
 
     detects_ignored_verification_guard:
         IgnoreVerificationGuard within 60 seeds of Targeted(txn_scenarios::verification_races_with_abort),

@@ -86,6 +86,10 @@ pub enum Mutation {
     SkipTieredState,
     /// R30: The scan after an unclean election reads fill objects like any others.
     ScanFillObjects,
+    /// R22: Events of tiered storage are committed without a sync, and leaders do not repair the resulting gaps.
+    SkipTierEventSync,
+    /// I6: A segment whose records have no timestamps never expires.
+    IgnoreModificationTime,
     /// R1: Startup deletes the journal without writing its entries to the segments.
     SkipJournalReplay,
     /// R5: Replay ignores the journal fence, and writes the entries of batches that the log has truncated.

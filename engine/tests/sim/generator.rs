@@ -3,7 +3,7 @@
 //!
 //! Faults are combined so that every acknowledged record must survive. Any number of processes may be killed at any
 //! time. A broker loses power at most once per run, only while all replicas are in sync, and only if every topic has
-//! `min.insync.replicas=2`.
+//! `min.insync.replicas=2`. `power_outages` adds the power loss of all nodes to scenarios that it prepares for it.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -22,6 +22,8 @@
 //! | `generator`, `scenario_builder` | Build a scenario from a seed, or by hand. |
 //! | `config_changes` | Adds changes of broker configs to a scenario. |
 //! | `reassignment_faults` | Adds reassignments to scenarios, and checks that they finish. |
+//! | `power_outages` | Cuts the power of all nodes while segments are tiered. |
+//! | `odd_timestamps` | Adds records with odd timestamps, and checks that they expire. |
 //! | `membership` | Adds, removes and replaces controllers. |
 //! | `path_steps` | Aligns a fault with a step of the write path. |
 //! | `trace` | Prints or captures log output. |
@@ -90,9 +92,11 @@ mod membership;
 mod memory;
 mod missing_objects;
 mod object_ack;
+mod odd_timestamps;
 mod offset_commits;
 mod orphaned_streams;
 mod path_steps;
+mod power_outages;
 mod prefix_checker;
 mod producer;
 mod quotas;

@@ -25,8 +25,8 @@ use crate::producer::Workload;
 use crate::txn_workload::{Application, TxnLoad, TxnPartitions};
 use crate::wal_checker::WalChecker;
 use crate::{
-    ack_switches, checks, compaction_checker, corruption, elections, offset_commits, prefix_checker, producer,
-    shard_moves, topic_churn, topic_creator, txn_workload,
+    ack_switches, checks, compaction_checker, corruption, elections, odd_timestamps, offset_commits, prefix_checker,
+    producer, shard_moves, topic_churn, topic_creator, txn_workload,
 };
 
 /// Minimum duration of the workload, and the period in which random faults start.
@@ -74,6 +74,8 @@ pub enum Fault {
     LosePower(usize),
     StopCleanly(usize),
     KillEverything,
+    /// Cuts the power of all brokers and controllers at once.
+    PowerOutage,
     KillController(usize),
     KillActiveController,
     ControllerLosesPower(usize),
@@ -135,6 +137,8 @@ pub enum Step {
     WaitForSwap(usize, Duration),
     /// Lets `delete.retention.ms` pass if no replica can miss a tombstone as a result.
     ExpireTombstones,
+    /// Creates this topic, and produces records with odd timestamps to it for the rest of the run.
+    WriteOddTimestamps(Topic),
     ChangeQuorum(QuorumChange),
 }
 
@@ -226,6 +230,7 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
             }
             Step::Reassign(tp, target) => run.start_reassignment(tp, target.clone()),
             Step::ChangeQuorum(change) => run.change_quorum(*change),
+            Step::WriteOddTimestamps(topic) => odd_timestamps::start(&run, topic),
             Step::WaitFor(step, leader) => step.wait_for(&run, *leader),
             Step::WaitForSwap(number, limit) => run.wait_for_swap(*number, *limit),
             Step::ExpireTombstones => compaction_checker::expire_tombstones(&run.cluster, &run.history, &run.compacted),
@@ -237,6 +242,9 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
     checks::finish(&mut run.cluster, &run.history, &run.consumers);
     if scenario.steps.iter().any(|(_, step)| matches!(step, Step::ChangeQuorum(_))) {
         membership::check(&run.cluster);
+    }
+    if scenario.steps.iter().any(|(_, step)| matches!(step, Step::WriteOddTimestamps(_))) {
+        odd_timestamps::check(&run.cluster);
     }
     run
 }
@@ -531,6 +539,15 @@ impl Simulation {
         self.cluster.crash_broker(number, crash);
     }
 
+    fn crash_everything(&mut self, crash: Crash) {
+        for number in 0..self.cluster.controllers.len() {
+            self.cluster.crash_controller(number, crash);
+        }
+        for number in 0..self.cluster.brokers.len() {
+            self.crash(number, crash);
+        }
+    }
+
     fn inject(&mut self, fault: &Fault) {
         let cluster = &mut self.cluster;
         match fault {
@@ -547,13 +564,10 @@ impl Simulation {
                 cluster.stop_broker(*number);
                 self.on_broker_exit(*number, Crash::Kill);
             }
-            Fault::KillEverything => {
-                for number in 0..cluster.controllers.len() {
-                    cluster.crash_controller(number, Crash::Kill);
-                }
-                for number in 0..self.cluster.brokers.len() {
-                    self.crash(number, Crash::Kill);
-                }
+            Fault::KillEverything => self.crash_everything(Crash::Kill),
+            Fault::PowerOutage => {
+                self.history.durability_checker.take();
+                self.crash_everything(Crash::PowerLoss);
             }
             Fault::Pause(number) => cluster.brokers[*number].machine.pause(),
             Fault::KillController(number) => cluster.crash_controller(*number, Crash::Kill),
@@ -623,6 +637,7 @@ impl Simulation {
             | Fault::LosePower(_)
             | Fault::StopCleanly(_)
             | Fault::KillEverything
+            | Fault::PowerOutage
             | Fault::KillController(_)
             | Fault::KillActiveController
             | Fault::ControllerLosesPower(_) => cluster.start_missing(),

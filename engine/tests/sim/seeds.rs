@@ -29,6 +29,7 @@ fn run(seed: u64) -> u64 {
             let scenario = if kind == 6 { scenario.with_tier(random) } else { scenario };
             let scenario = scenario.with_random_read_replica(random).with_random_workloads(random);
             let scenario = scenario.with_random_config_changes(seed).with_random_reassignments(seed);
+            let scenario = scenario.with_random_power_outages(seed).with_random_odd_timestamps(seed);
             scenario.with_random_bucket_loss(seed).with_random_quorum_changes(seed).with_random_backups(seed)
         }),
     }

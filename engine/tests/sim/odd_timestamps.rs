@@ -1,0 +1,137 @@
+//! Records whose timestamps are missing, negative, zero or in the future, on a topic with time-based retention.
+//!
+//! Invariant: retention does not stand still. Once the retention time has passed for every record, the log starts at its
+//! end and no replica has any of them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_io::sim::{Random, run_seeds, sample_seeds};
+use sakia_io::{sleep, wall_clock_ms};
+use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord};
+use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST, MAX_TIMESTAMP};
+
+use crate::checks::{self, RECOVERY_TIMEOUT};
+use crate::client::KafkaClient;
+use crate::cluster::Cluster;
+use crate::scenario::{self, Scenario, Simulation, Step, TIERED_TOPIC, Topic};
+use crate::tier::Fixture;
+
+const TOPIC: &str = "expiring";
+const NO_TIMESTAMP: i64 = -1;
+
+/// Separates the random stream of this workload from that of the rest of a seed's scenario.
+const STREAM: u64 = 0x7374_616d_7073;
+
+/// Exceeds the timestamps in the future, the retention time and all clock jumps together.
+const TIME_TO_EXPIRE: Duration = Duration::from_hours(3);
+
+impl Scenario {
+    /// Adds the topic to a quarter of the scenarios. It is tiered if the scenario has tiered storage.
+    pub fn with_random_odd_timestamps(self, seed: u64) -> Self {
+        let random = &mut Random::seeded(seed ^ STREAM);
+        if random.ratio(1, 4) { self.with_odd_timestamps(random) } else { self }
+    }
+
+    fn with_odd_timestamps(mut self, random: &mut Random) -> Self {
+        let mut configs = vec![
+            ("internal.segment.bytes", "2000"),
+            ("retention.ms", *random.pick(&["500", "2000", "600000"])),
+            // Either of them survives every fault.
+            *random.pick(&[("flush.messages", "1"), ("remote.wal.ack", "object")]),
+        ];
+        if self.topics.iter().any(|topic| topic.name == TIERED_TOPIC) {
+            configs.extend([("remote.storage.enable", "true"), ("local.retention.ms", "200")]);
+        }
+        let configs = configs.into_iter().map(|(name, value)| (name, value.to_owned())).collect();
+        let topic = Topic { name: TOPIC.to_owned(), partitions: 1, replicas: 2, configs };
+        self.spec.configs.push(("log.retention.check.interval.ms", "200".to_owned()));
+        self.steps.insert(0, (Duration::ZERO, Step::WriteOddTimestamps(topic)));
+        self
+    }
+}
+
+/// Creates the topic and starts its producer, which sends runs of similar timestamps that can fill whole segments.
+pub fn start(run: &Simulation, topic: &Topic) {
+    let (cluster, history, topic) = (&run.cluster, run.history.clone(), topic.clone());
+    let (kafka, mut random) = (KafkaClient::new("odd-timestamps", &cluster.hosts()), cluster.world.random().fork());
+    cluster.spawn_awaited(&run.history, async move {
+        let configs: Vec<(&str, &str)> = topic.configs.iter().map(|(name, value)| (*name, value.as_str())).collect();
+        kafka.create_topic(&topic.name, topic.partitions, topic.replicas, &configs).await;
+        while !history.should_stop.get() {
+            let now_ms = wall_clock_ms();
+            let choices = [NO_TIMESTAMP, NO_TIMESTAMP, NO_TIMESTAMP, -2, -now_ms, 0, now_ms, now_ms + 60_000];
+            let timestamps_ms = [*random.pick(&choices), *random.pick(&choices)];
+            for _ in 0..random.within(1..8) {
+                kafka.send(TOPIC, &encode(&timestamps_ms, 300)).await;
+                sleep(Duration::from_millis(40)).await;
+            }
+        }
+    });
+}
+
+fn encode(timestamps_ms: &[i64], value_bytes: usize) -> Bytes {
+    let (mut builder, value) = (BatchBuilder::new(Compression::None), vec![b'v'; value_bytes]);
+    for &timestamp_ms in timestamps_ms {
+        builder.push(NewRecord { timestamp_ms, value: Some(&value), ..NewRecord::default() });
+    }
+    builder.build().bytes().clone()
+}
+
+/// Lets the retention time pass, and checks that all records are deleted. This must be the last check of a run.
+pub fn check(cluster: &Cluster) {
+    let tp = (TOPIC.to_owned(), 0);
+    checks::wait_full_isr(cluster, std::slice::from_ref(&tp));
+    let end = checks::high_watermarks(cluster, std::slice::from_ref(&tp))[&tp];
+    cluster.advance_clocks(TIME_TO_EXPIRE);
+    let kafka = KafkaClient::new("expiry", &cluster.hosts());
+    let expired = cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, async move {
+        while !kafka.offset(TOPIC, 0, EARLIEST).await.is_ok_and(|start| start == end) {
+            sleep(Duration::from_millis(100)).await;
+            let _ = kafka.refresh(&[TOPIC]).await;
+        }
+    });
+    assert!(expired.is_ok(), "retention stands still: the log start offset of {tp:?} does not reach {end}");
+    for node in checks::assigned(cluster, &tp) {
+        let is_empty = || checks::read_replica_log(node, &tp).is_some_and(|log| log.bytes.is_empty());
+        assert!(cluster.poll_until(RECOVERY_TIMEOUT, is_empty), "retention stands still on broker {}", node.id);
+    }
+}
+
+/// Runs a random scenario with odd timestamps. Every other one has tiered storage.
+pub fn run_random(seed: u64) {
+    scenario::run(seed, |scenario, random| {
+        let scenario = if seed.is_multiple_of(2) { scenario.with_tier(random) } else { scenario };
+        scenario.with_odd_timestamps(random)
+    });
+}
+
+#[test]
+fn records_with_odd_timestamps_expire() {
+    run_seeds(sample_seeds(1..=8), run_random);
+}
+
+#[test]
+fn remote_segments_without_timestamps_are_skipped_by_lookups_and_expire_on_time() {
+    let fixture = Fixture::new(1, 2, &[("local.retention.ms", "1000"), ("retention.ms", "60000")]);
+    let cluster = &fixture.cluster;
+    cluster.stop_clients(&fixture.history);
+    let kafka = KafkaClient::new("writing", &cluster.hosts());
+    // Each batch fills a segment.
+    let writing = async move {
+        let (now_ms, mut offsets) = (wall_clock_ms() + 1, Vec::new());
+        for timestamp_ms in [NO_TIMESTAMP, now_ms, NO_TIMESTAMP, NO_TIMESTAMP] {
+            sleep(Duration::from_millis(100)).await;
+            offsets.push(kafka.send("cold", &encode(&[timestamp_ms], 19_900)).await);
+        }
+        (now_ms, offsets[1])
+    };
+    let written = cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, writing);
+    let (timestamp_ms, offset) = written.expect("the partition should have a leader");
+    let end = fixture.offset(LATEST);
+    cluster.world.run_for(Duration::from_secs(10));
+    let lookups = [EARLIEST, EARLIEST_LOCAL, MAX_TIMESTAMP, timestamp_ms, timestamp_ms + 1];
+    assert_eq!(lookups.map(|lookup| fixture.offset(lookup)), [0, end, offset, offset, -1]);
+    cluster.world.run_for(Duration::from_secs(60));
+    assert_eq!((fixture.offset(EARLIEST), cluster.tiered_objects()), (end, Vec::new()));
+}

@@ -1,0 +1,88 @@
+//! Power loss of all nodes at once, while tiering deletes local segments and WAL objects.
+//!
+//! Records survive it with `remote.wal.ack=object` or with `flush.messages=1`, so each topic gets one of the two. The
+//! configs of `__remote_log_metadata` stay as the brokers choose them.
+
+use std::time::Duration;
+
+use sakia_io::sim::{Random, run_seeds, sample_seeds};
+
+use crate::scenario::{self, COORDINATOR_TOPICS, Fault, Scenario, Step, TIERED_TOPIC, Topic};
+
+/// Separates the random stream of outages from that of the rest of a seed's scenario.
+const STREAM: u64 = 0x6f75_7461_6765;
+
+impl Scenario {
+    /// Adds two or three outages, and a tiered topic with short retention, to a fifth of the scenarios.
+    pub fn with_random_power_outages(mut self, seed: u64) -> Self {
+        let random = &mut Random::seeded(seed ^ STREAM);
+        if self.is_planned || !random.ratio(1, 5) {
+            return self;
+        }
+        self = self.with_short_local_retention(random).with_synced_replicas();
+        let mut at = Duration::ZERO;
+        for _ in 0..random.within(2..4) {
+            at += Duration::from_millis(random.within(2500..4500));
+            self.steps.push((at, Step::Inject(Fault::PowerOutage)));
+            at += Duration::from_millis(random.within(50..800));
+            self.steps.push((at, Step::Heal(Fault::PowerOutage)));
+        }
+        self.steps.sort_by_key(|(at, _)| *at);
+        self
+    }
+
+    /// Makes tiered storage hold the only copy of most records of a topic, which usually has object acknowledgement.
+    fn with_short_local_retention(mut self, random: &mut Random) -> Self {
+        if self.topics.iter().all(|topic| topic.name != TIERED_TOPIC) {
+            self = self.with_tier(random);
+        }
+        self.spec.configs.push(("remote.wal.retention.ms", "1000".to_owned()));
+        let topic = self.topics.iter_mut().find(|topic| topic.name == TIERED_TOPIC).expect("the topic was added");
+        topic.set("internal.segment.bytes", "4000");
+        topic.set("local.retention.ms", "100");
+        if random.ratio(3, 4) {
+            topic.set("remote.wal.storage.enable", "true");
+            topic.set("remote.wal.ack", "object");
+        }
+        self
+    }
+
+    /// Sets `flush.messages=1` wherever replicas acknowledge writes, which includes the topics of the coordinators.
+    fn with_synced_replicas(mut self) -> Self {
+        if self.internal_topics.is_empty() && (self.commits || !self.transactions.is_empty()) {
+            let topic = |name: &str| Topic { name: name.to_owned(), partitions: 2, replicas: 2, configs: Vec::new() };
+            self.internal_topics = COORDINATOR_TOPICS.map(topic).into();
+            self.internal_topics.iter_mut().for_each(|topic| topic.set("cleanup.policy", "compact"));
+        }
+        for topic in self.topics.iter_mut().chain(&mut self.internal_topics) {
+            if !topic.uses_object_acks() || self.ack_switch_topic.as_ref() == Some(&topic.name) {
+                topic.set("flush.messages", "1");
+            }
+        }
+        // The topics that this workload creates are not synced.
+        self.churn = None;
+        self
+    }
+}
+
+impl Topic {
+    fn set(&mut self, name: &'static str, value: &str) {
+        self.configs.retain(|(other, _)| *other != name);
+        self.configs.push((name, value.to_owned()));
+    }
+}
+
+/// Runs a random scenario that has outages. Each `number` selects another one.
+pub fn run_random(number: u64) {
+    let has_outages = |seed: &u64| {
+        let scenario = Scenario::generate(&mut Random::seeded(*seed).fork()).with_random_power_outages(*seed);
+        scenario.steps.iter().any(|(_, step)| matches!(step, Step::Inject(Fault::PowerOutage)))
+    };
+    let seed = (number * 100..).find(has_outages).expect("some seeds have outages");
+    scenario::run(seed, |scenario, _| scenario.with_random_power_outages(seed));
+}
+
+#[test]
+fn tiered_records_survive_power_outages() {
+    run_seeds(sample_seeds(1..=10), run_random);
+}
