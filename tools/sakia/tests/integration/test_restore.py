@@ -5,12 +5,13 @@ import shutil
 import pytest
 from confluent_kafka import TopicPartition
 
-from support.cluster import CommandError, EmbeddedBucketCluster, s3_url
+from support.cluster import CommandError, EmbeddedBucketCluster, run_binary, s3_url
 from support.confluent import open_consumer, poll_until
+from support.protocol import errors
 from support.scale import scaled
 from support.three_zones import ThreeZoneCluster
 from support.tiered_cluster import METADATA_TOPIC, TieredCluster
-from support.wait import wait_for
+from support.wait import eventually, wait_for
 from support.workload import BackgroundProducer, read_logs
 
 PARTITIONS = 2
@@ -129,8 +130,8 @@ def test_records_and_offsets_survive_the_loss_of_every_disk(sandbox, layout):
         lose_all_disks(cluster)
 
 
-@pytest.mark.full
-def test_tier_repair_rebuilds_the_segment_metadata(sandbox):
+def start_without_segment_metadata(sandbox, config=None):
+    """Returns a cluster that has tiered the topic `cold`, and has restarted with `config` after losing the events."""
     cluster = TieredCluster(sandbox).start_all()
     cluster.create_assigned_topic("cold", [[1, 2]], TIERED)
     cluster.produce("cold", range(100))
@@ -140,10 +141,29 @@ def test_tier_repair_rebuilds_the_segment_metadata(sandbox):
         cluster.stop_node(node)
     for node in cluster.brokers:
         shutil.rmtree(cluster.log_dir(node) / f"{METADATA_TOPIC}-0")
-        cluster.start(node)
+        cluster.start(node, config)
     cluster.wait_until_ready()
     cluster.wait_for_isr(["cold", METADATA_TOPIC])
+    return cluster
+
+
+@pytest.mark.full
+def test_leader_rebuilds_the_segment_metadata(sandbox):
+    start_without_segment_metadata(sandbox).verify_records("cold", range(100))
+
+
+@pytest.mark.full
+def test_tier_repair_rebuilds_the_segment_metadata(sandbox):
+    # The long interval keeps the leader from doing it first.
+    cluster = start_without_segment_metadata(sandbox, {"remote.log.manager.task.interval.ms": 3_600_000})
     assert cluster.admin("tier", "status") == []
+
+    def assert_gap_is_reported():
+        with cluster.connect(cluster.leader("cold")) as client:
+            assert client.fetch("cold", 0)["error"] == errors.KAFKA_STORAGE_ERROR
+        assert "tiered_log_gaps" in run_binary("sakia", "cluster", "health", "--json", "-b", cluster.bootstrap).stdout
+
+    eventually(assert_gap_is_reported, 30)
 
     def repair(*options):
         return cluster.admin("tier", "repair", s3_url(cluster.base_port, "cold"), "--yes", *options)["repairs"]
