@@ -29,7 +29,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::now;
 use sakia_io::sim::Machine;
 use sakia_log::checkpoint::{HIGH_WATERMARK_FILE, OffsetCheckpoint, PARTITION_FILE};
 use sakia_protocol::batch::{BatchRecords, StoredBatch, for_each_record, scan};
@@ -192,10 +191,8 @@ impl PrefixChecker {
         let found = log.content_from(&known.segment, known.position - length);
         assert!(
             found.starts_with(&known.last),
-            "{tp:?} on broker {broker} was truncated below its high watermark {high_watermark}: it ended at {:?}, at \
-                 {:?}",
-            known.next,
-            now().as_duration()
+            "{tp:?} on broker {broker} was truncated below its high watermark {high_watermark}: it ended at {:?}",
+            known.next
         );
     }
 
@@ -250,9 +247,8 @@ impl PrefixChecker {
         let begins_at = names.last().map(|name| base_offset(name));
         assert!(
             seen.next.or(begins_at) >= Some(*high_watermark) || may_be_incomplete,
-            "{tp:?} on broker {broker} ends at {:?}, below its high watermark {high_watermark}, at {:?}",
-            seen.next,
-            now().as_duration()
+            "{tp:?} on broker {broker} ends at {:?}, below its high watermark {high_watermark}",
+            seen.next
         );
         seen
     }
@@ -283,8 +279,7 @@ impl PrefixChecker {
         }
         assert!(
             end >= *high_watermark || self.may_have_lost_records(*broker, tp),
-            "{tp:?} on broker {broker} ends at {end}, below its high watermark {high_watermark}, at {:?}",
-            now().as_duration()
+            "{tp:?} on broker {broker} ends at {end}, below its high watermark {high_watermark}"
         );
         Cursor { next: Some(end.min(*high_watermark)), ..Cursor::default() }
     }
@@ -300,11 +295,10 @@ impl PrefixChecker {
                 known.bytes == batch.bytes
                     || (self.compacted_topics.contains(&tp.0) && is_same_batch(&known.bytes, batch.bytes)),
                 "{tp:?} differs on brokers {} and {broker} below the latter's high watermark {high_watermark}: \
-                     {found}..{} versus {base}..{next} in epoch {:?}, at {:?}",
+                     {found}..{} versus {base}..{next} in epoch {:?}",
                 known.broker,
                 known.next,
-                batch.header.leader_epoch,
-                now().as_duration()
+                batch.header.leader_epoch
             );
             return;
         }
