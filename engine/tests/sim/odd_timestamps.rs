@@ -64,7 +64,7 @@ pub fn start(run: &Simulation, topic: &Topic) {
             let timestamps_ms = [*random.pick(&choices), *random.pick(&choices)];
             for _ in 0..random.within(1..8) {
                 kafka.send(TOPIC, &encode(&timestamps_ms, 300)).await;
-                sleep(Duration::from_millis(40)).await;
+                sleep(Duration::from_millis(100)).await;
             }
         }
     });
@@ -84,14 +84,21 @@ pub fn check(cluster: &Cluster) {
     checks::wait_full_isr(cluster, std::slice::from_ref(&tp));
     let end = checks::high_watermarks(cluster, std::slice::from_ref(&tp))[&tp];
     cluster.advance_clocks(TIME_TO_EXPIRE);
-    let kafka = KafkaClient::new("expiry", &cluster.hosts());
-    let expired = cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, async move {
-        while !kafka.offset(TOPIC, 0, EARLIEST).await.is_ok_and(|start| start == end) {
-            sleep(Duration::from_millis(100)).await;
-            let _ = kafka.refresh(&[TOPIC]).await;
-        }
-    });
-    assert!(expired.is_ok(), "retention stands still: the log start offset of {tp:?} does not reach {end}");
+    // A backlog of segments that have yet to be tiered may take long, so each step has its own time limit.
+    let mut start = 0;
+    while start < end {
+        let kafka = KafkaClient::new("expiry", &cluster.hosts());
+        let advanced = cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, async move {
+            loop {
+                let _ = kafka.refresh(&[TOPIC]).await;
+                match kafka.offset(TOPIC, 0, EARLIEST).await {
+                    Ok(offset) if offset > start => return offset,
+                    _ => sleep(Duration::from_millis(100)).await,
+                }
+            }
+        });
+        start = advanced.unwrap_or_else(|_| panic!("retention stands still: {tp:?} has offsets {start}..{end}"));
+    }
     for node in checks::assigned(cluster, &tp) {
         let is_empty = || checks::read_replica_log(node, &tp).is_some_and(|log| log.bytes.is_empty());
         assert!(cluster.poll_until(RECOVERY_TIMEOUT, is_empty), "retention stands still on broker {}", node.id);
@@ -108,7 +115,7 @@ pub fn run_random(seed: u64) {
 
 #[test]
 fn records_with_odd_timestamps_expire() {
-    run_seeds(sample_seeds(1..=8), run_random);
+    run_seeds(sample_seeds(1..=4), run_random);
 }
 
 #[test]

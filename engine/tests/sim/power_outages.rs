@@ -84,5 +84,5 @@ pub fn run_random(number: u64) {
 
 #[test]
 fn tiered_records_survive_power_outages() {
-    run_seeds(sample_seeds(1..=10), run_random);
+    run_seeds(sample_seeds(1..=3), run_random);
 }

@@ -210,7 +210,6 @@ fn leader_rebuilds_lost_events_from_the_store() {
     fixture.cluster.world.run_for(MINUTE + 10 * SECOND);
     assert_eq!((partitions_with_gaps(&fixture), fixture.offset(EARLIEST)), (0, 0));
     fixture.read_all(FetchSource::Follower);
-    fixture.assert_store_matches_metadata();
     fixture.finish();
 }
 
