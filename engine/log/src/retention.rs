@@ -13,7 +13,7 @@ use sakia_protocol::ids::Offset;
 
 use crate::segment::millis;
 
-/// Returns the time (ms) that stands for a local or remote segment wherever its age matters. As in Kafka, this is the
+/// Returns the time (ms) from which the age of a local or remote segment is measured. As in Kafka, this is the
 /// largest timestamp of its records or, if none has one, the time at which the segment was last modified.
 #[must_use]
 pub fn largest_timestamp_ms(max_record_timestamp_ms: Option<i64>, modified_ms: i64) -> i64 {

@@ -393,8 +393,8 @@ async fn handle_out_of_range(peer: &PeerClient, assignment: &Assignment, out_of_
         }
         warn!(
             partition = %index, log_start_offset = %log_start,
-            "the oldest events of {TIER_METADATA_TOPIC} were deleted; the remote segments that they describe are looked \
-             up in the store"
+            "the oldest events of {TIER_METADATA_TOPIC} were deleted; the remote segments that they describe are \
+             looked up in the store"
         );
         for state in partitions {
             // The remaining events are still unread, so the catalog must not count as loaded.

@@ -343,9 +343,9 @@ mutation_tests! {
         SkipTierEventSync within 10 seeds of Random(power_outages::run_random),
         expected_failures [DIFFERS, PRODUCERS_STALLED, "is stuck at offset", "did not rejoin the ISR"];
 
-    detects_retention_that_stands_still:
+    detects_stalled_retention:
         IgnoreModificationTime within 10 seeds of Random(odd_timestamps::run_random),
-        expected_failures ["retention stands still"];
+        expected_failures ["retention has stalled"];
 
     detects_ignored_verification_guard:
         IgnoreVerificationGuard within 60 seeds of Targeted(txn_scenarios::verification_races_with_abort),

@@ -1,6 +1,6 @@
 //! Records whose timestamps are missing, negative, zero or in the future, on a topic with time-based retention.
 //!
-//! Invariant: retention does not stand still. Once the retention time has passed for every record, the log starts at its
+//! Invariant: retention never stalls. Once the retention time has passed for every record, the log starts at its
 //! end and no replica has any of them.
 
 use std::time::Duration;
@@ -97,11 +97,11 @@ pub fn check(cluster: &Cluster) {
                 }
             }
         });
-        start = advanced.unwrap_or_else(|_| panic!("retention stands still: {tp:?} has offsets {start}..{end}"));
+        start = advanced.unwrap_or_else(|_| panic!("retention has stalled: {tp:?} has offsets {start}..{end}"));
     }
     for node in checks::assigned(cluster, &tp) {
         let is_empty = || checks::read_replica_log(node, &tp).is_some_and(|log| log.bytes.is_empty());
-        assert!(cluster.poll_until(RECOVERY_TIMEOUT, is_empty), "retention stands still on broker {}", node.id);
+        assert!(cluster.poll_until(RECOVERY_TIMEOUT, is_empty), "retention has stalled on broker {}", node.id);
     }
 }
 

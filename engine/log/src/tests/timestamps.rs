@@ -8,7 +8,7 @@ use sakia_protocol::ids::Offset;
 use super::harness::{TestMachine, batch, closed, crashed, epoch, open, small_segments, wait_until_written};
 use crate::cleaner::CompactionConfig;
 use crate::retention::RetentionConfig;
-use crate::{DeletedRecords, Log, LogConfig};
+use crate::{DeletedRecords, Log, LogConfig, ShutdownKind};
 
 const MINUTE: Duration = Duration::from_mins(1);
 
@@ -23,6 +23,12 @@ async fn append(log: &Log, timestamps_ms: &[i64]) {
         wait_until_written(log).await;
     }
     log.flush().await.unwrap();
+}
+
+/// Closes the log and removes the journal, whose replay at the next start would modify the segments.
+async fn shut_down(log: Log) {
+    log.close().await.unwrap();
+    crate::journal::replay("/data".as_ref(), ShutdownKind::Clean).await.unwrap();
 }
 
 async fn start_after_retention(log: &Log) -> i64 {
@@ -59,7 +65,7 @@ fn segments_without_timestamps_keep_their_age_across_a_restart() {
         TestMachine::new(2).run(async move {
             let log = open(retained_for_a_minute(), closed()).await;
             append(&log, &[-1; 3]).await;
-            log.close().await.unwrap();
+            shut_down(log).await;
             sleep(MINUTE * 2 / 3).await;
             let log = open(retained_for_a_minute(), recovery_info()).await;
             assert_eq!(start_after_retention(&log).await, 0);
@@ -93,7 +99,7 @@ fn compaction_lags_of_records_without_timestamps_survive_a_restart() {
         let log = open(config, closed()).await;
         append(&log, &[-1; 3]).await;
         assert!(log.find_cleanable(log.written_offset(), wall_clock_ms()).await.unwrap().is_none());
-        log.close().await.unwrap();
+        shut_down(log).await;
         sleep(2 * MINUTE).await;
         let log = open(config, closed()).await;
         let cleanable = log.find_cleanable(log.written_offset(), wall_clock_ms()).await.unwrap();

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.full
 
 TOPIC = "orders"
 PARTITIONS = 3
-RATE = 300
+RATE = 150
 CONFIG = {
     "remote.log.manager.task.interval.ms": 300,
     "log.retention.check.interval.ms": 300,
@@ -43,9 +43,10 @@ def test_tiered_records_survive_two_power_losses_of_all_nodes(sandbox):
     volumes = [Volume(sandbox, cluster.log_dir(node)) for node in nodes]
     cluster.start_all()
     cluster.create_topic(TOPIC, PARTITIONS, TOPIC_CONFIG)
-    producer = BackgroundProducer(cluster, TOPIC, PARTITIONS, RATE)
+    # The backlog of an outage must not become batches that are larger than a segment.
+    producer = BackgroundProducer(cluster, TOPIC, PARTITIONS, RATE, config={"batch.size": 16_384})
     for _ in range(2):
-        wait_until_only_in_tiered_storage(cluster, producer.sent // PARTITIONS + 800)
+        wait_until_only_in_tiered_storage(cluster, producer.sent // PARTITIONS + 500)
         for volume in volumes:
             volume.lose_power()
         for node in nodes:

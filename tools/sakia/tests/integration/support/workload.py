@@ -68,7 +68,7 @@ class BackgroundTask:
 class BackgroundProducer(BackgroundTask):
     """Produces numbered records at a steady rate and tracks their acknowledgements. It is idempotent with acks=all."""
 
-    def __init__(self, cluster, topic, partitions, rate, acks="all"):
+    def __init__(self, cluster, topic, partitions, rate, acks="all", config=None):
         self.topic, self.partitions, self.rate, self.acks = topic, partitions, rate, acks
         # Maps the number of each acknowledged record to its partition and offset.
         self.acknowledged = {}
@@ -90,6 +90,7 @@ class BackgroundProducer(BackgroundTask):
                 "topic.metadata.refresh.interval.ms": 200,
                 "error_cb": lambda error: error.fatal() and self._errors.append(f"fatal: {error}"),
                 "log_level": 2,
+                **(config or {}),
             }
         )
         super().__init__(cluster.sandbox)
