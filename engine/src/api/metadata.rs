@@ -212,8 +212,12 @@ pub(super) fn live_leader(image: &Image, partition: &PartitionImage) -> Option<B
 }
 
 /// Returns the brokers that clients can connect to. As in Kafka, fenced brokers are omitted.
+///
+/// If all brokers are fenced, as after a restart of the whole cluster, all are listed. librdkafka forgets every broker
+/// that a response omits, and after an empty list it never connects again.
 fn brokers(image: &Image, listener: &str) -> Vec<MetadataResponseBroker> {
-    let live = image.brokers.iter().filter(|(_, broker)| broker.state != BrokerState::Fenced);
+    let are_all_fenced = image.brokers.values().all(|broker| broker.is_fenced());
+    let live = image.brokers.iter().filter(|(_, broker)| are_all_fenced || !broker.is_fenced());
     live.filter_map(|(id, broker)| {
         let listener = broker.listener(listener)?;
         Some(MetadataResponseBroker {
