@@ -26,7 +26,9 @@ use crate::fill;
 use crate::journal;
 use crate::leadership_transfer;
 use crate::object_ack;
+use crate::odd_timestamps;
 use crate::orphaned_streams;
+use crate::power_outages;
 use crate::read_committed;
 use crate::read_replicas;
 use crate::reassignments;
@@ -356,6 +358,14 @@ mutation_tests! {
     detects_untruncated_transaction_index:
         SkipTxnIndexTruncation within 1 seeds of Test(read_committed::truncated_abort_marker_hides_no_records),
         expected_failures ["the committed batch is hidden"];
+
+    detects_unsynced_tier_events:
+        SkipTierEventSync within 10 seeds of Random(power_outages::run_random),
+        expected_failures [DIFFERS, PRODUCERS_STALLED, "is stuck at offset", "did not rejoin the ISR"];
+
+    detects_stalled_retention:
+        IgnoreModificationTime within 10 seeds of Random(odd_timestamps::run_random),
+        expected_failures ["retention has stalled"];
 
     detects_ignored_verification_guard:
         IgnoreVerificationGuard within 60 seeds of Targeted(txn_scenarios::verification_races_with_abort),

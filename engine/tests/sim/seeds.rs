@@ -29,8 +29,14 @@ fn run(seed: u64) -> u64 {
             let scenario = if kind == 6 { scenario.with_tier(random) } else { scenario };
             let scenario = scenario.with_random_read_replica(random).with_random_workloads(random);
             let scenario = scenario.with_random_config_changes(seed).with_random_reassignments(seed);
+            let scenario = scenario.with_random_power_outages(seed).with_random_odd_timestamps(seed);
             let scenario = scenario.with_random_bucket_loss(seed).with_random_quorum_changes(seed);
-            scenario.with_random_backups(seed).with_random_volume_faults(seed).with_random_unresponsive_broker(seed)
+            let scenario = scenario.with_random_backups(seed);
+            // These depend on the faults above, and add topics that would not survive a power outage.
+            if scenario.has_power_outage() {
+                return scenario;
+            }
+            scenario.with_random_volume_faults(seed).with_random_unresponsive_broker(seed)
         }),
     }
 }

@@ -24,8 +24,9 @@ pub(super) const UNREACHABLE_PEERS: &str = "sakia_unreachable_brokers";
 pub(super) const STORE_UNAVAILABLE: &str = "sakia_store_unavailable";
 pub(super) const STORE_FOREIGN: &str = "sakia_store_foreign";
 pub(super) const FALLBACK_PARTITIONS: &str = "sakia_wal_fallback_partitions";
+pub(super) const TIER_GAPS: &str = "sakia_tier_partitions_with_gaps";
 
-const METRICS: [&str; 9] = [
+const METRICS: &[&str] = &[
     BROKER_STATE,
     UNDER_REPLICATED,
     OFFLINE_REPLICAS,
@@ -35,6 +36,7 @@ const METRICS: [&str; 9] = [
     STORE_UNAVAILABLE,
     STORE_FOREIGN,
     FALLBACK_PARTITIONS,
+    TIER_GAPS,
 ];
 
 /// What the nodes have responded.
@@ -96,6 +98,6 @@ fn read_status(id: i32, client: &mut Client) -> Result<BrokerStatus, ClientError
         is_read_replica: configs.get(READ_REPLICA).is_some_and(|value| value.eq_ignore_ascii_case("true")),
         log_dirs: responded(survey::log_dirs(client, false))?,
         // This request comes last, because a broker that does not know it closes the connection.
-        metrics: responded(client.describe_metrics(Some(&METRICS)))?,
+        metrics: responded(client.describe_metrics(Some(METRICS)))?,
     })
 }
