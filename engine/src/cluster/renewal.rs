@@ -18,7 +18,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Backoff, Instant, Sender, now, oneshot, sleep, timeout};
+use sakia_io::{Sender, now, oneshot, sleep, timeout};
 use sakia_protocol::ids::BrokerEpoch;
 use tracing::{info, warn};
 
@@ -27,72 +27,47 @@ use super::lifecycle::{BrokerLifecycle, CONTROLLED_SHUTDOWN_TIMEOUT};
 use super::messages::ClusterUpdate;
 use super::placement::HandoffLock;
 
-/// The minimum interval between two renewals (R13). It doubles with each further renewal.
-const RENEWAL_BACKOFF_MIN: Duration = Duration::from_secs(10);
-
-/// The upper limit of the renewal backoff. The backoff is reset after this long without a renewal.
-const RENEWAL_BACKOFF_MAX: Duration = Duration::from_mins(10);
+/// The minimum interval between two renewals, each of which moves all of the broker's leaderships away (R13).
+///
+/// It must not grow with repeated renewals. While the broker waits, it acknowledges nothing with
+/// `remote.wal.ack=object`, and no other replica takes over.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long the broker waits for its followers to catch up before it releases leadership. This is longer than typical
 /// values of `remote.wal.fallback.after.ms`. After the timeout, records produced with `acks=1` that only this broker
 /// has are lost to the next leader.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Limits the rate of renewals, because each one moves all of the broker's leaderships away and back.
-struct RenewalThrottle {
-    backoff: Backoff,
-    /// When the last renewal started, and how long after that the next one may start.
-    last_renewal: Option<(Instant, Duration)>,
-}
-
-impl RenewalThrottle {
-    fn new() -> Self {
-        Self { backoff: Backoff::new(RENEWAL_BACKOFF_MIN, RENEWAL_BACKOFF_MAX), last_renewal: None }
-    }
-
-    /// Returns how long the next renewal has to wait.
-    fn remaining_delay(&self, now: Instant) -> Duration {
-        let earliest = self.last_renewal.map(|(started_at, delay)| (started_at + delay).as_duration());
-        earliest.map_or(Duration::ZERO, |earliest| earliest.saturating_sub(now.as_duration()))
-    }
-
-    fn record_renewal(&mut self, now: Instant) {
-        if self.last_renewal.is_some_and(|(started_at, _)| now - started_at >= RENEWAL_BACKOFF_MAX) {
-            self.backoff.reset();
-        }
-        self.last_renewal = Some((now, self.backoff.next_delay()));
-    }
-}
-
 /// Retires the current broker epoch whenever a renewal is requested.
 pub(super) struct RegistrationRenewer {
     context: Rc<ClusterContext>,
     lifecycle: Rc<BrokerLifecycle>,
-    throttle: RenewalThrottle,
 }
 
 impl RegistrationRenewer {
     pub(super) fn new(context: Rc<ClusterContext>, lifecycle: Rc<BrokerLifecycle>) -> Self {
-        Self { context, lifecycle, throttle: RenewalThrottle::new() }
+        Self { context, lifecycle }
     }
 
     /// Handles renewal requests until the task is dropped.
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(self) {
         let broker = self.context.broker_id();
+        let mut earliest = now();
         loop {
             self.lifecycle.wait_for_renewal_request().await;
-            let delay = self.throttle.remaining_delay(now());
+            let delay = earliest - now();
             if !delay.is_zero() {
                 warn!(
                     %broker, ?delay,
-                    "delaying the renewal of the broker epoch; followers use direct replication until then"
+                    "delaying the renewal of the broker epoch; until then, followers use direct replication and \
+                     writes with remote.wal.ack=object wait"
                 );
                 sleep(delay).await;
             }
             // If the registration is lost at this point and later regains its epoch, the lifecycle repeats the request.
             let epoch = self.context.registration.get().epoch_to_renew();
             if let Some(epoch) = epoch.filter(|_| !self.lifecycle.is_stopping()) {
-                self.throttle.record_renewal(now());
+                earliest = now() + RENEWAL_INTERVAL;
                 self.retire(epoch).await;
             }
         }
@@ -135,25 +110,5 @@ pub async fn pause_and_drain(shards: &[Sender<ClusterUpdate>], handoff_lock: &Ha
             timeout = ?DRAIN_TIMEOUT,
             "followers did not catch up before the leadership transfer; records produced with acks=1 may be lost"
         );
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn renewal_backoff_doubles_and_resets_after_an_idle_period() {
-        let at = |seconds: u64| Instant::from_duration(Duration::from_secs(seconds));
-        let mut throttle = RenewalThrottle::new();
-        assert_eq!(throttle.remaining_delay(at(5)), Duration::ZERO);
-        let mut now = at(5);
-        let mut delays = Vec::new();
-        for _ in 0..9 {
-            throttle.record_renewal(now);
-            delays.push(throttle.remaining_delay(now).as_secs());
-            now = now + throttle.remaining_delay(now);
-        }
-        assert_eq!(delays, [10, 20, 40, 80, 160, 320, 600, 10, 20], "the maximum delay counts as an idle period");
     }
 }

@@ -101,6 +101,7 @@ mod read_replicas;
 mod reassignment_faults;
 mod reassignments;
 mod recovery;
+mod recovery_time;
 mod remote_reads;
 mod remote_wal_toggle;
 mod restore;

@@ -90,7 +90,7 @@ pub async fn run(start: CombinerArgs, stores: Vec<Rc<dyn ObjectStore>>) {
 
     // Dropping the handles cancels the tasks.
     let mut tasks = gc.spawn_tasks();
-    tasks.extend(recovery.spawn_tasks());
+    tasks.push(recovery.spawn_scan_task());
     tasks.push(spawn(TaskPriority::Background, cost_meter.run()));
     for bucket in &context.buckets {
         tasks.push(spawn(TaskPriority::Background, keepalive::run(context.clone(), bucket.clone())));

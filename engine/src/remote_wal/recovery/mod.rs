@@ -14,12 +14,13 @@ mod wal_replay;
 mod wal_scan;
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sync::notify::Notify;
-use sakia_io::{OneshotSender, Task, TaskPriority, now, sleep, spawn};
+use sakia_io::{OneshotSender, Task, TaskPriority, now, spawn};
 use sakia_remote::wal::epoch_scan::WalGap;
 use sakia_remote::wal::object::ObjectError;
 use sakia_remote::wal::scan::LocatedSlice;
@@ -31,6 +32,7 @@ use super::combiner::context::CombinerContext;
 use super::object_ack::stream::SequencedStream;
 use crate::remote_wal::messages::{MissingDataPolicy, ReplayRequest, ScanRequest, SliceReadError};
 use reader::READ_TIMEOUT;
+use wal_replay::ReplayGroup;
 pub(crate) use wal_replay::{StreamEntry, first_seal_position};
 pub(super) use wal_scan::SCAN_TIMEOUT;
 
@@ -101,29 +103,32 @@ pub(super) struct WalRecovery {
     context: Rc<CombinerContext>,
     /// This broker's own stream, which must not be sealed while it is open.
     own_stream: Rc<SequencedStream>,
-    scans: RequestBatcher<ScanRequest>,
-    replays: RequestBatcher<ReplayRequest>,
+    /// The scans of the next batch, at most one per led partition.
+    scans: RefCell<Vec<ScanRequest>>,
+    scan_enqueued: Notify,
+    /// The next batch of each group that has a task. A led partition waits for at most one replay.
+    replays: RefCell<BTreeMap<ReplayGroup, Vec<ReplayRequest>>>,
 }
 
 impl WalRecovery {
     pub fn new(context: Rc<CombinerContext>, own_stream: Rc<SequencedStream>) -> Rc<Self> {
-        Rc::new(Self { context, own_stream, scans: RequestBatcher::new(), replays: RequestBatcher::new() })
+        Rc::new(Self {
+            context,
+            own_stream,
+            scans: RefCell::default(),
+            scan_enqueued: Notify::default(),
+            replays: RefCell::default(),
+        })
     }
 
-    /// Spawns the tasks that process the queued requests. They run until the handles are dropped.
-    pub fn spawn_tasks(self: &Rc<Self>) -> [Task<()>; 2] {
-        [
-            spawn(TaskPriority::Background, self.clone().run_scan_loop()),
-            spawn(TaskPriority::Foreground, self.clone().run_replay_loop()),
-        ]
+    /// Spawns the task that processes the queued scans. It runs until the handle is dropped.
+    pub fn spawn_scan_task(self: &Rc<Self>) -> Task<()> {
+        spawn(TaskPriority::Background, self.clone().run_scan_loop())
     }
 
     pub fn enqueue_scan(&self, request: ScanRequest) {
-        self.scans.push(request);
-    }
-
-    pub fn enqueue_replay(&self, request: ReplayRequest) {
-        self.replays.push(request);
+        self.scans.borrow_mut().push(request);
+        self.scan_enqueued.notify();
     }
 
     /// Spawns a task that downloads and validates one slice.
@@ -138,29 +143,5 @@ impl WalRecovery {
             let _ = reply.send(result);
         })
         .detach();
-    }
-}
-
-/// Groups requests that arrive close together. It holds at most one request per led partition.
-struct RequestBatcher<T> {
-    requests: RefCell<Vec<T>>,
-    notify: Notify,
-}
-
-impl<T> RequestBatcher<T> {
-    fn new() -> Self {
-        Self { requests: RefCell::default(), notify: Notify::default() }
-    }
-
-    fn push(&self, request: T) {
-        self.requests.borrow_mut().push(request);
-        self.notify.notify();
-    }
-
-    /// Waits for a request and then for [`BATCH_DELAY`]. The result may be empty after a stale notification.
-    async fn next_batch(&self) -> Vec<T> {
-        self.notify.wait().await;
-        sleep(BATCH_DELAY).await;
-        self.requests.take()
     }
 }

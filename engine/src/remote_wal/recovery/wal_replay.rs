@@ -37,7 +37,7 @@ use super::reader::{
     ATTEMPT_TIMEOUT, CONCURRENT_HEAD_READS, HeadReadError, ObjectSlices, RETRY_BACKOFF, RETRY_BACKOFF_MAX,
     filter_slices, read_object_head, with_retries,
 };
-use super::{MissingData, WalReadError, WalRecovery, handle_missing};
+use super::{BATCH_DELAY, MissingData, WalReadError, WalRecovery, handle_missing};
 use crate::remote_wal::combiner::bucket::Bucket;
 use crate::remote_wal::messages::{MissingDataPolicy, ReplayRange, ReplayRequest};
 use crate::remote_wal::object_ack::stream::StreamLocation;
@@ -57,6 +57,24 @@ impl StreamKey {
     fn of(epoch: &WalEpoch) -> Self {
         let id = StreamId { broker: epoch.broker, broker_epoch: epoch.broker_epoch };
         Self { bucket: epoch.bucket, incarnation: epoch.incarnation, id }
+    }
+}
+
+/// Identifies the requests that are batched together. Groups are processed concurrently, so that an unavailable bucket,
+/// a backfill or an earlier failover delays no other recovery.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ReplayGroup {
+    buckets: BTreeSet<u8>,
+    /// The stream of the last WAL epoch, which may have to be sealed.
+    last_stream: Option<StreamKey>,
+    policy: MissingDataPolicy,
+}
+
+impl ReplayGroup {
+    fn of(request: &ReplayRequest) -> Self {
+        let streams: Vec<StreamKey> = plan_replays(0, request).into_iter().map(|((stream, _), _)| stream).collect();
+        let buckets = streams.iter().map(|stream| stream.bucket).collect();
+        Self { buckets, last_stream: streams.last().copied(), policy: request.on_missing }
     }
 }
 
@@ -100,21 +118,34 @@ enum Occupant {
 }
 
 impl WalRecovery {
-    pub(super) async fn run_replay_loop(self: Rc<Self>) {
+    /// Queues a request for the next batch of its group.
+    pub fn enqueue_replay(self: &Rc<Self>, request: ReplayRequest) {
+        let group = ReplayGroup::of(&request);
+        let mut replays = self.replays.borrow_mut();
+        if !replays.contains_key(&group) {
+            spawn(TaskPriority::Foreground, self.clone().run_batches(group.clone())).detach();
+        }
+        replays.entry(group).or_default().push(request);
+    }
+
+    /// Processes one batch of the group at a time, until no request is left.
+    ///
+    /// A restarted broker sends its requests only as fast as it opens its logs. Concurrent batches would each seal and
+    /// read the same stream, and could overload the bucket until all of them time out.
+    async fn run_batches(self: Rc<Self>, group: ReplayGroup) {
         loop {
-            // Requests are grouped by the buckets that they need, so that an unavailable bucket delays no others.
-            let mut groups: BTreeMap<(BTreeSet<u8>, MissingDataPolicy), Vec<ReplayRequest>> = BTreeMap::new();
-            for request in self.replays.next_batch().await {
-                let buckets = plan_replays(0, &request).iter().map(|((stream, _), _)| stream.bucket).collect();
-                groups.entry((buckets, request.on_missing)).or_default().push(request);
+            sleep(BATCH_DELAY).await;
+            let mut requests = self.replays.borrow_mut().remove(&group).expect("only this task removes the queue");
+            requests.retain(|request| !request.reply.is_closed());
+            if requests.is_empty() {
+                return;
             }
-            for ((_, policy), requests) in groups {
-                spawn(TaskPriority::Foreground, self.clone().replay_batch(requests, policy)).detach();
-            }
+            self.replays.borrow_mut().insert(group.clone(), Vec::new());
+            self.replay_batch(requests, group.policy).await;
         }
     }
 
-    async fn replay_batch(self: Rc<Self>, mut requests: Vec<ReplayRequest>, policy: MissingDataPolicy) {
+    async fn replay_batch(&self, mut requests: Vec<ReplayRequest>, policy: MissingDataPolicy) {
         let mut passes: BTreeMap<PassKey, EpochReplays> = BTreeMap::new();
         let (mut checkpoints, mut log_states) = (CheckpointCache::new(), Vec::new());
         for (index, request) in requests.iter_mut().enumerate() {

@@ -26,7 +26,7 @@ use super::reader::{
     CONCURRENT_HEAD_READS, HeadReadError, ObjectSlices, READ_TIMEOUT, RETRY_BACKOFF, filter_slices, read_object_head,
     with_retries_and_timeout,
 };
-use super::{WalReadError, WalRecovery};
+use super::{BATCH_DELAY, WalReadError, WalRecovery};
 use crate::remote_wal::combiner::bucket::Bucket;
 use crate::remote_wal::messages::ScanRequest;
 
@@ -79,7 +79,9 @@ struct BrokerScan {
 impl WalRecovery {
     pub(super) async fn run_scan_loop(self: Rc<Self>) {
         loop {
-            let requests = self.scans.next_batch().await;
+            self.scan_enqueued.wait().await;
+            sleep(BATCH_DELAY).await;
+            let requests = self.scans.take();
             if requests.is_empty() {
                 continue;
             }
