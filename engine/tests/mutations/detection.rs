@@ -32,7 +32,7 @@ use crate::read_replicas;
 use crate::reassignments;
 use crate::recovery;
 use crate::restore;
-use crate::scenario;
+use crate::scenario::{self, Scenario};
 use crate::scenario_builder::ScenarioBuilder;
 use crate::targeted_scenarios;
 use crate::txn_scenarios;
@@ -59,6 +59,8 @@ enum Trigger {
     Scenario(fn(&mut Random) -> ScenarioBuilder),
     /// A targeted scenario for every seed.
     Targeted(fn(&mut Random) -> ScenarioBuilder),
+    /// The random scenario of every seed, with this extension.
+    Random(fn(Scenario, u64) -> Scenario),
     /// An ordinary test that is unaware of the mutation.
     Test(fn()),
 }
@@ -71,6 +73,9 @@ impl MutationTest {
             }
             Trigger::Scenario(builder) | Trigger::Targeted(builder) => {
                 builder(&mut Random::seeded(seed)).run(seed);
+            }
+            Trigger::Random(extend) => {
+                scenario::run(seed, |scenario, _| extend(scenario, seed));
             }
             Trigger::Test(test) => test(),
         }
@@ -341,6 +346,10 @@ mutation_tests! {
     detects_markers_lost_on_coordinator_load:
         SkipMarkersAfterLoad within 1 seeds of Test(read_committed::restarted_coordinator_sends_the_remaining_markers),
         expected_failures ["the committed batch is hidden"];
+
+    detects_sessions_lost_on_coordinator_load:
+        SkipSessionsAfterLoad within 80 seeds of Random(Scenario::with_random_clients),
+        expected_failures ["no progress within"];
 
     detects_commit_of_aborted_offsets:
         CommitAbortedOffsets within 20 seeds of Targeted(txn_scenarios::failovers),

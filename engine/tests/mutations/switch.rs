@@ -112,6 +112,8 @@ pub enum Mutation {
     DropTombstoneAtOnce,
     /// I12: Log recovery deletes a swap file instead of completing the swap.
     SkipSwapRecovery,
+    /// I13: A coordinator that loads a classic group starts no session timers, so it waits for a dead member.
+    SkipSessionsAfterLoad,
 }
 
 thread_local! {

@@ -99,7 +99,8 @@ async fn is_in_sync(kafka: &KafkaClient, tp: &TopicPartition) -> bool {
     true
 }
 
-fn describe(cluster: &Cluster, partitions: &[TopicPartition]) -> String {
+/// Describes the metadata and the logs of the partitions on each broker, for a failure message.
+pub fn describe(cluster: &Cluster, partitions: &[TopicPartition]) -> String {
     let mut lines = String::new();
     for host in cluster.hosts() {
         for tp in partitions {

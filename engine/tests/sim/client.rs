@@ -44,6 +44,7 @@ use sakia_protocol::messages::produce::{
 use sakia_remote::wal::assembler::CommittedRange;
 use tracing::debug;
 
+use crate::client_config::ClientConfig;
 use crate::history::TopicPartition;
 
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -89,6 +90,32 @@ pub enum IsolationLevel {
     ReadCommitted = 1,
 }
 
+/// The sender of an offset commit.
+#[derive(Debug)]
+pub struct GroupMembership {
+    pub group_id: String,
+    pub member_id: String,
+    /// The generation of a classic group, or the member epoch.
+    pub generation: i32,
+}
+
+impl GroupMembership {
+    /// Returns the values that a client sends if it is not a member of the group.
+    pub fn none(group: &str) -> Self {
+        Self { group_id: group.to_owned(), member_id: String::new(), generation: -1 }
+    }
+}
+
+/// A fetch session (KIP-227) with one partition.
+struct FetchSession {
+    id: i32,
+    next_epoch: i32,
+    /// What the broker knows of the request. It is sent again only if it changes.
+    topics: Vec<FetchTopic>,
+    /// The partition's last entry in a response, without its records. The broker omits it while it is unchanged.
+    entry: PartitionData,
+}
+
 /// The cached metadata of a partition.
 #[derive(Clone, Debug)]
 pub struct PartitionView {
@@ -108,6 +135,7 @@ pub struct TopicView {
 /// A Kafka client. It must stay on the shard that created it.
 pub struct KafkaClient {
     name: String,
+    pub config: ClientConfig,
     hosts: Vec<String>,
     next_host: Cell<usize>,
     peers: RefCell<BTreeMap<String, Rc<PeerClient>>>,
@@ -115,19 +143,27 @@ pub struct KafkaClient {
     topics: RefCell<BTreeMap<String, TopicView>>,
     /// IDs of deleted topics, which a broker with stale metadata may still list.
     deleted_topics: RefCell<BTreeSet<Uuid>>,
+    /// The session with each broker. A client that uses sessions must always fetch the same partition.
+    fetch_sessions: RefCell<BTreeMap<i32, FetchSession>>,
 }
 
 impl KafkaClient {
     /// Creates a client with `name` as its client ID and `hosts` as its bootstrap servers.
     pub fn new(name: &str, hosts: &[String]) -> Rc<Self> {
+        Self::with_config(name, hosts, ClientConfig::default())
+    }
+
+    pub fn with_config(name: &str, hosts: &[String], config: ClientConfig) -> Rc<Self> {
         Rc::new(Self {
             name: name.to_owned(),
+            config,
             hosts: hosts.to_vec(),
             next_host: Cell::new(0),
             peers: RefCell::default(),
             brokers: RefCell::default(),
             topics: RefCell::default(),
             deleted_topics: RefCell::default(),
+            fetch_sessions: RefCell::default(),
         })
     }
 
@@ -357,6 +393,17 @@ impl KafkaClient {
 
     /// Commits an offset for a group without members.
     pub async fn commit(&self, group: &str, tp: &TopicPartition, offset: i64) -> Result<(), ClientError> {
+        self.commit_as(&GroupMembership::none(group), tp, offset).await
+    }
+
+    /// Commits an offset as a member of a group.
+    pub async fn commit_as(
+        &self,
+        member: &GroupMembership,
+        tp: &TopicPartition,
+        offset: i64,
+    ) -> Result<(), ClientError> {
+        let group = member.group_id.as_str();
         let partition = OffsetCommitRequestPartition {
             partition_index: tp.1,
             committed_offset: offset,
@@ -369,11 +416,12 @@ impl KafkaClient {
         };
         let request = OffsetCommitRequest {
             group_id: group.to_owned(),
-            generation_id_or_member_epoch: -1,
+            generation_id_or_member_epoch: member.generation,
+            member_id: member.member_id.clone(),
             topics: vec![topic],
             ..OffsetCommitRequest::default()
         };
-        let response = self.coordinator(group).await?.call(&request, 7, REQUEST_TIMEOUT).await?;
+        let response = self.coordinator(group).await?.call(&request, 9, REQUEST_TIMEOUT).await?;
         check_error_code(response.topics[0].partitions[0].error_code)
     }
 
@@ -415,9 +463,9 @@ impl KafkaClient {
     pub async fn produce(&self, to: i32, batch: ProduceParams<'_>) -> Result<PartitionProduceResponse, ClientError> {
         let data = PartitionProduceData { index: batch.partition, records: Some(batch.records.clone()) };
         let topic = TopicProduceData { name: batch.topic.to_owned(), topic_id: batch.id, partition_data: vec![data] };
-        let request =
-            ProduceRequest { transactional_id: None, acks: batch.acks, timeout_ms: 1500, topic_data: vec![topic] };
-        let response = self.peer(to)?.call(&request, 13, REQUEST_TIMEOUT).await?;
+        let timeout_ms = self.config.produce_timeout_ms;
+        let request = ProduceRequest { transactional_id: None, acks: batch.acks, timeout_ms, topic_data: vec![topic] };
+        let response = self.peer(to)?.call(&request, 13, self.config.request_timeout).await?;
         let entry = response.responses.first().and_then(|topic| topic.partition_responses.first());
         Ok(entry.expect("response should contain the requested partition").clone())
     }
@@ -459,20 +507,38 @@ impl KafkaClient {
             partition_max_bytes: read.bytes_max,
             ..FetchPartition::default()
         };
+        let topics = vec![FetchTopic { topic_id: read.id, partitions: vec![partition], ..FetchTopic::default() }];
+        // A request that fails ends the session.
+        let session = self.fetch_sessions.borrow_mut().remove(&from);
+        let (session_id, session_epoch) = match &session {
+            Some(session) => (session.id, session.next_epoch),
+            None if self.config.uses_fetch_sessions => (0, 0),
+            None => (0, -1),
+        };
+        let is_unchanged = session.as_ref().is_some_and(|session| session.topics == topics);
         let request = FetchRequest {
             replica_id: -1,
             isolation_level: isolation as i8,
-            max_wait_ms: 100,
-            min_bytes: 1,
-            max_bytes: 1 << 20,
-            topics: vec![FetchTopic { topic_id: read.id, partitions: vec![partition], ..FetchTopic::default() }],
+            max_wait_ms: self.config.fetch_max_wait_ms,
+            min_bytes: self.config.fetch_min_bytes,
+            max_bytes: self.config.fetch_max_bytes,
+            session_id,
+            session_epoch,
+            topics: if is_unchanged { Vec::new() } else { topics.clone() },
             rack_id: read.rack.to_owned(),
             ..FetchRequest::default()
         };
-        let response = self.peer(from)?.call(&request, 15, REQUEST_TIMEOUT).await?;
+        let response = self.peer(from)?.call(&request, 15, self.config.request_timeout).await?;
         check_error_code(response.error_code)?;
         let entry = response.responses.into_iter().next().and_then(|topic| topic.partitions.into_iter().next());
-        Ok(entry.expect("response should contain the requested partition"))
+        let entry = entry.or(session.map(|session| session.entry));
+        let entry = entry.expect("response should contain the requested partition");
+        if response.session_id != 0 {
+            let entry = PartitionData { records: None, ..entry.clone() };
+            let session = FetchSession { id: response.session_id, next_epoch: session_epoch + 1, topics, entry };
+            self.fetch_sessions.borrow_mut().insert(from, session);
+        }
+        Ok(entry)
     }
 
     /// Returns the keys and values of all records of a topic, by partition. Null is returned as empty. Panics if a

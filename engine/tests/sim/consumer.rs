@@ -122,8 +122,8 @@ impl Consumer {
             FetchSource::Leader | FetchSource::Follower | FetchSource::Broker(_) => "",
         };
         let offset = self.position.get();
-        let read =
-            FetchParams { id, partition: self.tp.1, offset, leader_epoch: view.leader_epoch, bytes_max: 1 << 16, rack };
+        let bytes_max = self.kafka.config.partition_max_bytes;
+        let read = FetchParams { id, partition: self.tp.1, offset, leader_epoch: view.leader_epoch, bytes_max, rack };
         let response = match self.kafka.fetch_with_isolation(from, read, self.isolation).await {
             Ok(response) => response,
             Err(error) => {

@@ -66,11 +66,11 @@ pub fn run(seed: u64) -> u64 {
         acks: ACK_MODES[index / failures % modes],
         step: PathStep::ALL[index / (failures * modes) % PathStep::ALL.len()],
     };
-    case.run(seed, Scenario::with_random_workloads).trace_hash
+    case.run(seed, |scenario, random| scenario.with_random_workloads(random).with_random_clients(seed)).trace_hash
 }
 
 impl Case {
-    fn run(self, seed: u64, extend: fn(Scenario, &mut Random) -> Scenario) -> Outcome {
+    fn run(self, seed: u64, extend: impl FnOnce(Scenario, &mut Random) -> Scenario) -> Outcome {
         let mut random = Random::seeded(seed);
         let required = if random.ratio(1, 3) { MinIsr::Two } else { MinIsr::One };
         let pause = Duration::from_millis(4)..Duration::from_millis(30);

@@ -81,6 +81,9 @@ impl Scenario {
             topics,
             internal_topics: Vec::new(),
             transactions: Vec::new(),
+            group: None,
+            client_config_seed: None,
+            checks_progress: false,
             churn,
             commits,
             sends_corrupt_batches: damages,
@@ -173,6 +176,12 @@ impl Scenario {
             self.spec.configs.push(("backup.interval.ms", random.pick(&["1000", "30000"]).to_string()));
         }
         self
+    }
+
+    /// Varies the settings of the clients, adds a consumer group, and requires that all of them make progress (I13).
+    pub fn with_random_clients(mut self, seed: u64) -> Self {
+        self.checks_progress = true;
+        self.with_random_client_configs(seed).with_random_group(seed)
     }
 
     /// Adds transactional applications. The state of their transactions is as durable as the records.

@@ -22,6 +22,7 @@ use sakia_protocol::batch::{PlacedRecord, Record, check_replicated, for_each_rec
 
 use crate::durability_checker::DurabilityChecker;
 use crate::prefix_checker::PrefixChecker;
+use crate::progress_checker::ProgressChecker;
 use crate::txn_checker::TxnHistory;
 use crate::wal_checker::WalChecker;
 
@@ -100,6 +101,8 @@ pub struct History {
     pub wal_checker: RefCell<Option<WalChecker>>,
     /// Compares the replicas' logs periodically.
     pub prefix_checker: RefCell<Option<PrefixChecker>>,
+    /// Tracks the progress of clients after the last fault.
+    pub progress_checker: ProgressChecker,
 }
 
 impl History {

@@ -15,8 +15,10 @@
 //! | --- | --- |
 //! | `cluster` | Starts, stops and crashes brokers and controllers. |
 //! | `client`, `txn_client` | A minimal Kafka client, and a transactional producer on top of it. |
+//! | `client_config` | Varies the settings of producers and consumers. |
 //! | `producer`, `consumer` | The main workload. Both report their results to `history`. |
 //! | `txn_workload` | Transactions that commit, abort, time out or are fenced. |
+//! | `group_workload` | The members of a consumer group. |
 //! | `topic_churn`, `topic_creator`, `offset_commits`, `elections`, `ack_switches`, `shard_moves` | Background load. |
 //! | `scenario` | Runs a workload with a timeline of faults. |
 //! | `generator`, `scenario_builder` | Build a scenario from a seed, or by hand. |
@@ -34,6 +36,7 @@
 //! | `durability_checker` | An acknowledged batch is on the required number of disks. |
 //! | `wal_checker` | With `remote.wal.ack=object`, an acknowledged batch is in the remote WAL. |
 //! | `prefix_checker` | Replicas agree below their high watermarks at all times. |
+//! | `progress_checker` | Every client makes progress soon after the last fault. |
 //! | `checks` | After all faults are healed, no record is lost, duplicated or reordered. |
 //! | `txn_checker` | Transactions are atomic and end, and aborted ones are never read. |
 //! | `compaction_checker` | Compaction keeps the last record of each key, and removes the others. |
@@ -48,6 +51,7 @@ mod broker_lifecycle;
 mod checks;
 mod clean_shutdown;
 mod client;
+mod client_config;
 mod clocks;
 mod cluster;
 mod compaction;
@@ -77,6 +81,7 @@ mod fill;
 mod follower_catch_up;
 mod format_levels;
 mod generator;
+mod group_workload;
 mod history;
 mod impaired_leaders;
 mod incarnations;
@@ -95,6 +100,7 @@ mod orphaned_streams;
 mod path_steps;
 mod prefix_checker;
 mod producer;
+mod progress_checker;
 mod quotas;
 mod read_committed;
 mod read_replicas;

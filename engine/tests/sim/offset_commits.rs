@@ -22,7 +22,10 @@ const STALE_READ_TIMEOUT: Duration = Duration::from_secs(15);
 pub async fn run(kafka: Rc<KafkaClient>, history: Rc<History>, group: String, tp: TopicPartition, mut random: Random) {
     let mut acknowledged = -1;
     let mut in_doubt = BTreeSet::new();
+    let (progress, name) = (&history.progress_checker, format!("the offset commits of {group}"));
+    progress.watch(&name);
     for offset in 0.. {
+        let started_at = now();
         loop {
             match kafka.commit(&group, &tp, offset).await {
                 Ok(()) => break,
@@ -36,7 +39,8 @@ pub async fn run(kafka: Rc<KafkaClient>, history: Rc<History>, group: String, tp
             sleep(Duration::from_millis(40)).await;
         }
         acknowledged = offset.max(acknowledged);
-        let is_over = history.should_stop.get();
+        progress.on_success(&name, started_at);
+        let is_over = history.should_stop.get() && !progress.is_waiting_for(&name);
         if is_over || random.ratio(1, 4) {
             let fetched = read_back(&kafka, &group, &tp, acknowledged, &in_doubt).await;
             assert!(

@@ -85,6 +85,8 @@ struct Producer {
 
 /// Produces until the run ends. Returns only after every batch it sent has been acknowledged.
 pub async fn run(kafka: Rc<KafkaClient>, history: Rc<History>, workload: Workload, random: Random) {
+    let (progress, name) = (&history.progress_checker, format!("producer {} of {:?}", workload.writer, workload.tp));
+    progress.watch(&name);
     let (id, epoch) = allocate_producer_id(&kafka).await;
     let mut producer = Producer {
         kafka,
@@ -97,11 +99,15 @@ pub async fn run(kafka: Rc<KafkaClient>, history: Rc<History>, workload: Workloa
         is_known: false,
         written: 0,
     };
-    while !history.should_stop.get() && producer.written < producer.workload.records_max {
+    while (!history.should_stop.get() || progress.is_waiting_for(&name))
+        && producer.written < producer.workload.records_max
+    {
+        let started_at = now();
         let mut batches = producer.generate_batches();
         while !batches.is_empty() {
             batches = producer.send(batches).await;
         }
+        progress.on_success(&name, started_at);
         let pause = producer.random.duration(&producer.workload.pause.clone());
         sleep(pause).await;
     }
@@ -255,7 +261,7 @@ impl Producer {
         };
         // The cleaner must compress the records that remain of a compressed batch.
         let is_compressed = self.history.is_compacted(&self.workload.tp) && batch.sequence % 4 == 0;
-        let compression = if is_compressed { Compression::Lz4 } else { Compression::None };
+        let compression = if is_compressed { Compression::Lz4 } else { self.kafka.config.compression };
         encode(BatchBuilder::new(compression).producer(producer), &batch.values)
     }
 }

@@ -13,10 +13,12 @@ use sakia_store::simulated::Availability;
 use tracing::info;
 
 use crate::client::{IsolationLevel, KafkaClient};
+use crate::client_config::ClientConfigSource;
 use crate::cluster::{Cluster, ClusterSpec, LOG_DIR, object_key};
 use crate::config_changes::ConfigChange;
 use crate::consumer::{Consumer, FetchSource};
 use crate::durability_checker::DurabilityChecker;
+use crate::group_workload::{self, GroupLoad};
 use crate::history::{Acks, CleanupPolicy, History, TopicPartition};
 use crate::membership::{self, QuorumChange};
 use crate::path_steps::PathStep;
@@ -26,7 +28,7 @@ use crate::txn_workload::{Application, TxnLoad, TxnPartitions};
 use crate::wal_checker::WalChecker;
 use crate::{
     ack_switches, checks, compaction_checker, corruption, elections, offset_commits, prefix_checker, producer,
-    shard_moves, topic_churn, topic_creator, txn_workload,
+    progress_checker, shard_moves, topic_churn, topic_creator, txn_workload,
 };
 
 /// Minimum duration of the workload, and the period in which random faults start.
@@ -148,6 +150,12 @@ pub struct Scenario {
     pub internal_topics: Vec<Topic>,
     /// The transactional applications. They write to all of `topics`.
     pub transactions: Vec<TxnLoad>,
+    /// A consumer group with members, which subscribes to the first topic.
+    pub group: Option<GroupLoad>,
+    /// If set, the settings of the producers and consumers are drawn from this seed.
+    pub client_config_seed: Option<u64>,
+    /// Whether every client must make progress soon after the last step.
+    pub checks_progress: bool,
     /// If set, a topic is repeatedly deleted and recreated. The value is its `remote.wal.storage.enable`.
     pub churn: Option<bool>,
     /// Whether a group commits offsets continuously.
@@ -179,7 +187,9 @@ pub fn run_with(seed: u64, scenario: &Scenario, start_load: impl FnOnce(&mut Sim
 pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnOnce(&mut Simulation)) -> Simulation {
     let cluster = Cluster::started(seed, &scenario.spec);
     let (consumers, partitions, compacted, internal) = Default::default();
-    let mut run = Simulation { cluster, history: History::new(), consumers, partitions, compacted, internal };
+    let client_configs = ClientConfigSource::new(scenario.client_config_seed);
+    let mut run =
+        Simulation { cluster, history: History::new(), client_configs, consumers, partitions, compacted, internal };
     info!(?scenario, "seed {seed}");
     run.create_topics(scenario);
     run.install_durability_checker(&scenario.topics);
@@ -189,6 +199,9 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
     start_load(&mut run);
     run.start_keyed_load();
     run.start_transactions(&scenario.transactions);
+    if let Some(load) = scenario.group {
+        group_workload::start(&run, load, &scenario.topics[0]);
+    }
     if scenario.runs_elections {
         run.start_elections();
     }
@@ -234,6 +247,9 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
     }
     run.wait_until(started_at + RUN_DURATION);
     info!("healing at {:?}", run.cluster.world.now().as_duration());
+    if scenario.checks_progress {
+        progress_checker::check(&mut run);
+    }
     checks::finish(&mut run.cluster, &run.history, &run.consumers);
     if scenario.steps.iter().any(|(_, step)| matches!(step, Step::ChangeQuorum(_))) {
         membership::check(&run.cluster);
@@ -245,6 +261,7 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
 pub struct Simulation {
     pub cluster: Cluster,
     pub history: Rc<History>,
+    client_configs: ClientConfigSource,
     pub consumers: Vec<Rc<Consumer>>,
     /// The partitions of the scenario's topics that are not compacted.
     pub partitions: Vec<TopicPartition>,
@@ -317,8 +334,8 @@ impl Simulation {
     fn install_prefix_checker(&self, scenario: &Scenario) {
         let disks = self.cluster.brokers.iter().map(|node| (node.id, node.machine.clone())).collect();
         let permanent_topics = scenario.topics.iter().map(|topic| topic.name.clone()).collect();
-        let topics = scenario.topics.iter().chain(&scenario.internal_topics);
-        let compacted = topics.filter(|topic| topic.policy().is_compacted()).map(|topic| topic.name.clone()).collect();
+        let topics = scenario.topics.iter().filter(|topic| topic.policy().is_compacted());
+        let compacted = topics.map(|topic| topic.name.clone()).chain(COORDINATOR_TOPICS.map(str::to_owned)).collect();
         let checker = PrefixChecker::new(disks, permanent_topics).with_compacted_topics(compacted);
         self.history.prefix_checker.replace(Some(checker));
         let history = self.history.clone();
@@ -337,13 +354,13 @@ impl Simulation {
         for (number, tp) in partitions.iter().enumerate() {
             let acks = if random.ratio(1, 4) { Acks::Leader } else { Acks::All };
             let writer = format!("w{number}");
-            let writing = Workload {
+            let mut writing = Workload {
                 in_flight: random.index(3) + 1,
                 pause: Duration::from_millis(2)..Duration::from_millis(random.within(20..160)),
                 value_bytes: 10..*random.pick(&[100, 300, 3000]),
                 ..Workload::steady(tp, &writer, acks)
             };
-            let kafka = KafkaClient::new(&writer, &hosts);
+            let kafka = KafkaClient::with_config(&writer, &hosts, self.client_configs.next_producer(&mut writing));
             let running = producer::run(kafka, self.history.clone(), writing, random.fork());
             self.cluster.spawn_awaited(&self.history, running);
             if random.ratio(1, 6) {
@@ -407,7 +424,7 @@ impl Simulation {
     }
 
     pub fn start_consumer(&mut self, tp: &TopicPartition, source: FetchSource, isolation: IsolationLevel) {
-        let kafka = KafkaClient::new("reader", &self.cluster.hosts());
+        let kafka = KafkaClient::with_config("reader", &self.cluster.hosts(), self.client_configs.next_consumer());
         let consumer = Consumer::with_isolation(kafka, self.history.clone(), tp, source, isolation);
         self.cluster.world.spawn_client(&self.cluster.client_machine, consumer.clone().run());
         self.consumers.push(consumer);

@@ -1,5 +1,6 @@
 //! Random scenarios, one per seed. Every fourth seed runs a case of the failover matrix, and every eighth adds a tiered
 //! topic. Independently of that, half of the seeds add transactions, and half add a compacted topic.
+//! Every seed varies the settings of its clients, adds a consumer group, and checks that all clients make progress.
 //!
 //! `SAKIA_SIM_SEEDS` sets the number of seeds (default 50) and `SAKIA_SIM_START` the first one (default 1). No other
 //! test reads these two variables. `SAKIA_SIM_SEED` replays a single seed with logging enabled.
@@ -28,6 +29,7 @@ fn run(seed: u64) -> u64 {
         kind => scenario::run(seed, |scenario, random| {
             let scenario = if kind == 6 { scenario.with_tier(random) } else { scenario };
             let scenario = scenario.with_random_read_replica(random).with_random_workloads(random);
+            let scenario = scenario.with_random_clients(seed);
             let scenario = scenario.with_random_config_changes(seed).with_random_reassignments(seed);
             scenario.with_random_bucket_loss(seed).with_random_quorum_changes(seed).with_random_backups(seed)
         }),

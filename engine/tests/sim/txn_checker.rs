@@ -194,7 +194,7 @@ pub fn wait_until_ended(cluster: &Cluster, history: &History, partitions: &[Topi
     if history.transactions.all.borrow().is_empty() {
         return;
     }
-    if history.transactions.has_clock_jumped.get() {
+    if history.transactions.has_clock_jumped.take() {
         cluster.advance_clocks(CLOCK_SKEW_MAX);
     }
     let (kafka, targets) = (KafkaClient::new("waiting", &cluster.hosts()), partitions.to_vec());

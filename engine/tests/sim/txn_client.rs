@@ -29,7 +29,7 @@ use sakia_protocol::messages::txn_offset_commit::{
 use sakia_protocol::transaction::{TransactionVersion, TxnResult};
 use tracing::debug;
 
-use crate::client::{ClientError, CoordinatorType, KafkaClient, REQUEST_TIMEOUT, check_error_code};
+use crate::client::{ClientError, CoordinatorType, GroupMembership, KafkaClient, REQUEST_TIMEOUT, check_error_code};
 use crate::history::TopicPartition;
 use crate::producer;
 
@@ -50,6 +50,12 @@ pub enum TxnError {
     Abortable(ErrorCode),
     /// The application must create a new producer.
     Fatal(ErrorCode),
+}
+
+impl From<TxnError> for ClientError {
+    fn from((TxnError::Abortable(code) | TxnError::Fatal(code)): TxnError) -> Self {
+        Self::Code(code)
+    }
 }
 
 /// One instance of a transactional producer. The first operation after [`Self::end`] begins a new transaction.
@@ -164,6 +170,17 @@ impl TxnClient {
 
     /// Commits an offset of a group without members as part of the current transaction.
     pub async fn send_offset(&mut self, group: &str, tp: &TopicPartition, offset: i64) -> Result<(), TxnError> {
+        self.send_offset_as(&GroupMembership::none(group), tp, offset).await
+    }
+
+    /// Like [`Self::send_offset`], on behalf of a member (KIP-447).
+    pub async fn send_offset_as(
+        &mut self,
+        member: &GroupMembership,
+        tp: &TopicPartition,
+        offset: i64,
+    ) -> Result<(), TxnError> {
+        let group = member.group_id.as_str();
         self.begin().await?;
         if self.version == TransactionVersion::V1 {
             let request = AddOffsetsToTxnRequest {
@@ -185,6 +202,8 @@ impl TxnClient {
             group_id: group.to_owned(),
             producer_id: self.producer_id,
             producer_epoch: self.epoch,
+            generation_id: member.generation,
+            member_id: member.member_id.clone(),
             topics: vec![TxnOffsetCommitRequestTopic { name: tp.0.clone(), partitions: vec![partition] }],
             ..TxnOffsetCommitRequest::default()
         };
@@ -335,7 +354,9 @@ fn produce_error(code: ErrorCode) -> TxnError {
 
 fn coordinator_error<R: Request>(code: ErrorCode) -> TxnError {
     match code {
-        ErrorCode::TransactionAbortable => TxnError::Abortable(code),
+        ErrorCode::TransactionAbortable | ErrorCode::IllegalGeneration | ErrorCode::UnknownMemberId => {
+            TxnError::Abortable(code)
+        }
         ErrorCode::InvalidProducerEpoch
         | ErrorCode::ProducerFenced
         | ErrorCode::InvalidTxnState

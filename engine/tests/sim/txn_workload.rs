@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sim::Random;
-use sakia_io::{Task, TaskPriority, sleep, spawn, timeout};
+use sakia_io::{Task, TaskPriority, now, sleep, spawn, timeout};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::transaction::{TransactionVersion, TxnResult};
 
@@ -120,8 +120,11 @@ impl Application {
 
     /// Runs transactions until the run ends. Returns only after one more has been committed.
     pub async fn run(mut self) {
+        let name = format!("the transactions of {}", self.name);
+        self.history.progress_checker.watch(&name);
         let mut client = self.start_instance().await;
         loop {
+            let started_at = now();
             let is_last = self.history.should_stop.get();
             let ending = if is_last { Ending::Commit } else { *self.random.pick(self.load.endings) };
             let txn = self.history.transactions.begin(&self.transactional_id(), self.load.version, ending);
@@ -136,7 +139,10 @@ impl Application {
                 client = self.start_instance().await;
             }
             match self.history.transactions.outcome(txn) {
-                Outcome::Committed if is_last => break,
+                Outcome::Committed if is_last => {
+                    self.history.progress_checker.on_success(&name, started_at);
+                    break;
+                }
                 Outcome::Unknown => self.group = None,
                 _ if self.random.ratio(1, 4) => self.group = None,
                 _ => {}
