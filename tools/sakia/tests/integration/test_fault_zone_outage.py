@@ -9,10 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from support.namespaces import ZoneNetwork
 from support.protocol import batches
 from support.protocol.client import Connection
-from support.three_zones import ZONES, ThreeZoneCluster
+from support.three_zones import NamespacedCluster
 from support.wait import wait_for
 from support.workload import BackgroundConsumer, BackgroundProducer, verify_producer
 
@@ -22,27 +21,6 @@ PARTITIONS, RATE = 3, 200
 SESSION_TIMEOUT = 9
 MAX_WRITE_OUTAGE = SESSION_TIMEOUT + 2
 ACK_CONFIGS = {"replica": {}, "object": {"remote.wal.ack": "object", "remote.storage.enable": "true"}}
-
-
-class NamespacedCluster(ThreeZoneCluster):
-    def __init__(self, sandbox, has_zonal_buckets):
-        self.network = ZoneNetwork(sandbox, ZONES)
-        self.has_zonal_buckets = has_zonal_buckets
-        super().__init__(sandbox, {"broker.session.timeout.ms": SESSION_TIMEOUT * 1000})
-        for zone in ZONES if has_zonal_buckets else ():
-            with self.network.inside(zone):
-                self.start_bucket(zone)
-
-    def host(self, zone=None):
-        return self.network.host(zone)
-
-    def wal_url(self, node):
-        zonal = ",".join(f"az{zone}={self.bucket_url('wal', zone)}" for zone in ZONES)
-        return zonal if self.has_zonal_buckets else super().wal_url(node)
-
-    def start(self, node, config=None, variables=None):
-        with self.network.inside(self.zone(node)):
-            return super().start(node, config, variables)
 
 
 def wait_for_write(cluster, topic, partition, brokers):
@@ -75,7 +53,8 @@ def wait_for_writes(cluster, acks, brokers):
     [pytest.param(True, ["replica"], id="zonal"), pytest.param(False, ["replica", "object"], id="regional")],
 )
 def test_writes_resume_without_a_zone_and_nothing_is_lost(sandbox, has_zonal_buckets, available_acks):
-    cluster = NamespacedCluster(sandbox, has_zonal_buckets).start_all()
+    config = {"broker.session.timeout.ms": SESSION_TIMEOUT * 1000}
+    cluster = NamespacedCluster(sandbox, config, has_zonal_buckets).start_all()
     topics = {f"{purpose}-{ack}": ACK_CONFIGS[ack] for purpose in ("probe", "outside", "inside") for ack in ACK_CONFIGS}
     for topic, config in topics.items():
         cluster.create_topic(topic, PARTITIONS, config)

@@ -46,10 +46,11 @@ def s3_url(port, prefix):
     return f"s3://{BUCKET}/{prefix}?endpoint=http://127.0.0.1:{port}"
 
 
-def http_get(port, path, host="127.0.0.1"):
+def http_get(port, path, host="127.0.0.1", body=None):
+    """Returns the body of the response. With a `body`, the request is a POST."""
     # A proxy from the environment cannot reach the addresses of a test's own network namespaces.
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(f"http://{host}:{port}{path}", timeout=10) as response:
+    with opener.open(f"http://{host}:{port}{path}", body, timeout=10) as response:
         return response.read().decode()
 
 
@@ -149,6 +150,19 @@ class Cluster:
     def ledger(self):
         """Returns the request and byte counts of the embedded bucket, which listens on the base port."""
         return json.loads(http_get(self.base_port, "/_ledger"))
+
+    @contextlib.contextmanager
+    def bucket_fault(self, mode, host="127.0.0.1"):
+        """Injects a fault into the embedded bucket: hang, error503, lose-put-reply or corrupt-get."""
+
+        def switch_to(mode):
+            http_get(self.base_port, "/_fault", host, json.dumps({"mode": mode}).encode())
+
+        switch_to(mode)
+        try:
+            yield
+        finally:
+            switch_to("none")
 
     def cli(self, *args):
         """Runs `sakia ARGS --json` and returns the parsed output. Raises `CommandError` if the command fails."""
@@ -279,19 +293,6 @@ class DevCluster(Cluster):
 
         self.pids[node] = int(wait_for(f"node {node} to restart", find_pid, START_TIMEOUT)[1])
         self.restart_processes.append(process)
-
-    @contextlib.contextmanager
-    def bucket_fault(self, mode):
-        """Injects a fault into the embedded bucket: hang, error503, lose-put-reply or corrupt-get."""
-        self._set_bucket_fault(mode)
-        try:
-            yield
-        finally:
-            self._set_bucket_fault("none")
-
-    def _set_bucket_fault(self, mode):
-        body = json.dumps({"mode": mode}).encode()
-        urllib.request.urlopen(f"http://127.0.0.1:{self.base_port}/_fault", data=body, timeout=10).close()
 
     def stop(self):
         """Sends SIGINT and asserts that all processes, including restarted ones, exit promptly and cleanly."""

@@ -79,3 +79,17 @@ class ZoneNetwork:
             yield
         finally:
             self._connect(zone)
+
+    @contextlib.contextmanager
+    def partitioned(self, zones):
+        """Drops the packets between these zones. Each of them still reaches the other zones and the region."""
+
+        def isolate(state):
+            for zone in zones:
+                _ip(f"-n {self._name(None)} link set zone{zone} type bridge_slave isolated {state}")
+
+        isolate("on")
+        try:
+            yield
+        finally:
+            isolate("off")

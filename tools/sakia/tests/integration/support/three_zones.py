@@ -2,6 +2,7 @@
 
 from support.cluster import BUCKET, CommandError, RemoteWalCluster, http_get
 from support.environment import binary
+from support.namespaces import ZoneNetwork
 from support.process import START_TIMEOUT
 from support.wait import wait_for
 
@@ -98,3 +99,26 @@ class ThreeZoneCluster(RemoteWalCluster):
             )
 
         wait_for(f"a full ISR in {list(topics)}", is_in_sync, timeout, CommandError)
+
+
+class NamespacedCluster(ThreeZoneCluster):
+    """Each zone is a network namespace. The bucket of the remote WAL is outside of them, or there is one in each."""
+
+    def __init__(self, sandbox, config, has_zonal_buckets=False):
+        self.network = ZoneNetwork(sandbox, ZONES)
+        self.has_zonal_buckets = has_zonal_buckets
+        super().__init__(sandbox, config)
+        for zone in ZONES if has_zonal_buckets else ():
+            with self.network.inside(zone):
+                self.start_bucket(zone)
+
+    def host(self, zone=None):
+        return self.network.host(zone)
+
+    def wal_url(self, node):
+        zonal = ",".join(f"az{zone}={self.bucket_url('wal', zone)}" for zone in ZONES)
+        return zonal if self.has_zonal_buckets else super().wal_url(node)
+
+    def start(self, node, config=None, variables=None):
+        with self.network.inside(self.zone(node)):
+            return super().start(node, config, variables)
