@@ -34,7 +34,7 @@ use crate::read_replicas;
 use crate::reassignments;
 use crate::recovery;
 use crate::restore;
-use crate::scenario;
+use crate::scenario::{self, Scenario};
 use crate::scenario_builder::ScenarioBuilder;
 use crate::targeted_scenarios;
 use crate::txn_scenarios;
@@ -374,6 +374,10 @@ mutation_tests! {
     detects_markers_lost_on_coordinator_load:
         SkipMarkersAfterLoad within 1 seeds of Test(read_committed::restarted_coordinator_sends_the_remaining_markers),
         expected_failures ["the committed batch is hidden"];
+
+    detects_sessions_lost_on_coordinator_load:
+        SkipSessionsAfterLoad within 80 seeds of Random(Scenario::with_random_clients),
+        expected_failures ["no progress within"];
 
     detects_commit_of_aborted_offsets:
         CommitAbortedOffsets within 20 seeds of Targeted(txn_scenarios::failovers),
