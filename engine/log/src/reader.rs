@@ -179,6 +179,13 @@ impl Log {
         from < self.written_offset() && !self.0.state.borrow().tail.contains(from)
     }
 
+    /// Returns whether the two ends of a range of local offsets are in different segments.
+    #[must_use]
+    pub fn spans_segments(&self, offsets: Range<Offset>) -> bool {
+        let state = self.0.state.borrow();
+        offsets.start < state.active().base && offsets.start < state.segment_at(offsets.end).base
+    }
+
     /// Attempts a read. Returns `None` if the log was truncated, or a segment deleted or replaced, in the meantime.
     async fn read_once(&self, reader: Option<ReaderKind>, mut bounds: ReadBounds) -> Result<Option<LogRead>, LogError> {
         let rewrites = self.0.state.borrow().rewrites();

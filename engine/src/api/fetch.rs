@@ -68,10 +68,10 @@ impl FetchLimits {
         Self { bytes_max, bytes_min, deadline: now() + wait }
     }
 
-    /// Lowers the size limit. The minimum stays well below it, because whole batches rarely add up to the limit.
+    /// Lowers the size limit, and the minimum with it.
     fn capped(self, bytes_max: usize) -> Self {
-        let bytes_min = self.bytes_min.min((bytes_max / 4).max(1));
-        Self { bytes_max: self.bytes_max.min(bytes_max.max(1)), bytes_min, deadline: self.deadline }
+        let bytes_max = self.bytes_max.min(bytes_max.max(1));
+        Self { bytes_max, bytes_min: self.bytes_min.min(bytes_max), deadline: self.deadline }
     }
 }
 
@@ -255,10 +255,14 @@ async fn wait_for_records(
             context.metrics.expired_remote_fetches.increment();
         }
         permit.resize(bytes);
-        // Waiting cannot help to reach `min_bytes` if the memory grant was too small. A completed remote read is also
+        if expired || failed || bytes >= limits.bytes_min {
+            return (results, permit);
+        }
+        // Waiting cannot help to reach `min_bytes` if the memory grant was too small. Completed remote reads are also
         // returned at once.
-        let is_complete = is_memory_limited || (needs_remote_read && !is_remote_read_pending);
-        if expired || failed || bytes >= limits.bytes_min || (is_complete && bytes > 0) {
+        let is_remote = needs_remote_read || results.iter().any(|it| it.status == ReadStatus::FromTieredStorage);
+        let is_complete = is_memory_limited || (is_remote && !is_remote_read_pending);
+        if bytes > 0 && (is_complete || session.available_bytes(&results) >= limits.bytes_min) {
             return (results, permit);
         }
         session.defer(results);

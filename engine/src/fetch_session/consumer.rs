@@ -146,6 +146,20 @@ impl ConsumerSession {
         (reads, rejected)
     }
 
+    /// Returns the bytes that count towards `fetch.min.bytes`. As in Kafka, these are the bytes that each partition has
+    /// for the consumer up to its own limit, which whole batches rarely reach, and an older segment is always enough.
+    pub(crate) fn available_bytes(&self, results: &[ConsumerReadResult]) -> usize {
+        let available = |ConsumerReadResult { data, status }: &ConsumerReadResult| match status {
+            ReadStatus::FromOlderSegment => usize::MAX,
+            ReadStatus::Partial | ReadStatus::Withheld => {
+                let limit = self.partitions[&data.request_index].params.partition_max_bytes;
+                usize::try_from(limit).unwrap_or(0).max(data.record_bytes())
+            }
+            _ => data.record_bytes(),
+        };
+        results.iter().map(available).fold(0, usize::saturating_add)
+    }
+
     /// Ends an attempt after which the fetch waits. Records are dropped, and the next attempt reads them again.
     pub(crate) fn defer(&mut self, results: Vec<ConsumerReadResult>) {
         self.mark_unfinished(&results);

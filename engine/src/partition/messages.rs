@@ -203,6 +203,10 @@ pub struct ConsumerReadResult {
 pub enum ReadStatus {
     /// The result contains what was available locally, which may be nothing.
     Complete,
+    /// The size limit has ended the read before the last record that the consumer may read.
+    Partial,
+    /// The records start in an older segment than the last record that the consumer may read, or await backfill.
+    FromOlderSegment,
     /// The consumer has everything that it may read. Reading again returns the same until the partition reports a
     /// change.
     CaughtUp,

@@ -107,7 +107,7 @@ impl Partition {
             Isolation::ReadCommitted => self.read_committed(read.request_index, bounds).await,
             Isolation::ReadUncommitted => {
                 let records = self.log.read_cached(ReaderKind::Consumer, from, below, bytes_max, at_least_one).await;
-                records.map(|records| self.records_result(read.request_index, records))
+                records.map(|records| self.records_result(read.request_index, bounds, records))
             }
         };
         match result {
@@ -157,8 +157,21 @@ impl Partition {
     }
 
     /// Wraps the result of reading a range that is not empty.
-    pub(super) fn records_result(&self, request_index: usize, records: LogRead) -> ConsumerReadResult {
-        let status = if records.is_empty() { ReadStatus::Withheld } else { ReadStatus::Complete };
+    pub(super) fn records_result(
+        &self,
+        request_index: usize,
+        bounds: ReadBounds,
+        records: LogRead,
+    ) -> ConsumerReadResult {
+        let status = if records.is_empty() {
+            ReadStatus::Withheld
+        } else if self.log.spans_segments(bounds.from..bounds.below) {
+            ReadStatus::FromOlderSegment
+        } else if records.next < bounds.below {
+            ReadStatus::Partial
+        } else {
+            ReadStatus::Complete
+        };
         ConsumerReadResult {
             data: FetchPartitionData { records: records.bytes, ..self.empty_fetch_data(request_index) },
             status,

@@ -57,7 +57,7 @@ impl Partition {
     ) -> Result<ConsumerReadResult, LogError> {
         let ReadBounds { from, below, bytes_max, at_least_one } = bounds;
         let (records, aborted) = self.log.read_committed(from, below, bytes_max, at_least_one).await?;
-        let mut result = self.records_result(request_index, records);
+        let mut result = self.records_result(request_index, bounds, records);
         let aborted =
             aborted.iter().map(|txn| AbortedTransaction { producer_id: txn.producer_id, first_offset: txn.first });
         result.data.aborted_transactions = aborted.collect();

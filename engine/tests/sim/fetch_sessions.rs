@@ -205,6 +205,44 @@ fn bytes_out_counts_the_records_of_a_delayed_fetch_once() {
     assert_eq!(usize::try_from(bytes_out), Ok(sent_bytes));
 }
 
+#[test]
+fn min_bytes_counts_available_bytes_up_to_the_limit_of_each_partition() {
+    const BATCHES: i32 = 8;
+    Fixture::new(1, 1).run(|kafka| async move {
+        let len = i32::try_from(batch().len()).expect("the size fits in i32");
+        kafka.create_topic("rolled", 1, 1, &[("internal.segment.bytes", &(BATCHES / 2 * len).to_string())]).await;
+        for _ in 0..BATCHES {
+            for topic in ["busy", "idle", "rolled"] {
+                kafka.send(topic, &batch()).await;
+            }
+        }
+        let consumer = SessionConsumer { kafka, version: 15, session_id: 0, epoch: 0 };
+        let (limit, large) = (2 * len + 1, 1 << 20);
+        for (names, offset, partition_max_bytes, max_bytes, min_bytes, waits) in [
+            (&["busy"][..], 0, limit, large, limit, false),
+            (&["busy"], 0, limit, large, limit + 1, true),
+            (&["busy"], 6, limit, large, limit, true),
+            (&["busy"], 0, large, limit, large, false),
+            (&["busy", "idle"], 0, limit, large, 2 * limit, false),
+            (&["busy", "idle"], 0, limit, large, 2 * limit + 1, true),
+            (&["busy", "idle"], 0, large, limit, limit, false),
+            (&["busy", "idle"], 0, 2, large, len + 2, false),
+            (&["rolled"], 3, limit, large, large, false),
+            (&["rolled"], 4, limit, large, large, true),
+        ] {
+            let mut topics: Vec<_> = names.iter().map(|name| consumer.topic(name, 1, offset)).collect();
+            topics.iter_mut().for_each(|topic| topic.partitions[0].partition_max_bytes = partition_max_bytes);
+            let request = FetchRequest { max_wait_ms: 1000, min_bytes, max_bytes, topics, ..Default::default() };
+            for isolation_level in [0, 1] {
+                let (request, started) = (FetchRequest { isolation_level, ..request.clone() }, now());
+                let peer = consumer.kafka.peer(1).expect("metadata should be available");
+                peer.call(&request, consumer.version, SECOND * 5).await.expect("request should succeed");
+                assert_eq!(now() - started >= SECOND, waits, "{request:?}");
+            }
+        }
+    });
+}
+
 /// Returns a topic entry with this many partitions, which the cluster does not have.
 fn unknown_topic(partitions: i32) -> FetchTopic {
     let partitions = (0..partitions).map(|partition| FetchPartition { partition, ..Default::default() }).collect();

@@ -159,6 +159,18 @@ fn remote_fetch_timeout_comes_from_broker_config_not_client() {
     }
 }
 
+#[test]
+fn cached_remote_read_does_not_wait_for_min_bytes() {
+    let fixture = Fixture::new(1, 2, &[]);
+    fixture.wait_for_local_start(100);
+    for _ in 0..2 {
+        let request = fetch_together(KafkaClient::new("reader", &fixture.cluster.hosts()), "cold", 10_000);
+        let completed = fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, request);
+        let (bytes, elapsed) = completed.expect("request should complete");
+        assert!(bytes[0] > 0 && elapsed < SECOND, "{bytes:?} bytes after {elapsed:?}");
+    }
+}
+
 /// Only the first topic needs tiered storage, which is unreachable.
 #[test]
 fn fetch_returns_local_partitions_while_tiered_storage_is_down() {

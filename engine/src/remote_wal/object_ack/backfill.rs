@@ -237,7 +237,7 @@ pub(in crate::remote_wal) fn read(
     request_index: usize,
     mut bounds: ReadBounds,
 ) -> ConsumerReadResult {
-    let mut result = partition.empty_result(request_index, ReadStatus::Complete);
+    let mut result = partition.empty_result(request_index, ReadStatus::FromOlderSegment);
     let state = wal.state(&partition.key());
     if let Some(state) = &state
         && let Some(backfill) = &*state.backfill.borrow()
