@@ -16,7 +16,7 @@ pub mod report;
 pub mod result;
 mod runner;
 mod settings;
-mod units;
+pub mod units;
 pub mod workload;
 
 pub use runner::{RunOptions, run};

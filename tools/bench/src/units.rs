@@ -25,13 +25,25 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     Ok(size.as_u64())
 }
 
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+/// Parses a duration such as `1h 30m`. Call this instead of humantime, which panics on some sums that overflow.
+#[must_use]
+pub fn parse_unlimited_duration(text: &str) -> Option<Duration> {
+    // An overflow needs more than 10^11 years, which a text within these limits cannot express.
+    let is_short = text.len() <= 64 && text.split(char::is_alphabetic).all(|number| number.trim().len() <= 10);
+    is_short.then(|| humantime::parse_duration(text).ok()).flatten()
+}
+
+/// Parses a duration of at most one year.
+///
+/// # Errors
+/// Returns a message for the user.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     // The limit keeps sums of durations and instants from overflowing.
     const LIMIT: Duration = Duration::from_secs(365 * 86_400);
-    match humantime::parse_duration(text) {
-        Ok(duration) if duration <= LIMIT => Ok(duration),
-        Ok(_) => Err("the limit is one year".to_owned()),
-        Err(_) => Err("expected a time with a unit, such as 500us, 20ms, 30s or 5m".to_owned()),
+    match parse_unlimited_duration(text) {
+        Some(duration) if duration <= LIMIT => Ok(duration),
+        Some(_) => Err("the limit is one year".to_owned()),
+        None => Err("expected a time with a unit, such as 500us, 20ms, 30s or 5m".to_owned()),
     }
 }
 

@@ -5,6 +5,7 @@ use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use sakia_bench::units::parse_unlimited_duration;
 use sakia_client::{ClusterClient, IsolationLevel, PartitionOffsets, TopicPartition};
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 
@@ -81,7 +82,7 @@ impl Position {
             (_, Some(offset)) => Some(Self::Offset(offset)),
             _ if text.starts_with('@') => number(&text[1..]).map(Self::Timestamp),
             _ => {
-                let ago = humantime::parse_duration(unsigned).ok();
+                let ago = parse_unlimited_duration(unsigned);
                 let time = ago.map(|ago| now.checked_sub(ago).unwrap_or(UNIX_EPOCH)).or_else(|| parse_time(text))?;
                 Some(Self::Timestamp(timestamp_ms(time)))
             }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
 use clap::Args;
+use sakia_bench::units::parse_duration;
 use sakia_client::Connector;
 use sakia_client::metrics::{self, MetricsSource, Sample};
 use serde::Serialize;
@@ -44,7 +45,7 @@ pub(crate) struct ShardsArgs {
 }
 
 fn parse_interval(text: &str) -> Result<Duration, String> {
-    let interval = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let interval = parse_duration(text)?;
     if interval < INTERVAL_MIN {
         return Err("must be at least 2s, because shards update their metrics once per second".to_owned());
     }

@@ -5,6 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Args;
+use sakia_bench::units::parse_duration;
 use sakia_client::{Bootstrap, BrokerAddress, Client, ClientError, Connector, check};
 use sakia_protocol::messages::describe_cluster::{DescribeClusterBroker, DescribeClusterRequest};
 use sakia_protocol::messages::describe_log_dirs::{DescribeLogDirsRequest, DescribeLogDirsResult};
@@ -20,7 +21,7 @@ pub(super) struct TimeoutArgs {
 
 pub(super) fn parse_timeout(text: &str) -> Result<Duration, &'static str> {
     let is_plausible = |timeout: &Duration| (Duration::from_secs(1)..=Duration::from_hours(168)).contains(timeout);
-    humantime::parse_duration(text).ok().filter(is_plausible).ok_or("expected a time from 1s to 7d, such as 30s or 10m")
+    parse_duration(text).ok().filter(is_plausible).ok_or("expected a time from 1s to 7d, such as 30s or 10m")
 }
 
 /// One broker's view of the cluster, with the means to query the others.

@@ -20,6 +20,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::Args;
 use sakia_bench::interrupt::watch_signals;
+use sakia_bench::units;
 use sakia_client::BrokerAddress;
 
 use self::measurement::TimeLimit;
@@ -89,7 +90,7 @@ fn parse_rate(text: &str) -> Result<ByteSize, &'static str> {
 
 fn parse_duration(text: &str) -> Result<Duration, &'static str> {
     let is_plausible = |duration: &Duration| (Duration::from_millis(1)..=Duration::from_secs(60)).contains(duration);
-    humantime::parse_duration(text).ok().filter(is_plausible).ok_or("expected a time from 1ms to 60s, such as 2s")
+    units::parse_duration(text).ok().filter(is_plausible).ok_or("expected a time from 1ms to 60s, such as 2s")
 }
 
 /// Runs the measurements and prints the report. Fails if a target could not be measured or a bucket does not conform.

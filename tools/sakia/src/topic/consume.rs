@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use sakia_bench::interrupt::watch_signals;
+use sakia_bench::units::parse_duration;
 use sakia_client::{ClusterClient, Consumer, ConsumerEnd, IsolationLevel, PartitionOffsets, partition_name};
 
 use super::record_format::{RecordFormat, parse_separator};
@@ -76,7 +77,7 @@ pub(crate) struct ConsumeArgs {
     #[arg(long, conflicts_with = "json")]
     raw: bool,
     /// How long to wait for an unavailable partition. Once it is following, the command waits without a limit
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     connection: ConnectionArgs,

@@ -13,6 +13,7 @@ use std::{fs, thread};
 
 use clap::{Args, ValueEnum};
 use sakia_bench::interrupt::watch_signals;
+use sakia_bench::units::parse_duration;
 use sakia_client::{Acks, ClientError, ClusterClient, NewTopic, Producer, ProducerRecord, UnwrittenRecords};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::Compression;
@@ -96,7 +97,7 @@ pub(crate) struct ProduceArgs {
     #[arg(long)]
     create: bool,
     /// How long to retry a batch, for example while its partition has no leader
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     connection: ConnectionArgs,

@@ -61,3 +61,22 @@ fn bench_rejects_bad_options_before_it_connects() {
         assert!(stderr.contains(expected), "{stderr}");
     }
 }
+
+#[test]
+fn huge_durations_are_rejected() {
+    for option in [
+        "topic produce t --timeout",
+        "topic consume t --timeout",
+        "topic consume t --from",
+        "cluster health --request-timeout",
+        "cluster shards --interval",
+        "selftest --duration",
+        "bench produce --duration",
+    ] {
+        for duration in ["18446744073709551615s", "18446744073709551615s 1000ms", "584542046090y 19760703s 1000ms"] {
+            let output = sakia(&option.split(' ').chain([duration]).collect::<Vec<_>>());
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.code() == Some(2) && stderr.contains(duration), "{option}: {stderr}");
+        }
+    }
+}
