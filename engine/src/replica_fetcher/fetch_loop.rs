@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Instant, Task, TaskPriority, now, sleep, sleep_until, spawn, timeout, with_jitter};
-use sakia_network::peer::{PEER_RESPONSE_BYTES_MAX, PeerAddress, PeerClient, RpcError};
+use sakia_network::peer::{PeerAddress, PeerClient, RpcError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST, LATEST_TIERED};
@@ -32,6 +32,10 @@ use crate::partition::messages::{FetchedData, FollowerFetchResult, PartitionFetc
 use crate::placement::ShardId;
 use crate::replica_manager::ReplicaManager;
 use crate::replica_manager::messages::ReplicaMessage;
+
+/// The upper bound on `replica.fetch.response.max.bytes`. It keeps a response, which both brokers hold in memory, far
+/// below the size of the largest frame.
+const FETCH_BYTES_MAX: usize = 64 << 20;
 
 /// This Fetch version has topic ids, replica epochs and the tagged field for the remote WAL.
 const FETCH_VERSION: i16 = 17;
@@ -125,7 +129,9 @@ fn warn_if_unreachable(peer: &PeerClient, ended: &SessionEnd, since: Instant) ->
 fn connect(replicas: &ReplicaManager, fetcher: &Fetcher) -> Option<Rc<PeerClient>> {
     let (host, port) = replicas.metadata().peer_address(fetcher.leader)?;
     let client_id = format!("sakia-replica-{}", replicas.config.node_id);
-    let address = PeerAddress { host, port, client_id, max_response_bytes: PEER_RESPONSE_BYTES_MAX };
+    // Each shard of the leader may exceed its share of the fetch's limit by one batch. A follower that rejected such a
+    // response would receive it again and again.
+    let address = PeerAddress { host, port, client_id, max_response_bytes: usize::MAX };
     Some(Rc::new(
         replicas
             .inter_broker
@@ -255,7 +261,7 @@ fn send_fetch(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, connection: 
     let config = &replicas.config.replica;
     // The response limit is also the partition limit, because an object is read once however much of it belongs to one
     // partition. The leader limits direct replication by its own `replica.fetch.max.bytes`.
-    let bytes_max = i32::try_from(config.max_response_bytes).unwrap_or(i32::MAX);
+    let bytes_max = i32::try_from(config.max_response_bytes.min(FETCH_BYTES_MAX)).unwrap_or(i32::MAX);
     let mut topics = Vec::new();
     if !connection.session.borrow().matches(&partitions) {
         if fetcher.needs_resend.take() {

@@ -677,9 +677,9 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         bytes(1, I64),
         "134217728",
         Effect::Set(|c, v| c.cleaner.key_map_bytes = v.usize()),
-        "The most memory for the log cleaner's key maps, which is divided among the shards. A key takes about 27 \
-         bytes, and a log with more new keys than fit is compacted in several passes. The memory is allocated only \
-         during a pass and is not part of `memory.budget.bytes`.",
+        "The most memory for the log cleaner's key maps, which is divided among the shards. A shard uses at most \
+         2 GiB. A key takes about 27 bytes, and a log with more new keys than fit is compacted in several passes. The \
+         memory is allocated only during a pass and is not part of `memory.budget.bytes`.",
     )
     .cluster_wide(),
     key(
@@ -717,7 +717,7 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         bytes(1024, I32),
         "10485760",
         Effect::Set(|c, v| c.replica.max_response_bytes = v.usize()),
-        "The maximum number of bytes that a follower fetches in one request.",
+        "The maximum number of bytes that a follower fetches in one request. A value above 64 MiB acts as 64 MiB.",
     ),
     key(
         "follower.fetch.last.tiered.offset.enable",

@@ -12,6 +12,9 @@ use siphasher::sip128::SipHasher13;
 /// The size that a table reaches before the map is divided into more of them.
 const TABLE_BYTES: usize = 256 * 1024;
 
+/// The size of the largest map, which is also Kafka's limit. It bounds the number of tables, which exist from the start.
+const MAP_BYTES_MAX: usize = 2 << 30;
+
 /// The smallest table, which holds three keys.
 const TABLE_SLOTS_MIN: usize = 4;
 
@@ -80,6 +83,7 @@ pub(super) struct KeyMap {
 impl KeyMap {
     /// Creates a map of at most `bytes_max` bytes, but for at least three keys, for the offsets from `base` on.
     pub(super) fn new(bytes_max: usize, base: Offset, secret: &[u8; 16]) -> Self {
+        let bytes_max = bytes_max.min(MAP_BYTES_MAX);
         let tables = (bytes_max / TABLE_BYTES).max(1);
         Self {
             hasher: SipHasher13::new_with_key(secret),
@@ -158,6 +162,11 @@ mod tests {
             assert_eq!(map.insert(&50_i64.to_be_bytes(), Offset::new(1 << 31)), Ok(()));
             assert!(map.is_superseded(&50_i64.to_be_bytes(), Offset::new(50)));
         }
+    }
+
+    #[test]
+    fn empty_map_is_small_whatever_its_limit() {
+        assert!(allocated_bytes(&KeyMap::new(usize::MAX, Offset::ZERO, &[7; 16])) < 1 << 20);
     }
 
     #[test]
