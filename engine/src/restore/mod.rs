@@ -48,7 +48,7 @@ use sakia_store::ObjectStore;
 
 pub use error::RestoreError;
 pub(crate) use leader::RestoredLeaders;
-pub use report::{ClampedOffset, OffsetRange, PartitionReport, RecordSource, RestoreReport};
+pub use report::{ClampedOffset, OffsetRange, PartitionReport, RecordSource, RestoreReport, TopicLoss};
 
 /// How long a broker of the backup may take to respond before it counts as down.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -87,7 +87,7 @@ pub struct RestoreOptions {
     pub incarnation: Option<Uuid>,
     /// The brokers to assign the partitions to. If it is empty, the partitions keep their replicas.
     pub brokers: Vec<NewBroker>,
-    /// Whether to continue although records that were acknowledged with `remote.wal.ack=object` may be missing.
+    /// Whether to continue although acknowledged records are missing or may be.
     pub accepts_loss: bool,
     /// Whether to write nothing.
     pub is_dry_run: bool,
@@ -100,8 +100,19 @@ pub enum RestoreOutcome {
     Restored,
     /// Nothing was written, as requested.
     DryRun,
-    /// Nothing was written, because records are missing and the operator has not accepted that.
+    /// Nothing was written, because records may be missing and the operator has not accepted that. A dry run ends like
+    /// this too.
     LossNotAccepted,
+}
+
+impl RestoreOptions {
+    /// Returns the outcome if the restore must end without writing anything.
+    fn reason_to_stop(&self, report: &RestoreReport) -> Option<RestoreOutcome> {
+        if !self.accepts_loss && !report.is_lossless() {
+            return Some(RestoreOutcome::LossNotAccepted);
+        }
+        self.is_dry_run.then_some(RestoreOutcome::DryRun)
+    }
 }
 
 impl RestoreBuckets {
@@ -130,18 +141,15 @@ pub async fn restore(
                 check_tiered_storage(buckets, &source.image).await?;
             }
             let draft = plan::draft(buckets, &source, options).await?;
-            if options.is_dry_run {
-                return Ok((RestoreOutcome::DryRun, draft.plan.report));
-            }
-            if draft.plan.report.has_acknowledged_loss() && !options.accepts_loss {
-                return Ok((RestoreOutcome::LossNotAccepted, draft.plan.report));
+            if let Some(outcome) = options.reason_to_stop(&draft.plan.report) {
+                return Ok((outcome, draft.plan.report));
             }
             draft.commit(buckets, &source).await?
         }
     };
     plan.check_brokers(&options.brokers, &source)?;
-    if options.is_dry_run {
-        return Ok((RestoreOutcome::DryRun, plan.report));
+    if let Some(outcome) = options.reason_to_stop(&plan.report) {
+        return Ok((outcome, plan.report));
     }
     // The scan may have taken a long time.
     check_empty(&options.config, &metadata_log).await?;

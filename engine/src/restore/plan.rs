@@ -103,14 +103,7 @@ impl<'a> Planner<'a> {
                 .extend(partitions.iter().filter(|key| backup.partition(key).is_none()).map(|key| key.topic_id));
             tiered = Some((finder, partitions));
         }
-        let unknown_topics = unknown_topics.into_iter().map(|id| match backup.topic(&id) {
-            Some(topic) => {
-                format!("partitions that were added to topic {} after the backup are not restored", topic.name)
-            }
-            None => {
-                format!("topic ID {id} has records but is not restored: it was deleted, or created after the backup")
-            }
-        });
+        let name = |id| backup.topic(&id).map_or_else(|| format!("topic ID {id}"), |topic| topic.name.clone());
         let report = RestoreReport {
             restore_id,
             cluster_id: backup.cluster_id.clone(),
@@ -122,7 +115,8 @@ impl<'a> Planner<'a> {
             offsets: 0,
             clamped_offsets: Vec::new(),
             corrupt_objects: wal.corrupt.iter().map(|(_, key)| key.to_string()).collect(),
-            warnings: source.warnings.iter().cloned().chain(unknown_topics).collect(),
+            unknown_topics: unknown_topics.into_iter().map(name).collect(),
+            warnings: source.warnings.clone(),
         };
         let image = ImageBuilder::new(backup, &wal, &options.brokers, restore_id);
         Ok(Self { source, wal, tiered, image, seeds: BTreeMap::new(), segment_events: Vec::new(), report })
@@ -339,6 +333,7 @@ mod tests {
                 restored: start,
             }],
             corrupt_objects: vec!["o".to_owned()],
+            unknown_topics: vec!["u".to_owned()],
             warnings: vec!["w".to_owned()],
         };
         let brokers = vec![NewBroker { id: BrokerId::new(8), rack: Some("r".to_owned()) }];
@@ -348,7 +343,7 @@ mod tests {
              aaaa000000026964bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb000000000000000400000000000000050000000100000001
              740000000301000000000000000100000000000000020000000100000000000000010000000000000002010000000100
              000000000000010000000000000002000000000000000600000000000000070000000100000001670000000174000000
-             030000000000000002000000000000000100000001000000016f00000001000000017740ff79c8",
+             030000000000000002000000000000000100000001000000016f00000001000000017500000001000000017755d85c27",
         );
     }
 }

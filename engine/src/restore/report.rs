@@ -27,6 +27,9 @@ pub struct RestoreReport {
     pub clamped_offsets: Vec<ClampedOffset>,
     /// The keys of the corrupt objects in sequenced WAL streams. Their partitions are unknown.
     pub corrupt_objects: Vec<String>,
+    /// The topics that have records in partitions that the backup does not know, which are not restored. A topic is
+    /// named by its ID if the backup does not know it at all.
+    pub unknown_topics: Vec<String>,
     /// Other findings that need the operator's attention, as sentences.
     pub warnings: Vec<String>,
 }
@@ -44,6 +47,17 @@ pub struct PartitionReport {
     pub recovered: Vec<(OffsetRange, RecordSource)>,
     /// The records that are known to have existed and are not recovered, in offset order.
     pub lost: Vec<OffsetRange>,
+}
+
+/// The sum of what a restore recovers of a topic's partitions. Records are counted by their offsets.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TopicLoss<'a> {
+    pub topic: &'a str,
+    pub recovered: i64,
+    /// The records that are known to have existed and are not recovered.
+    pub lost: i64,
+    /// Whether the buckets do not show where the logs ended, as with [`WalAck::Replica`].
+    pub may_have_lost_later_records: bool,
 }
 
 /// The offsets from `start` up to but excluding `end`.
@@ -71,11 +85,28 @@ pub struct ClampedOffset {
 }
 
 impl RestoreReport {
-    /// Returns whether records that were acknowledged with `remote.wal.ack=object` may be missing.
+    /// Returns the topics that have lost records or may have.
+    pub fn losses(&self) -> impl Iterator<Item = TopicLoss<'_>> {
+        let topics = self.partitions.chunk_by(|one, next| one.topic == next.topic).map(TopicLoss::of);
+        topics.filter(|loss| loss.lost > 0 || loss.may_have_lost_later_records)
+    }
+
+    /// Returns whether the buckets prove that every acknowledged record is restored.
     #[must_use]
-    pub fn has_acknowledged_loss(&self) -> bool {
-        let has_loss = |partition: &PartitionReport| partition.ack == WalAck::Object && !partition.lost.is_empty();
-        !self.corrupt_objects.is_empty() || self.partitions.iter().any(has_loss)
+    pub fn is_lossless(&self) -> bool {
+        self.losses().next().is_none() && self.corrupt_objects.is_empty() && self.unknown_topics.is_empty()
+    }
+}
+
+impl<'a> TopicLoss<'a> {
+    fn of(partitions: &'a [PartitionReport]) -> Self {
+        let count = |range: &OffsetRange| range.end.get() - range.start.get();
+        Self {
+            topic: &partitions[0].topic,
+            recovered: partitions.iter().flat_map(|it| &it.recovered).map(|(range, _)| count(range)).sum(),
+            lost: partitions.iter().flat_map(|it| &it.lost).map(count).sum(),
+            may_have_lost_later_records: partitions.iter().any(|it| it.ack == WalAck::Replica),
+        }
     }
 }
 
@@ -100,5 +131,6 @@ wire_struct!(RestoreReport {
     offsets,
     clamped_offsets,
     corrupt_objects,
+    unknown_topics,
     warnings,
 });

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_engine::restore::{
     BucketLocation, NewBroker, PartitionReport, RecordSource, RestoreBuckets, RestoreError, RestoreOptions,
-    RestoreOutcome, RestoreReport, restore,
+    RestoreOutcome, RestoreReport, TopicLoss, restore,
 };
 use sakia_io::sim::{Client, Crash, sample_seeds};
 use sakia_io::{sleep, timeout};
@@ -138,7 +138,7 @@ impl Fixture {
             cluster_id: None,
             incarnation: None,
             brokers: Vec::new(),
-            accepts_loss: false,
+            accepts_loss: true,
             is_dry_run: false,
         };
         adjust(&mut options);
@@ -606,13 +606,33 @@ fn missing_or_corrupt_wal_object_needs_the_operator_to_accept_the_loss() {
             true => fixture.corrupt(object),
             false => fixture.cluster.bucket.remove(object),
         }
-        let (outcome, report) = fixture.try_restore(0, MINUTE, |_| {}).unwrap().unwrap();
+        let (outcome, report) = fixture.try_restore(0, MINUTE, |it| it.accepts_loss = false).unwrap().unwrap();
         let ledger = report_of(&report, "ledger");
         assert!(outcome == RestoreOutcome::LossNotAccepted && ledger.lost[0].start == ledger.log.end, "{report:?}");
-        fixture.restore_controllers(|options| options.accepts_loss = true);
+        fixture.restore_controllers(|_| {});
         fixture.cluster.start_missing();
         fixture.assert_log_matches(ledger);
     }
+}
+
+#[test]
+fn topic_with_replica_acks_needs_every_run_to_accept_the_loss() {
+    let mut fixture = Fixture::new(8, ClusterSpec::default());
+    fixture.add_topic("ledger", 2, &[&[OBJECT_ACK]]);
+    fixture.add_topic("local", 2, &[&[("remote.wal.storage.enable", "false")]]);
+    fixture.cluster.world.run_for(3 * SECOND);
+    fixture.lose_everything();
+    let assert_stops = |is_dry_run| {
+        let adjust = |options: &mut RestoreOptions| (options.accepts_loss, options.is_dry_run) = (false, is_dry_run);
+        let (outcome, report) = fixture.try_restore(0, MINUTE, adjust).unwrap().unwrap();
+        let loss = TopicLoss { topic: "local", recovered: 0, lost: 0, may_have_lost_later_records: true };
+        assert_eq!((outcome, report.losses().collect()), (RestoreOutcome::LossNotAccepted, vec![loss]));
+    };
+    assert_stops(true);
+    assert_stops(false);
+    assert_eq!(fixture.keys("/plans/"), []);
+    fixture.restore_controllers(|_| {});
+    assert_stops(false);
 }
 
 #[test]

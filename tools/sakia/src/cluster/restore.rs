@@ -11,7 +11,7 @@ use clap::Args;
 use sakia_config::{BrokerConfig, ProcessRole};
 use sakia_engine::restore::{
     BucketLocation, NewBroker, OffsetRange, PartitionReport, RecordSource, RestoreBuckets, RestoreError,
-    RestoreOptions, RestoreOutcome, RestoreReport, restore,
+    RestoreOptions, RestoreOutcome, RestoreReport, TopicLoss, restore,
 };
 use sakia_metadata::image::WalAck;
 use sakia_protocol::ids::{BrokerId, Uuid};
@@ -19,7 +19,7 @@ use sakia_store::open::OpenedStore;
 use serde_json::{Value, json};
 
 use crate::error::CliError;
-use crate::output::{or_none, print, row, table};
+use crate::output::{or_none, print, quantity, row, table};
 use crate::progress::{Progress, Unit};
 use crate::prompt::ConfirmArgs;
 use crate::store::{block_on_shard, open, open_all_for_tool};
@@ -59,7 +59,7 @@ pub(crate) struct RestoreArgs {
     /// Assign the partitions to these brokers instead of the lost ones
     #[arg(long, value_name = "ID[:RACK],…", value_delimiter = ',', value_parser = parse_broker)]
     brokers: Vec<NewBroker>,
-    /// Restore even if records that were acknowledged with remote.wal.ack=object are missing
+    /// Restore even if records are lost or may be, as with any topic that lacks remote.wal.ack=object
     #[arg(long)]
     accept_loss: bool,
     /// Only show what would be restored
@@ -130,8 +130,8 @@ pub(super) fn run(args: RestoreArgs) -> Result<(), CliError> {
     print(args.output.format(), &to_json(outcome, &report), || to_text(outcome, &report))?;
     if outcome == RestoreOutcome::LossNotAccepted {
         return Err(CliError::failed(
-            "records that were acknowledged with remote.wal.ack=object are missing from the buckets. Check the URLs, \
-             or bring the objects back, and run the restore again; --accept-loss continues without the records",
+            "records are lost or may be lost. Check the URLs, and bring back any missing objects; --accept-loss \
+             restores the cluster without the records",
         ));
     }
     Ok(())
@@ -164,6 +164,14 @@ fn to_json(outcome: RestoreOutcome, report: &RestoreReport) -> Value {
             "restored_offset": clamped.restored.get(),
         })
     });
+    let losses = report.losses().map(|loss| {
+        json!({
+            "topic": loss.topic,
+            "recovered_records": loss.recovered,
+            "lost_records": loss.lost,
+            "may_have_lost_later_records": loss.may_have_lost_later_records,
+        })
+    });
     let is_done = outcome == RestoreOutcome::Restored;
     json!({
         "done": is_done,
@@ -175,7 +183,10 @@ fn to_json(outcome: RestoreOutcome, report: &RestoreReport) -> Value {
         "groups": report.groups,
         "offsets": report.offsets,
         "clamped_offsets": clamped.collect::<Value>(),
+        "lossless": report.is_lossless(),
+        "losses": losses.collect::<Value>(),
         "corrupt_objects": report.corrupt_objects,
+        "unknown_topics": report.unknown_topics,
         "warnings": report.warnings,
     })
 }
@@ -198,8 +209,18 @@ fn to_text(outcome: RestoreOutcome, report: &RestoreReport) -> String {
             clamped.group, clamped.restored, clamped.committed
         )
     }));
-    lines.extend(report.corrupt_objects.iter().map(|key| format!("warning: WAL object {key} is corrupt")));
     lines.extend(report.warnings.iter().map(|warning| format!("warning: {warning}")));
+    let summary = if report.is_lossless() {
+        "all records with acks=all are recovered"
+    } else {
+        "records are lost or may be lost:"
+    };
+    lines.push(summary.to_owned());
+    lines.extend(report.losses().map(loss_line));
+    lines.extend(report.unknown_topics.iter().map(|topic| {
+        format!("  {topic}: partitions that were deleted, or created after the backup, are not restored")
+    }));
+    lines.extend(report.corrupt_objects.iter().map(|key| format!("  unknown topics: WAL object {key} is corrupt")));
     lines.push(match outcome {
         RestoreOutcome::Restored => format!(
             "installed restore {}; run this command for every other controller, and then start all nodes",
@@ -208,6 +229,16 @@ fn to_text(outcome: RestoreOutcome, report: &RestoreReport) -> String {
         RestoreOutcome::DryRun | RestoreOutcome::LossNotAccepted => "nothing was changed".to_owned(),
     });
     lines.join("\n") + "\n"
+}
+
+fn loss_line(TopicLoss { topic, recovered, lost, may_have_lost_later_records }: TopicLoss<'_>) -> String {
+    let lost = match (recovered, lost, may_have_lost_later_records) {
+        (_, _, false) => format!("{lost} lost"),
+        (0, 0, true) => "all that it had are lost".to_owned(),
+        (_, 0, true) => "any later ones are lost".to_owned(),
+        (_, _, true) => format!("at least {lost} lost"),
+    };
+    format!("  {topic}: {} recovered, {lost}", quantity(recovered, "record"))
 }
 
 fn partition_row(partition: &PartitionReport) -> Vec<String> {
