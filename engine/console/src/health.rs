@@ -45,7 +45,8 @@ const BROKERS_PAGE: &str = "/brokers";
 const PARTITIONS_PAGE: &str = "/topics?unhealthy=1&internal=1";
 
 impl Health {
-    pub(crate) fn assess(topology: &Topology, controller: &ControllerContact) -> Self {
+    /// `late_transactions` is the number of partitions whose leaders report one.
+    pub(crate) fn assess(topology: &Topology, controller: &ControllerContact, late_transactions: f64) -> Self {
         let mut health = Self { verdict: Verdict::Healthy, reasons: Vec::new() };
         health.check_controller(controller);
         health.check_brokers(topology);
@@ -60,6 +61,14 @@ impl Health {
             if count > 0 {
                 health.add(verdict, format!("{} {subject} {problem}.", format::count(count as f64)), PARTITIONS_PAGE);
             }
+        }
+        if late_transactions > 0.0 {
+            let subject = if late_transactions < 2.0 { "partition has" } else { "partitions have" };
+            let text = format!(
+                "{} {subject} a hanging transaction, which holds back read_committed consumers.",
+                format::count(late_transactions)
+            );
+            health.add(Verdict::Degraded, text, "/groups");
         }
         health.reasons.sort_by_key(|reason| std::cmp::Reverse(reason.verdict));
         health
@@ -132,7 +141,8 @@ mod tests {
 
     #[test]
     fn verdict_is_that_of_the_most_severe_reason() {
-        let verdict = |statuses: &[_], counts| Health::assess(&topology(statuses, counts), &Default::default()).verdict;
+        let verdict =
+            |statuses: &[_], counts| Health::assess(&topology(statuses, counts), &Default::default(), 0.0).verdict;
         let none = Counts::default();
         assert_eq!(verdict(&[Active], Counts { reassigning: 1, ..none }), Verdict::Healthy);
         assert_eq!(verdict(&[Active, Impaired], none), Verdict::Degraded);
@@ -142,7 +152,7 @@ mod tests {
         assert_eq!(verdict(&[], none), Verdict::Unhealthy);
 
         let topology = topology(&[Fenced, Active, Fenced], Counts { offline: 1, ..none });
-        let reasons = Health::assess(&topology, &ControllerContact::default()).reasons;
+        let reasons = Health::assess(&topology, &ControllerContact::default(), 0.0).reasons;
         assert!(reasons[0].text.starts_with("1 partition is offline"), "{}", reasons[0].text);
         assert!(reasons[1].text.starts_with("Brokers 1 and 3 are fenced"), "{}", reasons[1].text);
     }
@@ -151,7 +161,7 @@ mod tests {
     fn intact_metadata_does_not_hide_a_lost_controller() {
         let topology = topology(&[Active, Active], Counts::default());
         let verdict = |is_leaderless, connected, disconnected| {
-            Health::assess(&topology, &ControllerContact { is_leaderless, connected, disconnected }).verdict
+            Health::assess(&topology, &ControllerContact { is_leaderless, connected, disconnected }, 0.0).verdict
         };
         assert_eq!(verdict(false, 0, vec![1, 2]), Verdict::Unhealthy);
         assert_eq!(verdict(true, 0, vec![]), Verdict::Unhealthy);

@@ -502,7 +502,7 @@ impl ReplicationMetrics {
             late_transactions: by_shard(
                 "kafka_server_replicamanager_partitionswithlatetransactionscount",
                 "kafka.server:type=ReplicaManager,name=PartitionsWithLateTransactionsCount",
-                "Leader partitions whose oldest open transaction has had no write for five minutes longer than \
+                "Leader partitions whose oldest open transaction is more than 30 seconds older than \
                  `transaction.max.timeout.ms`. `kafka-transactions find-hanging` lists such transactions.",
             ),
             offline: by_shard(

@@ -7,15 +7,38 @@ use std::time::Duration;
 
 use sakia_io::{Instant, now, wall_clock_ms, yield_to_io};
 use sakia_metadata::image::WAL_RECOVERY_GRACE_PERIOD;
-use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
+use sakia_protocol::ids::{Offset, PartitionIndex, TopicId, TopicIdPartition};
 
 use super::{PARTITIONS_PER_YIELD, ReplicaManager};
 use crate::metrics::to_gauge_value;
 use crate::partition::Partition;
 use crate::partition::metrics::{LeaderStats, LogStats};
 
-/// How long after the largest timeout an open transaction counts as late. This is Kafka's value.
-const LATE_TRANSACTION_MARGIN: Duration = Duration::from_mins(5);
+/// How long a coordinator may take to abort a transaction that has timed out, even if it fails over.
+const LATE_TRANSACTION_MARGIN: Duration = Duration::from_secs(30);
+
+/// The oldest open transaction of a leader.
+#[derive(Clone, Copy)]
+struct OpenTransaction {
+    first_offset: Offset,
+    /// When this leader first found that the transaction is its oldest.
+    seen_at: Instant,
+    /// The timestamp of the producer's last batch, which the producer chooses.
+    last_timestamp_ms: i64,
+}
+
+impl OpenTransaction {
+    /// Returns whether the coordinator should have ended the transaction by now (KIP-664).
+    ///
+    /// Kafka judges by the timestamp alone. It survives a change of leader, but it can be missing or in the future, and
+    /// it is old in every transaction of an application that processes old records.
+    fn is_late(&self, max_timeout: Duration, now: Instant, now_ms: i64) -> bool {
+        let seen_for = now - self.seen_at;
+        let idle_ms = if self.last_timestamp_ms > 0 { now_ms - self.last_timestamp_ms } else { 0 };
+        let age = seen_for.max(Duration::from_millis(u64::try_from(idle_ms).unwrap_or(0)));
+        seen_for > LATE_TRANSACTION_MARGIN && age > max_timeout + LATE_TRANSACTION_MARGIN
+    }
+}
 
 /// What one partition contributes to the gauges, or the sum over several partitions.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -58,8 +81,7 @@ pub(super) struct GaugeState {
     shard: Totals,
     /// The lag of each replica that has one.
     lags: BTreeMap<TopicIdPartition, i64>,
-    /// For each leader with an open transaction, the timestamp (ms) of the last write of its oldest one.
-    open_transactions: BTreeMap<TopicIdPartition, i64>,
+    open_transactions: BTreeMap<TopicIdPartition, OpenTransaction>,
     /// Since when each replica that is recovering from the remote WAL has been doing so.
     recovering: BTreeMap<TopicIdPartition, Instant>,
 }
@@ -119,10 +141,9 @@ impl ReplicaManager {
     }
 
     fn count_late_transactions(&self) -> i64 {
-        let limit = self.config.transactions.max_timeout + LATE_TRANSACTION_MARGIN;
-        let late_before_ms = wall_clock_ms().saturating_sub(i64::try_from(limit.as_millis()).unwrap_or(i64::MAX));
+        let (max_timeout, now, now_ms) = (self.config.transactions.max_timeout, now(), wall_clock_ms());
         let gauges = self.stats.gauges.borrow();
-        to_gauge_value(gauges.open_transactions.values().filter(|ms| (1..late_before_ms).contains(*ms)).count())
+        to_gauge_value(gauges.open_transactions.values().filter(|open| open.is_late(max_timeout, now, now_ms)).count())
     }
 
     /// Returns the number of open partitions, and how many of them were leaders when they were last read.
@@ -155,12 +176,15 @@ impl ReplicaManager {
         } else {
             gauges.recovering.remove(&partition.key());
         }
-        let oldest_ms =
-            partition.log().with_producers(|producers| Some(producers.oldest_open_producer()?.last_timestamp_ms));
-        match oldest_ms.filter(|_| partition.is_leader()) {
-            Some(timestamp_ms) => gauges.open_transactions.insert(partition.key(), timestamp_ms),
-            None => gauges.open_transactions.remove(&partition.key()),
-        };
+        let oldest = partition.log().with_producers(|producers| {
+            Some((producers.first_open_transaction()?, producers.oldest_open_producer()?.last_timestamp_ms))
+        });
+        let previous = gauges.open_transactions.remove(&partition.key());
+        if let Some((first_offset, last_timestamp_ms)) = oldest.filter(|_| partition.is_leader()) {
+            let seen_at = previous.filter(|it| it.first_offset == first_offset).map_or_else(now, |it| it.seen_at);
+            let open = OpenTransaction { first_offset, seen_at, last_timestamp_ms };
+            gauges.open_transactions.insert(partition.key(), open);
+        }
     }
 
     /// Publishes the sums of a partition's topic, or removes their series if the shard has none of its partitions left.

@@ -18,15 +18,17 @@ const READ_REPLICA: &str = "remote.wal.read.replica.enable";
 pub(super) const BROKER_STATE: &str = "kafka_server_kafkaserver_brokerstate";
 pub(super) const UNDER_REPLICATED: &str = "kafka_server_replicamanager_underreplicatedpartitions";
 pub(super) const OFFLINE_REPLICAS: &str = "kafka_server_replicamanager_offlinereplicacount";
+pub(super) const LATE_TRANSACTIONS: &str = "kafka_server_replicamanager_partitionswithlatetransactionscount";
 pub(super) const FULL_LOG_DIRS: &str = "sakia_log_dirs_full";
 pub(super) const STORE_UNAVAILABLE: &str = "sakia_store_unavailable";
 pub(super) const STORE_FOREIGN: &str = "sakia_store_foreign";
 pub(super) const FALLBACK_PARTITIONS: &str = "sakia_wal_fallback_partitions";
 
-const METRICS: [&str; 7] = [
+const METRICS: &[&str] = &[
     BROKER_STATE,
     UNDER_REPLICATED,
     OFFLINE_REPLICAS,
+    LATE_TRANSACTIONS,
     FULL_LOG_DIRS,
     STORE_UNAVAILABLE,
     STORE_FOREIGN,
@@ -92,6 +94,6 @@ fn read_status(id: i32, client: &mut Client) -> Result<BrokerStatus, ClientError
         is_read_replica: configs.get(READ_REPLICA).is_some_and(|value| value.eq_ignore_ascii_case("true")),
         log_dirs: responded(survey::log_dirs(client, false))?,
         // This request comes last, because a broker that does not know it closes the connection.
-        metrics: responded(client.describe_metrics(Some(&METRICS)))?,
+        metrics: responded(client.describe_metrics(Some(METRICS)))?,
     })
 }

@@ -16,8 +16,8 @@ use sakia_remote::tiered::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPI
 use serde::Serialize;
 
 use super::observation::{
-    BROKER_STATE, FALLBACK_PARTITIONS, FULL_LOG_DIRS, MIN_ISR, OFFLINE_REPLICAS, Observation, STORE_FOREIGN,
-    STORE_UNAVAILABLE, UNDER_REPLICATED, WAL_ACK,
+    BROKER_STATE, FALLBACK_PARTITIONS, FULL_LOG_DIRS, LATE_TRANSACTIONS, MIN_ISR, OFFLINE_REPLICAS, Observation,
+    STORE_FOREIGN, STORE_UNAVAILABLE, UNDER_REPLICATED, WAL_ACK,
 };
 use crate::output::{or_none, printable, quantity};
 
@@ -124,6 +124,12 @@ const OFFLINE_REPLICA_LOGS: Check = check(
     Severity::Degraded,
     "Replicas cannot be opened, or are still recovering from the remote WAL",
     "The broker's log names the replicas and the cause.",
+);
+const HANGING_TRANSACTIONS: Check = check(
+    "hanging_transactions",
+    Severity::Degraded,
+    "Partitions have hanging transactions, which hold back read_committed consumers and compaction",
+    "List them with `kafka-transactions.sh find-hanging`, and end them with `kafka-transactions.sh abort`.",
 );
 const OFFLINE_LOG_DIRS: Check = check(
     "offline_log_dirs",
@@ -352,6 +358,7 @@ impl Report {
                     self.add(&UNLISTED_PARTITIONS, counted())
                 }
                 OFFLINE_REPLICAS => self.add(&OFFLINE_REPLICA_LOGS, counted()),
+                LATE_TRANSACTIONS => self.add(&HANGING_TRANSACTIONS, counted()),
                 FULL_LOG_DIRS => self.add(&NO_SPACE, counted()),
                 STORE_UNAVAILABLE => self.add(&UNAVAILABLE_STORES, store()),
                 STORE_FOREIGN => self.add(&FOREIGN_STORES, store()),

@@ -102,6 +102,10 @@ fn metrics_and_log_directories_reveal_problems() {
         ("sakia_log_dirs_full 1", "degraded; full_log_dirs 1 on broker 2"),
         ("sakia_store_unavailable{store=\"wal0\"} 1", "degraded; unavailable_stores wal0 from broker 2"),
         ("sakia_wal_fallback_partitions 4", "healthy; fallback_partitions 4 on broker 2"),
+        (
+            "kafka_server_replicamanager_partitionswithlatetransactionscount 1",
+            "degraded; hanging_transactions 1 on broker 2",
+        ),
         ("kafka_server_kafkaserver_brokerstate 6", "degraded; brokers_not_running broker 2"),
         ("kafka_server_replicamanager_underreplicatedpartitions 2", "degraded; unlisted_partitions 2 on broker 2"),
     ] {
