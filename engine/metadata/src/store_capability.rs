@@ -6,10 +6,13 @@
 /// The name of the feature in a broker's registration.
 pub const OBJECT_ACK_FEATURE: &str = "sakia.gapless";
 
+/// The name of the feature that a broker registers with until it has probed its stores.
+pub const STORE_PROBE_FEATURE: &str = "sakia.store.probing";
+
 /// The topics for which a broker's object stores can acknowledge writes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ObjectAckSupport {
-    /// None, because a store does not support conditional writes or has not been probed yet.
+    /// None, because a store does not support conditional writes.
     Unsupported,
     /// Only topics with more than one replica, because a store is in a single zone and could be lost with it.
     ReplicatedTopics,

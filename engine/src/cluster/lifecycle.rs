@@ -19,7 +19,7 @@ use sakia_metadata::cordon::{CORDONED_FEATURE, CORDONED_LOG_DIRS, covers_all_log
 use sakia_metadata::feature::{FORMAT_FEATURE, FORMAT_LEVELS, FormatLevel};
 use sakia_metadata::image::BrokerState;
 use sakia_metadata::impairment::Impairments;
-use sakia_metadata::store_capability::OBJECT_ACK_FEATURE;
+use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, STORE_PROBE_FEATURE};
 use sakia_metadata::store_claim::StoreId;
 use sakia_network::peer::RpcError;
 use sakia_protocol::api::error::ErrorCode;
@@ -113,7 +113,7 @@ pub(super) struct BrokerLifecycle {
     params: LifecycleParams,
     process_state: Cell<ProcessState>,
     /// The store capability level in the last registration request.
-    advertised_capability_level: Cell<i16>,
+    advertised_capability_level: Cell<Option<i16>>,
     /// The broker epoch that the log currently shows as unfenced. It prevents duplicate messages after re-registering.
     logged_unfenced_epoch: Cell<Option<BrokerEpoch>>,
     /// What limits this broker as a leader. Heartbeats report it.
@@ -138,7 +138,7 @@ impl BrokerLifecycle {
             context,
             params,
             process_state: Cell::new(ProcessState::Running),
-            advertised_capability_level: Cell::new(0),
+            advertised_capability_level: Cell::new(None),
             logged_unfenced_epoch: Cell::new(None),
             impairments: Cell::default(),
             is_heartbeat_failing: Cell::new(false),
@@ -412,7 +412,8 @@ impl BrokerLifecycle {
         let levels = [
             (FORMAT_FEATURE, FORMAT_LEVELS.max),
             (WAL_FEATURE, 1),
-            (OBJECT_ACK_FEATURE, capability_level),
+            (OBJECT_ACK_FEATURE, capability_level.unwrap_or(0)),
+            (STORE_PROBE_FEATURE, i16::from(capability_level.is_none())),
             (READ_REPLICA_FEATURE, read_replica_level),
             (CORDONED_FEATURE, i16::from(is_cordoned)),
         ];

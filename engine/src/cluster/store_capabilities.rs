@@ -12,19 +12,29 @@ use std::sync::atomic::{AtomicI16, Ordering};
 
 use sakia_metadata::store_capability::ObjectAckSupport;
 
-/// The result of the object store probe. Clones share the value between the probe and the control thread.
+/// The value that stands for a probe without a result.
+const PROBING: i16 = -1;
+
+/// The result of the object store probe. Clones share the value between the probe and the control thread. The default
+/// is that of a broker without buckets.
 #[derive(Clone, Default)]
 pub struct StoreCapabilities(Arc<AtomicI16>);
 
 impl StoreCapabilities {
+    /// Returns the value for a broker that is about to probe its buckets.
+    #[must_use]
+    pub fn probing() -> Self {
+        Self(Arc::new(AtomicI16::new(PROBING)))
+    }
+
     /// Records the result after all buckets have been probed.
     pub fn set(&self, support: ObjectAckSupport) {
         self.0.store(support.level(), Ordering::Relaxed);
     }
 
-    /// Returns the feature level to advertise, or 0 if the mode is unsupported or the probe has not finished.
+    /// Returns the feature level to advertise, which is 0 if the mode is unsupported, or `None` during the probe.
     #[must_use]
-    pub fn level(&self) -> i16 {
-        self.0.load(Ordering::Relaxed)
+    pub fn level(&self) -> Option<i16> {
+        Some(self.0.load(Ordering::Relaxed)).filter(|level| *level != PROBING)
     }
 }

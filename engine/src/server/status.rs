@@ -4,13 +4,20 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
 
 use sakia_config::BrokerConfig;
 use sakia_console::{ConsoleNode, QuorumLeadership};
 use sakia_controller::Controller;
+use sakia_io::{Instant, now};
 use sakia_metadata::Image;
 use sakia_metadata::image::{BrokerState, PartitionImage};
+use sakia_metadata::store_capability::STORE_PROBE_FEATURE;
 use sakia_protocol::ids::BrokerId;
+
+/// How long after its start a broker waits for the probe of its buckets before it is ready regardless. It can serve
+/// clients with direct replication, so an outage of a bucket must not keep restarted brokers out of a load balancer.
+const STORE_PROBE_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The reason that a node is not ready. Anybody can read the `Display` output.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -23,6 +30,8 @@ pub(super) enum NotReady {
     LoadingLogs,
     #[error("fenced by the controller")]
     Fenced,
+    #[error("checking the buckets of the remote WAL")]
+    ProbingStores,
     #[error("catching up with the leaders of its partitions")]
     JoiningIsrs,
     #[error("shutting down")]
@@ -50,6 +59,7 @@ pub(super) enum BrokerPhase {
 /// The status of a process that is a broker, whether or not it is also a controller.
 pub(super) struct BrokerStatus {
     id: BrokerId,
+    started_at: Instant,
     pub(super) phase: Cell<BrokerPhase>,
     /// Whether a probe has found all replicas in sync. A replica that falls behind later does not reset it.
     has_joined_isrs: Cell<bool>,
@@ -64,6 +74,7 @@ impl BrokerStatus {
     pub(super) fn new(config: &BrokerConfig) -> Rc<Self> {
         Rc::new(Self {
             id: config.node_id,
+            started_at: now(),
             phase: Cell::new(BrokerPhase::OpeningLogDirs),
             has_joined_isrs: Cell::new(false),
             image: Rc::default(),
@@ -74,6 +85,13 @@ impl BrokerStatus {
 
     fn has_image(&self) -> bool {
         self.published_index.load(Ordering::Acquire) >= 0
+    }
+
+    /// Returns whether the controller cannot place a topic with `remote.wal.ack=object` on this broker yet.
+    fn is_probing_stores(&self) -> bool {
+        let image = self.image.borrow();
+        image.brokers.get(&self.id).is_some_and(|broker| broker.features.contains_key(STORE_PROBE_FEATURE))
+            && now() - self.started_at < STORE_PROBE_WAIT_MAX
     }
 
     /// Disregards the replicas that cannot join an ISR, and those that a reassignment is adding.
@@ -117,6 +135,7 @@ impl NodeStatus for BrokerStatus {
             (_, None) => Err(NotReady::Registering),
             _ if is_loading => Err(NotReady::LoadingLogs),
             (_, Some(BrokerState::Fenced)) => Err(NotReady::Fenced),
+            _ if self.is_probing_stores() => Err(NotReady::ProbingStores),
             (_, Some(BrokerState::Active)) => self.check_isrs(),
         }
     }

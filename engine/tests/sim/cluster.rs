@@ -43,6 +43,8 @@ pub struct Node {
     pub machine: Machine,
     /// A read replica has no assigned partitions and replicates all of them.
     pub is_read_replica: bool,
+    /// The result of the probe of the WAL buckets, for the next start.
+    pub store_capabilities: StoreCapabilities,
     config: Arc<BrokerConfig>,
     running: Option<ServerHandle>,
     /// The key prefixes in the WAL buckets and in tiered storage, for the next start.
@@ -178,8 +180,6 @@ impl Cluster {
         node.prepare_start(&self.world);
         let stores = clients(&self.buckets, &node.machine.name());
         node.stores.push(stores[0].metrics());
-        let capabilities = StoreCapabilities::default();
-        capabilities.set(ObjectAckSupport::AllTopics);
         let tier = self.tier.client(&node.machine.name());
         let tier =
             TieredStoreFactory { open: Arc::new(move || Rc::new(tier.clone())), prefix: node.tier_prefix.to_owned() };
@@ -189,7 +189,7 @@ impl Cluster {
             store: Some(factory(stores)),
             registry: node.registry.clone(),
             prefix: node.wal_prefix.to_owned(),
-            store_capabilities: capabilities,
+            store_capabilities: node.store_capabilities.clone(),
             tier: node.config.tiered_storage.enabled.then_some(tier),
         };
         let started = match node.config.has_role(ProcessRole::Controller) {
@@ -394,10 +394,13 @@ pub struct RequestCounts {
 impl Node {
     fn new(world: &World, id: i32, name: &str, props: BTreeMap<String, String>) -> Self {
         let (configs, _) = BrokerConfig::from_properties(&props).expect("simulator configuration should be valid");
+        let store_capabilities = StoreCapabilities::default();
+        store_capabilities.set(ObjectAckSupport::AllTopics);
         Self {
             id,
             machine: world.machine(name),
             is_read_replica: false,
+            store_capabilities,
             config: Arc::new(configs),
             running: None,
             wal_prefix: PREFIX,

@@ -4,11 +4,13 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use sakia_engine::cluster::store_capabilities::StoreCapabilities;
 use sakia_io::sim::Crash;
 use sakia_io::{Stream, now};
 use sakia_metadata::acl::AclOperation::{ClusterAction, Describe, Read};
 use sakia_metadata::acl::Permission::Allow;
 use sakia_metadata::acl::{CLUSTER_NAME, ResourceType};
+use sakia_metadata::store_capability::ObjectAckSupport;
 use sakia_network::forwarded_client::ForwardedClient;
 use sakia_network::peer::PeerClient;
 use sakia_protocol::api::Request;
@@ -20,12 +22,14 @@ use sakia_protocol::messages::delete_groups::DeleteGroupsRequest;
 use sakia_protocol::messages::fetch::FetchRequest;
 use sakia_protocol::messages::list_offsets::ListOffsetsRequest;
 use sakia_protocol::messages::metadata::MetadataRequest;
+use sakia_protocol::transaction::{TransactionVersion, TxnResult};
 use sakia_security::Principal;
 
 use crate::authorization::{AUTHORIZER_CONFIGS, add_acls, add_users_listener, connect, fetch_request, run};
 use crate::client::KafkaClient;
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::producer;
+use crate::txn_client::{TRANSACTION_CONFIGS, TxnClient};
 
 const SECOND: Duration = Duration::from_secs(1);
 const HTTP: [(&str, &str); 2] = [("http.host", "0.0.0.0"), ("http.port", "9644")];
@@ -186,6 +190,44 @@ fn broker_is_ready_once_it_has_joined_its_isrs_and_stays_so_without_a_controller
     cluster.crash_controller(0, Crash::PowerLoss);
     cluster.world.run_for(10 * SECOND);
     assert_eq!(readiness(&cluster, "az2"), "ready");
+}
+
+#[test]
+fn broker_is_not_ready_until_it_has_probed_its_buckets_or_a_minute_has_passed() {
+    let mut cluster = new_cluster(&[]);
+    cluster.brokers.iter_mut().for_each(|node| node.store_capabilities = StoreCapabilities::probing());
+    cluster.start_missing();
+    cluster.world.run_for(3 * SECOND);
+    cluster.brokers[0].store_capabilities.set(ObjectAckSupport::AllTopics);
+    cluster.world.run_for(SECOND);
+    assert_eq!(readiness(&cluster, "az1"), "ready");
+    assert_eq!(readiness(&cluster, "az2"), "not ready: checking the buckets of the remote WAL");
+    cluster.world.run_for(60 * SECOND);
+    assert_eq!(readiness(&cluster, "az2"), "ready");
+}
+
+#[test]
+fn hanging_transaction_degrades_the_cluster_whatever_its_timestamps() {
+    let configs = [("transaction.max.timeout.ms", "20000"), ("transaction.partition.verification.enable", "false")];
+    for (timestamp_skew_ms, late_after) in [(0, 50), (3_000_000, 50), (-3_000_000, 30)] {
+        let mut cluster = new_cluster(&[&configs[..], &TRANSACTION_CONFIGS].concat());
+        cluster.start_missing();
+        cluster.world.run_for(3 * SECOND);
+        cluster.client_machine.clock().jump_ms(timestamp_skew_ms);
+        run(&cluster, async |kafka| {
+            kafka.create_topic("orders", 1, 2, &[]).await;
+            let mut producer = TxnClient::init(kafka, "app", TransactionVersion::V1, 20 * SECOND).await.unwrap();
+            let delayed = producer.prepare(&("orders".to_owned(), 0), &["value".into()]).await.unwrap();
+            producer.end(TxnResult::Abort).await.unwrap();
+            sakia_io::sleep(SECOND).await;
+            producer.deliver(&delayed).await.unwrap();
+        });
+        let is_reported = || run(&cluster, async |_| get("az1", "/", "").await.1.contains("a hanging transaction"));
+        cluster.world.run_for((late_after - 3) * SECOND);
+        assert!(!is_reported(), "with a skew of {timestamp_skew_ms} ms");
+        cluster.world.run_for(6 * SECOND);
+        assert!(is_reported(), "with a skew of {timestamp_skew_ms} ms");
+    }
 }
 
 fn user(name: &str) -> ForwardedClient {

@@ -117,7 +117,7 @@ fn start(config: &Arc<BrokerConfig>) -> Result<ServerHandle, CliError> {
     let controller = config.has_role(ProcessRole::Controller).then(controller);
     let mut prefix = String::new();
     let mut factory: Option<StoreFactory> = None;
-    let capabilities = StoreCapabilities::default();
+    let capabilities = if config.wal.enabled { StoreCapabilities::probing() } else { StoreCapabilities::default() };
     if config.wal.enabled {
         let buckets = store::open_all(&config.wal.url, config.wal.store_threads)?;
         let is_zonal = buckets.iter().any(|bucket| bucket.is_zonal);

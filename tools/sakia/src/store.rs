@@ -79,7 +79,9 @@ pub(crate) fn probe_in_background(
             (bucket.store.with_purpose(Purpose::Probe), bucket.prefix.clone(), bucket.url.clone());
         let (unverified, (capabilities, ack_capability)) = (unverified.clone(), capabilities.clone());
         thread::Builder::new().name(format!("probe-{number}")).spawn(move || {
-            if probe_one(&url, &store, &prefix) && unverified.fetch_sub(1, Ordering::AcqRel) == 1 {
+            if !probe_one(&url, &store, &prefix) {
+                capabilities.set(ObjectAckSupport::Unsupported);
+            } else if unverified.fetch_sub(1, Ordering::AcqRel) == 1 {
                 capabilities.set(ack_capability);
             }
         })?;

@@ -12,7 +12,7 @@ use sakia_io::{now, random_u64, yield_now};
 use sakia_metadata::Image;
 use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, ResourceType};
 use sakia_metadata::image::{Configs, WalAck};
-use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, required_level};
+use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, STORE_PROBE_FEATURE, required_level};
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Uuid};
@@ -207,11 +207,11 @@ pub(super) fn check_brokers_support_object_ack<'a>(
         range.map_or(0, |range| range.max)
     };
     for replicas in assignments {
+        replicas.iter().try_for_each(|broker| check_stores_are_probed(image, *broker))?;
         if let Some(broker) = replicas.iter().find(|broker| level(broker) == 0) {
             return Err(invalid_config(format!(
                 "remote.wal.ack=object requires an object store with conditional writes (If-None-Match); the store of \
-                 broker {broker} does not support them or has not responded since the broker started. Check the \
-                 broker's log"
+                 broker {broker} does not support them, or the broker has no remote WAL. Check the broker's log"
             )));
         }
         let required = required_level(replicas.len());
@@ -221,6 +221,18 @@ pub(super) fn check_brokers_support_object_ack<'a>(
                  two replicas, or set remote.wal.object.allow.zonal=true on the brokers",
             ));
         }
+    }
+    Ok(())
+}
+
+/// Returns a retriable error while a broker does not know yet whether its stores support `remote.wal.ack=object`.
+pub(super) fn check_stores_are_probed(image: &Image, broker: BrokerId) -> Result<(), ApiError> {
+    if image.brokers.get(&broker).is_some_and(|broker| broker.features.contains_key(STORE_PROBE_FEATURE)) {
+        let message = format!(
+            "broker {broker} has not finished checking its object store for remote.wal.ack=object; try again, and \
+             check the broker's log if this persists"
+        );
+        return Err(ApiError::with_message(ErrorCode::KafkaStorageError, message));
     }
     Ok(())
 }

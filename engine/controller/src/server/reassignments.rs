@@ -19,7 +19,7 @@ use sakia_protocol::messages::list_partition_reassignments::{
     OngoingTopicReassignment,
 };
 
-use super::create_topics::parse_broker_ids;
+use super::create_topics::{check_stores_are_probed, parse_broker_ids};
 use super::elect_leaders::{ELECTIONS_PER_ENTRY_MAX, map_unknown_topic_id};
 use super::{ApiError, ControllerApi, command_error, propose_error};
 use crate::command::{PartitionReassignment, ReassignPartitions, ReplicationFactorChange};
@@ -151,8 +151,9 @@ fn check_object_stores(image: &Image, record: &PartitionImage, target: &[BrokerI
     for broker in target.iter().filter(|broker| is_stricter || !record.original_replicas().contains(broker)) {
         // The command rejects a broker that is not registered.
         let Some(registration) = image.brokers.get(broker) else { continue };
+        check_stores_are_probed(image, *broker)?;
         let reason = match registration.features.get(OBJECT_ACK_FEATURE).map_or(0, |range| range.max) {
-            0 => "does not support conditional writes or has not responded since the broker started; check its log",
+            0 => "does not support conditional writes; check its log",
             level if level < required => {
                 "is in a single zone; use at least two replicas, or set remote.wal.object.allow.zonal=true"
             }

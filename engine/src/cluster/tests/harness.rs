@@ -195,7 +195,7 @@ impl Cluster {
             control: control.clone(),
             failure: Signal::new(),
             metadata_index: Arc::new(AtomicI64::new(-1)),
-            store_capabilities: StoreCapabilities::default(),
+            store_capabilities: StoreCapabilities::probing(),
             observed: Arc::default(),
             id,
         };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_controller::limits::CLUSTER_PARTITIONS_MAX;
 use sakia_metadata::image::{BrokerState, ConfigResource};
-use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, ObjectAckSupport};
+use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, ObjectAckSupport, STORE_PROBE_FEATURE};
 use sakia_network::forwarded_client::ForwardedClient;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request};
@@ -267,6 +267,12 @@ fn object_ack_requires_conditional_writes_on_every_assigned_broker() {
         cluster.run_until(|| one.observed(is_known) && one.sees_active(id));
     };
     finish_probe(&one, 1);
+    assert_eq!((create(2).0, alter()), (ErrorCode::KafkaStorageError, ErrorCode::KafkaStorageError));
+    two.store_capabilities.set(ObjectAckSupport::Unsupported);
+    let is_probed = |observed: &super::harness::Observed| {
+        !observed.image.brokers[&BrokerId::new(2)].features.contains_key(STORE_PROBE_FEATURE)
+    };
+    cluster.run_until(|| one.observed(is_probed) && one.sees_active(2));
     let (code, message) = create(2);
     assert_eq!((code, alter()), (ErrorCode::InvalidConfig, ErrorCode::InvalidConfig));
     assert!(message.contains("broker 2") && message.contains("conditional writes"), "{message}");
