@@ -136,6 +136,10 @@ fn record_result(mutation: Mutation, seeds: Option<u64>) {
 }
 
 /// Runs the random scenario of `seed` if it has a remount or a missing volume.
+fn with_random_clients(seed: u64) {
+    scenario::run(seed, |scenario, _| scenario.with_random_clients(seed));
+}
+
 fn with_volume_faults(seed: u64) {
     let drawn = scenario::Scenario::generate(&mut Random::seeded(seed).fork()).with_random_volume_faults(seed);
     if drawn.steps.iter().any(|(_, step)| matches!(step, scenario::Step::ChangeVolume(..))) {
@@ -376,7 +380,7 @@ mutation_tests! {
         expected_failures ["the committed batch is hidden"];
 
     detects_sessions_lost_on_coordinator_load:
-        SkipSessionsAfterLoad within 80 seeds of Random(Scenario::with_random_clients),
+        SkipSessionsAfterLoad within 80 seeds of Random(with_random_clients),
         expected_failures ["no progress within"];
 
     detects_commit_of_aborted_offsets:

@@ -18,6 +18,7 @@ const READ_REPLICA: &str = "remote.wal.read.replica.enable";
 pub(super) const BROKER_STATE: &str = "kafka_server_kafkaserver_brokerstate";
 pub(super) const UNDER_REPLICATED: &str = "kafka_server_replicamanager_underreplicatedpartitions";
 pub(super) const OFFLINE_REPLICAS: &str = "kafka_server_replicamanager_offlinereplicacount";
+pub(super) const LATE_TRANSACTIONS: &str = "kafka_server_replicamanager_partitionswithlatetransactionscount";
 pub(super) const FULL_LOG_DIRS: &str = "sakia_log_dirs_full";
 pub(super) const STALLED: &str = "sakia_broker_stalled";
 pub(super) const UNREACHABLE_PEERS: &str = "sakia_unreachable_brokers";
@@ -30,6 +31,7 @@ const METRICS: &[&str] = &[
     BROKER_STATE,
     UNDER_REPLICATED,
     OFFLINE_REPLICAS,
+    LATE_TRANSACTIONS,
     FULL_LOG_DIRS,
     STALLED,
     UNREACHABLE_PEERS,
