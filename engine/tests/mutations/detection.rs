@@ -116,10 +116,6 @@ impl MutationTest {
     }
 }
 
-fn with_unresponsive_broker(seed: u64) {
-    scenario::run(seed, |scenario, _| scenario.with_random_unresponsive_broker(seed));
-}
-
 /// Records how many seeds a mutation needed, and prints a table after the last mutation.
 #[expect(clippy::print_stderr, reason = "prints the summary table")]
 fn record_result(mutation: Mutation, seeds: Option<u64>) {
@@ -135,13 +131,17 @@ fn record_result(mutation: Mutation, seeds: Option<u64>) {
     }
 }
 
-/// Runs the random scenario of `seed` if it has a remount or a missing volume.
+fn with_unresponsive_broker(seed: u64) {
+    scenario::run(seed, |scenario, _| scenario.with_random_unresponsive_broker(seed));
+}
+
 fn with_random_clients(seed: u64) {
     scenario::run(seed, |scenario, _| scenario.with_random_clients(seed));
 }
 
+/// Runs the random scenario of `seed` if it has a remount or a missing volume.
 fn with_volume_faults(seed: u64) {
-    let drawn = scenario::Scenario::generate(&mut Random::seeded(seed).fork()).with_random_volume_faults(seed);
+    let drawn = Scenario::generate(&mut Random::seeded(seed).fork()).with_random_volume_faults(seed);
     if drawn.steps.iter().any(|(_, step)| matches!(step, scenario::Step::ChangeVolume(..))) {
         scenario::run_with(seed, &drawn, scenario::Simulation::start_load);
     }

@@ -72,7 +72,7 @@ enum Task {
         #[arg(long, default_value_t = 10)]
         rounds: u64,
     },
-    /// Run a 30 MB/s load with a fault every 30 seconds.
+    /// Run a bulk load and transactions, with a fault every 30 seconds. This needs root.
     Soak {
         /// The duration of the run.
         #[arg(long, default_value_t = 60)]
