@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicI16, Ordering};
 
 use sakia_metadata::store_capability::ObjectAckSupport;
 
-/// The value that stands for a probe without a result.
+/// The level until the probe has a result.
 const PROBING: i16 = -1;
 
 /// The result of the object store probe. Clones share the value between the probe and the control thread. The default

@@ -53,6 +53,7 @@ mod cluster;
 mod compaction;
 mod compaction_checker;
 mod compaction_scenarios;
+mod config_bounds;
 mod config_changes;
 mod console;
 mod consumer;

@@ -12,7 +12,7 @@ use siphasher::sip128::SipHasher13;
 /// The size that a table reaches before the map is divided into more of them.
 const TABLE_BYTES: usize = 256 * 1024;
 
-/// The size of the largest map, which is also Kafka's limit. It bounds the number of tables, which exist from the start.
+/// The size of the largest map, as in Kafka. It bounds the number of tables, which all exist from the start.
 const MAP_BYTES_MAX: usize = 2 << 30;
 
 /// The smallest table, which holds three keys.
