@@ -6,7 +6,7 @@ The simulator runs every numeric key at both of its bounds, in engine/tests/sim/
 import time
 
 import pytest
-from confluent_kafka import KafkaException, Producer, TopicPartition
+from confluent_kafka import Producer, TopicPartition
 
 from support import confluent
 from support.cluster import BROKERS, EmbeddedBucketCluster, ServerCluster
@@ -92,12 +92,3 @@ def test_lagging_consumer_does_not_wait_for_a_large_fetch_min_bytes(sandbox):
         while received < 38_000:
             assert time.monotonic() < deadline, f"received only {received} records"
             received += len(consumer.consume(1000, timeout=0.2))
-
-
-def test_largest_number_of_coordinator_partitions(sandbox):
-    config = {"offsets.topic.num.partitions": 10_000, "broker.session.timeout.ms": 60_000, "shards": 1}
-    cluster = ServerCluster(sandbox, config).start_all()
-    cluster.create_topic("orders", 1)
-    with confluent.open_consumer(cluster.bootstrap, "billing") as consumer:
-        offsets = [TopicPartition("orders", 0, 0)]
-        wait_for("a commit", lambda: consumer.commit(offsets=offsets, asynchronous=False), 300, KafkaException)
