@@ -8,9 +8,10 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC};
-use sakia_io::oneshot;
+use sakia_io::{now, oneshot, sleep};
 use sakia_metadata::Image;
 use sakia_metadata::acl::ResourceType;
 use sakia_metadata::image::{BrokerState, PartitionImage, TopicImage};
@@ -34,6 +35,10 @@ const TOPIC_IDS_FROM: i16 = 12;
 /// The first version whose clients know `LISTENER_NOT_FOUND`.
 const LISTENER_NOT_FOUND_FROM: i16 = 6;
 
+/// How long a request waits while all brokers are fenced. Clients time out earlier, and retry on a new connection.
+const LIVE_BROKER_WAIT_MAX: Duration = Duration::from_secs(90);
+const LIVE_BROKER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// The topics that only brokers may write to. Metadata responses mark them as internal.
 pub(crate) const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC];
 
@@ -41,6 +46,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: &Request, body: Met
     let Some(requested) = requested_topics(body.topics.as_deref(), request.api_version) else {
         return invalid_request_response(body.topics.unwrap_or_default());
     };
+    wait_for_live_broker(&context).await;
     let creation_errors = match &requested {
         RequestedTopics::Names(names) if body.allow_auto_topic_creation => {
             create_missing(&context, request, names).await
@@ -64,6 +70,18 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: &Request, body: Met
             supported_operations(body.include_topic_authorized_operations, ResourceType::Topic);
     }
     response
+}
+
+/// Waits while all brokers are fenced, as they are when a whole cluster starts.
+///
+/// librdkafka forgets every broker that a response omits, and after an empty list it never connects again. A Kafka
+/// broker avoids that by serving no client until it has been unfenced.
+async fn wait_for_live_broker(context: &ApiContext) {
+    let deadline = now() + LIVE_BROKER_WAIT_MAX;
+    let are_all_fenced = |image: &Image| image.brokers.values().all(|broker| broker.is_fenced());
+    while context.replicas.with_image(are_all_fenced) && now() < deadline {
+        sleep(LIVE_BROKER_POLL_INTERVAL).await;
+    }
 }
 
 /// The topics that a request selects, without duplicates.
@@ -212,12 +230,8 @@ pub(super) fn live_leader(image: &Image, partition: &PartitionImage) -> Option<B
 }
 
 /// Returns the brokers that clients can connect to. As in Kafka, fenced brokers are omitted.
-///
-/// If all brokers are fenced, as after a restart of the whole cluster, all are listed. librdkafka forgets every broker
-/// that a response omits, and after an empty list it never connects again.
 fn brokers(image: &Image, listener: &str) -> Vec<MetadataResponseBroker> {
-    let are_all_fenced = image.brokers.values().all(|broker| broker.is_fenced());
-    let live = image.brokers.iter().filter(|(_, broker)| are_all_fenced || !broker.is_fenced());
+    let live = image.brokers.iter().filter(|(_, broker)| broker.state != BrokerState::Fenced);
     live.filter_map(|(id, broker)| {
         let listener = broker.listener(listener)?;
         Some(MetadataResponseBroker {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use sakia_io::sim::Crash;
 use sakia_io::sleep;
 use sakia_protocol::batch::{BatchBuilder, Compression};
+use sakia_protocol::messages::metadata::MetadataRequest;
 use sakia_remote::cost::Verb;
 
 use crate::client::KafkaClient;
@@ -75,4 +76,26 @@ fn partitions_whose_logs_open_slowly_share_their_recovery_scans() {
     checks::high_watermarks(&cluster, &partitions);
     let listings = cluster.bucket.ledger().attempts(Verb::List) - listings;
     assert!(listings <= 20, "the recovery listed the bucket {listings} times");
+}
+
+/// librdkafka would never connect again.
+#[test]
+fn metadata_lists_a_broker_even_while_the_whole_cluster_restarts() {
+    let mut cluster = Cluster::started(1, &ClusterSpec::default());
+    for number in 0..cluster.brokers.len() {
+        cluster.stop_broker(number);
+        cluster.brokers[number].machine.disk().slow(SECOND / 20);
+    }
+    cluster.start_missing();
+    let kafka = KafkaClient::new("client", &cluster.hosts());
+    let first_response = async move {
+        loop {
+            match kafka.any_peer().call(&MetadataRequest::default(), 9, 30 * SECOND).await {
+                Ok(response) => return response,
+                Err(_) => sleep(Duration::from_millis(1)).await,
+            }
+        }
+    };
+    let response = cluster.world.block_on(&cluster.client_machine, 60 * SECOND, first_response);
+    assert!(!response.expect("no broker has responded").brokers.is_empty());
 }
