@@ -5,6 +5,9 @@
 //!
 //! Every log directory lists the logs of the whole broker, as empty files `sakia-inventory/<topic id>-<partition>`.
 //! The files are not synced. An entry matters only if its log is missing, and the next start adds it again otherwise.
+//!
+//! A directory that was offline misses the logs that were created in the others meanwhile. The file `log-dirs.<count>`
+//! therefore makes an inventory invalid once a directory has been removed from `log.dirs`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,32 +20,40 @@ use crate::maintenance::remove_if_exists;
 
 const DIR: &str = "sakia-inventory";
 
-/// Returns the entries in a log directory, or `None` if it has no inventory.
+/// Returns the entries in a log directory, or `None` unless they were written for `log_dir_count` log directories.
 ///
 /// # Errors
 /// Returns an I/O error if the inventory exists but cannot be read.
-pub async fn read(log_dir: &Path) -> io::Result<Option<BTreeSet<TopicIdPartition>>> {
-    match fs::list_dir(&log_dir.join(DIR)).await {
-        Ok(entries) => Ok(Some(entries.iter().filter_map(|entry| parse(&entry.name)).collect())),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
+pub async fn read(log_dir: &Path, log_dir_count: usize) -> io::Result<Option<BTreeSet<TopicIdPartition>>> {
+    let entries = match fs::list_dir(&log_dir.join(DIR)).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        entries => entries?,
+    };
+    if entries.iter().all(|entry| entry.name != count_file(log_dir_count)) {
+        return Ok(None);
     }
+    Ok(Some(entries.iter().filter_map(|entry| parse(&entry.name)).collect()))
 }
 
-/// Makes `logs` the entries in a log directory, and creates the inventory if necessary.
+/// Makes `logs` the entries in one of `log_dir_count` log directories, and creates the inventory if necessary.
 ///
 /// # Errors
 /// Returns an I/O error if a file system operation fails.
-pub async fn replace(log_dir: &Path, logs: &BTreeSet<TopicIdPartition>) -> io::Result<()> {
-    fs::create_dir_all(&log_dir.join(DIR)).await?;
-    let listed = read(log_dir).await?.unwrap_or_default();
-    for key in logs.difference(&listed) {
-        add(log_dir, *key).await?;
+pub async fn replace(log_dir: &Path, log_dir_count: usize, logs: &BTreeSet<TopicIdPartition>) -> io::Result<()> {
+    let dir = log_dir.join(DIR);
+    let count_file = count_file(log_dir_count);
+    fs::create_dir_all(&dir).await?;
+    let mut unlisted = logs.clone();
+    for entry in fs::list_dir(&dir).await? {
+        let is_current = parse(&entry.name).is_some_and(|key| unlisted.remove(&key));
+        if !is_current && entry.name != count_file {
+            remove_if_exists(&dir.join(&entry.name)).await?;
+        }
     }
-    for key in listed.difference(logs) {
-        remove(log_dir, *key).await?;
+    for key in unlisted {
+        add(log_dir, key).await?;
     }
-    Ok(())
+    create(&dir.join(count_file)).await
 }
 
 /// Adds an entry unless it exists.
@@ -50,7 +61,7 @@ pub async fn replace(log_dir: &Path, logs: &BTreeSet<TopicIdPartition>) -> io::R
 /// # Errors
 /// Returns an I/O error if the file cannot be created.
 pub async fn add(log_dir: &Path, key: TopicIdPartition) -> io::Result<()> {
-    File::open(&path(log_dir, key), OpenOptions { create: true, direct: false, write: true }).await.map(drop)
+    create(&path(log_dir, key)).await
 }
 
 /// Removes an entry if it exists.
@@ -59,6 +70,14 @@ pub async fn add(log_dir: &Path, key: TopicIdPartition) -> io::Result<()> {
 /// Returns an I/O error if the file cannot be removed.
 pub async fn remove(log_dir: &Path, key: TopicIdPartition) -> io::Result<()> {
     remove_if_exists(&path(log_dir, key)).await
+}
+
+async fn create(path: &Path) -> io::Result<()> {
+    File::open(path, OpenOptions { create: true, direct: false, write: true }).await.map(drop)
+}
+
+fn count_file(log_dir_count: usize) -> String {
+    format!("log-dirs.{log_dir_count}")
 }
 
 fn path(log_dir: &Path, key: TopicIdPartition) -> PathBuf {
@@ -73,7 +92,27 @@ fn parse(name: &str) -> Option<TopicIdPartition> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use sakia_io::sim::World;
+
     use super::*;
+
+    #[test]
+    fn inventory_is_valid_only_for_the_same_number_of_log_dirs() {
+        let world = World::new(1);
+        let test = async {
+            let log_dir = Path::new("/data");
+            let logs = |partition| BTreeSet::from([parse(&format!("AAECAwQFBgcICQoLDA0-Dw-{partition}")).unwrap()]);
+            replace(log_dir, 2, &logs(0)).await.unwrap();
+            assert_eq!(read(log_dir, 2).await.unwrap(), Some(logs(0)));
+            assert_eq!(read(log_dir, 1).await.unwrap(), None);
+            replace(log_dir, 1, &logs(1)).await.unwrap();
+            assert_eq!(read(log_dir, 1).await.unwrap(), Some(logs(1)));
+            assert_eq!(read(log_dir, 2).await.unwrap(), None);
+        };
+        world.block_on(&world.machine("broker"), Duration::from_secs(60), test).unwrap();
+    }
 
     #[test]
     fn entry_is_named_after_topic_id_and_partition() {

@@ -191,7 +191,7 @@ impl StrayCleaner {
         let assigned = image.partitions().filter(|(_, record)| record.replicas.contains(&self.context.broker_id()));
         logs.extend(assigned.map(|(key, _)| key).filter(|key| !log_dirs.has_never_had_log(key)));
         for log_dir in log_dirs.online() {
-            if let Err(error) = inventory::replace(&log_dir.path, &logs).await {
+            if let Err(error) = inventory::replace(&log_dir.path, log_dirs.all().len(), &logs).await {
                 warn!(log_dir = %log_dir.path.display(), %error, "failed to update the inventory of logs");
             }
         }

@@ -44,7 +44,7 @@ pub struct LogDirContents {
     pub partitions: BTreeMap<PartitionDir, RecoveryInfo>,
     /// The topic id of each partition directory that has a valid `partition.metadata`.
     pub topic_ids: BTreeMap<PartitionDir, TopicId>,
-    /// The logs that the broker should have in any of its directories, or `None` if this one has no inventory.
+    /// The logs that the broker should have in any of its directories, or `None` if this one has no valid inventory.
     pub inventory: Option<BTreeSet<TopicIdPartition>>,
     /// The directories that an earlier process marked as stray, by topic id.
     pub strays: BTreeMap<TopicId, Vec<StrayDir>>,

@@ -97,7 +97,7 @@ async fn read_all(
 ) -> Result<Vec<LogDirState>, ServerError> {
     let (mut states, mut failures) = (Vec::new(), Vec::new());
     for (index, (path, identity)) in config.log_dirs.iter().zip(identities).enumerate() {
-        let contents = match open_one(path, identity).await {
+        let contents = match open_one(path, identity, config.log_dirs.len()).await {
             Ok((dir, contents)) => {
                 locked.push((index, dir));
                 contents
@@ -140,14 +140,18 @@ async fn recover_moves(locked: &[(usize, LogDir)], states: &mut [LogDirState]) -
     Ok(())
 }
 
-async fn open_one(path: &Path, identity: Identity) -> Result<(LogDir, LogDirContents), ServerError> {
+async fn open_one(
+    path: &Path,
+    identity: Identity,
+    log_dir_count: usize,
+) -> Result<(LogDir, LogDirContents), ServerError> {
     let identity = identity?;
     let dir = lock(path).await?;
-    let contents = read_contents(&dir, identity.directory()).await;
+    let contents = read_contents(&dir, identity.directory(), log_dir_count).await;
     Ok((dir, contents.map_err(|source| ServerError::ReadLogDir { path: path.to_owned(), source })?))
 }
 
-async fn read_contents(dir: &LogDir, directory_id: Option<Uuid>) -> io::Result<LogDirContents> {
+async fn read_contents(dir: &LogDir, directory_id: Option<Uuid>, log_dir_count: usize) -> io::Result<LogDirContents> {
     let path = dir.path();
     let (origin, directory_id) = match directory_id {
         Some(id) => (LogDirOrigin::Existing, id),
@@ -156,7 +160,7 @@ async fn read_contents(dir: &LogDir, directory_id: Option<Uuid>) -> io::Result<L
     let metadata_checkpoint = MetadataCheckpoint::read(path).await?;
     let mut contents = LogDirContents { origin, directory_id, metadata_checkpoint, ..LogDirContents::default() };
     contents.may_be_remounted = origin == LogDirOrigin::Existing && !dir.has_stayed_mounted();
-    contents.inventory = inventory::read(path).await?;
+    contents.inventory = inventory::read(path, log_dir_count).await?;
     read_partitions(dir, &mut contents).await?;
     for stray in log_dir::strays(path).await? {
         if let Some(topic_id) = log_dir::read_topic_id(&path.join(&stray.name)).await? {
