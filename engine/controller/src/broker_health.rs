@@ -186,7 +186,7 @@ impl BrokerHealth {
         let healthy: BTreeSet<BrokerId> =
             image.active_brokers().filter(|other| self.responsive.get(other).is_some_and(has_settled)).collect();
         let has_substitute = |partition: &PartitionImage| match partition.wal_ack {
-            WalAck::Replica => partition.replicas.iter().any(|it| healthy.contains(it) && partition.is_eligible(*it)),
+            WalAck::Replica => partition.replicas.iter().any(|it| healthy.contains(it) && may_succeed(partition, *it)),
             // Any broker can recover the partition from the bucket (R21).
             WalAck::Object => !healthy.is_empty(),
         };
@@ -202,11 +202,16 @@ impl BrokerHealth {
         };
         let is_blocked = |partition: &PartitionImage| match partition.leader {
             Some(leader) if leader == broker => partition.replicas.iter().any(|&follower| {
-                partition.is_eligible(follower) && self.is_cut_off(follower, broker, duration) && can_lead(follower)
+                may_succeed(partition, follower) && self.is_cut_off(follower, broker, duration) && can_lead(follower)
             }),
             Some(leader) => partition.in_isr(broker) && self.is_cut_off(broker, leader, duration) && can_lead(leader),
             None => false,
         };
         image.partitions().any(|(_, partition)| partition.wal_ack == WalAck::Replica && is_blocked(partition))
     }
+}
+
+/// Returns whether `replica` would be elected if the leader were fenced. One that has crashed would wait for it (R3).
+fn may_succeed(partition: &PartitionImage, replica: BrokerId) -> bool {
+    partition.is_eligible(replica) && !partition.crashed_replicas.contains(&replica)
 }
