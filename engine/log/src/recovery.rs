@@ -755,6 +755,7 @@ mod tests {
     /// Sets up recovery after a process crash, with segments at these base offsets whose files exceed `Position::MAX`.
     fn killed(bases: &[i64]) -> Recovery<'static> {
         let segments = bases.iter().map(|base| (Offset::new(*base), Position::MAX.in_file() + 1)).collect();
+        let modified_ms = bases.iter().map(|base| (Offset::new(*base), 0)).collect();
         Recovery {
             dir: Path::new("/data"),
             topic: "orders",
@@ -765,7 +766,7 @@ mod tests {
                 is_assumed_intact: true,
                 ..RecoveryInfo::default()
             },
-            listing: DirListing { segments, ..DirListing::default() },
+            listing: DirListing { segments, modified_ms, ..DirListing::default() },
         }
     }
 

@@ -116,7 +116,8 @@ fn bucket_outage_during_pending_switch_reverts_to_replica_acks() {
         checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
         write(&cluster, &history, &tp, "w1", Acks::Leader);
         cluster.brokers[preferred].machine.disk().slow(Duration::from_millis(400));
-        cluster.world.run_for(2 * SECOND);
+        // The replica must lag, but still be in the ISR.
+        cluster.world.run_for(SECOND);
         let kafka = KafkaClient::new("electing", &cluster.hosts());
         let electing = async move { kafka.elect_preferred().await };
         let elected =

@@ -53,7 +53,7 @@ impl Scenario {
 
     /// Sets `flush.messages=1` wherever replicas acknowledge writes, which includes the topics of the coordinators.
     fn with_synced_replicas(mut self) -> Self {
-        if self.internal_topics.is_empty() && (self.commits || !self.transactions.is_empty()) {
+        if self.internal_topics.is_empty() && (self.commits || self.group.is_some() || !self.transactions.is_empty()) {
             let topic = |name: &str| Topic { name: name.to_owned(), partitions: 2, replicas: 2, configs: Vec::new() };
             self.internal_topics = COORDINATOR_TOPICS.map(topic).into();
             self.internal_topics.iter_mut().for_each(|topic| topic.set("cleanup.policy", "compact"));

@@ -61,6 +61,13 @@ impl Workload {
             records_max: u64::MAX,
         }
     }
+
+    /// Shortens the values if the largest batch could otherwise exceed `batch_bytes_max`.
+    pub fn limit_batch_bytes(&mut self, batch_bytes_max: u64) {
+        const OVERHEAD_BYTES: u64 = 100;
+        let record_bytes_max = (batch_bytes_max - OVERHEAD_BYTES) / (self.records.end - 1);
+        self.value_bytes.end = self.value_bytes.end.min(record_bytes_max - OVERHEAD_BYTES);
+    }
 }
 
 struct Batch {

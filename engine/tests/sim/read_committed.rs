@@ -123,8 +123,9 @@ impl Fixture {
     fn end_transaction(&self, request: EndTxnRequest) {
         self.run(|kafka| async move {
             loop {
+                // The response may wait for an ISR change, and a retry fails until the markers are written.
                 if let Ok(peer) = kafka.find_coordinator(CoordinatorType::Transaction, &request.transactional_id).await
-                    && peer.call(&request, 4, SECOND).await.is_ok_and(|response| response.error_code == 0)
+                    && peer.call(&request, 4, 5 * SECOND).await.is_ok_and(|response| response.error_code == 0)
                 {
                     return;
                 }

@@ -2,6 +2,7 @@
 //! `scenario_builder` hand-written ones.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
@@ -55,6 +56,10 @@ pub struct Topic {
 impl Topic {
     pub fn uses_object_acks(&self) -> bool {
         self.configs.iter().any(|(name, value)| *name == "remote.wal.ack" && value == "object")
+    }
+
+    fn segment_bytes(&self) -> Option<u64> {
+        self.configs.iter().rfind(|(name, _)| *name == "internal.segment.bytes")?.1.parse().ok()
     }
 
     fn policy(&self) -> CleanupPolicy {
@@ -197,8 +202,17 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
     let cluster = Cluster::started(seed, &scenario.spec);
     let (consumers, partitions, compacted, internal) = Default::default();
     let client_configs = ClientConfigSource::new(scenario.client_config_seed);
-    let mut run =
-        Simulation { cluster, history: History::new(), client_configs, consumers, partitions, compacted, internal };
+    let segment_bytes = scenario.topics.iter().filter_map(|topic| Some((topic.name.clone(), topic.segment_bytes()?)));
+    let mut run = Simulation {
+        cluster,
+        history: History::new(),
+        client_configs,
+        segment_bytes: segment_bytes.collect(),
+        consumers,
+        partitions,
+        compacted,
+        internal,
+    };
     info!(?scenario, "seed {seed}");
     run.create_topics(scenario);
     run.install_durability_checker(&scenario.topics);
@@ -277,6 +291,8 @@ pub struct Simulation {
     pub cluster: Cluster,
     pub history: Rc<History>,
     client_configs: ClientConfigSource,
+    /// The segment size of each topic that sets one. No batch may be larger.
+    segment_bytes: BTreeMap<String, u64>,
     pub consumers: Vec<Rc<Consumer>>,
     /// The partitions of the scenario's topics that are not compacted.
     pub partitions: Vec<TopicPartition>,
@@ -376,6 +392,9 @@ impl Simulation {
                 ..Workload::steady(tp, &writer, acks)
             };
             let kafka = KafkaClient::with_config(&writer, &hosts, self.client_configs.next_producer(&mut writing));
+            if let Some(segment_bytes) = self.segment_bytes.get(&tp.0) {
+                writing.limit_batch_bytes(*segment_bytes);
+            }
             let running = producer::run(kafka, self.history.clone(), writing, random.fork());
             self.cluster.spawn_awaited(&self.history, running);
             if random.ratio(1, 6) {
