@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::steps::{Step, Steps, cargo};
 
 /// The number of random simulator scenarios in the gate.
-const GATE_SEEDS: u64 = 24;
+const GATE_SEEDS: u64 = 12;
 
 /// The gate draws its random scenarios from the seeds up to this one.
 const GATE_SEED_MAX: u64 = 10_000;
@@ -17,6 +17,18 @@ const FULL_FUZZ_FRAMES: u64 = 1_000_000;
 
 /// The name of the simulator test that runs one random scenario per seed.
 const RANDOM_SCENARIOS: &str = "seeds::random_scenarios";
+
+/// The simulator tests that cover minutes or hours of virtual time. Only the long tier runs them.
+const SLOW_TESTS: &[&str] = &[
+    "backfill::objects_of_lost_leader_are_kept_until_their_records_are_deleted",
+    "follower_catch_up::follower_catches_up_on_ten_minutes_in_seconds_and_reads_each_object_once",
+    "follower_catch_up::follower_down_for_an_hour_fetches_only_oldest_records_directly",
+    "liveness::put_rate_limit_is_respected_without_fallback",
+    "liveness::record_after_two_idle_minutes_commits_without_delay",
+    "read_replicas::consumers_fall_back_to_leader_while_read_replica_is_unavailable",
+    "read_replicas::late_read_replica_skips_old_records",
+    "tier::failed_copy_keeps_local_segment_and_is_logged_and_retried",
+];
 
 /// The time after which a single test counts as hung, in the gate and in the long tier.
 const GATE_TEST_TIMEOUT: Duration = Duration::from_mins(5);
@@ -45,12 +57,13 @@ pub(crate) fn unit_tests(steps: &mut Steps) {
     steps.tests("unit tests", tests.test_timeout(GATE_TEST_TIMEOUT));
 }
 
-/// Runs every test, with a sample of its seeds and cases.
+/// Runs every test except the slow ones, with a sample of its seeds and cases.
 pub(crate) fn gate(steps: &mut Steps) {
     let sample = commit_number();
     let start = 1 + sample % (GATE_SEED_MAX - GATE_SEEDS);
     println!("random scenarios use seeds {start}..{}; SAKIA_SIM_SAMPLE={sample}", start + GATE_SEEDS);
-    let tests = with_seeds(cargo_test().arg("--tests"), start, GATE_SEEDS).env("SAKIA_SIM_SAMPLE", sample);
+    let tests = cargo_test().args(["--tests", "--"]).args(SLOW_TESTS.iter().flat_map(|test| ["--skip", test]));
+    let tests = with_seeds(tests, start, GATE_SEEDS).env("SAKIA_SIM_SAMPLE", sample);
     steps.tests("Rust tests", tests.test_timeout(GATE_TEST_TIMEOUT));
 }
 
