@@ -332,6 +332,8 @@ fn joining_controllers_never_found_a_cluster() {
     assert_eq!(cluster.active_controller(), None);
     cluster.start_controller(0);
     wait_for(&cluster, "both have joined", |quorum| voter_ids(quorum) == [9, 10, 11].into());
+    // A controller asks for a vote until it has learned that it has one.
+    cluster.world.run_for(SECOND);
     remove_voter(&cluster, 11);
     cluster.world.run_for(5 * SECOND);
     assert_eq!(voter_ids(&describe(&cluster)), [9, 10].into(), "a removed voter must not join again by itself");

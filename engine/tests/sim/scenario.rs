@@ -199,20 +199,7 @@ pub fn run_with(seed: u64, scenario: &Scenario, start_load: impl FnOnce(&mut Sim
 
 /// Like [`run_with`], but returns the run with its cluster still up.
 pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnOnce(&mut Simulation)) -> Simulation {
-    let cluster = Cluster::started(seed, &scenario.spec);
-    let (consumers, partitions, compacted, internal) = Default::default();
-    let client_configs = ClientConfigSource::new(scenario.client_config_seed);
-    let segment_bytes = scenario.topics.iter().filter_map(|topic| Some((topic.name.clone(), topic.segment_bytes()?)));
-    let mut run = Simulation {
-        cluster,
-        history: History::new(),
-        client_configs,
-        segment_bytes: segment_bytes.collect(),
-        consumers,
-        partitions,
-        compacted,
-        internal,
-    };
+    let mut run = Simulation::new(seed, scenario);
     info!(?scenario, "seed {seed}");
     run.create_topics(scenario);
     run.install_durability_checker(&scenario.topics);
@@ -302,6 +289,21 @@ pub struct Simulation {
 }
 
 impl Simulation {
+    /// Starts the cluster of `scenario`.
+    fn new(seed: u64, scenario: &Scenario) -> Self {
+        let segment_bytes = |topic: &Topic| Some((topic.name.clone(), topic.segment_bytes()?));
+        Self {
+            cluster: Cluster::started(seed, &scenario.spec),
+            history: History::new(),
+            client_configs: ClientConfigSource::new(scenario.client_config_seed),
+            segment_bytes: scenario.topics.iter().filter_map(segment_bytes).collect(),
+            consumers: Vec::new(),
+            partitions: Vec::new(),
+            compacted: Vec::new(),
+            internal: Vec::new(),
+        }
+    }
+
     fn create_topics(&mut self, scenario: &Scenario) {
         let hosts = self.cluster.hosts();
         let wanted = [&scenario.topics[..], &scenario.internal_topics].concat();
