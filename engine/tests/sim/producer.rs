@@ -93,7 +93,10 @@ struct Producer {
 /// Produces until the run ends. Returns only after every batch it sent has been acknowledged.
 pub async fn run(kafka: Rc<KafkaClient>, history: Rc<History>, workload: Workload, random: Random) {
     let (progress, name) = (&history.progress_checker, format!("producer {} of {:?}", workload.writer, workload.tp));
-    progress.watch(&name);
+    // A producer with a limit may have finished before the faults stop.
+    if workload.records_max == u64::MAX {
+        progress.watch(&name);
+    }
     let (id, epoch) = allocate_producer_id(&kafka).await;
     let mut producer = Producer {
         kafka,
